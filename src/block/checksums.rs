@@ -1,28 +1,46 @@
 //! The checksums of a file, and the seal that stores them in a file of version 2.
 //!
 //! ```text
-//! file   body: "PAR1", pages, page indexes | seal | Parquet footer | footer length (4) | "PAR1"
-//! seal   CRC of all that follows it (4) | CRC of each chunk of the body (4 each) | chunks (4) | "MLCS"
+//! file   body: "PAR1", pages, page indexes, the footer without its stop byte | seal
+//! seal   08 FF FF 01 | length of the field (varint) | field | 00 | length of the footer (4) | "PAR1"
+//! field  outline | CRC of each chunk of the body (4 each) | length of the outline (4) | length of the seal (4)
+//!        | CRC of the rest of the seal (4) | "MLCS"
 //! ```
 //!
-//! *Terms:* a *chunk* is an aligned range of [`CHUNK_BYTES`].
+//! *Terms:* a *chunk* is an aligned range of a file, the unit of verification.
 //!
-//! *Invariants:* every byte of a sealed file is covered by a CRC-32. No offset points into or behind the seal, so other
-//! Parquet readers never see it.
+//! *Invariants:* every byte of a sealed file is covered by a CRC-32. The seal can be read from the end of the file,
+//! without the footer. To other Parquet readers it is an extension field of the footer, which they skip.
 //!
 //! *Not here:* fetching, and what follows a mismatch (`verified`).
 
 use std::io::{self, Write};
 use std::ops::Range;
 
+use crc32fast::Hasher;
+
+use super::sparse::PART_BYTES;
 use super::stored::Version;
 
-/// Every read verifies the chunks that it touches, even from memory. At this size that costs far less than decoding the
-/// page, and the seal takes 0.05 % of a file.
-pub(super) const CHUNK_BYTES: u64 = 8 << 10;
+/// Every read verifies the chunks that it touches, even from memory, so small chunks keep narrow queries cheap.
+const MIN_CHUNK_BYTES: u64 = 8 << 10;
 
-/// In version 1, a zero byte that ends the page index precedes the footer, so the two cannot be confused.
-const MAGIC: &[u8; 4] = b"MLCS";
+/// An open file holds all its checksums. Beyond this many, chunks double in size, up to a part of the cache.
+const MAX_CHUNKS: u64 = 16 << 10;
+
+/// The header of the binary Thrift field that Parquet reserves for extensions.
+const EXTENSION_FIELD: [u8; 4] = [0x08, 0xff, 0xff, 0x01];
+
+/// Ends the field and the footer. A footer of version 1 ends with several stop bytes instead.
+const MAGIC: &[u8; 5] = b"MLCS\0";
+
+/// The number of bytes that follow the seal's CRC.
+const AFTER_CRC: usize = MAGIC.len() + 8;
+
+/// The size of the chunks of `len` bytes.
+pub(super) fn chunk_bytes(len: u64) -> u64 {
+    len.div_ceil(MAX_CHUNKS).next_power_of_two().clamp(MIN_CHUNK_BYTES, PART_BYTES)
+}
 
 /// The CRC-32 of each chunk of a byte sequence. The last chunk may be short.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -35,9 +53,13 @@ impl Checksums {
     /// Extends the sequence.
     pub(super) fn update(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let filled = self.len % CHUNK_BYTES;
-            let (chunk, rest) = bytes.split_at(bytes.len().min((CHUNK_BYTES - filled) as usize));
-            let mut crc = crc32fast::Hasher::new_with_initial(self.crcs.pop_if(|_| filled > 0).unwrap_or(0));
+            let size = chunk_bytes(self.len + 1);
+            if size > chunk_bytes(self.len) {
+                self.crcs = self.crcs.as_chunks::<2>().0.iter().map(|pair| combine(*pair, size / 2)).collect();
+            }
+            let filled = self.len % size;
+            let (chunk, rest) = bytes.split_at(bytes.len().min((size - filled) as usize));
+            let mut crc = Hasher::new_with_initial(self.crcs.pop_if(|_| filled > 0).unwrap_or(0));
             crc.update(chunk);
             self.crcs.push(crc.finalize());
             self.len += chunk.len() as u64;
@@ -47,14 +69,16 @@ impl Checksums {
 
     /// Widens `range` to whole chunks.
     pub(super) fn covering(&self, range: &Range<u64>) -> Range<u64> {
-        range.start - range.start % CHUNK_BYTES..range.end.next_multiple_of(CHUNK_BYTES).min(self.len)
+        let size = chunk_bytes(self.len);
+        range.start - range.start % size..range.end.next_multiple_of(size).min(self.len)
     }
 
     /// Verifies whole chunks that begin at offset `start`.
     pub(super) fn verify(&self, start: u64, bytes: &[u8]) -> Result<(), String> {
-        for (chunk, number) in bytes.chunks(CHUNK_BYTES as usize).zip(start / CHUNK_BYTES..) {
+        let size = chunk_bytes(self.len);
+        for (chunk, number) in bytes.chunks(size as usize).zip(start / size..) {
             if self.crcs.get(number as usize) != Some(&crc32fast::hash(chunk)) {
-                return Err(format!("wrong checksum of the {} bytes at {}", chunk.len(), number * CHUNK_BYTES));
+                return Err(format!("wrong checksum of the {} bytes at {}", chunk.len(), number * size));
             }
         }
         Ok(())
@@ -64,60 +88,90 @@ impl Checksums {
         self.crcs.capacity() * size_of::<u32>()
     }
 
-    /// Returns the seal, followed by the `footer` that it also covers.
-    pub(super) fn encode(&self, footer: &[u8]) -> Vec<u8> {
-        let mut out = vec![0; 4];
-        out.extend(self.crcs.iter().flat_map(|crc| crc.to_le_bytes()));
-        out.extend((self.crcs.len() as u32).to_le_bytes());
-        out.extend(MAGIC);
-        out.extend(footer);
-        let crc = crc32fast::hash(&out[4..]);
-        out[..4].copy_from_slice(&crc.to_le_bytes());
-        out
+    /// Encodes the seal of a body whose last `footer_bytes` belong to the footer.
+    pub(super) fn encode(&self, outline: &[u8], footer_bytes: usize) -> Vec<u8> {
+        let mut seal = EXTENSION_FIELD.to_vec();
+        prost::encoding::encode_varint((outline.len() + 4 * self.crcs.len() + 16) as u64, &mut seal);
+        seal.extend(outline);
+        seal.extend(self.crcs.iter().flat_map(|crc| crc.to_le_bytes()));
+        let len = seal.len() + 12 + AFTER_CRC;
+        seal.extend((outline.len() as u32).to_le_bytes());
+        seal.extend((len as u32).to_le_bytes());
+        let end = [&MAGIC[..], &((footer_bytes + len - 8) as u32).to_le_bytes()[..], &b"PAR1"[..]].concat();
+        let crc = crc_of_both(&seal, &end);
+        seal.extend(crc.to_le_bytes());
+        seal.extend(end);
+        seal
     }
 
-    /// The inverse of [`Checksums::encode`] for a sequence of `len` bytes; `None` if `bytes` are damaged.
-    pub(super) fn decode(bytes: &[u8], len: u64) -> Option<Self> {
-        let (crc, rest) = bytes.split_first_chunk::<4>()?;
-        let (count, crcs) = rest.as_chunks::<4>().0.get(..=len.div_ceil(CHUNK_BYTES) as usize)?.split_last()?;
-        let is_intact = crc32fast::hash(rest).to_le_bytes() == *crc && (crcs.len() as u32).to_le_bytes() == *count;
-        is_intact.then(|| Self { crcs: crcs.iter().map(|crc| u32::from_le_bytes(*crc)).collect(), len })
+    /// Decodes the seal of a body of `len` bytes into checksums and outline; `None` if it is damaged.
+    pub(super) fn decode(seal: &[u8], len: u64) -> Option<(Self, &[u8])> {
+        let (rest, end) = split_end(seal, AFTER_CRC as u64)?;
+        let (rest, _) = split_u32(rest).filter(|(rest, crc)| crc_of_both(rest, end) == *crc)?;
+        let (rest, outline_bytes) = split_u32(split_u32(rest)?.0)?;
+        let (rest, crcs) = split_end(rest, table_bytes(len))?;
+        let crcs = crcs.as_chunks::<4>().0.iter().map(|crc| u32::from_le_bytes(*crc)).collect();
+        Some((Self { crcs, len }, split_end(rest, outline_bytes.into())?.1))
+    }
+}
+
+/// The content of a seal.
+pub(super) struct Seal {
+    /// Of the entire file, including the seal.
+    pub(super) checksums: Checksums,
+    pub(super) outline: Vec<u8>,
+}
+
+impl Seal {
+    /// The length that the `tail` of a file declares for its seal; `None` if it has none.
+    pub(super) fn declared_bytes(tail: &[u8]) -> Option<u64> {
+        let (rest, _crc) = split_u32(split_end(tail, 8)?.0.strip_suffix(MAGIC)?)?;
+        Some(split_u32(rest)?.1.into())
     }
 
-    /// Reads the seal from the `tail` of a file of `size` bytes, and returns the checksums of the entire file. `None`
-    /// if the seal or the footer is missing or damaged.
-    pub(super) fn from_seal(tail: &[u8], size: u64) -> Option<Self> {
-        let (before, count) = before_magic(tail)?.split_last_chunk::<4>()?;
-        let start = (before.len() as u64).checked_sub(4 * (u64::from(u32::from_le_bytes(*count)) + 1))?;
-        let sealed = &tail[start as usize..];
-        let mut checksums = Self::decode(sealed, size.checked_sub(sealed.len() as u64)?)?;
-        checksums.update(sealed);
+    /// Reads the seal from the `tail` of a file of `size` bytes; `None` if it is missing or damaged.
+    pub(super) fn read(tail: &[u8], size: u64) -> Option<Self> {
+        let (_, seal) = split_end(tail, Self::declared_bytes(tail)?)?;
+        let (mut checksums, outline) = Checksums::decode(seal, size.checked_sub(seal.len() as u64)?)?;
+        checksums.update(seal);
         checksums.crcs.shrink_to_fit();
-        Some(checksums)
+        Some(Self { checksums, outline: outline.to_vec() })
     }
 }
 
-/// The length that the end of a Parquet file declares for its footer, including the last eight bytes.
-pub(super) fn footer_bytes(tail: &[u8]) -> Option<u64> {
-    let (_, length) = tail.strip_suffix(b"PAR1")?.split_last_chunk::<4>()?;
-    Some(u64::from(u32::from_le_bytes(*length)) + 8)
+/// The space that the checksums of `len` bytes take.
+pub(super) fn table_bytes(len: u64) -> u64 {
+    4 * len.div_ceil(chunk_bytes(len))
 }
 
-/// An upper bound of the length of the seal in a file of `size` bytes.
-pub(super) fn max_seal_bytes(size: u64) -> u64 {
-    4 * (size.div_ceil(CHUNK_BYTES) + 3)
+/// The CRC of two adjacent chunks of `size` bytes each.
+fn combine([first, second]: [u32; 2], size: u64) -> u32 {
+    let mut crc = Hasher::new_with_initial_len(first, size);
+    crc.combine(&Hasher::new_with_initial_len(second, size));
+    crc.finalize()
 }
 
-pub(super) fn has_seal(tail: &[u8]) -> bool {
-    before_magic(tail).is_some()
+fn crc_of_both(first: &[u8], second: &[u8]) -> u32 {
+    let mut crc = Hasher::new();
+    crc.update(first);
+    crc.update(second);
+    crc.finalize()
 }
 
-fn before_magic(tail: &[u8]) -> Option<&[u8]> {
-    split_footer(tail)?.0.strip_suffix(MAGIC)
+/// Splits off the last `len` bytes.
+fn split_end(bytes: &[u8], len: u64) -> Option<(&[u8], &[u8])> {
+    Some(bytes.split_at((bytes.len() as u64).checked_sub(len)? as usize))
 }
 
+/// Splits off the last four bytes, as a number.
+fn split_u32(bytes: &[u8]) -> Option<(&[u8], u32)> {
+    bytes.split_last_chunk::<4>().map(|(rest, number)| (rest, u32::from_le_bytes(*number)))
+}
+
+/// Splits the end of a Parquet file into what precedes the footer, and the footer's Thrift struct.
 fn split_footer(tail: &[u8]) -> Option<(&[u8], &[u8])> {
-    Some(tail.split_at((tail.len() as u64).checked_sub(footer_bytes(tail)?)? as usize))
+    let (rest, len) = split_u32(tail.strip_suffix(b"PAR1")?).filter(|(_, len)| *len > 0)?;
+    split_end(rest, len.into())
 }
 
 /// Seals a Parquet file while it is written. A file of version 1 passes through unchanged.
@@ -133,7 +187,7 @@ impl<W: Write> SealingWriter<W> {
         Self { inner, checksums: (version >= Version::V2).then(Checksums::default), held: None }
     }
 
-    /// Holds back all further bytes. Must be called before the footer is written, which the seal has to precede.
+    /// Holds back all further bytes. Must be called before the footer is written, which the seal extends.
     pub(crate) fn hold(&mut self) {
         self.held.get_or_insert_default();
     }
@@ -141,12 +195,18 @@ impl<W: Write> SealingWriter<W> {
     /// Writes the bytes that were held back, with the seal.
     pub(crate) fn finish(mut self) -> io::Result<W> {
         let held = self.held.take().unwrap_or_default();
-        let (body, footer) = split_footer(&held).ok_or_else(|| io::Error::other("BUG: no footer was held back"))?;
-        self.write_all(body)?;
-        match &self.checksums {
-            Some(checksums) => self.inner.write_all(&checksums.encode(footer))?,
-            None => self.inner.write_all(footer)?,
-        }
+        let Some(mut checksums) = self.checksums.take() else {
+            self.inner.write_all(&held)?;
+            return Ok(self.inner);
+        };
+        let (before, footer) = split_footer(&held).ok_or_else(|| io::Error::other("BUG: no footer was held back"))?;
+        checksums.update(before);
+        let outline = Vec::new();
+        let fields = &footer[..footer.len() - 1];
+        checksums.update(fields);
+        self.inner.write_all(before)?;
+        self.inner.write_all(fields)?;
+        self.inner.write_all(&checksums.encode(&outline, fields.len()))?;
         Ok(self.inner)
     }
 }
@@ -178,17 +238,33 @@ pub(crate) fn seal(parquet: Vec<u8>) -> io::Result<Vec<u8>> {
 mod tests {
     use super::*;
 
-    const FOOTER: &[u8] = b"abc\x03\0\0\0PAR1";
+    const FOOTER: &[u8] = b"\x15\x02\0\x03\0\0\0PAR1";
 
     fn is_intact(file: &[u8]) -> bool {
-        Checksums::from_seal(file, file.len() as u64).is_some_and(|checksums| checksums.verify(0, file).is_ok())
+        Seal::read(file, file.len() as u64).is_some_and(|seal| seal.checksums.verify(0, file).is_ok())
+    }
+
+    #[test]
+    fn chunks_grow_with_the_file() {
+        assert_eq!([0, 128 << 20, (128 << 20) + 1, u64::MAX].map(chunk_bytes), [8 << 10, 8 << 10, 16 << 10, 64 << 10]);
+        let (a, b) = ([1; 8 << 10], [2; 8 << 10]);
+        let crcs = [crc32fast::hash(&a), crc32fast::hash(&b)].repeat(8 << 10);
+        let mut checksums = Checksums { crcs, len: 128 << 20 };
+        checksums.update(b"end");
+        assert_eq!(checksums.covering(&(20_000..20_001)), 16 << 10..32 << 10);
+        checksums.verify(16 << 10, &[a, b].concat()).unwrap();
+        checksums.verify(16 << 10, &[b, a].concat()).unwrap_err();
+        checksums.verify(128 << 20, b"end").unwrap();
     }
 
     #[test]
     fn the_seal_is_pinned_and_covers_every_bit() {
-        let mut file = seal([b"123456789".as_slice(), FOOTER].concat()).unwrap();
-        assert_eq!(file[9..13], crc32fast::hash(&file[13..]).to_le_bytes());
-        assert_eq!(file[13..], [b"\x26\x39\xf4\xcb\x01\0\0\0MLCS".as_slice(), FOOTER].concat());
+        let (mut file, mut checksums) = (b"123456789".to_vec(), Checksums::default());
+        checksums.update(&file);
+        file.extend(checksums.encode(b"o", 2));
+        let (front, end) = (b"\x08\xff\xff\x01\x15o\x26\x39\xf4\xcb\x01\0\0\0\x23\0\0\0", b"MLCS\0\x1d\0\0\0PAR1");
+        assert_eq!(file[9..], [&front[..], &crc_of_both(front, end).to_le_bytes()[..], &end[..]].concat());
+        assert_eq!(Seal::read(&file, file.len() as u64).unwrap().outline, b"o");
         assert!(is_intact(&file));
         for bit in 0..8 * file.len() {
             file[bit / 8] ^= 1 << (bit % 8);
@@ -199,7 +275,7 @@ mod tests {
 
     #[test]
     fn the_seal_does_not_depend_on_how_the_file_is_written() {
-        for len in [5, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES - 20] {
+        for len in [5, MIN_CHUNK_BYTES - 2, MIN_CHUNK_BYTES - 1, MIN_CHUNK_BYTES, 3 * MIN_CHUNK_BYTES - 20] {
             let plain: Vec<u8> = (0..len).map(|n| (n % 251) as u8).chain(FOOTER.iter().copied()).collect();
             let write = |version| {
                 let mut writer = SealingWriter::new(Vec::new(), version);

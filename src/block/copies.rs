@@ -75,7 +75,7 @@ impl Copies<'_> {
                 (Damage::Copy, Ok(intact))
             }
             Err(Error::Corrupt { path, reason }) => {
-                let reason = format!("{reason}; restore it from a backup, or run `metrolith table repair`");
+                let reason = format!("{reason}; restore it from a backup (docs/backup.md)");
                 (Damage::File, Err(Error::Corrupt { path, reason }))
             }
             Err(e) => return Err(e),

@@ -59,7 +59,7 @@ impl HashedBlock {
         }
         let all = self.compute(copies).await?;
         for ((path, _), checksums) in self.files.iter().zip(&all) {
-            cache.keep_checksums(path, checksums.encode(&[]).into());
+            cache.keep_checksums(path, checksums.encode(&[], 0).into());
         }
         Ok(all)
     }
@@ -67,7 +67,7 @@ impl HashedBlock {
     async fn load(&self, cache: &dyn FileCache) -> Option<Vec<Arc<Checksums>>> {
         let mut all = Vec::with_capacity(self.files.len());
         for (path, size) in &self.files {
-            all.push(Arc::new(Checksums::decode(&cache.kept_checksums(path).await?, *size)?));
+            all.push(Arc::new(Checksums::decode(&cache.kept_checksums(path).await?, *size)?.0));
         }
         Some(all)
     }

@@ -247,27 +247,6 @@ pub fn file_schema(kind: FileKind, promoted: &[Arc<str>]) -> Schema {
     Schema::new(fields)
 }
 
-/// The column that names a row's stripe.
-pub(crate) const STRIPE_COLUMN: &str = "stripe";
-
-/// Columns of a samples, histograms or hours file that has stripes.
-pub(crate) fn striped_schema(kind: FileKind) -> Schema {
-    let mut fields = file_schema(kind, &[]).fields().to_vec();
-    fields.push(Arc::new(Field::new(STRIPE_COLUMN, DataType::Int32, false)));
-    Schema::new(fields)
-}
-
-/// Columns of a postings file.
-pub(crate) fn postings_schema() -> Schema {
-    Schema::new(vec![
-        Field::new("block", DataType::Utf8, false),
-        Field::new("label_name", DataType::Utf8, false),
-        Field::new("label_value", DataType::Utf8, false),
-        Field::new("series_count", DataType::Int32, false),
-        Field::new("series_ids", list(DataType::Int32, false), false),
-    ])
-}
-
 /// Columns of the file that records a request to delete series. Such a file belongs to no block.
 pub(crate) fn deletes_schema() -> Schema {
     Schema::new(vec![
@@ -283,7 +262,7 @@ pub(crate) fn deletes_schema() -> Schema {
 pub fn union_schema(promoted: &[Arc<str>]) -> Schema {
     let mut fields: Vec<Field> = Vec::new();
     // Later columns come last, so that the earlier ones keep their positions.
-    let later = [deletes_schema(), striped_schema(FileKind::Samples), postings_schema()];
+    let later = [deletes_schema()];
     for schema in FileKind::ALL.into_iter().map(|kind| file_schema(kind, promoted)).chain(later) {
         for field in schema.fields() {
             if !fields.iter().any(|f| f.name() == field.name()) {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use object_store::ObjectStore;
 
-use super::checksums::{self, CHUNK_BYTES, Checksums};
+use super::checksums::{self, Checksums, Seal};
 use super::copies::{self, Copies, FileCache, Origin};
 use super::stored::{Check, StoredFile, Version};
 use super::{Error, Result};
@@ -24,13 +24,14 @@ pub(super) struct VerifiedFile {
     file: StoredFile,
     version: Version,
     checksums: Option<Arc<Checksums>>,
+    outline: Option<Bytes>,
 }
 
 impl VerifiedFile {
-    /// Opens a file, and returns its tail: at least the last `tail_bytes`, not counting the seal.
+    /// Opens a file, and returns its tail: at least the last `tail_bytes`, not counting the checksums.
     pub(super) async fn open(store: Arc<dyn ObjectStore>, file: StoredFile, tail_bytes: u64) -> Result<(Self, Bytes)> {
-        let mut this = Self { store, cache: None, file, version: Version::V1, checksums: None };
-        let mut range = this.tail_range(tail_bytes);
+        let mut this = Self { store, cache: None, file, version: Version::V1, checksums: None, outline: None };
+        let mut range = this.tail_range(tail_bytes.saturating_add(checksums::table_bytes(this.size())));
         if range.is_empty() {
             // Object stores reject empty ranges.
             return Err(this.corrupt("file is empty"));
@@ -43,12 +44,15 @@ impl VerifiedFile {
                 this.checksums = Some(checksums);
             }
         } else {
-            let (checksums, longer) = match this.read_seal(range.clone(), tail, Origin::Nearest).await {
+            let (seal, longer) = match this.read_seal(range.clone(), tail, Origin::Nearest).await {
                 Ok(found) => found,
                 Err(failure) => this.copies().retry(failure, this.refetch_seal(range.clone())).boxed().await?,
             };
-            this.version = if checksums.is_some() { Version::V2 } else { Version::V1 };
-            this.checksums = checksums.map(Arc::new);
+            if let Some(seal) = seal {
+                this.version = Version::V2;
+                this.checksums = Some(Arc::new(seal.checksums));
+                this.outline = Some(seal.outline.into());
+            }
             range.start = range.end - longer.len() as u64;
             tail = longer;
         }
@@ -56,36 +60,36 @@ impl VerifiedFile {
         Ok((this, tail))
     }
 
-    /// The whole chunks that hold the last `len` bytes and the seal.
+    /// The whole chunks that hold the last `len` bytes.
     fn tail_range(&self, len: u64) -> Range<u64> {
-        let start = self.size().saturating_sub(len).saturating_sub(checksums::max_seal_bytes(self.size()));
-        start - start % CHUNK_BYTES..self.size()
+        let start = self.size().saturating_sub(len);
+        start - start % checksums::chunk_bytes(self.size())..self.size()
     }
 
     /// Reads the seal from `tail`, the bytes of `range`. Returns a longer tail if that one does not reach the seal.
-    async fn read_seal(
-        &self,
-        range: Range<u64>,
-        mut tail: Bytes,
-        origin: Origin,
-    ) -> Result<(Option<Checksums>, Bytes)> {
+    async fn read_seal(&self, range: Range<u64>, mut tail: Bytes, origin: Origin) -> Result<(Option<Seal>, Bytes)> {
         self.verify(&range, &tail)?;
-        let needed = self.tail_range(checksums::footer_bytes(&tail).filter(|len| *len <= self.size()).unwrap_or(0));
+        let needed = self.tail_range(Seal::declared_bytes(&tail).filter(|len| *len <= self.size()).unwrap_or(0));
         if needed.start < range.start {
             tail = self.read_once(needed, origin).await?;
         }
-        if matches!(self.file.check, Check::SealIfAny) && !checksums::has_seal(&tail) {
+        if matches!(self.file.check, Check::SealIfAny) && Seal::declared_bytes(&tail).is_none() {
             return Ok((None, tail));
         }
-        match Checksums::from_seal(&tail, self.size()) {
+        match Seal::read(&tail, self.size()) {
             None => Err(self.corrupt("wrong checksum of the footer")),
-            checksums => Ok((checksums, tail)),
+            seal => Ok((seal, tail)),
         }
     }
 
-    async fn refetch_seal(&self, range: Range<u64>) -> Result<(Option<Checksums>, Bytes)> {
+    async fn refetch_seal(&self, range: Range<u64>) -> Result<(Option<Seal>, Bytes)> {
         let tail = self.read_once(range.clone(), Origin::Bucket).await?;
         self.read_seal(range, tail, Origin::Bucket).await
+    }
+
+    /// Takes the outline that the seal carries.
+    pub(super) fn take_outline(&mut self) -> Option<Bytes> {
+        self.outline.take()
     }
 
     pub(super) fn stored(&self) -> &StoredFile {
