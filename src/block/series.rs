@@ -77,7 +77,8 @@ pub(crate) fn encode(
     file.into_inner()
 }
 
-fn columns(
+/// The columns of `rows`, the first of which has the id `first_row`.
+pub(super) fn columns(
     rows: &[SeriesFileRow],
     first_row: usize,
     block: &str,
