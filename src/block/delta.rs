@@ -6,12 +6,15 @@
 //!
 //! Spec: parquet-format, Encodings.md, "Delta Encoding". The crate's generic decoder is three times slower.
 
+use smallvec::SmallVec;
+
 use crate::model::unpack::{Sums, unpack};
 
 /// Largest miniblock accepted; the `parquet` crate writes 64 values.
 const MAX_MINIBLOCK: usize = 1024;
 
 /// A cursor over the integers of a page.
+#[derive(Clone)]
 pub(super) struct DeltaReader<'a> {
     bytes: &'a [u8],
     /// Number of unread values, including those already in `decoded`.
@@ -20,8 +23,8 @@ pub(super) struct DeltaReader<'a> {
     miniblock: usize,
     /// Number of miniblocks per block of the delta encoding.
     miniblocks: usize,
-    /// Bit widths of the remaining miniblocks of the current block.
-    widths: &'a [u8],
+    /// Bit widths of the remaining miniblocks of the current block, last first.
+    widths: SmallVec<[u8; 8]>,
     min_delta: i64,
     last: i64,
     decoded: Vec<i64>,
@@ -37,7 +40,7 @@ impl<'a> DeltaReader<'a> {
             left: 0,
             miniblock: 0,
             miniblocks: 0,
-            widths: &[],
+            widths: SmallVec::new(),
             min_delta: 0,
             last: 0,
             decoded: Vec::new(),
@@ -59,6 +62,17 @@ impl<'a> DeltaReader<'a> {
             reader.decoded.push(reader.last);
         }
         Ok(reader)
+    }
+
+    /// The number of bytes at the end of the page that the reader has not reached.
+    pub(super) fn unread_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Replaces those bytes, so that the reader's state can outlive a borrow of the page.
+    pub(super) fn with_unread(self, bytes: &[u8]) -> DeltaReader<'_> {
+        let Self { bytes: _, left, miniblock, miniblocks, widths, min_delta, last, decoded, at } = self;
+        DeltaReader { bytes, left, miniblock, miniblocks, widths, min_delta, last, decoded, at }
     }
 
     /// Passes the next `n` values to `each`, in batches.
@@ -88,20 +102,13 @@ impl<'a> DeltaReader<'a> {
 
     /// Decodes the next miniblock; `left` values remain in the page.
     fn decode(&mut self, left: usize) -> Result<(), String> {
-        let width = match self.widths.split_first() {
-            Some((width, rest)) => {
-                self.widths = rest;
-                *width
-            }
-            None => {
-                self.min_delta = self.zigzag()?;
-                let widths = self.bytes.split_at_checked(self.miniblocks).ok_or("truncated delta block")?;
-                self.bytes = widths.1;
-                let (first, rest) = widths.0.split_first().ok_or("truncated delta block")?;
-                self.widths = rest;
-                *first
-            }
-        };
+        if self.widths.is_empty() {
+            self.min_delta = self.zigzag()?;
+            let (widths, rest) = self.bytes.split_at_checked(self.miniblocks).ok_or("truncated delta block")?;
+            self.widths.extend(widths.iter().rev().copied());
+            self.bytes = rest;
+        }
+        let width = self.widths.pop().ok_or("truncated delta block")?;
         if width > 64 {
             return Err(format!("invalid bit width {width}"));
         }

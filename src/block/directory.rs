@@ -6,7 +6,7 @@
 //! - `forms`: for each field of a summary (such as min, max or sum), whether the row stores it as decimals, as doubles
 //!   or not at all.
 //!
-//! *Invariants:* `series` ascends strictly; all columns have one entry per row.
+//! *Invariants:* a series has at most one row; all columns have one entry per row.
 //!
 //! *Not here:* the list columns, which hold the values (`reader`).
 
@@ -30,7 +30,8 @@ pub(crate) const HOUR_DIRECTORY_COLUMNS: [&str; 7] =
 /// The scalar columns of a row group.
 #[derive(Debug, Default)]
 pub(crate) struct RowDirectory {
-    series: Vec<u32>,
+    /// Each series id with its row, ascending. The rows do not ascend where they are ordered by stripe.
+    series: Vec<(u32, u32)>,
     timeline: Vec<u32>,
     min_ts: Vec<i64>,
     max_ts: Vec<i64>,
@@ -70,15 +71,21 @@ impl RowDirectory {
             let values = non_null_column(batch, name)?.as_primitive_opt::<TimestampMillisecondType>();
             Ok::<_, String>(values.ok_or_else(|| invalid_column(name))?.values().to_vec())
         };
-        self.series.extend(ids("series_id")?);
+        self.series.extend(ids("series_id")?.into_iter().zip(from as u32..));
         self.timeline.extend(ids("timeline_id")?);
         if batch.column_by_name("forms").is_some() {
             self.forms.extend(ids("forms")?);
         }
         self.min_ts.extend(times("min_ts")?);
         self.max_ts.extend(times("max_ts")?);
-        if !self.series[from.saturating_sub(1)..].is_sorted_by(|a, b| a < b) {
-            return Err("series_id is not strictly ascending".into());
+        let ascends = |series: &[(u32, u32)]| series.is_sorted_by(|a, b| a.0 < b.0);
+        if !ascends(&self.series[from.saturating_sub(1)..]) {
+            // Each stripe is sorted already, which the stable sort exploits.
+            self.series.sort();
+            // Histograms, which have no scale, are never striped.
+            if !ascends(&self.series) || batch.column_by_name("scale").is_none() {
+                return Err("series_id repeats or is out of order".into());
+            }
         }
         let Some(scale) = batch.column_by_name("scale") else { return Ok(()) };
         let scale = scale.as_primitive_opt::<Int8Type>().ok_or_else(|| invalid_column("scale"))?;
@@ -96,16 +103,17 @@ impl RowDirectory {
         Ok(())
     }
 
-    /// Returns the rows that may have a sample in `range`, for the ascending series ids in `wanted`.
+    /// Returns the rows that may have a sample in `range`, for the ascending series ids in `wanted`, in that order.
     pub(crate) fn hits(&self, wanted: &[u32], range: TimeRange) -> Vec<RowHit> {
         let mut hits = Vec::new();
-        let (Some(first), Some(last)) = (self.series.first(), self.series.last()) else { return hits };
+        let (Some((first, _)), Some((last, _))) = (self.series.first(), self.series.last()) else { return hits };
         let from = wanted.partition_point(|id| id < first);
-        let mut row = 0;
+        let mut position = 0;
         for (at, id) in wanted.iter().enumerate().skip(from).take_while(|(_, id)| *id <= last) {
-            row += self.series[row..].partition_point(|s| s < id);
+            position += self.series[position..].partition_point(|(series, _)| series < id);
+            let row = self.series[position].1 as usize;
             let span = TimeRange::new(self.min_ts[row], self.max_ts[row]);
-            if self.series[row] == *id && range.overlaps(&span) {
+            if self.series[position].0 == *id && range.overlaps(&span) {
                 let decimal = self.decimal.get(row).copied().flatten();
                 let (timeline, forms) = (self.timeline[row], self.forms.get(row).copied().unwrap_or(0));
                 hits.push(RowHit { row: row as u32, series_index: at, timeline, forms, span, decimal });
@@ -115,8 +123,8 @@ impl RowDirectory {
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        4 * (self.series.capacity() + self.timeline.capacity() + self.forms.capacity())
-            + 8 * (self.min_ts.capacity() + self.max_ts.capacity())
+        4 * (self.timeline.capacity() + self.forms.capacity())
+            + 8 * (self.series.capacity() + self.min_ts.capacity() + self.max_ts.capacity())
             + size_of::<Option<Decimal>>() * self.decimal.capacity()
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use arrow_array::builder::{BooleanBuilder, Float64Builder, Int8Builder, Int32Builder};
 use arrow_array::cast::AsArray;
-use arrow_array::types::{Float64Type, Int8Type, Int32Type, TimestampMillisecondType};
+use arrow_array::types::{Float64Type, Int8Type, Int32Type};
 use arrow_array::{
     Array, ArrayRef, Int32Array, ListArray, RecordBatch, StringArray, StructArray, TimestampMillisecondArray,
 };
@@ -133,17 +133,6 @@ pub(crate) fn decode(batch: &RecordBatch) -> std::result::Result<Vec<Vec<Arc<His
     let offsets = lists.value_offsets();
     let rows = offsets.windows(2).map(|w| (w[0] as usize..w[1] as usize).map(|i| reader.histogram(i)).collect());
     rows.collect()
-}
-
-/// Decodes the start timestamps of a batch, one list per row. 0 marks a sample without one; a row without any is empty.
-pub(crate) fn decode_created(batch: &RecordBatch) -> std::result::Result<Vec<Vec<i64>>, String> {
-    let lists =
-        batch.column_by_name("created").and_then(|c| c.as_list_opt::<i32>()).ok_or("missing list column created")?;
-    let values =
-        lists.values().as_primitive_opt::<TimestampMillisecondType>().ok_or("column created has no timestamps")?;
-    let offsets = lists.value_offsets();
-    let start = |i: usize| if values.is_null(i) { 0 } else { values.value(i) };
-    Ok(offsets.windows(2).map(|w| (w[0] as usize..w[1] as usize).map(start).collect()).collect())
 }
 
 /// The columns of the histogram struct.

@@ -123,6 +123,19 @@ impl HourRows {
         self.forms.push(forms);
     }
 
+    /// Orders the rows by stripe, once all are added. `hash_of` maps a series id to its series hash.
+    pub(super) fn stripe(&mut self, hash_of: impl Fn(u32) -> u64) {
+        let order = self.rows.stripe_order(hash_of);
+        for field in Field::ALL {
+            let len = |i: usize, form: Form| if field.form_in(self.forms[i] as u32) == form { self.rows.len[i] } else { 0 };
+            order.apply_to_lists(&mut self.integers[field as usize], |i| len(i, Form::Decimals));
+            order.apply_to_lists(&mut self.doubles[field as usize], |i| len(i, Form::Doubles));
+        }
+        order.apply(&mut self.decimals);
+        order.apply(&mut self.forms);
+        self.rows.reorder(&order);
+    }
+
     /// Writes the rows as one row group.
     pub(super) fn write(&self, file: &mut File, block: &ByteArray) -> Result<()> {
         let mut group = file.next_row_group()?;
@@ -137,7 +150,7 @@ impl HourRows {
         Ok(())
     }
 
-    /// Writes one list column. A page ends after every [`PAGE_ROWS`] rows, unless it holds only nulls.
+    /// Writes one list column. A page ends after [`PAGE_ROWS`] rows or with its stripe, unless it holds only nulls.
     fn write_lists<T: DataType>(
         &self,
         group: &mut RowGroup<'_>,
@@ -145,9 +158,12 @@ impl HourRows {
         values: &[T::T],
     ) -> Result<()> {
         let mut column = encoding::next_column(group)?;
-        let (mut levels, mut from, mut to) = (Levels::default(), 0, 0);
+        let (mut levels, mut from, mut to, mut stripe_start) = (Levels::default(), 0, 0, 0);
         for (row, (forms, len)) in self.forms.iter().zip(&self.rows.len).enumerate() {
-            if row % PAGE_ROWS == 0 && to > from {
+            if !self.rows.is_same_stripe(stripe_start, row) {
+                stripe_start = row;
+            }
+            if (row - stripe_start) % PAGE_ROWS == 0 && to > from {
                 column.typed::<T>().write_batch(&values[from..to], Some(&levels.def), Some(&levels.rep))?;
                 levels.clear();
                 from = to;

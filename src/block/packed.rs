@@ -48,7 +48,7 @@ impl PackedFile {
 
     fn heap_bytes(&self) -> usize {
         let timelines: usize = self.timelines.values().map(TimelineView::heap_bytes).sum();
-        self.bytes.heap_bytes() + timelines + self.plans.iter().map(|p| size_of_val(p.hits())).sum::<usize>()
+        self.bytes.heap_bytes() + timelines + self.plans.iter().map(|p| p.heap_bytes(&self.rows.file)).sum::<usize>()
     }
 }
 

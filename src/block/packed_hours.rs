@@ -1,6 +1,6 @@
 //! Reads hourly summaries, which stay encoded until they are consumed.
 //!
-//! *Terms:* a *hit* is a selected row of the hours file, and a *batch* is the hits of one page, which are decoded
+//! *Terms:* a *hit* is a selected row of the hours file, and a *batch* is up to a page's worth of hits, decoded
 //! together. An *hour timeline* holds the first timestamp, last timestamp and sample count of each hour; series can
 //! share one. A row stores each field in one of three *forms*: as decimals, as doubles, or not at all, because it is
 //! *implied* by the first value, last value and count. The field `lost` sums the values before counter resets.
@@ -20,6 +20,7 @@ use super::Result;
 use super::directory::RowHit;
 use super::fetch::{OpenFile, RowSet};
 use super::hours::{Field, Form, PAGE_ROWS};
+use super::open_pages::SelectedRows;
 use super::pages::{ListColumn, ListKind, RowValues};
 use super::reader::BlockReader;
 use super::rows_file::RowsFile;
@@ -52,6 +53,8 @@ struct HourTimeline {
 struct Batch {
     /// The Parquet row group.
     group: usize,
+    /// The selected rows of the whole row group, for each of [`lists`].
+    lists: Arc<[SelectedRows]>,
     /// A range of `FetchedHours::hits`.
     hits: Range<usize>,
     /// The decoded rows that are not yet consumed, each with its stored lists back to back.
@@ -147,15 +150,18 @@ impl BlockReader {
         let (mut hits, mut batches, mut byte_ranges) = (Vec::new(), Vec::new(), Vec::new());
         for group in groups {
             let in_group = rows.directory(group).map(|d| d.hits(wanted, selection.samples.range)).unwrap_or_default();
-            for (field, form) in lists(&fields) {
-                let with_list: Vec<u32> =
-                    in_group.iter().filter(|hit| field.form_in(hit.forms) == form).map(|hit| hit.row).collect();
-                if !with_list.is_empty() {
-                    rows.file.ranges(group, &[column_name(field, form)], &RowSet::Some(with_list), &mut byte_ranges)?;
-                }
+            let select = |(field, form): (Field, Form)| {
+                let with_list = in_group.iter().filter(|hit| field.form_in(hit.forms) == form);
+                SelectedRows::new(with_list.map(|hit| hit.row).collect())
+            };
+            let selected: Arc<[SelectedRows]> = lists(&fields).map(select).collect();
+            for ((field, form), list) in lists(&fields).zip(selected.iter()).filter(|(_, list)| !list.is_empty()) {
+                rows.file.ranges(group, &[column_name(field, form)], &list.row_set(), &mut byte_ranges)?;
+                admit(list.heap_bytes(|| list_column(&rows.file, group, field, form).map_or(0, |c| c.page_bytes())))?;
             }
-            for page in in_group.chunk_by(|a, b| a.row as usize / PAGE_ROWS == b.row as usize / PAGE_ROWS) {
-                batches.push(Batch { group, hits: hits.len()..hits.len() + page.len(), decoded: Mutex::default() });
+            for page in split_into_batches(&in_group) {
+                let (range, lists) = (hits.len()..hits.len() + page.len(), Arc::clone(&selected));
+                batches.push(Batch { group, lists, hits: range, decoded: Mutex::default() });
                 hits.extend_from_slice(page);
             }
         }
@@ -239,6 +245,19 @@ fn column_name(field: Field, form: Form) -> &'static str {
     HOUR_COLUMNS[field as usize][usize::from(form == Form::Doubles)]
 }
 
+fn list_column(file: &OpenFile, group: usize, field: Field, form: Form) -> std::result::Result<ListColumn, String> {
+    let kind = if form == Form::Doubles { ListKind::Doubles } else { ListKind::Decimals };
+    ListColumn::named(file, group, column_name(field, form), kind)
+}
+
+/// Divides the hits of a row group into batches: by page, unless stripes have put adjacent series on different pages.
+fn split_into_batches(hits: &[RowHit]) -> Vec<&[RowHit]> {
+    match hits.is_sorted_by_key(|hit| hit.row) {
+        true => hits.chunk_by(|a, b| a.row as usize / PAGE_ROWS == b.row as usize / PAGE_ROWS).collect(),
+        false => hits.chunks(PAGE_ROWS).collect(),
+    }
+}
+
 impl FetchedHours {
     fn decode(&self, batch: &Batch) -> std::result::Result<Vec<Vec<f64>>, String> {
         let hits = &self.hits[batch.hits.clone()];
@@ -246,15 +265,14 @@ impl FetchedHours {
         let timelines = timelines.ok_or("rows refer to missing timelines")?;
         let mut rows: Vec<Vec<f64>> =
             timelines.iter().map(|timeline| Vec::with_capacity(timeline.hours.len() * self.fields.len())).collect();
-        for (field, form) in lists(&self.fields) {
+        for ((field, form), selected) in lists(&self.fields).zip(batch.lists.iter()) {
             let with_list = (0..hits.len()).filter(|i| field.form_in(hits[*i].forms) == form);
             let (indexes, numbers): (Vec<usize>, Vec<u32>) = with_list.map(|i| (i, hits[i].row)).unzip();
             if indexes.is_empty() {
                 continue;
             }
-            let kind = if form == Form::Doubles { ListKind::Doubles } else { ListKind::Decimals };
-            let column = ListColumn::named(&self.rows.file, batch.group, column_name(field, form), kind)?;
-            column.read(&self.bytes, &numbers, |n, row| {
+            let column = list_column(&self.rows.file, batch.group, field, form)?;
+            selected.read(&column, &self.bytes, &numbers, |n, row| {
                 let i = indexes[n];
                 gather(row, &hits[i], timelines[i], &mut rows[i])
             })?;

@@ -9,6 +9,7 @@
 //! creates a codec per call, levels and offsets per element, and two copies of each value.
 
 use std::cell::RefCell;
+use std::ops::Range;
 
 use parquet::basic::Compression;
 use parquet::file::metadata::page_index::RowGroupPageIndex;
@@ -50,19 +51,22 @@ pub(super) enum ListKind {
     Decimals,
     /// The `value_f` column: sample values as doubles.
     Doubles,
+    /// The `created` column: start timestamps.
+    Starts,
     /// The `ts` column.
     Timestamps,
 }
 
 impl ListKind {
     pub(super) fn from_name(name: &str) -> Option<Self> {
-        [Self::Decimals, Self::Doubles, Self::Timestamps].into_iter().find(|kind| kind.name() == name)
+        [Self::Decimals, Self::Doubles, Self::Starts, Self::Timestamps].into_iter().find(|kind| kind.name() == name)
     }
 
     fn name(self) -> &'static str {
         match self {
             Self::Decimals => "value_i",
             Self::Doubles => "value_f",
+            Self::Starts => "created",
             Self::Timestamps => "ts",
         }
     }
@@ -81,26 +85,54 @@ pub(super) struct RowValues<'a, 'p> {
     values: &'a mut PageValues<'p>,
     /// Number of non-null values not yet consumed.
     left: usize,
-    /// Number of elements, including nulls.
+    /// Number of elements, including nulls; 0 if the list is null.
     pub(super) len: usize,
     /// Ascending ranges of null elements.
-    pub(super) nulls: &'a [std::ops::Range<usize>],
+    pub(super) nulls: &'a [Range<usize>],
 }
 
 /// The values of a page.
+#[derive(Clone)]
 enum PageValues<'p> {
     Integers(DeltaReader<'p>),
     Doubles(&'p [u8]),
+}
+
+impl PageValues<'_> {
+    fn skip(&mut self, n: usize) -> Result<(), String> {
+        match self {
+            Self::Integers(reader) => reader.skip(n),
+            Self::Doubles(bytes) => take_double_bytes(bytes, n).map(drop),
+        }
+    }
+
+    fn suspend(self) -> Bookmark {
+        match self {
+            Self::Integers(reader) => Bookmark { unread_bytes: reader.unread_bytes(), reader: Some(reader.with_unread(&[])) },
+            Self::Doubles(bytes) => Bookmark { unread_bytes: bytes.len(), reader: None },
+        }
+    }
+}
+
+/// A position in the values of a page that does not borrow the page.
+struct Bookmark {
+    unread_bytes: usize,
+    /// `None` for doubles.
+    reader: Option<DeltaReader<'static>>,
+}
+
+impl Bookmark {
+    fn resume(self, page: &[u8]) -> PageValues<'_> {
+        let unread = &page[page.len() - self.unread_bytes..];
+        self.reader.map_or(PageValues::Doubles(unread), |reader| PageValues::Integers(reader.with_unread(unread)))
+    }
 }
 
 impl RowValues<'_, '_> {
     /// Skips `n` non-null values.
     pub(super) fn skip(&mut self, n: usize) -> Result<(), String> {
         self.consume(n)?;
-        match self.values {
-            PageValues::Integers(reader) => reader.skip(n),
-            PageValues::Doubles(bytes) => take_double_bytes(bytes, n).map(drop),
-        }
+        self.values.skip(n)
     }
 
     pub(super) fn skip_rest(&mut self) -> Result<(), String> {
@@ -179,6 +211,7 @@ pub(super) struct ListColumn {
     at: usize,
     rows: u32,
     compressed: bool,
+    uncompressed_bytes: usize,
 }
 
 impl ListColumn {
@@ -201,7 +234,26 @@ impl ListColumn {
             other => return Err(format!("column {name} is compressed with {other}")),
         };
         let rows = u32::try_from(file.rows(group)).unwrap_or(u32::MAX);
-        Ok(Self { name, kind, index, at, rows, compressed })
+        let uncompressed_bytes = chunk.uncompressed_size().clamp(0, i64::from(u32::MAX)) as usize;
+        Ok(Self { name, kind, index, at, rows, compressed, uncompressed_bytes })
+    }
+
+    fn pages(&self) -> &[PageLocation] {
+        self.index.offset_index(self.at).map_or(&[][..], |index| index.page_locations())
+    }
+
+    /// The average size of a decompressed page.
+    pub(super) fn page_bytes(&self) -> usize {
+        self.uncompressed_bytes / self.pages().len().max(1)
+    }
+
+    /// The page that holds `row`, and all its rows.
+    pub(super) fn page_of(&self, row: u32) -> Result<(&PageLocation, Range<u32>), String> {
+        let (pages, first_row) = (self.pages(), |page: &PageLocation| u32::try_from(page.first_row_index).ok());
+        let next = pages.partition_point(|page| page.first_row_index <= i64::from(row));
+        let end = pages.get(next).map_or(Some(self.rows), first_row);
+        let found = pages[..next].last().and_then(|page| Some((page, first_row(page)?..end?)));
+        found.filter(|(_, rows)| rows.contains(&row)).ok_or_else(|| format!("row {row} of {} is in no page", self.name))
     }
 
     /// Calls `each` for every row in `wanted` (ascending), with the row's index in `wanted`.
@@ -211,62 +263,140 @@ impl ListColumn {
         wanted: &[u32],
         mut each: impl FnMut(usize, RowValues<'_, '_>) -> Result<(), String>,
     ) -> Result<(), String> {
-        let pages = self.index.offset_index(self.at).map_or(&[][..], |index| index.page_locations());
-        SCRATCH.with_borrow_mut(|scratch| {
-            let mut at = 0;
-            while at < wanted.len() {
-                let page = pages.partition_point(|p| p.first_row_index <= i64::from(wanted[at])).checked_sub(1);
-                let page = page.ok_or_else(|| format!("row {} of {} is in no page", wanted[at], self.name))?;
-                let end = pages.get(page + 1).map_or(i64::from(self.rows), |next| next.first_row_index);
-                let rows_in_page = wanted[at..].partition_point(|row| i64::from(*row) < end);
-                if rows_in_page == 0 {
-                    return Err(format!("row {} of {} is in no page", wanted[at], self.name));
+        let mut at = 0;
+        while let Some(first) = wanted.get(at) {
+            self.with_page(bytes, *first, |_, mut rows, mut values| {
+                while let Some(row) = wanted.get(at).filter(|row| rows.unread.contains(*row)) {
+                    let RowExtent { gap, len, values: left } = rows.advance_to(*row)?;
+                    values.skip(gap)?;
+                    each(at, RowValues { values: &mut values, left, len, nulls: &rows.levels.nulls })?;
+                    at += 1;
                 }
-                let location = &pages[page];
-                let page_error =
-                    |reason: String| format!("column {}, page at {}: {reason}", self.name, location.offset);
-                let header = scratch.load(bytes, location, self.compressed).map_err(page_error)?;
-                let first = u32::try_from(location.first_row_index).map_err(|e| page_error(e.to_string()))?;
-                let rows = wanted[at..at + rows_in_page].iter().map(|row| row - first);
-                self.read_page(&scratch.page, header, rows, |i, row| each(at + i, row)).map_err(page_error)?;
-                at += rows_in_page;
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Decompresses the page that holds all of `wanted` (ascending), to read these rows later.
+    pub(super) fn open(&self, bytes: &SparseFile, wanted: &[u32]) -> Result<OpenPage, String> {
+        let first = wanted.first().ok_or("BUG: a page is opened for no rows")?;
+        self.with_page(bytes, *first, |page, mut page_rows, values| {
+            let mut rows = Vec::with_capacity(wanted.len());
+            for row in wanted {
+                let extent = page_rows.advance_to(*row)?;
+                rows.push(OpenRow { row: *row, extent, nulls: page_rows.levels.nulls.clone(), bookmark: None });
             }
-            scratch.page.shrink_to(MAX_RETAINED_BYTES);
-            Ok(())
+            rows[0].bookmark = Some(values.suspend());
+            Ok(OpenPage { page: page.to_vec(), furthest: 0, unread: rows.len(), rows })
         })
     }
 
-    fn read_page(
+    /// Decompresses the page that holds `row`, and passes it to `read` with cursors over its rows and values.
+    fn with_page<T>(
         &self,
-        page: &[u8],
-        header: PageHeader,
-        wanted: impl Iterator<Item = u32>,
-        mut each: impl FnMut(usize, RowValues<'_, '_>) -> Result<(), String>,
-    ) -> Result<(), String> {
-        if header.encodings != Some([self.kind.encoding(), RLE, RLE]) {
-            return Err(format!("not a list page (encodings {:?})", header.encodings));
-        }
-        let (mut rows, bytes) = ListRows::new(page, header.values as usize, self.kind.shape())?;
-        let mut values = match self.kind {
-            ListKind::Doubles => PageValues::Doubles(bytes),
-            ListKind::Decimals | ListKind::Timestamps => PageValues::Integers(DeltaReader::new(bytes)?),
-        };
-        let mut row = 0;
-        for (i, wanted) in wanted.enumerate() {
-            // Skip the values of unselected rows, which precede those of the selected row.
-            while row < wanted {
-                if let ListRow::List { values: left, .. } = rows.next()? {
-                    RowValues { values: &mut values, left, len: left, nulls: &[] }.skip(left)?;
-                }
-                row += 1;
+        bytes: &SparseFile,
+        row: u32,
+        read: impl FnOnce(&[u8], PageRows<'_>, PageValues<'_>) -> Result<T, String>,
+    ) -> Result<T, String> {
+        let (location, unread) = self.page_of(row)?;
+        let result = SCRATCH.with_borrow_mut(|scratch| {
+            let header = scratch.load(bytes, location, self.compressed)?;
+            if header.encodings != Some([self.kind.encoding(), RLE, RLE]) {
+                return Err(format!("not a list page (encodings {:?})", header.encodings));
             }
-            let ListRow::List { len, values: left } = rows.next()? else {
-                return Err(format!("row {wanted} of the page is null"));
+            let (levels, bytes) = ListRows::new(&scratch.page, header.values as usize, self.kind.shape())?;
+            let values = match self.kind {
+                ListKind::Doubles => PageValues::Doubles(bytes),
+                _ => PageValues::Integers(DeltaReader::new(bytes)?),
             };
-            row += 1;
-            each(i, RowValues { values: &mut values, left, len, nulls: &rows.nulls })?;
+            let result = read(&scratch.page, PageRows { levels, unread }, values);
+            scratch.page.shrink_to(MAX_RETAINED_BYTES);
+            result
+        });
+        result.map_err(|reason| format!("column {}, page at {}: {reason}", self.name, location.offset))
+    }
+}
+
+/// A cursor over the rows of a page, numbered within the row group.
+struct PageRows<'p> {
+    levels: ListRows<'p>,
+    unread: Range<u32>,
+}
+
+/// Where the values of a selected row lie.
+#[derive(Clone, Copy, Default)]
+struct RowExtent {
+    /// Number of values between the previous selected row and this one.
+    gap: usize,
+    /// Number of elements, including nulls.
+    len: usize,
+    values: usize,
+}
+
+impl PageRows<'_> {
+    fn advance_to(&mut self, row: u32) -> Result<RowExtent, String> {
+        let mut extent = RowExtent::default();
+        while self.unread.start <= row {
+            extent.gap += extent.values;
+            (extent.len, extent.values) = match self.levels.next()? {
+                ListRow::Null => (0, 0),
+                ListRow::List { len, values } => (len, values),
+            };
+            self.unread.start += 1;
         }
-        Ok(())
+        Ok(extent)
+    }
+}
+
+/// A decompressed page, whose selected rows can be taken once each, in any order.
+pub(super) struct OpenPage {
+    page: Vec<u8>,
+    rows: Vec<OpenRow>,
+    /// Index of the last of `rows` that has been given a bookmark.
+    furthest: usize,
+    unread: usize,
+}
+
+struct OpenRow {
+    row: u32,
+    extent: RowExtent,
+    nulls: Vec<Range<usize>>,
+    /// The start of the gap before the row, from when it is known until the row is taken. An integer is stored as the
+    /// difference from its predecessor, so only decoding the earlier rows finds it.
+    bookmark: Option<Bookmark>,
+}
+
+impl OpenPage {
+    /// Passes a row to `read`, which must consume it. Returns `false` if the page does not have the row any more.
+    pub(super) fn take(
+        &mut self,
+        row: u32,
+        read: impl FnOnce(RowValues<'_, '_>) -> Result<(), String>,
+    ) -> Result<bool, String> {
+        let Ok(at) = self.rows.binary_search_by_key(&row, |open| open.row) else { return Ok(false) };
+        let from = at.min(self.furthest);
+        let Some(bookmark) = self.rows[from].bookmark.take() else { return Ok(false) };
+        let mut values = bookmark.resume(&self.page);
+        for passed in &mut self.rows[from..at] {
+            passed.bookmark = Some(values.clone().suspend());
+            values.skip(passed.extent.gap + passed.extent.values)?;
+        }
+        let OpenRow { extent, nulls, .. } = &self.rows[at];
+        values.skip(extent.gap)?;
+        read(RowValues { values: &mut values, left: extent.values, len: extent.len, nulls })?;
+        if at >= self.furthest {
+            self.furthest = at + 1;
+            if let Some(next) = self.rows.get_mut(at + 1) {
+                next.bookmark = Some(values.suspend());
+            }
+        }
+        self.unread -= 1;
+        Ok(true)
+    }
+
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.unread == 0
     }
 }
 

@@ -19,6 +19,7 @@ use smallvec::SmallVec;
 
 use super::directory::RowHit;
 use super::fetch::{OpenFile, RowSet};
+use super::open_pages::SelectedRows;
 use super::pages::{ListColumn, ListKind, RowValues};
 use super::schema::FileKind;
 use super::sparse::SparseFile;
@@ -77,10 +78,16 @@ impl DecodedSamples {
 /// The rows and columns to read from one row group.
 pub(crate) struct RowGroupPlan {
     group: usize,
-    /// Sorted by row, and therefore by index among the selected series.
+    /// Sorted by index among the selected series.
     hits: Vec<RowHit>,
-    /// The columns to read, each with the ascending indexes of the hits that have data in it.
-    columns: Vec<(&'static str, Vec<usize>)>,
+    columns: Vec<ColumnPlan>,
+}
+
+struct ColumnPlan {
+    name: &'static str,
+    /// The ascending indexes of the hits that have data in the column.
+    hits: Vec<usize>,
+    rows: SelectedRows,
 }
 
 /// Output buffers for a contiguous range of the selected series.
@@ -113,6 +120,11 @@ impl RowGroupPlan {
             columns.push(("created", hit_indexes(&|_| true)));
         }
         columns.retain(|(_, hits)| !hits.is_empty());
+        let plan = |(name, indexes): (&'static str, Vec<usize>)| {
+            let rows = SelectedRows::new(indexes.iter().map(|i| hits[*i].row).collect());
+            ColumnPlan { name, hits: indexes, rows }
+        };
+        let columns = columns.into_iter().map(plan).collect();
         Self { group, hits, columns }
     }
 
@@ -123,17 +135,20 @@ impl RowGroupPlan {
     /// Returns the hits that have data in the plan's first column, each with the number of its page in that column.
     pub(crate) fn pages<'a>(&'a self, file: &'a OpenFile) -> impl Iterator<Item = (&'a RowHit, usize)> {
         let first = self.columns.first();
-        let pages = first.map(|(name, _)| file.page_starts(self.group, name)).unwrap_or_default();
-        let hits = first.into_iter().flat_map(|(_, hits)| hits).map(|i| &self.hits[*i]);
+        let pages = first.map(|column| file.page_starts(self.group, column.name)).unwrap_or_default();
+        let hits = first.into_iter().flat_map(|column| &column.hits).map(|i| &self.hits[*i]);
         hits.map(move |hit| (hit, pages.partition_point(|start| *start <= i64::from(hit.row))))
     }
 
-    fn rows(&self, hits: &[usize]) -> RowSet {
-        RowSet::Some(hits.iter().map(|i| self.hits[*i].row).collect())
+    /// Heap bytes held while the hits are decoded in block order.
+    pub(crate) fn heap_bytes(&self, file: &OpenFile) -> usize {
+        let page_bytes = |name: &str| Some(ListColumn::new(file, self.group, ListKind::from_name(name)?).ok()?.page_bytes());
+        let columns = self.columns.iter().map(|c| c.rows.heap_bytes(|| page_bytes(c.name).unwrap_or(0)));
+        size_of_val(self.hits()) + columns.sum::<usize>()
     }
 
     pub(crate) fn ranges(&self, file: &OpenFile, byte_ranges: &mut Vec<Range<u64>>) -> Result<()> {
-        self.columns.iter().try_for_each(|(name, hits)| file.ranges(self.group, &[name], &self.rows(hits), byte_ranges))
+        self.columns.iter().try_for_each(|c| file.ranges(self.group, &[c.name], &c.rows.row_set(), byte_ranges))
     }
 
     /// Decodes the hits that belong to the series in `target`.
@@ -151,52 +166,34 @@ impl RowGroupPlan {
         let timelines = timelines.ok_or_else(|| file.corrupt("rows refer to missing timelines"))?;
         // The offset of each hit's first sample in its series, needed for start timestamps, which are decoded last.
         let sample_offsets: Vec<usize> = self.hits[from..to].iter().map(|h| target.samples_mut(h).len()).collect();
-        for (name, hits) in &self.columns {
+        for ColumnPlan { name, hits, rows } in &self.columns {
             let hits = &hits[hits.partition_point(|i| *i < from)..hits.partition_point(|i| *i < to)];
             if hits.is_empty() {
                 continue;
             }
-            if let Some(kind) = ListKind::from_name(name) {
-                self.decode_values(file, kind, hits, bytes, |hit| timelines[hit - from], target)?;
+            let wanted: Vec<u32> = hits.iter().map(|i| self.hits[*i].row).collect();
+            let Some(kind) = ListKind::from_name(name) else {
+                let mut next = hits.iter();
+                file.decode(bytes, self.group, &[name], &RowSet::Some(wanted), |batch| {
+                    histograms::decode(batch)?.iter().zip(next.by_ref()).try_for_each(|(row, i)| {
+                        push_histograms(timelines[*i - from], row, &mut target.samples_mut(&self.hits[*i]).columns)
+                    })
+                })?;
                 continue;
-            }
-            let mut next = hits.iter();
-            file.decode(bytes, self.group, &[name], &self.rows(hits), |batch| {
-                let rows: Vec<usize> = next.by_ref().take(batch.num_rows()).copied().collect();
-                let rows = rows.iter().map(|i| (&self.hits[*i], timelines[*i - from], sample_offsets[*i - from]));
-                if *name == "histogram" {
-                    for ((hit, timeline, _), row) in rows.zip(histograms::decode(batch)?) {
-                        push_histograms(timeline, &row, &mut target.samples_mut(hit).columns)?;
+            };
+            let read = |column: ListColumn| {
+                rows.read(&column, bytes, &wanted, |n, row| {
+                    let (hit, at) = (&self.hits[hits[n]], hits[n] - from);
+                    let samples = target.samples_mut(hit);
+                    match kind {
+                        ListKind::Starts => push_starts(timelines[at], row, sample_offsets[at], &mut samples.columns),
+                        _ => push_values(row, timelines[at], hit.decimal, samples),
                     }
-                } else {
-                    for ((hit, timeline, sample_offset), starts) in rows.zip(histograms::decode_created(batch)?) {
-                        push_starts(timeline, &starts, sample_offset, &mut target.samples_mut(hit).columns)?;
-                    }
-                }
-                Ok(())
-            })?;
+                })
+            };
+            ListColumn::new(file, self.group, kind).and_then(read).map_err(|reason| file.corrupt(reason))?;
         }
         Ok(())
-    }
-
-    /// Decodes one value column for the hits at the indexes in `hits`.
-    fn decode_values<'l>(
-        &self,
-        file: &OpenFile,
-        kind: ListKind,
-        hits: &[usize],
-        bytes: &SparseFile,
-        timeline: impl Fn(usize) -> &'l TimelineView,
-        target: &mut DecodeTarget,
-    ) -> Result<()> {
-        let wanted: Vec<u32> = hits.iter().map(|i| self.hits[*i].row).collect();
-        let read = |column: ListColumn| {
-            column.read(bytes, &wanted, |i, row| {
-                let hit = &self.hits[hits[i]];
-                push_values(row, timeline(hits[i]), hit.decimal, target.samples_mut(hit))
-            })
-        };
-        ListColumn::new(file, self.group, kind).and_then(read).map_err(|reason| file.corrupt(reason))
     }
 }
 
@@ -282,16 +279,23 @@ fn push_histograms(
 
 fn push_starts(
     timeline: &TimelineView,
-    starts: &[i64],
+    mut row: RowValues<'_, '_>,
     sample_offset: usize,
     out: &mut Columns,
 ) -> std::result::Result<(), String> {
-    if starts.is_empty() || timeline.timestamps.is_empty() {
-        return Ok(());
+    if row.len == 0 || timeline.timestamps.is_empty() {
+        return row.skip_rest();
     }
-    if starts.len() != timeline.len || out.values.len() != sample_offset + timeline.timestamps.len() {
-        return Err(format!("a row has {} start timestamps for {} timestamps", starts.len(), timeline.len));
+    if row.len != timeline.len || out.values.len() != sample_offset + timeline.timestamps.len() {
+        return Err(format!("a row has {} start timestamps for {} timestamps", row.len, timeline.len));
     }
+    // A sample without a start timestamp has a null in the row, and 0 in `out`.
+    let (mut stored, mut starts) = (row.integers()?.into_iter(), Vec::with_capacity(row.len));
+    for nulls in row.nulls {
+        starts.extend(stored.by_ref().take(nulls.start - starts.len()));
+        starts.resize(nulls.end, 0);
+    }
+    starts.extend(stored);
     out.starts.resize(sample_offset, 0);
     timeline.runs.iter().for_each(|run| out.starts.extend_from_slice(&starts[run.clone()]));
     Ok(())

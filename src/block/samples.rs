@@ -74,6 +74,20 @@ impl SampleRows {
         }
     }
 
+    /// Orders the rows by stripe, once all are added. `hash_of` maps a series id to its series hash.
+    pub(super) fn stripe(&mut self, hash_of: impl Fn(u32) -> u64) {
+        let order = self.rows.stripe_order(hash_of);
+        let live = |i: usize| self.rows.len[i] - self.stale_counts[i];
+        order.apply_to_lists(&mut self.integers, |i| if self.decimal[i].is_some() { live(i) } else { 0 });
+        order.apply_to_lists(&mut self.doubles, |i| if self.decimal[i].is_none() { live(i) } else { 0 });
+        order.apply_to_lists(&mut self.stale, |i| self.stale_counts[i]);
+        order.apply_to_lists(&mut self.created, |i| if self.has_created[i] { self.rows.len[i] } else { 0 });
+        order.apply(&mut self.decimal);
+        order.apply(&mut self.stale_counts);
+        order.apply(&mut self.has_created);
+        self.rows.reorder(&order);
+    }
+
     /// Writes the rows as one row group.
     pub(crate) fn write(&self, file: &mut File, block: &ByteArray, page_rows: usize) -> Result<()> {
         let mut group = file.next_row_group()?;
@@ -96,7 +110,7 @@ impl SampleRows {
     ) -> Result<()> {
         let mut column = encoding::next_column(group)?;
         let mut levels = Levels::default();
-        let (mut rows_in_page, mut from, mut to, mut stale_at) = (0, 0, 0, 0);
+        let (mut page, mut from, mut to, mut stale_at) = (Vec::new(), 0, 0, 0);
         for i in 0..self.rows.len() {
             let stale = &self.stale[stale_at..stale_at + self.stale_counts[i] as usize];
             stale_at += stale.len();
@@ -104,10 +118,11 @@ impl SampleRows {
                 levels.push_null();
                 continue;
             }
-            if rows_in_page > 0 && self.rows.starts_page(i, rows_in_page, page_rows) {
+            if self.rows.starts_page(i, &page, page_rows) {
                 column.typed::<T>().write_batch(&values[from..to], Some(&levels.def), Some(&levels.rep))?;
                 levels.clear();
-                (rows_in_page, from) = (0, to);
+                page.clear();
+                from = to;
             }
             let len = self.rows.len[i] as usize;
             let at = levels.push_list(len, VALUE);
@@ -115,7 +130,7 @@ impl SampleRows {
                 levels.def[at + *s as usize] = NULL_ELEMENT;
             }
             to += len - stale.len();
-            rows_in_page += 1;
+            page.push(i);
         }
         column.typed::<T>().write_batch(&values[from..to], Some(&levels.def), Some(&levels.rep))?;
         column.close()
@@ -142,17 +157,17 @@ fn write_created(
     let mut column = encoding::next_column(group)?;
     let mut levels = Levels::default();
     let mut values = Vec::new();
-    let (mut rows_in_page, mut from) = (0, 0);
+    let (mut page, mut from) = (Vec::new(), 0);
     for i in 0..rows.len() {
         if !has_created[i] {
             levels.push_null();
             continue;
         }
-        if rows_in_page > 0 && rows.starts_page(i, rows_in_page, page_rows) {
+        if rows.starts_page(i, &page, page_rows) {
             column.typed::<Int64Type>().write_batch(&values, Some(&levels.def), Some(&levels.rep))?;
             levels.clear();
             values.clear();
-            rows_in_page = 0;
+            page.clear();
         }
         let starts = &created[from..from + rows.len[i] as usize];
         from += starts.len();
@@ -164,7 +179,7 @@ fn write_created(
                 values.push(*start);
             }
         }
-        rows_in_page += 1;
+        page.push(i);
     }
     column.typed::<Int64Type>().write_batch(&values, Some(&levels.def), Some(&levels.rep))?;
     column.close()

@@ -1,6 +1,7 @@
 //! The columns shared by sample and histogram rows, each of which covers one series in one time slice.
 //!
-//! *Invariants:* within a row group, `series_id` is strictly ascending and all rows belong to one slice.
+//! *Invariants:* all rows of a row group belong to one slice, and a series has at most one. No page holds the values
+//! of two stripes.
 //!
 //! *Not here:* the values (`samples`, `histograms`).
 
@@ -10,6 +11,7 @@ use parquet::data_type::{ByteArray, ByteArrayType, Int32Type, Int64Type};
 use parquet::errors::Result;
 
 use super::encoding::{self, RowGroup};
+use super::stripes::StripeOrder;
 use crate::model::TimeRange;
 
 /// Start of the slice that holds `t`.
@@ -40,6 +42,8 @@ pub(crate) struct SliceRows {
     pub(crate) metric: Vec<ByteArray>,
     /// Number of samples of each row.
     pub(crate) len: Vec<u32>,
+    /// The stripe of each row, which is not stored. Empty unless the rows are ordered by stripe.
+    stripes: Vec<Option<u8>>,
 }
 
 impl SliceRows {
@@ -69,9 +73,30 @@ impl SliceRows {
         self.series_id.len()
     }
 
-    /// Whether row `i` starts a new page: the current page is full, or at least a quarter full and the metric changes.
-    pub(crate) fn starts_page(&self, i: usize, rows_in_page: usize, page_rows: usize) -> bool {
-        rows_in_page >= page_rows || (rows_in_page >= page_rows.div_ceil(4) && self.metric[i] != self.metric[i - 1])
+    /// The order of the rows by stripe. `hash_of` maps a series id to its series hash.
+    pub(super) fn stripe_order(&self, hash_of: impl Fn(u32) -> u64) -> StripeOrder {
+        StripeOrder::new(&self.metric, |row| hash_of(self.series_id[row] as u32))
+    }
+
+    pub(super) fn reorder(&mut self, order: &StripeOrder) {
+        order.apply(&mut self.series_id);
+        order.apply(&mut self.min_ts);
+        order.apply(&mut self.max_ts);
+        order.apply(&mut self.timeline_id);
+        order.apply(&mut self.len);
+        self.stripes = order.stripes();
+    }
+
+    pub(super) fn is_same_stripe(&self, a: usize, b: usize) -> bool {
+        self.stripes.get(a) == self.stripes.get(b)
+    }
+
+    /// Whether row `i` starts a new page after one with the lists of the rows in `page`: that page is full, or of
+    /// another stripe, or at least a quarter full and the metric changes.
+    pub(crate) fn starts_page(&self, i: usize, page: &[usize], page_rows: usize) -> bool {
+        page.len() >= page_rows
+            || page.first().is_some_and(|first| !self.is_same_stripe(*first, i))
+            || (page.len() >= page_rows.div_ceil(4) && self.metric[i] != self.metric[i - 1])
     }
 
     /// Writes `block` and the scalars as the first six columns.

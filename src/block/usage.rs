@@ -69,6 +69,8 @@ impl BlockReader {
             let timelines = read_timelines(self.timelines.as_deref(), &rows.file, ids, &nothing).await?;
             let samples_of = |timeline| timelines.get(&timeline).map_or(0, |timeline| timeline.len as u64);
             hits.iter().for_each(|hit| usage[hit.series_index].samples += samples_of(hit.timeline));
+            let mut hits = hits;
+            hits.sort_unstable_by_key(|hit| hit.row);
             for (rows_of_page, bytes, has_decimals) in pages(rows, group, columns) {
                 let [from, to] = rows_of_page.map(|edge| hits.partition_point(|hit| i64::from(hit.row) < edge));
                 let in_page = || hits[from..to.max(from)].iter().filter(|hit| hit.decimal.is_some() == has_decimals);
