@@ -4,9 +4,7 @@
 //!
 //! *Not here:* comparing the spans with rollups (`query::expired`).
 
-use std::collections::HashMap;
-
-use super::timeline_view::read_timelines;
+use super::timeline_view::{TimelineView, read_timelines};
 use super::{BlockReader, Result};
 use crate::model::{Matcher, TimeRange};
 
@@ -27,9 +25,7 @@ impl BlockReader {
             for group in rows.load_overlapping(&wanted, range).await? {
                 let hits = rows.directory(group).map(|directory| directory.hits(&wanted, range)).unwrap_or_default();
                 let ids = hits.iter().map(|hit| hit.timeline).collect();
-                let timelines = read_timelines(self.timelines.as_deref(), &rows.file, ids, &range.into()).await?;
-                let spans: HashMap<_, _> =
-                    timelines.iter().map(|(id, view)| (*id, spans_of(&view.timestamps))).collect();
+                let spans = read_timelines(self.timelines.as_deref(), &rows.file, ids, &range.into(), spans_of).await?;
                 for hit in &hits {
                     let hash = self.index.hash(wanted[hit.series_index]);
                     found.extend(spans.get(&hit.timeline).into_iter().flatten().map(|span| (hash, *span)));
@@ -40,7 +36,7 @@ impl BlockReader {
     }
 }
 
-fn spans_of(timestamps: &[i64]) -> Vec<TimeRange> {
-    let runs = timestamps.chunk_by(|a, b| b.saturating_sub(*a) <= MAX_GAP_MS);
+fn spans_of(timeline: TimelineView) -> Vec<TimeRange> {
+    let runs = timeline.timestamps.chunk_by(|a, b| b.saturating_sub(*a) <= MAX_GAP_MS);
     runs.map(|run| TimeRange::new(run[0], run[run.len() - 1])).collect()
 }

@@ -29,7 +29,7 @@ pub(crate) fn encode(version: u64, selectors: &[String], range: TimeRange) -> Re
     ];
     let write = || -> std::result::Result<Vec<u8>, ParquetError> {
         let schema = Arc::new(deletes_schema());
-        let mut file = encoding::new_arrow_file(&schema, WriterProperties::default())?;
+        let mut file = encoding::new_arrow_file(Vec::new(), &schema, WriterProperties::default())?;
         file.write(&RecordBatch::try_new(schema, columns)?)?;
         file.into_inner()
     };

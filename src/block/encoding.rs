@@ -9,10 +9,10 @@
 //! The `parquet` crate ends a page after a `write_batch` that reaches the row limit. With a limit of one row and
 //! batches that are never split, each `write_batch` produces one page.
 
+use std::io::Write;
 use std::sync::Arc;
 
 use arrow_schema::Schema;
-use parquet::arrow::ArrowSchemaConverter;
 use parquet::arrow::ArrowWriter;
 use parquet::arrow::arrow_writer::ArrowWriterOptions;
 use parquet::basic::{Compression, Encoding, ZstdLevel};
@@ -23,35 +23,42 @@ use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterPrope
 use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter};
 use parquet::schema::types::ColumnPath;
 
-use super::schema::{FileKind, HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS, VERSION, VERSION_KEY};
+use super::checksums::SealingWriter;
+use super::schema::{FileKind, HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS, VERSION_KEY};
+use super::spool::Spool;
+use super::{StoredKind, Version, postings_writer};
 
 /// Large enough that the crate never splits a batch or ends a page because of its size.
 const UNLIMITED: usize = 1 << 30;
 
+/// Takes the bytes of a file.
+pub(crate) type Sink = SealingWriter<Spool>;
+
 /// A file being written with the low-level column writers.
-pub(crate) type File = SerializedFileWriter<Vec<u8>>;
+pub(crate) type File = SerializedFileWriter<Sink>;
+
+/// A file being written from Arrow record batches.
+pub(crate) type ArrowFile = ArrowWriter<Sink>;
 
 /// A row group being written.
-pub(crate) type RowGroup<'a> = SerializedRowGroupWriter<'a, Vec<u8>>;
-
-/// Creates a file whose row groups are written column by column.
-pub(crate) fn new_file(schema: &Schema, properties: WriterProperties) -> Result<File> {
-    let schema = ArrowSchemaConverter::new().convert(schema)?;
-    SerializedFileWriter::new(Vec::new(), schema.root_schema_ptr(), Arc::new(properties))
-}
+pub(crate) type RowGroup<'a> = SerializedRowGroupWriter<'a, Sink>;
 
 /// Creates a file that is written from Arrow record batches.
-pub(crate) fn new_arrow_file(schema: &Schema, properties: WriterProperties) -> Result<ArrowWriter<Vec<u8>>> {
+pub(crate) fn new_arrow_file<W: Write + Send>(
+    out: W,
+    schema: &Schema,
+    properties: WriterProperties,
+) -> Result<ArrowWriter<W>> {
     let options = ArrowWriterOptions::new().with_properties(properties).with_skip_arrow_metadata(true);
-    ArrowWriter::try_new_with_options(Vec::new(), Arc::new(schema.clone()), options)
+    ArrowWriter::try_new_with_options(out, Arc::new(schema.clone()), options)
 }
 
 /// Properties of a file of `kind` whose big columns are compressed at zstd `level`.
-pub(crate) fn properties(kind: FileKind, level: i32) -> Result<WriterProperties> {
+pub(crate) fn properties(kind: StoredKind, version: Version, level: i32) -> Result<WriterProperties> {
     let zstd = Compression::ZSTD(ZstdLevel::try_new(level)?);
     let base = WriterProperties::builder()
-        .set_created_by(format!("metrolith block {VERSION}"))
-        .set_key_value_metadata(Some(vec![KeyValue::new(VERSION_KEY.to_owned(), VERSION.to_owned())]))
+        .set_created_by(format!("metrolith block {}", version.as_str()))
+        .set_key_value_metadata(Some(vec![KeyValue::new(VERSION_KEY.to_owned(), version.as_str().to_owned())]))
         .set_compression(Compression::UNCOMPRESSED)
         .set_statistics_enabled(EnabledStatistics::Chunk)
         .set_max_row_group_row_count(None)
@@ -60,8 +67,13 @@ pub(crate) fn properties(kind: FileKind, level: i32) -> Result<WriterProperties>
         .set_data_page_size_limit(UNLIMITED)
         .set_dictionary_page_size_limit(UNLIMITED);
     let delta = |p: WriterPropertiesBuilder, column: &str| with_scalar_column(p, column, Encoding::DELTA_BINARY_PACKED);
+    let StoredKind::Data(kind) = kind else { return Ok(postings_writer::properties(base, zstd).build()) };
     let builder = match kind {
-        FileKind::Series => series_properties(base, zstd),
+        FileKind::Series if version == Version::V1 => series_properties(base, zstd),
+        // A column chunk has one page, and so needs no page index.
+        FileKind::Series => series_properties(base, zstd)
+            .set_statistics_enabled(EnabledStatistics::Chunk)
+            .set_offset_index_disabled(true),
         FileKind::Timelines => {
             let p = delta(base, "timeline_id");
             with_list_column(p, "ts.list.element", zstd, Encoding::DELTA_BINARY_PACKED)

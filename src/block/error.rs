@@ -23,8 +23,8 @@ pub enum Error {
     /// The writer received series or timestamps out of order, or invalid options.
     #[error("write block {block}: {reason}")]
     Input { block: String, reason: String },
-    /// The Parquet encoder failed.
-    #[error("encode block {block}")]
+    /// The Parquet encoder failed, or a temporary file.
+    #[error("encode block {block}: {source}")]
     Encode {
         block: String,
         #[source]

@@ -14,9 +14,9 @@ use arrow_array::{
 };
 use arrow_buffer::{NullBuffer, OffsetBuffer};
 use arrow_schema::{DataType, Field};
-use parquet::arrow::ArrowWriter;
 use parquet::errors::Result;
 
+use super::encoding::ArrowFile;
 use super::schema::{FileKind, file_schema, histogram_fields, span_fields, timestamp};
 use super::slices::SliceRows;
 use crate::model::{Histogram, ResetHint, Span};
@@ -43,7 +43,7 @@ impl HistogramRows {
     }
 
     /// Writes the rows as one row group.
-    pub(crate) fn write(&self, file: &mut ArrowWriter<Vec<u8>>, block: &str) -> Result<()> {
+    pub(crate) fn write(&self, file: &mut ArrowFile, block: &str) -> Result<()> {
         let rows = &self.rows;
         let times =
             |v: &[i64]| Arc::new(TimestampMillisecondArray::from_iter_values(v.iter().copied()).with_timezone("UTC"));

@@ -127,7 +127,8 @@ impl HourRows {
     pub(super) fn stripe(&mut self, hash_of: impl Fn(u32) -> u64) {
         let order = self.rows.stripe_order(hash_of);
         for field in Field::ALL {
-            let len = |i: usize, form: Form| if field.form_in(self.forms[i] as u32) == form { self.rows.len[i] } else { 0 };
+            let len =
+                |i: usize, form: Form| if field.form_in(self.forms[i] as u32) == form { self.rows.len[i] } else { 0 };
             order.apply_to_lists(&mut self.integers[field as usize], |i| len(i, Form::Decimals));
             order.apply_to_lists(&mut self.doubles[field as usize], |i| len(i, Form::Doubles));
         }

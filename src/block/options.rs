@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::Version;
 use super::schema::{DEFAULT_PROMOTED, check_promoted};
 use crate::model::time::{DAY_MS, WINDOW_MS};
 use crate::model::{BlockName, TenantId};
@@ -23,7 +24,7 @@ pub struct WriterOptions {
     pub page_rows: usize,
     /// zstd level of all files except the series file.
     pub level: i32,
-    /// zstd level of the series file, which is small and always read in full.
+    /// zstd level of the series and postings files, which are small.
     pub series_level: i32,
 }
 
@@ -70,5 +71,44 @@ impl WriterOptions {
             return Err("slice length, rows per row group and rows per page must be at least 1".into());
         }
         check_promoted(&self.promoted)
+    }
+}
+
+/// The sizes at which the writer ends a row, a row group or a block.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WriterLimits {
+    /// Samples in a row. With `row_histogram_values`, it keeps every page within what readers accept.
+    pub row_floats: usize,
+    /// Buckets, spans and bounds in a row of histograms.
+    pub row_histogram_values: usize,
+    /// Memory of the buffered row groups of all slices.
+    pub buffered_bytes: usize,
+    /// Rows in a row group of exemplars.
+    pub group_exemplars: usize,
+    /// Timestamps in a row group of timelines.
+    pub timeline_group_values: usize,
+    /// Timelines that the writer can recognise, at about 32 bytes each.
+    pub known_timelines: usize,
+    /// Memory of footers and labels, at which the block is full.
+    pub retained_bytes: usize,
+    /// Disk space, at which the block is full.
+    pub spooled_bytes: u64,
+}
+
+impl WriterLimits {
+    /// Takes about two thirds of `budget` bytes at most. Version 1 has a fixed layout, and so no limits.
+    pub(super) fn new(version: Version, budget: usize) -> Self {
+        let limit = |size: usize| if version == Version::V1 { usize::MAX } else { size };
+        Self {
+            row_floats: limit(1 << 20),
+            row_histogram_values: limit(1 << 24),
+            buffered_bytes: limit(budget / 4),
+            group_exemplars: limit(1 << 14),
+            timeline_group_values: limit(1 << 23),
+            known_timelines: limit(budget / 8 / 32),
+            // The upper bound keeps a file below Parquet's 32,767 row groups.
+            retained_bytes: limit((budget / 4).clamp(1 << 20, 128 << 20)),
+            spooled_bytes: limit(2 << 30) as u64,
+        }
     }
 }

@@ -23,7 +23,7 @@ use super::row_group::{DecodeTarget, DecodedSamples, RowGroupPlan};
 use super::rows_file::RowsFile;
 use super::schema::FileKind;
 use super::sparse::SparseFile;
-use super::timeline_view::{TimelineView, TimelineViews};
+use super::timeline_view::PackedTimelines;
 use crate::model::{Columns, Labels, TimeRange, TimeRanges};
 
 /// Minimum number of series per batch: setting up a decoder takes longer than decoding a small page.
@@ -38,16 +38,28 @@ pub(crate) struct PackedFile {
     pub(crate) rows: Arc<RowsFile>,
     pub(crate) plans: Vec<RowGroupPlan>,
     pub(crate) bytes: SparseFile,
-    pub(super) timelines: TimelineViews,
+    pub(super) timelines: PackedTimelines,
 }
 
 impl PackedFile {
     fn decode(&self, target: &mut DecodeTarget) -> Result<()> {
-        self.plans.iter().try_for_each(|plan| plan.decode(&self.rows.file, &self.bytes, &self.timelines, target))
+        let timelines = self.timelines.views(self.timeline_ids(target.positions.clone()))?;
+        self.plans.iter().try_for_each(|plan| plan.decode(&self.rows.file, &self.bytes, &timelines, target))
+    }
+
+    /// The timeline of each row of the series at `positions`.
+    fn timeline_ids(&self, positions: Range<usize>) -> impl Iterator<Item = u32> + '_ {
+        let Range { start, end } = positions;
+        let hits = self.plans.iter().map(RowGroupPlan::hits);
+        let hits = hits.filter(move |hits| hits[0].series_index < end && start <= hits[hits.len() - 1].series_index);
+        hits.flat_map(move |hits| {
+            let from_start = hits[hits.partition_point(|hit| hit.series_index < start)..].iter();
+            from_start.take_while(move |hit| hit.series_index < end).map(|hit| hit.timeline)
+        })
     }
 
     fn heap_bytes(&self) -> usize {
-        let timelines: usize = self.timelines.values().map(TimelineView::heap_bytes).sum();
+        let timelines = self.timelines.heap_bytes();
         self.bytes.heap_bytes() + timelines + self.plans.iter().map(|p| p.heap_bytes(&self.rows.file)).sum::<usize>()
     }
 }
@@ -96,13 +108,21 @@ impl PackedSelection {
         self.batch_starts.partition_point(|start| *start <= at) - 1
     }
 
-    /// Decoded size of each batch, at 16 bytes per sample. The buckets of histograms are not counted.
+    /// The indexes of the series of a batch.
+    fn positions(&self, batch: usize) -> Range<usize> {
+        self.batch_starts[batch]..self.batch_starts.get(batch + 1).copied().unwrap_or(self.series_count)
+    }
+
+    /// Decoded size of each batch, at 16 bytes per sample, and its timelines. Histogram buckets are not counted.
     fn batch_bytes(&self) -> Vec<usize> {
         let mut bytes = vec![0; self.batch_starts.len()];
         for file in &self.files {
             for hit in file.plans.iter().flat_map(RowGroupPlan::hits) {
-                let samples = file.timelines.get(&hit.timeline).map_or(0, |timeline| timeline.timestamps.len());
+                let samples = file.timelines.selected_len(hit.timeline);
                 bytes[self.batch_of(hit.series_index)] += size_of::<(i64, f64)>() * samples;
+            }
+            for (batch, bytes) in bytes.iter_mut().enumerate() {
+                *bytes += file.timelines.cache_bytes(file.timeline_ids(self.positions(batch)));
             }
         }
         bytes
@@ -128,8 +148,7 @@ impl PackedSelection {
         let batch = match &mut *batch {
             Some(batch) => batch,
             empty => {
-                let end = self.batch_starts.get(batch_index + 1).copied().unwrap_or(self.series_count);
-                let series = self.decode(first..end)?;
+                let series = self.decode(self.positions(batch_index))?;
                 let left = series.iter().filter(|s| !s.is_empty()).count();
                 empty.insert(DecodedSeriesBatch { series: series.into_iter().map(Some).collect(), left })
             }

@@ -26,8 +26,8 @@ use super::reader::BlockReader;
 use super::rows_file::RowsFile;
 use super::schema::{HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS};
 use super::select::AllocationCheck;
-use super::size_checks::MAX_VALUES;
 use super::sparse::SparseFile;
+use super::timeline_pages::{TimelinePages, required};
 use crate::model::decimal::Decimal;
 use crate::model::hours::{Aggregates, Summary};
 use crate::model::{Columns, Labels, Matcher, SampleSelection, TimeRange, TimeRanges};
@@ -166,14 +166,10 @@ impl BlockReader {
             }
         }
         admit(byte_ranges.iter().map(|range| range.end.saturating_sub(range.start) as usize).sum())?;
-        let timelines = self.read_hour_timelines(&rows.file, &hits, &selection.samples);
+        let timelines = self.read_hour_timelines(&rows.file, &hits, &selection.samples, admit);
         let (timelines, bytes) = futures::try_join!(timelines, rows.file.fetch(byte_ranges))?;
         let longest = timelines.values().map(|timeline| timeline.hours.len()).max().unwrap_or(0);
-        // A selected hour takes 28 bytes in its timeline: 24 in `hours` and 4 in `positions`.
-        admit(
-            timelines.values().map(|timeline| 28 * timeline.hours.len()).sum::<usize>()
-                + PAGE_ROWS * longest * fields.len() * size_of::<f64>(),
-        )?;
+        admit(PAGE_ROWS * longest * fields.len() * size_of::<f64>())?;
         let fetched = Arc::new(FetchedHours { rows: Arc::clone(rows), bytes, fields, timelines, hits, batches });
         let positions =
             fetched.batches.iter().enumerate().flat_map(|(batch, b)| b.hits.clone().map(move |at| (batch, at)));
@@ -193,32 +189,24 @@ impl BlockReader {
         referrer: &OpenFile,
         hits: &[RowHit],
         selection: &SampleSelection,
+        admit: &AllocationCheck<'_>,
     ) -> Result<HashMap<u32, HourTimeline>> {
-        let mut ids: Vec<u32> = hits.iter().map(|hit| hit.timeline).collect();
-        ids.sort_unstable();
-        ids.dedup();
-        let Some(last) = ids.last().copied() else { return Ok(HashMap::new()) };
-        let has_all = |file: &&Arc<OpenFile>| file.footer().num_row_groups() > 0 && (last as usize) < file.rows(0);
-        let missing = || referrer.corrupt(format!("a row refers to missing hour timeline {last}"));
-        let file = self.hour_timelines.as_ref().filter(has_all).ok_or_else(missing)?;
-        let mut byte_ranges = Vec::new();
-        file.ranges(0, &HOUR_TIMELINE_COLUMNS, &RowSet::Some(ids.clone()), &mut byte_ranges)?;
-        let (bytes, mut left) = (file.fetch(byte_ranges).await?, MAX_VALUES as usize);
-        let mut lists: Vec<[Vec<i64>; 3]> = vec![Default::default(); ids.len()];
-        for (at, name) in HOUR_TIMELINE_COLUMNS.into_iter().enumerate() {
-            let read = |column: ListColumn| {
-                column.read(&bytes, &ids, |i, mut row| {
-                    left = left.checked_sub(row.len).ok_or("too many hours for one read")?;
-                    lists[i][at] = row.integers()?;
-                    Ok(())
-                })
-            };
-            ListColumn::named(file, 0, name, ListKind::Timestamps)
-                .and_then(read)
-                .map_err(|reason| file.corrupt(reason))?;
+        let mut timelines = HashMap::new();
+        if hits.is_empty() {
+            return Ok(timelines);
         }
-        let timelines = ids.into_iter().zip(lists).map(|(id, lists)| Some((id, HourTimeline::new(lists, selection)?)));
-        timelines.collect::<Option<_>>().ok_or_else(|| file.corrupt("the hours of a timeline are inconsistent"))
+        let file = required(self.hour_timelines.as_deref(), referrer)?;
+        let ids = hits.iter().map(|hit| hit.timeline).collect();
+        let pages = TimelinePages::fetch(file, referrer, HOUR_TIMELINE_COLUMNS, ids, admit).await?;
+        for page in 0..pages.len() {
+            let decoded: Option<Vec<HourTimeline>> =
+                pages.decode(file, page)?.into_iter().map(|lists| HourTimeline::new(lists, selection)).collect();
+            let decoded = decoded.ok_or_else(|| file.corrupt("the hours of a timeline are inconsistent"))?;
+            // A selected hour takes 28 bytes in its timeline: 24 in `hours` and 4 in `positions`.
+            admit(decoded.iter().map(|timeline| 28 * timeline.hours.len()).sum())?;
+            timelines.extend(pages.ids(page).iter().copied().zip(decoded));
+        }
+        Ok(timelines)
     }
 }
 

@@ -108,7 +108,9 @@ impl PageValues<'_> {
 
     fn suspend(self) -> Bookmark {
         match self {
-            Self::Integers(reader) => Bookmark { unread_bytes: reader.unread_bytes(), reader: Some(reader.with_unread(&[])) },
+            Self::Integers(reader) => {
+                Bookmark { unread_bytes: reader.unread_bytes(), reader: Some(reader.with_unread(&[])) }
+            }
             Self::Doubles(bytes) => Bookmark { unread_bytes: bytes.len(), reader: None },
         }
     }

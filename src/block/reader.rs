@@ -270,7 +270,7 @@ impl BlockReader {
         }
         admit(wanted.iter().map(|row| size_of::<PackedSeries>() + self.index.label_bytes(*row)).sum())?;
         let pack = async |file: &Option<Arc<RowsFile>>, kind| match file {
-            Some(file) => fetch_rows(file, self.timelines.as_deref(), kind, wanted, selection, admit).await.map(Some),
+            Some(file) => fetch_rows(file, self.timelines.as_ref(), kind, wanted, selection, admit).await.map(Some),
             None => Ok(None),
         };
         let files =

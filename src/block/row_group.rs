@@ -142,7 +142,8 @@ impl RowGroupPlan {
 
     /// Heap bytes held while the hits are decoded in block order.
     pub(crate) fn heap_bytes(&self, file: &OpenFile) -> usize {
-        let page_bytes = |name: &str| Some(ListColumn::new(file, self.group, ListKind::from_name(name)?).ok()?.page_bytes());
+        let page_bytes =
+            |name: &str| Some(ListColumn::new(file, self.group, ListKind::from_name(name)?).ok()?.page_bytes());
         let columns = self.columns.iter().map(|c| c.rows.heap_bytes(|| page_bytes(c.name).unwrap_or(0)));
         size_of_val(self.hits()) + columns.sum::<usize>()
     }

@@ -12,6 +12,7 @@ use parquet::errors::Result;
 
 use super::encoding::{self, File, Levels, RowGroup};
 use super::slices::SliceRows;
+use super::varints::PackedLists;
 use crate::model::decimal::{self, Decimal};
 use crate::model::is_stale;
 
@@ -20,24 +21,27 @@ const NULL_ELEMENT: i16 = 2;
 /// The definition level of a non-null element in such a list.
 pub(super) const VALUE: i16 = 3;
 
+/// Roughly the memory of a buffered row without its lists.
+const ROW_BYTES: usize = 128;
+
 /// Buffered rows of one row group.
 #[derive(Default)]
 pub(crate) struct SampleRows {
     pub(crate) rows: SliceRows,
     /// Decimal parameters of each row; `None` if the row holds doubles.
     decimal: Vec<Option<Decimal>>,
-    /// Values of the decimal rows, back to back, without stale markers.
-    integers: Vec<i64>,
+    /// The values of each row, without stale markers; empty if the row holds doubles.
+    integers: PackedLists,
     /// Values of the other rows, back to back, without stale markers.
     doubles: Vec<f64>,
     /// Positions of stale markers within their rows, back to back. `stale_counts` has the number per row.
     stale: Vec<u32>,
     stale_counts: Vec<u32>,
-    /// Concatenated start timestamps of the rows that have any; 0 means that a sample has none.
-    created: Vec<i64>,
-    has_created: Vec<bool>,
-    /// Scratch buffer for the values of one row without its stale markers.
+    /// The start timestamps of each row; empty if it has none. 0 means that a sample has none.
+    created: PackedLists,
+    /// Scratch buffers for the values of one row without its stale markers.
     live: Vec<f64>,
+    live_integers: Vec<i64>,
 }
 
 impl SampleRows {
@@ -62,29 +66,32 @@ impl SampleRows {
             self.live.extend(values.iter().filter(|v| !is_stale(**v)));
             &self.live
         };
-        let decimal = decimal::split(live, &mut self.integers);
+        self.live_integers.clear();
+        let decimal = decimal::split(live, &mut self.live_integers);
+        self.integers.push(&self.live_integers);
         if decimal.is_none() {
             self.doubles.extend_from_slice(live);
         }
         self.decimal.push(decimal);
-        let has_start = starts.iter().any(|s| *s != 0);
-        self.has_created.push(has_start);
-        if has_start {
-            self.created.extend_from_slice(starts);
-        }
+        self.created.push(if starts.iter().any(|s| *s != 0) { starts } else { &[] });
+    }
+
+    /// The memory of the rows.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        let lists = self.integers.bytes() + self.created.bytes() + size_of_val(&self.doubles[..]);
+        lists + size_of_val(&self.stale[..]) + self.rows.len() * ROW_BYTES
     }
 
     /// Orders the rows by stripe, once all are added. `hash_of` maps a series id to its series hash.
     pub(super) fn stripe(&mut self, hash_of: impl Fn(u32) -> u64) {
         let order = self.rows.stripe_order(hash_of);
         let live = |i: usize| self.rows.len[i] - self.stale_counts[i];
-        order.apply_to_lists(&mut self.integers, |i| if self.decimal[i].is_some() { live(i) } else { 0 });
+        order.apply(&mut self.integers.ranges);
         order.apply_to_lists(&mut self.doubles, |i| if self.decimal[i].is_none() { live(i) } else { 0 });
         order.apply_to_lists(&mut self.stale, |i| self.stale_counts[i]);
-        order.apply_to_lists(&mut self.created, |i| if self.has_created[i] { self.rows.len[i] } else { 0 });
+        order.apply(&mut self.created.ranges);
         order.apply(&mut self.decimal);
         order.apply(&mut self.stale_counts);
-        order.apply(&mut self.has_created);
         self.rows.reorder(&order);
     }
 
@@ -93,24 +100,30 @@ impl SampleRows {
         let mut group = file.next_row_group()?;
         self.rows.write(&mut group, block)?;
         write_decimals(&mut group, &self.decimal)?;
-        self.write_values::<Int64Type>(&mut group, &self.integers, true, page_rows)?;
-        self.write_values::<DoubleType>(&mut group, &self.doubles, false, page_rows)?;
-        write_created(&mut group, &self.rows, &self.has_created, &self.created, page_rows)?;
+        self.write_values::<Int64Type>(&mut group, true, page_rows, |row, _, out| self.integers.append_to(row, out))?;
+        let mut from = 0;
+        self.write_values::<DoubleType>(&mut group, false, page_rows, |_, len, out| {
+            out.extend_from_slice(&self.doubles[from..from + len]);
+            from += len;
+            Ok(())
+        })?;
+        write_created(&mut group, &self.rows, &self.created, page_rows)?;
         group.close()?;
         Ok(())
     }
 
     /// Writes one of the two value columns. Rows of the other kind are null and do not count towards the page size.
+    /// `append` gets a row and the number of its values, and appends those.
     fn write_values<T: parquet::data_type::DataType>(
         &self,
         group: &mut RowGroup<'_>,
-        values: &[T::T],
         is_decimal_column: bool,
         page_rows: usize,
+        mut append: impl FnMut(usize, usize, &mut Vec<T::T>) -> Result<()>,
     ) -> Result<()> {
         let mut column = encoding::next_column(group)?;
         let mut levels = Levels::default();
-        let (mut page, mut from, mut to, mut stale_at) = (Vec::new(), 0, 0, 0);
+        let (mut page, mut values, mut stale_at) = (Vec::new(), Vec::<T::T>::new(), 0);
         for i in 0..self.rows.len() {
             let stale = &self.stale[stale_at..stale_at + self.stale_counts[i] as usize];
             stale_at += stale.len();
@@ -119,20 +132,20 @@ impl SampleRows {
                 continue;
             }
             if self.rows.starts_page(i, &page, page_rows) {
-                column.typed::<T>().write_batch(&values[from..to], Some(&levels.def), Some(&levels.rep))?;
+                column.typed::<T>().write_batch(&values, Some(&levels.def), Some(&levels.rep))?;
                 levels.clear();
                 page.clear();
-                from = to;
+                values.clear();
             }
             let len = self.rows.len[i] as usize;
             let at = levels.push_list(len, VALUE);
             for s in stale {
                 levels.def[at + *s as usize] = NULL_ELEMENT;
             }
-            to += len - stale.len();
+            append(i, len - stale.len(), &mut values)?;
             page.push(i);
         }
-        column.typed::<T>().write_batch(&values[from..to], Some(&levels.def), Some(&levels.rep))?;
+        column.typed::<T>().write_batch(&values, Some(&levels.def), Some(&levels.rep))?;
         column.close()
     }
 }
@@ -147,19 +160,15 @@ pub(super) fn write_decimals(group: &mut RowGroup<'_>, decimals: &[Option<Decima
 }
 
 /// Writes the start timestamps: a null list for a row without any, a null element for a sample without one.
-fn write_created(
-    group: &mut RowGroup<'_>,
-    rows: &SliceRows,
-    has_created: &[bool],
-    created: &[i64],
-    page_rows: usize,
-) -> Result<()> {
+fn write_created(group: &mut RowGroup<'_>, rows: &SliceRows, created: &PackedLists, page_rows: usize) -> Result<()> {
     let mut column = encoding::next_column(group)?;
     let mut levels = Levels::default();
     let mut values = Vec::new();
-    let (mut page, mut from) = (Vec::new(), 0);
+    let (mut page, mut starts) = (Vec::new(), Vec::new());
     for i in 0..rows.len() {
-        if !has_created[i] {
+        starts.clear();
+        created.append_to(i, &mut starts)?;
+        if starts.is_empty() {
             levels.push_null();
             continue;
         }
@@ -169,10 +178,8 @@ fn write_created(
             values.clear();
             page.clear();
         }
-        let starts = &created[from..from + rows.len[i] as usize];
-        from += starts.len();
         let at = levels.push_list(starts.len(), VALUE);
-        for (level, start) in levels.def[at..].iter_mut().zip(starts) {
+        for (level, start) in levels.def[at..].iter_mut().zip(&starts) {
             if *start == 0 {
                 *level = NULL_ELEMENT;
             } else {

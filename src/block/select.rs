@@ -4,8 +4,7 @@
 //!
 //! *Flow:*
 //! 1. Prune row groups by their statistics. Look up the series' rows in the directory of each remaining row group.
-//! 2. Fetch the timelines of those rows.
-//! 3. Fetch the value pages of all those rows at once; encoded values take only a few bits per sample.
+//! 2. Fetch the timelines and values of all those rows at once; encoded values take only a few bits per sample.
 //!
 //! *Not here:* matching series (`index`), decoding (`packed`, `row_group`).
 
@@ -17,8 +16,11 @@ use super::packed::PackedFile;
 use super::row_group::RowGroupPlan;
 use super::rows_file::RowsFile;
 use super::schema::FileKind;
-use super::timeline_view::read_timelines;
+use super::timeline_view::PackedTimelines;
 use crate::model::SampleSelection;
+
+/// A selection keeps as many bytes of decoded timelines as it has of encoded values, and at least this many.
+const MIN_DECODED_TIMELINE_BYTES: usize = 64 << 10;
 
 /// A callback that receives the number of bytes about to be allocated and may reject them.
 pub type AllocationCheck<'a> = dyn Fn(usize) -> Result<()> + Send + Sync + 'a;
@@ -26,7 +28,7 @@ pub type AllocationCheck<'a> = dyn Fn(usize) -> Result<()> + Send + Sync + 'a;
 /// Fetches the pages and timelines of the `wanted` series (ascending series ids) from one file.
 pub(super) async fn fetch_rows(
     rows: &Arc<RowsFile>,
-    timelines: Option<&OpenFile>,
+    timelines: Option<&Arc<OpenFile>>,
     kind: FileKind,
     wanted: &[u32],
     mut selection: SampleSelection,
@@ -50,8 +52,10 @@ pub(super) async fn fetch_rows(
         }
     }
     let ids = plans.iter().flat_map(|p| p.hits().iter().map(|h| h.timeline)).collect();
-    let timelines = read_timelines(timelines, &rows.file, ids, &selection).await?;
-    admit(byte_ranges.iter().map(|r| r.end.saturating_sub(r.start) as usize).sum())?;
-    let bytes = rows.file.fetch(byte_ranges).await?;
+    let value_bytes: usize = byte_ranges.iter().map(|r| r.end.saturating_sub(r.start) as usize).sum();
+    admit(value_bytes)?;
+    let decoded_bytes = value_bytes.max(MIN_DECODED_TIMELINE_BYTES);
+    let timelines = PackedTimelines::fetch(timelines, &rows.file, ids, (selection, decoded_bytes), admit);
+    let (timelines, bytes) = futures::try_join!(timelines, rows.file.fetch(byte_ranges))?;
     Ok(PackedFile { kind, rows: Arc::clone(rows), plans, bytes, timelines })
 }

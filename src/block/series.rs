@@ -10,20 +10,10 @@ use arrow_array::builder::{MapBuilder, MapFieldNames, StringBuilder};
 use arrow_array::cast::AsArray;
 use arrow_array::types::{Int32Type, Int64Type, TimestampMillisecondType};
 use arrow_array::{Array, ArrayRef, Int32Array, Int64Array, RecordBatch, StringArray, TimestampMillisecondArray};
-use arrow_schema::Schema;
 use hashbrown::HashMap;
-use parquet::errors::Result;
-use parquet::file::metadata::KeyValue;
 
-use super::encoding;
-use super::schema::{FileKind, TENANT_KEY, file_schema, promoted_column};
-use crate::model::{Labels, METRIC_NAME, TenantId};
-
-/// Rows per record batch passed to the encoder.
-const BATCH_ROWS: usize = 8192;
-
-/// Rows per row group. Large, because dictionaries are per row group and the file is always read in full.
-const ROW_GROUP_ROWS: usize = 1 << 18;
+use super::schema::promoted_column;
+use crate::model::{Labels, METRIC_NAME};
 
 /// One row of the file.
 #[derive(Debug, Clone)]
@@ -36,46 +26,6 @@ pub(crate) struct SeriesFileRow {
 
 /// Maps the name of a promoted label to its index.
 type PromotedColumns<'a> = HashMap<&'a str, usize>;
-
-/// Encodes the series file. Unused promoted labels get no column, since a missing column reads as null.
-///
-/// If `tenant` is given, the hash column is omitted and the tenant's name is stored in the file's metadata instead.
-/// A reader can then compute each hash from the tenant and the labels. `level` is the zstd compression level.
-pub(crate) fn encode(
-    rows: &[SeriesFileRow],
-    block: &str,
-    tenant: Option<&TenantId>,
-    promoted: &[Arc<str>],
-    level: i32,
-) -> Result<Vec<u8>> {
-    let all: PromotedColumns<'_> = promoted.iter().enumerate().map(|(i, name)| (&**name, i)).collect();
-    let mut used = vec![false; promoted.len()];
-    for at in rows.iter().flat_map(|r| r.labels.iter()).filter_map(|(name, _)| all.get(name)) {
-        used[*at] = true;
-    }
-    let names: Vec<Arc<str>> =
-        promoted.iter().zip(&used).filter(|(_, used)| **used).map(|(n, _)| Arc::clone(n)).collect();
-    let promoted: PromotedColumns<'_> = names.iter().enumerate().map(|(i, name)| (&**name, i)).collect();
-    let fields = file_schema(FileKind::Series, &names).fields;
-    let is_stored = |name: &str| tenant.is_none() || name != "series_hash";
-    let schema = Arc::new(Schema::new(fields.iter().filter(|f| is_stored(f.name())).cloned().collect::<Vec<_>>()));
-    let mut file = encoding::new_arrow_file(&schema, encoding::properties(FileKind::Series, level)?)?;
-    if let Some(tenant) = tenant {
-        file.append_key_value_metadata(KeyValue::new(TENANT_KEY.to_owned(), tenant.to_string()));
-    }
-    let mut first_row = 0;
-    for group in rows.chunks(ROW_GROUP_ROWS) {
-        for batch in group.chunks(BATCH_ROWS) {
-            file.write(&RecordBatch::try_new(
-                Arc::clone(&schema),
-                columns(batch, first_row, block, tenant.is_none(), &promoted),
-            )?)?;
-            first_row += batch.len();
-        }
-        file.flush()?;
-    }
-    file.into_inner()
-}
 
 /// The columns of `rows`, the first of which has the id `first_row`.
 pub(super) fn columns(

@@ -17,6 +17,8 @@ use crate::model::{
     TimeRange, stale_nan,
 };
 
+mod bounded;
+
 const HOUR: i64 = 3_600_000;
 const START: i64 = 1_780_272_000_000;
 

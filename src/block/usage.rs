@@ -66,8 +66,8 @@ impl BlockReader {
                 rows.directory(group).map(|directory| directory.hits(&all, TimeRange::all())).unwrap_or_default();
             // Only the lengths of the timelines are needed, so select an empty time range.
             let (ids, nothing) = (hits.iter().map(|hit| hit.timeline).collect(), TimeRange::new(0, -1).into());
-            let timelines = read_timelines(self.timelines.as_deref(), &rows.file, ids, &nothing).await?;
-            let samples_of = |timeline| timelines.get(&timeline).map_or(0, |timeline| timeline.len as u64);
+            let lens = read_timelines(self.timelines.as_deref(), &rows.file, ids, &nothing, |view| view.len).await?;
+            let samples_of = |timeline| lens.get(&timeline).map_or(0, |len| *len as u64);
             hits.iter().for_each(|hit| usage[hit.series_index].samples += samples_of(hit.timeline));
             let mut hits = hits;
             hits.sort_unstable_by_key(|hit| hit.row);

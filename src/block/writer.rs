@@ -7,40 +7,50 @@
 //! *Flow:*
 //! 1. [`BlockWriter::push`] splits a series into slices, interns their timelines and buffers the rows.
 //! 2. Once enough series are buffered, the writer emits one row group per slice.
-//! 3. [`BlockWriter::finish`] adds the series, timelines and exemplars files.
+//! 3. [`BlockWriter::finish`] adds the series, postings and timelines files.
 //!
-//! *Invariants:* equal input and options give equal bytes. The writer buffers at most one row group of samples and one
-//! of histograms per slice. It keeps all labels, timelines, exemplars and encoded files until it finishes.
+//! *Invariants:* equal input, options and budget give equal bytes. The writer buffers at most one row group of samples
+//! and one of histograms per slice. Timelines and encoded files go to spools. Only footers and compressed labels grow
+//! with the block, until it is full.
 //!
 //! *Not here:* file names and paths (`store`), sorting series (`ingest`).
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
-use arrow_array::{ArrayRef, Float64Array, Int32Array, RecordBatch, StringArray, TimestampMillisecondArray};
-use bytes::Bytes;
-use parquet::arrow::ArrowWriter;
 use parquet::data_type::ByteArray;
-use parquet::errors::ParquetError;
+use parquet::errors::{ParquetError, Result as EncodeResult};
 
-use super::encoding::{self, File};
+use super::encoding::{ArrowFile, File};
+use super::finished::{EncodedBlock, FinishedBlock, FinishedFile};
 use super::histograms::HistogramRows;
 use super::hours::{self, HourRows};
-use super::options::WriterOptions;
+use super::index_encoder::IndexEncoder;
+use super::options::{WriterLimits, WriterOptions};
 use super::order::Key;
 use super::samples::SampleRows;
-use super::schema::{FileKind, HOUR_TIMELINE_COLUMNS, file_schema};
-use super::series::{self, SeriesFileRow};
-use super::slices;
+use super::schema::{FileKind, HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS, file_schema};
+use super::series::SeriesFileRow;
+use super::sink::{FileFactory, FileInProgress};
+use super::spool::Scratch;
 use super::timelines::Timelines;
-use super::{Error, Result};
+use super::{Error, Result, StoredKind, Version, exemplars, postings_writer, slices};
 use crate::model::hours::Summary;
 use crate::model::labels::series_hash;
-use crate::model::{BlockName, Columns, Exemplar, Labels};
+use crate::model::{Columns, Exemplar, Histogram, Labels};
 
 /// A row group ends early once it holds this many values (samples plus histogram buckets), because readers decode an
 /// entire column of it at once.
 const MAX_GROUP_VALUES: usize = 1 << 25;
+
+/// Roughly what stays in memory until the block ends: the metadata of a row group and of a page, and packed labels.
+const RETAINED_GROUP_BYTES: usize = 8 << 10;
+const RETAINED_PAGE_BYTES: usize = 32;
+const RETAINED_SERIES_BYTES: usize = 16;
+
+/// The start of a slice, and the number of the row among those of its series in that slice.
+type RowKey = (i64, usize);
 
 /// One series to be written.
 #[derive(Debug, Clone, Copy)]
@@ -54,145 +64,72 @@ pub struct SeriesInput<'a> {
     pub exemplars: &'a [Exemplar],
 }
 
-/// Smallest and largest values in a file, for the catalog.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct FileBounds {
-    /// First timestamp, in milliseconds.
-    pub min_ts: i64,
-    /// Last timestamp, in milliseconds.
-    pub max_ts: i64,
-    /// Smallest and largest metric name, if this kind of file has the column.
-    pub metric: Option<(String, String)>,
-    /// Smallest and largest series hash, compared as signed numbers. Set only for the series file.
-    pub series_hash: Option<(i64, i64)>,
-    /// Number of floats, histograms or hourly summaries in the file; 0 in other kinds of file.
-    pub samples: u64,
-}
-
-/// One file of a block.
-#[derive(Debug, Clone)]
-pub struct EncodedFile {
-    pub kind: FileKind,
-    /// The Parquet file.
-    pub bytes: Bytes,
-    pub rows: u64,
-    pub stats: FileBounds,
-}
-
-/// A finished block. It has no file for a [`FileKind`] without rows.
-#[derive(Debug, Clone)]
-pub struct EncodedBlock {
-    pub name: BlockName,
-    /// The files, in the order of [`FileKind::ALL`].
-    pub files: Vec<EncodedFile>,
-    /// First timestamp, in milliseconds.
-    pub min_ts: i64,
-    /// Last timestamp, in milliseconds.
-    pub max_ts: i64,
-    pub series: u64,
-    /// Number of samples, floats and histograms. Each hour of a rollup counts as one.
-    pub samples: u64,
-}
-
-impl EncodedBlock {
-    /// Returns the block's name in the bucket, which includes a hash of its content.
-    pub fn stored_name(&self) -> BlockName {
-        let mut hash = xxhash_rust::xxh3::Xxh3::new();
-        self.files.iter().for_each(|file| hash.update(&file.bytes));
-        self.name.stored(hash.digest())
-    }
-}
-
-/// A file being written, with statistics of the row groups written so far.
-struct FileInProgress<F> {
-    file: F,
-    rows: u64,
-    stats: FileBounds,
-}
-
-impl<F> FileInProgress<F> {
-    fn new(file: F) -> Self {
-        Self { file, rows: 0, stats: FileBounds { min_ts: i64::MAX, max_ts: i64::MIN, ..FileBounds::default() } }
-    }
-
-    fn record_rows(&mut self, rows: &slices::SliceRows) -> std::result::Result<(), ParquetError> {
-        self.rows += rows.len() as u64;
-        self.stats.samples += rows.len.iter().map(|n| u64::from(*n)).sum::<u64>();
-        self.stats.min_ts = rows.min_ts.iter().copied().fold(self.stats.min_ts, i64::min);
-        self.stats.max_ts = rows.max_ts.iter().copied().fold(self.stats.max_ts, i64::max);
-        // Metric names are not sorted across row groups, because the order restarts with each slice.
-        for metric in &rows.metric {
-            let metric = metric.as_utf8()?;
-            match &mut self.stats.metric {
-                None => self.stats.metric = Some((metric.to_owned(), metric.to_owned())),
-                Some((min, _)) if metric < min.as_str() => metric.clone_into(min),
-                Some((_, max)) if metric > max.as_str() => metric.clone_into(max),
-                Some(_) => {}
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Returns a file that is written column by column, creating it on first use.
-fn get_or_create_file(
-    file: &mut Option<FileInProgress<File>>,
-    kind: FileKind,
-    level: i32,
-) -> std::result::Result<&mut FileInProgress<File>, ParquetError> {
-    Ok(match file {
-        Some(file) => file,
-        none => none.insert(FileInProgress::new(encoding::new_file(
-            &file_schema(kind, &[]),
-            encoding::properties(kind, level)?,
-        )?)),
-    })
-}
-
 /// Writes one block.
 pub struct BlockWriter {
     options: WriterOptions,
+    limits: WriterLimits,
+    files: FileFactory,
     name: ByteArray,
-    series: Vec<SeriesFileRow>,
-    /// Index of the first series in the buffered row groups.
-    group_start: usize,
-    /// Number of values in the buffered row groups.
-    group_values: usize,
+    series: IndexEncoder,
+    buffered: BufferedRows,
     timelines: Timelines,
-    /// The buffered rows of floats, by slice. `histogram_rows` holds those of histograms.
-    sample_rows: BTreeMap<i64, SampleRows>,
-    histogram_rows: BTreeMap<i64, HistogramRows>,
-    samples: Option<FileInProgress<File>>,
-    histograms: Option<FileInProgress<ArrowWriter<Vec<u8>>>>,
-    exemplars: Vec<(u32, Exemplar)>,
     /// Only for rollups: the first timestamp, last timestamp and sample count of each hour, shared between series.
     hour_timelines: Timelines,
-    hour_rows: HourRows,
+    samples: Option<FileInProgress<File>>,
+    histograms: Option<FileInProgress<ArrowFile>>,
     hours: Option<FileInProgress<File>>,
+    exemplar_rows: Vec<(u32, Exemplar)>,
+    exemplars: Option<FileInProgress<ArrowFile>>,
+    /// An estimate of the memory that only the end of the block frees.
+    retained_bytes: usize,
     /// Metric name of the last series, shared by the rows of that metric.
     metric: ByteArray,
     /// Scratch buffer for the floats of a series that also has histograms.
     floats: Columns,
 }
 
+/// The row groups of a range of series.
+#[derive(Default)]
+struct BufferedRows {
+    /// The hash of each series.
+    hashes: Vec<u64>,
+    samples: BTreeMap<RowKey, SampleRows>,
+    histograms: BTreeMap<RowKey, HistogramRows>,
+    hours: HourRows,
+    /// At least the number of values in the largest row group.
+    values: usize,
+    /// The memory of `histograms` and `hours`.
+    other_bytes: usize,
+}
+
 impl BlockWriter {
+    /// Begins a block of version 1, in memory.
     pub fn new(options: WriterOptions) -> Result<Self> {
+        Self::with_version(options, Version::V1, Scratch::default())
+    }
+
+    pub(crate) fn with_version(options: WriterOptions, version: Version, scratch: Scratch) -> Result<Self> {
+        let limits = WriterLimits::new(version, scratch.budget());
+        Self::with_limits(options, FileFactory { version, scratch }, limits)
+    }
+
+    pub(super) fn with_limits(options: WriterOptions, files: FileFactory, limits: WriterLimits) -> Result<Self> {
         options.check().map_err(|message| Error::Input { block: options.block.to_string(), reason: message })?;
         Ok(Self {
             name: ByteArray::from(&*options.block.0),
             options,
-            series: Vec::new(),
-            group_start: 0,
-            group_values: 0,
-            timelines: Timelines::default(),
-            sample_rows: BTreeMap::new(),
-            histogram_rows: BTreeMap::new(),
+            limits,
+            series: IndexEncoder::default(),
+            buffered: BufferedRows::default(),
+            timelines: Timelines::new(files.scratch.spool(), limits),
+            hour_timelines: Timelines::new(files.scratch.spool(), limits),
+            files,
             samples: None,
             histograms: None,
-            exemplars: Vec::new(),
-            hour_timelines: Timelines::default(),
-            hour_rows: HourRows::default(),
             hours: None,
+            exemplar_rows: Vec::new(),
+            exemplars: None,
+            retained_bytes: 0,
             metric: ByteArray::from(""),
             floats: Columns::default(),
         })
@@ -209,26 +146,54 @@ impl BlockWriter {
             return Ok(());
         }
         self.check(&input)?;
+        self.try_push(input, hours).map_err(|source| self.encode_error(source))
+    }
+
+    /// Whether further series should go to another block, to keep within the memory and the disk space of one.
+    pub(crate) fn is_full(&self) -> bool {
+        let by_column = [&self.samples, &self.hours].into_iter().flatten().map(|output| output.file.bytes_written());
+        let by_batch =
+            [&self.histograms, &self.exemplars].into_iter().flatten().map(|output| output.file.bytes_written());
+        let timelines = self.timelines.spooled_bytes() + self.hour_timelines.spooled_bytes();
+        self.retained_bytes >= self.limits.retained_bytes
+            || by_column.chain(by_batch).sum::<usize>() as u64 + timelines >= self.limits.spooled_bytes
+    }
+
+    fn try_push(&mut self, input: SeriesInput<'_>, hours: &[Summary]) -> EncodeResult<()> {
         let id = self.series.len() as u32;
-        if self.series.last().is_none_or(|last| last.labels.metric() != input.labels.metric()) {
+        if self.series.last().is_none_or(|last| last.metric() != input.labels.metric()) {
             self.metric = ByteArray::from(input.labels.metric());
         }
-        let times = input.samples.timestamps.iter().copied().chain(input.exemplars.iter().map(|e| e.t));
+        let ends = [input.samples.timestamps.first(), input.samples.timestamps.last()];
+        let times = ends.into_iter().flatten().copied().chain(input.exemplars.iter().map(|e| e.t));
         let times = times.chain(hours.iter().flat_map(|hour| [hour.first_t, hour.last_t]));
         let (min_ts, max_ts) = times.fold((i64::MAX, i64::MIN), |(lo, hi), t| (lo.min(t), hi.max(t)));
-        self.series.push(SeriesFileRow { labels: input.labels.clone(), hash: input.hash, min_ts, max_ts });
-        self.exemplars.extend(input.exemplars.iter().map(|e| (id, e.clone())));
-        if input.samples.histograms.is_empty() {
-            self.push_floats(id, input.samples);
-        } else {
-            self.push_mixed(id, input.samples);
+        self.series.push(SeriesFileRow { labels: input.labels.clone(), hash: input.hash, min_ts, max_ts })?;
+        self.buffered.hashes.push(input.hash);
+        for exemplar in input.exemplars {
+            self.exemplar_rows.push((id, exemplar.clone()));
+            if self.exemplar_rows.len() >= self.limits.group_exemplars {
+                self.flush_exemplars()?;
+            }
         }
+        let longest_row = match input.samples.histograms.is_empty() {
+            true => self.push_floats(id, input.samples)?,
+            false => self.push_mixed(id, input.samples)?,
+        };
+        let buffered = &mut self.buffered;
         if !hours.is_empty() {
-            self.hour_rows.push(id, hours, self.hour_timelines.intern(&hours::timeline_of(hours)), &self.metric);
+            buffered.hours.push(id, hours, self.hour_timelines.intern(&hours::timeline_of(hours))?, &self.metric);
+            buffered.other_bytes += hours.len() * HOUR_COLUMNS.len() * size_of::<f64>();
         }
         let buckets = input.samples.histograms.iter().map(|(_, h)| h.positive.len() + h.negative.len());
-        self.group_values += input.samples.len() + hours.len() + buckets.sum::<usize>();
-        if self.series.len() - self.group_start >= self.options.row_group_rows || self.group_values >= MAX_GROUP_VALUES
+        buffered.values += match self.files.version {
+            Version::V1 => input.samples.len() + hours.len() + buckets.sum::<usize>(),
+            Version::V2 => longest_row.max(hours.len()),
+        };
+        let bytes = buffered.other_bytes + buffered.samples.values().map(SampleRows::buffered_bytes).sum::<usize>();
+        if buffered.hashes.len() >= self.options.row_group_rows
+            || buffered.values >= MAX_GROUP_VALUES
+            || bytes >= self.limits.buffered_bytes
         {
             self.flush_row_groups()?;
         }
@@ -238,9 +203,9 @@ impl BlockWriter {
     fn check(&self, input: &SeriesInput<'_>) -> Result<()> {
         let invalid = |message: String| Err(Error::Input { block: self.options.block.to_string(), reason: message });
         if let Some(last) = self.series.last()
-            && Key::new(&last.labels) >= Key::new(input.labels)
+            && Key::new(last) >= Key::new(input.labels)
         {
-            return invalid(format!("series {} does not come after {}", input.labels, last.labels));
+            return invalid(format!("series {} does not come after {last}", input.labels));
         }
         if let Some(tenant) = &self.options.tenant
             && series_hash(tenant.as_str(), input.labels.canonical()) != input.hash
@@ -261,18 +226,23 @@ impl BlockWriter {
         Ok(())
     }
 
-    fn push_floats(&mut self, id: u32, samples: &Columns) {
-        for (slice, range) in slices::split(&samples.timestamps, self.options.slice_ms) {
+    /// Returns the number of values in the longest row.
+    fn push_floats(&mut self, id: u32, samples: &Columns) -> EncodeResult<usize> {
+        let mut longest = 0;
+        for (key, range) in split_rows(&samples.timestamps, self.options.slice_ms, self.limits.row_floats) {
             let timestamps = &samples.timestamps[range.clone()];
             let starts = samples.starts.get(range.clone()).unwrap_or_default();
-            let timeline = self.timelines.intern(timestamps);
-            let rows = self.sample_rows.entry(slice).or_default();
+            let timeline = self.timelines.intern(timestamps)?;
+            let rows = self.buffered.samples.entry(key).or_default();
             rows.push(id, timestamps, timeline, &self.metric, &samples.values[range], starts);
+            longest = timestamps.len().max(longest);
         }
+        Ok(longest)
     }
 
-    /// Adds a series that has histograms and possibly floats, which go to separate files.
-    fn push_mixed(&mut self, id: u32, samples: &Columns) {
+    /// Adds a series that has histograms and possibly floats, which go to separate files. Returns at least the number
+    /// of values in the longest row.
+    fn push_mixed(&mut self, id: u32, samples: &Columns) -> EncodeResult<usize> {
         let mut floats = std::mem::take(&mut self.floats);
         floats.clear();
         let (mut timestamps, mut starts) = (Vec::new(), Vec::new());
@@ -287,50 +257,70 @@ impl BlockWriter {
                 floats.set_last_start(samples.start(i));
             }
         }
-        self.push_floats(id, &floats);
+        let mut longest = self.push_floats(id, &floats)?;
         self.floats = floats;
-        for (slice, range) in slices::split(&timestamps, self.options.slice_ms) {
-            let timeline = self.timelines.intern(&timestamps[range.clone()]);
-            let rows = self.histogram_rows.entry(slice).or_default();
+        let widths = || samples.histograms.iter().map(|(_, h)| values_in(h));
+        let widest = widths().max().unwrap_or(1);
+        self.buffered.other_bytes += widths().map(|n| size_of::<Histogram>() + n * size_of::<f64>()).sum::<usize>();
+        let max_len = (self.limits.row_histogram_values / widest).clamp(1, self.limits.row_floats);
+        for (key, range) in split_rows(&timestamps, self.options.slice_ms, max_len) {
+            longest = longest.max(range.len() * widest);
+            let timeline = self.timelines.intern(&timestamps[range.clone()])?;
+            let rows = self.buffered.histograms.entry(key).or_default();
             rows.rows.push(id, &timestamps[range.clone()], timeline, &self.metric);
             let histograms = samples.histograms[range.clone()].iter().map(|(_, h)| Arc::clone(h));
             rows.push(histograms, &starts[range]);
         }
+        Ok(longest)
     }
 
     /// Writes the buffered rows: one row group per slice, in time order.
-    fn flush_row_groups(&mut self) -> Result<()> {
-        (self.group_start, self.group_values) = (self.series.len(), 0);
-        self.try_flush_row_groups().map_err(|source| self.encode_error(source))
-    }
-
-    fn try_flush_row_groups(&mut self) -> std::result::Result<(), ParquetError> {
-        for rows in std::mem::take(&mut self.sample_rows).into_values() {
-            let output = get_or_create_file(&mut self.samples, FileKind::Samples, self.options.level)?;
-            rows.write(&mut output.file, &self.name, self.options.page_rows)?;
+    fn flush_row_groups(&mut self) -> EncodeResult<()> {
+        let BufferedRows { hashes, samples, histograms, mut hours, .. } = std::mem::take(&mut self.buffered);
+        let (level, page_rows) = (self.options.level, self.options.page_rows);
+        self.retained_bytes += hashes.len() * RETAINED_SERIES_BYTES;
+        let (first_id, is_striped) = (self.series.len() - hashes.len(), self.files.version >= Version::V2);
+        let hash_of = |id: u32| hashes[id as usize - first_id];
+        for mut rows in samples.into_values() {
+            if is_striped {
+                rows.stripe(hash_of);
+            }
+            let output = self.files.get_or_create(&mut self.samples, FileKind::Samples, level)?;
+            rows.write(&mut output.file, &self.name, page_rows)?;
             output.record_rows(&rows.rows)?;
+            self.retained_bytes += RETAINED_GROUP_BYTES + rows.rows.len() / page_rows * RETAINED_PAGE_BYTES;
         }
-        for rows in std::mem::take(&mut self.histogram_rows).into_values() {
-            let output = match &mut self.histograms {
-                Some(output) => output,
-                none => {
-                    let properties = encoding::properties(FileKind::Histograms, self.options.level)?;
-                    none.insert(FileInProgress::new(encoding::new_arrow_file(
-                        &file_schema(FileKind::Histograms, &[]),
-                        properties,
-                    )?))
-                }
-            };
+        for rows in histograms.into_values() {
+            let output = self.files.get_or_create(&mut self.histograms, FileKind::Histograms, level)?;
             rows.write(&mut output.file, &self.options.block.0)?;
             output.record_rows(&rows.rows)?;
+            // Twice as many columns, each with a page for every four rows.
+            self.retained_bytes += 2 * RETAINED_GROUP_BYTES + 4 * rows.rows.len() * RETAINED_PAGE_BYTES;
         }
-        let rows = std::mem::take(&mut self.hour_rows);
-        if rows.rows.len() > 0 {
-            let output = get_or_create_file(&mut self.hours, FileKind::Hours, self.options.level)?;
-            rows.write(&mut output.file, &self.name)?;
-            output.record_rows(&rows.rows)?;
+        if hours.rows.len() > 0 {
+            if is_striped {
+                hours.stripe(hash_of);
+            }
+            let output = self.files.get_or_create(&mut self.hours, FileKind::Hours, level)?;
+            hours.write(&mut output.file, &self.name)?;
+            output.record_rows(&hours.rows)?;
+            let pages = hours.rows.len() * HOUR_COLUMNS.len() / hours::PAGE_ROWS;
+            self.retained_bytes += 2 * RETAINED_GROUP_BYTES + pages * RETAINED_PAGE_BYTES;
         }
         Ok(())
+    }
+
+    fn flush_exemplars(&mut self) -> EncodeResult<()> {
+        let rows = std::mem::take(&mut self.exemplar_rows);
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let output = self.files.get_or_create(&mut self.exemplars, FileKind::Exemplars, self.options.level)?;
+        output.rows += rows.len() as u64;
+        output.stats.min_ts = rows.iter().map(|(_, e)| e.t).fold(output.stats.min_ts, i64::min);
+        output.stats.max_ts = rows.iter().map(|(_, e)| e.t).fold(output.stats.max_ts, i64::max);
+        self.retained_bytes += RETAINED_GROUP_BYTES;
+        exemplars::write(&mut output.file, &self.options.block.0, &rows)
     }
 
     fn encode_error(&self, source: ParquetError) -> Error {
@@ -339,84 +329,63 @@ impl BlockWriter {
 
     /// Writes the remaining rows and returns the encoded files.
     pub fn finish(mut self) -> Result<EncodedBlock> {
+        assert!(self.files.version == Version::V1, "BUG: a block of a later version ends with `close`");
+        let block = self.try_close().map_err(|source| self.encode_error(source))?;
+        block.into_encoded(self.options.block.clone()).map_err(|e| self.encode_error(e.into()))
+    }
+
+    /// Like [`BlockWriter::finish`], for a block of any version. The files stay in their spools.
+    pub(crate) fn close(mut self) -> Result<FinishedBlock> {
+        self.try_close().map_err(|source| self.encode_error(source))
+    }
+
+    fn try_close(&mut self) -> EncodeResult<FinishedBlock> {
         self.flush_row_groups()?;
-        let name = self.options.block.clone();
-        self.try_finish().map_err(|source| Error::Encode { block: name.to_string(), source })
+        self.flush_exemplars()?;
+        let by_column = [self.samples.take(), self.hours.take()].into_iter().flatten().map(FileInProgress::close);
+        let by_batch = [self.histograms.take(), self.exemplars.take()].into_iter().flatten().map(FileInProgress::close);
+        let mut files = by_column.chain(by_batch).collect::<EncodeResult<Vec<FinishedFile>>>()?;
+        let (options, bounds, is_indexed) = (&self.options, self.series.bounds(), self.files.version >= Version::V2);
+        let span = (bounds.min_ts, bounds.max_ts);
+        for (timelines, kind, columns, span) in [
+            (&self.timelines, FileKind::Timelines, 1, self.timelines.bounds),
+            (&self.hour_timelines, FileKind::HourTimelines, HOUR_TIMELINE_COLUMNS.len(), span),
+        ] {
+            if timelines.len() > 0 {
+                let mut output = self.files.create::<File>(kind.into(), &file_schema(kind, &[]), options.level)?;
+                timelines.write(&mut output.file, columns, &self.name)?;
+                output.rows = timelines.len() as u64;
+                (output.stats.min_ts, output.stats.max_ts) = span;
+                files.push(output.close()?);
+            }
+        }
+        if self.series.len() > 0 {
+            let schema = self.series.series_schema(options);
+            let mut output = self.files.create::<ArrowFile>(FileKind::Series.into(), &schema, options.series_level)?;
+            self.series.write_series(&mut output.file, options, is_indexed)?;
+            (output.rows, output.stats) = (self.series.len() as u64, bounds);
+            files.push(output.close()?);
+        }
+        if is_indexed && self.series.needs_postings() {
+            let schema = postings_writer::schema();
+            let mut output = self.files.create::<ArrowFile>(StoredKind::Postings, &schema, options.series_level)?;
+            output.rows = self.series.write_postings(&mut output.file, &options.block.0)?;
+            (output.stats.min_ts, output.stats.max_ts) = span;
+            files.push(output.close()?);
+        }
+        Ok(FinishedBlock::new(&options.block, self.files.version, files)?)
     }
+}
 
-    fn try_finish(mut self) -> std::result::Result<EncodedBlock, ParquetError> {
-        let min_ts = self.series.iter().map(|s| s.min_ts).min().unwrap_or(0);
-        let max_ts = self.series.iter().map(|s| s.max_ts).max().unwrap_or(0);
-        let mut files = Vec::new();
-        if !self.series.is_empty() {
-            files.push(self.series_file(min_ts, max_ts)?);
-        }
-        if self.timelines.len() > 0 {
-            // The 1 is the number of list columns: a raw timeline has only its timestamps.
-            let bytes = self.timelines.encode((FileKind::Timelines, 1), &self.name, self.options.level)?.into();
-            let (lo, hi) = self.timelines.bounds();
-            let stats = FileBounds { min_ts: lo, max_ts: hi, ..FileBounds::default() };
-            files.push(EncodedFile { kind: FileKind::Timelines, bytes, rows: self.timelines.len() as u64, stats });
-        }
-        let mut samples = 0;
-        if let Some(FileInProgress { file, rows, stats }) = self.samples.take() {
-            samples += stats.samples;
-            files.push(EncodedFile { kind: FileKind::Samples, bytes: file.into_inner()?.into(), rows, stats });
-        }
-        if let Some(FileInProgress { file, rows, stats }) = self.histograms.take() {
-            samples += stats.samples;
-            files.push(EncodedFile { kind: FileKind::Histograms, bytes: file.into_inner()?.into(), rows, stats });
-        }
-        if !self.exemplars.is_empty() {
-            files.push(self.exemplar_file()?);
-        }
-        if let Some(FileInProgress { file, rows, stats }) = self.hours.take() {
-            samples += stats.samples;
-            files.push(EncodedFile { kind: FileKind::Hours, bytes: file.into_inner()?.into(), rows, stats });
-            let (kind, rows) = (FileKind::HourTimelines, self.hour_timelines.len() as u64);
-            let bytes =
-                self.hour_timelines.encode((kind, HOUR_TIMELINE_COLUMNS.len()), &self.name, self.options.level)?;
-            files.push(EncodedFile {
-                kind,
-                bytes: bytes.into(),
-                rows,
-                stats: FileBounds { min_ts, max_ts, ..FileBounds::default() },
-            });
-        }
-        Ok(EncodedBlock { name: self.options.block, files, min_ts, max_ts, series: self.series.len() as u64, samples })
-    }
+/// Splits ascending timestamps into rows: one per slice, or several if it has more than `max_len`.
+fn split_rows(timestamps: &[i64], slice_ms: i64, max_len: usize) -> impl Iterator<Item = (RowKey, Range<usize>)> + '_ {
+    slices::split(timestamps, slice_ms).flat_map(move |(slice, Range { start, end })| {
+        let starts = (start..end).step_by(max_len).enumerate();
+        starts.map(move |(row, start)| ((slice, row), start..end.min(start.saturating_add(max_len))))
+    })
+}
 
-    fn series_file(&self, min_ts: i64, max_ts: i64) -> std::result::Result<EncodedFile, ParquetError> {
-        let o = &self.options;
-        let bytes = series::encode(&self.series, &o.block.0, o.tenant.as_ref(), &o.promoted, o.series_level)?.into();
-        let metrics = (self.series.first(), self.series.last());
-        let metric =
-            metrics.0.zip(metrics.1).map(|(a, b)| (a.labels.metric().to_owned(), b.labels.metric().to_owned()));
-        let hashes = || self.series.iter().map(|s| s.hash as i64);
-        let stats = FileBounds { min_ts, max_ts, metric, series_hash: hashes().min().zip(hashes().max()), samples: 0 };
-        Ok(EncodedFile { kind: FileKind::Series, bytes, rows: self.series.len() as u64, stats })
-    }
-
-    fn exemplar_file(&self) -> std::result::Result<EncodedFile, ParquetError> {
-        let all = &self.exemplars;
-        let times = TimestampMillisecondArray::from_iter_values(all.iter().map(|(_, e)| e.t)).with_timezone("UTC");
-        let columns: Vec<ArrayRef> = vec![
-            Arc::new(StringArray::from_iter_values(all.iter().map(|_| &self.options.block.0))),
-            Arc::new(Int32Array::from_iter_values(all.iter().map(|(id, _)| *id as i32))),
-            Arc::new(times),
-            Arc::new(Float64Array::from_iter_values(all.iter().map(|(_, e)| e.value))),
-            series::label_map(all.iter().map(|(_, e)| e.labels.iter())),
-        ];
-        let schema = Arc::new(file_schema(FileKind::Exemplars, &[]));
-        let mut file =
-            encoding::new_arrow_file(&schema, encoding::properties(FileKind::Exemplars, self.options.level)?)?;
-        file.write(&RecordBatch::try_new(schema, columns)?)?;
-        let times = || all.iter().map(|(_, e)| e.t);
-        let stats = FileBounds {
-            min_ts: times().min().unwrap_or(0),
-            max_ts: times().max().unwrap_or(0),
-            ..FileBounds::default()
-        };
-        Ok(EncodedFile { kind: FileKind::Exemplars, bytes: file.into_inner()?.into(), rows: all.len() as u64, stats })
-    }
+/// The number of elements in a histogram's lists, plus one.
+fn values_in(h: &Histogram) -> usize {
+    1 + h.positive.len() + h.negative.len() + h.positive_spans.len() + h.negative_spans.len() + h.custom_values.len()
 }

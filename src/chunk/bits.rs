@@ -209,6 +209,7 @@ pub fn sign_extend(raw: u64, bits: u32) -> i64 {
 }
 
 /// Appends an unsigned LEB128 number.
+#[inline]
 pub fn push_varint(buf: &mut Vec<u8>, mut n: u64) {
     while n >= 0x80 {
         buf.push(n as u8 | 0x80);
@@ -218,11 +219,13 @@ pub fn push_varint(buf: &mut Vec<u8>, mut n: u64) {
 }
 
 /// Appends a signed number as a zigzag varint.
+#[inline]
 pub fn push_zigzag(buf: &mut Vec<u8>, n: i64) {
     push_varint(buf, ((n << 1) ^ (n >> 63)) as u64);
 }
 
 /// Consumes an unsigned LEB128 number from the front of `data`.
+#[inline]
 pub fn take_varint(data: &mut &[u8]) -> Result<u64, Error> {
     let mut n = 0u64;
     for shift in (0..70).step_by(7) {
@@ -242,6 +245,7 @@ pub fn take_varint(data: &mut &[u8]) -> Result<u64, Error> {
 }
 
 /// Consumes a zigzag varint from the front of `data`.
+#[inline]
 pub fn take_zigzag(data: &mut &[u8]) -> Result<i64, Error> {
     let n = take_varint(data)?;
     Ok((n >> 1) as i64 ^ -((n & 1) as i64))

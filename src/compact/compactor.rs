@@ -33,6 +33,7 @@ use super::output::{Output, OutputSpec, removes};
 use super::plan::{CompactionJob, Eligibility, jobs};
 use super::precedence::{IsHeld, UnflushedTimes};
 use super::{CompactError, Metrics};
+use crate::block::Scratch;
 use crate::config::LiveConfig;
 use crate::env::{Clock, crash, work};
 use crate::error::{HasKind, Kind};
@@ -106,6 +107,8 @@ pub struct Compactor {
     /// Grants exclusive access to a table.
     pub leases: Arc<Leases>,
     pub editor: TableEditor,
+    /// Holds the files of new blocks until they are uploaded.
+    pub(crate) scratch: Scratch,
     /// Completes deletes that some shard has not applied.
     pub deleter: Arc<Deleter>,
     pub unflushed: Box<dyn UnflushedTimes>,
@@ -325,7 +328,9 @@ impl Compactor {
     }
 
     pub(super) fn output(&self, view: &PlanningView) -> Output {
-        Output::new(view.table.dir().clone(), self.editor.bucket.clone(), view.sequence, self.clock.now_ms())
+        let version = meta::protocol::block_version(self.views.current().protocol_level());
+        let (dir, bucket) = (view.table.dir().clone(), self.editor.bucket.clone());
+        Output::new(dir, bucket, view.sequence, self.clock.now_ms(), version, self.scratch.clone())
     }
 
     /// Opens blocks to write new ones from them, with their pending deletes applied.

@@ -9,9 +9,10 @@
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
+use std::ops::RangeInclusive;
 
 use super::CompactError;
-use crate::block::{BlockReader, PackedSeries, order};
+use crate::block::{BlockReader, PackedSeries, Scratch, order};
 use crate::model::{BlockName, Columns, Exemplar, Histogram, Labels, ResetHint, TimeRange};
 
 /// The number of series fetched from a block at a time: one row group.
@@ -39,10 +40,27 @@ pub struct MergedSeries {
     pub exemplars: Vec<Exemplar>,
 }
 
+/// What a merge reads, and in how much memory.
+#[derive(Clone)]
+pub(super) struct MergeScope {
+    pub range: TimeRange,
+    /// Series hashes.
+    pub hashes: RangeInclusive<u64>,
+    /// For each input: the size of the series that are fetched at a time, and of those that are decoded at a time.
+    pub input_bytes: usize,
+}
+
+impl MergeScope {
+    /// Everything, for a job with a `budget` of bytes and this many `inputs`.
+    pub(super) fn all(budget: usize, inputs: usize) -> Self {
+        Self { range: TimeRange::all(), hashes: 0..=u64::MAX, input_bytes: budget / 4 / inputs.max(1) }
+    }
+}
+
 /// A k-way merge over the series of several blocks.
 pub struct SeriesMerger {
     inputs: Vec<InputCursor>,
-    range: TimeRange,
+    scope: MergeScope,
     /// The next series of each input that has one.
     next: BinaryHeap<Reverse<HeapEntry>>,
     /// The remaining exemplars of all inputs, as series without samples, last first.
@@ -63,15 +81,16 @@ struct HeapEntry {
 
 impl SeriesMerger {
     pub async fn new(inputs: Vec<MergeInput>) -> Result<Self, CompactError> {
-        Self::within(inputs, TimeRange::all()).await
+        let scope = MergeScope::all(Scratch::default().budget(), inputs.len());
+        Self::within(inputs, scope).await
     }
 
-    /// Merges only the samples and exemplars in `range`.
-    pub(crate) async fn within(inputs: Vec<MergeInput>, range: TimeRange) -> Result<Self, CompactError> {
-        let mut merger = Self { inputs: Vec::new(), range, next: BinaryHeap::new(), exemplars: Vec::new() };
+    /// Merges only the samples and exemplars in `scope`.
+    pub(super) async fn within(inputs: Vec<MergeInput>, scope: MergeScope) -> Result<Self, CompactError> {
+        let mut merger = Self { inputs: Vec::new(), scope, next: BinaryHeap::new(), exemplars: Vec::new() };
         for (i, input) in inputs.into_iter().enumerate() {
             if input.mask.is_none() {
-                merger.exemplars.extend(input.exemplars(range).await?);
+                merger.exemplars.extend(input.exemplars(merger.scope.range).await?);
             }
             merger.inputs.push(InputCursor { input, fetched_series: Vec::new().into_iter(), next_row: 0 });
             merger.advance(i).await?;
@@ -89,7 +108,7 @@ impl SeriesMerger {
             }
             exemplars.sort_by(|a, b| (a.t, &a.labels).cmp(&(b.t, &b.labels)));
             exemplars.dedup();
-            if !samples.is_empty() || !exemplars.is_empty() {
+            if self.scope.hashes.contains(&hash) && (!samples.is_empty() || !exemplars.is_empty()) {
                 return Ok(Some(MergedSeries { labels, hash, samples, exemplars }));
             }
         }
@@ -135,7 +154,7 @@ impl SeriesMerger {
         while cursor.fetched_series.as_slice().is_empty() && cursor.next_row < series_count {
             let end = series_count.min(cursor.next_row + SERIES_BATCH_SIZE);
             let rows: Vec<u32> = (cursor.next_row as u32..end as u32).collect();
-            let range = cursor.input.mask.unwrap_or(self.range);
+            let range = cursor.input.mask.unwrap_or(self.scope.range);
             let packed = cursor.input.reader.fetch_series(&rows, range.into(), &|_| Ok(())).await;
             cursor.fetched_series = packed.map_err(|e| cursor.input.block_error(e))?.into_iter();
             cursor.next_row = end;

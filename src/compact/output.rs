@@ -5,20 +5,27 @@
 //!
 //! *Not here:* reading the inputs (`merge`), committing (`compactor`).
 
+use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::CompactError;
-use super::merge::{MergeInput, SeriesMerger};
+use super::merge::{MergeInput, MergeScope, SeriesMerger};
 use super::plan::MAX_BLOCK_SAMPLES;
-use crate::block::{BlockWriter, SeriesInput, WriterOptions};
+use crate::block::{self, BlockWriter, FinishedBlock, Scratch, SeriesInput, Version, WriterOptions};
 use crate::model::{BlockName, TimeRange};
 use crate::store::Bucket;
 use crate::store::catalog::{AddFile, Block, BlockTags, FileStats, RemoveFile, TableSnapshot};
-use crate::store::layout::{DataFile, RAW, TableDir, kind_name};
+use crate::store::layout::{DataFile, RAW, TableDir, stored_kind_name};
 
 /// The blocks that one commit adds.
 pub(super) struct Output {
     pub dir: TableDir,
+    pub version: Version,
+    /// Has the memory budget of the job.
+    pub scratch: Scratch,
+    /// Only the series with these hashes are written.
+    pub hashes: RangeInclusive<u64>,
     bucket: Bucket,
     /// Sequence number of the commit.
     sequence: u64,
@@ -38,18 +45,26 @@ pub(super) struct OutputSpec {
 }
 
 impl Output {
-    pub(super) fn new(dir: TableDir, bucket: Bucket, sequence: u64, started_ms: i64) -> Self {
-        Self { dir, bucket, sequence, started_ms, adds: Vec::new(), blocks: 0 }
+    pub(super) fn new(
+        dir: TableDir,
+        bucket: Bucket,
+        sequence: u64,
+        started_ms: i64,
+        version: Version,
+        scratch: Scratch,
+    ) -> Self {
+        Self { dir, version, scratch, hashes: 0..=u64::MAX, bucket, sequence, started_ms, adds: Vec::new(), blocks: 0 }
     }
 
     /// Writes the merged series of `inputs` as one block, or several if large.
     pub(super) async fn write_raw(&mut self, inputs: Vec<MergeInput>, spec: &OutputSpec) -> Result<(), CompactError> {
-        let mut merger = SeriesMerger::new(inputs).await?;
+        let scope = self.merge_scope(inputs.len());
+        let mut merger = SeriesMerger::within(inputs, scope).await?;
         let (mut open_writer, mut samples) = (None, 0);
         while let Some(series) = merger.next().await? {
             let writer = match &mut open_writer {
                 Some(writer) => writer,
-                none => none.insert(BlockWriter::new(self.options(spec)).map_err(CompactError::Write)?),
+                none => none.insert(self.writer(self.options(spec))?),
             };
             let input = SeriesInput {
                 labels: &series.labels,
@@ -59,12 +74,21 @@ impl Output {
             };
             writer.push(input).map_err(CompactError::Write)?;
             samples += series.samples.len() as u64;
-            if samples >= MAX_BLOCK_SAMPLES {
+            if writer.is_full() || (self.version == Version::V1 && samples >= MAX_BLOCK_SAMPLES) {
                 self.upload(open_writer.take(), RAW, spec).await?;
                 samples = 0;
             }
         }
         self.upload(open_writer, RAW, spec).await
+    }
+
+    /// What to read of this many inputs. They share the part of the budget that the writer leaves.
+    pub(super) fn merge_scope(&self, inputs: usize) -> MergeScope {
+        MergeScope { hashes: self.hashes.clone(), ..MergeScope::all(self.scratch.budget(), inputs) }
+    }
+
+    pub(super) fn writer(&self, options: WriterOptions) -> Result<BlockWriter, CompactError> {
+        BlockWriter::with_version(options, self.version, self.scratch.clone()).map_err(CompactError::Write)
     }
 
     /// The options of the next block.
@@ -81,23 +105,33 @@ impl Output {
         spec: &OutputSpec,
     ) -> Result<(), CompactError> {
         let Some(writer) = writer else { return Ok(()) };
-        let block = writer.finish().map_err(CompactError::Write)?;
-        let (stored_name, range) = (block.stored_name(), TimeRange::new(block.min_ts, block.max_ts));
-        let tags = BlockTags { range, samples: block.samples, ..spec.tags.clone() };
-        for file in block.files {
+        let FinishedBlock { stored_name, files, min_ts, max_ts, samples, .. } =
+            writer.close().map_err(CompactError::Write)?;
+        let tags = BlockTags { range: TimeRange::new(min_ts, max_ts), samples, ..spec.tags.clone() };
+        let read_error = |e: io::Error| {
+            CompactError::Write(block::Error::Encode { block: stored_name.to_string(), source: e.into() })
+        };
+        for file in files {
             let add = AddFile {
                 file: DataFile::new(
                     resolution,
-                    &kind_name(resolution, file.kind),
+                    &stored_kind_name(resolution, file.kind),
                     tags.window_start,
                     stored_name.clone(),
                 ),
-                size: file.bytes.len() as u64,
+                size: file.content.len(),
                 modified_ms: self.started_ms,
-                stats: FileStats::of(&file),
+                stats: FileStats::of_finished(&file),
                 tags: tags.clone(),
             };
-            self.bucket.put(&add.file.key(&self.dir), file.bytes).await?;
+            let key = add.file.key(&self.dir);
+            if add.size <= 2 * Bucket::PART_BYTES as u64 {
+                self.bucket.put(&key, file.content.into_bytes().map_err(read_error)?).await?;
+            } else {
+                self.bucket
+                    .put_parts(&key, file.content.parts(Bucket::PART_BYTES).map(|part| part.map_err(read_error)))
+                    .await?;
+            }
             self.adds.push(add);
         }
         self.blocks += 1;

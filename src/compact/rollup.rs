@@ -17,13 +17,13 @@
 use std::sync::Arc;
 
 use super::compactor::PlanningView;
-use super::merge::{MergeInput, MergedSeries, SeriesMerger, merge_samples};
+use super::merge::{MergeInput, MergeScope, MergedSeries, SeriesMerger, merge_samples};
 use super::output::{Output, OutputSpec, removes};
 use super::plan::{Eligibility, MAX_LONG_SAMPLES};
 use super::precedence::IsHeld;
 use super::rollup_plan::{RollupJob, RollupUnit, merge_job, summary_job};
 use super::{CompactError, Compactor};
-use crate::block::{BlockWriter, RollupSeries, SeriesInput, order};
+use crate::block::{RollupSeries, SeriesInput, Version, order};
 use crate::env::work;
 use crate::meta::{LeaseGuard, protocol};
 use crate::model::hours::{self, Summary, is_in_tail};
@@ -114,8 +114,9 @@ impl Compactor {
         let raw = self.open(&raw.cloned().collect::<Vec<Arc<Block>>>()).await?;
         let expiry_mark = unit.stored.iter().any(|block| block.tags.expiry_mark.is_some()).then_some(0);
         let spec = OutputSpec { tags: BlockTags { expiry_mark, ..view.tags(unit.start) }, length: unit.length };
+        let scope = output.merge_scope(stored.len() + raw.len());
         let write = async move {
-            output.write_rollup(RollupMerger::new(stored, raw, stale).await?, &spec).await.map(|()| output)
+            output.write_rollup(RollupMerger::new(stored, raw, stale, scope).await?, &spec).await.map(|()| output)
         };
         work::offload(write).await.map_err(|_| CompactError::Stopping)?
     }
@@ -125,16 +126,18 @@ impl Output {
     async fn write_rollup(&mut self, mut merger: RollupMerger, spec: &OutputSpec) -> Result<(), CompactError> {
         let (mut open_writer, mut values) = (None, 0);
         while let Some(RollupSeries { labels, tails, hours }) = merger.next().await? {
+            let hash = series_hash(self.dir.tenant().as_str(), labels.canonical());
+            if !self.hashes.contains(&hash) {
+                continue;
+            }
             let writer = match &mut open_writer {
                 Some(writer) => writer,
-                none => none
-                    .insert(BlockWriter::new(self.options(spec).for_rollup(spec.length)).map_err(CompactError::Write)?),
+                none => none.insert(self.writer(self.options(spec).for_rollup(spec.length))?),
             };
-            let hash = series_hash(self.dir.tenant().as_str(), labels.canonical());
             let input = SeriesInput { labels: &labels, hash, samples: &tails, exemplars: &[] };
             writer.push_with_hours(input, &hours).map_err(CompactError::Write)?;
             values += (tails.len() + hours.len()) as u64;
-            if values > MAX_LONG_SAMPLES {
+            if writer.is_full() || (self.version == Version::V1 && values > MAX_LONG_SAMPLES) {
                 self.upload(open_writer.take(), HOURLY, spec).await?;
                 values = 0;
             }
@@ -174,10 +177,15 @@ struct RollupMerger {
 }
 
 impl RollupMerger {
-    async fn new(stored: Vec<MergeInput>, raw: Vec<MergeInput>, stale: TimeRanges) -> Result<Self, CompactError> {
+    async fn new(
+        stored: Vec<MergeInput>,
+        raw: Vec<MergeInput>,
+        stale: TimeRanges,
+        scope: MergeScope,
+    ) -> Result<Self, CompactError> {
         let span =
             stale.iter().reduce(|first, last| TimeRange::new(first.start, last.end)).unwrap_or(TimeRange::new(0, -1));
-        let mut raw = SeriesMerger::within(raw, span).await?;
+        let mut raw = SeriesMerger::within(raw, MergeScope { range: span, ..scope.clone() }).await?;
         let stored = stored.into_iter().map(|input| RollupCursor { input, decoded: Vec::new(), next_row: 0 }).collect();
         Ok(Self { stored, next_raw: raw.next().await?, raw, stale })
     }

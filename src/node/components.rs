@@ -96,6 +96,7 @@ pub(crate) struct Components {
     pub copy_backoff: (Duration, Duration),
     /// The size of the pieces into which a flush splits its commit.
     pub commit_piece_bytes: usize,
+    pub scratch: block::Scratch,
 }
 
 pub(crate) struct Metrics {
@@ -158,6 +159,7 @@ impl Components {
             metrics,
             copy_backoff,
             commit_piece_bytes: COMMIT_PIECE_BYTES,
+            scratch: block::Scratch::default(),
         }
     }
 
@@ -225,7 +227,10 @@ impl Components {
         let (bucket, me) = bucket::resolve_location(&config, bucket, me, &meta).await?;
         meta::tenant_limits::publish(&meta.views, &config);
         background.spawn_boxed(meta::tenant_limits::follow(meta.views.clone(), config.clone()));
-        Ok(Self::new(config, me, service, bucket, metrics, background))
+        Ok(Self {
+            scratch: startup::open_scratch(&config)?,
+            ..Self::new(config, me, service, bucket, metrics, background)
+        })
     }
 
     /// Starts probing the other nodes and synchronising cluster time.

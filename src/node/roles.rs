@@ -162,6 +162,7 @@ impl Components {
             views: self.meta.views.clone(),
             leases: Arc::clone(&self.leases),
             editor: self.editor(),
+            scratch: self.scratch.clone(),
             deleter,
             unflushed,
             clock: Arc::clone(&self.clock),

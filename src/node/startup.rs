@@ -34,8 +34,9 @@ use super::bucket;
 use super::components::SCHEMA_VERSION;
 use super::identity::NodeIdentity;
 use super::{PermanentFailure, amnesia, joining};
+use crate::block::Scratch;
 use crate::config::Config;
-use crate::env::{Clock, Rng, SystemRng};
+use crate::env::{Clock, Rng, SystemDisk, SystemRng};
 use crate::meta::{self, ClusterId, Command, Init, META, MetaReply, Views, protocol, rebuild};
 use crate::model::NodeId;
 use crate::peers::tls::{PeerConnection, Tls};
@@ -306,6 +307,12 @@ pub(super) async fn unless_failed<T>(
         reason = rejection_reason.wait() => Err(PermanentFailure(reason.clone()).into()),
         reason = host.fatal() => Err(anyhow!("catch up with the cluster: {reason}")),
     }
+}
+
+/// Opens the directory of the compactor's temporary files.
+pub(super) fn open_scratch(config: &Config) -> anyhow::Result<Scratch> {
+    let dir = config.data_dir.join("scratch");
+    Scratch::open(Arc::new(SystemDisk), dir.clone()).with_context(|| format!("remove the files in {}", dir.display()))
 }
 
 #[cfg(test)]

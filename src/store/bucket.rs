@@ -158,25 +158,41 @@ impl Bucket {
 
     /// Writes or overwrites an object. Large objects use a multipart upload.
     pub async fn put(&self, key: &Path, bytes: Bytes) -> Result<(), Error> {
-        let bucket_error = |e| Error::bucket("put", key, e);
         if bytes.len() <= MULTIPART_BYTES {
-            return self.store.put(key, PutPayload::from_bytes(bytes)).await.map(|_| ()).map_err(bucket_error);
+            let result = self.store.put(key, PutPayload::from_bytes(bytes)).await;
+            return result.map(drop).map_err(|e| Error::bucket("put", key, e));
         }
+        let parts: Vec<Result<Bytes, Error>> =
+            bytes.chunks(Self::PART_BYTES).map(|part| Ok(bytes.slice_ref(part))).collect();
+        self.put_parts(key, parts.into_iter()).await
+    }
+
+    /// The size of a part of a multipart upload.
+    pub(crate) const PART_BYTES: usize = MULTIPART_BYTES / 2;
+
+    /// Writes an object in a multipart upload, holding only a few of its `parts` at a time. If one of them is an error,
+    /// the object does not appear.
+    pub(crate) async fn put_parts<E: From<Error>>(
+        &self,
+        key: &Path,
+        parts: impl Iterator<Item = Result<Bytes, E>>,
+    ) -> Result<(), E> {
+        let bucket_error = |e| E::from(Error::bucket("put", key, e));
         let upload = self.store.put_multipart(key).await.map_err(bucket_error)?;
-        let mut parts = WriteMultipart::new_with_chunk_size(upload, MULTIPART_BYTES / 2);
-        let mut rest = bytes;
-        while !rest.is_empty() {
-            let part = rest.split_to(rest.len().min(MULTIPART_BYTES / 2));
-            if let Err(e) = parts.wait_for_capacity(PARTS_IN_FLIGHT).await {
-                // Return the part's error. If the abort also fails, the bucket's lifecycle rule has to clean up.
-                if let Err(abort) = parts.abort().await {
-                    tracing::debug!(%key, error = %abort, "cannot abort failed multipart upload");
+        let mut upload = WriteMultipart::new_with_chunk_size(upload, Self::PART_BYTES);
+        for part in parts {
+            match upload.wait_for_capacity(PARTS_IN_FLIGHT).await.map_err(bucket_error).and(part) {
+                Ok(part) => upload.put(part),
+                Err(e) => {
+                    // Return the part's error. If the abort also fails, the bucket's lifecycle rule has to clean up.
+                    if let Err(abort) = upload.abort().await {
+                        tracing::debug!(%key, error = %abort, "cannot abort failed multipart upload");
+                    }
+                    return Err(e);
                 }
-                return Err(bucket_error(e));
             }
-            parts.put(part);
         }
-        parts.finish().await.map(|_| ()).map_err(bucket_error)
+        upload.finish().await.map(drop).map_err(bucket_error)
     }
 
     /// Writes an object only if it does not exist. Not every store enforces this; see [`ConditionalPut`].

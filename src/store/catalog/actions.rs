@@ -73,12 +73,20 @@ pub struct FileStats {
 impl FileStats {
     /// Extracts the row count and the bounds of `metric` and `series_hash` from a block file.
     pub fn of(file: &block::EncodedFile) -> Self {
-        let mut stats = Self { rows: file.rows, ..Self::default() };
-        if let Some((first, last)) = &file.stats.metric {
+        Self::of_bounds(file.rows, &file.stats)
+    }
+
+    pub(crate) fn of_finished(file: &block::FinishedFile) -> Self {
+        Self::of_bounds(file.rows, &file.stats)
+    }
+
+    fn of_bounds(rows: u64, bounds: &block::FileBounds) -> Self {
+        let mut stats = Self { rows, ..Self::default() };
+        if let Some((first, last)) = &bounds.metric {
             stats.min.insert("metric".into(), first.as_str().into());
             stats.max.insert("metric".into(), last.as_str().into());
         }
-        if let Some((lowest, highest)) = file.stats.series_hash {
+        if let Some((lowest, highest)) = bounds.series_hash {
             stats.min.insert("series_hash".into(), lowest.into());
             stats.max.insert("series_hash".into(), highest.into());
         }
