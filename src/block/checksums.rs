@@ -201,7 +201,7 @@ impl<W: Write> SealingWriter<W> {
         };
         let (before, footer) = split_footer(&held).ok_or_else(|| io::Error::other("BUG: no footer was held back"))?;
         checksums.update(before);
-        let outline = Vec::new();
+        let outline = super::outline::encode(footer, checksums.len).map_err(io::Error::other)?;
         let fields = &footer[..footer.len() - 1];
         checksums.update(fields);
         self.inner.write_all(before)?;

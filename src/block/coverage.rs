@@ -5,16 +5,22 @@
 //! *Not here:* comparing the spans with rollups (`query::expired`).
 
 use super::timeline_view::{TimelineView, read_timelines};
-use super::{BlockReader, Result};
+use super::{OpenBlock, Result, SeriesRow};
 use crate::model::{Matcher, TimeRange};
 
 /// A longer pause between two samples ends a span. PromQL's default lookback bridges the others.
 const MAX_GAP_MS: i64 = 300_000;
 
-impl BlockReader {
+impl OpenBlock {
     /// The spans of the matching series around `range`, each with the hash of its series.
     pub(crate) async fn spans(&self, matchers: &[Matcher], range: TimeRange) -> Result<Vec<(u64, TimeRange)>> {
-        let (wanted, mut found) = (self.matching(matchers, range), Vec::new());
+        let (mut wanted, mut hashes, mut found) = (Vec::<u32>::new(), Vec::<u64>::new(), Vec::new());
+        let mut add = |series: SeriesRow| -> Result<()> {
+            wanted.push(series.id);
+            hashes.push(series.hash);
+            Ok(())
+        };
+        self.for_each_series(matchers, range, &mut add).await?;
         if wanted.is_empty() {
             return Ok(found);
         }
@@ -22,12 +28,11 @@ impl BlockReader {
         let range = TimeRange::new(range.start.saturating_sub(MAX_GAP_MS), range.end.saturating_add(MAX_GAP_MS));
         for rows in [&self.samples, &self.histograms] {
             let Some(rows) = rows else { continue };
-            for group in rows.load_overlapping(&wanted, range).await? {
-                let hits = rows.directory(group).map(|directory| directory.hits(&wanted, range)).unwrap_or_default();
+            for (_, hits) in rows.hits(&wanted, range).await?.1 {
                 let ids = hits.iter().map(|hit| hit.timeline).collect();
                 let spans = read_timelines(self.timelines.as_deref(), &rows.file, ids, &range.into(), spans_of).await?;
                 for hit in &hits {
-                    let hash = self.index.hash(wanted[hit.series_index]);
+                    let hash = hashes[hit.series_index];
                     found.extend(spans.get(&hit.timeline).into_iter().flatten().map(|span| (hash, *span)));
                 }
             }

@@ -14,6 +14,7 @@ use arrow_array::cast::AsArray;
 use arrow_array::types::{Int8Type, Int32Type, Int64Type, TimestampMillisecondType};
 use arrow_array::{Array, ArrayRef, RecordBatch};
 
+use super::pieces::Piece;
 use crate::model::TimeRange;
 use crate::model::decimal::Decimal;
 
@@ -121,8 +122,10 @@ impl RowDirectory {
         }
         hits
     }
+}
 
-    pub(crate) fn heap_bytes(&self) -> usize {
+impl Piece for RowDirectory {
+    fn heap_bytes(&self) -> usize {
         4 * (self.timeline.capacity() + self.forms.capacity())
             + 8 * (self.series.capacity() + self.min_ts.capacity() + self.max_ts.capacity())
             + size_of::<Option<Decimal>>() * self.decimal.capacity()

@@ -1,17 +1,15 @@
-//! A Parquet file in the object store: the footer is held in memory and pages are fetched on demand.
+//! A Parquet file in the object store, whose row groups' metadata and pages are fetched on demand.
 //!
-//! *Invariants:* unless the caller asks for the whole file, only its tail (footer and offset index), the pages of
-//! selected rows and small gaps between them are fetched. Every decoder failure, including a panic, becomes
-//! [`Error::Corrupt`].
+//! *Invariants:* only the metadata of loaded row groups, the pages of selected rows and small gaps between them are
+//! fetched. Every decoder failure, including a panic, becomes [`Error::Corrupt`].
 //!
-//! *Not here:* checksums (`verified`); caching, metrics and retries, which the given object store provides.
+//! *Not here:* opening (`footer`); caching bytes, metrics and retries, which the given object store provides.
 
 use std::ops::Range;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use arrow_array::RecordBatch;
-use bytes::Bytes;
+use futures::FutureExt;
 use object_store::ObjectStore;
 use object_store::path::Path;
 use parquet::arrow::ProjectionMask;
@@ -19,22 +17,18 @@ use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder, RowSelection, RowSelectionPolicy,
     RowSelector,
 };
-use parquet::errors::ParquetError;
-use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader};
+use parquet::file::metadata::ParquetMetaData;
 use parquet::file::page_index::offset_index::PageLocation;
 
-use super::schema::{FileKind, VERSION_KEY};
+use super::footer::{Footer, decoding};
+use super::outline::GroupOutline;
+use super::pieces::{Piece, PieceCache, PieceKey};
+use super::schema::FileKind;
 use super::size_checks;
-use super::sparse::{self, SparseFile};
-use super::stored::{Check, StoredFile, Version};
-use super::verified::VerifiedFile;
+use super::sparse::SparseFile;
+use super::stored::StoredFile;
 use super::{Error, Result};
-
-/// Number of bytes fetched from the end of a file in the first attempt to read the footer and page index.
-const TAIL_BYTES: u64 = 32 << 10;
-
-/// Ranges closer than this are fetched as one: the bytes between cost less than a request.
-const COALESCE_GAP: u64 = 16 << 10;
+use crate::model::TimeRange;
 
 /// Rows per record batch.
 const BATCH_ROWS: usize = 1024;
@@ -48,68 +42,144 @@ pub struct FileRef {
     pub size: u64,
 }
 
+/// The pages to fetch together with the metadata of a row group.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Pages {
+    None,
+    /// Those of the columns that are neither lists nor maps.
+    Scalars,
+    All,
+}
+
 pub(crate) struct OpenFile {
-    file: VerifiedFile,
-    metadata: ArrowReaderMetadata,
+    footer: Arc<Footer>,
+    cache: PieceCache,
+    /// The row groups that can be decoded, ascending. Each has the metadata of a file with only that group.
+    loaded: Vec<(usize, Arc<ParquetMetaData>)>,
+}
+
+impl Piece for ParquetMetaData {
+    fn heap_bytes(&self) -> usize {
+        self.memory_size()
+    }
 }
 
 impl OpenFile {
-    /// Fetches and checks the footer.
+    pub(super) fn new(footer: Arc<Footer>, cache: PieceCache) -> Self {
+        Self { footer, cache, loaded: Vec::new() }
+    }
+
+    /// Opens a file on its own, with all row groups loaded.
     pub(crate) async fn open(store: Arc<dyn ObjectStore>, file: impl Into<StoredFile>) -> Result<Self> {
-        let (file, mut tail) = VerifiedFile::open(store, file.into(), TAIL_BYTES).await?;
-        loop {
-            match catch_decoder_panic(&file, || parse_footer(&tail, &file))? {
-                Ok(metadata) => return Ok(Self { file, metadata }),
-                Err(ParquetError::NeedMoreData(needed)) if needed > tail.len() && needed as u64 <= file.size() => {
-                    tail = file.read(file.size() - needed as u64..file.size()).await?;
+        let file = Self::new(Arc::new(Footer::open(store, file.into()).await?), PieceCache::unlimited());
+        file.load(&Vec::from_iter(0..file.groups())).await
+    }
+
+    /// Returns this file with the metadata of just these row groups.
+    pub(crate) async fn load(&self, groups: &[usize]) -> Result<Self> {
+        Ok(self.load_with(groups, Pages::None).await?.0)
+    }
+
+    /// Like [`OpenFile::load`], and fetches `pages` in the same round trip.
+    pub(crate) async fn load_with(&self, groups: &[usize], pages: Pages) -> Result<(Self, SparseFile)> {
+        let reads: Vec<(usize, Pages)> = groups.iter().map(|group| (*group, pages)).collect();
+        self.load_each(reads).await
+    }
+
+    /// Like [`OpenFile::load_with`], with a choice of pages for each row group.
+    pub(crate) async fn load_each(&self, reads: Vec<(usize, Pages)>) -> Result<(Self, SparseFile)> {
+        let mut file = Self::new(Arc::clone(&self.footer), self.cache.clone());
+        let (mut missing, mut byte_ranges) = (Vec::new(), Vec::new());
+        for (group, pages) in reads {
+            let outline = self.outline(group);
+            match self.cache.get(self.key(group)) {
+                Some(metadata) => file.loaded.push((group, metadata)),
+                None => {
+                    missing.push(group);
+                    byte_ranges.extend([outline.metadata.clone(), outline.offset_indexes.clone()]);
                 }
-                Err(e) => return Err(file.corrupt(e)),
+            }
+            match pages {
+                Pages::None => {}
+                Pages::Scalars => byte_ranges.push(outline.pages.start..outline.scalars_end),
+                Pages::All => byte_ranges.push(outline.pages.clone()),
             }
         }
+        let bytes = self.fetch(byte_ranges).await?;
+        for group in missing {
+            file.loaded.push((group, self.cache.insert(self.key(group), self.footer.parse_group(&bytes, group)?)));
+        }
+        file.loaded.sort_unstable_by_key(|(group, _)| *group);
+        Ok((file, bytes))
     }
 
-    /// Fetches the entire file and parses its footer.
-    pub(crate) async fn open_fully_fetched(
-        store: Arc<dyn ObjectStore>,
-        file: impl Into<StoredFile>,
-    ) -> Result<(Self, SparseFile)> {
-        let (file, bytes) = VerifiedFile::open(store, file.into(), u64::MAX).await?;
-        let metadata = catch_decoder_panic(&file, || parse_footer(&bytes, &file))?.map_err(|e| file.corrupt(e))?;
-        let whole = SparseFile::new(file.size(), vec![(0, bytes)]);
-        Ok((Self { file, metadata }, whole))
+    /// The metadata of a loaded row group, which is row group 0 in it.
+    pub(crate) fn metadata(&self, group: usize) -> std::result::Result<&Arc<ParquetMetaData>, String> {
+        let found = self.loaded.binary_search_by_key(&group, |(group, _)| *group);
+        found.map(|at| &self.loaded[at].1).map_err(|_| format!("BUG: row group {group} is not loaded"))
     }
 
-    pub(crate) fn version(&self) -> Version {
-        self.file.version()
+    /// The size of the page indexes of the loaded row groups. They stay in memory even if the cache evicts them.
+    pub(crate) fn page_index_bytes(&self) -> usize {
+        let encoded = self.loaded.iter().map(|(group, _)| &self.outline(*group).offset_indexes);
+        // A page's location takes twice as much decoded.
+        encoded.map(|range| 2 * range.end.saturating_sub(range.start) as usize).sum()
     }
 
-    pub(crate) fn footer(&self) -> &ParquetMetaData {
-        self.metadata.metadata()
+    pub(super) fn cache(&self) -> &PieceCache {
+        &self.cache
+    }
+
+    /// The key of a piece of this file.
+    pub(super) fn key(&self, position: usize) -> PieceKey {
+        self.footer.key.at(position)
     }
 
     /// Looks up `key` in the file's key-value metadata.
     pub(crate) fn metadata_value(&self, key: &str) -> Option<&str> {
-        let all = self.footer().file_metadata().key_value_metadata()?;
-        all.iter().find(|kv| kv.key == key)?.value.as_deref()
+        self.footer.metadata_value(key)
     }
 
     pub(crate) fn column_names(&self) -> impl Iterator<Item = &str> {
-        self.metadata.schema().fields().iter().map(|f| f.name().as_str())
+        self.footer.outline.head.file_metadata().schema().get_fields().iter().map(|field| field.name())
+    }
+
+    /// Number of row groups.
+    pub(crate) fn groups(&self) -> usize {
+        self.footer.outline.groups.len()
+    }
+
+    pub(super) fn outline(&self, group: usize) -> &GroupOutline {
+        &self.footer.outline.groups[group]
+    }
+
+    /// The row groups that may hold one of the `wanted` series (ascending) in `range`.
+    pub(crate) fn groups_with(&self, wanted: &[u32], range: TimeRange) -> Vec<usize> {
+        let may_hold = |group: &GroupOutline| range.overlaps(&group.span) && !group.positions_of(wanted).is_empty();
+        (0..self.groups()).filter(|group| may_hold(self.outline(*group))).collect()
+    }
+
+    /// Whether `range` includes the timestamps of all rows.
+    pub(crate) fn lies_in(&self, range: TimeRange) -> bool {
+        self.footer
+            .outline
+            .groups
+            .iter()
+            .all(|group| range.contains(group.span.start) && range.contains(group.span.end))
     }
 
     /// Number of rows of a row group.
     pub(crate) fn rows(&self, group: usize) -> usize {
-        self.footer().row_group(group).num_rows().max(0) as usize
+        self.outline(group).rows
+    }
+
+    pub(crate) fn total_rows(&self) -> u32 {
+        self.footer.rows
     }
 
     /// Builds an [`Error::Corrupt`] for this file.
     pub(crate) fn corrupt(&self, reason: impl ToString) -> Error {
-        self.file.corrupt(reason)
-    }
-
-    /// Heap bytes held by the footer and the checksums.
-    pub(crate) fn heap_bytes(&self) -> usize {
-        self.footer().memory_size() + self.file.heap_bytes()
+        self.footer.file.corrupt(reason)
     }
 
     /// Appends to `byte_ranges` the ranges that hold `rows` (ascending) of `columns` in a row group.
@@ -120,9 +190,9 @@ impl OpenFile {
         rows: &RowSet,
         byte_ranges: &mut Vec<Range<u64>>,
     ) -> Result<()> {
-        let metadata = self.footer().row_group(group);
-        let index = self.footer().page_index_for_row_group(group);
-        for (i, chunk) in metadata.columns().iter().enumerate() {
+        let (metadata, known) = (self.metadata(group).map_err(|reason| self.corrupt(reason))?, byte_ranges.len());
+        let index = metadata.page_index_for_row_group(0);
+        for (i, chunk) in metadata.row_group(0).columns().iter().enumerate() {
             let root = chunk.column_path().parts().first().map_or("", String::as_str);
             if !columns.contains(&root) {
                 continue;
@@ -144,7 +214,7 @@ impl OpenFile {
                 _ => byte_ranges.push(start..end),
             }
         }
-        match byte_ranges.iter().find(|r| r.start >= r.end || r.end > self.file.size()) {
+        match byte_ranges[known..].iter().find(|r| r.start >= r.end || r.end > self.footer.file.size()) {
             Some(r) => Err(self.corrupt(format!("page at {}..{} is not in the file", r.start, r.end))),
             None => Ok(()),
         }
@@ -152,29 +222,21 @@ impl OpenFile {
 
     /// Returns the first row of each page of a column; empty if the column has no offset index.
     pub(crate) fn page_starts(&self, group: usize, column: &str) -> Vec<i64> {
-        let chunks = self.footer().row_group(group).columns();
+        let Ok(metadata) = self.metadata(group) else { return Vec::new() };
+        let chunks = metadata.row_group(0).columns();
         let found = chunks.iter().position(|c| c.column_path().parts().first().is_some_and(|p| p == column));
-        let index = self.footer().page_index_for_row_group(group);
+        let index = metadata.page_index_for_row_group(0);
         let pages = found.and_then(|i| index.offset_index(i)).map(|pages| pages.page_locations());
         pages.into_iter().flatten().map(|page| page.first_row_index).collect()
     }
 
     /// Fetches byte ranges, coalescing those that are close together. The result holds only the fetched parts of the
     /// file.
-    pub(crate) async fn fetch(&self, mut wanted: Vec<Range<u64>>) -> Result<SparseFile> {
-        wanted.sort_unstable_by_key(|r| r.start);
-        let mut merged: Vec<Range<u64>> = Vec::new();
-        for range in wanted {
-            match merged.last_mut() {
-                Some(last) if range.start <= last.end.saturating_add(COALESCE_GAP) => {
-                    last.end = last.end.max(range.end)
-                }
-                _ => merged.push(range),
-            }
+    pub(crate) async fn fetch(&self, wanted: Vec<Range<u64>>) -> Result<SparseFile> {
+        if wanted.is_empty() {
+            return Ok(SparseFile::new(self.footer.file.size(), Vec::new()));
         }
-        let ranges = sparse::parts(merged);
-        let parts = self.file.read_ranges(&ranges).await?;
-        Ok(SparseFile::new(self.file.size(), ranges.iter().map(|r| r.start).zip(parts).collect()))
+        self.footer.fetch(wanted).boxed().await
     }
 
     /// Decodes `rows` of `columns` in a row group and passes each batch to `each`, whose errors count as corruption.
@@ -187,11 +249,13 @@ impl OpenFile {
         mut each: impl FnMut(&RecordBatch) -> std::result::Result<(), String>,
     ) -> Result<()> {
         let run = || -> std::result::Result<usize, String> {
-            size_checks::check_pages(self.footer(), bytes, group, columns, rows.selection(self.rows(group)))?;
-            let mask = ProjectionMask::columns(self.metadata.parquet_schema(), columns.iter().copied());
-            let mut builder = ParquetRecordBatchReaderBuilder::new_with_metadata(bytes.clone(), self.metadata.clone())
+            let metadata = Arc::clone(self.metadata(group)?);
+            size_checks::check_pages(&metadata, bytes, columns, rows.selection(self.rows(group)))?;
+            let metadata =
+                ArrowReaderMetadata::try_new(metadata, ArrowReaderOptions::new()).map_err(|e| e.to_string())?;
+            let mask = ProjectionMask::columns(metadata.parquet_schema(), columns.iter().copied());
+            let mut builder = ParquetRecordBatchReaderBuilder::new_with_metadata(bytes.clone(), metadata)
                 .with_projection(mask)
-                .with_row_groups(vec![group])
                 .with_batch_size(BATCH_ROWS)
                 .with_row_selection_policy(RowSelectionPolicy::Selectors);
             if let Some(selection) = rows.selection(self.rows(group)) {
@@ -205,7 +269,7 @@ impl OpenFile {
             }
             Ok(decoded)
         };
-        let decoded = catch_decoder_panic(&self.file, run)?.map_err(|reason| self.corrupt(reason))?;
+        let decoded = decoding(&self.footer.file, run)?;
         let wanted = rows.len(self.rows(group));
         if decoded != wanted {
             return Err(self.corrupt(format!("row group {group} gave {decoded} of {wanted} rows of {columns:?}")));
@@ -237,7 +301,7 @@ pub(crate) enum RowSet {
 }
 
 impl RowSet {
-    fn len(&self, total_rows: usize) -> usize {
+    pub(super) fn len(&self, total_rows: usize) -> usize {
         match self {
             Self::All => total_rows,
             Self::Some(rows) => rows.len(),
@@ -268,47 +332,4 @@ impl RowSet {
         }
         Some(RowSelection::from(selectors))
     }
-}
-
-fn parse_footer(tail: &Bytes, file: &VerifiedFile) -> std::result::Result<ArrowReaderMetadata, ParquetError> {
-    let size = file.size();
-    size_checks::check_footer(tail, size)?;
-    let mut reader = ParquetMetaDataReader::new();
-    reader.try_parse_sized(tail, size)?;
-    let metadata = reader.finish()?;
-    size_checks::check_offset_indexes(&metadata, tail, size)?;
-    let mut reader = ParquetMetaDataReader::new_with_metadata(metadata)
-        .with_column_index_policy(PageIndexPolicy::Skip)
-        .with_offset_index_policy(PageIndexPolicy::Optional);
-    reader.read_page_indexes_sized(tail, size)?;
-    let metadata = reader.finish()?;
-    check_identity(&metadata, file).map_err(ParquetError::General)?;
-    let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
-    ArrowReaderMetadata::try_new(Arc::new(metadata), options)
-}
-
-/// Checks that the footer is of the expected version and block: another block's file has a valid seal too.
-fn check_identity(metadata: &ParquetMetaData, file: &VerifiedFile) -> std::result::Result<(), String> {
-    let version =
-        metadata.file_metadata().key_value_metadata().and_then(|kv| kv.iter().find(|kv| kv.key == VERSION_KEY));
-    let (found, expected) = (version.and_then(|kv| kv.value.as_deref()).unwrap_or("none"), file.version().as_str());
-    if found != expected {
-        return Err(format!("block format version is {found}, expected {expected}"));
-    }
-    // `block` is the first column. Its statistics may be truncated.
-    let block = metadata.row_groups().first().and_then(|group| group.columns().first()?.statistics()?.min_bytes_opt());
-    match (&file.stored().check, block) {
-        (Check::Seal(name), Some(block)) if !name.0.as_bytes().starts_with(block) => {
-            Err(format!("the file belongs to block {}", String::from_utf8_lossy(block)))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Runs a decoder and converts a panic to an error: corrupt pages can trigger assertions in the `parquet` crate.
-fn catch_decoder_panic<T>(file: &VerifiedFile, run: impl FnOnce() -> T) -> Result<T> {
-    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
-        let reason = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
-        file.corrupt(format!("decoder panicked: {}", reason.unwrap_or("no reason given")))
-    })
 }

@@ -1,4 +1,4 @@
-//! In-memory index of a block's series, with interned labels and lookup by matchers.
+//! A decoded group of a block's series, with interned labels and lookup by matchers.
 //!
 //! *Invariants:* rows are in block order, so each metric is one run of rows; a row's labels are sorted by name.
 //!
@@ -10,6 +10,8 @@ use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 use std::hash::BuildHasher;
 
+use super::id_runs::IdRuns;
+use super::pieces::Piece;
 use super::series::SeriesBatch;
 use crate::model::labels::series_hash;
 use crate::model::{Labels, METRIC_NAME, Matcher, TimeRange};
@@ -60,9 +62,11 @@ fn hash(text: &str) -> u64 {
     FixedState::default().hash_one(text)
 }
 
-/// All series of a block.
+/// Some series of a block. A *row* is a position in the group.
 #[derive(Default)]
-pub(crate) struct SeriesIndex {
+pub(crate) struct SeriesGroup {
+    /// The id of each row, ascending.
+    ids: Vec<u32>,
     symbols: BlockSymbols,
     /// The `(name, value)` symbols of all rows, concatenated.
     pairs: Vec<(u32, u32)>,
@@ -74,10 +78,11 @@ pub(crate) struct SeriesIndex {
     runs: Vec<(u32, Option<u32>)>,
 }
 
-impl SeriesIndex {
+impl SeriesGroup {
     /// Validates and appends the rows of a record batch. A missing series hash is computed from `tenant` and labels.
-    pub(crate) fn extend(&mut self, batch: &SeriesBatch<'_>, rows: usize, tenant: Option<&str>) -> Result<(), String> {
-        for i in 0..rows {
+    pub(crate) fn extend(&mut self, batch: &SeriesBatch<'_>, ids: &[u32], tenant: Option<&str>) -> Result<(), String> {
+        self.ids.extend_from_slice(ids);
+        for i in 0..ids.len() {
             let (hash, min_ts, max_ts) = batch.scalars(i);
             let from = self.pairs.len();
             let (symbols, pairs, mut error) = (&mut self.symbols, &mut self.pairs, None);
@@ -104,7 +109,7 @@ impl SeriesIndex {
         let row = &self.pairs[from..];
         let empty = row.iter().any(|(n, v)| self.symbols.get(*n).is_empty() || self.symbols.get(*v).is_empty());
         if empty || row.windows(2).any(|w| w[0].0 == w[1].0) {
-            return Err(format!("series {} has an empty or duplicate label", self.ends.len()));
+            return Err(format!("series {} has an empty or duplicate label", self.ids[self.ends.len()]));
         }
         Ok(())
     }
@@ -121,6 +126,15 @@ impl SeriesIndex {
         self.ends.len()
     }
 
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.symbols.text.shrink_to_fit();
+        self.pairs.shrink_to_fit();
+    }
+
+    pub(crate) fn id(&self, row: u32) -> u32 {
+        self.ids[row as usize]
+    }
+
     pub(crate) fn hash(&self, row: u32) -> u64 {
         self.hashes[row as usize]
     }
@@ -132,10 +146,10 @@ impl SeriesIndex {
         )
     }
 
-    /// Returns, in ascending order, the rows that match all matchers and may have a sample in `range`.
-    pub(crate) fn matching(&self, matchers: &[Matcher], range: TimeRange) -> Vec<u32> {
+    /// Returns, in ascending order, the rows among `ids` that match all matchers and may have a sample in `range`.
+    pub(super) fn matching(&self, ids: &IdRuns, matchers: &[Matcher], range: TimeRange) -> Vec<u32> {
         let mut out = Vec::new();
-        self.for_each_match(matchers, |row| {
+        self.for_each_match(ids, matchers, |row| {
             if range.overlaps(&self.span(row)) {
                 out.push(row);
             }
@@ -149,38 +163,27 @@ impl SeriesIndex {
         TimeRange::new(min_ts, max_ts)
     }
 
-    /// Returns the label names of the series in `rows`.
-    pub(crate) fn label_names<'a>(&'a self, rows: &[u32]) -> impl Iterator<Item = &'a str> + use<'a> {
-        let mut seen = vec![false; self.symbols.ends.len()];
+    /// Returns the values of `label` in `rows`, or without one their label names, with the spans of their series. A text
+    /// repeats only for spans that do not overlap.
+    pub(crate) fn label_texts(&self, label: Option<&str>, rows: &[u32]) -> Vec<(&str, TimeRange)> {
+        let (label, mut found) = (label.map(|name| self.symbols.find(name)), Vec::<(&str, TimeRange)>::new());
+        // The last position of each symbol in `found`.
+        let mut positions = vec![usize::MAX; self.symbols.ends.len()];
         for row in rows {
-            for (name, _) in self.row(*row) {
-                seen[*name as usize] = true;
-            }
-        }
-        self.resolve_symbols(seen)
-    }
-
-    /// Returns the values of label `name` in the series that `rows` returns. Calls `rows` only if the label may exist.
-    pub(crate) fn label_values<'a>(
-        &'a self,
-        name: &str,
-        rows: impl FnOnce() -> Vec<u32>,
-    ) -> std::vec::IntoIter<&'a str> {
-        let mut seen = Vec::new();
-        if let Some(name) = self.symbols.find(name) {
-            seen.resize(self.symbols.ends.len(), false);
-            for row in rows() {
-                if let Some(value) = self.value(row, Some(name)) {
-                    seen[value as usize] = true;
+            for (name, value) in self.row(*row) {
+                let symbol = match label {
+                    None => *name,
+                    Some(label) if label == Some(*name) => *value,
+                    Some(_) => continue,
+                };
+                let (position, span) = (&mut positions[symbol as usize], self.span(*row));
+                if !found.get_mut(*position).is_some_and(|(_, known)| join(known, span)) {
+                    *position = found.len();
+                    found.push((self.symbols.get(symbol), span));
                 }
             }
         }
-        self.resolve_symbols(seen).collect::<Vec<_>>().into_iter()
-    }
-
-    /// Resolves the symbols marked in `seen`, in unspecified order.
-    fn resolve_symbols(&self, seen: Vec<bool>) -> impl Iterator<Item = &str> {
-        (0u32..).zip(seen).filter(|(_, seen)| *seen).map(|(symbol, _)| self.symbols.get(symbol))
+        found
     }
 
     /// Heap bytes that a row's label set occupies once materialised.
@@ -189,7 +192,7 @@ impl SeriesIndex {
         16 + self.row(row).iter().map(|(name, value)| text(*name) + text(*value)).sum::<usize>()
     }
 
-    fn for_each_match(&self, matchers: &[Matcher], mut each: impl FnMut(u32)) {
+    fn for_each_match(&self, ids: &IdRuns, matchers: &[Matcher], mut each: impl FnMut(u32)) {
         let (metric_matchers, others): (Vec<&Matcher>, Vec<&Matcher>) =
             matchers.iter().partition(|m| &*m.name == METRIC_NAME);
         let mut label_matchers = Vec::with_capacity(others.len());
@@ -206,9 +209,12 @@ impl SeriesIndex {
                 continue;
             }
             let end = self.runs.get(i + 1).map_or(self.len() as u32, |(next, _)| *next);
-            for row in *start..end {
-                if label_matchers.iter_mut().all(|t| t.is_match(self.value(row, Some(t.name)), &self.symbols)) {
-                    each(row);
+            for run in ids.within(self.id(*start)..self.id(end - 1) + 1) {
+                let [from, to] = [run.start, run.end].map(|edge| self.ids.partition_point(|id| *id < edge) as u32);
+                for row in from..to {
+                    if label_matchers.iter_mut().all(|t| t.is_match(self.value(row, Some(t.name)), &self.symbols)) {
+                        each(row);
+                    }
                 }
             }
         }
@@ -227,14 +233,25 @@ impl SeriesIndex {
     fn value(&self, row: u32, name: Option<u32>) -> Option<u32> {
         self.row(row).iter().find(|(n, _)| Some(*n) == name).map(|(_, v)| *v)
     }
+}
 
-    pub(crate) fn heap_bytes(&self) -> usize {
+impl Piece for SeriesGroup {
+    fn heap_bytes(&self) -> usize {
         self.symbols.heap_bytes()
             + 8 * (self.pairs.capacity() + self.hashes.capacity())
-            + 4 * self.ends.capacity()
+            + 4 * (self.ends.capacity() + self.ids.capacity())
             + 16 * self.times.capacity()
             + 12 * self.runs.capacity()
     }
+}
+
+/// Extends `known` by `span` if they overlap, and returns whether they do.
+pub(super) fn join(known: &mut TimeRange, span: TimeRange) -> bool {
+    let overlaps = known.overlaps(&span);
+    if overlaps {
+        *known = TimeRange::new(known.start.min(span.start), known.end.max(span.end));
+    }
+    overlaps
 }
 
 /// A matcher that evaluates each distinct label value only once.

@@ -9,7 +9,7 @@
 //!
 //! *Flow:*
 //! 1. [`BlockWriter`] encodes series, pushed in block order, into one file per [`FileKind`].
-//! 2. [`BlockReader`] loads the series index and fetches only the pages that a selector needs.
+//! 2. `OpenBlock` fetches only the postings, series and pages that a selector needs. [`BlockReader`] holds all series.
 //! 3. [`PackedSeries`] decodes those pages when the query consumes the series.
 //!
 //! *Invariants:* equal input gives equal bytes; samples round-trip bit for bit; malformed bytes give
@@ -24,6 +24,7 @@ pub mod order;
 pub(crate) mod ranks;
 pub mod schema;
 
+mod column_filter;
 mod copies;
 mod coverage;
 mod delta;
@@ -33,24 +34,33 @@ mod error;
 mod exemplars;
 mod fetch;
 mod finished;
+mod footer;
 mod hashed;
 mod histograms;
 mod hours;
+mod id_runs;
 mod index;
 mod index_encoder;
+mod label_lookup;
 mod levels;
+mod open;
 mod open_pages;
 mod options;
+mod outline;
 mod packed;
 mod packed_hours;
 mod pages;
+mod pieces;
+mod postings;
 mod postings_writer;
 mod reader;
 mod row_group;
 mod rows_file;
 mod samples;
 mod select;
+mod selector;
 mod series;
+mod series_file;
 mod sink;
 mod size_checks;
 mod sizes;
@@ -93,6 +103,9 @@ pub use writer::{BlockWriter, SeriesInput};
 
 pub(crate) use copies::{Damage, FileCache};
 pub(crate) use hashed::HashedBlock;
+pub(crate) use open::{BlockFooters, OpenBlock};
+pub(crate) use pieces::{PieceCache, PieceKey};
+pub(crate) use selector::{SeriesCursor, SeriesRow};
 pub(crate) use stored::{StoredFile, StoredKind, StoredName, Version};
 
 #[doc(hidden)]

@@ -18,14 +18,15 @@ use parking_lot::Mutex;
 
 use super::Result;
 use super::directory::RowHit;
-use super::fetch::{OpenFile, RowSet};
+use super::fetch::OpenFile;
 use super::hours::{Field, Form, PAGE_ROWS};
+use super::open::OpenBlock;
 use super::open_pages::SelectedRows;
 use super::pages::{ListColumn, ListKind, RowValues};
-use super::reader::BlockReader;
 use super::rows_file::RowsFile;
 use super::schema::{HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS};
 use super::select::AllocationCheck;
+use super::selector::SeriesRow;
 use super::sparse::SparseFile;
 use super::timeline_pages::{TimelinePages, required};
 use crate::model::decimal::Decimal;
@@ -100,29 +101,27 @@ pub struct RollupSeries {
     pub hours: Vec<Summary>,
 }
 
-impl BlockReader {
-    /// Fetches the hours of the matching series whose hash passes `wanted`, in block order. `admit` receives the size
-    /// of each allocation in bytes, and may reject it.
-    pub async fn select_hours(
+impl OpenBlock {
+    /// Fetches the hours of the matching series whose hash passes `wanted`, in block order.
+    pub(crate) async fn select_hours(
         &self,
         matchers: &[Matcher],
         selection: HourSelection,
-        wanted: impl Fn(u64) -> bool,
+        wanted: &(dyn Fn(u64) -> bool + Sync),
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<PackedHours>> {
-        let mut rows = self.matching(matchers, selection.samples.range);
-        rows.retain(|row| wanted(self.index.hash(*row)));
-        self.fetch_hours(&rows, selection, admit).await
+        let series = self.select(matchers, selection.samples.range, wanted, admit).await?;
+        self.fetch_hours(&series, selection, admit).await
     }
 
-    /// Decodes the series in `rows` of a rollup, in block order.
-    pub async fn read_rollup(&self, rows: Range<u32>) -> Result<Vec<RollupSeries>> {
-        let (rows, samples): (Vec<u32>, SampleSelection) = (rows.collect(), TimeRange::all().into());
+    /// Decodes the series `ids` of a rollup, in block order.
+    pub(crate) async fn read_rollup(&self, ids: Range<u32>) -> Result<Vec<RollupSeries>> {
+        let (rows, samples) = (self.rows_at(&Vec::from_iter(ids)).await?, SampleSelection::from(TimeRange::all()));
         let selection = HourSelection { samples, aggregates: Aggregates::ALL };
         let mut hours = self.fetch_hours(&rows, selection, &|_| Ok(())).await?.into_iter().peekable();
         let mut tails = self.fetch_series(&rows, samples, &|_| Ok(())).await?.into_iter().peekable();
         let mut found = Vec::with_capacity(rows.len());
-        for labels in rows.into_iter().map(|row| self.index.labels(row)) {
+        for SeriesRow { labels, .. } in rows {
             let mut series = RollupSeries { labels, tails: Columns::default(), hours: Vec::new() };
             if let Some(packed) = tails.next_if(|packed| packed.labels == series.labels) {
                 packed.append_to(&mut series.tails)?;
@@ -135,21 +134,22 @@ impl BlockReader {
         Ok(found)
     }
 
-    async fn fetch_hours(
+    /// Fetches the hours of the `wanted` series, which are in block order.
+    pub(crate) async fn fetch_hours(
         &self,
-        wanted: &[u32],
+        wanted: &[SeriesRow],
         selection: HourSelection,
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<PackedHours>> {
         let Some(rows) = self.hours.as_ref().filter(|_| !wanted.is_empty()) else { return Ok(Vec::new()) };
-        admit(wanted.iter().map(|row| size_of::<(PackedHours, RowHit)>() + self.index.label_bytes(*row)).sum())?;
-        let groups = rows.load_overlapping(wanted, selection.samples.range).await?;
+        admit(wanted.iter().map(|row| size_of::<(PackedHours, RowHit)>() + row.labels.heap_bytes()).sum())?;
+        let (rows, groups) = rows.hits(&SeriesRow::ids(wanted), selection.samples.range).await?;
+        admit(rows.file.page_index_bytes())?;
         let Aggregates { min, max, sum, lost } = selection.aggregates;
         let fields = Field::ALL.into_iter().zip([true, true, min, max, sum, lost]);
         let fields: Vec<Field> = fields.filter_map(|(field, is_wanted)| is_wanted.then_some(field)).collect();
         let (mut hits, mut batches, mut byte_ranges) = (Vec::new(), Vec::new(), Vec::new());
-        for group in groups {
-            let in_group = rows.directory(group).map(|d| d.hits(wanted, selection.samples.range)).unwrap_or_default();
+        for (group, in_group) in groups {
             let select = |(field, form): (Field, Form)| {
                 let with_list = in_group.iter().filter(|hit| field.form_in(hit.forms) == form);
                 SelectedRows::new(with_list.map(|hit| hit.row).collect())
@@ -170,14 +170,14 @@ impl BlockReader {
         let (timelines, bytes) = futures::try_join!(timelines, rows.file.fetch(byte_ranges))?;
         let longest = timelines.values().map(|timeline| timeline.hours.len()).max().unwrap_or(0);
         admit(PAGE_ROWS * longest * fields.len() * size_of::<f64>())?;
-        let fetched = Arc::new(FetchedHours { rows: Arc::clone(rows), bytes, fields, timelines, hits, batches });
+        let fetched = Arc::new(FetchedHours { rows, bytes, fields, timelines, hits, batches });
         let positions =
             fetched.batches.iter().enumerate().flat_map(|(batch, b)| b.hits.clone().map(move |at| (batch, at)));
         let series = positions.filter_map(|(batch, at)| {
             let (row, timeline) =
-                (wanted[fetched.hits[at].series_index], fetched.timelines.get(&fetched.hits[at].timeline)?);
-            let (labels, hidden) = (self.index.labels(row), self.tombstones.of(row).cloned());
-            let (hash, has_histograms, len) = (self.index.hash(row), timeline.has_histograms, timeline.hours.len());
+                (&wanted[fetched.hits[at].series_index], fetched.timelines.get(&fetched.hits[at].timeline)?);
+            let (labels, hidden) = (row.labels.clone(), row.hidden.clone());
+            let (hash, has_histograms, len) = (row.hash, timeline.has_histograms, timeline.hours.len());
             Some(PackedHours { labels, hash, has_histograms, len, batch, hidden, fetched: Arc::clone(&fetched), at })
         });
         Ok(series.collect())
@@ -200,7 +200,7 @@ impl BlockReader {
         let pages = TimelinePages::fetch(file, referrer, HOUR_TIMELINE_COLUMNS, ids, admit).await?;
         for page in 0..pages.len() {
             let decoded: Option<Vec<HourTimeline>> =
-                pages.decode(file, page)?.into_iter().map(|lists| HourTimeline::new(lists, selection)).collect();
+                pages.decode(page)?.into_iter().map(|lists| HourTimeline::new(lists, selection)).collect();
             let decoded = decoded.ok_or_else(|| file.corrupt("the hours of a timeline are inconsistent"))?;
             // A selected hour takes 28 bytes in its timeline: 24 in `hours` and 4 in `positions`.
             admit(decoded.iter().map(|timeline| 28 * timeline.hours.len()).sum())?;

@@ -223,12 +223,12 @@ impl ListColumn {
 
     /// Opens a column that has another name, but the type and encoding of `kind`.
     pub(super) fn named(file: &OpenFile, group: usize, name: &'static str, kind: ListKind) -> Result<Self, String> {
-        let footer = file.footer();
-        let row_group = footer.row_group(group);
+        let footer = file.metadata(group)?;
+        let row_group = footer.row_group(0);
         let found = row_group.columns().iter().position(|c| c.column_path().parts().first().is_some_and(|p| p == name));
         let at = found.ok_or_else(|| format!("no column {name}"))?;
         let chunk = row_group.column(at);
-        let index = footer.page_index_for_row_group(group);
+        let index = footer.page_index_for_row_group(0);
         index.offset_index(at).ok_or_else(|| format!("no offset index of column {name}"))?;
         let compressed = match chunk.compression() {
             Compression::ZSTD(_) => true,

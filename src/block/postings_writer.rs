@@ -69,6 +69,8 @@ pub(crate) fn properties(base: WriterPropertiesBuilder, zstd: Compression) -> Wr
     let runs = ColumnPath::new(["series_runs", "list", "element"].map(String::from).to_vec());
     base.set_compression(zstd)
         .set_statistics_enabled(EnabledStatistics::None)
+        // They tell which block the file belongs to.
+        .set_column_statistics_enabled(ColumnPath::from("block"), EnabledStatistics::Chunk)
         .set_offset_index_disabled(true)
         .set_column_dictionary_enabled(ColumnPath::from("label_value"), false)
         .set_column_dictionary_enabled(runs.clone(), false)

@@ -1,34 +1,26 @@
-//! Reads a block: the series index is held in memory and everything else is fetched on demand.
+//! A block with all its series in memory, for tools and users of the library that read most of it.
 //!
-//! *Terms:*
-//! - *directory*: the scalar columns of a row group, which map series to rows.
-//! - *packed*: fetched but not yet decoded.
+//! *Invariants:* label queries fetch nothing once the block is open.
 //!
-//! *Flow:*
-//! 1. [`BlockReader::open`] loads the series file and the footers of the other files.
-//! 2. A selection matches series in the index, then fetches their directories, timelines and pages.
-//!
-//! *Invariants:* label queries fetch nothing once the block is open. Footers and directories stay cached until the
-//! reader is dropped; [`BlockReader::heap_bytes`] reports their size.
-//!
-//! *Not here:* fetching (`fetch`), decoding samples (`packed`), listing blocks (`store`).
+//! *Not here:* reading only what a selector needs, as queries do (`open`).
 
+use std::collections::{BTreeSet, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
 
-use arrow_array::cast::AsArray;
-use arrow_array::types::{Float64Type, Int32Type, TimestampMillisecondType};
 use object_store::ObjectStore;
 
-use super::Result;
-use super::fetch::{FileRef, OpenFile, RowSet};
-use super::index::SeriesIndex;
-use super::packed::{PackedSelection, PackedSeries};
-use super::rows_file::RowsFile;
-use super::schema::{FileKind, TENANT_KEY};
-use super::select::{AllocationCheck, fetch_rows};
-use super::series::{SeriesBatch, read_map};
-use super::tombstones::Tombstones;
-use crate::model::{Columns, Exemplar, Labels, LabelsBuilder, Matcher, SampleSelection, TimeRange, TimeRanges};
+use super::fetch::FileRef;
+use super::id_runs::IdRuns;
+use super::index::SeriesGroup;
+use super::open::{BlockFooters, OpenBlock};
+use super::packed::PackedSeries;
+use super::pieces::{Piece, PieceCache};
+use super::select::AllocationCheck;
+use super::selector::SeriesRow;
+use super::stored::StoredFile;
+use super::{HourSelection, PackedHours, Result, RollupSeries, SeriesUsage};
+use crate::model::{Columns, Exemplar, Labels, Matcher, SampleSelection, TimeRange, TimeRanges};
 
 /// A series with its samples.
 #[derive(Debug, Clone, PartialEq)]
@@ -43,98 +35,94 @@ pub struct BlockSeries {
 /// A block, open for reading. Clones share the index and the open files.
 #[derive(Clone)]
 pub struct BlockReader {
-    pub(crate) index: Arc<SeriesIndex>,
-    pub(crate) timelines: Option<Arc<OpenFile>>,
-    pub(crate) samples: Option<Arc<RowsFile>>,
-    pub(crate) histograms: Option<Arc<RowsFile>>,
-    exemplars: Option<Arc<OpenFile>>,
-    pub(super) hours: Option<Arc<RowsFile>>,
-    pub(super) hour_timelines: Option<Arc<OpenFile>>,
-    /// The time ranges that this reader hides, by row of the series index. They exist only in memory.
-    pub(super) tombstones: Arc<Tombstones>,
+    block: OpenBlock,
+    groups: Arc<[Arc<SeriesGroup>]>,
+    ids: IdRuns,
+    /// Keeps all that this reader decodes.
+    cache: PieceCache,
+    footer_bytes: usize,
 }
 
 impl BlockReader {
     /// Reads the series file and the other files' footers.
     pub async fn open(store: Arc<dyn ObjectStore>, files: Vec<FileRef>) -> Result<Self> {
-        let file_of_kind = |kind| files.iter().find(|f| f.kind == kind).cloned();
-        let open_file = async |kind| match file_of_kind(kind) {
-            Some(file) => OpenFile::open(Arc::clone(&store), file).await.map(|f| Some(Arc::new(f))),
-            None => Ok(None),
+        let files: Vec<StoredFile> = files.into_iter().map(StoredFile::from).collect();
+        Self::open_stored(store, files).await
+    }
+
+    pub(crate) async fn open_stored(store: Arc<dyn ObjectStore>, files: Vec<StoredFile>) -> Result<Self> {
+        Self::load(&BlockFooters::open(store, files).await?).await
+    }
+
+    pub(crate) async fn load(footers: &BlockFooters) -> Result<Self> {
+        let (cache, mut groups) = (PieceCache::unlimited(), Vec::new());
+        let block = OpenBlock::new(footers, &cache);
+        let ids = IdRuns::all(block.series_count() as u32);
+        let mut keep = |group: &Arc<SeriesGroup>| -> Result<()> {
+            groups.push(Arc::clone(group));
+            Ok(())
         };
-        let open_rows_file = async |kind| match file_of_kind(kind) {
-            Some(file) => RowsFile::open(Arc::clone(&store), file).await.map(|f| Some(Arc::new(f))),
-            None => Ok(None),
-        };
-        let index = async {
-            match file_of_kind(FileKind::Series) {
-                Some(file) => read_index(Arc::clone(&store), file).await,
-                None => Ok(SeriesIndex::default()),
-            }
-        };
-        let (index, timelines, samples, histograms, exemplars, hours, hour_timelines) = futures::try_join!(
-            index,
-            open_file(FileKind::Timelines),
-            open_rows_file(FileKind::Samples),
-            open_rows_file(FileKind::Histograms),
-            open_file(FileKind::Exemplars),
-            open_rows_file(FileKind::Hours),
-            open_file(FileKind::HourTimelines)
-        )?;
-        Ok(Self {
-            index: Arc::new(index),
-            timelines,
-            samples,
-            histograms,
-            exemplars,
-            hours,
-            hour_timelines,
-            tombstones: Arc::default(),
-        })
+        block.visit(&ids, &mut keep).await?;
+        Ok(Self { block, groups: groups.into(), ids, cache, footer_bytes: footers.heap_bytes() })
+    }
+
+    pub(crate) fn block(&self) -> &OpenBlock {
+        &self.block
     }
 
     /// Returns a reader that also hides the samples of `deletes`. Each delete is a selector and a time range.
     pub fn hiding<'a>(&self, deletes: impl Iterator<Item = (&'a [Matcher], TimeRange)>) -> Self {
-        let rows = deletes.flat_map(|(matchers, range)| {
-            self.index.matching(matchers, range).into_iter().map(move |row| (row, range))
-        });
-        Self { tombstones: Arc::new(self.tombstones.with(rows)), ..self.clone() }
+        Self { block: self.block.clone().hiding(deletes), ..self.clone() }
     }
 
     /// Returns a reader that also hides the series whose labels pass `is_hidden`.
     pub fn hiding_series(&self, is_hidden: impl Fn(&Labels) -> bool) -> Self {
-        let rows = (0..self.index.len() as u32).filter(|row| is_hidden(&self.index.labels(*row)));
-        Self { tombstones: Arc::new(self.tombstones.with(rows.map(|row| (row, TimeRange::all())))), ..self.clone() }
+        let all = self.series(&[], TimeRange::all()).map(|(labels, _)| labels);
+        let hidden: HashSet<Labels> = all.filter(is_hidden).collect();
+        Self {
+            block: self.block.hiding_series(Arc::new(move |labels: &Labels| hidden.contains(labels))),
+            ..self.clone()
+        }
     }
 
     /// Whether this reader hides any part of the block.
     pub fn hides_anything(&self) -> bool {
-        !self.tombstones.is_empty()
+        !self.hidden_times(&[], TimeRange::all()).is_empty()
     }
 
     /// The times in `range` at which this reader hides any of the matching series.
     pub fn hidden_times(&self, matchers: &[Matcher], range: TimeRange) -> TimeRanges {
-        let rows = if self.hides_anything() { self.index.matching(matchers, range) } else { Vec::new() };
-        let hidden = |row| Some(self.tombstones.of(row)?.within(self.index.span(row).intersection(range)?));
-        rows.into_iter().filter_map(hidden).flatten().collect()
+        let (tombstones, mut times) = (&self.block.tombstones, Vec::<TimeRange>::new());
+        for group in self.groups.iter().filter(|_| !tombstones.is_empty()) {
+            times.extend(tombstones.hidden_times(group, &self.ids, matchers, range).iter());
+        }
+        times.into_iter().collect()
     }
 
-    /// The rows of the series that match all matchers and may have a visible sample in `range`, ascending.
-    pub(super) fn matching(&self, matchers: &[Matcher], range: TimeRange) -> Vec<u32> {
-        let mut rows = self.index.matching(matchers, range);
-        if self.hides_anything() {
-            rows.retain(|row| !self.tombstones.covers(&self.index, *row, range));
-        }
-        rows
+    /// The series that match all matchers and may have a visible sample in `range`, in block order.
+    fn matching<'a>(&'a self, matchers: &[Matcher], range: TimeRange) -> impl Iterator<Item = SeriesRow> + use<'a> {
+        let matchers = matchers.to_vec();
+        self.groups.iter().flat_map(move |group| {
+            let (rows, hidden) = self.block.tombstones.visible(group, &self.ids, &matchers, range);
+            rows.into_iter().map(move |row| SeriesRow::new(group, row, &hidden))
+        })
+    }
+
+    fn label_texts(&self, label: Option<&str>, matchers: &[Matcher], range: TimeRange) -> BTreeSet<&str> {
+        let texts = self.groups.iter().flat_map(|group| {
+            group.label_texts(label, &self.block.tombstones.visible(group, &self.ids, matchers, range).0)
+        });
+        texts.map(|(text, _)| text).collect()
     }
 
     pub fn series_count(&self) -> usize {
-        self.index.len()
+        self.block.series_count()
     }
 
     /// Returns the series that match all matchers and have a sample in `range`, in block order.
     pub async fn select(&self, matchers: &[Matcher], range: TimeRange) -> Result<Vec<BlockSeries>> {
-        self.read_series(&self.matching(matchers, range), range).await
+        let series: Vec<SeriesRow> = self.matching(matchers, range).collect();
+        self.read_series(&series, range).await
     }
 
     /// Like [`BlockReader::select`], but decodes samples lazily. Yields at least the samples in `selection`, and none
@@ -166,9 +154,32 @@ impl BlockReader {
         wanted: impl Fn(u64) -> bool,
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<PackedSeries>> {
-        let mut rows = self.matching(matchers, selection.range);
-        rows.retain(|row| wanted(self.index.hash(*row)));
-        self.fetch_series(&rows, selection, admit).await
+        let series: Vec<SeriesRow> = self.matching(matchers, selection.range).filter(|s| wanted(s.hash)).collect();
+        self.block.fetch_series(&series, selection, admit).await
+    }
+
+    /// Fetches the hours of the matching series whose hash passes `wanted`, in block order. `admit` receives the size
+    /// of each allocation in bytes, and may reject it.
+    pub async fn select_hours(
+        &self,
+        matchers: &[Matcher],
+        selection: HourSelection,
+        wanted: impl Fn(u64) -> bool,
+        admit: &AllocationCheck<'_>,
+    ) -> Result<Vec<PackedHours>> {
+        let series: Vec<SeriesRow> =
+            self.matching(matchers, selection.samples.range).filter(|s| wanted(s.hash)).collect();
+        self.block.fetch_hours(&series, selection, admit).await
+    }
+
+    /// Decodes the series in `rows` of a rollup, in block order.
+    pub async fn read_rollup(&self, rows: Range<u32>) -> Result<Vec<RollupSeries>> {
+        self.block.read_rollup(rows).await
+    }
+
+    /// Returns the usage of every series, in block order.
+    pub async fn usage(&self) -> Result<Vec<SeriesUsage>> {
+        self.block.usage().await
     }
 
     /// Returns labels and hashes of the matching series that may have a sample in `range`, in block order.
@@ -177,8 +188,7 @@ impl BlockReader {
         matchers: &[Matcher],
         range: TimeRange,
     ) -> impl Iterator<Item = (Labels, u64)> + use<'a> {
-        let rows = self.matching(matchers, range);
-        rows.into_iter().map(|row| (self.index.labels(row), self.index.hash(row)))
+        self.matching(matchers, range).map(|series| (series.labels, series.hash))
     }
 
     /// Returns the label names of the matching series that may have a sample in `range`.
@@ -187,7 +197,7 @@ impl BlockReader {
         matchers: &[Matcher],
         range: TimeRange,
     ) -> impl Iterator<Item = &'a str> + use<'a> {
-        self.index.label_names(&self.matching(matchers, range))
+        self.label_texts(None, matchers, range).into_iter()
     }
 
     /// Returns the values of label `name` in the matching series that may have a sample in `range`.
@@ -197,7 +207,7 @@ impl BlockReader {
         matchers: &[Matcher],
         range: TimeRange,
     ) -> impl Iterator<Item = &'a str> + use<'a> {
-        self.index.label_values(name, || self.matching(matchers, range))
+        self.label_texts(Some(name), matchers, range).into_iter()
     }
 
     /// Reads all series in block order, `batch` at a time: `while let Some(series) = scan.next().await? { … }`.
@@ -207,45 +217,13 @@ impl BlockReader {
 
     /// Returns the exemplars in `range` of the matching series, in time order per series.
     pub async fn exemplars(&self, matchers: &[Matcher], range: TimeRange) -> Result<Vec<(Labels, Vec<Exemplar>)>> {
-        let Some(file) = &self.exemplars else { return Ok(Vec::new()) };
-        let wanted = self.matching(matchers, range);
-        let columns = ["series_id", "exemplar_ts", "exemplar_value", "labels"];
-        let mut byte_ranges = Vec::new();
-        for group in 0..file.footer().num_row_groups() {
-            file.ranges(group, &columns, &RowSet::All, &mut byte_ranges)?;
-        }
-        let bytes = file.fetch(byte_ranges).await?;
-        let mut found: Vec<Vec<Exemplar>> = vec![Vec::new(); wanted.len()];
-        for group in 0..file.footer().num_row_groups() {
-            file.decode(&bytes, group, &columns, &RowSet::All, |batch| {
-                let column = |name: &str| batch.column_by_name(name).ok_or_else(|| format!("no column {name}"));
-                let ids = column("series_id")?.as_primitive_opt::<Int32Type>().ok_or("series_id")?;
-                let times =
-                    column("exemplar_ts")?.as_primitive_opt::<TimestampMillisecondType>().ok_or("exemplar_ts")?;
-                let values = column("exemplar_value")?.as_primitive_opt::<Float64Type>().ok_or("exemplar_value")?;
-                let labels = column("labels")?.as_map_opt().ok_or("labels")?;
-                for i in 0..ids.len() {
-                    let Ok(at) = wanted.binary_search(&(ids.value(i) as u32)) else { continue };
-                    let hidden = self.tombstones.of(wanted[at]);
-                    if range.contains(times.value(i)) && !hidden.is_some_and(|hidden| hidden.contains(times.value(i))) {
-                        let mut builder = LabelsBuilder::new();
-                        read_map(labels, i, |name, value| {
-                            builder.set(name, value);
-                        })?;
-                        found[at].push(Exemplar { labels: builder.build(), value: values.value(i), t: times.value(i) });
-                    }
-                }
-                Ok(())
-            })?;
-        }
-        let with_labels = wanted.iter().zip(found).filter(|(_, e)| !e.is_empty());
-        Ok(with_labels.map(|(row, e)| (self.index.labels(*row), e)).collect())
+        self.block.exemplars(matchers, range, &|_| Ok(())).await
     }
 
-    /// Reads the samples in `range` of the given series (ascending row numbers), omitting empty series.
-    async fn read_series(&self, wanted: &[u32], range: TimeRange) -> Result<Vec<BlockSeries>> {
+    /// Reads the samples in `range` of the given series, omitting empty series.
+    async fn read_series(&self, wanted: &[SeriesRow], range: TimeRange) -> Result<Vec<BlockSeries>> {
         let mut found = Vec::with_capacity(wanted.len());
-        for series in self.fetch_series(wanted, range.into(), &|_| Ok(())).await? {
+        for series in self.block.fetch_series(wanted, range.into(), &|_| Ok(())).await? {
             let (labels, hash) = (series.labels.clone(), series.hash);
             let samples = series.samples()?;
             if !samples.is_empty() {
@@ -255,58 +233,10 @@ impl BlockReader {
         Ok(found)
     }
 
-    /// Fetches the samples that `selection` selects from the given series (ascending row numbers). Calls `admit` before
-    /// allocating labels or fetching value pages.
-    pub(crate) async fn fetch_series(
-        &self,
-        wanted: &[u32],
-        mut selection: SampleSelection,
-        admit: &AllocationCheck<'_>,
-    ) -> Result<Vec<PackedSeries>> {
-        if let Some(windows) = selection.windows.as_mut().filter(|_| self.hides_anything()) {
-            // `newest` asks for only the newest sample of each PromQL window. That sample may be hidden, so the older
-            // ones are needed too.
-            windows.newest = false;
-        }
-        admit(wanted.iter().map(|row| size_of::<PackedSeries>() + self.index.label_bytes(*row)).sum())?;
-        let pack = async |file: &Option<Arc<RowsFile>>, kind| match file {
-            Some(file) => fetch_rows(file, self.timelines.as_ref(), kind, wanted, selection, admit).await.map(Some),
-            None => Ok(None),
-        };
-        let files =
-            [pack(&self.samples, FileKind::Samples).await?, pack(&self.histograms, FileKind::Histograms).await?];
-        let packed = PackedSelection::new(files.into_iter().flatten().collect(), wanted.len(), selection.range);
-        let describe = |row| (self.index.labels(row), self.index.hash(row), self.tombstones.of(row).cloned());
-        Ok(PackedSeries::all(packed, |at| describe(wanted[at])))
-    }
-
     /// Heap bytes of the series index, the footers and the directories loaded so far.
     pub fn heap_bytes(&self) -> usize {
-        let files = [&self.timelines, &self.exemplars, &self.hour_timelines];
-        self.index.heap_bytes()
-            + self.tombstones.heap_bytes()
-            + files.into_iter().flatten().map(|file| file.heap_bytes()).sum::<usize>()
-            + [&self.samples, &self.histograms, &self.hours]
-                .into_iter()
-                .flatten()
-                .map(|f| f.heap_bytes())
-                .sum::<usize>()
+        self.footer_bytes + self.cache.bytes()
     }
-}
-
-async fn read_index(store: Arc<dyn ObjectStore>, file: FileRef) -> Result<SeriesIndex> {
-    let (file, bytes) = OpenFile::open_fully_fetched(store, file).await?;
-    let promoted: Vec<Arc<str>> = file.column_names().filter_map(|n| n.strip_prefix("l_")).map(Arc::from).collect();
-    let columns: Vec<&str> = file.column_names().filter(|n| *n != "block").collect();
-    let tenant = file.metadata_value(TENANT_KEY).map(str::to_owned);
-    let mut index = SeriesIndex::default();
-    for group in 0..file.footer().num_row_groups() {
-        file.decode(&bytes, group, &columns, &RowSet::All, |batch| {
-            let rows = SeriesBatch::new(batch, &promoted, index.len())?;
-            index.extend(&rows, batch.num_rows(), tenant.as_deref())
-        })?;
-    }
-    Ok(index)
 }
 
 /// A cursor that reads all series of a block in batches.
@@ -319,11 +249,11 @@ pub struct BlockScan<'a> {
 impl BlockScan<'_> {
     /// Returns the next batch, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Vec<BlockSeries>>> {
-        let end = self.next.saturating_add(self.batch).min(self.reader.index.len() as u32);
+        let end = self.next.saturating_add(self.batch).min(self.reader.series_count() as u32);
         if self.next >= end {
             return Ok(None);
         }
-        let rows: Vec<u32> = (self.next..end).collect();
+        let rows = self.reader.block.rows_at(&Vec::from_iter(self.next..end)).await?;
         self.next = end;
         self.reader.read_series(&rows, TimeRange::all()).await.map(Some)
     }

@@ -254,7 +254,8 @@ fn take_runs(
 
 /// Whether the row group may have start timestamps (the column `created`); false if its statistics show only nulls.
 fn has_created(file: &OpenFile, group: usize) -> bool {
-    let chunks = file.footer().row_group(group).columns();
+    let Ok(metadata) = file.metadata(group) else { return true };
+    let chunks = metadata.row_group(0).columns();
     let found = chunks.iter().find(|c| c.column_path().parts().first().is_some_and(|p| p == "created"));
     found.is_some_and(|c| {
         c.statistics().and_then(Statistics::null_count_opt).is_none_or(|nulls| nulls != c.num_values().max(0) as u64)

@@ -1,93 +1,101 @@
-//! An open samples, histograms or hours file, with the directories of the row groups that queries have touched.
+//! Finds the rows of series in a samples, histograms or hours file.
 //!
 //! *Terms:* the *directory* of a row group is its decoded scalar columns, which give each row's series and timeline.
+//!
+//! *Invariants:* only row groups whose statistics include a wanted series and time are read.
+//!
+//! *Not here:* the columns of a directory (`directory`), values (`select`).
 
-use std::sync::{Arc, OnceLock};
-
-use object_store::ObjectStore;
-use parquet::file::statistics::Statistics;
+use std::sync::Arc;
 
 use super::Result;
-use super::directory::{HISTOGRAM_COLUMNS, HOUR_DIRECTORY_COLUMNS, RowDirectory, SAMPLE_COLUMNS};
-use super::fetch::{FileRef, OpenFile, RowSet};
+use super::directory::{HISTOGRAM_COLUMNS, HOUR_DIRECTORY_COLUMNS, RowDirectory, RowHit, SAMPLE_COLUMNS};
+use super::fetch::{OpenFile, Pages, RowSet};
+use super::pieces::{Piece, PieceKey, are_few};
 use super::schema::FileKind;
+use super::sparse::SparseFile;
 use crate::model::TimeRange;
 
 /// A file that has one row per series and slice.
 pub(crate) struct RowsFile {
     pub(crate) file: OpenFile,
-    directories: Vec<OnceLock<RowDirectory>>,
     columns: &'static [&'static str],
 }
 
+/// Row groups, ascending, each with at least one hit.
+pub(crate) type GroupHits = Vec<(usize, Vec<RowHit>)>;
+
+/// The rows of a few series in one row group, at any time.
+struct DirectoryExcerpt(Vec<RowHit>);
+
 impl RowsFile {
-    pub(crate) async fn open(store: Arc<dyn ObjectStore>, file: FileRef) -> Result<Self> {
-        let columns = match file.kind {
+    pub(crate) fn new(file: OpenFile, kind: FileKind) -> Self {
+        let columns = match kind {
             FileKind::Samples => &SAMPLE_COLUMNS[..],
             FileKind::Hours => &HOUR_DIRECTORY_COLUMNS[..],
             _ => &HISTOGRAM_COLUMNS[..],
         };
-        let file = OpenFile::open(store, file).await?;
-        let directories = (0..file.footer().num_row_groups()).map(|_| OnceLock::new()).collect();
-        Ok(Self { file, directories, columns })
+        Self { file, columns }
     }
 
-    /// Number of row groups.
-    pub(crate) fn groups(&self) -> usize {
-        self.directories.len()
+    /// Finds the rows of the `wanted` series (ascending) that may have a sample in `range`. The returned file has their
+    /// row groups loaded.
+    pub(crate) async fn hits(&self, wanted: &[u32], range: TimeRange) -> Result<(Arc<Self>, GroupHits)> {
+        self.hits_in(&self.file.groups_with(wanted, range), wanted, range).await
     }
 
-    /// The directory of a row group, if it was loaded.
-    pub(crate) fn directory(&self, group: usize) -> Option<&RowDirectory> {
-        self.directories[group].get()
-    }
-
-    /// Returns the row groups that may hold one of the `wanted` series (ascending) in `range`, with their directories
-    /// loaded.
-    pub(crate) async fn load_overlapping(&self, wanted: &[u32], range: TimeRange) -> Result<Vec<usize>> {
-        let Some((first, last)) = wanted.first().zip(wanted.last()) else { return Ok(Vec::new()) };
-        let groups: Vec<usize> =
-            (0..self.groups()).filter(|group| group_overlaps(&self.file, *group, (*first, *last), range)).collect();
-        self.load(&groups).await?;
-        Ok(groups)
-    }
-
-    /// Loads the directories of row groups that are not loaded yet.
-    pub(crate) async fn load(&self, groups: &[usize]) -> Result<()> {
-        let mut byte_ranges = Vec::new();
-        let missing: Vec<usize> = groups.iter().copied().filter(|g| self.directory(*g).is_none()).collect();
-        for group in &missing {
-            self.file.ranges(*group, self.columns, &RowSet::All, &mut byte_ranges)?;
+    /// Like [`RowsFile::hits`], in `groups` (ascending) only.
+    pub(crate) async fn hits_in(
+        &self,
+        groups: &[usize],
+        wanted: &[u32],
+        range: TimeRange,
+    ) -> Result<(Arc<Self>, GroupHits)> {
+        let positions = |group: usize| self.file.outline(group).positions_of(wanted);
+        let cached: Vec<_> = groups.iter().map(|group| self.cached(*group, &wanted[positions(*group)])).collect();
+        let pages = cached.iter().map(|hits| if hits.is_some() { Pages::None } else { Pages::Scalars });
+        let reads: Vec<(usize, Pages)> = groups.iter().copied().zip(pages).collect();
+        let (file, bytes) = self.file.load_each(reads).await?;
+        let (loaded, mut found) = (Self { file, columns: self.columns }, GroupHits::new());
+        for (&group, cached) in groups.iter().zip(cached) {
+            let positions = positions(group);
+            let mut hits = cached.map_or_else(|| loaded.decode(&bytes, group, &wanted[positions.clone()]), Ok)?;
+            hits.retain_mut(|hit| {
+                hit.series_index += positions.start;
+                range.overlaps(&hit.span)
+            });
+            if !hits.is_empty() {
+                found.push((group, hits));
+            }
         }
-        let bytes = self.file.fetch(byte_ranges).await?;
-        for group in missing {
-            let mut directory = RowDirectory::default();
-            self.file.decode(&bytes, group, self.columns, &RowSet::All, |batch| directory.extend(batch))?;
-            // A concurrent query may already have stored an identical directory.
-            let _ = self.directories[group].set(directory);
-        }
-        Ok(())
+        Ok((Arc::new(loaded), found))
     }
 
-    pub(crate) fn heap_bytes(&self) -> usize {
-        self.file.heap_bytes()
-            + self.directories.iter().filter_map(OnceLock::get).map(RowDirectory::heap_bytes).sum::<usize>()
+    fn excerpt_key(&self, group: usize, ids: &[u32]) -> Option<PieceKey> {
+        are_few(ids.len(), self.file.rows(group)).then(|| self.file.key(group).with_ids(ids.iter().copied()))
+    }
+
+    fn cached(&self, group: usize, ids: &[u32]) -> Option<Vec<RowHit>> {
+        match self.file.cache().get::<RowDirectory>(self.file.key(group)) {
+            Some(directory) => Some(directory.hits(ids, TimeRange::all())),
+            None => Some(self.file.cache().get::<DirectoryExcerpt>(self.excerpt_key(group, ids)?)?.0.clone()),
+        }
+    }
+
+    fn decode(&self, bytes: &SparseFile, group: usize, ids: &[u32]) -> Result<Vec<RowHit>> {
+        let (cache, mut directory) = (self.file.cache(), RowDirectory::default());
+        self.file.decode(bytes, group, self.columns, &RowSet::All, |batch| directory.extend(batch))?;
+        let hits = directory.hits(ids, TimeRange::all());
+        match self.excerpt_key(group, ids).filter(|_| cache.prefers_excerpt(self.file.key(group))) {
+            Some(key) => drop(cache.insert(key, DirectoryExcerpt(hits.clone()))),
+            None => drop(cache.insert(self.file.key(group), directory)),
+        }
+        Ok(hits)
     }
 }
 
-/// Whether a row group's statistics overlap the series id range and time range. Missing statistics count as
-/// overlapping.
-fn group_overlaps(file: &OpenFile, group: usize, (first, last): (u32, u32), range: TimeRange) -> bool {
-    let bounds = |column: &str| {
-        let metadata = file.footer().row_group(group);
-        let found = metadata.columns().iter().find(|c| c.column_path().parts().first().is_some_and(|p| p == column))?;
-        match found.statistics()? {
-            Statistics::Int32(s) => Some((i64::from(*s.min_opt()?), i64::from(*s.max_opt()?))),
-            Statistics::Int64(s) => Some((*s.min_opt()?, *s.max_opt()?)),
-            _ => None,
-        }
-    };
-    let overlaps_series = bounds("series_id").is_none_or(|(lo, hi)| lo <= i64::from(last) && i64::from(first) <= hi);
-    let starts_by_range_end = bounds("min_ts").is_none_or(|(lo, _)| lo <= range.end);
-    overlaps_series && starts_by_range_end && bounds("max_ts").is_none_or(|(_, hi)| range.start <= hi)
+impl Piece for DirectoryExcerpt {
+    fn heap_bytes(&self) -> usize {
+        self.0.capacity() * size_of::<RowHit>()
+    }
 }

@@ -6,9 +6,7 @@
 //! 1. Prune row groups by their statistics. Look up the series' rows in the directory of each remaining row group.
 //! 2. Fetch the timelines and values of all those rows at once; encoded values take only a few bits per sample.
 //!
-//! *Not here:* matching series (`index`), decoding (`packed`, `row_group`).
-
-use std::sync::Arc;
+//! *Not here:* matching series (`selector`), decoding (`packed`, `row_group`).
 
 use super::Result;
 use super::fetch::OpenFile;
@@ -27,8 +25,8 @@ pub type AllocationCheck<'a> = dyn Fn(usize) -> Result<()> + Send + Sync + 'a;
 
 /// Fetches the pages and timelines of the `wanted` series (ascending series ids) from one file.
 pub(super) async fn fetch_rows(
-    rows: &Arc<RowsFile>,
-    timelines: Option<&Arc<OpenFile>>,
+    rows: &RowsFile,
+    timelines: Option<&OpenFile>,
     kind: FileKind,
     wanted: &[u32],
     mut selection: SampleSelection,
@@ -39,17 +37,14 @@ pub(super) async fn fetch_rows(
         // reset hint refers to the preceding histogram, which may lie between two such ranges.
         selection.windows = None;
     }
-    let range = selection.range;
-    let groups = rows.load_overlapping(wanted, range).await?;
+    let (rows, groups) = rows.hits(wanted, selection.range).await?;
+    admit(rows.file.page_index_bytes())?;
     let mut plans = Vec::new();
     let mut byte_ranges = Vec::new();
-    for group in groups {
-        let hits = rows.directory(group).map(|d| d.hits(wanted, range)).unwrap_or_default();
-        if !hits.is_empty() {
-            let plan = RowGroupPlan::new(&rows.file, group, kind, hits);
-            plan.ranges(&rows.file, &mut byte_ranges)?;
-            plans.push(plan);
-        }
+    for (group, hits) in groups {
+        let plan = RowGroupPlan::new(&rows.file, group, kind, hits);
+        plan.ranges(&rows.file, &mut byte_ranges)?;
+        plans.push(plan);
     }
     let ids = plans.iter().flat_map(|p| p.hits().iter().map(|h| h.timeline)).collect();
     let value_bytes: usize = byte_ranges.iter().map(|r| r.end.saturating_sub(r.start) as usize).sum();
@@ -57,5 +52,5 @@ pub(super) async fn fetch_rows(
     let decoded_bytes = value_bytes.max(MIN_DECODED_TIMELINE_BYTES);
     let timelines = PackedTimelines::fetch(timelines, &rows.file, ids, (selection, decoded_bytes), admit);
     let (timelines, bytes) = futures::try_join!(timelines, rows.file.fetch(byte_ranges))?;
-    Ok(PackedFile { kind, rows: Arc::clone(rows), plans, bytes, timelines })
+    Ok(PackedFile { kind, rows, plans, bytes, timelines })
 }

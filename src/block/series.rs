@@ -90,18 +90,18 @@ pub(crate) struct SeriesBatch<'a> {
 }
 
 impl<'a> SeriesBatch<'a> {
-    /// Looks up and validates the columns; `first` is the row number of the batch's first row.
+    /// Looks up and validates the columns; `rows` are the batch's row numbers in the file.
     pub(crate) fn new(
         batch: &'a RecordBatch,
         promoted: &'a [Arc<str>],
-        first: usize,
+        rows: &[u32],
     ) -> std::result::Result<Self, String> {
         let column = |name: &str| batch.column_by_name(name).ok_or_else(|| format!("no column {name}"));
         let invalid_column = |name: &str| format!("column {name} has the wrong type or nulls");
         let required =
             |name: &str| column(name).and_then(|c| if c.null_count() > 0 { Err(invalid_column(name)) } else { Ok(c) });
         let ids = required("series_id")?.as_primitive_opt::<Int32Type>().ok_or_else(|| invalid_column("series_id"))?;
-        if !ids.values().iter().zip(first..).all(|(id, row)| *id as usize == row) {
+        if !ids.values().iter().zip(rows).all(|(id, row)| *id as u32 == *row) {
             return Err("series_id is not the row number".into());
         }
         let time = |name: &str| {

@@ -1,17 +1,15 @@
-//! Validates the sizes that a Parquet file declares, before the decoder allocates for them.
+//! Validates the sizes that Parquet pages declare, before the decoder allocates for them.
 //!
 //! *Invariants:* after these checks, the `parquet` crate allocates a bounded multiple of the input's size, except for
 //! compressed pages and runs of equal values, which [`MAX_PAGE_BYTES`] and [`MAX_VALUES`] limit.
 //!
 //! *Not here:* checking that the declared sizes are correct, which happens during decoding (`fetch`).
 
-use bytes::Bytes;
 use parquet::arrow::arrow_reader::RowSelection;
-use parquet::errors::ParquetError;
 use parquet::file::metadata::ParquetMetaData;
 
 use super::sparse::SparseFile;
-use super::thrift::{self, PageHeader};
+use super::thrift::PageHeader;
 
 /// Maximum number of values decoded from a column at once. The writer ends a row group well below this limit, at
 /// [`MAX_GROUP_VALUES`](super::writer).
@@ -22,46 +20,16 @@ pub(super) const MAX_VALUES: u64 = 1 << 27;
 /// Maximum uncompressed size of a page.
 pub(super) const MAX_PAGE_BYTES: u64 = 1 << 29;
 
-/// Validates the footer before parsing. `tail` is the fetched end of a file of `size` bytes. An invalid footer length
-/// or a `tail` that is too short passes, because the parser reports those itself.
-pub(super) fn check_footer(tail: &Bytes, size: u64) -> Result<(), ParquetError> {
-    let Some(trailer) = tail.len().checked_sub(8) else { return Ok(()) };
-    let length = tail[trailer..].first_chunk().map_or(0, |n| u32::from_le_bytes(*n) as usize);
-    match trailer.checked_sub(length) {
-        Some(start) if !thrift::check_footer(&tail[start..trailer]) => {
-            Err(ParquetError::General(format!("broken metadata in the last {} of {size} bytes", length + 8)))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Validates the offset indexes before parsing.
-pub(super) fn check_offset_indexes(metadata: &ParquetMetaData, tail: &Bytes, size: u64) -> Result<(), ParquetError> {
-    let begin = size - tail.len() as u64;
-    for chunk in metadata.row_groups().iter().flat_map(|g| g.columns()) {
-        let Some(range) = chunk.offset_index_range() else { continue };
-        if range.start < begin {
-            return Err(ParquetError::NeedMoreData((size - range.start) as usize));
-        }
-        let index_range = usize::try_from(range.start - begin).unwrap_or(usize::MAX)
-            ..usize::try_from(range.end - begin).unwrap_or(usize::MAX);
-        if !tail.get(index_range).is_some_and(thrift::check) {
-            return Err(ParquetError::General(format!("broken offset index at {}", range.start)));
-        }
-    }
-    Ok(())
-}
-
 /// Validates the headers of the pages about to be decoded, because the decoder allocates the sizes they declare.
+/// `footer` has only their row group.
 pub(super) fn check_pages(
     footer: &ParquetMetaData,
     bytes: &SparseFile,
-    group: usize,
     columns: &[&str],
     selection: Option<RowSelection>,
 ) -> Result<(), String> {
-    let index = footer.page_index_for_row_group(group);
-    for (i, chunk) in footer.row_group(group).columns().iter().enumerate() {
+    let index = footer.page_index_for_row_group(0);
+    for (i, chunk) in footer.row_group(0).columns().iter().enumerate() {
         let root = chunk.column_path().parts().first().map_or("", String::as_str);
         if !columns.contains(&root) {
             continue;

@@ -42,9 +42,10 @@ impl FileSizes {
         let file = OpenFile::open(store, file).await?;
         let mut columns: Vec<ColumnSize> = Vec::new();
         let mut rows = 0;
-        for group in 0..file.footer().num_row_groups() {
+        for group in 0..file.groups() {
             rows += file.rows(group) as u64;
-            for (i, chunk) in file.footer().row_group(group).columns().iter().enumerate() {
+            let metadata = file.metadata(group).map_err(|reason| file.corrupt(reason))?;
+            for (i, chunk) in metadata.row_group(0).columns().iter().enumerate() {
                 if columns.len() <= i {
                     columns.push(ColumnSize { name: name(chunk.column_path().parts()), bytes: 0, encoded_bytes: 0 });
                 }
@@ -53,7 +54,7 @@ impl FileSizes {
                     columns[i].encoded_bytes.saturating_add(chunk.uncompressed_size().max(0) as u64);
             }
         }
-        let sizes = Self { kind, bytes, rows, row_groups: file.footer().num_row_groups(), columns };
+        let sizes = Self { kind, bytes, rows, row_groups: file.groups(), columns };
         sizes.check(|reason| file.corrupt(reason))
     }
 

@@ -1,12 +1,14 @@
 //! Validates sizes in Thrift's compact encoding before the `parquet` crate uses them.
 //!
 //! *Invariants:* input that passes [`check`] or [`check_footer`] declares no list or string longer than the input
-//! itself, and nests no deeper than [`MAX_DEPTH`]. This module never allocates.
+//! itself, and nests no deeper than [`MAX_DEPTH`]. The checks never allocate.
 //!
 //! *Not here:* interpreting fields, except those of a page header.
 //!
 //! The `parquet` crate allocates the declared size of an offset index or of page statistics before reading them. A few
 //! forged bytes can request many GiB, and a failed allocation aborts the process.
+
+use std::ops::Range;
 
 /// Deepest nesting of structs and lists.
 const MAX_DEPTH: u32 = 16;
@@ -87,6 +89,24 @@ pub(crate) fn check_footer(bytes: &[u8]) -> bool {
     ThriftWalker { rest: bytes, on_integer }.fields(0, MAX_DEPTH).is_some() && groups <= MAX_SCHEMA_GROUPS
 }
 
+/// Finds the list of row groups in file metadata. Returns where the list's header begins, and the place of each group.
+pub(crate) fn row_groups(footer: &[u8]) -> Option<(usize, Vec<Range<usize>>)> {
+    const ROW_GROUPS: i16 = 4;
+    let mut walker = ThriftWalker { rest: footer, on_integer: |_, _, _| {} };
+    let mut header = walker.field_header(0)?;
+    while header != (ROW_GROUPS, kind::LIST) {
+        walker.value(0, header.0, header.1, MAX_DEPTH)?;
+        header = walker.field_header(header.0)?;
+    }
+    let (list_start, mut groups) = (footer.len() - walker.rest.len(), Vec::new());
+    for _ in 0..walker.list_header()?.0 {
+        let start = footer.len() - walker.rest.len();
+        walker.fields(ROW_GROUPS, MAX_DEPTH)?;
+        groups.push(start..footer.len() - walker.rest.len());
+    }
+    Some((list_start, groups))
+}
+
 /// Traverses a struct and calls `on_integer(parent, field, value)` for each integer field. `parent` is 0 in the
 /// outermost struct, the id of the enclosing field one level down, and `i16::MIN` at deeper levels.
 struct ThriftWalker<'a, F> {
@@ -127,17 +147,33 @@ impl<F: FnMut(i16, i16, i64)> ThriftWalker<'_, F> {
     fn fields(&mut self, parent: i16, depth: u32) -> Option<()> {
         let depth = depth.checked_sub(1)?;
         let mut field = 0i16;
-        loop {
-            let field_header = self.byte()?;
-            if field_header == 0 {
-                return Some(());
-            }
-            field = match field_header >> 4 {
-                0 => i16::try_from(self.zigzag()?).ok()?,
-                delta => field.checked_add(i16::from(delta))?,
-            };
-            self.value(parent, field, field_header & 15, depth)?;
+        while self.rest.first() != Some(&0) {
+            let (next, kind) = self.field_header(field)?;
+            field = next;
+            self.value(parent, field, kind, depth)?;
         }
+        self.skip(1)
+    }
+
+    /// Reads the id and type of the field after `previous`.
+    fn field_header(&mut self, previous: i16) -> Option<(i16, u8)> {
+        let header = self.byte()?;
+        let field = match header >> 4 {
+            0 => i16::try_from(self.zigzag()?).ok()?,
+            delta => previous.checked_add(i16::from(delta))?,
+        };
+        Some((field, header & 15))
+    }
+
+    /// Reads the length of a list and the type of its elements.
+    fn list_header(&mut self) -> Option<(u64, u8)> {
+        let header = self.byte()?;
+        let len = match header >> 4 {
+            15 => self.varint()?,
+            len => u64::from(len),
+        };
+        // Every element takes at least one byte.
+        (len <= self.rest.len() as u64).then_some((len, header & 15))
     }
 
     fn value(&mut self, parent: i16, field: i16, kind: u8, depth: u32) -> Option<()> {
@@ -164,17 +200,9 @@ impl<F: FnMut(i16, i16, i64)> ThriftWalker<'_, F> {
 
     fn list(&mut self, parent: i16, depth: u32) -> Option<()> {
         let depth = depth.checked_sub(1)?;
-        let list_header = self.byte()?;
-        let len = match list_header >> 4 {
-            15 => self.varint()?,
-            len => u64::from(len),
-        };
-        // Every element takes at least one byte.
-        if len > self.rest.len() as u64 {
-            return None;
-        }
+        let (len, element) = self.list_header()?;
         for _ in 0..len {
-            match list_header & 15 {
+            match element {
                 kind::TRUE | kind::FALSE => self.skip(1)?,
                 kind::STRUCT => self.fields(parent, depth)?,
                 kind => self.value(i16::MIN, 0, kind, depth)?,

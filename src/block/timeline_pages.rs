@@ -20,6 +20,7 @@ const HEADER_BYTES: usize = 256;
 /// The encoded pages of some timelines, with `N` lists each.
 pub(super) struct TimelinePages<const N: usize> {
     columns: [&'static str; N],
+    pub(super) file: OpenFile,
     bytes: SparseFile,
     /// The requested timelines, ascending.
     ids: Vec<u32>,
@@ -42,7 +43,7 @@ impl<const N: usize> TimelinePages<N> {
         ids.dedup();
         ids.shrink_to_fit();
         let (mut rows, mut pages, mut first_id) = (Vec::<u32>::new(), Vec::new(), 0usize);
-        for group in 0..file.footer().num_row_groups() {
+        for group in 0..file.groups() {
             let end = first_id.saturating_add(file.rows(group));
             let row = |id: &u32| *id as usize - first_id;
             let in_group = &ids[rows.len()..ids.partition_point(|id| (*id as usize) < end)];
@@ -55,13 +56,16 @@ impl<const N: usize> TimelinePages<N> {
         if let Some(id) = ids.get(rows.len()) {
             return Err(referrer.corrupt(format!("a row refers to missing timeline {id}")));
         }
-        let mut byte_ranges = Vec::new();
+        let mut groups: Vec<usize> = pages.iter().map(|(group, _)| *group).collect();
+        groups.dedup();
+        let (file, mut byte_ranges) = (file.load(&groups).await?, Vec::new());
         for in_group in pages.chunk_by(|a, b| a.0 == b.0) {
             let wanted = rows[in_group[0].1.start..in_group[in_group.len() - 1].1.end].to_vec();
             file.ranges(in_group[0].0, &columns, &RowSet::Some(wanted), &mut byte_ranges)?;
         }
         admit(byte_ranges.iter().map(|range| range.end.saturating_sub(range.start) as usize).sum())?;
-        Ok(Self { columns, bytes: file.fetch(byte_ranges).await?, ids, rows, pages })
+        let bytes = file.fetch(byte_ranges).await?;
+        Ok(Self { columns, file, bytes, ids, rows, pages })
     }
 
     /// The number of pages.
@@ -80,8 +84,8 @@ impl<const N: usize> TimelinePages<N> {
     }
 
     /// Returns the lists of the requested timelines of a page.
-    pub(super) fn decode(&self, file: &OpenFile, page: usize) -> Result<Vec<[Vec<i64>; N]>> {
-        let (group, at) = self.pages[page].clone();
+    pub(super) fn decode(&self, page: usize) -> Result<Vec<[Vec<i64>; N]>> {
+        let (file, (group, at)) = (&self.file, self.pages[page].clone());
         let rows = &self.rows[at];
         let mut lists: Vec<[Vec<i64>; N]> = vec![std::array::from_fn(|_| Vec::new()); rows.len()];
         for (list, name) in self.columns.into_iter().enumerate() {
@@ -99,8 +103,8 @@ impl<const N: usize> TimelinePages<N> {
     }
 
     /// The mean length of all timelines in a page, from its header.
-    pub(super) fn mean_len(&self, file: &OpenFile, page: usize) -> Result<usize> {
-        let (group, at) = self.pages[page].clone();
+    pub(super) fn mean_len(&self, page: usize) -> Result<usize> {
+        let (file, (group, at)) = (&self.file, self.pages[page].clone());
         let (row, mut byte_ranges) = (self.rows[at.start], Vec::new());
         file.ranges(group, &self.columns, &RowSet::Some(vec![row]), &mut byte_ranges)?;
         let header =

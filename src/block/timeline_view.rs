@@ -64,7 +64,6 @@ pub(super) struct PackedTimelines {
 }
 
 struct EncodedTimelines {
-    file: Arc<OpenFile>,
     pages: TimelinePages<1>,
     selection: SampleSelection,
     /// For each page, an estimate of the selected timestamps of one timeline.
@@ -82,7 +81,7 @@ struct RecentPages {
 impl PackedTimelines {
     /// Fetches the timelines `ids` of the rows of `referrer`, and decodes about `decoded_bytes` of them.
     pub(super) async fn fetch(
-        file: Option<&Arc<OpenFile>>,
+        file: Option<&OpenFile>,
         referrer: &OpenFile,
         ids: Vec<u32>,
         (selection, decoded_bytes): (SampleSelection, usize),
@@ -91,11 +90,11 @@ impl PackedTimelines {
         if ids.is_empty() {
             return Ok(Self::default());
         }
-        let file = Arc::clone(required(file, referrer)?);
-        let pages = TimelinePages::fetch(&file, referrer, ["ts"], ids, admit).await?;
+        let file = required(file, referrer)?;
+        let pages = TimelinePages::fetch(file, referrer, ["ts"], ids, admit).await?;
         let (mut decoded, mut bytes, mut page) = (TimelineViews::new(), 0, 0);
         while page < pages.len() && bytes < decoded_bytes {
-            let views = decode(&file, &pages, page, &selection)?;
+            let views = decode(&pages, page, &selection)?;
             let added: usize = views.iter().map(TimelineView::heap_bytes).sum();
             admit(added)?;
             decoded.extend(pages.ids(page).iter().copied().zip(views));
@@ -106,13 +105,9 @@ impl PackedTimelines {
         }
         // Assume that no larger share is selected of the other timelines.
         let share = decoded.values().map(|view| view.timestamps.len() as f64 / view.len as f64).fold(0.0, f64::max);
-        let lens =
-            (0..pages.len()).map(|page| pages.mean_len(&file, page).map(|len| (len as f64 * share).ceil() as usize));
+        let lens = (0..pages.len()).map(|page| pages.mean_len(page).map(|len| (len as f64 * share).ceil() as usize));
         let selected_lens = lens.collect::<Result<Vec<usize>>>()?;
-        Ok(Self {
-            decoded,
-            rest: Some(EncodedTimelines { file, pages, selection, selected_lens, recent: Mutex::default() }),
-        })
+        Ok(Self { decoded, rest: Some(EncodedTimelines { pages, selection, selected_lens, recent: Mutex::default() }) })
     }
 
     /// Returns at least the views of the timelines of one batch.
@@ -169,7 +164,7 @@ impl EncodedTimelines {
         let cached = self.recent.lock().pages.iter().rfind(|(at, _)| *at == page).map(|(_, views)| Arc::clone(views));
         let views: Arc<[TimelineView]> = match cached {
             Some(views) => views,
-            None => decode(&self.file, &self.pages, page, &self.selection)?.into(),
+            None => decode(&self.pages, page, &self.selection)?.into(),
         };
         let mut recent = self.recent.lock();
         recent.capacity = recent.capacity.max(capacity);
@@ -182,17 +177,12 @@ impl EncodedTimelines {
     }
 }
 
-fn decode(
-    file: &OpenFile,
-    pages: &TimelinePages<1>,
-    page: usize,
-    selection: &SampleSelection,
-) -> Result<Vec<TimelineView>> {
+fn decode(pages: &TimelinePages<1>, page: usize, selection: &SampleSelection) -> Result<Vec<TimelineView>> {
     let view = |[timestamps]: [Vec<i64>; 1]| match timestamps.is_sorted_by(|a, b| a < b) {
         true => Ok(TimelineView::new(timestamps, selection)),
-        false => Err(file.corrupt("timestamps of a timeline are not strictly ascending")),
+        false => Err(pages.file.corrupt("timestamps of a timeline are not strictly ascending")),
     };
-    pages.decode(file, page)?.into_iter().map(view).collect()
+    pages.decode(page)?.into_iter().map(view).collect()
 }
 
 /// Reads the timelines `ids` of the rows of `referrer`, and keeps only what `summarise` makes of each.
@@ -210,7 +200,7 @@ pub(super) async fn read_timelines<T>(
     let file = required(file, referrer)?;
     let pages = TimelinePages::fetch(file, referrer, ["ts"], ids, &|_| Ok(())).await?;
     for page in 0..pages.len() {
-        let views = decode(file, &pages, page, selection)?;
+        let views = decode(&pages, page, selection)?;
         out.extend(pages.ids(page).iter().copied().zip(views.into_iter().map(&summarise)));
     }
     Ok(out)

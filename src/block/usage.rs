@@ -1,10 +1,15 @@
 //! Attributes the samples and bytes of a block to its series, without reading their values.
 
+use parquet::file::metadata::ParquetMetaData;
+
 use super::Result;
-use super::reader::BlockReader;
+use super::open::OpenBlock;
 use super::rows_file::RowsFile;
 use super::timeline_view::read_timelines;
-use crate::model::{Labels, Matcher, TimeRange};
+use crate::model::TimeRange;
+
+/// Row groups whose rows are in memory at once.
+const GROUPS_PER_FETCH: usize = 32;
 
 /// The share of one series in a block.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -21,31 +26,9 @@ impl SeriesUsage {
     }
 }
 
-/// A series as the index of a block lists it.
-pub(crate) struct SeriesExtent {
-    /// The position in block order.
-    pub row: usize,
-    pub labels: Labels,
-    pub hash: u64,
-    /// From the first to the last timestamp.
-    pub span: TimeRange,
-}
-
-impl BlockReader {
-    /// Returns the matching series that may have a sample in `range`, in block order.
-    pub(crate) fn extents<'a>(
-        &'a self,
-        matchers: &[Matcher],
-        range: TimeRange,
-    ) -> impl Iterator<Item = SeriesExtent> + use<'a> {
-        self.matching(matchers, range).into_iter().map(|row| {
-            let (labels, hash, span) = (self.index.labels(row), self.index.hash(row), self.index.span(row));
-            SeriesExtent { row: row as usize, labels, hash, span }
-        })
-    }
-
+impl OpenBlock {
     /// Returns the usage of every series, in block order.
-    pub async fn usage(&self) -> Result<Vec<SeriesUsage>> {
+    pub(crate) async fn usage(&self) -> Result<Vec<SeriesUsage>> {
         let mut usage = vec![SeriesUsage::default(); self.series_count()];
         if let Some(samples) = &self.samples {
             self.add_usage(samples, &[("value_i", true), ("value_f", false)], &mut usage).await?;
@@ -60,25 +43,28 @@ impl BlockReader {
     /// values stored as scaled integers.
     async fn add_usage(&self, rows: &RowsFile, columns: &[(&str, bool)], usage: &mut [SeriesUsage]) -> Result<()> {
         let all: Vec<u32> = (0..usage.len() as u32).collect();
-        for group in rows.load_overlapping(&all, TimeRange::all()).await? {
-            // A row group's directory gives the series and timeline of each row. A hit is a row of a requested series.
-            let hits =
-                rows.directory(group).map(|directory| directory.hits(&all, TimeRange::all())).unwrap_or_default();
-            // Only the lengths of the timelines are needed, so select an empty time range.
-            let (ids, nothing) = (hits.iter().map(|hit| hit.timeline).collect(), TimeRange::new(0, -1).into());
-            let lens = read_timelines(self.timelines.as_deref(), &rows.file, ids, &nothing, |view| view.len).await?;
-            let samples_of = |timeline| lens.get(&timeline).map_or(0, |len| *len as u64);
-            hits.iter().for_each(|hit| usage[hit.series_index].samples += samples_of(hit.timeline));
-            let mut hits = hits;
-            hits.sort_unstable_by_key(|hit| hit.row);
-            for (rows_of_page, bytes, has_decimals) in pages(rows, group, columns) {
-                let [from, to] = rows_of_page.map(|edge| hits.partition_point(|hit| i64::from(hit.row) < edge));
-                let in_page = || hits[from..to.max(from)].iter().filter(|hit| hit.decimal.is_some() == has_decimals);
-                let per_sample =
-                    bytes as f64 / in_page().map(|hit| samples_of(hit.timeline)).sum::<u64>().max(1) as f64;
-                in_page().for_each(|hit| {
-                    usage[hit.series_index].value_bytes += per_sample * samples_of(hit.timeline) as f64
-                });
+        let groups = Vec::from_iter(0..rows.file.groups());
+        for groups in groups.chunks(GROUPS_PER_FETCH) {
+            let (rows, found) = rows.hits_in(groups, &all, TimeRange::all()).await?;
+            for (group, mut hits) in found {
+                // Only the lengths of the timelines are needed, so select an empty time range.
+                let (ids, nothing) = (hits.iter().map(|hit| hit.timeline).collect(), TimeRange::new(0, -1).into());
+                let lens =
+                    read_timelines(self.timelines.as_deref(), &rows.file, ids, &nothing, |view| view.len).await?;
+                let samples_of = |timeline| lens.get(&timeline).map_or(0, |len| *len as u64);
+                hits.iter().for_each(|hit| usage[hit.series_index].samples += samples_of(hit.timeline));
+                hits.sort_unstable_by_key(|hit| hit.row);
+                let metadata = rows.file.metadata(group).map_err(|reason| rows.file.corrupt(reason))?;
+                for (rows_of_page, bytes, has_decimals) in pages(metadata, columns) {
+                    let [from, to] = rows_of_page.map(|edge| hits.partition_point(|hit| i64::from(hit.row) < edge));
+                    let in_page =
+                        || hits[from..to.max(from)].iter().filter(|hit| hit.decimal.is_some() == has_decimals);
+                    let per_sample =
+                        bytes as f64 / in_page().map(|hit| samples_of(hit.timeline)).sum::<u64>().max(1) as f64;
+                    in_page().for_each(|hit| {
+                        usage[hit.series_index].value_bytes += per_sample * samples_of(hit.timeline) as f64
+                    });
+                }
             }
         }
         Ok(())
@@ -86,10 +72,10 @@ impl BlockReader {
 }
 
 /// Returns, for each page of `columns`, its rows as `[start, end)`, its compressed size, and whether it holds decimals.
-fn pages(rows: &RowsFile, group: usize, columns: &[(&str, bool)]) -> Vec<([i64; 2], i32, bool)> {
-    let (footer, mut found) = (rows.file.footer(), Vec::new());
-    let index = footer.page_index_for_row_group(group);
-    for (at, chunk) in footer.row_group(group).columns().iter().enumerate() {
+fn pages(footer: &ParquetMetaData, columns: &[(&str, bool)]) -> Vec<([i64; 2], i32, bool)> {
+    let mut found = Vec::new();
+    let index = footer.page_index_for_row_group(0);
+    for (at, chunk) in footer.row_group(0).columns().iter().enumerate() {
         let root = chunk.column_path().parts().first().map_or("", String::as_str);
         let Some(((_, has_decimals), pages)) =
             columns.iter().find(|(name, _)| *name == root).zip(index.offset_index(at))

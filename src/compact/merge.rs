@@ -155,7 +155,8 @@ impl SeriesMerger {
             let end = series_count.min(cursor.next_row + SERIES_BATCH_SIZE);
             let rows: Vec<u32> = (cursor.next_row as u32..end as u32).collect();
             let range = cursor.input.mask.unwrap_or(self.scope.range);
-            let packed = cursor.input.reader.fetch_series(&rows, range.into(), &|_| Ok(())).await;
+            let rows = cursor.input.reader.block().rows_at(&rows).await.map_err(|e| cursor.input.block_error(e))?;
+            let packed = cursor.input.reader.block().fetch_series(&rows, range.into(), &|_| Ok(())).await;
             cursor.fetched_series = packed.map_err(|e| cursor.input.block_error(e))?.into_iter();
             cursor.next_row = end;
         }

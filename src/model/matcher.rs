@@ -128,8 +128,18 @@ impl Matcher {
         self.op == MatchOp::Regex && self.pattern.as_ref().is_some_and(|p| p.matches_everything())
     }
 
+    /// A text that every value that a `=~` matcher accepts begins with. Empty for the other operators.
+    pub(crate) fn prefix(&self) -> &str {
+        self.pattern.as_ref().filter(|_| self.op == MatchOp::Regex).map_or("", |pattern| pattern.prefix())
+    }
+
+    /// Whether the check given to [`Matcher::until`] returns true.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.is_cancelled.as_ref().is_some_and(|is_cancelled| is_cancelled())
+    }
+
     fn pattern_matches(&self, value: &str) -> bool {
-        if self.is_cancelled.as_ref().is_some_and(|is_cancelled| is_cancelled()) {
+        if self.is_cancelled() {
             return false;
         }
         self.pattern.as_ref().is_some_and(|pattern| pattern.matches(value))

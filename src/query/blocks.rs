@@ -1,48 +1,45 @@
-//! Cache of open block readers, which hold their series and footers in memory.
+//! Opens blocks for queries, and holds the cache of what they decode.
 //!
-//! *Invariants:* cached readers stay within the configured size, as measured on insertion. Blocks are immutable and
-//! the cache key includes the deletes that a reader applies, so a reader is never stale. Concurrent callers share one
-//! open of a block, and the number of concurrent opens is limited. Rules share and limit their opens separately.
+//! *Invariants:* the cache stays within the configured size. Deletes are applied on top of it, so it is never stale.
+//! Concurrent callers share one open of a block, and the number of concurrent opens is limited. Rules share and limit
+//! their opens separately.
 //!
 //! *Not here:* cached file ranges (`store::cache`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use foyer::{Cache, CacheBuilder};
-use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use object_store::ObjectStore;
-use object_store::path::Path;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::bucket_probe::BucketProbe;
 use super::error::storage_error;
 use super::rule::RuleQuery;
-use crate::block::BlockReader;
+use crate::block::{self, BlockFooters, BlockReader, OpenBlock, PieceCache, PieceKey};
 use crate::error::{self, Error};
 use crate::store::catalog::Block;
 
+/// Blocks that one select or look-up reads at once. A cold read waits for the bucket up to six times in a row.
+pub(crate) const BLOCKS_IN_FLIGHT: usize = 32;
+
 /// Limits concurrent opens, whose memory is not accounted for until they finish.
-const MAX_CONCURRENT_OPENS: usize = 16;
+const MAX_CONCURRENT_OPENS: usize = 2 * BLOCKS_IN_FLIGHT;
 
-type OpenFuture = BoxFuture<'static, Result<Arc<BlockReader>, Error>>;
-
-/// The bucket key of the block's first file, and the versions of the deletes that the reader applies. The block's name
-/// would not do as a key, because names repeat across tenants.
-type ReaderKey = (Path, Vec<u64>);
+type OpenFuture = BoxFuture<'static, Result<Arc<BlockFooters>, Error>>;
 
 pub struct BlockReaders {
     store: Arc<dyn ObjectStore>,
-    open: Cache<ReaderKey, Arc<BlockReader>>,
+    cache: PieceCache,
     client_opens: Opens,
     rule_opens: Opens,
     pub(super) probe: BucketProbe,
 }
 
 struct Opens {
-    in_flight: Mutex<HashMap<ReaderKey, WeakShared<OpenFuture>>>,
+    in_flight: Mutex<HashMap<PieceKey, WeakShared<OpenFuture>>>,
     permits: Arc<Semaphore>,
 }
 
@@ -55,28 +52,44 @@ impl Default for Opens {
 impl BlockReaders {
     /// Creates a cache of about `capacity_bytes` over `store`.
     pub fn new(store: Arc<dyn ObjectStore>, capacity_bytes: usize) -> Self {
-        let open = CacheBuilder::new(capacity_bytes)
-            .with_name("open_blocks")
-            .with_weighter(|key: &ReaderKey, reader: &Arc<BlockReader>| {
-                key.0.as_ref().len() + 8 * key.1.len() + reader.heap_bytes()
-            })
-            .build();
         Self {
             store,
-            open,
+            cache: PieceCache::new(capacity_bytes),
             client_opens: Opens::default(),
             rule_opens: Opens::default(),
             probe: BucketProbe::default(),
         }
     }
 
-    /// Returns a block's reader, opening the block if it is not cached.
+    /// Returns a reader that holds all series of a block, outside the cache.
     pub async fn open(&self, block: &Block) -> Result<Arc<BlockReader>, Error> {
+        let footers = self.footers(block).await?;
+        Ok(Arc::new(BlockReader::load(&footers).await.map_err(storage_error)?.hiding(block.deleted())))
+    }
+
+    /// Opens a block with its pending deletes applied.
+    pub(crate) async fn open_lazily(&self, block: &Block) -> Result<OpenBlock, Error> {
+        let footers = self.footers(block).await?;
+        Ok(OpenBlock::new(&footers, &self.cache).hiding(block.deleted()))
+    }
+
+    /// Opens and reads `blocks` side by side, in any order.
+    pub(super) async fn read_each<F>(&self, blocks: &[Arc<Block>], read: impl Fn(OpenBlock) -> F) -> Result<(), Error>
+    where
+        F: Future<Output = block::Result<()>>,
+    {
+        let read = &read;
+        let read_at = |at: usize| async move { read(self.open_lazily(&blocks[at]).await?).await.map_err(read_error) };
+        stream::iter(0..blocks.len()).map(read_at).buffer_unordered(BLOCKS_IN_FLIGHT).try_collect().await
+    }
+
+    async fn footers(&self, block: &Block) -> Result<Arc<BlockFooters>, Error> {
         let corrupt = |reason: String| Error::new(error::Kind::Corrupt, format!("open block {}: {reason}", block.name));
         let path = &block.files.first().ok_or_else(|| corrupt("it has no files".into()))?.key;
-        let key = &(path.clone(), block.pending_deletes().map(|delete| delete.version).collect());
-        if let Some(entry) = self.open.get(key) {
-            return Ok(Arc::clone(entry.value()));
+        // The block's name would not do as a key, because names repeat across tenants.
+        let key = &PieceKey::of_file(path);
+        if let Some(footers) = self.cache.get(key.clone()) {
+            return Ok(footers);
         }
         // Only the query that runs an open sees its cache misses, which tell a rule to give up at once.
         if RuleQuery::current().is_some_and(|rule| self.probe.is_silent_for(rule.bucket_timeout)) {
@@ -86,7 +99,7 @@ impl BlockReaders {
     }
 
     /// Starts opening the block, or joins an open in progress. The open is cancelled when its last waiter is dropped.
-    fn opening(&self, key: &ReaderKey, block: &Block) -> Shared<OpenFuture> {
+    fn opening(&self, key: &PieceKey, block: &Block) -> Shared<OpenFuture> {
         let opens = if RuleQuery::current().is_some() { &self.rule_opens } else { &self.client_opens };
         let mut in_flight = opens.in_flight.lock();
         if let Some(opening) = in_flight.get(key).and_then(WeakShared::upgrade) {
@@ -99,20 +112,28 @@ impl BlockReaders {
         opening
     }
 
-    fn open_and_cache(&self, key: ReaderKey, block: Block, permits: Arc<Semaphore>) -> OpenFuture {
-        let (store, open) = (Arc::clone(&self.store), self.open.clone());
+    fn open_and_cache(&self, key: PieceKey, block: Block, permits: Arc<Semaphore>) -> OpenFuture {
+        let (store, cache) = (Arc::clone(&self.store), self.cache.clone());
         async move {
             let shutdown_error = |_| Error::new(error::Kind::Unavailable, "node is stopping");
             let _permit = permits.acquire_owned().await.map_err(shutdown_error)?;
             // Another open may have finished since the cache miss.
-            if let Some(entry) = open.get(&key) {
-                return Ok(Arc::clone(entry.value()));
+            if let Some(footers) = cache.get::<BlockFooters>(key.clone()) {
+                return Ok(footers);
             }
-            let reader = Arc::new(block.open(store).await.map_err(storage_error)?);
-            open.insert(key, Arc::clone(&reader));
-            Ok(reader)
+            let files = block.stored_files().map_err(storage_error)?;
+            let footers = BlockFooters::open(store, files).await.map_err(storage_error)?;
+            Ok(cache.insert(key, footers))
         }
         .boxed()
+    }
+}
+
+/// Like [`storage_error`], but returns the error of the query's own callback as it is.
+pub(super) fn read_error(error: block::Error) -> Error {
+    match error {
+        block::Error::Refused(error) => error,
+        error => storage_error(error),
     }
 }
 
@@ -125,6 +146,7 @@ mod tests {
     use std::time::Duration;
 
     use object_store::memory::InMemory;
+    use object_store::path::Path;
 
     use super::*;
     use crate::model::{BlockName, Epoch, ShardId, TimeRange};

@@ -44,10 +44,11 @@ impl TableBlocks {
             if !needed.overlaps(range) || until >= Some(range.end) {
                 continue;
             }
-            let (raw, reader) = (self.raw_spans(readers, matchers, range, admit).await?, readers.open(rollup).await?);
+            let (raw, reader) =
+                (self.raw_spans(readers, matchers, range, admit).await?, readers.open_lazily(rollup).await?);
             let has_raw = |hash: u64, times| raw.get(&hash).is_some_and(|spans| spans.covers(times));
             let selection = HourSelection { samples: range.into(), aggregates: Aggregates::default() };
-            let candidates = reader.select_hours(matchers, selection, |hash| !has_raw(hash, range), admit).await;
+            let candidates = reader.select_hours(matchers, selection, &|hash| !has_raw(hash, range), admit).await;
             for series in candidates.map_err(storage_error)? {
                 hours.clear();
                 series.append_to(&mut hours).map_err(storage_error)?;
@@ -73,7 +74,7 @@ impl TableBlocks {
         let mut spans: HashMap<u64, Vec<TimeRange>> = HashMap::new();
         for block in &self.raw_of_hours {
             if block.tags.range.overlaps(&range) {
-                let found = readers.open(block).await?.spans(matchers, range).await.map_err(storage_error)?;
+                let found = readers.open_lazily(block).await?.spans(matchers, range).await.map_err(storage_error)?;
                 admit(size_of_val(&*found)).map_err(storage_error)?;
                 for (hash, span) in found {
                     spans.entry(hash).or_default().push(span);

@@ -8,18 +8,66 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use super::budget::{BatchedCharge, QueryBudget, cancellable};
-use super::error::storage_error;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+
+use super::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
 use super::lookup_results::{LookupItem, LookupResults};
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use super::rollups::TableBlocks;
-use crate::block::BlockReader;
+use crate::block::Error::Refused;
+use crate::block::{self, OpenBlock, SeriesRow};
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::model::hours::whole_hours;
 use crate::model::{Exemplar, Labels, Matcher, MetadataRow, TenantId, TimeRange, TimeRanges};
 use crate::store::catalog::{Block, TableSnapshot};
+
+/// One selector of a look-up.
+#[derive(Clone, Copy)]
+struct BlockSearch<'a> {
+    kind: HeadPartKind<'a>,
+    matchers: &'a [Matcher],
+    range: TimeRange,
+    budget: &'a QueryBudget,
+}
+
+type AddItem<'a, T> = &'a (dyn Fn(T) -> block::Result<()> + Sync);
+
+/// An item that blocks can list.
+trait FromBlock: LookupItem + Send + 'static {
+    fn search<'a>(
+        block: OpenBlock,
+        search: BlockSearch<'a>,
+        add: AddItem<'a, Self>,
+    ) -> BoxFuture<'a, block::Result<()>>;
+}
+
+impl FromBlock for Labels {
+    fn search<'a>(
+        block: OpenBlock,
+        search: BlockSearch<'a>,
+        add: AddItem<'a, Self>,
+    ) -> BoxFuture<'a, block::Result<()>> {
+        let mut add = move |series: SeriesRow| add(series.labels);
+        async move { block.for_each_series(search.matchers, search.range, &mut add).await }.boxed()
+    }
+}
+
+impl FromBlock for String {
+    fn search<'a>(
+        block: OpenBlock,
+        search: BlockSearch<'a>,
+        add: AddItem<'a, Self>,
+    ) -> BoxFuture<'a, block::Result<()>> {
+        let BlockSearch { kind, matchers, range, budget } = search;
+        let label = if let HeadPartKind::Values(name) = kind { Some(name) } else { None };
+        let (admit, add) = (move |_: usize| budget.check().map_err(Refused), move |text: &str| add(text.to_owned()));
+        async move { block.label_texts(label, (matchers, range), &admit, &add).await }.boxed()
+    }
+}
 
 impl Querier {
     /// Label sets that match any of the selectors and have a sample in `range`. As in the other look-ups,
@@ -68,10 +116,7 @@ impl Querier {
         let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], found: &mut LookupResults<'_, Labels>| {
             head.series_labels(matchers, range, |labels| found.extend([labels]))
         };
-        let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut LookupResults<'_, Labels>| {
-            found.extend(block.series(matchers, range).map(|(labels, _)| labels))
-        };
-        self.look_up(tenant, selectors, (range, HeadPartKind::Labels, limit), budget, from_head, from_block).await
+        self.look_up(tenant, selectors, (range, HeadPartKind::Labels, limit), budget, from_head).await
     }
 
     /// Label names of the matching series, or of all series if there are no selectors.
@@ -89,10 +134,7 @@ impl Querier {
                 found.extend([name])
             })
         };
-        let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut LookupResults<'_, String>| {
-            found.extend_from_strs(block.label_names(matchers, range))
-        };
-        self.look_up(tenant, selectors, (range, HeadPartKind::Names, usize::MAX), budget, from_head, from_block).await
+        self.look_up(tenant, selectors, (range, HeadPartKind::Names, usize::MAX), budget, from_head).await
     }
 
     /// Values of one label among the matching series.
@@ -108,37 +150,35 @@ impl Querier {
         let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], found: &mut LookupResults<'_, String>| {
             head.label_values(name, matchers, range, |value| found.extend([value.to_owned()]))
         };
-        let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut LookupResults<'_, String>| {
-            found.extend_from_strs(block.label_values(name, matchers, range))
-        };
         let wanted = (range, HeadPartKind::Values(name), usize::MAX);
-        self.look_up(tenant, selectors, wanted, budget, from_head, from_block).await
+        self.look_up(tenant, selectors, wanted, budget, from_head).await
     }
 
     /// Returns the first `limit` results of all selectors in heads and blocks. Without selectors, every series matches.
-    async fn look_up<T: LookupItem, C: FromIterator<T>>(
+    async fn look_up<T: FromBlock, C: FromIterator<T>>(
         &self,
         tenant: &TenantId,
         selectors: &[Vec<Matcher>],
         (range, kind, limit): (TimeRange, HeadPartKind<'_>, usize),
         budget: &QueryBudget,
         from_head: impl Fn(&mut HeadReader<'_>, &[Matcher], &mut LookupResults<'_, T>) -> Result<(), Error>,
-        from_block: impl Fn(&BlockReader, &[Matcher], &mut LookupResults<'_, T>) -> Result<(), Error>,
     ) -> Result<C, Error> {
         let local = self.barrier().await;
-        let mut found = LookupResults::new(limit, budget);
+        let found = Mutex::new(LookupResults::new(limit, budget));
         for matchers in &distinct_selectors(selectors, budget) {
             let query = HeadQuery { tenant, kind, matchers, range };
-            let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| from_head(head, matchers, &mut found);
+            let read_head =
+                |head: &mut HeadReader<'_>, matchers: &[Matcher]| from_head(head, matchers, &mut found.lock());
             let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
             heads.into_iter().try_for_each(|head| head.found)?;
-            for block in self.blocks_with_series(tenant, blocks, budget) {
-                from_block(&*self.blocks.open(&block).await?, matchers, &mut found)?;
-            }
+            let (blocks, search) =
+                (self.blocks_with_series(tenant, blocks, budget), BlockSearch { kind, matchers, range, budget });
+            let add = |item: T| found.lock().extend([item]).map_err(Refused);
+            self.blocks.read_each(&blocks, |block| T::search(block, search, &add)).await?;
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
-        Ok(found.into_sorted().into_iter().collect())
+        Ok(found.into_inner().into_sorted().into_iter().collect())
     }
 
     /// The blocks that together list all series. A rollup lists the same series as its raw blocks but with coarser time
@@ -234,12 +274,16 @@ impl Querier {
             for series in heads.into_iter().flat_map(|head| head.found) {
                 add_exemplars(&mut all, series.labels, series.exemplars, budget)?;
             }
-            for block in blocks.raw {
-                let reader = self.blocks.open(&block).await?;
-                for (labels, exemplars) in reader.exemplars(matchers, range).await.map_err(storage_error)? {
-                    add_exemplars(&mut all, labels, exemplars, budget)?;
+            let all = &Mutex::new(&mut all);
+            let read = |block: OpenBlock| async move {
+                let charge = Mutex::new(ChargeGuard::new(budget));
+                let admit = |bytes: usize| charge.lock().charge(bytes as u64).map_err(Refused);
+                for (labels, exemplars) in block.exemplars(matchers, range, &admit).await? {
+                    add_exemplars(&mut all.lock(), labels, exemplars, budget).map_err(Refused)?;
                 }
-            }
+                Ok::<(), block::Error>(())
+            };
+            self.blocks.read_each(&blocks.raw, read).await?;
         }
         for exemplars in all.values_mut() {
             // Duplicates arise because a head keeps flushed exemplars, and selectors may overlap.

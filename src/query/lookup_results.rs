@@ -128,12 +128,6 @@ impl<'a, T: LookupItem> LookupResults<'a, T> {
     }
 }
 
-impl LookupResults<'_, String> {
-    pub(super) fn extend_from_strs<'t>(&mut self, texts: impl Iterator<Item = &'t str>) -> Result<(), Error> {
-        self.extend(texts.map(str::to_owned))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;

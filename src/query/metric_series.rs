@@ -7,10 +7,13 @@
 
 use std::collections::{HashMap, HashSet};
 
+use parking_lot::Mutex;
+
 use super::budget::{BatchedCharge, QueryBudget, cancellable};
 use super::lookup::distinct_selectors;
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
+use crate::block::{self, OpenBlock, SeriesRow};
 use crate::chunk::Chunk;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
@@ -61,10 +64,13 @@ impl Querier {
             };
             let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
             heads.into_iter().try_for_each(|head| head.found)?;
-            for block in self.blocks_with_series(tenant, blocks, budget) {
-                let reader = self.blocks.open(&block).await?;
-                reader.extents(&matchers, range).try_for_each(|s| add(&s.labels, s.hash, s.span.end))?;
-            }
+            let (add, matchers) = (&Mutex::new(&mut add), &matchers);
+            let read = |block: OpenBlock| async move {
+                let mut each =
+                    |s: SeriesRow| (**add.lock())(&s.labels, s.hash, s.span.end).map_err(block::Error::Refused);
+                block.for_each_series(matchers, range, &mut each).await
+            };
+            self.blocks.read_each(&self.blocks_with_series(tenant, blocks, budget), read).await?;
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures::future::Either;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::blocks::BlockReaders;
+use super::blocks::{BLOCKS_IN_FLIGHT, BlockReaders};
 use super::budget::QueryBudget;
 use super::error::storage_error;
 use super::gather::{SERIES_BYTES, SeriesCollector};
@@ -35,9 +35,6 @@ use crate::promql::plan::HoursRequest;
 use crate::store::catalog::{Block, TableSnapshot};
 use crate::store::fetch_stats;
 use crate::store::layout::{HOURLY, RAW};
-
-/// Blocks read concurrently by one select.
-const BLOCKS_IN_FLIGHT: usize = 8;
 
 /// Minimum time range of a selector for its short windows to be read from tails. A rollup stores up to four weeks of a
 /// series' tails in one row, which is decoded whole, so shorter queries are faster on raw blocks.
@@ -262,15 +259,10 @@ impl BlockSelector<'_> {
             let (times, age_ms) =
                 (TimeRange::new(first.start, end.min(self.selection.range.end)), keep_ms.saturating_add(1));
             let has_only_rollups =
-                |labels| limits.is_expired(&labels, false, age_ms) && !limits.is_expired(&labels, true, age_ms);
+                |labels: &Labels| limits.is_expired(labels, false, age_ms) && !limits.is_expired(labels, true, age_ms);
             for block in self.blocks.rollups.iter().filter(|block| block.tags.range.overlaps(&times)) {
-                if self
-                    .readers
-                    .open(block)
-                    .await?
-                    .series(self.matchers, times)
-                    .any(|(labels, _)| has_only_rollups(labels))
-                {
+                let block = self.readers.open_lazily(block).await?;
+                if block.has_series(self.matchers, times, &has_only_rollups).await.map_err(storage_error)? {
                     return Err(expired_error(end));
                 }
             }
@@ -310,11 +302,14 @@ impl BlockSelector<'_> {
         self.check_raw(&cut_hours, collector).await?;
         let selection = HourSelection { samples: self.selection, aggregates: request.aggregates };
         let read = |block: Arc<Block>| async move {
-            let reader = self.readers.open(&block).await?;
+            let reader = self.readers.open_lazily(&block).await?;
             let admit = |bytes: usize| self.budget.charge_data(bytes as u64).map_err(block::Error::Refused);
             let hours =
                 reader.select_hours(self.matchers, selection, self.is_wanted, &admit).await.map_err(storage_error)?;
-            Ok((hours, reader.hidden_times(self.matchers, whole_hours(self.selection.range))))
+            Ok((
+                hours,
+                reader.hidden_times(self.matchers, whole_hours(self.selection.range)).await.map_err(storage_error)?,
+            ))
         };
         let read = |block: Arc<Block>| self.traced(Arc::clone(&block), read(block), |(hours, _)| hours.len());
         let (hours, hidden): (Vec<_>, Vec<TimeRanges>) =
@@ -343,14 +338,17 @@ impl BlockSelector<'_> {
                 .fetch_add(reads.iter().filter(|(block, _)| block.is_rollup()).count() as u64, Ordering::Relaxed);
         }
         let read = |(block, selection): BlockRead| async move {
-            let reader = self.readers.open(&block).await?;
+            let reader = self.readers.open_lazily(&block).await?;
             let charged_bytes = AtomicU64::new(0);
             let admit = |bytes: usize| {
                 charged_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
                 self.budget.charge_data(bytes as u64).map_err(block::Error::Refused)
             };
-            let found =
-                reader.select_hashes(self.matchers, selection, self.is_wanted, &admit).await.map_err(storage_error)?;
+            let rows =
+                reader.select(self.matchers, selection.range, self.is_wanted, &admit).await.map_err(storage_error)?;
+            // The fetch charges the labels again.
+            self.budget.release(charged_bytes.swap(0, Ordering::Relaxed));
+            let found = reader.fetch_series(&rows, selection, &admit).await.map_err(storage_error)?;
             // The memory needed for decoding is known only now.
             let shared_bytes = found.first().map_or(0, PackedSeries::shared_bytes);
             let series_bytes = |s: &PackedSeries| size_of_val(s) + s.labels.heap_bytes() + SERIES_BYTES;

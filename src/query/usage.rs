@@ -17,13 +17,14 @@ use std::sync::Arc;
 use futures::{StreamExt, TryStreamExt, stream};
 use hashbrown::HashMap;
 
+use super::blocks::read_error;
 use super::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
 use super::error::storage_error;
 use super::heads::LocalShards;
 use super::metric_series::SERIES_HASH_BYTES;
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
-use crate::block::{BlockReader, SeriesUsage};
+use crate::block::{self, OpenBlock, SeriesRow, SeriesUsage};
 use crate::chunk::Chunk;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
@@ -196,15 +197,21 @@ impl<'a> UsageCounter<'a> {
         Ok(())
     }
 
-    fn add_block_series(&mut self, block: &Block, reader: &BlockReader, shares: &[SeriesUsage]) -> Result<(), Error> {
-        let shared_bytes = SeriesUsage::shared_bytes(shares, block.bytes());
-        for series in reader.extents(&self.request.matchers, self.request.range) {
-            let Some(share) = shares.get(series.row) else { continue };
+    async fn add_block_series(
+        &mut self,
+        block: &Block,
+        reader: &OpenBlock,
+        shares: &[SeriesUsage],
+    ) -> Result<(), Error> {
+        let (request, shared_bytes) = (self.request, SeriesUsage::shared_bytes(shares, block.bytes()));
+        let mut add = |series: SeriesRow| -> block::Result<()> {
+            let Some(share) = shares.get(series.id as usize) else { return Ok(()) };
             let volume = Volume::in_block(block, share.samples, share.value_bytes + shared_bytes);
-            let volume = self.add_to_days(series.span, volume)?;
-            self.series_row(&series.labels, series.hash)?.volume.add(&volume, 1.0);
-        }
-        Ok(())
+            let volume = self.add_to_days(series.span, volume).map_err(block::Error::Refused)?;
+            self.series_row(&series.labels, series.hash).map_err(block::Error::Refused)?.volume.add(&volume, 1.0);
+            Ok(())
+        };
+        reader.for_each_series(&request.matchers, request.range, &mut add).await.map_err(read_error)
     }
 }
 
@@ -270,9 +277,9 @@ impl Querier {
             return blocks.iter().try_for_each(|block| counter.add_whole_block(block));
         }
         let open = |block: Arc<Block>| async move {
-            let (reader, mut charge) = (self.blocks.open(&block).await?, ChargeGuard::new(budget));
+            let (reader, mut charge) = (self.blocks.open_lazily(&block).await?, ChargeGuard::new(budget));
             let mut shares = Vec::new();
-            if reader.extents(&request.matchers, range).next().is_some() {
+            if reader.has_series(&request.matchers, range, &|_| true).await.map_err(storage_error)? {
                 charge.charge((reader.series_count() * size_of::<SeriesUsage>()) as u64)?;
                 shares = reader.usage().await.map_err(storage_error)?;
             }
@@ -280,7 +287,7 @@ impl Querier {
         };
         let mut opened = stream::iter(blocks).map(open).buffered(BLOCKS_IN_FLIGHT);
         while let Some((block, reader, shares, _charge)) = opened.try_next().await? {
-            counter.add_block_series(&block, &reader, &shares)?;
+            counter.add_block_series(&block, &reader, &shares).await?;
         }
         Ok(())
     }

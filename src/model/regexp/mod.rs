@@ -95,15 +95,17 @@ impl std::error::Error for SyntaxError {}
 /// The pattern of a label matcher. It is anchored at both ends, and `.` also matches newlines.
 pub struct Pattern {
     shape: PatternShape,
+    prefix: Box<str>,
 }
 
 impl Pattern {
     pub fn new(pattern: &str) -> Result<Self, SyntaxError> {
         if let Some(values) = list::values(pattern) {
-            return Ok(Self { shape: PatternShape::Set(values) });
+            return Ok(Self { shape: PatternShape::Set(values), prefix: Box::default() });
         }
         let flags = Flags { dot_matches_newline: true, ..Flags::default() };
         let ParsedRegex { hir, .. } = parse::parse(pattern, flags, false)?;
+        let prefix = shape::prefix(&hir).into();
         let shape = match shape::classify(&hir) {
             Some(shape) => shape,
             None => {
@@ -111,12 +113,17 @@ impl Pattern {
                 PatternShape::Other(Box::new(compile(&anchored, pattern)?))
             }
         };
-        Ok(Self { shape })
+        Ok(Self { shape, prefix })
     }
 
     /// Whether the entire value matches.
     pub fn matches(&self, value: &str) -> bool {
         self.shape.matches(value)
+    }
+
+    /// A text, possibly empty, that every matching value begins with.
+    pub(crate) fn prefix(&self) -> &str {
+        &self.prefix
     }
 
     /// The matching values, sorted, if they are a known finite set.
@@ -129,7 +136,7 @@ impl Pattern {
 
     /// Heap size in bytes, including the cache that matching may allocate.
     pub fn heap_bytes(&self) -> usize {
-        self.shape.heap_bytes()
+        self.shape.heap_bytes() + self.prefix.len()
     }
 
     /// Whether every value matches.

@@ -98,6 +98,14 @@ pub(super) fn classify(hir: &Hir) -> Option<PatternShape> {
     }
 }
 
+/// The literal that a pattern begins with, if any.
+pub(super) fn prefix(hir: &Hir) -> &str {
+    match parts(hir).first().map(Hir::kind) {
+        Some(HirKind::Literal(literal)) => std::str::from_utf8(&literal.0).unwrap_or(""),
+        _ => "",
+    }
+}
+
 /// The parts of the top-level concatenation, without leading and trailing anchors, which are redundant.
 fn parts(hir: &Hir) -> &[Hir] {
     let mut parts: &[Hir] = match hir.kind() {

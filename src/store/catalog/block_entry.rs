@@ -1,4 +1,8 @@
 //! A block and its files, as the catalog describes them.
+//!
+//! *Invariants:* a block that is opened here is verified, and hides what its pending deletes cover.
+//!
+//! *Not here:* reading the files (`block`), which blocks a table has (`snapshot`).
 
 use std::sync::Arc;
 
@@ -7,8 +11,8 @@ use object_store::path::Path;
 
 use super::actions::BlockTags;
 use super::delete::Delete;
-use crate::block::{self, BlockReader, FileRef, HashedBlock, StoredFile, Version};
-use crate::model::BlockName;
+use crate::block::{self, BlockFooters, BlockReader, FileRef, HashedBlock, OpenBlock, PieceCache, StoredFile, Version};
+use crate::model::{BlockName, Matcher, TimeRange};
 use crate::store::layout;
 
 /// One Parquet file of a block.
@@ -66,9 +70,22 @@ impl Block {
 
     /// Opens the block with its pending deletes applied.
     pub async fn open(&self, store: Arc<dyn ObjectStore>) -> Result<BlockReader, block::Error> {
-        let reader = BlockReader::open(store, self.file_refs()?).await?;
-        let deletes = self.pending_deletes();
-        Ok(reader.hiding(deletes.flat_map(|delete| delete.matchers.iter().map(|m| (&m[..], delete.range)))))
+        Ok(BlockReader::open_stored(store, self.stored_files()?).await?.hiding(self.deleted()))
+    }
+
+    /// Like [`Block::open`], but loads series only as they are read, through `cache`.
+    pub(crate) async fn open_lazily(
+        &self,
+        store: Arc<dyn ObjectStore>,
+        cache: &PieceCache,
+    ) -> block::Result<OpenBlock> {
+        let footers = BlockFooters::open(store, self.stored_files()?).await?;
+        Ok(OpenBlock::new(&footers, cache).hiding(self.deleted()))
+    }
+
+    /// The selectors of the pending deletes, each with its time range.
+    pub(crate) fn deleted(&self) -> impl Iterator<Item = (&[Matcher], TimeRange)> {
+        self.pending_deletes().flat_map(|delete| delete.matchers.iter().map(|m| (&m[..], delete.range)))
     }
 
     /// Reads the files, and fails unless they have the hash that the block's name ends with.
