@@ -1,4 +1,4 @@
-//! Rewrites blocks without their deleted samples and expired series, and finishes deletes.
+//! Rewrites blocks without their deleted samples and expired series, or in the current version, and finishes deletes.
 //!
 //! *Terms:*
 //! - *delete*: a request to delete series. The table records it, and readers hide its samples until they are removed.
@@ -23,16 +23,22 @@
 
 use std::sync::Arc;
 
+use super::commit::Claim;
 use super::compactor::{PlanningView, next_sequence, write_raw};
 use super::expiry::{age_ms, may_expire};
+use super::job::{Accepts, Job, Stage, Work};
 use super::merge::MergeInput;
 use super::output::{OutputSpec, removes};
-use super::plan::period_length;
+use super::parts::{ALL_HASHES, may_hold};
+use super::plan::{period_length, period_start};
 use super::rollup_plan::RollupUnit;
+use super::scheduler::Turn;
+use super::scope::{Scope, hull, times_of};
 use super::{CompactError, Compactor};
+use crate::block::Version;
 use crate::config::Limits;
+use crate::env::crash;
 use crate::ingest::import::oldest_open_import;
-use crate::meta::LeaseGuard;
 use crate::meta::editor::MAX_ATTEMPTS;
 use crate::model::TenantId;
 use crate::model::time::DAY_MS;
@@ -48,33 +54,44 @@ const MAX_WAITING_DELETES: usize = 100;
 /// How long a delete stays live for an import that began before it. After that the import counts as abandoned.
 const IMPORT_WAIT_MS: i64 = 7 * DAY_MS;
 
-/// A commit takes no further block once it has this many blocks, or has rewritten this many samples.
-const MAX_BLOCKS_PER_COMMIT: usize = 256;
-const MAX_SAMPLES_PER_COMMIT: u64 = 1 << 27;
+/// A job takes no further block once it has this many blocks or samples.
+const MAX_BLOCKS_PER_JOB: usize = 256;
+const MAX_SAMPLES_PER_JOB: u64 = 1 << 27;
 
 /// The reason for rewriting blocks. Every rewrite also applies the pending deletes.
-enum Removal {
+#[derive(Clone)]
+pub(super) enum Reason {
     /// The deletes up to this version.
     Deletes { newest: u64 },
     /// The series that retention rules have made expire at `now`.
     Expired { limits: Arc<Limits>, now: i64 },
+    /// The block is older than `version`. Days that end after `ended_by_ms` are left to their merge.
+    Outdated { version: Version, ended_by_ms: i64 },
 }
 
-impl Removal {
-    /// Whether a block needs the removal. It no longer does once it is rewritten or retagged.
+impl Reason {
+    /// Whether a block needs the rewrite. It no longer does once it is rewritten or retagged.
     fn is_due(&self, table: &TableSnapshot, block: &Block) -> bool {
         match self {
             Self::Deletes { newest } => block.pending_deletes().any(|delete| delete.version <= *newest),
             Self::Expired { limits, .. } => {
                 self.expiry_mark(block) != block.tags.expiry_mark && may_expire(table, block, limits)
             }
+            Self::Outdated { version, ended_by_ms } => {
+                block.is_outdated(*version)
+                    && period_start(block.tags.range.end, DAY_MS).saturating_add(DAY_MS) <= *ended_by_ms
+            }
         }
     }
 
-    /// The expiry mark of a block after the removal.
+    fn is_upgrade(&self) -> bool {
+        matches!(self, Self::Outdated { .. })
+    }
+
+    /// The expiry mark of a block after the rewrite.
     fn expiry_mark(&self, block: &Block) -> Option<u64> {
         let mark = match self {
-            Self::Deletes { .. } => None,
+            Self::Deletes { .. } | Self::Outdated { .. } => None,
             Self::Expired { limits, now } => limits.expiry_mark(block.is_rollup(), age_ms(block, *now)),
         };
         mark.or(block.tags.expiry_mark)
@@ -88,128 +105,122 @@ impl Compactor {
         if self.view(tenant).await?.is_none_or(|view| view.table.deletes().is_empty()) {
             return Ok(());
         }
-        let lease = self.lease(tenant).await?.ok_or(CompactError::Superseded)?;
-        self.clean_up(tenant, true, &lease).await
+        let pass = self.begin_pass();
+        let mut turn = self.begin_turn(&pass, tenant).await?.ok_or(CompactError::Superseded)?;
+        self.clean_up(&mut turn, true).await?;
+        if turn.is_elsewhere { Err(CompactError::Superseded) } else { Ok(()) }
     }
 
     /// Runs the three steps of the module's flow for one tenant. `is_forced` skips `REWRITE_DELAY_MS`.
-    pub(super) async fn clean_up(
-        &self,
-        tenant: &TenantId,
-        is_forced: bool,
-        lease: &LeaseGuard,
-    ) -> Result<(), CompactError> {
-        let Some(view) = self.editor.read(tenant).await.map_err(CompactError::Meta)? else { return Ok(()) };
+    pub(super) async fn clean_up(&self, turn: &mut Turn<'_>, is_forced: bool) -> Result<(), CompactError> {
+        let Some(view) = self.editor.read(turn.tenant).await.map_err(CompactError::Meta)? else { return Ok(()) };
         let deletes = view.table.deletes();
         let (Some(oldest), Some(newest)) = (deletes.first(), deletes.last()) else { return Ok(()) };
+        // One node asks the shards and finishes the deletes. The others only help to rewrite.
+        let lease = self.lease_table(turn).await?;
+        turn.is_elsewhere |= lease.is_none();
         // An unavailable shard prevents finishing the deletes but not rewriting blocks, so return its error only later.
-        let is_flushed = self.deleter.apply_everywhere(&view).await.map_err(CompactError::Meta);
+        let is_flushed = match &lease {
+            Some(_) => self.deleter.apply_everywhere(&view).await.map_err(CompactError::Meta),
+            None => Ok(false),
+        };
         let is_due =
             self.clock.now_ms() - oldest.created_ms >= REWRITE_DELAY_MS || deletes.len() >= MAX_WAITING_DELETES;
         if !is_forced && !is_due {
             return is_flushed.map(drop);
         }
         // Later deletes wait for the next pass; otherwise a steady stream of them would never let this pass end.
-        self.rewrite_all(tenant, &Removal::Deletes { newest: newest.version }, lease).await?;
-        if is_flushed? { self.finish(tenant, newest.version).await } else { Ok(()) }
+        self.run_stage(turn, &Stage::Rewrite(Reason::Deletes { newest: newest.version })).await?;
+        if is_flushed? { self.finish(turn.tenant, newest.version).await } else { Ok(()) }
     }
 
-    /// Whether retention rules have made series expire in any block at `now`, which is `None` if this pass skips
-    /// retention.
-    pub(super) fn has_expired_series(&self, table: &TableSnapshot, now: Option<i64>) -> bool {
-        let removal = now.map(|now| Removal::Expired { limits: self.config.limits_of(table.tenant()), now });
-        removal.is_some_and(|removal| !self.blocks_to_rewrite(table, &removal).is_empty())
-    }
-
-    /// Removes the series that retention rules have made expire at `now`.
-    pub(super) async fn expire_series(
-        &self,
-        tenant: &TenantId,
-        now: Option<i64>,
-        lease: &LeaseGuard,
-    ) -> Result<(), CompactError> {
-        let (Some(now), Some(view)) = (now, self.view(tenant).await?) else { return Ok(()) };
-        let limits = self.config.limits_of(tenant);
-        let removal = Removal::Expired { limits: Arc::clone(&limits), now };
-        if self.blocks_to_rewrite(&view.table, &removal).is_empty()
-            || !self.peers_agree_on_retention(tenant, &limits).await
-        {
-            return Ok(());
+    /// The first accepted job of neighbouring blocks that are due.
+    pub(super) fn find_rewrite(&self, table: &TableSnapshot, reason: &Reason, accepts: &Accepts<'_>) -> Option<Job> {
+        let mut due: Vec<&Arc<Block>> = table.blocks().iter().filter(|block| reason.is_due(table, block)).collect();
+        if reason.is_upgrade() {
+            // The newest blocks are read most.
+            due.reverse();
         }
-        self.rewrite_all(tenant, &removal, lease).await
-    }
-
-    /// The blocks for the next commit.
-    fn blocks_to_rewrite(&self, table: &TableSnapshot, removal: &Removal) -> Vec<Arc<Block>> {
-        // A rollup is rebuilt together with the other blocks of its period.
-        let is_readable = |block: &Block| match block.is_rollup() {
-            true => {
-                let period = RollupUnit::at(table, block.tags.range.start).range();
-                !table.blocks().iter().any(|other| other.tags.range.overlaps(&period) && self.is_quarantined(other))
+        let mut due = due.into_iter().filter(|block| self.can_rewrite(table, block));
+        loop {
+            let (mut batch, mut samples) = (Vec::new(), 0);
+            while batch.len() < MAX_BLOCKS_PER_JOB
+                && samples < MAX_SAMPLES_PER_JOB
+                && let Some(block) = due.next()
+            {
+                samples += block.tags.samples;
+                batch.push(Arc::clone(block));
             }
-            false => !self.is_quarantined(block),
-        };
-        let blocks = table.blocks().iter().filter(|block| removal.is_due(table, block) && is_readable(block));
-        blocks.take(MAX_BLOCKS_PER_COMMIT).cloned().collect()
-    }
-
-    async fn rewrite_all(&self, tenant: &TenantId, removal: &Removal, lease: &LeaseGuard) -> Result<(), CompactError> {
-        while let Some(view) = self.view(tenant).await? {
-            let blocks = self.blocks_to_rewrite(&view.table, removal);
-            if blocks.is_empty() {
-                break;
+            let rollups = batch.iter().filter(|block| block.is_rollup());
+            let units = rollups.map(|rollup| RollupUnit::at(table, rollup.tags.range.start).range());
+            let times = batch.iter().map(|block| times_of(block)).chain(units).reduce(hull)?;
+            let whole = Scope { times, hashes: ALL_HASHES };
+            for part in self.division().divide(whole.blocks(table)) {
+                let blocks: Vec<_> = batch.iter().filter(|block| may_hold(block, &part.hashes)).cloned().collect();
+                let scope = Scope { times, hashes: part.hashes };
+                if !blocks.is_empty() && accepts(&scope) {
+                    return Some(Job { scope, work: Work::Rewrite(blocks, reason.clone()) });
+                }
             }
-            self.unless_unreadable(tenant, self.rewrite(&view, blocks, removal, lease).await)?;
         }
-        Ok(())
     }
 
-    /// Rewrites as many of `blocks`, in order, as fit in one commit.
-    async fn rewrite(
+    /// Whether a rewrite needs no quarantined block. A rollup is rebuilt with the other rollups of its unit, and after
+    /// a delete also from the raw blocks.
+    fn can_rewrite(&self, table: &TableSnapshot, block: &Block) -> bool {
+        if !block.is_rollup() {
+            return !self.is_quarantined(block);
+        }
+        let unit = RollupUnit::at(table, block.tags.range.start);
+        let needs_raw = unit.stored.iter().any(|rollup| rollup.has_pending_deletes());
+        let raw = table.blocks_in(layout::RAW, unit.range()).filter(|_| needs_raw);
+        !unit.stored.iter().chain(raw).any(|input| self.is_quarantined(input))
+    }
+
+    pub(super) async fn rewrite(
         &self,
-        view: &PlanningView,
+        claim: &Claim,
         blocks: Vec<Arc<Block>>,
-        removal: &Removal,
-        lease: &LeaseGuard,
+        reason: &Reason,
     ) -> Result<(), CompactError> {
-        let (mut output, mut replaced, mut retagged) = (self.output(view), Vec::<Arc<Block>>::new(), Vec::new());
+        let view = &claim.view;
+        let (mut output, mut replaced, mut retagged) = (self.output_of(claim), Vec::<Arc<Block>>::new(), Vec::new());
         let is_among = |blocks: &[Arc<Block>], block: &Arc<Block>| blocks.iter().any(|other| Arc::ptr_eq(other, block));
         for block in blocks {
             if is_among(&replaced, &block) {
                 continue;
             }
-            let inputs = self.open_without(view, std::slice::from_ref(&block), removal).await?;
-            // Only the version of the table's newest delete is taken from `view.tags`, so its argument is irrelevant.
-            let deletes_applied = view.tags(0).deletes_applied.max(block.tags.deletes_applied);
-            let tags = BlockTags { deletes_applied, expiry_mark: removal.expiry_mark(&block), ..block.tags.clone() };
-            if !inputs.iter().any(|input| input.reader.hides_anything()) {
-                retagged.push((block, tags));
+            let inputs = self.open_without(view, std::slice::from_ref(&block), reason).await?;
+            let tags = BlockTags { expiry_mark: reason.expiry_mark(&block), ..rewritten_tags(view, &block) };
+            if !reason.is_upgrade() && !inputs.iter().any(|input| input.reader.hides_anything()) {
+                let shard = block.tags.shard;
+                retagged.push((block, BlockTags { shard, ..tags }));
             } else if block.is_rollup() {
                 let unit = RollupUnit::at(&view.table, block.tags.range.start);
                 self.verify(&unit.stored).await?;
-                let stored = self.open_without(view, &unit.stored, removal).await?;
+                let stored = self.open_without(view, &unit.stored, reason).await?;
                 output = self.write_rollup(view, output, &unit, stored).await?;
                 replaced.extend(unit.stored);
             } else {
                 self.verify(std::slice::from_ref(&block)).await?;
-                // Clear the `shard` tag. A query skips a shard's block while that shard's head still holds the same
-                // window, and it must not skip the rewritten block.
-                let spec = OutputSpec { tags: BlockTags { shard: None, ..tags }, length: period_length(&block) };
+                let spec = OutputSpec { tags, length: period_length(&block) };
                 output = write_raw(output, inputs, spec).await?;
                 replaced.push(block);
-            }
-            if replaced.iter().map(|block| block.tags.samples).sum::<u64>() >= MAX_SAMPLES_PER_COMMIT {
-                break;
             }
         }
         retagged.retain(|(block, _)| !is_among(&replaced, block));
         let actions = retagged.iter().flat_map(|(block, tags)| view.table.retag(block, tags)).collect();
-        let removes = removes(&view.table, &replaced, true);
+        let deletes_samples = !reason.is_upgrade() || replaced.iter().any(|block| block.has_pending_deletes());
+        let removes = removes(&view.table, &replaced, deletes_samples);
         let change = TableChange { adds: output.adds, removes, actions, transactions: Vec::new() };
-        self.commit(view, lease, output.started_ms, &change).await?;
-        self.metrics.rewritten.inc_by(replaced.len() as u64);
-        if !replaced.is_empty() {
-            tracing::info!(tenant = %view.table.tenant(), blocks = replaced.len(), "rewrote blocks without removed samples");
+        self.commit(claim, output.started_ms, change).await?;
+        let (tenant, blocks) = (view.table.tenant(), replaced.len() as u64);
+        if reason.is_upgrade() {
+            self.metrics.upgraded.inc_by(blocks);
+            tracing::info!(%tenant, blocks, "rewrote blocks in the current version");
+        } else if blocks > 0 {
+            self.metrics.rewritten.inc_by(blocks);
+            tracing::info!(%tenant, blocks, "rewrote blocks without removed samples");
         }
         Ok(())
     }
@@ -219,10 +230,10 @@ impl Compactor {
         &self,
         view: &PlanningView,
         blocks: &[Arc<Block>],
-        removal: &Removal,
+        reason: &Reason,
     ) -> Result<Vec<MergeInput>, CompactError> {
         let mut inputs = self.open_unverified(blocks).await?;
-        if let Removal::Expired { limits, now } = removal {
+        if let Reason::Expired { limits, now } = reason {
             for (input, block) in
                 inputs.iter_mut().zip(blocks).filter(|(_, block)| may_expire(&view.table, block, limits))
             {
@@ -242,10 +253,12 @@ impl Compactor {
             let Some(last) = finished.last() else { break };
             let remove =
                 |delete: &&Delete| RemoveFile { file: delete.file.clone(), size: delete.size, data_change: false };
-            let (removes, transactions) =
-                (finished.iter().map(remove).collect(), vec![(FINISHED_APP_ID, last.version)]);
+            let (removes, sequence) = (finished.iter().map(remove).collect(), next_sequence(&view));
+            let mut transactions = vec![(FINISHED_APP_ID, last.version)];
+            transactions.extend(self.decision(&view.table, sequence, None));
             let change = TableChange { removes, transactions, ..TableChange::default() };
-            let id = (layout::compaction_app_id(tenant), next_sequence(&view.state, tenant));
+            let id = (layout::compaction_app_id(tenant), sequence);
+            crash::point_on(self.me, "compact-finishing");
             if self.editor.commit_if_unchanged(&view, id, &change).await.map_err(CompactError::Meta)? {
                 tracing::info!(%tenant, deletes = finished.len(), up_to = last.version, "finished deletes");
                 break;
@@ -253,6 +266,13 @@ impl Compactor {
         }
         Ok(())
     }
+}
+
+/// The tags of a block that replaces `block` with its pending deletes applied, and keeps its rank.
+pub(super) fn rewritten_tags(view: &PlanningView, block: &Block) -> BlockTags {
+    let deletes_applied = view.tags(block.tags.window_start).deletes_applied.max(block.tags.deletes_applied);
+    // A query skips a shard's block while that shard's head still holds the same window. It must not skip the new block.
+    BlockTags { deletes_applied, shard: None, ..block.tags.clone() }
 }
 
 /// The oldest deletes, up to `newest`, that no block or open import needs. Deletes finish in version order, so the

@@ -4,20 +4,18 @@
 //! - *pass*: one round of retention and compaction over all tenants.
 //! - *quarantined*: an unreadable block that is excluded from planning.
 //!
-//! *Flow:* for each table with pending work:
-//! 1. Acquire the table's lease and remove expired blocks.
-//! 2. Read the next sequence number and plan the oldest job. Merge, upload and commit. Repeat until no job remains.
-//! 3. Likewise, write and merge rollups (`rollup`).
-//! 4. Remove deleted and expired series from the other blocks (`cleanup`).
+//! *Flow:* for each table with pending work, run the jobs of these stages:
+//! 1. Remove expired blocks.
+//! 2. Merge blocks, oldest period first.
+//! 3. Write and merge rollups.
+//! 4. Remove expired series and deleted samples from the other blocks.
+//! 5. When all tables are done, rewrite blocks of an older version for a while, newest first.
 //!
 //! *Invariants:*
-//! - All nodes compact, but only the lease holder works on a given table.
-//! - If two nodes do compact the same table, only one commits: the sequence number is read before planning, and meta
-//!   accepts each number once.
 //! - Files are committed only after all are uploaded.
 //! - A new block is tagged with the newest delete in the table at planning time. Readers apply later deletes to it.
 //!
-//! *Not here:* choosing periods (`plan`), merging series (`merge`).
+//! *Not here:* the jobs (`job`), sharing them (`scheduler`), committing them (`commit`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,22 +26,27 @@ use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::cleanup::Reason;
+use super::job::{Ready, Stage};
 use super::merge::MergeInput;
-use super::output::{Output, OutputSpec, removes};
-use super::plan::{CompactionJob, Eligibility, jobs};
-use super::precedence::{IsHeld, UnflushedTimes};
+use super::output::{Output, OutputSpec};
+use super::plan::Eligibility;
+use super::precedence::UnflushedTimes;
+use super::scheduler::Pass;
 use super::{CompactError, Metrics};
 use crate::block::Scratch;
 use crate::config::LiveConfig;
-use crate::env::{Clock, crash, work};
+use crate::env::{Clock, work};
 use crate::error::{HasKind, Kind};
 use crate::ingest::delete::Deleter;
-use crate::meta::upgrade::schema_for;
-use crate::meta::{self, Command, Commit, LeaseGuard, Leases, MetaReply, TableEditor, Views};
+use crate::meta::editor::TableView;
+use crate::meta::{self, Leases, TableEditor, Views, protocol};
 use crate::model::{BlockName, NodeId, TenantId, TimeRange};
-use crate::store::catalog::{Block, BlockTags, TableChange, TableSnapshot};
+use crate::store::catalog::{Block, BlockTags, TableSnapshot};
 use crate::store::layout;
 
+/// For how long a pass starts jobs that rewrite blocks of an older version. The next pass waits for them.
+const UPGRADE_TIME: Duration = Duration::from_secs(60);
 /// How often the compactor tries to record the time in meta, until meta holds one.
 const RECORD_TIME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Up to this many tenants, every node checks every table in every pass.
@@ -76,14 +79,14 @@ pub struct CompactionSummary {
     pub rollups: u64,
     /// Compactions that failed; the log has the reasons.
     pub failed: u64,
-    /// Tables skipped because another node holds their lease.
+    /// Tables with work that was left to another node.
     pub elsewhere: u64,
 }
 
-/// A table as the lease holder sees it before it plans a commit.
+/// A table as a node sees it before it plans a job.
 pub(super) struct PlanningView {
     pub table: Arc<TableSnapshot>,
-    /// The sequence number of that commit.
+    /// The next sequence number of the table, which names and ranks the job's blocks.
     pub sequence: u64,
 }
 
@@ -104,7 +107,7 @@ pub struct Compactor {
     pub meta: meta::Client,
     /// Provides the local view of meta's state.
     pub views: Views,
-    /// Grants exclusive access to a table.
+    /// Grants exclusive access to a table, or to the scope of a job.
     pub leases: Arc<Leases>,
     pub editor: TableEditor,
     /// Holds the files of new blocks until they are uploaded.
@@ -157,25 +160,39 @@ impl Compactor {
         let _guard = self.pass_lock.lock().await;
         // Retry missing blocks: the bucket may be a directory that was temporarily unmounted.
         self.quarantined.lock().retain(|_, kind| *kind == Kind::Corrupt);
-        let mut summary = CompactionSummary::default();
         let now = self.expiry_time().await.unwrap_or_else(|e| {
             tracing::warn!(error = %e, "cannot read the bucket's time, skipping retention in this pass");
             None
         });
-        for tenant in self.tenants_to_check(eligibility == Eligibility::ALWAYS).await {
-            if let Err(e) = self.compact_tenant(&tenant, eligibility, now, &mut summary).await {
-                summary.failed += 1;
-                self.metrics.failures.inc();
-                tracing::warn!(%tenant, error = %e, "compaction failed, retrying in the next pass");
+        let (pass, outdated) = (&self.begin_pass(), &Mutex::new(Vec::new()));
+        let compact = |tenant: TenantId| async move {
+            match self.compact_tenant(pass, &tenant, eligibility, now).await {
+                Ok(may_upgrade) => outdated.lock().extend(may_upgrade.then_some(tenant)),
+                Err(e) => self.record_failure(pass, &tenant, &e),
+            }
+        };
+        let tenants = self.tenants_to_check(eligibility == Eligibility::ALWAYS).await;
+        stream::iter(tenants).for_each_concurrent(pass.concurrency, compact).await;
+        let tenants: Vec<TenantId> = std::mem::take(&mut *outdated.lock());
+        let deadline = self.clock.monotonic() + UPGRADE_TIME;
+        for tenant in tenants {
+            if let Err(e) = self.upgrade(pass, &tenant, eligibility, deadline).await {
+                self.record_failure(pass, &tenant, &e);
             }
         }
         self.metrics.quarantined.set(self.quarantined.lock().len() as i64);
-        summary
+        *pass.summary.lock()
+    }
+
+    fn record_failure(&self, pass: &Pass, tenant: &TenantId, error: &CompactError) {
+        pass.summary.lock().failed += 1;
+        self.metrics.failures.inc();
+        tracing::warn!(%tenant, %error, "compaction failed, retrying in the next pass");
     }
 
     /// The tenants to check in this pass. With many tenants, the tables do not all fit in memory. Each table is then
     /// assigned to one node by rendezvous hashing, and a pass checks the node's cached tables plus a rotating subset of
-    /// its other tables.
+    /// its other tables. It also helps with the tables that have running jobs.
     async fn tenants_to_check(&self, wants_all: bool) -> Vec<TenantId> {
         let state = self.views.current();
         if wants_all || state.tables.len() <= FEW_TENANTS {
@@ -188,65 +205,73 @@ impl Compactor {
         let is_checked = |(tenant, table): &(&TenantId, &Arc<meta::Table>)| {
             let hash = |seed| xxh3_64_with_seed(tenant.as_str().as_bytes(), seed);
             let is_mine = nodes.iter().all(|node| hash(node.0 ^ round) <= hash(self.me.0 ^ round));
-            is_mine && (hash(0) % shares == pass % shares || self.editor.tables.is_cached(&table.dir(tenant)))
+            (is_mine && (hash(0) % shares == pass % shares || self.editor.tables.is_cached(&table.dir(tenant))))
+                || !self.running_jobs(tenant).is_empty()
         };
         state.tables.iter().filter(is_checked).map(|(tenant, _)| tenant.clone()).collect()
     }
 
     /// Removes a tenant's blocks that have expired at `now`, and compacts every eligible period. No block expires if
-    /// `now` is `None`. Skips the table if another node holds its lease.
+    /// `now` is `None`. Returns whether the table has blocks of an older version, and no other work.
     async fn compact_tenant(
         &self,
+        pass: &Pass,
         tenant: &TenantId,
         eligibility: Eligibility,
         now: Option<i64>,
-        summary: &mut CompactionSummary,
-    ) -> Result<(), CompactError> {
-        let Some(view) = self.view(tenant).await? else { return Ok(()) };
-        let has_work = self.next_job(&view.table, eligibility, &|_| false).is_some()
-            || !self.expired_blocks(&view.table, now).is_empty()
-            || self.next_rollup_job(&view.table, eligibility, &|_| false).is_some()
-            || self.has_expired_series(&view.table, now)
-            || !view.table.deletes().is_empty();
-        if !has_work {
-            return Ok(());
+    ) -> Result<bool, CompactError> {
+        let Some(view) = self.view(tenant).await? else { return Ok(false) };
+        let is_outdated = self.has_job(&view.table, &self.upgrade_stage(eligibility));
+        let limits = self.config.limits_of(tenant);
+        let expire_blocks = now.map(|now| Stage::Expire(Arc::clone(&limits), now));
+        let expire_series = now.map(|now| Stage::Rewrite(Reason::Expired { limits: Arc::clone(&limits), now }));
+        let none_held = Ready { eligibility, is_held: Arc::new(|_: &Block| false) };
+        let merges = [Stage::Merge(none_held.clone()), Stage::RollUp(none_held)];
+        let has_jobs = merges.iter().chain(&expire_blocks).chain(&expire_series).any(|s| self.has_job(&view.table, s));
+        if !has_jobs && view.table.deletes().is_empty() && !self.has_numbers_to_decide(&view) {
+            return Ok(is_outdated);
         }
-        let Some(lease) = self.lease(tenant).await? else {
-            summary.elsewhere += 1;
-            return Ok(());
+        let Some(mut turn) = self.begin_turn(pass, tenant).await? else {
+            pass.summary.lock().elsewhere += 1;
+            return Ok(false);
         };
-        summary.expired += self.expire(tenant, now, &lease).await?;
+        self.run_retention(&mut turn, expire_blocks, &limits).await?;
         let is_held = self.held_blocks(&view.table).await;
-        loop {
-            let result = self.compact_period(tenant, eligibility, &is_held, &lease).await;
-            match self.unless_unreadable(tenant, result)? {
-                Some(0) => break,
-                Some(blocks) => (summary.periods, summary.blocks) = (summary.periods + 1, summary.blocks + blocks),
-                None => {}
-            }
-        }
-        loop {
-            match self.unless_unreadable(tenant, self.roll_up(tenant, eligibility, &is_held, &lease).await)? {
-                Some(0) => break,
-                periods => summary.rollups += periods.unwrap_or(0),
-            }
-        }
-        self.expire_series(tenant, now, &lease).await?;
-        self.clean_up(tenant, eligibility == Eligibility::ALWAYS, &lease).await
+        let ready = Ready { eligibility, is_held: Arc::new(is_held) };
+        self.run_stage(&mut turn, &Stage::Merge(ready.clone())).await?;
+        self.run_stage(&mut turn, &Stage::RollUp(ready)).await?;
+        self.run_retention(&mut turn, expire_series, &limits).await?;
+        self.clean_up(&mut turn, eligibility == Eligibility::ALWAYS).await?;
+        self.decide_numbers(tenant).await?;
+        pass.summary.lock().elsewhere += u64::from(turn.is_elsewhere);
+        Ok(is_outdated && !turn.is_elsewhere)
     }
 
-    /// Acquires a table's lease; `None` if another node holds it.
-    pub(super) async fn lease(&self, tenant: &TenantId) -> Result<Option<LeaseGuard>, CompactError> {
-        self.leases.acquire(&layout::compaction_app_id(tenant)).await.map_err(CompactError::Meta)
+    fn upgrade_stage(&self, eligibility: Eligibility) -> Stage {
+        let version = protocol::block_version(self.views.current().protocol_level());
+        Stage::Rewrite(Reason::Outdated { version, ended_by_ms: eligibility.ended_by_ms })
     }
 
-    /// If `result` failed on a corrupt or missing block, quarantines that block and returns `None`, so that the caller
-    /// plans again without it. Passes any other result through.
-    pub(super) fn unless_unreadable<T>(
+    /// Rewrites a tenant's blocks of an older version, until `deadline`.
+    async fn upgrade(
+        &self,
+        pass: &Pass,
+        tenant: &TenantId,
+        eligibility: Eligibility,
+        deadline: Duration,
+    ) -> Result<(), CompactError> {
+        let Some(mut turn) = self.begin_turn(pass, tenant).await? else { return Ok(()) };
+        turn.deadline = deadline;
+        self.run_stage(&mut turn, &self.upgrade_stage(eligibility)).await
+    }
+
+    /// If a job failed on a corrupt or missing block, quarantines that block and succeeds, so that the caller plans
+    /// again without it. Passes any other result through.
+    pub(super) fn quarantine_unreadable(
         &self,
         tenant: &TenantId,
-        result: Result<T, CompactError>,
-    ) -> Result<Option<T>, CompactError> {
+        result: Result<(), CompactError>,
+    ) -> Result<(), CompactError> {
         match result {
             // If the block is already quarantined, planning again would repeat the failure for ever, so the error is
             // returned instead.
@@ -259,9 +284,9 @@ impl Compactor {
                 let mut quarantined = self.quarantined.lock();
                 quarantined.insert(block, source.kind());
                 self.metrics.quarantined.set(quarantined.len() as i64);
-                Ok(None)
+                Ok(())
             }
-            result => result.map(Some),
+            result => result,
         }
     }
 
@@ -269,62 +294,10 @@ impl Compactor {
         self.quarantined.lock().contains_key(&block.name)
     }
 
-    /// Returns a tenant's current table, if it has one. The sequence number is read no later than the table. If
-    /// another compaction commits in between, the number is already used and meta rejects the outdated plan.
+    /// Returns a tenant's current table, if it has one.
     pub(super) async fn view(&self, tenant: &TenantId) -> Result<Option<PlanningView>, CompactError> {
         let view = self.editor.read(tenant).await.map_err(CompactError::Meta)?;
-        Ok(view.map(|view| PlanningView { sequence: next_sequence(&view.state, tenant), table: view.table }))
-    }
-
-    fn next_job(&self, table: &TableSnapshot, eligibility: Eligibility, is_held: &IsHeld<'_>) -> Option<CompactionJob> {
-        let held = table.blocks().iter().filter(|block| is_held(block)).map(|block| &block.name);
-        let excluded = self.quarantined.lock().keys().chain(held).cloned().collect();
-        let (limits, now) = (self.config.limits_of(table.tenant()), self.clock.now_ms());
-        // A tenant in one shard has only twelve flushes a day, too few to be worth merging before the day is over.
-        // It therefore skips interim jobs, whose output would be merged again with the rest of the day.
-        let state = self.views.current();
-        let is_small = state.tenant_map(state.shard_map, table.tenant()).home.is_some();
-        // A raw block may span only a fraction of the shortest retention of its series. Once the series with a short
-        // retention have expired, the next longer retention applies, so older blocks may span more time.
-        limits.block_lengths(false).into_iter().find_map(|(min_age_ms, longest_ms)| {
-            let ended_by_ms = if min_age_ms == 0 { i64::MAX } else { now.saturating_sub(min_age_ms) };
-            let eligibility = Eligibility { ended_by_ms: ended_by_ms.min(eligibility.ended_by_ms), ..eligibility };
-            let mut jobs = jobs(table, eligibility, &excluded, longest_ms).into_iter();
-            jobs.find(|job| !(is_small && job.is_interim(longest_ms)))
-        })
-    }
-
-    /// Compacts a tenant's oldest eligible period. Returns the number of input blocks, or 0 if no period is eligible.
-    async fn compact_period(
-        &self,
-        tenant: &TenantId,
-        eligibility: Eligibility,
-        is_held: &IsHeld<'_>,
-        lease: &LeaseGuard,
-    ) -> Result<u64, CompactError> {
-        let Some(view) = self.view(tenant).await? else { return Ok(0) };
-        let Some(job) = self.next_job(&view.table, eligibility, is_held) else { return Ok(0) };
-        let started = self.clock.monotonic();
-        let (output, mut inputs) = (self.output(&view), self.open(&job.blocks).await?);
-        let masks = self.open_unverified(&self.masks(&view.table, &job)).await?;
-        inputs.extend(masks.into_iter().map(|input| MergeInput { mask: Some(job.range()), ..input }));
-        // Queries must still see that series have expired. No rule has the mark 0, so the rules are applied again.
-        let expiry_mark = job.blocks.iter().any(|b| b.tags.expiry_mark.is_some()).then_some(0);
-        let is_rolled_up = job.blocks.iter().all(|b| b.tags.is_rolled_up);
-        let tags = BlockTags { is_rolled_up, expiry_mark, ..view.tags(job.start) };
-        let output = write_raw(output, inputs, OutputSpec { tags, length: job.length }).await?;
-        let bytes_out: u64 = output.adds.iter().map(|add| add.size).sum();
-        let deletes_samples = job.blocks.iter().any(|block| block.has_pending_deletes());
-        let removes = removes(&view.table, &job.blocks, deletes_samples);
-        let change = TableChange { adds: output.adds, removes, ..TableChange::default() };
-        self.commit(&view, lease, output.started_ms, &change).await?;
-        let elapsed = self.clock.monotonic().saturating_sub(started);
-        let samples = job.blocks.iter().map(|b| b.tags.samples).sum();
-        let bytes_in = job.blocks.iter().map(|b| b.bytes()).sum();
-        self.metrics.record_compaction(job.blocks.len(), samples, bytes_in, bytes_out, elapsed);
-        let (start, hours, blocks) = (job.start, job.length / 3_600_000, job.blocks.len());
-        tracing::info!(%tenant, start, hours, blocks, samples, bytes_in, bytes_out, "compacted");
-        Ok(blocks as u64)
+        Ok(view.map(|view| PlanningView { sequence: next_sequence(&view), table: view.table }))
     }
 
     pub(super) fn output(&self, view: &PlanningView) -> Output {
@@ -359,41 +332,12 @@ impl Compactor {
         });
         stream::iter(inputs).buffered(OPEN_CONCURRENCY).try_collect().await
     }
-
-    /// Commits a change that was planned on `view`, and whose first upload began at `uploaded_ms`.
-    pub(super) async fn commit(
-        &self,
-        view: &PlanningView,
-        lease: &LeaseGuard,
-        uploaded_ms: i64,
-        change: &TableChange,
-    ) -> Result<(), CompactError> {
-        if !lease.is_valid() {
-            return Err(CompactError::Superseded);
-        }
-        crash::point("compact-uploaded");
-        let (tenant, schema) = (view.table.tenant(), schema_for(&self.views.current(), &self.editor.schema));
-        let commit =
-            Commit::new(layout::compaction_app_id(tenant), view.sequence, self.clock.now_ms(), uploaded_ms, schema);
-        let reply =
-            self.meta.propose_entry(Command::Commit(commit.with_change(tenant.clone(), change)).encode()).await?;
-        match MetaReply::decode(&reply) {
-            Ok(MetaReply::Committed(committed)) if committed.repeat => return Err(CompactError::Superseded),
-            Ok(MetaReply::Committed(_)) => {}
-            Ok(MetaReply::Refused(refusal)) => return Err(refusal.into()),
-            Ok(MetaReply::Done | MetaReply::Joined { .. } | MetaReply::Leased(_)) => {
-                return Err(CompactError::Refused("meta's reply contains no table versions".into()));
-            }
-            Err(e) => return Err(CompactError::Refused(e.to_string())),
-        }
-        crash::point("compact-committed");
-        Ok(())
-    }
 }
 
-/// The sequence number of the next commit that the compactor makes to a tenant's table.
-pub(super) fn next_sequence(state: &meta::State, tenant: &TenantId) -> u64 {
-    state.applications.get(&layout::compaction_app_id(tenant)).map_or(1, |last| last + 1)
+/// The sequence number that follows the compactor's last commit in a view. The table may be newer than meta's state.
+pub(super) fn next_sequence(view: &TableView) -> u64 {
+    let app = layout::compaction_app_id(view.table.tenant());
+    view.state.applications.get(&app).max(view.table.transactions().get(&app)).map_or(1, |last| last + 1)
 }
 
 /// Runs [`Output::write_raw`] on a thread that may block.

@@ -29,7 +29,7 @@ pub enum CompactError {
     /// Reading the table, or the request for its lease, failed.
     #[error("{0}")]
     Meta(crate::error::Error),
-    /// Another compaction of the table committed first, or this node lost the lease.
+    /// Another job has changed the same blocks, or this node lost the lease.
     #[error("another node is compacting the table")]
     Superseded,
     #[error("the node is stopping")]

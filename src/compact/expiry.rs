@@ -17,10 +17,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
+use super::commit::Claim;
+use super::job::{Job, Stage, Work};
 use super::output::removes;
+use super::scheduler::Turn;
+use super::scope::Scope;
 use super::{CompactError, Compactor};
 use crate::config::Limits;
-use crate::meta::{Command, LeaseGuard, protocol};
+use crate::meta::{Command, protocol};
 use crate::model::{NodeId, TenantId};
 use crate::store::TableSnapshot;
 use crate::store::catalog::{Block, BlockTags, TableChange};
@@ -63,6 +67,21 @@ fn rollups_to_mark<'a>(table: &'a TableSnapshot, expired: &'a [Arc<Block>]) -> i
     })
 }
 
+/// The work of removing a table's expired blocks.
+pub(super) struct Expiry {
+    pub blocks: Vec<Arc<Block>>,
+    rollups_to_mark: Vec<Arc<Block>>,
+}
+
+impl Expiry {
+    pub(super) fn plan(table: &TableSnapshot, limits: &Limits, now: i64) -> Option<Job> {
+        let blocks = expired(table, limits, now);
+        let rollups_to_mark: Vec<_> = rollups_to_mark(table, &blocks).cloned().collect();
+        let scope = Scope::around(blocks.iter().chain(&rollups_to_mark))?;
+        Some(Job { scope, work: Work::Expire(Self { blocks, rollups_to_mark }) })
+    }
+}
+
 impl Compactor {
     /// Returns the current time for expiry, and records it in meta when due. Returns `None` if the time cannot be
     /// trusted or is not needed.
@@ -95,37 +114,40 @@ impl Compactor {
         }
     }
 
-    /// The blocks whose newest sample has expired at `now`.
-    pub(super) fn expired_blocks(&self, table: &TableSnapshot, now: Option<i64>) -> Vec<Arc<Block>> {
-        now.map_or_else(Vec::new, |now| expired(table, &self.config.limits_of(table.tenant()), now))
+    /// Runs a stage that applies the retention of `limits`, if the other nodes have the same. There is no stage if this
+    /// pass skips retention.
+    pub(super) async fn run_retention(
+        &self,
+        turn: &mut Turn<'_>,
+        stage: Option<Stage>,
+        limits: &Limits,
+    ) -> Result<(), CompactError> {
+        let Some(stage) = stage else { return Ok(()) };
+        let is_due = self.view(turn.tenant).await?.is_some_and(|view| self.has_job(&view.table, &stage));
+        let retention_of = |limits: &Limits| (limits.retention_ms(), limits.retention_fingerprint());
+        // A pass can take long, and a retention that was raised meanwhile must not be applied any more.
+        let is_current = retention_of(&self.config.limits_of(turn.tenant)) == retention_of(limits);
+        if is_due && is_current && self.peers_agree_on_retention(turn.tenant, limits).await {
+            self.run_stage(turn, &stage).await?;
+        }
+        Ok(())
     }
 
-    /// Removes expired blocks from a tenant's table, under its lease. Returns the number removed.
-    pub(super) async fn expire(
-        &self,
-        tenant: &TenantId,
-        now: Option<i64>,
-        lease: &LeaseGuard,
-    ) -> Result<u64, CompactError> {
-        let Some(view) = self.view(tenant).await? else { return Ok(0) };
-        let limits = self.config.limits_of(tenant);
-        let blocks = now.map_or_else(Vec::new, |now| expired(&view.table, &limits, now));
-        if blocks.is_empty() || !self.peers_agree_on_retention(tenant, &limits).await {
-            return Ok(0);
-        }
+    pub(super) async fn expire(&self, claim: &Claim, expiry: &Expiry) -> Result<(), CompactError> {
+        let (table, blocks) = (&claim.view.table, &expiry.blocks);
         let mark =
-            |rollup: &Arc<Block>| view.table.retag(rollup, &BlockTags { expiry_mark: Some(0), ..rollup.tags.clone() });
-        let actions = rollups_to_mark(&view.table, &blocks).flat_map(mark).collect();
-        let change = TableChange { removes: removes(&view.table, &blocks, true), actions, ..TableChange::default() };
-        self.commit(&view, lease, self.clock.now_ms(), &change).await?;
+            |rollup: &Arc<Block>| table.retag(rollup, &BlockTags { expiry_mark: Some(0), ..rollup.tags.clone() });
+        let actions = expiry.rollups_to_mark.iter().flat_map(mark).collect();
+        let change = TableChange { removes: removes(table, blocks, true), actions, ..TableChange::default() };
+        self.commit(claim, self.clock.now_ms(), change).await?;
         let bytes: u64 = blocks.iter().map(|block| block.bytes()).sum();
         self.metrics.expired.inc_by(blocks.len() as u64);
-        tracing::info!(%tenant, blocks = blocks.len(), bytes, "removed expired blocks");
-        Ok(blocks.len() as u64)
+        tracing::info!(tenant = %table.tenant(), blocks = blocks.len(), bytes, "removed expired blocks");
+        Ok(())
     }
 
     /// Whether at least half of the nodes answer, all with this node's retention for a tenant.
-    pub(super) async fn peers_agree_on_retention(&self, tenant: &TenantId, limits: &Limits) -> bool {
+    async fn peers_agree_on_retention(&self, tenant: &TenantId, limits: &Limits) -> bool {
         let mine = (limits.retention_ms(), limits.retention_fingerprint());
         let others: Vec<NodeId> = self.views.current().nodes.keys().copied().filter(|node| *node != self.me).collect();
         let nodes = others.len() + 1;

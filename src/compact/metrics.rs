@@ -23,6 +23,8 @@ pub struct Metrics {
     pub(super) expired: Counter,
     /// Blocks that were rewritten to remove samples.
     pub(super) rewritten: Counter,
+    /// Blocks that were rewritten in the current version.
+    pub(super) upgraded: Counter,
     pub(super) rollups: Counter,
     /// Failed compactions, which the next pass retries.
     pub failures: Counter,
@@ -42,6 +44,7 @@ impl Metrics {
             seconds: Histogram::new(exponential_buckets(0.1, 2.0, 14)),
             expired: Counter::default(),
             rewritten: Counter::default(),
+            upgraded: Counter::default(),
             rollups: Counter::default(),
             failures: Counter::default(),
             quarantined: Gauge::default(),
@@ -59,6 +62,7 @@ impl Metrics {
             m.expired.clone(),
         );
         r.register("rewritten_blocks", "Blocks rewritten to remove deleted or expired series", m.rewritten.clone());
+        r.register("upgraded_blocks", "Blocks rewritten in the current version of the format", m.upgraded.clone());
         r.register("rollups", "Periods of a tenant whose rollups were written or merged", m.rollups.clone());
         r.register("failures", "Compactions that failed and will be retried", m.failures.clone());
         r.register("quarantined_blocks", "Unreadable blocks excluded from compaction", m.quarantined.clone());

@@ -3,14 +3,13 @@
 //!
 //! *Terms:*
 //! - *period*: an aligned span of 2 h, 8 h, a day, a week or four weeks.
-//! - *job*: the blocks of one period that are merged together.
+//! - *job*: the work of one commit, such as merging the blocks of a period. All nodes share the jobs of a table.
 //!
 //! *Flow:*
-//! 1. `compactor` acquires a table's lease, and `expiry` removes its expired blocks.
-//! 2. `plan` selects a job, and `merge` streams its series.
-//! 3. `output` uploads the new blocks, and `compactor` commits them through meta.
-//! 4. `rollup_plan` and `rollup` summarise finished days.
-//! 5. `cleanup` rewrites the blocks that still hold deleted or expired series.
+//! 1. `compactor` goes through the tables. For each, `job` finds work with `expiry`, `plan`, `rollup_plan` and `cleanup`.
+//! 2. `scheduler` leases the job's `scope`.
+//! 3. `merge` streams the series, `rollup` summarises them, and `output` uploads the new blocks.
+//! 4. `commit` checks the scope and commits through meta.
 //!
 //! *Invariants:*
 //! - One commit replaces the inputs with the outputs, so a reader always sees every sample exactly once.
@@ -21,22 +20,29 @@
 //! *Not here:* the catalog (`store`), deciding commits (`meta`), deleting replaced files (`store::gc`).
 
 mod cleanup;
+mod commit;
 #[doc(hidden)]
 pub mod compactor;
 mod compat;
 #[doc(hidden)]
 pub mod error;
 pub(crate) mod expiry;
+mod job;
+#[cfg(test)]
+mod job_tests;
 #[doc(hidden)]
 pub mod merge;
 #[doc(hidden)]
 pub mod metrics;
 mod output;
+mod parts;
 #[doc(hidden)]
 pub mod plan;
 pub(crate) mod precedence;
 mod rollup;
 mod rollup_plan;
+mod scheduler;
+mod scope;
 #[cfg(test)]
 mod tests;
 

@@ -33,7 +33,8 @@ pub(super) struct Output {
     pub started_ms: i64,
     /// The files uploaded so far.
     pub adds: Vec<AddFile>,
-    blocks: usize,
+    /// The number in the name of the next block.
+    pub blocks: usize,
 }
 
 /// The properties of the blocks that replace a set of inputs.

@@ -14,11 +14,13 @@
 //! - A period longer than a day is merged only if it fits in one block and at least 1/16 of its samples are outside
 //!   its largest block. A few late samples therefore do not cause four weeks to be rewritten.
 //!
-//! *Not here:* running jobs (`compactor`).
+//! *Not here:* dividing a period into parts (`parts`), running jobs (`job`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::parts::{Division, Hashes, Part, are_disjoint, crosses, series_count};
+use crate::block::Version;
 pub use crate::model::time::DAY_MS;
 use crate::model::time::WINDOW_MS;
 use crate::model::{BlockName, TimeRange};
@@ -37,13 +39,18 @@ const PERIOD_LENGTHS_MS: [i64; 5] = [WINDOW_MS, EIGHT_HOURS_MS, DAY_MS, 7 * DAY_
 /// An output block ends once it has this many samples, which take about 200 MB.
 pub const MAX_BLOCK_SAMPLES: u64 = 1 << 29;
 
-/// Sample limit for a block that spans more than a day. If no series share a timeline, a full scan holds one timestamp
-/// per sample in memory, and the block reader refuses to hold more than 2²⁷.
+/// Sample limit for a version 1 block that spans more than a day. If no series share a timeline, a full scan holds one
+/// timestamp per sample in memory, and an older node refuses to hold more than 2²⁷.
 pub const MAX_LONG_SAMPLES: u64 = 1 << 26;
 
 /// Limit on the input bytes for a block that spans more than a day. Native histogram samples are large, and a file
 /// stays in memory until it is written.
 const MAX_LONG_BYTES: u64 = 512 << 20;
+
+/// These replace the two limits above for blocks of version 2, which are merged in bounded memory. They keep a job, and
+/// the rewrite after a delete, to some minutes.
+const MAX_STREAMED_SAMPLES: u64 = 1 << 32;
+const MAX_STREAMED_BYTES: u64 = 2 << 30;
 
 /// Limit on the blocks merged at once, because each stays open with its index and a few thousand series. Above the
 /// limit, a period takes several jobs. The jobs merge the ingested blocks in commit order, so that the sample committed
@@ -91,6 +98,15 @@ impl CompactionJob {
     }
 }
 
+/// The job of one part of a period.
+#[derive(Debug)]
+pub(super) struct PartJob {
+    pub job: CompactionJob,
+    pub hashes: Hashes,
+    /// If set, the job's blocks are not merged but split at this hash, so that the part can be halved.
+    pub cut: Option<u64>,
+}
+
 /// Plans the jobs of a table, oldest first. Periods are at most `longest_ms` long, except that 2 h is always allowed.
 /// Blocks in `excluded` are skipped.
 pub fn jobs(
@@ -99,60 +115,83 @@ pub fn jobs(
     excluded: &BTreeSet<BlockName>,
     longest_ms: i64,
 ) -> Vec<CompactionJob> {
+    part_jobs(table, eligibility, excluded, longest_ms, Division::NONE).into_iter().map(|part| part.job).collect()
+}
+
+/// Like [`jobs`], with a job for each part of a period.
+pub(super) fn part_jobs(
+    table: &TableSnapshot,
+    eligibility: Eligibility,
+    excluded: &BTreeSet<BlockName>,
+    longest_ms: i64,
+    division: Division,
+) -> Vec<PartJob> {
     let blocks: Vec<_> =
         table.blocks().iter().filter(|b| b.resolution == RAW && !excluded.contains(&b.name)).cloned().collect();
-    let days = if DAY_MS <= longest_ms { jobs_of_length(&blocks, DAY_MS, eligibility) } else { Vec::new() };
-    let planned_days: BTreeSet<i64> = days.iter().map(|job| job.start).collect();
-    let shortest = if EIGHT_HOURS_MS <= longest_ms { EIGHT_HOURS_MS } else { WINDOW_MS };
-    let short_jobs = jobs_of_length(&blocks, shortest, eligibility).into_iter();
-    let mut jobs: Vec<CompactionJob> =
-        short_jobs.filter(|job| !planned_days.contains(&period_start(job.start, DAY_MS))).chain(days).collect();
+    let of_length = |length| jobs_of_length(&blocks, length, eligibility, division);
+    let days = if DAY_MS <= longest_ms { of_length(DAY_MS) } else { Vec::new() };
+    let planned_days: BTreeSet<i64> = days.iter().map(|part| part.job.start).collect();
+    let mut jobs = of_length(if EIGHT_HOURS_MS <= longest_ms { EIGHT_HOURS_MS } else { WINDOW_MS });
+    jobs.retain(|part| !planned_days.contains(&period_start(part.job.start, DAY_MS)));
+    jobs.extend(days);
     // A long period waits until its shorter periods are compacted, which keeps the number of inputs small.
     for length in PERIOD_LENGTHS_MS.into_iter().filter(|length| *length > DAY_MS && *length <= longest_ms) {
-        let with_shorter_job: BTreeSet<i64> = jobs.iter().map(|job| period_start(job.start, length)).collect();
-        jobs.extend(
-            jobs_of_length(&blocks, length, eligibility)
-                .into_iter()
-                .filter(|job| !with_shorter_job.contains(&job.start)),
-        );
+        let with_shorter_job: BTreeSet<i64> = jobs.iter().map(|part| period_start(part.job.start, length)).collect();
+        jobs.extend(of_length(length).into_iter().filter(|part| !with_shorter_job.contains(&part.job.start)));
     }
-    jobs.sort_by_key(|job| job.start);
+    jobs.sort_by_key(|part| part.job.start);
     jobs
 }
 
-/// Returns a job for each eligible period of `length` that has blocks to merge.
-fn jobs_of_length(blocks: &[Arc<Block>], length: i64, eligibility: Eligibility) -> Vec<CompactionJob> {
+/// Returns the jobs of each eligible period of `length` that has blocks to merge.
+fn jobs_of_length(blocks: &[Arc<Block>], length: i64, eligibility: Eligibility, division: Division) -> Vec<PartJob> {
     let mut periods: BTreeMap<i64, Vec<Arc<Block>>> = BTreeMap::new();
     for block in blocks.iter().filter(|block| period_length(block) <= length) {
         periods.entry(period_start(block.tags.window_start, length)).or_default().push(Arc::clone(block));
     }
-    for blocks in periods.values_mut() {
-        // Exemplars alone are not worth rewriting the samples of their period.
-        if is_fully_compacted(&blocks.iter().filter(|block| block.has_samples()).cloned().collect::<Vec<_>>()) {
-            blocks.retain(|block| !block.has_samples());
+    let mut jobs = Vec::new();
+    periods.retain(|start, _| start.saturating_add(length) <= eligibility.ended_by_ms);
+    for (start, blocks) in periods {
+        let parts = if length <= DAY_MS { division } else { Division::NONE }.divide(blocks);
+        for Part { hashes, mut blocks, wanted_cut } in parts {
+            // Parts that were cut for another number of shards stay as they are.
+            let is_done =
+                |blocks: &[Arc<Block>]| is_fully_compacted(blocks) || (wanted_cut.is_some() && are_disjoint(blocks));
+            let mut cut = wanted_cut;
+            // Exemplars alone are not worth rewriting the samples of their period.
+            if is_done(&blocks.iter().filter(|block| block.has_samples()).cloned().collect::<Vec<_>>()) {
+                blocks.retain(|block| !block.has_samples());
+                cut = None;
+            }
+            if is_quiet(&blocks, eligibility)
+                && !is_done(&blocks)
+                && (length <= DAY_MS || is_worth_merging(&blocks, division))
+            {
+                blocks.retain(|block| cut.is_none_or(|cut| crosses(block, cut)));
+                let blocks = limit_inputs(blocks, division.max_inputs.clamp(2, MAX_INPUTS));
+                jobs.push(PartJob { job: CompactionJob { start, length, blocks }, hashes, cut });
+            }
         }
     }
-    let is_eligible = |(start, blocks): &(i64, Vec<Arc<Block>>)| {
-        // A recent compaction does not indicate that more data will arrive.
-        let ingested = || blocks.iter().filter(|block| is_ingested(block));
-        let last_written_ms = ingested().map(|b| b.written_ms()).max().unwrap_or(i64::MIN);
-        start.saturating_add(length) <= eligibility.ended_by_ms
-            // A sender that is always days late keeps adding blocks, so stop waiting once there are `MAX_INPUTS`.
-            && (last_written_ms <= eligibility.quiet_since_ms || ingested().count() >= MAX_INPUTS)
-            && !is_fully_compacted(blocks)
-            && (length <= DAY_MS || is_worth_merging(blocks))
-    };
-    let job = |(start, mut blocks): (i64, Vec<Arc<Block>>)| {
-        let ingested_count = blocks.iter().filter(|block| is_ingested(block)).count();
-        if blocks.len() > MAX_INPUTS && ingested_count > 1 {
-            blocks.retain(is_ingested);
-            // The rank of an ingested block is its position in commit order.
-            blocks.sort_by_key(|block| block.rank());
-            blocks.truncate(MAX_INPUTS);
-        }
-        CompactionJob { start, length, blocks }
-    };
-    periods.into_iter().filter(is_eligible).map(job).collect()
+    jobs
+}
+
+/// Whether the wait for further blocks is over.
+fn is_quiet(blocks: &[Arc<Block>], eligibility: Eligibility) -> bool {
+    // A recent compaction does not indicate that more data will arrive.
+    let ingested = || blocks.iter().filter(|block| is_ingested(block));
+    // A sender that is always days late keeps adding blocks, so stop waiting once there are `MAX_INPUTS`.
+    ingested().all(|block| block.written_ms() <= eligibility.quiet_since_ms) || ingested().count() >= MAX_INPUTS
+}
+
+fn limit_inputs(mut blocks: Vec<Arc<Block>>, max_inputs: usize) -> Vec<Arc<Block>> {
+    if blocks.len() > max_inputs && blocks.iter().filter(|block| is_ingested(block)).count() > 1 {
+        blocks.retain(is_ingested);
+        // The rank of an ingested block is its position in commit order.
+        blocks.sort_by_key(|block| block.rank());
+        blocks.truncate(max_inputs);
+    }
+    blocks
 }
 
 /// Whether a block was written by a shard's flush or as history, rather than by a compaction.
@@ -167,19 +206,32 @@ pub(super) fn period_length(block: &Block) -> i64 {
     PERIOD_LENGTHS_MS.into_iter().find(holds_block).unwrap_or(PERIOD_LENGTHS_MS[PERIOD_LENGTHS_MS.len() - 1])
 }
 
-/// Whether merging would gain nothing: there is only one block, or all blocks come from the same compaction.
-fn is_fully_compacted(blocks: &[Arc<Block>]) -> bool {
-    let compaction = |block: &Arc<Block>| (!is_ingested(block)).then_some(block.tags.sequence);
-    blocks.len() < 2
-        || (compaction(&blocks[0]).is_some() && blocks.iter().all(|b| compaction(b) == compaction(&blocks[0])))
+/// Whether two blocks come from one compaction. Jobs of different periods may have the same sequence number.
+fn are_siblings(a: &Arc<Block>, b: &Arc<Block>) -> bool {
+    let origin = |block: &Block| (block.tags.window_start, block.tags.sequence);
+    Arc::ptr_eq(a, b) || (!is_ingested(a) && !is_ingested(b) && origin(a) == origin(b))
 }
 
-/// Whether the blocks fit into one, and the largest does not already hold nearly all samples.
-pub(super) fn is_worth_merging(blocks: &[Arc<Block>]) -> bool {
-    let sizes = || blocks.iter().map(|b| b.tags.samples);
-    let (total, largest) = (sizes().sum::<u64>(), sizes().max().unwrap_or(0));
-    let bytes: u64 = blocks.iter().map(|block| block.bytes()).sum();
-    total <= MAX_LONG_SAMPLES && bytes <= MAX_LONG_BYTES && total - largest >= total / MIN_NEW_SAMPLES_DIVISOR
+/// Whether merging would gain nothing: there is only one block, or all blocks come from the same compaction.
+fn is_fully_compacted(blocks: &[Arc<Block>]) -> bool {
+    blocks.iter().all(|block| are_siblings(block, &blocks[0]))
+}
+
+/// Whether the blocks fit into one, and the largest with its siblings does not already hold nearly all samples.
+pub(super) fn is_worth_merging(blocks: &[Arc<Block>], division: Division) -> bool {
+    let Some(largest) = blocks.iter().max_by_key(|block| block.tags.samples) else { return false };
+    let sum = |size: fn(&Block) -> u64| blocks.iter().map(|block| size(block)).sum::<u64>();
+    let samples = sum(|block| block.tags.samples);
+    let new_samples: u64 = blocks.iter().filter(|b| !are_siblings(b, largest)).map(|b| b.tags.samples).sum();
+    // Older blocks wait for their rewrite, or the first pass after an upgrade would merge all history.
+    let (max_samples, max_bytes) = match blocks.iter().any(|block| block.is_outdated(Version::V2)) {
+        true => (MAX_LONG_SAMPLES, MAX_LONG_BYTES),
+        false => (MAX_STREAMED_SAMPLES, MAX_STREAMED_BYTES),
+    };
+    samples <= max_samples
+        && sum(Block::bytes) <= max_bytes
+        && sum(series_count) <= division.max_series
+        && new_samples >= samples / MIN_NEW_SAMPLES_DIVISOR
 }
 
 pub(super) fn period_start(t: i64, length: i64) -> i64 {

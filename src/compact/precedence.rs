@@ -33,11 +33,11 @@ pub trait UnflushedTimes: Send + Sync {
 }
 
 /// Tells whether a block is held.
-pub(super) type IsHeld<'a> = dyn Fn(&Block) -> bool + Sync + 'a;
+pub(super) type IsHeld = dyn Fn(&Block) -> bool + Send + Sync;
 
 impl Compactor {
     /// Finds the held blocks for one pass. Those imported after this version of the table are held too.
-    pub(super) async fn held_blocks(&self, table: &TableSnapshot) -> impl Fn(&Block) -> bool + Sync + use<> {
+    pub(super) async fn held_blocks(&self, table: &TableSnapshot) -> impl Fn(&Block) -> bool + Send + Sync + use<> {
         let mut released: BTreeSet<BlockName> = BTreeSet::new();
         if table.blocks().iter().any(|block| block.ranks_after_heads()) {
             match self.unflushed.of(table.tenant()).await {

@@ -18,78 +18,22 @@ use std::sync::Arc;
 
 use super::compactor::PlanningView;
 use super::merge::{MergeInput, MergeScope, MergedSeries, SeriesMerger, merge_samples};
-use super::output::{Output, OutputSpec, removes};
-use super::plan::{Eligibility, MAX_LONG_SAMPLES};
-use super::precedence::IsHeld;
-use super::rollup_plan::{RollupJob, RollupUnit, merge_job, summary_job};
+use super::output::{Output, OutputSpec};
+use super::plan::MAX_LONG_SAMPLES;
+use super::rollup_plan::RollupUnit;
 use super::{CompactError, Compactor};
 use crate::block::{RollupSeries, SeriesInput, Version, order};
 use crate::env::work;
-use crate::meta::{LeaseGuard, protocol};
 use crate::model::hours::{self, Summary, is_in_tail};
 use crate::model::labels::series_hash;
-use crate::model::{Columns, Labels, TenantId, TimeRange, TimeRanges};
-use crate::store::catalog::{Block, BlockTags, TableChange, TableSnapshot};
+use crate::model::{Columns, Labels, TimeRange, TimeRanges};
+use crate::store::catalog::{Block, BlockTags};
 use crate::store::layout::{HOURLY, RAW};
 
 /// The number of series decoded from a rollup at a time.
 const SERIES_BATCH_SIZE: u32 = 256;
 
 impl Compactor {
-    pub(super) fn next_rollup_job(
-        &self,
-        table: &TableSnapshot,
-        eligibility: Eligibility,
-        is_held: &IsHeld<'_>,
-    ) -> Option<RollupJob> {
-        let limits = self.config.limits_of(table.tenant());
-        if !limits.writes_rollups() || self.views.current().protocol_level() < protocol::ROLLUPS {
-            return None;
-        }
-        // Skip the current day even with `Eligibility::ALWAYS`: its rollups would be outdated at once.
-        let now = self.clock.now_ms();
-        let eligibility = Eligibility { ended_by_ms: eligibility.ended_by_ms.min(now), ..eligibility };
-        // A block is quarantined after the compactor has failed to read it.
-        let is_readable = |block: &Block| !self.is_quarantined(block) && !is_held(block);
-        summary_job(table, eligibility, &is_readable).or_else(|| {
-            limits.block_lengths(true).into_iter().find_map(|(min_age_ms, longest_ms)| {
-                merge_job(
-                    table,
-                    (eligibility.ended_by_ms.min(now.saturating_sub(min_age_ms)), longest_ms),
-                    &is_readable,
-                )
-            })
-        })
-    }
-
-    /// Runs a tenant's next rollup job. Returns the number of periods written, or 0 if there is no job.
-    pub(super) async fn roll_up(
-        &self,
-        tenant: &TenantId,
-        eligibility: Eligibility,
-        is_held: &IsHeld<'_>,
-        lease: &LeaseGuard,
-    ) -> Result<u64, CompactError> {
-        let Some(view) = self.view(tenant).await? else { return Ok(0) };
-        let Some(job) = self.next_rollup_job(&view.table, eligibility, is_held) else { return Ok(0) };
-        let (mut output, mut change) = (self.output(&view), TableChange::default());
-        for unit in &job.units {
-            let stored = self.open(&unit.stored).await?;
-            output = self.write_rollup(&view, output, unit, stored).await?;
-            change.removes.extend(removes(&view.table, &unit.stored, false));
-        }
-        for block in &job.covered {
-            change.actions.extend(view.table.retag(block, &BlockTags { is_rolled_up: true, ..block.tags.clone() }));
-        }
-        let bytes: u64 = output.adds.iter().map(|add| add.size).sum();
-        change.adds = output.adds;
-        self.commit(&view, lease, output.started_ms, &change).await?;
-        self.metrics.rollups.inc_by(job.units.len() as u64);
-        let start = job.units.first().map_or(0, |unit| unit.start);
-        tracing::info!(%tenant, start, periods = job.units.len(), raw_blocks = job.covered.len(), bytes, "rolled up");
-        Ok(job.units.len() as u64)
-    }
-
     /// Writes new rollups for a unit. It copies the hours from `stored`, the unit's existing rollups, and recomputes
     /// the stale hours from raw blocks. An hour that overlaps a pending delete also counts as stale.
     pub(super) async fn write_rollup(

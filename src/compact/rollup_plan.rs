@@ -4,15 +4,17 @@
 //! - *unit*: the period that one set of rollups covers: a day, or a week or four weeks once merged.
 //! - *stale hour*: an hour whose summaries are missing or outdated, and must be computed from raw blocks.
 //!
-//! *Invariants:* planning is pure. Units never overlap, because a job replaces all rollups of a unit. A raw block is
-//! marked as rolled up only by a job that summarises its whole range.
+//! *Invariants:* planning is pure. No series has an hour in two rollups, because a job replaces all rollups of its part
+//! of a unit. A raw block is marked as rolled up only by a job that summarises its whole range.
 //!
 //! *Not here:* writing rollups (`rollup`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::parts::{ALL_HASHES, Division, Hashes, may_hold};
 use super::plan::{Eligibility, is_worth_merging, period_length, period_start};
+use super::scope::Scope;
 use crate::model::hours::whole_hours;
 use crate::model::time::DAY_MS;
 use crate::model::{TimeRange, TimeRanges};
@@ -64,42 +66,66 @@ impl RollupUnit {
     }
 }
 
-/// Plans the rollups for the oldest raw block that is not rolled up yet. The block's last day must have ended, and no
-/// block of its units may have been ingested recently.
-pub(super) fn summary_job(
-    table: &TableSnapshot,
+impl RollupJob {
+    /// The job for one part of `units`, which span `span`; `None` if no block of `due` is in it.
+    fn of_part(units: &[RollupUnit], span: TimeRange, due: &[Arc<Block>], hashes: Hashes) -> Option<(Scope, Self)> {
+        let in_part =
+            |blocks: &[Arc<Block>]| blocks.iter().filter(|b| may_hold(b, &hashes)).cloned().collect::<Vec<_>>();
+        let covered = Some(in_part(due)).filter(|covered| !covered.is_empty())?;
+        let narrow = |unit: &RollupUnit| {
+            RollupUnit { stored: in_part(&unit.stored), ..unit.clone() }
+                .with_stale(covered.iter().map(|b| b.tags.range))
+        };
+        let units = units.iter().map(narrow).collect();
+        Some((Scope::of_part(span, hashes, &covered), Self { units, covered }))
+    }
+}
+
+/// Plans the rollups for the raw blocks that are not rolled up yet, oldest first. A block's last day must have ended,
+/// and no block of its units may have been ingested recently. The jobs may overlap.
+pub(super) fn summary_jobs<'a>(
+    table: &'a TableSnapshot,
     eligibility: Eligibility,
-    is_readable: &dyn Fn(&Block) -> bool,
-) -> Option<RollupJob> {
+    division: Division,
+    is_readable: &'a dyn Fn(&Block) -> bool,
+) -> impl Iterator<Item = (Scope, RollupJob)> {
     // Only ingested blocks have an epoch. A recent compaction does not indicate that more data will arrive.
-    let is_quiet = |block: &Block| block.tags.epoch.is_none() || block.written_ms() <= eligibility.quiet_since_ms;
-    let has_ended =
-        |block: &Block| period_start(block.tags.range.end, DAY_MS).saturating_add(DAY_MS) <= eligibility.ended_by_ms;
-    let is_due = |block: &&Arc<Block>| !block.tags.is_rolled_up && has_ended(block) && is_quiet(block);
-    table.blocks_in(RAW, TimeRange::all()).filter(is_due).find_map(|block| {
-        let mut units = vec![RollupUnit::at(table, block.tags.range.start)];
-        while let Some(end) = units.last().map(|unit| unit.range().end).filter(|end| *end < block.tags.range.end) {
-            units.push(RollupUnit::at(table, end + 1));
+    let is_quiet = move |block: &Block| block.tags.epoch.is_none() || block.written_ms() <= eligibility.quiet_since_ms;
+    let has_ended = move |block: &Block| {
+        period_start(block.tags.range.end, DAY_MS).saturating_add(DAY_MS) <= eligibility.ended_by_ms
+    };
+    let is_due = move |block: &&Arc<Block>| !block.tags.is_rolled_up && has_ended(block) && is_quiet(block);
+    let days = |block: &Arc<Block>| [block.tags.range.start, block.tags.range.end].map(|t| period_start(t, DAY_MS));
+    let due_days: BTreeSet<[i64; 2]> = table.blocks_in(RAW, TimeRange::all()).filter(is_due).map(days).collect();
+    due_days.into_iter().flat_map(move |[first_day, last_day]| {
+        let mut units = vec![RollupUnit::at(table, first_day)];
+        let mut span = units[0].range();
+        while span.end < last_day {
+            let next = RollupUnit::at(table, span.end + 1);
+            span.end = next.range().end;
+            units.push(next);
         }
-        let span = TimeRange::new(units.first()?.start, units.last()?.range().end);
         let is_ready = |other: &Arc<Block>| is_readable(other) && (other.tags.is_rolled_up || is_quiet(other));
         if !table.blocks_in(RAW, span).chain(table.blocks_in(HOURLY, span)).all(is_ready) {
-            return None;
+            return Vec::new();
         }
         let is_inside = |other: &&Arc<Block>| span.intersection(other.tags.range) == Some(other.tags.range);
-        let covered: Vec<Arc<Block>> = table.blocks_in(RAW, span).filter(is_due).filter(is_inside).cloned().collect();
-        let units = units.into_iter().map(|unit| unit.with_stale(covered.iter().map(|block| block.tags.range)));
-        Some(RollupJob { units: units.collect(), covered })
+        let due: Vec<Arc<Block>> = table.blocks_in(RAW, span).filter(is_due).filter(is_inside).cloned().collect();
+        let parts = division.divide(Scope { times: span, hashes: ALL_HASHES }.blocks(table));
+        parts.into_iter().filter_map(|part| RollupJob::of_part(&units, span, &due, part.hashes)).collect::<Vec<_>>()
     })
 }
 
-/// Plans the merge of the oldest period of at most `longest_ms` whose rollups fit into one block.
-pub(super) fn merge_job(
+/// Plans the merges of the periods of at most `longest_ms` whose rollups fit into one block: longest first, then oldest
+/// first. The jobs may overlap.
+pub(super) fn merge_jobs(
     table: &TableSnapshot,
     (ended_by_ms, longest_ms): (i64, i64),
+    division: Division,
     is_readable: &dyn Fn(&Block) -> bool,
-) -> Option<RollupJob> {
-    MERGED_LENGTHS_MS.into_iter().filter(|length| *length <= longest_ms).find_map(|length| {
+) -> Vec<(Scope, RollupJob)> {
+    let mut jobs = Vec::new();
+    for length in MERGED_LENGTHS_MS.into_iter().filter(|length| *length <= longest_ms) {
         let mut periods: BTreeMap<i64, Vec<Arc<Block>>> = BTreeMap::new();
         for block in table.blocks_in(HOURLY, TimeRange::all()).filter(|block| period_length(block) <= length) {
             periods.entry(period_start(block.tags.window_start, length)).or_default().push(Arc::clone(block));
@@ -110,13 +136,17 @@ pub(super) fn merge_job(
                 && (!rollup.has_pending_deletes()
                     || table.blocks_in(RAW, whole_hours(rollup.tags.range)).all(|raw| is_readable(raw)))
         };
-        let (start, stored) = periods.into_iter().find(|(start, blocks)| {
+        periods.retain(|start, blocks| {
             start.saturating_add(length) <= ended_by_ms
                 && blocks.iter().any(|block| block.tags.window_start != blocks[0].tags.window_start)
                 && blocks.iter().all(has_readable_inputs)
-                && is_worth_merging(blocks)
-        })?;
-        let unit = RollupUnit { start, length, stored, stale: TimeRanges::default() };
-        Some(RollupJob { units: vec![unit], covered: Vec::new() })
-    })
+                && is_worth_merging(blocks, division)
+        });
+        for (start, stored) in periods {
+            let unit = RollupUnit { start, length, stored, stale: TimeRanges::default() };
+            let scope = Scope { times: unit.range(), hashes: ALL_HASHES };
+            jobs.push((scope, RollupJob { units: vec![unit], covered: Vec::new() }));
+        }
+    }
+    jobs
 }

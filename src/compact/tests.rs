@@ -129,7 +129,7 @@ fn interleaving_blocks_clears_not_reset_hints() {
     assert_eq!(hints, [Unknown, Unknown, Unknown, NotReset]);
 }
 
-fn flushed_file(window_start: i64, sequence: u64, modified_ms: i64) -> AddFile {
+pub(super) fn flushed_file(window_start: i64, sequence: u64, modified_ms: i64) -> AddFile {
     let name = BlockName::of_flush(Epoch(1), ShardId(0), window_start, sequence);
     AddFile {
         file: DataFile::new("raw", "series", window_start, name),
@@ -149,7 +149,7 @@ fn flushed_file(window_start: i64, sequence: u64, modified_ms: i64) -> AddFile {
     }
 }
 
-fn table(adds: &[AddFile]) -> TableSnapshot {
+pub(super) fn table(adds: &[AddFile]) -> TableSnapshot {
     let tenant = TenantId::new("t").unwrap();
     let mut table = TableSnapshot::empty(&TableDir::new(&tenant, DirEncoding::At));
     for line in parse_lines(&commit_lines("shard-1-0", 1, 0, adds, &[])).unwrap() {
@@ -265,7 +265,7 @@ fn blocks_above_the_input_limit_are_merged_in_commit_order() {
 }
 
 /// A compacted block that spans the days `first..=last`.
-fn compacted_days(first: i64, last: i64, sequence: u64, samples: u64) -> AddFile {
+pub(super) fn compacted_days(first: i64, last: i64, sequence: u64, samples: u64) -> AddFile {
     let mut add = flushed_file(first * DAY_MS, sequence, 50);
     add.file.block = BlockName::of_compaction(first * DAY_MS, sequence, 0);
     add.tags = BlockTags {

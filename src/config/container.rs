@@ -10,7 +10,8 @@ use std::path::Path;
 use super::value::SettingValue;
 use super::{ByteSize, LoadedConfig};
 
-/// Percentage of the memory limit that the memory settings share. Threads, connections and the allocator use the rest.
+/// Percentage of the memory limit that the memory settings share. Compaction, catalogs, threads,
+/// connections and the allocator use the rest.
 const MEMORY_BUDGET_PERCENT: u64 = 70;
 
 impl LoadedConfig {
@@ -24,16 +25,20 @@ impl LoadedConfig {
             if self.origins.contains_key("query.max_bytes") { config.query.max_bytes } else { ByteSize(0) };
         let (min_query_total, min_inflight) =
             (ByteSize::mib(32).max(explicit_query_limit), ByteSize::mib(32).max(config.write.max_body_bytes));
-        let settings: [(&str, &mut ByteSize, ByteSize); 6] = [
+        let settings: [(&str, &mut ByteSize, ByteSize); 8] = [
             ("head.max_memory_bytes", &mut config.head.max_memory_bytes, ByteSize::mib(64)),
             ("query.max_total_bytes", &mut config.query.max_total_bytes, min_query_total),
             ("query.max_bytes", &mut config.query.max_bytes, ByteSize::mib(16)),
             ("query.results_cache_bytes", &mut config.query.results_cache_bytes, ByteSize::mib(1)),
             ("store.cache_memory_bytes", &mut config.store.cache_memory_bytes, ByteSize::mib(8)),
             ("write.max_inflight_bytes", &mut config.write.max_inflight_bytes, min_inflight),
+            ("compaction.max_memory_bytes", &mut config.compaction.max_memory_bytes, ByteSize::mib(64)),
+            ("store.catalog_memory_bytes", &mut config.store.catalog_memory_bytes, ByteSize::mib(64)),
         ];
-        // The per-query limit is already part of `query.max_total_bytes`.
-        let counts_towards_total = |name: &str| name != "query.max_bytes";
+        // The per-query limit is already part of `query.max_total_bytes`. Only large tenants reach the other two.
+        let counts_towards_total = |name: &str| {
+            !matches!(name, "query.max_bytes" | "compaction.max_memory_bytes" | "store.catalog_memory_bytes")
+        };
         let total: u64 =
             settings.iter().filter(|(name, ..)| counts_towards_total(name)).map(|(_, size, _)| size.0).sum();
         let budget = memory_bytes / 100 * MEMORY_BUDGET_PERCENT;
@@ -91,7 +96,7 @@ mod tests {
         assert_eq!(loaded.config, Config::default());
         loaded.origins.insert("store.cache_memory_bytes".to_owned(), "flag".to_owned());
         let changed = loaded.fit_into(1 << 30);
-        assert_eq!(changed.len(), 5, "{changed:?}");
+        assert_eq!(changed.len(), 7, "{changed:?}");
         let Config { head, query, store, write, .. } = &loaded.config;
         assert_eq!(store.cache_memory_bytes, ByteSize::mib(256));
         assert!(head.max_memory_bytes < ByteSize::mib(350) && head.max_memory_bytes > ByteSize::mib(250), "{head:?}");

@@ -223,6 +223,24 @@ section! {
         check_interval: Duration = secs(300), within secs(1), hours(24);
         /// How long a period must receive no new blocks before it is merged, so that a backfill can finish first.
         quiet_period: Duration = secs(1800), within secs(0), hours(24 * 7);
+        /// Number of jobs that this node runs at once; 0 means half its cores, but at most one per 128 MiB of
+        /// `max_memory_bytes`.
+        concurrency: usize = 0, within 0, 1024;
+        /// Memory for the buffers of this node's jobs, which share it equally. The rest is spilled to `data_dir`.
+        max_memory_bytes: ByteSize = ByteSize::mib(256), within ByteSize::mib(64), ByteSize::gib(1024);
+        /// A period with more active series is compacted in parts, each of adjacent shards. Use one value on all nodes.
+        part_series: u64 = 3_000_000, within 1000, 1_000_000_000;
+    }
+}
+
+impl Compaction {
+    /// The number of jobs that may run at once.
+    pub(crate) fn jobs(&self) -> usize {
+        let cores = || std::thread::available_parallelism().map_or(1, |cores| cores.get());
+        match self.concurrency {
+            0 => (cores() / 2).min((self.max_memory_bytes.0 / ByteSize::mib(128).0) as usize).max(1),
+            jobs => jobs,
+        }
     }
 }
 
@@ -233,6 +251,8 @@ section! {
         cache_memory_bytes: ByteSize = ByteSize::mib(256), within ByteSize::mib(1), ByteSize::gib(1024);
         /// Size of the on-disk block cache under `data_dir`; 0 disables it.
         cache_disk_bytes: ByteSize = ByteSize::gib(4), within ByteSize(0), ByteSize::gib(65536);
+        /// Memory for the catalogs of tables with more than 2,000 files, at 1 KB a file. The last one used always stays.
+        catalog_memory_bytes: ByteSize = ByteSize::mib(512), within ByteSize::mib(1), ByteSize::gib(1024);
         /// Age at which a file without a catalog entry counts as an orphan and is removed.
         gc_age: Duration = hours(24), within hours(1), hours(48);
         /// How often to scan the bucket for orphans.

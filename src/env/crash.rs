@@ -4,10 +4,13 @@
 //!
 //! *Not here:* crashes of the simulated disk (`env::disk`).
 
+use std::cell::RefCell;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::process::{Signal, getpid, kill_process};
+
+use crate::model::NodeId;
 
 /// `name`, `name:n` (the n-th time the point is passed, from 1), or `name:stop` (stops the process until SIGCONT).
 const VARIABLE: &str = "METROLITH_CRASH_AT";
@@ -37,4 +40,22 @@ pub fn point(name: &str) {
         // Another thread may receive the signal, and this one runs on until that thread is scheduled.
         std::thread::sleep(std::time::Duration::from_secs(1));
     }
+}
+
+type Observer = Box<dyn Fn(NodeId, &'static str)>;
+
+thread_local! {
+    static OBSERVER: RefCell<Option<Observer>> = const { RefCell::new(None) };
+}
+
+/// A [`point`] at which a simulation can kill `node`, too.
+pub(crate) fn point_on(node: NodeId, name: &'static str) {
+    point(name);
+    OBSERVER.with_borrow(|observer| observer.iter().for_each(|observe| observe(node, name)));
+}
+
+/// Makes [`point_on`] call `observer` on this thread, which runs all nodes of a simulation.
+#[cfg(any(test, feature = "testkit"))]
+pub(crate) fn observe(observer: impl Fn(NodeId, &'static str) + 'static) {
+    OBSERVER.set(Some(Box::new(observer)));
 }

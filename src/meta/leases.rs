@@ -90,6 +90,20 @@ impl Leases {
         }
     }
 
+    /// The names of the leases that start with `prefix`, in the order of their grants. Leaves out those that this node
+    /// has dropped, or could take over.
+    pub(crate) fn held(&self, prefix: &str) -> Vec<String> {
+        let (state, now, tracker) = (self.meta.views.current(), self.meta.clock.monotonic(), self.tracker.lock());
+        let is_held = |name: &str, node: NodeId| match node == self.me {
+            true => tracker.owned_names.contains(name),
+            false => tracker.expired_renewal(node, now) != state.renewals.get(&node).copied(),
+        };
+        let leases = state.leases.range(prefix.to_owned()..).take_while(|(name, _)| name.starts_with(prefix));
+        let mut held: Vec<_> = leases.filter(|(name, lease)| is_held(name, lease.node)).collect();
+        held.sort_by_key(|(_, lease)| lease.fence);
+        held.into_iter().map(|(name, _)| name.clone()).collect()
+    }
+
     /// Renews held leases and releases dropped ones, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
         loop {
@@ -148,6 +162,10 @@ impl LeaseTracker {
 }
 
 impl LeaseGuard {
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Whether the lease is still valid.
     pub fn is_valid(&self) -> bool {
         let (now, tracker) = (self.leases.meta.clock.monotonic(), self.leases.tracker.lock());

@@ -16,7 +16,8 @@
 //!   commit, from retries that split a block differently, and from compactions.
 //! - *decided*: meta has committed the file's sequence number, or a later one, under the same transaction id (Delta
 //!   Lake's `txn.appId`); or the file belongs to an epoch whose shards will never flush again. The file's name gives
-//!   the id, the number and the epoch.
+//!   the id, the number and the epoch. Compaction jobs commit out of order, so the table itself records up to which
+//!   number they are decided.
 //!
 //! *Flow:*
 //! 1. [`candidates`] lists the old files.
@@ -38,6 +39,9 @@ use super::error::Error;
 use super::layout::{self, BlockOrigin, DataFile, LogFile, TableDir};
 use super::metrics::Metrics;
 use crate::model::Epoch;
+
+/// The Delta transaction id that records the last decided sequence number of compactions.
+pub(crate) const DECIDED_APP_ID: &str = "compactions-decided";
 
 /// Failed deletions tolerated per table. After one more, the remaining files wait for the next sweep.
 const MAX_DELETE_FAILURES: u32 = 10;
@@ -133,6 +137,11 @@ pub struct DecidedCommits<'a> {
     pub first_epoch: Epoch,
 }
 
+/// The last decided sequence number of a table's compactions; `None` if all have committed in order.
+pub(crate) fn last_decided_compaction(table: &TableSnapshot) -> Option<u64> {
+    table.transactions().get(DECIDED_APP_ID).copied()
+}
+
 /// Deletes the decided candidates that `snapshot` does not contain, then trims the log. `decided` must come from a view
 /// of meta taken after `candidates` were listed, and `snapshot` must be at least as new as that view.
 pub async fn sweep(
@@ -147,13 +156,17 @@ pub async fn sweep(
     assert!(snapshot.dir() == &candidates.dir, "BUG: swept with another table's snapshot");
     let mut stats = SweepStats { foreign: candidates.foreign, ..SweepStats::default() };
     let mut deleter = ObjectDeleter { bucket, metrics, removed: 0, failures: 0 };
+    let compactions = layout::compaction_app_id(snapshot.tenant());
     for (object, file, origin) in candidates.objects {
         let relative = file.relative();
         if snapshot.has_file(&relative) {
             continue;
         }
         // An undecided commit may be retried with the same file names, so its files may become live at any moment.
-        let is_decided = decided.applications.get(&origin.app).is_some_and(|last| origin.sequence <= *last);
+        let may_be_running =
+            origin.app == compactions && last_decided_compaction(snapshot).is_some_and(|last| last < origin.sequence);
+        let is_decided =
+            !may_be_running && decided.applications.get(&origin.app).is_some_and(|last| origin.sequence <= *last);
         let is_epoch_retired = origin.epoch.is_some_and(|epoch| epoch < decided.first_epoch);
         let in_grace_period =
             snapshot.removed_at(&relative).is_some_and(|removed| !is_older_than(removed, now_ms, grace));

@@ -26,7 +26,7 @@ pub(super) async fn flush(State(app): State<App>) -> Response {
 }
 
 /// `POST /api/v1/admin/compact`: compacts the blocks of each day, even of the current one. The response reports how
-/// many blocks were merged, and how many tables were skipped because another node is compacting them.
+/// many blocks were merged, and how many tables have work that was left to another node.
 pub(super) async fn compact(State(app): State<App>) -> Response {
     match spawn(async move { app.compactor.compact(Eligibility::ALWAYS).await }).await {
         Ok(summary) => Json(serde_json::json!({ "status": "success", "data": summary })).into_response(),

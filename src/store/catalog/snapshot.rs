@@ -111,6 +111,13 @@ impl TableSnapshot {
         table
     }
 
+    /// This version with only some of its blocks and no tombstones, for a reader that holds it for long.
+    pub(crate) fn with_blocks(&self, blocks: Vec<Arc<Block>>) -> Self {
+        let mut files = LiveFiles::new(&self.dir);
+        blocks.iter().flat_map(|block| self.files.actions_of(block)).for_each(|add| files.insert(add.into_owned()));
+        Self { version: self.version, files, blocks, deletes: Arc::clone(&self.deletes), ..Self::empty(&self.dir) }
+    }
+
     /// Builds the actions that give a block of this version new tags. Its files stay as they are.
     pub(crate) fn retag(&self, block: &Block, tags: &BlockTags) -> Vec<Add> {
         let retagged = |add: Add| Add { tags: Some(tags.to_map(&block.name)), data_change: false, ..add };

@@ -2,8 +2,9 @@
 //!
 //! *Invariants:* [`Tables::at`] never returns an older version than requested. A refresh reads each version once: from
 //! the caller if the version is pending, otherwise from the bucket. Concurrent callers share one refresh. Every
-//! refresh updates the [`Horizons`]. Small tables share a fixed amount of memory, and the least recently used are
-//! evicted first. A large table is never evicted, because reading it again would take seconds.
+//! refresh updates the [`Horizons`]. Small and large tables each share an amount of memory, so that many small ones
+//! cannot evict a large one, which takes seconds to read. The least recently used are evicted first, and the last used
+//! of each size never.
 //!
 //! *Not here:* tracking the newest version (`meta::state`; a reader without a cluster lists the bucket).
 
@@ -37,6 +38,8 @@ const BYTES_PER_FILE: usize = 1000;
 const EMPTY_TABLE_BYTES: usize = 8 << 10;
 /// The memory that all small tables share.
 const SMALL_TABLES_BYTES: usize = 32 << 20;
+/// The memory that all large tables share, unless it is configured.
+const LARGE_TABLES_BYTES: usize = 512 << 20;
 /// A table of at least this size is large.
 const LARGE_TABLE_BYTES: usize = 2 << 20;
 
@@ -45,6 +48,7 @@ pub struct Tables {
     bucket: Bucket,
     metrics: Metrics,
     cache: Mutex<TableCache>,
+    large_tables_bytes: usize,
     horizons: Horizons,
     uncompared: Mutex<Uncompared>,
 }
@@ -54,36 +58,46 @@ struct TableCache {
     /// Each table with the time of its last use, on the logical clock `uses`.
     tables: HashMap<TableDir, (Arc<CachedTable>, u64)>,
     uses: u64,
-    /// Bytes of small tables that were loaded since the last eviction.
-    loaded_bytes: usize,
+    /// Bytes of small and of large tables that were loaded since their last eviction.
+    loaded_bytes: [usize; 2],
 }
 
 impl TableCache {
     /// Accounts for a loaded snapshot. Evicts in batches, so that the cost of sorting is shared.
-    fn record_load(&mut self, snapshot: &TableSnapshot) {
-        self.loaded_bytes += evictable_bytes(snapshot);
-        if self.loaded_bytes < SMALL_TABLES_BYTES / 8 {
+    fn record_load(&mut self, snapshot: &TableSnapshot, large_tables_bytes: usize) {
+        let is_large = estimated_bytes(snapshot) >= LARGE_TABLE_BYTES;
+        let limit = if is_large { large_tables_bytes } else { SMALL_TABLES_BYTES };
+        let loaded_bytes = &mut self.loaded_bytes[usize::from(is_large)];
+        *loaded_bytes += estimated_bytes(snapshot);
+        if *loaded_bytes < limit / 8 {
             return;
         }
-        self.loaded_bytes = 0;
-        let bytes_of = |table: &CachedTable| table.current.load().as_deref().map_or(0, evictable_bytes);
-        let mut by_use: Vec<_> = self.tables.values().map(|(table, used)| (*used, bytes_of(table))).collect();
+        *loaded_bytes = 0;
+        let bytes_of = |table: &CachedTable| {
+            table
+                .current
+                .load()
+                .as_deref()
+                .map(estimated_bytes)
+                .filter(|bytes| (*bytes >= LARGE_TABLE_BYTES) == is_large)
+        };
+        let mut by_use: Vec<_> =
+            self.tables.values().filter_map(|(table, used)| Some((*used, bytes_of(table)?))).collect();
         by_use.sort_unstable_by(|a, b| b.cmp(a));
         let mut total = 0;
         let is_over_limit = |(_, bytes): &(u64, usize)| {
+            let is_last_used = total == 0;
             total += bytes;
-            total > SMALL_TABLES_BYTES
+            total > limit && !is_last_used
         };
         if let Some((newest_evicted, _)) = by_use.into_iter().find(is_over_limit) {
-            self.tables.retain(|_, (table, used)| *used > newest_evicted || bytes_of(table) == 0);
+            self.tables.retain(|_, (table, used)| *used > newest_evicted || bytes_of(table).is_none());
         }
     }
 }
 
-/// The estimated memory of a small table; 0 for a large one.
-fn evictable_bytes(snapshot: &TableSnapshot) -> usize {
-    let bytes = EMPTY_TABLE_BYTES + (snapshot.files.len() + snapshot.removed.len()) * BYTES_PER_FILE;
-    if bytes < LARGE_TABLE_BYTES { bytes } else { 0 }
+fn estimated_bytes(snapshot: &TableSnapshot) -> usize {
+    EMPTY_TABLE_BYTES + (snapshot.files.len() + snapshot.removed.len()) * BYTES_PER_FILE
 }
 
 /// A table's cached snapshot, and the lock that serialises its refreshes.
@@ -101,7 +115,12 @@ impl Tables {
 
     /// Like [`Self::new`], for callers that serve no queries and so can wait for a slow or throttling bucket.
     pub(crate) fn without_fail_fast(bucket: Bucket, metrics: Metrics) -> Self {
-        Self { bucket, metrics, cache: Mutex::default(), horizons: Horizons::default(), uncompared: Mutex::default() }
+        let (cache, horizons, uncompared) = Default::default();
+        Self { bucket, metrics, cache, large_tables_bytes: LARGE_TABLES_BYTES, horizons, uncompared }
+    }
+
+    pub(crate) fn with_large_tables_bytes(self, large_tables_bytes: usize) -> Self {
+        Self { large_tables_bytes, ..self }
     }
 
     pub(crate) fn set_uncompared(&self, tables: Uncompared) {
@@ -182,7 +201,7 @@ impl Tables {
             self.horizons.record(dir.tenant(), horizon);
         }
         cached.current.store(Some(snapshot.clone()));
-        self.cache.lock().record_load(&snapshot);
+        self.cache.lock().record_load(&snapshot, self.large_tables_bytes);
         Ok(snapshot)
     }
 

@@ -210,6 +210,19 @@ async fn least_recently_used_small_tables_are_evicted() {
 }
 
 #[tokio::test]
+async fn large_tables_evict_each_other_but_no_small_one() {
+    let tables = Tables::new(Bucket::open("memory://").unwrap(), Metrics::default()).with_large_tables_bytes(1 << 20);
+    let dir_of = |n: usize| TableDir::new(&TenantId::new(&format!("t{n}")).unwrap(), DirEncoding::At);
+    let remove = |add: AddFile| RemoveFile { file: add.file, size: add.size, data_change: false };
+    let removes: Vec<_> = (1..1100).flat_map(files_of_flush).map(remove).collect();
+    let entries = [entry_bytes(0), actions::commit_lines("compactor", 1, START, &[], &removes)];
+    for (n, version) in [(0, 0), (1, 1), (2, 1)] {
+        tables.at(&dir_of(n), Some(version), |version| Some(entries[version as usize].clone())).await.unwrap();
+    }
+    assert_eq!([0, 1, 2].map(|n| tables.is_cached(&dir_of(n))), [true, false, true]);
+}
+
+#[tokio::test]
 async fn checkpoints_restore_the_table_without_log_replay() {
     let bucket = Bucket::open("memory://").unwrap();
     write_versions(&bucket, 0..6).await;

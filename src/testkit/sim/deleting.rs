@@ -135,12 +135,12 @@ impl Client {
         let range = TimeRange::new(if is_whole { i64::MIN } else { end - self.rng.below(12) as i64 * HOUR_MS }, end);
         let request = DeleteRequest { selectors: vec![format!("{{n=\"{series}\"}}")], range };
         // A node whose clock is behind would cut off the end of the range and delete less than this client expects.
-        if process.deleter.effective_range(range) != range {
+        if process.compactor.deleter.effective_range(range) != range {
             return;
         }
         let succeeded = match self.world.planted(Planted::DeleteSkipsHeads) {
-            true => process.deleter.register(&self.tenant, &request.selectors, range).await.is_ok(),
-            false => process.deleter.delete(&self.tenant, &request).await.is_ok(),
+            true => process.compactor.deleter.register(&self.tenant, &request.selectors, range).await.is_ok(),
+            false => process.compactor.deleter.delete(&self.tenant, &request).await.is_ok(),
         };
         let succeeded = succeeded && process.alive.load(Ordering::Relaxed);
         match succeeded {

@@ -15,7 +15,7 @@ use super::bucket::NORMAL_LATENCY_US;
 use super::invariants;
 use super::network::{HEALTHY_LINKS, LinkQuality};
 use super::world::{DISK_LATENCY_US, NODES, World};
-use crate::env::Rng;
+use crate::env::{self, Rng};
 use crate::meta::META;
 use crate::raft::GroupId;
 
@@ -23,6 +23,7 @@ const HOUR_MS: i64 = 3_600_000;
 
 /// Injects faults until `duration` has elapsed.
 pub(super) async fn run(world: &Arc<World>, duration: Duration) {
+    kill_compactors(world);
     let end = Instant::now() + duration;
     let max_interval = Duration::from_millis([300, 1500, 4000][world.rng.below(3) as usize]);
     while Instant::now() < end {
@@ -30,6 +31,12 @@ pub(super) async fn run(world: &Arc<World>, duration: Duration) {
         inject_one(world);
         invariants::observe(world).await;
     }
+}
+
+/// Lets every step of a compaction job crash its node.
+fn kill_compactors(world: &Arc<World>) {
+    let world = Arc::downgrade(world);
+    env::crash::observe(move |node, step| world.upgrade().iter().for_each(|world| maybe_crash(world, node.0, 4, step)));
 }
 
 /// Pauses the clients now and then so that groups quiesce, if quiescing is enabled.

@@ -26,6 +26,8 @@
 mod bootstrap;
 mod bucket;
 mod clock;
+#[cfg(test)]
+mod compaction_tests;
 mod deleting;
 mod disk;
 mod expiring;

@@ -25,8 +25,8 @@ use super::world::{DISK_LATENCY_US, World};
 use super::{Planted, bucket, rules};
 use crate::alerting::group_task::RulerContext;
 use crate::api::grpc;
+use crate::compact::Compactor;
 use crate::env::{Clock, ClusterClock, Rng, SeededRng, SimDisk};
-use crate::ingest::delete::Deleter;
 use crate::ingest::{Ingest, Shards};
 use crate::meta::{self, META};
 use crate::model::NodeId;
@@ -65,7 +65,7 @@ pub(super) struct SimProcess {
     pub(super) meta: meta::Client,
     pub(super) shards: Shards,
     pub(super) ingest: Arc<Ingest>,
-    pub(super) deleter: Arc<Deleter>,
+    pub(super) compactor: Arc<Compactor>,
     pub(super) queries: Arc<Queries>,
     /// The rule evaluation components; `None` unless nodes compare clocks.
     pub(super) rules: Option<Arc<RulerContext>>,
@@ -220,8 +220,7 @@ impl World {
             tasks.spawn(flush_duplicates(ingest.flusher.clone()));
         }
         let tasks = Arc::new(Mutex::new(tasks));
-        let deleter = Arc::clone(&compactor.deleter);
-        Ok(SimProcess { alive, host, meta, shards, ingest, deleter, queries, rules, quiesced, tasks })
+        Ok(SimProcess { alive, host, meta, shards, ingest, compactor, queries, rules, quiesced, tasks })
     }
 
     /// Kills a node's process, with a power loss if `loses_power` is set, and restarts it after `downtime`.

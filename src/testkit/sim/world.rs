@@ -118,6 +118,11 @@ fn config(seed: u64, compares_clocks: bool, has_expiring_client: bool) -> Config
     config.flush.check_interval = Duration::from_millis(500);
     config.flush.late_interval = Duration::ZERO;
     config.compaction.check_interval = Duration::from_secs(2);
+    let jobs = SeededRng::new(seed ^ 0x10B5);
+    config.compaction.concurrency = 1 + jobs.below(3) as usize;
+    if jobs.below(2) == 0 {
+        config.compaction.part_series = 2;
+    }
     config.store.gc_interval = Duration::from_secs(5);
     config.query.threads = 1;
     config.query.results_cache_bytes = ByteSize(0);

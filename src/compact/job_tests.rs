@@ -1,0 +1,87 @@
+//! Tests of the planning that lets jobs run side by side: parts and scopes.
+
+use std::collections::BTreeSet;
+
+use super::parts::{ALL_HASHES, Division};
+use super::plan::{Eligibility, jobs, part_jobs};
+use super::scope::{JobLease, Scope};
+use super::tests::{compacted_days, flushed_file, table};
+use crate::model::time::{DAY_MS, WINDOW_MS};
+use crate::model::{BlockName, TenantId, TimeRange};
+use crate::store::catalog::AddFile;
+
+const QUARTER: u64 = 1 << 62;
+
+/// Gives a block 100 series in each of the quarters `first..=last` of all hashes.
+fn in_quarters(mut add: AddFile, first: u64, last: u64) -> AddFile {
+    let hashes = || (first..=last).flat_map(|n| [n * QUARTER, n * QUARTER + (QUARTER - 1)]).map(|hash| hash as i64);
+    add.file.block = BlockName(format!("{}-{first}", add.file.block).into());
+    add.stats.rows = 100 * (last - first + 1);
+    add.stats.min.insert("series_hash".into(), hashes().min().unwrap().into());
+    add.stats.max.insert("series_hash".into(), hashes().max().unwrap().into());
+    add
+}
+
+/// The first and last quarter, the number of blocks and the cut of each job.
+fn planned(adds: &[AddFile], max_series: u64, shards: u32) -> Vec<(u64, u64, usize, Option<u64>)> {
+    let jobs = part_jobs(
+        &table(adds),
+        Eligibility::ALWAYS,
+        &BTreeSet::new(),
+        i64::MAX,
+        Division { max_series, shards, ..Division::NONE },
+    );
+    jobs.iter().map(|p| (p.hashes.start() / QUARTER, p.hashes.end() / QUARTER, p.job.blocks.len(), p.cut)).collect()
+}
+
+#[test]
+fn a_large_period_is_halved_down_to_single_shards() {
+    let flush = |n: u64| in_quarters(flushed_file((n / 4) as i64 * WINDOW_MS, n, 0), n % 4, n % 4);
+    let flushes: Vec<_> = (0..12).map(flush).collect();
+    assert_eq!(planned(&flushes, 400, 4), [(0, 3, 12, None)]);
+    assert_eq!(planned(&flushes, 399, 4), [(0, 1, 6, None), (2, 3, 6, None)]);
+    assert_eq!(planned(&flushes, 1, 4), [0, 1, 2, 3].map(|n| (n, n, 3, None)));
+}
+
+#[test]
+fn finished_parts_are_rewritten_only_for_their_own_late_samples() {
+    let parts = [0, 2].map(|n| in_quarters(compacted_days(0, 0, 1 + n, 1000), n, n + 1));
+    let with_late = |first, last| [&parts[..], &[in_quarters(flushed_file(0, 9, 0), first, last)]].concat();
+    assert_eq!(planned(&parts, 300, 4), []);
+    assert_eq!(planned(&with_late(3, 3), 300, 4), [(2, 3, 2, None)]);
+    assert_eq!(planned(&with_late(0, 3), 300, 4), [(0, 3, 1, Some(2 * QUARTER))]);
+    let quarters = [0, 1, 2, 3].map(|n| in_quarters(compacted_days(0, 0, 1 + n, 1000), n, n));
+    assert_eq!(planned(&quarters, 100, 3), [], "after a reshard");
+}
+
+#[test]
+fn days_that_were_compacted_side_by_side_are_merged() {
+    let days = [0, 1].map(|day| compacted_days(day, day, 5, 1000));
+    assert_eq!(jobs(&table(&days), Eligibility::ALWAYS, &BTreeSet::new(), i64::MAX).len(), 1);
+}
+
+#[test]
+fn only_another_job_in_the_same_scope_prevents_a_commit() {
+    let scope = Scope { times: TimeRange::new(DAY_MS, 2 * DAY_MS - 1), hashes: 0..=QUARTER - 1 };
+    let input = in_quarters(flushed_file(DAY_MS, 1, 0), 0, 0);
+    let (planned, mut retagged) = (table(std::slice::from_ref(&input)), input.clone());
+    retagged.tags.deletes_applied = 7;
+    for (case, current, may_commit) in [
+        ("a flush", vec![input.clone(), flushed_file(DAY_MS, 2, 0)], true),
+        ("another day", vec![input.clone(), compacted_days(2, 2, 1, 1)], true),
+        ("another part", vec![input.clone(), in_quarters(compacted_days(1, 1, 1, 1), 1, 1)], true),
+        ("a longer period", vec![input.clone(), compacted_days(0, 6, 1, 1)], false),
+        ("a delete that can finish", vec![retagged], false),
+        ("an expiry", vec![], false),
+    ] {
+        assert_eq!(scope.is_unchanged(&planned, &table(&current)), may_commit, "{case}");
+    }
+}
+
+#[test]
+fn the_name_of_a_lease_is_pinned() {
+    let lease = JobLease { scope: Scope { times: TimeRange::new(-5, 9), hashes: ALL_HASHES }, sequence: 12 };
+    let name = lease.name(&TenantId::new("team-1").unwrap());
+    assert_eq!(name, "compact-team-1/-5/9/0/ffffffffffffffff/12");
+    assert_eq!(JobLease::parse(&name), Some(lease));
+}
