@@ -258,7 +258,7 @@ impl Compactor {
             transactions.extend(self.decision(&view.table, sequence, None));
             let change = TableChange { removes, transactions, ..TableChange::default() };
             let id = (layout::compaction_app_id(tenant), sequence);
-            crash::point_on(self.me, "compact-finishing");
+            crash::point_on(self.me, "finish-deletes");
             if self.editor.commit_if_unchanged(&view, id, &change).await.map_err(CompactError::Meta)? {
                 tracing::info!(%tenant, deletes = finished.len(), up_to = last.version, "finished deletes");
                 break;

@@ -105,8 +105,8 @@ async fn every_acknowledged_sample_survives_twenty_kills_in_a_row() {
 /// Returns the names of all crash points in the sources.
 fn crash_points() -> BTreeSet<String> {
     let sources = crate::source::all();
-    let calls = sources.iter().flat_map(|s| s.text.split("crash::point(\"").skip(1));
-    calls.filter_map(|rest| Some(rest.split_once('"')?.0.to_owned())).collect()
+    let calls = sources.iter().flat_map(|s| s.text.split("crash::point").skip(1));
+    calls.filter_map(|rest| Some(rest.lines().next()?.split('"').nth(1)?.to_owned())).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
