@@ -35,6 +35,7 @@ pub(crate) mod live;
 mod paths;
 pub(crate) mod relabel;
 pub(crate) mod retention;
+mod roles;
 mod rule_default;
 #[doc(hidden)]
 pub mod section;
@@ -55,6 +56,7 @@ pub use api_limits::{ApiLimits, LimitValues};
 use environment::{Variables, variable_name};
 pub use features::{Feature, Features};
 pub use live::LiveConfig;
+pub(crate) use roles::{Role, RoleSet};
 pub use rule_default::RuleDefault;
 use section::{Setting, SettingsSection};
 pub use settings::{Config, Flush, GrpcTls, Head, Limits, Log, Query, Raft, SelfMonitoring, Store, Ui, Write};
@@ -191,9 +193,6 @@ impl Config {
             }
         }
         warnings.extend(config.alerting.warnings());
-        if origins.contains_key("roles") {
-            warnings.push("the setting roles has no effect and can be removed: every node runs all roles".to_owned());
-        }
         let with_origin = |error| match error {
             Error::InvalidSetting { key, message } if origins.contains_key(&key) => origins[&key].error(&key, message),
             other => other,

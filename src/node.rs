@@ -38,6 +38,7 @@ pub(crate) mod roles;
 mod rollback;
 mod rules;
 mod startup;
+mod stateless;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -56,7 +57,8 @@ use crate::config::{self, Config, LiveConfig};
 use crate::env::work::{SpawnBoxed, spawn};
 use crate::env::{Clock, ClusterClock, SystemClock};
 use crate::ingest::Ingest;
-use crate::peers::Peers;
+use crate::meta;
+use crate::model::NodeId;
 use crate::peers::tls::Tls;
 use crate::query::Queries;
 use crate::raft::{Group, Host};
@@ -103,6 +105,9 @@ pub async fn run(config: LiveConfig, metrics: telemetry::RootRegistry) -> anyhow
             Ok(()) => Err(anyhow!("BUG: a background task ended; acknowledged writes are on disk")),
             Err(e) => Err(anyhow!("a background task failed: {e}; acknowledged writes are on disk")),
         },
+        () = stateless::wait_for_removal(node.meta.clone()), if node.stateless_id.is_some() => {
+            Err(anyhow!("the cluster has removed this stateless node: restart it to join again"))
+        }
         reason = host.fatal() => Err(anyhow!("{reason}; acknowledged writes are on disk, restart the node")),
         rejection = rejection_reason.wait() => Err(PermanentFailure(rejection.clone()).into()),
     }
@@ -148,7 +153,9 @@ fn invalid_web_config(error: http::WebError) -> config::Error {
 /// A running node.
 pub struct RunningNode {
     host: Host,
-    peers: Peers,
+    meta: meta::Client,
+    /// The id of this node, if it is stateless.
+    stateless_id: Option<NodeId>,
     ready: Arc<Readiness>,
     address: SocketAddr,
     stop_http: oneshot::Sender<()>,
@@ -217,10 +224,10 @@ impl RunningNode {
         let took_ms = components.clock.monotonic().saturating_sub(started_at).as_millis() as u64;
         tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms, "started");
         components.report_readiness(&ready, &mut background);
-        let (host, peers) = (components.host, components.meta.peers);
         Ok(Self {
-            host,
-            peers,
+            host: components.host,
+            meta: components.meta,
+            stateless_id: components.me.is_stateless.then(|| components.me.node()),
             ready,
             address,
             stop_http,
@@ -246,7 +253,7 @@ impl RunningNode {
         self.host.set_accepts_leadership(false);
         let _ = self.stop_http.send(());
         // Keep serving each group until its leadership has moved.
-        let (host, peers) = (self.host.clone(), self.peers.clone());
+        let (host, peers) = (self.host.clone(), self.meta.peers.clone());
         let transfer_leadership = async move || {
             tokio::time::timeout(
                 LEADER_TRANSFER_TIMEOUT,
@@ -273,6 +280,9 @@ impl RunningNode {
         }
         if tokio::time::timeout(DRAIN_TIMEOUT, self.notifier.drained()).await.is_err() {
             tracing::warn!("some alerts are still queued, the next owner of their rules will send them");
+        }
+        if let Some(me) = self.stateless_id {
+            stateless::remove(&self.meta, me).await;
         }
         self.background.shutdown().await;
         self.queries.shut_down().await;

@@ -47,6 +47,8 @@ pub(crate) struct PulseDemand {
 
 pub struct Liveness {
     me: NodeId,
+    /// Whether the node has the role `rule`. If not, it sends no pulses, so it owns nothing, but still evicts.
+    pub(super) is_ruler: bool,
     client: Client,
     clock: Arc<dyn Clock>,
     /// Has one more reference for each [`PulseDemand`].
@@ -98,8 +100,8 @@ struct TaskState {
 }
 
 impl Liveness {
-    pub(crate) fn new(me: NodeId, client: Client, clock: Arc<dyn Clock>) -> Self {
-        Self { me, client, clock, demands: Arc::default(), pulses: Mutex::default() }
+    pub(crate) fn new(me: NodeId, is_ruler: bool, client: Client, clock: Arc<dyn Clock>) -> Self {
+        Self { me, is_ruler, client, clock, demands: Arc::default(), pulses: Mutex::default() }
     }
 
     pub(crate) fn demand(&self) -> PulseDemand {
@@ -120,9 +122,9 @@ impl Liveness {
         self.pulses.lock().slack()
     }
 
-    /// Whether this node has just been in contact with a majority.
+    /// Whether this node is a ruler, and has just been in contact with a majority.
     pub(crate) fn has_recent_pulse(&self) -> bool {
-        self.pulses.lock().is_recent(self.clock.monotonic(), PULSE_VALIDITY)
+        self.is_ruler && self.pulses.lock().is_recent(self.clock.monotonic(), PULSE_VALIDITY)
     }
 
     fn tick(self: &Arc<Self>, shards: &Shards, task: &mut TaskState) {
@@ -143,7 +145,13 @@ impl Liveness {
         let pulses = self.client.state.read().nodes.clone();
         if task.last_pulse_at.is_none_or(|last| now.saturating_sub(last) + TICK_INTERVAL / 2 >= PULSE_INTERVAL) {
             task.last_pulse_at = Some(now);
-            self.pulse(task);
+            if self.is_ruler {
+                self.pulse(task);
+            } else if group.is_leader() {
+                // This times a commit for the slack, and drops a pulse from when the node had the role.
+                let last_pulse = pulses.get(&self.me).map_or(0, |pulse| pulse.entry);
+                self.evict_self(last_pulse, task);
+            }
         }
         task.last_seen.retain(|node, _| pulses.contains_key(node));
         let timeout = EVICTION_TIMEOUT + self.slack();
@@ -169,6 +177,16 @@ impl Liveness {
                 Ok(Ok(_)) => this.pulses.lock().record(proposed_at, this.clock.monotonic()),
                 Ok(Err(e)) => tracing::debug!(error = %e, "cannot propose a pulse to the alerting group"),
                 Err(_) => tracing::debug!("cannot propose a pulse to the alerting group: timed out"),
+            }
+        });
+    }
+
+    fn evict_self(self: &Arc<Self>, last_pulse: u64, task: &mut TaskState) {
+        let (this, command) = (Arc::clone(self), EvictNode { node: self.me, last_pulse });
+        task.tasks.spawn_boxed(async move {
+            let proposed_at = this.clock.monotonic();
+            if let Ok(Ok(_)) = tokio::time::timeout(PROPOSAL_TIMEOUT, this.client.propose(&command)).await {
+                this.pulses.lock().record(proposed_at, this.clock.monotonic());
             }
         });
     }

@@ -25,7 +25,7 @@ use super::command::{Command, SetFiles};
 use super::definition::{Definition, GroupDefaults, GroupKey, GroupOrigin};
 use super::file_commands::has_file_groups;
 use super::metrics::Metrics;
-use crate::config::{Config, LiveConfig};
+use crate::config::{Config, LiveConfig, Role};
 use crate::env::work::run_blocking;
 use crate::error::{Error, Kind};
 use crate::meta::protocol;
@@ -68,18 +68,23 @@ pub(crate) struct FileContents {
     pub errors: Vec<String>,
 }
 
+/// A node without the role `rule` ignores `rule_files`, so that all nodes can share one configuration.
+fn patterns_for(node: &Config, rule_files: &[String]) -> Vec<String> {
+    if node.role_set.has(Role::Rule) { rule_files.to_vec() } else { Vec::new() }
+}
+
 impl RuleFiles {
     pub fn from_config(config: &Config, me: NodeId, metrics: Metrics) -> Self {
         let tenant = TenantId::new(&config.rule_files_tenant).unwrap_or_else(|_| TenantId::anonymous());
         Self {
             me,
-            patterns: config.rule_files.0.clone(),
+            patterns: patterns_for(config, &config.rule_files.0),
             defaults: GroupDefaults::new(config, config.limits_of(&tenant)),
             tenant,
             parse: parse_options(config.query.features),
             metrics,
             status: Arc::new(Status {
-                has_patterns: AtomicBool::new(!config.rule_files.0.is_empty()),
+                has_patterns: AtomicBool::new(!patterns_for(config, &config.rule_files.0).is_empty()),
                 ..Status::default()
             }),
         }
@@ -154,8 +159,8 @@ impl RuleFiles {
 
     /// Reloads the configuration and the rule files. If either is invalid, nothing changes.
     pub async fn reload(&self, config: &LiveConfig, client: &Client) -> Result<(), Error> {
-        let config = config.clone();
-        let read = run_blocking(move || config.prepare_reload()).await;
+        let live = config.clone();
+        let read = run_blocking(move || live.prepare_reload()).await;
         let read = read.map_err(|_| Error::new(Kind::Internal, "reading the configuration stopped unexpectedly"))?;
         let new_config = read.map_err(|e| {
             tracing::error!(error = %e, "invalid configuration, keeping the current settings");
@@ -163,7 +168,8 @@ impl RuleFiles {
             Error::new(Kind::Invalid, e.to_string())
         })?;
         let defaults = GroupDefaults::new(new_config.config(), new_config.config().limits_of(&self.tenant));
-        let files = Self { patterns: new_config.config().rule_files.0.clone(), defaults, ..self.clone() };
+        let patterns = patterns_for(config, &new_config.config().rule_files.0);
+        let files = Self { patterns, defaults, ..self.clone() };
         let result = files.load(client, true).await;
         if !matches!(&result, Err(e) if e.kind == Kind::Invalid) {
             new_config.apply();

@@ -74,7 +74,9 @@ impl Ruler {
             ruler_state.assignment.update(&state, self.me)
         };
         let served = context.notifier.served_tenants();
-        self.announce(served.as_ref(), ruler_state);
+        if context.liveness.is_ruler {
+            self.announce(served.as_ref(), ruler_state);
+        }
         for tenant in ruler_state.due_warnings(served.as_ref(), context.clock.monotonic()) {
             tracing::warn!(%tenant, "alerts are evaluated but not sent: add an Alertmanager for this tenant to the setting alerting");
         }

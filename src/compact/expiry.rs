@@ -149,7 +149,8 @@ impl Compactor {
     /// Whether at least half of the nodes answer, all with this node's retention for a tenant.
     async fn peers_agree_on_retention(&self, tenant: &TenantId, limits: &Limits) -> bool {
         let mine = (limits.retention_ms(), limits.retention_fingerprint());
-        let others: Vec<NodeId> = self.views.current().nodes.keys().copied().filter(|node| *node != self.me).collect();
+        let others: Vec<NodeId> =
+            self.views.current().stateful_nodes().map(|node| node.id).filter(|node| *node != self.me).collect();
         let nodes = others.len() + 1;
         let requests = others.into_iter().map(|node| async move {
             self.meta.peers.retention_of(node, tenant, PEER_TIMEOUT).await.ok().map(|retention| (node, retention))

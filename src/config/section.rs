@@ -26,13 +26,16 @@ pub trait SettingsSection {
     fn sections(visitor: &mut dyn FnMut(&'static str, &'static str));
 }
 
-/// Defines a struct of settings: `name: Type = default[, within min, max];`, then nested `sections`, then under
-/// `structured` the maps and nested structs that only the file can set.
+/// Defines a struct of settings: `name[ as "key"]: Type = default[, within min, max];`, then nested `sections`, then
+/// under `structured` the maps and nested structs that only the file can set.
 macro_rules! section {
     (
         $(#[doc = $doc:literal])+
         pub struct $name:ident {
-            $($(#[doc = $fdoc:literal])+ $field:ident: $ty:ty = $default:expr $(, within $min:expr, $max:expr)?;)*
+            $(
+                $(#[doc = $fdoc:literal])+
+                $field:ident $(as $key:literal)?: $ty:ty = $default:expr $(, within $min:expr, $max:expr)?;
+            )*
         }
         $(sections { $($(#[doc = $sdoc:literal])+ $sub:ident: $subty:ty;)* })?
         $(structured { $($(#[doc = $odoc:literal])+ $other:ident: $oty:ty;)* })?
@@ -69,7 +72,7 @@ macro_rules! section {
                         ));
                     )?
                     visitor($crate::config::section::Setting {
-                        key: format!("{prefix}{}", stringify!($field)),
+                        key: format!("{prefix}{}", [$($key,)? stringify!($field)][0]),
                         doc: concat!($($fdoc, "\n"),+),
                         value: &mut self.$field,
                         bound,

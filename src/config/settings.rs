@@ -20,6 +20,7 @@ use std::time::Duration;
 use super::alerting::Alerting;
 use super::features::Features;
 use super::retention::RetentionRules;
+use super::roles::RoleSet;
 use super::rule_default::RuleDefault;
 use super::section::section;
 use super::value::{ByteSize, LogFormat, LogLevel, Roles, StringList};
@@ -78,8 +79,9 @@ section! {
         /// In a cluster with dozens of tenants, each tenant with fewer series than this is kept in one shard, which
         /// saves files. It is spread over all shards again at five times this size. 0 spreads all tenants.
         small_tenant_series: u64 = 10_000;
-        /// Has no effect, and logs a warning if set: every node runs all roles.
-        roles: Roles = Roles::All;
+        /// The work that this node does for the cluster: `all`, or any of `ingest`, `query`, `compact` and `rule`. A
+        /// node that joins without `ingest` holds no replica and no vote, so it can be added and stopped at any time.
+        role_set as "roles": RoleSet = RoleSet::ALL;
         /// Whether to send alerts about failing rules, rule groups that are behind, undelivered notifications and
         /// rejected rule files.
         builtin_alerts: bool = true;
@@ -130,6 +132,8 @@ section! {
         ui: Ui;
     }
     structured {
+        /// Unused, and kept for programs that name it. The setting `roles` is in `role_set`.
+        roles: Roles;
         /// Per-tenant overrides of `limits`.
         overrides: BTreeMap<TenantId, Limits>;
         /// The Alertmanagers that receive alerts.

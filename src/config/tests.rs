@@ -344,9 +344,14 @@ fn printed_values_are_read_back_unchanged() {
 }
 
 #[test]
-fn the_unused_setting_roles_is_accepted_with_a_warning() {
+fn roles_are_all_or_a_list() {
     let loaded = Config::load(None, &|_| None, &[("roles".to_owned(), "all".to_owned())]).unwrap();
-    assert!(loaded.warnings[0].contains("roles has no effect"), "{:?}", loaded.warnings);
+    assert_eq!((loaded.config.role_set, loaded.warnings.len()), (RoleSet::ALL, 0));
+    for text in ["roles: [compact, query]", "roles: query, compact"] {
+        assert_eq!(read(text).unwrap().0.to_flags()["roles"], "query,compact");
+    }
+    assert!(read("roles: []").unwrap_err().contains("expected all, or any of ingest, query, compact, rule"));
+    assert!(read("roles: rule").unwrap_err().contains("rule needs ingest"));
 }
 
 #[test]

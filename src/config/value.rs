@@ -310,11 +310,18 @@ choice! {
 }
 
 choice! {
-    /// The roles this process runs.
+    /// The type that the setting `roles` had in earlier releases.
     pub enum Roles {
         /// Every role.
         All = "all",
     } kind "all"
+}
+
+#[allow(clippy::derivable_impls, reason = "`choice!` defines the enum")]
+impl Default for Roles {
+    fn default() -> Self {
+        Self::All
+    }
 }
 
 #[doc(hidden)]

@@ -243,7 +243,7 @@ pub(super) fn canonical_name(key: &str) -> &str {
 }
 
 /// Settings whose value may be a YAML list.
-const LIST_SETTINGS: [&str; 3] = ["join", "rule_files", "query.features"];
+const LIST_SETTINGS: [&str; 4] = ["join", "roles", "rule_files", "query.features"];
 
 /// The limit whose value is a list of maps.
 const RULES_KEY: &str = "retention_rules";

@@ -135,7 +135,7 @@ impl Ingest {
     }
 
     pub(super) fn is_single_node(&self) -> bool {
-        self.distributor.context.views.current().nodes.len() == 1
+        self.distributor.context.views.current().has_single_stateful_node()
     }
 
     /// In a single-node cluster, compares the local clock with the sender's. If the samples are too far in the future

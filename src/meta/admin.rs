@@ -150,7 +150,7 @@ impl ClusterAdmin<'_> {
         let clock = &self.meta.clock;
         let accepts_replicas =
             |node: &Node| !removed_nodes.contains(&node.id) && !node.is_lost() && node.status == NodeStatus::Active;
-        if !self.meta.views.current().nodes.values().any(accepts_replicas) {
+        if !self.meta.views.current().stateful_nodes().any(accepts_replicas) {
             return Err(conflict(format!(
                 "no node accepts replicas except {}: start or activate one first",
                 format_nodes(removed_nodes)
@@ -241,15 +241,15 @@ impl ClusterAdmin<'_> {
         if self.meta.views.current().groups.values().any(is_proposed) { Ok(()) } else { outcome }
     }
 
-    /// Fails unless all `is_needed` nodes respond, except those marked as lost. A new shard, for example, never accepts
-    /// writes if a majority of its initial members never starts.
+    /// Fails unless all `is_needed` nodes respond, except lost and stateless ones. A new shard, for example, never
+    /// accepts writes if a majority of its initial members never starts.
     async fn check_reachable(&self, is_needed: &(dyn Fn(&Node) -> bool + Sync), reason: &str) -> Result<(), Error> {
         let state = self.meta.views.current();
         let deadline = self.meta.clock.monotonic() + PROBE_TIMEOUT;
         loop {
             let reachable = self.meta.reachable_nodes().await;
             let is_missing = |node: &&Node| is_needed(node) && !node.is_lost() && !reachable.contains(&node.id);
-            let missing: Vec<&str> = state.nodes.values().filter(is_missing).map(|node| node.name.as_str()).collect();
+            let missing: Vec<&str> = state.stateful_nodes().filter(is_missing).map(|node| node.name.as_str()).collect();
             if missing.is_empty() {
                 return Ok(());
             }

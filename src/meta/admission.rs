@@ -9,7 +9,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::client::Client;
+use super::cluster::Node;
+use super::command::Command;
 use super::protocol;
+use super::roles::roles_of;
 use super::state::State;
 use crate::error::{Error, Kind};
 use crate::model::NodeId;
@@ -20,10 +23,18 @@ use crate::raft::ReplicaId;
 /// Timeout for checking that a node is reachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// What a new stateless node sends in place of a cluster id. Earlier releases would give it replicas and votes, and
+/// this makes them refuse it.
+pub(crate) const STATELESS_JOIN: &str = "any-with-stateless-nodes";
+
 /// Checks that a new node and the cluster can reach and understand each other, because the cluster relies on it once it
 /// is admitted.
 pub(crate) async fn check_new_node(meta: &Client, request: &JoinRequest) -> Result<(), Error> {
     check_level(&meta.views.current(), &request.version)?;
+    if roles_of(&request.version).is_stateless() {
+        check_stateless(&meta.views.current(), &request.name)?;
+    }
+    remove_predecessors(meta, request).await?;
     let (address, meta_replica) = (&request.grpc_address, ReplicaId(request.meta_replica));
     if let Some(node) = live_node_at_address(meta, address, meta_replica).await {
         return Err(Error::new(
@@ -46,6 +57,32 @@ pub(crate) fn check_level(state: &State, version: &str) -> Result<(), Error> {
     }
     let text = format!("this node has protocol level {node}, but the cluster has reached {cluster}: upgrade this node");
     Err(Error::new(Kind::Invalid, text))
+}
+
+fn check_stateless(state: &State, name: &str) -> Result<(), Error> {
+    // It would count as that node's replacement, but could not take its replicas.
+    if state.stateful_nodes().any(|node| node.name == name) {
+        let text = format!("the cluster has a node {name:?} with the role ingest: choose another name, or remove it");
+        return Err(Error::new(Kind::Invalid, text));
+    }
+    state.require_level(protocol::STATELESS_NODES)
+}
+
+/// Removes the dead stateless nodes that have the new node's name or address.
+async fn remove_predecessors(meta: &Client, request: &JoinRequest) -> Result<(), Error> {
+    let state = meta.views.current();
+    for node in state.nodes.values() {
+        if is_predecessor(node, request) && !responds(meta, node.id).await {
+            meta.propose(Command::RemoveNode { node: node.id, force: false }).await?;
+            meta.barrier().await.map_err(|e| Error::new(Kind::Unavailable, e.to_string()))?;
+        }
+    }
+    Ok(())
+}
+
+fn is_predecessor(node: &Node, request: &JoinRequest) -> bool {
+    let is_retry = node.meta_replica == Some(ReplicaId(request.meta_replica));
+    node.is_stateless() && !is_retry && (node.name == request.name || node.grpc == request.grpc_address)
 }
 
 fn check_addresses(state: &State, address: &str) -> Result<(), Error> {
@@ -73,16 +110,19 @@ async fn live_node_at_address(meta: &Client, address: &str, meta_replica: Replic
     let state = meta.views.current();
     // A member with the same meta replica id is the new node itself, which is retrying its join.
     let existing = state.nodes.values().find(|node| node.grpc == address && node.meta_replica != Some(meta_replica))?;
-    let mut client = meta.peers.client(existing.id).ok()?;
+    responds(meta, existing.id).await.then_some(existing.id)
+}
+
+async fn responds(meta: &Client, node: NodeId) -> bool {
+    let Ok(mut client) = meta.peers.client(node) else { return false };
     let response = tokio::time::timeout(PROBE_TIMEOUT, client.ping(PingRequest {})).await;
-    // A fresh node at that address rejects requests addressed to the old one.
-    matches!(response, Ok(Ok(_))).then_some(existing.id)
+    // A fresh node at the same address rejects requests addressed to the old one.
+    matches!(response, Ok(Ok(_)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::Node;
 
     #[test]
     fn a_new_node_needs_the_level_of_the_oldest_member() {
@@ -103,6 +143,19 @@ mod tests {
         assert!(refusal(&[older, newer], first).is_some());
         let after_a_downgrade = [older, "0.1.0+level.10.reached.10"];
         assert_eq!(refusal(&after_a_downgrade, older), Some((Kind::Invalid, text.into())));
+    }
+
+    #[test]
+    fn a_stateless_node_waits_for_the_upgrade_and_replaces_no_stateful_node() {
+        let refusal = |version: &str, name: &str| {
+            let member = Node { name: "a".into(), version: version.into(), ..Node::default() };
+            assert!(!is_predecessor(&member, &JoinRequest { name: name.into(), ..JoinRequest::default() }));
+            let state = State { nodes: [(NodeId(1), member)].into(), ..State::default() };
+            check_stateless(&state, name).err().map(|e| e.kind)
+        };
+        assert_eq!(refusal("0.1.0+level.10", "b"), Some(Kind::Unavailable));
+        assert_eq!(refusal("0.1.0+level.11", "a"), Some(Kind::Invalid));
+        assert_eq!(refusal("0.1.0+level.11", "b"), None);
     }
 
     #[test]

@@ -49,6 +49,7 @@ pub(crate) mod protocol;
 pub mod rebuild;
 mod recorded_time;
 pub mod reply;
+pub(crate) mod roles;
 #[doc(hidden)]
 pub mod shard_map;
 mod snapshot;

@@ -1,7 +1,7 @@
 //! Computes replica placements from the nodes of the cluster.
 //!
 //! *Terms:*
-//! - usable node: a node that is live and not *draining* (being emptied at the request of an operator).
+//! - usable node: a stateful node that is live and not *draining* (being emptied at the request of an operator).
 //! - load: the number of shard replicas on a node.
 //! - share: the maximum load that a node should have: the average, rounded up, plus one.
 //! - lost node: a node that lost its disk and never returns.
@@ -107,7 +107,7 @@ impl<'a> PlacementPlan<'a> {
     fn new(state: &'a State, live: &dyn Fn(NodeId) -> bool, new_replica_id: &'a mut dyn FnMut() -> ReplicaId) -> Self {
         let live: BTreeSet<NodeId> = state.nodes.keys().copied().filter(|node| live(*node)).collect();
         let usable = |node: &&Node| node.status == NodeStatus::Active && live.contains(&node.id);
-        let usable = state.nodes.values().filter(usable).map(|node| (node.id, node)).collect();
+        let usable = state.stateful_nodes().filter(usable).map(|node| (node.id, node)).collect();
         let shards = state.groups.iter().filter(|(group, _)| group.shard().is_some());
         let mut load = BTreeMap::new();
         for node in shards.clone().flat_map(|(_, placement)| placement.replicas.values()) {
@@ -169,7 +169,7 @@ impl<'a> PlacementPlan<'a> {
         }
     }
 
-    /// Like meta, the alerting group has a replica on every node, because every node evaluates rules.
+    /// Like meta, the alerting group has a replica on every node, because every node serves the API of rules.
     fn plan_alerting(&mut self) {
         let group = GroupId::ALERTING;
         // Meta keeps the initial members of a group only while the group is bootstrapping.

@@ -67,6 +67,9 @@ pub(crate) const SHARED_CACHE: u32 = 8;
 /// Meta may hold limits of tenants.
 pub(crate) const API_LIMITS: u32 = 9;
 
+/// Nodes may be stateless. Older nodes would place replicas and votes on them.
+pub(crate) const STATELESS_NODES: u32 = 11;
+
 /// Nodes report their settings to each other.
 pub(crate) const SETTINGS_REPORTS: u32 = 9;
 
@@ -122,9 +125,13 @@ pub(crate) fn reached_level_of(version: &str) -> u32 {
 }
 
 fn number_after(identifier: &str, version: &str) -> u32 {
+    identifier_after(identifier, version).and_then(|number| number.parse().ok()).unwrap_or(0)
+}
+
+/// What follows `identifier` in the build metadata of a version.
+pub(super) fn identifier_after<'a>(identifier: &str, version: &'a str) -> Option<&'a str> {
     let mut build = version.split_once('+').map_or("", |(_, build)| build).split('.');
-    let number = build.find(|part| *part == identifier).and_then(|_| build.next());
-    number.and_then(|number| number.parse().ok()).unwrap_or(0)
+    build.find(|part| *part == identifier).and_then(|_| build.next())
 }
 
 /// An announced version without its build metadata.

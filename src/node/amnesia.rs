@@ -120,7 +120,7 @@ async fn forgotten_flush(mut views: Views, shards: Shards) -> String {
 
 async fn find_forgotten_flush(state: &State, shards: &Shards) -> Option<String> {
     // A single node has meta and its shards in one log, and nothing to join.
-    if state.nodes.len() == 1 {
+    if state.has_single_stateful_node() {
         return None;
     }
     let mut shards = Vec::clone(&shards.all());

@@ -1,4 +1,4 @@
-//! Announces this node's address and release to the cluster, at every start and whenever meta's record differs.
+//! Announces this node's address, release and roles to the cluster, at every start and whenever meta's record differs.
 //!
 //! *Invariants:*
 //! - A starting node that is no longer a member exits with the reason. It would otherwise wait for a leader for ever.
@@ -18,6 +18,7 @@ use super::bootstrap::JoinList;
 use super::identity::NodeIdentity;
 use super::{joining, startup};
 use crate::config::LiveConfig;
+use crate::meta::roles::with_roles;
 use crate::meta::{self, Command, JoinDetails, MetaReply, State, admission, protocol};
 use crate::proto::v1::JoinRequest;
 
@@ -92,8 +93,12 @@ impl Announcer {
         }
     }
 
+    fn version(&self, state: &State) -> String {
+        with_roles(protocol::announced_version_at(state.protocol_level()), self.me.roles(self.config.role_set))
+    }
+
     fn is_up_to_date(&self, state: &State) -> bool {
-        let (config, version) = (&self.config, protocol::announced_version_at(state.protocol_level()));
+        let (config, version) = (&self.config, self.version(state));
         state.nodes.get(&self.me.node()).is_some_and(|node| {
             (&node.grpc, &node.http, &node.version) == (&self.address, &config.http.to_string(), &version)
                 && (&node.name, &node.zone) == (&config.node_name, &config.zone)
@@ -109,7 +114,7 @@ impl Announcer {
             zone: self.config.zone.clone(),
             grpc: self.address.clone(),
             http: self.config.http.to_string(),
-            version: protocol::announced_version_at(state.protocol_level()),
+            version: self.version(state),
             meta_replica: self.me.meta_replica().ok(),
             bucket: String::new(),
         };
@@ -187,7 +192,7 @@ impl Announcer {
             cluster: self.me.cluster.clone(),
             meta_replica: self.me.meta_replica().map_or(0, |replica| replica.0),
             bucket: String::new(),
-            version: protocol::announced_version_at(self.meta.views.current().protocol_level()),
+            version: self.version(&self.meta.views.current()),
             ..startup::request(&self.config, &self.address)
         }
     }

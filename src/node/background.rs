@@ -9,6 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::MissedTickBehavior;
 
@@ -124,15 +126,30 @@ pub(super) async fn ingest_own_metrics(ingest: Arc<Ingest>, metrics: Metrics, me
 
 /// Check intervals: the first applies while some peer is reachable, the second while none is.
 const ISOLATION_CHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(1));
+/// A response this recent spares the check its own probes.
+const RECENT_PROBE_AGE: Duration = Duration::from_millis(1500);
+const ISOLATION_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Reports the node as not ready while it cannot reach any other node.
-pub(super) async fn watch_isolation(meta: meta::Client, ready: Arc<Readiness>) {
+/// Reports the node as not ready while it cannot reach any other stateful node.
+pub(super) async fn watch_isolation(me: NodeId, meta: meta::Client, ready: Arc<Readiness>) {
     loop {
-        // Both counts include this node.
-        let is_isolated = meta.views.current().nodes.len() > 1 && meta.reachable_nodes().await.len() <= 1;
+        let is_isolated = is_isolated(me, &meta).await;
         ready.set_isolated(is_isolated);
         tokio::time::sleep(if is_isolated { ISOLATION_CHECK_INTERVALS.1 } else { ISOLATION_CHECK_INTERVALS.0 }).await;
     }
+}
+
+async fn is_isolated(me: NodeId, meta: &meta::Client) -> bool {
+    let (state, probes, now) = (meta.views.current(), meta.peers.probes(), meta.clock.monotonic());
+    let others: Vec<NodeId> = state.stateful_nodes().map(|node| node.id).filter(|node| *node != me).collect();
+    let has_just_answered =
+        |node: &NodeId| probes.of(*node).is_some_and(|probe| now.saturating_sub(probe.at) < RECENT_PROBE_AGE);
+    if others.is_empty() || others.iter().any(has_just_answered) {
+        return false;
+    }
+    let answers: FuturesUnordered<_> =
+        others.into_iter().map(|node| meta.peers.is_reachable(node, ISOLATION_PROBE_TIMEOUT)).collect();
+    !answers.any(std::future::ready).await
 }
 
 /// Reports the node as not ready once it is removed from the cluster, because it no longer receives updates.

@@ -1,7 +1,9 @@
 //! Derives cluster time from the nodes' clocks, and warns if the local clock is wrong.
 //!
+//! *Terms:* the *timekeepers* are up to five stateful nodes, meta's voters first.
+//!
 //! *Invariants:*
-//! - Cluster time is the median of the nodes' clocks, which tolerates one wrong clock in three, or two in five.
+//! - Cluster time is the median of the timekeepers' clocks, which tolerates one wrong clock in three, or two in five.
 //! - Without readings from a majority, a node keeps its previous estimate. After a restart it has none.
 //! - While some readings are missing, the median is known only to lie within a range. The node then keeps its previous
 //!   estimate, clamped to that range.
@@ -15,7 +17,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use crate::env::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
-use crate::meta::{Views, protocol};
+use crate::meta::placement::META_VOTERS;
+use crate::meta::{META, Node, Placement, State, Views, protocol};
+use crate::model::NodeId;
 use crate::peers::PeerProbes;
 
 /// The time between clock comparisons: short until the first one succeeds, longer afterwards.
@@ -27,6 +31,7 @@ const WARN_AFTER_COMPARISONS: u32 = 3;
 
 /// Keeps the cluster clock up to date.
 pub(super) struct ClockSynchroniser {
+    pub me: NodeId,
     pub views: Views,
     /// Provides the other nodes' clock readings.
     pub probes: PeerProbes,
@@ -74,15 +79,25 @@ impl ClockSynchroniser {
         }
         let now = self.clock.monotonic();
         // Each reading is a node's wall clock minus this node's monotonic clock.
-        let mut clocks = self.probes.clocks(now, MAX_READING_AGE);
-        clocks.push(self.clock.machine_ms() - now.as_millis() as i64);
-        // Releases below this protocol level do not report their clocks.
-        let reports_clock = |node: &&crate::meta::Node| protocol::level_of(&node.version) >= protocol::CLOCKS;
-        let nodes = state.nodes.values().filter(reports_clock).count();
-        if let Some(bounds) = median_bounds(clocks, nodes) {
+        let reading = |node: &NodeId| match *node == self.me {
+            true => Some(self.clock.machine_ms() - now.as_millis() as i64),
+            false => self.probes.of(*node).filter(|probe| now.saturating_sub(probe.at) < MAX_READING_AGE)?.ahead_ms,
+        };
+        let timekeepers = timekeepers(&state, self.me);
+        if let Some(bounds) = median_bounds(timekeepers.iter().filter_map(reading).collect(), timekeepers.len()) {
             self.clock.set_offsets(clamp_estimate(self.clock.offsets(), bounds));
         }
     }
+}
+
+/// The nodes whose clocks count. They are few, because every node reads their clocks.
+pub(super) fn timekeepers(state: &State, me: NodeId) -> Vec<NodeId> {
+    let voters = state.groups.get(&META).map(Placement::voting_nodes).unwrap_or_default();
+    // Releases below this protocol level do not report their clocks.
+    let reports_clock = |node: &&Node| node.id == me || protocol::level_of(&node.version) >= protocol::CLOCKS;
+    let mut nodes: Vec<&Node> = state.stateful_nodes().filter(reports_clock).collect();
+    nodes.sort_by_key(|node| (!voters.contains(&node.id), node.is_lost()));
+    nodes.iter().take(META_VOTERS).map(|node| node.id).collect()
 }
 
 /// Clamps the previous estimate, an earliest and a latest offset, to the range that the median can lie in.
@@ -121,6 +136,17 @@ mod tests {
         assert_eq!(median_bounds(vec![8 * hour, 9 * hour, 5, 4], 5), Some([5, 8 * hour]));
         assert_eq!(median_bounds(vec![7], 1), Some([7, 7]));
         assert_eq!(median_bounds(vec![7], 0), Some([7, 7]), "no other node reports its clock");
+    }
+
+    #[test]
+    fn five_stateful_nodes_keep_the_time() {
+        let mut state = State::default();
+        for id in (1..=9).map(NodeId) {
+            let version = if id.0 == 2 { "0.1.0+level.11.roles.query" } else { "0.1.0+level.11" };
+            state.nodes.insert(id, Node { id, version: version.into(), ..Node::default() });
+        }
+        state.groups.insert(META, Placement::single(crate::raft::ReplicaId(1), NodeId(9)));
+        assert_eq!(timekeepers(&state, NodeId(2)), [9, 1, 3, 4, 5].map(NodeId));
     }
 
     #[test]

@@ -239,7 +239,7 @@ impl Components {
         let (me, views, peers) = (self.me.node(), self.meta.views.clone(), self.meta.peers.clone());
         let (probes, metrics) = (peers.probes(), self.metrics.clocks.clone());
         background.spawn_boxed(Prober { me, views: views.clone(), peers, clock: Arc::clone(&self.clock) }.run());
-        background.spawn_boxed(ClockSynchroniser { views, probes, clock, metrics }.run());
+        background.spawn_boxed(ClockSynchroniser { me, views, probes, clock, metrics }.run());
     }
 
     /// Starts the local replicas and the tasks that manage them. Returns once the stored replicas are running.
@@ -294,6 +294,10 @@ impl Components {
         let all_caught_up = async {
             // Meta goes first, because it lists the groups.
             wait_caught_up(&self.meta.group).await;
+            // A stateless node has only just joined, and needs this replica for the API of rules and for HA pairs.
+            while self.me.is_stateless && self.host.group(raft::GroupId::ALERTING).is_none() {
+                tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+            }
             join_all(self.groups().iter().map(wait_caught_up)).await
         };
         if tokio::time::timeout(CATCH_UP_TIMEOUT, all_caught_up).await.is_ok() {
@@ -316,7 +320,7 @@ impl Components {
     pub(crate) fn report_readiness(&self, ready: &Arc<Readiness>, background: &mut JoinSet<()>) {
         let (me, meta) = (self.me.node(), self.meta.clone());
         background.spawn_boxed(background::watch_removal(me, meta.views.clone(), Arc::clone(ready)));
-        background.spawn_boxed(background::watch_isolation(meta.clone(), Arc::clone(ready)));
+        background.spawn_boxed(background::watch_isolation(me, meta.clone(), Arc::clone(ready)));
         let replacement = ReplacementNode { me, host: self.host.clone(), meta };
         if replacement.is_replacement() {
             background.spawn_boxed(replacement.run(Arc::clone(ready)));

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
+use crate::config::{Role, RoleSet};
 use crate::model::NodeId;
 use crate::raft::ReplicaId;
 
@@ -29,11 +30,19 @@ pub(crate) struct NodeIdentity {
     meta_replica: String,
     /// The URL of the cluster's bucket.
     pub bucket: String,
+    /// Whether the node joined without the role `ingest`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stateless: bool,
 }
 
 impl NodeIdentity {
     pub(crate) fn new(cluster: String, node: NodeId, meta_replica: ReplicaId, bucket: String) -> Self {
-        Self { cluster, node: node.0, meta_replica: meta_replica.to_string(), bucket }
+        Self { cluster, node: node.0, meta_replica: meta_replica.to_string(), bucket, is_stateless: false }
+    }
+
+    /// The roles in effect. A node that joined with `ingest` keeps it, because groups may rely on its log.
+    pub(crate) fn roles(&self, configured: RoleSet) -> RoleSet {
+        if self.is_stateless { configured } else { configured.with(Role::Ingest) }
     }
 
     pub(crate) fn node(&self) -> NodeId {

@@ -14,6 +14,7 @@ use tonic::Code;
 
 use super::PermanentFailure;
 use super::identity::NodeIdentity;
+use crate::meta::admission::STATELESS_JOIN;
 use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::proto::v1::failure::Kind;
@@ -103,6 +104,9 @@ async fn send_request(peers: &Peers, address: &str, request: &JoinRequest) -> an
         Ok(Ok(reply)) => reply.into_inner(),
     };
     Ok(match response.failure {
+        Some(failure) if failure.message.contains(STATELESS_JOIN) => {
+            JoinOutcome::Retry("its release admits no node without the role ingest: upgrade all nodes".to_owned())
+        }
         Some(failure) if failure.kind() == Kind::Invalid => {
             JoinOutcome::Rejected(JoinRejection { cluster: response.cluster, reason: failure.message })
         }

@@ -15,6 +15,7 @@ use futures::future::join_all;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 
+use super::stateless;
 use crate::env::{CLOCK_TOLERANCE_MS, Clock, Rng, SystemRng};
 use crate::meta::membership::{self, MembershipStep};
 use crate::meta::{self, Command, Placement, State, placement, protocol};
@@ -62,6 +63,7 @@ impl Reconciler {
             let state = self.meta.views.current();
             let now = self.clock.monotonic();
             contacts.update(self.meta.group.is_leader().then(|| self.meta.group.time_since_response()), now);
+            self.remove_dead_stateless_nodes(&state, &contacts, now).await;
             // Groups with a dead node never converge, so the wait is limited.
             let has_timed_out = now.saturating_sub(placed_at) > CONVERGENCE_TIMEOUT;
             if self.meta.group.is_leader()
@@ -95,6 +97,17 @@ impl Reconciler {
                 |(group, desired)| step_with_timeout(group, desired, (&self.meta.peers, &may_lead), &cooldowns, now);
             stream::iter(led_groups).for_each_concurrent(MAX_CONCURRENT_CHANGES, step).await;
         }
+    }
+
+    /// Does nothing unless this node leads meta, because `contacts` is then empty.
+    async fn remove_dead_stateless_nodes(&self, state: &State, contacts: &LastContacts, now: Duration) {
+        let limit = self.replace_after.min(stateless::REMOVE_AFTER);
+        let is_dead = |replica: ReplicaId| contacts.unresponsive_for(replica, now) >= Some(limit);
+        let mut removals = Vec::new();
+        for node in state.nodes.values().filter(|node| node.meta_replica.is_some_and(is_dead) && node.is_stateless()) {
+            removals.push(stateless::remove(&self.meta, node.id));
+        }
+        join_all(removals).await;
     }
 
     /// Reports to meta the new groups whose initial members have all caught up, which allows them to be moved. After

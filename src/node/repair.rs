@@ -95,9 +95,9 @@ impl StoppedLog {
         &self.salvage.damage
     }
 
-    /// Number of nodes in the cluster.
+    /// Number of stateful nodes in the cluster.
     pub(crate) fn nodes(&self) -> usize {
-        self.state.nodes.len()
+        self.state.stateful_nodes().count()
     }
 
     /// Size of an incomplete write at the end of the log, caused by a crash or by corruption.
@@ -137,7 +137,7 @@ impl StoppedLog {
             fs::remove_dir_all(&new_dir)
                 .with_context(|| format!("remove {}, left by an earlier repair", new_dir.display()))?;
         }
-        let node = self.state.nodes.keys().next().copied().unwrap_or_default();
+        let node = self.state.stateful_nodes().next().map(|node| node.id).unwrap_or_default();
         let log = NewLog::create(disk(), (new_dir.clone(), node), clock(), metrics())?;
         let mut recoveries = vec![GroupRecovery::of(META, &self.meta.1)];
         log.add(&self.salvage, META, &self.meta.1, self.meta.0.snapshot()?).await?;

@@ -117,7 +117,7 @@ impl ReplacementNode {
     async fn leaderless(&self, groups: impl Iterator<Item = &GroupId>) -> BTreeSet<GroupId> {
         let reachable = self.meta.reachable_nodes().await;
         let state = self.meta.views.current();
-        if state.nodes.values().any(|node| !node.is_lost() && !reachable.contains(&node.id)) {
+        if state.stateful_nodes().any(|node| !node.is_lost() && !reachable.contains(&node.id)) {
             return BTreeSet::new();
         }
         self.meta.leaderless(groups.map(|group| (*group, self.host.group(*group))).collect(), &reachable).await

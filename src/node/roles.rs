@@ -17,6 +17,7 @@ use super::eraser::Eraser;
 use crate::api::grpc;
 use crate::compact::precedence::UnflushedTimes;
 use crate::compact::{CompactOptions, Compactor};
+use crate::config::Role;
 use crate::env::SystemRng;
 use crate::env::work::SpawnBoxed;
 use crate::error::{Error, HasKind};
@@ -76,7 +77,7 @@ impl Components {
         let eraser = Eraser { host, editor: self.editor(), shards: shards.clone(), cache, query_timeout };
         tasks.spawn_boxed(eraser.run(self.config.store.gc_interval));
         let compactor = Arc::new(self.compactor(deleter, unflushed));
-        if self.config.compaction.enabled {
+        if self.config.compaction.enabled && self.config.role_set.has(Role::Compact) {
             tasks.spawn_boxed(Arc::clone(&compactor).run());
         }
         Ok(RunningRoles { ingest, queries, compactor })

@@ -28,7 +28,7 @@ use crate::alerting::waits::SenderWaits;
 use crate::alerting::writer::RuleResultWriter;
 use crate::alerting::{Client, Ruler, rule_settings};
 use crate::api::http::{RulerHandles, WebConfig, reload_all};
-use crate::config::{LiveConfig, hostname};
+use crate::config::{LiveConfig, Role, hostname};
 use crate::env::work::SpawnBoxed;
 use crate::error::Kind;
 use crate::ingest::{Ingest, Shards};
@@ -71,7 +71,13 @@ impl Components {
         ));
         background.spawn_boxed(Ruler { me: self.me.node(), context: Arc::clone(&ruler_context), run_group }.run());
         background.spawn_boxed(Arc::clone(&ruler_context.liveness).run(shards));
-        background.spawn_boxed(rule_settings::follow(files.clone(), self.config.clone(), ruler_context.client.clone()));
+        if !self.me.is_stateless {
+            background.spawn_boxed(rule_settings::follow(
+                files.clone(),
+                self.config.clone(),
+                ruler_context.client.clone(),
+            ));
+        }
         Ok(RulerHandles { backfills: Backfills::new(Arc::clone(&ruler_context)), context: ruler_context, files })
     }
 
@@ -99,7 +105,8 @@ impl Components {
             template_results: TemplateQueryCache::default(),
         });
         let client = Client { host: self.host.clone(), state: self.alerting.clone(), meta: self.meta.clone() };
-        let liveness = Arc::new(Liveness::new(self.me.node(), client.clone(), Arc::clone(&clock)));
+        let is_ruler = config.role_set.has(Role::Rule);
+        let liveness = Arc::new(Liveness::new(self.me.node(), is_ruler, client.clone(), Arc::clone(&clock)));
         let notifier = Notifier::new(
             self.me.node(),
             client.clone(),

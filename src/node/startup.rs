@@ -109,18 +109,34 @@ pub(super) async fn identify(
     socket: &GrpcSocket,
 ) -> anyhow::Result<Option<NodeIdentity>> {
     amnesia::refuse_marked(&config.data_dir)?;
+    super::stateless::discard_membership(&config.data_dir)?;
     let stored = NodeIdentity::read(&config.data_dir)?;
     let join_list = JoinList::parse(&config.join, &socket.address);
+    let is_stateless = config.role_set.is_stateless();
+    if is_stateless && stored.is_some() {
+        let hint = "drain and remove it, then start it with an empty data directory";
+        tracing::warn!(hint, "setting roles: this node keeps the role ingest, with which it joined");
+    }
     let provisional = match stored {
         Some(stored) if stored.is_member() => return Ok(Some(stored)),
         Some(provisional) => provisional,
+        None if is_stateless && (join_list.is_empty() || join_list.is_first()) => {
+            let reason = "setting roles: a node without ingest cannot create a cluster: set join to other nodes";
+            bail!(PermanentFailure(reason.to_owned()));
+        }
+        // The next start would discard this log.
+        None if is_stateless && config.data_dir.join(RAFT_DIR).exists() => {
+            let reason = "setting roles: data_dir has the log of a node with ingest: start with an empty directory";
+            bail!(PermanentFailure(reason.to_owned()));
+        }
         None if join_list.is_empty() => return Ok(None),
         // A log without an identity means an interrupted bootstrap, because a joining node writes its identity first.
         None if join_list.is_first() && config.data_dir.join(RAFT_DIR).exists() => return Ok(None),
         None => {
             // Persist the replica id before sending it, so the cluster recognises a retry after a lost response.
             let replica = ReplicaId(SystemRng.next_u64().max(1));
-            let provisional = NodeIdentity::new(String::new(), NodeId(0), replica, config.bucket.clone());
+            let mut provisional = NodeIdentity::new(String::new(), NodeId(0), replica, config.bucket.clone());
+            provisional.is_stateless = is_stateless;
             provisional.write(&config.data_dir)?;
             provisional
         }
@@ -131,14 +147,19 @@ pub(super) async fn identify(
     let mut request = request(config, &socket.address);
     request.meta_replica = provisional.meta_replica()?.0;
     request.join.clone_from(&join_list.all);
+    request.version = meta::roles::with_roles(protocol::announced_version(), provisional.roles(config.role_set));
+    if provisional.is_stateless {
+        request.cluster = meta::admission::STATELESS_JOIN.to_owned();
+    }
     let joined = match join_list.is_first() {
         true => bootstrap::join_or_await_bootstrap(peers, socket, &join_list, &request).await?,
         false => Some(joining::join(peers, &join_list.others, &request).await?),
     };
-    let Some(joined) = joined else {
+    let Some(mut joined) = joined else {
         NodeIdentity::remove(&config.data_dir)?;
         return Ok(None);
     };
+    joined.identity.is_stateless = provisional.is_stateless;
     joined.identity.write(&config.data_dir)?;
     for (node, address) in joined.nodes {
         peers.set_address(node, Some(address));
@@ -147,7 +168,7 @@ pub(super) async fn identify(
     Ok(Some(joined.identity))
 }
 
-/// Builds the join request that describes this node.
+/// Builds the join request that describes this node, except for its version.
 pub(super) fn request(config: &Config, address: &str) -> JoinRequest {
     JoinRequest {
         name: config.node_name.clone(),
@@ -155,7 +176,6 @@ pub(super) fn request(config: &Config, address: &str) -> JoinRequest {
         grpc_address: address.to_owned(),
         http_address: config.http.to_string(),
         bucket: config.bucket.clone(),
-        version: protocol::announced_version(),
         ..JoinRequest::default()
     }
 }
@@ -282,13 +302,20 @@ pub(super) async fn wait_until_member(
 /// the removal and transfer leadership. Only changes are copied, so an outdated address in meta does not overwrite one
 /// that a node announced directly. Meta's addresses are outdated when all nodes have moved at once.
 pub(super) async fn sync_addresses(peers: Peers, mut views: Views) {
-    let mut known = BTreeMap::new();
+    let (mut known, mut previous) = (BTreeMap::new(), views.current());
     loop {
-        for node in views.current().nodes.values() {
+        let state = views.current();
+        // Stateless nodes lead nothing, and an autoscaler removes any number of them.
+        for node in previous.nodes.values().filter(|node| !state.nodes.contains_key(&node.id) && node.is_stateless()) {
+            known.remove(&node.id);
+            peers.set_address(node.id, None);
+        }
+        for node in state.nodes.values() {
             if known.insert(node.id, node.grpc.clone()).as_ref() != Some(&node.grpc) {
                 peers.set_address(node.id, Some(node.grpc.clone()).filter(|address| !address.is_empty()));
             }
         }
+        previous = state;
         if views.changed().await.is_none() {
             return;
         }

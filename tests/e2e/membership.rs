@@ -187,3 +187,22 @@ async fn a_member_on_an_old_copy_of_its_data_directory_exits() {
         member.start_expecting_failure().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_querier_serves_without_replicas_and_leaves_when_it_stops() {
+    let (dir, querier_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start(dir.path(), 1, SHARDS).await;
+    let setup = Setup::new(querier_dir.path()).flag("roles", "query").flag("join", &cluster.setup(0).grpc());
+    let querier = setup.start().await;
+    let (mut ledger, t) = (Ledger::default(), now_ms() - 60_000);
+    assert!(ledger.write(&querier.api, METRIC, 0..50, t).await);
+    ledger.check(&querier.api, METRIC, t, t).await.unwrap();
+    let node = cluster.status().await.unwrap()["nodes"][1].take();
+    assert!(node["roles"][0] == "query" && node["replicas"] == 0 && node["votesInMeta"] == false, "{node}");
+    querier.stop().await;
+    until("the querier to be gone", Duration::from_secs(30), || async {
+        cluster.status().await?["nodes"][1].is_null().then_some(())
+    })
+    .await;
+    cluster.stop_all().await;
+}

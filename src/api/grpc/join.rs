@@ -6,7 +6,7 @@
 //!
 //! *Not here:* admission rules (`meta::admission`, `meta::state`), the client side (`node::joining`).
 
-use crate::meta::admission::check_new_node;
+use crate::meta::admission::{STATELESS_JOIN, check_new_node};
 use crate::meta::{self, ClusterId, Command, JoinDetails, MetaReply, State};
 use crate::model::NodeId;
 use crate::proto::v1::failure::Kind as FailureKind;
@@ -16,7 +16,7 @@ use crate::raft::ReplicaId;
 /// Checks a join request and proposes it to meta.
 pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply {
     let cluster = match request.cluster.as_str() {
-        "" => None,
+        "" | STATELESS_JOIN => None,
         id => match uuid::Uuid::parse_str(id) {
             Ok(id) => Some(ClusterId(id)),
             Err(_) => return refuse(FailureKind::Invalid, format!("cluster id {id:?} is not a valid UUID")),

@@ -165,6 +165,7 @@ fn describe_node(app: &App, state: &meta::State, node: &meta::Node, is_reachable
             NodeStatus::Active => "active",
             NodeStatus::Draining => "draining",
         },
+        "roles": node.roles().names(),
         "answers": is_reachable,
         "silentSeconds": last_probe.map(|probe| app.cluster.clock.monotonic().saturating_sub(probe.at).as_secs_f64()),
         "clockOffsetSeconds": clock_offset(app, node.id),

@@ -43,7 +43,8 @@ async fn flush_shards(app: &App) -> Result<(), ApiError> {
     for _ in 0..MAX_ATTEMPTS {
         app.cluster.barrier().await.map_err(|e| ApiError::of(&e))?;
         let state = app.cluster.views.current();
-        let results = join_all(state.nodes.keys().map(|node| async move { (*node, flush_on(app, *node).await) })).await;
+        let nodes: Vec<NodeId> = state.stateful_nodes().map(|node| node.id).collect();
+        let results = join_all(nodes.iter().map(|node| async move { (*node, flush_on(app, *node).await) })).await;
         let flushed: BTreeSet<GroupId> = results.iter().flat_map(|(_, result)| result).flatten().copied().collect();
         let missing = shards_of(&state).find(|group| !flushed.contains(group));
         let Some(missing) = missing else { return Ok(()) };

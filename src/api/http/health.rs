@@ -67,7 +67,7 @@ impl Readiness {
 /// `GET /-/ready`.
 pub(super) async fn ready(State(app): State<App>) -> Response {
     // A full disk matters only in a single-node cluster; otherwise other nodes take over leadership.
-    let is_disk_full = app.cluster.group.is_stalled() && app.cluster.views.current().nodes.len() == 1;
+    let is_disk_full = app.cluster.group.is_stalled() && app.cluster.views.current().has_single_stateful_node();
     if app.ready.is_ready() && !is_disk_full {
         let sender_warning =
             app.ingest.senders.skew(app.cluster.clock.monotonic()).map_or_else(String::new, sender_clock_warning);

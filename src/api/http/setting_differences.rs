@@ -22,7 +22,8 @@ use crate::proto::v1::SettingsReport;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Settings that identify or locate a node, and therefore differ in a healthy cluster.
-const PER_NODE_SETTINGS: [&str; 7] = ["data_dir", "grpc", "grpc_advertise", "http", "join", "node_name", "zone"];
+const PER_NODE_SETTINGS: [&str; 8] =
+    ["data_dir", "grpc", "grpc_advertise", "http", "join", "node_name", "roles", "zone"];
 
 /// Settings that only the founding node needs, because the others take them from the cluster.
 const FOUNDING_SETTINGS: [&str; 3] = ["bucket", "replication", "shards"];

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use super::view::{ClusterStatus, ReportedGroup};
 use crate::cli::columns;
+use crate::config::value::SettingValue;
 use crate::raft::GroupId;
 
 /// Formats under-replicated shards, a cluster summary, the nodes and the groups.
@@ -14,6 +15,8 @@ pub(super) fn table(view: &ClusterStatus) -> String {
     };
     let mut out = view.format_shortages();
     out.push_str(&view.format_clock_warnings());
+    out.push_str(&view.format_missing_roles());
+    out.push_str(&view.format_shard_advice());
     let cluster = cell(view.cluster.as_deref().unwrap_or_default());
     let cluster = columns::printable(&cluster);
     let _ = write!(out, "cluster {cluster}, {} shards in epoch {}", view.shards, view.epoch);
@@ -25,7 +28,7 @@ pub(super) fn table(view: &ClusterStatus) -> String {
     out.push_str(&view.format_protocol_level());
     out.push('\n');
     let mut rows = vec![heading([
-        "NODE", "ID", "ZONE", "STATUS", "META", "REPLICAS", "LEADS", "GRPC", "HTTP", "VERSION", "LEVEL",
+        "NODE", "ID", "ZONE", "STATUS", "META", "REPLICAS", "LEADS", "GRPC", "HTTP", "VERSION", "LEVEL", "ROLES",
     ])];
     for node in &view.nodes {
         let led_groups = view.groups.iter().filter(|group| group.leader == Some(node.id)).count();
@@ -35,6 +38,7 @@ pub(super) fn table(view: &ClusterStatus) -> String {
         let mut row = vec![cell(&node.name), node.id.to_string(), cell(&node.zone), cell(status)];
         row.extend([meta.to_owned(), node.replicas.to_string(), led_groups.to_string()]);
         row.extend([cell(&node.grpc), cell(&node.http), cell(node.release()), node.level().to_string()]);
+        row.push(node.roles().show());
         rows.push(row);
     }
     out.push_str(&columns::aligned(&rows));
@@ -91,10 +95,10 @@ mod tests {
 cluster c1, 1 shards in epoch 2 (1 older still draining), 1 replicas wanted
 protocol level 1
 
-NODE  ID  ZONE  STATUS    META     REPLICAS  LEADS  GRPC    HTTP  VERSION  LEVEL
-a      1     –  active    voter           2      2  a:9010     –  0.1.0        1
-b     12     –  draining  learner         2      0  b:9010     –  0.1.0        1
-c     13     –  silent    learner         2      0  c:9010     –  0.1.0        1
+NODE  ID  ZONE  STATUS    META     REPLICAS  LEADS  GRPC    HTTP  VERSION  LEVEL  ROLES
+a      1     –  active    voter           2      2  a:9010     –  0.1.0        1  all
+b     12     –  draining  learner         2      0  b:9010     –  0.1.0        1  all
+c     13     –  silent    learner         2      0  c:9010     –  0.1.0        1  all
 
 GROUP             REPLICAS  LEADER  PREFERRED
 meta              a         a       a

@@ -10,10 +10,17 @@ use std::fmt::Write as _;
 use serde::Deserialize;
 
 use crate::cli::columns;
+use crate::config::{Role, RoleSet};
 use crate::env::CLOCK_TOLERANCE_MS;
 use crate::meta::placement::copies::{self, ShardRanges, Shortage};
 use crate::meta::protocol;
+use crate::meta::state::SHARDS_MAX;
 use crate::model::{Epoch, ShardId};
+
+/// With fewer shards per node, the loads of the nodes differ too much.
+const MIN_SHARDS_PER_NODE: usize = 2;
+/// A suggested number of shards is a multiple of this, so that each shard lies in one stripe of a block.
+const SHARD_MULTIPLE: usize = 12;
 
 /// The cluster status as reported by one node.
 #[derive(Debug, Default, Deserialize)]
@@ -42,6 +49,7 @@ pub(super) struct ReportedNode {
     pub grpc: String,
     pub http: String,
     pub status: String,
+    roles: Option<Vec<String>>,
     /// Whether the node is reachable.
     pub answers: Option<bool>,
     version: String,
@@ -78,8 +86,12 @@ impl ReportedNode {
         self.answers == Some(false)
     }
 
+    pub(super) fn roles(&self) -> RoleSet {
+        self.roles.as_ref().map_or(RoleSet::ALL, |names| RoleSet::of_names(names.iter().map(String::as_str)))
+    }
+
     fn accepts_replicas(&self) -> bool {
-        self.status == "active" && !self.is_unreachable()
+        self.status == "active" && self.roles().has(Role::Ingest) && !self.is_unreachable()
     }
 
     pub(super) fn release(&self) -> &str {
@@ -93,6 +105,29 @@ impl ReportedNode {
 }
 
 impl ClusterStatus {
+    /// Formats a warning line for each kind of work that no reachable node does.
+    pub(super) fn format_missing_roles(&self) -> String {
+        let mut out = String::new();
+        for (role, effect) in [(Role::Compact, "nothing is compacted or expires"), (Role::Rule, "no rule is evaluated")]
+        {
+            if !self.nodes.iter().any(|node| node.roles().has(role) && !node.is_unreachable()) {
+                let _ = writeln!(out, "no running node has the role {}, so {effect}: add it to roles", role.name());
+            }
+        }
+        out
+    }
+
+    /// Formats a warning line if there are too few shards to load the nodes evenly.
+    pub(super) fn format_shard_advice(&self) -> String {
+        let (shards, nodes) = (self.shards as usize, self.eligible_nodes().count());
+        let suggested = (nodes * (MIN_SHARDS_PER_NODE + 1)).next_multiple_of(SHARD_MULTIPLE).min(SHARDS_MAX as usize);
+        let has_all_on_each_node = nodes <= copies::desired(self.replication);
+        if has_all_on_each_node || shards >= suggested.min(nodes * MIN_SHARDS_PER_NODE) {
+            return String::new();
+        }
+        format!("too few shards ({shards}) to load {nodes} nodes evenly: run `metrolith cluster reshard {suggested}`\n")
+    }
+
     /// Formats a warning line for each node whose clock is outside the tolerance.
     pub(super) fn format_clock_warnings(&self) -> String {
         let mut out = String::new();
@@ -285,6 +320,22 @@ Too few copies:
         assert!(with_spare.format_shortages().ends_with(expected), "{}", with_spare.format_shortages());
         let status = ClusterStatus { unavailable: Some("shard 0: no majority".into()), ..cluster([all; 4], 0) };
         assert_eq!(status.format_shortages(), "Not available: shard 0: no majority\n\n");
+    }
+
+    #[test]
+    fn too_few_shards_and_missing_roles_are_named_with_the_remedy() {
+        let status = |shards: u32, ingesters: usize| {
+            let mut nodes = vec![json!({"status": "active", "roles": ["query", "compact"]}); 10];
+            nodes.extend(vec![json!({"status": "active", "roles": ["ingest"]}); ingesters]);
+            view(json!({"shards": shards, "replication": 3, "nodes": nodes}))
+        };
+        for (shards, nodes) in [(1, 3), (12, 6), (24, 7)] {
+            assert_eq!(status(shards, nodes).format_shard_advice(), "");
+        }
+        let advice = "too few shards (12) to load 7 nodes evenly: run `metrolith cluster reshard 24`\n";
+        assert_eq!(status(12, 7).format_shard_advice(), advice);
+        let warning = "no running node has the role rule, so no rule is evaluated: add it to roles\n";
+        assert_eq!(status(12, 3).format_missing_roles(), warning);
     }
 
     #[test]

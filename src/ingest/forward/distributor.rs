@@ -289,7 +289,7 @@ impl Distributor {
         let mut placement_nodes = placement_nodes.unwrap_or_default();
         if let [only] = placement_nodes[..] {
             // The only replica may still be moving to that node, so any other node may be the leader.
-            placement_nodes.extend(state.nodes.keys().filter(|node| **node != only));
+            placement_nodes.extend(state.stateful_nodes().map(|node| node.id).filter(|node| *node != only));
         }
         LeaderCandidates { me, is_local_leader, followed_leader, hint: self.hints.get(group), placement_nodes }
     }

@@ -203,13 +203,13 @@ impl SeriesQuotas {
         QuotaReply { moved: self.shards.in_sealed_shards(&tenant, &request.hashes), ..self.local_usage(&tenant) }
     }
 
-    /// The tenant's candidate coordinators: this node and all reachable ones, ranked by a hash of tenant and node id.
+    /// The tenant's candidate coordinators: the reachable stateful nodes, ranked by a hash of tenant and node id.
     /// Every node computes the same ranking and uses the first candidate that responds.
     pub(super) fn coordinators_of(&self, tenant: &TenantId) -> Vec<NodeId> {
         let (state, now) = (self.views.current(), self.clock.monotonic());
         let rank = |node: &NodeId| xxh3_64_with_seed(tenant.as_str().as_bytes(), node.0);
         let is_reachable = |node: &NodeId| *node == self.me || self.probes.is_alive(*node, now, UNREACHABLE_AFTER);
-        let mut coordinators: Vec<NodeId> = state.nodes.keys().copied().filter(is_reachable).collect();
+        let mut coordinators: Vec<NodeId> = state.stateful_nodes().map(|node| node.id).filter(is_reachable).collect();
         coordinators.sort_by_key(|node| std::cmp::Reverse(rank(node)));
         coordinators
     }
@@ -254,7 +254,8 @@ impl SeriesQuotas {
     async fn poll_nodes(&self, tenant: &TenantId, except: NodeId) -> Vec<(NodeId, QuotaReply)> {
         let state = self.views.current();
         let request = QuotaRequest { tenant: tenant.as_str().to_owned(), ..QuotaRequest::default() };
-        let polls = state.nodes.keys().copied().filter(|node| *node != except).map(|node| {
+        let nodes: Vec<NodeId> = state.stateful_nodes().map(|node| node.id).collect();
+        let polls = nodes.into_iter().filter(|node| *node != except).map(|node| {
             let request = request.clone();
             async move {
                 let reply = match node == self.me {

@@ -97,7 +97,7 @@ pub(crate) fn shortage(state: &State, changes: &[Command], live: &dyn Fn(NodeId)
         }
     }
     let is_usable = |node: &&Node| node.status == NodeStatus::Active && !node.is_lost() && live(node.id);
-    found.missing_nodes = desired.saturating_sub(state_after.nodes.values().filter(is_usable).count());
+    found.missing_nodes = desired.saturating_sub(state_after.stateful_nodes().filter(is_usable).count());
     (!found.shards.is_empty()).then_some(found)
 }
 

@@ -287,6 +287,19 @@ fn one_more_node_moves_no_more_than_its_share() {
 }
 
 #[test]
+fn stateless_nodes_get_no_replica_and_no_vote() {
+    let mut world = World::with_nodes(3, 1);
+    for id in [NodeId(4), NodeId(5)] {
+        world.join(1);
+        world.state.nodes.get_mut(&id).unwrap().version = "0.1.0+level.11.roles.query".into();
+    }
+    assert_eq!(world.converge(), 0);
+    world.dead.insert(NodeId(3));
+    assert_eq!(world.converge(), 0, "not even in place of a dead node");
+    assert_eq!(world.apply(Command::RemoveNode { node: NodeId(4), force: false }), MetaReply::Done);
+}
+
+#[test]
 fn a_new_epoch_is_spread_like_the_old_one() {
     let mut world = World::with_nodes(6, 3);
     let live = |_: NodeId| true;

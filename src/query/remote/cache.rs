@@ -1,6 +1,6 @@
 //! Assigns each data file to one node's cache per zone, so that the nodes of a zone do not all cache the same files.
 //!
-//! *Terms:* a file's *owner* is chosen by rendezvous hashing among the live nodes of the reader's zone. A node never
+//! *Terms:* a file's *owner* is chosen by rendezvous hashing among the live queriers of the reader's zone. A node never
 //! reads a cache in another zone, because clouds charge more for traffic between zones than for reading the bucket.
 //!
 //! *Invariants:* no read depends on the owner. If the owner fails or is slow, the reader uses the bucket, and avoids
@@ -19,6 +19,7 @@ use tonic::{Code, Status};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::avoided::AvoidedNodes;
+use crate::config::Role;
 use crate::meta::{self, protocol};
 use crate::model::NodeId;
 use crate::proto::v1::{ReadFileReply, ReadFileRequest};
@@ -51,8 +52,10 @@ impl CacheClient {
         let avoided = self.avoided.at(now);
         let is_usable =
             |node: &NodeId| *node == self.me || (probes.is_alive(*node, now, MAX_PROBE_AGE) && !avoided.contains(node));
-        let in_zone = state.nodes.values().filter(|node| node.zone == *zone).map(|node| node.id);
-        in_zone.filter(is_usable).max_by_key(|node| xxh3_64_with_seed(file.as_ref().as_bytes(), node.0))
+        let in_zone = state.nodes.values().filter(|node| node.zone == *zone && node.plays(Role::Query));
+        // Stateless nodes come first, because they read most of the history.
+        let rank = |node: &&meta::Node| (node.is_stateless(), xxh3_64_with_seed(file.as_ref().as_bytes(), node.id.0));
+        in_zone.filter(|node| is_usable(&node.id)).max_by_key(rank).map(|node| node.id)
     }
 
     async fn request(&self, owner: NodeId, request: ReadFileRequest) -> Result<ReadFileReply, Status> {
