@@ -10,19 +10,21 @@
 //! *Flow:* place meta, alerting and the shards, then balance the load, then balance the leaders.
 //!
 //! *Invariants:*
-//! - Planning is pure and stable. Replicas move only if their node is draining, down or above its share, or if their
-//!   number or zone spread is wrong.
+//! - Planning is pure and stable. Replicas move only if their node is draining, down or has two more than another,
+//!   or if their number or zone spread is wrong.
 //! - Zone spread takes priority over even load.
 //! - A plan that changes a group's voters leaves an odd number of them.
 //! - A group that has no live majority, or is still bootstrapping, is not moved.
 //!
 //! *Not here:* reconciling membership with the placement (`membership`), liveness (supplied by the caller).
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::cluster::{META, Node, NodeStatus, Placement, shard_group};
+use super::protocol;
 use super::state::State;
 use crate::model::{Epoch, NodeId, ShardId};
 use crate::raft::{GroupId, ReplicaId};
@@ -205,11 +207,15 @@ impl<'a> PlacementPlan<'a> {
         }
     }
 
-    /// Moves replicas off nodes that exceed their share, without worsening any group's zone spread.
+    /// Moves replicas from the fullest nodes to the emptiest, without worsening any group's zone spread.
     fn balance_load(&mut self) {
         while !self.has_max_changes() {
             let share = self.share();
-            let overloaded: Vec<NodeId> = self.usable.keys().copied().filter(|node| self.load(*node) > share).collect();
+            let least = self.usable.keys().map(|node| self.load(*node)).min().unwrap_or_default();
+            let limit = if self.state.protocol_level() >= protocol::EVEN_LOAD { least + 1 } else { share };
+            let mut overloaded: Vec<NodeId> =
+                self.usable.keys().copied().filter(|node| self.load(*node) > limit).collect();
+            overloaded.sort_by_key(|node| Reverse(self.load(*node)));
             let Some((group, from, to)) = overloaded.into_iter().find_map(|node| self.find_replica_move(node, share))
             else {
                 return;
@@ -224,6 +230,10 @@ impl<'a> PlacementPlan<'a> {
     /// Picks a replica to move off `from`; returns its group, source and target.
     fn find_replica_move(&self, from: NodeId, share: usize) -> Option<(GroupId, NodeId, NodeId)> {
         let groups = self.shard_groups().filter(|group| !self.changes.contains_key(group));
+        let compare = |a: &(GroupId, NodeId), b: &(GroupId, NodeId)| {
+            let by_distance = || self.distance(a.0, a.1, true).total_cmp(&self.distance(b.0, b.1, true));
+            self.load(a.1).cmp(&self.load(b.1)).then_with(by_distance)
+        };
         let moves = groups.filter_map(|group| {
             let nodes = self.placement(group).voting_nodes();
             if !nodes.contains(&from) || !self.has_majority(&nodes) {
@@ -239,10 +249,9 @@ impl<'a> PlacementPlan<'a> {
                 .keys()
                 .copied()
                 .filter(|node| !nodes.contains(node) && has_capacity(node) && keeps_zone_spread(node));
-            let to = to.min_by(|a, b| self.distance(group, *a, true).total_cmp(&self.distance(group, *b, true)))?;
-            Some((self.distance(group, to, true), group, to))
+            to.map(|to| (group, to)).min_by(compare)
         });
-        moves.min_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, group, to)| (group, from, to))
+        moves.min_by(compare).map(|(group, to)| (group, from, to))
     }
 
     /// Chooses the nodes for a group's voters, starting from the current ones.

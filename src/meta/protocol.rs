@@ -70,6 +70,10 @@ pub(crate) const API_LIMITS: u32 = 9;
 /// Nodes may be stateless. Older nodes would place replicas and votes on them.
 pub(crate) const STATELESS_NODES: u32 = 11;
 
+/// Replicas move whenever two loads differ by two. This waits for the level so that an upgrade moves no replica while
+/// nodes restart.
+pub(crate) const EVEN_LOAD: u32 = 11;
+
 /// Nodes report their settings to each other.
 pub(crate) const SETTINGS_REPORTS: u32 = 9;
 

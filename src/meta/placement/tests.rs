@@ -66,6 +66,13 @@ impl World {
         assert!(matches!(self.apply(Command::Join(join)), MetaReply::Joined { .. }));
     }
 
+    /// Raises the cluster to the current protocol level.
+    fn upgrade(&mut self) {
+        for node in self.state.nodes.values_mut() {
+            node.version = protocol::announced_version_at(protocol::CURRENT);
+        }
+    }
+
     fn plan(&mut self) -> Vec<(GroupId, Placement)> {
         let Self { state, dead, replicas } = self;
         plan(state, &|node| !dead.contains(&node), &mut || {
@@ -287,6 +294,22 @@ fn one_more_node_moves_no_more_than_its_share() {
 }
 
 #[test]
+fn a_growing_cluster_leaves_no_node_empty() {
+    for zones in [1, 3] {
+        let mut world = World::with_nodes(6, zones);
+        world.upgrade();
+        world.converge();
+        for nodes in 6..24 {
+            world.join(nodes % zones);
+            let (moved, new) = (world.converge(), NodeId(nodes as u64 + 1));
+            assert!(moved > 0 && moved == world.load(new), "{moved} moves for node {new}");
+            let mut in_zone = world.usable().into_iter().filter(|node| world.zone(*node) == world.zone(new));
+            assert!(in_zone.all(|node| world.load(node).abs_diff(moved) <= 1), "node {new}");
+        }
+    }
+}
+
+#[test]
 fn stateless_nodes_get_no_replica_and_no_vote() {
     let mut world = World::with_nodes(3, 1);
     for id in [NodeId(4), NodeId(5)] {
@@ -394,8 +417,15 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
     #[test]
-    fn any_event_sequence_converges_to_a_good_placement(replication in 1u32..6, events in prop::collection::vec(event(), 1..30)) {
+    fn any_event_sequence_converges_to_a_good_placement(
+        replication in 1u32..6,
+        events in prop::collection::vec(event(), 1..30),
+        is_upgraded in any::<bool>(),
+    ) {
         let mut world = World::new(replication);
+        if is_upgraded {
+            world.upgrade();
+        }
         for event in events {
             world.handle(event);
         }
