@@ -272,8 +272,8 @@ impl Components {
             idle_timeout: self.config.raft.quiesce_after.max(quiesce::MIN_IDLE_TIME),
             metrics: self.metrics.raft.clone(),
         };
-        let (views, peers) = (meta.views.clone(), meta.peers.clone());
-        background.spawn_boxed(Failover { me, host: host.clone(), views, peers, clock: Arc::clone(&clock) }.run());
+        let peers = meta.peers.clone();
+        background.spawn_boxed(Failover { me, host: host.clone(), peers, clock: Arc::clone(&clock) }.run());
         if !self.config.raft.quiesce_after.is_zero() {
             background.spawn_boxed(quiescer.run());
         }

@@ -8,7 +8,7 @@
 //!
 //! *Not here:* elections (`raft`), leadership transfer at shutdown (`node::reconciler`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,6 @@ use futures::future::join_all;
 use tokio::net::TcpStream;
 
 use crate::env::Clock;
-use crate::meta::Views;
 use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::raft::{Group, Host, ReplicaId};
@@ -41,7 +40,6 @@ const CAMPAIGN_STAGGER: Duration = Duration::from_millis(150);
 pub(super) struct Failover {
     pub me: NodeId,
     pub host: Host,
-    pub views: Views,
     pub peers: Peers,
     pub clock: Arc<dyn Clock>,
 }
@@ -52,10 +50,16 @@ impl Failover {
         tokio::join!(self.watch_connections(), self.watch_hung_nodes());
     }
 
+    /// The other nodes that lead a group in which this node votes. It can take over from no others.
+    fn leaders(&self) -> BTreeSet<NodeId> {
+        let leaders = self.host.groups().into_iter().filter(Group::is_voter).filter_map(|group| group.leader());
+        leaders.map(|(_, node)| node).filter(|node| *node != self.me).collect()
+    }
+
     /// Fails over from hung nodes, which accept connections but do not respond.
     async fn watch_hung_nodes(&self) {
         let (probes, mut failed_over) = (self.peers.probes(), BTreeMap::<NodeId, Duration>::new());
-        let mut last_check = self.clock.monotonic();
+        let (mut last_check, mut answering) = (self.clock.monotonic(), BTreeSet::<NodeId>::new());
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let now = self.clock.monotonic();
@@ -68,11 +72,13 @@ impl Failover {
             }
             failed_over.retain(|_, at| now.saturating_sub(*at) < FAILOVER_COOLDOWN);
             let is_hung = |node: &NodeId| {
-                let probe_age = probes.of(*node).map(|probe| now.saturating_sub(probe.at));
-                probe_age.is_some_and(|probe_age| (HANG_RANGE[0]..HANG_RANGE[1]).contains(&probe_age))
+                probes.silence(*node, now).is_some_and(|silence| (HANG_RANGE[0]..HANG_RANGE[1]).contains(&silence))
                     && !failed_over.contains_key(node)
             };
-            let hung_nodes: Vec<NodeId> = self.views.current().nodes.keys().copied().filter(is_hung).collect();
+            // Only a leader that falls silent counts. A node that has just returned may lead before its next probe.
+            let hung_nodes: Vec<NodeId> = answering.iter().copied().filter(is_hung).collect();
+            answering = self.leaders();
+            answering.retain(|node| probes.is_alive(*node, now, HANG_RANGE[0]));
             failed_over.extend(hung_nodes.iter().map(|node| (*node, now)));
             join_all(hung_nodes.into_iter().map(|node| self.take_over(node))).await;
         }
@@ -81,8 +87,7 @@ impl Failover {
     async fn watch_connections(&self) {
         loop {
             self.peers.wait_for_disconnect().await;
-            let nodes: Vec<NodeId> = self.views.current().nodes.keys().copied().collect();
-            let unresponsive = nodes.into_iter().filter(|node| *node != self.me && !self.peers.is_connected_to(*node));
+            let unresponsive = self.leaders().into_iter().filter(|node| !self.peers.is_connected_to(*node));
             join_all(unresponsive.map(|node| self.take_over_if_dead(node))).await;
         }
     }

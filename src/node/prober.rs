@@ -1,4 +1,4 @@
-//! Probes the other nodes for liveness and reads their clocks.
+//! Probes the watched nodes (`peers::probes`) and the timekeepers (`clocks`), and closes unused connections.
 //!
 //! *Invariants:* a slow or unreachable node never delays the probe of another node.
 //!
@@ -12,13 +12,17 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::MissedTickBehavior;
 
+use super::clocks::timekeepers;
 use crate::env::Clock;
 use crate::meta::Views;
 use crate::model::NodeId;
-use crate::peers::{PeerProbe, PeerProbes, Peers};
+use crate::peers::Peers;
+use crate::peers::probes::PROBE_INTERVAL;
 
-const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// A timekeeper is probed at the first tick after this time, which makes once a second.
+const MAX_CLOCK_AGE: Duration = Duration::from_millis(900);
+/// A connection is closed if it is unused for one to two such periods, because its keep-alives are traffic too.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Keeps the probe results in [`Peers`] up to date.
 pub(super) struct Prober {
@@ -31,7 +35,7 @@ pub(super) struct Prober {
 impl Prober {
     /// Runs until dropped.
     pub(super) async fn run(self) {
-        let probes = self.peers.probes();
+        let mut close_at = Duration::ZERO;
         let mut in_flight = FuturesUnordered::new();
         let mut nodes_in_flight = BTreeSet::new();
         let mut ticks = tokio::time::interval(PROBE_INTERVAL);
@@ -39,10 +43,11 @@ impl Prober {
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
-                    let state = self.views.current();
-                    probes.retain(|node| state.has_node(node));
-                    let others = state.nodes.keys().copied().filter(|node| *node != self.me);
-                    in_flight.extend(others.filter(|node| nodes_in_flight.insert(*node)).map(|node| self.probe(node, &probes)));
+                    in_flight.extend(self.begin_probes(&mut nodes_in_flight).into_iter().map(|node| self.probe(node)));
+                    if self.clock.monotonic() >= close_at {
+                        close_at = self.clock.monotonic() + IDLE_TIMEOUT;
+                        self.peers.close_unused();
+                    }
                 }
                 Some(node) = in_flight.next() => {
                     nodes_in_flight.remove(&node);
@@ -51,16 +56,20 @@ impl Prober {
         }
     }
 
-    async fn probe(&self, node: NodeId, probes: &PeerProbes) -> NodeId {
-        let sent_at = self.clock.monotonic();
-        if let Ok(Ok(wall_ms)) = tokio::time::timeout(PROBE_TIMEOUT, self.peers.clock_of(node, PROBE_TIMEOUT)).await {
-            // Assume that the remote clock was read halfway through the round trip.
-            let read_at = (sent_at + self.clock.monotonic()) / 2;
-            // The peer's wall clock minus this node's monotonic clock. An older release reports no clock, which reads
-            // as 0.
-            let ahead_ms = (wall_ms != 0).then(|| wall_ms - read_at.as_millis() as i64);
-            probes.record(node, PeerProbe { at: sent_at, ahead_ms });
-        }
+    /// Returns the nodes to probe now, except those `in_flight`, and adds them to it.
+    fn begin_probes(&self, in_flight: &mut BTreeSet<NodeId>) -> Vec<NodeId> {
+        let (state, probes, now) = (self.views.current(), self.peers.probes(), self.clock.monotonic());
+        probes.retain(|node| state.has_node(node));
+        let timekeepers = timekeepers(&state, self.me);
+        let is_due = |node: &NodeId| {
+            let max_age = if timekeepers.contains(node) { MAX_CLOCK_AGE } else { Duration::MAX };
+            *node != self.me && probes.begin_probe(*node, now, max_age) && in_flight.insert(*node)
+        };
+        state.nodes.keys().copied().filter(is_due).collect()
+    }
+
+    async fn probe(&self, node: NodeId) -> NodeId {
+        self.peers.probe(node, &*self.clock).await;
         node
     }
 }

@@ -26,6 +26,7 @@ use std::collections::HashMap;
 use std::error::Error as _;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -137,11 +138,23 @@ struct PeerRegistry {
     addresses: HashMap<NodeId, String>,
     clients: HashMap<NodeId, Client>,
     exchanges: HashMap<NodeId, Arc<Exchange>>,
+    /// For each node with a client, whether it has been used since the last `close_unused`.
+    is_used: HashMap<NodeId, AtomicBool>,
     /// Notified when an exchange ends.
     exchange_closed: Arc<Notify>,
     probes: PeerProbes,
     /// Replaces real connections in simulations.
     simulated: Option<SimulatedHandler>,
+}
+
+impl PeerRegistry {
+    /// Keeps the connection to a node open.
+    fn using(&self, node: NodeId) -> &Self {
+        if let Some(is_used) = self.is_used.get(&node) {
+            is_used.store(true, Ordering::Relaxed);
+        }
+        self
+    }
 }
 
 impl Peers {
@@ -188,7 +201,7 @@ impl Peers {
 
     /// Returns the client for a node, which connects lazily.
     pub fn client(&self, node: NodeId) -> Result<Client, PeerError> {
-        if let Some(client) = self.0.read().clients.get(&node) {
+        if let Some(client) = self.0.read().using(node).clients.get(&node) {
             return Ok(client.clone());
         }
         let mut registry = self.0.write();
@@ -201,7 +214,17 @@ impl Peers {
             }
         };
         registry.clients.insert(node, client.clone());
+        registry.is_used.insert(node, AtomicBool::new(true));
         Ok(client)
+    }
+
+    /// Closes the connections on which no request has begun since the last call. Running requests finish first.
+    pub(crate) fn close_unused(&self) {
+        let mut registry = self.0.write();
+        let PeerRegistry { clients, exchanges, is_used, .. } = &mut *registry;
+        is_used.retain(|_, is_used| std::mem::take(is_used.get_mut()));
+        clients.retain(|node, _| is_used.contains_key(node));
+        exchanges.retain(|node, _| is_used.contains_key(node));
     }
 
     /// Sends a Raft message to a replica on `node`. The caller must enforce `timeout` by dropping the future.
@@ -340,7 +363,7 @@ impl Peers {
 
     /// Returns the open exchange with a node, or starts one.
     fn exchange(&self, node: NodeId) -> Result<Arc<Exchange>, PeerError> {
-        if let Some(open) = self.0.read().exchanges.get(&node).filter(|exchange| !exchange.is_closed()) {
+        if let Some(open) = self.0.read().using(node).exchanges.get(&node).filter(|exchange| !exchange.is_closed()) {
             return Ok(Arc::clone(open));
         }
         let mut client = self.client(node)?;
@@ -451,6 +474,16 @@ pub use compat::in_peers::*;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unused_connections_are_closed() {
+        let peers = Peers::simulated(Arc::new(|_, _| Box::pin(std::future::pending())));
+        for used in [&[1, 2][..], &[2], &[]] {
+            used.iter().for_each(|node| drop(peers.client(NodeId(*node)).unwrap()));
+            peers.close_unused();
+            assert_eq!(peers.0.read().clients.len(), used.len());
+        }
+    }
 
     #[test]
     fn a_request_for_another_node_or_cluster_is_refused() {

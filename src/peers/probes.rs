@@ -1,18 +1,29 @@
 //! The last successful probe of each other node, and its clock offset.
 //!
+//! *Terms:* a node is *watched*, and probed often, while callers ask whether it is alive, and while it does not answer.
+//! Otherwise it is presumed alive. So traffic grows with the pairs of nodes that depend on each other, not with all.
+//!
 //! *Invariants:* probe times come from this node's monotonic clock, so a peer's response cannot shift them.
 //!
-//! *Not here:* sending probes (`node::prober`), acting on them (`node::quiesce`, `node::clocks`,
+//! *Not here:* scheduling probes (`node::prober`), acting on them (`node::quiesce`, `node::clocks`,
 //! `ingest::forward::distributor`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::RwLock;
 
+use super::Peers;
 use crate::env::Clock;
 use crate::model::NodeId;
+
+/// The time between two probes of a watched node.
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a node stays watched after a caller has asked about it.
+const WATCH_DURATION: Duration = Duration::from_secs(5);
 
 /// The result of a successful probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,11 +36,49 @@ pub struct PeerProbe {
 
 /// The last successful probe of each node; clones share the map.
 #[derive(Debug, Clone, Default)]
-pub struct PeerProbes(Arc<RwLock<BTreeMap<NodeId, PeerProbe>>>);
+pub struct PeerProbes(Arc<RwLock<BTreeMap<NodeId, ProbedNode>>>);
+
+#[derive(Debug)]
+struct ProbedNode {
+    probe: PeerProbe,
+    /// When the node was last known or presumed to be alive; `None` while it is not watched.
+    alive_at: Option<Duration>,
+    is_answer_missing: bool,
+    /// Whether a caller has asked about the node since the last [`PeerProbes::begin_probe`].
+    is_asked_about: AtomicBool,
+    watched_until: Duration,
+}
 
 impl PeerProbes {
     pub fn record(&self, node: NodeId, probe: PeerProbe) {
-        self.0.write().insert(node, probe);
+        let mut nodes = self.0.write();
+        let (is_asked_about, watched_until) =
+            nodes.remove(&node).map(|known| (known.is_asked_about, known.watched_until)).unwrap_or_default();
+        let alive_at = Some(probe.at);
+        nodes.insert(node, ProbedNode { probe, alive_at, is_answer_missing: false, is_asked_about, watched_until });
+    }
+
+    /// Returns whether to probe a node now: if it is watched, or its last probe is older than `max_age`. Call this every
+    /// [`PROBE_INTERVAL`].
+    pub(crate) fn begin_probe(&self, node: NodeId, now: Duration, max_age: Duration) -> bool {
+        let mut nodes = self.0.write();
+        let Some(known) = nodes.get_mut(&node) else { return true };
+        if std::mem::take(known.is_asked_about.get_mut()) {
+            known.watched_until = now + WATCH_DURATION;
+        }
+        let is_due =
+            known.is_answer_missing || now < known.watched_until || now.saturating_sub(known.probe.at) > max_age;
+        known.alive_at = is_due.then_some(known.alive_at.unwrap_or(now.saturating_sub(PROBE_INTERVAL)));
+        known.is_answer_missing = is_due;
+        is_due
+    }
+
+    /// Watches a node, and returns for how long it has not answered; `None` if it never has.
+    pub(crate) fn silence(&self, node: NodeId, now: Duration) -> Option<Duration> {
+        let nodes = self.0.read();
+        let known = nodes.get(&node)?;
+        known.is_asked_about.store(true, Ordering::Relaxed);
+        Some(now.saturating_sub(known.alive_at.unwrap_or(now)))
     }
 
     /// Drops the probes of removed nodes.
@@ -39,18 +88,20 @@ impl PeerProbes {
 
     /// The last successful probe of a node.
     pub fn of(&self, node: NodeId) -> Option<PeerProbe> {
-        self.0.read().get(&node).copied()
+        self.0.read().get(&node).map(|known| known.probe)
     }
 
-    /// Whether a node's last successful probe is more recent than `max_age`.
+    /// Watches a node, and returns whether it has been silent for less than `max_age`.
     pub fn is_alive(&self, node: NodeId, now: Duration, max_age: Duration) -> bool {
-        self.of(node).is_some_and(|probe| now.saturating_sub(probe.at) < max_age)
+        self.silence(node, now).is_some_and(|silence| silence < max_age)
     }
 
     /// How many milliseconds a node's clock is ahead (positive) or behind (negative). `clock` knows the current time
     /// only as a range, and any time in that range gives 0. `None` if no probe has succeeded, or if the last one did
     /// not return the node's clock.
     pub fn clock_deviation_ms(&self, node: NodeId, clock: &dyn Clock) -> Option<i64> {
+        // Watch the node, so that a caller who asks again sees a clock that was set meanwhile.
+        self.silence(node, clock.monotonic())?;
         let ahead = self.of(node)?.ahead_ms?;
         Some(clock.deviation_ms(clock.monotonic().as_millis() as i64 + ahead))
     }
@@ -58,6 +109,55 @@ impl PeerProbes {
     /// The clock offsets (`ahead_ms`) of all probes more recent than `max_age`.
     pub fn clocks(&self, now: Duration, max_age: Duration) -> Vec<i64> {
         let fresh = |probe: &&PeerProbe| now.saturating_sub(probe.at) < max_age;
-        self.0.read().values().filter(fresh).filter_map(|probe| probe.ahead_ms).collect()
+        self.0.read().values().map(|known| &known.probe).filter(fresh).filter_map(|probe| probe.ahead_ms).collect()
+    }
+}
+
+impl Peers {
+    /// Probes a node, and records the result if it answers.
+    pub(crate) async fn probe(&self, node: NodeId, clock: &dyn Clock) {
+        let sent_at = clock.monotonic();
+        if let Ok(Ok(wall_ms)) = tokio::time::timeout(PROBE_TIMEOUT, self.clock_of(node, PROBE_TIMEOUT)).await {
+            // Assume that the remote clock was read halfway through the round trip.
+            let read_at = (sent_at + clock.monotonic()) / 2;
+            // An older release reports no clock, which reads as 0.
+            let ahead_ms = (wall_ms != 0).then(|| wall_ms - read_at.as_millis() as i64);
+            self.probes().record(node, PeerProbe { at: sent_at, ahead_ms });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use super::*;
+
+    const NODE: NodeId = NodeId(1);
+
+    /// Runs the prober's `ticks`, and returns the number of probes.
+    fn run(probes: &PeerProbes, ticks: Range<u32>, answers: bool, max_age: Duration) -> usize {
+        let mut sent = 0;
+        for at in ticks.map(|tick| PROBE_INTERVAL * tick).filter(|at| probes.begin_probe(NODE, *at, max_age)) {
+            sent += 1;
+            if answers {
+                probes.record(NODE, PeerProbe { at, ahead_ms: None });
+            }
+        }
+        sent
+    }
+
+    #[test]
+    fn a_node_is_probed_only_while_it_matters_or_is_silent() {
+        let probes = PeerProbes::default();
+        let silence = |tick: u32| probes.silence(NODE, PROBE_INTERVAL * tick);
+        assert_eq!(silence(0), None);
+        assert_eq!(run(&probes, 0..100, true, Duration::MAX), 1);
+        assert_eq!(silence(100), Some(Duration::ZERO), "it is presumed alive");
+        assert_eq!(run(&probes, 100..200, true, Duration::MAX), 20);
+        assert_eq!(run(&probes, 200..300, true, PROBE_INTERVAL * 3), 25);
+        assert_eq!(silence(300), Some(Duration::ZERO));
+        assert_eq!(run(&probes, 300..400, false, Duration::MAX), 100);
+        assert_eq!(silence(400), Some(PROBE_INTERVAL * 101), "the time without probes does not count");
     }
 }

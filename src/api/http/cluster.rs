@@ -40,7 +40,7 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
         }
     };
     let reachable = app.cluster.reachable_nodes().await;
-    let reports = ClusterReports::fetch(&app, &reachable).await;
+    let (reports, ()) = tokio::join!(ClusterReports::fetch(&app, &reachable), read_clocks(&app, &reachable));
     let state = app.cluster.views.current();
     let members =
         if include_remote { all_members(&app, &state, &reachable).await } else { local_members(&app, &state) };
@@ -136,6 +136,13 @@ fn replica(app: &App, group: GroupId) -> Option<Group> {
     }
 }
 
+/// Reads the clocks of the other `nodes`, most of which this node does not probe regularly.
+async fn read_clocks(app: &App, nodes: &BTreeSet<NodeId>) {
+    let (peers, me) = (&app.cluster.peers, app.cluster.peers.me().map(|me| me.node));
+    let others: Vec<NodeId> = nodes.iter().copied().filter(|node| Some(*node) != me).collect();
+    join_all(others.into_iter().map(|node| peers.probe(node, &*app.cluster.clock))).await;
+}
+
 /// Offset in seconds of a node's clock from the time that the nodes agree on, if known.
 fn clock_offset(app: &App, node: NodeId) -> Option<f64> {
     let (clock, me) = (&app.cluster.clock, app.cluster.peers.me().map(|me| me.node));
@@ -154,7 +161,7 @@ fn describe_node(app: &App, state: &meta::State, node: &meta::Node, is_reachable
             .flat_map(|(group, placement)| placement.replicas.values().map(move |node_id| (group, node_id)))
     };
     let preferred = state.groups.values().filter_map(|placement| placement.replicas.get(&placement.preferred?));
-    let last_probe = app.cluster.peers.probes().of(node.id).filter(|_| !is_reachable);
+    let silence = app.cluster.peers.probes().silence(node.id, app.cluster.clock.monotonic()).filter(|_| !is_reachable);
     json!({
         "id": node.id.0,
         "name": node.name,
@@ -167,7 +174,7 @@ fn describe_node(app: &App, state: &meta::State, node: &meta::Node, is_reachable
         },
         "roles": node.roles().names(),
         "answers": is_reachable,
-        "silentSeconds": last_probe.map(|probe| app.cluster.clock.monotonic().saturating_sub(probe.at).as_secs_f64()),
+        "silentSeconds": silence.map(|silence| silence.as_secs_f64()),
         "clockOffsetSeconds": clock_offset(app, node.id),
         "version": protocol::release_of(&node.version),
         "protocolLevel": protocol::level_of(&node.version),
