@@ -47,5 +47,15 @@ resources:
   requests: {cpu: "1", memory: 4Gi}
   limits: {memory: 6Gi}
 
+# Additional nodes that only answer queries. They have no volume, and can be added and stopped at any time.
+queriers:
+  replicas: 0
+  # If above `replicas`, an autoscaler adds queriers while they use more than this share of their requested CPU.
+  maxReplicas: 0
+  targetCPUPercent: 70
+  resources:
+    requests: {cpu: "1", memory: 4Gi}
+    limits: {memory: 6Gi}
+
 nodeSelector: {}
 tolerations: []

@@ -69,6 +69,22 @@ fn settings_secrets_and_sizes_come_from_the_values() {
 }
 
 #[test]
+fn queriers_scale_apart_from_the_nodes_that_vote() {
+    let Some(release) = objects(&["--set", "queriers.replicas=2,queriers.maxReplicas=9"]) else { return };
+    let spec = |kind: &str, name: &str| &release[&(kind.to_owned(), name.to_owned())]["spec"];
+    let queriers = spec("Deployment", "metrolith-querier");
+    assert!(queriers["replicas"].is_null(), "an upgrade must not undo the autoscaler's work");
+    assert_eq!(spec("HorizontalPodAutoscaler", "metrolith-querier")["maxReplicas"], 9);
+    assert_eq!(string(queriers, "/template/spec/containers/0/args/3"), "--roles=query");
+    let budgeted = &spec("PodDisruptionBudget", "metrolith")["selector"]["matchLabels"];
+    assert_ne!(&queriers["template"]["metadata"]["labels"], budgeted);
+    for pods in ["/podSelector", "/ingress/1/from/0/podSelector"] {
+        let pointer = format!("{pods}/matchExpressions/0/values/1");
+        assert_eq!(string(spec("NetworkPolicy", "metrolith"), &pointer), "metrolith-querier");
+    }
+}
+
+#[test]
 fn the_chart_passes_lint_and_rejects_unknown_values() {
     let chart = path("helm/metrolith");
     let chart = chart.to_str().unwrap();

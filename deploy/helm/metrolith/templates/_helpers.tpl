@@ -5,6 +5,16 @@
 {{- $name | trunc 45 | trimSuffix "-" -}}
 {{- end }}
 
+{{/* Selects the pods of all nodes, queriers included. */}}
+{{- define "metrolith.allPods" -}}
+{{- $name := include "metrolith.name" . -}}
+{{- if (.Values.queriers).replicas -}}
+matchExpressions: [{key: app.kubernetes.io/name, operator: In, values: [{{ $name }}, {{ $name }}-querier]}]
+{{- else -}}
+matchLabels: {app.kubernetes.io/name: {{ $name }}}
+{{- end -}}
+{{- end }}
+
 {{/* Settings shared by all nodes. The first node in `join` bootstraps the cluster once the others have contacted it. */}}
 {{- define "metrolith.config" -}}
 {{- $name := include "metrolith.name" . -}}

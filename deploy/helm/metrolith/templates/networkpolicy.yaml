@@ -6,13 +6,13 @@ metadata:
   labels: {app.kubernetes.io/name: {{ include "metrolith.name" . }}}
 spec:
   podSelector:
-    matchLabels: {app.kubernetes.io/name: {{ include "metrolith.name" . }}}
+    {{ include "metrolith.allPods" . }}
   policyTypes: [Ingress]
   ingress:
     - ports:
         - {protocol: TCP, port: http}
     - from:
         - podSelector:
-            matchLabels: {app.kubernetes.io/name: {{ include "metrolith.name" . }}}
+            {{ include "metrolith.allPods" . }}
       ports:
         - {protocol: TCP, port: grpc}

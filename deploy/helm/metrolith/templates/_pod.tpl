@@ -1,0 +1,132 @@
+{{/* The template of a pod. Takes the root context, and whether the pod is a stateless querier. */}}
+{{- define "metrolith.pod" -}}
+{{- $isQuerier := last . -}}
+{{- with first . -}}
+{{- $app := print (include "metrolith.name" .) (ternary "-querier" "" $isQuerier) -}}
+metadata:
+  labels: {app.kubernetes.io/name: {{ $app }}}
+  annotations:
+    prometheus.io/scrape: "true"
+    prometheus.io/port: "9009"
+    # A configuration change triggers a rolling restart.
+    checksum/config: {{ include (print .Template.BasePath "/configmap.yaml") . | sha256sum }}
+spec:
+  automountServiceAccountToken: false
+  {{- with .Values.serviceAccountName }}
+  serviceAccountName: {{ . }}
+  {{- end }}
+  {{- with .Values.imagePullSecrets }}
+  imagePullSecrets: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- with .Values.nodeSelector }}
+  nodeSelector: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- with .Values.tolerations }}
+  tolerations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  # 5 s of preStop, and at most 30 s to transfer leadership and write snapshots.
+  terminationGracePeriodSeconds: 60
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 65532
+    runAsGroup: 65532
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {type: RuntimeDefault}
+  {{- if not $isQuerier }}
+  affinity:
+    podAntiAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+        - topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: {{ $app }}}
+  {{- end }}
+  topologySpreadConstraints:
+    # A soft constraint, so that machines without zone labels also work.
+    - maxSkew: 1
+      topologyKey: topology.kubernetes.io/zone
+      whenUnsatisfiable: ScheduleAnyway
+      labelSelector:
+        matchLabels: {app.kubernetes.io/name: {{ $app }}}
+  containers:
+    - name: metrolith
+      image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+      args:
+        - serve
+        - --config=/etc/metrolith/metrolith.yaml
+        - --node-name=$(POD_NAME)
+        {{- if $isQuerier }}
+        - --roles=query
+        - --grpc-advertise=$(POD_IP):9095
+        {{- else }}
+        - --grpc-advertise=$(POD_NAME).{{ include "metrolith.name" . }}-peers:9095
+        {{- end }}
+        - --zone=$(ZONE)
+      env:
+        - name: POD_NAME
+          valueFrom:
+            fieldRef: {fieldPath: metadata.name}
+        {{- if $isQuerier }}
+        - name: POD_IP
+          valueFrom:
+            fieldRef: {fieldPath: status.podIP}
+        {{- end }}
+        # Kubernetes 1.35+ copies this label from the machine. Without it, replicas are only spread over nodes.
+        - name: ZONE
+          valueFrom:
+            fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+      {{- if .Values.bucketSecret }}
+      envFrom:
+        # AWS_REGION, AWS_ACCESS_KEY_ID, …; not needed with workload identity.
+        - secretRef: {name: {{ .Values.bucketSecret }}, optional: true}
+      {{- end }}
+      ports:
+        - {name: http, containerPort: 9009}
+        - {name: grpc, containerPort: 9095}
+      # Succeeds as soon as the process runs, even while it waits for its cluster.
+      startupProbe:
+        httpGet: {path: /-/healthy, port: http{{ if .Values.web.https }}, scheme: HTTPS{{ end }}}
+        periodSeconds: 5
+        failureThreshold: 360
+      livenessProbe:
+        httpGet: {path: /-/healthy, port: http{{ if .Values.web.https }}, scheme: HTTPS{{ end }}}
+        periodSeconds: 10
+        timeoutSeconds: 5
+        failureThreshold: 6
+      readinessProbe:
+        httpGet: {path: /-/ready, port: http{{ if .Values.web.https }}, scheme: HTTPS{{ end }}}
+        periodSeconds: 5
+        timeoutSeconds: 5
+        failureThreshold: 2
+      lifecycle:
+        preStop:
+          # Wait until traffic stops arriving. Needs Kubernetes 1.30+, because the image has no sleep command.
+          sleep: {seconds: 5}
+      resources: {{- toYaml (ternary (.Values.queriers).resources .Values.resources $isQuerier) | nindent 8 }}
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      volumeMounts:
+        - {name: data, mountPath: /var/lib/metrolith}
+        - {name: config, mountPath: /etc/metrolith, readOnly: true}
+        {{- if .Values.tlsSecret }}
+        - {name: tls, mountPath: /etc/metrolith-tls, readOnly: true}
+        {{- end }}
+        {{- if .Values.web.secret }}
+        - {name: web, mountPath: /etc/metrolith-web, readOnly: true}
+        {{- end }}
+  volumes:
+    {{- if $isQuerier }}
+    - {name: data, emptyDir: {}}
+    {{- end }}
+    - name: config
+      configMap: {name: {{ include "metrolith.name" . }}}
+    {{- with .Values.tlsSecret }}
+    - {name: tls, secret: {secretName: {{ . }}}}
+    {{- end }}
+    {{- with .Values.web.secret }}
+    - {name: web, secret: {secretName: {{ . }}}}
+    {{- end }}
+{{- end }}
+{{- end }}
