@@ -18,7 +18,10 @@ use super::select::AllocationCheck;
 use crate::model::{Matcher, TimeRange};
 
 /// A larger answer is passed on in parts, and not cached.
-const MAX_HELD_BYTES: usize = 2 << 20;
+const MAX_HELD_BYTES: usize = 16 << 20;
+
+/// So much of an answer is not charged, like the group of series that is being decoded.
+const FREE_BYTES: usize = 1 << 20;
 
 /// The memory of a text in [`LabelTexts`], besides its bytes and spans.
 const TEXT_BYTES: usize = 112;
@@ -27,7 +30,7 @@ type TextVisitor<'a> = dyn Fn(&str) -> Result<()> + Sync + 'a;
 
 impl OpenBlock {
     /// Calls `each` at least once with every value of `label`, or without one every label name, of the matching series
-    /// that may have a visible sample in `range`. `admit` can end a long search.
+    /// that may have a visible sample in `range`. `admit` receives memory that is held until this returns.
     pub(crate) async fn label_texts(
         &self,
         label: Option<&str>,
@@ -52,15 +55,18 @@ impl OpenBlock {
             return texts.pass(range, each);
         }
         let (ids, mut texts) = (self.candidates(matchers).await?, LabelTexts::default());
+        let mut admitted_bytes = FREE_BYTES;
         let mut add = |group: &Arc<SeriesGroup>| -> Result<()> {
             let searched = if is_cacheable { TimeRange::all() } else { range };
             let (rows, _) = self.tombstones.visible(group, &ids, matchers, searched);
             group.label_texts(label, &rows).into_iter().for_each(|(text, span)| texts.add(text, span));
+            admit(texts.bytes.saturating_sub(admitted_bytes))?;
+            admitted_bytes = admitted_bytes.max(texts.bytes);
             if texts.bytes > MAX_HELD_BYTES {
                 is_cacheable = false;
                 std::mem::take(&mut texts).pass(range, each)?;
             }
-            admit(0)
+            Ok(())
         };
         self.visit(&ids, &mut add).await?;
         texts.pass(range, each)?;

@@ -65,7 +65,7 @@ use crate::store::{self, Bucket, Tables};
 
 /// Version of the tables' columns, Delta protocol and properties.
 pub(super) const SCHEMA_VERSION: u32 = 4;
-/// The cache of open blocks (series indexes and footers) gets `store.cache_memory_bytes` divided by this. The cache of
+/// The cache of decoded postings, series and footers gets `store.cache_memory_bytes` divided by this. The cache of
 /// fetched byte ranges gets the rest.
 const READER_CACHE_DIVISOR: u64 = 2;
 /// How long a starting node waits for all its groups to catch up.

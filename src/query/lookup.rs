@@ -64,7 +64,9 @@ impl FromBlock for String {
     ) -> BoxFuture<'a, block::Result<()>> {
         let BlockSearch { kind, matchers, range, budget } = search;
         let label = if let HeadPartKind::Values(name) = kind { Some(name) } else { None };
-        let (admit, add) = (move |_: usize| budget.check().map_err(Refused), move |text: &str| add(text.to_owned()));
+        let charge = Mutex::new(ChargeGuard::new(budget));
+        let admit = move |bytes: usize| charge.lock().charge(bytes as u64).map_err(Refused);
+        let add = move |text: &str| add(text.to_owned());
         async move { block.label_texts(label, (matchers, range), &admit, &add).await }.boxed()
     }
 }
