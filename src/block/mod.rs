@@ -86,6 +86,7 @@ mod tests;
 pub mod format {}
 
 pub use error::{Error, Result};
+pub(crate) use exemplars::ExemplarScan;
 pub use fetch::FileRef;
 pub use finished::{EncodedBlock, EncodedFile, FileBounds};
 pub(crate) use finished::{FinishedBlock, FinishedFile};

@@ -12,13 +12,10 @@
 
 use std::sync::Arc;
 
-use arrow_array::cast::AsArray;
-use arrow_array::types::{Float64Type, Int32Type, TimestampMillisecondType};
 use futures::future::try_join_all;
 use object_store::ObjectStore;
 
-use super::Result;
-use super::fetch::{OpenFile, Pages, RowSet};
+use super::fetch::OpenFile;
 use super::footer::Footer;
 use super::packed::{PackedSelection, PackedSeries};
 use super::pieces::{Piece, PieceCache};
@@ -26,10 +23,10 @@ use super::rows_file::RowsFile;
 use super::schema::FileKind;
 use super::select::{AllocationCheck, fetch_rows};
 use super::selector::SeriesRow;
-use super::series::read_map;
 use super::stored::{StoredFile, StoredKind};
 use super::tombstones::{SeriesFilter, Tombstones};
-use crate::model::{Exemplar, Labels, LabelsBuilder, Matcher, SampleSelection, TimeRange};
+use super::{Result, exemplars};
+use crate::model::{Exemplar, Labels, Matcher, SampleSelection, TimeRange};
 
 /// The footers of all files of a block.
 pub(crate) struct BlockFooters(Vec<Arc<Footer>>);
@@ -54,12 +51,13 @@ pub(crate) struct OpenBlock {
     pub(super) timelines: Option<Arc<OpenFile>>,
     pub(super) samples: Option<Arc<RowsFile>>,
     pub(super) histograms: Option<Arc<RowsFile>>,
-    exemplars: Option<Arc<OpenFile>>,
+    pub(super) exemplars: Option<Arc<OpenFile>>,
     pub(super) hours: Option<Arc<RowsFile>>,
     pub(super) hour_timelines: Option<Arc<OpenFile>>,
     pub(super) tombstones: Tombstones,
     /// Without postings, a block of up to this many series is searched in its decoded groups.
     pub(super) max_scanned_series: usize,
+    max_batch_bytes: Option<usize>,
 }
 
 /// So many series take about 4 MiB decoded. A larger block is filtered by column, which keeps only the matches.
@@ -84,6 +82,7 @@ impl OpenBlock {
             hour_timelines: file(FileKind::HourTimelines),
             tombstones: Tombstones::default(),
             max_scanned_series: MAX_SCANNED_SERIES,
+            max_batch_bytes: None,
         }
     }
 
@@ -102,6 +101,11 @@ impl OpenBlock {
         let mut block = self.clone();
         block.tombstones.filters.push(is_hidden);
         block
+    }
+
+    /// Makes selections decode fewer series at a time, down to one, where more would take over `bytes`.
+    pub(crate) fn decoding_at_most(self, bytes: usize) -> Self {
+        Self { max_batch_bytes: Some(bytes), ..self }
     }
 
     /// Fetches the samples that `selection` selects from `series`, which are in block order. Passes the size of the
@@ -127,7 +131,8 @@ impl OpenBlock {
                 fetches.push(Box::pin(fetch_rows(file, self.timelines.as_deref(), kind, &wanted, selection, admit)));
             }
         }
-        let packed = PackedSelection::new(try_join_all(fetches).await?, wanted.len(), selection.range);
+        let packed =
+            PackedSelection::new(try_join_all(fetches).await?, wanted.len(), selection.range, self.max_batch_bytes);
         Ok(PackedSeries::all(packed, |at| (series[at].labels.clone(), series[at].hash, series[at].hidden.clone())))
     }
 
@@ -138,47 +143,8 @@ impl OpenBlock {
         range: TimeRange,
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<(Labels, Vec<Exemplar>)>> {
-        if self.exemplars.is_none() {
-            return Ok(Vec::new());
-        }
-        let series = self.select(matchers, range, &|_| true, admit).await?;
-        Ok(self.exemplars_of(&series, range).await?.into_iter().map(|(labels, _, found)| (labels, found)).collect())
-    }
-
-    /// Returns labels, hash and exemplars of those of `series` that have exemplars in `range`.
-    pub(crate) async fn exemplars_of(
-        &self,
-        series: &[SeriesRow],
-        range: TimeRange,
-    ) -> Result<Vec<(Labels, u64, Vec<Exemplar>)>> {
         let Some(file) = &self.exemplars else { return Ok(Vec::new()) };
-        let (wanted, columns) = (SeriesRow::ids(series), ["series_id", "exemplar_ts", "exemplar_value", "labels"]);
-        let groups = file.groups_with(&wanted, range);
-        let (file, bytes) = file.load_with(&groups, Pages::All).await?;
-        let mut found: Vec<Vec<Exemplar>> = vec![Vec::new(); wanted.len()];
-        for group in groups {
-            file.decode(&bytes, group, &columns, &RowSet::All, |batch| {
-                let column = |name: &str| batch.column_by_name(name).ok_or_else(|| format!("no column {name}"));
-                let ids = column("series_id")?.as_primitive_opt::<Int32Type>().ok_or("series_id")?;
-                let times =
-                    column("exemplar_ts")?.as_primitive_opt::<TimestampMillisecondType>().ok_or("exemplar_ts")?;
-                let values = column("exemplar_value")?.as_primitive_opt::<Float64Type>().ok_or("exemplar_value")?;
-                let labels = column("labels")?.as_map_opt().ok_or("labels")?;
-                for i in 0..ids.len() {
-                    let Ok(at) = wanted.binary_search(&(ids.value(i) as u32)) else { continue };
-                    let hidden = series[at].hidden.as_ref();
-                    if range.contains(times.value(i)) && !hidden.is_some_and(|hidden| hidden.contains(times.value(i))) {
-                        let mut builder = LabelsBuilder::new();
-                        read_map(labels, i, |name, value| {
-                            builder.set(name, value);
-                        })?;
-                        found[at].push(Exemplar { labels: builder.build(), value: values.value(i), t: times.value(i) });
-                    }
-                }
-                Ok(())
-            })?;
-        }
-        let with_exemplars = series.iter().zip(found).filter(|(_, found)| !found.is_empty());
-        Ok(with_exemplars.map(|(series, found)| (series.labels.clone(), series.hash, found)).collect())
+        let series = self.select(matchers, range, &|_| true, admit).await?;
+        exemplars::read(file, series, range).await
     }
 }

@@ -103,11 +103,11 @@ impl WriterLimits {
             row_floats: limit(1 << 20),
             row_histogram_values: limit(1 << 24),
             buffered_bytes: limit(budget / 4),
-            group_exemplars: limit(1 << 14),
+            group_exemplars: limit(1 << 12),
             timeline_group_values: limit(1 << 23),
             known_timelines: limit(budget / 8 / 32),
             // The upper bound keeps a file below Parquet's 32,767 row groups.
-            retained_bytes: limit((budget / 4).clamp(1 << 20, 128 << 20)),
+            retained_bytes: limit((budget / 4).clamp(1 << 20, 96 << 20)),
             spooled_bytes: limit(2 << 30) as u64,
         }
     }

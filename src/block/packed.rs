@@ -32,6 +32,10 @@ const MIN_BATCH_SERIES: usize = 8;
 /// Maximum number of series per batch; a batch of this size ends even within a page.
 const MAX_BATCH_SERIES: usize = 64;
 
+/// Roughly the memory of a decoded float with its cached timestamps, and of a decoded histogram.
+const FLOAT_BYTES: usize = 32;
+const HISTOGRAM_BYTES: usize = 512;
+
 /// The pages and timelines that a selection needs from one file.
 pub(crate) struct PackedFile {
     pub(crate) kind: FileKind,
@@ -88,8 +92,16 @@ struct DecodedSeriesBatch {
 }
 
 impl PackedSelection {
-    pub(crate) fn new(files: Vec<PackedFile>, series_count: usize, range: TimeRange) -> Self {
-        let batch_starts = split_large_batches(&batch_starts(&files), series_count);
+    pub(crate) fn new(
+        files: Vec<PackedFile>,
+        series_count: usize,
+        range: TimeRange,
+        max_batch_bytes: Option<usize>,
+    ) -> Self {
+        let mut batch_starts = split_large_batches(&batch_starts(&files), series_count);
+        if let Some(max_bytes) = max_batch_bytes {
+            batch_starts = split_heavy_batches(&batch_starts, &decoded_bytes(&files, series_count), max_bytes);
+        }
         let mut packed = Self {
             files,
             range,
@@ -241,6 +253,31 @@ fn split_large_batches(starts: &[usize], series_count: usize) -> Vec<usize> {
     starts.iter().zip(ends).flat_map(|(start, end)| (*start..end).step_by(MAX_BATCH_SERIES)).collect()
 }
 
+/// Estimates the decoded size of each series.
+fn decoded_bytes(files: &[PackedFile], series_count: usize) -> Vec<usize> {
+    let mut bytes = vec![0; series_count];
+    for file in files {
+        let sample_bytes = if file.kind == FileKind::Histograms { HISTOGRAM_BYTES } else { FLOAT_BYTES };
+        for hit in file.plans.iter().flat_map(RowGroupPlan::hits) {
+            bytes[hit.series_index] += sample_bytes * file.timelines.selected_len(hit.timeline);
+        }
+    }
+    bytes
+}
+
+/// Splits batches of several series that take more than `max_bytes`.
+fn split_heavy_batches(starts: &[usize], series_bytes: &[usize], max_bytes: usize) -> Vec<usize> {
+    let (mut split, mut total) = (vec![0], 0);
+    for (at, bytes) in series_bytes.iter().enumerate() {
+        if at > 0 && (total + *bytes > max_bytes || starts.binary_search(&at).is_ok()) {
+            split.push(at);
+            total = 0;
+        }
+        total += *bytes;
+    }
+    split
+}
+
 /// A series whose samples are still packed; its clones yield the same samples.
 #[derive(Clone)]
 pub struct PackedSeries {
@@ -346,5 +383,6 @@ mod tests {
         assert_eq!(split_large_batches(&[0], 0), [0]);
         assert_eq!(split_large_batches(&[0, 9], 9 + MAX), [0, 9]);
         assert_eq!(split_large_batches(&[0, MAX + 1], 2 * MAX + 2), [0, MAX, MAX + 1, 2 * MAX + 1]);
+        assert_eq!(split_heavy_batches(&[0, 4], &[9, 2, 3, 1, 1, 1], 5), [0, 1, 3, 4]);
     }
 }

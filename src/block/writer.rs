@@ -319,7 +319,7 @@ impl BlockWriter {
         output.rows += rows.len() as u64;
         output.stats.min_ts = rows.iter().map(|(_, e)| e.t).fold(output.stats.min_ts, i64::min);
         output.stats.max_ts = rows.iter().map(|(_, e)| e.t).fold(output.stats.max_ts, i64::max);
-        self.retained_bytes += RETAINED_GROUP_BYTES;
+        self.retained_bytes += RETAINED_GROUP_BYTES / 2;
         exemplars::write(&mut output.file, &self.options.block.0, &rows)
     }
 

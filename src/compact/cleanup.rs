@@ -26,8 +26,8 @@ use std::sync::Arc;
 use super::commit::Claim;
 use super::compactor::{PlanningView, next_sequence, write_raw};
 use super::expiry::{age_ms, may_expire};
+use super::input::{InputBlock, hides_anything};
 use super::job::{Accepts, Job, Stage, Work};
-use super::merge::MergeInput;
 use super::output::{OutputSpec, removes};
 use super::parts::{ALL_HASHES, may_hold};
 use super::plan::{period_length, period_start};
@@ -40,8 +40,8 @@ use crate::config::Limits;
 use crate::env::crash;
 use crate::ingest::import::oldest_open_import;
 use crate::meta::editor::MAX_ATTEMPTS;
-use crate::model::TenantId;
 use crate::model::time::DAY_MS;
+use crate::model::{Labels, TenantId};
 use crate::store::catalog::delete::FINISHED_APP_ID;
 use crate::store::catalog::{Block, BlockTags, Delete, RemoveFile, TableChange, TableSnapshot};
 use crate::store::layout;
@@ -192,17 +192,15 @@ impl Compactor {
             }
             let inputs = self.open_without(view, std::slice::from_ref(&block), reason).await?;
             let tags = BlockTags { expiry_mark: reason.expiry_mark(&block), ..rewritten_tags(view, &block) };
-            if !reason.is_upgrade() && !inputs.iter().any(|input| input.reader.hides_anything()) {
+            if !reason.is_upgrade() && !hides_anything(&inputs).await? {
                 let shard = block.tags.shard;
                 retagged.push((block, BlockTags { shard, ..tags }));
             } else if block.is_rollup() {
                 let unit = RollupUnit::at(&view.table, block.tags.range.start);
-                self.verify(&unit.stored).await?;
                 let stored = self.open_without(view, &unit.stored, reason).await?;
                 output = self.write_rollup(view, output, &unit, stored).await?;
                 replaced.extend(unit.stored);
             } else {
-                self.verify(std::slice::from_ref(&block)).await?;
                 let spec = OutputSpec { tags, length: period_length(&block) };
                 output = write_raw(output, inputs, spec).await?;
                 replaced.push(block);
@@ -231,15 +229,15 @@ impl Compactor {
         view: &PlanningView,
         blocks: &[Arc<Block>],
         reason: &Reason,
-    ) -> Result<Vec<MergeInput>, CompactError> {
-        let mut inputs = self.open_unverified(blocks).await?;
+    ) -> Result<Vec<InputBlock>, CompactError> {
+        let mut inputs = self.open(blocks).await?;
         if let Reason::Expired { limits, now } = reason {
             for (input, block) in
                 inputs.iter_mut().zip(blocks).filter(|(_, block)| may_expire(&view.table, block, limits))
             {
-                input.reader = input
-                    .reader
-                    .hiding_series(|labels| limits.is_expired(labels, block.is_rollup(), age_ms(block, *now)));
+                let (limits, is_rollup, age_ms) = (Arc::clone(limits), block.is_rollup(), age_ms(block, *now));
+                let is_expired = move |labels: &Labels| limits.is_expired(labels, is_rollup, age_ms);
+                input.reader = input.reader.hiding_series(Arc::new(is_expired));
             }
         }
         Ok(inputs)

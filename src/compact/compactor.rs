@@ -27,14 +27,14 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::cleanup::Reason;
+use super::input::InputBlock;
 use super::job::{Ready, Stage};
-use super::merge::MergeInput;
 use super::output::{Output, OutputSpec};
 use super::plan::Eligibility;
 use super::precedence::UnflushedTimes;
 use super::scheduler::Pass;
 use super::{CompactError, Metrics};
-use crate::block::Scratch;
+use crate::block::{PieceCache, Scratch};
 use crate::config::LiveConfig;
 use crate::env::{Clock, work};
 use crate::error::{HasKind, Kind};
@@ -303,32 +303,30 @@ impl Compactor {
     pub(super) fn output(&self, view: &PlanningView) -> Output {
         let version = meta::protocol::block_version(self.views.current().protocol_level());
         let (dir, bucket) = (view.table.dir().clone(), self.editor.bucket.clone());
-        Output::new(dir, bucket, view.sequence, self.clock.now_ms(), version, self.scratch.clone())
+        Output::new(
+            dir,
+            bucket,
+            view.sequence,
+            self.clock.now_ms(),
+            version,
+            self.scratch.with_budget(self.job_bytes()),
+        )
+    }
+
+    /// The memory budget of one job.
+    pub(super) fn job_bytes(&self) -> usize {
+        let settings = &self.config.compaction;
+        settings.max_memory_bytes.0 as usize / settings.jobs()
     }
 
     /// Opens blocks to write new ones from them, with their pending deletes applied.
-    pub(super) async fn open(&self, blocks: &[Arc<Block>]) -> Result<Vec<MergeInput>, CompactError> {
-        self.verify(blocks).await?;
-        self.open_unverified(blocks).await
-    }
-
-    /// Checks the hashes of blocks. A rewrite would give damaged samples a valid hash, and remove the evidence.
-    pub(super) async fn verify(&self, blocks: &[Arc<Block>]) -> Result<(), CompactError> {
+    pub(super) async fn open(&self, blocks: &[Arc<Block>]) -> Result<Vec<InputBlock>, CompactError> {
         let blocks = blocks.to_vec();
-        let checks = blocks.into_iter().map(|block| async move {
-            let checked = block.verify_hash(&**self.editor.bucket.store()).await;
-            checked.map_err(|source| CompactError::Block { block: block.name.clone(), source })
-        });
-        stream::iter(checks).buffered(OPEN_CONCURRENCY).try_collect().await
-    }
-
-    /// Like [`Compactor::open`], but reads only the indexes and footers.
-    pub(super) async fn open_unverified(&self, blocks: &[Arc<Block>]) -> Result<Vec<MergeInput>, CompactError> {
-        let blocks = blocks.to_vec();
+        let cache = &PieceCache::new(self.job_bytes() / 8);
         let inputs = blocks.into_iter().map(|block| async move {
-            let reader = block.open(Arc::clone(self.editor.bucket.store())).await;
+            let reader = block.open_lazily(Arc::clone(self.editor.bucket.store()), cache).await;
             let reader = reader.map_err(|source| CompactError::Block { block: block.name.clone(), source })?;
-            Ok::<_, CompactError>(MergeInput { name: block.name.clone(), rank: block.rank(), reader, mask: None })
+            Ok::<_, CompactError>(InputBlock { name: block.name.clone(), rank: block.rank(), reader, mask: None })
         });
         stream::iter(inputs).buffered(OPEN_CONCURRENCY).try_collect().await
     }
@@ -343,7 +341,7 @@ pub(super) fn next_sequence(view: &TableView) -> u64 {
 /// Runs [`Output::write_raw`] on a thread that may block.
 pub(super) async fn write_raw(
     mut output: Output,
-    inputs: Vec<MergeInput>,
+    inputs: Vec<InputBlock>,
     spec: OutputSpec,
 ) -> Result<Output, CompactError> {
     let write = async move { output.write_raw(inputs, &spec).await.map(|()| output) };

@@ -15,7 +15,7 @@ use super::cleanup::{Reason, rewritten_tags};
 use super::commit::Claim;
 use super::compactor::{CompactionSummary, write_raw};
 use super::expiry::Expiry;
-use super::merge::MergeInput;
+use super::input::InputBlock;
 use super::output::{Output, OutputSpec, removes};
 use super::parts::Division;
 use super::plan::{CompactionJob, Eligibility, PartJob, part_jobs, period_length};
@@ -79,8 +79,7 @@ impl Compactor {
 
     pub(super) fn division(&self) -> Division {
         let (max_series, shards) = (self.config.compaction.part_series, self.views.current().shard_map.shards);
-        let max_inputs =
-            self.config.compaction.max_memory_bytes.0 as usize / self.config.compaction.jobs() / INPUT_BYTES;
+        let max_inputs = self.job_bytes() / INPUT_BYTES;
         if self.shares_jobs() { Division { max_series, shards, max_inputs } } else { Division::NONE }
     }
 
@@ -166,8 +165,6 @@ impl Compactor {
 
     pub(super) fn output_of(&self, claim: &Claim) -> Output {
         let mut output = self.output(&claim.view);
-        let settings = &self.config.compaction;
-        output.scratch = output.scratch.with_budget(settings.max_memory_bytes.0 as usize / settings.jobs());
         // The parts of a period may have the same sequence number, so each numbers its blocks from another start.
         output.blocks = ((claim.scope.hashes.start() >> 48) << 16) as usize;
         output
@@ -176,8 +173,8 @@ impl Compactor {
     async fn merge(&self, claim: &Claim, job: &CompactionJob) -> Result<(), CompactError> {
         let (view, started) = (&claim.view, self.clock.monotonic());
         let (output, mut inputs) = (self.output_of(claim), self.open(&job.blocks).await?);
-        let masks = self.open_unverified(&self.masks(&view.table, job)).await?;
-        inputs.extend(masks.into_iter().map(|input| MergeInput { mask: Some(job.range()), ..input }));
+        let masks = self.open(&self.masks(&view.table, job)).await?;
+        inputs.extend(masks.into_iter().map(|input| InputBlock { mask: Some(job.range()), ..input }));
         // Queries must still see that series have expired. No rule has the mark 0, so the rules are applied again.
         let expiry_mark = job.blocks.iter().any(|b| b.tags.expiry_mark.is_some()).then_some(0);
         let is_rolled_up = job.blocks.iter().all(|b| b.tags.is_rolled_up);
@@ -196,10 +193,9 @@ impl Compactor {
 
     async fn split(&self, claim: &Claim, blocks: &[Arc<Block>], cut: u64) -> Result<(), CompactError> {
         let mut output = self.output_of(claim);
-        self.verify(blocks).await?;
         for block in blocks {
             for half in [0..=cut - 1, cut..=u64::MAX] {
-                let inputs = self.open_unverified(std::slice::from_ref(block)).await?;
+                let inputs = self.open(std::slice::from_ref(block)).await?;
                 let spec = OutputSpec { tags: rewritten_tags(&claim.view, block), length: period_length(block) };
                 output.hashes = half;
                 output = write_raw(output, inputs, spec).await?;

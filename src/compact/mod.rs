@@ -27,6 +27,7 @@ mod compat;
 #[doc(hidden)]
 pub mod error;
 pub(crate) mod expiry;
+mod input;
 mod job;
 #[cfg(test)]
 mod job_tests;

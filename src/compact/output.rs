@@ -10,7 +10,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::CompactError;
-use super::merge::{MergeInput, MergeScope, SeriesMerger};
+use super::input::{InputBlock, MergeScope};
+use super::merge::SeriesMerger;
 use super::plan::MAX_BLOCK_SAMPLES;
 use crate::block::{self, BlockWriter, FinishedBlock, Scratch, SeriesInput, Version, WriterOptions};
 use crate::model::{BlockName, TimeRange};
@@ -58,7 +59,7 @@ impl Output {
     }
 
     /// Writes the merged series of `inputs` as one block, or several if large.
-    pub(super) async fn write_raw(&mut self, inputs: Vec<MergeInput>, spec: &OutputSpec) -> Result<(), CompactError> {
+    pub(super) async fn write_raw(&mut self, inputs: Vec<InputBlock>, spec: &OutputSpec) -> Result<(), CompactError> {
         let scope = self.merge_scope(inputs.len());
         let mut merger = SeriesMerger::within(inputs, scope).await?;
         let (mut open_writer, mut samples) = (None, 0);

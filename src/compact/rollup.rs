@@ -17,7 +17,8 @@
 use std::sync::Arc;
 
 use super::compactor::PlanningView;
-use super::merge::{MergeInput, MergeScope, MergedSeries, SeriesMerger, merge_samples};
+use super::input::{InputBlock, InputCursor, MergeScope, SeriesPart, hides_anything};
+use super::merge::{MergedSeries, SeriesMerger, merge_samples};
 use super::output::{Output, OutputSpec};
 use super::plan::MAX_LONG_SAMPLES;
 use super::rollup_plan::RollupUnit;
@@ -30,9 +31,6 @@ use crate::model::{Columns, Labels, TimeRange, TimeRanges};
 use crate::store::catalog::{Block, BlockTags};
 use crate::store::layout::{HOURLY, RAW};
 
-/// The number of series decoded from a rollup at a time.
-const SERIES_BATCH_SIZE: u32 = 256;
-
 impl Compactor {
     /// Writes new rollups for a unit. It copies the hours from `stored`, the unit's existing rollups, and recomputes
     /// the stale hours from raw blocks. An hour that overlaps a pending delete also counts as stale.
@@ -41,14 +39,14 @@ impl Compactor {
         view: &PlanningView,
         mut output: Output,
         unit: &RollupUnit,
-        stored: Vec<MergeInput>,
+        stored: Vec<InputBlock>,
     ) -> Result<Output, CompactError> {
+        // A pending delete leaves the summaries valid if it matches none of the rollups' series.
+        let hides_anything = hides_anything(&stored).await?;
         let deleted = unit
             .stored
             .iter()
             .flat_map(|block| block.pending_deletes().filter_map(|delete| delete.range.intersection(block.tags.range)));
-        // A pending delete leaves the summaries valid if it matches none of the rollups' series.
-        let hides_anything = stored.iter().any(|input| input.reader.hides_anything());
         let stale = unit.clone().with_stale(unit.stale.iter().chain(deleted.filter(|_| hides_anything))).stale;
         let raw = view.table.blocks_in(RAW, unit.range()).filter(|block| stale.overlaps(block.tags.range));
         // An import may still be held (`precedence`), so only the job that rolls it up may summarise it.
@@ -71,9 +69,6 @@ impl Output {
         let (mut open_writer, mut values) = (None, 0);
         while let Some(RollupSeries { labels, tails, hours }) = merger.next().await? {
             let hash = series_hash(self.dir.tenant().as_str(), labels.canonical());
-            if !self.hashes.contains(&hash) {
-                continue;
-            }
             let writer = match &mut open_writer {
                 Some(writer) => writer,
                 none => none.insert(self.writer(self.options(spec).for_rollup(spec.length))?),
@@ -90,31 +85,9 @@ impl Output {
     }
 }
 
-/// Reads a stored rollup series by series.
-struct RollupCursor {
-    input: MergeInput,
-    /// The decoded series that are not yet consumed, last first.
-    decoded: Vec<RollupSeries>,
-    next_row: u32,
-}
-
-impl RollupCursor {
-    /// Decodes the next batch if necessary.
-    async fn fill(&mut self) -> Result<(), CompactError> {
-        let end = (self.next_row + SERIES_BATCH_SIZE).min(self.input.reader.series_count() as u32);
-        if self.decoded.is_empty() && self.next_row < end {
-            let batch = self.input.reader.read_rollup(self.next_row..end).await;
-            self.decoded = batch.map_err(|e| self.input.block_error(e))?;
-            self.decoded.reverse();
-            self.next_row = end;
-        }
-        Ok(())
-    }
-}
-
 /// Merges stored rollups with summaries of raw samples, in block order.
 struct RollupMerger {
-    stored: Vec<RollupCursor>,
+    stored: Vec<InputCursor>,
     raw: SeriesMerger,
     next_raw: Option<MergedSeries>,
     stale: TimeRanges,
@@ -122,25 +95,22 @@ struct RollupMerger {
 
 impl RollupMerger {
     async fn new(
-        stored: Vec<MergeInput>,
-        raw: Vec<MergeInput>,
+        stored: Vec<InputBlock>,
+        raw: Vec<InputBlock>,
         stale: TimeRanges,
         scope: MergeScope,
     ) -> Result<Self, CompactError> {
         let span =
             stale.iter().reduce(|first, last| TimeRange::new(first.start, last.end)).unwrap_or(TimeRange::new(0, -1));
         let mut raw = SeriesMerger::within(raw, MergeScope { range: span, ..scope.clone() }).await?;
-        let stored = stored.into_iter().map(|input| RollupCursor { input, decoded: Vec::new(), next_row: 0 }).collect();
+        let stored = InputCursor::open_all(stored, &scope).await?;
         Ok(Self { stored, next_raw: raw.next().await?, raw, stale })
     }
 
     /// The next series that has hours or samples.
     async fn next(&mut self) -> Result<Option<RollupSeries>, CompactError> {
         loop {
-            for cursor in &mut self.stored {
-                cursor.fill().await?;
-            }
-            let stored = self.stored.iter().filter_map(|cursor| Some(&cursor.decoded.last()?.labels));
+            let stored = self.stored.iter().filter_map(|cursor| Some(cursor.peek()?.0));
             let candidates = stored.chain(self.next_raw.iter().map(|series| &series.labels));
             let first = candidates.reduce(|a, b| if a == b || order::compare(a, b).is_lt() { a } else { b });
             let Some(labels) = first.cloned() else { return Ok(None) };
@@ -148,21 +118,26 @@ impl RollupMerger {
             if raw.is_some() {
                 self.next_raw = self.raw.next().await?;
             }
-            let series = self.combine(labels, raw.map(|series| series.samples).unwrap_or_default());
+            let mut parts = Vec::new();
+            for at in 0..self.stored.len() {
+                if self.stored[at].peek().is_some_and(|(next, _)| *next == labels) {
+                    parts.push(InputCursor::take(&mut self.stored, at).await?);
+                }
+            }
+            let series = self.combine(labels, parts, raw.map(|series| series.samples).unwrap_or_default());
             if !series.hours.is_empty() || !series.tails.is_empty() {
                 return Ok(Some(series));
             }
         }
     }
 
-    /// Consumes the stored parts of a series and combines them with its `raw` samples.
-    fn combine(&mut self, labels: Labels, mut raw: Columns) -> RollupSeries {
+    /// Combines the stored `parts` of a series with its `raw` samples.
+    fn combine(&self, labels: Labels, parts: Vec<SeriesPart>, mut raw: Columns) -> RollupSeries {
         let (mut stored, mut tails): (Vec<Summary>, _) = (Vec::new(), Vec::new());
-        for part in self.stored.iter_mut().filter_map(|cursor| cursor.decoded.pop_if(|series| series.labels == labels))
-        {
+        for part in parts {
             stored.extend(part.hours);
             // `(0, 0)` is a rank: for a duplicate timestamp, `merge_samples` keeps the sample with the lowest rank.
-            tails.push(((0, 0), part.tails));
+            tails.push(((0, 0), part.samples));
         }
         stored.sort_by_key(|hour| hour.first_t);
         if self.stale.iter().count() > 1 {

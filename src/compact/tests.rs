@@ -21,18 +21,18 @@ use crate::store::catalog::actions::{commit_lines, parse_lines};
 use crate::store::catalog::{AddFile, BlockTags, FileStats};
 use crate::store::layout::{DataFile, DirEncoding, TableDir};
 
-fn floats(samples: &[(i64, f64)]) -> Columns {
+pub(super) fn floats(samples: &[(i64, f64)]) -> Columns {
     let mut columns = Columns::default();
     samples.iter().for_each(|(t, v)| columns.push_float(*t, *v));
     columns
 }
 
-fn labels(metric: &str, i: usize) -> Labels {
+pub(super) fn labels(metric: &str, i: usize) -> Labels {
     Labels::from_pairs([("__name__", metric), ("job", "j"), ("i", &i.to_string())])
 }
 
 /// Writes the series as a block to an in-memory store and opens it.
-async fn block(name: &str, rank: u64, mut series: Vec<(Labels, Columns, Vec<Exemplar>)>) -> MergeInput {
+pub(super) async fn block(name: &str, rank: u64, mut series: Vec<(Labels, Columns, Vec<Exemplar>)>) -> MergeInput {
     series.sort_by(|a, b| order::compare(&a.0, &b.0));
     let name = BlockName(name.into());
     let mut writer = BlockWriter::new(WriterOptions::flush(name.clone())).unwrap();

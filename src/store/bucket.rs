@@ -414,6 +414,14 @@ mod tests {
         assert_eq!(bucket.get_if_exists(&key).await.unwrap(), None);
     }
 
+    #[tokio::test]
+    async fn an_unreadable_part_leaves_no_object() {
+        let (bucket, key) = (Bucket::open("memory://").unwrap(), Path::from("a"));
+        let parts = [Ok(Bytes::from_static(b"first")), Err(anyhow::anyhow!("damaged"))];
+        assert_eq!(bucket.put_parts(&key, parts.into_iter()).await.unwrap_err().to_string(), "damaged");
+        assert_eq!(bucket.get_if_exists(&key).await.unwrap(), None);
+    }
+
     #[test]
     fn rejects_invalid_urls() {
         for (url, expected) in [
