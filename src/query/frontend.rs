@@ -420,7 +420,7 @@ impl QueryEvaluator<'_> {
         let plan_nodes = ast.nodes.iter().filter(|n| !matches!(n.expr, Expr::Paren(_))).count();
         let plan = with_charge(budget, PLAN_BYTES_PER_NODE * plan_nodes, || Ok(engine.plan(ast, times)?))?;
         charge(budget, plan.heap_bytes())?;
-        let result = match self.evaluate_distributed(&plan, times) {
+        let result = match self.evaluate_distributed(&plan, times)? {
             Some(result) => result,
             None => {
                 let (engine, budget) = (&self.engine, Arc::clone(budget));

@@ -124,13 +124,12 @@ impl LocalShards {
         self.shards.iter().map(|shard| shard.group.id()).collect()
     }
 
-    /// Restricts reads to some partitions; `None` unless all of them are local.
-    pub(super) fn restricted(&self, subset: ShardSubset) -> Option<Self> {
-        let is_all_local = subset.shards().all(|shard| self.has(subset.group(shard)));
+    /// Restricts reads to some partitions.
+    pub(super) fn restricted(&self, subset: ShardSubset) -> Self {
         let is_wanted = |(epoch, shard)| epoch == subset.epoch() && subset.has(shard);
         let is_wanted_replica = |shard: &&Arc<Shard>| shard_of_group(shard.group.id()).is_some_and(is_wanted);
         let shards = self.shards.iter().filter(is_wanted_replica).cloned().collect();
-        is_all_local.then_some(Self {
+        Self {
             shards,
             is_meta_current: self.is_meta_current,
             subset: Some(subset),
@@ -138,7 +137,7 @@ impl LocalShards {
             trace: self.trace.clone(),
             label_cache: self.label_cache.clone(),
             is_sequential: self.is_sequential,
-        })
+        }
     }
 
     /// Fetches one part at a time. This is slower, but a read that keeps no samples needs the memory of only one shard.
@@ -236,10 +235,11 @@ impl Querier {
             return Err(Error::new(Kind::Unavailable, "this node has not received the shard map yet"));
         }
         let is_used = |group| may_hold(&state, group, query.tenant);
-        let mut remote_groups = match local.subset {
-            Some(_) => Vec::new(),
-            None => live_groups(&state).filter(|group| !local.has(*group) && is_used(*group)).collect(),
+        let mut remote_groups: Vec<GroupId> = match &local.subset {
+            Some(subset) => subset.shards().map(|shard| subset.group(shard)).collect(),
+            None => live_groups(&state).collect(),
         };
+        remote_groups.retain(|group| !local.has(*group) && is_used(*group));
         let may_skip = |e: &Error| local.skip_unavailable(e);
         let mut found = Vec::with_capacity(local.shards.len() + remote_groups.len());
         if local.is_sequential {

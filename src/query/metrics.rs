@@ -143,8 +143,11 @@ impl Metrics {
         self.seconds.observe(elapsed.as_secs_f64());
         let fetched = active.fetched.totals();
         self.samples.inc_by(active.cost.lock().samples);
-        self.fetched_bytes.inc_by(fetched.bytes);
-        self.fetch_requests.inc_by(fetched.requests);
+        // The reads of an answered fragment count on the node that asked for it.
+        if !(succeeded && active.job.kind == QueryKind::Fragment) {
+            self.fetched_bytes.inc_by(fetched.bytes);
+            self.fetch_requests.inc_by(fetched.requests);
+        }
     }
 
     /// Counts a query rejected before it started, such as invalid PromQL.

@@ -38,7 +38,7 @@ use crate::store::layout::{HOURLY, RAW};
 
 /// Minimum time range of a selector for its short windows to be read from tails. A rollup stores up to four weeks of a
 /// series' tails in one row, which is decoded whole, so shorter queries are faster on raw blocks.
-const MIN_TAIL_SPAN_MS: i64 = 7 * DAY_MS;
+pub(super) const MIN_TAIL_SPAN_MS: i64 = 7 * DAY_MS;
 
 /// The data that a selector may read.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -166,7 +166,7 @@ pub(crate) fn expired_warning(until_ms: i64, limits: &Limits, now_ms: i64) -> Op
 type BlockRead = (Arc<Block>, SampleSelection);
 
 /// Whether all samples of a selection lie in tails.
-fn is_short(selection: &SampleSelection) -> bool {
+pub(super) fn is_short(selection: &SampleSelection) -> bool {
     let SampleSelection { range, windows } = selection;
     windows.is_some_and(|w| w.end % HOUR_MS == 0 && w.every % HOUR_MS == 0 && w.length <= TAIL_MS)
         || (is_in_tail(range.start) && range.end <= ceil_hour(range.start))

@@ -198,6 +198,38 @@ async fn distributed_aggregation_gives_the_same_result_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_aggregation_over_history_is_divided_among_all_nodes() {
+    let dir = tempfile::tempdir().unwrap();
+    // With one replica, most leaves read the heads of their shards from other nodes.
+    let flags = [("shards", "6"), ("replication", "1"), ("query-samples-per-node", "2000")];
+    let cluster = Cluster::start(dir.path(), 3, &flags).await;
+    let (mut ledger, base, apis) = (Ledger::default(), now_ms() - 40 * 60 * 1000, cluster.apis());
+    for round in 0..6 {
+        if round == 5 {
+            futures::future::join_all(apis.iter().map(Api::flush)).await;
+        }
+        assert!(ledger.write(&apis[0], METRIC, 0..200, base + round * 15_000).await);
+    }
+    let query = async |stats: &str| {
+        let (query, time) = (format!("sum(sum_over_time({METRIC}[10m]) / 7)"), base / 1000 + 80);
+        let (status, body) = apis[0].get(&format!("/api/v1/query?query={query}&time={time}{stats}")).await.unwrap();
+        assert_eq!(status, 200, "{body}");
+        let answer: serde_json::Value = serde_json::from_str(&body).unwrap();
+        answer["data"]["result"][0]["value"][1].as_str().unwrap().to_owned()
+    };
+    // With statistics, the receiving node evaluates the entire query itself.
+    assert_eq!(query("").await, query("&stats=all").await);
+    for api in &apis {
+        assert!(
+            counter(api, "metrolith_queries_total{kind=\"Fragment\",outcome=\"Answered\"}").await > 0,
+            "{}",
+            api.url
+        );
+    }
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_flush_writes_the_samples_of_all_nodes_to_the_bucket() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), 3, SHARDS).await;

@@ -1,9 +1,9 @@
-//! Pushes aggregations down to the nodes that hold the heads, and merges the partial results.
+//! Pushes aggregations down to other nodes, and merges the partial results.
 //!
 //! *Invariants:*
 //! - The result, annotations included, is bit-identical to local evaluation. If that cannot be guaranteed, or anything
 //!   fails, the query falls back to local evaluation. The user sees only the errors of the local evaluation.
-//! - Each shard is evaluated by one node.
+//! - Each shard enters the result once.
 //! - Remote evaluation is cancelled when the query stops waiting.
 //! - Received data is charged to the query before it is decompressed.
 //!
@@ -12,27 +12,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::future::join_all;
 
-use super::heads_client::{MAX_IDLE_POLLS, RemoteReadError, next, nodes_of};
+use super::heads_client::{MAX_IDLE_POLLS, RemoteHeads, RemoteReadError, next, nodes_of};
+use super::routing::Route;
 use super::wire::{EvaluateRpc, decompress};
 use crate::error::{Error, HasKind, Kind};
 use crate::meta;
-use crate::model::{NodeId, ShardId, TenantId};
+use crate::model::{NodeId, ShardId};
 use crate::promql::exec::Times;
+use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::partial::{self, Partial, Partials, Reader, Shape};
 use crate::promql::exec::result::QueryResult;
 use crate::promql::plan::{Fragment, Op, Plan};
 use crate::proto::v1::failure::Kind as FailureKind;
-use crate::proto::v1::{EvaluateRequest, Failure};
+use crate::proto::v1::{EvaluateRequest, Failure, FragmentReads};
 use crate::query::budget::{ChargeGuard, QueryBudget};
 use crate::query::frontend::QueryEvaluator;
-use crate::query::heads::LocalShards;
 use crate::query::metrics::Distribution;
-use crate::query::partitions::{ShardSubset, sole_shard_map};
+use crate::query::partitions::ShardSubset;
 use crate::query::querier::Querier;
 use crate::query::source::RestrictedSource;
+use crate::store::fetch_stats::{FetchStats, FetchTotals};
 
 /// Requests the fragments of one query from other nodes.
 struct FragmentClient<'a> {
@@ -42,24 +45,29 @@ struct FragmentClient<'a> {
     shapes: Vec<Shape>,
     map: meta::ShardMap,
     budget: &'a QueryBudget,
+    stats: &'a FetchStats,
+    remote: &'a RemoteHeads,
 }
 
 impl QueryEvaluator<'_> {
-    /// Evaluates a plan with pushdown for shards that have no local replica. Returns `None` if pushdown does not apply
-    /// or fails.
-    pub(crate) fn evaluate_distributed(&mut self, plan: &Plan, times: Times) -> Option<QueryResult> {
-        let call = self.source.querier.evaluate.clone()?;
+    /// Evaluates a plan with pushdown. Returns `None` if pushdown does not apply or fails.
+    pub(crate) fn evaluate_distributed(&mut self, plan: &Plan, times: Times) -> Result<Option<QueryResult>, EvalError> {
         // Fragments cannot count samples per step, allow a partial response, or read several tenants at once.
         let is_local_only =
             self.engine.options().count_samples || self.source.is_partial() || self.source.is_federated();
         let fragments = if is_local_only { Vec::new() } else { plan.fragments() };
         if fragments.is_empty() {
-            return None;
+            return Ok(None);
         }
+        let route = self.runtime.block_on(self.route(plan, &fragments)).map_err(EvalError::Storage)?;
+        Ok(route.and_then(|route| self.push_down(plan, fragments, times, &route)))
+    }
+
+    fn push_down(&mut self, plan: &Plan, fragments: Vec<Fragment>, times: Times, route: &Route) -> Option<QueryResult> {
+        let call = self.source.querier.evaluate.clone()?;
         let local = self.runtime.block_on(self.source.local());
-        let (tenant_map, missing_shards) = self.source.querier.missing_shards(local, &self.source.tenant)?;
-        let is_read_here = |shard| tenant_map.uses(shard) && !missing_shards.contains(&shard);
-        let (map, local) = (tenant_map.map, local.restricted(ShardSubset::of(tenant_map, is_read_here))?);
+        let is_read_here = |shard| route.map.uses(shard) && !route.shards.contains(&shard);
+        let (map, local) = (route.map.map, local.restricted(ShardSubset::of(route.map, is_read_here)));
         let budget = &self.active.budget;
         let held_before = budget.held();
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
@@ -69,18 +77,17 @@ impl QueryEvaluator<'_> {
             shapes: shapes(plan, &fragments),
             map,
             budget,
+            stats: &self.active.fetched,
+            remote: &self.source.querier.remote,
         };
         let source = RestrictedSource { source: &self.source, local, requests };
         let fetched = async {
             let fetched = self.engine.fetch(&source, plan, &self.active.cancel).await;
             fetched.map_err(|e| Error::new(e.kind(), e.to_string()))
         };
-        let missing_groups: Vec<_> = missing_shards.iter().map(|shard| meta::shard_group(map.epoch, *shard)).collect();
-        let remote_partials = self
-            .source
-            .querier
-            .remote
-            .unless_quorum_lost(&missing_groups, self.source.querier.fetch_partials(&client, missing_shards));
+        let (querier, groups) = (&self.source.querier, route.shards.iter().map(|s| meta::shard_group(map.epoch, *s)));
+        let groups: Vec<_> = groups.collect();
+        let remote_partials = querier.remote.unless_quorum_lost(&groups, querier.fetch_partials(&client, route));
         let both = async { futures::try_join!(fetched, remote_partials) };
         let result = self.runtime.block_on(both).and_then(|(fetched, responses)| {
             self.active.record_cost(|s| s.prepare += self.timer.next());
@@ -151,23 +158,12 @@ fn by_fragment(fragments: &[Fragment], responses: Vec<Vec<Partial>>) -> Partials
 }
 
 impl Querier {
-    /// Returns the shards that a tenant uses, and those among them that have no local replica. Returns `None` if all
-    /// are local or several epochs are live.
-    fn missing_shards(&self, local: &LocalShards, tenant: &TenantId) -> Option<(meta::TenantMap, BTreeSet<ShardId>)> {
-        let tenant_map = sole_shard_map(&self.meta.current(), tenant)?;
-        let is_missing =
-            |shard: &ShardId| tenant_map.uses(*shard) && !local.has(meta::shard_group(tenant_map.map.epoch, *shard));
-        let missing_shards: BTreeSet<ShardId> = tenant_map.map.ids().filter(is_missing).collect();
-        (!missing_shards.is_empty()).then_some((tenant_map, missing_shards))
-    }
-
-    /// Fetches partial results for `missing_shards`, retrying on other nodes after a failure.
-    async fn fetch_partials(
-        &self,
-        client: &FragmentClient<'_>,
-        mut missing_shards: BTreeSet<ShardId>,
-    ) -> Result<Vec<Vec<Partial>>, Error> {
-        let (mut responses, mut failed) = (Vec::new(), BTreeSet::new());
+    /// Fetches partial results for the shards of `route`, retrying on other nodes after a failure.
+    async fn fetch_partials(&self, client: &FragmentClient<'_>, route: &Route) -> Result<Vec<Vec<Partial>>, Error> {
+        if let Some(fan_out) = &route.fan_out {
+            return fan_out.run(|node, shards| client.call(node, shards)).await;
+        }
+        let (mut responses, mut failed, mut missing_shards) = (Vec::new(), BTreeSet::new(), route.shards.clone());
         while !missing_shards.is_empty() {
             let assigned =
                 assign_shards(&self.meta.current(), client.map, &missing_shards, &failed, &self.remote.avoided())?;
@@ -181,10 +177,8 @@ impl Querier {
                         responses.push(response);
                     }
                     Err(RemoteReadError::Fatal(e)) => return Err(e),
-                    Err(RemoteReadError::Retryable(e)) => {
-                        tracing::debug!(%node, error = %e, "node failed to evaluate a query fragment");
+                    Err(RemoteReadError::Retryable(_)) => {
                         failed.insert(node);
-                        self.remote.avoid(node);
                     }
                 }
             }
@@ -225,8 +219,17 @@ fn assign_shards(
 }
 
 impl FragmentClient<'_> {
-    /// Fetches one node's partial results for `shards`.
+    /// Fetches one node's partial results for `shards`. If the node is at fault, later queries avoid it.
     async fn call(&self, node: NodeId, shards: &[ShardId]) -> Result<Vec<Partial>, RemoteReadError> {
+        let response = self.receive(node, shards).await;
+        if let Err(RemoteReadError::Retryable(e)) = &response {
+            tracing::debug!(%node, error = %e, "node failed to evaluate a query fragment");
+            self.remote.avoid(node);
+        }
+        response
+    }
+
+    async fn receive(&self, node: NodeId, shards: &[ShardId]) -> Result<Vec<Partial>, RemoteReadError> {
         let shard_ids = shards.iter().map(|shard| shard.0).collect();
         let mut replies = (self.call)(node, EvaluateRequest { shard_ids, ..self.request.clone() });
         let mut charge_guard = ChargeGuard::new(self.budget);
@@ -237,6 +240,11 @@ impl FragmentClient<'_> {
             let reply = reply.map_err(|e| RemoteReadError::Retryable(Error::new(e.kind(), e.to_string())))?;
             if let Some(failure) = reply.failure {
                 return Err(classify_failure(node, &failure));
+            }
+            if let Some(FragmentReads { requests, bytes, cache_hits, cache_misses, hours, rollups }) = reply.reads {
+                self.stats.add(FetchTotals { requests, bytes, cache_hits, cache_misses });
+                self.stats.hours.fetch_add(hours, Ordering::Relaxed);
+                self.stats.rollups.fetch_add(rollups, Ordering::Relaxed);
             }
             let bytes = reply.data.len() as u64 + u64::from(reply.raw_bytes);
             charge_guard.charge(bytes).map_err(RemoteReadError::Fatal)?;

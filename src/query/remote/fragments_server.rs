@@ -1,17 +1,18 @@
-//! Evaluates query fragments for other nodes, over shards that have a local replica.
+//! Evaluates query fragments for other nodes, over some of the shards.
 //!
-//! *Terms:* a *partial* is a fragment's aggregate over this node's series, which the caller merges with those of other
+//! *Terms:* a *partial* is a fragment's aggregate over the requested shards, which the caller merges with those of other
 //! nodes. A *frame* is one message of encoded partials.
 //!
 //! *Invariants:*
 //! - Fragments use the same engine, heads, blocks and node budget as local queries.
 //! - Replicas wait for a read index, so every write acknowledged before the request is visible.
-//! - A fragment reads no remote heads and sends no fragments, so two nodes never wait for each other's permits.
+//! - A fragment sends no fragments, and reads of remote heads have their own permits, so nodes cannot deadlock.
 //! - The caller receives a message at least every [`KEEPALIVE_INTERVAL`]; dropping the stream cancels the evaluation.
 //!
 //! *Not here:* the client side (`query::remote::fragments_client`), the connection (`api::grpc`).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -22,7 +23,7 @@ use tokio::runtime::Handle;
 use super::fragments_client::shapes;
 use super::wire::{EvaluateRpc, compress};
 use crate::error::{Error, HasKind, Kind};
-use crate::meta::ShardMap;
+use crate::meta::{ShardMap, protocol};
 use crate::model::{Epoch, ShardId, StepGrid, TenantId};
 use crate::peers::{Peers, failed};
 use crate::promql::exec::control::Limits;
@@ -30,13 +31,14 @@ use crate::promql::exec::partial;
 use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::plan::{Fragment, Plan};
 use crate::promql::{ParseOptions, parse_within};
-use crate::proto::v1::{EvaluateReply, EvaluateRequest, Failure};
+use crate::proto::v1::{EvaluateReply, EvaluateRequest, Failure, FragmentReads};
 use crate::query::active::{ActiveQuery, JobOutput, QueryJob, QueryKind};
 use crate::query::frontend::{AST_BUDGET_DIVISOR, PLAN_BYTES_PER_NODE, Queries};
 use crate::query::partitions::{ShardSubset, sole_shard_map};
 use crate::query::querier::Querier;
 use crate::query::rule::{RuleQuery, marked_request, with_rule};
 use crate::query::source::{RestrictedSource, TenantSource};
+use crate::store::FetchStats;
 
 /// Interval between empty messages while a fragment is being evaluated.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
@@ -94,7 +96,20 @@ async fn serve(state: FragmentStreamState) -> Option<(EvaluateReply, FragmentStr
         FragmentStreamState::Finished => return None,
     };
     let (data, raw_bytes) = compress(frames.next()?);
-    Some((EvaluateReply { data, raw_bytes, failure: None }, FragmentStreamState::Sending(frames, active)))
+    let reads = frames.as_slice().is_empty().then(|| reads_of(&active.fetched));
+    Some((EvaluateReply { data, raw_bytes, failure: None, reads }, FragmentStreamState::Sending(frames, active)))
+}
+
+fn reads_of(stats: &FetchStats) -> FragmentReads {
+    let read = |n: &AtomicU64| n.load(Ordering::Relaxed);
+    FragmentReads {
+        requests: read(&stats.requests),
+        bytes: read(&stats.bytes),
+        cache_hits: read(&stats.cache_hits),
+        cache_misses: read(&stats.cache_misses),
+        hours: read(&stats.hours),
+        rollups: read(&stats.rollups),
+    }
 }
 
 /// A validated `EvaluateRequest`. Its `nodes` identify the fragments in the query plan; they are not cluster nodes.
@@ -175,12 +190,17 @@ impl FragmentRequest {
         // `hours_span` is `None` if the query must not use hourly summaries.
         let source = source.with_rollups(self.options.hours_span.is_some());
         let local = runtime.block_on(source.local());
+        let state = source.querier.meta.current();
         // The caller's shard ids are valid only if this node has the same shard map and no resharding is under way.
-        let map = sole_shard_map(&source.querier.meta.current(), &self.tenant).filter(|sole| sole.map == self.map);
+        let map = sole_shard_map(&state, &self.tenant).filter(|sole| sole.map == self.map);
         let subset = map.map(|map| ShardSubset::of(map, |shard| self.shard_ids.contains(&shard.0)));
         let subset = subset.filter(|subset| self.shard_ids.iter().all(|n| subset.has(ShardId(*n))));
         let no_replica = || Error::new(Kind::Unavailable, "not all of the shards have a caught-up replica here");
-        let local = subset.and_then(|subset| local.restricted(subset)).ok_or_else(no_replica)?;
+        // Callers of earlier releases look for a replica, and try the next one after a refusal.
+        let is_readable = |subset: &ShardSubset| {
+            state.protocol_level() >= protocol::FAN_OUT || subset.shards().all(|shard| local.has(subset.group(shard)))
+        };
+        let local = local.restricted(subset.filter(is_readable).ok_or_else(no_replica)?);
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
         let source = RestrictedSource { source: &source, local, requests };
         let is_wanted = |request| fragments.iter().any(|f| f.request == request);

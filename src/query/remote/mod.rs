@@ -1,13 +1,18 @@
-//! Reads of shards without a local replica: peers return parts of their heads, or evaluate fragments of the query.
+//! Work that a query gives to peers: they return parts of their heads, or evaluate fragments of the query, either for
+//! shards without a local replica or because the query is large (`routing`).
 //! `cache` reads data files through the disk caches of peers.
 
 mod avoided;
 pub(crate) mod cache;
+mod dispatch;
+mod estimate;
 pub(crate) mod fragments_client;
 pub(crate) mod fragments_server;
 pub mod heads_client;
 pub(crate) mod heads_server;
+mod leaves;
 pub(crate) mod quorum;
+mod routing;
 pub mod wire;
 
 #[doc(hidden)]

@@ -1,0 +1,80 @@
+//! Decides where the fragments of a query run.
+//!
+//! *Invariants:* a single node, and a query that reads only heads, decide without reading the bucket.
+//!
+//! *Not here:* the size of a query (`estimate`), dividing shards (`leaves`), evaluating (`fragments_client`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::dispatch::FanOut;
+use super::estimate::{Estimate, Selector};
+use super::leaves::{adjacent_shares, candidates, replica_shares};
+use crate::error::{Error, Kind};
+use crate::meta::{self, TenantMap, protocol};
+use crate::model::ShardId;
+use crate::promql::plan::{Fragment, Plan};
+use crate::query::frontend::QueryEvaluator;
+use crate::query::partitions::sole_shard_map;
+use crate::store::fetch_stats::with_fetch_stats;
+
+pub(super) struct Route {
+    pub(super) map: TenantMap,
+    /// The shards that are sent away.
+    pub(super) shards: BTreeSet<ShardId>,
+    /// Set for a large query, which sends all shards away, to this node too, so that all are evaluated side by side.
+    /// A small query sends those without a local replica, to few nodes.
+    pub(super) fan_out: Option<FanOut>,
+}
+
+impl QueryEvaluator<'_> {
+    /// Returns `None` if this node should evaluate the whole query.
+    pub(super) async fn route(&self, plan: &Plan, fragments: &[Fragment]) -> Result<Option<Route>, Error> {
+        let (querier, local) = (&self.source.querier, self.source.local().await);
+        let (state, per_leaf) = (querier.meta.current(), querier.config.query.samples_per_node);
+        let Some(map) = sole_shard_map(&state, &self.source.tenant) else { return Ok(None) };
+        // An explanation lists the reads of this node only.
+        if per_leaf > 0 && state.nodes.len() > 1 && local.trace.is_none() && state.protocol_level() >= protocol::FAN_OUT
+        {
+            let is_divisible = map.home.is_none() && map.map.shards > 1;
+            let min_samples = if is_divisible { per_leaf.saturating_mul(2) } else { u64::MAX };
+            let Estimate { samples, is_historical } = self.estimate(plan, fragments, min_samples).await?;
+            if samples >= min_samples {
+                let avoided = querier.remote.avoided();
+                let candidates = candidates(&state, &self.ast.text, &avoided);
+                let leaves = (samples / per_leaf) as usize;
+                let shares = match is_historical && !candidates.is_empty() {
+                    true => Some(adjacent_shares(map.map, &candidates[..leaves.min(candidates.len())])),
+                    false => replica_shares(&state, map.map, leaves.min(state.nodes.len()), &avoided),
+                };
+                if let Some(shares) = shares {
+                    let fan_out = Some(FanOut { shares, candidates });
+                    return Ok(Some(Route { map, shards: map.map.ids().collect(), fan_out }));
+                }
+            }
+            // A node without replicas is there to keep such reads away from the nodes that ingest.
+            if is_historical && local.groups().is_empty() {
+                return Ok(None);
+            }
+        }
+        let is_missing = |shard: &ShardId| map.uses(*shard) && !local.has(meta::shard_group(map.map.epoch, *shard));
+        let shards: BTreeSet<ShardId> = map.map.ids().filter(is_missing).collect();
+        Ok((!shards.is_empty()).then_some(Route { map, shards, fan_out: None }))
+    }
+
+    async fn estimate(&self, plan: &Plan, fragments: &[Fragment], min_samples: u64) -> Result<Estimate, Error> {
+        let hours = self.engine.hours_requests(plan);
+        let selector = |n: usize| (n, Selector { request: &plan.requests[n], rollups: hours.get(n).copied() });
+        // Fragments may share a selector.
+        let selectors: BTreeMap<usize, Selector<'_>> = fragments.iter().map(|f| selector(f.request)).collect();
+        let selectors: Vec<Selector<'_>> = selectors.into_values().collect();
+        let estimate = self.source.querier.estimate(&self.source.tenant, &selectors, min_samples, &self.active.budget);
+        match with_fetch_stats(Arc::clone(&self.active.fetched), self.source.unless_cancelled(Box::pin(estimate))).await
+        {
+            // The query reports the damage if it needs that file. After any other error it would only wait for the
+            // bucket a second time.
+            Err(e) if e.kind == Kind::Corrupt => Ok(Estimate { samples: 0, is_historical: false }),
+            estimate => estimate,
+        }
+    }
+}
