@@ -10,7 +10,8 @@
 //! - `exec`: evaluation, including selectors, joins, aggregations, limits, threads and partial results;
 //! - `explain`: an AST with the measured cost of each expression; `meaning`: an expression in words;
 //! - `functions`: the kernels of PromQL functions; `histogram`: native histogram arithmetic;
-//! - `source`: the storage interface; `memory`: an in-memory source; `series_values`: the `1+2x3` notation of tests;
+//! - `source` and `batches`: the storage interface;
+//! - `memory`: an in-memory source; `series_values`: the `1+2x3` notation of tests;
 //! - `error`: parse errors; `annotations`: warnings and infos; `position`: spans in the query text.
 //!
 //! *Terms:*
@@ -33,6 +34,7 @@
 
 pub mod annotations;
 pub mod ast;
+pub(crate) mod batches;
 mod check;
 mod compat;
 pub mod duration;

@@ -93,6 +93,14 @@ pub struct Budget {
     reserved_bytes: usize,
 }
 
+/// The charges and counts of a [`Budget`] at one moment.
+pub(super) struct Checkpoint {
+    bytes: usize,
+    samples: usize,
+    samples_read: u64,
+    counts: Option<Box<SampleCounts>>,
+}
+
 impl Budget {
     /// Creates an empty budget. Charged bytes are also reserved from `meter`, if given.
     pub fn new(limits: Limits, cancel: &CancelToken, meter: Option<Arc<dyn Meter>>) -> Self {
@@ -147,6 +155,21 @@ impl Budget {
         (self.samples, self.bytes) = (samples, bytes);
         self.release_surplus();
         self.hold(0, 0)
+    }
+
+    pub(super) fn checkpoint(&self) -> Checkpoint {
+        Checkpoint {
+            bytes: self.bytes,
+            samples: self.samples,
+            samples_read: self.samples_read,
+            counts: self.counts.clone(),
+        }
+    }
+
+    /// Forgets the work since `checkpoint`, except for its peak.
+    pub(super) fn restore(&mut self, checkpoint: &Checkpoint) -> Result<(), Error> {
+        (self.samples_read, self.counts) = (checkpoint.samples_read, checkpoint.counts.clone());
+        self.settle(checkpoint.samples, checkpoint.bytes)
     }
 
     fn reserve_shortfall(&mut self) -> Result<(), Error> {

@@ -6,6 +6,7 @@
 //!
 //! *Not here:* the individual operators (the other modules of `exec`), reuse of common subexpressions (`exec::shared`).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::EngineOptions;
@@ -20,10 +21,11 @@ use super::operators::binary::ElementwiseOp;
 use super::operators::join::Join;
 use super::operators::set::set_operation;
 use super::pipeline::helpers::Helpers;
+use super::pipeline::pass::BatchedRequest;
 use super::pipeline::reader::{RangeSamples, read_all};
 use super::pipeline::stage::Stage;
 use super::pipeline::stream::{
-    Context, Pipeline, RankedSeries, computed_input, in_label_order, in_reading_order, per_step, stored_input,
+    Context, Pipeline, RankedSeries, computed_input, in_reading_order, per_step, stored_input,
 };
 use super::pipeline::work::{Leaf, NameRemoval, SeriesOptions};
 use super::profile::{PipelineProbe, Recorder};
@@ -45,6 +47,8 @@ pub struct Evaluation<'a> {
     options: EngineOptions,
     values: ValueStore,
     fetched: FetchedSeries,
+    /// The requests that storage answers in batches, by index. They have no series in `fetched`.
+    pub(super) batched: BTreeMap<usize, BatchedRequest<'a>>,
     /// Whether each request of the plan may have been fetched unsorted.
     pub(super) counted_requests: Vec<bool>,
     pub(super) budget: Budget,
@@ -84,6 +88,7 @@ impl<'a> Evaluation<'a> {
             options,
             values,
             fetched,
+            batched: BTreeMap::new(),
             counted_requests: plan.counted_requests(),
             budget,
             retained,
@@ -247,8 +252,9 @@ impl<'a> Evaluation<'a> {
         call.eval(&mut self.notes, &mut self.budget)
     }
 
-    /// Builds the pipeline that ends at node `id`, consuming its input series and scalar arguments.
-    pub(super) fn pipeline(&mut self, id: NodeId) -> Result<Pipeline, Error> {
+    /// Builds the pipeline that ends at node `id`, consuming its input series and scalar arguments. Also returns
+    /// the node of its leaf, unless that only passes on series that are already computed.
+    pub(super) fn pipeline(&mut self, id: NodeId) -> Result<(Pipeline, Option<NodeId>), Error> {
         let plan = self.plan;
         let (mut at, mut stages) = (id, Vec::new());
         let (leaf, series) = loop {
@@ -280,7 +286,8 @@ impl<'a> Evaluation<'a> {
         let (with_starts, type_labels) = (options.use_start_timestamps, options.type_and_unit_labels);
         let series_options = SeriesOptions { removal: self.removal, with_starts, type_labels };
         let probe = self.recorder.as_ref().map(|recorder| PipelineProbe::new(recorder, plan, at, id));
-        Ok(Pipeline::new((leaf, series), at, stages, series_options).with_probe(probe))
+        let reader = (!matches!(leaf, Leaf::Ready)).then_some(at);
+        Ok((Pipeline::new((leaf, series), at, stages, series_options).with_probe(probe), reader))
     }
 
     /// Takes the series of an evaluated node as pipeline input, unchanged.
@@ -364,28 +371,19 @@ impl<'a> Evaluation<'a> {
         })
     }
 
-    /// Whether name removal may give two series the same labels. Also sets `entangled` if the pipeline drops the names
-    /// of different metrics: even if no series collide now, they might in a query over another time range.
-    pub(super) fn may_collide(&mut self, pipeline: &Pipeline) -> bool {
-        let drops_mixed_names = pipeline.drops_names() && pipeline.mixes_names();
-        self.entangled |= drops_mixed_names;
-        drops_mixed_names && pipeline.may_collide()
-    }
-
     /// Runs a node's pipeline and collects its series.
     fn collect(&mut self, id: NodeId) -> Result<Vector, Error> {
-        let mut pipeline = self.pipeline(id)?;
-        if self.removal == NameRemoval::AtOnce && self.may_collide(&pipeline) {
-            return Ok(pipeline.collect_at_once(&mut self.context())?.into());
-        }
-        let (mut out, mut ranks) = (Vec::new(), Vec::new());
-        pipeline.run(&mut self.context(), |series, rank, budget| {
-            budget.hold(series.column.samples(), series.bytes())?;
-            out.push(std::mem::take(series));
-            ranks.push(rank);
-            Ok(())
-        })?;
-        Ok(in_label_order(out, &ranks).into())
+        let series =
+            self.with_pass(id, |this, pass| match this.removal == NameRemoval::AtOnce && this.may_collide(pass)? {
+                true => pass.collect_at_once(&mut this.context()),
+                false => pass.collect(&mut this.context()),
+            })?;
+        Ok(series.into())
+    }
+
+    /// The number of series that were read in batches.
+    pub(super) fn batched_series(&self) -> u64 {
+        self.batched.values().map(|request| request.series).sum()
     }
 
     pub(super) fn context(&mut self) -> Context<'_> {

@@ -6,7 +6,7 @@
 //! - *rank*: the position of a series in label order;
 //! - *cells*: the per-step accumulators of an aggregation group;
 //! - *window*: the time range that a selector reads for one step (not a head's 2 h window);
-//! - *batch*: stored series that are decoded together (not a write request);
+//! - *batch*: stored series that are fetched together or, within those, decoded together (not a write request);
 //! - *budget*: the samples and bytes charged to a query; `Budget::check` checks for cancellation, not for limits;
 //! - *hours*: hourly summaries of a series (`model::hours`), which some range functions read instead of raw samples;
 //! - *notes*: annotations (warnings and infos);
@@ -18,7 +18,7 @@
 //! 3. [`Engine::evaluate`] computes each plan node and converts the root's value into a [`QueryResult`].
 //!
 //! *Invariants:*
-//! - Samples are fetched before evaluation starts; evaluation does no I/O.
+//! - Samples are fetched before evaluation starts; it waits for storage only to read the batches of a large selection.
 //! - Nodes are evaluated in plan order, without recursion, so no query can overflow the stack.
 //! - A query removes metric names either in each operator or, with delayed name removal, only from its result.
 //! - Results do not depend on the number of threads.
@@ -48,12 +48,14 @@ pub use calls::{call, classic, info, range, range_histogram};
 pub use operators::{binary, join, set};
 pub use pipeline::{helpers, parallel, reader, select, stage, stream, work};
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt};
 
 use super::annotations::Annotations;
 use super::ast::Ast;
+use super::batches::{BatchSource, Delivery, SelectKind, Selected, Unbatched};
 use super::duration::folded;
 use super::plan::{self, Fragment, HoursRequest, Op, Plan, PlanOptions};
 use super::source::{SeriesSet, Source};
@@ -65,6 +67,7 @@ use counts::SampleCounts;
 use error::Error;
 use evaluate::Evaluation;
 use pipeline::helpers::Helpers;
+use pipeline::pass::BatchedRequest;
 use profile::Profiler;
 use result::{QueryResult, QueryStats};
 
@@ -212,21 +215,37 @@ impl Engine {
         wanted: impl Fn(usize) -> bool,
         cancel: &CancelToken,
     ) -> Result<Vec<SeriesSet>, Error> {
+        let source = Unbatched(source);
+        let selected = self.select(&source, plan, wanted, cancel).await?;
+        Ok(selected.into_iter().map(|selected| selected.set).collect())
+    }
+
+    /// Like [`Engine::fetch_some`], but leaves large selections to be fetched in batches during evaluation.
+    pub(crate) async fn select<'a>(
+        &self,
+        source: &'a dyn BatchSource,
+        plan: &'a Plan,
+        wanted: impl Fn(usize) -> bool,
+        cancel: &CancelToken,
+    ) -> Result<Vec<Selected<'a>>, Error> {
+        // A result of raw samples is larger than its input, so batches would save nothing.
+        let is_raw = plan.nodes.iter().any(|node| matches!(node.op, Op::Matrix(_)) && node.op.request().is_some());
+        let delivery = if is_raw { Delivery::Whole } else { Delivery::WholeOrBatches };
         let (wanted, hours, counted) = (&wanted, &self.hours_requests(plan), &plan.counted_requests());
         let unlabelled = &plan.unlabelled_requests();
         let selects = plan.requests.iter().enumerate().map(|(number, request)| async move {
             cancel.check()?;
             // `sight` describes the samples that the request reads.
             if request.sight.range.is_empty() || !wanted(number) {
-                return Ok(SeriesSet::default());
+                return Ok(Selected::default());
             }
-            let selected = match hours.get(number).copied().flatten() {
-                Some(hours) => source.select_hours(request, hours),
-                None if unlabelled[number] => source.select_unlabelled(request),
-                None if counted[number] => source.select_unsorted(request),
-                None => source.select(request),
+            let kind = match hours.get(number).copied().flatten() {
+                Some(hours) => SelectKind::Hours(hours),
+                None if unlabelled[number] => SelectKind::Unlabelled,
+                None if counted[number] => SelectKind::Unsorted,
+                None => SelectKind::Sorted,
             };
-            selected.await.map_err(Error::Storage)
+            source.select_as(request, kind, delivery).await.map_err(Error::Storage)
         });
         // Limit concurrency: a query can have 100,000 requests.
         futures::stream::iter(selects).buffered(REQUESTS_IN_FLIGHT).try_collect().await
@@ -254,11 +273,30 @@ impl Engine {
         cancel: &CancelToken,
         meter: Option<Arc<dyn Meter>>,
     ) -> Result<QueryResult, Error> {
+        self.evaluate_selected(
+            plan,
+            (fetched.into_iter().map(Selected::from).collect(), partials),
+            times,
+            cancel,
+            meter,
+        )
+    }
+
+    /// Like [`Engine::evaluate_with`], for the result of [`Engine::select`].
+    pub(crate) fn evaluate_selected(
+        &self,
+        plan: &Plan,
+        (fetched, partials): (Vec<Selected<'_>>, Partials),
+        times: Times,
+        cancel: &CancelToken,
+        meter: Option<Arc<dyn Meter>>,
+    ) -> Result<QueryResult, Error> {
         let remote_series_read = partials.values().flatten().map(|p| p.end.series_read).sum::<u64>();
         let (mut evaluation, series_read) = self.begin(plan, fetched, cancel, meter);
         let recorder = evaluation.recorder.clone().inspect(|recorder| recorder.record_partials(&partials));
         evaluation.partials = partials;
         let value = evaluation.run()?;
+        let series_read = series_read + evaluation.batched_series();
         // `entangled`: the result of a step may depend on other steps, so steps cannot be cached separately.
         let (annotations, mut budget, entangled) = evaluation.into_parts();
         let value = result::finish(value, plan.grid, matches!(times, Times::Instant(_)), &mut budget)?;
@@ -281,14 +319,26 @@ impl Engine {
         cancel: &CancelToken,
         meter: Option<Arc<dyn Meter>>,
     ) -> Result<Vec<Partial>, Error> {
-        if fetched.iter().any(|set| !set.warnings.is_empty()) {
+        self.partials_of_selected(plan, fragments, fetched.into_iter().map(Selected::from).collect(), cancel, meter)
+    }
+
+    /// Like [`Engine::partials`], for the result of [`Engine::select`].
+    pub(crate) fn partials_of_selected(
+        &self,
+        plan: &Plan,
+        fragments: &[Fragment],
+        fetched: Vec<Selected<'_>>,
+        cancel: &CancelToken,
+        meter: Option<Arc<dyn Meter>>,
+    ) -> Result<Vec<Partial>, Error> {
+        if fetched.iter().any(|selected| !selected.set.warnings.is_empty()) {
             return Err(Error::NotMergeable("storage returned warnings"));
         }
         let (mut evaluation, series_read) = self.begin(plan, fetched, cancel, meter);
         let mut partials = fragments.iter().map(|f| evaluation.partial(f)).collect::<Result<Vec<_>, _>>()?;
         if let Some(first) = partials.first_mut() {
             // The merging node adds up the counts of all partial results, so only one of them carries the count.
-            first.end.series_read = series_read;
+            first.end.series_read = series_read + evaluation.batched_series();
         }
         Ok(partials)
     }
@@ -297,14 +347,16 @@ impl Engine {
     fn begin<'a>(
         &'a self,
         plan: &'a Plan,
-        fetched: Vec<SeriesSet>,
+        fetched: Vec<Selected<'a>>,
         cancel: &'a CancelToken,
         meter: Option<Arc<dyn Meter>>,
     ) -> (Evaluation<'a>, u64) {
         let mut annotations = Annotations::default();
         let mut series_read = 0;
         let mut sets = Vec::with_capacity(fetched.len());
-        for set in fetched {
+        let mut batched = BTreeMap::new();
+        for Selected { set, batches } in fetched {
+            batched.extend(batches.map(|batches| (sets.len(), BatchedRequest::new(batches))));
             set.warnings.into_iter().for_each(|w| annotations.storage_warning(w));
             series_read += set.series.len() as u64;
             sets.push(set.series);
@@ -314,7 +366,7 @@ impl Engine {
         let cancel_and_helpers = (cancel, &*self.helpers);
         let recorder = self.profiler.as_ref().map(|profiler| profiler.begin(plan, &sets));
         let mut evaluation = Evaluation::new(plan, self.options, sets, budget, cancel_and_helpers, annotations);
-        evaluation.recorder = recorder;
+        (evaluation.recorder, evaluation.batched) = (recorder, batched);
         (evaluation, series_read)
     }
 

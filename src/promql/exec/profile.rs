@@ -205,6 +205,22 @@ impl Recorder {
         self.record(node, since, samples_read, |output| *output = Amount::of(value));
     }
 
+    /// Records the number of series that a node read in batches.
+    pub(crate) fn record_fetched(&self, node: NodeId, series: u64) {
+        self.state.lock().costs[node.0 as usize].read.get_or_insert_default().series = series;
+    }
+
+    pub(crate) fn costs(&self) -> Vec<ExprCost> {
+        self.state.lock().costs.clone()
+    }
+
+    /// Forgets the series and samples since [`Recorder::costs`] returned `earlier`. The time stays, as it was spent.
+    pub(crate) fn restore_amounts(&self, earlier: &[ExprCost]) {
+        for (cost, earlier) in self.state.lock().costs.iter_mut().zip(earlier) {
+            (cost.read, cost.output) = (earlier.read, earlier.output);
+        }
+    }
+
     /// Marks the aggregations to which other cluster nodes contributed.
     pub(crate) fn record_partials(&self, partials: &Partials) {
         let mut state = self.state.lock();

@@ -102,7 +102,13 @@ impl Aggregation {
         self.is_mergeable
     }
 
-    /// Ignores the ranks of the input, which is unsorted. Only for operators that do not depend on the order.
+    /// Forgets all series, and [`Aggregation::ignore_ranks`].
+    pub(crate) fn clear(&mut self) {
+        (self.index, self.groups, self.notes) = (KeyIndex::default(), Vec::new(), Annotations::default());
+        (self.first_labels, self.is_ranked) = (self.is_mergeable.then(Vec::new), true);
+    }
+
+    /// Ignores the ranks of the input, which is unsorted or comes in batches.
     pub(crate) fn ignore_ranks(&mut self) {
         self.first_labels.get_or_insert_default();
         self.is_ranked = false;
@@ -125,7 +131,8 @@ impl Aggregation {
             budget.hold(0, size_of::<AggregationGroup>() + labels.heap_bytes())?;
             self.groups.push(AggregationGroup::new(labels, rank));
             if let Some(first_labels) = &mut self.first_labels {
-                budget.hold(0, size_of::<Labels>())?;
+                // The labels outlive a batch.
+                budget.hold(0, size_of::<Labels>() + series.labels.heap_bytes())?;
                 first_labels.push(series.labels.clone());
             }
         }

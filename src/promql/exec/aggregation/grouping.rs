@@ -21,6 +21,7 @@ use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::Value;
 use crate::promql::exec::error::Error;
 use crate::promql::exec::evaluate::Evaluation;
+use crate::promql::exec::pipeline::pass::{Pass, Stop};
 use crate::promql::exec::work::NameRemoval;
 use crate::promql::operator::AggregateOp;
 use crate::promql::plan::{Fragment, NodeId, Op};
@@ -80,20 +81,26 @@ impl Evaluation<'_> {
     /// Feeds the series of `input` to an aggregation. If the aggregation is mergeable and `input` drops metric names
     /// without delay, all series must have the same name, which is returned.
     fn feed(&mut self, input: NodeId, aggregation: &mut Aggregation) -> Result<Option<Box<str>>, Error> {
-        if self.plan.node(input).op.request().is_some_and(|request| self.counted_requests[request]) {
-            aggregation.ignore_ranks();
-        }
-        let mut pipeline = self.pipeline(input)?;
-        let removes_at_once = self.removal == NameRemoval::AtOnce;
-        let mut metric = None;
-        if removes_at_once && aggregation.is_mergeable() && pipeline.drops_names() {
-            if pipeline.mixes_names() {
-                return Err(Error::NotMergeable(MIXED_METRIC_NAMES));
+        let is_unsorted = self.plan.node(input).op.request().is_some_and(|request| self.counted_requests[request]);
+        self.with_pass(input, |this, pass| {
+            aggregation.clear();
+            if is_unsorted {
+                aggregation.ignore_ranks();
             }
-            metric = pipeline.metric().map(Box::from);
-        } else if removes_at_once && self.may_collide(&pipeline) {
+            this.feed_pass(pass, aggregation)
+        })
+    }
+
+    fn feed_pass(&mut self, pass: &mut Pass<'_>, aggregation: &mut Aggregation) -> Result<Option<Box<str>>, Stop> {
+        let removes_at_once = self.removal == NameRemoval::AtOnce;
+        let needs_one_name = removes_at_once && aggregation.is_mergeable() && pass.pipeline.drops_names();
+        if needs_one_name {
+            if pass.mixes_names() {
+                return Err(Error::NotMergeable(MIXED_METRIC_NAMES).into());
+            }
+        } else if removes_at_once && self.may_collide(pass)? {
             // Label collisions can only be resolved once all series are collected.
-            let all_series = pipeline.collect_at_once(&mut self.context())?;
+            let all_series = pass.collect_at_once(&mut self.context())?;
             for (rank, series) in (0u32..).zip(&all_series) {
                 self.budget.check()?;
                 aggregation.push(series, SeriesPosition { rank, partition: 0 }, false, &mut self.budget)?;
@@ -101,20 +108,30 @@ impl Evaluation<'_> {
             return Ok(None);
         }
         // Only the group labels survive, so there is no need to strip the name from each series.
-        pipeline.delay_removal();
+        pass.pipeline.delay_removal();
         // Sort, so that rounding does not depend on which other series exist. `stddev` and `stdvar` are not compensated
         // and keep their input order, because another order can change several digits.
         if aggregation.is_compensated() {
-            pipeline.order_by_labels();
+            pass.pipeline.order_by_labels();
         }
-        let partitions = pipeline.partitions();
-        self.budget.hold(0, partitions.heap_bytes())?;
-        pipeline.run(&mut self.context(), |series, rank, budget| {
-            let nameless = removes_at_once && series.dropped;
-            series.dropped &= !removes_at_once;
-            let partition = partitions.of(rank);
-            aggregation.push(series, SeriesPosition { rank, partition }, nameless, budget)
-        })?;
+        if pass.is_batched() {
+            aggregation.ignore_ranks();
+        }
+        let mut metric = None;
+        while pass.next_batch(&mut self.context())? {
+            if needs_one_name && metric.is_none() {
+                metric = pass.pipeline.metric().map(Box::from);
+            }
+            let partitions = pass.pipeline.partitions();
+            self.budget.hold(0, partitions.heap_bytes())?;
+            pass.pipeline.run(&mut self.context(), |series, rank, budget| {
+                let nameless = removes_at_once && series.dropped;
+                series.dropped &= !removes_at_once;
+                let partition = partitions.of(rank);
+                aggregation.push(series, SeriesPosition { rank, partition }, nameless, budget)
+            })?;
+            self.budget.release(0, partitions.heap_bytes());
+        }
         Ok(metric)
     }
 

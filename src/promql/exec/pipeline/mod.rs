@@ -2,6 +2,7 @@
 
 pub mod helpers;
 pub mod parallel;
+pub(super) mod pass;
 pub mod reader;
 pub mod select;
 pub mod stage;

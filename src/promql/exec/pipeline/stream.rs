@@ -143,6 +143,21 @@ impl Pipeline {
         self
     }
 
+    /// A pipeline with the same leaf and stages.
+    pub(super) fn without_input(&self) -> Self {
+        Self { series: Vec::new().into_iter(), worker: self.worker.fork() }
+    }
+
+    pub(super) fn set_input(&mut self, series: Vec<RankedSeries>) {
+        self.series = series.into_iter();
+    }
+
+    pub(super) fn labels_by_rank(&self) -> Vec<Labels> {
+        let mut by_rank = vec![Labels::empty(); self.series.len()];
+        self.series.as_slice().iter().for_each(|(rank, input)| by_rank[*rank as usize] = input.labels().clone());
+        by_rank
+    }
+
     /// Delays the removal of metric names until the end of the query. Operations then only mark the series, by
     /// setting `Series::dropped`.
     pub fn delay_removal(&mut self) {
@@ -198,7 +213,11 @@ impl Pipeline {
     /// Whether two input series may have equal labels after name removal. Compares only hashes. Returns `true` for any
     /// type or unit label, because some functions remove these labels with the name and others keep them.
     pub fn may_collide(&self) -> bool {
-        let mut seen = HashSet::with_capacity_and_hasher(self.series.as_slice().len(), FixedState::default());
+        self.may_collide_with(&mut HashSet::with_capacity_and_hasher(self.series.len(), FixedState::default()))
+    }
+
+    /// Like [`Pipeline::may_collide`], given the hashes of earlier series, to which it adds.
+    pub(super) fn may_collide_with(&self, seen: &mut HashSet<u64, FixedState>) -> bool {
         let hash = |labels: &Labels| {
             let mut hasher = FixedState::default().build_hasher();
             labels.iter().filter(|(name, _)| *name != METRIC_NAME).for_each(|pair| pair.hash(&mut hasher));
@@ -242,7 +261,17 @@ impl Pipeline {
     /// itself ([`NameRemoval::AtOnce`]). Applies each stage to all series before the next, to merge or reject colliding
     /// series after every stage that removes names.
     pub fn collect_at_once(&mut self, context: &mut Context<'_>) -> Result<Vec<Series>, Error> {
-        let stages = std::mem::replace(&mut self.worker.stages, Arc::new([]));
+        let stages = self.take_stages();
+        let (all, ranks) = self.collect(context)?;
+        self.apply_at_once(&stages, in_label_order(all, &ranks), context)
+    }
+
+    pub(super) fn take_stages(&mut self) -> Arc<[Stage]> {
+        std::mem::replace(&mut self.worker.stages, Arc::new([]))
+    }
+
+    /// Collects all non-empty series with their ranks, and charges them to the budget.
+    pub(super) fn collect(&mut self, context: &mut Context<'_>) -> Result<(Vec<Series>, Vec<u32>), Error> {
         let (mut all, mut ranks) = (Vec::new(), Vec::new());
         self.run(context, |series, rank, budget| {
             budget.hold(series.column.samples(), series.bytes())?;
@@ -250,7 +279,16 @@ impl Pipeline {
             ranks.push(rank);
             Ok(())
         })?;
-        let mut all = in_label_order(all, &ranks);
+        Ok((all, ranks))
+    }
+
+    /// Applies `stages` to the output of the leaf, as [`Pipeline::collect_at_once`] describes.
+    pub(super) fn apply_at_once(
+        &self,
+        stages: &[Stage],
+        mut all: Vec<Series>,
+        context: &mut Context<'_>,
+    ) -> Result<Vec<Series>, Error> {
         if self.worker.leaf.drops_names() {
             // Range functions reject duplicate labels even if the series have no step in common.
             if self.worker.leaf.is_range_call() && has_equal(&all, context.budget)? {
