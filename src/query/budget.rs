@@ -1,9 +1,10 @@
 //! Memory budgets per query and per node, and the tenant limits on what a query may read.
 //!
-//! *Invariants:* bytes are charged when read from storage and released when the query ends. The engine charges its
-//! intermediate results (*columns*) through [`Meter`], and releases them as soon as it drops them. A charge that would
-//! exceed the query's or the node's budget fails and changes nothing. [`QueryBudget::charge`] also fails after a
-//! cancellation. Rules may exceed the node's budget as long as they hold no more than their reserve.
+//! *Invariants:* bytes are charged when read from storage and released with their batch or when the query ends.
+//! The engine charges its intermediate results (*columns*) through [`Meter`], and releases them as soon as it drops
+//! them. A charge that would exceed the query's or the node's budget fails and changes nothing.
+//! [`QueryBudget::charge`] also fails after a cancellation. Rules may exceed the node's budget as long as they hold
+//! no more than their reserve.
 //!
 //! *Not here:* tracking columns (`promql::exec::control`).
 
@@ -106,6 +107,10 @@ impl QueryBudget {
         }
     }
 
+    pub(crate) fn unlimited() -> Self {
+        Self::new(NodeBudget::new(u64::MAX), u64::MAX, CancelToken::default())
+    }
+
     /// Restricts the query to `scope`.
     pub fn within(mut self, scope: QueryScope) -> Self {
         self.scope = scope;
@@ -146,10 +151,15 @@ impl QueryBudget {
     /// the query in shorter time ranges, which read less data.
     pub(crate) fn charge_data(&self, bytes: u64) -> Result<(), Error> {
         self.check()?;
-        self.add(bytes).inspect_err(|_| self.has_refused_data.store(true, Ordering::Relaxed))
+        self.add(bytes).inspect_err(|_| self.record_data_refusal())
     }
 
-    /// Whether [`QueryBudget::charge_data`] has exceeded a limit since the last call.
+    /// Records that the data of a selector is too large to hold at once.
+    pub(crate) fn record_data_refusal(&self) {
+        self.has_refused_data.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a refusal was recorded since the last call.
     pub(crate) fn take_data_refusal(&self) -> bool {
         self.has_refused_data.swap(false, Ordering::Relaxed)
     }
@@ -221,6 +231,14 @@ impl QueryBudget {
     /// Bytes remaining under the query's own limit.
     pub fn remaining(&self) -> u64 {
         self.limit.saturating_sub(self.held())
+    }
+
+    /// Bytes that can be charged now, under the limits of both query and node.
+    pub(crate) fn available(&self) -> u64 {
+        let NodeBudget { held, held_by_rules, limit } = &*self.node_budget;
+        let reserve = if self.is_rule { limit / RULE_RESERVE_DIVISOR } else { 0 };
+        let in_reserve = reserve.saturating_sub(held_by_rules.load(Ordering::Relaxed));
+        self.remaining().min(limit.saturating_sub(held.load(Ordering::Relaxed)).max(in_reserve))
     }
 
     /// Peak number of bytes charged.

@@ -50,6 +50,7 @@ use crate::promql::ast::{Ast, Expr, Node};
 use crate::promql::exec::control::Limits;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::helpers::Helpers;
+use crate::promql::exec::partial::Partials;
 use crate::promql::exec::result::QueryResult;
 use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::plan::Plan;
@@ -424,9 +425,9 @@ impl QueryEvaluator<'_> {
             Some(result) => result,
             None => {
                 let (engine, budget) = (&self.engine, Arc::clone(budget));
-                let fetched = self.runtime.block_on(engine.fetch(&self.source, &plan, cancel))?;
+                let fetched = self.runtime.block_on(engine.select(&self.source, &plan, |_| true, cancel))?;
                 self.active.record_cost(|s| s.prepare += self.timer.next());
-                engine.evaluate(&plan, fetched, times, cancel, Some(budget as _))?
+                engine.evaluate_selected(&plan, (fetched, Partials::default()), times, cancel, Some(budget as _))?
             }
         };
         budget.check_series(result.stats.series_read).map_err(EvalError::Storage)?;

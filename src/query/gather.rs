@@ -45,8 +45,6 @@ pub struct SeriesCollector {
     blocks: u32,
     /// Whether any added block may have native histograms of a selected series.
     pub has_histograms: bool,
-    /// The last time for which raw samples were needed, but only rollups are left.
-    pub(crate) expired_until: Option<i64>,
     /// The stored hourly summaries of each series in time order, indexed like `series`. `None` without summaries.
     hours: Option<Vec<Vec<PackedHours>>>,
 }
@@ -148,12 +146,6 @@ impl SeriesCollector {
         sorted(self.into_unsorted(partition))
     }
 
-    /// Like [`SeriesCollector::into_series`], for series that are only counted: they need neither an order nor
-    /// partitions, unless blocks must be read in order.
-    pub(crate) fn into_series_in_any_order(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {
-        if self.blocks == 0 { self.into_unsorted(|_| 0) } else { self.into_series(partition) }
-    }
-
     fn into_unsorted(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {
         let mut hours = self.hours.map(Vec::into_iter);
         let to_selected = |collected: CollectedSeries| SelectedSeries {
@@ -172,8 +164,8 @@ impl SeriesCollector {
     }
 }
 
-/// Like [`SeriesCollector::into_series_in_any_order`], for series that are each in one head and nowhere else.
-pub(super) fn in_any_order(heads: Vec<Vec<HeadSeries>>) -> Vec<SelectedSeries> {
+/// Converts series that are only counted, and so need neither order nor partitions. Each must be in one head only.
+pub(crate) fn in_any_order(heads: Vec<Vec<HeadSeries>>) -> Vec<SelectedSeries> {
     let mut all = Vec::with_capacity(heads.iter().map(Vec::len).sum());
     all.extend(heads.into_iter().flatten().map(|series| {
         let (labels, cursor) = series.into_parts();

@@ -13,7 +13,8 @@
 //! 1. `frontend` parses the query, and `job` queues it for a permit.
 //! 2. `results_cache` supplies the settled steps it holds.
 //! 3. `remote::fragments_client` sends fragments to other nodes, while `source` reads heads and blocks.
-//! 4. `promql` evaluates the plan. If its data exceeds the budget, `slices` repeats steps 3 and 4 for shorter ranges.
+//! 4. `promql` evaluates the plan, and pulls large selections from `scan` in batches.
+//! 5. If the query still exceeds its budget, `slices` repeats steps 3 and 4 for shorter ranges.
 //!
 //! *Invariants:* a result is complete or an error, unless the client allows a partial response. A query sees every
 //! write acknowledged before it began.
@@ -26,6 +27,7 @@ pub(crate) mod batch;
 pub mod blocks;
 pub(crate) mod bucket_probe;
 pub mod budget;
+mod charge;
 mod compat;
 mod error;
 mod expired;
@@ -63,6 +65,7 @@ pub(crate) mod resolution;
 pub mod results_cache;
 pub(crate) mod rollups;
 pub(crate) mod rule;
+mod scan;
 #[doc(hidden)]
 pub mod search;
 mod select;

@@ -9,16 +9,18 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use object_store::ObjectStore;
+use tokio_util::sync::CancellationToken;
 
 use super::blocks::BlockReaders;
-use super::budget::{NodeBudget, QueryBudget};
+use super::budget::QueryBudget;
+use super::partitions::Partitioner;
 use super::raw_gaps::RawGaps;
 use super::resolution::Resolution;
 use super::rollups::{BlockSelector, ReadMode, TableBlocks};
+use super::scan::Scan;
 use crate::error::Error;
-use crate::model::{Matcher, TimeRange};
-use crate::promql::exec::control::CancelToken;
-use crate::promql::plan::HoursRequest;
+use crate::model::{Matcher, TenantId, TimeRange};
+use crate::promql::batches::{BatchSource, Delivery, SelectKind, Selected};
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
 use crate::store::{FetchStats, TableSnapshot, fetch_stats};
 
@@ -28,14 +30,21 @@ const READER_CACHE_BYTES: usize = 256 << 20;
 /// One version of a table as a source of samples.
 pub(crate) struct TableSource {
     table: Arc<TableSnapshot>,
+    store: Arc<dyn ObjectStore>,
     readers: BlockReaders,
+    /// Has no limit, because no other query shares the process. Batches have one of their own.
+    budget: QueryBudget,
+    /// Never fires: an interrupt ends the process.
+    stop: CancellationToken,
     resolution: Resolution,
     pub stats: Arc<FetchStats>,
 }
 
 impl TableSource {
     pub(crate) fn new(store: Arc<dyn ObjectStore>, table: Arc<TableSnapshot>, resolution: Resolution) -> Self {
-        Self { table, readers: BlockReaders::new(store, READER_CACHE_BYTES), resolution, stats: Arc::default() }
+        let readers = BlockReaders::new(Arc::clone(&store), READER_CACHE_BYTES);
+        let budget = QueryBudget::unlimited();
+        Self { table, store, readers, budget, stop: CancellationToken::new(), resolution, stats: Arc::default() }
     }
 
     pub(crate) async fn raw_gaps(&self, matchers: &[Matcher], range: TimeRange) -> Result<RawGaps, Error> {
@@ -43,45 +52,47 @@ impl TableSource {
         let expired_until_ms = blocks.expired_until(&self.readers, matchers, range).await?;
         Ok(RawGaps { exceeds_lookback: false, expired_until_ms })
     }
+}
 
-    async fn read(&self, request: &SelectRequest, hours: Option<HoursRequest>) -> Result<SeriesSet, Error> {
+impl BatchSource for TableSource {
+    fn select_as<'a>(
+        &'a self,
+        request: &'a SelectRequest,
+        kind: SelectKind,
+        delivery: Delivery,
+    ) -> BoxFuture<'a, Result<Selected<'a>, Error>> {
         // The retention settings are unknown here, so any rollup may have outlived its raw samples.
         let blocks = TableBlocks::of(&self.table, request.sight.range, true);
         // Read hourly summaries if they are faster (`is_preferred`), or if raw samples in the range have expired.
-        let mode = match (self.resolution, hours) {
+        let mode = match (self.resolution, kind) {
             (Resolution::Raw, _) => ReadMode::Raw,
-            (Resolution::Auto, Some(hours)) if hours.is_preferred || blocks.needs_rollups() => ReadMode::Hours(hours),
+            (Resolution::Auto, SelectKind::Hours(hours)) if hours.is_preferred || blocks.needs_rollups() => {
+                ReadMode::Hours(hours)
+            }
             (Resolution::Auto, _) => ReadMode::Samples,
         };
         let selector = BlockSelector {
             readers: &self.readers,
-            // No other query shares the process.
-            budget: &QueryBudget::new(NodeBudget::new(u64::MAX), u64::MAX, CancelToken::default()),
-            matchers: &request.matchers,
+            bucket: &self.store,
+            budget: &self.budget,
+            matchers: request.matchers.clone(),
             selection: request.sight,
-            blocks: &blocks,
+            blocks,
+            // Without shards, all series are in partition 0.
+            partitioner: Partitioner::new(None, &TenantId::anonymous()),
             retention: None,
-            is_wanted: &|_| true,
-            may_skip: &|_| false,
+            local: None,
             trace: None,
         };
-        let collector =
-            fetch_stats::with_fetch_stats(Arc::clone(&self.stats), selector.collect(Vec::new(), mode)).await?;
-        // Without shards, all series are in partition 0.
-        Ok(SeriesSet { series: collector.into_series(|_| 0), warnings: Vec::new() })
+        Box::pin(fetch_stats::with_fetch_stats(Arc::clone(&self.stats), async move {
+            let found = Scan::select(selector, Vec::new(), mode, delivery).await;
+            found.map(|found| found.into_selected(&self.stats, &self.stop))
+        }))
     }
 }
 
 impl Source for TableSource {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        Box::pin(self.read(request, None))
-    }
-
-    fn select_hours<'a>(
-        &'a self,
-        request: &'a SelectRequest,
-        hours: HoursRequest,
-    ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        Box::pin(self.read(request, Some(hours)))
+        self.select_whole(request, SelectKind::Sorted)
     }
 }

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use super::budget::{QueryBudget, cancellable};
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
-use crate::block;
 use crate::error::Error;
 use crate::head::HeadPartKind;
 use crate::model::{Labels, Matcher, TenantId, TimeRange, TimeRanges};
@@ -35,9 +34,8 @@ impl Querier {
         let query = HeadQuery { tenant, kind: HeadPartKind::Names, matchers, range };
         let (_, blocks) = self.read(&self.barrier().await, query, budget, |_, _| ()).await?;
         let is_kept = |labels: &Labels, t: i64| !limits.is_expired(labels, true, budget.now_ms().saturating_sub(t));
-        let admit = |bytes: usize| budget.charge(bytes as u64).map_err(block::Error::Refused);
         let needed = TimeRanges::from_iter([range]);
-        let expired_until_ms = blocks.last_expired(&self.blocks, matchers, &needed, &is_kept, &admit).await?;
+        let expired_until_ms = blocks.last_expired(&self.blocks, matchers, &needed, &is_kept, budget).await?;
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
         Ok(RawGaps { exceeds_lookback: range != requested, expired_until_ms })

@@ -41,9 +41,9 @@ pub(crate) struct ReadCost {
 }
 
 impl ReadCost {
-    fn add(&mut self, series: usize, fetched: FetchTotals) {
-        self.reads += 1;
-        self.series += series as u64;
+    fn add(&mut self, Self { reads, series, fetched }: Self) {
+        self.reads += reads;
+        self.series += series;
         self.fetched.requests += fetched.requests;
         self.fetched.bytes += fetched.bytes;
         self.fetched.cache_hits += fetched.cache_hits;
@@ -85,7 +85,7 @@ impl ReadTrace {
     }
 
     pub(super) fn begin(&self, matchers: &[Matcher]) -> SelectorTrace<'_> {
-        SelectorTrace { trace: self, selector: selector_text(matchers), started: self.clock.monotonic() }
+        SelectorTrace { trace: self, selector: selector_text(matchers), started: Some(self.clock.monotonic()) }
     }
 }
 
@@ -93,20 +93,34 @@ impl ReadTrace {
 pub(crate) struct SelectorTrace<'a> {
     trace: &'a ReadTrace,
     selector: String,
-    started: Duration,
+    /// `None` while paused.
+    started: Option<Duration>,
 }
 
 impl SelectorTrace<'_> {
+    /// Stops the clock while the engine evaluates a batch.
+    pub(super) fn pause(&mut self) {
+        let Some(started) = self.started.take() else { return };
+        let time = self.trace.clock.monotonic().saturating_sub(started);
+        self.update(|reads| reads.time += time);
+    }
+
+    pub(super) fn resume(&mut self) {
+        self.started = Some(self.trace.clock.monotonic());
+    }
+
     pub(super) fn record_head(&self, group: GroupId, is_local: bool, series: usize) {
         let kind = if is_local { SourceKind::Head } else { SourceKind::RemoteHead };
         let name = shard_of_group(group).map_or_else(|| group.to_string(), |(_, shard)| format!("shard {}", shard.0));
-        self.record((kind, name), series, FetchTotals::default());
+        self.record((kind, name), ReadCost { reads: 1, series: series as u64, ..ReadCost::default() });
     }
 
-    /// Awaits the read of a block and records it. `count_series` returns the number of series in its result.
+    /// Awaits a step in the read of a block and records it. `reads` is 1 for the first step, and 0 for the others.
+    /// `count_series` returns the number of series in its result.
     pub(super) async fn read_block<T>(
         &self,
-        block: Arc<Block>,
+        block: &Block,
+        reads: u64,
         read: impl Future<Output = Result<T, Error>>,
         count_series: fn(&T) -> usize,
     ) -> Result<T, Error> {
@@ -117,16 +131,17 @@ impl SelectorTrace<'_> {
             query_stats.add(fetched);
         }
         let kind = if block.is_rollup() { SourceKind::Rollup } else { SourceKind::Block };
-        self.record((kind, block.name.to_string()), found.as_ref().map_or(0, count_series), fetched);
+        let series = found.as_ref().map_or(0, count_series) as u64;
+        self.record((kind, block.name.to_string()), ReadCost { reads, series, fetched });
         found
     }
 
-    fn record(&self, source: (SourceKind, String), series: usize, fetched: FetchTotals) {
+    fn record(&self, source: (SourceKind, String), cost: ReadCost) {
         self.update(|reads| {
-            reads.totals.entry(source.0).or_default().add(series, fetched);
+            reads.totals.entry(source.0).or_default().add(cost);
             match reads.sources.len() < MAX_SOURCES || reads.sources.contains_key(&source) {
-                true => reads.sources.entry(source).or_default().add(series, fetched),
-                false => reads.omitted += 1,
+                true => reads.sources.entry(source).or_default().add(cost),
+                false => reads.omitted += cost.reads,
             }
         });
     }
@@ -138,7 +153,6 @@ impl SelectorTrace<'_> {
 
 impl Drop for SelectorTrace<'_> {
     fn drop(&mut self) {
-        let time = self.trace.clock.monotonic().saturating_sub(self.started);
-        self.update(|reads| reads.time += time);
+        self.pause();
     }
 }

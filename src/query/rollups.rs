@@ -1,4 +1,4 @@
-//! Chooses between rollups and raw blocks for one selector, and reads them.
+//! Chooses between rollups and raw blocks for one selector.
 //!
 //! *Terms:*
 //! - *hours*: the hourly summaries in rollups.
@@ -10,20 +10,23 @@
 //! *Invariants:* stale times are also read from raw blocks, and combined with the rollups as the compactor will. A
 //! query therefore has the same result whichever rollups exist.
 //!
-//! *Not here:* deciding whether hours can answer a selector (`promql::plan`), heads (`query::select`).
+//! *Not here:* deciding whether hours can answer a selector (`promql::plan`), heads (`query::select`), reading
+//! (`query::scan`).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
-use futures::future::Either;
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
+use object_store::ObjectStore;
 
 use super::blocks::{BLOCKS_IN_FLIGHT, BlockReaders};
 use super::budget::QueryBudget;
 use super::error::storage_error;
-use super::gather::{SERIES_BYTES, SeriesCollector};
+use super::heads::LocalShards;
+use super::partitions::Partitioner;
 use super::read_trace::SelectorTrace;
-use crate::block::{self, HourSelection, PackedSeries};
+use crate::block::HourSelection;
 use crate::config::Limits;
 use crate::error::{Error, Kind};
 use crate::head::HeadSeries;
@@ -52,8 +55,12 @@ pub(crate) enum ReadMode {
 }
 
 impl ReadMode {
+    pub(crate) fn has_hours(self) -> bool {
+        matches!(self, Self::Hours(_))
+    }
+
     pub(crate) fn without_hours(self) -> Self {
-        if let Self::Hours(_) = self { Self::Samples } else { self }
+        if self.has_hours() { Self::Samples } else { self }
     }
 }
 
@@ -102,18 +109,26 @@ impl TableBlocks {
         self.expired.is_some() || self.has_expired_series
     }
 
+    /// Keeps hours if they are faster, or if raw samples may have expired, so that only hours can answer.
+    pub(super) fn mode_for(&self, allowed: ReadMode) -> ReadMode {
+        match allowed {
+            ReadMode::Hours(hours) if hours.is_preferred || self.outlive_raw || self.needs_rollups() => allowed,
+            _ => allowed.without_hours(),
+        }
+    }
+
     /// The reads of `times` from raw blocks.
     fn raw_reads(&self, times: &TimeRanges, selection: SampleSelection) -> Vec<BlockRead> {
         let reads = self.raw.iter().flat_map(|block| {
             let ranges =
                 block.tags.range.intersection(selection.range).into_iter().flat_map(|range| times.within(range));
-            ranges.map(|range| (Arc::clone(block), SampleSelection { range, ..selection }))
+            ranges.map(|range| BlockRead::samples(block, SampleSelection { range, ..selection }))
         });
         reads.collect()
     }
 
     fn tail_reads(&self, selection: SampleSelection) -> impl Iterator<Item = BlockRead> + '_ {
-        self.rollups.iter().map(move |block| (Arc::clone(block), selection))
+        self.rollups.iter().map(move |block| BlockRead::samples(block, selection))
     }
 
     /// The stale times, given the times that heads and deletes touch.
@@ -162,8 +177,32 @@ pub(crate) fn expired_warning(until_ms: i64, limits: &Limits, now_ms: i64) -> Op
     is_kept.then(|| text.to_owned())
 }
 
-/// A block and the samples to read from it.
-type BlockRead = (Arc<Block>, SampleSelection);
+/// A block and what to read from it.
+pub(super) struct BlockRead {
+    pub block: Arc<Block>,
+    pub content: Content,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Content {
+    Samples(SampleSelection),
+    Hours(HourSelection),
+}
+
+impl BlockRead {
+    fn samples(block: &Arc<Block>, selection: SampleSelection) -> Self {
+        Self { block: Arc::clone(block), content: Content::Samples(selection) }
+    }
+
+    pub(super) fn is_hours(&self) -> bool {
+        matches!(self.content, Content::Hours(_))
+    }
+
+    pub(super) fn range(&self) -> TimeRange {
+        let (Content::Samples(samples) | Content::Hours(HourSelection { samples, .. })) = self.content;
+        samples.range
+    }
+}
 
 /// Whether all samples of a selection lie in tails.
 pub(super) fn is_short(selection: &SampleSelection) -> bool {
@@ -178,76 +217,86 @@ fn span_of(heads: &[(u64, Vec<HeadSeries>)]) -> Option<TimeRange> {
     bounds.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end)))
 }
 
-/// Reads the blocks of one selector.
-pub(crate) struct BlockSelector<'a> {
+/// One selector, with the blocks in its range and the means to read them.
+pub(super) struct BlockSelector<'a> {
     pub readers: &'a BlockReaders,
+    /// Probed if a rule's read is slow.
+    pub bucket: &'a Arc<dyn ObjectStore>,
     pub budget: &'a QueryBudget,
-    pub matchers: &'a [Matcher],
+    pub matchers: Vec<Matcher>,
     pub selection: SampleSelection,
-    pub blocks: &'a TableBlocks,
+    pub blocks: TableBlocks,
+    pub partitioner: Partitioner,
     /// The tenant's limits, unless the table is read without a cluster.
-    pub retention: Option<&'a Limits>,
-    /// Filters series by their hash.
-    pub is_wanted: &'a (dyn Fn(u64) -> bool + Sync),
-    /// Whether a block that fails with this error may be left out.
-    pub may_skip: &'a (dyn Fn(&Error) -> bool + Sync),
+    pub retention: Option<Arc<Limits>>,
+    /// The shards that the query reads, unless the table is read without a cluster.
+    pub local: Option<&'a LocalShards>,
     /// Set if the query is explained.
-    pub trace: Option<&'a SelectorTrace<'a>>,
+    pub trace: Option<SelectorTrace<'a>>,
 }
 
 impl BlockSelector<'_> {
-    /// Combines the series selected from each head, given with its epoch, with those of the blocks.
-    pub(crate) async fn collect(
+    /// Lists the reads that complete the series of `heads`: first those of hours, oldest first. Also returns the last
+    /// time for which raw samples are needed, but only rollups are left.
+    pub(super) async fn plan(
         &self,
-        heads: Vec<(u64, Vec<HeadSeries>)>,
+        heads: &[(u64, Vec<HeadSeries>)],
         mode: ReadMode,
-    ) -> Result<SeriesCollector, Error> {
+    ) -> Result<(Vec<BlockRead>, Option<i64>), Error> {
+        let blocks = &self.blocks;
         // The heads' time span only serves to find stale rollups, so a query without rollups skips this scan.
-        let in_heads = if self.blocks.rollups.is_empty() { None } else { span_of(&heads) };
-        // The futures are boxed, like other rare paths, to keep the future of every select small.
-        if let ReadMode::Hours(request) = mode
-            && !heads.iter().any(|(_, series)| series.iter().any(HeadSeries::has_histograms))
-        {
-            let mut collector = SeriesCollector::with_heads(heads.clone());
-            Box::pin(self.add_hours(&mut collector, request, in_heads)).await?;
-            if !collector.has_histograms {
-                return Ok(collector);
+        let in_heads = if blocks.rollups.is_empty() { None } else { span_of(heads) };
+        let all_raw = || blocks.raw.iter().map(|block| BlockRead::samples(block, self.selection)).collect::<Vec<_>>();
+        let (reads, only_raw) = match mode {
+            ReadMode::Raw => (all_raw(), None),
+            ReadMode::Samples if self.prefers_tails() => {
+                let mut reads = blocks.raw_reads(&blocks.stale(in_heads.into_iter()), self.selection);
+                reads.extend(blocks.tail_reads(self.selection));
+                (reads, None)
             }
+            ReadMode::Samples => (all_raw(), Some(TimeRanges::from_iter([self.selection.range]))),
+            // The futures are boxed, like other rare paths, to keep the future of every select small.
+            ReadMode::Hours(request) => {
+                (Box::pin(self.hours_reads(request, in_heads)).await?, Some(request.cut_hours()))
+            }
+        };
+        let expired_until = match only_raw.filter(|_| !blocks.rollups.is_empty()) {
+            Some(needed) => Box::pin(self.check_raw(&needed)).await?,
+            None => None,
+        };
+        if let Some(stats) = fetch_stats::current() {
+            stats
+                .rollups
+                .fetch_add(reads.iter().filter(|read| read.block.is_rollup()).count() as u64, Ordering::Relaxed);
         }
-        let mut collector = SeriesCollector::with_heads(heads);
-        match mode {
-            _ if self.blocks.raw.is_empty() && self.blocks.rollups.is_empty() => {}
-            ReadMode::Raw => Box::pin(self.add_raw(&mut collector)).await?,
-            ReadMode::Samples | ReadMode::Hours(_) => Box::pin(self.add_samples(&mut collector, in_heads)).await?,
-        }
-        Ok(collector)
+        Ok((reads, expired_until))
     }
 
     /// Fails if raw samples at the `needed` times have expired while their rollups are meant to remain. If they remain
-    /// from an earlier setting, records those times in the collector.
-    async fn check_raw(&self, needed: &TimeRanges, collector: &mut SeriesCollector) -> Result<(), Error> {
+    /// from an earlier setting, returns the last of those times.
+    async fn check_raw(&self, needed: &TimeRanges) -> Result<Option<i64>, Error> {
         if let Some(limits) = self.rules_with_rollups() {
             self.check_rules(limits, needed).await?;
         } else if let Some(expired) = self.blocks.expired.filter(|expired| needed.overlaps(*expired)) {
-            collector.expired_until = needed.within(expired).last().map(|missing| missing.end);
-            return if self.blocks.outlive_raw { Err(expired_error(expired.end)) } else { Ok(()) };
+            let until = needed.within(expired).last().map(|missing| missing.end);
+            return if self.blocks.outlive_raw { Err(expired_error(expired.end)) } else { Ok(until) };
         }
         // A rollup spans more time than a raw block, so it expires later even under the same retention.
         let is_kept = |labels: &Labels, t: i64| {
-            self.retention.is_none_or(|limits| !limits.is_expired(labels, true, self.budget.now_ms().saturating_sub(t)))
+            self.retention
+                .as_ref()
+                .is_none_or(|limits| !limits.is_expired(labels, true, self.budget.now_ms().saturating_sub(t)))
         };
-        let admit = |bytes: usize| self.budget.charge_data(bytes as u64).map_err(block::Error::Refused);
-        match self.blocks.last_expired(self.readers, self.matchers, needed, &is_kept, &admit).await {
-            Ok(Some(until)) if self.blocks.outlive_raw => return Err(expired_error(until)),
-            Err(e) if (self.may_skip)(&e) => {}
-            until => collector.expired_until = until?,
+        match self.blocks.last_expired(self.readers, &self.matchers, needed, &is_kept, self.budget).await {
+            Ok(Some(until)) if self.blocks.outlive_raw => Err(expired_error(until)),
+            Err(e) if self.may_skip(&e) => Ok(None),
+            until => until,
         }
-        Ok(())
     }
 
     /// The tenant's limits, if it has retention rules and keeps rollups longer than raw samples.
     fn rules_with_rollups(&self) -> Option<&Limits> {
-        self.retention.filter(|limits| limits.has_retention_rules() && limits.rollups_outlive_raw())
+        self.retention.as_deref().filter(|limits| limits.has_retention_rules() && limits.rollups_outlive_raw())
     }
 
     /// Fails if today's rules keep only the rollups of a selected series at the `needed` times.
@@ -262,7 +311,7 @@ impl BlockSelector<'_> {
                 |labels: &Labels| limits.is_expired(labels, false, age_ms) && !limits.is_expired(labels, true, age_ms);
             for block in self.blocks.rollups.iter().filter(|block| block.tags.range.overlaps(&times)) {
                 let block = self.readers.open_lazily(block).await?;
-                if block.has_series(self.matchers, times, &has_only_rollups).await.map_err(storage_error)? {
+                if block.has_series(&self.matchers, times, &has_only_rollups).await.map_err(storage_error)? {
                     return Err(expired_error(end));
                 }
             }
@@ -270,123 +319,78 @@ impl BlockSelector<'_> {
         Ok(())
     }
 
-    async fn add_raw(&self, collector: &mut SeriesCollector) -> Result<(), Error> {
-        self.add(collector, self.blocks.raw.iter().map(|block| (Arc::clone(block), self.selection)).collect()).await
-    }
-
-    /// Adds the selected samples, from rollups if they have them all.
-    async fn add_samples(&self, collector: &mut SeriesCollector, in_heads: Option<TimeRange>) -> Result<(), Error> {
-        let (blocks, range) = (self.blocks, self.selection.range);
+    /// Whether rollups have all selected samples, and are the better place to read them.
+    fn prefers_tails(&self) -> bool {
+        let (blocks, range) = (&self.blocks, self.selection.range);
         let is_worthwhile = blocks.needs_rollups()
             || self.rules_with_rollups().is_some()
             || range.end.saturating_sub(range.start) >= MIN_TAIL_SPAN_MS;
-        if blocks.rollups.is_empty() || !is_worthwhile || !is_short(&self.selection) {
-            self.check_raw(&[range].into_iter().collect(), collector).await?;
-            return self.add_raw(collector).await;
-        }
-        let mut reads = blocks.raw_reads(&blocks.stale(in_heads.into_iter()), self.selection);
-        reads.extend(blocks.tail_reads(self.selection));
-        self.add(collector, reads).await
+        !blocks.rollups.is_empty() && is_worthwhile && is_short(&self.selection)
     }
 
-    /// Adds the stored hours, and samples for stale times and for the partial hours at the ends of windows. If the
-    /// collector has histograms afterwards, it is incomplete and the caller must discard it.
-    async fn add_hours(
-        &self,
-        collector: &mut SeriesCollector,
-        request: HoursRequest,
-        in_heads: Option<TimeRange>,
-    ) -> Result<(), Error> {
-        // The cut hours are those partial hours. Only raw samples can answer them.
-        let (blocks, cut_hours) = (self.blocks, request.cut_hours());
-        self.check_raw(&cut_hours, collector).await?;
-        let selection = HourSelection { samples: self.selection, aggregates: request.aggregates };
-        let read = |block: Arc<Block>| async move {
-            let reader = self.readers.open_lazily(&block).await?;
-            let admit = |bytes: usize| self.budget.charge_data(bytes as u64).map_err(block::Error::Refused);
-            let hours =
-                reader.select_hours(self.matchers, selection, self.is_wanted, &admit).await.map_err(storage_error)?;
-            Ok((
-                hours,
-                reader.hidden_times(self.matchers, whole_hours(self.selection.range)).await.map_err(storage_error)?,
-            ))
-        };
-        let read = |block: Arc<Block>| self.traced(Arc::clone(&block), read(block), |(hours, _)| hours.len());
-        let (hours, hidden): (Vec<_>, Vec<TimeRanges>) =
-            self.read_all(blocks.rollups.clone(), read).await?.into_iter().unzip();
-        if let Some(stats) = fetch_stats::current() {
-            stats.hours.fetch_add(hours.iter().flatten().map(|series| series.len as u64).sum(), Ordering::Relaxed);
-            stats.rollups.fetch_add(hours.len() as u64, Ordering::Relaxed);
-        }
-        self.budget.charge_data(hours.iter().map(Vec::len).max().unwrap_or(0) as u64 * SERIES_BYTES as u64)?;
-        collector.add_hours(hours);
-        if collector.has_histograms {
-            return Ok(());
-        }
-        let stale = blocks.stale(hidden.iter().flat_map(TimeRanges::iter).chain(in_heads));
-        let mut reads = blocks.raw_reads(&stale.iter().chain(cut_hours.iter()).collect(), self.selection);
+    /// The reads of stored hours, and of samples for stale times and for the partial hours at the ends of windows.
+    async fn hours_reads(&self, request: HoursRequest, in_heads: Option<TimeRange>) -> Result<Vec<BlockRead>, Error> {
+        let blocks = &self.blocks;
+        let hidden: Vec<_> = blocks
+            .rollups
+            .iter()
+            .filter(|block| block.has_pending_deletes())
+            .map(|block| self.hidden_times(block))
+            .collect();
+        let hidden: Vec<Option<TimeRanges>> = stream::iter(hidden).buffered(BLOCKS_IN_FLIGHT).try_collect().await?;
+        let stale = blocks.stale(hidden.iter().flatten().flat_map(TimeRanges::iter).chain(in_heads));
+        let content = Content::Hours(HourSelection { samples: self.selection, aggregates: request.aggregates });
+        let mut reads: Vec<_> =
+            blocks.rollups.iter().map(|block| BlockRead { block: Arc::clone(block), content }).collect();
+        reads.extend(blocks.raw_reads(&stale.iter().chain(request.cut_hours().iter()).collect(), self.selection));
         if let Some(tails) = request.tails() {
             reads.extend(blocks.tail_reads(SampleSelection { windows: Some(tails), ..self.selection }));
         }
-        self.add(collector, reads).await
+        Ok(reads)
     }
 
-    async fn add(&self, collector: &mut SeriesCollector, reads: Vec<BlockRead>) -> Result<(), Error> {
-        if let Some(stats) = fetch_stats::current() {
-            stats
-                .rollups
-                .fetch_add(reads.iter().filter(|(block, _)| block.is_rollup()).count() as u64, Ordering::Relaxed);
-        }
-        let read = |(block, selection): BlockRead| async move {
-            let reader = self.readers.open_lazily(&block).await?;
-            let charged_bytes = AtomicU64::new(0);
-            let admit = |bytes: usize| {
-                charged_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-                self.budget.charge_data(bytes as u64).map_err(block::Error::Refused)
-            };
-            let rows =
-                reader.select(self.matchers, selection.range, self.is_wanted, &admit).await.map_err(storage_error)?;
-            // The fetch charges the labels again.
-            self.budget.release(charged_bytes.swap(0, Ordering::Relaxed));
-            let found = reader.fetch_series(&rows, selection, &admit).await.map_err(storage_error)?;
-            // The memory needed for decoding is known only now.
-            let shared_bytes = found.first().map_or(0, PackedSeries::shared_bytes);
-            let series_bytes = |s: &PackedSeries| size_of_val(s) + s.labels.heap_bytes() + SERIES_BYTES;
-            let bytes = (shared_bytes + found.iter().map(series_bytes).sum::<usize>()) as u64;
-            self.budget.charge_data(bytes.saturating_sub(charged_bytes.into_inner()))?;
-            Ok((block.rank(), found))
+    /// The times at which pending deletes hide a selected series of a rollup.
+    async fn hidden_times(&self, rollup: &Block) -> Result<Option<TimeRanges>, Error> {
+        let read = async {
+            let block = self.readers.open_lazily(rollup).await?;
+            block.hidden_times(&self.matchers, whole_hours(self.selection.range)).await.map_err(storage_error)
         };
-        let read = |input: BlockRead| self.traced(Arc::clone(&input.0), read(input), |(_, found)| found.len());
-        self.read_all(reads, read).await?.into_iter().for_each(|(rank, found)| collector.add_block(rank, found));
-        Ok(())
+        self.observe(rollup, 0, Box::pin(read), |_| 0).await
     }
 
-    /// Records the read of a block if the query is explained. `count_series` counts the series in its result.
-    fn traced<T>(
+    /// Awaits a step in the read of a block, and records it if the query is explained ([`SelectorTrace::read_block`]).
+    /// Returns `None` if a partial response goes without the block.
+    pub(super) async fn observe<T>(
         &self,
-        block: Arc<Block>,
-        read: impl Future<Output = Result<T, Error>>,
+        block: &Block,
+        reads: u64,
+        read: BoxFuture<'_, Result<T, Error>>,
         count_series: fn(&T) -> usize,
-    ) -> impl Future<Output = Result<T, Error>> {
-        match self.trace {
-            None => Either::Left(read),
-            Some(trace) => Either::Right(Box::pin(trace.read_block(block, read, count_series))),
+    ) -> Result<Option<T>, Error> {
+        let found = match &self.trace {
+            None => read.await,
+            Some(trace) => Box::pin(trace.read_block(block, reads, read, count_series)).await,
+        };
+        match found {
+            Err(e) if self.may_skip(&e) => Ok(None),
+            found => found.map(Some),
         }
     }
 
-    /// Reads several blocks at once, and returns the results in order.
-    async fn read_all<I, T, F>(&self, inputs: Vec<I>, read: impl Fn(I) -> F) -> Result<Vec<T>, Error>
-    where
-        F: Future<Output = Result<T, Error>>,
-    {
-        let unless_skipped = |read: F| async move {
-            match read.await {
-                Err(e) if (self.may_skip)(&e) => Ok(None),
-                read => read.map(Some),
-            }
-        };
-        let reads: Vec<_> = inputs.into_iter().map(read).map(unless_skipped).collect();
-        let found: Vec<Option<T>> = stream::iter(reads).buffered(BLOCKS_IN_FLIGHT).try_collect().await?;
-        Ok(found.into_iter().flatten().collect())
+    fn may_skip(&self, e: &Error) -> bool {
+        self.local.is_some_and(|local| local.skip_unavailable(e))
+    }
+
+    /// Whether a series hash belongs to the shards that the query reads.
+    pub(super) fn is_wanted(&self, hash: u64) -> bool {
+        self.local.and_then(|local| local.subset.as_ref()).is_none_or(|subset| subset.has_hash(hash))
+    }
+
+    /// Notes on the data that is missing so far, given the time that [`BlockSelector::plan`] returned.
+    pub(super) fn warnings(&self, expired_until: Option<i64>) -> Vec<String> {
+        let mut warnings = self.local.map(LocalShards::warnings).unwrap_or_default();
+        let expired = expired_until.zip(self.retention.as_deref());
+        warnings.extend(expired.and_then(|(until, limits)| expired_warning(until, limits, self.budget.now_ms())));
+        warnings
     }
 }

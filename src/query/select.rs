@@ -4,7 +4,7 @@
 //!
 //! *Flow:*
 //! 1. Read all heads, then the blocks up to each shard's flush floor.
-//! 2. Group the samples by series and return one cursor per series.
+//! 2. Group the samples by series and return one cursor per series, or leave that to `query::scan`.
 //!
 //! *Invariants:*
 //! - A shard's flush floor is read after its head, and the table is read at a version that includes all those flushes.
@@ -17,20 +17,20 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::bucket_probe::BucketRead;
 use super::budget::{BatchedCharge, QueryBudget, cancellable};
 use super::gather::{SERIES_BYTES, SeriesCollector, in_any_order};
 use super::heads::{HeadRead, LocalShards};
 use super::label_cache::{HeadSelection, SelectorKey, SeriesList};
 use super::partitions::{Partitioner, sole_shard_map};
 use super::querier::Querier;
-use super::read_trace::SelectorTrace;
 use super::remote::wire::HeadQuery;
-use super::rollups::{BlockSelector, ReadMode, TableBlocks, expired_warning};
+use super::rollups::{BlockSelector, ReadMode, TableBlocks};
+use super::scan::{Found, Heads, Scan};
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader, HeadSeries};
 use crate::meta::shard_group;
 use crate::model::{Labels, Matcher, SampleSelection, TenantId};
+use crate::promql::batches::Delivery;
 use crate::promql::source::{SelectRequest, SeriesSet};
 use crate::raft::GroupId;
 use crate::store::catalog::Block;
@@ -62,16 +62,32 @@ impl Querier {
         &self,
         local: &LocalShards,
         tenant: &TenantId,
-        (request, mode): (&SelectRequest, ReadMode),
+        request: (&SelectRequest, ReadMode),
         order: SeriesOrder,
         budget: &QueryBudget,
     ) -> Result<SeriesSet, Error> {
+        match self.select_as(local, tenant, request, (order, Delivery::Whole), budget).await? {
+            Found::Whole(set) => Ok(set),
+            Found::Batches(_) => unreachable!("BUG: a select has batches that were not asked for"),
+        }
+    }
+
+    /// Like [`Querier::select`], in batches if `delivery` allows them and the blocks need them.
+    pub(super) async fn select_as<'a>(
+        &'a self,
+        local: &'a LocalShards,
+        tenant: &TenantId,
+        (request, mode): (&SelectRequest, ReadMode),
+        (order, delivery): (SeriesOrder, Delivery),
+        budget: &'a QueryBudget,
+    ) -> Result<Found<'a>, Error> {
         // `sight` is the samples that the selector needs. The budget clips it to the tenant's `max_query_lookback`.
-        let Some(range) = budget.visible(request.sight.range) else { return Ok(SeriesSet::default()) };
+        let Some(range) = budget.visible(request.sight.range) else { return Ok(Found::Whole(SeriesSet::default())) };
         let matchers = cancellable(&request.matchers, budget);
         let trace = local.trace.as_ref().map(|trace| trace.begin(&request.matchers));
         let query = HeadQuery { tenant, kind: HeadPartKind::Samples, matchers: &matchers, range };
-        let read = SelectorRead { local, query, selection: SampleSelection { range, ..request.sight }, budget };
+        let selection = SampleSelection { range, ..request.sight };
+        let read = SelectorRead { local, query, selection, budget };
         let cache = local.label_cache.as_ref().filter(|_| matches!(order, SeriesOrder::Labels));
         let cached = cache.map(|cache| cache.entry(SelectorKey::new(tenant, &request.matchers, local.groups())));
         let (heads, blocks) = self.select_heads(read, order, cached.as_ref().map(|cached| &*cached.list)).await?;
@@ -81,73 +97,41 @@ impl Querier {
                 trace.record_head(head.group, local.has(head.group), series);
             }
         }
-        let mode = match mode {
-            // A range that `max_query_lookback` has clipped may begin within an hour, so it is read as samples. Where
-            // raw samples may have expired, only hourly summaries can answer, even if they are not faster.
-            ReadMode::Hours(hours)
-                if range == request.sight.range
-                    && (hours.is_preferred || blocks.outlive_raw || blocks.needs_rollups()) =>
-            {
-                mode
-            }
-            mode => mode.without_hours(),
-        };
+        // A range that `max_query_lookback` has clipped may begin within an hour, so it is read as samples.
+        let mode = if range == request.sight.range { blocks.mode_for(mode) } else { mode.without_hours() };
         let map =
             local.subset.as_ref().map(|subset| subset.map).or_else(|| sole_shard_map(&self.meta.current(), tenant));
         let partitioner = Partitioner::new(map, tenant);
-        let needs_no_merge = has_distinct_series(&heads, &blocks) && !matches!(mode, ReadMode::Hours(_));
+        if mode.has_hours() || !has_distinct_series(&heads, &blocks) {
+            let (readers, bucket) = (&self.blocks, self.tables.bucket().store());
+            let (retention, local) = (Some(self.config.limits_of(tenant)), Some(local));
+            let selector = BlockSelector {
+                readers,
+                bucket,
+                budget,
+                matchers,
+                selection,
+                blocks,
+                partitioner,
+                retention,
+                local,
+                trace,
+            };
+            return Box::pin(Scan::select(selector, with_epochs(heads)?, mode, delivery)).await;
+        }
+        // A cancelled regex matcher returns unreliable matches.
+        budget.check()?;
         // The series of a remote head have other ids in each read.
-        let is_cacheable = needs_no_merge && heads.iter().all(|head| local.has(head.group));
-        let (series, expired_until) = if let Some(cached) = cached.filter(|_| is_cacheable) {
+        let series = if let Some(cached) = cached.filter(|_| heads.iter().all(|head| local.has(head.group))) {
             let heads = heads.into_iter().map(|head| head.found).collect::<Result<_, _>>()?;
-            // A cancelled regex matcher returns unreliable matches.
-            budget.check()?;
-            (cached.into_sorted(heads, |hash| partitioner.of_hash(hash)), None)
-        } else if needs_no_merge && !matches!(order, SeriesOrder::Labels) {
-            let heads = heads.into_iter().map(|head| Ok(head.found?.series)).collect::<Result<_, Error>>()?;
-            budget.check()?;
-            (in_any_order(heads), None)
+            cached.into_sorted(heads, |hash| partitioner.of_hash(hash))
+        } else if matches!(order, SeriesOrder::Labels) {
+            SeriesCollector::with_heads(with_epochs(heads)?).into_series(|labels| partitioner.of(labels))
         } else {
-            let collector = self.collect(read, (heads, &blocks), mode, trace.as_ref()).await?;
-            budget.check()?;
-            let (expired_until, partition) = (collector.expired_until, |labels: &Labels| partitioner.of(labels));
-            match order {
-                SeriesOrder::Labels => (collector.into_series(partition), expired_until),
-                _ => (collector.into_series_in_any_order(partition), expired_until),
-            }
+            in_any_order(heads.into_iter().map(|head| Ok(head.found?.series)).collect::<Result<_, Error>>()?)
         };
-        let mut warnings = local.warnings();
-        warnings.extend(
-            expired_until.and_then(|until| expired_warning(until, &self.config.limits_of(tenant), budget.now_ms())),
-        );
         budget.check_series(series.len() as u64)?;
-        Ok(SeriesSet { series, warnings })
-    }
-
-    /// Groups the series of `heads` with those that it selects from `blocks`.
-    async fn collect(
-        &self,
-        SelectorRead { local, query, selection, budget }: SelectorRead<'_>,
-        (heads, blocks): (Vec<SelectedHead>, &TableBlocks),
-        mode: ReadMode,
-        trace: Option<&SelectorTrace<'_>>,
-    ) -> Result<SeriesCollector, Error> {
-        let heads = heads.into_iter().map(|head| Ok((head.epoch(), head.found?.series)));
-        let heads = heads.collect::<Result<Vec<_>, Error>>()?;
-        let limits = self.config.limits_of(query.tenant);
-        let selector = BlockSelector {
-            retention: Some(&limits),
-            readers: &self.blocks,
-            budget,
-            matchers: query.matchers,
-            selection,
-            blocks,
-            is_wanted: &|hash| local.subset.as_ref().is_none_or(|subset| subset.has_hash(hash)),
-            may_skip: &|e| local.skip_unavailable(e),
-            trace,
-        };
-        let read = Box::pin(selector.collect(heads, mode));
-        self.blocks.probe.guard(self.tables.bucket().store(), BucketRead::Blocks, read).await
+        Ok(Found::Whole(SeriesSet { series, warnings: local.warnings() }))
     }
 
     /// Like [`Querier::read`], for samples. Series in `cached` take their labels from there.
@@ -210,6 +194,10 @@ impl Querier {
         blocks.raw.retain(is_needed);
         Ok((heads, blocks))
     }
+}
+
+fn with_epochs(heads: Vec<SelectedHead>) -> Result<Heads, Error> {
+    heads.into_iter().map(|head| Ok((head.epoch(), head.found?.series))).collect()
 }
 
 /// Whether each series is known to be in one head, and nowhere else.

@@ -1,4 +1,4 @@
-//! Evaluates a range query in consecutive time slices if its blocks do not fit the memory budget at once.
+//! Evaluates a range query in consecutive time slices if it reads much data and exceeds its memory budget.
 //!
 //! *Flow:* the whole range is tried first, because every slice selects and sorts the series again. Slices then shrink
 //! from four weeks to a day, until one fits. Slices end on block boundaries, so that few rows are decoded twice.
@@ -11,6 +11,7 @@
 use super::error::QueryError;
 use super::frontend::{QueryEvaluator, charge};
 use super::results_cache::extent::{SeriesSlice, join};
+use crate::error::{HasKind, Kind};
 use crate::model::StepGrid;
 use crate::model::time::DAY_MS;
 use crate::promql::annotations::Annotations;
@@ -32,7 +33,7 @@ struct SliceResults {
 }
 
 impl QueryEvaluator<'_> {
-    /// Evaluates the query, and retries in slices if the budget refused the data that it fetched.
+    /// Evaluates the query, and retries in slices if that may cure its lack of memory.
     pub(super) fn run_within_budget(&mut self, times: Times) -> Result<QueryResult, QueryError> {
         let budget = &self.active.budget;
         let held = budget.held();
@@ -40,13 +41,16 @@ impl QueryEvaluator<'_> {
         budget.take_data_refusal();
         match (self.run(times), times) {
             // `reach` fails if the steps cannot be evaluated independently.
-            (Err(e), Times::Range(grid))
-                if budget.take_data_refusal() && self.engine.reach(&self.ast, grid).is_ok() =>
-            {
+            (Err(e), Times::Range(grid)) if self.is_too_large(&e) && self.engine.reach(&self.ast, grid).is_ok() => {
                 self.run_slices(grid, held, e)
             }
             (result, _) => result,
         }
+    }
+
+    /// Whether the last run exceeded a limit, and read more data than it could hold at once.
+    fn is_too_large(&self, e: &QueryError) -> bool {
+        self.active.budget.take_data_refusal() && e.kind() == Kind::Limited
     }
 
     /// `held` is the number of bytes charged to the budget before evaluation began. `overflow` is the error to return
@@ -67,7 +71,7 @@ impl QueryEvaluator<'_> {
                 match self.run(Times::Range(slice)) {
                     Ok(result) if results.accepts(&result) => results.push(result),
                     Ok(_) => return Err(overflow),
-                    Err(_) if budget.take_data_refusal() => failed = slice,
+                    Err(e) if self.is_too_large(&e) => failed = slice,
                     Err(e) => return Err(e),
                 }
                 if results.samples > self.engine.options().limits.max_samples {

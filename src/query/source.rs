@@ -22,10 +22,12 @@ use super::partitions::ShardSubset;
 use super::querier::Querier;
 use super::read_trace::ReadTrace;
 use super::rollups::ReadMode;
+use super::scan::Found;
 use super::select::SeriesOrder;
 use super::selections::Selections;
 use crate::error::{Error, Kind};
 use crate::model::TenantId;
+use crate::promql::batches::{BatchSource, Delivery, SelectKind, Selected};
 use crate::promql::plan::HoursRequest;
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
 use crate::store::FetchStats;
@@ -110,28 +112,33 @@ impl TenantSource {
     fn select_in<'a>(
         &'a self,
         subset: Option<&'a LocalShards>,
-        request: (&'a SelectRequest, ReadMode),
-        order: SeriesOrder,
-    ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
+        request: &'a SelectRequest,
+        kind: SelectKind,
+        delivery: Delivery,
+    ) -> BoxFuture<'a, Result<Selected<'a>, Error>> {
+        let (request, order) = match kind {
+            SelectKind::Sorted => ((request, self.mode), SeriesOrder::Labels),
+            SelectKind::Unsorted => ((request, self.mode), SeriesOrder::Any),
+            SelectKind::Unlabelled => ((request, self.mode), SeriesOrder::Unlabelled),
+            SelectKind::Hours(hours) => ((request, self.hours_mode(hours)), SeriesOrder::Labels),
+        };
         let future = async move {
             let selections = self.selections.as_ref().filter(|_| subset.is_none());
             if let Some(cached) = selections.and_then(|selections| selections.find(request)) {
-                return Ok(cached);
+                return Ok(Selected::from(cached));
             }
             // A later query may need the cached series in order.
             let order = if selections.is_some() { SeriesOrder::Labels } else { order };
             let (querier, budget) = (&self.querier, &self.budget);
-            let found = match subset {
-                Some(subset) => querier.select(subset, &self.tenant, request, order, budget).await?,
-                None if self.is_federated() => {
-                    Box::pin(querier.select_federated(self.local().await, &self.source_tenants, request, budget))
-                        .await?
-                }
-                None => querier.select(self.local().await, &self.tenant, request, order, budget).await?,
+            let local = if let Some(subset) = subset { subset } else { self.local().await };
+            let found = if subset.is_none() && self.is_federated() {
+                Found::Whole(Box::pin(querier.select_federated(local, &self.source_tenants, request, budget)).await?)
+            } else {
+                querier.select_as(local, &self.tenant, request, (order, delivery), budget).await?
             };
-            Ok(match selections {
-                Some(selections) => selections.insert(request, found),
-                None => found,
+            Ok(match (found, selections) {
+                (Found::Whole(set), Some(selections)) => Selected::from(selections.insert(request, set)),
+                (found, _) => found.into_selected(&self.stats, &self.stop),
             })
         };
         Box::pin(with_fetch_stats(Arc::clone(&self.stats), self.unless_cancelled(future)))
@@ -206,17 +213,28 @@ pub(super) async fn unless_cancelled<T>(
     }
 }
 
+impl BatchSource for TenantSource {
+    fn select_as<'a>(
+        &'a self,
+        request: &'a SelectRequest,
+        kind: SelectKind,
+        delivery: Delivery,
+    ) -> BoxFuture<'a, Result<Selected<'a>, Error>> {
+        self.select_in(None, request, kind, delivery)
+    }
+}
+
 impl Source for TenantSource {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        self.select_in(None, (request, self.mode), SeriesOrder::Labels)
+        self.select_whole(request, SelectKind::Sorted)
     }
 
     fn select_unsorted<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        self.select_in(None, (request, self.mode), SeriesOrder::Any)
+        self.select_whole(request, SelectKind::Unsorted)
     }
 
     fn select_unlabelled<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        self.select_in(None, (request, self.mode), SeriesOrder::Unlabelled)
+        self.select_whole(request, SelectKind::Unlabelled)
     }
 
     fn select_hours<'a>(
@@ -224,7 +242,7 @@ impl Source for TenantSource {
         request: &'a SelectRequest,
         hours: HoursRequest,
     ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        self.select_in(None, (request, self.hours_mode(hours)), SeriesOrder::Labels)
+        self.select_whole(request, SelectKind::Hours(hours))
     }
 }
 
@@ -237,43 +255,17 @@ pub(super) struct RestrictedSource<'a> {
     pub(super) requests: Vec<&'a SelectRequest>,
 }
 
-impl RestrictedSource<'_> {
-    /// Selects a restricted request; `None` for any other.
-    fn restricted<'a>(
+impl BatchSource for RestrictedSource<'_> {
+    fn select_as<'a>(
         &'a self,
         request: &'a SelectRequest,
-        mode: ReadMode,
-        order: SeriesOrder,
-    ) -> Option<BoxFuture<'a, Result<SeriesSet, Error>>> {
-        self.requests.iter().find(|r| std::ptr::eq(**r, request))?;
-        if self.local.subset.as_ref().is_some_and(ShardSubset::is_empty) {
-            return Some(Box::pin(async { Ok(SeriesSet::default()) }));
+        kind: SelectKind,
+        delivery: Delivery,
+    ) -> BoxFuture<'a, Result<Selected<'a>, Error>> {
+        let is_restricted = self.requests.iter().any(|r| std::ptr::eq(*r, request));
+        if is_restricted && self.local.subset.as_ref().is_some_and(ShardSubset::is_empty) {
+            return Box::pin(async { Ok(Selected::default()) });
         }
-        Some(self.source.select_in(Some(&self.local), (request, mode), order))
-    }
-}
-
-impl Source for RestrictedSource<'_> {
-    fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        self.restricted(request, self.source.mode, SeriesOrder::Labels).unwrap_or_else(|| self.source.select(request))
-    }
-
-    fn select_unsorted<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        self.restricted(request, self.source.mode, SeriesOrder::Any)
-            .unwrap_or_else(|| self.source.select_unsorted(request))
-    }
-
-    fn select_unlabelled<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        self.restricted(request, self.source.mode, SeriesOrder::Unlabelled)
-            .unwrap_or_else(|| self.source.select_unlabelled(request))
-    }
-
-    fn select_hours<'a>(
-        &'a self,
-        request: &'a SelectRequest,
-        hours: HoursRequest,
-    ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        let mode = self.source.hours_mode(hours);
-        self.restricted(request, mode, SeriesOrder::Labels).unwrap_or_else(|| self.source.select_hours(request, hours))
+        self.source.select_in(is_restricted.then_some(&self.local), request, kind, delivery)
     }
 }

@@ -24,7 +24,7 @@ use crate::model::labels::series_hash;
 use crate::model::{BlockName, Epoch, Histogram, Labels, ShardId, TenantId, is_stale};
 use crate::promql::memory::Point;
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
-use crate::query::gather::SeriesCollector;
+use crate::query::gather::{SeriesCollector, in_any_order};
 
 const EPOCH: Epoch = Epoch(1);
 const SHARD: ShardId = ShardId(0);
@@ -182,7 +182,11 @@ impl Source for StoredSource {
 
     fn select_unsorted<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         Box::pin(async move {
-            Ok(SeriesSet { series: self.collect(request).await?.into_series_in_any_order(|_| 0), warnings: Vec::new() })
+            if !self.blocks.is_empty() {
+                return self.select(request).await;
+            }
+            let series = in_any_order(vec![self.head.select(&self.tenant, &request.matchers, request.sight)]);
+            Ok(SeriesSet { series, warnings: Vec::new() })
         })
     }
 }

@@ -1,21 +1,29 @@
 //! `metrolith query --bucket`: evaluates a query in this process.
 
+use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use anyhow::bail;
 use serde_json::{Value, json};
+use tokio::runtime::Handle;
 
-use super::Args;
 use super::response::SuccessResponse;
+use super::{Args, PROGRESS_INTERVAL, describe_cost};
 use crate::api::http::query_data;
 use crate::cli::bucket::BucketTables;
+use crate::cli::progress::Progress;
+use crate::env::work::run_blocking;
+use crate::env::{Clock, SystemClock};
 use crate::promql::annotations::{API_LIMIT, Severity};
 use crate::promql::exec::control::{CancelToken, Limits};
+use crate::promql::exec::partial::Partials;
 use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::value_type::ValueType;
 use crate::promql::{ParseOptions, parse};
 use crate::query::Resolution;
 use crate::query::resolution::align_to_hours;
+use crate::store::FetchStats;
 
 /// Returns the response that a node would give, with statistics.
 pub(super) async fn run(args: &Args, url: &str, mut times: Times) -> anyhow::Result<SuccessResponse> {
@@ -35,16 +43,39 @@ pub(super) async fn run(args: &Args, url: &str, mut times: Times) -> anyhow::Res
     let engine =
         Engine::new(EngineOptions { limits, hours_span: resolution.hours_span(times), ..EngineOptions::default() });
     let (plan, cancel) = (engine.plan(&ast, times)?, CancelToken::default());
-    let result = engine.evaluate(&plan, engine.fetch(&source, &plan, &cancel).await?, times, &cancel, None)?;
-    let mut data: Value = serde_json::from_slice(&query_data(result.value))?;
-    let fetched = source.stats.totals();
-    data["stats"]["storage"] = json!({
-        "seriesRead": result.stats.series_read,
-        "samplesRead": result.stats.samples_read,
-        "hoursRead": source.stats.hours.load(Ordering::Relaxed),
-        "bucketBytes": fetched.bytes,
-        "bucketRequests": fetched.requests,
+    let (stats, runtime) = (Arc::clone(&source.stats), Handle::current());
+    // The engine blocks while it waits for a batch, so this thread must stay free to drive the reads.
+    let evaluation = run_blocking(move || {
+        let selected = runtime.block_on(engine.select(&source, &plan, |_| true, &cancel))?;
+        engine.evaluate_selected(&plan, (selected, Partials::default()), times, &cancel, None)
     });
+    let result = with_progress(&stats, evaluation).await??;
+    let mut data: Value = serde_json::from_slice(&query_data(result.value))?;
+    let mut storage = reads(&stats);
+    storage["seriesRead"] = result.stats.series_read.into();
+    storage["samplesRead"] = result.stats.samples_read.into();
+    data["stats"]["storage"] = storage;
     infos.extend(result.annotations.render(Severity::Info, &ast.text, API_LIMIT));
     Ok(SuccessResponse { data, warnings: result.annotations.render(Severity::Warning, &ast.text, API_LIMIT), infos })
+}
+
+/// Awaits `work`, and shows what it has read so far.
+async fn with_progress<T>(stats: &FetchStats, work: impl Future<Output = T>) -> T {
+    let (clock, mut progress, mut work) = (SystemClock::new(), Progress::new(), pin!(work));
+    let started = clock.monotonic();
+    loop {
+        match tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
+            Ok(output) => return output,
+            Err(_) => progress.update(None, || describe_cost(&reads(stats), clock.monotonic().saturating_sub(started))),
+        }
+    }
+}
+
+fn reads(stats: &FetchStats) -> Value {
+    let fetched = stats.totals();
+    json!({
+        "hoursRead": stats.hours.load(Ordering::Relaxed),
+        "bucketBytes": fetched.bytes,
+        "bucketRequests": fetched.requests,
+    })
 }

@@ -82,7 +82,7 @@ impl QueryEvaluator<'_> {
         };
         let source = RestrictedSource { source: &self.source, local, requests };
         let fetched = async {
-            let fetched = self.engine.fetch(&source, plan, &self.active.cancel).await;
+            let fetched = self.engine.select(&source, plan, |_| true, &self.active.cancel).await;
             fetched.map_err(|e| Error::new(e.kind(), e.to_string()))
         };
         let (querier, groups) = (&self.source.querier, route.shards.iter().map(|s| meta::shard_group(map.epoch, *s)));
@@ -93,7 +93,7 @@ impl QueryEvaluator<'_> {
             self.active.record_cost(|s| s.prepare += self.timer.next());
             let (cancel, meter) = (&self.active.cancel, Arc::clone(budget) as _);
             let parts = (fetched, by_fragment(&fragments, responses));
-            let result = self.engine.evaluate_with(plan, parts, times, cancel, Some(meter));
+            let result = self.engine.evaluate_selected(plan, parts, times, cancel, Some(meter));
             result.map_err(|e| Error::new(e.kind(), e.to_string()))
         });
         match result {

@@ -204,10 +204,10 @@ impl FragmentRequest {
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
         let source = RestrictedSource { source: &source, local, requests };
         let is_wanted = |request| fragments.iter().any(|f| f.request == request);
-        let fetched =
-            runtime.block_on(engine.fetch_some(&source, &plan, is_wanted, &active.cancel)).map_err(to_error)?;
+        let fetched = runtime.block_on(engine.select(&source, &plan, is_wanted, &active.cancel)).map_err(to_error)?;
         let meter = Some(Arc::clone(&active.budget) as _);
-        let partials = engine.partials(&plan, &fragments, fetched, &active.cancel, meter).map_err(to_error)?;
+        let partials =
+            engine.partials_of_selected(&plan, &fragments, fetched, &active.cancel, meter).map_err(to_error)?;
         active.record_cost(|s| {
             s.series += partials.iter().map(|p| p.end.series_read).sum::<u64>();
             s.samples += partials.iter().map(|p| p.end.samples_read).sum::<u64>();
