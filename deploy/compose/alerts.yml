@@ -39,7 +39,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write blocks"
       - alert: MetrolithBlockUnreadable
-        expr: metrolith_compaction_quarantined_blocks > 0
+        expr: metrolith_compaction_quarantined_blocks > 0 or increase(metrolith_bucket_damaged_reads_total[1h]) > 0
         labels: {severity: critical}
         annotations:
           summary: "a block in the bucket cannot be read; see the logs of {{ $labels.instance }} for its name"

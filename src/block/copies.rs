@@ -75,6 +75,7 @@ impl Copies<'_> {
                 (Damage::Copy, Ok(intact))
             }
             Err(Error::Corrupt { path, reason }) => {
+                tracing::error!(file = %path, %reason, "a block in the bucket is damaged");
                 let reason = format!("{reason}; restore it from a backup (docs/backup.md)");
                 (Damage::File, Err(Error::Corrupt { path, reason }))
             }

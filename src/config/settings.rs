@@ -261,6 +261,9 @@ section! {
         gc_age: Duration = hours(24), within hours(1), hours(48);
         /// How often to scan the bucket for orphans.
         gc_interval: Duration = hours(6), within secs(10), hours(24);
+        /// Read a block of version 1 in full, to check its hash, before a query first uses it. If false, first queries
+        /// are faster, but a damaged block of that version can give wrong values.
+        verify_old_blocks: bool = true;
     }
 }
 

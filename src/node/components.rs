@@ -59,7 +59,7 @@ use crate::query::remote::heads_server::read_head_rpc;
 use crate::query::stored::StoredReader;
 use crate::query::{self, HeadServer, Querier, Queries, QueryOptions, RemoteHeads};
 use crate::raft::{self, Group, Host, HostOptions, Router};
-use crate::store::cache::{CacheConfig, CachedStore};
+use crate::store::cache::{CacheConfig, CachedStore, DamageMetrics, Integrity};
 use crate::store::catalog::{TableRules, TableSchema};
 use crate::store::{self, Bucket, Tables};
 
@@ -103,6 +103,7 @@ pub(crate) struct Metrics {
     pub raft: raft::Metrics,
     pub meta: meta::Metrics,
     pub store: store::Metrics,
+    damage: DamageMetrics,
     pub compact: compact::Metrics,
     ingest: ingest::metrics::Metrics,
     outcomes: ingest::outcome::Metrics,
@@ -118,6 +119,7 @@ impl Metrics {
             raft: raft::Metrics::register(registry),
             meta: meta::Metrics::register(registry),
             store: store::Metrics::register(registry),
+            damage: DamageMetrics::register(registry),
             compact: compact::Metrics::register(registry),
             ingest: ingest::metrics::Metrics::register(registry),
             outcomes: ingest::outcome::Metrics::register(registry),
@@ -440,7 +442,10 @@ impl Components {
         let namespace = format!("{cluster} {}", self.bucket.url());
         let cache = CacheConfig { memory_bytes: memory_bytes as usize, disk, namespace };
         let store = Arc::clone(self.bucket.fail_fast().store());
-        CachedStore::open(store, cache, self.metrics.store.clone()).await.context("open the block cache")
+        let integrity =
+            Integrity { trusts_old_blocks: !config.verify_old_blocks, metrics: self.metrics.damage.clone() };
+        let cache = CachedStore::open(store, cache, self.metrics.store.clone()).await;
+        Ok(cache.context("open the block cache")?.with_integrity(integrity))
     }
 
     /// Builds the server through which other nodes read the local heads, and this node's query memory budget with it.

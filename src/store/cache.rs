@@ -5,8 +5,8 @@
 //! cost little: transferring a part takes about a millisecond, a tenth of a request's latency.
 //!
 //! *Invariants:*
-//! - Data files are immutable, so entries are never invalidated. The namespace separates a recreated bucket from the
-//!   old one.
+//! - Data files are immutable, so only damaged entries are replaced (`integrity`). The namespace separates a recreated
+//!   bucket from the old one.
 //! - A reader that misses a part joins the fetch in flight for that part, if there is one.
 //! - The cache size is limited in bytes. Disk failures cause misses, not errors.
 //! - Only range reads are cached. Reads of entire objects, listings and writes pass through.
@@ -26,6 +26,7 @@
 //! (`query::remote::cache`).
 
 mod disk;
+mod integrity;
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -52,9 +53,11 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::error::Error;
 use super::fetch_stats::{self, FetchStats};
 use super::metrics::Metrics;
+use crate::block::FileCache;
 use crate::env::work;
 use disk::CacheDirectory;
 pub(crate) use disk::ErasedDeletes;
+pub(crate) use integrity::{DamageMetrics, Integrity};
 
 /// The unit of caching.
 pub const CACHE_PART_BYTES: u64 = crate::block::PART_BYTES;
@@ -142,6 +145,7 @@ struct CachedStoreInner {
 #[derive(Clone)]
 pub struct CachedStore {
     inner: Arc<CachedStoreInner>,
+    integrity: Integrity,
 }
 
 /// Removes a request from `inflight` when it completes or all its readers drop it.
@@ -183,7 +187,7 @@ impl CachedStore {
         let (namespace, inflight, remote) = (config.namespace, Mutex::default(), OnceLock::new());
         let directory = config.disk.map(|(path, _)| CacheDirectory::new(path));
         let inner = CachedStoreInner { store, cache, directory, namespace, metrics, inflight, remote };
-        Ok(Self { inner: Arc::new(inner) })
+        Ok(Self { inner: Arc::new(inner), integrity: Integrity::default() })
     }
 
     /// From now on, reads the files that other nodes own through `remote`. Only the first call has an effect.
@@ -231,9 +235,20 @@ impl CachedStore {
         for range in ranges.iter().filter(|range| range.start < range.end) {
             requested.extend(range.start / CACHE_PART_BYTES..=(range.end - 1) / CACHE_PART_BYTES);
         }
-        let file = xxh3_128(format!("{}\n{location}", self.inner.namespace).as_bytes());
-        let parts = self.parts(location, (file, requester), &requested).await?;
+        let parts = self.parts(location, (self.file_key(location), requester), &requested).await?;
         Ok(ranges.iter().map(|range| assemble(range, &parts)).collect())
+    }
+
+    fn file_key(&self, location: &Path) -> u128 {
+        xxh3_128(format!("{}\n{location}", self.inner.namespace).as_bytes())
+    }
+
+    async fn cached(&self, key: CachePartKey) -> Option<Bytes> {
+        let found = self.inner.cache.get(&key).await.unwrap_or_else(|e| {
+            tracing::debug!(error = %e, "cannot read disk cache, fetching from the bucket instead");
+            None
+        });
+        found.map(|entry| entry.value().clone())
     }
 
     /// Returns the requested parts of a file, fetching any that are not cached.
@@ -243,13 +258,7 @@ impl CachedStore {
         (file, requester): (u128, Requester),
         requested: &BTreeSet<u64>,
     ) -> Result<HashMap<u64, Bytes>> {
-        let lookup = |&part: &u64| async move {
-            let found = self.inner.cache.get(&CachePartKey { file, part }).await.unwrap_or_else(|e| {
-                tracing::debug!(error = %e, "cannot read disk cache, fetching from the bucket instead");
-                None
-            });
-            (part, found.map(|entry| entry.value().clone()))
-        };
+        let lookup = |&part: &u64| async move { (part, self.cached(CachePartKey { file, part }).await) };
         let mut parts = HashMap::with_capacity(requested.len());
         let mut missing = Vec::new();
         for (part, found) in join_all(requested.iter().map(lookup)).await {
@@ -453,7 +462,9 @@ impl ObjectStore for CachedStore {
             version: None,
         };
         let payload = GetResultPayload::Stream(Box::pin(futures::stream::once(async { Ok(bytes) })));
-        Ok(GetResult { payload, meta, range, attributes: Default::default(), extensions: Default::default() })
+        let mut extensions = object_store::Extensions::new();
+        extensions.insert::<Arc<dyn FileCache>>(Arc::new(self.clone()));
+        Ok(GetResult { payload, meta, range, attributes: Default::default(), extensions })
     }
 
     async fn get_ranges(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
