@@ -22,10 +22,18 @@ const APP: &str = "schema";
 /// Maximum number of tables upgraded by one commit.
 const TABLES_PER_COMMIT: usize = 100;
 
-/// The schema to commit with: `newest`, or version 1 without table rules while nodes of protocol level 0 may exist.
+/// The last schema before blocks of version 2.
+const SCHEMA_OF_BLOCK_VERSION_1: u32 = 3;
+
+/// The schema to commit with: the columns of `newest`, under the newest version that all nodes know. Version 1 has no
+/// table rules.
 pub(crate) fn schema_for(state: &State, newest: &TableSchema) -> TableSchema {
-    if state.protocol_level() >= protocol::TABLE_WRITER_FEATURE {
+    let level = state.protocol_level();
+    if level >= protocol::BLOCK_VERSION_2 {
         return newest.clone();
+    }
+    if level >= protocol::TABLE_WRITER_FEATURE {
+        return TableSchema { version: newest.version.min(SCHEMA_OF_BLOCK_VERSION_1), ..newest.clone() };
     }
     TableSchema { version: 1, json: newest.json.clone(), rules: None }
 }
@@ -120,6 +128,9 @@ mod tests {
         let node = state.nodes.get_mut(&NodeId(1)).unwrap();
         node.version = protocol::announced_version();
         assert_eq!(schema_for(&state, &schema(2)), schema(2));
+        assert_eq!(schema_for(&state, &schema(4)), schema(4));
+        state.nodes.insert(NodeId(2), Node { id: NodeId(2), version: "0.1.0+level.10".into(), ..Node::default() });
+        assert_eq!(schema_for(&state, &schema(4)), schema(3));
         state.nodes.insert(NodeId(2), Node { id: NodeId(2), version: "0.1.0".into(), ..Node::default() });
         assert_eq!(schema_for(&state, &schema(2)), schema(1));
     }
