@@ -139,6 +139,16 @@ impl Seal {
     }
 }
 
+/// Verifies a file in memory, as far as its `version` allows.
+pub(crate) fn verify_file(file: &[u8], version: Version) -> Result<(), String> {
+    match (version, Seal::read(file, file.len() as u64)) {
+        (Version::V1, None) => Ok(()),
+        (Version::V1, Some(_)) => Err("it is of version 2, but its name is of version 1".to_owned()),
+        (Version::V2, None) => Err("wrong checksum of the footer".to_owned()),
+        (Version::V2, Some(seal)) => seal.checksums.verify(0, file),
+    }
+}
+
 /// The space that the checksums of `len` bytes take.
 pub(super) fn table_bytes(len: u64) -> u64 {
     4 * len.div_ceil(chunk_bytes(len))
@@ -241,7 +251,7 @@ mod tests {
     const FOOTER: &[u8] = b"\x15\x02\0\x03\0\0\0PAR1";
 
     fn is_intact(file: &[u8]) -> bool {
-        Seal::read(file, file.len() as u64).is_some_and(|seal| seal.checksums.verify(0, file).is_ok())
+        verify_file(file, Version::V2).is_ok()
     }
 
     #[test]
@@ -265,7 +275,7 @@ mod tests {
         let (front, end) = (b"\x08\xff\xff\x01\x15o\x26\x39\xf4\xcb\x01\0\0\0\x23\0\0\0", b"MLCS\0\x1d\0\0\0PAR1");
         assert_eq!(file[9..], [&front[..], &crc_of_both(front, end).to_le_bytes()[..], &end[..]].concat());
         assert_eq!(Seal::read(&file, file.len() as u64).unwrap().outline, b"o");
-        assert!(is_intact(&file));
+        assert!(is_intact(&file) && verify_file(&file, Version::V1).is_err());
         for bit in 0..8 * file.len() {
             file[bit / 8] ^= 1 << (bit % 8);
             assert!(!is_intact(&file), "bit {bit}");

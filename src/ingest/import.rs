@@ -29,10 +29,11 @@ use serde::{Deserialize, Serialize};
 
 use super::Ingest;
 use super::precedence::{raise_newest_imported, sequence_after};
-use crate::block::{BlockReader, FileKind, FileRef};
+use crate::block::checksums::verify_file;
+use crate::block::{BlockReader, FileKind, StoredFile, StoredKind, Version};
 use crate::error::{Error, Kind};
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
-use crate::meta::{TableEditor, TableView};
+use crate::meta::{TableEditor, TableView, protocol};
 use crate::model::time::window_start;
 use crate::model::{BlockName, TenantId, TimeRange};
 use crate::store::catalog::delete::FINISHED_APP_ID;
@@ -69,6 +70,9 @@ pub(crate) struct RegistrationReply {
     /// Earlier releases do not send it.
     #[serde(default)]
     pub oldest_by_selector: Vec<(Option<String>, i64)>,
+    /// The level of the cluster, which decides the version of the blocks. Earlier releases do not send it.
+    #[serde(default)]
+    pub protocol_level: u32,
 }
 
 /// A block whose files are uploaded.
@@ -150,16 +154,10 @@ impl Importer<'_> {
         Err(overtaken(self.tenant))
     }
 
-    /// Locates a file, provided that its block belongs to the open import with this `sequence`.
-    fn locate(
-        &self,
-        sequence: Option<u64>,
-        block: &str,
-        kind: &str,
-        min_ts: i64,
-    ) -> Result<(DataFile, FileKind), Error> {
+    /// Locates a file, provided that its block belongs to this import, which is open, and that all nodes can read it.
+    fn locate(&self, view: &TableView, block: &str, kind: &str, min_ts: i64) -> Result<(DataFile, StoredKind), Error> {
         let name = BlockName(block.into());
-        let open = sequence.filter(|sequence| sequence.is_multiple_of(2));
+        let open = self.sequence(view)?.filter(|sequence| sequence.is_multiple_of(2));
         let expected = open
             .map(|sequence| Ok::<_, Error>(BlockOrigin { app: self.app()?, sequence: sequence + 1, epoch: None }))
             .transpose()?;
@@ -168,7 +166,14 @@ impl Importer<'_> {
             let hint = "is the same source being imported elsewhere?";
             return Err(invalid(format!("block {block:?} does not belong to the open import {}: {hint}", self.id)));
         }
-        let raw_kind = FileKind::parse(kind).filter(|kind| !matches!(kind, FileKind::Hours | FileKind::HourTimelines));
+        let is_v2 = Version::of_stored(&name) == Version::V2;
+        if is_v2 {
+            view.state.require_level(protocol::BLOCK_VERSION_2)?;
+        }
+        let raw_kind = StoredKind::parse(kind).filter(|kind| match kind {
+            StoredKind::Data(kind) => !matches!(kind, FileKind::Hours | FileKind::HourTimelines),
+            StoredKind::Postings => is_v2,
+        });
         let raw_kind = raw_kind.ok_or_else(|| invalid(format!("unknown kind of file {kind:?}")))?;
         Ok((DataFile::new(RAW, kind, window_start(min_ts), name), raw_kind))
     }
@@ -176,7 +181,9 @@ impl Importer<'_> {
     /// Stores one file of a block whose first timestamp is `min_ts`.
     pub async fn upload(&self, (block, kind, min_ts): (&str, &str, i64), bytes: Bytes) -> Result<(), Error> {
         let view = self.editor.read_or_create(self.tenant).await?;
-        let (file, _) = self.locate(self.sequence(&view)?, block, kind, min_ts)?;
+        let (file, _) = self.locate(&view, block, kind, min_ts)?;
+        verify_file(&bytes, Version::of_stored(&file.block))
+            .map_err(|reason| invalid(format!("uploaded file {}: {reason}; run the import again", file.relative())))?;
         self.editor.bucket.put(&file.key(view.table.dir()), bytes).await.map_err(to_error)
     }
 
@@ -192,7 +199,7 @@ impl Importer<'_> {
             check_deletes(&view.table, sequence)?;
             let files =
                 blocks.iter().map(|block| self.files_of(&view, sequence, block)).collect::<Result<Vec<_>, _>>()?;
-            let (adds, refs): (Vec<Vec<AddFile>>, Vec<Vec<FileRef>>) = files.into_iter().unzip();
+            let (adds, refs): (Vec<Vec<AddFile>>, Vec<Vec<StoredFile>>) = files.into_iter().unzip();
             if attempt == 0 {
                 self.check_uploaded(refs).await?;
                 let newest = blocks.iter().map(|block| block.max_ts).max();
@@ -215,7 +222,7 @@ impl Importer<'_> {
         view: &TableView,
         sequence: u64,
         block: &ImportedBlock,
-    ) -> Result<(Vec<AddFile>, Vec<FileRef>), Error> {
+    ) -> Result<(Vec<AddFile>, Vec<StoredFile>), Error> {
         let (now, range) = (self.ingest.clock.now_ms(), TimeRange::new(block.min_ts, block.max_ts));
         let rank = sequence_after(&view.state, view.table.version()).unwrap_or(now.max(0).unsigned_abs());
         let tags = BlockTags {
@@ -225,17 +232,18 @@ impl Importer<'_> {
             ..BlockTags::new(range, window_start(block.min_ts), rank)
         };
         let entries = block.files.iter().map(|ImportedFile { kind, size, stats }| {
-            let (file, kind) = self.locate(Some(sequence), &block.name, kind, block.min_ts)?;
-            let file_ref = FileRef { kind, path: file.key(view.table.dir()), size: *size };
+            let (file, kind) = self.locate(view, &block.name, kind, block.min_ts)?;
+            let file_ref = StoredFile::new(kind, file.key(view.table.dir()), *size);
             Ok((AddFile { file, size: *size, modified_ms: now, stats: stats.clone(), tags: tags.clone() }, file_ref))
         });
         entries.collect()
     }
 
     /// Opens each block, so that a missing or truncated file never enters the table.
-    async fn check_uploaded(&self, blocks: Vec<Vec<FileRef>>) -> Result<(), Error> {
-        let open =
-            |files| async move { BlockReader::open(Arc::clone(self.editor.bucket.store()), files).await.map(drop) };
+    async fn check_uploaded(&self, blocks: Vec<Vec<StoredFile>>) -> Result<(), Error> {
+        let open = |files| async move {
+            BlockReader::open_stored(Arc::clone(self.editor.bucket.store()), files).await.map(drop)
+        };
         let result = stream::iter(blocks).map(open).buffer_unordered(CHECK_CONCURRENCY).try_collect().await;
         result.map_err(to_error).map_err(|e| match e.kind {
             Kind::Corrupt | Kind::NotFound => invalid(format!("an uploaded block cannot be read: {e}")),

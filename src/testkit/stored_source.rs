@@ -15,7 +15,7 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 
 use super::script::Storage;
-use crate::block::{BlockReader, FileKind, FileRef};
+use crate::block::{BlockReader, StoredFile, StoredKind, Version};
 use crate::error::{self, Error};
 use crate::head::{Head, HeadOptions, Verdict};
 use crate::ingest::flush::blocks;
@@ -96,7 +96,9 @@ impl StoredSource {
             let sequence = self.blocks.len() as u64 + 1;
             let name = BlockName::of_flush(EPOCH, SHARD, start, sequence);
             let closed = ClosedWindow { sequence, start, generation };
-            let new_blocks = blocks::build((series, Default::default()), name, SHARD, EPOCH, closed, 0)
+            // As in a table whose cluster was upgraded, the versions are mixed.
+            let version = if sequence.is_multiple_of(2) { Version::V1 } else { Version::V2 };
+            let new_blocks = blocks::build_as(version, (series, Default::default()), name, SHARD, EPOCH, closed, 0)
                 .map_err(|e| e.to_string())?;
             for block in new_blocks {
                 let reader = block_on(open(block)).map_err(|e| e.to_string())?;
@@ -115,11 +117,11 @@ async fn open(block: blocks::FlushBlock) -> Result<BlockReader, Error> {
     let mut files = Vec::new();
     for (add, bytes) in block.files {
         let path = Path::from(add.file.relative());
-        let kind = FileKind::parse(&add.file.kind).ok_or_else(|| internal_error(&"unknown kind of file"))?;
+        let kind = StoredKind::parse(&add.file.kind).ok_or_else(|| internal_error(&"unknown kind of file"))?;
         store.put(&path, bytes.into()).await.map_err(|e| internal_error(&e))?;
-        files.push(FileRef { kind, path, size: add.size });
+        files.push(StoredFile::new(kind, path, add.size));
     }
-    BlockReader::open(store, files).await.map_err(|e| internal_error(&e))
+    BlockReader::open_stored(store, files).await.map_err(|e| internal_error(&e))
 }
 
 impl Storage for StoredSource {

@@ -42,7 +42,8 @@ pub(super) async fn register(
     let oldest =
         limits.keeps_by_selector().map(|(selector, keep)| (selector.map(str::to_owned), now.saturating_sub(keep)));
     let registration = registration.map_err(|e| ApiError::of(&e))?;
-    Ok(success(&RegistrationReply { registration, oldest_by_selector: oldest.collect() }))
+    let protocol_level = app.ingest.flusher.views.current().protocol_level();
+    Ok(success(&RegistrationReply { registration, oldest_by_selector: oldest.collect(), protocol_level }))
 }
 
 /// `PUT /api/v1/admin/imports/{id}/files/{block}/{kind}/{min_ts}`.

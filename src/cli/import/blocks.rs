@@ -12,12 +12,13 @@ use std::fmt;
 use anyhow::{anyhow, ensure};
 use reqwest::Method;
 
-use crate::block::{BlockWriter, SeriesInput, WriterOptions};
+use crate::block::{BlockWriter, Scratch, SeriesInput, Version, WriterOptions};
 use crate::cli::server::RetryingClient;
 use crate::cli::units;
 use crate::env::crash;
 use crate::ingest::import::{ImportedBlock, ImportedFile, RegistrationReply};
 use crate::ingest::limits::admit::EARLIEST_MS;
+use crate::meta::protocol;
 use crate::model::labels::series_hash;
 use crate::model::matcher::all_match;
 use crate::model::time::{DAY_MS, WINDOW_MS};
@@ -97,6 +98,8 @@ pub(super) struct BlockUploader<'a> {
     tenant: TenantId,
     /// The number that the node gave the import when it was registered; part of the blocks' names.
     sequence: u64,
+    /// The newest version of blocks that the cluster reads.
+    version: Version,
     /// The times at which the tenant accepts samples.
     accepted: TimeRange,
     /// See [`RegistrationReply::oldest_by_selector`].
@@ -123,6 +126,7 @@ impl<'a> BlockUploader<'a> {
             id,
             tenant: TenantId::new(&state.tenant).map_err(|reason| anyhow!(reason))?,
             sequence: state.sequence,
+            version: protocol::block_version(reply.protocol_level),
             accepted: TimeRange::new(state.oldest_ms.max(EARLIEST_MS), state.newest_ms),
             oldest_by_matchers,
             period_ms: [DAY_MS, DAY_MS / 3].into_iter().find(|ms| *ms <= state.longest_block_ms).unwrap_or(WINDOW_MS),
@@ -158,7 +162,8 @@ impl<'a> BlockUploader<'a> {
             Some(open) => open,
             none => {
                 let options = WriterOptions::flush(BlockName::of_import(&self.id, self.sequence, self.uploaded.len()));
-                none.insert((BlockWriter::new(options.spanning(self.period_ms).for_tenant(&self.tenant))?, 0))
+                let options = options.spanning(self.period_ms).for_tenant(&self.tenant);
+                none.insert((BlockWriter::with_version(options, self.version, Scratch::default())?, 0))
             }
         };
         let hash = series_hash(self.tenant.as_str(), labels.canonical());
@@ -171,17 +176,17 @@ impl<'a> BlockUploader<'a> {
     /// Uploads the block being written. Call it at the end of each period.
     pub(super) fn end_block(&mut self) -> anyhow::Result<()> {
         let Some((writer, _)) = self.open.take() else { return Ok(()) };
-        let block = writer.finish()?;
-        let (name, mut files) = (block.stored_name().to_string(), Vec::new());
+        let block = writer.close()?;
+        let (name, mut files) = (block.stored_name.to_string(), Vec::new());
         for file in block.files {
             let path = format!("admin/imports/{}/files/{name}/{}/{}", self.id, file.kind, block.min_ts);
             files.push(ImportedFile {
                 kind: file.kind.to_string(),
-                size: file.bytes.len() as u64,
-                stats: FileStats::of(&file),
+                size: file.content.len(),
+                stats: FileStats::of_finished(&file),
             });
-            self.counts.bytes += file.bytes.len() as u64;
-            self.client.send(Method::PUT, &path, file.bytes)?;
+            self.counts.bytes += file.content.len();
+            self.client.send(Method::PUT, &path, file.content.into_bytes()?)?;
         }
         self.counts.samples += block.samples;
         self.uploaded.push(ImportedBlock {

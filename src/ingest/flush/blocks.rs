@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 
-use crate::block::{self, BlockWriter, EncodedFile, SeriesInput, WriterOptions};
+use crate::block::{self, BlockWriter, FinishedBlock, FinishedFile, Scratch, SeriesInput, Version, WriterOptions};
 use crate::head::{SeriesExemplars, WindowSeries, WindowSnapshot};
 use crate::ingest::IngestError;
 use crate::ingest::shard::machine::{AppliedDelete, ClosedWindow};
@@ -34,10 +34,23 @@ pub struct FlushBlock {
     pub samples: u64,
 }
 
+/// Builds the blocks of a window in version 1, which every release reads. CPU-intensive: run it on a blocking thread.
+pub fn build(
+    snapshot: (WindowSnapshot, BTreeMap<String, AppliedDelete>),
+    name: BlockName,
+    shard: ShardId,
+    epoch: Epoch,
+    window: ClosedWindow,
+    modified_ms: i64,
+) -> Result<Vec<FlushBlock>, IngestError> {
+    build_as(Version::V1, snapshot, name, shard, epoch, window, modified_ms)
+}
+
 /// Builds the blocks of a window. `snapshot` is a copy of the window's samples, not a Raft snapshot. `deletes` holds
 /// the last delete of each tenant that the shard had applied when the copy was taken. CPU-intensive: run it on a
 /// blocking thread.
-pub fn build(
+pub(crate) fn build_as(
+    version: Version,
     (snapshot, deletes): (WindowSnapshot, BTreeMap<String, AppliedDelete>),
     name: BlockName,
     shard: ShardId,
@@ -56,7 +69,8 @@ pub fn build(
             } else {
                 BlockName::of_flush(epoch, shard, start, window.sequence)
             };
-            let block = encode_block(WriterOptions::flush(name).for_tenant(&flushed.tenant), series, exemplars)?;
+            let options = WriterOptions::flush(name).for_tenant(&flushed.tenant);
+            let block = encode_block(options, version, series, exemplars)?;
             let tags = BlockTags {
                 range: TimeRange::new(block.min_ts, block.max_ts),
                 shard: Some(shard),
@@ -70,7 +84,7 @@ pub fn build(
                 expiry_mark: None,
             };
             flushed.samples += block.samples;
-            flushed.files.extend(files_of(block, &tags, modified_ms));
+            flushed.files.extend(files_of(block, &tags, modified_ms)?);
         }
         blocks.push(flushed);
     }
@@ -102,33 +116,40 @@ fn split_exemplars(tenant: &TenantId, all: Vec<SeriesExemplars>, start: i64) -> 
 }
 
 /// Pairs the files of a block with their catalog entries.
-pub(crate) fn files_of(block: block::EncodedBlock, tags: &BlockTags, modified_ms: i64) -> Vec<(AddFile, Bytes)> {
-    let stored_name = block.stored_name();
-    let add = |file: EncodedFile| {
+pub(crate) fn files_of(
+    block: FinishedBlock,
+    tags: &BlockTags,
+    modified_ms: i64,
+) -> block::Result<Vec<(AddFile, Bytes)>> {
+    let stored_name = block.stored_name;
+    let add = |file: FinishedFile| -> block::Result<(AddFile, Bytes)> {
         let add = AddFile {
             file: DataFile::new(RAW, file.kind.as_str(), tags.window_start, stored_name.clone()),
-            size: file.bytes.len() as u64,
+            size: file.content.len(),
             modified_ms,
-            stats: FileStats::of(&file),
+            stats: FileStats::of_finished(&file),
             tags: tags.clone(),
         };
-        (add, file.bytes)
+        let bytes = file.content.into_bytes();
+        Ok((add, bytes.map_err(|e| block::Error::Encode { block: stored_name.to_string(), source: e.into() })?))
     };
     block.files.into_iter().map(add).collect()
 }
 
 fn encode_block(
     options: WriterOptions,
+    version: Version,
     series: &[WindowSeries],
     exemplars: Exemplars,
-) -> Result<block::EncodedBlock, IngestError> {
+) -> Result<FinishedBlock, IngestError> {
     let with_samples = series.iter().map(|series| (&series.labels, series.hash, Some(series)));
     let with_exemplars = exemplars.iter().map(|(labels, (hash, _))| (labels, *hash, None));
     let mut all: Vec<_> = with_samples.chain(with_exemplars).map(|row| (block::order::Key::new(row.0), row)).collect();
     // The sort is stable, so a series that is listed twice keeps the entry with its samples.
     all.sort_by(|a, b| a.0.cmp(&b.0));
     all.dedup_by_key(|(_, (labels, ..))| *labels);
-    let (mut writer, mut samples) = (BlockWriter::new(options)?, Columns::default());
+    let (mut writer, mut samples) =
+        (BlockWriter::with_version(options, version, Scratch::default())?, Columns::default());
     for (_, (labels, hash, series)) in all {
         match series {
             Some(series) => series.decode(&mut samples)?,
@@ -137,5 +158,5 @@ fn encode_block(
         let exemplars = exemplars.get(labels).map_or(&[][..], |(_, exemplars)| exemplars);
         writer.push(SeriesInput { labels, hash, samples: &samples, exemplars })?;
     }
-    Ok(writer.finish()?)
+    Ok(writer.close()?)
 }

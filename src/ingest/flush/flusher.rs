@@ -32,8 +32,9 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{Mutex, Notify};
 
-use super::blocks::{FlushBlock, build};
+use super::blocks::{FlushBlock, build_as};
 use super::pressure::{HeadMemory, largest_windows};
+use crate::block::Version;
 use crate::env::{Clock, crash, work};
 use crate::head::WindowState;
 use crate::ingest::IngestError;
@@ -279,6 +280,11 @@ impl Flusher {
         Ok(())
     }
 
+    /// The newest version of blocks that all nodes read.
+    pub(crate) fn block_version(&self) -> Version {
+        protocol::block_version(self.views.current().protocol_level())
+    }
+
     async fn flush_window(&self, shard: &Arc<Shard>, window: ClosedWindow) -> Result<(), IngestError> {
         if let Some(tables) = self.committed_versions(shard, window.sequence).await? {
             return self.propose_flushed(shard, window, &tables).await;
@@ -295,8 +301,8 @@ impl Flusher {
             let state = shard.state.read();
             (state.head.window_snapshot(window.start, window.generation), state.ledger.deletes.clone())
         };
-        let (shard_id, epoch) = (shard.id, shard.epoch);
-        let work = async move { build(snapshot, name, shard_id, epoch, window, upload_start_ms) };
+        let (shard_id, epoch, version) = (shard.id, shard.epoch, self.block_version());
+        let work = async move { build_as(version, snapshot, name, shard_id, epoch, window, upload_start_ms) };
         let blocks = work::offload(work).await.map_err(|_| IngestError::Stopping)??;
         // Upload and commit must use the same schema, because it determines where the files are located.
         let schema = schema_for(&self.views.current(), &self.schema);

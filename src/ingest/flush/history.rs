@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::blocks::{FlushBlock, files_of};
 use super::flusher::Flusher;
-use crate::block::{self, BlockWriter, SeriesInput, WriterOptions};
+use crate::block::{self, BlockWriter, Scratch, SeriesInput, Version, WriterOptions};
 use crate::config::LiveConfig;
 use crate::env::work;
 use crate::env::work::spawn;
@@ -172,7 +172,8 @@ impl HistoryTask {
         let (epoch, written_ms) = (state.shard_map.epoch, flusher.clock.now_ms());
         let last_delete = state.tables.get(&tenant).and_then(|table| table.transactions.get(&delete_app_id(&tenant)));
         let deletes_applied = last_delete.map_or(0, |transaction| transaction.sequence);
-        let spec = HistoryBlockSpec { node: self.node, epoch, sequence, written_ms, period_ms, deletes_applied };
+        let (node, version) = (self.node, flusher.block_version());
+        let spec = HistoryBlockSpec { version, node, epoch, sequence, written_ms, period_ms, deletes_applied };
         let history_blocks = work::offload(build(tenant, batches, spec)).await.map_err(|_| IngestError::Stopping)??;
         let schema = schema_for(&flusher.views.current(), &flusher.schema);
         let bucket_error = |e: IngestError| IngestError::History(format!("upload history to the bucket: {e}"));
@@ -294,6 +295,7 @@ fn new_versions(reply: MetaReply) -> Result<Vec<(TenantId, u64)>, IngestError> {
 /// The inputs for the names and tags of one commit's blocks.
 #[derive(Debug, Clone, Copy)]
 struct HistoryBlockSpec {
+    version: Version,
     node: NodeId,
     epoch: Epoch,
     sequence: u64,
@@ -388,11 +390,11 @@ fn write(
     let start = window_start(first);
     let name = BlockName::of_history(spec.node, spec.sequence, start);
     let options = WriterOptions::flush(name).spanning(last - start + 1).for_tenant(tenant);
-    let mut writer = BlockWriter::new(options)?;
+    let mut writer = BlockWriter::with_version(options, spec.version, Scratch::default())?;
     for (_, (labels, hash, samples, exemplars)) in &sorted_series {
         writer.push(SeriesInput { labels, hash: *hash, samples, exemplars })?;
     }
-    let block = writer.finish()?;
+    let block = writer.close()?;
     let tags = BlockTags {
         range: TimeRange::new(block.min_ts, block.max_ts),
         shard: None,
@@ -406,7 +408,7 @@ fn write(
         expiry_mark: None,
     };
     let samples = block.samples;
-    Ok(FlushBlock { tenant: tenant.clone(), files: files_of(block, &tags, spec.written_ms), samples })
+    Ok(FlushBlock { tenant: tenant.clone(), files: files_of(block, &tags, spec.written_ms)?, samples })
 }
 
 #[cfg(test)]
