@@ -18,6 +18,20 @@ use super::copies::{self, Copies, FileCache, Origin};
 use super::stored::{Check, StoredFile, Version};
 use super::{Error, Result};
 
+/// The bytes that [`StoredFile::verify`] reads at a time.
+const VERIFY_BYTES: u64 = 4 << 20;
+
+impl StoredFile {
+    /// Reads the entire file, and fails if any of it is damaged.
+    pub(crate) async fn verify(self, store: Arc<dyn ObjectStore>) -> Result<()> {
+        let (file, _) = VerifiedFile::open(store, self, VERIFY_BYTES).await?;
+        for start in (0..file.size()).step_by(VERIFY_BYTES as usize) {
+            file.read(start..file.size().min(start + VERIFY_BYTES)).await?;
+        }
+        Ok(())
+    }
+}
+
 pub(super) struct VerifiedFile {
     store: Arc<dyn ObjectStore>,
     cache: Option<Arc<dyn FileCache>>,

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
+use object_store::ObjectStore;
 use prometheus_client::registry::Registry;
 
 use crate::config;
@@ -74,10 +75,15 @@ impl BucketTables {
     /// Opens the newest version of a tenant's table for queries.
     pub(super) async fn source(&self, tenant: Option<&str>, resolution: Resolution) -> anyhow::Result<TableSource> {
         let table = self.latest(&self.table_of(tenant.unwrap_or(TenantId::anonymous().as_str())).await?).await?;
+        Ok(TableSource::new(self.cached_store().await?, table, resolution))
+    }
+
+    /// The bucket behind a new cache in memory.
+    pub(super) async fn cached_store(&self) -> anyhow::Result<Arc<dyn ObjectStore>> {
         let cache = CacheConfig { memory_bytes: CACHE_BYTES, disk: None, namespace: String::new() };
         let metrics = store::Metrics::register(&mut Registry::default());
         let store = CachedStore::open(Arc::clone(self.bucket.store()), cache, metrics).await?;
-        Ok(TableSource::new(Arc::new(store), table, resolution))
+        Ok(Arc::new(store))
     }
 
     /// Finds a tenant's table by tenant name.

@@ -12,12 +12,19 @@ mod stats;
 mod verify;
 
 use std::io::Write;
+use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use clap::{Subcommand, ValueEnum};
+use object_store::ObjectStore;
 
 use super::bucket::BucketTables;
+use crate::block::{BlockFooters, OpenBlock, PieceCache};
+use crate::store::catalog::Block;
 use crate::store::layout::TableDir;
+
+/// Memory for the decoded series and directories of one block.
+const PIECE_CACHE_BYTES: usize = 32 << 20;
 
 const LS_EXAMPLES: &str = "\
 Examples:
@@ -185,6 +192,12 @@ impl UnreadableTables {
         print(&output)?;
         bail!("left out unreadable tables (\"A damaged table\" in docs/backup.md): {}", self.0.join("; "))
     }
+}
+
+/// Opens a block with all that it stores: pending deletes hide nothing.
+async fn open_as_stored(store: &Arc<dyn ObjectStore>, block: &Block) -> anyhow::Result<OpenBlock> {
+    let footers = BlockFooters::open(Arc::clone(store), block.stored_files()?).await?;
+    Ok(OpenBlock::new(&footers, &PieceCache::new(PIECE_CACHE_BYTES)))
 }
 
 fn print(text: &str) -> anyhow::Result<()> {

@@ -1,6 +1,7 @@
 //! `metrolith table inspect`: the files, columns and series of one block.
 //!
-//! *Invariants:* only the series file and the footers of the data files are fetched.
+//! *Invariants:* only the series file and the footers of the other files are fetched, unless the block is of version 1
+//! and has to be read for its hash.
 //!
 //! *Not here:* reading sizes from a footer (`block::sizes`), finding the bucket (`cli::table`).
 
@@ -12,8 +13,8 @@ use anyhow::{Context, bail};
 use futures::future::try_join_all;
 use serde::Serialize;
 
-use super::{BucketTables, InspectArgs, TableFormat};
-use crate::block::{BlockReader, FileKind, FileRef, FileSizes};
+use super::{BucketTables, InspectArgs, TableFormat, open_as_stored};
+use crate::block::{self, FileKind, FileRef, FileSizes, SeriesRow, StoredFile};
 use crate::cli::bucket::similar_names;
 use crate::cli::columns::{aligned, printable};
 use crate::cli::units;
@@ -30,6 +31,8 @@ struct BlockReport {
     block: String,
     tenant: String,
     resolution: String,
+    /// Of the block format.
+    version: &'static str,
     window_start_ms: i64,
     shard: Option<u32>,
     epoch: Option<u64>,
@@ -114,20 +117,20 @@ async fn find(bucket_tables: &BucketTables, args: &InspectArgs) -> anyhow::Resul
 
 impl BlockReport {
     async fn of(bucket_tables: &BucketTables, tenant: &TenantId, block: &Block) -> anyhow::Result<Self> {
-        let mut files = Vec::new();
-        for file in &block.files {
-            let kind =
-                FileKind::parse(&file.kind).with_context(|| format!("{}: unknown kind {:?}", file.key, file.kind))?;
-            files.push(FileRef { kind, path: file.key.clone(), size: file.size });
-        }
-        files.sort_by_key(|file| file.kind);
-        let store = bucket_tables.bucket.store();
-        let sizes = try_join_all(files.iter().map(|f| FileSizes::read(Arc::clone(store), f.clone()))).await?;
-        let reader = BlockReader::open(Arc::clone(store), files.clone()).await?;
+        let (store, files) = (bucket_tables.bucket.store(), block.stored_files()?);
+        let read_sizes = |file: &StoredFile| {
+            // Sizes are read alike for all kinds, and the report takes the kind from `files`.
+            let kind = file.kind.data().unwrap_or(FileKind::Series);
+            FileSizes::read(Arc::clone(store), FileRef { kind, path: file.path.clone(), size: file.size })
+        };
+        let sizes = try_join_all(files.iter().map(read_sizes)).await?;
+        let reader = open_as_stored(store, block).await?;
         let mut by_metric: BTreeMap<String, u64> = BTreeMap::new();
-        for (labels, _) in reader.series(&[], TimeRange::all()) {
-            *by_metric.entry(labels.metric().to_owned()).or_default() += 1;
-        }
+        let mut count = |series: SeriesRow| -> block::Result<()> {
+            *by_metric.entry(series.labels.metric().to_owned()).or_default() += 1;
+            Ok(())
+        };
+        reader.for_each_series(&[], TimeRange::all(), &mut count).await?;
         let mut metrics: Vec<MetricReport> =
             by_metric.into_iter().map(|(name, series)| MetricReport { name, series }).collect();
         metrics.sort_by_key(|metric| std::cmp::Reverse(metric.series));
@@ -135,6 +138,7 @@ impl BlockReport {
             block: block.name.to_string(),
             tenant: tenant.to_string(),
             resolution: block.resolution.clone(),
+            version: block.version().as_str(),
             window_start_ms: block.tags.window_start,
             shard: block.tags.shard.map(|shard| shard.0),
             epoch: block.tags.epoch.map(|epoch| epoch.0),
@@ -155,6 +159,7 @@ impl BlockReport {
         let mut add_row = |name: &str, value: String| rows.push(vec![name.to_owned(), value]);
         let or_several = |n: Option<u64>| n.map_or_else(|| "several".to_owned(), |n| n.to_string());
         add_row("tenant", self.tenant.clone());
+        add_row("version", self.version.to_owned());
         add_row("window", format!("{}, generation {}", units::time(self.window_start_ms), self.generation));
         add_row("shard", format!("{} of epoch {}", or_several(self.shard.map(u64::from)), or_several(self.epoch)));
         add_row("times", format!("{} to {}", units::time(self.first_ms), units::time(self.last_ms)));
@@ -210,7 +215,7 @@ impl BlockReport {
 }
 
 impl FileReport {
-    fn of(file: &FileRef, sizes: FileSizes) -> Self {
+    fn of(file: &StoredFile, sizes: FileSizes) -> Self {
         let footer_bytes = sizes.footer_bytes();
         let column =
             |c: crate::block::ColumnSize| ColumnReport { name: c.name, bytes: c.bytes, encoded_bytes: c.encoded_bytes };

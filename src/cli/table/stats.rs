@@ -8,8 +8,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 
 use super::ls::render;
-use super::{BucketTables, StatsArgs, UnreadableTables};
-use crate::block::{BlockReader, SeriesUsage};
+use super::{BucketTables, StatsArgs, UnreadableTables, open_as_stored};
+use crate::block::{self, SeriesRow, SeriesUsage};
 use crate::cli::progress::Progress;
 use crate::cli::units;
 use crate::model::{METRIC_NAME, TimeRange};
@@ -99,17 +99,20 @@ async fn group(
         return Ok(groups);
     };
     let read = |block: Arc<Block>| async move {
-        let reader = BlockReader::open(Arc::clone(tables.bucket.store()), block.file_refs()?).await;
+        let reader = open_as_stored(tables.bucket.store(), &block).await;
         let reader = reader.with_context(|| format!("open block {}", block.name))?;
         anyhow::Ok((reader.usage().await?, reader, block))
     };
     let (mut blocks, mut done) = (stream::iter(table.blocks().to_vec()).map(read).buffered(BLOCKS_IN_FLIGHT), 0);
     while let Some((usage, reader, block)) = blocks.try_next().await? {
         let shared_bytes = SeriesUsage::shared_bytes(&usage, block.bytes());
-        for ((labels, _), series) in reader.series(&[], TimeRange::all()).zip(&usage) {
-            let totals = groups.entry(labels.get(label).to_owned()).or_default();
+        let mut add = |row: SeriesRow| -> block::Result<()> {
+            let (totals, series) =
+                (groups.entry(row.labels.get(label).to_owned()).or_default(), usage[row.id as usize]);
             totals.add(&block, series.samples, series.value_bytes + shared_bytes);
-        }
+            Ok(())
+        };
+        reader.for_each_series(&[], TimeRange::all(), &mut add).await?;
         done += 1;
         progress
             .update(Some(done as f64 / table.blocks().len() as f64), || format!("reading tenant {}", table.tenant()));

@@ -6,13 +6,13 @@ use clap::Parser;
 use serde_json::Value;
 
 use super::*;
-use crate::block::{BlockWriter, SeriesInput, WriterOptions, order, schema};
+use crate::block::{BlockWriter, Scratch, SeriesInput, Version, WriterOptions, order, schema};
 use crate::model::labels::series_hash;
 use crate::model::{BlockName, Columns, Epoch, Labels, ShardId, TenantId, TimeRange};
 use crate::store::catalog::actions::{TableSchema, commit_lines, table_lines};
 use crate::store::catalog::{AddFile, BlockTags, FileStats, write_version};
 use crate::store::layout::TableDir;
-use crate::store::layout::{DataFile, DirEncoding};
+use crate::store::layout::{DataFile, DirEncoding, HOURLY, RAW, stored_kind_name};
 use crate::store::{self, Bucket};
 
 const START: i64 = 1_780_272_000_000;
@@ -61,11 +61,37 @@ async fn write_table(bucket: &Bucket, tenant: &TenantId) {
         };
         adds.push(AddFile { file, size: part.bytes.len() as u64, modified_ms: START, stats, tags });
     }
+    create_table(bucket, &dir, &adds).await;
+}
+
+/// Uploads a block whose series have one sample each.
+async fn upload(bucket: &Bucket, dir: &TableDir, resolution: &str, version: Version, series: u64) -> Vec<AddFile> {
+    let options = WriterOptions::flush(BlockName::of_compaction(START, series, 0));
+    let mut writer = BlockWriter::with_version(options, version, Scratch::default()).unwrap();
+    let (mut samples, mut adds) = (Columns::default(), Vec::new());
+    samples.push_float(START, 1.0);
+    for hash in 0..series {
+        let labels = Labels::from_pairs([("__name__", "up"), ("pod", &*format!("{hash:04}"))]);
+        writer.push(SeriesInput { labels: &labels, hash, samples: &samples, exemplars: &[] }).unwrap();
+    }
+    let block = writer.close().unwrap();
+    for part in block.files {
+        let kind = stored_kind_name(resolution, part.kind);
+        let file = DataFile::new(resolution, &kind, START, block.stored_name.clone());
+        let (size, stats) = (part.content.len(), FileStats::of_finished(&part));
+        bucket.put(&file.key(dir), part.content.into_bytes().unwrap()).await.unwrap();
+        let tags = BlockTags { samples: series, ..BlockTags::new(TimeRange::new(START, START), START, 1) };
+        adds.push(AddFile { file, size, modified_ms: START, stats, tags });
+    }
+    adds
+}
+
+async fn create_table(bucket: &Bucket, dir: &TableDir, adds: &[AddFile]) {
     let schema = TableSchema { version: 1, json: schema::delta_schema_json(&[]).into(), rules: None };
     let metrics = store::Metrics::default();
-    let lines = [table_lines("id", &schema, START, true), commit_lines("shard-1-3", 1, START, &adds, &[])];
+    let lines = [table_lines("id", &schema, START, true), commit_lines("shard-1-3", 1, START, adds, &[])];
     for (version, bytes) in (0..).zip(&lines) {
-        write_version(bucket, &metrics, &dir, version, bytes).await.unwrap();
+        write_version(bucket, &metrics, dir, version, bytes).await.unwrap();
     }
 }
 
@@ -196,4 +222,30 @@ async fn the_error_names_the_damaged_file() {
     std::fs::write(dir.path().join(key), vec![7; size]).unwrap();
     let message = format!("{:#}", table(&["inspect", "--bucket", &url, BLOCK]).await.unwrap_err());
     assert!(message.contains("kind=samples") && message.contains(BLOCK), "{message}");
+}
+
+#[tokio::test]
+async fn the_commands_read_both_versions_and_verify_names_a_damaged_index() {
+    let temp = tempfile::tempdir().unwrap();
+    let (bucket, dir) =
+        (Bucket::open_dir(temp.path()).unwrap(), TableDir::new(&TenantId::anonymous(), DirEncoding::At));
+    let mut adds = upload(&bucket, &dir, RAW, Version::V1, 2).await;
+    adds.extend(upload(&bucket, &dir, RAW, Version::V2, 3).await);
+    adds.extend(upload(&bucket, &dir, HOURLY, Version::V2, 1025).await);
+    create_table(&bucket, &dir, &adds).await;
+    let (url, postings) = (bucket.url(), &adds.last().unwrap().file);
+    assert_eq!(json(&["verify", "--bucket", url]).await["blocks"], 3);
+    let stats = json(&["stats", "--bucket", url, "--by", "metric"]).await;
+    assert_eq!(stats[0]["samples"], 5);
+    assert_eq!(stats[0]["bytes"], adds.iter().map(|add| add.size).sum::<u64>());
+    let report = json(&["inspect", "--bucket", url, &postings.block.to_string()]).await;
+    assert_eq!((&report["version"], &report["files"][3]["kind"]), (&"2".into(), &"postings".into()));
+
+    let mut bytes = bucket.get(&postings.key(&dir)).await.unwrap().to_vec();
+    bytes[100] ^= 1;
+    bucket.put(&postings.key(&dir), bytes::Bytes::from(bytes)).await.unwrap();
+    let snapshot = BucketTables::new(url).unwrap().latest(&dir).await.unwrap();
+    let rollup = snapshot.blocks().iter().find(|block| block.is_rollup()).unwrap();
+    let message = format!("{:#}", verify::verify(bucket.store(), rollup).await.unwrap_err());
+    assert!(message.contains(&postings.relative()), "{message}");
 }

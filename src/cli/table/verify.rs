@@ -1,19 +1,21 @@
 //! `metrolith table verify`: reads every block and compares it with its catalog entry and the hash in its name.
+//!
+//! *Invariants:* memory does not grow with the size of a block.
+//!
+//! *Not here:* checksums (`block`), reverting other tools' commits (`repair`).
 
 use std::sync::Arc;
 
-use anyhow::{bail, ensure};
-use object_store::memory::InMemory;
+use anyhow::{Context, bail, ensure};
 use object_store::{ObjectStore, ObjectStoreExt};
 use serde_json::json;
 
-use super::{BucketTables, TableFormat, VerifyArgs};
-use crate::block::BlockReader;
+use super::{BucketTables, TableFormat, VerifyArgs, open_as_stored};
+use crate::block::{self, ExemplarScan, OpenBlock, Version};
 use crate::cli::columns::printable;
 use crate::cli::progress::Progress;
 use crate::cli::units;
 use crate::model::TimeRange;
-use crate::store::Bucket;
 use crate::store::catalog::Block;
 
 /// The number of series decoded at a time.
@@ -21,6 +23,8 @@ const SERIES_BATCH_SIZE: u32 = 256;
 
 pub(super) async fn run(args: &VerifyArgs) -> anyhow::Result<String> {
     let tables = BucketTables::new(&args.bucket_args.bucket)?;
+    // A block is read for its hash and then decoded. The cache saves the second download of most.
+    let store = tables.cached_store().await?;
     let (mut progress, mut problems, mut blocks, mut bytes) = (Progress::new(), Vec::new(), 0, 0);
     for dir in tables.selected(args.tenant.as_deref()).await? {
         let mut report =
@@ -40,7 +44,7 @@ pub(super) async fn run(args: &VerifyArgs) -> anyhow::Result<String> {
             progress.update(Some(done as f64 / table.blocks().len() as f64), || {
                 format!("verifying tenant {}", dir.tenant())
             });
-            if let Err(e) = verify(&tables.bucket, block).await {
+            if let Err(e) = verify(&store, block).await {
                 report(Some(block.name.to_string()), crate::cli::chain(&e));
             }
             (blocks, bytes) = (blocks + 1, bytes + block.bytes());
@@ -69,22 +73,20 @@ pub(super) async fn run(args: &VerifyArgs) -> anyhow::Result<String> {
     bail!("{} problems in {blocks} blocks: restore the damaged files from a backup (docs/backup.md)", problems.len())
 }
 
-async fn verify(bucket: &Bucket, block: &Block) -> anyhow::Result<()> {
-    let files = block.file_refs()?;
-    let copy: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
-    for file in &files {
-        let bytes = bucket.get(&file.path).await?;
-        ensure!(
-            bytes.len() as u64 == file.size,
-            "{} has {} bytes, the catalog says {}",
-            file.path,
-            bytes.len(),
-            file.size
-        );
-        copy.put(&file.path, bytes.into()).await?;
+pub(super) async fn verify(store: &Arc<dyn ObjectStore>, block: &Block) -> anyhow::Result<()> {
+    for file in &block.files {
+        let size = store.head(&file.key).await?.size;
+        ensure!(size == file.size, "{} has {size} bytes, the catalog says {}", file.key, file.size);
     }
-    block.verify_hash(&*copy).await?;
-    let (samples, span) = read_everything(&BlockReader::open(copy, files).await?).await?;
+    let hashed = block.verify_hash(&**store).await;
+    if matches!(hashed, Err(block::Error::Corrupt { .. })) && block.version() >= Version::V2 {
+        // Unlike the hash, the checksums tell which file it is.
+        for file in block.stored_files()? {
+            file.verify(Arc::clone(store)).await.context("its files have changed")?;
+        }
+    }
+    hashed?;
+    let (samples, span) = read_everything(&open_as_stored(store, block).await?).await?;
     ensure!(samples == block.tags.samples, "it has {samples} samples, the catalog says {}", block.tags.samples);
     let is_inside = span.is_empty() || block.tags.range.intersection(span) == Some(span);
     ensure!(
@@ -97,17 +99,21 @@ async fn verify(bucket: &Bucket, block: &Block) -> anyhow::Result<()> {
 }
 
 /// Decodes a block. Returns the number of its samples plus hourly summaries, and the time range of its samples.
-async fn read_everything(reader: &BlockReader) -> anyhow::Result<(u64, TimeRange)> {
+async fn read_everything(reader: &OpenBlock) -> anyhow::Result<(u64, TimeRange)> {
     let (mut values, mut span, count) = (0, TimeRange::new(i64::MAX, i64::MIN), reader.series_count() as u32);
+    let mut exemplars = ExemplarScan::default();
     for first in (0..count).step_by(SERIES_BATCH_SIZE as usize) {
+        let ids = first..count.min(first + SERIES_BATCH_SIZE);
+        for row in reader.rows_at(&Vec::from_iter(ids.clone())).await? {
+            exemplars.take(reader, &row, TimeRange::all()).await?;
+        }
         // `read_rollup` also reads a raw block: all its samples are then in `tails`, and `hours` is empty.
-        for series in reader.read_rollup(first..count.min(first + SERIES_BATCH_SIZE)).await? {
+        for series in reader.read_rollup(ids).await? {
             values += (series.tails.len() + series.hours.len()) as u64;
             if let Some((first, last)) = series.tails.timestamps.first().zip(series.tails.timestamps.last()) {
                 span = TimeRange::new(span.start.min(*first), span.end.max(*last));
             }
         }
     }
-    reader.exemplars(&[], TimeRange::all()).await?;
     Ok((values, span))
 }
