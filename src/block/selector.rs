@@ -99,6 +99,22 @@ impl OpenBlock {
         Ok(if matchers.iter().any(Matcher::is_cancelled) { Arc::new(found) } else { file.cache().insert(key(), found) })
     }
 
+    /// An upper bound on the number of matching series. Builds no labels.
+    pub(crate) async fn estimate_series(&self, matchers: &[Matcher]) -> Result<usize> {
+        let candidates = self.candidates(matchers).await?;
+        if self.postings.is_some() || self.series_count() > self.max_scanned_series {
+            return Ok(candidates.count());
+        }
+        // In a small block, all series are candidates.
+        let mut count = 0;
+        let mut add = |group: &Arc<SeriesGroup>| -> Result<()> {
+            count += self.tombstones.visible(group, &candidates, matchers, TimeRange::all()).0.len();
+            Ok(())
+        };
+        self.visit(&candidates, &mut add).await?;
+        Ok(count)
+    }
+
     pub(super) async fn visit(&self, ids: &IdRuns, each: &mut GroupVisitor<'_>) -> Result<()> {
         match &self.series {
             Some(file) => series_file::visit(file, ids, each).await,

@@ -17,6 +17,7 @@ use crate::promql::plan::HoursRequest;
 use crate::promql::source::SelectRequest;
 use crate::query::bucket_probe::BucketRead;
 use crate::query::budget::{QueryBudget, cancellable};
+use crate::query::error::storage_error;
 use crate::query::querier::Querier;
 use crate::query::rollups::{MIN_TAIL_SPAN_MS, is_short};
 use crate::store::catalog::{Block, TableSnapshot};
@@ -81,8 +82,8 @@ impl Querier {
     async fn matching_cost(&self, matchers: Vec<Matcher>, blocks: BlockCosts) -> Result<f64, Error> {
         let matchers = &matchers;
         let costs = blocks.into_iter().map(|(block, cost)| async move {
-            let open = self.blocks.open(&block).await?;
-            let matching = open.series(matchers, TimeRange::all()).count();
+            let open = self.blocks.open_lazily(&block).await?;
+            let matching = open.estimate_series(matchers).await.map_err(storage_error)?;
             Ok::<f64, Error>(cost * matching as f64 / open.series_count().max(1) as f64)
         });
         Ok(try_join_all(costs).await?.into_iter().sum())
