@@ -18,6 +18,7 @@ use crate::model::{
 };
 
 mod bounded;
+mod striped;
 
 const HOUR: i64 = 3_600_000;
 const START: i64 = 1_780_272_000_000;
