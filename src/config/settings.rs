@@ -282,7 +282,7 @@ section! {
         /// Number of query threads. Each query has its own thread; threads beyond the first are shared helpers for
         /// queries that read many series. 1 disables the helpers; 0 means one thread per core.
         threads: usize = 0, within 0, 1024;
-        /// An aggregation over stored blocks is divided among nodes, one for this many estimated samples.
+        /// A large query over stored blocks is divided among nodes, one for this many estimated samples.
         /// 0 divides no query by its size.
         samples_per_node: u64 = 10_000_000;
         /// Queries that take this long are logged with their cost; 0 disables the log.

@@ -77,7 +77,7 @@ pub(crate) const EVEN_LOAD: u32 = 11;
 /// Nodes report their settings to each other.
 pub(crate) const SETTINGS_REPORTS: u32 = 9;
 
-/// A node evaluates fragments over shards of which it has no replica.
+/// A node evaluates fragments over shards of which it has no replica, and whole queries for some of their steps.
 pub(crate) const FAN_OUT: u32 = 11;
 
 /// Snapshots and parts of heads may hold columnar chunks.

@@ -24,12 +24,12 @@ const SLICE_LENGTHS_MS: [i64; 3] = [28 * DAY_MS, 7 * DAY_MS, DAY_MS];
 
 /// The results of the slices evaluated so far.
 #[derive(Default)]
-struct SliceResults {
+pub(super) struct SliceResults {
     series: Vec<Vec<RangeSeries>>,
     annotations: Annotations,
     stats: QueryStats,
     bytes: usize,
-    samples: usize,
+    pub(super) samples: usize,
 }
 
 impl QueryEvaluator<'_> {
@@ -105,11 +105,11 @@ fn first_slice(grid: StepGrid, length: i64) -> StepGrid {
 impl SliceResults {
     /// Whether a slice's result equals its part of the whole result: its steps do not depend on each other
     /// (`entangled`), and its annotations point to the same places in the query as those of earlier slices.
-    fn accepts(&self, result: &QueryResult) -> bool {
+    pub(super) fn accepts(&self, result: &QueryResult) -> bool {
         !result.stats.entangled && self.annotations.agrees(&result.annotations)
     }
 
-    fn push(&mut self, QueryResult { value, annotations, stats }: QueryResult) {
+    pub(super) fn push(&mut self, QueryResult { value, annotations, stats }: QueryResult) {
         self.bytes += value.bytes();
         if let QueryValue::Matrix(series) = value {
             self.samples += series.iter().map(RangeSeries::samples).sum::<usize>();
@@ -125,7 +125,7 @@ impl SliceResults {
         }
     }
 
-    fn finish(self) -> QueryResult {
+    pub(super) fn finish(self) -> QueryResult {
         let slices: Vec<_> =
             self.series.iter().map(|series| SeriesSlice { series, times: (i64::MIN, i64::MAX) }).collect();
         QueryResult { value: QueryValue::Matrix(join(&slices)), annotations: self.annotations, stats: self.stats }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use super::heads_client::RemoteReadError;
 use super::leaves::Share;
 use crate::error::Error;
-use crate::model::{NodeId, ShardId};
+use crate::model::NodeId;
 
 /// After this many calls for one share, the cause is probably not the node.
 const MAX_CALLS: usize = 3;
@@ -24,8 +24,8 @@ const MAX_CALLS: usize = 3;
 /// fails sooner, which makes later queries avoid it.
 const MIN_DELAY: Duration = Duration::from_secs(3);
 
-pub(super) struct FanOut {
-    pub(super) shares: Vec<Share>,
+pub(super) struct FanOut<W> {
+    pub(super) shares: Vec<Share<W>>,
     /// The nodes that can take over a share, best first.
     pub(super) candidates: Vec<NodeId>,
 }
@@ -58,9 +58,9 @@ impl Calls {
     }
 }
 
-impl FanOut {
+impl<W> FanOut<W> {
     /// Returns the result of each share, in order.
-    pub(super) async fn run<'a, T, F>(&'a self, call: impl Fn(NodeId, &'a [ShardId]) -> F) -> Result<Vec<T>, Error>
+    pub(super) async fn run<'a, T, F>(&'a self, call: impl Fn(NodeId, &'a W) -> F) -> Result<Vec<T>, Error>
     where
         F: Future<Output = Result<T, RemoteReadError>>,
     {
@@ -69,7 +69,7 @@ impl FanOut {
         let (began, mut slow_at) = (Instant::now(), None);
         loop {
             for (share, node) in due.drain(..) {
-                let (reply, handle) = abortable(call(node, &self.shares[share].shards));
+                let (reply, handle) = abortable(call(node, &self.shares[share].work));
                 calls.running.insert((share, node), handle);
                 *calls.counts.entry(share).or_default() += 1;
                 replies.push(async move { (share, node, reply.await) });
@@ -122,7 +122,7 @@ mod tests {
     /// number of calls, and the simulated seconds.
     async fn run(seconds: &[u64]) -> (Option<Vec<u64>>, u32, u64) {
         let candidates: Vec<NodeId> = (0..seconds.len() as u64).map(NodeId).collect();
-        let shares = candidates.iter().map(|leaf| Share { leaf: *leaf, shards: Vec::new() }).collect();
+        let shares = candidates.iter().map(|leaf| Share { leaf: *leaf, work: () }).collect();
         let (fan_out, calls, began) = (FanOut { shares, candidates }, &Cell::new(0u32), Instant::now());
         let answered = fan_out.run(|node, _| async move {
             calls.set(calls.get() + 1);

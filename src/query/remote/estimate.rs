@@ -12,6 +12,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::block::FileKind;
 use crate::error::Error;
+use crate::model::time::DAY_MS;
 use crate::model::{Matcher, SampleSelection, TenantId, TimeRange};
 use crate::promql::plan::HoursRequest;
 use crate::promql::source::SelectRequest;
@@ -27,6 +28,8 @@ use crate::store::layout::{self, HOURLY, RAW};
 const SAMPLES_PER_SERIES: f64 = 200.0;
 /// The positions within all the data of a selector's range at which a block is examined.
 const PROBES: [f64; 3] = [1.0 / 6.0, 3.0 / 6.0, 5.0 / 6.0];
+/// A rollup has one row per series, for up to four weeks.
+const LONG_ROLLUP_MS: i64 = 28 * DAY_MS;
 const SELECTORS_IN_FLIGHT: usize = 8;
 /// A query is *historical* if the table covers more than this part of its selectors' ranges.
 const MIN_HISTORY: f64 = 0.75;
@@ -42,6 +45,8 @@ pub(super) struct Estimate {
     pub(super) samples: u64,
     /// Whether heads hold so little of the data that it does not matter where their replicas are.
     pub(super) is_historical: bool,
+    /// No row of the blocks crosses a multiple of this time.
+    pub(super) row_ms: i64,
 }
 
 /// The blocks of one selector, each with the cost of reading all its series in the selector's range, in samples.
@@ -57,6 +62,7 @@ impl Querier {
         budget: &QueryBudget,
     ) -> Result<Estimate, Error> {
         let (mut reads, mut total_ms, mut stored_ms, mut samples) = (Vec::new(), 0f64, 0f64, 0f64);
+        let mut row_ms = DAY_MS;
         for selector in selectors {
             let Some(range) = budget.visible(selector.request.sight.range).filter(|r| !r.is_empty()) else { continue };
             total_ms += length_ms(range);
@@ -64,6 +70,9 @@ impl Querier {
             let blocks = selector.blocks(&table, range);
             let Some(end) = blocks.iter().map(|(block, _)| block.tags.range.end).max() else { continue };
             stored_ms += length_ms(TimeRange::new(range.start, end.min(range.end)));
+            if blocks.iter().any(|(block, _)| block.is_rollup() && length_ms(block.tags.range) > DAY_MS as f64) {
+                row_ms = LONG_ROLLUP_MS;
+            }
             let cost: f64 = blocks.iter().map(|(_, cost)| cost).sum();
             samples += cost;
             reads.push((&selector.request.matchers, probed_blocks(&blocks, cost)));
@@ -75,7 +84,7 @@ impl Querier {
             let costs = self.blocks.probe.guard(self.tables.bucket().store(), BucketRead::Blocks, costs).await?;
             samples = costs.into_iter().sum::<f64>();
         }
-        Ok(Estimate { samples: samples as u64, is_historical: stored_ms > MIN_HISTORY * total_ms })
+        Ok(Estimate { samples: samples as u64, is_historical: stored_ms > MIN_HISTORY * total_ms, row_ms })
     }
 
     /// The part of the costs that falls on matching series.

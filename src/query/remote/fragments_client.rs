@@ -29,6 +29,7 @@ use crate::promql::exec::result::QueryResult;
 use crate::promql::plan::{Fragment, Op, Plan};
 use crate::proto::v1::failure::Kind as FailureKind;
 use crate::proto::v1::{EvaluateRequest, Failure, FragmentReads};
+use crate::query::active::ActiveQuery;
 use crate::query::budget::{ChargeGuard, QueryBudget};
 use crate::query::frontend::QueryEvaluator;
 use crate::query::metrics::Distribution;
@@ -38,12 +39,11 @@ use crate::query::source::RestrictedSource;
 use crate::store::fetch_stats::{FetchStats, FetchTotals};
 
 /// Requests the fragments of one query from other nodes.
-struct FragmentClient<'a> {
+pub(super) struct FragmentClient<'a> {
     call: &'a EvaluateRpc,
     /// Template; the shard list is filled in per node.
     request: EvaluateRequest,
     shapes: Vec<Shape>,
-    map: meta::ShardMap,
     budget: &'a QueryBudget,
     stats: &'a FetchStats,
     remote: &'a RemoteHeads,
@@ -53,9 +53,16 @@ impl QueryEvaluator<'_> {
     /// Evaluates a plan with pushdown. Returns `None` if pushdown does not apply or fails.
     pub(crate) fn evaluate_distributed(&mut self, plan: &Plan, times: Times) -> Result<Option<QueryResult>, EvalError> {
         // Fragments cannot count samples per step, allow a partial response, or read several tenants at once.
-        let is_local_only =
-            self.engine.options().count_samples || self.source.is_partial() || self.source.is_federated();
-        let fragments = if is_local_only { Vec::new() } else { plan.fragments() };
+        if self.engine.options().count_samples || self.source.is_partial() || self.source.is_federated() {
+            return Ok(None);
+        }
+        let fragments = plan.fragments();
+        // Dividing the series would leave the other selectors to this node.
+        if fragments.iter().map(|f| f.request).collect::<BTreeSet<_>>().len() < plan.requests.len()
+            && let Some(result) = self.evaluate_by_steps(plan).map_err(EvalError::Storage)?
+        {
+            return Ok(Some(result));
+        }
         if fragments.is_empty() {
             return Ok(None);
         }
@@ -71,15 +78,8 @@ impl QueryEvaluator<'_> {
         let budget = &self.active.budget;
         let held_before = budget.held();
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
-        let client = FragmentClient {
-            call: &call,
-            request: self.request(plan, &fragments, map),
-            shapes: shapes(plan, &fragments),
-            map,
-            budget,
-            stats: &self.active.fetched,
-            remote: &self.source.querier.remote,
-        };
+        let (request, shapes) = (self.request(plan, &fragments, map), shapes(plan, &fragments));
+        let client = FragmentClient::new(&call, request, shapes, self.active, &self.source.querier);
         let source = RestrictedSource { source: &self.source, local, requests };
         let fetched = async {
             let fetched = self.engine.select(&source, plan, |_| true, &self.active.cancel).await;
@@ -110,7 +110,7 @@ impl QueryEvaluator<'_> {
         }
     }
 
-    fn request(&self, plan: &Plan, fragments: &[Fragment], map: meta::ShardMap) -> EvaluateRequest {
+    pub(super) fn request(&self, plan: &Plan, fragments: &[Fragment], map: meta::ShardMap) -> EvaluateRequest {
         let (options, parser_options) = (self.engine.options(), self.parser_options);
         EvaluateRequest {
             version: partial::VERSION,
@@ -166,7 +166,7 @@ impl Querier {
         let (mut responses, mut failed, mut missing_shards) = (Vec::new(), BTreeSet::new(), route.shards.clone());
         while !missing_shards.is_empty() {
             let assigned =
-                assign_shards(&self.meta.current(), client.map, &missing_shards, &failed, &self.remote.avoided())?;
+                assign_shards(&self.meta.current(), route.map.map, &missing_shards, &failed, &self.remote.avoided())?;
             let calls = assigned
                 .into_iter()
                 .map(|(node, shards)| async move { (client.call(node, &shards).await, node, shards) });
@@ -218,9 +218,19 @@ fn assign_shards(
     Ok(assigned)
 }
 
-impl FragmentClient<'_> {
+impl<'a> FragmentClient<'a> {
+    pub(super) fn new(
+        call: &'a EvaluateRpc,
+        request: EvaluateRequest,
+        shapes: Vec<Shape>,
+        active: &'a ActiveQuery,
+        querier: &'a Querier,
+    ) -> Self {
+        Self { call, request, shapes, budget: &active.budget, stats: &active.fetched, remote: &querier.remote }
+    }
+
     /// Fetches one node's partial results for `shards`. If the node is at fault, later queries avoid it.
-    async fn call(&self, node: NodeId, shards: &[ShardId]) -> Result<Vec<Partial>, RemoteReadError> {
+    pub(super) async fn call(&self, node: NodeId, shards: &[ShardId]) -> Result<Vec<Partial>, RemoteReadError> {
         let response = self.receive(node, shards).await;
         if let Err(RemoteReadError::Retryable(e)) = &response {
             tracing::debug!(%node, error = %e, "node failed to evaluate a query fragment");

@@ -21,13 +21,14 @@ use futures::{FutureExt, StreamExt, TryStreamExt};
 use tokio::runtime::Handle;
 
 use super::fragments_client::shapes;
+use super::steps;
 use super::wire::{EvaluateRpc, compress};
 use crate::error::{Error, HasKind, Kind};
 use crate::meta::{ShardMap, protocol};
 use crate::model::{Epoch, ShardId, StepGrid, TenantId};
 use crate::peers::{Peers, failed};
 use crate::promql::exec::control::Limits;
-use crate::promql::exec::partial;
+use crate::promql::exec::partial::{self, Partial, Partials, Shape};
 use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::plan::{Fragment, Plan};
 use crate::promql::{ParseOptions, parse_within};
@@ -177,7 +178,7 @@ impl FragmentRequest {
         })
     }
 
-    /// Evaluates the requested fragments and encodes their partial results.
+    /// Evaluates the requested fragments, or without any the whole query, and encodes the partial results.
     fn evaluate(
         &self,
         engine: &Engine,
@@ -189,6 +190,17 @@ impl FragmentRequest {
         let (plan, fragments) = self.plan(engine, active)?;
         // `hours_span` is `None` if the query must not use hourly summaries.
         let source = source.with_rollups(self.options.hours_span.is_some());
+        if fragments.is_empty() {
+            let fetched =
+                runtime.block_on(engine.select(&source, &plan, |_| true, &active.cancel)).map_err(to_error)?;
+            let (times, meter) = (Times::Range(self.grid), Some(Arc::clone(&active.budget) as _));
+            let result = engine
+                .evaluate_selected(&plan, (fetched, Partials::default()), times, &active.cancel, meter)
+                .map_err(to_error)?;
+            let not_joinable = || Error::new(Kind::Internal, "the result cannot be joined with those of other steps");
+            let partial = steps::to_partial(result, self.grid).ok_or_else(not_joinable)?;
+            return encode(&[partial], vec![steps::shape(self.grid)], active);
+        }
         let local = runtime.block_on(source.local());
         let state = source.querier.meta.current();
         // The caller's shard ids are valid only if this node has the same shard map and no resharding is under way.
@@ -208,17 +220,7 @@ impl FragmentRequest {
         let meter = Some(Arc::clone(&active.budget) as _);
         let partials =
             engine.partials_of_selected(&plan, &fragments, fetched, &active.cancel, meter).map_err(to_error)?;
-        active.record_cost(|s| {
-            s.series += partials.iter().map(|p| p.end.series_read).sum::<u64>();
-            s.samples += partials.iter().map(|p| p.end.samples_read).sum::<u64>();
-        });
-        // Encoding holds the rows in memory twice.
-        let bytes = partials
-            .iter()
-            .zip(shapes(&plan, &fragments))
-            .flat_map(|(p, shape)| p.rows.iter().map(move |r| r.bytes(shape)));
-        active.budget.charge(2 * bytes.sum::<usize>() as u64)?;
-        partial::encode_chunks(&partials).ok_or_else(|| Error::new(Kind::Internal, "an annotation cannot be merged"))
+        encode(&partials, shapes(&plan, &fragments), active)
     }
 
     /// Plans the query and finds the requested fragments.
@@ -237,6 +239,17 @@ impl FragmentRequest {
         let plan_mismatch = || Error::new(Kind::Unavailable, "this node planned the query differently");
         fragments.map(|fragments| (plan, fragments)).ok_or_else(plan_mismatch)
     }
+}
+
+fn encode(partials: &[Partial], shapes: Vec<Shape>, active: &ActiveQuery) -> Result<Vec<Vec<u8>>, Error> {
+    active.record_cost(|s| {
+        s.series += partials.iter().map(|p| p.end.series_read).sum::<u64>();
+        s.samples += partials.iter().map(|p| p.end.samples_read).sum::<u64>();
+    });
+    // Encoding holds the rows in memory twice.
+    let bytes = partials.iter().zip(shapes).flat_map(|(p, shape)| p.rows.iter().map(move |r| r.bytes(shape)));
+    active.budget.charge(2 * bytes.sum::<usize>() as u64)?;
+    partial::encode_chunks(partials).ok_or_else(|| Error::new(Kind::Internal, "an annotation cannot be merged"))
 }
 
 /// Returns an [`EvaluateRpc`] that uses the peer connections.

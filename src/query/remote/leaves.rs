@@ -16,9 +16,10 @@ use crate::meta::{self, NodeStatus, ShardMap};
 use crate::model::{NodeId, ShardId};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Share {
+pub(super) struct Share<W = Vec<ShardId>> {
     pub(super) leaf: NodeId,
-    pub(super) shards: Vec<ShardId>,
+    /// Shards, unless the query is divided by its steps.
+    pub(super) work: W,
 }
 
 /// The nodes that can be leaves of `query`, best first: those without replicas, then by rendezvous hashing.
@@ -40,7 +41,7 @@ pub(super) fn adjacent_shares(map: ShardMap, leaves: &[NodeId]) -> Vec<Share> {
     leaves
         .into_iter()
         .enumerate()
-        .map(|(n, leaf)| Share { leaf, shards: shards[edge(n)..edge(n + 1)].to_vec() })
+        .map(|(n, leaf)| Share { leaf, work: shards[edge(n)..edge(n + 1)].to_vec() })
         .collect()
 }
 
@@ -63,7 +64,7 @@ pub(super) fn replica_shares(
         })?;
         shares.entry(leaf).or_default().push(shard);
     }
-    Some(shares.into_iter().map(|(leaf, shards)| Share { leaf, shards }).collect())
+    Some(shares.into_iter().map(|(leaf, work)| Share { leaf, work }).collect())
 }
 
 #[cfg(test)]
@@ -89,7 +90,7 @@ mod tests {
     }
 
     fn sizes(shares: &[Share]) -> Vec<usize> {
-        shares.iter().map(|share| share.shards.len()).collect()
+        shares.iter().map(|share| share.work.len()).collect()
     }
 
     #[test]
@@ -100,7 +101,7 @@ mod tests {
             let map = ShardMap { shards, ..MAP };
             let shares = adjacent_shares(map, &(0..leaves).map(NodeId).collect::<Vec<_>>());
             assert_eq!(sizes(&shares), expected);
-            assert!(shares.into_iter().flat_map(|share| share.shards).eq(map.ids()));
+            assert!(shares.into_iter().flat_map(|share| share.work).eq(map.ids()));
         }
     }
 
@@ -116,7 +117,7 @@ mod tests {
     fn recent_data_is_evaluated_by_its_replicas() {
         assert_eq!(sizes(&replica_shares(&cluster(3), MAP, 3, &BTreeSet::new()).unwrap()), [4; 3]);
         let (state, avoided) = (cluster(6), BTreeSet::from([NodeId(2)]));
-        for Share { leaf, shards } in replica_shares(&state, MAP, 5, &avoided).unwrap() {
+        for Share { leaf, work: shards } in replica_shares(&state, MAP, 5, &avoided).unwrap() {
             let is_held =
                 |shard: &ShardId| nodes_of(&state, meta::shard_group(MAP.epoch, *shard), false).contains(&leaf);
             assert!(leaf != NodeId(2) && shards.len() <= 4 && shards.iter().all(is_held), "{leaf}: {shards:?}");

@@ -13,6 +13,7 @@ pub(crate) mod heads_server;
 mod leaves;
 pub(crate) mod quorum;
 mod routing;
+mod steps;
 pub mod wire;
 
 #[doc(hidden)]

@@ -4,7 +4,7 @@
 //!
 //! *Not here:* the size of a query (`estimate`), dividing shards (`leaves`), evaluating (`fragments_client`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::dispatch::FanOut;
@@ -24,21 +24,20 @@ pub(super) struct Route {
     pub(super) shards: BTreeSet<ShardId>,
     /// Set for a large query, which sends all shards away, to this node too, so that all are evaluated side by side.
     /// A small query sends those without a local replica, to few nodes.
-    pub(super) fan_out: Option<FanOut>,
+    pub(super) fan_out: Option<FanOut<Vec<ShardId>>>,
 }
 
 impl QueryEvaluator<'_> {
     /// Returns `None` if this node should evaluate the whole query.
     pub(super) async fn route(&self, plan: &Plan, fragments: &[Fragment]) -> Result<Option<Route>, Error> {
         let (querier, local) = (&self.source.querier, self.source.local().await);
-        let (state, per_leaf) = (querier.meta.current(), querier.config.query.samples_per_node);
+        let state = querier.meta.current();
         let Some(map) = sole_shard_map(&state, &self.source.tenant) else { return Ok(None) };
-        // An explanation lists the reads of this node only.
-        if per_leaf > 0 && state.nodes.len() > 1 && local.trace.is_none() && state.protocol_level() >= protocol::FAN_OUT
-        {
+        if let Some(per_leaf) = self.samples_per_leaf().await {
             let is_divisible = map.home.is_none() && map.map.shards > 1;
             let min_samples = if is_divisible { per_leaf.saturating_mul(2) } else { u64::MAX };
-            let Estimate { samples, is_historical } = self.estimate(plan, fragments, min_samples).await?;
+            let requests = fragments.iter().map(|fragment| fragment.request).collect();
+            let Estimate { samples, is_historical, .. } = self.estimate(plan, requests, min_samples).await?;
             if samples >= min_samples {
                 let avoided = querier.remote.avoided();
                 let candidates = candidates(&state, &self.ast.text, &avoided);
@@ -62,18 +61,31 @@ impl QueryEvaluator<'_> {
         Ok((!shards.is_empty()).then_some(Route { map, shards, fan_out: None }))
     }
 
-    async fn estimate(&self, plan: &Plan, fragments: &[Fragment], min_samples: u64) -> Result<Estimate, Error> {
+    /// Returns `None` if the query must not be divided by its size.
+    pub(super) async fn samples_per_leaf(&self) -> Option<u64> {
+        let (querier, local) = (&self.source.querier, self.source.local().await);
+        let state = querier.meta.current();
+        // An explanation lists the reads of this node only.
+        let may_divide = state.nodes.len() > 1 && local.trace.is_none() && state.protocol_level() >= protocol::FAN_OUT;
+        Some(querier.config.query.samples_per_node).filter(|samples| may_divide && *samples > 0)
+    }
+
+    /// Estimates the storage requests of `plan` that have the indexes in `requests`.
+    pub(super) async fn estimate(
+        &self,
+        plan: &Plan,
+        requests: BTreeSet<usize>,
+        min_samples: u64,
+    ) -> Result<Estimate, Error> {
         let hours = self.engine.hours_requests(plan);
-        let selector = |n: usize| (n, Selector { request: &plan.requests[n], rollups: hours.get(n).copied() });
-        // Fragments may share a selector.
-        let selectors: BTreeMap<usize, Selector<'_>> = fragments.iter().map(|f| selector(f.request)).collect();
-        let selectors: Vec<Selector<'_>> = selectors.into_values().collect();
+        let selector = |n: usize| Selector { request: &plan.requests[n], rollups: hours.get(n).copied() };
+        let selectors: Vec<Selector<'_>> = requests.into_iter().map(selector).collect();
         let estimate = self.source.querier.estimate(&self.source.tenant, &selectors, min_samples, &self.active.budget);
         match with_fetch_stats(Arc::clone(&self.active.fetched), self.source.unless_cancelled(Box::pin(estimate))).await
         {
             // The query reports the damage if it needs that file. After any other error it would only wait for the
             // bucket a second time.
-            Err(e) if e.kind == Kind::Corrupt => Ok(Estimate { samples: 0, is_historical: false }),
+            Err(e) if e.kind == Kind::Corrupt => Ok(Estimate { samples: 0, is_historical: false, row_ms: i64::MAX }),
             estimate => estimate,
         }
     }
