@@ -198,7 +198,8 @@ impl Compactor {
         if wants_all || state.tables.len() <= FEW_TENANTS {
             return state.tables.keys().cloned().collect();
         }
-        let (nodes, pass) = (self.meta.reachable_nodes().await, self.passes.fetch_add(1, Ordering::Relaxed));
+        let (mut nodes, pass) = (self.meta.reachable_nodes().await, self.passes.fetch_add(1, Ordering::Relaxed));
+        nodes.retain(|id| state.nodes.get(id).is_some_and(|node| node.plays(crate::config::Role::Compact)));
         let shares = (FULL_CHECK_INTERVAL.as_secs() / self.options.interval.as_secs().max(1)).max(1);
         // Reassign the tables every `FULL_CHECK_INTERVAL`, in case compaction is disabled on some node.
         let round = (self.clock.now_ms().unsigned_abs() / FULL_CHECK_INTERVAL.as_millis() as u64) << 32;

@@ -255,7 +255,8 @@ pub(crate) fn nodes_of(state: &meta::State, group: GroupId, include_all_nodes: b
     let first = group.0 as usize % nodes.len().max(1);
     nodes.rotate_left(first);
     if include_all_nodes || nodes.is_empty() {
-        let others: Vec<NodeId> = state.nodes.keys().copied().filter(|node| !nodes.contains(node)).collect();
+        let others: Vec<NodeId> =
+            state.stateful_nodes().map(|node| node.id).filter(|node| !nodes.contains(node)).collect();
         nodes.extend(others);
     }
     nodes
