@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::heads_client::nodes_of;
+use crate::config::Role;
 use crate::meta::{self, NodeStatus, ShardMap};
 use crate::model::{NodeId, ShardId};
 
@@ -22,12 +23,12 @@ pub(super) struct Share<W = Vec<ShardId>> {
     pub(super) work: W,
 }
 
-/// The nodes that can be leaves of `query`, best first: those without replicas, then by rendezvous hashing.
+/// The nodes that can be leaves of `query`, best first: stateless ones, then by rendezvous hashing.
 pub(super) fn candidates(state: &meta::State, query: &str, avoided: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let active = state.nodes.values().filter(|node| node.status == NodeStatus::Active && !node.grpc.is_empty());
-    let mut nodes: Vec<NodeId> = active.map(|node| node.id).filter(|node| !avoided.contains(node)).collect();
-    nodes.sort_by_cached_key(|node| xxh3_64_with_seed(query.as_bytes(), node.0));
-    nodes
+    let mut nodes: Vec<_> = active.filter(|node| node.plays(Role::Query) && !avoided.contains(&node.id)).collect();
+    nodes.sort_by_cached_key(|node| (!node.is_stateless(), xxh3_64_with_seed(query.as_bytes(), node.id.0)));
+    nodes.iter().map(|node| node.id).collect()
 }
 
 /// Divides the shards among `leaves`, which must not be empty. Adjacent shards stay together, because they may lie in
@@ -111,6 +112,17 @@ mod tests {
         state.nodes.get_mut(&NodeId(1)).unwrap().status = NodeStatus::Draining;
         let first: BTreeSet<u64> = (0..30).map(|n| candidates(&state, &format!("sum(m{n})"), &avoided)[0].0).collect();
         assert_eq!(first, BTreeSet::from([2, 3, 4]));
+    }
+
+    #[test]
+    fn history_goes_to_queriers_and_first_to_stateless_ones() {
+        let mut state = cluster(4);
+        for (node, roles) in state.nodes.values_mut().zip(["ingest-query", "ingest", "query", "compact"]) {
+            node.version = format!("0.1.0+level.11.roles.{roles}");
+        }
+        for n in 0..10 {
+            assert_eq!(candidates(&state, &format!("sum(m{n})"), &BTreeSet::new()), [NodeId(2), NodeId(0)]);
+        }
     }
 
     #[test]
