@@ -19,6 +19,7 @@ mod announce;
 mod background;
 mod bootstrap;
 mod bucket;
+mod catch_up;
 mod clocks;
 mod compat;
 pub(crate) mod components;

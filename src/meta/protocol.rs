@@ -67,6 +67,12 @@ pub(crate) const SHARED_CACHE: u32 = 8;
 /// Meta may hold limits of tenants.
 pub(crate) const API_LIMITS: u32 = 9;
 
+/// Nodes report their settings to each other.
+pub(crate) const SETTINGS_REPORTS: u32 = 9;
+
+/// Snapshots and parts of heads may hold columnar chunks.
+pub(crate) const COLUMNAR_CHUNKS: u32 = 10;
+
 /// Nodes may be stateless. Older nodes would place replicas and votes on them.
 pub(crate) const STATELESS_NODES: u32 = 11;
 
@@ -74,14 +80,8 @@ pub(crate) const STATELESS_NODES: u32 = 11;
 /// nodes restart.
 pub(crate) const EVEN_LOAD: u32 = 11;
 
-/// Nodes report their settings to each other.
-pub(crate) const SETTINGS_REPORTS: u32 = 9;
-
 /// A node evaluates fragments over shards of which it has no replica, and whole queries for some of their steps.
 pub(crate) const FAN_OUT: u32 = 11;
-
-/// Snapshots and parts of heads may hold columnar chunks.
-pub(crate) const COLUMNAR_CHUNKS: u32 = 10;
 
 /// Tables may hold blocks of version 2. Older nodes would take them for corrupt.
 pub(crate) const BLOCK_VERSION_2: u32 = 11;

@@ -11,7 +11,6 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
-use futures::future::{join_all, select_all};
 use object_store::ObjectStore;
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
@@ -58,7 +57,7 @@ use crate::query::remote::fragments_server::evaluate_rpc;
 use crate::query::remote::heads_server::read_head_rpc;
 use crate::query::stored::StoredReader;
 use crate::query::{self, HeadServer, Querier, Queries, QueryOptions, RemoteHeads};
-use crate::raft::{self, Group, Host, HostOptions, Router};
+use crate::raft::{self, Host, HostOptions, Router};
 use crate::store::cache::{CacheConfig, CachedStore, DamageMetrics, Integrity};
 use crate::store::catalog::{TableRules, TableSchema};
 use crate::store::{self, Bucket, Tables};
@@ -68,11 +67,6 @@ pub(super) const SCHEMA_VERSION: u32 = 4;
 /// The cache of decoded postings, series and footers gets `store.cache_memory_bytes` divided by this. The cache of
 /// fetched byte ranges gets the rest.
 const READER_CACHE_DIVISOR: u64 = 2;
-/// How long a starting node waits for all its groups to catch up.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a starting node waits for current limits before it accepts writes. Meta may have no leader yet.
-const LIMITS_TIMEOUT: Duration = Duration::from_secs(2);
-const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time that a window stays in memory waiting for late samples.
 const MAX_LATE_WAIT_MS: i64 = WINDOW_MS / 2;
 
@@ -283,41 +277,6 @@ impl Components {
         Ok(shards)
     }
 
-    /// Applies the limits that were set while this node was down. Stale ones could reject samples for good.
-    pub(crate) async fn refresh_limits(&self) {
-        match tokio::time::timeout(LIMITS_TIMEOUT, wait_caught_up(&self.meta.group)).await {
-            Ok(()) => meta::tenant_limits::publish(&self.meta.views, &self.config),
-            Err(_) => tracing::info!("meta has no leader yet; using the tenant limits that this node last saw"),
-        }
-    }
-
-    /// Waits until the local groups have applied all acknowledged entries. Skips leaderless groups after a timeout.
-    pub(crate) async fn catch_up(&self) {
-        let all_caught_up = async {
-            // Meta goes first, because it lists the groups.
-            wait_caught_up(&self.meta.group).await;
-            // A stateless node has only just joined, and needs this replica for the API of rules and for HA pairs.
-            while self.me.is_stateless && self.host.group(raft::GroupId::ALERTING).is_none() {
-                tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
-            }
-            join_all(self.groups().iter().map(wait_caught_up)).await
-        };
-        if tokio::time::timeout(CATCH_UP_TIMEOUT, all_caught_up).await.is_ok() {
-            return;
-        }
-        tracing::warn!("some groups are behind or have no leader yet");
-        let groups = self.groups();
-        // Wait for at least one group. If an isolated node reported ready, a rolling restart would stop the next node.
-        select_all(groups.iter().map(|group| Box::pin(wait_caught_up(group)))).await;
-        // Lagging replicas delay readiness for the same reason. Skip leaderless groups, which may not recover soon.
-        join_all(groups.iter().map(|group| async move {
-            while group.leader().is_some() && group.read_index().await.is_err() {
-                tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
-            }
-        }))
-        .await;
-    }
-
     /// Reports the node as ready until it is removed. A replacement node first waits for lost replicas to be rebuilt.
     pub(crate) fn report_readiness(&self, ready: &Arc<Readiness>, background: &mut JoinSet<()>) {
         let (me, meta) = (self.me.node(), self.meta.clone());
@@ -330,12 +289,6 @@ impl Components {
             ready.set_ready();
             tracing::info!("ready");
         }
-    }
-
-    /// The local groups that still exist in meta.
-    fn groups(&self) -> Vec<Group> {
-        let state = self.meta.views.current();
-        self.host.groups().into_iter().filter(|group| state.has_group(group.id())).collect()
     }
 
     pub(crate) fn process_info(&self) -> ProcessInfo {
@@ -492,13 +445,5 @@ impl Components {
             results_cache_bytes: usize::try_from(config.results_cache_bytes.0).unwrap_or(usize::MAX),
         };
         Queries::new(Arc::new(querier), node_budget, options, Arc::clone(&self.clock), self.metrics.query.clone())
-    }
-}
-
-/// Waits until a group has applied all previously acknowledged entries.
-async fn wait_caught_up(group: &Group) {
-    while let Err(e) = group.read_index().await {
-        tracing::debug!(group = group.id().0, error = %e, "still catching up");
-        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
     }
 }
