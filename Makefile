@@ -5,14 +5,15 @@ help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 verify: fmt deny test-build ## all checks that must pass before a change lands
-	$(MAKE) --no-print-directory --jobs=4 --output-sync=target foreground-checks background-checks
+	$(MAKE) --no-print-directory --jobs=4 --output-sync=target test background-checks
 
 # Tests of real nodes mostly wait, while the compiler and simulated clusters only compute: they run side by side.
-.PHONY: foreground-checks background-checks test-build more-seeds ui-run chaos-run
-foreground-checks: test
-	$(MAKE) --no-print-directory ui-run
+.PHONY: background-checks seeds-then-ui test-build more-seeds ui-run chaos-run
+background-checks: chaos-run seeds-then-ui lint
 
-background-checks: chaos-run more-seeds lint
+# The seeds have the lowest priority, so their end shows that there is room for a browser.
+seeds-then-ui: more-seeds
+	$(MAKE) --no-print-directory ui-run
 
 fmt:
 	cargo fmt --all --check
