@@ -16,6 +16,7 @@ use crate::model::ShardId;
 use crate::promql::plan::{Fragment, Plan};
 use crate::query::frontend::QueryEvaluator;
 use crate::query::partitions::sole_shard_map;
+use crate::query::rule::RuleQuery;
 use crate::store::fetch_stats::with_fetch_stats;
 
 pub(super) struct Route {
@@ -83,9 +84,13 @@ impl QueryEvaluator<'_> {
         let estimate = self.source.querier.estimate(&self.source.tenant, &selectors, min_samples, &self.active.budget);
         match with_fetch_stats(Arc::clone(&self.active.fetched), self.source.unless_cancelled(Box::pin(estimate))).await
         {
-            // The query reports the damage if it needs that file. After any other error it would only wait for the
-            // bucket a second time.
-            Err(e) if e.kind == Kind::Corrupt => Ok(Estimate { samples: 0, is_historical: false, row_ms: i64::MAX }),
+            // The query reports the error if it needs that file. The replicas may not.
+            Err(e) if matches!(e.kind, Kind::Corrupt | Kind::Unavailable) => {
+                if let Some(rule) = RuleQuery::current() {
+                    rule.take_bucket_failure();
+                }
+                Ok(Estimate { samples: 0, is_historical: false, row_ms: i64::MAX })
+            }
             estimate => estimate,
         }
     }
