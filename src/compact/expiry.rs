@@ -149,14 +149,15 @@ impl Compactor {
     /// Whether at least half of the nodes answer, all with this node's retention for a tenant.
     async fn peers_agree_on_retention(&self, tenant: &TenantId, limits: &Limits) -> bool {
         let mine = (limits.retention_ms(), limits.retention_fingerprint());
-        let others: Vec<NodeId> =
-            self.views.current().stateful_nodes().map(|node| node.id).filter(|node| *node != self.me).collect();
-        let nodes = others.len() + 1;
+        let mut others: Vec<NodeId> = self.views.current().stateful_nodes().map(|node| node.id).collect();
+        // A stateless node has no vote, or it could confirm its own retention.
+        let (nodes, own_vote) = (others.len(), usize::from(others.contains(&self.me)));
+        others.retain(|node| *node != self.me);
         let requests = others.into_iter().map(|node| async move {
             self.meta.peers.retention_of(node, tenant, PEER_TIMEOUT).await.ok().map(|retention| (node, retention))
         });
         let answers: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
-        if 2 * (answers.len() + 1) < nodes {
+        if 2 * (answers.len() + own_vote) < nodes {
             tracing::debug!(%tenant, answers = answers.len(), "too few nodes confirm the retention, so nothing expires");
             return false;
         }

@@ -53,7 +53,7 @@ impl Components {
             cluster: self.me.cluster.clone(),
             passed: BTreeSet::new(),
         };
-        if self.meta.views.current().nodes.len() > 1 {
+        if self.me.is_stateless || self.meta.views.current().stateful_nodes().count() > 1 {
             return Ok(Some(check));
         }
         check.run(rejection_reason, background).await.map(|()| None)
