@@ -31,7 +31,7 @@ use super::sparse::SparseFile;
 use super::timeline_pages::{TimelinePages, required};
 use crate::model::decimal::Decimal;
 use crate::model::hours::{Aggregates, Summary};
-use crate::model::{Columns, Labels, Matcher, SampleSelection, TimeRange, TimeRanges};
+use crate::model::{Columns, Labels, SampleSelection, TimeRange, TimeRanges};
 
 /// The hours and summary fields to read. An hour is selected if `samples` selects the timestamp of its last sample.
 #[derive(Debug, Clone, Copy)]
@@ -102,18 +102,6 @@ pub struct RollupSeries {
 }
 
 impl OpenBlock {
-    /// Fetches the hours of the matching series whose hash passes `wanted`, in block order.
-    pub(crate) async fn select_hours(
-        &self,
-        matchers: &[Matcher],
-        selection: HourSelection,
-        wanted: &(dyn Fn(u64) -> bool + Sync),
-        admit: &AllocationCheck<'_>,
-    ) -> Result<Vec<PackedHours>> {
-        let series = self.select(matchers, selection.samples.range, wanted, admit).await?;
-        self.fetch_hours(&series, selection, admit).await
-    }
-
     /// Decodes the series `ids` of a rollup, in block order.
     pub(crate) async fn read_rollup(&self, ids: Range<u32>) -> Result<Vec<RollupSeries>> {
         let (rows, samples) = (self.rows_at(&Vec::from_iter(ids)).await?, SampleSelection::from(TimeRange::all()));

@@ -112,7 +112,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
             let source = runtime.block_on(async {
                 BucketTables::new(url)?.source(args.server.tenant.as_deref(), Resolution::Raw).await
             })?;
-            Reader::Bucket(source, &runtime)
+            Reader::Bucket(Box::new(source), &runtime)
         }
         None => Reader::Node(RetryingClient::new(&args.server, &runtime)?),
     };
@@ -226,7 +226,7 @@ fn is_too_large(error: &anyhow::Error) -> bool {
 
 enum Reader<'a> {
     Node(RetryingClient<'a>),
-    Bucket(TableSource, &'a Runtime),
+    Bucket(Box<TableSource>, &'a Runtime),
 }
 
 /// A `ReadResponse` whose results are not decoded. Each has the layout of a write request.
