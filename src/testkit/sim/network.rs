@@ -159,6 +159,14 @@ impl Port {
         if request.uri().path() == grpc::INSTALL_SNAPSHOT {
             self.world.count("snapshot sent");
         }
+        // The statuses of a majority give a read index too, so they would keep an isolated shard readable.
+        let isolated = self.world.network.state.lock().isolated;
+        if let Some(shard) = isolated.filter(|group| group.shard().is_some())
+            && let Some(RequestPayload::Statuses(statuses)) = request_payload(&request)
+            && statuses.groups.contains(&shard.0)
+        {
+            return Err(Status::unavailable("group is isolated").into());
+        }
         let raft_message = raft_message_of(&request);
         if let Some(message) = &raft_message {
             self.observe_request(to, message)?;
