@@ -67,7 +67,7 @@ impl<'a> Postings<'a> {
                 _ => groups.push(group),
             }
         }
-        self.visit(&groups, &mut |group| group.rows_of(name).try_for_each(|(value, _)| each(value))).await
+        self.visit(&groups, false, &mut |group| group.rows_of(name).try_for_each(|(value, _)| each(value))).await
     }
 
     /// `matchers` must reject the empty value.
@@ -105,7 +105,7 @@ impl<'a> Postings<'a> {
             rows.for_each(|(_, runs)| found.extend_from_slice(runs));
             Ok(())
         };
-        self.visit(groups, &mut add).await?;
+        self.visit(groups, true, &mut add).await?;
         Ok(IdRuns::union(found))
     }
 
@@ -134,8 +134,13 @@ impl<'a> Postings<'a> {
         self.header.segments.iter().flatten().nth(group)
     }
 
-    /// Calls `each` with the row `groups`, in any order.
-    async fn visit(&self, groups: &[usize], each: &mut (dyn FnMut(&PostingsGroup) -> Result<()> + Send)) -> Result<()> {
+    /// Calls `each` with the row `groups`, in any order. If the caller caches its result, that is an excerpt of them.
+    async fn visit(
+        &self,
+        groups: &[usize],
+        has_excerpt: bool,
+        each: &mut (dyn FnMut(&PostingsGroup) -> Result<()> + Send),
+    ) -> Result<()> {
         let (cache, mut missing) = (self.file.cache(), Vec::new());
         for &group in groups {
             match cache.get::<PostingsGroup>(self.file.key(group)) {
@@ -151,7 +156,10 @@ impl<'a> Postings<'a> {
                 if !self.bounds(group).is_some_and(|bounds| rows.ascends_between(bounds)) {
                     return Err(file.corrupt(format!("the labels of row group {group} are out of order")));
                 }
-                each(&cache.insert(file.key(group), rows))?;
+                each(&rows)?;
+                if !(has_excerpt && cache.prefers_excerpt(file.key(group))) {
+                    cache.insert(file.key(group), rows);
+                }
             }
         }
         Ok(())

@@ -199,6 +199,17 @@ fn answers_do_not_depend_on_what_the_cache_keeps() {
 }
 
 #[test]
+fn postings_are_kept_only_once_several_selectors_need_them() {
+    let cache = PieceCache::unlimited();
+    let block = block_on(open_in(Arc::new(InMemory::new()), &INDEXED, &cache));
+    let [_, second, third] = ["p1", "p2", "p3"].map(|pod| {
+        block_on(block.cursor(&[Matcher::equal("pod", pod)])).unwrap();
+        cache.bytes()
+    });
+    assert!(2 * second < third, "{second} and {third}");
+}
+
+#[test]
 fn a_cancelled_search_leaves_nothing_in_the_cache() {
     let (block, matchers) = (open(&INDEXED), [Matcher::new("pod", MatchOp::Regex, "p29.+").unwrap()]);
     let is_cancelled: CancelCheck = Arc::new(|| true);
