@@ -41,6 +41,7 @@ use crate::ingest::lag::MAX_LAG_MS;
 use crate::meta::protocol;
 use crate::promql::ParseOptions;
 use crate::proto::alerting::MissSlots;
+use crate::query::rule::measure_work;
 use crate::rules::compiled::CompiledRule;
 use crate::rules::schedule::{late_readers_of, readers_of};
 
@@ -136,7 +137,9 @@ impl<'a> GroupTask<'a> {
     ) -> Self {
         let (writer, mut pace) = (context.writer.open(key, &group), Pace::default());
         // Rules run concurrently, so their sum would overstate the last evaluation.
-        pace.record(group.rules.iter().map(|rule| rule.duration_us / 1000).max().unwrap_or(0) as i64);
+        let last_ms = group.rules.iter().map(|rule| rule.duration_us / 1000).max().unwrap_or(0) as i64;
+        // If the group has always kept up, the fault that ended its last owner is the likelier cause of a long one.
+        pace.record(last_ms, if group.missed > 0 { last_ms } else { 0 });
         Self { context, key, group, rules, writer, pace, held: BTreeMap::new(), warned_at: None }
     }
 
@@ -181,11 +184,12 @@ impl<'a> GroupTask<'a> {
                     at.slot = newest;
                 }
             }
-            let started_at = context.clock.monotonic();
+            let (started_at, mut work) = (context.clock.monotonic(), Duration::ZERO);
             for step in at.step..=self.group.definition.last_step() {
-                self.run_step(StepPosition { slot: at.slot, step }).await?;
+                work += self.run_step(StepPosition { slot: at.slot, step }).await?;
             }
-            self.pace.record(context.clock.monotonic().saturating_sub(started_at).as_millis() as i64);
+            let duration = context.clock.monotonic().saturating_sub(started_at);
+            self.pace.record(duration.as_millis() as i64, work.as_millis() as i64);
         }
     }
 
@@ -214,9 +218,11 @@ impl<'a> GroupTask<'a> {
         Ok(())
     }
 
-    async fn run_step(&mut self, at: StepPosition) -> Result<(), Error> {
+    /// Returns the time that the queries spent computing.
+    async fn run_step(&mut self, at: StepPosition) -> Result<Duration, Error> {
         let (context, key) = (self.context, self.key);
-        let mut results = self.evaluate(at).await?;
+        let (results, work) = measure_work(self.evaluate(at).boxed()).await;
+        let mut results = results?;
         let mut decision = Decide::new(self.base(), &self.group, at, &results);
         let has_parts = context.supports(protocol::DECISIONS_IN_PARTS);
         let max_bytes = if has_parts { MAX_RESULT_BYTES } else { MAX_UNSPLIT_RESULT_BYTES };
@@ -236,7 +242,7 @@ impl<'a> GroupTask<'a> {
             context.notifier.queue_due_alerts(key, &self.group, &self.rules);
         }
         self.writer.queue.settle().await;
-        Ok(())
+        Ok(work)
     }
 
     async fn evaluate(&mut self, at: StepPosition) -> Result<Vec<RuleState>, Error> {

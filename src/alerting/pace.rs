@@ -17,12 +17,14 @@ const MAX_STALLED_EVALUATIONS: i64 = 2;
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     durations_ms: [i64; 8],
+    /// The part of the last one that is known not to be a stall.
+    work_ms: i64,
 }
 
 impl Pace {
-    pub(super) fn record(&mut self, duration_ms: i64) {
+    pub(super) fn record(&mut self, duration_ms: i64, work_ms: i64) {
         self.durations_ms.rotate_right(1);
-        self.durations_ms[0] = duration_ms;
+        (self.durations_ms[0], self.work_ms) = (duration_ms, work_ms);
     }
 
     /// The expected duration of an evaluation: the shortest of those that a stall cannot all explain.
@@ -36,7 +38,7 @@ impl Pace {
                 break;
             }
         }
-        shortest_ms
+        shortest_ms.max(self.work_ms)
     }
 }
 
@@ -70,10 +72,19 @@ mod tests {
     }
 
     #[test]
+    fn one_costly_evaluation_makes_a_group_slow() {
+        let mut pace = Pace::default();
+        pace.record(3_000, 2_500);
+        assert_eq!(pace.cost_ms(), 2_500);
+        pace.record(20, 10);
+        assert_eq!(pace.cost_ms(), 10);
+    }
+
+    #[test]
     fn a_stall_does_not_make_a_group_slow() {
         let cost_after = |durations_ms: &[i64]| {
             let mut pace = Pace::default();
-            [10; 8].iter().chain(durations_ms).for_each(|duration_ms| pace.record(*duration_ms));
+            [10; 8].iter().chain(durations_ms).for_each(|duration_ms| pace.record(*duration_ms, 0));
             pace.cost_ms()
         };
         assert_eq!([cost_after(&[9_000]), cost_after(&[3_000, 3_000])], [10, 10]);

@@ -118,6 +118,13 @@ pub struct QueryCost {
     pub cached_steps: u64,
 }
 
+impl QueryCost {
+    /// A lower bound on the duration that leaves out all waits for leaders.
+    pub(super) fn work(&self) -> Duration {
+        self.evaluate.max(self.cpu.unwrap_or_default())
+    }
+}
+
 /// A query that is queued, running or sending its response.
 #[derive(Debug)]
 pub struct ActiveQuery {

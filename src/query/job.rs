@@ -23,7 +23,7 @@ use super::budget::{QueryBudget, QueryScope};
 pub use super::error::Interrupted;
 use super::frontend::Queries;
 use super::querier::Querier;
-use super::rule::{RuleQuery, call_with_rule};
+use super::rule::{RuleQuery, call_with_rule, record_work};
 use super::source::unless_cancelled;
 use super::top::{Reads, Run};
 use crate::env::warm_threads::WarmThreads;
@@ -74,6 +74,7 @@ impl Queries {
         }
         let recorder = JobRecorder { queries: self, active: &active, content, is_pending: true };
         let outcome = self.run_with_timeout(&active, timeout, work).await;
+        record_work(active.cost.lock().work());
         match &outcome {
             Ok(_) => recorder.end(JobOutcome::Succeeded),
             Err(e) => recorder.end(JobOutcome::Failed(&e.to_string())),

@@ -4,6 +4,7 @@
 //!
 //! *Not here:* the permits (`query::permits`), the memory (`query::budget`), the bucket (`query::bucket_probe`).
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,6 +16,7 @@ const HEADER: &str = "metrolith-rule";
 
 tokio::task_local! {
     static CURRENT: Option<Arc<RuleQuery>>;
+    static LONGEST_WORK: Cell<Duration>;
 }
 
 /// The mark of one query or batch.
@@ -59,6 +61,16 @@ pub(crate) fn with_rule<F: Future>(rule: Option<Arc<RuleQuery>>, future: F) -> i
 /// Like [`with_rule`], for a function.
 pub(crate) fn call_with_rule<T>(rule: Option<Arc<RuleQuery>>, work: impl FnOnce() -> T) -> T {
     CURRENT.sync_scope(rule, work)
+}
+
+/// Runs `future`, and returns the longest time that one of its queries spent computing on this node.
+pub(crate) async fn measure_work<F: Future>(future: F) -> (F::Output, Duration) {
+    LONGEST_WORK.scope(Cell::default(), async { (future.await, LONGEST_WORK.with(Cell::get)) }).await
+}
+
+/// Has no effect outside [`measure_work`].
+pub(super) fn record_work(work: Duration) {
+    LONGEST_WORK.try_with(|longest| longest.set(longest.get().max(work))).unwrap_or_default();
 }
 
 /// Builds a request to another node with the mark of the running query.
