@@ -29,6 +29,7 @@ use crate::model::NodeId;
 use crate::peers::PeerError;
 use crate::proto::v1::{HeadFloors, ReadHeadReply, ReadHeadRequest};
 use crate::query::budget::{ChargeGuard, QueryBudget};
+use crate::query::rule::RuleQuery;
 use crate::raft::GroupId;
 
 /// Back-off between rounds of trying every replica: about five seconds in total.
@@ -56,7 +57,9 @@ pub struct RemoteHeads {
     clock: Arc<dyn Clock>,
     /// If `None`, reads also wait for shards without a majority.
     quorum: Option<QuorumWatcher>,
-    avoided: AvoidedNodes,
+    avoided_by_clients: AvoidedNodes,
+    /// While the bucket is away, a node that fails dashboards may still have a rule's blocks in its cache.
+    avoided_by_rules: AvoidedNodes,
 }
 
 /// A part of a shard's head.
@@ -83,7 +86,8 @@ pub(crate) enum RemoteReadError {
 
 impl RemoteHeads {
     pub fn new(read_head: ReadHeadRpc, clock: Arc<dyn Clock>) -> Self {
-        Self { read_head, backoff_ms: &BACKOFF_MS, clock, quorum: None, avoided: AvoidedNodes::new(AVOID_DURATION) }
+        let [avoided_by_clients, avoided_by_rules] = [AVOID_DURATION; 2].map(AvoidedNodes::new);
+        Self { read_head, backoff_ms: &BACKOFF_MS, clock, quorum: None, avoided_by_clients, avoided_by_rules }
     }
 
     /// Enables failing early on shards without a majority, probing nodes through `meta`.
@@ -122,12 +126,16 @@ impl RemoteHeads {
 
     /// Marks a node to be tried last for a while.
     pub(crate) fn avoid(&self, node: NodeId) {
-        self.avoided.record_failure(node, self.clock.monotonic());
+        self.avoided_nodes().record_failure(node, self.clock.monotonic());
     }
 
     /// The nodes that are currently tried last.
     pub(crate) fn avoided(&self) -> BTreeSet<NodeId> {
-        self.avoided.at(self.clock.monotonic())
+        self.avoided_nodes().at(self.clock.monotonic())
+    }
+
+    fn avoided_nodes(&self) -> &AvoidedNodes {
+        if RuleQuery::current().is_some() { &self.avoided_by_rules } else { &self.avoided_by_clients }
     }
 
     /// Like [`nodes_of`], with avoided nodes last.
@@ -298,6 +306,7 @@ mod tests {
     use super::*;
     use crate::env::clock::ManualClock;
     use crate::meta::Placement;
+    use crate::query::rule::call_with_rule;
     use crate::raft::ReplicaId;
 
     #[test]
@@ -311,6 +320,7 @@ mod tests {
         assert_eq!(order(), [1, 2, 3]);
         remote.avoid(NodeId(1));
         assert_eq!(order(), [2, 3, 1]);
+        assert_eq!(call_with_rule(Some(RuleQuery::new(Duration::ZERO)), order), [1, 2, 3], "no rule has failed");
         clock.set(AVOID_DURATION.as_millis() as i64);
         assert_eq!(order(), [1, 2, 3]);
     }

@@ -50,7 +50,7 @@ impl Fetched {
     }
 }
 
-/// The inputs that may have a matching series. Those that read hours come first.
+/// The reads of those blocks whose index lists a candidate. Reads of hourly summaries precede reads of samples.
 #[derive(Default)]
 pub(super) struct Inputs<'a>(Vec<Input<'a>>);
 
