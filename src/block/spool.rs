@@ -19,6 +19,9 @@ const FILE_SUFFIX: &str = ".spool";
 /// A spool keeps the budget divided by this in memory. A block has up to ten spools.
 const BUFFER_DIVISOR: usize = 128;
 
+/// Spools leave this much of the disk free, because writes stop when the Raft log finds no room.
+const RESERVE_BYTES: u64 = 256 << 20;
+
 /// The memory that writing a block may take, and a directory for what does not fit. The default has no directory, and
 /// keeps the encoded files in memory.
 #[derive(Clone)]
@@ -30,6 +33,7 @@ pub(crate) struct Scratch {
 struct ScratchDir {
     disk: Arc<dyn Disk>,
     path: PathBuf,
+    reserve_bytes: u64,
     files_created: AtomicU64,
 }
 
@@ -50,7 +54,7 @@ impl Scratch {
         for name in names.iter().filter(|name| name.ends_with(FILE_SUFFIX)) {
             disk.remove(&path.join(name))?;
         }
-        let dir = ScratchDir { disk, path, files_created: AtomicU64::new(0) };
+        let dir = ScratchDir { disk, path, reserve_bytes: RESERVE_BYTES, files_created: AtomicU64::new(0) };
         Ok(Self { dir: Some(Arc::new(dir)), ..Self::default() })
     }
 
@@ -145,6 +149,10 @@ impl Spool {
             Some(file) => file,
             none => none.insert(dir.create()?),
         };
+        if let Some(free) = dir.disk.free_bytes(&dir.path).filter(|free| *free < dir.reserve_bytes) {
+            let reason = format!("the last {} MiB are reserved for the log", free >> 20);
+            return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
+        }
         file.write_at(self.file_len, &self.buffer)?;
         self.file_len += self.buffer.len() as u64;
         self.buffer.clear();
@@ -172,7 +180,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::env::SimDisk;
+    use crate::env::{SimDisk, SystemDisk};
 
     fn open(disk: &SimDisk) -> Scratch {
         Scratch::open(Arc::new(disk.clone()), "scratch".into()).unwrap().with_budget(10 * BUFFER_DIVISOR)
@@ -200,6 +208,14 @@ mod tests {
         assert!(spool.parts(4).last().unwrap().unwrap_err().to_string().contains("in scratch: the bytes read differ"));
         disk.set_full(true);
         assert!(spool.write_all(&[0; 9]).unwrap_err().to_string().contains("in scratch"));
+    }
+
+    #[test]
+    fn a_spool_leaves_room_for_the_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut scratch = Scratch::open(Arc::new(SystemDisk), dir.path().into()).unwrap();
+        Arc::get_mut(scratch.dir.as_mut().unwrap()).unwrap().reserve_bytes = u64::MAX;
+        assert_eq!(scratch.with_budget(0).spool().write_all(&[0]).unwrap_err().kind(), io::ErrorKind::StorageFull);
     }
 
     #[test]

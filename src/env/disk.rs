@@ -48,6 +48,10 @@ pub trait Disk: Send + Sync + 'static {
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
     /// Makes the names in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
+    /// The free space of the file system that holds `dir`, if known.
+    fn free_bytes(&self, _dir: &Path) -> Option<u64> {
+        None
+    }
     /// The simulated latency of the next operation; callers sleep for it asynchronously instead of blocking. `None` for
     /// a real disk, whose I/O must run off the async worker threads.
     fn device_time(&self) -> Option<Duration> {
@@ -131,6 +135,10 @@ fn map_exhaustion(e: io::Error) -> io::Error {
 }
 
 impl Disk for SystemDisk {
+    fn free_bytes(&self, dir: &Path) -> Option<u64> {
+        DiskSpace::of(dir).map(|space| space.free_bytes)
+    }
+
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let file = fs::OpenOptions::new()
             .read(true)
