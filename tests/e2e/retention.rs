@@ -117,6 +117,23 @@ async fn a_crash_at_any_commit_of_a_retention_pass_removes_only_expired_samples(
     assert_eq!(seen, ["dev 3, prod 3", "dev 2, prod 2", "dev 1, prod 2"]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stateless_compactor_applies_only_a_retention_that_the_cluster_has() {
+    let (dir, compactor_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let bucket = dir.path().join("bucket").display().to_string();
+    let setup = |dir: &Path| Setup::new(dir).flag("bucket", &bucket).flag("compaction-enabled", "false");
+    let ingester = setup(dir.path()).flag("shards", "1").flag("limits-retention", "100d");
+    let node = ingester.start().await;
+    node.api.compact().await;
+    write_days(&node.api, &["prod"], &[90, 8]).await;
+    let compactor = setup(compactor_dir.path()).flag("roles", "compact").flag("join", &ingester.grpc());
+    let compactor = compactor.flag("limits-retention", "20d").start().await;
+    post_until_done(&compactor.api, "compact").await;
+    assert_eq!(counts(&node.api).await, ["prod 2"]);
+    compactor.stop().await;
+    node.stop().await;
+}
+
 /// Starts three nodes that compact only on request.
 async fn cluster_with_idle_compactors(dir: &Path) -> Cluster {
     let flags = [("shards", "1"), ("compaction-enabled", "false"), ("limits-out-of-order-time-window", "100d")];
