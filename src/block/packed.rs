@@ -41,21 +41,42 @@ pub(crate) struct PackedFile {
     pub(crate) kind: FileKind,
     pub(crate) rows: Arc<RowsFile>,
     pub(crate) plans: Vec<RowGroupPlan>,
+    pub(super) plan_index: PlanIndex,
     pub(crate) bytes: SparseFile,
     pub(super) timelines: PackedTimelines,
+}
+
+/// Finds the plans of a batch. A month of a million series has thousands, of which a batch needs a few.
+///
+/// For each plan: the first series of it and all later plans, and the last series of it and all earlier ones.
+pub(super) struct PlanIndex(Vec<(usize, usize)>);
+
+impl PlanIndex {
+    /// Takes the first and the last series of each plan.
+    pub(super) fn new(mut bounds: Vec<(usize, usize)>) -> Self {
+        (1..bounds.len()).rev().for_each(|at| bounds[at - 1].0 = bounds[at - 1].0.min(bounds[at].0));
+        (1..bounds.len()).for_each(|at| bounds[at].1 = bounds[at].1.max(bounds[at - 1].1));
+        Self(bounds)
+    }
+
+    /// A range of plans that includes all with a series at `positions`.
+    fn around(&self, positions: &Range<usize>) -> Range<usize> {
+        let start = self.0.partition_point(|(_, last)| *last < positions.start);
+        start..start + self.0[start..].partition_point(|(first, _)| *first < positions.end)
+    }
 }
 
 impl PackedFile {
     fn decode(&self, target: &mut DecodeTarget) -> Result<()> {
         let timelines = self.timelines.views(self.timeline_ids(target.positions.clone()))?;
-        self.plans.iter().try_for_each(|plan| plan.decode(&self.rows.file, &self.bytes, &timelines, target))
+        let plans = &self.plans[self.plan_index.around(&target.positions)];
+        plans.iter().try_for_each(|plan| plan.decode(&self.rows.file, &self.bytes, &timelines, target))
     }
 
     /// The timeline of each row of the series at `positions`.
     fn timeline_ids(&self, positions: Range<usize>) -> impl Iterator<Item = u32> + '_ {
         let Range { start, end } = positions;
-        let hits = self.plans.iter().map(RowGroupPlan::hits);
-        let hits = hits.filter(move |hits| hits[0].series_index < end && start <= hits[hits.len() - 1].series_index);
+        let hits = self.plans[self.plan_index.around(&positions)].iter().map(RowGroupPlan::hits);
         hits.flat_map(move |hits| {
             let from_start = hits[hits.partition_point(|hit| hit.series_index < start)..].iter();
             from_start.take_while(move |hit| hit.series_index < end).map(|hit| hit.timeline)
@@ -376,6 +397,13 @@ fn merge(floats: Columns, histograms: Columns) -> Columns {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_batch_visits_only_the_slices_of_its_range_of_series() {
+        let index = PlanIndex::new(vec![(2, 9), (0, 5), (10, 12), (15, 19), (11, 14), (30, 39)]);
+        let found = [0..1, 6..8, 9..11, 13..14, 20..30, 39..50].map(|positions| index.around(&positions));
+        assert_eq!(found, [0..2, 0..2, 0..3, 3..5, 5..5, 5..6]);
+    }
 
     #[test]
     fn no_batch_exceeds_the_maximum() {

@@ -162,6 +162,9 @@ impl RowGroupPlan {
     ) -> Result<()> {
         let from = self.hits.partition_point(|h| h.series_index < target.positions.start);
         let to = self.hits.partition_point(|h| h.series_index < target.positions.end);
+        if from == to {
+            return Ok(());
+        }
         let timelines: Option<Vec<&TimelineView>> =
             self.hits[from..to].iter().map(|h| timelines.get(&h.timeline)).collect();
         let timelines = timelines.ok_or_else(|| file.corrupt("rows refer to missing timelines"))?;

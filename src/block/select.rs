@@ -10,7 +10,7 @@
 
 use super::Result;
 use super::fetch::OpenFile;
-use super::packed::PackedFile;
+use super::packed::{PackedFile, PlanIndex};
 use super::row_group::RowGroupPlan;
 use super::rows_file::RowsFile;
 use super::schema::FileKind;
@@ -39,7 +39,8 @@ pub(super) async fn fetch_rows(
     }
     let (rows, groups) = rows.hits(wanted, selection.range).await?;
     admit(rows.file.page_index_bytes())?;
-    let mut plans = Vec::new();
+    let bounds = groups.iter().map(|(_, hits)| (hits[0].series_index, hits[hits.len() - 1].series_index));
+    let (mut plans, plan_index) = (Vec::new(), PlanIndex::new(bounds.collect()));
     let mut byte_ranges = Vec::new();
     for (group, hits) in groups {
         let plan = RowGroupPlan::new(&rows.file, group, kind, hits);
@@ -52,5 +53,5 @@ pub(super) async fn fetch_rows(
     let decoded_bytes = value_bytes.max(MIN_DECODED_TIMELINE_BYTES);
     let timelines = PackedTimelines::fetch(timelines, &rows.file, ids, (selection, decoded_bytes), admit);
     let (timelines, bytes) = futures::try_join!(timelines, rows.file.fetch(byte_ranges))?;
-    Ok(PackedFile { kind, rows, plans, bytes, timelines })
+    Ok(PackedFile { kind, rows, plans, plan_index, bytes, timelines })
 }
