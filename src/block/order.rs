@@ -76,7 +76,8 @@ impl Eq for Key<'_> {}
 
 /// Compares two label sets in block order. To sort many, prepare a [`Key`] for each.
 pub fn compare(a: &Labels, b: &Labels) -> Ordering {
-    Key::new(a).cmp(&Key::new(b))
+    // The inputs of a merge mostly stand at the same series.
+    if a == b { Ordering::Equal } else { Key::new(a).cmp(&Key::new(b)) }
 }
 
 #[cfg(test)]

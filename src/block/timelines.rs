@@ -8,6 +8,7 @@
 //!
 //! *Not here:* the mapping from series to timelines (`samples`, `histograms`).
 
+use std::collections::VecDeque;
 use std::io::{self, Write};
 
 use hashbrown::HashTable;
@@ -25,11 +26,16 @@ pub(super) const PAGE_ROWS: usize = 8;
 
 const HEADER_BYTES: usize = 8;
 
+/// So many lists are kept unpacked: the slices of one series, which the next usually shares. They take 2 MiB at most.
+const RECENT_LISTS: usize = 32;
+const MAX_RECENT_LEN: usize = 8192;
+
 /// All timelines of a block.
 pub(super) struct Timelines {
     limits: WriterLimits,
     records: Spool,
     known: HashTable<KnownTimeline>,
+    recent: VecDeque<(Box<[i64]>, u32)>,
     len: u32,
     /// The first id of each row group.
     group_starts: Vec<u32>,
@@ -55,6 +61,7 @@ impl Timelines {
             limits,
             records,
             known: HashTable::new(),
+            recent: VecDeque::new(),
             len: 0,
             group_starts: vec![0],
             group_values: 0,
@@ -66,6 +73,18 @@ impl Timelines {
 
     /// Returns the id of this list, which must not be empty, assigning one if the list is new.
     pub(super) fn intern(&mut self, timestamps: &[i64]) -> io::Result<u32> {
+        if let Some((_, id)) = self.recent.iter().find(|(list, _)| list[0] == timestamps[0] && **list == *timestamps) {
+            return Ok(*id);
+        }
+        let id = self.find_or_add(timestamps)?;
+        if timestamps.len() <= MAX_RECENT_LEN {
+            self.recent.push_front((timestamps.into(), id));
+            self.recent.truncate(RECENT_LISTS.min(self.limits.known_timelines));
+        }
+        Ok(id)
+    }
+
+    fn find_or_add(&mut self, timestamps: &[i64]) -> io::Result<u32> {
         self.record.resize(HEADER_BYTES, 0);
         varints::pack(timestamps, &mut self.record);
         let (header, packed) = self.record.split_at_mut(HEADER_BYTES);
