@@ -6,8 +6,6 @@
 //!
 //! Spec: parquet-format, Encodings.md, "Delta Encoding". The crate's generic decoder is three times slower.
 
-use smallvec::SmallVec;
-
 use crate::model::unpack::{Sums, unpack};
 
 /// Largest miniblock accepted; the `parquet` crate writes 64 values.
@@ -23,13 +21,32 @@ pub(super) struct DeltaReader<'a> {
     miniblock: usize,
     /// Number of miniblocks per block of the delta encoding.
     miniblocks: usize,
-    /// Bit widths of the remaining miniblocks of the current block, last first.
-    widths: SmallVec<[u8; 8]>,
+    /// Bit widths of the remaining miniblocks of the current block.
+    widths: &'a [u8],
+    /// The distance from the end of `widths` to the end of the page.
+    after_widths: usize,
     min_delta: i64,
     last: i64,
     decoded: Vec<i64>,
     /// Index of the next unread value in `decoded`.
     at: usize,
+}
+
+/// A reader that does not borrow its page.
+pub(super) struct SuspendedReader {
+    reader: DeltaReader<'static>,
+    unread_bytes: usize,
+    unread_widths: usize,
+}
+
+impl SuspendedReader {
+    /// `page` must end with the bytes that the reader was created with.
+    #[inline]
+    pub(super) fn resume(self, page: &[u8]) -> DeltaReader<'_> {
+        let widths_end = page.len() - self.reader.after_widths;
+        let widths = &page[widths_end - self.unread_widths..widths_end];
+        DeltaReader { bytes: &page[page.len() - self.unread_bytes..], widths, ..self.reader }
+    }
 }
 
 impl<'a> DeltaReader<'a> {
@@ -40,7 +57,8 @@ impl<'a> DeltaReader<'a> {
             left: 0,
             miniblock: 0,
             miniblocks: 0,
-            widths: SmallVec::new(),
+            widths: &[],
+            after_widths: 0,
             min_delta: 0,
             last: 0,
             decoded: Vec::new(),
@@ -64,15 +82,22 @@ impl<'a> DeltaReader<'a> {
         Ok(reader)
     }
 
-    /// The number of bytes at the end of the page that the reader has not reached.
-    pub(super) fn unread_bytes(&self) -> usize {
-        self.bytes.len()
-    }
-
-    /// Replaces those bytes, so that the reader's state can outlive a borrow of the page.
-    pub(super) fn with_unread(self, bytes: &[u8]) -> DeltaReader<'_> {
-        let Self { bytes: _, left, miniblock, miniblocks, widths, min_delta, last, decoded, at } = self;
-        DeltaReader { bytes, left, miniblock, miniblocks, widths, min_delta, last, decoded, at }
+    #[inline]
+    pub(super) fn suspend(self) -> SuspendedReader {
+        let Self { bytes, left, miniblock, miniblocks, widths, after_widths, min_delta, last, decoded, at } = self;
+        let reader = DeltaReader {
+            bytes: &[],
+            left,
+            miniblock,
+            miniblocks,
+            widths: &[],
+            after_widths,
+            min_delta,
+            last,
+            decoded,
+            at,
+        };
+        SuspendedReader { reader, unread_bytes: bytes.len(), unread_widths: widths.len() }
     }
 
     /// Passes the next `n` values to `each`, in batches.
@@ -90,10 +115,12 @@ impl<'a> DeltaReader<'a> {
         Ok(())
     }
 
+    #[inline]
     pub(super) fn skip(&mut self, n: usize) -> Result<(), String> {
         self.take(n, |_| ())
     }
 
+    #[inline]
     fn consume(&mut self, n: usize) -> Result<(), String> {
         self.left =
             self.left.checked_sub(n).ok_or_else(|| format!("expected {n} integers, only {} are left", self.left))?;
@@ -105,10 +132,9 @@ impl<'a> DeltaReader<'a> {
         if self.widths.is_empty() {
             self.min_delta = self.zigzag()?;
             let (widths, rest) = self.bytes.split_at_checked(self.miniblocks).ok_or("truncated delta block")?;
-            self.widths.extend(widths.iter().rev().copied());
-            self.bytes = rest;
+            (self.widths, self.bytes, self.after_widths) = (widths, rest, rest.len());
         }
-        let width = self.widths.pop().ok_or("truncated delta block")?;
+        let width = *self.widths.split_off_first().ok_or("truncated delta block")?;
         if width > 64 {
             return Err(format!("invalid bit width {width}"));
         }

@@ -46,19 +46,30 @@ impl<'a> LevelRuns<'a> {
     }
 
     /// Returns the next level and a lower bound on the length of its run.
+    #[inline]
     fn peek(&mut self) -> Result<(u8, usize), String> {
-        while self.left == 0 {
-            if self.packed_left > 0 {
-                let bit = self.packed_at * self.width;
-                self.level = self.packed[bit / 8] >> (bit % 8) & ((1 << self.width) - 1);
-                self.left = 1;
-                self.packed_at += 1;
-                self.packed_left -= 1;
-            } else {
-                self.begin_run()?;
-            }
+        if self.left == 0 {
+            self.advance()?;
         }
         Ok((self.level, self.left))
+    }
+
+    fn advance(&mut self) -> Result<(), String> {
+        while self.left == 0 {
+            if self.packed_left == 0 {
+                self.begin_run()?;
+                continue;
+            }
+            // Each row begins with a packed group, so take all equal levels of a byte at once.
+            let bit = self.packed_at * self.width;
+            let rest = self.packed[bit / 8] >> (bit % 8);
+            self.level = rest & ((1 << self.width) - 1);
+            let repeated = self.level * if self.width == 1 { 0b1111_1111 } else { 0b0101_0101 };
+            self.left = ((rest ^ repeated).trailing_zeros() as usize).min(8 - bit % 8) >> (self.width - 1);
+            self.packed_at += self.left;
+            self.packed_left -= self.left;
+        }
+        Ok(())
     }
 
     fn begin_run(&mut self) -> Result<(), String> {

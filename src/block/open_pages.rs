@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 
 use super::fetch::RowSet;
 use super::pages::{ListColumn, OpenPage, RowValues};
@@ -55,7 +56,7 @@ impl SelectedRows {
         size_of_val(&self.rows[..]) + open_bytes
     }
 
-    /// Like [`ListColumn::read`], for some of the selected rows in the order of their series.
+    /// Like [`ListColumn::read`], for some of the selected rows in any order.
     pub(super) fn read(
         &self,
         column: &ListColumn,
@@ -66,8 +67,12 @@ impl SelectedRows {
         if !self.is_striped {
             return column.read(bytes, wanted, each);
         }
-        for (i, row) in wanted.iter().copied().enumerate() {
-            let (span, shared) = self.page_of(column, row)?;
+        // In the order of the file, so that each page is looked up and locked once.
+        let mut wanted: SmallVec<[(u32, usize); 64]> = wanted.iter().copied().zip(0..).collect();
+        wanted.sort_unstable_by_key(|(row, _)| *row);
+        let mut wanted = wanted.iter().copied().peekable();
+        while let Some((first, _)) = wanted.peek() {
+            let (span, shared) = self.page_of(column, *first)?;
             let mut guard = shared.lock();
             let page = match &mut *guard {
                 Some(page) => page,
@@ -76,8 +81,10 @@ impl SelectedRows {
                     none.insert(column.open(bytes, &self.rows[from..to])?)
                 }
             };
-            if !page.take(row, |values| each(i, values))? {
-                column.read(bytes, &[row], |_, values| each(i, values))?;
+            while let Some((row, i)) = wanted.next_if(|(row, _)| span.contains(row)) {
+                if !page.take(row, |values| each(i, values))? {
+                    column.read(bytes, &[row], |_, values| each(i, values))?;
+                }
             }
             if page.is_exhausted() {
                 self.open.lock().retain(|(_, other)| !Arc::ptr_eq(other, &shared));

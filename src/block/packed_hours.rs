@@ -1,6 +1,6 @@
 //! Reads hourly summaries, which stay encoded until they are consumed.
 //!
-//! *Terms:* a *hit* is a selected row of the hours file, and a *batch* is up to a page's worth of hits, decoded
+//! *Terms:* a *hit* is a selected row of the hours file, and a *batch* is up to two pages' worth of hits, decoded
 //! together. An *hour timeline* holds the first timestamp, last timestamp and sample count of each hour; series can
 //! share one. A row stores each field in one of three *forms*: as decimals, as doubles, or not at all, because it is
 //! *implied* by the first value, last value and count. The field `lost` sums the values before counter resets.
@@ -32,6 +32,9 @@ use super::timeline_pages::{TimelinePages, required};
 use crate::model::decimal::Decimal;
 use crate::model::hours::{Aggregates, Summary};
 use crate::model::{Columns, Labels, SampleSelection, TimeRange, TimeRanges};
+
+/// A batch of striped rows takes a few from each page, which spreads the cost of finding it.
+const MAX_BATCH_ROWS: usize = 2 * PAGE_ROWS;
 
 /// The hours and summary fields to read. An hour is selected if `samples` selects the timestamp of its last sample.
 #[derive(Debug, Clone, Copy)]
@@ -157,7 +160,7 @@ impl OpenBlock {
         let timelines = self.read_hour_timelines(&rows.file, &hits, &selection.samples, admit);
         let (timelines, bytes) = futures::try_join!(timelines, rows.file.fetch(byte_ranges))?;
         let longest = timelines.values().map(|timeline| timeline.hours.len()).max().unwrap_or(0);
-        admit(PAGE_ROWS * longest * fields.len() * size_of::<f64>())?;
+        admit(MAX_BATCH_ROWS * longest * fields.len() * size_of::<f64>())?;
         let fetched = Arc::new(FetchedHours { rows, bytes, fields, timelines, hits, batches });
         let positions =
             fetched.batches.iter().enumerate().flat_map(|(batch, b)| b.hits.clone().map(move |at| (batch, at)));
@@ -230,7 +233,7 @@ fn list_column(file: &OpenFile, group: usize, field: Field, form: Form) -> std::
 fn split_into_batches(hits: &[RowHit]) -> Vec<&[RowHit]> {
     match hits.is_sorted_by_key(|hit| hit.row) {
         true => hits.chunk_by(|a, b| a.row as usize / PAGE_ROWS == b.row as usize / PAGE_ROWS).collect(),
-        false => hits.chunks(PAGE_ROWS).collect(),
+        false => hits.chunks(MAX_BATCH_ROWS).collect(),
     }
 }
 

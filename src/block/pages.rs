@@ -16,7 +16,7 @@ use parquet::file::metadata::page_index::RowGroupPageIndex;
 use parquet::file::page_index::offset_index::PageLocation;
 use zstd::bulk::Decompressor;
 
-use super::delta::DeltaReader;
+use super::delta::{DeltaReader, SuspendedReader};
 use super::fetch::OpenFile;
 use super::levels::{ListRow, ListRows, ListShape};
 use super::size_checks::{MAX_PAGE_BYTES, MAX_VALUES};
@@ -106,27 +106,28 @@ impl PageValues<'_> {
         }
     }
 
+    #[inline]
     fn suspend(self) -> Bookmark {
         match self {
-            Self::Integers(reader) => {
-                Bookmark { unread_bytes: reader.unread_bytes(), reader: Some(reader.with_unread(&[])) }
-            }
-            Self::Doubles(bytes) => Bookmark { unread_bytes: bytes.len(), reader: None },
+            Self::Integers(reader) => Bookmark::Integers(reader.suspend()),
+            Self::Doubles(bytes) => Bookmark::Doubles { unread_bytes: bytes.len() },
         }
     }
 }
 
 /// A position in the values of a page that does not borrow the page.
-struct Bookmark {
-    unread_bytes: usize,
-    /// `None` for doubles.
-    reader: Option<DeltaReader<'static>>,
+enum Bookmark {
+    Integers(SuspendedReader),
+    Doubles { unread_bytes: usize },
 }
 
 impl Bookmark {
+    #[inline]
     fn resume(self, page: &[u8]) -> PageValues<'_> {
-        let unread = &page[page.len() - self.unread_bytes..];
-        self.reader.map_or(PageValues::Doubles(unread), |reader| PageValues::Integers(reader.with_unread(unread)))
+        match self {
+            Self::Integers(reader) => PageValues::Integers(reader.resume(page)),
+            Self::Doubles { unread_bytes } => PageValues::Doubles(&page[page.len() - unread_bytes..]),
+        }
     }
 }
 
@@ -287,10 +288,9 @@ impl ListColumn {
             let mut rows = Vec::with_capacity(wanted.len());
             for row in wanted {
                 let extent = page_rows.advance_to(*row)?;
-                rows.push(OpenRow { row: *row, extent, nulls: page_rows.levels.nulls.clone(), bookmark: None });
+                rows.push(OpenRow { row: *row, extent, nulls: page_rows.levels.nulls.as_slice().into() });
             }
-            rows[0].bookmark = Some(values.suspend());
-            Ok(OpenPage { page: page.to_vec(), furthest: 0, unread: rows.len(), rows })
+            Ok(OpenPage { page: page.to_vec(), rows, next: 0, bookmark: Some(values.suspend()), passed: Vec::new() })
         })
     }
 
@@ -355,18 +355,19 @@ impl PageRows<'_> {
 pub(super) struct OpenPage {
     page: Vec<u8>,
     rows: Vec<OpenRow>,
-    /// Index of the last of `rows` that has been given a bookmark.
-    furthest: usize,
-    unread: usize,
+    /// Index of the first of `rows` that no reader has reached.
+    next: usize,
+    /// The start of the gap before that row. `None` after an error.
+    bookmark: Option<Bookmark>,
+    /// The same for each earlier row that is not taken yet. An integer is stored as the difference from its
+    /// predecessor, so only decoding the earlier rows would find it again.
+    passed: Vec<(usize, Bookmark)>,
 }
 
 struct OpenRow {
     row: u32,
     extent: RowExtent,
-    nulls: Vec<Range<usize>>,
-    /// The start of the gap before the row, from when it is known until the row is taken. An integer is stored as the
-    /// difference from its predecessor, so only decoding the earlier rows finds it.
-    bookmark: Option<Bookmark>,
+    nulls: Box<[Range<usize>]>,
 }
 
 impl OpenPage {
@@ -376,29 +377,32 @@ impl OpenPage {
         row: u32,
         read: impl FnOnce(RowValues<'_, '_>) -> Result<(), String>,
     ) -> Result<bool, String> {
-        let Ok(at) = self.rows.binary_search_by_key(&row, |open| open.row) else { return Ok(false) };
-        let from = at.min(self.furthest);
-        let Some(bookmark) = self.rows[from].bookmark.take() else { return Ok(false) };
+        let found =
+            match self.rows[self.next..].iter().take_while(|open| open.row <= row).position(|open| open.row == row) {
+                Some(ahead) => self.bookmark.take().map(|bookmark| (self.next + ahead, bookmark)),
+                None => {
+                    self.passed.iter().position(|(at, _)| self.rows[*at].row == row).map(|i| self.passed.swap_remove(i))
+                }
+            };
+        let Some((at, bookmark)) = found else { return Ok(false) };
         let mut values = bookmark.resume(&self.page);
-        for passed in &mut self.rows[from..at] {
-            passed.bookmark = Some(values.clone().suspend());
-            values.skip(passed.extent.gap + passed.extent.values)?;
+        while self.next < at {
+            self.passed.push((self.next, values.clone().suspend()));
+            let extent = self.rows[self.next].extent;
+            values.skip(extent.gap + extent.values)?;
+            self.next += 1;
         }
         let OpenRow { extent, nulls, .. } = &self.rows[at];
         values.skip(extent.gap)?;
         read(RowValues { values: &mut values, left: extent.values, len: extent.len, nulls })?;
-        if at >= self.furthest {
-            self.furthest = at + 1;
-            if let Some(next) = self.rows.get_mut(at + 1) {
-                next.bookmark = Some(values.suspend());
-            }
+        if at == self.next {
+            (self.next, self.bookmark) = (at + 1, Some(values.suspend()));
         }
-        self.unread -= 1;
         Ok(true)
     }
 
     pub(super) fn is_exhausted(&self) -> bool {
-        self.unread == 0
+        self.next == self.rows.len() && self.passed.is_empty()
     }
 }
 
