@@ -32,6 +32,11 @@ pub(crate) fn split(timestamps: &[i64], slice_ms: i64) -> impl Iterator<Item = (
     })
 }
 
+/// Series that live for a day have short rows in a rollup of weeks. A page of a stripe takes more of them, because
+/// its header and index entry would outweigh the values.
+const MIN_PAGE_VALUES: u32 = 256;
+const MAX_TINY_PAGE_ROWS: usize = 32;
+
 /// The scalar columns of a row group's rows.
 #[derive(Default)]
 pub(crate) struct SliceRows {
@@ -94,7 +99,10 @@ impl SliceRows {
     /// Whether row `i` starts a new page after one with the lists of the rows in `page`: that page is full, or of
     /// another stripe, or at least a quarter full and the metric changes.
     pub(crate) fn starts_page(&self, i: usize, page: &[usize], page_rows: usize) -> bool {
-        page.len() >= page_rows
+        let is_tiny = self.stripes.get(i).is_some_and(Option::is_some)
+            && page.len() < MAX_TINY_PAGE_ROWS
+            && page.iter().map(|row| self.len[*row]).sum::<u32>() < MIN_PAGE_VALUES;
+        (page.len() >= page_rows && !is_tiny)
             || page.first().is_some_and(|first| !self.is_same_stripe(*first, i))
             || (page.len() >= page_rows.div_ceil(4) && self.metric[i] != self.metric[i - 1])
     }
