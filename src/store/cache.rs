@@ -304,14 +304,17 @@ impl CachedStore {
             }
         }
         self.inner.metrics.cache_shared.inc_by(part_fetches.len() as u64);
-        let is_near = |a: &u64, b: &u64| b - a <= 1 + MAX_GAP_PARTS;
-        for run in to_fetch.chunk_by(is_near) {
+        // The selectors of one query read neighbouring ranges, and would fetch each other's as gaps.
+        let is_new = |part| !inflight.contains_key(&key(part)) && !self.inner.cache.memory().contains(&key(part).0);
+        let is_near = |a: &u64, b: &u64| b - a <= 1 + MAX_GAP_PARTS && (a + 1..*b).all(is_new);
+        let runs: Vec<&[u64]> = to_fetch.chunk_by(is_near).collect();
+        for run in runs {
             let mut rest = run;
             while let Some(&first) = rest.first() {
                 let (request, later) = rest.split_at(rest.partition_point(|part| part - first < MAX_PARTS_PER_FETCH));
                 rest = later;
-                let keys: Vec<_> = request.iter().map(|&part| key(part)).collect();
                 let last = request[request.len() - 1];
+                let keys: Vec<_> = (first..=last).map(key).collect();
                 let fetch = self.fetch(location.clone(), (file, requester), first..last + 1, keys.clone()).shared();
                 if let Some(weak) = fetch.downgrade() {
                     inflight.extend(keys.into_iter().map(|key| (key, (weak.clone(), first))));
