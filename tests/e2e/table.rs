@@ -151,7 +151,11 @@ const FIRST_RELEASE: [(&str, &str, u64); 2] = [("anonymous", "anonymous", 720), 
 
 /// Copies the bucket written by the first release into the data directory below `dir`.
 fn copy_first_release_bucket(dir: &Path) -> PathBuf {
-    let (from, to) = (root().join("tests/golden/bucket_1"), dir.join("data/bucket"));
+    copy_golden_bucket("bucket_1", dir)
+}
+
+fn copy_golden_bucket(name: &str, dir: &Path) -> PathBuf {
+    let (from, to) = (root().join("tests/golden").join(name), dir.join("data/bucket"));
     std::fs::create_dir_all(dir.join("data")).unwrap();
     let copied = std::process::Command::new("cp").arg("-r").args([&from, &to]).status().unwrap();
     assert!(copied.success());
@@ -324,4 +328,21 @@ async fn a_node_on_an_old_data_directory_exits_once_the_bucket_is_back() {
     s3.set_behaviour(S3Behaviour::Healthy);
     assert_eq!(node.program.wait_for_exit(TIMEOUT).await.code(), Some(2));
     assert!(node.program.log().contains("older than bucket"), "{}", node.program.tail());
+}
+
+/// In `tests/golden/bucket_2`, the pod `pN` of 1,100 has the samples 0, N and 2 N, in a raw block and its rollup.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocks_of_version_2_stay_readable() {
+    let dir = tempfile::tempdir().unwrap();
+    copy_golden_bucket("bucket_2", dir.path());
+    let node = Setup::new(dir.path()).start().await;
+    for (pods, expected) in [("p.*", "1813350"), ("p1042", "3126")] {
+        for resolution in ["raw", "1h"] {
+            let query = format!("sum(sum_over_time(requests_total{{pod=~'{pods}'}}[30d]))");
+            let path = format!("/api/v1/query?query={query}&time=2026-02-01T00:00:00Z&resolution={resolution}");
+            let answer: Value = serde_json::from_str(&node.api.get(&path).await.unwrap().1).unwrap();
+            assert_eq!(answer["data"]["result"][0]["value"][1], expected, "{path}: {answer}");
+        }
+    }
+    node.stop().await;
 }
