@@ -26,7 +26,7 @@ use super::verified::VerifiedFile;
 use super::{Result, thrift};
 
 /// Number of bytes that the first read takes from the end of a file.
-const TAIL_BYTES: u64 = 32 << 10;
+const TAIL_BYTES: u64 = 16 << 10;
 
 /// Ranges closer than this are fetched as one: the bytes between cost less than a request.
 const COALESCE_GAP: u64 = 16 << 10;

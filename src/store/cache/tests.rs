@@ -69,6 +69,10 @@ async fn each_part_is_fetched_once_and_counted_for_the_fetching_query() {
     let totals = second.totals();
     assert_eq!((totals.requests, totals.bytes, totals.cache_hits, totals.cache_misses), (0, 0, 4, 0));
     assert_eq!((metrics.fetch_requests.get(), metrics.cache_hits.get(), metrics.cache_misses.get()), (2, 4, 4));
+    // Part 12 is cached, so it is no gap to fill.
+    let ranges = [11, 13].map(|part| part * CACHE_PART_BYTES..part * CACHE_PART_BYTES + 1);
+    with_fetch_stats(second.clone(), store.get_ranges(&key, &ranges)).await.unwrap();
+    assert_eq!(second.totals().bytes, 2 * CACHE_PART_BYTES);
 }
 
 /// Returns a store that counts its calls, and fails all of them if `fail` is set.
