@@ -29,7 +29,7 @@ pub(super) struct SelectedRows {
     /// Ascending.
     rows: Vec<u32>,
     /// Whether the series of the rows are in another order.
-    is_striped: bool,
+    pub(super) is_striped: bool,
     /// The open pages, oldest first, each with the rows that it spans.
     open: Mutex<Vec<(Range<u32>, SharedPage)>>,
 }

@@ -32,6 +32,9 @@ const MIN_BATCH_SERIES: usize = 8;
 /// Maximum number of series per batch; a batch of this size ends even within a page.
 const MAX_BATCH_SERIES: usize = 64;
 
+/// Striped rows have no page boundaries in common, so their batches take about this many samples, to stay in the cache.
+const STRIPED_BATCH_SAMPLES: usize = 32 << 10;
+
 /// Roughly the memory of a decoded float with its cached timestamps, and of a decoded histogram.
 const FLOAT_BYTES: usize = 32;
 const HISTOGRAM_BYTES: usize = 512;
@@ -85,7 +88,7 @@ impl PackedFile {
 
     fn heap_bytes(&self) -> usize {
         let timelines = self.timelines.heap_bytes();
-        self.bytes.heap_bytes() + timelines + self.plans.iter().map(|p| p.heap_bytes(&self.rows.file)).sum::<usize>()
+        self.bytes.heap_bytes() + timelines + self.plans.iter().map(RowGroupPlan::heap_bytes).sum::<usize>()
     }
 }
 
@@ -119,7 +122,8 @@ impl PackedSelection {
         range: TimeRange,
         max_batch_bytes: Option<usize>,
     ) -> Self {
-        let mut batch_starts = split_large_batches(&batch_starts(&files), series_count);
+        let mut batch_starts =
+            split_large_batches(&batch_starts(&files, min_batch_series(&files, series_count)), series_count);
         if let Some(max_bytes) = max_batch_bytes {
             batch_starts = split_heavy_batches(&batch_starts, &decoded_bytes(&files, series_count), max_bytes);
         }
@@ -246,10 +250,18 @@ impl PackedSelection {
     }
 }
 
+fn min_batch_series(files: &[PackedFile], series_count: usize) -> usize {
+    if !files.iter().flat_map(|file| &file.plans).any(RowGroupPlan::is_striped) {
+        return MIN_BATCH_SERIES;
+    }
+    let longest = decoded_bytes(files, series_count).into_iter().max().unwrap_or(0) / FLOAT_BYTES;
+    (STRIPED_BATCH_SAMPLES / longest.max(1)).clamp(MIN_BATCH_SERIES, MAX_BATCH_SERIES)
+}
+
 /// Returns the index of the first series of each batch. A batch ends after [`MAX_BATCH_SERIES`] series, or at a page
-/// boundary after [`MIN_BATCH_SERIES`]. Only the pages of each plan's first column are examined. A series without data
+/// boundary after `min_series`. Only the pages of each plan's first column are examined. A series without data
 /// in that column never starts a batch, so a batch can exceed the maximum; `split_large_batches` corrects that.
-fn batch_starts(files: &[PackedFile]) -> Vec<usize> {
+fn batch_starts(files: &[PackedFile], min_series: usize) -> Vec<usize> {
     let mut starts = vec![0];
     let (mut start, mut last_page) = (0, None);
     for (plan_index, (file, plan)) in files.iter().flat_map(|f| f.plans.iter().map(move |p| (f, p))).enumerate() {
@@ -257,8 +269,7 @@ fn batch_starts(files: &[PackedFile]) -> Vec<usize> {
             let new_page = last_page.replace((plan_index, page)) != Some((plan_index, page));
             // A later row group can hold another slice of an earlier series, so `series_index` can be below `start`.
             if hit.series_index > start
-                && (new_page && hit.series_index - start >= MIN_BATCH_SERIES
-                    || hit.series_index - start >= MAX_BATCH_SERIES)
+                && (new_page && hit.series_index - start >= min_series || hit.series_index - start >= MAX_BATCH_SERIES)
             {
                 start = hit.series_index;
                 starts.push(start);

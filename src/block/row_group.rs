@@ -88,6 +88,8 @@ struct ColumnPlan {
     /// The ascending indexes of the hits that have data in the column.
     hits: Vec<usize>,
     rows: SelectedRows,
+    /// `None` for histograms.
+    list: Option<(ListKind, std::result::Result<ListColumn, String>)>,
 }
 
 /// Output buffers for a contiguous range of the selected series.
@@ -122,7 +124,8 @@ impl RowGroupPlan {
         columns.retain(|(_, hits)| !hits.is_empty());
         let plan = |(name, indexes): (&'static str, Vec<usize>)| {
             let rows = SelectedRows::new(indexes.iter().map(|i| hits[*i].row).collect());
-            ColumnPlan { name, hits: indexes, rows }
+            let list = ListKind::from_name(name).map(|kind| (kind, ListColumn::new(file, group, kind)));
+            ColumnPlan { name, hits: indexes, rows, list }
         };
         let columns = columns.into_iter().map(plan).collect();
         Self { group, hits, columns }
@@ -130,6 +133,10 @@ impl RowGroupPlan {
 
     pub(crate) fn hits(&self) -> &[RowHit] {
         &self.hits
+    }
+
+    pub(super) fn is_striped(&self) -> bool {
+        self.columns.iter().any(|column| column.rows.is_striped)
     }
 
     /// Returns the hits that have data in the plan's first column, each with the number of its page in that column.
@@ -141,10 +148,9 @@ impl RowGroupPlan {
     }
 
     /// Heap bytes held while the hits are decoded in block order.
-    pub(crate) fn heap_bytes(&self, file: &OpenFile) -> usize {
-        let page_bytes =
-            |name: &str| Some(ListColumn::new(file, self.group, ListKind::from_name(name)?).ok()?.page_bytes());
-        let columns = self.columns.iter().map(|c| c.rows.heap_bytes(|| page_bytes(c.name).unwrap_or(0)));
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let page_bytes = |plan: &ColumnPlan| Some(plan.list.as_ref()?.1.as_ref().ok()?.page_bytes());
+        let columns = self.columns.iter().map(|c| c.rows.heap_bytes(|| page_bytes(c).unwrap_or(0)));
         size_of_val(self.hits()) + columns.sum::<usize>()
     }
 
@@ -165,28 +171,29 @@ impl RowGroupPlan {
         if from == to {
             return Ok(());
         }
-        let timelines: Option<Vec<&TimelineView>> =
+        let timelines: Option<SmallVec<[&TimelineView; 16]>> =
             self.hits[from..to].iter().map(|h| timelines.get(&h.timeline)).collect();
         let timelines = timelines.ok_or_else(|| file.corrupt("rows refer to missing timelines"))?;
         // The offset of each hit's first sample in its series, needed for start timestamps, which are decoded last.
-        let sample_offsets: Vec<usize> = self.hits[from..to].iter().map(|h| target.samples_mut(h).len()).collect();
-        for ColumnPlan { name, hits, rows } in &self.columns {
+        let sample_offsets: SmallVec<[usize; 16]> =
+            self.hits[from..to].iter().map(|h| target.samples_mut(h).len()).collect();
+        for ColumnPlan { name, hits, rows, list } in &self.columns {
             let hits = &hits[hits.partition_point(|i| *i < from)..hits.partition_point(|i| *i < to)];
             if hits.is_empty() {
                 continue;
             }
-            let wanted: Vec<u32> = hits.iter().map(|i| self.hits[*i].row).collect();
-            let Some(kind) = ListKind::from_name(name) else {
+            let wanted: SmallVec<[u32; 16]> = hits.iter().map(|i| self.hits[*i].row).collect();
+            let Some((kind, column)) = list else {
                 let mut next = hits.iter();
-                file.decode(bytes, self.group, &[name], &RowSet::Some(wanted), |batch| {
+                file.decode(bytes, self.group, &[name], &RowSet::Some(wanted.into_vec()), |batch| {
                     histograms::decode(batch)?.iter().zip(next.by_ref()).try_for_each(|(row, i)| {
                         push_histograms(timelines[*i - from], row, &mut target.samples_mut(&self.hits[*i]).columns)
                     })
                 })?;
                 continue;
             };
-            let read = |column: ListColumn| {
-                rows.read(&column, bytes, &wanted, |n, row| {
+            let read = |column: &ListColumn| {
+                rows.read(column, bytes, &wanted, |n, row| {
                     let (hit, at) = (&self.hits[hits[n]], hits[n] - from);
                     let samples = target.samples_mut(hit);
                     match kind {
@@ -195,7 +202,7 @@ impl RowGroupPlan {
                     }
                 })
             };
-            ListColumn::new(file, self.group, kind).and_then(read).map_err(|reason| file.corrupt(reason))?;
+            column.as_ref().map_err(String::clone).and_then(read).map_err(|reason| file.corrupt(reason))?;
         }
         Ok(())
     }

@@ -20,6 +20,9 @@ use crate::model::SampleSelection;
 /// A selection keeps as many bytes of decoded timelines as it has of encoded values, and at least this many.
 const MIN_DECODED_TIMELINE_BYTES: usize = 64 << 10;
 
+/// And at least this many per striped row: a node that reads some stripes has fewer values, but nearly all timelines.
+const TIMELINE_BYTES_PER_STRIPED_ROW: usize = 512;
+
 /// A callback that receives the number of bytes about to be allocated and may reject them.
 pub type AllocationCheck<'a> = dyn Fn(usize) -> Result<()> + Send + Sync + 'a;
 
@@ -50,7 +53,8 @@ pub(super) async fn fetch_rows(
     let ids = plans.iter().flat_map(|p| p.hits().iter().map(|h| h.timeline)).collect();
     let value_bytes: usize = byte_ranges.iter().map(|r| r.end.saturating_sub(r.start) as usize).sum();
     admit(value_bytes)?;
-    let decoded_bytes = value_bytes.max(MIN_DECODED_TIMELINE_BYTES);
+    let striped_rows: usize = plans.iter().filter(|plan| plan.is_striped()).map(|plan| plan.hits().len()).sum();
+    let decoded_bytes = value_bytes.max(MIN_DECODED_TIMELINE_BYTES).max(striped_rows * TIMELINE_BYTES_PER_STRIPED_ROW);
     let timelines = PackedTimelines::fetch(timelines, &rows.file, ids, (selection, decoded_bytes), admit);
     let (timelines, bytes) = futures::try_join!(timelines, rows.file.fetch(byte_ranges))?;
     Ok(PackedFile { kind, rows, plans, plan_index, bytes, timelines })
