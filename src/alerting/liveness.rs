@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -18,6 +19,7 @@ use tokio::task::JoinSet;
 
 use super::client::Client;
 use super::command::{EvictNode, RecordPulse};
+use crate::config::Role;
 use crate::env::Clock;
 use crate::env::work::{SpawnBoxed, reap};
 use crate::ingest::Shards;
@@ -48,7 +50,9 @@ pub(crate) struct PulseDemand {
 pub struct Liveness {
     me: NodeId,
     /// Whether the node has the role `rule`. If not, it sends no pulses, so it owns nothing, but still evicts.
-    pub(super) is_ruler: bool,
+    has_role: bool,
+    /// Whether it acts as if it had the role, because all nodes that have it are down.
+    is_standing_in: AtomicBool,
     client: Client,
     clock: Arc<dyn Clock>,
     /// Has one more reference for each [`PulseDemand`].
@@ -97,11 +101,21 @@ struct TaskState {
     available_since_ms: Option<i64>,
     /// The time since which some shard has had no leader.
     leaderless_since: Option<Duration>,
+    /// The time since which no node with the role `rule` has had a pulse.
+    rulerless_since: Option<Duration>,
 }
 
 impl Liveness {
-    pub(crate) fn new(me: NodeId, is_ruler: bool, client: Client, clock: Arc<dyn Clock>) -> Self {
-        Self { me, is_ruler, client, clock, demands: Arc::default(), pulses: Mutex::default() }
+    pub(crate) fn new(me: NodeId, has_role: bool, client: Client, clock: Arc<dyn Clock>) -> Self {
+        Self {
+            me,
+            has_role,
+            is_standing_in: AtomicBool::new(false),
+            client,
+            clock,
+            demands: Arc::default(),
+            pulses: Mutex::default(),
+        }
     }
 
     pub(crate) fn demand(&self) -> PulseDemand {
@@ -122,9 +136,13 @@ impl Liveness {
         self.pulses.lock().slack()
     }
 
+    pub(super) fn is_ruler(&self) -> bool {
+        self.has_role || self.is_standing_in.load(Ordering::Relaxed)
+    }
+
     /// Whether this node is a ruler, and has just been in contact with a majority.
     pub(crate) fn has_recent_pulse(&self) -> bool {
-        self.is_ruler && self.pulses.lock().is_recent(self.clock.monotonic(), PULSE_VALIDITY)
+        self.is_ruler() && self.pulses.lock().is_recent(self.clock.monotonic(), PULSE_VALIDITY)
     }
 
     fn tick(self: &Arc<Self>, shards: &Shards, task: &mut TaskState) {
@@ -139,13 +157,16 @@ impl Liveness {
         let since = now_ms.map(|now| self.client.state.read().inherited_availability_ms(now));
         task.update_availability((has_recent_pulse, has_leaders), now, since);
         let Some(group) = self.client.group().filter(|_| Arc::strong_count(&self.demands) > 1) else {
-            task.last_pulse_at = None;
+            (task.last_pulse_at, task.rulerless_since) = (None, None);
             return;
         };
         let pulses = self.client.state.read().nodes.clone();
+        if !self.has_role {
+            self.stand_in_if_needed(|node| pulses.contains_key(&node), now, task);
+        }
         if task.last_pulse_at.is_none_or(|last| now.saturating_sub(last) + TICK_INTERVAL / 2 >= PULSE_INTERVAL) {
             task.last_pulse_at = Some(now);
-            if self.is_ruler {
+            if self.is_ruler() {
                 self.pulse(task);
             } else if group.is_leader() {
                 // This times a commit for the slack, and drops a pulse from when the node had the role.
@@ -163,6 +184,20 @@ impl Liveness {
             if group.is_leader() && *node != self.me && now.saturating_sub(last_seen.1) >= timeout {
                 self.evict(EvictNode { node: *node, last_pulse: pulse.entry }, task);
             }
+        }
+    }
+
+    /// Alerts must outlive any minority, even one that includes all rulers.
+    fn stand_in_if_needed(&self, has_pulse: impl Fn(NodeId) -> bool, now: Duration, task: &mut TaskState) {
+        let meta = self.client.meta.views.current();
+        let mut rulers = meta.nodes.values().filter(|node| node.plays(Role::Rule)).peekable();
+        let can_stand_in = meta.stateful_nodes().any(|node| node.id == self.me);
+        let is_needed = can_stand_in && rulers.peek().is_some() && !rulers.any(|node| has_pulse(node.id));
+        task.rulerless_since = task.rulerless_since.or(Some(now)).filter(|_| is_needed);
+        // After the first rule is defined, the rulers need a moment for their first pulse.
+        let stands_in = task.rulerless_since.is_some_and(|since| now >= since + PULSE_INTERVAL);
+        if !self.is_standing_in.swap(stands_in, Ordering::Relaxed) && stands_in {
+            tracing::warn!("all nodes with the role rule are down: this node evaluates rules until one is back");
         }
     }
 

@@ -73,6 +73,10 @@ fn patterns_for(node: &Config, rule_files: &[String]) -> Vec<String> {
     if node.role_set.has(Role::Rule) { rule_files.to_vec() } else { Vec::new() }
 }
 
+pub(crate) fn ignores_rule_files(config: &Config) -> bool {
+    !config.role_set.has(Role::Rule) && !config.rule_files.0.is_empty()
+}
+
 impl RuleFiles {
     pub fn from_config(config: &Config, me: NodeId, metrics: Metrics) -> Self {
         let tenant = TenantId::new(&config.rule_files_tenant).unwrap_or_else(|_| TenantId::anonymous());
@@ -169,6 +173,9 @@ impl RuleFiles {
         })?;
         let defaults = GroupDefaults::new(new_config.config(), new_config.config().limits_of(&self.tenant));
         let patterns = patterns_for(config, &new_config.config().rule_files.0);
+        if ignores_rule_files(new_config.config()) {
+            tracing::warn!("this node does not load rule_files: reload them on a node with the role rule");
+        }
         let files = Self { patterns, defaults, ..self.clone() };
         let result = files.load(client, true).await;
         if !matches!(&result, Err(e) if e.kind == Kind::Invalid) {

@@ -74,7 +74,7 @@ impl Ruler {
             ruler_state.assignment.update(&state, self.me)
         };
         let served = context.notifier.served_tenants();
-        if context.liveness.is_ruler {
+        if context.liveness.is_ruler() {
             self.announce(served.as_ref(), ruler_state);
         }
         for tenant in ruler_state.due_warnings(served.as_ref(), context.clock.monotonic()) {

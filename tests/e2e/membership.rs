@@ -206,3 +206,29 @@ async fn a_querier_serves_without_replicas_and_leaves_when_it_stops() {
     .await;
     cluster.stop_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rules_outlive_the_only_ruler() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("rules.yml");
+    std::fs::write(&file, "groups: [{name: g, interval: 1s, rules: [{record: slot, expr: vector(time())}]}]").unwrap();
+    let flags = [("shards", "1"), ("roles", "ingest"), ("rule-files", file.to_str().unwrap())];
+    let mut cluster = Cluster::start(dir.path(), 3, &flags).await;
+    let api = cluster.apis()[0].clone();
+    let (_, answer) = api.post("/-/reload", &[], Vec::new()).await.unwrap();
+    assert!(answer.contains("except rule_files"), "{answer}");
+    cluster.stop(2).await;
+    cluster.set(2, "roles", "all");
+    cluster.restart(2).await;
+    let next_result = async || {
+        let query = format!("slot > {}", now_ms() / 1000 + 1);
+        until("a new result of the rule", Duration::from_secs(90), || async {
+            api.instant(&query, now_ms()).await.ok()?.get(0).map(|_| ())
+        })
+        .await;
+    };
+    next_result().await;
+    cluster.kill9(2);
+    next_result().await;
+    cluster.stop_all().await;
+}

@@ -25,6 +25,7 @@ use crate::alerting::command::{AdoptGroup, Command, DeleteGroups, SetGroup};
 use crate::alerting::definition::GroupDefaults;
 use crate::alerting::group_task::RulerContext;
 use crate::alerting::rule_files::RuleFiles;
+use crate::alerting::rule_files::ignores_rule_files;
 use crate::alerting::state::{CommandRejection, RuleState};
 use crate::alerting::{Client, Definition, GroupKey, GroupOrigin};
 use crate::config::LiveConfig;
@@ -279,6 +280,9 @@ pub(super) async fn clear(
 pub(super) async fn reload(State(app): State<App>, web: Option<Extension<WebConfig>>) -> Response {
     let web = web.map(|Extension(web)| web).unwrap_or_default();
     match reload_all(&web, &app.rules.files, &app.ingest.config, &app.rules.context.client).await {
+        Ok(()) if ignores_rule_files(&app.ingest.config) => {
+            "Reloaded, except rule_files: reload them on a node with the role rule.\n".into_response()
+        }
         Ok(()) => {
             "Reloaded. The log lists the changes, warnings, and the settings that need a restart.\n".into_response()
         }

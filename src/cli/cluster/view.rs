@@ -110,7 +110,8 @@ impl ClusterStatus {
         let mut out = String::new();
         for (role, effect) in [(Role::Compact, "nothing is compacted or expires"), (Role::Rule, "no rule is evaluated")]
         {
-            if !self.nodes.iter().any(|node| node.roles().has(role) && !node.is_unreachable()) {
+            // Other nodes stand in for a ruler that is down.
+            if !self.nodes.iter().any(|node| node.roles().has(role) && (role == Role::Rule || !node.is_unreachable())) {
                 let _ = writeln!(out, "no running node has the role {}, so {effect}: add it to roles", role.name());
             }
         }
@@ -213,8 +214,10 @@ impl ClusterStatus {
             0 if has_unreachable => out.push_str("  Their copies move to other nodes once replace_after has passed\n"),
             0 => out.push_str("  Copies are being added on other nodes, a few shards at a time\n"),
             missing => {
-                let _ =
-                    writeln!(out, "  {desired_copies} copies need {desired_copies} active nodes: add {missing} more");
+                let _ = writeln!(
+                    out,
+                    "  {desired_copies} copies need {desired_copies} nodes that ingest: add {missing} more"
+                );
             }
         }
         out.push('\n');
@@ -310,7 +313,7 @@ Too few copies:
 Too few copies:
   2 of 3: shards 0-3 of epoch 1
   These nodes hold copies but are unreachable: n2
-  3 copies need 3 active nodes: add 1 more
+  3 copies need 3 nodes that ingest: add 1 more
 
 ";
         assert_eq!(message, expected);
