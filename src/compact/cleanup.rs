@@ -38,6 +38,7 @@ use super::{CompactError, Compactor};
 use crate::block::Version;
 use crate::config::Limits;
 use crate::env::crash;
+use crate::error::{Error, Kind};
 use crate::ingest::import::oldest_open_import;
 use crate::meta::editor::MAX_ATTEMPTS;
 use crate::model::time::DAY_MS;
@@ -105,9 +106,18 @@ impl Compactor {
         if self.view(tenant).await?.is_none_or(|view| view.table.deletes().is_empty()) {
             return Ok(());
         }
+        // The operator may have restored a damaged block.
+        self.quarantined.lock().clear();
         let pass = self.begin_pass();
         let mut turn = self.begin_turn(&pass, tenant).await?.ok_or(CompactError::Superseded)?;
         self.clean_up(&mut turn, true).await?;
+        if let Some(PlanningView { table, .. }) = self.view(tenant).await?
+            && let Some(block) = table.blocks().iter().find(|b| b.has_pending_deletes() && !self.can_rewrite(&table, b))
+        {
+            let remedy = "a file is damaged or missing: find it with `metrolith table verify`, restore it and retry";
+            let message = format!("deleted samples are hidden but remain in block {}, because {remedy}", block.name);
+            return Err(CompactError::Meta(Error::new(Kind::Corrupt, message)));
+        }
         if turn.is_elsewhere { Err(CompactError::Superseded) } else { Ok(()) }
     }
 

@@ -346,3 +346,21 @@ async fn blocks_of_version_2_stay_readable() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cleaning_tombstones_fails_until_a_damaged_file_is_restored() {
+    let dir = tempfile::tempdir().unwrap();
+    let hours = copy_golden_bucket("bucket_2", dir.path()).join("tables/anonymous/resolution=1h/kind=hours");
+    let file = std::fs::read_dir(hours.join("date=2026-01-31")).unwrap().next().unwrap().unwrap().path();
+    let node = Setup::new(dir.path()).start().await;
+    let post = async |call: &str| node.api.post(&format!("/api/v1/admin/tsdb/{call}"), &[], Vec::new()).await.unwrap();
+    assert_eq!(post("delete_series?match[]={pod='p7'}").await.0, 204);
+    for expected in [500, 204] {
+        let mut bytes = std::fs::read(&file).unwrap();
+        bytes[100] ^= 1;
+        std::fs::write(&file, bytes).unwrap();
+        let (status, text) = post("clean_tombstones").await;
+        assert_eq!(status, expected, "{text}");
+    }
+    node.stop().await;
+}

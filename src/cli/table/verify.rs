@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 use object_store::{ObjectStore, ObjectStoreExt};
 use serde_json::json;
 
@@ -81,9 +81,11 @@ pub(super) async fn verify(store: &Arc<dyn ObjectStore>, block: &Block) -> anyho
     let hashed = block.verify_hash(&**store).await;
     if matches!(hashed, Err(block::Error::Corrupt { .. })) && block.version() >= Version::V2 {
         // Unlike the hash, the checksums tell which file it is.
+        let mut damaged = Vec::new();
         for file in block.stored_files()? {
-            file.verify(Arc::clone(store)).await.context("its files have changed")?;
+            damaged.extend(file.verify(Arc::clone(store)).await.err().map(|e| e.to_string()));
         }
+        ensure!(damaged.is_empty(), "its files have changed: {}", damaged.join("; "));
     }
     hashed?;
     let (samples, span) = read_everything(&open_as_stored(store, block).await?).await?;
