@@ -51,7 +51,7 @@ pub struct Liveness {
     me: NodeId,
     /// Whether the node has the role `rule`. If not, it sends no pulses, so it owns nothing, but still evicts.
     has_role: bool,
-    /// Whether it acts as if it had the role, because all nodes that have it are down.
+    /// Whether it acts as if it had the role, because no running node has it.
     is_standing_in: AtomicBool,
     client: Client,
     clock: Arc<dyn Clock>,
@@ -190,14 +190,14 @@ impl Liveness {
     /// Alerts must outlive any minority, even one that includes all rulers.
     fn stand_in_if_needed(&self, has_pulse: impl Fn(NodeId) -> bool, now: Duration, task: &mut TaskState) {
         let meta = self.client.meta.views.current();
-        let mut rulers = meta.nodes.values().filter(|node| node.plays(Role::Rule)).peekable();
+        let mut rulers = meta.nodes.values().filter(|node| node.plays(Role::Rule));
         let can_stand_in = meta.stateful_nodes().any(|node| node.id == self.me);
-        let is_needed = can_stand_in && rulers.peek().is_some() && !rulers.any(|node| has_pulse(node.id));
+        let is_needed = can_stand_in && !rulers.any(|node| has_pulse(node.id));
         task.rulerless_since = task.rulerless_since.or(Some(now)).filter(|_| is_needed);
         // After the first rule is defined, the rulers need a moment for their first pulse.
         let stands_in = task.rulerless_since.is_some_and(|since| now >= since + PULSE_INTERVAL);
         if !self.is_standing_in.swap(stands_in, Ordering::Relaxed) && stands_in {
-            tracing::warn!("all nodes with the role rule are down: this node evaluates rules until one is back");
+            tracing::warn!("no running node has the role rule: this node evaluates rules until one does");
         }
     }
 

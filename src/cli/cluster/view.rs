@@ -108,10 +108,10 @@ impl ClusterStatus {
     /// Formats a warning line for each kind of work that no reachable node does.
     pub(super) fn format_missing_roles(&self) -> String {
         let mut out = String::new();
-        for (role, effect) in [(Role::Compact, "nothing is compacted or expires"), (Role::Rule, "no rule is evaluated")]
+        for (role, effect) in
+            [(Role::Compact, "nothing is compacted or expires"), (Role::Rule, "no rule file is loaded")]
         {
-            // Other nodes stand in for a ruler that is down.
-            if !self.nodes.iter().any(|node| node.roles().has(role) && (role == Role::Rule || !node.is_unreachable())) {
+            if !self.nodes.iter().any(|node| node.roles().has(role) && !node.is_unreachable()) {
                 let _ = writeln!(out, "no running node has the role {}, so {effect}: add it to roles", role.name());
             }
         }
@@ -337,7 +337,7 @@ Too few copies:
         }
         let advice = "too few shards (12) to load 7 nodes evenly: run `metrolith cluster reshard 24`\n";
         assert_eq!(status(12, 7).format_shard_advice(), advice);
-        let warning = "no running node has the role rule, so no rule is evaluated: add it to roles\n";
+        let warning = "no running node has the role rule, so no rule file is loaded: add it to roles\n";
         assert_eq!(status(12, 3).format_missing_roles(), warning);
     }
 
