@@ -127,7 +127,7 @@ async fn a_stateless_compactor_applies_only_a_retention_that_the_cluster_has() {
     node.api.compact().await;
     write_days(&node.api, &["prod"], &[90, 8]).await;
     let compactor = setup(compactor_dir.path()).flag("roles", "compact").flag("join", &ingester.grpc());
-    let compactor = compactor.flag("limits-retention", "20d").start().await;
+    let compactor = compactor.flag("node-name", "compactor").flag("limits-retention", "20d").start().await;
     post_until_done(&compactor.api, "compact").await;
     assert_eq!(counts(&node.api).await, ["prod 2"]);
     compactor.stop().await;
