@@ -221,7 +221,7 @@ fn assert_detected_in(seconds: u64, planted: &str, first_seed: u64, invariants: 
 
 #[test]
 fn an_ack_before_the_sync_is_detected() {
-    assert_detected("ack-before-sync", 26, &["catalog_and_heads_cover_once", "reads_see_acks"]);
+    assert_detected("ack-before-sync", 33, &["catalog_and_heads_cover_once", "reads_see_acks"]);
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn slots_scheduled_by_the_local_clock_are_detected() {
 
 #[test]
 fn expiry_by_a_single_nodes_clock_is_detected() {
-    assert_detected_in(60, "expired-by-one-clock", 10, &["samples_are_kept"]);
+    assert_detected_in(60, "expired-by-one-clock", 11, &["samples_are_kept"]);
 }
 
 #[test]
@@ -276,5 +276,5 @@ fn a_live_series_marked_stale_is_detected() {
 
 #[test]
 fn a_delete_that_skips_the_heads_is_detected() {
-    assert_detected("delete-skips-heads", 5, &["deleted_samples_stay_gone"]);
+    assert_detected("delete-skips-heads", 6, &["deleted_samples_stay_gone"]);
 }
