@@ -18,11 +18,10 @@ seeds-then-ui: more-seeds
 fmt:
 	cargo fmt --all --check
 
-LINTS := clippy doc lint-python ui-lint
 lint:
 	@# cargo locks the target directory while it compiles: let the tests, which are already built, start first.
 	@sleep 15
-	nice -n 8 $(MAKE) --no-print-directory --jobs=1 $(LINTS)
+	nice -n 8 $(MAKE) --no-print-directory --jobs=1 clippy doc lint-python ui-lint
 
 venv := target/tools/venv/bin
 lint-python:

@@ -150,7 +150,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(8))]
+        #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
         fn the_results_are_the_first_of_a_sorted_set(
             numbers in prop::collection::vec(0u32..20_000, 0..30_000),
