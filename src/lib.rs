@@ -56,6 +56,8 @@ pub mod query;
 
 pub(crate) mod alerting;
 
+pub(crate) mod scrape;
+
 // Entry points.
 pub mod api;
 

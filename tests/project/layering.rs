@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::source::{self, Source};
 
 /// The modules in dependency order, as in `src/lib.rs`.
-const ORDER: [&str; 27] = [
+const ORDER: [&str; 28] = [
     "error",
     "model",
     "promql",
@@ -29,6 +29,7 @@ const ORDER: [&str; 27] = [
     "compact",
     "query",
     "alerting",
+    "scrape",
     "api",
     "node",
     "cli",
@@ -46,7 +47,7 @@ const RESTRICTED: [(&str, &[&str]); 3] = [
 const INDEPENDENT: [&str; 3] = ["raft", "head", "block"];
 
 /// Modules whose files must not import each other in a circle.
-const WITHOUT_CIRCLES: [&str; 4] = ["alerting", "discovery", "http_client", "relabel"];
+const WITHOUT_CIRCLES: [&str; 5] = ["alerting", "discovery", "http_client", "relabel", "scrape"];
 
 /// The module that only tests, benches and fuzz targets may use.
 const TEST_ONLY_MODULE: &str = "testkit";

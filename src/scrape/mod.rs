@@ -1,0 +1,9 @@
+//! Scraping: the nodes divide the targets among themselves, and scrape each of them once per cluster.
+//!
+//! *Not here:* the settings (`config`), finding targets (`discovery`), the formats (`exposition`), HTTP (`api`).
+
+// What is scraped.
+
+// One scrape of one target.
+
+// Who scrapes what, and when.
