@@ -24,13 +24,14 @@ pub(crate) mod alerting;
 pub(crate) mod api_limits;
 mod compat;
 pub(crate) mod container;
-mod de;
+pub(crate) mod de;
 pub(crate) mod discovery;
 pub mod docs;
 pub(crate) mod environment;
 #[doc(hidden)]
 pub mod features;
 pub(crate) mod http;
+mod inline;
 pub(crate) mod live;
 mod paths;
 pub(crate) mod relabel;

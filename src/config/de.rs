@@ -19,3 +19,8 @@ pub(super) fn duration<'de, D: Deserializer<'de>>(de: D) -> Result<Duration, D::
 pub(super) fn optional_path<'de, D: Deserializer<'de>>(de: D) -> Result<Option<PathBuf>, D::Error> {
     Ok(Option::<PathBuf>::deserialize(de)?.filter(|path| !path.as_os_str().is_empty()))
 }
+
+/// Reads null, which is what a key without a value has, as the default.
+pub(crate) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(de: D) -> Result<T, D::Error> {
+    Ok(Option::<T>::deserialize(de)?.unwrap_or_default())
+}

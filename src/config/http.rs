@@ -38,8 +38,7 @@ const RESERVED_HEADERS: [&str; 19] = [
     "x-prometheus-scrape-timeout-seconds",
 ];
 
-/// Prometheus inlines these settings into other sections. Each of those declares the fields itself and collects them
-/// here, because `#[serde(flatten)]` would read a password of digits as a number, and lose the lines of errors.
+/// Prometheus inlines these settings into other sections, which `inline` declares.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct HttpConfig {
     pub basic_auth: Option<BasicAuth>,
