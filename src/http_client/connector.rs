@@ -1,10 +1,11 @@
 //! Opens connections: TCP, then a proxy's handshake, then TLS.
 //!
-//! *Invariants:* [`dial`] opens every socket of the client. A proxy never sees the content of an `https` request.
+//! *Invariants:* [`dial`] opens every TCP socket of the client. A proxy never sees the content of an `https` request.
 //!
 //! *Not here:* choosing the proxy (`proxy`), pooling (`transport`).
 
 use std::io;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -16,6 +17,7 @@ use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::UnixStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tower::{Service, ServiceExt, service_fn};
@@ -36,6 +38,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 pub(super) struct Connector {
     pub tls: Arc<Tls>,
     pub proxies: Arc<Proxies>,
+    pub unix_socket: Option<Arc<Path>>,
 }
 
 impl Service<Uri> for Connector {
@@ -55,9 +58,12 @@ impl Service<Uri> for Connector {
 
 impl Connector {
     async fn connect(self, server: Uri) -> Result<Stream, String> {
-        let stream = match self.proxies.find(&server) {
-            Some(proxy) => self.through(proxy, &server).await.map_err(|e| format!("proxy {}: {e}", proxy.uri))?,
-            None => dial(&server).await?,
+        let stream = match (&self.unix_socket, self.proxies.find(&server)) {
+            (Some(path), _) => dial_unix(path).await?,
+            (None, Some(proxy)) => {
+                self.through(proxy, &server).await.map_err(|e| format!("proxy {}: {e}", proxy.uri))?
+            }
+            (None, None) => dial(&server).await?,
         };
         if !is_https(&server) {
             return Ok(stream);
@@ -102,6 +108,11 @@ async fn dial(uri: &Uri) -> Result<Stream, String> {
     tcp.set_keepalive(Some(TCP_KEEPALIVE));
     let socket = tcp.oneshot(uri.clone()).await.map_err(|e| root_cause(&e))?;
     Ok(Stream { io: Box::new(socket.into_inner()), is_http2: false, is_forwarded: false })
+}
+
+async fn dial_unix(path: &Path) -> Result<Stream, String> {
+    let socket = UnixStream::connect(path).await.map_err(|e| format!("{}: {e}", path.display()))?;
+    Ok(Stream { io: Box::new(socket), is_http2: false, is_forwarded: false })
 }
 
 fn name_of(uri: &Uri) -> Result<ServerName<'static>, String> {

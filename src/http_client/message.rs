@@ -2,6 +2,8 @@
 //!
 //! *Not here:* sending (`transport`).
 
+use std::path::PathBuf;
+
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Method, StatusCode};
@@ -19,25 +21,35 @@ pub(crate) struct Request {
     pub headers: HeaderMap,
     pub body: Bytes,
     pub max_response_bytes: usize,
+    /// Connect here instead of to the URL's host or a proxy.
+    pub unix_socket: Option<PathBuf>,
 }
 
 impl Request {
-    pub(crate) fn post(url: &str, content_type: &'static str, body: impl Into<Bytes>) -> Result<Self, String> {
-        let headers = [(CONTENT_TYPE, content_type), (USER_AGENT, AGENT)];
+    pub(crate) fn get(url: &str) -> Result<Self, String> {
         Ok(Self {
-            method: Method::POST,
+            method: Method::GET,
             url: Url::parse(url).map_err(|e| format!("invalid URL: {e}"))?,
-            headers: headers.into_iter().map(|(name, value)| (name, HeaderValue::from_static(value))).collect(),
-            body: body.into(),
+            headers: HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static(AGENT))]),
+            body: Bytes::new(),
             max_response_bytes: DEFAULT_MAX_RESPONSE_BYTES,
+            unix_socket: None,
         })
+    }
+
+    pub(crate) fn post(url: &str, content_type: &'static str, body: impl Into<Bytes>) -> Result<Self, String> {
+        let mut request = Self { method: Method::POST, body: body.into(), ..Self::get(url)? };
+        request.headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+        Ok(request)
     }
 }
 
 pub(crate) struct Response {
     pub status: StatusCode,
+    pub headers: HeaderMap,
     /// An error if the body is too large or breaks off. The status holds nevertheless.
     pub body: Result<Bytes, String>,
+    pub is_too_large: bool,
     /// The secrets that the request carried.
     pub(super) secrets: Vec<String>,
 }

@@ -7,11 +7,12 @@
 //!
 //! *Not here:* opening connections (`connector`), timeouts and credentials (`http_client`).
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::header::{LOCATION, PROXY_AUTHORIZATION};
 use hyper::{StatusCode, Uri};
@@ -32,6 +33,8 @@ const MAX_REDIRECTS: usize = 10;
 /// An HTTP/2 connection outlives the requests that time out on it, so only a ping finds a server that has vanished.
 /// This is both the silence before a ping and the time allowed for its answer.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// An idle HTTP/1 connection keeps its buffer, and there is one for each scrape target. Headers must fit into it.
+const MAX_BUFFER_BYTES: usize = 32 << 10;
 
 type Pool = Client<Connector, Full<Bytes>>;
 
@@ -53,6 +56,7 @@ pub(super) struct Transport {
 
 struct CurrentPool {
     pool: Pool,
+    tls: Arc<Tls>,
     /// Valid or not, so that each change is loaded or reported once.
     last_read: Result<TlsPems, String>,
 }
@@ -66,13 +70,14 @@ impl Transport {
     ) -> Result<Self, String> {
         let proxies = Arc::new(Proxies::new(proxy, |name| std::env::var(name).ok())?);
         let pems = TlsPems::read(tls).map_err(within("tls_config"))?;
-        let pool = new_pool(Tls::new(tls, &pems, enable_http2).map_err(within("tls_config"))?, &proxies);
-        let current = Mutex::new(CurrentPool { pool, last_read: Ok(pems) });
+        let loaded = Arc::new(Tls::new(tls, &pems, enable_http2).map_err(within("tls_config"))?);
+        let pool = new_pool(&loaded, &proxies, None);
+        let current = Mutex::new(CurrentPool { pool, tls: loaded, last_read: Ok(pems) });
         Ok(Self { tls: Arc::new(tls.clone()), proxies, enable_http2, redirects, current })
     }
 
     pub(super) async fn send(&self, request: &Request, credentials: &Credentials) -> Result<Response, String> {
-        let pool = self.pool().await;
+        let pool = self.pool(request.unix_socket.as_deref()).await;
         let (mut url, mut has_left_origin) = (request.url.clone(), false);
         for _ in 0..=MAX_REDIRECTS {
             // Credentials stay off after a detour, or the other server could choose a path that receives them.
@@ -87,9 +92,12 @@ impl Transport {
                 continue;
             }
             let (head, body) = response.into_parts();
-            let body = read_body(body, request.max_response_bytes).await;
+            let max_bytes = request.max_response_bytes;
+            let body = read_body(body, max_bytes).await;
+            let is_too_large = body.is_none();
+            let body = body.unwrap_or_else(|| Err(format!("the response is larger than {max_bytes} bytes")));
             let secrets = credentials.secrets.iter().cloned().chain(self.proxies.secrets()).collect();
-            return Ok(Response { status: head.status, body, secrets });
+            return Ok(Response { status: head.status, headers: head.headers, body, is_too_large, secrets });
         }
         Err(format!("stopped after {MAX_REDIRECTS} redirects"))
     }
@@ -102,7 +110,9 @@ impl Transport {
         let uri: Uri = without_login.parse().map_err(|e| format!("invalid URL: {e}"))?;
         let mut message = hyper::Request::new(Full::new(request.body.clone()));
         *message.headers_mut() = request.headers.clone();
-        if let Some(proxy) = self.proxies.find(&uri).filter(|proxy| proxy.forwards(&uri)) {
+        if let Some(proxy) =
+            self.proxies.find(&uri).filter(|proxy| request.unix_socket.is_none() && proxy.forwards(&uri))
+        {
             message.headers_mut().extend(proxy.authorization.clone().map(|value| (PROXY_AUTHORIZATION, value)));
         }
         (*message.method_mut(), *message.uri_mut()) = (request.method.clone(), uri);
@@ -126,39 +136,57 @@ impl Transport {
         (may_repeat && is_allowed).then_some(next)
     }
 
-    /// The pool for the current content of the TLS files.
-    async fn pool(&self) -> Pool {
+    /// The pool for the current content of the TLS files. A pool tells servers apart by URL, so each request to a Unix
+    /// socket gets its own.
+    async fn pool(&self, unix_socket: Option<&Path>) -> Pool {
         let mut current = self.current.lock().await;
-        if [&self.tls.ca_file, &self.tls.cert_file, &self.tls.key_file].iter().all(|file| file.is_none()) {
-            return current.pool.clone();
+        if [&self.tls.ca_file, &self.tls.cert_file, &self.tls.key_file].iter().any(|file| file.is_some()) {
+            self.reload(&mut current).await;
         }
+        if unix_socket.is_some() { new_pool(&current.tls, &self.proxies, unix_socket) } else { current.pool.clone() }
+    }
+
+    async fn reload(&self, current: &mut CurrentPool) {
         let tls = Arc::clone(&self.tls);
         let read = tokio::task::spawn_blocking(move || TlsPems::read(&tls)).await;
         let read = read.unwrap_or_else(|e| Err(e.to_string()));
         if read != current.last_read {
             match read.as_ref().map_err(String::clone).and_then(|pems| Tls::new(&self.tls, pems, self.enable_http2)) {
-                Ok(tls) => current.pool = new_pool(tls, &self.proxies),
+                Ok(tls) => {
+                    current.tls = Arc::new(tls);
+                    current.pool = new_pool(&current.tls, &self.proxies, None);
+                }
                 Err(error) => tracing::warn!(error, "the files of a tls_config are invalid, keeping the previous ones"),
             }
             current.last_read = read;
         }
-        current.pool.clone()
     }
 }
 
-fn new_pool(tls: Tls, proxies: &Arc<Proxies>) -> Pool {
+fn new_pool(tls: &Arc<Tls>, proxies: &Arc<Proxies>, unix_socket: Option<&Path>) -> Pool {
     Client::builder(TokioExecutor::new())
         .timer(TokioTimer::new())
         .pool_timer(TokioTimer::new())
+        .http1_max_buf_size(MAX_BUFFER_BYTES)
         .http2_keep_alive_interval(PING_INTERVAL)
         .http2_keep_alive_timeout(PING_INTERVAL)
-        .build(Connector { tls: Arc::new(tls), proxies: Arc::clone(proxies) })
+        .build(Connector {
+            tls: Arc::clone(tls),
+            proxies: Arc::clone(proxies),
+            unix_socket: unix_socket.map(Arc::from),
+        })
 }
 
-async fn read_body(body: Incoming, max_bytes: usize) -> Result<Bytes, String> {
-    match Limited::new(body, max_bytes).collect().await {
-        Ok(body) => Ok(body.to_bytes()),
-        Err(e) if e.is::<LengthLimitError>() => Err(format!("the response is larger than {max_bytes} bytes")),
-        Err(e) => Err(format!("read the response: {}", root_cause(&*e))),
+/// Returns `None` if the body is too large. Frames are copied as they arrive, so the connection reuses its buffer.
+async fn read_body(mut body: Incoming, max_bytes: usize) -> Option<Result<Bytes, String>> {
+    let mut bytes = Vec::new();
+    while let Some(frame) = body.frame().await {
+        match frame.as_ref().map(|frame| frame.data_ref()) {
+            Ok(Some(data)) if data.len() > max_bytes - bytes.len() => return None,
+            Ok(Some(data)) => bytes.extend_from_slice(data),
+            Ok(None) => {}
+            Err(e) => return Some(Err(format!("read the response: {}", root_cause(e)))),
+        }
     }
+    Some(Ok(bytes.into()))
 }
