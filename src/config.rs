@@ -17,6 +17,7 @@
 //! 1. Parse the file, then apply variables, flags and the tenants' overrides.
 //! 2. Fill in derived defaults.
 //! 3. Validate, reporting an error at the value's origin.
+//! 4. Load the scrape jobs.
 //!
 //! *Not here:* the effect of settings (each component), flag parsing (`cli`).
 
@@ -38,10 +39,12 @@ pub(crate) mod relabel;
 pub(crate) mod retention;
 mod roles;
 mod rule_default;
+pub(crate) mod scrape;
 #[doc(hidden)]
 pub mod section;
 #[doc(hidden)]
 pub mod settings;
+mod syntax;
 #[doc(hidden)]
 pub mod value;
 mod yaml;
@@ -163,11 +166,11 @@ impl Config {
     ) -> Result<LoadedConfig, Error> {
         let (mut config, mut warnings, mut origins) = (Self::default(), Vec::new(), Origins::new());
         let file_error = |path: &Path, message| Error::File { path: path.to_owned(), message };
-        let mut rest_of_file = None;
+        let (mut rest_of_file, mut scraping) = (None, None);
         if let Some(path) = file {
             let text = std::fs::read_to_string(path).map_err(|source| Error::Read { path: path.to_owned(), source })?;
             let parsed = yaml::read(&text, variables).map_err(|message| file_error(path, message))?;
-            config = parsed.config;
+            (config, warnings, scraping) = (parsed.config, parsed.warnings, Some(parsed.scraping));
             config.resolve_paths(path);
             rest_of_file = Some((path, parsed.overrides, parsed.lines));
         }
@@ -183,8 +186,8 @@ impl Config {
         if let Some((path, overrides, mut lines)) = rest_of_file {
             // A flag must not begin to expire the samples of tenants for which the file keeps them.
             let inherited = Limits { retention, retention_1h, retention_rules, rollups, ..config.limits.clone() };
-            warnings = yaml::apply_overrides(overrides, &inherited, &mut config, &mut lines)
-                .map_err(|e| file_error(path, e))?;
+            let skipped = yaml::apply_overrides(overrides, &inherited, &mut config, &mut lines);
+            warnings.extend(skipped.map_err(|e| file_error(path, e))?);
             for (key, origin) in origins.iter().filter(|_| inherited != config.limits) {
                 warnings
                     .extend(config.check_retention_flag(key, &lines).map_err(|message| origin.error(key, message))?);
@@ -200,6 +203,11 @@ impl Config {
         };
         config.reject_tildes().map_err(with_origin)?;
         config.fill_defaults().and_then(|()| config.validate()).map_err(with_origin)?;
+        if let Some((path, raw)) = file.zip(scraping) {
+            let (jobs, job_warnings) = raw.load(path, &config.scrape_tenant, variables)?;
+            config.scraping = jobs;
+            warnings.extend(job_warnings);
+        }
         let origin_names = origins.into_iter().map(|(key, origin)| (key, origin.to_string())).collect();
         Ok(LoadedConfig { config, warnings, origins: origin_names })
     }
@@ -307,6 +315,7 @@ impl Config {
         }
         for (key, tenant) in [
             ("rule_files_tenant", &self.rule_files_tenant),
+            ("scrape_tenant", &self.scrape_tenant),
             ("builtin_alerts_tenant", &self.builtin_alerts_tenant),
             ("self_monitoring.tenant", &self.self_monitoring.tenant),
         ] {

@@ -1,14 +1,16 @@
-//! Relabelling of alerts and targets.
+//! Relabelling of alerts, targets and scraped series.
 //!
 //! *Invariants:* the semantics are those of Prometheus. An empty value removes the label.
 //!
 //! *Not here:* the configuration syntax (`config::relabel`).
 
+use std::borrow::Cow;
+
 use md5::{Digest, Md5};
 
-use crate::config::relabel::{Relabel, RelabelAction};
-use crate::model::LabelsBuilder;
+use crate::config::relabel::{NameScheme, Relabel, RelabelAction};
 use crate::model::regexp::{Pattern, Replacer, Template};
+use crate::model::{Labels, LabelsBuilder};
 
 /// A compiled list of relabelling rules.
 pub(crate) struct Relabeller(Vec<RelabelRule>);
@@ -16,7 +18,16 @@ pub(crate) struct Relabeller(Vec<RelabelRule>);
 impl Relabeller {
     /// Compiles the rules. Cannot fail for a validated configuration.
     pub(crate) fn new(configs: &[Relabel]) -> Result<Self, String> {
-        configs.iter().map(RelabelRule::new).collect::<Result<_, _>>().map(Self)
+        Self::with_names(configs, NameScheme::Utf8)
+    }
+
+    /// Like [`Self::new`]. The action `replace` sets only labels that `names` allows.
+    pub(crate) fn with_names(configs: &[Relabel], names: NameScheme) -> Result<Self, String> {
+        configs.iter().map(|config| RelabelRule::new(config, names)).collect::<Result<_, _>>().map(Self)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Applies the rules in order. Returns `false` if the label set is dropped.
@@ -24,62 +35,98 @@ impl Relabeller {
     pub(crate) fn apply(&self, labels: &mut LabelsBuilder) -> bool {
         self.0.iter().all(|rule| rule.apply(labels))
     }
+
+    /// Each rule with the labels after it, which are `None` from the rule on that drops them.
+    pub(crate) fn trace(&self, mut labels: LabelsBuilder) -> impl Iterator<Item = (&Relabel, Option<Labels>)> {
+        let mut is_kept = true;
+        self.0.iter().map(move |rule| {
+            is_kept = is_kept && rule.apply(&mut labels);
+            (&rule.config, is_kept.then(|| labels.build()))
+        })
+    }
 }
 
 struct RelabelRule {
     config: Relabel,
+    names: NameScheme,
     pattern: Pattern,
+    /// Only for the actions that use capture groups: a `keep` list of thousands of metrics needs no automaton.
+    rewrite: Option<Rewrite>,
+}
+
+struct Rewrite {
     replacer: Replacer,
     replacement: Template,
-    target: Template,
+    /// `None` if `target_label` refers to no group.
+    target: Option<Template>,
 }
 
 impl RelabelRule {
-    fn new(config: &Relabel) -> Result<Self, String> {
+    fn new(config: &Relabel, names: NameScheme) -> Result<Self, String> {
         let regex_error = |e| format!("regex: {e}");
-        let replacer = Replacer::new(&config.regex).map_err(regex_error)?;
-        Ok(Self {
-            pattern: Pattern::new(&config.regex).map_err(regex_error)?,
+        let uses_groups = matches!(config.action, RelabelAction::Replace | RelabelAction::LabelMap);
+        let replacer = uses_groups.then(|| Replacer::new(&config.regex)).transpose().map_err(regex_error)?;
+        let rewrite = replacer.map(|replacer| Rewrite {
             replacement: replacer.template(&config.replacement),
-            target: replacer.template(&config.target_label),
+            target: config.target_label.contains('$').then(|| replacer.template(&config.target_label)),
             replacer,
-            config: config.clone(),
-        })
+        });
+        Ok(Self { pattern: Pattern::new(&config.regex).map_err(regex_error)?, rewrite, names, config: config.clone() })
     }
 
     /// Applies the rule. Returns `false` if the label set is dropped.
     fn apply(&self, labels: &mut LabelsBuilder) -> bool {
-        let label_value = |name: &String| labels.get(name);
-        let value = self.config.source_labels.iter().map(label_value).collect::<Vec<_>>().join(&self.config.separator);
-        let target = &self.config.target_label;
-        match self.config.action {
+        let value: Cow<'_, str> = match self.config.source_labels.as_slice() {
+            [name] => labels.get(name).into(),
+            names => names.iter().map(|name| labels.get(name)).collect::<Vec<_>>().join(&self.config.separator).into(),
+        };
+        let target = self.config.target_label.as_str();
+        let change: Option<(Cow<'_, str>, String)> = match self.config.action {
             RelabelAction::Keep => return self.pattern.matches(&value),
             RelabelAction::Drop => return !self.pattern.matches(&value),
-            RelabelAction::KeepEqual => return label_value(target) == value,
-            RelabelAction::DropEqual => return label_value(target) != value,
-            RelabelAction::Replace => {
-                let name = self.replacer.replace(&value, &self.target);
-                if let Some((name, text)) = name.zip(self.replacer.replace(&value, &self.replacement)) {
-                    set(labels, &name, &text);
-                }
-            }
-            RelabelAction::Lowercase => set(labels, target, &value.to_lowercase()),
-            RelabelAction::Uppercase => set(labels, target, &value.to_uppercase()),
-            RelabelAction::HashMod => set(labels, target, &hash_mod(&value, self.config.modulus).to_string()),
+            RelabelAction::KeepEqual => return value == labels.get(target),
+            RelabelAction::DropEqual => return value != labels.get(target),
+            RelabelAction::Replace => self.target_name(&value).zip(self.replacement(&value)),
+            RelabelAction::Lowercase => Some((target.into(), value.chars().map(lowercase).collect())),
+            RelabelAction::Uppercase => Some((target.into(), value.chars().map(uppercase).collect())),
+            RelabelAction::HashMod => Some((target.into(), hash_mod(&value, self.config.modulus).to_string())),
             RelabelAction::LabelMap => {
-                // `build` sorts by name, so that the result is defined if two labels map to one name.
-                for (name, value) in labels.build().iter() {
-                    if let Some(name) = self.replacer.replace(name, &self.replacement) {
-                        set(labels, &name, value);
-                    }
-                }
+                self.map_names(labels);
+                None
             }
             RelabelAction::LabelDrop | RelabelAction::LabelKeep => {
                 let keeps_matches = self.config.action == RelabelAction::LabelKeep;
                 labels.retain(|name| self.pattern.matches(name) == keeps_matches);
+                None
             }
+        };
+        if let Some((name, text)) = change.filter(|(name, _)| self.names.allows_label(name)) {
+            labels.set(&name, &text);
         }
         true
+    }
+
+    fn target_name(&self, value: &str) -> Option<Cow<'_, str>> {
+        let rewrite = self.rewrite.as_ref()?;
+        match &rewrite.target {
+            Some(template) => rewrite.replacer.replace(value, template).map(Cow::Owned),
+            None => Some(Cow::Borrowed(self.config.target_label.as_str())),
+        }
+    }
+
+    fn replacement(&self, value: &str) -> Option<String> {
+        // Most values do not match, which the pattern finds out without allocating.
+        let rewrite = self.rewrite.as_ref().filter(|_| self.pattern.matches(value))?;
+        rewrite.replacer.replace(value, &rewrite.replacement)
+    }
+
+    fn map_names(&self, labels: &mut LabelsBuilder) {
+        // `build` sorts by name, so that the result is defined if two labels map to one name.
+        for (name, value) in labels.build().iter() {
+            if let Some(name) = self.replacement(name).filter(|name| !name.is_empty()) {
+                labels.set(&name, value);
+            }
+        }
     }
 }
 
@@ -89,17 +136,52 @@ fn hash_mod(value: &str, modulus: u64) -> u64 {
     hash.checked_rem(modulus).unwrap_or(0)
 }
 
-/// Ignores a name that expanded to nothing.
-fn set(labels: &mut LabelsBuilder, name: &str, value: &str) {
-    if !name.is_empty() {
-        labels.set(name, value);
-    }
+/// Unicode's simple case mapping, which Go uses: one character for one, whatever its neighbours are.
+fn lowercase(c: char) -> char {
+    c.to_lowercase().next().unwrap_or(c)
+}
+
+/// See [`lowercase`]. `ß` stays, and Greek letters keep their iota subscript.
+fn uppercase(c: char) -> char {
+    let mut full = c.to_uppercase();
+    let simple = match u32::from(c) {
+        code @ (0x1f80..=0x1f87 | 0x1f90..=0x1f97 | 0x1fa0..=0x1fa7) => char::from_u32(code + 8),
+        code @ (0x1fb3 | 0x1fc3 | 0x1ff3) => char::from_u32(code + 9),
+        _ => full.next().filter(|_| full.len() == 0),
+    };
+    simple.unwrap_or(c)
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
-    use crate::model::Labels;
+
+    fn labels_of(object: &Value) -> Option<Labels> {
+        Some(Labels::from_pairs(object.as_object()?.iter().map(|(name, value)| (name, value.as_str().unwrap()))))
+    }
+
+    fn compile(case: &Value) -> Result<Relabeller, String> {
+        let names = if case["name_validation"] == "legacy" { NameScheme::Legacy } else { NameScheme::Utf8 };
+        let rules: Vec<Relabel> = serde_saphyr::from_str(&case["rules"].to_string()).map_err(|e| e.to_string())?;
+        rules.iter().try_for_each(|rule| rule.validate_strictly(names))?;
+        Ok(Relabeller::with_names(&rules, names).unwrap())
+    }
+
+    #[test]
+    fn recorded_cases_have_the_results_of_prometheus() {
+        let Some(shared) = crate::testkit::shared() else { return };
+        let cases = std::fs::read_to_string(shared.join("ingest/testdata/relabel.json")).unwrap();
+        for case in serde_json::from_str::<Vec<Value>>(&cases).unwrap() {
+            let compiled = compile(&case);
+            assert_eq!(compiled.is_err(), case["error"].is_string(), "{case}: {:?}", compiled.err());
+            let Ok(relabeller) = compiled else { continue };
+            let (mut labels, expected) = (labels_of(&case["input"]).unwrap().to_builder(), labels_of(&case["output"]));
+            assert_eq!(relabeller.trace(labels.clone()).last().unwrap().1, expected, "{case}");
+            assert_eq!(relabeller.apply(&mut labels).then(|| labels.build()), expected, "{case}");
+        }
+    }
 
     fn relabelled(config: Relabel) -> Option<Vec<(String, String)>> {
         let labels = [("a", "x"), ("b", "Y"), ("severity_old", "page")];

@@ -40,6 +40,29 @@ pub(super) fn expand(text: &str, variables: Variables<'_>) -> Result<String, Str
     Ok(out)
 }
 
+/// Expands `$NAME`, `${NAME}` and `$$` as Prometheus does in external labels. A variable that is not set is empty, and
+/// gives one of the returned warnings.
+pub(super) fn expand_like_prometheus(text: &str, variables: Variables<'_>) -> (String, Vec<String>) {
+    let (mut out, mut warnings, mut rest) = (String::new(), Vec::new(), text);
+    while let Some((before, after)) = rest.split_once('$') {
+        out.push_str(before);
+        let name_end = after.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(after.len());
+        let braced = after.strip_prefix('{').and_then(|inner| inner.split_once('}'));
+        let (reference, tail) = braced.unwrap_or(after.split_at(name_end));
+        if reference.is_empty() {
+            out.push('$');
+            rest = after.strip_prefix('$').unwrap_or(after);
+            continue;
+        }
+        match value_of(reference, variables) {
+            Ok(value) => out.push_str(&value),
+            Err(warning) => warnings.push(warning),
+        }
+        rest = tail;
+    }
+    (out + rest, warnings)
+}
+
 /// The value of the text between the braces. As in a shell, a default also replaces an empty variable.
 fn value_of(reference: &str, variables: Variables<'_>) -> Result<String, String> {
     let Some((name, modifier)) = reference.split_once(':') else {

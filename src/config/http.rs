@@ -196,6 +196,21 @@ impl HttpConfig {
         self.proxy.validate()
     }
 
+    /// Also rejects, as Prometheus does, what earlier releases accepted in `alerting`.
+    pub(super) fn validate_strictly(&self) -> Result<(), String> {
+        self.validate()?;
+        if let Some(basic) = &self.basic_auth {
+            one_source("password", &basic.password.0, &basic.password_file).map_err(within("basic_auth"))?;
+        }
+        if let Some(auth) = &self.authorization {
+            one_source("credentials", &auth.credentials.0, &auth.credentials_file).map_err(within("authorization"))?;
+            if auth.kind.trim().eq_ignore_ascii_case("basic") {
+                return Err("authorization: type cannot be Basic: use basic_auth".into());
+            }
+        }
+        self.tls_config.validate_pair().map_err(within("tls_config"))
+    }
+
     /// Settings without effect. Prometheus rejects them, but configurations of earlier releases may have them.
     pub(super) fn warnings(&self) -> impl Iterator<Item = &'static str> + use<> {
         let has_both = |text: &Secret, file: &Option<PathBuf>| !text.0.is_empty() && file.is_some();

@@ -8,7 +8,8 @@
 //!
 //! *Flow:*
 //! 1. [`LiveConfig::prepare_reload`] loads and validates the configuration.
-//! 2. [`Reload::apply`] swaps in limits, overrides, rule files, alerting, the log level and the slow query threshold.
+//! 2. [`Reload::apply`] swaps in limits, overrides, rule files, alerting, scrape jobs, the log level and the slow
+//!    query threshold.
 //!
 //! *Not here:* triggering a reload (`alerting::rule_files`), files and flags (`config`).
 
@@ -19,6 +20,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::api_limits::{self, ApiLimits, LimitValues};
@@ -49,6 +51,7 @@ struct LiveConfigState {
     loader: ConfigLoader,
     set_log_level: SetLogLevel,
     prepare_alerting: OnceLock<PrepareAlerting>,
+    reloads: watch::Sender<()>,
 }
 
 struct EffectiveConfig {
@@ -81,8 +84,14 @@ impl LiveConfig {
     /// Wraps the startup configuration.
     pub fn new(loaded: LoadedConfig, loader: ConfigLoader, set_log_level: SetLogLevel) -> Self {
         let (startup, current) = (loaded.config.clone(), ArcSwap::from_pointee(EffectiveConfig::of(loaded)));
-        let (update_lock, prepare_alerting) = (Mutex::new(()), OnceLock::new());
-        Self(Arc::new(LiveConfigState { startup, current, update_lock, loader, set_log_level, prepare_alerting }))
+        let (update_lock, prepare_alerting, reloads) = (Mutex::new(()), OnceLock::new(), watch::Sender::new(()));
+        let state = LiveConfigState { startup, current, update_lock, loader, set_log_level, prepare_alerting, reloads };
+        Self(Arc::new(state))
+    }
+
+    /// Signals each later reload, once [`Self::reloaded`] returns its result.
+    pub(crate) fn reloads(&self) -> watch::Receiver<()> {
+        self.0.reloads.subscribe()
     }
 
     /// The configuration with all reloads applied, but without the limits from the admin API.
@@ -290,6 +299,7 @@ impl Reload {
         (effective.alerting, effective.external_labels) = (new.alerting.clone(), new.external_labels.clone());
         (effective.builtin_alerts, effective.builtin_alerts_for) = (new.builtin_alerts, new.builtin_alerts_for);
         effective.builtin_alerts_tenant = new.builtin_alerts_tenant.clone();
+        (effective.scraping, effective.scrape_tenant) = (new.scraping.clone(), new.scrape_tenant.clone());
         let (from, to, mut unapplied) =
             (values_of(&mut old.clone()), values_of(&mut effective.clone()), values_of(&mut new.clone()));
         for (setting, to) in to.iter().filter(|(setting, to)| from.get(*setting) != Some(*to)) {
@@ -307,6 +317,7 @@ impl Reload {
         let structured = [
             ("alerting", old.alerting != new.alerting),
             ("external_labels", old.external_labels != new.external_labels),
+            ("scrape_configs", old.scraping != new.scraping),
         ];
         for (setting, _) in structured.into_iter().filter(|(_, has_changed)| *has_changed) {
             tracing::info!(setting, "a setting has changed");
@@ -330,6 +341,7 @@ impl Reload {
         }
         let reloaded = EffectiveConfig::of(LoadedConfig { config: effective, origins, ..loaded });
         inner.current.store(Arc::new(reloaded.with_api_limits(Arc::clone(&previous.api_limits))));
+        inner.reloads.send_replace(());
     }
 }
 

@@ -29,14 +29,18 @@ impl Config {
         let rules = self.rule_files.0.iter().map(|pattern| ("rule_files", Path::new(pattern)));
         let alerting = self.alerting.files_mut().map(|file| ("alerting", file.as_path()));
         for (key, path) in single.into_iter().chain(rules).chain(alerting) {
-            let path = path.to_string_lossy();
-            if path.starts_with('~') {
-                let message = format!("~ is not expanded: write ${{HOME}}, or ./{path} for a directory of that name");
-                return Err(Error::InvalidSetting { key: key.to_owned(), message });
-            }
+            let invalid = |message| Error::InvalidSetting { key: key.to_owned(), message };
+            reject_tilde(&path.to_string_lossy()).map_err(invalid)?;
         }
         Ok(())
     }
+}
+
+pub(super) fn reject_tilde(path: &str) -> Result<(), String> {
+    if path.starts_with('~') {
+        return Err(format!("~ is not expanded: write ${{HOME}}, or ./{path} for a directory of that name"));
+    }
+    Ok(())
 }
 
 /// Resolves a path or pattern relative to the configuration file. If no file matches there but one matches in the

@@ -5,21 +5,51 @@
 use serde::de::IntoDeserializer;
 use serde::{Deserialize, Deserializer};
 
+use super::de::or_default;
+use crate::model::labels::is_legacy_label_name;
 use crate::model::regexp::Pattern;
+
+/// Which metric and label names are valid.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum NameScheme {
+    #[default]
+    Utf8,
+    Legacy,
+}
+
+impl NameScheme {
+    pub(crate) fn allows_label(self, name: &str) -> bool {
+        match self {
+            Self::Utf8 => !name.is_empty(),
+            Self::Legacy => is_legacy_label_name(name),
+        }
+    }
+
+    /// Like [`Self::allows_label`], for a name that may refer to capture groups.
+    fn allows_template(self, template: &str) -> bool {
+        self.allows_label(&template.replace("${", "_").replacen('}', "_", template.matches("${").count()).replace('$', "_"))
+    }
+}
 
 /// One relabelling rule, as in Prometheus' `relabel_config`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Relabel {
     /// Labels whose values are joined to form the source value.
+    #[serde(deserialize_with = "or_default")]
     pub source_labels: Vec<String>,
     /// Separator between the joined values.
+    #[serde(deserialize_with = "or_default")]
     pub separator: String,
     /// Pattern that must match the entire source value.
+    #[serde(deserialize_with = "or_default")]
     pub regex: String,
     /// The label that is set.
+    #[serde(deserialize_with = "or_default")]
     pub target_label: String,
     /// The value written to the target label.
+    #[serde(deserialize_with = "or_default")]
     pub replacement: String,
     /// Modulus of the `hashmod` action.
     pub modulus: u64,
@@ -68,7 +98,37 @@ pub enum RelabelAction {
     HashMod,
 }
 
+impl RelabelAction {
+    pub(crate) fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+}
+
 impl Relabel {
+    /// Also rejects, as Prometheus does, what earlier releases accepted in `alerting`: invalid names, and fields that
+    /// the action ignores.
+    pub(crate) fn validate_strictly(&self, names: NameScheme) -> Result<(), String> {
+        use RelabelAction as Action;
+        if let Some(reason) = self.validation_error() {
+            return Err(reason);
+        }
+        let bare = Self { action: self.action, ..Self::default() };
+        let Self { source_labels, target_label, regex, .. } = self.clone();
+        let (is_valid, requirement) = match self.action {
+            Action::Keep | Action::Drop => return Ok(()),
+            Action::LabelDrop | Action::LabelKeep => (*self == Self { regex, ..bare }, "takes only regex"),
+            Action::LabelMap => (names.allows_template(&self.replacement), "needs a valid label name in replacement"),
+            Action::Replace => (names.allows_template(&target_label), "needs a valid label name in target_label"),
+            _ if !names.allows_label(&target_label) => (false, "needs a valid label name in target_label"),
+            Action::HashMod => return Ok(()),
+            Action::Lowercase | Action::Uppercase => (self.replacement == bare.replacement, "takes no replacement"),
+            Action::KeepEqual | Action::DropEqual => {
+                (*self == Self { source_labels, target_label, ..bare }, "takes only source_labels and target_label")
+            }
+        };
+        if is_valid { Ok(()) } else { Err(format!("the action {} {requirement}", self.action.name())) }
+    }
+
     pub(super) fn validation_error(&self) -> Option<String> {
         let needs_target_label = matches!(
             self.action,

@@ -22,6 +22,7 @@ use super::features::Features;
 use super::retention::RetentionRules;
 use super::roles::RoleSet;
 use super::rule_default::RuleDefault;
+use super::scrape::Scraping;
 use super::section::section;
 use super::value::{ByteSize, LogFormat, LogLevel, Roles, StringList};
 use crate::model::TenantId;
@@ -93,6 +94,8 @@ section! {
         /// Whether to serve the admin API (`/api/v1/admin/…`): flushes, compaction, draining and removing nodes, and
         /// the queries of all tenants.
         enable_admin_api: bool = false;
+        /// Tenant of the scrape jobs that name none. Empty means `anonymous`.
+        scrape_tenant: String = String::new();
         /// Rule files in Prometheus format, relative to the configuration file; names may contain `*` and `?`. They are
         /// loaded at startup, on SIGHUP and on `POST /-/reload`, and apply to the whole cluster until a node loads
         /// different ones, so give all nodes the same files.
@@ -140,6 +143,8 @@ section! {
         alerting: Alerting;
         /// Labels added to outgoing alerts that do not already have them.
         external_labels: BTreeMap<String, String>;
+        /// The jobs of `scrape_configs` and `scrape_config_files`.
+        scraping: Scraping;
     }
 }
 

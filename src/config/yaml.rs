@@ -1,7 +1,7 @@
 //! Parses a YAML configuration file key by key, tracking line numbers.
 //!
-//! *Invariants:* a key that is neither a setting nor a section is rejected. Only inside `overrides` is an unknown limit
-//! skipped with a warning, so that Mimir runtime files load.
+//! *Invariants:* a key that is neither a setting nor a section is rejected. Only unknown limits in `overrides`, and
+//! Prometheus' sections without a counterpart, are skipped with a warning, so that files of Mimir and Prometheus load.
 //!
 //! *Not here:* range checks (`Config::validate`).
 
@@ -15,15 +15,18 @@ use serde_saphyr::Spanned;
 
 use super::alerting::Alerting;
 use super::environment::{Variables, expand};
+use super::scrape::RawScraping;
 use super::section::SettingsSection;
 use super::value::LIST_SEPARATOR;
-use super::{Config, Limits, keys_of, set_in, unknown_key_message};
+use super::{Config, Limits, keys_of, set_in, syntax, unknown_key_message};
 use crate::model::TenantId;
 
 #[derive(Debug)]
 pub(super) struct ParsedConfig {
     pub config: Config,
     pub overrides: RawOverrides,
+    pub scraping: RawScraping,
+    pub warnings: Vec<String>,
     /// The line number of each key.
     pub lines: BTreeMap<String, u64>,
 }
@@ -34,7 +37,7 @@ pub(super) struct RawOverrides(Vec<RawSetting>);
 
 /// Reads a whole file; the error names the line.
 pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig, String> {
-    let RawConfig { mut entries, mut alerting, mut external_labels, mut lines } = parse_raw(text)?;
+    let RawConfig { mut entries, mut alerting, mut external_labels, scraping, mut warnings, mut lines } = parse_raw(text)?;
     for RawSetting { key, text, line, .. } in &mut entries {
         *text = expand(text, variables).map_err(|reason| format!("line {line}: {key}: {reason}"))?;
     }
@@ -54,7 +57,12 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig,
         config.set(&key, &text).map_err(|reason| format!("line {line}: {key}: {reason}"))?;
         lines.insert(key, line);
     }
-    Ok(ParsedConfig { config, overrides: RawOverrides(overrides), lines })
+    if let Some(line) = lines.get("global").copied() {
+        let locate = |text: String| format!("line {line}: global: {text}");
+        let global_warnings = scraping.global.apply(&mut config, &mut lines, variables).map_err(locate)?;
+        warnings.extend(global_warnings.into_iter().map(locate));
+    }
+    Ok(ParsedConfig { config, overrides: RawOverrides(overrides), scraping, warnings, lines })
 }
 
 /// Fills in `config.overrides`, adds their keys to `lines`, and returns warnings about skipped keys.
@@ -106,7 +114,9 @@ struct RawConfig {
     entries: Vec<RawSetting>,
     alerting: Alerting,
     external_labels: BTreeMap<String, String>,
-    /// Line numbers of `alerting` and `external_labels`, which are not in `entries`.
+    scraping: RawScraping,
+    warnings: Vec<String>,
+    /// Line numbers of the structured keys, which are not in `entries`.
     lines: BTreeMap<String, u64>,
 }
 
@@ -120,15 +130,27 @@ struct RawSetting {
     line: u64,
 }
 
-/// The YAML library appends this hint to duplicate key errors. It is removed, because users cannot act on it.
-const DUPLICATE_KEY_HINT: &str = ", set DuplicateKeyPolicy in Options if acceptable";
+/// The top-level keys that are neither a setting nor a section of settings.
+const STRUCTURED_KEYS: [&str; 6] =
+    ["overrides", "alerting", "external_labels", "global", "scrape_configs", "scrape_config_files"];
+
+/// What to do instead, for the sections of a prometheus.yml that have no effect.
+fn advice_for_ignored(section: &str) -> Option<&'static str> {
+    Some(match section {
+        "remote_write" => "samples are stored here and not sent on, so keep an agent for other receivers",
+        "remote_read" => "queries read only what is stored here, so bring other data in with `metrolith import`",
+        "storage" => "set limits.retention and limits.out_of_order_time_window instead",
+        "tracing" | "runtime" => "remove it",
+        _ => return None,
+    })
+}
 
 fn parse_raw(text: &str) -> Result<RawConfig, String> {
     let mut known_keys = keys_of(&mut Config::default());
     let mut sections = Vec::new();
     Config::sections(&mut |name, _| sections.push(name));
     known_keys.extend(sections.iter().map(|name| (*name).to_owned()));
-    known_keys.extend(["overrides", "alerting", "external_labels"].map(str::to_owned));
+    known_keys.extend(STRUCTURED_KEYS.map(str::to_owned));
     let mut out = RawConfig::default();
     // A file of nothing but comments is an empty configuration.
     if text.split(['\n', '\r']).all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
@@ -136,15 +158,9 @@ fn parse_raw(text: &str) -> Result<RawConfig, String> {
     }
     let visitor =
         ConfigVisitor { position: YamlScope::Top, known_keys: &known_keys, sections: &sections, out: &mut out };
-    serde_saphyr::with_deserializer_from_str(text, |de| visitor.deserialize(de))
-        .map_err(|e| strip_duplicate_location(&e.without_snippet().to_string().replace(DUPLICATE_KEY_HINT, "")))?;
+    serde_saphyr::with_deserializer_from_str_with_options(text, syntax::options(), |de| visitor.deserialize(de))
+        .map_err(|e| syntax::explain(&e))?;
     Ok(out)
-}
-
-/// Removes the location that the library appends if the error already starts with a line number.
-fn strip_duplicate_location(error: &str) -> String {
-    let position = error.rfind(" at line ").filter(|_| error.starts_with("line "));
-    position.map_or(error, |at| &error[..at]).to_owned()
 }
 
 /// The mapping that the visitor is currently in.
@@ -200,19 +216,7 @@ impl<'de> Visitor<'de> for ConfigVisitor<'_> {
         while let Some(key) = map.next_key::<Spanned<String>>()? {
             let (line, key) = (key.referenced.line(), key.value);
             match &self.position {
-                YamlScope::Top if key == "overrides" => map.next_value_seed(self.descend(YamlScope::Overrides))?,
-                YamlScope::Top if key == "alerting" => {
-                    self.out.lines.insert(key, line);
-                    self.out.alerting = map.next_value::<Option<Alerting>>()?.unwrap_or_default();
-                }
-                YamlScope::Top if key == "external_labels" => {
-                    self.out.lines.insert(key, line);
-                    self.out.external_labels = map.next_value::<Option<BTreeMap<_, _>>>()?.unwrap_or_default();
-                }
-                YamlScope::Top if self.sections.contains(&key.as_str()) => {
-                    map.next_value_seed(self.descend(YamlScope::Section(key)))?;
-                }
-                YamlScope::Top => self.setting(key, line, &mut map)?,
+                YamlScope::Top => self.top_level(key, line, &mut map)?,
                 YamlScope::Section(section) => {
                     let key = format!("{section}.{}", canonical_name(&key));
                     self.setting(key, line, &mut map)?;
@@ -284,6 +288,10 @@ impl<'de> Deserialize<'de> for OneOrMany {
     }
 }
 
+fn value_or_default<'de, A: MapAccess<'de>, T: Deserialize<'de> + Default>(map: &mut A) -> Result<T, A::Error> {
+    Ok(map.next_value::<Option<T>>()?.unwrap_or_default())
+}
+
 /// Prefixes an error from the YAML library with the key.
 fn with_key<E: serde::de::Error>(key: &str, error: &E) -> E {
     E::custom(format!("{key}: {error}"))
@@ -302,6 +310,26 @@ impl ConfigVisitor<'_> {
 
     fn descend(&mut self, position: YamlScope) -> ConfigVisitor<'_> {
         ConfigVisitor { position, known_keys: self.known_keys, sections: self.sections, out: self.out }
+    }
+
+    fn top_level<'de, A: MapAccess<'de>>(&mut self, key: String, line: u64, map: &mut A) -> Result<(), A::Error> {
+        if let Some(advice) = advice_for_ignored(&key) {
+            let value = map.next_value::<Option<IgnoredAny>>()?;
+            self.out.warnings.extend(value.map(|_| format!("line {line}: {key} has no effect: {advice}")));
+            return Ok(());
+        }
+        match key.as_str() {
+            "alerting" => self.out.alerting = value_or_default(map)?,
+            "external_labels" => self.out.external_labels = value_or_default(map)?,
+            "global" => self.out.scraping.global = value_or_default(map)?,
+            "scrape_configs" => self.out.scraping.jobs = value_or_default(map)?,
+            "scrape_config_files" => self.out.scraping.files = value_or_default(map)?,
+            "overrides" => return map.next_value_seed(self.descend(YamlScope::Overrides)),
+            name if self.sections.contains(&name) => return map.next_value_seed(self.descend(YamlScope::Section(key))),
+            _ => return self.setting(key, line, map),
+        }
+        self.out.lines.insert(key, line);
+        Ok(())
     }
 
     fn setting<'de, A: MapAccess<'de>>(&mut self, key: String, line: u64, map: &mut A) -> Result<(), A::Error> {

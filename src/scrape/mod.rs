@@ -3,6 +3,8 @@
 //! *Not here:* the settings (`config`), finding targets (`discovery`), the formats (`exposition`), HTTP (`api`).
 
 // What is scraped.
+pub(crate) mod job;
+pub(crate) mod target;
 
 // One scrape of one target.
 

@@ -1,0 +1,157 @@
+//! Scrape jobs, from Prometheus' `global`, `scrape_configs` and `scrape_config_files`.
+//!
+//! *Invariants:* each job of a [`Scraping`] is valid, has inherited its defaults, and has a name of its own. An error
+//! names the file, the line and the job.
+//!
+//! *Not here:* the rest of the file (`yaml`), targets and scrapes (`scrape`).
+
+mod global;
+mod job;
+#[cfg(test)]
+mod tests;
+mod values;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde::Deserialize;
+use serde_saphyr::Spanned;
+
+use super::de::or_default;
+use super::environment::{Variables, expand};
+use super::paths::reject_tilde;
+use super::{Error, syntax};
+use crate::model::TenantId;
+pub(crate) use global::{Global, validate_timeout};
+pub(crate) use job::ScrapeConfig;
+pub(crate) use values::Protocol;
+
+/// The scrape jobs of a node.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Scraping {
+    pub(crate) jobs: Vec<Arc<ScrapeConfig>>,
+}
+
+impl Scraping {
+    /// Reads the jobs of a configuration, without environment variables.
+    #[cfg(any(test, feature = "testkit"))]
+    pub fn from_yaml(text: &str) -> Result<Self, String> {
+        let file = super::yaml::read(text, &|_| None)?;
+        let loaded = file.scraping.load(Path::new("prometheus.yml"), &file.config.scrape_tenant, &|_| None);
+        loaded.map(|(scraping, _)| scraping).map_err(|e| e.to_string())
+    }
+}
+
+impl ScrapeConfig {
+    /// Reads a single job, with the default `global` and without environment variables.
+    pub(crate) fn from_yaml(text: &str) -> Result<Self, String> {
+        let mut job: Self = syntax::parse(text)?;
+        job.inherit(&Global::default(), &TenantId::anonymous());
+        job.validate().map(|()| job)
+    }
+}
+
+/// The sections as they are written. They are loaded last, because a flag may set `scrape_tenant`.
+#[derive(Debug, Default)]
+pub(super) struct RawScraping {
+    pub global: Global,
+    pub jobs: Vec<Spanned<ScrapeConfig>>,
+    pub files: Vec<Spanned<String>>,
+}
+
+/// A file of `scrape_config_files`.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct JobFile {
+    #[serde(deserialize_with = "or_default")]
+    scrape_configs: Vec<Spanned<ScrapeConfig>>,
+}
+
+impl RawScraping {
+    /// Loads the jobs of the configuration file at `path` and of the files that it names. Also returns warnings.
+    pub(super) fn load(
+        self,
+        path: &Path,
+        default_tenant: &str,
+        variables: Variables<'_>,
+    ) -> Result<(Scraping, Vec<String>), Error> {
+        let invalid = |message| Error::InvalidSetting { key: "scrape_tenant".into(), message };
+        let tenant = match default_tenant {
+            "" => TenantId::anonymous(),
+            name => TenantId::new(name).map_err(invalid)?,
+        };
+        let (jobs, places, warnings) = Default::default();
+        let mut loader = JobLoader { global: self.global, tenant, variables, jobs, places, warnings };
+        loader.add_jobs(path, self.jobs)?;
+        for pattern in self.files {
+            let place = format!("line {}: scrape_config_files", pattern.referenced.line());
+            let files = expand(&pattern.value, variables).and_then(|pattern| find_files(path, &pattern));
+            let files = files.map_err(|reason| file_error(path, format!("{place}: {reason}")))?;
+            if files.is_empty() {
+                loader.warnings.push(format!("{place}: no file matches {:?}", pattern.value));
+            }
+            files.iter().try_for_each(|file| loader.add_file(file))?;
+        }
+        Ok((Scraping { jobs: loader.jobs }, loader.warnings))
+    }
+}
+
+struct JobLoader<'a> {
+    global: Global,
+    tenant: TenantId,
+    variables: Variables<'a>,
+    jobs: Vec<Arc<ScrapeConfig>>,
+    /// The file and line of each job, by name.
+    places: BTreeMap<String, String>,
+    warnings: Vec<String>,
+}
+
+impl JobLoader<'_> {
+    fn add_file(&mut self, path: &Path) -> Result<(), Error> {
+        let text = std::fs::read_to_string(path).map_err(|e| file_error(path, e.to_string()))?;
+        let file: Option<JobFile> = syntax::parse(&text).map_err(|message| file_error(path, message))?;
+        self.add_jobs(path, file.unwrap_or_default().scrape_configs)
+    }
+
+    fn add_jobs(&mut self, path: &Path, jobs: Vec<Spanned<ScrapeConfig>>) -> Result<(), Error> {
+        jobs.into_iter().try_for_each(|job| {
+            let (line, name) = (job.referenced.line(), job.value.job_name.clone());
+            let added = self.add_job(path, line, job.value);
+            added.map_err(|reason| file_error(path, format!("line {line}: job {name:?}: {reason}")))
+        })
+    }
+
+    fn add_job(&mut self, path: &Path, line: u64, mut job: ScrapeConfig) -> Result<(), String> {
+        job.expand(directory_of(path), self.variables)?;
+        job.inherit(&self.global, &self.tenant);
+        job.validate()?;
+        if let Some(first) = self.places.insert(job.job_name.clone(), format!("{}:{line}", path.display())) {
+            return Err(format!("the job at {first} has the same job_name"));
+        }
+        if !job.scrape_failure_log_file.is_empty() {
+            self.warnings.push(format!("job {:?}: {}", job.job_name, global::NO_FAILURE_LOG));
+        }
+        self.jobs.push(Arc::new(job));
+        Ok(())
+    }
+}
+
+/// The files that match a pattern of `config_file`, sorted by name.
+fn find_files(config_file: &Path, pattern: &str) -> Result<Vec<PathBuf>, String> {
+    reject_tilde(pattern)?;
+    let directory = glob::Pattern::escape(&directory_of(config_file).to_string_lossy());
+    let found = glob::glob(&Path::new(&directory).join(pattern).to_string_lossy());
+    let found = found.map_err(|e| format!("{pattern:?}: {}", e.msg))?;
+    // A mounted ConfigMap has directories beside its files.
+    let files = found.filter(|path| !path.as_ref().is_ok_and(|path| path.is_dir()));
+    files.collect::<Result<_, _>>().map_err(|e| e.to_string())
+}
+
+fn directory_of(file: &Path) -> &Path {
+    file.parent().unwrap_or(Path::new(""))
+}
+
+fn file_error(path: &Path, message: String) -> Error {
+    Error::File { path: path.to_owned(), message }
+}

@@ -1,0 +1,146 @@
+//! Tests of a prometheus.yml as the configuration file.
+
+use std::time::Duration;
+
+use crate::config::{Config, LiveConfig, LoadedConfig};
+
+/// Loads `text` beside other files. The variable `V` is `v`.
+fn load_with(text: &str, others: &[(&str, &str)], flags: &[(String, String)]) -> Result<LoadedConfig, String> {
+    let dir = tempfile::Builder::new().prefix("[x]").tempdir().unwrap();
+    std::fs::create_dir_all(dir.path().join("jobs/..data")).unwrap();
+    for (name, text) in [("prometheus.yml", text)].iter().chain(others) {
+        std::fs::write(dir.path().join(name), text).unwrap();
+    }
+    let variables = |name: &str| (name == "V").then(|| "v".to_owned());
+    Config::load(Some(&dir.path().join("prometheus.yml")), &variables, flags).map_err(|e| e.to_string())
+}
+
+fn load(text: &str) -> Result<LoadedConfig, String> {
+    load_with(text, &[], &[])
+}
+
+#[test]
+fn keys_without_a_value_load() {
+    let text = "
+global:
+  external_labels:
+  scrape_timeout:
+alerting:
+  alert_relabel_configs:
+  alertmanagers:
+  - static_configs:
+    - targets:
+      # - alertmanager:9093
+rule_files:
+remote_write:
+scrape_config_files:
+scrape_configs:
+- job_name: a
+  params: {module: }
+  tls_config:
+  static_configs:
+  metric_relabel_configs:
+  relabel_configs: [{source_labels: , target_label: a, replacement: }]
+";
+    let loaded = load(text).unwrap();
+    assert!(loaded.warnings.is_empty(), "{:?}", loaded.warnings);
+    assert_eq!(loaded.config.scraping.jobs[0].relabel_configs[0].replacement, "");
+}
+
+#[test]
+fn global_sets_the_top_level_keys() {
+    let text = "evaluation_interval: 120s\nglobal:\n  evaluation_interval: 2m\n  rule_query_offset: 0s\n  \
+                external_labels: {a: '$V-${V}-$$V-$(V)', b: $NONE}";
+    let LoadedConfig { config, warnings, origins } = load(text).unwrap();
+    assert_eq!(config.evaluation_interval, Duration::from_secs(120));
+    assert!(origins.contains_key("rule_query_offset"));
+    assert_eq!(Vec::from_iter(config.external_labels.values()), ["v-v-$V-$(V)"]);
+    assert_eq!(warnings, ["line 2: global: external_labels: b: environment variable NONE is not set"]);
+}
+
+#[test]
+fn sections_without_effect_give_a_warning_each() {
+    let text = "remote_write: [{url: '${NONE}', bearer_token: hunter2}]\nremote_read: [{}]\nstorage: {tsdb: {}}\n\
+                tracing: {}\nruntime: {gogc: 50}\nglobal: {query_log_file: q}\n\
+                scrape_configs: [{job_name: a, scrape_failure_log_file: f}]";
+    let warnings = load(text).unwrap().warnings;
+    assert!(warnings.len() == 7 && warnings.iter().all(|text| text.contains("has no effect")), "{warnings:?}");
+}
+
+#[test]
+fn errors_name_their_place_and_no_secret() {
+    let job = |settings: &str| format!("scrape_configs:\n- job_name: a\n- {{job_name: b, {settings}}}");
+    for (text, expected) in [
+        (job("ec2_sd_configs: [{secret_key: hunter2}]"), "line 3: ec2_sd_configs is not supported, only"),
+        (job("scrape_intervall: 1s"), "line 3: unknown key \"scrape_intervall\", did you mean \"scrape_interval\""),
+        (job("basic_auth: {password:hunter2}"), "line 3: expected a colon and a space"),
+        (job("basic_auth: {password: hunter2, password_file: f}"), "line 3: job \"b\": basic_auth: at most one"),
+        (job("bearer_token: 'hunter2${NONE}'"), "line 3: job \"b\": environment variable NONE"),
+        (job("bearer_token_file: ~/token"), "~ is not expanded"),
+        (job("tenant: a/b"), "line 3: job \"b\": tenant: "),
+        (job("scrape_interval: 5"), "line 3"),
+        (job("metric_relabel_configs: [{action: drop}, {}]"), "metric_relabel_configs: rule 2: "),
+        ("scrape_tenant: a/b".into(), "line 1: scrape_tenant: "),
+        ("global: {evaluation_interval: 1s}\nevaluation_interval: 2s".into(), "another value in line 2"),
+        ("global: {external_labels: {a: b}}\nexternal_labels: {a: c}".into(), "another value in line 2"),
+    ] {
+        let error = load(&text).err().unwrap_or_default();
+        assert!(error.contains(expected) && !error.contains("hunter2"), "{text}: {error}");
+    }
+}
+
+#[test]
+fn variables_are_expanded_except_in_relabelling() {
+    let rules = "[{regex: '(?P<V>.)(?P<name>.)', target_label: '${V}', replacement: '${1}${name}'}]";
+    let text = format!(
+        "scrape_configs: [{{job_name: a, bearer_token: 'hunter2${{V}}', static_configs: [{{targets: ['${{V}}:1']}}], \
+         relabel_configs: {rules}, metric_relabel_configs: {rules}}}]"
+    );
+    let loaded = load(&text).unwrap();
+    let job = &loaded.config.scraping.jobs[0];
+    assert_eq!([&job.http_config().bearer_token.0, &job.static_configs[0].targets[0]], ["hunter2v", "v:1"]);
+    for rule in job.relabel_configs.iter().chain(&job.metric_relabel_configs) {
+        assert_eq!([&rule.target_label, &rule.replacement], ["${V}", "${1}${name}"]);
+    }
+    assert!(!format!("{loaded:?}{}", loaded.to_yaml()).contains("hunter2"));
+}
+
+#[test]
+fn jobs_of_other_files_inherit_and_have_paths_relative_to_their_file() {
+    let text = "global: {sample_limit: 1e+06}\nscrape_config_files: [jobs/*]\nscrape_configs: [{job_name: a, tenant: t}]";
+    let files = [("jobs/b.yml", "scrape_configs: [{job_name: b, bearer_token_file: f}]"), ("jobs/c.yml", "# none")];
+    let jobs = load_with(text, &files, &[("scrape_tenant".into(), "ops".into())]).unwrap().config.scraping.jobs;
+    assert_eq!((jobs[0].tenant.as_str(), jobs[1].tenant.as_str(), jobs[1].sample_limit), ("t", "ops", 1_000_000));
+    assert!(jobs[1].http_config().bearer_token_file.unwrap().ends_with("jobs/f"));
+    let error = load_with(text, &[("jobs/a.yml", "scrape_configs: [{job_name: a}]")], &[]).unwrap_err();
+    assert!(error.contains("a.yml: line 1: job \"a\"") && error.contains("prometheus.yml:3 has the same"), "{error}");
+    assert_eq!(load(text).unwrap().warnings, ["line 2: scrape_config_files: no file matches \"jobs/*\""]);
+}
+
+#[test]
+fn many_jobs_may_share_an_anchor() {
+    let copies: String = (0..120).map(|n| format!("- <<: *first\n  job_name: j{n}\n")).collect();
+    let text = format!("scrape_configs:\n- &first {{job_name: a, bearer_token: 007}}\n{copies}");
+    let last = load(&text).unwrap().config.scraping.jobs.pop().unwrap();
+    assert_eq!([&last.job_name, &last.http_config().bearer_token.0], ["j119", "007"]);
+}
+
+#[test]
+fn the_digest_ignores_secrets_and_directories() {
+    let [first, same, other] = ["bearer_token: a", "bearer_token: b", "sample_limit: 1"].map(|setting| {
+        let text = format!("scrape_configs: [{{job_name: a, tls_config: {{ca_file: ca}}, {setting}}}]");
+        load(&text).unwrap().config.scraping.jobs[0].digest()
+    });
+    assert!(first == same && first != other);
+}
+
+#[test]
+fn a_reload_replaces_the_jobs_and_wakes_those_who_wait() {
+    let next = load("scrape_tenant: t\nscrape_configs: [{job_name: a}]").unwrap();
+    let live = LiveConfig::new(LoadedConfig::default(), Box::new(move || Ok(next.clone())), Box::new(|_| {}));
+    let (reloads, reload) = (live.reloads(), live.prepare_reload().unwrap());
+    assert!(!reloads.has_changed().unwrap());
+    reload.apply();
+    assert!(reloads.has_changed().unwrap());
+    assert_eq!(live.reloaded().config.scraping.jobs[0].tenant, "t");
+}
