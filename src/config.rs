@@ -34,6 +34,7 @@ pub mod features;
 pub(crate) mod http;
 mod inline;
 pub(crate) mod live;
+pub(crate) mod otlp;
 mod paths;
 pub(crate) mod relabel;
 pub(crate) mod retention;
