@@ -311,6 +311,9 @@ impl Config {
         if let Some(message) = self.alerting.validation_error() {
             return invalid("alerting", &message);
         }
+        if let Some(message) = self.otlp.validation_error() {
+            return invalid("otlp", &message);
+        }
         if self.external_labels.contains_key("") {
             return invalid("external_labels", "a label name may not be empty");
         }

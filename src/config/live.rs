@@ -8,8 +8,8 @@
 //!
 //! *Flow:*
 //! 1. [`LiveConfig::prepare_reload`] loads and validates the configuration.
-//! 2. [`Reload::apply`] swaps in limits, overrides, rule files, alerting, scrape jobs, the log level and the slow
-//!    query threshold.
+//! 2. [`Reload::apply`] swaps in limits, overrides, rule files, alerting, scrape jobs, `otlp`, the log level and
+//!    the slow query threshold.
 //!
 //! *Not here:* triggering a reload (`alerting::rule_files`), files and flags (`config`).
 
@@ -300,6 +300,7 @@ impl Reload {
         (effective.builtin_alerts, effective.builtin_alerts_for) = (new.builtin_alerts, new.builtin_alerts_for);
         effective.builtin_alerts_tenant = new.builtin_alerts_tenant.clone();
         (effective.scraping, effective.scrape_tenant) = (new.scraping.clone(), new.scrape_tenant.clone());
+        effective.otlp = new.otlp.clone();
         let (from, to, mut unapplied) =
             (values_of(&mut old.clone()), values_of(&mut effective.clone()), values_of(&mut new.clone()));
         for (setting, to) in to.iter().filter(|(setting, to)| from.get(*setting) != Some(*to)) {
@@ -317,6 +318,7 @@ impl Reload {
         let structured = [
             ("alerting", old.alerting != new.alerting),
             ("external_labels", old.external_labels != new.external_labels),
+            ("otlp", old.otlp != new.otlp),
             ("scrape_configs", old.scraping != new.scraping),
         ];
         for (setting, _) in structured.into_iter().filter(|(_, has_changed)| *has_changed) {

@@ -28,7 +28,9 @@ impl NameScheme {
 
     /// Like [`Self::allows_label`], for a name that may refer to capture groups.
     fn allows_template(self, template: &str) -> bool {
-        self.allows_label(&template.replace("${", "_").replacen('}', "_", template.matches("${").count()).replace('$', "_"))
+        self.allows_label(
+            &template.replace("${", "_").replacen('}', "_", template.matches("${").count()).replace('$', "_"),
+        )
     }
 }
 

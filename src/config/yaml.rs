@@ -15,6 +15,7 @@ use serde_saphyr::Spanned;
 
 use super::alerting::Alerting;
 use super::environment::{Variables, expand};
+use super::otlp::Otlp;
 use super::scrape::RawScraping;
 use super::section::SettingsSection;
 use super::value::LIST_SEPARATOR;
@@ -37,7 +38,8 @@ pub(super) struct RawOverrides(Vec<RawSetting>);
 
 /// Reads a whole file; the error names the line.
 pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig, String> {
-    let RawConfig { mut entries, mut alerting, mut external_labels, scraping, mut warnings, mut lines } = parse_raw(text)?;
+    let RawConfig { mut entries, mut alerting, mut external_labels, otlp, scraping, mut warnings, mut lines } =
+        parse_raw(text)?;
     for RawSetting { key, text, line, .. } in &mut entries {
         *text = expand(text, variables).map_err(|reason| format!("line {line}: {key}: {reason}"))?;
     }
@@ -49,7 +51,7 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig,
     for (key, text) in alerting_strings.chain(external_labels.values_mut().map(|text| ("external_labels", text))) {
         *text = expand(text, variables).map_err(|reason| format!("line {}: {key}: {reason}", lines[key]))?;
     }
-    let mut config = Config { alerting, external_labels, ..Config::default() };
+    let mut config = Config { alerting, external_labels, otlp, ..Config::default() };
     let (mut overrides, settings): (Vec<_>, Vec<_>) = entries.into_iter().partition(|e| e.tenant.is_some());
     // The effect of a misspelt key depends on whether the tenant sets `retention`, so read that first.
     overrides.sort_by_key(|setting| setting.key != "retention");
@@ -114,6 +116,7 @@ struct RawConfig {
     entries: Vec<RawSetting>,
     alerting: Alerting,
     external_labels: BTreeMap<String, String>,
+    otlp: Otlp,
     scraping: RawScraping,
     warnings: Vec<String>,
     /// Line numbers of the structured keys, which are not in `entries`.
@@ -131,8 +134,8 @@ struct RawSetting {
 }
 
 /// The top-level keys that are neither a setting nor a section of settings.
-const STRUCTURED_KEYS: [&str; 6] =
-    ["overrides", "alerting", "external_labels", "global", "scrape_configs", "scrape_config_files"];
+const STRUCTURED_KEYS: [&str; 7] =
+    ["overrides", "alerting", "external_labels", "global", "scrape_configs", "scrape_config_files", "otlp"];
 
 /// What to do instead, for the sections of a prometheus.yml that have no effect.
 fn advice_for_ignored(section: &str) -> Option<&'static str> {
@@ -321,6 +324,7 @@ impl ConfigVisitor<'_> {
         match key.as_str() {
             "alerting" => self.out.alerting = value_or_default(map)?,
             "external_labels" => self.out.external_labels = value_or_default(map)?,
+            "otlp" => self.out.otlp = value_or_default(map)?,
             "global" => self.out.scraping.global = value_or_default(map)?,
             "scrape_configs" => self.out.scraping.jobs = value_or_default(map)?,
             "scrape_config_files" => self.out.scraping.files = value_or_default(map)?,

@@ -80,6 +80,10 @@ impl Global {
     ) -> Result<Vec<String>, String> {
         validate_timeout(self.timeout(), self.interval())?;
         validate_protocols(self.scrape_protocols.as_deref())?;
+        let has_legacy_names = self.metric_name_validation_scheme == Some(NameScheme::Legacy);
+        if has_legacy_names && !config.otlp.translation_strategy.escapes() {
+            return Err("metric_name_validation_scheme legacy needs an otlp.translation_strategy that escapes".into());
+        }
         let own_line = lines.get("global").copied().unwrap_or_default();
         let mut claim = |key: &str, differs: bool| match lines.insert(key.to_owned(), own_line) {
             Some(line) if differs => Err(format!("{key} has another value in line {line}: remove one of the two")),

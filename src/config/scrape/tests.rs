@@ -80,6 +80,7 @@ fn errors_name_their_place_and_no_secret() {
         (job("tenant: a/b"), "line 3: job \"b\": tenant: "),
         (job("scrape_interval: 5"), "line 3"),
         (job("metric_relabel_configs: [{action: drop}, {}]"), "metric_relabel_configs: rule 2: "),
+        ("otlp: {ignore_resource_attributes: [a]}".into(), "line 1: otlp: "),
         ("scrape_tenant: a/b".into(), "line 1: scrape_tenant: "),
         ("global: {evaluation_interval: 1s}\nevaluation_interval: 2s".into(), "another value in line 2"),
         ("global: {external_labels: {a: b}}\nexternal_labels: {a: c}".into(), "another value in line 2"),
@@ -107,7 +108,8 @@ fn variables_are_expanded_except_in_relabelling() {
 
 #[test]
 fn jobs_of_other_files_inherit_and_have_paths_relative_to_their_file() {
-    let text = "global: {sample_limit: 1e+06}\nscrape_config_files: [jobs/*]\nscrape_configs: [{job_name: a, tenant: t}]";
+    let text =
+        "global: {sample_limit: 1e+06}\nscrape_config_files: [jobs/*]\nscrape_configs: [{job_name: a, tenant: t}]";
     let files = [("jobs/b.yml", "scrape_configs: [{job_name: b, bearer_token_file: f}]"), ("jobs/c.yml", "# none")];
     let jobs = load_with(text, &files, &[("scrape_tenant".into(), "ops".into())]).unwrap().config.scraping.jobs;
     assert_eq!((jobs[0].tenant.as_str(), jobs[1].tenant.as_str(), jobs[1].sample_limit), ("t", "ops", 1_000_000));
@@ -136,11 +138,12 @@ fn the_digest_ignores_secrets_and_directories() {
 
 #[test]
 fn a_reload_replaces_the_jobs_and_wakes_those_who_wait() {
-    let next = load("scrape_tenant: t\nscrape_configs: [{job_name: a}]").unwrap();
+    let next = load("scrape_tenant: t\nscrape_configs: [{job_name: a}]\notlp: {promote_scope_metadata: true}").unwrap();
     let live = LiveConfig::new(LoadedConfig::default(), Box::new(move || Ok(next.clone())), Box::new(|_| {}));
     let (reloads, reload) = (live.reloads(), live.prepare_reload().unwrap());
     assert!(!reloads.has_changed().unwrap());
     reload.apply();
     assert!(reloads.has_changed().unwrap());
     assert_eq!(live.reloaded().config.scraping.jobs[0].tenant, "t");
+    assert!(live.reloaded().config.otlp.promote_scope_metadata);
 }
