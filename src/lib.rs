@@ -19,6 +19,8 @@ pub mod env;
 // Wire formats, connections and pure computation.
 pub mod proto;
 
+pub(crate) mod exposition;
+
 pub mod peers;
 
 pub(crate) mod http_client;

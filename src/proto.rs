@@ -5,6 +5,8 @@
 //!
 //! *Not here:* decoding of write requests (`ingest::decode`, handwritten and seven times faster than these types).
 
+pub(crate) mod wire;
+
 use prost::Message;
 use prost::encoding::{WireType, double, encode_key, encode_varint, message};
 

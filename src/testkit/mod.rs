@@ -20,6 +20,8 @@ pub mod stored_source;
 
 use std::path::PathBuf;
 
+pub use crate::exposition::arbitrary::parse_arbitrary as parse_arbitrary_exposition;
+
 /// Returns the directory of external corpora and recorded data: `METROLITH_SHARED`, by default `../shared`. If it is
 /// missing, prints one line and returns `None` so that the caller can skip its test; on CI (`CI=true`), panics instead.
 pub fn shared() -> Option<PathBuf> {

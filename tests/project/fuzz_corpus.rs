@@ -42,6 +42,11 @@ fn block_reader() {
 }
 
 #[test]
+fn exposition() {
+    replay("exposition", metrolith::testkit::parse_arbitrary_exposition);
+}
+
+#[test]
 fn head_snapshot() {
     replay("head_snapshot", head_checks::head_snapshot);
 }

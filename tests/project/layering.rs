@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::source::{self, Source};
 
 /// The modules in dependency order, as in `src/lib.rs`.
-const ORDER: [&str; 28] = [
+const ORDER: [&str; 29] = [
     "error",
     "model",
     "promql",
@@ -13,6 +13,7 @@ const ORDER: [&str; 28] = [
     "telemetry",
     "env",
     "proto",
+    "exposition",
     "peers",
     "http_client",
     "relabel",
@@ -47,7 +48,7 @@ const RESTRICTED: [(&str, &[&str]); 3] = [
 const INDEPENDENT: [&str; 3] = ["raft", "head", "block"];
 
 /// Modules whose files must not import each other in a circle.
-const WITHOUT_CIRCLES: [&str; 5] = ["alerting", "discovery", "http_client", "relabel", "scrape"];
+const WITHOUT_CIRCLES: [&str; 6] = ["alerting", "discovery", "exposition", "http_client", "relabel", "scrape"];
 
 /// The module that only tests, benches and fuzz targets may use.
 const TEST_ONLY_MODULE: &str = "testkit";

@@ -1,25 +1,17 @@
 //! Parses this process's OpenMetrics output into a batch, so that the node can ingest its own metrics.
 //!
-//! *Invariants:* an unparsable line is an error that quotes the line. No sample is dropped silently.
+//! *Invariants:* an unparsable line is an error that names the line. No sample is dropped silently.
 //!
-//! *Not here:* scraping other targets, which is left to Prometheus and similar agents.
+//! *Not here:* the parser (`crate::exposition`), scraping other targets (`scrape`).
 
-use crate::model::labels::{is_legacy_metric_name, series_hash};
-use crate::model::{
-    Batch, Labels, LabelsBuilder, METRIC_NAME, MetadataRow, MetricType, SampleRow, SeriesRow, TenantId,
-};
+use crate::exposition::{self, Field, Format, Metadata, Options, Sample, Series, Visitor};
+use crate::model::labels::series_hash;
+use crate::model::{Batch, Labels, MetadataRow, MetricType, SampleRow, SeriesRow, TenantId};
 
 /// Appends to `batch` every sample of `text` at time `t`, with `target`'s labels (job, instance) added.
 pub fn read(text: &str, t: i64, tenant: &TenantId, target: &Labels, batch: &mut Batch) -> Result<(), String> {
-    for (number, line) in text.lines().enumerate() {
-        if let Some(comment) = line.strip_prefix("# ") {
-            read_comment(comment, batch);
-        } else if !line.is_empty() && !line.starts_with('#') {
-            let (labels, v) = read_sample(line, target).ok_or(format!("line {}: {line:?}", number + 1))?;
-            push(batch, tenant, &labels, SampleRow { t, v, start: 0 });
-        }
-    }
-    Ok(())
+    let options = Options { lenient: true, ..Options::default() };
+    exposition::parse(Format::OpenMetrics, text.as_bytes(), options, &mut Reader { t, tenant, target, batch })
 }
 
 /// Appends one float sample of a series.
@@ -37,67 +29,37 @@ pub fn push(batch: &mut Batch, tenant: &TenantId, labels: &Labels, sample: Sampl
     });
 }
 
-fn read_comment(comment: &str, batch: &mut Batch) {
-    let mut words = comment.splitn(3, ' ');
-    let (Some(keyword), Some(metric), Some(rest)) = (words.next(), words.next(), words.next()) else { return };
-    let existing = batch.metadata.iter().position(|m| *m.metric == *metric);
-    let at = existing.unwrap_or_else(|| {
-        let empty = || "".into();
-        batch.metadata.push(MetadataRow {
-            metric: metric.into(),
-            kind: MetricType::Unknown,
-            help: empty(),
-            unit: empty(),
+struct Reader<'a> {
+    t: i64,
+    tenant: &'a TenantId,
+    target: &'a Labels,
+    batch: &'a mut Batch,
+}
+
+impl Visitor for Reader<'_> {
+    fn sample(&mut self, sample: &Sample<'_>) -> Result<(), String> {
+        // Without a type, `le` keeps the spelling that the stored series have.
+        let series = Series { kind: MetricType::Unknown, ..sample.series };
+        let mut labels = self.target.to_builder();
+        for (name, value) in series.pairs()? {
+            labels.set(&name, &value);
+        }
+        push(self.batch, self.tenant, &labels.build(), SampleRow { t: self.t, v: sample.value, start: 0 });
+        Ok(())
+    }
+
+    fn metadata(&mut self, Metadata { name, field }: Metadata<'_>) -> Result<(), String> {
+        let rows = &mut self.batch.metadata;
+        let at = rows.iter().rposition(|row| *row.metric == *name).unwrap_or_else(|| {
+            rows.push(MetadataRow { metric: name.into(), kind: MetricType::Unknown, help: "".into(), unit: "".into() });
+            rows.len() - 1
         });
-        batch.metadata.len() - 1
-    });
-    let row = &mut batch.metadata[at];
-    match keyword {
-        "HELP" => row.help = rest.into(),
-        "UNIT" => row.unit = rest.into(),
-        "TYPE" => {
-            row.kind = (0..8).map(MetricType::from_wire).find(|k| k.as_str() == rest).unwrap_or_default();
+        match field {
+            Field::Type(kind) => rows[at].kind = kind,
+            Field::Help(help) => rows[at].help = help.into(),
+            Field::Unit(unit) => rows[at].unit = unit.into(),
         }
-        _ => {}
-    }
-}
-
-/// Parses `name{a="b"} 1`, ignoring any exemplar after ` # `.
-fn read_sample(line: &str, target: &Labels) -> Option<(Labels, f64)> {
-    let name_end = line.find(['{', ' '])?;
-    let (name, mut rest) = line.split_at(name_end);
-    if !is_legacy_metric_name(name) {
-        return None;
-    }
-    let mut labels = target.to_builder();
-    labels.set(METRIC_NAME, name);
-    if let Some(inside) = rest.strip_prefix('{') {
-        rest = read_labels(inside, &mut labels)?;
-    }
-    let value = rest.trim_start().split(' ').next()?;
-    Some((labels.build(), value.parse().ok()?))
-}
-
-fn read_labels<'a>(mut rest: &'a str, labels: &mut LabelsBuilder) -> Option<&'a str> {
-    loop {
-        if let Some(after) = rest.strip_prefix('}') {
-            return Some(after);
-        }
-        let (name, after) = rest.split_once("=\"")?;
-        let mut value = String::new();
-        let mut chars = after.char_indices();
-        let end = loop {
-            match chars.next()? {
-                (_, '\\') => match chars.next()?.1 {
-                    'n' => value.push('\n'),
-                    c => value.push(c),
-                },
-                (at, '"') => break at + 1,
-                (_, c) => value.push(c),
-            }
-        };
-        labels.set(name, &value);
-        rest = after[end..].strip_prefix(',').unwrap_or(&after[end..]);
+        Ok(())
     }
 }
 

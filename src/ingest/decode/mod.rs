@@ -16,13 +16,14 @@ mod protocol;
 mod snappy;
 mod v1;
 mod v2;
-mod wire;
 
 pub use decoder::{DecodeLimits, Decoder};
 pub use error::DecodeError;
 pub use pool::{DecoderPool, PooledDecoder};
 pub use protocol::{UnsupportedMedia, WriteProtocol};
 pub use wire::{WireError, WireErrorKind};
+
+use crate::proto::wire;
 
 #[doc(hidden)]
 pub use crate::ingest::compat::in_decode::*;

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::lines::{UTF8_BOM, is_utf16};
 use super::{Format, native, text};
+use crate::exposition::syntax::split_string;
 
 const START_BYTES: usize = 64 << 10;
 
@@ -60,6 +61,6 @@ fn detect_text(start: &[u8], is_cut: bool, is_open_metrics: bool) -> Option<Form
 
 /// A sample with a quoted metric name also starts with `{"`, but no colon follows that string.
 fn is_json_line(line: &[u8]) -> bool {
-    let after_key = line.strip_prefix(b"{").and_then(|rest| text::split_string(rest.trim_ascii_start()).ok());
+    let after_key = line.strip_prefix(b"{").and_then(|rest| split_string(rest.trim_ascii_start()).ok());
     after_key.is_some_and(|(_, rest)| rest.trim_ascii_start().starts_with(b":"))
 }

@@ -11,8 +11,8 @@
 use super::lines::{Lines, TEXT_LIMIT, excerpt, parse_ms, parse_value};
 use super::series::{Pairs, SeriesCache, build_labels};
 use super::sink::Sink;
-use super::text::{expected, split_string};
 use super::{Error, Options};
+use crate::exposition::syntax::{expected, split_string};
 use crate::model::{Labels, stale_nan};
 
 pub(super) fn decode(mut lines: Lines, options: &Options, sink: &mut Sink) -> Result<(), Error> {

@@ -9,12 +9,7 @@ use std::io::{BufRead, Read};
 
 use super::sink::Sink;
 use super::{Error, Options};
-use crate::model::labels::quote_bytes;
-
-pub(super) const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
-
-/// Prometheus' `value.NormalNaN`, so that an imported NaN has the same bits as a scraped one.
-const NORMAL_NAN: f64 = f64::from_bits(0x7ff8_0000_0000_0001);
+pub(super) use crate::exposition::syntax::{UTF8_BOM, excerpt, parse_value, parse_whole_time};
 
 /// The maximum length of a line, and the advice that the error gives for a longer one.
 #[derive(Clone, Copy)]
@@ -116,28 +111,6 @@ fn trim(line: &[u8]) -> &[u8] {
 /// Whether text starts with a UTF-16 byte order mark, or with two ASCII characters in UTF-16.
 pub(super) fn is_utf16(start: &[u8]) -> bool {
     matches!(start, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [1..128, 0, 1..128, 0, ..] | [0, 1..128, 0, 1..128, ..])
-}
-
-/// Quotes the start of `text` for a message.
-pub(super) fn excerpt(text: &[u8]) -> String {
-    const MAX_BYTES: usize = 60;
-    if text.len() > MAX_BYTES { quote_bytes(&text[..MAX_BYTES]) + "…" } else { quote_bytes(text) }
-}
-
-/// Parses a decimal float, `Inf` or `NaN` as Prometheus does. Rust alone would accept `-NaN` and `1e400`.
-pub(super) fn parse_value(text: &[u8]) -> Result<f64, String> {
-    match str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok()) {
-        Some(v) if v.is_finite() => Ok(v),
-        Some(v) if v.is_infinite() && !text.iter().any(u8::is_ascii_digit) => Ok(v),
-        Some(_) if text.eq_ignore_ascii_case(b"nan") => Ok(NORMAL_NAN),
-        _ => Err(format!("expected a value such as 1.5, 2e3, +Inf or NaN, found {}", excerpt(text))),
-    }
-}
-
-/// Parses a timestamp that is a whole number of `unit`.
-pub(super) fn parse_whole_time(text: &[u8], unit: &str) -> Result<i64, String> {
-    let time = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-    time.ok_or_else(|| format!("expected a timestamp in whole {unit}, found {}", excerpt(text)))
 }
 
 /// The whole milliseconds in the digits after the decimal mark of a second.

@@ -26,10 +26,10 @@ use std::ops::ControlFlow;
 pub use csv::CsvFormat;
 
 use super::Error;
+use crate::exposition::syntax::Dialect;
 use crate::model::Labels;
 use lines::Lines;
 use sink::Sink;
-use text::Dialect;
 
 /// The format of a dump.
 #[derive(Debug, Clone)]

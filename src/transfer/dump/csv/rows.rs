@@ -7,11 +7,11 @@ use std::borrow::Cow;
 
 use smallvec::SmallVec;
 
+use crate::exposition::syntax::{expected, split_string};
 use crate::transfer::Error;
 use crate::transfer::dump::json;
 use crate::transfer::dump::lines::{Lines, TEXT_LIMIT, excerpt};
 use crate::transfer::dump::sink::Sink;
-use crate::transfer::dump::text::{expected, split_string};
 
 pub(super) const SEPARATORS: [u8; 3] = *b",;\t";
 

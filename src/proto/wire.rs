@@ -3,22 +3,22 @@
 //! *Invariants:* `pos <= end <= data.len()`; every read either advances inside the bounds or fails with its offset. No
 //! recursion: the caller descends into nested messages, which are at most four levels deep.
 //!
-//! *Not here:* any schema (`v1`, `v2`, `histogram`).
+//! *Not here:* any schema (`ingest::decode`, `exposition`).
 //!
 //! Source: <https://protobuf.dev/programming-guides/encoding/>.
 
 use std::fmt;
 
 /// Wire type of varints.
-pub(super) const VARINT: u32 = 0;
+pub(crate) const VARINT: u32 = 0;
 /// Wire type of eight little-endian bytes.
-pub(super) const FIXED64: u32 = 1;
+pub(crate) const FIXED64: u32 = 1;
 /// Wire type of length-delimited bytes.
-pub(super) const LEN: u32 = 2;
+pub(crate) const LEN: u32 = 2;
 const FIXED32: u32 = 5;
 
 /// Combines a field number and a wire type into a tag.
-pub(super) const fn tag(field: u32, wire_type: u32) -> u32 {
+pub(crate) const fn tag(field: u32, wire_type: u32) -> u32 {
     (field << 3) | wire_type
 }
 
@@ -88,7 +88,7 @@ pub struct WireError {
 impl WireError {
     /// Names the message type, unless an inner message was named already.
     #[cold]
-    pub(super) fn inside(mut self, message: &'static str) -> Self {
+    pub(crate) fn inside(mut self, message: &'static str) -> Self {
         if self.message.is_empty() {
             self.message = message;
         }
@@ -96,11 +96,11 @@ impl WireError {
     }
 }
 
-pub(super) type WireResult<T> = Result<T, WireError>;
+pub(crate) type WireResult<T> = Result<T, WireError>;
 
 /// A reader of one message inside the buffer `data`.
 #[derive(Clone, Copy)]
-pub(super) struct ProtoReader<'a> {
+pub(crate) struct ProtoReader<'a> {
     data: &'a [u8],
     pos: usize,
     end: usize,
@@ -109,32 +109,32 @@ pub(super) struct ProtoReader<'a> {
 
 impl<'a> ProtoReader<'a> {
     /// A reader of the whole buffer as one message.
-    pub(super) fn new(data: &'a [u8]) -> Self {
+    pub(crate) fn new(data: &'a [u8]) -> Self {
         Self { data, pos: 0, end: data.len(), field: 0 }
     }
 
     /// The whole buffer, of which this message is a part.
-    pub(super) fn data(&self) -> &'a [u8] {
+    pub(crate) fn data(&self) -> &'a [u8] {
         self.data
     }
 
     /// The bytes of this message not read yet.
-    pub(super) fn rest(&self) -> &'a [u8] {
+    pub(crate) fn rest(&self) -> &'a [u8] {
         &self.data[self.pos..self.end]
     }
 
     /// Offset of the next byte to read.
-    pub(super) fn pos(&self) -> usize {
+    pub(crate) fn pos(&self) -> usize {
         self.pos
     }
 
     /// Offset of the end of this message.
-    pub(super) fn end(&self) -> usize {
+    pub(crate) fn end(&self) -> usize {
         self.end
     }
 
     /// Moves to `pos`, which must lie between the current offset and the end.
-    pub(super) fn seek(&mut self, pos: usize) {
+    pub(crate) fn seek(&mut self, pos: usize) {
         #[cfg(feature = "testkit")]
         assert!(self.pos <= pos && pos <= self.end);
         self.pos = pos.min(self.end);
@@ -142,19 +142,19 @@ impl<'a> ProtoReader<'a> {
 
     /// Returns an error at the current offset.
     #[cold]
-    pub(super) fn fail<T>(&self, fault: WireErrorKind) -> WireResult<T> {
+    pub(crate) fn fail<T>(&self, fault: WireErrorKind) -> WireResult<T> {
         Err(WireError { message: "", field: self.field, offset: self.pos, fault })
     }
 
     /// Whether everything was read.
     #[inline]
-    pub(super) fn at_end(&self) -> bool {
+    pub(crate) fn at_end(&self) -> bool {
         self.pos >= self.end
     }
 
     /// The next field's tag, or 0 at the end of the message.
     #[inline]
-    pub(super) fn next_tag(&mut self) -> WireResult<u32> {
+    pub(crate) fn next_tag(&mut self) -> WireResult<u32> {
         if self.at_end() {
             return Ok(0);
         }
@@ -169,7 +169,7 @@ impl<'a> ProtoReader<'a> {
     }
 
     #[inline]
-    pub(super) fn varint(&mut self) -> WireResult<u64> {
+    pub(crate) fn varint(&mut self) -> WireResult<u64> {
         match self.data[..self.end].get(self.pos) {
             Some(&byte) if byte < 0x80 => {
                 self.pos += 1;
@@ -195,19 +195,19 @@ impl<'a> ProtoReader<'a> {
         self.fail(if bytes.len() < 10 { WireErrorKind::Truncated } else { WireErrorKind::Varint })
     }
 
-    pub(super) fn zigzag(&mut self) -> WireResult<i64> {
+    pub(crate) fn zigzag(&mut self) -> WireResult<i64> {
         let n = self.varint()?;
         Ok((n >> 1) as i64 ^ -((n & 1) as i64))
     }
 
     /// A zigzag-encoded varint of a 32-bit field; higher bits are dropped, as every implementation does.
-    pub(super) fn zigzag32(&mut self) -> WireResult<i32> {
+    pub(crate) fn zigzag32(&mut self) -> WireResult<i32> {
         let n = self.varint()? as u32;
         Ok((n >> 1) as i32 ^ -((n & 1) as i32))
     }
 
     #[inline]
-    pub(super) fn double(&mut self) -> WireResult<f64> {
+    pub(crate) fn double(&mut self) -> WireResult<f64> {
         match self.rest().first_chunk::<8>() {
             Some(bytes) => {
                 self.pos += 8;
@@ -219,7 +219,7 @@ impl<'a> ProtoReader<'a> {
 
     /// Skips a length-delimited field and returns its byte range.
     #[inline]
-    pub(super) fn span(&mut self) -> WireResult<(usize, usize)> {
+    pub(crate) fn span(&mut self) -> WireResult<(usize, usize)> {
         let len = self.varint()?;
         let left = self.end - self.pos;
         if len > left as u64 {
@@ -232,27 +232,27 @@ impl<'a> ProtoReader<'a> {
 
     /// A length-delimited field as a message of its own.
     #[inline]
-    pub(super) fn message(&mut self) -> WireResult<ProtoReader<'a>> {
+    pub(crate) fn message(&mut self) -> WireResult<ProtoReader<'a>> {
         let (pos, end) = self.span()?;
         Ok(ProtoReader { data: self.data, pos, end, field: 0 })
     }
 
     /// A length-delimited field as bytes.
     #[inline]
-    pub(super) fn bytes(&mut self) -> WireResult<&'a [u8]> {
+    pub(crate) fn bytes(&mut self) -> WireResult<&'a [u8]> {
         let (from, to) = self.span()?;
         Ok(&self.data[from..to])
     }
 
     /// A length-delimited field as text.
-    pub(super) fn text(&mut self) -> WireResult<&'a str> {
+    pub(crate) fn text(&mut self) -> WireResult<&'a str> {
         let field_start = *self;
         std::str::from_utf8(self.bytes()?).or_else(|_| field_start.fail(WireErrorKind::Utf8))
     }
 
     /// Skips an unknown field whose tag was just read. Fails if its number is in `known`, because the caller passes a
     /// known field here only if it has the wrong wire type.
-    pub(super) fn skip(&mut self, tag: u32, known: &[u32]) -> WireResult<()> {
+    pub(crate) fn skip(&mut self, tag: u32, known: &[u32]) -> WireResult<()> {
         let wire_type = tag & 7;
         if known.contains(&(tag >> 3)) {
             return self.fail(WireErrorKind::WireType(wire_type));

@@ -1,0 +1,48 @@
+//! Parses what exporters expose: the Prometheus text format, OpenMetrics and protobuf.
+//!
+//! *Invariants:* a body yields the samples and metadata that Prometheus' parsers yield, in their order, except that
+//! indentation is no part of a metric name. No input yields a stale marker. A float without an exemplar costs no
+//! allocation.
+//!
+//! *Terms:*
+//! - series text: `name{a="b"}`, as the body spells it. Callers cache by it, and parse the labels only of new series.
+//! - NHCB: a native histogram with custom buckets, converted from the series of a classic histogram.
+//!
+//! *Flow:* [`parse`] walks the body (`text`, `protobuf`) and calls a [`Visitor`]. Imports do not fit in memory and
+//! skip bad lines, so they apply the grammar ([`syntax`]) line by line.
+//!
+//! *Not here:* target labels, relabelling and limits (`scrape`), this process's own metrics (`telemetry`).
+
+#[cfg(any(test, feature = "testkit"))]
+pub(crate) mod arbitrary;
+mod created;
+mod entry;
+mod format;
+mod native;
+mod nhcb;
+mod protobuf;
+mod series;
+pub(crate) mod syntax;
+#[cfg(test)]
+mod tests;
+mod text;
+
+pub(crate) use entry::{Exemplar, Field, Metadata, Options, Sample, Visitor};
+pub(crate) use format::Format;
+pub(crate) use series::{Pairs, Series};
+use syntax::Dialect;
+
+/// Passes the contents of `body` to `visitor`, up to the first error of either.
+pub(crate) fn parse(format: Format, body: &[u8], options: Options, visitor: &mut dyn Visitor) -> Result<(), String> {
+    let dialect = match format {
+        Format::Text => Dialect::Prometheus,
+        Format::OpenMetrics => Dialect::OpenMetrics,
+        Format::Protobuf => return protobuf::parse(body, options, visitor),
+    };
+    if !options.convert_to_nhcb {
+        return text::parse(dialect, body, options, visitor);
+    }
+    let mut converter = nhcb::Converter::new(visitor, options.always_classic);
+    text::parse(dialect, body, options, &mut converter)?;
+    converter.flush()
+}
