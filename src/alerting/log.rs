@@ -3,7 +3,7 @@
 //! *Invariants:* the newest [`MAX_EVENTS`] events are kept, oldest first. State changes are derived from decisions;
 //! notification attempts are reported by owners.
 //!
-//! *Not here:* serving the log (`api::http::alert_log`).
+//! *Not here:* serving the log (`api::http::rules::alert_log`).
 
 use std::collections::{BTreeMap, VecDeque};
 

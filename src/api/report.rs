@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* a value that cannot be read is absent, never zero.
 //!
-//! *Not here:* collecting the reports (`http::cluster_reports`, `http::setting_differences`).
+//! *Not here:* collecting the reports (`http::status::cluster_reports`, `http::status::setting_differences`).
 
 use crate::config::{LiveConfig, container};
 use crate::env::disk::DiskSpace;

@@ -14,7 +14,7 @@
 //! 1. Post the change to the admin API.
 //! 2. Fetch the cluster status and compare it with the goal; with `--wait`, repeat until the goal is reached.
 //!
-//! *Not here:* validation of changes (`api::http::cluster`, `meta::state`).
+//! *Not here:* validation of changes (`api::http::status::cluster`, `meta::state`).
 
 mod progress;
 mod table;

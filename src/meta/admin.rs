@@ -6,7 +6,7 @@
 //! *Invariants:* a change returns once meta has committed it. No change reduces a shard's replicas or loses data unless
 //! the operator allows it, and a shard that responds is never abandoned.
 //!
-//! *Not here:* HTTP (`api::http::cluster`), applying commands (`state`), choosing replicas (`placement`).
+//! *Not here:* HTTP (`api::http::status::cluster`), applying commands (`state`), choosing replicas (`placement`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

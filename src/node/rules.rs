@@ -3,7 +3,7 @@
 //! *Invariants:* rule files are loaded at start-up and on SIGHUP, which also reloads the configuration. An invalid file
 //! never stops the node.
 //!
-//! *Not here:* evaluating (`alerting`), the configuration API (`api::http::ruler`).
+//! *Not here:* evaluating (`alerting`), the configuration API (`api::http::rules::ruler`).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* a series that ends with a stale marker is omitted. Series are sorted by metric, then by labels.
 //!
-//! *Not here:* encoding the response (`api::http::federate`).
+//! *Not here:* encoding the response (`api::http::query::federate`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 //! markers. A chunked response is produced frame by frame as the client reads it. A `SAMPLES` response is built in
 //! memory and charged to the query's budget as it grows.
 //!
-//! *Not here:* compression, negotiation (`api::http::read`), packing of chunks (`chunk::prometheus`).
+//! *Not here:* compression, negotiation (`api::http::query::read`), packing of chunks (`chunk::prometheus`).
 //!
 //! Source: Prometheus `storage/remote/codec.go`, `prompb/remote.proto`.
 

@@ -3,7 +3,7 @@
 //! *Invariants:* scores lie between 0 and 1; a name that starts with the term scores 1. Several terms are alternatives,
 //! and the best score counts.
 //!
-//! *Not here:* listing the names (`query::lookup`), the response format (`api::http::search`).
+//! *Not here:* listing the names (`query::lookup`), the response format (`api::http::query::search`).
 //!
 //! Source: Prometheus `web/api/v1/search_filters.go`, `util/strutil`.
 

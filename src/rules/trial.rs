@@ -7,7 +7,7 @@
 //! unchanged. The rule starts without alerts. A trial holds at most [`MAX_ALERTS`] label sets, each with its newest
 //! [`MAX_PERIODS`] periods.
 //!
-//! *Not here:* running the queries (`api::http::alert_trial`).
+//! *Not here:* running the queries (`api::http::rules::alert_trial`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

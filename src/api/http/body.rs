@@ -4,7 +4,7 @@
 //! wait for the connection. A response stays charged to its query's budget until it is sent or aborted. It is aborted
 //! if the client disconnects or is too slow, or if the query is cancelled.
 //!
-//! *Not here:* the content (`api::http::json`), clients that read nothing at all (`api::http::server`).
+//! *Not here:* the content (`api::http::query::json`), clients that read nothing at all (`api::http::server`).
 
 use std::io;
 use std::sync::Arc;

@@ -10,67 +10,29 @@
 //! 3. The handler extracts tenant and parameters and calls `ingest`, `query`, `alerting` or `meta`.
 //! 4. `reply` and `body` encode and stream the response.
 //!
-//! *Invariants:* every route is listed in [`router`]. The read API is served under `/api/v1`, `/prometheus/api/v1`
-//! (Mimir) and `/api/prom/api/v1` (Cortex).
+//! *Invariants:* each folder lists its routes, and this file says who may call them. The read API is served under
+//! `/api/v1`, `/prometheus/api/v1` (Mimir) and `/api/prom/api/v1` (Cortex).
 //!
 //! *Not here:* storing samples (`ingest`), evaluating queries (`query`).
 
 mod access;
-mod active;
 mod admin;
-mod alert_list;
-mod alert_log;
-mod alert_trial;
-mod backfills;
 mod body;
-mod cardinality;
-mod cluster;
-mod cluster_flush;
-mod cluster_reports;
 mod cors;
-mod deletes;
-mod dumps;
-mod event_streams;
-mod events;
-mod exemplars;
-mod explain;
-mod federate;
 mod form;
-mod graph;
-mod health;
-mod imports;
-mod json;
-mod labels;
 mod listing;
-mod metric_metadata;
-mod metric_stats;
 mod openapi;
 mod params;
 mod paths;
 mod query;
-mod read;
 mod reply;
-mod rule_list;
-mod rule_view;
-mod ruler;
 mod rules;
-mod search;
-mod self_metrics;
 mod server;
-mod session;
-mod setting_differences;
 mod startup;
-mod stats;
 mod status;
-mod stubs;
 mod tenant;
-mod tenant_limits;
-mod tenant_survey;
-mod tenants;
 mod times;
-mod top_queries;
 mod ui;
-mod usage;
 mod write;
 
 use std::sync::Arc;
@@ -78,11 +40,14 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::middleware::{from_fn, from_fn_with_state};
-use axum::routing::{any, delete, get, post, put};
+use axum::routing::{any, get, post};
 use tower::util::MapRequestLayer;
 use tower_http::CompressionLevel;
 use tower_http::compression::CompressionLayer;
 
+use self::query::{federate, graph};
+use self::rules::ruler;
+use self::status::{health, session};
 use crate::compact::Compactor;
 use crate::ingest::{Ingest, Shards};
 use crate::meta;
@@ -130,32 +95,24 @@ pub struct ProcessInfo {
 pub type App = Arc<AppState>;
 
 pub use access::{WebConfig, WebError};
-pub use dumps::MAX_CONCURRENT_IMPORTS;
-pub use event_streams::EventStreams;
-pub use health::Readiness;
-pub(crate) use json::query_data;
-pub use ruler::RulerHandles;
-pub(crate) use ruler::reload_all;
+pub(crate) use query::json::query_data;
+pub use rules::ruler::RulerHandles;
+pub(crate) use rules::ruler::reload_all;
 pub use server::serve;
 pub use startup::StartupRouter;
+pub use status::event_streams::EventStreams;
+pub use status::health::Readiness;
+pub use write::dumps::MAX_CONCURRENT_IMPORTS;
 
 /// Builds the router with all routes.
 pub fn router(app: App) -> Router {
-    let write_routes = Router::new()
-        .route("/api/v1/write", post(write::remote_write))
-        .route("/api/v1/push", post(write::remote_write))
-        .route("/api/v1/receive", post(write::remote_write))
-        .route("/api/prom/push", post(write::remote_write))
-        .route("/prometheus/api/v1/write", post(write::remote_write))
-        .route("/api/v1/import", post(dumps::json_lines).put(dumps::json_lines))
-        .route("/api/v1/import/{format}", post(dumps::import).put(dumps::import))
-        .route("/prometheus/api/v1/import", post(dumps::json_lines).put(dumps::json_lines))
-        .route("/prometheus/api/v1/import/{format}", post(dumps::import).put(dumps::import))
-        .layer(DefaultBodyLimit::disable())
-        .layer(from_fn(access::require_push));
+    let write_routes = write::routes().layer(from_fn(access::require_push));
+    let rule_config_routes = rules::config_routes(&app)
+        .layer(from_fn(access::require_role_by_method))
+        .layer(DefaultBodyLimit::max(MAX_FORM_BYTES));
     let scrape_routes = Router::new()
         .route("/metrics", get(health::metrics).layer(from_fn(access::require_all_tenants)))
-        .route("/config", get(status::config_file).layer(from_fn(access::require_all_tenants)))
+        .route("/config", get(status::prometheus::config_file).layer(from_fn(access::require_all_tenants)))
         .route("/federate", get(federate::federate))
         .route("/prometheus/federate", get(federate::federate))
         .layer(from_fn_with_state(Arc::clone(&app), session::attribute_queries))
@@ -168,13 +125,13 @@ pub fn router(app: App) -> Router {
         .nest(READ_API_PREFIXES[2], read_routes)
         .layer(from_fn(access::require_read))
         .layer(from_fn(paths::check));
-    let if_enabled = |routes| if app.admin { routes } else { Router::new().fallback(any(admin::disabled)) };
+    let if_enabled = |routes| if app.admin { routes } else { Router::new().fallback(any(admin::node::disabled)) };
     let routes = Router::new()
         .nest("/api/v1/admin", if_enabled(admin_routes()))
-        .nest("/compactor", if_enabled(tenant_deletion_routes()))
+        .nest("/compactor", if_enabled(admin::tenant_deletion_routes().layer(from_fn(access::require_admin))))
         .route("/-/reload", post(ruler::reload).put(ruler::reload).layer(from_fn(access::require_admin)))
         .merge(write_routes)
-        .merge(rule_config_routes(&app))
+        .merge(rule_config_routes)
         .merge(scrape_routes)
         .merge(ui_routes())
         // For a proxy that forwards only this prefix.
@@ -214,82 +171,14 @@ fn ui_routes() -> Router<App> {
         .layer(from_fn(ui::explain_missing_role))
 }
 
-/// The rule configuration API, at Mimir's and Cortex's paths.
-fn rule_config_routes(app: &App) -> Router<App> {
-    Router::new()
-        .route("/prometheus/config/v1/rules", get(ruler::list))
-        .route("/config/v1/rules", get(ruler::list))
-        .route("/config/v1/rules/{namespace}", get(ruler::namespace).post(ruler::set).delete(ruler::clear))
-        .route("/config/v1/rules/{namespace}/{group}", get(ruler::group).delete(ruler::delete_group))
-        .route("/api/prom/rules", get(ruler::list))
-        .route("/prometheus/config/v1/rules/{namespace}", get(ruler::namespace).post(ruler::set).delete(ruler::clear))
-        .route("/prometheus/config/v1/rules/{namespace}/{group}", get(ruler::group).delete(ruler::delete_group))
-        .route("/api/v1/rules/{namespace}", get(ruler::namespace).post(ruler::set).delete(ruler::clear))
-        .route("/api/v1/rules/{namespace}/{group}", get(ruler::group).delete(ruler::delete_group))
-        .route("/api/prom/rules/{namespace}", get(ruler::namespace).post(ruler::set).delete(ruler::clear))
-        .route("/api/prom/rules/{namespace}/{group}", get(ruler::group).delete(ruler::delete_group))
-        .route("/api/v1/backfills", get(backfills::list).post(backfills::create))
-        .route("/api/v1/backfills/{id}", delete(backfills::stop))
-        .layer(from_fn_with_state(Arc::clone(app), ruler::wait_for_replica))
-        .layer(from_fn(access::require_role_by_method))
-        .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
-}
-
 /// Prometheus' read API.
 fn read_routes(app: &App) -> Router<App> {
-    let all_tenants = from_fn(access::require_all_tenants);
     Router::new()
-        .route("/query", get(query::instant).post(query::instant))
-        .route("/query_range", get(query::range).post(query::range))
-        .route("/query_exemplars", get(exemplars::exemplars).post(exemplars::exemplars))
-        .route("/series", get(labels::series).post(labels::series))
-        .route("/labels", get(labels::names).post(labels::names))
-        .route("/label/{name}/values", get(labels::values))
-        .route("/metadata", get(labels::metadata))
-        .route("/format_query", get(query::format).post(query::format))
-        .route("/parse_query", get(query::parse).post(query::parse))
         .route("/openapi.yaml", get(openapi::openapi))
-        .route("/features", get(status::features))
-        .route("/cluster", get(cluster::status).layer(all_tenants.clone()))
-        .route("/status/buildinfo", get(status::buildinfo))
-        .route("/status/config", get(status::config).layer(all_tenants.clone()))
-        .route("/status/flags", get(status::flags).layer(all_tenants.clone()))
-        .route("/status/settings", get(status::settings).layer(all_tenants.clone()))
-        .route("/status/settings/differences", get(setting_differences::list).layer(all_tenants))
-        .route("/status/runtimeinfo", get(status::runtimeinfo))
-        .route("/status/walreplay", get(status::walreplay))
-        .route("/status/ha_tracker", get(status::ha_tracker))
-        .route("/status/tsdb", get(status::tsdb))
-        .route("/status/tsdb/blocks", get(status::blocks))
-        .route("/status/usage", get(usage::of_tenant))
-        .route("/status/raw_gaps", get(read::raw_gaps))
-        .route("/status/self_metrics", get(self_metrics::self_metrics))
-        .route("/status/active_queries", get(active::list))
-        .route("/status/active_queries/{id}", delete(active::cancel))
-        .route("/status/top_queries", get(top_queries::list))
-        .route("/status/tenant", get(tenants::own))
-        .route("/events", get(events::events))
-        .route("/rules", get(rules::rules))
-        .route("/alerts", get(rules::alerts))
-        .route("/alertmanagers", get(rules::alertmanagers))
-        .route("/alerting/log", get(alert_log::alert_log))
-        .route("/alerting/alerts", get(alert_list::by_rule))
-        .route("/alerting/instances", get(alert_list::instances))
-        .route("/alerting/rules", get(rule_list::rules))
-        .route("/alerting/groups", get(rule_list::groups))
-        .route("/alerting/try", get(alert_trial::try_rule).post(alert_trial::try_rule))
-        .route("/targets", get(stubs::targets))
-        .route("/targets/metadata", get(stubs::targets_metadata))
-        .route("/scrape_pools", get(stubs::scrape_pools))
-        .route("/notifications", get(stubs::notifications))
-        .route("/search/metric_names", get(search::metric_names).post(search::metric_names))
-        .route("/search/label_names", get(search::label_names).post(search::label_names))
-        .route("/search/label_values", get(search::label_values).post(search::label_values))
-        .route("/cardinality/label_names", get(cardinality::label_names).post(cardinality::label_names))
-        .route("/cardinality/label_values", get(cardinality::label_values).post(cardinality::label_values))
-        .route("/user_limits", get(cardinality::user_limits))
-        // Responses that already have a `Content-Encoding` are not compressed again.
-        .route("/read", post(read::read))
+        .merge(query::routes())
+        .merge(rules::routes())
+        .merge(status::routes())
+        .merge(status::all_tenants_routes().route_layer(from_fn(access::require_all_tenants)))
         .method_not_allowed_fallback(paths::method_not_allowed)
         .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
         .layer(from_fn_with_state(Arc::clone(app), session::attribute_queries))
@@ -299,47 +188,12 @@ fn read_routes(app: &App) -> Router<App> {
         .route("/status/session", get(session::session))
 }
 
-/// Mimir's tenant deletion, which counts as part of the admin API.
-fn tenant_deletion_routes() -> Router<App> {
-    Router::new()
-        .route("/delete_tenant", post(deletes::delete_tenant))
-        .route("/delete_tenant_status", get(deletes::delete_tenant_status))
-        .layer(from_fn(access::require_admin))
-}
-
-/// Routes of the admin API.
+/// The admin API. A caller that is restricted to tenants must neither see the others nor raise its own limits.
 fn admin_routes() -> Router<App> {
-    let large_body = DefaultBodyLimit::max(imports::MAX_BODY_BYTES);
-    Router::new()
-        .route("/flush", post(admin::flush))
-        .route("/compact", post(admin::compact))
-        .route("/usage", get(usage::of_all_tenants).layer(from_fn(access::require_all_tenants)))
-        .route("/tsdb/delete_series", post(deletes::delete_series).put(deletes::delete_series))
-        .route("/tsdb/clean_tombstones", post(deletes::clean_tombstones).put(deletes::clean_tombstones))
-        .route("/tsdb/deletes", get(deletes::status))
-        .route("/deletes", get(deletes::status).post(deletes::delete_series))
-        .route("/imports/{id}", get(imports::status).post(imports::register))
-        .route("/imports/{id}/files/{block}/{kind}/{min_ts}", put(imports::upload).layer(large_body))
-        .route("/imports/{id}/commit", post(imports::commit).layer(large_body))
-        .route("/cluster/drain", post(cluster::drain))
-        .route("/cluster/activate", post(cluster::activate))
-        .route("/cluster/remove", post(cluster::remove))
-        .route("/cluster/reshard", post(cluster::reshard))
-        .route("/cluster/flush", post(cluster_flush::flush))
-        .route("/active_queries", get(active::list_all).layer(from_fn(access::require_all_tenants)))
-        .route("/active_queries/{id}", delete(active::cancel_any).layer(from_fn(access::require_all_tenants)))
-        .route("/top_queries", get(top_queries::list_all).layer(from_fn(access::require_all_tenants)))
-        .route("/tenants", get(tenants::list).layer(from_fn(access::require_all_tenants)))
-        .merge(tenant_limit_routes())
+    admin::all_tenants_routes()
+        .route_layer(from_fn(access::require_all_tenants))
+        .merge(admin::routes())
         .layer(from_fn(access::require_admin))
-}
-
-/// Part of the admin API. A caller that is restricted to tenants must not raise their limits.
-fn tenant_limit_routes() -> Router<App> {
-    Router::new()
-        .route("/tenants/{tenant}/limits", get(tenant_limits::get).put(tenant_limits::set).delete(tenant_limits::clear))
-        .layer(DefaultBodyLimit::max(tenant_limits::MAX_BODY_BYTES))
-        .layer(from_fn(access::require_all_tenants))
 }
 
 #[doc(hidden)]

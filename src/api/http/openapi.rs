@@ -50,17 +50,25 @@ mod tests {
         methods.map(|(path, method, operation)| (path.clone(), method.clone(), operation)).collect()
     }
 
-    /// Parses the routes from the source of `super::super::router`, because axum cannot list them.
+    /// Parses the routes from the source, because axum cannot list them.
     fn routes() -> BTreeSet<(String, String)> {
         let mut prefix = "";
         let mut found = BTreeSet::new();
-        for line in include_str!("mod.rs").lines() {
+        let files = [
+            ("", include_str!("mod.rs")),
+            ("", include_str!("write/mod.rs")),
+            ("/api/v1", include_str!("query/mod.rs")),
+            ("/api/v1", include_str!("rules/mod.rs")),
+            ("/api/v1", include_str!("status/mod.rs")),
+            ("/api/v1/admin", include_str!("admin/mod.rs")),
+        ];
+        for (usual, line) in files.into_iter().flat_map(|(usual, text)| text.lines().map(move |line| (usual, line))) {
             match line.split_once("fn ").map(|(_, name)| name.split_once('(').map_or(name, |(name, _)| name)) {
-                Some("router" | "ui_routes" | "rule_config_routes") => prefix = "",
+                Some("config_routes") => prefix = "",
                 Some("read_routes") => prefix = "/api/v1",
-                Some("admin_routes" | "tenant_limit_routes") => prefix = "/api/v1/admin",
                 Some("tenant_deletion_routes") => prefix = "/compactor",
-                _ => {}
+                Some(_) => prefix = usual,
+                None => {}
             }
             let Some((path, methods)) = line.trim().strip_prefix(".route(\"").and_then(|l| l.split_once("\", ")) else {
                 assert!(!line.contains(".route("), "a route on several lines: {line}");

@@ -3,7 +3,7 @@
 //! *Invariants:* a JSON error body always has `status`, `errorType` and `error`. The default mapping from [`Kind`] to a
 //! status is here; queries and `/-/reload` have their own.
 //!
-//! *Not here:* the shapes inside `data` (`api::http::json`).
+//! *Not here:* the shapes inside `data` (`api::http::query::json`).
 
 use std::sync::Arc;
 

@@ -8,7 +8,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tower::ServiceExt;
 
-use super::health;
+use super::status::health;
 
 /// A router whose routes are installed after the socket starts serving.
 #[derive(Clone, Default)]

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* the prediction is pure and uses the placement rules themselves, so the two cannot disagree.
 //!
-//! *Not here:* asking the operator for confirmation (`api::http::cluster`).
+//! *Not here:* asking the operator for confirmation (`api::http::status::cluster`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

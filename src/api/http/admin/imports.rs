@@ -1,0 +1,71 @@
+//! The admin API through which `metrolith import` uploads finished blocks.
+//!
+//! *Not here:* the protocol (`ingest::import`), VictoriaMetrics' import paths (`dumps`).
+
+use axum::body::Bytes;
+use axum::extract::{Path, State};
+use axum::response::Response;
+
+use crate::api::http::App;
+use crate::api::http::params::Params;
+use crate::api::http::reply::{ApiError, ErrorType, no_data, success};
+use crate::api::http::tenant::Tenant;
+use crate::ingest::import::{ImportedBlock, Importer, RegistrationReply};
+use crate::model::TenantId;
+
+/// Maximum size of one uploaded file, and of the list of blocks.
+pub(super) const MAX_BODY_BYTES: usize = 512 << 20;
+
+fn importer<'a>(app: &'a App, tenant: &'a TenantId, id: &'a str) -> Importer<'a> {
+    Importer { ingest: &app.ingest, editor: &app.compactor.editor, tenant, id }
+}
+
+/// `GET /api/v1/admin/imports/{id}`.
+pub(super) async fn status(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    Path(id): Path<String>,
+) -> Result<Response, ApiError> {
+    Ok(success(&importer(&app, &tenant, &id).status().await.map_err(|e| ApiError::of(&e))?))
+}
+
+/// `POST /api/v1/admin/imports/{id}`: registers an import before its files are uploaded. With `again=true`, it starts
+/// anew even if the import is already open or done.
+pub(super) async fn register(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    Path(id): Path<String>,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let registration = importer(&app, &tenant, &id).register(params.get("again") == Some("true")).await;
+    let (limits, now) = (app.ingest.config.limits_of(&tenant), app.ingest.clock.now_ms());
+    let oldest =
+        limits.keeps_by_selector().map(|(selector, keep)| (selector.map(str::to_owned), now.saturating_sub(keep)));
+    let registration = registration.map_err(|e| ApiError::of(&e))?;
+    let protocol_level = app.ingest.flusher.views.current().protocol_level();
+    Ok(success(&RegistrationReply { registration, oldest_by_selector: oldest.collect(), protocol_level }))
+}
+
+/// `PUT /api/v1/admin/imports/{id}/files/{block}/{kind}/{min_ts}`.
+pub(super) async fn upload(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    Path((id, block, kind, min_ts)): Path<(String, String, String, i64)>,
+    body: Bytes,
+) -> Result<Response, ApiError> {
+    importer(&app, &tenant, &id).upload((&block, &kind, min_ts), body).await.map_err(|e| ApiError::of(&e))?;
+    Ok(no_data())
+}
+
+/// `POST /api/v1/admin/imports/{id}/commit`.
+pub(super) async fn commit(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    Path(id): Path<String>,
+    body: Bytes,
+) -> Result<Response, ApiError> {
+    let invalid = |e| ApiError::new(ErrorType::BadData, format!("read the list of blocks: {e}"));
+    let blocks: Vec<ImportedBlock> = serde_json::from_slice(&body).map_err(invalid)?;
+    importer(&app, &tenant, &id).commit(&blocks).await.map_err(|e| ApiError::of(&e))?;
+    Ok(no_data())
+}

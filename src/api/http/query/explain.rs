@@ -1,0 +1,154 @@
+//! The JSON for the parameter `explain`: each expression with its meaning and cost, and the data that was read.
+//!
+//! *Invariants:* a figure that was not measured is null. The notes name every reason for which a figure of this query
+//! is incomplete. An explanation has at most [`MAX_NODES`] expressions.
+//!
+//! *Not here:* measuring (`promql::exec::profile`, `query::read_trace`), the tree (`promql::explain`).
+
+use serde_json::{Map, Value, json};
+
+use super::evaluate::parse_text;
+use crate::api::http::App;
+use crate::api::http::reply::ApiError;
+use crate::promql::ast::{Ast, Expr};
+use crate::promql::exec::profile::Profile;
+use crate::promql::explain::{ExplainedExpr, explain};
+use crate::promql::meaning::meaning;
+use crate::query::ActiveQuery;
+use crate::query::observers::Explanation;
+use crate::query::read_trace::{ReadCost, SelectorReads, SourceKind, selector_text};
+
+const MAX_NODES: usize = 1000;
+/// Every expression repeats the text of its operands, so the whole texts would take quadratic space.
+const MAX_TEXT_CHARS: usize = 200;
+
+/// A query that is being explained.
+pub(super) struct Explainer {
+    ast: Ast,
+    pub explanation: Explanation,
+}
+
+impl Explainer {
+    pub(super) fn new(app: &App, text: &str) -> Result<Self, ApiError> {
+        let ast = parse_text(app, text).map_err(|e| ApiError::parameter("query", e))?;
+        let nodes = explain(&ast, &Profile::default()).len();
+        if nodes > MAX_NODES {
+            let problem = format!("the query has {nodes} expressions, and at most {MAX_NODES} can be explained");
+            return Err(ApiError::parameter("explain", problem));
+        }
+        Ok(Self { ast, explanation: app.queries.new_explanation() })
+    }
+
+    /// Describes the query after it has run.
+    pub(super) fn describe(&self, active: &ActiveQuery) -> Value {
+        let (profile, reads) = (self.explanation.profiler.profile(), self.explanation.reads.selectors());
+        let (nodes, cost) = (explain(&self.ast, &profile), *active.cost.lock());
+        let selectors: Vec<&String> = reads.keys().collect();
+        json!({
+            "query": &*self.ast.text,
+            "fetchSeconds": cost.prepare.as_secs_f64(),
+            "evaluationSeconds": cost.evaluate.as_secs_f64(),
+            "notes": notes(&profile, &nodes),
+            "nodes": nodes.iter().map(|node| describe_node(&self.ast, node, &selectors)).collect::<Vec<_>>(),
+            "reads": reads.iter().map(|(selector, reads)| describe_reads(selector, reads)).collect::<Vec<_>>(),
+        })
+    }
+}
+
+/// `selectors` are the sorted texts of the selectors that were read.
+fn describe_node(ast: &Ast, node: &ExplainedExpr, selectors: &[&String]) -> Value {
+    let (span, cost) = (ast.span(node.id), node.cost);
+    let text = ast.text.get(span.start as usize..span.end as usize).unwrap_or_default();
+    let (read, output) = (cost.and_then(|cost| cost.read), cost.and_then(|cost| cost.output));
+    let selector = ast.selector(node.id).map(|selector| selector_text(&selector.matchers));
+    let kind = match ast.expr(node.id) {
+        Expr::Number { .. } | Expr::Duration(_) => "number",
+        Expr::String(_) => "string",
+        Expr::Vector(_) => "selector",
+        Expr::Matrix(_) => "range_selector",
+        Expr::Subquery(_) => "subquery",
+        Expr::Unary { .. } | Expr::Paren(_) => "unary",
+        Expr::Binary(_) => "binary",
+        Expr::Aggregate(_) => "aggregation",
+        Expr::Call(_) => "call",
+    };
+    json!({
+        "parent": node.parent,
+        "depth": node.depth,
+        "kind": kind,
+        "type": ast.value_type(node.id).raw_name(),
+        "start": span.start,
+        "end": span.end,
+        "text": text.chars().take(MAX_TEXT_CHARS).collect::<String>(),
+        "meaning": meaning(ast, node.id),
+        "seriesIn": node.series_in,
+        "seriesOut": output.map(|output| output.series),
+        "samplesRead": read.map(|read| read.samples),
+        "samplesOut": output.map(|output| output.samples),
+        "seconds": cost.map(|cost| cost.time.as_secs_f64()),
+        "totalSeconds": node.total_time.map(|time| time.as_secs_f64()),
+        "read": selector.and_then(|selector| selectors.binary_search(&&selector).ok()),
+        "reused": cost.is_some_and(|cost| cost.is_reused),
+        "partial": node.is_partial,
+    })
+}
+
+fn describe_reads(selector: &str, reads: &SelectorReads) -> Value {
+    let totals = reads.totals.iter().map(|(kind, cost)| (kind_name(*kind).to_owned(), describe_cost(cost)));
+    let sources = reads.sources.iter().map(|((kind, name), cost)| {
+        let mut source = describe_cost(cost);
+        source["kind"] = kind_name(*kind).into();
+        source["name"] = name.as_str().into();
+        source
+    });
+    json!({
+        "selector": selector,
+        "seconds": reads.time.as_secs_f64(),
+        "totals": totals.collect::<Map<_, _>>(),
+        "sources": sources.collect::<Vec<_>>(),
+        "sourcesOmitted": reads.omitted,
+    })
+}
+
+fn kind_name(kind: SourceKind) -> &'static str {
+    match kind {
+        SourceKind::Head => "head",
+        SourceKind::RemoteHead => "remote_head",
+        SourceKind::Block => "block",
+        SourceKind::Rollup => "rollup",
+    }
+}
+
+fn describe_cost(ReadCost { reads, series, fetched }: &ReadCost) -> Value {
+    json!({
+        "reads": reads,
+        "series": series,
+        "bucketBytes": fetched.bytes,
+        "bucketRequests": fetched.requests,
+        "cacheHits": fetched.cache_hits,
+        "cacheMisses": fetched.cache_misses,
+    })
+}
+
+fn notes(profile: &Profile, nodes: &[ExplainedExpr]) -> Vec<String> {
+    let mut notes =
+        vec!["The query ran on one thread and without the results cache, so it may be slower than usual.".into()];
+    let remote_samples = profile.costs.values().filter_map(|cost| cost.remote_samples).reduce(|a, b| a + b);
+    notes.extend(remote_samples.map(|samples| {
+        format!(
+            "Other nodes evaluated the expressions marked as partial over their own shards, and read {samples} samples. \
+             Their series, time and reads are not included, except in the output of the aggregation."
+        )
+    }));
+    if profile.evaluations > 1 {
+        notes.push(format!(
+            "The query ran in {} time slices to fit its memory budget. Series counts are those of the largest slice, and \
+             the reads include attempts that did not fit.",
+            profile.evaluations
+        ));
+    }
+    if nodes.iter().any(|node| node.cost.is_none()) {
+        notes.push("Expressions without figures were evaluated as part of their parent, or not needed.".into());
+    }
+    notes
+}

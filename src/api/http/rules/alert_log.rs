@@ -1,0 +1,157 @@
+//! The log of alert state changes and notifications.
+//!
+//! *Invariants:* events come from the local replica of the alerting group, newest first. The log does not say which
+//! alerts a notification carried, so the notifications of one alert are inferred from times, and marked as such.
+//!
+//! *Not here:* the log (`alerting::log`).
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use axum::extract::State;
+use axum::response::Response;
+use serde_json::{Value, json};
+
+use super::rule_view::{KeyedGroup, fingerprint, format_id, groups_of, parse_id, rules_of};
+use super::state::label_map;
+use crate::alerting::GroupKey;
+use crate::alerting::definition::labels_of;
+use crate::alerting::log::{AlertEvent, Delivery};
+use crate::alerting::notify::format_timestamp;
+use crate::alerting::state::RuleGroup;
+use crate::api::http::App;
+use crate::api::http::params::{Params, strconv_error};
+use crate::api::http::reply::{ApiError, success};
+use crate::api::http::tenant::Tenant;
+use crate::model::Labels;
+use crate::rules::alert::{ALERT_NAME, AlertState};
+use crate::rules::file::Rule;
+
+/// Number of events returned by default.
+const DEFAULT_LIMIT: usize = 100;
+
+struct LogFilter<'a> {
+    alert: Option<&'a str>,
+    rule: Option<u64>,
+    fingerprint: Option<u64>,
+}
+
+/// `GET /api/v1/alerting/log`.
+pub(super) async fn alert_log(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
+    params.check_well_formed()?;
+    let limit = match params.get("limit").map(|text| (text, text.parse::<usize>())) {
+        None => DEFAULT_LIMIT,
+        Some((_, Ok(limit))) => limit,
+        Some((text, Err(e))) => return Err(ApiError::parameter("limit", strconv_error("ParseUint", text, e.kind()))),
+    };
+    let (rule, fingerprint) = (parse_id(&params, "rule")?, parse_id(&params, "fingerprint")?);
+    let (filter, groups) =
+        (LogFilter { alert: params.get("alert"), rule, fingerprint }, groups_of(&app, &tenant).await?);
+    let (mut events, mut is_truncated) = (Vec::new(), false);
+    for keyed @ (key, group) in &groups {
+        let Some(found) = filter.events_of(keyed) else { continue };
+        events.extend(found.into_iter().rev().map(|event| (key, event)));
+        is_truncated |= group.log.is_full();
+    }
+    events.sort_by_key(|(_, event)| std::cmp::Reverse(event.at()));
+    let is_inferred = fingerprint.is_some();
+    let events: Vec<Value> = events.iter().take(limit).map(|(key, event)| describe(key, event, is_inferred)).collect();
+    Ok(success(&json!({ "events": events, "truncated": is_truncated })))
+}
+
+impl LogFilter<'_> {
+    /// Returns a group's matching events, oldest first; `None` if the filter is about another group. A filter by name
+    /// or rule keeps all notifications of the group.
+    fn events_of<'g>(&self, keyed: &'g KeyedGroup) -> Option<Vec<&'g AlertEvent>> {
+        let (group, mut name, mut required) = (&*keyed.1, None, BTreeMap::new());
+        if self.alert.is_some() || self.rule.is_some() {
+            let mut rules = rules_of(keyed).into_iter().filter(|rule| self.rule.is_none_or(|id| id == rule.id));
+            let rule = rules.find(|rule| self.alert.is_none_or(|name| name == rule.rule.name()))?.rule;
+            name = Some(rule.name());
+            if self.rule.is_some() {
+                required = distinguishing_labels(group, rule);
+            }
+        }
+        let is_wanted = |labels: &Labels| {
+            name.is_none_or(|name| labels.get(ALERT_NAME) == name)
+                && required.iter().all(|(name, value)| labels.get(name) == value.as_str())
+                && self.fingerprint.is_none_or(|wanted| wanted == fingerprint(labels))
+        };
+        let mut events: Vec<&AlertEvent> = group.log.iter().collect();
+        events.retain(|event| !matches!(event, AlertEvent::Changed { labels, .. } if !is_wanted(labels)));
+        if self.fingerprint.is_some() {
+            let due = due_times(group, &events, is_wanted)?;
+            retain_deliveries(&mut events, &due);
+        }
+        Some(events)
+    }
+}
+
+/// The labels that tell a rule's alerts from those of other rules of its name: all that are not templates. A rule with
+/// a unique name needs none, and so keeps its history when its labels are edited.
+fn distinguishing_labels(group: &RuleGroup, rule: &Rule) -> BTreeMap<String, String> {
+    let spec = &group.definition.group;
+    let is_ambiguous = spec.rules.iter().filter(|other| other.name() == rule.name()).count() > 1;
+    let mut labels = if is_ambiguous { labels_of(spec, rule) } else { BTreeMap::new() };
+    labels.retain(|name, value| name.as_str() != ALERT_NAME && !value.contains("{{"));
+    labels
+}
+
+/// The times at which an alert fired or was resolved, as far as the log reaches back. `events` holds the changes of
+/// only this alert. Returns `None` if the group does not know the alert.
+fn due_times(group: &RuleGroup, events: &[&AlertEvent], is_wanted: impl Fn(&Labels) -> bool) -> Option<BTreeSet<i64>> {
+    let (mut due, mut last_state) = (BTreeSet::new(), None);
+    for event in events {
+        if let AlertEvent::Changed { at, state, .. } = event {
+            if *state == AlertState::Firing || last_state == Some(AlertState::Firing) {
+                due.insert(*at);
+            }
+            last_state = Some(*state);
+        }
+    }
+    // Other changes of the same slot may have displaced that of this alert, while the notifications remain.
+    let current = group.rules.iter().flat_map(|rule| &rule.alerts).find(|(labels, _)| is_wanted(labels));
+    let oldest = group.log.iter().next().map_or(i64::MAX, AlertEvent::at);
+    let times = current.into_iter().flat_map(|(_, alert)| [alert.times.fired_at, alert.times.resolved_at]);
+    due.extend(times.flatten().filter(|at| *at >= oldest));
+    (current.is_some() || last_state.is_some()).then_some(due)
+}
+
+/// Keeps, per Alertmanager, the attempts from each of the `due` times up to the first success.
+fn retain_deliveries<'a>(events: &mut Vec<&'a AlertEvent>, due: &BTreeSet<i64>) {
+    let mut delivered: HashMap<&'a str, i64> = HashMap::new();
+    events.retain(|event| {
+        let AlertEvent::Delivery(Delivery { at, alertmanager, error, .. }) = *event else { return true };
+        let Some(since) = due.range(..=*at).next_back() else { return false };
+        let is_awaited = delivered.get(alertmanager.as_str()) != Some(since);
+        if error.is_none() {
+            delivered.insert(alertmanager, *since);
+        }
+        is_awaited
+    });
+}
+
+fn describe(key: &GroupKey, event: &AlertEvent, is_inferred: bool) -> Value {
+    let mut fields = match event {
+        AlertEvent::Changed { at, labels, state } => json!({
+            "time": format_timestamp(*at),
+            "state": state.as_str(),
+            "labels": label_map(labels),
+            "fingerprint": format_id(fingerprint(labels)),
+        }),
+        AlertEvent::Delivery(delivery) => describe_delivery(delivery),
+    };
+    fields["file"] = key.namespace.as_str().into();
+    fields["group"] = key.name.as_str().into();
+    if is_inferred && matches!(event, AlertEvent::Delivery(_)) {
+        fields["inferred"] = true.into();
+    }
+    fields
+}
+
+pub(super) fn describe_delivery(Delivery { at, alertmanager, alerts, error }: &Delivery) -> Value {
+    json!({"time": format_timestamp(*at), "alertmanager": alertmanager, "alerts": alerts, "error": error})
+}

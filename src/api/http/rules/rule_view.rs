@@ -1,0 +1,172 @@
+//! Rules and alerts as the calls under `alerting/` identify and describe them.
+//!
+//! *Invariants:* ids and fingerprints are equal on all nodes. A rule keeps its id while its file, group and name stay,
+//! unless a rule of the same name is added before it.
+//!
+//! *Not here:* Prometheus' format (`state`), filters (`rule_list`, `alert_list`).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::state::{health_of, seconds, state_of};
+use crate::alerting::GroupKey;
+use crate::alerting::definition::labels_of;
+use crate::alerting::notify::format_timestamp;
+use crate::alerting::state::{RuleGroup, RuleState};
+use crate::api::http::App;
+use crate::api::http::params::Params;
+use crate::api::http::reply::ApiError;
+use crate::model::labels::Quoted;
+use crate::model::{Labels, TenantId};
+use crate::rules::alert::AlertState;
+use crate::rules::file::{AlertRule, Rule, RuleKind};
+
+/// A rule group with its key.
+pub(in crate::api::http) type KeyedGroup = (GroupKey, Arc<RuleGroup>);
+
+/// The groups of a tenant in this node's replica of the alerting group, sorted by file and name.
+pub(in crate::api::http) async fn groups_of(app: &App, tenant: &TenantId) -> Result<Vec<KeyedGroup>, ApiError> {
+    groups_where(app, |key, _| key.tenant == *tenant).await
+}
+
+/// The groups of any tenant whose queries read `tenant`, sorted by file and name.
+pub(in crate::api::http) async fn groups_reading(app: &App, tenant: &TenantId) -> Result<Vec<KeyedGroup>, ApiError> {
+    groups_where(app, |key, group| {
+        let sources = group.definition.sources();
+        if sources.is_empty() { key.tenant == *tenant } else { sources.contains(tenant) }
+    })
+    .await
+}
+
+async fn groups_where(
+    app: &App,
+    is_wanted: impl Fn(&GroupKey, &RuleGroup) -> bool,
+) -> Result<Vec<KeyedGroup>, ApiError> {
+    let client = &app.rules.context.client;
+    client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
+    let mut groups: Vec<KeyedGroup> = {
+        let state = client.state.read();
+        let wanted = state.groups.iter().filter(|(key, group)| is_wanted(key, group));
+        wanted.map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
+    };
+    groups.sort_by(|(a, _), (b, _)| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
+    Ok(groups)
+}
+
+/// A rule with its group and state.
+#[derive(Clone, Copy)]
+pub(in crate::api::http) struct RuleView<'a> {
+    pub id: u64,
+    pub key: &'a GroupKey,
+    pub group: &'a RuleGroup,
+    pub rule: &'a Rule,
+    pub state: &'a RuleState,
+}
+
+/// The rules of a group, in order.
+pub(in crate::api::http) fn rules_of((key, group): &KeyedGroup) -> Vec<RuleView<'_>> {
+    let chain = |seed: u64, text: &str| xxh3_64_with_seed(text.as_bytes(), seed);
+    let group_id = chain(chain(key.origin as u64, &key.namespace), &key.name);
+    // Rules of one name get different ids, because each hashes the id of the one before.
+    let mut last_ids: HashMap<&str, u64> = HashMap::new();
+    let mut rules = Vec::with_capacity(group.rules.len());
+    for (rule, state) in group.definition.group.rules.iter().zip(&group.rules) {
+        let id = last_ids.entry(rule.name()).or_insert(group_id);
+        *id = chain(*id, rule.name());
+        rules.push(RuleView { id: *id, key, group, rule, state });
+    }
+    rules
+}
+
+impl<'a> RuleView<'a> {
+    /// `None` for a recording rule.
+    pub(in crate::api::http) fn alert(&self) -> Option<&'a AlertRule> {
+        match &self.rule.kind {
+            RuleKind::Alert(alert) => Some(alert),
+            RuleKind::Record(_) => None,
+        }
+    }
+
+    pub(in crate::api::http) fn kind(&self) -> &'static str {
+        if self.alert().is_some() { "alerting" } else { "recording" }
+    }
+
+    /// `None` for a recording rule.
+    pub(in crate::api::http) fn alert_state(&self) -> Option<&'static str> {
+        self.alert().map(|_| state_of(self.state))
+    }
+
+    pub(in crate::api::http) fn alert_states(&self) -> impl Iterator<Item = AlertState> + use<'a> {
+        self.state.alerts.values().map(|alert| alert.times.state())
+    }
+
+    pub(in crate::api::http) fn describe(&self) -> Value {
+        let (alert, definition) = (self.alert(), &self.group.definition);
+        json!({
+            "id": format_id(self.id),
+            "file": self.key.namespace,
+            "group": self.key.name,
+            "name": self.rule.name(),
+            "type": self.kind(),
+            "query": self.rule.expr,
+            "labels": labels_of(&definition.group, self.rule),
+            "annotations": alert.map(|alert| &alert.annotations),
+            "duration": alert.map(|alert| alert.hold_ms as f64 / 1e3),
+            "keepFiringFor": alert.map(|alert| alert.keep_firing_ms as f64 / 1e3),
+            "interval": definition.interval_ms as f64 / 1e3,
+            "state": self.alert_state(),
+            "alerts": alert.map(|_| StateCounts::of(self.alert_states())),
+            "series": self.state.series.len(),
+            "health": health_of(self.state),
+            "lastError": self.state.error,
+            "lastEvaluation": self.state.evaluated_at.map(format_timestamp),
+            "evaluationTime": seconds(self.state.duration_us),
+        })
+    }
+}
+
+/// One value per alert state.
+#[derive(Debug, Default, Serialize)]
+pub(in crate::api::http) struct StateCounts<T = u64> {
+    firing: T,
+    pending: T,
+    inactive: T,
+}
+
+impl<T> StateCounts<T> {
+    pub(in crate::api::http) fn get_mut(&mut self, state: AlertState) -> &mut T {
+        match state {
+            AlertState::Firing => &mut self.firing,
+            AlertState::Pending => &mut self.pending,
+            AlertState::Inactive => &mut self.inactive,
+        }
+    }
+}
+
+impl StateCounts {
+    pub(in crate::api::http) fn of(states: impl Iterator<Item = AlertState>) -> Self {
+        let mut counts = Self::default();
+        states.for_each(|state| *counts.get_mut(state) += 1);
+        counts
+    }
+}
+
+/// Identifies an alert by its labels. Alertmanager's fingerprint differs, because it includes external labels.
+pub(in crate::api::http) fn fingerprint(labels: &Labels) -> u64 {
+    xxh3_64(labels.canonical().as_bytes())
+}
+
+/// Formats a rule id or a fingerprint.
+pub(in crate::api::http) fn format_id(id: u64) -> String {
+    format!("{id:016x}")
+}
+
+/// Parses a parameter that holds a rule id or a fingerprint.
+pub(in crate::api::http) fn parse_id(params: &Params, name: &str) -> Result<Option<u64>, ApiError> {
+    let invalid = |text| ApiError::parameter(name, format!("expected 16 hexadecimal digits, got {}", Quoted(text)));
+    params.get(name).map(|text| u64::from_str_radix(text, 16).map_err(|_| invalid(text))).transpose()
+}

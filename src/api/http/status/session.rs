@@ -1,0 +1,93 @@
+//! The user of a request: its name, its roles and the tenants that it may choose from.
+//!
+//! *Invariants:* a request that names a tenant learns of no other tenant, because a proxy may have set the header to
+//! confine the user. The operator's tenant is exempt, as in `self_metrics`. The user's name grants nothing.
+//!
+//! *Not here:* authentication and authorisation (`access`).
+
+use std::sync::Arc;
+
+use axum::extract::{FromRequestParts, MatchedPath, Request, State};
+use axum::http::request::Parts;
+use axum::middleware::Next;
+use axum::response::Response;
+use serde_json::json;
+
+use super::tenant_survey::TenantSurvey;
+use crate::api::http::App;
+use crate::api::http::access::{Caller, Role};
+use crate::api::http::listing::TextSearch;
+use crate::api::http::params::Params;
+use crate::api::http::reply::{ApiError, success};
+use crate::api::http::server::ClientAddress;
+use crate::api::http::tenant::{TENANT_HEADER, Tenant};
+use crate::model::TenantId;
+use crate::query::with_caller;
+
+const MAX_TENANTS: usize = 1000;
+/// Names are cut to this length, because the lists of queries keep them.
+const MAX_USER_BYTES: usize = 128;
+
+/// `GET /api/v1/status/session`.
+pub(in crate::api::http) async fn session(
+    State(app): State<App>,
+    mut request: Parts,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let tenant = Tenant::from_request_parts(&mut request, &()).await.map(|Tenant(tenant)| tenant);
+    // Without the header, an error only means that the caller has several tenants and must choose one.
+    let names_tenant = request.headers.contains_key(TENANT_HEADER);
+    let tenant = if names_tenant { Some(tenant?) } else { tenant.ok() };
+    let (config, caller) = (&app.ingest.config, request.extensions.get::<Arc<Caller>>());
+    let allowed = caller.map_or(&[][..], |caller| &caller.tenants);
+    let mut tenants: Vec<TenantId> = match &tenant {
+        Some(tenant) if names_tenant && !config.self_monitoring.is_operator(tenant) => vec![tenant.clone()],
+        _ if !allowed.is_empty() => allowed.to_vec(),
+        _ => TenantSurvey::take(&app, None).await.tenants.into_keys().collect(),
+    };
+    let search = TextSearch::of(&params);
+    tenants.retain(|tenant| search.matches([tenant.as_str()]));
+    tenants.sort();
+    // The admin API is not served below the other prefixes of the read API.
+    let has_admin_routes =
+        request.extensions.get::<MatchedPath>().is_some_and(|path| path.as_str().starts_with("/api/v1/"));
+    let roles = caller.map_or(&Role::ALL[..], |caller| &caller.roles);
+    Ok(success(&json!({
+        "user": user_name(&app, &request),
+        "roles": roles.iter().map(|role| role.as_str()).collect::<Vec<_>>(),
+        "allTenants": allowed.is_empty(),
+        "adminApi": app.admin && has_admin_routes,
+        "defaultTenant": tenant.as_ref().map(TenantId::as_str),
+        "tenants": tenants.iter().take(MAX_TENANTS).map(TenantId::as_str).collect::<Vec<_>>(),
+        "tenantCount": tenants.len(),
+        "node": app.process_info.node_name,
+        "version": env!("CARGO_PKG_VERSION"),
+        "timeZone": Some(&config.ui.time_zone).filter(|zone| !zone.is_empty()),
+        "traceUrl": Some(&config.ui.trace_url).filter(|url| !url.is_empty()),
+        "costPerGibMonth": Some(config.ui.cost_per_gib_month).filter(|cost| *cost > 0.0),
+        "currency": config.ui.currency,
+    })))
+}
+
+/// Middleware that attributes the queries of a request to its user, or else to its client's address.
+pub(in crate::api::http) async fn attribute_queries(State(app): State<App>, request: Request, next: Next) -> Response {
+    let (parts, body) = request.into_parts();
+    let address = || parts.extensions.get::<ClientAddress>().map(|ClientAddress(address)| address.to_string());
+    let caller = user_name(&app, &parts).or_else(address);
+    let response = next.run(Request::from_parts(parts, body));
+    match caller {
+        Some(caller) => with_caller(caller.into(), response).await,
+        None => response.await,
+    }
+}
+
+/// The name in `ui.user_header`, or else the login. The header wins, because a proxy has one login for all its users.
+fn user_name(app: &App, request: &Parts) -> Option<String> {
+    // A proxy that adds to the client's header puts its own value last.
+    let header = request.headers.get_all(app.ingest.config.ui.user_header.as_str()).iter().next_back();
+    let name = match header.filter(|value| !value.is_empty()) {
+        Some(value) => String::from_utf8_lossy(value.as_bytes()),
+        None => request.extensions.get::<Arc<Caller>>()?.name.as_str().into(),
+    };
+    Some(name[..name.floor_char_boundary(MAX_USER_BYTES)].to_owned())
+}

@@ -1,0 +1,207 @@
+//! VictoriaMetrics' import paths: JSON lines, CSV, native and Prometheus text.
+//!
+//! *Terms:* a *dump* is a stream of samples in one of these formats.
+//!
+//! *Invariants:* 204 means that every sample is durable. After 400 all valid lines are stored and the body names the
+//! others; after 429 or 503 the request can be repeated, because duplicates are harmless. The body is decoded as it
+//! arrives, so its size is unlimited and one batch at a time is in memory.
+//!
+//! *Not here:* the formats (`transfer::dump`), storing (`ingest::backfill`).
+
+use std::io::{self, Read};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, BodyDataStream, Bytes};
+use axum::extract::{Path, Request, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures::StreamExt;
+use tokio::runtime::Handle;
+
+use crate::api::http::App;
+use crate::api::http::params::Params;
+use crate::api::http::reply::write_error;
+use crate::api::http::tenant::Tenant;
+use crate::env::work::run_blocking;
+use crate::error::{Error, Kind};
+use crate::ingest::IngestError;
+use crate::ingest::decode::exposition::push;
+use crate::ingest::outcome::WriteOutcome;
+use crate::meta::editor::to_error;
+use crate::model::{Batch, Labels, LabelsBuilder, SampleRow, TenantId};
+use crate::transfer::dump::{self, CsvFormat, Format, Options};
+use crate::transfer::{self, decompressed};
+
+/// A batch is stored once it takes about this much memory.
+const BATCH_BYTES: usize = 8 << 20;
+/// Each request occupies a blocking thread while it lasts, and queries need those threads too.
+pub const MAX_CONCURRENT_IMPORTS: usize = 32;
+/// How long the sender may pause.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(1);
+
+/// `POST /api/v1/import`.
+pub(super) async fn json_lines(app: State<App>, tenant: Tenant, request: Request) -> Response {
+    import(app, tenant, Path(String::new()), request).await
+}
+
+/// `POST /api/v1/import/{format}`.
+pub(super) async fn import(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    Path(format): Path<String>,
+    request: Request,
+) -> Response {
+    let encoding = request.headers().get(header::CONTENT_ENCODING).map(|value| value.as_bytes());
+    if !matches!(encoding, None | Some(b"" | b"identity" | b"gzip" | b"zstd")) {
+        return (StatusCode::UNSUPPORTED_MEDIA_TYPE, "Content-Encoding must be gzip, zstd or absent\n").into_response();
+    }
+    let (format, options) = match settings(&format, &Params::of_url(request.uri()), app.queries.now_ms()) {
+        Ok(settings) => settings,
+        Err(e) => return write_error(e.kind, e.message),
+    };
+    let Ok(permit) = Arc::clone(&app.import_permits).try_acquire_owned() else {
+        return write_error(
+            Kind::Unavailable,
+            format!("more than {MAX_CONCURRENT_IMPORTS} imports are running: retry"),
+        );
+    };
+    let runtime = Handle::current();
+    let work = move || {
+        let _permit = permit;
+        store(&app, &tenant, (&format, &options), request.into_body(), &runtime)
+    };
+    match run_blocking(work).await {
+        Ok(Ok(())) => StatusCode::NO_CONTENT.into_response(),
+        Ok(Err(e)) => write_error(e.kind, format!("{e}\n")),
+        Err(e) => write_error(Kind::Internal, format!("import failed: {e}")),
+    }
+}
+
+/// Reads the format from the path, and the options from the URL's parameters.
+fn settings(format: &str, params: &Params, now_ms: i64) -> Result<(Format, Options), Error> {
+    let invalid = |message: String| Error::new(Kind::Invalid, message);
+    params.check_well_formed().map_err(|e| invalid(e.message))?;
+    let format = match format {
+        "" => Format::JsonLines,
+        "native" => Format::Native,
+        "prometheus" => Format::PrometheusText,
+        "csv" => {
+            Format::Csv(CsvFormat::parse(params.get("format").unwrap_or_default()).map_err(|e| invalid(e.to_string()))?)
+        }
+        other => {
+            return Err(Error::new(Kind::NotFound, format!("unknown format {other:?}: use csv, native or prometheus")));
+        }
+    };
+    let mut labels = LabelsBuilder::new();
+    for label in params.all("extra_label") {
+        let pair = label.split_once('=').filter(|(name, _)| !name.is_empty());
+        let (name, value) = pair.ok_or_else(|| invalid(format!("extra_label: expected name=value, got {label:?}")))?;
+        labels.set(name, value);
+    }
+    let parse_time =
+        |text: &str| text.parse().map_err(|_| invalid(format!("timestamp: expected milliseconds, got {text:?}")));
+    let default_time_ms = Some(params.get("timestamp").map_or(Ok(now_ms), parse_time)?);
+    Ok((format, Options { extra_labels: labels.build(), default_time_ms }))
+}
+
+/// Decodes the body and stores it batch by batch. Runs on a thread that may block.
+fn store(
+    app: &App,
+    tenant: &TenantId,
+    (format, options): (&Format, &Options),
+    body: Body,
+    runtime: &Handle,
+) -> Result<(), Error> {
+    app.ingest.rates.admit_request(tenant, &app.ingest.config.limits_of(tenant)).map_err(to_error)?;
+    // The gate limits the memory of all writes in flight. The reservation starts empty and grows to the size of the
+    // largest batch, so a short request reserves only what it uses.
+    let mut permit = app.ingest.gate.enter(0).map_err(to_error)?;
+    let (mut batch, mut outcome, mut reserved) = (Batch::default(), WriteOutcome::default(), 0);
+    let mut flush = |batch: &mut Batch| {
+        permit.grow(bytes_of(batch).saturating_sub(reserved))?;
+        reserved = reserved.max(bytes_of(batch));
+        outcome.merge(&runtime.block_on(store_batch(app, tenant, batch, outcome.samples > 0))?);
+        batch.clear();
+        Ok::<(), IngestError>(())
+    };
+    let (reader, mut failure) = (BodyReader { chunks: body.into_data_stream(), chunk: Bytes::new(), runtime }, None);
+    // VictoriaMetrics reads small timestamps in Prometheus text as seconds.
+    let is_text = matches!(format, Format::PrometheusText);
+    let report = decompressed(reader).map_err(|e| transfer::Error::io("read body", e)).and_then(|mut input| {
+        dump::decode(format, "body", &mut input, options, &mut |labels, samples| {
+            let in_ms = |(t, v): &(i64, f64)| (if is_text && i32::try_from(*t).is_ok() { t * 1000 } else { *t }, *v);
+            append(&mut batch, tenant, labels, samples.iter().map(in_ms));
+            failure = if bytes_of(&batch) < BATCH_BYTES { None } else { flush(&mut batch).err() };
+            if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })
+    });
+    failure.map_or_else(|| flush(&mut batch), Err).map_err(to_error)?;
+    let stored = format!("{} samples are stored", outcome.samples);
+    let report = report.map_err(|e| {
+        let is_timeout = matches!(&e, transfer::Error::Io { source, .. } if source.kind() == io::ErrorKind::TimedOut);
+        Error::new(if is_timeout { Kind::Unavailable } else { Kind::Invalid }, format!("{e}; {stored}"))
+    })?;
+    let skipped =
+        format!("{} of {} lines are invalid ({})", report.skipped_lines, report.lines, report.examples.join("; "));
+    match (outcome.rejected.kind(), report.skipped_lines) {
+        (None, 0) => Ok(()),
+        (None, _) => Err(Error::new(Kind::Invalid, format!("{skipped}; {stored}"))),
+        (Some(kind), 0) => Err(Error::new(kind, format!("{}; {stored}", outcome.rejected))),
+        (Some(kind), _) => Err(Error::new(kind, format!("{}; {skipped}; {stored}", outcome.rejected))),
+    }
+}
+
+/// Stores a batch. A request that has already stored samples waits for the rate limit instead of failing, because the
+/// client's retry would send the whole body again.
+async fn store_batch(
+    app: &App,
+    tenant: &TenantId,
+    batch: &mut Batch,
+    has_stored_samples: bool,
+) -> Result<WriteOutcome, IngestError> {
+    loop {
+        match app.ingest.store_imported(tenant, batch).await {
+            Err(IngestError::RateLimited { .. }) if has_stored_samples => tokio::time::sleep(RATE_LIMIT_PAUSE).await,
+            result => return result,
+        }
+    }
+}
+
+fn append(batch: &mut Batch, tenant: &TenantId, labels: &Labels, samples: impl Iterator<Item = (i64, f64)>) {
+    let mut rows = samples.map(|(t, v)| SampleRow { t, v, start: 0 });
+    if batch.series.last().is_none_or(|last| batch.labels_of(last) != labels.canonical()) {
+        let Some(first) = rows.next() else { return };
+        push(batch, tenant, labels, first);
+    }
+    batch.samples.extend(rows);
+    if let Some(last) = batch.series.last_mut() {
+        last.samples.end = batch.samples.len() as u32;
+    }
+}
+
+fn bytes_of(batch: &Batch) -> usize {
+    batch.labels.len() + size_of_val(&*batch.series) + size_of_val(&*batch.samples)
+}
+
+/// Reads a request body on a thread that may block.
+struct BodyReader<'a> {
+    chunks: BodyDataStream,
+    chunk: Bytes,
+    runtime: &'a Handle,
+}
+
+impl Read for BodyReader<'_> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() {
+            let next = self.runtime.block_on(async { tokio::time::timeout(IDLE_TIMEOUT, self.chunks.next()).await });
+            let Some(chunk) = next.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))? else { return Ok(0) };
+            self.chunk = chunk.map_err(io::Error::other)?;
+        }
+        let part = self.chunk.split_to(out.len().min(self.chunk.len()));
+        out[..part.len()].copy_from_slice(&part);
+        Ok(part.len())
+    }
+}

@@ -1,0 +1,26 @@
+//! The endpoints that receive samples.
+//!
+//! *Not here:* roles and CORS (`api::http`), decoding and storing (`ingest`).
+
+pub(super) mod dumps;
+mod remote;
+
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::routing::post;
+
+use super::App;
+
+pub(super) fn routes() -> Router<App> {
+    Router::new()
+        .route("/api/v1/write", post(remote::remote_write))
+        .route("/api/v1/push", post(remote::remote_write))
+        .route("/api/v1/receive", post(remote::remote_write))
+        .route("/api/prom/push", post(remote::remote_write))
+        .route("/prometheus/api/v1/write", post(remote::remote_write))
+        .route("/api/v1/import", post(dumps::json_lines).put(dumps::json_lines))
+        .route("/api/v1/import/{format}", post(dumps::import).put(dumps::import))
+        .route("/prometheus/api/v1/import", post(dumps::json_lines).put(dumps::json_lines))
+        .route("/prometheus/api/v1/import/{format}", post(dumps::import).put(dumps::import))
+        .layer(DefaultBodyLimit::disable())
+}
