@@ -1,9 +1,9 @@
 //! Makes rules wait until the samples for a slot have arrived.
 //!
 //! *Flow:*
-//! 1. The node that stores a remote-write request records its arrival.
+//! 1. The node that stores a pushed request records its arrival.
 //! 2. Once a second it reports the arrivals of the tenants whose rules wait (`arrivals`).
-//! 3. A group waits for the slowest sender of the tenants that it reads.
+//! 3. A group waits for the slowest sender of the tenants that it reads, and for their running scrapes.
 //!
 //! *Invariants:* without such arrivals nothing is proposed. For a sender that the replicated state lacks, as in a cluster
 //! with earlier releases, a node goes by the requests that it has stored itself.
@@ -25,10 +25,11 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::client::Client;
 use super::definition::{Definition, GroupKey};
+use super::running_scrapes::{RunningScrape, RunningScrapes, reported_wait_ms};
 use crate::config::LiveConfig;
 use crate::env::Clock;
 use crate::meta::protocol;
-use crate::model::{TenantId, TimeRange};
+use crate::model::{NodeId, TenantId, TimeRange};
 use crate::proto::alerting::{Arrival, RecordArrivals, Sender, SenderReport, Senders};
 
 const REPORT_INTERVAL_MS: i64 = 1000;
@@ -39,7 +40,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const RELIST_INTERVAL: Duration = Duration::from_secs(10);
 /// The time that other nodes need to notice a tenant's first group and report its senders.
 const FIRST_REPORT_MS: i64 = 500;
-/// Bounds the state of a tenant. Senders with the same number count as one.
+/// Bounds the state of a tenant. Senders with the same number count as one. Higher numbers are scraping nodes.
 const SENDERS_PER_TENANT: u64 = 256;
 /// Prefixes of the `User-Agent` of programs that send continuously.
 const SCRAPERS: [&str; 6] = ["Prometheus/", "Alloy/", "GrafanaAgent/", "vmagent", "opentelemetry-collector", "otelcol"];
@@ -129,22 +130,35 @@ impl LocalArrivals {
 }
 
 pub struct SenderWaits {
+    me: NodeId,
     client: Client,
     config: LiveConfig,
     clock: Arc<dyn Clock>,
     metrics: WaitMetrics,
     /// Locked after the replicated state, so that a write never waits for that.
     local: Mutex<LocalArrivals>,
+    scrapes: RunningScrapes,
 }
 
 impl SenderWaits {
-    pub(crate) fn new(client: Client, config: LiveConfig, metrics: WaitMetrics) -> Arc<Self> {
-        Arc::new(Self { clock: Arc::clone(&client.meta.clock), client, config, metrics, local: Mutex::default() })
+    pub(crate) fn new(me: NodeId, client: Client, config: LiveConfig, metrics: WaitMetrics) -> Arc<Self> {
+        let (local, scrapes) = Default::default();
+        Arc::new(Self { me, clock: Arc::clone(&client.meta.clock), client, config, metrics, local, scrapes })
     }
 
     /// Records that samples at `times` have just been stored.
     pub(crate) fn record(&self, tenant: &TenantId, sender: SenderId, times: TimeRange) {
         self.local.lock().record(tenant, sender, times, self.clock.now_ms());
+    }
+
+    /// Announces a scrape. The caller keeps the result until it has stored the samples or given them up.
+    pub(crate) fn expect_scrape(&self, tenant: &TenantId, tick_ms: i64) -> RunningScrape {
+        self.scrapes.start(tenant, tick_ms)
+    }
+
+    /// The number under which this node reports its scrapes.
+    fn own_number(&self) -> u32 {
+        (SENDERS_PER_TENANT + self.me.0) as u32
     }
 
     /// How long after a slot the group is evaluated at present.
@@ -163,7 +177,11 @@ impl SenderWaits {
 
     fn tenant_wait_ms(&self, tenant: &TenantId, now_ms: i64) -> i64 {
         let state = self.client.state.read();
-        self.local.lock().wait_ms(tenant.as_str(), &state.senders, now_ms)
+        let pushed_ms = self.local.lock().wait_ms(tenant.as_str(), &state.senders, now_ms);
+        let is_other_node = |number: u32| u64::from(number) >= SENDERS_PER_TENANT && number != self.own_number();
+        let nodes = state.senders.of(tenant.as_str()).filter(|(number, _)| is_other_node(**number));
+        let scraped_ms = nodes.map(|(_, node)| reported_wait_ms(node, now_ms));
+        scraped_ms.chain(self.scrapes.wait_ms(tenant, now_ms)).fold(pushed_ms, i64::max)
     }
 
     /// The tenants that a group reads, or none if it has an explicit query offset.
@@ -211,10 +229,14 @@ impl SenderWaits {
 
     /// A lost report is not repeated: rules then wait for the next one.
     async fn report(&self, tenants: &BTreeSet<TenantId>) {
-        let command = {
+        let mut command = {
             let state = self.client.state.read();
             self.local.lock().take_report(tenants, &state.senders, self.clock.now_ms())
         };
+        if self.client.meta.views.current().nodes.len() > 1 {
+            let (number, now_ms) = (self.own_number(), command.now_ms);
+            command.reports.extend(tenants.iter().filter_map(|tenant| self.scrapes.report(tenant, number, now_ms)));
+        }
         let level = self.client.meta.views.current().protocol_level();
         if command.reports.is_empty() || level < protocol::ALERTING_SECTIONS {
             return;

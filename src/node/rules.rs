@@ -117,7 +117,7 @@ impl Components {
             connect,
         );
         Ok(RulerContext {
-            senders: SenderWaits::new(client.clone(), config.clone(), self.metrics.waits.clone()),
+            senders: SenderWaits::new(self.me.node(), client.clone(), config.clone(), self.metrics.waits.clone()),
             client,
             liveness,
             evaluator,
