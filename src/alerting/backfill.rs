@@ -25,7 +25,8 @@ use super::state::RuleGroup;
 use super::writer::push;
 use crate::env::work::{SpawnBoxed, reap};
 use crate::error::{Error, HasKind, Kind};
-use crate::model::{Batch, StepGrid, TenantId, is_stale};
+use crate::ingest::Origin;
+use crate::model::{BatchBuilder, StepGrid, TenantId, is_stale};
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
@@ -37,7 +38,7 @@ use recorder::{RecordedSeries, Recorder, remove_existing};
 /// Initial and maximum slots per query. A job halves its count after a failed query of several slots, and doubles it
 /// after any other query.
 const SLOTS_PER_QUERY: [i64; 2] = [250, 11_000];
-/// Samples are stored once their [`Batch::weight`], their cost measured in float samples, reaches this.
+/// Samples are stored once their weight, their cost measured in float samples, reaches this.
 const BATCH_WEIGHT: usize = 500_000;
 /// A rule is abandoned after this many consecutive failed evaluations: it is unlikely to succeed on later data.
 const MAX_CONSECUTIVE_FAILURES: usize = 100;
@@ -293,16 +294,14 @@ impl GroupBackfill<'_> {
         let [first, last] = self.job.spec.range.map(|t| grid.slot_at(t));
         let mut slot = if first < self.job.spec.range[0] { grid.after(first) } else { first };
         let (mut slots_per_query, mut failures, mut has_succeeded) = (SLOTS_PER_QUERY[0], 0, false);
-        let (mut recorder, mut batch) = (Recorder::new(rule), Batch::default());
+        let (mut recorder, mut builder) = (Recorder::new(rule), BatchBuilder::new(&self.key.tenant));
         while slot <= last {
             let end = slot.saturating_add((slots_per_query - 1) * interval).min(last);
             let offset = self.definition.query_offset_ms;
             let times = StepGrid { start: slot - offset, end: end - offset, step: interval };
             match self.evaluate(expr, &mut recorder, times).await {
                 Ok(series) => {
-                    series
-                        .into_iter()
-                        .for_each(|(labels, samples)| push(&mut batch, &self.key.tenant, &labels, samples));
+                    series.into_iter().for_each(|(labels, samples)| push(&mut builder, &labels, samples));
                     (failures, has_succeeded) = (0, true);
                 }
                 // A shorter range may stay within the query limits, or isolate the one slot that fails.
@@ -319,13 +318,13 @@ impl GroupBackfill<'_> {
                     }
                 }
             }
-            if batch.weight() >= BATCH_WEIGHT {
-                self.store(std::mem::take(&mut batch)).await?;
+            if builder.batch.weight() >= BATCH_WEIGHT {
+                self.store(&mut builder).await?;
             }
             self.job.update_progress(|progress| progress.evaluated_to = Some(end));
             (slot, slots_per_query) = (grid.after(end), (slots_per_query * 2).min(SLOTS_PER_QUERY[1]));
         }
-        self.store(batch).await
+        self.store(&mut builder).await
     }
 
     /// Returns the results at `times` that are not stored yet.
@@ -368,11 +367,13 @@ impl GroupBackfill<'_> {
         }
     }
 
-    /// Stores samples, retrying while the cluster is unavailable.
-    async fn store(&self, batch: Batch) -> Result<(), String> {
+    /// Stores and removes the samples, retrying while the cluster is unavailable.
+    async fn store(&self, builder: &mut BatchBuilder) -> Result<(), String> {
+        let (batch, bounds) = (&mut builder.batch, builder.bounds);
         let markers = batch.samples.iter().filter(|sample| is_stale(sample.v)).count() as u64;
         while !batch.series.is_empty() {
-            match self.context.writer.ingest.store_computed(&self.key.tenant, &batch).await {
+            match self.context.writer.ingest.store_from(Origin::Backfill, &self.key.tenant, (&mut *batch, bounds)).await
+            {
                 Ok(outcome) => {
                     self.job.update_progress(|progress| {
                         progress.samples += outcome.samples.saturating_sub(markers) + outcome.histograms;
@@ -384,6 +385,7 @@ impl GroupBackfill<'_> {
                 Err(e) => return Err(e.to_string()),
             }
         }
+        builder.clear();
         Ok(())
     }
 }

@@ -20,10 +20,9 @@ use super::state::RuleGroup;
 use super::write_queue::{Attempt, Budget, MAX_AGE_MS, Results, Store, WriteQueue};
 use crate::env::work::reap;
 use crate::error::{HasKind, Kind};
-use crate::ingest::Ingest;
-use crate::ingest::outcome::{Reason, Rejections};
-use crate::model::labels::series_hash;
-use crate::model::{Batch, HistogramRow, Labels, SampleRow, SeriesRow, TenantId, stale_nan};
+use crate::ingest::outcome::Reason;
+use crate::ingest::{Ingest, Origin};
+use crate::model::{BatchBuilder, HistogramRow, Labels, SampleRow, TenantId, stale_nan};
 use crate::promql::exec::column::Sample;
 
 /// The memory of a node for results that wait.
@@ -124,9 +123,10 @@ fn stale_marker(labels: Labels) -> (Labels, Sample) {
     (labels, Sample::Float(stale_nan()))
 }
 
-async fn store(ingest: &Ingest, tenant: &TenantId, mut batch: Batch) -> Attempt {
+async fn store(ingest: &Ingest, tenant: &TenantId, builder: BatchBuilder) -> Attempt {
+    let (mut batch, bounds) = builder.finish();
     let samples = (batch.samples.len() + batch.histograms.len()) as u64;
-    match ingest.store(tenant, &mut batch, Rejections::default()).await {
+    match ingest.store_from(Origin::Rule, tenant, (&mut batch, bounds)).await {
         Ok(outcome) if outcome.rejected.count(Reason::HeadFull) > 0 => {
             Attempt::Full("the heads have reached head.max_memory_bytes".to_owned())
         }
@@ -143,37 +143,23 @@ async fn store(ingest: &Ingest, tenant: &TenantId, mut batch: Batch) -> Attempt 
     }
 }
 
-fn build_batch(tenant: &TenantId, all: &[Arc<Results>]) -> Batch {
-    let mut batch = Batch::default();
+fn build_batch(tenant: &TenantId, all: &[Arc<Results>]) -> BatchBuilder {
+    let mut builder = BatchBuilder::new(tenant);
     for results in all {
         for (labels, sample) in &results.samples {
-            push(&mut batch, tenant, labels, [(results.t, sample.clone())]);
+            push(&mut builder, labels, [(results.t, sample.clone())]);
         }
     }
-    batch
+    builder
 }
 
-/// Appends samples of a series.
-pub(super) fn push(
-    batch: &mut Batch,
-    tenant: &TenantId,
-    labels: &Labels,
-    samples: impl IntoIterator<Item = (i64, Sample)>,
-) {
-    let (labels_start, floats_start, histograms) =
-        (batch.labels.len() as u32, batch.samples.len() as u32, batch.histograms.len() as u32);
-    batch.labels.push_str(labels.canonical());
+/// Appends a series of a query's result.
+pub(super) fn push(builder: &mut BatchBuilder, labels: &Labels, samples: impl IntoIterator<Item = (i64, Sample)>) {
     for (t, sample) in samples {
         match sample {
-            Sample::Float(v) => batch.samples.push(SampleRow { t, v, start: 0 }),
-            Sample::Histogram(h) => batch.histograms.push(HistogramRow { t, h, start: 0 }),
-        }
+            Sample::Float(v) => builder.float(SampleRow { t, v, start: 0 }),
+            Sample::Histogram(h) => builder.histogram(HistogramRow { t, h, start: 0 }),
+        };
     }
-    batch.series.push(SeriesRow {
-        labels: labels_start..batch.labels.len() as u32,
-        hash: series_hash(tenant.as_str(), labels.canonical()),
-        samples: floats_start..batch.samples.len() as u32,
-        histograms: histograms..batch.histograms.len() as u32,
-        exemplars: 0..0,
-    });
+    builder.end_series(labels.canonical());
 }

@@ -17,9 +17,9 @@
 use std::sync::Arc;
 
 use super::limits::admit::{admit, format_time};
-use super::outcome::{Reason, Rejections, WriteOutcome};
+use super::outcome::{Reason, WriteOutcome};
 use super::retries::RequestId;
-use super::{Ingest, IngestError};
+use super::{Ingest, IngestError, Origin};
 use crate::config::Limits;
 use crate::error::Kind;
 use crate::model::labels::LabelBounds;
@@ -166,16 +166,17 @@ impl Ingest {
         if !history.series.is_empty() {
             self.history.write(tenant, history).await?;
         }
-        if !live.series.is_empty() {
-            outcome.merge(&self.store(tenant, &mut live, Rejections::default()).await?);
-        }
+        outcome.merge(&self.store_live(Origin::Backfill, tenant, &mut live).await?);
         Ok(outcome)
     }
 
     /// Stores samples from a dump. The tenant's limits apply, except that no sample is rejected as late.
-    pub async fn store_imported(&self, tenant: &TenantId, batch: &mut Batch) -> Result<WriteOutcome, IngestError> {
+    pub(super) async fn store_with_history(
+        &self,
+        tenant: &TenantId,
+        batch: &Batch,
+    ) -> Result<WriteOutcome, IngestError> {
         let (limits, now) = (self.config.limits_of(tenant), self.clock.now_ms());
-        self.rates.admit_samples(tenant, &limits, batch.samples.len() + batch.histograms.len())?;
         let cutoff = live_from(now, &limits) + COMPUTED_MARGIN_MS;
         let (mut history, mut live) = (batch.part(|t| t < cutoff), batch.part(|t| t >= cutoff));
         let mut outcome = WriteOutcome::default();
@@ -191,8 +192,19 @@ impl Ingest {
             outcome.merge(&self.store_history(tenant, history).await?);
         }
         self.outcomes.record(tenant, &outcome, || self.budgets.of(tenant).holds_series());
+        outcome.merge(&self.store_live(Origin::Import, tenant, &mut live).await?);
+        Ok(outcome)
+    }
+
+    async fn store_live(
+        &self,
+        origin: Origin,
+        tenant: &TenantId,
+        live: &mut Batch,
+    ) -> Result<WriteOutcome, IngestError> {
+        let mut outcome = WriteOutcome::default();
         if !live.series.is_empty() {
-            outcome.merge(&self.store(tenant, &mut live, Rejections::default()).await?);
+            self.store_bounded((origin, tenant), (live, LabelBounds::UNKNOWN), &mut outcome).await?;
         }
         Ok(outcome)
     }

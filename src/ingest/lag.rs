@@ -9,7 +9,7 @@ pub(crate) const MAX_LAG_MS: i64 = 60_000;
 
 /// The range of the timestamps in `batch`, without series that reach further back than [`MAX_LAG_MS`]. Stale markers do
 /// not count: Prometheus writes those of a removed target a scrape interval late, and its own rules do not wait either.
-pub(super) fn recent_times(batch: &Batch, now_ms: i64) -> Option<TimeRange> {
+pub(crate) fn recent_times(batch: &Batch, now_ms: i64) -> Option<TimeRange> {
     let (mut oldest, mut newest) = (i64::MAX, i64::MIN);
     for row in &batch.series {
         let floats = batch.samples_of(row).iter().filter(|sample| !is_stale(sample.v)).map(|sample| sample.t);

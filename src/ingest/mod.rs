@@ -8,7 +8,7 @@
 //! - *sealed*: a shard of an old epoch that accepts no writes.
 //!
 //! *Flow:*
-//! 1. `pipeline` admits, decodes and validates a request.
+//! 1. `write` admits a batch of any origin, and `pipeline` validates it.
 //! 2. `forward::distributor` sends each shard's rows to its leader.
 //! 3. `shard::ingester` resolves series ids and proposes a section through `shard::queue`.
 //! 4. `shard::machine` applies the committed entry to the head on every replica.
@@ -36,6 +36,7 @@ pub(crate) mod lag;
 pub mod limits;
 #[doc(hidden)]
 pub mod metrics;
+mod origin;
 #[doc(hidden)]
 pub mod outcome;
 #[doc(hidden)]
@@ -45,8 +46,10 @@ pub(crate) mod retries;
 pub mod shard;
 pub(crate) mod spread;
 pub(crate) mod stored;
+pub(crate) mod write;
 
 pub use error::IngestError;
+pub(crate) use origin::Origin;
 pub use pipeline::Ingest;
 pub use shard::registry::Shards;
 

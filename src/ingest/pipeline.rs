@@ -1,39 +1,35 @@
-//! The write path of a node, from a request's body to its durable samples.
+//! The write path of a node, from an admitted batch to its durable samples.
 //!
 //! *Terms:* a sample's *lateness* is how far it is behind its tenant's newest sample. Samples are *live* if they are
 //! recent enough to go to the heads without a lateness check on this node.
 //!
 //! *Flow:*
-//! 1. Check the request rate and reserve memory.
-//! 2. Decode the body and drop the samples of non-elected HA replicas.
-//! 3. Check the sample rate and the tenant's other limits.
-//! 4. Append to the shards, through `backfill` unless all samples are live.
+//! 1. Check the tenant's limits on labels and times.
+//! 2. Append to the shards, through `backfill` unless all samples are live.
 //!
 //! *Invariants:* the stages run in this order. The outcome is returned only after all of them, and counts every
 //! rejected sample.
 //!
-//! *Not here:* HTTP (`api::http::write`), the stages themselves (their modules).
+//! *Not here:* the stages that depend on the origin (`write`), the stages themselves (their modules).
 
-use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use super::IngestError;
 use super::backfill::{leader_max_lateness_ms, live_from, max_lateness_ms};
-use super::decode::{DecodeLimits, DecoderPool, WriteProtocol};
+use super::decode::{DecodeLimits, DecoderPool};
 use super::flush::flusher::Flusher;
 use super::flush::history::HistoryWriter;
 use super::forward::distributor::Distributor;
-use super::lag::recent_times;
 use super::limits::admit::admit;
-use super::limits::gate::{Gate, WritePermit};
+use super::limits::gate::Gate;
 use super::limits::ha::HaElections;
 use super::limits::rates::RateLimiter;
-use super::limits::sender_clocks::{SenderClockSkew, SenderClocks};
+use super::limits::sender_clocks::SenderClocks;
 use super::limits::series_budget::SeriesBudgets;
 use super::limits::series_quota::SeriesQuotas;
-use super::limits::tenant_label::rename_foreign_tenant_labels;
 use super::metrics::Metrics;
-use super::outcome::{self, Reason, Rejections, WriteOutcome};
+use super::origin::Origin;
+use super::outcome::{self, Reason, WriteOutcome};
 use super::shard::ingester::IngestRequest;
 use super::stored::StoredSamples;
 use crate::config::{Limits, LiveConfig};
@@ -41,7 +37,7 @@ use crate::env::Clock;
 use crate::head::WindowState;
 use crate::meta::protocol;
 use crate::model::labels::LabelBounds;
-use crate::model::{Batch, TenantId, TimeRange};
+use crate::model::{Batch, TenantId};
 use crate::raft::GroupId;
 
 /// Maximum [`Batch::weight`] sent to the shards in one append. A float sample weighs 1, a histogram more.
@@ -82,52 +78,6 @@ impl Ingest {
         self.decode_limits.body_bytes
     }
 
-    /// Stores an admitted remote-write request. `sender` is the client's address, if known.
-    pub async fn write(
-        &self,
-        permit: WritePermit<'_>,
-        sender: Option<IpAddr>,
-        tenant: &TenantId,
-        protocol: WriteProtocol,
-        body: &[u8],
-    ) -> Result<WriteOutcome, IngestError> {
-        let mut outcome = WriteOutcome::default();
-        self.write_counting(permit, (sender, tenant), protocol, body, &mut outcome).await.map(|_| outcome)
-    }
-
-    /// Like [`Self::write`]. After a failure, `outcome` counts the samples that are known to be stored.
-    /// Returns the times of the samples that show the sender's lag.
-    pub(crate) async fn write_counting(
-        &self,
-        mut permit: WritePermit<'_>,
-        (sender, tenant): (Option<IpAddr>, &TenantId),
-        protocol: WriteProtocol,
-        body: &[u8],
-        outcome: &mut WriteOutcome,
-    ) -> Result<Option<TimeRange>, IngestError> {
-        let (started_at, limits) = (self.clock.monotonic(), self.config.limits_of(tenant));
-        self.rates.admit_request(tenant, &limits).inspect_err(|_| self.outcomes.record_rate_limited(tenant))?;
-        // Reserve memory for the decompressed message and its batch. The decoder rejects an invalid declared length.
-        let decompressed_len = snap::raw::decompress_len(body).unwrap_or(0).min(self.decode_limits.body_bytes);
-        permit.grow(decompressed_len.saturating_mul(2))?;
-        let mut decoder = self.decoders.take();
-        decoder.decode(protocol, body, tenant, &self.decode_limits)?;
-        rename_foreign_tenant_labels(&mut decoder, tenant);
-        // The batch can be much larger than the message, because of symbol references or many tiny elements.
-        permit.grow(decoder.batch_bytes().saturating_sub(decompressed_len))?;
-        outcome.rejected = std::mem::take(&mut decoder.rejected);
-        self.compare_clock(sender, &decoder.batch, &limits)?;
-        let bounds = decoder.bounds;
-        if limits.accept_ha_samples {
-            Box::pin(self.store_elected(tenant, (&mut decoder.batch, bounds), &limits, outcome)).await?;
-        } else {
-            self.admit_rate(tenant, &decoder.batch, &limits)?;
-            self.store_bounded(tenant, (&mut decoder.batch, bounds), outcome).await?;
-        }
-        self.metrics.write_seconds.observe(self.clock.monotonic().saturating_sub(started_at).as_secs_f64());
-        Ok(recent_times(&decoder.batch, self.clock.now_ms()))
-    }
-
     pub(super) fn admit_rate(&self, tenant: &TenantId, batch: &Batch, limits: &Limits) -> Result<(), IngestError> {
         // Count by series: the samples of dropped series are still in the batch.
         let samples = batch.series.iter().map(|row| row.samples.len() + row.histograms.len()).sum();
@@ -138,41 +88,9 @@ impl Ingest {
         self.distributor.context.views.current().has_single_stateful_node()
     }
 
-    /// In a single-node cluster, compares the local clock with the sender's. If the samples are too far in the future
-    /// and all recent senders are ahead by about as much, fails with a retryable error instead of rejecting them.
-    fn compare_clock(&self, sender: Option<IpAddr>, batch: &Batch, limits: &Limits) -> Result<(), IngestError> {
-        let newest = sender.filter(|_| self.is_single_node()).and_then(|sender| Some((sender, batch.times().max()?)));
-        let Some((sender, newest)) = newest else { return Ok(()) };
-        let ahead_ms = newest.saturating_sub(self.clock.now_ms());
-        self.senders.record(sender, (newest, ahead_ms), self.clock.monotonic());
-        if ahead_ms <= limits.creation_grace_period.as_millis() as i64 {
-            return Ok(());
-        }
-        let skew_error =
-            |skew: SenderClockSkew| IngestError::ClockSkewed { senders: skew.senders, seconds: skew.ahead_ms / 1000 };
-        match self.senders.skew(self.clock.monotonic()) {
-            Some(skew) => Err(skew_error(skew)),
-            None => {
-                self.senders.warn_too_new(sender, ahead_ms, self.clock.monotonic());
-                Ok(())
-            }
-        }
-    }
-
-    /// Stores a decoded batch. `rejected` holds the rejections from decoding.
-    pub async fn store(
-        &self,
-        tenant: &TenantId,
-        batch: &mut Batch,
-        rejected: Rejections,
-    ) -> Result<WriteOutcome, IngestError> {
-        let mut outcome = WriteOutcome { rejected, ..WriteOutcome::default() };
-        self.store_bounded(tenant, (batch, LabelBounds::UNKNOWN), &mut outcome).await.map(|()| outcome)
-    }
-
     pub(super) async fn store_bounded(
         &self,
-        tenant: &TenantId,
+        (_origin, tenant): (Origin, &TenantId),
         (batch, bounds): (&mut Batch, LabelBounds),
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {

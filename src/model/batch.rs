@@ -147,6 +147,11 @@ impl Batch {
         self.samples.len() + self.histograms.len() * HISTOGRAM_WEIGHT
     }
 
+    /// Bytes of the label sets and of the series, sample and histogram rows.
+    pub(crate) fn bytes(&self) -> usize {
+        self.labels.len() + size_of_val(&*self.series) + size_of_val(&*self.samples) + size_of_val(&*self.histograms)
+    }
+
     /// Splits the rows into batches of at most `max_weight`, preserving their order. A sample that is heavier than that
     /// gets a batch of its own. The last batch holds the metadata.
     pub fn parts(&self, max_weight: usize) -> Vec<Self> {
@@ -174,12 +179,14 @@ impl Batch {
         parts
     }
 
-    fn row_counts(&self) -> [u32; 3] {
-        [self.samples.len(), self.histograms.len(), self.exemplars.len()].map(|end| end as u32)
+    #[inline]
+    pub(super) fn row_counts(&self) -> [u32; 3] {
+        [self.samples.len() as u32, self.histograms.len() as u32, self.exemplars.len() as u32]
     }
 
     /// Adds a series for the rows appended since `begin`, unless there are none.
-    fn push_series(&mut self, labels: &str, hash: u64, begin: [u32; 3]) {
+    #[inline]
+    pub(super) fn push_series(&mut self, labels: &str, hash: u64, begin: [u32; 3]) {
         let end = self.row_counts();
         if end == begin {
             return;

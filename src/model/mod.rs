@@ -18,6 +18,7 @@
 //! (`promql`).
 
 pub mod batch;
+mod batch_builder;
 pub mod buckets;
 mod compat;
 pub(crate) mod decimal;
@@ -38,6 +39,7 @@ pub mod time;
 pub(crate) mod unpack;
 
 pub use batch::{Batch, ExemplarRow, HistogramRow, MetadataRow, MetricType, SampleRow, SeriesRow};
+pub(crate) use batch_builder::BatchBuilder;
 pub use histogram::{Histogram, ResetHint, Span};
 pub use ids::{BlockName, Epoch, NodeId, SeriesId, ShardId, TenantId};
 pub use labels::{Labels, LabelsBuilder, METRIC_NAME, TENANT_LABEL};

@@ -19,11 +19,11 @@ use crate::api::http::Readiness;
 use crate::config::LiveConfig;
 use crate::env::Clock;
 use crate::env::work::run_blocking;
-use crate::ingest::Ingest;
 use crate::ingest::decode::exposition;
-use crate::ingest::outcome::Rejections;
+use crate::ingest::{Ingest, Origin};
 use crate::meta::sweep::Sweep;
 use crate::meta::{self, Command, protocol};
+use crate::model::labels::LabelBounds;
 use crate::model::{Batch, Labels, NodeId, TenantId};
 use crate::store::gc::LogRetention;
 use crate::store::{self, Bucket, Tables, staged};
@@ -96,7 +96,7 @@ pub(super) async fn ingest_own_metrics(ingest: Arc<Ingest>, metrics: Metrics, me
     let tenant = settings.tenant_id();
     let mut ticks = tokio::time::interval(settings.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut batch = Batch::default();
+    let (mut batch, mut has_warned) = (Batch::default(), false);
     loop {
         ticks.tick().await;
         batch.clear();
@@ -118,8 +118,14 @@ pub(super) async fn ingest_own_metrics(ingest: Arc<Ingest>, metrics: Metrics, me
             tracing::warn!(error = e, "this node's own metrics cannot be read");
             continue;
         }
-        if let Err(e) = ingest.store(&tenant, &mut batch, Rejections::default()).await {
-            tracing::warn!(error = %e, "this node's own metrics could not be stored");
+        match ingest.store_from(Origin::SelfMonitoring, &tenant, (&mut batch, LabelBounds::UNKNOWN)).await {
+            Ok(outcome) if outcome.rejected.is_empty() => has_warned = false,
+            Ok(_) if has_warned => {}
+            Ok(outcome) => {
+                tracing::warn!(error = %outcome.rejected, "some of this node's own metrics are rejected");
+                has_warned = true;
+            }
+            Err(e) => tracing::warn!(error = %e, "this node's own metrics could not be stored"),
         }
     }
 }

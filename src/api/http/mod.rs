@@ -106,7 +106,9 @@ pub use write::dumps::MAX_CONCURRENT_IMPORTS;
 
 /// Builds the router with all routes.
 pub fn router(app: App) -> Router {
-    let write_routes = write::routes().layer(from_fn(access::require_push));
+    let write_routes = write::routes()
+        .route_layer(from_fn_with_state(Arc::clone(&app), write::count_refused))
+        .layer(from_fn(access::require_push));
     let rule_config_routes = rules::config_routes(&app)
         .layer(from_fn(access::require_role_by_method))
         .layer(DefaultBodyLimit::max(MAX_FORM_BYTES));

@@ -131,18 +131,21 @@ impl IntoResponse for ApiError {
 
 /// Builds the response to a failed write, in the plain text that remote write senders expect.
 pub(super) fn write_error(kind: Kind, message: String) -> Response {
-    let status = match kind {
+    plain_error(write_status(kind), message)
+}
+
+pub(super) fn write_status(kind: Kind) -> StatusCode {
+    match kind {
         Kind::Invalid => StatusCode::BAD_REQUEST,
         Kind::Limited | Kind::Expired => StatusCode::TOO_MANY_REQUESTS,
         Kind::Unavailable | Kind::Cancelled => StatusCode::SERVICE_UNAVAILABLE,
         Kind::NotFound => StatusCode::NOT_FOUND,
         Kind::Corrupt | Kind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
-    };
-    plain_error(status, message)
+    }
 }
 
-fn plain_error(status: StatusCode, message: String) -> Response {
-    let mut response = (status, message).into_response();
+pub(super) fn plain_error(status: StatusCode, body: impl IntoResponse) -> Response {
+    let mut response = (status, body).into_response();
     if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {
         response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static(RETRY_AFTER_SECONDS));
     }

@@ -132,8 +132,7 @@ impl Decoder {
 
     /// Bytes of the last request's label sets and of its series, sample and histogram rows.
     pub fn batch_bytes(&self) -> usize {
-        let b = &self.batch;
-        b.labels.len() + size_of_val(&*b.series) + size_of_val(&*b.samples) + size_of_val(&*b.histograms)
+        self.batch.bytes()
     }
 
     /// Clears the request but keeps the allocations.

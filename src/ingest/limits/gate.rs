@@ -79,6 +79,11 @@ impl Gate {
         self.closed.store(true, Ordering::Release);
     }
 
+    /// The permit of a write that bypasses the gate.
+    pub(crate) fn empty_permit(&self) -> WritePermit<'_> {
+        WritePermit { gate: self, bytes: 0 }
+    }
+
     /// Admits a request with a body of `bytes` before it is read. The error names the exceeded limit.
     pub fn enter(&self, bytes: usize) -> Result<WritePermit<'_>, IngestError> {
         if self.closed.load(Ordering::Acquire) {
@@ -131,6 +136,9 @@ fn log_limit_change(is_over: &AtomicBool, (held, limit): (u64, u64), setting: &s
 
 impl Drop for WritePermit<'_> {
     fn drop(&mut self) {
+        if self.bytes == 0 {
+            return;
+        }
         let before = self.gate.inflight.fetch_sub(self.bytes, Ordering::Relaxed);
         self.gate.metrics.inflight_bytes.set(before.saturating_sub(self.bytes) as i64);
     }

@@ -23,7 +23,7 @@ use crate::config::Limits;
 use crate::error::{Error, Kind};
 use crate::ingest::backfill::live_from;
 use crate::ingest::outcome::{Reason, Rejections, WriteOutcome};
-use crate::ingest::{Ingest, IngestError};
+use crate::ingest::{Ingest, IngestError, Origin};
 use crate::model::labels::{LabelBounds, LabelIter, push_canonical, series_hash_seeded, tenant_seed};
 use crate::model::{Batch, METRIC_NAME, SeriesRow, TenantId};
 
@@ -85,7 +85,7 @@ impl Ingest {
     /// Stores a batch without the series of standbys.
     pub(crate) async fn store_elected(
         &self,
-        tenant: &TenantId,
+        (origin, tenant): (Origin, &TenantId),
         (batch, bounds): (&mut Batch, LabelBounds),
         limits: &Limits,
         outcome: &mut WriteOutcome,
@@ -98,7 +98,7 @@ impl Ingest {
                 self.drop_covered_backlog(tenant, (batch, sent_label_bytes), limits, &elected, &mut dropped).await?;
                 self.admit_rate(tenant, batch, limits)?;
                 // The bounds still hold: deduplication only removes labels, and never the metric name.
-                self.store_bounded(tenant, (batch, bounds), outcome).await
+                self.store_bounded((origin, tenant), (batch, bounds), outcome).await
             });
             loop {
                 match tokio::time::timeout(SLOW_REQUEST, &mut store).await {

@@ -23,12 +23,12 @@ use crate::alerting::ha_tracker::ReplicaElections;
 use crate::alerting::metrics::Metrics;
 use crate::config::Config;
 use crate::env::rng;
-use crate::ingest::IngestError;
 use crate::ingest::decode::WriteProtocol;
 use crate::ingest::decode::exposition::push;
 use crate::ingest::outcome::{Reason, Rejections};
+use crate::ingest::{IngestError, Origin};
 use crate::model::time::DAY_MS;
-use crate::model::{Batch, Labels, Matcher, SampleRow, TimeRange};
+use crate::model::{Batch, BatchBuilder, Labels, Matcher, SampleRow, TENANT_LABEL, TenantId, TimeRange};
 use crate::proto::prometheus::{Label, Sample, TimeSeries, WriteRequest};
 
 fn sample_of_up(t: i64, v: f64) -> Batch {
@@ -45,9 +45,12 @@ struct Cluster {
 
 impl Cluster {
     async fn start() -> Self {
+        Self::start_with(Config::default()).await
+    }
+
+    async fn start_with(mut config: Config) -> Self {
         let seed = (0..100).find(|seed| has_compared_clocks(*seed)).unwrap();
         rng::seed_thread(seed);
-        let mut config = Config::default();
         (config.limits.accept_ha_samples, config.limits.max_global_series_per_user) = (true, 2);
         config.query.threads = 1;
         let mut world = World::new(Options { seed, seconds: 0, planted: None, print: false });
@@ -109,6 +112,47 @@ impl Cluster {
     async fn stored_times(&self, metric: &str) -> Vec<i64> {
         let found = select_series(&self.node, tenant(), Matcher::equal("__name__", metric), TimeRange::all()).await;
         found.unwrap().into_iter().flat_map(|(_, samples)| samples).map(|(t, _)| t).collect()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_origin_passes_its_stages() {
+    let mut config = Config::default();
+    (config.limits.request_rate, config.limits.ingestion_rate) = (10.0, 10.0);
+    let cluster = Cluster::start_with(config).await;
+    let ingest = &cluster.node.ingest;
+    let labels = Labels::from_pairs([("__name__", "up"), ("__replica__", "a"), ("cluster", "c"), (TENANT_LABEL, "x")]);
+    for (origin, expected) in [
+        (Origin::RemoteWrite, "tenant_label ha lateness sample_rate request_rate gate"),
+        (Origin::Otlp, "tenant_label ha lateness sample_rate request_rate gate"),
+        (Origin::Influx, "tenant_label ha lateness sample_rate request_rate gate"),
+        (Origin::Scrape, "tenant_label lateness sample_rate gate"),
+        (Origin::Import, "sample_rate request_rate gate"),
+        (Origin::Rule, "lateness"),
+        (Origin::SelfMonitoring, "lateness"),
+        (Origin::Backfill, ""),
+    ] {
+        let (tenant, now) = (TenantId::new(&format!("{origin:?}")).unwrap(), cluster.world.now_ms());
+        let store = async |t: i64| {
+            let mut rows = BatchBuilder::new(&tenant);
+            rows.float(SampleRow { t, v: 1.0, start: 0 }).end_series(labels.canonical());
+            Box::pin(ingest.store_from(origin, &tenant, (&mut rows.batch, rows.bounds))).await
+        };
+        store(now).await.unwrap();
+        let found = select_series(&cluster.node, tenant.clone(), Matcher::equal("__name__", "up"), TimeRange::all());
+        let (stored, limits) = (found.await.unwrap().remove(0).0, ingest.config.limits_of(&tenant));
+        let mut stages = vec![("tenant_label", !stored.has(TENANT_LABEL)), ("ha", !stored.has("__replica__"))];
+        stages.push(("lateness", store(now - 2 * DAY_MS).await.unwrap().samples == 0));
+        ingest.rates.admit_samples(&tenant, &limits, 1000).unwrap();
+        stages.push(("sample_rate", matches!(store(now).await, Err(IngestError::RateLimited { what: "samples", .. }))));
+        while ingest.rates.admit_request(&tenant, &limits).is_ok() {}
+        let result = store(now).await;
+        stages.push(("request_rate", matches!(result, Err(IngestError::RateLimited { what: "requests", .. }))));
+        ingest.gate.observe(0, u64::MAX);
+        stages.push(("gate", ingest.begin(origin, &tenant, 0).is_err_and(|e| matches!(e, IngestError::Overloaded(_)))));
+        ingest.observe();
+        let passed: Vec<&str> = stages.iter().filter(|stage| stage.1).map(|stage| stage.0).collect();
+        assert_eq!(passed.join(" "), expected, "{origin:?}");
     }
 }
 

@@ -26,11 +26,11 @@ use crate::api::http::reply::write_error;
 use crate::api::http::tenant::Tenant;
 use crate::env::work::run_blocking;
 use crate::error::{Error, Kind};
-use crate::ingest::IngestError;
-use crate::ingest::decode::exposition::push;
 use crate::ingest::outcome::WriteOutcome;
+use crate::ingest::write::Write;
+use crate::ingest::{IngestError, Origin};
 use crate::meta::editor::to_error;
-use crate::model::{Batch, Labels, LabelsBuilder, SampleRow, TenantId};
+use crate::model::{BatchBuilder, LabelsBuilder, SampleRow, TenantId};
 use crate::transfer::dump::{self, CsvFormat, Format, Options};
 use crate::transfer::{self, decompressed};
 
@@ -115,16 +115,15 @@ fn store(
     body: Body,
     runtime: &Handle,
 ) -> Result<(), Error> {
-    app.ingest.rates.admit_request(tenant, &app.ingest.config.limits_of(tenant)).map_err(to_error)?;
     // The gate limits the memory of all writes in flight. The reservation starts empty and grows to the size of the
     // largest batch, so a short request reserves only what it uses.
-    let mut permit = app.ingest.gate.enter(0).map_err(to_error)?;
-    let (mut batch, mut outcome, mut reserved) = (Batch::default(), WriteOutcome::default(), 0);
-    let mut flush = |batch: &mut Batch| {
-        permit.grow(bytes_of(batch).saturating_sub(reserved))?;
-        reserved = reserved.max(bytes_of(batch));
-        outcome.merge(&runtime.block_on(store_batch(app, tenant, batch, outcome.samples > 0))?);
-        batch.clear();
+    let mut write = app.ingest.begin(Origin::Import, tenant, 0).map_err(to_error)?;
+    let (mut builder, mut outcome, mut reserved) = (BatchBuilder::new(tenant), WriteOutcome::default(), 0);
+    let mut flush = |builder: &mut BatchBuilder| {
+        write.permit.grow(builder.batch.bytes().saturating_sub(reserved))?;
+        reserved = reserved.max(builder.batch.bytes());
+        outcome.merge(&runtime.block_on(store_batch(&write, builder, outcome.samples > 0))?);
+        builder.clear();
         Ok::<(), IngestError>(())
     };
     let (reader, mut failure) = (BodyReader { chunks: body.into_data_stream(), chunk: Bytes::new(), runtime }, None);
@@ -132,13 +131,16 @@ fn store(
     let is_text = matches!(format, Format::PrometheusText);
     let report = decompressed(reader).map_err(|e| transfer::Error::io("read body", e)).and_then(|mut input| {
         dump::decode(format, "body", &mut input, options, &mut |labels, samples| {
-            let in_ms = |(t, v): &(i64, f64)| (if is_text && i32::try_from(*t).is_ok() { t * 1000 } else { *t }, *v);
-            append(&mut batch, tenant, labels, samples.iter().map(in_ms));
-            failure = if bytes_of(&batch) < BATCH_BYTES { None } else { flush(&mut batch).err() };
+            for &(t, v) in samples {
+                let t = if is_text && i32::try_from(t).is_ok() { t * 1000 } else { t };
+                builder.float(SampleRow { t, v, start: 0 });
+            }
+            builder.end_series(labels.canonical());
+            failure = if builder.batch.bytes() < BATCH_BYTES { None } else { flush(&mut builder).err() };
             if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })
     });
-    failure.map_or_else(|| flush(&mut batch), Err).map_err(to_error)?;
+    failure.map_or_else(|| flush(&mut builder), Err).map_err(to_error)?;
     let stored = format!("{} samples are stored", outcome.samples);
     let report = report.map_err(|e| {
         let is_timeout = matches!(&e, transfer::Error::Io { source, .. } if source.kind() == io::ErrorKind::TimedOut);
@@ -157,33 +159,17 @@ fn store(
 /// Stores a batch. A request that has already stored samples waits for the rate limit instead of failing, because the
 /// client's retry would send the whole body again.
 async fn store_batch(
-    app: &App,
-    tenant: &TenantId,
-    batch: &mut Batch,
+    write: &Write<'_>,
+    builder: &mut BatchBuilder,
     has_stored_samples: bool,
 ) -> Result<WriteOutcome, IngestError> {
     loop {
-        match app.ingest.store_imported(tenant, batch).await {
+        let mut outcome = WriteOutcome::default();
+        match write.store((&mut builder.batch, builder.bounds), &mut outcome).await {
             Err(IngestError::RateLimited { .. }) if has_stored_samples => tokio::time::sleep(RATE_LIMIT_PAUSE).await,
-            result => return result,
+            result => return result.map(|()| outcome),
         }
     }
-}
-
-fn append(batch: &mut Batch, tenant: &TenantId, labels: &Labels, samples: impl Iterator<Item = (i64, f64)>) {
-    let mut rows = samples.map(|(t, v)| SampleRow { t, v, start: 0 });
-    if batch.series.last().is_none_or(|last| batch.labels_of(last) != labels.canonical()) {
-        let Some(first) = rows.next() else { return };
-        push(batch, tenant, labels, first);
-    }
-    batch.samples.extend(rows);
-    if let Some(last) = batch.series.last_mut() {
-        last.samples.end = batch.samples.len() as u32;
-    }
-}
-
-fn bytes_of(batch: &Batch) -> usize {
-    batch.labels.len() + size_of_val(&*batch.series) + size_of_val(&*batch.samples)
 }
 
 /// Reads a request body on a thread that may block.

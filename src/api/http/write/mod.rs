@@ -2,13 +2,17 @@
 //!
 //! *Not here:* roles and CORS (`api::http`), decoding and storing (`ingest`).
 
+mod body;
 pub(super) mod dumps;
+mod failure;
+mod receive;
 mod remote;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::routing::post;
 
+pub(super) use self::failure::count_refused;
 use super::App;
 
 pub(super) fn routes() -> Router<App> {

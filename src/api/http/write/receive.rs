@@ -1,0 +1,138 @@
+//! What the protocols that push samples share: admission, reading, storing, and telling rules of the sender's lag.
+//!
+//! *Invariants:* a request runs in a task of its own, so that a client's disconnect cannot cancel it before its
+//! accounting is complete. It succeeds only if a retry would store nothing more.
+//!
+//! *Not here:* formats and responses (the handlers), limits and durability (`ingest`).
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::http::HeaderMap;
+use axum::http::request::Parts;
+use tokio::task::JoinError;
+
+use super::body::{Limit, header_text, is_grpc, read_decompressed};
+use super::failure::WriteFailure;
+use crate::alerting::waits::SenderId;
+use crate::api::http::App;
+use crate::api::http::server::ClientAddress;
+use crate::env::work::{offload, spawn};
+use crate::error::{HasKind, Kind};
+use crate::ingest::decode::Decoder;
+use crate::ingest::lag::recent_times;
+use crate::ingest::outcome::{Rejections, WriteOutcome};
+use crate::ingest::write::Write;
+use crate::ingest::{IngestError, Origin};
+use crate::model::{BatchBuilder, TenantId};
+
+/// A larger message is decoded on another thread.
+const MAX_INLINE_BYTES: usize = 256 << 10;
+
+/// An admitted request.
+pub(super) struct Push<'a> {
+    app: &'a App,
+    tenant: &'a TenantId,
+    sender_id: SenderId,
+    pub(super) write: Write<'a>,
+}
+
+impl<'a> Push<'a> {
+    pub(super) fn begin(
+        app: &'a App,
+        origin: Origin,
+        tenant: &'a TenantId,
+        request: &Parts,
+    ) -> Result<Self, WriteFailure> {
+        let mut write = app.ingest.begin(origin, tenant, 0)?;
+        write.sender = request.extensions.get::<ClientAddress>().map(|client| client.0);
+        Ok(Self { app, tenant, sender_id: identify_sender(write.sender, &request.headers), write })
+    }
+
+    /// Stores a request whose decoding began at `started_at`. After a failure, `outcome` counts the samples that are
+    /// known to be stored.
+    pub(super) async fn store(
+        &self,
+        Decoder { batch, bounds, rejected, .. }: &mut Decoder,
+        started_at: Duration,
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), WriteFailure> {
+        let ingest = &self.app.ingest;
+        outcome.rejected = std::mem::take(rejected);
+        match self.write.store((&mut *batch, *bounds), outcome).await {
+            Err(e @ IngestError::AppendTimeout { .. }) => {
+                // The request has already waited for `write.timeout`, so a short delay to find the cause is acceptable.
+                let cause = self.app.cluster.quorum_loss().await.map_or_else(String::new, |loss| format!("; {loss}"));
+                return Err(WriteFailure::new(e.kind(), format!("{e}{cause}")));
+            }
+            result => result?,
+        }
+        ingest.metrics.write_seconds.observe(ingest.clock.monotonic().saturating_sub(started_at).as_secs_f64());
+        // The rest of a partly stored request is still on its way if the sender is told to retry.
+        if let Some(kind) = outcome.rejected.kind().filter(|kind| *kind != Kind::Invalid) {
+            return Err(WriteFailure::new(kind, outcome.rejected.to_string()));
+        }
+        if let Some(times) = recent_times(batch, ingest.clock.now_ms()) {
+            self.app.rules.context.senders.record(self.tenant, self.sender_id, times);
+        }
+        Ok(())
+    }
+}
+
+/// Reads a request, and stores what `decode` makes of its decompressed body. The outcome's rejections are permanent.
+pub(super) async fn receive<T: Send + 'static>(
+    app: &App,
+    (origin, tenant): (Origin, TenantId),
+    request: Request,
+    decode: impl FnOnce(&[u8], &mut BatchBuilder, &mut Rejections) -> Result<T, WriteFailure> + Send + 'static,
+) -> Result<(T, WriteOutcome), WriteFailure> {
+    let (metrics, is_grpc) = (&app.ingest.metrics, is_grpc(request.headers()));
+    let (app, (request, body)) = (Arc::clone(app), request.into_parts());
+    let task = spawn(async move {
+        let mut push = Push::begin(&app, origin, &tenant, &request)?;
+        let message = read_decompressed(&request.headers, body, body_limit(&app), &mut push.write.permit).await?;
+        let (started_at, length) = (app.ingest.clock.monotonic(), message.len());
+        // This much for the batch at first, and the rest when its size is known.
+        push.write.permit.grow(length)?;
+        let mut pooled = app.ingest.decoders.take();
+        let mut builder = BatchBuilder::extending(&tenant, std::mem::take(&mut pooled.batch));
+        let work = async move {
+            let report = decode(&message[..], &mut builder, &mut pooled.rejected);
+            (pooled.batch, pooled.bounds) = builder.finish();
+            report.map(|report| (report, pooled))
+        };
+        let (report, mut pooled) =
+            if length > MAX_INLINE_BYTES { offload(work).await.map_err(task_failure)?? } else { work.await? };
+        // The message is freed by now.
+        push.write.permit.grow(pooled.batch.bytes().saturating_sub(2 * length))?;
+        let mut outcome = WriteOutcome::default();
+        push.store(&mut pooled, started_at, &mut outcome).await?;
+        Ok::<_, WriteFailure>((report, outcome))
+    });
+    let result = task.await.unwrap_or_else(|e| Err(task_failure(e)));
+    // `count_refused` misses these, because gRPC sends its errors with the status 200.
+    if is_grpc && let Err(failure) = &result {
+        metrics.record_refused(failure.status.as_u16());
+    }
+    result
+}
+
+pub(super) fn body_limit(app: &App) -> Limit<'static> {
+    (app.ingest.max_body_bytes(), "write.max_body_bytes")
+}
+
+pub(super) fn task_failure(e: JoinError) -> WriteFailure {
+    WriteFailure::new(Kind::Internal, format!("write request failed: {e}"))
+}
+
+/// The headers need not be trusted: they only affect how long the rules that read the sender's tenant wait.
+fn identify_sender(address: Option<IpAddr>, headers: &HeaderMap) -> SenderId {
+    let text = |name: &str| header_text(headers, name);
+    let forwarded = text("x-forwarded-for").and_then(|list| list.split(',').next()).map(str::trim);
+    // Some proxies append the port.
+    let parse = |text: &str| text.parse::<IpAddr>().or_else(|_| text.parse::<SocketAddr>().map(|a| a.ip())).ok();
+    let address = forwarded.and_then(parse).or(address).map(|address| address.to_canonical().to_string());
+    SenderId::new(&address.unwrap_or_default(), text("user-agent").unwrap_or_default())
+}

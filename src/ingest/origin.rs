@@ -1,0 +1,63 @@
+//! Where a batch comes from, and which stages of the write path it therefore passes.
+//!
+//! *Not here:* running the stages (`write`), the checks that are the same for every origin (`pipeline`).
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    RemoteWrite,
+    Otlp,
+    Influx,
+    Scrape,
+    /// A dump sent to an import path.
+    Import,
+    Rule,
+    /// A recording rule evaluated over past data.
+    Backfill,
+    SelfMonitoring,
+}
+
+/// The stages that only some origins pass.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Stage {
+    /// The node's limits of memory and flush backlog.
+    Gate,
+    RequestRate,
+    /// Renames a label that names another tenant.
+    TenantLabel,
+    /// Compares the sender's clock with the node's.
+    SenderClock,
+    HaPairs,
+    SampleRate,
+}
+
+/// What becomes of samples that are far behind their tenant's newest.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum LateSamples {
+    Rejected,
+    /// They go into the tenant's table, within its limits, unless the table holds their timestamps.
+    Imported,
+    /// They go into the table unchecked, because the caller has read what it holds.
+    Computed,
+}
+
+impl Origin {
+    /// Rules and self-monitoring pass none of these stages: they must go on while a node or tenant is overloaded.
+    pub(super) fn passes(self, stage: Stage) -> bool {
+        match self {
+            Self::RemoteWrite | Self::Otlp | Self::Influx => true,
+            Self::Scrape => matches!(stage, Stage::Gate | Stage::TenantLabel | Stage::SampleRate),
+            Self::Import => matches!(stage, Stage::Gate | Stage::RequestRate | Stage::SampleRate),
+            Self::Rule | Self::Backfill | Self::SelfMonitoring => false,
+        }
+    }
+
+    pub(super) fn late_samples(self) -> LateSamples {
+        match self {
+            Self::Import => LateSamples::Imported,
+            Self::Backfill => LateSamples::Computed,
+            Self::RemoteWrite | Self::Otlp | Self::Influx | Self::Scrape | Self::Rule | Self::SelfMonitoring => {
+                LateSamples::Rejected
+            }
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Fills a [`Batch`] series by series: first the rows, then the labels that they belong to.
+//!
+//! *Invariants:* the bounds cover all label sets of the batch. A series without rows is not added.
+//!
+//! *Not here:* writing labels in canonical form (`labels`), limits (`ingest::limits::admit`).
+
+use super::labels::{LabelBounds, LabelIter, SeriesHasher};
+use super::{Batch, ExemplarRow, HistogramRow, SampleRow, TenantId};
+
+pub(crate) struct BatchBuilder {
+    pub(crate) batch: Batch,
+    pub(crate) bounds: LabelBounds,
+    hasher: SeriesHasher,
+    /// Where the floats, histograms and exemplars of the next series begin.
+    begin: [u32; 3],
+}
+
+impl BatchBuilder {
+    pub(crate) fn new(tenant: &TenantId) -> Self {
+        Self::extending(tenant, Batch::default())
+    }
+
+    /// Appends to `batch`. An empty one only lends its allocations.
+    pub(crate) fn extending(tenant: &TenantId, batch: Batch) -> Self {
+        let bounds = if batch.series.is_empty() { LabelBounds::default() } else { LabelBounds::UNKNOWN };
+        Self { begin: batch.row_counts(), batch, bounds, hasher: SeriesHasher::new(tenant.as_str()) }
+    }
+
+    #[inline]
+    pub(crate) fn float(&mut self, row: SampleRow) -> &mut Self {
+        self.batch.samples.push(row);
+        self
+    }
+
+    pub(crate) fn histogram(&mut self, row: HistogramRow) -> &mut Self {
+        self.batch.histograms.push(row);
+        self
+    }
+
+    pub(crate) fn exemplar(&mut self, row: ExemplarRow) -> &mut Self {
+        self.batch.exemplars.push(row);
+        self
+    }
+
+    /// Assigns the rows since the last series to these labels. Equal labels continue that series.
+    pub(crate) fn end_series(&mut self, canonical: &str) {
+        let (end, Batch { labels, series, .. }) = (self.batch.row_counts(), &mut self.batch);
+        if let Some(last) = series.last_mut()
+            && [last.samples.end, last.histograms.end, last.exemplars.end] == self.begin
+            && labels[last.labels.start as usize..last.labels.end as usize] == *canonical
+        {
+            [last.samples.end, last.histograms.end, last.exemplars.end] = end;
+            self.begin = end;
+            return;
+        }
+        self.end_counted_series(canonical, LabelIter::over(canonical).count());
+    }
+
+    /// Ends a series that has at most `label_count` labels.
+    #[inline]
+    pub(crate) fn end_counted_series(&mut self, canonical: &str, label_count: usize) {
+        self.end_hashed_series(canonical, self.hash(canonical), label_count);
+    }
+
+    /// Ends a series whose [`Self::hash`] the caller has kept.
+    #[inline]
+    pub(crate) fn end_hashed_series(&mut self, canonical: &str, hash: u64, label_count: usize) {
+        self.bounds.include(canonical, label_count);
+        self.batch.push_series(canonical, hash, self.begin);
+        self.begin = self.batch.row_counts();
+    }
+
+    #[inline]
+    pub(crate) fn hash(&self, canonical: &str) -> u64 {
+        self.hasher.hash(canonical)
+    }
+
+    /// Removes all rows but keeps the allocations.
+    pub(crate) fn clear(&mut self) {
+        self.batch.clear();
+        (self.bounds, self.begin) = Default::default();
+    }
+
+    pub(crate) fn finish(self) -> (Batch, LabelBounds) {
+        (self.batch, self.bounds)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Labels;
+    use crate::model::labels::series_hash;
+
+    #[test]
+    fn rows_belong_to_the_labels_that_follow_them() {
+        let (a, b) = (Labels::from_pairs([("__name__", "a")]), Labels::from_pairs([("x", "1"), ("y", "2")]));
+        let (mut builder, at) = (BatchBuilder::new(&TenantId::anonymous()), |t| SampleRow { t, v: 1.0, start: 0 });
+        builder.end_series(b.canonical());
+        builder.float(at(1)).float(at(2)).end_series(a.canonical());
+        builder.float(at(3)).end_series(a.canonical());
+        builder.float(at(4)).end_series(b.canonical());
+        let (batch, bounds) = builder.finish();
+        let rows = batch.series.iter().map(|row| (batch.labels_of(row), batch.times_of(row).collect::<Vec<_>>()));
+        assert_eq!(rows.collect::<Vec<_>>(), [(a.canonical(), vec![1, 2, 3]), (b.canonical(), vec![4])]);
+        assert_eq!(batch.series[1].hash, series_hash("anonymous", b.canonical()));
+        assert_eq!(bounds, LabelBounds { max_bytes: 11, max_labels: 2, may_lack_metric_name: true });
+    }
+}
