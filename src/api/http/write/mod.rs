@@ -1,0 +1,30 @@
+//! The endpoints that receive samples.
+//!
+//! *Not here:* roles and CORS (`api::http`), decoding and storing (`ingest`).
+
+mod body;
+pub(super) mod dumps;
+mod failure;
+mod receive;
+mod remote;
+
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::routing::post;
+
+pub(super) use self::failure::count_refused;
+use super::App;
+
+pub(super) fn routes() -> Router<App> {
+    Router::new()
+        .route("/api/v1/write", post(remote::remote_write))
+        .route("/api/v1/push", post(remote::remote_write))
+        .route("/api/v1/receive", post(remote::remote_write))
+        .route("/api/prom/push", post(remote::remote_write))
+        .route("/prometheus/api/v1/write", post(remote::remote_write))
+        .route("/api/v1/import", post(dumps::json_lines).put(dumps::json_lines))
+        .route("/api/v1/import/{format}", post(dumps::import).put(dumps::import))
+        .route("/prometheus/api/v1/import", post(dumps::json_lines).put(dumps::json_lines))
+        .route("/prometheus/api/v1/import/{format}", post(dumps::import).put(dumps::import))
+        .layer(DefaultBodyLimit::disable())
+}

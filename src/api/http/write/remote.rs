@@ -1,0 +1,75 @@
+//! Remote write, 1.0 and 2.0.
+//!
+//! *Invariants:* 2xx means that every sample not reported as rejected is durable. The sender must not retry after 400,
+//! and should retry after 429 or 503. Response headers count the samples, histograms and exemplars that are known to be
+//! stored, also after a failure.
+//!
+//! *Not here:* decoding, limits, durability (`ingest`).
+
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+
+use super::body::{self, header_text};
+use super::failure::WriteFailure;
+use super::receive::{Push, body_limit, task_failure};
+use crate::api::http::App;
+use crate::api::http::tenant::Tenant;
+use crate::env::work::spawn;
+use crate::error::Kind;
+use crate::ingest::Origin;
+use crate::ingest::decode::WriteProtocol;
+use crate::ingest::outcome::WriteOutcome;
+use crate::model::TenantId;
+
+const SAMPLES_WRITTEN_HEADER: &str = "x-prometheus-remote-write-samples-written";
+const HISTOGRAMS_WRITTEN_HEADER: &str = "x-prometheus-remote-write-histograms-written";
+const EXEMPLARS_WRITTEN_HEADER: &str = "x-prometheus-remote-write-exemplars-written";
+
+/// `POST /api/v1/write` and its aliases.
+pub(super) async fn remote_write(State(app): State<App>, Tenant(tenant): Tenant, request: Request) -> Response {
+    let [content_type, encoding] =
+        ["content-type", "content-encoding"].map(|name| header_text(request.headers(), name));
+    let protocol = match WriteProtocol::negotiate(content_type, encoding) {
+        Ok(protocol) => protocol,
+        Err(e) => return (StatusCode::UNSUPPORTED_MEDIA_TYPE, e.to_string()).into_response(),
+    };
+    let task = spawn(async move {
+        let mut outcome = WriteOutcome::default();
+        let result = read_and_store(&app, &tenant, protocol, request, &mut outcome).await;
+        with_counts(result.map(|()| StatusCode::NO_CONTENT).into_response(), &outcome)
+    });
+    task.await.unwrap_or_else(|e| task_failure(e).into_response())
+}
+
+async fn read_and_store(
+    app: &App,
+    tenant: &TenantId,
+    protocol: WriteProtocol,
+    request: Request,
+    outcome: &mut WriteOutcome,
+) -> Result<(), WriteFailure> {
+    let (request, body) = request.into_parts();
+    let mut push = Push::begin(app, Origin::RemoteWrite, tenant, &request)?;
+    let body = match body::read(&request.headers, body, body_limit(app), &mut push.write.permit).await {
+        // As in Prometheus, whose senders do not split a request.
+        Err(e) if e.status == StatusCode::PAYLOAD_TOO_LARGE => return Err(WriteFailure::new(Kind::Invalid, e.message)),
+        result => result?,
+    };
+    let started_at = app.ingest.clock.monotonic();
+    let mut decoded = push.write.decode_remote_write(protocol, &body)?;
+    push.store(&mut decoded, started_at, outcome).await?;
+    outcome.rejected.kind().map_or(Ok(()), |kind| Err(WriteFailure::new(kind, outcome.rejected.to_string())))
+}
+
+fn with_counts(mut response: Response, outcome: &WriteOutcome) -> Response {
+    let counts = [
+        (SAMPLES_WRITTEN_HEADER, outcome.samples),
+        (HISTOGRAMS_WRITTEN_HEADER, outcome.histograms),
+        (EXEMPLARS_WRITTEN_HEADER, outcome.exemplars),
+    ];
+    for (name, n) in counts {
+        response.headers_mut().insert(name, HeaderValue::from(n));
+    }
+    response
+}
