@@ -7,5 +7,6 @@ pub(crate) mod job;
 pub(crate) mod target;
 
 // One scrape of one target.
+pub(crate) mod scraper;
 
 // Who scrapes what, and when.
