@@ -1,5 +1,5 @@
 # verify changes no tracked file; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools ui-lint ui-test ui-vendor bench peers query-peers rule-peers cluster-cost idle-cost history-cost churn-cost storage-cost tenant-cost catalog-cost buckets memory simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools ui-lint ui-test ui-vendor bench peers query-peers rule-peers scrape-peers cluster-cost idle-cost history-cost churn-cost storage-cost tenant-cost catalog-cost buckets memory simulate fuzz chaos chaos-short upgrade
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -95,6 +95,9 @@ query-peers: ## CPU time and memory of queries, compared with the same servers
 
 rule-peers: ## CPU time of rules, compared with Prometheus
 	./scripts/peers.sh rule_peers
+
+scrape-peers: ## CPU time and memory of scraping, beside both servers; OTLP compared with remote write
+	./scripts/peers.sh scrape_peers
 
 cluster-cost: ## CPU time of three nodes compared with one, for the same writes and queries
 	./scripts/peers.sh cluster_cost

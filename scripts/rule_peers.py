@@ -22,8 +22,6 @@ import tempfile
 import time
 import urllib.request
 
-os.environ.setdefault("PEERS", "prometheus")
-
 import peers
 
 # Imported dynamically because these modules have no type stubs.
@@ -163,6 +161,7 @@ def measure(server: peers.Server, scrapes: Scrapes) -> tuple[float, int, float]:
 
 
 def main() -> None:
+    os.environ.setdefault("PEERS", "prometheus")
     scrapes = Scrapes(PAST + (SCRAPE + BASELINE + WARM + WINDOW) // SCRAPE + 2)
     servers, costs = peers.chosen(), []
     for server in servers:
