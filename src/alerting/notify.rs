@@ -46,6 +46,7 @@ use super::metrics::Metrics;
 use super::rule_files::RuleFiles;
 use super::state::RuleGroup;
 use crate::config::Config;
+use crate::discovery::Discovery;
 use crate::env::work::reap;
 use crate::model::{NodeId, TenantId};
 use crate::promql::ParseOptions;
@@ -73,9 +74,9 @@ pub(crate) struct NotifierSettings {
 }
 
 impl NotifierSettings {
-    fn new(config: &Config, connect: TransportFactory<'_>, previous: &Targets) -> Result<Self, String> {
+    fn new(config: &Config, connect: TransportFactory<'_>, discovery: &Discovery) -> Result<Self, String> {
         Ok(Self {
-            targets: Targets::new(config, connect, previous)?,
+            targets: Targets::new(config, connect, discovery)?,
             problems: ProblemSettings::of(config),
             external_labels: Arc::new(config.external_labels.clone()),
         })
@@ -86,13 +87,14 @@ pub struct Notifier {
     context: Arc<NotifyContext>,
     queues: Queues,
     settings: Mutex<Arc<NotifierSettings>>,
+    discovery: Discovery,
     reconfigured: Notify,
     rule_files: OnceLock<RuleFiles>,
     parse: ParseOptions,
 }
 
 impl Notifier {
-    /// Creates a notifier for the configured Alertmanagers. `connect` builds the transport for each entry.
+    /// Creates a notifier for the Alertmanagers that `discovery` finds. `connect` builds the transport for each entry.
     pub(crate) fn new(
         me: NodeId,
         client: Client,
@@ -100,9 +102,9 @@ impl Notifier {
         config: &Config,
         evaluator: Arc<RuleEvaluator>,
         metrics: Metrics,
-        connect: TransportFactory<'_>,
+        (discovery, connect): (Discovery, TransportFactory<'_>),
     ) -> Result<Self, String> {
-        let settings = NotifierSettings::new(config, connect, &Targets::default())?;
+        let settings = NotifierSettings::new(config, connect, &discovery)?;
         let external_url = Arc::clone(&evaluator.template_env.load().external_url_variable);
         let (clock, ledger) = (Arc::clone(&evaluator.clock), Ledger::new(client.clone()));
         let (groups, builtin) = (Mutex::default(), Mutex::default());
@@ -113,6 +115,7 @@ impl Notifier {
             context: Arc::new(context),
             queues: Queues::default(),
             settings: Mutex::new(Arc::new(settings)),
+            discovery,
             reconfigured: Notify::new(),
             rule_files: OnceLock::new(),
             parse: parse_options(config.query.features),
@@ -125,7 +128,7 @@ impl Notifier {
 
     /// Checks a reloaded configuration, and changes nothing.
     pub(crate) fn prepare(&self, config: &Config, connect: TransportFactory<'_>) -> Result<NotifierSettings, String> {
-        NotifierSettings::new(config, connect, &self.settings().targets)
+        NotifierSettings::new(config, connect, &self.discovery)
     }
 
     pub(crate) fn configure(&self, settings: NotifierSettings) {

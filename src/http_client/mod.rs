@@ -9,7 +9,7 @@
 //! *Invariants:*
 //! - Each request uses the current content of certificate and secret files.
 //! - Credentials and configured headers go only to the origin of the request's URL.
-//! - No error contains a secret. Time and response size are bounded.
+//! - No error contains a secret. Time and response size are bounded, except for the body of a stream.
 //!
 //! *Not here:* the settings (`config::http`), retries and the meaning of a status (the caller).
 
@@ -26,7 +26,9 @@ mod verifier;
 
 use std::time::Duration;
 
+use futures::FutureExt;
 use hyper::StatusCode;
+use hyper::body::Incoming;
 
 use crate::config::http::{HttpConfig, within};
 use credentials::Credentials;
@@ -53,22 +55,44 @@ impl HttpClient {
 
     /// Fails if there is no response. Any status is a response.
     pub(crate) async fn send(&self, request: &Request) -> Result<Response, String> {
-        let response = tokio::time::timeout(self.timeout, self.authenticate_and_send(request)).await;
-        response.map_err(|_| format!("timed out after {:?}", self.timeout))?
+        self.in_time(async {
+            let (response, credentials) = self.open(request).await?;
+            Ok(self.transport.read(response, request.max_response_bytes, &credentials).await)
+        })
+        .await
     }
 
-    async fn authenticate_and_send(&self, request: &Request) -> Result<Response, String> {
+    /// Returns the body unread, for the caller to limit. Fails unless the status is a success.
+    pub(crate) async fn stream(&self, request: &Request) -> Result<Incoming, String> {
+        self.in_time(async {
+            let (response, credentials) = self.open(request).await?;
+            if response.status().is_success() {
+                return Ok(response.into_body());
+            }
+            Err(self.transport.read(response, request.max_response_bytes, &credentials).await.describe())
+        })
+        .await
+    }
+
+    fn in_time<T>(&self, work: impl Future<Output = Result<T, String>>) -> impl Future<Output = Result<T, String>> {
+        let limit = self.timeout;
+        tokio::time::timeout(limit, work).map(move |result| result.map_err(|_| format!("timed out after {limit:?}"))?)
+    }
+
+    async fn open(&self, request: &Request) -> Result<(hyper::Response<Incoming>, Credentials), String> {
         let mut credentials = Credentials::read(&self.config, &request.url).await?;
-        let Some(tokens) = &self.tokens else { return self.transport.send(request, &credentials).await };
+        let Some(tokens) = &self.tokens else {
+            return Ok((self.transport.open(request, &credentials).await?, credentials));
+        };
         let token = tokens.get(None).await.map_err(within("oauth2"))?;
         credentials.authorize(&token.kind, &token.value)?;
-        let response = self.transport.send(request, &credentials).await?;
-        if response.status != StatusCode::UNAUTHORIZED {
-            return Ok(response);
+        let response = self.transport.open(request, &credentials).await?;
+        if response.status() != StatusCode::UNAUTHORIZED {
+            return Ok((response, credentials));
         }
         // A token can be revoked long before it expires.
         let token = tokens.get(Some(&token)).await.map_err(within("oauth2"))?;
         credentials.authorize(&token.kind, &token.value)?;
-        self.transport.send(request, &credentials).await
+        Ok((self.transport.open(request, &credentials).await?, credentials))
     }
 }

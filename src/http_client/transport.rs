@@ -77,6 +77,15 @@ impl Transport {
     }
 
     pub(super) async fn send(&self, request: &Request, credentials: &Credentials) -> Result<Response, String> {
+        Ok(self.read(self.open(request, credentials).await?, request.max_response_bytes, credentials).await)
+    }
+
+    /// Returns the response as soon as its head has arrived.
+    pub(super) async fn open(
+        &self,
+        request: &Request,
+        credentials: &Credentials,
+    ) -> Result<hyper::Response<Incoming>, String> {
         let pool = self.pool(request.unix_socket.as_deref()).await;
         let (mut url, mut has_left_origin) = (request.url.clone(), false);
         for _ in 0..=MAX_REDIRECTS {
@@ -87,19 +96,24 @@ impl Transport {
                 message.headers_mut().extend(credentials.headers.clone());
             }
             let response = pool.request(message).await.map_err(|e| root_cause(&e))?;
-            if let Some(next) = self.redirect(request, &url, &response) {
-                url = next;
-                continue;
-            }
-            let (head, body) = response.into_parts();
-            let max_bytes = request.max_response_bytes;
-            let body = read_body(body, max_bytes).await;
-            let is_too_large = body.is_none();
-            let body = body.unwrap_or_else(|| Err(format!("the response is larger than {max_bytes} bytes")));
-            let secrets = credentials.secrets.iter().cloned().chain(self.proxies.secrets()).collect();
-            return Ok(Response { status: head.status, headers: head.headers, body, is_too_large, secrets });
+            let Some(next) = self.redirect(request, &url, &response) else { return Ok(response) };
+            url = next;
         }
         Err(format!("stopped after {MAX_REDIRECTS} redirects"))
+    }
+
+    pub(super) async fn read(
+        &self,
+        response: hyper::Response<Incoming>,
+        max_bytes: usize,
+        credentials: &Credentials,
+    ) -> Response {
+        let (head, body) = response.into_parts();
+        let body = read_body(body, max_bytes).await;
+        let is_too_large = body.is_none();
+        let body = body.unwrap_or_else(|| Err(format!("the response is larger than {max_bytes} bytes")));
+        let secrets = credentials.secrets.iter().cloned().chain(self.proxies.secrets()).collect();
+        Response { status: head.status, headers: head.headers, body, is_too_large, secrets }
     }
 
     fn message(&self, request: &Request, url: &Url) -> Result<hyper::Request<Full<Bytes>>, String> {

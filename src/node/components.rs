@@ -96,6 +96,7 @@ pub(crate) struct Components {
 pub(crate) struct Metrics {
     pub raft: raft::Metrics,
     pub meta: meta::Metrics,
+    pub discovery: crate::discovery::Discovery,
     pub store: store::Metrics,
     damage: DamageMetrics,
     pub compact: compact::Metrics,
@@ -112,6 +113,7 @@ impl Metrics {
         Self {
             raft: raft::Metrics::register(registry),
             meta: meta::Metrics::register(registry),
+            discovery: crate::discovery::Discovery::register(registry),
             store: store::Metrics::register(registry),
             damage: DamageMetrics::register(registry),
             compact: compact::Metrics::register(registry),

@@ -114,7 +114,7 @@ impl Components {
             config,
             Arc::clone(&evaluator),
             metrics.clone(),
-            connect,
+            (self.metrics.discovery.clone(), connect),
         );
         Ok(RulerContext {
             senders: SenderWaits::new(client.clone(), config.clone(), self.metrics.waits.clone()),

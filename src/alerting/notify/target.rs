@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -16,18 +17,25 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::http::{PostAlerts, TransportFactory};
 use crate::config::Config;
 use crate::config::alerting::Alertmanagers;
-use crate::discovery::{ADDRESS_LABEL, Discovery, TargetGroup};
+use crate::discovery::{ADDRESS_LABEL, Discovery, Source, SourceState, TargetGroup};
+use crate::env::work::run_blocking;
 use crate::model::{Labels, LabelsBuilder, TENANT_LABEL, TenantId};
 use crate::relabel::Relabeller;
 
 const SCHEME_LABEL: &str = "__scheme__";
 const PATH_LABEL: &str = "__alerts_path__";
+/// The queues are checked this often even if no Alertmanager comes or goes.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// More targets, such as all pods of a cluster, are relabelled away from the async workers.
+const MAX_INLINE_TARGETS: usize = 100;
 
 #[derive(Clone, Default)]
 struct Urls {
     active: BTreeSet<String>,
     /// Dropped by relabelling.
     dropped: BTreeSet<String>,
+    /// Whether every source has answered or failed.
+    is_discovered: bool,
 }
 
 /// A URL as it may be shown: a target can be `user:password@host`.
@@ -45,10 +53,8 @@ pub(super) struct AlertmanagerSet {
     external_labels: Labels,
     /// The rules for all entries, then its own.
     alert_relabeller: Relabeller,
-    /// Outlives a reload, so that a failing lookup still keeps its last targets.
-    discovery: Arc<tokio::sync::Mutex<Discovery>>,
-    /// `None` until the first discovery ends.
-    urls: Mutex<Option<Urls>>,
+    sources: Vec<Source>,
+    urls: Mutex<Urls>,
 }
 
 impl AlertmanagerSet {
@@ -72,21 +78,29 @@ impl AlertmanagerSet {
     }
 
     fn urls(&self) -> Urls {
-        self.urls.lock().clone().unwrap_or_default()
+        self.urls.lock().clone()
     }
 
-    async fn discover(&self, refreshed: &Notify) {
+    async fn discover(self: &Arc<Self>, refreshed: &Notify) {
+        let mut sources = self.sources.clone();
         loop {
-            let mut discovery = self.discovery.lock().await;
-            let (groups, interval) = (discovery.refresh().await, discovery.refresh_interval());
-            drop(discovery);
-            *self.urls.lock() = Some(self.urls_of(&groups));
+            let (set, states) = (Arc::clone(self), sources.iter().map(Source::state).collect::<Vec<_>>());
+            let targets: usize =
+                states.iter().flat_map(|state| state.groups.values()).map(|group| group.targets.len()).sum();
+            let urls = move || set.urls_of(&states);
+            let urls = if targets <= MAX_INLINE_TARGETS { Ok(urls()) } else { run_blocking(urls).await };
+            match urls {
+                Ok(urls) => *self.urls.lock() = urls,
+                Err(error) => tracing::error!(%error, "could not relabel the Alertmanagers"),
+            }
             refreshed.notify_one();
-            tokio::time::sleep(interval).await;
+            while tokio::time::timeout(RECHECK_INTERVAL, Source::any_changed(&mut sources)).await.is_err() {
+                refreshed.notify_one();
+            }
         }
     }
 
-    fn urls_of(&self, groups: &[TargetGroup]) -> Urls {
+    fn urls_of(&self, sources: &[Arc<SourceState>]) -> Urls {
         let path = match self.config.path_prefix.trim_matches('/') {
             "" => "/api/v2/alerts".to_owned(),
             prefix => format!("/{prefix}/api/v2/alerts"),
@@ -94,8 +108,9 @@ impl AlertmanagerSet {
         let url = |target: &LabelsBuilder| {
             format!("{}://{}{}", target.get(SCHEME_LABEL), target.get(ADDRESS_LABEL), target.get(PATH_LABEL))
         };
-        let mut urls = Urls::default();
-        for mut target in groups.iter().flat_map(TargetGroup::targets) {
+        let is_discovered = sources.iter().all(|source| source.is_complete || source.error.is_some());
+        let mut urls = Urls { is_discovered, ..Urls::default() };
+        for mut target in sources.iter().flat_map(|source| source.groups.values()).flat_map(TargetGroup::targets) {
             target.set(SCHEME_LABEL, &self.config.scheme).set(PATH_LABEL, &path);
             let original = url(&target);
             match self.target_relabeller.apply(&mut target) {
@@ -108,19 +123,14 @@ impl AlertmanagerSet {
 }
 
 /// The `alerting` section and the external labels, ready for use.
-#[derive(Default)]
 pub(super) struct Targets {
     sets: Vec<Arc<AlertmanagerSet>>,
 }
 
 impl Targets {
     /// An error names the invalid entry.
-    pub(super) fn new(config: &Config, connect: TransportFactory<'_>, previous: &Self) -> Result<Self, String> {
+    pub(super) fn new(config: &Config, connect: TransportFactory<'_>, discovery: &Discovery) -> Result<Self, String> {
         let set = |entry: &Alertmanagers| -> Result<Arc<AlertmanagerSet>, String> {
-            let (lists, names) = (&entry.static_configs, &entry.dns_sd_configs);
-            let mut known = previous.sets.iter();
-            let known = known.find(|set| set.config.static_configs == *lists && set.config.dns_sd_configs == *names);
-            let new_discovery = || Arc::new(tokio::sync::Mutex::new(Discovery::new(lists, names)));
             let alert_rules = [&config.alerting.alert_relabel_configs[..], &entry.alert_relabel_configs[..]].concat();
             Ok(Arc::new(AlertmanagerSet {
                 config: entry.clone(),
@@ -128,7 +138,7 @@ impl Targets {
                 target_relabeller: Relabeller::new(&entry.relabel_configs)?,
                 external_labels: Labels::from_pairs(&config.external_labels),
                 alert_relabeller: Relabeller::new(&alert_rules)?,
-                discovery: known.map_or_else(new_discovery, |set| Arc::clone(&set.discovery)),
+                sources: entry.sources().iter().map(|source| discovery.subscribe(source)).collect(),
                 urls: Mutex::default(),
             }))
         };
@@ -169,11 +179,11 @@ impl Targets {
 
     /// Whether the first discovery has ended for all entries of a tenant.
     pub(super) fn is_discovered(&self, tenant: &TenantId) -> bool {
-        self.sets_of(tenant).iter().all(|set| set.urls.lock().is_some())
+        self.sets_of(tenant).iter().all(|set| set.urls.lock().is_discovered)
     }
 
     pub(super) fn count(&self) -> usize {
-        self.sets.iter().map(|set| set.urls().active.len()).sum()
+        self.sets.iter().map(|set| set.urls.lock().active.len()).sum()
     }
 
     /// A tenant's active URLs, and those that relabelling dropped.
@@ -190,8 +200,10 @@ impl Targets {
     /// A tenant's Alertmanagers by id, each with its URL and its entry.
     pub(super) fn alertmanagers(&self, tenant: &TenantId) -> BTreeMap<u64, (String, Arc<AlertmanagerSet>)> {
         let (sets, mut found) = (self.sets_of(tenant), BTreeMap::new());
-        let all: Vec<_> =
-            sets.into_iter().flat_map(|set| set.urls().active.into_iter().map(move |url| (url, set))).collect();
+        let all: Vec<_> = sets
+            .into_iter()
+            .flat_map(|set| set.urls.lock().active.clone().into_iter().map(move |url| (url, set)))
+            .collect();
         for (url, set) in &all {
             // Entries with one URL differ in the alerts that they take. With ids by position, removing one entry would
             // have the next resolve its alerts.

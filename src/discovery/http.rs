@@ -1,0 +1,48 @@
+//! Discovery from a URL that lists all targets.
+//!
+//! *Invariants:* only status 200 with valid JSON changes the targets.
+//!
+//! *Not here:* the format (`list`).
+
+use std::convert::Infallible;
+
+use hyper::StatusCode;
+use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderValue};
+use tokio::time::sleep;
+
+use super::list;
+use super::source::{MAX_DOCUMENT_BYTES, MIN_INTERVAL, Publisher, SourceState, blocking};
+use super::target::Groups;
+use crate::config::discovery::HttpSdConfig;
+use crate::http_client::{HttpClient, Request};
+
+const JSON: &str = "application/json";
+
+pub(super) async fn run(config: &HttpSdConfig, publisher: &Publisher) -> Result<Infallible, String> {
+    let (settings, interval) = (config.http_config(), config.refresh_interval.max(MIN_INTERVAL));
+    let client = blocking(move || HttpClient::new(settings, interval)).await?;
+    let mut request = Request { max_response_bytes: MAX_DOCUMENT_BYTES, ..Request::get(&config.url.0)? };
+    request.headers.insert(ACCEPT, HeaderValue::from_static(JSON));
+    request.headers.insert("x-prometheus-refresh-interval-seconds", interval.as_secs().into());
+    loop {
+        let next = sleep(interval);
+        match fetch(&client, &request, config.shown_url()).await {
+            Ok(groups) => publisher.publish(SourceState { groups, is_complete: true, error: None }),
+            Err(reason) => publisher.fail(format!("GET {}: {reason}", request.url.path())),
+        }
+        next.await;
+    }
+}
+
+async fn fetch(client: &HttpClient, request: &Request, shown_url: String) -> Result<Groups, String> {
+    let response = client.send(request).await?;
+    if response.status != StatusCode::OK {
+        return Err(response.describe());
+    }
+    let content_type = response.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    if !content_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(JSON) {
+        return Err(format!("expected the Content-Type {JSON}, got {content_type:?}"));
+    }
+    let body = response.body?;
+    blocking(move || Ok(list::groups(&list::parse_json(&body)?, Some(("__meta_url", &shown_url))))).await
+}

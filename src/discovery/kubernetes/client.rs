@@ -1,0 +1,147 @@
+//! Requests to an API server: through `kube` with a service account or a kubeconfig file, and through `http_client`
+//! with `api_server`, whose settings are Prometheus' own.
+//!
+//! *Invariants:* no wait is unbounded. No error contains a secret.
+//!
+//! *Not here:* what is requested (`watch`).
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use http_body_util::BodyExt;
+use kube::client::AuthError;
+use kube::config::{Kubeconfig, KubeconfigError};
+use tokio::time::timeout;
+use url::Url;
+
+use crate::config::discovery::KubernetesConfig;
+use crate::config::http::HttpConfig;
+use crate::discovery::source::{MAX_DOCUMENT_BYTES, blocking};
+use crate::error::root_cause;
+use crate::http_client::{HttpClient, Request};
+
+/// A little more than the minute after which an API server gives up a list.
+const MAX_SILENCE: Duration = Duration::from_secs(70);
+
+/// An API server, and the credentials for it.
+#[derive(Clone, PartialEq)]
+pub(super) enum Server {
+    InCluster,
+    Kubeconfig(PathBuf),
+    Url(Url, Box<HttpConfig>),
+}
+
+pub(super) enum Client {
+    Kube(kube::Client),
+    Http(Url, Box<HttpClient>),
+}
+
+pub(super) struct Body(BoxStream<'static, Result<Bytes, String>>);
+
+impl Server {
+    pub(super) fn of(config: &KubernetesConfig) -> Result<Self, String> {
+        Ok(match &config.kubeconfig_file {
+            Some(file) => Self::Kubeconfig(file.clone()),
+            None if config.api_server.0.is_empty() => Self::InCluster,
+            None => Self::Url(config.api_url()?, Box::new(config.http_config())),
+        })
+    }
+
+    /// Reads the credentials, for which a kubeconfig file may run a program.
+    pub(super) async fn client(self) -> Result<Client, String> {
+        let client = blocking(move || {
+            let mut config = match self {
+                Self::Url(url, settings) => {
+                    return Ok(Client::Http(url, Box::new(HttpClient::new(*settings, MAX_SILENCE)?)));
+                }
+                Self::Kubeconfig(file) => read_kubeconfig(&file)?,
+                Self::InCluster => kube::Config::incluster().map_err(|e| {
+                    format!("found no service account ({e}): mount its token, or set api_server or kubeconfig_file")
+                })?,
+            };
+            // The watch retries, and reports the failure meanwhile.
+            config.default_retry = false;
+            kube::Client::try_from(config).map(Client::Kube).map_err(describe)
+        });
+        timeout(MAX_SILENCE, client).await.map_err(|_| format!("got no credentials in {MAX_SILENCE:?}"))?
+    }
+}
+
+impl Client {
+    /// Fails unless the status is a success.
+    pub(super) async fn get(&self, request: hyper::Request<Vec<u8>>) -> Result<Body, String> {
+        match self {
+            Self::Http(url, client) => {
+                let request = Request::get(&format!("{}{}", url.as_str().trim_end_matches('/'), request.uri()))?;
+                Ok(Body(client.stream(&request).await?.into_data_stream().map_err(|e| root_cause(&e)).boxed()))
+            }
+            Self::Kube(client) => {
+                let response = timeout(MAX_SILENCE, client.send(request.map(Into::into))).await;
+                let (head, body) = response.map_err(|_| silence())?.map_err(describe)?.into_parts();
+                let body = Body(body.into_data_stream().map_err(describe).boxed());
+                if head.status.is_success() {
+                    return Ok(body);
+                }
+                let status: serde_json::Value = serde_json::from_slice(&body.read_all().await?).unwrap_or_default();
+                Err(format!("answered {}: {}", head.status, status["message"].as_str().unwrap_or("no reason given")))
+            }
+        }
+    }
+}
+
+impl Body {
+    /// Appends the next bytes to `buffer`. Returns false at the end.
+    pub(super) async fn read(&mut self, buffer: &mut Vec<u8>) -> Result<bool, String> {
+        let Some(bytes) = timeout(MAX_SILENCE, self.0.try_next()).await.map_err(|_| silence())?? else {
+            return Ok(false);
+        };
+        if buffer.len() + bytes.len() > MAX_DOCUMENT_BYTES {
+            return Err(format!("the response is larger than {MAX_DOCUMENT_BYTES} bytes"));
+        }
+        buffer.extend_from_slice(&bytes);
+        Ok(true)
+    }
+
+    pub(super) async fn read_all(mut self) -> Result<Vec<u8>, String> {
+        let mut bytes = Vec::new();
+        while self.read(&mut bytes).await? {}
+        Ok(bytes)
+    }
+}
+
+fn read_kubeconfig(file: &Path) -> Result<kube::Config, String> {
+    Kubeconfig::read_from(file).and_then(kube::Config::try_from).map_err(|error| match error {
+        // Its message quotes the file.
+        KubeconfigError::Parse(e) => {
+            format!(
+                "{} is not a valid kubeconfig file, at line {}",
+                file.display(),
+                e.location().map_or(1, |at| at.line())
+            )
+        }
+        e => format!("{}: {e}", file.display()),
+    })
+}
+
+fn describe(error: kube::Error) -> String {
+    let auth = match &error {
+        kube::Error::Auth(e) => Some(e),
+        kube::Error::Service(e) => e.downcast_ref(),
+        _ => None,
+    };
+    match auth {
+        // Its message has the program's environment and output.
+        Some(AuthError::AuthExecRun { status, .. }) => {
+            format!("the credential program of the kubeconfig file failed: {status}")
+        }
+        Some(e) => e.to_string(),
+        None => root_cause(&error),
+    }
+}
+
+fn silence() -> String {
+    format!("timed out after {MAX_SILENCE:?}")
+}

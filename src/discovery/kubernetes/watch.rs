@@ -1,0 +1,192 @@
+//! Keeps a copy of the objects of one kind: lists them in pages, then follows their changes.
+//!
+//! The watcher of `kube` does not say when it has recovered from an error, has no timeout for lists, and parses them
+//! on the async workers.
+//!
+//! *Invariants:* only a whole list replaces the objects. A change to fields that no label uses wakes nobody.
+//!
+//! *Not here:* credentials and connections (`client`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube::core::Request;
+use kube::core::params::{ListParams, WatchParams};
+use serde::Deserialize;
+use tokio::time::{Instant, sleep};
+
+use super::client::{Body, Client, Server};
+use super::object::Object;
+use crate::config::discovery::Selector;
+use crate::discovery::shared::Sender;
+use crate::discovery::source::{MIN_INTERVAL, blocking};
+
+const PAGE_SIZE: u32 = 500;
+/// The server ends a request after this time, so a longer silence shows a dead connection. Load balancers often cut
+/// one that is idle for a minute.
+const WATCH_SECONDS: u32 = 50;
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
+
+#[derive(Clone, PartialEq)]
+pub(super) struct Watch {
+    pub server: Server,
+    pub path: String,
+    pub selector: Option<Selector>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Store {
+    pub objects: BTreeMap<Arc<str>, Arc<Object>>,
+    pub is_listed: bool,
+    pub error: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Page {
+    metadata: PageMetadata,
+    items: Option<Vec<Object>>,
+}
+
+#[derive(Deserialize)]
+struct PageMetadata {
+    #[serde(rename = "resourceVersion")]
+    version: String,
+    #[serde(rename = "continue")]
+    next: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Event {
+    #[serde(rename = "type")]
+    kind: String,
+    object: Object,
+}
+
+/// Why a watch must list again.
+enum Interruption {
+    /// The server no longer has the changes since our version, which is normal.
+    Expired,
+    Failed(String),
+}
+
+impl From<String> for Interruption {
+    fn from(reason: String) -> Self {
+        Self::Failed(reason)
+    }
+}
+
+impl Watch {
+    pub(super) async fn run(self, store: Sender<Store>) {
+        let mut pause = MIN_INTERVAL;
+        loop {
+            let started = Instant::now();
+            if let Err(Interruption::Failed(reason)) = self.list_and_follow(&store).await {
+                set_error(&store, Some(format!("watch {}: {reason}", self.path)));
+            }
+            if started.elapsed() > MAX_RETRY_PAUSE {
+                pause = MIN_INTERVAL;
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(MAX_RETRY_PAUSE);
+        }
+    }
+
+    async fn list_and_follow(&self, store: &Sender<Store>) -> Result<(), Interruption> {
+        let client = self.server.clone().client().await?;
+        let mut version = self.list(&client, store).await?;
+        let [label_selector, field_selector] = self.selectors();
+        let params = WatchParams { label_selector, field_selector, ..WatchParams::default() }.timeout(WATCH_SECONDS);
+        loop {
+            let earliest_repeat = sleep(MIN_INTERVAL);
+            let request = Request::new(&self.path).watch(&params, &version).map_err(|e| e.to_string())?;
+            let events = client.get(request).await?;
+            set_error(store, None);
+            follow(events, &mut version, store).await?;
+            earliest_repeat.await;
+        }
+    }
+
+    /// Returns the version of the list.
+    async fn list(&self, client: &Client, store: &Sender<Store>) -> Result<String, String> {
+        let [label_selector, field_selector] = self.selectors();
+        let mut params = ListParams { label_selector, field_selector, ..ListParams::default() }.limit(PAGE_SIZE);
+        let mut objects = BTreeMap::new();
+        loop {
+            let request = Request::new(&self.path).list(&params).map_err(|e| e.to_string())?;
+            let bytes = client.get(request).await?.read_all().await?;
+            let page: Page = blocking(move || serde_json::from_slice(&bytes).map_err(|e| e.to_string())).await?;
+            for mut object in page.items.unwrap_or_default() {
+                object.take_version();
+                let key = object.key();
+                let unchanged = store.borrow().objects.get(&key).filter(|known| ***known == object).cloned();
+                objects.insert(key, unchanged.unwrap_or_else(|| Arc::new(object)));
+            }
+            params.continue_token = page.metadata.next.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                // An error ends only with a watch, which needs a permission of its own.
+                let error = store.borrow().error.clone();
+                store.send_replace(Arc::new(Store { objects, is_listed: true, error }));
+                return Ok(page.metadata.version);
+            }
+        }
+    }
+
+    fn selectors(&self) -> [Option<String>; 2] {
+        let Some(Selector { label, field, .. }) = self.selector.clone() else { return [None, None] };
+        [label, field].map(|text| Some(text).filter(|text| !text.is_empty()))
+    }
+}
+
+/// Applies one event per line, until the response ends.
+async fn follow(mut events: Body, version: &mut String, store: &Sender<Store>) -> Result<(), Interruption> {
+    let mut buffer = Vec::new();
+    loop {
+        let (mut start, searched) = (0, buffer.len());
+        match events.read(&mut buffer).await {
+            Ok(true) => {}
+            Ok(false) => return Ok(()),
+            // No event is lost: the next request starts at `version`.
+            Err(error) => {
+                tracing::debug!(error, "a Kubernetes watch broke off");
+                return Ok(());
+            }
+        }
+        for end in memchr::memchr_iter(b'\n', &buffer[searched..]).map(|at| searched + at) {
+            *version = apply(&buffer[start..end], store)?;
+            start = end + 1;
+        }
+        buffer.drain(..start);
+    }
+}
+
+/// Returns the version after the event.
+fn apply(line: &[u8], store: &Sender<Store>) -> Result<String, Interruption> {
+    // The object of an error has another shape.
+    let Event { kind, mut object } = serde_json::from_slice(line).map_err(|e| interruption(line, &e.to_string()))?;
+    let (version, key) = (object.take_version(), object.key());
+    match kind.as_str() {
+        "BOOKMARK" => {}
+        "MODIFIED" if store.borrow().objects.get(&key).is_some_and(|known| **known == object) => {}
+        "ADDED" | "MODIFIED" => {
+            store.send_modify(|store| _ = Arc::make_mut(store).objects.insert(key, Arc::new(object)))
+        }
+        "DELETED" => store.send_modify(|store| _ = Arc::make_mut(store).objects.remove(&key)),
+        _ => return Err(interruption(line, &format!("unknown event {kind:?}"))),
+    }
+    Ok(version)
+}
+
+fn interruption(line: &[u8], default_reason: &str) -> Interruption {
+    let event: serde_json::Value = serde_json::from_slice(line).unwrap_or_default();
+    match &event["object"] {
+        status if status["code"] == 410 => Interruption::Expired,
+        status => Interruption::Failed(status["message"].as_str().unwrap_or(default_reason).to_owned()),
+    }
+}
+
+fn set_error(store: &Sender<Store>, error: Option<String>) {
+    if store.borrow().error != error {
+        store.send_modify(|store| Arc::make_mut(store).error = error);
+    }
+}
