@@ -6,8 +6,8 @@
 //! *Flow:*
 //! - Start: lock the data directory, listen, join or bootstrap the cluster, start the shards and roles, catch up,
 //!   report ready.
-//! - Stop: reject new requests, transfer leadership, snapshot the groups so that the next start replays nothing, close
-//!   the log.
+//! - Stop: reject new requests, hand over the scrape targets, transfer leadership, snapshot the groups so that the next
+//!   start replays nothing, close the log.
 //!
 //! *Invariants:* the node is ready only after its groups have caught up, except those that stay without a leader. A
 //! replacement node waits longer (`replacement`). A log failure ends the process, and nothing is acknowledged after it.
@@ -38,6 +38,7 @@ mod replicas;
 pub(crate) mod roles;
 mod rollback;
 mod rules;
+mod scraping;
 mod startup;
 mod stateless;
 
@@ -63,6 +64,7 @@ use crate::model::NodeId;
 use crate::peers::tls::Tls;
 use crate::query::Queries;
 use crate::raft::{Group, Host};
+use crate::scrape;
 use crate::store::cache::CachedStore;
 use crate::telemetry;
 use components::{Components, Metrics};
@@ -166,6 +168,7 @@ pub struct RunningNode {
     ingest: Arc<Ingest>,
     queries: Arc<Queries>,
     notifier: Arc<Notifier>,
+    scrape: Arc<scrape::Manager>,
     /// Set to the reason if the cluster rejects this node, or if its data directory is an old copy.
     rejection_reason: Arc<SetOnce<String>>,
     _lock: data_dir::DataDirLock,
@@ -202,11 +205,13 @@ impl RunningNode {
         components.monitor_ingest(&ingest, &mut background);
         components.metrics.alerting.register_prometheus_names(root.unprefixed());
         let rules = components.start_rules(&ingest, &queries, shards.clone(), hangups, web, &mut background)?;
+        let scrape =
+            components.start_scraping(&rules.context, scraping::over_http(), root.unprefixed(), &mut background)?;
         let telemetry = root.finish();
         components.start_self_monitoring(&ingest, &telemetry, &mut background);
         let (ready, notifier) = (Arc::new(Readiness::default()), Arc::clone(&rules.context.notifier));
         components.refresh_limits().await;
-        startup_router.open(http::router(Arc::new(AppState {
+        let routes = http::router(Arc::new(AppState {
             ingest: Arc::clone(&ingest),
             compactor,
             import_permits: Arc::new(tokio::sync::Semaphore::new(http::MAX_CONCURRENT_IMPORTS)),
@@ -220,7 +225,8 @@ impl RunningNode {
             ready: Arc::clone(&ready),
             process_info: components.process_info(),
             admin: components.config.enable_admin_api,
-        })));
+        }));
+        startup_router.open(routes.layer(axum::Extension(Arc::clone(&scrape))));
         components.catch_up_and_check(rollback_check, &rejection_reason, &mut background).await?;
         let took_ms = components.clock.monotonic().saturating_sub(started_at).as_millis() as u64;
         tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms, "started");
@@ -238,6 +244,7 @@ impl RunningNode {
             ingest,
             queries,
             notifier,
+            scrape,
             rejection_reason,
             _lock: lock,
         })
@@ -253,6 +260,7 @@ impl RunningNode {
         self.ready.set_stopping();
         self.host.set_accepts_leadership(false);
         let _ = self.stop_http.send(());
+        self.scrape.stop().await;
         // Keep serving each group until its leadership has moved.
         let (host, peers) = (self.host.clone(), self.meta.peers.clone());
         let transfer_leadership = async move || {

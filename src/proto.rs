@@ -42,6 +42,12 @@ pub(crate) mod alerting {
     include!(concat!(env!("OUT_DIR"), "/metrolith.v1.alerting.rs"));
 }
 
+/// What scraping nodes ask each other.
+#[allow(clippy::all, clippy::pedantic, unreachable_pub)]
+pub(crate) mod scrape {
+    include!(concat!(env!("OUT_DIR"), "/metrolith.v1.scrape.rs"));
+}
+
 /// Appends `content` as the field `tag`, keeping the sign of `value`, which is its double field `value_tag`. prost omits
 /// a double that equals 0, and so turns -0 into 0.
 pub(crate) fn encode_signed(tag: u32, content: &impl Message, (value_tag, value): (u32, f64), out: &mut Vec<u8>) {

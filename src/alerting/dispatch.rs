@@ -44,6 +44,7 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (proto::UpdateOpenAlerts::KIND, super::open_alerts_command::apply),
     (proto::RecordArrivals::KIND, super::arrivals::apply),
     (proto::FailedWrite::KIND, super::failed_writes::apply),
+    (proto::AnnounceJobs::KIND, super::scrape_jobs::apply),
 ];
 
 /// Whether this release can apply an entry.

@@ -33,7 +33,7 @@ const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
 const OUTAGE_THRESHOLD: Duration = Duration::from_secs(10);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long after its proposal a committed pulse counts as proof that this node is not partitioned.
-const PULSE_VALIDITY: Duration = Duration::from_secs(2);
+pub(crate) const PULSE_VALIDITY: Duration = Duration::from_secs(2);
 
 /// Waits for the next multiple of [`TICK_INTERVAL`] in cluster time, so that ticks coincide with group evaluations.
 pub(super) async fn next_tick(clock: &dyn Clock) {
@@ -68,10 +68,15 @@ struct OwnPulses {
     latencies: [Duration; 2],
     /// When the later of these was committed.
     timed_until: Duration,
+    /// Since when there has always been a recent pulse.
+    unbroken_since: Duration,
 }
 
 impl OwnPulses {
     fn record(&mut self, proposed_at: Duration, committed_at: Duration) {
+        if !self.is_recent(committed_at, PULSE_VALIDITY) {
+            self.unbroken_since = committed_at;
+        }
         self.last_proposed_at = self.last_proposed_at.max(Some(proposed_at));
         if proposed_at >= self.timed_until {
             let latency = committed_at.saturating_sub(proposed_at).min(PROPOSAL_TIMEOUT);
@@ -143,6 +148,11 @@ impl Liveness {
     /// Whether this node is a ruler, and has just been in contact with a majority.
     pub(crate) fn has_recent_pulse(&self) -> bool {
         self.is_ruler() && self.pulses.lock().is_recent(self.clock.monotonic(), PULSE_VALIDITY)
+    }
+
+    /// The monotonic time since which [`Self::has_recent_pulse`] has held, if it holds now.
+    pub(crate) fn contact_since(&self) -> Option<Duration> {
+        self.has_recent_pulse().then(|| self.pulses.lock().unbroken_since)
     }
 
     fn tick(self: &Arc<Self>, shards: &Shards, task: &mut TaskState) {
@@ -230,7 +240,7 @@ impl Liveness {
         let this = Arc::clone(self);
         task.tasks.spawn_boxed(async move {
             if let Ok(Ok(Ok(()))) = tokio::time::timeout(PROPOSAL_TIMEOUT, this.client.propose(&command)).await {
-                tracing::info!(node = command.node.0, "node is unreachable, reassigning its rule groups");
+                tracing::info!(node = command.node.0, "node is unreachable, reassigning its rule groups and targets");
             }
         });
     }

@@ -59,6 +59,7 @@ pub(crate) mod rule_files;
 pub(crate) mod rule_settings;
 pub(crate) mod ruler;
 pub(crate) mod running_scrapes;
+pub(crate) mod scrape_jobs;
 pub(crate) mod sections;
 pub(crate) mod sender;
 pub(crate) mod served_tenants;

@@ -47,7 +47,11 @@ impl Owners {
 
     /// The owner of any piece of work, given the hash of its name.
     pub(crate) fn owner_of_hash(&self, hash: u64) -> Option<NodeId> {
-        choose(hash, self.0.keys().copied())
+        choose(hash, self.nodes())
+    }
+
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.0.keys().copied()
     }
 
     fn serving(&self, tenant: &TenantId) -> impl Iterator<Item = NodeId> {
@@ -61,7 +65,7 @@ fn has_alerts(definition: &Definition) -> bool {
 }
 
 /// Rendezvous hashing: leaving out a node moves only the work of that node.
-fn choose(hash: u64, nodes: impl Iterator<Item = NodeId>) -> Option<NodeId> {
+pub(crate) fn choose(hash: u64, nodes: impl Iterator<Item = NodeId>) -> Option<NodeId> {
     let weight = |node: &NodeId| {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&hash.to_le_bytes());

@@ -18,6 +18,7 @@ pub(super) fn collect(state: &State) -> Sections {
         senders: Some(state.senders.clone()).filter(|senders| *senders != Default::default()),
         served_tenants: super::served_tenants::collect(state),
         open_alerts: state.open_alerts.to_updates(),
+        scrape_jobs: super::scrape_jobs::collect(state),
     }
 }
 
@@ -33,5 +34,6 @@ pub(super) fn restore(state: &mut State, sections: &Sections) -> Result<(), Malf
     state.senders = sections.senders.clone().unwrap_or_default();
     super::served_tenants::restore(state, &sections.served_tenants)?;
     super::open_alerts_command::restore(state, &sections.open_alerts)?;
+    super::scrape_jobs::restore(state, &sections.scrape_jobs);
     Ok(())
 }

@@ -65,6 +65,7 @@ pub struct State {
     pub elected: BTreeMap<HaClusterKey, ElectedReplica>,
     /// Write requests with old samples that their senders will retry.
     pub(crate) failed_writes: crate::ingest::retries::FailedWrites,
+    pub(crate) scrape_jobs: BTreeMap<NodeId, Arc<crate::proto::alerting::ScrapeJobs>>,
 }
 
 /// A node's periodic report that it is alive.

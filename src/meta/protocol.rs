@@ -70,6 +70,9 @@ pub(crate) const API_LIMITS: u32 = 9;
 /// Nodes report their settings to each other.
 pub(crate) const SETTINGS_REPORTS: u32 = 9;
 
+/// Nodes announce their scrape jobs, and ask each other about targets.
+pub(crate) const SCRAPING: u32 = 11;
+
 /// Snapshots and parts of heads may hold columnar chunks.
 pub(crate) const COLUMNAR_CHUNKS: u32 = 10;
 

@@ -79,6 +79,7 @@ fn compressible_payload(payload: &mut RequestPayload) -> Option<(&mut Bytes, &mu
         RequestPayload::Append(_)
         | RequestPayload::Statuses(_)
         | RequestPayload::Quota(_)
+        | RequestPayload::Scrape(_)
         | RequestPayload::Retention(_)
         | RequestPayload::ApplyDeletes(_)
         | RequestPayload::Rates(_)

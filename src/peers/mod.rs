@@ -20,13 +20,14 @@ mod compression;
 mod exchange;
 pub(crate) mod probes;
 mod reports;
+pub(crate) mod scrape;
 pub mod tls;
 
 use std::collections::HashMap;
 use std::error::Error as _;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -143,6 +144,7 @@ struct PeerRegistry {
     /// Notified when an exchange ends.
     exchange_closed: Arc<Notify>,
     probes: PeerProbes,
+    scrape_service: Option<Weak<dyn scrape::ScrapeService>>,
     /// Replaces real connections in simulations.
     simulated: Option<SimulatedHandler>,
 }

@@ -1,4 +1,4 @@
-//! Gives the ingest path read access to a tenant's stored samples.
+//! Gives the write path and the scraper read access to a tenant's stored samples.
 //!
 //! *Invariants:* a read sees every write acknowledged before it, whether in a head or in a block.
 //!
@@ -18,7 +18,7 @@ use crate::error::{Error, Kind};
 use crate::head::{HeadPartKind, HeadReader};
 use crate::ingest::stored::{StoredSamples, StoredValues};
 use crate::model::labels::LabelIter;
-use crate::model::{Batch, Columns, MatchOp, Matcher, TenantId, TimeRange};
+use crate::model::{Batch, Columns, Labels, MatchOp, Matcher, TenantId, TimeRange};
 use crate::promql::exec::control::CancelToken;
 use crate::promql::source::SelectRequest;
 
@@ -34,6 +34,24 @@ pub(crate) struct StoredReader {
 impl StoredReader {
     fn budget(&self) -> QueryBudget {
         QueryBudget::new(Arc::clone(&self.node), self.max_bytes, CancelToken::default())
+    }
+
+    /// Calls `visit` with each selected series and its samples, stale markers included.
+    pub(crate) async fn visit(
+        &self,
+        tenant: &TenantId,
+        request: &SelectRequest,
+        visit: &mut (dyn FnMut(&Labels, &Columns) + Send),
+    ) -> Result<(), Error> {
+        let (budget, local) = (self.budget(), self.querier.barrier().await);
+        let selected = self.querier.select(&local, tenant, (request, ReadMode::Raw), SeriesOrder::Any, &budget).await?;
+        let (mut samples, mut scratch) = (Columns::default(), Columns::default());
+        for mut series in selected.series {
+            samples.clear();
+            series.cursor.read_into(&mut samples, &mut scratch)?;
+            visit(&series.labels, &samples);
+        }
+        Ok(())
     }
 }
 

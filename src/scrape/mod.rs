@@ -1,5 +1,20 @@
 //! Scraping: the nodes divide the targets among themselves, and scrape each of them once per cluster.
 //!
+//! *Terms:*
+//! - *pool*: a job as it runs on one node.
+//! - *tick*: a time at which a target is scraped, and the timestamp of its samples.
+//! - *owner*: the node that scrapes a target.
+//! - *in contact*: a node's last pulse is so recent that no other node has taken its targets.
+//!
+//! *Flow:*
+//! 1. Each node announces its jobs in the alerting group (`driver`).
+//! 2. One node runs each discovery, and the others copy its list (`list_task`).
+//! 3. Each node relabels the lists (`target_set`) and takes its share of the targets (`members`, `pool`).
+//! 4. A task for each target scrapes it at its ticks (`target_task`, `scraper`) and stores the samples (`writer`).
+//!
+//! *Invariants:* a series has at most one sample per tick, whoever scrapes it. A move or a shutdown writes no stale
+//! marker.
+//!
 //! *Not here:* the settings (`config`), finding targets (`discovery`), the formats (`exposition`), HTTP (`api`).
 
 // What is scraped.
@@ -10,3 +25,27 @@ pub(crate) mod target;
 pub(crate) mod scraper;
 
 // Who scrapes what, and when.
+mod context;
+mod driver;
+mod list;
+mod list_task;
+mod manager;
+mod members;
+mod metrics;
+mod pool;
+mod problems;
+mod removed;
+mod report;
+mod status;
+mod stored;
+mod target_set;
+mod target_task;
+mod ticks;
+mod writer;
+
+pub(crate) use context::{Connect, Context};
+pub(crate) use manager::Manager;
+pub(crate) use metrics::Metrics;
+#[allow(unused_imports)]
+pub(crate) use status::{ActiveTarget, DroppedTarget, LastScrape, TargetMetadata, Targets};
+pub(crate) use stored::StoredScrapes;

@@ -1,0 +1,49 @@
+//! Builds this node's scraper.
+//!
+//! *Not here:* scraping (`scrape`), the order of stopping (`node`).
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use prometheus_client::registry::Registry;
+use tokio::task::JoinSet;
+
+use super::components::Components;
+use crate::alerting::group_task::RulerContext;
+use crate::env::work::SpawnBoxed;
+use crate::scrape::job::Job;
+use crate::scrape::scraper::{self, Fetch, HttpFetch, Scrapers};
+use crate::scrape::{Connect, Context, Manager, Metrics, StoredScrapes};
+
+pub(super) fn over_http() -> Connect {
+    Arc::new(|job: &Job| HttpFetch::new(job).map(|fetch| Arc::new(fetch) as Arc<dyn Fetch>))
+}
+
+impl Components {
+    /// The scraper shares the ruler's pulses and its client of the alerting group.
+    pub(crate) fn start_scraping(
+        &self,
+        ruler: &RulerContext,
+        connect: Connect,
+        registry: &mut Registry,
+        tasks: &mut JoinSet<()>,
+    ) -> anyhow::Result<Arc<Manager>> {
+        let roles = self.roles.get().context("BUG: scraping starts before the write path")?;
+        let manager = Manager::new(Context {
+            me: self.me.node(),
+            clock: Arc::clone(&self.clock),
+            client: ruler.client.clone(),
+            liveness: Arc::clone(&ruler.liveness),
+            senders: Arc::clone(&ruler.senders),
+            ingest: Arc::clone(&roles.ingest),
+            stored: StoredScrapes::new(self.stored(&roles.queries, &roles.heads)),
+            discovery: self.metrics.discovery.clone(),
+            connect,
+            scrapers: Scrapers::new(Arc::clone(&self.clock), scraper::Metrics::register(registry)),
+            metrics: Metrics::register(registry),
+            signals: Default::default(),
+        });
+        tasks.spawn_boxed(Arc::clone(&manager).run());
+        Ok(manager)
+    }
+}

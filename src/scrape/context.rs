@@ -1,0 +1,90 @@
+//! What all scraping tasks of a node share.
+//!
+//! *Not here:* building it (`node::scraping`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message;
+use tokio::sync::watch;
+
+use super::job::Job;
+use super::members::Members;
+use super::metrics::Metrics;
+use super::scraper::{Fetch, Scrapers};
+use super::stored::StoredScrapes;
+use crate::alerting::Client;
+use crate::alerting::liveness::Liveness;
+use crate::alerting::waits::SenderWaits;
+use crate::discovery::Discovery;
+use crate::env::Clock;
+use crate::ingest::Ingest;
+use crate::model::NodeId;
+use crate::proto::scrape::{Request, request};
+
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+/// A replica that lacks this node's pulses of so long is still catching up, and shows an outdated share of targets.
+const MAX_REPLICA_LAG: Duration = Duration::from_secs(4);
+
+/// Builds the means to reach the targets of a job. It may read files.
+pub(crate) type Connect = Arc<dyn Fn(&Job) -> Result<Arc<dyn Fetch>, String> + Send + Sync>;
+
+pub(crate) struct Context {
+    pub me: NodeId,
+    pub clock: Arc<dyn Clock>,
+    pub client: Client,
+    pub liveness: Arc<Liveness>,
+    pub senders: Arc<SenderWaits>,
+    pub ingest: Arc<Ingest>,
+    pub stored: StoredScrapes,
+    pub discovery: Discovery,
+    pub connect: Connect,
+    pub scrapers: Arc<Scrapers>,
+    pub metrics: Metrics,
+    pub signals: Signals,
+}
+
+#[derive(Default)]
+pub(crate) struct Signals {
+    pub(super) members: watch::Sender<Arc<Members>>,
+    /// The node is stopping, and asks the others to take its targets.
+    pub(super) is_leaving: watch::Sender<bool>,
+    /// No more scrapes begin. The task of each target holds a receiver until it has stored its last one.
+    pub(super) is_halted: watch::Sender<bool>,
+}
+
+impl Context {
+    pub(super) fn members(&self) -> Arc<Members> {
+        Arc::clone(&self.signals.members.borrow())
+    }
+
+    pub(super) fn is_alone(&self) -> bool {
+        self.client.meta.views.current().nodes.len() == 1
+    }
+
+    /// The monotonic time since which this node has been in contact, if it is now.
+    pub(super) fn contact_since(&self) -> Option<Duration> {
+        if self.is_alone() {
+            return Some(Duration::ZERO);
+        }
+        let applied_pulse_ms = self.client.state.read().nodes.get(&self.me)?.now_ms;
+        let max_lag_ms = (MAX_REPLICA_LAG + self.liveness.slack()).as_millis() as i64;
+        self.liveness.contact_since().filter(|_| self.clock.now_ms() - applied_pulse_ms <= max_lag_ms)
+    }
+
+    pub(super) fn name_of(&self, node: NodeId) -> String {
+        self.client.meta.views.current().nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone())
+    }
+
+    /// An error names the node.
+    pub(super) async fn ask<R: Message + Default>(&self, node: NodeId, kind: request::Kind) -> Result<R, String> {
+        let request = Request { kind: Some(kind) }.encode_to_vec();
+        let call = Box::pin(self.client.meta.peers.ask_scraper(node, request.into(), PEER_TIMEOUT));
+        let reply = match tokio::time::timeout(PEER_TIMEOUT, call).await {
+            Ok(Ok(bytes)) => R::decode(bytes).map_err(|e| e.to_string()),
+            Ok(Err(e)) => Err(e.reason()),
+            Err(_) => Err(format!("no answer within {PEER_TIMEOUT:?}")),
+        };
+        reply.map_err(|reason| format!("node {}: {reason}", self.name_of(node)))
+    }
+}

@@ -1,0 +1,203 @@
+//! Keeps the pools in step with the configuration, announces their jobs, and tells them which nodes are alive.
+//!
+//! *Invariants:* a reload leaves unchanged jobs and sources running. A node without jobs runs no timer and sends
+//! nothing, unless another node has jobs. Nothing is owned before the node knows cluster time.
+//!
+//! *Not here:* running a job (`pool`), the command (`alerting::scrape_jobs`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::context::Context;
+use super::job::Job;
+use super::list::List;
+use super::list_task::LiveList;
+use super::manager::Manager;
+use super::members::{Members, PoolKey};
+use super::pool::{Pool, PoolSpec};
+use super::problems::problems_of;
+use crate::alerting::liveness::PulseDemand;
+use crate::config::discovery::SourceConfig;
+use crate::env::work::{SpawnBoxed, reap};
+use crate::meta::{NodeStatus, protocol};
+use crate::proto::alerting::{AnnounceJobs, ScrapeJobs};
+use crate::proto::scrape::ListName;
+
+/// The least and the most time between two looks at the replicated state, which may change all the time.
+const PASS_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
+/// A problem is logged when two checks in a row find it. Most pass sooner, as during a start or a rollout.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+impl Manager {
+    /// Runs until dropped, which is safe at any point.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let context = &self.context;
+        let (mut reloads, mut applied) = (context.ingest.config.reloads(), context.client.state.applied());
+        let mut is_leaving = context.signals.is_leaving.subscribe();
+        let mut driver = Driver::default();
+        driver.load_jobs(&self);
+        loop {
+            let is_active = driver.pass(&self);
+            if is_active {
+                sleep(PASS_INTERVALS.0).await;
+            }
+            tokio::select! {
+                biased;
+                _ = reloads.changed() => driver.load_jobs(&self),
+                _ = is_leaving.changed() => {}
+                _ = applied.changed() => {}
+                () = sleep(PASS_INTERVALS.1), if is_active => {}
+            }
+        }
+    }
+}
+
+#[derive(Default)]
+struct Driver {
+    tasks: JoinSet<()>,
+    /// What the replicated state should say about this node.
+    jobs: ScrapeJobs,
+    /// Monotonic times.
+    next_announcement: Duration,
+    next_check: Duration,
+    pulses: Option<PulseDemand>,
+    /// How many checks in a row have found each problem.
+    problems: BTreeMap<String, u32>,
+}
+
+impl Driver {
+    fn load_jobs(&mut self, manager: &Manager) {
+        let (context, mut pools) = (&manager.context, manager.pools.lock());
+        let old: Vec<PoolSpec> = pools.values().map(|pool| pool.spec.borrow().clone()).collect();
+        let mut lists = Lists { context, old: &old, new: Vec::new() };
+        self.jobs.digests.clear();
+        for config in &context.ingest.config.reloaded().config.scraping.jobs {
+            let unchanged = old.iter().find(|spec| spec.job.config == *config).map(|spec| Arc::clone(&spec.job));
+            let job = match unchanged.map_or_else(|| Job::new(config).map(Arc::new), Ok) {
+                Ok(job) => job,
+                Err(reason) => {
+                    tracing::error!(reason, "cannot start a scrape job");
+                    continue;
+                }
+            };
+            let key = PoolKey::of(&job);
+            self.jobs.digests.insert(key.announced_name(), job.digest);
+            let spec = PoolSpec { lists: lists.of(&job, &mut self.tasks), job, connect: Arc::clone(&context.connect) };
+            match pools.get(&key) {
+                Some(pool) => drop(pool.spec.send_replace(spec)),
+                None => drop(pools.insert(key.clone(), Pool::start(context, key, spec, &mut self.tasks))),
+            }
+        }
+        pools.retain(|key, _| key.is_internal || self.jobs.digests.contains_key(&key.announced_name()));
+    }
+
+    /// Returns whether there is work that needs a timer.
+    fn pass(&mut self, manager: &Manager) -> bool {
+        let context = &manager.context;
+        reap(&mut self.tasks, "scrape job");
+        let is_in_use = self.pulses.is_some() || !self.tasks.is_empty();
+        if !is_in_use && context.client.state.read().scrape_jobs.is_empty() {
+            return false;
+        }
+        let members = Members::of(&context.client.state.read());
+        // Only a leader that pulses evicts dead nodes, and any node may become the leader.
+        self.pulses = members.has_jobs().then(|| context.liveness.demand());
+        if context.clock.is_synchronised() && *context.members() != members {
+            context.signals.members.send_replace(Arc::new(members));
+        }
+        let has_pools = !manager.pools.lock().is_empty();
+        let is_announced = self.announce(context, has_pools);
+        if context.clock.monotonic() >= self.next_check || !has_pools {
+            self.check(manager);
+        }
+        is_in_use || !is_announced
+    }
+
+    /// Proposes this node's jobs, unless the replicated state has them. Returns whether it has.
+    fn announce(&mut self, context: &Context, has_pools: bool) -> bool {
+        let (meta, now) = (context.client.meta.views.current(), context.clock.monotonic());
+        let is_draining = meta.nodes.get(&context.me).is_some_and(|node| node.status == NodeStatus::Draining);
+        self.jobs.is_leaving = has_pools && (is_draining || *context.signals.is_leaving.borrow());
+        let recorded = context.client.state.read().scrape_jobs.clone();
+        if *recorded.get(&context.me).cloned().unwrap_or_default() == self.jobs {
+            return true;
+        }
+        if now < self.next_announcement || meta.protocol_level() < protocol::SCRAPING {
+            return false;
+        }
+        self.next_announcement = now + ANNOUNCE_INTERVAL;
+        // A replica of meta that lags does not know the newest nodes, but those are alive.
+        let members = context.members();
+        let departed = recorded.keys().filter(|node| !meta.has_node(**node) && !members.is_staying(**node));
+        let departed = departed.map(|node| node.0).collect();
+        let command = AnnounceJobs { node: context.me.0, jobs: Some(self.jobs.clone()), departed };
+        let client = context.client.clone();
+        self.tasks.spawn_boxed(async move {
+            let outcome = timeout(ANNOUNCE_TIMEOUT, client.propose(&command)).await;
+            if !matches!(outcome, Ok(Ok(Ok(())))) {
+                tracing::debug!(?outcome, "cannot announce this node's scrape jobs, trying again");
+            }
+        });
+        false
+    }
+
+    fn check(&mut self, manager: &Manager) {
+        let (context, pools) = (&manager.context, manager.pools.lock().clone());
+        self.next_check = context.clock.monotonic() + CHECK_INTERVAL;
+        let before = std::mem::take(&mut self.problems);
+        for problem in pools.iter().flat_map(|(key, pool)| problems_of(context, key, pool)) {
+            let count = before.get(&problem).map_or(1, |count| count.saturating_add(1));
+            if count == 2 {
+                tracing::warn!("{problem}");
+            }
+            self.problems.insert(problem, count);
+        }
+        context.metrics.problems.set(self.problems.values().filter(|count| **count >= 2).count() as i64);
+    }
+}
+
+/// Finds or starts the lists of the jobs of one configuration.
+struct Lists<'a> {
+    context: &'a Arc<Context>,
+    old: &'a [PoolSpec],
+    new: Vec<Arc<LiveList>>,
+}
+
+impl Lists<'_> {
+    fn of(&mut self, job: &Job, tasks: &mut JoinSet<()>) -> Vec<Arc<LiveList>> {
+        let (sources, mut lists) = (job.config.sources(), Vec::new());
+        for (index, source) in sources.iter().enumerate() {
+            if let Some(shared) = self.new.iter().find(|live| live.source == *source) {
+                lists.push(Arc::clone(shared));
+                continue;
+            }
+            let name = ListName { job: PoolKey::of(job).announced_name(), digest: job.digest, source: index as u32 };
+            let live = match self.old.iter().flat_map(|spec| &spec.lists).find(|live| live.source == *source) {
+                Some(running) => {
+                    running.name.send_replace(name);
+                    Arc::clone(running)
+                }
+                None => {
+                    let inherited = self.replaced(job, source.mechanism(), &sources);
+                    Arc::new(LiveList::start(self.context, (source.clone(), name), &inherited, tasks))
+                }
+            };
+            self.new.push(Arc::clone(&live));
+            lists.push(live);
+        }
+        lists
+    }
+
+    /// What the job's former sources of a mechanism had found. A changed source keeps it until it has its own result.
+    fn replaced(&self, job: &Job, mechanism: &str, sources: &[SourceConfig]) -> List {
+        let former = self.old.iter().filter(|spec| spec.job.name == job.name).flat_map(|spec| &spec.lists);
+        let replaced = former.filter(|live| live.source.mechanism() == mechanism && !sources.contains(&live.source));
+        replaced.fold(List::default(), |all, live| all.over(&live.current()))
+    }
+}

@@ -1,0 +1,52 @@
+//! Metrics of the division of targets and of the writing of scrapes.
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+#[derive(Clone, Default)]
+pub(crate) struct Metrics {
+    pub(super) targets: Gauge,
+    pub(super) problems: Gauge,
+    pub(crate) buffer_bytes: Gauge,
+    pub(crate) dropped: Counter,
+    pub(crate) conflicts: Counter,
+}
+
+impl Metrics {
+    /// `registry` has no prefix.
+    pub(crate) fn register(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        registry.register("metrolith_scrape_targets", "Targets that this node scrapes", metrics.targets.clone());
+        registry.register(
+            "metrolith_scrape_problems",
+            "Lasting problems of this node's scrape jobs",
+            metrics.problems.clone(),
+        );
+        registry.register(
+            "metrolith_scrape_buffer_bytes",
+            "Scrapes that wait to be stored",
+            metrics.buffer_bytes.clone(),
+        );
+        registry.register("metrolith_scrapes_dropped", "Scrapes that could not be stored", metrics.dropped.clone());
+        let help = "Scrapes with samples whose timestamp already had another value";
+        registry.register("metrolith_scrape_conflicts", help, metrics.conflicts.clone());
+        metrics
+    }
+}
+
+/// A part of a gauge's value, until it is dropped.
+pub(super) struct Share(Gauge, i64);
+
+impl Share {
+    pub(super) fn new(gauge: &Gauge, amount: usize) -> Self {
+        gauge.inc_by(amount as i64);
+        Self(gauge.clone(), amount as i64)
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.0.dec_by(self.1);
+    }
+}

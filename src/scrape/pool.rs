@@ -1,0 +1,219 @@
+//! Runs one job: follows its lists, and starts and ends the tasks of the targets that this node owns.
+//!
+//! *Invariants:* a node that hears nothing from the others keeps its last share. The task of a pool outlives its job
+//! until the last scrapes are stored and the series are marked.
+//!
+//! *Not here:* which jobs there are (`driver`), the choice of an owner (`members`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, select_all};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::sleep;
+
+use super::context::{Connect, Context};
+use super::job::Job;
+use super::list::List;
+use super::list_task::LiveList;
+use super::members::{PoolKey, owner_of};
+use super::removed::RemovedTargets;
+use super::scraper::{Body, Fetch, FetchError};
+use super::target::Target;
+use super::target_set::TargetSet;
+use super::target_task::{Plan, TargetTask};
+use super::writer::TargetState;
+use crate::env::work::{SpawnBoxed, offload, reap};
+
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a pool scrapes.
+#[derive(Clone)]
+pub(super) struct PoolSpec {
+    pub job: Arc<Job>,
+    /// One for each source of the job, in their order.
+    pub lists: Vec<Arc<LiveList>>,
+    pub connect: Connect,
+}
+
+/// A running job. Dropping its last clone removes the job's targets.
+#[derive(Clone)]
+pub(super) struct Pool {
+    pub spec: watch::Sender<PoolSpec>,
+    pub state: Arc<Mutex<PoolState>>,
+}
+
+pub(super) struct PoolState {
+    pub targets: Arc<TargetSet>,
+    /// By the hash of the target.
+    pub owned: BTreeMap<u64, OwnedTarget>,
+}
+
+/// Dropping it ends the target's task.
+pub(super) struct OwnedTarget {
+    pub target: Arc<Target>,
+    pub state: Arc<Mutex<TargetState>>,
+    plan: watch::Sender<Plan>,
+}
+
+impl Pool {
+    pub(super) fn start(context: &Arc<Context>, key: PoolKey, spec: PoolSpec, tasks: &mut JoinSet<()>) -> Self {
+        let targets = Arc::new(TargetSet::empty(Arc::clone(&spec.job)));
+        let state = Arc::new(Mutex::new(PoolState { targets, owned: BTreeMap::new() }));
+        let (spec, specs) = watch::channel(spec);
+        let task = PoolTask {
+            context: Arc::clone(context),
+            key,
+            state: Arc::clone(&state),
+            connected: None,
+            removed: RemovedTargets::default(),
+            tasks: JoinSet::new(),
+        };
+        tasks.spawn_boxed(task.run(specs));
+        Self { spec, state }
+    }
+
+    pub(super) fn job(&self) -> Arc<Job> {
+        Arc::clone(&self.spec.borrow().job)
+    }
+
+    pub(super) fn targets(&self) -> Arc<TargetSet> {
+        Arc::clone(&self.state.lock().targets)
+    }
+}
+
+/// Fails every scrape without a request.
+struct Refusal(String);
+
+impl Fetch for Refusal {
+    fn fetch<'a>(&'a self, _: &'a Job, _: &'a Target) -> BoxFuture<'a, Result<Body, FetchError>> {
+        Box::pin(async move { Err(FetchError::Failed(self.0.clone())) })
+    }
+}
+
+struct PoolTask {
+    context: Arc<Context>,
+    key: PoolKey,
+    state: Arc<Mutex<PoolState>>,
+    /// The last job for which a client could be built.
+    connected: Option<Plan>,
+    removed: RemovedTargets,
+    tasks: JoinSet<()>,
+}
+
+impl PoolTask {
+    async fn run(mut self, specs: watch::Receiver<PoolSpec>) {
+        let _pulses = self.context.liveness.demand();
+        if let Err(error) = self.follow(specs).await {
+            return tracing::error!(job = self.key.name, %error, "a scrape job has stopped");
+        }
+        let job = Arc::clone(&self.state.lock().targets.job);
+        self.replace_targets(TargetSet::empty(job));
+        while !(self.removed.is_empty() && self.tasks.is_empty()) {
+            sleep(UPKEEP_INTERVAL).await;
+            self.upkeep();
+        }
+    }
+
+    /// Returns when the job is removed.
+    async fn follow(&mut self, mut specs: watch::Receiver<PoolSpec>) -> Result<(), JoinError> {
+        let mut members = self.context.signals.members.subscribe();
+        let mut upkeep = tokio::time::interval(UPKEEP_INTERVAL);
+        upkeep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            let spec = specs.borrow_and_update().clone();
+            let mut lists: Vec<_> = spec.lists.iter().map(|live| live.list.subscribe()).collect();
+            let plan = self.update(&spec).await?;
+            self.assign(&plan);
+            loop {
+                tokio::select! {
+                    biased;
+                    _ = upkeep.tick() => self.upkeep(),
+                    changed = specs.changed() => match changed {
+                        Ok(()) => break,
+                        Err(_) => return Ok(()),
+                    },
+                    () = any_changed(&mut lists) => break,
+                    _ = members.changed() => self.assign(&plan),
+                }
+                // A certificate file may have appeared, or a task may have panicked.
+                if self.connected.is_none() || self.state.lock().owned.values().any(|owned| owned.plan.is_closed()) {
+                    break;
+                }
+            }
+        }
+    }
+
+    fn upkeep(&mut self) {
+        reap(&mut self.tasks, "scrape");
+        if !self.removed.is_empty() {
+            self.removed.mark_due(&self.context, &self.key, &mut self.tasks);
+        }
+    }
+
+    /// Relabels the current lists, and returns how to scrape their targets.
+    async fn update(&mut self, spec: &PoolSpec) -> Result<Plan, JoinError> {
+        let lists: Vec<_> = spec.lists.iter().map(|live| live.current()).collect();
+        let (job, connect, old) =
+            (Arc::clone(&spec.job), Arc::clone(&spec.connect), Arc::clone(&self.state.lock().targets));
+        let kept = self.connected.take().filter(|plan| Arc::ptr_eq(&plan.job, &job));
+        let work = async move {
+            let fetch = kept.map_or_else(|| connect(&job), |plan| Ok(plan.fetch));
+            (fetch, old.updated(job, &lists))
+        };
+        let (fetch, targets) = offload(work).await?;
+        let plan_of = |fetch: Arc<dyn Fetch>| Plan { job: Arc::clone(&spec.job), fetch };
+        self.connected = fetch.clone().ok().map(plan_of);
+        let plan = match targets.check_limit().and(fetch) {
+            Ok(fetch) => plan_of(fetch),
+            Err(reason) => plan_of(Arc::new(Refusal(reason))),
+        };
+        self.replace_targets(targets);
+        Ok(plan)
+    }
+
+    fn replace_targets(&mut self, targets: TargetSet) {
+        let (targets, mut state) = (Arc::new(targets), self.state.lock());
+        let old = std::mem::replace(&mut state.targets, Arc::clone(&targets));
+        let added = targets.active.values().filter(|target| !old.active.contains_key(&target.hash));
+        let next_interval = added.map(|target| target.interval).max().unwrap_or_default();
+        self.removed.forget_returned(&targets.active);
+        for target in old.active.values().filter(|target| !targets.active.contains_key(&target.hash)) {
+            let last_state = state.owned.remove(&target.hash).map(|owned| owned.state);
+            self.removed.insert(Arc::clone(target), self.context.clock.now_ms(), next_interval, last_state);
+        }
+    }
+
+    fn assign(&mut self, plan: &Plan) {
+        let (context, mut state) = (&self.context, self.state.lock());
+        let PoolState { targets, owned } = &mut *state;
+        let (scrapers, is_halted) = (context.members().scrapers(&self.key), *context.signals.is_halted.borrow());
+        let is_mine = |target: &Target| !is_halted && owner_of(target, &scrapers) == Some(context.me);
+        owned.retain(|_, owned| is_mine(&owned.target) && !owned.plan.is_closed());
+        for target in targets.active.values().filter(|target| is_mine(target)) {
+            let owned = owned.entry(target.hash).or_insert_with(|| {
+                let ((plan, plans), state) = (watch::channel(plan.clone()), Arc::<Mutex<TargetState>>::default());
+                let task =
+                    TargetTask { context: Arc::clone(context), target: Arc::clone(target), state: Arc::clone(&state) };
+                self.tasks.spawn_boxed(task.run(plans));
+                OwnedTarget { target: Arc::clone(target), state, plan }
+            });
+            owned.plan.send_if_modified(|current| {
+                let old = std::mem::replace(current, plan.clone());
+                !(Arc::ptr_eq(&old.job, &plan.job) && Arc::ptr_eq(&old.fetch, &plan.fetch))
+            });
+        }
+    }
+}
+
+async fn any_changed(lists: &mut [watch::Receiver<Arc<List>>]) {
+    let mut changes: Vec<BoxFuture<'_, ()>> = vec![std::future::pending().boxed()];
+    for list in lists {
+        changes.push(list.changed().map(drop).boxed());
+    }
+    select_all(changes).await;
+}

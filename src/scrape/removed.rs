@@ -1,0 +1,103 @@
+//! Ends the series of targets that have left a pool.
+//!
+//! *Invariants:* every node with the job remembers a removed target, so it has an owner even if one dies. The owner
+//! marks only series that have stayed silent for two intervals while it was in contact: another target may continue
+//! them, and its samples may have been buffered.
+//!
+//! *Not here:* series that end while their target stays (`scraper`, `writer`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::context::Context;
+use super::members::{PoolKey, owner_of};
+use super::stored::LOOKBACK_MS;
+use super::target::Target;
+use super::ticks::Ticks;
+use super::writer::{TargetState, mark_stale};
+use crate::env::work::SpawnBoxed;
+use crate::error::Error;
+use crate::model::{TenantId, TimeRange};
+
+/// Another node may learn of a removal this much later, and scrape until then.
+const LIST_LAG: Duration = Duration::from_secs(2);
+
+struct Removed {
+    target: Arc<Target>,
+    at_ms: i64,
+    /// How long the series must stay silent.
+    wait: Duration,
+    /// Present if this node was the last to scrape the target.
+    state: Option<Arc<Mutex<TargetState>>>,
+    is_marked: AtomicBool,
+}
+
+/// The removed targets of a pool by their hashes, each with the last attempt to mark its series.
+#[derive(Default)]
+pub(super) struct RemovedTargets(BTreeMap<u64, (Arc<Removed>, Option<AbortHandle>)>);
+
+impl RemovedTargets {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// `next_interval` is that of a target that may continue the series.
+    pub(super) fn insert(
+        &mut self,
+        target: Arc<Target>,
+        at_ms: i64,
+        next_interval: Duration,
+        state: Option<Arc<Mutex<TargetState>>>,
+    ) {
+        let (hash, wait) = (target.hash, 2 * target.interval.max(next_interval) + LIST_LAG);
+        self.0
+            .insert(hash, (Arc::new(Removed { target, at_ms, wait, state, is_marked: AtomicBool::new(false) }), None));
+    }
+
+    pub(super) fn forget_returned(&mut self, active: &BTreeMap<u64, Arc<Target>>) {
+        self.0.retain(|hash, _| !active.contains_key(hash));
+    }
+
+    /// Begins to mark the series of the targets that are due and that this node owns.
+    pub(super) fn mark_due(&mut self, context: &Arc<Context>, key: &PoolKey, tasks: &mut JoinSet<()>) {
+        let now_ms = context.clock.now_ms();
+        let overdue_ms = |removed: &Removed| now_ms - removed.at_ms - removed.wait.as_millis() as i64;
+        self.0
+            .retain(|_, (removed, _)| !removed.is_marked.load(Ordering::Relaxed) && overdue_ms(removed) < LOOKBACK_MS);
+        let Some(since) = context.contact_since() else { return };
+        let (in_contact, scrapers) = (context.clock.monotonic().saturating_sub(since), context.members().scrapers(key));
+        for (removed, attempt) in self.0.values_mut() {
+            // If no node has the job any more, all that remember the target look at it.
+            let is_mine = owner_of(&removed.target, &scrapers).is_none_or(|owner| owner == context.me);
+            let is_due = overdue_ms(removed) >= 0 && in_contact >= removed.wait;
+            if is_mine && is_due && attempt.as_ref().is_none_or(AbortHandle::is_finished) {
+                let (context, tenant, removed) = (Arc::clone(context), key.tenant.clone(), Arc::clone(removed));
+                *attempt = Some(tasks.spawn_boxed(async move {
+                    match removed.mark(&context, &tenant).await {
+                        Ok(()) => removed.is_marked.store(true, Ordering::Relaxed),
+                        Err(error) => tracing::debug!(%error, "cannot end the series of a removed target, retrying"),
+                    }
+                }));
+            }
+        }
+    }
+}
+
+impl Removed {
+    async fn mark(&self, context: &Context, tenant: &TenantId) -> Result<(), Error> {
+        let lag_ms = if self.state.is_some() { 0 } else { LIST_LAG.as_millis() as i64 };
+        let silence = TimeRange::new(self.at_ms + lag_ms + 1, context.clock.latest_ms());
+        let known = self.state.as_ref().map(|state| state.lock().unfindable_series.clone()).unwrap_or_default();
+        let mut silent = context.stored.silent_series(tenant, &self.target, silence).await?;
+        silent.extend(context.stored.silent_among(tenant, &known, silence).await?);
+        silent.sort_unstable();
+        silent.dedup();
+        let last_ms = silent.iter().map(|(_, t)| *t).fold(self.at_ms, i64::max);
+        mark_stale(context, tenant, silent, Ticks::of(&self.target).after(last_ms)).await
+    }
+}

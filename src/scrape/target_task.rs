@@ -1,0 +1,118 @@
+//! Scrapes one target at its ticks, for as long as this node owns it.
+//!
+//! *Invariants:* writing never delays scraping. A task that is told to end finishes its scrape, stores what waits, and
+//! writes no stale marker: the target may live on with another owner.
+//!
+//! *Not here:* the scrape itself (`scraper`), storing it (`writer`), who owns a target (`pool`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+
+use super::context::Context;
+use super::job::Job;
+use super::metrics::Share;
+use super::scraper::{Fetch, Scraper};
+use super::stored::is_named_like_a_rule;
+use super::target::Target;
+use super::ticks::Ticks;
+use super::writer::{Pending, Start, TargetState, Writer};
+use crate::model::Labels;
+
+/// Two nodes may learn of a move this far apart. The new owner therefore also scrapes a tick that has just passed.
+const MOVE_SKEW_MS: i64 = 500;
+
+/// How the targets of a pool are scraped.
+#[derive(Clone)]
+pub(super) struct Plan {
+    pub job: Arc<Job>,
+    pub fetch: Arc<dyn Fetch>,
+}
+
+pub(super) struct TargetTask {
+    pub context: Arc<Context>,
+    pub target: Arc<Target>,
+    pub state: Arc<Mutex<TargetState>>,
+}
+
+impl TargetTask {
+    /// Runs until `plans` is closed or the node halts.
+    pub(super) async fn run(self, plans: watch::Receiver<Plan>) {
+        let tenant = plans.borrow().job.tenant.clone();
+        let mut is_halted = self.context.signals.is_halted.subscribe();
+        // The writer takes scrapes out after each attempt, and bounds them.
+        let (sender, receiver) = mpsc::unbounded_channel();
+        let writer = Writer::new(&self.context, &tenant, &self.target, &self.state);
+        tokio::join!(self.scrape_ticks(plans, &mut is_halted, sender), writer.run(receiver));
+    }
+
+    async fn scrape_ticks(
+        &self,
+        mut plans: watch::Receiver<Plan>,
+        is_halted: &mut watch::Receiver<bool>,
+        writer: mpsc::UnboundedSender<Box<Pending>>,
+    ) {
+        let Self { context, target, state } = self;
+        let _counted = Share::new(&context.metrics.targets, 1);
+        let Plan { mut job, fetch } = plans.borrow_and_update().clone();
+        let mut scraper = Scraper::new(&context.scrapers, Arc::clone(&job), Arc::clone(target), fetch);
+        let (ticks, max_delay_ms) = (Ticks::of(target), target.timeout.as_millis() as i64 / 2);
+        let (moved_ms, skew_ms) = (context.clock.now_ms(), if context.is_alone() { 0 } else { MOVE_SKEW_MS });
+        let mut tick = ticks.after(moved_ms - skew_ms.min(max_delay_ms));
+        while !*is_halted.borrow_and_update() {
+            tokio::select! {
+                biased;
+                _ = is_halted.changed() => continue,
+                changed = plans.changed() => {
+                    if changed.is_err() {
+                        break;
+                    }
+                    let plan = plans.borrow_and_update().clone();
+                    job = plan.job;
+                    scraper.reconfigure(Arc::clone(&job), Arc::clone(target), plan.fetch);
+                    continue;
+                }
+                reached = self.wait_for(tick) => tick = reached,
+            }
+            if std::mem::take(&mut state.lock().has_lost_batch) {
+                scraper.resend_metadata();
+            }
+            let running = Some(context.senders.expect_scrape(&job.tenant, tick));
+            let start =
+                Start { at: context.clock.monotonic(), is_near_move: (tick - moved_ms).abs() < skew_ms, running };
+            if let Some(scraped) = Box::pin(scraper.scrape(tick)).await {
+                state.lock().last_scrape = Some(scraped.status.clone());
+                let is_sent = writer.send(Box::new(Pending::new(context, scraped, start))).is_ok();
+                assert!(is_sent, "BUG: the writer of a target has ended before its scraper");
+            }
+            tick = ticks.after(tick.max(context.clock.now_ms() - max_delay_ms));
+        }
+        if !*is_halted.borrow() {
+            let mut series = scraper.series();
+            series.retain(|labels| job.config.track_timestamps_staleness || !is_findable(labels, target));
+            series.shrink_to_fit();
+            state.lock().unfindable_series = series;
+        }
+    }
+
+    /// Returns `tick` when it is due, or an earlier one if the clock was set back.
+    async fn wait_for(&self, mut tick: i64) -> i64 {
+        let ticks = Ticks::of(&self.target);
+        loop {
+            let now = self.context.clock.now_ms();
+            if now >= tick {
+                return tick;
+            }
+            if tick - now > ticks.interval_ms + crate::env::CLOCK_TOLERANCE_MS {
+                tick = ticks.after(now);
+            }
+            tokio::time::sleep(Duration::from_millis((tick - now).unsigned_abs())).await;
+        }
+    }
+}
+
+fn is_findable(series: &Labels, target: &Target) -> bool {
+    !is_named_like_a_rule(series) && target.labels.iter().all(|(name, value)| series.get(name) == value)
+}

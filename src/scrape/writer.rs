@@ -1,0 +1,282 @@
+//! Stores the scrapes of one target in order, and keeps them while the cluster cannot take them.
+//!
+//! *Terms:* a tick is *contested* if another node may have scraped it too.
+//!
+//! *Invariants:*
+//! - A write begins only while the node is in contact. A retry repeats the batch, never the scrape.
+//! - A contested tick is written only if it has no `up`, or if that cannot be read.
+//! - A failed scrape is written only if the node stayed in contact beyond it. Otherwise its own network may have
+//!   failed, and the stale markers would land in living series.
+//! - After a tick that it has not written, the writer marks the stored series that the next scrape lacks.
+//!
+//! *Not here:* when to scrape (`target_task`), the markers of a removed target (`removed`).
+
+use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::time::sleep;
+
+use super::context::Context;
+use super::metrics::Share;
+use super::scraper::{Scraped, Status, stale_markers};
+use super::stored::LOOKBACK_MS;
+use super::target::Target;
+use super::ticks::Ticks;
+use crate::alerting::liveness::PULSE_VALIDITY;
+use crate::alerting::running_scrapes::RunningScrape;
+use crate::error::{Error, HasKind, Kind};
+use crate::ingest::outcome::{Reason, Rejections};
+use crate::ingest::{IngestError, Origin};
+use crate::model::labels::{LabelBounds, series_hash};
+use crate::model::time::HOUR_MS;
+use crate::model::{Labels, TenantId, TimeRange};
+
+/// The memory of a node for scrapes that cannot be stored at once.
+const MAX_BUFFER_BYTES: i64 = 256 << 20;
+const MAX_AGE_MS: i64 = HOUR_MS;
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Writes begin at multiples of this, so that the scrapes of many targets share log entries and an fsync.
+const WRITE_GRID_MS: i64 = 250;
+const READ_ATTEMPTS: u32 = 3;
+
+/// What the task of a target tells others.
+#[derive(Default)]
+pub(super) struct TargetState {
+    pub last_scrape: Option<Status>,
+    pub write_error: Option<String>,
+    /// A batch was not written, so the next one must repeat the metadata.
+    pub has_lost_batch: bool,
+    /// Once the task has ended: its series that a read by the target's labels and ticks would miss.
+    pub unfindable_series: Vec<Labels>,
+}
+
+/// How a scrape began.
+pub(super) struct Start {
+    /// Monotonic time.
+    pub at: Duration,
+    /// The previous owner may not have known of the move yet.
+    pub is_near_move: bool,
+    /// Makes rules wait for the samples.
+    pub running: Option<RunningScrape>,
+}
+
+/// A scrape that is not stored yet.
+pub(super) struct Pending {
+    scraped: Scraped,
+    start: Start,
+    /// The monotonic time before which it is not written.
+    due: Duration,
+    /// This node is to write the tick.
+    is_settled: bool,
+    _bytes: Share,
+}
+
+impl Pending {
+    pub(super) fn new(context: &Context, scraped: Scraped, start: Start) -> Self {
+        let is_doubtful = scraped.status.error.is_some() || start.is_near_move || context.contact_since().is_none();
+        let delay = match is_doubtful && !context.is_alone() {
+            // By then a loss of contact shows, and another node has stored its scrape.
+            true => PULSE_VALIDITY + context.liveness.slack(),
+            false => Duration::from_millis((-context.clock.now_ms()).rem_euclid(WRITE_GRID_MS).unsigned_abs()),
+        };
+        let bytes = Share::new(&context.metrics.buffer_bytes, scraped.batch.bytes());
+        Self { scraped, start, due: context.clock.monotonic() + delay, is_settled: false, _bytes: bytes }
+    }
+
+    fn tick(&self) -> i64 {
+        self.scraped.status.tick_ms
+    }
+}
+
+pub(super) struct Writer<'a> {
+    context: &'a Context,
+    tenant: &'a TenantId,
+    target: &'a Target,
+    state: &'a Mutex<TargetState>,
+    queue: VecDeque<Pending>,
+    last_written_tick: Option<i64>,
+    /// The attempts that are left to mark the series that ended during a gap.
+    handover_attempts: u32,
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(
+        context: &'a Context,
+        tenant: &'a TenantId,
+        target: &'a Target,
+        state: &'a Mutex<TargetState>,
+    ) -> Self {
+        Self { context, tenant, target, state, queue: VecDeque::new(), last_written_tick: None, handover_attempts: 0 }
+    }
+
+    /// Returns once the channel is closed and no scrape waits.
+    pub(super) async fn run(mut self, mut scrapes: UnboundedReceiver<Box<Pending>>) {
+        loop {
+            if self.queue.is_empty() {
+                let Some(first) = scrapes.recv().await else { return };
+                self.queue.push_back(*first);
+            }
+            self.queue.extend(std::iter::from_fn(|| scrapes.try_recv().ok().map(|pending| *pending)));
+            self.trim(1);
+            // Boxed, so that a target that waits for its tick holds no room for the write path.
+            if let Err(reason) = Box::pin(self.write_oldest()).await {
+                self.state.lock().write_error = Some(reason);
+                self.queue.iter_mut().for_each(|pending| pending.start.running = None);
+                self.trim(0);
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Drops the oldest scrapes while the node's buffer is full, except the last `keep`.
+    fn trim(&mut self, keep: usize) {
+        let (metrics, oldest_ms) = (&self.context.metrics, self.context.clock.now_ms() - MAX_AGE_MS);
+        while self.queue.len() > keep
+            && (metrics.buffer_bytes.get() > MAX_BUFFER_BYTES || self.queue[0].tick() < oldest_ms)
+        {
+            self.queue.pop_front();
+            self.count_loss();
+        }
+    }
+
+    fn count_loss(&self) {
+        self.context.metrics.dropped.inc();
+        self.state.lock().has_lost_batch = true;
+    }
+
+    /// An error means that the scrape still waits.
+    async fn write_oldest(&mut self) -> Result<(), String> {
+        let context = self.context;
+        if let Some(delay) = self.queue.front().and_then(|oldest| oldest.due.checked_sub(context.clock.monotonic())) {
+            sleep(delay).await;
+        }
+        let contact_since =
+            context.contact_since().ok_or("this node cannot reach a majority, and buffers its scrapes")?;
+        if self.queue.front().is_some_and(|oldest| !oldest.is_settled) {
+            self.settle(contact_since).await;
+            return Ok(());
+        }
+        let Some(mut pending) = self.queue.pop_front() else { return Ok(()) };
+        let rows = (&mut pending.scraped.batch, pending.scraped.bounds);
+        match context.ingest.store_from(Origin::Scrape, self.tenant, rows).await {
+            Ok(outcome) => {
+                self.record(&outcome.rejected);
+                self.follow_up(pending).await;
+            }
+            Err(e) if self.is_worth_a_retry(&e) => {
+                self.queue.push_front(pending);
+                return Err(e.to_string());
+            }
+            Err(e) => {
+                self.count_loss();
+                self.state.lock().write_error = Some(e.to_string());
+            }
+        }
+        Ok(())
+    }
+
+    fn is_worth_a_retry(&self, error: &IngestError) -> bool {
+        match error {
+            // A backlog would only make all samples of the tenant late.
+            IngestError::RateLimited { .. } => self.queue.is_empty(),
+            _ => error.kind() != Kind::Invalid,
+        }
+    }
+
+    /// Decides which of the scrapes that are due this node writes, and drops the others.
+    async fn settle(&mut self, contact_since: Duration) {
+        let now = self.context.clock.monotonic();
+        let is_open = |pending: &Pending| !pending.is_settled && pending.due <= now;
+        let lost_contact = |pending: &Pending| pending.start.at < contact_since;
+        let is_contested =
+            |pending: &Pending| is_open(pending) && (pending.start.is_near_move || lost_contact(pending));
+        let first_contested = self.queue.iter().find(|pending| is_contested(pending)).map(Pending::tick);
+        let stored = match first_contested {
+            Some(tick) => self.stored_ticks(tick).await,
+            None => BTreeSet::new(),
+        };
+        let count = self.queue.len();
+        self.queue.retain_mut(|pending| {
+            if !is_open(pending) {
+                return true;
+            }
+            pending.is_settled = true;
+            let is_own_failure = pending.scraped.status.error.is_some() && lost_contact(pending);
+            !is_own_failure && !stored.contains(&pending.tick())
+        });
+        self.state.lock().has_lost_batch |= self.queue.len() < count;
+    }
+
+    /// Empty if they cannot be read: a shard keeps the first value of a tick, so writing it again does less harm than
+    /// losing it.
+    async fn stored_ticks(&self, from: i64) -> BTreeSet<i64> {
+        for _ in 0..READ_ATTEMPTS {
+            let range = TimeRange::new(from, self.context.clock.latest_ms());
+            match self.context.stored.ticks(self.tenant, self.target, range).await {
+                Ok(ticks) => return ticks,
+                Err(error) => tracing::debug!(%error, "cannot read which scrapes are stored"),
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+        BTreeSet::new()
+    }
+
+    /// Rejections are final, even those of a full head: retries would hold up the target's other series.
+    fn record(&self, rejected: &Rejections) {
+        let conflicts = rejected.count(Reason::NewValueForTimestamp);
+        if conflicts > 0 {
+            self.context.metrics.conflicts.inc();
+        }
+        self.state.lock().write_error = (rejected.total() > conflicts).then(|| rejected.to_string());
+    }
+
+    async fn follow_up(&mut self, written: Pending) {
+        let tick = written.tick();
+        if self.last_written_tick.replace(tick) != Some(tick - Ticks::of(self.target).interval_ms) {
+            self.handover_attempts = READ_ATTEMPTS;
+        }
+        if self.handover_attempts == 0 {
+            return;
+        }
+        let present: HashSet<u64> = written.scraped.batch.series.iter().map(|row| row.hash).collect();
+        drop(written);
+        self.handover_attempts = match Box::pin(self.mark_ended(tick, &present)).await {
+            Ok(()) => 0,
+            Err(error) => {
+                tracing::debug!(%error, "cannot mark the series that ended while a target moved");
+                self.handover_attempts - 1
+            }
+        };
+    }
+
+    /// Marks the series of earlier scrapes whose hashes are not `present` at `tick`.
+    async fn mark_ended(&self, tick: i64, present: &HashSet<u64>) -> Result<(), Error> {
+        let (context, tenant, target) = (self.context, self.tenant, self.target);
+        // For a new target, one series shows that there is nothing to read.
+        if context.stored.ticks(tenant, target, TimeRange::new(tick - LOOKBACK_MS, tick - 1)).await?.is_empty() {
+            return Ok(());
+        }
+        let mut ended =
+            context.stored.silent_series(tenant, target, TimeRange::new(tick, context.clock.latest_ms())).await?;
+        ended.retain(|(labels, _)| !present.contains(&series_hash(tenant.as_str(), labels.canonical())));
+        mark_stale(context, tenant, ended, tick).await
+    }
+}
+
+/// Makes one attempt to write stale markers for the result of a read.
+pub(super) async fn mark_stale(
+    context: &Context,
+    tenant: &TenantId,
+    silent: Vec<(Labels, i64)>,
+    t: i64,
+) -> Result<(), Error> {
+    if silent.is_empty() {
+        return Ok(());
+    }
+    let series: Vec<Labels> = silent.into_iter().map(|(labels, _)| labels).collect();
+    let mut batch = stale_markers(tenant, &series, t);
+    let outcome = Box::pin(context.ingest.store_from(Origin::Scrape, tenant, (&mut batch, LabelBounds::UNKNOWN))).await;
+    outcome.map(drop).map_err(|e| Error::new(e.kind(), e.to_string()))
+}
