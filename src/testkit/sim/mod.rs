@@ -40,6 +40,8 @@ mod node;
 mod operator;
 mod planted;
 mod rules;
+#[cfg(test)]
+mod scrape_tests;
 mod trace;
 mod workload;
 mod world;

@@ -45,6 +45,9 @@ const POWER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum and maximum back-off after a failure to copy a catalog version to the bucket.
 const COPIER_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 
+/// Starts what only one test needs in each process.
+pub(super) type StartMore = Box<dyn Fn(&Port, &Components, &RulerContext, &mut JoinSet<()>) + Send + Sync>;
+
 /// The state that survives a process.
 pub(super) struct SimNode {
     pub(super) disk: SimDisk,
@@ -216,6 +219,9 @@ impl World {
         let RunningRoles { ingest, queries, compactor } = components.start_roles(&shards, None, &mut tasks)?;
         let roles = (&ingest, &queries, shards.clone());
         let rules = self.compares_clocks.then(|| rules::start(&port, &components, roles, &mut tasks)).transpose()?;
+        if let (Some(start), Some(rules)) = (&self.start_more, &rules) {
+            start(&port, &components, rules, &mut tasks);
+        }
         if self.planted(Planted::DuplicateFlush) {
             tasks.spawn(flush_duplicates(ingest.flusher.clone()));
         }

@@ -21,7 +21,7 @@ use super::invariants::{
     Decisions, EqualHeads, FlushedBlocks, Leaders, Promises, SERIES_LIMIT, limited_tenant, settled_reads_repeat,
 };
 use super::network::{HEALTHY_LINKS, LinkQuality, Network};
-use super::node::{SimNode, SimProcess};
+use super::node::{SimNode, SimProcess, StartMore};
 use super::rules::{self, SimAlertmanagers};
 use super::trace::Trace;
 use super::workload::{OUT_OF_ORDER, dir, tenant};
@@ -63,6 +63,7 @@ pub(super) struct World {
     pub(super) compares_clocks: bool,
     /// Whether the client with a short retention runs (`expiring`).
     pub(super) has_expiring_client: bool,
+    pub(super) start_more: Option<StartMore>,
     /// The reference clock, without skew.
     clock: SimClock,
     /// The record of the clients' writes and reads (not history in the sense of old samples).
@@ -178,6 +179,7 @@ impl World {
             config: config(options.seed, compares_clocks, has_expiring_client).into(),
             compares_clocks,
             has_expiring_client,
+            start_more: None,
             clock: clock(),
             history: Mutex::default(),
             leaders: Mutex::default(),

@@ -1,0 +1,323 @@
+//! Tests of scraping in a cluster, one for each kind of fault.
+//!
+//! Each target exposes `requests`, which differs in every scrape, and one series of `generation`, which a test can
+//! replace by another.
+//!
+//! *Invariants:* time is paused, and the only faults are those that a test injects.
+//!
+//! *Not here:* single scrapes (`scrape::scraper`), real processes (`chaos`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use prometheus_client::registry::Registry;
+use tokio::time::sleep;
+
+use super::Options;
+use super::network::Port;
+use super::workload::{select_series, tenant};
+use super::world::{NODES, World, has_compared_clocks};
+use crate::config::scrape::Scraping;
+use crate::config::{Config, LiveConfig, LoadedConfig};
+use crate::env::rng;
+use crate::meta::{Command, JoinDetails, NodeStatus, protocol};
+use crate::model::{Labels, Matcher, NodeId, TimeRange, is_stale};
+use crate::raft::GroupId;
+use crate::scrape::job::Job;
+use crate::scrape::scraper::{Body, Fetch, FetchError};
+use crate::scrape::target::Target;
+use crate::scrape::{Manager, Targets};
+
+const TARGETS: usize = 16;
+/// Just longer than a failover.
+const INTERVAL_MS: i64 = 6_000;
+const LATENCY: Duration = Duration::from_millis(300);
+
+/// The targets and the configuration file.
+#[derive(Default)]
+struct Outside {
+    file: String,
+    requests: u64,
+    generation: u64,
+    /// The nodes that reach no target.
+    cut_off: BTreeSet<u64>,
+    managers: BTreeMap<u64, Arc<Manager>>,
+}
+
+struct SimFetch(Port, Arc<Mutex<Outside>>);
+
+impl Fetch for SimFetch {
+    fn fetch<'a>(&'a self, _: &'a Job, _: &'a Target) -> BoxFuture<'a, Result<Body, FetchError>> {
+        Box::pin(async move {
+            sleep(LATENCY).await;
+            self.0.world.nodes[&self.0.node].wait_while_paused().await;
+            let mut outside = self.1.lock();
+            if outside.cut_off.contains(&self.0.node) {
+                return Err(FetchError::Failed("no route to host".into()));
+            }
+            outside.requests += 1;
+            let Outside { requests, generation, .. } = *outside;
+            let text = format!("# TYPE requests counter\nrequests {requests}\ngeneration{{n=\"{generation}\"}} 1\n");
+            Ok(Body::new("text/plain", text))
+        })
+    }
+}
+
+fn addresses(count: usize) -> String {
+    format!("{:?}", (0..count).map(|n| format!("t{n}")).collect::<Vec<_>>())
+}
+
+fn job(settings: &str) -> String {
+    format!("scrape_configs: [{{job_name: a, scrape_interval: {INTERVAL_MS}ms, scrape_timeout: 2s, {settings}}}]")
+}
+
+fn static_job(count: usize) -> String {
+    job(&format!("static_configs: [{{targets: {}}}]", addresses(count)))
+}
+
+async fn wait(seconds: u64) {
+    sleep(Duration::from_secs(seconds)).await;
+}
+
+struct Cluster {
+    world: Arc<World>,
+    outside: Arc<Mutex<Outside>>,
+}
+
+impl Cluster {
+    async fn without_jobs() -> Self {
+        let seed = (0..100).find(|seed| has_compared_clocks(*seed)).unwrap();
+        rng::seed_thread(seed);
+        let outside = Arc::new(Mutex::new(Outside { file: "scrape_configs: []".into(), ..Outside::default() }));
+        let (for_loader, for_nodes) = (Arc::clone(&outside), Arc::clone(&outside));
+        let load = move || {
+            let mut config = Config::default();
+            (config.scraping, config.query.threads) = (Scraping::from_yaml(&for_loader.lock().file).unwrap(), 1);
+            LoadedConfig { config, ..LoadedConfig::default() }
+        };
+        let mut world = World::new(Options { seed, seconds: 0, planted: None, print: false });
+        let settings = Arc::get_mut(&mut world).unwrap();
+        settings.config = LiveConfig::new(load(), Box::new(move || Ok(load())), Box::new(|_| {}));
+        settings.has_expiring_client = false;
+        settings.start_more = Some(Box::new(move |port, components, ruler, tasks| {
+            let fetch: Arc<dyn Fetch> = Arc::new(SimFetch(port.clone(), Arc::clone(&for_nodes)));
+            let connect = move |_: &Job| Ok::<_, String>(Arc::clone(&fetch));
+            let manager = components.start_scraping(ruler, Arc::new(connect), &mut Registry::default(), tasks);
+            for_nodes.lock().managers.insert(port.node, manager.unwrap());
+        }));
+        world.heal();
+        world.start_cluster().await;
+        wait(3).await;
+        Self { world, outside }
+    }
+
+    /// Returns once all targets are scraped.
+    async fn start(file: String) -> Self {
+        let cluster = Self::without_jobs().await;
+        cluster.reload(file);
+        wait(9).await;
+        cluster
+    }
+
+    fn reload(&self, file: String) {
+        self.outside.lock().file = file;
+        self.world.config.prepare_reload().unwrap().apply();
+    }
+
+    fn manager(&self, node: u64) -> Arc<Manager> {
+        Arc::clone(&self.outside.lock().managers[&node])
+    }
+
+    /// Its failure takes longest, because only a leader evicts.
+    fn leader(&self) -> u64 {
+        self.world.group_leader(GroupId::ALERTING).unwrap().0
+    }
+
+    async fn targets(&self) -> Targets {
+        self.manager(self.leader()).targets(&tenant(), None, true, true).await
+    }
+
+    async fn share_of(&self, node: u64) -> usize {
+        self.targets().await.active.iter().filter(|target| target.node == Some(format!("n{node}"))).count()
+    }
+
+    async fn propose(&self, command: Command) {
+        self.world.process(1).unwrap().meta.propose(command).await.unwrap();
+    }
+
+    fn isolate(&self, node: u64) {
+        self.world.network.cut((1..=NODES).flat_map(|other| [(node, other), (other, node)]));
+    }
+
+    fn next_generation(&self) {
+        self.outside.lock().generation += 1;
+    }
+
+    async fn series(&self, metric: &str) -> Vec<(Labels, Vec<(i64, f64)>)> {
+        let process = self.world.process(self.leader()).unwrap();
+        select_series(&process, tenant(), Matcher::equal("__name__", metric), TimeRange::all()).await.unwrap()
+    }
+
+    /// Checks that the first `count` targets are scraped, each with at most `max_missed` ticks missing, and that exactly
+    /// the series that have ended have a stale marker.
+    async fn check(&self, count: usize, max_missed: i64) {
+        let (generation, now) = (self.outside.lock().generation.to_string(), self.world.now_ms());
+        for metric in ["up", "requests", "generation"] {
+            let mut living = 0;
+            for (labels, samples) in self.series(metric).await {
+                let is_listed = labels.get("instance")[1..].parse::<usize>().unwrap() < count;
+                let lives = is_listed && ["", generation.as_str()].contains(&labels.get("n"));
+                let values: Vec<f64> = samples.iter().map(|(_, v)| *v).take_while(|v| !is_stale(*v)).collect();
+                let (first, last) = (samples[0].0, samples[samples.len() - 1].0);
+                let shown = format!("{labels} at {now}: {samples:?}");
+                assert_eq!(values.len() == samples.len(), lives, "stale markers of {shown}");
+                assert!(samples[values.len()..].iter().all(|(_, v)| is_stale(*v)), "false marker in {shown}");
+                assert!(values.is_sorted() && values[0] >= 1.0, "values of {shown}");
+                assert!(samples.iter().all(|(t, _)| (t - first) % INTERVAL_MS == 0), "doubled sample in {shown}");
+                let end = if lives { last.max(now - 1000) } else { last };
+                assert!((end - first) / INTERVAL_MS + 1 - samples.len() as i64 <= max_missed, "gaps in {shown}");
+                living += usize::from(lives);
+            }
+            assert_eq!(living, count, "{metric}");
+        }
+        let conflicts: u64 = (1..=NODES).map(|node| self.manager(node).context.metrics.conflicts.get()).sum();
+        assert_eq!(conflicts, 0, "ticks that two nodes wrote");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn targets_leave_a_dead_node_and_return_to_it() {
+    let cluster = Cluster::start(static_job(TARGETS)).await;
+    let (victim, share) = (cluster.leader(), cluster.share_of(cluster.leader()).await);
+    assert!((1..TARGETS / 2).contains(&share), "{share}");
+    cluster.world.crash(victim, true, Duration::from_secs(13), "test");
+    cluster.next_generation();
+    wait(12).await;
+    cluster.check(TARGETS, 1).await;
+    wait(10).await;
+    assert_eq!(cluster.share_of(victim).await, share);
+    cluster.check(TARGETS, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_and_a_stop_miss_no_scrape() {
+    let cluster = Cluster::start(static_job(TARGETS)).await;
+    cluster.propose(Command::SetNodeStatus(NodeId(4), NodeStatus::Draining)).await;
+    cluster.manager(5).stop().await;
+    cluster.next_generation();
+    wait(9).await;
+    assert_eq!((cluster.share_of(4).await, cluster.share_of(5).await), (0, 0));
+    cluster.check(TARGETS, 0).await;
+
+    let targets = cluster.manager(4).targets(&tenant(), None, true, true).await;
+    assert!(targets.warnings.is_empty() && targets.active.iter().all(|target| target.last_scrape.is_some()), "{targets:?}");
+    assert_eq!(cluster.manager(4).metadata(&tenant(), &[], Some("requests"), None).await.0.len(), TARGETS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_minority_adds_only_the_ticks_that_the_majority_lacks_and_none_of_its_failures() {
+    let cluster = Cluster::start(static_job(TARGETS)).await;
+    let (first, second) = (cluster.leader(), cluster.leader() % NODES + 1);
+    cluster.isolate(first);
+    cluster.isolate(second);
+    cluster.outside.lock().cut_off.insert(second);
+    cluster.next_generation();
+    wait(14).await;
+    cluster.outside.lock().cut_off.clear();
+    cluster.world.network.heal();
+    wait(9).await;
+    cluster.check(TARGETS, 1).await;
+
+    cluster.outside.lock().cut_off.insert(first);
+    wait(9).await;
+    let down = cluster.series("up").await.iter().filter(|(_, samples)| samples[samples.len() - 1].1 == 0.0).count();
+    assert_eq!(down, cluster.share_of(first).await, "an owner that has lost only its targets reports them");
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_any_majority_scrapes_wait_until_the_buffer_is_full() {
+    let cluster = Cluster::start(static_job(TARGETS)).await;
+    (1..=NODES).for_each(|node| cluster.isolate(node));
+    wait(14).await;
+    cluster.world.network.heal();
+    wait(9).await;
+    cluster.check(TARGETS, 0).await;
+
+    let metrics = cluster.manager(cluster.leader()).context.metrics.clone();
+    assert_eq!(metrics.dropped.get(), 0);
+    metrics.buffer_bytes.inc_by(1 << 30);
+    (1..=NODES).for_each(|node| cluster.isolate(node));
+    wait(11).await;
+    assert!(metrics.dropped.get() > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_paused_node_stores_no_late_value() {
+    let cluster = Cluster::start(static_job(TARGETS)).await;
+    cluster.world.healed.store(false, Ordering::Relaxed);
+    cluster.world.pause(cluster.leader(), Duration::from_secs(13));
+    cluster.world.healed.store(true, Ordering::Relaxed);
+    cluster.next_generation();
+    wait(22).await;
+    cluster.check(TARGETS, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_restart_of_all_nodes_the_series_are_read_back() {
+    let cluster = Cluster::start(static_job(TARGETS)).await;
+    (1..=NODES).for_each(|node| cluster.world.crash(node, true, Duration::from_secs(1), "test"));
+    cluster.next_generation();
+    wait(13).await;
+    cluster.check(TARGETS, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn scraping_waits_for_the_last_upgrade() {
+    let cluster = Cluster::without_jobs().await;
+    let announce = |version: String| {
+        Command::Join(JoinDetails { node: NodeId(5), name: "n5".into(), grpc: "n5".into(), version, ..JoinDetails::default() })
+    };
+    cluster.propose(announce("0.1.0+level.10".into())).await;
+    wait(1).await;
+    cluster.reload(static_job(TARGETS));
+    wait(3).await;
+    assert!(cluster.targets().await.warnings[0].ends_with("upgrade n5"));
+    assert_eq!(cluster.outside.lock().requests, 0);
+    cluster.propose(announce(protocol::announced_version())).await;
+    wait(9).await;
+    cluster.check(TARGETS, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn removed_targets_and_jobs_go_stale_even_if_their_owner_dies() {
+    let cluster = Cluster::start(static_job(TARGETS)).await;
+    cluster.reload(static_job(2));
+    wait(1).await;
+    cluster.world.crash(cluster.leader(), false, Duration::from_secs(600), "test");
+    wait(19).await;
+    cluster.check(2, 1).await;
+    cluster.reload("scrape_configs: []".into());
+    wait(17).await;
+    cluster.check(0, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broken_source_keeps_its_targets_through_a_rolling_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("targets.json");
+    std::fs::write(&path, format!(r#"[{{"targets": {}}}]"#, addresses(TARGETS))).unwrap();
+    let cluster = Cluster::start(job(&format!("file_sd_configs: [{{files: [{path:?}]}}]"))).await;
+    std::fs::write(&path, "[{").unwrap();
+    for node in 1..=NODES {
+        cluster.manager(node).stop().await;
+        cluster.world.crash(node, false, Duration::ZERO, "test");
+        wait(3).await;
+    }
+    wait(6).await;
+    cluster.check(TARGETS, 1).await;
+    assert!(cluster.targets().await.warnings[0].contains("targets.json"));
+}
