@@ -149,6 +149,20 @@ async fn listen(
     Ok((startup_router, stop, spawn(server), bound))
 }
 
+/// Reads the certificates for connections between nodes, and follows their files.
+async fn open_peer_tls(
+    config: &Config,
+    clock: &Arc<dyn Clock>,
+    root: &mut telemetry::RootRegistry,
+    background: &mut JoinSet<()>,
+) -> anyhow::Result<Option<Tls>> {
+    let tls = Tls::open(&config.grpc_tls, Arc::clone(clock), root.modules()).await?;
+    if let Some(tls) = tls.clone() {
+        background.spawn_boxed(tls.watch());
+    }
+    Ok(tls)
+}
+
 fn invalid_web_config(error: http::WebError) -> config::Error {
     config::Error::InvalidSetting { key: "web_config_file".into(), message: error.to_string() }
 }
@@ -187,10 +201,7 @@ impl RunningNode {
         let (startup_router, stop_http, http, address) = listen(&config, web.clone()).await?;
         let metrics = Metrics::register(root.modules());
         let mut background = JoinSet::new();
-        let tls = Tls::open(&config.grpc_tls, Arc::clone(&clock), root.modules()).await?;
-        if let Some(tls) = tls.clone() {
-            background.spawn_boxed(tls.watch());
-        }
+        let tls = open_peer_tls(&config, &clock, &mut root, &mut background).await?;
         let rejection_reason = Arc::new(SetOnce::new());
         let components =
             Components::open(config, clock, metrics, tls, Arc::clone(&rejection_reason), &mut background).await?;

@@ -1,5 +1,7 @@
 //! The handle to the scraping of a node: it holds the pools, answers other nodes, and stops in order.
 //!
+//! *Invariants:* a stopping node scrapes until the others have been told to take its targets.
+//!
 //! *Not here:* starting and ending pools (`driver`), the view of the whole cluster (`status`).
 
 use std::collections::BTreeMap;

@@ -1,5 +1,7 @@
 //! What one node knows of a tenant's targets.
 //!
+//! *Invariants:* the count of dropped targets is exact, whatever `keep_dropped_targets` leaves out of their list.
+//!
 //! *Not here:* combining the reports of all nodes (`status`).
 
 use std::collections::{HashMap, HashSet};

@@ -167,7 +167,8 @@ impl Manager {
 }
 
 fn combine(reports: Vec<Report>, name_of: &dyn Fn(NodeId) -> String) -> Result<Targets, String> {
-    let (mut pools, mut scrapes, mut targets) = (Vec::new(), BTreeMap::<u64, proto::Scrape>::new(), Targets::default());
+    let (mut pools, mut scrapes, mut targets) =
+        (Vec::<proto::Pool>::new(), BTreeMap::<u64, proto::Scrape>::new(), Targets::default());
     for report in reports {
         pools.extend(report.pools);
         scrapes.extend(report.scrapes);

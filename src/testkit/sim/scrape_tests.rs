@@ -214,7 +214,10 @@ async fn a_drain_and_a_stop_miss_no_scrape() {
     cluster.check(TARGETS, 0).await;
 
     let targets = cluster.manager(4).targets(&tenant(), None, true, true).await;
-    assert!(targets.warnings.is_empty() && targets.active.iter().all(|target| target.last_scrape.is_some()), "{targets:?}");
+    assert!(
+        targets.warnings.is_empty() && targets.active.iter().all(|target| target.last_scrape.is_some()),
+        "{targets:?}"
+    );
     assert_eq!(cluster.manager(4).metadata(&tenant(), &[], Some("requests"), None).await.0.len(), TARGETS);
 }
 
@@ -279,7 +282,13 @@ async fn after_a_restart_of_all_nodes_the_series_are_read_back() {
 async fn scraping_waits_for_the_last_upgrade() {
     let cluster = Cluster::without_jobs().await;
     let announce = |version: String| {
-        Command::Join(JoinDetails { node: NodeId(5), name: "n5".into(), grpc: "n5".into(), version, ..JoinDetails::default() })
+        Command::Join(JoinDetails {
+            node: NodeId(5),
+            name: "n5".into(),
+            grpc: "n5".into(),
+            version,
+            ..JoinDetails::default()
+        })
     };
     cluster.propose(announce("0.1.0+level.10".into())).await;
     wait(1).await;
