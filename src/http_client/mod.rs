@@ -13,6 +13,7 @@
 //!
 //! *Not here:* the settings (`config::http`), retries and the meaning of a status (the caller).
 
+mod buffer;
 mod connector;
 mod credentials;
 mod message;

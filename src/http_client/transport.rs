@@ -9,6 +9,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +22,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use tokio::sync::Mutex;
 use url::{Position, Url};
 
+use super::buffer::Buffer;
 use super::connector::Connector;
 use super::credentials::Credentials;
 use super::message::{Request, Response};
@@ -52,6 +54,7 @@ pub(super) struct Transport {
     enable_http2: bool,
     redirects: Redirects,
     current: Mutex<CurrentPool>,
+    buffered_bytes: Arc<AtomicUsize>,
 }
 
 struct CurrentPool {
@@ -73,7 +76,14 @@ impl Transport {
         let loaded = Arc::new(Tls::new(tls, &pems, enable_http2).map_err(within("tls_config"))?);
         let pool = new_pool(&loaded, &proxies, None);
         let current = Mutex::new(CurrentPool { pool, tls: loaded, last_read: Ok(pems) });
-        Ok(Self { tls: Arc::new(tls.clone()), proxies, enable_http2, redirects, current })
+        Ok(Self {
+            tls: Arc::new(tls.clone()),
+            proxies,
+            enable_http2,
+            redirects,
+            current,
+            buffered_bytes: Arc::default(),
+        })
     }
 
     pub(super) async fn send(&self, request: &Request, credentials: &Credentials) -> Result<Response, String> {
@@ -109,7 +119,7 @@ impl Transport {
         credentials: &Credentials,
     ) -> Response {
         let (head, body) = response.into_parts();
-        let body = read_body(body, max_bytes).await;
+        let body = read_body(body, Buffer::new(&self.buffered_bytes, max_bytes), max_bytes).await.transpose();
         let is_too_large = body.is_none();
         let body = body.unwrap_or_else(|| Err(format!("the response is larger than {max_bytes} bytes")));
         let secrets = credentials.secrets.iter().cloned().chain(self.proxies.secrets()).collect();
@@ -192,15 +202,14 @@ fn new_pool(tls: &Arc<Tls>, proxies: &Arc<Proxies>, unix_socket: Option<&Path>) 
 }
 
 /// Returns `None` if the body is too large. Frames are copied as they arrive, so the connection reuses its buffer.
-async fn read_body(mut body: Incoming, max_bytes: usize) -> Option<Result<Bytes, String>> {
-    let mut bytes = Vec::new();
+async fn read_body(mut body: Incoming, mut buffer: Buffer, max_bytes: usize) -> Result<Option<Bytes>, String> {
     while let Some(frame) = body.frame().await {
-        match frame.as_ref().map(|frame| frame.data_ref()) {
-            Ok(Some(data)) if data.len() > max_bytes - bytes.len() => return None,
-            Ok(Some(data)) => bytes.extend_from_slice(data),
-            Ok(None) => {}
-            Err(e) => return Some(Err(format!("read the response: {}", root_cause(e)))),
+        let frame = frame.map_err(|e| format!("read the response: {}", root_cause(&e)))?;
+        let Some(data) = frame.data_ref() else { continue };
+        if buffer.as_ref().len() + data.len() > max_bytes {
+            return Ok(None);
         }
+        buffer.push(data)?;
     }
-    Some(Ok(bytes.into()))
+    Ok(Some(Bytes::from_owner(buffer)))
 }

@@ -101,11 +101,6 @@ impl Scraper {
         self.convert(tick_ms, duration, body).await
     }
 
-    /// Fails a scrape without asking the target.
-    pub(crate) async fn fail(&mut self, tick_ms: i64, error: String) -> Option<Scraped> {
-        self.convert(tick_ms, Duration::ZERO, Err(FetchError::Failed(error))).await
-    }
-
     /// Takes new settings for the same tenant. The next scrape marks the series that they no longer yield.
     pub(crate) fn reconfigure(&mut self, job: Arc<Job>, target: Arc<Target>, fetch: Arc<dyn Fetch>) {
         (self.job, self.target, self.fetch) = (job, target, fetch);
