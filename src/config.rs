@@ -176,11 +176,10 @@ impl Config {
             rest_of_file = Some((path, parsed.overrides, parsed.lines));
         }
         let Limits { retention, retention_1h, retention_rules, rollups, .. } = config.limits.clone();
-        let variables =
-            keys_of(&mut config).into_iter().filter_map(|key| Some((variables(&variable_name(&key))?, key)));
-        let variables: Vec<_> = variables.map(|(text, key)| (SettingOrigin::Variable, key, text)).collect();
+        let found = keys_of(&mut config).into_iter().filter_map(|key| Some((variables(&variable_name(&key))?, key)));
+        let found: Vec<_> = found.map(|(text, key)| (SettingOrigin::Variable, key, text)).collect();
         let flags = flags.iter().map(|(key, text)| (SettingOrigin::Flag, key.clone(), text.clone()));
-        for (origin, key, text) in variables.into_iter().chain(flags) {
+        for (origin, key, text) in found.into_iter().chain(flags) {
             config.set(&key, &text).map_err(|message| origin.error(&key, message))?;
             origins.insert(key, origin);
         }
