@@ -45,7 +45,7 @@ pub(crate) mod scrape;
 pub mod section;
 #[doc(hidden)]
 pub mod settings;
-mod syntax;
+pub(crate) mod syntax;
 #[doc(hidden)]
 pub mod value;
 mod yaml;

@@ -224,7 +224,7 @@ impl SourceConfig {
         let result = match self {
             Self::Static(_) => Ok(()),
             Self::File(config) => config.validate(),
-            Self::Http(config) => config.url().and(config.http_config().validate()),
+            Self::Http(config) => config.url().and(config.http_config().validate_strictly()),
             Self::Dns(config) if config.kind != DnsKind::Srv && config.port == 0 => {
                 let names = config.names.join(", ");
                 return Err(format!("dns_sd_configs of {names}: a port is required, only SRV records have one"));
@@ -291,7 +291,7 @@ impl KubernetesConfig {
             return Err("own_namespace works only inside the cluster, without api_server and kubeconfig_file".into());
         }
         if has_server {
-            self.api_url().and(self.http_config().validate())?;
+            self.api_url().and(self.http_config().validate_strictly())?;
         } else if self.http_config() != Self::default().http_config() {
             return Err("HTTP client settings need api_server; those for the targets belong one level up".into());
         }
@@ -341,7 +341,7 @@ impl ConsulConfig {
         if !self.token.0.is_empty() && (self.authorization.is_some() || self.oauth2.is_some()) {
             return Err("at most one of token, authorization and oauth2 may be set".into());
         }
-        self.url().and(self.http_config().validate())
+        self.url().and(self.http_config().validate_strictly())
     }
 }
 

@@ -15,7 +15,7 @@ const MAX_NODES: usize = 20_000_000;
 /// The YAML library appends this hint to duplicate key errors. It is removed, because users cannot act on it.
 const DUPLICATE_KEY_HINT: &str = ", set DuplicateKeyPolicy in Options if acceptable";
 
-pub(super) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_saphyr::from_str_with_options(text, options()).map_err(|e| explain(&e))
 }
 

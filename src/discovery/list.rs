@@ -6,6 +6,7 @@
 
 use super::target::{ADDRESS_LABEL, Groups, TargetGroup};
 use crate::config::discovery::StaticConfig;
+use crate::config::syntax;
 use crate::model::Labels;
 
 const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
@@ -17,9 +18,7 @@ pub(super) fn parse_json(bytes: &[u8]) -> Result<Vec<StaticConfig>, String> {
 
 pub(super) fn parse_yaml(bytes: &[u8]) -> Result<Vec<StaticConfig>, String> {
     let text = std::str::from_utf8(bytes).map_err(|e| format!("{e}: save the file as UTF-8"))?;
-    serde_saphyr::from_str::<Option<_>>(text)
-        .map(Option::unwrap_or_default)
-        .map_err(|e| e.without_snippet().to_string())
+    syntax::parse(text).map(Option::unwrap_or_default)
 }
 
 /// `origin` is the label that names the document.

@@ -106,7 +106,7 @@ fn a_broken_file_keeps_its_targets_and_a_deleted_one_loses_them() {
     fs::write(&yaml, "- target: [b:1]").unwrap();
     let state = files.poll().unwrap();
     assert_eq!(values(&state, "__meta_filepath"), json.to_str().unwrap());
-    assert!(!state.is_complete && state.error.unwrap().contains("b.yml: unknown field `target`"));
+    assert!(!state.is_complete && state.error.unwrap().contains("b.yml: line 1: unknown"));
     assert_eq!(files.poll(), None);
 
     fs::write(&json, "[{").unwrap();

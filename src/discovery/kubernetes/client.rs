@@ -133,9 +133,9 @@ fn describe(error: kube::Error) -> String {
         _ => None,
     };
     match auth {
-        // Its message has the program's environment and output.
-        Some(AuthError::AuthExecRun { status, .. }) => {
-            format!("the credential program of the kubeconfig file failed: {status}")
+        // Its message has the program's output, and so perhaps a token.
+        Some(AuthError::AuthExecRun { cmd, out }) => {
+            format!("the credential program {cmd} failed with {}", out.status)
         }
         Some(e) => e.to_string(),
         None => root_cause(&error),
