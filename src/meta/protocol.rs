@@ -89,6 +89,9 @@ pub(crate) const BLOCK_VERSION_2: u32 = 11;
 /// Snapshots of heads may list their recently retired series.
 pub(crate) const RETIRED_SERIES: u32 = 11;
 
+/// Shards may add up delta points, and their snapshots may hold the totals.
+pub(crate) const DELTAS: u32 = 11;
+
 /// Several compaction jobs may run on one table. The sweep of an older node would delete the files of a running job.
 pub(crate) const SHARED_JOBS: u32 = 11;
 

@@ -22,6 +22,7 @@ mod batch_builder;
 pub mod buckets;
 mod compat;
 pub(crate) mod decimal;
+pub(crate) mod delta;
 pub mod histogram;
 pub mod hours;
 pub mod ids;
