@@ -1,12 +1,13 @@
 //! Checks the shard entry decoder with arbitrary bytes.
 
+use metrolith::ingest::shard::apply_arbitrary_totals;
 use metrolith::ingest::shard::entry::Command;
 
 /// Checks that decoding never panics and yields no more rows than bytes. Returns whether the entry decoded.
 pub fn shard_entry(data: &[u8]) -> bool {
     let sections = match Command::decode(data) {
         Ok(Command::Append(sections)) => sections,
-        other => return other.is_ok(),
+        other => return other.is_ok() || apply_arbitrary_totals(data),
     };
     for section in &sections {
         // Every row must consume at least one byte, or an iterator could run long past the end of the input.

@@ -26,6 +26,7 @@ use super::exemplars::ExemplarRing;
 use super::index::InvertedIndex;
 use super::metadata::MetadataStore;
 use super::series::MemSeries;
+use super::totals::Totals;
 use super::watermark::Watermark;
 use super::window::{HeadWindows, WindowInfo, start_of};
 use crate::model::{MetadataRow, SeriesId, TenantId};
@@ -93,6 +94,7 @@ pub struct Head {
     pub(super) by_labels: SeriesLookup,
     pub(super) labels: LabelArena,
     pub(super) windows: HeadWindows,
+    pub(super) totals: Totals,
     pub(super) next_id: u32,
     /// See `carriers`.
     pub(super) carries_exemplars: bool,
@@ -122,6 +124,7 @@ impl Head {
             by_labels: SeriesLookup::new(seed),
             labels: LabelArena::default(),
             windows: HeadWindows::default(),
+            totals: Totals::default(),
             next_id: 1,
             carries_exemplars: false,
             layout_token: Arc::default(),
@@ -266,6 +269,7 @@ impl Head {
             + self.ids.heap_bytes()
             + self.by_labels.heap_bytes()
             + self.labels.heap_bytes()
+            + self.totals.heap_bytes()
     }
 
     /// Stores a metadata row. Returns `false` if the tenant is at its limit of metrics with metadata.
@@ -286,6 +290,7 @@ impl Head {
         assert_eq!(self.slab.iter().count(), self.series, "BUG: number of series");
         assert_eq!(self.tenants.iter().map(|t| t.index.all.len()).sum::<u64>(), self.series as u64, "BUG: postings");
         assert_eq!(bytes, self.series_bytes, "BUG: bytes of series");
+        assert_eq!(self.totals.recount_bytes(), self.totals.heap_bytes(), "BUG: bytes of totals");
         assert!(self.windows_are_consistent(), "BUG: samples per window: {:?}", self.windows.list());
     }
 

@@ -9,6 +9,7 @@
 //!
 //! *Flow:*
 //! 1. `append` and `late` store the samples of committed entries. `repack` joins sealed chunks into smaller ones.
+//!    `totals` turns delta points into such samples.
 //! 2. `matching`, `select`, `selected` and `part` serve queries.
 //! 3. `flush` closes a window, exports it and drops it. `delete` removes samples on request.
 //! 4. `snapshot` and `restore` save and load the head.
@@ -53,6 +54,7 @@ mod selected;
 mod series;
 mod shrink;
 mod snapshot;
+mod totals;
 mod watermark;
 mod window;
 
@@ -70,6 +72,7 @@ pub use repack::{RepackBatch, RepackedChunks};
 pub use restore::RestoreError;
 pub use selected::HeadSeries;
 pub use snapshot::HeadSnapshot;
+pub(crate) use totals::{DecodedTotals, EncodedTotal, REMEMBERED_POINTS};
 pub use window::{WindowInfo, WindowState};
 
 #[doc(hidden)]

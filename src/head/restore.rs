@@ -17,6 +17,7 @@ use super::ooo::{OooBuffer, OooSample, OooValue, for_each_sample};
 use super::retired::HashPrefix;
 use super::series::MemSeries;
 use super::snapshot::{MAGIC, SectionTag};
+use super::totals::DecodedTotals;
 use super::watermark::Watermark;
 use super::window::{HeadWindows, WindowInfo, WindowState, window_of};
 use crate::chunk::bits::{take_varint, take_zigzag};
@@ -73,7 +74,7 @@ impl HasKind for RestoreError {
 }
 
 /// An error inside a section, before the section index is attached.
-enum SectionError {
+pub(super) enum SectionError {
     Chunk(chunk::Error),
     Malformed(&'static str),
 }
@@ -90,11 +91,11 @@ fn take<'a>(data: &mut &'a [u8], len: usize) -> Result<&'a [u8], SectionError> {
     Ok(bytes)
 }
 
-fn take_u8(data: &mut &[u8]) -> Result<u8, SectionError> {
+pub(super) fn take_u8(data: &mut &[u8]) -> Result<u8, SectionError> {
     Ok(take(data, 1)?[0])
 }
 
-fn take_u64(data: &mut &[u8]) -> Result<u64, SectionError> {
+pub(super) fn take_u64(data: &mut &[u8]) -> Result<u64, SectionError> {
     let (bytes, rest) = data.split_first_chunk::<8>().ok_or(SectionError::Malformed("unexpected end of data"))?;
     *data = rest;
     Ok(u64::from_le_bytes(*bytes))
@@ -104,7 +105,7 @@ fn take_u32(data: &mut &[u8]) -> Result<u32, SectionError> {
     u32::try_from(take_varint(data)?).map_err(|_| SectionError::Malformed("a number is larger than 32 bits"))
 }
 
-fn take_text<'a>(data: &mut &'a [u8]) -> Result<&'a str, SectionError> {
+pub(super) fn take_text<'a>(data: &mut &'a [u8]) -> Result<&'a str, SectionError> {
     let len = take_u32(data)? as usize;
     std::str::from_utf8(take(data, len)?).map_err(|_| SectionError::Malformed("a string is not valid UTF-8"))
 }
@@ -199,6 +200,7 @@ impl Restorer {
             t if t == SectionTag::Watermark as u8 && self.is_part => self.watermark_section(data)?,
             t if t == SectionTag::Retired as u8 && !self.is_part => self.retired_section(data)?,
             t if t == SectionTag::Carriers as u8 && !self.is_part => self.carriers_section(data)?,
+            t if t == SectionTag::Totals as u8 && !self.is_part => self.head.adopt_totals(DecodedTotals::take(data)?),
             t if t == SectionTag::End as u8 => self.finish()?,
             _ => return Err(SectionError::Malformed("unknown section tag")),
         }

@@ -38,6 +38,7 @@ pub(super) enum SectionTag {
     Watermark = 8,
     Retired = 9,
     Carriers = 10,
+    Totals = 11,
 }
 
 /// One section: bytes, into which shared chunks are spliced.
@@ -161,6 +162,7 @@ impl Head {
             }
             sections.push(section);
         }
+        sections.extend(self.totals_sections());
         sections.push(SnapshotSection::new(SectionTag::End));
         HeadSnapshot { sections }
     }
@@ -216,7 +218,7 @@ pub(super) fn push_window(out: &mut Vec<u8>, w: &WindowInfo) {
     push_varint(out, w.bytes);
 }
 
-fn push_text(out: &mut Vec<u8>, text: &str) {
+pub(super) fn push_text(out: &mut Vec<u8>, text: &str) {
     push_varint(out, text.len() as u64);
     out.extend_from_slice(text.as_bytes());
 }

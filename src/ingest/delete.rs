@@ -8,7 +8,7 @@
 //! 1. Commit the delete, provided that the table and the epoch are still as they were read.
 //! 2. Wait until that version is in the bucket.
 //! 3. Ask the leader of every shard to apply it. The leader resolves the selectors to series ids and proposes a
-//!    `DropSamples` entry.
+//!    `DropSamples` entry. Before that it removes the totals of delta points whose last sample is deleted.
 //!
 //! *Invariants:*
 //! - After [`Deleter::delete`] returns, no read on any node returns a matching sample that was acknowledged before the
@@ -22,6 +22,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::try_join_all;
 use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_64;
@@ -31,12 +32,14 @@ use super::shard::drop::DropSamples;
 use super::shard::entry::drop_entry;
 use super::shard::ingester::Shard;
 use super::shard::machine::LockedShard;
+use super::shard::totals;
 use crate::block;
 use crate::env::{crash, work};
 use crate::error::{Error, Kind};
 use crate::head::HeadReader;
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
 use crate::meta::{TableEditor, TableView, shard_group};
+use crate::model::matcher::all_match;
 use crate::model::{BlockName, Matcher, NodeId, TenantId, TimeRange};
 use crate::promql::parse_selector;
 use crate::proto::v1::{ApplyDeletesReply, ApplyDeletesRequest, LiveDelete};
@@ -55,6 +58,8 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of one request to a possible leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Totals that one entry removes.
+const TOTALS_PER_ENTRY: usize = 1 << 17;
 
 /// The samples to delete.
 #[derive(Debug, Clone)]
@@ -201,31 +206,38 @@ impl Deleter {
                 shard.group.propose(entry).await.map_err(to_error)?;
             }
             let (replica, name, deletes) = (Arc::clone(&shard), tenant.clone(), Arc::clone(&deletes));
-            let cuts = work::offload(async move { resolve(&replica, &name, &deletes, applied.version) }).await;
-            let cuts = cuts.map_err(|_| unavailable("the node is stopping".to_owned()))??;
-            let entry = drop_entry(&DropSamples { tenant: tenant.clone(), from: applied.version, to: newest, cuts });
-            shard.group.propose(entry).await.map_err(to_error)?;
+            let entries = work::offload(async move { resolve(&replica, name, &deletes, (applied.version, newest)) });
+            for entry in entries.await.map_err(|_| unavailable("the node is stopping".to_owned()))?? {
+                shard.group.propose(entry).await.map_err(to_error)?;
+            }
         }
     }
 }
 
-/// Returns the range and the matching series of each delete whose version is above `applied`.
+/// Returns the entries that apply the deletes whose versions are above `from`, up to `to`.
 fn resolve(
     shard: &Shard,
-    tenant: &TenantId,
+    tenant: TenantId,
     deletes: &[LiveDelete],
-    applied: u64,
-) -> Result<Vec<(TimeRange, RoaringBitmap)>, Error> {
-    let mut cuts = Vec::new();
+    (from, to): (u64, u64),
+) -> Result<Vec<Bytes>, Error> {
+    let (mut entries, mut cuts) = (Vec::new(), Vec::new());
     // A shard of a later epoch holds only samples that are newer than the delete.
-    for delete in deletes.iter().filter(|delete| delete.version > applied && delete.epoch >= shard.epoch.0) {
+    for delete in deletes.iter().filter(|delete| delete.version > from && delete.epoch >= shard.epoch.0) {
+        let (range, selectors) = (TimeRange::new(delete.start, delete.end), parse_all(&delete.selectors)?);
         let mut ids = RoaringBitmap::new();
-        for matchers in parse_all(&delete.selectors)? {
-            ids |= HeadReader::new(&mut LockedShard(shard.state.read()), tenant).series_ids(&matchers);
+        for matchers in &selectors {
+            ids |= HeadReader::new(&mut LockedShard(shard.state.read()), &tenant).series_ids(matchers);
         }
-        cuts.push((TimeRange::new(delete.start, delete.end), ids));
+        cuts.push((range, ids));
+        // The series of a total may be retired, and then has no id.
+        let mut deleted = shard.state.read().head.totals_ending_in(&tenant, range);
+        deleted.retain(|(_, labels)| selectors.iter().any(|matchers| all_match(matchers, labels.canonical())));
+        let hashes: Vec<u64> = deleted.iter().map(|(hash, _)| *hash).collect();
+        entries.extend(hashes.chunks(TOTALS_PER_ENTRY).map(|part| totals::delete_entry(&tenant, from, range, part)));
     }
-    Ok(cuts)
+    entries.push(drop_entry(&DropSamples { tenant, from, to, cuts }));
+    Ok(entries)
 }
 
 fn parse_all(selectors: &[String]) -> Result<Vec<Vec<Matcher>>, Error> {

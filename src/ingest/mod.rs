@@ -26,6 +26,7 @@ pub mod codec;
 mod compat;
 pub mod decode;
 pub mod delete;
+pub(crate) mod deltas;
 mod duplicates;
 pub mod error;
 #[doc(hidden)]

@@ -17,6 +17,7 @@ use std::sync::{Arc, OnceLock};
 use super::IngestError;
 use super::backfill::{leader_max_lateness_ms, live_from, max_lateness_ms};
 use super::decode::{DecodeLimits, DecoderPool};
+use super::deltas::split::{has_deltas, split_deltas};
 use super::flush::flusher::Flusher;
 use super::flush::history::HistoryWriter;
 use super::forward::distributor::Distributor;
@@ -30,6 +31,7 @@ use super::limits::series_quota::SeriesQuotas;
 use super::metrics::Metrics;
 use super::origin::Origin;
 use super::outcome::{self, Reason, WriteOutcome};
+use super::shard::entry::RowKind;
 use super::shard::ingester::IngestRequest;
 use super::stored::StoredSamples;
 use crate::config::{Limits, LiveConfig};
@@ -90,7 +92,7 @@ impl Ingest {
 
     pub(super) async fn store_bounded(
         &self,
-        (_origin, tenant): (Origin, &TenantId),
+        (origin, tenant): (Origin, &TenantId),
         (batch, bounds): (&mut Batch, LabelBounds),
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
@@ -102,9 +104,12 @@ impl Ingest {
             return Err(IngestError::ClockNotCompared);
         }
         let exemplars: usize = batch.series.iter().map(|row| row.exemplars.len()).sum();
-        match self.checks_lateness() && oldest < live_from(now, limits) {
-            true => self.backfill(tenant, batch, now, outcome).await?,
-            false => self.append(tenant, batch, outcome).await?,
+        if origin == Origin::Otlp && has_deltas(batch) {
+            Box::pin(self.store_with_deltas(tenant, batch, now, outcome)).await?;
+        } else if self.checks_lateness() && oldest < live_from(now, limits) {
+            self.backfill(tenant, batch, now, outcome).await?;
+        } else {
+            self.append(tenant, batch, outcome).await?;
         }
         outcome.dropped_exemplars = (exemplars as u64).saturating_sub(outcome.exemplars);
         if outcome.rejected.count(Reason::HeadFull) > 0 {
@@ -112,6 +117,30 @@ impl Ingest {
         }
         self.outcomes.record(tenant, outcome, || self.budgets.of(tenant).holds_series());
         Ok(())
+    }
+
+    /// Stores an admitted batch that has delta rows. They are no values, so they are never compared with stored samples
+    /// or written as history. They go last, because they could make the other samples late.
+    async fn store_with_deltas(
+        &self,
+        tenant: &TenantId,
+        batch: &Batch,
+        now: i64,
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
+        self.distributor.context.views.current().require_level(protocol::DELTAS).map_err(IngestError::Meta)?;
+        let earlier_rejections = outcome.rejected.total();
+        let (mut samples, deltas) = split_deltas(batch, now, &mut outcome.rejected);
+        if outcome.rejected.total() > earlier_rejections && !self.clock.is_synchronised() {
+            return Err(IngestError::ClockNotCompared);
+        }
+        let oldest = samples.times().fold(i64::MAX, i64::min);
+        if oldest < live_from(now, &self.config.limits_of(tenant)) {
+            self.backfill(tenant, &mut samples, now, outcome).await?;
+        } else {
+            self.append(tenant, &samples, outcome).await?;
+        }
+        self.append_all(tenant, &deltas, RowKind::Deltas, outcome).await
     }
 
     /// Returns `now` if samples expire by it. While the clock is not trusted enough to expire data, retention rejects
@@ -154,22 +183,23 @@ impl Ingest {
             && let Some((rest, flushed)) = Box::pin(self.without_flushed(tenant, batch, horizon)).await?
         {
             outcome.merge(&flushed);
-            return self.append_all(tenant, &rest, outcome).await;
+            return self.append_all(tenant, &rest, RowKind::Samples, outcome).await;
         }
-        self.append_all(tenant, batch, outcome).await
+        self.append_all(tenant, batch, RowKind::Samples, outcome).await
     }
 
     async fn append_all(
         &self,
         tenant: &TenantId,
         batch: &Batch,
+        kind: RowKind,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         if batch.weight() <= MAX_APPEND_WEIGHT {
-            return self.append_part(tenant, batch, outcome).await;
+            return self.append_part(tenant, batch, kind, outcome).await;
         }
         for part in batch.parts(MAX_APPEND_WEIGHT) {
-            self.append_part(tenant, &part, outcome).await?;
+            self.append_part(tenant, &part, kind, outcome).await?;
         }
         Ok(())
     }
@@ -178,6 +208,7 @@ impl Ingest {
         &self,
         tenant: &TenantId,
         batch: &Batch,
+        kind: RowKind,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let limits = &*self.config.limits_of(tenant);
@@ -195,7 +226,7 @@ impl Ingest {
             accepts_new_series: self.gate.accepts_new_series(),
             series_out_of_order_ms: self.series_out_of_order_ms(limits),
         };
-        self.distributor.append_counting(request, outcome).await
+        self.distributor.append_counting(request, kind, outcome).await
     }
 
     /// Closes and flushes all windows of the shards that this node leads. Returns the flushed shards.

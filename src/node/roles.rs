@@ -22,6 +22,7 @@ use crate::env::SystemRng;
 use crate::env::work::SpawnBoxed;
 use crate::error::{Error, HasKind};
 use crate::ingest::delete::Deleter;
+use crate::ingest::deltas::upkeep::TotalsUpkeep;
 use crate::ingest::spread::SpreadPlanner;
 use crate::ingest::{Ingest, Shards};
 use crate::meta::{Copier, TableEditor};
@@ -49,6 +50,7 @@ impl Components {
         tasks.spawn_boxed(self.copier().run());
         let ingest = Arc::new(self.ingest(shards.clone()));
         tasks.spawn_boxed(Arc::clone(&ingest.flusher).run(self.config.flush.check_interval));
+        tasks.spawn_boxed(TotalsUpkeep { me: self.me.node(), shards: shards.clone(), meta: self.meta.clone() }.run());
         let heads = self.heads(shards.clone());
         let shared_cache = cache.clone().filter(|_| self.shares_cache());
         if let Some(cache) = &shared_cache {

@@ -140,6 +140,7 @@ impl Flusher {
 
     /// Closes and flushes the windows that are due, by age or because of memory pressure.
     pub async fn flush_due(&self) -> Result<(), IngestError> {
+        self.shards.announce_totals();
         let mut last = self.pass.lock().await;
         let now = self.clock.now_ms();
         let monotonic = self.clock.monotonic();
@@ -165,6 +166,7 @@ impl Flusher {
             let close_windows = async {
                 if epoch_ended && !shard.state.read().ledger.sealed {
                     self.propose_entry(shard, seal_entry()).await?;
+                    self.shards.announce_totals();
                 }
                 let group = shard.group.id();
                 let is_due = |start| {

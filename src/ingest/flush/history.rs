@@ -8,7 +8,7 @@
 //!
 //! *Not here:* deciding which samples are history (`backfill`), merging their blocks (`compact`).
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use crate::ingest::IngestError;
 use crate::ingest::precedence::{raise_newest_imported, sequence_after};
 use crate::ingest::retries::ExpectedRetries;
 use crate::ingest::shard::entry::flushed_entry;
+use crate::ingest::shard::propose::propose_on_leader;
 use crate::ingest::stored::{SlowTables, first_values};
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken};
 use crate::meta::upgrade::schema_for;
@@ -35,7 +36,6 @@ use crate::model::{
     Batch, BlockName, Columns, Epoch, Exemplar, ExemplarRow, HistogramRow, Labels, NodeId, SampleRow, TenantId,
     TimeRange,
 };
-use crate::proto::v1::ProposeRequest;
 use crate::raft::{GroupId, RaftError};
 use crate::store::AddFile;
 use crate::store::catalog::actions::BlockTags;
@@ -240,41 +240,14 @@ impl ShardNotifier {
     }
 
     async fn notify_shard(&self, group: GroupId, entry: Bytes) -> Result<(), IngestError> {
+        let node = (self.node, &self.flusher.shards, &self.flusher.meta);
         let retry_loop = async {
-            loop {
-                if self.try_notify_shard(group, &entry).await {
-                    return;
-                }
+            while propose_on_leader(node, group, &entry, NOTIFY_ATTEMPT_TIMEOUT).await.is_none() {
                 tokio::time::sleep(NOTIFY_RETRY_INTERVAL).await;
             }
         };
         let unavailable = || RaftError::Unavailable { group, reason: "timed out recording new history".into() };
         tokio::time::timeout(NOTIFY_TIMEOUT, retry_loop).await.map_err(|_| unavailable().into())
-    }
-
-    /// Proposes the entry on each possible leader of the shard in turn. Returns whether one accepted it.
-    async fn try_notify_shard(&self, group: GroupId, entry: &Bytes) -> bool {
-        let mut candidates: Vec<NodeId> = Vec::new();
-        if let Some(local_replica) = self.flusher.shards.get(group) {
-            match local_replica.group.propose(entry.clone()).await {
-                Ok(_) => return true,
-                Err(RaftError::NotLeader { leader, .. }) => candidates.extend(leader.map(|(_, peer)| peer.node)),
-                Err(_) => {}
-            }
-        }
-        let state = self.flusher.views.current();
-        let voters = state.groups.get(&group).map(|placement| placement.voting_nodes()).unwrap_or_default();
-        candidates.extend(voters.into_iter().filter(|node| *node != self.node));
-        let mut tried = BTreeSet::new();
-        for node in candidates.into_iter().filter(|node| tried.insert(*node)) {
-            let Ok(mut client) = self.flusher.meta.peers.client(node) else { continue };
-            let proposal = client.propose(ProposeRequest { group: group.0, entry: entry.clone() });
-            let result = tokio::time::timeout(NOTIFY_ATTEMPT_TIMEOUT, proposal).await;
-            if result.is_ok_and(|reply| reply.is_ok_and(|reply| reply.into_inner().failure.is_none())) {
-                return true;
-            }
-        }
-        false
     }
 }
 

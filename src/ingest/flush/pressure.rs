@@ -27,8 +27,10 @@ impl HeadMemory {
         open.retain(|window| window.state == WindowState::Open);
         let (stats, samples) = (head.stats(), open.iter().map(|window| window.bytes).sum::<u64>());
         let (used, series) = (stats.bytes as u64, stats.series as u64);
+        // Totals of delta points outlive a flush.
+        let series_bytes = used.saturating_sub(samples + head.totals().heap_bytes() as u64);
         // Hash tables shrink in steps, so count only three quarters of a series' memory.
-        let bytes_per_series = used.saturating_sub(samples) / series.max(1) / 4 * 3;
+        let bytes_per_series = series_bytes / series.max(1) / 4 * 3;
         self.used += used;
         self.samples += samples;
         self.freeable += samples + bytes_per_series * series.saturating_sub(head.written_series());

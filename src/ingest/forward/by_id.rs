@@ -8,7 +8,7 @@
 //! leader runs an earlier release and ignores the attached rows.
 
 use super::attempt::decode_outcome;
-use super::rows::{MAX_PAYLOAD_BYTES, ShardRows, pack};
+use super::rows::{MAX_PAYLOAD_BYTES, ShardRows};
 use crate::ingest::outcome::WriteOutcome;
 use crate::ingest::shard::ingester::{IngestRequest, KnownRows, Shard};
 use crate::ingest::shard::reply::read_append_reply;
@@ -28,14 +28,16 @@ impl PartById {
             return None;
         }
         let (known, rows) = local.known_keyed_rows(request, part.keyed())?;
-        Some(Self { known, unknown: ShardRows { rows, keys: Vec::new(), metadata: part.metadata.clone() } })
+        Some(Self {
+            known,
+            unknown: ShardRows { kind: part.kind, rows, keys: Vec::new(), metadata: part.metadata.clone() },
+        })
     }
 
     /// Encodes the message. If the attachment does not fit, it is left out, and [`Self::read_reply`] returns its rows.
     pub(super) fn message(&self, request: IngestRequest<'_>, local: &Shard, shards: u32) -> AppendRequest {
         let (group, section) = (local.group.id(), self.known.section.clone());
-        let ShardRows { rows, metadata, .. } = &self.unknown;
-        let packed = (!self.unknown.is_empty()).then(|| pack(request, group, rows, metadata).ok()).flatten();
+        let packed = (!self.unknown.is_empty()).then(|| self.unknown.pack(request, group).ok()).flatten();
         let attached = packed
             .filter(|packed| section.len() + packed.bytes.len() <= MAX_PAYLOAD_BYTES)
             .map(|packed| AttachedRows { rows: packed.bytes, uncompressed_bytes: packed.uncompressed });
@@ -61,7 +63,7 @@ impl PartById {
         let mut rest = match attached.and_then(|attached| decode_outcome(attached).ok()) {
             Some(stored) => {
                 outcome.merge(&stored);
-                ShardRows::default()
+                ShardRows { kind: self.unknown.kind, ..ShardRows::default() }
             }
             None => self.unknown,
         };

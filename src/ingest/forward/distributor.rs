@@ -28,12 +28,13 @@ use parking_lot::{Mutex, RwLock};
 use super::attempt::AttemptResult;
 use super::by_id::PartById;
 use super::route::{DeliveryAttempts, LeaderCandidates, LeaderHints, RouteStep};
-use super::rows::{PackedRows, ShardRows, pack};
+use super::rows::{PackedRows, ShardRows};
 use crate::env::{Clock, Rng};
 use crate::head::SeriesKey;
 use crate::ingest::IngestError;
 use crate::ingest::metrics::{Metrics, RetryReason};
 use crate::ingest::outcome::WriteOutcome;
+use crate::ingest::shard::entry::RowKind;
 use crate::ingest::shard::ingester::{IngestRequest, Shard};
 use crate::ingest::shard::registry::Shards;
 use crate::meta::{ShardMap, TenantMap, Views, shard_group};
@@ -119,8 +120,9 @@ pub struct Distributor {
     pub context: DistributorContext,
     /// The last known leader of each shard that another node leads.
     hints: LeaderHints,
-    /// Shards known to be sealed, in epochs that are not retired yet.
-    sealed: RwLock<HashSet<GroupId>>,
+    /// Shards known to be sealed, in epochs that are not retired yet. Each kind of row has to find out by itself,
+    /// because a sealed shard holds delta rows back until its totals are in the next epoch.
+    sealed: RwLock<HashSet<(GroupId, RowKind)>>,
     /// Emptied part lists of finished requests, so that splitting does not allocate.
     spare_parts: Mutex<Vec<Vec<ShardRows>>>,
 }
@@ -133,19 +135,21 @@ impl Distributor {
     /// Stores a request's rows. Returns when they are durable, or with the first error from a shard.
     pub async fn append(&self, request: IngestRequest<'_>) -> Result<WriteOutcome, IngestError> {
         let mut outcome = WriteOutcome::default();
-        self.append_counting(request, &mut outcome).await.map(|()| outcome)
+        self.append_counting(request, RowKind::Samples, &mut outcome).await.map(|()| outcome)
     }
 
     /// Like [`Self::append`]. Adds the outcome of each shard to `outcome`, even if another shard fails.
     pub(crate) async fn append_counting(
         &self,
         request: IngestRequest<'_>,
+        kind: RowKind,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let deadline = self.context.clock.monotonic() + self.context.timeout;
         let mut map = self.map_after(None, request.tenant).ok_or(IngestError::NoShards)?;
         let mut parts = self.split(request, map)?;
         loop {
+            parts.iter_mut().for_each(|part| part.kind = kind);
             let non_empty_parts = parts.iter().enumerate().filter(|(_, part)| !part.is_empty());
             let deliver = |(n, part)| self.deliver(request, map.map, ShardId(n as u32), part, deadline);
             let delivered = join_all(non_empty_parts.clone().map(deliver)).await;
@@ -191,7 +195,7 @@ impl Distributor {
         part: &ShardRows,
         deadline: Duration,
     ) -> Result<DeliveryResult, IngestError> {
-        let group = shard_group(map.epoch, shard);
+        let (group, kind) = (shard_group(map.epoch, shard), part.kind);
         let (mut attempts, mut progress) = (DeliveryAttempts::default(), ForwardProgress::default());
         loop {
             let part = progress.rest.as_ref().unwrap_or(part);
@@ -199,7 +203,7 @@ impl Distributor {
             if remaining.is_zero() {
                 return Err(self.timeout_error(shard, attempts));
             }
-            if self.has_moved(map, group) {
+            if self.has_moved(map, group, kind) {
                 return Ok(DeliveryResult::Moved);
             }
             let local = self.context.shards.get(group);
@@ -224,7 +228,7 @@ impl Distributor {
                     }
                     let packed = match &progress.packed {
                         Some(packed) => packed,
-                        None => progress.packed.insert(pack(request, group, &part.rows, &part.metadata)?),
+                        None => progress.packed.insert(part.pack(request, group)?),
                     };
                     let result = Box::pin(self.send(node, map, shard, packed, remaining)).await;
                     self.update_hint(group, node, &result, part.rows.len());
@@ -242,7 +246,7 @@ impl Distributor {
                 }
                 // The entire part is resent. Rows accepted earlier become duplicates and are counted once.
                 AttemptResult::StaleEpoch => {
-                    self.mark_sealed(group);
+                    self.mark_sealed(group, kind);
                     return Ok(DeliveryResult::Moved);
                 }
                 AttemptResult::Failed(e) => return Err(e),
@@ -255,18 +259,18 @@ impl Distributor {
     }
 
     /// Whether a shard is known to be sealed or its epoch retired.
-    fn has_moved(&self, map: ShardMap, group: GroupId) -> bool {
-        self.sealed.read().contains(&group) || !self.context.views.current().epochs.contains(&map)
+    fn has_moved(&self, map: ShardMap, group: GroupId, kind: RowKind) -> bool {
+        self.sealed.read().contains(&(group, kind)) || !self.context.views.current().epochs.contains(&map)
     }
 
-    fn mark_sealed(&self, group: GroupId) {
+    fn mark_sealed(&self, group: GroupId, kind: RowKind) {
         self.context.metrics.record_retry(RetryReason::StaleEpoch);
         let state = self.context.views.current();
         let exists = |group: &GroupId| state.groups.contains_key(group);
         self.hints.retain(exists);
         let mut sealed = self.sealed.write();
-        sealed.retain(exists);
-        sealed.insert(group);
+        sealed.retain(|(group, _)| exists(group));
+        sealed.insert((group, kind));
     }
 
     /// Collects the nodes that may lead a shard. If the local replica leads, it is the only candidate until an attempt

@@ -18,7 +18,7 @@ use super::rows::{ForwardedRows, uncompressed_len, unpack};
 use crate::ingest::codec::Malformed;
 use crate::ingest::outcome::WriteOutcome;
 use crate::ingest::shard::entry::validate_forwarded;
-use crate::ingest::shard::ingester::{IngestRequest, Shard};
+use crate::ingest::shard::ingester::{IngestRequest, KeyedRows, Shard};
 use crate::ingest::shard::reply::append_reply;
 use crate::ingest::{Ingest, IngestError};
 use crate::meta::{ShardMap, State, shard_of_group};
@@ -73,7 +73,7 @@ impl Ingest {
         let rows = ForwardedRows::read(&bytes).map_err(malformed)?;
         permit.grow(rows.batch_bytes()).map_err(|e| failure(&e))?;
         let tenant = TenantId::new(rows.tenant()).map_err(|e| Failure::new(FailureKind::Invalid, e))?;
-        let out_of_order_ms = rows.out_of_order_ms();
+        let (kind, out_of_order_ms) = (rows.kind(), rows.out_of_order_ms());
         let mut decoder = self.decoders.take();
         rows.decode(&mut decoder.batch).map_err(malformed)?;
         let (batch, map) = (&decoder.batch, state.tenant_map(map, &tenant));
@@ -98,7 +98,8 @@ impl Ingest {
         };
         let all_rows: Vec<u32> = (0..batch.series.len() as u32).collect();
         let metadata: Vec<u32> = (0..batch.metadata.len() as u32).collect();
-        shard.append(request, &all_rows, &metadata).await.map_err(|e| failure(&e))
+        let rows = KeyedRows { kind, rows: &all_rows, keys: &[] };
+        shard.append_keyed(request, rows, &metadata).await.map_err(|e| failure(&e))
     }
 
     /// Returns the request's shard and its shard map, if this node leads the shard. A sealed shard is returned too;

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use crate::head::SeriesKey;
 use crate::ingest::IngestError;
 use crate::ingest::codec::{ByteReader, Malformed, put_varint};
-use crate::ingest::shard::entry::{Section, SectionBuilder, SeriesRef};
+use crate::ingest::shard::entry::{RowKind, Section, SectionBuilder, SeriesRef};
 use crate::ingest::shard::ingester::{IngestRequest, KeyedRows};
 use crate::model::labels::{is_canonical, series_hash_seeded, tenant_seed};
 use crate::model::{Batch, HistogramRow, SampleRow, SeriesRow};
@@ -35,6 +35,7 @@ pub(super) const MAX_PAYLOAD_BYTES: usize = MESSAGE_BYTES - (1 << 10);
 /// Indexes of the batch rows that belong to one shard.
 #[derive(Default)]
 pub(super) struct ShardRows {
+    pub kind: RowKind,
     pub rows: Vec<u32>,
     /// Empty, or one per row.
     pub keys: Vec<SeriesKey>,
@@ -43,7 +44,11 @@ pub(super) struct ShardRows {
 
 impl ShardRows {
     pub(super) fn keyed(&self) -> KeyedRows<'_> {
-        KeyedRows { rows: &self.rows, keys: &self.keys }
+        KeyedRows { kind: self.kind, rows: &self.rows, keys: &self.keys }
+    }
+
+    pub(super) fn pack(&self, request: IngestRequest<'_>, group: GroupId) -> Result<PackedRows, IngestError> {
+        compress(encode(request, self.kind, &self.rows, &self.metadata), group)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -67,7 +72,10 @@ pub fn pack(
     rows: &[u32],
     metadata: &[u32],
 ) -> Result<PackedRows, IngestError> {
-    let rows = encode(request, rows, metadata);
+    compress(encode(request, RowKind::Samples, rows, metadata), group)
+}
+
+fn compress(rows: Vec<u8>, group: GroupId) -> Result<PackedRows, IngestError> {
     let compressed = (rows.len() >= MIN_COMPRESS_BYTES).then(|| compress_zstd(&rows)).flatten();
     let uncompressed = compressed.as_ref().map_or(0, |_| rows.len() as u64);
     let too_large = |bytes, limit| Err(RaftError::TooLarge { group, bytes, limit }.into());
@@ -81,9 +89,9 @@ pub fn pack(
     }
 }
 
-fn encode(request: IngestRequest<'_>, rows: &[u32], metadata: &[u32]) -> Vec<u8> {
+fn encode(request: IngestRequest<'_>, kind: RowKind, rows: &[u32], metadata: &[u32]) -> Vec<u8> {
     let batch = request.batch;
-    let mut section = SectionBuilder::for_floats(rows.len());
+    let mut section = SectionBuilder::of_kind(kind, rows.len());
     let (mut front_coded, mut last, mut label_bytes) = (Vec::with_capacity(rows.len() * 32), "", 0);
     for (n, index) in rows.iter().enumerate() {
         let row = &batch.series[*index as usize];
@@ -150,6 +158,10 @@ impl<'a> ForwardedRows<'a> {
 
     pub fn tenant(&self) -> &'a str {
         self.section.tenant
+    }
+
+    pub(super) fn kind(&self) -> RowKind {
+        self.section.kind
     }
 
     /// How late the samples may be, milliseconds.

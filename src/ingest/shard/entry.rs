@@ -15,16 +15,48 @@ use super::histogram_codec::{put_histogram, read_histogram};
 use crate::ingest::codec::{ByteReader, Malformed, put_f64, put_str, put_varint, put_zigzag};
 use crate::model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
 
-const VERSION: u8 = 1;
+pub(super) const VERSION: u8 = 1;
 const APPEND: u8 = 1;
 const CLOSE: u8 = 2;
 const FLUSHED: u8 = 3;
 const SEAL: u8 = 4;
 const DROP: u8 = 5;
 const CARRY_EXEMPLARS: u8 = 6;
+pub(super) const ADOPT_TOTALS: u8 = 7;
+pub(super) const EXPIRE_TOTALS: u8 = 8;
+pub(super) const DELETE_TOTALS: u8 = 9;
+
+/// The first byte of a section of deltas. Any other section starts with the length of its tenant, which is not empty.
+const DELTAS: u8 = 0;
 
 /// The entry from which on a head carries exemplars (`head::carriers`). It has nothing to decode, and no [`Command`].
 pub(super) const CARRY_EXEMPLARS_ENTRY: &[u8] = &[VERSION, CARRY_EXEMPLARS];
+
+/// What the floats and histograms of a section are.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(crate) enum RowKind {
+    #[default]
+    Samples,
+    /// Delta rows (`model::delta`).
+    Deltas,
+}
+
+impl RowKind {
+    pub(super) fn of_section(section: &[u8]) -> Self {
+        if section.first() == Some(&DELTAS) { Self::Deltas } else { Self::Samples }
+    }
+
+    fn put(self, out: &mut Vec<u8>) {
+        if self == Self::Deltas {
+            out.push(DELTAS);
+        }
+    }
+
+    fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
+        let kind = Self::of_section(r.rest());
+        r.take(usize::from(kind == Self::Deltas), "row kind").map(|_| kind)
+    }
+}
 
 /// A reference to a series within a section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +87,7 @@ impl SeriesRef {
 /// Rows keep their insertion order. The reply refers to them by position: floats first, then histograms.
 #[derive(Debug, Default)]
 pub struct SectionBuilder {
+    pub(super) kind: RowKind,
     new_series: Vec<u8>,
     new_count: u64,
     refs: Vec<u8>,
@@ -78,6 +111,11 @@ impl SectionBuilder {
     pub fn for_floats(floats: usize) -> Self {
         let buffer = |bytes_each| Vec::with_capacity(floats * bytes_each);
         Self { refs: buffer(3), times: buffer(1), values: buffer(8), ..Self::default() }
+    }
+
+    /// Like [`Self::for_floats`], for rows of any kind.
+    pub(crate) fn of_kind(kind: RowKind, floats: usize) -> Self {
+        Self { kind, ..Self::for_floats(floats) }
     }
 
     /// Declares a series by its labels and returns the reference for its rows.
@@ -149,6 +187,7 @@ impl SectionBuilder {
     pub fn finish(self, tenant: &str, out_of_order_ms: i64) -> Vec<u8> {
         let parts = [&self.new_series, &self.refs, &self.times, &self.starts, &self.values, &self.histograms];
         let mut out = Vec::with_capacity(parts.iter().map(|p| p.len() + 4).sum::<usize>() + 64);
+        self.kind.put(&mut out);
         put_str(&mut out, tenant);
         put_varint(&mut out, out_of_order_ms.max(0) as u64);
         put_counted(&mut out, self.new_count, &self.new_series);
@@ -302,12 +341,14 @@ pub fn validate_forwarded(section: &[u8]) -> Result<(), Malformed> {
 /// Replaces a section's out-of-order limit with the result of `adjust(tenant, current limit)`.
 pub fn with_out_of_order_limit(section: Vec<u8>, adjust: impl FnOnce(&str, i64) -> i64) -> Result<Vec<u8>, Malformed> {
     let mut r = ByteReader::new(&section);
+    let kind = RowKind::read(&mut r)?;
     let (tenant, limit) = (r.str("tenant")?, r.varint("out-of-order limit")? as i64);
     let new_limit = adjust(tenant, limit);
     if new_limit == limit {
         return Ok(section);
     }
     let mut out = Vec::with_capacity(section.len() + 9);
+    kind.put(&mut out);
     put_str(&mut out, tenant);
     put_varint(&mut out, new_limit.max(0) as u64);
     out.extend_from_slice(r.rest());
@@ -317,6 +358,7 @@ pub fn with_out_of_order_limit(section: Vec<u8>, adjust: impl FnOnce(&str, i64) 
 /// One request's rows for one shard.
 #[derive(Debug)]
 pub struct Section<'a> {
+    pub(crate) kind: RowKind,
     pub tenant: &'a str,
     /// How far behind the tenant's newest sample a sample may be, milliseconds.
     pub out_of_order_ms: i64,
@@ -338,6 +380,7 @@ pub struct Section<'a> {
 impl<'a> Section<'a> {
     /// Parses the layout of a section. Its rows are decoded lazily.
     pub(crate) fn decode(mut r: ByteReader<'a>) -> Result<Self, Malformed> {
+        let kind = RowKind::read(&mut r)?;
         let tenant = r.str("tenant")?;
         let out_of_order_ms = r.varint("out-of-order limit")? as i64;
         let new_count = r.count("series count")?;
@@ -352,6 +395,7 @@ impl<'a> Section<'a> {
         let metadata_count = r.count("metadata count")?;
         let metadata = r.part("metadata")?;
         Ok(Self {
+            kind,
             tenant,
             out_of_order_ms,
             new_count,

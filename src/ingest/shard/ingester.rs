@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
 
-use super::entry::{CARRY_EXEMPLARS_ENTRY, SectionBuilder, SeriesRef, with_out_of_order_limit};
+use super::entry::{CARRY_EXEMPLARS_ENTRY, RowKind, SectionBuilder, SeriesRef, with_out_of_order_limit};
 use super::machine::SharedShard;
 use super::queue::AppendQueue;
 use super::reply::SectionReply;
@@ -67,6 +67,7 @@ pub struct IngestRequest<'a> {
 /// Rows of a batch, with their keys if those have been computed.
 #[derive(Clone, Copy)]
 pub(crate) struct KeyedRows<'a> {
+    pub(crate) kind: RowKind,
     pub(crate) rows: &'a [u32],
     /// Empty, or one per row.
     pub(crate) keys: &'a [SeriesKey],
@@ -74,7 +75,7 @@ pub(crate) struct KeyedRows<'a> {
 
 impl<'a> From<&'a [u32]> for KeyedRows<'a> {
     fn from(rows: &'a [u32]) -> Self {
-        Self { rows, keys: &[] }
+        Self { kind: RowKind::Samples, rows, keys: &[] }
     }
 }
 
@@ -109,7 +110,13 @@ impl Shard {
         rows: KeyedRows<'_>,
         metadata: &[u32],
     ) -> Result<WriteOutcome, IngestError> {
-        if let Some((batch, mut outcome)) = self.reject_out_of_order(request, rows.rows) {
+        let kind = rows.kind;
+        if kind == RowKind::Deltas {
+            // The rows are retried all through a handover, and should not fill the log.
+            if self.state.read().ledger.sealed {
+                return Err(self.sealed_error(kind));
+            }
+        } else if let Some((batch, mut outcome)) = self.reject_out_of_order(request, rows.rows) {
             let request = IngestRequest { series_out_of_order_ms: None, ..request };
             let rows: Vec<u32> = (0..batch.series.len() as u32).collect();
             outcome.merge(&Box::pin(self.append(IngestRequest { batch: &batch, ..request }, &rows, &[])).await?);
@@ -122,17 +129,32 @@ impl Shard {
         let out_of_order_ms = self.adjusted_out_of_order_ms(request.tenant, request.out_of_order_ms);
         let request = IngestRequest { out_of_order_ms, ..request };
         let mut outcome = WriteOutcome::default();
-        let mut pending = self.attempt(request, self.resolve(request, rows), metadata, &mut outcome).await?;
+        let mut pending = self.attempt(request, kind, self.resolve(request, rows), metadata, &mut outcome).await?;
         for _ in 1..MAX_ATTEMPTS {
             if pending.is_empty() {
                 break;
             }
             // Boxed to keep the future of every append small.
-            pending = Box::pin(self.attempt(request, (Vec::new(), pending), &[], &mut outcome)).await?;
+            pending = Box::pin(self.attempt(request, kind, (Vec::new(), pending), &[], &mut outcome)).await?;
         }
         match pending.len() {
             0 => Ok(outcome),
             series => Err(IngestError::SeriesRetired { shard: self.id, series }),
+        }
+    }
+
+    /// The answer of a sealed shard. Delta rows must not reach the next epoch before their totals, so they are retried.
+    fn sealed_error(&self, kind: RowKind) -> IngestError {
+        match kind == RowKind::Deltas && self.state.read().is_handing_over() {
+            true => self.group.unavailable("it is handing the totals of deltas over to the next epoch").into(),
+            false => IngestError::Sealed,
+        }
+    }
+
+    async fn propose_section(&self, kind: RowKind, section: Vec<u8>) -> Result<SectionReply, IngestError> {
+        match self.queue.append(section).await {
+            Err(IngestError::Sealed) => Err(self.sealed_error(kind)),
+            result => result,
         }
     }
 
@@ -149,7 +171,7 @@ impl Shard {
         rows: KeyedRows<'_>,
     ) -> Option<(KnownRows, Vec<u32>)> {
         let (resolved, unknown) = self.resolve(request, rows);
-        let mut section = SectionBuilder::for_floats(resolved.len());
+        let mut section = SectionBuilder::of_kind(rows.kind, resolved.len());
         let sent = SentRows::put(request.batch, resolved, &mut section);
         if section.is_empty() {
             return None;
@@ -164,7 +186,7 @@ impl Shard {
             TenantId::new(tenant).map_or(limit, |tenant| self.adjusted_out_of_order_ms(&tenant, limit))
         };
         let section = with_out_of_order_limit(section, adjusted_out_of_order_ms).map_err(IngestError::Reply)?;
-        self.queue.append(section).await
+        self.propose_section(RowKind::of_section(&section), section).await
     }
 
     /// Rejects out-of-order samples beyond `series_out_of_order_ms`. Returns the remaining rows and the rejections, or
@@ -228,11 +250,12 @@ impl Shard {
     async fn attempt(
         &self,
         request: IngestRequest<'_>,
+        kind: RowKind,
         (mut resolved, unknown): (Vec<(u32, SeriesRef)>, Vec<u32>),
         metadata: &[u32],
         outcome: &mut WriteOutcome,
     ) -> Result<Vec<u32>, IngestError> {
-        let mut section = SectionBuilder::for_floats(resolved.len());
+        let mut section = SectionBuilder::of_kind(kind, resolved.len());
         let unknown = self.filter_new_series(request, unknown, outcome);
         let reservation = match unknown.is_empty() {
             true => None,
@@ -246,7 +269,7 @@ impl Shard {
             return Ok(Vec::new());
         }
         let bytes = section.finish(request.tenant.as_str(), request.out_of_order_ms);
-        let reply = self.queue.append(bytes).await?;
+        let reply = self.propose_section(kind, bytes).await?;
         if let Some(reservation) = reservation {
             reservation.record_applied();
         }
@@ -299,7 +322,7 @@ impl Shard {
     fn resolve(
         &self,
         request: IngestRequest<'_>,
-        KeyedRows { rows, keys }: KeyedRows<'_>,
+        KeyedRows { rows, keys, .. }: KeyedRows<'_>,
     ) -> (Vec<(u32, SeriesRef)>, Vec<u32>) {
         let key_of = |index: &u32| {
             let row = &request.batch.series[*index as usize];

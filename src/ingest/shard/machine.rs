@@ -5,7 +5,7 @@
 //! sequence* numbers a shard's closed windows. *Budgets* are the node's series counts by tenant, for series limits.
 //!
 //! *Flow:* `Append` stores samples, `Close` freezes a window, `Flushed` drops it, and `Seal` stops further appends.
-//! `Drop` removes deleted samples.
+//! `Drop` removes deleted samples. A `TotalsCommand` moves or removes the totals of delta points.
 //!
 //! *Invariants:*
 //! - `apply` reads no clock and no configuration.
@@ -25,8 +25,9 @@ use bytes::Bytes;
 use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::drop::DropSamples;
-use super::entry::{CARRY_EXEMPLARS_ENTRY, Command, Section, SeriesRef};
+use super::entry::{CARRY_EXEMPLARS_ENTRY, Command, RowKind, Section, SeriesRef};
 use super::reply::{RowRejection, SectionReply, append_reply};
+use super::totals::TotalsCommand;
 use crate::head::{Head, LateSamples, SharedHead, Verdict};
 use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::ingest::limits::series_budget::SeriesBudgets;
@@ -134,8 +135,13 @@ impl StateMachine for ShardMachine {
             self.state.write().head.start_carrying_exemplars();
             return Bytes::new();
         }
-        let result =
-            Command::decode(entry).and_then(|command| self.state.write().apply_command(index, &command, &self.budgets));
+        let result = TotalsCommand::decode(entry).and_then(|command| match command {
+            Some(command) => Ok(command.apply(&mut self.state.write())),
+            None => {
+                let command = Command::decode(entry)?;
+                self.state.write().apply_command(index, &command, &self.budgets)
+            }
+        });
         // The entry passed its CRC, so a malformed one means that an incompatible program wrote the log.
         // Continuing would let replicas diverge silently.
         result.unwrap_or_else(|e| panic!("BUG: entry {index} of a shard cannot be read: {e}"))
@@ -262,7 +268,10 @@ impl ShardState {
             // An out-of-range index is treated as an unknown series.
             SeriesRef::New(index) => ids.get(index as usize).copied().unwrap_or(NO_SERIES),
         };
-        let refused = self.append_samples(section, id)?;
+        let refused = match section.kind {
+            RowKind::Samples => self.append_samples(section, id)?,
+            RowKind::Deltas => self.add_deltas(section, &id)?,
+        };
         let dropped_exemplars = self.append_exemplars(section, id)?;
         for metadata in section.metadata() {
             self.head.put_metadata(&tenant, metadata?);
@@ -303,14 +312,9 @@ impl ShardState {
     ) -> Result<Vec<(u32, RowRejection)>, Malformed> {
         let (mut refused, mut late, limit) = (Vec::new(), LateSamples::default(), section.out_of_order_ms);
         let mut record = |row: u32, verdict: Verdict| {
-            let rejection = match verdict {
-                Verdict::Accepted | Verdict::Duplicate => return,
-                Verdict::Conflict => RowRejection::Conflict,
-                Verdict::TooOld => RowRejection::TooOld,
-                Verdict::UnknownSeries => RowRejection::UnknownSeries,
-                Verdict::TooManyWindows => RowRejection::TooManyWindows,
-            };
-            refused.push((row, rejection));
+            if let Some(rejection) = RowRejection::of(verdict) {
+                refused.push((row, rejection));
+            }
         };
         let mut rows = 0..;
         for (float, row) in section.floats().zip(&mut rows) {
@@ -328,6 +332,26 @@ impl ShardState {
         self.head.apply_late(&mut late);
         late.verdicts().iter().for_each(|(row, verdict)| record(*row, *verdict));
         refused.sort_unstable_by_key(|(row, _)| *row);
+        Ok(refused)
+    }
+
+    /// Like [`Self::append_samples`], for delta rows.
+    #[inline(never)]
+    fn add_deltas(
+        &mut self,
+        section: &Section<'_>,
+        id: &dyn Fn(SeriesRef) -> SeriesId,
+    ) -> Result<Vec<(u32, RowRejection)>, Malformed> {
+        let (mut refused, mut rows, limit) = (Vec::new(), 0.., section.out_of_order_ms);
+        let mut record = |row: u32, verdict| refused.extend(RowRejection::of(verdict).map(|reason| (row, reason)));
+        for (float, row) in section.floats().zip(&mut rows) {
+            let (series, delta) = float?;
+            record(row, self.head.add_float_delta(id(series), &delta, limit));
+        }
+        for (histogram, row) in section.histograms().zip(&mut rows) {
+            let (series, delta) = histogram?;
+            record(row, self.head.add_histogram_delta(id(series), delta, limit));
+        }
         Ok(refused)
     }
 
@@ -375,9 +399,14 @@ impl ShardState {
         }
     }
 
-    /// Whether the shard is sealed and all its samples are flushed.
+    /// Whether the shard is sealed, all its samples are flushed, and its totals handed over.
     pub fn is_drained(&self) -> bool {
-        self.ledger.sealed && self.ledger.closed.is_empty() && self.head.windows().is_empty()
+        self.ledger.sealed && self.ledger.closed.is_empty() && self.head.windows().is_empty() && !self.is_handing_over()
+    }
+
+    /// Whether the shard is sealed, and has totals that the next epoch may still lack.
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.ledger.sealed && !self.head.totals().is_empty()
     }
 
     /// Series that count towards limits, by tenant. A sealed shard has none: its series are counted in the next epoch.

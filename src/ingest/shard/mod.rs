@@ -5,10 +5,15 @@ pub mod entry;
 pub(crate) mod histogram_codec;
 pub mod ingester;
 pub mod machine;
+pub(crate) mod propose;
 pub(crate) mod queue;
 pub mod registry;
 pub mod reply;
 mod tally;
+pub(crate) mod totals;
+
+#[cfg(any(test, feature = "testkit"))]
+pub use totals::apply_arbitrary_totals;
 
 #[doc(hidden)]
 pub use crate::ingest::compat::in_shard::*;

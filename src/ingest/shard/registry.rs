@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::ingester::Shard;
 use super::machine::SharedShard;
@@ -25,6 +26,7 @@ const REMEMBERED_MINUTES: u8 = 7;
 pub struct Shards {
     list: Arc<ArcSwap<Vec<Arc<Shard>>>>,
     earlier: Arc<Mutex<EarlierEpochs>>,
+    totals_announced: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -77,6 +79,22 @@ impl Shards {
         let state = self.get(group).map(|shard| Arc::clone(&shard.state)).filter(is_worth_keeping);
         self.earlier.lock().removed.extend(state);
         self.list.rcu(|all| all.iter().filter(|shard| shard.group.id() != group).cloned().collect::<Vec<_>>());
+    }
+
+    /// Whether any replica has totals of delta points.
+    pub(crate) fn have_totals(&self) -> bool {
+        self.list.load().iter().any(|shard| !shard.state.read().head.totals().is_empty())
+    }
+
+    /// Wakes the task that looks after totals, if there are any.
+    pub(crate) fn announce_totals(&self) {
+        if self.have_totals() {
+            self.totals_announced.notify_one();
+        }
+    }
+
+    pub(crate) async fn totals_announced(&self) {
+        self.totals_announced.notified().await;
     }
 
     /// Those of `hashes` that belong to series of a tenant in sealed shards, which may have been removed.

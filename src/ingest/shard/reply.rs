@@ -7,6 +7,7 @@
 
 use bytes::Bytes;
 
+use crate::head::Verdict;
 use crate::ingest::codec::{ByteReader, Malformed, put_varint};
 
 /// Why `apply` did not store a row.
@@ -24,6 +25,18 @@ pub enum RowRejection {
 }
 
 impl RowRejection {
+    /// Returns `None` if the row is stored.
+    #[inline]
+    pub(super) fn of(verdict: Verdict) -> Option<Self> {
+        match verdict {
+            Verdict::Accepted | Verdict::Duplicate => None,
+            Verdict::Conflict => Some(Self::Conflict),
+            Verdict::TooOld => Some(Self::TooOld),
+            Verdict::UnknownSeries => Some(Self::UnknownSeries),
+            Verdict::TooManyWindows => Some(Self::TooManyWindows),
+        }
+    }
+
     fn from_u8(n: u8) -> Option<Self> {
         [Self::Conflict, Self::TooOld, Self::UnknownSeries, Self::TooManyWindows].into_iter().find(|r| *r as u8 == n)
     }

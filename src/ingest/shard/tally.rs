@@ -4,8 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use super::entry::{SectionBuilder, SeriesRef};
+use super::entry::{RowKind, SectionBuilder, SeriesRef};
 use super::reply::{RowRejection, SectionReply};
+use crate::head::REMEMBERED_POINTS;
 use crate::ingest::limits::admit::describe;
 use crate::ingest::outcome::{Reason, WriteOutcome};
 use crate::model::time::format_duration_ms;
@@ -13,6 +14,7 @@ use crate::model::{Batch, SeriesRow};
 
 /// The rows of a batch that were put into a section.
 pub(super) struct SentRows {
+    kind: RowKind,
     resolved: Vec<(u32, SeriesRef)>,
     // Counted while the rows are in the processor's cache, which they have left when the reply arrives.
     floats: u64,
@@ -45,7 +47,7 @@ impl SentRows {
                 batch.exemplars_of(row).iter().for_each(|e| section.exemplar(*series, e));
             }
         }
-        Self { resolved, floats, histograms, exemplars }
+        Self { kind: section.kind, resolved, floats, histograms, exemplars }
     }
 
     /// Adds the stored and rejected rows to `outcome`. Returns the series to propose again.
@@ -67,6 +69,18 @@ impl SentRows {
             let labels = || describe(batch.labels_of(row));
             match rejection {
                 RowRejection::UnknownSeries => _ = retired.insert(row.hash),
+                RowRejection::Conflict if self.kind == RowKind::Deltas => {
+                    outcome.rejected.add(Reason::NewValueForTimestamp, 1, || {
+                        let (series, advice) = (labels(), "give each sender a service.instance.id of its own");
+                        format!("another delta of {series} is counted for the interval up to {}: {advice}", origin.t)
+                    })
+                }
+                RowRejection::TooOld if self.kind == RowKind::Deltas => {
+                    outcome.rejected.add(Reason::SampleTooOld, 1, || {
+                        let (series, t) = (labels(), origin.t);
+                        format!("the delta of {series} at {t} follows {REMEMBERED_POINTS} newer ones: send in order")
+                    })
+                }
                 RowRejection::Conflict => outcome.rejected.add(Reason::NewValueForTimestamp, 1, || {
                     format!("another value is stored for this timestamp of {}: {}", labels(), origin.t)
                 }),

@@ -29,6 +29,8 @@ mod clock;
 #[cfg(test)]
 mod compaction_tests;
 mod deleting;
+#[cfg(test)]
+mod delta_tests;
 mod disk;
 mod expiring;
 mod faults;

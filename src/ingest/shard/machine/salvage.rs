@@ -22,6 +22,7 @@ use crate::head::{Head, HeadOptions};
 use crate::ingest::limits::series_budget::SeriesBudgets;
 use crate::ingest::shard::entry::{Command, Section};
 use crate::ingest::shard::reply::RowRejection;
+use crate::ingest::shard::totals::TotalsCommand;
 use crate::model::SeriesId;
 use crate::raft::{SnapshotWriter, StateMachine};
 
@@ -61,6 +62,11 @@ impl SalvagedShard {
             self.machine.apply(index, entry);
             return;
         };
+        // These name no series by its id.
+        if let Ok(Some(command)) = TotalsCommand::decode(entry) {
+            command.apply(&mut self.state.write());
+            return;
+        }
         match Command::decode(entry) {
             Ok(Command::Append(sections)) => {
                 self.lost_samples += sections.iter().map(|section| self.append(section, ambiguous_from)).sum::<u64>();
