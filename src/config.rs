@@ -32,6 +32,7 @@ pub(crate) mod environment;
 pub mod features;
 pub(crate) mod http;
 pub(crate) mod live;
+pub(crate) mod otlp;
 mod paths;
 pub(crate) mod relabel;
 pub(crate) mod retention;

@@ -132,6 +132,8 @@ section! {
         ui: Ui;
     }
     structured {
+        /// How OTLP metrics become series.
+        otlp: super::otlp::Otlp;
         /// Unused, and kept for programs that name it. The setting `roles` is in `role_set`.
         roles: Roles;
         /// Per-tenant overrides of `limits`.

@@ -1,0 +1,89 @@
+//! How OTLP metrics become series, in the format of Prometheus' `otlp` section.
+//!
+//! *Not here:* the translation (`ingest::decode::otlp`).
+
+use serde::{Deserialize, Deserializer};
+
+/// The `otlp` section.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Otlp {
+    pub(crate) translation_strategy: TranslationStrategy,
+    /// Resource attributes that become labels of every series.
+    #[serde(deserialize_with = "attribute_names")]
+    pub(crate) promote_resource_attributes: Vec<String>,
+    pub(crate) promote_all_resource_attributes: bool,
+    /// Exceptions to `promote_all_resource_attributes`.
+    #[serde(deserialize_with = "attribute_names")]
+    pub(crate) ignore_resource_attributes: Vec<String>,
+    /// Whether `target_info` also has the attributes that `job` and `instance` are made of.
+    pub(crate) keep_identifying_resource_attributes: bool,
+    /// Whether series get `otel_scope_*` labels.
+    pub(crate) promote_scope_metadata: bool,
+    /// Whether histograms with explicit bounds become native histograms with custom buckets.
+    pub(crate) convert_histograms_to_nhcb: bool,
+    /// Whether a label name that begins with a single underscore gets the prefix `key`.
+    pub(crate) label_name_underscore_sanitization: bool,
+    pub(crate) label_name_preserve_multiple_underscores: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+pub(crate) enum TranslationStrategy {
+    UnderscoreEscapingWithSuffixes,
+    UnderscoreEscapingWithoutSuffixes,
+    NoUTF8EscapingWithSuffixes,
+    NoTranslation,
+}
+
+impl TranslationStrategy {
+    /// Whether names are reduced to the legacy character set.
+    pub(crate) fn escapes(self) -> bool {
+        matches!(self, Self::UnderscoreEscapingWithSuffixes | Self::UnderscoreEscapingWithoutSuffixes)
+    }
+}
+
+impl Default for Otlp {
+    fn default() -> Self {
+        Self {
+            translation_strategy: TranslationStrategy::UnderscoreEscapingWithSuffixes,
+            promote_resource_attributes: Vec::new(),
+            promote_all_resource_attributes: false,
+            ignore_resource_attributes: Vec::new(),
+            keep_identifying_resource_attributes: false,
+            promote_scope_metadata: false,
+            convert_histograms_to_nhcb: false,
+            label_name_underscore_sanitization: true,
+            label_name_preserve_multiple_underscores: true,
+        }
+    }
+}
+
+impl Otlp {
+    /// Whether a resource attribute becomes a label of every series.
+    pub(crate) fn promotes(&self, attribute: &str) -> bool {
+        match self.promote_all_resource_attributes {
+            true => !self.ignore_resource_attributes.iter().any(|name| name == attribute),
+            false => self.promote_resource_attributes.iter().any(|name| name == attribute),
+        }
+    }
+
+    pub(super) fn validation_error(&self) -> Option<String> {
+        if self.promote_all_resource_attributes && !self.promote_resource_attributes.is_empty() {
+            return Some("set either promote_all_resource_attributes or promote_resource_attributes, not both".into());
+        }
+        (!self.promote_all_resource_attributes && !self.ignore_resource_attributes.is_empty())
+            .then(|| "ignore_resource_attributes needs promote_all_resource_attributes: true".into())
+    }
+}
+
+fn attribute_names<'de, D: Deserializer<'de>>(de: D) -> Result<Vec<String>, D::Error> {
+    let mut names = Vec::new();
+    for name in Option::<Vec<String>>::deserialize(de)?.unwrap_or_default() {
+        let name = name.trim().to_owned();
+        if name.is_empty() || names.contains(&name) {
+            return Err(serde::de::Error::custom(format!("resource attribute {name:?} is empty or listed twice")));
+        }
+        names.push(name);
+    }
+    Ok(names)
+}
