@@ -67,6 +67,7 @@ pub struct Metrics {
     /// Bytes reserved by in-flight requests, for their bodies and their decoded form.
     pub inflight_bytes: Gauge,
     refused: Family<RefusedLabel, Counter>,
+    untranslated: Family<[(&'static str, &'static str); 1], Counter>,
     /// Requests rejected because the node was overloaded.
     pub overloaded: Counter,
     /// Series in all heads.
@@ -103,6 +104,7 @@ impl Metrics {
             write_seconds: Histogram::new(exponential_buckets(0.0005, 2.0, 16)),
             inflight_bytes: Gauge::default(),
             refused: Family::default(),
+            untranslated: Family::default(),
             overloaded: Counter::default(),
             head_series: Gauge::default(),
             head_samples: Gauge::default(),
@@ -137,6 +139,8 @@ impl Metrics {
         [400, 503].into_iter().for_each(|code| drop(m.refused.get_or_create(&RefusedLabel { code })));
         let help = "Write requests rejected in full or in part, by HTTP status";
         registry.register("write_requests_refused", help, m.refused.clone());
+        let help = "OTLP data points that could not be turned into samples, by reason";
+        registry.register("otlp_untranslated_points", help, m.untranslated.clone());
         registry.register("write_overloaded", "Write requests rejected with 503 due to overload", m.overloaded.clone());
         let help = "Samples dropped because their HA replica is not elected";
         registry.register("ha_samples_dropped", help, m.ha_dropped.clone());
@@ -163,6 +167,10 @@ impl Metrics {
         registry.register("flushed_samples", "Samples written to the bucket", m.flushed_samples.clone());
         registry.register("flushed_bytes", "Bytes written to the bucket", m.flushed_bytes.clone());
         m
+    }
+
+    pub(crate) fn record_untranslated(&self, reason: &'static str, points: u64) {
+        self.untranslated.get_or_create(&[("reason", reason)]).inc_by(points);
     }
 
     /// Counts a request that was rejected in full or in part.

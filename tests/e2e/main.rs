@@ -20,6 +20,7 @@ mod log;
 mod membership;
 mod node;
 mod notifications;
+mod otlp;
 mod pairs;
 mod prometheus;
 mod reports;

@@ -52,6 +52,11 @@ fn log_reader() {
 }
 
 #[test]
+fn otlp() {
+    replay("otlp", metrolith::ingest::decode::otlp::decode_arbitrary);
+}
+
+#[test]
 fn peer_messages() {
     replay("peer_messages", peer_checks::peer_messages);
 }

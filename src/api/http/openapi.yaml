@@ -378,6 +378,30 @@ paths:
     post: {tags: [write], operationId: receive, summary: Same as `/api/v1/write`, parameters: *tenant, requestBody: *written, responses: *write_replies}
   /api/prom/push:
     post: {tags: [write], operationId: prom_push, summary: Same as `/api/v1/write`, parameters: *tenant, requestBody: *written, responses: *write_replies}
+  /api/v1/otlp/v1/metrics:
+    post:
+      tags: [write]
+      operationId: otlp
+      summary: OTLP metrics
+      parameters: *tenant
+      requestBody: &otlp_request {description: An `ExportMetricsServiceRequest`, content: &otlp {application/x-protobuf: {}, application/json: {schema: {type: object}}}}
+      responses: &otlp_replies
+        '200': {description: 'All data points are stored durably, except those that `partialSuccess` counts', content: *otlp}
+        default: {description: A `google.rpc.Status`; try again only after 429 or 503, content: *otlp}
+  /otlp/v1/metrics:
+    post: {tags: [write], operationId: mimir_otlp, summary: Same as `/api/v1/otlp/v1/metrics`, parameters: *tenant, requestBody: *otlp_request, responses: *otlp_replies}
+  /v1/metrics:
+    post: {tags: [write], operationId: collector_otlp, summary: Same as `/api/v1/otlp/v1/metrics`, parameters: *tenant, requestBody: *otlp_request, responses: *otlp_replies}
+  /opentelemetry.proto.collector.metrics.v1.MetricsService/Export:
+    post:
+      tags: [write]
+      operationId: grpc_otlp
+      summary: OTLP metrics over gRPC
+      parameters: *tenant
+      requestBody: {content: &grpc {application/grpc: {}}}
+      responses:
+        '200': {description: The result is in `grpc-status`, content: *grpc}
+        default: *plain_error
   /prometheus/api/v1/write:
     post: {tags: [write], operationId: prometheus_write, summary: Same as `/api/v1/write`, parameters: *tenant, requestBody: *written, responses: *write_replies}
   /api/v1/openapi.yaml:

@@ -16,10 +16,10 @@ use crate::model::labels::{LabelBounds, SeriesHasher};
 use crate::model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
 
 /// Maximum total characters in the label names and values of one exemplar (OpenMetrics 1.0, "Exemplars").
-const MAX_EXEMPLAR_CHARS: usize = 128;
+pub(super) const MAX_EXEMPLAR_CHARS: usize = 128;
 
 /// Help texts and units are truncated to this many bytes.
-const MAX_METADATA_TEXT_BYTES: usize = 1024;
+pub(super) const MAX_METADATA_TEXT_BYTES: usize = 1024;
 
 /// The batch offsets at which the rows of the current series begin.
 pub(super) struct SeriesOffsets {
@@ -184,12 +184,17 @@ impl BatchAssembler<'_> {
 }
 
 #[inline]
-fn check_limit(r: &ProtoReader<'_>, what: &'static str, count: usize, limit: usize) -> WireResult<()> {
+pub(super) fn check_limit(r: &ProtoReader<'_>, what: &'static str, count: usize, limit: usize) -> WireResult<()> {
     if count >= limit { r.fail(WireErrorKind::TooMany { what, limit }) } else { Ok(()) }
 }
 
 #[inline]
-fn charge_text_budget(left: &mut usize, limits: &DecodeLimits, r: &ProtoReader<'_>, bytes: usize) -> WireResult<()> {
+pub(super) fn charge_text_budget(
+    left: &mut usize,
+    limits: &DecodeLimits,
+    r: &ProtoReader<'_>,
+    bytes: usize,
+) -> WireResult<()> {
     match left.checked_sub(bytes) {
         Some(rest) => {
             *left = rest;

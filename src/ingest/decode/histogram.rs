@@ -10,10 +10,10 @@ use crate::model::{Histogram, ResetHint, Span};
 use crate::promql::histogram::side::{self, coarser, steps};
 
 /// All integers up to this value are exact as `f64`.
-const MAX_EXACT_COUNT: u64 = 1 << 53;
+pub(super) const MAX_EXACT_COUNT: u64 = 1 << 53;
 
 /// The finest schema that is stored.
-const MAX_STORED_SCHEMA: i32 = 8;
+pub(super) const MAX_STORED_SCHEMA: i32 = 8;
 /// The finest schema that senders may use. Each step down halves the number of buckets.
 const MAX_ACCEPTED_SCHEMA: i32 = 52;
 

@@ -11,6 +11,8 @@ mod error;
 pub mod exposition;
 mod histogram;
 mod labels;
+#[doc(hidden)]
+pub mod otlp;
 mod pool;
 mod protocol;
 mod snappy;

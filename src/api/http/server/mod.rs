@@ -17,6 +17,7 @@
 
 mod activity;
 mod framing;
+pub(super) mod grpc;
 mod request_body;
 mod stream;
 
@@ -277,7 +278,11 @@ impl RequestDispatcher {
         let guard = RequestGuard::begin(&self.activity);
         let routes = self.routes.clone();
         async move {
-            let response = routes.oneshot(request).await.unwrap_or_else(|never| match never {});
+            let is_grpc = grpc::is_grpc(request.headers());
+            let mut response = routes.oneshot(request).await.unwrap_or_else(|never| match never {});
+            if is_grpc && !response.status().is_success() {
+                response = Box::pin(grpc::error_response(response)).await;
+            }
             Ok(response.map(|body| Body::new(ResponseBody { body, _guard: guard })))
         }
     }

@@ -13,6 +13,7 @@ use bytes::BytesMut;
 use futures::StreamExt;
 
 use super::failure::WriteFailure;
+use crate::api::http::server::grpc::is_grpc;
 use crate::error::Kind;
 use crate::ingest::limits::gate::WritePermit;
 
@@ -27,10 +28,6 @@ pub(super) type Limit<'a> = (usize, &'a str);
 
 pub(super) fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
-}
-
-pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
-    header_text(headers, "content-type").is_some_and(|text| text.starts_with("application/grpc"))
 }
 
 /// Reads the body as it was sent.

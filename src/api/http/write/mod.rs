@@ -5,6 +5,7 @@
 mod body;
 pub(super) mod dumps;
 mod failure;
+mod otlp;
 mod receive;
 mod remote;
 
@@ -21,6 +22,10 @@ pub(super) fn routes() -> Router<App> {
         .route("/api/v1/push", post(remote::remote_write))
         .route("/api/v1/receive", post(remote::remote_write))
         .route("/api/prom/push", post(remote::remote_write))
+        .route("/api/v1/otlp/v1/metrics", post(otlp::export))
+        .route("/otlp/v1/metrics", post(otlp::export))
+        .route("/v1/metrics", post(otlp::export))
+        .route("/opentelemetry.proto.collector.metrics.v1.MetricsService/Export", post(otlp::export))
         .route("/prometheus/api/v1/write", post(remote::remote_write))
         .route("/api/v1/import", post(dumps::json_lines).put(dumps::json_lines))
         .route("/api/v1/import/{format}", post(dumps::import).put(dumps::import))

@@ -14,7 +14,7 @@ use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use tokio::task::JoinError;
 
-use super::body::{Limit, header_text, is_grpc, read_decompressed};
+use super::body::{Limit, header_text, read_decompressed};
 use super::failure::WriteFailure;
 use crate::alerting::waits::SenderId;
 use crate::api::http::App;
@@ -88,7 +88,6 @@ pub(super) async fn receive<T: Send + 'static>(
     request: Request,
     decode: impl FnOnce(&[u8], &mut BatchBuilder, &mut Rejections) -> Result<T, WriteFailure> + Send + 'static,
 ) -> Result<(T, WriteOutcome), WriteFailure> {
-    let (metrics, is_grpc) = (&app.ingest.metrics, is_grpc(request.headers()));
     let (app, (request, body)) = (Arc::clone(app), request.into_parts());
     let task = spawn(async move {
         let mut push = Push::begin(&app, origin, &tenant, &request)?;
@@ -111,12 +110,7 @@ pub(super) async fn receive<T: Send + 'static>(
         push.store(&mut pooled, started_at, &mut outcome).await?;
         Ok::<_, WriteFailure>((report, outcome))
     });
-    let result = task.await.unwrap_or_else(|e| Err(task_failure(e)));
-    // `count_refused` misses these, because gRPC sends its errors with the status 200.
-    if is_grpc && let Err(failure) = &result {
-        metrics.record_refused(failure.status.as_u16());
-    }
-    result
+    task.await.unwrap_or_else(|e| Err(task_failure(e)))
 }
 
 pub(super) fn body_limit(app: &App) -> Limit<'static> {
