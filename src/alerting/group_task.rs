@@ -179,7 +179,8 @@ impl<'a> GroupTask<'a> {
                     return context.commit(&SkipSlots { base: self.base(), to }).await;
                 }
                 let (newest, interval_ms) = (self.newest_slot(), self.group.definition.interval_ms);
-                if !can_catch_up(newest - at.slot, interval_ms, self.pace.cost_ms()) {
+                let released_ms = context.senders.released_ms(key, &self.group.definition);
+                if !can_catch_up(newest - at.slot, released_ms, interval_ms, self.pace.cost_ms()) {
                     self.miss_slots(newest - interval_ms).await?;
                     at.slot = newest;
                 }

@@ -42,8 +42,11 @@ impl Pace {
     }
 }
 
-/// Whether a group whose next slot is `behind_ms` before its newest has room to evaluate them all in order.
-pub(super) fn can_catch_up(behind_ms: i64, interval_ms: i64, cost_ms: i64) -> bool {
+/// Whether a group whose next slot is `behind_ms` before its newest has room to evaluate them all in order. Up to
+/// `released_ms` of that come from a wait for senders that has just ended.
+pub(super) fn can_catch_up(behind_ms: i64, released_ms: i64, interval_ms: i64, cost_ms: i64) -> bool {
+    // The allowance shrinks by a second per second, so it helps only a group that can run at twice its pace.
+    let behind_ms = if 2 * cost_ms <= interval_ms { behind_ms - released_ms } else { behind_ms };
     // New slots keep falling due, so each evaluation gains only this much.
     let gain_ms = interval_ms - cost_ms;
     let room_ms = interval_ms.max(MIN_ROOM_MS);
@@ -67,8 +70,15 @@ mod tests {
             ("ten minutes", 600_000, 60_000, 1, true),
             ("more than ten minutes", 660_000, 60_000, 1, false),
         ] {
-            assert_eq!(can_catch_up(behind_ms, interval_ms, cost_ms), expected, "{case}");
+            assert_eq!(can_catch_up(behind_ms, 0, interval_ms, cost_ms), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn slots_that_waited_for_a_sender_are_evaluated() {
+        assert!(!can_catch_up(60_000, 0, 5_000, 500));
+        assert!(can_catch_up(60_000, 60_000, 5_000, 500));
+        assert!(!can_catch_up(60_000, 60_000, 5_000, 3_000), "a slow group puts the present first");
     }
 
     #[test]

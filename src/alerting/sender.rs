@@ -126,13 +126,29 @@ impl Sender {
     /// overdue by that much.
     pub(super) fn wait_ms(&self, now_ms: i64) -> i64 {
         let watermark_ms = if self.is_resuming(now_ms) { self.stalled_watermark_ms } else { self.watermark_ms() };
-        let has_stopped = now_ms > watermark_ms.max(self.last_arrival_ms) + MAX_LAG_MS;
-        if has_stopped || !self.is_awaited() {
+        if now_ms > self.deadline_ms(watermark_ms) || !self.is_awaited() {
             return 0;
         }
         let is_warming_up = self.is_scraper && now_ms < self.first_arrival_ms + WARM_UP_MS;
         let lag_ms = (self.lag_ms() + MARGIN_MS).max(if is_warming_up { WARM_UP_LAG_MS } else { 0 });
         lag_ms.max(now_ms - watermark_ms).min(MAX_LAG_MS)
+    }
+
+    /// Like [`Self::wait_ms`], but where that drops at once, this falls by a second per second.
+    pub(super) fn fading_wait_ms(&self, now_ms: i64) -> i64 {
+        let resumed_ms = self.resumed_ms + RESUME_MS;
+        let drops = [
+            (self.first_arrival_ms + WARM_UP_MS, if self.is_scraper { WARM_UP_LAG_MS } else { 0 }),
+            (resumed_ms, (resumed_ms - self.stalled_watermark_ms).min(MAX_LAG_MS)),
+            (self.deadline_ms(self.watermark_ms()), MAX_LAG_MS),
+        ];
+        let past = drops.into_iter().filter(|(at_ms, _)| self.is_awaited() && *at_ms <= now_ms);
+        past.map(|(at_ms, wait_ms)| wait_ms - (now_ms - at_ms)).fold(self.wait_ms(now_ms), i64::max)
+    }
+
+    /// The time after which the sender counts as stopped.
+    fn deadline_ms(&self, watermark_ms: i64) -> i64 {
+        watermark_ms.max(self.last_arrival_ms) + MAX_LAG_MS
     }
 }
 
@@ -193,6 +209,22 @@ mod tests {
     fn a_stopped_sender_is_awaited_for_a_minute() {
         let waits = waits(&many_targets(), 200..600);
         assert_eq!((waits.iter().max(), waits[260..].iter().max()), (Some(&60), Some(&0)));
+    }
+
+    #[test]
+    fn the_fading_wait_does_not_jump_after_a_warm_up_a_stall_or_a_stop() {
+        let (mut sender, mut waits) = (Sender::new(true, arrival(0, 0, 0)), Vec::new());
+        for now in 1..450 {
+            match now {
+                100..140 | 300.. => {}
+                140 => sender.observe(arrival(now, 100, now)),
+                _ => sender.observe(arrival(now, now, now)),
+            }
+            waits.push([sender.wait_ms(ms(now)), sender.fading_wait_ms(ms(now))]);
+        }
+        let jumps = |kind: usize| waits.windows(2).filter(|pair| pair[0][kind] - pair[1][kind] > 1000).count();
+        assert_eq!((jumps(0), jumps(1)), (3, 0), "{waits:?}");
+        assert_eq!((waits[250], waits[440]), ([MARGIN_MS; 2], [0; 2]));
     }
 
     #[test]

@@ -124,8 +124,12 @@ impl LocalArrivals {
     }
 
     fn wait_ms(&self, tenant: &str, replicated: &Senders, now_ms: i64) -> i64 {
+        self.longest_ms(tenant, replicated, |sender| sender.wait_ms(now_ms))
+    }
+
+    fn longest_ms(&self, tenant: &str, replicated: &Senders, wait_ms: impl Fn(&Sender) -> i64) -> i64 {
         let only_local = self.senders.of(tenant).filter(|(sender, _)| !replicated.contains(tenant, **sender));
-        replicated.of(tenant).chain(only_local).map(|(_, sender)| sender.wait_ms(now_ms)).max().unwrap_or(0)
+        replicated.of(tenant).chain(only_local).map(|(_, sender)| wait_ms(sender)).max().unwrap_or(0)
     }
 }
 
@@ -173,6 +177,18 @@ impl SenderWaits {
         let least_ms = if is_new && self.client.meta.views.current().nodes.len() > 1 { FIRST_REPORT_MS } else { 0 };
         let tenants = self.awaited_tenants(key, definition);
         now_ms - tenants.iter().map(|tenant| self.tenant_wait_ms(tenant, now_ms).max(least_ms)).max().unwrap_or(0)
+    }
+
+    /// By how much the group may be behind because a long wait has just ended, which makes many slots due at once.
+    pub(super) fn released_ms(&self, key: &GroupKey, definition: &Definition) -> i64 {
+        let (tenants, now_ms) = (self.awaited_tenants(key, definition), self.clock.now_ms());
+        let state = self.client.state.read();
+        let local = self.local.lock();
+        let longest_ms = |wait_ms: fn(&Sender, i64) -> i64| {
+            let of = |tenant: &TenantId| local.longest_ms(tenant.as_str(), &state.senders, |s| wait_ms(s, now_ms));
+            tenants.iter().map(of).max().unwrap_or(0)
+        };
+        longest_ms(Sender::fading_wait_ms) - longest_ms(Sender::wait_ms)
     }
 
     fn tenant_wait_ms(&self, tenant: &TenantId, now_ms: i64) -> i64 {
