@@ -6,7 +6,7 @@
 //!
 //! Spec: parquet-format, Encodings.md, "Delta Encoding". The crate's generic decoder is three times slower.
 
-use crate::model::unpack::{Sums, unpack};
+use crate::model::unpack::{Sums, sum_of_64, unpack};
 
 /// Largest miniblock accepted; the `parquet` crate writes 64 values.
 const MAX_MINIBLOCK: usize = 1024;
@@ -115,9 +115,26 @@ impl<'a> DeltaReader<'a> {
         Ok(())
     }
 
-    #[inline]
-    pub(super) fn skip(&mut self, n: usize) -> Result<(), String> {
-        self.take(n, |_| ())
+    pub(super) fn skip(&mut self, mut n: usize) -> Result<(), String> {
+        self.consume(n)?;
+        while n > self.decoded.len() - self.at {
+            (n, self.at) = (n - (self.decoded.len() - self.at), self.decoded.len());
+            match n >= self.miniblock && self.skip_miniblock()? {
+                true => n -= self.miniblock,
+                false => self.decode(self.left + n)?,
+            }
+        }
+        self.at += n;
+        Ok(())
+    }
+
+    /// Passes the next miniblock, which must be full, by the sum of its deltas. Returns `false` if it must be decoded.
+    fn skip_miniblock(&mut self) -> Result<bool, String> {
+        let width = self.next_width()?;
+        let Some(sum) = sum_of_64(self.bytes, width).filter(|_| self.miniblock == 64) else { return Ok(false) };
+        self.last = self.last.wrapping_add(sum).wrapping_add(self.min_delta.wrapping_mul(64));
+        (self.widths, self.bytes) = (&self.widths[1..], &self.bytes[8 * width..]);
+        Ok(true)
     }
 
     #[inline]
@@ -127,28 +144,35 @@ impl<'a> DeltaReader<'a> {
         Ok(())
     }
 
-    /// Decodes the next miniblock; `left` values remain in the page.
-    fn decode(&mut self, left: usize) -> Result<(), String> {
+    /// The bit width of the next miniblock. Reads the header of the next block if necessary.
+    #[inline]
+    fn next_width(&mut self) -> Result<usize, String> {
         if self.widths.is_empty() {
             self.min_delta = self.zigzag()?;
             let (widths, rest) = self.bytes.split_at_checked(self.miniblocks).ok_or("truncated delta block")?;
             (self.widths, self.bytes, self.after_widths) = (widths, rest, rest.len());
         }
-        let width = *self.widths.split_off_first().ok_or("truncated delta block")?;
+        Ok(usize::from(*self.widths.first().ok_or("truncated delta block")?))
+    }
+
+    /// Decodes the next miniblock; `left` values remain in the page.
+    fn decode(&mut self, left: usize) -> Result<(), String> {
+        let width = self.next_width()?;
+        self.widths = &self.widths[1..];
         if width > 64 {
             return Err(format!("invalid bit width {width}"));
         }
-        let padded_len = self.miniblock / 8 * usize::from(width);
+        let padded_len = self.miniblock / 8 * width;
         let value_count = self.miniblock.min(left);
         // The last miniblock may be unpadded.
-        let used = (value_count * usize::from(width)).div_ceil(8);
+        let used = (value_count * width).div_ceil(8);
         if used > self.bytes.len() {
             return Err("truncated delta block".into());
         }
         self.decoded.resize(value_count, 0);
         self.at = 0;
         // Pass the following bytes too, because values are loaded a word at a time.
-        unpack(self.bytes, usize::from(width), Sums::new(self.last, self.min_delta), &mut self.decoded);
+        unpack(self.bytes, width, Sums::new(self.last, self.min_delta), &mut self.decoded);
         self.last = self.decoded.last().copied().unwrap_or(self.last);
         self.bytes = &self.bytes[padded_len.min(self.bytes.len())..];
         Ok(())
@@ -228,6 +252,16 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn a_skip_leads_to_the_same_values(bits in 0u32..20, seed in any::<i64>(), skipped in 0usize..=700) {
+            let values: Vec<i64> = (0..700).map(|i| (seed.wrapping_mul(i * i) >> 40 & ((1 << bits) - 1)) - i).collect();
+            let (bytes, mut rest) = (encoded(&values), Vec::new());
+            let mut reader = DeltaReader::new(&bytes).unwrap();
+            reader.skip(skipped / 3).and_then(|()| reader.skip(skipped - skipped / 3)).unwrap();
+            reader.take(700 - skipped, |values| rest.extend_from_slice(values)).unwrap();
+            prop_assert_eq!(rest, &values[skipped..]);
+        }
+
         #[test]
         fn arbitrary_values_round_trip(
             values in prop::collection::vec(prop_oneof![any::<i64>(), 0i64..100, -5_000_000i64..5_000_000], 1..400),

@@ -40,6 +40,37 @@ pub(crate) fn unpack(packed: &[u8], width: usize, sums: Sums, out: &mut [i64]) {
     unpack_plain(packed, width, sums, out);
 }
 
+/// The sum of 64 deltas, or `None` if that would take as long as [`unpack`].
+pub(crate) fn sum_of_64(packed: &[u8], width: usize) -> Option<i64> {
+    macro_rules! widths {
+        ($($w:literal)*) => {
+            match width {
+                0 => Some(0),
+                $($w => sum_narrow::<$w>(packed),)*
+                _ => None,
+            }
+        };
+    }
+    widths!(1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16)
+}
+
+/// Loads four deltas as a word, and adds them pairwise in two lanes of twice their width.
+fn sum_narrow<const W: usize>(packed: &[u8]) -> Option<i64> {
+    let packed = packed.get(..8 * W + 8)?;
+    let even_mask = ((1u64 << W) - 1) * (1 | 1 << (2 * W));
+    // A lane has room for 2^W deltas, and a word adds two.
+    let words_per_sum = (1usize << (W - 1)).min(16);
+    let (mut sum, mut lanes) = (0, 0);
+    for at in 0..16 {
+        let word = u64::from_le_bytes(*packed[at * W / 2..].first_chunk()?) >> (4 * at * W % 8);
+        lanes += (word & even_mask) + (word >> W & even_mask);
+        if (at + 1) % words_per_sum == 0 {
+            (sum, lanes) = (sum + (lanes & ((1 << (2 * W)) - 1)) + (lanes >> (2 * W)), 0);
+        }
+    }
+    Some(sum as i64)
+}
+
 fn unpack_plain(packed: &[u8], width: usize, mut sums: Sums, out: &mut [i64]) {
     // With a compile-time width, every shift within a group of eight is a constant, which doubles the speed.
     macro_rules! widths {
@@ -187,6 +218,17 @@ mod tests {
     use super::*;
 
     proptest! {
+        #[test]
+        fn a_sum_equals_the_last_unpacked_value(
+            packed in prop_oneof![Just(vec![0xff; 136]), prop::collection::vec(any::<u8>(), 136)],
+        ) {
+            for width in 0..=16 {
+                let mut values = [0; 64];
+                unpack_wide(&packed, width, Sums::new(0, 0), &mut values);
+                prop_assert_eq!(sum_of_64(&packed, width), Some(values[63]), "width {}", width);
+            }
+        }
+
         #[test]
         fn all_paths_return_the_same_values(
             packed in prop::collection::vec(any::<u8>(), 0..400),
