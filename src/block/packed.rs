@@ -11,6 +11,7 @@
 //!
 //! *Not here:* fetching (`select`), Parquet (`fetch`).
 
+use std::cell::LazyCell;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -122,11 +123,14 @@ impl PackedSelection {
         range: TimeRange,
         max_batch_bytes: Option<usize>,
     ) -> Self {
-        let mut batch_starts =
-            split_large_batches(&batch_starts(&files, min_batch_series(&files, series_count)), series_count);
+        let series_bytes = LazyCell::new(|| decoded_bytes(&files, series_count));
+        let is_striped = files.iter().flat_map(|file| &file.plans).any(RowGroupPlan::is_striped);
+        let min_series = if is_striped { striped_batch_series(&series_bytes) } else { MIN_BATCH_SERIES };
+        let mut batch_starts = split_large_batches(&batch_starts(&files, min_series), series_count);
         if let Some(max_bytes) = max_batch_bytes {
-            batch_starts = split_heavy_batches(&batch_starts, &decoded_bytes(&files, series_count), max_bytes);
+            batch_starts = split_heavy_batches(&batch_starts, &series_bytes, max_bytes);
         }
+        drop(series_bytes);
         let mut packed = Self {
             files,
             range,
@@ -250,11 +254,8 @@ impl PackedSelection {
     }
 }
 
-fn min_batch_series(files: &[PackedFile], series_count: usize) -> usize {
-    if !files.iter().flat_map(|file| &file.plans).any(RowGroupPlan::is_striped) {
-        return MIN_BATCH_SERIES;
-    }
-    let longest = decoded_bytes(files, series_count).into_iter().max().unwrap_or(0) / FLOAT_BYTES;
+fn striped_batch_series(series_bytes: &[usize]) -> usize {
+    let longest = series_bytes.iter().max().map_or(0, |bytes| bytes / FLOAT_BYTES);
     (STRIPED_BATCH_SAMPLES / longest.max(1)).clamp(MIN_BATCH_SERIES, MAX_BATCH_SERIES)
 }
 

@@ -89,7 +89,7 @@ struct ColumnPlan {
     hits: Vec<usize>,
     rows: SelectedRows,
     /// `None` for histograms.
-    list: Option<(ListKind, std::result::Result<ListColumn, String>)>,
+    list: Option<(ListKind, ListColumn)>,
 }
 
 /// Output buffers for a contiguous range of the selected series.
@@ -107,7 +107,7 @@ impl DecodeTarget<'_> {
 }
 
 impl RowGroupPlan {
-    pub(crate) fn new(file: &OpenFile, group: usize, kind: FileKind, hits: Vec<RowHit>) -> Self {
+    pub(crate) fn new(file: &OpenFile, group: usize, kind: FileKind, hits: Vec<RowHit>) -> Result<Self> {
         let hit_indexes = |keep: &dyn Fn(&RowHit) -> bool| -> Vec<usize> {
             hits.iter().enumerate().filter(|(_, h)| keep(h)).map(|(i, _)| i).collect()
         };
@@ -124,11 +124,12 @@ impl RowGroupPlan {
         columns.retain(|(_, hits)| !hits.is_empty());
         let plan = |(name, indexes): (&'static str, Vec<usize>)| {
             let rows = SelectedRows::new(indexes.iter().map(|i| hits[*i].row).collect());
-            let list = ListKind::from_name(name).map(|kind| (kind, ListColumn::new(file, group, kind)));
-            ColumnPlan { name, hits: indexes, rows, list }
+            let list =
+                ListKind::from_name(name).map(|kind| ListColumn::new(file, group, kind).map(|list| (kind, list)));
+            list.transpose().map(|list| ColumnPlan { name, hits: indexes, rows, list }).map_err(|e| file.corrupt(e))
         };
-        let columns = columns.into_iter().map(plan).collect();
-        Self { group, hits, columns }
+        let columns = columns.into_iter().map(plan).collect::<Result<_>>()?;
+        Ok(Self { group, hits, columns })
     }
 
     pub(crate) fn hits(&self) -> &[RowHit] {
@@ -149,7 +150,7 @@ impl RowGroupPlan {
 
     /// Heap bytes held while the hits are decoded in block order.
     pub(crate) fn heap_bytes(&self) -> usize {
-        let page_bytes = |plan: &ColumnPlan| Some(plan.list.as_ref()?.1.as_ref().ok()?.page_bytes());
+        let page_bytes = |plan: &ColumnPlan| Some(plan.list.as_ref()?.1.page_bytes());
         let columns = self.columns.iter().map(|c| c.rows.heap_bytes(|| page_bytes(c).unwrap_or(0)));
         size_of_val(self.hits()) + columns.sum::<usize>()
     }
@@ -192,17 +193,15 @@ impl RowGroupPlan {
                 })?;
                 continue;
             };
-            let read = |column: &ListColumn| {
-                rows.read(column, bytes, &wanted, |n, row| {
-                    let (hit, at) = (&self.hits[hits[n]], hits[n] - from);
-                    let samples = target.samples_mut(hit);
-                    match kind {
-                        ListKind::Starts => push_starts(timelines[at], row, sample_offsets[at], &mut samples.columns),
-                        _ => push_values(row, timelines[at], hit.decimal, samples),
-                    }
-                })
-            };
-            column.as_ref().map_err(String::clone).and_then(read).map_err(|reason| file.corrupt(reason))?;
+            let read = rows.read(column, bytes, &wanted, |n, row| {
+                let (hit, at) = (&self.hits[hits[n]], hits[n] - from);
+                let samples = target.samples_mut(hit);
+                match kind {
+                    ListKind::Starts => push_starts(timelines[at], row, sample_offsets[at], &mut samples.columns),
+                    _ => push_values(row, timelines[at], hit.decimal, samples),
+                }
+            });
+            read.map_err(|reason| file.corrupt(reason))?;
         }
         Ok(())
     }

@@ -46,7 +46,7 @@ pub(super) async fn fetch_rows(
     let (mut plans, plan_index) = (Vec::new(), PlanIndex::new(bounds.collect()));
     let mut byte_ranges = Vec::new();
     for (group, hits) in groups {
-        let plan = RowGroupPlan::new(&rows.file, group, kind, hits);
+        let plan = RowGroupPlan::new(&rows.file, group, kind, hits)?;
         plan.ranges(&rows.file, &mut byte_ranges)?;
         plans.push(plan);
     }

@@ -112,7 +112,7 @@ impl RollupMerger {
         loop {
             let stored = self.stored.iter().filter_map(|cursor| Some(cursor.peek()?.0));
             let candidates = stored.chain(self.next_raw.iter().map(|series| &series.labels));
-            let first = candidates.reduce(|a, b| if a == b || order::compare(a, b).is_lt() { a } else { b });
+            let first = candidates.min_by(|a, b| order::compare(a, b));
             let Some(labels) = first.cloned() else { return Ok(None) };
             let raw = self.next_raw.take_if(|series| series.labels == labels);
             if raw.is_some() {
