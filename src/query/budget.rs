@@ -202,7 +202,8 @@ impl QueryBudget {
         let held = self.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let (node_held, fits_node) = self.node_budget.add(bytes, self.is_rule);
         let message = if held > self.limit {
-            format!("query holds {held} bytes, query.max_bytes is {}", self.limit)
+            let advice = "select fewer series or a shorter range, or raise the limit";
+            format!("query holds {held} bytes, query.max_bytes is {}: {advice}", self.limit)
         } else if !fits_node {
             let limit = self.node_budget.limit;
             format!("queries of this node hold {node_held} bytes, query.max_total_bytes is {limit}: try again later")
