@@ -103,11 +103,11 @@ impl Compactor {
     /// Removes a tenant's deleted samples from its blocks without waiting for the next pass.
     pub(crate) async fn clean_tombstones(&self, tenant: &TenantId) -> Result<(), CompactError> {
         let _guard = self.pass_lock.lock().await;
-        if self.view(tenant).await?.is_none_or(|view| view.table.deletes().is_empty()) {
+        let Some(view) = self.view(tenant).await?.filter(|view| !view.table.deletes().is_empty()) else {
             return Ok(());
-        }
+        };
         // The operator may have restored a damaged block.
-        self.quarantined.lock().clear();
+        self.quarantined.lock().retain(|name, _| view.table.blocks().iter().all(|block| block.name != *name));
         let pass = self.begin_pass();
         let mut turn = self.begin_turn(&pass, tenant).await?.ok_or(CompactError::Superseded)?;
         self.clean_up(&mut turn, true).await?;
