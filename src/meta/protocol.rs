@@ -13,6 +13,8 @@
 //! *Invariants:* a level never changes its meaning. Only proposers check the level, never `apply`: a replica replaying
 //! old entries may see different nodes than the proposer did. A command therefore carries every level-dependent choice,
 //! unless its group records the level in its own log (`alerting::level`).
+//!
+//! *Not here:* computing the cluster's level from its nodes (`state`).
 
 use crate::block::Version;
 
@@ -91,6 +93,9 @@ pub(crate) const BLOCK_VERSION_2: u32 = 11;
 
 /// Snapshots of heads may list their recently retired series.
 pub(crate) const RETIRED_SERIES: u32 = 11;
+
+/// Shards may add up delta points, and their snapshots may hold the totals.
+pub(crate) const DELTAS: u32 = 11;
 
 /// Several compaction jobs may run on one table. The sweep of an older node would delete the files of a running job.
 pub(crate) const SHARED_JOBS: u32 = 11;
