@@ -42,6 +42,7 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (proto::SetFirstFiles::KIND, super::file_commands::apply_first),
     (proto::ReleaseFiles::KIND, super::file_commands::apply_release),
     (proto::UpdateOpenAlerts::KIND, super::open_alerts_command::apply),
+    (proto::ChangePushed::KIND, super::pushed_command::apply),
     (proto::RecordArrivals::KIND, super::arrivals::apply),
     (proto::FailedWrite::KIND, super::failed_writes::apply),
     (proto::AnnounceJobs::KIND, super::scrape_jobs::apply),

@@ -53,6 +53,8 @@ pub(crate) mod owners;
 pub(crate) mod pace;
 pub(crate) mod parts;
 pub(crate) mod pending_parts;
+pub(crate) mod pushed;
+pub(crate) mod pushed_command;
 pub(crate) mod queries;
 pub(crate) mod removed_rules;
 pub(crate) mod rule_files;

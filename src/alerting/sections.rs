@@ -16,6 +16,7 @@ pub(super) fn collect(state: &State) -> Sections {
         writes: (writes != WriteSections::default()).then_some(writes),
         removed_rules: super::removed_rules::collect(state),
         senders: Some(state.senders.clone()).filter(|senders| *senders != Default::default()),
+        pushed: state.pushed.to_section(),
         served_tenants: super::served_tenants::collect(state),
         open_alerts: state.open_alerts.to_updates(),
         scrape_jobs: super::scrape_jobs::collect(state),
@@ -32,6 +33,7 @@ pub(super) fn restore(state: &mut State, sections: &Sections) -> Result<(), Malf
     state.level = sections.level;
     super::removed_rules::restore(state, sections.removed_rules.as_ref())?;
     state.senders = sections.senders.clone().unwrap_or_default();
+    super::pushed_command::restore(state, sections.pushed.as_ref())?;
     super::served_tenants::restore(state, &sections.served_tenants)?;
     super::open_alerts_command::restore(state, &sections.open_alerts)?;
     super::scrape_jobs::restore(state, &sections.scrape_jobs);

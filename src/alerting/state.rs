@@ -61,6 +61,8 @@ pub struct State {
     /// The pieces received so far of results that are too large for one entry (`parts`).
     pub parts: BTreeMap<GroupKey, PendingParts>,
     pub open_alerts: OpenAlerts,
+    /// The metrics of batch jobs.
+    pub(crate) pushed: super::pushed::Pushed,
     /// For each HA pair of Prometheus servers, the server whose samples are accepted.
     pub elected: BTreeMap<HaClusterKey, ElectedReplica>,
     /// Write requests with old samples that their senders will retry.

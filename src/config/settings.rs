@@ -115,6 +115,8 @@ section! {
         log: Log;
         /// Admission and routing of write requests.
         write: Write;
+        /// The metrics that batch jobs push.
+        pushgateway: Pushgateway;
         /// Consensus and its write-ahead log.
         raft: Raft;
         /// Recent samples in memory.
@@ -185,6 +187,18 @@ section! {
         max_inflight_bytes: ByteSize = ByteSize::mib(256), within ByteSize::mib(1), ByteSize::gib(64);
         /// How long a request may try to reach the leaders of its shards before it fails with 503.
         timeout: Duration = secs(10), within Duration::from_millis(100), hours(1);
+    }
+}
+
+section! {
+    /// The metrics that batch jobs push.
+    pub struct Pushgateway {
+        /// How often the samples of pushed groups are stored. Use one value on all nodes.
+        interval: Duration = secs(15), within secs(1), secs(60);
+        /// Maximum size of the pushed groups of all tenants. Every node holds them in memory.
+        max_total_bytes: ByteSize = ByteSize::mib(128), within ByteSize(0), ByteSize::gib(1);
+        /// Like `limits.max_pushed_bytes_per_second`, for all tenants together.
+        max_total_bytes_per_second: ByteSize = ByteSize::mib(8), within ByteSize::kib(1), ByteSize::gib(1);
     }
 }
 
@@ -338,6 +352,13 @@ section! {
         /// Whether rate-limited requests fail with 429, as in Mimir, instead of 503. **Prometheus drops samples on
         /// 429** unless its `queue_config` sets `retry_on_http_429`.
         rate_limits_answer_429: bool = false;
+        /// Maximum size of a tenant's groups in the Pushgateway API; 0 refuses new groups.
+        max_pushed_bytes: ByteSize = ByteSize::mib(32), within ByteSize(0), ByteSize::gib(1);
+        /// Maximum rate of a tenant's pushes to those groups across the cluster, with bursts of ten seconds. A push
+        /// counts at least 4 KiB.
+        max_pushed_bytes_per_second: ByteSize = ByteSize::mib(2), within ByteSize::kib(1), ByteSize::gib(1);
+        /// How long a pushed group is kept after its last successful push; 0s is for ever.
+        pushed_group_expiry: Duration = secs(0), within secs(0), hours(24 * 365 * 100);
         /// Maximum number of series a query may read; 0 is unlimited. A series counts once per distinct selector.
         max_fetched_series_per_query: u64 = 0;
         /// How far back queries can see samples and labels; 0s is unlimited.

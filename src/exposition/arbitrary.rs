@@ -4,8 +4,11 @@
 //!
 //! *Not here:* agreement with Prometheus (`tests`).
 
-use super::{Format, Options, Sample, Visitor, parse};
-use crate::model::is_stale;
+use super::body::parse;
+use super::entry::{Options, Sample, Visitor};
+use super::families::convert;
+use super::format::Format;
+use crate::model::{Labels, is_stale};
 
 /// The first byte chooses the options. The rest is parsed in every format.
 pub fn parse_arbitrary(data: &[u8]) {
@@ -22,6 +25,7 @@ pub fn parse_arbitrary(data: &[u8]) {
         let series = unaided.1.iter().map(|(text, _)| text.clone());
         assert_eq!(run(series.clone().collect()), unaided);
         assert_eq!(run(series.rev().collect()), unaided);
+        drop(convert(format, body, &Labels::empty(), 1 << 20));
     }
 }
 

@@ -9,16 +9,18 @@
 //! - NHCB: a native histogram with custom buckets, converted from the series of a classic histogram.
 //!
 //! *Flow:* [`parse`] walks the body (`text`, `protobuf`) and calls a [`Visitor`]. Imports do not fit in memory and
-//! skip bad lines, so they apply the grammar ([`syntax`]) line by line.
+//! skip bad lines, so they apply the grammar ([`syntax`]) line by line. Pushes are kept as protobuf ([`families`]).
 //!
 //! *Not here:* target labels, relabelling and limits (`scrape`), this process's own metrics (`telemetry`).
 
 #[cfg(any(test, feature = "testkit"))]
 pub(crate) mod arbitrary;
+mod body;
 mod created;
 mod entry;
+pub(crate) mod families;
 mod format;
-mod native;
+pub(crate) mod native;
 mod nhcb;
 mod protobuf;
 mod series;
@@ -27,22 +29,7 @@ pub(crate) mod syntax;
 mod tests;
 mod text;
 
+pub(crate) use body::parse;
 pub(crate) use entry::{Exemplar, Field, Metadata, Options, Sample, Visitor};
 pub(crate) use format::Format;
 pub(crate) use series::{Pairs, Series};
-use syntax::Dialect;
-
-/// Passes the contents of `body` to `visitor`, up to the first error of either.
-pub(crate) fn parse(format: Format, body: &[u8], options: Options, visitor: &mut dyn Visitor) -> Result<(), String> {
-    let dialect = match format {
-        Format::Text => Dialect::Prometheus,
-        Format::OpenMetrics => Dialect::OpenMetrics,
-        Format::Protobuf => return protobuf::parse(body, options, visitor),
-    };
-    if !options.convert_to_nhcb {
-        return text::parse(dialect, body, options, visitor);
-    }
-    let mut converter = nhcb::Converter::new(visitor, options.always_classic);
-    text::parse(dialect, body, options, &mut converter)?;
-    converter.flush()
-}

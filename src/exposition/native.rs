@@ -1,6 +1,6 @@
-//! Reads the native histogram in a protobuf message.
+//! Reads and writes the native histogram in a protobuf message.
 //!
-//! *Invariants:* the result has no empty bucket, and its spans match its buckets.
+//! *Invariants:* a histogram that was read has no empty bucket, and its spans match its buckets.
 //!
 //! *Not here:* checks of schema and counts (`Histogram::validate`), classic buckets (`protobuf`, `nhcb`).
 
@@ -26,8 +26,8 @@ pub(super) fn read(h: &client::Histogram) -> Result<Histogram, String> {
         zero_count: if has_floats { h.zero_count_float } else { h.zero_count as f64 },
         count: if has_floats { h.sample_count_float } else { h.sample_count as f64 },
         sum: h.sample_sum,
-        positive_spans: spans("positive", &h.positive_span, positive.len())?,
-        negative_spans: spans("negative", &h.negative_span, negative.len())?,
+        positive_spans: read_spans("positive", &h.positive_span, positive.len())?,
+        negative_spans: read_spans("negative", &h.negative_span, negative.len())?,
         positive,
         negative,
         ..Histogram::default()
@@ -42,7 +42,7 @@ fn running_sums(deltas: &[i64]) -> Vec<f64> {
     deltas.iter().scan(0, add).collect()
 }
 
-fn spans(side: &str, spans: &[BucketSpan], buckets: usize) -> Result<Vec<Span>, String> {
+fn read_spans(side: &str, spans: &[BucketSpan], buckets: usize) -> Result<Vec<Span>, String> {
     let needed: i64 = spans.iter().map(|span| i64::from(span.length)).sum();
     if needed != buckets as i64 {
         return Err(format!("the {side} spans need {needed} buckets, but there are {buckets}"));
@@ -52,4 +52,37 @@ fn spans(side: &str, spans: &[BucketSpan], buckets: usize) -> Result<Vec<Span>, 
         return Err(format!("the {side} spans overlap or are out of range"));
     }
     Ok(spans.iter().map(|span| Span { offset: span.offset, length: span.length }).collect())
+}
+
+/// Converts a histogram with exponential buckets.
+pub(crate) fn write(h: &Histogram) -> client::Histogram {
+    let mut out = client::Histogram {
+        sample_sum: h.sum,
+        schema: h.schema,
+        zero_threshold: h.zero_threshold,
+        negative_span: write_spans(&h.negative_spans),
+        positive_span: write_spans(&h.positive_spans),
+        ..client::Histogram::default()
+    };
+    if h.integer {
+        (out.sample_count, out.zero_count) = (h.count as u64, h.zero_count as u64);
+        (out.negative_delta, out.positive_delta) = (deltas(&h.negative), deltas(&h.positive));
+    } else {
+        (out.sample_count_float, out.zero_count_float) = (h.count, h.zero_count);
+        (out.negative_count, out.positive_count) = (h.negative.clone(), h.positive.clone());
+    }
+    if out.negative_span.is_empty() && out.positive_span.is_empty() && h.zero_threshold == 0.0 {
+        out.positive_span.push(BucketSpan::default());
+    }
+    out
+}
+
+fn write_spans(spans: &[Span]) -> Vec<BucketSpan> {
+    spans.iter().map(|s| BucketSpan { offset: s.offset, length: s.length }).collect()
+}
+
+/// Delta-encodes counts, starting from 0.
+fn deltas(counts: &[f64]) -> Vec<i64> {
+    let mut previous = 0;
+    counts.iter().map(|count| *count as i64 - std::mem::replace(&mut previous, *count as i64)).collect()
 }

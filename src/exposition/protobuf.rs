@@ -21,7 +21,7 @@ use crate::proto::wire::{LEN, ProtoReader, VARINT, WireError, WireResult, tag};
 const FAMILY_NAME: u32 = tag(1, LEN);
 const FAMILY_HELP: u32 = tag(2, LEN);
 const FAMILY_TYPE: u32 = tag(3, VARINT);
-const FAMILY_METRIC: u32 = tag(4, LEN);
+pub(super) const FAMILY_METRIC: u32 = tag(4, LEN);
 const FAMILY_UNIT: u32 = tag(5, LEN);
 const METRIC_LABEL: u32 = tag(1, LEN);
 const METRIC_TIMESTAMP: u32 = tag(6, VARINT);
@@ -29,7 +29,7 @@ const LABEL_NAME: u32 = tag(1, LEN);
 const LABEL_VALUE: u32 = tag(2, LEN);
 
 /// The types in the order of their numbers, each with the field of `Metric` that holds its value.
-const TYPES: [(MetricType, u32); 6] = [
+pub(super) const TYPES: [(MetricType, u32); 6] = [
     (MetricType::Counter, 3),
     (MetricType::Gauge, 2),
     (MetricType::Summary, 4),

@@ -78,6 +78,9 @@ pub(crate) const SCRAPING: u32 = 11;
 /// Snapshots and parts of heads may hold columnar chunks.
 pub(crate) const COLUMNAR_CHUNKS: u32 = 10;
 
+/// The alerting group may hold the pushed metrics of batch jobs.
+pub(crate) const PUSHED_GROUPS: u32 = 11;
+
 /// Nodes may be stateless. Older nodes would place replicas and votes on them.
 pub(crate) const STATELESS_NODES: u32 = 11;
 

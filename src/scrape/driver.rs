@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::context::Context;
+use super::internal::PushedPools;
 use super::job::Job;
 use super::list::List;
 use super::list_task::LiveList;
@@ -61,6 +62,7 @@ impl Manager {
 #[derive(Default)]
 struct Driver {
     tasks: JoinSet<()>,
+    pushed: PushedPools,
     /// What the replicated state should say about this node.
     jobs: ScrapeJobs,
     /// Monotonic times.
@@ -100,6 +102,7 @@ impl Driver {
     /// Returns whether there is work that needs a timer.
     fn pass(&mut self, manager: &Manager) -> bool {
         let context = &manager.context;
+        self.pushed.follow(manager, &mut self.tasks);
         reap(&mut self.tasks, "scrape job");
         let is_in_use = self.pulses.is_some() || !self.tasks.is_empty();
         if !is_in_use && context.client.state.read().scrape_jobs.is_empty() {

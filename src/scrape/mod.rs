@@ -27,6 +27,7 @@ pub(crate) mod scraper;
 // Who scrapes what, and when.
 mod context;
 mod driver;
+mod internal;
 mod list;
 mod list_task;
 mod manager;

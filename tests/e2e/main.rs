@@ -10,6 +10,7 @@ mod source;
 #[path = "../support/mod.rs"]
 mod support;
 
+mod batch_jobs;
 mod clients;
 mod cluster;
 mod crash;

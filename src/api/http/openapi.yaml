@@ -452,6 +452,8 @@ paths:
         default: {$ref: '#/components/responses/Error'}
   /api/v1/status/runtimeinfo:
     get: {tags: [status], operationId: status_runtimeinfo, summary: Runtime information, responses: *object_replies}
+  /api/v1/metrics:
+    get: {tags: [status], operationId: pushed_groups, summary: The groups that batch jobs have pushed, parameters: [*p_tenant], responses: {'200': {description: 'Labels, times, size and metric names of each group'}, '503': {description: No majority}}}
   /api/v1/status/ha_tracker:
     get: {tags: [status], operationId: status_ha_tracker, summary: The elected replica of each HA cluster, responses: *object_replies}
   /api/v1/status/walreplay:
@@ -770,6 +772,14 @@ paths:
   /prometheus/api/v1/import/{format}:
     post: {tags: [write], operationId: prometheus_import, summary: 'Same as `/api/v1/import/{format}`', parameters: *dump, responses: *imported}
     put: {tags: [write], operationId: prometheus_import_put, summary: Same as POST, parameters: *dump, responses: *imported}
+  /metrics/job/{key}:
+    put: {tags: [write], operationId: replace_pushed_group, summary: Replaces a group of metrics as the Pushgateway does, parameters: &group_key [{$ref: '#/components/parameters/tenant'}, {name: key, in: path, required: true, description: 'The job, then `/NAME/VALUE` or `/NAME@base64/VALUE` for each further label', schema: {type: string}}], responses: &group_pushed {'200': {description: Committed}, '400': {description: Invalid or over a size limit}, '503': {description: Retry later}}}
+    post: {tags: [write], operationId: add_to_pushed_group, summary: Replaces the metrics of the same names in a group, parameters: *group_key, responses: *group_pushed}
+    delete: {tags: [write], operationId: delete_pushed_group, summary: Removes a group, parameters: *group_key, responses: &group_deleted {'202': {description: The group is gone}, '503': {description: Retry later}}}
+  /metrics/job@base64/{key}:
+    put: {tags: [write], operationId: replace_pushed_group_base64, summary: The same for a job in base64url, parameters: *group_key, responses: *group_pushed}
+    post: {tags: [write], operationId: add_to_pushed_group_base64, summary: The same for a job in base64url, parameters: *group_key, responses: *group_pushed}
+    delete: {tags: [write], operationId: delete_pushed_group_base64, summary: The same for a job in base64url, parameters: *group_key, responses: *group_deleted}
   /api/v1/admin/cluster/drain:
     post: {tags: [operators], operationId: cluster_drain, summary: Moves all replicas away from a node, parameters: [{name: node, in: query, required: true, description: Node name or id, schema: {type: string}}, {name: fewer_copies, in: query, description: Allow the change even if it lowers the number of copies of a shard below `replication`, schema: {type: boolean}}], responses: *done}
   /api/v1/admin/cluster/activate:

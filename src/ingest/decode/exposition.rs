@@ -5,35 +5,28 @@
 //! *Not here:* the parser (`crate::exposition`), scraping other targets (`scrape`).
 
 use crate::exposition::{self, Field, Format, Metadata, Options, Sample, Series, Visitor};
-use crate::model::labels::series_hash;
-use crate::model::{Batch, Labels, MetadataRow, MetricType, SampleRow, SeriesRow, TenantId};
+use crate::model::{Batch, BatchBuilder, Labels, MetadataRow, MetricType, SampleRow, TenantId};
 
 /// Appends to `batch` every sample of `text` at time `t`, with `target`'s labels (job, instance) added.
 pub fn read(text: &str, t: i64, tenant: &TenantId, target: &Labels, batch: &mut Batch) -> Result<(), String> {
     let options = Options { lenient: true, ..Options::default() };
-    exposition::parse(Format::OpenMetrics, text.as_bytes(), options, &mut Reader { t, tenant, target, batch })
+    let mut reader = Reader { t, target, builder: BatchBuilder::extending(tenant, std::mem::take(batch)) };
+    let result = exposition::parse(Format::OpenMetrics, text.as_bytes(), options, &mut reader);
+    *batch = reader.builder.batch;
+    result
 }
 
 /// Appends one float sample of a series.
 pub fn push(batch: &mut Batch, tenant: &TenantId, labels: &Labels, sample: SampleRow) {
-    let at = batch.labels.len() as u32;
-    batch.labels.push_str(labels.canonical());
-    let first = batch.samples.len() as u32;
-    batch.samples.push(sample);
-    batch.series.push(SeriesRow {
-        labels: at..batch.labels.len() as u32,
-        hash: series_hash(tenant.as_str(), labels.canonical()),
-        samples: first..first + 1,
-        histograms: 0..0,
-        exemplars: 0..0,
-    });
+    let mut builder = BatchBuilder::extending(tenant, std::mem::take(batch));
+    builder.float(sample).end_counted_series(labels.canonical(), labels.len());
+    *batch = builder.batch;
 }
 
 struct Reader<'a> {
     t: i64,
-    tenant: &'a TenantId,
     target: &'a Labels,
-    batch: &'a mut Batch,
+    builder: BatchBuilder,
 }
 
 impl Visitor for Reader<'_> {
@@ -44,12 +37,12 @@ impl Visitor for Reader<'_> {
         for (name, value) in series.pairs()? {
             labels.set(&name, &value);
         }
-        push(self.batch, self.tenant, &labels.build(), SampleRow { t: self.t, v: sample.value, start: 0 });
+        self.builder.float(SampleRow { t: self.t, v: sample.value, start: 0 }).end_series(labels.build().canonical());
         Ok(())
     }
 
     fn metadata(&mut self, Metadata { name, field }: Metadata<'_>) -> Result<(), String> {
-        let rows = &mut self.batch.metadata;
+        let rows = &mut self.builder.batch.metadata;
         let at = rows.iter().rposition(|row| *row.metric == *name).unwrap_or_else(|| {
             rows.push(MetadataRow { metric: name.into(), kind: MetricType::Unknown, help: "".into(), unit: "".into() });
             rows.len() - 1

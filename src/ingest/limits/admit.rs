@@ -138,6 +138,11 @@ fn retain_in_range<T>(
     range.start..range.start + kept as u32
 }
 
+/// Checks the labels of a series that is stored later.
+pub(crate) fn validate_labels(canonical: &str, limits: &Limits) -> Result<(), String> {
+    check_labels(canonical, limits).map_err(|reason| describe_violation(reason, canonical, limits))
+}
+
 /// Checks a label set in canonical form.
 fn check_labels(canonical: &str, limits: &Limits) -> Result<(), Reason> {
     let (mut count, mut has_metric_name) = (0, false);

@@ -23,6 +23,7 @@ use crate::ingest::delete::DeleteRequest;
 use crate::ingest::limits::admit::format_time;
 use crate::model::hours::whole_hours;
 use crate::model::{Matcher, TenantId, TimeRange};
+use crate::proto::alerting::ChangePushed;
 use crate::query::{QueryJob, QueryKind};
 use crate::store::catalog::{Block, Delete, TableSnapshot, delete};
 use crate::store::layout::{BlockOrigin, DataFile};
@@ -193,6 +194,13 @@ pub(super) async fn delete_tenant(
     params: Params,
 ) -> Result<Response, ApiError> {
     params.check_known(&[])?;
+    // Pushed groups would store new samples for ever.
+    let alerting = &app.rules.context.client;
+    if alerting.state.read().pushed.tenants.contains_key(&tenant) {
+        let expire = ChangePushed::expire(&tenant, i64::MAX, app.ingest.clock.now_ms());
+        let reply = alerting.propose(&expire).await.map_err(|e| ApiError::of(&e))?;
+        reply.map_err(|rejection| ApiError::new(ErrorType::Internal, format!("delete pushed groups: {rejection}")))?;
+    }
     app.compactor.editor.empty_if_damaged(&tenant).await.map_err(|e| ApiError::of(&e))?;
     let request = DeleteRequest { selectors: vec![EVERYTHING.to_owned()], range: TimeRange::all() };
     Ok(run(&app, tenant, request).await.err().unwrap_or_else(|| StatusCode::OK.into_response()))

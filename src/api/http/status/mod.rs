@@ -9,6 +9,7 @@ pub(super) mod event_streams;
 mod events;
 pub(super) mod health;
 pub(super) mod prometheus;
+mod pushed_groups;
 mod self_metrics;
 pub(super) mod session;
 mod setting_differences;
@@ -27,6 +28,7 @@ use super::App;
 pub(super) fn routes() -> Router<App> {
     Router::new()
         .route("/features", get(prometheus::features))
+        .route("/metrics", get(pushed_groups::list))
         .route("/status/buildinfo", get(prometheus::buildinfo))
         .route("/status/runtimeinfo", get(prometheus::runtimeinfo))
         .route("/status/walreplay", get(prometheus::walreplay))

@@ -6,6 +6,7 @@ mod body;
 pub(super) mod dumps;
 mod failure;
 mod otlp;
+mod pushgateway;
 mod receive;
 mod remote;
 
@@ -14,6 +15,7 @@ use axum::extract::DefaultBodyLimit;
 use axum::routing::post;
 
 pub(super) use self::failure::count_refused;
+use self::pushgateway::change_group;
 use super::App;
 
 pub(super) fn routes() -> Router<App> {
@@ -31,5 +33,7 @@ pub(super) fn routes() -> Router<App> {
         .route("/api/v1/import/{format}", post(dumps::import).put(dumps::import))
         .route("/prometheus/api/v1/import", post(dumps::json_lines).put(dumps::json_lines))
         .route("/prometheus/api/v1/import/{format}", post(dumps::import).put(dumps::import))
+        .route("/metrics/job/{*key}", post(change_group).put(change_group).delete(change_group))
+        .route("/metrics/job@base64/{*key}", post(change_group).put(change_group).delete(change_group))
         .layer(DefaultBodyLimit::disable())
 }

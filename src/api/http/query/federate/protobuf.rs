@@ -12,12 +12,12 @@ use prost::encoding::encode_varint;
 
 use super::{escape_legacy, labels_without_name};
 use crate::api::http::body::{BODY_CHUNK_BYTES, ChunkedBody};
+use crate::exposition::native;
 use crate::model::buckets::buckets;
-use crate::model::histogram::Span;
 use crate::model::labels::{is_legacy_label_name, is_legacy_metric_name};
 use crate::model::{Histogram, ResetHint};
 use crate::promql::exec::column::Sample;
-use crate::proto::client::{self, Bucket, BucketSpan, LabelPair, Metric, MetricFamily, MetricType, Untyped};
+use crate::proto::client::{self, Bucket, LabelPair, Metric, MetricFamily, MetricType, Untyped};
 use crate::proto::{encode_nested, encode_signed};
 use crate::query::NewestSample;
 
@@ -66,7 +66,7 @@ impl FederateProtobuf {
                 encode_signed(METRIC_UNTYPED, &Untyped { value }, (UNTYPED_VALUE, value), &mut out)
             }
             Sample::Histogram(h) => {
-                let histogram = if h.is_custom() { to_classic(h) } else { to_native(h) };
+                let histogram = if h.is_custom() { to_classic(h) } else { native::write(h) };
                 encode_signed(METRIC_HISTOGRAM, &histogram, (HISTOGRAM_SUM, h.sum), &mut out);
             }
         }
@@ -97,29 +97,6 @@ fn type_of(sample: &Sample) -> MetricType {
     }
 }
 
-/// Converts a histogram with exponential buckets.
-fn to_native(h: &Histogram) -> client::Histogram {
-    let mut out = client::Histogram {
-        sample_sum: h.sum,
-        schema: h.schema,
-        zero_threshold: h.zero_threshold,
-        negative_span: spans(&h.negative_spans),
-        positive_span: spans(&h.positive_spans),
-        ..client::Histogram::default()
-    };
-    if h.integer {
-        (out.sample_count, out.zero_count) = (h.count as u64, h.zero_count as u64);
-        (out.negative_delta, out.positive_delta) = (deltas(&h.negative), deltas(&h.positive));
-    } else {
-        (out.sample_count_float, out.zero_count_float) = (h.count, h.zero_count);
-        (out.negative_count, out.positive_count) = (h.negative.clone(), h.positive.clone());
-    }
-    if out.negative_span.is_empty() && out.positive_span.is_empty() && h.zero_threshold == 0.0 {
-        out.positive_span.push(BucketSpan::default());
-    }
-    out
-}
-
 /// Converts custom buckets to classic cumulative buckets.
 fn to_classic(h: &Histogram) -> client::Histogram {
     let populated = buckets(h);
@@ -137,14 +114,4 @@ fn to_classic(h: &Histogram) -> client::Histogram {
     }
     let (sample_count, sample_count_float) = count(h.count);
     client::Histogram { sample_count, sample_count_float, sample_sum: h.sum, bucket, ..client::Histogram::default() }
-}
-
-fn spans(spans: &[Span]) -> Vec<BucketSpan> {
-    spans.iter().map(|s| BucketSpan { offset: s.offset, length: s.length }).collect()
-}
-
-/// Delta-encodes counts, starting from 0.
-fn deltas(counts: &[f64]) -> Vec<i64> {
-    let mut previous = 0;
-    counts.iter().map(|count| *count as i64 - std::mem::replace(&mut previous, *count as i64)).collect()
 }

@@ -1,0 +1,115 @@
+//! Makes each tenant's pushed groups one target, which is read from this node's replica of the alerting group.
+//!
+//! *Invariants:* every node has these pools, whatever its configuration. Groups expire through their scrapes, so
+//! expiry needs no timer of its own.
+//!
+//! *Not here:* the groups (`alerting::pushed`), pushing (`api`).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::task::JoinSet;
+
+use super::context::{Connect, Context};
+use super::job::Job;
+use super::list::List;
+use super::list_task::LiveList;
+use super::manager::Manager;
+use super::members::PoolKey;
+use super::pool::{Pool, PoolSpec};
+use super::scraper::{Body, Fetch, FetchError};
+use super::target::Target;
+use crate::alerting::pushed::Groups;
+use crate::config::scrape::Protocol;
+use crate::env::work::offload;
+use crate::model::TenantId;
+use crate::proto::alerting::ChangePushed;
+use crate::proto::scrape::ListName;
+
+/// Not `pushgateway`, which is the job of a real one in many configurations.
+const JOB_NAME: &str = "metrolith/pushgateway";
+
+/// The tenants that have a pool.
+#[derive(Default)]
+pub(super) struct PushedPools(BTreeSet<TenantId>);
+
+impl PushedPools {
+    /// Starts and ends pools to match the replicated state.
+    pub(super) fn follow(&mut self, manager: &Manager, tasks: &mut JoinSet<()>) {
+        let context = &manager.context;
+        if context.client.state.read().pushed.tenants.keys().eq(&self.0) {
+            return;
+        }
+        let tenants: BTreeSet<TenantId> = context.client.state.read().pushed.tenants.keys().cloned().collect();
+        let mut pools = manager.pools.lock();
+        pools.retain(|key, _| !key.is_internal || tenants.contains(&key.tenant));
+        for tenant in tenants.difference(&self.0) {
+            let key = PoolKey { tenant: tenant.clone(), name: JOB_NAME.to_owned(), is_internal: true };
+            match pool_spec(context, tenant, tasks) {
+                Ok(spec) => drop(pools.insert(key.clone(), Pool::start(context, key, spec, tasks))),
+                Err(reason) => tracing::error!(%tenant, reason, "cannot store the samples of pushed groups"),
+            }
+        }
+        self.0 = tenants;
+    }
+}
+
+fn pool_spec(context: &Arc<Context>, tenant: &TenantId, tasks: &mut JoinSet<()>) -> Result<PoolSpec, String> {
+    let interval_ms = context.ingest.config.pushgateway.interval.as_millis();
+    // The URL chooses the owner, so it names the tenant. A tenant's name has no `"` and no `\`.
+    let job = Job::from_yaml(&format!(
+        r#"
+job_name: {JOB_NAME}
+tenant: "{tenant}"
+scheme: internal
+metrics_path: "/{tenant}"
+static_configs: [{{targets: [pushgateway]}}]
+scrape_interval: {interval_ms}ms
+honor_labels: true
+scrape_native_histograms: true
+always_scrape_classic_histograms: true
+body_size_limit: 1GiB
+"#
+    ))?;
+    let mut lists = Vec::new();
+    for source in job.config.sources() {
+        lists.push(Arc::new(LiveList::start(context, (source, ListName::default()), &List::default(), tasks)));
+    }
+    let fetch: Arc<dyn Fetch> = Arc::new(ReadGroups(Arc::clone(context)));
+    let connect: Connect = Arc::new(move |_: &Job| Ok(Arc::clone(&fetch)));
+    Ok(PoolSpec { job: Arc::new(job), lists, connect })
+}
+
+struct ReadGroups(Arc<Context>);
+
+impl ReadGroups {
+    fn groups(&self, tenant: &TenantId) -> Arc<Groups> {
+        self.0.client.state.read().pushed.tenants.get(tenant).cloned().unwrap_or_default()
+    }
+
+    async fn expire(&self, tenant: &TenantId, timeout: Duration) {
+        let (now_ms, expiry) = (self.0.clock.now_ms(), self.0.ingest.config.limits_of(tenant).pushed_group_expiry);
+        let before_ms = if expiry.is_zero() { i64::MIN } else { now_ms - expiry.as_millis() as i64 };
+        if self.groups(tenant).has_expired(before_ms, now_ms) {
+            let command = ChangePushed::expire(tenant, before_ms, now_ms);
+            let outcome = tokio::time::timeout(timeout, self.0.client.propose(&command)).await;
+            if !matches!(outcome, Ok(Ok(Ok(())))) {
+                tracing::debug!(%tenant, ?outcome, "cannot remove expired groups, trying again at the next scrape");
+            }
+        }
+    }
+}
+
+impl Fetch for ReadGroups {
+    fn fetch<'a>(&'a self, job: &'a Job, target: &'a Target) -> BoxFuture<'a, Result<Body, FetchError>> {
+        Box::pin(async move {
+            self.expire(&job.tenant, target.timeout / 4).await;
+            let groups = self.groups(&job.tenant);
+            let body =
+                offload(async move { groups.exposition() }).await.map_err(|e| FetchError::Failed(e.to_string()))?;
+            Ok(Body::new(Protocol::PrometheusProto.media_type(), body))
+        })
+    }
+}
