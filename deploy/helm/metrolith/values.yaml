@@ -11,7 +11,7 @@ replicas: 3
 bucket: s3://metrics/metrolith
 # Secret with the bucket credentials (AWS_REGION, AWS_ACCESS_KEY_ID, …). Optional with workload identity.
 bucketSecret: metrolith-bucket
-# The pods' service account, for bucket access through workload identity.
+# The pods' service account, for bucket access through workload identity. If it is empty, `scraping` creates one.
 serviceAccountName: ""
 
 # Settings of all nodes, as in a configuration file (docs/configuration.md): limits, overrides and so on.
@@ -31,6 +31,19 @@ tlsServerName: metrolith.internal
 
 # Rule files, as a map from a name to the file's text: --set-file rules.node=node.yml
 rules: {}
+
+# Scraping (docs/scraping.md). Your own jobs go into `config.scrape_configs`, and their defaults into `config.global`.
+scraping:
+  # Gives the nodes a service account token, with which they discover targets.
+  enabled: false
+  # Creates the role for discovery, and binds it to that account.
+  rbac: true
+  # Restricts the role and the job below to these namespaces. Empty means the whole cluster.
+  namespaces: []
+  # Adds the job `kubernetes-pods`, for pods with the annotation prometheus.io/scrape: "true".
+  annotatedPods: true
+  # Secrets with credentials of targets. Each is mounted at /etc/metrolith-secrets/NAME.
+  secrets: []
 
 web:
   # Secret with web.yml (docs/security.md) and the certificates that it names.

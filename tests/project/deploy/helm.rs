@@ -85,6 +85,25 @@ fn queriers_scale_apart_from_the_nodes_that_vote() {
 }
 
 #[test]
+fn scraping_adds_a_job_and_the_rights_to_discover() {
+    let values = "scraping.enabled=true,queriers.replicas=1,config.scrape_configs[0].job_name=own";
+    let Some(release) = objects(&["-n", "ops", "--set", values]) else { return };
+    let jobs = format!("{:?}", config(&release).scraping);
+    assert!(jobs.contains("\"own\"") && jobs.contains("\"kubernetes-pods\""), "{jobs}");
+    let object = |kind: &str, name: &str| &release[&(kind.to_owned(), name.to_owned())];
+    let account = string(object("StatefulSet", "metrolith"), "/spec/template/spec/serviceAccountName");
+    assert!(object("ServiceAccount", account).is_object());
+    assert_eq!(string(object("ClusterRoleBinding", "ops:metrolith"), "/subjects/0/name"), account);
+    for (kind, name, has_token) in [("StatefulSet", "metrolith", true), ("Deployment", "metrolith-querier", false)] {
+        assert_eq!(object(kind, name)["spec"]["template"]["spec"]["automountServiceAccountToken"], has_token);
+    }
+    let narrow = objects(&["--set", "scraping.enabled=true,scraping.namespaces={shop},serviceAccountName=own"]).unwrap();
+    let kinds = narrow.keys().map(|(kind, _)| kind.as_str());
+    let rights: Vec<_> = kinds.filter(|kind| kind.contains("Role") || kind.contains("Account")).collect();
+    assert_eq!(rights, ["Role", "RoleBinding"]);
+}
+
+#[test]
 fn the_chart_passes_lint_and_rejects_unknown_values() {
     let chart = path("helm/metrolith");
     let chart = chart.to_str().unwrap();

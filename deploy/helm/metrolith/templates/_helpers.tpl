@@ -32,5 +32,12 @@ matchLabels: {app.kubernetes.io/name: {{ $name }}}
 {{- range keys $fixed -}}
 {{- if hasKey $.Values.config . }}{{ fail (printf "config.%s is set by the chart: see values.yaml" .) }}{{ end -}}
 {{- end -}}
+{{- if (.Values.scraping).enabled }}{{ if dig "annotatedPods" true .Values.scraping -}}
+{{- $job := include "metrolith.podJob" . | fromYaml -}}
+{{- range .Values.config.scrape_configs -}}
+{{- if eq (toString .job_name) $job.job_name }}{{ fail "config.scrape_configs has its own job kubernetes-pods: set scraping.annotatedPods=false" }}{{ end -}}
+{{- end -}}
+{{- $_ := set $fixed "scrape_configs" (append (.Values.config.scrape_configs | default list) $job) -}}
+{{- end }}{{ end -}}
 {{- toYaml (mergeOverwrite (deepCopy .Values.config) $fixed) -}}
 {{- end }}

@@ -3,6 +3,7 @@
 {{- $isQuerier := last . -}}
 {{- with first . -}}
 {{- $app := print (include "metrolith.name" .) (ternary "-querier" "" $isQuerier) -}}
+{{- $scraping := ternary dict (.Values.scraping | default dict) $isQuerier -}}
 metadata:
   labels: {app.kubernetes.io/name: {{ $app }}}
   annotations:
@@ -11,8 +12,8 @@ metadata:
     # A configuration change triggers a rolling restart.
     checksum/config: {{ include (print .Template.BasePath "/configmap.yaml") . | sha256sum }}
 spec:
-  automountServiceAccountToken: false
-  {{- with .Values.serviceAccountName }}
+  automountServiceAccountToken: {{ $scraping.enabled | default false }}
+  {{- with .Values.serviceAccountName | default (and $scraping.enabled $app) }}
   serviceAccountName: {{ . }}
   {{- end }}
   {{- with .Values.imagePullSecrets }}
@@ -116,6 +117,9 @@ spec:
         {{- if .Values.web.secret }}
         - {name: web, mountPath: /etc/metrolith-web, readOnly: true}
         {{- end }}
+        {{- range $index, $secret := $scraping.secrets }}
+        - {name: scrape-{{ $index }}, mountPath: /etc/metrolith-secrets/{{ $secret }}, readOnly: true}
+        {{- end }}
   volumes:
     {{- if $isQuerier }}
     - {name: data, emptyDir: {}}
@@ -127,6 +131,9 @@ spec:
     {{- end }}
     {{- with .Values.web.secret }}
     - {name: web, secret: {secretName: {{ . }}}}
+    {{- end }}
+    {{- range $index, $secret := $scraping.secrets }}
+    - {name: scrape-{{ $index }}, secret: {secretName: {{ quote $secret }}}}
     {{- end }}
 {{- end }}
 {{- end }}
