@@ -47,6 +47,5 @@ mod writer;
 pub(crate) use context::{Connect, Context};
 pub(crate) use manager::Manager;
 pub(crate) use metrics::Metrics;
-#[allow(unused_imports)]
 pub(crate) use status::{ActiveTarget, DroppedTarget, LastScrape, TargetMetadata, Targets};
 pub(crate) use stored::StoredScrapes;

@@ -30,6 +30,7 @@ mod rollups;
 mod rule_sources;
 mod session;
 mod small_tenants;
+mod targets;
 mod tenant_limits;
 mod tenants;
 mod top_queries;
@@ -75,15 +76,21 @@ impl TestNode {
     }
 
     async fn try_start(dir: &Path, settings: &[(&str, &str)], overrides: &[(&str, Limits)]) -> anyhow::Result<Self> {
+        let mut config = Config::load(None, &|_| None, &Self::flags(dir, settings)).unwrap().config;
+        config.overrides.extend(overrides.iter().map(|(t, limits)| (TenantId::new(t).unwrap(), limits.clone())));
+        Self::start_from(config).await
+    }
+
+    fn flags(dir: &Path, settings: &[(&str, &str)]) -> Vec<(String, String)> {
         let data = dir.join("data").display().to_string();
         let any_port = "127.0.0.1:0";
         let fixed =
             [("data_dir", data.as_str()), ("http", any_port), ("grpc", any_port), ("self_monitoring.enabled", "false")];
         let small = [("shards", "3"), ("store.cache_disk_bytes", "0"), ("enable_admin_api", "true")];
-        let flags: Vec<_> =
-            fixed.iter().chain(&small).chain(settings).map(|(k, v)| (k.to_string(), v.to_string())).collect();
-        let mut config = Config::load(None, &|_| None, &flags).unwrap().config;
-        config.overrides.extend(overrides.iter().map(|(t, limits)| (TenantId::new(t).unwrap(), limits.clone())));
+        fixed.iter().chain(&small).chain(settings).map(|(k, v)| (k.to_string(), v.to_string())).collect()
+    }
+
+    async fn start_from(config: Config) -> anyhow::Result<Self> {
         let node = RunningNode::start(config, telemetry::RootRegistry::new()).await?;
         let url = format!("http://{}", node.address());
         Ok(Self { node, url, client: Client::builder().no_proxy().build().unwrap() })

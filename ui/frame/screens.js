@@ -66,6 +66,13 @@ export const SCREENS = [
     ],
   },
   {
+    name: 'targets', title: 'Targets', section: 'System', icon: 'target', key: 't',
+    files: [
+      'targets/targets.js', 'targets/targets.css', 'targets/details.js', 'parts/figures.css', 'parts/figures.js',
+      'parts/params.js',
+    ],
+  },
+  {
     name: 'storage', title: 'Storage and cost', section: 'System', icon: 'storage',
     files: [
       'storage/storage.js', 'storage/storage.css', 'storage/usage.js', 'storage/unused.js', 'storage/blocks.js',

@@ -6,6 +6,7 @@
 //!
 //! *Not here:* the content (`api::http::query::json`), clients that read nothing at all (`api::http::server`).
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,6 +120,26 @@ async fn send(
     tokio::select! {
         () = send_chunks => {}
         () = cancelled => {}
+    }
+}
+
+/// Several bodies, one after the other.
+#[derive(Default)]
+pub(super) struct Concatenation(VecDeque<Box<dyn ChunkedBody>>);
+
+impl Concatenation {
+    pub(super) fn then(mut self, part: impl ChunkedBody) -> Self {
+        self.0.push_back(Box::new(part));
+        self
+    }
+}
+
+impl ChunkedBody for Concatenation {
+    fn fill(&mut self, out: &mut Vec<u8>) -> bool {
+        while self.0.front_mut().is_some_and(|part| !part.fill(out)) {
+            self.0.pop_front();
+        }
+        !self.0.is_empty()
     }
 }
 

@@ -19,6 +19,7 @@ tags:
 - {name: write, description: Ingestion}
 - {name: transfer, description: Remote read and federation}
 - {name: rules, description: 'Recording and alerting rules, and their alerts'}
+- {name: targets, description: Scrape targets of the whole cluster}
 - {name: status, description: Node and cluster status}
 - {name: prometheus, description: Prometheus endpoints that do not apply and return empty results}
 - {name: operators, description: 'Health, metrics and the admin API (`enable_admin_api`)'}
@@ -712,11 +713,55 @@ paths:
     get: {tags: [rules], operationId: get_rule_group_old_cortex, summary: A group as YAML, parameters: [*p_namespace, *p_group], responses: *accepted}
     delete: {tags: [rules], operationId: delete_rule_group_old_cortex, summary: Removes a group, parameters: [*p_namespace, *p_group], responses: *accepted}
   /api/v1/targets:
-    get: {tags: [prometheus], operationId: targets, summary: Always empty; Metrolith scrapes no targets, responses: *object_replies}
+    get:
+      tags: [targets]
+      operationId: targets
+      summary: 'Active and dropped targets; an active one also has `node`, `lastSamples` and `lastWriteError`'
+      parameters:
+      - *p_tenant
+      - {name: state, in: query, description: The targets to list, schema: {enum: [any, active, dropped]}}
+      - {name: scrapePool, in: query, description: Filter by job, schema: {type: string}}
+      responses: *object_replies
   /api/v1/targets/metadata:
-    get: {tags: [prometheus], operationId: targets_metadata, summary: Always empty; Metrolith scrapes no targets, responses: *list_replies}
+    get:
+      tags: [targets]
+      operationId: targets_metadata
+      summary: 'Type, help and unit of the metrics of each target'
+      parameters:
+      - *p_tenant
+      - {name: match_target, in: query, description: A selector for the labels of targets, schema: {type: string}}
+      - {name: metric, in: query, description: Filter by metric family, schema: {type: string}}
+      - {name: limit, in: query, description: No further target is added after this many entries, schema: {type: integer}}
+      responses: *list_replies
+  /api/v1/targets/relabel_steps:
+    get:
+      tags: [targets]
+      operationId: relabel_steps
+      summary: The labels of a target after each relabelling rule of a job
+      parameters: &relabel_input
+      - *p_tenant
+      - {name: scrapePool, in: query, required: true, description: The job, schema: {type: string}}
+      - {name: labels, in: query, required: true, description: The discovered labels as a JSON object, schema: {type: string}}
+      responses: *object_replies
+    post: {tags: [targets], operationId: relabel_steps_post, summary: The same; the parameters may be a form, parameters: *relabel_input, responses: *object_replies}
+  /api/v1/status/targets:
+    get:
+      tags: [targets]
+      operationId: target_list
+      summary: 'One page of the matching targets; the counts in `pools` ignore the filters'
+      parameters:
+      - *p_tenant
+      - {name: pool, in: query, description: Filter by job, schema: {type: string}}
+      - {name: state, in: query, description: Filter by state; by default all but the dropped, schema: {enum: [down, unknown, up, dropped]}}
+      - {name: search, in: query, description: 'Text in a label value, the job, URL, node or error, in any case', schema: {type: string}}
+      - {name: 'match[]', in: query, description: 'Selectors for the labels, or the discovered ones of dropped targets', schema: {type: array, items: {type: string}}}
+      - {name: sort, in: query, description: The worst or largest comes first, schema: {enum: [health, samples, duration]}}
+      - {name: opened, in: query, description: The id of a target to return as `opened` whatever the page is, schema: {type: string}}
+      - *p_offset
+      - *p_page
+      responses: *object_replies
   /api/v1/scrape_pools:
-    get: {tags: [prometheus], operationId: scrape_pools, summary: Always empty; Metrolith scrapes no targets, responses: *object_replies}
+    get: {tags: [targets], operationId: scrape_pools, summary: The names of the scrape jobs, parameters: [*p_tenant], responses: *object_replies}
   /api/v1/notifications:
     get: {tags: [prometheus], operationId: notifications, summary: Always empty, responses: *list_replies}
   /api/v1/admin/flush:

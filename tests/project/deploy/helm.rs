@@ -97,7 +97,8 @@ fn scraping_adds_a_job_and_the_rights_to_discover() {
     for (kind, name, has_token) in [("StatefulSet", "metrolith", true), ("Deployment", "metrolith-querier", false)] {
         assert_eq!(object(kind, name)["spec"]["template"]["spec"]["automountServiceAccountToken"], has_token);
     }
-    let narrow = objects(&["--set", "scraping.enabled=true,scraping.namespaces={shop},serviceAccountName=own"]).unwrap();
+    let narrow =
+        objects(&["--set", "scraping.enabled=true,scraping.namespaces={shop},serviceAccountName=own"]).unwrap();
     let kinds = narrow.keys().map(|(kind, _)| kind.as_str());
     let rights: Vec<_> = kinds.filter(|kind| kind.contains("Role") || kind.contains("Account")).collect();
     assert_eq!(rights, ["Role", "RoleBinding"]);

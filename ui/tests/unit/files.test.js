@@ -81,7 +81,7 @@ test('the first paint needs as many scripts as decision 14 says', () => {
   const counts = Object.fromEntries(SCREENS.map(({ name, files }) => [name, scripts(files)]));
   assert.deepEqual({ frame: scripts(preloaded), ...counts }, {
     frame: 11, explore: 4, metrics: 14, alerts: 10, silences: 1, rules: 18, notifications: 1, cluster: 7, storage: 11,
-    queries: 4, config: 5,
+    targets: 4, queries: 4, config: 5,
   });
 });
 

@@ -9,7 +9,7 @@ mod backfills;
 mod rule_list;
 pub(super) mod rule_view;
 pub(super) mod ruler;
-mod state;
+pub(super) mod state;
 
 use std::sync::Arc;
 

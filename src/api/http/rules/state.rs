@@ -29,7 +29,7 @@ use crate::rules::alert::AlertState;
 use crate::rules::compiled::CompiledRule;
 use crate::rules::file::RuleKind;
 
-/// Go's zero time, shown for a rule that was never evaluated.
+/// Go's zero time, shown for a rule that was never evaluated and a target that was never scraped.
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// The rule filter of a request.
@@ -160,7 +160,7 @@ pub(super) fn seconds(us: u64) -> f64 {
     us as f64 / 1e6
 }
 
-fn format_evaluation_time(at: Option<i64>) -> String {
+pub(in crate::api::http) fn format_evaluation_time(at: Option<i64>) -> String {
     at.map_or_else(|| NEVER.to_owned(), format_timestamp)
 }
 
@@ -267,7 +267,7 @@ async fn describe_alerts(
     Ok(alerts)
 }
 
-pub(super) fn label_map(labels: &Labels) -> BTreeMap<&str, &str> {
+pub(in crate::api::http) fn label_map(labels: &Labels) -> BTreeMap<&str, &str> {
     labels.iter().collect()
 }
 

@@ -13,7 +13,8 @@ mod pushed_groups;
 mod self_metrics;
 pub(super) mod session;
 mod setting_differences;
-mod stubs;
+mod target_list;
+mod targets;
 mod tenant_survey;
 pub(super) mod tenants;
 pub(super) mod top_queries;
@@ -42,10 +43,12 @@ pub(super) fn routes() -> Router<App> {
         .route("/status/top_queries", get(top_queries::list))
         .route("/status/tenant", get(tenants::own))
         .route("/events", get(events::events))
-        .route("/targets", get(stubs::targets))
-        .route("/targets/metadata", get(stubs::targets_metadata))
-        .route("/scrape_pools", get(stubs::scrape_pools))
-        .route("/notifications", get(stubs::notifications))
+        .route("/targets", get(targets::targets))
+        .route("/targets/metadata", get(targets::metadata))
+        .route("/targets/relabel_steps", get(targets::relabel_steps).post(targets::relabel_steps))
+        .route("/status/targets", get(target_list::list))
+        .route("/scrape_pools", get(targets::pools))
+        .route("/notifications", get(prometheus::notifications))
 }
 
 /// The part of the read API that tells of all tenants.

@@ -87,6 +87,11 @@ pub(super) async fn settings(State(app): State<App>) -> Response {
     success(&json!({ "settings": app.ingest.config.describe() }))
 }
 
+/// `GET /api/v1/notifications`: the banners of Prometheus' web UI. Metrolith has none.
+pub(super) async fn notifications() -> Response {
+    success(&json!([]))
+}
+
 /// `GET /api/v1/status/flags`.
 pub(super) async fn flags(State(app): State<App>) -> Response {
     success(&app.ingest.config.to_flags())

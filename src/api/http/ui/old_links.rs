@@ -14,13 +14,14 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use crate::api::http::server::ExtractedQuery;
 
 /// Each page of Prometheus, and the screen that replaces it.
-const SCREENS: [(&str, &str); 10] = [
+const SCREENS: [(&str, &str); 11] = [
     ("/", ""),
     ("/graph", "explore"),
     ("/query", "explore"),
     ("/alerts", "alerts"),
     ("/rules", "rules"),
-    ("/targets", "metrics"),
+    ("/targets", "targets"),
+    ("/service-discovery", "targets"),
     ("/tsdb-status", "storage"),
     ("/status", "cluster"),
     ("/config", "config"),
