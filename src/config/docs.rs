@@ -24,7 +24,7 @@ with code 2 on invalid settings.
 `${NAME}`. In relabelling rules it refers to a capture group, as in Prometheus. `${NAME:-default}` gives the default if the
 variable is unset or empty.
 
-In the file, `rule_files`, `web_config_file` and the files of `alerting` are relative to that file, as in Prometheus. All other
+In the file, `rule_files`, `web_config_file` and the files of `alerting` and of scrape jobs are relative to that file, as in Prometheus. All other
 paths, and those in flags and variables, are relative to the working directory. A leading `~` is rejected: write `${HOME}`.
 
 In a container with a memory limit the defaults of `head.max_memory_bytes`, `query.max_bytes`, `query.max_total_bytes`,
@@ -64,6 +64,10 @@ other [service discovery](discovery.md), `scheme`, `path_prefix`, `timeout`, `re
 ## external_labels
 
 Labels added to outgoing alerts that do not already have them: a map from name to value.
+
+## global, scrape_configs, scrape_config_files, otlp
+
+As in Prometheus, so the file may be a `prometheus.yml`: see [scraping](scraping.md) and [OTLP](otlp.md).
 ";
 
 /// Renders the complete page.

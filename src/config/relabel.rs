@@ -1,5 +1,7 @@
 //! Relabelling rules, in the format of Prometheus' `relabel_config`.
 //!
+//! *Invariants:* as in Prometheus, a key without a value is empty, and does not have its default.
+//!
 //! *Not here:* applying them (`relabel`).
 
 use serde::de::IntoDeserializer;
