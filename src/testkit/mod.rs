@@ -14,6 +14,7 @@
 pub(crate) mod golden;
 pub(crate) mod grpc;
 pub mod reference;
+pub mod scrape_job;
 pub mod script;
 pub mod sim;
 pub mod stored_source;

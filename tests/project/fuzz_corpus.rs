@@ -87,6 +87,11 @@ fn sample_dump() {
 }
 
 #[test]
+fn scrape_job() {
+    replay("scrape_job", metrolith::testkit::scrape_job::resolve_arbitrary);
+}
+
+#[test]
 fn tsdb_block() {
     replay("tsdb_block", metrolith::transfer::tsdb::decode_arbitrary);
 }
