@@ -27,6 +27,7 @@ mod prometheus;
 mod reports;
 mod retention;
 mod rules;
+mod scraping;
 mod table;
 mod tenant_limits;
 mod tls;

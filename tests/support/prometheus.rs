@@ -93,10 +93,15 @@ async fn start_on(dir: &Path, config: &str, port: u16, flags: &[&str]) -> Option
 
 /// Starts the node exporter and returns it with its address, or `None` if it is not installed.
 pub(crate) async fn node_exporter(dir: &Path) -> Option<(Program, String)> {
+    node_exporter_with(dir, &[]).await
+}
+
+/// Like [`node_exporter`], with further flags.
+pub(crate) async fn node_exporter_with(dir: &Path, flags: &[String]) -> Option<(Program, String)> {
     let binary = tool("prometheus-node-exporter")?;
     let address = format!("127.0.0.1:{}", free_port());
     let mut command = Command::new(binary);
-    command.arg(format!("--web.listen-address={address}"));
+    command.arg(format!("--web.listen-address={address}")).args(flags);
     let mut program = Program::start("node-exporter", dir, command);
     program.ready(&format!("http://{address}/metrics"), START_TIMEOUT).await;
     Some((program, address))
