@@ -70,6 +70,7 @@ pub struct Metrics {
     untranslated: Family<[(&'static str, &'static str); 1], Counter>,
     /// Requests rejected because the node was overloaded.
     pub overloaded: Counter,
+    pub(crate) influx_text_fields: Counter,
     /// Series in all heads.
     pub head_series: Gauge,
     /// Samples in all heads.
@@ -106,6 +107,7 @@ impl Metrics {
             refused: Family::default(),
             untranslated: Family::default(),
             overloaded: Counter::default(),
+            influx_text_fields: Counter::default(),
             head_series: Gauge::default(),
             head_samples: Gauge::default(),
             head_bytes: Gauge::default(),
@@ -142,6 +144,8 @@ impl Metrics {
         let help = "OTLP data points that could not be turned into samples, by reason";
         registry.register("otlp_untranslated_points", help, m.untranslated.clone());
         registry.register("write_overloaded", "Write requests rejected with 503 due to overload", m.overloaded.clone());
+        let help = "Fields of Influx lines that were skipped because they hold text";
+        registry.register("influx_skipped_fields", help, m.influx_text_fields.clone());
         let help = "Samples dropped because their HA replica is not elected";
         registry.register("ha_samples_dropped", help, m.ha_dropped.clone());
         let help = "Samples that could not be compared with flushed ones";

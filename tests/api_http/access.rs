@@ -103,6 +103,14 @@ async fn roles_and_tenants_restrict_access() {
         (&reader, "c", "GET", "/api/v1/status/usage", 403),
         (&reader, "c", "GET", "/api/v1/alerting/alerts", 403),
         (&reader, "c", "POST", "/api/v1/alerting/try", 403),
+        ("Token t0ken", "", "POST", "/api/v2/write?org=b&bucket=b", 204),
+        ("Token t0ken", "b", "POST", "/api/v2/write", 403),
+        ("Token token", "", "POST", "/api/v2/write", 401),
+        ("Token pusher:a:secret", "", "POST", "/write", 204),
+        ("Token pusher:secret", "", "POST", "/write", 401),
+        (&reader, "a", "POST", "/write", 403),
+        (&reader, "a", "GET", "/ping", 403),
+        (&reader, "a", "GET", "/query", 403),
         (&former, "a", "GET", query, 403),
         (&former, "a", "POST", write, 403),
         (sender, "", "GET", query, 403),
@@ -124,7 +132,7 @@ async fn roles_and_tenants_restrict_access() {
     assert_eq!((page.status, page.header("content-type")), (403, "text/html; charset=utf-8"));
     assert!(page.body.contains("needs the role <code>read</code>"), "{page:?}");
     assert_eq!(request_as(&node, &pusher, "", "GET", "/ui/explore").await.json()["errorType"], "forbidden");
-    // A write-only user gets 403 on all documented GET routes but the public ones, so no new route is left open.
+    // A write-only user gets 403 on all documented GET routes but the public ones and Influx's, so none is left open.
     let api: serde_json::Value = serde_saphyr::from_str(include_str!("../../src/api/http/openapi.yaml")).unwrap();
     let pages = api["paths"].as_object().unwrap().iter().filter(|(_, methods)| methods.get("get").is_some());
     let mut open_paths = Vec::new();
@@ -134,7 +142,7 @@ async fn roles_and_tenants_restrict_access() {
         }
     }
     open_paths.sort_unstable();
-    assert_eq!(open_paths, ["/", "/-/healthy", "/-/ready", "/health", "/ready"]);
+    assert_eq!(open_paths, ["/", "/-/healthy", "/-/ready", "/health", "/ping", "/query", "/ready"]);
     node.stop().await;
 }
 

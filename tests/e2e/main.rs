@@ -16,6 +16,7 @@ mod cluster;
 mod crash;
 mod explaining;
 mod hostile;
+mod influx;
 mod lateness;
 mod log;
 mod membership;

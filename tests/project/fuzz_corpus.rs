@@ -52,6 +52,11 @@ fn head_snapshot() {
 }
 
 #[test]
+fn influx_lines() {
+    replay("influx_lines", metrolith::ingest::decode::influx::decode_arbitrary);
+}
+
+#[test]
 fn log_reader() {
     replay("log_reader", log_checks::log_reader);
 }

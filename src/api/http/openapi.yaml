@@ -355,6 +355,38 @@ paths:
         default: *plain_error
   /prometheus/federate:
     get: {tags: [transfer], operationId: prometheus_federate, summary: Same as `/federate`, parameters: [*p_tenant, *p_match], responses: *exposition}
+  /api/v2/write:
+    post:
+      tags: [write]
+      operationId: influx_write_v2
+      summary: Influx line protocol, as InfluxDB 2 receives it
+      parameters: &influx_parameters
+      - *p_tenant
+      - {name: precision, in: query, description: Unit of the timestamps; by default their size tells it, schema: {enum: [ns, 'n', us, u, ms, s, m, h]}}
+      - {name: db, in: query, description: The label `db` of lines without such a tag, schema: {type: string}}
+      - {name: extra_label, in: query, description: '`name=value` for every series', schema: {type: array, items: {type: string}}}
+      requestBody: &influx_lines {content: {text/plain: {schema: {type: string}}}}
+      responses: &influx_replies
+        '204': {description: All numeric fields are stored durably}
+        '400': {description: 'After `partial write`, all but the named lines and samples are stored', content: &influx_json {application/json: {schema: {type: object}}}}
+        '413': {description: Nothing is stored; send fewer lines at once, content: *influx_json}
+        '429': {description: A limit was reached; try again later, content: *influx_json}
+        '503': {description: Temporarily unavailable; try again later, content: *influx_json}
+        default: *plain_error
+  /api/v1/push/influx/write:
+    post: {tags: [write], operationId: influx_push, summary: Same as `/api/v2/write`, parameters: *influx_parameters, requestBody: *influx_lines, responses: *influx_replies}
+  /write:
+    post: {tags: [write], operationId: influx_write_v1, summary: 'Influx line protocol, as InfluxDB 1 receives it; answers 503 instead of 429', parameters: *influx_parameters, requestBody: *influx_lines, responses: *influx_replies}
+  /ping:
+    get: {tags: [write], operationId: influx_ping, summary: Connection check of Influx clients, responses: {'204': {description: The node answers}}}
+  /query:
+    get:
+      tags: [write]
+      operationId: influx_query
+      summary: Answers `CREATE DATABASE` and `SHOW DATABASES` for Influx clients, without effect
+      parameters: &influx_statement [{name: q, in: query, description: The statement, schema: {type: string}}]
+      responses: &influx_results {'200': {description: The result, content: *influx_json}, '400': {description: Any other statement, content: *influx_json}}
+    post: {tags: [write], operationId: influx_query_post, summary: Same as GET, parameters: *influx_statement, responses: *influx_results}
   /api/v1/write:
     post:
       tags: [write]

@@ -10,6 +10,8 @@ mod decoder;
 mod error;
 pub mod exposition;
 mod histogram;
+#[doc(hidden)]
+pub mod influx;
 mod labels;
 #[doc(hidden)]
 pub mod otlp;

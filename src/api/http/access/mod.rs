@@ -86,18 +86,26 @@ impl WebConfig {
         let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let (scheme, credentials) = authorization.and_then(|text| text.split_once(' ')).ok_or(LoginError::Rejected)?;
         let mut current = self.0.current.load_full();
-        let name = match scheme.to_ascii_lowercase().as_str() {
-            "basic" => {
-                let (name, password) = passwords::parse_basic_auth(credentials).ok_or(LoginError::Rejected)?;
-                let hash = current.basic_auth_users.get(&name).cloned();
-                self.0.passwords.verify(client, &name, password, hash.clone()).await?;
-                // The user may have been revoked while the login waited.
-                current = self.0.current.load_full();
-                (current.basic_auth_users.get(&name) == hash.as_ref()).then_some(name)
+        let credentials = credentials.trim();
+        let token_name = || current.token_name(credentials).map(str::to_owned);
+        let (mut name, login) = match scheme.to_ascii_lowercase().as_str() {
+            "basic" => (None, passwords::parse_basic_auth(credentials)),
+            "bearer" => (token_name(), None),
+            // Clients of InfluxDB send a token or `user:password`.
+            "token" => {
+                (token_name(), credentials.split_once(':').map(|(user, password)| (user.into(), password.into())))
             }
-            "bearer" => current.token_name(credentials.trim()).map(str::to_owned),
-            _ => None,
+            _ => (None, None),
         };
+        if name.is_none()
+            && let Some((user, password)) = login
+        {
+            let hash = current.basic_auth_users.get(&user).cloned();
+            self.0.passwords.verify(client, &user, password, hash.clone()).await?;
+            // The user may have been revoked while the login waited.
+            current = self.0.current.load_full();
+            name = (current.basic_auth_users.get(&user) == hash.as_ref()).then_some(user);
+        }
         name.and_then(|name| current.grants.caller(name)).ok_or(LoginError::Rejected)
     }
 }

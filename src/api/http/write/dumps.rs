@@ -30,7 +30,7 @@ use crate::ingest::outcome::WriteOutcome;
 use crate::ingest::write::Write;
 use crate::ingest::{IngestError, Origin};
 use crate::meta::editor::to_error;
-use crate::model::{BatchBuilder, LabelsBuilder, SampleRow, TenantId};
+use crate::model::{BatchBuilder, Labels, LabelsBuilder, SampleRow, TenantId};
 use crate::transfer::dump::{self, CsvFormat, Format, Options};
 use crate::transfer::{self, decompressed};
 
@@ -95,16 +95,21 @@ fn settings(format: &str, params: &Params, now_ms: i64) -> Result<(Format, Optio
             return Err(Error::new(Kind::NotFound, format!("unknown format {other:?}: use csv, native or prometheus")));
         }
     };
-    let mut labels = LabelsBuilder::new();
-    for label in params.all("extra_label") {
-        let pair = label.split_once('=').filter(|(name, _)| !name.is_empty());
-        let (name, value) = pair.ok_or_else(|| invalid(format!("extra_label: expected name=value, got {label:?}")))?;
-        labels.set(name, value);
-    }
+    let extra_labels = extra_labels(params).map_err(invalid)?;
     let parse_time =
         |text: &str| text.parse().map_err(|_| invalid(format!("timestamp: expected milliseconds, got {text:?}")));
     let default_time_ms = Some(params.get("timestamp").map_or(Ok(now_ms), parse_time)?);
-    Ok((format, Options { extra_labels: labels.build(), default_time_ms }))
+    Ok((format, Options { extra_labels, default_time_ms }))
+}
+
+pub(super) fn extra_labels(params: &Params) -> Result<Labels, String> {
+    let mut labels = LabelsBuilder::new();
+    for label in params.all("extra_label") {
+        let pair = label.split_once('=').filter(|(name, _)| !name.is_empty());
+        let (name, value) = pair.ok_or_else(|| format!("extra_label: expected name=value, got {label:?}"))?;
+        labels.set(name, value);
+    }
+    Ok(labels.build())
 }
 
 /// Decodes the body and stores it batch by batch. Runs on a thread that may block.

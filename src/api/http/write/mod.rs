@@ -2,6 +2,8 @@
 //!
 //! *Not here:* roles and CORS (`api::http`), decoding and storing (`ingest`).
 
+mod influx;
+
 mod body;
 pub(super) mod dumps;
 mod failure;
@@ -12,7 +14,7 @@ mod remote;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
-use axum::routing::post;
+use axum::routing::{get, post};
 
 pub(super) use self::failure::count_refused;
 use self::pushgateway::change_group;
@@ -20,6 +22,11 @@ use super::App;
 
 pub(super) fn routes() -> Router<App> {
     Router::new()
+        .route("/ping", get(influx::ping))
+        .route("/query", get(influx::query).post(influx::query).layer(DefaultBodyLimit::max(influx::MAX_QUERY_BYTES)))
+        .route("/write", post(influx::write_v1))
+        .route("/api/v2/write", post(influx::write_v2))
+        .route("/api/v1/push/influx/write", post(influx::write_v2))
         .route("/api/v1/write", post(remote::remote_write))
         .route("/api/v1/push", post(remote::remote_write))
         .route("/api/v1/receive", post(remote::remote_write))
