@@ -6,12 +6,13 @@
 //! *Not here:* formats and responses (the handlers), limits and durability (`ingest`).
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::http::request::Parts;
+use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 
 use super::body::{Limit, header_text, read_decompressed};
@@ -30,6 +31,10 @@ use crate::model::{BatchBuilder, TenantId};
 
 /// A larger message is decoded on another thread.
 const MAX_INLINE_BYTES: usize = 256 << 10;
+
+/// One for each core. The gate sees a batch only when it is complete, so this bounds the memory of those that are not.
+static DECODING_THREADS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)));
 
 /// An admitted request.
 pub(super) struct Push<'a> {
@@ -102,8 +107,12 @@ pub(super) async fn receive<T: Send + 'static>(
             (pooled.batch, pooled.bounds) = builder.finish();
             report.map(|report| (report, pooled))
         };
-        let (report, mut pooled) =
-            if length > MAX_INLINE_BYTES { offload(work).await.map_err(task_failure)?? } else { work.await? };
+        let (report, mut pooled) = if length > MAX_INLINE_BYTES {
+            let _thread = DECODING_THREADS.acquire().await;
+            offload(work).await.map_err(task_failure)??
+        } else {
+            work.await?
+        };
         // The message is freed by now.
         push.write.permit.grow(pooled.batch.bytes().saturating_sub(2 * length))?;
         let mut outcome = WriteOutcome::default();
