@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Downloads the tools for the end-to-end tests into target/tools: Debian's Prometheus, node exporter, Alertmanager and
-# VictoriaMetrics, Chromium, Helm, cargo-deny, Node.js, and a Python environment with DuckDB, deltalake, Polars, a
-# Prometheus API client and the Kubernetes schemas. The web UI's packages go into ui/node_modules. It installs nothing
-# system-wide and starts no services.
+# VictoriaMetrics, Chromium, Helm, the Kubernetes API server, etcd, Consul, cargo-deny, Node.js, and a Python environment
+# with DuckDB, deltalake, Polars, a Prometheus API client and the Kubernetes schemas. The web UI's packages go into
+# ui/node_modules. It installs nothing system-wide and starts no services.
 # Safe to rerun: existing tools are kept. Tests look in PATH first, then in target/tools.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -57,6 +57,9 @@ fetch_conda() { # package, program, directory
 }
 fetch_conda kubernetes-helm helm helm
 fetch_conda cargo-deny=0.19 cargo-deny deny
+fetch_conda kubernetes-server=1.34 kube-apiserver kubernetes
+fetch_conda etcd etcd etcd
+fetch_conda consul=1.7 consul consul
 
 # The Node.js of Debian 12 is too old for the web UI's tests.
 if ! ./scripts/ui.sh has-node && command -v micromamba >/dev/null; then

@@ -14,6 +14,7 @@ mod batch_jobs;
 mod clients;
 mod cluster;
 mod crash;
+mod discovery;
 mod explaining;
 mod hostile;
 mod influx;

@@ -35,7 +35,8 @@ pub(crate) fn root() -> &'static Path {
 /// A program from `PATH`, or from `target/tools` where `scripts/tools.sh` puts it.
 pub(crate) fn tool(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let tool_dirs = ["root/usr/bin", "venv/bin", "helm/bin"].map(|dir| root().join("target/tools").join(dir));
+    let tool_dirs = ["root/usr/bin", "venv/bin", "helm/bin", "kubernetes/bin", "etcd/bin", "consul/bin"]
+        .map(|dir| root().join("target/tools").join(dir));
     let found = std::env::split_paths(&path).chain(tool_dirs).map(|dir| dir.join(name)).find(|file| file.is_file());
     if found.is_none() {
         missing(name);
