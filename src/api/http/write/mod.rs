@@ -2,11 +2,10 @@
 //!
 //! *Not here:* roles and CORS (`api::http`), decoding and storing (`ingest`).
 
-mod influx;
-
 mod body;
 pub(super) mod dumps;
 mod failure;
+mod influx;
 mod otlp;
 mod pushgateway;
 mod receive;
