@@ -12,8 +12,13 @@ use super::unknown_key_message;
 /// Enough for a generated file with a million static targets.
 const MAX_NODES: usize = 20_000_000;
 
-/// The YAML library appends this hint to duplicate key errors. It is removed, because users cannot act on it.
-const DUPLICATE_KEY_HINT: &str = ", set DuplicateKeyPolicy in Options if acceptable";
+/// The YAML library writes these for programmers.
+const REWORDINGS: [(&str, &str); 4] = [
+    (", set DuplicateKeyPolicy in Options if acceptable", ""),
+    ("cannot deserialize null into string; use Option<String>", "a value is missing"),
+    ("expected sequence start", "expected a list such as [a, b]"),
+    ("expected mapping start", "expected keys and values such as {a: b}"),
+];
 
 pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_saphyr::from_str_with_options(text, options()).map_err(|e| explain(&e))
@@ -35,7 +40,10 @@ pub(super) fn explain(error: &Error) -> String {
         Error::SerdeUnknownField { field, expected, location, .. } => {
             format!("line {}: {}", location.line(), unknown_field_message(field, expected))
         }
-        other => strip_duplicate_location(&other.to_string().replace(DUPLICATE_KEY_HINT, "")),
+        other => {
+            let text = REWORDINGS.iter().fold(other.to_string(), |text, (theirs, ours)| text.replace(*theirs, ours));
+            strip_duplicate_location(&text)
+        }
     }
 }
 

@@ -37,7 +37,8 @@ scrape_config_files:
 scrape_configs:
 - job_name: a
   params: {module: }
-  tls_config:
+  tls_config: {server_name: }
+  oauth2: {client_id: a, client_secret: , token_url: 'http://a', scopes: }
   static_configs:
   metric_relabel_configs:
   relabel_configs: [{source_labels: , target_label: a, replacement: }]
@@ -77,6 +78,7 @@ fn errors_name_their_place_and_no_secret() {
         (job("basic_auth: {password: hunter2, password_file: f}"), "line 3: job \"b\": basic_auth: at most one"),
         (job("bearer_token: 'hunter2${NONE}'"), "line 3: job \"b\": environment variable NONE"),
         (job("bearer_token_file: ~/token"), "~ is not expanded"),
+        (job("static_configs: [{targets: a}]"), "expected a list such as [a, b] at line 3"),
         (job("tenant: a/b"), "line 3: job \"b\": tenant: "),
         (job("scrape_interval: 5"), "line 3"),
         (job("metric_relabel_configs: [{action: drop}, {}]"), "metric_relabel_configs: rule 2: "),
