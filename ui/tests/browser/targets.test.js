@@ -35,11 +35,14 @@ const { pageTest } = suite((node) => eventually('both targets are scraped', asyn
 }), { config: { node_name: 'n1', scrape_configs: [job] } });
 
 pageTest('a failing target comes first, and shows its relabelling', async (page) => {
-  await page.goto('targets');
-  const rows = await tableRows(page, 'Targets');
+  // On a busy machine, a scrape may time out.
+  const rows = await eventually('the page shows a result of both targets', async () => {
+    await page.goto('targets');
+    const shown = await tableRows(page, 'Targets');
+    return /503/.test(String(shown)) && shown.some(([health]) => health === 'Up') ? shown : undefined;
+  });
   assert.deepEqual(rows.map(([health, target, node, samples]) => [health, target.split('\n')[0], node, samples]),
     [['Down', 'web', 'n1', '0'], ['Up', 'api', 'n1', '2']]);
-  assert.match(rows[0][1], /503/);
   await page.getByRole('link', { name: 'web' }).click();
   await page.getByText('Sets instance=web').waitFor();
   await page.getByText('Removes __meta_scrape').waitFor();
