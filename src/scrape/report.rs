@@ -59,7 +59,13 @@ fn describe(context: &Context, (key, pool): (&PoolKey, &Pool), lists_active: boo
     };
     let discovered = |labels: LabelsBuilder| targets.job.discovered_labels(labels).canonical().to_owned();
     let (max_dropped, mut seen) = (targets.job.config.keep_dropped_targets, HashSet::new());
-    for (group, outcomes) in targets.groups.values().filter(|_| lists_active || lists_dropped) {
+    for (group, outcomes) in targets.groups.values() {
+        // Kubernetes jobs drop most groups whole, and merging their labels would be most of the work.
+        let wants_dropped = lists_dropped && (max_dropped == 0 || described.dropped.len() < max_dropped);
+        let wants_active = lists_active && outcomes.iter().any(|outcome| matches!(outcome, Ok(Some(_))));
+        if !wants_dropped && !wants_active {
+            continue;
+        }
         for (labels, outcome) in group.targets().zip(outcomes.iter()) {
             match outcome {
                 Ok(Some(target)) if lists_active && seen.insert(target.hash) => described.active.push(proto::Target {

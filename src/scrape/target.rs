@@ -1,7 +1,7 @@
 //! Turns the labels that discovery found into a target: where to scrape, how often, and with which labels.
 //!
 //! *Invariants:* a target depends only on its job and those labels, so all nodes compute the same one. Its hash
-//! chooses its owner and its phase, so it must not change between releases.
+//! chooses the phase of its scrapes, so it must not change between releases.
 //!
 //! *Not here:* finding targets (`discovery`), scraping them (`scraper`).
 
