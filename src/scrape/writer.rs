@@ -39,6 +39,8 @@ const MAX_AGE_MS: i64 = HOUR_MS;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Writes begin at multiples of this, so that the scrapes of many targets share log entries and an fsync.
 const WRITE_GRID_MS: i64 = 250;
+const STAGGER_STEP: Duration = Duration::from_millis(200);
+const STAGGER_STEPS: u64 = 5;
 const READ_ATTEMPTS: u32 = 3;
 
 /// What the task of a target tells others.
@@ -76,9 +78,12 @@ pub(super) struct Pending {
 impl Pending {
     pub(super) fn new(context: &Context, scraped: Scraped, start: Start) -> Self {
         let is_doubtful = scraped.status.error.is_some() || start.is_near_move || context.contact_since().is_none();
+        // After two moves in quick succession, both new owners would look for the other's scrape at the same moment.
+        let stagger =
+            if start.is_near_move { STAGGER_STEP * (context.me.0 % STAGGER_STEPS) as u32 } else { Duration::ZERO };
         let delay = match is_doubtful && !context.is_alone() {
             // By then a loss of contact shows, and another node has stored its scrape.
-            true => PULSE_VALIDITY + context.liveness.slack(),
+            true => PULSE_VALIDITY + context.liveness.slack() + stagger,
             false => Duration::from_millis((-context.clock.now_ms()).rem_euclid(WRITE_GRID_MS).unsigned_abs()),
         };
         let bytes = Share::new(&context.metrics.buffer_bytes, scraped.batch.bytes());
