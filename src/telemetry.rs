@@ -60,8 +60,9 @@ impl HasKind for Error {
 
 /// Default levels for libraries that are verbose at `info`; a directive for the same target in `log.level` overrides
 /// them. Some openraft modules are off because they log an error whenever a group stops, or loses its leader during a
-/// membership change. They also return each failure to the caller, which retries it or logs it.
+/// membership change. They also return each failure to the caller, which retries it or logs it. So does kube.
 const LIBRARY_LOG_LEVELS: &str = "openraft=error,openraft::raft=off,openraft::core::heartbeat=off,\
+                     kube_client::client::builder=off,\
                      object_store=warn,foyer=warn,foyer_storage=warn,foyer_memory=warn";
 
 /// A handle for changing the log level at run time.

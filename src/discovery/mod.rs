@@ -31,8 +31,7 @@ use crate::config::discovery::SourceConfig;
 use shared::{SharedTasks, Subscription};
 pub(crate) use source::SourceState;
 use source::{Metrics, Publisher};
-#[allow(unused_imports)]
-pub(crate) use target::{ADDRESS_LABEL, Groups, TargetGroup};
+pub(crate) use target::{ADDRESS_LABEL, TargetGroup};
 
 /// The pause after a source could not start, as when a certificate is missing.
 const RESTART_PAUSE: Duration = Duration::from_secs(5);
