@@ -125,12 +125,8 @@ impl Metrics {
             flushed_bytes: Counter::default(),
         };
         let s = Unit::Seconds;
-        registry.register_with_unit(
-            "write",
-            "Time to store a write request durably",
-            s.clone(),
-            m.write_seconds.clone(),
-        );
+        let help = "Time to store a write request durably";
+        registry.register_with_unit("write", help, s.clone(), m.write_seconds.clone());
         let bytes = Unit::Bytes;
         registry.register_with_unit(
             "write_inflight",
