@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::core::Head;
+use super::core::{Head, TenantIdx};
 use super::matching::infallible;
 use super::reader::{HeadReader, ITEMS_PER_SLICE};
 use crate::model::{MetadataRow, TenantId};
@@ -98,6 +98,10 @@ impl HeadReader<'_> {
 }
 
 impl Head {
+    pub(crate) fn has_metadata(&self, tenant: TenantIdx, row: &MetadataRow) -> bool {
+        self.tenants[tenant.0 as usize].metadata.of(&row.metric).contains(row)
+    }
+
     /// A tenant's metadata for one metric, or for all metrics in name order.
     pub fn metadata(&self, tenant: &TenantId, metric: Option<&str>) -> Vec<MetadataRow> {
         let mut rows = Vec::new();

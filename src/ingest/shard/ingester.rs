@@ -264,7 +264,7 @@ impl Shard {
             }
         };
         let sent = SentRows::put(request.batch, resolved, &mut section);
-        metadata.iter().for_each(|m| section.metadata(&request.batch.metadata[*m as usize]));
+        self.put_new_metadata(request, metadata, &mut section);
         if section.is_empty() {
             return Ok(Vec::new());
         }
@@ -274,6 +274,21 @@ impl Shard {
             reservation.record_applied();
         }
         Ok(sent.tally((request.batch, request.out_of_order_ms), &reply, outcome))
+    }
+
+    /// OTLP and remote write 2.0 repeat their metadata in every request, where it can outweigh the samples.
+    fn put_new_metadata(&self, request: IngestRequest<'_>, metadata: &[u32], section: &mut SectionBuilder) {
+        // In chunks, so that `apply` does not wait long for the lock.
+        for chunk in metadata.chunks(256) {
+            let state = self.state.read();
+            // A sealed shard must refuse the rows, so that they go to the next epoch.
+            let tenant = state.head.tenant(request.tenant).filter(|_| !state.ledger.sealed);
+            for row in chunk.iter().map(|index| &request.batch.metadata[*index as usize]) {
+                if !tenant.is_some_and(|tenant| state.head.has_metadata(tenant, row)) {
+                    section.metadata(row);
+                }
+            }
+        }
     }
 
     /// Rejects new series whose samples are all too old, because empty series would only use up quota. A row with only

@@ -23,7 +23,7 @@ use crate::ingest::outcome::{self, Reason, Rejections};
 use crate::ingest::shard::machine::{ShardMachine, ShardState};
 use crate::ingest::{Shards, metrics};
 use crate::meta::{self, ClusterId, Command, Init, META, Node, Views, shard_group};
-use crate::model::{Batch, Epoch, Labels, NodeId, SampleRow, ShardId};
+use crate::model::{Batch, Epoch, Labels, MetadataRow, NodeId, SampleRow, ShardId};
 use crate::peers::{PeerError, Peers};
 use crate::raft::{self, Bootstrap, Host, HostOptions, ReplicaId};
 use crate::store::Bucket;
@@ -203,6 +203,22 @@ async fn send_known_and_new_series(alter: fn(&mut AppendRequest)) -> Option<(u64
 #[tokio::test]
 async fn known_and_new_series_take_one_round_trip() {
     assert_eq!(send_known_and_new_series(|_| ()).await, Some((4, 0, 4)));
+}
+
+#[tokio::test]
+async fn only_new_metadata_is_logged() {
+    let leader = leader(1 << 20).await;
+    let (tenant, budget) = (TenantId::anonymous(), Arc::default());
+    let shard = leader.ingest.distributor.context.shards.all()[0].clone();
+    let append = async |help: &str| {
+        let row = MetadataRow { metric: "m".into(), kind: Default::default(), help: help.into(), unit: "".into() };
+        let batch = Batch { metadata: vec![row], ..Batch::default() };
+        shard.append(request(&tenant, &batch, &budget), &[], &[0]).await.unwrap();
+        shard.group.read_index().await.unwrap()
+    };
+    let first = append("old").await;
+    assert_eq!([append("old").await, append("new").await], [first, first + 1]);
+    leader.host.shutdown().await;
 }
 
 #[tokio::test]
