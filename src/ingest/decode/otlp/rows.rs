@@ -148,8 +148,8 @@ impl<'a> Rows<'a> {
         number: Option<NumberLabel<'_>>,
         exemplars: &[ExemplarRow],
     ) -> WireResult<()> {
-        let (batch, canonical, labels) = (&mut self.builder.batch, &mut self.canonical, common.labels.canonical);
-        check_limit(&common.at, "samples", batch.series.len(), self.limits.series)?;
+        let (builder, canonical, labels) = (&mut *self.builder, &mut self.canonical, common.labels.canonical);
+        check_limit(&common.at, "samples", builder.batch.series.len(), self.limits.series)?;
         let name_place = locate(labels, METRIC_NAME);
         canonical.clear();
         canonical.push_str(&labels[..name_place.start]);
@@ -166,18 +166,17 @@ impl<'a> Rows<'a> {
         }
         canonical.push_str(&labels[copied..]);
         charge_text_budget(&mut self.text_left, self.limits, &common.at, canonical.len())?;
-        let first_exemplar = batch.exemplars.len();
+        let first_exemplar = builder.batch.exemplars.len();
         for exemplar in exemplars {
-            check_limit(&common.at, "exemplars", batch.exemplars.len(), self.limits.exemplars)?;
-            batch
-                .exemplars
-                .push(ExemplarRow { t: if exemplar.t == 0 { common.t } else { exemplar.t }, ..exemplar.clone() });
+            check_limit(&common.at, "exemplars", builder.batch.exemplars.len(), self.limits.exemplars)?;
+            let t = if exemplar.t == 0 { common.t } else { exemplar.t };
+            builder.exemplar(ExemplarRow { t, ..exemplar.clone() });
         }
         if exemplars.len() > 1 {
             // A head drops an exemplar that is older than the one before.
-            batch.exemplars[first_exemplar..].sort_by_key(|exemplar| exemplar.t);
+            builder.batch.exemplars[first_exemplar..].sort_by_key(|exemplar| exemplar.t);
         }
-        self.builder.end_counted_series(canonical, common.labels.count + 2);
+        builder.end_counted_series(canonical, common.labels.count + 2);
         Ok(())
     }
 }
