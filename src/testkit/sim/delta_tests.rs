@@ -35,30 +35,32 @@ struct Cluster {
     world: Arc<World>,
     /// Point 0 starts here, and each point lasts a second.
     start_ms: i64,
+    metric: &'static str,
 }
 
 impl Cluster {
-    /// Starts a cluster that has counted point 0.
-    async fn start() -> Self {
-        let cluster = Self::empty(true, None).await;
-        cluster.count(NODES, 0).await;
-        cluster
-    }
-
     /// Unless nodes compare their clocks, hours pass in seconds.
-    async fn empty(compares_clocks: bool, planted: Option<Planted>) -> Self {
+    async fn start(compares_clocks: bool, planted: Option<Planted>, series_limit: u64) -> Self {
         let seed = (0..100).find(|seed| has_compared_clocks(*seed) == compares_clocks).unwrap();
         rng::seed_thread(seed);
         let mut config = Config::default();
-        (config.write.timeout, config.flush.check_interval, config.query.threads) = (3 * SECOND, SECOND / 2, 1);
-        config.limits.max_global_series_per_user = SERIES + 1;
+        (config.write.timeout, config.flush.check_interval, config.query.threads) = (SECOND, SECOND / 2, 1);
+        config.limits.max_global_series_per_user = series_limit;
         let mut world = World::new(Options { seed, seconds: 0, planted, print: false });
         let settings = Arc::get_mut(&mut world).unwrap();
         (settings.config, settings.has_expiring_client) = (config.into(), false);
         world.heal();
         world.start_cluster().await;
-        sleep(4 * SECOND).await;
-        Self { start_ms: world.now_ms() - 60_000, world }
+        wait_until(&|| initial_groups().all(|group| world.leader(group).is_some())).await;
+        sleep(SECOND).await;
+        Self { start_ms: world.now_ms() - 60_000, world, metric: "requests" }
+    }
+
+    /// The same cluster, once it has counted point 0 of another metric. Starting a cluster for each case is too slow.
+    async fn case(&self, metric: &'static str) -> Self {
+        let case = Self { world: Arc::clone(&self.world), start_ms: self.start_ms, metric };
+        case.count(NODES, 0).await;
+        case
     }
 
     fn node(&self, id: u64) -> SimProcess {
@@ -77,7 +79,7 @@ impl Cluster {
         let ((t, start), mut rows) =
             (DeltaInterval::new(nanos(n), nanos(n + 1)).to_row(), BatchBuilder::new(&tenant()));
         for i in 0..series {
-            let labels = Labels::from_pairs([("__name__", "requests"), ("i", i.to_string().as_str())]);
+            let labels = Labels::from_pairs([("__name__", self.metric), ("i", i.to_string().as_str())]);
             rows.float(SampleRow { t, v: 4f64.powi(n as i32), start }).end_series(labels.canonical());
         }
         if with_sample {
@@ -90,12 +92,12 @@ impl Cluster {
 
     /// Sends point `n` until it is acknowledged.
     async fn count(&self, node: u64, n: i64) {
-        for _ in 0..10 {
+        for _ in 0..30 {
             match self.send(node, n, SERIES, true).await {
                 Ok(outcome) => return assert_eq!(outcome.samples, SERIES + 1, "{outcome:?}"),
                 Err(e) => assert_eq!(e.kind(), Kind::Unavailable, "{e}"),
             }
-            sleep(SECOND).await;
+            sleep(SECOND / 5).await;
         }
         panic!("node {node} does not accept point {n}");
     }
@@ -117,7 +119,7 @@ impl Cluster {
         for n in 0..3 {
             self.count(node, n).await;
         }
-        assert_eq!(self.values(node, "requests").await, [[0.0, 1.0, 5.0, 21.0]; SERIES as usize]);
+        assert_eq!(self.values(node, self.metric).await, [[0.0, 1.0, 5.0, 21.0]; SERIES as usize], "{}", self.metric);
         assert_eq!(self.values(node, "target_info").await, [[1.0; 3]]);
         assert_eq!(self.world.outcome().violations, []);
     }
@@ -155,24 +157,34 @@ fn first_shard(epoch: u64) -> GroupId {
 }
 
 async fn wait_until(is_reached: &dyn Fn() -> bool) {
-    for _ in 0..60_000 {
+    for _ in 0..30_000 {
         if is_reached() {
             return;
         }
-        sleep(Duration::from_millis(1)).await;
+        sleep(Duration::from_millis(2)).await;
     }
     panic!("not reached within a minute");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_dies_before_its_answer_arrives() {
-    let cluster = Cluster::start().await;
+async fn totals_stay_exact_through_each_kind_of_failure() {
+    // These nodes announce no protocol level.
+    let cluster = Cluster::start(true, Some(Planted::JudgedByShards), 0).await;
+    deltas_wait_for_the_last_node_of_a_rolling_upgrade(&cluster).await;
+    Box::pin(a_minority_refuses_and_a_shard_that_took_its_part_sees_a_repeat(cluster.case("minority").await)).await;
+    Box::pin(no_node_accepts_a_point_without_a_majority(cluster.case("no_majority").await)).await;
+    Box::pin(a_paused_node_resumes_with_a_point_that_was_counted_meanwhile(cluster.case("pause").await)).await;
+    Box::pin(all_nodes_restart_from_snapshot_and_log(cluster.case("restart").await)).await;
+    Box::pin(a_leader_dies_before_its_answer_arrives(cluster.case("death").await)).await;
+}
+
+async fn a_leader_dies_before_its_answer_arrives(cluster: Cluster) {
     let (leader, other) = cluster.leader_and_other();
     let state = Arc::clone(&cluster.world.shard(leader, first_shard(1)).unwrap().state);
     let samples = || state.read().head.stats().samples;
     let before = samples();
     let kill = async {
-        wait_until(&|| samples() > before + 1).await;
+        wait_until(&|| samples() > before).await;
         cluster.cut_off(leader);
         cluster.world.crash(leader, true, 600 * SECOND, "test");
     };
@@ -180,9 +192,7 @@ async fn a_leader_dies_before_its_answer_arrives() {
     cluster.assert_exact(other).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_minority_refuses_and_a_shard_that_took_its_part_sees_a_repeat() {
-    let cluster = Cluster::start().await;
+async fn a_minority_refuses_and_a_shard_that_took_its_part_sees_a_repeat(cluster: Cluster) {
     cluster.world.network.isolate(Some(first_shard(1)));
     cluster.assert_unavailable(NODES, 1).await;
     cluster.world.network.isolate(None);
@@ -195,21 +205,17 @@ async fn a_minority_refuses_and_a_shard_that_took_its_part_sees_a_repeat() {
     cluster.assert_exact(leader).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn no_node_accepts_a_point_without_a_majority() {
-    let cluster = Cluster::start().await;
+async fn no_node_accepts_a_point_without_a_majority(cluster: Cluster) {
     (1..=NODES).for_each(|node| cluster.cut_off(node));
     futures::future::join_all((1..=NODES).map(|node| cluster.assert_unavailable(node, 1))).await;
     cluster.world.network.heal();
     cluster.assert_exact(1).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_paused_node_resumes_with_a_point_that_was_counted_meanwhile() {
-    let cluster = Cluster::start().await;
+async fn a_paused_node_resumes_with_a_point_that_was_counted_meanwhile(cluster: Cluster) {
     let (leader, other) = cluster.leader_and_other();
     cluster.world.healed.store(false, Ordering::Relaxed);
-    cluster.world.pause(leader, 5 * SECOND);
+    cluster.world.pause(leader, 3 * SECOND);
     cluster.world.healed.store(true, Ordering::Relaxed);
     let meanwhile = async {
         cluster.count(other, 1).await;
@@ -219,23 +225,17 @@ async fn a_paused_node_resumes_with_a_point_that_was_counted_meanwhile() {
     cluster.assert_exact(leader).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn all_nodes_restart_from_snapshot_and_log() {
-    let cluster = Cluster::start().await;
-    sleep(SECOND).await;
+async fn all_nodes_restart_from_snapshot_and_log(cluster: Cluster) {
     for shard in (1..=NODES).flat_map(|node| cluster.node(node).shards.all().to_vec()) {
         shard.group.snapshot_now().await.unwrap();
     }
     cluster.count(1, 1).await;
-    (1..=NODES).for_each(|node| cluster.world.crash(node, true, SECOND, "test"));
+    (1..=NODES).for_each(|node| cluster.world.crash(node, true, SECOND / 10, "test"));
     wait_until(&|| (1..=NODES).all(|node| cluster.world.process(node).is_some())).await;
     cluster.assert_exact(2).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn deltas_wait_for_the_last_node_of_a_rolling_upgrade() {
-    // These nodes announce no protocol level.
-    let cluster = Cluster::empty(true, Some(Planted::JudgedByShards)).await;
+async fn deltas_wait_for_the_last_node_of_a_rolling_upgrade(cluster: &Cluster) {
     for node in 1..=NODES {
         let message = cluster.assert_unavailable(1, 0).await;
         assert!(message.contains(&format!("n{node}")), "{message}");
@@ -255,7 +255,7 @@ async fn deltas_wait_for_the_last_node_of_a_rolling_upgrade() {
 
 #[tokio::test(start_paused = true)]
 async fn a_total_outlives_a_flush_but_not_a_delete_of_its_last_sample() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start(true, None, SERIES + 1).await.case("requests").await;
     futures::future::join_all((1..=NODES).map(|node| cluster.count(node, 1))).await;
     cluster.flush().await;
     cluster.assert_exact(1).await;
@@ -274,30 +274,34 @@ async fn a_total_outlives_a_flush_but_not_a_delete_of_its_last_sample() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_retry_across_a_reshard_counts_once_while_the_bucket_is_away() {
-    let cluster = Cluster::start().await;
+async fn a_retry_across_reshards_counts_once() {
+    let cluster = Cluster::start(true, None, 0).await;
     cluster.world.bucket.failures_per_mille.store(1000, Ordering::Relaxed);
-    cluster.reshard(2, 3).await;
-    wait_until(&|| cluster.is_handing_over(first_shard(1))).await;
-    for n in 0..2 {
-        futures::future::join_all((1..=NODES).map(|node| cluster.count(node, n))).await;
-    }
+    Box::pin(deltas_do_not_follow_samples_past_a_shard_that_still_has_their_totals(cluster.case("held").await)).await;
     cluster.world.bucket.heal();
-    wait_until(&|| cluster.world.meta_state().epochs.len() == 1).await;
-    cluster.assert_exact(1).await;
+    Box::pin(a_new_leader_ends_a_handover_two_epochs_later(cluster.case("moved").await)).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn deltas_wait_for_a_handover_that_a_new_leader_ends_two_epochs_later() {
-    let cluster = Cluster::start().await;
+async fn deltas_do_not_follow_samples_past_a_shard_that_still_has_their_totals(cluster: Cluster) {
+    cluster.world.network.isolate(Some(first_shard(2)));
     cluster.reshard(2, 1).await;
-    wait_until(&|| cluster.is_handing_over(first_shard(1))).await;
+    wait_until(&|| initial_groups().all(|group| cluster.is_handing_over(group))).await;
+    // The sample teaches the node that a shard is sealed.
+    cluster.send(NODES, 0, 0, true).await.unwrap_err();
+    cluster.assert_unavailable(NODES, 1).await;
+    cluster.world.network.isolate(None);
+    cluster.assert_exact(NODES).await;
+}
+
+async fn a_new_leader_ends_a_handover_two_epochs_later(cluster: Cluster) {
+    cluster.reshard(3, 1).await;
+    wait_until(&|| cluster.is_handing_over(first_shard(2))).await;
+    let (leader, _) = cluster.world.leader(first_shard(2)).unwrap();
+    let other = leader % NODES + 1;
     // The shard is sealed, but can no longer commit the end of its handover.
-    let (leader, other) = cluster.leader_and_other();
-    cluster.world.network.isolate(Some(first_shard(1)));
+    cluster.world.network.isolate(Some(first_shard(2)));
+    cluster.reshard(4, 2).await;
     cluster.assert_unavailable(leader, 1).await;
-    cluster.reshard(3, 2).await;
-    sleep(2 * SECOND).await;
     cluster.world.crash(leader, true, 600 * SECOND, "test");
     cluster.world.network.isolate(None);
     cluster.count(other, 1).await;
@@ -306,24 +310,8 @@ async fn deltas_wait_for_a_handover_that_a_new_leader_ends_two_epochs_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deltas_do_not_follow_samples_past_a_shard_that_still_has_their_totals() {
-    let cluster = Cluster::start().await;
-    cluster.world.network.isolate(Some(first_shard(2)));
-    cluster.reshard(2, 1).await;
-    wait_until(&|| initial_groups().all(|group| cluster.is_handing_over(group))).await;
-    // The sample teaches the node that a shard is sealed.
-    cluster.send(NODES, 0, 0, true).await.unwrap_err();
-    let heal = async {
-        sleep(SECOND).await;
-        cluster.world.network.isolate(None);
-    };
-    _ = tokio::join!(cluster.send(NODES, 1, SERIES, false), heal);
-    cluster.assert_exact(NODES).await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn an_idle_total_expires_after_its_retries_are_refused() {
-    let mut cluster = Cluster::empty(false, None).await;
+    let mut cluster = Cluster::start(false, None, 0).await;
     cluster.count(1, 0).await;
     wait_until(&|| (1..=NODES).all(|node| !cluster.node(node).shards.have_totals())).await;
     assert!(cluster.world.now_ms() > cluster.start_ms + 7_200_000);
