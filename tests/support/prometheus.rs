@@ -93,7 +93,8 @@ async fn start_on(dir: &Path, config: &str, port: u16, flags: &[&str]) -> Option
 
 /// Starts the node exporter and returns it with its address, or `None` if it is not installed.
 pub(crate) async fn node_exporter(dir: &Path) -> Option<(Program, String)> {
-    node_exporter_with(dir, &[]).await
+    // Debian turns this collector on, and it would connect to the host's systemd.
+    node_exporter_with(dir, &["--no-collector.systemd".to_owned()]).await
 }
 
 /// Like [`node_exporter`], with further flags.
