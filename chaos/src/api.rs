@@ -152,16 +152,15 @@ impl Api {
         timeout: Duration,
     ) -> AttemptOutcome {
         let request = self.client.post(format!("{url}/api/v1/write")).headers(headers).timeout(timeout).body(body);
-        let response = match request.send().await {
-            Ok(response) => response,
-            Err(e) if e.is_connect() => return AttemptOutcome::Unsent,
-            Err(e) => return AttemptOutcome::Unknown(format_causes(&e)),
-        };
-        let status = response.status().as_u16();
-        match status {
-            200..=299 => AttemptOutcome::Acked,
-            400..=499 if status != 429 => AttemptOutcome::Rejected(format!("{status}: {}", text(response).await)),
-            _ => AttemptOutcome::Unknown(format!("{status}: {}", text(response).await)),
+        attempt(request).await.err().unwrap_or(AttemptOutcome::Acked)
+    }
+
+    /// Sends an OTLP request. A partial success counts as a rejection.
+    pub async fn export(&self, url: &str, body: &Value, timeout: Duration) -> AttemptOutcome {
+        let request = self.client.post(format!("{url}/otlp/v1/metrics")).header("content-type", "application/json");
+        match attempt(request.timeout(timeout).body(body.to_string())).await {
+            Ok(text) if text.contains("partialSuccess") => AttemptOutcome::Rejected(text),
+            result => result.err().unwrap_or(AttemptOutcome::Acked),
         }
     }
 
@@ -246,6 +245,21 @@ impl Api {
     pub async fn admin(&self, url: &str, path: &str, form: &[(&str, &str)], timeout: Duration) -> Result<()> {
         let request = self.client.post(format!("{url}/api/v1/admin/{path}")).timeout(timeout).form(form);
         send(request, path).await.map(drop)
+    }
+}
+
+/// Sends a write, and returns the text of its acknowledgement.
+async fn attempt(request: reqwest::RequestBuilder) -> Result<String, AttemptOutcome> {
+    let response = match request.send().await {
+        Ok(response) => response,
+        Err(e) if e.is_connect() => return Err(AttemptOutcome::Unsent),
+        Err(e) => return Err(AttemptOutcome::Unknown(format_causes(&e))),
+    };
+    let (status, text) = (response.status().as_u16(), text(response).await);
+    match status {
+        200..=299 => Ok(text),
+        400..=499 if status != 429 => Err(AttemptOutcome::Rejected(format!("{status}: {text}"))),
+        _ => Err(AttemptOutcome::Unknown(format!("{status}: {text}"))),
     }
 }
 

@@ -1,4 +1,4 @@
-//! `chaos`: injects faults into real nodes and verifies every acknowledged sample, or every alert. See README.md.
+//! `chaos`: injects faults into real nodes and verifies every acknowledged sample, alert or scrape. See README.md.
 //!
 //! *Invariants:* the exit code is 0 for valid, 1 for invalid, 2 for unknown, 3 for valid with a missed target.
 //!
@@ -31,6 +31,7 @@ mod report;
 mod rules;
 mod run;
 mod schedule;
+mod scrape;
 mod server;
 
 use std::path::{Path, PathBuf};
@@ -47,8 +48,8 @@ use crate::run::Plan;
 use crate::schedule::{Capabilities, FaultKind, Profile};
 
 const USAGE: &str = "\
-chaos [--profile short|rules|kill-leader|kill-all|elastic|upgrade|mixed|long|alerts|alerts-short] [--seed N]
-      [--dir DIR] [--seconds N] [--shards N] [--only FAULT,FAULT] [--loopback] [--keep]
+chaos [--profile short|rules|kill-leader|kill-all|elastic|upgrade|mixed|long|alerts|alerts-short|scrape] [--seed N]
+      [--dir DIR] [--seconds N] [--shards N] [--targets N] [--only FAULT,FAULT] [--loopback] [--keep]
 
 METROLITH_BIN is the binary to test; the `upgrade` and `mixed` profiles start with METROLITH_OLD_BIN.
 Nodes run in network namespaces if possible (requires root), otherwise on loopback; --loopback forces that.
@@ -79,11 +80,18 @@ macro_rules! violation_error {
 enum Workload {
     Samples(Profile),
     Alerts(alerts::Profile),
+    Scrape(scrape::Profile),
 }
 
 impl Workload {
     /// The workload of a profile, with the values of `--only` and `--seconds` applied.
     fn new(name: &str, only: Option<&str>, seconds: Option<u64>) -> Result<Self> {
+        if name == scrape::NAME {
+            if seconds.is_some() {
+                bail!("--seconds does not apply to {name}, whose faults last two scrape intervals");
+            }
+            return scrape::Profile::new(only).map(Self::Scrape);
+        }
         if let Some(mut profile) = alerts::Profile::named(name) {
             if seconds.is_some() {
                 bail!("--seconds does not apply to {name}, whose faults last until the alerts have arrived");
@@ -93,7 +101,7 @@ impl Workload {
             }
             return Ok(Self::Alerts(profile));
         }
-        let names = [&Profile::NAMES[..], &alerts::Profile::NAMES].concat();
+        let names = [&Profile::NAMES[..], &alerts::Profile::NAMES, &[scrape::NAME]].concat();
         let mut profile =
             Profile::named(name).with_context(|| format!("no profile {name:?}, expected one of {names:?}"))?;
         profile.seconds = seconds.unwrap_or(profile.seconds);
@@ -153,7 +161,7 @@ fn options(args: impl Iterator<Item = String>) -> Result<Options> {
     let workload = Workload::new(&name, None, None)?;
     let (shards, dir) = (None, PathBuf::new());
     let mut parsed = Options { workload, seed: 1, dir, loopback: false, keep: false, shards, inside: None };
-    let (mut only, mut seconds) = (None, None);
+    let (mut only, mut seconds, mut targets) = (None, None, None);
     while let Some(flag) = args.next() {
         let mut value = || args.next().with_context(|| format!("{flag} needs a value"));
         match flag.as_str() {
@@ -162,6 +170,7 @@ fn options(args: impl Iterator<Item = String>) -> Result<Options> {
             "--dir" => parsed.dir = value()?.into(),
             "--seconds" => seconds = Some(value()?.parse().context("--seconds")?),
             "--shards" => parsed.shards = Some(value()?.parse().context("--shards")?),
+            "--targets" => targets = Some(value()?.parse().context("--targets")?),
             "--only" => only = Some(value()?),
             "--loopback" => parsed.loopback = true,
             "--keep" => parsed.keep = true,
@@ -170,6 +179,10 @@ fn options(args: impl Iterator<Item = String>) -> Result<Options> {
         }
     }
     parsed.workload = Workload::new(&name, only.as_deref(), seconds)?;
+    if let Some(targets) = targets {
+        let Workload::Scrape(profile) = &mut parsed.workload else { bail!("--targets does not apply to {name}") };
+        profile.targets = targets;
+    }
     if parsed.dir.as_os_str().is_empty() {
         parsed.dir = PathBuf::from(format!("target/chaos/{name}-{}", parsed.seed));
     }
@@ -183,6 +196,7 @@ async fn start(options: Options) -> Result<ExitCode> {
     }
     let max_nodes = match &options.workload {
         Workload::Samples(profile) if !options.loopback => profile.max_nodes,
+        Workload::Scrape(_) if !options.loopback => scrape::NODES,
         // No fault of the alert profiles needs namespaces.
         _ => return run_on_loopback(options).await,
     };
@@ -256,6 +270,7 @@ async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
     let (verdict, met_targets) = match options.workload {
         Workload::Samples(profile) => run::run(plan(profile, seed, setup).await?, interrupted).await?,
         Workload::Alerts(profile) => (alerts::run(profile, seed, setup, interrupted).await?, true),
+        Workload::Scrape(profile) => (scrape::run(profile, seed, setup, interrupted).await?, true),
     };
     println!("results are in {}", dir.display());
     if verdict == Verdict::Valid && !options.keep {
