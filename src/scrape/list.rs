@@ -49,6 +49,13 @@ impl List {
         self
     }
 
+    /// Like [`Self::over`], but the groups of this list leave `inherited`. They can then vanish later, even if another
+    /// part of the source never answers.
+    pub(super) fn superseding(self, inherited: &mut Arc<Self>) -> Self {
+        Arc::make_mut(inherited).groups.retain(|key, _| !self.is_complete && !self.groups.contains_key(key));
+        self.over(inherited)
+    }
+
     fn hashes(&self) -> impl Iterator<Item = u64> {
         self.groups.values().map(|(hash, _)| *hash)
     }
@@ -158,6 +165,13 @@ mod tests {
         assert_eq!(copy(&old, &old), [0]);
         assert_eq!(copy(&old, &list(&[], true)), [0]);
         assert_eq!(copy(&old, &list(&[("a", "1"), ("b", &large), ("d", "1"), ("e", "1")], true)), [0, 1, 2]);
+    }
+
+    #[test]
+    fn a_group_that_was_found_again_can_vanish_while_another_part_fails() {
+        let mut inherited = Arc::new(list(&[("a", "1"), ("b", "1")], true));
+        assert_eq!(list(&[("a", "2")], false).superseding(&mut inherited), list(&[("a", "2"), ("b", "1")], false));
+        assert_eq!(list(&[], false).superseding(&mut inherited), list(&[("b", "1")], false));
     }
 
     #[test]

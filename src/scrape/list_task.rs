@@ -114,20 +114,18 @@ impl ListTask {
 
     async fn discover(&self) {
         let (mut source, mut inherited) = (self.context.discovery.subscribe(&self.source), self.current());
+        let mut lacks_inheritance = inherited.groups.is_empty();
         loop {
             let (state, current) = (source.state(), self.current());
-            if state.is_complete {
-                inherited = Arc::default();
-            }
-            let lacks_inheritance = !state.is_complete && inherited.groups.is_empty();
+            lacks_inheritance &= !state.is_complete;
             match offload(async move { List::of(&state, &current) }).await {
-                Ok(list) => self.publish(list.over(&inherited)),
+                Ok(list) => self.publish(list.superseding(&mut inherited)),
                 Err(error) => tracing::error!(%error, "cannot update a list of targets"),
             }
             tokio::select! {
                 biased;
                 () = source.changed() => {}
-                list = self.inherit(), if lacks_inheritance => inherited = list,
+                list = self.inherit(), if lacks_inheritance => (inherited, lacks_inheritance) = (list, false),
             }
         }
     }
@@ -150,13 +148,15 @@ impl ListTask {
         let (mut inherited, mut copied) = (self.current(), self.current());
         loop {
             match self.copy(discoverer, Arc::clone(&copied)).await {
-                Ok(list) if Arc::ptr_eq(&list, &self.current()) => {}
+                // The discoverer has restarted, and is about to ask for the last list.
+                Ok(list) if *list == List::default() => inherited = self.current(),
+                Ok(list) if list.is_complete && Arc::ptr_eq(&list, &self.current()) => {}
                 Ok(list) if list.is_complete => {
                     (inherited, copied) = (Arc::clone(&list), Arc::clone(&list));
                     self.list.send_replace(list);
                 }
                 Ok(list) => {
-                    self.publish(List::clone(&list).over(&inherited));
+                    self.publish(List::clone(&list).superseding(&mut inherited));
                     copied = list;
                 }
                 Err(reason) => {
