@@ -2,7 +2,7 @@
 
 import json
 import sys
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from urllib.parse import urlparse
 
 import influxdb
@@ -19,7 +19,7 @@ writer = v2.write_api(write_options=SYNCHRONOUS)
 
 def point(measurement):
     fields = {"celsius": 21.5, "people": 3, "open": True, "note": 'a "b"\nc d=1'}
-    return {"measurement": measurement, "tags": {"room": "a b,c=é"}, "fields": fields, "time": datetime.now(timezone.utc)}
+    return {"measurement": measurement, "tags": {"room": "a b,c=é"}, "fields": fields, "time": datetime.now(UTC)}
 
 
 def errors(lines):

@@ -2,7 +2,14 @@
 
 import sys
 
-from prometheus_client import CollectorRegistry, Gauge, Histogram, delete_from_gateway, push_to_gateway, pushadd_to_gateway
+from prometheus_client import (
+    CollectorRegistry,
+    Gauge,
+    Histogram,
+    delete_from_gateway,
+    push_to_gateway,
+    pushadd_to_gateway,
+)
 
 first, second, third = sys.argv[1:]
 key = {"path": "/var/é x", "empty": ""}
