@@ -66,6 +66,8 @@ pub(crate) struct FileContents {
     pub groups: Vec<(GroupKey, Definition)>,
     pub warnings: Vec<String>,
     pub errors: Vec<String>,
+    /// No pattern matches a file, which is the only warning.
+    is_unmatched: bool,
 }
 
 /// A node without the role `rule` ignores `rule_files`, so that all nodes can share one configuration.
@@ -75,6 +77,16 @@ fn patterns_for(node: &Config, rule_files: &[String]) -> Vec<String> {
 
 pub(crate) fn ignores_rule_files(config: &Config) -> bool {
     !config.role_set.has(Role::Rule) && !config.rule_files.0.is_empty()
+}
+
+/// An empty directory is valid, as in Prometheus. But an unmounted one must not delete the rules of the whole cluster.
+async fn accept_unmatched(client: &Client, warning: String) -> Result<(), Error> {
+    client.barrier().await?;
+    if has_file_groups(&client.state.read()) {
+        return Err(Error::new(Kind::Invalid, warning));
+    }
+    tracing::warn!("{warning}");
+    Ok(())
 }
 
 impl RuleFiles {
@@ -111,6 +123,10 @@ impl RuleFiles {
             contents.errors.push(format!("setting rule_files: {reason}"));
             Vec::new()
         });
+        if paths.is_empty() && !self.patterns.is_empty() && contents.errors.is_empty() {
+            contents.is_unmatched = true;
+            contents.warnings.push(format!("setting rule_files: no file matches {}", self.patterns.join(" or ")));
+        }
         for path in paths {
             if let Err(message) = self.read_file(&path, &mut contents) {
                 contents.errors.extend(message.lines().map(|line| format!("{}: {line}", path.display())));
@@ -187,8 +203,11 @@ impl RuleFiles {
     async fn try_load(&self, client: &Client, force: bool) -> Result<(), Error> {
         let this = self.clone();
         let read = run_blocking(move || this.read()).await;
-        let FileContents { groups, warnings, errors } =
+        let FileContents { groups, warnings, errors, is_unmatched } =
             read.map_err(|_| Error::new(Kind::Internal, "reading rule files stopped unexpectedly"))?;
+        if is_unmatched {
+            return accept_unmatched(client, warnings.concat()).await;
+        }
         let verdict = if errors.is_empty() { Ok(()) } else { Err(Error::new(Kind::Invalid, errors.join("\n"))) };
         if verdict.is_err() && (force || groups.is_empty()) {
             return verdict;

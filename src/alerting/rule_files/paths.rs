@@ -20,10 +20,6 @@ pub(super) fn expand(patterns: &[String]) -> Result<Vec<PathBuf>, String> {
         let found = glob::glob(pattern).map_err(|e| format!("{pattern:?}: {e}"))?.filter_map(Result::ok);
         paths.extend(found.filter(|path| !path.is_dir()).filter_map(|path| stable_path(path, Path::new(pattern))));
     }
-    if paths.is_empty() && !patterns.is_empty() {
-        // An unmounted directory must not delete the rules of the whole cluster.
-        return Err(format!("no file matches {}", patterns.join(" or ")));
-    }
     // Tools such as git-sync link to a hidden directory whose name changes, so prefer the link.
     paths.sort_by_cached_key(|path| (path.components().filter(|part| starts_with(*part, ".")).count(), path.clone()));
     paths.dedup();
