@@ -10,6 +10,7 @@ use crate::alerting::Metrics;
 use crate::alerting::rule_files::RuleFiles;
 use crate::api::http::WebConfig;
 use crate::config::{self, Config, LiveConfig, docs, environment};
+use crate::discovery::check_files;
 use crate::env::SystemClock;
 use crate::model::NodeId;
 use crate::peers::tls::Tls;
@@ -60,6 +61,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
             }
             WebConfig::open(&loaded.config.web_config_file).map_err(|e| invalid("web_config_file", e.to_string()))?;
             check_grpc_tls(&loaded.config)?;
+            let mut lists = loaded.config.scraping.jobs.iter().flat_map(|job| &job.file_sd_configs);
+            lists.try_for_each(check_files).map_err(|reason| invalid("file_sd_configs", reason))?;
             let files = RuleFiles::from_config(&loaded.config, NodeId(0), Metrics::default()).read();
             files.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
             if !files.errors.is_empty() {

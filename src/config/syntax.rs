@@ -13,7 +13,8 @@ use super::unknown_key_message;
 const MAX_NODES: usize = 20_000_000;
 
 /// The YAML library writes these for programmers.
-const REWORDINGS: [(&str, &str); 4] = [
+const REWORDINGS: [(&str, &str); 5] = [
+    ("use from_str_multiple or from_str_multiple_with_options", "remove the `---` between them"),
     (", set DuplicateKeyPolicy in Options if acceptable", ""),
     ("cannot deserialize null into string; use Option<String>", "a value is missing"),
     ("expected sequence start", "expected a list such as [a, b]"),
@@ -21,7 +22,12 @@ const REWORDINGS: [(&str, &str); 4] = [
 ];
 
 pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    serde_saphyr::from_str_with_options(text, options()).map_err(|e| explain(&e))
+    serde_saphyr::from_str_with_options(without_empty_document(text), options()).map_err(|e| explain(&e))
+}
+
+/// Templates often end a file with the line that starts another document.
+pub(super) fn without_empty_document(text: &str) -> &str {
+    text.trim_end().strip_suffix("---").filter(|rest| rest.ends_with('\n')).unwrap_or(text)
 }
 
 pub(super) fn options() -> Options {

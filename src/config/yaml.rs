@@ -155,6 +155,7 @@ fn parse_raw(text: &str) -> Result<RawConfig, String> {
     known_keys.extend(sections.iter().map(|name| (*name).to_owned()));
     known_keys.extend(STRUCTURED_KEYS.map(str::to_owned));
     let mut out = RawConfig::default();
+    let text = syntax::without_empty_document(text);
     // A file of nothing but comments is an empty configuration.
     if text.split(['\n', '\r']).all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
         return Ok(out);
@@ -337,6 +338,9 @@ impl ConfigVisitor<'_> {
     }
 
     fn setting<'de, A: MapAccess<'de>>(&mut self, key: String, line: u64, map: &mut A) -> Result<(), A::Error> {
+        if ["scrape_interval", "scrape_timeout"].contains(&key.as_str()) {
+            return Err(A::Error::custom(format!("line {line}: {key} belongs into global or into a job")));
+        }
         if !self.known_keys.contains(&key) {
             return Err(A::Error::custom(format!("line {line}: {}", unknown_key_message(&key, self.known_keys))));
         }

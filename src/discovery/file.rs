@@ -36,6 +36,11 @@ pub(super) async fn run(config: &FileConfig, publisher: &Publisher) -> Result<In
     }
 }
 
+/// Reads the files once.
+pub(crate) fn check_files(config: &FileConfig) -> Result<(), String> {
+    Files::new(&config.files).poll().and_then(|state| state.error).map_or(Ok(()), Err)
+}
+
 pub(super) struct Files {
     patterns: Vec<PathBuf>,
     /// Whether the directories could be listed. It has no groups.

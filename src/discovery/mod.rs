@@ -28,6 +28,7 @@ use futures::FutureExt;
 use prometheus_client::registry::Registry;
 
 use crate::config::discovery::SourceConfig;
+pub(crate) use file::check_files;
 use shared::{SharedTasks, Subscription};
 pub(crate) use source::SourceState;
 use source::{Metrics, Publisher};

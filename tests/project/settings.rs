@@ -110,3 +110,19 @@ fn unusable_certificates_are_invalid_settings() {
         assert!(message.contains("setting grpc_tls.") && code == Some(2), "{args:?}: {code:?}, {message}");
     }
 }
+
+#[test]
+fn check_finds_the_usual_mistakes_of_a_prometheus_file() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("bad.json"), "[{},]").unwrap();
+    let job = |setting: &str| format!("scrape_configs: [{{job_name: a, {setting}}}]\n---\n");
+    for (text, expected, expected_code) in [
+        (job("file_sd_configs: [{files: [bad.json]}]"), "bad.json: trailing comma at line 1", 2),
+        (job("bearer_token_file: token"), "token does not exist", 0),
+        ("scrape_interval: 15s".to_owned(), "belongs into global", 2),
+    ] {
+        std::fs::write(dir.path().join("m.yaml"), text).unwrap();
+        let (message, code) = run(dir.path(), &[], &["config", "check", "m.yaml"]);
+        assert!(message.contains(expected) && code == Some(expected_code), "{code:?}: {message}");
+    }
+}

@@ -108,6 +108,12 @@ impl ScrapeConfig {
         xxh3_64(format!("{portable:?}").as_bytes())
     }
 
+    /// The files that the job names and that do not exist, without patterns.
+    pub(super) fn missing_files(&mut self) -> Vec<String> {
+        let missing = self.expandable().files.into_iter().filter(|file| !file.exists());
+        missing.map(|file| file.display().to_string()).filter(|name| !name.contains(['*', '?', '['])).collect()
+    }
+
     /// Expands environment variables, and resolves relative paths against `directory`.
     pub(super) fn expand(&mut self, directory: &Path, variables: Variables<'_>) -> Result<(), String> {
         let Expandable { texts, files } = self.expandable();

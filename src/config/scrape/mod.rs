@@ -132,6 +132,10 @@ impl JobLoader<'_> {
         if !job.scrape_failure_log_file.is_empty() {
             self.warnings.push(format!("job {:?}: {}", job.job_name, global::NO_FAILURE_LOG));
         }
+        // No error: a secret or a list of targets may be written later.
+        for file in job.missing_files() {
+            self.warnings.push(format!("job {:?}: the file {file} does not exist", job.job_name));
+        }
         self.jobs.push(Arc::new(job));
         Ok(())
     }
