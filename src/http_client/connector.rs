@@ -129,8 +129,18 @@ pub(super) struct Stream {
 
 impl Stream {
     async fn encrypt(self, tls: &TlsConnector, name: ServerName<'static>) -> Result<Self, String> {
-        let io = tls.connect(name, self.io).await.map_err(|e| format!("TLS handshake: {e}"))?;
+        let io = tls.connect(name, self.io).await.map_err(explain_handshake)?;
         Ok(Self { is_http2: io.get_ref().1.alpn_protocol() == Some(HTTP_2), io: Box::new(io), is_forwarded: false })
+    }
+}
+
+fn explain_handshake(error: io::Error) -> String {
+    use tokio_rustls::rustls::{Error, InvalidMessage};
+    match error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) {
+        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
+            "TLS handshake: the server does not speak TLS; try the scheme http".to_owned()
+        }
+        _ => format!("TLS handshake: {error}"),
     }
 }
 

@@ -78,7 +78,8 @@ impl SentRows {
                 RowRejection::TooOld if self.kind == RowKind::Deltas => {
                     outcome.rejected.add(Reason::SampleTooOld, 1, || {
                         let (series, t) = (labels(), origin.t);
-                        format!("the delta of {series} at {t} follows {REMEMBERED_POINTS} newer ones: send in order")
+                        let advice = "send in order, and give each sender its own service.instance.id";
+                        format!("the delta of {series} at {t} follows {REMEMBERED_POINTS} that are no older: {advice}")
                     })
                 }
                 RowRejection::Conflict => outcome.rejected.add(Reason::NewValueForTimestamp, 1, || {

@@ -65,7 +65,7 @@ impl Body {
     pub(super) fn format(&self, job: &Job) -> Result<Format, String> {
         Format::of_content_type(&self.content_type).or_else(|error| match job.config.fallback_scrape_protocol {
             Some(protocol) => Format::of_content_type(protocol.media_type()),
-            None => Err(format!("{error}; set the job's fallback_scrape_protocol, for example to PrometheusText0.0.4")),
+            None => Err(format!("{error}; check metrics_path, or set the job's fallback_scrape_protocol, for example to PrometheusText0.0.4")),
         })
     }
 }
