@@ -71,6 +71,7 @@ def running(server: peers.Server, config: str) -> Iterator[Node]:
         command = [word for word in server.command(port, directory) if not word.startswith(flag)]
         if server.kind == "victoria-metrics":
             command += ["-search.latencyOffset=1ms", "-search.maxUniqueTimeseries=100000000"]
+            command.append("-search.maxQueryDuration=10m")
         url = f"http://127.0.0.1:{port}"
         child = peers.start([*command, f"{flag}={file}"], url, f"{directory}/log")
         try:
