@@ -40,7 +40,7 @@ pub(super) enum Value<'a> {
 }
 
 /// Reads a `KeyValue` field into a list. An empty value is left out, because it means an absent label.
-#[inline]
+#[inline(always)]
 pub(super) fn read_attribute<'a>(r: &mut ProtoReader<'a>, list: &mut Vec<Attribute<'a>>) -> PointResult<()> {
     check_count(list.len())?;
     if let Some((key, text, length)) = short_text_attribute(r.rest()) {
@@ -48,6 +48,10 @@ pub(super) fn read_attribute<'a>(r: &mut ProtoReader<'a>, list: &mut Vec<Attribu
         list.push(Attribute { key, value: Value::Text(text) });
         return Ok(());
     }
+    read_any_attribute(r, list)
+}
+
+fn read_any_attribute<'a>(r: &mut ProtoReader<'a>, list: &mut Vec<Attribute<'a>>) -> PointResult<()> {
     let attribute = Attribute::read(r.message()?).map_err(|e| e.inside("KeyValue"))?;
     if !matches!(attribute.value, Value::Empty | Value::Text([]) | Value::Bytes([])) {
         list.push(attribute);

@@ -17,7 +17,7 @@ impl ProtoReader<'_> {
     }
 
     /// Moves to the next value of a length-delimited field, and returns whether there is one.
-    #[inline]
+    #[inline(always)]
     pub(super) fn seek_field(&mut self, field: u32) -> WireResult<bool> {
         loop {
             match self.next_tag()? {
@@ -29,7 +29,7 @@ impl ProtoReader<'_> {
     }
 
     /// The next value of a repeated field.
-    #[inline]
+    #[inline(always)]
     pub(super) fn next_message(&mut self, field: u32) -> WireResult<Option<Self>> {
         if self.seek_field(field)? { self.message().map(Some) } else { Ok(None) }
     }

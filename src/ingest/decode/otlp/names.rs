@@ -8,8 +8,6 @@
 
 use std::borrow::Cow;
 
-use smallvec::SmallVec;
-
 use crate::config::otlp::{Otlp, TranslationStrategy};
 
 /// What the last suffix of a metric's name depends on.
@@ -47,14 +45,14 @@ pub(super) fn metric_name(
 fn escaped_with_suffixes(name: &str, unit: &str, suffix: &str) -> String {
     let (main, per) = unit_words(unit);
     let (main, per) = (escape_unit(main), escape_unit(&per));
-    let words: SmallVec<[&str; 16]> = name.split(|c| !is_word_char(c)).collect();
+    let words = || name.split(|c| !is_word_char(c));
     let per = if per == "per_" { "" } else { per.trim_end_matches('_') };
-    let main = match (words.contains(&&*main), per) {
+    let main = match (main.is_empty() || words().any(|word| word == main), per) {
         (true, _) => "",
         (false, "") => &main,
         (false, _) => main.trim_end_matches('_'),
     };
-    join(words.iter().copied().chain([main, per]).filter(|word| *word != suffix).chain([suffix]))
+    join(words().chain([main, per]).filter(|word| *word != suffix).chain([suffix]))
 }
 
 fn with_suffixes(name: &str, unit: &str, suffix: &str) -> String {
@@ -71,13 +69,21 @@ fn without_suffix<'a>(name: &'a str, suffix: &str) -> &'a str {
 
 /// Joins the words that are not empty with underscores.
 fn join<'a>(words: impl Iterator<Item = &'a str>) -> String {
-    words.filter(|word| !word.is_empty()).fold(String::with_capacity(64), |joined, word| {
-        if joined.is_empty() { joined + word } else { joined + "_" + word }
-    })
+    let mut joined = String::with_capacity(64);
+    for word in words.filter(|word| !word.is_empty()) {
+        if !joined.is_empty() {
+            joined.push('_');
+        }
+        joined.push_str(word);
+    }
+    joined
 }
 
 /// The unit in a metric's metadata.
 pub(super) fn unit_name(unit: &str) -> String {
+    if unit.is_empty() {
+        return String::new();
+    }
     let (main, per) = unit_words(unit);
     let mut name = join([&*escape_unit(main), &*escape_unit(&per)].into_iter());
     name.truncate(name.trim_end_matches('_').len());

@@ -180,6 +180,9 @@ impl<'a> Translator<'a> {
             if let (Ok(()), Ok(name)) = (&result, name) {
                 result = self.add_point(at, &metric, shape, name);
             }
+            if result.is_ok() && name.is_ok() {
+                continue;
+            }
             if let Err(refusal) = name.and(catch(result, "DataPoint")?.as_ref()) {
                 self.report.add_refusal(metric.name, 1, refusal);
             }
