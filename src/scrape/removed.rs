@@ -1,6 +1,6 @@
 //! Ends the series of targets that have left a pool.
 //!
-//! *Invariants:* every node with the job remembers a removed target, so it has an owner even if one dies. The owner
+//! *Invariants:* every node with the job remembers a removed target, so it ends even if its owner dies. A node
 //! marks only series that have stayed silent for two intervals while it was in contact: another target may continue
 //! them, and its samples may have been buffered.
 //!
@@ -26,6 +26,9 @@ use crate::model::{TenantId, TimeRange};
 
 /// Another node may learn of a removal this much later, and scrape until then.
 const LIST_LAG: Duration = Duration::from_secs(2);
+
+/// The other nodes look this much later, because an owner that has just started has never seen the target.
+const OWNER_LEAD_MS: i64 = 3000;
 
 struct Removed {
     target: Arc<Target>,
@@ -63,7 +66,7 @@ impl RemovedTargets {
         self.0.retain(|hash, _| !active.contains_key(hash));
     }
 
-    /// Begins to mark the series of the targets that are due and that this node owns.
+    /// Begins to mark the series of the targets that are due.
     pub(super) fn mark_due(&mut self, context: &Arc<Context>, key: &PoolKey, tasks: &mut JoinSet<()>) {
         let now_ms = context.clock.now_ms();
         let overdue_ms = |removed: &Removed| now_ms - removed.at_ms - removed.wait.as_millis() as i64;
@@ -74,8 +77,8 @@ impl RemovedTargets {
         for (removed, attempt) in self.0.values_mut() {
             // If no node has the job any more, all that remember the target look at it.
             let is_mine = owner_of(&removed.target, &scrapers).is_none_or(|owner| owner == context.me);
-            let is_due = overdue_ms(removed) >= 0 && in_contact >= removed.wait;
-            if is_mine && is_due && attempt.as_ref().is_none_or(AbortHandle::is_finished) {
+            let is_due = overdue_ms(removed) >= if is_mine { 0 } else { OWNER_LEAD_MS };
+            if is_due && in_contact >= removed.wait && attempt.as_ref().is_none_or(AbortHandle::is_finished) {
                 let (context, tenant, removed) = (Arc::clone(context), key.tenant.clone(), Arc::clone(removed));
                 *attempt = Some(tasks.spawn_boxed(async move {
                     match removed.mark(&context, &tenant).await {

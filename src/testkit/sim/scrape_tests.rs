@@ -315,6 +315,16 @@ async fn removed_targets_and_jobs_go_stale_even_if_their_owner_dies() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn removed_targets_go_stale_even_if_their_owner_restarts() {
+    let cluster = Cluster::start(static_job(TARGETS)).await;
+    cluster.reload(static_job(2));
+    wait(1).await;
+    cluster.world.crash(cluster.leader(), false, Duration::ZERO, "test");
+    wait(22).await;
+    cluster.check(2, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_broken_source_keeps_its_targets_through_a_rolling_restart() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("targets.json");
