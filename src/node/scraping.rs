@@ -42,6 +42,7 @@ impl Components {
             scrapers: Scrapers::new(Arc::clone(&self.clock), scraper::Metrics::register(registry)),
             metrics: Metrics::register(registry),
             signals: Default::default(),
+            lanes: Default::default(),
         });
         tasks.spawn_boxed(Arc::clone(&manager).run());
         Ok(manager)

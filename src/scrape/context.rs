@@ -2,13 +2,16 @@
 //!
 //! *Not here:* building it (`node::scraping`).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 
 use super::job::Job;
+use super::lane::Lane;
 use super::members::Members;
 use super::metrics::Metrics;
 use super::scraper::{Fetch, Scrapers};
@@ -19,7 +22,7 @@ use crate::alerting::waits::SenderWaits;
 use crate::discovery::Discovery;
 use crate::env::Clock;
 use crate::ingest::Ingest;
-use crate::model::NodeId;
+use crate::model::{NodeId, TenantId};
 use crate::proto::scrape::{Request, request};
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -42,7 +45,11 @@ pub(crate) struct Context {
     pub scrapers: Arc<Scrapers>,
     pub metrics: Metrics,
     pub signals: Signals,
+    pub lanes: Lanes,
 }
+
+#[derive(Default)]
+pub(crate) struct Lanes(Mutex<BTreeMap<TenantId, Arc<Lane>>>);
 
 #[derive(Default)]
 pub(crate) struct Signals {
@@ -56,6 +63,10 @@ pub(crate) struct Signals {
 impl Context {
     pub(super) fn members(&self) -> Arc<Members> {
         Arc::clone(&self.signals.members.borrow())
+    }
+
+    pub(super) fn lane_of(&self, tenant: &TenantId) -> Arc<Lane> {
+        Arc::clone(self.lanes.0.lock().entry(tenant.clone()).or_insert_with(|| Arc::new(Lane::new(tenant.clone()))))
     }
 
     pub(super) fn is_alone(&self) -> bool {

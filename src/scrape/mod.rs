@@ -11,6 +11,7 @@
 //! 2. One node runs each discovery, and the others copy its list (`list_task`).
 //! 3. Each node relabels the lists (`target_set`) and takes its share of the targets (`members`, `pool`).
 //! 4. A task for each target scrapes it at its ticks (`target_task`, `scraper`) and stores the samples (`writer`).
+//!    Small scrapes share their writes (`lane`).
 //!
 //! *Invariants:* a series has at most one sample per tick, whoever scrapes it. A move or a shutdown writes no stale
 //! marker.
@@ -28,6 +29,7 @@ pub(crate) mod scraper;
 mod context;
 mod driver;
 mod internal;
+mod lane;
 mod list;
 mod list_task;
 mod manager;

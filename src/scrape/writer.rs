@@ -19,6 +19,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::sleep;
 
 use super::context::Context;
+use super::lane::Combined;
 use super::metrics::Share;
 use super::scraper::{Scraped, Status, stale_markers};
 use super::stored::LOOKBACK_MS;
@@ -31,7 +32,7 @@ use crate::ingest::outcome::{Reason, Rejections};
 use crate::ingest::{IngestError, Origin};
 use crate::model::labels::{LabelBounds, series_hash};
 use crate::model::time::HOUR_MS;
-use crate::model::{Labels, TenantId, TimeRange};
+use crate::model::{BatchBuilder, Labels, TenantId, TimeRange};
 
 /// The memory of a node for scrapes that cannot be stored at once.
 const MAX_BUFFER_BYTES: i64 = 256 << 20;
@@ -42,6 +43,7 @@ const WRITE_GRID_MS: i64 = 250;
 const STAGGER_STEP: Duration = Duration::from_millis(200);
 const STAGGER_STEPS: u64 = 5;
 const READ_ATTEMPTS: u32 = 3;
+const NO_CONTACT: &str = "this node cannot reach a majority, and buffers its scrapes";
 
 /// What the task of a target tells others.
 #[derive(Default)]
@@ -104,6 +106,8 @@ pub(super) struct Writer<'a> {
     last_written_tick: Option<i64>,
     /// The attempts that are left to mark the series that ended during a gap.
     handover_attempts: u32,
+    /// Some of the last scrape was refused, so the next would spoil a combined write.
+    was_refused: bool,
 }
 
 impl<'a> Writer<'a> {
@@ -113,7 +117,16 @@ impl<'a> Writer<'a> {
         target: &'a Target,
         state: &'a Mutex<TargetState>,
     ) -> Self {
-        Self { context, tenant, target, state, queue: VecDeque::new(), last_written_tick: None, handover_attempts: 0 }
+        Self {
+            context,
+            tenant,
+            target,
+            state,
+            queue: VecDeque::new(),
+            last_written_tick: None,
+            handover_attempts: 0,
+            was_refused: false,
+        }
     }
 
     /// Returns once the channel is closed and no scrape waits.
@@ -157,29 +170,48 @@ impl<'a> Writer<'a> {
         if let Some(delay) = self.queue.front().and_then(|oldest| oldest.due.checked_sub(context.clock.monotonic())) {
             sleep(delay).await;
         }
-        let contact_since =
-            context.contact_since().ok_or("this node cannot reach a majority, and buffers its scrapes")?;
+        let contact_since = context.contact_since().ok_or(NO_CONTACT)?;
         if self.queue.front().is_some_and(|oldest| !oldest.is_settled) {
             self.settle(contact_since).await;
             return Ok(());
         }
         let Some(mut pending) = self.queue.pop_front() else { return Ok(()) };
-        let rows = (&mut pending.scraped.batch, pending.scraped.bounds);
-        match context.ingest.store_from(Origin::Scrape, self.tenant, rows).await {
-            Ok(outcome) => {
-                self.record(&outcome.rejected);
-                self.follow_up(pending).await;
-            }
-            Err(e) if self.is_worth_a_retry(&e) => {
+        match self.store(&mut pending.scraped).await {
+            Ok(true) => self.follow_up(pending).await,
+            Ok(false) => self.count_loss(),
+            Err(reason) => {
                 self.queue.push_front(pending);
-                return Err(e.to_string());
-            }
-            Err(e) => {
-                self.count_loss();
-                self.state.lock().write_error = Some(e.to_string());
+                return Err(reason);
             }
         }
         Ok(())
+    }
+
+    /// Returns `false` if the scrape is refused for good, and an error if it should wait.
+    async fn store(&mut self, scraped: &mut Scraped) -> Result<bool, String> {
+        let (context, tenant, lane) = (self.context, self.tenant, self.context.lane_of(self.tenant));
+        if !self.was_refused {
+            let write = |rows| Box::pin(store_combined(context, tenant, rows));
+            match lane.combine((&scraped.batch, scraped.bounds), write).await {
+                Combined::Stored => {
+                    self.state.lock().write_error = None;
+                    return Ok(true);
+                }
+                Combined::Failed(reason) => return Err(reason),
+                Combined::Alone => {}
+            }
+        }
+        let _permit = lane.permits.acquire().await;
+        context.contact_since().ok_or(NO_CONTACT)?;
+        let result =
+            Box::pin(context.ingest.store_from(Origin::Scrape, tenant, (&mut scraped.batch, scraped.bounds))).await;
+        self.was_refused = result.as_ref().map_or_else(is_refusal, |outcome| outcome.rejected.total() > 0);
+        match &result {
+            Ok(outcome) => self.record(&outcome.rejected),
+            Err(e) if self.is_worth_a_retry(e) => return Err(e.to_string()),
+            Err(e) => self.state.lock().write_error = Some(e.to_string()),
+        }
+        Ok(result.is_ok())
     }
 
     fn is_worth_a_retry(&self, error: &IngestError) -> bool {
@@ -267,6 +299,22 @@ impl<'a> Writer<'a> {
             context.stored.silent_series(tenant, target, TimeRange::new(tick, context.clock.latest_ms())).await?;
         ended.retain(|(labels, _)| !present.contains(&series_hash(tenant.as_str(), labels.canonical())));
         mark_stale(context, tenant, ended, tick).await
+    }
+}
+
+/// Whether the cause may lie in the batch.
+fn is_refusal(error: &IngestError) -> bool {
+    matches!(error, IngestError::RateLimited { .. }) || error.kind() == Kind::Invalid
+}
+
+async fn store_combined(context: &Context, tenant: &TenantId, mut rows: BatchBuilder) -> Combined {
+    if context.contact_since().is_none() {
+        return Combined::Failed(NO_CONTACT.to_owned());
+    }
+    match context.ingest.store_from(Origin::Scrape, tenant, (&mut rows.batch, rows.bounds)).await {
+        Ok(outcome) if outcome.rejected.total() == 0 => Combined::Stored,
+        Err(e) if !is_refusal(&e) => Combined::Failed(e.to_string()),
+        _ => Combined::Alone,
     }
 }
 
