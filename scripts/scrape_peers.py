@@ -71,7 +71,7 @@ def running(server: peers.Server, config: str) -> Iterator[Node]:
         command = [word for word in server.command(port, directory) if not word.startswith(flag)]
         if server.kind == "victoria-metrics":
             command += ["-search.latencyOffset=1ms", "-search.maxUniqueTimeseries=100000000"]
-            command.append("-search.maxQueryDuration=10m")
+            command += ["-search.maxQueryDuration=10m", "-search.disableCache"]
         url = f"http://127.0.0.1:{port}"
         child = peers.start([*command, f"{flag}={file}"], url, f"{directory}/log")
         try:
@@ -102,7 +102,12 @@ def compare_scraping(servers: list[peers.Server], rounds: list[Round], replicas:
             time.sleep(min(left, 1))
         cpu = [peers.cpu_seconds(node.pid) - start for node, start in zip(nodes, before, strict=True)]
         peaks = [float(peers.peak_mebibytes(node.pid)) for node in nodes]
-        # VictoriaMetrics shows samples only after some seconds.
+        # VictoriaMetrics shows samples only after some seconds, and longer on a busy machine.
+        for server, node in zip(servers, nodes, strict=True):
+            while not total(node, "count_over_time(up[5s])", end + 5):
+                if time.time() > end + 120:
+                    sys.exit(f"{server.name} shows no recent scrapes: run this on a quieter machine")
+                time.sleep(1)
         time.sleep(5)
         millions = [total(node, f"sum_over_time(scrape_samples_scraped[{WINDOW}s])", end) / 1e6 for node in nodes]
         scrapes = [total(node, f"sum_over_time(up[{WINDOW}s])", end) for node in nodes]
