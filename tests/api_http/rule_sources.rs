@@ -78,12 +78,14 @@ async fn an_empty_directory_is_valid_but_removes_no_rules() {
     let dir = tempfile::tempdir().unwrap();
     let (pattern, file) = (dir.path().join("*.yml").display().to_string(), dir.path().join("a.yml"));
     let node = TestNode::start_with(dir.path(), &[("rule_files", pattern.as_str())], &[]).await;
+    // This waits for the alerting group.
+    node.set_rule_group("anonymous", &format!("{{name: api, {RULES}}}")).await;
     assert_eq!(post(&node, "/-/reload", String::new()).await.status, 200);
     std::fs::write(&file, format!("groups: [{{name: file, {RULES}}}]")).unwrap();
     assert_eq!(post(&node, "/-/reload", String::new()).await.status, 200);
     std::fs::remove_file(&file).unwrap();
     let reply = post(&node, "/-/reload", String::new()).await;
     assert!(reply.status == 500 && reply.body.contains("no file matches"), "{reply:?}");
-    expect_groups(&node, json!([["file", 60]])).await;
+    expect_groups(&node, json!([["file", 60], ["api", 60]])).await;
     node.stop().await;
 }
