@@ -39,7 +39,9 @@ async fn busy_node(setup: &Setup) -> (Node, i64) {
 }
 
 /// Metrics that exist only with rules, rate limits, TLS, a table modified by another tool, or HA pairs.
-const CONDITIONAL_METRICS: [&str; 5] = [
+const CONDITIONAL_METRICS: [&str; 7] = [
+    "metrolith_discovery_failing_sources",
+    "metrolith_otlp_untranslated_points_total",
     "metrolith_rule_wait_seconds",
     "metrolith_write_rate_limited_total",
     "metrolith_grpc_certificate_expiry_timestamp_seconds",
