@@ -852,7 +852,7 @@ paths:
   /metrics/job/{key}:
     put: {tags: [write], operationId: replace_pushed_group, summary: Replaces a group of metrics as the Pushgateway does, parameters: &group_key [{$ref: '#/components/parameters/tenant'}, {name: key, in: path, required: true, description: 'The job, then `/NAME/VALUE` or `/NAME@base64/VALUE` for each further label', schema: {type: string}}], responses: &group_pushed {'200': {description: Committed}, '400': {description: Invalid or over a size limit}, '503': {description: Retry later}}}
     post: {tags: [write], operationId: add_to_pushed_group, summary: Replaces the metrics of the same names in a group, parameters: *group_key, responses: *group_pushed}
-    delete: {tags: [write], operationId: delete_pushed_group, summary: Removes a group, parameters: *group_key, responses: &group_deleted {'202': {description: The group is gone}, '503': {description: Retry later}}}
+    delete: {tags: [write], operationId: delete_pushed_group, summary: Removes a group, parameters: *group_key, responses: &group_deleted {'202': {description: The group is gone}, '400': {description: The grouping key is invalid}, '503': {description: Retry later}}}
   /metrics/job@base64/{key}:
     put: {tags: [write], operationId: replace_pushed_group_base64, summary: The same for a job in base64url, parameters: *group_key, responses: *group_pushed}
     post: {tags: [write], operationId: add_to_pushed_group_base64, summary: The same for a job in base64url, parameters: *group_key, responses: *group_pushed}
