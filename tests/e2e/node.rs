@@ -38,7 +38,8 @@ async fn busy_node(setup: &Setup) -> (Node, i64) {
     (node, base)
 }
 
-/// Metrics that exist only with rules, rate limits, TLS, a table modified by another tool, or HA pairs.
+/// Metrics that exist only with rules, rate limits, TLS, a table modified by another tool, HA pairs, discovery, or
+/// untranslated OTLP points.
 const CONDITIONAL_METRICS: [&str; 7] = [
     "metrolith_discovery_failing_sources",
     "metrolith_otlp_untranslated_points_total",
