@@ -201,8 +201,7 @@ async fn every_openapi_operation_returns_a_documented_status() {
     let client = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build().unwrap();
     for (path, methods) in document["paths"].as_object().unwrap() {
         for (method, operation) in methods.as_object().unwrap() {
-            let url =
-                format!("{}{}", node.url, path.replace("{name}", "job").replace("{id}", "none").replace("{key}", "YQ"));
+            let url = format!("{}{}", node.url, path.replace("{name}", "job").replace("{id}", "none"));
             let response = client.request(method.to_uppercase().parse().unwrap(), url).send().await.unwrap();
             if response.headers().get("content-type").is_some_and(|value| value == "text/event-stream") {
                 // The body does not end.
