@@ -33,6 +33,8 @@ pub mod chunk;
 
 pub(crate) mod rules;
 
+pub(crate) mod alertmanager;
+
 // Node-local state. These modules never import each other.
 pub mod raft;
 

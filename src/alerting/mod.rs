@@ -20,6 +20,7 @@
 //! *Not here:* rule semantics (`rules`), HTTP (`api`).
 
 pub(crate) mod alert;
+pub(crate) mod alertmanager;
 pub(crate) mod arrivals;
 pub(crate) mod backfill;
 pub(crate) mod client;

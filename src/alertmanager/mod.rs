@@ -1,0 +1,7 @@
+//! Alertmanager's semantics: its configuration, routing, muting, templates, and the clients of its receivers.
+//!
+//! *Invariants:* fingerprints, group keys and deduplication keys equal upstream's byte for byte, so that incidents
+//! which upstream opened close after a migration. The caller passes the time.
+//!
+//! *Not here:* replicated state and the tasks that notify (`alerting::alertmanager`), the HTTP API (`api`).
+
