@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use prost::Message;
+use reqwest::Method;
 use reqwest::header::{ACCEPT_ENCODING, HeaderMap, HeaderName, HeaderValue};
 use serde_json::Value;
 
@@ -231,6 +232,16 @@ impl Api {
         let request = self.client.post(format!("{url}/prometheus/config/v1/rules/chaos")).timeout(timeout);
         // JSON is valid YAML.
         send(request.header("Content-Type", "application/yaml").body(group.to_string()), "rules").await.map(drop)
+    }
+
+    /// Calls an Alertmanager's endpoint under `/api/v2`. An empty response is null.
+    pub async fn call_v2(&self, method: Method, url: &str, path: &str, body: Option<Value>) -> Result<Value> {
+        let mut request = self.client.request(method, format!("{url}/api/v2/{path}")).timeout(Duration::from_secs(10));
+        if let Some(body) = body {
+            request = request.header("Content-Type", "application/json").body(body.to_string());
+        }
+        let body = send(request, path).await?.bytes().await?;
+        if body.is_empty() { Ok(Value::Null) } else { serde_json::from_slice(&body).context(path.to_owned()) }
     }
 
     /// The value of one of a node's own metrics, which must have no labels.

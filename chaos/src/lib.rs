@@ -41,6 +41,7 @@ use anyhow::{Context, Result, bail};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::alerts::built_in;
 use crate::hosts::Hosts;
 use crate::node::Setup;
 use crate::report::Verdict;
@@ -48,8 +49,8 @@ use crate::run::Plan;
 use crate::schedule::{Capabilities, FaultKind, Profile};
 
 const USAGE: &str = "\
-chaos [--profile short|rules|kill-leader|kill-all|elastic|upgrade|mixed|long|alerts|alerts-short|scrape] [--seed N]
-      [--dir DIR] [--seconds N] [--shards N] [--targets N] [--only FAULT,FAULT] [--loopback] [--keep]
+chaos [--profile short|rules|kill-leader|kill-all|elastic|upgrade|mixed|long|alerts|alerts-short|alertmanager|scrape]
+      [--seed N] [--dir DIR] [--seconds N] [--shards N] [--targets N] [--only FAULT,FAULT] [--loopback] [--keep]
 
 METROLITH_BIN is the binary to test; the `upgrade` and `mixed` profiles start with METROLITH_OLD_BIN.
 Nodes run in network namespaces if possible (requires root), otherwise on loopback; --loopback forces that.
@@ -80,6 +81,7 @@ macro_rules! violation_error {
 enum Workload {
     Samples(Profile),
     Alerts(alerts::Profile),
+    Alertmanager(built_in::Profile),
     Scrape(scrape::Profile),
 }
 
@@ -92,6 +94,12 @@ impl Workload {
             }
             return scrape::Profile::new(only).map(Self::Scrape);
         }
+        if name == built_in::NAME {
+            if seconds.is_some() {
+                bail!("--seconds does not apply to {name}: list its faults with --only");
+            }
+            return built_in::Profile::new(only).map(Self::Alertmanager);
+        }
         if let Some(mut profile) = alerts::Profile::named(name) {
             if seconds.is_some() {
                 bail!("--seconds does not apply to {name}, whose faults last until the alerts have arrived");
@@ -101,7 +109,7 @@ impl Workload {
             }
             return Ok(Self::Alerts(profile));
         }
-        let names = [&Profile::NAMES[..], &alerts::Profile::NAMES, &[scrape::NAME]].concat();
+        let names = [&Profile::NAMES[..], &alerts::Profile::NAMES, &[built_in::NAME, scrape::NAME]].concat();
         let mut profile =
             Profile::named(name).with_context(|| format!("no profile {name:?}, expected one of {names:?}"))?;
         profile.seconds = seconds.unwrap_or(profile.seconds);
@@ -197,7 +205,8 @@ async fn start(options: Options) -> Result<ExitCode> {
     let max_nodes = match &options.workload {
         Workload::Samples(profile) if !options.loopback => profile.max_nodes,
         Workload::Scrape(_) if !options.loopback => scrape::NODES,
-        // No fault of the alert profiles needs namespaces.
+        Workload::Alertmanager(_) if !options.loopback => built_in::NODES,
+        // No fault of the other alert profiles needs namespaces.
         _ => return run_on_loopback(options).await,
     };
     let mut shutdown_signals = shutdown_signals()?;
@@ -270,6 +279,7 @@ async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
     let (verdict, met_targets) = match options.workload {
         Workload::Samples(profile) => run::run(plan(profile, seed, setup).await?, interrupted).await?,
         Workload::Alerts(profile) => (alerts::run(profile, seed, setup, interrupted).await?, true),
+        Workload::Alertmanager(profile) => (built_in::run(profile, seed, setup, interrupted).await?, true),
         Workload::Scrape(profile) => (scrape::run(profile, seed, setup, interrupted).await?, true),
     };
     println!("results are in {}", dir.display());

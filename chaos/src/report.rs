@@ -79,6 +79,17 @@ pub enum Verdict {
     Unknown,
 }
 
+impl Verdict {
+    /// `doubts` are the reasons why a run is inconclusive.
+    pub fn of(violations: &[String], doubts: &[String]) -> Self {
+        match (violations, doubts) {
+            ([], []) => Self::Valid,
+            ([], _) => Self::Unknown,
+            _ => Self::Invalid,
+        }
+    }
+}
+
 /// Returns the verdict, its reasons, and the missed availability targets.
 pub fn verdict(findings: &Findings<'_>) -> (Verdict, Vec<String>, Vec<String>) {
     let missed_targets = missed_targets(findings);

@@ -74,6 +74,11 @@ pub fn refused_group(episode: usize) -> Value {
     group("refused", INTERVAL_MS, &[alert])
 }
 
+/// A group whose only alert fires for each condition that holds.
+pub fn plain_group(alert: &str) -> Value {
+    group(MAIN_GROUP, INTERVAL_MS, &[json!({"alert": alert, "expr": format!("{CONDITION_METRIC} == 1")})])
+}
+
 fn group(name: &str, interval_ms: i64, rules: &[Value]) -> Value {
     json!({"name": name, "interval": format!("{interval_ms}ms"), "rules": rules})
 }

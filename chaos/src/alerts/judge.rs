@@ -258,6 +258,7 @@ mod tests {
             alert: Alert::new(name, subject),
             node: String::new(),
             status,
+            caller: [127, 0, 0, 1].into(),
             at: second * 1000,
         };
         let mut notifications: Vec<_> = kept.chain(added).map(notification).collect();

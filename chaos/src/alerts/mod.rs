@@ -12,8 +12,9 @@
 //!
 //! *Invariants:* faults last until the alerts have arrived or are overdue, so healing never helps an alert through.
 //!
-//! *Not here:* acknowledged samples (`crate::run`).
+//! *Not here:* acknowledged samples (`crate::run`). The profile in `built_in` has faults and a judge of its own.
 
+pub mod built_in;
 mod faults;
 mod gateway;
 mod groups;

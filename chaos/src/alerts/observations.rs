@@ -5,6 +5,7 @@
 //! *Not here:* the verdict (`judge`, `recorded`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -42,6 +43,7 @@ pub struct Notification {
     /// The node that a built-in alert names, or empty.
     pub node: String,
     pub status: Status,
+    pub caller: IpAddr,
     pub at: i64,
 }
 

@@ -76,7 +76,8 @@ pub async fn run(
     setup.environment.push(("METROLITH_BUILTIN_ALERTS_FOR", format!("{FOR_MS}ms")));
     let cluster = Cluster::new(setup, api.clone());
     let mut run = Run {
-        sender: Sender::start(&dir, profile.episodes.len(), Arc::clone(&cluster.targets), seen.clone()).await?,
+        sender: Sender::start(&dir, profile.episodes.len(), json!({}), Arc::clone(&cluster.targets), seen.clone())
+            .await?,
         faults: Faults::new(cluster, api, gateway)?,
         profile,
         alertmanager,
@@ -98,7 +99,7 @@ pub async fn run(
 }
 
 /// Repeats a step until it succeeds: any request can meet an election.
-async fn retry<T>(mut step: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+pub async fn retry<T>(mut step: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + STABILISE_TIMEOUT;
     loop {
         match step().await {
@@ -157,7 +158,7 @@ impl Run {
         for fault in faults {
             retry(async || self.faults.inject(*fault, number).await).await.context(fault.name())?;
         }
-        self.sender.begin(number);
+        self.sender.hold(number..number + 1);
         self.faults.kill_at = now_ms() + kill_delay_ms;
         self.record("condition begins", json!(number))?;
         for (fault, evidence) in self.hold(number, faults).await? {
@@ -254,11 +255,7 @@ impl Run {
     fn finish(self, seed: u64) -> Result<Verdict> {
         let (Judgement { violations, arrivals, .. }, dir) = (self.judge(), &self.faults.cluster.setup.dir);
         let violations = [violations, self.violations, find_panics(dir)?].concat();
-        let verdict = match (violations.is_empty(), self.doubts.is_empty()) {
-            (false, _) => Verdict::Invalid,
-            (true, false) => Verdict::Unknown,
-            (true, true) => Verdict::Valid,
-        };
+        let verdict = Verdict::of(&violations, &self.doubts);
         let mut table = format!("{:<54} {:<42} {:>8} {:>8}\n", "faults", "alert", "took ms", "bound ms");
         let mut list = Vec::new();
         for Arrival { faults, alert, took_ms, bound_ms } in arrivals {

@@ -7,6 +7,7 @@
 //!
 //! *Not here:* the way of the alerts (`gateway`, `receiver`).
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError};
@@ -16,7 +17,7 @@ use anyhow::Result;
 use hyper::body::Bytes;
 use hyper::{Request, Response, StatusCode};
 use rand::seq::SliceRandom;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::HOST;
@@ -35,37 +36,45 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Sender {
     pub prometheus: Tool,
-    holding: watch::Sender<Option<usize>>,
+    holding: watch::Sender<Range<usize>>,
 }
 
 impl Sender {
-    pub async fn start(dir: &Path, conditions: usize, targets: Targets, seen: SharedObservations) -> Result<Self> {
-        let ((holding, current), scrapes) = (watch::channel(None), Arc::new(AtomicUsize::default()));
+    /// `config` holds further sections of Prometheus' configuration.
+    pub async fn start(
+        dir: &Path,
+        conditions: usize,
+        mut config: Value,
+        targets: Targets,
+        seen: SharedObservations,
+    ) -> Result<Self> {
+        let ((holding, current), scrapes) = (watch::channel(0..0), Arc::new(AtomicUsize::default()));
         let scrape = move |_| {
-            std::future::ready(metrics_page(conditions, *current.borrow(), scrapes.fetch_add(1, Ordering::Relaxed)))
+            std::future::ready(metrics_page(conditions, &current.borrow(), scrapes.fetch_add(1, Ordering::Relaxed)))
         };
         let api = Api::new()?;
         let write = move |request| forward(request, api.clone(), Arc::clone(&targets), seen.clone());
         let (exporter, balancer) = (server::start(HOST, scrape).await?, server::start(HOST, write).await?);
-        let config = json!({
-            "global": {"scrape_interval": "1s"},
-            "scrape_configs": [{"job_name": "chaos", "static_configs": [{"targets": [exporter]}]}],
-            "remote_write": [{"url": format!("http://{balancer}/api/v1/write")}],
-        });
-        let args = ["--storage.tsdb.path=data", &format!("--web.listen-address={HOST}:0")];
+        config["global"] = json!({"scrape_interval": "1s"});
+        config["scrape_configs"] = json!([{"job_name": "chaos", "static_configs": [{"targets": [exporter]}]}]);
+        config["remote_write"] = json!([{"url": format!("http://{balancer}/api/v1/write")}]);
+        // Prometheus does not retry an alert that nobody took, so it has to resend it while the condition holds.
+        let resend = "--rules.alert.resend-delay=20s";
+        let args = ["--storage.tsdb.path=data", resend, &format!("--web.listen-address={HOST}:0")];
         Ok(Self { prometheus: Tool::start("prometheus", dir, &config, &args)?, holding })
     }
 
-    /// Begins a condition, and ends the one before it.
-    pub fn begin(&self, condition: usize) {
-        self.holding.send_replace(Some(condition));
+    /// Lets these conditions hold, and no others.
+    pub fn hold(&self, conditions: Range<usize>) {
+        self.holding.send_replace(conditions);
     }
 }
 
-fn metrics_page(conditions: usize, holding: Option<usize>, scrapes: usize) -> Result<Response<Bytes>> {
+fn metrics_page(conditions: usize, holding: &Range<usize>, scrapes: usize) -> Result<Response<Bytes>> {
     // Samples with timestamps get no stale markers when a scrape times out. Those would rightly resolve the alerts.
     let now = now_ms();
-    let gauge = |n| format!("{CONDITION_METRIC}{{{CONDITION_LABEL}=\"{n}\"}} {} {now}\n", u8::from(holding == Some(n)));
+    let gauge =
+        |n| format!("{CONDITION_METRIC}{{{CONDITION_LABEL}=\"{n}\"}} {} {now}\n", u8::from(holding.contains(&n)));
     let counter = |n| format!("{COUNTER_METRIC}{{series=\"{n}\"}} {scrapes} {now}\n");
     let page: String = (0..conditions).map(gauge).chain((0..COUNTERS).map(counter)).collect();
     Ok(Response::builder().header("Content-Type", "text/plain; version=0.0.4").body(page.into())?)

@@ -8,33 +8,52 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
-use tokio::process::Child;
+use tokio::process::{Child, Command};
 
+use crate::hosts;
 use crate::node::server_command;
 
 const TOOLS_DIR: &str = "target/tools/root/usr/bin";
 
 pub struct Tool {
-    name: &'static str,
+    name: String,
+    command: Command,
     child: Child,
 }
 
 impl Tool {
     /// Starts a program in a directory of its own below `dir`.
-    pub fn start(name: &'static str, dir: &Path, config: &Value, args: &[&str]) -> Result<Self> {
+    pub fn start(name: &str, dir: &Path, config: &Value, args: &[&str]) -> Result<Self> {
+        Self::start_on(Vec::new(), name, &dir.join(name), config, args)
+    }
+
+    /// Starts a program in `own_dir`, on the host that the command `prefix` enters.
+    pub fn start_on(prefix: Vec<String>, name: &str, own_dir: &Path, config: &Value, args: &[&str]) -> Result<Self> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let dirs = std::env::split_paths(&path).chain([TOOLS_DIR.into()]);
         // Debian adds a prefix to Alertmanager's name.
         let mut candidates = dirs.flat_map(|dir| [dir.join(name), dir.join(format!("prometheus-{name}"))]);
         let program = candidates.find(|file| file.is_file());
         let program = program.with_context(|| format!("{name} is not in PATH or {TOOLS_DIR}: run `make tools`"))?;
-        let own_dir = dir.join(name);
-        std::fs::create_dir(&own_dir)?;
+        std::fs::create_dir(own_dir)?;
         // JSON is valid YAML.
         std::fs::write(own_dir.join("config.yml"), config.to_string())?;
-        let mut command = server_command(Vec::new(), &program.canonicalize()?, &own_dir.with_extension("log"))?;
+        let mut command = server_command(prefix, &program.canonicalize()?, &own_dir.with_extension("log"))?;
         command.current_dir(own_dir).arg("--config.file=config.yml").args(args);
-        Ok(Self { name, child: command.spawn().with_context(|| format!("starting {}", program.display()))? })
+        let child = command.spawn().with_context(|| format!("starting {}", program.display()))?;
+        Ok(Self { name: own_dir.file_name().unwrap_or_default().display().to_string(), command, child })
+    }
+
+    /// Waits for the process to exit, and starts another with the same data.
+    pub async fn restart(&mut self) -> Result<()> {
+        self.child.wait().await?;
+        self.child = self.command.spawn().with_context(|| format!("restarting {}", self.name))?;
+        Ok(())
+    }
+
+    pub async fn signal(&self, signal: &str) -> Result<()> {
+        let pid = self.child.id().with_context(|| format!("{} is not running", self.name))?;
+        hosts::run(Command::new("kill").args([format!("-{signal}"), pid.to_string()]), None).await.map(drop)
     }
 
     pub fn check_running(&mut self) -> Result<()> {

@@ -88,11 +88,7 @@ pub async fn run(
         reasons.insert(0, format!("{failure:#}"));
     }
     let violations = [find_panics(&dir)?, run.violations].concat();
-    let verdict = match (violations.is_empty(), run.doubts.is_empty()) {
-        (false, _) => Verdict::Invalid,
-        (true, false) => Verdict::Unknown,
-        (true, true) => Verdict::Valid,
-    };
+    let verdict = Verdict::of(&violations, &run.doubts);
     let summary = json!({
         "verdict": format!("{verdict:?}").to_lowercase(),
         "profile": NAME,
