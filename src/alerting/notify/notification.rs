@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::alerting::alert::Alert;
 use crate::alerting::definition::{Definition, GroupKey};
 use crate::alerting::evaluation::RuleEvaluator;
+use crate::env::CLOCK_TOLERANCE_MS;
 use crate::model::{Labels, NodeId, TENANT_LABEL, TenantId};
 use crate::proto::alerting::OpenAlert;
 use crate::rules::compiled::CompiledRule;
@@ -68,8 +69,9 @@ impl Notification {
     /// The resolution of an orphan.
     pub(super) fn of_orphan(labels: &Labels, alert: &OpenAlert, now: i64) -> Self {
         Self {
-            // Alertmanager rejects an alert that ends before it starts.
-            resolved_at: Some(now.max(alert.starts_at)),
+            // Alertmanager ignores an end that lies ahead of its own clock, and an orphan is sent only once. It also
+            // rejects an alert that ends before it starts.
+            resolved_at: Some((now - CLOCK_TOLERANCE_MS).max(alert.starts_at)),
             annotations: alert.annotations.clone(),
             ..Self::new(AlertKey::Orphan(labels.clone()), labels.clone(), alert.starts_at, alert.link.clone())
         }
@@ -216,6 +218,13 @@ mod tests {
         let link = |tenant| generator_url("http://m", "a+1", &TenantId::new(tenant).unwrap());
         assert_eq!(link("anonymous"), "http://m/graph?g0.expr=a%2B1&g0.tab=1");
         assert_eq!(link("team-a"), "http://m/graph?g0.expr=a%2B1&g0.tab=1&t=team%2Da");
+    }
+
+    #[test]
+    fn an_orphan_has_ended_even_for_an_alertmanager_whose_clock_is_behind() {
+        let open = OpenAlert { starts_at: 1000, ..OpenAlert::default() };
+        let ends = [2000, 60_000].map(|now| Notification::of_orphan(&Labels::empty(), &open, now).resolved_at);
+        assert_eq!(ends, [Some(1000), Some(50_000)]);
     }
 
     #[test]
