@@ -141,13 +141,16 @@ impl MemSeries {
         self.is_open_in(range) || self.sealed_in(range).next().is_some() || self.ooo_buffers_in(range).next().is_some()
     }
 
-    /// Like [`MemSeries::chunks_in`], but returns only the newest sample if all samples are floats.
+    /// Like [`MemSeries::chunks_in`], but returns only the newest sample if that is a float.
     fn newest_in(&self, range: TimeRange) -> SmallVec<[Chunk; 2]> {
         let has_histograms = (self.histograms().is_some() && self.is_open_in(range))
             || self.ooo_buffers_in(range).any(OooBuffer::has_histograms)
             || self.sealed_in(range).any(|chunk| chunk.kind() != ChunkKind::Float);
         if has_histograms {
-            return self.chunks_in(range);
+            let chunks = self.chunks_in(range);
+            let has_floats = chunks.iter().any(|chunk| chunk.kind() == ChunkKind::Float);
+            let newest = has_floats.then(|| newest_float(&chunks, range)).flatten();
+            return newest.map_or(chunks, |newest| SmallVec::from_iter([newest]));
         }
         if range.contains(self.floats.last_t())
             && let Some(newest) = self.floats.newest(self.extra.as_ref().map(|e| &e.starts))
@@ -175,13 +178,15 @@ impl MemSeries {
     }
 }
 
-/// The newest float in the range, as a chunk. Returns `None` if there is none or decoding fails; the error then
+/// The newest sample in the range, as a chunk. Returns `None` if it is no float or decoding fails; the error then
 /// surfaces when the original chunks are read.
 fn newest_float(chunks: &[Chunk], range: TimeRange) -> Option<Chunk> {
     let (mut cursor, mut part, mut newest) =
         (ChunkCursor::new(chunks.iter().cloned(), range), Columns::default(), None);
     while cursor.next(&mut part).ok()? {
-        newest = part.len().checked_sub(1).map(|at| (part.timestamps[at], part.values[at], part.start(at))).or(newest);
+        if let Some(at) = part.len().checked_sub(1) {
+            newest = part.histogram(at).is_none().then(|| (part.timestamps[at], part.values[at], part.start(at)));
+        }
     }
     let ((t, v, start), mut encoder, mut starts) = (newest?, FloatEncoder::default(), StartRuns::default());
     encoder.push(t, v);

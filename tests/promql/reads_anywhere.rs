@@ -359,6 +359,19 @@ proptest! {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_instant_query_reads_one_sample_of_a_series_that_has_turned_from_histograms_to_floats() {
+    let world = World::new().await;
+    world.write(&Labels::from_pairs([("__name__", "h")]), |head, id| {
+        head.append_histogram(id, 0, Arc::default(), 0, i64::MAX);
+        head.append_float(id, 1000, 1.0, 0, i64::MAX);
+        head.append_float(id, 2000, 2.0, 0, i64::MAX);
+    });
+    for node in [world.full_node(), world.queries(0, 1 << 30, world.read_head_rpc())] {
+        assert_eq!(node.run(request("h", Times::Instant(3000))).await.unwrap().result.stats.samples_read, 1);
+    }
+}
+
 /// Encodes a head part with several windows, out-of-order samples, start timestamps and exemplars.
 fn part(kind: HeadPartKind<'_>) -> Vec<u8> {
     let (tenant, mut head) = (TenantId::anonymous(), Head::new(HeadOptions::default(), 0));
