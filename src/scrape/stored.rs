@@ -5,7 +5,7 @@
 //!
 //! *Not here:* writing stale markers (`writer`, `removed`).
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -37,18 +37,18 @@ impl StoredScrapes {
         Self { reader, permits: Semaphore::new(CONCURRENT_READS) }
     }
 
-    /// The times at which the target has a sample of `up`.
+    /// The times at which the target has a sample of `up`, each with whether that is a stale marker.
     pub(super) async fn ticks(
         &self,
         tenant: &TenantId,
         target: &Target,
         range: TimeRange,
-    ) -> Result<BTreeSet<i64>, Error> {
+    ) -> Result<BTreeMap<i64, bool>, Error> {
         let matchers = matchers_of(target).chain([Matcher::equal(METRIC_NAME, "up")]).collect();
-        let mut ticks = BTreeSet::new();
+        let mut ticks = BTreeMap::new();
         let mut visit = |labels: &Labels, samples: &Columns| {
             if labels.len() == target.labels.len() + 1 {
-                ticks.extend(samples.timestamps.iter().copied());
+                ticks.extend(samples.timestamps.iter().zip(&samples.values).map(|(t, value)| (*t, is_stale(*value))));
             }
         };
         let request = SelectRequest { matchers, sight: range.into() };

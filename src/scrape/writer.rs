@@ -5,13 +5,14 @@
 //! *Invariants:*
 //! - A write begins only while the node is in contact. A retry repeats the batch, never the scrape.
 //! - A contested tick is written only if it has no `up`, or if that cannot be read.
+//! - A node that was out of contact may have an outdated list, so it does not revive a target that has ended meanwhile.
 //! - A failed scrape is written only if the node stayed in contact beyond it. Otherwise its own network may have
 //!   failed, and the stale markers would land in living series.
 //! - After a tick that it has not written, the writer marks the stored series that the next scrape lacks.
 //!
 //! *Not here:* when to scrape (`target_task`), the markers of a removed target (`removed`).
 
-use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -42,6 +43,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const WRITE_GRID_MS: i64 = 250;
 const STAGGER_STEP: Duration = Duration::from_millis(200);
 const STAGGER_STEPS: u64 = 5;
+/// A node that is back in contact has the current list of targets after this time.
+const LIST_RECOVERY: Duration = Duration::from_secs(10);
 const READ_ATTEMPTS: u32 = 3;
 const NO_CONTACT: &str = "this node cannot reach a majority, and buffers its scrapes";
 
@@ -103,6 +106,8 @@ pub(super) struct Writer<'a> {
     target: &'a Target,
     state: &'a Mutex<TargetState>,
     queue: VecDeque<Pending>,
+    /// When this node took the target, in monotonic time and in cluster time.
+    owned_since: (Duration, i64),
     last_written_tick: Option<i64>,
     /// The attempts that are left to mark the series that ended during a gap.
     handover_attempts: u32,
@@ -123,6 +128,7 @@ impl<'a> Writer<'a> {
             target,
             state,
             queue: VecDeque::new(),
+            owned_since: (context.clock.monotonic(), context.clock.now_ms()),
             last_written_tick: None,
             handover_attempts: 0,
             was_refused: false,
@@ -227,12 +233,15 @@ impl<'a> Writer<'a> {
         let now = self.context.clock.monotonic();
         let is_open = |pending: &Pending| !pending.is_settled && pending.due <= now;
         let lost_contact = |pending: &Pending| pending.start.at < contact_since;
-        let is_contested =
-            |pending: &Pending| is_open(pending) && (pending.start.is_near_move || lost_contact(pending));
-        let first_contested = self.queue.iter().find(|pending| is_contested(pending)).map(Pending::tick);
-        let stored = match first_contested {
+        let ((owned_since, owned_since_ms), recovered_at) = (self.owned_since, contact_since + LIST_RECOVERY);
+        let may_be_outdated = |pending: &Pending| owned_since < contact_since && pending.start.at < recovered_at;
+        let read_from = |pending: &Pending| match may_be_outdated(pending) {
+            true => Some(self.last_written_tick.unwrap_or(owned_since_ms).min(pending.tick())),
+            false => pending.start.is_near_move.then(|| pending.tick()),
+        };
+        let stored = match self.queue.iter().filter(|pending| is_open(pending)).filter_map(read_from).min() {
             Some(tick) => self.stored_ticks(tick).await,
-            None => BTreeSet::new(),
+            None => BTreeMap::new(),
         };
         let count = self.queue.len();
         self.queue.retain_mut(|pending| {
@@ -241,14 +250,15 @@ impl<'a> Writer<'a> {
             }
             pending.is_settled = true;
             let is_own_failure = pending.scraped.status.error.is_some() && lost_contact(pending);
-            !is_own_failure && !stored.contains(&pending.tick())
+            let has_ended = stored.range(..pending.tick()).next_back().is_some_and(|(_, is_marker)| *is_marker);
+            !(is_own_failure || stored.contains_key(&pending.tick()) || has_ended && may_be_outdated(pending))
         });
         self.state.lock().has_lost_batch |= self.queue.len() < count;
     }
 
     /// Empty if they cannot be read: a shard keeps the first value of a tick, so writing it again does less harm than
     /// losing it.
-    async fn stored_ticks(&self, from: i64) -> BTreeSet<i64> {
+    async fn stored_ticks(&self, from: i64) -> BTreeMap<i64, bool> {
         for _ in 0..READ_ATTEMPTS {
             let range = TimeRange::new(from, self.context.clock.latest_ms());
             match self.context.stored.ticks(self.tenant, self.target, range).await {
@@ -257,7 +267,7 @@ impl<'a> Writer<'a> {
             }
             sleep(RETRY_INTERVAL).await;
         }
-        BTreeSet::new()
+        BTreeMap::new()
     }
 
     /// Rejections are final, even those of a full head: retries would hold up the target's other series.

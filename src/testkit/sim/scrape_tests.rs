@@ -340,3 +340,19 @@ async fn a_broken_source_keeps_its_targets_through_a_rolling_restart() {
     cluster.check(TARGETS, 1).await;
     assert!(cluster.targets().await.warnings[0].contains("targets.json"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_with_an_outdated_list_revives_no_removed_target() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("targets.json");
+    let list = |count| std::fs::write(&path, format!(r#"[{{"targets": {}}}]"#, addresses(count))).unwrap();
+    list(TARGETS);
+    let cluster = Cluster::start(job(&format!("file_sd_configs: [{{files: [{path:?}], refresh_interval: 1s}}]"))).await;
+    // At most one of them runs the discovery.
+    [1, 2].into_iter().for_each(|node| cluster.isolate(node));
+    list(2);
+    wait(24).await;
+    cluster.world.network.heal();
+    wait(6).await;
+    cluster.check(2, 1).await;
+}
