@@ -36,6 +36,15 @@ pub(crate) trait Visitor {
         Ok(())
     }
 
+    /// The line of metadata that probably comes next, or nothing, and the type that it declares. It must be a
+    /// [`Metadata::line`] of an earlier body of the same format.
+    fn expected_metadata(&self) -> (&[u8], Option<MetricType>) {
+        (&[], None)
+    }
+
+    /// Takes the place of [`Self::metadata`] for the expected line.
+    fn skip_metadata(&mut self) {}
+
     /// A classic histogram was not converted, because its counts contradict each other. As in Prometheus, the rest of
     /// the text is still good.
     fn inconsistent_histogram(&mut self, _series: Series<'_>) {}
@@ -75,6 +84,8 @@ pub(crate) struct Exemplar {
 pub(crate) struct Metadata<'a> {
     pub(crate) name: &'a str,
     pub(crate) field: Field<'a>,
+    /// As the body spells it, with its line feed. Empty if it has none, as in protobuf.
+    pub(crate) line: &'a [u8],
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -198,7 +198,7 @@ impl Visitor for Collector {
         self.add(&labels, sample).map_err(|reason| format!("{}: {reason}", excerpt(sample.series.text)))
     }
 
-    fn metadata(&mut self, Metadata { name, field }: Metadata<'_>) -> Result<(), String> {
+    fn metadata(&mut self, Metadata { name, field, .. }: Metadata<'_>) -> Result<(), String> {
         self.count(name.len() + if let Field::Help(text) | Field::Unit(text) = field { text.len() } else { 0 })?;
         let family = self.families.entry(name.into()).or_default();
         match field {

@@ -165,11 +165,11 @@ impl Parser<'_> {
             return Err(self.metric.error(format_args!("the type {type_number} is unknown")));
         };
         self.metric.kind = kind;
-        self.visitor.metadata(Metadata { name, field: Field::Help(help) })?;
+        self.visitor.metadata(Metadata { name, line: &[], field: Field::Help(help) })?;
         if !unit.is_empty() {
-            self.visitor.metadata(Metadata { name, field: Field::Unit(unit) })?;
+            self.visitor.metadata(Metadata { name, line: &[], field: Field::Unit(unit) })?;
         }
-        self.visitor.metadata(Metadata { name, field: Field::Type(kind) })?;
+        self.visitor.metadata(Metadata { name, line: &[], field: Field::Type(kind) })?;
         while let Some(value) = self.metric.advance(&mut family, value_field).map_err(malformed)? {
             match kind {
                 MetricType::Counter => self.counter(self.decode(value)?)?,

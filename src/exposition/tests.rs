@@ -38,7 +38,7 @@ impl Visitor for Lines {
         Ok(())
     }
 
-    fn metadata(&mut self, Metadata { name, field }: Metadata<'_>) -> Result<(), String> {
+    fn metadata(&mut self, Metadata { name, field, .. }: Metadata<'_>) -> Result<(), String> {
         self.lines.push(match field {
             Field::Type(kind) => format!("type {name} {}", kind.as_str()),
             Field::Help(help) => format!("help {name} {help}"),

@@ -73,11 +73,7 @@ impl<'a> Parser<'a, '_> {
                 rest if self.is_lenient && rest.starts_with(UTF8_BOM) => &rest[UTF8_BOM.len()..],
                 [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => return Err("the text is UTF-16; send UTF-8".to_owned().into()),
                 b"# EOF" | b"# EOF\n" => return Ok(()),
-                [b'#', comment @ ..] => {
-                    let (comment, rest) = self.split_line(comment)?;
-                    self.comment(comment)?;
-                    rest
-                }
+                [b'#', ..] => self.comment()?,
                 _ => self.sample()?,
             };
         }
@@ -133,8 +129,22 @@ impl<'a> Parser<'a, '_> {
         Ok(rest)
     }
 
-    /// `line` starts after the `#`.
-    fn comment(&mut self, line: &[u8]) -> Result<(), Stop> {
+    /// Parses the current line, and returns the lines after it.
+    fn comment(&mut self) -> Result<&'a [u8], Stop> {
+        let (offered, kind) = self.visitor.expected_metadata();
+        if let Some(rest) = self.rest.strip_prefix(offered).filter(|_| !offered.is_empty() && self.starts.is_none()) {
+            self.kind = kind.unwrap_or(self.kind);
+            self.visitor.skip_metadata();
+            return Ok(rest);
+        }
+        let (line, rest) = self.split_line(&self.rest[1..])?;
+        let whole = &self.rest[..self.rest.len() - rest.len()];
+        self.metadata(line, if whole.ends_with(b"\n") { whole } else { &[] })?;
+        Ok(rest)
+    }
+
+    /// `line` is the part of `whole` between the `#` and the line feed.
+    fn metadata(&mut self, line: &[u8], whole: &[u8]) -> Result<(), Stop> {
         let (is_strict, is_open_metrics) = (self.spacing == Dialect::OpenMetrics, self.dialect == Dialect::OpenMetrics);
         let words = self.after_blank(line).and_then(|line| skip_blanks(line, self.spacing).split_at_checked(4));
         let (keyword, rest) = match words.and_then(|(keyword, rest)| Some((keyword, self.after_blank(rest)?))) {
@@ -170,7 +180,7 @@ impl<'a> Parser<'a, '_> {
             }
             _ => Field::Unit(&text),
         };
-        self.visitor.metadata(Metadata { name: &name, field }).map_err(Stop::Refused)
+        self.visitor.metadata(Metadata { name: &name, field, line: whole }).map_err(Stop::Refused)
     }
 
     fn after_blank<'t>(&self, text: &'t [u8]) -> Option<&'t [u8]> {

@@ -4,8 +4,10 @@
 //!
 //! *Not here:* writing labels in canonical form (`labels`), limits (`ingest::limits::admit`).
 
+use std::ops::Range;
+
 use super::labels::{LabelBounds, LabelIter, SeriesHasher};
-use super::{Batch, ExemplarRow, HistogramRow, SampleRow, TenantId};
+use super::{Batch, ExemplarRow, HistogramRow, SampleRow, SeriesRow, TenantId};
 
 pub(crate) struct BatchBuilder {
     pub(crate) batch: Batch,
@@ -68,6 +70,42 @@ impl BatchBuilder {
         self.bounds.include(canonical, label_count);
         self.batch.push_series(canonical, hash, self.begin);
         self.begin = self.batch.row_counts();
+    }
+
+    /// Ends a series that has rows, and whose labels the caller has written to the batch, starting at `from`.
+    #[inline]
+    pub(crate) fn end_written_series(&mut self, from: usize, hash: Option<u64>, label_count: usize) {
+        let (canonical, end) = (&self.batch.labels[from..], self.batch.row_counts());
+        self.bounds.include(canonical, label_count);
+        let (labels, hash) =
+            (from as u32..self.batch.labels.len() as u32, hash.unwrap_or_else(|| self.hash(canonical)));
+        let [samples, histograms, exemplars] = std::array::from_fn(|kind| self.begin[kind]..end[kind]);
+        self.batch.series.push(SeriesRow { labels, hash, samples, histograms, exemplars });
+        self.begin = end;
+    }
+
+    /// Appends all of another batch of the same tenant.
+    pub(crate) fn append(&mut self, other: &Batch, bounds: LabelBounds) {
+        let Batch { labels, series, samples, histograms, exemplars, metadata } = &mut self.batch;
+        let shift = |range: &Range<u32>, by: usize| range.start + by as u32..range.end + by as u32;
+        series.extend(other.series.iter().map(|row| SeriesRow {
+            labels: shift(&row.labels, labels.len()),
+            hash: row.hash,
+            samples: shift(&row.samples, samples.len()),
+            histograms: shift(&row.histograms, histograms.len()),
+            exemplars: shift(&row.exemplars, exemplars.len()),
+        }));
+        labels.push_str(&other.labels);
+        samples.extend_from_slice(&other.samples);
+        histograms.extend_from_slice(&other.histograms);
+        exemplars.extend_from_slice(&other.exemplars);
+        metadata.extend_from_slice(&other.metadata);
+        self.begin = self.batch.row_counts();
+        self.bounds = LabelBounds {
+            max_bytes: self.bounds.max_bytes.max(bounds.max_bytes),
+            max_labels: self.bounds.max_labels.max(bounds.max_labels),
+            may_lack_metric_name: self.bounds.may_lack_metric_name || bounds.may_lack_metric_name,
+        };
     }
 
     #[inline]

@@ -8,6 +8,7 @@
 //!
 //! *Not here:* the order and the retries of one target's scrapes (`writer`).
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::model::{Batch, BatchBuilder, TenantId};
 
 const CONCURRENT_WRITES: usize = 32;
 /// A larger scrape gains too little for its copy.
-const MAX_SMALL_SERIES: usize = 500;
+const MAX_SMALL_SERIES: usize = 5000;
 const MAX_COMBINED_SERIES: usize = 10_000;
 /// Writers that are due at the same time wake within this.
 const GATHERING: Duration = Duration::from_millis(5);
@@ -38,6 +39,8 @@ pub(super) struct Lane {
     tenant: TenantId,
     pub permits: Semaphore,
     newest: Mutex<Weak<Group>>,
+    /// Of the last group. The next one starts with that capacity, because growing would copy its labels again.
+    last_label_bytes: AtomicUsize,
 }
 
 /// Its first member holds it, and writes for all.
@@ -54,7 +57,12 @@ enum Member {
 
 impl Lane {
     pub(super) fn new(tenant: TenantId) -> Self {
-        Self { tenant, permits: Semaphore::new(CONCURRENT_WRITES), newest: Mutex::default() }
+        Self {
+            tenant,
+            permits: Semaphore::new(CONCURRENT_WRITES),
+            newest: Mutex::default(),
+            last_label_bytes: AtomicUsize::new(0),
+        }
     }
 
     /// Stores a scrape together with others, by the `write` of one of them.
@@ -72,6 +80,7 @@ impl Lane {
                 tokio::time::sleep(GATHERING).await;
                 let _permit = self.permits.acquire().await;
                 let Some(rows) = group.rows.lock().take() else { unreachable!("BUG: a group is written twice") };
+                self.last_label_bytes.store(rows.batch.labels.len(), Ordering::Relaxed);
                 let result = write(rows).await;
                 group.result.send_replace(result.clone());
                 result
@@ -85,25 +94,16 @@ impl Lane {
             && let Some(rows) = group.rows.lock().as_mut()
             && rows.batch.series.len() < MAX_COMBINED_SERIES
         {
-            append(rows, batch, bounds);
+            rows.append(batch, bounds);
             return Member::Other(group.result.subscribe());
         }
         let mut rows = BatchBuilder::new(&self.tenant);
-        append(&mut rows, batch, bounds);
+        rows.batch.labels.reserve(self.last_label_bytes.load(Ordering::Relaxed));
+        rows.append(batch, bounds);
         let group = Arc::new(Group { rows: Mutex::new(Some(rows)), result: watch::Sender::new(Combined::Alone) });
         *newest = Arc::downgrade(&group);
         Member::First(group)
     }
-}
-
-fn append(rows: &mut BatchBuilder, batch: &Batch, bounds: LabelBounds) {
-    for series in &batch.series {
-        rows.batch.samples.extend_from_slice(batch.samples_of(series));
-        rows.batch.histograms.extend_from_slice(batch.histograms_of(series));
-        rows.batch.exemplars.extend_from_slice(batch.exemplars_of(series));
-        rows.end_hashed_series(batch.labels_of(series), series.hash, bounds.max_labels);
-    }
-    rows.batch.metadata.extend_from_slice(&batch.metadata);
 }
 
 #[cfg(test)]
@@ -117,8 +117,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn small_scrapes_share_bounded_writes_and_their_results() {
         let lane = Lane::new(TenantId::anonymous());
-        let series: Vec<Labels> = (0..501).map(|n| Labels::from_pairs([("n", n.to_string())])).collect();
-        let [small, large] = [500, 501].map(|count| stale_markers(&lane.tenant, &series[..count], 1));
+        let series: Vec<Labels> = (0..5001).map(|n| Labels::from_pairs([("n", n.to_string())])).collect();
+        let [small, large] = [500, 5001].map(|count| stale_markers(&lane.tenant, &series[..count], 1));
         let write = |rows: BatchBuilder| std::future::ready(Combined::Failed(rows.batch.times().count().to_string()));
         let batches = [&small; 22].into_iter().chain([&large]);
         let results = join_all(batches.map(|batch| lane.combine((batch, LabelBounds::UNKNOWN), write))).await;

@@ -41,7 +41,7 @@ impl Visitor for Reader<'_> {
         Ok(())
     }
 
-    fn metadata(&mut self, Metadata { name, field }: Metadata<'_>) -> Result<(), String> {
+    fn metadata(&mut self, Metadata { name, field, .. }: Metadata<'_>) -> Result<(), String> {
         let rows = &mut self.builder.batch.metadata;
         let at = rows.iter().rposition(|row| *row.metric == *name).unwrap_or_else(|| {
             rows.push(MetadataRow { metric: name.into(), kind: MetricType::Unknown, help: "".into(), unit: "".into() });

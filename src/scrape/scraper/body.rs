@@ -4,10 +4,8 @@
 //!
 //! *Not here:* getting it (`fetch`), parsing it (`samples`).
 
-use std::io::Read;
-
 use bytes::Bytes;
-use flate2::bufread::MultiGzDecoder;
+use zlib_rs::{Inflate, InflateFlush, Status};
 
 use crate::exposition::Format;
 use crate::scrape::job::Job;
@@ -16,6 +14,10 @@ use crate::scrape::job::Job;
 const DEFAULT_SIZE_LIMIT: usize = 128 << 20;
 /// Keeps offsets within 32 bits.
 const MAX_SIZE_LIMIT: usize = 1 << 30;
+/// In zlib's notation: a window of 32 KiB, and gzip's header.
+const GZIP_WINDOW_BITS: u8 = 15 + 16;
+/// The fast loop of zlib needs room beyond the output.
+const SPARE_BYTES: usize = 512;
 
 pub(crate) struct Body {
     content_type: String,
@@ -52,10 +54,8 @@ impl Body {
 
     pub(super) fn decompressed(&self, limit: usize) -> Result<Bytes, FetchError> {
         let bytes = if self.is_gzip {
-            let mut bytes = Vec::with_capacity(self.size_hint().min(limit));
-            let read = MultiGzDecoder::new(&self.bytes[..]).take(limit as u64).read_to_end(&mut bytes);
-            read.map_err(|e| FetchError::Failed(format!("decompress the gzip body: {e}")))?;
-            bytes.into()
+            let bytes = gunzip(&self.bytes, self.size_hint(), limit);
+            bytes.map_err(|e| FetchError::Failed(format!("decompress the gzip body: {e}")))?.into()
         } else {
             self.bytes.clone()
         };
@@ -67,5 +67,50 @@ impl Body {
             Some(protocol) => Format::of_content_type(protocol.media_type()),
             None => Err(format!("{error}; check metrics_path, or set the job's fallback_scrape_protocol, for example to PrometheusText0.0.4")),
         })
+    }
+}
+
+/// Decompresses all members of `input`, or their first `limit` bytes.
+fn gunzip(mut input: &[u8], size_hint: usize, limit: usize) -> Result<Vec<u8>, &'static str> {
+    let (mut out, mut filled) = (vec![0; (size_hint + SPARE_BYTES).min(limit)], 0);
+    let mut member = Inflate::new(true, GZIP_WINDOW_BITS);
+    while filled < limit {
+        let (read, written) = (member.total_in(), member.total_out());
+        let status = member.decompress(input, &mut out[filled..], InflateFlush::Finish);
+        input = &input[(member.total_in() - read) as usize..];
+        filled += (member.total_out() - written) as usize;
+        match status.map_err(|e| member.error_message().unwrap_or(e.as_str()))? {
+            Status::StreamEnd if input.is_empty() => break,
+            Status::StreamEnd => member = Inflate::new(true, GZIP_WINDOW_BITS),
+            _ if filled == out.len() => out.resize((2 * filled).min(limit), 0),
+            _ => return Err("it is truncated"),
+        }
+    }
+    out.truncate(filled);
+    Ok(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn gzip_is_read_whole_or_up_to_the_limit_and_damage_is_an_error() {
+        let text: String = (0..20_000).map(|n| format!("a {n}\n")).collect();
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(text.as_bytes()).unwrap();
+        let mut member = encoder.finish().unwrap();
+        for hint in [0, text.len(), usize::MAX / 2] {
+            assert!(gunzip(&member.repeat(2), hint, 1 << 20).unwrap() == text.repeat(2).as_bytes());
+            assert_eq!(gunzip(&member, hint, 7).unwrap(), b"a 0\na 1");
+        }
+        for length in [0, 5, member.len() / 2, member.len() - 1] {
+            assert_eq!(gunzip(&member[..length], 0, 1 << 20), Err("it is truncated"));
+        }
+        let checksum = member.len() - 8;
+        member[checksum] ^= 1;
+        assert!(gunzip(&member, 0, 1 << 20).is_err());
     }
 }

@@ -75,7 +75,7 @@ impl Line<'_> {
     }
 
     /// Appends the labels in canonical form.
-    #[inline]
+    #[inline(always)]
     pub(super) fn write_labels(&self, target: &TargetLabels<'_>, out: &mut String) {
         let mut own = self.own;
         for Piece { own_bytes, target_labels: Range { start, end } } in self.pieces {
@@ -108,7 +108,7 @@ impl SeriesList {
         size_of_val(&self.entries[..]) + self.texts.len() + self.own.len() + size_of_val(&self.pieces[..])
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn line(&self, at: usize) -> Line<'_> {
         let (before, entry) = (self.entry_before(at), self.entries[at]);
         Line {

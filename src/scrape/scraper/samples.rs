@@ -19,7 +19,7 @@ use super::metadata::Fields;
 use super::metrics::Metrics;
 use crate::exposition::{self, Format, Metadata, Options, Sample, Series, Visitor};
 use crate::ingest::limits::admit::describe;
-use crate::model::{Batch, BatchBuilder, ExemplarRow, HistogramRow, SampleRow, SeriesRow};
+use crate::model::{Batch, BatchBuilder, ExemplarRow, HistogramRow, MetricType, SampleRow, SeriesRow};
 use crate::scrape::job::Job;
 use crate::scrape::target::Target;
 
@@ -52,7 +52,8 @@ pub(super) struct Parsed {
     pub rows: BatchBuilder,
     /// `None` if the body has exactly the lines of the cache.
     pub series: Option<SeriesList>,
-    pub metadata: Fields,
+    /// `None` if it has exactly the known metadata.
+    pub metadata: Option<Fields>,
     /// Sorted hashes of the body's exemplars. A target repeats each until it has a newer one.
     pub exemplars: Vec<u64>,
 }
@@ -60,12 +61,27 @@ pub(super) struct Parsed {
 impl Parsed {
     pub(super) fn new(job: &Job, batch: Batch) -> Self {
         let rows = BatchBuilder::extending(&job.tenant, batch);
-        Self { rows, series: None, metadata: Fields::default(), exemplars: Vec::new() }
+        Self { rows, series: None, metadata: None, exemplars: Vec::new() }
     }
 }
 
+/// What the last body had.
+#[derive(Clone, Copy)]
+pub(super) struct Known<'a> {
+    pub series: &'a SeriesList,
+    /// Of the series that were not dropped.
+    pub hashes: &'a [u64],
+    pub metadata: &'a Fields,
+}
+
+impl Known<'_> {
+    pub(super) const NOTHING: Self = Self { series: SeriesList::EMPTY, hashes: &[], metadata: Fields::EMPTY };
+}
+
 pub(super) struct Reader<'a> {
-    cache: &'a SeriesList,
+    known: Known<'a>,
+    /// How many of the known fields of metadata the body has repeated.
+    repeated_fields: usize,
     index: Option<TextIndex<'a>>,
     /// The line of the cache that is expected next.
     next: usize,
@@ -78,7 +94,7 @@ impl<'a> Reader<'a> {
     /// `batch` is empty. `sent_exemplars` are those of the last scrape.
     pub(super) fn new(
         scrape: Scrape<'a>,
-        cache: &'a SeriesList,
+        known: Known<'a>,
         sent_exemplars: &'a [u64],
         batch: Batch,
         metrics: &'a Metrics,
@@ -86,14 +102,21 @@ impl<'a> Reader<'a> {
         let rows = Rows {
             scrape,
             target: TargetLabels::new(&scrape.target.labels),
-            labels: String::new(),
             sent_exemplars,
             metrics,
             bytes: 0,
             max_bytes: size_limit(scrape.job).saturating_mul(4).clamp(MAX_DECODED_BYTES[0], MAX_DECODED_BYTES[1]),
             out: Parsed::new(scrape.job, batch),
         };
-        Self { cache, index: None, next: 0, new_line: LineBuffer::default(), counts: Counts::default(), rows }
+        Self {
+            known,
+            repeated_fields: 0,
+            index: None,
+            next: 0,
+            new_line: LineBuffer::default(),
+            counts: Counts::default(),
+            rows,
+        }
     }
 
     /// Sets `counts` even if it fails.
@@ -114,8 +137,11 @@ impl<'a> Reader<'a> {
             return Err(format!("{} samples after relabelling, the limit is {limit} (sample_limit)", counts.kept));
         }
         let mut parsed = self.rows.out;
-        if parsed.series.is_none() && counts.scraped < self.cache.len() {
-            parsed.series = Some(self.cache.prefix(counts.scraped));
+        if parsed.series.is_none() && counts.scraped < self.known.series.len() {
+            parsed.series = Some(self.known.series.prefix(counts.scraped));
+        }
+        if parsed.metadata.is_none() && self.repeated_fields < self.known.metadata.len() {
+            parsed.metadata = Some(self.known.metadata.prefix(self.repeated_fields));
         }
         parsed.exemplars.sort_unstable();
         Ok(parsed)
@@ -123,7 +149,7 @@ impl<'a> Reader<'a> {
 
     #[inline]
     fn cached_line(&mut self, sample: &Sample<'_>) -> Option<Line<'a>> {
-        let cache = self.cache;
+        let cache = self.known.series;
         if !sample.is_expected {
             self.next = self.index.get_or_insert_with(|| TextIndex::new(cache)).find(sample.series.text)?;
         }
@@ -135,7 +161,7 @@ impl<'a> Reader<'a> {
 
 impl Visitor for Reader<'_> {
     fn expected_series(&self) -> &[u8] {
-        self.cache.text(self.next)
+        self.known.series.text(self.next)
     }
 
     fn sample(&mut self, sample: &Sample<'_>) -> Result<(), String> {
@@ -160,13 +186,14 @@ impl Visitor for Reader<'_> {
         let is_as_before = sample.is_expected && cached.is_some() && line.is_tracked == is_tracked;
         let mut list_bytes = 0;
         if !is_as_before || self.rows.out.series.is_some() {
-            let list = self.rows.out.series.get_or_insert_with(|| self.cache.prefix(self.counts.scraped - 1));
+            let list = self.rows.out.series.get_or_insert_with(|| self.known.series.prefix(self.counts.scraped - 1));
             list.push(line, is_tracked);
             list_bytes = list.bytes();
         }
         if !line.is_dropped() {
             self.counts.added += usize::from(cached.is_none());
-            self.rows.push(line, sample, timestamp.unwrap_or(tick_ms))?;
+            let hash = self.known.hashes.get(self.counts.kept - 1).filter(|_| self.rows.out.series.is_none());
+            self.rows.push((line, hash.copied()), sample, timestamp.unwrap_or(tick_ms))?;
         }
         if self.rows.bytes + list_bytes > self.rows.max_bytes {
             let mebibytes = self.rows.max_bytes >> 20;
@@ -176,8 +203,16 @@ impl Visitor for Reader<'_> {
     }
 
     fn metadata(&mut self, metadata: Metadata<'_>) -> Result<(), String> {
-        self.rows.out.metadata.push(metadata);
+        self.rows.out.metadata.get_or_insert_with(|| self.known.metadata.prefix(self.repeated_fields)).push(metadata);
         Ok(())
+    }
+
+    fn expected_metadata(&self) -> (&[u8], Option<MetricType>) {
+        if self.rows.out.metadata.is_some() { (&[], None) } else { self.known.metadata.line(self.repeated_fields) }
+    }
+
+    fn skip_metadata(&mut self) {
+        self.repeated_fields += 1;
     }
 
     fn inconsistent_histogram(&mut self, _: Series<'_>) {
@@ -192,8 +227,6 @@ fn exceeds_sample_limit(job: &Job, samples: usize) -> bool {
 struct Rows<'a> {
     scrape: Scrape<'a>,
     target: TargetLabels<'a>,
-    /// Of the current line.
-    labels: String,
     sent_exemplars: &'a [u64],
     metrics: &'a Metrics,
     /// The memory of the batch.
@@ -204,31 +237,32 @@ struct Rows<'a> {
 
 impl Rows<'_> {
     #[inline]
-    fn push(&mut self, line: Line<'_>, sample: &Sample<'_>, t: i64) -> Result<(), String> {
-        self.labels.clear();
-        line.write_labels(&self.target, &mut self.labels);
-        self.bytes += self.labels.len() + size_of::<SeriesRow>() + size_of::<SampleRow>();
+    fn push(&mut self, (line, hash): (Line<'_>, Option<u64>), sample: &Sample<'_>, t: i64) -> Result<(), String> {
+        let labels = &mut self.out.rows.batch.labels;
+        let from = labels.len();
+        line.write_labels(&self.target, labels);
+        self.bytes += labels.len() - from + size_of::<SeriesRow>() + size_of::<SampleRow>();
         if let Some(exposed) = sample.histogram {
-            let histogram = fit(self.scrape.job, exposed).map_err(|e| format!("{}: {e}", describe(&self.labels)))?;
+            let histogram = fit(self.scrape.job, exposed).map_err(|e| format!("{}: {e}", describe(&labels[from..])))?;
             self.bytes += histogram.heap_bytes();
             self.out.rows.histogram(HistogramRow { t, h: Arc::new(histogram), start: 0 });
         } else {
             self.out.rows.float(SampleRow { t, v: sample.value, start: 0 });
         }
         if !sample.exemplars.is_empty() {
-            self.push_exemplars(sample, t);
+            self.push_exemplars(sample, from, t);
         }
-        self.out.rows.end_counted_series(&self.labels, line.label_count.into());
+        self.out.rows.end_written_series(from, hash, line.label_count.into());
         Ok(())
     }
 
-    fn push_exemplars(&mut self, sample: &Sample<'_>, t: i64) {
+    fn push_exemplars(&mut self, sample: &Sample<'_>, labels_from: usize, t: i64) {
         let rows = &mut self.out.rows.batch.exemplars;
-        let first = rows.len();
+        let (first, series) = (rows.len(), &self.out.rows.batch.labels[labels_from..]);
         for exposition::Exemplar { labels, value, timestamp } in sample.exemplars {
             // A native histogram has several exemplars, which only their times put in order.
             let Some(t) = timestamp.or(sample.histogram.is_none().then_some(t)) else { continue };
-            let hash = FixedState::default().hash_one((&self.labels, labels, value.to_bits(), timestamp));
+            let hash = FixedState::default().hash_one((series, labels, value.to_bits(), timestamp));
             self.out.exemplars.push(hash);
             if self.sent_exemplars.binary_search(&hash).is_ok() {
                 continue;

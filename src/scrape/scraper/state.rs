@@ -11,10 +11,10 @@ use std::time::Duration;
 use super::body::{Body, FetchError, size_limit};
 use super::cache::{SeriesList, TargetLabels};
 use super::interner::Interner;
-use super::metadata::Families;
+use super::metadata::{Families, SharedMetadata};
 use super::metrics::Metrics;
 use super::report::{self, Report};
-use super::samples::{Parsed, Reader, Scrape};
+use super::samples::{Known, Parsed, Reader, Scrape};
 use super::stale::IndexedBatch;
 use crate::exposition::Format;
 use crate::model::labels::LabelBounds;
@@ -43,7 +43,7 @@ pub(crate) struct Status {
 #[derive(Default)]
 pub(super) struct Shared {
     pub lists: Interner<SeriesList>,
-    pub metadata: Interner<[MetadataRow]>,
+    pub metadata: SharedMetadata,
     pub metrics: Metrics,
 }
 
@@ -51,6 +51,8 @@ pub(super) struct Shared {
 pub(super) struct State {
     /// Of the last successful scrape.
     pub list: Arc<SeriesList>,
+    /// Of the series in `list`. They depend on the target, so the list cannot hold them.
+    hashes: Vec<u64>,
     /// The format for which `list` is a valid cache.
     cached_format: Option<Format>,
     has_duplicates: bool,
@@ -93,7 +95,7 @@ impl State {
             self.list = shared.lists.intern(Arc::new(list));
         }
         if report.is_up {
-            parsed.rows.batch.metadata = self.families.update(&parsed.metadata, tick_ms, &shared.metadata).to_vec();
+            parsed.rows.batch.metadata = self.families.update(parsed.metadata, tick_ms, &shared.metadata).to_vec();
             self.sent_exemplars = parsed.exemplars;
         } else {
             shared.metrics.failed.inc();
@@ -103,7 +105,8 @@ impl State {
         let (error, samples) = (error.map(|error| error.to_string()), report.counts.scraped);
         let status = Status { tick_ms, duration, error, samples, metadata: self.families.listed() };
         let (batch, bounds) = parsed.rows.finish();
-        Scraped { batch, bounds, status }
+        // A series without a name has failed the scrape.
+        Scraped { batch, bounds: LabelBounds { may_lack_metric_name: false, ..bounds }, status }
     }
 
     fn parse(
@@ -119,19 +122,26 @@ impl State {
         let format =
             if bytes.is_empty() { Format::Text } else { body.format(scrape.job).map_err(FetchError::Failed)? };
         let is_cached = self.cached_format == Some(format);
-        let cache = if is_cached { &*self.list } else { SeriesList::EMPTY };
+        let known = match is_cached {
+            true => Known { series: &self.list, hashes: &self.hashes, metadata: &self.families.fields },
+            false => Known::NOTHING,
+        };
         let batch = Batch {
             labels: String::with_capacity(self.label_bytes),
             series: Vec::with_capacity(self.rows),
             samples: Vec::with_capacity(self.rows),
             ..Batch::default()
         };
-        let reader = Reader::new(scrape, cache, &self.sent_exemplars, batch, metrics);
+        let reader = Reader::new(scrape, known, &self.sent_exemplars, batch, metrics);
         let mut parsed = reader.read(format, &bytes, &mut report.counts).map_err(FetchError::Failed)?;
         if !is_cached {
             // Even a body without series replaces the old list.
             parsed.series.get_or_insert_default();
+            parsed.metadata.get_or_insert_default();
             self.cached_format = Some(format);
+        }
+        if parsed.series.is_some() {
+            self.hashes = parsed.rows.batch.series.iter().map(|row| row.hash).collect();
         }
         Ok(parsed)
     }

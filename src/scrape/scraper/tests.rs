@@ -245,6 +245,25 @@ fn metadata_and_exemplars_are_written_when_they_change() {
 }
 
 #[test]
+fn remembered_metadata_changes_no_result() {
+    const LINES: [&str; 6] =
+        ["# TYPE a histogram\n", "# TYPE a gauge\n", "# HELP a x\n", "# HELP a x", "# y\n", "a_bucket{le=\"1\"} 1\n"];
+    let (mut rng, mut warm, mut cold) = (StdRng::seed_from_u64(1), Fixture::new(""), Fixture::new(""));
+    let mut lines = [""; 4];
+    for _ in 0..500 {
+        lines[rng.random_range(0..4)] = LINES.get(rng.random_range(0..8)).unwrap_or(&"");
+        cold.state.invalidate_cache();
+        let [got, want] = [&mut warm, &mut cold].map(|fixture| {
+            let scraped = fixture.scrape(TEXT, &lines.concat());
+            let mut samples = floats(&scraped);
+            samples.retain(|sample| !sample.contains("scrape_series_added"));
+            (samples, scraped.batch.metadata, scraped.status.metadata)
+        });
+        assert_eq!(got, want, "{lines:?}");
+    }
+}
+
+#[test]
 fn native_histograms_lose_resolution_to_fit() {
     let fit = |settings, schema| {
         let (positive_spans, positive) = (vec![Span { offset: -1, length: 4 }], vec![1.0; 4]);
