@@ -22,6 +22,7 @@
 //! *Not here:* the effect of settings (each component), flag parsing (`cli`).
 
 pub(crate) mod alerting;
+pub(crate) mod alertmanager;
 pub(crate) mod api_limits;
 mod compat;
 pub(crate) mod container;
@@ -422,7 +423,7 @@ fn set_in(section: &mut impl SettingsSection, key: &str, text: &str) -> Result<(
 }
 
 /// Builds the message for an unknown key, suggesting a similar known key if there is one.
-fn unknown_key_message<S: AsRef<str>>(key: &str, known: &[S]) -> String {
+pub(crate) fn unknown_key_message<S: AsRef<str>>(key: &str, known: &[S]) -> String {
     let similarity = |name: &str| {
         let key_score = strsim::normalized_damerau_levenshtein(key, name);
         // Compare the parts after the last dot too, to recognise a key in the wrong section.

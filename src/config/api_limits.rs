@@ -20,9 +20,13 @@ pub type ApiLimits = BTreeMap<TenantId, Arc<LimitValues>>;
 
 const MAX_VALUE_BYTES: usize = 256;
 const DELETES_SAMPLES: &str = "a wrong value would delete samples";
+const WIDENS_ACCESS: &str = "it opens the nodes' files or networks to a tenant";
 
 /// The limits that the API rejects, each with the reason.
-pub(crate) const FILE_ONLY_LIMITS: [(&str, &str); 5] = [
+pub(crate) const FILE_ONLY_LIMITS: [(&str, &str); 8] = [
+    ("alertmanager_allow_proxies", WIDENS_ACCESS),
+    ("alertmanager_allowed_networks", WIDENS_ACCESS),
+    ("alertmanager_secrets_dir", WIDENS_ACCESS),
     ("out_of_order_time_window", "nodes also read it at start-up, to decide when they flush"),
     ("retention", DELETES_SAMPLES),
     ("retention_1h", DELETES_SAMPLES),

@@ -218,7 +218,7 @@ impl HttpConfig {
     }
 
     /// Also rejects, as Prometheus does, what earlier releases accepted in `alerting`.
-    pub(super) fn validate_strictly(&self) -> Result<(), String> {
+    pub(crate) fn validate_strictly(&self) -> Result<(), String> {
         self.validate()?;
         if let Some(basic) = &self.basic_auth {
             one_source("password", &basic.password.0, &basic.password_file).map_err(within("basic_auth"))?;
@@ -282,14 +282,14 @@ impl TlsConfig {
         (self.cert.is_empty() && self.cert_file.is_none()) != (self.key.0.is_empty() && self.key_file.is_none())
     }
 
-    fn validate_pair(&self) -> Result<(), String> {
+    pub(crate) fn validate_pair(&self) -> Result<(), String> {
         if self.has_half_a_pair() {
             return Err("a client certificate needs both cert or cert_file, and key or key_file".into());
         }
         Ok(())
     }
 
-    fn validate(&self) -> Result<(), String> {
+    pub(crate) fn validate(&self) -> Result<(), String> {
         one_source("ca", &self.ca, &self.ca_file)?;
         one_source("cert", &self.cert, &self.cert_file)?;
         one_source("key", &self.key.0, &self.key_file)?;

@@ -18,6 +18,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::alerting::Alerting;
+use super::alertmanager::{Alertmanager, Networks};
 use super::features::Features;
 use super::retention::RetentionRules;
 use super::roles::RoleSet;
@@ -129,6 +130,8 @@ section! {
         store: Store;
         /// PromQL query execution.
         query: Query;
+        /// The built-in Alertmanager, which is off by default.
+        alertmanager: Alertmanager;
         /// Default tenant limits, which `overrides` can change per tenant. The names match Mimir's.
         limits: Limits;
         /// Ingestion of the node's own metrics.
@@ -377,6 +380,32 @@ section! {
         ruler_max_rule_groups_per_tenant: u64 = 0;
         /// Maximum number of series that a rule's query may return; above it, the rule fails. 0 is unlimited.
         ruler_max_rule_evaluation_results: u64 = 0;
+        /// Maximum size of an uploaded Alertmanager configuration with its templates; 0 is unlimited.
+        alertmanager_max_config_size_bytes: ByteSize = ByteSize::mib(1);
+        /// Maximum number of template files in an uploaded configuration; 0 is unlimited.
+        alertmanager_max_templates_count: u64 = 100;
+        /// Maximum size of one uploaded template file; 0 is unlimited.
+        alertmanager_max_template_size_bytes: ByteSize = ByteSize::kib(256);
+        /// Maximum number of a tenant's alerts in the Alertmanager; 0 is unlimited.
+        alertmanager_max_alerts_count: u64 = 500_000;
+        /// Maximum total size of those alerts; 0 is unlimited. Every node holds them in memory.
+        alertmanager_max_alerts_size_bytes: ByteSize = ByteSize::mib(256);
+        /// Maximum alerts per second that a tenant may post to one node; 0 is unlimited.
+        alertmanager_alerts_rate_limit: f64 = 50_000.0, within 0.0, 1e12;
+        /// Maximum number of a tenant's alert groups; 0 is unlimited.
+        alertmanager_max_dispatcher_aggregation_groups: u64 = 250_000;
+        /// Maximum number of a tenant's silences, including expired ones; 0 is unlimited.
+        alertmanager_max_silences_count: u64 = 50_000;
+        /// Maximum size of one silence; 0 is unlimited.
+        alertmanager_max_silence_size_bytes: ByteSize = ByteSize::kib(16);
+        /// Maximum notifications per second that one node sends for a tenant; 0 is unlimited.
+        alertmanager_notification_rate_limit: f64 = 1000.0, within 0.0, 1e12;
+        /// Private networks that the receivers of an uploaded configuration may reach, such as `10.4.0.0/16`.
+        alertmanager_allowed_networks: Networks = Networks::default();
+        /// Whether an uploaded configuration may set `proxy_url`. The tenant then reaches all that the proxy reaches.
+        alertmanager_allow_proxies: bool = false;
+        /// An uploaded configuration may name the files in `DIRECTORY/TENANT/`. Empty allows no files.
+        alertmanager_secrets_dir: String = String::new();
         /// How long a series counts as active after its last sample.
         active_series_idle_timeout: Duration = secs(1200), within secs(60), hours(24);
         /// Whether to deduplicate samples from HA pairs. One replica per HA cluster is elected, and samples from the

@@ -232,6 +232,9 @@ impl<'de> Visitor<'de> for ConfigVisitor<'_> {
                     // Skip the value of an unknown limit: in a Mimir file it may be a list or a map.
                     let text = match self.known_keys.contains(&format!("limits.{key}")) {
                         true if key == RULES_KEY => map.next_value::<Option<serde_json::Value>>()?.map(as_text),
+                        true if LIST_SETTINGS.contains(&format!("limits.{key}").as_str()) => {
+                            map.next_value::<Option<OneOrMany>>().map_err(|e| with_key(&key, &e))?.map(|list| list.0)
+                        }
                         true => map.next_value::<Option<String>>().map_err(|e| with_key(&key, &e))?,
                         false => map.next_value::<IgnoredAny>().map(|_| Some(String::new()))?,
                     };
@@ -251,7 +254,8 @@ pub(super) fn canonical_name(key: &str) -> &str {
 }
 
 /// Settings whose value may be a YAML list.
-const LIST_SETTINGS: [&str; 4] = ["join", "roles", "rule_files", "query.features"];
+const LIST_SETTINGS: [&str; 5] =
+    ["join", "roles", "rule_files", "query.features", "limits.alertmanager_allowed_networks"];
 
 /// The limit whose value is a list of maps.
 const RULES_KEY: &str = "retention_rules";

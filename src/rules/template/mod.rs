@@ -11,7 +11,7 @@ mod format;
 mod functions;
 mod lexer;
 mod parser;
-mod quote;
+pub(crate) mod quote;
 #[cfg(test)]
 mod tests;
 mod time;

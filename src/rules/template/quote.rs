@@ -2,10 +2,15 @@
 
 /// Unquotes a literal in any kind of quotes. Returns `None` if an escape is invalid.
 pub(super) fn unquote(quoted: &str) -> Option<String> {
+    unquote_bytes(quoted).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Like [`unquote`], but keeps escaped bytes that are not UTF-8.
+pub(crate) fn unquote_bytes(quoted: &str) -> Option<Vec<u8>> {
     let quote = quoted.chars().next()?;
     let inner = quoted.get(1..quoted.len().checked_sub(1)?)?;
     if quote == '`' {
-        return Some(inner.replace('\r', ""));
+        return Some(inner.replace('\r', "").into_bytes());
     }
     let (mut out, mut rest) = (Vec::with_capacity(inner.len()), inner);
     while let Some(at) = rest.find('\\') {
@@ -44,5 +49,5 @@ pub(super) fn unquote(quoted: &str) -> Option<String> {
         rest = &escape[from + digits..];
     }
     out.extend_from_slice(rest.as_bytes());
-    Some(String::from_utf8_lossy(&out).into_owned())
+    Some(out)
 }

@@ -22,6 +22,6 @@ mod tests;
 
 pub(crate) use cursor::read_text;
 pub(crate) use decode::{Fields, YamlDecoder};
-pub(crate) use document::{YamlNode, YamlPosition};
+pub(crate) use document::{YamlKind, YamlNode, YamlPosition};
 pub(crate) use emit::to_yaml;
 pub(crate) use parser::{Documents, parse};
