@@ -5,3 +5,9 @@
 //!
 //! *Not here:* replicated state and the tasks that notify (`alerting::alertmanager`), the HTTP API (`api`).
 
+pub(crate) mod config;
+pub(crate) mod inhibit_rule;
+pub(crate) mod intervals;
+pub(crate) mod matcher;
+pub(crate) mod route;
+pub(crate) mod section;

@@ -10,6 +10,7 @@
 //! - `sim` runs a cluster under faults and checks invariants.
 //! - `golden` compares encodings with those of released versions.
 
+pub mod alertmanager_config;
 #[cfg(test)]
 pub(crate) mod golden;
 pub(crate) mod grpc;

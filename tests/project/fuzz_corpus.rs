@@ -92,6 +92,11 @@ fn sample_dump() {
 }
 
 #[test]
+fn alertmanager_config() {
+    replay("alertmanager_config", metrolith::testkit::alertmanager_config::load_arbitrary);
+}
+
+#[test]
 fn scrape_job() {
     replay("scrape_job", metrolith::testkit::scrape_job::resolve_arbitrary);
 }

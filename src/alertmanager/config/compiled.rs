@@ -1,0 +1,81 @@
+//! The top level of a configuration.
+//!
+//! *Not here:* routes and inhibition rules (`routing`), receivers (`receiver`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::receiver::{self, Receiver};
+use super::routing;
+use super::source::Source;
+use crate::alertmanager::inhibit_rule::InhibitRule;
+use crate::alertmanager::intervals::TimeIntervals;
+use crate::alertmanager::route::Routes;
+use crate::alertmanager::section::{self, Section, Trust};
+use crate::alertmanager::template::Templates;
+
+const DEFAULT_RESOLVE_TIMEOUT_MS: i64 = 300_000;
+
+/// Upstream's sections that change no notification.
+const WITHOUT_EFFECT: [&str; 2] = ["tracing", "event_recorder"];
+
+#[derive(Debug)]
+pub(crate) struct Config {
+    /// How long an alert fires if its sender gives no end.
+    pub resolve_timeout_ms: i64,
+    pub routes: Routes,
+    /// In the order of the file.
+    pub receivers: Vec<Receiver>,
+    pub inhibit_rules: Vec<InhibitRule>,
+    pub time_intervals: TimeIntervals,
+    pub templates: Arc<Templates>,
+    /// The configuration as YAML, with `<secret>` for each secret.
+    pub redacted: String,
+    pub warnings: Vec<String>,
+    pub trust: Trust,
+}
+
+impl Config {
+    pub(crate) fn compile(source: &Source, trust: &Trust) -> Result<Self, String> {
+        section::read(&source.text, trust, |top| Self::read(top, source))?
+    }
+
+    pub(crate) fn receiver(&self, name: &str) -> Option<&Receiver> {
+        self.receivers.iter().find(|receiver| receiver.name == name)
+    }
+
+    /// A repeat is due as soon as the notification log has forgotten the last notification.
+    pub(crate) fn retention_warning(&self, retention: Duration) -> Option<String> {
+        let route = self.routes.all().iter().find(|route| route.repeat_interval_ms > retention.as_millis() as i64)?;
+        Some(format!("route {}: repeat_interval exceeds alertmanager.retention, so repeats come sooner", route.key))
+    }
+
+    fn read(top: &Section<'_>, source: &Source) -> Result<Self, String> {
+        if top.keys().next().is_none() {
+            return Err("no route provided in config".into());
+        }
+        for key in WITHOUT_EFFECT.into_iter().filter(|key| top.has(key)) {
+            top.warn(key, format_args!("{key} has no effect"));
+        }
+        let global = top.section_or_empty("global");
+        let resolve_timeout_ms = global.duration_ms("resolve_timeout").unwrap_or(DEFAULT_RESOLVE_TIMEOUT_MS);
+        let receivers = receiver::read_all(top, &global);
+        let time_intervals = TimeIntervals::read(top);
+        let routes = routing::read_routes(top, &receivers, &time_intervals);
+        let inhibit_rules = top.sections("inhibit_rules").iter().map(routing::read_inhibit_rule).collect();
+        let templates = Arc::new(Templates::parse(source.templates_in_use(top))?);
+        top.check_templates(&|text| templates.check(text));
+        let (redacted, warnings, trust) = (top.redacted(&WITHOUT_EFFECT)?, top.warnings(), top.trust().clone());
+        Ok(Self {
+            resolve_timeout_ms,
+            routes,
+            receivers,
+            inhibit_rules,
+            time_intervals,
+            templates,
+            redacted,
+            warnings,
+            trust,
+        })
+    }
+}
