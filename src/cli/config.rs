@@ -24,7 +24,7 @@ pub(super) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Load a configuration file and its rule files as `serve` would, and report errors
+    /// Load a configuration file and the files that it names as `serve` would, and report errors
     Check {
         /// YAML configuration file
         file: PathBuf,
@@ -68,6 +68,9 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
             if !files.errors.is_empty() {
                 let reason = files.errors.join("\n").trim_start_matches("setting rule_files: ").to_owned();
                 return Err(invalid("rule_files", reason).into());
+            }
+            if let Some(file) = loaded.config.alertmanager.file() {
+                super::alertmanager::check(file, loaded.config.alertmanager.retention)?;
             }
             match print {
                 true => out.write_all(LiveConfig::from(loaded).to_yaml_with_overrides().as_bytes())?,

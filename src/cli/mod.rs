@@ -7,7 +7,8 @@
 //! *Terms:*
 //! - *client command*: calls a running node over HTTP (`query`, `import`, `export`, `load`, `cluster`, some of
 //!   `rules`).
-//! - *offline command*: reads files or the bucket directly (`table`, `log`, `config`, the rest of `rules`).
+//! - *offline command*: reads files or the bucket directly (`table`, `log`, `config`, `alertmanager`, the rest of
+//!   `rules`).
 //!
 //! *Flow:*
 //! 1. [`run`] parses the command line and calls the subcommand's module.
@@ -16,6 +17,7 @@
 //! *Not here:* the server side of the commands (`node`, `api`).
 
 mod about;
+mod alertmanager;
 mod bucket;
 mod cluster;
 mod columns;
@@ -80,6 +82,8 @@ enum Command {
     Log(log::Args),
     /// Check, test, sync and backfill rules
     Rules(rules::Args),
+    /// Check an alertmanager.yml, and try its routes
+    Alertmanager(alertmanager::Args),
     /// Check a configuration file, or print the settings reference
     Config(config::Args),
     /// Print the version, and the revision it was built from
@@ -107,6 +111,7 @@ pub fn run() -> ExitCode {
         Command::Table(args) => table::run(args),
         Command::Log(args) => log::run(args),
         Command::Rules(args) => return rules::run(args),
+        Command::Alertmanager(args) => alertmanager::run(args),
         Command::Config(args) => config::run(args),
         Command::Version => about::version(),
         Command::Completions(args) => about::completions(&args),

@@ -126,3 +126,19 @@ fn check_finds_the_usual_mistakes_of_a_prometheus_file() {
         assert!(message.contains(expected) && code == Some(expected_code), "{code:?}: {message}");
     }
 }
+
+#[test]
+fn an_alertmanager_file_is_checked_alone_and_with_its_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let write = |name, text| std::fs::write(dir.path().join(name), text).unwrap();
+    write("m.yaml", "alertmanager: {config_file: am.yml}");
+    write("am.yml", "receivers: [{name: a}]\nroute: {receiver: b}");
+    for args in [["alertmanager", "check", "am.yml"], ["config", "check", "m.yaml"]] {
+        let expected = "error: configuration am.yml: line 2: undefined receiver \"b\" used in route";
+        assert_eq!(run(dir.path(), &[], &args), (expected.to_owned(), Some(2)));
+    }
+    write("am.yml", "receivers: [{name: a}]\nroute: {receiver: a, group_by: [job]}");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_metrolith"));
+    let output = command.args(["alertmanager", "check", "am.yml", "job=db"]).current_dir(&dir).output().unwrap();
+    assert!(output.stdout.starts_with(b"am.yml is valid\na: notifies nobody\n  group {}:{job=\"db\"}\n"), "{output:?}");
+}
