@@ -21,7 +21,7 @@ section! {
         config_file: String = String::new();
         /// Turns the Alertmanager on without a `config_file`, for the configurations that tenants upload.
         enabled: bool = false;
-        /// How long expired silences and the notification log are kept.
+        /// How long expired silences are kept, and resolved alerts that a receiver has not heard of yet.
         retention: Duration = 120 * HOUR, within Duration::from_secs(60), 24 * 365 * HOUR;
     }
 }

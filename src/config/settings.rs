@@ -398,7 +398,7 @@ section! {
         alertmanager_max_silences_count: u64 = 50_000;
         /// Maximum size of one silence; 0 is unlimited.
         alertmanager_max_silence_size_bytes: ByteSize = ByteSize::kib(16);
-        /// Maximum notifications per second that one node sends for a tenant; 0 is unlimited.
+        /// Maximum notifications per second per tenant across the cluster; 0 is unlimited.
         alertmanager_notification_rate_limit: f64 = 1000.0, within 0.0, 1e12;
         /// Private networks that the receivers of an uploaded configuration may reach, such as `10.4.0.0/16`.
         alertmanager_allowed_networks: Networks = Networks::default();

@@ -2,6 +2,7 @@
 //!
 //! *Not here:* routes and inhibition rules (`routing`), receivers (`receiver`).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ pub(crate) struct Config {
     pub routes: Routes,
     /// In the order of the file.
     pub receivers: Vec<Receiver>,
+    receivers_by_name: BTreeMap<String, usize>,
     pub inhibit_rules: Vec<InhibitRule>,
     pub time_intervals: TimeIntervals,
     pub templates: Arc<Templates>,
@@ -41,7 +43,7 @@ impl Config {
     }
 
     pub(crate) fn receiver(&self, name: &str) -> Option<&Receiver> {
-        self.receivers.iter().find(|receiver| receiver.name == name)
+        self.receivers_by_name.get(name).map(|&at| &self.receivers[at])
     }
 
     /// A repeat is due as soon as the notification log has forgotten the last notification.
@@ -69,6 +71,7 @@ impl Config {
         Ok(Self {
             resolve_timeout_ms,
             routes,
+            receivers_by_name: receivers.iter().map(|receiver| receiver.name.clone()).zip(0..).collect(),
             receivers,
             inhibit_rules,
             time_intervals,

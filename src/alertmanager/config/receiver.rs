@@ -10,6 +10,9 @@ use std::sync::Arc;
 use crate::alertmanager::receivers::{Globals, Integration, read_integrations};
 use crate::alertmanager::section::Section;
 
+/// Each integration has its own notification log in every group of its receiver.
+const MAX_TENANT_INTEGRATIONS: usize = 64;
+
 const UNSUPPORTED: [&str; 9] =
     ["incidentio", "jira", "mattermost", "msteams", "rocketchat", "sns", "victorops", "webex", "wechat"];
 
@@ -61,6 +64,9 @@ fn read(section: &Section<'_>, globals: &Globals) -> Receiver {
     }
     if let Some(label) = labels.insert("name".into(), name.clone()).filter(|label| *label != name) {
         section.fail("labels", format!("receiver label \"name\" must match receiver name {name:?}, got {label:?}"));
+    }
+    if section.listed_items() > MAX_TENANT_INTEGRATIONS && !section.trust().is_operator() {
+        section.fail("name", format!("receiver {name:?} has more than {MAX_TENANT_INTEGRATIONS} integrations"));
     }
     for kind in UNSUPPORTED {
         let key = format!("{kind}_configs");

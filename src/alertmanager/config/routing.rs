@@ -17,6 +17,8 @@ use crate::model::MatchOp;
 
 /// In `group_by`, it stands for all labels.
 const WILDCARD: &str = "...";
+/// Every stored group repeats the key of its route.
+const MAX_TENANT_KEY_KIB: usize = 16;
 
 struct TreeReader<'a> {
     receivers: BTreeSet<&'a str>,
@@ -58,12 +60,12 @@ pub(super) fn read_routes(top: &Section<'_>, receivers: &[Receiver], intervals: 
 impl TreeReader<'_> {
     /// Adds a route, and reads all routes below it.
     fn add(&mut self, section: &Section<'_>, route: Route) {
+        if route.key.len() > MAX_TENANT_KEY_KIB << 10 && !section.trust().is_operator() {
+            section.fail("matchers", format!("the matchers of a route and its parents exceed {MAX_TENANT_KEY_KIB} KiB"));
+        }
         // Each child may copy the key and the labels.
         let labels = route.labels.iter().map(|(name, value)| size_of::<[String; 2]>() + name.len() + value.len());
-        let children = section.count("routes");
-        if children > 0 {
-            section.reserve(children.saturating_mul(route.key.len() + labels.sum::<usize>()));
-        }
+        section.reserve(section.count("routes").saturating_mul(route.key.len() + labels.sum::<usize>()));
         let (index, mut is_reachable) = (route.index, true);
         self.routes.push(route);
         for section in section.sections("routes") {

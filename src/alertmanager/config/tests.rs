@@ -206,6 +206,8 @@ fn a_short_upload_cannot_take_much_memory() {
     let many = "{},".repeat(2000);
     for (text, expected) in [
         (with_routes(&format!("&a0 {{}}{doubling}")), "excessive aliasing"),
+        (with_routes(&format!("{{matchers: [a={long}]}}")), "exceed 16 KiB"),
+        (format!("{MINIMAL}  slack_configs: [{}]", "{},".repeat(65)), "more than 64 integrations"),
         (with_routes(&format!("{{matchers: [a={long}], routes: [{many}]}}")), "128 MiB"),
         (format!("{MINIMAL}  slack_configs: [{many}]\nglobal: {{slack_app_token: {long}}}"), "128 MiB"),
     ] {
