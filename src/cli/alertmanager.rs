@@ -4,14 +4,12 @@
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use super::columns::printable;
 use crate::alertmanager::config::{Config, Source, Trust};
 use crate::alertmanager::matcher::parse_one;
 use crate::alertmanager::route::Route;
 use crate::config::Error;
-use crate::config::alertmanager::Alertmanager;
 use crate::model::time::format_duration_ms;
 use crate::model::{Labels, MatchOp};
 
@@ -35,7 +33,7 @@ enum Command {
 
 pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let Command::Check { file, labels } = args.command;
-    let config = check(&file, Alertmanager::default().retention)?;
+    let config = check(&file)?;
     let mut out = std::io::stdout().lock();
     writeln!(out, "{} is valid", file.display())?;
     if !labels.is_empty() {
@@ -48,11 +46,11 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
 }
 
 /// Loads the operator's file, and prints its warnings.
-pub(super) fn check(file: &Path, retention: Duration) -> Result<Config, Error> {
+pub(super) fn check(file: &Path) -> Result<Config, Error> {
     let invalid = |message| Error::File { path: file.to_owned(), message };
     let source = Source::read(file).map_err(invalid)?;
     let config = Config::compile(&source, &Trust::operator(Some(file))).map_err(invalid)?;
-    for warning in config.warnings.iter().chain(&config.retention_warning(retention)) {
+    for warning in &config.warnings {
         eprintln!("warning: {}: {}", file.display(), printable(warning));
     }
     Ok(config)

@@ -70,7 +70,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
                 return Err(invalid("rule_files", reason).into());
             }
             if let Some(file) = loaded.config.alertmanager.file() {
-                super::alertmanager::check(file, loaded.config.alertmanager.retention)?;
+                super::alertmanager::check(file)?;
             }
             match print {
                 true => out.write_all(LiveConfig::from(loaded).to_yaml_with_overrides().as_bytes())?,

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::receiver::{self, Receiver};
 use super::routing;
@@ -44,12 +43,6 @@ impl Config {
 
     pub(crate) fn receiver(&self, name: &str) -> Option<&Receiver> {
         self.receivers_by_name.get(name).map(|&at| &self.receivers[at])
-    }
-
-    /// A repeat is due as soon as the notification log has forgotten the last notification.
-    pub(crate) fn retention_warning(&self, retention: Duration) -> Option<String> {
-        let route = self.routes.all().iter().find(|route| route.repeat_interval_ms > retention.as_millis() as i64)?;
-        Some(format!("route {}: repeat_interval exceeds alertmanager.retention, so repeats come sooner", route.key))
     }
 
     fn read(top: &Section<'_>, source: &Source) -> Result<Self, String> {

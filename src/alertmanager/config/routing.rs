@@ -61,7 +61,8 @@ impl TreeReader<'_> {
     /// Adds a route, and reads all routes below it.
     fn add(&mut self, section: &Section<'_>, route: Route) {
         if route.key.len() > MAX_TENANT_KEY_KIB << 10 && !section.trust().is_operator() {
-            section.fail("matchers", format!("the matchers of a route and its parents exceed {MAX_TENANT_KEY_KIB} KiB"));
+            section
+                .fail("matchers", format!("the matchers of a route and its parents exceed {MAX_TENANT_KEY_KIB} KiB"));
         }
         // Each child may copy the key and the labels.
         let labels = route.labels.iter().map(|(name, value)| size_of::<[String; 2]>() + name.len() + value.len());
