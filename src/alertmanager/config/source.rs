@@ -32,12 +32,12 @@ impl Source {
         let text = File::open(path).and_then(read_text).map_err(|error| error.to_string())?;
         let patterns = section::read(&text, &Trust::operator(None), |top| {
             top.ignore_other_keys();
-            top.parsed("templates", |pattern| glob(pattern).map(|_| pattern.to_owned()))
+            top.parsed("templates", glob)
         });
         let directory = Pattern::escape(&path.parent().unwrap_or(path).to_string_lossy());
         let mut templates = Vec::new();
         for pattern in patterns? {
-            let found = glob::glob(&Path::new(&directory).join(&pattern).to_string_lossy());
+            let found = glob::glob(&Path::new(&directory).join(pattern.as_str()).to_string_lossy());
             for file in found.map_err(|error| format!("templates: {pattern}: {error}"))? {
                 match file {
                     // A volume of Kubernetes also holds directories such as `..data`.
@@ -137,8 +137,12 @@ fn read_file(path: &Path) -> Result<String, String> {
     File::open(path).and_then(read_text).map_err(|error| format!("reading {}: {error}", path.display()))
 }
 
+/// Reads a pattern as Go does, where `**` means `*`, and `^` negates a class.
 fn glob(pattern: &str) -> Result<Pattern, String> {
-    Pattern::new(pattern).map_err(|error| format!("templates: {pattern:?} is not a valid pattern: {}", error.msg))
+    let mut chars: Vec<char> = pattern.replace("[^", "[!").chars().collect();
+    chars.dedup_by(|a, b| (*a, *b) == ('*', '*'));
+    Pattern::new(&String::from_iter(chars))
+        .map_err(|error| format!("templates: {pattern:?} is not a valid pattern: {}", error.msg))
 }
 
 fn check_file_name(name: &str) -> Result<(), String> {

@@ -242,7 +242,7 @@ fn uploads_round_trip_within_their_limits() {
 fn template_patterns_are_relative_to_the_file_and_keep_their_order() {
     let dir = tempfile::Builder::new().prefix("[a]").tempdir().unwrap();
     std::fs::create_dir_all(dir.path().join("t/..data")).unwrap();
-    let text = format!("{MINIMAL}templates: [z, 't/*', 'none/*.tmpl']");
+    let text = format!("{MINIMAL}templates: ['[^a]', 't/*', 'none/**.tmpl']");
     for (name, text) in [("am.yml", &*text), ("z", "1"), ("t/a", "2"), ("t/b", "3")] {
         std::fs::write(dir.path().join(name), text).unwrap();
     }
