@@ -11,3 +11,5 @@ pub(crate) mod intervals;
 pub(crate) mod matcher;
 pub(crate) mod route;
 pub(crate) mod section;
+pub(crate) mod alert;
+pub(crate) mod silence;
