@@ -15,7 +15,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     prost_build::Config::new().compile_fds(descriptors)?;
     let descriptors = protox::compile(["metrolith/v1/peer.proto"], ["proto"])?;
     tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
-    let descriptors = protox::compile(["metrolith/v1/alerting.proto", "metrolith/v1/scrape.proto"], ["proto"])?;
+    let files = ["metrolith/v1/alerting.proto", "metrolith/v1/alertmanager.proto", "metrolith/v1/scrape.proto"];
+    let descriptors = protox::compile(files, ["proto"])?;
     // Ordered maps, because all replicas must encode the same bytes.
     prost_build::Config::new().btree_map(["."]).compile_fds(descriptors)?;
     embed_revision();

@@ -42,6 +42,12 @@ pub(crate) mod alerting {
     include!(concat!(env!("OUT_DIR"), "/metrolith.v1.alerting.rs"));
 }
 
+/// The Alertmanager's commands and snapshot section.
+#[allow(clippy::all, clippy::pedantic, unreachable_pub)]
+pub(crate) mod alertmanager {
+    include!(concat!(env!("OUT_DIR"), "/metrolith.v1.alertmanager.rs"));
+}
+
 /// What scraping nodes ask each other.
 #[allow(clippy::all, clippy::pedantic, unreachable_pub)]
 pub(crate) mod scrape {

@@ -20,7 +20,7 @@ use crate::proto::alerting as proto;
 /// Decodes a command, applies it and returns the encoded reply.
 type ApplyCommand = fn(&mut State, u64, &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed>;
 
-/// All commands by number.
+/// All commands by number, except the Alertmanager's, which has a state of its own.
 const COMMANDS: &[(u8, ApplyCommand)] = &[
     (SetFiles::KIND, SetFiles::apply),
     (SetGroup::KIND, SetGroup::apply),
@@ -51,6 +51,7 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
 /// Whether this release can apply an entry.
 pub(crate) fn is_known(entry: &[u8]) -> bool {
     matches!(entry, [VERSION, kind, ..] if COMMANDS.iter().any(|(known, _)| known == kind))
+        || super::alertmanager::state::is_command(entry)
 }
 
 /// Applies an entry. Returns `None` if the entry needs a later release.

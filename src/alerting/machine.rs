@@ -12,10 +12,13 @@ use bytes::Bytes;
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
+use super::alertmanager::state as alertmanager;
+use super::command::{Command, RecordPulse, reply};
 use super::definition::GroupKey;
 use super::dispatch;
-use super::snapshot::{decode, encode};
-use super::state::{RuleGroup, State};
+use super::snapshot::{decode_with_sections, encode};
+use super::state::{CommandRejection, RuleGroup, State};
+use crate::meta::protocol::ALERTMANAGER;
 use crate::raft::{SnapshotWriter, StateMachine};
 
 /// Called with the state after each entry.
@@ -25,13 +28,19 @@ pub(crate) type Observer = Box<dyn Fn(&State) + Send + Sync>;
 #[derive(Clone)]
 pub struct AlertingStateHandle {
     state: Arc<RwLock<State>>,
+    pub(crate) alertmanager: alertmanager::StateHandle,
     applied: watch::Sender<u64>,
     observer: Arc<OnceLock<Observer>>,
 }
 
 impl Default for AlertingStateHandle {
     fn default() -> Self {
-        Self { state: Arc::default(), applied: watch::Sender::new(0), observer: Arc::default() }
+        Self {
+            state: Arc::default(),
+            alertmanager: alertmanager::StateHandle::default(),
+            applied: watch::Sender::new(0),
+            observer: Arc::default(),
+        }
     }
 }
 
@@ -58,10 +67,11 @@ impl AlertingStateHandle {
 
     /// Resets the state, for example when the replica is removed.
     pub fn clear(&self) {
-        self.replace(State::default());
+        self.replace(State::default(), alertmanager::State::default());
     }
 
-    fn replace(&self, state: State) {
+    fn replace(&self, state: State, alertmanager: alertmanager::State) {
+        self.alertmanager.replace(alertmanager);
         let applied = state.applied;
         *self.state.write() = state;
         self.publish(applied);
@@ -85,11 +95,34 @@ impl Machine {
         handle.clear();
         Self(handle)
     }
+
+    fn apply_to_alertmanager(&self, index: u64, entry: &[u8]) -> Bytes {
+        let level = self.0.read().level;
+        let reply = match level >= ALERTMANAGER {
+            true => self.0.alertmanager.apply(index, entry),
+            // A snapshot would have no place for the result.
+            false => reply::<()>(Err(CommandRejection::Invalid(format!("protocol level {level} has no Alertmanager")))),
+        };
+        self.0.state.write().applied = index;
+        reply.into()
+    }
+
+    fn apply_to_rules(&self, index: u64, entry: &[u8]) -> Option<Bytes> {
+        let reply = dispatch::apply(&mut self.0.state.write(), index, entry);
+        if entry.get(1) == Some(&RecordPulse::KIND) {
+            let newest = self.0.read().nodes.values().map(|pulse| pulse.now_ms).max();
+            self.0.alertmanager.record_pulse(newest.unwrap_or(0));
+        }
+        reply
+    }
 }
 
 impl StateMachine for Machine {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
-        let reply = dispatch::apply(&mut self.0.state.write(), index, entry);
+        let reply = match alertmanager::is_command(entry) {
+            true => Some(self.apply_to_alertmanager(index, entry)),
+            false => self.apply_to_rules(index, entry),
+        };
         let Some(reply) = reply else {
             panic!("entry {index} of the alerting group is from a later release: start this node with that release")
         };
@@ -99,16 +132,22 @@ impl StateMachine for Machine {
 
     fn snapshot(&mut self) -> io::Result<SnapshotWriter> {
         let state = self.0.read().clone();
-        Ok(Box::new(move |out| encode(&state).try_for_each(|chunk| out.write_all(&chunk))))
+        let alertmanager = self.0.alertmanager.snapshot();
+        Ok(Box::new(move |out| {
+            encode(&state).try_for_each(|chunk| out.write_all(&chunk))?;
+            alertmanager.write(out)
+        }))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
-        let state = decode(&bytes).map_err(|e| {
+        let decoded = decode_with_sections(&bytes)
+            .and_then(|(state, sections)| Ok((state, alertmanager::State::read(sections)?)));
+        let (state, alertmanager) = decoded.map_err(|e| {
             io::Error::new(io::ErrorKind::InvalidData, format!("restore the alerting group from a snapshot: {e}"))
         })?;
-        self.0.replace(state);
+        self.0.replace(state, alertmanager);
         Ok(())
     }
 }

@@ -110,7 +110,13 @@ fn encode_group(key: &GroupKey, group: &RuleGroup) -> Vec<u8> {
     out
 }
 
+#[cfg(test)]
 pub(super) fn decode(bytes: &[u8]) -> Result<State, Malformed> {
+    decode_with_sections(bytes).map(|(state, _)| state)
+}
+
+/// Also returns the encoded sections, among which the Alertmanager finds its own.
+pub(super) fn decode_with_sections(bytes: &[u8]) -> Result<(State, &[u8]), Malformed> {
     let mut r = ByteReader::new(bytes);
     let version = r.byte("version")?;
     if !(VERSION..=VERSION_WITH_SECTIONS).contains(&version) {
@@ -147,10 +153,11 @@ pub(super) fn decode(bytes: &[u8]) -> Result<State, Malformed> {
                 .insert((tenant, cluster), ElectedReplica { replica, since_ms, seen_ms, predecessor_until_ms: None });
         }
     }
+    let encoded_sections = r.rest();
     if version >= VERSION_WITH_SECTIONS {
         sections::restore(&mut state, &read_message::<Sections>(&mut r)?)?;
     }
-    if r.is_empty() { Ok(state) } else { Err(r.malformed("end")) }
+    if r.is_empty() { Ok((state, encoded_sections)) } else { Err(r.malformed("end")) }
 }
 
 fn decode_group(r: &mut ByteReader<'_>) -> Result<(GroupKey, RuleGroup), Malformed> {

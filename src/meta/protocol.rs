@@ -81,6 +81,9 @@ pub(crate) const COLUMNAR_CHUNKS: u32 = 10;
 /// The alerting group may hold the pushed metrics of batch jobs.
 pub(crate) const PUSHED_GROUPS: u32 = 11;
 
+/// The alerting group may hold the Alertmanager's state.
+pub(crate) const ALERTMANAGER: u32 = 11;
+
 /// Nodes may be stateless. Older nodes would place replicas and votes on them.
 pub(crate) const STATELESS_NODES: u32 = 11;
 

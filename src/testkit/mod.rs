@@ -22,6 +22,7 @@ pub mod stored_source;
 
 use std::path::PathBuf;
 
+pub use crate::alerting::alertmanager::state::arbitrary::apply_arbitrary as apply_arbitrary_alertmanager_entries;
 pub use crate::exposition::arbitrary::parse_arbitrary as parse_arbitrary_exposition;
 
 /// Returns the directory of external corpora and recorded data: `METROLITH_SHARED`, by default `../shared`. If it is

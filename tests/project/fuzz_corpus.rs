@@ -57,6 +57,11 @@ fn influx_lines() {
 }
 
 #[test]
+fn alertmanager_entry() {
+    replay("alertmanager_entry", metrolith::testkit::apply_arbitrary_alertmanager_entries);
+}
+
+#[test]
 fn log_reader() {
     replay("log_reader", log_checks::log_reader);
 }

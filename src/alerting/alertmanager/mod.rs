@@ -5,3 +5,5 @@
 //!
 //! *Not here:* routing, muting, templates and receivers (`crate::alertmanager`), the HTTP API (`api`).
 
+pub(crate) mod service;
+pub(crate) mod state;

@@ -1,0 +1,123 @@
+//! The service's parts, its reads, and its background task.
+//!
+//! *Not here:* its changes (`intake`, `silences`, `configs`, `expiry`).
+
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::future::join_all;
+use tokio::sync::Semaphore;
+
+use super::compiled::CompiledCache;
+use super::majority::Majority;
+use super::metrics::Metrics;
+use super::overlay::Overlay;
+use super::rates::Rates;
+use crate::alerting::alertmanager::state::{StateHandle, StoredConfig, TenantState};
+use crate::alerting::client::Client;
+use crate::config::LiveConfig;
+use crate::env::work::offload;
+use crate::error::{Error, Kind};
+use crate::model::{NodeId, TenantId};
+
+/// How many bytes of alerts a node proposes at a time. Pulses and the decisions of rules queue behind them.
+pub(super) const MAX_PROPOSED_BYTES: usize = 1 << 20;
+
+pub(crate) struct Service {
+    pub(super) me: NodeId,
+    pub(super) settings: LiveConfig,
+    pub(super) metrics: Metrics,
+    pub(super) majority: Majority,
+    pub(super) overlay: Overlay,
+    pub(super) compiled: CompiledCache,
+    pub(super) rates: Rates,
+    pub(super) proposed_bytes: Semaphore,
+    pub(super) file: parking_lot::Mutex<LocalFile>,
+    /// Held from reading the file to proposing it, so that an older text cannot overtake a newer one.
+    pub(super) loading_file: tokio::sync::Mutex<()>,
+}
+
+/// The file with its templates, `None` if the node has none, or why it cannot be read.
+pub(super) type Reading = Result<Option<Arc<StoredConfig>>, String>;
+
+/// What became of this node's `config_file`.
+#[derive(Default)]
+pub(super) struct LocalFile {
+    pub last_judged: Option<Reading>,
+    pub last_valid: Option<Arc<StoredConfig>>,
+    pub rejection: Option<String>,
+}
+
+impl Service {
+    pub(crate) fn new(me: NodeId, client: Client, settings: LiveConfig, metrics: Metrics) -> Arc<Self> {
+        Arc::new(Self {
+            me,
+            settings,
+            overlay: Overlay::new(client.state.alertmanager.clone(), metrics.held.clone()),
+            metrics,
+            majority: Majority::new(client),
+            compiled: CompiledCache::default(),
+            rates: Rates::default(),
+            proposed_bytes: Semaphore::new(MAX_PROPOSED_BYTES),
+            file: parking_lot::Mutex::default(),
+            loading_file: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Runs until dropped, which is safe at any point.
+    pub(crate) async fn run(self: Arc<Self>) {
+        join_all([self.follow_file().boxed(), self.rejoin().boxed(), self.expire().boxed()]).await;
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.majority.client
+    }
+
+    pub(super) fn state(&self) -> &StateHandle {
+        &self.client().state.alertmanager
+    }
+
+    /// Cluster time, or the machine's on a node that has started alone.
+    pub(crate) fn now_ms(&self) -> i64 {
+        self.client().meta.clock.now_ms()
+    }
+
+    /// False while this node is cut off.
+    pub(crate) fn has_majority(&self) -> bool {
+        !self.majority.is_lost()
+    }
+
+    /// Like [`Self::view`], after waiting for all acknowledged changes if there is a majority.
+    pub(crate) async fn read(&self, tenant: &TenantId) -> Result<Arc<TenantState>, Error> {
+        self.majority.require_level()?;
+        self.majority.catch_up_if_possible().await;
+        Ok(self.view(tenant))
+    }
+
+    /// A snapshot of the local replica, with the alerts that this node holds.
+    pub(crate) fn view(&self, tenant: &TenantId) -> Arc<TenantState> {
+        self.overlay.view(tenant)
+    }
+
+    /// The tenants whose view is not empty, in order.
+    pub(crate) fn tenants(&self) -> Vec<TenantId> {
+        let mut tenants = [self.overlay.tenants(), self.state().tenants()].concat();
+        tenants.sort();
+        tenants.dedup();
+        tenants
+    }
+
+    /// Charges the tenant's rate limit with `alerts`, or with a change that is as large.
+    pub(super) fn admit(&self, tenant: &TenantId, alerts: usize) -> Result<(), Error> {
+        let per_second = self.settings.limits_of(tenant).alertmanager_alerts_rate_limit;
+        self.rates.admit(tenant, alerts, per_second, self.client().meta.clock.monotonic())
+    }
+}
+
+/// Runs `work` off the async workers. `what` names it for the case of a panic.
+pub(super) async fn compute<T: Send + 'static>(
+    what: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    offload(async { work() }).await.map_err(|_| Error::new(Kind::Internal, format!("{what} stopped unexpectedly")))
+}
