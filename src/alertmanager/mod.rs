@@ -5,11 +5,11 @@
 //!
 //! *Not here:* replicated state and the tasks that notify (`alerting::alertmanager`), the HTTP API (`api`).
 
+pub(crate) mod alert;
 pub(crate) mod config;
 pub(crate) mod inhibit_rule;
 pub(crate) mod intervals;
 pub(crate) mod matcher;
 pub(crate) mod route;
 pub(crate) mod section;
-pub(crate) mod alert;
 pub(crate) mod silence;

@@ -75,6 +75,8 @@ pub(crate) struct Silence {
     pub created_by: String,
     pub comment: String,
     pub annotations: Annotations,
+    /// The most memory that its regular expressions take, as measured by the node that accepted it.
+    pub compiled_bytes: u32,
 }
 
 /// What a request does to a tenant's silences.
@@ -157,13 +159,24 @@ impl PostedSilence {
         if self.ends_at.is_some_and(|end| end < now) {
             return Err("Failed to create silence: end time can't be in the past".into());
         }
-        let (starts_at, ends_at) = self.validate().map_err(|reason| format!("invalid silence: {reason}"))?;
+        let (starts_at, ends_at, compiled_bytes) =
+            self.validate().map_err(|reason| format!("invalid silence: {reason}"))?;
         let Self { matchers, created_by, comment, annotations, .. } = self;
-        Ok(Silence { id, matchers, starts_at, ends_at, updated_at: now, created_by, comment, annotations })
+        Ok(Silence {
+            id,
+            matchers,
+            starts_at,
+            ends_at,
+            updated_at: now,
+            created_by,
+            comment,
+            annotations,
+            compiled_bytes,
+        })
     }
 
-    /// Returns the start and the end.
-    fn validate(&self) -> Result<(i64, i64), String> {
+    /// Returns the start, the end and the size of the compiled regular expressions.
+    fn validate(&self) -> Result<(i64, i64, u32), String> {
         if self.matchers.is_empty() {
             return Err("matcher set 0 is empty".into());
         }
@@ -171,7 +184,7 @@ impl PostedSilence {
         for (at, matcher) in self.matchers.iter().enumerate() {
             let compiled = matcher.validate().map_err(|e| format!("invalid label matcher {at} in set 0: {e}"))?;
             all_match_empty &= matcher.is_equal && compiled.matches("");
-            compiled_bytes += compiled.heap_bytes();
+            compiled_bytes += if matcher.is_regex { compiled.heap_bytes() } else { 0 };
             if compiled_bytes > MAX_COMPILED_BYTES {
                 return Err("its regular expressions take more than 1 MiB when compiled: simplify them".into());
             }
@@ -181,7 +194,7 @@ impl PostedSilence {
             (None, _) => Err("invalid zero start timestamp".into()),
             (_, None) => Err("invalid zero end timestamp".into()),
             (Some(start), Some(end)) if end < start => Err("end time must not be before start time".into()),
-            (Some(start), Some(end)) => Ok((start, end)),
+            (Some(start), Some(end)) => Ok((start, end, compiled_bytes as u32)),
         }
     }
 }
@@ -219,6 +232,7 @@ mod tests {
             created_by: String::new(),
             comment: String::new(),
             annotations: Annotations::default(),
+            compiled_bytes: 0,
         }
     }
 

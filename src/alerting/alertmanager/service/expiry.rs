@@ -91,9 +91,13 @@ fn old_alerts(state: &TenantState, now: i64, retention_ms: i64) -> Vec<Fingerpri
         if flush.sender.is_some() {
             unfinished_since = unfinished_since.min(flush.tick_ms);
         }
-        for fingerprint in group.integrations.iter().flat_map(|sent| &sent.notified).flat_map(|sent| &sent.firing) {
-            if old.get(fingerprint).is_some_and(|&end| flush.settled_ms < end && age(end) < retention_ms) {
-                old.remove(fingerprint);
+        for sent in group.integrations.iter().flat_map(|integration| &integration.notified) {
+            // A node without a majority may have sent it as firing after its end.
+            let is_open = |&end: &i64| flush.settled_ms < end.max(sent.at_ms) && age(end) < retention_ms;
+            for fingerprint in &sent.firing {
+                if old.get(fingerprint).is_some_and(is_open) {
+                    old.remove(fingerprint);
+                }
             }
         }
     }

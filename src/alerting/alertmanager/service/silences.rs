@@ -17,6 +17,8 @@ use crate::proto::alertmanager::PutSilences;
 
 /// How often a change is decided anew because another one came first.
 const MAX_CONFLICTS: usize = 8;
+/// For all of a tenant's silences. It counts the cache of every pattern as full, so they usually take far less.
+const MAX_COMPILED_BYTES: u64 = 2 << 30;
 
 impl Service {
     /// Returns the id, which is new unless the silence could be updated in place.
@@ -74,6 +76,7 @@ impl Service {
                 based_on: old.map_or(0, |old| old.updated_at),
                 created: created.map(Into::into),
                 max_count: self.settings.limits_of(tenant).alertmanager_max_silences_count,
+                max_compiled_bytes: MAX_COMPILED_BYTES,
             };
             match self.majority.propose(&command, REQUEST_WAIT).await? {
                 Ok(()) => return Ok(command.created.is_some()),

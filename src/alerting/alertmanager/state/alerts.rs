@@ -53,8 +53,8 @@ impl Arrival {
         }
         let merged = stored.merge(update);
         if merged.is_resolved_by_sender() && merged.ends_at == stored.ends_at {
-            // Senders repeat a resolution. With a new version, it would be notified again.
-            return (!stored.is_resolved_by_sender()).then_some(Alert { version: stored.version, ..merged });
+            // Senders repeat a resolution. With a new version or time, it would be notified again.
+            return (!stored.is_resolved_by_sender()).then_some(Alert { updated_at: stored.ends_at, ..stored.clone() });
         }
         Some(Alert { version: self.version, ..merged })
     }

@@ -78,23 +78,34 @@ impl AlertDecoder {
 
 impl From<Silence> for proto::Silence {
     fn from(silence: Silence) -> Self {
-        let Silence { id, matchers, starts_at, ends_at, updated_at, created_by, comment, annotations } = silence;
+        let Silence { id, matchers, starts_at, ends_at, updated_at, created_by, comment, annotations, compiled_bytes } =
+            silence;
         let matcher =
             |SilenceMatcher { name, value, is_regex, is_equal }| proto::Matcher { name, value, is_regex, is_equal };
         let (id, annotations) = (id.as_bytes().into(), annotations.canonical().into());
         let matchers = matchers.into_iter().map(matcher).collect();
-        Self { id, matchers, starts_at, ends_at, updated_at, created_by, comment, annotations }
+        Self { id, matchers, starts_at, ends_at, updated_at, created_by, comment, annotations, compiled_bytes }
     }
 }
 
 pub(super) fn decode_silence(silence: proto::Silence) -> Option<Silence> {
-    let proto::Silence { id, matchers, starts_at, ends_at, updated_at, created_by, comment, annotations } = silence;
+    let proto::Silence {
+        id,
+        matchers,
+        starts_at,
+        ends_at,
+        updated_at,
+        created_by,
+        comment,
+        annotations,
+        compiled_bytes,
+    } = silence;
     let matcher =
         |proto::Matcher { name, value, is_regex, is_equal }| SilenceMatcher { name, value, is_regex, is_equal };
     let (id, annotations) = (SilenceId::from_slice(&id).ok()?, Annotations::from_canonical(annotations.into())?);
     let mut matchers: Vec<_> = matchers.into_iter().map(matcher).collect();
     matchers.shrink_to_fit();
-    Some(Silence { id, matchers, starts_at, ends_at, updated_at, created_by, comment, annotations })
+    Some(Silence { id, matchers, starts_at, ends_at, updated_at, created_by, comment, annotations, compiled_bytes })
 }
 
 impl From<&StoredConfig> for proto::Config {

@@ -123,9 +123,15 @@ impl Applying<'_> {
                      limits.alertmanager_max_silences_count"
                 )));
             }
+            let (growth, limit) = (created.as_ref().map_or(0, |new| new.compiled_bytes), command.max_compiled_bytes);
+            if growth > 0 && limit > 0 && state.silences_bytes + u64::from(growth) > limit {
+                return Err(CommandRejection::Invalid(format!(
+                    "the regular expressions of all silences would take more than {limit} bytes: match with = or !="
+                )));
+            }
             for silence in changed.into_iter().chain(created) {
                 self.changes.of(&tenant).silences.insert(silence.id);
-                state.silences.insert(silence.id, silence);
+                state.insert_silence(silence);
             }
             state.silences_version = self.index;
             Ok(())
@@ -145,7 +151,7 @@ impl Applying<'_> {
             }
             for id in command.silences.iter().filter_map(|id| SilenceId::from_slice(id).ok()) {
                 if state.silences.get(&id).is_some_and(|silence| age(silence.ends_at) >= command.silence_retention_ms) {
-                    state.silences.remove(&id);
+                    state.remove_silence(id);
                     state.silences_version = self.index;
                     changes.silences.insert(id);
                 }

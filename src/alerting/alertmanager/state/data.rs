@@ -55,9 +55,23 @@ pub(crate) struct TenantState {
     /// The highest version that an alert has had.
     pub alerts_version: u64,
     pub silences: CowMap<SilenceId, Arc<Silence>>,
+    /// The sum of their `compiled_bytes`.
+    pub silences_bytes: u64,
     /// The log index of the last change of a silence.
     pub silences_version: u64,
     pub groups: CowMap<GroupId, Arc<Group>>,
+}
+
+impl TenantState {
+    pub(super) fn insert_silence(&mut self, silence: Arc<Silence>) {
+        self.remove_silence(silence.id);
+        self.silences_bytes += u64::from(silence.compiled_bytes);
+        self.silences.insert(silence.id, silence);
+    }
+
+    pub(super) fn remove_silence(&mut self, id: SilenceId) {
+        self.silences_bytes -= self.silences.remove(&id).map_or(0, |old| u64::from(old.compiled_bytes));
+    }
 }
 
 /// A configuration as text.

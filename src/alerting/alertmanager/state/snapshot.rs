@@ -68,8 +68,7 @@ impl State {
                 state.insert_alert(Arc::new(decoder.decode(alert, None)?));
             }
             for silence in part.silences {
-                let silence = decode_silence(silence)?;
-                state.silences.insert(silence.id, Arc::new(silence));
+                state.insert_silence(Arc::new(decode_silence(silence)?));
             }
             for group in &part.groups {
                 // A clone drops the spare capacity of decoding.

@@ -36,7 +36,15 @@ fn put(alert: &Alert, known: Option<&Alert>) -> PutAlerts {
 
 fn silence(id: u8, updated_at: i64, ends_at: i64) -> Option<Silence> {
     let matchers = vec![Matcher { name: "a".into(), value: "b".into(), is_regex: false, is_equal: true }];
-    Some(Silence { id: vec![id; 16], matchers, updated_at, ends_at, comment: "why".into(), ..Silence::default() })
+    Some(Silence {
+        id: vec![id; 16],
+        matchers,
+        updated_at,
+        ends_at,
+        comment: "why".into(),
+        compiled_bytes: 100,
+        ..Silence::default()
+    })
 }
 
 fn config(text: &str) -> Config {
@@ -115,6 +123,15 @@ fn a_resend_carries_no_text_and_wakes_nobody() {
 }
 
 #[test]
+fn resolving_an_alert_that_has_lapsed_is_no_news() {
+    let mut replica = Replica::default();
+    replica.post(&alert("a", 10, 250));
+    replica.post(&alert("a", 400, 200));
+    let stored = replica.alert("a").unwrap();
+    assert_eq!((stored.version, stored.known_end(), stored.is_resolved_by_sender()), (1, 250_000, true));
+}
+
+#[test]
 fn the_later_update_wins() {
     for (what, now, were_held, end) in [
         ("a clock that is a little behind", 999, false, 2000),
@@ -165,8 +182,14 @@ fn an_outage_ends_no_alert() {
 #[test]
 fn a_repeated_proposal_neither_doubles_nor_revives_a_silence() {
     let mut replica = Replica::default();
-    let command =
-        |changed, based_on, created| PutSilences { tenant: "t".into(), changed, based_on, created, max_count: 2 };
+    let command = |changed, based_on, created| PutSilences {
+        tenant: "t".into(),
+        changed,
+        based_on,
+        created,
+        max_count: 2,
+        max_compiled_bytes: 250,
+    };
     let (create, extend) = (command(None, 0, silence(1, 10, 100)), command(silence(1, 20, 200), 10, None));
     let replace = command(silence(1, 30, 30), 20, silence(2, 30, 300));
     for command in [&create, &create, &extend, &extend, &replace, &replace, &create] {
@@ -175,6 +198,8 @@ fn a_repeated_proposal_neither_doubles_nor_revives_a_silence() {
     assert_eq!(replica.apply(&extend), Err(CommandRejection::Stale));
     let refusal = replica.apply(&command(silence(2, 40, 40), 30, silence(3, 40, 400))).unwrap_err();
     assert!(refusal.to_string().starts_with("exceeded maximum number of silences: 2 (limit: 2)"));
+    let refusal = replica.apply(&PutSilences { max_count: 0, ..command(None, 0, silence(3, 40, 400)) }).unwrap_err();
+    assert!(refusal.to_string().contains("regular expressions"));
     let ends = |replica: &Replica| Vec::from_iter(replica.state.tenant(&tenant()).silences.values().map(|s| s.ends_at));
     assert_eq!(ends(&replica), [30, 300]);
 
