@@ -62,6 +62,15 @@ impl CompiledCache {
         slot
     }
 
+    /// Names a configuration that no longer compiles, for example because a permission was withdrawn.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.0.lock().iter().find_map(|(owner, slot)| {
+            let error = slot.result.get()?.as_ref().err()?;
+            let owner = owner.as_ref().map_or("config_file".into(), |tenant| format!("tenant {tenant}"));
+            Some(format!("the stored configuration of {owner} notifies nobody: {error}"))
+        })
+    }
+
     pub(super) fn retain(&self, has_config: impl Fn(&TenantId) -> bool) {
         self.0.lock().retain(|owner, _| owner.as_ref().is_none_or(&has_config));
     }

@@ -17,7 +17,7 @@ use super::handle::{LocalFile, Reading, Service, compute};
 use super::majority::{REQUEST_WAIT, unexpected};
 use super::rates::BYTES_PER_ALERT;
 use crate::alerting::alertmanager::state::{Changes, StoredConfig};
-use crate::alertmanager::config::Source;
+use crate::alertmanager::config::{Config, Source};
 use crate::alertmanager::section::Trust;
 use crate::config::Role;
 use crate::error::{Error, Kind};
@@ -56,9 +56,15 @@ impl Service {
     ) -> Result<(), Error> {
         let bytes = text.len() + templates.iter().map(|(_, text)| text.len()).sum::<usize>();
         self.admit(tenant, bytes.div_ceil(BYTES_PER_ALERT))?;
-        let config = StoredConfig::new(text, templates);
         let invalid = |reason| Error::new(Kind::Invalid, format!("error validating Alertmanager config: {reason}"));
-        compile(&config, Trust::tenant(tenant, &self.settings.limits_of(tenant))).await.map_err(invalid)?;
+        let trust = Trust::tenant(tenant, &self.settings.limits_of(tenant));
+        let permit = Arc::clone(&self.uploads).acquire_owned().await;
+        let validate = move || {
+            // The work goes on if the client hangs up.
+            let (_permit, source) = (permit, Source { text, templates });
+            Config::compile(&source, &trust).map(|_| StoredConfig::new(source.text, source.templates))
+        };
+        let config = compute("validating a configuration", validate).await?.map_err(invalid)?;
         self.propose_config(tenant, Some(&config), false).await
     }
 
@@ -95,9 +101,20 @@ impl Service {
         self.load_file(self.read_file().await, true).await
     }
 
-    /// Why this node's file is invalid, until it is corrected.
+    /// Fails if this node's file is invalid and the cluster has none in force: it would take alerts and page nobody.
+    pub(crate) async fn check_start(&self) -> Result<(), Error> {
+        if self.state().file().is_some() {
+            return Ok(());
+        }
+        let Err(error) = self.judge_file(self.read_file().await).await else { return Ok(()) };
+        // A node that cannot tell starts, because the others may need it for their majority.
+        let is_current = self.majority.catch_up(REQUEST_WAIT).await.is_ok();
+        if is_current && self.state().file().is_none() { Err(error) } else { Ok(()) }
+    }
+
+    /// Why this node cannot use its file, or else a stored configuration, until that is corrected.
     pub(crate) fn file_rejection(&self) -> Option<String> {
-        self.file.lock().rejection.clone()
+        self.file.lock().rejection.clone().or_else(|| self.compiled.failure())
     }
 
     /// Loads the file at the start and whenever it changes.
@@ -161,9 +178,7 @@ impl Service {
         let last_valid = self.file.lock().last_valid.clone();
         let warnings = match &reading {
             Ok(Some(file)) if last_valid.as_ref() != Some(file) => {
-                let (config, retention) =
-                    (compile(file, self.file_trust()).await, self.settings.alertmanager.retention);
-                config.map(|config| config.retention_warning(retention).into_iter().chain(config.warnings).collect())
+                compile(file, self.file_trust()).await.map(|config| config.warnings)
             }
             _ => Ok(Vec::new()),
         };

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::handle::{Service, compute};
 use super::majority::{BACKGROUND_WAIT, unexpected};
-use crate::alerting::alertmanager::state::TenantState;
+use crate::alerting::alertmanager::state::{TenantState, is_near};
 use crate::alertmanager::alert::Fingerprint;
 use crate::error::Error;
 use crate::model::TenantId;
@@ -19,8 +19,17 @@ use crate::proto::alertmanager::Forget;
 const INTERVAL: Duration = Duration::from_secs(30);
 /// Longer than the 15 minutes for which Prometheus repeats a resolution.
 const RESOLVED_RETENTION_MS: i64 = 30 * 60_000;
+/// Near a limit, a storm that has ended must not keep new alerts out.
+const CROWDED_RETENTION_MS: i64 = 60_000;
 /// How many alerts or silences one entry removes.
 const ENTRY_ITEMS: usize = 4096;
+
+#[derive(Clone, Copy)]
+struct Retention {
+    resolved_ms: i64,
+    /// For silences, and for alerts whose resolution is not sent.
+    max_ms: i64,
+}
 
 impl Service {
     /// Also keeps the gauges current, and drops what this node remembers of tenants that are gone.
@@ -42,12 +51,18 @@ impl Service {
     async fn expire_tenant(&self, tenant: TenantId) -> Result<(), Error> {
         self.metrics.record_config(&tenant, matches!(self.config(&tenant).await, Ok(Some(_))));
         let (state, now, metrics) = (self.view(&tenant), self.now_ms(), self.metrics.clone());
-        let retention_ms = i64::try_from(self.settings.alertmanager.retention.as_millis()).unwrap_or(i64::MAX);
+        let max_ms = i64::try_from(self.settings.alertmanager.retention.as_millis()).unwrap_or(i64::MAX);
+        let limits = self.settings.limits_of(&tenant);
+        let is_crowded = state
+            .is_crowded(limits.alertmanager_max_alerts_count, limits.alertmanager_max_alerts_size_bytes.0)
+            || is_near(state.groups.len() as u64, limits.alertmanager_max_dispatcher_aggregation_groups);
+        let retention =
+            Retention { resolved_ms: if is_crowded { CROWDED_RETENTION_MS } else { RESOLVED_RETENTION_MS }, max_ms };
         let scan = {
             let tenant = tenant.clone();
             move || {
                 metrics.record_state(&tenant, &state, now);
-                !commands(&tenant, &state, now, retention_ms).is_empty()
+                !commands(&tenant, &state, now, retention).is_empty()
             }
         };
         if !compute("counting alerts", scan).await? || !self.has_majority() {
@@ -56,31 +71,31 @@ impl Service {
         // A replica that is behind does not know all that was notified.
         self.majority.catch_up(BACKGROUND_WAIT).await?;
         let state = self.state().tenant(&tenant);
-        for command in compute("finding old alerts", move || commands(&tenant, &state, now, retention_ms)).await? {
+        for command in compute("finding old alerts", move || commands(&tenant, &state, now, retention)).await? {
             self.majority.propose(&command, BACKGROUND_WAIT).await?.map_err(unexpected)?;
         }
         Ok(())
     }
 }
 
-fn commands(tenant: &TenantId, state: &TenantState, now: i64, retention_ms: i64) -> Vec<Forget> {
+fn commands(tenant: &TenantId, state: &TenantState, now: i64, retention: Retention) -> Vec<Forget> {
     let empty = Forget {
         tenant: tenant.as_str().into(),
-        alert_retention_ms: RESOLVED_RETENTION_MS,
-        silence_retention_ms: retention_ms,
+        alert_retention_ms: retention.resolved_ms,
+        silence_retention_ms: retention.max_ms,
         ..Forget::default()
     };
-    let alerts = old_alerts(state, now, retention_ms);
-    let silences = state.silences.values().filter(|silence| now.saturating_sub(silence.ends_at) >= retention_ms);
+    let alerts = old_alerts(state, now, retention);
+    let silences = state.silences.values().filter(|silence| now.saturating_sub(silence.ends_at) >= retention.max_ms);
     let silences: Vec<Vec<u8>> = silences.map(|silence| silence.id.as_bytes().into()).collect();
     let alerts = alerts.chunks(ENTRY_ITEMS).map(|alerts| Forget { alerts: alerts.into(), ..empty.clone() });
     alerts.chain(silences.chunks(ENTRY_ITEMS).map(|ids| Forget { silences: ids.into(), ..empty.clone() })).collect()
 }
 
-fn old_alerts(state: &TenantState, now: i64, retention_ms: i64) -> Vec<Fingerprint> {
+fn old_alerts(state: &TenantState, now: i64, retention: Retention) -> Vec<Fingerprint> {
     let age = |ended_at| now.saturating_sub(ended_at);
     let alerts = state.alerts.values().map(|alert| (alert.fingerprint, alert.known_end()));
-    let mut old: BTreeMap<Fingerprint, i64> = alerts.filter(|(_, end)| age(*end) >= RESOLVED_RETENTION_MS).collect();
+    let mut old: BTreeMap<Fingerprint, i64> = alerts.filter(|(_, end)| age(*end) >= retention.resolved_ms).collect();
     if old.is_empty() {
         return Vec::new();
     }
@@ -93,7 +108,7 @@ fn old_alerts(state: &TenantState, now: i64, retention_ms: i64) -> Vec<Fingerpri
         }
         for sent in group.integrations.iter().flat_map(|integration| &integration.notified) {
             // A node without a majority may have sent it as firing after its end.
-            let is_open = |&end: &i64| flush.settled_ms < end.max(sent.at_ms) && age(end) < retention_ms;
+            let is_open = |&end: &i64| flush.settled_ms < end.max(sent.at_ms) && age(end) < retention.max_ms;
             for fingerprint in &sent.firing {
                 if old.get(fingerprint).is_some_and(is_open) {
                     old.remove(fingerprint);
@@ -101,7 +116,7 @@ fn old_alerts(state: &TenantState, now: i64, retention_ms: i64) -> Vec<Fingerpri
             }
         }
     }
-    old.retain(|_, end| *end <= unfinished_since || age(*end) >= retention_ms);
+    old.retain(|_, end| *end <= unfinished_since || age(*end) >= retention.max_ms);
     old.into_keys().collect()
 }
 
@@ -115,6 +130,7 @@ mod tests {
 
     #[test]
     fn an_alert_stays_until_its_resolution_is_sent() {
+        let retention = Retention { resolved_ms: RESOLVED_RETENTION_MS, max_ms: 1000 * 60_000 };
         let resolved = Arc::new(alert("a", 600, 60));
         let (settled, sending) =
             (Flush { settled_ms: 700_000, ..Flush::default() }, Flush { sender: Some(1), ..Flush::default() });
@@ -132,7 +148,7 @@ mod tests {
             let mut state = TenantState::default();
             state.insert_alert(Arc::clone(&resolved));
             state.groups.insert(1, Arc::new(Group { flush: Some(flush), integrations, ..Group::default() }));
-            assert_eq!(old_alerts(&state, minutes * 60_000, 1000 * 60_000).is_empty(), stays, "{what}");
+            assert_eq!(old_alerts(&state, minutes * 60_000, retention).is_empty(), stays, "{what}");
         }
     }
 }

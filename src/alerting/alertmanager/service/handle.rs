@@ -22,6 +22,8 @@ use crate::model::{NodeId, TenantId};
 
 /// How many bytes of alerts a node proposes at a time. Pulses and the decisions of rules queue behind them.
 pub(super) const MAX_PROPOSED_BYTES: usize = 1 << 20;
+/// How many uploaded configurations are validated at a time. Each may take seconds and much memory.
+const MAX_UPLOADS: usize = 2;
 
 pub(crate) struct Service {
     pub(super) me: NodeId,
@@ -32,6 +34,7 @@ pub(crate) struct Service {
     pub(super) compiled: CompiledCache,
     pub(super) rates: Rates,
     pub(super) proposed_bytes: Semaphore,
+    pub(super) uploads: Arc<Semaphore>,
     pub(super) file: parking_lot::Mutex<LocalFile>,
     /// Held from reading the file to proposing it, so that an older text cannot overtake a newer one.
     pub(super) loading_file: tokio::sync::Mutex<()>,
@@ -59,6 +62,7 @@ impl Service {
             compiled: CompiledCache::default(),
             rates: Rates::default(),
             proposed_bytes: Semaphore::new(MAX_PROPOSED_BYTES),
+            uploads: Arc::new(Semaphore::new(MAX_UPLOADS)),
             file: parking_lot::Mutex::default(),
             loading_file: tokio::sync::Mutex::default(),
         })

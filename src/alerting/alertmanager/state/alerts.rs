@@ -32,6 +32,11 @@ pub(crate) fn footprint(alert: &Alert) -> u64 {
     ALERT_BYTES + alert.bytes() as u64
 }
 
+/// Whether nine tenths of a limit are used. A limit of 0 means none.
+pub(crate) fn is_near(used: u64, limit: u64) -> bool {
+    limit > 0 && used >= limit - limit / 10
+}
+
 /// How an update of an alert reaches the state.
 #[derive(Clone, Copy)]
 pub(crate) struct Arrival {
@@ -81,6 +86,10 @@ impl TenantState {
         self.alerts_bytes -= self.alerts.remove(&fingerprint).map_or(0, |old| footprint(&old));
     }
 
+    pub(crate) fn is_crowded(&self, max_count: u64, max_bytes: u64) -> bool {
+        is_near(self.alerts.len() as u64, max_count) || is_near(self.alerts_bytes, max_bytes)
+    }
+
     /// Whether `alert` may take the place of `stored`. A limit of 0 means none.
     pub(crate) fn has_room(&self, stored: Option<&Alert>, alert: &Alert, max_count: u64, max_bytes: u64) -> bool {
         let growth = footprint(alert).saturating_sub(stored.map_or(0, footprint));
@@ -105,6 +114,11 @@ pub(super) fn put(
     for update in updates {
         let stored = state.alert(update.fingerprint);
         let Some(mut alert) = arrival.merge(stored, update) else { continue };
+        // The last room is for firing alerts, not for repeated resolutions of forgotten ones.
+        let is_unheard_of = stored.is_none() && alert.is_resolved_by_sender() && !command.were_held;
+        if is_unheard_of && state.is_crowded(command.max_count, command.max_bytes) {
+            continue;
+        }
         if !state.has_room(stored, &alert, command.max_count, command.max_bytes) {
             over_limit += 1;
             let Some(stored) = stored else { continue };

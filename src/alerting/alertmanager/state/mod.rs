@@ -22,7 +22,7 @@ mod snapshot;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub(crate) use alerts::{Arrival, footprint};
+pub(crate) use alerts::{Arrival, footprint, is_near};
 pub(crate) use codec::encode_alert;
 pub(crate) use commands::is_command;
 pub(crate) use cow_map::CowMap;

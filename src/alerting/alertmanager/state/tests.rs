@@ -153,6 +153,7 @@ fn a_tenant_at_its_limits_can_still_resolve() {
     for (max_count, max_bytes) in [(1, 0), (0, footprint(&first))] {
         assert_eq!(replica.apply(&PutAlerts { max_count, max_bytes, ..put(&alert("b", 0, 300), None) }), Ok(1));
         assert_eq!(replica.apply(&PutAlerts { max_count, max_bytes, ..put(&first, None) }), Ok(0));
+        assert_eq!(replica.apply(&PutAlerts { max_count, max_bytes, ..put(&alert("b", 0, 0), None) }), Ok(0));
     }
     let longer = Alert { generator_url: "/a/longer/path".into(), ..alert("a", 60, 60) };
     assert_eq!(replica.apply(&PutAlerts { max_bytes: 1, ..put(&longer, None) }), Ok(1));
