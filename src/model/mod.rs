@@ -37,6 +37,7 @@ pub mod selection;
 pub mod simd;
 mod tenant_label;
 pub mod time;
+pub(crate) mod time_zone;
 pub(crate) mod unpack;
 
 pub use batch::{Batch, ExemplarRow, HistogramRow, MetadataRow, MetricType, SampleRow, SeriesRow};
