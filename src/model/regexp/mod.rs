@@ -198,6 +198,11 @@ impl Search {
         Ok(Self { regex: compile(&hir, pattern)?, names })
     }
 
+    /// Heap size in bytes, excluding the cache that matching may allocate.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.regex.memory_usage()
+    }
+
     /// Whether `text` contains a match.
     pub fn is_match(&self, text: &str) -> bool {
         self.regex.is_match(text)

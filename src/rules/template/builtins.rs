@@ -6,21 +6,20 @@
 
 use std::cmp::Ordering;
 
+use super::dialect::{FunctionContext, FunctionError, FunctionResult, ParamType, Reads, TemplateFunction};
 use super::format::{print, sprint, sprintf, sprintln};
-use super::functions::{FunctionContext, FunctionError, ParamType, TemplateFunction};
-use super::value::TemplateValue;
-
-type BuiltinResult = Result<TemplateValue, FunctionError>;
+use super::value::{Spend, TemplateValue, Underlying};
 
 fn fail<T>(message: impl Into<String>) -> Result<T, FunctionError> {
     Err(FunctionError::Failed(message.into()))
 }
 
 /// Looks up a built-in function.
-pub(super) fn lookup(name: &str) -> Option<TemplateFunction> {
+pub(crate) fn lookup(name: &str) -> Option<TemplateFunction> {
     use ParamType::{Any, Text};
+    let reads = if matches!(name, "not" | "len" | "index") { Reads::OneElement } else { Reads::Everything };
     // `fixed` lists the types of the required parameters.
-    let function = |fixed, is_variadic, run| Some(TemplateFunction { fixed, is_variadic, run });
+    let function = |fixed, is_variadic, run| Some(TemplateFunction { fixed, is_variadic, reads, run });
     match name {
         // Placeholders: `exec` evaluates these itself in order to short-circuit.
         "and" | "or" => function(&[Any], true, |_, _| Ok(TemplateValue::Missing)),
@@ -30,9 +29,7 @@ pub(super) fn lookup(name: &str) -> Option<TemplateFunction> {
         "slice" => function(&[Any], true, slice),
         "call" => function(&[Any], true, |a, _| fail(format!("non-function of type {}", a[0].type_name()))),
         "print" => function(&[], true, |a, _| Ok(TemplateValue::text(sprint(a)))),
-        "printf" => {
-            function(&[Text], true, |a, _| Ok(TemplateValue::text(sprintf(super::functions::text(&a[0]), &a[1..]))))
-        }
+        "printf" => function(&[Text], true, printf),
         "println" => function(&[], true, |a, _| Ok(TemplateValue::text(sprintln(a)))),
         "html" => function(&[], true, |a, _| Ok(TemplateValue::text(html(&join_arguments(a))))),
         "js" => function(&[], true, |a, _| Ok(TemplateValue::text(js(&join_arguments(a))))),
@@ -48,6 +45,16 @@ pub(super) fn lookup(name: &str) -> Option<TemplateFunction> {
     }
 }
 
+fn printf(arguments: &[TemplateValue], context: &FunctionContext<'_>) -> FunctionResult {
+    let (format, values) = (super::functions::text(&arguments[0]), &arguments[1..]);
+    // A verb such as `%.0[1]s` reads an argument again, though it writes nothing.
+    let rereads = format.as_bytes().windows(2).filter(|pair| pair[0] == b'[' && pair[1].is_ascii_digit()).count();
+    if rereads > 0 {
+        context.budget.spend(values.iter().filter_map(|value| value.size(0)).sum::<usize>().saturating_mul(rereads))?;
+    }
+    Ok(TemplateValue::text(sprintf(format, values)))
+}
+
 fn join_arguments(arguments: &[TemplateValue]) -> String {
     match arguments {
         [TemplateValue::Text(text)] => text.to_string(),
@@ -55,12 +62,17 @@ fn join_arguments(arguments: &[TemplateValue]) -> String {
     }
 }
 
-fn length(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> BuiltinResult {
-    let length = match &arguments[0] {
+fn length(arguments: &[TemplateValue], context: &FunctionContext<'_>) -> FunctionResult {
+    let length = match &*arguments[0].plain() {
         TemplateValue::Text(text) => text.len(),
         TemplateValue::Strings(map) => map.len(),
         TemplateValue::Arguments(map) => map.len(),
-        TemplateValue::List(list) => list.len(),
+        TemplateValue::Object(object) if let Underlying::Map(entries) = object.underlying() => {
+            let length = entries.count();
+            context.budget.spend(length)?;
+            length
+        }
+        value if let Some(list) = value.as_list() => list.len(),
         TemplateValue::Samples(list) => list.len(),
         TemplateValue::Missing | TemplateValue::Nil => return fail("len of nil pointer"),
         other => return fail(format!("len of type {}", other.type_name())),
@@ -70,7 +82,7 @@ fn length(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> BuiltinResult
 
 /// Converts a value to an index below `length`.
 fn checked_index(at: &TemplateValue, length: usize) -> Result<usize, FunctionError> {
-    let at = match at {
+    let at = match &*at.plain() {
         TemplateValue::Int(n) => *n,
         TemplateValue::Uint(n) => i64::try_from(*n).unwrap_or(i64::MAX),
         TemplateValue::Nil | TemplateValue::Missing => return fail("cannot index slice/array with nil"),
@@ -82,19 +94,22 @@ fn checked_index(at: &TemplateValue, length: usize) -> Result<usize, FunctionErr
     }
 }
 
-fn index(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> BuiltinResult {
+fn index(arguments: &[TemplateValue], context: &FunctionContext<'_>) -> FunctionResult {
     let mut item = arguments[0].clone();
     for key in &arguments[1..] {
         let name = || match key {
-            TemplateValue::Text(name) => Ok(name.to_string()),
+            TemplateValue::Text(name) => context.budget.spend(name.len()).map(|()| &**name).or_else(fail),
             TemplateValue::Nil | TemplateValue::Missing => fail("value is nil; should be string"),
             other => fail(format!("value has type {}; should be string", other.type_name())),
         };
         item = match &item {
             TemplateValue::Missing | TemplateValue::Nil => return fail("index of untyped nil"),
-            TemplateValue::Strings(map) => TemplateValue::text(map.get(&name()?).map_or("", String::as_str)),
-            TemplateValue::Arguments(map) => map.get(&name()?).cloned().unwrap_or(TemplateValue::Missing),
-            TemplateValue::List(list) => list[checked_index(key, list.len())?].clone(),
+            TemplateValue::Strings(map) => TemplateValue::text(map.get(name()?).map_or("", String::as_str)),
+            TemplateValue::Arguments(map) => map.get(name()?).cloned().unwrap_or(TemplateValue::Missing),
+            TemplateValue::Object(object) if let Underlying::Map(entries) = object.underlying() => {
+                map_value(entries, name()?, &|bytes| context.budget.spend(bytes))?
+            }
+            value if let Some(list) = value.as_list() => list[checked_index(key, list.len())?].clone(),
             TemplateValue::Samples(list) => TemplateValue::Sample(list[checked_index(key, list.len())?].clone()),
             TemplateValue::Text(text) => {
                 TemplateValue::Uint(u64::from(text.as_bytes()[checked_index(key, text.len())?]))
@@ -105,10 +120,21 @@ fn index(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> BuiltinResult 
     Ok(item)
 }
 
-fn slice(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> BuiltinResult {
-    let length = match &arguments[0] {
+/// Looks up a key among the entries of a map. A missing key gives the empty string.
+pub(crate) fn map_value<'a>(
+    entries: impl Iterator<Item = (&'a str, &'a str)>,
+    key: &str,
+    spend: Spend<'_>,
+) -> Result<TemplateValue, &'static str> {
+    let mut scanned = 0;
+    let value = entries.inspect(|_| scanned += 1).find(|(name, _)| *name == key).map_or("", |(_, value)| value);
+    spend(scanned).map(|()| TemplateValue::text(value))
+}
+
+fn slice(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> FunctionResult {
+    let length = match &*arguments[0].plain() {
         TemplateValue::Text(text) => text.len(),
-        TemplateValue::List(list) => list.len(),
+        value if let Some(list) = value.as_list() => list.len(),
         TemplateValue::Samples(list) => list.len(),
         TemplateValue::Missing | TemplateValue::Nil => return fail("slice of untyped nil"),
         other => return fail(format!("can't slice item of type {}", other.type_name())),
@@ -124,7 +150,10 @@ fn slice(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> BuiltinResult 
     if from > to {
         return fail(format!("invalid slice index: {from} > {to}"));
     }
-    Ok(match &arguments[0] {
+    Ok(match &*arguments[0].plain() {
+        value @ TemplateValue::Object(object) if let Some(list) = value.as_list() => {
+            object.with_items(list[from..to].to_vec())
+        }
         TemplateValue::Text(text) => {
             TemplateValue::text(String::from_utf8_lossy(&text.as_bytes()[from..to]).into_owned())
         }
@@ -143,6 +172,7 @@ fn is_equal(arguments: &[TemplateValue]) -> Result<bool, FunctionError> {
         return fail("missing argument for comparison");
     };
     for other in others {
+        let (first, other) = (&*first.plain(), &*other.plain());
         let equal = match (first, other) {
             (TemplateValue::Bool(a), TemplateValue::Bool(b)) => a == b,
             (TemplateValue::Text(a), TemplateValue::Text(b)) => a == b,
@@ -157,6 +187,7 @@ fn is_equal(arguments: &[TemplateValue]) -> Result<bool, FunctionError> {
             (TemplateValue::Time(a), TemplateValue::Time(b))
             | (TemplateValue::Duration(a), TemplateValue::Duration(b)) => a == b,
             (a, b) if a.type_name() != b.type_name() => return incompatible(a, b),
+            (TemplateValue::Object(a), TemplateValue::Object(b)) => a == b,
             (a, _) => {
                 let mut printed = String::new();
                 print(&mut printed, a);
@@ -179,7 +210,7 @@ fn as_integer(value: &TemplateValue) -> i128 {
 }
 
 fn compare(arguments: &[TemplateValue]) -> Result<Option<Ordering>, FunctionError> {
-    let (a, b) = (&arguments[0], &arguments[1]);
+    let (a, b) = (&*arguments[0].plain(), &*arguments[1].plain());
     match (a, b) {
         (TemplateValue::Text(a), TemplateValue::Text(b)) => Ok(Some(a.cmp(b))),
         (TemplateValue::Float(a), TemplateValue::Float(b)) => Ok(a.partial_cmp(b)),

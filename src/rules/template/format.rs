@@ -4,6 +4,8 @@
 //!
 //! *Not here:* shortest float formatting (`model::number`), times (`time`).
 
+use std::borrow::Cow;
+
 use super::time::{display_time, format_duration};
 use super::value::{MAX_TEXT_BYTES, TemplateValue};
 use crate::model::labels::Quoted;
@@ -23,7 +25,7 @@ pub(super) fn print_result(out: &mut String, value: &TemplateValue) {
 }
 
 /// Appends a value as `%v` writes it.
-pub(super) fn print(out: &mut String, value: &TemplateValue) {
+pub(crate) fn print(out: &mut String, value: &TemplateValue) {
     match value {
         TemplateValue::Missing => out.push_str("<no value>"),
         TemplateValue::Nil => out.push_str("<nil>"),
@@ -51,6 +53,7 @@ pub(super) fn print(out: &mut String, value: &TemplateValue) {
             let fields = labels.into_iter().chain([TemplateValue::Text(data.external_url.clone()), data.value.clone()]);
             list(out, ("{", "}"), fields.map(|value| (None, value)));
         }
+        TemplateValue::Object(object) => object.print(out),
         TemplateValue::Bool(b) => out.push_str(&b.to_string()),
         TemplateValue::Int(n) => out.push_str(&n.to_string()),
         TemplateValue::Uint(n) => out.push_str(&n.to_string()),
@@ -81,7 +84,7 @@ pub(super) fn sprint(values: &[TemplateValue]) -> String {
     let mut out = String::new();
     let mut after_text = true;
     for value in values {
-        let is_text = matches!(value, TemplateValue::Text(_));
+        let is_text = matches!(*value.plain(), TemplateValue::Text(_));
         if !is_text && !after_text {
             out.push(' ');
         }
@@ -182,7 +185,9 @@ pub(super) fn sprintf(format: &str, values: &[TemplateValue]) -> String {
 
 /// Consumes an explicit argument index, `[n]`, and points `next` at that value. Returns whether there was a valid one.
 fn parse_argument_index(rest: &mut &str, next: &mut usize, value_count: usize) -> bool {
-    let Some((index, after)) = rest.strip_prefix('[').and_then(|rest| rest.split_once(']')) else { return false };
+    let Some(inner) = rest.strip_prefix('[') else { return false };
+    let (index, after) = inner.split_at(inner.bytes().take_while(u8::is_ascii_digit).count());
+    let Some(after) = after.strip_prefix(']') else { return false };
     let Some(index) = index.parse::<usize>().ok().filter(|index| (1..=value_count).contains(index)) else {
         return false;
     };
@@ -214,7 +219,10 @@ fn format_value(out: &mut String, flags: FormatFlags, verb: char, value: &Templa
             's',
             TemplateValue::Text(_) | TemplateValue::Histogram(_) | TemplateValue::Time(_) | TemplateValue::Duration(_),
         ) => Some(sprint(std::slice::from_ref(value))),
-        ('s', TemplateValue::Strings(_)) => Some(sprint(std::slice::from_ref(value))),
+        ('s', TemplateValue::Strings(_) | TemplateValue::Object(_)) => Some(sprint(std::slice::from_ref(value))),
+        _ if let Some(items) = value.as_list() => return format_items(out, flags, verb, items),
+        ('q', TemplateValue::Object(_)) => Some(Quoted(&sprint(std::slice::from_ref(value))).to_string()),
+        _ if let Cow::Owned(scalar) = value.plain() => return format_value(out, flags, verb, &scalar),
         _ => None,
     };
     match text {
@@ -224,6 +232,19 @@ fn format_value(out: &mut String, flags: FormatFlags, verb: char, value: &Templa
         }
         None => report_bad_verb(out, flags, verb, value),
     }
+}
+
+/// Applies a verb to each item of a list.
+fn format_items(out: &mut String, flags: FormatFlags, verb: char, items: &[TemplateValue]) {
+    out.push('[');
+    for (i, item) in items.iter().enumerate() {
+        if out.len() > MAX_TEXT_BYTES {
+            break;
+        }
+        out.push_str(if i > 0 { " " } else { "" });
+        format_value(out, flags, verb, item);
+    }
+    out.push(']');
 }
 
 fn report_bad_verb(out: &mut String, flags: FormatFlags, verb: char, value: &TemplateValue) {

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::builtins;
+use super::dialect::{Dialect, FunctionContext, FunctionError, FunctionResult, ParamType, Reads, TemplateFunction};
 use super::time::display_time;
 use super::value::{Strings, TemplateSample, TemplateValue};
 use crate::model::labels::Quoted;
@@ -16,70 +17,16 @@ use crate::model::number::{format_g, format_g_precision, parse_float};
 use crate::model::regexp::{Search, SyntaxError};
 use crate::model::time::parse_duration_ms;
 
-/// Looks up the result of a template query. Returns `None` if the query has not run yet.
-pub(super) type QueryLookup<'a> = &'a (dyn Fn(&str) -> Option<Result<Arc<Vec<Arc<TemplateSample>>>, String>> + Sync);
-
-/// The inputs available to functions besides their arguments.
-#[derive(Clone, Copy)]
-pub(super) struct FunctionContext<'a> {
-    /// The evaluation time.
-    pub now_ms: i64,
-    /// The cluster's external URL. Functions that need it fail if it is `None`.
-    pub external_url: Option<&'a str>,
-    pub query_lookup: QueryLookup<'a>,
-}
-
-#[derive(Debug, Clone, PartialEq)]
-pub(super) enum FunctionError {
-    Failed(String),
-    /// The result of this query is missing.
-    NeedsQuery(String),
-}
-
-type FunctionResult = Result<TemplateValue, FunctionError>;
-
-/// The type of a parameter.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ParamType {
-    Any,
-    Text,
-    Samples,
-    Sample,
-}
-
-impl ParamType {
-    /// The Go type name.
-    pub(super) fn type_name(self) -> &'static str {
-        match self {
-            Self::Any => "interface {}",
-            Self::Text => "string",
-            Self::Samples => "template.queryResult",
-            Self::Sample => "*template.sample",
-        }
-    }
-}
-
-#[derive(Clone, Copy)]
-pub(super) struct TemplateFunction {
-    /// The types of the required parameters.
-    pub fixed: &'static [ParamType],
-    /// Whether more arguments may follow.
-    pub is_variadic: bool,
-    pub run: fn(&[TemplateValue], &FunctionContext<'_>) -> FunctionResult,
-}
-
-/// Whether there is a function of this name.
-pub(super) fn exists(name: &str) -> bool {
-    lookup(name).is_some()
-}
+/// The templates of rules.
+pub(crate) const PROMETHEUS: Dialect = Dialect { functions: lookup, max_steps: 1_000_000, max_output_bytes: 1 << 20 };
 
 /// Looks up a Prometheus function or a Go built-in.
-pub(super) fn lookup(name: &str) -> Option<TemplateFunction> {
+fn lookup(name: &str) -> Option<TemplateFunction> {
     use ParamType::{Any, Sample, Samples, Text};
-    let function = |fixed, run| Some(TemplateFunction { fixed, is_variadic: false, run });
+    let function = |fixed, run| Some(TemplateFunction::new(fixed, run));
     match name {
         "query" => function(&[Text], query),
-        "first" => function(&[Samples], first),
+        "first" => Some(TemplateFunction::new(&[Samples], first).reading(Reads::OneElement)),
         "label" => function(&[Text, Sample], |a, _| {
             Ok(TemplateValue::text(sample(&a[1])?.labels.get(text(&a[0])).map_or("", |v| v)))
         }),
@@ -88,7 +35,7 @@ pub(super) fn lookup(name: &str) -> Option<TemplateFunction> {
             Ok(TemplateValue::text(sample(&a[0])?.labels.get("__value__").map_or("", |v| v)))
         }),
         "sortByLabel" => function(&[Text, Samples], sort_by_label),
-        "args" => Some(TemplateFunction { fixed: &[], is_variadic: true, run: arguments }),
+        "args" => Some(TemplateFunction::new(&[], arguments).variadic()),
         "match" => function(&[Text, Text], |a, _| {
             let pattern = Search::new(text(&a[0])).map_err(|e| FunctionError::Failed(e.to_string()))?;
             Ok(TemplateValue::Bool(pattern.is_match(text(&a[1]))))
@@ -134,7 +81,7 @@ pub(super) fn lookup(name: &str) -> Option<TemplateFunction> {
 }
 
 /// The string in a type-checked argument.
-pub(super) fn text(value: &TemplateValue) -> &str {
+pub(crate) fn text(value: &TemplateValue) -> &str {
     if let TemplateValue::Text(text) = value { text } else { "" }
 }
 
@@ -187,7 +134,7 @@ fn path_of(url: &str) -> &str {
 }
 
 /// Converts a value to a float.
-fn float(value: &TemplateValue) -> Result<f64, FunctionError> {
+pub(crate) fn float(value: &TemplateValue) -> Result<f64, FunctionError> {
     match value {
         TemplateValue::Float(v) => Ok(*v),
         TemplateValue::Int(n) => Ok(*n as f64),
@@ -255,7 +202,7 @@ fn humanize1024(v: f64) -> String {
     four_digits(v) + prefix
 }
 
-fn humanize_duration(v: f64) -> String {
+pub(crate) fn humanize_duration(v: f64) -> String {
     if !v.is_finite() {
         return four_digits(v);
     }

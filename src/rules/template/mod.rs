@@ -1,28 +1,36 @@
-//! Templates of labels and annotations: Go's `text/template` with the functions of Prometheus.
+//! Templates of labels and annotations: Go's `text/template` with the functions of Prometheus. Notifications use
+//! the same engine with a [`dialect`] of their own.
 //!
 //! *Invariants:* output and error messages match Prometheus, except that a template fails if it exceeds a limit on
 //! depth, work or output.
 //!
 //! *Not here:* the state of an alert whose template fails (`rules::alert`).
 
-mod builtins;
-mod exec;
-mod format;
-mod functions;
+pub(crate) mod builtins;
+pub(crate) mod dialect;
+pub(crate) mod exec;
+pub(crate) mod format;
+pub(crate) mod functions;
 mod lexer;
-mod parser;
-pub(crate) mod quote;
+pub(crate) mod library;
+pub(crate) mod literal;
+pub(crate) mod parser;
 #[cfg(test)]
 mod tests;
-mod time;
+pub(crate) mod time;
 mod tree;
-mod value;
+pub(crate) mod value;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dialect::{Budget, FunctionContext, FunctionError};
+use functions::PROMETHEUS;
 pub(crate) use functions::string_map;
 pub(crate) use value::{Data, Strings, TemplateSample, TemplateValue};
+
+/// The [`Budget`] of one expansion.
+const MAX_WORK_BYTES: usize = 128 << 20;
 
 /// Prometheus prepends this to every template. Doing the same keeps the column numbers in error messages equal.
 const DEFINITIONS: &str = "{{$labels := .Labels}}{{$externalLabels := .ExternalLabels}}{{$externalURL := .ExternalURL}}\
@@ -58,7 +66,7 @@ impl Template {
     /// Like [`Self::parse`], but an invalid template expands to its error.
     pub(crate) fn unchecked(alert: &str, text: &str) -> Self {
         let (name, text) = (format!("__alert_{alert}"), format!("{DEFINITIONS}{text}"));
-        let trees = parser::parse(&name, &text).map(Arc::new);
+        let trees = parser::parse(&PROMETHEUS, &name, &text).map(Arc::new);
         Self { name: name.into(), text: text.into(), trees }
     }
 
@@ -77,16 +85,20 @@ impl Template {
             }
         };
         let lookup = |query: &str| results.get(query).cloned();
-        let context = functions::FunctionContext { now_ms, external_url, query_lookup: &lookup };
-        match exec::execute(&self.name, &self.text, trees, TemplateValue::Data(Arc::clone(data)), &context) {
-            Ok(text) => Ok(text),
-            Err(exec::ExecInterrupt::NeedsQuery(query)) => Err(NeedsQuery(query)),
-            Err(exec::ExecInterrupt::Failed(reason)) => {
+        let (budget, mut out) = (Budget::new(MAX_WORK_BYTES), String::new());
+        let context = FunctionContext {
+            external_url,
+            query_lookup: &lookup,
+            ..FunctionContext::new(&PROMETHEUS, &budget, now_ms)
+        };
+        let program = exec::Program { name: &self.name, text: &self.text, trees, library: None };
+        match program.execute(&TemplateValue::Data(Arc::clone(data)), &context, &mut out) {
+            Ok(()) => Ok(out),
+            Err(FunctionError::NeedsQuery(query)) => Err(NeedsQuery(query)),
+            Err(FunctionError::Failed(reason)) => {
                 let name = &self.name;
                 Ok(format!("<error expanding template: error executing template {name}: {reason}>"))
             }
-            // Unreachable: the parser rejects `break` and `continue` outside a `range`.
-            Err(exec::ExecInterrupt::Break | exec::ExecInterrupt::Continue) => Ok(String::new()),
         }
     }
 }

@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use super::functions;
+use super::dialect::Dialect;
 use super::lexer::{TemplateLexer, TemplateToken, TemplateTokenKind};
-use super::quote::unquote;
+use super::literal::{parse_integer, unquote};
 use super::tree::{
     Branch, ParsedTemplate, TemplateCommand, TemplateExpr, TemplateExprKind, TemplateNode, TemplatePipeline,
 };
@@ -19,8 +19,9 @@ use crate::model::number::parse_float;
 const MAX_DEPTH: usize = 100;
 
 /// Parses a template. `name` appears in error messages.
-pub(super) fn parse(name: &str, text: &str) -> Result<ParsedTemplate, String> {
+pub(crate) fn parse(dialect: &Dialect, name: &str, text: &str) -> Result<ParsedTemplate, String> {
     let mut parser = TemplateParser {
+        dialect,
         name,
         lexer: TemplateLexer::new(text),
         lookahead: Vec::new(),
@@ -35,6 +36,7 @@ pub(super) fn parse(name: &str, text: &str) -> Result<ParsedTemplate, String> {
 }
 
 struct TemplateParser<'a> {
+    dialect: &'a Dialect,
     name: &'a str,
     lexer: TemplateLexer<'a>,
     /// Stack of lookahead tokens, with the next one on top.
@@ -169,17 +171,16 @@ impl TemplateParser<'_> {
             return Ok(ListElement::Node(TemplateNode::Print(self.pipeline("command", TemplateTokenKind::Close)?)));
         }
         Ok(match token.text.as_str() {
-            "if" => ListElement::Node(TemplateNode::If(self.branch("if")?)),
-            "with" => ListElement::Node(TemplateNode::With(self.branch("with")?)),
-            "range" => ListElement::Node(TemplateNode::Range(self.branch("range")?)),
+            "if" => ListElement::Node(TemplateNode::If(self.branches("if")?)),
+            "with" => ListElement::Node(TemplateNode::With(self.branches("with")?)),
+            "range" => ListElement::Node(TemplateNode::Range(self.branches("range")?.remove(0))),
             "end" => {
                 self.expect_close("end")?;
                 ListElement::End(BlockEnd::End)
             }
             "else" => {
-                // `else if` is parsed as an `if` nested in the `else`.
-                let next = self.peek_non_space();
-                if !(next.kind == TemplateTokenKind::Keyword && matches!(next.text.as_str(), "if" | "with")) {
+                // `else if` leaves its `if` to `branches`.
+                if !(self.next_is_keyword("if") || self.next_is_keyword("with")) {
                     self.expect_close("else")?;
                 }
                 ListElement::End(BlockEnd::Else)
@@ -200,28 +201,32 @@ impl TemplateParser<'_> {
         Ok(if word == "break" { TemplateNode::Break } else { TemplateNode::Continue })
     }
 
-    fn branch(&mut self, context: &str) -> TemplateParseResult<Branch> {
-        let scope_start = self.variables.len();
-        let pipeline = self.pipeline(context, TemplateTokenKind::Close)?;
-        let range_levels = usize::from(context == "range");
-        self.range_depth += range_levels;
-        let (body, end) = self.list()?;
-        self.range_depth -= range_levels;
-        let otherwise = match end {
-            BlockEnd::End => Vec::new(),
-            BlockEnd::Else => self.otherwise(context)?,
-        };
-        self.variables.truncate(scope_start);
-        Ok(Branch { pipeline, body, otherwise })
+    /// Parses an `if`, `with` or `range`, and each `else if` or `else with` that follows it.
+    fn branches(&mut self, context: &str) -> TemplateParseResult<Vec<Branch>> {
+        let (scope_start, mut branches) = (self.variables.len(), Vec::with_capacity(1));
+        loop {
+            let pipeline = self.pipeline(context, TemplateTokenKind::Close)?;
+            let range_levels = usize::from(context == "range");
+            self.range_depth += range_levels;
+            let (body, end) = self.list()?;
+            self.range_depth -= range_levels;
+            let continues = end == BlockEnd::Else && context != "range" && self.next_is_keyword(context);
+            let otherwise = if end == BlockEnd::End || continues { Vec::new() } else { self.otherwise()? };
+            branches.push(Branch { pipeline, body, otherwise });
+            if !continues {
+                self.variables.truncate(scope_start);
+                return Ok(branches);
+            }
+            self.next_non_space();
+        }
     }
 
-    fn otherwise(&mut self, context: &str) -> TemplateParseResult<Vec<TemplateNode>> {
+    fn next_is_keyword(&mut self, word: &str) -> bool {
         let next = self.peek_non_space();
-        if next.kind == TemplateTokenKind::Keyword && next.text == context && context != "range" {
-            self.next_non_space();
-            let branch = self.nested(|parser| parser.branch(context))?;
-            return Ok(vec![if context == "if" { TemplateNode::If(branch) } else { TemplateNode::With(branch) }]);
-        }
+        next.kind == TemplateTokenKind::Keyword && next.text == word
+    }
+
+    fn otherwise(&mut self) -> TemplateParseResult<Vec<TemplateNode>> {
         match self.list()? {
             (nodes, BlockEnd::End) => Ok(nodes),
             (_, end) => self.fail(format!("expected end; found {}", end.as_str())),
@@ -416,7 +421,7 @@ impl TemplateParser<'_> {
     fn term(&mut self) -> TemplateParseResult<Option<TemplateExpr>> {
         let token = self.next_non_space();
         let expr_kind = match token.kind {
-            TemplateTokenKind::Identifier if !functions::exists(&token.text) => {
+            TemplateTokenKind::Identifier if (self.dialect.functions)(&token.text).is_none() => {
                 return self.fail(format!("function {} not defined", token.quoted_text()));
             }
             TemplateTokenKind::Identifier => TemplateExprKind::Function(token.text.into()),
@@ -438,7 +443,7 @@ impl TemplateParser<'_> {
                 }
             }
             TemplateTokenKind::Quoted | TemplateTokenKind::Raw => {
-                TemplateExprKind::Text(self.unquoted(&token)?, token.text.into())
+                TemplateExprKind::Text(self.unquoted(&token)?.into(), token.text.into())
             }
             TemplateTokenKind::LeftParen => {
                 let pipeline =
@@ -465,21 +470,8 @@ impl TemplateParser<'_> {
 
     fn number(&self, token: &TemplateToken) -> TemplateParseResult<TemplateExprKind> {
         let (plain, text) = (token.text.replace('_', ""), token.text.as_str());
-        let (sign, digits) = match plain.strip_prefix('-') {
-            Some(digits) => (-1, digits),
-            None => (1, plain.strip_prefix('+').unwrap_or(&plain)),
-        };
-        let lower = digits.to_ascii_lowercase();
-        let parse_radix = |digits: &str, radix| i64::from_str_radix(digits, radix).ok();
-        let integer = match lower.split_at_checked(2) {
-            Some(("0x", hex)) => parse_radix(hex, 16),
-            Some(("0o", octal)) => parse_radix(octal, 8),
-            Some(("0b", binary)) => parse_radix(binary, 2),
-            _ if lower.len() > 1 && lower.starts_with('0') => parse_radix(&lower[1..], 8),
-            _ => lower.parse().ok(),
-        };
-        if let Some(integer) = integer {
-            return Ok(TemplateExprKind::Int(sign * integer, text.into()));
+        if let Some(integer) = parse_integer(&plain) {
+            return Ok(TemplateExprKind::Int(integer, text.into()));
         }
         match parse_float(&plain) {
             Some(float) => Ok(TemplateExprKind::Float(float, text.into())),

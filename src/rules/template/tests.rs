@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use serde_json::Value as Json;
 
-use super::functions::FunctionContext;
+use super::dialect::{Budget, FunctionContext, FunctionError};
+use super::functions::PROMETHEUS;
 use super::value::{TemplateSample, TemplateValue};
 use super::{Data, Template, TemplateQueryResult, TemplateQueryResults, exec, parser, string_map};
 use crate::model::Labels;
@@ -85,16 +86,18 @@ fn expansion_matches_prometheus() {
             Arc::new(samples.iter().map(to_sample).collect::<Vec<_>>())
         });
         let lookup = |_: &str| result.clone().map(Ok);
+        let (budget, mut out) = (Budget::new(super::MAX_WORK_BYTES), String::new());
         let context = FunctionContext {
-            now_ms: NOW_MS,
             external_url: Some("http://testhost:9090/path/prefix"),
             query_lookup: &lookup,
+            ..FunctionContext::new(&PROMETHEUS, &budget, NOW_MS)
         };
-        let got = match parser::parse("test", text) {
+        let got = match parser::parse(&PROMETHEUS, "test", text) {
             Err(e) => Err(format!("error parsing template test: {e}")),
             Ok(trees) => {
-                exec::execute("test", text, &trees, input(&case), &context).map_err(|interrupt| match interrupt {
-                    exec::ExecInterrupt::Failed(reason) => format!("error executing template test: {reason}"),
+                let program = exec::Program { name: "test", text, trees: &trees, library: None };
+                program.execute(&input(&case), &context, &mut out).map(|()| out).map_err(|interrupt| match interrupt {
+                    FunctionError::Failed(reason) => format!("error executing template test: {reason}"),
                     interrupt => format!("{interrupt:?}"),
                 })
             }

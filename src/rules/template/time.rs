@@ -1,17 +1,18 @@
 //! Formats times and durations like Go's `time` package.
 //!
-//! *Invariants:* times are in UTC.
+//! *Invariants:* the times of rules are in UTC.
 //!
 //! *Not here:* reading the clock; the caller passes in the evaluation time.
 
-use jiff::Timestamp;
-use jiff::civil::{DateTime, Weekday};
+use jiff::civil::Weekday;
 use jiff::tz::TimeZone;
+use jiff::{Timestamp, Zoned};
 
 use super::value::TemplateValue;
 
-const SECOND: i64 = 1_000_000_000;
-const MONTHS: [&str; 12] = [
+/// The layout in which Go prints a time.
+pub(crate) const DISPLAY_LAYOUT: &str = "2006-01-02 15:04:05.999999999 -0700 MST";
+pub(crate) const MONTHS: [&str; 12] = [
     "January",
     "February",
     "March",
@@ -66,17 +67,17 @@ const LAYOUT_ELEMENTS: [&str; 33] = [
 ];
 
 /// Converts nanoseconds since the Unix epoch to a date and time. Every `i64` is in range.
-fn civil(ns: i64) -> DateTime {
+fn civil(ns: i64) -> Zoned {
     let time = Timestamp::from_nanosecond(i128::from(ns)).unwrap_or(Timestamp::UNIX_EPOCH);
-    TimeZone::UTC.to_datetime(time)
+    time.to_zoned(TimeZone::UTC)
 }
 
 /// Formats a time like Go's `fmt`: `2015-06-23 13:19:44.128 +0000 UTC`.
 pub(super) fn display_time(ns: i64) -> String {
-    format_time(ns, "2006-01-02 15:04:05.999999999 -0700 MST")
+    format_time(&civil(ns), DISPLAY_LAYOUT)
 }
 
-fn weekday(time: &DateTime) -> &'static str {
+pub(crate) fn weekday(time: &Zoned) -> &'static str {
     match time.weekday() {
         Weekday::Monday => "Monday",
         Weekday::Tuesday => "Tuesday",
@@ -88,25 +89,48 @@ fn weekday(time: &DateTime) -> &'static str {
     }
 }
 
+/// A piece of a Go time layout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LayoutPart<'a> {
+    /// One of [`LAYOUT_ELEMENTS`].
+    Element(&'a str),
+    /// Fractional seconds, such as `.000`.
+    Fraction(&'a str),
+    Literal(char),
+}
+
+pub(crate) fn layout_parts(mut rest: &str) -> impl Iterator<Item = LayoutPart<'_>> {
+    std::iter::from_fn(move || {
+        let first = rest.chars().next()?;
+        let (part, len) = if let Some(len) = fraction_len(rest) {
+            (LayoutPart::Fraction(&rest[..len]), len)
+        } else if let Some(element) = LAYOUT_ELEMENTS.into_iter().find(|element| starts_with_element(rest, element)) {
+            (LayoutPart::Element(element), element.len())
+        } else {
+            (LayoutPart::Literal(first), first.len_utf8())
+        };
+        rest = &rest[len..];
+        Some(part)
+    })
+}
+
+/// The layout in an argument.
+pub(crate) fn checked_layout(argument: &TemplateValue) -> Result<&str, String> {
+    let TemplateValue::Text(layout) = argument else { return Err(wrong_type_error("string", argument)) };
+    if layout.len() > MAX_LAYOUT_BYTES {
+        return Err(format!("layout of {} bytes is too large, the limit is {MAX_LAYOUT_BYTES}", layout.len()));
+    }
+    Ok(layout)
+}
+
 /// Formats a time with a Go layout, whose reference time is 2 January 2006, 15:04:05.
-pub(super) fn format_time(ns: i64, layout: &str) -> String {
-    let time = civil(ns);
-    let (mut out, mut rest) = (String::new(), layout);
-    while let Some(first) = rest.chars().next() {
-        if let Some(len) = fraction_len(rest) {
-            out.push_str(&format_fraction(time.subsec_nanosecond(), &rest[..len]));
-            rest = &rest[len..];
-            continue;
-        }
-        match LAYOUT_ELEMENTS.into_iter().find(|element| starts_with_element(rest, element)) {
-            Some(element) => {
-                out.push_str(&format_element(&time, element));
-                rest = &rest[element.len()..];
-            }
-            None => {
-                out.push(first);
-                rest = &rest[first.len_utf8()..];
-            }
+pub(crate) fn format_time(time: &Zoned, layout: &str) -> String {
+    let mut out = String::new();
+    for part in layout_parts(layout) {
+        match part {
+            LayoutPart::Element(element) => out.push_str(&format_element(time, element)),
+            LayoutPart::Fraction(layout) => out.push_str(&format_fraction(time.subsec_nanosecond(), layout)),
+            LayoutPart::Literal(c) => out.push(c),
         }
     }
     out
@@ -138,7 +162,7 @@ fn format_fraction(ns: i32, layout: &str) -> String {
     if kept.is_empty() { String::new() } else { format!("{}{kept}", &layout[..1]) }
 }
 
-fn format_element(time: &DateTime, element: &str) -> String {
+fn format_element(time: &Zoned, element: &str) -> String {
     let hour12 = match time.hour() % 12 {
         0 => 12,
         hour => hour,
@@ -149,7 +173,8 @@ fn format_element(time: &DateTime, element: &str) -> String {
         "Jan" => month[..3].into(),
         "Monday" => weekday(time).into(),
         "Mon" => weekday(time)[..3].into(),
-        "MST" => "UTC".into(),
+        "MST" if time.time_zone().iana_name().is_none() => format_offset(time.offset().seconds(), "-0700"),
+        "MST" => time.time_zone().to_offset_info(time.timestamp()).abbreviation().into(),
         "2006" => format!("{:04}", time.year()),
         "06" => format!("{:02}", time.year().rem_euclid(100)),
         "__2" => format!("{:>3}", time.day_of_year()),
@@ -168,14 +193,24 @@ fn format_element(time: &DateTime, element: &str) -> String {
         "5" => time.second().to_string(),
         "PM" => if time.hour() < 12 { "AM" } else { "PM" }.into(),
         "pm" => if time.hour() < 12 { "am" } else { "pm" }.into(),
-        // The remaining elements are zone offsets, which are always zero: `-07:00` becomes `+00:00`.
-        zone if zone.starts_with('Z') => "Z".into(),
-        zone => zone.replace('-', "+").replace('7', "0"),
+        offset => format_offset(time.offset().seconds(), offset),
     }
 }
 
+/// Formats a zone's offset by an element such as `-0700` or `Z07:00`.
+fn format_offset(seconds: i32, element: &str) -> String {
+    if seconds == 0 && element.starts_with('Z') {
+        return "Z".into();
+    }
+    let (sign, seconds) = (if seconds < 0 { '-' } else { '+' }, seconds.abs());
+    let colon = if element.contains(':') { ":" } else { "" };
+    let mut text = format!("{sign}{:02}{colon}{:02}{colon}{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60);
+    text.truncate(element.len());
+    text
+}
+
 /// Formats a duration like Go: `1h30m0s`, `1.5s`, `100ms`.
-pub(super) fn format_duration(ns: i64) -> String {
+pub(crate) fn format_duration(ns: i64) -> String {
     let (sign, magnitude) = (if ns < 0 { "-" } else { "" }, ns.unsigned_abs());
     let in_unit = |unit: u64, name: &str| {
         let (whole, fraction) = (magnitude / unit, magnitude % unit);
@@ -215,52 +250,52 @@ pub(super) fn call_method(
     name: &str,
     arguments: &[TemplateValue],
 ) -> Result<Option<TemplateValue>, String> {
-    let check_arity = |n: usize| {
-        let have = arguments.len();
-        if have == n { Ok(()) } else { Err(format!("wrong number of args for {name}: want {n} got {have}")) }
-    };
     if let (TemplateValue::Time(ns), "Format") = (value, name) {
-        check_arity(1)?;
-        let TemplateValue::Text(layout) = &arguments[0] else { return Err(wrong_type_error("string", &arguments[0])) };
-        if layout.len() > MAX_LAYOUT_BYTES {
-            return Err(format!("layout of {} bytes is too large, the limit is {MAX_LAYOUT_BYTES}", layout.len()));
-        }
-        return Ok(Some(TemplateValue::text(format_time(*ns, layout))));
+        check_arity(name, arguments, 1)?;
+        return Ok(Some(TemplateValue::text(format_time(&civil(*ns), checked_layout(&arguments[0])?))));
     }
     if let (TemplateValue::Time(ns), "Add") = (value, name) {
-        check_arity(1)?;
+        check_arity(name, arguments, 1)?;
         let TemplateValue::Duration(duration) = arguments[0] else {
             return Err(wrong_type_error("time.Duration", &arguments[0]));
         };
         return Ok(Some(TemplateValue::Time(ns.saturating_add(duration))));
     }
     if let (TemplateValue::Time(ns), "Sub") = (value, name) {
-        check_arity(1)?;
+        check_arity(name, arguments, 1)?;
         let TemplateValue::Time(other) = arguments[0] else { return Err(wrong_type_error("time.Time", &arguments[0])) };
         return Ok(Some(TemplateValue::Duration(ns.saturating_sub(other))));
     }
     let result = match value {
-        TemplateValue::Time(ns) => time_method(*ns, name),
+        TemplateValue::Time(_) if matches!(name, "UTC" | "Local") => Some(value.clone()),
+        TemplateValue::Time(ns) => time_method(&civil(*ns), name),
         TemplateValue::Duration(ns) => duration_method(*ns, name),
         _ => None,
     };
     if result.is_some() {
-        check_arity(0)?;
+        check_arity(name, arguments, 0)?;
     }
     Ok(result)
 }
 
-fn wrong_type_error(type_name: &str, value: &TemplateValue) -> String {
+pub(crate) fn check_arity(method: &str, arguments: &[TemplateValue], want: usize) -> Result<(), String> {
+    let have = arguments.len();
+    if have == want { Ok(()) } else { Err(format!("wrong number of args for {method}: want {want} got {have}")) }
+}
+
+pub(crate) fn wrong_type_error(type_name: &str, value: &TemplateValue) -> String {
     format!("wrong type for value; expected {type_name}; got {}", value.type_name())
 }
 
-fn time_method(ns: i64, name: &str) -> Option<TemplateValue> {
-    let time = civil(ns);
+/// Calls a method of a time that takes no argument and returns a number or a string.
+pub(crate) fn time_method(time: &Zoned, name: &str) -> Option<TemplateValue> {
+    // As in Go, a count that is too large wraps around.
+    let since_epoch = |unit_ns| TemplateValue::Int(time.timestamp().as_nanosecond().div_euclid(unit_ns) as i64);
     Some(match name {
-        "Unix" => TemplateValue::Int(ns.div_euclid(SECOND)),
-        "UnixMilli" => TemplateValue::Int(ns.div_euclid(1_000_000)),
-        "UnixMicro" => TemplateValue::Int(ns.div_euclid(1_000)),
-        "UnixNano" => TemplateValue::Int(ns),
+        "Unix" => since_epoch(1_000_000_000),
+        "UnixMilli" => since_epoch(1_000_000),
+        "UnixMicro" => since_epoch(1_000),
+        "UnixNano" => since_epoch(1),
         "Year" => TemplateValue::Int(i64::from(time.year())),
         "Month" => TemplateValue::text(MONTHS[usize::from(time.month().unsigned_abs()) - 1]),
         "Day" => TemplateValue::Int(i64::from(time.day())),
@@ -268,14 +303,13 @@ fn time_method(ns: i64, name: &str) -> Option<TemplateValue> {
         "Minute" => TemplateValue::Int(i64::from(time.minute())),
         "Second" => TemplateValue::Int(i64::from(time.second())),
         "YearDay" => TemplateValue::Int(i64::from(time.day_of_year())),
-        "Weekday" => TemplateValue::text(weekday(&time)),
-        "String" => TemplateValue::text(display_time(ns)),
-        "UTC" | "Local" => TemplateValue::Time(ns),
+        "Weekday" => TemplateValue::text(weekday(time)),
+        "String" => TemplateValue::text(format_time(time, DISPLAY_LAYOUT)),
         _ => return None,
     })
 }
 
-fn duration_method(ns: i64, name: &str) -> Option<TemplateValue> {
+pub(crate) fn duration_method(ns: i64, name: &str) -> Option<TemplateValue> {
     Some(match name {
         "String" => TemplateValue::text(format_duration(ns)),
         "Hours" => TemplateValue::Float(ns as f64 / 3.6e12),

@@ -2,6 +2,8 @@
 //!
 //! *Invariants:* operands, commands and pipelines record their byte offset and print as source text, because error
 //! messages quote them.
+//!
+//! *Not here:* parsing (`parser`), execution (`exec`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,7 +29,7 @@ pub(super) enum TemplateExprKind {
     /// The value and its source text.
     Float(f64, Box<str>),
     /// The unquoted string and its source text.
-    Text(Box<str>, Box<str>),
+    Text(Arc<str>, Box<str>),
     /// `.a.b`
     Field(Vec<Box<str>>),
     /// `$x.a.b`: the variable's name, including the `$`, and the field names.
@@ -62,8 +64,9 @@ pub(super) struct TemplatePipeline {
 pub(super) enum TemplateNode {
     Text(Box<str>),
     Print(TemplatePipeline),
-    If(Branch),
-    With(Branch),
+    /// An `if` and each `else if`. Only the last has an `else`. They do not nest, so a chain may be of any length.
+    If(Vec<Branch>),
+    With(Vec<Branch>),
     Range(Branch),
     /// A template call: the byte offset of the name, the name and the argument.
     Template(usize, Box<str>, Option<TemplatePipeline>),
@@ -81,9 +84,19 @@ pub(super) struct Branch {
 
 /// A parsed template and the named templates that it defines.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct ParsedTemplate {
-    pub root: Vec<TemplateNode>,
-    pub defined: BTreeMap<Box<str>, Arc<Vec<TemplateNode>>>,
+pub(crate) struct ParsedTemplate {
+    pub(super) root: Vec<TemplateNode>,
+    pub(super) defined: BTreeMap<Box<str>, Arc<Vec<TemplateNode>>>,
+}
+
+impl TemplatePipeline {
+    /// The name of the function that the last command calls.
+    pub(super) fn last_function(&self) -> Option<&str> {
+        match &self.commands.last()?.operands.first()?.kind {
+            TemplateExprKind::Function(name) => Some(name),
+            _ => None,
+        }
+    }
 }
 
 fn fields(f: &mut fmt::Formatter<'_>, fields: &[Box<str>]) -> fmt::Result {

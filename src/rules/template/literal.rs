@@ -1,4 +1,4 @@
-//! Unquotes string literals like Go's `strconv.Unquote`.
+//! Reads string and integer literals like Go's `strconv`.
 
 /// Unquotes a literal in any kind of quotes. Returns `None` if an escape is invalid.
 pub(super) fn unquote(quoted: &str) -> Option<String> {
@@ -50,4 +50,22 @@ pub(crate) fn unquote_bytes(quoted: &str) -> Option<Vec<u8>> {
     }
     out.extend_from_slice(rest.as_bytes());
     Some(out)
+}
+
+/// Parses an integer whose prefix gives its base.
+pub(super) fn parse_integer(text: &str) -> Option<i64> {
+    let (sign, digits) = match text.strip_prefix('-') {
+        Some(digits) => (-1, digits),
+        None => (1, text.strip_prefix('+').unwrap_or(text)),
+    };
+    let lower = digits.to_ascii_lowercase();
+    let parse_radix = |digits: &str, radix| i64::from_str_radix(digits, radix).ok();
+    let integer = match lower.split_at_checked(2) {
+        Some(("0x", hex)) => parse_radix(hex, 16),
+        Some(("0o", octal)) => parse_radix(octal, 8),
+        Some(("0b", binary)) => parse_radix(binary, 2),
+        _ if lower.len() > 1 && lower.starts_with('0') => parse_radix(&lower[1..], 8),
+        _ => lower.parse().ok(),
+    };
+    Some(sign * integer?)
 }
