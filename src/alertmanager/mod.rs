@@ -13,3 +13,4 @@ pub(crate) mod matcher;
 pub(crate) mod route;
 pub(crate) mod section;
 pub(crate) mod silence;
+pub(crate) mod template;

@@ -14,6 +14,7 @@ pub mod alertmanager_config;
 #[cfg(test)]
 pub(crate) mod golden;
 pub(crate) mod grpc;
+pub mod notification_template;
 pub mod reference;
 pub mod scrape_job;
 pub mod script;

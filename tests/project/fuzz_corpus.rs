@@ -67,6 +67,11 @@ fn log_reader() {
 }
 
 #[test]
+fn notification_template() {
+    replay("notification_template", metrolith::testkit::notification_template::render_arbitrary);
+}
+
+#[test]
 fn otlp() {
     replay("otlp", metrolith::ingest::decode::otlp::decode_arbitrary);
 }
