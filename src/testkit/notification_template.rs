@@ -34,5 +34,6 @@ fn data_with(value: &str) -> Data {
         generator_url: "http://metrolith.test/".into(),
         fingerprint: 1,
     };
-    Data::new(GroupData::default(), vec![alert(None), alert(Some(i64::MAX))])
+    let group = GroupData { group_labels: Labels::from_pairs([("alertname", "Down")]), ..GroupData::default() };
+    Data::new(group, vec![alert(None), alert(Some(i64::MAX))])
 }

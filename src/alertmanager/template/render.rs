@@ -21,7 +21,7 @@ use crate::rules::template::exec::Program;
 use crate::rules::template::library::TemplateLibrary;
 use crate::rules::template::parser::parse;
 
-/// Listing 10,000 alerts with 20 labels each takes a fifth of the steps, and about half of the output and the work.
+/// The default email for 10,000 alerts with 20 labels each would take 1.2 million steps and 13 MB.
 const ALERTMANAGER: Dialect =
     Dialect { functions: functions::lookup, max_steps: 5_000_000, max_output_bytes: 16 << 20 };
 const MAX_WORK_BYTES: usize = 256 << 20;

@@ -158,7 +158,8 @@ fn work_grows_with_the_group_and_not_with_its_square() {
     let small = data_with("x");
     let data = Data::new(small.group().clone(), vec![small.alerts()[0].clone(); 10_000]);
     let renderer = Templates::default().renderer(&data);
-    let source = r#"{{ range .Alerts }}{{ len (dict "root" $).root.Alerts.Firing }}{{ end }}"#;
+    let source =
+        r#"{{ range .Alerts }}{{ len (dict "root" $).root.Alerts.Firing }}{{ $_ := slice $.Alerts 0 1 }}{{ end }}"#;
     assert_eq!(renderer.text(source, None).unwrap().len(), 50_000);
     let start = renderer.html(r#"{{ template "telegram.default.message" . }}"#, Some(1000)).unwrap();
     assert!((1001..1100).contains(&start.len()), "{start}");

@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 
 use super::dialect::{FunctionContext, FunctionError, FunctionResult, ParamType, Reads, TemplateFunction};
 use super::format::{print, sprint, sprintf, sprintln};
-use super::value::{Spend, TemplateValue, Underlying};
+use super::value::{MAX_TEXT_BYTES, Spend, TemplateValue, Underlying};
 
 fn fail<T>(message: impl Into<String>) -> Result<T, FunctionError> {
     Err(FunctionError::Failed(message.into()))
@@ -17,7 +17,7 @@ fn fail<T>(message: impl Into<String>) -> Result<T, FunctionError> {
 /// Looks up a built-in function.
 pub(crate) fn lookup(name: &str) -> Option<TemplateFunction> {
     use ParamType::{Any, Text};
-    let reads = if matches!(name, "not" | "len" | "index") { Reads::OneElement } else { Reads::Everything };
+    let reads = if matches!(name, "not" | "len" | "index" | "slice") { Reads::OneElement } else { Reads::Everything };
     // `fixed` lists the types of the required parameters.
     let function = |fixed, is_variadic, run| Some(TemplateFunction { fixed, is_variadic, reads, run });
     match name {
@@ -31,9 +31,9 @@ pub(crate) fn lookup(name: &str) -> Option<TemplateFunction> {
         "print" => function(&[], true, |a, _| Ok(TemplateValue::text(sprint(a)))),
         "printf" => function(&[Text], true, printf),
         "println" => function(&[], true, |a, _| Ok(TemplateValue::text(sprintln(a)))),
-        "html" => function(&[], true, |a, _| Ok(TemplateValue::text(html(&join_arguments(a))))),
-        "js" => function(&[], true, |a, _| Ok(TemplateValue::text(js(&join_arguments(a))))),
-        "urlquery" => function(&[], true, |a, _| Ok(TemplateValue::text(query_escape(&join_arguments(a))))),
+        "html" => function(&[], true, |a, _| escape_arguments(a, html)),
+        "js" => function(&[], true, |a, _| escape_arguments(a, js)),
+        "urlquery" => function(&[], true, |a, _| escape_arguments(a, query_escape)),
         "eq" => function(&[Any], true, |a, _| is_equal(a).map(TemplateValue::Bool)),
         "ne" => function(&[Any, Any], false, |a, _| is_equal(a).map(|equal| TemplateValue::Bool(!equal))),
         "lt" => function(&[Any, Any], false, |a, _| Ok(TemplateValue::Bool(compare(a)? == Some(Ordering::Less)))),
@@ -55,11 +55,10 @@ fn printf(arguments: &[TemplateValue], context: &FunctionContext<'_>) -> Functio
     Ok(TemplateValue::text(sprintf(format, values)))
 }
 
-fn join_arguments(arguments: &[TemplateValue]) -> String {
-    match arguments {
-        [TemplateValue::Text(text)] => text.to_string(),
-        _ => sprint(arguments),
-    }
+fn escape_arguments(arguments: &[TemplateValue], escape: fn(&str) -> String) -> FunctionResult {
+    let text = sprint(arguments);
+    // The executor refuses such a result anyway, and escaping would multiply it.
+    Ok(TemplateValue::text(if text.len() > MAX_TEXT_BYTES { text } else { escape(&text) }))
 }
 
 fn length(arguments: &[TemplateValue], context: &FunctionContext<'_>) -> FunctionResult {
@@ -131,7 +130,7 @@ pub(crate) fn map_value<'a>(
     spend(scanned).map(|()| TemplateValue::text(value))
 }
 
-fn slice(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> FunctionResult {
+fn slice(arguments: &[TemplateValue], context: &FunctionContext<'_>) -> FunctionResult {
     let length = match &*arguments[0].plain() {
         TemplateValue::Text(text) => text.len(),
         value if let Some(list) = value.as_list() => list.len(),
@@ -149,6 +148,9 @@ fn slice(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> FunctionResult
     let [from, to] = bounds;
     if from > to {
         return fail(format!("invalid slice index: {from} > {to}"));
+    }
+    if !matches!(arguments[0], TemplateValue::Text(_)) {
+        context.budget.spend((to - from) * size_of::<TemplateValue>())?;
     }
     Ok(match &*arguments[0].plain() {
         value @ TemplateValue::Object(object) if let Some(list) = value.as_list() => {
@@ -187,7 +189,9 @@ fn is_equal(arguments: &[TemplateValue]) -> Result<bool, FunctionError> {
             (TemplateValue::Time(a), TemplateValue::Time(b))
             | (TemplateValue::Duration(a), TemplateValue::Duration(b)) => a == b,
             (a, b) if a.type_name() != b.type_name() => return incompatible(a, b),
-            (TemplateValue::Object(a), TemplateValue::Object(b)) => a == b,
+            (TemplateValue::Object(a), TemplateValue::Object(b)) if matches!(a.underlying(), Underlying::Struct) => {
+                a == b
+            }
             (a, _) => {
                 let mut printed = String::new();
                 print(&mut printed, a);

@@ -7,6 +7,9 @@ use super::dialect::Dialect;
 use super::parser::parse;
 use super::tree::{ParsedTemplate, TemplateNode};
 
+/// A configuration is searched once for each of its settings, so each search must be short.
+const MAX_SEARCHED_NODES: usize = 2_000;
+
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TemplateLibrary(BTreeMap<Box<str>, Definition>);
 
@@ -37,13 +40,16 @@ impl TemplateLibrary {
         self.0.get(name)
     }
 
-    /// Finds a template that `trees` may call, directly or through others, and that is not defined.
+    /// Finds a template that `trees` may call, directly or through others, and that is not defined. Looks at
+    /// [`MAX_SEARCHED_NODES`] nodes at most.
     pub(crate) fn find_undefined<'a>(&'a self, trees: &'a ParsedTemplate) -> Option<&'a str> {
-        let (mut pending, mut seen) = (vec![&trees.root], BTreeSet::new());
+        let (mut pending, mut seen, mut nodes_left) = (vec![&trees.root], BTreeSet::new(), MAX_SEARCHED_NODES);
         while let Some(nodes) = pending.pop() {
             for node in nodes {
+                nodes_left = nodes_left.checked_sub(1)?;
                 match node {
                     TemplateNode::If(branches) | TemplateNode::With(branches) => {
+                        nodes_left = nodes_left.checked_sub(branches.len())?;
                         pending.extend(branches.iter().flat_map(|branch| [&branch.body, &branch.otherwise]));
                     }
                     TemplateNode::Range(branch) => pending.extend([&branch.body, &branch.otherwise]),

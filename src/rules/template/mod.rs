@@ -15,6 +15,7 @@ mod lexer;
 pub(crate) mod library;
 pub(crate) mod literal;
 pub(crate) mod parser;
+mod scope;
 #[cfg(test)]
 mod tests;
 pub(crate) mod time;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::dialect::Dialect;
 use super::lexer::{TemplateLexer, TemplateToken, TemplateTokenKind};
 use super::literal::{parse_integer, unquote};
+use super::scope::Scope;
 use super::tree::{
     Branch, ParsedTemplate, TemplateCommand, TemplateExpr, TemplateExprKind, TemplateNode, TemplatePipeline,
 };
@@ -26,7 +27,7 @@ pub(crate) fn parse(dialect: &Dialect, name: &str, text: &str) -> Result<ParsedT
         lexer: TemplateLexer::new(text),
         lookahead: Vec::new(),
         line: 1,
-        variables: vec!["$".into()],
+        variables: Scope::default(),
         range_depth: 0,
         depth: 0,
         trees: ParsedTemplate::default(),
@@ -43,7 +44,7 @@ struct TemplateParser<'a> {
     lookahead: Vec<TemplateToken>,
     /// Line of the last token.
     line: usize,
-    variables: Vec<Box<str>>,
+    variables: Scope,
     /// Number of enclosing `range` actions.
     range_depth: usize,
     depth: usize,
@@ -203,7 +204,7 @@ impl TemplateParser<'_> {
 
     /// Parses an `if`, `with` or `range`, and each `else if` or `else with` that follows it.
     fn branches(&mut self, context: &str) -> TemplateParseResult<Vec<Branch>> {
-        let (scope_start, mut branches) = (self.variables.len(), Vec::with_capacity(1));
+        let (scope_start, mut branches) = (self.variables.mark(), Vec::with_capacity(1));
         loop {
             let pipeline = self.pipeline(context, TemplateTokenKind::Close)?;
             let range_levels = usize::from(context == "range");
@@ -214,7 +215,7 @@ impl TemplateParser<'_> {
             let otherwise = if end == BlockEnd::End || continues { Vec::new() } else { self.otherwise()? };
             branches.push(Branch { pipeline, body, otherwise });
             if !continues {
-                self.variables.truncate(scope_start);
+                self.variables.leave(scope_start);
                 return Ok(branches);
             }
             self.next_non_space();
@@ -252,7 +253,7 @@ impl TemplateParser<'_> {
 
     fn definition_body(&mut self, context: &str) -> TemplateParseResult<Vec<TemplateNode>> {
         // A definition cannot access the variables of the enclosing template.
-        let outer = (std::mem::replace(&mut self.variables, vec!["$".into()]), std::mem::take(&mut self.range_depth));
+        let outer = (std::mem::take(&mut self.variables), std::mem::take(&mut self.range_depth));
         let (body, end) = self.list()?;
         (self.variables, self.range_depth) = outer;
         if end == BlockEnd::End { Ok(body) } else { self.fail(format!("unexpected {} in {context}", end.as_str())) }
@@ -282,7 +283,8 @@ impl TemplateParser<'_> {
 
     fn pipeline(&mut self, context: &str, end: TemplateTokenKind) -> TemplateParseResult<TemplatePipeline> {
         let at = self.peek_non_space().offset;
-        let mut pipeline = TemplatePipeline { offset: at, variables: Vec::new(), assigns: false, commands: Vec::new() };
+        let mut pipeline =
+            TemplatePipeline { offset: at, variables: Vec::new(), assigns: false, commands: Vec::with_capacity(1) };
         while self.declaration(context, &mut pipeline)? {}
         loop {
             let token = self.next_non_space();
@@ -349,7 +351,7 @@ impl TemplateParser<'_> {
         }
         pipeline.assigns = next.kind == TemplateTokenKind::Assign;
         pipeline.variables.push(variable.text.clone().into());
-        self.variables.push(variable.text.into());
+        self.variables.declare(&variable.text);
         if !is_comma {
             return Ok(false);
         }
@@ -363,7 +365,7 @@ impl TemplateParser<'_> {
     }
 
     fn command(&mut self) -> TemplateParseResult<TemplateCommand> {
-        let mut command = TemplateCommand { offset: self.peek_non_space().offset, operands: Vec::new() };
+        let mut command = TemplateCommand { offset: self.peek_non_space().offset, operands: Vec::with_capacity(1) };
         loop {
             if let Some(operand) = self.operand()? {
                 command.operands.push(operand);
@@ -427,7 +429,7 @@ impl TemplateParser<'_> {
             TemplateTokenKind::Identifier => TemplateExprKind::Function(token.text.into()),
             TemplateTokenKind::Dot => TemplateExprKind::Dot,
             TemplateTokenKind::Nil => TemplateExprKind::Nil,
-            TemplateTokenKind::Variable if !self.variables.iter().any(|known| **known == *token.text) => {
+            TemplateTokenKind::Variable if !self.variables.contains(&token.text) => {
                 return self.fail(format!("undefined variable {}", token.quoted_text()));
             }
             TemplateTokenKind::Variable => TemplateExprKind::Variable(token.text.into(), Vec::new()),

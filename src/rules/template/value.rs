@@ -79,10 +79,13 @@ pub enum Underlying<'a> {
 
 impl PartialEq for dyn TemplateObject {
     fn eq(&self, other: &Self) -> bool {
+        if self.type_name() != other.type_name() || self.size() != other.size() {
+            return false;
+        }
         let (mut printed, mut other_printed) = (String::new(), String::new());
         self.print(&mut printed);
         other.print(&mut other_printed);
-        self.type_name() == other.type_name() && printed == other_printed
+        printed == other_printed
     }
 }
 
@@ -185,8 +188,8 @@ impl TemplateValue {
 pub(crate) const MAX_TEXT_BYTES: usize = 16 << 20;
 /// Deepest nesting of values. Printing and dropping them recurses.
 const MAX_NESTING: usize = 100;
-/// Largest list or map. One may refer to a large value many times, so measuring it must stop somewhere.
-const MAX_COLLECTION_BYTES: usize = 32 << 20;
+/// Largest list, map or set of arguments. One may refer to a large value many times, so measuring must stop somewhere.
+const MAX_COLLECTION_BYTES: usize = 64 << 20;
 
 impl TemplateValue {
     /// Approximate size in bytes, with shared values counted at every use; `None` if the value is too large or nested
@@ -226,6 +229,7 @@ impl TemplateValue {
     }
 }
 
-fn total(mut sizes: impl Iterator<Item = Option<usize>>) -> Option<usize> {
+/// The size of several values, or `None` if it exceeds [`MAX_COLLECTION_BYTES`].
+pub(super) fn total(mut sizes: impl Iterator<Item = Option<usize>>) -> Option<usize> {
     sizes.try_fold(0, |sum, size| Some(sum + size?).filter(|sum| *sum <= MAX_COLLECTION_BYTES))
 }

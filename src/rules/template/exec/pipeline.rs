@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::super::dialect::{FunctionError, ParamType, Reads};
 use super::super::time::call_method;
 use super::super::tree::{TemplateCommand, TemplateExpr, TemplateExprKind, TemplatePipeline};
-use super::super::value::{MAX_TEXT_BYTES, TemplateValue};
+use super::super::value::{MAX_TEXT_BYTES, TemplateValue, total};
 use super::{ErrorSite, ExecInterrupt, ExecResult, STEP_BYTES, TemplateExecutor};
 use crate::model::labels::Quoted;
 
@@ -254,11 +254,12 @@ impl<'a> TemplateExecutor<'a> {
         if let Some(piped) = piped {
             values.push(self.check_type(piped, kind(argument_count - 1))?);
         }
-        values.iter().try_for_each(|value| match function.reads {
-            Reads::Everything => self.add_size(value),
-            Reads::Structure => self.add_work(value.structure_size(0).unwrap_or(usize::MAX)),
-            Reads::OneElement => Ok(()),
-        })?;
+        let size = match function.reads {
+            Reads::Everything => total(values.iter().map(|value| value.size(0))),
+            Reads::Structure => total(values.iter().map(|value| value.structure_size(0))),
+            Reads::OneElement => Some(0),
+        };
+        self.add_work(size.unwrap_or(usize::MAX))?;
         match (function.run)(&values, self.context) {
             Ok(TemplateValue::Text(text)) if text.len() > MAX_TEXT_BYTES => {
                 self.fail(format!("result of {name} is too large"))
