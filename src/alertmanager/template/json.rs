@@ -26,7 +26,7 @@ impl Data {
 }
 
 /// Appends a quoted string.
-pub(crate) fn push_json_string(out: &mut String, mut text: &str) {
+fn push_json_string(out: &mut String, mut text: &str) {
     out.push('"');
     // 0xE2 starts U+2028 and U+2029.
     while let Some(at) = text.bytes().position(|b| matches!(b, ..b' ' | b'"' | b'\\' | b'<' | b'>' | b'&' | 0xe2)) {

@@ -17,5 +17,4 @@ pub(super) mod tests;
 mod time;
 
 pub(crate) use data::{AlertData, Data, GroupData};
-pub(crate) use json::push_json_string;
 pub(crate) use render::{Renderer, Templates};

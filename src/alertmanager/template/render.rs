@@ -101,32 +101,6 @@ impl Templates {
         }
         Ok(Labels::from_pairs(renderer.state.route_labels.into_iter().filter_map(|(name, value)| Some((name, value?)))))
     }
-
-    pub(crate) fn text(&self, source: &str, data: &Data) -> Result<String, String> {
-        self.renderer(data).text(source, None)
-    }
-
-    pub(crate) fn html(&self, source: &str, data: &Data) -> Result<String, String> {
-        self.renderer(data).html(source, None)
-    }
-
-    pub(crate) fn text_prefix(&self, source: &str, data: &Data, max_bytes: usize) -> Result<String, String> {
-        self.renderer(data).text(source, Some(max_bytes))
-    }
-
-    pub(crate) fn text_with_spans(
-        &self,
-        source: &str,
-        data: &Data,
-        max_bytes: usize,
-        exempt: &[&str],
-    ) -> Result<(String, Vec<Range<usize>>), String> {
-        self.renderer(data).text_with_spans(source, max_bytes, exempt)
-    }
-
-    pub(crate) fn html_prefix(&self, source: &str, data: &Data, max_bytes: usize) -> Result<String, String> {
-        self.renderer(data).html(source, Some(max_bytes))
-    }
 }
 
 /// Renders the fields of one notification.

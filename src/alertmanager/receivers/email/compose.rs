@@ -13,7 +13,7 @@ use lettre::message::header::{self, ContentTransferEncoding, ContentType, Header
 use lettre::message::{Mailboxes, MultiPart, SinglePart};
 
 use super::super::cut::cut_by;
-use super::super::render::Notification;
+use super::super::render::{Notification, Rendering};
 use super::settings::{Email, THREAD_HEADERS, Threading};
 use crate::alertmanager::template::Renderer;
 use crate::config::http::within;
@@ -44,7 +44,8 @@ impl Mail {
 
 impl Email {
     pub(crate) fn render(&self, notification: &Notification) -> Result<Mail, String> {
-        let renderer = &notification.templates.renderer(notification.data);
+        let notification = &Rendering::new(notification);
+        let renderer = &notification.renderer;
         let from = addresses(renderer, &self.smtp.from).map_err(within("from"))?;
         let to = addresses(renderer, &self.to).map_err(within("to"))?;
         let bare = |list: &Mailboxes| list.iter().map(|mailbox| mailbox.email.clone()).collect::<Vec<_>>();
@@ -63,7 +64,7 @@ impl Email {
         Ok(Mail { from: sender, to: recipients, body })
     }
 
-    fn generated_headers(&self, notification: &Notification, sender: &Address) -> Headers {
+    fn generated_headers(&self, notification: &Rendering, sender: &Address) -> Headers {
         let mut headers = Headers::new();
         let mut set = |name, text| headers.insert_raw(HeaderValue::new(HeaderName::new_from_ascii_str(name), text));
         let now = Timestamp::from_millisecond(notification.data.group().now_ms).unwrap_or_default();
