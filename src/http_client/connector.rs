@@ -1,6 +1,6 @@
 //! Opens connections: TCP, then a proxy's handshake, then TLS.
 //!
-//! *Invariants:* [`dial`] opens every TCP socket of the client. A proxy never sees the content of an `https` request.
+//! *Invariants:* [`connect_tcp`] opens every TCP socket. A proxy never sees the content of an `https` request.
 //!
 //! *Not here:* choosing the proxy (`proxy`), pooling (`transport`).
 
@@ -13,17 +13,22 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use hyper::Uri;
+use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::UnixStream;
+use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tower::{Service, ServiceExt, service_fn};
 
+use super::guard::AddressGuard;
 use super::proxy::{Proxies, Proxy, host_of, is_https, port_of};
-use super::tls::{HTTP_2, Tls};
+use super::tls::{HTTP_2, Tls, TlsPems};
+use crate::config::http::{TlsConfig, within};
+use crate::env::work::run_blocking;
 use crate::error::root_cause;
 
 /// The pool finishes a connection in the background if another became free first. No request's timeout covers that.
@@ -38,6 +43,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 pub(super) struct Connector {
     pub tls: Arc<Tls>,
     pub proxies: Arc<Proxies>,
+    pub guard: Option<AddressGuard>,
     pub unix_socket: Option<Arc<Path>>,
 }
 
@@ -59,23 +65,24 @@ impl Service<Uri> for Connector {
 impl Connector {
     async fn connect(self, server: Uri) -> Result<Stream, String> {
         let stream = match (&self.unix_socket, self.proxies.find(&server)) {
+            (Some(_), _) if self.guard.is_some() => return Err("a Unix socket is not allowed".into()),
             (Some(path), _) => dial_unix(path).await?,
             (None, Some(proxy)) => {
                 self.through(proxy, &server).await.map_err(|e| format!("proxy {}: {e}", proxy.uri))?
             }
-            (None, None) => dial(&server).await?,
+            (None, None) => dial(&server, self.guard.as_ref()).await?,
         };
         if !is_https(&server) {
             return Ok(stream);
         }
-        let name = self.tls.server_name.clone().map_or_else(|| name_of(&server), Ok)?;
+        let name = self.tls.server_name.clone().map_or_else(|| name_of(host_of(&server)), Ok)?;
         stream.encrypt(&self.tls.to_server, name).await
     }
 
     async fn through(&self, proxy: &Proxy, server: &Uri) -> Result<Stream, String> {
-        let mut stream = dial(&proxy.uri).await?;
+        let mut stream = dial(&proxy.uri, self.guard.as_ref()).await?;
         if is_https(&proxy.uri) {
-            stream = stream.encrypt(&self.tls.to_proxy, name_of(&proxy.uri)?).await?;
+            stream = stream.encrypt(&self.tls.without_alpn, name_of(host_of(&proxy.uri))?).await?;
         }
         if proxy.forwards(server) {
             return Ok(Stream { is_forwarded: true, ..stream });
@@ -101,13 +108,33 @@ impl Connector {
     }
 }
 
-async fn dial(uri: &Uri) -> Result<Stream, String> {
-    let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false);
+async fn dial(uri: &Uri, guard: Option<&AddressGuard>) -> Result<Stream, String> {
+    let socket = connect_tcp(host_of(uri), port_of(uri), guard).await?;
+    Ok(Stream { io: Box::new(socket), is_http2: false, is_forwarded: false })
+}
+
+/// Resolves `host` once, so the guard sees exactly the addresses that are tried. The caller limits the time.
+pub(crate) async fn connect_tcp(host: &str, port: u16, guard: Option<&AddressGuard>) -> Result<TcpStream, String> {
+    let mut addresses: Vec<_> = lookup_host((host, port)).await.map_err(|e| root_cause(&e))?.collect();
+    if let Some(guard) = guard {
+        guard.filter(&mut addresses)?;
+    }
+    // hyper races IPv6 against IPv4. It asks its resolver only about names, so it gets one in place of the host.
+    let resolver = service_fn(move |_: Name| std::future::ready(io::Result::Ok(addresses.clone().into_iter())));
+    let uri: Uri = format!("http://resolved:{port}").parse().map_err(|e| root_cause(&e))?;
+    let mut tcp = HttpConnector::new_with_resolver(resolver);
     tcp.set_nodelay(true);
     tcp.set_keepalive(Some(TCP_KEEPALIVE));
-    let socket = tcp.oneshot(uri.clone()).await.map_err(|e| root_cause(&e))?;
-    Ok(Stream { io: Box::new(socket.into_inner()), is_http2: false, is_forwarded: false })
+    Ok(tcp.call(uri).await.map_err(|e| root_cause(&e))?.into_inner())
+}
+
+/// Encrypts a connection of another protocol than HTTP, with the current content of the files in `config`.
+pub(crate) async fn start_tls(config: &TlsConfig, host: &str, tcp: TcpStream) -> Result<TlsStream<TcpStream>, String> {
+    let config = config.clone();
+    let loaded = run_blocking(move || Tls::new(&config, &TlsPems::read(&config)?, false)).await;
+    let tls = loaded.map_err(|e| e.to_string())?.map_err(within("tls_config"))?;
+    let name = tls.server_name.map_or_else(|| name_of(host), Ok)?;
+    tls.without_alpn.connect(name, tcp).await.map_err(|e| format!("TLS handshake: {e}"))
 }
 
 async fn dial_unix(path: &Path) -> Result<Stream, String> {
@@ -115,8 +142,7 @@ async fn dial_unix(path: &Path) -> Result<Stream, String> {
     Ok(Stream { io: Box::new(socket), is_http2: false, is_forwarded: false })
 }
 
-fn name_of(uri: &Uri) -> Result<ServerName<'static>, String> {
-    let host = host_of(uri);
+fn name_of(host: &str) -> Result<ServerName<'static>, String> {
     host.to_owned().try_into().map_err(|_| format!("{host:?} is not a valid name for TLS"))
 }
 

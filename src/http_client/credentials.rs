@@ -87,7 +87,8 @@ pub(super) async fn read_secret(text: &str, file: &Option<PathBuf>) -> Result<St
     }
 }
 
-async fn read_file(file: &Path) -> Result<String, String> {
+/// Reads a secret, without surrounding white space.
+pub(crate) async fn read_file(file: &Path) -> Result<String, String> {
     let read = tokio::fs::read_to_string(file).await;
     read.map(|text| text.trim().to_owned()).map_err(|e| format!("read {}: {e}", file.display()))
 }

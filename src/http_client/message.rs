@@ -17,7 +17,7 @@ const EXCERPT_CHARS: usize = 512;
 pub(crate) struct Request {
     pub method: Method,
     pub url: Url,
-    /// A header of the same name in `http_headers` takes precedence.
+    /// A header of the same name in `http_headers` takes precedence. `Authorization` replaces the configured one.
     pub headers: HeaderMap,
     pub body: Bytes,
     pub max_response_bytes: usize,
@@ -50,8 +50,8 @@ pub(crate) struct Response {
     /// An error if the body is too large or breaks off. The status holds nevertheless.
     pub body: Result<Bytes, String>,
     pub is_too_large: bool,
-    /// The secrets that the request carried.
-    pub(super) secrets: Vec<String>,
+    /// The secrets that the request carried. A caller adds those that it put into the URL or the body.
+    pub secrets: Vec<String>,
 }
 
 impl Response {
@@ -59,10 +59,21 @@ impl Response {
     /// refuse, so those are redacted.
     pub(crate) fn describe(&self) -> String {
         let body = self.body.as_ref().map_or_else(String::clone, |body| String::from_utf8_lossy(body).into_owned());
-        let mut secrets: Vec<&String> = self.secrets.iter().filter(|secret| !secret.is_empty()).collect();
-        // Longest first, because one secret may contain another.
-        secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
-        let body = secrets.into_iter().fold(body, |body, secret| body.replace(secret, "<secret>"));
-        format!("answered {}: {}", self.status, body.trim().chars().take(EXCERPT_CHARS).collect::<String>())
+        format!("answered {}: {}", self.status, redact(body.trim(), &self.secrets))
     }
+}
+
+/// The start of `text` with the secrets hidden, also those that overlap or reach beyond the cut.
+pub(crate) fn redact(text: &str, secrets: &[String]) -> String {
+    let (mut excerpt, mut hidden_until) = (String::new(), 0);
+    for (at, c) in text.char_indices().take(EXCERPT_CHARS) {
+        let found = secrets.iter().filter(|secret| text[at..].starts_with(*secret)).map(String::len).max().unwrap_or(0);
+        match found {
+            _ if at < hidden_until => {}
+            0 => excerpt.push(c),
+            _ => excerpt.push_str("<secret>"),
+        }
+        hidden_until = hidden_until.max(at + found);
+    }
+    excerpt
 }

@@ -9,6 +9,7 @@
 //! *Invariants:*
 //! - Each request uses the current content of certificate and secret files.
 //! - Credentials and configured headers go only to the origin of the request's URL.
+//! - A client with a `guard` connects only to addresses that pass it. Clients never share connections.
 //! - No error contains a secret. Time and response size are bounded, except for the body of a stream.
 //!
 //! *Not here:* the settings (`config::http`), retries and the meaning of a status (the caller).
@@ -16,6 +17,7 @@
 mod buffer;
 mod connector;
 mod credentials;
+mod guard;
 mod message;
 mod oauth2;
 mod proxy;
@@ -32,8 +34,11 @@ use hyper::StatusCode;
 use hyper::body::Incoming;
 
 use crate::config::http::{HttpConfig, within};
+pub(crate) use connector::{connect_tcp, start_tls};
 use credentials::Credentials;
-pub(crate) use message::{Request, Response};
+pub(crate) use credentials::read_file;
+pub(crate) use guard::AddressGuard;
+pub(crate) use message::{Request, Response, redact};
 use oauth2::TokenSource;
 use transport::{Redirects, Transport};
 
@@ -47,9 +52,15 @@ pub(crate) struct HttpClient {
 impl HttpClient {
     /// `timeout` covers a whole request: token, redirects and response body. An error names the invalid setting.
     pub(crate) fn new(config: HttpConfig, timeout: Duration) -> Result<Self, String> {
+        Self::guarded(config, timeout, None)
+    }
+
+    /// The guard covers every connection: to the server, after a redirect, to a proxy and to `token_url`.
+    pub(crate) fn guarded(config: HttpConfig, timeout: Duration, guard: Option<AddressGuard>) -> Result<Self, String> {
         let redirects = if config.follow_redirects { Redirects::All } else { Redirects::Never };
-        let transport = Transport::new(&config.tls_config, &config.proxy, config.enable_http2, redirects)?;
-        let tokens = config.oauth2.as_ref().map(|oauth2| TokenSource::new(oauth2, config.enable_http2));
+        let transport =
+            Transport::new(&config.tls_config, &config.proxy, config.enable_http2, redirects, guard.clone())?;
+        let tokens = config.oauth2.as_ref().map(|oauth2| TokenSource::new(oauth2, config.enable_http2, guard));
         let tokens = tokens.transpose().map_err(within("oauth2"))?;
         Ok(Self { config, transport, tokens, timeout })
     }

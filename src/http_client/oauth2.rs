@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use url::form_urlencoded;
 
 use super::credentials::{Credentials, read_secret};
+use super::guard::AddressGuard;
 use super::message::{Request, Response};
 use super::transport::{Redirects, Transport};
 use crate::config::http::{OAuth2, within};
@@ -50,9 +51,10 @@ pub(super) struct TokenSource {
 }
 
 impl TokenSource {
-    pub(super) fn new(config: &OAuth2, enable_http2: bool) -> Result<Self, String> {
+    pub(super) fn new(config: &OAuth2, enable_http2: bool, guard: Option<AddressGuard>) -> Result<Self, String> {
         // The body may hold the secret, so it must not follow a redirect to another server.
-        let transport = Transport::new(&config.tls_config, &config.proxy(), enable_http2, Redirects::SameOrigin)?;
+        let transport =
+            Transport::new(&config.tls_config, &config.proxy(), enable_http2, Redirects::SameOrigin, guard)?;
         Ok(Self { config: config.clone(), transport, last_grant: Mutex::default() })
     }
 

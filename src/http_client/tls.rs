@@ -73,8 +73,8 @@ impl TlsPems {
 
 pub(super) struct Tls {
     pub to_server: TlsConnector,
-    /// Never offers HTTP/2.
-    pub to_proxy: TlsConnector,
+    /// For proxies and mail servers.
+    pub without_alpn: TlsConnector,
     pub server_name: Option<ServerName<'static>>,
 }
 
@@ -92,17 +92,17 @@ impl Tls {
         let versions: Vec<_> = versions.into_iter().flatten().collect();
         let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&versions);
         let builder = builder.map_err(|e| e.to_string())?.dangerous().with_custom_certificate_verifier(verifier);
-        let to_proxy = match &pems.cert_and_key {
+        let without_alpn = match &pems.cert_and_key {
             Some((cert, key)) => builder
                 .with_client_auth_cert(cert.certificates()?, key.key()?)
                 .map_err(|e| key.invalid(format!("cannot be used with {}: {e}", cert.source)))?,
             None => builder.with_no_client_auth(),
         };
-        let mut to_server = to_proxy.clone();
+        let mut to_server = without_alpn.clone();
         to_server.alpn_protocols = enable_http2.then_some(HTTP_2).into_iter().chain([HTTP_1]).map(Vec::from).collect();
         let name = &config.server_name;
         let server_name = (!name.is_empty()).then(|| ServerName::try_from(name.clone())).transpose();
         let server_name = server_name.map_err(|_| format!("server_name: expected a host name, got {name:?}"))?;
-        Ok(Self { to_server: Arc::new(to_server).into(), to_proxy: Arc::new(to_proxy).into(), server_name })
+        Ok(Self { to_server: Arc::new(to_server).into(), without_alpn: Arc::new(without_alpn).into(), server_name })
     }
 }

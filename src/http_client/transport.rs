@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper::header::{LOCATION, PROXY_AUTHORIZATION};
+use hyper::header::{AUTHORIZATION, LOCATION, PROXY_AUTHORIZATION};
 use hyper::{StatusCode, Uri};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
@@ -25,6 +25,7 @@ use url::{Position, Url};
 use super::buffer::Buffer;
 use super::connector::Connector;
 use super::credentials::Credentials;
+use super::guard::AddressGuard;
 use super::message::{Request, Response};
 use super::proxy::Proxies;
 use super::tls::{Tls, TlsPems};
@@ -53,6 +54,7 @@ pub(super) struct Transport {
     proxies: Arc<Proxies>,
     enable_http2: bool,
     redirects: Redirects,
+    guard: Option<AddressGuard>,
     current: Mutex<CurrentPool>,
     buffered_bytes: Arc<AtomicUsize>,
 }
@@ -70,17 +72,22 @@ impl Transport {
         proxy: &ProxyConfig,
         enable_http2: bool,
         redirects: Redirects,
+        guard: Option<AddressGuard>,
     ) -> Result<Self, String> {
+        if guard.is_some() && proxy.from_environment {
+            return Err("proxy_from_environment is not allowed in a tenant's configuration".into());
+        }
         let proxies = Arc::new(Proxies::new(proxy, |name| std::env::var(name).ok())?);
         let pems = TlsPems::read(tls).map_err(within("tls_config"))?;
         let loaded = Arc::new(Tls::new(tls, &pems, enable_http2).map_err(within("tls_config"))?);
-        let pool = new_pool(&loaded, &proxies, None);
+        let pool = new_pool(&loaded, &proxies, &guard, None);
         let current = Mutex::new(CurrentPool { pool, tls: loaded, last_read: Ok(pems) });
         Ok(Self {
             tls: Arc::new(tls.clone()),
             proxies,
             enable_http2,
             redirects,
+            guard,
             current,
             buffered_bytes: Arc::default(),
         })
@@ -102,8 +109,12 @@ impl Transport {
             // Credentials stay off after a detour, or the other server could choose a path that receives them.
             has_left_origin |= url.origin() != request.url.origin();
             let mut message = self.message(request, &url)?;
+            let own_authorization = message.headers_mut().remove(AUTHORIZATION);
             if !has_left_origin {
                 message.headers_mut().extend(credentials.headers.clone());
+                if let Some(value) = own_authorization {
+                    message.headers_mut().insert(AUTHORIZATION, value);
+                }
             }
             let response = pool.request(message).await.map_err(|e| root_cause(&e))?;
             let Some(next) = self.redirect(request, &url, &response) else { return Ok(response) };
@@ -167,7 +178,11 @@ impl Transport {
         if [&self.tls.ca_file, &self.tls.cert_file, &self.tls.key_file].iter().any(|file| file.is_some()) {
             self.reload(&mut current).await;
         }
-        if unix_socket.is_some() { new_pool(&current.tls, &self.proxies, unix_socket) } else { current.pool.clone() }
+        if unix_socket.is_some() {
+            new_pool(&current.tls, &self.proxies, &self.guard, unix_socket)
+        } else {
+            current.pool.clone()
+        }
     }
 
     async fn reload(&self, current: &mut CurrentPool) {
@@ -178,7 +193,7 @@ impl Transport {
             match read.as_ref().map_err(String::clone).and_then(|pems| Tls::new(&self.tls, pems, self.enable_http2)) {
                 Ok(tls) => {
                     current.tls = Arc::new(tls);
-                    current.pool = new_pool(&current.tls, &self.proxies, None);
+                    current.pool = new_pool(&current.tls, &self.proxies, &self.guard, None);
                 }
                 Err(error) => tracing::warn!(error, "the files of a tls_config are invalid, keeping the previous ones"),
             }
@@ -187,7 +202,7 @@ impl Transport {
     }
 }
 
-fn new_pool(tls: &Arc<Tls>, proxies: &Arc<Proxies>, unix_socket: Option<&Path>) -> Pool {
+fn new_pool(tls: &Arc<Tls>, proxies: &Arc<Proxies>, guard: &Option<AddressGuard>, unix_socket: Option<&Path>) -> Pool {
     Client::builder(TokioExecutor::new())
         .timer(TokioTimer::new())
         .pool_timer(TokioTimer::new())
@@ -197,6 +212,7 @@ fn new_pool(tls: &Arc<Tls>, proxies: &Arc<Proxies>, unix_socket: Option<&Path>) 
         .build(Connector {
             tls: Arc::clone(tls),
             proxies: Arc::clone(proxies),
+            guard: guard.clone(),
             unix_socket: unix_socket.map(Arc::from),
         })
 }

@@ -118,3 +118,22 @@ async fn a_token_request_is_not_redirected_to_another_server() {
     assert!(post(&oauth2(&issuer, "client_secret: s"), &other.url).await.is_err());
     assert!(other.received.lock().is_empty());
 }
+
+#[test]
+fn secrets_are_hidden_where_they_overlap_or_are_cut_and_never_multiply() {
+    use crate::http_client::redact;
+    assert_eq!(redact("an abcdef z", &["abcd".into(), "cdef".into(), String::new()]), "an <secret> z");
+    assert_eq!(redact("e", &vec!["e".to_owned(); 64]), "<secret>");
+    assert!(redact(&("ä".repeat(510) + "hunter2 more"), &["hunter2".into()]).ends_with("ä<secret>"));
+}
+
+#[tokio::test]
+async fn the_authorization_of_a_request_wins_and_stays_with_its_origin() {
+    let other = Server::plain().await;
+    let location = other.url.clone();
+    let server = Server::answering(move |_| (307, location.clone())).await;
+    let mut request = super::Request::get(&server.url).unwrap();
+    request.headers.insert("authorization", "Key own".parse().unwrap());
+    client("bearer_token: configured").send(&request).await.unwrap();
+    assert_eq!([server, other].map(|server| server.last().header("authorization")), ["Key own", ""]);
+}

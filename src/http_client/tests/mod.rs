@@ -1,6 +1,7 @@
 //! Tests of the client against servers on loopback.
 
 mod credentials;
+mod guard;
 mod proxies;
 mod requests;
 mod server;
