@@ -14,3 +14,4 @@ pub(crate) mod route;
 pub(crate) mod section;
 pub(crate) mod silence;
 pub(crate) mod template;
+pub(crate) mod receivers;

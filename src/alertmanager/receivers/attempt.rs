@@ -1,0 +1,38 @@
+//! The result of one try to hand a message to a service.
+//!
+//! *Not here:* retries (`alerting::alertmanager`).
+
+use std::time::Duration;
+
+use super::cut::cut;
+
+/// Answers are replicated with the notification log.
+const MAX_TEXT_CHARS: usize = 300;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Delivered,
+    Retry,
+    /// The same message would fail again.
+    Rejected,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Attempt {
+    pub verdict: Verdict,
+    /// The HTTP status or SMTP code, if the service answered.
+    pub status: Option<u16>,
+    /// The answer or the error, as one short line.
+    pub text: String,
+    pub retry_after: Option<Duration>,
+    /// What the integration needs for the group's next notification: the id of a message to update.
+    pub memo: String,
+}
+
+impl Attempt {
+    /// `text` must be free of secrets.
+    pub(crate) fn new(verdict: Verdict, status: Option<u16>, text: impl Into<String>) -> Self {
+        let text = cut(text.into(), MAX_TEXT_CHARS).replace(char::is_control, " ");
+        Self { verdict, status, text, retry_after: None, memo: String::new() }
+    }
+}

@@ -1,0 +1,99 @@
+//! An HTTP request to a service, complete but for its secrets.
+//!
+//! *Invariants:* a secret is encoded for the place where it goes.
+//!
+//! *Not here:* sending (`client`).
+
+use bytes::Bytes;
+use hyper::Method;
+use hyper::header::AUTHORIZATION;
+use serde_json::Value;
+use url::form_urlencoded;
+
+use super::attempt::Attempt;
+use super::render::Rendering;
+use super::secret::Secret;
+use crate::config::http::header_value;
+use crate::http_client::Request;
+
+/// The settings of an integration that speaks HTTP.
+pub(super) trait Service: Send + Sync {
+    /// The requests, in order. A retry repeats all of them.
+    fn render(&self, rendering: &Rendering) -> Result<Vec<Call>, String>;
+
+    /// Corrects what `attempt` has concluded from the status alone.
+    fn review(&self, _attempt: &mut Attempt, _body: &[u8]) {}
+}
+
+/// Where a secret goes.
+#[derive(Clone, Copy)]
+pub(super) enum Place {
+    /// Between the call's `url` and this suffix.
+    Url(&'static str),
+    /// After this scheme.
+    Authorization(&'static str),
+    /// In a body that is an object with other fields.
+    JsonField(&'static str),
+    FormField(&'static str),
+}
+
+pub(super) struct Call {
+    pub method: Method,
+    pub url: String,
+    pub content_type: &'static str,
+    pub body: Bytes,
+    pub secrets: Vec<(Place, Secret)>,
+    /// A plainer request, for when the service rejects this one.
+    pub fallback: Option<Box<Call>>,
+}
+
+impl Call {
+    /// Posts JSON.
+    pub(super) fn post(url: &str, body: String) -> Self {
+        let (url, body) = (url.to_owned(), body.into());
+        Self { method: Method::POST, url, content_type: "application/json", body, secrets: Vec::new(), fallback: None }
+    }
+
+    pub(super) fn post_to_secret(url: &Secret, body: String) -> Self {
+        Self::post("", body).with(Place::Url(""), url)
+    }
+
+    pub(super) fn with(mut self, place: Place, secret: &Secret) -> Self {
+        self.secrets.push((place, secret.clone()));
+        self
+    }
+
+    pub(super) fn or(self, fallback: Self) -> Self {
+        Self { fallback: Some(Box::new(fallback)), ..self }
+    }
+
+    pub(super) fn with_fallbacks(&self) -> Vec<&Self> {
+        std::iter::successors(Some(self), |call| call.fallback.as_deref()).collect()
+    }
+
+    /// Reads the secrets, and returns the request with them and their values.
+    pub(super) async fn complete(&self) -> Result<(Request, Vec<String>), String> {
+        let (mut url, mut body, mut authorization, mut values) = (self.url.clone(), self.body.clone(), None, vec![]);
+        for (place, secret) in &self.secrets {
+            let value = secret.read().await?;
+            match *place {
+                Place::Url(suffix) => url.extend([&value, suffix]),
+                Place::Authorization(scheme) => {
+                    authorization = Some((AUTHORIZATION, header_value(&AUTHORIZATION, &format!("{scheme} {value}"))?));
+                }
+                Place::JsonField(name) => {
+                    let start = format!("{{\"{name}\":{},", Value::from(value.as_str()));
+                    body = [start.as_bytes(), &body[1..]].concat().into();
+                }
+                Place::FormField(name) => {
+                    let pair = form_urlencoded::Serializer::new(String::new()).append_pair(name, &value).finish();
+                    body = [&body[..], b"&", pair.as_bytes()].concat().into();
+                }
+            }
+            values.push(value);
+        }
+        let mut request = Request { method: self.method.clone(), ..Request::post(&url, self.content_type, body)? };
+        request.headers.extend(authorization);
+        Ok((request, values))
+    }
+}

@@ -1,0 +1,38 @@
+//! The seam through which a rendered message leaves the node.
+//!
+//! *Invariants:* an attempt ends within the `timeout` of its integration.
+//!
+//! *Not here:* what an answer means (`client`, `email`), retries (`alerting::alertmanager`).
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+
+use super::attempt::{Attempt, Verdict};
+use super::integration::{Integration, Message};
+use crate::http_client::AddressGuard;
+
+pub(crate) struct Delivery {
+    pub integration: Arc<Integration>,
+    /// Rendered by `integration`.
+    pub message: Message,
+    /// Set if a tenant wrote the configuration.
+    pub guard: Option<AddressGuard>,
+}
+
+/// Makes one attempt, over the network or in a simulation.
+pub(crate) trait Sender: Send + Sync + 'static {
+    fn attempt<'a>(&'a self, delivery: &'a Delivery) -> BoxFuture<'a, Attempt>;
+}
+
+pub(crate) struct NetworkSender;
+
+impl Sender for NetworkSender {
+    fn attempt<'a>(&'a self, Delivery { integration, message, guard }: &'a Delivery) -> BoxFuture<'a, Attempt> {
+        Box::pin(async move {
+            let limit = integration.timeout;
+            let attempt = tokio::time::timeout(limit, integration.send(message, guard.as_ref())).await;
+            attempt.unwrap_or_else(|_| Attempt::new(Verdict::Retry, None, format!("no answer within {limit:?}")))
+        })
+    }
+}

@@ -1,0 +1,57 @@
+//! The settings in `global` that integrations inherit.
+//!
+//! *Invariants:* services share these values, so a long one does not multiply with the number of integrations.
+//!
+//! *Not here:* `resolve_timeout` (`alertmanager::config`).
+
+use std::sync::Arc;
+
+use super::client::Client;
+use super::email::SmtpGlobals;
+use super::secret::Secret;
+use super::settings::{secret, secret_url, url};
+use crate::alertmanager::section::Section;
+use crate::config::alerting::Alertmanagers;
+
+pub(crate) struct Globals {
+    /// Serves the integrations without an `http_config` of their own.
+    pub(super) client: Arc<Client>,
+    /// What a copy of a setting takes at most.
+    pub(super) bytes: usize,
+    pub(super) smtp: SmtpGlobals,
+    pub(super) slack_api_url: Option<Secret>,
+    pub(super) slack_app_token: Option<Secret>,
+    pub(super) slack_app_url: Arc<str>,
+    pub(super) pagerduty_url: Arc<str>,
+    pub(super) opsgenie_api_url: Arc<str>,
+    pub(super) opsgenie_api_key: Option<Secret>,
+    pub(super) telegram_api_url: Arc<str>,
+    pub(super) telegram_bot_token: Option<Secret>,
+}
+
+impl Globals {
+    pub(crate) fn read(section: &Section) -> Self {
+        let globals = Self {
+            client: Arc::new(Client::new(
+                section.http_config().unwrap_or_else(|| Alertmanagers::default().http_config()),
+            )),
+            bytes: section.bytes(),
+            smtp: SmtpGlobals::read(section),
+            slack_api_url: secret_url(section, "slack_api_url"),
+            slack_app_token: secret(section, "slack_app_token"),
+            slack_app_url: url(section, "slack_app_url", &"https://slack.com/api/chat.postMessage".into()),
+            pagerduty_url: url(section, "pagerduty_url", &"https://events.pagerduty.com/v2/enqueue".into()),
+            opsgenie_api_url: url(section, "opsgenie_api_url", &"https://api.opsgenie.com/".into()),
+            opsgenie_api_key: secret(section, "opsgenie_api_key"),
+            telegram_api_url: url(section, "telegram_api_url", &"https://api.telegram.org".into()),
+            telegram_bot_token: secret(section, "telegram_bot_token"),
+        };
+        let has_webhook =
+            globals.slack_api_url.as_ref().is_some_and(|url| url.inline() != Some(&globals.slack_app_url));
+        if has_webhook && globals.slack_app_token.is_some() {
+            let both = "slack_app_token/slack_app_token_file & slack_api_url/slack_api_url_file";
+            section.fail("slack_app_token", format!("at most one of {both} must be configured"));
+        }
+        globals
+    }
+}

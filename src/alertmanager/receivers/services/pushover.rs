@@ -1,0 +1,95 @@
+//! Pushover: a message as a form.
+
+use url::form_urlencoded;
+
+use crate::alertmanager::receivers::call::{Call, Place, Service};
+use crate::alertmanager::receivers::cut::{cut_html, size};
+use crate::alertmanager::receivers::render::{Field, Fields, MAX_BYTES_PER_CHAR, Rendering, field, template_or};
+use crate::alertmanager::receivers::secret::Secret;
+use crate::alertmanager::receivers::settings::{duration, require, secret};
+use crate::alertmanager::section::Section;
+use crate::config::http::within;
+
+const API_URL: &str = "https://api.pushover.net/1/messages.json";
+const MAX_MESSAGE_CHARS: usize = 1024;
+const MAX_URL_CHARS: usize = 512;
+const MAX_PRIORITY_CHARS: usize = 100;
+/// An emergency, which repeats until someone acknowledges it.
+const DEFAULT_PRIORITY: &str = r#"{{ if eq .Status "firing" }}2{{ else }}0{{ end }}"#;
+const FORM: &[Field] = &[
+    field("title").or("pushover.default.title").max(250),
+    field("url").or("pushover.default.url"),
+    field("url_title").max(100),
+    field("device"),
+    field("sound"),
+];
+
+pub(crate) struct Pushover {
+    user_key: Secret,
+    token: Secret,
+    form: Fields,
+    message: String,
+    priority: String,
+    is_html: bool,
+    /// Parameters that are no templates. Those of value 0 are left out.
+    numbers: [(&'static str, u64); 5],
+}
+
+impl Pushover {
+    pub(crate) fn read(section: &Section) -> Self {
+        let key =
+            |key| require(section, secret(section, key), &format!("one of {key} or {key}_file must be configured"));
+        let (user_key, token) = (key("user_key"), key("token"));
+        let [is_html, is_monospace] = ["html", "monospace"].map(|key| section.boolean(key).unwrap_or(false));
+        if is_html && is_monospace {
+            section.fail("html", "at most one of monospace & html must be configured");
+        }
+        let seconds = |key, default| (key, duration(section, key).map_or(default, |time| time.as_secs()));
+        Self {
+            user_key,
+            token,
+            form: Fields::read(section, FORM),
+            message: template_or(section, "message", "pushover.default.message"),
+            priority: section.template("priority", DEFAULT_PRIORITY),
+            is_html,
+            numbers: [
+                seconds("retry", 60),
+                seconds("expire", 3600),
+                seconds("ttl", 0),
+                ("html", is_html.into()),
+                ("monospace", is_monospace.into()),
+            ],
+        }
+    }
+
+    fn message(&self, rendering: &Rendering) -> Result<String, String> {
+        if !self.is_html {
+            return rendering.text("message", &self.message, MAX_MESSAGE_CHARS);
+        }
+        let max_bytes = MAX_MESSAGE_CHARS * MAX_BYTES_PER_CHAR;
+        let html = rendering.renderer.html(&self.message, Some(max_bytes));
+        Ok(cut_html(html.map_err(within("message"))?, MAX_MESSAGE_CHARS, MAX_MESSAGE_CHARS, char::len_utf16))
+    }
+}
+
+impl Service for Pushover {
+    fn render(&self, rendering: &Rendering) -> Result<Vec<Call>, String> {
+        let mut fields = self.form.render(rendering)?;
+        // A cut link leads nowhere.
+        if size(fields.text("url"), char::len_utf16) > MAX_URL_CHARS {
+            fields.0.shift_remove("url");
+        }
+        // Pushover rejects an empty message.
+        let message = self.message(rendering)?;
+        fields.set("message", if message.trim().is_empty() { "(no details)" } else { message.trim() });
+        fields.set("priority", rendering.text("priority", &self.priority, MAX_PRIORITY_CHARS)?.trim());
+        for (name, number) in self.numbers.iter().filter(|(_, number)| *number > 0) {
+            fields.set(name, number.to_string());
+        }
+        let pairs = fields.0.keys().map(|name| (name, fields.text(name)));
+        let call = Call::post(API_URL, form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish())
+            .with(Place::FormField("token"), &self.token.expanded(rendering)?)
+            .with(Place::FormField("user"), &self.user_key.expanded(rendering)?);
+        Ok(vec![Call { content_type: "application/x-www-form-urlencoded", ..call }])
+    }
+}
