@@ -89,7 +89,9 @@ impl Program<'_> {
         out: &mut dyn TemplateOutput,
     ) -> Result<(), FunctionError> {
         let origin = Origin { template: self.name, file: self.name, text: self.text };
-        let variables = vec![("$", data.clone())];
+        // Every template of a rule declares four more.
+        let mut variables = Vec::with_capacity(8);
+        variables.push(("$", data.clone()));
         let mut executor =
             TemplateExecutor { program: self, context, origin, site: None, variables, out, depth: 0, steps: 0 };
         match executor.walk(&self.trees.root, data) {
@@ -102,6 +104,7 @@ impl Program<'_> {
 }
 
 impl<'a> TemplateExecutor<'a> {
+    #[cold]
     fn fail<T>(&self, detail: impl AsRef<str>) -> ExecResult<T> {
         let detail = detail.as_ref();
         let Some(site) = self.site else {

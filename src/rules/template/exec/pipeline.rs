@@ -106,8 +106,9 @@ impl<'a> TemplateExecutor<'a> {
             _ => return self.fail("no fields"),
         };
         let Some((method, fields)) = names.split_last() else { return Ok(value) };
-        self.add_work(names.iter().map(|name| name.len()).sum())?;
+        self.add_work(method.len())?;
         for name in fields {
+            self.add_work(name.len())?;
             value = match value {
                 TemplateValue::Time(_) | TemplateValue::Duration(_) | TemplateValue::Object(_) => {
                     self.method(&value, name, &[])?
