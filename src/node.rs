@@ -6,14 +6,15 @@
 //! *Flow:*
 //! - Start: lock the data directory, listen, join or bootstrap the cluster, start the shards and roles, catch up,
 //!   report ready.
-//! - Stop: reject new requests, hand over the scrape targets, transfer leadership, snapshot the groups so that the next
-//!   start replays nothing, close the log.
+//! - Stop: reject new requests, hand over scrape targets and notifications, transfer leadership, snapshot the groups so
+//!   that the next start replays nothing, close the log.
 //!
 //! *Invariants:* the node is ready only after its groups have caught up, except those that stay without a leader. A
 //! replacement node waits longer (`replacement`). A log failure ends the process, and nothing is acknowledged after it.
 //!
 //! *Not here:* the roles themselves (their modules), flags (`cli`).
 
+mod alertmanager;
 mod amnesia;
 mod announce;
 mod background;
@@ -47,12 +48,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use futures::future::join_all;
+use axum::{Extension, Router};
+use futures::future::{OptionFuture, join_all};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{SetOnce, oneshot};
 use tokio::task::JoinSet;
 
+use crate::alerting::alertmanager::dispatch::Dispatcher;
 use crate::alerting::notify::Notifier;
 use crate::api::http::{self, AppState, Readiness, StartupRouter, WebConfig};
 use crate::config::{self, Config, LiveConfig};
@@ -67,6 +70,7 @@ use crate::raft::{Group, Host};
 use crate::scrape;
 use crate::store::cache::CachedStore;
 use crate::telemetry;
+use alertmanager::over_network;
 use components::{Components, Metrics};
 use roles::RunningRoles;
 
@@ -163,6 +167,19 @@ async fn open_peer_tls(
     Ok(tls)
 }
 
+fn with_extensions(routes: Router, scrape: &Arc<scrape::Manager>, dispatcher: Option<&Arc<Dispatcher>>) -> Router {
+    let routes = routes.layer(Extension(Arc::clone(scrape)));
+    match dispatcher {
+        Some(dispatcher) => routes.layer(Extension(Arc::clone(dispatcher))),
+        None => routes,
+    }
+}
+
+fn log_start(components: &Components, address: SocketAddr, started_at: Duration) {
+    let took_ms = components.clock.monotonic().saturating_sub(started_at).as_millis() as u64;
+    tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms, "started");
+}
+
 fn invalid_web_config(error: http::WebError) -> config::Error {
     config::Error::InvalidSetting { key: "web_config_file".into(), message: error.to_string() }
 }
@@ -183,6 +200,7 @@ pub struct RunningNode {
     queries: Arc<Queries>,
     notifier: Arc<Notifier>,
     scrape: Arc<scrape::Manager>,
+    dispatcher: Option<Arc<Dispatcher>>,
     /// Set to the reason if the cluster rejects this node, or if its data directory is an old copy.
     rejection_reason: Arc<SetOnce<String>>,
     _lock: data_dir::DataDirLock,
@@ -199,8 +217,7 @@ impl RunningNode {
         let lock = data_dir::DataDirLock::acquire(&config.data_dir)?;
         let web = WebConfig::start(&config.web_config_file, root.modules()).await.map_err(invalid_web_config)?;
         let (startup_router, stop_http, http, address) = listen(&config, web.clone()).await?;
-        let metrics = Metrics::register(root.modules());
-        let mut background = JoinSet::new();
+        let (metrics, mut background) = (Metrics::register(root.modules()), JoinSet::new());
         let tls = open_peer_tls(&config, &clock, &mut root, &mut background).await?;
         let rejection_reason = Arc::new(SetOnce::new());
         let components =
@@ -214,10 +231,11 @@ impl RunningNode {
         let RunningRoles { ingest, queries, compactor } =
             components.start_roles(&shards, Some(cache.clone()), &mut background)?;
         components.monitor_ingest(&ingest, &mut background);
-        components.metrics.alerting.register_prometheus_names(root.unprefixed());
+        let registry = root.unprefixed();
+        components.metrics.alerting.register_prometheus_names(registry);
         let rules = components.start_rules(&ingest, &queries, shards.clone(), hangups, web, &mut background)?;
-        let scrape =
-            components.start_scraping(&rules.context, scraping::over_http(), root.unprefixed(), &mut background)?;
+        let scrape = components.start_scraping(&rules.context, scraping::over_http(), registry, &mut background)?;
+        let dispatcher = components.start_alertmanager(&rules.context, over_network(), registry, &mut background);
         let telemetry = root.finish();
         components.start_self_monitoring(&ingest, &telemetry, &mut background);
         let (ready, notifier) = (Arc::new(Readiness::default()), Arc::clone(&rules.context.notifier));
@@ -237,10 +255,9 @@ impl RunningNode {
             process_info: components.process_info(),
             admin: components.config.enable_admin_api,
         }));
-        startup_router.open(routes.layer(axum::Extension(Arc::clone(&scrape))));
+        startup_router.open(with_extensions(routes, &scrape, dispatcher.as_ref()));
         components.catch_up_and_check(rollback_check, &rejection_reason, &mut background).await?;
-        let took_ms = components.clock.monotonic().saturating_sub(started_at).as_millis() as u64;
-        tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms, "started");
+        log_start(&components, address, started_at);
         components.report_readiness(&ready, &mut background);
         Ok(Self {
             host: components.host,
@@ -256,6 +273,7 @@ impl RunningNode {
             queries,
             notifier,
             scrape,
+            dispatcher,
             rejection_reason,
             _lock: lock,
         })
@@ -271,7 +289,7 @@ impl RunningNode {
         self.ready.set_stopping();
         self.host.set_accepts_leadership(false);
         let _ = self.stop_http.send(());
-        self.scrape.stop().await;
+        tokio::join!(self.scrape.stop(), OptionFuture::from(self.dispatcher.as_deref().map(Dispatcher::stop)));
         // Keep serving each group until its leadership has moved.
         let (host, peers) = (self.host.clone(), self.meta.peers.clone());
         let transfer_leadership = async move || {

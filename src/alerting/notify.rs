@@ -18,6 +18,7 @@ mod builtin;
 mod context;
 pub(crate) mod http;
 mod ledger;
+mod local;
 mod notification;
 mod problems;
 mod queue;
@@ -38,6 +39,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
+use super::alertmanager::service::Service;
 use super::client::Client;
 use super::definition::GroupKey;
 use super::evaluation::RuleEvaluator;
@@ -48,7 +50,7 @@ use super::state::RuleGroup;
 use crate::config::Config;
 use crate::discovery::Discovery;
 use crate::env::work::reap;
-use crate::model::{NodeId, TenantId};
+use crate::model::{Labels, NodeId, TenantId};
 use crate::promql::ParseOptions;
 use crate::query::parse_options;
 use crate::rules::compiled::{CompiledRule, TemplateEnv};
@@ -56,6 +58,7 @@ use crate::rules::template::Strings;
 use context::NotifyContext;
 use http::TransportFactory;
 use ledger::Ledger;
+use local::LocalService;
 pub(crate) use notification::format_timestamp;
 use problems::ProblemSettings;
 use queues::Queues;
@@ -74,9 +77,14 @@ pub(crate) struct NotifierSettings {
 }
 
 impl NotifierSettings {
-    fn new(config: &Config, connect: TransportFactory<'_>, discovery: &Discovery) -> Result<Self, String> {
+    fn new(
+        config: &Config,
+        connect: TransportFactory<'_>,
+        discovery: &Discovery,
+        local: Option<&LocalService>,
+    ) -> Result<Self, String> {
         Ok(Self {
-            targets: Targets::new(config, connect, discovery)?,
+            targets: Targets::new(config, connect, discovery, local.cloned().map(local::transport))?,
             problems: ProblemSettings::of(config),
             external_labels: Arc::new(config.external_labels.clone()),
         })
@@ -88,6 +96,8 @@ pub struct Notifier {
     queues: Queues,
     settings: Mutex<Arc<NotifierSettings>>,
     discovery: Discovery,
+    /// `None` unless the node started with the built-in Alertmanager.
+    local: Option<LocalService>,
     reconfigured: Notify,
     rule_files: OnceLock<RuleFiles>,
     parse: ParseOptions,
@@ -104,7 +114,8 @@ impl Notifier {
         metrics: Metrics,
         (discovery, connect): (Discovery, TransportFactory<'_>),
     ) -> Result<Self, String> {
-        let settings = NotifierSettings::new(config, connect, &discovery)?;
+        let local = config.alertmanager.is_on().then(LocalService::default);
+        let settings = NotifierSettings::new(config, connect, &discovery, local.as_ref())?;
         let external_url = Arc::clone(&evaluator.template_env.load().external_url_variable);
         let (clock, ledger) = (Arc::clone(&evaluator.clock), Ledger::new(client.clone()));
         let (groups, builtin) = (Mutex::default(), Mutex::default());
@@ -116,6 +127,7 @@ impl Notifier {
             queues: Queues::default(),
             settings: Mutex::new(Arc::new(settings)),
             discovery,
+            local,
             reconfigured: Notify::new(),
             rule_files: OnceLock::new(),
             parse: parse_options(config.query.features),
@@ -128,7 +140,7 @@ impl Notifier {
 
     /// Checks a reloaded configuration, and changes nothing.
     pub(crate) fn prepare(&self, config: &Config, connect: TransportFactory<'_>) -> Result<NotifierSettings, String> {
-        NotifierSettings::new(config, connect, &self.discovery)
+        NotifierSettings::new(config, connect, &self.discovery, self.local.as_ref())
     }
 
     pub(crate) fn configure(&self, settings: NotifierSettings) {
@@ -144,6 +156,28 @@ impl Notifier {
     /// Sends an alert while these files are rejected. Only the first call has an effect.
     pub(crate) fn watch(&self, files: &RuleFiles) {
         self.rule_files.get_or_init(|| files.clone());
+    }
+
+    pub(crate) fn connect_built_in(&self, service: Arc<Service>) {
+        if let Some(local) = &self.local {
+            // A node has one Alertmanager, so this is the only call.
+            let _ = local.set(service);
+        }
+    }
+
+    pub(crate) fn built_in(&self) -> Option<&Arc<Service>> {
+        self.local.as_ref()?.get()
+    }
+
+    /// The labels with which an alert reaches the built-in Alertmanager, or `None` if it does not.
+    pub(crate) fn built_in_labels(&self, tenant: &TenantId, alert: &Labels) -> Option<Labels> {
+        self.settings().targets.local.as_ref()?.sent_labels(tenant, alert)
+    }
+
+    /// The tenant that receives the alerts about nodes, unless they are turned off.
+    pub(crate) fn operator(&self) -> Option<TenantId> {
+        let settings = self.settings();
+        settings.problems.is_enabled.then(|| settings.problems.operator.clone())
     }
 
     /// Runs until dropped.
@@ -175,8 +209,12 @@ impl Notifier {
         let mut upkeep = Upkeep::new(&self.context, &self.queues, self.parse);
         loop {
             tokio::time::sleep(TICK_INTERVAL).await;
-            let (settings, rejection) = (self.settings(), self.rule_files.get().and_then(RuleFiles::rejection));
-            upkeep.tick(&settings.targets, &settings.problems, rejection.as_deref());
+            let settings = self.settings();
+            let rules =
+                self.rule_files.get().and_then(RuleFiles::rejection).map(|why| settings.problems.rejected_files(&why));
+            let routes = self.built_in().and_then(|service| service.file_rejection());
+            let routes = routes.map(|why| settings.problems.rejected_alertmanager_file(&why));
+            upkeep.tick(&settings.targets, &settings.problems, rules.into_iter().chain(routes).collect());
         }
     }
 

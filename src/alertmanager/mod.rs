@@ -7,9 +7,13 @@
 
 pub(crate) mod alert;
 pub(crate) mod config;
+pub(crate) mod dedup;
+pub(crate) mod inhibit;
 pub(crate) mod inhibit_rule;
 pub(crate) mod intervals;
+pub(crate) mod match_index;
 pub(crate) mod matcher;
+pub(crate) mod mute;
 pub(crate) mod receivers;
 pub(crate) mod route;
 pub(crate) mod section;

@@ -154,7 +154,7 @@ async fn watch_rule_files(
     let (client, mut is_reload) = (&ruler_context.client, false);
     loop {
         let result = match is_reload {
-            true => reload_all(&web, &files, &config, client).await,
+            true => reload_all(&web, &files, &config, &ruler_context).await,
             false => files.load(client, false).await,
         };
         if result.is_err_and(|e| e.kind != Kind::Invalid) {

@@ -5,5 +5,6 @@
 //!
 //! *Not here:* routing, muting, templates and receivers (`crate::alertmanager`), the HTTP API (`api`).
 
+pub(crate) mod dispatch;
 pub(crate) mod service;
 pub(crate) mod state;

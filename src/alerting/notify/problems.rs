@@ -32,7 +32,7 @@ pub(super) struct ProblemSettings {
     pub(super) is_enabled: bool,
     pub(super) hold: Duration,
     /// The tenant that receives the alerts about nodes.
-    operator: TenantId,
+    pub(super) operator: TenantId,
     node: String,
 }
 
@@ -82,6 +82,11 @@ impl ProblemSettings {
     pub(super) fn rejected_files(&self, reason: &str) -> Problem {
         let labels = [(ALERT_NAME, "MetrolithRuleFilesRejected"), ("node", self.node.as_str())];
         self.problem(&self.operator, &labels, "Rule files were rejected. Correct them and reload.", reason)
+    }
+
+    pub(super) fn rejected_alertmanager_file(&self, reason: &str) -> Problem {
+        let labels = [(ALERT_NAME, "MetrolithAlertmanagerFileRejected"), ("node", self.node.as_str())];
+        self.problem(&self.operator, &labels, "The Alertmanager's configuration was rejected. Correct it.", reason)
     }
 
     /// One problem per Alertmanager for the operator, and one for each tenant whose own Alertmanager it is.

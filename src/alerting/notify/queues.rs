@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::context::NotifyContext;
+use super::local::LOCAL_URL;
 use super::notification::AlertKey;
 use super::problems::DeliveryFailure;
 use super::queue::Queue;
@@ -63,7 +64,7 @@ impl Queues {
         let mut failures = Vec::new();
         for (tenant, queues) in self.tenants.lock().iter() {
             failures.extend(queues.values().filter_map(|running| running.queue.failure()));
-            if queues.is_empty() && targets.serves(tenant) {
+            if queues.values().all(|running| running.queue.url == LOCAL_URL) && targets.serves_externally(tenant) {
                 let (url, error) = (String::new(), String::new());
                 failures.push(DeliveryFailure { tenant: tenant.clone(), url, error, is_own: false });
             }

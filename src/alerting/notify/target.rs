@@ -1,7 +1,7 @@
 //! Which Alertmanagers receive a tenant's alerts, and with which labels.
 //!
-//! *Invariants:* a tenant that some entry of `alertmanagers` names uses only those entries. An Alertmanager has the
-//! same id on all nodes, and keeps it when its HTTP settings change.
+//! *Invariants:* a tenant that some entry of `alertmanagers` names uses only those entries, and the built-in
+//! Alertmanager. An Alertmanager has the same id on all nodes, and keeps it when its HTTP settings change.
 //!
 //! *Not here:* sending (`queue`), requests (`http`).
 
@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::http::{PostAlerts, TransportFactory};
+use super::local::LOCAL_URL;
 use crate::config::Config;
 use crate::config::alerting::Alertmanagers;
 use crate::discovery::{ADDRESS_LABEL, Discovery, Source, SourceState, TargetGroup};
@@ -125,16 +126,23 @@ impl AlertmanagerSet {
 /// The `alerting` section and the external labels, ready for use.
 pub(super) struct Targets {
     sets: Vec<Arc<AlertmanagerSet>>,
+    /// The built-in Alertmanager, which serves all tenants.
+    pub local: Option<Arc<AlertmanagerSet>>,
 }
 
 impl Targets {
     /// An error names the invalid entry.
-    pub(super) fn new(config: &Config, connect: TransportFactory<'_>, discovery: &Discovery) -> Result<Self, String> {
-        let set = |entry: &Alertmanagers| -> Result<Arc<AlertmanagerSet>, String> {
+    pub(super) fn new(
+        config: &Config,
+        connect: TransportFactory<'_>,
+        discovery: &Discovery,
+        local: Option<PostAlerts>,
+    ) -> Result<Self, String> {
+        let set = |entry: &Alertmanagers, post: PostAlerts| -> Result<Arc<AlertmanagerSet>, String> {
             let alert_rules = [&config.alerting.alert_relabel_configs[..], &entry.alert_relabel_configs[..]].concat();
             Ok(Arc::new(AlertmanagerSet {
                 config: entry.clone(),
-                post: connect(entry)?,
+                post,
                 target_relabeller: Relabeller::new(&entry.relabel_configs)?,
                 external_labels: Labels::from_pairs(&config.external_labels),
                 alert_relabeller: Relabeller::new(&alert_rules)?,
@@ -143,8 +151,15 @@ impl Targets {
             }))
         };
         let entries = config.alerting.alertmanagers.iter().enumerate();
-        let sets = entries.map(|(at, entry)| set(entry).map_err(|reason| format!("alertmanagers[{at}]: {reason}")));
-        Ok(Self { sets: sets.collect::<Result<_, String>>()? })
+        let sets = entries.map(|(at, entry)| {
+            connect(entry).and_then(|post| set(entry, post)).map_err(|reason| format!("alertmanagers[{at}]: {reason}"))
+        });
+        let sets = sets.collect::<Result<_, String>>()?;
+        let local = local.map(|post| set(&Alertmanagers::default(), post)).transpose()?;
+        if let Some(local) = &local {
+            local.urls.lock().active.insert(LOCAL_URL.to_owned());
+        }
+        Ok(Self { sets, local })
     }
 
     /// Runs until dropped. Each entry refreshes by itself, so a slow lookup delays no other.
@@ -163,10 +178,14 @@ impl Targets {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.sets.is_empty()
+        self.sets.is_empty() && self.local.is_none()
     }
 
     pub(super) fn serves(&self, tenant: &TenantId) -> bool {
+        self.local.is_some() || self.serves_externally(tenant)
+    }
+
+    pub(super) fn serves_externally(&self, tenant: &TenantId) -> bool {
         self.sets_of(tenant).iter().any(|set| set.config.has_targets())
     }
 
@@ -174,7 +193,7 @@ impl Targets {
     pub(super) fn served_tenants(&self) -> Option<BTreeSet<TenantId>> {
         let sets = || self.sets.iter().filter(|set| set.config.has_targets());
         let named = sets().flat_map(|set| &set.config.tenants).filter_map(|name| TenantId::new(name).ok());
-        sets().all(|set| !set.config.tenants.is_empty()).then(|| named.collect())
+        (self.local.is_none() && sets().all(|set| !set.config.tenants.is_empty())).then(|| named.collect())
     }
 
     /// Whether the first discovery has ended for all entries of a tenant.
@@ -183,14 +202,14 @@ impl Targets {
     }
 
     pub(super) fn count(&self) -> usize {
-        self.sets.iter().map(|set| set.urls.lock().active.len()).sum()
+        self.sets.iter().chain(&self.local).map(|set| set.urls.lock().active.len()).sum()
     }
 
     /// A tenant's active URLs, and those that relabelling dropped.
     pub(super) fn urls(&self, tenant: Option<&TenantId>) -> [Vec<String>; 2] {
         let (mut active, mut dropped) = (BTreeSet::new(), BTreeSet::new());
         let sets = tenant.map_or_else(|| self.shared_sets(), |tenant| self.sets_of(tenant));
-        for urls in sets.into_iter().map(|set| set.urls()) {
+        for urls in sets.into_iter().chain(&self.local).map(|set| set.urls()) {
             active.extend(urls.active);
             dropped.extend(urls.dropped);
         }
@@ -202,6 +221,7 @@ impl Targets {
         let (sets, mut found) = (self.sets_of(tenant), BTreeMap::new());
         let all: Vec<_> = sets
             .into_iter()
+            .chain(&self.local)
             .flat_map(|set| set.urls.lock().active.clone().into_iter().map(move |url| (url, set)))
             .collect();
         for (url, set) in &all {

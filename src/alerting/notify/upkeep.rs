@@ -62,13 +62,13 @@ impl<'a> Upkeep<'a> {
         }
     }
 
-    /// `rejection` is the reason why this node's rule files were rejected.
-    pub(super) fn tick(&mut self, targets: &Targets, settings: &ProblemSettings, rejection: Option<&str>) {
+    /// `rejections` are about this node's files.
+    pub(super) fn tick(&mut self, targets: &Targets, settings: &ProblemSettings, rejections: Vec<Problem>) {
         let (context, mut problems) = (self.context, Vec::new());
         if settings.is_enabled && !targets.is_empty() {
             problems = self.group_problems(settings);
             problems.extend(settings.undelivered(&self.queues.failures(targets)));
-            problems.extend(rejection.map(|reason| settings.rejected_files(reason)));
+            problems.extend(rejections);
             problems.retain(|problem| targets.serves(&problem.key.0));
         }
         let open = context.ledger.read(OpenAlerts::destinations);

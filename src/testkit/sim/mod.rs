@@ -23,6 +23,8 @@
 //!
 //! *Not here:* real connections, HTTP and query threads; the multi-seed runner (`tests/simulate.rs`).
 
+#[cfg(test)]
+mod alertmanager_tests;
 mod bootstrap;
 mod bucket;
 mod clock;

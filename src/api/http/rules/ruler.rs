@@ -23,7 +23,7 @@ use crate::alerting::group_task::RulerContext;
 use crate::alerting::rule_files::RuleFiles;
 use crate::alerting::rule_files::ignores_rule_files;
 use crate::alerting::state::{CommandRejection, RuleState};
-use crate::alerting::{Client, Definition, GroupKey, GroupOrigin};
+use crate::alerting::{Definition, GroupKey, GroupOrigin};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, read_error, success};
 use crate::api::http::tenant::Tenant;
@@ -275,11 +275,11 @@ pub(super) async fn clear(
     remove(&app, command, "group namespace does not exist").await
 }
 
-/// `POST /-/reload`: reloads this node's web configuration, settings and rule files. The rules then apply to the whole
-/// cluster.
+/// `POST /-/reload`: reloads this node's web configuration, settings, rule files and Alertmanager file. The last two
+/// then apply to the whole cluster.
 pub(in crate::api::http) async fn reload(State(app): State<App>, web: Option<Extension<WebConfig>>) -> Response {
     let web = web.map(|Extension(web)| web).unwrap_or_default();
-    match reload_all(&web, &app.rules.files, &app.ingest.config, &app.rules.context.client).await {
+    match reload_all(&web, &app.rules.files, &app.ingest.config, &app.rules.context).await {
         Ok(()) if ignores_rule_files(&app.ingest.config) => {
             "Reloaded, except rule_files: reload them on a node with the role rule.\n".into_response()
         }
@@ -302,13 +302,17 @@ pub(crate) async fn reload_all(
     web: &WebConfig,
     files: &RuleFiles,
     config: &LiveConfig,
-    client: &Client,
+    ruler: &RulerContext,
 ) -> Result<(), Error> {
-    let (web_result, result) = (web.reload().await, files.reload(config, client).await);
-    let Err(web_error) = web_result else { return result };
-    files.metrics.record_reload(None);
-    Err(match result {
-        Ok(()) => Error::new(Kind::Invalid, web_error.to_string()),
-        Err(e) => Error::new(e.kind, format!("{e}\n{web_error}")),
-    })
+    let web_error = web.reload().await.err().map(|e| Error::new(Kind::Invalid, e.to_string()));
+    let rules_error = files.reload(config, &ruler.client).await.err();
+    let alertmanager_error = match ruler.notifier.built_in() {
+        Some(service) => service.reload().await.err(),
+        None => None,
+    };
+    if web_error.is_some() {
+        files.metrics.record_reload(None);
+    }
+    let errors = [rules_error, alertmanager_error, web_error].into_iter().flatten();
+    errors.reduce(|first, next| Error::new(first.kind, format!("{first}\n{next}"))).map_or(Ok(()), Err)
 }

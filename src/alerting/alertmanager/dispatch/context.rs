@@ -1,0 +1,94 @@
+//! What the dispatcher's tasks share.
+//!
+//! *Not here:* anything that belongs to one tenant (`tenants`, `schedule`).
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::metrics::Metrics;
+use super::recorder::Recorder;
+use super::standing::Standing;
+use super::timing::Timeline;
+use crate::alerting::alertmanager::service::{Compiled, Service};
+use crate::alerting::group_task::RulerContext;
+use crate::alerting::liveness::{Liveness, PULSE_VALIDITY};
+use crate::alerting::notify::Notifier;
+use crate::alertmanager::receivers::Sender;
+use crate::config::LiveConfig;
+use crate::env::Clock;
+use crate::model::{Labels, NodeId, TenantId};
+
+pub(crate) struct Context {
+    pub(super) me: NodeId,
+    pub(super) config: LiveConfig,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) liveness: Arc<Liveness>,
+    pub(super) notifier: Arc<Notifier>,
+    pub(super) service: Arc<Service>,
+    pub(super) sender: Arc<dyn Sender>,
+    pub(super) metrics: Metrics,
+    pub(super) recorder: Recorder,
+    pub(super) standing: watch::Sender<Standing>,
+    pub(super) node_url: Arc<str>,
+}
+
+impl Context {
+    pub(crate) fn new(
+        me: NodeId,
+        config: LiveConfig,
+        ruler: &RulerContext,
+        service: Arc<Service>,
+        sender: Arc<dyn Sender>,
+        metrics: Metrics,
+    ) -> Self {
+        Self {
+            me,
+            config,
+            clock: Arc::clone(&ruler.clock),
+            liveness: Arc::clone(&ruler.liveness),
+            notifier: Arc::clone(&ruler.notifier),
+            service,
+            sender,
+            metrics,
+            recorder: Recorder::new(ruler.client.clone()),
+            standing: watch::Sender::default(),
+            node_url: Arc::clone(&ruler.evaluator.template_env.load().external_url_variable),
+        }
+    }
+
+    /// Whether a pulse has just committed, and the local replica has applied that pulse or the one before.
+    pub(super) fn is_current(&self) -> bool {
+        let max_age_ms = (PULSE_VALIDITY * 3 / 2 + self.liveness.slack()).as_millis() as i64;
+        let state = &self.service.client().state;
+        let pulse = state.read().nodes.get(&self.me).copied();
+        // The first pulse after an outage also extends the alerts. It is visible a moment before they are.
+        let applied_ms = pulse.filter(|pulse| pulse.entry <= *state.applied().borrow()).map(|pulse| pulse.now_ms);
+        self.liveness.has_recent_pulse() && applied_ms.is_some_and(|ms| self.clock.now_ms() - ms <= max_age_ms)
+    }
+
+    /// An incident closes under the key that opened it, even if the configuration has changed.
+    pub(super) fn group_key(
+        &self,
+        tenant: &TenantId,
+        compiled: &Compiled,
+        timeline: Timeline<'_>,
+        labels: &Labels,
+    ) -> String {
+        if timeline.is_open() {
+            return timeline.record.key.clone();
+        }
+        let key = timeline.route.group_key(labels);
+        // Tenants that share the file share its receivers. The prefix keeps them from closing each other's incidents.
+        let operator = TenantId::new(&self.config.rule_files_tenant).unwrap_or_else(|_| TenantId::anonymous());
+        if compiled.is_own || *tenant == operator { key } else { format!("{tenant}/{key}") }
+    }
+
+    /// A browser sends no tenant, so the link names it.
+    pub(super) fn external_url(&self, tenant: &TenantId) -> Arc<str> {
+        match *tenant == TenantId::anonymous() {
+            true => format!("{}/alertmanager", self.node_url).into(),
+            false => format!("{}/alertmanager/t/{tenant}", self.node_url).into(),
+        }
+    }
+}

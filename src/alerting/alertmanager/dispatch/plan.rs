@@ -1,0 +1,154 @@
+//! Works out which integrations must hear what at a tick.
+//!
+//! *Invariants:* a late flush leaves out what was muted at its tick, and what is muted now. A node that is alone
+//! reports nothing as resolved, and repeats only the alerts that were posted to it.
+//!
+//! *Not here:* the reasons to notify (`alertmanager::dedup`), sending (`flush`).
+
+use std::sync::Arc;
+
+use super::index::{Index, IndexedGroup, SourceCache};
+use super::recorder::joined;
+use super::timing::Timeline;
+use crate::alerting::alertmanager::state::TenantState;
+use crate::alertmanager::alert::{Alert, Fingerprint};
+use crate::alertmanager::dedup::{self, Report};
+use crate::alertmanager::receivers::Integration;
+use crate::proto::alertmanager::{self as proto, Flush, Notified};
+
+/// Both lists are in the order of fingerprints.
+#[derive(Default)]
+pub(super) struct Alerts {
+    pub firing: Vec<Arc<Alert>>,
+    pub resolved: Vec<Arc<Alert>>,
+}
+
+impl Alerts {
+    pub(super) fn fingerprints(&self) -> [Vec<Fingerprint>; 2] {
+        [&self.firing, &self.resolved].map(|alerts| alerts.iter().map(|alert| alert.fingerprint).collect())
+    }
+}
+
+/// What one integration must hear.
+pub(super) struct Notice {
+    pub integration: Arc<Integration>,
+    pub alerts: Arc<Alerts>,
+    pub reason: &'static str,
+    pub memo: String,
+}
+
+#[derive(Default)]
+pub(super) struct Plan {
+    pub notices: Vec<Notice>,
+    /// What to record once all notices are delivered, if alerts then leave the group.
+    pub settled: Option<Flush>,
+}
+
+pub(super) struct Planner<'a> {
+    pub index: &'a Index,
+    pub state: &'a TenantState,
+    pub group: &'a IndexedGroup,
+    pub integrations: &'a [Arc<Integration>],
+    pub timeline: Timeline<'a>,
+    pub tick: i64,
+}
+
+fn entry_of<'a>(log: &'a [proto::Integration], integration: &Integration) -> Option<&'a Notified> {
+    let is_its = |entry: &&proto::Integration| {
+        entry.name == integration.kind.name() && entry.index as usize == integration.index
+    };
+    log.iter().find(is_its)?.notified.as_ref()
+}
+
+fn lists(entry: Option<&Notified>, alert: &Alert) -> bool {
+    entry.is_some_and(|entry| entry.firing.binary_search(&alert.fingerprint).is_ok())
+}
+
+impl<'a> Planner<'a> {
+    pub(super) fn plan(&self, cache: &mut SourceCache) -> Plan {
+        let (firing, resolved): (Vec<_>, Vec<_>) =
+            self.members().partition(|alert| self.timeline.end_of(alert) > self.tick);
+        let settled = (firing.is_empty() || !resolved.is_empty()).then_some(Flush {
+            tick_ms: if firing.is_empty() { 0 } else { self.tick },
+            sender: None,
+            settled_ms: self.tick,
+            settled_index: self.state.alerts_version,
+        });
+        let log = Vec::from_iter(self.integrations.iter().map(|to| entry_of(&self.timeline.record.integrations, to)));
+        let is_recent =
+            |entry: &Notified| self.tick - self.timeline.past(entry.at_ms) <= self.timeline.route.repeat_interval_ms;
+        // The usual case. It spares the alerts that everybody knows from being matched against silences.
+        let has_no_news = resolved.is_empty()
+            && log.iter().all(|entry| entry.is_some_and(is_recent))
+            && firing.iter().all(|alert| log.iter().all(|entry| lists(*entry, alert)) || self.is_muted(alert, cache));
+        if has_no_news {
+            return Plan { notices: Vec::new(), settled };
+        }
+        let alerts = Arc::new(Alerts { firing: self.unmuted(firing, cache), resolved: self.unmuted(resolved, cache) });
+        let notices = self.integrations.iter().zip(log).filter_map(|(to, last)| self.notice(to, last, &alerts));
+        Plan { notices: notices.collect(), settled }
+    }
+
+    /// `own_log` is what this node has sent but could not record.
+    pub(super) fn plan_alone(&self, own_log: &[proto::Integration], cache: &mut SourceCache) -> Plan {
+        let firing =
+            self.unmuted(self.members().filter(|alert| !alert.is_resolved(self.timeline.now)).collect(), cache);
+        let notice = |to: &Arc<Integration>| {
+            let last = match (entry_of(&self.timeline.record.integrations, to), entry_of(own_log, to)) {
+                (Some(stored), Some(own)) => Some(joined(stored, own)),
+                (stored, own) => own.or(stored).cloned(),
+            };
+            let firing = firing.iter().filter(|alert| alert.version == 0 || !lists(last.as_ref(), alert));
+            self.notice(
+                to,
+                last.as_ref(),
+                &Arc::new(Alerts { firing: firing.cloned().collect(), resolved: Vec::new() }),
+            )
+        };
+        Plan { notices: self.integrations.iter().filter_map(notice).collect(), settled: None }
+    }
+
+    fn members(&self) -> impl Iterator<Item = &'a Arc<Alert>> {
+        self.group.alerts(self.state).filter(|alert| self.timeline.is_member_at(alert, self.tick))
+    }
+
+    fn times(&self) -> [i64; 2] {
+        [self.tick, self.timeline.now]
+    }
+
+    fn is_muted(&self, alert: &Alert, cache: &mut SourceCache) -> bool {
+        self.index.silencer.matching(&alert.labels, self.times()).next().is_some()
+            || self.index.inhibitor_of(self.state, &alert.labels, self.times(), cache).is_some()
+    }
+
+    fn unmuted(&self, alerts: Vec<&Arc<Alert>>, cache: &mut SourceCache) -> Vec<Arc<Alert>> {
+        let intervals = &self.index.compiled.config.time_intervals;
+        if alerts.is_empty() || self.times().iter().any(|ms| !intervals.muting(self.timeline.route, *ms).is_empty()) {
+            return Vec::new();
+        }
+        alerts.into_iter().filter(|alert| !self.is_muted(alert, cache)).cloned().collect()
+    }
+
+    fn notice(&self, to: &Arc<Integration>, last: Option<&Notified>, alerts: &Arc<Alerts>) -> Option<Notice> {
+        let [firing, resolved] = alerts.fingerprints();
+        // That all alerts are muted does not mean that they are resolved.
+        if firing.is_empty() && resolved.is_empty() {
+            return None;
+        }
+        let before = last.map(|last| Report {
+            at_ms: self.timeline.past(last.at_ms),
+            firing: &last.firing,
+            resolved: &last.resolved,
+        });
+        let current = Report { at_ms: self.tick, firing: &firing, resolved: &resolved };
+        let reason = dedup::reason(
+            before.unwrap_or_default(),
+            current,
+            to.send_resolved,
+            self.timeline.route.repeat_interval_ms,
+        )?;
+        // A new incident gets a message of its own.
+        let memo = last.filter(|last| !last.firing.is_empty()).map(|last| last.memo.clone()).unwrap_or_default();
+        Some(Notice { integration: Arc::clone(to), alerts: Arc::clone(alerts), reason, memo })
+    }
+}

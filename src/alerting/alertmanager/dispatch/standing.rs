@@ -1,0 +1,110 @@
+//! Whether this node may notify, and for which groups.
+//!
+//! *Invariants:* only time during which the process ran counts towards being alone. A claim changes hands a little
+//! later than an eviction, because a new leader also evicts living nodes whose pulses the election held up.
+//!
+//! *Not here:* pulses and evictions (`alerting::liveness`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::alerting::owners::choose;
+use crate::model::NodeId;
+
+/// Longer than any election.
+pub(super) const ALONE_AFTER: Duration = Duration::from_secs(15);
+/// Time for the other nodes to pulse, and to commit what they received and sent, once there is a majority again.
+const RETURN_TIME: Duration = Duration::from_secs(2);
+/// A longer time between two observations means that the process was paused.
+const MAX_STEP: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Mode {
+    #[default]
+    Waiting,
+    Majority,
+    Alone,
+    Stopping,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Standing {
+    pub mode: Mode,
+    pub owners: Vec<NodeId>,
+    /// The nodes that keep their claims.
+    holders: Vec<NodeId>,
+}
+
+impl Standing {
+    pub(super) fn holder(&self, claim: Option<u64>) -> Option<NodeId> {
+        claim.map(NodeId).filter(|node| self.holders.contains(node))
+    }
+
+    pub(super) fn responsible(&self, group: u64, claim: Option<u64>) -> Option<NodeId> {
+        self.holder(claim).or_else(|| choose(group, self.owners.iter().copied()))
+    }
+}
+
+/// Derives the standing from repeated observations.
+#[derive(Default)]
+pub(super) struct Observer {
+    observed_at: Duration,
+    without_majority: Duration,
+    /// What is left of [`RETURN_TIME`].
+    returning: Duration,
+    /// For how long each dispatcher has been missing while there was a majority.
+    absences: BTreeMap<NodeId, Duration>,
+}
+
+impl Observer {
+    /// `live` lists the nodes that can own work, or is `None` without a majority.
+    pub(super) fn observe(
+        &mut self,
+        now: Duration,
+        dispatchers: &BTreeSet<NodeId>,
+        live: Option<Vec<NodeId>>,
+    ) -> Standing {
+        let step = now.saturating_sub(std::mem::replace(&mut self.observed_at, now)).min(MAX_STEP);
+        let Some(mut owners) = live else {
+            self.without_majority += step;
+            let mode = if self.without_majority < ALONE_AFTER { Mode::Waiting } else { Mode::Alone };
+            return Standing { mode, ..Standing::default() };
+        };
+        let was_alone = std::mem::take(&mut self.without_majority) >= ALONE_AFTER;
+        self.returning = if was_alone { RETURN_TIME } else { self.returning.saturating_sub(step) };
+        owners.retain(|node| dispatchers.contains(node));
+        let absence = |node: &NodeId| match owners.contains(node) {
+            true => Duration::ZERO,
+            false => self.absences.get(node).copied().unwrap_or_default() + step,
+        };
+        self.absences = dispatchers.iter().map(|node| (*node, absence(node))).collect();
+        let holders = self.absences.iter().filter(|(_, absence)| **absence < RETURN_TIME).map(|(node, _)| *node);
+        let mode = if self.returning.is_zero() { Mode::Majority } else { Mode::Waiting };
+        Standing { mode, owners, holders: holders.collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_does_not_count_towards_being_alone() {
+        let mut observer = Observer::default();
+        let mut mode_at = |s| observer.observe(Duration::from_secs(s), &BTreeSet::new(), None).mode;
+        assert_eq!((3601..).find(|s| mode_at(*s) == Mode::Alone), Some(3615));
+    }
+
+    #[test]
+    fn a_claim_outlasts_a_brief_eviction_but_not_a_withdrawal() {
+        let (mut observer, [a, b]) = (Observer::default(), [1, 2].map(NodeId));
+        let mut responsible = |s, dispatchers: &[NodeId], live: &[NodeId]| {
+            let dispatchers = dispatchers.iter().copied().collect();
+            observer.observe(Duration::from_secs(s), &dispatchers, Some(live.to_vec())).responsible(0, Some(b.0))
+        };
+        assert_eq!(responsible(1, &[a, b], &[a]), Some(b));
+        assert_eq!(responsible(2, &[a, b], &[a]), Some(a));
+        assert_eq!(responsible(3, &[a, b], &[a, b]), Some(b));
+        assert_eq!(responsible(4, &[a], &[a, b]), Some(a));
+    }
+}

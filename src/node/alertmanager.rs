@@ -1,0 +1,42 @@
+//! Builds this node's Alertmanager.
+//!
+//! *Not here:* what it does (`alerting::alertmanager`), the order of stopping (`node`).
+
+use std::sync::Arc;
+
+use prometheus_client::registry::Registry;
+use tokio::task::JoinSet;
+
+use super::components::Components;
+use crate::alerting::alertmanager::dispatch::{self, Context, Dispatcher};
+use crate::alerting::alertmanager::service::{self, Service};
+use crate::alerting::group_task::RulerContext;
+use crate::alertmanager::receivers::{NetworkSender, Sender};
+use crate::env::work::SpawnBoxed;
+
+pub(super) fn over_network() -> Arc<dyn Sender> {
+    Arc::new(NetworkSender)
+}
+
+impl Components {
+    /// Returns `None` unless the setting `alertmanager` turns it on.
+    pub(crate) fn start_alertmanager(
+        &self,
+        ruler: &RulerContext,
+        sender: Arc<dyn Sender>,
+        registry: &mut Registry,
+        tasks: &mut JoinSet<()>,
+    ) -> Option<Arc<Dispatcher>> {
+        let (me, config, client) = (self.me.node(), self.config.clone(), ruler.client.clone());
+        if !config.alertmanager.is_on() {
+            tasks.spawn_boxed(dispatch::stay_withdrawn(client, me));
+            return None;
+        }
+        let service = Service::new(me, client, config.clone(), service::Metrics::register(registry));
+        tasks.spawn_boxed(Arc::clone(&service).run());
+        let metrics = dispatch::Metrics::register(registry);
+        let dispatcher = Dispatcher::new(Context::new(me, config, ruler, service, sender, metrics));
+        tasks.spawn_boxed(Arc::clone(&dispatcher).run());
+        Some(dispatcher)
+    }
+}

@@ -1,0 +1,330 @@
+//! Tests of the built-in Alertmanager in a cluster, one for each kind of fault.
+//!
+//! An alert has a short name, whose first letter is its group. A notification is written as its alerts: `a1 -a2` has
+//! `a1` firing and `a2` resolved.
+//!
+//! *Invariants:* time is paused, and the only faults are those that a test injects.
+//!
+//! *Not here:* real receivers (`alertmanager::receivers`), real processes (`chaos`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use prometheus_client::registry::Registry;
+use serde_json::Value;
+use tempfile::NamedTempFile;
+use tokio::time::sleep;
+
+use super::Options;
+use super::network::Port;
+use super::world::{NODES, World, has_compared_clocks};
+use crate::alerting::alertmanager::dispatch::Dispatcher;
+use crate::alertmanager::alert::PostedAlert;
+use crate::alertmanager::receivers::{Attempt, Delivery, Sender, Verdict};
+use crate::alertmanager::silence::{PostedSilence, SilenceMatcher};
+use crate::config::Config;
+use crate::env::rng;
+use crate::error::Kind;
+use crate::meta::{Command, JoinDetails, protocol};
+use crate::model::{Labels, NodeId, TenantId};
+
+const FILE: &str = r#"
+route:
+  receiver: pager
+  group_by: [group]
+  group_wait: 1s
+  group_interval: 2s
+  routes:
+    - {matchers: [group=w], group_wait: 14s}
+    - {matchers: [group=r], repeat_interval: 4s}
+    - {matchers: [group=f], receiver: flaky}
+    - {matchers: [group=~"a|x"]}
+inhibit_rules: [{source_matchers: [alertname=a1], target_matchers: [group=i]}]
+receivers:
+  - {name: pager, webhook_configs: [&hook {url: "http://127.0.0.1/"}]}
+  - {name: flaky, webhook_configs: [*hook, *hook]}
+"#;
+const NO_MAJORITY: [&str; 2] = ["MetrolithNoMajority", "-MetrolithNoMajority"];
+/// From the arrival of a notification to its answer.
+const LATENCY: Duration = Duration::from_millis(200);
+const HOUR_S: i64 = 3600;
+
+#[derive(Default)]
+struct Outside {
+    dispatchers: BTreeMap<u64, Arc<Dispatcher>>,
+    received: Vec<String>,
+    /// The node and the group key of the last request.
+    last: Option<(u64, String)>,
+    /// Makes the integration with this index fail after this time.
+    failure: Option<(usize, Duration)>,
+}
+
+struct SimSender(Port, Arc<Mutex<Outside>>);
+
+impl Sender for SimSender {
+    fn attempt<'a>(&'a self, delivery: &'a Delivery) -> BoxFuture<'a, Attempt> {
+        Box::pin(async move {
+            let body: Value = serde_json::from_slice(delivery.message.body()).unwrap();
+            self.1.lock().last = Some((self.0.node, body["groupKey"].as_str().unwrap().to_owned()));
+            let failure = self.1.lock().failure.filter(|(index, _)| *index == delivery.integration.index);
+            if let Some((_, time)) = failure {
+                sleep(time).await;
+                self.0.wait_while_paused().await;
+                return Attempt::new(Verdict::Retry, Some(503), "unavailable");
+            }
+            let names = body["alerts"].as_array().unwrap().iter().map(|alert| {
+                let sign = if alert["status"] == "firing" { "" } else { "-" };
+                format!("{sign}{}", alert["labels"]["alertname"].as_str().unwrap())
+            });
+            self.1.lock().received.push(Vec::from_iter(names).join(" "));
+            sleep(LATENCY).await;
+            Attempt::new(Verdict::Delivered, Some(200), "ok")
+        })
+    }
+}
+
+struct Cluster {
+    world: Arc<World>,
+    outside: Arc<Mutex<Outside>>,
+    file: NamedTempFile,
+}
+
+impl Cluster {
+    async fn start() -> Self {
+        let seed = (0..100).find(|seed| has_compared_clocks(*seed)).unwrap();
+        rng::seed_thread(seed);
+        let (file, outside, mut config) =
+            (NamedTempFile::new().unwrap(), Arc::<Mutex<Outside>>::default(), Config::default());
+        std::fs::write(&file, FILE).unwrap();
+        (config.alertmanager.config_file, config.query.threads) = (file.path().display().to_string(), 1);
+        config.raft.quiesce_after = Duration::from_secs(1);
+        let mut world = World::new(Options { seed, seconds: 0, planted: None, print: false });
+        let (settings, shared) = (Arc::get_mut(&mut world).unwrap(), Arc::clone(&outside));
+        (settings.config, settings.has_expiring_client) = (config.into(), false);
+        settings.start_more = Some(Box::new(move |port, components, ruler, tasks| {
+            let sender = Arc::new(SimSender(port.clone(), Arc::clone(&shared)));
+            let dispatcher = components.start_alertmanager(ruler, sender, &mut Registry::default(), tasks);
+            shared.lock().dispatchers.insert(port.node, dispatcher.unwrap());
+        }));
+        world.heal();
+        world.start_cluster().await;
+        sleep(Duration::from_secs(3)).await;
+        Self { world, outside, file }
+    }
+
+    fn node(&self, node: u64) -> Arc<Dispatcher> {
+        Arc::clone(&self.outside.lock().dispatchers[&node])
+    }
+
+    async fn post(&self, node: u64, names: &str, valid_s: i64) -> Result<(), Kind> {
+        let service = &self.node(node).service;
+        let alerts = names.split(' ').map(|name| PostedAlert {
+            labels: Labels::from_pairs([("alertname", name), ("group", &name[..1])]),
+            starts_at: Some(service.now_ms()),
+            ends_at: Some(service.now_ms() + valid_s * 1000),
+            ..PostedAlert::default()
+        });
+        service.post_alerts(&TenantId::anonymous(), alerts.collect()).await.map_err(|error| error.kind)
+    }
+
+    async fn fire(&self, node: u64, names: &str) {
+        self.post(node, names, HOUR_S).await.unwrap();
+    }
+
+    async fn resolve(&self, node: u64, names: &str) {
+        self.post(node, names, 0).await.unwrap();
+    }
+
+    async fn silence(&self, node: u64, name: &str, seconds: i64) -> Result<(), Kind> {
+        let service = &self.node(node).service;
+        let silence = PostedSilence {
+            matchers: vec![SilenceMatcher {
+                name: "alertname".into(),
+                value: name.into(),
+                is_regex: false,
+                is_equal: true,
+            }],
+            starts_at: Some(service.now_ms()),
+            ends_at: Some(service.now_ms() + seconds * 1000),
+            ..PostedSilence::default()
+        };
+        service.set_silence(&TenantId::anonymous(), silence).await.map(drop).map_err(|error| error.kind)
+    }
+
+    /// Waits, and returns the notifications since the last call, sorted.
+    async fn after(&self, seconds: u64) -> Vec<String> {
+        sleep(Duration::from_secs(seconds)).await;
+        let mut received = std::mem::take(&mut self.outside.lock().received);
+        received.sort();
+        received
+    }
+
+    /// Returns the node and group key of the next request, while it is under way.
+    async fn next_request(&self) -> (u64, String) {
+        self.outside.lock().last = None;
+        for _ in 0..500 {
+            sleep(LATENCY / 10).await;
+            if let Some(request) = self.outside.lock().last.take() {
+                return request;
+            }
+        }
+        panic!("no request")
+    }
+
+    fn isolate(&self, node: u64) {
+        self.world.network.cut((1..=NODES).flat_map(|other| [(node, other), (other, node)]));
+    }
+
+    fn crash(&self, node: u64, down_s: u64) {
+        self.world.crash(node, false, Duration::from_secs(down_s), "test");
+    }
+}
+
+fn other(node: u64) -> u64 {
+    node % NODES + 1
+}
+
+#[tokio::test(start_paused = true)]
+async fn groups_wait_mute_repeat_and_resolve_as_upstreams() {
+    let cluster = Cluster::start().await;
+    cluster.silence(1, "s", 4).await.unwrap();
+    cluster.fire(1, "a1 i r s").await;
+    cluster.fire(2, "a2").await;
+    assert_eq!(cluster.after(2).await, ["a1 a2", "r"]);
+    let records =
+        || cluster.node(1).service.view(&TenantId::anonymous()).groups.values().map(|group| group.version).max();
+    let before = records();
+    assert_eq!((cluster.after(2).await.len(), records()), (0, before), "a flush without news writes nothing");
+    cluster.resolve(3, "a1").await;
+    assert_eq!(cluster.after(2).await, ["-a1 a2", "i", "s"]);
+    cluster.resolve(4, "a2").await;
+    assert_eq!(cluster.after(2).await, ["-a2", "r"]);
+    cluster.fire(5, "a1").await;
+    assert_eq!(cluster.after(2).await, ["a1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hanging_integration_delays_no_other_and_hears_the_news_afterwards() {
+    let cluster = Cluster::start().await;
+    cluster.outside.lock().failure = Some((1, Duration::from_secs(3)));
+    cluster.fire(1, "f1").await;
+    assert_eq!(cluster.after(2).await, ["f1"]);
+    cluster.outside.lock().failure = None;
+    cluster.resolve(1, "f1").await;
+    assert_eq!(cluster.after(2).await, ["-f1"]);
+    assert_eq!(cluster.after(4).await, ["-f1", "f1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_route_notifies_nothing_anew_and_closes_the_old_incident() {
+    let cluster = Cluster::start().await;
+    cluster.fire(1, "a").await;
+    let (_, key) = cluster.next_request().await;
+    assert_eq!(key, r#"{}/{group=~"a|x"}:{group="a"}"#);
+    std::fs::write(&cluster.file, FILE.replace("a|x", "a|y")).unwrap();
+    cluster.node(1).service.reload().await.unwrap();
+    assert_eq!(cluster.after(3).await, ["a"]);
+    cluster.resolve(1, "a").await;
+    assert_eq!(cluster.next_request().await.1, key);
+    assert_eq!(cluster.after(0).await, ["-a"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_repeats_nothing_and_a_death_only_what_it_had_not_recorded() {
+    let cluster = Cluster::start().await;
+    cluster.fire(1, "a1 b c d e").await;
+    let (stopped, _) = cluster.next_request().await;
+    cluster.node(stopped).stop().await;
+    cluster.crash(stopped, 0);
+    assert_eq!(cluster.after(3).await, ["a1", "b", "c", "d", "e"]);
+
+    cluster.fire(other(stopped), "g1").await;
+    let (dead, _) = cluster.next_request().await;
+    cluster.crash(dead, 600);
+    cluster.resolve(other(dead), "g1").await;
+    // It comes and goes before the successor takes over.
+    cluster.post(other(dead), "g2", 2).await.unwrap();
+    assert_eq!(cluster.after(8).await, ["-g1 g2", "-g2", "g1", "g1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_paused_node_does_not_retry_what_its_successor_has_sent() {
+    let cluster = Cluster::start().await;
+    cluster.outside.lock().failure = Some((0, LATENCY));
+    cluster.fire(1, "a").await;
+    let (paused, _) = cluster.next_request().await;
+    cluster.outside.lock().failure = None;
+    cluster.world.healed.store(false, Ordering::Relaxed);
+    cluster.world.pause(paused, Duration::from_secs(8));
+    cluster.world.healed.store(true, Ordering::Relaxed);
+    assert_eq!(cluster.after(8).await, ["a"]);
+    assert_eq!(cluster.after(3).await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_minority_pages_for_what_is_new_and_leaves_resolving_to_the_majority() {
+    let cluster = Cluster::start().await;
+    cluster.silence(1, "s", HOUR_S).await.unwrap();
+    cluster.fire(1, "a b").await;
+    assert_eq!(cluster.after(2).await, ["a", "b"]);
+    cluster.isolate(5);
+    let (.., silenced) =
+        tokio::join!(cluster.fire(5, "a c s"), cluster.resolve(5, "b"), cluster.silence(5, "c", HOUR_S));
+    assert_eq!(silenced, Err(Kind::Unavailable));
+    cluster.fire(1, "d").await;
+    assert_eq!(cluster.after(8).await, ["d"]);
+    assert_eq!(cluster.after(5).await, [NO_MAJORITY[0], "c"]);
+    cluster.world.network.heal();
+    assert_eq!(cluster.after(7).await, [NO_MAJORITY[1], "-b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_any_majority_each_node_pages_for_what_it_receives() {
+    let cluster = Cluster::start().await;
+    (1..=NODES).for_each(|node| cluster.isolate(node));
+    join_all([cluster.fire(1, "a1"), cluster.fire(2, "a2")]).await;
+    assert_eq!(cluster.after(13).await, [&[NO_MAJORITY[0]; NODES as usize][..], &["a1", "a2"]].concat());
+    cluster.world.network.heal();
+    // The nodes of a simulation have one name, and so one such alert.
+    assert_eq!(cluster.after(8).await, [NO_MAJORITY[1]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_of_all_nodes_brings_no_burst_no_second_wait_and_no_false_resolution() {
+    let cluster = Cluster::start().await;
+    cluster.post(1, "a", 5).await.unwrap();
+    cluster.fire(1, "b w").await;
+    assert_eq!(cluster.after(2).await, ["a", "b"]);
+    cluster.resolve(1, "b").await;
+    (1..=NODES).for_each(|node| cluster.crash(node, 11));
+    assert_eq!(cluster.after(17).await, ["-b", "w"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_starts_alone_pages_from_its_disk() {
+    let cluster = Cluster::start().await;
+    cluster.silence(5, "s", HOUR_S).await.unwrap();
+    cluster.fire(5, "a s w").await;
+    assert_eq!(cluster.after(3).await, ["a"]);
+    (1..=NODES).for_each(|node| cluster.crash(node, if node == 5 { 0 } else { 600 }));
+    assert_eq!(cluster.after(17).await, [NO_MAJORITY[0], "w"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn alerts_are_refused_until_the_last_upgrade() {
+    let cluster = Cluster::start().await;
+    for (version, expected) in
+        [("0.1.0+level.10".to_owned(), Err(Kind::Unavailable)), (protocol::announced_version(), Ok(()))]
+    {
+        let details =
+            JoinDetails { node: NodeId(5), name: "n5".into(), grpc: "n5".into(), version, ..JoinDetails::default() };
+        cluster.world.process(1).unwrap().meta.propose(Command::Join(details)).await.unwrap();
+        sleep(LATENCY).await;
+        assert_eq!(cluster.post(1, "a", HOUR_S).await, expected);
+    }
+    assert_eq!(cluster.after(2).await, ["a"]);
+}
