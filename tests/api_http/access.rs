@@ -103,6 +103,9 @@ async fn roles_and_tenants_restrict_access() {
         (&reader, "c", "GET", "/api/v1/status/usage", 403),
         (&reader, "c", "GET", "/api/v1/alerting/alerts", 403),
         (&reader, "c", "POST", "/api/v1/alerting/try", 403),
+        (&reader, "c", "GET", "/api/v1/alertmanager/story", 403),
+        // The Alertmanager is off.
+        (&reader, "a", "GET", "/alertmanager/api/v2/alerts", 404),
         ("Token t0ken", "", "POST", "/api/v2/write?org=b&bucket=b", 204),
         ("Token t0ken", "b", "POST", "/api/v2/write", 403),
         ("Token token", "", "POST", "/api/v2/write", 401),
@@ -142,7 +145,20 @@ async fn roles_and_tenants_restrict_access() {
         }
     }
     open_paths.sort_unstable();
-    assert_eq!(open_paths, ["/", "/-/healthy", "/-/ready", "/health", "/ping", "/query", "/ready"]);
+    assert_eq!(
+        open_paths,
+        [
+            "/",
+            "/-/healthy",
+            "/-/ready",
+            "/alertmanager/-/healthy",
+            "/alertmanager/-/ready",
+            "/health",
+            "/ping",
+            "/query",
+            "/ready"
+        ]
+    );
     node.stop().await;
 }
 

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
 mod access;
+mod alertmanager;
 mod alerts;
 mod answers;
 mod backfills;

@@ -189,7 +189,7 @@ async fn status_endpoints_and_empty_stubs_respond() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_openapi_operation_returns_a_documented_status() {
     let dir = tempfile::tempdir().unwrap();
-    let node = TestNode::start(dir.path()).await;
+    let node = TestNode::start_with(dir.path(), &[("alertmanager.enabled", "true")], &[]).await;
     let reply = node.get("/api/v1/openapi.yaml").await;
     assert_eq!((reply.status, reply.header("content-type")), (200, "application/yaml; charset=utf-8"));
     let document: serde_json::Value = serde_saphyr::from_str(&reply.body).unwrap();

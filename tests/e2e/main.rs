@@ -11,6 +11,7 @@ mod source;
 mod support;
 
 mod batch_jobs;
+mod built_in_alertmanager;
 mod clients;
 mod cluster;
 mod crash;

@@ -82,6 +82,11 @@ fn peer_messages() {
 }
 
 #[test]
+fn posted_alerts() {
+    replay("posted_alerts", metrolith::api::http::decode_arbitrary_alerts);
+}
+
+#[test]
 fn promql_parser() {
     replay("promql_parser", promql_checks::promql_parser);
 }

@@ -17,6 +17,7 @@
 
 mod access;
 mod admin;
+mod alertmanager;
 mod body;
 mod cors;
 mod form;
@@ -37,10 +38,12 @@ mod write;
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::extract::DefaultBodyLimit;
-use axum::middleware::{from_fn, from_fn_with_state};
+use axum::http::header;
+use axum::middleware::{from_fn, from_fn_with_state, map_response};
+use axum::response::Response;
 use axum::routing::{any, get, post};
+use axum::{Extension, Router};
 use tower::util::MapRequestLayer;
 use tower_http::CompressionLevel;
 use tower_http::compression::CompressionLayer;
@@ -95,6 +98,8 @@ pub struct ProcessInfo {
 pub type App = Arc<AppState>;
 
 pub use access::{WebConfig, WebError};
+#[cfg(feature = "testkit")]
+pub use alertmanager::decode_arbitrary as decode_arbitrary_alerts;
 pub(crate) use query::json::query_data;
 pub use rules::ruler::RulerHandles;
 pub(crate) use rules::ruler::reload_all;
@@ -120,7 +125,8 @@ pub fn router(app: App) -> Router {
         .layer(from_fn_with_state(Arc::clone(&app), session::attribute_queries))
         .layer(fast_compression())
         .layer(from_fn(access::require_read));
-    let read_routes = read_routes(&app);
+    let admission = Extension(Arc::new(alertmanager::Admission::default()));
+    let read_routes = read_routes(&app, alertmanager::read_routes().route_layer(admission.clone()));
     let read_routes = Router::new()
         .nest(READ_API_PREFIXES[0], read_routes.clone())
         .nest(READ_API_PREFIXES[1], read_routes.clone())
@@ -135,6 +141,7 @@ pub fn router(app: App) -> Router {
         .merge(write_routes)
         .merge(rule_config_routes)
         .merge(scrape_routes)
+        .merge(alertmanager_routes(&app).route_layer(admission))
         .merge(ui_routes())
         // For a proxy that forwards only this prefix.
         .nest("/prometheus", ui_routes())
@@ -174,11 +181,12 @@ fn ui_routes() -> Router<App> {
 }
 
 /// Prometheus' read API.
-fn read_routes(app: &App) -> Router<App> {
+fn read_routes(app: &App, alertmanager_routes: Router<App>) -> Router<App> {
     Router::new()
         .route("/openapi.yaml", get(openapi::openapi))
         .merge(query::routes())
         .merge(rules::routes())
+        .merge(alertmanager_routes)
         .merge(status::routes())
         .merge(status::all_tenants_routes().route_layer(from_fn(access::require_all_tenants)))
         .method_not_allowed_fallback(paths::method_not_allowed)
@@ -188,6 +196,22 @@ fn read_routes(app: &App) -> Router<App> {
         .layer(from_fn_with_state(Arc::clone(app), cors::cors))
         // Added after the CORS layer, so that pages of other origins cannot read the names of tenants.
         .route("/status/session", get(session::session))
+}
+
+/// The Alertmanager. Pages of other origins may read API v2, but not the configurations, which hold secrets.
+fn alertmanager_routes(app: &App) -> Router<App> {
+    let nested = alertmanager::routes()
+        .route_layer(from_fn_with_state(Arc::clone(app), cors::cors))
+        .route_layer(from_fn(access::require_role_by_method))
+        .merge(alertmanager::test_routes().route_layer(from_fn(access::require_receivers)))
+        .merge(alertmanager::admin_routes().route_layer(from_fn(access::require_admin)))
+        .merge(alertmanager::health_routes());
+    let routes = alertmanager::config_routes(app.ingest.config.alertmanager.is_on())
+        .route_layer(from_fn(access::require_receivers))
+        .merge(alertmanager::offboarding_routes().route_layer(from_fn(access::require_admin)))
+        .merge(alertmanager::probe_routes().route_layer(from_fn(access::require_read)));
+    let routes = alertmanager::PREFIXES.iter().fold(routes, |routes, prefix| routes.nest(prefix, nested.clone()));
+    routes.route_layer(map_response(async |response: Response| ([(header::CACHE_CONTROL, "no-store")], response)))
 }
 
 /// The admin API. A caller that is restricted to tenants must neither see the others nor raise its own limits.

@@ -60,11 +60,12 @@ mod tests {
             ("/api/v1", include_str!("query/mod.rs")),
             ("/api/v1", include_str!("rules/mod.rs")),
             ("/api/v1", include_str!("status/mod.rs")),
+            ("/alertmanager", include_str!("alertmanager/mod.rs")),
             ("/api/v1/admin", include_str!("admin/mod.rs")),
         ];
         for (usual, line) in files.into_iter().flat_map(|(usual, text)| text.lines().map(move |line| (usual, line))) {
             match line.split_once("fn ").map(|(_, name)| name.split_once('(').map_or(name, |(name, _)| name)) {
-                Some("config_routes") => prefix = "",
+                Some("config_routes" | "offboarding_routes" | "probe_routes") => prefix = "",
                 Some("read_routes") => prefix = "/api/v1",
                 Some("tenant_deletion_routes") => prefix = "/compactor",
                 Some(_) => prefix = usual,

@@ -6,6 +6,7 @@ info:
   description: |
     The HTTP API of a Metrolith node: Prometheus' read API, remote write and the admin API.
     Every read path under `/api/v1` is served under `/prometheus/api/v1` and `/api/prom/api/v1` too.
+    Every path under `/alertmanager` is served under `/mimir/alertmanager` and `/prometheus/alertmanager` too.
 
     Times are unix seconds with fractions, or RFC 3339. Durations are seconds, or Prometheus durations such as `1h30m`.
     The `X-Scope-OrgID` header selects the tenant, `anonymous` by default. If a path accepts GET and POST, a
@@ -19,6 +20,7 @@ tags:
 - {name: write, description: Ingestion}
 - {name: transfer, description: Remote read and federation}
 - {name: rules, description: 'Recording and alerting rules, and their alerts'}
+- {name: alertmanager, description: 'The built-in Alertmanager. While it is off, its paths answer 404'}
 - {name: targets, description: Scrape targets of the whole cluster}
 - {name: status, description: Node and cluster status}
 - {name: prometheus, description: Prometheus endpoints that do not apply and return empty results}
@@ -614,6 +616,26 @@ paths:
       responses: *object_replies
   /api/v1/alerts:
     get: {tags: [rules], operationId: alerts, summary: Alerts that are pending or firing, responses: *object_replies}
+    post:
+      tags: [alertmanager]
+      operationId: set_alertmanager_config
+      summary: Replaces the tenant's Alertmanager configuration; 405 while the Alertmanager is off
+      parameters: *tenant
+      requestBody: &am_config {required: true, content: {application/yaml: {schema: {type: object, required: [alertmanager_config], properties: {alertmanager_config: {type: string}, template_files: {type: object, additionalProperties: {type: string}}}}}}}
+      responses: &am_config_set
+        '201': {description: Stored on a majority}
+        '400': {$ref: '#/components/responses/PlainError'}
+        '413': {$ref: '#/components/responses/PlainError'}
+        '429': {$ref: '#/components/responses/PlainError'}
+        '503': {$ref: '#/components/responses/PlainError'}
+    delete:
+      tags: [alertmanager]
+      operationId: delete_alertmanager_config
+      summary: Removes the tenant's Alertmanager configuration; 405 while the Alertmanager is off
+      parameters: *tenant
+      responses: &am_config_deleted
+        '200': {description: 'Removed, or there was none'}
+        '503': {$ref: '#/components/responses/PlainError'}
   /api/v1/alertmanagers:
     get: {tags: [rules], operationId: alertmanagers, summary: Active and dropped Alertmanagers, responses: *object_replies}
   /api/v1/alerting/log:
@@ -970,6 +992,127 @@ paths:
         default: {$ref: '#/components/responses/Error'}
   /:
     get: {tags: [operators], operationId: index, summary: Index page with links to the main endpoints, responses: {'200': {description: The page, content: {text/html: {schema: {type: string}}}}}}
+  /mimir/api/v1/alerts:
+    get:
+      tags: [alertmanager]
+      operationId: mimir_alertmanager_config
+      summary: 'The tenant''s own Alertmanager configuration, with its secrets'
+      parameters: *tenant
+      responses:
+        '200': {description: As it was posted, content: {application/yaml: {schema: {type: object}}}}
+        '404': {$ref: '#/components/responses/PlainError'}
+        '503': {$ref: '#/components/responses/PlainError'}
+    post: {tags: [alertmanager], operationId: mimir_set_alertmanager_config, summary: Replaces the tenant's Alertmanager configuration, parameters: *tenant, requestBody: *am_config, responses: *am_config_set}
+    delete: {tags: [alertmanager], operationId: mimir_delete_alertmanager_config, summary: Removes the tenant's Alertmanager configuration, parameters: *tenant, responses: *am_config_deleted}
+  /multitenant_alertmanager/delete_tenant_config:
+    post: {tags: [alertmanager], operationId: delete_alertmanager_tenant, summary: 'Removes the tenant''s configuration, alerts, silences and notification log', parameters: *tenant, responses: *am_config_deleted}
+  /mimir/api/v1/status/buildinfo:
+    get: {tags: [status], operationId: mimir_buildinfo, summary: The same as `/api/v1/status/buildinfo`, responses: *object_replies}
+  /alertmanager/api/v2/alerts:
+    get:
+      tags: [alertmanager]
+      operationId: v2_alerts
+      summary: 'The firing alerts, by fingerprint'
+      parameters:
+      - *p_tenant
+      - &am_filter {name: filter, in: query, description: 'A matcher, or several in braces. Alerts must match them, and silences must have them', schema: {type: array, items: {type: string}}}
+      - &am_receiver {name: receiver, in: query, description: A regular expression for the whole name of a receiver, schema: {type: string}}
+      - &am_receivers {name: receiver_matchers, in: query, description: Matchers for the labels of a receiver, schema: {type: array, items: {type: string}}}
+      - &am_active {name: active, in: query, description: Include active ones, schema: &am_flag {type: boolean, default: true}}
+      - &am_silenced {name: silenced, in: query, description: Include silenced alerts, schema: *am_flag}
+      - &am_inhibited {name: inhibited, in: query, description: Include inhibited alerts, schema: *am_flag}
+      responses: &am_read
+        '200': &am_ok {description: As in Alertmanager's API v2, content: {application/json: {}}}
+        '400': &am_error {description: 'A string, or an object with `code` and `message`', content: {application/json: {}}}
+        '503': *am_error
+    post:
+      tags: [alertmanager]
+      operationId: v2_post_alerts
+      summary: 'Creates, extends or resolves alerts; valid ones are kept even if others are refused'
+      parameters: *tenant
+      requestBody: {required: true, content: {application/json: {schema: {type: array, items: {type: object, required: [labels]}}}}}
+      responses: {'200': {description: 'On a majority, or held by a node that has none'}, '400': *am_error, '404': *am_error, '412': *am_error, '413': *am_error, '415': *am_error, '422': *am_error, '429': *am_error, '503': *am_error}
+  /alertmanager/api/v2/alerts/groups:
+    get: {tags: [alertmanager], operationId: v2_groups, summary: The firing alerts in their groups, parameters: [*p_tenant, *am_filter, *am_receiver, *am_receivers, *am_active, *am_silenced, *am_inhibited, {name: muted, in: query, description: Include groups that a time interval mutes, schema: *am_flag}], responses: *am_read}
+  /alertmanager/api/v2/silences:
+    get: {tags: [alertmanager], operationId: v2_silences, summary: 'The active, pending and expired silences', parameters: [*p_tenant, *am_filter, *am_active, {name: pending, in: query, description: Include pending silences, schema: *am_flag}, {name: expired, in: query, description: Include expired silences, schema: *am_flag}], responses: *am_read}
+    post:
+      tags: [alertmanager]
+      operationId: v2_set_silence
+      summary: 'Creates a silence, or updates the one with `id`'
+      parameters: *tenant
+      requestBody: {required: true, content: {application/json: {schema: {type: object, required: [matchers, startsAt, endsAt, createdBy, comment]}}}}
+      responses: {'200': *am_ok, '400': *am_error, '404': *am_error, '413': *am_error, '415': *am_error, '422': *am_error, '429': *am_error, '503': *am_error}
+  /alertmanager/api/v2/silence/{id}:
+    get:
+      tags: [alertmanager]
+      operationId: v2_silence
+      summary: One silence
+      parameters: &am_silence [*p_tenant, {name: id, in: path, required: true, description: Id of a silence, schema: {type: string, format: uuid}}]
+      responses: {'200': *am_ok, '404': {description: No such silence}, '422': *am_error, '503': *am_error}
+    delete: {tags: [alertmanager], operationId: v2_expire_silence, summary: Expires a silence, parameters: *am_silence, responses: {'200': {description: Expired on a majority}, '404': {description: No such silence}, '422': *am_error, '429': *am_error, '503': *am_error}}
+  /alertmanager/api/v2/receivers:
+    get: {tags: [alertmanager], operationId: v2_receivers, summary: The names and labels of the receivers, parameters: [*p_tenant, *am_receivers], responses: *am_read}
+  /alertmanager/api/v2/receivers/test:
+    post:
+      tags: [alertmanager]
+      operationId: test_receiver
+      summary: Sends a test notification to each integration of a receiver
+      parameters: *tenant
+      requestBody: {required: true, content: {application/json: {schema: {type: object, required: [receiver], properties: {receiver: {type: string}, labels: {$ref: '#/components/schemas/Labels'}, annotations: {$ref: '#/components/schemas/Labels'}}}}}}
+      responses: {'200': {description: '`integrations`, each with `ok` and its `answer`', content: {application/json: {}}}, '400': *am_error, '403': *am_error, '404': *am_error, '413': *am_error, '415': *am_error, '429': *am_error, '503': *am_error}
+  /alertmanager/api/v2/status:
+    get: {tags: [alertmanager], operationId: v2_status, summary: 'The version, the cluster, and the configuration without secrets', parameters: *tenant, responses: *am_read}
+  /alertmanager/metrics:
+    get: {tags: [alertmanager], operationId: alertmanager_version, summary: 'Only `alertmanager_build_info`, for Karma', responses: {'200': {description: Prometheus text}}}
+  /alertmanager/-/healthy:
+    get: {tags: [alertmanager], operationId: alertmanager_healthy, summary: Whether the process runs, responses: {'200': {description: OK}}}
+  /alertmanager/-/ready:
+    get: {tags: [alertmanager], operationId: alertmanager_ready, summary: 'Whether the node takes alerts, which needs no majority', responses: {'200': {description: OK}, '503': {$ref: '#/components/responses/PlainError'}}}
+  /alertmanager/-/reload:
+    post: {tags: [alertmanager], operationId: alertmanager_reload, summary: The same as `/-/reload`, responses: {'200': {description: Reloaded}, '500': {$ref: '#/components/responses/PlainError'}, '503': {$ref: '#/components/responses/PlainError'}}}
+  /api/v1/alertmanager/alerts:
+    get:
+      tags: [alertmanager]
+      operationId: alertmanager_alerts
+      summary: 'One page of the matching alerts, newest first; `counts` ignores `state`'
+      parameters:
+      - *p_tenant
+      - *am_filter
+      - {name: receiver, in: query, description: The name of a receiver, schema: {type: string}}
+      - {name: state, in: query, description: By default all but `resolved`, schema: {type: array, items: {enum: [active, suppressed, resolved]}}}
+      - *p_alert_search
+      - *p_offset
+      - *p_page
+      responses: *object_replies
+  /api/v1/alertmanager/silences:
+    get:
+      tags: [alertmanager]
+      operationId: alertmanager_silences
+      summary: 'One page of the matching silences, each with the number of firing alerts that it matches'
+      parameters:
+      - *p_tenant
+      - *am_filter
+      - {name: id, in: query, description: 'Only this silence, in any state', schema: {type: string}}
+      - {name: state, in: query, description: By default all but `expired`, schema: {type: array, items: {enum: [active, pending, expired]}}}
+      - {name: search, in: query, description: 'Text in a matcher, the comment, the author or the id, in any case', schema: {type: string}}
+      - *p_offset
+      - *p_page
+      responses: *object_replies
+  /api/v1/alertmanager/routes:
+    get: {tags: [alertmanager], operationId: alertmanager_routes, summary: 'The routing tree, and the receivers with their last attempts', parameters: *tenant, responses: *object_replies}
+  /api/v1/alertmanager/try:
+    get: {tags: [alertmanager], operationId: alertmanager_try, summary: 'The routes and groups of a label set, and what would mute it', parameters: [*p_tenant, {name: labels, in: query, required: true, description: A JSON object, schema: {type: string}}], responses: *object_replies}
+  /api/v1/alertmanager/story:
+    get:
+      tags: [alertmanager]
+      operationId: alertmanager_story
+      summary: 'An alert''s routes and groups, what mutes it, and the answers of its receivers'
+      parameters:
+      - *p_tenant
+      - {name: fingerprint, in: query, description: The alert's fingerprint in API v2, schema: {type: string}}
+      - {name: labels, in: query, description: 'Or the labels of a rule''s alert as a JSON object, before external labels and relabelling', schema: {type: string}}
+      responses: *object_replies
 components:
   parameters:
     tenant: {name: X-Scope-OrgID, in: header, description: The tenant, schema: {type: string, default: anonymous}}

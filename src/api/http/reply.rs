@@ -43,7 +43,7 @@ pub(super) enum ErrorType {
 }
 
 impl ErrorType {
-    fn parts(self) -> (&'static str, StatusCode) {
+    pub(super) fn parts(self) -> (&'static str, StatusCode) {
         match self {
             Self::BadData => ("bad_data", StatusCode::BAD_REQUEST),
             Self::Execution => ("execution", StatusCode::UNPROCESSABLE_ENTITY),

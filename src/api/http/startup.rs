@@ -34,7 +34,7 @@ impl StartupRouter {
 }
 
 async fn starting_response(path: &str) -> Response {
-    if path == "/-/healthy" {
+    if matches!(path, "/-/healthy" | "/alertmanager/-/healthy") {
         return health::healthy().await.into_response();
     }
     let mut response = (StatusCode::SERVICE_UNAVAILABLE, "this node is starting\n").into_response();

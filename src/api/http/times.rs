@@ -37,7 +37,7 @@ pub(super) fn parse_time(text: &str) -> Result<i64, String> {
 
 /// Parses a time like Go's `time.RFC3339Nano`: the hour may have one digit, and the fraction may have any length and
 /// follow a dot or a comma.
-fn parse_rfc3339(text: &[u8]) -> Option<i64> {
+pub(super) fn parse_rfc3339(text: &[u8]) -> Option<i64> {
     let mut rest = text;
     let year = take_digits(&mut rest, 4)?;
     let month = take_digits(expect_byte(&mut rest, b'-')?, 2)?;

@@ -23,8 +23,10 @@ pub(crate) enum Role {
     Read,
     /// Send samples.
     Push,
-    /// Send samples and change rules.
+    /// Send samples and alerts, and change rules and silences.
     Write,
+    /// Read and change Alertmanager configurations, which hold secrets, and send test notifications.
+    Receivers,
     /// Operate the cluster.
     Admin,
 }
@@ -39,12 +41,22 @@ impl Role {
             Self::Read => "read",
             Self::Push => "push",
             Self::Write => "write",
+            Self::Receivers => "receivers",
             Self::Admin => "admin",
         }
     }
 
+    /// The role that includes this one.
+    pub(super) fn wider(self) -> Option<Self> {
+        match self {
+            Self::Push => Some(Self::Write),
+            Self::Receivers => Some(Self::Admin),
+            Self::Read | Self::Write | Self::Admin => None,
+        }
+    }
+
     pub(super) fn is_covered_by(self, roles: &[Self]) -> bool {
-        roles.contains(&self) || (self == Self::Push && roles.contains(&Self::Write))
+        roles.contains(&self) || self.wider().is_some_and(|wider| roles.contains(&wider))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Authentication and authorisation of HTTP requests, as set in the web configuration file.
 //!
-//! *Terms:* a *caller* is a user with a password or a named token. Its *roles* are read, push, write and admin; it may
-//! be restricted to some tenants.
+//! *Terms:* a *caller* is a user with a password or a named token. Its *roles* are read, push, write, receivers and
+//! admin; it may be restricted to some tenants.
 //!
 //! *Invariants:* a node that has never had users or tokens allows every request. Otherwise only the health and
 //! readiness paths are open. A caller restricted to tenants gets no data of other tenants, and no access to `/metrics`,
@@ -38,7 +38,8 @@ pub(super) use grants::Role;
 use passwords::{LoginError, Passwords};
 
 /// Paths served without authentication, because health probes have no credentials.
-const PUBLIC_PATHS: [&str; 4] = ["/-/healthy", "/-/ready", "/health", "/ready"];
+const PUBLIC_PATHS: [&str; 6] =
+    ["/-/healthy", "/-/ready", "/health", "/ready", "/alertmanager/-/healthy", "/alertmanager/-/ready"];
 
 /// A user or a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -143,7 +144,8 @@ pub(super) async fn authenticate(State(web): State<WebConfig>, mut request: Requ
 async fn require(role: Role, request: Request, next: Next) -> Response {
     match request.extensions().get::<Arc<Caller>>() {
         Some(caller) if !role.is_covered_by(&caller.roles) => {
-            let (name, wider) = (&caller.name, if role == Role::Push { "\"write\" or " } else { "" });
+            let (name, wider) =
+                (&caller.name, role.wider().map_or_else(String::new, |r| format!("{:?} or ", r.as_str())));
             let message = format!("{name:?} has no role {wider}{:?} (web configuration file)", role.as_str());
             ApiError::new(ErrorType::Forbidden, message).into_response()
         }
@@ -163,6 +165,10 @@ pub(super) async fn require_push(request: Request, next: Next) -> Response {
 pub(super) async fn require_role_by_method(request: Request, next: Next) -> Response {
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
     require(if is_read { Role::Read } else { Role::Write }, request, next).await
+}
+
+pub(super) async fn require_receivers(request: Request, next: Next) -> Response {
+    require(Role::Receivers, request, next).await
 }
 
 pub(super) async fn require_admin(request: Request, next: Next) -> Response {

@@ -32,7 +32,7 @@ const MAX_LIMIT: usize = 10_000;
 const PROMETHEUS_VERSION: &str = "3.14.0";
 
 /// `GET /api/v1/status/buildinfo`.
-pub(super) async fn buildinfo() -> Response {
+pub(in crate::api::http) async fn buildinfo(State(app): State<App>) -> Response {
     success(&json!({
         "application": "Metrolith",
         "applicationVersion": env!("CARGO_PKG_VERSION"),
@@ -44,7 +44,7 @@ pub(super) async fn buildinfo() -> Response {
         "goVersion": "",
         "features": {
             "ruler_config_api": "true",
-            "alertmanager_config_api": "false",
+            "alertmanager_config_api": app.ingest.config.alertmanager.is_on().to_string(),
             "query_sharding": "false",
             "federated_rules": "false",
         },

@@ -57,6 +57,7 @@ pub(in crate::api::http) async fn session(
         "roles": roles.iter().map(|role| role.as_str()).collect::<Vec<_>>(),
         "allTenants": allowed.is_empty(),
         "adminApi": app.admin && has_admin_routes,
+        "alertmanager": config.alertmanager.is_on(),
         "defaultTenant": tenant.as_ref().map(TenantId::as_str),
         "tenants": tenants.iter().take(MAX_TENANTS).map(TenantId::as_str).collect::<Vec<_>>(),
         "tenantCount": tenants.len(),

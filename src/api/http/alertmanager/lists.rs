@@ -1,0 +1,120 @@
+//! Filtered pages of the Alertmanager's alerts and silences, with totals.
+//!
+//! *Invariants:* the counts ignore the filter on state. `filter` selects exactly the alerts that a silence with these
+//! matchers would mute.
+//!
+//! *Not here:* the alerts of rules (`api::http::rules`), the whole lists of API v2 (`alerts`, `silences`).
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::response::Response;
+use serde_json::{Value, json};
+
+use super::context::{Context, Snapshot};
+use super::encode::{ListedMatcher, ListedSilence};
+use super::{filter, silences};
+use crate::alertmanager::alert::Alert;
+use crate::alertmanager::match_index::MatchIndex;
+use crate::alertmanager::matcher::{Matcher, all_match};
+use crate::alertmanager::silence::{Silence, SilenceMatcher};
+use crate::api::http::listing::{Page, TextSearch, choices};
+use crate::api::http::params::Params;
+use crate::api::http::reply::{ApiError, ErrorType, success};
+
+/// The parameter `state`, and the number of items in each state.
+struct States {
+    chosen: Vec<&'static str>,
+    counts: BTreeMap<&'static str, usize>,
+}
+
+impl States {
+    /// The last of `all` is the state of what is over, which is listed only on request.
+    fn of(params: &Params, all: [&'static str; 3]) -> Result<Self, ApiError> {
+        let chosen = choices(params, "state", &all)?;
+        let chosen = if chosen.is_empty() { all[..2].to_vec() } else { chosen };
+        Ok(Self { chosen, counts: all.map(|state| (state, 0)).into() })
+    }
+
+    /// Counts an item, and returns whether it is listed.
+    fn count(&mut self, state: &'static str) -> bool {
+        *self.counts.entry(state).or_default() += 1;
+        self.chosen.contains(&state)
+    }
+}
+
+/// `GET /api/v1/alertmanager/alerts`.
+pub(super) async fn alerts(context: Context, params: Params) -> Result<Response, ApiError> {
+    Ok(context.read(move |snapshot| alert_page(snapshot, &params)).await?.0)
+}
+
+fn alert_page(snapshot: &Snapshot, params: &Params) -> Result<Response, ApiError> {
+    let page = Page::of(params, &["filter", "receiver", "state", "search"])?;
+    let mut states = States::of(params, ["active", "suppressed", "resolved"])?;
+    let (matchers, search) = (filter::matchers(params, "filter")?, TextSearch::of(params));
+    let (receiver, intervals) = (params.get("receiver"), snapshot.muting_intervals());
+    let listed = |alert: &Arc<Alert>| {
+        let routes = snapshot.routes(&alert.labels);
+        let is_received = receiver.is_none_or(|name| routes.iter().any(|route| *route.receiver == *name));
+        is_received.then(|| snapshot.listed(alert, &routes).with_intervals(&routes, &intervals))
+    };
+    let mut all = Vec::from_iter(snapshot.state.alerts.values().filter(|alert| {
+        all_match(&matchers, &alert.labels)
+            && search.matches(alert.labels.iter().map(|(_, value)| value))
+            && listed(alert).is_some_and(|listed| states.count(listed.state()))
+    }));
+    all.sort_by_cached_key(|alert| Reverse(alert.starts_at));
+    Ok(success(&json!({
+        "total": all.len(),
+        "counts": states.counts,
+        "matchers": Value::from_iter(matchers.iter().map(|matcher| json!(ListedMatcher(&filter::stored(matcher))))),
+        "alerts": Vec::from_iter(page.slice(&all).iter().copied().filter_map(listed)),
+    })))
+}
+
+/// `GET /api/v1/alertmanager/silences`.
+pub(super) async fn silences(context: Context, params: Params) -> Result<Response, ApiError> {
+    Ok(context.read(move |snapshot| silence_page(snapshot, &params)).await?.0)
+}
+
+fn silence_page(snapshot: &Snapshot, params: &Params) -> Result<Response, ApiError> {
+    let page = Page::of(params, &["filter", "id", "state", "search"])?;
+    let mut states = States::of(params, ["active", "pending", "expired"])?;
+    let (id, search) = (params.get("id"), TextSearch::of(params));
+    let mut all = silences::select(snapshot, params)?;
+    all.retain(|ListedSilence { silence, state }| {
+        id.is_none_or(|id| id.parse() == Ok(silence.id))
+            && is_found(&search, silence)
+            && (states.count(state.as_str()) || id.is_some())
+    });
+    let shown = page.slice(&all);
+    let shown = shown.iter().zip(count_alerts(snapshot, shown)?).map(|(listed, alerts)| {
+        let mut silence = json!(listed);
+        silence["alerts"] = alerts.into();
+        silence
+    });
+    Ok(success(&json!({"total": all.len(), "counts": states.counts, "silences": Value::from_iter(shown)})))
+}
+
+fn is_found(search: &TextSearch, silence: &Silence) -> bool {
+    let matchers = silence.matchers.iter().flat_map(|matcher| [&*matcher.name, &*matcher.value]);
+    search.matches(matchers.chain([&*silence.comment, &*silence.created_by]))
+        || search.matches([&*silence.id.to_string()])
+}
+
+/// The number of firing alerts that each silence matches.
+fn count_alerts(snapshot: &Snapshot, silences: &[ListedSilence]) -> Result<Vec<usize>, ApiError> {
+    let compiled = silences.iter().map(|listed| listed.silence.matchers.iter().map(SilenceMatcher::compile).collect());
+    let compiled: Result<Vec<Vec<Matcher>>, String> = compiled.collect();
+    let compiled =
+        compiled.map_err(|reason| ApiError::new(ErrorType::Internal, format!("a stored silence: {reason}")))?;
+    let (mut index, mut counts) = (MatchIndex::default(), vec![0; silences.len()]);
+    compiled.iter().enumerate().for_each(|(at, matchers)| index.insert(matchers, &at));
+    for alert in snapshot.firing() {
+        for &at in index.candidates(&alert.labels) {
+            counts[at] += usize::from(all_match(&compiled[at], &alert.labels));
+        }
+    }
+    Ok(counts)
+}

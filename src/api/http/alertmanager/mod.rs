@@ -1,0 +1,104 @@
+//! The endpoints of the built-in Alertmanager: API v2, Mimir's configuration API, and those of the web UI.
+//!
+//! *Invariants:* a request sees and changes only its tenant. Reading, and posting alerts, need no majority.
+//!
+//! *Not here:* roles and CORS (`api::http`), state and notifications (`alerting::alertmanager`).
+
+mod admission;
+mod alerts;
+mod configs;
+mod context;
+mod decode;
+mod encode;
+mod failure;
+mod filter;
+mod lists;
+mod receivers;
+mod routing;
+mod silences;
+mod status;
+
+use axum::Router;
+use axum::routing::{any, get, post};
+
+pub(super) use self::admission::Admission;
+#[cfg(feature = "testkit")]
+pub use self::decode::decode_arbitrary;
+use super::status::prometheus::buildinfo;
+use super::{App, paths};
+
+/// Where Alertmanager's own paths are served. Mimir's clients append `/alertmanager` to their base URL, and so do the
+/// web UI and the links in notifications.
+pub(super) const PREFIXES: [&str; 3] = ["/alertmanager", "/mimir/alertmanager", "/prometheus/alertmanager"];
+
+/// API v2, below [`PREFIXES`].
+pub(super) fn routes() -> Router<App> {
+    Router::new()
+        .route("/api/v2/alerts", get(alerts::list).post(alerts::post).fallback(status::only("GET,POST")))
+        .route("/api/v2/alerts/groups", get(alerts::groups))
+        .route("/api/v2/silences", get(silences::list).post(silences::set).fallback(status::only("GET,POST")))
+        .route("/api/v2/silence/{id}", get(silences::one).delete(silences::expire).fallback(status::only("DELETE,GET")))
+        .route("/api/v2/receivers", get(receivers::list))
+        .route("/api/v2/status", get(status::status))
+        .route("/metrics", get(status::metrics))
+        .method_not_allowed_fallback(status::only("GET"))
+        .route("/api/v2/{*path}", any(status::unknown_path))
+        .route("/api/v1/{*path}", any(status::removed_api))
+}
+
+/// Below [`PREFIXES`].
+pub(super) fn test_routes() -> Router<App> {
+    Router::new()
+        .route("/api/v2/receivers/test", post(receivers::test))
+        .method_not_allowed_fallback(status::only("POST"))
+}
+
+/// Below [`PREFIXES`].
+pub(super) fn admin_routes() -> Router<App> {
+    Router::new()
+        // The same as the node's own path, for sidecars that know only Alertmanager's base URL.
+        .route("/-/reload", post(status::reload).fallback(paths::method_not_allowed))
+}
+
+/// Below [`PREFIXES`].
+pub(super) fn health_routes() -> Router<App> {
+    Router::new()
+        .route("/-/healthy", get(status::healthy))
+        .route("/-/ready", get(status::ready))
+        .method_not_allowed_fallback(paths::method_not_allowed)
+}
+
+/// Mimir's configuration API.
+pub(super) fn config_routes(is_on: bool) -> Router<App> {
+    let routes = Router::new()
+        // Needs a prefix, because `GET /api/v1/alerts` is Prometheus' list of alerts.
+        .route("/mimir/api/v1/alerts", get(configs::get).post(configs::set).delete(configs::delete));
+    if !is_on {
+        return routes;
+    }
+    routes
+        // While the Alertmanager is off, these methods get Prometheus' 405.
+        .route("/api/v1/alerts", post(configs::set).delete(configs::delete))
+}
+
+pub(super) fn offboarding_routes() -> Router<App> {
+    Router::new()
+        // Mimir's path.
+        .route("/multitenant_alertmanager/delete_tenant_config", post(configs::delete_tenant))
+}
+
+pub(super) fn probe_routes() -> Router<App> {
+    Router::new()
+        // Grafana asks for this below the URL of a Mimir data source.
+        .route("/mimir/api/v1/status/buildinfo", get(buildinfo))
+}
+
+/// Part of the read API.
+pub(super) fn read_routes() -> Router<App> {
+    Router::new()
+        .route("/alertmanager/alerts", get(lists::alerts))
+        .route("/alertmanager/silences", get(lists::silences))
+        .route("/alertmanager/routes", get(routing::tree))
+        .route("/alertmanager/try", get(routing::try_labels))
+        .route("/alertmanager/story", get(routing::story))
+}
