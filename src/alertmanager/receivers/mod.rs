@@ -31,5 +31,5 @@ mod tests;
 pub(crate) use attempt::{Attempt, Verdict};
 pub(crate) use delivery::{Delivery, NetworkSender, Sender};
 pub(crate) use globals::Globals;
-pub(crate) use integration::{Integration, Kind, Message, read_integrations};
+pub(crate) use integration::{Integration, Kind, read_integrations};
 pub(crate) use render::Notification;
