@@ -59,11 +59,6 @@ impl Annotations {
     pub(crate) fn iter(&self) -> LabelIter<'_> {
         LabelIter::over(&self.0)
     }
-
-    /// The text of `name`, or `""`.
-    pub(crate) fn get(&self, name: &str) -> &str {
-        self.iter().find(|pair| pair.0 == name).map_or("", |(_, text)| text)
-    }
 }
 
 impl fmt::Debug for Annotations {

@@ -187,7 +187,6 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::alerting::alertmanager::state::StoredConfig;
     use crate::alertmanager::alert::PostedAlert;
     use crate::alertmanager::config::{Config, Source};
     use crate::alertmanager::section::Trust;
@@ -196,8 +195,7 @@ mod tests {
         let file = json!({"route": {"receiver": "a", "group_by": ["..."]}, "receivers": [{"name": "a"}], "inhibit_rules": rules});
         let config =
             Config::compile(&Source { text: file.to_string(), templates: Vec::new() }, &Trust::operator(None)).unwrap();
-        let source = Arc::new(StoredConfig::new(String::new(), Vec::new()));
-        Index::new(Arc::new(Compiled { config, source, is_own: false }), 0)
+        Index::new(Arc::new(Compiled { config, is_own: false }), 0)
     }
 
     fn labels(object: &Value) -> Labels {

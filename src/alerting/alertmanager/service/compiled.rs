@@ -19,7 +19,6 @@ use crate::model::TenantId;
 
 pub(crate) struct Compiled {
     pub config: Config,
-    pub source: Arc<StoredConfig>,
     /// Whether it is the tenant's own, and not the operator's file.
     pub is_own: bool,
 }
@@ -47,7 +46,7 @@ impl CompiledCache {
                 let tenant = owner.map(TenantId::as_str);
                 tracing::error!(tenant, error, "this node cannot use a stored Alertmanager configuration: replace it");
             })?;
-            Ok(Arc::new(Compiled { config, source, is_own: owner.is_some() }))
+            Ok(Arc::new(Compiled { config, is_own: owner.is_some() }))
         });
         result.await.clone()
     }

@@ -25,7 +25,6 @@ pub(crate) mod tests;
 pub(crate) use alerts::{Arrival, footprint, is_near};
 pub(crate) use codec::encode_alert;
 pub(crate) use commands::is_command;
-pub(crate) use cow_map::CowMap;
-pub(crate) use data::{GroupId, State, StoredConfig, TenantState};
+pub(crate) use data::{State, StoredConfig, TenantState};
 pub(crate) use feed::{Changes, Feed, TenantChanges};
 pub(crate) use handle::StateHandle;
