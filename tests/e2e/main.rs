@@ -10,6 +10,7 @@ mod source;
 #[path = "../support/mod.rs"]
 mod support;
 
+mod alert_streams;
 mod batch_jobs;
 mod built_in_alertmanager;
 mod clients;
