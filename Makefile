@@ -1,5 +1,5 @@
 # verify changes no tracked file; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools ui-lint ui-test ui-vendor bench peers query-peers rule-peers scrape-peers cluster-cost idle-cost history-cost churn-cost storage-cost tenant-cost catalog-cost buckets memory simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools ui-lint ui-test ui-vendor bench peers query-peers rule-peers scrape-peers alertmanager-peers cluster-cost idle-cost history-cost churn-cost storage-cost tenant-cost catalog-cost buckets memory simulate fuzz chaos chaos-short upgrade
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -99,6 +99,9 @@ rule-peers: ## CPU time of rules, compared with Prometheus
 scrape-peers: ## CPU time and memory of scraping, beside both servers; OTLP compared with remote write
 	./scripts/peers.sh scrape_peers
 
+alertmanager-peers: ## CPU time and memory of 100,000 alerts and 10,000 silences, beside upstream's Alertmanager
+	./scripts/peers.sh alertmanager_peers
+
 cluster-cost: ## CPU time of three nodes compared with one, for the same writes and queries
 	./scripts/peers.sh cluster_cost
 
@@ -130,7 +133,7 @@ simulate: ## SEEDS seeds (default 1000) of the simulated cluster, 60 s of faults
 fuzz: ## every fuzz target for SECONDS (default 60)
 	./scripts/fuzz.sh $(or $(SECONDS),60)
 
-chaos: ## real nodes and faults: PROFILE (long: an hour; short, alerts, rules, scrape, kill-leader, kill-all, elastic), SEED, METROLITH_BIN
+chaos: ## real nodes and faults: PROFILE (long: an hour; short, alerts, alertmanager, rules, scrape, kill-leader, kill-all, elastic), SEED, METROLITH_BIN
 	./scripts/chaos.sh $(or $(PROFILE),long) $(or $(SEED),1)
 
 upgrade: ## a cluster of revision FROM, upgraded node by node under load: nothing fails or is lost for clients behind a balancer that follows /-/ready; SEED, METROLITH_OLD_BIN, METROLITH_BIN

@@ -57,6 +57,11 @@ def prometheus(http: str, directory: str) -> list[str]:
     return ["--web.enable-remote-write-receiver", f"--web.listen-address={http}", *files]
 
 
+def alertmanager(http: str, directory: str) -> list[str]:
+    files = [f"--config.file={directory}/alertmanager.yml", f"--storage.path={directory}/data"]
+    return ["--cluster.listen-address=", f"--web.listen-address={http}", *files]
+
+
 @dataclasses.dataclass(frozen=True)
 class Kind:
     """A server type, with a function that builds its arguments from an address and a directory."""
@@ -69,6 +74,9 @@ class Kind:
 KINDS = {
     "metrolith": Kind(metrolith, True),
     "victoria-metrics": Kind(victoria_metrics, False),
+    "alertmanager": Kind(alertmanager, False),
+    # Debian's name. It has to precede its prefix.
+    "prometheus-alertmanager": Kind(alertmanager, False),
     "prometheus": Kind(prometheus, False),
 }
 
@@ -228,6 +236,11 @@ def measure(server: Server) -> Cost:
     millions = report["samples_acked"] / 1e6
     memory = (held - idle) / SERIES
     return Cost(used / millions, memory, report["samples_per_second"], report["latency_ms"]["p99"])
+
+
+def with_ratio(name: str, values: list[float], digits: int) -> list[tuple[str, list[str]]]:
+    ratios = [f"{value / values[0]:.2f}" for value in values]
+    return [(name, [f"{value:.{digits}f}" for value in values]), ("ratio", ratios)]
 
 
 def show(corner: str, servers: list[Server], rows: list[tuple[str, list[str]]]) -> None:

@@ -86,11 +86,6 @@ def total(node: Node, query: str, at: float) -> float:
     return sum(float(row["value"][1]) for row in rows)
 
 
-def with_ratio(name: str, values: list[float], digits: int) -> list[tuple[str, list[str]]]:
-    ratios = [f"{value / values[0]:.2f}" for value in values]
-    return [(name, [f"{value:.{digits}f}" for value in values]), ("ratio", ratios)]
-
-
 def compare_scraping(servers: list[peers.Server], rounds: list[Round], replicas: int) -> None:
     config = serve_targets(rounds, replicas)
     with contextlib.ExitStack() as stack:
@@ -118,9 +113,9 @@ def compare_scraping(servers: list[peers.Server], rounds: list[Round], replicas:
         ("series stored", [f"{count:.0f}" for count in series]),
         (f"good scrapes of {targets * WINDOW // INTERVAL}", [f"{count:.0f}" for count in scrapes]),
         ("CPU-s until counting", [f"{used:.2f}" for used in before]),
-        *with_ratio("CPU-s / M samples", [used / count for used, count in zip(cpu, millions, strict=True)], 2),
-        *with_ratio("mean MiB", [statistics.mean(sizes) for sizes in zip(*resident, strict=True)], 0),
-        *with_ratio("peak MiB", peaks, 0),
+        *peers.with_ratio("CPU-s / M samples", [used / count for used, count in zip(cpu, millions, strict=True)], 2),
+        *peers.with_ratio("mean MiB", [statistics.mean(sizes) for sizes in zip(*resident, strict=True)], 0),
+        *peers.with_ratio("peak MiB", peaks, 0),
     ]
     peers.show("scraping", servers, rows)
 
