@@ -38,10 +38,9 @@ async fn rules_prometheus_and_amtool_reach_a_webhook_and_a_silence_survives_a_cr
     let Some(amtool) = tool("amtool") else { return };
     let (temporary, (url, received)) = (tempfile::tempdir().unwrap(), webhook().await);
     let dir = temporary.path();
-    let routes = json!([{"matchers": ["team=db"], "receiver": "db"}]);
     let config = json!({
-        "route": {"receiver": "pager", "group_wait": "0s", "group_by": ["alertname"], "routes": routes},
-        "receivers": [{"name": "pager", "webhook_configs": [{"url": url}]}, {"name": "db"}],
+        "route": {"receiver": "pager", "group_wait": "0s", "group_by": ["alertname"]},
+        "receivers": [{"name": "pager", "webhook_configs": [{"url": url}]}],
     });
     let setup = Setup::new(dir).flag("shards", "1").flag("rule-files", &rule_file(dir, "FromRule"));
     let setup = setup.flag("alertmanager-config-file", &write(dir, "alertmanager.yml", &config));
@@ -60,7 +59,6 @@ async fn rules_prometheus_and_amtool_reach_a_webhook_and_a_silence_survives_a_cr
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     };
     expect("FromRule").await;
-    assert_eq!(run("config routes test team=db"), "db");
     let id = run("silence add --author=ada --comment=disks Muted");
 
     node.program.kill9();
@@ -79,5 +77,12 @@ async fn rules_prometheus_and_amtool_reach_a_webhook_and_a_silence_survives_a_cr
     let imported = run("silence import silences.json");
     assert!(!imported.is_empty() && imported != id);
     assert_eq!(run("silence query --quiet"), imported);
+
+    // It has no webhook, because amtool before 0.26 cannot read a status that hides a webhook's URL.
+    let config =
+        "{route: {receiver: a, routes: [{matchers: [team=b], receiver: b}]}, receivers: [{name: a}, {name: b}]}";
+    let upload = json!({"alertmanager_config": config}).to_string();
+    assert_eq!(node.api.post("/api/v1/alerts", &[], upload.into_bytes()).await.unwrap().0, 201);
+    assert_eq!(run("config routes test team=b"), "b");
     node.stop().await;
 }
