@@ -55,3 +55,23 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot write to some shards: a majority is unreachable, or a disk is full"
+      # Only nodes with the built-in Alertmanager have these metrics. Route the alerts to two kinds of receiver.
+      - alert: MetrolithReceiverFailing
+        expr: |
+          increase(alertmanager_notifications_failed_total[15m]) > 0 and on (job, instance) metrolith_build_info
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} gave up on {{ $labels.integration }} notifications; its log names the receiver"
+      - alert: MetrolithAlertsOverLimit
+        expr: |
+          (increase(alertmanager_alerts_limited_total[5m]) > 0 or alertmanager_dispatcher_ungrouped_alerts > 0)
+          and on (job, instance) metrolith_build_info
+        labels: {severity: critical}
+        annotations:
+          summary: "a limit on {{ $labels.instance }} keeps alerts from being notified"
+      - alert: MetrolithAlertmanagerFileRejected
+        expr: alertmanager_config_last_reload_successful == 0 and on (job, instance) metrolith_build_info
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot load alertmanager.config_file; its log says why"

@@ -10,6 +10,8 @@ bucket: s3://metrics/metrolith
 enable_admin_api: true
 # TLS between the pods, with the secret that statefulset.yaml mounts.
 # grpc_tls: {cert_file: /etc/metrolith-tls/tls.crt, key_file: /etc/metrolith-tls/tls.key, ca_file: /etc/metrolith-tls/ca.crt, server_name: metrolith.internal}
+# The built-in Alertmanager, with the secret that statefulset.yaml mounts.
+# alertmanager: {config_file: /etc/metrolith-alertmanager/alertmanager.yaml}
 # The pods are annotated for scraping instead.
 self_monitoring:
   enabled: false

@@ -22,3 +22,5 @@ spec:
   selector: {app.kubernetes.io/name: metrolith}
   ports:
     - {name: grpc, port: 9095, targetPort: grpc}
+    # Alerts must also reach a node without a majority, which is not ready.
+    # - {name: alerts, port: 9009, targetPort: http}

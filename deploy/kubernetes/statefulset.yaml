@@ -96,10 +96,12 @@ spec:
             - {name: data, mountPath: /var/lib/metrolith}
             - {name: config, mountPath: /etc/metrolith, readOnly: true}
             # - {name: tls, mountPath: /etc/metrolith-tls, readOnly: true}
+            # - {name: alertmanager, mountPath: /etc/metrolith-alertmanager, readOnly: true}
       volumes:
         - name: config
           configMap: {name: metrolith}
         # - {name: tls, secret: {secretName: metrolith-tls}}
+        # - {name: alertmanager, secret: {secretName: metrolith-alertmanager}}
   volumeClaimTemplates:
     - metadata:
         name: data

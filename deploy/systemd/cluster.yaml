@@ -11,6 +11,10 @@ bucket: s3://metrics/metrolith
 # Needed for `metrolith cluster drain` and `remove`. Anyone who can reach the HTTP port can use it.
 enable_admin_api: true
 
+# The built-in Alertmanager. Use the same file on every machine.
+#alertmanager:
+#  config_file: /etc/metrolith/alertmanager.yml
+
 # TLS between the nodes; the user metrolith must be able to read the files.
 #grpc_tls:
 #  cert_file: /etc/metrolith/tls.crt

@@ -17,6 +17,9 @@ http: 0.0.0.0:9009
 #    max_global_series_per_user: 500000
 
 #rule_files: [/etc/metrolith/rules/*.yml]
+# The built-in Alertmanager, external ones, or both.
+#alertmanager:
+#  config_file: /etc/metrolith/alertmanager.yml
 #alerting:
 #  alertmanagers:
 #    - static_configs: [{targets: ["127.0.0.1:9093"]}]

@@ -32,6 +32,13 @@ tlsServerName: metrolith.internal
 # Rule files, as a map from a name to the file's text: --set-file rules.node=node.yml
 rules: {}
 
+# The built-in Alertmanager (docs/alertmanager.md).
+alertmanager:
+  # Turns it on: a Secret with its configuration, templates and credentials, mounted at /etc/metrolith-alertmanager.
+  secret: ""
+  # The configuration's key in that Secret.
+  key: alertmanager.yaml
+
 # Scraping (docs/scraping.md). Your own jobs go into `config.scrape_configs`, and their defaults into `config.global`.
 scraping:
   # Gives the nodes a service account token, with which they discover targets.

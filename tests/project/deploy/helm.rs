@@ -105,6 +105,24 @@ fn scraping_adds_a_job_and_the_rights_to_discover() {
 }
 
 #[test]
+fn the_alertmanager_reads_a_secret_and_is_reachable_on_pods_that_are_not_ready() {
+    let values = "alertmanager.secret=pager,config.alertmanager.retention=1h,queriers.replicas=1";
+    let Some(release) = objects(&["--set", values]) else { return };
+    let spec = |kind: &str, name: &str| &release[&(kind.to_owned(), name.to_owned())]["spec"];
+    let settings = config(&release).alertmanager;
+    assert_eq!(settings.retention.as_secs(), 3600);
+    let pods = spec("StatefulSet", "metrolith");
+    let volume = list(pods, "/template/spec/volumes").last().unwrap();
+    let mount = list(pods, "/template/spec/containers/0/volumeMounts").last().unwrap();
+    assert_eq!((string(volume, "/secret/secretName"), &volume["name"]), ("pager", &mount["name"]));
+    assert_eq!(settings.config_file, format!("{}/alertmanager.yaml", string(mount, "/mountPath")));
+    assert!(!spec("Deployment", "metrolith-querier").to_string().contains("pager"), "queriers read no file");
+    let headless = spec("Service", "metrolith-peers");
+    assert_eq!(headless["publishNotReadyAddresses"], true);
+    assert_eq!([string(headless, "/ports/1/name"), string(headless, "/ports/1/targetPort")], ["alerts", "http"]);
+}
+
+#[test]
 fn the_chart_passes_lint_and_rejects_unknown_values() {
     let chart = path("helm/metrolith");
     let chart = chart.to_str().unwrap();

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::process::Command;
+use std::time::Duration;
 
 use metrolith::promql;
 use serde_json::Value;
 
 use super::*;
+use crate::support::node::Setup;
 
 /// Metrics that come from scraping or other programs, not from nodes.
 const EXTERNAL_METRICS: [&str; 1] = ["up"];
@@ -79,6 +81,30 @@ fn prometheus_accepts_its_configuration_and_alerts() {
         let out = Command::new(&promtool).args(["check", subcommand]).arg(path(file)).output().unwrap();
         assert!(out.status.success(), "{}", String::from_utf8_lossy(&[out.stdout, out.stderr].concat()));
     }
+}
+
+#[test]
+fn the_alerts_on_the_built_in_alertmanager_fire_and_end() {
+    let cases = support::root().join("tests/project/deploy/alerts_test.yml");
+    let out = Command::new(env!("CARGO_BIN_EXE_metrolith")).args(["rules", "test"]).arg(cases).output().unwrap();
+    assert!(out.status.success(), "{}", String::from_utf8_lossy(&[out.stdout, out.stderr].concat()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_built_in_alertmanager_has_the_metrics_of_its_alerts() {
+    let (dir, file) = (tempfile::tempdir().unwrap(), path("compose/alertmanager.yml"));
+    let setup = Setup::new(dir.path()).flag("shards", "1").flag("limits-alertmanager-max-alerts-count", "1");
+    let node = setup.flag("alertmanager-config-file", file.to_str().unwrap()).start().await;
+    let expressions = expressions().join(" ");
+    let words = expressions.split(|c: char| !c.is_alphanumeric() && c != '_');
+    let used: Vec<&str> = words.filter(|word| word.starts_with("alertmanager_")).collect();
+    let (json, too_many) = ([("Content-Type", "application/json")], r#"[{"labels":{"a":"1"}},{"labels":{"a":"2"}}]"#);
+    support::until(&format!("{used:?}"), Duration::from_secs(60), async || {
+        node.api.post("/alertmanager/api/v2/alerts", &json, too_many.into()).await.unwrap();
+        let page = node.api.get("/metrics").await.unwrap().1;
+        used.iter().all(|name| has_metric(&page, name)).then_some(())
+    })
+    .await;
 }
 
 #[test]

@@ -51,7 +51,7 @@ fn the_single_node_and_cluster_configurations_are_valid() {
 
 #[test]
 fn settings_that_are_commented_out_exist() {
-    for (file, settings) in [("metrolith.yaml", 5), ("cluster.yaml", 1)] {
+    for (file, settings) in [("metrolith.yaml", 6), ("cluster.yaml", 2)] {
         let text = text(&format!("systemd/{file}"));
         assert_eq!(
             text.lines().filter(|line| line.starts_with('#') && line.ends_with(':')).count(),

@@ -32,6 +32,11 @@ matchLabels: {app.kubernetes.io/name: {{ $name }}}
 {{- range keys $fixed -}}
 {{- if hasKey $.Values.config . }}{{ fail (printf "config.%s is set by the chart: see values.yaml" .) }}{{ end -}}
 {{- end -}}
+{{- if (.Values.alertmanager).secret -}}
+{{- if (.Values.config.alertmanager).config_file }}{{ fail "config.alertmanager.config_file is set by the chart: see values.yaml" }}{{ end -}}
+{{- $file := printf "/etc/metrolith-alertmanager/%s" (.Values.alertmanager.key | default "alertmanager.yaml") -}}
+{{- $_ := set $fixed "alertmanager" (dict "config_file" $file) -}}
+{{- end -}}
 {{- if (.Values.scraping).enabled }}{{ if dig "annotatedPods" true .Values.scraping -}}
 {{- $job := include "metrolith.podJob" . | fromYaml -}}
 {{- range .Values.config.scrape_configs -}}

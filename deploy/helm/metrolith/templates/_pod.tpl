@@ -4,6 +4,7 @@
 {{- with first . -}}
 {{- $app := print (include "metrolith.name" .) (ternary "-querier" "" $isQuerier) -}}
 {{- $scraping := ternary dict (.Values.scraping | default dict) $isQuerier -}}
+{{- $alertmanager := ternary dict (.Values.alertmanager | default dict) $isQuerier -}}
 metadata:
   labels: {app.kubernetes.io/name: {{ $app }}}
   annotations:
@@ -117,6 +118,9 @@ spec:
         {{- if .Values.web.secret }}
         - {name: web, mountPath: /etc/metrolith-web, readOnly: true}
         {{- end }}
+        {{- if $alertmanager.secret }}
+        - {name: alertmanager, mountPath: /etc/metrolith-alertmanager, readOnly: true}
+        {{- end }}
         {{- range $index, $secret := $scraping.secrets }}
         - {name: scrape-{{ $index }}, mountPath: /etc/metrolith-secrets/{{ $secret }}, readOnly: true}
         {{- end }}
@@ -131,6 +135,9 @@ spec:
     {{- end }}
     {{- with .Values.web.secret }}
     - {name: web, secret: {secretName: {{ . }}}}
+    {{- end }}
+    {{- with $alertmanager.secret }}
+    - {name: alertmanager, secret: {secretName: {{ quote . }}}}
     {{- end }}
     {{- range $index, $secret := $scraping.secrets }}
     - {name: scrape-{{ $index }}, secret: {secretName: {{ quote $secret }}}}

@@ -22,3 +22,7 @@ spec:
   selector: {app.kubernetes.io/name: {{ include "metrolith.name" . }}}
   ports:
     - {name: grpc, port: 9095, targetPort: grpc}
+    {{- if or (.Values.alertmanager).secret (.Values.config.alertmanager).enabled }}
+    # Alerts must also reach a node without a majority, which is not ready.
+    - {name: alerts, port: 9009, targetPort: http}
+    {{- end }}
