@@ -8,6 +8,7 @@
 /** @typedef {{from: number, to: number}} Range */
 
 const DAY = 86_400;
+const MONTH = 31 * DAY;
 const UNITS = { y: 365 * DAY, w: 7 * DAY, d: DAY, h: 3600, m: 60, s: 1, ms: 0.001 };
 const MONTHS = ['Jan', 'Feb', 'Mar', 'Apr', 'May', 'Jun', 'Jul', 'Aug', 'Sep', 'Oct', 'Nov', 'Dec'];
 const WEEKDAYS = ['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat'];
@@ -175,4 +176,40 @@ export function parseRange(fromText, toText, now, zone) {
 /** The smallest round step that divides `span` into at most `points`. @param {number} span @param {number} points */
 export function roundStep(span, points) {
   return ROUND_STEPS.find((step) => step * points >= span) ?? Math.ceil(span / points / DAY) * DAY;
+}
+
+/** The multiples of `step` from `first` to `last`. @param {number} step @param {number} first @param {number} last */
+function multiples(step, first, last) {
+  const start = Math.ceil(first / step);
+  return Array.from({ length: Math.floor(last / step) - start + 1 }, (_, index) => (start + index) * step);
+}
+
+/** Round times of a zone, about `step` apart. @param {Range} range @param {number} step @param {string} zone */
+function roundTimes({ from, to }, step, zone) {
+  const offset = zoneOffset(from, zone);
+  // Short steps ignore the wall clock, which skips and repeats an hour.
+  if (step <= 3600) return multiples(step, from + offset, to + offset).map((wall) => wall - offset);
+  if (step <= MONTH / 2) {
+    return multiples(step, from + offset, to + zoneOffset(to, zone)).map((wall) => fromWallClock(wall, zone));
+  }
+  const months = [1, 2, 3, 4, 6].find((count) => count * MONTH >= step) ?? 12 * Math.ceil(step / MONTH / 12);
+  const [first, last] = [from, to].map((time) => wallClock(time, zone))
+    .map((wall) => 12 * wall.getUTCFullYear() + wall.getUTCMonth());
+  return multiples(months, first, last).map((month) => fromWallClock(Date.UTC(month / 12, month % 12) / 1000, zone));
+}
+
+/**
+ * The ticks that divide a range into at most `parts`, and their labels. Midnight is named by its date.
+ * @param {Range} range @param {number} parts @param {string} zone
+ */
+export function timeAxis(range, parts, zone) {
+  const step = roundStep(range.to - range.from, parts);
+  const ticks = roundTimes(range, step, zone).filter((time) => time >= range.from && time <= range.to);
+  const texts = ticks.map((time) => {
+    // Some zones skip a midnight, but none a noon.
+    if (step > MONTH / 2) return formatDate(time + DAY / 2, zone, true).replace(/^1 /, '');
+    const isDate = step >= DAY || formatClock(time, zone, true) === '00:00:00';
+    return isDate ? formatDate(time + DAY / 2, zone) : formatClock(time, zone, step < 60);
+  });
+  return { ticks, texts };
 }

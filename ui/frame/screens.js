@@ -16,7 +16,7 @@
 const RESERVED = ['frame/reserved.js'];
 const FIGURES = ['parts/figures.css', 'parts/figures.js', 'parts/params.js', 'parts/actions.js'];
 const RANGE_QUERIES = ['core/meaning.js', 'graph/data.js', 'graph/matrix.js'];
-const GRAPHS = ['graph/graph.js', 'graph/draw.js', 'vendor/plot.js'];
+const GRAPHS = ['graph/graph.js', 'graph/draw.js'];
 const ALERTING = [
   'alerting/alerting.css', 'alerting/history.js', 'alerting/model.js', 'alerting/parts.js', ...RANGE_QUERIES,
 ];

@@ -1,24 +1,37 @@
 /**
- * Draws a graph: uPlot lays out the axes, and the lines, areas, cells and marks are drawn here.
+ * Draws a graph: axes, lines, areas, cells and marks.
  *
  * *Invariants:* a gap is never bridged; from 50 lines on they are one device pixel wide, since wider ones take five
  * times as long; coordinates are device pixels.
  * *Not here:* the mouse, the keys and the tooltip (graph.js).
  */
 
-import { uPlot } from '../vendor/plot.js';
 import { formatValue } from '../core/format.js';
-import { formatClock, formatDate } from '../core/time.js';
+import { timeAxis } from '../core/time.js';
 import { COLOURS } from './data.js';
 import { timeAt, valueAxis } from './matrix.js';
 
-/** @typedef {import('uplot') & {position: (value: number) => number}} Plot */
+/**
+ * @typedef {object} Plot
+ * @property {CanvasRenderingContext2D} ctx
+ * @property {number} width of the canvas, in CSS pixels
+ * @property {DOMRect} bbox the area between the axes
+ * @property {import('../core/time.js').Range} range
+ * @property {(value: number) => number} position 0 at the bottom, 1 at the top
+ */
+
 /** @typedef {import('./graph.js').GraphProps & {edges: Float64Array[], zone: string, colours: Colours}} Scene */
 /** @typedef {ReturnType<typeof readColours>} Colours */
 
 const DASHES = [[], [6, 4], [1.5, 3]];
 const MANY_LINES = 50;
-const FONT = '11px Inter, system-ui, sans-serif';
+/** In CSS pixels. */
+const MARGINS = { top: 12, right: 16, bottom: 24 };
+const TIME_LABEL_WIDTH = 90;
+
+function font() {
+  return `${11 * devicePixelRatio}px Inter, system-ui, sans-serif`;
+}
 
 /** 0 solid, 1 dashed, 2 dotted. Beyond 24 lines a pattern would tell nothing. @param {number} style */
 export function pattern(style) {
@@ -43,8 +56,13 @@ export function readColours(element) {
 }
 
 /** @param {Plot} plot @param {number} time */
-export function xOf(plot, time) {
-  return plot.valToPos(time, 'x', true);
+export function xOf({ bbox, range }, time) {
+  return bbox.left + (bbox.width * (time - range.from)) / (range.to - range.from);
+}
+
+/** The time at `x`, or the nearer end of the range. @param {Plot} plot @param {number} x */
+export function timeOf({ bbox, range }, x) {
+  return range.from + (range.to - range.from) * Math.max(0, Math.min(1, (x - bbox.left) / bbox.width));
 }
 
 /** @param {Plot} plot @param {number} value */
@@ -65,28 +83,22 @@ function verticalAxis({ heatmap, edges, threshold, log, zero = true, stacked, un
   return { ticks, texts: ticks.map((row) => formatValue(bounds[row], unit)), position };
 }
 
-/**
- * The width of the longest label in CSS pixels. A canvas inherits the features of the font, so it must be in the page.
- * @param {HTMLElement} element @param {string[]} texts
- */
-function textWidth(element, texts) {
-  const probe = element.appendChild(document.createElement('canvas'));
-  const context = /** @type {CanvasRenderingContext2D} */ (probe.getContext('2d'));
-  context.font = FONT;
-  const width = Math.max(...texts.map((text) => context.measureText(text).width));
-  probe.remove();
-  return Math.ceil(width);
-}
-
-/**
- * Times of day; midnight is named by its date.
- * @param {number[]} ticks @param {number} interval @param {string} zone
- */
-function timeTexts(ticks, interval, zone) {
-  return ticks.map((time) => {
-    if (interval >= 28 * 86_400) return formatDate(time, zone, true).replace(/^1 /, '');
-    const isMidnight = formatClock(time, zone, true) === '00:00:00';
-    return isMidnight || interval >= 86_400 ? formatDate(time, zone) : formatClock(time, zone, interval < 60);
+/** The grid and its labels. @param {Plot} plot @param {Scene} scene @param {{ticks: number[], texts: string[]}} axis */
+function drawAxes(plot, { range, zone, colours }, { ticks, texts }) {
+  const { ctx: context, bbox } = plot;
+  const thickness = Math.max(1, Math.round(devicePixelRatio));
+  const times = timeAxis(range, Math.max(1, bbox.width / devicePixelRatio / TIME_LABEL_WIDTH), zone);
+  const columns = times.ticks.map((time) => Math.round(xOf(plot, time)));
+  const rows = ticks.map((value) => Math.round(yOf(plot, value)));
+  context.fillStyle = colours.line;
+  for (const x of columns) context.fillRect(x, bbox.top, thickness, bbox.height);
+  for (const y of rows) context.fillRect(bbox.left, y, bbox.width, thickness);
+  context.fillStyle = colours.muted;
+  context.textAlign = 'right';
+  rows.forEach((y, index) => context.fillText(texts[index], bbox.left - 7 * devicePixelRatio, y));
+  times.texts.forEach((text, index) => {
+    const right = Math.min(context.canvas.width, columns[index] + context.measureText(text).width / 2);
+    context.fillText(text, right, bbox.bottom + 12 * devicePixelRatio);
   });
 }
 
@@ -161,7 +173,7 @@ function drawHeatmap(plot, { heatmap, grid, colours }) {
 function drawBands(plot, { bands = [], colours }) {
   const { ctx: context, bbox } = plot;
   const named = new Set();
-  context.font = `600 ${FONT.replace('11', String(11 * devicePixelRatio))}`;
+  context.font = `600 ${font()}`;
   context.textAlign = 'left';
   for (const { from, to, label, level = 'critical' } of bands) {
     const [left, right] = [xOf(plot, from), xOf(plot, to)];
@@ -192,7 +204,7 @@ function drawThreshold(plot, { threshold, colours }) {
   context.lineTo(bbox.left + bbox.width, y);
   context.stroke();
   context.setLineDash([]);
-  context.font = FONT.replace('11', String(11 * devicePixelRatio));
+  context.font = font();
   context.fillStyle = colours.muted;
   const offset = y - bbox.top < 16 * devicePixelRatio ? 10 : -9;
   context.fillText(threshold.label, bbox.left + 4 * devicePixelRatio, y + offset * devicePixelRatio);
@@ -235,7 +247,6 @@ function drawScene(plot, scene) {
   context.beginPath();
   context.rect(bbox.left, 0, bbox.width, context.canvas.height);
   context.clip();
-  context.textBaseline = 'middle';
   drawHeatmap(plot, scene);
   drawBands(plot, scene);
   for (let index = 0; index < count; index += 1) drawLine(context, plot, scene, index, width);
@@ -246,33 +257,22 @@ function drawScene(plot, scene) {
 
 /** Fills an element with a graph. @param {HTMLElement} element @param {Scene} scene @returns {Plot} */
 export function createPlot(element, scene) {
-  const { range, zone, colours } = scene;
   const { clientWidth: width, clientHeight: height } = element;
-  const { ticks, texts, position } = verticalAxis(scene, height);
-  const axis = { font: FONT, stroke: colours.muted, grid: { stroke: colours.line, width: 1 }, ticks: { show: false } };
+  const scaled = (/** @type {number} */ length) => Math.round(length * devicePixelRatio);
+  const canvas = Object.assign(document.createElement('canvas'), { width: scaled(width), height: scaled(height) });
+  // A canvas inherits the features of the font, so it must be in the page before it measures text.
+  element.replaceChildren(canvas);
+  const context = /** @type {CanvasRenderingContext2D} */ (canvas.getContext('2d'));
+  context.font = font();
+  context.textBaseline = 'middle';
+  const axis = verticalAxis(scene, height);
   // Graphs above each other share a time axis as long as their labels are not unusually long.
-  const labelWidth = Math.max(width > 480 ? 64 : 40, 10 + textWidth(element, texts));
-  /** @type {Plot} */
-  const plot = Object.assign(new uPlot({
-    width, height,
-    padding: [12, 16, 0, 0],
-    cursor: { show: false },
-    legend: { show: false },
-    tzDate: (time) => uPlot.tzDate(new Date(time * 1000), zone),
-    series: [{}, {}],
-    scales: {
-      x: { range: () => [range.from, range.to] },
-      // uPlot gets positions, since it draws no axis for very large values.
-      y: { range: () => [0, 1] },
-    },
-    axes: [
-      {
-        ...axis, size: 24, gap: 6, space: 90,
-        values: (_plot, times, _axis, _space, step) => timeTexts(times, step, zone),
-      },
-      { ...axis, size: labelWidth, gap: 7, splits: () => ticks.map(position), values: () => texts },
-    ],
-    hooks: { draw: [() => drawScene(plot, scene)] },
-  }, [[range.from, range.to], [null, null]], element), { position });
+  const left = Math.max(scaled(width > 480 ? 64 : 40),
+    ...axis.texts.map((text) => scaled(10) + Math.ceil(context.measureText(text).width)));
+  const { top, right, bottom } = MARGINS;
+  const bbox = new DOMRect(left, scaled(top), scaled(width - right) - left, scaled(height - top - bottom));
+  const plot = { ctx: context, width, bbox, range: scene.range, position: axis.position };
+  drawAxes(plot, scene, axis);
+  drawScene(plot, scene);
   return plot;
 }

@@ -12,7 +12,7 @@ import { media, theme, zone } from '../core/state.js';
 import { formatMoment } from '../core/time.js';
 import { loaded } from '../parts/content.js';
 import { COLOURS, queryRange, stepOf, toLines } from './data.js';
-import { createPlot, drawLine, exemplarPosition, pattern, readColours, xOf, yOf } from './draw.js';
+import { createPlot, drawLine, exemplarPosition, pattern, readColours, timeOf, xOf, yOf } from './draw.js';
 import { stack, stepAt, timeAt } from './matrix.js';
 
 /** @typedef {import('../core/time.js').Range} Range */
@@ -51,6 +51,10 @@ const cursor = signal(/** @type {Cursor | undefined} */ (undefined));
 export const emphasised = signal('');
 
 const prefersDark = media('(prefers-color-scheme: dark)');
+/** It changes with the zoom, and when the window moves to another screen. */
+const pixelRatio = signal(devicePixelRatio);
+effect(() => matchMedia(`(resolution: ${pixelRatio.value}dppx)`)
+  .addEventListener('change', () => { pixelRatio.value = devicePixelRatio; }, { once: true }));
 
 /** The colour and pattern of a line. @param {{line: import('./data.js').Line}} props */
 export function Swatch({ line: { style, faint } }) {
@@ -66,7 +70,7 @@ function nearestStep(time, { grid }) {
 /** @param {Drawing} drawing @param {PointerEvent} event @param {object} owner @returns {Cursor} */
 function cursorAt({ plot, scene }, event, owner) {
   const [x, y] = [event.offsetX * devicePixelRatio, event.offsetY * devicePixelRatio];
-  const time = Math.max(scene.range.from, Math.min(scene.range.to, plot.posToVal(x, 'x', true)));
+  const time = timeOf(plot, x);
   const step = nearestStep(time, scene);
   let [row, distance] = [-1, Infinity];
   scene.edges.forEach((edge, index) => {
@@ -76,7 +80,7 @@ function cursorAt({ plot, scene }, event, owner) {
   });
   if (scene.heatmap) {
     const rows = scene.heatmap.bounds.length - 1;
-    row = Math.max(0, Math.min(rows - 1, Math.floor(rows * plot.posToVal(y, 'y', true))));
+    row = Math.max(0, Math.min(rows - 1, Math.floor((rows * (plot.bbox.bottom - y)) / plot.bbox.height)));
   }
   const exemplar = scene.exemplars?.find((candidate) => {
     const [left, top] = exemplarPosition(plot, scene, candidate);
@@ -219,16 +223,14 @@ export function Graph(props) {
   }, []);
   const settings = JSON.stringify([
     props.range, props.unit, props.log, props.zero, props.threshold, props.bands, stacked, width, height,
-    zone.value, theme.value, prefersDark.value,
+    zone.value, theme.value, prefersDark.value, pixelRatio.value,
   ]);
   useLayoutEffect(() => {
-    if (!container.current || width === 0) return undefined;
+    if (!container.current || width === 0) return;
     const values = lines?.map((line) => line.values) ?? [];
     const edges = stacked ? stack(values) : values;
     const scene = { ...props, edges, zone: zone.value, colours: readColours(container.current) };
-    const plot = createPlot(container.current, scene);
-    setDrawing({ plot, scene });
-    return () => plot.destroy();
+    setDrawing({ plot: createPlot(container.current, scene), scene });
   }, [lines, heatmap, exemplars, settings]);
   useEffect(() => effect(() => { if (drawing && overlay.current) drawCursor(overlay.current, drawing); }), [drawing]);
   const graph = h('div', {

@@ -34,8 +34,6 @@ function without(filter, code, replacement = '') {
 }
 
 const plugins = [
-  // graph/draw.js draws the series itself.
-  without(/uPlot\.esm\.js$/, /^\t(uPlot\.join|\(paths\.(stepped|bars|spline)) += .*;$/gm),
   // No command that opens the panel of problems is bundled.
   without(/lint.dist.index\.js$/, /LintPanel\.open|showPanel\.from\(.*\)|(?<=panel-lint.*": )\{[^]*?^ {4}\}/gm, '[]'),
   // editor/codemirror.js turns the icons of completions off.
@@ -51,7 +49,7 @@ async function withShorterNames({ path, text }) {
 
 const { outputFiles, metafile } = await build({
   absWorkingDir: root,
-  entryPoints: ['tools/libs.js', 'tools/plot.js', 'tools/editor.js'],
+  entryPoints: ['tools/libs.js', 'tools/editor.js'],
   outdir: 'vendor',
   bundle: true,
   minify: true,

@@ -47,7 +47,7 @@ async function retype(page, text) {
 
 /** The text of the tooltip after some keys on the first graph. @param {Page} page @param {string[]} keys */
 async function readGraph(page, ...keys) {
-  await page.locator('.graph .uplot').first().waitFor({ state: 'attached' });
+  await page.locator('.plot canvas').first().waitFor({ state: 'attached' });
   await settled(page);
   for (const key of keys) await page.locator('.graph').first().press(key);
   await settled(page);
@@ -94,7 +94,7 @@ pageTest('works with the keyboard alone', async (page) => {
   assert.deepEqual(await inUrl(page, 'q'), ['http_requests_total{handler="/search"}']);
 
   const isOnGraph = () => page.evaluate(() => document.activeElement?.matches('.graph'));
-  await page.locator('.graph .uplot').waitFor({ state: 'attached' });
+  await page.locator('.plot canvas').waitFor({ state: 'attached' });
   for (let presses = 0; presses < 25 && !await isOnGraph(); presses += 1) await page.keyboard.press('Tab');
   await page.keyboard.press('ArrowLeft');
   assert.match(await page.locator('.tooltip').innerText(), /\(UTC\+\d\).*handler="\/search"/s);
@@ -195,8 +195,10 @@ pageTest('dragging zooms, the legend chooses series, and Back undoes a run', asy
   await page.getByRole('button', { name: '/cart' }).click();
   await page.reload();
   assert.match(await readGraph(page, 'ArrowLeft'), /\) \/cart [\d.]+$/);
-  const box = await page.locator('.u-over').boundingBox();
-  assert.ok(box);
+  const canvas = await page.locator('.plot canvas').boundingBox();
+  assert.ok(canvas);
+  // The labels take 64 px on the left, and the margin 16 px on the right.
+  const box = { x: canvas.x + 64, y: canvas.y, width: canvas.width - 80 };
   await page.mouse.move(box.x + box.width / 4, box.y + 50);
   await page.mouse.down();
   await page.mouse.move(box.x + box.width / 2, box.y + 50);
@@ -365,10 +367,10 @@ pageTest('long numbers fit the axis and the legend', async (page) => {
     };
   });
   await open(page, ['vector(1e12 + (time() % 600) / 60)'], { y: 'fit' });
-  await page.locator('.graph .uplot').waitFor({ state: 'attached' });
+  await page.locator('.plot canvas').waitFor({ state: 'attached' });
   await checkScreen(page, 'explore long numbers');
   await open(page, ['1.7e308 * sin(vector(time() / 300))']);
-  await page.locator('.graph .uplot').waitFor({ state: 'attached' });
+  await page.locator('.plot canvas').waitFor({ state: 'attached' });
   assert.doesNotMatch(await page.locator('.legend').innerText(), /Inf|NaN/);
   await checkScreen(page, 'explore huge numbers');
 });

@@ -7,7 +7,7 @@ import {
 } from '../../core/format.js';
 import { formatLabels, labelValue, parseMatchers, quote, selector, tokenize, unquote } from '../../core/promql.js';
 import {
-  formatMoment, formatWhen, isZone, parseDuration, parseRange, parseTime, roundStep, toDuration, toEditable,
+  formatMoment, formatWhen, isZone, parseDuration, parseRange, parseTime, roundStep, timeAxis, toDuration, toEditable,
 } from '../../core/time.js';
 import { translateLink } from '../../frame/links.js';
 
@@ -102,6 +102,22 @@ test('matchers are read completely or not at all', () => {
   ]);
   for (const text of ['job', 'job="a', 'a=b, c', '="a"', 'a="b" c="d"', 'a=b c=d', '{a=b', 'a==b']) {
     assert.equal(parseMatchers(text), undefined, text);
+  }
+});
+
+test('a time axis has round local times, also where the clocks change', () => {
+  for (const [zone, from, to, expected] of [
+    ['UTC', '2026-12-22 11:00:01', '2026-12-22 11:00:40', '11:00:10|11:00:20|11:00:30|11:00:40'],
+    ['Asia/Kathmandu', '2026-12-22 22:10', '2026-12-23 01:50', '23:00|23 Dec|01:00'],
+    ['Europe/Berlin', '2026-10-25 00:30', '2026-10-25 03:30', '01:00|02:00|02:00|03:00'],
+    ['Europe/Berlin', '2026-03-28 17:00', '2026-03-29 13:00', '18:00|29 Mar|06:00|12:00'],
+    ['America/Santiago', '2026-09-04 12:00', '2026-09-07 12:00', '5 Sep|6 Sep|7 Sep'],
+    ['America/New_York', '2026-01-15', '2027-01-15', 'Apr 2026|Jul 2026|Oct 2026|Jan 2027'],
+    ['UTC', '2019-06-01', '2026-06-01', 'Jan 2020|Jan 2022|Jan 2024|Jan 2026'],
+  ]) {
+    const range = parseRange(from, to, NOON, zone);
+    assert.ok(typeof range === 'object');
+    assertTexts(timeAxis(range, 4, zone).texts, expected);
   }
 });
 
