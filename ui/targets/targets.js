@@ -88,17 +88,17 @@ function results({ pools, total, targets }, sort, state) {
   ];
 }
 
-/** @param {{pools: Pool[], pool: string, state: string}} props */
+/** The counts are left out while `pools` is unknown. @param {{pools?: Pool[], pool: string, state: string}} props */
 function Filters({ pools, pool, state }) {
-  const count = (/** @type {Target['health'][]} */ ...states) => formatNumber(
+  const count = (/** @type {Target['health'][]} */ ...states) => (pools ? formatNumber(
     pools.filter(({ name }) => !pool || name === pool).flatMap((counts) => states.map((name) => counts[name]))
-      .reduce((sum, part) => sum + part, 0));
+      .reduce((sum, part) => sum + part, 0)) : '');
   /** @type {import('../parts/params.js').Options} */
   const options = [
     ['', `Active ${count('up', 'down', 'unknown')}`], ['down', `Down ${count('down')}`],
     ['unknown', `Unknown ${count('unknown')}`], ['up', `Up ${count('up')}`], ['dropped', `Dropped ${count('dropped')}`],
   ];
-  const jobs = pools.map(({ name, up, down, unknown }) =>
+  const jobs = (pools ?? []).map(({ name, up, down, unknown }) =>
     ({ name, note: `${formatNumber(up)} of ${formatNumber(up + down + unknown)} up` }));
   const items = [{ name: '', note: '' }, ...jobs].map(({ name, note }) =>
     ({ text: name || 'All jobs', note, checked: name === pool, run: () => narrow({ pool: name }) }));
@@ -135,7 +135,7 @@ export function Screen() {
   const target = [load.data?.opened, ...load.data?.targets ?? []].find((row) => row?.id === opened) ?? null;
   const isOpen = opened && (target || (load.data && !load.loading));
   return h(Fragment, null,
-    h(Filters, { pools: load.data?.pools ?? [], pool, state }),
+    h(Filters, { pools: load.data?.pools, pool, state }),
     warningNotice(load.data?.warnings ?? []),
     h('div', { class: classes(opened && 'split') },
       h('div', { class: 'stack' }, list), isOpen && h(TargetDetails, { target, key: opened })));

@@ -60,4 +60,8 @@ pageTest('a dropped target is found, with the rule that dropped it', async (page
   assert.equal(await page.getByText('3. labeldrop').count(), 0);
   await page.goto('targets?t=other');
   await page.getByText('Nothing is scraped for this tenant').waitFor();
+  // An answer that has not come is no count of zero.
+  await page.route('**/status/targets?*', () => {});
+  await page.reload();
+  await page.getByRole('button', { name: 'Down', exact: true }).waitFor();
 });
