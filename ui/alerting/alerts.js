@@ -3,11 +3,11 @@
  *
  * *Invariants:* the node filters and pages, so the table has fewer than 200 rows; a filter that cannot be read is an
  * error, never "all"; rows do not move under a moving mouse.
- * *Not here:* the rows (rows.js) and the panel beside them (story.js).
+ * *Not here:* the rows (rows.js), the panel beside them (story.js), and the Alertmanager's alerts (alertmanager/).
  */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { call, callAllPages, useLoad, useSilenceLink } from '../core/api.js';
+import { call, callAllPages, session, useLoad, useSilenceLink } from '../core/api.js';
 import { formatCount, formatNumber, parseValue, toCsv } from '../core/format.js';
 import { formatLabels, selector } from '../core/promql.js';
 import { href, now, param, params, setParams, toggled } from '../core/state.js';
@@ -15,7 +15,7 @@ import { secondsOf } from '../core/time.js';
 import { useAction } from '../parts/actions.js';
 import { Age, Empty, Failure, lazy, useSteadyList } from '../parts/content.js';
 import { Button, classes, download, Icon, MatcherField, Menu } from '../parts/controls.js';
-import { matchers as readMatchers, offset, Pages } from '../parts/params.js';
+import { matchers as readMatchers, offset, Pages, Views } from '../parts/params.js';
 import { useEndings, useLastDay } from './history.js';
 import { summaryOf } from './model.js';
 import { CountButton, useStaleNotice } from './parts.js';
@@ -44,6 +44,7 @@ const NO_GROUPINGS = ['', 'none', '__name__', 'alertname', 'alertstate'];
 const CLOSED = { rule: null, state: null, value: null, alert: null, instances: null };
 
 const StoryPanel = lazy(async () => (await import('./story.js')).StoryPanel);
+const Received = lazy(async () => (await import('../alertmanager/received.js')).Received);
 
 /** The unfolded sections. */
 function shownSections() {
@@ -173,7 +174,9 @@ function NothingFires({ rules: { total, failing, lastEvaluation } }) {
       h('p', null, 'Alerts come from rules. ', h('a', { href: href('rules') }, 'Add one under Rules'), '.'));
   }
   const isFiltered = Boolean(param('search')) || [...params('match'), ...params('severity')].length > 0;
-  let title = isFiltered ? 'No firing alert passes the filter' : 'Nothing fires';
+  // The built-in Alertmanager may have alerts from outside.
+  let title = session.value?.alertmanager ? 'No rule fires' : 'Nothing fires';
+  if (isFiltered) title = 'No firing alert passes the filter';
   if (failing > 0 && !isFiltered) title = 'No rule that works fires';
   return h(Empty, { title }, h('p', { class: 'muted' }, formatCount(total, 'rule'),
     lastEvaluation ? [', last evaluated ', h(Age, { time: secondsOf(lastEvaluation) }), ' ago']
@@ -282,7 +285,7 @@ function AlertTable({ list: { by, firing, pending, ended, single }, matchers }) 
       !single && h(Ended, { page: ended, count: chosenCount(firing.counts.inactive), by, matchers })));
 }
 
-export function Screen() {
+function OfRules() {
   const { matchers, filter, unreadable } = readFilter();
   const view = readView(filter);
   const load = useLoad((signal) => {
@@ -304,7 +307,16 @@ export function Screen() {
     list && h(Counts, { counts: list.firing.counts }),
     h(Filters, { list }),
     h('div', { class: classes(story && 'split with-detail') },
-      h('div', { class: 'stack' }, rows, h('p', { class: 'muted small' },
-        'This list does not know Alertmanager’s silences: a silenced alert stays in it.')),
+      h('div', { class: 'stack' }, rows, h('p', { class: 'muted small' }, session.value?.alertmanager
+        ? 'A muted alert stays in this list. Open an alert to see who was notified.'
+        : 'This list does not know Alertmanager’s silences: a silenced alert stays in it.')),
       story));
+}
+
+export function Screen() {
+  if (!session.value?.alertmanager) return h(OfRules, null);
+  return h(Fragment, null,
+    h('div', null,
+      h(Views, { screen: 'alerts', options: [['rules', 'By rule'], ['received', 'In the Alertmanager']] })),
+    h(param('view') === 'received' ? Received : OfRules, {}));
 }

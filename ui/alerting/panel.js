@@ -6,16 +6,16 @@
  */
 
 import { Fragment, h, useMemo } from '../vendor/libs.js';
-import { call, useLoad } from '../core/api.js';
+import { call, useLoad, useSilenceLink } from '../core/api.js';
 import { formatCount, formatDuration, formatValue } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
 import { describeComparison, findThreshold } from '../core/meaning.js';
 import { formatLabels } from '../core/promql.js';
 import { href, minute, navigate, now, rangeParams, zone } from '../core/state.js';
-import { dayRuns, formatDate, toDuration, wallClock } from '../core/time.js';
+import { dayRuns, formatDate, secondsOf, toDuration, wallClock } from '../core/time.js';
 import { loadTimeLimits, queryRange, stepOf, toLines } from '../graph/data.js';
 import { QueryGraph } from '../graph/graph.js';
-import { LabelChips, loaded, Query } from '../parts/content.js';
+import { LabelChips, loaded, Query, When } from '../parts/content.js';
 import { Button } from '../parts/controls.js';
 import { usePanel } from '../parts/figures.js';
 import { DAY, loadPeriods, useUnit } from './history.js';
@@ -55,6 +55,20 @@ export function ExploreButton({ rule, alerts = [] }) {
   const link = href('explore', { q: [valueQuery(rule)], ...rangeParams(range), view: 'graph', only });
   useKeys([{ key: 'e', help: 'Open the query in Explore', run: () => navigate(link) }]);
   return h(Button, { icon: 'explore', href: link }, 'Explore');
+}
+
+/** Opens the form of a silence, as does the key `s`. @param {{match: string[]}} props */
+export function SilenceButton({ match }) {
+  const link = useSilenceLink(match);
+  const run = () => (webLink(link) ? location.assign(link) : navigate(link));
+  useKeys([{ key: 's', help: 'Silence the alert', run }]);
+  return h(Button, { kind: 'primary', icon: 'silenced', href: link }, 'Silence');
+}
+
+/** @param {{rows: {time: string, tone: string, text: string}[]}} props */
+export function Timeline({ rows }) {
+  return h('ol', { class: 'events small' }, rows.map(({ time, tone, text }) => h('li', null,
+    h(When, { time: secondsOf(time), seconds: true }), h('span', { class: `dot ${tone}` }), h('div', null, text))));
 }
 
 /** A rule's query, times and group. @param {{rule: Rule, node?: string | null}} props */

@@ -6,10 +6,11 @@
  */
 
 import { Fragment, h, useState } from '../vendor/libs.js';
-import { call, effectiveTenant, session, useLoad } from '../core/api.js';
+import { call, effectiveTenant, useLoad } from '../core/api.js';
 import { formatCount, formatDuration, formatNumber } from '../core/format.js';
 import { href, hrefWith, param, setParams } from '../core/state.js';
 import { secondsOf, toDuration } from '../core/time.js';
+import { hasRole } from '../parts/actions.js';
 import {
   Age, Empty, loaded, Notice, Query, RowLink, severityLevel, Sign, Snippet, table, useSteadyList, When,
 } from '../parts/content.js';
@@ -33,10 +34,6 @@ const EXAMPLE = `groups:
       - alert: TargetDown
         expr: up == 0
         for: 5m`;
-
-function mayWrite() {
-  return Boolean(session.value?.roles.includes('write'));
-}
 
 /** @param {import('../core/state.js').Params} changes */
 function setFilter(changes) {
@@ -152,7 +149,7 @@ function RuleDetail({ rule, group, onChange }) {
   const [action, setAction] = useState('');
   const isAlerting = rule.type === 'alerting';
   const level = severityLevel(rule.labels.severity);
-  const isEditable = mayWrite() && group?.origin === 'api';
+  const isEditable = hasRole('write') && group?.origin === 'api';
   const state = rule.alerts?.firing ? undefined : 'pending';
   const draft = {
     alert: rule.name, expr: rule.query, labels: rule.labels,
@@ -263,7 +260,7 @@ function Overview() {
         label: 'Type', value: type, options: [['', 'All'], ['alert', 'Alerting'], ['record', 'Recording']],
         onChange: (value) => setFilter({ type: value }),
       }),
-      mayWrite() && h(Button, { icon: 'plus', href: href('rules', { new: true, file, group }) }, 'New rule')),
+      hasRole('write') && h(Button, { icon: 'plus', href: href('rules', { new: true, file, group }) }, 'New rule')),
     h('div', { class: classes(id && 'split with-detail') },
       h('div', { class: 'stack rule-list' }, (file || group) && h(GroupHeader, { file, group }),
         useSteadyList(load, rowKeys, (page) =>

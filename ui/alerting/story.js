@@ -2,21 +2,24 @@
  * The panel of an opened alert, or of all alerts of a rule: graph, state changes, notifications, rule and labels.
  *
  * *Invariants:* it stays open when its alerts change their state; the alerts of a failing rule are called unknown;
- * a notification is said to be of the rule group, never of an alert.
- * *Not here:* the list (alerts.js); silences, which the button leaves to Alertmanager.
+ * an attempt to reach an Alertmanager is said to be of the rule group, never of an alert.
+ * *Not here:* the list (alerts.js); what the built-in Alertmanager did with an alert (alertmanager/delivery.js).
  */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { call, useLoad, useSilenceLink } from '../core/api.js';
+import { Groups, verdictLines, Verdicts } from '../alertmanager/delivery.js';
+import { matchersOfLabels } from '../alertmanager/model.js';
+import { call, session, useLoad } from '../core/api.js';
 import { formatCount, formatExact, parseValue } from '../core/format.js';
-import { useKeys } from '../core/keys.js';
-import { formatLabels, formatMatcher, labelValue, sharedLabels, withoutLabels } from '../core/promql.js';
-import { href, navigate, zone } from '../core/state.js';
+import { formatLabels, labelValue, sharedLabels, withoutLabels } from '../core/promql.js';
+import { href, zone } from '../core/state.js';
 import { formatMoment, secondsOf } from '../core/time.js';
 import { Age, loaded, Notice, severityLevel, Sign, When } from '../parts/content.js';
 import { Button, CopyButton } from '../parts/controls.js';
 import { groupAttempts, hostOf, mergeChanges, sinceOf, summaryOf, webLink } from './model.js';
-import { Calendar, ExploreButton, LabelsAndAnnotations, Panel, RuleGraph, RuleText } from './panel.js';
+import {
+  Calendar, ExploreButton, LabelsAndAnnotations, Panel, RuleGraph, RuleText, SilenceButton, Timeline,
+} from './panel.js';
 import { loadLog } from './rows.js';
 
 /** @typedef {import('./model.js').Instances} Instances */
@@ -25,7 +28,8 @@ import { loadLog } from './rows.js';
  * @typedef {{rule: string, fingerprint: string, state: string, filter: import('../core/state.js').Params,
  *   grouping: import('./model.js').Labels}} Selection `grouping` has the opened value of the grouping label
  */
-/** @typedef {NonNullable<Awaited<ReturnType<typeof loadStory>>>} Story */
+/** @typedef {import('../alertmanager/model.js').Story} Delivery */
+/** @typedef {NonNullable<Awaited<ReturnType<typeof loadStory>>> & {delivery?: Delivery | null}} Story */
 
 const ALL_STATES = ['firing', 'pending', 'inactive'];
 const MAX_ALERTS = 20;
@@ -63,7 +67,11 @@ async function loadStory(selection, signal) {
   const fired = instances.total > instances.alerts.length
     ? changes.filter(({ state }) => state === 'firing').map(({ time }) => time)
     : instances.alerts.flatMap(({ firedAt }) => firedAt ?? []);
-  const attempts = first?.firedAt ? groupAttempts(log, Math.min(...fired.map(secondsOf))) : undefined;
+  const sent = first?.firedAt ? groupAttempts(log, Math.min(...fired.map(secondsOf))) : undefined;
+  // The built-in Alertmanager tells of each alert that it took.
+  const isTold = session.value?.alertmanager
+    && sent?.outcomes.every(({ alertmanager, failure }) => alertmanager === 'built-in' && !failure);
+  const attempts = isTold ? undefined : sent;
   return { ...instances, rule: rules[0], node: groups.at(0)?.node, changes, attempts, truncated: log.truncated };
 }
 
@@ -105,12 +113,6 @@ function Events({ changes, truncated, total, selection }) {
     h(Timeline, { rows: rows.slice(-MAX_EVENTS) }));
 }
 
-/** @param {{rows: {time: string, tone: string, text: string}[]}} props */
-function Timeline({ rows }) {
-  return h('ol', { class: 'events small' }, rows.map(({ time, tone, text }) => h('li', null,
-    h(When, { time: secondsOf(time), seconds: true }), h('span', { class: `dot ${tone}` }), h('div', null, text))));
-}
-
 /** The group's attempts in words, and what they leave open. @param {NonNullable<Story['attempts']>} attempts */
 function describeAttempts({ outcomes, isPartial }) {
   const rows = outcomes.flatMap(({ success, failure }) => [success ?? [], failure ?? []].flat()).map((attempt) => ({
@@ -136,7 +138,7 @@ function Notifications(attempts) {
 }
 
 /** The story as text for a ticket. @param {Story} story */
-function toTicket({ rule, alerts, total, commonLabels, attempts }) {
+function toTicket({ rule, alerts, total, commonLabels, attempts, delivery }) {
   const sent = attempts && describeAttempts(attempts);
   const moment = (/** @type {string} */ time) => formatMoment(secondsOf(time), zone.value);
   const describe = (/** @type {import('./model.js').Alert} */ { labels, state, value, activeAt, resolvedAt }) =>
@@ -151,6 +153,7 @@ function toTicket({ rule, alerts, total, commonLabels, attempts }) {
     total > alerts.length && `- and ${total - alerts.length} more`,
     ...sent?.rows.map(({ time, text }) => `${moment(time)}: ${text}`) ?? [],
     sent?.note,
+    ...delivery && total === 1 ? verdictLines(delivery) : [],
     `Query: ${rule.query.trim()}`,
     location.href,
   ].filter(Boolean).join('\n');
@@ -163,23 +166,43 @@ function runbookOf({ runbook_url: url, runbook }) {
 
 /** @param {Story} story */
 function Actions(story) {
-  const { rule, alerts, commonLabels } = story;
-  const match = Object.entries({ ...commonLabels, alertname: rule.name })
-    .map(([name, value]) => formatMatcher({ name, op: '=', value }));
-  const silence = useSilenceLink(match);
+  const { rule, alerts, commonLabels, delivery } = story;
+  // A silence sees the labels after relabelling. Those in which the alerts differ are left out.
+  const labels = delivery?.labels ? withoutLabels(delivery.labels, withoutLabels(alerts[0].labels, commonLabels))
+    : { ...commonLabels, alertname: rule.name };
   const link = webLink(runbookOf(alerts.at(0)?.annotations ?? {}));
-  const run = () => (webLink(silence) ? location.assign(silence) : navigate(silence));
-  useKeys([{ key: 's', help: 'Silence the alert', run }]);
   return h('div', { class: 'bar actions' },
-    h(Button, { kind: 'primary', icon: 'silenced', href: silence }, 'Silence'),
+    h(SilenceButton, { match: matchersOfLabels(labels) }),
     h(ExploreButton, { rule, alerts }),
     link && h(Button, { href: link }, 'Runbook'),
     h(CopyButton, { kind: 'bare', label: 'Copy as text', text: () => toTicket(story) }));
 }
 
+/**
+ * What the built-in Alertmanager did with an alert; null if it is off.
+ * @param {import('./model.js').Alert} [alert] @returns {import('../core/api.js').Load<Delivery | null>}
+ */
+function useDelivery(alert) {
+  const labels = session.value?.alertmanager && JSON.stringify(alert?.labels);
+  const load = useLoad(async (signal) => (labels ? call('alertmanager/story', { labels }, { signal }) : null),
+    [labels, alert?.state], { live: 'poll' });
+  return { ...load, data: !labels ? null : load.loading ? undefined : load.data };
+}
+
+/** Whether the first alert was sent, and why not. @param {Story} story @param {Delivery} delivery */
+function outcome({ alerts: [first], total, commonLabels }, delivery) {
+  if (!first.firedAt) return h(Notice, { level: 'pending' }, 'Not sent, because it has not fired');
+  return [
+    total > 1 && h('p', { class: 'muted small' },
+      `For ${formatLabels(withoutLabels(first.labels, commonLabels))}. Open the other alerts in the list.`),
+    h(Verdicts, delivery),
+  ];
+}
+
 /** @param {Selection & {onClose: () => void}} props */
 export function StoryPanel({ onClose, ...selection }) {
   const load = useLoad((signal) => loadStory(selection, signal), [selection], { live: 'alerts' });
+  const delivery = useDelivery(load.data?.alerts.at(0));
   return h('div', { class: 'aside stack' }, loaded(load, (story) => {
     if (!story) {
       return h(Panel, { title: 'The alert is gone', status: null, onClose },
@@ -192,12 +215,14 @@ export function StoryPanel({ onClose, ...selection }) {
     const level = alerts.at(0)?.severity ?? severityLevel(rule.labels.severity);
     return h(Panel, { title: rule.name, status: h(Status, story), onClose },
       h('p', { class: 'muted' }, summary),
-      h(Actions, story),
+      h(Actions, { ...story, delivery: delivery.data }),
+      loaded(delivery, (data) => data && outcome(story, data)),
       rule.lastError ? h(Notice, { level: 'critical' }, rule.lastError) : h(RuleGraph, { rule, alerts, labels, level }),
       total > alerts.length
         && h('p', { class: 'muted small' },
           `The graph has the first ${alerts.length} of ${formatCount(total, 'alert')}.`),
       h(Events, { ...story, selection }),
+      delivery.data && h(Groups, delivery.data),
       story.attempts && h(Notifications, story.attempts),
       h(RuleText, { rule, node: story.node }),
       h(LabelsAndAnnotations, {

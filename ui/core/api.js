@@ -18,6 +18,7 @@ import { followClock, href, now, param, toQuery } from './state.js';
  * @property {string[]} roles
  * @property {boolean} allTenants
  * @property {boolean} adminApi
+ * @property {boolean} alertmanager the built-in one is on
  * @property {string | null} defaultTenant
  * @property {string[]} tenants
  * @property {number} tenantCount
@@ -74,8 +75,9 @@ async function toApiError(response) {
   const text = (await response.text()).trim();
   const type = response.headers.get('content-type') ?? '';
   // A proxy's HTML page says no more than its status.
-  const { error: message, details = {} } =
-    type.includes('json') ? JSON.parse(text) : { error: type.includes('html') ? '' : text.slice(0, 2000) };
+  const body = type.includes('json') && text ? JSON.parse(text) : type.includes('html') ? '' : text.slice(0, 2000);
+  // The Alertmanager's API answers with a string, or with `message`.
+  const { error: message = body.message, details = {} } = typeof body === 'string' ? { error: body } : body;
   const retryAt = now() + (Number(response.headers.get('retry-after')) || 0);
   const { status, statusText } = response;
   const error = new ApiError(message || `The node answered ${status} ${statusText}.`, status, retryAt);
@@ -267,7 +269,7 @@ export function useLoad(load, inputs, { live, delayMs = 0, keepsData } = {}) {
   };
 }
 
-/** The addresses of the Alertmanagers' own pages. */
+/** The addresses of the external Alertmanagers' own pages. */
 export function useAlertmanagers() {
   return useLoad(async (signal) => {
     /** @type {{activeAlertmanagers: {url: string}[]}} */
@@ -282,8 +284,9 @@ export function silenceForm(page, match) {
   return `${page}#/silences/new?filter=${encodeURIComponent(`{${match.join(',')}}`)}`;
 }
 
-/** The form of the only Alertmanager, or else the screen that lists them all. @param {string[]} match */
+/** The form of the only Alertmanager if it is external, or else the screen Silences. @param {string[]} match */
 export function useSilenceLink(match) {
   const { data } = useAlertmanagers();
-  return data?.length === 1 ? silenceForm(data[0], match) : href('silences', { new: true, match });
+  return data?.length === 1 && !session.value?.alertmanager
+    ? silenceForm(data[0], match) : href('silences', { new: true, match });
 }

@@ -35,11 +35,24 @@ function translateGraph(old, query) {
 /** @param {string} hash @param {URLSearchParams} query @returns {string} the screen */
 function translateAlertmanager(hash, query) {
   const [, page, id, search] = /^#\/([^/?]*)\/?([^?]*)\??(.*)/s.exec(hash) ?? [];
-  const filter = new URLSearchParams(search).get('filter') ?? '';
+  const old = new URLSearchParams(search);
+  const filter = old.get('filter') ?? '';
   // A filter that cannot be read is passed on, so that the screen reports it instead of showing everything.
   for (const matcher of parseMatchers(filter)?.map(formatMatcher) ?? [filter]) query.append('match', matcher);
-  if (id === 'new') query.set('new', '1');
-  return page === 'silences' ? 'silences' : page === 'status' ? 'notifications' : 'alerts';
+  if (page === 'status') return 'notifications';
+  const [receiver, comment] = [old.get('receiver'), old.get('comment')];
+  if (page !== 'silences') {
+    query.set('view', 'received');
+    // Templates get the name quoted as a regular expression.
+    if (receiver) query.set('receiver', receiver.replace(/\\(.)/g, '$1'));
+    return 'alerts';
+  }
+  const [silence, action] = id.split('/');
+  if (silence === 'new') query.set('new', '1');
+  else if (silence) query.set('id', silence);
+  if (action === 'edit') query.set('edit', '1');
+  if (comment) query.set('why', comment);
+  return 'silences';
 }
 
 /** The relative link that replaces an old one. @param {URL} url */

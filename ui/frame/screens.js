@@ -13,12 +13,14 @@
  * @property {boolean} [tab] it is in the bar at the bottom of a phone
  */
 
-const RESERVED = ['frame/reserved.js'];
 const FIGURES = ['parts/figures.css', 'parts/figures.js', 'parts/params.js', 'parts/actions.js'];
 const RANGE_QUERIES = ['core/meaning.js', 'graph/data.js', 'graph/matrix.js'];
 const GRAPHS = ['graph/graph.js', 'graph/draw.js'];
 const ALERTING = [
   'alerting/alerting.css', 'alerting/history.js', 'alerting/model.js', 'alerting/parts.js', ...RANGE_QUERIES,
+];
+const ALERTMANAGER = [
+  'alerting/alerting.css', 'alertmanager/external.js', 'alertmanager/model.js', 'alertmanager/parts.js', ...FIGURES,
 ];
 
 /** @type {Screen[]} */
@@ -41,11 +43,14 @@ export const SCREENS = [
   {
     name: 'alerts', title: 'Alerts', section: 'Alerting', icon: 'bell', key: 'a', tab: true,
     files: ['alerting/alerts.js', 'alerting/rows.js', 'parts/params.js', 'parts/actions.js', ...ALERTING],
-    later: ['alerting/story.js', 'alerting/panel.js', 'parts/figures.js', ...GRAPHS],
+    later: [
+      'alerting/story.js', 'alerting/panel.js', 'parts/figures.js', ...GRAPHS,
+      'alertmanager/received.js', 'alertmanager/delivery.js', 'alertmanager/model.js', 'alertmanager/parts.js',
+    ],
   },
   {
     name: 'silences', title: 'Silences', section: 'Alerting', icon: 'silenced', key: 's',
-    files: RESERVED,
+    files: ['alertmanager/silences.js', 'alertmanager/form.js', ...ALERTMANAGER],
   },
   {
     name: 'rules', title: 'Rules', section: 'Alerting', icon: 'rules', key: 'r', tab: true,
@@ -56,7 +61,7 @@ export const SCREENS = [
   },
   {
     name: 'notifications', title: 'Notifications', section: 'Alerting', icon: 'fork', key: 'n',
-    files: RESERVED,
+    files: ['alertmanager/notifications.js', ...ALERTMANAGER],
   },
   {
     name: 'cluster', title: 'Cluster', section: 'System', icon: 'cluster', key: 'c', tab: true,

@@ -16,9 +16,14 @@ import { Button, Dialog, Form, TextField } from './controls.js';
  * @typedef {(options: import('../core/api.js').CallOptions) => Promise<unknown>} Action
  */
 
+/** @param {'write' | 'receivers' | 'admin'} role */
+export function hasRole(role) {
+  return Boolean(session.value?.roles.includes(role));
+}
+
 /** Tells whether the node accepts admin calls from this user. */
 export function isAdmin() {
-  return Boolean(session.value?.adminApi && session.value.roles.includes('admin'));
+  return Boolean(session.value?.adminApi) && hasRole('admin');
 }
 
 /** Tells whether the node also accepts admin calls about all tenants. */

@@ -16,7 +16,9 @@ const access = { viewer: { roles: ['read'] }, team: { roles: ['read'], tenants: 
 const tokens = Object.keys(access).map((name) => [name, createHash('sha256').update(name).digest('hex')]);
 const file = join(directory, 'web.yml');
 writeFileSync(file, JSON.stringify({ bearer_tokens: Object.fromEntries(tokens), access }));
-const { pageTest } = suite(async () => {}, { config: { enable_admin_api: true, web_config_file: file } });
+const alertmanager = { config_file: join(directory, 'alertmanager.yml') };
+writeFileSync(alertmanager.config_file, JSON.stringify({ route: { receiver: 'none' }, receivers: [{ name: 'none' }] }));
+const { pageTest } = suite(async () => {}, { config: { enable_admin_api: true, web_config_file: file, alertmanager } });
 
 /** @param {keyof typeof access} name */
 const as = (name) => ({ extraHTTPHeaders: { Authorization: `Bearer ${name}` } });
@@ -31,6 +33,8 @@ pageTest('a user without the role admin is offered no change', async (page) => {
   await page.goto('queries?scope=all');
   await page.getByText('No query is running').waitFor();
   assert.equal(await page.getByRole('button', { name: 'All tenants' }).count(), 0);
+  await page.goto('silences?new=1');
+  await page.getByText('Saving a silence needs the role write.').waitFor();
 }, as('viewer'));
 
 pageTest('a user of one tenant sees its limits and usage, but not the node', async (page) => {

@@ -60,7 +60,7 @@ pageTest('zone and theme survive a reload', async (page) => {
 
 pageTest('a link of Alertmanager arrives with its matchers', async (page) => {
   await page.goto(`${node.url}/#/silences/new?filter=${encodeURIComponent('{job="a,b"}')}`);
-  await page.getByText('Alertmanager keeps the silences').waitFor();
+  await page.getByText('No Alertmanager is configured').waitFor();
   const { searchParams } = new URL(await page.evaluate(() => location.href));
   assert.deepEqual([...searchParams], [['match', 'job="a,b"'], ['new', '1']]);
 });
@@ -95,7 +95,7 @@ pageTest('without events the page polls', async (page) => {
 pageTest('a file that the node does not have reloads the page once', async (page) => {
   let documents = 0;
   page.on('request', (request) => { documents += Number(request.isNavigationRequest()); });
-  await page.route('**/frame/reserved.js', (route) => route.fulfill({ status: 404 }));
+  await page.route('**/alertmanager/silences.js', (route) => route.fulfill({ status: 404 }));
   await page.goto('silences', { waitUntil: 'commit' });
   await page.waitForFunction(() =>
     performance.getEntriesByType('navigation')[0].toJSON().type === 'reload' && document.querySelector('[role=alert]'));

@@ -80,7 +80,7 @@ test('the first paint needs as many scripts as decision 14 says', () => {
   const scripts = (/** @type {string[]} */ files) => files.filter((file) => file.endsWith('.js')).length;
   const counts = Object.fromEntries(SCREENS.map(({ name, files }) => [name, scripts(files)]));
   assert.deepEqual({ frame: scripts(preloaded), ...counts }, {
-    frame: 11, explore: 4, metrics: 13, alerts: 10, silences: 1, rules: 17, notifications: 1, cluster: 7, storage: 11,
+    frame: 11, explore: 4, metrics: 13, alerts: 10, silences: 8, rules: 17, notifications: 7, cluster: 7, storage: 11,
     targets: 4, queries: 4, config: 5,
   });
 });

@@ -128,10 +128,13 @@ test('links of Prometheus and Alertmanager are translated', () => {
   assert.equal(translate('?g0.expr=a&g0.display_mode=heatmap&g0.end_input=2026-12-22+12:00:00&g0.res_step=30'),
     './explore?q=a&view=heatmap&from=2026-12-22T11:00:00Z&to=2026-12-22T12:00:00Z&step=30');
   assert.match(translate('?g0.expr=a&g0.range_input=999999y&g0.end_input=2026-12-22'), /from=1970-01-01T/);
-  assert.equal(translate('#/alerts?receiver=team'), './alerts');
-  assert.equal(translate('#/alerts?filter={job%3D"a"}'), './alerts?match=job="a"');
-  assert.equal(translate('#/alerts?filter={job'), './alerts?match={job');
-  assert.equal(translate('#/silences/42'), './silences');
+  assert.equal(translate('#/alerts?receiver=a%5C.b'), './alerts?view=received&receiver=a.b');
+  assert.equal(translate('#/alerts?filter={job%3D"a"}'), './alerts?match=job="a"&view=received');
+  assert.equal(translate('#/alerts?filter={job'), './alerts?match={job&view=received');
+  assert.equal(translate('#/silences/42'), './silences?id=42');
+  assert.equal(translate('#/silences/42/edit'), './silences?id=42&edit=1');
+  assert.equal(translate('?t=shop#/silences/new?filter={a%3D"b"}&comment=c'),
+    './silences?t=shop&match=a="b"&new=1&why=c');
 });
 
 test('a sentence ends with one full stop', () => {

@@ -1,0 +1,58 @@
+/** The alerts that the built-in Alertmanager has, from rules and from outside. The node filters and pages them. */
+
+import { Fragment, h } from '../vendor/libs.js';
+import { webLink } from '../alerting/model.js';
+import { LabelsAndAnnotations, Panel, SilenceButton } from '../alerting/panel.js';
+import { call, useLoad } from '../core/api.js';
+import { formatLabels } from '../core/promql.js';
+import { href, hrefWith, param, params, setParams } from '../core/state.js';
+import { Empty, loaded, severityLevel, Sign, useSteadyList } from '../parts/content.js';
+import { Button, classes, CopyButton } from '../parts/controls.js';
+import { Pages } from '../parts/params.js';
+import { Groups, verdictLines, Verdicts } from './delivery.js';
+import { matchersOfLabels } from './model.js';
+import { alertTable, Filters, selection, when } from './parts.js';
+
+/** @type {import('../parts/params.js').Options} */
+const STATES = [['', 'Firing'], ['active', 'Not muted'], ['suppressed', 'Muted'], ['resolved', 'Ended']];
+
+/** @param {{fingerprint: string}} props */
+function AlertPanel({ fingerprint }) {
+  /** @type {import('../core/api.js').Load<import('./model.js').Story>} */
+  const load = useLoad((signal) => call('alertmanager/story', { fingerprint }, { signal }), [], { live: 'poll' });
+  const onClose = () => setParams({ alert: null }, { push: true });
+  return h('div', { class: 'aside stack' }, loaded(load, (story) => {
+    if (!story.alert) return h(Panel, { title: 'The alert is gone', status: null, onClose }, h(Verdicts, story));
+    const { labels, annotations, startsAt, endsAt, generatorURL } = story.alert;
+    const status = story.alert.status.state === 'resolved' ? ['Fired from ', when(startsAt), ' to ', when(endsAt)]
+      : h(Sign, { level: severityLevel(labels.severity) }, h('span', null, 'Firing since ', when(startsAt)));
+    const source = webLink(generatorURL);
+    const text = () => [formatLabels(labels), ...verdictLines(story), location.href].join('\n');
+    return h(Panel, { title: labels.alertname ?? 'Without a name', status, onClose },
+      h('div', { class: 'bar actions' }, h(SilenceButton, { match: matchersOfLabels(labels) }),
+        source && h(Button, { icon: 'explore', href: source }, 'Source'),
+        h(CopyButton, { kind: 'bare', label: 'Copy as text', text })),
+      h(Verdicts, story), h(Groups, story), h(LabelsAndAnnotations, { labels, annotations }));
+  }));
+}
+
+export function Received() {
+  const [receiver, fingerprint, match] = [param('receiver'), param('alert'), params('match')];
+  const { inputs, query } = selection(STATES);
+  /** @type {import('../core/api.js').Load<import('./model.js').Alerts>} */
+  const load = useLoad((signal) => call('alertmanager/alerts', { ...query(), receiver }, { signal }),
+    [inputs, receiver], { live: 'poll', delayMs: 250 });
+  const list = useSteadyList(load, ({ alerts }) => alerts.map((alert) => alert.fingerprint),
+    ({ alerts, total }) => h('div', { class: 'card clipped' },
+      total > 0 ? alertTable('Received alerts', alerts, (alert) => hrefWith({ alert: alert.fingerprint }))
+        : h(Empty, { title: 'No alert to show' },
+          h('p', null, 'It gets the alerts of rules once they fire, and those posted to /alertmanager/api/v2/alerts.')),
+      h(Pages, { total })));
+  return h(Fragment, null,
+    h(Filters, { label: 'Filter alerts', states: STATES, counts: load.data?.counts },
+      receiver && h(Button, { icon: 'close', href: hrefWith({ receiver: null, offset: null }) },
+        h('span', { class: 'cut' }, `Routed to ${receiver}`)),
+      match.length > 0 && h(Button, { icon: 'silenced', href: href('silences', { new: true, match }) }, 'Silence…')),
+    h('div', { class: classes(fingerprint && 'split') }, h('div', { class: 'stack received' }, list),
+      fingerprint && h(AlertPanel, { fingerprint, key: fingerprint })));
+}
