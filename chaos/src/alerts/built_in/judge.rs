@@ -92,8 +92,12 @@ impl Evidence {
         for Outage { host, period, .. } in self.outages.iter().filter(|outage| outage.is_running) {
             let calls =
                 || self.seen.notifications.iter().filter(|call| call.caller == *host && period.contains(&call.at));
-            if !calls().any(|call| call.alert.name == NO_MAJORITY && call.status == Firing) {
-                violations.push(format!("{host} did not send {NO_MAJORITY} in {period:?}"));
+            match calls().find(|call| call.alert.name == NO_MAJORITY && call.status == Firing) {
+                None => violations.push(format!("{host} did not send {NO_MAJORITY} in {period:?}")),
+                Some(page) if self.fires_again(page, period.end + NOTICE_MS) => {
+                    violations.push(format!("{NO_MAJORITY} of {host} was resolved too early after {period:?}"));
+                }
+                Some(_) => {}
             }
             let resolved = calls().filter(|call| call.status == Resolved && call.at > period.start + NOTICE_MS);
             violations.extend(resolved.map(|call| format!("{host} resolved {} without a majority", call.alert)));
@@ -149,6 +153,13 @@ impl Evidence {
             (Some(true), Expiry::Acked) => Some(Finding::RevivedSilence),
             _ => None,
         })
+    }
+
+    /// Whether the alert of `page` is resolved and then fires again, before `end`.
+    fn fires_again(&self, page: &Notification, end: i64) -> bool {
+        let calls = self.seen.notifications_of(&page.alert);
+        let later = calls.filter(|call| call.node == page.node && (page.at..end).contains(&call.at));
+        later.skip_while(|call| call.status == Firing).any(|call| call.status == Firing)
     }
 
     fn is_from_minority(&self, call: &Notification) -> bool {
@@ -242,7 +253,9 @@ mod tests {
     #[test]
     fn a_minority_must_report_itself_and_resolve_nothing() {
         let mut evidence = evidence(&[PAGE, END], Silence::default());
-        for (call, violations) in [((Firing, HEALTHY, 66), 1), ((Firing, CUT, 66), 0), ((Resolved, CUT, 75), 1)] {
+        for (call, violations) in
+            [((Firing, HEALTHY, 66), 1), ((Firing, CUT, 66), 0), ((Resolved, CUT, 75), 1), ((Firing, HEALTHY, 85), 2)]
+        {
             evidence.seen.notifications.push(notification(NO_MAJORITY, call));
             assert_eq!(evidence.minority_violations().len(), violations, "{call:?}");
         }
