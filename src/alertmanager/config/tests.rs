@@ -152,6 +152,8 @@ fn the_status_hides_every_secret_and_applies_merges() {
     assert!(!config.redacted.contains("hunter2"), "{}", config.redacted);
     let webhook = &section::to_json(&config.redacted).unwrap()["receivers"][0]["webhook_configs"][1];
     assert_eq!(*webhook, json!({"url": "<secret>", "max_alerts": 5, "send_resolved": false}));
+    let public = "slack_api_url: https://slack.com/api/chat.postMessage";
+    assert!(compile(&format!("{MINIMAL}global:\n  {public}")).unwrap().redacted.contains(public));
 }
 
 #[test]

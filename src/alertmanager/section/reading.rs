@@ -14,6 +14,9 @@ use crate::rules::yaml::YamlNode;
 const MAX_MESSAGES: usize = 20;
 const MAX_MESSAGE_BYTES: usize = 500;
 
+/// Unlike a webhook's URL, it is no secret. amtool refuses a status that hides it beside `update_message`.
+const SLACK_API_URL: &str = "https://slack.com/api/chat.postMessage";
+
 #[derive(Default)]
 pub(super) struct Reading {
     /// Unknown keys and wrong types. They are reported first, because they cause other errors.
@@ -53,7 +56,7 @@ impl Reading {
     /// A scalar as the status shows it.
     pub(super) fn redacted(&self, node: &Node) -> Value {
         let (address, text) = (Arc::as_ptr(node), tree::text(node).unwrap_or_default());
-        if self.secrets.contains(&address) {
+        if self.secrets.contains(&address) && text != SLACK_API_URL {
             return "<secret>".into();
         }
         self.typed.get(&address).cloned().unwrap_or_else(|| without_login(text).as_deref().unwrap_or(text).into())
