@@ -16,7 +16,6 @@ use crate::model::labels::Quoted;
 #[derive(Debug)]
 pub(crate) struct Routes {
     routes: Vec<Route>,
-    by_identity: BTreeMap<u64, usize>,
 }
 
 /// A node of the tree, with the options that it inherits.
@@ -49,25 +48,20 @@ pub(crate) struct Route {
 impl Routes {
     /// Takes the routes in preorder, and gives each its identity.
     pub(super) fn new(mut routes: Vec<Route>) -> Self {
-        let (mut by_identity, mut ordinals) = (BTreeMap::new(), BTreeMap::new());
+        let mut ordinals = BTreeMap::new();
         for route in &mut routes {
             // Stored groups depend on this hash: a change would notify them all again.
             let hash = xxh3_64_with_seed(route.key.as_bytes(), xxh3_64(route.receiver.as_bytes()));
             let ordinal = ordinals.entry(hash).or_insert(0);
             route.identity = hash.wrapping_add(*ordinal);
             *ordinal += 1;
-            by_identity.insert(route.identity, route.index);
         }
-        Self { routes, by_identity }
+        Self { routes }
     }
 
     /// All routes in preorder. The root is first.
     pub(crate) fn all(&self) -> &[Route] {
         &self.routes
-    }
-
-    pub(crate) fn by_identity(&self, identity: u64) -> Option<&Route> {
-        self.by_identity.get(&identity).map(|&index| &self.routes[index])
     }
 
     /// The routes at which an alert ends, in order.

@@ -92,7 +92,7 @@ fn upstream_routing() {
         let routes = compile_tree(&case["config"]).routes;
         let mut ids = vec!["{}".to_owned(); routes.all().len()];
         for route in routes.all() {
-            assert_eq!(routes.by_identity(route.identity).unwrap().index, route.index);
+            assert_eq!(routes.all().iter().filter(|other| other.identity == route.identity).count(), 1);
             for (at, &child) in route.children.iter().enumerate() {
                 ids[child] = format!("{}/{}/{at}", ids[route.index], format_list(&routes.all()[child].matchers));
             }
