@@ -19,6 +19,7 @@ use crate::raft::{Group, GroupId, Host};
 /// How long a request waits for the local replica on a starting node.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A handle to the alerting group. Clones share its state.
 #[derive(Clone)]
@@ -83,6 +84,15 @@ impl Client {
         let reply = reply.map_err(|e| Error::new(e.kind(), e.to_string()))?;
         C::decode_reply(&reply)
             .map_err(|e| Error::new(Kind::Internal, format!("decode the alerting group's reply: {e}")))
+    }
+
+    /// Waits until this node sees another leader, or none. A request to a leader that has vanished hangs much longer.
+    pub(crate) async fn leader_change(&self) {
+        let leader = || self.group().and_then(|group| group.leader());
+        let first = leader();
+        while leader() == first {
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+        }
     }
 
     /// Waits until the local replica has applied every command acknowledged before this call.

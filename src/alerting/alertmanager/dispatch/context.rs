@@ -48,10 +48,10 @@ impl Context {
             clock: Arc::clone(&ruler.clock),
             liveness: Arc::clone(&ruler.liveness),
             notifier: Arc::clone(&ruler.notifier),
+            recorder: Recorder::new(&service),
             service,
             sender,
             metrics,
-            recorder: Recorder::new(ruler.client.clone()),
             standing: watch::Sender::default(),
             node_url: Arc::clone(&ruler.evaluator.template_env.load().external_url_variable),
         }

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 
+use crate::alerting::alertmanager::service::Service;
 use crate::alerting::client::Client;
 use crate::model::TenantId;
 use crate::proto::alertmanager::{Group, GroupUpdate, Integration, Notified, UpdateGroups};
@@ -53,11 +54,18 @@ pub(super) struct Recorder {
     outcomes: Mutex<BTreeMap<(u64, TenantId), Outcome>>,
     decisions: Mutex<VecDeque<(GroupUpdate, oneshot::Sender<u64>)>>,
     wake: Notify,
+    has_sent_alone: watch::Sender<bool>,
 }
 
 impl Recorder {
-    pub(super) fn new(client: Client) -> Self {
-        Self { client, outcomes: Mutex::default(), decisions: Mutex::default(), wake: Notify::new() }
+    pub(super) fn new(service: &Service) -> Self {
+        Self {
+            client: service.client().clone(),
+            has_sent_alone: service.has_unrecorded_notifications.clone(),
+            outcomes: Mutex::default(),
+            decisions: Mutex::default(),
+            wake: Notify::new(),
+        }
     }
 
     /// Returns the record's new version, or `None` if the update was refused or its fate is unknown.
@@ -84,6 +92,9 @@ impl Recorder {
             }
         }
         *outcome = Outcome { update, was_alone: was_alone || outcome.was_alone };
+        if was_alone {
+            self.has_sent_alone.send_replace(true);
+        }
         self.wake.notify_one();
     }
 
@@ -130,11 +141,17 @@ impl Recorder {
                 pending.remove(key);
             }
         }
+        self.has_sent_alone.send_replace(pending.values().any(|outcome| outcome.was_alone));
         versions.iter().any(|version| *version > 0).then_some(())
     }
 
     async fn propose(&self, updates: Vec<GroupUpdate>) -> Option<Vec<u64>> {
-        let reply = tokio::time::timeout(PROPOSAL_TIMEOUT, self.client.propose(&UpdateGroups { updates })).await;
+        let command = UpdateGroups { updates };
+        let reply = tokio::select! {
+            biased;
+            reply = tokio::time::timeout(PROPOSAL_TIMEOUT, self.client.propose(&command)) => reply,
+            () = self.client.leader_change() => return None,
+        };
         let Ok(Ok(Ok(versions))) = reply else {
             tracing::debug!(?reply, "cannot record notifications, trying again");
             return None;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::join_all;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use super::compiled::CompiledCache;
 use super::majority::Majority;
@@ -33,6 +33,8 @@ pub(crate) struct Service {
     pub(super) overlay: Overlay,
     pub(super) compiled: CompiledCache,
     pub(super) rates: Rates,
+    /// Set by the dispatcher until it has committed what it sent without a majority.
+    pub has_unrecorded_notifications: watch::Sender<bool>,
     pub(super) proposed_bytes: Semaphore,
     pub(super) uploads: Arc<Semaphore>,
     pub(super) file: parking_lot::Mutex<LocalFile>,
@@ -61,6 +63,7 @@ impl Service {
             majority: Majority::new(client),
             compiled: CompiledCache::default(),
             rates: Rates::default(),
+            has_unrecorded_notifications: watch::Sender::new(false),
             proposed_bytes: Semaphore::new(MAX_PROPOSED_BYTES),
             uploads: Arc::new(Semaphore::new(MAX_UPLOADS)),
             file: parking_lot::Mutex::default(),

@@ -89,7 +89,7 @@ impl Majority {
                         Err(error) => reason = error.message,
                     },
                     // A request to a leader that has vanished would outlast the deadline.
-                    () = self.leader_change() => continue,
+                    () = self.client.leader_change() => continue,
                 }
                 sleep(RETRY_INTERVAL).await;
             }
@@ -105,14 +105,6 @@ impl Majority {
                 format!("this node reaches no majority ({reason}): retry, or ask another node"),
             )
         })
-    }
-
-    async fn leader_change(&self) {
-        let leader = || self.client.group().and_then(|group| group.leader());
-        let first = leader();
-        while leader() == first {
-            sleep(RETRY_INTERVAL).await;
-        }
     }
 }
 
