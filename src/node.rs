@@ -219,13 +219,12 @@ impl RunningNode {
         let (startup_router, stop_http, http, address) = listen(&config, web.clone()).await?;
         let (metrics, mut background) = (Metrics::register(root.modules()), JoinSet::new());
         let tls = open_peer_tls(&config, &clock, &mut root, &mut background).await?;
-        let rejection_reason = Arc::new(SetOnce::new());
-        let components =
-            Components::open(config, clock, metrics, tls, Arc::clone(&rejection_reason), &mut background).await?;
-        let rollback_check = components.begin_rollback_check(&rejection_reason, &mut background).await?;
+        let rejection = Arc::new(SetOnce::new());
+        let components = Components::open(config, clock, metrics, tls, Arc::clone(&rejection), &mut background).await?;
+        let rollback_check = components.begin_rollback_check(&rejection, &mut background).await?;
         components.start_clock_sync(cluster_clock, &mut background);
         let shards = components.start_shards(&mut background).await?;
-        components.watch_flushes(&shards, &rejection_reason, &mut background);
+        components.watch_flushes(&shards, &rejection, &mut background);
         components.persist_horizons(&mut background);
         let cache = components.cache().await?;
         let RunningRoles { ingest, queries, compactor } =
@@ -256,7 +255,8 @@ impl RunningNode {
             admin: components.config.enable_admin_api,
         }));
         startup_router.open(with_extensions(routes, &scrape, dispatcher.as_ref()));
-        components.catch_up_and_check(rollback_check, &rejection_reason, &mut background).await?;
+        components.catch_up_and_check(rollback_check, &rejection, &mut background).await?;
+        alertmanager::check_file(dispatcher.as_deref()).await?;
         log_start(&components, address, started_at);
         components.report_readiness(&ready, &mut background);
         Ok(Self {
@@ -274,7 +274,7 @@ impl RunningNode {
             notifier,
             scrape,
             dispatcher,
-            rejection_reason,
+            rejection_reason: rejection,
             _lock: lock,
         })
     }

@@ -12,10 +12,18 @@ use crate::alerting::alertmanager::dispatch::{self, Context, Dispatcher};
 use crate::alerting::alertmanager::service::{self, Service};
 use crate::alerting::group_task::RulerContext;
 use crate::alertmanager::receivers::{NetworkSender, Sender};
+use crate::config;
 use crate::env::work::SpawnBoxed;
 
 pub(super) fn over_network() -> Arc<dyn Sender> {
     Arc::new(NetworkSender)
+}
+
+/// A node that could notify nobody must not report ready.
+pub(super) async fn check_file(dispatcher: Option<&Dispatcher>) -> Result<(), config::Error> {
+    let Some(dispatcher) = dispatcher else { return Ok(()) };
+    let checked = dispatcher.service.check_start().await;
+    checked.map_err(|e| config::Error::InvalidSetting { key: "alertmanager.config_file".into(), message: e.message })
 }
 
 impl Components {

@@ -85,8 +85,8 @@ impl ProblemSettings {
     }
 
     pub(super) fn rejected_alertmanager_file(&self, reason: &str) -> Problem {
-        let labels = [(ALERT_NAME, "MetrolithAlertmanagerFileRejected"), ("node", self.node.as_str())];
-        self.problem(&self.operator, &labels, "The Alertmanager's configuration was rejected. Correct it.", reason)
+        let labels = [(ALERT_NAME, "MetrolithAlertmanagerConfigRejected"), ("node", self.node.as_str())];
+        self.problem(&self.operator, &labels, "A node cannot use an Alertmanager configuration. Correct it.", reason)
     }
 
     /// One problem per Alertmanager for the operator, and one for each tenant whose own Alertmanager it is.
