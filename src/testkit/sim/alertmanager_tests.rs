@@ -61,6 +61,8 @@ struct Outside {
     last: Option<(u64, String)>,
     /// Makes the integration with this index fail after this time.
     failure: Option<(usize, Duration)>,
+    /// The node that reaches no receiver.
+    cut_off: Option<u64>,
 }
 
 struct SimSender(Port, Arc<Mutex<Outside>>);
@@ -68,6 +70,9 @@ struct SimSender(Port, Arc<Mutex<Outside>>);
 impl Sender for SimSender {
     fn attempt<'a>(&'a self, delivery: &'a Delivery) -> BoxFuture<'a, Attempt> {
         Box::pin(async move {
+            if self.1.lock().cut_off == Some(self.0.node) {
+                return Attempt::new(Verdict::Retry, None, "no route to host");
+            }
             let body: Value = serde_json::from_slice(delivery.message.body()).unwrap();
             self.1.lock().last = Some((self.0.node, body["groupKey"].as_str().unwrap().to_owned()));
             let failure = self.1.lock().failure.filter(|(index, _)| *index == delivery.integration.index);
@@ -217,6 +222,16 @@ async fn a_hanging_integration_delays_no_other_and_hears_the_news_afterwards() {
     cluster.resolve(1, "f1").await;
     assert_eq!(cluster.after(2).await, ["-f1"]);
     assert_eq!(cluster.after(4).await, ["-f1", "f1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_cannot_reach_the_receiver_lets_the_next_one_send() {
+    let cluster = Cluster::start().await;
+    cluster.fire(1, "a1").await;
+    let (owner, _) = cluster.next_request().await;
+    cluster.outside.lock().cut_off = Some(owner);
+    cluster.fire(1, "a2").await;
+    assert_eq!(cluster.after(13).await, ["a1", "a1 a2"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,17 +3,20 @@
 //! *Invariants:*
 //! - Unless the node is alone, a request starts only while the claim stands and a pulse has just committed.
 //! - No request under way is cancelled, because the receiver may act on it all the same.
+//! - A node that gets no answer passes its claim on, because its own network or files may be at fault.
 //! - A flush that is interrupted keeps its claim, so it is flushed again, here or by a successor.
 //!
 //! *Not here:* making plans (`plan`), limits on requests (`lanes`).
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::sync::{SemaphorePermit, SetOnce};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::context::Context;
 use super::index::labels_hash;
@@ -24,10 +27,13 @@ use super::standing::Mode;
 use crate::alertmanager::receivers::{Attempt, Delivery, Integration, Kind, Verdict};
 use crate::env::work::offload;
 use crate::env::{Rng, SystemRng};
+use crate::model::NodeId;
 use crate::proto::alertmanager::{self as proto, GroupUpdate, Notified};
 
 /// Retries end at the next tick, but not sooner than this.
 const MIN_RETRY_TIME: Duration = Duration::from_secs(10);
+/// How long a node tries a receiver that does not answer before the next node does. Upstream waits as long for a peer.
+const PASS_ON_AFTER: Duration = Duration::from_secs(15);
 const FIRST_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 const PULSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -72,6 +78,8 @@ pub(super) struct Flush {
     pub based_on: Option<u64>,
     /// The record's flush with the new tick, and without a sender.
     pub ticked: proto::Flush,
+    /// The node to which the claim passes. Once it is set, no integration retries here.
+    pub next_sender: SetOnce<NodeId>,
 }
 
 impl Flush {
@@ -86,12 +94,9 @@ impl Flush {
         let ends = join_all((0..self.plan.notices.len()).map(|notice| self.notify(notice, version))).await;
         let Some(end) = ends.into_iter().max() else { return true };
         if end != End::Interrupted && self.based_on.is_some() && !self.progress.is_overtaken.load(Ordering::SeqCst) {
-            let flush = self.plan.settled.filter(|_| end == End::Delivered).unwrap_or(self.ticked);
-            self.context.recorder.record(
-                &self.subject.tenant,
-                GroupUpdate { flush: Some(flush), ..self.update() },
-                false,
-            );
+            let unsettled = proto::Flush { sender: self.next_sender.get().map(|node| node.0), ..self.ticked };
+            let flush = self.plan.settled.filter(|_| end == End::Delivered).or(Some(unsettled));
+            self.context.recorder.record(&self.subject.tenant, GroupUpdate { flush, ..self.update() }, false);
         }
         end != End::Interrupted
     }
@@ -127,6 +132,13 @@ impl Flush {
             _ = self.lanes.closed.wait() => None,
             output = wait => Some(output),
         }
+    }
+
+    /// Returns whether the claim now passes to another node.
+    fn passes_on(&self, lane: &Lane) -> bool {
+        let next = self.context.standing.borrow().next_sender(self.id, self.context.me);
+        next.is_some_and(|next| lane.is_unreachable.load(Ordering::Relaxed) && self.next_sender.set(next).is_ok())
+            || self.next_sender.initialized()
     }
 
     async fn notify(self: &Arc<Self>, at: usize, version: u64) -> End {
@@ -177,7 +189,7 @@ impl Flush {
     }
 }
 
-/// One notice on its way. The methods return `None` if the flush is interrupted.
+/// One notice on its way. `run` and `attempt` return `None` if the flush is interrupted.
 struct Sending<'a> {
     flush: &'a Arc<Flush>,
     /// The position of the notice in the plan.
@@ -189,20 +201,23 @@ struct Sending<'a> {
     failures: u32,
 }
 
-impl Sending<'_> {
+impl<'a> Sending<'a> {
     async fn run(&mut self) -> Option<End> {
-        let (flush, mut backoff) = (self.flush, FIRST_BACKOFF);
+        let (flush, mut backoff, pass_on_at) = (self.flush, FIRST_BACKOFF, Instant::now() + PASS_ON_AFTER);
         let (notice, Subject { tenant, receiver, .. }) = (&flush.plan.notices[self.at], &flush.subject);
         loop {
-            let attempt = match flush.unless_closed(timeout_at(self.deadline, self.lane.enter())).await? {
+            let attempt = match flush.unless_closed(self.enter_lane()).await? {
                 // The box keeps the many notices that only wait small.
-                Ok(_permit) => Box::pin(self.attempt()).await?,
-                Err(_) => Attempt::new(Verdict::Rejected, None, LANE_IS_BUSY),
+                Some(_permit) => Box::pin(self.attempt()).await?,
+                None => Attempt::new(Verdict::Rejected, None, LANE_IS_BUSY),
             };
             let delay = backoff / 2 + Duration::from_millis(SystemRng.below(backoff.as_millis() as u64));
             let retry_at = Instant::now().checked_add(delay.max(attempt.retry_after.unwrap_or_default()));
             let is_last = attempt.verdict != Verdict::Retry || retry_at.is_none_or(|at| at >= self.deadline);
             let is_delivered = attempt.verdict == Verdict::Delivered;
+            let has_tried_enough =
+                !is_delivered && attempt.status.is_none() && (is_last || retry_at >= Some(pass_on_at));
+            let is_last = (has_tried_enough && flush.passes_on(self.lane)) || is_last;
             // The first failure is recorded at once, because somebody may be asking why no page arrives.
             if is_last || self.failures == 0 {
                 flush.record(notice, Some(&attempt));
@@ -215,7 +230,21 @@ impl Sending<'_> {
                 return Some(if is_delivered { End::Delivered } else { End::Failed });
             }
             (self.failures, backoff) = (self.failures + 1, (backoff * 3 / 2).min(MAX_BACKOFF));
-            flush.unless_closed(sleep(delay)).await?;
+            if flush.unless_closed(timeout(delay, flush.next_sender.wait())).await?.is_ok() {
+                return Some(End::Failed);
+            }
+        }
+    }
+
+    /// Gives up at the deadline, or if the requests ahead get no answer and another node can try.
+    async fn enter_lane(&self) -> Option<SemaphorePermit<'a>> {
+        let mut entered = pin!(self.lane.enter());
+        loop {
+            match timeout_at(self.deadline.min(Instant::now() + PASS_ON_AFTER), &mut entered).await {
+                Ok(permit) => return permit,
+                Err(_) if Instant::now() >= self.deadline || self.flush.passes_on(self.lane) => return None,
+                Err(_) => {}
+            }
         }
     }
 
@@ -244,6 +273,9 @@ impl Sending<'_> {
             attempt.verdict == Verdict::Delivered,
             started_at.elapsed(),
         );
+        self.lane
+            .is_unreachable
+            .store(attempt.verdict == Verdict::Retry && attempt.status.is_none(), Ordering::Relaxed);
         if let Some(pause) = attempt.retry_after.filter(|_| attempt.verdict == Verdict::Retry) {
             self.lane.pause(pause);
         }

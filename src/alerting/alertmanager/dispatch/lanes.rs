@@ -8,6 +8,7 @@
 //! *Not here:* retries (`flush`).
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use foldhash::HashMap;
@@ -55,6 +56,8 @@ pub(super) struct Lane {
     requests: Semaphore,
     paused_until: Mutex<Instant>,
     quiet_until: Mutex<Instant>,
+    /// Whether the last request got no answer at all, which may be the fault of this node.
+    pub is_unreachable: AtomicBool,
 }
 
 impl Lane {
@@ -110,8 +113,14 @@ impl Lanes {
 
     pub(super) fn of(&self, receiver: &Arc<str>, integration: &Integration) -> Arc<Lane> {
         let now = || Mutex::new(Instant::now());
-        let new =
-            || Arc::new(Lane { requests: Semaphore::new(REQUESTS_PER_LANE), paused_until: now(), quiet_until: now() });
+        let new = || {
+            Arc::new(Lane {
+                requests: Semaphore::new(REQUESTS_PER_LANE),
+                paused_until: now(),
+                quiet_until: now(),
+                is_unreachable: AtomicBool::new(false),
+            })
+        };
         Arc::clone(
             self.lanes.lock().entry((Arc::clone(receiver), integration.kind, integration.index)).or_insert_with(new),
         )

@@ -4,7 +4,7 @@
 //! - *tick*: a time at which a group is due: after `group_wait`, then every `group_interval`.
 //! - *flush*: the work of one tick. It reports the alerts as they were at the tick, however late it runs.
 //! - *record*: a group's replicated part: its last flush and its notification log.
-//! - *claim*: a flush that is decided but not finished. It stays with its node for as long as that node lives.
+//! - *claim*: a flush that is decided but not finished. It stays with its node even if the group gets a new owner.
 //! - *alone*: without a majority for so long that the node notifies by itself.
 //!
 //! *Flow:*

@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use foldhash::HashMap;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use tokio::sync::SetOnce;
 
 use super::context::Context;
 use super::flush::{Flush, Progress};
@@ -248,9 +249,8 @@ impl Schedule {
             .extend(plan.notices.iter().map(|notice| (notice.integration.kind, notice.integration.index)));
         let based_on = (!self.is_alone()).then_some(timeline.record.version);
         let ticked = proto::Flush { tick_ms: tick, sender: None, ..timeline.flush() };
-        Arc::new(Flush { context, lanes: Arc::clone(&self.lanes), progress, id, subject, plan, based_on, ticked })
-            .run()
-            .boxed()
+        let (lanes, next_sender) = (Arc::clone(&self.lanes), SetOnce::new());
+        Arc::new(Flush { context, lanes, progress, id, subject, plan, based_on, ticked, next_sender }).run().boxed()
     }
 
     fn begin_job(&mut self, id: u64) -> Arc<Progress> {

@@ -40,6 +40,12 @@ impl Standing {
         claim.map(NodeId).filter(|node| self.holders.contains(node))
     }
 
+    /// The next node to try a receiver that `node` cannot reach, until the turn is back at the group's owner.
+    pub(super) fn next_sender(&self, group: u64, node: NodeId) -> Option<NodeId> {
+        let next = self.owners.iter().find(|next| **next > node).or(self.owners.first()).copied();
+        next.filter(|_| next != self.responsible(group, None))
+    }
+
     pub(super) fn responsible(&self, group: u64, claim: Option<u64>) -> Option<NodeId> {
         self.holder(claim).or_else(|| choose(group, self.owners.iter().copied()))
     }
