@@ -55,6 +55,8 @@ const HOUR_S: i64 = 3600;
 
 #[derive(Default)]
 struct Outside {
+    /// Whether a starting node leaves the Alertmanager off.
+    is_off: bool,
     dispatchers: BTreeMap<u64, Arc<Dispatcher>>,
     received: Vec<String>,
     /// The node and the group key of the last request.
@@ -100,10 +102,14 @@ struct Cluster {
 
 impl Cluster {
     async fn start() -> Self {
+        Self::start_with(Outside::default()).await
+    }
+
+    async fn start_with(outside: Outside) -> Self {
         let seed = (0..100).find(|seed| has_compared_clocks(*seed)).unwrap();
         rng::seed_thread(seed);
         let (file, outside, mut config) =
-            (NamedTempFile::new().unwrap(), Arc::<Mutex<Outside>>::default(), Config::default());
+            (NamedTempFile::new().unwrap(), Arc::new(Mutex::new(outside)), Config::default());
         std::fs::write(&file, FILE).unwrap();
         (config.alertmanager.config_file, config.query.threads) = (file.path().display().to_string(), 1);
         config.raft.quiesce_after = Duration::from_secs(1);
@@ -111,6 +117,9 @@ impl Cluster {
         let (settings, shared) = (Arc::get_mut(&mut world).unwrap(), Arc::clone(&outside));
         (settings.config, settings.has_expiring_client) = (config.into(), false);
         settings.start_more = Some(Box::new(move |port, components, ruler, tasks| {
+            if shared.lock().is_off {
+                return;
+            }
             let sender = Arc::new(SimSender(port.clone(), Arc::clone(&shared)));
             let dispatcher = components.start_alertmanager(ruler, sender, &mut Registry::default(), tasks);
             shared.lock().dispatchers.insert(port.node, dispatcher.unwrap());
@@ -331,7 +340,7 @@ async fn a_node_that_starts_alone_pages_from_its_disk() {
 
 #[tokio::test(start_paused = true)]
 async fn alerts_are_refused_until_the_last_upgrade() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_with(Outside { is_off: true, ..Outside::default() }).await;
     for (version, expected) in
         [("0.1.0+level.10".to_owned(), Err(Kind::Unavailable)), (protocol::announced_version(), Ok(()))]
     {
@@ -339,7 +348,11 @@ async fn alerts_are_refused_until_the_last_upgrade() {
             JoinDetails { node: NodeId(5), name: "n5".into(), grpc: "n5".into(), version, ..JoinDetails::default() };
         cluster.world.process(1).unwrap().meta.propose(Command::Join(details)).await.unwrap();
         sleep(LATENCY).await;
+        if std::mem::take(&mut cluster.outside.lock().is_off) {
+            cluster.crash(1, 0);
+            sleep(Duration::from_secs(2)).await;
+        }
         assert_eq!(cluster.post(1, "a", HOUR_S).await, expected);
     }
-    assert_eq!(cluster.after(2).await, ["a"]);
+    assert_eq!(cluster.after(3).await, ["a"]);
 }

@@ -89,8 +89,14 @@ impl<'a> Planner<'a> {
         Plan { notices: notices.collect(), settled }
     }
 
-    /// `own_log` is what this node has sent but could not record.
-    pub(super) fn plan_alone(&self, own_log: &[proto::Integration], cache: &mut SourceCache) -> Plan {
+    /// `own_log` is what this node has sent but could not record. While the replica `is_catching_up`, its alerts are
+    /// left to the majority, whose record of notifying them may be just behind.
+    pub(super) fn plan_alone(
+        &self,
+        own_log: &[proto::Integration],
+        is_catching_up: bool,
+        cache: &mut SourceCache,
+    ) -> Plan {
         let firing =
             self.unmuted(self.members().filter(|alert| !alert.is_resolved(self.timeline.now)).collect(), cache);
         let notice = |to: &Arc<Integration>| {
@@ -98,7 +104,8 @@ impl<'a> Planner<'a> {
                 (Some(stored), Some(own)) => Some(joined(stored, own)),
                 (stored, own) => own.or(stored).cloned(),
             };
-            let firing = firing.iter().filter(|alert| alert.version == 0 || !lists(last.as_ref(), alert));
+            let firing =
+                firing.iter().filter(|alert| alert.version == 0 || !(is_catching_up || lists(last.as_ref(), alert)));
             self.notice(
                 to,
                 last.as_ref(),

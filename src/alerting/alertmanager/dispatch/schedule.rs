@@ -11,11 +11,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use foldhash::HashMap;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::SetOnce;
+use tokio::time::Instant;
 
 use super::context::Context;
 use super::flush::{Flush, Progress};
@@ -34,6 +36,8 @@ use crate::proto::alertmanager::{self as proto, Group, GroupUpdate};
 /// How long a record outlives its group's alerts, which themselves stay for a while after they end.
 const RECORD_RETENTION_MS: i64 = 30 * 60_000;
 const RETRY_MS: i64 = 100;
+/// A node that returns gets entries for a while before its own pulse commits.
+const CATCH_UP_TIME: Duration = Duration::from_secs(5);
 /// In a storm, sending begins before all groups are planned.
 const MAX_JOBS_PER_PASS: usize = 1024;
 
@@ -82,6 +86,8 @@ pub(super) struct Schedule {
     /// Whether the next pass must look at all groups.
     is_outdated: bool,
     last_pass_ms: i64,
+    /// The version of the stored alerts, and when this node first saw it.
+    alerts_seen: (u64, Instant),
 }
 
 impl Schedule {
@@ -98,6 +104,7 @@ impl Schedule {
             orphans: BTreeSet::new(),
             is_outdated: true,
             last_pass_ms: 0,
+            alerts_seen: (0, Instant::now()),
         }
     }
 
@@ -159,6 +166,9 @@ impl Schedule {
         if std::mem::replace(&mut self.last_pass_ms, now) > now + CLOCK_TOLERANCE_MS {
             self.forget_timers();
         }
+        if self.alerts_seen.0 != state.alerts_version {
+            self.alerts_seen = (state.alerts_version, Instant::now());
+        }
         if !self.is_active() {
             return Vec::new();
         }
@@ -219,8 +229,9 @@ impl Schedule {
         let Some(tick) = due else { return Some(timeline.tick_after(anchor, flushed_ms)) };
         timer.flushed_ms = tick;
         let planner = Planner { index, state, group, integrations, timeline, tick };
+        let is_catching_up = self.alerts_seen.1.elapsed() < CATCH_UP_TIME;
         let mut plan = match is_alone {
-            true => planner.plan_alone(&unrecorded.unwrap_or_default(), &mut pass.sources),
+            true => planner.plan_alone(&unrecorded.unwrap_or_default(), is_catching_up, &mut pass.sources),
             false => planner.plan(&mut pass.sources),
         };
         if let Some(running) = self.running.get_mut(&id) {
