@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::source::{self, Source};
 
 /// The modules in dependency order, as in `src/lib.rs`.
-const ORDER: [&str; 29] = [
+const ORDER: [&str; 30] = [
     "error",
     "model",
     "promql",
@@ -20,6 +20,7 @@ const ORDER: [&str; 29] = [
     "discovery",
     "chunk",
     "rules",
+    "alertmanager",
     "raft",
     "head",
     "block",
