@@ -293,17 +293,22 @@ async fn a_paused_node_does_not_retry_what_its_successor_has_sent() {
 async fn a_minority_pages_for_what_is_new_and_leaves_resolving_to_the_majority() {
     let cluster = Cluster::start().await;
     cluster.silence(1, "s", HOUR_S).await.unwrap();
-    cluster.fire(1, "a b").await;
-    assert_eq!(cluster.after(2).await, ["a", "b"]);
+    cluster.fire(1, "a b e").await;
+    assert_eq!(cluster.after(2).await, ["a", "b", "e"]);
+    cluster.resolve(1, "e").await;
+    assert_eq!(cluster.after(2).await, ["-e"]);
     cluster.isolate(5);
     let (.., silenced) =
-        tokio::join!(cluster.fire(5, "a c s"), cluster.resolve(5, "b"), cluster.silence(5, "c", HOUR_S));
+        tokio::join!(cluster.fire(5, "a c e s"), cluster.resolve(5, "b"), cluster.silence(5, "c", HOUR_S));
     assert_eq!(silenced, Err(Kind::Unavailable));
     cluster.fire(1, "d").await;
     assert_eq!(cluster.after(8).await, ["d"]);
-    assert_eq!(cluster.after(5).await, [NO_MAJORITY[0], "c"]);
+    assert_eq!(cluster.after(5).await, [NO_MAJORITY[0], "c", "e"]);
     cluster.world.network.heal();
-    assert_eq!(cluster.after(7).await, [NO_MAJORITY[1], "-b"]);
+    // The majority may repeat the alert that fired again, but must not report its old end.
+    let mut received = cluster.after(7).await;
+    received.retain(|alerts| alerts != "e");
+    assert_eq!(received, [NO_MAJORITY[1], "-b"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -349,10 +354,12 @@ async fn alerts_are_refused_until_the_last_upgrade() {
         cluster.world.process(1).unwrap().meta.propose(Command::Join(details)).await.unwrap();
         sleep(LATENCY).await;
         if std::mem::take(&mut cluster.outside.lock().is_off) {
+            // Otherwise the node restarts with a view from before the old version, and records the new level for good.
+            cluster.world.process(1).unwrap().meta.group.snapshot_now().await.unwrap();
             cluster.crash(1, 0);
             sleep(Duration::from_secs(2)).await;
         }
         assert_eq!(cluster.post(1, "a", HOUR_S).await, expected);
     }
-    assert_eq!(cluster.after(3).await, ["a"]);
+    assert_eq!(cluster.after(5).await, ["a"]);
 }

@@ -6,11 +6,12 @@
 //! *Not here:* applying updates (`state`), making them (`flush`).
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{Notify, oneshot};
 
 use crate::alerting::alertmanager::service::Service;
 use crate::alerting::client::Client;
@@ -54,14 +55,14 @@ pub(super) struct Recorder {
     outcomes: Mutex<BTreeMap<(u64, TenantId), Outcome>>,
     decisions: Mutex<VecDeque<(GroupUpdate, oneshot::Sender<u64>)>>,
     wake: Notify,
-    has_sent_alone: watch::Sender<bool>,
+    service: Arc<Service>,
 }
 
 impl Recorder {
-    pub(super) fn new(service: &Service) -> Self {
+    pub(super) fn new(service: &Arc<Service>) -> Self {
         Self {
             client: service.client().clone(),
-            has_sent_alone: service.has_unrecorded_notifications.clone(),
+            service: Arc::clone(service),
             outcomes: Mutex::default(),
             decisions: Mutex::default(),
             wake: Notify::new(),
@@ -93,7 +94,7 @@ impl Recorder {
         }
         *outcome = Outcome { update, was_alone: was_alone || outcome.was_alone };
         if was_alone {
-            self.has_sent_alone.send_replace(true);
+            self.service.has_unrecorded_notifications.send_replace(true);
         }
         self.wake.notify_one();
     }
@@ -121,8 +122,9 @@ impl Recorder {
     async fn commit_batch(&self) -> Option<()> {
         let outcomes: Vec<_> = {
             let outcomes = self.outcomes.lock();
-            let count = batch_length(&mut outcomes.values().map(|outcome| outcome.update.encoded_len()));
-            outcomes.iter().take(count).map(|(key, outcome)| (key.clone(), outcome.first_part())).collect()
+            let ready = || outcomes.iter().filter(|(key, outcome)| !self.awaits_alerts(&key.1, outcome));
+            let count = batch_length(&mut ready().map(|(_, outcome)| outcome.update.encoded_len()));
+            ready().take(count).map(|(key, outcome)| (key.clone(), outcome.first_part())).collect()
         };
         let (decided, replies): (Vec<_>, Vec<_>) = {
             let mut decisions = self.decisions.lock();
@@ -141,8 +143,21 @@ impl Recorder {
                 pending.remove(key);
             }
         }
-        self.has_sent_alone.send_replace(pending.values().any(|outcome| outcome.was_alone));
+        let goes_first = pending.iter().any(|(key, outcome)| outcome.was_alone && !self.awaits_alerts(&key.1, outcome));
+        self.service.has_unrecorded_notifications.send_replace(goes_first);
         versions.iter().any(|version| *version > 0).then_some(())
+    }
+
+    /// Whether an outcome lists a held alert as firing whose stored copy has ended. If the outcome committed first, the
+    /// group's owner would report that old end. The other order costs only a duplicate.
+    fn awaits_alerts(&self, tenant: &TenantId, outcome: &Outcome) -> bool {
+        if !outcome.was_alone {
+            return false;
+        }
+        let (stored, now) = (self.client.state.alertmanager.tenant(tenant), self.service.now_ms());
+        let firing = outcome.update.integrations.iter().flat_map(|sent| &sent.notified).flat_map(|sent| &sent.firing);
+        let mut ended = firing.filter(|id| stored.alert(**id).is_some_and(|alert| alert.is_resolved(now)));
+        ended.any(|id| self.service.view(tenant).alert(*id).is_some_and(|alert| alert.version == 0))
     }
 
     async fn propose(&self, updates: Vec<GroupUpdate>) -> Option<Vec<u64>> {
