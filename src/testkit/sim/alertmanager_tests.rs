@@ -73,6 +73,8 @@ impl Sender for SimSender {
     fn attempt<'a>(&'a self, delivery: &'a Delivery) -> BoxFuture<'a, Attempt> {
         Box::pin(async move {
             if self.1.lock().cut_off == Some(self.0.node) {
+                // A second integration hangs, so that the flushes of its group overlap.
+                sleep(Duration::from_secs(15 * delivery.integration.index as u64)).await;
                 return Attempt::new(Verdict::Retry, None, "no route to host");
             }
             let body: Value = serde_json::from_slice(delivery.message.body()).unwrap();
@@ -241,6 +243,17 @@ async fn a_node_that_cannot_reach_the_receiver_lets_the_next_one_send() {
     cluster.outside.lock().cut_off = Some(owner);
     cluster.fire(1, "a2").await;
     assert_eq!(cluster.after(13).await, ["a1", "a1 a2"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn overlapping_flushes_do_not_keep_a_group_on_a_node_that_reaches_no_receiver() {
+    let cluster = Cluster::start().await;
+    cluster.fire(1, "f1").await;
+    let (owner, _) = cluster.next_request().await;
+    assert_eq!(cluster.after(1).await, ["f1"; 2]);
+    cluster.outside.lock().cut_off = Some(owner);
+    cluster.fire(1, "f2").await;
+    assert_eq!(cluster.after(19).await, ["f1 f2"; 2]);
 }
 
 #[tokio::test(start_paused = true)]

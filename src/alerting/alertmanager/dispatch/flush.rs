@@ -59,9 +59,17 @@ pub(super) struct Progress {
     pub is_deciding: AtomicBool,
     /// Two flushes have overlapped. The claim then stays, and one more flush serves whoever missed the later tick.
     pub is_overtaken: AtomicBool,
+    /// The node to which the claim passes. Once it is set, no retry and no further flush begins here.
+    pub next_sender: SetOnce<NodeId>,
+    /// The last claim that was committed, without its sender.
+    claimed: Mutex<proto::Flush>,
 }
 
 impl Progress {
+    pub(super) fn holds_up_flushes(&self) -> bool {
+        self.is_deciding.load(Ordering::SeqCst) || self.next_sender.initialized()
+    }
+
     fn end(&self, integration: &Integration) {
         self.busy.lock().retain(|key| *key != (integration.kind, integration.index));
     }
@@ -78,14 +86,15 @@ pub(super) struct Flush {
     pub based_on: Option<u64>,
     /// The record's flush with the new tick, and without a sender.
     pub ticked: proto::Flush,
-    /// The node to which the claim passes. Once it is set, no integration retries here.
-    pub next_sender: SetOnce<NodeId>,
 }
 
 impl Flush {
     /// Returns `false` if the tick must be flushed again.
     pub(super) async fn run(self: Arc<Self>) -> bool {
         let version = Box::pin(self.claim()).await;
+        if version.is_some() {
+            *self.progress.claimed.lock() = self.ticked;
+        }
         self.progress.is_deciding.store(false, Ordering::SeqCst);
         let Some(version) = version else {
             self.plan.notices.iter().for_each(|notice| self.progress.end(&notice.integration));
@@ -93,12 +102,23 @@ impl Flush {
         };
         let ends = join_all((0..self.plan.notices.len()).map(|notice| self.notify(notice, version))).await;
         let Some(end) = ends.into_iter().max() else { return true };
-        if end != End::Interrupted && self.based_on.is_some() && !self.progress.is_overtaken.load(Ordering::SeqCst) {
-            let unsettled = proto::Flush { sender: self.next_sender.get().map(|node| node.0), ..self.ticked };
-            let flush = self.plan.settled.filter(|_| end == End::Delivered).or(Some(unsettled));
+        if let flush @ Some(_) = self.conclusion(end) {
             self.context.recorder.record(&self.subject.tenant, GroupUpdate { flush, ..self.update() }, false);
         }
         end != End::Interrupted
+    }
+
+    /// What takes the place of the claim, unless it stays.
+    fn conclusion(&self, end: End) -> Option<proto::Flush> {
+        let Progress { busy, is_overtaken, next_sender, claimed, .. } = &*self.progress;
+        if end == End::Interrupted || self.based_on.is_none() {
+            return None;
+        }
+        match next_sender.get() {
+            Some(next) => busy.lock().is_empty().then(|| proto::Flush { sender: Some(next.0), ..*claimed.lock() }),
+            None if is_overtaken.load(Ordering::SeqCst) => None,
+            None => self.plan.settled.filter(|_| end == End::Delivered).or(Some(self.ticked)),
+        }
     }
 
     /// A plan without notices is finished by this one update.
@@ -137,8 +157,9 @@ impl Flush {
     /// Returns whether the claim now passes to another node.
     fn passes_on(&self, lane: &Lane) -> bool {
         let next = self.context.standing.borrow().next_sender(self.id, self.context.me);
-        next.is_some_and(|next| lane.is_unreachable.load(Ordering::Relaxed) && self.next_sender.set(next).is_ok())
-            || self.next_sender.initialized()
+        next.is_some_and(|next| {
+            lane.is_unreachable.load(Ordering::Relaxed) && self.progress.next_sender.set(next).is_ok()
+        }) || self.progress.next_sender.initialized()
     }
 
     async fn notify(self: &Arc<Self>, at: usize, version: u64) -> End {
@@ -230,7 +251,7 @@ impl<'a> Sending<'a> {
                 return Some(if is_delivered { End::Delivered } else { End::Failed });
             }
             (self.failures, backoff) = (self.failures + 1, (backoff * 3 / 2).min(MAX_BACKOFF));
-            if flush.unless_closed(timeout(delay, flush.next_sender.wait())).await?.is_ok() {
+            if flush.unless_closed(timeout(delay, flush.progress.next_sender.wait())).await?.is_ok() {
                 return Some(End::Failed);
             }
         }

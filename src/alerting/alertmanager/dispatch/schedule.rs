@@ -16,7 +16,6 @@ use std::time::Duration;
 use foldhash::HashMap;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use super::context::Context;
@@ -204,11 +203,11 @@ impl Schedule {
             return None;
         }
         let progress = self.running.get(&id).map(|running| Arc::clone(&running.progress));
-        let is_deciding = progress.as_ref().is_some_and(|progress| progress.is_deciding.load(Ordering::SeqCst));
+        let is_held_up = progress.as_ref().is_some_and(|progress| progress.holds_up_flushes());
         // In this order: an integration leaves its outcome before it stops being busy.
         let busy = progress.as_ref().map(|progress| progress.busy.lock().clone()).unwrap_or_default();
         let unrecorded = self.context.recorder.unrecorded(&self.tenant, id);
-        if !is_alone && (!pass.is_current || is_deciding || unrecorded.is_some()) {
+        if !is_alone && (!pass.is_current || is_held_up || unrecorded.is_some()) {
             return Some(now + RETRY_MS);
         }
         let Some(group) = index.groups.get(&id) else { return self.retire(record, timer, pass) };
@@ -260,8 +259,8 @@ impl Schedule {
             .extend(plan.notices.iter().map(|notice| (notice.integration.kind, notice.integration.index)));
         let based_on = (!self.is_alone()).then_some(timeline.record.version);
         let ticked = proto::Flush { tick_ms: tick, sender: None, ..timeline.flush() };
-        let (lanes, next_sender) = (Arc::clone(&self.lanes), SetOnce::new());
-        Arc::new(Flush { context, lanes, progress, id, subject, plan, based_on, ticked, next_sender }).run().boxed()
+        let lanes = Arc::clone(&self.lanes);
+        Arc::new(Flush { context, lanes, progress, id, subject, plan, based_on, ticked }).run().boxed()
     }
 
     fn begin_job(&mut self, id: u64) -> Arc<Progress> {
