@@ -6,6 +6,7 @@
 //! *Not here:* building it (`node`), the work for each tenant (`tenants`).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -22,7 +23,7 @@ use crate::alerting::client::Client;
 use crate::alerting::liveness::next_tick;
 use crate::alerting::owners::Owners;
 use crate::alertmanager::alert::{Annotations, PostedAlert};
-use crate::error::Error;
+use crate::error::{Error, Kind};
 use crate::meta::protocol;
 use crate::model::{Labels, NodeId, TenantId};
 use crate::proto::alertmanager::AnnounceDispatcher;
@@ -35,6 +36,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const UNSERVED: &str = "nobody is notified: give the setting alertmanager to the nodes with the role rule";
 
 pub(crate) struct Dispatcher {
     pub service: Arc<Service>,
@@ -43,6 +45,8 @@ pub(crate) struct Dispatcher {
     tester: Tester,
     /// When the last probe succeeded.
     probed_at: Mutex<Option<Duration>>,
+    /// No node has owned groups for a while, although there is a majority.
+    is_unserved: AtomicBool,
 }
 
 impl Dispatcher {
@@ -50,7 +54,14 @@ impl Dispatcher {
         let (service, context) = (Arc::clone(&context.service), Arc::new(context));
         context.notifier.connect_built_in(Arc::clone(&service));
         let tenants = Tenants::new(Arc::clone(&context));
-        Arc::new(Self { service, context, tenants, tester: Tester::default(), probed_at: Mutex::default() })
+        Arc::new(Self {
+            service,
+            context,
+            tenants,
+            tester: Tester::default(),
+            probed_at: Mutex::default(),
+            is_unserved: false.into(),
+        })
     }
 
     /// Runs until dropped.
@@ -99,6 +110,11 @@ impl Dispatcher {
         self.tester.send(&self.context, tenant, receiver, alert).await
     }
 
+    /// Fails if the alerts that this node stores reach no node that notifies.
+    pub(crate) fn check_served(&self) -> Result<(), Error> {
+        if self.is_unserved.load(Ordering::Relaxed) { Err(Error::new(Kind::Unavailable, UNSERVED)) } else { Ok(()) }
+    }
+
     fn has_level(&self) -> bool {
         self.service.client().meta.views.current().protocol_level() >= protocol::ALERTMANAGER
     }
@@ -117,9 +133,10 @@ impl Dispatcher {
             let new = observer.observe(now, &state.alertmanager.dispatchers(), live);
             let is_unserved = has_majority && new.owners.is_empty();
             if is_unserved && now >= warn_at {
-                tracing::error!("nobody is notified: give the setting alertmanager to the nodes with the role rule");
+                tracing::error!("{UNSERVED}");
             }
             if !is_unserved || now >= warn_at {
+                self.is_unserved.store(is_unserved, Ordering::Relaxed);
                 warn_at = now + WARNING_INTERVAL;
             }
             context.metrics.owners.set(new.owners.len() as i64);

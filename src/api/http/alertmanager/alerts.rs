@@ -38,6 +38,7 @@ pub(super) async fn post(context: Context, headers: HeaderMap, body: Body) -> Re
     let (posted, _permit) = if is_small { decode()? } else { compute(decode).await?? };
     let (service, tenant) = (&context.dispatcher.service, &context.tenant);
     service.post_alerts(tenant, posted.alerts).await?;
+    context.dispatcher.check_served()?;
     // Mimir's status. The sender's own monitoring then shows that its alerts go nowhere.
     if context.lacks_config().await? {
         let message = format!("tenant {tenant} has no Alertmanager configuration, so nobody is notified: upload one");
