@@ -84,7 +84,7 @@ impl TargetTask {
                 Start { at: context.clock.monotonic(), is_near_move: (tick - moved_ms).abs() < skew_ms, running };
             if let Some(scraped) = Box::pin(scraper.scrape(tick)).await {
                 state.lock().last_scrape = Some(scraped.status.clone());
-                let is_sent = writer.send(Box::new(Pending::new(context, scraped, start))).is_ok();
+                let is_sent = writer.send(Box::new(Pending::new(context, target, scraped, start))).is_ok();
                 assert!(is_sent, "BUG: the writer of a target has ended before its scraper");
             }
             tick = ticks.after(tick.max(context.clock.now_ms() - max_delay_ms));

@@ -39,8 +39,10 @@ use crate::model::{BatchBuilder, Labels, TenantId, TimeRange};
 const MAX_BUFFER_BYTES: i64 = 256 << 20;
 const MAX_AGE_MS: i64 = HOUR_MS;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Writes begin at multiples of this, so that the scrapes of many targets share log entries and an fsync.
-const WRITE_GRID_MS: i64 = 250;
+/// Writes begin at multiples of one of these, so that the scrapes of many targets share log entries and an fsync.
+const WRITE_GRIDS_MS: [i64; 2] = [250, 1000];
+/// From this interval on, a target has the coarser grid.
+const LONG_INTERVAL: Duration = Duration::from_secs(10);
 const STAGGER_STEP: Duration = Duration::from_millis(200);
 const STAGGER_STEPS: u64 = 5;
 /// A node that is back in contact has the current list of targets after this time.
@@ -81,15 +83,16 @@ pub(super) struct Pending {
 }
 
 impl Pending {
-    pub(super) fn new(context: &Context, scraped: Scraped, start: Start) -> Self {
+    pub(super) fn new(context: &Context, target: &Target, scraped: Scraped, start: Start) -> Self {
         let is_doubtful = scraped.status.error.is_some() || start.is_near_move || context.contact_since().is_none();
         // After two moves in quick succession, both new owners would look for the other's scrape at the same moment.
         let stagger =
             if start.is_near_move { STAGGER_STEP * (context.me.0 % STAGGER_STEPS) as u32 } else { Duration::ZERO };
+        let grid_ms = WRITE_GRIDS_MS[usize::from(target.interval >= LONG_INTERVAL)];
         let delay = match is_doubtful && !context.is_alone() {
             // By then a loss of contact shows, and another node has stored its scrape.
             true => PULSE_VALIDITY + context.liveness.slack() + stagger,
-            false => Duration::from_millis((-context.clock.now_ms()).rem_euclid(WRITE_GRID_MS).unsigned_abs()),
+            false => Duration::from_millis((-context.clock.now_ms()).rem_euclid(grid_ms).unsigned_abs()),
         };
         let bytes = Share::new(&context.metrics.buffer_bytes, scraped.batch.bytes());
         Self { scraped, start, due: context.clock.monotonic() + delay, is_settled: false, _bytes: bytes }
