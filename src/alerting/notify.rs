@@ -210,11 +210,14 @@ impl Notifier {
         loop {
             tokio::time::sleep(TICK_INTERVAL).await;
             let settings = self.settings();
-            let rules =
-                self.rule_files.get().and_then(RuleFiles::rejection).map(|why| settings.problems.rejected_files(&why));
-            let routes = self.built_in().and_then(|service| service.file_rejection());
-            let routes = routes.map(|why| settings.problems.rejected_alertmanager_file(&why));
-            upkeep.tick(&settings.targets, &settings.problems, rules.into_iter().chain(routes).collect());
+            let rejection = self.rule_files.get().and_then(RuleFiles::rejection);
+            let mut problems = Vec::from_iter(rejection.map(|why| settings.problems.rejected_files(&why)));
+            if let Some(service) = self.built_in() {
+                problems.extend(service.file_rejection().map(|why| settings.problems.rejected_alertmanager_file(&why)));
+                let failing = service.failures.current(service.now_ms());
+                problems.extend(failing.iter().map(|name| settings.problems.failing_receiver(name)));
+            }
+            upkeep.tick(&settings.targets, &settings.problems, problems);
         }
     }
 

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::builtin::Problem;
+use crate::alerting::alertmanager::service::IntegrationName;
 use crate::alerting::definition::GroupKey;
 use crate::alerting::state::RuleGroup;
 use crate::config::Config;
@@ -87,6 +88,20 @@ impl ProblemSettings {
     pub(super) fn rejected_alertmanager_file(&self, reason: &str) -> Problem {
         let labels = [(ALERT_NAME, "MetrolithAlertmanagerConfigRejected"), ("node", self.node.as_str())];
         self.problem(&self.operator, &labels, "A node cannot use an Alertmanager configuration. Correct it.", reason)
+    }
+
+    pub(super) fn failing_receiver(&self, name: &IntegrationName) -> Problem {
+        let labels = [
+            (ALERT_NAME, "MetrolithReceiverFailing"),
+            ("node", self.node.as_str()),
+            ("receiver", &*name.receiver),
+            ("integration", name.integration.as_str()),
+        ];
+        let (to, advice) = (
+            name.owner.as_ref().unwrap_or(&self.operator),
+            "The page Notifications and the node's log have its answer.",
+        );
+        self.problem(to, &labels, "Notifications do not reach a receiver.", advice)
     }
 
     /// One problem per Alertmanager for the operator, and one for each tenant whose own Alertmanager it is.

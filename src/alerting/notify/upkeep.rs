@@ -62,13 +62,13 @@ impl<'a> Upkeep<'a> {
         }
     }
 
-    /// `rejections` are about this node's files.
-    pub(super) fn tick(&mut self, targets: &Targets, settings: &ProblemSettings, rejections: Vec<Problem>) {
+    /// `local` are the problems of this node's files and receivers.
+    pub(super) fn tick(&mut self, targets: &Targets, settings: &ProblemSettings, local: Vec<Problem>) {
         let (context, mut problems) = (self.context, Vec::new());
         if settings.is_enabled && !targets.is_empty() {
             problems = self.group_problems(settings);
             problems.extend(settings.undelivered(&self.queues.failures(targets)));
-            problems.extend(rejections);
+            problems.extend(local);
             problems.retain(|problem| targets.serves(&problem.key.0));
         }
         let open = context.ledger.read(OpenAlerts::destinations);

@@ -77,7 +77,7 @@ pub(crate) struct Integration {
     pub index: usize,
     pub send_resolved: bool,
     /// The time for one attempt.
-    pub(super) timeout: Duration,
+    pub timeout: Duration,
     channel: Channel,
 }
 

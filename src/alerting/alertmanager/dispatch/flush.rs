@@ -24,6 +24,7 @@ use super::lanes::{Lane, Lanes};
 use super::message::Subject;
 use super::plan::{Notice, Plan};
 use super::standing::Mode;
+use crate::alerting::alertmanager::service::IntegrationName;
 use crate::alertmanager::receivers::{Attempt, Delivery, Integration, Kind, Verdict};
 use crate::env::work::offload;
 use crate::env::{Rng, SystemRng};
@@ -178,6 +179,15 @@ impl Flush {
         end
     }
 
+    /// A failure counts until the next flush has had time to try again.
+    fn report(&self, notice: &Notice, is_delivered: bool) {
+        let Subject { tenant, compiled, receiver, .. } = &self.subject;
+        let (owner, receiver) = (compiled.is_own.then(|| tenant.clone()), Arc::clone(receiver));
+        let name = IntegrationName { owner, receiver, integration: notice.integration.to_string() };
+        let lasts_ms = self.subject.route().group_interval_ms + notice.integration.timeout.as_millis() as i64;
+        self.context.service.failures.record(name, (!is_delivered).then(|| self.context.clock.now_ms() + lasts_ms));
+    }
+
     /// Without an attempt, only the log changes.
     fn record(&self, notice: &Notice, attempt: Option<&Attempt>) {
         // The tick may come from a clock that is a little ahead.
@@ -243,6 +253,7 @@ impl<'a> Sending<'a> {
             if is_last || self.failures == 0 {
                 flush.record(notice, Some(&attempt));
             }
+            flush.report(notice, is_delivered);
             if !is_delivered && self.lane.may_warn() {
                 tracing::warn!(%tenant, %receiver, integration = %notice.integration, error = attempt.text, "a notification failed");
             }

@@ -11,6 +11,7 @@
 mod compiled;
 mod configs;
 mod expiry;
+mod failures;
 mod handle;
 mod intake;
 mod majority;
@@ -20,5 +21,6 @@ mod rates;
 mod silences;
 
 pub(crate) use compiled::Compiled;
+pub(crate) use failures::IntegrationName;
 pub(crate) use handle::Service;
 pub(crate) use metrics::Metrics;
