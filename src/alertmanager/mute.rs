@@ -48,7 +48,15 @@ impl Silencer {
         times: [i64; 2],
     ) -> impl Iterator<Item = &'a Arc<Silence>> {
         let is_active = move |silence: &Silence| times.iter().any(|t| silence.state(*t) == SilenceState::Active);
-        let candidates = self.by_matchers.candidates(labels).filter(move |found| is_active(&found.silence));
+        self.matching_if(labels, is_active)
+    }
+
+    pub(crate) fn matching_if<'a>(
+        &'a self,
+        labels: &'a Labels,
+        is_wanted: impl Fn(&Silence) -> bool,
+    ) -> impl Iterator<Item = &'a Arc<Silence>> {
+        let candidates = self.by_matchers.candidates(labels).filter(move |found| is_wanted(&found.silence));
         candidates.filter(|found| all_match(&found.matchers, labels)).map(|found| &found.silence)
     }
 }

@@ -21,7 +21,8 @@ import { parseDuration, parseTime, secondsOf } from '../core/time.js';
  * @typedef {Integration & {notified: {at: string, as: 'firing' | 'resolved' | null} | null,
  *   attempts: Attempt[]}} Log the newest attempt is first
  * @typedef {Route & {groupLabels: Labels, group: {alerts: number, nextFlush: string} | null, integrations: Log[]}} Path
- * @typedef {{silencedBy: Silence[], inhibitedBy: Pick<Alert, 'fingerprint' | 'labels'>[]}} Mutes
+ * @typedef {{silencedBy: Silence[], onceSilencedBy?: Silence[],
+ *   inhibitedBy: Pick<Alert, 'fingerprint' | 'labels'>[]}} Mutes
  * @typedef {Mutes & {alert: Alert | null, labels: Labels | null, dropped: boolean, majority: boolean,
  *   routes: Path[]}} Story
  * @typedef {[level: import('../parts/content.js').Level, text: string, time?: string]} Verdict

@@ -81,9 +81,10 @@ export function alertTable(label, rows, linkOf) {
 }
 
 /** The silences and alerts that mute some labels. @param {import('./model.js').Mutes} props */
-export function MutedBy({ silencedBy, inhibitedBy }) {
+export function MutedBy({ onceSilencedBy = [], silencedBy, inhibitedBy }) {
   return h(Fragment, null,
-    silencedBy.map(({ id, createdBy, endsAt, comment }) => h(Notice, { level: 'silenced' },
+    [...onceSilencedBy, ...silencedBy].map(({ id, createdBy, endsAt, comment }, at) => h(Notice, { level: 'silenced' },
+      at < onceSilencedBy.length && 'Earlier: ',
       h('a', { href: href('silences', { id }) }, `Silenced by ${createdBy}`), ' until ', when(endsAt), `: ${comment}`)),
     inhibitedBy.map((source) => h(Notice, { level: 'inhibited' },
       'Inhibited by ', h('a', { href: storyLink(source) }, formatLabels(source.labels)))));

@@ -29,7 +29,7 @@ async fn start(dir: &Path, config: &str, settings: &[(&str, &str)]) -> TestNode 
 }
 
 /// Polls a route of the web UI.
-async fn wait_for(node: &TestNode, path: &str, is_done: fn(&Value) -> bool) -> Value {
+async fn wait_for(node: &TestNode, path: &str, is_done: impl Fn(&Value) -> bool) -> Value {
     let mut reply = Value::Null;
     for _ in 0..1200 {
         reply = send(node, "root", "GET", &format!("/api/v1/alertmanager/{path}"), &Value::Null).await.json();
@@ -180,6 +180,10 @@ async fn a_story_says_what_mutes_an_alert_and_what_its_receiver_answered() {
     ] {
         assert_eq!(wait_for(&node, path, |_| true).await.pointer(pointer), Some(&expected), "{path}");
     }
+    let id = node.get(SILENCES).await.json()[0]["id"].as_str().unwrap().to_owned();
+    let expired = send(&node, "root", "DELETE", &format!("/alertmanager/api/v2/silence/{id}"), &Value::Null).await;
+    assert_eq!(expired.status, 200);
+    wait_for(&node, r#"story?labels={"alertname":"Muted"}"#, |story| story["onceSilencedBy"][0]["id"] == id).await;
     let test = send(&node, "root", "POST", TEST, &json!({"receiver": "pager"})).await.json();
     assert!(test["integrations"][0]["ok"] == true && test["integrations"][1]["ok"] == false, "{test}");
     for (link, page) in [("/alertmanager", "/ui/"), ("/prometheus/alertmanager/t/a/", "/prometheus/ui/?t=a")] {

@@ -95,7 +95,8 @@ impl Dispatcher {
 
     /// Returns `None` if the tenant has no configuration.
     pub(crate) async fn view(&self, tenant: &TenantId) -> Result<Option<View>, Error> {
-        self.tenants.with_index(tenant, |indexed| indexed.map(View::new)).await
+        let (context, id) = (Arc::clone(&self.context), tenant.clone());
+        self.tenants.with_index(tenant, move |indexed| indexed.map(|indexed| View::new(indexed, context, id))).await
     }
 
     pub(crate) async fn send_test(

@@ -1,7 +1,7 @@
 //! Tells the API what mutes an alert and where its group stands.
 //!
-//! *Invariants:* every node gives the same answers, whichever owns the group. Each call locks the index only briefly,
-//! but may wait for it, so callers run off the async workers.
+//! *Invariants:* a node answers for all groups, and adds what it has sent but not yet recorded. Each call locks the
+//! index only briefly, but may wait for it, so callers run off the async workers.
 //!
 //! *Not here:* the API's formats (`api`).
 
@@ -9,15 +9,16 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 
+use super::context::Context;
 use super::index::{Index, Indexed, SourceCache, group_id};
 use super::timing::Timeline;
 use crate::alerting::alertmanager::service::Compiled;
 use crate::alerting::alertmanager::state::TenantState;
-use crate::alertmanager::alert::Fingerprint;
+use crate::alertmanager::alert::{Alert, Fingerprint};
 use crate::alertmanager::route::Route;
 use crate::alertmanager::silence::Silence;
-use crate::model::Labels;
-use crate::proto::alertmanager::Group;
+use crate::model::{Labels, TenantId};
+use crate::proto::alertmanager::{Group, GroupUpdate};
 
 pub(crate) struct View {
     pub state: Arc<TenantState>,
@@ -25,6 +26,8 @@ pub(crate) struct View {
     pub now_ms: i64,
     index: Arc<RwLock<Index>>,
     sources: Mutex<SourceCache>,
+    context: Arc<Context>,
+    tenant: TenantId,
 }
 
 pub(crate) struct GroupInfo {
@@ -36,14 +39,29 @@ pub(crate) struct GroupInfo {
 }
 
 impl View {
-    pub(super) fn new(Indexed { index, compiled, state, now, .. }: Indexed) -> Self {
-        Self { state, compiled, now_ms: now, index, sources: Mutex::default() }
+    pub(super) fn new(
+        Indexed { index, compiled, state, now, .. }: Indexed,
+        context: Arc<Context>,
+        tenant: TenantId,
+    ) -> Self {
+        Self { state, compiled, now_ms: now, index, sources: Mutex::default(), context, tenant }
     }
 
     /// The active silences that match, by id.
     pub(crate) fn silenced_by(&self, labels: &Labels) -> Vec<Arc<Silence>> {
         let mut silences = Vec::from_iter(self.index.read().silencer.matching(labels, [self.now_ms; 2]).cloned());
         silences.sort_by_key(|silence| silence.id);
+        silences
+    }
+
+    /// The silences that muted an alert and have ended since, as far as the index still has them.
+    pub(crate) fn once_silenced_by(&self, alert: &Alert) -> Vec<Arc<Silence>> {
+        let has_muted = |silence: &Silence| {
+            silence.ends_at < self.now_ms
+                && silence.starts_at.max(alert.received_at) < silence.ends_at.min(alert.ends_at)
+        };
+        let mut silences = Vec::from_iter(self.index.read().silencer.matching_if(&alert.labels, has_muted).cloned());
+        silences.sort_by_key(|silence| silence.ends_at);
         silences
     }
 
@@ -62,6 +80,11 @@ impl View {
         let alerts = members().filter(|alert| !timeline.has_left(alert)).count();
         let anchor = timeline.anchor(members(), index.configured_ms).filter(|_| alerts > 0);
         let next_flush_ms = anchor.map(|anchor| timeline.tick_after(anchor, self.now_ms));
-        GroupInfo { labels, alerts, next_flush_ms, record: record.cloned() }
+        let mut record = record.cloned();
+        if let Some(integrations) = self.context.recorder.unrecorded(&self.tenant, id) {
+            Arc::make_mut(record.get_or_insert_default())
+                .update(GroupUpdate { id, integrations, ..GroupUpdate::default() }, 0);
+        }
+        GroupInfo { labels, alerts, next_flush_ms, record }
     }
 }

@@ -57,6 +57,9 @@ pub(super) async fn story(context: Context, params: Params) -> Result<Response, 
     let id = parse_id(&params, "fingerprint")?;
     let sent_labels = match id {
         Some(_) => None,
+        None if params.get("labels").is_none() => {
+            return Err(ApiError::parameter("labels", "give labels or a fingerprint".to_owned()));
+        }
         None => context.app.rules.context.notifier.built_in_labels(&context.tenant, &labels_of(&params)?),
     };
     let read = context.read(move |snapshot| {
@@ -78,6 +81,7 @@ fn tell(snapshot: &Snapshot, labels: Option<&Labels>) -> Value {
     let routes = labels.map(|labels| snapshot.routes(labels)).unwrap_or_default();
     let alert = labels.and_then(|labels| alerts.get(&fingerprint(labels)));
     let silences = known.map(|(view, labels)| view.silenced_by(labels)).unwrap_or_default();
+    let ended = snapshot.view.as_ref().zip(alert).map(|(view, alert)| view.once_silenced_by(alert)).unwrap_or_default();
     let inhibitor = known.and_then(|(view, labels)| alerts.get(&view.inhibited_by(labels)?));
     let inhibitor = inhibitor.map(|by| json!({"fingerprint": Hex(by.fingerprint), "labels": Object(by.labels.iter())}));
     let told_routes = routes.iter().filter_map(|route| {
@@ -92,6 +96,7 @@ fn tell(snapshot: &Snapshot, labels: Option<&Labels>) -> Value {
         "alert": alert.map(|alert| snapshot.listed(alert, &routes).with_intervals(&routes, &snapshot.muting_intervals())),
         "majority": snapshot.has_majority,
         "silencedBy": Vec::from_iter(silences.iter().map(|silence| ListedSilence::new(silence, snapshot.now_ms))),
+        "onceSilencedBy": Vec::from_iter(ended.iter().map(|silence| ListedSilence::new(silence, snapshot.now_ms))),
         "inhibitedBy": inhibitor.as_slice(),
         "routes": Value::from_iter(told_routes),
     })
