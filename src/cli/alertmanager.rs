@@ -6,9 +6,12 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use super::columns::printable;
+use crate::alertmanager::alert::PostedAlert;
 use crate::alertmanager::config::{Config, Source, Trust};
 use crate::alertmanager::matcher::parse_one;
+use crate::alertmanager::receivers::Notification;
 use crate::alertmanager::route::Route;
+use crate::alertmanager::template::{AlertData, Data, GroupData};
 use crate::config::Error;
 use crate::model::time::format_duration_ms;
 use crate::model::{Labels, MatchOp};
@@ -50,10 +53,33 @@ pub(super) fn check(file: &Path) -> Result<Config, Error> {
     let invalid = |message| Error::File { path: file.to_owned(), message };
     let source = Source::read(file).map_err(invalid)?;
     let config = Config::compile(&source, &Trust::operator(Some(file))).map_err(invalid)?;
-    for warning in &config.warnings {
+    for warning in config.warnings.iter().chain(&doubts(&config)) {
         eprintln!("warning: {}: {}", file.display(), printable(warning));
     }
     Ok(config)
+}
+
+/// What loads, but would probably fail once an alert fires.
+fn doubts(config: &Config) -> Vec<String> {
+    let missing = config.files.iter().filter(|file| !file.exists());
+    let mut doubts = Vec::from_iter(missing.map(|file| format!("{} does not exist on this machine", file.display())));
+    let matchers = config.routes.all().iter().flat_map(|route| &route.matchers);
+    let doubled = matchers.filter(|matcher| matcher.value.starts_with('='));
+    doubts.extend(doubled.map(|matcher| format!("the value of {matcher} starts with =: write = instead of ==")));
+    let labels = Labels::from_pairs([("alertname", "Example")]);
+    let example = PostedAlert { labels: labels.clone(), ..PostedAlert::default() }.into_alert(0, 0);
+    let alerts = example.iter().map(|alert| AlertData::new(alert, false)).collect();
+    let data = Data::new(GroupData { group_labels: labels, ..GroupData::default() }, alerts);
+    let notification = Notification { templates: &config.templates, data: &data, group_key: "", memo: "" };
+    for receiver in &config.receivers {
+        for integration in &receiver.integrations {
+            if let Err(error) = integration.render(&notification) {
+                doubts
+                    .push(format!("{}: {integration} fails for an alert that has only a name: {error}", receiver.name));
+            }
+        }
+    }
+    doubts
 }
 
 fn parse_label(text: &str) -> Result<(String, String), String> {

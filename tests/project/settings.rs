@@ -142,3 +142,21 @@ fn an_alertmanager_file_is_checked_alone_and_with_its_node() {
     let output = command.args(["alertmanager", "check", "am.yml", "job=db"]).current_dir(&dir).output().unwrap();
     assert!(output.stdout.starts_with(b"am.yml is valid\na: notifies nobody\n  group {}:{job=\"db\"}\n"), "{output:?}");
 }
+
+#[test]
+fn the_check_of_an_alertmanager_file_warns_of_what_would_fail_later() {
+    let dir = tempfile::tempdir().unwrap();
+    let text = "templates: [lost.tmpl]
+route: {receiver: a, routes: [{matchers: ['a==x']}]}
+receivers:
+- name: a
+  slack_configs: [{api_url_file: lost.url, text: '{{ .Labels.a }}'}]
+  pagerduty_configs: [{routing_key: '${KEY}'}]";
+    std::fs::write(dir.path().join("am.yml"), text).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_metrolith"));
+    let output = command.args(["alertmanager", "check", "am.yml"]).current_dir(&dir).output().unwrap();
+    let warnings = String::from_utf8(output.stderr).unwrap();
+    for expected in ["lost.tmpl does not", "instead of ==", "lost.url does not", "slack[0] fails", "is not expanded"] {
+        assert!(output.status.success() && warnings.contains(expected), "{expected}: {warnings}");
+    }
+}

@@ -3,6 +3,7 @@
 //! *Not here:* routes and inhibition rules (`routing`), receivers (`receiver`).
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::receiver::{self, Receiver};
@@ -33,6 +34,8 @@ pub(crate) struct Config {
     /// The configuration as YAML, with `<secret>` for each secret.
     pub redacted: String,
     pub warnings: Vec<String>,
+    /// The secrets and certificates that are read for a notification.
+    pub files: Vec<PathBuf>,
     pub trust: Trust,
 }
 
@@ -71,6 +74,7 @@ impl Config {
             templates,
             redacted,
             warnings,
+            files: top.files(),
             trust,
         })
     }

@@ -88,6 +88,10 @@ impl Source {
                 let pattern = glob(name)?;
                 files.sort_by_cached_key(|(name, _)| pattern.matches(name));
             }
+            // Charts name a directory of templates that is often empty.
+            if !pattern.contains(['*', '?', '[']) && !files.iter().any(|(name, _)| Path::new(pattern).ends_with(name)) {
+                top.warn("templates", format_args!("templates: {pattern} does not exist"));
+            }
             Ok(())
         });
         files

@@ -161,6 +161,9 @@ impl<'a> Section<'a> {
     pub(crate) fn secret(&self, key: &str) -> Option<Secret> {
         let text = self.text(key).filter(|text| !text.is_empty())?;
         self.hide(key, self.get(key)?);
+        if text.contains("${") {
+            self.warn(key, format_args!("{key}: ${{NAME}} is not expanded: give the value, or use a *_file setting"));
+        }
         Some(Secret(text))
     }
 
@@ -176,7 +179,15 @@ impl<'a> Section<'a> {
     }
 
     pub(super) fn resolve(&self, key: &str, path: &str) -> Result<PathBuf, String> {
-        self.trust.resolve(Path::new(path)).map_err(|advice| format!("setting {key} is not allowed: {advice}"))
+        let path =
+            self.trust.resolve(Path::new(path)).map_err(|advice| format!("setting {key} is not allowed: {advice}"))?;
+        self.reading.borrow_mut().files.insert(path.clone());
+        Ok(path)
+    }
+
+    /// The files that the whole document has named so far.
+    pub(crate) fn files(&self) -> Vec<PathBuf> {
+        self.reading.borrow().files.iter().cloned().collect()
     }
 
     /// Reads `key` and `key_file`.

@@ -3,6 +3,7 @@
 //! *Not here:* the settings themselves (`mapping`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -29,6 +30,7 @@ pub(super) struct Reading {
     pub secrets: BTreeSet<*const YamlNode>,
     /// The scalars that were read as something other than text.
     pub typed: BTreeMap<*const YamlNode, Value>,
+    pub files: BTreeSet<PathBuf>,
     pub reserved_bytes: usize,
 }
 
