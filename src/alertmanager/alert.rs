@@ -101,6 +101,11 @@ impl Alert {
         self.ends_at.max(self.updated_at)
     }
 
+    /// Whether it is named like the alerts in which Metrolith reports its own problems.
+    pub(crate) fn is_built_in(&self) -> bool {
+        self.labels.get("alertname").starts_with("Metrolith")
+    }
+
     /// The size of its texts.
     pub(crate) fn bytes(&self) -> usize {
         self.labels.canonical().len() + self.annotations.canonical().len() + self.generator_url.len()

@@ -194,11 +194,12 @@ async fn a_story_says_what_mutes_an_alert_and_what_its_receiver_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failing_receiver_raises_an_alert() {
+async fn a_failing_receiver_raises_an_alert_even_if_the_tenant_is_full() {
     let dir = tempfile::tempdir().unwrap();
     let config =
         "{route: {receiver: a, group_wait: 0s}, receivers: [{name: a, webhook_configs: [{url_file: missing}]}]}";
-    let node = start(dir.path(), config, &[("builtin_alerts_for", "1s")]).await;
+    let node =
+        start(dir.path(), config, &[("builtin_alerts_for", "1s"), ("limits.alertmanager_max_alerts_count", "1")]).await;
     assert_eq!(send(&node, "root", "POST", ALERTS, &json!([{"labels": {"alertname": "A"}}])).await.status, 200);
     let found = wait_for(&node, "alerts?search=MetrolithReceiverFailing", |list| list["total"] == 1).await;
     assert_eq!(found["alerts"][0]["labels"]["integration"], "webhook[0]");

@@ -25,6 +25,8 @@ use crate::model::Labels;
 const MAX_MEMBERS: usize = 8 << 20;
 /// Each group's record repeats the key of its route.
 const KEY_BYTES_PER_MEMBER: usize = 128;
+/// Built-in alerts may exceed the limit of groups by this many.
+const BUILT_IN_GROUPS: usize = 1000;
 /// A late flush still honours a silence that has ended since its tick.
 const ENDED_SILENCES_MS: i64 = 3_600_000;
 
@@ -122,11 +124,12 @@ impl Index {
     }
 
     fn join_groups(&mut self, state: &TenantState, alert: &Alert) {
+        let max_groups = self.max_groups.saturating_add(if alert.is_built_in() { BUILT_IN_GROUPS } else { 0 });
         for route in self.compiled.config.routes.matching(&alert.labels) {
             let labels = route.group_labels(&alert.labels);
             let id = group_id(&self.compiled, route, &labels);
             let fits =
-                self.groups.len() < self.max_groups || self.groups.contains_key(&id) || state.groups.contains_key(&id);
+                self.groups.len() < max_groups || self.groups.contains_key(&id) || state.groups.contains_key(&id);
             if fits && self.member_count < MAX_MEMBERS {
                 let new = || IndexedGroup { route: route.index, labels, members: BTreeSet::new() };
                 self.member_count += self.weights[route.index]

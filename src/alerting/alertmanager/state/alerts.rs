@@ -16,6 +16,8 @@ use crate::proto::alertmanager::PutAlerts;
 
 /// The memory of an alert without its texts.
 const ALERT_BYTES: u64 = 192;
+/// The alerts and bytes by which built-in alerts may exceed the limits, because they report that a tenant is full.
+const BUILT_IN_RESERVE: (u64, u64) = (1000, 4 << 20);
 /// Updates this close in time count in the order of the log, because the nodes' clocks differ a little.
 const CLOCK_SKEW_MS: i64 = 1_000;
 /// A time this far ahead came from a wrong clock.
@@ -93,8 +95,11 @@ impl TenantState {
     /// Whether `alert` may take the place of `stored`. A limit of 0 means none.
     pub(crate) fn has_room(&self, stored: Option<&Alert>, alert: &Alert, max_count: u64, max_bytes: u64) -> bool {
         let growth = footprint(alert).saturating_sub(stored.map_or(0, footprint));
-        (stored.is_some() || max_count == 0 || (self.alerts.len() as u64) < max_count)
-            && (growth == 0 || max_bytes == 0 || self.alerts_bytes + growth <= max_bytes)
+        let fits = |(count, bytes): (u64, u64)| {
+            (stored.is_some() || max_count == 0 || (self.alerts.len() as u64) < max_count.saturating_add(count))
+                && (growth == 0 || max_bytes == 0 || self.alerts_bytes + growth <= max_bytes.saturating_add(bytes))
+        };
+        fits((0, 0)) || (alert.is_built_in() && fits(BUILT_IN_RESERVE))
     }
 }
 
