@@ -3,7 +3,7 @@
 The servers run side by side with the same file. They get the silences, then three rounds of alerts: all fire, all are
 resent, and all are resent while a tenth resolves. Each request is a group of 100 alerts. Half of the silences mute an
 alert, and each inhibition rule mutes half a group. CPU time and memory are those of the whole process, from its start.
-Upstream matches each new alert with every silence, which can take it a quarter of an hour. If it has not finished
+Upstream matches each new alert with every silence, which can take it an hour. If it has not finished
 after LIMIT seconds, it is stopped, and its costs are lower bounds. Metrolith must have sent exactly the due alerts.
 
 Then each Metrolith build gets the same rounds at four times the pace, while it takes writes and evaluates rules. A node
@@ -142,6 +142,11 @@ class Webhook(http.server.ThreadingHTTPServer):
 class Handler(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     server: Webhook
+
+    def handle(self) -> None:
+        # A server that is killed resets its idle connections.
+        with contextlib.suppress(ConnectionResetError):
+            super().handle()
 
     def do_POST(self) -> None:
         self.server.record(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
