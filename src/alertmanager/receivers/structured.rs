@@ -1,7 +1,7 @@
 //! Renders templates whose output has a syntax: URLs, and the YAML of a webhook's `payload` and PagerDuty's `details`.
 //!
-//! *Invariants:* the structure comes from the template's own text and from functions such as `toJson`. What an action
-//! prints stays one piece of text, and is never run as a template.
+//! *Invariants:* only the template's own text and functions such as `toJson` shape the payload. The output of any other
+//! action stays one string, and is never run as a template.
 //!
 //! *Not here:* plain fields (`render`).
 

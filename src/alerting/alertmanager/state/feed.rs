@@ -1,7 +1,7 @@
 //! Tells a subscriber which parts of the state have changed, so that it need not scan them all.
 //!
 //! *Invariants:* a change is published after it is visible, so a subscriber that first takes the changes and then reads
-//! the state misses nothing. One that falls far behind gets a reset.
+//! the state misses nothing. A subscriber that falls far behind gets a reset.
 //!
 //! *Not here:* changes that only time brings, such as the end of a silence.
 

@@ -1,7 +1,7 @@
 //! Updates the record of a group: its last flush, its notification log and its receivers' last answers.
 //!
-//! *Invariants:* of two nodes that decide a flush from the same version, one is refused. What was sent is recorded
-//! whoever sent it, but only the sender of the current flush replaces a later entry of the log.
+//! *Invariants:* if two nodes claim a flush from the same version, the second claim is refused. Any node may record a
+//! notification, but only the sender of the current flush replaces a later entry of the log.
 //!
 //! *Not here:* what a flush sends, and when a group is removed (`dispatch`).
 
