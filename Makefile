@@ -1,5 +1,5 @@
 # verify changes no tracked file; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools dist api-check ui-lint ui-test ui-vendor bench peers query-peers rule-peers scrape-peers alertmanager-peers cluster-cost idle-cost history-cost churn-cost storage-cost tenant-cost catalog-cost buckets memory simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools dist api-check ui-lint ui-test ui-vendor bench dashboard-peers rule-peers scrape-peers alertmanager-peers cluster-cost idle-cost history-cost churn-cost storage-cost tenant-cost catalog-cost buckets memory simulate fuzz chaos chaos-short upgrade
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -93,11 +93,8 @@ ui-vendor: ## bundle the libraries of the web UI into ui/vendor
 bench: ## criterion benches
 	cargo bench --benches
 
-peers: ## CPU time and memory of writes: METROLITH_BINS="old=PATH new=PATH", compared with VictoriaMetrics and Prometheus
-	./scripts/peers.sh
-
-query-peers: ## CPU time and memory of queries, compared with the same servers
-	./scripts/peers.sh query_peers
+dashboard-peers: ## queries, writes and memory on real scrapes, beside VictoriaMetrics and Prometheus: PARTS, QUERIES, SCALE, METROLITH
+	./scripts/peers.sh dashboard_peers
 
 rule-peers: ## CPU time of rules, compared with Prometheus
 	./scripts/peers.sh rule_peers

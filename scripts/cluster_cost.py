@@ -6,7 +6,8 @@ Single-node and cluster runs alternate PAIRS times, and medians are reported bec
 between nodes comes from the kernel's connection counters (ss, from iproute2).
 
 Environment: NODES (3), SERIES (50000), SCRAPES (90), SHARDS (12), CONCURRENCY (32 concurrent requests, to mimic many
-senders), ROUNDS (10), PAIRS (3), SETTLE seconds (5), METROLITH or METROLITH_BINS (see peers.py; the builds alternate too).
+senders), ROUNDS (10), PAIRS (3), SETTLE seconds (5), STEP seconds (60), QUERIES (a text that the names of the measured
+queries must contain), METROLITH or METROLITH_BINS (see peers.py; the builds alternate too).
 """
 
 import json
@@ -19,7 +20,7 @@ import tempfile
 import time
 import urllib.request
 
-import query_peers
+import history_cost
 
 import peers
 
@@ -31,6 +32,42 @@ CONCURRENCY = os.environ.get("CONCURRENCY", "32")
 INTERVAL = 15
 PAIRS = int(os.environ.get("PAIRS", "3"))
 SETTLE = float(os.environ.get("SETTLE", "5"))
+ROUNDS = int(os.environ.get("ROUNDS", "10"))
+STEP = int(os.environ.get("STEP", "60"))
+NAME_FILTER = os.environ.get("QUERIES", "")
+
+# Covers as many metrics as possible without two series that differ only in their metric name.
+ALL_RATES = 'sum(rate({__name__=~"http_request_duration_seconds_bucket|http_requests_total|node_cpu_seconds_total|go_gc_duration_seconds"}[5m]))'
+
+# Name, query, and whether it is a range query (otherwise an instant query at the end of the range).
+QUERIES = [
+    ("rate, sum by", "sum by (instance) (rate(node_cpu_seconds_total[5m]))", True),
+    ("rate, sum", "sum(rate(node_cpu_seconds_total[5m]))", True),
+    (
+        "histogram_quantile",
+        "histogram_quantile(0.9, sum by (le, handler) (rate(http_request_duration_seconds_bucket[5m])))",
+        True,
+    ),
+    ("topk", "topk(5, rate(http_requests_total[5m]))", True),
+    (
+        "join",
+        "node_filesystem_avail_bytes / on (instance, mountpoint) group_left () node_filesystem_size_bytes",
+        True,
+    ),
+    ("count by", "count by (job) (up)", True),
+    ("regex matcher", 'sum(rate(http_requests_total{handler=~"/api/.*",code!~"2.."}[5m]))', True),
+    ("one series", 'node_load1{instance="10.0.0.0:9100"}', True),
+    ("rate of all, sum", ALL_RATES, True),
+    ("instant sum of all", 'count({__name__=~".+"})', False),
+    ("instant count by", 'count by (job) ({__name__=~".+"})', False),
+    ("instant rate", "sum by (mode) (rate(node_cpu_seconds_total[5m]))", False),
+]
+
+
+def run_query(url: str, query: str, ranged: bool, start: int, end: int) -> None:
+    times = {"start": start, "end": end, "step": STEP} if ranged else {"time": end}
+    # Bypass the results cache, which the previous round filled.
+    history_cost.post(f"{url}/api/v1/{'query_range' if ranged else 'query'}", query=query, nocache=1, **times)
 
 
 class Cluster:
@@ -111,12 +148,14 @@ def measure(build: peers.Server, nodes: int) -> dict[str, float]:
                 print(f"{build.name}: {(cluster.peer_bytes() - sent) / samples:.1f} bytes between nodes per sample", flush=True)
             time.sleep(SETTLE)
             rows = {"writes, per million samples": 1e6 * (cluster.cpu_seconds() - before) / samples}
-            for name, query, ranged in query_peers.QUERIES:
-                query_peers.run_query(cluster.urls[0], query, ranged, start, end)
+            for name, query, ranged in QUERIES:
+                if NAME_FILTER not in name:
+                    continue
+                run_query(cluster.urls[0], query, ranged, start, end)
                 before = cluster.cpu_seconds()
-                for _ in range(query_peers.ROUNDS):
-                    query_peers.run_query(cluster.urls[0], query, ranged, start, end)
-                rows[name] = (cluster.cpu_seconds() - before) / query_peers.ROUNDS
+                for _ in range(ROUNDS):
+                    run_query(cluster.urls[0], query, ranged, start, end)
+                rows[name] = (cluster.cpu_seconds() - before) / ROUNDS
             rows["all these queries"] = sum(cpu for name, cpu in rows.items() if not name.startswith("writes"))
             return rows
         finally:

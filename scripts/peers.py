@@ -1,22 +1,17 @@
-"""Compares the CPU and memory cost of writes across Metrolith builds, VictoriaMetrics and Prometheus.
-
-The servers run one at a time, each with an empty directory and free loopback ports, under the same `metrolith load`.
-CPU time covers only the server, from before the load until it settles, so it includes the merges that the load causes.
-Memory is the resident size at that point minus the idle size. Each server gets a column with its reported version.
+"""What the benchmarks share: choosing and starting Metrolith builds and other servers, reading their cost, and tables.
 
 Environment:
   METROLITH_BINS  Metrolith builds as space-separated NAME=PATH: "old=/tmp/metrolith new=target/release/metrolith".
                   The last one generates the load. Default: METROLITH (a path), or else the dist build
                   (cargo build --profile dist)
-  PEERS           other servers, from PATH or target/tools: "victoria-metrics prometheus". NAME=PATH selects another
+  PEERS           other servers, from target/tools or PATH: "victoria-metrics prometheus". NAME=PATH selects another
                   build, whose file name must start with the server's name
   ONLY            measure only the server with this name
-  SERIES (200000), SCRAPES (20), SETTLE seconds (15)
+  SCRAPES (20), SETTLE seconds (15)
 """
 
 import dataclasses
 import gzip
-import json
 import os
 import pathlib
 import re
@@ -24,14 +19,11 @@ import shutil
 import socket
 import subprocess
 import sys
-import tempfile
 import time
 import urllib.request
 from collections.abc import Callable
-from typing import Any
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
-SERIES = int(os.environ.get("SERIES", "200000"))
 SCRAPES = int(os.environ.get("SCRAPES", "20"))
 SETTLE = float(os.environ.get("SETTLE", "15"))
 
@@ -62,22 +54,14 @@ def alertmanager(http: str, directory: str) -> list[str]:
     return ["--cluster.listen-address=", f"--web.listen-address={http}", *files]
 
 
-@dataclasses.dataclass(frozen=True)
-class Kind:
-    """A server type, with a function that builds its arguments from an address and a directory."""
-
-    arguments: Callable[[str, str], list[str]]
-    # Whether a 2xx response means that the samples are on disk.
-    durable: bool
-
-
-KINDS = {
-    "metrolith": Kind(metrolith, True),
-    "victoria-metrics": Kind(victoria_metrics, False),
-    "alertmanager": Kind(alertmanager, False),
+# For each type of server, the function that builds its arguments from an address and a directory.
+KINDS: dict[str, Callable[[str, str], list[str]]] = {
+    "metrolith": metrolith,
+    "victoria-metrics": victoria_metrics,
+    "alertmanager": alertmanager,
     # Debian's name. It has to precede its prefix.
-    "prometheus-alertmanager": Kind(alertmanager, False),
-    "prometheus": Kind(prometheus, False),
+    "prometheus-alertmanager": alertmanager,
+    "prometheus": prometheus,
 }
 
 
@@ -90,7 +74,7 @@ class Server:
     program: str
 
     def command(self, port: int, directory: str) -> list[str]:
-        return [self.program, *KINDS[self.kind].arguments(f"127.0.0.1:{port}", directory)]
+        return [self.program, *KINDS[self.kind](f"127.0.0.1:{port}", directory)]
 
     def version(self) -> str:
         """The version that the binary reports."""
@@ -138,7 +122,9 @@ def others() -> list[Server]:
         kind = next((kind for kind in KINDS if pathlib.Path(path or name).name.startswith(kind)), None)
         if kind is None:
             sys.exit(f"PEERS: {path or name} is none of {', '.join(KINDS)}")
-        servers.append(Server(name, kind, path or tool(name)))
+        # The benchmarks have a newer VictoriaMetrics than the tests.
+        newest = ROOT / "target/tools/benchmarks/usr/bin" / name
+        servers.append(Server(name, kind, path or (str(newest) if newest.exists() else tool(name))))
     return servers
 
 
@@ -201,43 +187,6 @@ def start(command: list[str], url: str, log: str, variables: dict[str, str] | No
     return child
 
 
-def load(url: str, *options: str) -> dict[str, Any]:
-    """Sends the load and returns its report."""
-    command = [METROLITH, "load", "--url", url, "--series", str(SERIES), "--scrapes", str(SCRAPES), *options]
-    out = subprocess.run([*command, "--max-speed", "--json"], stdout=subprocess.PIPE, check=True)
-    report: dict[str, Any] = json.loads(out.stdout)
-    return report
-
-
-@dataclasses.dataclass(frozen=True)
-class Cost:
-    """A server's resource usage and performance under the load."""
-
-    cpu: float
-    memory: float
-    rate: float
-    p99: float
-
-
-def measure(server: Server) -> Cost:
-    port = free_port()
-    url = f"http://127.0.0.1:{port}"
-    with tempfile.TemporaryDirectory(prefix="peers-", dir=ROOT / "target") as directory:
-        child = start(server.command(port, directory), url, f"{directory}/log")
-        try:
-            time.sleep(2)
-            idle, before = resident_bytes(child.pid), cpu_seconds(child.pid)
-            report = load(url)
-            time.sleep(SETTLE)
-            used, held = cpu_seconds(child.pid) - before, resident_bytes(child.pid)
-        finally:
-            child.kill()
-            child.wait()
-    millions = report["samples_acked"] / 1e6
-    memory = (held - idle) / SERIES
-    return Cost(used / millions, memory, report["samples_per_second"], report["latency_ms"]["p99"])
-
-
 def with_ratio(name: str, values: list[float], digits: int) -> list[tuple[str, list[str]]]:
     ratios = [f"{value / values[0]:.2f}" for value in values]
     return [(name, [f"{value:.{digits}f}" for value in values]), ("ratio", ratios)]
@@ -249,29 +198,3 @@ def show(corner: str, servers: list[Server], rows: list[tuple[str, list[str]]]) 
     print(f"| {corner} | " + " | ".join(server.name for server in servers) + " |\n|" + "---|" * (len(servers) + 1))
     for name, cells in [versions, *rows]:
         print(f"| {name} | " + " | ".join(cells) + " |")
-
-
-def main() -> None:
-    servers, costs = chosen(), []
-    for server in servers:
-        print(f"peers: {server.name}: {SERIES} series x {SCRAPES} scrapes", file=sys.stderr)
-        costs.append(measure(server))
-    first = costs[0]
-    print(f"{SERIES} series x {SCRAPES} scrapes, one server after the other, {os.cpu_count()} cores\n")
-    show(
-        "writes",
-        servers,
-        [
-            ("on disk at 2xx", ["yes" if KINDS[server.kind].durable else "no" for server in servers]),
-            ("CPU-s / M samples", [f"{cost.cpu:.2f}" for cost in costs]),
-            ("ratio", [f"{cost.cpu / first.cpu:.2f}" for cost in costs]),
-            ("bytes / series", [f"{cost.memory:.0f}" for cost in costs]),
-            ("ratio", [f"{cost.memory / first.memory:.2f}" for cost in costs]),
-            ("samples / s", [f"{cost.rate:.0f}" for cost in costs]),
-            ("p99 ms", [f"{cost.p99:.0f}" for cost in costs]),
-        ],
-    )
-
-
-if __name__ == "__main__":
-    main()

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Benchmarks Metrolith builds against each other, VictoriaMetrics and Prometheus. The argument selects the script: peers
-# (writes, the default), query_peers, rule_peers, scrape_peers, alertmanager_peers, cluster_cost, idle_cost,
-# history_cost, churn_cost, storage_cost or tenant_cost. Each documents its measurements and settings.
+# Benchmarks Metrolith builds against each other, VictoriaMetrics and Prometheus. The argument selects the script:
+# dashboard_peers (the default), rule_peers, scrape_peers, alertmanager_peers, cluster_cost, idle_cost, history_cost,
+# churn_cost, storage_cost, tenant_cost or catalog_cost. Each documents its measurements and settings.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-./scripts/tools.sh
+./scripts/tools.sh benchmarks
 [ -n "${METROLITH:-}${METROLITH_BINS:-}" ] || cargo build --profile dist --locked --bin metrolith
-exec target/tools/venv/bin/python "scripts/${1:-peers}.py"
+exec target/tools/venv/bin/python "scripts/${1:-dashboard_peers}.py"

@@ -3,6 +3,7 @@
 # VictoriaMetrics, Chromium, Helm, the Kubernetes API server, etcd, Consul, cargo-deny, Node.js, and a Python environment
 # with DuckDB, deltalake, Polars, a Prometheus API client and the Kubernetes schemas. The web UI's packages go into
 # ui/node_modules. It installs nothing system-wide and starts no services.
+# With the argument `benchmarks`, it adds the newest VictoriaMetrics in target/tools/benchmarks, where no test looks.
 # Safe to rerun: existing tools are kept. Tests look in PATH first, then in target/tools.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -20,24 +21,33 @@ fetch_deb prometheus-node-exporter prometheus-node-exporter
 fetch_deb victoria-metrics victoria-metrics
 fetch_deb prometheus-alertmanager prometheus-alertmanager
 
-# Debian 12 has Prometheus 2, so this reads Debian testing, with an apt state of its own that leaves the system's alone.
-fetch_prometheus() {
-  is_current() { [[ $("$1" --version 2>&1) == *"version 3."* ]]; }
-  is_current "$tools/root/usr/bin/prometheus" && is_current "$tools/root/usr/bin/promtool" && return
-  is_current prometheus && is_current promtool && return
-  echo "tools: fetching prometheus from Debian testing"
+# Reads Debian testing with an apt state of its own, which leaves the system's alone.
+fetch_from_testing() { # directory, packages
+  echo "tools: fetching $2 from Debian testing"
   local state=$tools/apt keyring=/usr/share/keyrings/debian-archive-keyring.gpg
   rm -rf "$state" && mkdir -p "$state/lists/partial" && touch "$state/status"
   echo "deb [signed-by=$keyring target=Packages] ${DEBIAN_MIRROR:-http://deb.debian.org/debian} testing main" >"$state/sources.list"
   local apt=(apt-get -qq -o Dir::Etc::SourceList="$state/sources.list" -o Dir::Etc::SourceParts=-
     -o Dir::State::Lists="$state/lists" -o Dir::State::status="$state/status" -o Dir::Cache="$state")
-  (cd "$state" && "${apt[@]}" update && "${apt[@]}" download prometheus promtool)
-  for package in "$state"/*.deb; do dpkg -x "$package" "$tools/root"; done
+  (cd "$state" && "${apt[@]}" update && "${apt[@]}" download "${@:2}")
+  for package in "$state"/*.deb; do dpkg -x "$package" "$1"; done
   rm -rf "$state"
   # Fails if the package has come to need a newer glibc than this system's.
-  "$tools/root/usr/bin/prometheus" --version >/dev/null
+  "$1/usr/bin/$2" --version >/dev/null
+}
+
+# Debian 12 has Prometheus 2.
+fetch_prometheus() {
+  is_current() { [[ $("$1" --version 2>&1) == *"version 3."* ]]; }
+  is_current "$tools/root/usr/bin/prometheus" && is_current "$tools/root/usr/bin/promtool" && return
+  is_current prometheus && is_current promtool && return
+  fetch_from_testing "$tools/root" prometheus promtool
 }
 fetch_prometheus
+
+if [ "${1:-}" = benchmarks ] && [ ! -x "$tools/benchmarks/usr/bin/victoria-metrics" ]; then
+  fetch_from_testing "$tools/benchmarks" victoria-metrics
+fi
 
 # Unpacks Chromium and any missing libraries into their own directory. The launcher is written last, marking success.
 fetch_chromium() {
