@@ -99,11 +99,16 @@ pub(crate) fn expiry_warning(moves: &Moves) -> Option<String> {
 
 /// The web UI reads the time from this text. It sorts before other warnings, so it is not among those that are omitted.
 pub(super) fn warning(until: i64, reason: &str, moves: &Moves) -> String {
-    let text = format!("answered with hourly resolution up to {} because {reason}", format_time(until));
-    match Vec::from_iter(moves.sampled_functions()).join(", ") {
-        names if names.is_empty() => text,
-        names => format!("{text}; {names} saw only the last five minutes of each hour"),
+    let mut text = format!("answered with hourly resolution up to {} because {reason}", format_time(until));
+    for (names, effect) in [
+        (moves.sampled_functions(), "saw only the last five minutes of each hour"),
+        (moves.counting_functions(), "may be too low"),
+    ] {
+        if !names.is_empty() {
+            text += &format!("; {} {effect}", Vec::from_iter(names).join(", "));
+        }
     }
+    text
 }
 
 impl Querier {

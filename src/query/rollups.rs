@@ -380,7 +380,7 @@ impl BlockSelector<'_> {
         let mut reads: Vec<_> =
             blocks.rollups.iter().map(|block| BlockRead { block: Arc::clone(block), content }).collect();
         reads.extend(blocks.raw_reads(&stale.iter().chain(request.cut_hours().iter()).collect(), self.selection));
-        if request.reads_key_samples {
+        if request.reads_key_samples || request.reads_all_tails {
             reads.extend(blocks.tail_reads(self.selection));
         } else if let Some(tails) = request.tails() {
             reads.extend(blocks.tail_reads(SampleSelection { windows: Some(tails), ..self.selection }));

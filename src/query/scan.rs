@@ -255,7 +255,7 @@ impl<'a> Scan<'a> {
         for (rank, series, is_rollup) in samples {
             match self.mode.hours() {
                 Some(request) if is_rollup && request.reads_key_samples => {
-                    collector.add_key_samples(rank, series, request.tails().is_some());
+                    collector.add_key_samples(rank, series, request.reads_all_tails || request.tails().is_some());
                 }
                 _ => collector.add_block(rank, series),
             }

@@ -253,8 +253,7 @@ async fn each_value_is_the_raw_answer_for_the_window_that_was_used() {
 async fn check_functions_over_tails(node: &TestNode, border: i64) {
     // The window has one expired and one complete hour.
     let times = [border + 70 * MINUTE, border + 90 * MINUTE, 20 * MINUTE];
-    let query = format!("quantile_over_time(time() > bool {}, gauge[2h])", seconds(times[0]));
-    let answer = graph(node, SHORT, &query, times, &[]).await;
+    let answer = graph(node, SHORT, "quantile_over_time(scalar(minute()) > bool 10, gauge[2h])", times, &[]).await;
     assert!(answer["warnings"][0].as_str().unwrap().contains("quantile_over_time saw only"), "{answer}");
     for (step, extreme) in ["min", "max"].into_iter().enumerate() {
         let of_tails = format!("{extreme}_over_time({extreme}_over_time(gauge[5m])[2h:1h])");
@@ -283,6 +282,50 @@ async fn a_short_rate_uses_the_hour_where_tails_have_one_sample() {
         assert_eq!(points(&answer).iter().filter(|(_, v)| (v - 1.0).abs() < 1e-9).count(), 5, "{query}: {answer}");
         assert!(hourly_until(&answer).is_some(), "{query}");
     }
+    node.stop().await;
+}
+
+/// Ten days of a target that is down from 10:20 to 10:30 on each, and then restarts its counter.
+fn daily_outages(today: i64) -> Vec<Vec<TimeSeries>> {
+    let day = |day: i64| {
+        let times = || (day + 7000..day + DAY).step_by(INTERVAL as usize);
+        let since_outage = |t: i64| (t - 620 * MINUTE) % DAY;
+        let up = Vec::from_iter(times().map(|t| (t, f64::from(since_outage(t) >= 10 * MINUTE))));
+        // The counter is small before each restart and overtakes that value at once, so no two tails show a fall.
+        let requests = |since: i64| if since < 10 * MINUTE { 0.0 } else { (day / DAY) as f64 };
+        let requests = Vec::from_iter(times().map(|t| (t, requests(since_outage(t)))));
+        vec![metric("up", &up), metric("requests_total", &requests), metric("gauge", &up)]
+    };
+    (-10..0).map(|n| day(today + n * DAY)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expiry_neither_hides_an_outage_nor_invents_one() {
+    let (dir, today) = (tempfile::tempdir().unwrap(), now_ms() / DAY * DAY);
+    let node = node_after_expiry(dir.path(), &[FULL, SHORT], daily_outages(today), 4).await;
+    let border = border(&node).await;
+    // The windows end before and after the border, and no edge is near an outage.
+    let days = [border - 2 * DAY + 14 * HOUR + 7 * MINUTE, border + 2 * DAY, DAY];
+    for (query, count) in [("changes(up[3d])", 6.0), ("changes(up[6h])", 2.0), ("resets(requests_total[3d])", 3.0)] {
+        let answer = graph(&node, SHORT, query, days, &[]).await;
+        assert_eq!(points(&answer), points(&graph(&node, FULL, query, days, &[]).await), "{query}");
+        assert_eq!(Vec::from_iter(points(&answer).iter().map(|(_, v)| *v)), [count; 4], "{query}");
+        assert!(answer["warnings"][0].as_str().unwrap().ends_with("may be too low"), "{answer}");
+    }
+    let minutes = [border - 2 * HOUR, border + 2 * HOUR, 7 * MINUTE];
+    for query in [
+        "time() - timestamp(up)",
+        "(time() * 1000 - 1000 * max(timestamp(up))) / 1000 unless nothing",
+        "time() - ts_of_last_over_time(up[90m])",
+        "time() - ts_of_last_over_time(up[3d])",
+        "max_over_time((time() - timestamp(up))[30m:1m] offset 10m)",
+    ] {
+        let ages = points(&graph(&node, SHORT, query, minutes, &[]).await);
+        assert_eq!(ages.len(), 35, "{query}");
+        assert_eq!(ages.iter().find(|(_, age)| !(0.0..=120.0).contains(age)), None, "{query}");
+    }
+    let short = graph(&node, SHORT, "min_over_time(up[5m])", minutes, &[]).await;
+    assert!(short["warnings"][0].as_str().unwrap().contains("min_over_time saw only the last five"), "{short}");
     node.stop().await;
 }
 

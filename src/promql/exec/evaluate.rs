@@ -32,13 +32,14 @@ use super::pipeline::work::{Leaf, NameRemoval, SeriesOptions};
 use super::profile::{PipelineProbe, Recorder};
 use super::result::RangeSeries;
 use super::shared::{AnnotationRecorder, FetchedSeries, ValueStore};
+use crate::model::hours::floor_hour;
 use crate::model::{Columns, Labels};
 use crate::promql::annotations::Annotations;
 use crate::promql::functions::window::ABSENT;
 use crate::promql::functions::{math, time};
 use crate::promql::histogram::variance;
 use crate::promql::operator::BinaryOp;
-use crate::promql::plan::moved::MovedWindows;
+use crate::promql::plan::nearest::Moves;
 use crate::promql::plan::{NodeId, Op, Plan, RangeInput, RangeVector, SelectorOutput};
 use crate::promql::signature::FunctionName;
 use crate::promql::source::SelectedSeries;
@@ -69,8 +70,8 @@ pub struct Evaluation<'a> {
     pub(super) partials: Partials,
     /// Set if the query is profiled.
     pub(super) recorder: Option<Arc<Recorder>>,
-    /// The nodes that have lost raw samples.
-    pub(super) moved: BTreeMap<NodeId, MovedWindows>,
+    /// The effect of expired raw samples.
+    pub(super) moves: Moves,
 }
 
 impl<'a> Evaluation<'a> {
@@ -104,7 +105,7 @@ impl<'a> Evaluation<'a> {
             entangled,
             partials,
             recorder: None,
-            moved: BTreeMap::new(),
+            moves: Moves::default(),
         }
     }
 
@@ -152,7 +153,9 @@ impl<'a> Evaluation<'a> {
             Op::String(bytes) => Ok(Value::Text(bytes.clone())),
             Op::Time => {
                 self.budget.check_fits(8 * steps)?;
-                let seconds = node.grid.iter().map(|t| t as f64 / 1000.0);
+                let hourly_before = self.moves.clocks.get(&id).copied().unwrap_or(i64::MIN);
+                let times = node.grid.iter().map(|t| if t < hourly_before { floor_hour(t) } else { t });
+                let seconds = times.map(|t| t as f64 / 1000.0);
                 Ok(Value::Scalar(ScalarColumn::Steps(seconds.collect())))
             }
             Op::Matrix(range) => self.matrix(id, range),
@@ -280,14 +283,14 @@ impl<'a> Evaluation<'a> {
                     (Leaf::Ready, Vec::new())
                 }
                 Op::Select { request, windows, pick } => {
-                    nearest = self.moved.get(&at).copied().map(NearestLeaf::Select);
+                    nearest = self.moves.nodes.get(&at).copied().map(NearestLeaf::Select);
                     (Leaf::Select { windows: *windows, pick: *pick, span: node.span }, self.take_fetched(*request))
                 }
                 Op::RangeCall { function, range, params } => {
                     let steps = range.windows.grid.len();
                     self.budget.hold(0, 8 * steps * params.len())?;
                     let values = per_step(self.scalars(params)?, steps);
-                    nearest = self.moved.get(&at).map(|moved| {
+                    nearest = self.moves.nodes.get(&at).map(|moved| {
                         let (range, params, cancel) = (range.clone(), values.clone(), self.cancel.clone());
                         NearestLeaf::Call(Box::new(NearestCall { moved: *moved, range, params, cancel }))
                     });

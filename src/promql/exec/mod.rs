@@ -58,7 +58,7 @@ use super::ast::Ast;
 use super::batches::{BatchSource, Delivery, SelectKind, Selected, Unbatched};
 use super::duration::folded;
 use super::plan::moved::{MovedWindows, NearestRequest};
-use super::plan::nearest::Borders;
+use super::plan::nearest::{Borders, Moves};
 use super::plan::{self, Fragment, HoursRequest, NodeId, Op, Plan, PlanOptions};
 use super::source::{SeriesSet, Source};
 use super::stepwise::{self, StepDependency};
@@ -168,8 +168,8 @@ impl Engine {
         self.borders.as_deref()
     }
 
-    fn moved_nodes(&self, plan: &Plan) -> BTreeMap<NodeId, MovedWindows> {
-        self.borders().map(|borders| plan.moves(borders).nodes).unwrap_or_default()
+    fn moves(&self, plan: &Plan) -> Moves {
+        self.borders().map(|borders| plan.moves(borders)).unwrap_or_default()
     }
 
     /// The requests of nodes with moved windows, by index.
@@ -181,7 +181,7 @@ impl Engine {
                 NearestRequest { hours: self.options.hours_span.and(request.hours), ..request },
             ))
         };
-        self.moved_nodes(plan).into_iter().filter_map(request).collect()
+        self.moves(plan).nodes.into_iter().filter_map(request).collect()
     }
 
     /// Calls `evaluate` with this engine. If hourly summaries cannot give the result, calls it again with one that
@@ -410,7 +410,7 @@ impl Engine {
         let recorder = self.profiler.as_ref().map(|profiler| profiler.begin(plan, &sets));
         let mut evaluation = Evaluation::new(plan, self.options, sets, budget, cancel_and_helpers, annotations);
         (evaluation.recorder, evaluation.batched) = (recorder, batched);
-        evaluation.moved = self.moved_nodes(plan);
+        evaluation.moves = self.moves(plan);
         (evaluation, series_read)
     }
 

@@ -36,6 +36,8 @@ pub struct HoursRequest {
     pub is_preferred: bool,
     /// Storage sets this once it has found an hour with native histograms, so that floats do not pay for them.
     pub(crate) reads_key_samples: bool,
+    /// Whether the function reads the tail of every hour besides its summary.
+    pub(crate) reads_all_tails: bool,
 }
 
 impl HoursRequest {
@@ -48,8 +50,9 @@ impl HoursRequest {
         let is_single = windows.at.is_some() || (is_instant && windows.grid.len() == 1);
         let (end, length) = (windows.window(0).end, windows.range);
         let (every, count) = if is_single { (HOUR_MS, 1) } else { (windows.grid.step, windows.grid.len()) };
+        let (is_preferred, reads_key_samples, reads_all_tails) = (false, false, false);
         let request =
-            Self { end, every, length, windows: count, aggregates, is_preferred: false, reads_key_samples: false };
+            Self { end, every, length, windows: count, aggregates, is_preferred, reads_key_samples, reads_all_tails };
         let is_long = length >= MIN_LONG_RANGE_MS && (is_single || every >= MIN_LONG_RANGE_MS);
         let steps_ms = if is_single { 0 } else { every.saturating_mul(count as i64 - 1).saturating_add(unplanned_ms) };
         let is_preferred = is_long || steps_ms.saturating_add(length) >= MIN_ALIGNED_SPAN_MS;
@@ -59,6 +62,13 @@ impl HoursRequest {
     /// The request of `function` for windows that were moved onto whole hours.
     pub(super) fn of_aligned(function: FunctionName, windows: &Windows) -> Option<Self> {
         Self::new(windows, HourKernel::new(function, windows.range)?.aggregates(), false, 0)
+    }
+
+    /// Like [`HoursRequest::of_aligned`], for `changes` and `resets`.
+    pub(super) fn of_transitions(function: FunctionName, windows: &Windows) -> Option<Self> {
+        let resets = function == FunctionName::Resets;
+        let aggregates = Aggregates { min: !resets, max: !resets, sum: false, lost: resets };
+        Some(Self { reads_all_tails: true, ..Self::new(windows, aggregates, false, 0)? })
     }
 
     fn is_aligned(&self) -> bool {

@@ -63,7 +63,7 @@ pub(crate) struct NearestRequest {
     pub hours: Option<HoursRequest>,
     /// The tails that they read otherwise.
     pub tails: SampleSelection,
-    /// The raw samples of the other steps, and those after the last whole hour of long windows.
+    /// The raw samples of the other steps, and those at the end of windows that keep it.
     pub raw: [Option<SampleSelection>; 2],
 }
 
@@ -95,6 +95,13 @@ impl MovedWindows {
         (moved > 0).then_some(Self { windows, usage, border, moved })
     }
 
+    /// The time before which a step's window ends at an earlier whole hour.
+    pub(super) fn ends_move_before(windows: Windows, usage: WindowUse, border: Border) -> i64 {
+        let unplaced = Self { windows, usage, border, moved: 0 };
+        let length = if unplaced.keeps_raw_ends(unplaced.wants_hours()) { 0 } else { windows.range };
+        border.until.saturating_add(windows.offset).saturating_add(length)
+    }
+
     pub(super) fn last_moved_time(&self) -> i64 {
         self.windows.grid.at(self.moved - 1)
     }
@@ -112,10 +119,17 @@ impl MovedWindows {
             && matches!(self.usage, WindowUse::Call(function) if HourKernel::new(function, HOUR_MS).is_some())
     }
 
+    /// The function, if it is `changes` or `resets` over more than one tail. Further samples only bring those closer to
+    /// the truth, so they use all that is left.
+    pub(crate) fn counting_function(&self) -> Option<F> {
+        let WindowUse::Call(function @ (F::Changes | F::Resets)) = self.usage else { return None };
+        (self.spans_hours() && self.windows.before == 0).then_some(function)
+    }
+
     /// The function, if it sees only the tails of its windows.
     pub(super) fn sampled_function(&self) -> Option<F> {
         let WindowUse::Call(function) = self.usage else { return None };
-        (self.spans_hours() && !self.wants_hours()).then_some(function)
+        (!self.wants_hours() && self.counting_function().is_none()).then_some(function)
     }
 
     /// The length of moved windows.
@@ -146,10 +160,17 @@ impl MovedWindows {
         self.windows.range as f64 / seen_ms as f64
     }
 
-    /// The moved steps whose windows keep their end, because they are long and it has raw samples.
+    /// Whether a window keeps its end if that has raw samples.
+    fn keeps_raw_ends(&self, has_hours: bool) -> bool {
+        (has_hours && self.windows.range >= MIN_LONG_RANGE_MS) || self.counting_function().is_some()
+    }
+
+    /// The moved steps whose windows keep their end.
     fn steps_with_raw_end(&self, has_hours: bool) -> Range<usize> {
-        let is_long = has_hours && self.windows.range >= MIN_LONG_RANGE_MS;
-        (if is_long { steps_ending_before(&self.windows, self.border.until) } else { self.moved })..self.moved
+        match self.keeps_raw_ends(has_hours) {
+            true => steps_ending_before(&self.windows, self.border.until)..self.moved,
+            false => self.moved..self.moved,
+        }
     }
 
     /// The requested windows of every `stride`th of `steps`, which must not be empty.
@@ -210,9 +231,12 @@ impl MovedWindows {
         let is_hourly = count > 0 && !has_parameters && (grid.step < HOUR_MS || grid.span_ms() <= MAX_HOURLY_SPAN_MS);
         let by_phase = self.parts_by_phase(0..if is_hourly { 0 } else { count });
         let parts = is_hourly.then(|| self.part(0..count, 1)).into_iter().chain(by_phase);
+        let (as_requested, with_moved_start) =
+            if self.counting_function().is_some() { (with_raw_end, 0..0) } else { (0..0, with_raw_end) };
         parts
             .map(move |part| self.onto_hours(part, has_hours))
-            .chain(self.parts_by_phase(with_raw_end).map(|part| self.with_moved_start(part)))
+            .chain(self.parts_by_phase(with_moved_start).map(|part| self.with_moved_start(part)))
+            .chain((!as_requested.is_empty()).then(|| self.part(as_requested, 1)))
     }
 
     /// Covers the other steps.
@@ -224,7 +248,7 @@ impl MovedWindows {
     pub(super) fn range(&self) -> TimeRange {
         let requested = self.selection(&self.windows).range;
         let mut start = requested.start.min(self.request().tails.range.start);
-        if self.wants_hours() {
+        if self.wants_hours() || self.counting_function().is_some() {
             let hours = self.selection(&self.onto_hours(self.part(0..self.moved, 1), true).windows).range;
             start = start.min(hours.start).min(floor_hour(requested.start - 1) + 1);
         }
@@ -240,10 +264,11 @@ impl MovedWindows {
         let moved = |has_hours| self.onto_hours(self.part(0..self.moved, 1), has_hours).windows;
         let hours = match self.usage {
             WindowUse::Call(function) if self.wants_hours() => HoursRequest::of_aligned(function, &moved(true)),
-            _ => None,
+            _ => self.counting_function().and_then(|function| HoursRequest::of_transitions(function, &moved(true))),
         };
+        let raw_length = if self.counting_function().is_some() { self.windows.range } else { HOUR_MS };
         let ends = Some(self.steps_with_raw_end(hours.is_some())).filter(|steps| !steps.is_empty()).map(|steps| {
-            let ends = self.selection(&Windows { range: HOUR_MS, ..self.part(steps, 1).windows });
+            let ends = self.selection(&Windows { range: raw_length, ..self.part(steps, 1).windows });
             let start = ends.range.start.max(self.border.until + 1);
             SampleSelection { range: TimeRange::new(start, ends.range.end), ..ends }
         });

@@ -13,7 +13,8 @@ use super::{NodeId, Op, Plan, PlanOptions, RangeInput, RangeVector, build};
 use crate::model::time::HOUR_MS;
 use crate::model::{Matcher, StepGrid, TimeRange};
 use crate::promql::ast::{Ast, Expr};
-use crate::promql::signature::FUNCTIONS;
+use crate::promql::functions::window::Windows;
+use crate::promql::signature::{FUNCTIONS, FunctionName};
 use crate::promql::source::SelectRequest;
 
 /// How much earlier the moved window of a subquery can begin.
@@ -83,12 +84,24 @@ pub(crate) struct Moves {
     pub nodes: BTreeMap<NodeId, MovedWindows>,
     /// The last time of the result that may depend on a moved window.
     pub until: Option<i64>,
+    /// For each `time()`, the time before which it gives the whole hour, like the selectors that it is combined with.
+    /// Otherwise `time() - timestamp(x)` would grow through each hour.
+    pub clocks: BTreeMap<NodeId, i64>,
 }
 
 impl Moves {
     /// The names of the functions that see only the tails of their windows.
     pub(crate) fn sampled_functions(&self) -> BTreeSet<&'static str> {
-        self.nodes.values().filter_map(MovedWindows::sampled_function).map(|f| FUNCTIONS[f as usize].name).collect()
+        self.names(MovedWindows::sampled_function)
+    }
+
+    /// The names of the functions whose counts may be too low.
+    pub(crate) fn counting_functions(&self) -> BTreeSet<&'static str> {
+        self.names(MovedWindows::counting_function)
+    }
+
+    fn names(&self, function: fn(&MovedWindows) -> Option<FunctionName>) -> BTreeSet<&'static str> {
+        self.nodes.values().filter_map(function).map(|f| FUNCTIONS[f as usize].name).collect()
     }
 }
 
@@ -113,13 +126,51 @@ impl Plan {
             until.push(last.map(|t| t.min(node.grid.end)));
             nodes.extend(moved.map(|moved| (id, moved)));
         }
-        Moves { nodes, until: until[self.root.0 as usize] }
+        Moves { nodes, until: until[self.root.0 as usize], clocks: self.clocks(borders) }
     }
 
-    fn moved_windows(&self, op: &Op, borders: &Borders, until: &[Option<i64>]) -> Option<MovedWindows> {
+    /// Computes [`Moves::clocks`]. A `time()` follows the selectors of the innermost expression that has any.
+    fn clocks(&self, borders: &Borders) -> BTreeMap<NodeId, i64> {
+        // For each node so far: the time before which the windows of all its selectors move, if it has selectors, and
+        // otherwise its `time()` nodes.
+        let (mut clocks, mut known) = (BTreeMap::new(), Vec::<(Option<i64>, Vec<NodeId>)>::new());
+        for (id, node) in (0..).map(NodeId).zip(&self.nodes) {
+            let mut before = self.stored_windows(&node.op, borders).map(|(windows, usage, border)| match border {
+                Some(border) if windows.at.is_none() => MovedWindows::ends_move_before(windows, usage, border),
+                _ => i64::MIN,
+            });
+            let mut times = Vec::from_iter(matches!(node.op, Op::Time).then_some(id));
+            node.op.inputs(|input, is_subquery| {
+                let (inner, inner_times) = &mut known[input.0 as usize];
+                let outer = inner.map(|t| match &node.op {
+                    Op::RangeCall { range, .. } if is_subquery && range.windows.at.is_some() => i64::MIN,
+                    Op::RangeCall { range, .. } if is_subquery => t.saturating_add(range.windows.offset),
+                    _ => t,
+                });
+                before = before.into_iter().chain(outer).min();
+                times.append(inner_times);
+            });
+            if let Some(before) = before {
+                clocks.extend(times.drain(..).map(|time| (time, before)));
+            }
+            known.push((before, times));
+        }
+        clocks
+    }
+
+    /// The windows of a node that reads stored series, and their border.
+    fn stored_windows(&self, op: &Op, borders: &Borders) -> Option<(Windows, WindowUse, Option<Border>)> {
         let (windows, usage) = match op {
             Op::Select { windows, .. } => (*windows, WindowUse::Selector),
             Op::Matrix(range) => (range.windows, WindowUse::Matrix),
+            Op::RangeCall { function, range, .. } => (range.windows, WindowUse::Call(*function)),
+            _ => return None,
+        };
+        Some((windows, usage, borders.of(&self.requests[op.request()?].matchers)))
+    }
+
+    fn moved_windows(&self, op: &Op, borders: &Borders, until: &[Option<i64>]) -> Option<MovedWindows> {
+        match op {
             // The subquery yields a staircase. Its slope would be zero in most windows, and far too steep in the rest.
             Op::RangeCall {
                 function, range: RangeVector { input: RangeInput::Subquery(inner), windows, .. }, ..
@@ -127,11 +178,12 @@ impl Plan {
                 let step = self.node(*inner).grid.step;
                 let until = until[inner.0 as usize].filter(|_| is_slope(*function) && step < HOUR_MS)?;
                 let usage = WindowUse::Subquery { function: *function, step };
-                return MovedWindows::new(*windows, usage, Border { until, has_thin_tails: false });
+                MovedWindows::new(*windows, usage, Border { until, has_thin_tails: false })
             }
-            Op::RangeCall { function, range, .. } => (range.windows, WindowUse::Call(*function)),
-            _ => return None,
-        };
-        MovedWindows::new(windows, usage, borders.of(&self.requests[op.request()?].matchers)?)
+            _ => {
+                let (windows, usage, border) = self.stored_windows(op, borders)?;
+                MovedWindows::new(windows, usage, border?)
+            }
+        }
     }
 }

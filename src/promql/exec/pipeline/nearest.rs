@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::reader::{RangeSamples, SeriesHours};
 use super::select::select;
 use crate::model::Columns;
-use crate::model::hours::{floor_hour, is_in_tail};
+use crate::model::hours::{Summary, floor_hour, is_in_tail};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::{Column, Sample, Series};
 use crate::promql::exec::control::CancelToken;
@@ -20,7 +20,7 @@ use crate::promql::functions::histogram_range::Findings;
 use crate::promql::histogram::scaled;
 use crate::promql::plan::moved::{MovedWindows, Segment};
 use crate::promql::plan::{RangeInput, RangeVector, SelectorOutput};
-use crate::promql::signature::FUNCTIONS;
+use crate::promql::signature::{FUNCTIONS, FunctionName};
 
 pub(crate) enum NearestLeaf {
     Select(MovedWindows),
@@ -63,8 +63,10 @@ impl NearestCall {
         notes: &mut Annotations,
     ) -> Result<(), Error> {
         let (moved, mut values) = (&self.moved, Column::default());
-        let thinned = match self.range.input {
+        let counting = moved.counting_function();
+        let seen = match self.range.input {
             RangeInput::Subquery(_) => Some(samples.thinned(|t| Some(floor_hour(t)))),
+            _ if counting.is_some() => Some(with_evident_samples(samples, &hours.all, requested.function)),
             _ if moved.spans_hours() && !hours.is_used => Some(samples.thinned(|t| is_in_tail(t).then_some(t))),
             _ => None,
         };
@@ -75,9 +77,9 @@ impl NearestCall {
         out.column.reset(moved.windows.grid.len());
         for segment in moved.moved_segments(hours.is_used, !self.params.is_empty()) {
             let mut function = self.function_for(requested, &segment)?;
-            match hours.is_used {
+            match hours.is_used && counting.is_none() {
                 true => function.eval_rollup(&out.labels, &hours.all, samples, &mut values, notes)?,
-                false => function.eval(&out.labels, thinned.as_ref().unwrap_or(samples), &mut values, notes)?,
+                false => function.eval(&out.labels, seen.as_ref().unwrap_or(samples), &mut values, notes)?,
             }
             distribute(&values, moved, segment, &mut out.column);
         }
@@ -95,6 +97,41 @@ impl NearestCall {
         let params = self.params.iter().map(|param| segment.steps.clone().map(|step| param[step]).collect());
         RangeFunction::new(requested.function, &range, requested.span, params.collect(), &self.cancel)
     }
+}
+
+/// The `samples`, and stand-ins for the expired floats that `hours` prove. `changes` or `resets` over them misses no
+/// hour in which something happened, and never counts too many.
+fn with_evident_samples(samples: &RangeSamples, hours: &[Summary], function: FunctionName) -> RangeSamples {
+    let kept = |rows: std::ops::Range<usize>| rows.map(|at| (samples.ts[at], samples.vs[at]));
+    let (mut all, mut copied) = (Vec::with_capacity(samples.ts.len()), 0);
+    for hour in hours.iter().filter(|hour| !hour.has_histograms()) {
+        let rows = hour.rows(&samples.ts);
+        if rows.len() >= hour.count as usize {
+            continue;
+        }
+        all.extend(kept(copied..rows.start));
+        let first = all.len();
+        all.push((hour.first_t, hour.first));
+        all.extend(kept(rows.clone()).filter(|(t, _)| *t > hour.first_t && *t < hour.last_t));
+        all.extend((hour.last_t > hour.first_t).then_some((hour.last_t, hour.last)));
+        let next_t = all.get(first + 1).map_or(hour.first_t, |(t, _)| *t);
+        let missing = missing_values(hour, &all[first..], function);
+        all.splice(first + 1..first + 1, (hour.first_t + 1..next_t).zip(missing));
+        copied = rows.end;
+    }
+    all.extend(kept(copied..samples.ts.len()));
+    let (ts, vs) = all.into_iter().unzip();
+    RangeSamples { ts, vs, ..samples.thinned(Some) }
+}
+
+/// The values that make the `known` samples of an hour agree with its summary.
+fn missing_values(hour: &Summary, known: &[(i64, f64)], function: FunctionName) -> Vec<f64> {
+    if function == FunctionName::Resets {
+        let has_reset = known.windows(2).any(|pair| pair[1].1 < pair[0].1);
+        // Whatever follows is lower, so this adds one reset.
+        return Vec::from_iter((hour.lost != 0.0 && !has_reset).then_some(f64::INFINITY));
+    }
+    [hour.min, hour.max].into_iter().filter(|extreme| known.iter().all(|(_, v)| v != extreme)).collect()
 }
 
 /// Copies the `values` of a segment to its steps in `out`.
