@@ -18,6 +18,17 @@ pub fn nan_first(a: &f64, b: &f64) -> Ordering {
 
 /// The `q`-quantile of `values`, interpolated between the two nearest ranks. Sorts `values` in place.
 pub fn quantile(q: f64, values: &mut [f64]) -> f64 {
+    values.sort_unstable_by(order);
+    of_sorted(q, values)
+}
+
+/// Like [`nan_first`], with −0 before +0, so that the sign of a quantile does not depend on the order of its input.
+pub(super) fn order(a: &f64, b: &f64) -> Ordering {
+    nan_first(a, b).then_with(|| a.total_cmp(b))
+}
+
+/// Like [`quantile`], for values in [`order`].
+pub(super) fn of_sorted(q: f64, values: &[f64]) -> f64 {
     if values.is_empty() || q.is_nan() {
         return f64::NAN;
     }
@@ -27,8 +38,6 @@ pub fn quantile(q: f64, values: &mut [f64]) -> f64 {
     if q > 1.0 {
         return f64::INFINITY;
     }
-    // Order −0 before +0, so that the result's sign does not depend on input order.
-    values.sort_unstable_by(|a, b| nan_first(a, b).then_with(|| a.total_cmp(b)));
     let n = values.len() as f64;
     let rank = q * (n - 1.0);
     let lower = rank.floor().max(0.0);

@@ -7,30 +7,40 @@
 //!
 //! *Not here:* windows with native histograms (`functions::histogram_range`).
 
-use super::kahan;
 use super::window::{ABSENT, Kernel, Points, Window};
+use super::{kahan, lanes};
+use crate::model::simd::{self, vectorised};
 
 /// Slope (per second) of the least-squares line through samples, and its value at `origin`.
 pub fn linear_regression(ts: &[i64], vs: &[f64], origin: i64) -> (f64, f64) {
-    let first = vs[0];
-    let (mut n, mut is_constant) = (0.0, true);
-    // Each pair is a sum and its compensation (Kahan summation).
-    let (mut x, mut y, mut xy, mut xx) = ((0.0, 0.0), (0.0, 0.0), (0.0, 0.0), (0.0, 0.0));
-    for (&t, &v) in ts.iter().zip(vs) {
-        is_constant &= n == 0.0 || v == first;
-        n += 1.0;
-        let seconds = (t - origin) as f64 / 1e3;
-        x = kahan::add(seconds, x.0, x.1);
-        y = kahan::add(v, y.0, y.1);
-        xy = kahan::add(seconds * v, xy.0, xy.1);
-        xx = kahan::add(seconds * seconds, xx.0, xx.1);
-    }
-    if is_constant {
+    let (first, n) = (vs[0], vs.len() as f64);
+    if !simd::any(&vs[1..], |v| v != first) {
         return if first.is_infinite() { (f64::NAN, f64::NAN) } else { (0.0, first) };
     }
-    let (x, y, xy, xx) = (x.0 + x.1, y.0 + y.1, xy.0 + xy.1, xx.0 + xx.1);
+    let mut sums = vectorised(
+        #[inline(always)]
+        || compensated_sums(ts, vs, origin, lanes::add),
+    );
+    if !sums.iter().all(|sum| sum.is_finite()) {
+        sums = compensated_sums(ts, vs, origin, |v, sum, c| (*sum, *c) = kahan::add(v, *sum, *c));
+    }
+    let [x, y, xy, xx] = sums;
     let slope = (xy - x * y / n) / (xx - x * x / n);
     (slope, y / n - slope * x / n)
+}
+
+/// The sums of x, y, xy and x², side by side in one vector. `add` updates a sum and its compensation.
+#[inline(always)]
+fn compensated_sums(ts: &[i64], vs: &[f64], origin: i64, add: impl Fn(f64, &mut f64, &mut f64)) -> [f64; 4] {
+    let (mut sums, mut errors) = ([0.0; 4], [0.0; 4]);
+    for (&t, &v) in ts.iter().zip(vs) {
+        let seconds = (t - origin) as f64 / 1e3;
+        let terms = [seconds, v, seconds * v, seconds * seconds];
+        for at in 0..4 {
+            add(terms[at], &mut sums[at], &mut errors[at]);
+        }
+    }
+    std::array::from_fn(|at| sums[at] + errors[at])
 }
 
 /// `deriv`.

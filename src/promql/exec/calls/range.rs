@@ -22,11 +22,12 @@ use crate::promql::exec::histogram_notes::start_overlap;
 use crate::promql::exec::reader::RangeSamples;
 use crate::promql::functions::histogram_hours::{OmittedHistograms, float_hours};
 use crate::promql::functions::hours::HourKernel;
-use crate::promql::functions::over_time::{Avg, Edge, Extreme, MedianDeviation, Quantile, Sum, Variance};
+use crate::promql::functions::over_time::{Avg, Edge, Extreme, MedianDeviation, Sum, Variance};
 use crate::promql::functions::rate::{ExtendedRate, ExtrapolatedRate, InstantRate, Transitions, starts_overlap};
 use crate::promql::functions::regression::{Deriv, PredictLinear, Smoothing};
+use crate::promql::functions::sliding;
 use crate::promql::functions::window::{self, ABSENT, Edges, Kernel, Points, Windows, is_absent};
-use crate::promql::plan::RangeVector;
+use crate::promql::plan::{RangeInput, RangeVector};
 use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
 
@@ -105,6 +106,8 @@ impl RangeFunction {
         let extended = range.anchored || range.smoothed;
         let mut param = || if params.is_empty() { Vec::new() } else { params.remove(0) };
         let (mut bad_quantiles, mut bad_factors) = (Vec::new(), [Vec::new(), Vec::new()]);
+        // The steps of a subquery are computed, which costs more than the function over them.
+        let is_stored = matches!(range.input, RangeInput::Stored(_));
         use FunctionName as F;
         let floats: Box<dyn FloatFunction> = match function {
             F::Rate | F::Increase | F::Delta if extended => Box::new(ExtendedRate {
@@ -118,6 +121,12 @@ impl RangeFunction {
             F::Irate => Box::new(InstantRate { rate: true }),
             F::Idelta => Box::new(InstantRate { rate: false }),
             F::Resets | F::Changes => Box::new(Transitions::new(function == F::Resets, range.anchored)),
+            F::SumOverTime | F::AvgOverTime if is_stored => Box::new(sliding::Sum::new(function == F::AvgOverTime)),
+            F::StddevOverTime | F::StdvarOverTime if is_stored => {
+                Box::new(sliding::Variance(Variance { stddev: function == F::StddevOverTime }))
+            }
+            F::Deriv if is_stored => Box::new(sliding::Deriv),
+            F::PredictLinear if is_stored => Box::new(sliding::PredictLinear(PredictLinear { ahead: param() })),
             F::SumOverTime => Box::new(Sum),
             F::AvgOverTime => Box::new(Avg),
             F::CountOverTime => Box::new(Edge::Count),
@@ -132,7 +141,7 @@ impl RangeFunction {
             F::QuantileOverTime => {
                 let q = param();
                 bad_quantiles = q.iter().copied().enumerate().filter(|(_, q)| !(0.0..=1.0).contains(q)).collect();
-                Box::new(Quantile { q, scratch: Vec::new() })
+                Box::new(sliding::Quantile::new(q))
             }
             F::Deriv => Box::new(Deriv),
             F::PredictLinear => Box::new(PredictLinear { ahead: param() }),
