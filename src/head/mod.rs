@@ -39,6 +39,7 @@ mod delete;
 mod exemplars;
 mod flush;
 mod index;
+mod label_lookup;
 mod late;
 mod matching;
 mod metadata;

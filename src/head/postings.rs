@@ -145,6 +145,15 @@ impl Postings {
         }
     }
 
+    /// The highest and the lowest id.
+    pub(super) fn ends(&self) -> impl Iterator<Item = u32> {
+        let ends = match self {
+            Self::Inline { .. } => [self.inline().last().copied(), self.inline().first().copied()],
+            Self::Bitmap(bitmap) => [bitmap.max(), bitmap.min()],
+        };
+        ends.into_iter().flatten()
+    }
+
     /// Whether `self` has an id below `id`.
     pub(super) fn has_below(&self, id: u32) -> bool {
         match self {

@@ -154,6 +154,15 @@ impl<'a> HeadReader<'a> {
         init: impl Fn() -> T,
         mut scan_slice: impl FnMut(&HeadTenant, &mut T) -> Result<bool, E>,
     ) -> Result<T, E> {
+        self.scan_head(init, |_, tenant, state| scan_slice(tenant, state))
+    }
+
+    /// Like [`HeadReader::scan_index`], for a scan that looks at series too.
+    pub(super) fn scan_head<T, E>(
+        &mut self,
+        init: impl Fn() -> T,
+        mut scan_slice: impl FnMut(&Head, &HeadTenant, &mut T) -> Result<bool, E>,
+    ) -> Result<T, E> {
         let (mut layout_token, mut state) = (Arc::clone(&self.head().layout_token), init());
         loop {
             let Some((head, tenant)) = self.current() else { return Ok(state) };
@@ -161,7 +170,7 @@ impl<'a> HeadReader<'a> {
             if !Arc::ptr_eq(&layout_token, &head.layout_token) {
                 (layout_token, state) = (Arc::clone(&head.layout_token), init());
             }
-            if !scan_slice(tenant, &mut state)? {
+            if !scan_slice(head, tenant, &mut state)? {
                 return Ok(state);
             }
             self.pause();

@@ -1,23 +1,22 @@
-//! Selects samples, labels and exemplars by matchers and time range.
+//! Selects samples, label sets and exemplars by matchers and time range.
 //!
-//! *Terms:* a *pair* is an interned label name and value, with the postings of its series. A long read works in
-//! *slices* and yields to writers between them; `SERIES_WORK` is the share of a slice that one series uses.
+//! *Terms:* a long read works in *slices* and yields to writers between them; `SERIES_WORK` is the share of a slice
+//! that one series uses.
 //!
 //! *Invariants:* results own their memory, so they outlive the lock.
 //!
-//! *Not here:* evaluating matchers (`matching`), copying samples (`selected`), merging with blocks (`query::querier`).
+//! *Not here:* evaluating matchers (`matching`), copying samples (`selected`), label names and values
+//! (`label_lookup`), merging with blocks (`query::querier`).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::Arc;
 
 use roaring::RoaringBitmap;
 
 use super::core::{Head, HeadTenant};
 use super::exemplars::{ExemplarEntry, SeriesExemplars};
-use super::index::InternedName;
 use super::matching::infallible;
-use super::reader::{HeadReader, ITEMS_PER_SLICE, LayoutChanged, SERIES_WORK};
+use super::reader::{HeadReader, SERIES_WORK};
 use super::selected::HeadSeries;
 use super::series::MemSeries;
 use crate::chunk::Chunk;
@@ -94,83 +93,6 @@ impl HeadReader<'_> {
     ) -> Result<(), E> {
         let ids = self.matching_in(matchers, range);
         self.for_each_series(&ids, |head, _, series| visit(head.labels_of(series)).map(|()| SERIES_WORK))
-    }
-
-    /// Distinct label names of the matching series in the range, unsorted.
-    pub fn label_names(&mut self, matchers: &[Matcher], range: TimeRange) -> Vec<String> {
-        if matchers.is_empty() && self.head().is_within(range) {
-            return self.all_names();
-        }
-        let ids = self.matching_in(matchers, range);
-        loop {
-            // Retry if a flush or a delete renumbered the label pairs during the read.
-            if let Ok(names) = self.names_of(&ids) {
-                return names;
-            }
-        }
-    }
-
-    fn all_names(&mut self) -> Vec<String> {
-        // Ignore series that writers create during the scan.
-        let first_new_id = self.head().next_id;
-        let (_, names) = infallible(self.scan_index(<(usize, Vec<String>)>::default, |tenant, (next, names)| {
-            let slice = tenant.index.names_from(*next, ITEMS_PER_SLICE);
-            *next += slice.len();
-            let is_used = |name: &&InternedName| {
-                name.pairs.iter().any(|id| tenant.index.pair(*id).postings.has_below(first_new_id))
-            };
-            names.extend(slice.iter().filter(is_used).map(|name| name.text.to_string()));
-            Ok(slice.len() == ITEMS_PER_SLICE)
-        }));
-        names
-    }
-
-    /// Label names of the given series.
-    fn names_of(&mut self, ids: &RoaringBitmap) -> Result<Vec<String>, LayoutChanged> {
-        let layout_token = Arc::clone(&self.head().layout_token);
-        let (mut is_found, mut names) = (Vec::new(), Vec::new());
-        self.for_each_series(ids, |head, tenant, series| {
-            if !Arc::ptr_eq(&layout_token, &head.layout_token) {
-                return Err(LayoutChanged);
-            }
-            for pair in head.labels.get(series.labels_at, series.label_count) {
-                let name = tenant.index.pair(*pair).name;
-                is_found.resize(is_found.len().max(name as usize + 1), false);
-                if !std::mem::replace(&mut is_found[name as usize], true) {
-                    names.push(tenant.index.name_text(name).to_owned());
-                }
-            }
-            Ok(SERIES_WORK)
-        })?;
-        Ok(names)
-    }
-
-    /// Calls `visit` with the values of one label of the matching series in the range, unsorted and possibly repeated.
-    pub fn label_values<E>(
-        &mut self,
-        name: &str,
-        matchers: &[Matcher],
-        range: TimeRange,
-        mut visit: impl FnMut(&str) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let first_new_id = self.head().next_id;
-        let selects_all = matchers.is_empty() && self.head().is_within(range);
-        let ids = (!selects_all).then(|| self.matching_in(matchers, range));
-        let result = self.scan_index(usize::default, |tenant, next| {
-            let Some(name) = tenant.index.name(name) else { return Ok(false) };
-            let slice = &name.pairs[*next..name.pairs.len().min(*next + ITEMS_PER_SLICE)];
-            *next += slice.len();
-            for pair in slice.iter().map(|id| tenant.index.pair(*id)) {
-                if ids
-                    .as_ref()
-                    .map_or_else(|| pair.postings.has_below(first_new_id), |ids| pair.postings.intersects(ids))
-                {
-                    visit(&pair.value)?;
-                }
-            }
-            Ok(slice.len() == ITEMS_PER_SLICE)
-        });
-        result.map(drop)
     }
 
     /// Exemplars of the matching series within the range.
@@ -254,7 +176,7 @@ impl Head {
     }
 
     /// Whether all samples of the head are within the range.
-    fn is_within(&self, range: TimeRange) -> bool {
+    pub(super) fn is_within(&self, range: TimeRange) -> bool {
         self.windows.list().iter().all(|w| range.start <= w.min_t && w.max_t <= range.end)
     }
 }

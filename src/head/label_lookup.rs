@@ -1,0 +1,187 @@
+//! Lists the label names, or the values of one label, among the matching series of a head.
+//!
+//! *Terms:* a *probe* tests whether one series of a label pair has samples in the range.
+//!
+//! *Flow:* without matchers, the index has the answer, and a few probes confirm most of it for a part of the head's
+//! time. Only the series of the remaining pairs are visited. With matchers, the matching series are.
+//!
+//! *Invariants:* series that writers create during a look-up are ignored, so it ends.
+//!
+//! *Not here:* removing duplicates and sorting (`query::lookup_results`).
+
+use std::sync::Arc;
+
+use roaring::RoaringBitmap;
+
+use super::core::Head;
+use super::index::InternedName;
+use super::matching::infallible;
+use super::postings::Postings;
+use super::reader::{HeadReader, ITEMS_PER_SLICE, LayoutChanged, SERIES_WORK};
+use crate::model::{Matcher, TimeRange};
+
+/// A name is probed with this many of its pairs.
+const PROBED_PAIRS: usize = 4;
+
+/// Visiting the matching series is faster than scanning a label's values if there are fewer than this many per value.
+const SERIES_PER_VALUE: u64 = 2;
+
+impl HeadReader<'_> {
+    /// Distinct label names of the matching series in the range, unsorted.
+    pub fn label_names(&mut self, matchers: &[Matcher], range: TimeRange) -> Vec<String> {
+        if matchers.is_empty() {
+            return self.all_names(range);
+        }
+        let ids = self.matching_in(matchers, range);
+        loop {
+            // Retry if a flush or a delete renumbered the label pairs during the read.
+            if let Ok(names) = self.names_of(&ids) {
+                return names;
+            }
+        }
+    }
+
+    fn all_names(&mut self, range: TimeRange) -> Vec<String> {
+        let probe = Probe::new(self.head(), range);
+        // The position in the index, the names that probes have confirmed, and the others.
+        type NameScan = (usize, Vec<String>, Vec<String>);
+        let scan = self.scan_head(NameScan::default, |head, tenant, (next, confirmed, others)| {
+            let slice = tenant.index.names_from(*next, ITEMS_PER_SLICE);
+            *next += slice.len();
+            for InternedName { text, pairs } in slice.iter().filter(|name| !name.pairs.is_empty()) {
+                let mut spread = pairs.iter().rev().step_by(pairs.len().div_ceil(PROBED_PAIRS));
+                let is_confirmed = spread.any(|id| probe.confirms(head, &tenant.index.pair(*id).postings));
+                (if is_confirmed { &mut *confirmed } else { &mut *others }).push(text.to_string());
+            }
+            Ok(slice.len() == ITEMS_PER_SLICE)
+        });
+        let (_, mut names, others) = infallible(scan);
+        // The first value ends the search.
+        names.extend(others.into_iter().filter(|name| self.all_values(name, probe, |_| Err(())).is_err()));
+        names
+    }
+
+    /// Label names of the given series.
+    fn names_of(&mut self, ids: &RoaringBitmap) -> Result<Vec<String>, LayoutChanged> {
+        let layout_token = Arc::clone(&self.head().layout_token);
+        let (mut is_found, mut names) = (Vec::new(), Vec::new());
+        self.for_each_series(ids, |head, tenant, series| {
+            if !Arc::ptr_eq(&layout_token, &head.layout_token) {
+                return Err(LayoutChanged);
+            }
+            for pair in head.labels.get(series.labels_at, series.label_count) {
+                let name = tenant.index.pair(*pair).name;
+                is_found.resize(is_found.len().max(name as usize + 1), false);
+                if !std::mem::replace(&mut is_found[name as usize], true) {
+                    names.push(tenant.index.name_text(name).to_owned());
+                }
+            }
+            Ok(SERIES_WORK)
+        })?;
+        Ok(names)
+    }
+
+    /// Calls `visit` with the values of one label of the matching series in the range, unsorted and possibly repeated.
+    pub fn label_values<E>(
+        &mut self,
+        name: &str,
+        matchers: &[Matcher],
+        range: TimeRange,
+        mut visit: impl FnMut(&str) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let values = self.current().and_then(|(_, tenant)| tenant.index.name(name)).map_or(0, |name| name.pairs.len());
+        if values == 0 {
+            return Ok(());
+        }
+        if matchers.is_empty() {
+            let probe = Probe::new(self.head(), range);
+            return self.all_values(name, probe, visit);
+        }
+        let ids = self.matching_in(matchers, range);
+        if ids.len() < SERIES_PER_VALUE * values as u64 {
+            return self.values_of(name, &ids, TimeRange::all(), visit);
+        }
+        self.scan_values(name, |_, value, postings| if postings.intersects(&ids) { visit(value) } else { Ok(()) })
+    }
+
+    fn all_values<E>(
+        &mut self,
+        name: &str,
+        probe: Probe,
+        mut visit: impl FnMut(&str) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut unconfirmed = RoaringBitmap::new();
+        self.scan_values(name, |head, value, postings| {
+            if probe.confirms(head, postings) {
+                return visit(value);
+            }
+            postings.add_to(&mut unconfirmed);
+            Ok(())
+        })?;
+        unconfirmed.remove_range(probe.first_new_id..);
+        self.values_of(name, &unconfirmed, probe.range, visit)
+    }
+
+    /// Calls `each` at least once with every value of a label and its series.
+    fn scan_values<E>(
+        &mut self,
+        name: &str,
+        mut each: impl FnMut(&Head, &str, &Postings) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let scan = self.scan_head(usize::default, |head, tenant, next| {
+            let Some(name) = tenant.index.name(name) else { return Ok(false) };
+            let slice = &name.pairs[*next..name.pairs.len().min(*next + ITEMS_PER_SLICE)];
+            *next += slice.len();
+            slice
+                .iter()
+                .map(|id| tenant.index.pair(*id))
+                .try_for_each(|pair| each(head, &pair.value, &pair.postings))?;
+            Ok(slice.len() == ITEMS_PER_SLICE)
+        });
+        scan.map(drop)
+    }
+
+    /// Calls `visit` with the value of each of the series `ids` that is in the range and has the label.
+    fn values_of<E>(
+        &mut self,
+        name: &str,
+        ids: &RoaringBitmap,
+        range: TimeRange,
+        mut visit: impl FnMut(&str) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut previous = String::new();
+        self.for_each_series(ids, |head, tenant, series| {
+            if range == TimeRange::all() || series.has_chunks_in(range) {
+                let value = tenant.index.value_in(head.labels.get(series.labels_at, series.label_count), name);
+                // The series of a target are neighbours.
+                if !value.is_empty() && value != previous {
+                    value.clone_into(&mut previous);
+                    visit(value)?;
+                }
+            }
+            Ok(SERIES_WORK)
+        })
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Probe {
+    /// All time, if the head lay within the requested range when the look-up began.
+    range: TimeRange,
+    first_new_id: u32,
+}
+
+impl Probe {
+    fn new(head: &Head, range: TimeRange) -> Self {
+        Self { range: if head.is_within(range) { TimeRange::all() } else { range }, first_new_id: head.next_id }
+    }
+
+    /// Whether the newest or the oldest series of `postings` counts. If not, one of the others may.
+    fn confirms(&self, head: &Head, postings: &Postings) -> bool {
+        if self.range == TimeRange::all() {
+            return postings.has_below(self.first_new_id);
+        }
+        let ids = postings.ends().filter(|id| *id < self.first_new_id);
+        ids.filter_map(|id| head.series_by_id(id)).any(|series| series.has_chunks_in(self.range))
+    }
+}
