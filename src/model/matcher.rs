@@ -77,7 +77,7 @@ impl Matcher {
     /// earlier release that allows longer patterns.
     pub fn accepted(name: &str, op: MatchOp, value: &str) -> Result<Self, String> {
         let pattern = match op {
-            MatchOp::Regex | MatchOp::NotRegex => Some(Arc::new(Pattern::new(value).map_err(|e| e.to_string())?)),
+            MatchOp::Regex | MatchOp::NotRegex => Some(Pattern::shared(value).map_err(|e| e.to_string())?),
             MatchOp::Equal | MatchOp::NotEqual => None,
         };
         Ok(Self { name: Arc::from(name), op, value: Arc::from(value), pattern, is_cancelled: None })

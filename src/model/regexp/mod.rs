@@ -10,6 +10,7 @@
 //! *Not here:* label matchers (`model::matcher`).
 
 mod bracket;
+mod cache;
 mod class;
 mod escape;
 mod list;
