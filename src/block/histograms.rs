@@ -13,7 +13,7 @@ use arrow_array::{
     Array, ArrayRef, Int32Array, ListArray, RecordBatch, StringArray, StructArray, TimestampMillisecondArray,
 };
 use arrow_buffer::{NullBuffer, OffsetBuffer};
-use arrow_schema::{DataType, Field};
+use arrow_schema::Field;
 use parquet::errors::Result;
 
 use super::encoding::ArrowFile;
@@ -142,10 +142,23 @@ struct StructReader<'a> {
     hint: &'a [i8],
     /// `zero_threshold`, `zero_count`, `count` and `sum`.
     doubles: [&'a [f64]; 4],
-    /// `positive_spans` and `negative_spans`.
-    spans: [&'a ListArray; 2],
+    /// The offsets and lengths of `positive_spans` and `negative_spans`.
+    spans: [[Lists<'a, i32>; 2]; 2],
     /// `positive`, `negative` and `custom_values`.
-    double_lists: [&'a ListArray; 3],
+    double_lists: [Lists<'a, f64>; 3],
+}
+
+/// A list of numbers for each histogram. Slicing an Arrow array instead would allocate.
+#[derive(Clone, Copy)]
+struct Lists<'a, T> {
+    offsets: &'a [i32],
+    values: &'a [T],
+}
+
+impl<'a, T> Lists<'a, T> {
+    fn get(&self, i: usize) -> &'a [T] {
+        &self.values[self.offsets[i] as usize..self.offsets[i + 1] as usize]
+    }
 }
 
 impl<'a> StructReader<'a> {
@@ -159,12 +172,23 @@ impl<'a> StructReader<'a> {
             let found = column(name)?.as_primitive_opt::<Float64Type>().ok_or_else(|| wrong_type(name))?;
             Ok::<_, String>(&**found.values())
         };
-        let list = |name: &str, element: fn(&DataType) -> bool| {
-            let found = column(name)?.as_list_opt::<i32>().filter(|l| element(l.values().data_type()));
-            found.filter(|l| l.values().null_count() == 0).ok_or_else(|| wrong_type(name))
+        let list = |name: &str| {
+            column(name)?.as_list_opt::<i32>().filter(|l| l.values().null_count() == 0).ok_or_else(|| wrong_type(name))
         };
-        let spans = |name: &str| list(name, |t| matches!(t, DataType::Struct(f) if f.len() == 2));
-        let floats = |name: &str| list(name, |t| *t == DataType::Float64);
+        let spans = |name: &str| {
+            let list = list(name)?;
+            let field = |fields: &'a StructArray, at: usize| {
+                let values = fields.column(at).as_primitive_opt::<Int32Type>()?.values();
+                Some(Lists { offsets: list.value_offsets(), values })
+            };
+            let fields = list.values().as_struct_opt().filter(|fields| fields.num_columns() == 2);
+            fields.and_then(|fields| Some([field(fields, 0)?, field(fields, 1)?])).ok_or_else(|| wrong_type(name))
+        };
+        let floats = |name: &str| {
+            let list = list(name)?;
+            let values = list.values().as_primitive_opt::<Float64Type>().ok_or_else(|| wrong_type(name))?.values();
+            Ok::<_, String>(Lists { offsets: list.value_offsets(), values })
+        };
         Ok(Self {
             integer: column("integer")?.as_boolean_opt().ok_or_else(|| wrong_type("integer"))?,
             schema: column("schema")?.as_primitive_opt::<Int32Type>().ok_or_else(|| wrong_type("schema"))?.values(),
@@ -179,17 +203,11 @@ impl<'a> StructReader<'a> {
     }
 
     fn histogram(&self, i: usize) -> std::result::Result<Arc<Histogram>, String> {
-        let floats = |l: &ListArray| {
-            let values = l.value(i);
-            values.as_primitive_opt::<Float64Type>().map(|v| v.values().to_vec()).ok_or("buckets are not doubles")
-        };
-        let spans = |l: &ListArray| -> std::result::Result<Vec<Span>, &'static str> {
-            let values = l.value(i);
-            let fields = values.as_struct_opt().ok_or("spans are not structs")?;
-            let column = |n: usize| fields.column(n).as_primitive_opt::<Int32Type>().ok_or("spans are not integers");
-            let pairs = column(0)?.values().iter().zip(column(1)?.values());
-            Ok(pairs.map(|(offset, length)| Span { offset: *offset, length: *length as u32 }).collect())
-        };
+        let [positive_spans, negative_spans] = self.spans.map(|[offsets, lengths]| {
+            let pairs = offsets.get(i).iter().zip(lengths.get(i));
+            pairs.map(|(offset, length)| Span { offset: *offset, length: *length as u32 }).collect()
+        });
+        let [positive, negative, custom_values] = self.double_lists.map(|lists| lists.get(i).to_vec());
         let histogram = Histogram {
             integer: self.integer.value(i),
             schema: self.schema[i],
@@ -198,11 +216,11 @@ impl<'a> StructReader<'a> {
             zero_count: self.doubles[1][i],
             count: self.doubles[2][i],
             sum: self.doubles[3][i],
-            positive_spans: spans(self.spans[0])?,
-            positive: floats(self.double_lists[0])?,
-            negative_spans: spans(self.spans[1])?,
-            negative: floats(self.double_lists[1])?,
-            custom_values: floats(self.double_lists[2])?,
+            positive_spans,
+            positive,
+            negative_spans,
+            negative,
+            custom_values,
         };
         // The query engine iterates over spans and buckets together, so they must be consistent.
         histogram.validate()?;
