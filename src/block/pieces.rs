@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use foyer::{Cache, CacheBuilder};
 use object_store::path::Path;
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
 use crate::model::Matcher;
 
@@ -41,6 +41,21 @@ impl PieceKey {
         Self { file: xxh3_128(path.as_ref().as_bytes()), position: 0, detail: Vec::new() }
     }
 
+    /// The key of something that was read from all of these files.
+    pub(crate) fn of_files<'a>(paths: impl Iterator<Item = &'a Path>) -> Self {
+        let mut hasher = Xxh3Default::new();
+        for path in paths {
+            hasher.update(path.as_ref().as_bytes());
+            hasher.update(&[0xff]);
+        }
+        Self { file: hasher.digest128(), position: 0, detail: Vec::new() }
+    }
+
+    pub(crate) fn with_numbers(mut self, numbers: impl IntoIterator<Item = i64>) -> Self {
+        self.detail.extend(numbers.into_iter().flat_map(i64::to_le_bytes));
+        self
+    }
+
     pub(super) fn at(&self, position: usize) -> Self {
         Self { position, ..self.clone() }
     }
@@ -50,15 +65,18 @@ impl PieceKey {
         self
     }
 
-    pub(super) fn with_text(mut self, text: &str) -> Self {
+    pub(crate) fn with_text(mut self, text: &str) -> Self {
         self.detail.extend_from_slice(text.as_bytes());
         // UTF-8 never has this byte.
         self.detail.push(0xff);
         self
     }
 
-    pub(super) fn with_matchers(self, matchers: &[Matcher]) -> Self {
-        matchers.iter().fold(self, |key, m| key.with_text(&m.name).with_text(m.op.as_str()).with_text(&m.value))
+    pub(crate) fn with_matchers(self, matchers: &[Matcher]) -> Self {
+        // The count keeps matchers apart from what follows them.
+        matchers.iter().fold(self.with_numbers([matchers.len() as i64]), |key, m| {
+            key.with_text(&m.name).with_text(m.op.as_str()).with_text(&m.value)
+        })
     }
 }
 
@@ -90,6 +108,10 @@ impl PieceCache {
         Self::new(usize::MAX / 4)
     }
 
+    pub(crate) fn max_piece_bytes(&self) -> usize {
+        self.max_piece_bytes
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         self.pieces.usage()
     }
@@ -114,8 +136,13 @@ impl PieceCache {
     /// A panel of one pod wants a few rows of hundreds of groups, which would not fit whole. A scan in small batches
     /// misses the same group again and again, and soon gets it whole.
     pub(super) fn prefers_excerpt(&self, key: PieceKey) -> bool {
+        self.count_miss(key) % (MAX_EXCERPTS + 1) < MAX_EXCERPTS
+    }
+
+    /// Records that a read missed `key`, and returns how many have before.
+    pub(crate) fn count_miss(&self, key: PieceKey) -> usize {
         let misses = self.get::<Misses>(key.clone()).unwrap_or_else(|| self.insert(key, Misses::default()));
-        misses.0.fetch_add(1, Ordering::Relaxed) % (MAX_EXCERPTS + 1) < MAX_EXCERPTS
+        misses.0.fetch_add(1, Ordering::Relaxed)
     }
 }
 

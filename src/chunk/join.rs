@@ -4,6 +4,8 @@
 //!
 //! *Not here:* choosing the chunks (`head::repack`).
 
+use std::ops::Range;
+
 use super::packed::HEADER_LEN;
 use super::{Chunk, Error, FloatEncoder, StartRuns, columnar};
 use crate::model::Columns;
@@ -16,24 +18,33 @@ pub(crate) fn join(chunks: &[Chunk], scratch: &mut Columns) -> Result<Option<Chu
     if !(2..=columnar::MAX_SAMPLES).contains(&scratch.len()) {
         return Ok(None);
     }
-    let mut starts = StartRuns::default();
-    scratch.starts.iter().enumerate().for_each(|(at, start)| starts.push(at, *start));
+    let starts = start_runs(scratch, 0..scratch.len());
     let bytes_before = chunks.iter().map(Chunk::heap_bytes).sum();
     let is_smaller = |chunk: &Chunk| chunk.heap_bytes() < bytes_before;
-    let columnar = Some(in_columns(scratch, &starts, bytes_before)).filter(is_smaller);
+    let columnar = Some(in_columns(scratch, 0..scratch.len(), &starts, bytes_before)).filter(is_smaller);
     if columnar.is_some() || chunks.len() == 1 {
         return Ok(columnar);
     }
     // XOR suits these values better. Joining still saves the headers.
-    let mut encoder = FloatEncoder::default();
-    scratch.timestamps.iter().zip(&scratch.values).for_each(|(t, v)| encoder.push(*t, *v));
-    Ok(encoder.finish(Some(&starts)).filter(is_smaller))
+    Ok(in_rows(scratch, 0..scratch.len(), &starts).filter(is_smaller))
 }
 
-fn in_columns(samples: &Columns, starts: &StartRuns, capacity: usize) -> Chunk {
-    let (timestamps, mut buf) = (&samples.timestamps, Vec::with_capacity(capacity));
+pub(super) fn start_runs(samples: &Columns, rows: Range<usize>) -> StartRuns {
+    let mut runs = StartRuns::default();
+    samples.starts.get(rows).into_iter().flatten().enumerate().for_each(|(at, start)| runs.push(at, *start));
+    runs
+}
+
+pub(super) fn in_rows(samples: &Columns, rows: Range<usize>, starts: &StartRuns) -> Option<Chunk> {
+    let mut encoder = FloatEncoder::default();
+    rows.for_each(|at| encoder.push(samples.timestamps[at], samples.values[at]));
+    encoder.finish(Some(starts))
+}
+
+pub(super) fn in_columns(samples: &Columns, rows: Range<usize>, starts: &StartRuns, capacity: usize) -> Chunk {
+    let (timestamps, mut buf) = (&samples.timestamps[rows.clone()], Vec::with_capacity(capacity));
     buf.resize(HEADER_LEN - size_of::<i64>(), 0);
     buf.extend_from_slice(&timestamps[0].to_le_bytes());
-    columnar::encode(timestamps, &samples.values, &mut buf);
+    columnar::encode(timestamps, &samples.values[rows], &mut buf);
     Chunk::from_columns(timestamps.len() as u16, timestamps[timestamps.len() - 1], &buf, starts)
 }

@@ -37,6 +37,7 @@ pub mod packed;
 #[doc(hidden)]
 pub mod prometheus;
 mod quotient;
+mod split;
 #[doc(hidden)]
 pub mod starts;
 
@@ -46,6 +47,7 @@ pub use histogram::HistogramEncoder;
 pub use iter::{ChunkCursor, merge};
 pub(crate) use join::join;
 pub use packed::{Chunk, ChunkKind};
+pub(crate) use split::split;
 pub use starts::StartRuns;
 
 #[cfg(test)]

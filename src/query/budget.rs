@@ -111,6 +111,11 @@ impl QueryBudget {
         Self::new(NodeBudget::new(u64::MAX), u64::MAX, CancelToken::default())
     }
 
+    /// A separate budget within the node's, which is cancelled with this one. It has no scope.
+    pub(super) fn with_own_limit(&self, limit: u64) -> Self {
+        Self::new(Arc::clone(&self.node_budget), limit, self.cancel.clone())
+    }
+
     /// Restricts the query to `scope`.
     pub fn within(mut self, scope: QueryScope) -> Self {
         self.scope = scope;

@@ -188,7 +188,7 @@ pub(crate) fn in_any_order(heads: Vec<Vec<HeadSeries>>) -> Vec<SelectedSeries> {
 
 /// Sorts series by labels, and sets each one's `place` to its position in the sort order of blocks, even if no block is
 /// read. Floats are summed in this order, and their rounding must not depend on flushes or on the length of the range.
-fn sorted(mut series: Vec<SelectedSeries>) -> Vec<SelectedSeries> {
+pub(super) fn sorted(mut series: Vec<SelectedSeries>) -> Vec<SelectedSeries> {
     if series.len() < 2 {
         return series;
     }

@@ -30,12 +30,14 @@ use crate::store::catalog::{Block, TableSnapshot};
 
 /// One selector of a look-up.
 #[derive(Clone, Copy)]
-struct BlockSearch<'a> {
-    kind: HeadPartKind<'a>,
-    matchers: &'a [Matcher],
-    range: TimeRange,
-    budget: &'a QueryBudget,
+pub(super) struct BlockSearch<'a> {
+    pub kind: HeadPartKind<'a>,
+    pub matchers: &'a [Matcher],
+    pub range: TimeRange,
+    pub budget: &'a QueryBudget,
 }
+
+type AddWithSpans<'a, T> = &'a (dyn Fn(T, &[TimeRange]) -> block::Result<()> + Sync);
 
 type AddItem<'a, T> = &'a (dyn Fn(T) -> block::Result<()> + Sync);
 
@@ -45,7 +47,15 @@ type AddHeadItem<'a, T> = &'a mut dyn FnMut(T) -> Result<(), Error>;
 type Present<T> = fn(&Branch, T) -> T;
 
 /// An item that blocks can list.
-trait FromBlock: LookupItem + Send + 'static {
+pub(super) trait FromBlock: LookupItem + Clone + Send + Sync + 'static {
+    /// Like `search`, at any time, with the spans of the series. If the block lies in `whole`, that may stand in for them.
+    fn list<'a>(
+        block: OpenBlock,
+        search: BlockSearch<'a>,
+        whole: Option<TimeRange>,
+        add: AddWithSpans<'a, Self>,
+    ) -> BoxFuture<'a, block::Result<()>>;
+
     fn search<'a>(
         block: OpenBlock,
         search: BlockSearch<'a>,
@@ -54,6 +64,16 @@ trait FromBlock: LookupItem + Send + 'static {
 }
 
 impl FromBlock for Labels {
+    fn list<'a>(
+        block: OpenBlock,
+        search: BlockSearch<'a>,
+        _: Option<TimeRange>,
+        add: AddWithSpans<'a, Self>,
+    ) -> BoxFuture<'a, block::Result<()>> {
+        let mut add = move |series: SeriesRow| add(series.labels, &[series.span]);
+        async move { block.for_each_series(search.matchers, TimeRange::all(), &mut add).await }.boxed()
+    }
+
     fn search<'a>(
         block: OpenBlock,
         search: BlockSearch<'a>,
@@ -64,18 +84,38 @@ impl FromBlock for Labels {
     }
 }
 
+impl<'a> BlockSearch<'a> {
+    /// The label whose values are wanted.
+    fn label(&self) -> Option<&'a str> {
+        if let HeadPartKind::Values(name) = self.kind { Some(name) } else { None }
+    }
+
+    /// A check that charges memory until it is dropped.
+    fn admission(&self) -> impl Fn(usize) -> block::Result<()> + Send + Sync + use<'a> {
+        let charge = Mutex::new(ChargeGuard::new(self.budget));
+        move |bytes: usize| charge.lock().charge(bytes as u64).map_err(Refused)
+    }
+}
+
 impl FromBlock for String {
+    fn list<'a>(
+        block: OpenBlock,
+        search: BlockSearch<'a>,
+        whole: Option<TimeRange>,
+        add: AddWithSpans<'a, Self>,
+    ) -> BoxFuture<'a, block::Result<()>> {
+        let (admit, selector) = (search.admission(), (search.matchers, TimeRange::all()));
+        let add = move |text: &str, spans: &[TimeRange]| add(text.to_owned(), spans);
+        async move { block.label_spans(search.label(), selector, whole, &admit, &add).await }.boxed()
+    }
+
     fn search<'a>(
         block: OpenBlock,
         search: BlockSearch<'a>,
         add: AddItem<'a, Self>,
     ) -> BoxFuture<'a, block::Result<()>> {
-        let BlockSearch { kind, matchers, range, budget } = search;
-        let label = if let HeadPartKind::Values(name) = kind { Some(name) } else { None };
-        let charge = Mutex::new(ChargeGuard::new(budget));
-        let admit = move |bytes: usize| charge.lock().charge(bytes as u64).map_err(Refused);
-        let add = move |text: &str| add(text.to_owned());
-        async move { block.label_texts(label, (matchers, range), &admit, &add).await }.boxed()
+        let (admit, add) = (search.admission(), move |text: &str| add(text.to_owned()));
+        async move { block.label_texts(search.label(), (search.matchers, search.range), &admit, &add).await }.boxed()
     }
 }
 
@@ -221,6 +261,10 @@ impl Querier {
             heads.into_iter().try_for_each(|head| head.found)?;
             let (blocks, search) =
                 (self.blocks_with_series(tenant, blocks, budget), BlockSearch { kind, matchers, range, budget });
+            if let Some(list) = Box::pin(self.blocks.cached_list::<T>(&blocks, search)).await {
+                found.lock().extend(list.within(range).map(|item| present(&branch, item.clone())))?;
+                continue;
+            }
             let add = |item: T| found.lock().extend([present(&branch, item)]).map_err(Refused);
             self.blocks.read_each(&blocks, |block| T::search(block, search, &add)).await?;
         }

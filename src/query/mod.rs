@@ -35,6 +35,8 @@ mod error;
 mod expired;
 pub(crate) mod export;
 mod federated;
+mod flushed;
+mod flushed_lists;
 #[doc(hidden)]
 pub mod frontend;
 pub mod gather;
@@ -64,6 +66,7 @@ pub(crate) mod querier;
 pub mod read;
 pub(crate) mod read_trace;
 pub mod remote;
+mod repeated;
 pub(crate) mod resolution;
 #[doc(hidden)]
 pub mod results_cache;

@@ -60,6 +60,7 @@ pub(super) fn sole_shard_map(state: &meta::State, tenant: &TenantId) -> Option<T
 }
 
 /// Maps a tenant's series to partitions. Without a shard map, all are in partition 0.
+#[derive(Clone, Copy)]
 pub(super) struct Partitioner {
     map: Option<TenantMap>,
     seed: u64,
@@ -72,7 +73,12 @@ impl Partitioner {
 
     /// Returns the partition of a series.
     pub(super) fn of(&self, labels: &Labels) -> u32 {
-        self.of_hash(series_hash_seeded(self.seed, labels.canonical()))
+        self.of_hash(self.hash_of(labels))
+    }
+
+    /// Returns the series hash.
+    pub(super) fn hash_of(&self, labels: &Labels) -> u64 {
+        series_hash_seeded(self.seed, labels.canonical())
     }
 
     /// Returns the partition of the series with this series hash.

@@ -4,7 +4,8 @@
 //!
 //! *Flow:*
 //! 1. Read all heads, then the blocks up to each shard's flush floor.
-//! 2. Group the samples by series and return one cursor per series, or leave that to `query::scan`.
+//! 2. Group the samples by series and return one cursor per series, or leave that to `query::flushed` or
+//!    `query::scan`.
 //!
 //! *Invariants:*
 //! - A shard's flush floor is read after its head, and the table is read at a version that includes all those flushes.
@@ -126,7 +127,7 @@ impl Querier {
                 local,
                 trace,
             };
-            return Box::pin(Scan::select(selector, with_epochs(heads)?, mode, delivery)).await;
+            return Box::pin(select_with_blocks(selector, with_epochs(heads)?, mode, delivery)).await;
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
@@ -205,6 +206,18 @@ impl Querier {
             Box::pin(filter.retain(&self.blocks, &mut blocks.raw)).await?;
         }
         Ok((heads, blocks))
+    }
+}
+
+async fn select_with_blocks(
+    selector: BlockSelector<'_>,
+    mut heads: Heads,
+    mode: ReadMode,
+    delivery: Delivery,
+) -> Result<Found<'_>, Error> {
+    match selector.select_cached(&mut heads, mode).await? {
+        Some(series) => Ok(Found::Whole(SeriesSet { series, warnings: selector.warnings(None) })),
+        None => Box::pin(Scan::select(selector, heads, mode, delivery)).await,
     }
 }
 

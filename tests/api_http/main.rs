@@ -29,6 +29,7 @@ mod origins;
 mod precedence;
 mod prometheus_tools;
 mod reading;
+mod repeated_reads;
 mod requests;
 mod restoring;
 mod retention;

@@ -1,0 +1,73 @@
+//! Decides which reads of many blocks are cached as a whole, and under which key.
+//!
+//! A day has a block per shard and window until it is compacted, and a small read costs more per block than per sample.
+//! Dashboards repeat their selectors, so the second read of the same blocks keeps what it finds in all of them.
+//!
+//! *Invariants:* a key names every block by its files, which are immutable, so no entry is ever stale. Blocks with
+//! pending deletes are not cached. If building an entry fails, the caller reads as if there were no cache.
+//!
+//! *Not here:* the entries (`query::flushed`, `query::flushed_lists`), eviction (`block::pieces`).
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+
+use super::blocks::BlockReaders;
+use super::budget::QueryBudget;
+use super::charge::allowance;
+use super::rule::RuleQuery;
+use crate::block::{Piece, PieceKey};
+use crate::error::Error;
+use crate::model::Matcher;
+use crate::store::catalog::Block;
+
+/// An entry that could not be built is tried again after this many reads.
+const RETRY_INTERVAL: usize = 64;
+
+/// Building an entry takes more memory than the entry.
+const WORKING_MEMORY_FACTOR: u64 = 4;
+
+/// The key of a selector in `blocks`; `None` if they cannot be cached.
+pub(super) fn key_of(blocks: &[Arc<Block>], matchers: &[Matcher]) -> Option<PieceKey> {
+    if blocks.is_empty() || blocks.iter().any(|block| block.has_pending_deletes()) {
+        return None;
+    }
+    let files = blocks.iter().filter_map(|block| block.files.first());
+    Some(PieceKey::of_files(files.map(|file| &file.key)).with_matchers(matchers))
+}
+
+impl BlockReaders {
+    /// The entry at `key`, which `build` makes when it is asked for again. `build` gets a budget of its own.
+    pub(super) async fn repeated<'a, T: Piece>(
+        &self,
+        key: PieceKey,
+        budget: &QueryBudget,
+        build: impl FnOnce(QueryBudget) -> BoxFuture<'a, Result<Option<T>, Error>>,
+    ) -> Option<Arc<T>> {
+        if let Some(entry) = self.cache.get(key.clone()) {
+            return Some(entry);
+        }
+        // An entry needs more than the read that builds it, and a rule must not wait for the bucket for that.
+        if RuleQuery::current().is_some() {
+            return None;
+        }
+        if self.cache.count_miss(key.clone()) % RETRY_INTERVAL != 1 {
+            return None;
+        }
+        let limit = (WORKING_MEMORY_FACTOR * self.max_entry_bytes() as u64).min(allowance(budget, 0));
+        let built = build(budget.with_own_limit(limit)).await;
+        // A cancelled regex matcher returns unreliable matches.
+        match budget.check().and(built) {
+            Ok(entry) => entry.map(|entry| self.cache.insert(key, entry)),
+            Err(e) => {
+                tracing::debug!(error = %e, "cannot cache a repeated read of blocks");
+                None
+            }
+        }
+    }
+
+    /// One large selector must not evict all others.
+    pub(super) fn max_entry_bytes(&self) -> usize {
+        self.cache.max_piece_bytes() / 4
+    }
+}
