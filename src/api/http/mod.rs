@@ -22,6 +22,7 @@ mod audit;
 mod body;
 mod cors;
 mod form;
+mod gzip;
 mod listing;
 mod openapi;
 mod params;
@@ -199,6 +200,7 @@ fn read_routes(app: &App) -> Router<App> {
         .method_not_allowed_fallback(paths::method_not_allowed)
         .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
         .layer(from_fn_with_state(Arc::clone(app), session::attribute_queries))
+        .layer(from_fn(gzip::compress_whole))
         .layer(fast_compression())
         .layer(from_fn_with_state(Arc::clone(app), cors::cors))
         // Added after the CORS layer, so that pages of other origins cannot read the names of tenants.
