@@ -1,4 +1,5 @@
-# Alerts for Metrolith. docs/runbook.md says what to do about each, and `metrolith cluster status` has the details.
+# Alerts for Metrolith. Each `runbook_url` is relative to the source tree or release archive: docs/monitoring.md shows
+# how to point it at your copy. `metrolith cluster status` has the details.
 groups:
   - name: metrolith
     rules:
@@ -8,172 +9,202 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is down; if another node fails, shards lose their majority"
-      # One alert for each kind of finding. Every node exports the findings of its whole cluster, hence the `max`.
+          runbook_url: docs/runbook.md#metrolithnodedown
+      # One alert for each kind of finding. Every node exports the findings of its whole cluster, hence the `max by`.
+      # Alerts on a node's own findings keep its `instance`, which routes and silences rely on.
       - alert: MetrolithLeaderMissing
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="leader_missing"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "a group has a majority but no leader"
+          runbook_url: docs/runbook.md#metrolithleadermissing
       - alert: MetrolithNodeUnreachable
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="node_unreachable"}) == 1
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_name }} does not answer the other nodes"
+          runbook_url: docs/runbook.md#metrolithnodeunreachable
       - alert: MetrolithReplicasMissing
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="replicas_missing"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "shards have too few replicas; another failure may stop them"
+          runbook_url: docs/runbook.md#metrolithreplicasmissing
       - alert: MetrolithNetworkDegraded
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="network_degraded"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "requests between nodes are slow or lost"
+          runbook_url: docs/runbook.md#metrolithnetworkdegraded
       - alert: MetrolithRoleMissing
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="role_missing"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "no running node has the role compact, or none has the role rule"
+          runbook_url: docs/runbook.md#metrolithrolemissing
       - alert: MetrolithReleasesDiffer
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="releases_differ"}) == 1
         for: 2h
         labels: {severity: warning}
         annotations:
           summary: "the nodes run different releases"
+          runbook_url: docs/runbook.md#metrolithreleasesdiffer
       - alert: MetrolithSettingsDiffer
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="settings_differ"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "settings that must agree differ between nodes"
+          runbook_url: docs/runbook.md#metrolithsettingsdiffer
       - alert: MetrolithConfigurationRejected
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="configuration_rejected"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_name }} cannot load a configuration or rule file"
+          runbook_url: docs/runbook.md#metrolithconfigurationrejected
       - alert: MetrolithClockWrong
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="clock_wrong"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "the clock of {{ $labels.node_name }} is wrong"
+          runbook_url: docs/runbook.md#metrolithclockwrong
       - alert: MetrolithCertificateExpiring
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="certificate_expiring"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "a certificate of {{ $labels.node_name }} expires soon"
+          runbook_url: docs/runbook.md#metrolithcertificateexpiring
       - alert: MetrolithCertificateExpired
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="certificate_expired"}) == 1
         labels: {severity: critical}
         annotations:
           summary: "a certificate of {{ $labels.node_name }} has expired"
+          runbook_url: docs/runbook.md#metrolithcertificateexpired
       - alert: MetrolithLogStalled
-        expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="disk_full"}) == 1
+        expr: max without (kind) (metrolith_health_own_finding{kind="disk_full"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node_name }} has no disk space for its write-ahead log"
+          summary: "{{ $labels.instance }} has no disk space for its write-ahead log"
+          runbook_url: docs/runbook.md#metrolithlogstalled
       - alert: MetrolithDiskLow
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="disk_low"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "the disk of {{ $labels.node_name }} is nearly full"
+          runbook_url: docs/runbook.md#metrolithdisklow
       - alert: MetrolithFsyncSlow
-        expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="disk_slow"}) == 1
+        expr: max without (kind) (metrolith_health_own_finding{kind="disk_slow"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the disk of {{ $labels.node_name }} is slow, which delays write acknowledgements"
+          summary: "the disk of {{ $labels.instance }} is slow, which delays write acknowledgements"
+          runbook_url: docs/runbook.md#metrolithfsyncslow
       - alert: MetrolithSnapshotsFail
-        expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="snapshots_failing"}) == 1
+        expr: max without (kind) (metrolith_health_own_finding{kind="snapshots_failing"}) == 1
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node_name }} cannot write snapshots, so its write-ahead log keeps growing"
+          summary: "{{ $labels.instance }} cannot write snapshots, so its write-ahead log keeps growing"
+          runbook_url: docs/runbook.md#metrolithsnapshotsfail
       - alert: MetrolithWritesRefused
-        expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="writes_refused"}) == 1
+        expr: max without (kind) (metrolith_health_own_finding{kind="writes_refused"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node_name }} is overloaded and rejects writes with 503"
+          summary: "{{ $labels.instance }} is overloaded and rejects writes with 503"
+          runbook_url: docs/runbook.md#metrolithwritesrefused
       - alert: MetrolithQueriesQueued
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="queries_queued"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "queries wait for a free slot on {{ $labels.node_name }}"
+          runbook_url: docs/runbook.md#metrolithqueriesqueued
       - alert: MetrolithBucketAway
-        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="bucket_unavailable"}) == 1
+        expr: max without (kind) (metrolith_health_own_finding{kind="bucket_unavailable"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the bucket is unavailable; samples wait in memory and in the log"
+          summary: "{{ $labels.instance }} cannot use the bucket; samples wait in memory and in the log"
+          runbook_url: docs/runbook.md#metrolithbucketaway
       - alert: MetrolithBucketDegraded
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="bucket_degraded"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "the bucket is slow, or fails many requests"
+          runbook_url: docs/runbook.md#metrolithbucketdegraded
       - alert: MetrolithFlushesFail
-        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="flush_backlog"}) == 1
+        expr: max without (kind) (metrolith_health_own_finding{kind="flush_backlog"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "blocks cannot be written; the backlog is held in memory and in the log"
+          summary: "{{ $labels.instance }} cannot write blocks; the backlog is held in memory and in the log"
+          runbook_url: docs/runbook.md#metrolithflushesfail
       - alert: MetrolithCatalogBacklog
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="catalog_backlog"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "the tables in the bucket lag behind the cluster"
+          runbook_url: docs/runbook.md#metrolithcatalogbacklog
       - alert: MetrolithCompactionBacklog
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="compaction_backlog"}) == 1
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "compaction fails or does not keep up"
+          runbook_url: docs/runbook.md#metrolithcompactionbacklog
       - alert: MetrolithBlockUnreadable
-        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="block_unreadable"}) == 1
+        expr: max without (kind) (metrolith_health_own_finding{kind="block_unreadable"}) == 1
         labels: {severity: critical}
         annotations:
-          summary: "a block in the bucket cannot be read; the logs name it"
+          summary: "a block in the bucket cannot be read; see the logs of {{ $labels.instance }} for its name"
+          runbook_url: docs/runbook.md#metrolithblockunreadable
       - alert: MetrolithRuleEvaluationsFail
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="rules_failing"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "rules fail to evaluate"
+          runbook_url: docs/runbook.md#metrolithruleevaluationsfail
       - alert: MetrolithRuleEvaluationsLate
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="rules_behind"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "rule groups are behind, so their alerts are late"
+          runbook_url: docs/runbook.md#metrolithruleevaluationslate
       - alert: MetrolithAlertsUndelivered
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="notifications_failing"}) == 1
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "alerts do not reach an Alertmanager or a receiver"
+          runbook_url: docs/runbook.md#metrolithalertsundelivered
       - alert: MetrolithScrapingImpaired
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="scraping_impaired"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "a scrape job has a problem, or scrapes are dropped"
+          runbook_url: docs/runbook.md#metrolithscrapingimpaired
       - alert: MetrolithTargetsDown
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="targets_down"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "over a tenth of the targets of a scrape job are down"
+          runbook_url: docs/runbook.md#metrolithtargetsdown
       - alert: MetrolithTenantNearSeriesLimit
         expr: |
           sum by (cluster, namespace, job, tenant) (metrolith_tenant_active_series)
@@ -182,6 +213,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "tenant {{ $labels.tenant }} uses {{ $value | humanizePercentage }} of its series limit"
+          runbook_url: docs/runbook.md#metrolithtenantnearserieslimit
       - alert: MetrolithTenantNearSampleRateLimit
         expr: |
           sum by (cluster, namespace, job, tenant) (avg_over_time(metrolith_tenant_samples_per_second[5m]))
@@ -190,6 +222,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "tenant {{ $labels.tenant }} sends {{ $value | humanizePercentage }} of its ingestion_rate"
+          runbook_url: docs/runbook.md#metrolithtenantnearsampleratelimit
       - alert: MetrolithTenantNearRequestRateLimit
         expr: |
           sum by (cluster, namespace, job, tenant) (avg_over_time(metrolith_tenant_requests_per_second[5m]))
@@ -198,29 +231,39 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "tenant {{ $labels.tenant }} sends {{ $value | humanizePercentage }} of its request_rate"
+          runbook_url: docs/runbook.md#metrolithtenantnearrequestratelimit
+      # A write that is stuck retries several times a second. The range is short, so that three elections cannot fill
+      # the ten minutes.
       - alert: MetrolithWritesNotTaken
-        expr: sum by (instance) (rate(metrolith_distributor_retries_total[5m])) > 0
+        expr: sum by (cluster, namespace, job, instance) (rate(metrolith_distributor_retries_total[3m])) > 0.1
         for: 10m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot write to some shards: a majority is unreachable, or a disk is full"
+          runbook_url: docs/runbook.md#metrolithwritesnottaken
       # Only nodes with the built-in Alertmanager have these metrics. Route the alerts to two kinds of receiver.
       - alert: MetrolithReceiverFailing
         expr: |
-          increase(alertmanager_notifications_failed_total[15m]) > 0 and on (job, instance) metrolith_build_info
+          increase(alertmanager_notifications_failed_total[15m]) > 0
+          and on (cluster, namespace, job, instance) metrolith_build_info
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} gave up on {{ $labels.integration }} notifications; its log names the receiver"
+          runbook_url: docs/runbook.md#metrolithreceiverfailing
       - alert: MetrolithAlertsOverLimit
         expr: |
           (increase(alertmanager_alerts_limited_total[5m]) > 0 or alertmanager_dispatcher_ungrouped_alerts > 0)
-          and on (job, instance) metrolith_build_info
+          and on (cluster, namespace, job, instance) metrolith_build_info
         labels: {severity: critical}
         annotations:
           summary: "a limit on {{ $labels.instance }} keeps alerts from being notified"
+          runbook_url: docs/runbook.md#metrolithalertsoverlimit
       - alert: MetrolithAlertmanagerFileRejected
-        expr: alertmanager_config_last_reload_successful == 0 and on (job, instance) metrolith_build_info
+        expr: |
+          alertmanager_config_last_reload_successful == 0
+          and on (cluster, namespace, job, instance) metrolith_build_info
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot load alertmanager.config_file; its log says why"
+          runbook_url: docs/runbook.md#metrolithalertmanagerfilerejected

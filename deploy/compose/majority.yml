@@ -3,14 +3,16 @@ groups:
   - name: majority
     rules:
       - alert: MetrolithMajorityDown
-        expr: count(up{job="metrolith"} == 0) >= 2
+        expr: count by (cluster, namespace, job) (up{job="metrolith"} == 0) >= 2
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} nodes are down: shards with a majority of replicas on them accept no writes"
+          runbook_url: docs/runbook.md#metrolithmajoritydown
       - alert: MetrolithMajorityLost
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="majority_lost"}) == 1
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "a node reaches no majority of a shard, of meta or of the alerting group"
+          runbook_url: docs/runbook.md#metrolithmajoritylost

@@ -38,7 +38,8 @@ kinds! {
     LEADER_MISSING: "leader_missing", CRITICAL, "MetrolithLeaderMissing",
         "Check the network and the disks of the group's nodes, and read their logs.";
     NODE_UNREACHABLE: "node_unreachable", WARNING, "MetrolithNodeUnreachable",
-        "Start the node or repair its network. If it is gone for good, run `metrolith cluster remove --force`.";
+        "Start the node or repair its network. If it is gone for good, first start a node with a new name. Once that \
+         has joined, run `metrolith cluster remove --force` for the dead one.";
     REPLICAS_MISSING: "replicas_missing", WARNING, "MetrolithReplicasMissing",
         "Stop no further node. Start the unreachable ones, or add nodes until there are as many as `replication`.";
     NETWORK_DEGRADED: "network_degraded", WARNING, "MetrolithNetworkDegraded",
@@ -111,6 +112,12 @@ mod tests {
             );
             assert!(runbook.contains(&format!("### {alert}\n\n`{name}`")), "{alert}");
         }
-        assert_eq!(alerts.matches("metrolith_health_finding{").count(), ALL.len());
+        assert_eq!(alerts.matches("_finding{").count(), ALL.len());
+    }
+
+    #[test]
+    fn a_dead_node_is_replaced_before_it_is_removed() {
+        let (before, _) = NODE_UNREACHABLE.action.split_once("cluster remove").unwrap();
+        assert!(before.contains("start a node with a new name"), "see docs/clusters.md");
     }
 }

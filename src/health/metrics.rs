@@ -7,7 +7,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use super::kinds;
-use crate::proto::v1::HealthVerdict;
+use crate::proto::v1::{HealthFinding, HealthVerdict};
 
 /// For how many updates a series that has ended stays at 0. Self-monitoring writes no stale markers, so a series that
 /// just vanished would keep its last value for the lookback period.
@@ -48,6 +48,7 @@ impl GaugeSet {
 
 pub(super) struct Metrics {
     findings: GaugeSet,
+    own_findings: GaugeSet,
     nodes: GaugeSet,
 }
 
@@ -55,10 +56,19 @@ impl Metrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let mut metrics = Self {
             findings: GaugeSet::register(registry, "health_finding", "1 while the cluster has this finding"),
+            own_findings: GaugeSet::register(registry, "health_own_finding", "1 while this node reports this finding"),
             nodes: GaugeSet::register(registry, "cluster_nodes", "Nodes of the cluster, by whether they answer"),
         };
         metrics.record(&HealthVerdict { reachable_nodes: 1, ..HealthVerdict::default() });
+        metrics.record_own(&[]);
         metrics
+    }
+
+    /// The verdict cannot tell an alert the labels under which a node is scraped, but the node's own series have them.
+    pub(super) fn record_own(&mut self, findings: &[HealthFinding]) {
+        let value = |name: &str| f64::from(findings.iter().any(|found| found.kind == name));
+        let series = kinds::ALL.iter().map(|kind| (vec![("kind", kind.name.to_owned())], value(kind.name)));
+        self.own_findings.replace(series);
     }
 
     pub(super) fn record(&mut self, verdict: &HealthVerdict) {

@@ -59,6 +59,7 @@ impl Monitor {
         let mut rounds = rounds();
         loop {
             rounds.tick().await;
+            self.metrics.record_own(&self.meta.peers.health().report().findings);
             let (verdict, is_own) = match self.verdict_of_leader().await {
                 Some(verdict) => {
                     self.symptoms = Symptoms::resume(&verdict.findings);

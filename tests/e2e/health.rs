@@ -88,12 +88,15 @@ async fn a_node_reports_its_bucket_files_rules_notifications_targets_and_tenants
         text.starts_with("CRITICAL") && text.contains("is the directory mounted?") && text.contains("1 of 1 in job j"),
         "{text}"
     );
+    let own = r#"metrolith_health_own_finding{kind="bucket_unavailable"}"#;
+    assert_eq!(gauge(&node.api, own).await, Some(1.0));
 
     std::fs::rename(&moved, &bucket).unwrap();
     std::fs::write(&rules, "groups: []").unwrap();
     std::fs::write(&config, json!({"rule_files": [rules]}).to_string()).unwrap();
     assert_eq!(reload().await, 200);
     expect_findings(&node.api, &[]).await;
+    assert_eq!(gauge(&node.api, own).await, Some(0.0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -24,7 +24,7 @@ const RULES: [&str; 2] =
 /// For a finding to appear, and for it to clear.
 const BOUND: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// It fires on retries within five minutes, so without its `for` it outlasts every election.
+/// It fires on retries within three minutes, so without its `for` it outlasts every election.
 const LINGERING_ALERT: &str = "MetrolithWritesNotTaken";
 
 #[derive(Clone, Copy)]

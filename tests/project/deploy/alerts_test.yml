@@ -1,4 +1,4 @@
-rule_files: [../../../deploy/compose/alerts.yml]
+rule_files: [../../../deploy/compose/alerts.yml, ../../../deploy/compose/majority.yml]
 tests:
   # A tenant's use is the sum over the nodes, and its limit is not. A limit of 0 is off.
   - interval: 1m
@@ -39,3 +39,57 @@ tests:
           - {labels: '{alertname="MetrolithAlertsOverLimit"}', value: 2}
           - {labels: '{alertname="MetrolithAlertmanagerFileRejected"}', value: 1}
       - {expr: ALERTS, eval_time: 30m, exp_samples: []}
+  # Three retries, or three elections on a busy node, raise nothing. Writes that stay stuck do.
+  - interval: 1m
+    input_series:
+      - {series: 'metrolith_distributor_retries_total{instance="few"}', values: 0 1x3 2x3 3x20}
+      - {series: 'metrolith_distributor_retries_total{instance="trickle"}', values: 0+1x30}
+      - {series: 'metrolith_distributor_retries_total{instance="elections"}', values: 0 900x3 1800x3 2700x20}
+      - {series: 'metrolith_distributor_retries_total{instance="stuck"}', values: 0+40x15 600x15}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (last_over_time(ALERTS{alertstate="firing"}[20m]))
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="MetrolithWritesNotTaken",instance="stuck"}', value: 1}]
+      - {expr: ALERTS, eval_time: 20m, exp_samples: []}
+  # Clusters are judged apart, even if their nodes have the same names.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="metrolith",cluster="a",instance="1"}', values: 0x15}
+      - {series: 'up{job="metrolith",cluster="b",instance="1"}', values: 0x15}
+      - {series: 'up{job="metrolith",cluster="b",namespace="n",instance="1"}', values: 0x15}
+      - {series: 'up{job="metrolith",cluster="c",instance="1"}', values: 0x15}
+      - {series: 'up{job="metrolith",cluster="c",instance="2"}', values: 0x15}
+      - {series: 'metrolith_distributor_retries_total{cluster="a",instance="1"}', values: 0+40x15}
+      - {series: 'metrolith_distributor_retries_total{cluster="b",instance="1"}', values: 0x15}
+      - {series: 'metrolith_build_info{cluster="a",instance="1"}', values: 1x15}
+      - {series: 'alertmanager_notifications_failed_total{cluster="b",instance="1"}', values: 0+1x15}
+      - {series: 'alertmanager_dispatcher_ungrouped_alerts{cluster="b",instance="1"}', values: 1x15}
+      - {series: 'alertmanager_config_last_reload_successful{cluster="b",instance="1"}', values: 0x15}
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing",alertname!="MetrolithNodeDown"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="MetrolithMajorityDown",cluster="c"}', value: 1}
+          - {labels: '{alertname="MetrolithWritesNotTaken",cluster="a"}', value: 1}
+  # The alerts of release 0.1 keep the labels of the node that has the problem.
+  - interval: 1m
+    input_series:
+      - {series: 'metrolith_health_own_finding{kind="disk_full",instance="1",zone="z"}', values: 1x15}
+      - {series: 'metrolith_health_own_finding{kind="disk_slow",instance="1",zone="z"}', values: 1x15}
+      - {series: 'metrolith_health_own_finding{kind="snapshots_failing",instance="1",zone="z"}', values: 1x15}
+      - {series: 'metrolith_health_own_finding{kind="writes_refused",instance="1",zone="z"}', values: 1x15}
+      - {series: 'metrolith_health_own_finding{kind="bucket_unavailable",instance="1",zone="z"}', values: 1x15}
+      - {series: 'metrolith_health_own_finding{kind="flush_backlog",instance="1",zone="z"}', values: 1x15}
+      - {series: 'metrolith_health_own_finding{kind="block_unreadable",instance="1",zone="z"}', values: 1x15}
+      - {series: 'metrolith_health_own_finding{kind="disk_full",instance="2",zone="z"}', values: 0x15}
+    promql_expr_test:
+      - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="MetrolithLogStalled",instance="1",zone="z"}', value: 1}
+          - {labels: '{alertname="MetrolithFsyncSlow",instance="1",zone="z"}', value: 1}
+          - {labels: '{alertname="MetrolithSnapshotsFail",instance="1",zone="z"}', value: 1}
+          - {labels: '{alertname="MetrolithWritesRefused",instance="1",zone="z"}', value: 1}
+          - {labels: '{alertname="MetrolithBucketAway",instance="1",zone="z"}', value: 1}
+          - {labels: '{alertname="MetrolithFlushesFail",instance="1",zone="z"}', value: 1}
+          - {labels: '{alertname="MetrolithBlockUnreadable",instance="1",zone="z"}', value: 1}

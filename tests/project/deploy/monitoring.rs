@@ -72,6 +72,19 @@ fn every_alert_has_a_summary_a_severity_and_a_runbook_entry() {
             assert!(["warning", "critical"].contains(&string(rule, "/labels/severity")));
             assert!(!string(rule, "/annotations/summary").is_empty());
             assert!(runbook.contains(&format!("### {}\n", string(rule, "/alert"))), "{rule}");
+            let link = format!("docs/runbook.md#{}", string(rule, "/alert").to_lowercase());
+            assert_eq!(string(rule, "/annotations/runbook_url"), link);
+        }
+    }
+}
+
+#[test]
+fn no_alert_mixes_clusters() {
+    for alerts in ALERTS.map(|file| yaml(file).remove(0)) {
+        for expression in list(&alerts, "/groups/0/rules").iter().map(|rule| string(rule, "/expr")) {
+            let count = |parts: &[&str]| parts.iter().map(|part| expression.matches(part).count()).sum::<usize>();
+            assert_eq!(count(&[" by (", " on ("]), count(&["(cluster, namespace, job"]), "{expression}");
+            assert_eq!(count(&["sum(", "count(", "max(", "min(", "avg("]), 0, "{expression}");
         }
     }
 }
@@ -86,7 +99,7 @@ fn prometheus_accepts_its_configuration_and_alerts() {
 }
 
 #[test]
-fn the_alerts_on_tenants_and_on_the_built_in_alertmanager_fire_and_end() {
+fn the_alerts_fire_and_end_with_the_right_labels() {
     assert_rule_tests_pass(&support::root().join("tests/project/deploy/alerts_test.yml"));
 }
 
@@ -96,10 +109,9 @@ fn a_finding_raises_one_alert_however_many_nodes_export_it() {
     let kinds: Vec<&str> =
         expressions.iter().filter_map(|e| e.split_once("finding{kind=\"")?.1.split('"').next()).collect();
     let input = |kind: &&str| {
-        ["a", "b"].map(|node| {
-            let series = format!(r#"metrolith_health_finding{{kind="{kind}",node_name="c",instance="{node}"}}"#);
-            json!({"series": series, "values": "0 1 1 1 0"})
-        })
+        let shared = |node| format!(r#"metrolith_health_finding{{kind="{kind}",node_name="c",instance="{node}"}}"#);
+        let own = format!(r#"metrolith_health_own_finding{{kind="{kind}",instance="c"}}"#);
+        [shared("a"), shared("b"), own].map(|series| json!({"series": series, "values": "0 1 1 1 0"}))
     };
     let firing = |time: &str, count: usize| {
         let expr = r#"count(ALERTS{alertstate="firing"}) or vector(0)"#;
