@@ -12,6 +12,7 @@ use crate::support::{root, tool, until};
 const CHART: &str = "deploy/helm/metrolith";
 const RELEASED_CHART: &str = "tests/golden/chart_1.tgz";
 const EVERY_OPTION: &str = "tests/project/deploy/every_option.yaml";
+const OTHER_OPTIONS: &str = "tests/project/deploy/other_options.yaml";
 const APPS: &str = "/apis/apps/v1/namespaces/default";
 const CORE: &str = "/api/v1/namespaces/default";
 const MONITORS: &str = "/apis/monitoring.coreos.com/v1/servicemonitors";
@@ -32,12 +33,21 @@ async fn the_chart_installs_scales_and_upgrades() {
     assert!(!has_admin_api(&cluster, "new").await);
     helm(&format!("upgrade new {CHART} -f {EVERY_OPTION}"));
     assert!(has_admin_api(&cluster, "new").await);
-    let templates = pod_templates(&cluster).await;
+    let templates = pod_templates(&cluster, "new").await;
     assert_pods_are_admitted(&cluster, &templates).await;
     helm(&format!("upgrade new {CHART} -f {EVERY_OPTION} --set replicas=7,queriers.replicas=4"));
-    assert_eq!(pod_templates(&cluster).await, templates, "another template would restart the pods");
+    assert_eq!(pod_templates(&cluster, "new").await, templates, "another template would restart the pods");
     helm(&format!("upgrade new {CHART} --reset-values"));
     assert!(!has_admin_api(&cluster, "new").await);
+
+    helm(&format!("install other {CHART} -f {OTHER_OPTIONS} --set queriers.replicas=1"));
+    assert_pods_are_admitted(&cluster, &pod_templates(&cluster, "other").await).await;
+    // The server checks a claim only when it is created, not as a template.
+    let mut nodes = get(&cluster, &format!("{APPS}/statefulsets/other-metrolith")).await.unwrap();
+    let claim = nodes["spec"]["volumeClaimTemplates"][0].take();
+    assert_eq!(claim["spec"]["storageClassName"], "fast");
+    send(cluster.request(Method::POST, &format!("{CORE}/persistentvolumeclaims")).json(&claim)).await;
+    helm(&format!("upgrade other {CHART} -f {OTHER_OPTIONS} --set scraping.rbac=false"));
 
     helm(&format!("install reused {RELEASED_CHART} --set queriers.replicas=1,scraping.enabled=true"));
     helm(&format!("upgrade reused {CHART} --reuse-values"));
@@ -59,9 +69,9 @@ async fn has_admin_api(cluster: &Cluster, release: &str) -> bool {
     map["data"]["metrolith.yaml"].as_str().unwrap().contains("enable_admin_api: true")
 }
 
-async fn pod_templates(cluster: &Cluster) -> [Value; 2] {
-    let nodes = get(cluster, &format!("{APPS}/statefulsets/new-metrolith")).await;
-    let queriers = get(cluster, &format!("{APPS}/deployments/new-metrolith-querier")).await;
+async fn pod_templates(cluster: &Cluster, release: &str) -> [Value; 2] {
+    let nodes = get(cluster, &format!("{APPS}/statefulsets/{release}-metrolith")).await;
+    let queriers = get(cluster, &format!("{APPS}/deployments/{release}-metrolith-querier")).await;
     [nodes, queriers].map(|workload| workload.unwrap()["spec"]["template"].take())
 }
 

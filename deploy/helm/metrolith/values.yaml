@@ -61,7 +61,8 @@ scraping:
 web:
   # Secret with web.yml (docs/security.md) and the certificates that it names.
   secret: ""
-  # Set this if web.yml turns on TLS, so that the probes use HTTPS.
+  # Set this if web.yml turns on TLS, so that the probes use HTTPS. It needs `secret`, or your own
+  # `config.web_config_file`.
   https: false
 
 storage:
@@ -76,7 +77,8 @@ resources:
 # Additional nodes that only answer queries. They have no volume, and can be added and stopped at any time.
 queriers:
   replicas: 0
-  # If above `replicas`, an autoscaler adds queriers while they use more than this share of their requested CPU.
+  # If above `replicas`, an autoscaler adds queriers while they use more than this share of their requested CPU. It
+  # needs `replicas` of 1 or more.
   maxReplicas: 0
   targetCPUPercent: 70
   resources:

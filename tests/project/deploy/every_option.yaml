@@ -1,4 +1,4 @@
-# Values that turn on every option of the Helm chart.
+# Values that turn on every option of the Helm chart, except those of other_options.yaml.
 image: {repository: registry.test/metrolith, tag: "1", pullPolicy: Always}
 imagePullSecrets: [{name: registry}]
 replicas: 5
@@ -19,6 +19,8 @@ resources: {limits: {memory: 8Gi}}
 queriers:
   replicas: 2
   maxReplicas: 9
+  targetCPUPercent: 60
+  resources: {limits: {memory: 7Gi}}
   nodeSelector: {pool: spot}
   tolerations: [{key: spot, operator: Exists}]
   affinity:

@@ -91,15 +91,44 @@ fn a_single_node_joins_nobody_and_its_queriers_join_it() {
 }
 
 #[test]
+fn the_values_for_the_api_server_turn_on_every_option() {
+    let tried =
+        ["every_option", "other_options"].map(|name| yaml(&format!("../tests/project/deploy/{name}.yaml")).remove(0));
+    let mut options = vec![(String::new(), yaml("helm/metrolith/values.yaml").remove(0))];
+    while let Some((pointer, default)) = options.pop() {
+        // The chart passes these on as a whole.
+        let is_opaque = pointer == "/config" || pointer.ends_with("/resources");
+        if let Some(parts) = default.as_object().filter(|parts| !parts.is_empty() && !is_opaque) {
+            options.extend(parts.iter().map(|(name, value)| (format!("{pointer}/{name}"), value.clone())));
+            continue;
+        }
+        let is_set = tried.iter().any(|values| values.pointer(&pointer).is_some_and(|value| *value != default));
+        assert!(is_set || default == true, "no file sets {pointer}");
+    }
+}
+
+#[test]
+fn https_needs_a_web_configuration() {
+    let chart = path("helm/metrolith");
+    let Some(bare) = helm(&["template", chart.to_str().unwrap(), "--set", "web.https=true"]) else { return };
+    assert!(!bare.status.success() && String::from_utf8_lossy(&bare.stderr).contains("web.https needs web.secret"));
+    objects(&["--set", "web.https=true,config.web_config_file=/etc/own/web.yml"]).unwrap();
+}
+
+#[test]
+fn a_copy_of_the_released_values_keeps_the_admin_api() {
+    let released = support::root().join("tests/golden/chart_1.tgz");
+    let Some(values) = helm(&["show", "values", released.to_str().unwrap()]) else { return };
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, values.stdout).unwrap();
+    assert!(config(&objects(&["-f", file.path().to_str().unwrap()]).unwrap()).enable_admin_api);
+}
+
+#[test]
 fn the_options_for_pods_reach_nodes_and_queriers() {
     let file = "../tests/project/deploy/every_option.yaml";
     let Some(release) = objects(&["-f", path(file).to_str().unwrap()]) else { return };
     let values = yaml(file).remove(0);
-    for (name, default) in yaml("helm/metrolith/values.yaml")[0].as_object().unwrap() {
-        // The first excludes `serviceAccount`, and an upgrade cannot change the second.
-        let is_exempt = ["serviceAccountName", "storage"].contains(&name.as_str());
-        assert!(is_exempt || values.get(name).is_some_and(|value| value != default), "{file} does not set {name}");
-    }
     assert!(config(&release).enable_admin_api);
     for (kind, name, own) in
         [("StatefulSet", "metrolith", &values), ("Deployment", "metrolith-querier", &values["queriers"])]

@@ -44,6 +44,9 @@ The ConfigMap records the answer, so that removing enable_admin_api from the val
 {{- end -}}
 {{- if .Values.rules }}{{ $_ := set $fixed "rule_files" (list "/etc/metrolith/*.rules.yml") }}{{ end -}}
 {{- if .Values.web.secret }}{{ $_ := set $fixed "web_config_file" "/etc/metrolith-web/web.yml" }}{{ end -}}
+{{- if and .Values.web.https (not .Values.web.secret) (not .Values.config.web_config_file) -}}
+{{- fail "web.https needs web.secret, a Secret whose web.yml turns on TLS: without it, the pods serve HTTP and fail their probes" -}}
+{{- end -}}
 {{- range append (keys $fixed) "join" -}}
 {{- if hasKey $.Values.config . }}{{ fail (printf "config.%s is set by the chart: see values.yaml" .) }}{{ end -}}
 {{- end -}}

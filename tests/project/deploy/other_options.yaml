@@ -1,0 +1,4 @@
+# The options that every_option.yaml excludes, or that an upgrade cannot change.
+serviceAccountName: existing
+storage: {size: 10Gi, className: fast}
+scraping: {enabled: true, namespaces: [default, kube-public], annotatedPods: false}
