@@ -61,9 +61,19 @@ async fn refusals_and_changes_are_logged_with_their_caller_and_without_secrets()
     for path in ["/api/v1/query?query=1", "/write", "/metrics/job/import", "/alertmanager/api/v2/alerts"] {
         send("ada:s3cret", "POST", path, "").await;
     }
-    assert_eq!(json!(lines("change")), json!([]));
+    let changes: Value = lines("change").iter().map(|l| json!([l["status"], l["caller"], l["outcome"]])).collect();
+    let round = [json!([401, null, "refused"]), json!([401, null, "refused"]), json!([403, "bob", "refused"])];
+    assert_eq!(changes, round.iter().cycle().take(9).cloned().collect::<Value>());
 
     for [method, path, body, kind, details] in CHANGES {
+        // Bob was refused before within this minute.
+        for (login, status) in [("bob:s3cret", 403), ("nobody", 401)] {
+            let before = lines("change").len();
+            assert_eq!(send(login, method, path, body).await.status(), status, "{path}");
+            let added = lines("change").split_off(before);
+            let added: Value = added.iter().map(|l| json!([l["kind"], l["status"], l["outcome"]])).collect();
+            assert_eq!(added, json!([[kind, status, "refused"]]), "{path}");
+        }
         let answered = async || (send("ada:s3cret", method, path, body).await.status() != 503).then_some(());
         until("the alerting group", Duration::from_secs(60), answered).await;
         let line = lines("change").pop().unwrap();
@@ -82,4 +92,14 @@ async fn refusals_and_changes_are_logged_with_their_caller_and_without_secrets()
     let cut = async || lines("change").pop().filter(|line| line["path"] == "/config/v1/rules/cut");
     assert_ne!(until("the line of the cut request", Duration::from_secs(60), cut).await["outcome"], "done");
     assert!(!node.program.log().contains("s3cret"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delete_is_logged_while_the_admin_api_is_off() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Setup::new(dir.path()).flag("shards", "1").flag("enable-admin-api", "false").start().await;
+    for path in ["/api/v1/admin/tsdb/delete_series", "/compactor/delete_tenant"] {
+        assert_eq!(node.api.post(path, &[], Vec::new()).await.unwrap().0, 500);
+        assert!(node.program.log().lines().any(|line| line.contains(path) && line.contains("refused")), "{path}");
+    }
 }

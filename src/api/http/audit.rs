@@ -3,7 +3,7 @@
 //! *Invariants:* a route is audited unless [`kind_of`] exempts it, so a new one cannot be forgotten. A request whose
 //! client hangs up is logged too, because its change may take effect. No line holds credentials or an uploaded file.
 //!
-//! *Not here:* requests that lack permission (`access::refusals`).
+//! *Not here:* changes that are refused (`access::refused_changes`).
 
 use std::fmt::{Display, Write};
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::Response;
 use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
 
 use super::App;
 use super::access::Caller;
@@ -43,6 +44,10 @@ const KINDS: [(&str, &str); 12] = [
 tokio::task_local! {
     static ENTRY: Mutex<Entry>;
 }
+
+/// Marks a response whose request has its line in the log.
+#[derive(Clone, Copy)]
+pub(super) struct Audited;
 
 /// A line of the log, which is written when this is dropped.
 struct Entry {
@@ -75,7 +80,10 @@ pub(super) async fn changes(State(app): State<App>, request: Request, next: Next
         status: None,
     };
     let handle = async {
-        let response = next.run(Request::from_parts(parts, body)).await;
+        let mut response = next.run(Request::from_parts(parts, body)).await;
+        if response.status() != StatusCode::FORBIDDEN {
+            response.extensions_mut().insert(Audited);
+        }
         update(|entry| entry.status = Some(response.status()));
         response
     };
@@ -96,6 +104,19 @@ fn kind_of(request: &Request) -> Option<&'static str> {
     let is_routine = ["/api/v2/alerts", "{*path}", "/files/", "/stored"].iter().any(|part| route.contains(part));
     let kind = KINDS.iter().find(|(part, _)| route.contains(part)).map_or("admin", |(_, kind)| kind);
     (!request.method().is_safe() && !is_routine).then_some(kind)
+}
+
+/// Like [`kind_of`], for a request that may have been refused before it had a route.
+pub(super) fn kind_of_path(method: &Method, path: &str) -> Option<&'static str> {
+    let path = percent_decode_str(path).decode_utf8_lossy();
+    let is_delete = method == Method::DELETE;
+    if method.is_safe() || (path.starts_with("/metrics/job") && !is_delete) {
+        return None;
+    }
+    // The earliest part counts, because later ones may be names that the client chose.
+    let found = KINDS.iter().filter_map(|(part, kind)| Some((path.find(part)?, *kind))).min_by_key(|(at, _)| *at);
+    let is_admin = is_delete || path.contains("/admin/") || path.contains("/-/reload");
+    found.map(|(_, kind)| kind).or(is_admin.then_some("admin"))
 }
 
 /// Has no effect unless the current request is audited.

@@ -16,6 +16,7 @@ mod grants;
 mod passwords;
 mod rate_limit;
 mod refusals;
+mod refused_changes;
 mod reload;
 mod tls;
 mod yaml;
@@ -43,6 +44,7 @@ use file::WebFile;
 pub(super) use grants::Role;
 use passwords::{LoginError, Passwords};
 use refusals::{Attempt, Code, Refusals};
+use refused_changes::RefusedChanges;
 
 /// Paths served without authentication, because health probes have no credentials.
 const PUBLIC_PATHS: [&str; 6] =
@@ -72,6 +74,7 @@ struct WebConfigState {
     reload_successful: Gauge,
     passwords: Arc<Passwords>,
     refusals: Refusals,
+    refused_changes: RefusedChanges,
 }
 
 impl WebConfig {
@@ -169,10 +172,11 @@ impl WebConfig {
 pub(super) async fn authenticate(State(web): State<WebConfig>, mut request: Request, next: Next) -> Response {
     request.extensions_mut().insert(web.clone());
     let mut attempt = Attempt::of(&request, request.extensions().get::<ClientAddress>().map(|client| client.0));
-    let mut response = match web.admit(&mut request, &mut attempt).await {
-        Ok(()) => next.run(request).await,
-        Err(refusal) => refusal,
+    let (mut response, caller) = match web.admit(&mut request, &mut attempt).await {
+        Ok(()) => (next.run(request).await, attempt.caller.as_deref()),
+        Err(refusal) => (refusal, None),
     };
+    web.0.refused_changes.record(&attempt, caller, &response);
     if response.status() == StatusCode::FORBIDDEN {
         let reason = response.extensions().get().map_or("no permission", |ForbiddenReason(reason)| reason);
         web.0.refusals.record(Code::Forbidden, &attempt, reason);

@@ -3,7 +3,7 @@
 //! *Invariants:* each refusal is counted. Per [`WINDOW`] and code, a client is logged once, and at most [`MAX_CLIENTS`]
 //! are. A line holds no credentials: no query string, and a user name only if the file has it.
 //!
-//! *Not here:* the changes that callers make (`api::http::audit`).
+//! *Not here:* the audit log (`api::http::audit`, `refused_changes`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,9 +20,9 @@ use tokio::time::Instant;
 use crate::api::http::audit::shortened;
 use crate::api::http::tenant::TENANT_HEADER;
 
-const WINDOW: Duration = Duration::from_secs(60);
+pub(super) const WINDOW: Duration = Duration::from_secs(60);
 const MAX_CLIENTS: usize = 20;
-const MAX_FIELD_BYTES: usize = 256;
+pub(super) const MAX_FIELD_BYTES: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Code {
@@ -50,7 +50,7 @@ impl Code {
 pub(super) struct Attempt {
     pub(super) client: Option<IpAddr>,
     pub(super) caller: Option<String>,
-    request: Option<(Method, Uri)>,
+    pub(super) request: Option<(Method, Uri)>,
     tenant: Option<HeaderValue>,
 }
 
@@ -62,6 +62,11 @@ impl Attempt {
     pub(super) fn of(request: &Request, client: Option<IpAddr>) -> Self {
         let tenant = request.headers().get(TENANT_HEADER).cloned();
         Self { client, caller: None, request: Some((request.method().clone(), request.uri().clone())), tenant }
+    }
+
+    /// The tenant that the request names, for a log line.
+    pub(super) fn tenant(&self) -> Option<String> {
+        self.tenant.as_ref().map(|tenant| shortened(&String::from_utf8_lossy(tenant.as_bytes()), MAX_FIELD_BYTES))
     }
 }
 
@@ -83,8 +88,7 @@ impl Refusals {
 
     pub(super) fn record(&self, code: Code, attempt: &Attempt, reason: &str) {
         self.counts.get_or_create(&[("code", code.as_str())]).inc();
-        let tenant = attempt.tenant.as_ref().map(|tenant| String::from_utf8_lossy(tenant.as_bytes()));
-        let tenant = tenant.map(|tenant| shortened(&tenant, MAX_FIELD_BYTES));
+        let tenant = attempt.tenant();
         let client = (attempt.client, attempt.caller.clone(), tenant.clone());
         let Some(unlogged) = self.windows.lock().entry(code).or_default().admit(client) else { return };
         tracing::warn!(
