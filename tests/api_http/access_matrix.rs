@@ -11,7 +11,7 @@ const PROBES: [&str; 6] =
     ["/-/healthy", "/-/ready", "/health", "/ready", "/alertmanager/-/healthy", "/alertmanager/-/ready"];
 
 /// The paths, besides the web UI's, that serve a caller whichever tenant it names. They tell of no tenant.
-const SHARED: [&str; 22] = [
+const SHARED: [&str; 20] = [
     "/",
     "/ping",
     "/query",
@@ -24,14 +24,12 @@ const SHARED: [&str; 22] = [
     "/api/v1/admin/cluster/flush",
     "/api/v1/admin/cluster/remove",
     "/api/v1/admin/cluster/reshard",
-    "/api/v1/alertmanagers",
     "/api/v1/features",
     "/api/v1/format_query",
     "/api/v1/parse_query",
     "/api/v1/notifications",
     "/api/v1/openapi.yaml",
     "/api/v1/status/buildinfo",
-    "/api/v1/status/runtimeinfo",
     "/api/v1/status/walreplay",
     "/mimir/api/v1/status/buildinfo",
 ];
@@ -61,10 +59,11 @@ fn operations() -> Vec<(String, String)> {
     listed.map(|(method, path, _)| (method.to_uppercase(), path.clone())).collect()
 }
 
-/// Each role has a caller of its name, and `owner` has all roles for tenant `a`. A token equals its name.
+/// Each role has a caller of its name, `owner` has all roles for tenant `a`, and `pair` has two tenants. A token equals
+/// its name.
 async fn start(dir: &Path) -> TestNode {
-    let mut web = json!({"access": {"owner": {"roles": ROLES, "tenants": ["a"]}}});
-    for name in ROLES.into_iter().chain(["owner"]) {
+    let mut web = json!({"access": {"owner": {"roles": ROLES, "tenants": ["a"]}, "pair": {"tenants": ["a", "b"]}}});
+    for name in ROLES.into_iter().chain(["owner", "pair"]) {
         web["bearer_tokens"][name] =
             Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")).collect::<String>().into();
     }
@@ -107,6 +106,11 @@ async fn every_operation_needs_its_role_and_the_right_to_each_tenant() {
         if !is_shared {
             check("owner", "a|b", &|status| matches!(status, 400 | 403)).await;
         }
+    }
+    // These routes need no tenant, so they serve a caller that has several and names none.
+    for path in ["alertmanagers", "status/runtimeinfo"] {
+        let request = node.client.get(format!("{}/api/v1/{path}", node.url)).bearer_auth("pair");
+        assert_eq!(request.send().await.unwrap().status(), 200, "{path}");
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     node.stop().await;

@@ -34,6 +34,10 @@ async fn the_status_routes_have_the_names_of_prometheus_and_no_secrets() {
     });
     assert_eq!((&shown["global"], &shown["shards"]), (&global, &json!(3)));
     assert_eq!(shown["rule_files"].as_array().unwrap().len(), 2);
+    // The text that release 0.1 had in place of this list is still served.
+    let files: Vec<&str> = shown["rule_files"].as_array().unwrap().iter().filter_map(Value::as_str).collect();
+    let own: Value = serde_saphyr::from_str(&node.get("/config").await.body).unwrap();
+    assert_eq!(own["rule_files"], files.join(","));
     let job = &shown["scrape_configs"][0];
     assert_eq!([&job["job_name"], &job["scrape_interval"]], ["probe", "20s"]);
     let group = json!({"targets": ["127.0.0.1:1", "<secret>"], "labels": {"__param_key": "<secret>", "zone": "a"}});

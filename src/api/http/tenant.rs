@@ -5,7 +5,7 @@
 //! *Invariants:* a header that is present must be valid; only its absence means `anonymous`. Multiple values must be
 //! equal, or the request is rejected, because the server cannot tell which value to trust.
 //!
-//! A caller restricted to some tenants must use those, see `access`. Only [`Tenants`] accepts `a|b`.
+//! A caller restricted to some tenants must use those, see `access`. Only [`Tenants`] reads `a|b`.
 //!
 //! *Not here:* tenant limits (`ingest::limits::admit`).
 
@@ -17,7 +17,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName};
 use parking_lot::Mutex;
 
-use super::access::Caller;
+use super::access::{Caller, check_all_tenants};
 use super::reply::{ApiError, ErrorDetails, ErrorType};
 use super::server::{ClientAddress, ThrottledWarning};
 use super::{App, audit};
@@ -86,6 +86,51 @@ impl FromRequestParts<App> for Tenants {
             return Err(invalid(format!("{count} tenants are named, tenant_federation.max_tenants is {max}")));
         }
         authorise(parts, named).map(Self)
+    }
+}
+
+/// The tenant of a request to a route that also has an answer for none. Naming a forbidden tenant is still an error.
+pub(super) struct OptionalTenant(pub Option<TenantId>);
+
+impl<S: Send + Sync> FromRequestParts<S> for OptionalTenant {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        Ok(Self(match named_tenant(&parts.headers) {
+            Ok(Some(named)) => Some(authorise(parts, Some(named))?).filter(|tenant| !tenant.is_union()),
+            // A caller with several tenants has no default one.
+            Ok(None) => authorise(parts, None).ok(),
+            // Release 0.1 ignored the header on these routes.
+            Err(_) => None,
+        }))
+    }
+}
+
+/// Whose data a handler serves: [`Tenants`] in the read API, and [`AllTenants`] in the admin API.
+pub(super) trait Scope {
+    /// `None` stands for all.
+    fn tenant(&self) -> Option<&TenantId>;
+}
+
+impl Scope for Tenants {
+    fn tenant(&self) -> Option<&TenantId> {
+        Some(&self.0)
+    }
+}
+
+pub(super) struct AllTenants;
+
+impl<S: Send + Sync> FromRequestParts<S> for AllTenants {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        check_all_tenants(&parts.extensions).map(|()| Self)
+    }
+}
+
+impl Scope for AllTenants {
+    fn tenant(&self) -> Option<&TenantId> {
+        None
     }
 }
 

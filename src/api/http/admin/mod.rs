@@ -14,6 +14,7 @@ use axum::routing::{delete, get, post, put};
 
 use super::App;
 use super::status::{active, cluster, tenants, top_queries, usage};
+use super::tenant::AllTenants;
 
 /// Below `/api/v1/admin`.
 pub(super) fn routes() -> Router<App> {
@@ -43,9 +44,9 @@ pub(super) fn all_tenants_routes() -> Router<App> {
         .route("/tenants/{tenant}/limits", get(tenant_limits::get).put(tenant_limits::set).delete(tenant_limits::clear))
         .layer(DefaultBodyLimit::max(tenant_limits::MAX_BODY_BYTES))
         .route("/usage", get(usage::of_all_tenants))
-        .route("/active_queries", get(active::list_all))
-        .route("/active_queries/{id}", delete(active::cancel_any))
-        .route("/top_queries", get(top_queries::list_all))
+        .route("/active_queries", get(active::list::<AllTenants>))
+        .route("/active_queries/{id}", delete(active::cancel::<AllTenants>))
+        .route("/top_queries", get(top_queries::list::<AllTenants>))
         .route("/tenants", get(tenants::list))
 }
 

@@ -20,7 +20,7 @@ use crate::alerting::state::{RuleGroup, RuleState};
 use crate::api::http::App;
 use crate::api::http::params::{Params, strconv_error};
 use crate::api::http::reply::{ApiError, ErrorType, success};
-use crate::api::http::tenant::{Tenant, Tenants};
+use crate::api::http::tenant::{OptionalTenant, Tenants};
 use crate::model::labels::Quoted;
 use crate::model::{Labels, Matcher, TenantId};
 use crate::promql::exec::column::Sample;
@@ -320,8 +320,7 @@ pub(super) async fn alerts(State(app): State<App>, Tenants(tenant): Tenants) -> 
 }
 
 /// `GET /api/v1/alertmanagers`. A request without one valid tenant gets those that tenants share.
-pub(super) async fn alertmanagers(State(app): State<App>, tenant: Result<Tenant, ApiError>) -> Response {
-    let tenant = tenant.ok().map(|Tenant(tenant)| tenant);
+pub(super) async fn alertmanagers(State(app): State<App>, OptionalTenant(tenant): OptionalTenant) -> Response {
     let to_json = |urls: Vec<String>| urls.into_iter().map(|url| json!({ "url": url })).collect::<Vec<_>>();
     let [active, dropped] = app.rules.context.notifier.alertmanagers(tenant.as_ref()).map(to_json);
     success(&json!({"activeAlertmanagers": active, "droppedAlertmanagers": dropped}))

@@ -26,6 +26,7 @@ use axum::Router;
 use axum::routing::{delete, get};
 
 use super::App;
+use super::tenant::Tenants;
 
 /// Part of the read API.
 pub(super) fn routes() -> Router<App> {
@@ -40,9 +41,9 @@ pub(super) fn routes() -> Router<App> {
         .route("/status/tsdb/blocks", get(prometheus::blocks))
         .route("/status/usage", get(usage::of_tenant))
         .route("/status/self_metrics", get(self_metrics::self_metrics))
-        .route("/status/active_queries", get(active::list))
-        .route("/status/active_queries/{id}", delete(active::cancel))
-        .route("/status/top_queries", get(top_queries::list))
+        .route("/status/active_queries", get(active::list::<Tenants>))
+        .route("/status/active_queries/{id}", delete(active::cancel::<Tenants>))
+        .route("/status/top_queries", get(top_queries::list::<Tenants>))
         .route("/status/tenant", get(tenants::own))
         .route("/events", get(events::events))
         .route("/targets", get(targets::targets))

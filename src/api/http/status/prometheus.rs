@@ -17,7 +17,7 @@ use super::prometheus_config::retention;
 use crate::api::http::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, enveloped, success, success_of};
-use crate::api::http::tenant::{Tenant, Tenants};
+use crate::api::http::tenant::{OptionalTenant, Tenant, Tenants};
 use crate::config::Feature;
 use crate::promql::signature::FUNCTIONS;
 use crate::query::statistics::NamedCount;
@@ -89,7 +89,7 @@ pub(super) async fn notifications() -> Response {
 }
 
 /// `GET /api/v1/status/runtimeinfo`: fields that only a Go program has are left empty.
-pub(super) async fn runtimeinfo(State(app): State<App>, tenant: Result<Tenant, ApiError>) -> Response {
+pub(super) async fn runtimeinfo(State(app): State<App>, OptionalTenant(tenant): OptionalTenant) -> Response {
     let time = |ms: i64| jiff::Timestamp::from_millisecond(ms).map_or_else(|_| String::new(), |t| format!("{t:.3}"));
     let (start_time, (reload_succeeded, reload_seconds)) =
         (time(app.process_info.started_ms), app.rules.files.metrics.last_reload());
@@ -107,7 +107,7 @@ pub(super) async fn runtimeinfo(State(app): State<App>, tenant: Result<Tenant, A
         "GOMEMLIMIT": 0,
         "GOGC": "",
         "GODEBUG": "",
-        "storageRetention": retention(&app, tenant.ok()),
+        "storageRetention": retention(&app, tenant.as_ref()),
     }))
 }
 

@@ -13,11 +13,12 @@ use serde_json::{Value, json};
 
 use crate::api::http::App;
 use crate::api::http::reply::{ApiError, ErrorType, success};
-use crate::api::http::tenant::Tenant;
+use crate::api::http::tenant::OptionalTenant;
 use crate::config::discovery::StaticConfig;
 use crate::config::relabel::Relabel;
 use crate::config::scrape::ScrapeConfig;
 use crate::config::value::SettingValue;
+use crate::model::TenantId;
 use crate::model::time::format_duration_ms;
 use crate::rules::yaml::to_yaml;
 
@@ -49,10 +50,10 @@ pub(super) async fn config(State(app): State<App>) -> Result<Response, ApiError>
 }
 
 /// `GET /api/v1/status/flags`. Prometheus' names have dots, and Metrolith's have none.
-pub(super) async fn flags(State(app): State<App>, tenant: Result<Tenant, ApiError>) -> Response {
+pub(super) async fn flags(State(app): State<App>, OptionalTenant(tenant): OptionalTenant) -> Response {
     let config = &app.ingest.config;
     let prometheus_flags = [
-        ("storage.tsdb.retention.time", retention(&app, tenant.ok())),
+        ("storage.tsdb.retention.time", retention(&app, tenant.as_ref())),
         ("storage.tsdb.retention.size", "0B".to_owned()),
         ("storage.tsdb.path", config.data_dir.display().to_string()),
         // The length of a head window. The Thanos sidecar requires the two to be equal.
@@ -73,9 +74,9 @@ pub(super) async fn flags(State(app): State<App>, tenant: Result<Tenant, ApiErro
 }
 
 /// The longest retention of the tenant, rollups included. A request without a usable tenant gets the default one.
-pub(super) fn retention(app: &App, tenant: Option<Tenant>) -> String {
+pub(super) fn retention(app: &App, tenant: Option<&TenantId>) -> String {
     let retention_ms = match tenant {
-        Some(Tenant(tenant)) => app.ingest.config.limits_of(&tenant).retention_ms(),
+        Some(tenant) => app.ingest.config.limits_of(tenant).retention_ms(),
         None => app.ingest.config.reloaded().config.limits.retention_ms(),
     };
     retention_ms.map_or_else(|| UNLIMITED_RETENTION.to_owned(), format_duration_ms)

@@ -12,9 +12,8 @@ use super::query_survey::QuerySurvey;
 use crate::api::http::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::ApiError;
-use crate::api::http::tenant::Tenants;
+use crate::api::http::tenant::Scope;
 use crate::api::query_lists::{Finished, MAX_FINISHED, Question, seconds};
-use crate::model::TenantId;
 use crate::model::time::HOUR_MS;
 use crate::query::top::{Figure, HISTORY_MS};
 
@@ -28,21 +27,12 @@ const SORT_ORDERS: [(&str, Figure); 6] = [
     ("failures", Figure::Failures),
 ];
 
-/// `GET /api/v1/status/top_queries`.
-pub(super) async fn list(
+/// `GET /api/v1/status/top_queries` and `/api/v1/admin/top_queries`.
+pub(in crate::api::http) async fn list<S: Scope>(
     State(app): State<App>,
-    Tenants(tenant): Tenants,
+    scope: S,
     params: Params,
 ) -> Result<Response, ApiError> {
-    list_queries(&app, Some(&tenant), &params).await
-}
-
-/// `GET /api/v1/admin/top_queries`.
-pub(in crate::api::http) async fn list_all(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
-    list_queries(&app, None, &params).await
-}
-
-async fn list_queries(app: &App, tenant: Option<&TenantId>, params: &Params) -> Result<Response, ApiError> {
     let sort = params.choices("sort", &SORT_ORDERS)?.first().copied().unwrap_or(Figure::TotalTime);
     let limit = params.number_within("limit", 1..=MAX_FINISHED)?.unwrap_or(DEFAULT_LIMIT);
     let since_ms = params.duration("since")?.map_or(HOUR_MS, |ns| ns / 1_000_000);
@@ -50,7 +40,7 @@ async fn list_queries(app: &App, tenant: Option<&TenantId>, params: &Params) -> 
         return Err(ApiError::parameter("since", format!("expected a duration from 0s to {}h", HISTORY_MS / HOUR_MS)));
     }
     let question = Question::Finished { since_ms: app.queries.now_ms() - since_ms, sort };
-    let mut survey = QuerySurvey::take(app, tenant, &question, params).await?;
+    let mut survey = QuerySurvey::take(&app, scope.tenant(), &question, &params).await?;
     let (mut all, mut total, mut is_complete) = (Vec::new(), 0, survey.warnings.is_empty());
     // Other nodes remember the time before this one started.
     let is_merged = survey.answers.len() > 1;
