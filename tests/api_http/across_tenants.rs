@@ -90,6 +90,31 @@ async fn read_routes_answer_as_if_one_tenant_had_all_series() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn info_adds_only_the_labels_of_a_series_own_tenant() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms() - 1000);
+    let settings = [SETTINGS[0], SETTINGS[1], ("query.features", "promql-experimental-functions")];
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+    let of = |name, label| series(&[("__name__", name), label, ("instance", "i"), ("job", "j")], &[(t, 1.0)]);
+    for tenant in ["a", "b", "c"] {
+        let info = (tenant != "c").then(|| of("target_info", ("data", tenant)));
+        let all = [of("x", (TENANT, tenant))].into_iter().chain(info).collect();
+        assert_eq!(node.write_as(tenant, all).await.status, 204);
+    }
+    for (tenants, query, expected) in [
+        ("a|b|c", "info(x)", json!([["a", "a"], ["b", "b"], ["c", null]])),
+        ("a|c", "info(x, {data=~'.+'})", json!([["a", "a"]])),
+        ("a|b", "info(sum by (instance, job) (x))", json!([[null, null]])),
+        ("a", "info(x)", json!([["a", "a"]])),
+    ] {
+        let sorted = format!("sort_by_label({query}, '{TENANT}')");
+        let data = node.data_as(Some(tenants), "query", &[("query", sorted.as_str())]).await;
+        let labels = data["result"].as_array().unwrap().iter().map(|series| &series["metric"]);
+        assert_eq!(labels.map(|l| json!([l[TENANT], l["data"]])).collect::<Value>(), expected, "{query}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn no_tenant_can_pose_as_another_or_see_the_queries_of_a_union() {
     let (dir, t) = (tempfile::tempdir().unwrap(), now_ms());
     let node = TestNode::start_with(dir.path(), &[SETTINGS[0], ("tenant_federation.max_tenants", "2")], &[]).await;

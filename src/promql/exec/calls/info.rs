@@ -1,15 +1,16 @@
 //! The `info` function: adds labels from info metrics (`target_info`) to the series of a vector.
 //!
-//! *Invariants:* series are matched on `instance` and `job`. If several info series of one metric match, the one with
-//! the newest sample wins at each step.
+//! *Invariants:* series are matched on `instance` and `job`, and across tenants also on `__tenant_id__`. If several info
+//! series of one metric match, the one with the newest sample wins at each step.
 //!
 //! *Not here:* which info series are selected (`plan::build`).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 
-use crate::model::{Labels, LabelsBuilder, METRIC_NAME, Matcher};
+use crate::model::{Labels, LabelsBuilder, METRIC_NAME, Matcher, TENANT_LABEL};
 use crate::promql::exec::column::{Column, Series};
 use crate::promql::exec::control::Budget;
 use crate::promql::exec::error::Error;
@@ -17,7 +18,7 @@ use crate::promql::exec::labels::{KeyIndex, KeyLabels};
 use crate::promql::functions::window::is_absent;
 
 /// Labels that identify a target.
-const IDENTIFYING_LABELS: [&str; 2] = ["instance", "job"];
+const TARGET_LABELS: [&str; 2] = ["instance", "job"];
 
 /// The default info metric.
 const TARGET_INFO: &str = "target_info";
@@ -46,8 +47,9 @@ pub fn info(
     if info.iter().any(|s| !s.column.histograms.is_empty()) {
         return Err(Error::query("info sample should be float"));
     }
-    check_newest_is_unique(&base, &is_info, info, steps, budget)?;
-    let info_index = InfoIndex::new(info, &data_matchers, budget)?;
+    let identifying = identifying_labels(info);
+    check_newest_is_unique(&base, &is_info, info, &identifying, steps, budget)?;
+    let info_index = InfoIndex::new(info, &identifying, &data_matchers, budget)?;
     let mut out = InfoOutput { index: KeyIndex::default(), series: Vec::new(), steps, budget };
     for s in base {
         out.budget.check()?;
@@ -63,17 +65,25 @@ pub fn info(
     Ok(out.series)
 }
 
+/// Tenants may have targets of the same name. Across tenants, every info series names its tenant. Within one, results
+/// of rules may have that label although the info series do not, and must still match them.
+fn identifying_labels(info: &[Series]) -> Vec<Arc<str>> {
+    let tenant = info.iter().all(|s| s.labels.has(TENANT_LABEL)).then_some(TENANT_LABEL);
+    TARGET_LABELS.into_iter().chain(tenant).map(Arc::from).collect()
+}
+
 /// Checks that the info series of one metric and target never tie for the newest sample, at steps where `base` has
 /// samples. Ignores info series whose identifying label values do not occur in `base`.
 fn check_newest_is_unique(
     base: &[Series],
     is_info: &impl Fn(&Labels) -> bool,
     info: &[Series],
+    identifying: &[Arc<str>],
     steps: usize,
     budget: &mut Budget,
 ) -> Result<(), Error> {
     // Collect the identifying label values in `base`, and the steps where it has samples.
-    let mut base_values = IDENTIFYING_LABELS.map(|_| HashSet::<&str>::new());
+    let mut base_values = vec![HashSet::<&str>::new(); identifying.len()];
     let mut base_has_sample = vec![false; steps];
     for s in base {
         budget.check()?;
@@ -81,21 +91,22 @@ fn check_newest_is_unique(
         if is_info(&s.labels) {
             continue;
         }
-        for (values, name) in base_values.iter_mut().zip(IDENTIFYING_LABELS) {
+        for (values, name) in base_values.iter_mut().zip(identifying) {
             let value = s.labels.get(name);
             if !value.is_empty() && values.insert(value) {
                 budget.hold(0, 2 * size_of::<&str>())?;
             }
         }
     }
-    if base_values.iter().all(|values| values.is_empty()) {
+    if base_values[..TARGET_LABELS.len()].iter().all(|values| values.is_empty()) {
         return Ok(());
     }
-    let occurs_in_base =
-        |(values, name): (&HashSet<&str>, &str), s: &Series| values.is_empty() || values.contains(s.labels.get(name));
-    let keys = KeyLabels::only(&IDENTIFYING_LABELS.map(std::sync::Arc::from));
+    let occurs_in_base = |(values, name): (&HashSet<&str>, &Arc<str>), s: &Series| {
+        values.is_empty() || values.contains(s.labels.get(name))
+    };
+    let keys = KeyLabels::only(identifying);
     let mut groups: BTreeMap<(Labels, &str), Vec<&Series>> = BTreeMap::new();
-    for s in info.iter().filter(|s| base_values.iter().zip(IDENTIFYING_LABELS).all(|pair| occurs_in_base(pair, s))) {
+    for s in info.iter().filter(|s| base_values.iter().zip(identifying).all(|pair| occurs_in_base(pair, s))) {
         budget.check()?;
         let key = (keys.of(&s.labels), s.labels.metric());
         budget.hold(0, GROUP_BYTES + key.0.heap_bytes())?;
@@ -169,8 +180,13 @@ struct InfoIndex<'a> {
 }
 
 impl<'a> InfoIndex<'a> {
-    fn new(info: &'a [Series], data_matchers: &'a [&'a Matcher], budget: &mut Budget) -> Result<Self, Error> {
-        let keys = KeyLabels::only(&IDENTIFYING_LABELS.map(std::sync::Arc::from));
+    fn new(
+        info: &'a [Series],
+        identifying: &[Arc<str>],
+        data_matchers: &'a [&'a Matcher],
+        budget: &mut Budget,
+    ) -> Result<Self, Error> {
+        let keys = KeyLabels::only(identifying);
         let mut by_target: HashMap<Labels, Vec<(&str, Vec<usize>)>> = HashMap::new();
         for (i, s) in info.iter().enumerate() {
             budget.check()?;
@@ -188,7 +204,8 @@ impl<'a> InfoIndex<'a> {
     fn enrich(&self, base: &Series, steps: usize, out: &mut InfoOutput<'_>) -> Result<(), Error> {
         let target = self.keys.of(&base.labels);
         let no_metrics = Vec::new();
-        let metrics = if target.is_empty() { &no_metrics } else { self.by_target.get(&target).unwrap_or(&no_metrics) };
+        let has_target = TARGET_LABELS.iter().any(|name| target.has(name));
+        let metrics = self.by_target.get(&target).filter(|_| has_target).unwrap_or(&no_metrics);
         let mut output_indexes: HashMap<Vec<usize>, Option<usize>> = HashMap::new();
         for step in (0..steps).filter(|step| base.column.has(*step)) {
             let mut info_indexes = Vec::new();
