@@ -2,21 +2,25 @@
 //! differ.
 //!
 //! *Flow:*
-//! 1. Read the expressions of rule files and dashboards (`expressions`, `dashboard`), so that a bad file fails early.
+//! 1. Read the expressions of rule files and dashboards (`expressions`), and name early what cannot be compared.
 //! 2. Count the samples of each series, day by day (`counts`).
 //! 3. Evaluate each expression over the range (`values`).
 //!
-//! *Invariants:* the exit code is 0 only if something was compared, nothing differs and nothing was left out. The
-//! command only reads, through Prometheus' query API. Neither system gets the other's credentials.
+//! *Invariants:* the exit code is 0 only if something was compared, nothing differs and nothing was left out, except
+//! what the report names as skipped. The command only reads, through Prometheus' query API. Neither system gets the
+//! other's credentials.
 //!
 //! *Not here:* requests (`system`), output (`report`).
 
+mod contents;
 mod counts;
 mod dashboard;
 mod expressions;
 mod report;
+mod syntax;
 mod system;
 mod values;
+mod variables;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -24,6 +28,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 
 use anyhow::{Context, ensure};
+use clap::builder::NonEmptyStringValueParser;
 
 use super::import::parse_label;
 use super::query::time;
@@ -35,6 +40,7 @@ use crate::model::time::{DAY_MS, HOUR_MS};
 use crate::promql::parse_selector;
 use report::Report;
 use system::System;
+use variables::Variables;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -73,7 +79,7 @@ pub(super) struct Args {
     #[arg(long = "match", value_name = "SELECTOR", default_value = "{__name__!=\"\"}")]
     selector: String,
     /// Label that the old system's series have only in Metrolith, as from external_labels; repeatable
-    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_label)]
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_added_label)]
     labels: Vec<(String, String)>,
     /// Do not report series that only Metrolith has
     #[arg(long)]
@@ -87,7 +93,10 @@ pub(super) struct Args {
     /// Grafana dashboards in JSON, or directories of them, whose expressions to compare
     #[arg(long, value_name = "PATH", num_args = 1..)]
     dashboards: Vec<PathBuf>,
-    /// Value of a dashboard variable; repeatable [default: the saved value, or else all]
+    /// Leave out the files, rules and panels whose name in the report contains this text; repeatable
+    #[arg(long = "skip", value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    skipped: Vec<String>,
+    /// Value of a dashboard variable; repeatable, also for one name [default: the saved value, or else all]
     #[arg(long = "var", value_name = "NAME=VALUE", value_parser = parse_label)]
     variables: Vec<(String, String)>,
     /// Time between the evaluations of an expression [default: up to 120 evaluations]
@@ -131,14 +140,19 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     };
     ensure!((1..=end - start).contains(&step_ms), "--step must be positive, and no longer than the range");
     let matchers = parse_selector(&args.selector).context("--match")?;
-    let expressions = expressions::load(args, end - start, step_ms)?;
+    let window = Window { start, end };
+    let expressions = expressions::load(args, &Variables::new(window, step_ms, &args.variables)?)?;
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     let old_server = ServerArgs { url: args.old_url.clone(), tenant: args.old_tenant.clone() };
     let (old, new) = (System::old(args, &old_server, &runtime, end)?, System::metrolith(args, &runtime, end)?);
-    let (comparison, mut report) =
-        (Comparison { args, window: Window { start, end }, step_ms, old, new }, Report::new());
+    let (comparison, mut report) = (Comparison { args, window, step_ms, old, new }, Report::new());
     report.print(&format!("comparing {} to {} UTC", units::time(start), units::time(end)))?;
+    for expression in &expressions {
+        if let Err(gap) = &expression.ast {
+            report.leave_out(&expression.source, gap)?;
+        }
+    }
     if !args.skip_counts {
         comparison.compare_counts(&matchers, &mut report)?;
     }
@@ -146,6 +160,16 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         comparison.compare_values(&expressions, &mut report)?;
     }
     report.finish()
+}
+
+/// A matcher would be taken for a value that starts with `~` or a name that ends in `!`, and all would seem lost.
+fn parse_added_label(text: &str) -> Result<(String, String), String> {
+    match parse_label(text)? {
+        (name, value) if name.ends_with('!') || value.starts_with('~') => {
+            Err("expected the one value that the label was given, not a matcher; --match takes those".to_owned())
+        }
+        label => Ok(label),
+    }
 }
 
 fn parse_time(text: &str, now: i64) -> anyhow::Result<i64> {

@@ -3,10 +3,11 @@
 use std::fmt::Write;
 use std::path::Path;
 use std::process::Command;
-use std::sync::mpsc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use serde_json::json;
 
 use crate::old_samples::{expire, start_with_rollups};
@@ -49,6 +50,30 @@ fn write_expressions(dir: &Path, rule: &str, panel: &str) {
     std::fs::write(dir.join("board.json"), dashboard.to_string()).unwrap();
 }
 
+/// A directory with five expressions that work and three that are skipped, and a dashboard that lacks its panel.
+fn write_mixed_files(dir: &Path) {
+    let inputs = json!([{"name": "VAR_POD", "type": "constant", "value": "a"}]);
+    let variables = json!({"list": [
+        {"name": "pod", "multi": true, "current": {"value": ["a", "b"]}},
+        {"name": "ds", "type": "datasource", "query": "loki"},
+    ]});
+    let panels = json!([
+        {"title": "Repeated", "repeat": "pod", "targets": [{"expr": "queue{pod='$pod',cluster=~'eu|us'}"}]},
+        {"title": "Named", "datasource": "catalogs", "targets": [{"expr": "2 * queue{pod='${VAR_POD}'}"}]},
+        {"title": "Global", "targets": [{"expr": "${__to:date:seconds} - sum(jobs_total)"}]},
+        {"title": "Draft", "targets": [{"expr": "sum(", "hide": true}, {"expr": "queue + on() queue", "hide": true}]},
+        {"title": "Lines", "datasource": "$ds", "targets": [{"expr": "{pod='a'} |= `error`"}]},
+    ]);
+    let board = json!({"__inputs": inputs, "templating": variables, "panels": panels}).to_string();
+    let map = json!({"kind": "ConfigMap", "metadata": {"name": "boards"}, "data": {"a.json": board}});
+    let rules = json!({"groups": [{"name": "g", "rules": [{"record": "queue:all", "expr": "sum(queue)"}]}]});
+    let library = json!({"panels": [{"libraryPanel": {"uid": "u", "name": "Shared"}}]});
+    std::fs::create_dir(dir.join("mixed")).unwrap();
+    for (name, json) in [("mixed/map.yaml", map), ("mixed/alerts", rules), ("library.json", library)] {
+        std::fs::write(dir.join(name), json.to_string()).unwrap();
+    }
+}
+
 async fn delete(node: &Node, parameters: &str) {
     let path = format!("/api/v1/admin/tsdb/delete_series?{parameters}");
     assert_eq!(node.api.post(&path, &[], Vec::new()).await.unwrap().0, 204);
@@ -72,10 +97,18 @@ async fn a_killed_prometheus_moves_in_whole() {
     let all = "--start -4d --step 10m --rules rules.yml --dashboards board.json";
     assert_report(compare(all), 0, &["equal: 4 series, 244 samples", "equal: 4 series, 156 samples", "2 equal"]);
     assert_report(compare("--start -1h"), 3, &["the old system returned no series"]);
+    write_mixed_files(dir.path());
+    let mixed = |more: &str| compare(&format!("--start -4d --step 10m --dashboards mixed {more}"));
+    let skipped = ["5 equal, 0 without data", "Lines: skipped: not PromQL", "no differences; skipped: 3"];
+    assert_report(mixed("--match {cluster=~'e.*'}"), 0, &skipped);
+    assert_report(mixed("library.json"), 3, &["library panel Shared: not compared"]);
+    assert_report(mixed("library.json --skip Shared"), 0, &["library panel Shared: skipped"]);
+    assert_report(mixed("--label region=~e.*"), 2, &["not a matcher"]);
 
     delete(&node, &format!("match[]=queue{{pod='a'}}&start={0}&end={0}", midnight / 1000)).await;
     let sample = r#"queue{pod="a"}: 61 samples in the old system, 60 in Metrolith"#;
     assert_report(compare(all), 1, &[sample, "board.json: Queue: differs", "differences: 2\n"]);
+    assert_report(mixed("--skip-counts"), 1, &["Repeated: differs", "Named: differs", "queue:all: differs"]);
     delete(&node, "match[]=jobs_total{pod='b'}").await;
     assert_report(compare(all), 1, &[r#"jobs_total{pod="b"}: missing in Metrolith (39"#, "jobs:all: differs"]);
     node.stop().await;
@@ -124,6 +157,27 @@ async fn victoriametrics_moves_in_whole_through_vmctl() {
     let missing = r#"queue{pod="b"}: missing in Metrolith (61 samples)"#;
     assert_report(metrolith(dir.path(), &node.api.url, &args), 1, &[missing, "Queue: differs", "differences: 5\n"]);
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_years_take_few_requests_and_hide_no_day() {
+    let (listener, requests) =
+        (tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::new(AtomicUsize::new(0)));
+    let (url, counter) = (format!("http://{}", listener.local_addr().unwrap()), requests.clone());
+    // One sample, at noon of 1972-09-27.
+    let answer = move |uri: Uri| {
+        counter.fetch_add(1, Ordering::Relaxed);
+        let time = |name: &str| uri.query()?.split('&').find_map(|pair| pair.strip_prefix(name)?.parse::<f64>().ok());
+        let data = match time("start=").zip(time("end=")) {
+            Some((start, end)) => json!(Vec::from_iter((start..end).contains(&86_443_200.0).then_some("up"))),
+            None => json!({"result": [{"metric": {}, "value": [0, "1"]}]}),
+        };
+        std::future::ready(json!({"data": data}).to_string())
+    };
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(answer)).into_future());
+    let report = metrolith(Path::new("."), &url, &format!("compare --old-url {url} --start 1 --end 157766400"));
+    assert_report(report, 0, &["1972-09-27: equal: 1 series"]);
+    assert!(requests.load(Ordering::Relaxed) < 300, "{requests:?} requests for 1826 days");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,15 +1,21 @@
 //! Compares the number of samples of every series, day by day.
 //!
 //! *Invariants:* a query covers one metric and at most one day, so its size does not grow with the range. Series are
-//! compared one by one, so a surplus in one cannot hide a loss in another.
+//! compared one by one, so a surplus in one cannot hide a loss in another. Days are passed over only if
+//! they are known to be empty.
 
 use std::collections::BTreeSet;
 
 use super::report::{Differences, Report};
 use super::{Comparison, Window};
+use crate::cli::server::Refusal;
 use crate::model::time::DAY_MS;
 use crate::model::{METRIC_NAME, Matcher};
 use crate::store::layout::date_of;
+
+/// The longest span that one request may declare empty. Mimir can be set to shorten longer requests without a word, and
+/// VictoriaMetrics ignores the times of those over 40 days.
+const EMPTY_SPAN_MS: i64 = 30 * DAY_MS;
 
 /// Numbers in the old system and in Metrolith.
 #[derive(Default)]
@@ -21,14 +27,34 @@ struct Totals {
 impl Comparison<'_> {
     pub(super) fn compare_counts(&self, matchers: &[Matcher], report: &mut Report) -> anyhow::Result<()> {
         let Window { start, end } = self.window;
-        for midnight in (start - start.rem_euclid(DAY_MS)..end).step_by(DAY_MS as usize) {
-            let day = Window { start: start.max(midnight), end: end.min(midnight + DAY_MS) };
-            match self.metrics(matchers, day) {
-                Ok(metrics) => self.compare_day(&metrics, matchers, day, report)?,
-                Err(e) => report.omit_refused(&date_of(midnight), e)?,
+        let mut follows_data = false;
+        for span in split(self.window, EMPTY_SPAN_MS) {
+            let share = (span.start - start) as f64 / (end - start) as f64;
+            report.progress.update(Some(share), || format!("counting {}", date_of(span.start)));
+            // Amid data, the question would be costly and in vain.
+            if !follows_data && self.is_empty(matchers, span)? {
+                continue;
+            }
+            for day in split(span, DAY_MS) {
+                match self.metrics(matchers, day) {
+                    Ok(metrics) => {
+                        follows_data = !metrics.is_empty();
+                        self.compare_day(&metrics, matchers, day, report)?;
+                    }
+                    Err(e) => report.omit_refused(&date_of(day.start), e)?,
+                }
             }
         }
         Ok(())
+    }
+
+    fn is_empty(&self, matchers: &[Matcher], span: Window) -> anyhow::Result<bool> {
+        match self.metrics(matchers, span) {
+            Ok(metrics) => Ok(metrics.is_empty()),
+            // The span may be over a limit. If the refusal has another cause, its days report it.
+            Err(e) if e.is::<Refusal>() => Ok(false),
+            Err(e) => Err(e.context(date_of(span.start))),
+        }
     }
 
     fn metrics(&self, matchers: &[Matcher], day: Window) -> anyhow::Result<Vec<String>> {
@@ -98,4 +124,10 @@ impl Comparison<'_> {
         let totals = Totals { series: [old.len(), new.len()], samples: [old.values().sum(), new.values().sum()] };
         Ok((totals, descriptions.collect()))
     }
+}
+
+/// Cuts `window` at the multiples of `length_ms`.
+fn split(Window { start, end }: Window, length_ms: i64) -> impl Iterator<Item = Window> {
+    let cuts = (start - start.rem_euclid(length_ms)..end).step_by(length_ms as usize);
+    cuts.map(move |cut| Window { start: start.max(cut), end: end.min(cut + length_ms) })
 }

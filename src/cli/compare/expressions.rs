@@ -1,8 +1,8 @@
-//! Collects the expressions of rule files and dashboards.
+//! Collects the expressions of the files that `--rules` and `--dashboards` name.
 //!
-//! *Invariants:* an expression that cannot be evaluated is kept with the reason, so that the report names it.
+//! *Invariants:* a file or an expression that cannot be evaluated is kept with the reason, so that the report names it.
 //!
-//! *Not here:* Grafana's format (`dashboard`).
+//! *Not here:* the formats of files (`contents`).
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -10,73 +10,137 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
-use super::{Args, dashboard};
+use super::variables::Variables;
+use super::{Args, contents};
 use crate::promql::ast::Ast;
-use crate::promql::{ParseOptions, parse};
-use crate::rules::file::{FileOptions, read};
 use crate::rules::yaml::read_text;
 
 pub(super) struct Expression {
     /// The file, and the rule or panel.
     pub source: String,
-    pub ast: Result<Ast, String>,
+    pub ast: Result<Ast, Gap>,
     /// Whether only the last step is evaluated.
     pub is_instant: bool,
+    /// Whether Grafana never runs it, so that it need not work.
+    pub is_hidden: bool,
 }
 
-/// Reads the files of `--rules` and `--dashboards`. An expression that repeats is returned once.
-pub(super) fn load(args: &Args, range_ms: i64, step_ms: i64) -> anyhow::Result<Vec<Expression>> {
-    let variables = [dashboard::time_variables(range_ms, step_ms), args.variables.clone()].concat();
-    let mut all = read_all(&args.rules, &["yml", "yaml", "rules"], &of_rules)?;
-    all.extend(read_all(&args.dashboards, &["json"], &|text| dashboard::expressions(text, &variables))?);
+/// Why something is not compared.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Gap {
+    /// It may hide a difference, so the comparison is incomplete.
+    Omitted(String),
+    /// It is certainly no PromQL that anyone runs, or the user has accepted the gap.
+    Skipped(String),
+}
+
+impl Expression {
+    pub(super) fn gap(source: &str, gap: Gap) -> Self {
+        Self { source: source.to_owned(), ast: Err(gap), is_instant: false, is_hidden: false }
+    }
+}
+
+impl Gap {
+    pub(super) fn not_promql() -> Self {
+        Self::Skipped("not PromQL".to_owned())
+    }
+
+    pub(super) fn no_queries() -> Self {
+        Self::Skipped("no rules or queries".to_owned())
+    }
+
+    pub(super) fn hidden(reason: &str) -> Self {
+        Self::Skipped(format!("hidden, and does not work: {reason}"))
+    }
+}
+
+/// Reads the files of `--rules` and `--dashboards`. What repeats is returned once.
+pub(super) fn load(args: &Args, globals: &Variables) -> anyhow::Result<Vec<Expression>> {
+    let mut all = read_all(&args.rules, globals)?;
+    all.extend(read_all(&args.dashboards, globals)?);
     ensure!(!args.skip_counts || !all.is_empty(), "--skip-counts needs --rules or --dashboards");
-    let mut seen = BTreeSet::new();
-    all.retain(|found| found.ast.as_ref().ok().is_none_or(|ast| seen.insert((ast.to_string(), found.is_instant))));
+    for found in all.iter_mut().filter(|found| args.skipped.iter().any(|text| found.source.contains(text))) {
+        found.ast = Err(Gap::Skipped("--skip".to_owned()));
+    }
+    // Of equal expressions the first is kept, and one that is shown must work.
+    all.sort_by_key(|found| found.is_hidden);
+    let (mut queries, mut gaps) = (BTreeSet::new(), BTreeSet::new());
+    all.retain(|found| match &found.ast {
+        Ok(ast) => queries.insert((ast.to_string(), found.is_instant)),
+        Err(gap) => gaps.insert((found.source.clone(), gap.clone())),
+    });
     Ok(all)
 }
 
-fn read_all(
-    paths: &[PathBuf],
-    extensions: &[&str],
-    extract: &dyn Fn(&str) -> anyhow::Result<Vec<Expression>>,
-) -> anyhow::Result<Vec<Expression>> {
-    let (mut files, mut all) = (Vec::new(), Vec::new());
+fn read_all(paths: &[PathBuf], globals: &Variables) -> anyhow::Result<Vec<Expression>> {
+    let mut all = Vec::new();
     for path in paths {
-        list(path, extensions, &mut files).with_context(|| format!("listing {}", path.display()))?;
+        let found = if path.is_dir() { read_directory(path, &[], globals) } else { read_file(path, globals) };
+        all.extend(found.with_context(|| format!("reading {}", path.display()))?);
     }
-    for file in files {
-        let name = file.display();
-        let text = File::open(&file).and_then(read_text).with_context(|| format!("reading {name}"))?;
-        let found = extract(&text).with_context(|| format!("reading {name}"))?;
-        all.extend(found.into_iter().map(|found| Expression { source: format!("{name}: {}", found.source), ..found }));
-    }
-    ensure!(paths.is_empty() || !all.is_empty(), "found no PromQL expression in {paths:?}");
+    let has_any = all.iter().any(|found| !matches!(found.ast, Err(Gap::Skipped(_))));
+    ensure!(paths.is_empty() || has_any, "found no PromQL expression in {paths:?}");
     Ok(all)
 }
 
-fn list(path: &Path, extensions: &[&str], files: &mut Vec<PathBuf>) -> std::io::Result<()> {
-    if !path.is_dir() {
-        files.push(path.to_owned());
-        return Ok(());
+fn read_file(path: &Path, globals: &Variables) -> std::io::Result<Vec<Expression>> {
+    Ok(contents::expressions(&path.display().to_string(), &read_text(File::open(path)?)?, globals))
+}
+
+/// `parents` are the real paths of the directories that led here, because a link may lead back to one.
+fn read_directory(dir: &Path, parents: &[PathBuf], globals: &Variables) -> std::io::Result<Vec<Expression>> {
+    let (real, mut all) = (dir.canonicalize()?, Vec::new());
+    if parents.contains(&real) {
+        return Ok(all);
     }
-    for path in path.read_dir()?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<BTreeSet<_>>>()? {
-        // A mounted ConfigMap has its files again in hidden directories.
-        let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
-        let is_wanted = path.extension().is_some_and(|found| extensions.iter().any(|e| found.eq_ignore_ascii_case(e)));
-        if !is_hidden && (is_wanted || path.is_dir()) {
-            list(&path, extensions, files)?;
+    let parents = Vec::from_iter(parents.iter().cloned().chain([real]));
+    for path in dir.read_dir()?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<BTreeSet<_>>>()? {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        // Prometheus' `*.yml` matches hidden files too.
+        let is_hidden =
+            name.starts_with('.') && ![".yml", ".yaml", ".json", ".rules"].iter().any(|e| name.ends_with(e));
+        let gap = |gap| vec![Expression::gap(&path.display().to_string(), gap)];
+        let found = match contents::gap_by_name(&path) {
+            // A mounted ConfigMap has its files again in these directories.
+            _ if name.starts_with("..") && path.is_dir() => continue,
+            _ if is_hidden => Ok(gap(Gap::Skipped("hidden".to_owned()))),
+            _ if path.is_dir() => read_directory(&path, &parents, globals),
+            Some(reason) => Ok(gap(reason)),
+            None if path.is_file() => read_file(&path, globals),
+            None => Err(std::io::Error::other("not a file")),
+        };
+        all.extend(found.unwrap_or_else(|e| gap(Gap::Omitted(e.to_string()))));
+    }
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::compare::Window;
+
+    impl Expression {
+        pub(in crate::cli::compare) fn outcome(&self) -> String {
+            match &self.ast {
+                Ok(ast) => ast.to_string(),
+                Err(Gap::Omitted(reason)) => format!("omitted: {reason}"),
+                Err(Gap::Skipped(reason)) => format!("skipped: {reason}"),
+            }
         }
     }
-    Ok(())
-}
 
-fn of_rules(text: &str) -> anyhow::Result<Vec<Expression>> {
-    let options = FileOptions { allows_extensions: true, parse: ParseOptions::all(), ..FileOptions::default() };
-    let file = read(text, options).map_err(anyhow::Error::msg)?;
-    let expressions = file.all_groups().flat_map(|(_, group)| &group.rules).map(|rule| Expression {
-        source: rule.name().to_owned(),
-        ast: parse(&rule.expr, ParseOptions::all()).map_err(|e| e.to_string()),
-        is_instant: false,
-    });
-    Ok(expressions.collect())
+    #[test]
+    fn every_file_of_a_directory_is_read_or_named() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("..data")).unwrap();
+        std::os::unix::fs::symlink(".", dir.path().join("again")).unwrap();
+        std::fs::write(dir.path().join("z.gz"), [0x1f, 0x8b]).unwrap();
+        for (name, expr) in [("..data/x", "a"), (".b.yml", "b"), (".b.swp", "c"), ("README.md", "d"), ("alerts", "e")] {
+            std::fs::write(dir.path().join(name), format!("groups: [{{rules: [{{expr: {expr}}}]}}]")).unwrap();
+        }
+        let globals = Variables::new(Window { start: 0, end: 60_000 }, 1000, &[]).unwrap();
+        let found = Vec::from_iter(read_all(&[dir.path().into()], &globals).unwrap().iter().map(Expression::outcome));
+        let kinds = Vec::from_iter(found.iter().map(|outcome| outcome.split(':').next().unwrap()));
+        assert_eq!(kinds, ["skipped", "b", "skipped", "e", "omitted"]);
+    }
 }

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 
 use super::INCOMPLETE;
+use super::expressions::Gap;
 use crate::cli::chain;
 use crate::cli::columns::printable;
 use crate::cli::progress::Progress;
@@ -17,6 +18,7 @@ pub(super) struct Report {
     pub has_data: bool,
     differences: usize,
     omissions: usize,
+    skipped: usize,
 }
 
 /// The number of differing series, and descriptions of the first.
@@ -38,7 +40,7 @@ impl Differences {
 
 impl Report {
     pub(super) fn new() -> Self {
-        Self { progress: Progress::new(), has_data: false, differences: 0, omissions: 0 }
+        Self { progress: Progress::new(), has_data: false, differences: 0, omissions: 0, skipped: 0 }
     }
 
     pub(super) fn print(&self, line: &str) -> anyhow::Result<()> {
@@ -56,7 +58,17 @@ impl Report {
         }
     }
 
-    pub(super) fn omit(&mut self, what: &str, reason: &str) -> anyhow::Result<()> {
+    pub(super) fn leave_out(&mut self, what: &str, gap: &Gap) -> anyhow::Result<()> {
+        match gap {
+            Gap::Omitted(reason) => self.omit(what, &format!("{reason} (--skip accepts this)")),
+            Gap::Skipped(reason) => {
+                self.skipped += 1;
+                self.print(&format!("{what}: skipped: {reason}"))
+            }
+        }
+    }
+
+    fn omit(&mut self, what: &str, reason: &str) -> anyhow::Result<()> {
         self.omissions += 1;
         self.print(&format!("{what}: not compared: {reason}"))
     }
@@ -77,6 +89,7 @@ impl Report {
             (differences, 0) => (format!("differences: {differences}"), 1),
             (differences, omissions) => (format!("differences: {differences}; not compared: {omissions}"), 1),
         };
-        self.print(&verdict).map(|()| ExitCode::from(code))
+        let skipped = if self.skipped > 0 { format!("; skipped: {}", self.skipped) } else { String::new() };
+        self.print(&format!("{verdict}{skipped}")).map(|()| ExitCode::from(code))
     }
 }

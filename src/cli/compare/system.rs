@@ -1,7 +1,7 @@
 //! One side of a comparison, asked through Prometheus' query API.
 //!
 //! *Invariants:* a system is asked for complete and exact answers, or none. The labels of `--label` narrow Metrolith's
-//! selectors, and are removed from the answers of both sides.
+//! selectors, count as present in the old system's, and are removed from the answers of both sides.
 //!
 //! *Not here:* comparing answers (`counts`, `values`), retries (`cli::server`).
 
@@ -18,7 +18,7 @@ use super::{Args, Window};
 use crate::cli::query::time::seconds;
 use crate::cli::server::{Refusal, RetryingClient, ServerArgs};
 use crate::model::hours::{ceil_hour, floor_hour};
-use crate::model::{Labels, METRIC_NAME, Matcher};
+use crate::model::{Labels, METRIC_NAME, MatchOp, Matcher};
 use crate::promql::ast::{Ast, Expr};
 
 const OLD_AUTHORIZATION_VARIABLE: &str = "METROLITH_OLD_AUTHORIZATION";
@@ -88,7 +88,7 @@ impl<'a> System<'a> {
     }
 
     pub(super) fn metrics(&self, matchers: &[Matcher], window: Window) -> anyhow::Result<Vec<String>> {
-        let (selector, start, end) = (self.selector(matchers), seconds(window.start), seconds(window.end));
+        let (selector, start, end) = (self.selector(matchers)?, seconds(window.start), seconds(window.end));
         let form = self.form(&[("match[]", &selector), ("start", &start), ("end", &end)]);
         let body = self.client.send(Method::GET, &format!("label/__name__/values?{form}"), Default::default());
         Ok(self.decode::<Option<Vec<String>>>(&body.context(self.name)?)?.unwrap_or_default())
@@ -101,7 +101,7 @@ impl<'a> System<'a> {
         let is_limit = |e: &anyhow::Error| {
             e.downcast_ref::<Refusal>().is_some_and(|refusal| refusal.status == StatusCode::UNPROCESSABLE_ENTITY)
         };
-        match self.counts(&format!("count_over_time({}[{length_ms}ms])", self.selector(matchers)), window.end) {
+        match self.counts(&format!("count_over_time({}[{length_ms}ms])", self.selector(matchers)?), window.end) {
             Err(e) if is_limit(&e) && window.start < middle && middle < window.end => {
                 let mut counts = self.samples(matchers, Window { end: middle, ..window })?;
                 for (labels, count) in self.samples(matchers, Window { start: middle, ..window })? {
@@ -117,11 +117,17 @@ impl<'a> System<'a> {
         let (mut ast, [start, end, step]) = (ast.clone(), start_end_step.map(seconds));
         for node in &mut ast.nodes {
             if let Expr::Vector(selector) = &mut node.expr {
-                selector.matchers.splice(0..0, self.scope.iter().cloned());
+                selector.matchers = self.adapt(&selector.matchers)?;
             }
         }
         let params = [("query", &*ast.to_string()), ("start", &start), ("end", &end), ("step", &step)];
         Ok(self.query("query_range", &params)?.into_iter().collect())
+    }
+
+    /// The reason, if `error` says that this system cannot evaluate a query.
+    pub(super) fn rejection<'e>(&self, error: &'e anyhow::Error) -> Option<&'e str> {
+        let refusal = error.downcast_ref::<Refusal>().filter(|refusal| matches!(refusal.status.as_u16(), 400 | 422))?;
+        (error.downcast_ref::<&str>() == Some(&self.name)).then_some(refusal.message.as_str())
     }
 
     fn counts(&self, query: &str, at: i64) -> anyhow::Result<BTreeMap<Labels, u64>> {
@@ -151,8 +157,16 @@ impl<'a> System<'a> {
         Serializer::new(String::new()).extend_pairs(params).extend_pairs(&self.params).finish()
     }
 
-    fn selector(&self, matchers: &[Matcher]) -> String {
-        format!("{{{}}}", Vec::from_iter(matchers.iter().chain(&self.scope).map(Matcher::to_string)).join(","))
+    fn selector(&self, matchers: &[Matcher]) -> anyhow::Result<String> {
+        Ok(format!("{{{}}}", Vec::from_iter(self.adapt(matchers)?.iter().map(Matcher::to_string)).join(",")))
+    }
+
+    /// The matchers that select the same series here as in the other system.
+    fn adapt(&self, matchers: &[Matcher]) -> anyhow::Result<Vec<Matcher>> {
+        match self.scope.is_empty() {
+            true => as_if_labelled(matchers, self.hidden_labels).map_err(anyhow::Error::msg),
+            false => Ok([&self.scope[..], matchers].concat()),
+        }
     }
 }
 
@@ -175,4 +189,45 @@ impl JsonSeries {
 
 pub(super) fn without_name(labels: &Labels) -> Labels {
     labels.to_builder().remove(METRIC_NAME).build()
+}
+
+/// Makes the matchers that accept one of `labels` also accept the series that lack it, as it is added to those.
+fn as_if_labelled(matchers: &[Matcher], labels: &[(String, String)]) -> Result<Vec<Matcher>, String> {
+    let mut adapted = Vec::new();
+    for matcher in matchers {
+        let accepts = |(name, value): &(String, String)| name.as_str() == &*matcher.name && matcher.matches(value);
+        let or_absent = |pattern: &str| Matcher::new(&matcher.name, MatchOp::Regex, &format!("(?:{pattern})?"));
+        match matcher.op {
+            _ if matcher.matches_empty() || !labels.iter().any(accepts) => adapted.push(matcher.clone()),
+            MatchOp::Regex => adapted.push(or_absent(&matcher.value)?),
+            // Such as `!=""`, which then excludes nothing.
+            op if op.is_negative() => {}
+            _ => adapted.push(or_absent(&regex::escape(&matcher.value))?),
+        }
+    }
+    // Prometheus refuses a selector that an empty set of labels would match.
+    if adapted.iter().all(Matcher::matches_empty) && !matchers.iter().all(Matcher::matches_empty) {
+        adapted.push(Matcher::new(METRIC_NAME, MatchOp::Regex, ".+")?);
+    }
+    Ok(adapted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::promql::parse_selector;
+
+    #[test]
+    fn the_old_system_is_asked_as_if_it_had_the_added_labels() {
+        for (selector, expected) in [
+            ("{c=~'eu|us',a='b'}", "c=~'(?:eu|us)?' a='b'"),
+            ("{c='eu'}", "c=~'(?:eu)?' __name__=~'.+'"),
+            ("{c!='',a='b'}", "a='b'"),
+            ("{c=~'us'}", "c=~'us'"),
+            ("{c!='us',a='eu'}", "c!='us' a='eu'"),
+        ] {
+            let adapted = as_if_labelled(&parse_selector(selector).unwrap(), &[("c".into(), "eu".into())]).unwrap();
+            assert_eq!(Vec::from_iter(adapted.iter().map(Matcher::to_string)).join(" "), expected.replace('\'', "\""));
+        }
+    }
 }

@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Comparison;
-use super::expressions::Expression;
+use super::expressions::{Expression, Gap};
 use super::report::{Differences, Report};
 use super::system::{Points, without_name};
-use crate::cli::server::Refusal;
+use crate::cli::server::{Refusal, without_passwords};
 use crate::cli::units;
 use crate::model::Labels;
 use crate::promql::ast::Ast;
@@ -18,26 +18,27 @@ type Answer = BTreeMap<Labels, Points>;
 
 impl Comparison<'_> {
     pub(super) fn compare_values(&self, expressions: &[Expression], report: &mut Report) -> anyhow::Result<()> {
-        let (mut valid, total) = (Vec::new(), expressions.len());
-        for expression in expressions {
-            match &expression.ast {
-                Ok(ast) => valid.push((expression, ast)),
-                Err(reason) => report.omit(&expression.source, reason)?,
-            }
-        }
+        let valid = Vec::from_iter(expressions.iter().filter_map(|found| Some((found, found.ast.as_ref().ok()?))));
+        let total = valid.len();
         let (mut done, mut equal, mut empty, mut different) = (0, 0, 0, 0);
         let ask = |(expression, ast): &(&Expression, &Ast)| self.compare_expression(ast, expression.is_instant);
-        self.for_each(&valid, ask, |(Expression { source, .. }, ast), answer| {
+        self.for_each(&valid, ask, |(Expression { source, is_hidden, .. }, ast), answer| {
             done += 1;
             report.progress.update(Some(f64::from(done) / valid.len() as f64), || format!("evaluating {source}"));
             match answer {
-                Ok(None) => empty += 1,
+                Ok(None) => {
+                    empty += 1;
+                    report.print(&format!("{source}: without data: {ast}"))?;
+                }
                 Ok(Some(differences)) if differences.count == 0 => equal += 1,
                 Ok(Some(differences)) => {
                     different += 1;
                     report.differ(&format!("{source}: differs: {ast}"), &differences)?;
                 }
-                Err(e) => report.omit_refused(source, e)?,
+                Err(e) => match self.old.rejection(&e).filter(|_| *is_hidden) {
+                    Some(reason) => report.leave_out(source, &Gap::hidden(&without_passwords(reason)))?,
+                    None => report.omit_refused(source, e)?,
+                },
             }
             Ok(())
         })?;
