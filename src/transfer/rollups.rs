@@ -1,12 +1,15 @@
 //! Rollups as JSON, one series per line. `format.md` describes the fields.
 //!
 //! *Invariants:* a line gives back every number with the same bits, except the payload of a NaN that is no stale marker.
+//! The order of keys does not matter.
 //!
 //! *Not here:* choosing the hours (`query::export`), files (`cli`).
 
 use std::collections::BTreeMap;
+use std::io::BufRead;
 use std::sync::Arc;
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::block::RollupSeries;
@@ -16,8 +19,8 @@ use crate::model::{Columns, Histogram, Labels, ResetHint, Span, TimeRange, TimeR
 
 /// How the name of a file of rollups ends, unless the user chose it.
 pub(crate) const FILE_SUFFIX: &str = "rollups.jsonl.gz";
-/// The field that has the version, and tells these lines from other JSON.
-const VERSION_FIELD: &[u8] = b"\"metrolith_rollup\"";
+/// The fields that tell these lines from other JSON. VictoriaMetrics' lines have `metric` too.
+const OWN_FIELDS: [&str; 3] = ["\"metrolith_rollup\"", "\"hours\"", "\"samples\""];
 const VERSION: u32 = 1;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -91,7 +94,32 @@ impl TryFrom<String> for Number {
 
 /// Whether a text that begins with `start` holds rollups.
 pub(crate) fn is_rollups(start: &[u8]) -> bool {
-    content(start).strip_prefix(b"{").is_some_and(|rest| rest.trim_ascii_start().starts_with(VERSION_FIELD))
+    let Some(fields) = after(content(start), "{") else { return false };
+    let fields = after_labels(fields).unwrap_or(fields);
+    OWN_FIELDS.iter().any(|field| after(fields, field).is_some())
+}
+
+/// The fields that follow `metric`, if that is the first.
+fn after_labels(fields: &[u8]) -> Option<&[u8]> {
+    let labels = after(after(fields, "\"metric\"")?, ":")?;
+    let mut values = serde_json::Deserializer::from_slice(labels).into_iter::<IgnoredAny>();
+    values.next()?.ok()?;
+    after(&labels[values.byte_offset()..], ",")
+}
+
+fn after<'a>(text: &'a [u8], token: &str) -> Option<&'a [u8]> {
+    text.trim_ascii_start().strip_prefix(token.as_bytes())
+}
+
+/// Reads a line into the empty `line`, or all lines of an object that was indented, as by `jq`. False at the end.
+pub(crate) fn read_line(mut input: impl BufRead, line: &mut Vec<u8>) -> std::io::Result<bool> {
+    input.read_until(b'\n', line)?;
+    let mut is_open = content(line) == b"{";
+    while is_open {
+        let start = line.len();
+        is_open = input.read_until(b'\n', line)? > 0 && line[start] != b'}';
+    }
+    Ok(!line.is_empty())
 }
 
 /// Returns `None` for a blank line.
@@ -244,6 +272,27 @@ mod tests {
         let back = parse_line(&serde_json::to_vec(&RollupLine::of(&series)).unwrap()).unwrap().unwrap();
         assert_eq!(format!("{back:?}"), format!("{series:?}"));
         assert!(is_stale(back.tails.values[6]));
+    }
+
+    #[test]
+    fn the_order_of_keys_and_indentation_do_not_matter() {
+        let clean = format!("{:?}", parse_line(example().as_bytes()));
+        for first in ["hours", "metric", "metrolith_rollup", "samples"] {
+            let mut json: serde_json::Value = serde_json::from_str(example()).unwrap();
+            json.sort_all_objects();
+            let mut fields = Vec::from_iter(json.as_object().unwrap().clone());
+            fields.sort_by_key(|(name, _)| name != first);
+            let json = serde_json::Value::Object(fields.into_iter().collect());
+            for text in [format!("{json}\n{json}"), format!("{json:#}\n{json:#}\n")] {
+                assert!(is_rollups(text.as_bytes()), "{text}");
+                let (mut input, mut line, mut read) = (text.as_bytes(), Vec::new(), Vec::new());
+                while read_line(&mut input, &mut line).unwrap() {
+                    read.push(format!("{:?}", parse_line(&std::mem::take(&mut line))));
+                }
+                assert_eq!(read, [clean.as_str(); 2]);
+            }
+        }
+        assert!(!is_rollups(br#"{"metric":{"hours":"1","samples":"2"},"values":[1],"timestamps":[1]}"#));
     }
 
     #[test]

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
-use std::io::{BufRead, Read};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, ensure};
@@ -20,12 +20,12 @@ use crate::block::RollupSeries;
 use crate::model::Labels;
 use crate::model::labels::series_hash;
 use crate::transfer::decompressed;
-use crate::transfer::rollups::{FILE_SUFFIX, is_rollups, parse_line};
+use crate::transfer::rollups::{FILE_SUFFIX, is_rollups, parse_line, read_line};
 
 /// Four weeks of a native histogram take about 30 MiB.
 const MAX_LINE_BYTES: u64 = 1 << 30;
-/// How much of a file tells whether it holds rollups.
-const START_BYTES: u64 = 1024;
+/// How much of a file tells whether it holds rollups. The labels of a series may come first.
+const START_BYTES: u64 = 1 << 20;
 
 pub(super) struct RollupFile {
     path: PathBuf,
@@ -64,7 +64,7 @@ impl RollupFile {
     fn decode(&self, mut each: impl FnMut(RollupSeries, f64) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let (read, mut line, mut number) = (Cell::new(0), Vec::new(), 1u64);
         let mut input = decompressed(CountedFile(File::open(&self.path)?, &read))?;
-        while input.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)? > 0 {
+        while read_line(input.by_ref().take(MAX_LINE_BYTES), &mut line)? {
             ensure!((line.len() as u64) < MAX_LINE_BYTES, "line {number} is longer than 1 GiB");
             if let Some(series) = parse_line(&line).map_err(|reason| anyhow!("rollup {number} is invalid: {reason}"))? {
                 each(series, read.get() as f64 / self.size as f64)?;
