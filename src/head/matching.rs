@@ -8,13 +8,14 @@
 //! *Not here:* reading the series (`select`, `part`), filtering by time range (`select`).
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use roaring::RoaringBitmap;
 use smallvec::SmallVec;
 
 use super::index::InvertedIndex;
 use super::postings::Postings;
-use super::reader::{HeadReader, SLICE_WORK, VALUE_WORK};
+use super::reader::{HeadReader, HeadToken, SLICE_WORK, VALUE_WORK};
 use crate::model::{METRIC_NAME, MatchOp, Matcher};
 
 /// Scanning the candidate series is faster than scanning a label's values if there are fewer than this many candidates
@@ -24,6 +25,23 @@ const SCAN_VALUES_FACTOR: u64 = 2;
 /// Maximum number of literal values that a read looks up before it yields to writers.
 const LITERALS_PER_SLICE: usize = 256;
 
+/// Beyond this many new series, the index finds the matches faster than testing each.
+const MAX_TESTED_SERIES: u32 = 512;
+
+/// The series that match a selector, among those that a head had created at some time.
+pub(crate) struct HeadMatches {
+    token: HeadToken,
+    /// The id of the first series that was created later.
+    next_id: u32,
+    pub(super) ids: RoaringBitmap,
+}
+
+impl HeadMatches {
+    pub(crate) fn bytes(&self) -> usize {
+        size_of::<Self>() + 2 * self.ids.serialized_size() + 64
+    }
+}
+
 /// A matcher and the complete list of values it matches.
 type LiteralMatcher<'m> = (&'m Matcher, Vec<&'m str>);
 
@@ -32,6 +50,21 @@ pub(super) fn infallible<T>(outcome: Result<T, Infallible>) -> T {
 }
 
 impl HeadReader<'_> {
+    /// Like [`HeadReader::matching`]. `known` is an earlier result for the same tenant and matchers, of any head.
+    pub(crate) fn matches(&mut self, matchers: &[Matcher], known: Option<&Arc<HeadMatches>>) -> Arc<HeadMatches> {
+        let (token, next_id) = (self.token(), self.head().next_id);
+        let ids = match known.filter(|known| known.token == token) {
+            Some(known) if known.next_id == next_id => return Arc::clone(known),
+            Some(known) if next_id.wrapping_sub(known.next_id) <= MAX_TESTED_SERIES => {
+                let is_own = |id: &u32| self.current().is_some_and(|(_, tenant)| tenant.index.all.contains(*id));
+                let new: RoaringBitmap = (known.next_id..next_id).filter(is_own).collect();
+                matchers.iter().fold(new, |ids, m| self.filter_by_series_scan(m, &ids)) | &known.ids
+            }
+            _ => self.matching(matchers),
+        };
+        Arc::new(HeadMatches { token, next_id, ids })
+    }
+
     /// Ids of the series that match all matchers.
     pub(super) fn matching(&mut self, matchers: &[Matcher]) -> RoaringBitmap {
         if self.lacks_metric(matchers) {
@@ -193,5 +226,48 @@ impl<'a> LiteralPostings<'a> {
         } else {
             *set &= self.into_bitmap();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::head::{Head, HeadOptions};
+    use crate::model::labels::series_hash;
+    use crate::model::time::WINDOW_MS;
+    use crate::model::{Labels, TenantId};
+
+    fn add(head: &mut Head, tenant: &TenantId, pods: std::ops::Range<u32>, t: i64) {
+        for pod in pods {
+            let labels = Labels::from_pairs([("__name__", "m"), ("pod", &pod.to_string())]);
+            let id = head.get_or_create(tenant, series_hash(tenant.as_str(), labels.canonical()), labels.canonical());
+            head.append_float(id, t, 1.0, 0, i64::MAX);
+        }
+    }
+
+    #[test]
+    fn earlier_matches_follow_new_and_retired_series() {
+        let (mut head, ours, theirs) =
+            (Head::new(HeadOptions::default(), 0), TenantId::anonymous(), TenantId::new("other").unwrap());
+        let matchers = [Matcher::new("pod", MatchOp::Regex, ".*7").unwrap(), Matcher::equal("absent", "")];
+        let mut known = None;
+        let mut count = |mut head: &Head| {
+            let mut reader = HeadReader::new(&mut head, &ours);
+            let matches = reader.matches(&matchers, known.as_ref());
+            assert_eq!(matches.ids, reader.matching(&matchers));
+            assert!(Arc::ptr_eq(&matches, &reader.matches(&matchers, Some(&matches))));
+            known.insert(matches).ids.len()
+        };
+        assert_eq!(count(&head), 0);
+        add(&mut head, &ours, 0..20, 0);
+        add(&mut head, &theirs, 0..20, 0);
+        assert_eq!(count(&head), 2);
+        add(&mut head, &ours, 20..1000, WINDOW_MS);
+        assert_eq!(count(&head), 100);
+        assert!(head.close(0) == Some(0) && head.mark_flushed(0, 0));
+        assert_eq!(count(&head), 98);
+        let mut restarted = Head::new(HeadOptions::default(), 0);
+        add(&mut restarted, &ours, 5000..6020, 0);
+        assert_eq!(count(&restarted), 102);
     }
 }

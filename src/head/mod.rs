@@ -67,6 +67,7 @@ pub use exemplars::SeriesExemplars;
 pub use flush::{TenantWindow, WindowSeries, WindowSnapshot};
 pub use late::LateSamples;
 pub use part::{HeadPart, HeadPartKind, PartReader};
+pub(crate) use matching::HeadMatches;
 pub(crate) use reader::HeadToken;
 pub use reader::{HeadReader, SharedHead};
 pub use repack::{RepackBatch, RepackedChunks};

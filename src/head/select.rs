@@ -15,7 +15,7 @@ use roaring::RoaringBitmap;
 
 use super::core::{Head, HeadTenant};
 use super::exemplars::{ExemplarEntry, SeriesExemplars};
-use super::matching::infallible;
+use super::matching::{HeadMatches, infallible};
 use super::reader::{HeadReader, SERIES_WORK};
 use super::selected::HeadSeries;
 use super::series::MemSeries;
@@ -35,21 +35,21 @@ impl HeadReader<'_> {
         selection: SampleSelection,
         admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Vec<HeadSeries>, E> {
-        self.select_series(matchers, selection, |_| None, admit)
+        let matches = self.matches(matchers, None);
+        self.select_series(&matches, selection, |_| None, admit)
     }
 
     /// Like [`HeadReader::select_within`]. `known_labels` receives the id of each returned series, and may supply its
     /// labels.
     pub(crate) fn select_series<E>(
         &mut self,
-        matchers: &[Matcher],
+        HeadMatches { ids, .. }: &HeadMatches,
         selection: SampleSelection,
         mut known_labels: impl FnMut(u32) -> Option<Labels>,
         mut admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Vec<HeadSeries>, E> {
-        let ids = self.matching(matchers);
         let (mut out, mut scratch) = (Vec::new(), Columns::default());
-        self.for_each_series_in(&ids, selection, |head, series| {
+        self.for_each_series_in(ids, selection, |head, series| {
             let cursor = series.cursor(selection, &mut scratch);
             if !cursor.is_empty() {
                 let labels = known_labels(series.id).unwrap_or_else(|| head.labels_of(series));

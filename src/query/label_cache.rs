@@ -11,19 +11,21 @@
 //! 2. If the heads returned exactly the listed series, they are arranged by the list. Otherwise they are sorted, and a
 //!    new list replaces the old one.
 //!
-//! *Invariants:* the cache never decides which series a query finds, so it needs no invalidation. It relies only on a
+//! *Invariants:* a list never decides which series a query finds, so it needs no invalidation. It relies only on a
 //! series id keeping its labels within a head.
 //!
-//! *Not here:* selections that overlap blocks (`query::gather`), results (`query::results_cache`).
+//! *Not here:* which series match (`query::match_cache`), selections that overlap blocks (`query::flushed`), results
+//! (`query::results_cache`).
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use super::gather::HeadSampleCursor;
+use super::match_cache::MatchCache;
 use super::results_cache::lru::Lru;
 use crate::block::ranks::label_and_block_order;
-use crate::head::{HeadReader, HeadSeries, HeadToken};
+use crate::head::{HeadMatches, HeadReader, HeadSeries, HeadToken};
 use crate::model::{Labels, MatchOp, Matcher, SampleSelection, TenantId, prefetch};
 use crate::promql::source::SelectedSeries;
 use crate::raft::GroupId;
@@ -51,7 +53,7 @@ impl SelectorKey {
         Self { tenant: tenant.clone(), matchers, shards }
     }
 
-    fn heap_bytes(&self) -> usize {
+    pub(super) fn heap_bytes(&self) -> usize {
         let text: usize = self.matchers.iter().map(|(name, _, value)| name.len() + value.len()).sum();
         text + size_of_val(&*self.matchers) + size_of_val(&*self.shards)
     }
@@ -69,7 +71,7 @@ impl HeadSelection {
     /// Like [`HeadReader::select_series`].
     pub(super) fn read<E>(
         head: &mut HeadReader<'_>,
-        (matchers, selection): (&[Matcher], SampleSelection),
+        (matches, selection): (&HeadMatches, SampleSelection),
         mut known_labels: impl FnMut(u32) -> Option<Labels>,
         admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Self, E> {
@@ -78,7 +80,7 @@ impl HeadSelection {
             ids.push(id);
             known_labels(id)
         };
-        let series = head.select_series(matchers, selection, note_id, admit)?;
+        let series = head.select_series(matches, selection, note_id, admit)?;
         Ok(Self { token, ids, series })
     }
 }
@@ -176,18 +178,21 @@ impl ListCursor<'_> {
 }
 
 /// The most recently used series lists of a node.
-pub(super) struct LabelCache(Mutex<Lru<SelectorKey, Arc<SeriesList>>>);
+pub(super) struct LabelCache {
+    lists: Mutex<Lru<SelectorKey, Arc<SeriesList>>>,
+    pub(super) matches: MatchCache,
+}
 
 impl Default for LabelCache {
     fn default() -> Self {
-        Self(Mutex::new(Lru::new(CAPACITY_BYTES)))
+        Self { lists: Mutex::new(Lru::new(CAPACITY_BYTES)), matches: MatchCache::default() }
     }
 }
 
 impl LabelCache {
     /// Starts a selection.
     pub(super) fn entry(&self, key: SelectorKey) -> LabelCacheEntry<'_> {
-        let list = self.0.lock().get(&key).unwrap_or_default();
+        let list = self.lists.lock().get(&key).unwrap_or_default();
         LabelCacheEntry { cache: self, key, list }
     }
 }
@@ -211,7 +216,7 @@ impl LabelCacheEntry<'_> {
         let bytes = list.heap_bytes() + self.key.heap_bytes();
         // One large selection must not evict all others.
         if list.len() >= MIN_SERIES && bytes <= CAPACITY_BYTES / 2 {
-            let evicted = self.cache.0.lock().insert(self.key, Arc::clone(&list), bytes);
+            let evicted = self.cache.lists.lock().insert(self.key, Arc::clone(&list), bytes);
             // Free their labels outside the lock.
             drop(evicted);
         }
@@ -260,7 +265,9 @@ mod tests {
             let mut reader = HeadReader::new(&mut head, &tenant);
             let mut listed = entry.list.cursor(position, &reader.token());
             let known_labels = |id| listed.labels_of(id).inspect(|_| hits += 1);
-            HeadSelection::read(&mut reader, (&[], range.into()), known_labels, |_| Ok::<_, Infallible>(())).unwrap()
+            let matches = reader.matches(&[], None);
+            HeadSelection::read(&mut reader, (&matches, range.into()), known_labels, |_| Ok::<_, Infallible>(()))
+                .unwrap()
         };
         let selected = heads.iter().enumerate().map(select_head).collect();
         let uncached = heads.iter().map(|head| (1, head.select(&tenant, &[], range))).collect();

@@ -49,6 +49,7 @@ pub(crate) mod last_queried;
 #[doc(hidden)]
 pub mod lookup;
 mod lookup_results;
+mod match_cache;
 #[doc(hidden)]
 pub mod merge;
 pub(crate) mod metric_series;

@@ -156,7 +156,13 @@ impl Querier {
             (matches!(order, SeriesOrder::Unlabelled) && selection.is_newest_only()).then(Labels::empty);
         loop {
             let (mut charges, mut charged_bytes, mut position) = (BatchedCharge::new(budget), 0, 0);
+            let key = || SelectorKey::new(query.tenant, query.matchers, local.groups());
+            let mut known = local.label_cache.as_ref().and_then(|cache| cache.matches.entry(query.matchers, key));
             let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
+                let matches = match &mut known {
+                    Some(known) => known.next_head(head, matchers),
+                    None => head.matches(matchers, None),
+                };
                 let mut listed = cached.map(|list| list.cursor(position, &head.token()));
                 position += 1;
                 let known_labels = |id| no_labels.clone().or_else(|| listed.as_mut()?.labels_of(id));
@@ -164,9 +170,12 @@ impl Querier {
                     let bytes = (series.bytes() + SERIES_BYTES) as u64;
                     charges.charge(bytes).map(|()| charged_bytes += bytes)
                 };
-                HeadSelection::read(head, (matchers, selection), known_labels, admit)
+                HeadSelection::read(head, (&matches, selection), known_labels, admit)
             };
             let (heads, blocks) = self.read(local, query, budget, from_head).await?;
+            if let Some(known) = known {
+                known.store(query.matchers);
+            }
             if no_labels.take().is_none() || has_distinct_series(&heads, &blocks) {
                 return Ok((heads, blocks));
             }
