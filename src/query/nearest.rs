@@ -102,7 +102,7 @@ pub(super) fn warning(until: i64, reason: &str, moves: &Moves) -> String {
     let mut text = format!("answered with hourly resolution up to {} because {reason}", format_time(until));
     for (names, effect) in [
         (moves.sampled_functions(), "saw only the last five minutes of each hour"),
-        (moves.counting_functions(), "may be too low"),
+        (moves.counting_functions(), "counted over whole hours, and may have missed repeats within one"),
     ] {
         if !names.is_empty() {
             text += &format!("; {} {effect}", Vec::from_iter(names).join(", "));

@@ -310,12 +310,15 @@ async fn expiry_neither_hides_an_outage_nor_invents_one() {
         let answer = graph(&node, SHORT, query, days, &[]).await;
         assert_eq!(points(&answer), points(&graph(&node, FULL, query, days, &[]).await), "{query}");
         assert_eq!(Vec::from_iter(points(&answer).iter().map(|(_, v)| *v)), [count; 4], "{query}");
-        assert!(answer["warnings"][0].as_str().unwrap().ends_with("may be too low"), "{answer}");
+        assert!(answer["warnings"][0].as_str().unwrap().contains("counted over whole hours"), "{answer}");
     }
     let minutes = [border - 2 * HOUR, border + 2 * HOUR, 7 * MINUTE];
     for query in [
         "time() - timestamp(up)",
         "(time() * 1000 - 1000 * max(timestamp(up))) / 1000 unless nothing",
+        "time() - (timestamp(up) or nothing)",
+        "time() - timestamp(up >= 0)",
+        "time() - max_over_time(timestamp(up >= 0)[3h:1m])",
         "time() - ts_of_last_over_time(up[90m])",
         "time() - ts_of_last_over_time(up[3d])",
         "max_over_time((time() - timestamp(up))[30m:1m] offset 10m)",
@@ -324,8 +327,10 @@ async fn expiry_neither_hides_an_outage_nor_invents_one() {
         assert_eq!(ages.len(), 35, "{query}");
         assert_eq!(ages.iter().find(|(_, age)| !(0.0..=120.0).contains(age)), None, "{query}");
     }
-    let short = graph(&node, SHORT, "min_over_time(up[5m])", minutes, &[]).await;
-    assert!(short["warnings"][0].as_str().unwrap().contains("min_over_time saw only the last five"), "{short}");
+    for (query, is_sampled) in [("up[5m]", true), ("up[1d:10m]", true), ("min_over_time(up[1h])[1d:10m]", false)] {
+        let answer = graph(&node, SHORT, &format!("min_over_time({query})"), minutes, &[]).await;
+        assert_eq!(answer["warnings"][0].as_str().unwrap().contains("min_over_time saw only"), is_sampled, "{query}");
+    }
     node.stop().await;
 }
 

@@ -132,6 +132,10 @@ impl MovedWindows {
         (!self.wants_hours() && self.counting_function().is_none()).then_some(function)
     }
 
+    pub(super) fn reads_only_tails(&self) -> bool {
+        self.usage == WindowUse::Selector || self.sampled_function().is_some()
+    }
+
     /// The length of moved windows.
     fn length(&self, has_hours: bool) -> i64 {
         let range = self.windows.range;

@@ -87,15 +87,27 @@ pub(crate) struct Moves {
     /// For each `time()`, the time before which it gives the whole hour, like the selectors that it is combined with.
     /// Otherwise `time() - timestamp(x)` would grow through each hour.
     pub clocks: BTreeMap<NodeId, i64>,
+    sampled_subqueries: Vec<FunctionName>,
+}
+
+/// What an expression means for the `time()` nodes in it, or beside it.
+struct ClockUse {
+    /// If it has selectors: the time before which the windows of any of them move. The others mostly have no series then.
+    before: Option<i64>,
+    /// Whether it has `timestamp` of a computed vector, which gives the time of the step itself.
+    has_step_times: bool,
+    /// Its `time()` nodes, as long as it has no selector.
+    times: Vec<NodeId>,
 }
 
 impl Moves {
     /// The names of the functions that see only the tails of their windows.
     pub(crate) fn sampled_functions(&self) -> BTreeSet<&'static str> {
-        self.names(MovedWindows::sampled_function)
+        let of_subqueries = self.sampled_subqueries.iter().map(|f| FUNCTIONS[*f as usize].name);
+        self.names(MovedWindows::sampled_function).into_iter().chain(of_subqueries).collect()
     }
 
-    /// The names of the functions whose counts may be too low.
+    /// The names of the functions that count events.
     pub(crate) fn counting_functions(&self) -> BTreeSet<&'static str> {
         self.names(MovedWindows::counting_function)
     }
@@ -126,36 +138,55 @@ impl Plan {
             until.push(last.map(|t| t.min(node.grid.end)));
             nodes.extend(moved.map(|moved| (id, moved)));
         }
-        Moves { nodes, until: until[self.root.0 as usize], clocks: self.clocks(borders) }
+        let sampled_subqueries = self.sampled_subqueries(&nodes);
+        Moves { nodes, until: until[self.root.0 as usize], clocks: self.clocks(borders), sampled_subqueries }
     }
 
     /// Computes [`Moves::clocks`]. A `time()` follows the selectors of the innermost expression that has any.
     fn clocks(&self, borders: &Borders) -> BTreeMap<NodeId, i64> {
-        // For each node so far: the time before which the windows of all its selectors move, if it has selectors, and
-        // otherwise its `time()` nodes.
-        let (mut clocks, mut known) = (BTreeMap::new(), Vec::<(Option<i64>, Vec<NodeId>)>::new());
+        let (mut clocks, mut known) = (BTreeMap::new(), Vec::<ClockUse>::with_capacity(self.nodes.len()));
         for (id, node) in (0..).map(NodeId).zip(&self.nodes) {
-            let mut before = self.stored_windows(&node.op, borders).map(|(windows, usage, border)| match border {
+            let before = self.stored_windows(&node.op, borders).map(|(windows, usage, border)| match border {
                 Some(border) if windows.at.is_none() => MovedWindows::ends_move_before(windows, usage, border),
                 _ => i64::MIN,
             });
-            let mut times = Vec::from_iter(matches!(node.op, Op::Time).then_some(id));
+            let has_step_times = matches!(node.op, Op::Call { function: FunctionName::Timestamp, .. });
+            let times = Vec::from_iter(matches!(node.op, Op::Time).then_some(id));
+            let mut own = ClockUse { before, has_step_times, times };
             node.op.inputs(|input, is_subquery| {
-                let (inner, inner_times) = &mut known[input.0 as usize];
-                let outer = inner.map(|t| match &node.op {
+                let inner = &mut known[input.0 as usize];
+                let before = inner.before.map(|t| match &node.op {
                     Op::RangeCall { range, .. } if is_subquery && range.windows.at.is_some() => i64::MIN,
                     Op::RangeCall { range, .. } if is_subquery => t.saturating_add(range.windows.offset),
                     _ => t,
                 });
-                before = before.into_iter().chain(outer).min();
-                times.append(inner_times);
+                own.before = own.before.max(before);
+                own.has_step_times |= inner.has_step_times;
+                own.times.append(&mut inner.times);
             });
-            if let Some(before) = before {
-                clocks.extend(times.drain(..).map(|time| (time, before)));
+            if let Some(before) = own.before {
+                clocks.extend(own.times.drain(..).filter(|_| !own.has_step_times).map(|time| (time, before)));
             }
-            known.push((before, times));
+            known.push(own);
         }
         clocks
+    }
+
+    /// The functions over subqueries whose steps may read only tails.
+    fn sampled_subqueries(&self, moved: &BTreeMap<NodeId, MovedWindows>) -> Vec<FunctionName> {
+        let (mut functions, mut reads_tails) = (Vec::new(), Vec::<bool>::with_capacity(self.nodes.len()));
+        for (id, node) in (0..).map(NodeId).zip(&self.nodes) {
+            let mut own = moved.get(&id).is_some_and(MovedWindows::reads_only_tails);
+            node.op.inputs(|input, is_subquery| {
+                own |= reads_tails[input.0 as usize];
+                if let (Op::RangeCall { function, .. }, true) = (&node.op, is_subquery && reads_tails[input.0 as usize])
+                {
+                    functions.push(*function);
+                }
+            });
+            reads_tails.push(own);
+        }
+        functions
     }
 
     /// The windows of a node that reads stored series, and their border.
