@@ -156,7 +156,9 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if !args.skip_counts {
         comparison.compare_counts(&matchers, &mut report)?;
     }
-    if !expressions.is_empty() {
+    if expressions.is_empty() {
+        report.print("only the numbers of samples were compared; --rules and --dashboards compare values")?;
+    } else {
         comparison.compare_values(&expressions, &mut report)?;
     }
     report.finish()

@@ -73,7 +73,11 @@ pub(super) fn expressions(json: &Value, globals: &Variables) -> Vec<Expression> 
             dashboard.collect(model, &Scope { is_in_library: true, ..scope.clone() });
         }
     }
-    for (name, _, variable) in declared(json) {
+    for (name, kind, variable) in declared(json) {
+        if kind == "adhoc" && items(&variable["filters"]).next().is_some() {
+            let gap = Gap::Omitted("the queries were compared without its saved filters".to_owned());
+            dashboard.found.push(Expression::gap(&format!("variable {name}"), gap));
+        }
         let query = [&variable["query"], &variable["query"]["query"], &variable["query"]["spec"]["query"]];
         let query = query.into_iter().find_map(Value::as_str).unwrap_or_default().trim();
         if let Some(text) = query.strip_prefix("query_result(").and_then(|rest| rest.strip_suffix(')')) {
@@ -161,6 +165,10 @@ impl<'a> Dashboard<'a> {
         let gap = match self.variables.expand(&text, &scope.repeated) {
             Ok(asts) if may_be_logs && !asts.iter().any(names_a_metric) => Gap::not_promql(),
             Ok(asts) => {
+                let is_aggregated =
+                    asts.iter().flat_map(|ast| &ast.nodes).any(|n| matches!(n.expr, Expr::Aggregate(_)));
+                let open = self.variables.open_repeats(&text, &scope.repeated).filter(|_| is_aggregated && !is_hidden);
+                self.found.extend(open.map(|reason| Expression::gap(scope.title, Gap::Omitted(reason))));
                 let (source, is_instant) = (scope.title, text.contains("__range"));
                 let expression = |ast| Expression { source: source.to_owned(), ast: Ok(ast), is_instant, is_hidden };
                 self.found.extend(asts.into_iter().map(expression));
@@ -268,6 +276,22 @@ mod tests {
         ]);
         let expected = "a{z=~'x'} a{z=~'y'} b{z=~'x'} b{z=~'y'} c{z=~'x'} c{z=~'y'} d{z=~'(x|y)'}";
         assert_eq!(found(&json!({"panels": panels})).join(" "), expected.replace('\'', "\""));
+    }
+
+    #[test]
+    fn what_only_grafana_can_fill_in_is_named() {
+        let repeated = |expr: &str| json!({"repeat": "pod", "targets": [{"expr": expr}]});
+        let panels = [repeated("a{p=~'$pod'}"), repeated("max(a{p=~'$pod'})")];
+        let mut variables = templating();
+        variables["list"]
+            .as_array_mut()
+            .unwrap()
+            .push(json!({"name": "f", "type": "adhoc", "filters": [{"key": "a"}]}));
+        let (globals, json) = (globals(&[("Pod", "b")]), json!({"templating": variables, "panels": panels}));
+        let found = Vec::from_iter(expressions(&json, &globals).iter().map(Expression::outcome));
+        assert_eq!(Vec::from_iter(found.iter().map(|one| one.starts_with("omitted"))), [false, true, false, true]);
+        assert!(found[1].ends_with("try --var pod=VALUE"), "{found:?}");
+        assert_eq!(Vec::from_iter(globals.unused()), ["Pod"]);
     }
 
     #[test]

@@ -62,6 +62,9 @@ pub(super) fn load(args: &Args, globals: &Variables) -> anyhow::Result<Vec<Expre
     for found in all.iter_mut().filter(|found| args.skipped.iter().any(|text| found.source.contains(text))) {
         found.ast = Err(Gap::Skipped("--skip".to_owned()));
     }
+    let unused =
+        |name| Expression::gap(&format!("--var {name}"), Gap::Skipped("no query has this variable".to_owned()));
+    all.extend(globals.unused().into_iter().map(unused));
     // Of equal expressions the first is kept, and one that is shown must work.
     all.sort_by_key(|found| found.is_hidden);
     let (mut queries, mut gaps) = (BTreeSet::new(), BTreeSet::new());

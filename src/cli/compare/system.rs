@@ -191,13 +191,17 @@ pub(super) fn without_name(labels: &Labels) -> Labels {
     labels.to_builder().remove(METRIC_NAME).build()
 }
 
-/// Makes the matchers that accept one of `labels` also accept the series that lack it, as it is added to those.
+/// Makes the matchers treat a series that lacks one of `labels` as if it had it, as it is added to those.
 fn as_if_labelled(matchers: &[Matcher], labels: &[(String, String)]) -> Result<Vec<Matcher>, String> {
     let mut adapted = Vec::new();
     for matcher in matchers {
         let accepts = |(name, value): &(String, String)| name.as_str() == &*matcher.name && matcher.matches(value);
+        let rejects = |label: &(String, String)| label.0 == *matcher.name && !accepts(label);
         let or_absent = |pattern: &str| Matcher::new(&matcher.name, MatchOp::Regex, &format!("(?:{pattern})?"));
         match matcher.op {
+            _ if matcher.matches_empty() && labels.iter().any(rejects) => {
+                adapted.extend([matcher.clone(), Matcher::new(&matcher.name, MatchOp::NotEqual, "")?]);
+            }
             _ if matcher.matches_empty() || !labels.iter().any(accepts) => adapted.push(matcher.clone()),
             MatchOp::Regex => adapted.push(or_absent(&matcher.value)?),
             // Such as `!=""`, which then excludes nothing.
@@ -223,6 +227,7 @@ mod tests {
             ("{c=~'eu|us',a='b'}", "c=~'(?:eu|us)?' a='b'"),
             ("{c='eu'}", "c=~'(?:eu)?' __name__=~'.+'"),
             ("{c!='',a='b'}", "a='b'"),
+            ("{c!='eu',a='b'}", "c!='eu' c!='' a='b'"),
             ("{c=~'us'}", "c=~'us'"),
             ("{c!='us',a='eu'}", "c!='us' a='eu'"),
         ] {

@@ -5,8 +5,10 @@
 //!
 //! *Not here:* finding the queries (`dashboard`).
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::rc::Rc;
 
 use regex::{Captures, Regex};
 use serde_json::Value;
@@ -38,6 +40,8 @@ pub(super) struct Variables {
     saved: BTreeMap<String, Variable>,
     /// From `--var`. They replace the saved ones.
     given: BTreeMap<String, Variable>,
+    /// The names in `given` that no query has used. Clones share them.
+    unused: Rc<RefCell<BTreeSet<String>>>,
     reference: Regex,
 }
 
@@ -82,7 +86,21 @@ impl Variables {
             variable.is_multi = !variable.values.is_empty();
             variable.values.push(value.clone());
         }
-        Ok(Self { saved, given, reference: Regex::new(REFERENCE)? })
+        let unused = Rc::new(RefCell::new(given.keys().cloned().collect()));
+        Ok(Self { saved, given, unused, reference: Regex::new(REFERENCE)? })
+    }
+
+    pub(super) fn unused(&self) -> BTreeSet<String> {
+        self.unused.borrow().clone()
+    }
+
+    /// Why the panels that are `repeated` cannot be told apart, if `text` has such a variable without values.
+    pub(super) fn open_repeats(&self, text: &str, repeated: &[&str]) -> Option<String> {
+        let references = self.references(text).ok()?;
+        let open = references.iter().filter(|r| repeated.contains(&r.name) && r.variable.values.is_empty());
+        let names = Vec::from_iter(open.map(|r| r.name));
+        let reason = "it is repeated for values that the file lacks, and only their aggregate was compared";
+        (!names.is_empty()).then(|| with_advice(reason.to_owned(), names))
     }
 
     /// Adds the variables of `dashboard`, and the constants that Grafana asks for when it is imported.
@@ -150,6 +168,7 @@ impl Variables {
         let (places, mut known, mut unknown) = (places(text), Vec::new(), Vec::new());
         for found in self.reference.captures_iter(text) {
             let (range, (name, format)) = (found.get_match().range(), name_and_format(&found));
+            self.unused.borrow_mut().remove(name);
             match (places[range.start], self.given.get(name).or(self.saved.get(name))) {
                 // `label_replace` names its groups in the same way.
                 (Place::Comment, _) | (Place::Argument(_), None) => {}
