@@ -17,7 +17,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "a group has a majority but no leader"
+          summary: "a node knows no leader of a group, although a majority answers"
           runbook_url: docs/runbook.md#metrolithleadermissing
       - alert: MetrolithNodeUnreachable
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="node_unreachable"}) == 1

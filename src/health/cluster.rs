@@ -19,6 +19,8 @@ use crate::raft::GroupId;
 
 /// A node that has just returned still counts as slow for a while.
 const NETWORK_HOLD: Duration = Duration::from_secs(20);
+/// Nodes may word one finding differently, as when each lacks the leader of another shard.
+const MAX_SUMMARIES: usize = 3;
 /// In a large job, some targets are always starting or stopping.
 const MAX_DOWN_PERCENT: u64 = 10;
 
@@ -61,16 +63,23 @@ impl Survey<'_> {
 
     /// The nodes' own findings. Those about the cluster are merged by kind.
     fn reported(&self) -> Vec<Symptom> {
-        let mut merged: BTreeMap<(&str, &str), (&HealthFinding, Vec<NodeId>)> = BTreeMap::new();
+        type Reporters<'r> = BTreeMap<&'r str, Vec<NodeId>>;
+        let mut merged: BTreeMap<(&str, &str), (&HealthFinding, Reporters<'_>)> = BTreeMap::new();
         for (node, report) in self.reports {
             for found in &report.findings {
-                merged.entry((&found.kind, &found.node)).or_insert((found, Vec::new())).1.push(*node);
+                let (_, reporters) = merged.entry((&found.kind, &found.node)).or_insert((found, Reporters::new()));
+                reporters.entry(&found.summary).or_default().push(*node);
             }
         }
-        let symptom = |(first, nodes): (&HealthFinding, Vec<NodeId>)| {
+        let symptom = |(first, reporters): (&HealthFinding, Reporters<'_>)| {
             let mut finding = first.clone();
             if finding.node.is_empty() && self.state.nodes.len() > 1 {
-                finding.summary = format!("{} Reported by {}.", first.summary, self.names(&nodes));
+                let shown = reporters.iter().take(MAX_SUMMARIES);
+                let mut parts =
+                    Vec::from_iter(shown.map(|(text, by)| format!("{text} Reported by {}.", self.names(by))));
+                let others = Vec::from_iter(reporters.values().skip(MAX_SUMMARIES).flatten().copied());
+                parts.extend((!others.is_empty()).then(|| format!("Also found by {}.", self.names(&others))));
+                finding.summary = parts.join(" ");
             }
             Symptom { finding, hold: Duration::ZERO }
         };
@@ -251,6 +260,14 @@ mod tests {
             "Gone. Reported by n2, n3.",
         ];
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn a_node_is_named_only_beside_what_it_reported() {
+        let found = judge(&cluster(3, 1), 3, |node, report| {
+            report.findings = vec![Symptom::new(&kinds::LEADER_MISSING, format!("Shard {}.", node % 2)).finding];
+        });
+        assert_eq!(found, ["Shard 0. Reported by n2. Shard 1. Reported by n1, n3."]);
     }
 
     #[test]

@@ -36,10 +36,11 @@ kinds! {
     MAJORITY_LOST: "majority_lost", CRITICAL, "MetrolithMajorityLost",
         "Start the unreachable nodes or repair the network. Do not remove them or empty their disks.";
     LEADER_MISSING: "leader_missing", CRITICAL, "MetrolithLeaderMissing",
-        "Check the network and the disks of the group's nodes, and read their logs.";
+        "Send requests to a node that does not report this. Check the network between the group's nodes, their disks \
+         and their logs.";
     NODE_UNREACHABLE: "node_unreachable", WARNING, "MetrolithNodeUnreachable",
-        "Start the node or repair its network. If it is gone for good, first start a node with a new name. Once that \
-         has joined, run `metrolith cluster remove --force` for the dead one.";
+        "Start the node or repair its network. If it is gone for good and the majority is not lost, first start a node \
+         with a new name. Once that has joined, run `metrolith cluster remove --force` for the dead one.";
     REPLICAS_MISSING: "replicas_missing", WARNING, "MetrolithReplicasMissing",
         "Stop no further node. Start the unreachable ones, or add nodes until there are as many as `replication`.";
     NETWORK_DEGRADED: "network_degraded", WARNING, "MetrolithNetworkDegraded",
