@@ -16,3 +16,10 @@ groups:
         annotations:
           summary: "a node reaches no majority of a shard, of meta or of the alerting group"
           runbook_url: docs/runbook.md#metrolithmajoritylost
+      - alert: MetrolithAbsent
+        expr: absent(up{job="metrolith"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "no node of Metrolith is scraped as job metrolith"
+          runbook_url: docs/runbook.md#metrolithabsent
