@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use hashbrown::HashSet;
 use roaring::RoaringBitmap;
 
 use super::core::Head;
@@ -141,7 +142,7 @@ impl HeadReader<'_> {
         scan.map(drop)
     }
 
-    /// Calls `visit` with the value of each of the series `ids` that is in the range and has the label.
+    /// Calls `visit` with the distinct values of the label among the series `ids` that are in the range.
     fn values_of<E>(
         &mut self,
         name: &str,
@@ -149,13 +150,12 @@ impl HeadReader<'_> {
         range: TimeRange,
         mut visit: impl FnMut(&str) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut previous = String::new();
+        let mut seen = HashSet::<Box<str>>::new();
         self.for_each_series(ids, |head, tenant, series| {
             if range == TimeRange::all() || series.has_chunks_in(range) {
                 let value = tenant.index.value_in(head.labels.get(series.labels_at, series.label_count), name);
-                // The series of a target are neighbours.
-                if !value.is_empty() && value != previous {
-                    value.clone_into(&mut previous);
+                if !value.is_empty() && !seen.contains(value) {
+                    seen.insert(value.into());
                     visit(value)?;
                 }
             }

@@ -99,7 +99,7 @@ impl BlockSelector<'_> {
     fn is_cacheable(&self, heads: &Heads, mode: ReadMode) -> bool {
         let (range, epoch) = (self.selection.range, heads.first().map_or(u64::MAX, |(epoch, _)| *epoch));
         matches!(mode, ReadMode::Raw | ReadMode::Samples)
-            && range.end.saturating_sub(range.start) <= MAX_RANGE_MS
+            && (0..=MAX_RANGE_MS).contains(&range.end.saturating_sub(range.start))
             && !self.blocks.needs_rollups()
             && self.trace.is_none()
             && self.local.is_some_and(|local| local.label_cache.is_some() && local.missing_data.is_none())

@@ -47,7 +47,8 @@ impl BlockReaders {
         blocks: &[Arc<Block>],
         search: BlockSearch<'_>,
     ) -> Option<Arc<FlushedList<T>>> {
-        let key = key_of(blocks, search.matchers)?;
+        // An inverted range finds the chunks that span it, as in Prometheus. An entry does not know the chunks.
+        let key = key_of(blocks, search.matchers).filter(|_| !search.range.is_empty())?;
         let key = key.with_numbers(blocks.iter().map(|block| i64::from(lies_in(block, search.range))));
         let key = match search.kind {
             HeadPartKind::Values(name) => key.with_text("values").with_text(name),
