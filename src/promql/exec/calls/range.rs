@@ -70,6 +70,14 @@ impl Clone for Box<dyn FloatFunction> {
     }
 }
 
+fn extended_rate(function: FunctionName, range: &RangeVector) -> ExtendedRate {
+    ExtendedRate {
+        counter: function != FunctionName::Delta,
+        per: if function == FunctionName::Rate { range.windows.range as f64 / 1000.0 } else { 0.0 },
+        smoothed: range.smoothed,
+    }
+}
+
 /// A range vector function, reusable across series.
 #[derive(Clone)]
 pub struct RangeFunction {
@@ -110,11 +118,7 @@ impl RangeFunction {
         let is_stored = matches!(range.input, RangeInput::Stored(_));
         use FunctionName as F;
         let floats: Box<dyn FloatFunction> = match function {
-            F::Rate | F::Increase | F::Delta if extended => Box::new(ExtendedRate {
-                counter: function != F::Delta,
-                per: if function == F::Rate { range.windows.range as f64 / 1000.0 } else { 0.0 },
-                smoothed: range.smoothed,
-            }),
+            F::Rate | F::Increase | F::Delta if extended => Box::new(extended_rate(function, range)),
             F::Rate => Box::new(ExtrapolatedRate::rate(range.windows.range)),
             F::Increase => Box::new(ExtrapolatedRate::increase()),
             F::Delta => Box::new(ExtrapolatedRate::delta()),
