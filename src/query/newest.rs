@@ -10,6 +10,7 @@ use std::sync::Arc;
 use super::active::{JobOutput, QueryJob};
 use super::budget::BatchedCharge;
 use super::frontend::Queries;
+use super::lookup::distinct_selectors;
 use crate::error::Error;
 use crate::model::{Columns, Histogram, Labels, Matcher, SampleSelection, TimeRange, is_stale};
 use crate::promql::exec::column::Sample;
@@ -39,7 +40,10 @@ impl Queries {
             let mut found: BTreeMap<(String, Labels), NewestSample> = BTreeMap::new();
             let mut columns = Columns::default();
             let mut charges = BatchedCharge::new(&active.budget);
-            for matchers in selectors {
+            // Unlike a look-up, federation without a selector finds nothing.
+            let distinct =
+                if selectors.is_empty() { selectors } else { distinct_selectors(&selectors, &active.budget) };
+            for matchers in distinct {
                 let set = runtime.block_on(source.select(&SelectRequest { matchers, sight: selection }))?;
                 active.record_cost(|s| s.series += set.series.len() as u64);
                 for mut series in set.series {
