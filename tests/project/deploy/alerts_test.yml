@@ -3,6 +3,7 @@ tests:
   # A tenant's use is the sum over the nodes, and its limit is not. A limit of 0 is off.
   - interval: 1m
     input_series:
+      - {series: 'up{job="metrolith"}', values: 1x40}
       - {series: 'metrolith_tenant_active_series{instance="1",tenant="a"}', values: 50x25}
       - {series: 'metrolith_tenant_active_series{instance="2",tenant="a"}', values: 45x19 30x5}
       - {series: 'metrolith_tenant_limit{instance="1",tenant="a",limit="max_global_series_per_user"}', values: 100x25}
@@ -22,6 +23,7 @@ tests:
   # The alerts on the built-in Alertmanager. An upstream one has metrics of the same names, and must not raise them.
   - interval: 1m
     input_series:
+      - {series: 'up{job="metrolith"}', values: 1x40}
       - {series: 'metrolith_build_info{instance="node"}', values: 1+0x40}
       - {series: 'alertmanager_notifications_failed_total{instance="node",integration="email"}', values: 0+0x9 1+0x30}
       - {series: 'alertmanager_notifications_failed_total{instance="node",integration="slack"}', values: 0+0x40}
@@ -42,6 +44,7 @@ tests:
   # Three retries, or three elections on a busy node, raise nothing. Writes that stay stuck do.
   - interval: 1m
     input_series:
+      - {series: 'up{job="metrolith"}', values: 1x40}
       - {series: 'metrolith_distributor_retries_total{instance="few"}', values: 0 1x3 2x3 3x20}
       - {series: 'metrolith_distributor_retries_total{instance="trickle"}', values: 0+1x30}
       - {series: 'metrolith_distributor_retries_total{instance="elections"}', values: 0 900x3 1800x3 2700x20}
@@ -74,6 +77,7 @@ tests:
   # The alerts of release 0.1 keep the labels of the node that has the problem.
   - interval: 1m
     input_series:
+      - {series: 'up{job="metrolith"}', values: 1x40}
       - {series: 'metrolith_health_own_finding{kind="disk_full",instance="1",zone="z"}', values: 1x15}
       - {series: 'metrolith_health_own_finding{kind="disk_slow",instance="1",zone="z"}', values: 1x15}
       - {series: 'metrolith_health_own_finding{kind="snapshots_failing",instance="1",zone="z"}', values: 1x15}
@@ -93,3 +97,13 @@ tests:
           - {labels: '{alertname="MetrolithBucketAway",instance="1",zone="z"}', value: 1}
           - {labels: '{alertname="MetrolithFlushesFail",instance="1",zone="z"}', value: 1}
           - {labels: '{alertname="MetrolithBlockUnreadable",instance="1",zone="z"}', value: 1}
+  # Nodes that are scraped under another job name would silence the alerts that select this one.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="kubernetes-pods"}', values: 1x20}
+      - {series: 'up{job="metrolith"}', values: _x10 1x10}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: [{labels: '{alertname="MetrolithAbsent"}', value: 1}]
+      - {expr: ALERTS, eval_time: 12m, exp_samples: []}

@@ -119,7 +119,8 @@ fn a_finding_raises_one_alert_however_many_nodes_export_it() {
     };
     // Three alerts have no `for`, and the longest has two hours.
     let checks = [firing("0h", 0), firing("1h", 3), firing("3h", kinds.len()), firing("4h", 0)];
-    let series: Vec<Value> = kinds.iter().flat_map(input).collect();
+    let scraped = json!({"series": r#"up{job="metrolith"}"#, "values": "1x4"});
+    let series: Vec<Value> = kinds.iter().flat_map(input).chain([scraped]).collect();
     let test = json!({"interval": "1h", "input_series": series, "promql_expr_test": checks});
     let cases = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(
