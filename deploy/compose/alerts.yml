@@ -206,9 +206,11 @@ groups:
           summary: "over a tenth of the targets of a scrape job are down"
           runbook_url: docs/runbook.md#metrolithtargetsdown
       - alert: MetrolithTenantNearSeriesLimit
+        # The count dips while a shard has no leader, and after a move until each series has sent again.
         expr: |
-          sum by (cluster, namespace, job, tenant) (metrolith_tenant_active_series)
-          / max by (cluster, namespace, job, tenant) (metrolith_tenant_limit{limit="max_global_series_per_user"} > 0) > 0.9
+          max_over_time(sum by (cluster, namespace, job, tenant) (metrolith_tenant_active_series)[6m:1m])
+          / (last_over_time(max by (cluster, namespace, job, tenant) (metrolith_tenant_limit{limit="max_global_series_per_user"})[6m:1m]) > 0)
+          > 0.9
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -5,7 +5,7 @@ tests:
     input_series:
       - {series: 'up{job="metrolith"}', values: 1x40}
       - {series: 'metrolith_tenant_active_series{instance="1",tenant="a"}', values: 50x25}
-      - {series: 'metrolith_tenant_active_series{instance="2",tenant="a"}', values: 45x19 30x5}
+      - {series: 'metrolith_tenant_active_series{instance="2",tenant="a"}', values: 45x17 30x7}
       - {series: 'metrolith_tenant_limit{instance="1",tenant="a",limit="max_global_series_per_user"}', values: 100x25}
       - {series: 'metrolith_tenant_limit{instance="2",tenant="a",limit="max_global_series_per_user"}', values: 100x25}
       - {series: 'metrolith_tenant_samples_per_second{instance="1",tenant="b"}', values: 950x25}
@@ -20,6 +20,14 @@ tests:
           - {labels: '{alertname="MetrolithTenantNearSampleRateLimit",tenant="b"}', value: 1}
           - {labels: '{alertname="MetrolithTenantNearRequestRateLimit",tenant="c"}', value: 1}
       - {expr: ALERTS, eval_time: 24m, exp_samples: []}
+  # After a move, series count again only with their next sample. That neither delays the alert nor resolves it.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="metrolith"}', values: 1x40}
+      - {series: 'metrolith_tenant_active_series{tenant="a"}', values: 95x7 stale 20 40 60 80 95x7 stale 20 95x10}
+      - {series: 'metrolith_tenant_limit{tenant="a",limit="max_global_series_per_user"}', values: 100x7 stale 100x11 stale 100x5 200x5}
+    promql_expr_test:
+      - {expr: 'sum(count_over_time(ALERTS{alertstate="firing"}[1h]))', eval_time: 33m, exp_samples: [{labels: '{}', value: 13}]}
   # The alerts on the built-in Alertmanager. An upstream one has metrics of the same names, and must not raise them.
   - interval: 1m
     input_series:
