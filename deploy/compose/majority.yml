@@ -3,7 +3,8 @@ groups:
   - name: majority
     rules:
       - alert: MetrolithMajorityDown
-        expr: count by (cluster, namespace, job) (up{job="metrolith"} == 0) >= 2
+        # The queriers of the chart hold no replicas.
+        expr: count by (cluster, namespace, job) (up{job="metrolith",pod!~".+-querier-[a-z0-9]+-[a-z0-9]{5}"} == 0) >= 2
         for: 30s
         labels: {severity: critical}
         annotations:
