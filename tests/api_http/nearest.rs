@@ -394,3 +394,49 @@ async fn a_retention_rule_affects_only_queries_that_select_its_series() {
     assert_eq!(hourly_until(&graph(&node, SHORT, "dev", times, &[]).await), Some(day + HOUR));
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ages_are_right_if_only_some_selectors_have_lost_raw_samples() {
+    let (dir, day) = (tempfile::tempdir().unwrap(), (now_ms() / DAY - 40) * DAY);
+    let settings = [SETTINGS[0], SETTINGS[1], ("limits.retention_rules", "[{match: dev, keep: 8d, keep_1h: 1y}]")];
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+    node.compact().await;
+    // Each value is its own time, like that of a job's last success.
+    let beats = |end| Vec::from_iter((day + 7000..end).step_by(INTERVAL as usize).map(|t| (t, (t / 1000) as f64)));
+    let all = vec![metric("dev", &beats(day + 12 * HOUR)), metric("prod", &beats(day + DAY))];
+    assert_eq!(node.write_as(SHORT, all).await.status, 204);
+    for _ in 0..2 {
+        node.compact().await;
+    }
+    let minutes = [day + 10 * HOUR, day + 14 * HOUR, 7 * MINUTE];
+    for query in [
+        "time() - (timestamp(prod) or timestamp(dev))",
+        "time() - (prod or last_over_time(dev[90m]))",
+        "time() - (max_over_time(prod[3d]) or dev)",
+        "time() - (max_over_time(prod[20m]) or dev)",
+        "time() - (max_over_time(prod[20m:1m]) or dev)",
+        "time() - (0 * dev or vector(0)) - prod",
+        "time() - 600 - (prod offset 10m or dev offset 10m)",
+        "time() - 600 - max_over_time((prod or dev)[20m:1m] offset 10m)",
+        "time() + 60 - (predict_linear(prod[1h], 0) or dev)",
+        "timestamp(sum(prod or dev)) - (prod or dev)",
+        "timestamp(vector(1)) - (prod or dev)",
+        "time() - prod or time() - (prod or dev)",
+        "min_over_time((time() - (prod or dev))[30m:1m] offset 10m)",
+    ] {
+        let answer = graph(&node, SHORT, query, minutes, &[]).await;
+        assert_eq!(points(&answer).len(), 35, "{query}");
+        assert_eq!(points(&answer).iter().find(|(_, age)| !(0.0..=120.0).contains(age)), None, "{query}");
+        assert!(hourly_until(&answer).is_some(), "{query}");
+    }
+    let expired = [day + 4 * HOUR, day + 8 * HOUR, 2 * MINUTE];
+    for (query, truth) in
+        [("timestamp(dev) - prod", 0.0), ("prod - scalar(dev)", 0.0), ("time() - max_over_time(dev[1h:7m])", 113.0)]
+    {
+        let answer = graph(&node, SHORT, query, expired, &[("explain", "true")]).await;
+        assert_eq!(Vec::from_iter(points(&answer).iter().map(|(_, v)| *v)), [truth; 121], "{query}");
+    }
+    let exact = points(&graph(&node, SHORT, "time() - prod", minutes, &[("resolution", "exact")]).await);
+    assert_eq!(points(&graph(&node, SHORT, "time() - prod or dev", minutes, &[]).await), exact);
+    node.stop().await;
+}

@@ -32,7 +32,6 @@ use super::pipeline::work::{Leaf, NameRemoval, SeriesOptions};
 use super::profile::{PipelineProbe, Recorder};
 use super::result::RangeSeries;
 use super::shared::{AnnotationRecorder, FetchedSeries, ValueStore};
-use crate::model::hours::floor_hour;
 use crate::model::{Columns, Labels};
 use crate::promql::annotations::Annotations;
 use crate::promql::functions::window::ABSENT;
@@ -151,13 +150,7 @@ impl<'a> Evaluation<'a> {
         match &node.op {
             Op::Number(v) => Ok(Value::Scalar(ScalarColumn::Same(*v))),
             Op::String(bytes) => Ok(Value::Text(bytes.clone())),
-            Op::Time => {
-                self.budget.check_fits(8 * steps)?;
-                let hourly_before = self.moves.clocks.get(&id).copied().unwrap_or(i64::MIN);
-                let times = node.grid.iter().map(|t| if t < hourly_before { floor_hour(t) } else { t });
-                let seconds = times.map(|t| t as f64 / 1000.0);
-                Ok(Value::Scalar(ScalarColumn::Steps(seconds.collect())))
-            }
+            Op::Time => self.step_times(id).map(Value::Scalar),
             Op::Matrix(range) => self.matrix(id, range),
             Op::Repeat(input) => self.repeat(*input, steps),
             Op::Same(original) => {
@@ -273,7 +266,11 @@ impl<'a> Evaluation<'a> {
             }
             // `streams` returns the input of an operation that transforms each sample independently.
             if let Some(input) = node.op.streams() {
-                stages.push(self.stage(at)?);
+                if self.moves.clocks.contains_key(&at) {
+                    // Sets the result of `timestamp` back to its clock.
+                    stages.push((Stage::Clamp(ScalarColumn::Same(f64::NEG_INFINITY), self.step_times(at)?), None));
+                }
+                stages.push((self.stage(at)?, Some(at)));
                 at = input;
                 continue;
             }
@@ -289,7 +286,11 @@ impl<'a> Evaluation<'a> {
                 Op::RangeCall { function, range, params } => {
                     let steps = range.windows.grid.len();
                     self.budget.hold(0, 8 * steps * params.len())?;
-                    let values = per_step(self.scalars(params)?, steps);
+                    let mut values = per_step(self.scalars(params)?, steps);
+                    if let Some((clock, ahead)) = self.moves.clocks.get(&at).zip(values.first_mut()) {
+                        // `predict_linear` counts from its clock.
+                        node.grid.iter().zip(ahead).for_each(|(t, ahead)| *ahead -= (t - clock.at(t)) as f64 / 1000.0);
+                    }
                     nearest = self.moves.nodes.get(&at).map(|moved| {
                         let (range, params, cancel) = (range.clone(), values.clone(), self.cancel.clone());
                         NearestLeaf::Call(Box::new(NearestCall { moved: *moved, range, params, cancel }))
@@ -299,11 +300,11 @@ impl<'a> Evaluation<'a> {
                 _ => (Leaf::Ready, self.take_evaluated(at)?),
             };
         };
-        stages.reverse();
+        let (stages, stage_nodes): (Vec<_>, Vec<_>) = stages.into_iter().rev().unzip();
         let options = self.options;
         let (with_starts, type_labels) = (options.use_start_timestamps, options.type_and_unit_labels);
         let series_options = SeriesOptions { removal: self.removal, with_starts, type_labels };
-        let probe = self.recorder.as_ref().map(|recorder| PipelineProbe::new(recorder, plan, at, id));
+        let probe = self.recorder.clone().map(|recorder| PipelineProbe { recorder, stages: stage_nodes });
         let reader = (!matches!(leaf, Leaf::Ready)).then_some(at);
         Ok((Pipeline::new((leaf, series), at, stages, series_options).with_probe(probe).with_nearest(nearest), reader))
     }
@@ -347,6 +348,13 @@ impl<'a> Evaluation<'a> {
             Value::Vector(v) => Ok(v),
             _ => Err(Error::query("BUG: operand is neither vector nor scalar")),
         }
+    }
+
+    /// The time that a node sees at each of its steps, in seconds.
+    fn step_times(&mut self, id: NodeId) -> Result<ScalarColumn, Error> {
+        let (grid, clock) = (self.plan.node(id).grid, self.moves.clocks.get(&id));
+        self.budget.check_fits(8 * grid.len())?;
+        Ok(ScalarColumn::Steps(grid.iter().map(|t| clock.map_or(t, |clock| clock.at(t)) as f64 / 1000.0).collect()))
     }
 
     fn stage(&mut self, id: NodeId) -> Result<Stage, Error> {

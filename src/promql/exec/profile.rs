@@ -234,16 +234,6 @@ impl Recorder {
 #[derive(Clone)]
 pub(crate) struct PipelineProbe {
     pub recorder: Arc<Recorder>,
-    /// The plan nodes of the stages, from the leaf outwards.
-    pub stages: Vec<NodeId>,
-}
-
-impl PipelineProbe {
-    /// Creates the probe of the pipeline from node `leaf` to node `last`.
-    pub(crate) fn new(recorder: &Arc<Recorder>, plan: &Plan, leaf: NodeId, last: NodeId) -> Self {
-        let inwards = std::iter::successors(Some(last), |node| plan.node(*node).op.streams());
-        let mut stages: Vec<NodeId> = inwards.take_while(|node| *node != leaf).collect();
-        stages.reverse();
-        Self { recorder: Arc::clone(recorder), stages }
-    }
+    /// The plan nodes of the stages, from the leaf outwards; `None` for the second stage of a node.
+    pub stages: Vec<Option<NodeId>>,
 }

@@ -23,6 +23,7 @@
 //! *Not here:* evaluation (`exec`), distribution across the cluster (`query::remote::fragments_client`).
 
 mod build;
+pub(crate) mod clock;
 mod counted;
 mod fragment;
 mod hours;

@@ -1,7 +1,8 @@
 //! Chooses the nearest window that rollups have, for each step that needs expired raw samples.
 //!
-//! *Terms:* a step is *moved* if its window begins before the border. A *tail* is the last five minutes of an hour,
-//! whose samples rollups keep. A window's *phase* is the time from the whole hour to its end.
+//! *Terms:* a step is *moved* if its window begins before the border, or if the query moves there (`plan::clock`). A *tail*
+//! is the last five minutes of an hour, whose samples rollups keep. A window's *phase* is the time from the whole hour to
+//! its end.
 //!
 //! *Invariants:* a window that rollups have stays as it is. No window ends later than it was asked to.
 //!
@@ -31,6 +32,9 @@ pub(crate) struct Border {
 }
 
 impl Border {
+    /// The border of series that have all their raw samples.
+    pub(super) const NONE: Self = Self { until: i64::MIN, has_thin_tails: false };
+
     /// The border of the series of both.
     pub(crate) fn and(self, other: Self) -> Self {
         Self { until: self.until.max(other.until), has_thin_tails: self.has_thin_tails || other.has_thin_tails }
@@ -86,18 +90,23 @@ pub(crate) struct MovedWindows {
     border: Border,
     /// The number of moved steps; at least 1.
     moved: usize,
+    /// The number of steps that follow the rest of the query to the whole hour.
+    with_clock: usize,
 }
 
 impl MovedWindows {
-    pub(super) fn new(windows: Windows, usage: WindowUse, border: Border) -> Option<Self> {
+    /// The steps before `clock` move even if they have their raw samples.
+    pub(super) fn new(windows: Windows, usage: WindowUse, border: Border, clock: i64) -> Option<Self> {
         let length = windows.range.saturating_add(windows.before);
-        let moved = steps_ending_before(&windows, border.until.saturating_add(length));
-        (moved > 0).then_some(Self { windows, usage, border, moved })
+        let with_clock =
+            if windows.at.is_some() { 0 } else { steps_ending_before(&Windows { offset: 0, ..windows }, clock) };
+        let moved = steps_ending_before(&windows, border.until.saturating_add(length)).max(with_clock);
+        (moved > 0).then_some(Self { windows, usage, border, moved, with_clock })
     }
 
     /// The time before which a step's window ends at an earlier whole hour.
     pub(super) fn ends_move_before(windows: Windows, usage: WindowUse, border: Border) -> i64 {
-        let unplaced = Self { windows, usage, border, moved: 0 };
+        let unplaced = Self { windows, usage, border, moved: 0, with_clock: 0 };
         let length = if unplaced.keeps_raw_ends(unplaced.wants_hours()) { 0 } else { windows.range };
         border.until.saturating_add(windows.offset).saturating_add(length)
     }
@@ -172,7 +181,7 @@ impl MovedWindows {
     /// The moved steps whose windows keep their end.
     fn steps_with_raw_end(&self, has_hours: bool) -> Range<usize> {
         match self.keeps_raw_ends(has_hours) {
-            true => steps_ending_before(&self.windows, self.border.until)..self.moved,
+            true => steps_ending_before(&self.windows, self.border.until).max(self.with_clock)..self.moved,
             false => self.moved..self.moved,
         }
     }
@@ -316,7 +325,7 @@ mod tests {
         let grid = StepGrid { start: end, end, step: HOUR_MS };
         let windows = Windows { grid, offset: 0, range: 4 * TAIL_MS, at: None, before: 0, after: 0 };
         let border = Border { until: 20 * HOUR_MS, has_thin_tails: false };
-        let moved = MovedWindows::new(windows, WindowUse::Call(F::Increase), border).unwrap();
+        let moved = MovedWindows::new(windows, WindowUse::Call(F::Increase), border, i64::MIN).unwrap();
         let used = |has_hours| moved.moved_segments(has_hours, false).map(|s| (s.windows.range, s.scale)).next();
         assert_eq!([used(false), used(true)], [Some((TAIL_MS, 4.0)), Some((HOUR_MS, 1.0 / 3.0))]);
         assert_eq!(moved.range().start, 9 * HOUR_MS + 1);

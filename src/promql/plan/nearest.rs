@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::clock::Clock;
 use super::moved::{Border, MovedWindows, WindowUse, is_slope};
 use super::{NodeId, Op, Plan, PlanOptions, RangeInput, RangeVector, build};
 use crate::model::time::HOUR_MS;
@@ -84,20 +85,9 @@ pub(crate) struct Moves {
     pub nodes: BTreeMap<NodeId, MovedWindows>,
     /// The last time of the result that may depend on a moved window.
     pub until: Option<i64>,
-    /// For each `time()`, the time before which it gives the whole hour, like the selectors that it is combined with.
-    /// Otherwise `time() - timestamp(x)` would grow through each hour.
-    pub clocks: BTreeMap<NodeId, i64>,
+    /// For the nodes that use the time of their step.
+    pub clocks: BTreeMap<NodeId, Clock>,
     sampled_subqueries: Vec<FunctionName>,
-}
-
-/// What an expression means for the `time()` nodes in it, or beside it.
-struct ClockUse {
-    /// If it has selectors: the time before which the windows of any of them move. The others mostly have no series then.
-    before: Option<i64>,
-    /// Whether it has `timestamp` of a computed vector, which gives the time of the step itself.
-    has_step_times: bool,
-    /// Its `time()` nodes, as long as it has no selector.
-    times: Vec<NodeId>,
 }
 
 impl Moves {
@@ -119,10 +109,11 @@ impl Moves {
 
 impl Plan {
     pub(crate) fn moves(&self, borders: &Borders) -> Moves {
+        let clocks = self.clocks(borders);
         // `until` has the last affected time of each node so far.
         let (mut nodes, mut until) = (BTreeMap::new(), Vec::<Option<i64>>::with_capacity(self.nodes.len()));
         for (id, node) in (0..).map(NodeId).zip(&self.nodes) {
-            let moved = self.moved_windows(&node.op, borders, &until);
+            let moved = self.moved_windows(&node.op, borders, clocks.before[id.0 as usize], &until);
             let mut last = moved.as_ref().map(MovedWindows::last_moved_time);
             node.op.inputs(|input, is_subquery| {
                 let reach = |t: i64| match &node.op {
@@ -139,37 +130,7 @@ impl Plan {
             nodes.extend(moved.map(|moved| (id, moved)));
         }
         let sampled_subqueries = self.sampled_subqueries(&nodes);
-        Moves { nodes, until: until[self.root.0 as usize], clocks: self.clocks(borders), sampled_subqueries }
-    }
-
-    /// Computes [`Moves::clocks`]. A `time()` follows the selectors of the innermost expression that has any.
-    fn clocks(&self, borders: &Borders) -> BTreeMap<NodeId, i64> {
-        let (mut clocks, mut known) = (BTreeMap::new(), Vec::<ClockUse>::with_capacity(self.nodes.len()));
-        for (id, node) in (0..).map(NodeId).zip(&self.nodes) {
-            let before = self.stored_windows(&node.op, borders).map(|(windows, usage, border)| match border {
-                Some(border) if windows.at.is_none() => MovedWindows::ends_move_before(windows, usage, border),
-                _ => i64::MIN,
-            });
-            let has_step_times = matches!(node.op, Op::Call { function: FunctionName::Timestamp, .. });
-            let times = Vec::from_iter(matches!(node.op, Op::Time).then_some(id));
-            let mut own = ClockUse { before, has_step_times, times };
-            node.op.inputs(|input, is_subquery| {
-                let inner = &mut known[input.0 as usize];
-                let before = inner.before.map(|t| match &node.op {
-                    Op::RangeCall { range, .. } if is_subquery && range.windows.at.is_some() => i64::MIN,
-                    Op::RangeCall { range, .. } if is_subquery => t.saturating_add(range.windows.offset),
-                    _ => t,
-                });
-                own.before = own.before.max(before);
-                own.has_step_times |= inner.has_step_times;
-                own.times.append(&mut inner.times);
-            });
-            if let Some(before) = own.before {
-                clocks.extend(own.times.drain(..).filter(|_| !own.has_step_times).map(|time| (time, before)));
-            }
-            known.push(own);
-        }
-        clocks
+        Moves { nodes, until: until[self.root.0 as usize], clocks: clocks.readers, sampled_subqueries }
     }
 
     /// The functions over subqueries whose steps may read only tails.
@@ -190,7 +151,7 @@ impl Plan {
     }
 
     /// The windows of a node that reads stored series, and their border.
-    fn stored_windows(&self, op: &Op, borders: &Borders) -> Option<(Windows, WindowUse, Option<Border>)> {
+    pub(super) fn stored_windows(&self, op: &Op, borders: &Borders) -> Option<(Windows, WindowUse, Option<Border>)> {
         let (windows, usage) = match op {
             Op::Select { windows, .. } => (*windows, WindowUse::Selector),
             Op::Matrix(range) => (range.windows, WindowUse::Matrix),
@@ -200,7 +161,7 @@ impl Plan {
         Some((windows, usage, borders.of(&self.requests[op.request()?].matchers)))
     }
 
-    fn moved_windows(&self, op: &Op, borders: &Borders, until: &[Option<i64>]) -> Option<MovedWindows> {
+    fn moved_windows(&self, op: &Op, borders: &Borders, clock: i64, until: &[Option<i64>]) -> Option<MovedWindows> {
         match op {
             // The subquery yields a staircase. Its slope would be zero in most windows, and far too steep in the rest.
             Op::RangeCall {
@@ -209,11 +170,11 @@ impl Plan {
                 let step = self.node(*inner).grid.step;
                 let until = until[inner.0 as usize].filter(|_| is_slope(*function) && step < HOUR_MS)?;
                 let usage = WindowUse::Subquery { function: *function, step };
-                MovedWindows::new(*windows, usage, Border { until, has_thin_tails: false })
+                MovedWindows::new(*windows, usage, Border { until, has_thin_tails: false }, clock)
             }
             _ => {
                 let (windows, usage, border) = self.stored_windows(op, borders)?;
-                MovedWindows::new(windows, usage, border?)
+                MovedWindows::new(windows, usage, border.unwrap_or(Border::NONE), clock)
             }
         }
     }

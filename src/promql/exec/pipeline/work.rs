@@ -325,10 +325,11 @@ impl Worker {
 
     /// Like [`Worker::apply`], and measures the stage if the query is profiled. `position` counts from the leaf.
     pub(super) fn apply_at(&self, position: usize, stage: &Stage, series: &mut Series, notes: &mut Annotations) {
-        let Some(probe) = &self.probe else { return self.apply(stage, series, notes) };
+        let measured = self.probe.as_ref().and_then(|probe| Some((probe, probe.stages[position]?)));
+        let Some((probe, node)) = measured else { return self.apply(stage, series, notes) };
         let mark = probe.recorder.start();
         self.apply(stage, series, notes);
-        probe.recorder.record_series(probe.stages[position], mark, 0, series);
+        probe.recorder.record_series(node, mark, 0, series);
     }
 
     /// Applies one stage, including its name removal.
