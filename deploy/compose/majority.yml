@@ -4,7 +4,7 @@ groups:
     rules:
       - alert: MetrolithMajorityDown
         # The queriers of the chart hold no replicas.
-        expr: count by (cluster, namespace, job) (up{job="metrolith",pod!~".+-querier-[a-z0-9]+-[a-z0-9]{5}"} == 0) >= 2
+        expr: count by (cluster, namespace, job) (up{job="metrolith",pod!~".+-querier-[a-z0-9]+-?[a-z0-9]{5}"} == 0) >= 2
         for: 30s
         labels: {severity: critical}
         annotations:

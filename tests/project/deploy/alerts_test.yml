@@ -67,6 +67,7 @@ tests:
     input_series:
       - {series: 'up{job="metrolith",cluster="a",instance="1"}', values: 0x15}
       - {series: 'up{job="metrolith",cluster="a",instance="2",pod="m-querier-7d4b9c6f5-x2x9q"}', values: 0x15}
+      - {series: 'up{job="metrolith",cluster="a",instance="3",pod="a-name-that-was-cut-querier-7d4bx2x9q"}', values: 0x15}
       - {series: 'up{job="metrolith",cluster="b",instance="1"}', values: 0x15}
       - {series: 'up{job="metrolith",cluster="b",namespace="n",instance="1"}', values: 0x15}
       - {series: 'up{job="metrolith",cluster="c",instance="1"}', values: 0x15}

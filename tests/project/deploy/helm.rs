@@ -176,7 +176,7 @@ fn scraping_adds_a_job_and_the_rights_to_discover() {
     let Some(release) = objects(&["-n", "ops", "--set", values]) else { return };
     let jobs = format!("{:?}", config(&release).scraping);
     assert!(jobs.contains("\"own\"") && jobs.contains("\"kubernetes-pods\""), "{jobs}");
-    assert!(jobs.contains("ops;metrolith"), "the shipped alerts select this job: {jobs}");
+    assert!(jobs.contains("ops;metrolith(-querier)?"), "the shipped alerts select this job: {jobs}");
     let object = |kind: &str, name: &str| &release[&(kind.to_owned(), name.to_owned())];
     let account = string(object("StatefulSet", "metrolith"), "/spec/template/spec/serviceAccountName");
     assert!(object("ServiceAccount", account).is_object());

@@ -25,7 +25,7 @@ relabel_configs:
   - {source_labels: [__meta_kubernetes_pod_node_name], target_label: node}
   {{- /* The shipped alerts select this job, whatever the release is called. */}}
   - source_labels: [__meta_kubernetes_namespace, __meta_kubernetes_pod_label_app_kubernetes_io_name]
-    regex: {{ printf "%s;%s" .Release.Namespace (include "metrolith.name" .) | quote }}
+    regex: {{ printf "%s;%s(-querier)?" .Release.Namespace (include "metrolith.name" .) | quote }}
     replacement: metrolith
     target_label: job
 {{- end }}
