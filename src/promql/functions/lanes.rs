@@ -14,7 +14,7 @@ use crate::model::simd::{INTEGER_BIAS, vectorised};
 const LANES: usize = 8;
 
 /// Shorter windows gain little.
-const MIN_SAMPLES: usize = 40;
+pub(super) const MIN_SAMPLES: usize = 40;
 
 type Lanes = [f64; LANES];
 

@@ -25,11 +25,36 @@ fn difference(previous: &Range<usize>, next: &Range<usize>) -> Option<[Range<usi
 #[derive(Clone, Default)]
 pub(crate) struct Sum {
     is_average: bool,
-    /// Whether no sum of the series' values is rounded. `None` until two windows overlap.
-    is_exact: Option<bool>,
+    /// `None` until two windows overlap.
+    exactness: Option<Exactness>,
     previous: Range<usize>,
-    /// The sum of `previous`, if `is_exact`.
-    sum: Option<f64>,
+    /// The sum of `previous` and its compensation, if they are exact.
+    sum: Option<(f64, f64)>,
+}
+
+/// Which sums of a series' values have no error, whatever their order.
+#[derive(Clone, Copy, PartialEq)]
+enum Exactness {
+    /// The values are integers whose sums fit the mantissa.
+    Plain,
+    /// The values are close enough in magnitude that the sum of all rounding errors fits the mantissa.
+    Compensated,
+    Neither,
+}
+
+impl Exactness {
+    fn of(vs: &[f64]) -> Self {
+        let n = vs.len() as f64;
+        let limit = INTEGER_BIAS / 4.0 / n;
+        if !simd::any(vs, |v| (v.abs() > limit) | ((v + INTEGER_BIAS) - INTEGER_BIAS != v)) {
+            return Self::Plain;
+        }
+        // At most 2n additions each lose at most 2⁻⁵³ of this bound, in multiples of the smallest value's last bit.
+        let bound: f64 = vs.iter().map(|v| v.abs()).sum();
+        let smallest = 8.0 * n * bound * f64::EPSILON;
+        let is_exact = smallest.is_normal() && !simd::any(vs, |v| (v != 0.0) & (v.abs() < smallest));
+        if is_exact { Self::Compensated } else { Self::Neither }
+    }
 }
 
 impl Sum {
@@ -37,18 +62,25 @@ impl Sum {
         Self { is_average, ..Self::default() }
     }
 
-    /// The sum of a window, if the series has only integers whose sums fit the mantissa.
+    /// The sum of a window from that of the previous one, if that gives the same bits as adding all its values.
     #[inline(always)]
     fn exact_sum(&mut self, vs: &[f64], window: Range<usize>) -> Option<f64> {
-        let (previous, sum) = (std::mem::replace(&mut self.previous, window.clone()), self.sum.take());
-        let [leaving, entering] = difference(&previous, &window)?;
-        let is_exact = self.is_exact.get_or_insert_with(|| {
-            let limit = INTEGER_BIAS / 4.0 / vs.len() as f64;
-            !simd::any(vs, |v| (v.abs() > limit) | ((v + INTEGER_BIAS) - INTEGER_BIAS != v))
-        });
-        let add = |rows: Range<usize>| vs[rows].iter().fold(0.0, |sum, v| sum + v);
-        self.sum = is_exact.then(|| sum.map_or_else(|| add(window), |sum| sum + (add(entering) - add(leaving))));
-        self.sum
+        let (previous, known) = (std::mem::replace(&mut self.previous, window.clone()), self.sum.take());
+        let moved = difference(&previous, &window)?;
+        // The average of a short window divides the sum and its compensation apart.
+        let is_rounded_once = !self.is_average || window.len() >= lanes::MIN_SAMPLES;
+        let [leaving, entering] = if known.is_some() { moved } else { [0..0, window] }.map(|rows| vs[rows].iter());
+        let (mut sum, mut c) = known.unwrap_or_default();
+        match self.exactness.get_or_insert_with(|| Exactness::of(vs)) {
+            Exactness::Plain => sum += entering.sum::<f64>() - leaving.sum::<f64>(),
+            Exactness::Compensated if is_rounded_once => {
+                leaving.for_each(|v| lanes::add(-v, &mut sum, &mut c));
+                entering.for_each(|v| lanes::add(*v, &mut sum, &mut c));
+            }
+            _ => return None,
+        }
+        self.sum = Some((sum, c));
+        Some(sum + c)
     }
 }
 
@@ -228,6 +260,17 @@ mod tests {
             case.check(PredictLinear(predict.clone()), predict, 1e-9);
             let q = vec![q; MAX_STEPS];
             case.check(Quantile::new(q.clone()), over_time::Quantile { q, scratch: Vec::new() }, 0.0);
+        }
+    }
+
+    #[test]
+    fn sums_keep_their_bits_over_any_spread_of_magnitudes() {
+        let grid = StepGrid { start: 0, end: 300, step: 3 };
+        let windows = Windows { grid, offset: 0, range: 60, at: None, before: 0, after: 0 };
+        for exponent in 0..120 {
+            let value = |n: i32| f64::from(n).sin() * 2f64.powi(if n < 100 { exponent * (n % 3) / 2 } else { 0 });
+            let case = Case { ts: (0..300).collect(), vs: (0..300).map(value).collect(), windows };
+            case.check(Sum::new(false), over_time::Sum, 1e-14);
         }
     }
 

@@ -5,6 +5,8 @@
 //!
 //! *Not here:* the kernels (`rate`, `over_time`, `regression`), decoding (`exec::pipeline::reader`).
 
+use std::ops::Range;
+
 use crate::model::{STALE_NAN_BITS, StepGrid};
 
 /// Marks a step without a sample in a column of floats.
@@ -54,6 +56,24 @@ impl Windows {
         let end = self.at.unwrap_or(t) - self.offset;
         Window { start: end - self.range, end, t, step }
     }
+
+    /// Those of the first `steps` steps that may read any of `ts`. With churn, a series exists in only a part of them.
+    #[inline(always)]
+    pub(crate) fn steps_over(&self, ts: &[i64], steps: usize) -> Range<usize> {
+        let Some((first, last)) = ts.first().zip(ts.last()) else { return 0..0 };
+        let start = first_step(0..steps, |step| self.window(step).end + self.after >= *first);
+        start..first_step(start..steps, |step| self.window(step).start - self.before >= *last)
+    }
+}
+
+/// Bisects `steps` for the first one from which `holds` is true.
+#[inline(always)]
+fn first_step(mut steps: Range<usize>, holds: impl Fn(usize) -> bool) -> usize {
+    while !steps.is_empty() {
+        let middle = steps.start.midpoint(steps.end);
+        steps = if holds(middle) { steps.start..middle } else { middle + 1..steps.end };
+    }
+    steps.start
 }
 
 /// The time range of one step.
@@ -97,26 +117,25 @@ impl Edges {
 }
 
 /// One edge of a sliding window. With regular scrapes, it passes the same number of samples at every step, so trying
-/// that number first saves the search.
+/// that number first saves the search. It tries that of the step before last, which also fits steps of half an interval.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct EdgeCursor {
     at: usize,
-    stride: usize,
+    /// The samples passed in the last two steps, the earlier first.
+    strides: [usize; 2],
 }
 
 impl EdgeCursor {
     /// Returns the first index whose timestamp is greater than `t`, which must not decrease from call to call.
     #[inline(always)]
     pub(crate) fn advance(&mut self, ts: &[i64], t: i64) -> usize {
-        let guess = self.at + self.stride;
-        match ts.get(guess.wrapping_sub(1)..guess + 1) {
-            Some([before, after]) if *before <= t && t < *after => self.at = guess,
-            _ => {
-                let found = seek(ts, self.at, t);
-                (self.at, self.stride) = (found, found - self.at);
-            }
-        }
-        self.at
+        let guess = self.at + self.strides[0];
+        let found = match ts.get(guess.wrapping_sub(1)..guess + 1) {
+            Some([before, after]) if *before <= t && t < *after => guess,
+            _ => seek(ts, self.at, t),
+        };
+        *self = Self { at: found, strides: [self.strides[1], found - self.at] };
+        found
     }
 }
 
@@ -159,7 +178,10 @@ pub fn run_until<K: Kernel>(
 ) {
     kernel.begin(points);
     let (mut left, mut right, mut samples_since_check) = (EdgeCursor::default(), EdgeCursor::default(), 0);
-    for (step, slot) in out.iter_mut().enumerate() {
+    let steps = windows.steps_over(points.ts, out.len());
+    out[..steps.start].fill(ABSENT);
+    out[steps.end..].fill(ABSENT);
+    for (step, slot) in steps.clone().zip(&mut out[steps]) {
         let window = windows.window(step);
         let lo = left.advance(points.ts, window.start - windows.before);
         let hi = right.advance(points.ts, window.end + windows.after).max(lo);

@@ -114,17 +114,7 @@ impl Cells {
     pub fn merge(&mut self, other: &Self) {
         match (self, other) {
             (Self::Sum { sum, c }, Self::Sum { sum: other_sums, c: other_c }) => {
-                for ((sum, c), (v, other_c)) in sum.iter_mut().zip(c).zip(other_sums.iter().zip(other_c)) {
-                    if is_absent(*v) {
-                        continue;
-                    }
-                    if is_absent(*sum) {
-                        (*sum, *c) = (*v, *other_c);
-                    } else {
-                        (*sum, *c) = kahan::add(*v, *sum, *c);
-                        *c += *other_c;
-                    }
-                }
+                merge_sums(sum, c, other_sums, other_c)
             }
             (Self::Avg(means), Self::Avg(incoming)) => {
                 for (mean, incoming) in means.iter_mut().zip(incoming) {
@@ -221,6 +211,20 @@ fn push_sum(sum: &mut [f64], c: &mut [f64], values: &[f64]) {
                 // The addition comes first, even if it is not used, so that the loop has no branch.
                 let added = kahan::add(v, *sum, *c);
                 let with_v = if is_absent(*sum) { (v, *c) } else { added };
+                (*sum, *c) = if is_absent(v) { (*sum, *c) } else { with_v };
+            }
+        },
+    );
+}
+
+/// Like [`push_sum`], for values with a compensation of their own.
+fn merge_sums(sum: &mut [f64], c: &mut [f64], other_sums: &[f64], other_c: &[f64]) {
+    vectorised(
+        #[inline(always)]
+        || {
+            for ((sum, c), (&v, &other_c)) in sum.iter_mut().zip(c).zip(other_sums.iter().zip(other_c)) {
+                let added = kahan::add(v, *sum, *c);
+                let with_v = if is_absent(*sum) { (v, other_c) } else { (added.0, added.1 + other_c) };
                 (*sum, *c) = if is_absent(v) { (*sum, *c) } else { with_v };
             }
         },

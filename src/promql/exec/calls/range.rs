@@ -23,7 +23,9 @@ use crate::promql::exec::reader::RangeSamples;
 use crate::promql::functions::histogram_hours::{OmittedHistograms, float_hours};
 use crate::promql::functions::hours::HourKernel;
 use crate::promql::functions::over_time::{Avg, Edge, Extreme, MedianDeviation, Sum, Variance};
-use crate::promql::functions::rate::{ExtendedRate, ExtrapolatedRate, InstantRate, Transitions, starts_overlap};
+use crate::promql::functions::rate::{
+    ExtendedRate, ExtrapolatedRate, InstantRate, TimelineRate, Transitions, starts_overlap,
+};
 use crate::promql::functions::regression::{Deriv, PredictLinear, Smoothing};
 use crate::promql::functions::sliding;
 use crate::promql::functions::window::{self, ABSENT, Edges, Kernel, Points, Windows, is_absent};
@@ -57,6 +59,24 @@ impl<K: Kernel + Clone + Send + 'static> FloatFunction for K {
 
     fn one(&mut self, points: Points<'_>, edges: Edges, window: window::Window) -> f64 {
         self.eval(points, edges.lo, edges.hi, window)
+    }
+
+    fn fork(&self) -> Box<dyn FloatFunction> {
+        Box::new(self.clone())
+    }
+}
+
+impl FloatFunction for TimelineRate {
+    fn run(&mut self, points: Points<'_>, windows: &Windows, out: &mut [f64], stopped: &dyn Fn() -> bool) {
+        self.run_until(points, windows, out, stopped);
+    }
+
+    fn begin(&mut self, points: Points<'_>) {
+        Kernel::begin(&mut self.kernel, points);
+    }
+
+    fn one(&mut self, points: Points<'_>, edges: Edges, window: window::Window) -> f64 {
+        self.kernel.one(points, edges, window)
     }
 
     fn fork(&self) -> Box<dyn FloatFunction> {
@@ -119,9 +139,9 @@ impl RangeFunction {
         use FunctionName as F;
         let floats: Box<dyn FloatFunction> = match function {
             F::Rate | F::Increase | F::Delta if extended => Box::new(extended_rate(function, range)),
-            F::Rate => Box::new(ExtrapolatedRate::rate(range.windows.range)),
-            F::Increase => Box::new(ExtrapolatedRate::increase()),
-            F::Delta => Box::new(ExtrapolatedRate::delta()),
+            F::Rate => Box::new(TimelineRate::new(ExtrapolatedRate::rate(range.windows.range))),
+            F::Increase => Box::new(TimelineRate::new(ExtrapolatedRate::increase())),
+            F::Delta => Box::new(TimelineRate::new(ExtrapolatedRate::delta())),
             F::Irate => Box::new(InstantRate { rate: true }),
             F::Idelta => Box::new(InstantRate { rate: false }),
             F::Resets | F::Changes => Box::new(Transitions::new(function == F::Resets, range.anchored)),

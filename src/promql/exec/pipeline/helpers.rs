@@ -18,7 +18,7 @@ pub struct WorkSplit {
     pub first: usize,
     /// Minimum number of remaining series for using helpers.
     pub fewest: usize,
-    /// Minimum remaining samples plus steps for using helpers: about half a millisecond of work.
+    /// Minimum remaining samples plus steps for using helpers: about 2 ms of work, ten times the start of a thread.
     pub least_work: usize,
     /// Minimum series per run, unless their columns are too large.
     pub shortest_run: usize,
@@ -28,7 +28,7 @@ pub struct WorkSplit {
 
 impl Default for WorkSplit {
     fn default() -> Self {
-        Self { first: 16, fewest: 48, least_work: 100_000, shortest_run: 16, longest_run: 64 }
+        Self { first: 16, fewest: 48, least_work: 500_000, shortest_run: 16, longest_run: 64 }
     }
 }
 

@@ -61,7 +61,9 @@ impl Seen {
     /// Records one computed series.
     pub fn add(&mut self, read: ReadAmount, series: &Series) {
         self.series += 1;
-        self.work += read.samples + series.column.values.len();
+        // A histogram costs about as much as the floats that would fill its memory.
+        self.work += if series.column.histograms.is_empty() { read.samples } else { read.bytes / 16 };
+        self.work += series.column.values.len();
         self.column_bytes = self.column_bytes.max(series.column.bytes());
         self.read_bytes = self.read_bytes.max(read.bytes);
     }

@@ -60,15 +60,19 @@ impl SeriesHours {
 /// Reduces each histogram to its count, sum and reset hint. Unknown hints are resolved here, because reset detection
 /// needs the buckets.
 pub fn totals_only(columns: &mut Columns) {
-    let mut previous: Option<Arc<Histogram>> = None;
-    for (_, h) in columns.histograms.iter_mut().filter(|(_, h)| !h.is_stale()) {
-        let reset_hint = match (h.reset_hint, &previous) {
+    // Newest first, so that the predecessor of each still has its buckets.
+    let mut histograms = columns.histograms.iter_mut().rev().map(|(_, h)| h).filter(|h| !h.is_stale()).peekable();
+    while let Some(h) = histograms.next() {
+        let reset_hint = match (h.reset_hint, histograms.peek()) {
             (ResetHint::Unknown, Some(previous)) if detect_reset(h, previous) => ResetHint::Reset,
             (ResetHint::Unknown, Some(_)) => ResetHint::NotReset,
             (hint, _) => hint,
         };
         let totals = Histogram { schema: h.schema, reset_hint, count: h.count, sum: h.sum, ..Histogram::default() };
-        previous = Some(std::mem::replace(h, Arc::new(totals)));
+        match Arc::get_mut(h) {
+            Some(own) => *own = totals,
+            None => *h = Arc::new(totals),
+        }
     }
 }
 
@@ -116,6 +120,11 @@ impl RangeSamples {
     /// Takes the samples of a stored series, leaving `columns` unspecified; `with_starts` keeps start timestamps.
     pub fn take(&mut self, columns: &mut Columns, with_starts: bool) {
         self.clear();
+        // Every series that has ended has this marker, which would cost it the fast path.
+        if columns.histograms.is_empty() && columns.values.pop_if(|v| is_stale(*v)).is_some() {
+            columns.timestamps.pop();
+            columns.starts.pop();
+        }
         let only_floats = columns.histograms.is_empty() && !simd::any(&columns.values, is_stale);
         if only_floats {
             std::mem::swap(&mut self.ts, &mut columns.timestamps);

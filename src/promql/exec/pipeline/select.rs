@@ -23,6 +23,9 @@ pub fn select(samples: &Columns, windows: &Windows, pick: SelectorOutput, out: &
     if pick == SelectorOutput::Smoothed {
         return smoothed(samples, windows, out, found);
     }
+    if pick == SelectorOutput::Value && samples.histograms.is_empty() {
+        return newest_floats(&samples.timestamps, &samples.values, *windows, &mut out.values);
+    }
     let ts = &samples.timestamps;
     let mut histograms = samples.histograms.as_slice();
     let mut end = EdgeCursor::default();
@@ -47,6 +50,17 @@ pub fn select(samples: &Columns, windows: &Windows, pick: SelectorOutput, out: &
                     _ => out.values[step] = v,
                 }
             }
+        }
+    }
+}
+
+/// The usual case of [`select`]. A stale marker needs no test, because it is also what marks a step as absent.
+fn newest_floats(ts: &[i64], vs: &[f64], windows: Windows, out: &mut [f64]) {
+    let (steps, mut end) = (windows.steps_over(ts, out.len()), EdgeCursor::default());
+    for (step, slot) in steps.clone().zip(&mut out[steps]) {
+        let window = windows.window(step);
+        if let Some(at) = end.advance(ts, window.end).checked_sub(1).filter(|at| ts[*at] > window.start) {
+            *slot = vs[at];
         }
     }
 }
