@@ -31,6 +31,9 @@ use super::{StoredKind, Version, postings_writer};
 /// Large enough that the crate never splits a batch or ends a page because of its size.
 const UNLIMITED: usize = 1 << 30;
 
+/// Below this zstd level, the counts of histograms take a fifth more.
+const MIN_COUNTS_LEVEL: i32 = 9;
+
 /// Takes the bytes of a file.
 pub(crate) type Sink = SealingWriter<Spool>;
 
@@ -84,9 +87,11 @@ pub(crate) fn properties(kind: StoredKind, version: Version, level: i32) -> Resu
             let p = with_list_column(p, "value_f.list.element", zstd, Encoding::PLAIN);
             with_created_column(p, zstd)
         }
-        FileKind::Histograms => with_created_column(slice_properties(base, zstd), zstd)
-            .set_write_batch_size(64)
-            .set_data_page_row_count_limit(4),
+        FileKind::Histograms => {
+            let p = with_created_column(slice_properties(base, zstd), zstd);
+            let p = if version == Version::V1 { p } else { with_plain_counts(p, level)? };
+            p.set_write_batch_size(64).set_data_page_row_count_limit(4)
+        }
         FileKind::Exemplars => delta(base, "series_id").set_compression(zstd).set_data_page_row_count_limit(1024),
         FileKind::Hours => HOUR_COLUMNS.iter().fold(slice_properties(base, zstd), |p, [decimals, doubles]| {
             let p = with_list_column(p, &format!("{decimals}.list.element"), zstd, Encoding::DELTA_BINARY_PACKED);
@@ -105,6 +110,15 @@ fn slice_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterProp
     let p = with_scalar_column(p, "timeline_id", Encoding::DELTA_BINARY_PACKED);
     // The scalar columns are read once per row group and cached (`directory`), so compression pays off.
     p.set_compression(zstd)
+}
+
+/// Counts grow, so a dictionary of them is large, and its bit-packed indexes hide the unchanged buckets from zstd.
+fn with_plain_counts(p: WriterPropertiesBuilder, level: i32) -> Result<WriterPropertiesBuilder> {
+    let zstd = Compression::ZSTD(ZstdLevel::try_new(level.max(MIN_COUNTS_LEVEL))?);
+    Ok(["zero_count", "count", "sum", "positive.list.element", "negative.list.element"].iter().fold(p, |p, field| {
+        let column = format!("histogram.list.element.{field}");
+        with_scalar_column(p, &column, Encoding::PLAIN).set_column_compression(path(&column), zstd)
+    }))
 }
 
 fn series_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPropertiesBuilder {

@@ -123,19 +123,34 @@ fn spans(histograms: &[Arc<Histogram>], field: fn(&Histogram) -> &Vec<Span>) -> 
     list_of("element", Arc::new(values), histograms.iter().map(|h| field(h).len()), None)
 }
 
-/// Decodes the histograms of a batch, one list per row.
-pub(crate) fn decode(batch: &RecordBatch) -> std::result::Result<Vec<Vec<Arc<Histogram>>>, String> {
+/// The rows of a batch.
+pub(super) fn rows(batch: &RecordBatch) -> std::result::Result<impl Iterator<Item = HistogramList<'_>>, String> {
     let lists = batch
         .column_by_name("histogram")
         .and_then(|c| c.as_list_opt::<i32>())
         .ok_or("missing list column histogram")?;
     let reader = StructReader::new(lists.values().as_struct_opt().ok_or("column histogram has no structs")?)?;
-    let offsets = lists.value_offsets();
-    let rows = offsets.windows(2).map(|w| (w[0] as usize..w[1] as usize).map(|i| reader.histogram(i)).collect());
-    rows.collect()
+    Ok(lists.value_offsets().windows(2).map(move |w| HistogramList { reader, structs: w[0] as usize..w[1] as usize }))
+}
+
+/// The histograms of one row, of which a query often needs only the last few.
+pub(super) struct HistogramList<'a> {
+    reader: StructReader<'a>,
+    structs: std::ops::Range<usize>,
+}
+
+impl HistogramList<'_> {
+    pub(super) fn len(&self) -> usize {
+        self.structs.len()
+    }
+
+    pub(super) fn decode(&self, at: usize) -> std::result::Result<Arc<Histogram>, String> {
+        self.reader.histogram(self.structs.start + at)
+    }
 }
 
 /// The columns of the histogram struct.
+#[derive(Clone, Copy)]
 struct StructReader<'a> {
     integer: &'a arrow_array::BooleanArray,
     schema: &'a [i32],

@@ -26,7 +26,7 @@ use super::sparse::SparseFile;
 use super::timeline_view::{TimelineView, TimelineViews};
 use super::{Result, histograms};
 use crate::model::decimal::Decimal;
-use crate::model::{Columns, Histogram, STALE_NAN_BITS};
+use crate::model::{Columns, STALE_NAN_BITS};
 
 /// The decoded samples of a series. Float rows keep a reference to their shared timeline, so that timestamps are
 /// copied only once, into the caller's buffer.
@@ -187,8 +187,8 @@ impl RowGroupPlan {
             let Some((kind, column)) = list else {
                 let mut next = hits.iter();
                 file.decode(bytes, self.group, &[name], &RowSet::Some(wanted.into_vec()), |batch| {
-                    histograms::decode(batch)?.iter().zip(next.by_ref()).try_for_each(|(row, i)| {
-                        push_histograms(timelines[*i - from], row, &mut target.samples_mut(&self.hits[*i]).columns)
+                    histograms::rows(batch)?.zip(next.by_ref()).try_for_each(|(row, i)| {
+                        push_histograms(timelines[*i - from], &row, &mut target.samples_mut(&self.hits[*i]).columns)
                     })
                 })?;
                 continue;
@@ -273,7 +273,7 @@ fn has_created(file: &OpenFile, group: usize) -> bool {
 
 fn push_histograms(
     timeline: &TimelineView,
-    row: &[Arc<Histogram>],
+    row: &histograms::HistogramList<'_>,
     out: &mut Columns,
 ) -> std::result::Result<(), String> {
     if row.len() != timeline.len {
@@ -282,8 +282,8 @@ fn push_histograms(
     if out.timestamps.last().zip(timeline.timestamps.first()).is_some_and(|(last, first)| last >= first) {
         return Err("rows of a series overlap in time".into());
     }
-    for (t, h) in timeline.timestamps.iter().zip(timeline.runs.iter().flat_map(|run| &row[run.clone()])) {
-        out.push_histogram(*t, Arc::clone(h));
+    for (t, at) in timeline.timestamps.iter().zip(timeline.runs.iter().cloned().flatten()) {
+        out.push_histogram(*t, row.decode(at)?);
     }
     Ok(())
 }

@@ -154,6 +154,7 @@ pub fn push_signed(buf: &mut Vec<u8>, free: &mut FreeBits, n: i64) {
 }
 
 /// Reads a number written by [`push_signed`].
+#[inline(always)]
 pub fn read_signed(r: &mut BitReader<'_>) -> i64 {
     let class = r.peek().leading_ones().min(4);
     if class == 0 {
@@ -163,6 +164,33 @@ pub fn read_signed(r: &mut BitReader<'_>) -> i64 {
     r.skip((class + 1).min(4));
     let bits = CLASSES[class as usize];
     sign_extend(r.read(bits), bits)
+}
+
+/// Calls `apply` with each of `targets` and the next result of [`read_signed`]. It does not branch on the three shortest
+/// classes, between which the buckets of a histogram change at random.
+#[inline(always)]
+pub(super) fn read_each_signed<T>(reader: &mut BitReader<'_>, targets: &mut [T], apply: impl Fn(&mut T, i64)) {
+    // By the first three bits of a code: its length, and that of its prefix.
+    const LENGTHS: u64 = u64::from_le_bytes([1, 1, 1, 1, 8, 8, 15, 0]);
+    const PREFIXES: u64 = u64::from_le_bytes([0, 0, 0, 0, 2, 2, 3, 0]);
+    const CODES_PER_WORD: usize = 3;
+    let mut r = reader.clone();
+    for group in targets.chunks_mut(CODES_PER_WORD) {
+        let mut word = r.peek();
+        for target in group {
+            let [length, prefix] = [LENGTHS, PREFIXES].map(|table| u32::from((table >> (word >> 61 << 3)) as u8));
+            if length == 0 {
+                apply(target, read_signed(&mut r));
+                word = r.peek();
+            } else {
+                // The code of 0 is its own value.
+                apply(target, (word << prefix) as i64 >> (64 + prefix - length));
+                word <<= length;
+                r.skip(length);
+            }
+        }
+    }
+    *reader = r;
 }
 
 /// Appends a timestamp delta-of-delta: a unary class (`0`, `10`, `110`, `1110`, `1111`), then 0, 5, 9, 16 or 33 bits.
@@ -306,5 +334,16 @@ mod tests {
             push_bits(&mut buf, &mut free, 0xff, 8);
             assert!(buf.capacity() <= (buf.len() + 15).max(buf.len() * 5 / 4 + 1), "{} {}", buf.capacity(), buf.len());
         }
+    }
+
+    #[test]
+    fn a_run_of_signed_numbers_round_trips_in_any_mix_of_classes() {
+        let edges = [0, -32, 31, 32, -2048, 2047, -2049, 1 << 23, i64::MIN];
+        let numbers = Vec::from_iter((0..729).flat_map(|n| [n % 9, n / 9 % 9, n / 81, n % 7]).map(|at| edges[at]));
+        let (mut buf, mut free, mut found) = (Vec::new(), FreeBits::default(), vec![1; numbers.len()]);
+        numbers.iter().for_each(|n| push_signed(&mut buf, &mut free, *n));
+        let mut r = BitReader::new(&buf);
+        read_each_signed(&mut r, &mut found, |target, n| *target = n);
+        assert_eq!((found, r.remaining()), (numbers, usize::from(free.0)));
     }
 }

@@ -21,12 +21,13 @@
 use std::sync::Arc;
 
 use super::bits::{
-    BitReader, FreeBits, push_bits, push_dod, push_signed, push_varint, push_zigzag, read_dod, read_signed,
-    take_varint, take_zigzag,
+    BitReader, FreeBits, push_bits, push_dod, push_signed, push_varint, push_zigzag, read_dod, read_each_signed,
+    read_signed, take_varint, take_zigzag,
 };
 use super::packed::HEADER_LEN;
 use super::{Chunk, ChunkKind, Error, StartRuns};
-use crate::model::{Columns, Histogram, ResetHint, Span};
+use crate::model::simd::vectorised;
+use crate::model::{Columns, Histogram, ResetHint, Span, TimeRange};
 
 /// Payload flag: the chunk holds gauge histograms.
 const GAUGE: u8 = 1;
@@ -265,6 +266,16 @@ fn read_xor(r: &mut BitReader<'_>, last: f64) -> Result<f64, Error> {
     Ok(f64::from_bits(last.to_bits() ^ (r.read(bits) << (64 - leading - bits))))
 }
 
+#[inline(always)]
+fn with_delta(count: f64, delta: i64) -> f64 {
+    // Below 2⁵², both ways are exact.
+    if count.abs() < 4e15 && i32::try_from(delta).is_ok() {
+        count + delta as f64
+    } else {
+        (count as i64).wrapping_add(delta) as f64
+    }
+}
+
 struct HistogramDecoder<'a> {
     r: BitReader<'a>,
     integer: bool,
@@ -272,14 +283,16 @@ struct HistogramDecoder<'a> {
     last: Histogram,
 }
 
-/// Appends the samples of a histogram payload to `out`.
+/// Appends the samples of a histogram payload that lie in `range` to `out`. Returns the last timestamp of the payload,
+/// unless that is after the range.
 pub(super) fn decode(
     kind: ChunkKind,
     mut payload: &[u8],
     first_t: i64,
     count: usize,
+    range: TimeRange,
     out: &mut Columns,
-) -> Result<(), Error> {
+) -> Result<Option<i64>, Error> {
     let last = read_header(&mut payload)?;
     let is_counter = last.reset_hint != ResetHint::Gauge;
     let mut d = HistogramDecoder { r: BitReader::new(payload), integer: kind == ChunkKind::IntegerHistogram, last };
@@ -293,8 +306,14 @@ pub(super) fn decode(
                 return Err(Error::Malformed("timestamps are not strictly increasing"));
             }
         }
+        if t > range.end {
+            return Ok(None);
+        }
         d.next()?;
         d.r.check_overrun("the histograms")?;
+        if t < range.start {
+            continue;
+        }
         let mut h = d.last.clone();
         if is_counter {
             h.reset_hint = if i == 0 { ResetHint::Unknown } else { ResetHint::NotReset };
@@ -305,7 +324,7 @@ pub(super) fn decode(
         }
         out.push_histogram(t, Arc::new(h));
     }
-    Ok(())
+    Ok(Some(t))
 }
 
 fn read_header(payload: &mut &[u8]) -> Result<Histogram, Error> {
@@ -350,18 +369,22 @@ impl HistogramDecoder<'_> {
         if buckets > self.r.remaining() {
             return Err(Error::Malformed("more buckets than the remaining data can hold"));
         }
-        for i in 0..self.last.positive.len() {
-            self.last.positive[i] = self.read_number(self.last.positive[i])?;
-        }
-        for i in 0..self.last.negative.len() {
-            self.last.negative[i] = self.read_number(self.last.negative[i])?;
+        for counts in [&mut self.last.positive, &mut self.last.negative] {
+            if self.integer {
+                vectorised(
+                    #[inline(always)]
+                    || read_each_signed(&mut self.r, counts, |count, delta| *count = with_delta(*count, delta)),
+                );
+            } else {
+                counts.iter_mut().try_for_each(|count| read_xor(&mut self.r, *count).map(|next| *count = next))?;
+            }
         }
         Ok(())
     }
 
     fn read_number(&mut self, last: f64) -> Result<f64, Error> {
         if self.integer {
-            return Ok((last as i64).wrapping_add(read_signed(&mut self.r)) as f64);
+            return Ok(with_delta(last, read_signed(&mut self.r)));
         }
         read_xor(&mut self.r, last)
     }

@@ -122,7 +122,7 @@ impl ChunkCursor {
         prefetch(chunk.bytes());
         remaining.last().inspect(|(_, next)| prefetch(next.bytes()));
         if group.is_empty() {
-            chunk.decode(out)?;
+            chunk.decode_covering(range, out)?;
         } else {
             group.push((input_index, chunk));
             group.sort_by_key(|(input_index, _)| *input_index);

@@ -138,13 +138,19 @@ impl Chunk {
 
     /// Appends all samples to `out`, which must end before this chunk starts. After an error, `out` is invalid.
     pub fn decode(&self, out: &mut Columns) -> Result<(), Error> {
+        self.decode_covering(TimeRange::all(), out)
+    }
+
+    /// Like [`Chunk::decode`], but may leave out samples that are not in `range`.
+    pub(super) fn decode_covering(&self, range: TimeRange, out: &mut Columns) -> Result<(), Error> {
         let (payload, starts) = self.split()?;
-        let before = out.len();
-        match self.kind() {
-            ChunkKind::Float => self.decode_floats(payload, i64::MAX, out)?,
-            kind => histogram::decode(kind, payload, self.first_t(), self.len(), out)?,
-        }
-        if out.timestamps.last() != Some(&self.last_t()) {
+        // Start timestamps are stored by position.
+        let (before, range) = (out.len(), if starts.is_some() { TimeRange::all() } else { range });
+        let last_t = match self.kind() {
+            ChunkKind::Float => self.decode_floats(payload, i64::MAX, out).map(|()| out.timestamps.last().copied())?,
+            kind => histogram::decode(kind, payload, self.first_t(), self.len(), range, out)?,
+        };
+        if last_t.map_or(self.last_t() <= range.end, |t| t != self.last_t()) {
             return Err(Error::Malformed("the last timestamp does not match the header"));
         }
         match starts {

@@ -113,13 +113,17 @@ fn custom(h: &Histogram, i: i32, count: f64) -> Bucket {
 
 /// Bucket indexes and counts of one side, ascending.
 pub fn indexed<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<Item = (i32, f64)> + 'a {
+    index_runs(spans).flatten().zip(counts.iter().copied())
+}
+
+/// The bucket indexes of each span.
+pub(crate) fn index_runs(spans: &[Span]) -> impl Iterator<Item = std::ops::Range<i32>> {
     let mut next = 0i32;
-    let indexes = spans.iter().flat_map(move |span| {
+    spans.iter().map(move |span| {
         let first = next.saturating_add(span.offset);
         next = first.saturating_add_unsigned(span.length);
         first..next
-    });
-    indexes.zip(counts.iter().copied())
+    })
 }
 
 /// Bucket indexes and counts of one side, descending. The span lengths must add up to `counts.len()`.

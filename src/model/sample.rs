@@ -114,8 +114,8 @@ impl Columns {
 
     /// Appends a histogram sample.
     pub fn push_histogram(&mut self, t: i64, h: Arc<Histogram>) {
-        self.histograms.push((self.timestamps.len() as u32, Arc::clone(&h)));
         self.push_float(t, h.sum);
+        self.histograms.push((self.timestamps.len() as u32 - 1, h));
     }
 
     /// Sets the start timestamp of the newest sample, in milliseconds; 0 means absent.

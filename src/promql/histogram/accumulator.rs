@@ -71,7 +71,7 @@ impl<C: Cell> Accumulator<C> {
             if bounds_reconciled {
                 self.positive.add(cells.map(|(at, c)| (index_in_common_bounds(at, bounds.0, bounds.1), c)), sign);
             } else {
-                self.positive.add(cells, sign);
+                self.positive.add_spans(&h.positive_spans, &h.positive, sign);
             }
         } else {
             self.add_exponential(h, sign);
@@ -84,6 +84,10 @@ impl<C: Cell> Accumulator<C> {
         self.zero.absorb(zero.cell, sign);
         self.reduce_to(h.schema);
         let halvings = steps(h.schema, self.schema);
+        if halvings == 0 && zero.positive + zero.negative == 0 {
+            self.positive.add_spans(&h.positive_spans, &h.positive, sign);
+            return self.negative.add_spans(&h.negative_spans, &h.negative, sign);
+        }
         // Skip buckets that were merged into the zero bucket.
         let cells = |spans, counts, skip| indexed(spans, counts).skip(skip).map(|(at, c)| (at, C::of(c)));
         self.positive.add(SchemaReduction::of(cells(&h.positive_spans, &h.positive, zero.positive), halvings), sign);

@@ -8,7 +8,7 @@ use std::iter::Peekable;
 
 use super::cell::Cell;
 use crate::model::Span;
-use crate::model::buckets::indexed;
+use crate::model::buckets::{index_runs, indexed};
 
 /// Sparse buckets, sorted by index.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -22,7 +22,9 @@ impl<C: Cell> Side<C> {
     /// The buckets that spans and counts describe.
     pub fn of(spans: &[Span], counts: &[f64]) -> Self {
         let mut at = Vec::with_capacity(counts.len());
-        at.extend(indexed(spans, counts).map(|(at, _)| at));
+        for run in index_runs(spans) {
+            at.extend(run.take(counts.len() - at.len()));
+        }
         let cells = counts[..at.len()].iter().map(|c| C::of(*c)).collect();
         Self { at, cells }
     }
@@ -85,6 +87,22 @@ impl<C: Cell> Side<C> {
         }
     }
 
+    /// Like [`Side::add`], a span at a time for as long as no bucket is missing.
+    pub(super) fn add_spans(&mut self, spans: &[Span], counts: &[f64], sign: f64) {
+        let (mut i, mut added) = (0, 0);
+        for run in index_runs(spans).filter(|run| !run.is_empty()) {
+            i += self.at[i..].iter().take_while(|at| **at < run.start).count();
+            let len = run.len();
+            // Indexes increase strictly, so the last one vouches for the others.
+            let has_all = self.at.get(i + len - 1) == Some(&(run.end - 1));
+            let Some(run_counts) = counts.get(added..added + len).filter(|_| has_all) else {
+                return self.add(indexed(spans, counts).skip(added).map(|(at, count)| (at, C::of(count))), sign);
+            };
+            self.cells[i..].iter_mut().zip(run_counts).for_each(|(cell, count)| cell.absorb(C::of(*count), sign));
+            (i, added) = (i + len, added + len);
+        }
+    }
+
     /// Inserts new buckets, working backwards so that each existing bucket moves once.
     fn insert(&mut self, missing: &[(i32, C)]) {
         let mut from = self.at.len();
@@ -103,18 +121,22 @@ impl<C: Cell> Side<C> {
 
     /// Spans and counts without empty buckets.
     pub fn into_spans(self) -> (Vec<Span>, Vec<f64>) {
-        let (mut spans, mut counts, mut next) = (Vec::<Span>::new(), Vec::with_capacity(self.at.len()), 0i32);
-        for (at, cell) in self.iter() {
-            let count = cell.value();
-            if count == 0.0 {
-                continue;
-            }
-            match spans.last_mut() {
-                Some(span) if at == next => span.length += 1,
-                _ => spans.push(Span { offset: at.saturating_sub(next), length: 1 }),
-            }
-            counts.push(count);
-            next = at.saturating_add(1);
+        let (mut at, mut kept) = (self.at, 0);
+        let mut counts: Vec<f64> = self.cells.iter().map(|cell| cell.value()).collect();
+        // Without a branch, because the outer buckets of a rate are empty at random.
+        for i in 0..counts.len() {
+            let count = counts[i];
+            (at[kept], counts[kept]) = (at[i], count);
+            kept += usize::from(count != 0.0);
+        }
+        counts.truncate(kept);
+        let (at, mut next) = (&at[..kept], 0i32);
+        let is_adjacent = |a: &i32, b: &i32| a.wrapping_add(1) == *b;
+        let gaps = at.windows(2).filter(|pair| !is_adjacent(&pair[0], &pair[1])).count();
+        let mut spans = Vec::with_capacity(kept.min(gaps + 1));
+        for run in at.chunk_by(is_adjacent) {
+            spans.push(Span { offset: run[0].saturating_sub(next), length: run.len() as u32 });
+            next = run[run.len() - 1].saturating_add(1);
         }
         (spans, counts)
     }
@@ -187,5 +209,18 @@ mod tests {
         let mut remapped = side(&fine);
         remapped.remap(|at| coarser(at, 1));
         assert_eq!(remapped, side(&[(0, 3.0), (1, 12.0)]));
+    }
+
+    #[test]
+    fn adding_spans_equals_adding_their_buckets() {
+        let subset = |bits: i32| {
+            side(&Vec::from_iter((0..6).filter(|n| bits >> n & 1 == 1).map(|n| (n - 2, f64::from(n + bits)))))
+        };
+        for (mut found, other) in (0..64 * 64).map(|n| (subset(n / 64), subset(n % 64))) {
+            let (mut expected, (spans, counts)) = (found.clone(), other.clone().into_spans());
+            expected.add(other.iter(), -1.0);
+            found.add_spans(&spans, &counts, -1.0);
+            assert_eq!((found, Side::of(&spans, &counts)), (expected, other));
+        }
     }
 }

@@ -15,6 +15,9 @@ use crate::model::{Histogram, Labels};
 use crate::promql::exec::column::Sample;
 use crate::promql::exec::result::{InstantSample, QueryValue, RangeSeries};
 
+/// The length of a float sample with all its digits.
+const USUAL_SAMPLE_BYTES: usize = 36;
+
 /// Encodes `{"resultType":…,"result":…}`, with optional `"stats":…`.
 pub(super) struct QueryData {
     result_type: Option<&'static str>,
@@ -155,6 +158,7 @@ fn write_samples<T>(
             return true;
         }
         if *next == 0 {
+            out.reserve(BODY_CHUNK_BYTES.min(USUAL_SAMPLE_BYTES * samples.len()));
             let _ = write!(out, ",\"{key}\":[");
         } else {
             out.push(b',');
@@ -184,6 +188,7 @@ fn push_instant(out: &mut Vec<u8>, sample: InstantSample) {
     out.push(b'}');
 }
 
+#[inline]
 fn push_float(out: &mut Vec<u8>, t: i64, v: f64) {
     out.push(b'[');
     push_time(out, t);
@@ -195,7 +200,11 @@ fn push_float(out: &mut Vec<u8>, t: i64, v: f64) {
 fn push_histogram(out: &mut Vec<u8>, t: i64, h: &Histogram) {
     out.push(b'[');
     push_time(out, t);
-    let _ = write!(out, ",{{\"count\":\"{}\",\"sum\":\"{}\"", format_json(h.count), format_json(h.sum));
+    for (key, v) in [(r#",{"count":""#, h.count), (r#"","sum":""#, h.sum)] {
+        out.extend_from_slice(key.as_bytes());
+        push_number(out, v);
+    }
+    out.push(b'"');
     let mut separator = ",\"buckets\":[";
     // Prometheus omits the zero bucket unless its count is positive, but keeps other buckets with a negative count.
     let is_zero_bucket = |b: &Bucket| !h.is_custom() && b.lower_inclusive && b.upper_inclusive;
@@ -206,8 +215,14 @@ fn push_histogram(out: &mut Vec<u8>, t: i64, h: &Histogram) {
             (false, false) => 2,
             (true, true) => 3,
         };
-        let (lower, upper, count) = (format_json(b.lower), format_json(b.upper), format_json(b.count));
-        let _ = write!(out, "{separator}[{boundary_rule},\"{lower}\",\"{upper}\",\"{count}\"]");
+        out.extend_from_slice(separator.as_bytes());
+        out.extend_from_slice(&[b'[', b'0' + boundary_rule]);
+        for v in [b.lower, b.upper, b.count] {
+            out.extend_from_slice(b",\"");
+            push_number(out, v);
+            out.push(b'"');
+        }
+        out.push(b']');
         separator = ",";
     }
     out.extend_from_slice(if separator == "," { b"]}]" } else { b"}]" });
@@ -229,7 +244,7 @@ pub(super) fn push_number(out: &mut Vec<u8>, v: f64) {
     let whole = v as i64;
     if whole as f64 == v && v.abs() < MAX_EXACT_INTEGER && (whole != 0 || v.is_sign_positive()) {
         out.extend_from_slice(itoa::Buffer::new().format(whole).as_bytes());
-    } else if (1e-4..1e15).contains(&v.abs()) {
+    } else if (1e-5..1e15).contains(&v.abs()) {
         // Outside this range, zmij and Go choose different notations.
         out.extend_from_slice(zmij::Buffer::new().format_finite(v).as_bytes());
     } else {
