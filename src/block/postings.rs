@@ -25,7 +25,7 @@ use super::id_runs::IdRuns;
 use super::index_encoder::GROUP_ROWS;
 use super::pieces::Piece;
 use super::postings_writer::{HEADER_KEY, LabelPair, PostingsHeader};
-use crate::model::Matcher;
+use crate::model::{MatchOp, Matcher};
 
 const COLUMNS: [&str; 3] = ["label_name", "label_value", "series_runs"];
 
@@ -67,7 +67,7 @@ impl<'a> Postings<'a> {
                 _ => groups.push(group),
             }
         }
-        self.visit(&groups, false, &mut |group| group.rows_of(name).try_for_each(|(value, _)| each(value))).await
+        self.visit(&groups, false, &mut |group| group.rows_of(name, "").try_for_each(|(value, _)| each(value))).await
     }
 
     /// `matchers` must reject the empty value.
@@ -100,8 +100,9 @@ impl<'a> Postings<'a> {
 
     async fn series_of(&self, matcher: &Matcher, groups: &[usize]) -> Result<IdRuns> {
         let mut found: Vec<Range<u32>> = Vec::new();
+        let prefix = if matcher.op == MatchOp::Equal { &matcher.value } else { matcher.prefix() };
         let mut add = |group: &PostingsGroup| -> Result<()> {
-            let rows = group.rows_of(&matcher.name).filter(|(value, _)| matcher.matches(value));
+            let rows = group.rows_of(&matcher.name, prefix).filter(|(value, _)| matcher.matches(value));
             rows.for_each(|(_, runs)| found.extend_from_slice(runs));
             Ok(())
         };
@@ -192,8 +193,14 @@ struct PostingsGroup {
     /// The name and value of each row, back to back.
     text: String,
     runs: Vec<Range<u32>>,
-    /// For each row, the ends of its name and value in `text`, and of its `runs`.
-    ends: Vec<[usize; 3]>,
+    rows: Vec<PostingsRow>,
+}
+
+/// The places of a row in the `text` and the `runs` of its group.
+struct PostingsRow {
+    name: Range<usize>,
+    value_end: usize,
+    runs: Range<usize>,
 }
 
 impl PostingsGroup {
@@ -216,26 +223,30 @@ impl PostingsGroup {
             if !is_in_block || !edges.len().is_multiple_of(2) || !edges.is_sorted_by(|a, b| a < b) {
                 return Err(format!("the postings of {name}={value:?} are not runs of the block's series"));
             }
+            let (start, first_run) = (self.text.len(), self.runs.len());
             self.runs.extend(edges.as_chunks::<2>().0.iter().map(|[start, end]| *start as u32..*end as u32));
             self.text.extend([name, value]);
-            self.ends.push([self.text.len() - value.len(), self.text.len(), self.runs.len()]);
+            let (name, runs) = (start..start + name.len(), first_run..self.runs.len());
+            self.rows.push(PostingsRow { name, value_end: self.text.len(), runs });
         }
         Ok(())
     }
 
-    fn rows(&self) -> impl Iterator<Item = ((&str, &str), &[Range<u32>])> {
-        let starts = std::iter::once(&[0usize; 3]).chain(&self.ends);
-        starts.zip(&self.ends).map(|(&[_, start, first_run], &[name_end, end, runs_end])| {
-            ((&self.text[start..name_end], &self.text[name_end..end]), &self.runs[first_run..runs_end])
+    fn pair(&self, row: &PostingsRow) -> (&str, &str) {
+        (&self.text[row.name.clone()], &self.text[row.name.end..row.value_end])
+    }
+
+    /// The values of the label `name` that begin with `prefix`, and their series.
+    fn rows_of<'a>(&'a self, name: &'a str, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a [Range<u32>])> {
+        let first = self.rows.partition_point(|row| self.pair(row) < (name, prefix));
+        self.rows[first..].iter().map_while(move |row| {
+            let ((found, value), runs) = (self.pair(row), &self.runs[row.runs.clone()]);
+            (found == name && value.starts_with(prefix)).then_some((value, runs))
         })
     }
 
-    fn rows_of<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, &'a [Range<u32>])> {
-        self.rows().filter(move |(pair, _)| pair.0 == name).map(|(pair, runs)| (pair.1, runs))
-    }
-
     fn ascends_between(&self, [first, last]: &[LabelPair; 2]) -> bool {
-        let pairs: Vec<(&str, &str)> = self.rows().map(|(pair, _)| pair).collect();
+        let pairs: Vec<(&str, &str)> = self.rows.iter().map(|row| self.pair(row)).collect();
         pairs.is_sorted() && pairs.first() == Some(&borrowed(first)) && pairs.last() == Some(&borrowed(last))
     }
 }
@@ -244,6 +255,6 @@ impl Piece for PostingsGroup {
     fn heap_bytes(&self) -> usize {
         self.text.capacity()
             + self.runs.capacity() * size_of::<Range<u32>>()
-            + self.ends.capacity() * size_of::<[usize; 3]>()
+            + self.rows.capacity() * size_of::<PostingsRow>()
     }
 }

@@ -111,10 +111,18 @@ impl Postings {
         }
     }
 
+    /// `self ∩ set`
+    pub(super) fn intersection(&self, set: &RoaringBitmap) -> RoaringBitmap {
+        match self {
+            Self::Inline { .. } => self.inline().iter().copied().filter(|id| set.contains(*id)).collect(),
+            Self::Bitmap(bitmap) => set & &**bitmap,
+        }
+    }
+
     /// `set ∩= self`
     pub(super) fn intersect_into(&self, set: &mut RoaringBitmap) {
         match self {
-            Self::Inline { .. } => *set = self.inline().iter().copied().filter(|id| set.contains(*id)).collect(),
+            Self::Inline { .. } => *set = self.intersection(set),
             Self::Bitmap(bitmap) => *set &= &**bitmap,
         }
     }

@@ -138,7 +138,12 @@ impl MemSeries {
 
     /// Whether a chunk or an out-of-order buffer overlaps the range. It may have no sample inside the range.
     pub(super) fn has_chunks_in(&self, range: TimeRange) -> bool {
-        self.is_open_in(range) || self.sealed_in(range).next().is_some() || self.ooo_buffers_in(range).next().is_some()
+        // These two tests decide for most series, without the cache miss of a chunk's header.
+        (!self.floats.is_empty() && range.contains(self.floats.last_t()))
+            || self.sealed.iter().rev().any(|sealed| sealed.surely_ends_in(range))
+            || self.is_open_in(range)
+            || self.sealed_in(range).next().is_some()
+            || self.ooo_buffers_in(range).next().is_some()
     }
 
     /// Like [`MemSeries::chunks_in`], but returns only the newest sample if that is a float.
@@ -169,8 +174,8 @@ impl MemSeries {
     }
 
     fn is_open_in(&self, range: TimeRange) -> bool {
-        let from = self.floats.first_t().or_else(|| self.histograms()?.first_t());
-        from.is_some_and(|from| from <= range.end && range.start <= self.floats.last_t())
+        let from = || self.floats.first_t().or_else(|| self.histograms()?.first_t());
+        range.start <= self.floats.last_t() && from().is_some_and(|from| from <= range.end)
     }
 
     fn ooo_buffers_in(&self, range: TimeRange) -> impl Iterator<Item = &OooBuffer> {

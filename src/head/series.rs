@@ -29,6 +29,11 @@ impl HeadChunk {
         self.coarse_end >= coarse_time(range.start)
     }
 
+    /// Whether the last sample is in the range. Does not read the chunk, and so has false negatives.
+    pub(super) fn surely_ends_in(&self, range: TimeRange) -> bool {
+        coarse_time(range.start) < self.coarse_end && self.coarse_end < coarse_time(range.end)
+    }
+
     pub(super) fn is_in(&self, range: TimeRange) -> bool {
         self.may_be_in(range) && self.chunk.range().overlaps(&range)
     }

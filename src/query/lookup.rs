@@ -5,6 +5,7 @@
 //!
 //! *Not here:* samples (`query::select`), removing duplicates (`query::lookup_results`).
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
@@ -41,7 +42,18 @@ type AddWithSpans<'a, T> = &'a (dyn Fn(T, &[TimeRange]) -> block::Result<()> + S
 
 type AddItem<'a, T> = &'a (dyn Fn(T) -> block::Result<()> + Sync);
 
-type AddHeadItem<'a, T> = &'a mut dyn FnMut(T) -> Result<(), Error>;
+/// Takes what a head finds for one branch.
+struct HeadItems<'a, 'b, T> {
+    found: RefCell<&'a mut LookupResults<'b, T>>,
+    branch: &'a Branch,
+    present: Present<T>,
+}
+
+impl<T: LookupItem> HeadItems<'_, '_, T> {
+    fn add(&self, item: T) -> Result<(), Error> {
+        self.found.borrow_mut().extend([(self.present)(self.branch, item)])
+    }
+}
 
 /// Turns what a branch has stored into a result.
 type Present<T> = fn(&Branch, T) -> T;
@@ -163,8 +175,8 @@ impl Querier {
         (range, limit): (TimeRange, usize),
         budget: &QueryBudget,
     ) -> Result<Vec<Labels>, Error> {
-        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], add: AddHeadItem<'_, Labels>| {
-            head.series_labels(matchers, range, add)
+        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], items: &HeadItems<'_, '_, Labels>| {
+            head.series_labels(matchers, range, |labels| items.add(labels))
         };
         self.look_up(tenant, selectors, (range, HeadPartKind::Labels, limit), budget, from_head, Branch::labelled).await
     }
@@ -192,11 +204,14 @@ impl Querier {
         budget: &QueryBudget,
         present: Present<String>,
     ) -> Result<BTreeSet<String>, Error> {
+        let is_union = tenant.is_union();
         let Some(range) = budget.visible(range) else { return Ok(BTreeSet::new()) };
-        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], add: AddHeadItem<'_, String>| {
-            head.label_names(matchers, range).into_iter().try_for_each(|name| {
+        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], items: &HeadItems<'_, '_, String>| {
+            // The results of a union are not the stored names.
+            let is_known = |name: &str| !is_union && items.found.borrow().contains(name);
+            head.further_label_names(matchers, range, &is_known).into_iter().try_for_each(|name| {
                 head.pause();
-                add(name)
+                items.add(name)
             })
         };
         self.look_up(tenant, selectors, (range, HeadPartKind::Names, usize::MAX), budget, from_head, present).await
@@ -231,8 +246,9 @@ impl Querier {
         budget: &QueryBudget,
     ) -> Result<BTreeSet<String>, Error> {
         let Some(range) = budget.visible(range) else { return Ok(BTreeSet::new()) };
-        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], add: AddHeadItem<'_, String>| {
-            head.label_values(name, matchers, range, |value| add(value.to_owned()))
+        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], items: &HeadItems<'_, '_, String>| {
+            let is_known = |value: &str| items.found.borrow().contains(value);
+            head.further_label_values(name, matchers, range, &is_known, |value| items.add(value.to_owned()))
         };
         let wanted = (range, HeadPartKind::Values(name), usize::MAX);
         self.look_up(tenant, selectors, wanted, budget, from_head, |_, value| value).await
@@ -245,7 +261,7 @@ impl Querier {
         selectors: &[Vec<Matcher>],
         (range, kind, limit): (TimeRange, HeadPartKind<'_>, usize),
         budget: &QueryBudget,
-        from_head: impl Fn(&mut HeadReader<'_>, &[Matcher], AddHeadItem<'_, T>) -> Result<(), Error>,
+        from_head: impl Fn(&mut HeadReader<'_>, &[Matcher], &HeadItems<'_, '_, T>) -> Result<(), Error>,
         present: Present<T>,
     ) -> Result<C, Error> {
         let local = self.barrier().await;
@@ -255,7 +271,7 @@ impl Querier {
             let query = HeadQuery { tenant, kind, matchers, range };
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
                 let mut found = found.lock();
-                from_head(head, matchers, &mut |item| found.extend([present(&branch, item)]))
+                from_head(head, matchers, &HeadItems { found: RefCell::new(&mut found), branch: &branch, present })
             };
             let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
             heads.into_iter().try_for_each(|head| head.found)?;

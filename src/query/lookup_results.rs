@@ -128,6 +128,13 @@ impl<'a, T: LookupItem> LookupResults<'a, T> {
     }
 }
 
+impl LookupResults<'_, String> {
+    pub(super) fn contains(&self, text: &str) -> bool {
+        let hash = self.hasher.hash_one(text);
+        self.index.find(hash, |(other, at)| *other == hash && self.items[*at] == text).is_some()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
