@@ -22,7 +22,11 @@ const MAX_WHOLE_BYTES: usize = 1 << 20;
 /// As in the compression layer: gzip's header and trailer would outweigh the gain.
 const MIN_BYTES: usize = 32;
 
+/// A shorter answer fits one packet with its headers anyway, so it is only wrapped in gzip's format.
+const MIN_COMPRESSED_BYTES: usize = 1024;
+
 thread_local! {
+    static WRAPPER: RefCell<Compressor> = RefCell::new(Compressor::new(CompressionLvl::new(0).unwrap_or_default()));
     // Setting up a compressor costs more than compressing a small answer.
     static COMPRESSOR: RefCell<Compressor> = RefCell::new(Compressor::new(CompressionLvl::new(1).unwrap_or_default()));
 }
@@ -80,7 +84,8 @@ fn gzip(plain: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
     let mut out = vec![0; plain.len() + MIN_BYTES];
-    let len = COMPRESSOR.with_borrow_mut(|compressor| compressor.gzip_compress(plain, &mut out)).ok()?;
+    let compressor = if plain.len() < MIN_COMPRESSED_BYTES { &WRAPPER } else { &COMPRESSOR };
+    let len = compressor.with_borrow_mut(|compressor| compressor.gzip_compress(plain, &mut out)).ok()?;
     out.truncate(len);
     out.shrink_to_fit();
     Some(out)
@@ -132,6 +137,15 @@ mod tests {
         ] {
             assert!(answer(chunks, false, accepted).await == (is_compressed, Some(CHUNK.repeat(chunks))), "{chunks}");
             assert!(answer(chunks, true, accepted).await == (false, None), "{chunks}");
+        }
+    }
+
+    #[test]
+    fn short_answers_are_valid_gzip() {
+        for plain in [MIN_BYTES, MIN_COMPRESSED_BYTES - 1, MIN_COMPRESSED_BYTES].map(|len| &CHUNK[..len]) {
+            let mut found = Vec::new();
+            flate2::read::GzDecoder::new(&*gzip(plain).unwrap()).read_to_end(&mut found).unwrap();
+            assert_eq!(found, plain);
         }
     }
 }

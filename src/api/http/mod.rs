@@ -138,8 +138,7 @@ pub fn router(app: App) -> Router {
         .nest(READ_API_PREFIXES[0], read_routes.clone())
         .nest(READ_API_PREFIXES[1], read_routes.clone())
         .nest(READ_API_PREFIXES[2], read_routes)
-        .layer(from_fn(access::require_read))
-        .layer(from_fn(paths::check));
+        .layer((from_fn(paths::check), from_fn(access::require_read)));
     let if_enabled = |routes| if app.admin { routes } else { Router::new().fallback(any(admin::node::disabled)) };
     let routes = Router::new()
         .nest("/api/v1/admin", if_enabled(admin_routes()))
@@ -198,11 +197,14 @@ fn read_routes(app: &App) -> Router<App> {
         .merge(status::routes())
         .merge(status::all_tenants_routes().route_layer(from_fn(access::require_all_tenants)))
         .method_not_allowed_fallback(paths::method_not_allowed)
-        .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
-        .layer(from_fn_with_state(Arc::clone(app), session::attribute_queries))
-        .layer(from_fn(gzip::compress_whole))
-        .layer(fast_compression())
-        .layer(from_fn_with_state(Arc::clone(app), cors::cors))
+        // Outermost first. Each call of `layer` adds a box that clones all layers inside it, in every request.
+        .layer((
+            from_fn_with_state(Arc::clone(app), cors::cors),
+            fast_compression(),
+            from_fn(gzip::compress_whole),
+            from_fn_with_state(Arc::clone(app), session::attribute_queries),
+            DefaultBodyLimit::max(MAX_FORM_BYTES),
+        ))
         // Added after the CORS layer, so that pages of other origins cannot read the names of tenants.
         .route("/status/session", get(session::session))
 }

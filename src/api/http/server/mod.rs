@@ -101,7 +101,8 @@ pub(crate) async fn serve_with_prefix(
     external_url: String,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let routes = routes.layer(from_fn_with_state(web.clone(), authenticate));
+    // Without `with_state`, axum builds the layers of a handler anew for every request.
+    let routes = routes.layer(from_fn_with_state(web.clone(), authenticate)).with_state(());
     let routes = with_prefix(routes, &external_url);
     let descriptors = crate::env::descriptors::limit();
     let max_open = usize::try_from(max_connections(descriptors)).unwrap_or(usize::MAX);
