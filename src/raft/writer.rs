@@ -12,6 +12,7 @@ use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
+use std::time::Duration;
 
 use openraft::storage::IOFlushed;
 use tokio::sync::{Notify, oneshot};
@@ -25,6 +26,10 @@ use super::types::{Entry, GroupId, LogId, TypeConfig, Vote};
 
 /// Maximum size of a group commit; a larger operation gets a commit of its own.
 const BATCH_BYTES: usize = 8 << 20;
+
+/// How long an idle writer waits after an append. A request appends to all shards within about this time. Without the
+/// delay, the first would get a sync of its own, for which the others would have to wait.
+const COMMIT_DELAY: Duration = Duration::from_micros(200);
 
 /// The recipient to notify once an operation is durable.
 pub(crate) enum WriteCallback {
@@ -153,7 +158,7 @@ impl LogWriter {
     pub(crate) fn run(mut self, queue: &Receiver<LogOp>) {
         let mut ops = Vec::new();
         let mut next = None;
-        while let Some(first) = next.take().or_else(|| queue.recv().ok()) {
+        while let Some(first) = next.take().or_else(|| queue.try_recv().ok()).or_else(|| wait_for_batch(queue)) {
             let bytes = dequeue_batch(first, queue, &mut ops, &mut next);
             let write_result = self.write(&mut ops, bytes);
             let sync_result = write_result.and_then(|locations| self.sync().map(|()| locations));
@@ -418,6 +423,15 @@ impl LogWriter {
             .set_usage(LogUsage { newest: self.active.number, live_bytes, trim_up_to }, self.old_segments.len() + 1);
         Ok(())
     }
+}
+
+/// Waits for the first operation of a group commit, and gives others the time to join an append.
+fn wait_for_batch(queue: &Receiver<LogOp>) -> Option<LogOp> {
+    let first = queue.recv().ok()?;
+    if matches!(first.kind, LogOpKind::Append(_)) {
+        std::thread::sleep(COMMIT_DELAY);
+    }
+    Some(first)
 }
 
 /// Dequeues up to one group commit into `ops` and returns its estimated size. An operation that does not fit goes into

@@ -110,7 +110,7 @@ impl SectionBuilder {
     /// Creates a builder with capacity for `floats` typical float samples of known series.
     pub fn for_floats(floats: usize) -> Self {
         let buffer = |bytes_each| Vec::with_capacity(floats * bytes_each);
-        Self { refs: buffer(3), times: buffer(1), values: buffer(8), ..Self::default() }
+        Self { refs: buffer(3), times: buffer(3), values: buffer(8), ..Self::default() }
     }
 
     /// Like [`Self::for_floats`], for rows of any kind.
