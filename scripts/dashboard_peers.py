@@ -16,7 +16,7 @@ Each state asks for another host and namespace, so that those selectors are new 
 the fleet-wide ones in the first state.
 
 Environment: PARTS (all; separated by spaces), QUERIES (a regular expression for the suites or queries to measure),
-SCALE (1; multiplies the series), ROUNDS (3), METROLITH_SHARED (../shared), and METROLITH and PEERS as in peers.py.
+SCALE (1; multiplies the series), ROUNDS (5), METROLITH_SHARED (../shared), and METROLITH and PEERS as in peers.py.
 Every measurement of a query goes to standard error.
 """
 
@@ -51,7 +51,8 @@ STATES = ["heads", "flushed", "compacted"]
 ALL_PARTS = [*STATES, "large", "panels", "writes", "histograms"]
 PARTS = os.environ.get("PARTS", "").split() or ALL_PARTS
 WANTED = re.compile(os.environ.get("QUERIES", ""))
-ROUNDS = int(os.environ.get("ROUNDS", "3"))
+# The median needs five: at one request a round, the first two can still be filling the caches.
+ROUNDS = int(os.environ.get("ROUNDS", "5"))
 CLIENTS, TURNS, TURN_SECONDS = 8, 2, 8
 # The default of Prometheus' max_samples_per_send.
 SAMPLES_PER_WRITE = 2000
