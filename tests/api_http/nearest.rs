@@ -327,6 +327,9 @@ async fn expiry_neither_hides_an_outage_nor_invents_one() {
         assert_eq!(ages.len(), 35, "{query}");
         assert_eq!(ages.iter().find(|(_, age)| !(0.0..=120.0).contains(age)), None, "{query}");
     }
+    let later = [border + 30 * HOUR + 50 * MINUTE; 3];
+    let lag = graph(&node, SHORT, "timestamp(up) - ts_of_last_over_time(up[36h])", later, &[]).await;
+    assert_eq!(points(&lag), [(later[0], 0.0)]);
     for (query, is_sampled) in [("up[5m]", true), ("up[1d:10m]", true), ("min_over_time(up[1h])[1d:10m]", false)] {
         let answer = graph(&node, SHORT, &format!("min_over_time({query})"), minutes, &[]).await;
         assert_eq!(answer["warnings"][0].as_str().unwrap().contains("min_over_time saw only"), is_sampled, "{query}");

@@ -14,18 +14,20 @@
 
 use std::collections::BTreeMap;
 
+use super::hours::MIN_LONG_RANGE_MS;
 use super::moved::MovedWindows;
 use super::nearest::Borders;
 use super::{NodeId, Op, Plan};
 use crate::model::hours::floor_hour;
-use crate::model::time::{DAY_MS, HOUR_MS};
+use crate::model::time::HOUR_MS;
 use crate::promql::signature::FunctionName;
 
 /// No step lies before this time.
 const NEVER: i64 = i64::MIN;
 
 /// An operand moves the other one up to this long after its border. Otherwise `x / x offset 1y` would move the present.
-const MAX_OPERAND_REACH_MS: i64 = DAY_MS;
+/// Longer windows keep their end.
+const MAX_OPERAND_REACH_MS: i64 = MIN_LONG_RANGE_MS;
 
 /// Keeps the work linear in the size of the query.
 const MAX_DELAYS: usize = 8;
