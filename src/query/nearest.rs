@@ -108,6 +108,9 @@ pub(super) fn warning(until: i64, reason: &str, moves: &Moves) -> String {
             text += &format!("; {} {effect}", Vec::from_iter(names).join(", "));
         }
     }
+    if moves.has_ambiguous_clock {
+        text += "; ages may be off by up to an hour, because the offsets of their selectors differ";
+    }
     text
 }
 

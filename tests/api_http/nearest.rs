@@ -424,6 +424,10 @@ async fn ages_are_right_if_only_some_selectors_have_lost_raw_samples() {
         "time() + 60 - (predict_linear(prod[1h], 0) or dev)",
         "timestamp(sum(prod or dev)) - (prod or dev)",
         "timestamp(vector(1)) - (prod or dev)",
+        "time() - (prod unless dev offset 10m < 0)",
+        "time() - 600 - (prod offset 10m unless dev < 0)",
+        "time() - (prod or dev offset 10m)",
+        "time() - ((0 * dev offset 10m or vector(0)) + prod)",
         "time() - prod or time() - (prod or dev)",
         "min_over_time((time() - (prod or dev))[30m:1m] offset 10m)",
     ] {
@@ -438,6 +442,10 @@ async fn ages_are_right_if_only_some_selectors_have_lost_raw_samples() {
     {
         let answer = graph(&node, SHORT, query, expired, &[("explain", "true")]).await;
         assert_eq!(Vec::from_iter(points(&answer).iter().map(|(_, v)| *v)), [truth; 121], "{query}");
+    }
+    for (op, is_ambiguous) in [("or", true), ("and", false)] {
+        let answer = graph(&node, SHORT, &format!("time() - (prod {op} dev offset 10m)"), expired, &[]).await;
+        assert_eq!(answer["warnings"][0].as_str().unwrap().contains("ages may be off"), is_ambiguous, "{op}");
     }
     let exact = points(&graph(&node, SHORT, "time() - prod", minutes, &[("resolution", "exact")]).await);
     assert_eq!(points(&graph(&node, SHORT, "time() - prod or dev", minutes, &[]).await), exact);

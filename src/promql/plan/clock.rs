@@ -20,6 +20,7 @@ use super::nearest::Borders;
 use super::{NodeId, Op, Plan};
 use crate::model::hours::floor_hour;
 use crate::model::time::HOUR_MS;
+use crate::promql::operator::BinaryOp;
 use crate::promql::signature::FunctionName;
 
 /// No step lies before this time.
@@ -29,21 +30,24 @@ const NEVER: i64 = i64::MIN;
 /// Longer windows keep their end.
 const MAX_OPERAND_REACH_MS: i64 = MIN_LONG_RANGE_MS;
 
-/// Keeps the work linear in the size of the query.
-const MAX_DELAYS: usize = 8;
-
 /// The time that a reader sees.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Clock {
     /// Later steps see their own time.
     before: i64,
-    delays: Vec<Delay>,
+    delay: Delay,
+    has_other_delays: bool,
 }
 
 impl Clock {
-    /// The latest moment that the moved selectors of the step at `t` stand for.
+    /// The moment that the selectors of the step at `t` stand for.
     pub(crate) fn at(&self, t: i64) -> i64 {
-        self.delays.iter().filter(|_| t < self.before).map(|delay| delay.moment(t)).max().unwrap_or(t)
+        if t < self.before { self.delay.moment(t) } else { t }
+    }
+
+    /// Whether some values that it is combined with stand for another moment, in steps from `t` on.
+    pub(super) fn is_ambiguous_from(&self, t: i64) -> bool {
+        self.has_other_delays && t < self.before
     }
 }
 
@@ -57,6 +61,8 @@ struct Delay {
 }
 
 impl Delay {
+    const NONE: Self = Self { lag: 0, step: 1, offset: 0 };
+
     /// The step at which the window would end where that of `t` has moved to.
     fn moment(self, t: i64) -> i64 {
         let inner = t.saturating_sub(self.lag);
@@ -73,9 +79,10 @@ pub(super) struct Clocks {
 
 /// What an expression means for the readers in it, and for the expressions beside it.
 struct ClockUse {
-    /// Those of its selectors without `@`.
-    delays: Vec<Delay>,
-    /// The time before which the windows of any of them move.
+    /// That of the selector that most likely gives its values; `None` if it has none without `@`.
+    delay: Option<Delay>,
+    has_other_delays: bool,
+    /// The time before which the windows of any of its selectors move.
     selectors_before: i64,
     /// The same, within [`MAX_OPERAND_REACH_MS`].
     operand_before: i64,
@@ -86,19 +93,21 @@ struct ClockUse {
 }
 
 impl ClockUse {
-    /// Adds an input whose steps are `step` apart, and end `lag` earlier.
-    fn absorb(&mut self, input: &mut Self, lag: i64, step: i64) {
+    /// Adds an input of `op` whose steps are `step` apart, and end `lag` earlier.
+    fn absorb(&mut self, op: &Op, input: &mut Self, lag: i64, step: i64) {
         let outer = |t: i64| t.saturating_add(lag).saturating_add(step - 1);
         self.selectors_before = self.selectors_before.max(outer(input.selectors_before));
         self.operand_before =
             self.operand_before.max(input.operand_before.saturating_add(lag.min(MAX_OPERAND_REACH_MS)));
         self.before = self.before.max(outer(input.before));
         self.readers.append(&mut input.readers);
-        for delay in &input.delays {
-            let delay = Delay { lag: delay.lag.saturating_add(lag), step: delay.step.max(step), ..*delay };
-            if self.delays.len() < MAX_DELAYS && !self.delays.contains(&delay) {
-                self.delays.push(delay);
-            }
+        let is_filter =
+            matches!(op, Op::VectorBinary { op: BinaryOp::And | BinaryOp::Unless, .. }) && self.delay.is_some();
+        let Some(delay) = input.delay.filter(|_| !is_filter) else { return };
+        let delay = Delay { lag: delay.lag.saturating_add(lag), step: delay.step.max(step), ..delay };
+        self.has_other_delays |= input.has_other_delays || self.delay.is_some_and(|first| first != delay);
+        if self.delay.is_none() || (delay == Delay::NONE && is_arithmetic(op)) {
+            self.delay = Some(delay);
         }
     }
 }
@@ -125,22 +134,24 @@ impl Plan {
                 let (inner, step) = (&mut known[input.0 as usize], self.node(input).grid.step);
                 // The newest step of such a subquery can lie in the previous hour.
                 let misses_hours = is_subquery && (1..HOUR_MS).contains(&step) && HOUR_MS % step != 0;
-                operands += usize::from(!inner.delays.is_empty());
+                operands += usize::from(inner.delay.is_some());
                 if let Some(lag) = lag(&node.op, is_subquery) {
-                    own.absorb(inner, lag, if misses_hours { step } else { 1 });
+                    own.absorb(&node.op, inner, lag, if misses_hours { step } else { 1 });
                 }
             });
             if operands > 1 && is_arithmetic(&node.op) {
                 own.before = own.before.max(own.operand_before);
             }
-            let clock = || Clock { before: NEVER, delays: own.delays.clone() };
-            if !own.delays.is_empty() && !own.readers.is_empty() {
-                own.before = own.before.max(own.selectors_before);
-                readers.extend(own.readers.drain(..).map(|reader| (reader, clock())));
-            }
-            // By itself it is more accurate from the requested step, so it only follows others.
-            if matches!(node.op, Op::RangeCall { function: FunctionName::PredictLinear, .. }) {
-                readers.insert(id, clock());
+            if let Some(delay) = own.delay {
+                let clock = Clock { before: NEVER, delay, has_other_delays: own.has_other_delays };
+                for reader in own.readers.drain(..) {
+                    own.before = own.before.max(own.selectors_before);
+                    readers.insert(reader, clock);
+                }
+                // By itself it is more accurate from the requested step, so it only follows others.
+                if matches!(node.op, Op::RangeCall { function: FunctionName::PredictLinear, .. }) {
+                    readers.insert(id, clock);
+                }
             }
             known.push(own);
         }
@@ -152,10 +163,16 @@ impl Plan {
         let op = &self.node(id).op;
         let is_reader = matches!(op, Op::Time | Op::Call { function: FunctionName::Timestamp, .. });
         let readers = Vec::from_iter(is_reader.then_some(id));
-        let mut own =
-            ClockUse { delays: Vec::new(), selectors_before: NEVER, operand_before: NEVER, before: NEVER, readers };
+        let mut own = ClockUse {
+            delay: None,
+            has_other_delays: false,
+            selectors_before: NEVER,
+            operand_before: NEVER,
+            before: NEVER,
+            readers,
+        };
         if let Some((windows, usage, border)) = self.stored_windows(op, borders).filter(|(w, ..)| w.at.is_none()) {
-            own.delays.push(Delay { lag: 0, step: 1, offset: windows.offset.rem_euclid(HOUR_MS) });
+            own.delay = Some(Delay { offset: windows.offset.rem_euclid(HOUR_MS), ..Delay::NONE });
             if let Some(border) = border {
                 own.selectors_before = MovedWindows::ends_move_before(windows, usage, border);
                 own.operand_before = own.selectors_before.min(border.until.saturating_add(MAX_OPERAND_REACH_MS));

@@ -87,6 +87,8 @@ pub(crate) struct Moves {
     pub until: Option<i64>,
     /// For the nodes that use the time of their step.
     pub clocks: BTreeMap<NodeId, Clock>,
+    /// Whether one of them is combined with selectors that move by different amounts.
+    pub has_ambiguous_clock: bool,
     sampled_subqueries: Vec<FunctionName>,
 }
 
@@ -130,7 +132,15 @@ impl Plan {
             nodes.extend(moved.map(|moved| (id, moved)));
         }
         let sampled_subqueries = self.sampled_subqueries(&nodes);
-        Moves { nodes, until: until[self.root.0 as usize], clocks: clocks.readers, sampled_subqueries }
+        let has_ambiguous_clock =
+            clocks.readers.iter().any(|(id, clock)| clock.is_ambiguous_from(self.node(*id).grid.start));
+        Moves {
+            nodes,
+            has_ambiguous_clock,
+            until: until[self.root.0 as usize],
+            clocks: clocks.readers,
+            sampled_subqueries,
+        }
     }
 
     /// The functions over subqueries whose steps may read only tails.
