@@ -207,8 +207,13 @@ groups:
           runbook_url: docs/runbook.md#metrolithtargetsdown
       - alert: MetrolithTenantNearSeriesLimit
         # The count dips while a shard has no leader, and after a move until each series has sent again.
+        # The slowest series take five minutes, so a count that is still rising gets a sixth.
         expr: |
-          max_over_time(sum by (cluster, namespace, job, tenant) (metrolith_tenant_active_series)[6m:1m])
+          (
+            max_over_time(sum by (cluster, namespace, job, tenant) (metrolith_tenant_active_series)[6m:1m])
+              and delta(sum by (cluster, namespace, job, tenant) (metrolith_tenant_active_series)[5m:1m]) > 0
+            or max_over_time(sum by (cluster, namespace, job, tenant) (metrolith_tenant_active_series)[5m:1m])
+          )
           / (last_over_time(max by (cluster, namespace, job, tenant) (metrolith_tenant_limit{limit="max_global_series_per_user"})[6m:1m]) > 0)
           > 0.9
         for: 15m

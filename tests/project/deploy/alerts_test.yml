@@ -5,7 +5,7 @@ tests:
     input_series:
       - {series: 'up{job="metrolith"}', values: 1x40}
       - {series: 'metrolith_tenant_active_series{instance="1",tenant="a"}', values: 50x25}
-      - {series: 'metrolith_tenant_active_series{instance="2",tenant="a"}', values: 45x17 30x7}
+      - {series: 'metrolith_tenant_active_series{instance="2",tenant="a"}', values: 45x19 30x5}
       - {series: 'metrolith_tenant_limit{instance="1",tenant="a",limit="max_global_series_per_user"}', values: 100x25}
       - {series: 'metrolith_tenant_limit{instance="2",tenant="a",limit="max_global_series_per_user"}', values: 100x25}
       - {series: 'metrolith_tenant_samples_per_second{instance="1",tenant="b"}', values: 950x25}
