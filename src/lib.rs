@@ -6,6 +6,8 @@
 // Basic types, the query language, configuration and the environment.
 pub mod error;
 
+pub(crate) mod codec;
+
 pub mod model;
 
 pub mod promql;

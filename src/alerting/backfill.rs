@@ -20,12 +20,12 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::definition::{Definition, GroupKey};
 use super::group_task::RulerContext;
-use super::notify::format_timestamp;
 use super::state::RuleGroup;
 use super::writer::push;
 use crate::env::work::{SpawnBoxed, reap};
 use crate::error::{Error, HasKind, Kind};
 use crate::ingest::Origin;
+use crate::model::time::format_timestamp;
 use crate::model::{BatchBuilder, StepGrid, TenantId, is_stale};
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;

@@ -1,13 +1,13 @@
 //! Encodings shared by the commands and snapshots of the alerting group. See `format.md`.
 //!
-//! *Not here:* integers and strings (`ingest::codec`).
+//! *Not here:* integers and strings (`codec`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::ingest::codec::{ByteReader, Malformed, put_f64, put_str, put_varint};
+use crate::codec::{ByteReader, Malformed, put_f64, put_str, put_varint};
 use crate::ingest::shard::histogram_codec::{put_histogram, read_histogram};
 use crate::model::Labels;
 use crate::promql::exec::column::Sample;

@@ -10,7 +10,7 @@ use super::definition::{Definition, GroupKey, GroupOrigin};
 use super::delta::{put_rule, put_time, read_rule, read_time};
 use super::log::Delivery;
 use super::state::{CommandRejection, Pulse, RuleGroup, RuleState, State, StepPosition};
-use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
+use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::{NodeId, TenantId};
 
 /// Format version of entries and replies.

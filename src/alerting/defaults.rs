@@ -16,8 +16,8 @@ use super::codec::read_message;
 use super::command::{Command, reply};
 use super::definition::{GroupDefaults, GroupKey};
 use super::state::State;
+use crate::codec::{ByteReader, Malformed};
 use crate::config::{Config, Limits, LiveConfig};
-use crate::ingest::codec::{ByteReader, Malformed};
 use crate::model::{NodeId, TenantId};
 use crate::proto::alerting::{SetDefaults, Timing, Timings};
 

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::codec::{put_bool, put_string_map, read_bool, read_string_map};
+use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::config::{Config, Limits, LiveConfig};
-use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::TenantId;
 use crate::promql::ParseOptions;
 use crate::proto::alerting::Defaults;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::codec::{put_bool, put_labels, put_sample, read_bool, read_labels, read_sample};
 use super::state::{Alert, RuleState};
-use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
+use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::Labels;
 use crate::rules::alert::AlertTimes;
 

@@ -14,7 +14,7 @@ use super::command::{
 use super::elections::ObserveReplica;
 use super::parts::{DecideParts, DecisionPart};
 use super::state::{CommandRejection, State};
-use crate::ingest::codec::{ByteReader, Malformed};
+use crate::codec::{ByteReader, Malformed};
 use crate::proto::alerting as proto;
 
 /// Decodes a command, applies it and returns the encoded reply.

@@ -10,7 +10,7 @@
 use super::command::{Command, reply};
 use super::elected::{ElectedReplica, HaClusterKey};
 use super::state::{CommandRejection, State};
-use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
+use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::ingest::limits::ha::HaReplica;
 use crate::meta::protocol;
 use crate::model::TenantId;

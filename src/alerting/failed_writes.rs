@@ -7,7 +7,7 @@ use prost::Message;
 use super::codec::read_message;
 use super::command::{Command, reply};
 use super::state::State;
-use crate::ingest::codec::{ByteReader, Malformed};
+use crate::codec::{ByteReader, Malformed};
 use crate::proto::alerting::FailedWrite;
 
 impl Command for FailedWrite {

@@ -10,7 +10,7 @@ use super::codec::read_message;
 use super::command::{Command, SetFiles, reply};
 use super::definition::GroupOrigin;
 use super::state::{CommandRejection, State};
-use crate::ingest::codec::{ByteReader, Malformed};
+use crate::codec::{ByteReader, Malformed};
 use crate::proto::alerting::{ReleaseFiles, SetFirstFiles};
 
 impl Command for SetFirstFiles {

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::alert::Alert;
 use super::codec::{put_labels, read_labels};
-use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
+use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::Labels;
 use crate::rules::alert::AlertState;
 

@@ -61,7 +61,6 @@ pub(crate) use health::RuleWatch;
 use http::TransportFactory;
 use ledger::Ledger;
 use local::LocalService;
-pub(crate) use notification::format_timestamp;
 use problems::ProblemSettings;
 use queues::Queues;
 use target::Targets;

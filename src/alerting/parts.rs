@@ -15,7 +15,7 @@ use super::command::{Command, Decide, DecisionBase, reply};
 use super::definition::GroupKey;
 use super::pending_parts::PendingParts;
 use super::state::{CommandRejection, State, StepPosition};
-use crate::ingest::codec::{ByteReader, Malformed, put_varint, put_zigzag};
+use crate::codec::{ByteReader, Malformed, put_varint, put_zigzag};
 
 /// A part of the results of a step.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 
 use super::codec::{put_bytes, read_bytes};
-use crate::ingest::codec::{ByteReader, Malformed, put_varint};
+use crate::codec::{ByteReader, Malformed, put_varint};
 
 /// The parts received so far for a decision.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

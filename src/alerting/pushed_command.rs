@@ -8,7 +8,7 @@ use super::codec::read_message;
 use super::command::{Command, reply};
 use super::pushed::Pushed;
 use super::state::{CommandRejection, State};
-use crate::ingest::codec::{ByteReader, Malformed};
+use crate::codec::{ByteReader, Malformed};
 use crate::model::TenantId;
 use crate::proto::alerting::{ChangePushed, PushAction, PushedSection};
 

@@ -14,7 +14,7 @@ use super::codec::read_message;
 use super::command::{Command, reply};
 use super::definition::{GroupKey, labels_of};
 use super::state::{RemovedRule, RuleGroup, State};
-use crate::ingest::codec::{ByteReader, Malformed};
+use crate::codec::{ByteReader, Malformed};
 use crate::model::{Labels, METRIC_NAME, TenantId};
 use crate::proto::alerting::{self as proto, ForgetRules};
 use crate::rules::alert::{ALERT_NAME, ALERTS, ALERTS_FOR_STATE};

@@ -3,7 +3,7 @@
 //! *Not here:* the older, positional part of a snapshot (`snapshot`).
 
 use super::state::State;
-use crate::ingest::codec::Malformed;
+use crate::codec::Malformed;
 use crate::proto::alerting::{Sections, WriteSections};
 
 /// Empty sections take no bytes.

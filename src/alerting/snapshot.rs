@@ -17,7 +17,7 @@ use super::log::AlertLog;
 use super::pending_parts::PendingParts;
 use super::sections;
 use super::state::{Pulse, RuleGroup, RuleState, SlotGap, State, StepPosition};
-use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
+use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::{NodeId, TenantId};
 use crate::proto::alerting::Sections;
 

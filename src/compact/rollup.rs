@@ -28,10 +28,10 @@ use super::rollup_plan::{KEY_SAMPLES_GENERATION, RollupUnit, missing_key_samples
 use super::{CompactError, Compactor};
 use crate::block::{RollupSeries, SeriesInput, Version, order};
 use crate::env::work;
+use crate::model::histogram::kept_samples;
 use crate::model::hours::{self, Summary};
 use crate::model::labels::series_hash;
 use crate::model::{Columns, Labels, TimeRange, TimeRanges};
-use crate::promql::histogram::kept_samples;
 use crate::store::catalog::{Block, BlockTags};
 use crate::store::layout::{HOURLY, RAW};
 

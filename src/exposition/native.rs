@@ -4,8 +4,8 @@
 //!
 //! *Not here:* checks of schema and counts (`Histogram::validate`), classic buckets (`protobuf`, `nhcb`).
 
+use crate::model::histogram::compacted;
 use crate::model::{Histogram, Span};
-use crate::promql::histogram::compacted;
 use crate::proto::client::{self, BucketSpan};
 
 /// Clients mark a native histogram without observations by an empty span.

@@ -8,9 +8,8 @@
 use super::entry::{Exemplar, Field, Metadata, Sample, Visitor};
 use super::series::{Series, push_all, push_escaped};
 use super::syntax::parse_value;
-use crate::model::histogram::CUSTOM_BUCKETS_SCHEMA;
+use crate::model::histogram::{CUSTOM_BUCKETS_SCHEMA, compacted};
 use crate::model::{Histogram, MetricType, Span};
-use crate::promql::histogram::compacted;
 
 #[derive(Default)]
 pub(super) struct Classic {

@@ -6,8 +6,8 @@ use serde_json::Value;
 
 use super::arbitrary::parse_arbitrary;
 use super::*;
+use crate::model::histogram::compacted;
 use crate::model::{Histogram, Labels, METRIC_NAME, MetricType, ResetHint, Span};
-use crate::promql::histogram::compacted;
 
 /// Describes each entry in one line.
 #[derive(Default)]

@@ -17,14 +17,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::limits::admit::{admit_up_to_age, format_time};
+use super::limits::admit::admit_up_to_age;
 use super::outcome::{Reason, WriteOutcome};
 use super::retries::RequestId;
 use super::{Ingest, IngestError, Origin};
 use crate::config::Limits;
 use crate::error::Kind;
 use crate::model::labels::LabelBounds;
-use crate::model::time::{WINDOW_MS, format_duration_ms, window_start};
+use crate::model::time::{WINDOW_MS, format_duration_ms, format_time, window_start};
 use crate::model::{Batch, Labels, TenantId};
 
 /// This much lateness is always allowed, even with a shorter out-of-order window, because senders lag and restart.

@@ -60,6 +60,10 @@ pub(super) mod in_ingest {
         pub use crate::ingest::limits::gate::{Gate, GateOptions, WritePermit as Pass};
     }
 
+    pub mod codec {
+        pub use crate::codec::{ByteReader, ByteReader as Reader, Malformed, put_f64, put_str, put_varint, put_zigzag};
+    }
+
     pub mod histogram_codec {
         pub use crate::ingest::shard::histogram_codec::{put_histogram, read_histogram};
     }
@@ -99,10 +103,6 @@ pub(super) mod in_ingest {
     pub mod shards {
         pub use crate::ingest::Shards;
     }
-}
-
-pub(super) mod in_codec {
-    pub use crate::ingest::codec::ByteReader as Reader;
 }
 
 pub(super) mod in_decode {

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use super::codec::Malformed;
 use super::decode::DecodeError;
+use crate::codec::Malformed;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::{NodeId, ShardId};
 use crate::raft::RaftError;

@@ -21,8 +21,6 @@
 //! are independent of each other.
 
 pub(crate) mod backfill;
-#[doc(hidden)]
-pub mod codec;
 mod compat;
 pub mod decode;
 pub mod delete;

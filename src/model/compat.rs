@@ -21,3 +21,27 @@ pub(super) mod in_regexp {
 pub(super) mod in_selection {
     pub use crate::model::selection::{ReadWindows as Glances, SampleSelection as Sight};
 }
+
+pub(super) mod in_histogram {
+    pub use crate::model::histogram::{CombinedHistogram as Combined, HistogramMean as Mean, TrimSide as Keep};
+}
+
+pub(super) mod in_histogram_accumulator {
+    pub use crate::model::histogram::accumulator::AdditionFlags as Added;
+}
+
+pub(super) mod in_histogram_arithmetic {
+    pub use crate::model::histogram::arithmetic::CombinedHistogram as Combined;
+}
+
+pub(super) mod in_histogram_mean {
+    pub use crate::model::histogram::mean::HistogramMean as Mean;
+}
+
+pub(super) mod in_histogram_side {
+    pub use crate::model::histogram::side::SchemaReduction as Coarser;
+}
+
+pub(super) mod in_histogram_trim {
+    pub use crate::model::histogram::trim::TrimSide as Keep;
+}

@@ -4,7 +4,7 @@
 //! - *hour*: open on the left, like a PromQL window: the sample of 14:00:00.000 belongs to the hour that ends there. A
 //!   sample at exactly midnight gets a summary of its own, because the rest of its hour is in the previous day's block.
 //! - *tail*: the last five minutes of an hour, whose samples a rollup keeps.
-//! - *key samples*: the native histograms that determine an hour's rates (`promql::histogram::key_samples`). A rollup
+//! - *key samples*: the native histograms that determine an hour's rates (`model::histogram::key_samples`). A rollup
 //!   keeps them too, so the summary of such an hour only counts its samples.
 //!
 //! *Invariants:* a summary depends only on the samples of its hour, so it has the same bits whether the compactor or a

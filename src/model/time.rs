@@ -179,6 +179,17 @@ pub fn format_duration_ms(ms: i64) -> String {
     out
 }
 
+/// RFC 3339, for messages.
+#[cold]
+pub(crate) fn format_time(t: i64) -> String {
+    jiff::Timestamp::from_millisecond(t).map_or_else(|_| format!("{t} ms"), |t| t.to_string())
+}
+
+/// RFC 3339 with milliseconds.
+pub(crate) fn format_timestamp(ms: i64) -> String {
+    jiff::Timestamp::from_millisecond(ms).map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |t| format!("{t:.3}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

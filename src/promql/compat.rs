@@ -81,30 +81,6 @@ pub(super) mod in_functions_rate {
     };
 }
 
-pub(super) mod in_histogram {
-    pub use crate::promql::histogram::{CombinedHistogram as Combined, HistogramMean as Mean, TrimSide as Keep};
-}
-
-pub(super) mod in_histogram_accumulator {
-    pub use crate::promql::histogram::accumulator::AdditionFlags as Added;
-}
-
-pub(super) mod in_histogram_arithmetic {
-    pub use crate::promql::histogram::arithmetic::CombinedHistogram as Combined;
-}
-
-pub(super) mod in_histogram_mean {
-    pub use crate::promql::histogram::mean::HistogramMean as Mean;
-}
-
-pub(super) mod in_histogram_side {
-    pub use crate::promql::histogram::side::SchemaReduction as Coarser;
-}
-
-pub(super) mod in_histogram_trim {
-    pub use crate::promql::histogram::trim::TrimSide as Keep;
-}
-
 pub(super) mod in_plan {
     pub use crate::promql::plan::{SelectorOutput as Pick, SharedNode as Shared};
 }

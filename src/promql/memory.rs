@@ -11,9 +11,9 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 
 use crate::error::Error;
+use crate::model::histogram::detect_reset;
 use crate::model::matcher::all_match;
 use crate::model::{Columns, Histogram, Labels, ResetHint, SampleSelection, is_stale};
-use crate::promql::histogram::detect_reset;
 use crate::promql::source::{SampleCursor, SelectRequest, SelectedSeries, SeriesSet, Source};
 
 /// Simulated chunks end at multiples of this interval.

@@ -9,7 +9,7 @@
 //! - `duration`: folding of duration expressions; `plan`: the logical plan; `stepwise`: which queries are cacheable;
 //! - `exec`: evaluation, including selectors, joins, aggregations, limits, threads and partial results;
 //! - `explain`: an AST with the measured cost of each expression; `meaning`: an expression in words;
-//! - `functions`: the kernels of PromQL functions; `histogram`: native histogram arithmetic;
+//! - `functions`: the kernels of PromQL functions;
 //! - `source` and `batches`: the storage interface;
 //! - `memory`: an in-memory source; `series_values`: the `1+2x3` notation of tests;
 //! - `error`: parse errors; `annotations`: warnings and infos; `position`: spans in the query text.
@@ -42,7 +42,6 @@ pub mod error;
 pub mod exec;
 pub(crate) mod explain;
 pub mod functions;
-pub mod histogram;
 mod json;
 mod lexer;
 mod literal;
@@ -61,6 +60,7 @@ pub mod stepwise;
 mod token;
 pub mod value_type;
 
+pub use crate::model::histogram;
 pub use duration::fold_durations;
 pub use error::ParseError;
 pub use parser::{ParseOptions, parse, parse_metric, parse_selector, parse_within};

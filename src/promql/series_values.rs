@@ -7,8 +7,7 @@
 use std::sync::Arc;
 
 use crate::model::time::parse_duration_ms;
-use crate::model::{Histogram, ResetHint, Span, stale_nan};
-use crate::promql::histogram;
+use crate::model::{Histogram, ResetHint, Span, histogram, stale_nan};
 use crate::promql::memory::Point;
 
 /// Maximum number of values in a sequence.

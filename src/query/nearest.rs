@@ -21,7 +21,7 @@ use super::remote::wire::HeadQuery;
 use super::rollups::EXPIRED_WARNING;
 use crate::error::{Error, HasKind, Kind};
 use crate::head::HeadPartKind;
-use crate::ingest::limits::admit::format_time;
+use crate::model::time::format_time;
 use crate::model::{Labels, Matcher, TenantId, TimeRange};
 use crate::promql::ast::Ast;
 use crate::promql::exec::error::Error as EvalError;

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use super::template::{TemplateQueryResult, TemplateSample, TemplateValue, string_map};
-use crate::model::Labels;
+use crate::model::{Labels, histogram};
 use crate::promql::exec::column;
 use crate::promql::exec::result::QueryValue;
-use crate::promql::histogram;
 
 /// One sample of a rule's query result.
 #[derive(Debug, Clone)]

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::source::{self, Source};
 
 /// The modules in dependency order, as in `src/lib.rs`.
-const ORDER: [&str; 31] = [
+const ORDER: [&str; 32] = [
     "error",
+    "codec",
     "model",
     "promql",
     "config",

@@ -15,6 +15,7 @@ use crate::alerting::alert::Alert;
 use crate::alerting::definition::{Definition, GroupKey};
 use crate::alerting::evaluation::RuleEvaluator;
 use crate::env::CLOCK_TOLERANCE_MS;
+use crate::model::time::format_timestamp;
 use crate::model::{Labels, NodeId, TENANT_LABEL, TenantId};
 use crate::proto::alerting::OpenAlert;
 use crate::rules::compiled::CompiledRule;
@@ -158,11 +159,6 @@ pub(super) fn generator_url(external_url: &str, expr: &str, tenant: &TenantId) -
     let encode = |text| percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC);
     let url = format!("{external_url}/graph?g0.expr={}&g0.tab=1", encode(expr));
     if *tenant == TenantId::anonymous() { url } else { format!("{url}&t={}", encode(tenant.as_str())) }
-}
-
-/// RFC 3339 with milliseconds.
-pub(crate) fn format_timestamp(ms: i64) -> String {
-    jiff::Timestamp::from_millisecond(ms).map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |t| format!("{t:.3}"))
 }
 
 #[cfg(test)]

@@ -3,15 +3,14 @@
 //! *Invariants:* a sum is finite, and a histogram among them valid. Replicas of different releases must compute the
 //! same bits, so golden files pin the results.
 //!
-//! *Not here:* merging buckets at the coarser scale (`promql::histogram`).
+//! *Not here:* merging buckets at the coarser scale (`model::histogram`).
 
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::head::ooo::OooValue;
-use crate::model::{Histogram, ResetHint};
-use crate::promql::histogram;
+use crate::model::{Histogram, ResetHint, histogram};
 
 const FINEST_SCHEMA: i32 = 8;
 /// Bounds the memory of a total. At the finest schema, this many buckets span nine powers of ten.

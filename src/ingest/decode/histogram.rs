@@ -6,8 +6,8 @@
 //! *Not here:* handling a histogram that is valid protobuf but inconsistent (the caller counts it).
 
 use super::wire::{FIXED64, LEN, ProtoReader, VARINT, WireErrorKind, WireResult, tag};
+use crate::model::histogram::side::{self, coarser, steps};
 use crate::model::{Histogram, ResetHint, Span};
-use crate::promql::histogram::side::{self, coarser, steps};
 
 /// All integers up to this value are exact as `f64`.
 pub(super) const MAX_EXACT_COUNT: u64 = 1 << 53;

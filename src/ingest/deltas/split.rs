@@ -4,9 +4,9 @@
 //!
 //! *Not here:* the limits that hold for all rows (`ingest::limits::admit`).
 
-use crate::ingest::limits::admit::{describe, format_time};
+use crate::ingest::limits::admit::describe;
 use crate::ingest::outcome::{Reason, Rejections};
-use crate::model::time::format_duration_ms;
+use crate::model::time::{format_duration_ms, format_time};
 use crate::model::{Batch, SeriesRow};
 
 /// Older points are refused, so that totals need not be kept for ever to recognise a retry.

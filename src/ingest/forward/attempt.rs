@@ -6,9 +6,9 @@
 //! *Not here:* choosing a node (`ingest::forward::route`), sending (`ingest::forward::distributor`), the row encoding
 //! (`ingest::forward::rows`).
 
+use crate::codec::Malformed;
 use crate::error::HasKind;
 use crate::ingest::IngestError;
-use crate::ingest::codec::Malformed;
 use crate::ingest::metrics::RetryReason;
 use crate::ingest::outcome::{Reason, Rejections, WriteOutcome};
 use crate::model::{NodeId, ShardId};

@@ -15,7 +15,7 @@ use futures::future::join;
 
 use super::attempt::{failure, response};
 use super::rows::{ForwardedRows, uncompressed_len, unpack};
-use crate::ingest::codec::Malformed;
+use crate::codec::Malformed;
 use crate::ingest::outcome::WriteOutcome;
 use crate::ingest::shard::entry::validate_forwarded;
 use crate::ingest::shard::ingester::{IngestRequest, KeyedRows, Shard};

@@ -14,9 +14,9 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use crate::codec::{ByteReader, Malformed, put_varint};
 use crate::head::SeriesKey;
 use crate::ingest::IngestError;
-use crate::ingest::codec::{ByteReader, Malformed, put_varint};
 use crate::ingest::shard::entry::{RowKind, Section, SectionBuilder, SeriesRef};
 use crate::ingest::shard::ingester::{IngestRequest, KeyedRows};
 use crate::model::labels::{is_canonical, series_hash_seeded, tenant_seed};

@@ -11,6 +11,7 @@ use std::ops::{Range, RangeInclusive};
 use crate::config::Limits;
 use crate::ingest::outcome::{Reason, Rejections};
 use crate::model::labels::{LabelBounds, LabelIter};
+use crate::model::time::format_time;
 use crate::model::{Batch, Labels, METRIC_NAME, MetadataRow, SeriesRow};
 
 /// The start of the year 1. Readers of the tables cannot represent earlier times.
@@ -199,11 +200,6 @@ fn describe_violation(reason: Reason, canonical: &str, limits: &Limits) -> Strin
         }
         _ => format!("{series} has no metric name"),
     }
-}
-
-#[cold]
-pub(crate) fn format_time(t: i64) -> String {
-    jiff::Timestamp::from_millisecond(t).map_or_else(|_| format!("{t} ms"), |t| t.to_string())
 }
 
 /// Formats a label set, truncated to a readable length.

@@ -9,7 +9,7 @@
 
 use roaring::RoaringBitmap;
 
-use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
+use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::{TenantId, TimeRange};
 
 /// Applies a tenant's deletes whose table versions are above `from` and at most `to`.

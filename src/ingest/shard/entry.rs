@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::drop::DropSamples;
 use super::histogram_codec::{put_histogram, read_histogram};
-use crate::ingest::codec::{ByteReader, Malformed, put_f64, put_str, put_varint, put_zigzag};
+use crate::codec::{ByteReader, Malformed, put_f64, put_str, put_varint, put_zigzag};
 use crate::model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
 
 pub(super) const VERSION: u8 = 1;

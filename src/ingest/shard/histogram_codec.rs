@@ -4,7 +4,7 @@
 //!
 //! *Not here:* the packing of many histograms of one series (`chunk::histogram`).
 
-use crate::ingest::codec::{ByteReader, Malformed, put_f64, put_varint, put_zigzag};
+use crate::codec::{ByteReader, Malformed, put_f64, put_varint, put_zigzag};
 use crate::model::{Histogram, ResetHint, Span};
 
 const INTEGER: u8 = 1;

@@ -7,8 +7,8 @@
 
 use bytes::Bytes;
 
+use crate::codec::{ByteReader, Malformed, put_varint};
 use crate::head::Verdict;
-use crate::ingest::codec::{ByteReader, Malformed, put_varint};
 
 /// Why `apply` did not store a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use super::entry::{ADOPT_TOTALS, DELETE_TOTALS, EXPIRE_TOTALS, VERSION};
 use super::machine::ShardState;
+use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::head::{DecodedTotals, EncodedTotal};
-use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::{TenantId, TimeRange};
 
 /// The reply of a shard that has adopted totals. That of a sealed shard is empty.

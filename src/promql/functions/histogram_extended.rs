@@ -13,8 +13,8 @@ use std::borrow::Cow;
 use super::histogram_range::{Counter, Finding, Findings, HistogramPoints, MixedSchemas, add};
 use super::rate::anchor;
 use super::window::Window;
+use crate::model::histogram::{Accumulator, scaled};
 use crate::model::{Histogram, ResetHint};
-use crate::promql::histogram::{Accumulator, scaled};
 
 /// Interpolates linearly between two histograms at `t`. If `reset`, the left one is treated as zero.
 pub fn interpolate(

@@ -4,15 +4,15 @@
 //! window. A window's result depends only on its samples and bounds.
 //!
 //! *Not here:* floats (`rate`, `over_time`), annotation texts (`exec::range_histogram`), arithmetic
-//! (`promql::histogram`).
+//! (`model::histogram`).
 
 use std::sync::Arc;
 
 use super::rate::{is_start_overlap, is_start_reset};
 use super::window::{Points, Window};
+use crate::model::histogram::accumulator::AdditionFlags;
+use crate::model::histogram::{Accumulator, Compensated, HistogramMean, detect_reset, divided, same};
 use crate::model::{Histogram, ResetHint};
-use crate::promql::histogram::accumulator::AdditionFlags;
-use crate::promql::histogram::{Accumulator, Compensated, HistogramMean, detect_reset, divided, same};
 
 /// Native histograms of one series: no stale markers, no floats.
 #[derive(Debug, Clone, Copy)]

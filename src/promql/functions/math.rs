@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* all functions are pure, and treat NaN as Go does.
 //!
-//! *Not here:* calendars (`functions::time`), histograms (`promql::histogram`).
+//! *Not here:* calendars (`functions::time`), histograms (`model::histogram`).
 
 use std::f64::consts::{LN_2, PI};
 

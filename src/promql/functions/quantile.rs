@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* results equal Prometheus' `quantile.go` for equal input; nothing panics on NaN.
 //!
-//! *Not here:* native histograms (`promql::histogram`), grouping of bucket series (`exec::calls::classic`).
+//! *Not here:* native histograms (`model::histogram`), grouping of bucket series (`exec::calls::classic`).
 
 use std::cmp::Ordering;
 

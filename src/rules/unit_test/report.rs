@@ -1,10 +1,9 @@
 //! Formats expected and actual results like promtool.
 
 use super::super::result::RuleSample;
-use crate::model::Labels;
 use crate::model::labels::Quoted;
+use crate::model::{Labels, histogram};
 use crate::promql::exec::column::Sample;
-use crate::promql::histogram;
 
 /// Labels and annotations of an alert.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

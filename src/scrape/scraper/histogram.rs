@@ -5,7 +5,7 @@
 //! *Not here:* choosing between classic and native histograms (`exposition`).
 
 use crate::model::Histogram;
-use crate::promql::histogram::side::{Side, coarser, steps};
+use crate::model::histogram::side::{Side, coarser, steps};
 use crate::scrape::job::Job;
 
 const MIN_SCHEMA: i32 = -4;

@@ -13,10 +13,10 @@ use super::native;
 use super::trim::trimmed;
 use super::unpacked::UnpackedHistogram;
 use super::value::{self, Sample, StepSeries};
+use crate::model::histogram::{divided, scaled};
 use crate::model::{Histogram, ResetHint};
 use crate::promql::ast::{Binary, BinaryOp};
 use crate::promql::exec::error::Error;
-use crate::promql::histogram::{divided, scaled};
 use crate::promql::position::Span;
 
 /// An arithmetic operator or comparison (1 or 0) on two floats.

@@ -15,10 +15,9 @@ use super::value::{self, Element, Sample, StepSamples, StepSeries};
 use super::{annotations, running};
 use crate::model::labels::quote_bytes;
 use crate::model::number::{format_f, format_g};
-use crate::model::{Labels, StepGrid};
+use crate::model::{Labels, StepGrid, histogram};
 use crate::promql::ast::{Aggregate, AggregateOp, ExprId};
 use crate::promql::exec::error::Error;
-use crate::promql::histogram;
 use crate::promql::position::Span;
 
 impl Evaluator<'_> {

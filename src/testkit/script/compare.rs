@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 
 use super::parse::{Eval, EvalTime, ExpectedAnnotations, ExpectedSeries};
+use crate::model::histogram::compacted;
 use crate::model::{Histogram, Labels, StepGrid, is_stale};
 use crate::promql::annotations::{Annotations, Severity};
 use crate::promql::exec::column::Sample;
 use crate::promql::exec::result::{InstantSample, QueryValue, RangeSeries};
-use crate::promql::histogram::compacted;
 use crate::promql::memory::Point;
 use crate::promql::series_values::ParsedValue;
 

@@ -89,5 +89,5 @@ fn build(mut classic: ClassicSamples) -> Result<Histogram, String> {
         custom_values: classic.buckets.iter().map(|b| b.0).collect(),
         ..Histogram::default()
     };
-    Ok(crate::promql::histogram::compacted(h))
+    Ok(crate::model::histogram::compacted(h))
 }

@@ -2,7 +2,7 @@
 
 use super::data::State;
 use super::handle::StateHandle;
-use crate::ingest::codec::ByteReader;
+use crate::codec::ByteReader;
 
 /// Reads `data` as a snapshot's sections, and as entries that each follow their length. Nothing may panic, and the
 /// resulting state must survive a snapshot.

@@ -15,7 +15,7 @@ use super::{alerts, groups};
 use crate::alerting::command::{Command, CommandReply, VERSION, reply};
 use crate::alerting::state::CommandRejection;
 use crate::alertmanager::silence::SilenceId;
-use crate::ingest::codec::{ByteReader, Malformed, put_varint};
+use crate::codec::{ByteReader, Malformed, put_varint};
 use crate::model::{NodeId, TenantId};
 use crate::proto::alertmanager::{
     AnnounceDispatcher, Forget, PutAlerts, PutSilences, SetConfig, SetFile, UpdateGroups,

@@ -12,7 +12,7 @@ use prost::Message;
 use super::codec::{AlertDecoder, decode_config, decode_silence, encode_alert};
 use super::data::{State, TenantState};
 use crate::alertmanager::silence::Silence;
-use crate::ingest::codec::Malformed;
+use crate::codec::Malformed;
 use crate::model::{NodeId, TenantId};
 use crate::proto::alertmanager::{Group, Section, Shared, SnapshotPart};
 

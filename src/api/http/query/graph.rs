@@ -15,10 +15,10 @@ use axum::response::{Html, IntoResponse, Response};
 use crate::api::http::App;
 use crate::api::http::params::Params;
 use crate::api::http::tenant::Tenants;
+use crate::model::histogram;
 use crate::promql::exec::Times;
 use crate::promql::exec::column::Sample;
 use crate::promql::exec::result::QueryValue;
-use crate::promql::histogram;
 use crate::query::QueryRequest;
 
 /// Maximum number of series shown.

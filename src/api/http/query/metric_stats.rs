@@ -13,11 +13,11 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::alerting::notify::format_timestamp;
 use crate::api::http::App;
 use crate::api::http::reply::ApiError;
 use crate::api::http::rules::rule_view::{KeyedGroup, groups_reading};
 use crate::error::Error;
+use crate::model::time::format_timestamp;
 use crate::model::{Matcher, TenantId, TimeRange};
 use crate::promql::{ParseOptions, parse};
 use crate::query::budget::QueryBudget;

@@ -15,7 +15,6 @@ use serde::Serialize;
 
 use super::metric_metadata::MetricMetadata;
 use super::metric_stats::{MetricStats, StatsKey, StatsRecord, StatsRequest};
-use crate::alerting::notify::format_timestamp;
 use crate::api::http::App;
 use crate::api::http::body::{BODY_CHUNK_BYTES, ChunkedBody, body_of};
 use crate::api::http::params::Params;
@@ -24,6 +23,7 @@ use crate::api::http::tenant::Tenants;
 use crate::api::http::times::parse_time;
 use crate::error::Error;
 use crate::model::labels::Quoted;
+use crate::model::time::format_timestamp;
 use crate::model::{METRIC_NAME, Matcher, MetadataRow, TimeRange};
 use crate::query::search::{Algorithm, Hit, Order, Search};
 use crate::query::{ActiveQuery, Querier, QueryJob, QueryKind};

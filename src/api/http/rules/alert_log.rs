@@ -17,13 +17,13 @@ use super::state::label_map;
 use crate::alerting::GroupKey;
 use crate::alerting::definition::labels_of;
 use crate::alerting::log::{AlertEvent, Delivery, fingerprint};
-use crate::alerting::notify::format_timestamp;
 use crate::alerting::state::RuleGroup;
 use crate::api::http::App;
 use crate::api::http::params::{Params, strconv_error};
 use crate::api::http::reply::{ApiError, success};
 use crate::api::http::tenant::Tenant;
 use crate::model::Labels;
+use crate::model::time::format_timestamp;
 use crate::rules::alert::{ALERT_NAME, AlertState};
 use crate::rules::file::Rule;
 

@@ -19,7 +19,6 @@ use serde_json::{Value, json};
 
 use super::state::label_map;
 use crate::alerting::definition::GroupDefaults;
-use crate::alerting::notify::format_timestamp;
 use crate::api::http::App;
 use crate::api::http::listing::Page;
 use crate::api::http::params::Params;
@@ -27,7 +26,7 @@ use crate::api::http::query::evaluate::{parse_query_parameter, query_error};
 use crate::api::http::reply::{ApiError, ErrorDetails, ErrorType, success};
 use crate::api::http::tenant::Tenant;
 use crate::model::labels::Quoted;
-use crate::model::time::format_duration_ms;
+use crate::model::time::{format_duration_ms, format_timestamp};
 use crate::model::{Labels, METRIC_NAME, StepGrid, TenantId};
 use crate::promql::exec::Times;
 use crate::promql::exec::result::QueryValue;

@@ -9,11 +9,11 @@ use axum::response::Response;
 use serde_json::{Value, json};
 
 use crate::alerting::backfill::{BackfillJob, BackfillSpec, JobState};
-use crate::alerting::notify::format_timestamp;
 use crate::api::http::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, no_data, success};
 use crate::api::http::tenant::Tenant;
+use crate::model::time::format_timestamp;
 
 /// `POST /api/v1/backfills`.
 pub(super) async fn create(

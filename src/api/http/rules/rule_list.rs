@@ -11,13 +11,13 @@ use serde_json::{Map, Value, json};
 
 use super::rule_view::{KeyedGroup, RuleView, StateCounts, groups_of, origin_of, parse_id, rules_of};
 use super::state::{health_of, seconds};
-use crate::alerting::notify::format_timestamp;
 use crate::alerting::owners::Owners;
 use crate::api::http::App;
 use crate::api::http::listing::{Page, TextSearch, choices, is_chosen};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, success};
 use crate::api::http::tenant::Tenant;
+use crate::model::time::format_timestamp;
 
 const PARAMETERS: [&str; 8] = ["search", "type", "health", "state", "file", "group", "origin", "rule"];
 const HEALTHS: [&str; 3] = ["ok", "err", "unknown"];

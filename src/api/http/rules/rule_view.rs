@@ -14,7 +14,6 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::state::{health_of, seconds, state_of};
 use crate::alerting::definition::labels_of;
-use crate::alerting::notify::format_timestamp;
 use crate::alerting::state::{RuleGroup, RuleState};
 use crate::alerting::{GroupKey, GroupOrigin};
 use crate::api::http::App;
@@ -22,6 +21,7 @@ use crate::api::http::params::Params;
 use crate::api::http::reply::ApiError;
 use crate::model::TenantId;
 use crate::model::labels::Quoted;
+use crate::model::time::format_timestamp;
 use crate::rules::alert::AlertState;
 use crate::rules::file::{AlertRule, Rule, RuleKind};
 

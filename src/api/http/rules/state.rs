@@ -15,16 +15,15 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::alerting::GroupKey;
 use crate::alerting::definition::labels_of;
-use crate::alerting::notify::format_timestamp;
 use crate::alerting::state::{RuleGroup, RuleState};
 use crate::api::http::App;
 use crate::api::http::params::{Params, strconv_error};
 use crate::api::http::reply::{ApiError, ErrorType, success};
 use crate::api::http::tenant::{OptionalTenant, Tenants};
 use crate::model::labels::Quoted;
-use crate::model::{Labels, Matcher, TenantId};
+use crate::model::time::format_timestamp;
+use crate::model::{Labels, Matcher, TenantId, histogram};
 use crate::promql::exec::column::Sample;
-use crate::promql::histogram;
 use crate::rules::alert::AlertState;
 use crate::rules::compiled::CompiledRule;
 use crate::rules::file::RuleKind;

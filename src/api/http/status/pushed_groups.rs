@@ -16,8 +16,8 @@ use crate::api::http::App;
 use crate::api::http::reply::{ApiError, ErrorType, success};
 use crate::api::http::tenant::Tenant;
 use crate::env::work::offload;
-use crate::ingest::limits::admit::format_time;
 use crate::model::number::format_f;
+use crate::model::time::format_time;
 
 pub(super) async fn list(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
     let client = &app.rules.context.client;

@@ -13,13 +13,12 @@ use futures::FutureExt;
 use serde_json::{Value, json};
 
 use super::tenant_survey::TenantSurvey;
-use crate::alerting::notify::format_timestamp;
 use crate::api::http::App;
 use crate::api::http::listing::{Page, choices};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, success_of};
 use crate::api::http::tenant::Tenant;
-use crate::model::time::DAY_MS;
+use crate::model::time::{DAY_MS, format_timestamp};
 use crate::model::{METRIC_NAME, TenantId, TimeRange};
 use crate::promql::parse_selector;
 use crate::query::budget::QueryScope;

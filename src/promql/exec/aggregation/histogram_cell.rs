@@ -4,10 +4,10 @@
 //! warning and no result. If a step's first sample is a float, its histograms are not inspected.
 
 use crate::model::Histogram;
+use crate::model::histogram::{Accumulator, Compensated, HistogramMean};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::histogram_notes as wording;
 use crate::promql::functions::histogram_range::HintsSeen;
-use crate::promql::histogram::{Accumulator, Compensated, HistogramMean};
 use crate::promql::position::Span;
 
 /// A running sum or mean.

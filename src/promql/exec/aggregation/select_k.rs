@@ -9,6 +9,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use xxhash_rust::xxh64::xxh64;
 
+use crate::model::histogram::text;
 use crate::model::number::{format_f, format_g};
 use crate::model::{Histogram, Labels};
 use crate::promql::annotations::Annotations;
@@ -18,7 +19,6 @@ use crate::promql::exec::error::Error;
 use crate::promql::exec::labels::{KeyIndex, KeyLabels};
 use crate::promql::functions::quantile::quantile;
 use crate::promql::functions::window::is_absent;
-use crate::promql::histogram::text;
 use crate::promql::operator::AggregateOp;
 use crate::promql::position::Span;
 

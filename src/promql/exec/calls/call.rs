@@ -10,6 +10,7 @@
 //! *Not here:* per-series functions (`pipeline::stage`, `calls::range`), the `info` function (`calls::info`).
 
 use super::classic::{VectorHistograms, with_metric};
+use crate::model::histogram::{NanObservations, fraction, quantile};
 use crate::model::number::format_g;
 use crate::model::{Labels, StepGrid};
 use crate::promql::annotations::Annotations;
@@ -22,7 +23,6 @@ use crate::promql::exec::work::NameRemoval;
 use crate::promql::functions::quantile::nan_first;
 use crate::promql::functions::window::{ABSENT, is_absent};
 use crate::promql::functions::{label, math, time};
-use crate::promql::histogram::{NanObservations, fraction, quantile};
 use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
 

@@ -4,7 +4,7 @@
 //! *Invariants:* bucket series form one classic histogram if their labels are equal apart from `le`. If a classic and a
 //! native histogram have the same labels, both are ignored at the steps where both are present.
 //!
-//! *Not here:* quantiles of a list of buckets (`functions::quantile`) and of a native histogram (`promql::histogram`).
+//! *Not here:* quantiles of a list of buckets (`functions::quantile`) and of a native histogram (`model::histogram`).
 
 use crate::model::labels::Quoted;
 use crate::model::{Histogram, Labels};

@@ -9,13 +9,13 @@
 
 use std::sync::Arc;
 
+use crate::model::histogram::{CombinedHistogram, TrimSide, add, compacted, divided, same, scaled, sub, trimmed};
 use crate::model::{Histogram, ResetHint};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::{Column, Sample, ScalarColumn};
 use crate::promql::exec::histogram_notes as wording;
 use crate::promql::functions::math::{arithmetic, compare};
 use crate::promql::functions::window::{ABSENT, is_absent};
-use crate::promql::histogram::{CombinedHistogram, TrimSide, add, compacted, divided, same, scaled, sub, trimmed};
 use crate::promql::operator::BinaryOp;
 use crate::promql::position::Span;
 

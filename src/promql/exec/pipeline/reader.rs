@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::model::histogram::detect_reset;
 use crate::model::hours::{self, Summary};
 use crate::model::{Columns, Histogram, ResetHint, StepGrid, is_stale, simd};
 use crate::promql::exec::column::{Column, Sample};
 use crate::promql::exec::error::{Error, HOUR_OVERFLOW};
 use crate::promql::functions::histogram_range::HistogramPoints;
 use crate::promql::functions::window::{Points, is_absent};
-use crate::promql::histogram::detect_reset;
 use crate::promql::source::SampleCursor;
 
 /// Reads all remaining samples of a cursor into `out`.

@@ -8,12 +8,12 @@
 
 use std::sync::Arc;
 
+use crate::model::histogram::detect_reset;
 use crate::model::{Columns, ResetHint, is_stale};
 use crate::promql::exec::column::{Column, Sample};
 use crate::promql::functions::histogram_range::{Finding, Findings};
 use crate::promql::functions::window::{EdgeCursor, Windows};
 use crate::promql::functions::{histogram_extended, rate};
-use crate::promql::histogram::detect_reset;
 use crate::promql::plan::SelectorOutput;
 
 /// Fills `out` with the selector's value at each step for one series. `pick` chooses the value or a timestamp of each

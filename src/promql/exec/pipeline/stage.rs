@@ -8,13 +8,13 @@
 
 use std::sync::Arc;
 
+use crate::model::histogram::scaled;
 use crate::model::{Histogram, StepGrid};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::binary::{self, ElementwiseOp};
 use crate::promql::exec::column::{ScalarColumn, Series};
 use crate::promql::functions::math;
 use crate::promql::functions::window::{ABSENT, is_absent};
-use crate::promql::histogram::scaled;
 use crate::promql::operator::BinaryOp;
 use crate::promql::position::Span;
 

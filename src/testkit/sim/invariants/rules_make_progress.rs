@@ -9,9 +9,9 @@ use tokio::time::Instant;
 
 use super::super::world::{NODES, World};
 use super::results_are_decided;
-use crate::alerting::notify::format_timestamp;
 use crate::alerting::state::RuleGroup;
 use crate::model::Labels;
+use crate::model::time::format_timestamp;
 use crate::rules::alert::AlertState;
 
 /// The time limit for groups to reach their newest slot.

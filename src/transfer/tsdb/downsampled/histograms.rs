@@ -9,8 +9,8 @@
 use std::sync::Arc;
 
 use super::window::Grid;
+use crate::model::histogram::{add, divided, scaled, sub};
 use crate::model::{Columns, Histogram, ResetHint};
-use crate::promql::histogram::{add, divided, scaled, sub};
 
 /// The counter is a sum of thousands of differences, each rounded.
 const RELATIVE_ERROR: f64 = 1e-12;

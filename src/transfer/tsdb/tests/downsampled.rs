@@ -8,10 +8,10 @@ use super::fixture::{Fixture, floats, histograms};
 use crate::block::RollupSeries;
 use crate::chunk::bits::push_varint;
 use crate::chunk::prometheus::PrometheusChunk;
+use crate::model::histogram::detect_reset;
 use crate::model::hours::{Summary, is_in_tail, summarise};
 use crate::model::time::{DAY_MS, HOUR_MS};
 use crate::model::{Columns, Histogram, Labels, ResetHint, Span, TimeRange};
-use crate::promql::histogram::detect_reset;
 use crate::transfer::tsdb::downsampled::convert_arbitrary;
 use crate::transfer::tsdb::{Damage, DownsampledBlock, TsdbBlock, read_rollups};
 

@@ -153,7 +153,7 @@ fn midpoint(lower: f64, upper: f64, geometric_sign: f64) -> f64 {
 }
 
 #[doc(hidden)]
-pub use crate::promql::compat::in_histogram_trim::*;
+pub use crate::model::compat::in_histogram_trim::*;
 
 #[cfg(test)]
 mod tests {

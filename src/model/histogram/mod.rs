@@ -1,12 +1,11 @@
-//! Operations on native histograms: arithmetic, quantiles, fractions and trimming.
+//! Native histograms: the sample type, arithmetic, quantiles, fractions and trimming.
 //!
 //! *Terms:* a *cell* is the count of one bucket, kept as a plain or a compensated sum.
 //!
 //! *Invariants:* operations do not modify their operands. Malformed histograms may give meaningless results, but never
 //! panic.
 //!
-//! *Not here:* the histogram type (`model::histogram`), classic buckets (`functions::quantile`), range functions
-//! (`functions::histogram_range`).
+//! *Not here:* classic buckets and range functions (`promql::functions`).
 
 pub mod accumulator;
 pub mod arithmetic;
@@ -15,6 +14,7 @@ mod key_samples;
 pub mod mean;
 pub mod quantile;
 pub mod reset;
+mod sample;
 pub mod side;
 pub mod text;
 pub mod trim;
@@ -26,11 +26,12 @@ pub(crate) use key_samples::kept_samples;
 pub use mean::HistogramMean;
 pub use quantile::{NanObservations, fraction, quantile, variance};
 pub use reset::detect_reset;
+pub use sample::{CUSTOM_BUCKETS_SCHEMA, Histogram, ResetHint, Span};
 pub use text::text;
 pub use trim::{TrimSide, trimmed};
 
 #[doc(hidden)]
-pub use crate::promql::compat::in_histogram::*;
+pub use crate::model::compat::in_histogram::*;
 
 #[cfg(test)]
 mod tests {

@@ -129,6 +129,3 @@ impl<'a> ByteReader<'a> {
         Ok(f64::from_bits(self.u64(what)?))
     }
 }
-
-#[doc(hidden)]
-pub use crate::ingest::compat::in_codec::*;

@@ -184,7 +184,7 @@ impl<C: Cell, I: Iterator<Item = (i32, C)>> Iterator for SchemaReduction<I> {
 }
 
 #[doc(hidden)]
-pub use crate::promql::compat::in_histogram_side::*;
+pub use crate::model::compat::in_histogram_side::*;
 
 #[cfg(test)]
 mod tests {

@@ -262,4 +262,4 @@ fn merge_into_zero<C: Cell>(
 }
 
 #[doc(hidden)]
-pub use crate::promql::compat::in_histogram_accumulator::*;
+pub use crate::model::compat::in_histogram_accumulator::*;

@@ -3,7 +3,7 @@
 //! *Invariants:* see [`Histogram::validate`]. Integer histograms also store their counts as `f64`, which is exact up to
 //! 2⁵³. Larger counts are rejected at ingestion.
 //!
-//! *Not here:* arithmetic, quantiles, reset detection (`promql::histogram`), encoding (`chunk::histogram`).
+//! *Not here:* arithmetic, quantiles, reset detection (the files beside this one), encoding (`chunk::histogram`).
 //!
 //! Source: Prometheus native histograms specification (schemas −4..=8 exponential, −53 custom buckets).
 
@@ -81,7 +81,7 @@ impl Histogram {
 
     /// Whether this sample is a stale marker.
     pub fn is_stale(&self) -> bool {
-        super::is_stale(self.sum)
+        crate::model::is_stale(self.sum)
     }
 
     /// Whether two histogram samples have the same value, ignoring their reset hints. All stale markers are equal.

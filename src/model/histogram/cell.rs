@@ -3,7 +3,7 @@
 //! *Invariants:* plain cells use ordinary `f64` arithmetic. Compensated cells use Neumaier summation, in the same order
 //! of operations as Prometheus' `util/kahansum`.
 
-use crate::promql::functions::kahan;
+use crate::model::hours::compensated_add;
 
 /// A running sum.
 pub trait Cell: Copy {
@@ -68,9 +68,9 @@ impl Cell for Compensated {
 
     #[inline(always)]
     fn absorb(&mut self, other: Self, sign: f64) {
-        (self.sum, self.c) = kahan::add(sign * other.sum, self.sum, self.c);
+        (self.sum, self.c) = compensated_add(sign * other.sum, self.sum, self.c);
         if other.c != 0.0 {
-            (self.sum, self.c) = kahan::add(sign * other.c, self.sum, self.c);
+            (self.sum, self.c) = compensated_add(sign * other.c, self.sum, self.c);
         }
     }
 

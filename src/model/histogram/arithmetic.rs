@@ -115,7 +115,7 @@ fn same_spans(a: &[Span], b: &[Span]) -> bool {
 }
 
 #[doc(hidden)]
-pub use crate::promql::compat::in_histogram_arithmetic::*;
+pub use crate::model::compat::in_histogram_arithmetic::*;
 
 #[cfg(test)]
 mod tests {

@@ -63,4 +63,4 @@ fn magnitude(h: &Histogram) -> f64 {
 }
 
 #[doc(hidden)]
-pub use crate::promql::compat::in_histogram_mean::*;
+pub use crate::model::compat::in_histogram_mean::*;

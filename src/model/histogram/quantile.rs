@@ -7,7 +7,7 @@
 
 use crate::model::Histogram;
 use crate::model::buckets::{Bucket, indexed, negative, positive, reversed, zero};
-use crate::promql::functions::kahan;
+use crate::model::hours::compensated_add;
 
 /// The effect on a quantile of NaN observations, which are included in a histogram's count but in no bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -216,7 +216,7 @@ pub fn variance(h: &Histogram) -> f64 {
             (b.upper * b.lower).sqrt().copysign(b.upper)
         };
         let delta = middle - mean;
-        (sum, c) = kahan::add(count * delta * delta, sum, c);
+        (sum, c) = compensated_add(count * delta * delta, sum, c);
     }
     (sum + c) / h.count
 }
