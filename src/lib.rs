@@ -10,6 +10,10 @@ pub(crate) mod codec;
 
 pub mod model;
 
+pub(crate) mod yaml;
+
+pub(crate) mod template;
+
 pub mod promql;
 
 pub mod config;

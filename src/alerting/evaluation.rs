@@ -30,7 +30,7 @@ use crate::query::bucket_probe::BUCKET_FAILURE;
 use crate::rules::alert::{AlertState, AlertTimes, AlertTiming, Alerts, advance, alert_series};
 use crate::rules::compiled::{CompiledAlert, CompiledRule, PresentAlert, TemplateEnv};
 use crate::rules::result::{RuleSample, to_template_result};
-use crate::rules::template::{NeedsQuery, TemplateQueryResult, TemplateQueryResults};
+use crate::template::{NeedsQuery, TemplateQueryResult, TemplateQueryResults};
 
 /// Maximum number of a step's query batches that run concurrently.
 const MAX_CONCURRENT_BATCHES: usize = 4;
@@ -390,7 +390,7 @@ mod tests {
     use crate::promql::exec::result::{InstantSample, QueryValue};
     use crate::query::{QueryBatch, QueryError, QueryRequest};
     use crate::rules::file::{FileOptions, read_group};
-    use crate::rules::template::Strings;
+    use crate::template::Strings;
 
     #[test]
     fn templates_use_the_last_slot_at_which_an_alert_was_present() {

@@ -55,7 +55,7 @@ use crate::model::{Labels, NodeId, TenantId};
 use crate::promql::ParseOptions;
 use crate::query::parse_options;
 use crate::rules::compiled::{CompiledRule, TemplateEnv};
-use crate::rules::template::Strings;
+use crate::template::Strings;
 use context::NotifyContext;
 pub(crate) use health::RuleWatch;
 use http::TransportFactory;

@@ -34,7 +34,7 @@ use crate::promql::ParseOptions;
 use crate::proto::alerting::{ReleaseFiles, SetFirstFiles};
 use crate::query::parse_options;
 use crate::rules::file::{FileOptions, GroupSpec, read};
-use crate::rules::yaml::read_text;
+use crate::yaml::read_text;
 
 /// The rule files of a node.
 #[derive(Debug, Clone)]

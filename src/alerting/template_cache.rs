@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use crate::model::TenantId;
-use crate::rules::template::TemplateQueryResult;
+use crate::template::TemplateQueryResult;
 
 /// Maximum weight of the whole cache and of one entry. An entry weighs 1 plus its number of samples.
 const MAX_WEIGHTS: (usize, usize) = (50_000, 100);

@@ -34,7 +34,7 @@ use crate::error::Kind;
 use crate::ingest::{Ingest, Shards};
 use crate::query::{Queries, parse_options};
 use crate::rules::compiled::TemplateEnv;
-use crate::rules::template::string_map;
+use crate::template::string_map;
 
 /// Delay before loading the rule files again after a transient failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -13,10 +13,10 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::alert::{ALERT_NAME, AlertTiming};
 use super::file::{GroupSpec, Rule, RuleKind};
 use super::result::{RuleSample, template_value};
-use super::template::{Data, NeedsQuery, Strings, Template, TemplateQueryResults, string_map};
 use crate::model::{Labels, METRIC_NAME};
 use crate::promql::ast::{Ast, Expr, ExprId};
 use crate::promql::{ParseOptions, parse};
+use crate::template::{Data, NeedsQuery, Strings, Template, TemplateQueryResults, string_map};
 
 #[derive(Debug, Clone)]
 pub struct CompiledRule {

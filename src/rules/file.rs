@@ -15,11 +15,11 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use self::extensions::{IgnoredFields, QUERY_OFFSET};
-use super::template::Template;
-use super::yaml::{self, Documents, Fields, YamlDecoder, YamlNode, YamlPosition};
 use crate::model::METRIC_NAME;
 use crate::model::labels::{Quoted, is_legacy_label_name, is_legacy_metric_name};
 use crate::promql::{ParseOptions, parse};
+use crate::template::Template;
+use crate::yaml::{self, Documents, Fields, YamlDecoder, YamlNode, YamlPosition};
 
 /// Rules that are evaluated in order on a shared schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

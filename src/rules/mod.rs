@@ -20,7 +20,5 @@ pub(crate) mod file;
 pub(crate) mod result;
 pub(crate) mod schedule;
 pub(crate) mod serialize;
-pub(crate) mod template;
 pub(crate) mod trial;
 pub(crate) mod unit_test;
-pub(crate) mod yaml;

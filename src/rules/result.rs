@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::template::{TemplateQueryResult, TemplateSample, TemplateValue, string_map};
 use crate::model::{Labels, histogram};
 use crate::promql::exec::column;
 use crate::promql::exec::result::QueryValue;
+use crate::template::{TemplateQueryResult, TemplateSample, TemplateValue, string_map};
 
 /// One sample of a rule's query result.
 #[derive(Debug, Clone)]
@@ -43,3 +43,6 @@ pub(crate) fn to_template_result(value: QueryValue) -> TemplateQueryResult {
     };
     Ok(Arc::new(rule_samples(value)?.into_iter().map(sample).collect()))
 }
+
+#[cfg(test)]
+mod tests;

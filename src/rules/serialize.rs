@@ -91,8 +91,8 @@ impl<'a> From<&'a Rule> for SerializedRule<'a> {
 mod tests {
     use super::*;
     use crate::rules::file::{FileOptions, read, read_posted};
-    use crate::rules::yaml::to_yaml;
     use crate::testkit::shared;
+    use crate::yaml::to_yaml;
 
     #[test]
     fn public_mixin_groups_round_trip_through_yaml_and_json() {

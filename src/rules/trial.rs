@@ -15,12 +15,12 @@ use std::sync::Arc;
 use super::alert::{AlertState, AlertTimes, Alerts, advance};
 use super::compiled::{CompiledAlert, CompiledRule, TemplateEnv};
 use super::result::RuleSample;
-use super::template::{NeedsQuery, TemplateQueryResults};
 use crate::error::{Error, Kind};
 use crate::model::{Labels, StepGrid};
 use crate::promql::ast::{Ast, At, DurationOp, Expr, Shift};
 use crate::promql::exec::column::{RangeSeries, Sample};
 use crate::promql::signature::FunctionName;
+use crate::template::{NeedsQuery, TemplateQueryResults};
 
 const MAX_ALERTS: usize = 5_000;
 const MAX_PERIODS: usize = 100;

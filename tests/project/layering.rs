@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::source::{self, Source};
 
 /// The modules in dependency order, as in `src/lib.rs`.
-const ORDER: [&str; 32] = [
+const ORDER: [&str; 34] = [
     "error",
     "codec",
     "model",
+    "yaml",
+    "template",
     "promql",
     "config",
     "telemetry",
@@ -44,7 +46,7 @@ const ORDER: [&str; 32] = [
 const RESTRICTED: [(&str, &[&str]); 3] = [
     ("config", &["error", "model", "promql"]),
     ("promql", &["error", "model"]),
-    ("rules", &["error", "model", "promql"]),
+    ("rules", &["error", "model", "yaml", "template", "promql"]),
 ];
 
 /// Modules that must not import each other; `ingest` connects them.

@@ -20,7 +20,7 @@ use crate::model::{Labels, NodeId, TENANT_LABEL, TenantId};
 use crate::proto::alerting::OpenAlert;
 use crate::rules::compiled::CompiledRule;
 use crate::rules::result::RuleSample;
-use crate::rules::template::{NeedsQuery, TemplateQueryResults};
+use crate::template::{NeedsQuery, TemplateQueryResults};
 
 /// Delay before an unchanged alert is sent again.
 pub(super) const RESEND_MS: i64 = 60_000;

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::alertmanager::section::{self, Section, Trust};
 use crate::config::Limits;
-use crate::rules::yaml::{read_text, to_yaml};
+use crate::yaml::{read_text, to_yaml};
 
 const MAX_NAME_BYTES: usize = 255;
 

@@ -5,7 +5,7 @@
 //! *Not here:* choosing a syntax (`matcher`).
 
 use super::condition::{BoundedList, Matcher, is_reserved, strip_operator};
-use crate::rules::template::literal::unquote_bytes;
+use crate::template::literal::unquote_bytes;
 
 pub(super) fn parse_one(text: &str) -> Result<Matcher, String> {
     let mut matchers = parse_list(text)?;

@@ -18,7 +18,7 @@ use super::trust::Trust;
 use crate::config::http::Secret;
 use crate::config::unknown_key_message;
 use crate::model::time::parse_duration_ms;
-use crate::rules::yaml::{YamlDecoder, YamlKind, YamlNode, to_yaml};
+use crate::yaml::{YamlDecoder, YamlKind, YamlNode, to_yaml};
 
 /// Limits what a short upload can compile to: regular expressions, and copies of inherited settings.
 const MAX_TENANT_MIB: usize = 128;

@@ -5,7 +5,7 @@
 //! - A key that no reader asks for is an error.
 //! - Every path and proxy passes the checks of the configuration's [`Trust`].
 //!
-//! *Not here:* YAML's syntax (`rules::yaml`), what the settings mean (`config`, `receivers`).
+//! *Not here:* YAML's syntax (`yaml`), what the settings mean (`config`, `receivers`).
 
 mod http;
 mod mapping;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use super::tree::{self, Node};
-use crate::rules::yaml::YamlNode;
+use crate::yaml::YamlNode;
 
 /// Maximum number of errors, and of warnings.
 const MAX_MESSAGES: usize = 20;

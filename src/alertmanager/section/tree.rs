@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::rules::yaml::{self, Documents, YamlDecoder, YamlKind, YamlNode};
+use crate::yaml::{self, Documents, YamlDecoder, YamlKind, YamlNode};
 
 /// Aliases may add this much to a document.
 const MAX_ALIASED_BYTES: usize = 8 << 20;

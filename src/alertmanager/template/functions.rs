@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* a function whose cost exceeds the size of its arguments and result charges the budget for the rest.
 //!
-//! *Not here:* Go's built-in functions (`rules::template::builtins`), methods (`object`, `time`).
+//! *Not here:* Go's built-in functions (`template::builtins`), methods (`object`, `time`).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,13 +19,11 @@ use super::time::{LAYOUT_COST, Temporal, as_time, timestamp};
 use crate::model::labels::Quoted;
 use crate::model::regexp::{self, Search};
 use crate::model::time_zone;
-use crate::rules::template::builtins;
-use crate::rules::template::dialect::{
-    FunctionContext, FunctionError, FunctionResult, ParamType, Reads, TemplateFunction,
-};
-use crate::rules::template::functions::{PROMETHEUS, float, humanize_duration, text};
-use crate::rules::template::time::{checked_layout, format_time, wrong_type_error};
-use crate::rules::template::value::{MAX_TEXT_BYTES, TemplateValue};
+use crate::template::builtins;
+use crate::template::dialect::{FunctionContext, FunctionError, FunctionResult, ParamType, Reads, TemplateFunction};
+use crate::template::functions::{PROMETHEUS, float, humanize_duration, text};
+use crate::template::time::{checked_layout, format_time, wrong_type_error};
+use crate::template::value::{MAX_TEXT_BYTES, TemplateValue};
 
 /// The least work charged for compiling a pattern or loading a time zone.
 const LOAD_BYTES: usize = 8 << 10;

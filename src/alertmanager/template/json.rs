@@ -11,8 +11,8 @@ use super::data::{AlertData, Data, status};
 use super::object::Object;
 use super::time::{Temporal, timestamp};
 use crate::model::number::format_json;
-use crate::rules::template::time::format_time;
-use crate::rules::template::value::{MAX_TEXT_BYTES, TemplateValue};
+use crate::template::time::format_time;
+use crate::template::value::{MAX_TEXT_BYTES, TemplateValue};
 
 impl Data {
     /// The body of a webhook request. `truncated_alerts` counts the alerts that `max_alerts` has left out.

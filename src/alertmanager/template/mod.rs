@@ -1,4 +1,4 @@
-//! Notification templates: Alertmanager's data, functions and default templates on the engine of `rules::template`.
+//! Notification templates: Alertmanager's data, functions and default templates on the engine of `template`.
 //!
 //! *Invariants:* a template that works upstream gives the same text here, unless it exceeds a limit. Rendering reads
 //! no clock and no file.

@@ -12,10 +12,10 @@ use super::data::{AlertData, Data, status};
 use super::time::Temporal;
 use crate::alertmanager::alert::Annotations;
 use crate::model::Labels;
-use crate::rules::template::builtins::map_value;
-use crate::rules::template::format::print;
-use crate::rules::template::time::{check_arity, wrong_type_error};
-use crate::rules::template::value::{MAX_TEXT_BYTES, Spend, TemplateObject, TemplateValue, Underlying};
+use crate::template::builtins::map_value;
+use crate::template::format::print;
+use crate::template::time::{check_arity, wrong_type_error};
+use crate::template::value::{MAX_TEXT_BYTES, Spend, TemplateObject, TemplateValue, Underlying};
 
 const DATA_FIELDS: &str = "Receiver Status Alerts NotificationReason GroupLabels CommonLabels CommonAnnotations \
                            RouteLabels ExternalURL";

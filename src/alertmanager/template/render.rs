@@ -15,11 +15,11 @@ use super::html::HtmlOutput;
 use super::object::Object;
 use crate::model::Labels;
 use crate::model::labels::Quoted;
-use crate::rules::template::TemplateValue;
-use crate::rules::template::dialect::{Budget, Dialect, FunctionContext, FunctionError, TemplateOutput};
-use crate::rules::template::exec::Program;
-use crate::rules::template::library::TemplateLibrary;
-use crate::rules::template::parser::parse;
+use crate::template::TemplateValue;
+use crate::template::dialect::{Budget, Dialect, FunctionContext, FunctionError, TemplateOutput};
+use crate::template::exec::Program;
+use crate::template::library::TemplateLibrary;
+use crate::template::parser::parse;
 
 /// The default email for 10,000 alerts with 20 labels each would take 1.2 million steps and 13 MB.
 const ALERTMANAGER: Dialect =

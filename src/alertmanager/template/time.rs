@@ -3,7 +3,7 @@
 //!
 //! *Invariants:* `Local` is UTC, so that every node renders the same text.
 //!
-//! *Not here:* layouts (`rules::template::time`), parsing (`parse_time`).
+//! *Not here:* layouts (`template::time`), parsing (`parse_time`).
 
 use std::any::Any;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use std::sync::Arc;
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp, Zoned};
 
-use crate::rules::template::time::{
+use crate::template::time::{
     DISPLAY_LAYOUT, MONTHS, check_arity, checked_layout, duration_method, format_duration, format_time, time_method,
     weekday, wrong_type_error,
 };
-use crate::rules::template::value::{Spend, TemplateObject, TemplateValue, Underlying};
+use crate::template::value::{Spend, TemplateObject, TemplateValue, Underlying};
 
 /// Go's zero time, the start of the year 1.
 const ZERO: Timestamp = Timestamp::constant(-62_135_596_800, 0);

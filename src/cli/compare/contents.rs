@@ -15,7 +15,7 @@ use super::expressions::{Expression, Gap};
 use super::syntax::has_log_pipeline;
 use super::variables::{Variables, items};
 use crate::promql::{ParseOptions, parse};
-use crate::rules::yaml::{self, YamlKind, YamlNode};
+use crate::yaml::{self, YamlKind, YamlNode};
 
 /// Extensions, or whole names, of files that neither Prometheus nor Grafana reads queries from.
 const OTHER_FILES: [&str; 11] =

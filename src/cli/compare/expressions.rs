@@ -13,7 +13,7 @@ use anyhow::{Context, ensure};
 use super::variables::Variables;
 use super::{Args, contents};
 use crate::promql::ast::Ast;
-use crate::rules::yaml::read_text;
+use crate::yaml::read_text;
 
 pub(super) struct Expression {
     /// The file, and the rule or panel.

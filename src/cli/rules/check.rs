@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use super::super::columns::printable;
 use super::{CheckArgs, Lint};
 use crate::rules::file::{FileOptions, RuleFile, read};
-use crate::rules::yaml::read_text;
+use crate::yaml::read_text;
 
 /// Exit code for lint findings with `--lint-fatal`.
 const LINT_FAILED: u8 = 3;

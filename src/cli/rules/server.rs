@@ -20,7 +20,7 @@ use crate::cli::server::{client, without_passwords};
 use crate::promql::ParseOptions;
 use crate::rules::file::{FileOptions, GroupSpec, read, read_listing};
 use crate::rules::serialize::SerializedGroup;
-use crate::rules::yaml::{read_text, to_yaml};
+use crate::yaml::{read_text, to_yaml};
 
 /// The namespace and name of a group.
 type GroupName = (String, String);

@@ -10,7 +10,7 @@ use super::junit::{self, JunitCase, JunitSuite};
 use crate::model::regexp::Search;
 use crate::rules::file::{self, FileOptions, GroupSpec};
 use crate::rules::unit_test::{RunOptions, read, run as run_test};
-use crate::rules::yaml::read_text;
+use crate::yaml::read_text;
 
 /// Runs the tests of all files.
 pub(super) fn run(args: &TestArgs) -> ExitCode {

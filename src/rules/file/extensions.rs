@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use crate::model::time::format_duration_ms;
-use crate::rules::yaml::{Fields, YamlDecoder};
+use crate::yaml::{Fields, YamlDecoder};
 
 pub(super) const QUERY_OFFSET: &str = "query_offset";
 /// Prometheus's, Mimir's and vmalert's name for the query offset, in order of precedence.

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use crate::rules::yaml::{Documents, YamlDecoder, YamlNode};
+use crate::yaml::{Documents, YamlDecoder, YamlNode};
 
 /// The kinds of the Prometheus and VictoriaMetrics operators.
 const RULE_KINDS: [&str; 2] = ["PrometheusRule", "VMRule"];

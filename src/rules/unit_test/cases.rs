@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::super::yaml::{self, YamlDecoder, YamlNode};
 use crate::model::Labels;
 use crate::promql::parse_metric;
 use crate::promql::series_values::{ParsedValue, parse_values};
+use crate::yaml::{self, YamlDecoder, YamlNode};
 
 const DEFAULT_INTERVAL_MS: i64 = 60_000;
 

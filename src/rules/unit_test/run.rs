@@ -14,7 +14,6 @@ use super::super::alert::{AlertState, Alerts, advance, alert_series};
 use super::super::compiled::{CompiledRule, TemplateEnv};
 use super::super::file::GroupSpec;
 use super::super::result::{RuleSample, rule_samples, to_template_result};
-use super::super::template::{NeedsQuery, TemplateQueryResults, string_map};
 use super::cases::{AlertCase, QueryCase, Test, TestFile, parse_labels, parse_series};
 use super::report::{ReportedAlert, format_alerts, format_samples};
 use crate::model::histogram::compacted;
@@ -28,6 +27,7 @@ use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::memory::{MemorySource, Point};
 use crate::promql::series_values::parse_values;
 use crate::promql::{ParseOptions, parse};
+use crate::template::{NeedsQuery, TemplateQueryResults, string_map};
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct RunOptions {

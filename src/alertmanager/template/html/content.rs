@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use super::super::object::Object;
 use super::escape::{self, REFUSED};
-use crate::rules::template::TemplateValue;
+use crate::template::TemplateValue;
 
 /// The attributes that hold a URL although their names contain no `src`, `uri` or `url`.
 const URL_ATTRIBUTES: &str = "action archive background cite classid codebase data formaction href icon longdesc \

@@ -14,9 +14,9 @@ mod escape;
 use std::borrow::Cow;
 
 use super::object::Object;
-use crate::rules::template::TemplateValue;
-use crate::rules::template::dialect::TemplateOutput;
-use crate::rules::template::format::print;
+use crate::template::TemplateValue;
+use crate::template::dialect::TemplateOutput;
+use crate::template::format::print;
 use content::Content;
 use escape::{REFUSED, push_html, strip_tags};
 

@@ -20,22 +20,20 @@ use crate::alerting::backfill::Backfills;
 use crate::alerting::command::{AdoptGroup, Command, DeleteGroups, SetGroup};
 use crate::alerting::definition::GroupDefaults;
 use crate::alerting::group_task::RulerContext;
-use crate::alerting::rule_files::RuleFiles;
-use crate::alerting::rule_files::ignores_rule_files;
+use crate::alerting::rule_files::{RuleFiles, ignores_rule_files};
 use crate::alerting::state::{CommandRejection, RuleState};
 use crate::alerting::{Definition, GroupKey, GroupOrigin};
-use crate::api::http::audit;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, read_error, success};
 use crate::api::http::tenant::Tenant;
-use crate::api::http::{App, WebConfig};
+use crate::api::http::{App, WebConfig, audit};
 use crate::config::LiveConfig;
 use crate::error::{Error, Kind};
 use crate::meta::protocol;
 use crate::model::TenantId;
 use crate::rules::file::{FileOptions, GroupSpec, read_posted};
 use crate::rules::serialize::SerializedGroup;
-use crate::rules::yaml::to_yaml;
+use crate::yaml::to_yaml;
 
 /// Timeout for a rule change; clients do not wait longer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);

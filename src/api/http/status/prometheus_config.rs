@@ -20,7 +20,7 @@ use crate::config::scrape::ScrapeConfig;
 use crate::config::value::SettingValue;
 use crate::model::TenantId;
 use crate::model::time::format_duration_ms;
-use crate::rules::yaml::to_yaml;
+use crate::yaml::to_yaml;
 
 const SECRET: &str = "<secret>";
 /// Begins the name of a label that becomes a URL parameter.

@@ -17,7 +17,7 @@ pub(crate) mod literal;
 pub(crate) mod parser;
 mod scope;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub(crate) mod time;
 mod tree;
 pub(crate) mod value;
