@@ -11,10 +11,10 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::client::Client;
-use super::elected::{ElectedReplica, HaClusterKey};
-use super::elections::{FAILOVER_MS, ObserveReplica, REFRESH_INTERVAL_MS, differ_by_at_least};
 use super::metrics::{HaReplicaLabels, Metrics};
+use super::replicated::client::Client;
+use super::replicated::elected::{ElectedReplica, HaClusterKey};
+use super::replicated::elections::{FAILOVER_MS, ObserveReplica, REFRESH_INTERVAL_MS, differ_by_at_least};
 use crate::env::work::spawn;
 use crate::error::{Error, Kind};
 use crate::ingest::limits::ha::{HaElections, HaReplica};

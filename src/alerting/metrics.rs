@@ -14,9 +14,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-use super::definition::GroupKey;
 use super::delivery::DeliveryError;
-use super::state::{RuleGroup, StepPosition};
+use super::replicated::definition::GroupKey;
+use super::replicated::state::{RuleGroup, StepPosition};
 
 /// Labels of the elected-replica metric.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]

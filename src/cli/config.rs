@@ -7,7 +7,7 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 
 use crate::alerting::Metrics;
-use crate::alerting::rule_files::RuleFiles;
+use crate::alerting::ruler::rule_files::RuleFiles;
 use crate::api::http::WebConfig;
 use crate::config::{self, Config, LiveConfig, docs, environment};
 use crate::discovery::check_files;

@@ -11,7 +11,7 @@
 //! 2. [`Reload::apply`] swaps in limits, overrides, rule files, alerting, scrape jobs, `otlp`, the log level and
 //!    the slow query threshold.
 //!
-//! *Not here:* triggering a reload (`alerting::rule_files`), files and flags (`config`).
+//! *Not here:* triggering a reload (`alerting::ruler::rule_files`), files and flags (`config`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;

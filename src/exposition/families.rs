@@ -3,7 +3,7 @@
 //! *Invariants:* the messages yield the samples of the body, without exemplars and start timestamps. As in the
 //! Pushgateway, a histogram or summary that lacks its `_sum`, `_count` or `+Inf` bucket gets one.
 //!
-//! *Not here:* where the families are kept (`alerting::pushed`), limits of tenants (`api`).
+//! *Not here:* where the families are kept (`alerting::replicated::pushed`), limits of tenants (`api`).
 
 use std::collections::{BTreeMap, HashSet};
 

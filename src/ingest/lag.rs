@@ -1,6 +1,6 @@
 //! Finds the samples of a request that show how far its sender lags.
 //!
-//! *Not here:* what rules make of the lag (`alerting::sender`).
+//! *Not here:* what rules make of the lag (`alerting::replicated::sender`).
 
 use crate::model::{Batch, TimeRange, is_stale};
 

@@ -3,7 +3,7 @@
 //! *Invariants:* memory is bounded. A request that was forgotten is judged like a new one. The node that judged a
 //! request remembers it even if it cannot tell the others, because the cluster may be what failed.
 //!
-//! *Not here:* judging lateness (`backfill`), replication (`alerting::failed_writes`).
+//! *Not here:* judging lateness (`backfill`), replication (`alerting::replicated::failed_writes`).
 
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};

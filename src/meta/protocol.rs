@@ -12,7 +12,7 @@
 //!
 //! *Invariants:* a level never changes its meaning. Only proposers check the level, never `apply`: a replica replaying
 //! old entries may see different nodes than the proposer did. A command therefore carries every level-dependent choice,
-//! unless its group records the level in its own log (`alerting::level`).
+//! unless its group records the level in its own log (`alerting::replicated::level`).
 //!
 //! *Not here:* computing the cluster's level from its nodes (`state`).
 

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use super::components::Components;
 use crate::alerting::alertmanager::dispatch::{self, Context, Dispatcher};
 use crate::alerting::alertmanager::service::{self, Service};
-use crate::alerting::group_task::RulerContext;
+use crate::alerting::ruler::group_task::RulerContext;
 use crate::alertmanager::receivers::{NetworkSender, Sender};
 use crate::config;
 use crate::env::work::SpawnBoxed;

@@ -103,7 +103,7 @@ pub(crate) struct Metrics {
     ingest: ingest::metrics::Metrics,
     outcomes: ingest::outcome::Metrics,
     query: query::Metrics,
-    pub waits: alerting::waits::WaitMetrics,
+    pub waits: alerting::ruler::waits::WaitMetrics,
     clocks: clocks::Metrics,
     pub alerting: alerting::Metrics,
 }
@@ -120,7 +120,7 @@ impl Metrics {
             ingest: ingest::metrics::Metrics::register(registry),
             outcomes: ingest::outcome::Metrics::register(registry),
             query: query::Metrics::register(registry),
-            waits: alerting::waits::WaitMetrics::register(registry),
+            waits: alerting::ruler::waits::WaitMetrics::register(registry),
             clocks: clocks::Metrics::register(registry),
             alerting: alerting::Metrics::register(registry),
         }

@@ -9,7 +9,7 @@ use prometheus_client::registry::Registry;
 use tokio::task::JoinSet;
 
 use super::components::Components;
-use crate::alerting::group_task::RulerContext;
+use crate::alerting::ruler::group_task::RulerContext;
 use crate::env::work::SpawnBoxed;
 use crate::scrape::job::Job;
 use crate::scrape::scraper::{self, Fetch, HttpFetch, Scrapers};

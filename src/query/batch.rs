@@ -5,7 +5,7 @@
 //! failure, such as a timeout, the query has no result and must be retried alone: the rest of the batch may have used up
 //! its time or memory. All memory stays charged until the last query finishes.
 //!
-//! *Not here:* which queries are batched (`alerting::evaluation`).
+//! *Not here:* which queries are batched (`alerting::ruler::evaluation`).
 
 use std::sync::Arc;
 use std::time::Duration;

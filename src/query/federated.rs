@@ -7,7 +7,7 @@
 //! - Each tenant is read as if alone, with its own shards, rollups and retention. If one fails, the selection fails.
 //! - The engine reads branch after branch, so a sum depends neither on batches nor on the node that computes it.
 //!
-//! *Not here:* permission to read several tenants (`api::http::tenant`, `alerting::rule_files`).
+//! *Not here:* permission to read several tenants (`api::http::tenant`, `alerting::ruler::rule_files`).
 
 use futures::future::try_join_all;
 

@@ -3,7 +3,7 @@
 //! *Invariants:* a reload leaves unchanged jobs and sources running. A node without jobs runs no timer and sends
 //! nothing, unless another node has jobs. Nothing is owned before the node knows cluster time.
 //!
-//! *Not here:* running a job (`pool`), the command (`alerting::scrape_jobs`).
+//! *Not here:* running a job (`pool`), the command (`alerting::replicated::scrape_jobs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use super::manager::Manager;
 use super::members::{Members, PoolKey};
 use super::pool::{Pool, PoolSpec};
 use super::problems::problems_of;
-use crate::alerting::liveness::PulseDemand;
+use crate::alerting::replicated::liveness::PulseDemand;
 use crate::config::discovery::SourceConfig;
 use crate::env::work::{SpawnBoxed, reap};
 use crate::meta::{NodeStatus, protocol};

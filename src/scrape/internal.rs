@@ -3,7 +3,7 @@
 //! *Invariants:* every node has these pools, whatever its configuration. Groups expire through their scrapes, so
 //! expiry needs no timer of its own.
 //!
-//! *Not here:* the groups (`alerting::pushed`), pushing (`api`).
+//! *Not here:* the groups (`alerting::replicated::pushed`), pushing (`api`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use super::members::PoolKey;
 use super::pool::{Pool, PoolSpec};
 use super::scraper::{Body, Fetch, FetchError};
 use super::target::Target;
-use crate::alerting::pushed::Groups;
+use crate::alerting::replicated::pushed::Groups;
 use crate::config::scrape::Protocol;
 use crate::env::work::offload;
 use crate::model::TenantId;

@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::context::Context;
 use super::list::{List, Transfer};
-use crate::alerting::owners::choose;
+use crate::alerting::replicated::owners::choose;
 use crate::config::discovery::SourceConfig;
 use crate::env::work::{SpawnBoxed, offload};
 use crate::model::NodeId;

@@ -3,7 +3,7 @@
 //! *Invariants:* ownership depends only on the replicated state. A node that drains or stops gets work only if no other
 //! node can do it.
 //!
-//! *Not here:* pulses and evictions (`alerting::liveness`), announcing jobs (`driver`).
+//! *Not here:* pulses and evictions (`alerting::replicated::liveness`), announcing jobs (`driver`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::job::Job;
 use super::target::Target;
-use crate::alerting::owners::{Owners, choose};
-use crate::alerting::state::State;
+use crate::alerting::replicated::owners::{Owners, choose};
+use crate::alerting::replicated::state::State;
 use crate::model::{NodeId, TenantId};
 use crate::proto::alerting::ScrapeJobs;
 

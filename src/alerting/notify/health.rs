@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::context::NotifyContext;
 use super::problems::{DeliveryFailure, GroupProgress, ProblemSettings};
 use crate::alerting::alertmanager::service::IntegrationName;
-use crate::alerting::definition::GroupKey;
+use crate::alerting::replicated::definition::GroupKey;
 use crate::config::Config;
 
 /// The names of rule groups, with their tenants.

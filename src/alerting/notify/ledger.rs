@@ -3,7 +3,7 @@
 //! *Invariants:* an update returns once it can be read on this node. Until all nodes can replicate the record, each
 //! keeps its own in memory.
 //!
-//! *Not here:* the record (`alerting::open_alerts`).
+//! *Not here:* the record (`alerting::replicated::open_alerts`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::alerting::client::Client;
-use crate::alerting::open_alerts::{Destination, OpenAlertMap, OpenAlerts};
+use crate::alerting::replicated::client::Client;
+use crate::alerting::replicated::open_alerts::{Destination, OpenAlertMap, OpenAlerts};
 use crate::error::Error;
 use crate::meta::protocol;
 use crate::proto::alerting::{OpenAlert, UpdateOpenAlerts};

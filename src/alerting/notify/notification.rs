@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::alerting::alert::Alert;
-use crate::alerting::definition::{Definition, GroupKey};
-use crate::alerting::evaluation::RuleEvaluator;
+use crate::alerting::replicated::alert::Alert;
+use crate::alerting::replicated::definition::{Definition, GroupKey};
+use crate::alerting::ruler::evaluation::RuleEvaluator;
 use crate::env::CLOCK_TOLERANCE_MS;
 use crate::model::time::format_timestamp;
 use crate::model::{Labels, NodeId, TENANT_LABEL, TenantId};
@@ -167,7 +167,7 @@ mod tests {
 
     use super::super::test_group;
     use super::*;
-    use crate::alerting::evaluation::RuleQuerier;
+    use crate::alerting::ruler::evaluation::RuleQuerier;
     use crate::env::SystemClock;
     use crate::promql::ParseOptions;
     use crate::promql::exec::column::Sample;
@@ -192,7 +192,7 @@ mod tests {
     async fn a_hanging_template_query_costs_only_its_own_annotation() {
         let env = TemplateEnv { external_labels: Arc::default(), external_url: None, external_url_variable: "".into() };
         let evaluator = Arc::new(RuleEvaluator {
-            state: crate::alerting::machine::AlertingStateHandle::default(),
+            state: crate::alerting::replicated::machine::AlertingStateHandle::default(),
             querier: Arc::new(HangingQuerier),
             template_env: Arc::new(env).into(),
             clock: Arc::new(SystemClock::new()),

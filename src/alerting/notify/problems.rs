@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use super::builtin::Problem;
 use crate::alerting::alertmanager::service::IntegrationName;
-use crate::alerting::definition::GroupKey;
-use crate::alerting::state::RuleGroup;
+use crate::alerting::replicated::definition::GroupKey;
+use crate::alerting::replicated::state::RuleGroup;
 use crate::config::Config;
 use crate::model::{Labels, TenantId};
 use crate::rules::alert::ALERT_NAME;

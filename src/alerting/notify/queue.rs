@@ -26,7 +26,7 @@ use super::notification::{AlertKey, Annotations, Notification};
 use super::problems::DeliveryFailure;
 use super::reports::{self, DeliveryRecorder};
 use super::target::{AlertmanagerSet, without_login};
-use crate::alerting::open_alerts::Destination;
+use crate::alerting::replicated::open_alerts::Destination;
 use crate::env::work::{SpawnBoxed, reap};
 use crate::model::Labels;
 

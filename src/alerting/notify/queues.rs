@@ -18,7 +18,7 @@ use super::notification::AlertKey;
 use super::problems::DeliveryFailure;
 use super::queue::Queue;
 use super::target::Targets;
-use crate::alerting::open_alerts::{Destination, OpenAlerts};
+use crate::alerting::replicated::open_alerts::{Destination, OpenAlerts};
 use crate::env::work::SpawnBoxed;
 use crate::model::TenantId;
 

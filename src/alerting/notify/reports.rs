@@ -3,7 +3,7 @@
 //! *Invariants:* for each state of an alert, this node records only the first delivery, the first of consecutive
 //! failures, and the delivery that ends them. Other resends and repeated failures are not recorded.
 //!
-//! *Not here:* the log (`alerting::log`).
+//! *Not here:* the log (`alerting::replicated::log`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -11,10 +11,10 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::notification::{AlertKey, Notification};
-use crate::alerting::client::Client;
-use crate::alerting::command::RecordDelivery;
-use crate::alerting::definition::GroupKey;
-use crate::alerting::log::{Delivery, fingerprint};
+use crate::alerting::replicated::client::Client;
+use crate::alerting::replicated::command::RecordDelivery;
+use crate::alerting::replicated::definition::GroupKey;
+use crate::alerting::replicated::log::{Delivery, fingerprint};
 use crate::meta::protocol;
 
 /// Timeout of a proposal. It is short because the next batch of alerts waits for the proposal.

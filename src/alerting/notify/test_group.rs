@@ -1,7 +1,7 @@
 //! A rule group for the notifier's unit tests.
 
-use crate::alerting::definition::{Definition, GroupDefaults, GroupKey, GroupOrigin};
-use crate::alerting::state::{RuleGroup, State, StepPosition};
+use crate::alerting::replicated::definition::{Definition, GroupDefaults, GroupKey, GroupOrigin};
+use crate::alerting::replicated::state::{RuleGroup, State, StepPosition};
 use crate::model::TenantId;
 use crate::promql::ParseOptions;
 use crate::rules::file::{FileOptions, read};

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::notification::{AlertKey, Notification, RESEND_MS, Templates, generator_url, with_checked_tenant};
-use crate::alerting::alert::Alert;
-use crate::alerting::definition::{GroupKey, GroupOrigin};
-use crate::alerting::state::RuleGroup;
+use crate::alerting::replicated::alert::Alert;
+use crate::alerting::replicated::definition::{GroupKey, GroupOrigin};
+use crate::alerting::replicated::state::RuleGroup;
 use crate::model::{Labels, TenantId};
 use crate::rules::alert::AlertState;
 use crate::rules::compiled::CompiledRule;

@@ -48,7 +48,7 @@ pub(super) async fn propose(host: &Host, request: ProposeRequest) -> ProposeRepl
             let reason = format!("its leader cannot read the entry ({e}): is it running an older release?");
             return Err(RaftError::Unavailable { group: META, reason });
         }
-        if group.id() == GroupId::ALERTING && !alerting::dispatch::is_known(&request.entry) {
+        if group.id() == GroupId::ALERTING && !alerting::replicated::dispatch::is_known(&request.entry) {
             let reason = "its leader cannot read the entry: is it running an older release?".to_owned();
             return Err(RaftError::Unavailable { group: GroupId::ALERTING, reason });
         }

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* the job runs on the node that received the request, and continues if this command exits.
 //!
-//! *Not here:* the job itself (`crate::alerting::backfill`).
+//! *Not here:* the job itself (`crate::alerting::ruler::backfill`).
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -9,7 +9,7 @@
 //! several clusters. A replica needs an acceptable sample to be elected, and rejected samples do not keep it elected.
 //! Its backlog is dropped only where the series has stored samples on both sides.
 //!
-//! *Not here:* electing replicas (`alerting::elections`).
+//! *Not here:* electing replicas (`alerting::replicated::elections`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -16,14 +16,13 @@ use prometheus_client::registry::Registry;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::bootstrap;
 use super::clock::SimClock;
 use super::disk::NodeDisk;
 use super::network::{Listener, Port};
 use super::planted::flush_duplicates;
 use super::world::{DISK_LATENCY_US, World};
-use super::{Planted, bucket, rules};
-use crate::alerting::group_task::RulerContext;
+use super::{Planted, bootstrap, bucket, rules};
+use crate::alerting::ruler::group_task::RulerContext;
 use crate::api::grpc;
 use crate::compact::Compactor;
 use crate::env::{Clock, ClusterClock, Rng, SeededRng, SimDisk};

@@ -9,9 +9,9 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use crate::alerting::GroupKey;
-use crate::alerting::command::{Decide, DecisionBase};
-use crate::alerting::group_task::{GroupTask, RulerContext};
-use crate::alerting::state::{RuleGroup, RuleState, StepPosition};
+use crate::alerting::replicated::command::{Decide, DecisionBase};
+use crate::alerting::replicated::state::{RuleGroup, RuleState, StepPosition};
+use crate::alerting::ruler::group_task::{GroupTask, RulerContext};
 use crate::ingest::flush::blocks::build;
 use crate::ingest::flush::flusher::Flusher;
 use crate::ingest::shard::ingester::Shard;
@@ -61,7 +61,7 @@ async fn flush_shard(flusher: &Flusher, shard: &Shard) -> Option<()> {
     Some(())
 }
 
-/// Evaluates a group like `alerting::group_task`, but without writing the last decision's results again.
+/// Evaluates a group like `alerting::ruler::group_task`, but without writing the last decision's results again.
 pub(super) fn run_group_without_rewrite(context: Arc<RulerContext>, key: GroupKey) -> BoxFuture<'static, ()> {
     async move {
         while let Some((group, rules)) = context.load_group(&key).await {

@@ -14,7 +14,7 @@ use prost::Message;
 use tokio::sync::{Notify, oneshot};
 
 use crate::alerting::alertmanager::service::Service;
-use crate::alerting::client::Client;
+use crate::alerting::replicated::client::Client;
 use crate::model::TenantId;
 use crate::proto::alertmanager::{Group, GroupUpdate, Integration, Notified, UpdateGroups};
 

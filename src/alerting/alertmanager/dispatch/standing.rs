@@ -3,12 +3,12 @@
 //! *Invariants:* only time during which the process ran counts towards being alone. A claim changes hands a little
 //! later than an eviction, because a new leader also evicts living nodes whose pulses the election held up.
 //!
-//! *Not here:* pulses and evictions (`alerting::liveness`).
+//! *Not here:* pulses and evictions (`alerting::replicated::liveness`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::alerting::owners::choose;
+use crate::alerting::replicated::owners::choose;
 use crate::model::NodeId;
 
 /// Longer than any election.

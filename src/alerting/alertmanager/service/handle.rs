@@ -15,7 +15,7 @@ use super::metrics::Metrics;
 use super::overlay::Overlay;
 use super::rates::Rates;
 use crate::alerting::alertmanager::state::{StateHandle, StoredConfig, TenantState};
-use crate::alerting::client::Client;
+use crate::alerting::replicated::client::Client;
 use crate::config::LiveConfig;
 use crate::env::work::offload;
 use crate::error::{Error, Kind};

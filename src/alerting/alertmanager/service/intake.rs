@@ -13,7 +13,7 @@ use prost::Message;
 use super::handle::{MAX_PROPOSED_BYTES, Service, compute};
 use super::majority::{BACKGROUND_WAIT, REQUEST_WAIT, unexpected};
 use crate::alerting::alertmanager::state::{TenantState, encode_alert, footprint};
-use crate::alerting::state::CommandRejection;
+use crate::alerting::replicated::state::CommandRejection;
 use crate::alertmanager::alert::{Alert, PostedAlert};
 use crate::error::{Error, Kind};
 use crate::model::TenantId;

@@ -12,9 +12,9 @@ use futures::future::BoxFuture;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use crate::alerting::client::Client;
-use crate::alerting::command::Command;
-use crate::alerting::state::CommandRejection;
+use crate::alerting::replicated::client::Client;
+use crate::alerting::replicated::command::Command;
+use crate::alerting::replicated::state::CommandRejection;
 use crate::error::{Error, Kind};
 use crate::meta::protocol::ALERTMANAGER;
 

@@ -8,7 +8,7 @@
 use super::handle::{Service, compute};
 use super::majority::REQUEST_WAIT;
 use super::rates::BYTES_PER_ALERT;
-use crate::alerting::state::CommandRejection;
+use crate::alerting::replicated::state::CommandRejection;
 use crate::alertmanager::silence::{PostedSilence, Silence, SilenceChange, SilenceId};
 use crate::env::rng::random_u64;
 use crate::error::{Error, Kind};

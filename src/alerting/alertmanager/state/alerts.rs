@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::codec::AlertDecoder;
 use super::data::{State, TenantState};
 use super::feed::Changes;
-use crate::alerting::state::CommandRejection;
+use crate::alerting::replicated::state::CommandRejection;
 use crate::alertmanager::alert::{Alert, Fingerprint};
 use crate::model::TenantId;
 use crate::proto::alertmanager::PutAlerts;

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* an unused Alertmanager writes no byte.
 //!
-//! *Not here:* the rest of the snapshot (`alerting::snapshot`).
+//! *Not here:* the rest of the snapshot (`alerting::replicated::snapshot`).
 
 use std::io::{self, Write};
 use std::sync::Arc;

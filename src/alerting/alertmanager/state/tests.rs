@@ -1,9 +1,9 @@
 //! Tests of the Alertmanager's commands. The helpers take seconds.
 
 use super::*;
-use crate::alerting::command::{Command, RecordPulse};
-use crate::alerting::machine::{AlertingStateHandle, Machine};
-use crate::alerting::state::CommandRejection;
+use crate::alerting::replicated::command::{Command, RecordPulse};
+use crate::alerting::replicated::machine::{AlertingStateHandle, Machine};
+use crate::alerting::replicated::state::CommandRejection;
 use crate::alertmanager::alert::{Alert, Annotations, PostedAlert};
 use crate::meta::protocol::ALERTMANAGER;
 use crate::model::{Labels, NodeId, TenantId};

@@ -3,7 +3,7 @@
 //! *Invariants:* events come from the local replica of the alerting group, newest first. Notifications from below
 //! protocol level 11 do not name their alerts, so those of one alert are inferred from times, and marked as such.
 //!
-//! *Not here:* the log (`alerting::log`).
+//! *Not here:* the log (`alerting::replicated::log`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -15,9 +15,9 @@ use super::alert_list::AlertFilter;
 use super::rule_view::{KeyedGroup, format_id, groups_of, parse_id, rules_of};
 use super::state::label_map;
 use crate::alerting::GroupKey;
-use crate::alerting::definition::labels_of;
-use crate::alerting::log::{AlertEvent, Delivery, fingerprint};
-use crate::alerting::state::RuleGroup;
+use crate::alerting::replicated::definition::labels_of;
+use crate::alerting::replicated::log::{AlertEvent, Delivery, fingerprint};
+use crate::alerting::replicated::state::RuleGroup;
 use crate::api::http::App;
 use crate::api::http::params::{Params, strconv_error};
 use crate::api::http::reply::{ApiError, success};

@@ -18,7 +18,7 @@ use futures::FutureExt;
 use serde_json::{Value, json};
 
 use super::state::label_map;
-use crate::alerting::definition::GroupDefaults;
+use crate::alerting::replicated::definition::GroupDefaults;
 use crate::api::http::App;
 use crate::api::http::listing::Page;
 use crate::api::http::params::Params;

@@ -2,13 +2,13 @@
 //!
 //! *Invariants:* a job exists only on the node that received the request. A tenant can list and stop only its own jobs.
 //!
-//! *Not here:* running a job (`alerting::backfill`).
+//! *Not here:* running a job (`alerting::ruler::backfill`).
 
 use axum::extract::{Path, State};
 use axum::response::Response;
 use serde_json::{Value, json};
 
-use crate::alerting::backfill::{BackfillJob, BackfillSpec, JobState};
+use crate::alerting::ruler::backfill::{BackfillJob, BackfillSpec, JobState};
 use crate::api::http::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, no_data, success};

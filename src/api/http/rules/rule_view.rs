@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::state::{health_of, seconds, state_of};
-use crate::alerting::definition::labels_of;
-use crate::alerting::state::{RuleGroup, RuleState};
+use crate::alerting::replicated::definition::labels_of;
+use crate::alerting::replicated::state::{RuleGroup, RuleState};
 use crate::alerting::{GroupKey, GroupOrigin};
 use crate::api::http::App;
 use crate::api::http::params::Params;

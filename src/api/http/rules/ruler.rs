@@ -16,12 +16,12 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::alerting::backfill::Backfills;
-use crate::alerting::command::{AdoptGroup, Command, DeleteGroups, SetGroup};
-use crate::alerting::definition::GroupDefaults;
-use crate::alerting::group_task::RulerContext;
-use crate::alerting::rule_files::{RuleFiles, ignores_rule_files};
-use crate::alerting::state::{CommandRejection, RuleState};
+use crate::alerting::replicated::command::{AdoptGroup, Command, DeleteGroups, SetGroup};
+use crate::alerting::replicated::definition::GroupDefaults;
+use crate::alerting::replicated::state::{CommandRejection, RuleState};
+use crate::alerting::ruler::backfill::Backfills;
+use crate::alerting::ruler::group_task::RulerContext;
+use crate::alerting::ruler::rule_files::{RuleFiles, ignores_rule_files};
 use crate::alerting::{Definition, GroupKey, GroupOrigin};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, read_error, success};

@@ -21,9 +21,9 @@ use futures::{FutureExt, StreamExt, future, stream};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::event_streams::SharedVersions;
-use crate::alerting::definition::{GroupKey, GroupOrigin};
-use crate::alerting::log::AlertEvent;
-use crate::alerting::state::RuleGroup;
+use crate::alerting::replicated::definition::{GroupKey, GroupOrigin};
+use crate::alerting::replicated::log::AlertEvent;
+use crate::alerting::replicated::state::RuleGroup;
 use crate::api::http::App;
 use crate::api::http::access::{WebConfig, check_all_tenants};
 use crate::api::http::params::Params;

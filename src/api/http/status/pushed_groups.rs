@@ -11,7 +11,7 @@ use axum::response::Response;
 use serde::{Serialize, Serializer};
 use serde_json::json;
 
-use crate::alerting::pushed::{Groups, TIME_FAMILIES, size_of_group};
+use crate::alerting::replicated::pushed::{Groups, TIME_FAMILIES, size_of_group};
 use crate::api::http::App;
 use crate::api::http::reply::{ApiError, ErrorType, success};
 use crate::api::http::tenant::Tenant;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::alerting::definition::GroupOrigin;
+use crate::alerting::replicated::definition::GroupOrigin;
 use crate::api::http::App;
 use crate::model::{NodeId, TenantId};
 use crate::proto::v1::{TenantLoadReply, TenantLoadRequest};

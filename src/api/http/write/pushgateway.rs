@@ -3,7 +3,7 @@
 //! *Invariants:* success means that the change is committed. A refused push leaves the metrics of its group as they
 //! were. Rates are checked before a push reaches the log, which rules share.
 //!
-//! *Not here:* the groups and their size limits (`alerting::pushed`), storing samples (`scrape::internal`).
+//! *Not here:* the groups and their size limits (`alerting::replicated::pushed`), storing samples (`scrape::internal`).
 
 mod contents;
 mod key;
@@ -16,7 +16,7 @@ use axum::http::{Method, StatusCode};
 use super::body::{header_text, read_decompressed};
 use super::failure::WriteFailure;
 use super::receive::{body_limit, task_failure};
-use crate::alerting::pushed::{Groups, size_of_group};
+use crate::alerting::replicated::pushed::{Groups, size_of_group};
 use crate::api::http::App;
 use crate::api::http::tenant::Tenant;
 use crate::config::{ByteSize, Limits};

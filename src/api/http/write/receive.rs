@@ -17,7 +17,7 @@ use tokio::task::JoinError;
 
 use super::body::{Limit, header_text, read_decompressed};
 use super::failure::WriteFailure;
-use crate::alerting::waits::SenderId;
+use crate::alerting::ruler::waits::SenderId;
 use crate::api::http::App;
 use crate::api::http::server::ClientAddress;
 use crate::env::work::{offload, spawn};

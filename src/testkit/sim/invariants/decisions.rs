@@ -14,9 +14,9 @@ use xxhash_rust::xxh3::Xxh3;
 use super::super::faults::maybe_crash;
 use super::super::world::World;
 use crate::alerting::GroupKey;
-use crate::alerting::owners::Owners;
-use crate::alerting::snapshot::encode;
-use crate::alerting::state::{Alert, RuleGroup, RuleState, State, StepPosition};
+use crate::alerting::replicated::owners::Owners;
+use crate::alerting::replicated::snapshot::encode;
+use crate::alerting::replicated::state::{Alert, RuleGroup, RuleState, State, StepPosition};
 use crate::model::{Labels, stale_nan};
 use crate::promql::exec::column::Sample;
 use crate::rules::alert::{AlertState, AlertTiming, Alerts, advance};
@@ -139,8 +139,9 @@ fn check(world: &World, key: &GroupKey, previous: &RuleGroup, group: &RuleGroup,
             continue;
         }
         let mut times = times_before(previous, number, at.slot, state);
-        let is_present =
-            |alert: &&crate::alerting::state::Alert| alert.times.is_active() && alert.times.keep_firing_since.is_none();
+        let is_present = |alert: &&crate::alerting::replicated::state::Alert| {
+            alert.times.is_active() && alert.times.keep_firing_since.is_none()
+        };
         let present = state.alerts.iter().filter(|(_, alert)| is_present(alert)).map(|(labels, _)| labels.clone());
         let timing = AlertTiming {
             hold_ms: rule.hold_ms,

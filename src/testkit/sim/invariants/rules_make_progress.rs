@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::super::world::{NODES, World};
 use super::results_are_decided;
-use crate::alerting::state::RuleGroup;
+use crate::alerting::replicated::state::RuleGroup;
 use crate::model::Labels;
 use crate::model::time::format_timestamp;
 use crate::rules::alert::AlertState;

@@ -7,7 +7,7 @@
 
 use std::collections::HashSet;
 
-use crate::alerting::pushed::{Groups, TIME_FAMILIES};
+use crate::alerting::replicated::pushed::{Groups, TIME_FAMILIES};
 use crate::config::Limits;
 use crate::exposition::families::{Families, convert, gauges};
 use crate::exposition::{Format, Options, Sample, Visitor, parse};

@@ -1,0 +1,60 @@
+//! The senders of all tenants, and the command that reports their requests.
+//!
+//! A sender's requests may reach any node, and another node evaluates the rules. The alerting group's log joins them,
+//! and keeps the result across restarts.
+//!
+//! *Not here:* the estimate for one sender (`sender`), when the command is proposed (`waits`).
+
+use prost::Message;
+
+use super::codec::read_message;
+use super::command::{Command, reply};
+use super::state::State;
+use crate::codec::{ByteReader, Malformed};
+use crate::proto::alerting::{RecordArrivals, Sender, SenderReport, Senders};
+
+const PRUNE_INTERVAL_MS: u64 = 60_000;
+
+impl Command for RecordArrivals {
+    type CommandReply = ();
+    const KIND: u8 = 22;
+
+    fn put(&self, out: &mut Vec<u8>) {
+        out.extend(self.encode_to_vec());
+    }
+}
+
+pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    let RecordArrivals { now_ms, reports } = read_message(r)?;
+    state.senders.prune(now_ms);
+    for SenderReport { tenant, sender, arrival, measured } in reports {
+        let senders = &mut state.senders.tenants.entry(tenant).or_default().senders;
+        match senders.get_mut(&sender) {
+            Some(known) => arrival.into_iter().for_each(|arrival| known.observe(arrival)),
+            None => senders.extend(measured.map(|measured| (sender, measured))),
+        }
+    }
+    Ok(reply(Ok(())))
+}
+
+impl Senders {
+    pub(in crate::alerting) fn of<'a>(&'a self, tenant: &str) -> impl Iterator<Item = (&'a u32, &'a Sender)> + use<'a> {
+        self.tenants.get(tenant).into_iter().flat_map(|tenant| &tenant.senders)
+    }
+
+    pub(in crate::alerting) fn contains(&self, tenant: &str, sender: u32) -> bool {
+        self.tenants.get(tenant).is_some_and(|tenant| tenant.senders.contains_key(&sender))
+    }
+
+    /// Removes outdated senders, unless that was done recently.
+    pub(in crate::alerting) fn prune(&mut self, now_ms: i64) {
+        if now_ms.abs_diff(self.pruned_ms) < PRUNE_INTERVAL_MS {
+            return;
+        }
+        self.pruned_ms = now_ms;
+        self.tenants.retain(|_, tenant| {
+            tenant.senders.retain(|_, sender| !sender.is_outdated(now_ms));
+            !tenant.senders.is_empty()
+        });
+    }
+}

@@ -1,0 +1,64 @@
+//! The commands on rule files that must not undo what another node has loaded.
+//!
+//! *Invariants:* their conditions are checked when they are applied, because nodes start at the same time.
+//!
+//! *Not here:* replacing all groups of files (`command`), when these commands are proposed (`rule_files`).
+
+use prost::Message;
+
+use super::codec::read_message;
+use super::command::{Command, SetFiles, reply};
+use super::definition::GroupOrigin;
+use super::state::{CommandRejection, State};
+use crate::codec::{ByteReader, Malformed};
+use crate::proto::alerting::{ReleaseFiles, SetFirstFiles};
+
+impl Command for SetFirstFiles {
+    type CommandReply = ();
+    const KIND: u8 = 19;
+
+    fn put(&self, out: &mut Vec<u8>) {
+        out.extend(self.encode_to_vec());
+    }
+}
+
+impl SetFirstFiles {
+    pub(in crate::alerting) fn of(command: &SetFiles) -> Self {
+        let mut files = Vec::new();
+        command.put(&mut files);
+        Self { files }
+    }
+}
+
+pub(in crate::alerting) fn has_file_groups(state: &State) -> bool {
+    state.groups.keys().any(|key| key.origin == GroupOrigin::File)
+}
+
+/// Sets the groups of files only if there are none.
+pub(super) fn apply_first(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    let command = read_message::<SetFirstFiles>(r)?;
+    if has_file_groups(state) {
+        return Ok(reply::<()>(Err(CommandRejection::Stale)));
+    }
+    SetFiles::apply(state, index, &mut ByteReader::new(&command.files))
+}
+
+impl Command for ReleaseFiles {
+    /// The number of nodes that still have files.
+    type CommandReply = u64;
+    const KIND: u8 = 20;
+
+    fn put(&self, out: &mut Vec<u8>) {
+        out.extend(self.encode_to_vec());
+    }
+}
+
+/// Forgets the files of some nodes. The groups of files go with the last one.
+pub(super) fn apply_release(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    let command = read_message::<ReleaseFiles>(r)?;
+    state.files.retain(|node, _| !command.nodes.contains(&node.0));
+    if state.files.is_empty() {
+        state.define(index, |key| key.origin == GroupOrigin::File, Vec::new());
+    }
+    Ok(reply(Ok(state.files.len() as u64)))
+}

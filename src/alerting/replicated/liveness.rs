@@ -1,0 +1,310 @@
+//! Sends this node's pulses, and evicts nodes whose pulses have stopped.
+//!
+//! *Terms:* a *pulse* is the entry that each node proposes once a second to show that it is alive. An *evicted* node
+//! owns nothing until its next pulse. *Cluster time* is the time that the nodes agree on. *Slack* extends all limits on
+//! the age of pulses while commits are slow, so that slow disks or starved nodes delay alerts but do not silence them.
+//!
+//! *Invariants:* a node pulses only while a [`PulseDemand`] exists, so that an idle cluster writes nothing. The leader
+//! times pulses on its own monotonic clock, and an eviction takes effect only if no pulse arrived in the meantime.
+//!
+//! *Not here:* dividing work among the live nodes (`owners`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+
+use super::client::Client;
+use super::command::{EvictNode, RecordPulse};
+use crate::config::Role;
+use crate::env::Clock;
+use crate::env::work::{SpawnBoxed, reap};
+use crate::ingest::Shards;
+use crate::model::NodeId;
+
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
+const PULSE_INTERVAL: Duration = Duration::from_secs(1);
+/// A node that sends no pulse for this long loses its groups.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// A shard that has no leader for this long counts as an outage: it accepts no samples and senders are backing off.
+const OUTAGE_THRESHOLD: Duration = Duration::from_secs(10);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long after its proposal a committed pulse counts as proof that this node is not partitioned.
+pub(crate) const PULSE_VALIDITY: Duration = Duration::from_secs(2);
+
+/// Waits for the next multiple of [`TICK_INTERVAL`] in cluster time, so that ticks coincide with group evaluations.
+pub(in crate::alerting) async fn next_tick(clock: &dyn Clock) {
+    let interval_ms = TICK_INTERVAL.as_millis() as i64;
+    let delay_ms = interval_ms - clock.now_ms().rem_euclid(interval_ms);
+    tokio::time::sleep(Duration::from_millis(delay_ms.unsigned_abs())).await;
+}
+
+/// Keeps the node pulsing until it is dropped.
+pub(crate) struct PulseDemand {
+    _counted: Arc<()>,
+}
+
+pub struct Liveness {
+    me: NodeId,
+    /// Whether the node has the role `rule`. If not, it sends no pulses, so it owns nothing, but still evicts.
+    has_role: bool,
+    /// Whether it acts as if it had the role, because no running node has it.
+    is_standing_in: AtomicBool,
+    client: Client,
+    clock: Arc<dyn Clock>,
+    /// Has one more reference for each [`PulseDemand`].
+    demands: Arc<()>,
+    pulses: Mutex<OwnPulses>,
+}
+
+#[derive(Default)]
+struct OwnPulses {
+    /// When the last committed pulse was proposed.
+    last_proposed_at: Option<Duration>,
+    /// The commit latencies of the last two pulses that did not overlap. One election or pause delays only one of them.
+    latencies: [Duration; 2],
+    /// When the later of these was committed.
+    timed_until: Duration,
+    /// Since when there has always been a recent pulse.
+    unbroken_since: Duration,
+}
+
+impl OwnPulses {
+    fn record(&mut self, proposed_at: Duration, committed_at: Duration) {
+        if !self.is_recent(committed_at, PULSE_VALIDITY) {
+            self.unbroken_since = committed_at;
+        }
+        self.last_proposed_at = self.last_proposed_at.max(Some(proposed_at));
+        if proposed_at >= self.timed_until {
+            let latency = committed_at.saturating_sub(proposed_at).min(PROPOSAL_TIMEOUT);
+            (self.latencies, self.timed_until) = ([self.latencies[1], latency], committed_at);
+        }
+    }
+
+    /// A pulse is one latency old when it commits, and the next commit may take twice as long.
+    fn slack(&self) -> Duration {
+        3 * self.latencies[0].min(self.latencies[1]).saturating_sub(TICK_INTERVAL)
+    }
+
+    fn is_recent(&self, now: Duration, max_age: Duration) -> bool {
+        self.last_proposed_at.is_some_and(|at| now.saturating_sub(at) <= max_age + self.slack())
+    }
+}
+
+#[derive(Default)]
+struct TaskState {
+    /// The log index of each node's last pulse, and when this node first saw it.
+    last_seen: BTreeMap<NodeId, (u64, Duration)>,
+    tasks: JoinSet<()>,
+    /// When the last pulse was proposed.
+    last_pulse_at: Option<Duration>,
+    /// The time since which all shards have been available, ignoring brief elections. Pulses report it, because earlier
+    /// slots may lack samples.
+    available_since_ms: Option<i64>,
+    /// The time since which some shard has had no leader.
+    leaderless_since: Option<Duration>,
+    /// The time since which no node with the role `rule` has had a pulse.
+    rulerless_since: Option<Duration>,
+}
+
+impl Liveness {
+    pub(crate) fn new(me: NodeId, has_role: bool, client: Client, clock: Arc<dyn Clock>) -> Self {
+        Self {
+            me,
+            has_role,
+            is_standing_in: AtomicBool::new(false),
+            client,
+            clock,
+            demands: Arc::default(),
+            pulses: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn demand(&self) -> PulseDemand {
+        PulseDemand { _counted: Arc::clone(&self.demands) }
+    }
+
+    /// Runs until dropped, which is safe at any point.
+    pub(crate) async fn run(self: Arc<Self>, shards: Shards) {
+        let mut task = TaskState::default();
+        loop {
+            next_tick(&*self.clock).await;
+            self.tick(&shards, &mut task);
+            reap(&mut task.tasks, "pulse");
+        }
+    }
+
+    pub(crate) fn slack(&self) -> Duration {
+        self.pulses.lock().slack()
+    }
+
+    pub(in crate::alerting) fn is_ruler(&self) -> bool {
+        self.has_role || self.is_standing_in.load(Ordering::Relaxed)
+    }
+
+    /// Whether this node is a ruler, and has just been in contact with a majority.
+    pub(crate) fn has_recent_pulse(&self) -> bool {
+        self.is_ruler() && self.pulses.lock().is_recent(self.clock.monotonic(), PULSE_VALIDITY)
+    }
+
+    /// The monotonic time since which [`Self::has_recent_pulse`] has held, if it holds now.
+    pub(crate) fn contact_since(&self) -> Option<Duration> {
+        self.has_recent_pulse().then(|| self.pulses.lock().unbroken_since)
+    }
+
+    fn tick(self: &Arc<Self>, shards: &Shards, task: &mut TaskState) {
+        let now = self.clock.monotonic();
+        // `has_leaders` can be stale on a leader that lost its majority, or after a process pause. In both cases no
+        // recent pulse has committed, so availability also requires one.
+        let has_recent_pulse = self.pulses.lock().is_recent(now, OUTAGE_THRESHOLD);
+        let has_leaders = shards.all().iter().all(|shard| shard.group.leader().is_some());
+        let now_ms = self.clock.is_synchronised().then(|| self.clock.now_ms());
+        // The live nodes' pulses report since when the shards have been available. Start from that time, so that a
+        // restart of this node does not look like an outage.
+        let since = now_ms.map(|now| self.client.state.read().inherited_availability_ms(now));
+        task.update_availability((has_recent_pulse, has_leaders), now, since);
+        let Some(group) = self.client.group().filter(|_| Arc::strong_count(&self.demands) > 1) else {
+            (task.last_pulse_at, task.rulerless_since) = (None, None);
+            return;
+        };
+        let pulses = self.client.state.read().nodes.clone();
+        if !self.has_role {
+            self.stand_in_if_needed(|node| pulses.contains_key(&node), now, task);
+        }
+        if task.last_pulse_at.is_none_or(|last| now.saturating_sub(last) + TICK_INTERVAL / 2 >= PULSE_INTERVAL) {
+            task.last_pulse_at = Some(now);
+            if self.is_ruler() {
+                self.pulse(task);
+            } else if group.is_leader() {
+                // This times a commit for the slack, and drops a pulse from when the node had the role.
+                let last_pulse = pulses.get(&self.me).map_or(0, |pulse| pulse.entry);
+                self.evict_self(last_pulse, task);
+            }
+        }
+        task.last_seen.retain(|node, _| pulses.contains_key(node));
+        let timeout = EVICTION_TIMEOUT + self.slack();
+        for (node, pulse) in &pulses {
+            let last_seen = task.last_seen.entry(*node).or_insert((pulse.entry, now));
+            if last_seen.0 != pulse.entry {
+                *last_seen = (pulse.entry, now);
+            }
+            if group.is_leader() && *node != self.me && now.saturating_sub(last_seen.1) >= timeout {
+                self.evict(EvictNode { node: *node, last_pulse: pulse.entry }, task);
+            }
+        }
+    }
+
+    /// Alerts must outlive any minority, even one that includes all rulers.
+    fn stand_in_if_needed(&self, has_pulse: impl Fn(NodeId) -> bool, now: Duration, task: &mut TaskState) {
+        let meta = self.client.meta.views.current();
+        let mut rulers = meta.nodes.values().filter(|node| node.plays(Role::Rule));
+        let can_stand_in = meta.stateful_nodes().any(|node| node.id == self.me);
+        let is_needed = can_stand_in && !rulers.any(|node| has_pulse(node.id));
+        task.rulerless_since = task.rulerless_since.or(Some(now)).filter(|_| is_needed);
+        // After the first rule is defined, the rulers need a moment for their first pulse.
+        let stands_in = task.rulerless_since.is_some_and(|since| now >= since + PULSE_INTERVAL);
+        if !self.is_standing_in.swap(stands_in, Ordering::Relaxed) && stands_in {
+            tracing::warn!("no running node has the role rule: this node evaluates rules until one does");
+        }
+    }
+
+    fn pulse(self: &Arc<Self>, task: &mut TaskState) {
+        let this = Arc::clone(self);
+        let now = this.clock.now_ms();
+        let available_since_ms = task.available_since_ms.unwrap_or(now);
+        let command = RecordPulse { node: self.me, wall_ms: this.clock.machine_ms(), now_ms: now, available_since_ms };
+        task.tasks.spawn_boxed(async move {
+            let proposed_at = this.clock.monotonic();
+            match tokio::time::timeout(PROPOSAL_TIMEOUT, this.client.propose(&command)).await {
+                Ok(Ok(_)) => this.pulses.lock().record(proposed_at, this.clock.monotonic()),
+                Ok(Err(e)) => tracing::debug!(error = %e, "cannot propose a pulse to the alerting group"),
+                Err(_) => tracing::debug!("cannot propose a pulse to the alerting group: timed out"),
+            }
+        });
+    }
+
+    fn evict_self(self: &Arc<Self>, last_pulse: u64, task: &mut TaskState) {
+        let (this, command) = (Arc::clone(self), EvictNode { node: self.me, last_pulse });
+        task.tasks.spawn_boxed(async move {
+            let proposed_at = this.clock.monotonic();
+            if let Ok(Ok(_)) = tokio::time::timeout(PROPOSAL_TIMEOUT, this.client.propose(&command)).await {
+                this.pulses.lock().record(proposed_at, this.clock.monotonic());
+            }
+        });
+    }
+
+    fn evict(self: &Arc<Self>, command: EvictNode, task: &mut TaskState) {
+        let this = Arc::clone(self);
+        task.tasks.spawn_boxed(async move {
+            if let Ok(Ok(Ok(()))) = tokio::time::timeout(PROPOSAL_TIMEOUT, this.client.propose(&command)).await {
+                tracing::info!(node = command.node.0, "node is unreachable, reassigning its rule groups and targets");
+            }
+        });
+    }
+}
+
+impl TaskState {
+    /// Updates `available_since_ms`. Shards are available if a pulse committed recently and all of them have a leader.
+    /// `since` is the start time to record if they have just become available; it is `None` until cluster time is
+    /// known.
+    fn update_availability(
+        &mut self,
+        (has_recent_pulse, has_leaders): (bool, bool),
+        now: Duration,
+        since: Option<i64>,
+    ) {
+        if !has_recent_pulse {
+            self.available_since_ms = None;
+        } else if has_leaders {
+            self.leaderless_since = None;
+            self.available_since_ms = self.available_since_ms.or(since);
+        } else if now.saturating_sub(*self.leaderless_since.get_or_insert(now)) >= OUTAGE_THRESHOLD {
+            self.available_since_ms = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_commits_keep_a_node_in_contact_but_one_stall_does_not() {
+        // Each pulse is the second of its proposal and that of its commit.
+        let is_recent = |history: &[(u64, u64)], now| {
+            let (mut pulses, seconds) = (OwnPulses::default(), Duration::from_secs);
+            history.iter().for_each(|(from, to)| pulses.record(seconds(*from), seconds(*to)));
+            pulses.is_recent(seconds(now), PULSE_VALIDITY)
+        };
+        assert_eq!([6, 12, 14].map(|now| is_recent(&[(0, 3), (1, 6), (3, 6)], now)), [true, true, false]);
+        assert!(!is_recent(&[(0, 0), (1, 9), (2, 9), (3, 9)], 9), "a stall");
+        assert!(!is_recent(&[(0, 3), (3, 6), (6, 6)], 9), "commits are fast again");
+    }
+
+    #[test]
+    fn shards_are_available_while_they_have_leaders_and_pulses_commit() {
+        let (mut task, seconds) = (TaskState::default(), Duration::from_secs);
+        let mut update = |has_recent_pulse, has_leaders, s: u64| {
+            task.update_availability((has_recent_pulse, has_leaders), seconds(s), Some(s as i64 * 1000));
+            task.available_since_ms
+        };
+        assert_eq!(
+            [update(false, true, 1), update(true, true, 2), update(true, true, 3)],
+            [None, Some(2000), Some(2000)]
+        );
+        assert_eq!(
+            [update(true, false, 4), update(true, false, 13)],
+            [Some(2000); 2],
+            "a brief election is not an outage"
+        );
+        assert_eq!([update(true, false, 14), update(true, true, 15)], [None, Some(15_000)]);
+        assert_eq!(
+            [update(false, true, 40), update(true, true, 41)],
+            [None, Some(41_000)],
+            "the majority was unreachable"
+        );
+    }
+}

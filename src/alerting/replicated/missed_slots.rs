@@ -1,0 +1,36 @@
+//! The command that skips slots for which a rule group had no time. Unlike those of an outage, they count towards
+//! `for`, as in Prometheus.
+//!
+//! *Not here:* when slots are skipped (`pace`).
+
+use prost::Message;
+
+use super::codec::read_message;
+use super::command::{Command, DecisionBase, reply};
+use super::state::State;
+use crate::codec::{ByteReader, Malformed};
+use crate::proto::alerting::MissSlots;
+
+impl MissSlots {
+    pub(in crate::alerting) fn new(base: &DecisionBase, to: i64) -> Self {
+        let mut command = Self { base: Vec::new(), to };
+        base.put(&mut command.base);
+        command
+    }
+}
+
+impl Command for MissSlots {
+    type CommandReply = ();
+    const KIND: u8 = 14;
+
+    fn put(&self, out: &mut Vec<u8>) {
+        out.extend(self.encode_to_vec());
+    }
+}
+
+pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    let command = read_message::<MissSlots>(r)?;
+    let base = DecisionBase::read(&mut ByteReader::new(&command.base))?;
+    let checked = state.group_for_decision(&base.key, base.version, base.position).map(drop);
+    Ok(reply(checked.and_then(|()| state.miss_slots(&base.key, command.to).map(drop))))
+}

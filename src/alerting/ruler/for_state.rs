@@ -1,0 +1,135 @@
+//! Gives the first alerts of a new rule the age that they had in another system, from `ALERTS_FOR_STATE`.
+//!
+//! *Invariants:* the ages are those of a restarted Prometheus with its default flags. An alert whose age cannot be read
+//! starts anew.
+//!
+//! *Not here:* ages across restarts and edits, which the replicated state keeps (`state`).
+//!
+//! Source: Prometheus `rules/group.go`, `RestoreForState`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::queries::GroupQuerier;
+use crate::alerting::replicated::state::{RuleState, State};
+use crate::error::Error;
+use crate::model::labels::Quoted;
+use crate::model::{Labels, METRIC_NAME, TenantId};
+use crate::promql::exec::Times;
+use crate::promql::exec::column::Sample;
+use crate::query::QueryRequest;
+use crate::rules::alert::{ALERT_NAME, ALERTS_FOR_STATE, AlertTimes, Alerts};
+use crate::rules::result::{RuleSample, rule_samples};
+
+/// Prometheus' `--rules.alert.for-grace-period`: the shortest `for` that is restored, and the least that remains of it.
+const GRACE_MS: i64 = 10 * 60_000;
+/// Prometheus' `--rules.alert.for-outage-tolerance`, then a range that usually needs no bucket.
+const LOOKBACKS_MS: [i64; 2] = [60 * 60_000, 5 * 60_000];
+
+/// Whether a rule has neither succeeded here nor inherited alerts.
+pub(in crate::alerting) fn may_restore(rule: &RuleState) -> bool {
+    rule.written_t.is_none() && rule.alerts.is_empty()
+}
+
+/// The alerts that a tenant's rules of this name have here. Their series look like those of a new namesake with external
+/// labels, but say nothing about its age.
+pub(in crate::alerting) fn known_alerts(state: &State, tenant: &TenantId, name: &str) -> BTreeSet<Labels> {
+    let groups = state.groups.iter().filter(|(key, _)| key.tenant == *tenant);
+    let rules = groups.flat_map(|(_, group)| group.definition.group.rules.iter().zip(&group.rules));
+    rules.filter(|(rule, _)| rule.name() == name).flat_map(|(_, state)| state.alerts.keys().cloned()).collect()
+}
+
+/// Returns those of the `present` alerts of one rule that were active before `slot`. `known` gives the
+/// [`known_alerts`] of a name. An error is transient.
+pub(in crate::alerting) async fn restore(
+    querier: GroupQuerier<'_>,
+    present: &BTreeSet<Labels>,
+    known: impl FnOnce(&str) -> BTreeSet<Labels>,
+    hold_ms: i64,
+    slot: i64,
+) -> Result<Alerts, Error> {
+    let Some(name) = present.first().filter(|_| hold_ms >= GRACE_MS).map(|labels| labels.get(ALERT_NAME)) else {
+        return Ok(Alerts::new());
+    };
+    let selector = format!("{ALERTS_FOR_STATE}{{{ALERT_NAME}={}}}", Quoted(name));
+    for lookback_ms in LOOKBACKS_MS {
+        let values = read(querier, selector.clone(), slot, lookback_ms).await?;
+        let timestamps = read(querier, format!("timestamp({selector})"), slot, lookback_ms).await?;
+        match (values, timestamps) {
+            (Ok(values), Ok(timestamps)) => {
+                let series = values.into_iter().filter_map(|(labels, since)| {
+                    let seen_at = *timestamps.get(&labels)?;
+                    (0..=slot).contains(&since).then(|| (labels, active_at(since, seen_at, hold_ms, slot)))
+                });
+                return Ok(assign(present, &known(name), series));
+            }
+            (Err(error), _) | (_, Err(error)) => {
+                let tenant = querier.tenant.as_str();
+                tracing::warn!(tenant, rule = name, lookback_ms, error, "cannot read the earlier age of alerts");
+            }
+        }
+    }
+    Ok(Alerts::new())
+}
+
+/// Runs a query whose values are times in seconds. Returns them in milliseconds, by labels without the metric name.
+async fn read(
+    querier: GroupQuerier<'_>,
+    text: String,
+    slot: i64,
+    lookback_ms: i64,
+) -> Result<Result<BTreeMap<Labels, i64>, String>, Error> {
+    // The series belong to the group's tenant, whichever tenants it reads.
+    let request = QueryRequest::of_rule(querier.tenant.clone(), Vec::new(), text, Times::Instant(slot));
+    let value = querier.run(QueryRequest { lookback_ms: Some(lookback_ms), ..request }).await?;
+    let entry = |sample: RuleSample| match sample.value {
+        Sample::Float(seconds) if seconds.is_finite() => {
+            Some((sample.labels.to_builder().remove(METRIC_NAME).build(), (seconds * 1e3).round() as i64))
+        }
+        _ => None,
+    };
+    Ok(value.and_then(rule_samples).map(|samples| samples.into_iter().filter_map(entry).collect()))
+}
+
+/// The start of an alert that was active from `since` until it was last `seen_at`. The time after that does not count.
+fn active_at(since: i64, seen_at: i64, hold_ms: i64, slot: i64) -> i64 {
+    match hold_ms - (seen_at - since).max(0) {
+        ..=0 => since,
+        remaining_ms => slot - (hold_ms - remaining_ms.max(GRACE_MS)),
+    }
+}
+
+/// Finds each alert's series. It may have more labels, because remote write adds the sender's external labels. The
+/// closest match wins, and then the oldest.
+fn assign(present: &BTreeSet<Labels>, known: &BTreeSet<Labels>, series: impl Iterator<Item = (Labels, i64)>) -> Alerts {
+    let name_sets: BTreeSet<Vec<&str>> =
+        present.iter().map(|labels| labels.iter().map(|(name, _)| name).collect()).collect();
+    let (mut series, mut alerts) =
+        (Vec::from_iter(series.filter(|(labels, _)| !known.contains(labels))), Alerts::new());
+    series.sort_by_key(|(labels, active_at)| (labels.len(), *active_at));
+    for (labels, active_at) in series {
+        let reduced = name_sets.iter().map(|names| Labels::from_pairs(names.iter().map(|n| (*n, labels.get(n)))));
+        if let Some(alert) = reduced.filter(|alert| present.contains(alert)).max_by_key(Labels::len) {
+            alerts.entry(alert).or_insert(AlertTimes { active_at, ..AlertTimes::default() });
+        }
+    }
+    alerts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_series_of_a_known_alert_gives_no_age() {
+        let (new, other) = (Labels::from_pairs([("i", "a")]), Labels::from_pairs([("i", "a"), ("severity", "info")]));
+        let restored = |known| assign(&BTreeSet::from([new.clone()]), &known, [(other.clone(), 5)].into_iter()).len();
+        assert_eq!([BTreeSet::new(), BTreeSet::from([other.clone()])].map(restored), [1, 0]);
+    }
+
+    #[test]
+    fn a_pending_alert_skips_the_downtime_and_gets_the_grace_period() {
+        // `for` is an hour. The alert was last seen at minute 100, and it is minute 120.
+        let minute = |since: i64| active_at(since * 60_000, 6_000_000, 3_600_000, 7_200_000) / 60_000;
+        assert_eq!([10, 40, 45, 80].map(minute), [10, 40, 70, 100]);
+    }
+}

@@ -1,0 +1,426 @@
+//! The owner's evaluation loop for one rule group.
+//!
+//! *Terms:* an *outage* is a period in which no node had all shards available. A *part* is a piece of a step's results
+//! that is proposed as an entry of its own (`parts`). *Cluster time* is the time that the nodes agree on.
+//!
+//! *Flow:*
+//! 1. Wait for the next slot. Skip the slots of an outage, and those for which there is no room (`pace`).
+//! 2. Evaluate a step and propose the results.
+//! 3. Once they are decided, queue their samples and notifications.
+//!
+//! *Invariants:*
+//! - The loop starts by reading the state and rewriting each rule's last samples, because the previous owner may have
+//!   died before writing them. It restarts after a rejection or a lost reply. It can be aborted at any point.
+//! - A rule fails while it would read results of its group that wait to be written.
+//!
+//! *Not here:* choosing the owner (`owners`, `ruler`), how long a write is awaited (`write_queue`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+
+use super::evaluation::RuleEvaluator;
+use super::pace::{Pace, can_catch_up};
+use super::waits::{SenderWaits, recheck_delay_ms};
+use super::writer::{GroupWriter, RuleResultWriter};
+use crate::alerting::metrics::Metrics;
+use crate::alerting::notify::Notifier;
+use crate::alerting::replicated::client::Client;
+use crate::alerting::replicated::command::{Command, Decide, DecisionBase, SkipSlots};
+use crate::alerting::replicated::definition::{Definition, GroupKey};
+use crate::alerting::replicated::liveness::Liveness;
+use crate::alerting::replicated::removed_rules::Orphans;
+use crate::alerting::replicated::state::{RuleGroup, RuleState, StepPosition};
+use crate::env::{Clock, rng};
+use crate::error::{Error, Kind};
+use crate::ingest::lag::MAX_LAG_MS;
+use crate::meta::protocol;
+use crate::promql::ParseOptions;
+use crate::proto::alerting::MissSlots;
+use crate::query::rule::measure_work;
+use crate::rules::compiled::CompiledRule;
+use crate::rules::schedule::{late_readers_of, readers_of};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// While waiting for a slot, wake at multiples of this, because cluster time may be corrected in the meantime.
+const MAX_SLEEP_MS: i64 = 10_000;
+/// The start of an evaluation is rounded up to a multiple of `interval / START_ALIGNMENT_DIVISOR`. Groups then share
+/// wake-ups and log syncs, which dominate the cost of a small group.
+const START_ALIGNMENT_DIVISOR: i64 = 30;
+/// Limits the delay that this alignment adds to a group with a long interval.
+const MAX_START_ALIGNMENT_MS: i64 = 1000;
+/// How often to check for a fresh pulse once a slot is due.
+const POLL_INTERVAL_MS: i64 = 250;
+/// The slots of an outage are skipped, except those in its last `OUTAGE_TOLERANCE_MS`. Remote-write senders deliver the
+/// samples from an outage late, so queries at the skipped slots would find nothing.
+const OUTAGE_TOLERANCE_MS: i64 = 10_000;
+/// Time allowed after an outage for senders to deliver their backlog.
+const SENDER_GRACE_MS: i64 = 10_000;
+/// How long after an outage a node without a fresh pulse may still show that there was none.
+const MAX_PULSE_WAIT_MS: i64 = 30_000;
+
+/// A group that keeps missing slots logs a warning this often.
+const WARNING_INTERVAL_MS: i64 = 60_000;
+
+/// Size limit for the results of a step.
+const MAX_RESULT_BYTES: usize = 512 << 20;
+/// The limit until all nodes support parts.
+const MAX_UNSPLIT_RESULT_BYTES: usize = 32 << 20;
+
+/// Results above this size are split into parts of this size.
+pub(crate) const PART_BYTES: usize = 1 << 20;
+
+/// The dependencies shared by all rule group tasks.
+pub struct RulerContext {
+    pub client: Client,
+    pub liveness: Arc<Liveness>,
+    pub senders: Arc<SenderWaits>,
+    pub evaluator: Arc<RuleEvaluator>,
+    pub writer: RuleResultWriter,
+    pub notifier: Arc<Notifier>,
+    /// Provides cluster time.
+    pub clock: Arc<dyn Clock>,
+    pub parse: ParseOptions,
+    /// Signals that groups were added, changed or removed.
+    pub redefined: watch::Sender<()>,
+    pub metrics: Metrics,
+    /// The size above which results are split, normally [`PART_BYTES`].
+    pub part_bytes: usize,
+}
+
+/// A function that evaluates a group until it is deleted.
+pub(crate) type GroupRunner = fn(Arc<RulerContext>, GroupKey) -> BoxFuture<'static, ()>;
+
+/// Evaluates a group until it is deleted. The future can be dropped at any point.
+pub(crate) fn run_group(context: Arc<RulerContext>, key: GroupKey) -> BoxFuture<'static, ()> {
+    async move {
+        let mut previous: Option<GroupTask<'_>> = None;
+        while let Some((group, rules)) = context.load_group(&key).await {
+            let mut task = match previous.take().filter(|task| task.group.version == group.version) {
+                Some(task) => GroupTask { group, ..task },
+                None => GroupTask::new(&context, &key, group, rules),
+            };
+            task.take_over().await;
+            task.run().await;
+            previous = Some(task);
+        }
+    }
+    .boxed()
+}
+
+/// Evaluates one version of a group.
+pub(crate) struct GroupTask<'a> {
+    context: &'a RulerContext,
+    key: &'a GroupKey,
+    /// The state after this task's last command. The local replica may lag behind it.
+    group: Arc<RuleGroup>,
+    rules: Arc<Vec<CompiledRule>>,
+    writer: GroupWriter,
+    pace: Pace,
+    /// The rules whose input is incomplete in this slot (see [`hold_rules`]). They stay held if it is written between
+    /// two steps, because a rule in between has recorded nothing.
+    held: BTreeMap<usize, usize>,
+    /// The slot at which missed slots were last logged.
+    warned_at: Option<i64>,
+}
+
+impl<'a> GroupTask<'a> {
+    pub(crate) fn new(
+        context: &'a RulerContext,
+        key: &'a GroupKey,
+        group: Arc<RuleGroup>,
+        rules: Arc<Vec<CompiledRule>>,
+    ) -> Self {
+        let (writer, mut pace) = (context.writer.open(key, &group), Pace::default());
+        // Rules run concurrently, so their sum would overstate the last evaluation.
+        let last_ms = group.rules.iter().map(|rule| rule.duration_us / 1000).max().unwrap_or(0) as i64;
+        // If the group has always kept up, the fault that ended its last owner is the likelier cause of a long one.
+        pace.record(last_ms, if group.missed > 0 { last_ms } else { 0 });
+        Self { context, key, group, rules, writer, pace, held: BTreeMap::new(), warned_at: None }
+    }
+
+    /// Does what may have been left undone after the last decisions.
+    async fn take_over(&mut self) {
+        for step in 0..=self.group.definition.last_step() {
+            self.writer.write(&self.group, step);
+        }
+        self.writer.queue.settle().await;
+    }
+
+    /// Evaluates until the state must be read again. Backs off after a failure.
+    pub(crate) async fn run(&mut self) {
+        if let Err(e) = self.run_slots().await {
+            tracing::debug!(group = self.key.label(), error = %e, "rules cannot be evaluated yet");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn run_slots(&mut self) -> Result<(), Error> {
+        let (context, key, grid) = (self.context, self.key, self.key.grid(&self.group.definition));
+        loop {
+            let first = || StepPosition { slot: grid.after(grid.slot_at(context.clock.now_ms())), step: 0 };
+            let mut at = self.group.next(key).unwrap_or_else(first);
+            if !context.wait_for_slot(key, &self.group, at).await {
+                return Ok(());
+            }
+            // A slot that has begun is finished, or the last steps of a slow group would never run.
+            if at.step == 0 && self.group.position.is_some() {
+                if let Some(to) = context.end_of_outage(key, &self.group, at.slot) {
+                    tracing::warn!(
+                        group = key.label(),
+                        from = at.slot,
+                        to,
+                        "skipping the rule evaluations of an outage"
+                    );
+                    return context.commit(&SkipSlots { base: self.base(), to }).await;
+                }
+                let (newest, interval_ms) = (self.newest_slot(), self.group.definition.interval_ms);
+                let released_ms = context.senders.released_ms(key, &self.group.definition);
+                if !can_catch_up(newest - at.slot, released_ms, interval_ms, self.pace.cost_ms()) {
+                    self.miss_slots(newest - interval_ms).await?;
+                    at.slot = newest;
+                }
+            }
+            let (started_at, mut work) = (context.clock.monotonic(), Duration::ZERO);
+            for step in at.step..=self.group.definition.last_step() {
+                work += self.run_step(StepPosition { slot: at.slot, step }).await?;
+            }
+            let duration = context.clock.monotonic().saturating_sub(started_at);
+            self.pace.record(duration.as_millis() as i64, work.as_millis() as i64);
+        }
+    }
+
+    fn newest_slot(&self) -> i64 {
+        let definition = &self.group.definition;
+        self.key.grid(definition).slot_at(self.context.evaluable_until_ms(self.key, definition))
+    }
+
+    fn base(&self) -> DecisionBase {
+        DecisionBase { key: self.key.clone(), version: self.group.version, position: self.group.position }
+    }
+
+    /// Skips the slots up to and including `to`, for lack of time.
+    async fn miss_slots(&mut self, to: i64) -> Result<(), Error> {
+        match self.context.supports(protocol::ALERTING_SECTIONS) {
+            true => self.context.commit(&MissSlots::new(&self.base(), to)).await?,
+            // This records an outage. The copy that is evaluated does not, so the time still counts towards `for`.
+            false => self.context.commit(&SkipSlots { base: self.base(), to }).await?,
+        }
+        Arc::make_mut(&mut self.group).miss_slots(to);
+        if self.warned_at.is_none_or(|at| to - at >= WARNING_INTERVAL_MS) {
+            self.warned_at = Some(to);
+            let hint = "if this persists, the group takes longer than its interval: split it or raise the interval";
+            tracing::warn!(group = self.key.label(), missed = self.group.missed, hint, "skipping rule evaluations");
+        }
+        Ok(())
+    }
+
+    /// Returns the time that the queries spent computing.
+    async fn run_step(&mut self, at: StepPosition) -> Result<Duration, Error> {
+        let (context, key) = (self.context, self.key);
+        let (results, work) = measure_work(self.evaluate(at).boxed()).await;
+        let mut results = results?;
+        let mut decision = Decide::new(self.base(), &self.group, at, &results);
+        let has_parts = context.supports(protocol::DECISIONS_IN_PARTS);
+        let max_bytes = if has_parts { MAX_RESULT_BYTES } else { MAX_UNSPLIT_RESULT_BYTES };
+        if decision.bytes() > max_bytes {
+            let reason = format!("the results of this step take more than {max_bytes} bytes");
+            results = self.group.failed_results(at, &reason);
+            decision = Decide::new(self.base(), &self.group, at, &results);
+        }
+        context.commit_decision(&decision).await?;
+        let notifies = at.step == self.group.definition.last_step() || fires_or_resolves(&results, at.slot);
+        let decided = Arc::new(self.group.with_decision(at, results));
+        log_failures(key, &self.group, &decided, at);
+        self.group = decided;
+        context.metrics.record_decision(key, &self.group, at);
+        self.writer.write(&self.group, at.step);
+        if notifies {
+            context.notifier.queue_due_alerts(key, &self.group, &self.rules);
+        }
+        self.writer.queue.settle().await;
+        Ok(work)
+    }
+
+    async fn evaluate(&mut self, at: StepPosition) -> Result<Vec<RuleState>, Error> {
+        if at.step == 0 && !self.group.removed_series.is_empty() {
+            self.spare_shared_series(at.slot);
+        }
+        if at.step == 0 {
+            self.held = late_readers_of(&self.held, &self.rules);
+        }
+        // Taken before the queries, which miss a write that ends while they run.
+        self.held.extend(readers_of(&self.writer.queue.unwritten(), &self.rules));
+        let mut results = self.context.evaluator.step(self.key, &self.group, &self.rules, at).await?;
+        hold_rules(&self.group, at, &self.held, &mut results);
+        for (rule, state) in self.group.definition.step(at.step).zip(&mut results) {
+            state.error = state.error.take().or_else(|| self.writer.queue.error(rule));
+        }
+        Ok(results)
+    }
+
+    /// Keeps the first step, which knows only its own results, from ending series that other rules go on producing.
+    fn spare_shared_series(&mut self, slot: i64) {
+        let (groups, own) = (self.context.client.state.read().groups.clone(), self.key);
+        let step = self.group.definition.step(0);
+        let is_rival = |key: &GroupKey, rule: usize| key.tenant == own.tenant && !(key == own && step.contains(&rule));
+        let orphans = Orphans::among(&self.group.removed_series, slot, &groups, is_rival);
+        Arc::make_mut(&mut self.group).removed_series = orphans.ended;
+    }
+}
+
+impl RulerContext {
+    /// The newest time whose slots may be evaluated. It may stall or step back.
+    pub(crate) fn evaluable_until_ms(&self, key: &GroupKey, definition: &Definition) -> i64 {
+        self.senders.evaluable_until_ms(key, definition, self.clock.now_ms())
+    }
+
+    /// Reads the latest state of a group and compiles its rules. Returns `None` if the group was deleted.
+    pub(crate) async fn load_group(&self, key: &GroupKey) -> Option<(Arc<RuleGroup>, Arc<Vec<CompiledRule>>)> {
+        loop {
+            if let Err(e) = self.client.barrier().await {
+                tracing::debug!(group = key.label(), error = %e, "cannot read the rule group's state yet");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            let group = self.client.state.group(key)?;
+            match CompiledRule::compile_group(&group.definition.group, self.parse) {
+                Ok(rules) => {
+                    let rules = Arc::new(rules);
+                    self.notifier.track(key, &group, &rules);
+                    return Some((group, rules));
+                }
+                Err(reason) => {
+                    tracing::error!(group = key.label(), reason, "rules cannot be evaluated by this release");
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// Whether all nodes support a protocol level.
+    fn supports(&self, level: u32) -> bool {
+        self.client.meta.views.current().protocol_level() >= level
+    }
+
+    /// Proposes a command. After a rejection, as after any other error, the state must be read again.
+    async fn commit<C: Command<CommandReply = ()>>(&self, command: &C) -> Result<(), Error> {
+        self.client.propose(command).await?.map_err(|rejection| Error::new(Kind::Unavailable, rejection.to_string()))
+    }
+
+    /// Proposes results, in parts if they are large.
+    async fn commit_decision(&self, decision: &Decide) -> Result<(), Error> {
+        if decision.bytes() <= self.part_bytes || !self.supports(protocol::DECISIONS_IN_PARTS) {
+            return self.commit(decision).await;
+        }
+        let (parts, last) = decision.split(rng::random_u64(), self.part_bytes);
+        for part in parts {
+            self.commit(&part).await?;
+        }
+        self.commit(&last).await
+    }
+
+    /// Waits until a slot is due, pulses show whether it fell in an outage, and senders have had time to catch up.
+    /// Returns `false` if the group was redefined or deleted in the meantime.
+    async fn wait_for_slot(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> bool {
+        let mut redefined = self.redefined.subscribe();
+        let start_time = start_time(at.slot, group.definition.interval_ms);
+        loop {
+            if self.client.state.read().groups.get(key).is_none_or(|now| now.version != group.version) {
+                return false;
+            }
+            let now = self.clock.now_ms();
+            let remaining_ms = match start_time - now {
+                ..=0 => recheck_delay_ms(at.slot - self.evaluable_until_ms(key, &group.definition), now),
+                until_start_ms => until_start_ms,
+            };
+            if remaining_ms == 0 && self.was_available_at(at.slot, now).is_some() && self.senders_caught_up(group, now)
+            {
+                return true;
+            }
+            let delay =
+                if remaining_ms > 0 { remaining_ms } else { POLL_INTERVAL_MS - now.rem_euclid(POLL_INTERVAL_MS) };
+            let delay = delay.min(MAX_SLEEP_MS - now.rem_euclid(MAX_SLEEP_MS));
+            let delay = Duration::from_millis(delay.unsigned_abs());
+            // Both a timeout and a redefinition lead to another check.
+            let _ = tokio::time::timeout(delay, redefined.changed()).await;
+        }
+    }
+
+    /// The time by which pulses are judged fresh.
+    fn pulse_time(&self, now: i64) -> i64 {
+        now - self.liveness.slack().as_millis() as i64
+    }
+
+    /// Whether the shards were accepting samples at `slot`. Returns `None` while an outstanding pulse could change the
+    /// result.
+    fn was_available_at(&self, slot: i64, now: i64) -> Option<bool> {
+        let state = self.client.state.read();
+        let since = state.available_since_ms(self.pulse_time(now))?;
+        let is_available = slot > since - OUTAGE_TOLERANCE_MS;
+        // The pulses of a node with a wrong time are never fresh, yet they keep it from being evicted.
+        (is_available || state.all_pulses_fresh(self.pulse_time(now)) || now - since > MAX_PULSE_WAIT_MS)
+            .then_some(is_available)
+    }
+
+    /// Whether there was no outage since the group's last slot, or senders have had time to deliver their backlog.
+    fn senders_caught_up(&self, group: &RuleGroup, now: i64) -> bool {
+        let Some(last) = group.position else { return true };
+        let since = self.client.state.read().available_since_ms(self.pulse_time(now));
+        since.is_some_and(|since| last.slot >= since || now >= since + SENDER_GRACE_MS)
+    }
+
+    /// The last slot to skip, if `slot` fell in an outage.
+    fn end_of_outage(&self, key: &GroupKey, group: &RuleGroup, slot: i64) -> Option<i64> {
+        let now = self.clock.now_ms();
+        let in_outage = self.was_available_at(slot, now) == Some(false);
+        let since = self.client.state.read().available_since_ms(self.pulse_time(now)).filter(|_| in_outage)?;
+        // After a short outage, a wait that has not hit its limit shows that the slot's samples have arrived after all.
+        if since - slot < MAX_LAG_MS && (1..MAX_LAG_MS).contains(&self.senders.wait_ms(key, &group.definition)) {
+            return None;
+        }
+        Some(key.grid(&group.definition).slot_at(since - OUTAGE_TOLERANCE_MS)).filter(|to| *to >= slot)
+    }
+}
+
+/// The time at which the evaluation of a slot starts, in milliseconds.
+fn start_time(slot: i64, interval_ms: i64) -> i64 {
+    let alignment_ms = (interval_ms / START_ALIGNMENT_DIVISOR).clamp(1, MAX_START_ALIGNMENT_MS);
+    slot.saturating_add(alignment_ms - 1).div_euclid(alignment_ms) * alignment_ms
+}
+
+/// Replaces the results of rules that read incomplete input with failures, which keep alerts and record nothing. `held`
+/// maps each such rule to the one whose results wait.
+pub(in crate::alerting) fn hold_rules(
+    group: &RuleGroup,
+    at: StepPosition,
+    held: &BTreeMap<usize, usize>,
+    results: &mut [RuleState],
+) {
+    for (rule, state) in group.definition.step(at.step).zip(results) {
+        if let Some(source) = held.get(&rule) {
+            let name = group.definition.group.rules[*source].name();
+            let reason = format!("it depends on the rule {name}, whose results wait to be stored");
+            *state = group.failed_result(rule, at.slot, &reason);
+        }
+    }
+}
+
+fn fires_or_resolves(results: &[RuleState], slot: i64) -> bool {
+    let mut alerts = results.iter().flat_map(|rule| rule.alerts.values());
+    alerts.any(|alert| alert.times.fired_at == Some(slot) || alert.times.resolved_at == Some(slot))
+}
+
+/// Logs the failed rules of a step, unless the error is the same as last time.
+fn log_failures(key: &GroupKey, before: &RuleGroup, group: &RuleGroup, at: StepPosition) {
+    for rule_index in group.definition.step(at.step) {
+        let (rule, error) = (group.definition.group.rules[rule_index].name(), &group.rules[rule_index].error);
+        if let Some(error) = error.as_ref().filter(|_| *error != before.rules[rule_index].error) {
+            tracing::warn!(tenant = key.tenant.as_str(), group = key.label(), rule, error, "rule evaluation failed");
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Runs the queries of a rule group, and tells a rule's own failure from a passing one of the cluster.
+//!
+//! *Invariants:* an unavailable bucket fails only the query that needs it. An unavailable shard affects all rules and is
+//! usually back after an election, so it is reported as transient.
+//!
+//! *Not here:* what becomes of the results (`evaluation`), the permits and memory of rules (`query::rule`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
+use crate::alerting::replicated::definition::Definition;
+use crate::error::{Error, HasKind, Kind};
+use crate::model::TenantId;
+use crate::promql::ast::Ast;
+use crate::promql::exec::Times;
+use crate::promql::exec::error::Error as EvalError;
+use crate::promql::exec::result::QueryValue;
+use crate::query::batch::TimedResult;
+use crate::query::rule::{RuleQuery, with_rule};
+use crate::query::{Queries, QueryBatch, QueryError, QueryRequest, with_caller};
+use crate::rules::result::{RuleSample, rule_samples};
+
+/// The caller of rules' queries in the lists of queries.
+const CALLER: &str = "ruler";
+
+/// A rule waits for a silent bucket for half of its interval, within these bounds.
+const MIN_BUCKET_TIMEOUT: Duration = Duration::from_millis(500);
+const MAX_BUCKET_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Runs the queries of rules and backfills.
+pub trait RuleQuerier: Send + Sync {
+    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>>;
+
+    /// Runs a batch and returns the results in order. `None` means that the query must be run on its own.
+    fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>>;
+
+    /// The number of series that the query of a tenant's rule may return; 0 is unlimited.
+    fn max_results(&self, _tenant: &TenantId) -> u64 {
+        0
+    }
+}
+
+impl RuleQuerier for Queries {
+    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
+        with_caller(CALLER.into(), async { Ok(self.run(request).await?.result.value) }).boxed()
+    }
+
+    fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>> {
+        with_caller(CALLER.into(), self.run_batch(query_batch)).boxed()
+    }
+
+    fn max_results(&self, tenant: &TenantId) -> u64 {
+        self.querier.config.limits_of(tenant).ruler_max_rule_evaluation_results
+    }
+}
+
+/// Runs the instant queries of one live group.
+#[derive(Clone, Copy)]
+pub(in crate::alerting) struct GroupQuerier<'a> {
+    pub querier: &'a dyn RuleQuerier,
+    pub tenant: &'a TenantId,
+    pub definition: &'a Definition,
+}
+
+impl GroupQuerier<'_> {
+    fn mark(self) -> Arc<RuleQuery> {
+        let interval = Duration::from_millis(self.definition.interval_ms.unsigned_abs());
+        RuleQuery::new((interval / 2).clamp(MIN_BUCKET_TIMEOUT, MAX_BUCKET_TIMEOUT))
+    }
+
+    pub(in crate::alerting) async fn batch(self, queries: Vec<Arc<Ast>>, at: i64) -> Vec<Option<TimedResult>> {
+        let batch = QueryBatch { tenant: self.tenant.clone(), sources: self.definition.sources(), at, queries };
+        with_rule(Some(self.mark()), self.querier.query_batch(batch)).await
+    }
+
+    /// The samples of a rule's result, unless they exceed the tenant's limit.
+    pub(in crate::alerting) fn samples_of(self, value: QueryValue) -> Result<Vec<RuleSample>, String> {
+        let samples = rule_samples(value)?;
+        let (count, max) = (samples.len() as u64, self.querier.max_results(self.tenant));
+        if max > 0 && count > max {
+            return Err(format!("the query returns {count} series, limits.ruler_max_rule_evaluation_results is {max}"));
+        }
+        Ok(samples)
+    }
+
+    /// Like [`Self::run`], on the tenants that the group reads.
+    pub(in crate::alerting) async fn query(self, text: &str, t: i64) -> Result<Result<QueryValue, String>, Error> {
+        let (tenant, sources) = (self.tenant.clone(), self.definition.sources());
+        self.run(QueryRequest::of_rule(tenant, sources, text.to_owned(), Times::Instant(t))).await
+    }
+
+    /// The inner error fails the query; the outer error is transient and worth a retry.
+    pub(in crate::alerting) async fn run(self, request: QueryRequest) -> Result<Result<QueryValue, String>, Error> {
+        let mark = self.mark();
+        match with_rule(Some(Arc::clone(&mark)), self.querier.query_one(request)).await {
+            Ok(value) => Ok(Ok(value)),
+            // A retry would time out too, and block the group for ever.
+            Err(e @ QueryError::Eval(EvalError::TimedOut)) => Ok(Err(e.to_string())),
+            Err(e) if matches!(e.kind(), Kind::Unavailable | Kind::Cancelled) && !mark.take_bucket_failure() => {
+                Err(Error::new(e.kind(), e.to_string()))
+            }
+            Err(e) => Ok(Err(e.to_string())),
+        }
+    }
+}

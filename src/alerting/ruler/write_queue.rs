@@ -1,0 +1,419 @@
+//! The decided results of one rule group on their way to the shards.
+//!
+//! *Terms:* a rule is *stalled* from when its results meet full heads or outlast [`PATIENCE`], until none are left.
+//!
+//! *Invariants:*
+//! - A rule's results are retried oldest first, and hold up no other rule.
+//! - Full heads still accept known series, so new results are also tried once ahead of their turn.
+//! - Results are dropped beyond the node's [`Budget`] or [`MAX_AGE_MS`], except for each rule's newest.
+//! - Each sample is counted once: as written, refused or dropped.
+//!
+//! *Not here:* building and storing batches (`writer`).
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use crate::alerting::metrics::Metrics;
+use crate::model::Labels;
+use crate::promql::exec::column::Sample;
+
+/// How long evaluation waits for a write. Only a rule's newest results are replicated, so older ones are lost if their
+/// node dies. Waiting out an election avoids that, and costs nothing, because queries wait for it too.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// The delay before a retry doubles between these. New results end it.
+const MIN_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(8);
+/// Samples wait no longer than this, the lateness that every tenant accepts.
+pub(super) const MAX_AGE_MS: i64 = 60 * 60_000;
+
+/// The samples and stale markers of one rule at one slot.
+pub(in crate::alerting) struct Results {
+    pub t: i64,
+    pub samples: Vec<(Labels, Sample)>,
+}
+
+impl Results {
+    fn bytes(&self) -> usize {
+        let heap_bytes = |(labels, sample): &(Labels, Sample)| match sample {
+            Sample::Float(_) => labels.canonical().len(),
+            Sample::Histogram(h) => labels.canonical().len() + size_of_val(&**h) + h.heap_bytes(),
+        };
+        size_of::<Self>() + size_of_val(&self.samples[..]) + self.samples.iter().map(heap_bytes).sum::<usize>()
+    }
+}
+
+/// The outcome of one write.
+pub(in crate::alerting) enum Attempt {
+    /// A retry would change nothing. `error` says why samples were refused.
+    Done {
+        written: u64,
+        refused: u64,
+        error: Option<String>,
+    },
+    /// The heads have no room for some of the samples.
+    Full(String),
+    Unavailable(String),
+}
+
+/// Makes one attempt to write results.
+pub(in crate::alerting) type Store = Box<dyn Fn(&[Arc<Results>]) -> BoxFuture<'static, Attempt> + Send + Sync>;
+
+/// The memory that all queues of a node share.
+pub(in crate::alerting) struct Budget {
+    max_bytes: usize,
+    used_bytes: AtomicUsize,
+}
+
+impl Budget {
+    pub(in crate::alerting) fn new(max_bytes: usize) -> Arc<Self> {
+        Arc::new(Self { max_bytes, used_bytes: AtomicUsize::new(0) })
+    }
+
+    fn is_exceeded(&self) -> bool {
+        self.used_bytes.load(Ordering::Relaxed) > self.max_bytes
+    }
+}
+
+#[derive(Default)]
+struct RuleQueue {
+    /// In the order of their timestamps.
+    waiting: VecDeque<Arc<Results>>,
+    /// The timestamp of the newest results that met full heads.
+    tried_t: Option<i64>,
+    is_stalled: bool,
+    /// Why results wait.
+    obstacle: Option<String>,
+    /// Why samples of the last results were refused.
+    refusal: Option<String>,
+}
+
+impl RuleQueue {
+    /// Whether its results are likely to fail a shared write, which would then have to be repeated rule by rule.
+    fn needs_own_write(&self) -> bool {
+        self.refusal.is_some() || self.tried_t.is_some()
+    }
+}
+
+struct Shared {
+    rules: Mutex<Vec<RuleQueue>>,
+    attempted: Notify,
+    store: Store,
+    budget: Arc<Budget>,
+    metrics: Metrics,
+}
+
+/// The evaluating side of a queue. Rules are named by their index.
+pub(in crate::alerting) struct WriteQueue {
+    shared: Arc<Shared>,
+    pushed: watch::Sender<()>,
+}
+
+impl WriteQueue {
+    /// Returns a queue and the task that empties it. The task outlives the queue until all results are written.
+    pub(in crate::alerting) fn new(
+        rules: usize,
+        store: Store,
+        budget: Arc<Budget>,
+        metrics: Metrics,
+    ) -> (Self, BoxFuture<'static, ()>) {
+        let rules = Mutex::new((0..rules).map(|_| RuleQueue::default()).collect());
+        let shared = Arc::new(Shared { rules, attempted: Notify::new(), store, budget, metrics });
+        let (pushed, pushes) = watch::channel(());
+        (Self { shared: Arc::clone(&shared), pushed }, Box::pin(shared.drain(pushes)))
+    }
+
+    pub(in crate::alerting) fn push(&self, new: Vec<(usize, Results)>) {
+        let (shared, mut rules) = (&*self.shared, self.shared.rules.lock());
+        for (rule, results) in new {
+            let (queue, t) = (&mut rules[rule], results.t);
+            // The newest results stay until others replace them.
+            let kept = usize::from(results.samples.is_empty());
+            while let Some(oldest_t) = queue.waiting.front().map(|oldest| oldest.t)
+                && (t - oldest_t > MAX_AGE_MS || (shared.budget.is_exceeded() && queue.waiting.len() > kept))
+            {
+                shared.discard(queue, oldest_t);
+            }
+            if results.samples.is_empty() {
+                queue.refusal = None;
+            } else {
+                shared.budget.used_bytes.fetch_add(results.bytes(), Ordering::Relaxed);
+                queue.waiting.push_back(Arc::new(results));
+                self.pushed.send_replace(());
+            }
+            queue.is_stalled &= !queue.waiting.is_empty();
+        }
+    }
+
+    /// Waits until each rule's results are written, or the rule is stalled.
+    pub(in crate::alerting) async fn settle(&self) {
+        let is_settled = || self.shared.rules.lock().iter().all(|queue| queue.is_stalled || queue.waiting.is_empty());
+        let settled = async {
+            while !is_settled() {
+                self.shared.attempted.notified().await;
+            }
+        };
+        if tokio::time::timeout(PATIENCE, settled).await.is_err() {
+            self.shared.rules.lock().iter_mut().for_each(|queue| queue.is_stalled = !queue.waiting.is_empty());
+        }
+    }
+
+    /// The rules whose results wait.
+    pub(super) fn unwritten(&self) -> BTreeSet<usize> {
+        let rules = self.shared.rules.lock();
+        (0..rules.len()).filter(|rule| !rules[*rule].waiting.is_empty()).collect()
+    }
+
+    /// Why queries do not find all results of a rule.
+    pub(in crate::alerting) fn error(&self, rule: usize) -> Option<String> {
+        let rules = self.shared.rules.lock();
+        let queue = &rules[rule];
+        if queue.waiting.is_empty() {
+            return queue.refusal.clone();
+        }
+        Some(format!("results wait to be stored: {}", queue.obstacle.as_deref().unwrap_or("a shard does not answer")))
+    }
+}
+
+impl Shared {
+    async fn drain(self: Arc<Self>, mut pushes: watch::Receiver<()>) {
+        let (mut backoff, mut abandoned_for) = (MIN_BACKOFF, Duration::ZERO);
+        while abandoned_for.as_millis() as i64 <= MAX_AGE_MS {
+            let is_empty = self.rules.lock().iter().all(|queue| queue.waiting.is_empty());
+            if is_empty {
+                if pushes.changed().await.is_err() {
+                    return;
+                }
+            } else if self.write_oldest().await {
+                backoff = MIN_BACKOFF;
+            } else {
+                if let Ok(Err(_closed)) = tokio::time::timeout(backoff, pushes.changed()).await {
+                    tokio::time::sleep(backoff).await;
+                    abandoned_for += backoff;
+                }
+                backoff = MAX_BACKOFF.min(backoff * 2);
+            }
+        }
+        for queue in self.rules.lock().iter_mut() {
+            while let Some(t) = queue.waiting.front().map(|oldest| oldest.t) {
+                self.discard(queue, t);
+            }
+        }
+    }
+
+    /// Tries the oldest results of each rule. Returns whether any are done.
+    async fn write_oldest(&self) -> bool {
+        let (mut alone, mut together) = (Vec::new(), Vec::<(usize, Arc<Results>)>::new());
+        for (rule, queue) in self.rules.lock().iter().enumerate() {
+            let list = if queue.needs_own_write() { &mut alone } else { &mut together };
+            list.extend(queue.waiting.front().map(|oldest| (rule, Arc::clone(oldest))));
+        }
+        let mut has_progressed = false;
+        if together.len() > 1 {
+            let all: Vec<Arc<Results>> = together.iter().map(|(_, results)| Arc::clone(results)).collect();
+            let attempt = (self.store)(&all).await;
+            // A rejection does not name its rule. Separate writes find it, and repeating a sample changes nothing.
+            if matches!(attempt, Attempt::Done { error: None, .. } | Attempt::Unavailable(_)) {
+                has_progressed = self.record(&together, &attempt);
+                together.clear();
+            }
+        }
+        for (rule, oldest) in together.into_iter().chain(alone) {
+            let (mut next, mut is_full) = (Some(oldest), false);
+            while let Some(results) = next.take() {
+                let attempt = (self.store)(std::slice::from_ref(&results)).await;
+                has_progressed |= self.record(&[(rule, results)], &attempt);
+                is_full |= matches!(attempt, Attempt::Full(_));
+                if is_full && !matches!(attempt, Attempt::Unavailable(_)) {
+                    next = self.untried(rule);
+                }
+            }
+        }
+        has_progressed
+    }
+
+    fn untried(&self, rule: usize) -> Option<Arc<Results>> {
+        let rules = self.rules.lock();
+        rules[rule].waiting.iter().find(|results| Some(results.t) > rules[rule].tried_t).cloned()
+    }
+
+    /// Records an attempt. Returns whether its results are done.
+    fn record(&self, tried: &[(usize, Arc<Results>)], attempt: &Attempt) -> bool {
+        let (mut rules, mut already_dropped) = (self.rules.lock(), 0);
+        for (rule, results) in tried {
+            let queue = &mut rules[*rule];
+            match attempt {
+                Attempt::Done { error, .. } => {
+                    already_dropped += results.samples.len() as u64 - self.remove(queue, results.t);
+                    queue.refusal.clone_from(error);
+                }
+                Attempt::Full(reason) => {
+                    (queue.is_stalled, queue.tried_t) = (true, queue.tried_t.max(Some(results.t)));
+                    queue.obstacle = Some(reason.clone());
+                }
+                Attempt::Unavailable(reason) => queue.obstacle = Some(reason.clone()),
+            }
+            if queue.waiting.is_empty() {
+                (queue.is_stalled, queue.tried_t, queue.obstacle) = (false, None, None);
+            }
+        }
+        self.attempted.notify_one();
+        let Attempt::Done { written, refused, .. } = attempt else { return false };
+        self.metrics.written(written.saturating_sub(already_dropped), *refused);
+        true
+    }
+
+    fn discard(&self, queue: &mut RuleQueue, t: i64) {
+        self.metrics.dropped_samples.inc_by(self.remove(queue, t));
+    }
+
+    /// Removes the results at `t`, and returns the number of their samples.
+    fn remove(&self, queue: &mut RuleQueue, t: i64) -> u64 {
+        let index = queue.waiting.iter().position(|results| results.t == t);
+        let Some(results) = index.and_then(|index| queue.waiting.remove(index)) else { return 0 };
+        self.budget.used_bytes.fetch_sub(results.bytes(), Ordering::Relaxed);
+        results.samples.len() as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    /// Always refuses the series `bad`, and has no room for `new` while it is full.
+    #[derive(Default)]
+    struct Shard {
+        is_full: bool,
+        is_away: bool,
+        stored: Vec<String>,
+        writes: usize,
+    }
+
+    impl Shard {
+        fn store(&mut self, all: &[Arc<Results>]) -> Attempt {
+            self.writes += 1;
+            if self.is_away {
+                return Attempt::Unavailable("away".into());
+            }
+            let (mut written, mut refused, mut lacks_room) = (0, 0, false);
+            for results in all {
+                for (labels, _) in &results.samples {
+                    match labels.metric() {
+                        "bad" => refused += 1,
+                        "new" if self.is_full => lacks_room = true,
+                        name => {
+                            written += 1;
+                            let sample = format!("{name}@{}", results.t);
+                            if !self.stored.contains(&sample) {
+                                self.stored.push(sample);
+                            }
+                        }
+                    }
+                }
+            }
+            let error = (refused > 0).then(|| "bad".to_owned());
+            if lacks_room { Attempt::Full("full".into()) } else { Attempt::Done { written, refused, error } }
+        }
+    }
+
+    fn start(shard: Shard, max_bytes: usize) -> (WriteQueue, Arc<Mutex<Shard>>, Metrics) {
+        let (shard, metrics) = (Arc::new(Mutex::new(shard)), Metrics::default());
+        let target = Arc::clone(&shard);
+        let store: Store = Box::new(move |all| std::future::ready(target.lock().store(all)).boxed());
+        let (queue, task) = WriteQueue::new(2, store, Budget::new(max_bytes), metrics.clone());
+        tokio::spawn(task);
+        (queue, shard, metrics)
+    }
+
+    fn results(t: i64, names: &str) -> Results {
+        let sample = |name: &str| (Labels::from_pairs([("__name__", name)]), Sample::Float(1.0));
+        Results { t, samples: names.split_whitespace().map(sample).collect() }
+    }
+
+    /// Pushes the series of two rules, and returns how long evaluation has to wait.
+    async fn slot(queue: &WriteQueue, t: i64, rules: [&str; 2]) -> Duration {
+        let started_at = Instant::now();
+        queue.push(rules.into_iter().map(|names| results(t, names)).enumerate().collect());
+        queue.settle().await;
+        started_at.elapsed()
+    }
+
+    fn counts(metrics: &Metrics) -> [u64; 3] {
+        [metrics.written.get(), metrics.refused.get(), metrics.dropped_samples.get()]
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_heads_hold_up_neither_evaluation_nor_known_series() {
+        let (queue, shard, metrics) = start(Shard { is_full: true, ..Shard::default() }, usize::MAX);
+        for t in 1..=2 {
+            assert_eq!(slot(&queue, t, ["new a", "b"]).await, Duration::ZERO);
+        }
+        sleep(MAX_BACKOFF).await;
+        assert_eq!(shard.lock().stored, ["a@1", "b@1", "b@2", "a@2"]);
+        assert_eq!((queue.unwritten(), queue.error(1)), (BTreeSet::from([0]), None));
+        assert_eq!(queue.error(0).unwrap(), "results wait to be stored: full");
+        shard.lock().is_full = false;
+        sleep(2 * MAX_BACKOFF).await;
+        assert_eq!(shard.lock().stored[4..], ["new@1", "new@2"]);
+        assert_eq!((queue.error(0), counts(&metrics)), (None, [6, 0, 0]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_missing_shard_is_awaited_once_and_results_outlive_the_ownership() {
+        let (queue, shard, _) = start(Shard { is_away: true, ..Shard::default() }, usize::MAX);
+        assert_eq!(slot(&queue, 1, ["a", "b"]).await, PATIENCE);
+        assert_eq!(slot(&queue, 2, ["a", "b"]).await, Duration::ZERO);
+        drop(queue);
+        sleep(10 * MAX_BACKOFF).await;
+        shard.lock().is_away = false;
+        sleep(2 * MAX_BACKOFF).await;
+        assert_eq!(shard.lock().stored, ["a@1", "b@1", "a@2", "b@2"]);
+        assert_eq!(Arc::strong_count(&shard), 1, "the task has ended");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_oldest_results_are_dropped_and_counted() {
+        for (max_bytes, interval_ms) in [(results(0, "new").bytes(), 1), (usize::MAX, MAX_AGE_MS)] {
+            let (queue, shard, metrics) = start(Shard { is_full: true, ..Shard::default() }, max_bytes);
+            for n in 1..=5 {
+                slot(&queue, n * interval_ms, ["new", ""]).await;
+            }
+            shard.lock().is_full = false;
+            sleep(2 * MAX_BACKOFF).await;
+            assert_eq!(shard.lock().stored, [4_i64, 5].map(|n| format!("new@{}", n * interval_ms)));
+            assert_eq!(counts(&metrics), [2, 0, 3]);
+            assert_eq!(queue.shared.budget.used_bytes.load(Ordering::Relaxed), 0);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_evaluation_without_results_drops_none() {
+        let (queue, shard, _) = start(Shard { is_full: true, ..Shard::default() }, 0);
+        slot(&queue, 1, ["new", ""]).await;
+        slot(&queue, 2, ["", ""]).await;
+        shard.lock().is_full = false;
+        sleep(2 * MAX_BACKOFF).await;
+        assert_eq!(shard.lock().stored, ["new@1"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_names_its_rule_and_is_counted_once() {
+        let (queue, shard, metrics) = start(Shard::default(), usize::MAX);
+        slot(&queue, 1, ["a", "b"]).await;
+        assert_eq!(shard.lock().writes, 1, "healthy rules share a write");
+        slot(&queue, 2, ["a", "b bad"]).await;
+        assert_eq!((queue.error(0), queue.error(1), counts(&metrics)), (None, Some("bad".to_owned()), [4, 1, 0]));
+        slot(&queue, 3, ["a", "b bad"]).await;
+        assert_eq!(shard.lock().writes, 1 + 3 + 2, "a known refusal repeats no write");
+        slot(&queue, 4, ["a", ""]).await;
+        assert_eq!(queue.error(1), None);
+    }
+}
