@@ -3,7 +3,7 @@
 //! *Invariants:* a question with a tenant sees and cancels only the queries of that tenant. Nodes exchange
 //! `[tenant, Question]` and [`Answer`] as JSON, so the names of their fields and variants must stay.
 //!
-//! *Not here:* asking several nodes (`http::status::query_survey`), collecting the figures (`query::top`).
+//! *Not here:* asking several nodes (`http::status::query_survey`), collecting the figures (`query::stats::top`).
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::model::{StepGrid, TenantId};
 use crate::promql::exec::Times;
-use crate::query::top::{Figure, QueryHistory, QueryTotals};
+use crate::query::stats::top::{Figure, QueryHistory, QueryTotals};
 use crate::query::{ActiveQuery, Queries, QueryId};
 
 /// The most finished queries in an answer.

@@ -3,7 +3,7 @@
 //! *Invariants:* explicit settings are unchanged, and no setting grows. Defaults keep their proportions and stay in
 //! range.
 //!
-//! *Not here:* handling memory pressure (`ingest::limits::gate`, `query::budget`).
+//! *Not here:* handling memory pressure (`ingest::limits::gate`, `query::jobs::budget`).
 
 use std::path::Path;
 

@@ -52,7 +52,7 @@ use crate::peers::tls::Tls;
 use crate::peers::{self, Peers};
 use crate::promql::exec::control::Limits;
 use crate::query::blocks::BlockReaders;
-use crate::query::budget::NodeBudget;
+use crate::query::jobs::budget::NodeBudget;
 use crate::query::remote::fragments_server::evaluate_rpc;
 use crate::query::remote::heads_server::read_head_rpc;
 use crate::query::stored::StoredReader;

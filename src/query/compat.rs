@@ -7,15 +7,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::jobs::active::JobOutcome;
+use super::jobs::budget::QueryBudget;
+use super::stats::slow::SlowLog;
 use crate::error::Error;
 use crate::model::{CancelCheck, TenantId};
 use crate::promql::exec::result::QueryResult;
-use crate::query::active::JobOutcome;
-use crate::query::budget::QueryBudget;
 use crate::query::metrics::{BypassReason, CacheOutcome, Distribution};
 use crate::query::results_cache::{CacheRequest, Evaluate, ResultsCache};
 use crate::query::settled::Settled;
-use crate::query::slow::SlowLog;
 use crate::query::{ActiveQuery, Metrics, Querier, Queries, QueryError, QueryKind, RemoteHeads};
 use crate::store::catalog::Block;
 
@@ -45,7 +45,7 @@ pub(super) mod in_query {
 }
 
 pub(super) mod in_active {
-    pub use crate::query::active::QueryCost as Spent;
+    pub use crate::query::jobs::active::QueryCost as Spent;
     pub use crate::query::{ActiveQuery as Active, QueryJob as Job};
 }
 
@@ -54,7 +54,7 @@ pub(super) mod in_blocks {
 }
 
 pub(super) mod in_budget {
-    pub use crate::query::budget::BatchedCharge as Steps;
+    pub use crate::query::jobs::budget::BatchedCharge as Steps;
 }
 
 pub(super) mod in_frontend {
@@ -67,7 +67,7 @@ pub(super) mod in_gather {
 
 pub(super) mod in_job {
     pub use crate::query::JobOutput as Done;
-    pub use crate::query::active::JobOutcome as Ended;
+    pub use crate::query::jobs::active::JobOutcome as Ended;
 }
 
 pub(super) mod in_merge {
@@ -108,7 +108,7 @@ pub(super) mod in_settled {
 }
 
 pub(super) mod in_statistics {
-    pub use crate::query::statistics::{LabelValueCounts as Values, NamedCount as Ranked};
+    pub use crate::query::stats::statistics::{LabelValueCounts as Values, NamedCount as Ranked};
 }
 
 #[doc(hidden)]

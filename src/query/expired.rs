@@ -10,9 +10,9 @@ use std::collections::HashMap;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::blocks::{BLOCKS_IN_FLIGHT, BlockReaders};
-use super::budget::QueryBudget;
-use super::charge::Charge;
 use super::error::storage_error;
+use super::jobs::budget::QueryBudget;
+use super::jobs::charge::Charge;
 use super::rollups::TableBlocks;
 use crate::block::HourSelection;
 use crate::error::Error;

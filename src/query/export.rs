@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::blocks::BlockReaders;
-use super::budget::{QueryBudget, cancellable};
-use super::charge::Charge;
 use super::error::storage_error;
+use super::jobs::budget::{QueryBudget, cancellable};
+use super::jobs::charge::Charge;
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use super::rollups::TableBlocks;

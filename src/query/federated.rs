@@ -11,7 +11,7 @@
 
 use futures::future::try_join_all;
 
-use super::budget::QueryBudget;
+use super::jobs::budget::QueryBudget;
 use crate::error::Error;
 use crate::model::{Labels, MatchOp, Matcher, ORIGINAL_TENANT_LABEL, TENANT_LABEL, TenantId};
 use crate::promql::batches::{NextBatch, Selected, SeriesBatches};

@@ -16,7 +16,7 @@
 //! Evaluation runs on a blocking thread, so it never occupies the async workers that serve writes. The AST and plan are
 //! charged to the budget.
 //!
-//! *Not here:* permits, timeouts and accounting (`query::job`), HTTP (`api::http::query`), reading samples
+//! *Not here:* permits, timeouts and accounting (`query::jobs::job`), HTTP (`api::http::query`), reading samples
 //! (`query::source`).
 
 use std::sync::Arc;
@@ -25,24 +25,24 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use super::active::{ActiveQueries, ActiveQuery, JobOutput, QueryJob, QueryKind};
 use super::answer::hours_key;
-use super::budget::{NodeBudget, QueryBudget, QueryScope};
+use super::cache::label_cache::LabelCache;
 pub use super::error::QueryError;
-use super::label_cache::LabelCache;
-use super::last_queried::LastQueried;
+use super::jobs::active::{ActiveQueries, ActiveQuery, JobOutput, QueryJob, QueryKind};
+use super::jobs::budget::{NodeBudget, QueryBudget, QueryScope};
+use super::jobs::permits::Permits;
 use super::metrics::{BypassReason, Metrics};
 use super::nearest::Precision;
 use super::observers::QueryObservers;
-use super::permits::Permits;
 use super::querier::Querier;
 use super::resolution::Resolution;
 use super::results_cache::extent::StepAlignment;
 use super::results_cache::{CacheRequest, ResultsCache, ResultsKey};
-use super::slow::SlowLog;
 use super::source::TenantSource;
 use super::stage_timer::StageTimer;
-use super::top::TopQueries;
+use super::stats::last_queried::LastQueried;
+use super::stats::slow::SlowLog;
+use super::stats::top::TopQueries;
 use crate::config::{self, Feature, Features};
 use crate::env::Clock;
 use crate::error::{Error, Kind};
@@ -55,8 +55,7 @@ use crate::promql::exec::helpers::Helpers;
 use crate::promql::exec::partial::Partials;
 use crate::promql::exec::result::QueryResult;
 use crate::promql::exec::{Engine, EngineOptions, Times};
-use crate::promql::plan::Plan;
-use crate::promql::plan::PlanNode;
+use crate::promql::plan::{Plan, PlanNode};
 use crate::promql::value_type::ValueType;
 use crate::promql::{ParseOptions, parse_within};
 

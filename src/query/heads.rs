@@ -25,9 +25,9 @@ use futures::future::{OptionFuture, join_all};
 use parking_lot::Mutex;
 
 use super::bucket_probe::BucketRead;
-use super::budget::QueryBudget;
+use super::cache::label_cache::LabelCache;
 use super::error::storage_error;
-use super::label_cache::LabelCache;
+use super::jobs::budget::QueryBudget;
 use super::partitions::ShardSubset;
 use super::querier::Querier;
 use super::read_trace::ReadTrace;

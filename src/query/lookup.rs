@@ -13,8 +13,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
 use super::federated::Branch;
+use super::jobs::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
 use super::lookup_results::{LookupItem, LookupResults};
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;

@@ -11,7 +11,7 @@ use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
-use super::budget::{BatchedCharge, QueryBudget};
+use super::jobs::budget::{BatchedCharge, QueryBudget};
 use crate::block::ranks::{arrange, label_order};
 use crate::error::Error;
 use crate::model::Labels;
@@ -143,7 +143,7 @@ mod tests {
 
     use super::*;
     use crate::error::Kind;
-    use crate::query::budget::NodeBudget;
+    use crate::query::jobs::budget::NodeBudget;
 
     fn first_series(numbers: &[u32], limit: usize, max_bytes: u64) -> Result<Vec<Labels>, Error> {
         let budget = QueryBudget::new(NodeBudget::new(u64::MAX), max_bytes, Default::default());

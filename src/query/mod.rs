@@ -10,7 +10,7 @@
 //! - *settled* steps read only time ranges that ordinary writes can no longer change; they are cached in *extents*.
 //!
 //! *Flow:*
-//! 1. `frontend` parses the query, and `job` queues it for a permit.
+//! 1. `frontend` parses the query, and `jobs` queues it for a permit.
 //! 2. `results_cache` supplies the settled steps it holds.
 //! 3. `remote::fragments_client` sends fragments to other nodes, while `source` reads heads and blocks.
 //! 4. `promql` evaluates the plan, and pulls large selections from `scan` in batches.
@@ -22,37 +22,26 @@
 //!
 //! *Not here:* the language (`promql`), HTTP (`api`).
 
-#[doc(hidden)]
-pub mod active;
 mod answer;
-pub(crate) mod batch;
 pub mod blocks;
 pub(crate) mod bucket_probe;
-pub mod budget;
-mod charge;
+mod cache;
 mod compat;
 mod error;
 mod expired;
 pub(crate) mod export;
 mod federated;
-mod flushed;
-mod flushed_lists;
 #[doc(hidden)]
 pub mod frontend;
 pub mod gather;
 mod heads;
 mod hourly_steps;
-#[doc(hidden)]
-pub mod job;
-mod label_cache;
-pub(crate) mod last_queried;
+pub(crate) mod jobs;
 #[doc(hidden)]
 pub mod lookup;
 mod lookup_results;
-mod match_cache;
 #[doc(hidden)]
 pub mod merge;
-pub(crate) mod metric_series;
 #[doc(hidden)]
 pub mod metrics;
 pub(crate) mod nearest;
@@ -61,13 +50,11 @@ pub mod newest;
 pub(crate) mod observers;
 pub(crate) mod offline;
 mod partitions;
-mod permits;
 pub(crate) mod querier;
 #[doc(hidden)]
 pub mod read;
 pub(crate) mod read_trace;
 pub mod remote;
-mod repeated;
 pub(crate) mod resolution;
 #[doc(hidden)]
 pub mod results_cache;
@@ -78,27 +65,27 @@ mod scan;
 #[doc(hidden)]
 pub mod search;
 mod select;
-mod selections;
 #[doc(hidden)]
 pub mod settled;
 mod slices;
-pub mod slow;
 pub mod source;
 mod stage_timer;
-#[doc(hidden)]
-pub mod statistics;
+pub(crate) mod stats;
 pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
-pub(crate) mod top;
 mod uncounted;
 mod unflushed;
-pub(crate) mod usage;
 
-pub use active::{ActiveQueries, ActiveQuery, JobOutput, QueryId, QueryJob, QueryKind, with_caller};
-pub use batch::QueryBatch;
 pub use error::QueryError;
 pub use frontend::{Queries, QueryOptions, QueryOutput, QueryRequest, parse_options};
+#[doc(hidden)]
+pub use jobs::active;
+pub use jobs::active::{ActiveQueries, ActiveQuery, JobOutput, QueryId, QueryJob, QueryKind, with_caller};
+pub use jobs::batch::QueryBatch;
+pub use jobs::budget;
+#[doc(hidden)]
+pub use jobs::job;
 pub use metrics::Metrics;
 pub use newest::NewestSample;
 pub use querier::Querier;
@@ -106,6 +93,9 @@ pub use read::ReadQuery;
 pub use remote::heads_client::RemoteHeads;
 pub use remote::heads_server::HeadServer;
 pub use resolution::Resolution;
+pub use stats::slow;
+#[doc(hidden)]
+pub use stats::statistics;
 
 #[doc(hidden)]
 pub use compat::in_query::*;

@@ -13,9 +13,9 @@
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::budget::{QueryBudget, cancellable};
 use super::error::QueryError;
 use super::heads::LocalShards;
+use super::jobs::budget::{QueryBudget, cancellable};
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use super::rollups::EXPIRED_WARNING;

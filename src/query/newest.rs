@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::active::{JobOutput, QueryJob};
-use super::budget::BatchedCharge;
 use super::frontend::Queries;
+use super::jobs::active::{JobOutput, QueryJob};
+use super::jobs::budget::BatchedCharge;
 use super::lookup::distinct_selectors;
 use crate::error::Error;
 use crate::model::{Columns, Histogram, Labels, Matcher, SampleSelection, TimeRange, is_stale};

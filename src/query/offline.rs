@@ -13,9 +13,9 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use super::blocks::BlockReaders;
-use super::budget::QueryBudget;
 use super::error::QueryError;
 use super::export::Export;
+use super::jobs::budget::QueryBudget;
 use super::nearest::{Attempts, find_borders};
 use super::partitions::Partitioner;
 use super::resolution::Resolution;

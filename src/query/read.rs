@@ -16,8 +16,8 @@ use prost::encoding::{encode_varint, message};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::active::{ActiveQuery, JobOutput, QueryJob};
 use super::frontend::{Queries, check_length};
+use super::jobs::active::{ActiveQuery, JobOutput, QueryJob};
 use super::source::TenantSource;
 use crate::chunk::prometheus::{PrometheusChunk, PrometheusEncoder};
 use crate::env::work::spawn;

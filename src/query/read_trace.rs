@@ -3,7 +3,7 @@
 //! *Invariants:* selectors with equal matchers share one record. The totals count every read, but only the first
 //! [`MAX_SOURCES`] sources of a selector are listed. Reads of the catalog belong to no source.
 //!
-//! *Not here:* the cost of evaluation (`promql::exec::profile`), the totals of a query (`query::active`).
+//! *Not here:* the cost of evaluation (`promql::exec::profile`), the totals of a query (`query::jobs::active`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -31,8 +31,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::active::ActiveQuery;
 use super::error::QueryError;
+use super::jobs::active::ActiveQuery;
 use super::metrics::{CacheOutcome, Metrics};
 use super::settled::{HistoryVersion, Settled};
 use crate::model::{StepGrid, TenantId};

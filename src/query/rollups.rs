@@ -21,9 +21,9 @@ use futures::{StreamExt, TryStreamExt, stream};
 use object_store::ObjectStore;
 
 use super::blocks::{BLOCKS_IN_FLIGHT, BlockReaders};
-use super::budget::QueryBudget;
 use super::error::storage_error;
 use super::heads::LocalShards;
+use super::jobs::budget::QueryBudget;
 use super::partitions::Partitioner;
 use super::read_trace::SelectorTrace;
 use crate::block::HourSelection;

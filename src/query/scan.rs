@@ -24,9 +24,9 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use super::bucket_probe::BucketRead;
-use super::charge::{Charge, allowance};
 use super::error::storage_error;
 use super::gather::SeriesCollector;
+use super::jobs::charge::{Charge, allowance};
 use super::rollups::{BlockSelector, ReadMode};
 use super::source::unless_cancelled;
 use crate::block::order::Key;

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use super::budget::QueryBudget;
+use super::jobs::budget::QueryBudget;
 use crate::error::Error;
 
 /// How a name is compared with a term.
@@ -165,7 +165,7 @@ fn jaro_winkler(a: &[char], b: &[char]) -> f64 {
 mod tests {
     use super::*;
     use crate::promql::exec::control::CancelToken;
-    use crate::query::budget::NodeBudget;
+    use crate::query::jobs::budget::NodeBudget;
 
     fn chars(text: &str) -> Vec<char> {
         text.chars().collect()

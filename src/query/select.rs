@@ -4,7 +4,7 @@
 //!
 //! *Flow:*
 //! 1. Read all heads, then the blocks up to each shard's flush floor.
-//! 2. Group the samples by series and return one cursor per series, or leave that to `query::flushed` or
+//! 2. Group the samples by series and return one cursor per series, or leave that to `query::cache::flushed` or
 //!    `query::scan`.
 //!
 //! *Invariants:*
@@ -13,15 +13,15 @@
 //! - Samples flushed during a head read may appear in both head and block; `query::merge` keeps one copy.
 //!
 //! *Not here:* local and remote heads (`query::heads`), assembling series (`query::gather`, `query::merge`,
-//! `query::label_cache`).
+//! `query::cache::label_cache`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::budget::{BatchedCharge, QueryBudget, cancellable};
+use super::cache::label_cache::{HeadSelection, SelectorKey, SeriesList};
 use super::gather::{SERIES_BYTES, SeriesCollector, in_any_order};
 use super::heads::{HeadRead, LocalShards};
-use super::label_cache::{HeadSelection, SelectorKey, SeriesList};
+use super::jobs::budget::{BatchedCharge, QueryBudget, cancellable};
 use super::partitions::{Partitioner, sole_shard_map};
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;

@@ -10,8 +10,8 @@ use std::hash::BuildHasher;
 
 use xxhash_rust::xxh3::Xxh3Builder;
 
-use super::budget::QueryBudget;
 use super::heads::{HeadRead, LocalShards};
+use super::jobs::budget::QueryBudget;
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use crate::error::{Error, Kind};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
-use super::budget::{NodeBudget, QueryBudget};
+use super::jobs::budget::{NodeBudget, QueryBudget};
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use super::rollups::ReadMode;

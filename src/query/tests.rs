@@ -1,17 +1,16 @@
 //! Tests of job listing, queueing, cancellation and memory accounting, and of reads across epochs.
 
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
 
-use super::active::{ActiveQuery, QueryJob, QueryKind};
 use super::blocks::BlockReaders;
-use super::budget::{NodeBudget, QueryBudget};
 use super::error::QueryError;
 use super::frontend::{Queries, QueryOptions, QueryRequest};
+use super::jobs::active::{ActiveQuery, QueryJob, QueryKind};
+use super::jobs::budget::{NodeBudget, QueryBudget};
 use super::rule::{RuleQuery, with_rule};
 use super::{Metrics, Querier, RemoteHeads};
 use crate::config::Features;

@@ -11,9 +11,9 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use super::charge::Charge;
 use super::error::storage_error;
 use super::frontend::Queries;
+use super::jobs::charge::Charge;
 use super::remote::wire::HeadQuery;
 use super::stored::{StoredReader, selector_of};
 use crate::block::{HourSelection, OpenBlock};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
-use super::budget::QueryBudget;
+use super::jobs::budget::QueryBudget;
 use super::remote::wire::HeadQuery;
 use super::stored::StoredReader;
 use crate::compact::precedence::UnflushedTimes;

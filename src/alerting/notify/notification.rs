@@ -172,7 +172,7 @@ mod tests {
     use crate::promql::ParseOptions;
     use crate::promql::exec::column::Sample;
     use crate::promql::exec::result::QueryValue;
-    use crate::query::batch::TimedResult;
+    use crate::query::jobs::batch::TimedResult;
     use crate::query::{QueryBatch, QueryError, QueryRequest};
     use crate::rules::compiled::TemplateEnv;
 

@@ -25,8 +25,8 @@ use crate::alerting::replicated::state::{Alert, RuleGroup, RuleState, StepPositi
 use crate::env::Clock;
 use crate::error::{Error, Kind};
 use crate::model::{Labels, TenantId};
-use crate::query::batch::TimedResult;
 use crate::query::bucket_probe::BUCKET_FAILURE;
+use crate::query::jobs::batch::TimedResult;
 use crate::rules::alert::{AlertState, AlertTimes, AlertTiming, Alerts, advance, alert_series};
 use crate::rules::compiled::{CompiledAlert, CompiledRule, PresentAlert, TemplateEnv};
 use crate::rules::result::{RuleSample, to_template_result};

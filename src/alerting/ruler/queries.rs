@@ -18,7 +18,7 @@ use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
-use crate::query::batch::TimedResult;
+use crate::query::jobs::batch::TimedResult;
 use crate::query::rule::{RuleQuery, with_rule};
 use crate::query::{Queries, QueryBatch, QueryError, QueryRequest, with_caller};
 use crate::rules::result::{RuleSample, rule_samples};

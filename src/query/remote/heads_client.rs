@@ -28,7 +28,7 @@ use crate::meta::{self, Views};
 use crate::model::NodeId;
 use crate::peers::PeerError;
 use crate::proto::v1::{HeadFloors, ReadHeadReply, ReadHeadRequest};
-use crate::query::budget::{ChargeGuard, QueryBudget};
+use crate::query::jobs::budget::{ChargeGuard, QueryBudget};
 use crate::query::rule::RuleQuery;
 use crate::raft::GroupId;
 

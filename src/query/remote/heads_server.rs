@@ -26,8 +26,8 @@ use crate::ingest::shard::machine::LockedShard;
 use crate::peers::{Peers, failed};
 use crate::promql::exec::control::CancelToken;
 use crate::proto::v1::{Failure, HeadFloors, ReadHeadReply, ReadHeadRequest};
-use crate::query::budget::{NodeBudget, QueryBudget, cancellable};
-use crate::query::permits::Permits;
+use crate::query::jobs::budget::{NodeBudget, QueryBudget, cancellable};
+use crate::query::jobs::permits::Permits;
 use crate::query::rule::{RuleQuery, marked_request, with_rule};
 use crate::raft::GroupId;
 

@@ -8,8 +8,8 @@ use prometheus_client::registry::Registry;
 use super::*;
 use crate::model::Labels;
 use crate::promql::position::Span;
-use crate::query::active::{ActiveQueries, QueryJob, QueryKind};
-use crate::query::budget::{NodeBudget, QueryBudget};
+use crate::query::jobs::active::{ActiveQueries, QueryJob, QueryKind};
+use crate::query::jobs::budget::{NodeBudget, QueryBudget};
 
 const HISTORY: HistoryVersion =
     HistoryVersion { watermarks: 0, head_deletes: 0, epoch: 1, shards_without_tenant: 2, table: Some(7) };

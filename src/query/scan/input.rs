@@ -19,9 +19,9 @@ use crate::block::{self, OpenBlock, PackedHours, PackedSeries, SeriesCursor, Ser
 use crate::error::{Error, Kind};
 use crate::model::Labels;
 use crate::query::blocks::BLOCKS_IN_FLIGHT;
-use crate::query::charge::Charge;
 use crate::query::error::storage_error;
 use crate::query::gather::SERIES_BYTES;
+use crate::query::jobs::charge::Charge;
 use crate::query::merge::CommitOrder;
 use crate::query::rollups::{BlockRead, BlockSelector, Content};
 

@@ -21,7 +21,7 @@ use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::source::SelectRequest;
 use crate::promql::{ParseOptions, parse};
 use crate::query::blocks::BlockReaders;
-use crate::query::budget::{NodeBudget, QueryBudget, QueryScope};
+use crate::query::jobs::budget::{NodeBudget, QueryBudget, QueryScope};
 use crate::query::partitions::Partitioner;
 use crate::query::rollups::TableBlocks;
 use crate::store::catalog::{Block, BlockFile, BlockTags};

@@ -43,7 +43,7 @@ use crate::promql::exec::result::QueryValue;
 use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::source::Source;
 use crate::promql::{ParseOptions, parse};
-use crate::query::batch::{TimedResult, definitive_result};
+use crate::query::jobs::batch::{TimedResult, definitive_result};
 use crate::query::source::TenantSource;
 use crate::query::{Queries, QueryBatch, QueryError, QueryJob, QueryKind, QueryRequest};
 use crate::rules::file::{FileOptions, read};

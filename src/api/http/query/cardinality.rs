@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* successful responses have no `status`/`data` envelope, as Mimir's clients expect.
 //!
-//! *Not here:* counting (`query::statistics`), Prometheus' TSDB statistics (`api::http::status::prometheus`).
+//! *Not here:* counting (`query::stats::statistics`), Prometheus' TSDB statistics (`api::http::status::prometheus`).
 
 use std::cmp::Reverse;
 
@@ -18,7 +18,7 @@ use crate::api::http::reply::{ApiError, ErrorType};
 use crate::api::http::tenant::{Tenant, Tenants};
 use crate::model::TenantId;
 use crate::promql::parse_selector;
-use crate::query::statistics::{LabelCounts, LabelValueCounts, highest};
+use crate::query::stats::statistics::{LabelCounts, LabelValueCounts, highest};
 use crate::query::{JobOutput, QueryJob, QueryKind};
 
 /// Default and maximum number of entries per list.

@@ -4,7 +4,7 @@
 //! a metric if one of its selectors has matchers of the name, and they all match. Rules of other tenants that read
 //! this one are counted, but not named.
 //!
-//! *Not here:* counting series (`query::metric_series`), the times of queries (`query::last_queried`), the search
+//! *Not here:* counting series (`query::stats::metric_series`), the times of queries (`query::stats::last_queried`), the search
 //! (`api::http::query::search`).
 
 use std::collections::{BTreeSet, HashMap};
@@ -20,9 +20,9 @@ use crate::error::Error;
 use crate::model::time::format_timestamp;
 use crate::model::{Matcher, TenantId, TimeRange};
 use crate::promql::{ParseOptions, parse};
-use crate::query::budget::QueryBudget;
-use crate::query::last_queried::{LastQueried, name_matchers};
+use crate::query::jobs::budget::QueryBudget;
 use crate::query::search::Hit;
+use crate::query::stats::last_queried::{LastQueried, name_matchers};
 use crate::query::{ActiveQuery, Querier};
 
 const MAX_RULE_NAMES: usize = 10;

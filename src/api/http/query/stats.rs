@@ -3,7 +3,7 @@
 //! *Invariants:* `timings` and `samples` match Prometheus; Metrolith's own statistics are under `storage`. Per-step
 //! statistics require both `stats=all` and `promql-per-step-stats`.
 //!
-//! *Not here:* counting (`promql::exec::counts`, `query::job`).
+//! *Not here:* counting (`promql::exec::counts`, `query::jobs::job`).
 
 use std::sync::atomic::Ordering;
 

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* a tenant can list and cancel only its own queries. The admin API, if enabled, covers all tenants.
 //!
-//! *Not here:* the list itself (`query::active`).
+//! *Not here:* the list itself (`query::jobs::active`).
 
 use axum::extract::{Path, State};
 use axum::response::Response;

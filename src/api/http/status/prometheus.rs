@@ -20,7 +20,7 @@ use crate::api::http::reply::{ApiError, ErrorType, enveloped, success, success_o
 use crate::api::http::tenant::{OptionalTenant, Tenant, Tenants};
 use crate::config::Feature;
 use crate::promql::signature::FUNCTIONS;
-use crate::query::statistics::NamedCount;
+use crate::query::stats::statistics::NamedCount;
 use crate::query::{JobOutput, QueryJob, QueryKind};
 use crate::store::catalog::Block;
 

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* a tenant sees only its own queries. The admin API, if enabled, covers all tenants.
 //!
-//! *Not here:* collecting the figures (`query::top`).
+//! *Not here:* collecting the figures (`query::stats::top`).
 
 use axum::extract::State;
 use axum::response::Response;
@@ -15,7 +15,7 @@ use crate::api::http::reply::ApiError;
 use crate::api::http::tenant::Scope;
 use crate::api::query_lists::{Finished, MAX_FINISHED, Question, seconds};
 use crate::model::time::HOUR_MS;
-use crate::query::top::{Figure, HISTORY_MS};
+use crate::query::stats::top::{Figure, HISTORY_MS};
 
 const DEFAULT_LIMIT: usize = 20;
 const SORT_ORDERS: [(&str, Figure); 6] = [

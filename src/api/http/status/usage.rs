@@ -3,7 +3,7 @@
 //! *Invariants:* `status/usage` reveals nothing about other tenants. Every figure that is not exact is marked in
 //! `estimated`, and a note gives the reason.
 //!
-//! *Not here:* counting (`query::usage`).
+//! *Not here:* counting (`query::stats::usage`).
 
 use std::collections::BTreeSet;
 
@@ -21,9 +21,9 @@ use crate::api::http::tenant::Tenant;
 use crate::model::time::{DAY_MS, format_timestamp};
 use crate::model::{METRIC_NAME, TenantId, TimeRange};
 use crate::promql::parse_selector;
-use crate::query::budget::QueryScope;
 use crate::query::frontend::check_length;
-use crate::query::usage::{Usage, UsageRequest, UsageRow, Volume};
+use crate::query::jobs::budget::QueryScope;
+use crate::query::stats::usage::{Usage, UsageRequest, UsageRow, Volume};
 use crate::query::{QueryJob, QueryKind};
 
 const COMMON_PARAMETERS: [&str; 4] = ["start", "end", "sort", "include_heads"];

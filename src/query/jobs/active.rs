@@ -3,7 +3,7 @@
 //! *Invariants:* a query is listed from its arrival until its response is sent and its thread has ended. The high bits
 //! of an id hold the process start time, so a late cancellation cannot hit another query, even after a restart.
 //!
-//! *Not here:* running queries (`query::job`), access to the list (`api`).
+//! *Not here:* running queries (`query::jobs::job`), access to the list (`api`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -120,7 +120,7 @@ pub struct QueryCost {
 
 impl QueryCost {
     /// A lower bound on the duration that leaves out all waits for leaders.
-    pub(super) fn work(&self) -> Duration {
+    pub(in crate::query) fn work(&self) -> Duration {
         self.evaluate.max(self.cpu.unwrap_or_default())
     }
 }
@@ -145,9 +145,9 @@ pub struct ActiveQuery {
     /// Names a setting that would make the query cheaper.
     pub(crate) hint: OnceLock<&'static str>,
     /// Cancels the evaluation thread.
-    pub(super) cancel: CancelToken,
+    pub(in crate::query) cancel: CancelToken,
     /// Wakes the tasks that wait for the query.
-    pub(super) stop: CancellationToken,
+    pub(in crate::query) stop: CancellationToken,
     list: Arc<ActiveQueries>,
 }
 
@@ -168,7 +168,7 @@ impl ActiveQuery {
     }
 
     /// Updates the recorded cost.
-    pub(super) fn record_cost(&self, change: impl FnOnce(&mut QueryCost)) {
+    pub(in crate::query) fn record_cost(&self, change: impl FnOnce(&mut QueryCost)) {
         change(&mut self.cost.lock());
     }
 }
@@ -193,7 +193,7 @@ impl ActiveQueries {
     }
 
     /// Registers a query. It stays listed until the last clone of the returned handle is dropped.
-    pub(super) fn begin(
+    pub(in crate::query) fn begin(
         self: &Arc<Self>,
         job: QueryJob,
         (since_ms, since): (i64, Duration),
@@ -256,7 +256,7 @@ pub use crate::query::compat::in_active::*;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::query::budget::NodeBudget;
+    use crate::query::jobs::budget::NodeBudget;
 
     fn begin(list: &Arc<ActiveQueries>, tenant: &str) -> Arc<ActiveQuery> {
         let tenant = TenantId::new(tenant).unwrap();

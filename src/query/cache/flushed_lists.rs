@@ -3,7 +3,7 @@
 //! *Invariants:* each item has the times of its series, so the entry answers every range that overlaps the same blocks
 //! and contains the same of them.
 //!
-//! *Not here:* when an entry is built (`query::repeated`), searching a block (`query::lookup`).
+//! *Not here:* when an entry is built (`query::cache::repeated`), searching a block (`query::lookup`).
 
 use std::sync::Arc;
 
@@ -11,19 +11,19 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use hashbrown::HashMap;
 use parking_lot::Mutex;
 
-use super::blocks::{BLOCKS_IN_FLIGHT, BlockReaders, read_error};
-use super::budget::QueryBudget;
-use super::lookup::{BlockSearch, FromBlock};
 use super::repeated::key_of;
 use crate::block::Error::Refused;
 use crate::block::Piece;
 use crate::error::{Error, Kind};
 use crate::head::HeadPartKind;
 use crate::model::{TimeRange, TimeRanges};
+use crate::query::blocks::{BLOCKS_IN_FLIGHT, BlockReaders, read_error};
+use crate::query::jobs::budget::QueryBudget;
+use crate::query::lookup::{BlockSearch, FromBlock};
 use crate::store::catalog::Block;
 
 /// Sorted.
-pub(super) struct FlushedList<T> {
+pub(in crate::query) struct FlushedList<T> {
     items: Vec<(T, TimeRanges)>,
     bytes: usize,
 }
@@ -35,14 +35,14 @@ impl<T: FromBlock> Piece for FlushedList<T> {
 }
 
 impl<T: FromBlock> FlushedList<T> {
-    pub(super) fn within(&self, range: TimeRange) -> impl Iterator<Item = &T> {
+    pub(in crate::query) fn within(&self, range: TimeRange) -> impl Iterator<Item = &T> {
         self.items.iter().filter(move |(_, times)| times.overlaps(range)).map(|(item, _)| item)
     }
 }
 
 impl BlockReaders {
     /// What `search` finds in `blocks`, unless they have to be searched one by one.
-    pub(super) async fn cached_list<T: FromBlock>(
+    pub(in crate::query) async fn cached_list<T: FromBlock>(
         &self,
         blocks: &[Arc<Block>],
         search: BlockSearch<'_>,

@@ -5,7 +5,7 @@
 //!
 //! *Invariants:* a select gives the same samples, order and partitions with an entry as without.
 //!
-//! *Not here:* when an entry is built (`query::repeated`), reading the blocks (`query::scan`).
+//! *Not here:* when an entry is built (`query::cache::repeated`), reading the blocks (`query::scan`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,14 +13,7 @@ use std::sync::Arc;
 use futures::FutureExt;
 use hashbrown::HashMap;
 
-use super::budget::QueryBudget;
-use super::charge::allowance;
-use super::gather::{HeadSampleCursor, SERIES_BYTES, sorted};
-use super::merge::{SampleRun, merge};
-use super::partitions::Partitioner;
 use super::repeated::key_of;
-use super::rollups::{BlockSelector, ReadMode, TableBlocks};
-use super::scan::{Found, Heads, Scan};
 use crate::block::Piece;
 use crate::chunk::{self, Chunk, ChunkCursor};
 use crate::error::Error;
@@ -29,6 +22,13 @@ use crate::model::time::{DAY_MS, HOUR_MS, WINDOW_MS};
 use crate::model::{Columns, Labels, TimeRange};
 use crate::promql::batches::Delivery;
 use crate::promql::source::{SampleCursor, SelectedSeries};
+use crate::query::gather::{HeadSampleCursor, SERIES_BYTES, sorted};
+use crate::query::jobs::budget::QueryBudget;
+use crate::query::jobs::charge::allowance;
+use crate::query::merge::{SampleRun, merge};
+use crate::query::partitions::Partitioner;
+use crate::query::rollups::{BlockSelector, ReadMode, TableBlocks};
+use crate::query::scan::{Found, Heads, Scan};
 use crate::store::catalog::Block;
 
 /// Longer ranges read compacted blocks, and often only a part of their samples.
@@ -65,7 +65,7 @@ impl Piece for FlushedSelection {
 
 impl BlockSelector<'_> {
     /// Selects from the cache and from `heads`, which it then takes. `None` if the blocks have to be scanned.
-    pub(super) async fn select_cached(
+    pub(in crate::query) async fn select_cached(
         &self,
         heads: &mut Heads,
         mode: ReadMode,

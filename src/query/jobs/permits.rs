@@ -7,7 +7,7 @@
 //! - A dropped waiter leaves the queue.
 //! - When the queue is full, the tenant with the most waiters loses its newest one, or has its new request rejected.
 //!
-//! *Not here:* the work done under a permit (`query::job`, `query::remote::heads_server`).
+//! *Not here:* the work done under a permit (`query::jobs::job`, `query::remote::heads_server`).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -15,20 +15,20 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::rule::RuleQuery;
 use crate::error::{Error, Kind};
 use crate::model::TenantId;
+use crate::query::rule::RuleQuery;
 
 /// Separate permits for rules and for all other queries. Clones share them.
 #[derive(Debug, Clone)]
-pub(super) struct Permits {
+pub(in crate::query) struct Permits {
     clients: Arc<FairSemaphore>,
     rules: Arc<FairSemaphore>,
 }
 
 impl Permits {
     /// `queue` limits only the waiting clients: the ruler limits the queries of each group itself.
-    pub(super) fn new(concurrency: usize, queue: usize) -> Self {
+    pub(in crate::query) fn new(concurrency: usize, queue: usize) -> Self {
         let rules = FairSemaphore::with_reserve(concurrency, concurrency.div_ceil(2), usize::MAX);
         Self { clients: FairSemaphore::new(concurrency, queue), rules }
     }
@@ -38,7 +38,7 @@ impl Permits {
     }
 
     /// Waits for a permit for the running query.
-    pub(super) async fn acquire(&self, tenant: &TenantId) -> Result<FairPermit, Error> {
+    pub(in crate::query) async fn acquire(&self, tenant: &TenantId) -> Result<FairPermit, Error> {
         let semaphore = if RuleQuery::current().is_some() { &self.rules } else { &self.clients };
         semaphore.acquire(tenant).await
     }
@@ -68,7 +68,7 @@ struct SemaphoreState {
 
 /// A permit, released on drop.
 #[derive(Debug)]
-pub(super) struct FairPermit(Arc<FairSemaphore>, TenantId);
+pub(in crate::query) struct FairPermit(Arc<FairSemaphore>, TenantId);
 
 /// A queued request, which leaves the queue on drop.
 struct PermitWaiter<'a> {

@@ -3,22 +3,22 @@
 //! *Invariants:* a series counts once, however many heads, blocks and selectors have it. Memory grows by one hash per
 //! series, which is charged to the query.
 //!
-//! *Not here:* samples and bytes (`query::usage`).
+//! *Not here:* samples and bytes (`query::stats::usage`).
 
 use std::collections::{HashMap, HashSet};
 
 use parking_lot::Mutex;
 
-use super::budget::{BatchedCharge, QueryBudget, cancellable};
-use super::federated::Branch;
-use super::lookup::{branches, distinct_selectors};
-use super::querier::Querier;
-use super::remote::wire::HeadQuery;
 use crate::block::{self, OpenBlock, SeriesRow};
 use crate::chunk::Chunk;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::model::{Labels, METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange};
+use crate::query::federated::Branch;
+use crate::query::jobs::budget::{BatchedCharge, QueryBudget, cancellable};
+use crate::query::lookup::{branches, distinct_selectors};
+use crate::query::querier::Querier;
+use crate::query::remote::wire::HeadQuery;
 
 /// Up to this many metrics are selected by name. For more, all series are scanned.
 const MAX_SELECTED_NAMES: usize = 1000;

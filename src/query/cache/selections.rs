@@ -10,21 +10,21 @@
 
 use parking_lot::Mutex;
 
-use super::rollups::ReadMode;
 use crate::promql::source::{SelectRequest, SelectedSeries, SeriesSet};
+use crate::query::rollups::ReadMode;
 
 /// Selected series by request and read mode.
 #[derive(Default)]
-pub(super) struct Selections(Mutex<Vec<(SelectRequest, ReadMode, SeriesSet)>>);
+pub(in crate::query) struct Selections(Mutex<Vec<(SelectRequest, ReadMode, SeriesSet)>>);
 
 impl Selections {
     /// Returns a fork of the series cached for an equal request.
-    pub(super) fn find(&self, request: (&SelectRequest, ReadMode)) -> Option<SeriesSet> {
+    pub(in crate::query) fn find(&self, request: (&SelectRequest, ReadMode)) -> Option<SeriesSet> {
         self.0.lock().iter().find(|(cached, mode, _)| (cached, *mode) == request).map(|(.., found)| fork(found))
     }
 
     /// Caches `found` and returns a fork of it.
-    pub(super) fn insert(&self, (request, mode): (&SelectRequest, ReadMode), found: SeriesSet) -> SeriesSet {
+    pub(in crate::query) fn insert(&self, (request, mode): (&SelectRequest, ReadMode), found: SeriesSet) -> SeriesSet {
         let copy = fork(&found);
         self.0.lock().push((request.clone(), mode, found));
         copy

@@ -20,21 +20,21 @@ use tokio::runtime::Handle;
 
 use super::active::{ActiveQuery, JobOutcome, JobOutput, QueryJob, QueryKind};
 use super::budget::{QueryBudget, QueryScope};
-pub use super::error::Interrupted;
-use super::frontend::Queries;
-use super::querier::Querier;
-use super::rule::{RuleQuery, call_with_rule, record_work};
-use super::source::unless_cancelled;
-use super::top::{Reads, Run};
 use crate::env::warm_threads::WarmThreads;
 use crate::error::Error;
+pub use crate::query::error::Interrupted;
+use crate::query::frontend::Queries;
+use crate::query::querier::Querier;
+use crate::query::rule::{RuleQuery, call_with_rule, record_work};
+use crate::query::source::unless_cancelled;
+use crate::query::stats::top::{Reads, Run};
 use crate::store::fetch_stats::with_fetch_stats;
 
 /// The threads of all jobs. Permits limit their number.
 static THREADS: WarmThreads = WarmThreads::new("query", Duration::from_secs(10));
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum JobContent {
+pub(in crate::query) enum JobContent {
     OneQuery,
     /// Several queries, which the work itself adds to the top queries one by one.
     Batch,
@@ -47,7 +47,7 @@ impl Queries {
     }
 
     /// Runs `work` as a job.
-    pub(super) async fn job<T, E>(
+    pub(in crate::query) async fn job<T, E>(
         &self,
         job: QueryJob,
         timeout: Option<Duration>,

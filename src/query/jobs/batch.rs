@@ -13,18 +13,18 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use super::active::{ActiveQuery, JobOutcome, QueryJob, QueryKind};
-use super::error::QueryError;
-use super::frontend::{Queries, QueryEvaluator};
 use super::job::JobContent;
-use super::querier::Querier;
-use super::rule::RuleQuery;
-use super::stage_timer::StageTimer;
-use super::top::{Reads, Run};
 use crate::model::TenantId;
 use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
+use crate::query::error::QueryError;
+use crate::query::frontend::{Queries, QueryEvaluator};
+use crate::query::querier::Querier;
+use crate::query::rule::RuleQuery;
+use crate::query::stage_timer::StageTimer;
+use crate::query::stats::top::{Reads, Run};
 
 /// Instant queries with the same evaluation time.
 #[derive(Debug, Clone)]

@@ -5,16 +5,16 @@
 //!
 //! *Invariants:* the matches of a cancelled query are never stored, because its patterns stop matching.
 //!
-//! *Not here:* whether matches still hold (`head::matching`), labels and order (`query::label_cache`).
+//! *Not here:* whether matches still hold (`head::matching`), labels and order (`query::cache::label_cache`).
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use super::label_cache::SelectorKey;
-use super::results_cache::lru::Lru;
 use crate::head::{HeadMatches, HeadReader};
 use crate::model::{MatchOp, Matcher};
+use crate::query::results_cache::lru::Lru;
 
 /// Enough for some millions of ids.
 const CAPACITY_BYTES: usize = 8 << 20;
@@ -22,7 +22,7 @@ const CAPACITY_BYTES: usize = 8 << 20;
 /// The matches in each head, in the order in which the heads are read. A part of a remote head has none.
 type AllMatches = Arc<[Option<Arc<HeadMatches>>]>;
 
-pub(super) struct MatchCache(Mutex<Lru<SelectorKey, AllMatches>>);
+pub(in crate::query) struct MatchCache(Mutex<Lru<SelectorKey, AllMatches>>);
 
 impl Default for MatchCache {
     fn default() -> Self {
@@ -32,7 +32,11 @@ impl Default for MatchCache {
 
 impl MatchCache {
     /// Starts a read of all heads; `None` if the index answers `matchers` without a scan.
-    pub(super) fn entry(&self, matchers: &[Matcher], key: impl FnOnce() -> SelectorKey) -> Option<MatchEntry<'_>> {
+    pub(in crate::query) fn entry(
+        &self,
+        matchers: &[Matcher],
+        key: impl FnOnce() -> SelectorKey,
+    ) -> Option<MatchEntry<'_>> {
         let is_pattern = |m: &&Matcher| matches!(m.op, MatchOp::Regex | MatchOp::NotRegex) && !m.matches_everything();
         matchers.iter().filter(is_pattern).find(|m| m.literals().is_none())?;
         let key = key();
@@ -42,7 +46,7 @@ impl MatchCache {
 }
 
 /// A selector's place in the cache.
-pub(super) struct MatchEntry<'a> {
+pub(in crate::query) struct MatchEntry<'a> {
     cache: &'a MatchCache,
     key: SelectorKey,
     known: AllMatches,
@@ -52,7 +56,7 @@ pub(super) struct MatchEntry<'a> {
 
 impl MatchEntry<'_> {
     /// The matches in the next head. The matchers are empty for a part, which has only matching series.
-    pub(super) fn next_head(&mut self, head: &mut HeadReader<'_>, matchers: &[Matcher]) -> Arc<HeadMatches> {
+    pub(in crate::query) fn next_head(&mut self, head: &mut HeadReader<'_>, matchers: &[Matcher]) -> Arc<HeadMatches> {
         let known = self.known.get(self.found.len()).and_then(Option::as_ref).filter(|_| !matchers.is_empty());
         let matches = head.matches(matchers, known);
         self.has_changed |= !matchers.is_empty() && known.is_none_or(|known| !Arc::ptr_eq(known, &matches));
@@ -60,7 +64,7 @@ impl MatchEntry<'_> {
         matches
     }
 
-    pub(super) fn store(self, matchers: &[Matcher]) {
+    pub(in crate::query) fn store(self, matchers: &[Matcher]) {
         if !self.has_changed || matchers.iter().any(Matcher::is_cancelled) {
             return;
         }

@@ -12,11 +12,11 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::rule::RuleQuery;
 use crate::config::Limits;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::{CancelCheck, Matcher, TimeRange};
 use crate::promql::exec::control::{CancelToken, Meter};
+use crate::query::rule::RuleQuery;
 
 /// Rules can always hold the node's budget divided by this, whatever other queries hold.
 const RULE_RESERVE_DIVISOR: u64 = 4;
@@ -112,7 +112,7 @@ impl QueryBudget {
     }
 
     /// A separate budget within the node's, which is cancelled with this one. It has no scope.
-    pub(super) fn with_own_limit(&self, limit: u64) -> Self {
+    pub(in crate::query) fn with_own_limit(&self, limit: u64) -> Self {
         Self::new(Arc::clone(&self.node_budget), limit, self.cancel.clone())
     }
 
@@ -338,7 +338,7 @@ impl Drop for QueryBudget {
 }
 
 /// Returns matchers whose regexes abort when the query is cancelled.
-pub(super) fn cancellable(matchers: &[Matcher], budget: &QueryBudget) -> Vec<Matcher> {
+pub(in crate::query) fn cancellable(matchers: &[Matcher], budget: &QueryBudget) -> Vec<Matcher> {
     let cancel_check = budget.cancel_check();
     matchers.iter().map(|m| m.until(&cancel_check)).collect()
 }

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* a charge is released when it is dropped, also by a read that failed halfway.
 //!
-//! *Not here:* the limits (`query::budget`).
+//! *Not here:* the limits (`query::jobs::budget`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,12 +14,12 @@ use crate::error::{Error, Kind};
 const MAX_ALLOWANCE_BYTES: u64 = 512 << 20;
 
 /// The most that a batch may take, if it holds `held_bytes` already.
-pub(super) fn allowance(budget: &QueryBudget, held_bytes: u64) -> u64 {
+pub(in crate::query) fn allowance(budget: &QueryBudget, held_bytes: u64) -> u64 {
     (budget.available().saturating_add(held_bytes) / 2).min(MAX_ALLOWANCE_BYTES)
 }
 
 /// Bytes that concurrent reads have charged to a query.
-pub(super) struct Charge<'a> {
+pub(in crate::query) struct Charge<'a> {
     budget: &'a QueryBudget,
     bytes: AtomicU64,
     /// Whether the bytes must also fit the allowance, because the caller can do with fewer.
@@ -27,15 +27,15 @@ pub(super) struct Charge<'a> {
 }
 
 impl<'a> Charge<'a> {
-    pub(super) fn new(budget: &'a QueryBudget, is_capped: bool) -> Self {
+    pub(in crate::query) fn new(budget: &'a QueryBudget, is_capped: bool) -> Self {
         Self { budget, bytes: AtomicU64::new(0), is_capped }
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(in crate::query) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    pub(super) fn add(&self, bytes: usize) -> block::Result<()> {
+    pub(in crate::query) fn add(&self, bytes: usize) -> block::Result<()> {
         let (held, bytes) = (self.bytes(), bytes as u64);
         if self.is_capped && held + bytes > allowance(self.budget, held) {
             return Err(block::Error::Refused(Error::new(
@@ -48,13 +48,13 @@ impl<'a> Charge<'a> {
         Ok(())
     }
 
-    pub(super) fn release(&mut self, bytes: usize) {
+    pub(in crate::query) fn release(&mut self, bytes: usize) {
         *self.bytes.get_mut() -= bytes as u64;
         self.budget.release(bytes as u64);
     }
 
     /// Leaves the bytes charged until the query ends.
-    pub(super) fn keep(mut self) {
+    pub(in crate::query) fn keep(mut self) {
         *self.bytes.get_mut() = 0;
     }
 }

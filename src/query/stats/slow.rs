@@ -7,10 +7,10 @@
 
 use std::time::Duration;
 
-use super::active::{ActiveQuery, JobOutcome};
 use crate::config::LiveConfig;
 use crate::model::StepGrid;
 use crate::promql::exec::Times;
+use crate::query::jobs::active::{ActiveQuery, JobOutcome};
 
 /// Maximum logged length of a query or error message.
 const MAX_TEXT_BYTES: usize = 4096;

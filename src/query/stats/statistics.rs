@@ -11,17 +11,17 @@ use foldhash::fast::FixedState;
 use hashbrown::HashMap;
 use hashbrown::hash_map::EntryRef;
 
-use super::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
-use super::federated::Branch;
-use super::heads::LocalShards;
 use super::metric_series::SERIES_HASH_BYTES;
-use super::querier::Querier;
-use super::remote::wire::HeadQuery;
-use super::rollups::TableBlocks;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::meta::shard_of_group;
 use crate::model::{METRIC_NAME, Matcher, ORIGINAL_TENANT_LABEL, TENANT_LABEL, TenantId, TimeRange};
+use crate::query::federated::Branch;
+use crate::query::heads::LocalShards;
+use crate::query::jobs::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
+use crate::query::querier::Querier;
+use crate::query::remote::wire::HeadQuery;
+use crate::query::rollups::TableBlocks;
 
 /// A name and its count.
 pub type NamedCount = (String, u64);

@@ -6,19 +6,19 @@
 //! *Invariants:* a key names every block by its files, which are immutable, so no entry is ever stale. Blocks with
 //! pending deletes are not cached. If building an entry fails, the caller reads as if there were no cache.
 //!
-//! *Not here:* the entries (`query::flushed`, `query::flushed_lists`), eviction (`block::pieces`).
+//! *Not here:* the entries (`query::cache::flushed`, `query::cache::flushed_lists`), eviction (`block::pieces`).
 
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
-use super::blocks::BlockReaders;
-use super::budget::QueryBudget;
-use super::charge::allowance;
-use super::rule::RuleQuery;
 use crate::block::{Piece, PieceKey};
 use crate::error::Error;
 use crate::model::Matcher;
+use crate::query::blocks::BlockReaders;
+use crate::query::jobs::budget::QueryBudget;
+use crate::query::jobs::charge::allowance;
+use crate::query::rule::RuleQuery;
 use crate::store::catalog::Block;
 
 /// An entry that could not be built is tried again after this many reads.
@@ -38,7 +38,7 @@ pub(super) fn key_of(blocks: &[Arc<Block>], matchers: &[Matcher]) -> Option<Piec
 
 impl BlockReaders {
     /// The entry at `key`, which `build` makes when it is asked for again. `build` gets a budget of its own.
-    pub(super) async fn repeated<'a, T: Piece>(
+    pub(in crate::query) async fn repeated<'a, T: Piece>(
         &self,
         key: PieceKey,
         budget: &QueryBudget,

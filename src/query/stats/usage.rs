@@ -17,19 +17,19 @@ use std::sync::Arc;
 use futures::{StreamExt, TryStreamExt, stream};
 use hashbrown::HashMap;
 
-use super::blocks::read_error;
-use super::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
-use super::error::storage_error;
-use super::heads::LocalShards;
 use super::metric_series::SERIES_HASH_BYTES;
-use super::querier::Querier;
-use super::remote::wire::HeadQuery;
 use crate::block::{self, OpenBlock, SeriesRow, SeriesUsage};
 use crate::chunk::Chunk;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::model::time::DAY_MS;
 use crate::model::{Labels, Matcher, TenantId, TimeRange};
+use crate::query::blocks::read_error;
+use crate::query::error::storage_error;
+use crate::query::heads::LocalShards;
+use crate::query::jobs::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
+use crate::query::querier::Querier;
+use crate::query::remote::wire::HeadQuery;
 use crate::store::catalog::Block;
 
 const BLOCKS_IN_FLIGHT: usize = 4;

@@ -14,20 +14,20 @@
 //! *Invariants:* a list never decides which series a query finds, so it needs no invalidation. It relies only on a
 //! series id keeping its labels within a head.
 //!
-//! *Not here:* which series match (`query::match_cache`), selections that overlap blocks (`query::flushed`), results
+//! *Not here:* which series match (`query::cache::match_cache`), selections that overlap blocks (`query::cache::flushed`), results
 //! (`query::results_cache`).
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::gather::HeadSampleCursor;
 use super::match_cache::MatchCache;
-use super::results_cache::lru::Lru;
 use crate::block::ranks::label_and_block_order;
 use crate::head::{HeadMatches, HeadReader, HeadSeries, HeadToken};
 use crate::model::{Labels, MatchOp, Matcher, SampleSelection, TenantId, prefetch};
 use crate::promql::source::SelectedSeries;
+use crate::query::gather::HeadSampleCursor;
+use crate::query::results_cache::lru::Lru;
 use crate::raft::GroupId;
 
 /// Enough for about 120,000 series of ten labels.
@@ -41,35 +41,35 @@ const PREFETCH_DISTANCE: usize = 4;
 
 /// A tenant's selector, and the shards that it reads.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub(super) struct SelectorKey {
+pub(in crate::query) struct SelectorKey {
     tenant: TenantId,
     matchers: Vec<(Arc<str>, MatchOp, Arc<str>)>,
     shards: Vec<GroupId>,
 }
 
 impl SelectorKey {
-    pub(super) fn new(tenant: &TenantId, matchers: &[Matcher], shards: Vec<GroupId>) -> Self {
+    pub(in crate::query) fn new(tenant: &TenantId, matchers: &[Matcher], shards: Vec<GroupId>) -> Self {
         let matchers = matchers.iter().map(|m| (Arc::clone(&m.name), m.op, Arc::clone(&m.value))).collect();
         Self { tenant: tenant.clone(), matchers, shards }
     }
 
-    pub(super) fn heap_bytes(&self) -> usize {
+    pub(in crate::query) fn heap_bytes(&self) -> usize {
         let text: usize = self.matchers.iter().map(|(name, _, value)| name.len() + value.len()).sum();
         text + size_of_val(&*self.matchers) + size_of_val(&*self.shards)
     }
 }
 
 /// The series that one head returned.
-pub(super) struct HeadSelection {
+pub(in crate::query) struct HeadSelection {
     token: HeadToken,
     /// The ids of `series`, ascending.
     ids: Vec<u32>,
-    pub(super) series: Vec<HeadSeries>,
+    pub(in crate::query) series: Vec<HeadSeries>,
 }
 
 impl HeadSelection {
     /// Like [`HeadReader::select_series`].
-    pub(super) fn read<E>(
+    pub(in crate::query) fn read<E>(
         head: &mut HeadReader<'_>,
         (matches, selection): (&HeadMatches, SampleSelection),
         mut known_labels: impl FnMut(u32) -> Option<Labels>,
@@ -94,7 +94,7 @@ struct ListedSeries {
 
 /// The series of a selection, head by head.
 #[derive(Default)]
-pub(super) struct SeriesList {
+pub(in crate::query) struct SeriesList {
     heads: Vec<(HeadToken, Vec<ListedSeries>)>,
 }
 
@@ -121,7 +121,7 @@ impl SeriesList {
     }
 
     /// The listed series of the `position`th head, if that is still the head of `token`.
-    pub(super) fn cursor(&self, position: usize, token: &HeadToken) -> ListCursor<'_> {
+    pub(in crate::query) fn cursor(&self, position: usize, token: &HeadToken) -> ListCursor<'_> {
         let head = self.heads.get(position).filter(|(listed, _)| listed == token);
         ListCursor(head.map_or(&[], |(_, series)| series))
     }
@@ -162,10 +162,10 @@ impl SeriesList {
 }
 
 /// Looks up the labels of one head's series, by ascending id.
-pub(super) struct ListCursor<'a>(&'a [ListedSeries]);
+pub(in crate::query) struct ListCursor<'a>(&'a [ListedSeries]);
 
 impl ListCursor<'_> {
-    pub(super) fn labels_of(&mut self, id: u32) -> Option<Labels> {
+    pub(in crate::query) fn labels_of(&mut self, id: u32) -> Option<Labels> {
         while let Some((listed, rest)) = self.0.split_first().filter(|(listed, _)| listed.id <= id) {
             self.0 = rest;
             if listed.id == id {
@@ -178,9 +178,9 @@ impl ListCursor<'_> {
 }
 
 /// The most recently used series lists of a node.
-pub(super) struct LabelCache {
+pub(in crate::query) struct LabelCache {
     lists: Mutex<Lru<SelectorKey, Arc<SeriesList>>>,
-    pub(super) matches: MatchCache,
+    pub(in crate::query) matches: MatchCache,
 }
 
 impl Default for LabelCache {
@@ -191,24 +191,28 @@ impl Default for LabelCache {
 
 impl LabelCache {
     /// Starts a selection.
-    pub(super) fn entry(&self, key: SelectorKey) -> LabelCacheEntry<'_> {
+    pub(in crate::query) fn entry(&self, key: SelectorKey) -> LabelCacheEntry<'_> {
         let list = self.lists.lock().get(&key).unwrap_or_default();
         LabelCacheEntry { cache: self, key, list }
     }
 }
 
 /// A selector's place in the cache.
-pub(super) struct LabelCacheEntry<'a> {
+pub(in crate::query) struct LabelCacheEntry<'a> {
     cache: &'a LabelCache,
     key: SelectorKey,
     /// Empty if the selector is not cached.
-    pub(super) list: Arc<SeriesList>,
+    pub(in crate::query) list: Arc<SeriesList>,
 }
 
 impl LabelCacheEntry<'_> {
     /// Returns the series of `heads` in label order, and caches that order. No series may be in two heads.
     /// `partition` maps a series hash to its partition.
-    pub(super) fn into_sorted(self, heads: Vec<HeadSelection>, partition: impl Fn(u64) -> u32) -> Vec<SelectedSeries> {
+    pub(in crate::query) fn into_sorted(
+        self,
+        heads: Vec<HeadSelection>,
+        partition: impl Fn(u64) -> u32,
+    ) -> Vec<SelectedSeries> {
         if self.list.has_exactly(&heads) {
             return self.list.arrange(heads, partition);
         }

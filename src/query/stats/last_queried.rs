@@ -44,11 +44,11 @@ pub(crate) fn name_matchers(ast: &Ast) -> impl Iterator<Item = Vec<&Matcher>> {
 }
 
 impl LastQueried {
-    pub(super) fn new(now_ms: i64) -> Self {
+    pub(in crate::query) fn new(now_ms: i64) -> Self {
         Self(Mutex::new(QueryTimes { tenants: HashMap::new(), metrics: 0, since_ms: now_ms }))
     }
 
-    pub(super) fn record(&self, tenant: &TenantId, ast: &Ast, now_ms: i64) {
+    pub(in crate::query) fn record(&self, tenant: &TenantId, ast: &Ast, now_ms: i64) {
         let members = tenant.members();
         for name in name_matchers(ast).flatten().filter_map(Matcher::literals).flatten() {
             members.iter().for_each(|member| self.0.lock().insert(member, name, now_ms));

@@ -6,7 +6,7 @@
 //! A full period keeps the queries that rank highest within their tenant by any [`Figure`], so
 //! one tenant's flood of queries does not displace those of another.
 //!
-//! *Not here:* running queries (`query::active`), the slow-query log (`query::slow`).
+//! *Not here:* running queries (`query::jobs::active`), the slow-query log (`query::stats::slow`).
 
 use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
@@ -18,11 +18,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::active::{ActiveQuery, JobOutcome, QueryId, QueryKind};
 use super::slow::truncate_text;
 use crate::model::TenantId;
 use crate::model::time::{DAY_MS, HOUR_MS};
 use crate::promql::exec::Times;
+use crate::query::jobs::active::{ActiveQuery, JobOutcome, QueryId, QueryKind};
 
 /// How long finished queries are kept.
 pub(crate) const HISTORY_MS: i64 = DAY_MS;
@@ -46,7 +46,7 @@ pub(crate) enum Figure {
 
 /// One evaluation of a query: a whole job, or one query of a batch.
 #[derive(Clone, Copy)]
-pub(super) struct Run<'a> {
+pub(in crate::query) struct Run<'a> {
     pub text: &'a str,
     pub elapsed: Duration,
     pub outcome: JobOutcome<'a>,
@@ -55,7 +55,7 @@ pub(super) struct Run<'a> {
 }
 
 #[derive(Clone, Copy, Default)]
-pub(super) struct Reads {
+pub(in crate::query) struct Reads {
     samples: u64,
     bucket_bytes: u64,
 }
@@ -119,7 +119,7 @@ struct TenantMarks {
 
 impl TopQueries {
     /// Adds a run of the job `active` that ended at `now_ms`.
-    pub(super) fn record(&self, active: &ActiveQuery, run: Run<'_>, now_ms: i64) {
+    pub(in crate::query) fn record(&self, active: &ActiveQuery, run: Run<'_>, now_ms: i64) {
         let job = &active.job;
         // The node that sent a fragment records the whole query.
         if job.kind == QueryKind::Fragment {
@@ -163,7 +163,7 @@ impl TopQueries {
 
 impl Reads {
     /// The reads of a job so far.
-    pub(super) fn of(active: &ActiveQuery) -> Self {
+    pub(in crate::query) fn of(active: &ActiveQuery) -> Self {
         Self { samples: active.cost.lock().samples, bucket_bytes: active.fetched.totals().bytes }
     }
 }
