@@ -10,7 +10,8 @@ use parquet::errors::ParquetError;
 use parquet::file::properties::WriterProperties;
 
 use super::schema::deletes_schema;
-use super::{Error, Result, encoding};
+use super::write::encoding;
+use super::{Error, Result};
 use crate::model::{BlockName, TimeRange};
 
 /// 0001-01-01, the earliest time that all SQL engines represent. The write path accepts no earlier sample.

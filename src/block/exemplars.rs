@@ -11,9 +11,9 @@ use arrow_array::cast::AsArray;
 use arrow_array::types::{Float64Type, Int32Type, TimestampMillisecondType};
 use arrow_array::{ArrayRef, Float64Array, Int32Array, RecordBatch, StringArray, TimestampMillisecondArray};
 
-use super::encoding::ArrowFile;
-use super::fetch::{OpenFile, Pages, RowSet};
+use super::read::fetch::{OpenFile, Pages, RowSet};
 use super::schema::{FileKind, file_schema};
+use super::write::encoding::ArrowFile;
 use super::{OpenBlock, Result, SeriesRow, series};
 use crate::model::{Exemplar, Labels, LabelsBuilder, TimeRange};
 

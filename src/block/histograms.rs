@@ -16,9 +16,9 @@ use arrow_buffer::{NullBuffer, OffsetBuffer};
 use arrow_schema::Field;
 use parquet::errors::Result;
 
-use super::encoding::ArrowFile;
 use super::schema::{FileKind, file_schema, histogram_fields, span_fields, timestamp};
 use super::slices::SliceRows;
+use super::write::encoding::ArrowFile;
 use crate::model::{Histogram, ResetHint, Span};
 
 /// Buffered rows of one row group.

@@ -13,9 +13,9 @@
 use parquet::data_type::{ByteArray, DataType, DoubleType, Int32Type, Int64Type};
 use parquet::errors::Result;
 
-use super::encoding::{self, File, Levels, RowGroup};
 use super::samples::{VALUE, write_decimals};
 use super::slices::SliceRows;
+use super::write::encoding::{self, File, Levels, RowGroup};
 use crate::model::TimeRange;
 use crate::model::decimal::{self, Decimal};
 use crate::model::hours::{Summary, higher, lower};

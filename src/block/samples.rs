@@ -10,9 +10,9 @@
 use parquet::data_type::{ByteArray, DoubleType, Int32Type, Int64Type};
 use parquet::errors::Result;
 
-use super::encoding::{self, File, Levels, RowGroup};
 use super::slices::SliceRows;
-use super::varints::PackedLists;
+use super::write::encoding::{self, File, Levels, RowGroup};
+use super::write::varints::PackedLists;
 use crate::model::decimal::{self, Decimal};
 use crate::model::is_stale;
 

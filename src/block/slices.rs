@@ -10,8 +10,8 @@ use std::ops::Range;
 use parquet::data_type::{ByteArray, ByteArrayType, Int32Type, Int64Type};
 use parquet::errors::Result;
 
-use super::encoding::{self, RowGroup};
 use super::stripes::StripeOrder;
+use super::write::encoding::{self, RowGroup};
 use crate::model::TimeRange;
 
 /// Start of the slice that holds `t`.

@@ -16,10 +16,10 @@ use parquet::data_type::{ByteArray, ByteArrayType, Int32Type, Int64Type};
 use parquet::errors::Result;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::encoding::{self, File, Levels};
-use super::options::WriterLimits;
-use super::spool::Spool;
-use super::varints;
+use super::write::encoding::{self, File, Levels};
+use super::write::options::WriterLimits;
+use super::write::spool::Spool;
+use super::write::varints;
 
 /// Timelines per page. A query often needs only one, but eight compress better together.
 pub(super) const PAGE_ROWS: usize = 8;

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Ingest;
 use super::precedence::{raise_newest_imported, sequence_after};
-use crate::block::checksums::verify_file;
+use crate::block::integrity::checksums::verify_file;
 use crate::block::{BlockReader, StoredFile, StoredKind, Version};
 use crate::error::{Error, Kind};
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};

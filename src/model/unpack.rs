@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* the vector path and the plain one return the same values. Missing bytes are read as zeros.
 //!
-//! *Not here:* the blocks and headers of the encodings (`block::delta`, `chunk::columnar`).
+//! *Not here:* the blocks and headers of the encodings (`block::parquet::delta`, `chunk::columnar`).
 
 /// Turns the deltas of a miniblock into values. Two sums of one addition each run side by side; a single sum would wait
 /// for two additions per value.

@@ -1,8 +1,8 @@
 //! Tests of writing and reading in bounded memory.
 
 use super::*;
-use crate::block::options::WriterLimits;
-use crate::block::sink::FileFactory;
+use crate::block::write::options::WriterLimits;
+use crate::block::write::sink::FileFactory;
 use crate::env::SimDisk;
 use crate::model::hours::summarise;
 

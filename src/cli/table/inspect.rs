@@ -3,7 +3,7 @@
 //! *Invariants:* only the series file and the footers of the other files are fetched, unless the block is of version 1
 //! and has to be read for its hash.
 //!
-//! *Not here:* reading sizes from a footer (`block::sizes`), finding the bucket (`cli::table`).
+//! *Not here:* reading sizes from a footer (`block::read::sizes`), finding the bucket (`cli::table`).
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

@@ -6,7 +6,7 @@
 //! *Invariants:* a key names every block by its files, which are immutable, so no entry is ever stale. Blocks with
 //! pending deletes are not cached. If building an entry fails, the caller reads as if there were no cache.
 //!
-//! *Not here:* the entries (`query::cache::flushed`, `query::cache::flushed_lists`), eviction (`block::pieces`).
+//! *Not here:* the entries (`query::cache::flushed`, `query::cache::flushed_lists`), eviction (`block::read::pieces`).
 
 use std::sync::Arc;
 

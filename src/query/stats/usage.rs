@@ -9,7 +9,7 @@
 //! - Blocks are opened only if the request has a label or matchers. Otherwise the catalog has all figures.
 //! - Heads count once, not once per replica.
 //!
-//! *Not here:* the share of a series in a block (`block::usage`), sorting and JSON (`api::http::status::usage`).
+//! *Not here:* the share of a series in a block (`block::read::usage`), sorting and JSON (`api::http::status::usage`).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;

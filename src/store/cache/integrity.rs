@@ -3,7 +3,7 @@
 //!
 //! *Invariants:* a refetch asks the bucket itself. Another node, or a fetch in flight, may have the same damage.
 //!
-//! *Not here:* verifying, which readers do on every read (`block::verified`).
+//! *Not here:* verifying, which readers do on every read (`block::integrity::verified`).
 
 use std::collections::HashMap;
 use std::ops::Range;

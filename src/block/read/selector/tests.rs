@@ -1,0 +1,263 @@
+//! Tests that every way to find series equals a scan, what a narrow read costs, and malformed postings.
+
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use arrow_array::builder::{Int32Builder, ListBuilder};
+use arrow_array::{ArrayRef, RecordBatch, StringArray};
+use bytes::Bytes;
+use futures::executor::block_on;
+use object_store::memory::InMemory;
+use object_store::path::Path;
+use object_store::throttle::{ThrottleConfig, ThrottledStore};
+use object_store::{ObjectStore, ObjectStoreExt};
+use parking_lot::Mutex;
+use parquet::arrow::ArrowWriter;
+use parquet::file::metadata::KeyValue;
+use proptest::prelude::*;
+use proptest::sample::select;
+
+use super::*;
+use crate::block::integrity::checksums;
+use crate::block::write::encoding;
+use crate::block::write::postings_writer::{self, HEADER_KEY, PostingsLimits, PostingsWriter};
+use crate::block::write::spool::Scratch;
+use crate::block::{
+    BlockFooters, BlockWriter, Error, PieceCache, SeriesInput, StoredFile, StoredKind, Version, WriterOptions, order,
+};
+use crate::model::matcher::{CancelCheck, all_match};
+use crate::model::{BlockName, Columns, Epoch, MatchOp, ShardId};
+
+type Files = Vec<(StoredKind, Bytes)>;
+
+/// Two groups of series. Some have no name, no `zone` (a column) or no `tier` (in the map).
+static SERIES: LazyLock<Vec<Labels>> = LazyLock::new(|| {
+    let series = |n: usize| {
+        let (metric, pod) = (["", "a", "ab", "b"][n % 4], format!("p{}", n / 4));
+        let (zone, tier) = (["", "a", "é"][n / 4 % 3], ["", "a", "ab", "A", "b"][n % 5]);
+        Labels::from_pairs([("__name__", metric), ("pod", pod.as_str()), ("zone", zone), ("tier", tier)])
+    };
+    let mut all: Vec<Labels> = (0..1200).map(series).collect();
+    all.sort_by(order::compare);
+    all
+});
+
+static INDEXED: LazyLock<Files> = LazyLock::new(|| write(&SERIES, Version::V2, 32));
+
+/// The same series with postings, with postings in many segments and row groups, filtered by column, and scanned.
+static BLOCKS: LazyLock<[OpenBlock; 4]> = LazyLock::new(|| {
+    let fragmented = with_postings(&postings_writer::schema(), |file| {
+        let limits = PostingsLimits { group_rows: 40, group_runs: 100, segment_bytes: 64_000 };
+        let mut postings = PostingsWriter::new(file, "block", limits);
+        SERIES.iter().for_each(|labels| postings.push(labels).unwrap());
+        postings.finish().unwrap();
+    });
+    let old = write(&SERIES, Version::V1, 4096);
+    let mut blocks = [&*INDEXED, &fragmented, &old, &old].map(open);
+    blocks[2].max_scanned_series = 0;
+    blocks
+});
+
+/// The time of the only sample of a series. Its value and the series' hash are the id.
+fn time_of(id: u32) -> i64 {
+    i64::from(id % 7)
+}
+
+fn write(series: &[Labels], version: Version, row_group_rows: usize) -> Files {
+    let name = BlockName::of_flush(Epoch(1), ShardId(0), 0, 1);
+    let options = WriterOptions { row_group_rows, series_level: 1, ..WriterOptions::flush(name) };
+    let mut writer = BlockWriter::with_version(options, version, Scratch::default()).unwrap();
+    for (id, labels) in (0u32..).zip(series) {
+        let mut samples = Columns::default();
+        samples.push_float(time_of(id), f64::from(id));
+        writer.push(SeriesInput { labels, hash: id.into(), samples: &samples, exemplars: &[] }).unwrap();
+    }
+    writer.close().unwrap().files.into_iter().map(|file| (file.kind, file.content.into_bytes().unwrap())).collect()
+}
+
+/// [`INDEXED`] with other postings.
+fn with_postings(schema: &arrow_schema::Schema, fill: impl FnOnce(&mut ArrowWriter<Vec<u8>>)) -> Files {
+    let properties = encoding::properties(StoredKind::Postings, Version::V2, 1).unwrap();
+    let mut file = ArrowWriter::try_new(Vec::new(), Arc::new(schema.clone()), Some(properties)).unwrap();
+    fill(&mut file);
+    let mut files: Files = INDEXED.to_vec();
+    let postings = files.iter_mut().find(|(kind, _)| *kind == StoredKind::Postings).unwrap();
+    postings.1 = checksums::seal(file.into_inner().unwrap()).unwrap().into();
+    files
+}
+
+async fn open_in(store: Arc<dyn ObjectStore>, files: &Files, cache: &PieceCache) -> OpenBlock {
+    let mut stored = Vec::new();
+    for (kind, bytes) in files {
+        let path = Path::from(kind.as_str());
+        store.put(&path, bytes.clone().into()).await.unwrap();
+        stored.push(StoredFile::new(*kind, path, bytes.len() as u64));
+    }
+    OpenBlock::new(&BlockFooters::open(store, stored).await.unwrap(), cache)
+}
+
+fn open(files: &Files) -> OpenBlock {
+    block_on(open_in(Arc::new(InMemory::new()), files, &PieceCache::unlimited()))
+}
+
+async fn values(block: &OpenBlock, matchers: &[Matcher]) -> Result<Vec<f64>> {
+    let series = block.select(matchers, TimeRange::all(), &|_| true, &|_| Ok(())).await?;
+    let packed = block.fetch_series(&series, TimeRange::all().into(), &|_| Ok(())).await?;
+    Ok(packed.into_iter().flat_map(|series| series.samples().unwrap().values).collect())
+}
+
+fn scan(series: &[Labels], matchers: &[Matcher]) -> Vec<f64> {
+    let found = (0u32..).zip(series).filter(|(_, labels)| all_match(matchers, labels.canonical()));
+    found.map(|(id, _)| f64::from(id)).collect()
+}
+
+fn texts(block: &OpenBlock, label: Option<&str>, matchers: &[Matcher], range: TimeRange) -> BTreeSet<String> {
+    let found = Mutex::new(BTreeSet::new());
+    let add = |text: &str| -> Result<()> {
+        found.lock().insert(text.to_owned());
+        Ok(())
+    };
+    block_on(block.label_texts(label, (matchers, range), &|_| Ok(()), &add)).unwrap();
+    found.into_inner()
+}
+
+fn matcher() -> impl Strategy<Value = Matcher> {
+    let of_pod =
+        vec!["p0", "p17", "p99", "p1|p250|x", "p1.*", "p2[0-9]+5", "p1?7.*", "p1.+|p3.*", "(?i)P2.*", ".*7", "|p1"];
+    let of_others = vec!["", "a", "ab", "é", "a|b", "a.*", "a.+", "(?i)a", "a?", ".*", ".+"];
+    let others = (select(vec!["__name__", "zone", "tier", "tier", "absent"]), select(of_others));
+    let op = select(vec![MatchOp::Equal, MatchOp::NotEqual, MatchOp::Regex, MatchOp::Regex, MatchOp::NotRegex]);
+    (prop_oneof![(Just("pod"), select(of_pod)), others], op)
+        .prop_map(|((name, value), op)| Matcher::new(name, op, value).unwrap())
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn selections_and_look_ups_equal_a_scan(
+        matchers in prop::collection::vec(matcher(), 0..4),
+        delete in prop::option::weighted(0.2, matcher()),
+        range in select(vec![TimeRange::all(), TimeRange::new(0, 6), TimeRange::new(2, 3)]),
+        label in select(vec![None, Some("pod"), Some("tier"), Some("absent")]),
+    ) {
+        let deleted = TimeRange::new(3, 9);
+        let is_visible = |(id, labels): &(u32, &Labels)| {
+            let is_hidden = delete.iter().any(|m| deleted.contains(time_of(*id)) && m.matches(labels.get(&m.name)));
+            range.contains(time_of(*id)) && all_match(&matchers, labels.canonical()) && !is_hidden
+        };
+        let expected: Vec<(u32, &Labels)> = (0u32..).zip(SERIES.iter()).filter(is_visible).collect();
+        let pairs = expected.iter().flat_map(|(_, labels)| labels.iter()).filter(|p| label.is_none_or(|l| l == p.0));
+        let expected_texts: BTreeSet<String> =
+            pairs.map(|(name, value)| label.map_or(name, |_| value).to_owned()).collect();
+        for block in BLOCKS.iter() {
+            let block = block.clone().hiding(delete.iter().map(|m| (std::slice::from_ref(m), deleted)));
+            let (mut cursor, mut found) = (block_on(block.cursor(&matchers)).unwrap(), Vec::<SeriesRow>::new());
+            while cursor.remaining() > 0 {
+                let ids = cursor.take_ids(500);
+                found.extend(block_on(block.rows(&ids, &matchers, range, &|_| true, &|_| Ok(()))).unwrap());
+            }
+            assert_eq!(found.iter().map(|series| (series.id, &series.labels)).collect::<Vec<_>>(), expected);
+            assert_eq!(texts(&block, label, &matchers, range), expected_texts);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_series_takes_few_round_trips_and_keeps_little() {
+    let config = ThrottleConfig { wait_get_per_call: Duration::from_secs(1), ..ThrottleConfig::default() };
+    let (started, cache) = (tokio::time::Instant::now(), PieceCache::unlimited());
+    let block = open_in(Arc::new(ThrottledStore::new(InMemory::new(), config)), &INDEXED, &cache).await;
+    let matchers = [Matcher::equal("__name__", "a"), Matcher::equal("pod", "p17")];
+    assert_eq!(block.cursor(&matchers).await.unwrap().remaining(), 1);
+    // The ends of the files, then the directory, then the pages. The index of so few series came with the first.
+    for round_trips in [3, 4] {
+        assert_eq!(values(&block, &matchers).await.unwrap(), scan(&SERIES, &matchers));
+        assert_eq!(started.elapsed().as_secs(), round_trips);
+    }
+    let narrow_bytes = cache.bytes();
+    assert_eq!(values(&block, &[]).await.unwrap(), scan(&SERIES, &[]));
+    assert!(5 * narrow_bytes < cache.bytes(), "{narrow_bytes} of {}", cache.bytes());
+}
+
+#[test]
+fn answers_do_not_depend_on_what_the_cache_keeps() {
+    // A large row group of version 1 is read page by page.
+    let many: Vec<Labels> = (0..8300).map(|n| Labels::from_pairs([("pod", format!("p{n:04}"))])).collect();
+    let old = write(&many, Version::V1, 4096);
+    for (series, files, capacity) in [(&*SERIES, &*INDEXED, 0), (&*SERIES, &*INDEXED, 400_000), (&many, &old, 1 << 20)]
+    {
+        let cache = PieceCache::new(capacity);
+        let mut block = block_on(open_in(Arc::new(InMemory::new()), files, &cache));
+        block.max_scanned_series = 0;
+        for pods in ["p10|p8191|p8192", "p11|p8299", "p12|p8200", "p10|p8191|p8192"] {
+            let matchers = [Matcher::new("pod", MatchOp::Regex, pods).unwrap()];
+            assert_eq!(block_on(values(&block, &matchers)).unwrap(), scan(series, &matchers));
+            assert!(cache.bytes() <= capacity);
+        }
+    }
+}
+
+#[test]
+fn postings_are_kept_only_once_several_selectors_need_them() {
+    let cache = PieceCache::unlimited();
+    let block = block_on(open_in(Arc::new(InMemory::new()), &INDEXED, &cache));
+    let [_, second, third] = ["p1", "p2", "p3"].map(|pod| {
+        block_on(block.cursor(&[Matcher::equal("pod", pod)])).unwrap();
+        cache.bytes()
+    });
+    assert!(2 * second < third, "{second} and {third}");
+}
+
+#[test]
+fn a_cancelled_search_leaves_nothing_in_the_cache() {
+    let (block, matchers) = (open(&INDEXED), [Matcher::new("pod", MatchOp::Regex, "p29.+").unwrap()]);
+    let is_cancelled: CancelCheck = Arc::new(|| true);
+    assert!(texts(&block, Some("pod"), &[matchers[0].until(&is_cancelled)], TimeRange::all()).is_empty());
+    assert_eq!(texts(&block, Some("pod"), &matchers, TimeRange::all()).len(), 10);
+}
+
+#[test]
+fn malformed_postings_are_corrupt() {
+    let read = |header: &str, value: &str, edges: &[i32]| {
+        let text = |text: &str| Arc::new(StringArray::from(vec![text])) as ArrayRef;
+        let mut runs = ListBuilder::new(Int32Builder::new());
+        runs.append_value(edges.iter().copied().map(Some));
+        let runs: ArrayRef = Arc::new(runs.finish());
+        let columns = [("label_name", text("pod")), ("label_value", text(value)), ("series_runs", runs)];
+        let batch = RecordBatch::try_from_iter(columns).unwrap();
+        let block = open(&with_postings(&batch.schema(), |file| {
+            file.write(&batch).unwrap();
+            file.append_key_value_metadata(KeyValue::new(HEADER_KEY.to_owned(), header.to_owned()));
+        }));
+        block_on(values(&block, &[Matcher::equal("pod", "p0")]))
+    };
+    let header = r#"{"names":["pod"],"segments":[[[["pod","p0"],["pod","p0"]]]]}"#;
+    assert_eq!(read(header, "p0", &[0, 2]).unwrap(), [0.0]);
+    let bad_runs: [&[i32]; 7] = [&[], &[0], &[0, 1, 2], &[2, 1], &[-1, 1], &[0, 1201], &[0, 5, 3, 9]];
+    let (unsorted, unnamed) = (header.replacen("p0", "p1", 1), header.replacen("pod", "job", 1));
+    let bad_headers: [&str; 4] = ["", r#"{"names":["pod"],"segments":[]}"#, &unsorted, &unnamed];
+    let mut results = vec![read(header, "p1", &[0, 2])];
+    results.extend(bad_runs.map(|edges| read(header, "p0", edges)));
+    results.extend(bad_headers.map(|header| read(header, "p0", &[0, 2])));
+    for result in results {
+        assert!(matches!(&result, Err(Error::Corrupt { path, .. }) if path == "postings"), "{result:?}");
+    }
+}
+
+#[test]
+fn the_stored_outline_equals_the_footer_and_is_refused_if_cut() {
+    use crate::block::parquet::outline::{Outline, encode};
+    let file = &INDEXED.iter().find(|(kind, _)| kind.as_str() == "samples").unwrap().1;
+    let (size, end) = (file.len() as u64, file.len() - 8);
+    let start = end - u32::from_le_bytes(*file[end..].first_chunk().unwrap()) as usize;
+    let derived = Outline::of_footer(&file[start..end], start as u64).unwrap();
+    let stored = encode(&file[start..end], start as u64).unwrap();
+    assert!(5 * stored.len() < end - start);
+    assert_eq!(Outline::decode(&stored, size).unwrap().groups, derived.groups);
+    let plain = zstd::stream::decode_all(stored.as_slice()).unwrap();
+    for len in (0..plain.len()).step_by(97) {
+        assert!(Outline::decode(&zstd::bulk::compress(&plain[..len], 1).unwrap(), size).is_err());
+    }
+}

@@ -1,0 +1,124 @@
+//! Loads the groups of a series file that hold given series, through the cache.
+//!
+//! *Terms:* a *group* is a row group, or a page of one of the large row groups of version 1.
+//!
+//! *Invariants:* groups are fetched many at a time and decoded one at a time, so memory does not grow with the block.
+//!
+//! *Not here:* the columns (`series`), matching within a group (`index`).
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::fetch::{OpenFile, Pages, RowSet};
+use super::id_runs::IdRuns;
+use super::index::SeriesGroup;
+use super::pieces::{PieceKey, are_few};
+use crate::block::Result;
+use crate::block::parquet::sparse::SparseFile;
+use crate::block::schema::TENANT_KEY;
+use crate::block::series::SeriesBatch;
+
+const MAX_GROUP_ROWS: u32 = 8192;
+
+/// Series whose groups are fetched at once. They take some megabytes encoded.
+const SERIES_PER_FETCH: usize = 1 << 18;
+
+pub(super) type GroupVisitor<'a> = dyn FnMut(&Arc<SeriesGroup>) -> Result<()> + Send + 'a;
+
+struct GroupPlace {
+    row_group: usize,
+    /// The id of the row group's first row.
+    base: u32,
+    ids: Range<u32>,
+}
+
+/// Calls `each`, in block order, with groups that hold the `wanted` series and possibly others.
+pub(super) async fn visit(file: &OpenFile, wanted: &IdRuns, each: &mut GroupVisitor<'_>) -> Result<()> {
+    // Once a group is missing, the cached ones behind it wait too.
+    let (mut waiting, mut waiting_series) = (Vec::new(), 0);
+    let (mut row_group, mut base, mut next) = (0usize, 0u32, 0u32);
+    while let Some(id) = wanted.first_from(next) {
+        while row_group < file.groups() && (id - base) as usize >= file.rows(row_group) {
+            base += file.rows(row_group) as u32;
+            row_group += 1;
+        }
+        if row_group == file.groups() {
+            return Err(file.corrupt(format!("the block has no series {id}")));
+        }
+        let start = id - (id - base) % MAX_GROUP_ROWS;
+        next = (start + MAX_GROUP_ROWS).min(base + file.rows(row_group) as u32);
+        let place = GroupPlace { row_group, base, ids: start..next };
+        match place.cached(file, wanted) {
+            Some(group) if waiting.is_empty() => each(&group)?,
+            cached => {
+                waiting_series += place.ids.len();
+                waiting.push((place, cached));
+            }
+        }
+        if waiting_series >= SERIES_PER_FETCH || !waiting.is_empty() && wanted.first_from(next).is_none() {
+            let missing: Vec<&GroupPlace> = waiting.iter().filter(|w| w.1.is_none()).map(|w| &w.0).collect();
+            let (file, bytes) = Box::pin(fetch(file, missing)).await?;
+            for (place, cached) in waiting.drain(..) {
+                // Another query may have decoded the group meanwhile.
+                match cached.or_else(|| place.cached(&file, wanted)) {
+                    Some(group) => each(&group)?,
+                    None => each(&place.decode(&file, &bytes, wanted)?)?,
+                }
+            }
+            waiting_series = 0;
+        }
+    }
+    Ok(())
+}
+
+async fn fetch(file: &OpenFile, places: Vec<&GroupPlace>) -> Result<(OpenFile, SparseFile)> {
+    let mut row_groups: Vec<usize> = places.iter().map(|place| place.row_group).collect();
+    row_groups.dedup();
+    if places.iter().all(|place| place.ids.len() == file.rows(place.row_group)) {
+        return file.load_with(&row_groups, Pages::All).await;
+    }
+    let (file, mut byte_ranges) = (file.load(&row_groups).await?, Vec::new());
+    for place in places {
+        let rows = RowSet::Some(place.ids.clone().map(|id| id - place.base).collect());
+        file.ranges(place.row_group, &columns(&file), &rows, &mut byte_ranges)?;
+    }
+    let bytes = file.fetch(byte_ranges).await?;
+    Ok((file, bytes))
+}
+
+fn columns(file: &OpenFile) -> Vec<&str> {
+    file.column_names().filter(|name| *name != "block").collect()
+}
+
+impl GroupPlace {
+    fn key(&self, file: &OpenFile) -> PieceKey {
+        file.key(self.ids.start as usize)
+    }
+
+    /// The key of an excerpt with the `wanted` series, if they are few.
+    fn excerpt_key(&self, file: &OpenFile, wanted: &IdRuns) -> Option<PieceKey> {
+        let runs = || wanted.within(self.ids.clone());
+        are_few(runs().map(|run| run.len()).sum(), self.ids.len()).then(|| self.key(file).with_ids(runs().flatten()))
+    }
+
+    fn cached(&self, file: &OpenFile, wanted: &IdRuns) -> Option<Arc<SeriesGroup>> {
+        file.cache().get(self.key(file)).or_else(|| file.cache().get(self.excerpt_key(file, wanted)?))
+    }
+
+    fn decode(&self, file: &OpenFile, bytes: &SparseFile, wanted: &IdRuns) -> Result<Arc<SeriesGroup>> {
+        let (key, ids): (PieceKey, Vec<u32>) = match self.excerpt_key(file, wanted) {
+            Some(key) if file.cache().prefers_excerpt(self.key(file)) => {
+                (key, wanted.within(self.ids.clone()).flatten().collect())
+            }
+            _ => (self.key(file), self.ids.clone().collect()),
+        };
+        let promoted: Vec<Arc<str>> = file.column_names().filter_map(|n| n.strip_prefix("l_")).map(Arc::from).collect();
+        let (rows, mut group) = (RowSet::Some(ids.iter().map(|id| id - self.base).collect()), SeriesGroup::default());
+        file.decode(bytes, self.row_group, &columns(file), &rows, |batch| {
+            let ids = ids.get(group.len()..group.len() + batch.num_rows()).ok_or("a row group has too many rows")?;
+            group.extend(&SeriesBatch::new(batch, &promoted, ids)?, ids, file.metadata_value(TENANT_KEY))
+        })?;
+        group.shrink_to_fit();
+        Ok(file.cache().insert(key, group))
+    }
+}
