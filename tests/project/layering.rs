@@ -53,7 +53,7 @@ const RESTRICTED: [(&str, &[&str]); 3] = [
 const INDEPENDENT: [&str; 3] = ["raft", "head", "block"];
 
 /// Modules whose files must not import each other in a circle.
-const WITHOUT_CIRCLES: [&str; 6] = ["alerting", "discovery", "exposition", "http_client", "relabel", "scrape"];
+const WITHOUT_CIRCLES: [&str; 7] = ["alerting", "api", "discovery", "exposition", "http_client", "relabel", "scrape"];
 
 /// The module that only tests, benches and fuzz targets may use.
 const TEST_ONLY_MODULE: &str = "testkit";
@@ -224,6 +224,9 @@ type ImportGraph = BTreeMap<String, BTreeSet<String>>;
 fn imported_modules(module: &str, code: &str, modules: &BTreeSet<String>) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for prefix in regex::Regex::new(r"\b(\w+::)+").unwrap().find_iter(code) {
+        if code[..prefix.start()].ends_with("pub(in ") {
+            continue;
+        }
         let rest = &code[prefix.end()..];
         for last in rest.strip_prefix('{').map_or_else(|| vec![ident(rest)], first_segments) {
             let mut path: Vec<&str> = module.split("::").collect();
@@ -257,7 +260,8 @@ fn circles(mut graph: ImportGraph) -> ImportGraph {
 #[test]
 fn files_do_not_import_each_other_in_a_circle() {
     let mut sources = source::all();
-    sources.retain(|source| WITHOUT_CIRCLES.contains(&source.module()[0]));
+    // A `compat.rs` only gives a module's own items their former names.
+    sources.retain(|source| WITHOUT_CIRCLES.contains(&source.module()[0]) && !source.path.ends_with("/compat.rs"));
     let modules = sources.iter().map(|source| source.module().join("::")).collect();
     let imports_of = |source: &Source| {
         let code: Vec<&str> = source.code.lines().take(source.lines_before_tests()).collect();

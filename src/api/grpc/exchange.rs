@@ -13,7 +13,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use tonic::{Status, Streaming};
 
-use super::Roles;
+use super::roles::Roles;
 use crate::api::query_lists;
 use crate::api::report::{node_report, settings_report};
 use crate::env::work::spawn;

@@ -18,14 +18,13 @@ mod group;
 mod head;
 mod join;
 mod pre_join;
+mod roles;
 
 use std::sync::{Arc, OnceLock};
 
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::ingest::Ingest;
-use crate::ingest::delete::Deleter;
 use crate::meta;
 use crate::proto::v1::peer_server::{self, PeerServer};
 use crate::proto::v1::{
@@ -34,24 +33,13 @@ use crate::proto::v1::{
     ReadHeadRequest, ReadIndexReply, ReadIndexRequest,
 };
 use crate::query::remote::cache;
-use crate::query::{HeadServer, Queries};
 use crate::raft::Host;
-use crate::store::CachedStore;
 pub use pre_join::PreJoinService;
+pub use roles::Roles;
 
 /// The methods name this type instead of `Self::…Stream`, for which the compiler proves the service `Send` again and
 /// again.
 type ReplyStream<T> = BoxStream<'static, Result<T, Status>>;
-
-/// Components that become available later in start-up.
-pub struct Roles {
-    pub ingest: Arc<Ingest>,
-    pub deleter: Arc<Deleter>,
-    pub heads: HeadServer,
-    pub queries: Arc<Queries>,
-    /// `None` unless the node shares its block cache.
-    pub shared_cache: Option<CachedStore>,
-}
 
 /// Serves requests from other nodes.
 #[derive(Clone)]

@@ -15,10 +15,9 @@ use axum::response::Response;
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 
-use super::App;
-use super::access::Caller;
-use super::server::ClientAddress;
-use super::status::session::user_name;
+use super::access::grants::Caller;
+use super::app::App;
+use super::request::{ClientAddress, user_name};
 use crate::model::TenantId;
 
 /// Container runtimes split lines of more than 16 KiB.

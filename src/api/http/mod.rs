@@ -18,6 +18,7 @@
 mod access;
 mod admin;
 mod alertmanager;
+mod app;
 mod audit;
 mod body;
 mod cors;
@@ -30,6 +31,7 @@ mod paths;
 mod prefix;
 mod query;
 mod reply;
+mod request;
 mod rules;
 mod server;
 mod startup;
@@ -41,6 +43,7 @@ mod write;
 
 use std::sync::Arc;
 
+use self::paths::{ALERTMANAGER_PREFIXES, READ_API_PREFIXES};
 use axum::extract::DefaultBodyLimit;
 use axum::http::header;
 use axum::middleware::{from_fn, from_fn_with_state, map_response};
@@ -54,65 +57,23 @@ use tower_http::compression::CompressionLayer;
 use self::query::{federate, graph};
 use self::rules::ruler;
 use self::status::{health, session};
-use crate::compact::Compactor;
-use crate::ingest::{Ingest, Shards};
-use crate::meta;
-use crate::query::Queries;
-use crate::raft::Host;
-use crate::telemetry;
 
 /// Maximum body size for the read and rule configuration APIs.
 const MAX_FORM_BYTES: usize = 4 << 20;
-
-/// Path prefixes of the read API.
-const READ_API_PREFIXES: [&str; 3] = ["/api/v1", "/prometheus/api/v1", "/api/prom/api/v1"];
-
-/// State shared by all handlers.
-pub struct AppState {
-    pub ingest: Arc<Ingest>,
-    pub compactor: Arc<Compactor>,
-    pub queries: Arc<Queries>,
-    /// Shards with a local replica.
-    pub shards: Shards,
-    /// All Raft groups with a local replica.
-    pub host: Host,
-    pub cluster: meta::Client,
-    pub rules: RulerHandles,
-    pub telemetry: telemetry::Metrics,
-    pub ready: Arc<health::Readiness>,
-    pub process_info: ProcessInfo,
-    /// Whether the admin API is enabled.
-    pub admin: bool,
-    /// Limits the concurrent requests to the import paths to [`MAX_CONCURRENT_IMPORTS`].
-    pub import_permits: Arc<tokio::sync::Semaphore>,
-    pub event_streams: EventStreams,
-}
-
-/// Process details for `status/runtimeinfo`.
-#[derive(Debug, Clone, Default)]
-pub struct ProcessInfo {
-    pub node_name: String,
-    /// Working directory at start-up.
-    pub directory: String,
-    /// Start time in Unix milliseconds.
-    pub started_ms: i64,
-}
-
-pub type App = Arc<AppState>;
 
 #[cfg(feature = "testkit")]
 pub use access::read_arbitrary_certificate;
 pub use access::{WebConfig, WebError};
 #[cfg(feature = "testkit")]
 pub use alertmanager::decode_arbitrary as decode_arbitrary_alerts;
+pub use app::{App, AppState, ProcessInfo, RulerHandles};
 pub(crate) use query::json::query_data;
-pub use rules::ruler::RulerHandles;
 pub(crate) use rules::ruler::reload_all;
 pub use server::serve;
 pub(crate) use server::serve_with_prefix;
 pub use startup::StartupRouter;
 pub use status::event_streams::EventStreams;
-pub use status::health::Readiness;
+pub use status::readiness::Readiness;
 pub use write::dumps::MAX_CONCURRENT_IMPORTS;
 
 /// Builds the router with all routes.
@@ -221,7 +182,7 @@ fn alertmanager_routes(app: &App) -> Router<App> {
         .route_layer(from_fn(access::require_receivers))
         .merge(alertmanager::offboarding_routes().route_layer(from_fn(access::require_admin)))
         .merge(alertmanager::probe_routes().route_layer(from_fn(access::require_read)));
-    let routes = alertmanager::PREFIXES.iter().fold(routes, |routes, prefix| routes.nest(prefix, nested.clone()));
+    let routes = ALERTMANAGER_PREFIXES.iter().fold(routes, |routes, prefix| routes.nest(prefix, nested.clone()));
     routes.route_layer(map_response(async |response: Response| ([(header::CACHE_CONTROL, "no-store")], response)))
 }
 

@@ -16,7 +16,7 @@ use axum::http::{Method, Uri, header};
 use super::audit;
 use super::form::{Form, MAX_PAIRS, MediaType, TooManyPairs};
 use super::reply::{ApiError, ErrorType};
-use super::server::ExtractedQuery;
+use super::request::ExtractedQuery;
 use super::times::{parse_duration, parse_time};
 use crate::model::Matcher;
 use crate::model::labels::Quoted;

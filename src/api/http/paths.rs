@@ -15,6 +15,13 @@ use tower::ServiceExt;
 
 use super::form::hex_pair;
 
+/// Path prefixes of the read API.
+pub(super) const READ_API_PREFIXES: [&str; 3] = ["/api/v1", "/prometheus/api/v1", "/api/prom/api/v1"];
+/// Where Alertmanager's own paths are served. Mimir's clients append `/alertmanager` to their base URL, and so do the
+/// web UI and the links in notifications.
+pub(super) const ALERTMANAGER_PREFIXES: [&str; 3] =
+    ["/alertmanager", "/mimir/alertmanager", "/prometheus/alertmanager"];
+
 /// Characters that are invalid in a path, although clients send them.
 const INVALID_PATH_CHARS: &AsciiSet =
     &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');

@@ -14,7 +14,8 @@ use axum::response::{IntoResponse, Response};
 use tower::ServiceExt;
 use url::Url;
 
-use super::{READ_API_PREFIXES, alertmanager, openapi, paths};
+use super::openapi;
+use super::paths::{self, ALERTMANAGER_PREFIXES, READ_API_PREFIXES};
 
 /// Adds the path of `external_url`, if it has one, as a second way to `routes`.
 pub(super) fn with_prefix(routes: Router, external_url: &str) -> Router {
@@ -36,8 +37,7 @@ impl RoutePrefix {
         let mut root_routes = Vec::new();
         for route in openapi::paths() {
             root_routes.push(route.to_owned());
-            for (usual, aliases) in
-                [("/api/v1", &READ_API_PREFIXES[..]), ("/alertmanager", &alertmanager::PREFIXES[..])]
+            for (usual, aliases) in [("/api/v1", &READ_API_PREFIXES[..]), ("/alertmanager", &ALERTMANAGER_PREFIXES[..])]
             {
                 let Some(rest) = route.strip_prefix(usual) else { continue };
                 // An alias that only adds the prefix is stripped too, because it lacks some routes of the usual path.

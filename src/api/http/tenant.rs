@@ -18,13 +18,12 @@ use axum::http::{HeaderMap, HeaderName};
 use parking_lot::Mutex;
 
 use super::access::{Caller, check_all_tenants};
+use super::app::App;
+use super::audit;
 use super::reply::{ApiError, ErrorDetails, ErrorType};
-use super::server::{ClientAddress, ThrottledWarning};
-use super::{App, audit};
+use super::request::{ClientAddress, TENANT_HEADER};
+use super::server::ThrottledWarning;
 use crate::model::TenantId;
-
-/// The header that names the tenant.
-pub(super) const TENANT_HEADER: &str = "x-scope-orgid";
 
 const THANOS_HEADER: HeaderName = HeaderName::from_static("thanos-tenant");
 /// Minimum interval between warnings about an ignored [`THANOS_HEADER`].

@@ -17,7 +17,7 @@ use tokio_rustls::rustls::{
 };
 
 use super::alt_names::alt_names;
-use super::file::TlsServer;
+use super::tls_section::TlsServer;
 
 /// Errors begin with the name of a key.
 pub(super) fn verifier(

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
-use super::Caller;
 use super::yaml::list;
+use crate::api::http::reply::{ApiError, ErrorType};
 use crate::model::TenantId;
 
 /// A permission granted to a caller.
@@ -151,5 +151,28 @@ impl Grant {
             self.implied_tenant.clone_from(&previous.implied_tenant);
         }
         limited
+    }
+}
+
+/// A user or a token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::api::http) struct Caller {
+    pub name: String,
+    pub roles: Vec<Role>,
+    /// Tenants the caller may access; empty means all.
+    pub tenants: Vec<TenantId>,
+    /// The tenant of a request that names none, instead of `anonymous`.
+    implied_tenant: Option<TenantId>,
+}
+
+impl Caller {
+    /// Resolves and authorises the tenant of a request; `tenant` is the one in its header, if any.
+    pub(in crate::api::http) fn tenant(&self, tenant: Option<TenantId>) -> Result<TenantId, ApiError> {
+        let tenant = tenant.or_else(|| self.implied_tenant.clone()).unwrap_or_else(TenantId::anonymous);
+        let is_denied = |member: &TenantId| !self.tenants.is_empty() && !self.tenants.contains(member);
+        let Some(denied) = tenant.members().into_iter().find(is_denied) else { return Ok(tenant) };
+        let message =
+            format!("{:?} may not access tenant {denied} (web configuration file): check X-Scope-OrgID", self.name);
+        Err(ApiError::new(ErrorType::Forbidden, message))
     }
 }

@@ -12,13 +12,14 @@
 mod alt_names;
 mod client_auth;
 mod file;
-mod grants;
+pub(super) mod grants;
 mod passwords;
 mod rate_limit;
 mod refusals;
 mod refused_changes;
 mod reload;
 mod tls;
+mod tls_section;
 mod yaml;
 
 use std::net::IpAddr;
@@ -35,13 +36,12 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::reply::{ApiError, ErrorType, ForbiddenReason};
-use super::server::ClientAddress;
-use crate::model::TenantId;
+use super::request::ClientAddress;
 #[cfg(feature = "testkit")]
 pub use alt_names::read_arbitrary_certificate;
 pub use file::WebError;
 use file::WebFile;
-pub(super) use grants::Role;
+pub(super) use grants::{Caller, Role};
 use passwords::{LoginError, Passwords};
 use refusals::{Attempt, Code, Refusals};
 use refused_changes::RefusedChanges;
@@ -49,17 +49,6 @@ use refused_changes::RefusedChanges;
 /// Paths served without authentication, because health probes have no credentials.
 const PUBLIC_PATHS: [&str; 6] =
     ["/-/healthy", "/-/ready", "/health", "/ready", "/alertmanager/-/healthy", "/alertmanager/-/ready"];
-
-/// A user or a token.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Caller {
-    pub name: String,
-    pub roles: Vec<Role>,
-    /// Tenants the caller may access; empty means all.
-    pub tenants: Vec<TenantId>,
-    /// The tenant of a request that names none, instead of `anonymous`.
-    implied_tenant: Option<TenantId>,
-}
 
 /// The current web configuration, shared between clones.
 #[derive(Clone, Default)]
@@ -237,18 +226,6 @@ pub(super) fn check_all_tenants(request: &Extensions) -> Result<(), ApiError> {
             Err(ApiError::new(ErrorType::Forbidden, message))
         }
         _ => Ok(()),
-    }
-}
-
-impl Caller {
-    /// Resolves and authorises the tenant of a request; `tenant` is the one in its header, if any.
-    pub(super) fn tenant(&self, tenant: Option<TenantId>) -> Result<TenantId, ApiError> {
-        let tenant = tenant.or_else(|| self.implied_tenant.clone()).unwrap_or_else(TenantId::anonymous);
-        let is_denied = |member: &TenantId| !self.tenants.is_empty() && !self.tenants.contains(member);
-        let Some(denied) = tenant.members().into_iter().find(is_denied) else { return Ok(tenant) };
-        let message =
-            format!("{:?} may not access tenant {denied} (web configuration file): check X-Scope-OrgID", self.name);
-        Err(ApiError::new(ErrorType::Forbidden, message))
     }
 }
 

@@ -18,7 +18,7 @@ use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
 use crate::api::http::audit::shortened;
-use crate::api::http::tenant::TENANT_HEADER;
+use crate::api::http::request::TENANT_HEADER;
 
 pub(super) const WINDOW: Duration = Duration::from_secs(60);
 const MAX_CLIENTS: usize = 20;

@@ -18,7 +18,7 @@ use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{NamedGroup, ServerConfig, SupportedProtocolVersion};
 
 use super::client_auth;
-use super::file::TlsServer;
+use super::tls_section::TlsServer;
 use crate::peers::tls::Validity;
 
 /// Cipher suites that Prometheus knows and that no list changes: those of TLS 1.3, and old ones that are never offered.

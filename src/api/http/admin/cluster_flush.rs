@@ -12,7 +12,7 @@ use axum::extract::State;
 use axum::response::Response;
 use futures::future::join_all;
 
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::reply::{ApiError, ErrorType, no_data};
 use crate::env::work::spawn;
 use crate::meta;

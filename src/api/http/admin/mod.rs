@@ -12,7 +12,7 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::routing::{delete, get, post, put};
 
-use super::App;
+use super::app::App;
 use super::status::{active, cluster, tenants, top_queries, usage};
 use super::tenant::AllTenants;
 

@@ -10,7 +10,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::reply::{ApiError, ErrorType};
 use crate::compact::plan::Eligibility;
 use crate::env::work::spawn;

@@ -12,7 +12,7 @@ use axum::http::Uri;
 use axum::response::Response;
 use serde_json::{Map, Value, json};
 
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::audit;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorDetails, ErrorType, success};

@@ -21,7 +21,7 @@ use crate::alerting::alertmanager::service::Compiled;
 use crate::alerting::alertmanager::state::TenantState;
 use crate::alertmanager::alert::Alert;
 use crate::alertmanager::route::Route;
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::form::MediaType;
 use crate::api::http::reply::{ApiError, ErrorType};
 use crate::api::http::tenant::Tenant;

@@ -27,14 +27,11 @@ pub(super) use self::context::Context;
 #[cfg(feature = "testkit")]
 pub use self::decode::decode_arbitrary;
 pub(super) use self::overview::Overview;
+use super::app::App;
+use super::paths;
 use super::status::prometheus::buildinfo;
-use super::{App, paths};
 
-/// Where Alertmanager's own paths are served. Mimir's clients append `/alertmanager` to their base URL, and so do the
-/// web UI and the links in notifications.
-pub(super) const PREFIXES: [&str; 3] = ["/alertmanager", "/mimir/alertmanager", "/prometheus/alertmanager"];
-
-/// API v2, below [`PREFIXES`].
+/// API v2, below `ALERTMANAGER_PREFIXES`.
 pub(super) fn routes() -> Router<App> {
     Router::new()
         .route("/api/v2/alerts", get(alerts::list).post(alerts::post).fallback(status::only("GET,POST")))
@@ -49,21 +46,21 @@ pub(super) fn routes() -> Router<App> {
         .route("/api/v1/{*path}", any(status::removed_api))
 }
 
-/// Below [`PREFIXES`].
+/// Below `ALERTMANAGER_PREFIXES`.
 pub(super) fn test_routes() -> Router<App> {
     Router::new()
         .route("/api/v2/receivers/test", post(receivers::test))
         .method_not_allowed_fallback(status::only("POST"))
 }
 
-/// Below [`PREFIXES`].
+/// Below `ALERTMANAGER_PREFIXES`.
 pub(super) fn admin_routes() -> Router<App> {
     Router::new()
         // The same as the node's own path, for sidecars that know only Alertmanager's base URL.
         .route("/-/reload", post(status::reload).fallback(paths::method_not_allowed))
 }
 
-/// Below [`PREFIXES`].
+/// Below `ALERTMANAGER_PREFIXES`.
 pub(super) fn health_routes() -> Router<App> {
     Router::new()
         .route("/-/healthy", get(status::healthy))

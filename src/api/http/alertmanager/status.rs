@@ -16,9 +16,10 @@ use serde_json::{Value, json};
 use super::context::{Context, OFF};
 use super::encode::Time;
 use super::failure::Failure;
+use crate::api::http::access::WebConfig;
+use crate::api::http::app::App;
 use crate::api::http::reply::plain_error;
 use crate::api::http::rules::ruler;
-use crate::api::http::{App, WebConfig};
 use crate::meta::protocol;
 
 /// The release whose API this is. Clients choose their behaviour by it.

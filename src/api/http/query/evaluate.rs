@@ -13,14 +13,14 @@ use axum::response::Response;
 use super::explain::Explainer;
 use super::json::QueryData;
 use super::stats::{self, StatsLevel};
-use crate::api::http::App;
+use super::text::parse_text;
+use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, enveloped, html_safe, success};
 use crate::api::http::tenant::Tenants;
 use crate::api::http::times::parse_duration;
 use crate::error::{HasKind, Kind};
 use crate::model::StepGrid;
-use crate::promql;
 use crate::promql::annotations::{API_LIMIT, Severity};
 use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
@@ -34,9 +34,6 @@ use crate::query::{QueryError, QueryOutput, QueryRequest, Resolution};
 /// Maximum steps of a range query.
 const MAX_STEPS: i128 = 11_000;
 const NS_PER_MS: i128 = 1_000_000;
-
-/// Maximum query length for endpoints that parse a query without evaluating it. The AST is far larger than the text.
-const MAX_PARSE_BYTES: usize = 128 << 10;
 
 /// Warning added when `limit` truncates a result.
 pub(super) const TRUNCATED: &str = "results truncated due to limit";
@@ -120,13 +117,6 @@ pub(in crate::api::http) fn parse_query_parameter(app: &App, params: &Params) ->
 /// Parses the `query` parameter for endpoints that do not evaluate it.
 pub(in crate::api::http) fn parse_ast(app: &App, params: &Params) -> Result<Ast, String> {
     parse_text(app, params.get("query").unwrap_or_default())
-}
-
-pub(in crate::api::http) fn parse_text(app: &App, text: &str) -> Result<Ast, String> {
-    if text.len() > MAX_PARSE_BYTES {
-        return Err(format!("a query of {} bytes is too long for this API (limit {MAX_PARSE_BYTES})", text.len()));
-    }
-    promql::parse(text, app.queries.parse_options()).map_err(|e| e.to_string())
 }
 
 fn timeout(params: &Params) -> Result<Option<Duration>, ApiError> {

@@ -14,7 +14,7 @@ use futures::FutureExt;
 
 use super::evaluate::parse_ast;
 use super::json::{push_labels, push_number, push_time};
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::body::JsonList;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, enveloped, no_data};

@@ -7,8 +7,8 @@
 
 use serde_json::{Map, Value, json};
 
-use super::evaluate::parse_text;
-use crate::api::http::App;
+use super::text::parse_text;
+use crate::api::http::app::App;
 use crate::api::http::reply::ApiError;
 use crate::promql::ast::{Ast, Expr};
 use crate::promql::exec::profile::Profile;

@@ -7,23 +7,25 @@
 //!
 //! Source: Prometheus `web/federate.go`, text format 0.0.4.
 
+mod names;
 mod protobuf;
 
 use std::io::Write;
 
+use self::names::{escape_legacy, labels_without_name};
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::body::{BODY_CHUNK_BYTES, ChunkedBody, body_of};
 use crate::api::http::params::Params;
 use crate::api::http::reply::read_error;
 use crate::api::http::tenant::Tenants;
+use crate::model::Histogram;
 use crate::model::buckets::buckets;
 use crate::model::labels::{is_legacy_label_name, is_legacy_metric_name};
 use crate::model::number::format_g;
-use crate::model::{Histogram, Labels, METRIC_NAME};
 use crate::promql::exec::column::Sample;
 use crate::query::{JobOutput, NewestSample, QueryJob, QueryKind};
 
@@ -206,16 +208,6 @@ impl FederateText {
             out.extend_from_slice(escape_legacy(name).as_bytes());
         }
     }
-}
-
-/// Escapes a name for legacy clients by replacing invalid characters with `_`.
-fn escape_legacy(name: &str) -> String {
-    let is_valid = |at: usize, c: char| c.is_ascii_alphabetic() || c == ':' || at > 0 && c.is_ascii_digit();
-    name.char_indices().map(|(at, c)| if is_valid(at, c) { c } else { '_' }).collect()
-}
-
-fn labels_without_name(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
-    labels.iter().filter(|(name, _)| *name != METRIC_NAME)
 }
 
 fn push_escaped(out: &mut Vec<u8>, text: &str) {

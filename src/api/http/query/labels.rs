@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::evaluate::TRUNCATED;
 use super::json::push_labels;
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::body::{BODY_CHUNK_BYTES, ChunkedBody, JsonList};
 use crate::api::http::params::Params;
 use crate::api::http::paths;

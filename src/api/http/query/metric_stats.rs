@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::reply::ApiError;
 use crate::api::http::rules::rule_view::{KeyedGroup, groups_reading};
 use crate::error::Error;

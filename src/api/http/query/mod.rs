@@ -16,11 +16,12 @@ mod metric_stats;
 mod read;
 mod search;
 mod stats;
+pub(super) mod text;
 
 use axum::Router;
 use axum::routing::{get, post};
 
-use super::App;
+use super::app::App;
 
 /// Part of the read API.
 pub(super) fn routes() -> Router<App> {

@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use futures::stream;
 use prost::Message;
 
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::body::{body_of, streamed};
 use crate::api::http::reply::read_error;
 use crate::api::http::tenant::Tenants;

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::metric_metadata::MetricMetadata;
 use super::metric_stats::{MetricStats, StatsKey, StatsRecord, StatsRequest};
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::body::{BODY_CHUNK_BYTES, ChunkedBody, body_of};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, push_html_safe, with_caveat};

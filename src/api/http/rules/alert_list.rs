@@ -15,13 +15,14 @@ use axum::response::Response;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::alert_log::describe_delivery;
-use super::rule_view::{KeyedGroup, RuleView, StateCounts, format_id, groups_of, parse_id, rules_of};
+use super::rule_view::{
+    KeyedGroup, RuleView, StateCounts, describe_delivery, format_id, groups_of, parse_id, rules_of,
+};
 use super::state::{format_value, label_map};
 use crate::alerting::replicated::log::{AlertEvent, Delivery, fingerprint};
 use crate::alerting::replicated::state::{Alert, RuleGroup};
-use crate::api::http::App;
 use crate::api::http::alertmanager::{Context, Overview};
+use crate::api::http::app::App;
 use crate::api::http::listing::{Page, TextSearch, choices, is_chosen};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, success};

@@ -12,13 +12,13 @@ use axum::response::Response;
 use serde_json::{Value, json};
 
 use super::alert_list::AlertFilter;
-use super::rule_view::{KeyedGroup, format_id, groups_of, parse_id, rules_of};
+use super::rule_view::{KeyedGroup, describe_delivery, format_id, groups_of, parse_id, rules_of};
 use super::state::label_map;
 use crate::alerting::GroupKey;
 use crate::alerting::replicated::definition::labels_of;
 use crate::alerting::replicated::log::{AlertEvent, Delivery, fingerprint};
 use crate::alerting::replicated::state::RuleGroup;
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::params::{Params, strconv_error};
 use crate::api::http::reply::{ApiError, success};
 use crate::api::http::tenant::Tenant;
@@ -157,8 +157,4 @@ fn describe(key: &GroupKey, event: &AlertEvent, is_of_one_alert: bool) -> Value 
         fields["inferred"] = delivery.fingerprints.is_empty().into();
     }
     fields
-}
-
-pub(super) fn describe_delivery(Delivery { at, alertmanager, alerts, error, .. }: &Delivery) -> Value {
-    json!({"time": format_timestamp(*at), "alertmanager": alertmanager, "alerts": alerts, "error": error})
 }

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::state::label_map;
 use crate::alerting::replicated::definition::GroupDefaults;
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::listing::Page;
 use crate::api::http::params::Params;
 use crate::api::http::query::evaluate::{parse_query_parameter, query_error};

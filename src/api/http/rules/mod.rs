@@ -17,7 +17,7 @@ use axum::Router;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{delete, get};
 
-use super::App;
+use super::app::App;
 
 /// Part of the read API.
 pub(super) fn routes() -> Router<App> {

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use super::rule_view::{KeyedGroup, RuleView, StateCounts, groups_of, origin_of, parse_id, rules_of};
 use super::state::{health_of, seconds};
 use crate::alerting::replicated::owners::Owners;
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::listing::{Page, TextSearch, choices, is_chosen};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, success};

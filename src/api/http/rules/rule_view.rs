@@ -14,9 +14,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::state::{health_of, seconds, state_of};
 use crate::alerting::replicated::definition::labels_of;
+use crate::alerting::replicated::log::Delivery;
 use crate::alerting::replicated::state::{RuleGroup, RuleState};
 use crate::alerting::{GroupKey, GroupOrigin};
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::ApiError;
 use crate::model::TenantId;
@@ -170,4 +171,8 @@ pub(in crate::api::http) fn format_id(id: u64) -> String {
 pub(in crate::api::http) fn parse_id(params: &Params, name: &str) -> Result<Option<u64>, ApiError> {
     let invalid = |text| ApiError::parameter(name, format!("expected 16 hexadecimal digits, got {}", Quoted(text)));
     params.get(name).map(|text| u64::from_str_radix(text, 16).map_err(|_| invalid(text))).transpose()
+}
+
+pub(super) fn describe_delivery(Delivery { at, alertmanager, alerts, error, .. }: &Delivery) -> Value {
+    json!({"time": format_timestamp(*at), "alertmanager": alertmanager, "alerts": alerts, "error": error})
 }

@@ -19,14 +19,15 @@ use serde_json::json;
 use crate::alerting::replicated::command::{AdoptGroup, Command, DeleteGroups, SetGroup};
 use crate::alerting::replicated::definition::GroupDefaults;
 use crate::alerting::replicated::state::{CommandRejection, RuleState};
-use crate::alerting::ruler::backfill::Backfills;
 use crate::alerting::ruler::group_task::RulerContext;
 use crate::alerting::ruler::rule_files::{RuleFiles, ignores_rule_files};
 use crate::alerting::{Definition, GroupKey, GroupOrigin};
+use crate::api::http::access::WebConfig;
+use crate::api::http::app::App;
+use crate::api::http::audit;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, read_error, success};
 use crate::api::http::tenant::Tenant;
-use crate::api::http::{App, WebConfig, audit};
 use crate::config::LiveConfig;
 use crate::error::{Error, Kind};
 use crate::meta::protocol;
@@ -37,13 +38,6 @@ use crate::yaml::to_yaml;
 
 /// Timeout for a rule change; clients do not wait longer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Ruler components used by the handlers.
-pub struct RulerHandles {
-    pub context: std::sync::Arc<RulerContext>,
-    pub files: RuleFiles,
-    pub backfills: Backfills,
-}
 
 /// Proposes a change. After a timeout the change may still be committed.
 async fn propose<C: Command>(app: &App, command: &C) -> Result<Result<C::CommandReply, CommandRejection>, ApiError> {

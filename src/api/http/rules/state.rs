@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::alerting::GroupKey;
 use crate::alerting::replicated::definition::labels_of;
 use crate::alerting::replicated::state::{RuleGroup, RuleState};
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::params::{Params, strconv_error};
 use crate::api::http::reply::{ApiError, ErrorType, success};
 use crate::api::http::tenant::{OptionalTenant, Tenants};

@@ -24,7 +24,6 @@ mod stream;
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
-use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -50,6 +49,7 @@ use tower::ServiceExt;
 
 use super::access::{WebConfig, authenticate};
 use super::prefix::with_prefix;
+use super::request::{ClientAddress, ExtractedQuery};
 use activity::ConnectionActivity;
 use request_body::RequestBody;
 use stream::{CutQueries, HttpStream};
@@ -73,15 +73,6 @@ const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nRetry-
 /// Response to plain HTTP on a TLS port, worded as in Go's server.
 const PLAIN_HTTP_RESPONSE: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A query string that hyper would reject, because it is too long or has unescaped characters. `framing` cuts it out of
-/// the request line before hyper reads that line.
-#[derive(Debug, Clone)]
-pub(super) struct ExtractedQuery(pub Bytes);
-
-/// The peer address of a request: the client or a proxy.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct ClientAddress(pub IpAddr);
 
 /// Serves `routes` on `listener` with the TLS and authentication of `web`. After `stop`, waits for requests in flight.
 pub async fn serve(

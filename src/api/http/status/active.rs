@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 
 use super::query_survey::{QuerySurvey, ask};
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, no_data};
 use crate::api::http::tenant::Scope;

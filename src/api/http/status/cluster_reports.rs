@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::report::node_report;
 use crate::meta::{self, Placement, shard_of_group};
 use crate::model::NodeId;

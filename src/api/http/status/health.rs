@@ -5,64 +5,18 @@
 //!
 //! *Not here:* metric definitions (each module's `Metrics`).
 
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::reply::ApiError;
 use crate::env::{CLOCK_TOLERANCE_MS, Clock};
 use crate::ingest::limits::sender_clocks::SenderClockSkew;
 use crate::telemetry::Exposition;
 
-/// Whether the node accepts requests.
-#[derive(Debug, Default)]
-pub struct Readiness {
-    phase: AtomicU8,
-    isolated: AtomicBool,
-    stopping: CancellationToken,
-}
-
 /// Distinguishes a stopping node from a starting one, as in Prometheus.
 pub(in crate::api::http) const STOPPING_HEADER: &str = "x-prometheus-stopping";
-
-const READY: u8 = 1;
-const STOPPING: u8 = 2;
-
-impl Readiness {
-    /// Marks the node as ready, unless it is already stopping.
-    pub fn set_ready(&self) {
-        // `compare_exchange` fails only if the node is already ready or stopping.
-        let _ = self.phase.compare_exchange(0, READY, Ordering::AcqRel, Ordering::Acquire);
-    }
-
-    /// Marks the node as stopping, so that load balancers route around it.
-    pub fn set_stopping(&self) {
-        self.phase.store(STOPPING, Ordering::Release);
-        self.stopping.cancel();
-    }
-
-    /// Resolves once the node is stopping.
-    pub(in crate::api::http) fn stopping(&self) -> WaitForCancellationFutureOwned {
-        self.stopping.clone().cancelled_owned()
-    }
-
-    /// Records whether all other nodes are unreachable: without a majority nothing can be acknowledged or read.
-    pub fn set_isolated(&self, isolated: bool) {
-        if self.isolated.swap(isolated, Ordering::AcqRel) != isolated {
-            let message =
-                if isolated { "not ready: no other node is reachable" } else { "other nodes are reachable again" };
-            tracing::warn!("{message}");
-        }
-    }
-
-    pub fn is_ready(&self) -> bool {
-        self.phase.load(Ordering::Acquire) == READY && !self.isolated.load(Ordering::Acquire)
-    }
-}
 
 /// `GET /-/ready`.
 pub(in crate::api::http) async fn ready(State(app): State<App>) -> Response {
@@ -73,7 +27,7 @@ pub(in crate::api::http) async fn ready(State(app): State<App>) -> Response {
             app.ingest.senders.skew(app.cluster.clock.monotonic()).map_or_else(String::new, sender_clock_warning);
         return format!("Metrolith is ready.\n{}{sender_warning}", clock_warning(&*app.cluster.clock)).into_response();
     }
-    let is_stopping = app.ready.phase.load(Ordering::Acquire) == STOPPING;
+    let is_stopping = app.ready.is_stopping();
     let me = app.cluster.peers.me().map(|me| me.node);
     let is_removed = me.is_some_and(|me| !app.cluster.views.current().has_node(me));
     let problem = match (is_removed, is_stopping) {

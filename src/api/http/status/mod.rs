@@ -12,6 +12,7 @@ pub(super) mod prometheus;
 mod prometheus_config;
 mod pushed_groups;
 mod query_survey;
+pub(super) mod readiness;
 mod self_metrics;
 pub(super) mod session;
 mod setting_differences;
@@ -25,7 +26,7 @@ pub(super) mod usage;
 use axum::Router;
 use axum::routing::{delete, get};
 
-use super::App;
+use super::app::App;
 use super::tenant::Tenants;
 
 /// Part of the read API.

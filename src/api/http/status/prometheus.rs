@@ -14,7 +14,7 @@ use futures::FutureExt;
 use serde_json::{Value, json};
 
 use super::prometheus_config::retention;
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, enveloped, success, success_of};
 use crate::api::http::tenant::{OptionalTenant, Tenant, Tenants};

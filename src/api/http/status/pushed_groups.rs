@@ -12,7 +12,7 @@ use serde::{Serialize, Serializer};
 use serde_json::json;
 
 use crate::alerting::replicated::pushed::{Groups, TIME_FAMILIES, size_of_group};
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::reply::{ApiError, ErrorType, success};
 use crate::api::http::tenant::Tenant;
 use crate::env::work::offload;

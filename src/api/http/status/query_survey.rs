@@ -10,7 +10,7 @@ use axum::response::Response;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, enveloped, html_safe};
 use crate::api::query_lists::{Answer, Question, answer};

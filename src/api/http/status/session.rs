@@ -14,19 +14,17 @@ use axum::response::Response;
 use serde_json::json;
 
 use super::tenant_survey::TenantSurvey;
-use crate::api::http::App;
 use crate::api::http::access::{Caller, Role};
+use crate::api::http::app::App;
 use crate::api::http::listing::TextSearch;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, success};
-use crate::api::http::server::ClientAddress;
-use crate::api::http::tenant::{TENANT_HEADER, Tenants};
+use crate::api::http::request::{ClientAddress, TENANT_HEADER, user_name};
+use crate::api::http::tenant::Tenants;
 use crate::model::TenantId;
 use crate::query::with_caller;
 
 const MAX_TENANTS: usize = 1000;
-/// Names are cut to this length, because the lists of queries keep them.
-const MAX_USER_BYTES: usize = 128;
 
 /// `GET /api/v1/status/session`.
 pub(in crate::api::http) async fn session(
@@ -81,15 +79,4 @@ pub(in crate::api::http) async fn attribute_queries(State(app): State<App>, requ
         Some(caller) => with_caller(caller.into(), response).await,
         None => response.await,
     }
-}
-
-/// The name in `ui.user_header`, or else the login. The header wins, because a proxy has one login for all its users.
-pub(in crate::api::http) fn user_name(app: &App, request: &Parts) -> Option<String> {
-    // A proxy that adds to the client's header puts its own value last.
-    let header = request.headers.get_all(app.ingest.config.ui.user_header.as_str()).iter().next_back();
-    let name = match header.filter(|value| !value.is_empty()) {
-        Some(value) => String::from_utf8_lossy(value.as_bytes()),
-        None => request.extensions.get::<Arc<Caller>>()?.name.as_str().into(),
-    };
-    Some(name[..name.floor_char_boundary(MAX_USER_BYTES)].to_owned())
 }

@@ -12,7 +12,7 @@ use axum::response::Response;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::reply::success;
 use crate::api::report::settings_report;
 use crate::meta::{Node, protocol};

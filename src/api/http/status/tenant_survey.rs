@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use crate::alerting::replicated::definition::GroupOrigin;
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::model::{NodeId, TenantId};
 use crate::proto::v1::{TenantLoadReply, TenantLoadRequest};
 

@@ -10,8 +10,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::tenant_survey::{TenantSurvey, TenantUse};
-use crate::api::http::App;
 use crate::api::http::admin::tenant_limits;
+use crate::api::http::app::App;
 use crate::api::http::listing::{Page, TextSearch};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, success};

@@ -9,7 +9,7 @@ use axum::response::Response;
 use serde_json::json;
 
 use super::query_survey::QuerySurvey;
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::ApiError;
 use crate::api::http::tenant::Scope;

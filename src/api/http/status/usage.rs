@@ -13,7 +13,7 @@ use futures::FutureExt;
 use serde_json::{Value, json};
 
 use super::tenant_survey::TenantSurvey;
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::listing::{Page, choices};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, success_of};

@@ -11,7 +11,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 
-use crate::api::http::server::ExtractedQuery;
+use crate::api::http::request::ExtractedQuery;
 use crate::model::TenantId;
 
 /// Each page of Prometheus, and the screen that replaces it.

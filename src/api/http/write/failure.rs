@@ -9,7 +9,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::reply::{plain_error, write_status};
 use crate::error::{HasKind, Kind};
 use crate::ingest::IngestError;

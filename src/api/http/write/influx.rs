@@ -14,7 +14,7 @@ use serde_json::json;
 use super::dumps::extra_labels;
 use super::failure::WriteFailure;
 use super::receive::receive;
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::tenant::Tenant;
 use crate::error::Kind;

@@ -17,7 +17,7 @@ use axum::routing::{get, post};
 
 pub(super) use self::failure::count_refused;
 use self::pushgateway::change_group;
-use super::App;
+use super::app::App;
 
 pub(super) fn routes() -> Router<App> {
     Router::new()

@@ -18,7 +18,7 @@ use serde_json::json;
 use super::body::header_text;
 use super::failure::WriteFailure;
 use super::receive::receive;
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::server::grpc;
 use crate::api::http::tenant::Tenant;
 use crate::config::Feature;

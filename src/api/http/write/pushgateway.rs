@@ -17,7 +17,7 @@ use super::body::{header_text, read_decompressed};
 use super::failure::WriteFailure;
 use super::receive::{body_limit, task_failure};
 use crate::alerting::replicated::pushed::{Groups, size_of_group};
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::tenant::Tenant;
 use crate::config::{ByteSize, Limits};
 use crate::env::work::{offload, spawn};

@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 use super::body::{self, header_text};
 use super::failure::WriteFailure;
 use super::receive::{Push, body_limit, task_failure};
-use crate::api::http::App;
+use crate::api::http::app::App;
 use crate::api::http::tenant::Tenant;
 use crate::env::work::spawn;
 use crate::error::Kind;

@@ -10,7 +10,7 @@ use std::iter::Peekable;
 use prost::Message;
 use prost::encoding::encode_varint;
 
-use super::{escape_legacy, labels_without_name};
+use super::names::{escape_legacy, labels_without_name};
 use crate::api::http::body::{BODY_CHUNK_BYTES, ChunkedBody};
 use crate::exposition::native;
 use crate::model::buckets::buckets;

@@ -1,0 +1,52 @@
+//! The section `tls_server_config`, as written.
+
+use std::path::PathBuf;
+
+use serde::Deserialize;
+
+use super::yaml::{list, nullable};
+
+/// Server TLS settings, with Prometheus' names.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct TlsServer {
+    #[serde(deserialize_with = "nullable")]
+    pub(super) cert_file: PathBuf,
+    #[serde(deserialize_with = "nullable")]
+    pub(super) cert: String,
+    #[serde(deserialize_with = "nullable")]
+    pub(super) key_file: PathBuf,
+    #[serde(deserialize_with = "nullable")]
+    pub(super) key: String,
+    #[serde(deserialize_with = "nullable")]
+    pub(super) client_auth_type: String,
+    #[serde(deserialize_with = "nullable")]
+    pub(super) client_ca_file: PathBuf,
+    #[serde(deserialize_with = "nullable")]
+    pub(super) client_ca: String,
+    #[serde(deserialize_with = "nullable")]
+    pub(super) min_version: String,
+    #[serde(deserialize_with = "nullable")]
+    pub(super) max_version: String,
+    #[serde(deserialize_with = "nullable")]
+    pub(super) cipher_suites: Vec<String>,
+    #[serde(deserialize_with = "nullable")]
+    pub(super) curve_preferences: Vec<String>,
+    #[serde(deserialize_with = "list")]
+    pub(super) client_allowed_sans: Option<Vec<String>>,
+    /// Accepted but ignored, as in Go's `crypto/tls`.
+    pub(super) prefer_server_cipher_suites: Option<bool>,
+}
+
+impl TlsServer {
+    /// As in Prometheus, versions and algorithms alone do not turn TLS on.
+    pub(super) fn is_on(&self) -> bool {
+        [&self.cert_file, &self.key_file, &self.client_ca_file].iter().any(|file| !file.as_os_str().is_empty())
+            || [&self.cert, &self.key, &self.client_ca, &self.client_auth_type].iter().any(|text| !text.is_empty())
+            || self.lists_names()
+    }
+
+    pub(super) fn lists_names(&self) -> bool {
+        self.client_allowed_sans.as_ref().is_some_and(|names| !names.is_empty())
+    }
+}

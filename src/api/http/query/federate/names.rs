@@ -1,0 +1,13 @@
+//! Names and labels as both formats of federation write them.
+
+use crate::model::{Labels, METRIC_NAME};
+
+/// Escapes a name for legacy clients by replacing invalid characters with `_`.
+pub(super) fn escape_legacy(name: &str) -> String {
+    let is_valid = |at: usize, c: char| c.is_ascii_alphabetic() || c == ':' || at > 0 && c.is_ascii_digit();
+    name.char_indices().map(|(at, c)| if is_valid(at, c) { c } else { '_' }).collect()
+}
+
+pub(super) fn labels_without_name(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
+    labels.iter().filter(|(name, _)| *name != METRIC_NAME)
+}
