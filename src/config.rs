@@ -171,7 +171,8 @@ impl Config {
         let file_error = |path: &Path, message| Error::File { path: path.to_owned(), message };
         let (mut rest_of_file, mut scraping) = (None, None);
         if let Some(path) = file {
-            let text = std::fs::read_to_string(path).map_err(|source| Error::Read { path: path.to_owned(), source })?;
+            let text = std::fs::File::open(path).and_then(crate::yaml::read_text);
+            let text = text.map_err(|source| Error::Read { path: path.to_owned(), source })?;
             let parsed = yaml::read(&text, variables).map_err(|message| file_error(path, message))?;
             (config, warnings, scraping) = (parsed.config, parsed.warnings, Some(parsed.scraping));
             config.resolve_paths(path);

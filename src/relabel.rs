@@ -164,7 +164,8 @@ mod tests {
 
     fn compile(case: &Value) -> Result<Relabeller, String> {
         let names = if case["name_validation"] == "legacy" { NameScheme::Legacy } else { NameScheme::Utf8 };
-        let rules: Vec<Relabel> = serde_saphyr::from_str(&case["rules"].to_string()).map_err(|e| e.to_string())?;
+        let rules: Vec<Relabel> =
+            crate::config::syntax::parse(&case["rules"].to_string()).map_err(|e| e.to_string())?;
         rules.iter().try_for_each(|rule| rule.validate_strictly(names))?;
         Ok(Relabeller::with_names(&rules, names).unwrap())
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::de::{duration, or_default};
+use super::de::duration;
 use super::discovery::{SourceConfig, validate_addresses};
 use super::http::Expandable;
 use super::inline::{expand_discovery, expand_http, with_discovery};
@@ -20,9 +20,7 @@ use crate::model::TenantId;
 #[serde(default, deny_unknown_fields)]
 pub struct Alerting {
     /// Relabelling applied to alerts before they are sent to any Alertmanager.
-    #[serde(deserialize_with = "or_default")]
     pub alert_relabel_configs: Vec<Relabel>,
-    #[serde(deserialize_with = "or_default")]
     pub alertmanagers: Vec<Alertmanagers>,
 }
 
@@ -41,10 +39,8 @@ with_discovery! {
         /// The tenants whose alerts go here. Empty means all tenants that no entry names.
         pub tenants: Vec<String>,
         /// Relabelling applied to Alertmanager targets; dropped targets receive no alerts.
-        #[serde(deserialize_with = "or_default")]
         pub relabel_configs: Vec<Relabel>,
         /// Relabelling applied to alerts sent to this set.
-        #[serde(deserialize_with = "or_default")]
         pub alert_relabel_configs: Vec<Relabel>,
     }
 }

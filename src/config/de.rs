@@ -20,7 +20,7 @@ pub(super) fn optional_path<'de, D: Deserializer<'de>>(de: D) -> Result<Option<P
     Ok(Option::<PathBuf>::deserialize(de)?.filter(|path| !path.as_os_str().is_empty()))
 }
 
-/// Reads null, which is what a key without a value has, as the default.
+/// Reads null as the default in JSON too.
 pub(crate) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(de: D) -> Result<T, D::Error> {
     Ok(Option::<T>::deserialize(de)?.unwrap_or_default())
 }

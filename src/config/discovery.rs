@@ -42,7 +42,6 @@ with_defaults! {
     /// Lists of targets in files.
     pub struct FileConfig {
         /// Patterns, with wildcards in the last element only.
-        #[serde(deserialize_with = "or_default")]
         pub files: Vec<PathBuf>,
         /// How often files are read although they look unchanged.
         #[serde(deserialize_with = "duration")]
@@ -63,7 +62,6 @@ with_http_config! {
 with_defaults! {
     /// DNS-based discovery of targets.
     pub struct DnsConfig {
-        #[serde(deserialize_with = "or_default")]
         pub names: Vec<String>,
         #[serde(rename = "type")]
         pub kind: DnsKind = DnsKind::Srv,
@@ -95,15 +93,11 @@ with_http_config! {
     pub struct KubernetesConfig {
         /// Required.
         pub role: Option<KubernetesRole>,
-        #[serde(deserialize_with = "or_default")]
         pub api_server: Secret,
         #[serde(deserialize_with = "optional_path")]
         pub kubeconfig_file: Option<PathBuf>,
-        #[serde(deserialize_with = "or_default")]
         pub namespaces: Namespaces,
-        #[serde(deserialize_with = "or_default")]
         pub selectors: Vec<Selector>,
-        #[serde(deserialize_with = "or_default")]
         pub attach_metadata: AttachMetadata,
     }
 }
@@ -124,7 +118,6 @@ pub enum KubernetesRole {
 #[serde(default, deny_unknown_fields)]
 pub struct Namespaces {
     pub own_namespace: bool,
-    #[serde(deserialize_with = "or_default")]
     pub names: Vec<String>,
 }
 
@@ -133,9 +126,9 @@ pub struct Namespaces {
 #[serde(deny_unknown_fields)]
 pub struct Selector {
     pub role: KubernetesRole,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default)]
     pub label: String,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default)]
     pub field: String,
 }
 
@@ -156,36 +149,25 @@ with_http_config! {
         /// `host:port`, or a URL.
         pub server: Secret = Secret("localhost:8500".into()),
         pub scheme: String = "http".into(),
-        #[serde(deserialize_with = "or_default")]
         pub path_prefix: String,
-        #[serde(deserialize_with = "or_default")]
         pub token: Secret,
         /// By default, that of the agent.
-        #[serde(deserialize_with = "or_default")]
         pub datacenter: String,
-        #[serde(deserialize_with = "or_default")]
         pub namespace: String,
-        #[serde(deserialize_with = "or_default")]
         pub partition: String,
         /// The older form of `basic_auth`.
-        #[serde(deserialize_with = "or_default")]
         pub username: String,
-        #[serde(deserialize_with = "or_default")]
         pub password: Secret,
         /// Empty means all.
-        #[serde(deserialize_with = "or_default")]
         pub services: Vec<String>,
         /// An instance must have all of them.
-        #[serde(deserialize_with = "or_default")]
         pub tags: Vec<String>,
         pub tag_separator: String = ",".into(),
         #[serde(deserialize_with = "labels")]
         pub node_meta: BTreeMap<String, String>,
         /// An expression that selects services of the catalog.
-        #[serde(deserialize_with = "or_default")]
         pub filter: String,
         /// An expression that selects instances.
-        #[serde(deserialize_with = "or_default")]
         pub health_filter: String,
         pub allow_stale: bool = true,
         /// The least time between two queries for the same thing.

@@ -67,11 +67,9 @@ impl fmt::Debug for Secret {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct BasicAuth {
-    #[serde(deserialize_with = "or_default")]
     pub username: String,
     #[serde(deserialize_with = "optional_path")]
     pub username_file: Option<PathBuf>,
-    #[serde(deserialize_with = "or_default")]
     pub password: Secret,
     #[serde(deserialize_with = "optional_path")]
     pub password_file: Option<PathBuf>,
@@ -84,7 +82,6 @@ pub struct Authorization {
     /// The scheme, such as `Bearer`.
     #[serde(rename = "type")]
     pub kind: String,
-    #[serde(deserialize_with = "or_default")]
     pub credentials: Secret,
     #[serde(deserialize_with = "optional_path")]
     pub credentials_file: Option<PathBuf>,
@@ -100,28 +97,18 @@ impl Default for Authorization {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct OAuth2 {
-    #[serde(deserialize_with = "or_default")]
     pub client_id: String,
-    #[serde(deserialize_with = "or_default")]
     pub client_secret: Secret,
     #[serde(deserialize_with = "optional_path")]
     pub client_secret_file: Option<PathBuf>,
-    #[serde(deserialize_with = "or_default")]
     pub scopes: Vec<String>,
-    #[serde(deserialize_with = "or_default")]
     pub token_url: Secret,
     /// Further parameters of a token request.
-    #[serde(deserialize_with = "or_default")]
     pub endpoint_params: BTreeMap<String, Secret>,
-    #[serde(deserialize_with = "or_default")]
     pub tls_config: TlsConfig,
-    #[serde(deserialize_with = "or_default")]
     pub proxy_url: Secret,
-    #[serde(deserialize_with = "or_default")]
     pub no_proxy: String,
-    #[serde(deserialize_with = "or_default")]
     pub proxy_from_environment: bool,
-    #[serde(deserialize_with = "or_default")]
     pub proxy_connect_header: BTreeMap<String, Vec<Secret>>,
 }
 
@@ -129,11 +116,8 @@ pub struct OAuth2 {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Header {
-    #[serde(deserialize_with = "or_default")]
     pub values: Vec<String>,
-    #[serde(deserialize_with = "or_default")]
     pub secrets: Vec<Secret>,
-    #[serde(deserialize_with = "or_default")]
     pub files: Vec<PathBuf>,
 }
 
@@ -142,25 +126,20 @@ pub struct Header {
 #[serde(default, deny_unknown_fields)]
 pub struct TlsConfig {
     /// The certificates to trust instead of the system's.
-    #[serde(deserialize_with = "or_default")]
     pub ca: String,
     #[serde(deserialize_with = "optional_path")]
     pub ca_file: Option<PathBuf>,
     /// The client certificate.
-    #[serde(deserialize_with = "or_default")]
     pub cert: String,
     #[serde(deserialize_with = "optional_path")]
     pub cert_file: Option<PathBuf>,
     /// The client's private key.
-    #[serde(deserialize_with = "or_default")]
     pub key: Secret,
     #[serde(deserialize_with = "optional_path")]
     pub key_file: Option<PathBuf>,
     /// The name to ask for (SNI) and to verify, instead of the URL's host.
-    #[serde(deserialize_with = "or_default")]
     pub server_name: String,
     /// Disables verification of the server certificate.
-    #[serde(deserialize_with = "or_default")]
     pub insecure_skip_verify: bool,
     pub min_version: Option<TlsVersion>,
     pub max_version: Option<TlsVersion>,

@@ -38,21 +38,15 @@ macro_rules! with_http_config {
                 pub basic_auth: Option<$crate::config::http::BasicAuth>,
                 /// A bearer token or other `Authorization` header.
                 pub authorization: Option<$crate::config::http::Authorization>,
-                #[serde(deserialize_with = "crate::config::de::or_default")]
                 pub bearer_token: $crate::config::http::Secret,
                 #[serde(deserialize_with = "crate::config::de::optional_path")]
                 pub bearer_token_file: Option<std::path::PathBuf>,
                 pub oauth2: Option<$crate::config::http::OAuth2>,
-                #[serde(deserialize_with = "crate::config::de::or_default")]
                 pub http_headers: std::collections::BTreeMap<String, $crate::config::http::Header>,
-                #[serde(deserialize_with = "crate::config::de::or_default")]
                 pub tls_config: $crate::config::http::TlsConfig,
-                #[serde(deserialize_with = "crate::config::de::or_default")]
                 pub proxy_url: $crate::config::http::Secret,
-                #[serde(deserialize_with = "crate::config::de::or_default")]
                 pub no_proxy: String,
                 pub proxy_from_environment: bool,
-                #[serde(deserialize_with = "crate::config::de::or_default")]
                 pub proxy_connect_header: std::collections::BTreeMap<String, Vec<$crate::config::http::Secret>>,
                 pub follow_redirects: bool = true,
                 /// Whether HTTP/2 is offered.
@@ -91,17 +85,11 @@ macro_rules! with_discovery {
             $(#[$meta])*
             $vis struct $name {
                 $($fields)*
-                #[serde(deserialize_with = "crate::config::de::or_default")]
                 pub static_configs: Vec<$crate::config::discovery::StaticConfig>,
-                #[serde(deserialize_with = "crate::config::de::or_default")]
                 pub file_sd_configs: Vec<$crate::config::discovery::FileConfig>,
-                #[serde(deserialize_with = "crate::config::de::or_default")]
                 pub http_sd_configs: Vec<$crate::config::discovery::HttpSdConfig>,
-                #[serde(deserialize_with = "crate::config::de::or_default")]
                 pub dns_sd_configs: Vec<$crate::config::discovery::DnsConfig>,
-                #[serde(deserialize_with = "crate::config::de::or_default")]
                 pub kubernetes_sd_configs: Vec<$crate::config::discovery::KubernetesConfig>,
-                #[serde(deserialize_with = "crate::config::de::or_default")]
                 pub consul_sd_configs: Vec<$crate::config::discovery::ConsulConfig>,
             }
         }

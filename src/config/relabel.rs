@@ -7,7 +7,6 @@
 use serde::de::IntoDeserializer;
 use serde::{Deserialize, Deserializer};
 
-use super::de::or_default;
 use crate::model::labels::is_legacy_label_name;
 use crate::model::regexp::Pattern;
 
@@ -41,19 +40,14 @@ impl NameScheme {
 #[serde(default, deny_unknown_fields)]
 pub struct Relabel {
     /// Labels whose values are joined to form the source value.
-    #[serde(deserialize_with = "or_default")]
     pub source_labels: Vec<String>,
     /// Separator between the joined values.
-    #[serde(deserialize_with = "or_default")]
     pub separator: String,
     /// Pattern that must match the entire source value.
-    #[serde(deserialize_with = "or_default")]
     pub regex: String,
     /// The label that is set.
-    #[serde(deserialize_with = "or_default")]
     pub target_label: String,
     /// The value written to the target label.
-    #[serde(deserialize_with = "or_default")]
     pub replacement: String,
     /// Modulus of the `hashmod` action.
     pub modulus: u64,

@@ -98,7 +98,7 @@ impl SettingValue for RetentionRules {
     fn set(&mut self, text: &str) -> Result<(), String> {
         let rules: Vec<Value> = match text.trim() {
             "" => Vec::new(),
-            text => serde_saphyr::from_str(text).map_err(|_| format!("{SYNTAX}, got {text:?}"))?,
+            text => super::syntax::parse(text).map_err(|_| format!("{SYNTAX}, got {text:?}"))?,
         };
         let parse =
             |(at, rule): (usize, Value)| RetentionRule::parse(rule).map_err(|e| format!("rule {}: {e}", at + 1));

@@ -1,61 +1,61 @@
-//! The options of the YAML library, and its errors in words that help the author of a configuration file.
+//! Reads settings from YAML, with errors in words that help the author of the file.
 //!
 //! *Invariants:* no error quotes a line of the file, which may hold a secret.
 //!
-//! *Not here:* the keys (`yaml`, `scrape`).
+//! *Not here:* YAML itself (`crate::yaml`), the keys (`yaml`, `scrape`).
 
 use serde::de::DeserializeOwned;
-use serde_saphyr::{Error, Options};
 
 use super::unknown_key_message;
+use crate::yaml::{self, Dialect, Documents, Entry, Mismatch};
 
-/// Enough for a generated file with a million static targets.
-const MAX_NODES: usize = 20_000_000;
+/// Thousands of jobs may share one anchor.
+const MAX_ALIASED_BYTES: usize = 128 << 20;
+/// A longer unknown key may be a token.
+const MAX_KEY_BYTES: usize = 32;
 
-/// The YAML library writes these for programmers.
-const REWORDINGS: [(&str, &str); 5] = [
-    ("use from_str_multiple or from_str_multiple_with_options", "remove the `---` between them"),
-    (", set DuplicateKeyPolicy in Options if acceptable", ""),
-    ("cannot deserialize null into string; use Option<String>", "a value is missing"),
-    ("expected sequence start", "expected a list such as [a, b]"),
-    ("expected mapping start", "expected keys and values such as {a: b}"),
-];
+pub(super) const MORE_DOCUMENTS: &str =
+    "only the first YAML document is read: remove the `---` after it, or the indentation of its first key";
 
-pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    serde_saphyr::from_str_with_options(without_empty_document(text), options()).map_err(|e| explain(&e))
+/// Gives `reader` the text as YAML 1.2, or else as Prometheus reads it.
+pub(super) fn read<T>(text: &str, reader: impl Fn(&Documents) -> Result<T, String>) -> Result<T, String> {
+    let parse = |dialect| {
+        yaml::parse_bounded(text, dialect, MAX_ALIASED_BYTES).map_err(|e| e.trim_start_matches("yaml: ").to_owned())
+    };
+    let first = parse(Dialect::Standard).and_then(|documents| reader(&documents));
+    first.or_else(|error| reader(&parse(Dialect::Go).map_err(|_| error)?))
 }
 
-/// Templates often end a file with the line that starts another document.
-pub(super) fn without_empty_document(text: &str) -> &str {
-    text.trim_end().strip_suffix("---").filter(|rest| rest.ends_with('\n')).unwrap_or(text)
+/// Reads a text of at most one document.
+pub(crate) fn parse<T: DeserializeOwned + Default>(text: &str) -> Result<T, String> {
+    read(text, |documents| match documents.has_more() {
+        true => Err(MORE_DOCUMENTS.into()),
+        false => documents.first().map_or_else(|| Ok(T::default()), yaml::from_node).map_err(explain),
+    })
 }
 
-pub(super) fn options() -> Options {
-    let mut options = Options::default();
-    if let Some(budget) = &mut options.budget {
-        (budget.max_nodes, budget.max_events) = (MAX_NODES, 2 * MAX_NODES);
-        // Hundreds of jobs may share one anchor.
-        budget.enforce_alias_anchor_ratio = false;
+pub(super) fn value<T: DeserializeOwned>(entry: Entry<'_>) -> Result<T, String> {
+    yaml::from_node(entry.value).map_err(|e| explain(e.at(entry.line, entry.key)))
+}
+
+/// Reads the items of a list, each with its line.
+pub(super) fn items<T: DeserializeOwned>(entry: Entry<'_>) -> Result<Vec<(usize, T)>, String> {
+    let items = entry.value.items().map_err(|e| explain(e.at(entry.line, entry.key)))?;
+    items.iter().map(|item| Ok((item.position.line, value(Entry { value: item, ..entry })?))).collect()
+}
+
+pub(crate) fn explain(Mismatch { line, key, reason, known_keys, has_value }: Mismatch) -> String {
+    match known_keys {
+        Some(known) => format!("line {line}: {}", unknown_field_message(&key, has_value, known)),
+        None if key.is_empty() => format!("line {line}: {reason}"),
+        None => format!("line {line}: {key}: {reason}"),
     }
-    options
 }
 
-pub(super) fn explain(error: &Error) -> String {
-    match error.without_snippet() {
-        Error::AliasError { error, .. } => explain(error),
-        Error::SerdeUnknownField { field, expected, location, .. } => {
-            format!("line {}: {}", location.line(), unknown_field_message(field, expected))
-        }
-        other => {
-            let text = REWORDINGS.iter().fold(other.to_string(), |text, (theirs, ours)| text.replace(*theirs, ours));
-            strip_duplicate_location(&text)
-        }
-    }
-}
-
-fn unknown_field_message(field: &str, known: &[&str]) -> String {
+pub(super) fn unknown_field_message(field: &str, has_value: bool, known: &[&str]) -> String {
     // `{password:abc}` is one key.
-    if let Some((key, _)) = field.split_once([':', '=', ' ']) {
+    let start = field.split_once([':', '=', ' ']).map(|(start, _)| start);
+    if let Some(key) = start.filter(|start| known.contains(start)) {
         return format!("expected a colon and a space after {key:?}");
     }
     let is_discovery = |key: &&str| key.ends_with("_sd_configs") || *key == "static_configs";
@@ -67,12 +67,11 @@ fn unknown_field_message(field: &str, known: &[&str]) -> String {
             discoveries.join(", ")
         );
     }
-    let message = unknown_key_message(field, known);
-    if message.ends_with('?') { message } else { format!("{message}, expected one of {}", known.join(", ")) }
-}
-
-/// Removes the location that the library appends if the error already starts with a line number.
-fn strip_duplicate_location(error: &str) -> String {
-    let position = error.rfind(" at line ").filter(|_| error.starts_with("line "));
-    position.map_or(error, |at| &error[..at]).to_owned()
+    let mut message = unknown_key_message(field, known);
+    let has_suggestion = message.ends_with('?');
+    // In `{password: a,bc}`, the second key is a part of a secret.
+    if start.is_some() || !has_suggestion && (!has_value || field.len() > MAX_KEY_BYTES) {
+        message = message.replacen(&format!(" {field:?}"), "", 1);
+    }
+    if has_suggestion { message } else { format!("{message}, expected one of {}", known.join(", ")) }
 }

@@ -271,7 +271,7 @@ fn errors_name_the_origin_of_the_value() {
             "line 2: alerting: environment variable NONE",
         ),
         ("zone: a\nalerting: {alertmanagers: [{scheme: ftp}]}\n", "line 2: alerting: scheme: expected http or https"),
-        ("zone: a\nzone: b\n", "duplicate mapping key: zone at line 2, column 1"),
+        ("zone: a\nzone: b\n", "line 2: zone: this key is already set in line 1"),
     ] {
         let message = load(text, NO_VARIABLES);
         assert!(message.starts_with(&format!("configuration {}: {expected}", file.display())), "{message}");

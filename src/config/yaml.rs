@@ -6,12 +6,7 @@
 //! *Not here:* range checks (`Config::validate`).
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::time::Duration;
-
-use serde::de::{DeserializeSeed, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer};
-use serde_saphyr::Spanned;
 
 use super::alerting::Alerting;
 use super::environment::{Variables, expand};
@@ -21,6 +16,7 @@ use super::section::SettingsSection;
 use super::value::LIST_SEPARATOR;
 use super::{Config, Limits, keys_of, set_in, syntax, unknown_key_message};
 use crate::model::TenantId;
+use crate::yaml::{Documents, Entry};
 
 #[derive(Debug)]
 pub(super) struct ParsedConfig {
@@ -38,8 +34,8 @@ pub(super) struct RawOverrides(Vec<RawSetting>);
 
 /// Reads a whole file; the error names the line.
 pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig, String> {
-    let RawConfig { mut entries, mut alerting, mut external_labels, otlp, scraping, mut warnings, mut lines } =
-        parse_raw(text)?;
+    let RawConfig { mut entries, mut alerting, mut external_labels, otlp, scraping, mut warnings, mut lines, .. } =
+        syntax::read(text, |documents| parse_raw(text, documents))?;
     for RawSetting { key, text, line, .. } in &mut entries {
         *text = expand(text, variables).map_err(|reason| format!("line {line}: {key}: {reason}"))?;
     }
@@ -113,6 +109,9 @@ fn resembles_retention(key: &str) -> bool {
 /// The file's contents before variables are expanded and values parsed.
 #[derive(Default)]
 struct RawConfig {
+    /// All dotted keys and section names.
+    known_keys: Vec<String>,
+    sections: Vec<&'static str>,
     entries: Vec<RawSetting>,
     alerting: Alerting,
     external_labels: BTreeMap<String, String>,
@@ -137,6 +136,19 @@ struct RawSetting {
 const STRUCTURED_KEYS: [&str; 7] =
     ["overrides", "alerting", "external_labels", "global", "scrape_configs", "scrape_config_files", "otlp"];
 
+/// The top-level keys with an effect that Prometheus has too, some of them in `global`.
+const PROMETHEUS_KEYS: [&str; 9] = [
+    "global",
+    "evaluation_interval",
+    "external_labels",
+    "rule_query_offset",
+    "alerting",
+    "rule_files",
+    "scrape_configs",
+    "scrape_config_files",
+    "otlp",
+];
+
 /// What to do instead, for the sections of a prometheus.yml that have no effect.
 fn advice_for_ignored(section: &str) -> Option<&'static str> {
     Some(match section {
@@ -148,103 +160,103 @@ fn advice_for_ignored(section: &str) -> Option<&'static str> {
     })
 }
 
-fn parse_raw(text: &str) -> Result<RawConfig, String> {
-    let mut known_keys = keys_of(&mut Config::default());
-    let mut sections = Vec::new();
-    Config::sections(&mut |name, _| sections.push(name));
-    known_keys.extend(sections.iter().map(|name| (*name).to_owned()));
-    known_keys.extend(STRUCTURED_KEYS.map(str::to_owned));
-    let mut out = RawConfig::default();
-    let text = syntax::without_empty_document(text);
-    // A file of nothing but comments is an empty configuration.
-    if text.split(['\n', '\r']).all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
-        return Ok(out);
-    }
-    let visitor =
-        ConfigVisitor { position: YamlScope::Top, known_keys: &known_keys, sections: &sections, out: &mut out };
-    serde_saphyr::with_deserializer_from_str_with_options(text, syntax::options(), |de| visitor.deserialize(de))
-        .map_err(|e| syntax::explain(&e))?;
-    Ok(out)
-}
-
-/// The mapping that the visitor is currently in.
-enum YamlScope {
-    Top,
-    Section(String),
-    Overrides,
-    Tenant(String),
-}
-
-struct ConfigVisitor<'w> {
-    position: YamlScope,
-    /// All dotted keys and section names, for suggestions.
-    known_keys: &'w [String],
-    sections: &'w [&'static str],
-    out: &'w mut RawConfig,
-}
-
-impl<'de> DeserializeSeed<'de> for ConfigVisitor<'_> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, de: D) -> Result<(), D::Error> {
-        // An empty section parses as null.
-        de.deserialize_option(self)
-    }
-}
-
-impl<'de> Visitor<'de> for ConfigVisitor<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.position {
-            YamlScope::Top => f.write_str("keys and values"),
-            YamlScope::Section(name) => write!(f, "the settings of {name:?}"),
-            YamlScope::Overrides => f.write_str("tenants"),
-            YamlScope::Tenant(name) => write!(f, "the limits of tenant {name:?}"),
+fn parse_raw(text: &str, documents: &Documents) -> Result<RawConfig, String> {
+    let mut raw = RawConfig { known_keys: keys_of(&mut Config::default()), ..RawConfig::default() };
+    Config::sections(&mut |name, _| raw.sections.push(name));
+    raw.known_keys.extend(raw.sections.iter().chain(&STRUCTURED_KEYS).map(|name| (*name).to_owned()));
+    if documents.has_more() {
+        // Prometheus ignores the rest of its file. In a file for Metrolith, the rest may keep data or restrict access.
+        let parsed = documents.roots.iter().flat_map(|root| root.entries()).map(|(key, _)| key);
+        let mut keys = parsed.chain(text.lines().filter_map(|line| Some(line.split_once(':')?.0)));
+        if keys.any(|key| raw.knows(key) && !PROMETHEUS_KEYS.contains(&key)) {
+            return Err(syntax::MORE_DOCUMENTS.into());
         }
+        raw.warnings.push(syntax::MORE_DOCUMENTS.into());
+    }
+    if let Some(root) = documents.first() {
+        root.merged_entries().map_err(syntax::explain)?.into_iter().try_for_each(|entry| raw.top_level(entry))?;
+    }
+    Ok(raw)
+}
+
+impl RawConfig {
+    fn knows(&self, key: &str) -> bool {
+        self.known_keys.iter().any(|known| known == key)
     }
 
-    fn visit_none<E>(self) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_unit<E>(self) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_some<D: Deserializer<'de>>(self, de: D) -> Result<(), D::Error> {
-        de.deserialize_map(self)
-    }
-
-    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<(), A::Error> {
-        while let Some(key) = map.next_key::<Spanned<String>>()? {
-            let (line, key) = (key.referenced.line(), key.value);
-            match &self.position {
-                YamlScope::Top => self.top_level(key, line, &mut map)?,
-                YamlScope::Section(section) => {
-                    let key = format!("{section}.{}", canonical_name(&key));
-                    self.setting(key, line, &mut map)?;
-                }
-                YamlScope::Overrides => map.next_value_seed(self.descend(YamlScope::Tenant(key)))?,
-                YamlScope::Tenant(tenant) => {
-                    let tenant = Some(tenant.clone());
-                    let key = canonical_name(&key).to_owned();
-                    // Skip the value of an unknown limit: in a Mimir file it may be a list or a map.
-                    let text = match self.known_keys.contains(&format!("limits.{key}")) {
-                        true if key == RULES_KEY => map.next_value::<Option<serde_json::Value>>()?.map(as_text),
-                        true if LIST_SETTINGS.contains(&format!("limits.{key}").as_str()) => {
-                            map.next_value::<Option<OneOrMany>>().map_err(|e| with_key(&key, &e))?.map(|list| list.0)
-                        }
-                        true => map.next_value::<Option<String>>().map_err(|e| with_key(&key, &e))?,
-                        false => map.next_value::<IgnoredAny>().map(|_| Some(String::new()))?,
-                    };
-                    self.check_not_duplicate(tenant.as_ref(), &key, line)?;
-                    // As in Mimir, null keeps the default.
-                    self.out.entries.extend(text.map(|text| RawSetting { tenant, key, text, line }));
-                }
+    fn top_level(&mut self, entry @ Entry { key, line, value }: Entry<'_>) -> Result<(), String> {
+        if let Some(advice) = advice_for_ignored(key) {
+            self.warnings.extend((!value.is_null()).then(|| format!("line {line}: {key} has no effect: {advice}")));
+            return Ok(());
+        }
+        match key {
+            "alerting" => self.alerting = syntax::value(entry)?,
+            "external_labels" => self.external_labels = syntax::value(entry)?,
+            "otlp" => self.otlp = syntax::value(entry)?,
+            "global" => self.scraping.global = syntax::value(entry)?,
+            "scrape_configs" => self.scraping.jobs = syntax::items(entry)?,
+            "scrape_config_files" => self.scraping.files = syntax::items(entry)?,
+            "overrides" => return entries_of(entry)?.try_for_each(|tenant| self.overrides(tenant)),
+            "scrape_interval" | "scrape_timeout" => {
+                return Err(format!("line {line}: {key} belongs into global or into a job"));
             }
+            _ if self.sections.contains(&key) => {
+                return entries_of(entry)?.try_for_each(|inner| {
+                    self.setting(Entry { key: &format!("{key}.{}", canonical_name(inner.key)), ..inner })
+                });
+            }
+            _ => return self.setting(entry),
         }
+        self.lines.insert(key.to_owned(), line as u64);
         Ok(())
+    }
+
+    fn setting(&mut self, entry: Entry<'_>) -> Result<(), String> {
+        if !self.knows(entry.key) {
+            return Err(format!("line {}: {}", entry.line, unknown_key_message(entry.key, &self.known_keys)));
+        }
+        self.add(None, entry, Some(text_of(entry.key, entry)?))
+    }
+
+    fn overrides(&mut self, tenant: Entry<'_>) -> Result<(), String> {
+        entries_of(tenant)?.try_for_each(|entry| {
+            let entry = Entry { key: canonical_name(entry.key), ..entry };
+            let setting = format!("limits.{}", entry.key);
+            let text = match self.knows(&setting) {
+                // In a Mimir file, the value of an unknown limit may be a list or a map.
+                false => Some(String::new()),
+                // As in Mimir, null keeps the default.
+                true if entry.value.is_null() => None,
+                true => Some(text_of(&setting, entry)?),
+            };
+            self.add(Some(tenant.key.to_owned()), entry, text)
+        })
+    }
+
+    /// Rejects a limit set under both its Mimir name and its Metrolith name. Otherwise one of the two values would
+    /// silently decide which data is deleted.
+    fn add(&mut self, tenant: Option<String>, entry: Entry<'_>, text: Option<String>) -> Result<(), String> {
+        let (key, line) = (entry.key.to_owned(), entry.line as u64);
+        if let Some(first) = self.entries.iter().find(|other| other.tenant == tenant && other.key == key) {
+            return Err(format!("line {line}: {key} is already set in line {}", first.line));
+        }
+        self.entries.extend(text.map(|text| RawSetting { tenant, key, text, line }));
+        Ok(())
+    }
+}
+
+fn entries_of(entry: Entry<'_>) -> Result<impl Iterator<Item = Entry<'_>>, String> {
+    entry.value.merged_entries().map(Vec::into_iter).map_err(|e| syntax::explain(e.at(entry.line, entry.key)))
+}
+
+/// The text that the flag of `setting` would have. A missing value is the empty string.
+fn text_of(setting: &str, entry: Entry<'_>) -> Result<String, String> {
+    match entry.value.text() {
+        Err(_) if setting.ends_with(RULES_KEY) => Ok(syntax::value::<serde_json::Value>(entry)?.to_string()),
+        Err(_) if LIST_SETTINGS.contains(&setting) => {
+            Ok(syntax::value::<Vec<String>>(entry)?.iter().map(|item| format!("{item}{LIST_SEPARATOR}")).collect())
+        }
+        _ => syntax::value(entry),
     }
 }
 
@@ -259,108 +271,6 @@ const LIST_SETTINGS: [&str; 5] =
 
 /// The limit whose value is a list of maps.
 const RULES_KEY: &str = "retention_rules";
-
-/// Converts a structured value to the text that a flag would have.
-fn as_text(value: serde_json::Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
-}
-
-/// A string or a list of strings, joined for `SettingValue::set`.
-#[derive(Default)]
-struct OneOrMany(String);
-
-impl<'de> Deserialize<'de> for OneOrMany {
-    fn deserialize<D: Deserializer<'de>>(de: D) -> Result<Self, D::Error> {
-        struct OneOrManyVisitor;
-        impl<'de> Visitor<'de> for OneOrManyVisitor {
-            type Value = OneOrMany;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a string or a list of strings")
-            }
-
-            fn visit_str<E>(self, text: &str) -> Result<OneOrMany, E> {
-                Ok(OneOrMany(text.to_owned()))
-            }
-
-            fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<OneOrMany, A::Error> {
-                let mut texts = String::new();
-                while let Some(text) = list.next_element::<String>()? {
-                    texts.push_str(&text);
-                    texts.push(LIST_SEPARATOR);
-                }
-                Ok(OneOrMany(texts))
-            }
-        }
-        de.deserialize_any(OneOrManyVisitor)
-    }
-}
-
-fn value_or_default<'de, A: MapAccess<'de>, T: Deserialize<'de> + Default>(map: &mut A) -> Result<T, A::Error> {
-    Ok(map.next_value::<Option<T>>()?.unwrap_or_default())
-}
-
-/// Prefixes an error from the YAML library with the key.
-fn with_key<E: serde::de::Error>(key: &str, error: &E) -> E {
-    E::custom(format!("{key}: {error}"))
-}
-
-impl ConfigVisitor<'_> {
-    /// Rejects a limit set under both its Mimir name and its Metrolith name. Otherwise one of the two values would
-    /// silently decide which data is deleted.
-    fn check_not_duplicate<E: serde::de::Error>(&self, tenant: Option<&String>, key: &str, line: u64) -> Result<(), E> {
-        let is_same = |entry: &&RawSetting| entry.tenant.as_ref() == tenant && entry.key == key;
-        match self.out.entries.iter().find(is_same) {
-            Some(first) => Err(E::custom(format!("line {line}: {key} is already set in line {}", first.line))),
-            None => Ok(()),
-        }
-    }
-
-    fn descend(&mut self, position: YamlScope) -> ConfigVisitor<'_> {
-        ConfigVisitor { position, known_keys: self.known_keys, sections: self.sections, out: self.out }
-    }
-
-    fn top_level<'de, A: MapAccess<'de>>(&mut self, key: String, line: u64, map: &mut A) -> Result<(), A::Error> {
-        if let Some(advice) = advice_for_ignored(&key) {
-            let value = map.next_value::<Option<IgnoredAny>>()?;
-            self.out.warnings.extend(value.map(|_| format!("line {line}: {key} has no effect: {advice}")));
-            return Ok(());
-        }
-        match key.as_str() {
-            "alerting" => self.out.alerting = value_or_default(map)?,
-            "external_labels" => self.out.external_labels = value_or_default(map)?,
-            "otlp" => self.out.otlp = value_or_default(map)?,
-            "global" => self.out.scraping.global = value_or_default(map)?,
-            "scrape_configs" => self.out.scraping.jobs = value_or_default(map)?,
-            "scrape_config_files" => self.out.scraping.files = value_or_default(map)?,
-            "overrides" => return map.next_value_seed(self.descend(YamlScope::Overrides)),
-            name if self.sections.contains(&name) => return map.next_value_seed(self.descend(YamlScope::Section(key))),
-            _ => return self.setting(key, line, map),
-        }
-        self.out.lines.insert(key, line);
-        Ok(())
-    }
-
-    fn setting<'de, A: MapAccess<'de>>(&mut self, key: String, line: u64, map: &mut A) -> Result<(), A::Error> {
-        if ["scrape_interval", "scrape_timeout"].contains(&key.as_str()) {
-            return Err(A::Error::custom(format!("line {line}: {key} belongs into global or into a job")));
-        }
-        if !self.known_keys.contains(&key) {
-            return Err(A::Error::custom(format!("line {line}: {}", unknown_key_message(&key, self.known_keys))));
-        }
-        // A missing value is the empty string.
-        let text = match LIST_SETTINGS.contains(&key.as_str()) {
-            true => map.next_value::<Option<OneOrMany>>()?.unwrap_or_default().0,
-            false if key.ends_with(RULES_KEY) => {
-                map.next_value::<Option<serde_json::Value>>()?.map(as_text).unwrap_or_default()
-            }
-            false => map.next_value::<Option<String>>().map_err(|e| with_key(&key, &e))?.unwrap_or_default(),
-        };
-        self.check_not_duplicate(None, &key, line)?;
-        self.out.entries.push(RawSetting { tenant: None, key, text, line });
-        Ok(())
-    }
-}
 
 /// Formats a value as a YAML scalar, quoted only where a plain one would be read differently.
 pub(super) fn scalar(text: &str) -> String {

@@ -8,6 +8,7 @@ use super::target::{ADDRESS_LABEL, Groups, TargetGroup};
 use crate::config::discovery::StaticConfig;
 use crate::config::syntax;
 use crate::model::Labels;
+use crate::yaml::read_text;
 
 const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
@@ -17,8 +18,7 @@ pub(super) fn parse_json(bytes: &[u8]) -> Result<Vec<StaticConfig>, String> {
 }
 
 pub(super) fn parse_yaml(bytes: &[u8]) -> Result<Vec<StaticConfig>, String> {
-    let text = std::str::from_utf8(bytes).map_err(|e| format!("{e}: save the file as UTF-8"))?;
-    syntax::parse(text).map(Option::unwrap_or_default)
+    syntax::parse(&read_text(bytes).map_err(|e| e.to_string())?)
 }
 
 /// `origin` is the label that names the document.

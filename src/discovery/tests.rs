@@ -16,7 +16,7 @@ use crate::env::work::spawn;
 use crate::model::Labels;
 
 fn config(yaml: &str) -> SourceConfig {
-    serde_saphyr::from_str::<Alertmanagers>(yaml).unwrap().sources().remove(0)
+    crate::config::syntax::parse::<Alertmanagers>(yaml).unwrap().sources().remove(0)
 }
 
 /// The values of a label in all targets.

@@ -41,16 +41,30 @@ pub(super) fn is_blank(c: char) -> bool {
     matches!(c, ' ' | '\t')
 }
 
+/// Decides the few forms that both dialects accept, but read differently.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Dialect {
+    /// Prometheus' library.
+    Go,
+    /// YAML 1.2, in which released versions read settings.
+    Standard,
+}
+
 #[derive(Clone, Copy)]
 pub(super) struct Cursor<'a> {
     pub rest: &'a str,
     pub position: YamlPosition,
+    dialect: Dialect,
     has_unicode_breaks: bool,
 }
 
 impl<'a> Cursor<'a> {
-    pub(super) fn new(text: &'a str, has_unicode_breaks: bool) -> Self {
-        Self { rest: text, position: YamlPosition { line: 1, column: 1 }, has_unicode_breaks }
+    pub(super) fn new(text: &'a str, dialect: Dialect, has_unicode_breaks: bool) -> Self {
+        Self { rest: text, position: YamlPosition { line: 1, column: 1 }, dialect, has_unicode_breaks }
+    }
+
+    pub(super) fn is_standard(&self) -> bool {
+        self.dialect == Dialect::Standard
     }
 
     pub(super) fn peek(&self) -> Option<char> {

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::document::{YamlKind, YamlNode, parse_float, parse_int};
+use super::document::{YamlKind, YamlNode, parse_float, parse_whole};
 use crate::model::labels::Quoted;
 use crate::model::time::parse_duration_ms;
 
@@ -212,9 +212,7 @@ impl YamlDecoder {
     pub(crate) fn int(&mut self, node: Option<&Arc<YamlNode>>) -> i64 {
         let Some(node) = node else { return 0 };
         let number = match &node.kind {
-            // Generators write a million as 1e+06. Prometheus drops a fraction.
-            YamlKind::Scalar(text, true) => parse_int(text)
-                .or_else(|| parse_float(text).filter(|number| *number <= i64::MAX as f64).map(|number| number as i64)),
+            YamlKind::Scalar(text, true) => parse_whole(text),
             _ => None,
         };
         number.unwrap_or_else(|| {

@@ -73,7 +73,7 @@ impl YamlNode {
             YamlKind::Scalar(text, true) => match &**text {
                 text if is_null(text) => "!!null",
                 "true" | "True" | "TRUE" | "false" | "False" | "FALSE" => "!!bool",
-                text if parse_int(text).is_some() => "!!int",
+                text if parse_int::<i64>(text).is_some() => "!!int",
                 text if is_float(text) => "!!float",
                 _ => "!!str",
             },
@@ -104,7 +104,7 @@ fn is_float(text: &str) -> bool {
 }
 
 /// Parses an integer as Go does, where a leading zero means octal.
-pub(super) fn parse_int(text: &str) -> Option<i64> {
+pub(super) fn parse_int<T: TryFrom<i128>>(text: &str) -> Option<T> {
     if text.starts_with('_') {
         return None;
     }
@@ -116,7 +116,20 @@ pub(super) fn parse_int(text: &str) -> Option<i64> {
         Some(("0b", digits)) => (digits, 2),
         _ => (number, if number.starts_with('0') { 8 } else { 10 }),
     };
-    i64::from_str_radix(&format!("{sign}{digits}"), radix).ok()
+    i128::from_str_radix(&format!("{sign}{digits}"), radix).ok()?.try_into().ok()
+}
+
+/// Generators write a million as 1e+06. Prometheus drops a fraction.
+pub(crate) fn parse_whole(text: &str) -> Option<i64> {
+    parse_int(text).or_else(|| parse_float(text).filter(|n| *n <= i64::MAX as f64).map(|n| n as i64))
+}
+
+pub(super) fn parse_bool(text: &str) -> Option<bool> {
+    match &*text.to_ascii_lowercase() {
+        "true" | "yes" | "y" | "on" => Some(true),
+        "false" | "no" | "n" | "off" => Some(false),
+        _ => None,
+    }
 }
 
 pub(super) fn parse_float(text: &str) -> Option<f64> {

@@ -1,27 +1,34 @@
-//! YAML for rule files, in the dialect of Prometheus's Go library and with its positions and error messages.
+//! YAML for settings, rules and receivers, in the dialect of Prometheus's Go library.
 //!
-//! That library descends from libyaml. It accepts much that YAML 1.2 forbids, and rule files rely on it, so a parser
+//! That library descends from libyaml. It accepts much that YAML 1.2 forbids, and real files rely on it, so a parser
 //! that follows the specification cannot read them. Harmless forms that only YAML 1.2 or JSON allow are accepted too.
 //!
 //! *Flow:* `cursor` reads characters, `scalar` and `scanner` make tokens of them, `parser` builds the trees of
-//! `document`, and `decode` reads typed fields. `emit` writes YAML.
+//! `document`, and `tree` walks them. `deserialize` reads settings through serde. `decode` reads rule files, with
+//! promtool's error messages. `emit` writes YAML.
 //!
 //! *Invariants:* aliases share their target instead of copying it, so they cannot inflate the parsed tree.
 //!
-//! *Not here:* the schemas (`rules::file`, `rules::unit_test`).
+//! *Not here:* the schemas (`config`, `rules`, `alertmanager`).
 
 mod cursor;
 mod decode;
+mod deserialize;
 mod document;
 mod emit;
+mod error;
 mod parser;
 mod scalar;
 mod scanner;
 #[cfg(test)]
 mod tests;
+mod tree;
 
-pub(crate) use cursor::read_text;
+pub(crate) use cursor::{Dialect, read_text};
 pub(crate) use decode::{Fields, YamlDecoder};
-pub(crate) use document::{YamlKind, YamlNode, YamlPosition};
+pub(crate) use deserialize::{Use, from_node, from_node_with_uses};
+pub(crate) use document::{YamlKind, YamlNode, YamlPosition, parse_whole};
 pub(crate) use emit::to_yaml;
+pub(crate) use error::Mismatch;
 pub(crate) use parser::{Documents, parse};
+pub(crate) use tree::{Entry, Node, parse_bounded};

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use base64::Engine;
 use serde::de::IgnoredAny;
 
-use super::cursor::{Cursor, UNICODE_BREAKS, is_printable};
+use super::cursor::{Cursor, Dialect, UNICODE_BREAKS, is_printable};
 use super::document::{MAX_DEPTH, YamlKind, YamlNode, YamlPosition};
 use super::scanner::{Token, scan};
 
@@ -40,21 +40,30 @@ impl Documents {
 pub(crate) fn parse(text: &str) -> Result<Documents, String> {
     // JSON strings hold unescaped characters that YAML forbids or folds.
     if serde_json::from_str::<IgnoredAny>(text).is_ok() {
-        return documents(Cursor::new(text, false));
+        return documents(Cursor::new(text, Dialect::Go, false));
     }
     if let Some(at) = text.find(|c| !is_printable(c)) {
         let position = YamlPosition { line: text[..at].split('\n').count(), column: 0 };
         return Err(position.error("control characters are not allowed"));
     }
-    match documents(Cursor::new(text, true)) {
-        Err(_) if text.contains(UNICODE_BREAKS) => documents(Cursor::new(text, false)),
+    match documents(Cursor::new(text, Dialect::Go, true)) {
+        Err(_) if text.contains(UNICODE_BREAKS) => documents(Cursor::new(text, Dialect::Go, false)),
         result => result,
     }
 }
 
+pub(super) fn parse_as(text: &str, dialect: Dialect) -> Result<Documents, String> {
+    // A crash can leave zeros in place of a file's end, which must not pass as a comment.
+    match dialect == Dialect::Standard && !text.contains('\0') {
+        true => documents(Cursor::new(text, dialect, false)),
+        false => parse(text),
+    }
+}
+
 fn documents(cursor: Cursor<'_>) -> Result<Documents, String> {
-    let (tokens, previous) = (scan(cursor).into_iter(), cursor.position);
-    let (mut parser, mut roots) = (Parser { tokens, previous, anchors: HashMap::new(), depth: 0 }, Vec::new());
+    let (tokens, previous, is_standard) = (scan(cursor).into_iter(), cursor.position, cursor.is_standard());
+    let (mut parser, mut roots) =
+        (Parser { tokens, previous, anchors: HashMap::new(), depth: 0, is_standard }, Vec::new());
     loop {
         match parser.document(roots.is_empty()) {
             Ok(Some(root)) => roots.push(root),
@@ -72,6 +81,7 @@ struct Parser<'a> {
     previous: YamlPosition,
     anchors: HashMap<&'a str, Arc<YamlNode>>,
     depth: usize,
+    is_standard: bool,
 }
 
 impl<'a> Parser<'a> {
@@ -166,6 +176,11 @@ impl<'a> Parser<'a> {
         let Some(kind) = content.or_else(|| anchor.or(tag).map(|_| YamlKind::Scalar("".into(), true))) else {
             return Ok(None);
         };
+        let has_effect = |tag: &&str| match self.is_standard {
+            true => *tag == "!" || tag.starts_with("!!") || tag.starts_with("!<"),
+            false => *tag != "!",
+        };
+        let tag = tag.filter(has_effect);
         let kind = tagged(kind, tag).ok_or_else(|| position.error("!!binary value is not base64 of UTF-8 text"))?;
         let node = YamlNode::new(position, kind)?;
         self.anchors.extend(anchor.map(|name| (name, Arc::clone(&node))));
@@ -247,7 +262,7 @@ impl<'a> Parser<'a> {
 
 /// Applies a tag. It decides whether a scalar is text, which its quotes do otherwise.
 fn tagged(kind: YamlKind, tag: Option<&str>) -> Option<YamlKind> {
-    let (YamlKind::Scalar(text, _), Some(tag)) = (&kind, tag.filter(|tag| *tag != "!")) else { return Some(kind) };
+    let (YamlKind::Scalar(text, _), Some(tag)) = (&kind, tag) else { return Some(kind) };
     let name = tag.strip_prefix("!!").or_else(|| tag.strip_prefix("!<tag:yaml.org,2002:")?.strip_suffix('>'));
     if name == Some("binary") {
         let bytes = base64::engine::general_purpose::STANDARD.decode(text.replace(['\r', '\n'], "")).ok()?;

@@ -6,9 +6,11 @@
 
 use super::cursor::{Cursor, is_blank};
 
-/// Scans an unquoted scalar, and stops right after its last word.
-pub(super) fn plain(cursor: &mut Cursor<'_>, indent: usize, is_in_flow: bool) -> String {
+/// Scans an unquoted scalar, and stops right after its last word. `flow` is the innermost open bracket.
+pub(super) fn plain(cursor: &mut Cursor<'_>, indent: usize, flow: Option<char>) -> String {
+    let is_in_flow = flow.is_some();
     let is_at_end = |cursor: &Cursor<'_>| match cursor.peek() {
+        Some(':') if cursor.is_standard() && flow == Some('{') && cursor.rest[1..].starts_with([',', '}']) => true,
         Some(':') => cursor.is_space_after(1),
         Some(',' | '[' | ']' | '{' | '}') => is_in_flow,
         _ => cursor.is_space_after(0),
@@ -139,7 +141,7 @@ pub(super) fn block(cursor: &mut Cursor<'_>, indent: usize) -> Result<String, St
             text.push(' ');
         }
         text.extend([&breaks, cursor.take_line()]);
-        (line_break, was_indented) = (cursor.take_break(), is_indented);
+        (line_break, was_indented) = (cursor.take_break().or(cursor.is_standard().then_some('\n')), is_indented);
         (breaks, _) = block_indentation(cursor, column);
     }
     if chomping != Some('-') {

@@ -43,25 +43,19 @@ struct Scanner<'a> {
     indents: Vec<usize>,
     /// The index and position of the token that starts a simple key if a `:` follows.
     key: Option<(usize, YamlPosition)>,
-    /// For each open flow collection, the `key` outside it.
-    outer_keys: Vec<Option<(usize, YamlPosition)>>,
+    /// For each open flow collection, its bracket and the `key` outside it.
+    flows: Vec<(char, Option<(usize, YamlPosition)>)>,
     /// Whether a key or a block collection may start here.
     allows_key: bool,
 }
 
 pub(super) fn scan(cursor: Cursor<'_>) -> Vec<(Token<'_>, YamlPosition)> {
-    let mut scanner = Scanner {
-        cursor,
-        tokens: Vec::new(),
-        indents: Vec::new(),
-        key: None,
-        outer_keys: Vec::new(),
-        allows_key: true,
-    };
+    let mut scanner =
+        Scanner { cursor, tokens: Vec::new(), indents: Vec::new(), key: None, flows: Vec::new(), allows_key: true };
     while !matches!(scanner.tokens.last(), Some((Token::End | Token::Error(_), _))) {
         if let Err(message) = scanner.advance() {
             // A possible key has no `Key` before it yet, so the parser would blame it instead of the cause.
-            if let Some((index, _)) = scanner.outer_keys.first().unwrap_or(&scanner.key) {
+            if let Some((index, _)) = scanner.flows.first().map_or(&scanner.key, |(_, key)| key) {
                 scanner.tokens.truncate(*index);
             }
             scanner.tokens.push((Token::Error(message.into()), scanner.cursor.position));
@@ -72,7 +66,11 @@ pub(super) fn scan(cursor: Cursor<'_>) -> Vec<(Token<'_>, YamlPosition)> {
 
 impl<'a> Scanner<'a> {
     fn is_in_flow(&self) -> bool {
-        !self.outer_keys.is_empty()
+        !self.flows.is_empty()
+    }
+
+    fn flow(&self) -> Option<char> {
+        self.flows.last().map(|(bracket, _)| *bracket)
     }
 
     fn indent(&self) -> usize {
@@ -82,10 +80,12 @@ impl<'a> Scanner<'a> {
     fn advance(&mut self) -> Result<(), String> {
         self.skip_space()?;
         let (position, next) = (self.cursor.position, self.cursor.peek());
-        let is_directive =
-            position.column == 1 && ["%YAML", "%TAG"].iter().any(|name| self.cursor.rest.starts_with(name));
+        let directives: &[&str] =
+            if self.cursor.is_standard() && self.indents.is_empty() { &["%"] } else { &["%YAML", "%TAG"] };
+        let is_directive = position.column == 1 && directives.iter().any(|name| self.cursor.rest.starts_with(name));
         let is_boundary = next.is_none() || is_directive || self.cursor.is_at_document_marker();
-        if is_boundary || self.key.is_some_and(|(_, key)| key.line < position.line) {
+        let keys_span_lines = self.cursor.is_standard() && self.flow() == Some('{');
+        if is_boundary || !keys_span_lines && self.key.is_some_and(|(_, key)| key.line < position.line) {
             self.drop_key()?;
         }
         if !self.is_in_flow() {
@@ -150,7 +150,11 @@ impl<'a> Scanner<'a> {
         match c {
             ']' | '}' | ',' => true,
             '-' | '?' | ':' if self.cursor.is_space_after(1) => true,
-            '?' => self.is_in_flow() && self.allows_key,
+            '?' => self.is_in_flow() && self.allows_key && !self.cursor.is_standard(),
+            ':' if self.cursor.is_standard() => {
+                let follows_key = matches!(self.tokens.last(), Some((Token::Scalar(..), _)));
+                self.is_in_flow() && (follows_key || self.cursor.rest[1..].starts_with([',', '}']))
+            }
             // A metric name may start with a colon.
             ':' => self.is_in_flow() && !self.allows_key && !matches!(self.tokens.last(), Some((Token::Value, _))),
             _ => false,
@@ -177,7 +181,7 @@ impl<'a> Scanner<'a> {
                 return Ok(Token::Comma);
             }
             _ => {
-                (self.key, self.allows_key) = (self.outer_keys.pop().flatten(), false);
+                (self.key, self.allows_key) = (self.flows.pop().and_then(|(_, key)| key), false);
                 return Ok(if c == ']' { Token::FlowListEnd } else { Token::FlowMapEnd });
             }
         };
@@ -191,8 +195,8 @@ impl<'a> Scanner<'a> {
 
     /// Scans a token with which a node can start.
     fn node_start(&mut self, c: char) -> Result<Token<'a>, String> {
-        let (position, indent, is_in_flow) = (self.cursor.position, self.indent(), self.is_in_flow());
-        if matches!(c, '|' | '>') && !is_in_flow {
+        let (position, indent, flow) = (self.cursor.position, self.indent(), self.flow());
+        if matches!(c, '|' | '>') && flow.is_none() {
             self.drop_key()?;
             self.allows_key = true;
             return Ok(Token::Scalar(scalar::block(&mut self.cursor, indent)?.into(), false));
@@ -201,10 +205,10 @@ impl<'a> Scanner<'a> {
             self.key = Some((self.tokens.len(), position));
         }
         Ok(match c {
-            '[' | '{' if self.outer_keys.len() >= MAX_DEPTH => return Err(position.too_deep()),
+            '[' | '{' if self.flows.len() >= MAX_DEPTH => return Err(position.too_deep()),
             '[' | '{' => {
                 self.cursor.take();
-                self.outer_keys.push(self.key.take());
+                self.flows.push((c, self.key.take()));
                 self.allows_key = true;
                 if c == '[' { Token::FlowList } else { Token::FlowMap }
             }
@@ -213,13 +217,14 @@ impl<'a> Scanner<'a> {
             '!' => Token::Tag(self.tag()?),
             '\'' | '"' => Token::Scalar(scalar::quoted(&mut self.cursor, c)?.into(), false),
             '|' | '>' | '%' | '@' | '`' => return Err(position.error("found character that cannot start any token")),
-            _ => Token::Scalar(scalar::plain(&mut self.cursor, indent, is_in_flow).into(), true),
+            _ => Token::Scalar(scalar::plain(&mut self.cursor, indent, flow).into(), true),
         })
     }
 
     fn anchor_name(&mut self) -> Result<&'a str, String> {
         self.cursor.take();
-        match self.cursor.take_while(|c| !is_blank(c) && !"?:,[]{}".contains(c)) {
+        let ends = if self.cursor.is_standard() { ",[]{}" } else { "?:,[]{}" };
+        match self.cursor.take_while(|c| !is_blank(c) && !ends.contains(c)) {
             "" => Err(self.cursor.position.error("did not find expected alphabetic or numeric character")),
             name => Ok(name),
         }

@@ -1,6 +1,7 @@
 //! The YAML dialect, and the round trip of arbitrary text.
 
 use proptest::prelude::*;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::document::YamlKind;
@@ -46,6 +47,44 @@ fn values_are_read_as_by_prometheus() {
 fn harmless_forms_of_yaml_1_2_are_accepted() {
     let text = "%YAML 1.2\n---\n-\t&a.b \"\\ud83d\\ude00\"\n\t\n- {a: :b?}\n- c\u{2028}d\n";
     assert_eq!(read(text), json!(["😀", {"a": ":b?"}, "c\u{2028}d"]));
+}
+
+fn settings<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    Ok(from_node(&parse_bounded(text, Dialect::Standard, 1 << 20)?.roots[0])?)
+}
+
+/// Released versions read settings with serde-saphyr.
+#[test]
+fn settings_keep_their_meaning_where_the_dialects_differ() {
+    for text in [
+        "k: |\n  a",
+        "k: {a:, b:}",
+        "k: {\"a\"\n : b}",
+        "k: [?a, &x :b, ! ~, !t ]",
+        "j: &a:b? c\nk: *a:b?",
+        "k: 'a\u{85}b \u{2028} c'",
+        "%OTHER\n---\nk: a\n---\n",
+        "j: &x {a: b, c: d}\nk: {a: e, <<: [*x, {c: f, g: h}]}",
+    ] {
+        assert_eq!(
+            settings::<Value>(text),
+            Ok(serde_saphyr::from_str(text.trim_end_matches("---\n")).unwrap()),
+            "{text:?}"
+        );
+    }
+}
+
+#[test]
+fn scalars_keep_their_meaning_for_every_type() {
+    fn compare<T: DeserializeOwned + PartialEq + std::fmt::Debug>() -> usize {
+        let texts = "007|12|'12'|+3|0x1F|0o17|0b11|1_000|1.5|1e3|.inf|18446744073709551615|yes|'No'|oN|' true'|~|''|'null'|\
+                     !!str 1|!!binary YQ==|[]|[1, a]|{}|{1: 2}";
+        let released = texts.split('|').filter_map(|text| Some((text, serde_saphyr::from_str::<T>(text).ok()?)));
+        released.map(|(text, value)| assert_eq!(settings(text), Ok(value), "{text}")).count()
+    }
+    let scalars = [compare::<bool>, compare::<u16>, compare::<u64>, compare::<f64>, compare::<Option<String>>];
+    assert!(scalars.iter().all(|compare| compare() > 3));
+    assert!(compare::<Vec<String>>() > 1 && compare::<std::collections::BTreeMap<String, String>>() > 1);
 }
 
 #[test]
@@ -103,5 +142,6 @@ proptest! {
     #[test]
     fn parsing_ends_without_a_panic(texts in prop::collection::vec(awkward_text(), 0..6)) {
         let _ = parse(&texts.concat());
+ let _ = parse_bounded(&texts.concat(), Dialect::Standard, 0).map(|all| all.first().map(from_node::<Value>));
     }
 }

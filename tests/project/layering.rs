@@ -44,7 +44,7 @@ const ORDER: [&str; 34] = [
 
 /// Modules restricted to a subset of their predecessors.
 const RESTRICTED: [(&str, &[&str]); 3] = [
-    ("config", &["error", "model", "promql"]),
+    ("config", &["error", "model", "yaml", "promql"]),
     ("promql", &["error", "model"]),
     ("rules", &["error", "model", "yaml", "template", "promql"]),
 ];

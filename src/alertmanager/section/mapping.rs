@@ -13,12 +13,11 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use super::reading::Reading;
-use super::tree::{self, Entry, Node};
 use super::trust::Trust;
 use crate::config::http::Secret;
 use crate::config::unknown_key_message;
 use crate::model::time::parse_duration_ms;
-use crate::yaml::{YamlDecoder, YamlKind, YamlNode, to_yaml};
+use crate::yaml::{self, Dialect, Entry, Node, YamlDecoder, YamlKind, YamlNode, to_yaml};
 
 /// Limits what a short upload can compile to: regular expressions, and copies of inherited settings.
 const MAX_TENANT_MIB: usize = 128;
@@ -26,6 +25,8 @@ const MAX_TENANT_MIB: usize = 128;
 const ITEM_BYTES: usize = 4 << 10;
 /// A longer unknown key is no misspelled one.
 const MAX_KEY_BYTES: usize = 32;
+/// Aliases may add this much to a document.
+const MAX_ALIASED_BYTES: usize = 8 << 20;
 
 /// A secret, or the file that holds it.
 #[derive(Debug, Clone, PartialEq)]
@@ -46,7 +47,8 @@ pub(crate) struct Section<'a> {
 
 /// Passes the top level of a YAML text to `reader`, and returns its result unless an error was recorded.
 pub(crate) fn read<T>(text: &str, trust: &Trust, reader: impl FnOnce(&Section<'_>) -> T) -> Result<T, String> {
-    let (documents, reading) = (tree::parse(text)?, RefCell::<Reading>::default());
+    let documents = yaml::parse_bounded(text, Dialect::Go, MAX_ALIASED_BYTES)?;
+    let reading = RefCell::<Reading>::default();
     if documents.has_more() {
         reading.borrow_mut().warnings.push("only the first YAML document is read: remove the `---` after it");
     }
@@ -54,9 +56,14 @@ pub(crate) fn read<T>(text: &str, trust: &Trust, reader: impl FnOnce(&Section<'_
     reading.into_inner().error().map_or(Ok(value), Err)
 }
 
+/// Reads a YAML text as JSON.
+pub(crate) fn to_json(text: &str) -> Result<Value, String> {
+    Ok(yaml::parse_bounded(text, Dialect::Go, MAX_ALIASED_BYTES)?.first().map_or(Ok(Value::Null), yaml::from_node)?)
+}
+
 impl<'a> Section<'a> {
     fn new(node: Option<&'a Node>, line: usize, trust: &'a Trust, reading: &'a RefCell<Reading>) -> Self {
-        let entries = node.map_or(Ok(Vec::new()), |node| tree::entries(node));
+        let entries = node.map_or(Ok(Vec::new()), |node| node.merged_entries()).map_err(String::from);
         let entries = entries.inspect_err(|error| reading.borrow_mut().malformed.push(error)).unwrap_or_default();
         let entries = entries.into_iter().map(|entry| (entry.key, entry)).collect();
         Self { node, line, entries, asked: RefCell::default(), trust, reading }
@@ -121,7 +128,7 @@ impl<'a> Section<'a> {
     }
 
     pub(crate) fn json(&self, key: &str) -> Option<Value> {
-        let value = tree::json(self.get(key)?, &tree::typed_scalar);
+        let value = yaml::from_node(self.get(key)?).map_err(String::from);
         value.map_err(|error| self.reading.borrow_mut().malformed.push(&error)).ok()
     }
 
@@ -233,14 +240,14 @@ impl<'a> Section<'a> {
 
     /// The approximate size of all settings in this section.
     pub(crate) fn bytes(&self) -> usize {
-        self.node.and_then(|node| tree::expanded_bytes(node, usize::MAX)).unwrap_or(0)
+        self.node.and_then(|node| node.expanded_bytes(usize::MAX)).unwrap_or(0)
     }
 
     /// Warns of each templated setting, read so far in the whole document, that `check` refuses.
     pub(crate) fn check_templates(&self, check: &dyn Fn(&str) -> Result<(), String>) {
         let Reading { templates, warnings, .. } = &mut *self.reading.borrow_mut();
         for (place, node) in templates {
-            if let Err(error) = check(tree::text(node).unwrap_or_default()) {
+            if let Err(error) = check(node.text().unwrap_or_default()) {
                 warnings.push(&format!("{place}: {error}"));
             }
         }
@@ -254,7 +261,8 @@ impl<'a> Section<'a> {
     /// Writes the section without comments, and without the secrets read so far. Omits the keys `unread`.
     pub(crate) fn redacted(&self, unread: &[&str]) -> Result<String, String> {
         let reading = self.reading.borrow();
-        let mut value = self.node.map_or(Ok(Value::Null), |node| tree::json(node, &|node| reading.redacted(node)))?;
+        let mut value =
+            self.node.map_or(Ok(Value::Null), |node| node.json(&|node, text| reading.redacted(node, text)))?;
         if let Value::Object(entries) = &mut value {
             entries.retain(|key, _| !unread.contains(&key.as_str()));
         }
@@ -271,29 +279,28 @@ impl<'a> Section<'a> {
     }
 
     fn items(&self, key: &str) -> &'a [Node] {
-        match self.get(key).map(|node| &node.kind) {
-            None => &[],
-            Some(YamlKind::List(items)) => items,
-            Some(_) => self.expected(key, "a list such as [a, b]").unwrap_or_default(),
-        }
+        let items = self.get(key).map_or(Ok(&[][..]), |node| node.items());
+        items.map_err(|e| self.malformed(key, &format!("{key}: {}", e.reason))).unwrap_or_default()
     }
 
     fn text_of(&self, key: &str, node: &'a YamlNode) -> Option<&'a str> {
-        tree::text(node).or_else(|| self.expected(key, "a string: quote one that starts with { or [, or has a colon"))
+        node.text().map_err(|e| self.malformed(key, &format!("{key}: {}", e.reason))).ok()
     }
 
     fn typed<T>(&self, key: &str, decode: fn(&mut YamlDecoder, Option<&Node>) -> T, expected: &str) -> Option<T>
     where
         T: Copy + Into<Value>,
     {
-        let node = self.get(key)?;
-        let value = tree::decode(node, decode).or_else(|| self.expected(key, expected))?;
+        let (node, mut decoder) = (self.get(key)?, YamlDecoder::default());
+        let value = decode(&mut decoder, Some(node));
+        // The decoder's error quotes the value.
+        decoder.finish().ok().or_else(|| self.expected(key, expected))?;
         self.reading.borrow_mut().typed.insert(Arc::as_ptr(node), value.into());
         Some(value)
     }
 
     fn hide(&self, key: &str, node: &Node) {
-        if tree::text(node) == Some("<secret>") {
+        if node.text().ok() == Some("<secret>") {
             self.fail(key, format_args!("{key} is <secret>, as the status shows it: put the real value back"));
         }
         self.reading.borrow_mut().secrets.insert(Arc::as_ptr(node));

@@ -10,9 +10,7 @@
 mod http;
 mod mapping;
 mod reading;
-mod tree;
 mod trust;
 
-pub(crate) use mapping::{SecretSource, Section, read};
-pub(crate) use tree::to_json;
+pub(crate) use mapping::{SecretSource, Section, read, to_json};
 pub(crate) use trust::Trust;

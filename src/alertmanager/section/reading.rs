@@ -4,12 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use serde_json::Value;
 
-use super::tree::{self, Node};
-use crate::yaml::YamlNode;
+use crate::yaml::{Node, YamlNode};
 
 /// Maximum number of errors, and of warnings.
 const MAX_MESSAGES: usize = 20;
@@ -56,8 +54,8 @@ impl Reading {
     }
 
     /// A scalar as the status shows it.
-    pub(super) fn redacted(&self, node: &Node) -> Value {
-        let (address, text) = (Arc::as_ptr(node), tree::text(node).unwrap_or_default());
+    pub(super) fn redacted(&self, node: &YamlNode, text: &str) -> Value {
+        let address = std::ptr::from_ref(node);
         if self.secrets.contains(&address) && text != SLACK_API_URL {
             return "<secret>".into();
         }

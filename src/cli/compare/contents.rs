@@ -8,23 +8,23 @@
 
 use std::path::Path;
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::dashboard::{self, is_dashboard};
 use super::expressions::{Expression, Gap};
 use super::syntax::has_log_pipeline;
 use super::variables::{Variables, items};
+use crate::config::syntax::explain;
 use crate::promql::{ParseOptions, parse};
-use crate::yaml::{self, YamlKind, YamlNode};
+use crate::yaml::{self, YamlNode};
 
 /// Extensions, or whole names, of files that neither Prometheus nor Grafana reads queries from.
 const OTHER_FILES: [&str; 11] =
     ["md", "png", "jpg", "jpeg", "gif", "svg", "ini", "toml", "readme", "license", "owners"];
 /// Parts of the kinds of Kubernetes objects that may hold queries in a form that cannot be read, such as a URL.
 const KINDS_WITH_QUERIES: [&str; 3] = ["Dashboard", "LibraryPanel", "Secret"];
-/// Limits what the aliases of a YAML file expand to. A node counts as [`NODE_BYTES`] and its text.
-const MAX_EXPANDED_BYTES: usize = 256 << 20;
-const NODE_BYTES: usize = 100;
+/// Limits what the aliases of a YAML file expand to.
+const MAX_EXPANDED_BYTES: usize = 64 << 20;
 /// How deep texts may lie within texts. A ConfigMap has one level.
 const MAX_DEPTH: usize = 4;
 
@@ -155,34 +155,13 @@ fn documents(text: &str) -> Result<Vec<Value>, String> {
 }
 
 /// Numbers stay text, because an expression may be one.
-fn to_json(node: &YamlNode, budget: &mut usize) -> Result<Value, String> {
-    let text_bytes = if let YamlKind::Scalar(text, _) = &node.kind { text.len() } else { 0 };
-    *budget = budget.checked_sub(NODE_BYTES + text_bytes).ok_or("it is too large, or has too many aliases")?;
-    Ok(match &node.kind {
-        YamlKind::Scalar(..) if node.is_null() => Value::Null,
-        YamlKind::Scalar(text, _) if node.tag() == "!!bool" => Value::Bool(text.eq_ignore_ascii_case("true")),
-        YamlKind::Scalar(text, _) => Value::String(text.to_string()),
-        YamlKind::List(list) => Value::Array(list.iter().map(|item| to_json(item, budget)).collect::<Result<_, _>>()?),
-        YamlKind::Map(entries) => {
-            let (mut own, mut merged) = (Map::new(), Vec::new());
-            for (key, value) in entries {
-                let line = key.position.line;
-                let YamlKind::Scalar(name, _) = &key.kind else {
-                    return Err(format!("line {line}: a key is not a text; render templates first"));
-                };
-                let value = to_json(value, budget)?;
-                if &**name == "<<" {
-                    merged.push(value);
-                } else if own.insert(name.to_string(), value).is_some() {
-                    return Err(format!("line {line}: the key {name:?} is repeated"));
-                }
-            }
-            for (name, value) in merged.iter().flat_map(|value| items(value).chain([value])).flat_map(fields) {
-                own.entry(name.clone()).or_insert_with(|| value.clone());
-            }
-            Value::Object(own)
-        }
-    })
+fn to_json(root: &YamlNode, budget: &mut usize) -> Result<Value, String> {
+    *budget -= root.expanded_bytes(*budget).ok_or("it is too large, or has too many aliases")?;
+    let scalar = |node: &YamlNode, text: &str| match node.tag() {
+        "!!bool" => Value::Bool(text.eq_ignore_ascii_case("true")),
+        _ => text.into(),
+    };
+    root.json(&scalar).map_err(|e| format!("{}; if this is a template, render it first", explain(e)))
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::values::{Escaping, Protocol, choice, scalar, size, validate_protocols};
-use crate::config::de::or_default;
 use crate::config::environment::{Variables, expand, expand_like_prometheus};
 use crate::config::http::within;
 use crate::config::relabel::NameScheme;
@@ -26,11 +25,8 @@ pub(super) const NO_FAILURE_LOG: &str = "scrape_failure_log_file has no effect: 
 pub(crate) struct Global {
     evaluation_interval: Option<String>,
     rule_query_offset: Option<String>,
-    #[serde(deserialize_with = "or_default")]
     external_labels: BTreeMap<String, Option<String>>,
-    #[serde(deserialize_with = "or_default")]
     query_log_file: String,
-    #[serde(deserialize_with = "or_default")]
     scrape_failure_log_file: String,
     #[serde(deserialize_with = "scalar")]
     scrape_interval: Duration,

@@ -13,7 +13,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::global::{Global, validate_timeout};
 use super::values::{Escaping, Protocol, choice, scalar, size, validate_protocols};
-use crate::config::de::or_default;
 use crate::config::discovery::{SourceConfig, validate_addresses};
 use crate::config::environment::{Variables, expand};
 use crate::config::http::{Expandable, within};
@@ -27,16 +26,13 @@ with_discovery! {
     pub(crate) struct ScrapeConfig {
         pub job_name: String,
         /// The tenant that owns the job's targets and samples.
-        #[serde(deserialize_with = "or_default")]
         pub tenant: String,
         #[serde(deserialize_with = "scalar")]
         pub scrape_interval: Duration,
         #[serde(deserialize_with = "scalar")]
         pub scrape_timeout: Duration,
         pub scheme: String = "http".into(),
-        #[serde(deserialize_with = "or_default")]
         pub metrics_path: String = "/metrics".into(),
-        #[serde(deserialize_with = "or_default")]
         pub params: BTreeMap<String, Option<Vec<String>>>,
         /// The formats to ask for, the preferred one first.
         pub scrape_protocols: Option<Vec<Protocol>>,
@@ -44,10 +40,8 @@ with_discovery! {
         #[serde(deserialize_with = "choice")]
         pub fallback_scrape_protocol: Option<Protocol>,
         pub enable_compression: bool = true,
-        #[serde(deserialize_with = "or_default")]
         pub honor_labels: bool,
         pub honor_timestamps: bool = true,
-        #[serde(deserialize_with = "or_default")]
         pub track_timestamps_staleness: bool,
         #[serde(deserialize_with = "size")]
         pub body_size_limit: usize,
@@ -78,11 +72,8 @@ with_discovery! {
         #[serde(deserialize_with = "choice")]
         pub metric_name_escaping_scheme: Option<Escaping>,
         /// Has no effect.
-        #[serde(deserialize_with = "or_default")]
         pub scrape_failure_log_file: String,
-        #[serde(deserialize_with = "or_default")]
         pub relabel_configs: Vec<Relabel>,
-        #[serde(deserialize_with = "or_default")]
         pub metric_relabel_configs: Vec<Relabel>,
     }
 }

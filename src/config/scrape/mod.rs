@@ -12,18 +12,16 @@ mod tests;
 mod values;
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde_saphyr::Spanned;
-
-use super::de::or_default;
 use super::environment::{Variables, expand};
 use super::paths::reject_tilde;
 use super::{Error, syntax};
 use crate::model::TenantId;
+use crate::yaml::{Documents, read_text};
 pub(crate) use global::{Global, validate_timeout};
 pub(crate) use job::ScrapeConfig;
 pub(crate) use values::Protocol;
@@ -71,16 +69,8 @@ impl ScrapeConfig {
 #[derive(Debug, Default)]
 pub(super) struct RawScraping {
     pub global: Global,
-    pub jobs: Vec<Spanned<ScrapeConfig>>,
-    pub files: Vec<Spanned<String>>,
-}
-
-/// A file of `scrape_config_files`.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct JobFile {
-    #[serde(deserialize_with = "or_default")]
-    scrape_configs: Vec<Spanned<ScrapeConfig>>,
+    pub jobs: Vec<(usize, ScrapeConfig)>,
+    pub files: Vec<(usize, String)>,
 }
 
 impl RawScraping {
@@ -99,12 +89,12 @@ impl RawScraping {
         let (jobs, places, warnings) = Default::default();
         let mut loader = JobLoader { global: self.global, tenant, variables, jobs, places, warnings };
         loader.add_jobs(path, self.jobs)?;
-        for pattern in self.files {
-            let place = format!("line {}: scrape_config_files", pattern.referenced.line());
-            let files = expand(&pattern.value, variables).and_then(|pattern| find_files(path, &pattern));
+        for (line, pattern) in self.files {
+            let place = format!("line {line}: scrape_config_files");
+            let files = expand(&pattern, variables).and_then(|pattern| find_files(path, &pattern));
             let files = files.map_err(|reason| file_error(path, format!("{place}: {reason}")))?;
             if files.is_empty() {
-                loader.warnings.push(format!("{place}: no file matches {:?}", pattern.value));
+                loader.warnings.push(format!("{place}: no file matches {pattern:?}"));
             }
             files.iter().try_for_each(|file| loader.add_file(file))?;
         }
@@ -124,20 +114,22 @@ struct JobLoader<'a> {
 
 impl JobLoader<'_> {
     fn add_file(&mut self, path: &Path) -> Result<(), Error> {
-        let text = std::fs::read_to_string(path).map_err(|e| file_error(path, e.to_string()))?;
-        let file: Option<JobFile> = syntax::parse(&text).map_err(|message| file_error(path, message))?;
-        self.add_jobs(path, file.unwrap_or_default().scrape_configs)
+        let text = File::open(path).and_then(read_text).map_err(|e| file_error(path, e.to_string()))?;
+        let read = syntax::read(&text, |documents| Ok((jobs_of_file(documents)?, documents.has_more())));
+        let (jobs, has_more) = read.map_err(|message| file_error(path, message))?;
+        self.warnings.extend(has_more.then(|| format!("{}: {}", path.display(), syntax::MORE_DOCUMENTS)));
+        self.add_jobs(path, jobs)
     }
 
-    fn add_jobs(&mut self, path: &Path, jobs: Vec<Spanned<ScrapeConfig>>) -> Result<(), Error> {
-        jobs.into_iter().try_for_each(|job| {
-            let (line, name) = (job.referenced.line(), job.value.job_name.clone());
-            let added = self.add_job(path, line, job.value);
+    fn add_jobs(&mut self, path: &Path, jobs: Vec<(usize, ScrapeConfig)>) -> Result<(), Error> {
+        jobs.into_iter().try_for_each(|(line, job)| {
+            let name = job.job_name.clone();
+            let added = self.add_job(path, line, job);
             added.map_err(|reason| file_error(path, format!("line {line}: job {name:?}: {reason}")))
         })
     }
 
-    fn add_job(&mut self, path: &Path, line: u64, mut job: ScrapeConfig) -> Result<(), String> {
+    fn add_job(&mut self, path: &Path, line: usize, mut job: ScrapeConfig) -> Result<(), String> {
         job.expand(directory_of(path), self.variables)?;
         job.inherit(&self.global, &self.tenant);
         job.validate()?;
@@ -154,6 +146,16 @@ impl JobLoader<'_> {
         self.jobs.push(Arc::new(job));
         Ok(())
     }
+}
+
+/// Reads a file of `scrape_config_files`.
+fn jobs_of_file(documents: &Documents) -> Result<Vec<(usize, ScrapeConfig)>, String> {
+    const KEY: &str = "scrape_configs";
+    let entries = documents.first().map_or(Ok(Vec::new()), |root| root.merged_entries()).map_err(syntax::explain)?;
+    if let Some(other) = entries.iter().find(|entry| entry.key != KEY) {
+        return Err(format!("line {}: {}", other.line, syntax::unknown_field_message(other.key, true, &[KEY])));
+    }
+    entries.first().copied().map_or(Ok(Vec::new()), syntax::items)
 }
 
 /// The files that match a pattern of `config_file`, sorted by name.

@@ -49,6 +49,32 @@ scrape_configs:
 }
 
 #[test]
+fn what_promtool_accepts_loads() {
+    for (job, name) in [
+        ("job_name: \"a\"# note", "a"),
+        ("job_name: \"a\nb\"", "a b"),
+        ("job_name: \"it\\'s\"", "it's"),
+        ("{\u{2028}job_name: a}", "a"),
+        ("{job_name: a:}", "a:"),
+        ("{job_name: a, params: {module: [\nb:, ~\n]}}", "a"),
+        ("{job_name: a, sample_limit: 0x10, honor_timestamps: }", "a"),
+    ] {
+        assert_eq!(load(&format!("scrape_configs:\n- {job}\n")).unwrap().config.scraping.jobs[0].job_name, name);
+    }
+}
+
+#[test]
+fn a_second_document_is_a_warning_in_a_file_for_prometheus_and_an_error_in_any_other() {
+    let warnings = load("global: {}\n---\nscrape_configs: [").unwrap().warnings;
+    assert!(warnings.concat().starts_with("only the first YAML document"), "{warnings:?}");
+    for text in
+        [" limits: {retention: 1d}\nglobal: {}", "global: {}\n---\n overrides: {}", " global: {}\noverrides: {}"]
+    {
+        assert!(load(text).unwrap_err().contains("only the first YAML document"), "{text}");
+    }
+}
+
+#[test]
 fn global_sets_the_top_level_keys() {
     let text = "evaluation_interval: 120s\nglobal:\n  evaluation_interval: 2m\n  rule_query_offset: 0s\n  \
                 external_labels: {a: '$V-${V}-$$V-$(V)', b: $NONE}";
@@ -77,8 +103,10 @@ fn errors_name_their_place_and_no_secret() {
         (job("basic_auth: {password:hunter2}"), "line 3: expected a colon and a space"),
         (job("basic_auth: {password: hunter2, password_file: f}"), "line 3: job \"b\": basic_auth: at most one"),
         (job("bearer_token: 'hunter2${NONE}'"), "line 3: job \"b\": environment variable NONE"),
+        (job("basic_auth: {password: a,hunter2}"), "line 3: unknown key, expected one of username"),
+        (job("bearer_token: *hunter2"), "line 3: unknown anchor"),
         (job("bearer_token_file: ~/token"), "~ is not expanded"),
-        (job("static_configs: [{targets: a}]"), "expected a list such as [a, b] at line 3"),
+        (job("static_configs: [{targets: a}]"), "line 3: targets: expected a list such as [a, b]"),
         (job("tenant: a/b"), "line 3: job \"b\": tenant: "),
         (job("scrape_interval: 5"), "line 3"),
         (job("metric_relabel_configs: [{action: drop}, {}]"), "metric_relabel_configs: rule 2: "),

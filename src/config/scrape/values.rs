@@ -6,6 +6,7 @@ use serde::de::{Error as _, IntoDeserializer};
 use serde::{Deserialize, Deserializer};
 
 use crate::config::value::SettingValue;
+use crate::yaml::parse_whole;
 
 /// An exposition format that a scrape may ask for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -77,7 +78,11 @@ pub(super) fn choice<'de, D: Deserializer<'de>, T: Deserialize<'de>>(de: D) -> R
 pub(super) fn scalar<'de, D: Deserializer<'de>, T: SettingValue + Default>(de: D) -> Result<T, D::Error> {
     let mut value = T::default();
     if let Some(text) = Option::<String>::deserialize(de)? {
-        value.set(&text).map_err(D::Error::custom)?;
+        // Prometheus also reads `0x10` as a number.
+        value
+            .set(&text)
+            .or_else(|e| parse_whole(&text).and_then(|n| value.set(&n.to_string()).ok()).ok_or(e))
+            .map_err(D::Error::custom)?;
     }
     Ok(value)
 }

@@ -7,7 +7,7 @@ use super::{Alertmanagers, HttpClient, post};
 use crate::http_client::AddressGuard;
 
 fn guarded(settings: &str, allowed: &[&str]) -> Result<HttpClient, String> {
-    let config: Alertmanagers = serde_saphyr::from_str(&format!("{{{settings}}}")).unwrap();
+    let config: Alertmanagers = crate::config::syntax::parse(&format!("{{{settings}}}")).unwrap();
     let allowed: Vec<_> = allowed.iter().map(|network| network.parse().unwrap()).collect();
     HttpClient::guarded(config.http_config(), Duration::from_secs(60), Some(AddressGuard::new(&allowed)))
 }

@@ -16,7 +16,7 @@ use crate::config::alerting::Alertmanagers;
 
 /// `settings` is the inside of a YAML flow mapping.
 fn try_client(settings: &str) -> Result<HttpClient, String> {
-    let config: Alertmanagers = serde_saphyr::from_str(&format!("{{{settings}}}")).unwrap();
+    let config: Alertmanagers = crate::config::syntax::parse(&format!("{{{settings}}}")).unwrap();
     HttpClient::new(config.http_config(), Duration::from_secs(60))
 }
 

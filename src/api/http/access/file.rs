@@ -8,7 +8,7 @@
 //! *Not here:* certificates (`tls`), checking passwords (`passwords`), roles and tenants (`grants`).
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use axum::http::{HeaderName, HeaderValue};
 use serde::Deserialize;
@@ -19,7 +19,8 @@ use super::grants::{Entry, Grants};
 use super::rate_limit::{RateLimit, RateLimitSection};
 use super::tls::ServerTls;
 use super::tls_section::TlsServer;
-use super::yaml::{list, nullable, present};
+use super::yaml::present;
+use crate::config::syntax;
 use crate::error::{HasKind, Kind};
 
 /// An invalid or unreadable web configuration file.
@@ -91,12 +92,7 @@ impl WebFile {
 
     /// The configuration that follows this one if the file at `path` holds `text`. Reads the certificates.
     pub(super) fn followed_by(&self, text: &str, path: &Path) -> Result<Self, String> {
-        let raw: Option<RawWebFile> =
-            match text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#')) {
-                true => None,
-                false => serde_saphyr::from_str(text).map_err(|e| e.without_snippet().to_string())?,
-            };
-        let (raw, mut file) = (raw.unwrap_or_default(), Self::default());
+        let (raw, mut file) = (syntax::parse::<RawWebFile>(text)?, Self::default());
         let http = raw.http_server_config.unwrap_or_default();
         for (name, value) in http.headers.unwrap_or_default() {
             let header = name.parse::<HeaderName>().ok().zip(value.unwrap_or_default().parse::<HeaderValue>().ok());

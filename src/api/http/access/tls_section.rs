@@ -4,33 +4,22 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
-use super::yaml::{list, nullable};
+use super::yaml::list;
 
 /// Server TLS settings, with Prometheus' names.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct TlsServer {
-    #[serde(deserialize_with = "nullable")]
     pub(super) cert_file: PathBuf,
-    #[serde(deserialize_with = "nullable")]
     pub(super) cert: String,
-    #[serde(deserialize_with = "nullable")]
     pub(super) key_file: PathBuf,
-    #[serde(deserialize_with = "nullable")]
     pub(super) key: String,
-    #[serde(deserialize_with = "nullable")]
     pub(super) client_auth_type: String,
-    #[serde(deserialize_with = "nullable")]
     pub(super) client_ca_file: PathBuf,
-    #[serde(deserialize_with = "nullable")]
     pub(super) client_ca: String,
-    #[serde(deserialize_with = "nullable")]
     pub(super) min_version: String,
-    #[serde(deserialize_with = "nullable")]
     pub(super) max_version: String,
-    #[serde(deserialize_with = "nullable")]
     pub(super) cipher_suites: Vec<String>,
-    #[serde(deserialize_with = "nullable")]
     pub(super) curve_preferences: Vec<String>,
     #[serde(deserialize_with = "list")]
     pub(super) client_allowed_sans: Option<Vec<String>>,

@@ -11,13 +11,8 @@ use serde::de::{Error, IgnoredAny, IntoDeserializer, MapAccess, SeqAccess, Unexp
 use serde::{Deserialize, Deserializer};
 
 /// Reads null as an empty value.
-pub(super) fn present<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(de: D) -> Result<Option<T>, D::Error> {
-    nullable(de).map(Some)
-}
-
-/// Reads null like a missing key, as Prometheus does.
-pub(super) fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(de: D) -> Result<T, D::Error> {
-    Ok(Option::deserialize(de)?.unwrap_or_default())
+pub(super) fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(de: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(de).map(Some)
 }
 
 /// Reads a list of names without its empty elements. Null, `""` and `{}` are empty lists: rejecting them would leave
