@@ -12,7 +12,8 @@ use hyper::header::{HeaderName, HeaderValue};
 use serde::Deserialize;
 use url::Url;
 
-use super::de::{optional_path, or_default};
+use super::de::optional_path;
+use super::inline::{expand_http, with_http_config};
 
 /// The headers that `http_headers` must not set, as in Prometheus, and `Transfer-Encoding`, which would corrupt the
 /// request.
@@ -53,9 +54,21 @@ pub(crate) struct HttpConfig {
     pub enable_http2: bool,
 }
 
-/// A string that is redacted in debug output.
+with_http_config! {
+    /// `http_config` as a section of its own, as receivers have it.
+    pub(crate) struct HttpSection {}
+}
+
+impl HttpSection {
+    pub(crate) fn files_mut(&mut self) -> Vec<&mut PathBuf> {
+        let mut values = Expandable::default();
+        expand_http!(self, values);
+        values.files
+    }
+}
+
+/// A string that is redacted in debug output. The Alertmanager's status hides values by the name of this type.
 #[derive(Clone, Default, PartialEq, Deserialize)]
-#[serde(transparent)]
 pub struct Secret(pub String);
 
 impl fmt::Debug for Secret {
@@ -252,6 +265,12 @@ impl OAuth2 {
 }
 
 impl TlsConfig {
+    pub(crate) fn files_mut(&mut self) -> Vec<&mut PathBuf> {
+        let mut values = Expandable::default();
+        values.tls(self);
+        values.files
+    }
+
     pub(crate) fn allows(&self, version: TlsVersion) -> bool {
         self.min_version.is_none_or(|min| min <= version) && self.max_version.is_none_or(|max| version <= max)
     }

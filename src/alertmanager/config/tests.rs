@@ -124,8 +124,8 @@ fn group_keys_sort_and_quote_as_upstream_does() {
 #[test]
 fn errors_name_the_line_and_no_secret() {
     for (text, expected) in [
-        (with_http("basic_auth: hunter2"), "line 4: expected keys and values"),
-        (with_http("bearer_token:hunter2"), "line 4: unknown key"),
+        (with_http("basic_auth: hunter2"), "line 4: basic_auth: expected keys and values"),
+        (with_http("bearer_token:hunter2"), "line 4: expected a colon and a space after \"bearer_token\""),
         (with_http("bearer_token: a,hunter2"), "line 4: unknown key"),
         (with_http("bearer_token: *hunter2 "), "line 4: unknown anchor"),
         (with_http("bearer_token: [hunter2]"), "line 4: bearer_token: expected a string"),
@@ -171,6 +171,26 @@ fn settings_without_effect_give_warnings() {
 }
 
 #[test]
+fn the_status_hides_every_secret_of_an_http_config() {
+    for settings in [
+        "basic_auth: {username: &u hunter2, password: *u}, tls_config: {cert: c, key: hunter2}",
+        "authorization: {credentials: hunter2}, http_headers: {A: {secrets: [hunter2]}}",
+        "bearer_token: hunter2, proxy_url: 'http://hunter2', proxy_connect_header: {A: [hunter2]}",
+        "oauth2: {client_id: a, client_secret: hunter2, token_url: 'http://hunter2', endpoint_params: {a: hunter2}}",
+    ] {
+        let status = compile(&with_http(&format!("{settings}, enable_http2: no"))).unwrap().redacted;
+        assert!(!status.contains("hunter2") && status.contains("enable_http2: false"), "{status}");
+    }
+}
+
+#[test]
+fn null_keeps_the_default_in_an_http_config() {
+    let text = "http_config: {follow_redirects: , http_headers: {A: {values: [~, b]}}}";
+    let http = section::read(text, &Trust::operator(None), |top| top.http_config()).unwrap().unwrap();
+    assert!(http.follow_redirects && http.http_headers["A"].values == ["b"], "{http:?}");
+}
+
+#[test]
 fn uploads_name_files_and_proxies_only_if_the_operator_allows_it() {
     let open = Limits { alertmanager_secrets_dir: "/s".into(), alertmanager_allow_proxies: true, ..Limits::default() };
     let oauth2 = |more: &str| with_http(&format!("oauth2: {{client_id: a, token_url: 'http://127.0.0.1', {more}}}"));
@@ -181,6 +201,11 @@ fn uploads_name_files_and_proxies_only_if_the_operator_allows_it() {
         with_http("http_headers: {A: {files: [f]}}"),
         with_http("proxy_url: 'http://127.0.0.1'"),
         oauth2("proxy_url: 'http://127.0.0.1'"),
+        oauth2("client_secret_file: f"),
+        with_http("basic_auth: {password_file: f}"),
+        with_http("tls_config: {cert_file: f, key: k}"),
+        with_http("tls_config: {cert: c, key_file: f}"),
+        format!("{MINIMAL}global: {{smtp_tls_config: {{ca_file: f}}}}"),
         oauth2("tls_config: {ca_file: f}"),
         format!("{MINIMAL}  webhook_configs: [{{url_file: f}}]"),
         format!("{MINIMAL}global: {{smtp_auth_password_file: f}}"),

@@ -11,7 +11,7 @@ use super::email::SmtpGlobals;
 use super::secret::Secret;
 use super::settings::{secret, secret_url, url};
 use crate::alertmanager::section::Section;
-use crate::config::alerting::Alertmanagers;
+use crate::config::http::HttpSection;
 
 pub(crate) struct Globals {
     /// Serves the integrations without an `http_config` of their own.
@@ -33,7 +33,7 @@ impl Globals {
     pub(crate) fn read(section: &Section) -> Self {
         let globals = Self {
             client: Arc::new(Client::new(
-                section.http_config().unwrap_or_else(|| Alertmanagers::default().http_config()),
+                section.http_config().unwrap_or_else(|| HttpSection::default().http_config()),
             )),
             bytes: section.bytes(),
             smtp: SmtpGlobals::read(section),

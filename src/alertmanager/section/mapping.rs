@@ -10,14 +10,16 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::reading::Reading;
 use super::trust::Trust;
 use crate::config::http::Secret;
+use crate::config::syntax::explain;
 use crate::config::unknown_key_message;
 use crate::model::time::parse_duration_ms;
-use crate::yaml::{self, Dialect, Entry, Node, YamlDecoder, YamlKind, YamlNode, to_yaml};
+use crate::yaml::{self, Dialect, Entry, Node, Use, YamlDecoder, YamlKind, YamlNode, to_yaml};
 
 /// Limits what a short upload can compile to: regular expressions, and copies of inherited settings.
 const MAX_TENANT_MIB: usize = 128;
@@ -168,28 +170,41 @@ impl<'a> Section<'a> {
     pub(crate) fn secret(&self, key: &str) -> Option<Secret> {
         let text = self.text(key).filter(|text| !text.is_empty())?;
         self.hide(key, self.get(key)?);
-        if text.contains("${") {
-            self.warn(key, format_args!("{key}: ${{NAME}} is not expanded: give the value, or use a *_file setting"));
-        }
         Some(Secret(text))
     }
 
-    pub(super) fn secrets(&self, key: &str) -> Vec<Secret> {
-        self.items(key).iter().for_each(|item| self.hide(key, item));
-        self.texts(key).into_iter().map(Secret).collect()
+    /// Reads a value of a type that `config` defines.
+    pub(super) fn deserialize<T: DeserializeOwned>(&self, key: &str) -> Option<(T, Vec<Use<'a>>)> {
+        let read = yaml::from_node_with_uses(self.get(key)?).map_err(|e| explain(e.at(self.line_of(key), key)));
+        let (value, uses) = read.map_err(|error| self.reading.borrow_mut().malformed.push(&error)).ok()?;
+        for &Use { key, node, type_name } in &uses {
+            match type_name {
+                "Secret" => self.hide(key, node),
+                "bool" => {
+                    let flag = yaml::from_node::<bool>(node).map(|flag| (Arc::as_ptr(node), flag.into()));
+                    self.reading.borrow_mut().typed.extend(flag);
+                }
+                _ => {}
+            }
+        }
+        Some((value, uses))
     }
 
     pub(crate) fn file(&self, key: &str) -> Option<PathBuf> {
         let path = self.text(key).filter(|path| !path.is_empty())?;
-        // As malformed, so that no error follows about the value that is then missing.
-        self.resolve(key, &path).map_err(|error| self.malformed(key, &error)).ok()
+        self.resolve(Path::new(&path), || (key, self.line_of(key)))
     }
 
-    pub(super) fn resolve(&self, key: &str, path: &str) -> Result<PathBuf, String> {
-        let path =
-            self.trust.resolve(Path::new(path)).map_err(|advice| format!("setting {key} is not allowed: {advice}"))?;
+    /// `place` gives the key and the line for an error.
+    pub(super) fn resolve<'k>(&self, path: &Path, place: impl Fn() -> (&'k str, usize)) -> Option<PathBuf> {
+        let refuse = |advice| {
+            let (key, line) = place();
+            // As malformed, so that no error follows about the value that is then missing.
+            self.reading.borrow_mut().malformed.push(&format!("line {line}: setting {key} is not allowed: {advice}"));
+        };
+        let path = self.trust.resolve(path).map_err(refuse).ok()?;
         self.reading.borrow_mut().files.insert(path.clone());
-        Ok(path)
+        Some(path)
     }
 
     /// The files that the whole document has named so far.
@@ -219,7 +234,11 @@ impl<'a> Section<'a> {
     }
 
     pub(crate) fn warn(&self, key: &str, message: impl Display) {
-        self.reading.borrow_mut().warnings.push(&format!("line {}: {message}", self.line_of(key)));
+        self.warn_at(self.line_of(key), &message);
+    }
+
+    pub(super) fn warn_at(&self, line: usize, message: &dyn Display) {
+        self.reading.borrow_mut().warnings.push(&format!("line {line}: {message}"));
     }
 
     /// Counts memory that the compiled configuration needs. If it is too much, records an error and returns false.
@@ -274,7 +293,7 @@ impl<'a> Section<'a> {
         self.entries.get(key).map(|entry| entry.value).filter(|node| !node.is_null())
     }
 
-    fn line_of(&self, key: &str) -> usize {
+    pub(super) fn line_of(&self, key: &str) -> usize {
         self.entries.get(key).map_or(self.line, |entry| entry.line)
     }
 
@@ -300,10 +319,17 @@ impl<'a> Section<'a> {
     }
 
     fn hide(&self, key: &str, node: &Node) {
-        if node.text().ok() == Some("<secret>") {
-            self.fail(key, format_args!("{key} is <secret>, as the status shows it: put the real value back"));
+        let (line, text) = (node.position.line, node.text().unwrap_or_default());
+        if text == "<secret>" {
+            self.fail_at(line, &format_args!("{key} is <secret>, as the status shows it: put the real value back"));
         }
-        self.reading.borrow_mut().secrets.insert(Arc::as_ptr(node));
+        if text.contains("${") {
+            self.warn_at(
+                line,
+                &format_args!("{key}: ${{NAME}} is not expanded: give the value, or use a *_file setting"),
+            );
+        }
+        self.reading.borrow_mut().secrets.extend((!text.is_empty()).then_some(Arc::as_ptr(node)));
     }
 
     fn expected<T>(&self, key: &str, what: &str) -> Option<T> {
@@ -315,7 +341,7 @@ impl<'a> Section<'a> {
         self.reading.borrow_mut().malformed.push(&format!("line {}: {message}", self.line_of(key)));
     }
 
-    fn fail_at(&self, line: usize, message: &dyn Display) {
+    pub(super) fn fail_at(&self, line: usize, message: &dyn Display) {
         self.reading.borrow_mut().invalid.push(&format!("line {line}: {message}"));
     }
 }
