@@ -1,11 +1,12 @@
-//! Encoding primitives for log entries: little-endian fixed-width numbers, LEB128 varints, length-prefixed strings.
+//! Encoding primitives of all formats: little-endian fixed-width numbers, LEB128 varints, length-prefixed strings.
 //!
 //! *Invariants:* a [`ByteReader`] never reads past its buffer, and checks a length against the remaining bytes before
 //! it is used for an allocation.
 //!
-//! *Not here:* the entry format (`ingest::shard::entry`).
+//! *Not here:* the formats themselves.
 
 /// Appends a LEB128 varint.
+#[inline]
 pub fn put_varint(buf: &mut Vec<u8>, mut n: u64) {
     while n >= 0x80 {
         buf.push(n as u8 | 0x80);
@@ -15,8 +16,51 @@ pub fn put_varint(buf: &mut Vec<u8>, mut n: u64) {
 }
 
 /// Appends a signed number as a zigzag varint.
+#[inline]
 pub fn put_zigzag(buf: &mut Vec<u8>, n: i64) {
-    put_varint(buf, ((n << 1) ^ (n >> 63)) as u64);
+    put_varint(buf, zigzag(n));
+}
+
+/// Maps numbers near zero to small unsigned ones.
+#[inline]
+pub(crate) fn zigzag(n: i64) -> u64 {
+    ((n << 1) ^ (n >> 63)) as u64
+}
+
+#[inline]
+pub(crate) fn unzigzag(n: u64) -> i64 {
+    (n >> 1) as i64 ^ -((n & 1) as i64)
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum VarintError {
+    Truncated,
+    /// It has more than 64 bits.
+    Overflow,
+}
+
+/// Decodes a LEB128 varint, and asks for no byte beyond it.
+#[inline]
+pub(crate) fn read_varint(mut next_byte: impl FnMut() -> Option<u8>) -> Result<u64, VarintError> {
+    let (mut n, mut shift) = (0, 0);
+    loop {
+        let byte = next_byte().ok_or(VarintError::Truncated)?;
+        if shift == 63 && byte > 1 {
+            return Err(VarintError::Overflow);
+        }
+        n |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Ok(n);
+        }
+        shift += 7;
+    }
+}
+
+/// Consumes a varint from the front of `data`, or nothing if there is none.
+#[inline]
+pub(crate) fn take_varint(data: &mut &[u8]) -> Result<u64, VarintError> {
+    let mut bytes = data.iter();
+    read_varint(|| bytes.next().copied()).inspect(|_| *data = bytes.as_slice())
 }
 
 /// Appends the bits of a float.
@@ -74,20 +118,11 @@ impl<'a> ByteReader<'a> {
     }
 
     pub fn varint(&mut self, what: &'static str) -> Result<u64, Malformed> {
-        let mut n = 0u64;
-        for (i, b) in self.rest.iter().take(10).enumerate() {
-            n |= u64::from(b & 0x7f) << (7 * i);
-            if b & 0x80 == 0 {
-                self.rest = &self.rest[i + 1..];
-                return Ok(n);
-            }
-        }
-        Err(self.malformed(what))
+        take_varint(&mut self.rest).map_err(|_| self.malformed(what))
     }
 
     pub fn zigzag(&mut self, what: &'static str) -> Result<i64, Malformed> {
-        let n = self.varint(what)?;
-        Ok((n >> 1) as i64 ^ -((n & 1) as i64))
+        self.varint(what).map(unzigzag)
     }
 
     /// Reads a count of items of at least one byte each. The count is checked against the remaining bytes, so it is
@@ -127,5 +162,27 @@ impl<'a> ByteReader<'a> {
     /// Reads a float from its bit pattern.
     pub fn f64(&mut self, what: &'static str) -> Result<f64, Malformed> {
         Ok(f64::from_bits(self.u64(what)?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn varints_are_those_of_protobuf_at_every_length() {
+        for n in (0..64).flat_map(|bits| [1 << bits, u64::MAX >> bits]).chain([0]) {
+            let (mut bytes, mut expected) = (Vec::new(), Vec::new());
+            put_zigzag(&mut bytes, unzigzag(n));
+            prost::encoding::encode_varint(n, &mut expected);
+            assert_eq!((&bytes, take_varint(&mut &bytes[..])), (&expected, Ok(n)));
+            assert_eq!(take_varint(&mut &bytes[..bytes.len() - 1]), Err(VarintError::Truncated));
+        }
+    }
+
+    #[test]
+    fn a_65th_bit_is_an_error_at_the_start_of_its_number() {
+        let bytes = [[0xff; 9].as_slice(), &[2]].concat();
+        assert_eq!(ByteReader::new(&bytes).varint("n"), Err(Malformed { what: "n", at: 0 }));
     }
 }

@@ -6,6 +6,8 @@
 //! *Not here:* sample encodings (`float`, `histogram`).
 
 use super::Error;
+use crate::codec::{self, VarintError, unzigzag};
+pub use crate::codec::{put_varint as push_varint, put_zigzag as push_zigzag};
 
 /// The number of unused bits in the last byte of a buffer, and a copy of that byte. With the copy, appending only
 /// writes to the buffer, and so does not wait if the buffer is not in the CPU's cache.
@@ -236,47 +238,19 @@ pub fn sign_extend(raw: u64, bits: u32) -> i64 {
     ((raw << (64 - bits)) as i64) >> (64 - bits)
 }
 
-/// Appends an unsigned LEB128 number.
-#[inline]
-pub fn push_varint(buf: &mut Vec<u8>, mut n: u64) {
-    while n >= 0x80 {
-        buf.push(n as u8 | 0x80);
-        n >>= 7;
-    }
-    buf.push(n as u8);
-}
-
-/// Appends a signed number as a zigzag varint.
-#[inline]
-pub fn push_zigzag(buf: &mut Vec<u8>, n: i64) {
-    push_varint(buf, ((n << 1) ^ (n >> 63)) as u64);
-}
-
 /// Consumes an unsigned LEB128 number from the front of `data`.
 #[inline]
 pub fn take_varint(data: &mut &[u8]) -> Result<u64, Error> {
-    let mut n = 0u64;
-    for shift in (0..70).step_by(7) {
-        let Some((byte, rest)) = data.split_first() else {
-            return Err(Error::Truncated { len: 0, part: "a varint" });
-        };
-        *data = rest;
-        if shift == 63 && *byte > 1 {
-            break;
-        }
-        n |= u64::from(*byte & 0x7f) << shift;
-        if *byte < 0x80 {
-            return Ok(n);
-        }
-    }
-    Err(Error::Malformed("a varint has more than 64 bits"))
+    codec::take_varint(data).map_err(|e| match e {
+        VarintError::Truncated => Error::Truncated { len: 0, part: "a varint" },
+        VarintError::Overflow => Error::Malformed("a varint has more than 64 bits"),
+    })
 }
 
 /// Consumes a zigzag varint from the front of `data`.
 #[inline]
 pub fn take_zigzag(data: &mut &[u8]) -> Result<i64, Error> {
-    let n = take_varint(data)?;
-    Ok((n >> 1) as i64 ^ -((n & 1) as i64))
+    take_varint(data).map(unzigzag)
 }
 
 #[doc(hidden)]

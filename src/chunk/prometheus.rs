@@ -10,6 +10,7 @@
 //! Source: Prometheus `tsdb/docs/format/chunks.md`.
 
 use super::bits::{FreeBits, push_bits};
+use crate::codec::zigzag;
 use crate::model::{Histogram, ResetHint, Span};
 
 /// The number of samples at which Prometheus cuts a chunk.
@@ -85,7 +86,7 @@ impl PrometheusEncoder {
         }
         let finished = self.finish();
         let mut out = BitWriter::with_header(2);
-        out.uvarint(((t << 1) ^ (t >> 63)) as u64);
+        out.uvarint(zigzag(t));
         out.bits(v.to_bits(), 64);
         self.open = Some(OpenPrometheusChunk::new(out, t, ValueState::Floats(Xor::new(v))));
         finished

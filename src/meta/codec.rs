@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::{Buf, Bytes};
 
+use crate::codec::{VarintError, put_varint, read_varint, unzigzag, zigzag};
 use crate::config::LimitValues;
 use crate::model::TenantId;
 
@@ -48,18 +49,14 @@ impl FieldWriter {
     }
 
     /// Writes an unsigned number as LEB128.
-    pub fn number(&mut self, mut n: u64) -> &mut Self {
-        while n >= 0x80 {
-            self.0.push(n as u8 | 0x80);
-            n >>= 7;
-        }
-        self.0.push(n as u8);
+    pub fn number(&mut self, n: u64) -> &mut Self {
+        put_varint(&mut self.0, n);
         self
     }
 
     /// Writes a signed number in zigzag encoding.
     pub fn signed(&mut self, n: i64) -> &mut Self {
-        self.number(((n << 1) ^ (n >> 63)) as u64)
+        self.number(zigzag(n))
     }
 
     /// Writes 0 for `None`, otherwise the number plus one.
@@ -95,25 +92,15 @@ impl FieldReader {
 
     /// See [`FieldWriter::number`].
     pub fn number(&mut self) -> Result<u64, MetaDecodeError> {
-        let mut n = 0u64;
-        for shift in (0..64).step_by(7) {
-            let byte = self.0.try_get_u8().map_err(|_| MetaDecodeError::Truncated)?;
-            let part = u64::from(byte & 0x7f);
-            if shift == 63 && part > 1 {
-                return Err(MetaDecodeError::Number);
-            }
-            n |= part << shift;
-            if byte & 0x80 == 0 {
-                return Ok(n);
-            }
-        }
-        Err(MetaDecodeError::Number)
+        read_varint(|| self.0.try_get_u8().ok()).map_err(|e| match e {
+            VarintError::Truncated => MetaDecodeError::Truncated,
+            VarintError::Overflow => MetaDecodeError::Number,
+        })
     }
 
     /// See [`FieldWriter::signed`].
     pub fn signed(&mut self) -> Result<i64, MetaDecodeError> {
-        let n = self.number()?;
-        Ok((n >> 1) as i64 ^ -((n & 1) as i64))
+        self.number().map(unzigzag)
     }
 
     /// See [`FieldWriter::optional`].

@@ -27,7 +27,7 @@
 //! 3. [`exec::Engine::fetch`] selects the plan's series from a source.
 //! 4. [`exec::Engine::evaluate`] computes the result and its annotations.
 //!
-//! *Invariants:* outside tests, this module depends only on `crate::error` and `crate::model`. No query can overflow
+//! *Invariants:* outside tests, this module depends only on `error`, `codec` and `model`. No query can overflow
 //! the stack, however deeply it nests.
 //!
 //! *Not here:* reading heads and blocks, caching and distribution (`query`), HTTP (`api`).

@@ -9,6 +9,8 @@
 
 use std::fmt;
 
+use crate::codec::{VarintError, take_varint, unzigzag};
+
 /// Wire type of varints.
 pub(crate) const VARINT: u32 = 0;
 /// Wire type of eight little-endian bytes.
@@ -180,24 +182,17 @@ impl<'a> ProtoReader<'a> {
     }
 
     fn long_varint(&mut self) -> WireResult<u64> {
-        let bytes = self.rest();
-        let mut value = 0u64;
-        for (i, &byte) in bytes.iter().take(10).enumerate() {
-            value |= u64::from(byte & 0x7f) << (7 * i);
-            if byte < 0x80 {
-                if i == 9 && byte > 1 {
-                    return self.fail(WireErrorKind::Varint);
-                }
-                self.pos += i + 1;
-                return Ok(value);
-            }
-        }
-        self.fail(if bytes.len() < 10 { WireErrorKind::Truncated } else { WireErrorKind::Varint })
+        let mut rest = self.rest();
+        let value = take_varint(&mut rest).or_else(|e| match e {
+            VarintError::Truncated => self.fail(WireErrorKind::Truncated),
+            VarintError::Overflow => self.fail(WireErrorKind::Varint),
+        })?;
+        self.pos = self.end - rest.len();
+        Ok(value)
     }
 
     pub(crate) fn zigzag(&mut self) -> WireResult<i64> {
-        let n = self.varint()?;
-        Ok((n >> 1) as i64 ^ -((n & 1) as i64))
+        self.varint().map(unzigzag)
     }
 
     /// A zigzag-encoded varint of a 32-bit field; higher bits are dropped, as every implementation does.

@@ -45,7 +45,7 @@ const ORDER: [&str; 34] = [
 /// Modules restricted to a subset of their predecessors.
 const RESTRICTED: [(&str, &[&str]); 3] = [
     ("config", &["error", "model", "yaml", "promql"]),
-    ("promql", &["error", "model"]),
+    ("promql", &["error", "codec", "model"]),
     ("rules", &["error", "model", "yaml", "template", "promql"]),
 ];
 

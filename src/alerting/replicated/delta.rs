@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::codec::{put_bool, put_labels, put_sample, read_bool, read_labels, read_sample};
 use super::state::{Alert, RuleState};
-use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
+use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag, unzigzag, zigzag};
 use crate::model::Labels;
 use crate::rules::alert::AlertTimes;
 
@@ -42,13 +42,13 @@ impl<'a> LabelDictionary<'a> {
             return put_labels(out, labels);
         };
         let distance = *at as i64 - self.next as i64;
-        put_varint(out, ((distance << 1) ^ (distance >> 63)) as u64 + 1);
+        put_varint(out, zigzag(distance) + 1);
         self.next = at + 1;
     }
 
     fn read(&mut self, r: &mut ByteReader<'_>) -> Result<Labels, Malformed> {
         let Some(code) = r.varint("label set index")?.checked_sub(1) else { return read_labels(r) };
-        let distance = (code >> 1) as i64 ^ -((code & 1) as i64);
+        let distance = unzigzag(code);
         let at =
             usize::try_from((self.next as i64).wrapping_add(distance)).map_err(|_| r.malformed("label set index"))?;
         let labels = *self.label_sets.get(at).ok_or_else(|| r.malformed("label set index"))?;

@@ -6,6 +6,7 @@
 //!
 //! Spec: parquet-format, Encodings.md, "Delta Encoding". The crate's generic decoder is three times slower.
 
+use crate::codec::{take_varint, unzigzag};
 use crate::model::unpack::{Sums, sum_of_64, unpack};
 
 /// Largest miniblock accepted; the `parquet` crate writes 64 values.
@@ -179,21 +180,11 @@ impl<'a> DeltaReader<'a> {
     }
 
     fn varint(&mut self) -> Result<u64, String> {
-        let mut n = 0;
-        for shift in (0..64).step_by(7) {
-            let (byte, rest) = self.bytes.split_first().ok_or("truncated delta block")?;
-            self.bytes = rest;
-            n |= u64::from(byte & 0x7f) << shift;
-            if byte & 0x80 == 0 {
-                return Ok(n);
-            }
-        }
-        Err("varint is longer than ten bytes".into())
+        take_varint(&mut self.bytes).map_err(|_| "truncated or overlong varint in a delta block".into())
     }
 
     fn zigzag(&mut self) -> Result<i64, String> {
-        let n = self.varint()?;
-        Ok((n >> 1) as i64 ^ -((n & 1) as i64))
+        self.varint().map(unzigzag)
     }
 }
 

@@ -9,6 +9,8 @@
 
 use std::ops::Range;
 
+use crate::codec::read_varint;
+
 /// The definition levels of a null list, a null element and a value; `None` where the column's type rules that case
 /// out. Empty lists have no level here, because they are never written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,19 +75,8 @@ impl<'a> LevelRuns<'a> {
     }
 
     fn begin_run(&mut self) -> Result<(), String> {
-        let mut header = 0u64;
-        let mut shift = 0;
-        loop {
-            let byte = self.byte()?;
-            if shift > 28 {
-                return Err("level run header is too long".into());
-            }
-            header |= u64::from(byte & 0x7f) << shift;
-            shift += 7;
-            if byte & 0x80 == 0 {
-                break;
-            }
-        }
+        let header = read_varint(|| self.byte().ok()).ok().filter(|header| header >> 35 == 0);
+        let header = header.ok_or("level run header is truncated or too long")?;
         let count = (header >> 1) as usize;
         if header & 1 == 0 {
             (self.level, self.left) = (self.byte()?, count);

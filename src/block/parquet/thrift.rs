@@ -10,6 +10,8 @@
 
 use std::ops::Range;
 
+use crate::codec::{take_varint, unzigzag};
+
 /// Deepest nesting of structs and lists.
 const MAX_DEPTH: u32 = 16;
 
@@ -122,20 +124,11 @@ impl<F: FnMut(i16, i16, i64)> ThriftWalker<'_, F> {
     }
 
     fn varint(&mut self) -> Option<u64> {
-        let mut n = 0;
-        for shift in (0..64).step_by(7) {
-            let byte = self.byte()?;
-            n |= u64::from(byte & 0x7f) << shift;
-            if byte & 0x80 == 0 {
-                return Some(n);
-            }
-        }
-        None
+        take_varint(&mut self.rest).ok()
     }
 
     fn zigzag(&mut self) -> Option<i64> {
-        let n = self.varint()?;
-        Some((n >> 1) as i64 ^ -((n & 1) as i64))
+        self.varint().map(unzigzag)
     }
 
     fn skip(&mut self, len: u64) -> Option<()> {

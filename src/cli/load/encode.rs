@@ -12,6 +12,7 @@ use std::ops::Range;
 
 use super::templates::{FIELD_COUNT, TargetField, ValueTemplate};
 use super::workload::Workload;
+use crate::codec::put_varint;
 use crate::ingest::decode::WriteProtocol;
 
 const ALL_FIELDS: [TargetField; FIELD_COUNT] = [
@@ -95,7 +96,7 @@ impl RequestEncoder {
                 let value = target.text(text);
                 // Protobuf tag of field 1, length-delimited: one label.
                 series.push(0x0a);
-                push_varint(series, (field_len(name.len()) + field_len(value.len())) as u64);
+                put_varint(series, (field_len(name.len()) + field_len(value.len())) as u64);
                 push_bytes_field(series, 1, name.as_bytes());
                 push_bytes_field(series, 2, value.as_bytes());
             }
@@ -125,8 +126,8 @@ impl RequestEncoder {
             }
             refs.clear();
             for &(name, value) in &references[i as usize % references.len()] {
-                push_varint(&mut refs, name.into());
-                push_varint(
+                put_varint(&mut refs, name.into());
+                put_varint(
                     &mut refs,
                     match value {
                         ValueRef::Symbol(number) => number.into(),
@@ -151,15 +152,7 @@ fn push_sample(series: &mut Vec<u8>, v: f64, t: i64) {
     series.extend_from_slice(&[0x12, 10 + varint_len(t as u64) as u8, 0x09]);
     series.extend_from_slice(&v.to_le_bytes());
     series.push(0x10);
-    push_varint(series, t as u64);
-}
-
-fn push_varint(out: &mut Vec<u8>, mut n: u64) {
-    while n >= 0x80 {
-        out.push(n as u8 | 0x80);
-        n >>= 7;
-    }
-    out.push(n as u8);
+    put_varint(series, t as u64);
 }
 
 fn varint_len(n: u64) -> usize {
@@ -173,7 +166,7 @@ fn field_len(len: usize) -> usize {
 
 fn push_bytes_field(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     out.push(field << 3 | 2);
-    push_varint(out, bytes.len() as u64);
+    put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 

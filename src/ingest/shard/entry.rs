@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::drop::DropSamples;
 use super::histogram_codec::{put_histogram, read_histogram};
-use crate::codec::{ByteReader, Malformed, put_f64, put_str, put_varint, put_zigzag};
+use crate::codec::{ByteReader, Malformed, put_f64, put_str, put_varint, put_zigzag, unzigzag, zigzag};
 use crate::model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
 
 pub(super) const VERSION: u8 = 1;
@@ -209,7 +209,7 @@ fn put_start(buf: &mut Vec<u8>, t: i64, start: i64) {
         buf.push(0);
     } else {
         let distance = t.wrapping_sub(start);
-        put_varint(buf, (((distance << 1) ^ (distance >> 63)) as u64).wrapping_add(1));
+        put_varint(buf, zigzag(distance).wrapping_add(1));
     }
 }
 
@@ -219,7 +219,7 @@ fn read_start(reader: &mut ByteReader<'_>, t: i64) -> Result<i64, Malformed> {
         return Ok(0);
     }
     let z = n - 1;
-    Ok(t.wrapping_sub((z >> 1) as i64 ^ -((z & 1) as i64)))
+    Ok(t.wrapping_sub(unzigzag(z)))
 }
 
 fn put_part(out: &mut Vec<u8>, part: &[u8]) {

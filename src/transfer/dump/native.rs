@@ -26,6 +26,7 @@ use zstd::bulk::Decompressor;
 use super::series::{Pairs, SeriesCache, build_labels};
 use super::sink::Sink;
 use super::{Error, Options};
+use crate::codec::{read_varint, unzigzag};
 use crate::model::{METRIC_NAME, TimeRange, stale_nan};
 
 const HEADER_BYTES: usize = 16;
@@ -273,22 +274,10 @@ impl<'a> Cursor<'a> {
     }
 
     fn uvarint(&mut self) -> Result<u64, &'static str> {
-        let mut value = 0;
-        for shift in (0..64).step_by(7) {
-            let byte = self.byte()?;
-            value |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 && (shift < 63 || byte <= 1) {
-                return Ok(value);
-            }
-        }
-        Err("a number in the block has more than 64 bits")
+        read_varint(|| self.byte().ok()).map_err(|_| "a number in the block is cut off, or has more than 64 bits")
     }
 
     fn varint(&mut self) -> Result<i64, &'static str> {
         self.uvarint().map(unzigzag)
     }
-}
-
-fn unzigzag(n: u64) -> i64 {
-    (n >> 1) as i64 ^ -((n & 1) as i64)
 }

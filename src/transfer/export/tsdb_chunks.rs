@@ -10,8 +10,9 @@
 use std::borrow::Cow;
 
 use super::Summary;
-use super::tsdb_index::{ChunkMeta, put_crc, put_uvarint};
+use super::tsdb_index::{ChunkMeta, put_crc};
 use crate::chunk::prometheus::{PrometheusChunk, PrometheusEncoder};
+use crate::codec::put_varint;
 use crate::model::{Columns, Histogram, ResetHint};
 
 pub(super) const MAX_SEGMENT_BYTES: usize = 512 << 20;
@@ -39,7 +40,7 @@ impl Segments {
             self.full.push(std::mem::replace(&mut self.open, SEGMENT_HEADER.to_vec()));
         }
         let reference = ((self.full.len() as u64) << 32) | self.open.len() as u64;
-        put_uvarint(&mut self.open, chunk.bytes.len() as u64);
+        put_varint(&mut self.open, chunk.bytes.len() as u64);
         let checked_from = self.open.len();
         self.open.push(chunk.encoding as u8);
         self.open.extend_from_slice(&chunk.bytes);

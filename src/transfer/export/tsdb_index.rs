@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::TryFromIntError;
 
+use crate::codec::{put_varint, zigzag};
 use crate::model::Labels;
 
 const HEADER: [u8; 5] = [0xba, 0xaa, 0xd7, 0x00, 2];
@@ -64,7 +65,7 @@ pub(super) fn encode_index(series: &[IndexedSeries]) -> Result<Vec<u8>, TryFromI
         out.push(2);
         put_str(out, name);
         put_str(out, value);
-        put_uvarint(out, offset as u64);
+        put_varint(out, offset as u64);
     })?;
 
     let (toc_at, label_indices_at) = (out.len(), postings_at);
@@ -77,11 +78,11 @@ pub(super) fn encode_index(series: &[IndexedSeries]) -> Result<Vec<u8>, TryFromI
 
 fn put_series(out: &mut Vec<u8>, series: &IndexedSeries, symbols: &[&str]) {
     let mut entry = Vec::new();
-    put_uvarint(&mut entry, series.labels.len() as u64);
+    put_varint(&mut entry, series.labels.len() as u64);
     for text in series.labels.iter().flat_map(|(name, value)| [name, value]) {
-        put_uvarint(&mut entry, symbols.partition_point(|symbol| *symbol < text) as u64);
+        put_varint(&mut entry, symbols.partition_point(|symbol| *symbol < text) as u64);
     }
-    put_uvarint(&mut entry, series.chunks.len() as u64);
+    put_varint(&mut entry, series.chunks.len() as u64);
     let mut previous: Option<&ChunkMeta> = None;
     for chunk in &series.chunks {
         let (start, reference) = match previous {
@@ -89,11 +90,11 @@ fn put_series(out: &mut Vec<u8>, series: &IndexedSeries, symbols: &[&str]) {
             Some(before) => (chunk.min_t.abs_diff(before.max_t), zigzag((chunk.reference - before.reference) as i64)),
         };
         for number in [start, chunk.max_t.abs_diff(chunk.min_t), reference] {
-            put_uvarint(&mut entry, number);
+            put_varint(&mut entry, number);
         }
         previous = Some(chunk);
     }
-    put_uvarint(out, entry.len() as u64);
+    put_varint(out, entry.len() as u64);
     put_crc(&mut entry, 0);
     out.extend(entry);
 }
@@ -120,19 +121,7 @@ pub(super) fn put_crc(out: &mut Vec<u8>, from: usize) {
     out.extend(crc.to_be_bytes());
 }
 
-pub(super) fn put_uvarint(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
-}
-
 fn put_str(out: &mut Vec<u8>, text: &str) {
-    put_uvarint(out, text.len() as u64);
+    put_varint(out, text.len() as u64);
     out.extend_from_slice(text.as_bytes());
-}
-
-fn zigzag(number: i64) -> u64 {
-    ((number << 1) ^ (number >> 63)) as u64
 }

@@ -10,6 +10,7 @@
 //! *Not here:* the order of these codes in a chunk (`floats`, `histograms`).
 
 use crate::chunk::bits::BitReader;
+use crate::codec::{read_varint, unzigzag};
 
 /// The result of decoding. The error says what is wrong with the chunk.
 pub(super) type Decoded<T> = Result<T, String>;
@@ -40,19 +41,11 @@ pub(super) fn unary(r: &mut BitReader<'_>, limit: u32) -> u32 {
 }
 
 pub(super) fn uvarint(r: &mut BitReader<'_>) -> Decoded<u64> {
-    let mut n = 0;
-    for shift in (0..64).step_by(7) {
-        let byte = r.read(8);
-        n |= (byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Ok(n);
-        }
-    }
-    Err("a varint has more than 64 bits".into())
+    read_varint(|| Some(r.read(8) as u8)).map_err(|_| "a varint has more than 64 bits".into())
 }
 
 pub(super) fn varint(r: &mut BitReader<'_>) -> Decoded<i64> {
-    uvarint(r).map(|n| (n >> 1) as i64 ^ -((n & 1) as i64))
+    uvarint(r).map(unzigzag)
 }
 
 /// Reads a number in `-(2ʷ⁻¹ - 1)..=2ʷ⁻¹`. Unlike in two's complement, the pattern `100…0` is positive.

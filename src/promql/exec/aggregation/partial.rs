@@ -12,6 +12,7 @@ mod tests;
 use std::collections::HashMap;
 
 use super::cells::Cells;
+use crate::codec::{put_varint, take_varint};
 use crate::error::{Error, Kind};
 use crate::model::Labels;
 use crate::promql::annotations::{Annotations, Severity};
@@ -112,8 +113,8 @@ pub fn encode_chunks(partials: &[Partial]) -> Option<Vec<Vec<u8>>> {
     for (number, partial) in (0u64..).zip(partials) {
         for row in &partial.rows {
             out.push(ROW);
-            push_varint(&mut out, number);
-            push_varint(&mut out, u64::from(row.partition));
+            put_varint(&mut out, number);
+            put_varint(&mut out, u64::from(row.partition));
             out.push(u8::from(row.dropped));
             push_text(&mut out, row.labels.canonical());
             push_text(&mut out, row.first.canonical());
@@ -124,17 +125,17 @@ pub fn encode_chunks(partials: &[Partial]) -> Option<Vec<Vec<u8>>> {
         }
         let End { metric, samples_read, series_read, notes } = &partial.end;
         out.push(END);
-        push_varint(&mut out, number);
+        put_varint(&mut out, number);
         out.push(u8::from(metric.is_some()));
         push_text(&mut out, metric.as_deref().unwrap_or_default());
-        push_varint(&mut out, *samples_read);
-        push_varint(&mut out, *series_read);
+        put_varint(&mut out, *samples_read);
+        put_varint(&mut out, *series_read);
         let notes = notes.plain()?;
-        push_varint(&mut out, notes.len() as u64);
+        put_varint(&mut out, notes.len() as u64);
         for (severity, text, span) in notes {
             out.push(u8::from(severity == Severity::Warning));
-            push_varint(&mut out, u64::from(span.start));
-            push_varint(&mut out, u64::from(span.end));
+            put_varint(&mut out, u64::from(span.start));
+            put_varint(&mut out, u64::from(span.end));
             push_text(&mut out, text);
         }
     }
@@ -161,7 +162,7 @@ impl Reader {
     pub fn read(&mut self, mut data: &[u8], admit: &mut dyn FnMut(usize) -> Result<(), Error>) -> Result<(), Error> {
         while let Some((kind, rest)) = data.split_first() {
             data = rest;
-            let number = take_varint(&mut data).ok_or_else(|| malformed("number", data))?;
+            let number = take_varint(&mut data).ok().ok_or_else(|| malformed("number", data))?;
             let at = usize::try_from(number).ok().filter(|at| self.complete.get(*at) == Some(&false));
             let at = at.ok_or(Malformed::Unasked(number))?;
             match *kind {
@@ -201,7 +202,7 @@ fn malformed(what: &'static str, data: &[u8]) -> Malformed {
 
 /// Length in bytes of the longer of a row's two label sets.
 fn max_labels_len(data: &mut &[u8]) -> Option<usize> {
-    take_varint(data)?;
+    take_varint(data).ok()?;
     data.split_off_first()?;
     let labels = take_text(data)?.len();
     Some(take_text(data)?.len().max(labels))
@@ -209,7 +210,7 @@ fn max_labels_len(data: &mut &[u8]) -> Option<usize> {
 
 /// Decodes the body of a row record and advances `data`.
 fn row(shape: Shape, data: &mut &[u8]) -> Option<Row> {
-    let partition = u32::try_from(take_varint(data)?).ok()?;
+    let partition = u32::try_from(take_varint(data).ok()?).ok()?;
     let dropped = take_flag(data)?;
     let labels = Labels::from_canonical(take_text(data)?)?;
     let first = Labels::from_canonical(take_text(data)?)?;
@@ -222,11 +223,11 @@ fn end(data: &mut &[u8]) -> Option<End> {
     let has_metric = take_flag(data)?;
     let metric = take_text(data)?;
     let metric = has_metric.then(|| Box::from(metric));
-    let (samples_read, series_read) = (take_varint(data)?, take_varint(data)?);
+    let (samples_read, series_read) = (take_varint(data).ok()?, take_varint(data).ok()?);
     let mut notes = Annotations::default();
-    for _ in 0..take_varint(data)? {
+    for _ in 0..take_varint(data).ok()? {
         let is_warning = take_flag(data)?;
-        let mut offset = || u32::try_from(take_varint(data)?).ok();
+        let mut offset = || u32::try_from(take_varint(data).ok()?).ok();
         let span = Span { start: offset()?, end: offset()? };
         let text = take_text(data)?;
         if is_warning { notes.warning(span, text) } else { notes.info(span, text) }
@@ -234,38 +235,13 @@ fn end(data: &mut &[u8]) -> Option<End> {
     Some(End { metric, samples_read, series_read, notes })
 }
 
-fn push_varint(out: &mut Vec<u8>, mut n: u64) {
-    while n >= 0x80 {
-        out.push(n as u8 | 0x80);
-        n >>= 7;
-    }
-    out.push(n as u8);
-}
-
-fn take_varint(data: &mut &[u8]) -> Option<u64> {
-    let mut n = 0u64;
-    for shift in (0..64).step_by(7) {
-        let byte = *data.split_off_first()?;
-        let bits = u64::from(byte & 0x7f);
-        // The tenth byte may use only one bit.
-        if bits << shift >> shift != bits {
-            return None;
-        }
-        n |= bits << shift;
-        if byte < 0x80 {
-            return Some(n);
-        }
-    }
-    None
-}
-
 fn push_text(out: &mut Vec<u8>, text: &str) {
-    push_varint(out, text.len() as u64);
+    put_varint(out, text.len() as u64);
     out.extend_from_slice(text.as_bytes());
 }
 
 fn take_text<'d>(data: &mut &'d [u8]) -> Option<&'d str> {
-    let len = usize::try_from(take_varint(data)?).ok()?;
+    let len = usize::try_from(take_varint(data).ok()?).ok()?;
     std::str::from_utf8(data.split_off(..len)?).ok()
 }
 
