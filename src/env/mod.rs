@@ -11,6 +11,7 @@
 //! 1. Components receive a [`Clock`], [`Disk`] or [`Rng`] when they are built.
 //! 2. A real node passes the system implementations; tests pass simulated ones.
 
+mod backoff;
 pub mod clock;
 mod compat;
 pub mod crash;
@@ -23,6 +24,7 @@ pub(crate) mod warm_threads;
 #[doc(hidden)]
 pub mod work;
 
+pub(crate) use backoff::Backoff;
 pub use clock::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock};
 pub use disk::{Disk, DiskFile, SimDisk, SystemDisk};
 pub use rng::{Rng, SeededRng, SystemRng};

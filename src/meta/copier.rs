@@ -24,7 +24,7 @@ use super::metrics::Metrics;
 use super::reply::MetaReply;
 use super::state::{State, Table};
 use super::upgrade;
-use crate::env::Clock;
+use crate::env::{Backoff, Clock};
 use crate::error::{Error, HasKind, Kind};
 use crate::model::TenantId;
 use crate::store::catalog::{TableSchema, Tables, VersionWrite, checkpoint, write_version};
@@ -66,7 +66,7 @@ pub struct Copier {
 impl Copier {
     /// Copies until the state machine is gone or the future is dropped, which is safe at any point.
     pub async fn run(mut self) {
-        let mut delay = self.backoff.0;
+        let mut backoff = Backoff::doubling(self.backoff.0, self.backoff.1);
         let mut caught_up_at = self.clock.monotonic();
         loop {
             let state = self.views.current();
@@ -84,16 +84,16 @@ impl Copier {
             }
             if state.backlog().0 > 0 {
                 match self.copy_pending(&state).await {
-                    true => delay = self.backoff.0,
+                    true => backoff.reset(),
                     false => {
                         self.report_backlog(caught_up_at);
-                        tokio::time::sleep(delay).await;
+                        tokio::time::sleep(backoff.next_delay()).await;
                         // Back off only without progress, so that one blocked table does not delay the others.
                         let sum_of_copied_versions =
                             |state: &State| state.tables.values().filter_map(|table| table.copied).sum::<u64>();
-                        let made_progress =
-                            sum_of_copied_versions(&self.views.current()) > sum_of_copied_versions(&state);
-                        delay = if made_progress { self.backoff.0 } else { (delay * 2).min(self.backoff.1) };
+                        if sum_of_copied_versions(&self.views.current()) > sum_of_copied_versions(&state) {
+                            backoff.reset();
+                        }
                         continue;
                     }
                 }

@@ -14,6 +14,7 @@ use tonic::Code;
 
 use super::PermanentFailure;
 use super::identity::NodeIdentity;
+use crate::env::Backoff;
 use crate::meta::admission::STATELESS_JOIN;
 use crate::model::NodeId;
 use crate::peers::Peers;
@@ -21,8 +22,8 @@ use crate::proto::v1::failure::Kind;
 use crate::proto::v1::{JoinReply, JoinRequest};
 use crate::raft::ReplicaId;
 
-/// Initial and maximum delay between rounds over the addresses. The delay doubles each round.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
+/// Between rounds over the addresses.
+const RETRY_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(250), Duration::from_secs(5));
 
 /// Timeout of one request. The cluster may be electing a leader.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,7 +37,7 @@ pub(super) struct JoinedCluster {
 
 /// Tries the addresses in turn until one accepts or rejects the request.
 pub(super) async fn join(peers: &Peers, addresses: &[String], request: &JoinRequest) -> anyhow::Result<JoinedCluster> {
-    let mut backoff = RETRY_BACKOFF.0;
+    let mut backoff = RETRY_BACKOFF;
     loop {
         for address in addresses {
             match send_request(peers, address, request).await? {
@@ -47,8 +48,7 @@ pub(super) async fn join(peers: &Peers, addresses: &[String], request: &JoinRequ
                 JoinOutcome::Retry(reason) => tracing::info!(address, reason, "cannot join yet"),
             }
         }
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(RETRY_BACKOFF.1);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 

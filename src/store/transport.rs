@@ -21,12 +21,12 @@ use object_store::client::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::env::{Rng, SystemRng};
+use crate::env::{Backoff, Rng, SystemRng};
 
 /// How long a throttled request is repeated. Its signature is valid for 15 minutes.
 const THROTTLING_TIMEOUT: Duration = Duration::from_secs(90);
-/// Initial and maximum delay after a throttled request; the delay doubles each time.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(8));
+/// After a throttled request.
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(200), Duration::from_secs(8));
 /// The error codes of throttling: that of S3 and Google, and that of Azure.
 const THROTTLING_CODES: [&str; 2] = ["SlowDown", "ServerBusy"];
 /// Maximum wait for a response, and for each further part of its body.
@@ -86,7 +86,7 @@ struct RetryThrottled(HttpClient);
 #[async_trait::async_trait]
 impl HttpService for RetryThrottled {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (deadline, mut delay) = (Instant::now() + THROTTLING_TIMEOUT, BACKOFF.0);
+        let (deadline, mut backoff) = (Instant::now() + THROTTLING_TIMEOUT, BACKOFF);
         loop {
             let response = self.0.execute(request.clone()).await?;
             if !matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
@@ -102,10 +102,10 @@ impl HttpService for RetryThrottled {
             if !is_throttled || Instant::now() >= deadline {
                 return Ok(HttpResponse::from_parts(head, body.into()));
             }
+            let delay = backoff.next_delay();
             tracing::debug!(path = request.uri().path(), ?delay, "the bucket throttles requests, backing off");
             // Jitter keeps concurrent requests from returning together.
             sleep(delay * (50 + SystemRng.next_u64() % 51) as u32 / 100).await;
-            delay = (delay * 2).min(BACKOFF.1);
         }
     }
 }

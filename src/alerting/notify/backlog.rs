@@ -8,10 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::env::Backoff;
+
 /// Maximum number of alerts per request.
 const MAX_BATCH_SIZE: usize = 256;
-/// Initial and maximum delay after a failure.
-const RETRY_BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(10)];
+const RETRY_BACKOFF: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(10));
 
 pub(super) struct Batch<K> {
     pub keys: Vec<K>,
@@ -27,13 +28,13 @@ pub(super) struct Backlog<K> {
     retried: BTreeSet<K>,
     sequence: u64,
     retry_at: Duration,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 impl<K: Ord + Clone> Backlog<K> {
     pub(super) fn new() -> Self {
         let (new, retries, retried) = (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
-        Self { new, retries, retried, sequence: 0, retry_at: Duration::ZERO, backoff: RETRY_BACKOFF[0] }
+        Self { new, retries, retried, sequence: 0, retry_at: Duration::ZERO, backoff: RETRY_BACKOFF }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -85,13 +86,13 @@ impl<K: Ord + Clone> Backlog<K> {
 
     /// Makes the retries due, because the Alertmanager is back.
     pub(super) fn record_success(&mut self) {
-        (self.retry_at, self.backoff) = (Duration::ZERO, RETRY_BACKOFF[0]);
+        (self.retry_at, self.backoff) = (Duration::ZERO, RETRY_BACKOFF);
     }
 
     /// Queues a batch again, after a delay.
     pub(super) fn record_failure(&mut self, batch: Batch<K>, now: Duration) {
         if now >= self.retry_at {
-            (self.retry_at, self.backoff) = (now + self.backoff, (self.backoff * 2).min(RETRY_BACKOFF[1]));
+            self.retry_at = now + self.backoff.next_delay();
         }
         self.halve(Batch { failures: batch.failures.saturating_add(1), ..batch });
     }

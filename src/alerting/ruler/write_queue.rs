@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::alerting::metrics::Metrics;
+use crate::env::Backoff;
 use crate::model::Labels;
 use crate::promql::exec::column::Sample;
 
@@ -182,7 +183,7 @@ impl WriteQueue {
 
 impl Shared {
     async fn drain(self: Arc<Self>, mut pushes: watch::Receiver<()>) {
-        let (mut backoff, mut abandoned_for) = (MIN_BACKOFF, Duration::ZERO);
+        let (mut backoff, mut abandoned_for) = (Backoff::doubling(MIN_BACKOFF, MAX_BACKOFF), Duration::ZERO);
         while abandoned_for.as_millis() as i64 <= MAX_AGE_MS {
             let is_empty = self.rules.lock().iter().all(|queue| queue.waiting.is_empty());
             if is_empty {
@@ -190,13 +191,13 @@ impl Shared {
                     return;
                 }
             } else if self.write_oldest().await {
-                backoff = MIN_BACKOFF;
+                backoff.reset();
             } else {
-                if let Ok(Err(_closed)) = tokio::time::timeout(backoff, pushes.changed()).await {
-                    tokio::time::sleep(backoff).await;
-                    abandoned_for += backoff;
+                let delay = backoff.next_delay();
+                if let Ok(Err(_closed)) = tokio::time::timeout(delay, pushes.changed()).await {
+                    tokio::time::sleep(delay).await;
+                    abandoned_for += delay;
                 }
-                backoff = MAX_BACKOFF.min(backoff * 2);
             }
         }
         for queue in self.rules.lock().iter_mut() {

@@ -24,7 +24,7 @@ use super::ack_log::{Ack, AckLog};
 use super::encode::RequestEncoder;
 use super::stats::LoadStats;
 use super::workload::Workload;
-use crate::env::Clock;
+use crate::env::{Backoff, Clock};
 use crate::ingest::decode::WriteProtocol;
 
 /// State shared by all workers.
@@ -113,7 +113,7 @@ impl LoadRun {
     /// Sends one request until it is acknowledged, refused or abandoned.
     async fn deliver(&self, series: Range<u64>, t: i64, body: Bytes) -> anyhow::Result<()> {
         let (start_time, samples, size) = (self.clock.monotonic(), series.end - series.start, body.len() as u64);
-        let mut backoff = Duration::from_millis(50);
+        let mut backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(5));
         loop {
             let url_index = self.url_index.load(Ordering::Relaxed);
             let (reason, retry_after) = match self.attempt(url_index, samples, body.clone()).await {
@@ -139,8 +139,7 @@ impl LoadRun {
             // Try the next server. Workers that fail together advance the index only once; otherwise it could wrap
             // around to the failed server.
             self.url_index.fetch_max(url_index + 1, Ordering::Relaxed);
-            tokio::time::sleep(retry_after.unwrap_or(backoff).min(self.retry_for)).await;
-            backoff = (backoff * 2).min(Duration::from_secs(5));
+            tokio::time::sleep(retry_after.unwrap_or(backoff.next_delay()).min(self.retry_for)).await;
         }
     }
 

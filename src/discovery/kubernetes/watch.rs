@@ -21,6 +21,7 @@ use super::object::Object;
 use crate::config::discovery::Selector;
 use crate::discovery::shared::Sender;
 use crate::discovery::source::{MIN_INTERVAL, blocking};
+use crate::env::Backoff;
 
 const PAGE_SIZE: u32 = 500;
 /// The server ends a request after this time, so a longer silence shows a dead connection. Load balancers often cut
@@ -78,17 +79,16 @@ impl From<String> for Interruption {
 
 impl Watch {
     pub(super) async fn run(self, store: Sender<Store>) {
-        let mut pause = MIN_INTERVAL;
+        let mut backoff = Backoff::doubling(MIN_INTERVAL, MAX_RETRY_PAUSE);
         loop {
             let started = Instant::now();
             if let Err(Interruption::Failed(reason)) = self.list_and_follow(&store).await {
                 set_error(&store, Some(format!("watch {}: {reason}", self.path)));
             }
             if started.elapsed() > MAX_RETRY_PAUSE {
-                pause = MIN_INTERVAL;
+                backoff.reset();
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(MAX_RETRY_PAUSE);
+            sleep(backoff.next_delay()).await;
         }
     }
 

@@ -27,7 +27,7 @@ use super::standing::Mode;
 use crate::alerting::alertmanager::service::IntegrationName;
 use crate::alertmanager::receivers::{Attempt, Delivery, Integration, Kind, Verdict};
 use crate::env::work::offload;
-use crate::env::{Rng, SystemRng};
+use crate::env::{Backoff, Rng, SystemRng};
 use crate::model::NodeId;
 use crate::proto::alertmanager::{self as proto, GroupUpdate, Notified};
 
@@ -35,8 +35,7 @@ use crate::proto::alertmanager::{self as proto, GroupUpdate, Notified};
 const MIN_RETRY_TIME: Duration = Duration::from_secs(10);
 /// How long a node tries a receiver that does not answer before the next node does. Upstream waits as long for a peer.
 const PASS_ON_AFTER: Duration = Duration::from_secs(15);
-const FIRST_BACKOFF: Duration = Duration::from_millis(500);
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+const BACKOFF: Backoff = Backoff::growing(50, Duration::from_millis(500), Duration::from_secs(60));
 const PULSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A larger message is rendered again for a retry, so that a receiver's outage does not fill the memory.
 const MAX_KEPT_BYTES: usize = 16 << 10;
@@ -234,7 +233,7 @@ struct Sending<'a> {
 
 impl<'a> Sending<'a> {
     async fn run(&mut self) -> Option<End> {
-        let (flush, mut backoff, pass_on_at) = (self.flush, FIRST_BACKOFF, Instant::now() + PASS_ON_AFTER);
+        let (flush, mut backoff, pass_on_at) = (self.flush, BACKOFF, Instant::now() + PASS_ON_AFTER);
         let (notice, Subject { tenant, receiver, .. }) = (&flush.plan.notices[self.at], &flush.subject);
         loop {
             let attempt = match flush.unless_closed(self.enter_lane()).await? {
@@ -242,7 +241,8 @@ impl<'a> Sending<'a> {
                 Some(_permit) => Box::pin(self.attempt()).await?,
                 None => Attempt::new(Verdict::Rejected, None, LANE_IS_BUSY),
             };
-            let delay = backoff / 2 + Duration::from_millis(SystemRng.below(backoff.as_millis() as u64));
+            let mean = backoff.next_delay();
+            let delay = mean / 2 + Duration::from_millis(SystemRng.below(mean.as_millis() as u64));
             let retry_at = Instant::now().checked_add(delay.max(attempt.retry_after.unwrap_or_default()));
             let is_last = attempt.verdict != Verdict::Retry || retry_at.is_none_or(|at| at >= self.deadline);
             let is_delivered = attempt.verdict == Verdict::Delivered;
@@ -261,7 +261,7 @@ impl<'a> Sending<'a> {
                 flush.context.metrics.notified(notice.integration.kind, is_delivered);
                 return Some(if is_delivered { End::Delivered } else { End::Failed });
             }
-            (self.failures, backoff) = (self.failures + 1, (backoff * 3 / 2).min(MAX_BACKOFF));
+            self.failures += 1;
             if flush.unless_closed(timeout(delay, flush.progress.next_sender.wait())).await?.is_ok() {
                 return Some(End::Failed);
             }
