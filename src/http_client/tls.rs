@@ -11,12 +11,12 @@ use std::sync::Arc;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::crypto::aws_lc_rs;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 
 use super::verifier::{Trust, Verifier};
 use crate::config::http::{TlsConfig, TlsVersion};
+use crate::peers::tls::pem;
 
 /// The ALPN ids.
 pub(super) const HTTP_2: &[u8] = b"h2";
@@ -43,12 +43,11 @@ impl Pem {
     }
 
     fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let all = CertificateDer::pem_slice_iter(&self.content).collect::<Result<Vec<_>, _>>();
-        all.ok().filter(|all| !all.is_empty()).ok_or_else(|| self.invalid("expected complete PEM certificates"))
+        pem::certificates(&self.content).map_err(|e| self.invalid(e))
     }
 
     fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
-        PrivateKeyDer::from_pem_slice(&self.content).map_err(|_| self.invalid("expected an unencrypted PEM key"))
+        pem::key(&self.content).map_err(|e| self.invalid(e))
     }
 }
 

@@ -10,6 +10,7 @@
 //! *Not here:* validating the files (`keys`), checking a request's recipient (`peers`).
 
 mod keys;
+pub(crate) mod pem;
 mod validity;
 
 use std::future::ready;

@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::crypto::aws_lc_rs;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::time_provider::TimeProvider;
@@ -20,6 +19,7 @@ use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{self, CertificateError, ClientConfig, InvalidMessage, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use super::pem;
 use super::validity::Validity;
 use crate::config::GrpcTls;
 use crate::env::Clock;
@@ -27,9 +27,6 @@ use crate::error::{HasKind, Kind};
 
 /// The ALPN id of HTTP/2, which third-party clients require.
 const HTTP_2: &[u8] = b"h2";
-
-/// The error text for a file that cannot be parsed, for example because it is still being written.
-const INCOMPLETE_PEM: &str = "is not a complete PEM file";
 
 /// An invalid TLS setting or file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -67,11 +64,7 @@ impl PemFile {
     }
 
     fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-        let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.pem).collect();
-        match all {
-            Ok(all) if !all.is_empty() => Ok(all),
-            _ => Err(self.invalid(INCOMPLETE_PEM)),
-        }
+        pem::certificates(&self.pem).map_err(|e| self.invalid(e))
     }
 }
 
@@ -115,7 +108,7 @@ impl TlsKeys {
     ) -> Result<Self, TlsError> {
         let (certificate, ca) = (&files.certificate, &files.ca);
         let chain = certificate.certificates()?;
-        let key = PrivateKeyDer::from_pem_slice(&files.key.pem).map_err(|_| files.key.invalid(INCOMPLETE_PEM))?;
+        let key = pem::key(&files.key.pem).map_err(|e| files.key.invalid(e))?;
         let mut roots = RootCertStore::empty();
         for root in ca.certificates()? {
             roots.add(root).map_err(|e| ca.invalid(e))?;

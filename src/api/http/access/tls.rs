@@ -11,15 +11,14 @@ use std::sync::Arc;
 use sha2::{Digest, Sha256};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{NamedGroup, ServerConfig, SupportedProtocolVersion};
 
 use super::client_auth;
 use super::tls_section::TlsServer;
-use crate::peers::tls::Validity;
+use crate::peers::tls::{Validity, pem};
 
 /// Cipher suites that Prometheus knows and that no list changes: those of TLS 1.3, and old ones that are never offered.
 const FIXED_SUITES: [&str; 11] = [
@@ -115,8 +114,7 @@ fn certified_key(
     key: &[u8],
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, String> {
-    // The parser's error may quote the key.
-    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| "key_file: expected an unencrypted key in PEM format")?;
+    let key = pem::key(key).map_err(|e| format!("key_file: {e}"))?;
     let key = provider.key_provider.load_private_key(key).map_err(|e| format!("key_file: {e}"))?;
     let leaf = webpki::anchor_from_trusted_cert(&chain[0]).map_err(|e| format!("cert_file: {e}"))?;
     // webpki strips the outer tag and length.
@@ -154,12 +152,7 @@ fn provider(tls: &TlsServer) -> Result<CryptoProvider, String> {
 }
 
 fn certificates(setting: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match all {
-        Ok(all) if !all.is_empty() => Ok(all),
-        Ok(_) => Err(format!("tls_server_config.{setting}: the file contains no certificate")),
-        Err(e) => Err(format!("tls_server_config.{setting}: {e}")),
-    }
+    pem::certificates(pem).map_err(|e| format!("tls_server_config.{setting}: {e}"))
 }
 
 /// The TLS versions from `min_version` to `max_version`. Versions before 1.2 are insecure and are treated as 1.2.
