@@ -352,6 +352,11 @@ impl Config {
         })
     }
 
+    /// The tenant that owns the rule files and the Alertmanager's file.
+    pub(crate) fn files_tenant(&self) -> TenantId {
+        TenantId::new(&self.rule_files_tenant).unwrap_or_else(|_| TenantId::anonymous())
+    }
+
     /// Fills in the defaults that depend on other settings or on the host.
     fn fill_defaults(&mut self) -> Result<(), Error> {
         if self.bucket.is_empty() && self.join.is_empty() {

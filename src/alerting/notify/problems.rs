@@ -49,8 +49,7 @@ pub(super) struct DeliveryFailure {
 
 impl ProblemSettings {
     pub(super) fn of(config: &Config) -> Self {
-        let names = [&config.builtin_alerts_tenant, &config.rule_files_tenant];
-        let operator = names.into_iter().find_map(|name| TenantId::new(name).ok()).unwrap_or_else(TenantId::anonymous);
+        let operator = TenantId::new(&config.builtin_alerts_tenant).unwrap_or_else(|_| config.files_tenant());
         Self {
             is_enabled: config.builtin_alerts,
             hold: config.builtin_alerts_for,

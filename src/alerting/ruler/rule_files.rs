@@ -92,7 +92,7 @@ async fn accept_unmatched(client: &Client, warning: String) -> Result<(), Error>
 
 impl RuleFiles {
     pub fn from_config(config: &Config, me: NodeId, metrics: Metrics) -> Self {
-        let tenant = TenantId::new(&config.rule_files_tenant).unwrap_or_else(|_| TenantId::anonymous());
+        let tenant = config.files_tenant();
         Self {
             me,
             patterns: patterns_for(config, &config.rule_files.0),

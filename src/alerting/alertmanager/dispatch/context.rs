@@ -80,7 +80,7 @@ impl Context {
         }
         let key = timeline.route.group_key(labels);
         // Tenants that share the file share its receivers. The prefix keeps them from closing each other's incidents.
-        let operator = TenantId::new(&self.config.rule_files_tenant).unwrap_or_else(|_| TenantId::anonymous());
+        let operator = self.config.files_tenant();
         if compiled.is_own || *tenant == operator { key } else { format!("{tenant}/{key}") }
     }
 

@@ -51,8 +51,7 @@ impl FromRequestParts<App> for Context {
 
 impl Context {
     fn owns_file(&self) -> bool {
-        self.tenant
-            == TenantId::new(&self.app.ingest.config.rule_files_tenant).unwrap_or_else(|_| TenantId::anonymous())
+        self.tenant == self.app.ingest.config.files_tenant()
     }
 
     /// The tenant's configuration, unless it has none or may not see it.
