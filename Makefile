@@ -4,8 +4,34 @@
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-verify: fmt deny test-build ## all checks that must pass before a change lands
-	$(MAKE) --no-print-directory --jobs=4 --output-sync=target test background-checks
+SHELL := bash
+# Put before a command, it prints the time of the stage.
+timed = TIMEFORMAT='$@: %0R s'; time
+
+tidy: fmt ## format, layers, sizes and links: after a change to docs or comments
+	$(timed) cargo test --locked --quiet --test tidy
+
+check: tidy ## tidy, Clippy, unit, PromQL and API tests, three seeds: before a commit
+	$(timed) cargo test --locked --no-run --lib --test promql --test api_http --test simulate
+	$(MAKE) --no-print-directory --jobs=2 --output-sync=target check-tests check-rest
+
+.PHONY: tidy check check-tests check-rest quick
+check-tests:
+	$(timed) cargo test --locked --quiet --lib --test promql --test api_http
+
+check-rest:
+	$(timed) cargo test --locked --quiet --test simulate three_seeds
+	$(timed) nice cargo clippy --locked --lib --profile test -- -D warnings
+
+quick: ## an incremental optimised build for trials and profiles: target/release/metrolith
+	cargo build --locked --release $(foreach setting,incremental=true codegen-units=256 strip=false,\
+	  --config profile.release.package.metrolith.$(setting))
+
+# As in CI. Cargo keeps what the wrapper builds apart, so the next `make check` is still incremental.
+verify: export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/scripts/rustc.sh
+verify: export CARGO_INCREMENTAL := 0
+verify: fmt deny test-build ## all checks, on an optimised library: before a change lands
+	$(MAKE) --no-print-directory --jobs=4 --keep-going --output-sync=target test background-checks
 
 # Tests of real nodes mostly wait, while the compiler and simulated clusters only compute: they run side by side.
 .PHONY: background-checks seeds-then-ui test-build more-seeds ui-run chaos-run
@@ -16,12 +42,12 @@ seeds-then-ui: more-seeds
 	$(MAKE) --no-print-directory ui-run
 
 fmt:
-	cargo fmt --all --check
+	$(timed) cargo fmt --all --check
 
 lint:
 	@# cargo locks the target directory while it compiles: let the tests, which are already built, start first.
 	@sleep 15
-	nice -n 8 $(MAKE) --no-print-directory --jobs=1 clippy doc lint-python ui-lint
+	$(timed) nice -n 8 $(MAKE) --no-print-directory --jobs=1 clippy doc lint-python ui-lint
 
 venv := target/tools/venv/bin
 lint-python:
@@ -30,24 +56,25 @@ lint-python:
 	else echo "lint-python: skipped, run make tools"; fi
 
 clippy:
-	@# In CI, .ci/rustc lints every target that it compiles, and the tests have compiled all but the benches.
-	$(if $(LINTED_BY_BUILD),cargo build --locked --bench '*',cargo clippy --all-targets --locked -- -D warnings)
+	@# scripts/rustc.sh lints every target that it compiles, and the tests have compiled all but the benches.
+	$(if $(RUSTC_WORKSPACE_WRAPPER),cargo build --locked --bench '*',cargo clippy --all-targets --features chaos --locked -- -D warnings)
 	@# Again as releases are built: without the feature testkit, which the tests turn on.
 	cargo clippy --locked -- -D warnings
 
 test: ## unit, end-to-end and documentation tests, 20 seeds of the simulated cluster among them
-	cargo test --locked
+	$(timed) cargo test --locked --no-fail-fast
 
 test-build:
-	cargo test --locked --no-run
+	$(timed) cargo test --locked --no-run --features chaos
+	cargo test --locked --no-run --features chaos --example chaos
 
 more-seeds: # the next 20 seeds, and those that once failed
 	@# Simulated time is immune to a low priority, and seeds fill any idle core, so all other work goes first.
-	METROLITH_FIRST_SEED=21 METROLITH_SEEDS=20 \
+	$(timed) METROLITH_FIRST_SEED=21 METROLITH_SEEDS=20 \
 	nice -n 19 cargo test --locked --test simulate -- --exact invariants_hold_for_every_seed
 
 doc:
-	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --locked --features metrolith/testkit --no-deps --document-private-items --quiet
+	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --locked --features testkit,chaos --lib --examples --no-deps --document-private-items --quiet
 
 deny: export PATH := $(PATH):$(CURDIR)/target/tools/deny/bin
 deny: # licences, sources and banned crates; advisories need the network and run elsewhere
@@ -62,12 +89,13 @@ buckets: ## a node against real object stores, with throttling and lost answers
 chaos-short: test-build chaos-run # a few minutes of faults on the debug build
 
 chaos-run:
-	METROLITH_BIN=target/debug/metrolith CHAOS_BIN=target/debug/examples/chaos ./scripts/chaos.sh short
-	METROLITH_BIN=target/debug/metrolith CHAOS_BIN=target/debug/examples/chaos ./scripts/chaos.sh alerts-short
+	cargo test --locked --quiet --features chaos --example chaos
+	$(timed) METROLITH_BIN=target/debug/metrolith CHAOS_BIN=target/debug/examples/chaos ./scripts/chaos.sh short
+	$(timed) METROLITH_BIN=target/debug/metrolith CHAOS_BIN=target/debug/examples/chaos ./scripts/chaos.sh alerts-short
 
 fix: ## format, apply clippy's suggestions, regenerate docs/configuration.md
-	cargo clippy --fix --allow-dirty --allow-staged --all-targets
-	cargo fmt
+	cargo clippy --fix --allow-dirty --allow-staged --all-targets --features chaos
+	cargo fmt --all
 	cargo run --quiet --features testkit -- config docs > target/configuration.md && mv target/configuration.md docs/configuration.md
 
 tools: ## fetch the programs that the end-to-end tests need, into target/tools
@@ -85,13 +113,13 @@ ui-lint: ## types of the web UI, and whether ui/vendor matches the lock file
 ui-test: test-build ui-run ## unit and browser tests of the web UI
 
 ui-run:
-	@./scripts/ui.sh test
+	@$(timed) ./scripts/ui.sh test
 
 ui-vendor: ## bundle the libraries of the web UI into ui/vendor
 	@./scripts/ui.sh vendor
 
 bench: ## criterion benches
-	cargo bench --benches
+	cargo bench --bench '*'
 
 dashboard-peers: ## queries, writes and memory on real scrapes, beside VictoriaMetrics and Prometheus: PARTS, QUERIES, SCALE, METROLITH
 	./scripts/peers.sh dashboard_peers

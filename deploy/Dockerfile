@@ -11,6 +11,8 @@ COPY Cargo.toml Cargo.lock build.rs ./
 COPY proto proto
 COPY benches benches
 COPY chaos chaos
+COPY tests/simulate tests/simulate
+COPY tests/tidy tests/tidy
 COPY src src
 COPY ui ui
 ARG METROLITH_REVISION=unknown

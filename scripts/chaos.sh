@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 # Runs a chaos profile (chaos/README.md) against METROLITH_BIN using the runner CHAOS_BIN. Either is built if unset,
-# Metrolith in release mode. Results go to target/chaos/PROFILE-SEED-TIME.
+# Metrolith by `make quick`. Results go to target/chaos/PROFILE-SEED-TIME.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 profile=${1:-short} seed=${2:-1}
 if [ -z "${CHAOS_BIN:-}" ]; then
-  cargo build --locked --quiet --package metrolith-chaos --example chaos
+  cargo build --locked --quiet --features chaos --example chaos
   CHAOS_BIN=target/debug/examples/chaos
 fi
 if [ -z "${METROLITH_BIN:-}" ]; then
-  cargo build --locked --release --bin metrolith
+  make --no-print-directory quick
   export METROLITH_BIN=target/release/metrolith
 fi
 mkdir -p target/chaos

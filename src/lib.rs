@@ -1,7 +1,7 @@
 //! Metrolith: a clustered long-term store for Prometheus metrics.
 //!
 //! This file is the table of contents, in the order of dependencies: a module imports only from modules above its own
-//! (`tests/project/layering.rs` checks it). `docs/architecture.md` walks one sample and one query through them.
+//! (`tests/tidy/layering.rs` checks it). `docs/architecture.md` walks one sample and one query through them.
 
 // Basic types, the query language, configuration and the environment.
 pub mod error;

@@ -17,7 +17,7 @@ pub struct FreeBits(pub u8, u8);
 /// Appends the low `n` bits of `value` (the others must be zero), highest first; `n` is 1..=64.
 #[inline]
 pub fn push_bits(buf: &mut Vec<u8>, free: &mut FreeBits, value: u64, n: u32) {
-    #[cfg(feature = "testkit")]
+    #[cfg(any(test, feature = "testkit"))]
     assert!((1..=64).contains(&n) && (n == 64 || value >> n == 0), "BUG: {n} bits cannot hold {value:#x}");
     let mut remaining = n;
     let available = u32::from(free.0);

@@ -82,7 +82,7 @@ impl FloatEncoder {
 
     /// Sets the timestamp that `last_t` returns. The encoder must be empty.
     pub fn set_last_t(&mut self, t: i64) {
-        #[cfg(feature = "testkit")]
+        #[cfg(any(test, feature = "testkit"))]
         assert!(self.is_empty(), "BUG: set_last_t called on a non-empty encoder");
         self.t = t;
     }

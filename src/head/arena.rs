@@ -142,7 +142,7 @@ pub(super) struct LabelArena {
 impl LabelArena {
     /// Stores a list and returns its offset.
     pub(super) fn push(&mut self, pairs: &[u32]) -> u32 {
-        #[cfg(feature = "testkit")]
+        #[cfg(any(test, feature = "testkit"))]
         assert!(pairs.len() <= PAIRS_PER_PAGE, "BUG: a series has {} labels", pairs.len());
         if self.pages.last().is_none_or(|page| page.len() + pairs.len() > PAIRS_PER_PAGE) {
             self.pages.push(Vec::with_capacity(PAIRS_PER_PAGE));

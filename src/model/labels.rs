@@ -70,7 +70,7 @@ impl Labels {
         BUFFER.with_borrow_mut(|buffer| {
             buffer.clear();
             pairs.for_each(|(name, value)| push_canonical(buffer, name, value));
-            #[cfg(feature = "testkit")]
+            #[cfg(any(test, feature = "testkit"))]
             assert!(is_canonical(buffer), "BUG: labels are not sorted: {buffer:?}");
             Self(Arc::from(buffer.as_str()))
         })

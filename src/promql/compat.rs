@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* this crate uses none of them.
 //!
-//! *Not here:* items that changed their meaning or signature (`CHANGELOG.md`).
+//! *Not here:* items that changed their meaning or signature (`docs/library.md`).
 
 use crate::model::ResetHint;
 use crate::promql::exec::control::Budget;

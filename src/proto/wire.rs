@@ -137,7 +137,7 @@ impl<'a> ProtoReader<'a> {
 
     /// Moves to `pos`, which must lie between the current offset and the end.
     pub(crate) fn seek(&mut self, pos: usize) {
-        #[cfg(feature = "testkit")]
+        #[cfg(any(test, feature = "testkit"))]
         assert!(self.pos <= pos && pos <= self.end);
         self.pos = pos.min(self.end);
     }

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* this crate uses none of them.
 //!
-//! *Not here:* items that changed their meaning or signature (`CHANGELOG.md`).
+//! *Not here:* items that changed their meaning or signature (`docs/library.md`).
 
 pub(super) mod in_telemetry {
     pub use crate::telemetry::RootRegistry as Root;

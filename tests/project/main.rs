@@ -1,9 +1,7 @@
-//! The project's files against the program: sources, documents, deployments, the fuzz corpus and recorded data.
+//! The project's files against the program: documents, deployments, the fuzz corpus and recorded data.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "test code, helpers included")]
 
-#[path = "../source/mod.rs"]
-mod source;
 #[path = "../support/mod.rs"]
 mod support;
 
@@ -11,8 +9,6 @@ mod cli_rules;
 mod deploy;
 // Public, because it includes the public items of the fuzz crate.
 pub mod fuzz_corpus;
-mod layering;
 mod real_scrapes;
 mod released_api;
 mod settings;
-mod tidy;

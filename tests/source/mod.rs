@@ -3,10 +3,11 @@
 #![allow(dead_code, clippy::unwrap_used, reason = "test code, of which each binary uses its own part")]
 
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 /// Root of the repository.
 pub(crate) fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().find(|dir| dir.join("Cargo.lock").exists()).unwrap()
 }
 
 /// One file below `src/`.
@@ -55,11 +56,14 @@ impl Source {
 }
 
 /// All files below `src/`, sorted.
-pub(crate) fn all() -> Vec<Source> {
-    let mut paths = Vec::new();
-    walk(&root().join("src"), "rs", &mut paths);
-    paths.sort();
-    paths.iter().map(|path| Source::read(path)).collect()
+pub(crate) fn all() -> &'static [Source] {
+    static ALL: LazyLock<Vec<Source>> = LazyLock::new(|| {
+        let mut paths = Vec::new();
+        walk(&root().join("src"), "rs", &mut paths);
+        paths.sort();
+        paths.iter().map(|path| Source::read(path)).collect()
+    });
+    &ALL
 }
 
 /// Adds all files below `dir` whose name ends in `.ext`.

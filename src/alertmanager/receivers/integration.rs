@@ -104,7 +104,7 @@ impl Message {
     }
 
     /// The mail, or the body of the first request without its secrets.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testkit"))]
     pub(crate) fn body(&self) -> &[u8] {
         match &self.0 {
             Content::Http(calls) => calls.first().map_or(&[], |call| &call.body),

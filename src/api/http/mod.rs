@@ -61,10 +61,10 @@ use self::status::{health, session};
 /// Maximum body size for the read and rule configuration APIs.
 const MAX_FORM_BYTES: usize = 4 << 20;
 
-#[cfg(feature = "testkit")]
+#[cfg(any(test, feature = "testkit"))]
 pub use access::read_arbitrary_certificate;
 pub use access::{WebConfig, WebError};
-#[cfg(feature = "testkit")]
+#[cfg(any(test, feature = "testkit"))]
 pub use alertmanager::decode_arbitrary as decode_arbitrary_alerts;
 pub use app::{App, AppState, ProcessInfo, RulerHandles};
 pub(crate) use query::json::query_data;

@@ -7,6 +7,8 @@
 //!
 //! *Not here:* real receivers (`alertmanager::receivers`), real processes (`chaos`).
 
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -204,8 +206,7 @@ fn other(node: u64) -> u64 {
     node % NODES + 1
 }
 
-#[tokio::test(start_paused = true)]
-async fn groups_wait_mute_repeat_and_resolve_as_upstreams() {
+pub async fn groups_wait_mute_repeat_and_resolve_as_upstreams() {
     let cluster = Cluster::start().await;
     cluster.silence(1, "s", 4).await.unwrap();
     cluster.fire(1, "a1 i r s").await;
@@ -223,8 +224,7 @@ async fn groups_wait_mute_repeat_and_resolve_as_upstreams() {
     assert_eq!(cluster.after(2).await, ["a1"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_hanging_integration_delays_no_other_and_hears_the_news_afterwards() {
+pub async fn a_hanging_integration_delays_no_other_and_hears_the_news_afterwards() {
     let cluster = Cluster::start().await;
     cluster.outside.lock().failure = Some((1, Duration::from_secs(3)));
     cluster.fire(1, "f1").await;
@@ -235,8 +235,7 @@ async fn a_hanging_integration_delays_no_other_and_hears_the_news_afterwards() {
     assert_eq!(cluster.after(4).await, ["-f1", "f1"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_node_that_cannot_reach_the_receiver_lets_the_next_one_send() {
+pub async fn a_node_that_cannot_reach_the_receiver_lets_the_next_one_send() {
     let cluster = Cluster::start().await;
     cluster.fire(1, "a1").await;
     let (owner, _) = cluster.next_request().await;
@@ -245,8 +244,7 @@ async fn a_node_that_cannot_reach_the_receiver_lets_the_next_one_send() {
     assert_eq!(cluster.after(13).await, ["a1", "a1 a2"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn overlapping_flushes_do_not_keep_a_group_on_a_node_that_reaches_no_receiver() {
+pub async fn overlapping_flushes_do_not_keep_a_group_on_a_node_that_reaches_no_receiver() {
     let cluster = Cluster::start().await;
     cluster.fire(1, "f1").await;
     let (owner, _) = cluster.next_request().await;
@@ -256,8 +254,7 @@ async fn overlapping_flushes_do_not_keep_a_group_on_a_node_that_reaches_no_recei
     assert_eq!(cluster.after(19).await, ["f1 f2"; 2]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_new_route_notifies_nothing_anew_and_closes_the_old_incident() {
+pub async fn a_new_route_notifies_nothing_anew_and_closes_the_old_incident() {
     let cluster = Cluster::start().await;
     cluster.fire(1, "a").await;
     let (_, key) = cluster.next_request().await;
@@ -270,8 +267,7 @@ async fn a_new_route_notifies_nothing_anew_and_closes_the_old_incident() {
     assert_eq!(cluster.after(0).await, ["-a"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_stop_repeats_nothing_and_a_death_only_what_it_had_not_recorded() {
+pub async fn a_stop_repeats_nothing_and_a_death_only_what_it_had_not_recorded() {
     let cluster = Cluster::start().await;
     cluster.fire(1, "a1 b c d e").await;
     let (stopped, _) = cluster.next_request().await;
@@ -288,8 +284,7 @@ async fn a_stop_repeats_nothing_and_a_death_only_what_it_had_not_recorded() {
     assert_eq!(cluster.after(8).await, ["-g1 g2", "-g2", "g1", "g1"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_paused_node_does_not_retry_what_its_successor_has_sent() {
+pub async fn a_paused_node_does_not_retry_what_its_successor_has_sent() {
     let cluster = Cluster::start().await;
     cluster.outside.lock().failure = Some((0, LATENCY));
     cluster.fire(1, "a").await;
@@ -302,8 +297,7 @@ async fn a_paused_node_does_not_retry_what_its_successor_has_sent() {
     assert_eq!(cluster.after(3).await, [""; 0]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_minority_pages_for_what_is_new_and_leaves_resolving_to_the_majority() {
+pub async fn a_minority_pages_for_what_is_new_and_leaves_resolving_to_the_majority() {
     let cluster = Cluster::start().await;
     cluster.silence(1, "s", HOUR_S).await.unwrap();
     cluster.fire(1, "a b e").await;
@@ -324,8 +318,7 @@ async fn a_minority_pages_for_what_is_new_and_leaves_resolving_to_the_majority()
     assert_eq!(received, [NO_MAJORITY[1], "-b"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn without_any_majority_each_node_pages_for_what_it_receives() {
+pub async fn without_any_majority_each_node_pages_for_what_it_receives() {
     let cluster = Cluster::start().await;
     (1..=NODES).for_each(|node| cluster.isolate(node));
     join_all([cluster.fire(1, "a1"), cluster.fire(2, "a2")]).await;
@@ -335,8 +328,7 @@ async fn without_any_majority_each_node_pages_for_what_it_receives() {
     assert_eq!(cluster.after(8).await, [NO_MAJORITY[1]]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_restart_of_all_nodes_brings_no_burst_no_second_wait_and_no_false_resolution() {
+pub async fn a_restart_of_all_nodes_brings_no_burst_no_second_wait_and_no_false_resolution() {
     let cluster = Cluster::start().await;
     cluster.post(1, "a", 5).await.unwrap();
     cluster.fire(1, "b w").await;
@@ -346,8 +338,7 @@ async fn a_restart_of_all_nodes_brings_no_burst_no_second_wait_and_no_false_reso
     assert_eq!(cluster.after(17).await, ["-b", "w"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_node_that_starts_alone_pages_from_its_disk() {
+pub async fn a_node_that_starts_alone_pages_from_its_disk() {
     let cluster = Cluster::start().await;
     cluster.silence(5, "s", HOUR_S).await.unwrap();
     cluster.fire(5, "a s w").await;
@@ -356,8 +347,7 @@ async fn a_node_that_starts_alone_pages_from_its_disk() {
     assert_eq!(cluster.after(17).await, [NO_MAJORITY[0], "w"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn alerts_are_refused_until_the_last_upgrade() {
+pub async fn alerts_are_refused_until_the_last_upgrade() {
     let cluster = Cluster::start_with(Outside { is_off: true, ..Outside::default() }).await;
     for (version, expected) in
         [("0.1.0+level.10".to_owned(), Err(Kind::Unavailable)), (protocol::announced_version(), Ok(()))]

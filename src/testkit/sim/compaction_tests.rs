@@ -4,6 +4,8 @@
 //!
 //! *Not here:* random faults (`faults`), planning (`compact::tests`).
 
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -150,8 +152,7 @@ async fn suspend_after_upload(pass: Pin<&mut impl Future>) {
     assert!(run_until(pass, &is_uploaded).await.is_none());
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_job_that_is_overtaken_by_other_jobs_a_delete_and_a_sweep_still_commits() {
+pub async fn a_job_that_is_overtaken_by_other_jobs_a_delete_and_a_sweep_still_commits() {
     let cluster = Cluster::start(|_| ()).await;
     cluster.add_blocks(&[3, 3, 2, 2]).await;
     let mut slow = pin!(cluster.compact(NODES));
@@ -165,8 +166,7 @@ async fn a_job_that_is_overtaken_by_other_jobs_a_delete_and_a_sweep_still_commit
     cluster.assert_holds(SERIES - 1, 4).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn nodes_and_cores_share_the_parts_of_days() {
+pub async fn nodes_and_cores_share_the_parts_of_days() {
     let cluster =
         Cluster::start(|config| (config.compaction.concurrency, config.compaction.part_series) = (2, 2)).await;
     cluster.add_blocks(&[3, 3, 2, 2]).await;
@@ -178,8 +178,7 @@ async fn nodes_and_cores_share_the_parts_of_days() {
     cluster.assert_holds(SERIES, 4).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_compactor_may_die_at_every_step_of_every_job() {
+pub async fn a_compactor_may_die_at_every_step_of_every_job() {
     let cluster = Cluster::start(|config| config.compaction.part_series = 2).await;
     cluster.add_blocks(&[50, 3, 2, 2]).await;
     cluster.delete_a_series().await;
@@ -209,8 +208,7 @@ async fn a_compactor_may_die_at_every_step_of_every_job() {
     cluster.assert_holds(SERIES - 1, 3).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn all_old_blocks_but_a_damaged_one_are_rewritten_and_keep_their_rank() {
+pub async fn all_old_blocks_but_a_damaged_one_are_rewritten_and_keep_their_rank() {
     let cluster = Cluster::start(|config| config.limits.rollups = false).await;
     cluster.add_blocks(&[4, 3, 2]).await;
     let before = cluster.table().await;

@@ -5,6 +5,8 @@
 //!
 //! *Not here:* the arithmetic (`head::totals`), OTLP itself (`tests/api_http`).
 
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -166,8 +168,7 @@ async fn wait_until(is_reached: &dyn Fn() -> bool) {
     panic!("not reached within a minute");
 }
 
-#[tokio::test(start_paused = true)]
-async fn totals_stay_exact_through_each_kind_of_failure() {
+pub async fn totals_stay_exact_through_each_kind_of_failure() {
     // These nodes announce no protocol level.
     let cluster = Cluster::start(true, Some(Planted::JudgedByShards), 0).await;
     deltas_wait_for_the_last_node_of_a_rolling_upgrade(&cluster).await;
@@ -253,8 +254,7 @@ async fn deltas_wait_for_the_last_node_of_a_rolling_upgrade(cluster: &Cluster) {
     cluster.assert_exact(1).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_total_outlives_a_flush_but_not_a_delete_of_its_last_sample() {
+pub async fn a_total_outlives_a_flush_but_not_a_delete_of_its_last_sample() {
     let cluster = Cluster::start(true, None, SERIES + 1).await.case("requests").await;
     futures::future::join_all((1..=NODES).map(|node| cluster.count(node, 1))).await;
     cluster.flush().await;
@@ -273,8 +273,7 @@ async fn a_total_outlives_a_flush_but_not_a_delete_of_its_last_sample() {
     assert_eq!(values, [[0.0, 64.0], [21.0, 85.0]]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_retry_across_reshards_counts_once() {
+pub async fn a_retry_across_reshards_counts_once() {
     let cluster = Cluster::start(true, None, 0).await;
     cluster.world.bucket.failures_per_mille.store(1000, Ordering::Relaxed);
     Box::pin(deltas_do_not_follow_samples_past_a_shard_that_still_has_their_totals(cluster.case("held").await)).await;
@@ -309,8 +308,7 @@ async fn a_new_leader_ends_a_handover_two_epochs_later(cluster: Cluster) {
     cluster.assert_exact(other).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn an_idle_total_expires_after_its_retries_are_refused() {
+pub async fn an_idle_total_expires_after_its_retries_are_refused() {
     let mut cluster = Cluster::start(false, None, 0).await;
     cluster.count(1, 0).await;
     wait_until(&|| (1..=NODES).all(|node| !cluster.node(node).shards.have_totals())).await;

@@ -21,18 +21,15 @@
 //! - Equal seeds give equal traces, given one seed per OS process and a single-threaded tokio runtime with paused time.
 //! - A crashed node has no outside effect: its disk and bucket operations fail, and its messages are lost.
 //!
-//! *Not here:* real connections, HTTP and query threads; the multi-seed runner (`tests/simulate.rs`).
+//! *Not here:* real connections, HTTP and query threads; the multi-seed runner (`tests/simulate/`).
 
-#[cfg(test)]
-mod alertmanager_tests;
+pub mod alertmanager_tests;
 mod bootstrap;
 mod bucket;
 mod clock;
-#[cfg(test)]
-mod compaction_tests;
+pub mod compaction_tests;
 mod deleting;
-#[cfg(test)]
-mod delta_tests;
+pub mod delta_tests;
 mod disk;
 mod expiring;
 mod faults;
@@ -44,13 +41,11 @@ mod node;
 mod operator;
 mod planted;
 mod rules;
-#[cfg(test)]
-mod scrape_tests;
+pub mod scrape_tests;
 mod trace;
 mod workload;
 mod world;
-#[cfg(test)]
-mod write_tests;
+pub mod write_tests;
 
 use std::sync::Arc;
 use std::time::Duration;

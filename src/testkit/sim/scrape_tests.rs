@@ -7,6 +7,8 @@
 //!
 //! *Not here:* single scrapes (`scrape::scraper`), real processes (`chaos`).
 
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -190,8 +192,7 @@ impl Cluster {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn targets_leave_a_dead_node_and_return_to_it() {
+pub async fn targets_leave_a_dead_node_and_return_to_it() {
     let cluster = Cluster::start(static_job(TARGETS)).await;
     let (victim, share) = (cluster.leader(), cluster.share_of(cluster.leader()).await);
     assert!((1..TARGETS / 2).contains(&share), "{share}");
@@ -204,8 +205,7 @@ async fn targets_leave_a_dead_node_and_return_to_it() {
     cluster.check(TARGETS, 1).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_drain_and_a_stop_miss_no_scrape() {
+pub async fn a_drain_and_a_stop_miss_no_scrape() {
     let cluster = Cluster::start(static_job(TARGETS)).await;
     cluster.propose(Command::SetNodeStatus(NodeId(4), NodeStatus::Draining)).await;
     cluster.manager(5).stop().await;
@@ -222,8 +222,7 @@ async fn a_drain_and_a_stop_miss_no_scrape() {
     assert_eq!(cluster.manager(4).metadata(&tenant(), &[], Some("requests"), None).await.0.len(), TARGETS);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_minority_adds_only_the_ticks_that_the_majority_lacks_and_none_of_its_failures() {
+pub async fn a_minority_adds_only_the_ticks_that_the_majority_lacks_and_none_of_its_failures() {
     let cluster = Cluster::start(static_job(TARGETS)).await;
     let (first, second) = (cluster.leader(), cluster.leader() % NODES + 1);
     cluster.isolate(first);
@@ -242,8 +241,7 @@ async fn a_minority_adds_only_the_ticks_that_the_majority_lacks_and_none_of_its_
     assert_eq!(down, cluster.share_of(first).await, "an owner that has lost only its targets reports them");
 }
 
-#[tokio::test(start_paused = true)]
-async fn without_any_majority_scrapes_wait_until_the_buffer_is_full() {
+pub async fn without_any_majority_scrapes_wait_until_the_buffer_is_full() {
     let cluster = Cluster::start(static_job(TARGETS)).await;
     (1..=NODES).for_each(|node| cluster.isolate(node));
     wait(14).await;
@@ -259,8 +257,7 @@ async fn without_any_majority_scrapes_wait_until_the_buffer_is_full() {
     assert!(metrics.dropped.get() > 0);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_paused_node_stores_no_late_value() {
+pub async fn a_paused_node_stores_no_late_value() {
     let cluster = Cluster::start(static_job(TARGETS)).await;
     cluster.world.healed.store(false, Ordering::Relaxed);
     cluster.world.pause(cluster.leader(), Duration::from_secs(13));
@@ -270,8 +267,7 @@ async fn a_paused_node_stores_no_late_value() {
     cluster.check(TARGETS, 1).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn after_a_restart_of_all_nodes_the_series_are_read_back() {
+pub async fn after_a_restart_of_all_nodes_the_series_are_read_back() {
     let cluster = Cluster::start(static_job(TARGETS)).await;
     (1..=NODES).for_each(|node| cluster.world.crash(node, true, Duration::from_secs(1), "test"));
     cluster.next_generation();
@@ -279,8 +275,7 @@ async fn after_a_restart_of_all_nodes_the_series_are_read_back() {
     cluster.check(TARGETS, 1).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn scraping_waits_for_the_last_upgrade() {
+pub async fn scraping_waits_for_the_last_upgrade() {
     let cluster = Cluster::without_jobs().await;
     let announce = |version: String| {
         Command::Join(JoinDetails {
@@ -302,8 +297,7 @@ async fn scraping_waits_for_the_last_upgrade() {
     cluster.check(TARGETS, 0).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn removed_targets_and_jobs_go_stale_even_if_their_owner_dies() {
+pub async fn removed_targets_and_jobs_go_stale_even_if_their_owner_dies() {
     let cluster = Cluster::start(static_job(TARGETS)).await;
     cluster.reload(static_job(2));
     wait(1).await;
@@ -315,8 +309,7 @@ async fn removed_targets_and_jobs_go_stale_even_if_their_owner_dies() {
     cluster.check(0, 1).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn removed_targets_go_stale_even_if_their_owner_restarts() {
+pub async fn removed_targets_go_stale_even_if_their_owner_restarts() {
     let cluster = Cluster::start(static_job(TARGETS)).await;
     cluster.reload(static_job(2));
     wait(1).await;
@@ -325,8 +318,7 @@ async fn removed_targets_go_stale_even_if_their_owner_restarts() {
     cluster.check(2, 1).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_broken_source_keeps_its_targets_through_a_rolling_restart() {
+pub async fn a_broken_source_keeps_its_targets_through_a_rolling_restart() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("targets.json");
     std::fs::write(&path, format!(r#"[{{"targets": {}}}]"#, addresses(TARGETS))).unwrap();
@@ -353,8 +345,7 @@ async fn with_outdated_lists(dir: &Path) -> Cluster {
     cluster
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_node_with_an_outdated_list_revives_no_removed_target() {
+pub async fn a_node_with_an_outdated_list_revives_no_removed_target() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = with_outdated_lists(dir.path()).await;
     wait(24).await;
@@ -363,8 +354,7 @@ async fn a_node_with_an_outdated_list_revives_no_removed_target() {
     cluster.check(2, 1).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_target_that_was_scraped_after_its_removal_goes_stale_without_its_last_scraper() {
+pub async fn a_target_that_was_scraped_after_its_removal_goes_stale_without_its_last_scraper() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = with_outdated_lists(dir.path()).await;
     wait(11).await;
@@ -375,8 +365,7 @@ async fn a_target_that_was_scraped_after_its_removal_goes_stale_without_its_last
     cluster.check(2, 2).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_resumed_node_adds_nothing_to_targets_that_were_removed_during_its_pause() {
+pub async fn a_resumed_node_adds_nothing_to_targets_that_were_removed_during_its_pause() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = with_outdated_lists(dir.path()).await;
     cluster.world.healed.store(false, Ordering::Relaxed);

@@ -4,6 +4,8 @@
 //!
 //! *Not here:* random faults (`faults`), status codes (`tests/api_http`).
 
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
+
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
@@ -115,8 +117,7 @@ impl Cluster {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn each_origin_passes_its_stages() {
+pub async fn each_origin_passes_its_stages() {
     let mut config = Config::default();
     (config.limits.request_rate, config.limits.ingestion_rate) = (10.0, 10.0);
     let cluster = Cluster::start_with(config).await;
@@ -156,8 +157,7 @@ async fn each_origin_passes_its_stages() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_replica_whose_samples_are_all_rejected_is_not_elected() {
+pub async fn a_replica_whose_samples_are_all_rejected_is_not_elected() {
     let cluster = Cluster::start().await;
     let now = cluster.world.now_ms();
     cluster.write(&[("__name__", "other")], &[now]).await.unwrap();
@@ -168,8 +168,7 @@ async fn a_replica_whose_samples_are_all_rejected_is_not_elected() {
     assert_eq!(cluster.stored_times("up").await, [now]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_replica_stays_elected_only_while_samples_of_it_are_stored() {
+pub async fn a_replica_stays_elected_only_while_samples_of_it_are_stored() {
     let cluster = Cluster::start().await;
     cluster.write(&[("__name__", "other")], &[cluster.world.now_ms()]).await.unwrap();
     for (metric, rejected) in [("up", 0), ("beyond_the_series_limit", 1)] {
@@ -183,8 +182,7 @@ async fn a_replica_stays_elected_only_while_samples_of_it_are_stored() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_backlog_of_a_new_replica_only_fills_what_the_old_one_left_out() {
+pub async fn the_backlog_of_a_new_replica_only_fills_what_the_old_one_left_out() {
     let cluster = Cluster::start().await;
     let now = cluster.world.now_ms();
     let at = |seconds: &[i64]| seconds.iter().map(|s| now + s * 1000).collect::<Vec<_>>();
@@ -198,8 +196,7 @@ async fn the_backlog_of_a_new_replica_only_fills_what_the_old_one_left_out() {
     assert_eq!(cluster.stored_times("only_on_b").await, at(&[-50]));
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_backlog_that_arrives_scrape_by_scrape_fills_a_hole_to_its_end() {
+pub async fn a_backlog_that_arrives_scrape_by_scrape_fills_a_hole_to_its_end() {
     let cluster = Cluster::start().await;
     let now = cluster.world.now_ms();
     let at = |seconds: &[i64]| seconds.iter().map(|s| now + s * 1000).collect::<Vec<_>>();
@@ -211,8 +208,7 @@ async fn a_backlog_that_arrives_scrape_by_scrape_fills_a_hole_to_its_end() {
     assert_eq!(cluster.stored_times("up").await, at(&[-600, -540, -510, -450, -390, -330, -270, -120, -60]));
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_request_does_not_become_late_while_it_is_stored() {
+pub async fn a_request_does_not_become_late_while_it_is_stored() {
     let cluster = Cluster::start().await;
     let (now, labels) = (cluster.world.now_ms(), [("__name__", "up")]);
     let times = [now - 3 * DAY_MS, now - DAY_MS / 2, now];
@@ -228,8 +224,7 @@ async fn a_request_does_not_become_late_while_it_is_stored() {
     assert_eq!(cluster.stored_times("up").await, times);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_request_does_not_become_late_while_it_waits_for_its_retry() {
+pub async fn a_request_does_not_become_late_while_it_waits_for_its_retry() {
     let cluster = Cluster::start().await;
     let (now, labels) = (cluster.world.now_ms(), [("__name__", "up")]);
     let times = [now - 3 * DAY_MS, now - DAY_MS / 2, now];
@@ -242,8 +237,7 @@ async fn a_request_does_not_become_late_while_it_waits_for_its_retry() {
     assert_eq!(cluster.stored_times("up").await, times);
 }
 
-#[tokio::test(start_paused = true)]
-async fn of_concurrent_values_in_history_only_the_stored_one_is_acknowledged() {
+pub async fn of_concurrent_values_in_history_only_the_stored_one_is_acknowledged() {
     let cluster = Cluster::start().await;
     let (start, senders) = (cluster.world.now_ms() - 3 * DAY_MS, [1, 1, 1, 2, NODES].map(|node| cluster.through(node)));
     cluster.world.bucket.latency_us.store(50_000, Ordering::Relaxed);
@@ -255,8 +249,7 @@ async fn of_concurrent_values_in_history_only_the_stored_one_is_acknowledged() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_slow_bucket_hides_no_conflict_and_a_silent_one_delays_few_writes() {
+pub async fn a_slow_bucket_hides_no_conflict_and_a_silent_one_delays_few_writes() {
     let cluster = Cluster::start().await;
     // Simulated nodes learn horizons only by reading tables, so they would not look up a current sample.
     let t = cluster.world.now_ms() - 600_000;
@@ -277,8 +270,7 @@ async fn a_slow_bucket_hides_no_conflict_and_a_silent_one_delays_few_writes() {
     assert!(started_at.elapsed() < Duration::from_secs(8), "{:?}", started_at.elapsed());
 }
 
-#[tokio::test(start_paused = true)]
-async fn an_imported_value_is_not_replaced_while_the_bucket_is_away() {
+pub async fn an_imported_value_is_not_replaced_while_the_bucket_is_away() {
     let cluster = Cluster::start().await;
     let now = cluster.world.now_ms();
     // Still young enough for a head.
@@ -293,8 +285,7 @@ async fn an_imported_value_is_not_replaced_while_the_bucket_is_away() {
     assert!(!cluster.write_value(t, 2.0).await.unwrap());
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_node_that_missed_a_flush_rejects_conflicts_with_it() {
+pub async fn a_node_that_missed_a_flush_rejects_conflicts_with_it() {
     let cluster = Cluster::start().await.through(1);
     let t = cluster.world.now_ms() - 600_000;
     assert!(cluster.write_value(t, 1.0).await.unwrap());

@@ -54,8 +54,11 @@ fn the_build_context_contains_all_sources() {
             copied.push(source.to_owned());
         }
     }
-    // Cargo rejects a manifest whose benches or workspace members are missing.
-    for needed in ["Cargo.toml", "Cargo.lock", "build.rs", "proto", "benches", "chaos", "src", "ui"] {
+    // Cargo rejects a manifest whose workspace members are missing.
+    let members = include_str!("../../../Cargo.toml").lines().find(|line| line.starts_with("members = ")).unwrap();
+    for needed in
+        members.split('"').skip(1).step_by(2).chain(["Cargo.toml", "Cargo.lock", "build.rs", "proto", "src", "ui"])
+    {
         assert!(copied.iter().any(|c| c == needed), "{needed} is not copied");
     }
     let build = single_instruction("RUN");

@@ -9,7 +9,7 @@
 //! *Not here:* proposing (`service`, `dispatch`).
 
 mod alerts;
-#[cfg(feature = "testkit")]
+#[cfg(any(test, feature = "testkit"))]
 pub(crate) mod arbitrary;
 mod codec;
 mod commands;

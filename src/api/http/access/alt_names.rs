@@ -31,7 +31,7 @@ pub(super) fn alt_names(certificate: &[u8]) -> Vec<String> {
 }
 
 /// The fuzz target.
-#[cfg(feature = "testkit")]
+#[cfg(any(test, feature = "testkit"))]
 pub fn read_arbitrary_certificate(data: &[u8]) {
     assert!(alt_names(data).len() <= data.len() / 2, "BUG: names overlap");
 }

@@ -37,7 +37,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::reply::{ApiError, ErrorType, ForbiddenReason};
 use super::request::ClientAddress;
-#[cfg(feature = "testkit")]
+#[cfg(any(test, feature = "testkit"))]
 pub use alt_names::read_arbitrary_certificate;
 pub use file::WebError;
 use file::WebFile;

@@ -269,7 +269,7 @@ fn to_text(bytes: &[u8]) -> Cow<'_, str> {
 }
 
 /// The check of the fuzz target: label sets are canonical, and times can be printed.
-#[cfg(feature = "testkit")]
+#[cfg(any(test, feature = "testkit"))]
 pub fn decode_arbitrary(body: &[u8]) {
     let mut times = silence(body).map_or_else(|_| Vec::new(), |silence| vec![silence.starts_at, silence.ends_at]);
     for alert in alerts(body).unwrap_or_default().alerts {

@@ -24,7 +24,7 @@ use axum::routing::{any, get, post};
 
 pub(super) use self::admission::Admission;
 pub(super) use self::context::Context;
-#[cfg(feature = "testkit")]
+#[cfg(any(test, feature = "testkit"))]
 pub use self::decode::decode_arbitrary;
 pub(super) use self::overview::Overview;
 use super::app::App;

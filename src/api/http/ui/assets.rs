@@ -39,14 +39,14 @@ impl Assets {
 
     /// The files to serve now.
     pub(super) async fn current() -> Result<Arc<Self>, ApiError> {
-        #[cfg(feature = "testkit")]
+        #[cfg(any(test, feature = "testkit"))]
         if let Some(dir) = std::env::var_os("METROLITH_UI_DIR") {
             return Self::read(dir.into()).await.map(Arc::new);
         }
         Ok(Arc::clone(&EMBEDDED))
     }
 
-    #[cfg(feature = "testkit")]
+    #[cfg(any(test, feature = "testkit"))]
     async fn read(dir: std::path::PathBuf) -> Result<Self, ApiError> {
         use std::io;
 

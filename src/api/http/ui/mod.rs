@@ -6,7 +6,7 @@
 //! *Not here:* the UI's sources (`ui/`), redirects from the pages of Prometheus (`old_links`).
 
 mod assets;
-#[cfg(feature = "testkit")]
+#[cfg(any(test, feature = "testkit"))]
 mod listing;
 mod old_links;
 

@@ -1,6 +1,7 @@
 //! Enforces the module order: a module imports only from modules listed before it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use crate::source::{self, Source};
 
@@ -159,7 +160,7 @@ fn a_module_imports_only_from_earlier_modules() {
                 .extend(reason.map(|reason| format!("{}:{line}: imports crate::{target}: {reason}", source.path)));
         }
         violations.extend(
-            super_paths_to_root(&source)
+            super_paths_to_root(source)
                 .iter()
                 .map(|line| format!("{}:{line}: write crate::, not super::", source.path)),
         );
@@ -223,7 +224,8 @@ type ImportGraph = BTreeMap<String, BTreeSet<String>>;
 /// Returns which of `modules` the paths in `code`, the code of `module`, lead to.
 fn imported_modules(module: &str, code: &str, modules: &BTreeSet<String>) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
-    for prefix in regex::Regex::new(r"\b(\w+::)+").unwrap().find_iter(code) {
+    static PREFIX: LazyLock<regex::Regex> = LazyLock::new(|| regex::Regex::new(r"\b(\w+::)+").unwrap());
+    for prefix in PREFIX.find_iter(code) {
         if code[..prefix.start()].ends_with("pub(in ") {
             continue;
         }
@@ -259,7 +261,7 @@ fn circles(mut graph: ImportGraph) -> ImportGraph {
 
 #[test]
 fn files_do_not_import_each_other_in_a_circle() {
-    let mut sources = source::all();
+    let mut sources = Vec::from_iter(source::all());
     // A `compat.rs` only gives a module's own items their former names.
     sources.retain(|source| WITHOUT_CIRCLES.contains(&source.module()[0]) && !source.path.ends_with("/compat.rs"));
     let modules = sources.iter().map(|source| source.module().join("::")).collect();
@@ -268,7 +270,19 @@ fn files_do_not_import_each_other_in_a_circle() {
         let module = source.module().join("::");
         (module.clone(), imported_modules(&module, &code.join("\n"), &modules))
     };
-    assert_eq!(circles(sources.iter().map(imports_of).collect()), ImportGraph::new());
+    assert_eq!(circles(sources.into_iter().map(imports_of).collect()), ImportGraph::new());
+}
+
+#[test]
+fn the_replicated_state_does_not_import_the_ruler() {
+    let modules = BTreeSet::from(["alerting::ruler", "alerting::Ruler"].map(str::to_owned));
+    let imports_ruler = |folder: &str| {
+        let files = source::all().iter().filter(|source| source.path.starts_with(folder) && !source.is_test_file());
+        let files = files.filter(|s| !imported_modules(&s.module().join("::"), &s.code, &modules).is_empty());
+        Vec::from_iter(files.map(|source| source.path.as_str()))
+    };
+    assert_eq!(imports_ruler("src/alerting/replicated/"), [""; 0]);
+    assert!(!imports_ruler("src/node/").is_empty());
 }
 
 #[test]

@@ -146,9 +146,8 @@ struct Options {
     inside: Option<String>,
 }
 
-/// Runs the profile selected by `args` and returns the exit code.
-pub fn run(args: impl Iterator<Item = String>) -> ExitCode {
-    let options = match options(args) {
+fn main() -> ExitCode {
+    let options = match options(std::env::args().skip(1)) {
         Ok(options) => options,
         Err(e) => {
             eprintln!("{e:#}\n\n{USAGE}");

@@ -1,8 +1,14 @@
 //! Source hygiene: module documentation, file and function lengths, format descriptions and document links.
 
+#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
+
+mod layering;
+#[path = "../source/mod.rs"]
+mod source;
+
 use std::path::Path;
 
-use crate::source::{self, Source};
+use crate::source::Source;
 
 /// The maximum length of a file, excluding inline tests.
 const MAX_FILE_LINES: usize = 500;
@@ -134,6 +140,18 @@ fn formats_are_described_beside_their_code() {
             .iter()
             .any(|s| s.module()[0] == module && s.text.contains("include_str!") && s.text.contains("format.md"));
         assert!(included, "src/{module}/format.md must be part of the module's documentation (include_str!)");
+    }
+}
+
+#[test]
+fn every_scenario_of_the_simulator_runs() {
+    let listed = std::fs::read_to_string(source::root().join("tests/simulate/scenarios.rs")).unwrap();
+    let files = source::all().iter().filter(|source| source.path.starts_with("src/testkit/sim/"));
+    let lines = files.filter(|source| source.path.ends_with("_tests.rs")).flat_map(|source| source.code.lines());
+    let names: Vec<String> = lines.filter(|line| line.starts_with("pub async fn")).filter_map(function_name).collect();
+    assert!(!names.is_empty());
+    for name in names {
+        assert!(listed.split_whitespace().any(|word| word == name), "add {name} to tests/simulate/scenarios.rs");
     }
 }
 

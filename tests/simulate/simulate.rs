@@ -8,6 +8,10 @@
 //! The default is a short run plus the regression seeds in `chaos/seeds.txt`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "test code, helpers included")]
+// The future of a scenario nests those of a whole node.
+#![recursion_limit = "256"]
+
+mod scenarios;
 
 use std::process::{Command, Stdio};
 use std::str::FromStr;
@@ -112,7 +116,7 @@ fn run_seeds(seeds: &[(u64, u64)], planted: &str) -> Vec<Verdict> {
 
 /// Returns the seeds that failed in the past, with their durations in seconds.
 fn regression_seeds() -> Vec<(u64, u64)> {
-    let text = std::fs::read_to_string("chaos/seeds.txt").unwrap();
+    let text = std::fs::read_to_string("../../chaos/seeds.txt").unwrap();
     let lines = text.lines().map(|l| l.split('#').next().unwrap().trim()).filter(|l| !l.is_empty());
     lines.map(|l| l.split_once(' ').unwrap()).map(|(a, b)| (a.parse().unwrap(), b.parse().unwrap())).collect()
 }
@@ -157,6 +161,13 @@ fn invariants_hold_for_every_seed() {
         .collect();
     assert!(failed.is_empty(), "{} seeds failed\n{}", failed.len(), failed.join("\n"));
     assert!(acked > 0 && blocks > 0, "nothing was written or flushed, so the run proves nothing");
+}
+
+/// For `make check`. Seed 3 flushes, and seed 4 evaluates rules.
+#[test]
+fn invariants_hold_for_three_seeds() {
+    let verdicts = run_seeds(&[3, 4, 5].map(|seed| (seed, SECONDS)), "");
+    assert!(verdicts.iter().all(|verdict| verdict.violations.is_empty() && verdict.acked > 0), "{verdicts:?}");
 }
 
 #[test]

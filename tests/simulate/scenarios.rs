@@ -1,0 +1,70 @@
+//! The scripted faults of `src/testkit/sim/*_tests.rs`. They need the library's private items, but as its unit tests they
+//! would never be optimised.
+
+macro_rules! scenarios {
+    ($($file:ident { $($name:ident)+ })+) => {$(
+        mod $file {$(
+            #[tokio::test(start_paused = true)]
+            async fn $name() {
+                metrolith::testkit::sim::$file::$name().await;
+            }
+        )+}
+    )+};
+}
+
+scenarios! {
+    alertmanager_tests {
+        groups_wait_mute_repeat_and_resolve_as_upstreams
+        a_hanging_integration_delays_no_other_and_hears_the_news_afterwards
+        a_node_that_cannot_reach_the_receiver_lets_the_next_one_send
+        overlapping_flushes_do_not_keep_a_group_on_a_node_that_reaches_no_receiver
+        a_new_route_notifies_nothing_anew_and_closes_the_old_incident
+        a_stop_repeats_nothing_and_a_death_only_what_it_had_not_recorded
+        a_paused_node_does_not_retry_what_its_successor_has_sent
+        a_minority_pages_for_what_is_new_and_leaves_resolving_to_the_majority
+        without_any_majority_each_node_pages_for_what_it_receives
+        a_restart_of_all_nodes_brings_no_burst_no_second_wait_and_no_false_resolution
+        a_node_that_starts_alone_pages_from_its_disk
+        alerts_are_refused_until_the_last_upgrade
+    }
+    compaction_tests {
+        a_job_that_is_overtaken_by_other_jobs_a_delete_and_a_sweep_still_commits
+        nodes_and_cores_share_the_parts_of_days
+        a_compactor_may_die_at_every_step_of_every_job
+        all_old_blocks_but_a_damaged_one_are_rewritten_and_keep_their_rank
+    }
+    delta_tests {
+        totals_stay_exact_through_each_kind_of_failure
+        a_total_outlives_a_flush_but_not_a_delete_of_its_last_sample
+        a_retry_across_reshards_counts_once
+        an_idle_total_expires_after_its_retries_are_refused
+    }
+    scrape_tests {
+        targets_leave_a_dead_node_and_return_to_it
+        a_drain_and_a_stop_miss_no_scrape
+        a_minority_adds_only_the_ticks_that_the_majority_lacks_and_none_of_its_failures
+        without_any_majority_scrapes_wait_until_the_buffer_is_full
+        a_paused_node_stores_no_late_value
+        after_a_restart_of_all_nodes_the_series_are_read_back
+        scraping_waits_for_the_last_upgrade
+        removed_targets_and_jobs_go_stale_even_if_their_owner_dies
+        removed_targets_go_stale_even_if_their_owner_restarts
+        a_broken_source_keeps_its_targets_through_a_rolling_restart
+        a_node_with_an_outdated_list_revives_no_removed_target
+        a_target_that_was_scraped_after_its_removal_goes_stale_without_its_last_scraper
+        a_resumed_node_adds_nothing_to_targets_that_were_removed_during_its_pause
+    }
+    write_tests {
+        each_origin_passes_its_stages
+        a_replica_whose_samples_are_all_rejected_is_not_elected
+        a_replica_stays_elected_only_while_samples_of_it_are_stored
+        the_backlog_of_a_new_replica_only_fills_what_the_old_one_left_out
+        a_backlog_that_arrives_scrape_by_scrape_fills_a_hole_to_its_end
+        a_request_does_not_become_late_while_it_is_stored
+        a_request_does_not_become_late_while_it_waits_for_its_retry
+        of_concurrent_values_in_history_only_the_stored_one_is_acknowledged
+        a_slow_bucket_hides_no_conflict_and_a_silent_one_delays_few_writes
+        an_imported_value_is_not_replaced_while_the_bucket_is_away
+        a_node_that_missed_a_flush_rejects_conflicts_with_it
+    }
+}
