@@ -21,19 +21,30 @@ pub mod script;
 pub mod sim;
 pub mod stored_source;
 
+use std::io::Write;
 use std::path::PathBuf;
 
 pub use crate::alerting::alertmanager::state::arbitrary::apply_arbitrary as apply_arbitrary_alertmanager_entries;
 pub use crate::exposition::arbitrary::parse_arbitrary as parse_arbitrary_exposition;
 
 /// Returns the directory of external corpora and recorded data: `METROLITH_SHARED`, by default `../shared`. If it is
-/// missing, prints one line and returns `None` so that the caller can skip its test; on CI (`CI=true`), panics instead.
+/// missing, calls [`skip`].
 pub fn shared() -> Option<PathBuf> {
     let dir = PathBuf::from(std::env::var_os("METROLITH_SHARED").unwrap_or_else(|| "../shared".into()));
-    if dir.is_dir() {
-        return Some(dir);
+    if !dir.is_dir() {
+        skip(&format!(
+            "no conformance data in {}: set METROLITH_SHARED (docs/testing.md#tools-and-data)",
+            dir.display()
+        ));
+        return None;
     }
-    assert!(std::env::var("CI").as_deref() != Ok("true"), "shared test data is missing: {}", dir.display());
-    println!("skipped: no shared test data at {} (set METROLITH_SHARED)", dir.display());
-    None
+    Some(dir)
+}
+
+/// Says that the current test is left out, and why. With `CI=true`, fails it instead.
+pub fn skip(reason: &str) {
+    assert!(std::env::var("CI").as_deref() != Ok("true"), "{reason}");
+    let line = format!("SKIPPED {}: {reason}\n", std::thread::current().name().unwrap_or("a test"));
+    // The harness hides what a passing test prints with `eprintln!`.
+    assert!(std::io::stderr().write_all(line.as_bytes()).is_ok(), "{line}");
 }

@@ -12,3 +12,4 @@ pub mod fuzz_corpus;
 mod real_scrapes;
 mod released_api;
 mod settings;
+mod skipping;

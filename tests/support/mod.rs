@@ -46,9 +46,7 @@ pub(crate) fn tool(name: &str) -> Option<PathBuf> {
 
 /// Reports that a test is skipped because `name` is missing; panics on CI.
 pub(crate) fn missing(name: &str) {
-    let message = format!("{name} is missing: run scripts/tools.sh (make tools)");
-    assert!(std::env::var("CI").as_deref() != Ok("true"), "{message}");
-    println!("skipped, {message}");
+    metrolith::testkit::skip(&format!("{name} is missing: run `make tools`"));
 }
 
 /// Ports for the programs that tests start. The range lies below the ephemeral ports, so that no outgoing connection

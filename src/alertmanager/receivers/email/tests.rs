@@ -40,8 +40,7 @@ impl Smarthost {
             Command::new(python).args(["-c", "import aiosmtpd"]).output().is_ok_and(|output| output.status.success())
         };
         let Some(python) = ["target/tools/venv/bin/python", "python3"].into_iter().find(has_server) else {
-            assert!(std::env::var("CI").as_deref() != Ok("true"), "aiosmtpd is missing: run scripts/tools.sh");
-            println!("skipped: no Python with aiosmtpd (run scripts/tools.sh)");
+            crate::testkit::skip("Python with aiosmtpd is missing: run `make tools`");
             return None;
         };
         let keys = rcgen::generate_simple_self_signed(["mail.test".to_owned()]).unwrap();
