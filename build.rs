@@ -40,17 +40,22 @@ fn embed_ui() -> Result<(), Box<dyn std::error::Error>> {
     Ok(std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("ui_files.rs"), format!("&[\n{table}]\n"))?)
 }
 
-/// Embeds the Git revision in release builds. Other profiles omit it to avoid a rebuild after every commit.
+/// Embeds in release builds the Git revision at which they were compiled. It watches the sources instead of the
+/// repository, so that a commit rebuilds nothing. Packages set `METROLITH_REVISION` instead.
 fn embed_revision() {
+    const SOURCES: [&str; 5] = ["src", "proto", "build.rs", "Cargo.toml", "Cargo.lock"];
     println!("cargo:rerun-if-env-changed=METROLITH_REVISION");
-    let reflog = Path::new(".git/logs/HEAD");
     let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
-    if !is_release || std::env::var_os("METROLITH_REVISION").is_some() || !reflog.exists() {
+    if !is_release || std::env::var_os("METROLITH_REVISION").is_some() || !Path::new(".git").exists() {
         return;
     }
-    println!("cargo:rerun-if-changed={}", reflog.display());
-    let output = Command::new("git").args(["rev-parse", "--short=12", "HEAD"]).output();
-    if let Some(revision) = output.ok().filter(|output| output.status.success()) {
-        println!("cargo:rustc-env=METROLITH_REVISION={}", String::from_utf8_lossy(&revision.stdout).trim());
+    SOURCES.iter().for_each(|path| println!("cargo:rerun-if-changed={path}"));
+    let git = |args: &[&str]| {
+        let output = Command::new("git").arg("--no-optional-locks").args(args).output().ok()?;
+        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    };
+    let changes = git(&[&["status", "--porcelain", "--", "ui"], &SOURCES[..]].concat());
+    if let Some((revision, changes)) = git(&["rev-parse", "--short=12", "HEAD"]).zip(changes) {
+        println!("cargo:rustc-env=METROLITH_REVISION={revision}{}", if changes.is_empty() { "" } else { "-dirty" });
     }
 }

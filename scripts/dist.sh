@@ -4,6 +4,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
+# Without it, a binary keeps the revision at which its sources were last compiled.
+export METROLITH_REVISION=${METROLITH_REVISION:-$(git describe --always --dirty --abbrev=12 --exclude='*' 2>/dev/null || echo unknown)}
 [ -n "${METROLITH_BIN:-}" ] || cargo build --profile dist --locked --bin metrolith
 binary=${METROLITH_BIN:-${CARGO_TARGET_DIR:-target}/dist/metrolith}
 out=${DIST_DIR:-target/archives}
@@ -15,7 +17,7 @@ stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
 mkdir -p "$out" "$stage/$name/"{completions,man}
 install --strip "$binary" "$stage/$name/metrolith"
-cp -r README.md CHANGELOG.md LICENSE docs deploy "$stage/$name"
+cp -r README.md CHANGELOG.md CONTRIBUTING.md LICENSE docs deploy "$stage/$name"
 (
   cd "$stage/$name"
   ./metrolith man man >/dev/null

@@ -5,8 +5,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 if [ -z "${METROLITH_BIN:-}" ]; then
-  cargo build --locked --profile dist --bin metrolith
-  METROLITH_BIN=target/dist/metrolith
+  cargo build --locked --release --bin metrolith
+  METROLITH_BIN=target/release/metrolith
 fi
 port=${PORT:-19750}
 resident() { printf '%-52s %5d MiB\n' "$1" "$(($(awk '/VmRSS/{print $2}' "/proc/$node/status") / 1024))"; }

@@ -3,7 +3,7 @@
 Environment:
   METROLITH_BINS  Metrolith builds as space-separated NAME=PATH: "old=/tmp/metrolith new=target/release/metrolith".
                   The last one generates the load. Default: METROLITH (a path), or else the dist build
-                  (cargo build --profile dist)
+                  (cargo build --release)
   PEERS           other servers, from target/tools or PATH: "victoria-metrics prometheus". NAME=PATH selects another
                   build, whose file name must start with the server's name
   ONLY            measure only the server with this name
@@ -107,11 +107,11 @@ def pairs(text: str) -> list[tuple[str, str]]:
 
 def builds() -> list[Server]:
     """The builds of Metrolith."""
-    release = os.environ.get("METROLITH") or str(ROOT / "target/dist/metrolith")
+    release = os.environ.get("METROLITH") or str(ROOT / "target/release/metrolith")
     given = pairs(os.environ.get("METROLITH_BINS", "")) or [("metrolith", release)]
     for name, path in given:
         if not os.access(path, os.X_OK):
-            sys.exit(f"{path} is no program (METROLITH_BINS, METROLITH, or cargo build --profile dist)")
+            sys.exit(f"{path} is no program (METROLITH_BINS, METROLITH, or cargo build --release)")
     return [Server(name, "metrolith", os.path.abspath(path)) for name, path in given]
 
 

@@ -5,5 +5,5 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 ./scripts/tools.sh benchmarks
-[ -n "${METROLITH:-}${METROLITH_BINS:-}" ] || cargo build --profile dist --locked --bin metrolith
+[ -n "${METROLITH:-}${METROLITH_BINS:-}" ] || cargo build --release --locked --bin metrolith
 exec target/tools/venv/bin/python "scripts/${1:-dashboard_peers}.py"
