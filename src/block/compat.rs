@@ -17,4 +17,5 @@ pub(super) mod in_block {
 
 pub(super) mod in_schema {
     pub use crate::block::FileKind as Kind;
+    pub use crate::model::time::date_of as partition_date;
 }

@@ -33,6 +33,11 @@ pub(super) mod in_ingest {
 
     pub mod answer {
         pub use crate::ingest::forward::attempt::{AttemptResult as Answer, failure, response as reply};
+        use crate::proto::v1::{self, Failure};
+
+        pub fn refusal(kind: v1::failure::Kind, message: String) -> Failure {
+            Failure { kind: kind.into(), message, ..Failure::default() }
+        }
     }
 
     pub mod distributor {
@@ -70,6 +75,8 @@ pub(super) mod in_ingest {
 
     pub mod ingester {
         pub use crate::ingest::shard::ingester::{IngestRequest as Request, KnownRows, Shard};
+
+        pub const AHEAD_MS: i64 = 10 * 60_000;
     }
 
     pub mod queue {

@@ -6,6 +6,9 @@
 
 use std::fmt::Write;
 
+use jiff::civil::Date;
+use jiff::tz::TimeZone;
+
 pub const HOUR_MS: i64 = 3_600_000;
 pub const DAY_MS: i64 = 24 * HOUR_MS;
 
@@ -188,6 +191,16 @@ pub(crate) fn format_time(t: i64) -> String {
 /// RFC 3339 with milliseconds.
 pub(crate) fn format_timestamp(ms: i64) -> String {
     jiff::Timestamp::from_millisecond(ms).map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |t| format!("{t:.3}"))
+}
+
+/// Formats a timestamp as a UTC date, `YYYY-MM-DD`. Dates are clamped to the years -9999 to 9999.
+pub fn date_of(ms: i64) -> String {
+    let date = match jiff::Timestamp::from_millisecond(ms) {
+        Ok(time) => time.to_zoned(TimeZone::UTC).date(),
+        Err(_) if ms < 0 => Date::MIN,
+        Err(_) => Date::MAX,
+    };
+    date.to_string()
 }
 
 #[cfg(test)]

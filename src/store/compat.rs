@@ -47,6 +47,8 @@ pub(super) mod in_faulty {
 
 pub(super) mod in_gc {
     pub use crate::store::gc::{DecidedCommits as DecidedFlushes, SweepCandidates as Candidates, SweepStats as Swept};
+
+    pub const GRACE: std::time::Duration = std::time::Duration::from_hours(24);
 }
 
 pub(super) mod in_layout {

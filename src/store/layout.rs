@@ -19,6 +19,7 @@ use jiff::tz::TimeZone;
 use object_store::path::{Path, PathPart};
 
 use crate::block::{FileKind, StoredKind, StoredName};
+pub use crate::model::time::date_of;
 use crate::model::{BlockName, Epoch, NodeId, ShardId, TenantId};
 
 /// The resolution of blocks that hold every sample.
@@ -373,16 +374,6 @@ pub fn flush_app_id(epoch: Epoch, shard: ShardId) -> String {
 pub fn parse_flush_app_id(app: &str) -> Option<(Epoch, ShardId)> {
     let (epoch, shard) = app.strip_prefix("shard-")?.split_once('-')?;
     Some((Epoch(epoch.parse().ok()?), ShardId(shard.parse().ok()?)))
-}
-
-/// Formats a timestamp as a UTC date, `YYYY-MM-DD`. Dates are clamped to the years -9999 to 9999.
-pub fn date_of(ms: i64) -> String {
-    let date = match jiff::Timestamp::from_millisecond(ms) {
-        Ok(time) => time.to_zoned(TimeZone::UTC).date(),
-        Err(_) if ms < 0 => Date::MIN,
-        Err(_) => Date::MAX,
-    };
-    date.to_string()
 }
 
 #[doc(hidden)]

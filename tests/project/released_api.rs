@@ -1,4 +1,4 @@
-//! The public items of the library's releases. This file stops compiling if one of them goes.
+//! The public items of the library's releases, up to a7109c3d. This file stops compiling if one of them goes.
 //!
 //! *Invariants:* a release adds its new items, and nothing is removed. An item that is renamed or moved keeps its old
 //! path in the `compat.rs` of its top-level module.
@@ -46,28 +46,42 @@ paths! {
     block::schema => DEFAULT_PROMOTED FileKind PARTITION_COLUMNS TENANT_KEY VERSION VERSION_KEY check_promoted
         delta_schema_json file_schema promoted_column union_schema;
     chunk => Chunk ChunkCursor ChunkKind Error FloatEncoder HistogramEncoder StartRuns merge;
+    chunk::bits => FreeBits;
     chunk::error => Error;
+    chunk::prometheus => MAX_SAMPLES PrometheusEncoder Xor;
     cli => Cli run;
+    cli::load => generate_load;
+    compact::compactor => CompactionSummary;
+    compact::merge => MergeInput MergedSeries SeriesMerger;
+    compact::plan => EIGHT_HOURS_MS Eligibility CompactionJob;
     config => Alerting ApiLimits ByteSize Config Error Feature Features Flush GrpcTls Head LimitValues Limits LiveConfig
         LoadedConfig Log LogFormat LogLevel Query Raft Roles SelfMonitoring Store StringList Ui Write bucket_url
-        flag_name;
+        flag_name RuleDefault;
     config::docs => SettingDescription flags markdown;
+    config::section => SettingsSection;
+    config::settings => Ui Pushgateway;
+    config::value => SettingValue LogLevel StringList;
     env => CLOCK_TOLERANCE_MS Clock ClusterClock Disk DiskFile Rng SeededRng SimDisk SystemClock SystemDisk SystemRng;
     env::clock => CLOCK_TOLERANCE_MS Clock ClusterClock ManualClock SystemClock;
     env::crash => point;
+    env::rng => seed_thread is_seeded random_u64;
+    env::work => offload;
     error => Error HasKind Kind root_cause;
     head => Head HeadOptions HeadPart HeadPartKind HeadReader HeadSeries HeadSnapshot HeadUsage LabelPairs LateSamples
         PartReader RepackBatch RepackedChunks RestoreError SeriesExemplars SharedHead TenantIdx TenantStats TenantWindow
         Verdict WindowInfo WindowSeries WindowSnapshot WindowState;
     ingest => Ingest IngestError Shards;
+    ingest::codec => ByteReader;
     ingest::decode => DecodeError DecodeLimits Decoder DecoderPool PooledDecoder UnsupportedMedia WireError
-        WireErrorKind WriteProtocol;
+        WireErrorKind WriteProtocol influx;
     ingest::decode::exposition => push read;
+    ingest::decode::otlp => decode_arbitrary;
     ingest::delete => DeleteRequest Deleter;
     ingest::error => IngestError;
     ingest::forward::rows => ForwardedRows PackedRows pack uncompressed_len unpack;
     ingest::import => ImportedBlock ImportedFile Importer Registration;
     ingest::limits::series_budget => ReserveGuard SeriesBudget SeriesBudgets SeriesReservation;
+    ingest::metrics => RetryReason;
     ingest::shard::drop => DropSamples;
     ingest::shard::entry => Command Section SectionBuilder SeriesRef append_entry close_entry drop_entry flushed_entry
         seal_entry validate_forwarded with_out_of_order_limit;
@@ -78,8 +92,18 @@ paths! {
     meta => Client ClusterId Command Commit Committed Copier HorizonKeeper Init JoinDetails Lease LeaseGuard Leases META
         MetaBarrier MetaMachine MetaReply Metrics Node NodeStatus Placement RecordedTime Refusal RestoredTable ShardMap
         State Table TableCommit TableEditor TableView TenantMap Views shard_group shard_of_group;
+    meta::codec => MetaDecodeError FieldWriter FieldReader;
+    meta::command => JoinDetails;
+    meta::copier => RETRY_BACKOFF;
+    meta::leases => LeaseGuard;
     meta::machine => MetaMachine Views;
+    meta::membership => MembershipStep;
+    meta::metrics => TableLabels;
+    meta::placement => MAX_MOVES;
+    meta::rebuild => RestoredBucket;
     meta::reply => Committed MetaReply Refusal;
+    meta::shard_map => TenantMap;
+    meta::state => TableTransaction;
     model => Batch BlockName CancelCheck Columns Epoch Exemplar ExemplarRow Glances Histogram HistogramRow Labels
         LabelsBuilder METRIC_NAME MatchOp Matcher MetadataRow MetricType NodeId ReadWindows ResetHint STALE_NAN_BITS
         SampleRow SampleSelection SeriesId SeriesRow ShardId Sight Span StepGrid Stopped TENANT_LABEL TenantId TimeRange
@@ -187,29 +211,45 @@ paths! {
     query => ActiveQueries ActiveQuery HeadServer JobOutput Metrics NewestSample Querier Queries QueryBatch QueryError
         QueryId QueryJob QueryKind QueryOptions QueryOutput QueryRequest ReadQuery RemoteHeads Resolution parse_options
         with_caller;
+    query::active => with_caller QueryJob QueryCost ActiveQuery JobOutcome JobOutput;
     query::blocks => BlockReaders;
     query::budget => BatchedCharge NodeBudget QueryBudget QueryScope;
+    query::frontend => QueryOutput parse_options;
     query::gather => SERIES_BYTES SeriesCollector;
+    query::merge => CommitOrder SampleRun SampleRuns;
+    query::metrics => CacheOutcome BypassReason;
+    query::newest => NewestSample;
     query::remote::heads_client => ReadHeadRpc RemoteHeads;
     query::remote::wire => EvaluateRpc;
+    query::results_cache => ResultsKey CacheRequest;
+    query::results_cache::cover => StepRun UsableSteps;
+    query::results_cache::extent => StepAlignment StepRange ExtentAnnotations SeriesSlice;
+    query::settled => HistoryVersion;
     query::slow => SlowLog;
     query::source => TenantSource;
+    query::statistics => NamedCount LabelValueCounts;
     raft => AppliedEntry Bootstrap Damage Group GroupId GroupKind GroupSummary Host HostOptions Members Metrics NewLog
         Peer RaftError ReplayStep ReplaySummary ReplicaActivity ReplicaId ReplicaStatuses Router Salvage SnapshotWriter
         StateMachine read_log;
     store => AddFile Bucket CacheConfig CachedStore ConditionalPut Error FetchStats Metrics RemoveFile TableSnapshot
         Tables;
+    store::cache => CACHE_PART_BYTES;
     store::catalog => AddFile Block BlockFile BlockTags Delete FileStats ForeignCommit Horizon HorizonFile Horizons
         RemoveFile TableChange TableRules TableSchema TableSnapshot Tables VersionWrite write_version;
     store::catalog::actions => AddFile BlockTags FileStats PARTITION_COLUMNS RemoveFile SCHEMA_VERSION_KEY TableChange
         TableRules TableSchema WRITER_FEATURE commit_lines table_lines;
+    store::catalog::checkpoint => VERSION_INTERVAL;
     store::catalog::delete => Delete FINISHED_APP_ID KIND;
+    store::catalog::log => VersionWrite;
     store::catalog::snapshot => TOMBSTONE_RETENTION_MS TableSnapshot;
     store::error => Error;
+    store::faulty => StoreOp FaultyStore;
+    store::gc => LogRetention SweepStats SweepCandidates DecidedCommits;
     store::layout => BlockOrigin CLOCK DELETE_APP_PREFIX DataFile DirEncoding FlushId HOURLY IMPORT_APP_PREFIX LOG
         LogFile METADATA_DIR OWNER PROBE RAW TABLES TableDir checkpoint compaction_app_id date_of delete_app_id
         flush_app_id history_app_id import_app_id kind_name last_checkpoint log log_entry needs_encoding
         parse_flush_app_id parse_kind parse_log_name relative_to_table table table_file tables;
+    store::staged => RemovalStats;
     telemetry => Error Exposition LogFilter Metrics RootRegistry init_logs;
     transfer => Error Series decompressed;
     transfer::dump => CsvFormat Format Options Report decode;
@@ -222,6 +262,8 @@ paths! {
     block::FileKind => Series Timelines Samples Histograms Exemplars Hours HourTimelines;
     chunk::ChunkKind => Float IntegerHistogram FloatHistogram;
     chunk::Error => Truncated UnknownKind Malformed;
+    chunk::prometheus::Encoding => Xor FloatHistogram;
+    compact::CompactError => Block Write Store Raft Refused Meta Superseded Stopping;
     config::Error => Read File Flag Variable InvalidSetting;
     config::Feature => ExperimentalFunctions DurationExpressions ExtendedRangeSelectors FillModifiers DelayedNameRemoval
         PerStepStats UseStartTimestamps TypeAndUnitLabels;
@@ -234,10 +276,16 @@ paths! {
     head::WindowState => Open Closed;
     ingest::IngestError => Decode Overloaded RateLimited Raft SeriesRetired Reply Block Bucket AppendTimeout Refused
         NoShards Meta Commit ReadStored Election History ClockNotCompared ClockSkewed Sealed Stopping;
+    ingest::answer::Answer => Stored StaleEpoch Retry Failed;
     ingest::decode::DecodeError => TooLarge Inflated Snappy Malformed;
     ingest::decode::UnsupportedMedia => Type Encoding;
     ingest::decode::WireErrorKind => Truncated Varint Length Tag WireType TooMany Utf8 OtherVersion;
     ingest::decode::WriteProtocol => V1 V2;
+    ingest::metrics::RetryReason => NotLeader Unavailable Unknown Unreachable NoResponse StaleEpoch;
+    ingest::outcome::Reason => LabelInvalid DuplicateLabelNames LabelSetTooLong MissingMetricName MaxLabelNamesPerSeries
+        LabelNameTooLong LabelValueTooLong NativeHistogramInvalid ExemplarInvalid TooFarInFuture SampleTooOld
+        NewValueForTimestamp MaxSeriesPerUser TooManyWindows SampleOutOfOrder HeadFull TooManyHaClusters;
+    ingest::route::Step => Local Send Pause;
     ingest::shard::entry::Command => Append Close Flushed Seal Drop;
     ingest::shard::entry::SeriesRef => Known New;
     ingest::shard::reply::RowRejection => Conflict TooOld UnknownSeries TooManyWindows;
@@ -248,6 +296,8 @@ paths! {
     meta::NodeStatus => Active Draining;
     meta::Refusal => Invalid NotInitialised OtherCluster UploadTooOld NotARepeat Backlog TableBacklog Stale Conflict
         UnknownNode LeaseHeld;
+    meta::codec::MetaDecodeError => Truncated Number Text Unknown TrailingBytes Checksum;
+    meta::membership::MembershipStep => Nothing AddLearner ChangeVoters RemoveLearners TransferLeader;
     model::MatchOp => Equal NotEqual Regex NotRegex;
     model::MetricType => Unknown Counter Gauge Histogram GaugeHistogram Summary Info StateSet;
     model::ResetHint => Unknown Reset NotReset Gauge;
@@ -299,6 +349,13 @@ paths! {
     query::QueryError => Parse RangeType Eval Lost;
     query::QueryKind => Instant Range Fragment Exemplars Read Federate Series Labels Metadata Statistics;
     query::Resolution => Auto Raw;
+    query::active::JobOutcome => Succeeded Failed Abandoned;
+    query::job::Interrupted => TimedOut Cancelled ShuttingDown QueueFull Lost;
+    query::metrics::BypassReason => Wanted Counted OneStep Hidden Entangled;
+    query::metrics::CacheOutcome => Hit Partial Miss Bypassed;
+    query::metrics::Distribution => Merged Whole;
+    query::search::Algorithm => Subsequence JaroWinkler;
+    query::search::Order => Ascending Descending Score;
     raft::Bootstrap => SingleVoter Members Resume Joining;
     raft::GroupKind => Meta Shard Alerting;
     raft::RaftError => NotLeader Unavailable Unknown TooLarge NoSuchGroup Corrupt Disk Fatal;
@@ -306,6 +363,9 @@ paths! {
     store::ConditionalPut => Enforced Ignored Unsupported;
     store::Error => Url Probe Bucket Corrupt NoVersion Foreign Cache;
     store::catalog::VersionWrite => Created AlreadyPresent;
+    store::faulty::Fault => None Reject LostResponse FalseConflict IgnoreCondition Denied NotImplemented DelayedWrite;
+    store::faulty::StoreOp => Put Create Get List Delete;
+    store::gc::LogRetention => All SinceCheckpoint;
     store::layout::DirEncoding => Percent At;
     store::layout::LogFile => Entry Checkpoint;
     telemetry::Error => AlreadyInstalled Encode;
@@ -321,7 +381,7 @@ paths! {
     api::http => About Front Shared;
     block => Admit Block BlockFile FileStats Kind;
     block::decimal => Decimal split;
-    block::schema => Kind;
+    block::schema => Kind partition_date;
     chunk::bits => BitReader Free fits push_bits push_dod push_signed push_varint push_zigzag read_dod read_signed
         sign_extend take_varint take_zigzag;
     chunk::float => FloatEncoder;
@@ -350,7 +410,7 @@ paths! {
     head => Stats Want;
     ingest => receive;
     ingest::admit => admit;
-    ingest::answer => Answer failure reply;
+    ingest::answer => Answer failure reply refusal;
     ingest::codec => Malformed Reader put_f64 put_str put_varint put_zigzag;
     ingest::decode => Fault Protocol;
     ingest::distributor => Distributor SendRows Ways over;
@@ -361,7 +421,7 @@ paths! {
     ingest::flush_block => Built build;
     ingest::gate => Gate GateOptions Pass;
     ingest::histogram_codec => put_histogram read_histogram;
-    ingest::ingester => KnownRows Request Shard;
+    ingest::ingester => KnownRows Request Shard AHEAD_MS;
     ingest::metrics => Metrics Setback;
     ingest::outcome => Metrics Reason Rejections WriteOutcome;
     ingest::pipeline => Ingest;
@@ -426,7 +486,7 @@ paths! {
     store::catalog::tables => Tables newest_version;
     store::counted => FetchStats FetchTotals counting;
     store::faulty => Fault Faulty Op;
-    store::gc => Candidates DecidedFlushes Swept candidates sweep;
+    store::gc => Candidates DecidedFlushes Swept candidates sweep GRACE;
     store::layout => Origin app_of compaction_of parse_app;
     store::metrics => Metrics;
     store::staged => Removed remove;
@@ -456,10 +516,28 @@ fields! {
     block::SeriesInput => labels hash samples exemplars;
     block::SeriesUsage => samples value_bytes;
     block::WriterOptions => block tenant slice_ms promoted row_group_rows page_rows level series_level;
+    block::decimal::Decimal => scale mul;
+    chunk::prometheus::PrometheusChunk => min_t max_t encoding bytes;
+    cli::load::Args => url tenant series interval duration scrapes max_speed start_time protocol concurrency batch seed
+        retry_for ack_log verify json;
+    cli::load::Report => series seconds samples_acked samples_rejected samples_lost samples_per_second requests retries
+        late_scrapes bytes_sent latency_ms first_error;
+    cli::load::ack_log::Ack => series t;
+    compact::CompactOptions => interval quiet out_of_order_ms;
+    compact::Compactor => me config meta views leases editor deleter unflushed clock options metrics pass_lock passes
+        quarantined retention_mismatches is_retention_paused;
+    compact::Metrics => failures quarantined;
+    compact::compactor::CompactionSummary => periods blocks expired rollups failed elsewhere;
+    compact::merge::MergeInput => name rank reader mask;
+    compact::merge::MergedSeries => labels hash samples exemplars;
+    compact::plan::CompactionJob => start length blocks;
+    compact::plan::Eligibility => ended_by_ms quiet_since_ms;
     config::Alerting => alert_relabel_configs alertmanagers;
     config::Config => data_dir http web_config_file external_url grpc grpc_advertise join replication replace_after
         bucket take_over_bucket node_name zone shards small_tenant_series roles enable_admin_api rule_files
-        rule_files_tenant evaluation_interval rule_query_offset;
+        rule_files_tenant evaluation_interval rule_query_offset tenant_header role_set builtin_alerts builtin_alerts_for
+        builtin_alerts_tenant scrape_tenant grpc_tls log write pushgateway raft head flush compaction store query
+        tenant_federation alertmanager limits self_monitoring ui otlp overrides alerting external_labels scraping;
     config::Flush => check_interval late_interval max_backlog_bytes;
     config::GrpcTls => cert_file key_file ca_file server_name;
     config::Head => max_memory_bytes;
@@ -467,17 +545,26 @@ fields! {
         max_label_value_length max_global_series_per_user ingestion_rate ingestion_burst_size request_rate
         request_burst_size rate_limits_answer_429 max_fetched_series_per_query max_query_lookback max_total_query_length
         ruler_max_rules_per_rule_group ruler_max_rule_groups_per_tenant active_series_idle_timeout accept_ha_samples
-        ha_cluster_label ha_replica_label ha_max_clusters retention retention_rules retention_1h rollups;
+        ha_cluster_label ha_replica_label ha_max_clusters retention retention_rules retention_1h rollups
+        max_pushed_bytes max_pushed_bytes_per_second pushed_group_expiry ruler_evaluation_interval ruler_query_offset
+        ruler_max_rule_evaluation_results alertmanager_max_config_size_bytes alertmanager_max_templates_count
+        alertmanager_max_template_size_bytes alertmanager_max_alerts_count alertmanager_max_alerts_size_bytes
+        alertmanager_alerts_rate_limit alertmanager_max_dispatcher_aggregation_groups alertmanager_max_silences_count
+        alertmanager_max_silence_size_bytes alertmanager_notification_rate_limit alertmanager_allowed_networks
+        alertmanager_allow_proxies alertmanager_secrets_dir align_long_queries;
     config::LoadedConfig => config warnings origins;
     config::Log => level format;
     config::Query => timeout max_samples max_concurrency max_queued threads slow_log_threshold lookback_delta features
-        results_cache_bytes max_bytes max_total_bytes;
+        results_cache_bytes max_bytes max_total_bytes samples_per_node;
     config::Raft => segment_bytes snapshot_log_bytes snapshot_send_bytes_per_second quiesce_after;
     config::SelfMonitoring => enabled tenant interval;
-    config::Store => cache_memory_bytes cache_disk_bytes gc_age gc_interval;
+    config::Store => cache_memory_bytes cache_disk_bytes gc_age gc_interval catalog_memory_bytes verify_old_blocks;
     config::Ui => user_header time_zone trace_url cost_per_gib_month currency;
-    config::Write => max_body_bytes max_inflight_bytes timeout;
+    config::Write => max_body_bytes max_inflight_bytes timeout influx_bare_value;
     config::docs::SettingDescription => key value default origin help;
+    config::section::Setting => key doc value bound is_in_range;
+    config::settings::Compaction => enabled check_interval quiet_period concurrency max_memory_bytes part_series;
+    config::settings::Pushgateway => interval max_total_bytes max_total_bytes_per_second;
     error::Error => kind message;
     head::HeadOptions => exemplars metadata_metrics;
     head::HeadSeries => labels hash;
@@ -491,17 +578,29 @@ fields! {
     head::WindowSnapshot => start generation tenants;
     ingest::Ingest => config distributor flusher history stored elections gate rates senders quotas budgets decoders
         decode_limits clock metrics outcomes;
+    ingest::codec::Malformed => what at;
     ingest::decode::DecodeLimits => body_bytes series labels_per_series text_bytes samples histograms histogram_buckets
         exemplars metadata symbols;
     ingest::decode::Decoder => batch rejected;
     ingest::decode::WireError => message field offset fault;
     ingest::delete::DeleteRequest => selectors range;
     ingest::delete::Deleter => me shards editor;
+    ingest::distributor::Distributor => context;
+    ingest::distributor::Ways => me views shards send probes timeout clock rng metrics;
+    ingest::flush::FlushOptions => late_interval out_of_order_ms pressure_bytes commit_piece_bytes;
+    ingest::flush::Flusher => shards meta views bucket schema clock options metrics pass trigger;
+    ingest::flush_block::Built => tenant files samples;
     ingest::forward::rows::PackedRows => bytes uncompressed;
+    ingest::gate::GateOptions => inflight_bytes head_bytes backlog_bytes;
     ingest::import::ImportedBlock => name min_ts max_ts samples files;
     ingest::import::ImportedFile => kind size stats;
     ingest::import::Importer => ingest editor tenant id;
     ingest::import::Registration => tenant is_done sequence longest_block_ms oldest_ms newest_ms;
+    ingest::metrics::Metrics => write_seconds inflight_bytes overloaded head_series head_samples head_bytes
+        head_unrelieved backlog_bytes flushes flush_failures forwarded_rows forwarded_bytes ha_dropped;
+    ingest::outcome::WriteOutcome => samples histograms exemplars dropped_exemplars rejected;
+    ingest::route::Attempts => failures last;
+    ingest::route::Known => me is_local_leader followed_leader hint placement_nodes;
     ingest::shard::drop::DropSamples => tenant from to cuts;
     ingest::shard::entry::Section => tenant out_of_order_ms;
     ingest::shard::ingester::IngestRequest => tenant batch out_of_order_ms budget series_limit quotas accepts_new_series
@@ -535,6 +634,8 @@ fields! {
     meta::TableEditor => meta tables bucket schema;
     meta::TableView => state table;
     meta::TenantMap => map home;
+    meta::rebuild::RestoredBucket => epoch tables;
+    meta::state::TableTransaction => sequence version;
     model::Batch => labels series samples histograms exemplars metadata;
     model::Columns => timestamps values histograms starts;
     model::Exemplar => labels value t;
@@ -649,9 +750,27 @@ fields! {
     query::QueryOutput => result active;
     query::QueryRequest => tenant sources text times timeout lookback_ms count_samples no_cache partial resolution;
     query::ReadQuery => matchers range;
+    query::active::QueryCost => queue prepare evaluate cpu series samples cached_steps;
     query::budget::QueryScope => oldest_ms max_series now_ms;
     query::gather::SeriesCollector => has_histograms;
+    query::merge::SampleRun => rank range cursor;
+    query::results_cache::CacheRequest => key text grid reach;
+    query::results_cache::ResultsKey => tenant query alignment lookback max_series hours;
+    query::results_cache::cover::StepRun => steps extent_index;
+    query::results_cache::cover::UsableSteps => extent steps indivisible;
+    query::results_cache::extent::Extent => steps series annotated;
+    query::results_cache::extent::ExtentAnnotations => annotations text;
+    query::results_cache::extent::SeriesSlice => series times;
+    query::results_cache::extent::StepAlignment => step phase;
+    query::results_cache::extent::StepRange => first last;
+    query::search::Hit => name score;
+    query::search::Search => terms algorithm threshold case_sensitive;
+    query::settled::HistoryVersion => epoch shards_without_tenant table head_deletes watermarks;
+    query::settled::Settled => until history;
     query::slow::SlowLog => config;
+    query::statistics::LabelCounts => series names;
+    query::statistics::Statistics => series label_pairs chunks range series_by_metric values_by_label bytes_by_label
+        series_by_pair;
     raft::AppliedEntry => index reply;
     raft::Damage => file from to;
     raft::GroupSummary => group replica vote purged committed last entries bytes;
@@ -679,9 +798,14 @@ fields! {
     store::catalog::TableChange => adds removes;
     store::catalog::TableRules => protocol properties;
     store::catalog::TableSchema => version json rules;
+    store::counted::FetchTotals => requests bytes cache_hits cache_misses;
+    store::gc::DecidedCommits => applications first_epoch;
+    store::gc::SweepCandidates => checkpoints;
+    store::gc::SweepStats => removed waiting foreign;
     store::layout::BlockOrigin => app sequence epoch;
     store::layout::DataFile => resolution kind date block;
     store::layout::FlushId => epoch shard window_start sequence;
+    store::staged::RemovalStats => files failure;
     transfer::Series => labels samples;
     transfer::dump::Options => extra_labels default_time_ms;
     transfer::dump::Report => lines samples skipped_lines examples;
@@ -697,7 +821,7 @@ fields! {
 methods! {
     api::grpc::PeerService => new server;
     api::grpc::PreJoinService<fn(&proto::v1::JoinRequest) -> String> => new server;
-    api::http::Readiness => set_ready set_stopping set_isolated is_ready;
+    api::http::Readiness => set_ready set_stopping set_isolated is_ready set_alone;
     api::http::StartupRouter => router open;
     api::http::WebConfig => open watch requires_authentication tls;
     block::BlockReader => read_rollup open hides_anything hidden_times series_count select series label_names
@@ -709,12 +833,21 @@ methods! {
     block::PackedHours => append_to;
     block::PackedSeries => samples append_to selection_has_histograms batch shared_bytes;
     block::WriterOptions => flush spanning for_rollup for_tenant;
+    block::decimal::Decimal => from_stored value;
     block::order::Key => new;
     chunk::Chunk => from_bytes bytes kind len first_t last_t range heap_bytes decode decode_until write take;
-    chunk::ChunkCursor => is_empty next read_into;
+    chunk::ChunkCursor => is_empty next read_into samples_left;
     chunk::FloatEncoder => len is_empty last_t set_last_t last_v first_t bytes heap_bytes push snapshot newest finish;
     chunk::HistogramEncoder => len is_empty bytes heap_bytes first_t last accepts push snapshot finish;
     chunk::StartRuns => is_empty clear push last heap_bytes;
+    chunk::bits::BitReader => new peek skip read read_bit left overrun;
+    chunk::prometheus::PrometheusEncoder => push_float push_histogram finish;
+    cli::load::ack_log::AckLog => open write;
+    cli::load::workload::Workload => new labels value;
+    compact::Compactor => run compact;
+    compact::Metrics => register;
+    compact::merge::SeriesMerger => new next;
+    compact::plan::Eligibility => ALWAYS;
     config::Alerting => files_mut validation_error;
     config::ByteSize => kib mib gib;
     config::Config => load limits_of set to_yaml to_flags validate;
@@ -735,8 +868,8 @@ methods! {
         append_histogram_row append_exemplar new tenant tenant_or_create seed tenants lookup get_or_create
         next_series_id series_exists windows tenant_stats stats bytes put_metadata check_invariants delete close
         window_snapshot mark_flushed apply_late metadata needs_repacking take_repack_batch put_repacked restore labels
-        label_names exemplars snapshot;
-    head::HeadPart => into_frames;
+        label_names exemplars snapshot window_series chunks count;
+    head::HeadPart => into_frames into_pieces;
     head::HeadReader => chunks series_ids new head pause label_names exemplars;
     head::HeadSeries => cursor into_cursor bounds has_histograms samples bytes;
     head::HeadSnapshot => write;
@@ -749,36 +882,51 @@ methods! {
         observe;
     ingest::IngestError => retry_after_s;
     ingest::Shards => all get add remove;
+    ingest::answer::Answer => here of;
+    ingest::codec::ByteReader => new is_empty rest malformed byte varint zigzag count take part str u64 f64;
     ingest::decode::DecodeLimits => for_body_size;
     ingest::decode::Decoder => decode decode_message batch_bytes clear heap_bytes;
     ingest::decode::DecoderPool => new take;
     ingest::decode::WriteProtocol => negotiate content_type version;
     ingest::delete::Deleter => effective_range delete apply_everywhere apply;
+    ingest::distributor::Distributor => new append;
+    ingest::distributor::Ways => share_of;
+    ingest::flush::Flusher => run flush_due flush_all;
     ingest::forward::rows::ForwardedRows => read tenant out_of_order_ms batch_bytes decode;
+    ingest::gate::Gate => new accepts_new_series observe close enter;
+    ingest::gate::Pass => grow;
     ingest::import::Importer => status register upload commit;
-    ingest::limits::series_budget::ReserveGuard => try_reserve finish;
+    ingest::limits::series_budget::ReserveGuard => try_reserve finish take done;
     ingest::limits::series_budget::SeriesBudget => active holds_series reserve quota_lock reserve_granted add
-        record_retired;
+        record_retired retired;
     ingest::limits::series_budget::SeriesBudgets => of;
-    ingest::limits::series_budget::SeriesReservation => hashes merge record_applied;
+    ingest::limits::series_budget::SeriesReservation => hashes merge record_applied applied;
+    ingest::metrics::Metrics => setback flushed register record_refused record_retry record_flush;
+    ingest::outcome::Metrics => register record_rate_limited;
+    ingest::outcome::Reason => named ALL as_str from_name id kind;
+    ingest::outcome::Rejections => merge first clear total is_empty count iter kind;
+    ingest::outcome::WriteOutcome => merge;
+    ingest::queue::AppendQueue => start append;
+    ingest::route::Attempts => refused next;
+    ingest::route::Hints => get set forget;
     ingest::shard::entry::Command => decode;
     ingest::shard::entry::Section => float_count new_series floats histograms exemplars metadata;
     ingest::shard::entry::SectionBuilder => for_floats new_series rows is_empty float histogram exemplar metadata
         rows_of finish;
-    ingest::shard::ingester::KnownRows => tally_reply;
+    ingest::shard::ingester::KnownRows => tally_reply settle;
     ingest::shard::ingester::Shard => new append known_rows append_section;
     ingest::shard::machine::Ledger => last_delete;
     ingest::shard::machine::SalvagedShard => new restore mark_gap apply tables finish;
     ingest::shard::machine::ShardMachine => new;
-    ingest::shard::machine::ShardState => new series_of is_drained;
+    ingest::shard::machine::ShardState => new series_of is_drained is_over;
     meta::Client => propose propose_entry members_of fetch_members leaderless reachable_nodes quorum_loss
-        is_permanent_refusal barrier;
+        is_permanent_refusal barrier members_by answering is_final;
     meta::Command => encode decode;
     meta::Commit => new table with_change into_pieces;
-    meta::Copier => run copy_pending;
+    meta::Copier => run copy_pending round;
     meta::HorizonKeeper => run;
-    meta::LeaseGuard => is_valid;
-    meta::Leases => new acquire run;
+    meta::LeaseGuard => is_valid is_mine;
+    meta::Leases => new acquire run take;
     meta::MetaBarrier => new group catch_up;
     meta::MetaMachine => new;
     meta::MetaReply => encode decode;
@@ -788,12 +936,14 @@ methods! {
     meta::RecordedTime => after is_trusted is_due;
     meta::ShardMap => shard_of ids for_tenant;
     meta::State => shards_without_majority describe_quorum_loss name_of backlog tenant_map apply has_retired_flushes
-        check_invariants find_node has_node protocol_level has_group;
+        check_invariants find_node has_node protocol_level has_group has;
     meta::Table => dir pending_at pending_bytes pending;
     meta::TableEditor => read read_or_create commit_if_unchanged wait_until_copied;
     meta::TableView => version;
     meta::TenantMap => shard_of uses;
-    meta::Views => current changed applied wait_for_table;
+    meta::Views => current changed applied wait_for_table table_at;
+    meta::codec::FieldReader => number signed optional number32 count bytes text tenant uuid optional_uuid end;
+    meta::codec::FieldWriter => number signed optional bytes text;
     model::Batch => weight parts times clear labels_of samples_of histograms_of exemplars_of;
     model::BlockName => of_flush of_history of_compaction of_import of_delete stored;
     model::Columns => len is_empty clear append append_values push_float push_histogram set_last_start start histogram
@@ -821,9 +971,9 @@ methods! {
     peers::PeerProbes => record of is_alive clock_deviation_ms clocks;
     peers::Peers => simulated over identify me set_address address client raft append replica_statuses series_quota
         retention_of rates_of flush apply_deletes clock_of probes is_reachable wait_for_disconnect is_connected_to at
-        check node_report settings_report tenant_load;
+        check node_report settings_report tenant_load standings answers contact_lost has_contact;
     peers::tls::PeerConnection => plain;
-    peers::tls::Tls => open watch reload channel incoming;
+    peers::tls::Tls => open watch reload channel incoming look_again;
     promql::ParseOptions => all;
     promql::annotations::Annotations => is_empty len agrees is_whole plain merge moved render;
     promql::ast::AggregateOp => merges depends_on_order ALL as_str has_param is_experimental;
@@ -907,39 +1057,46 @@ methods! {
     query::ActiveQuery => cancel cancelled peak_bytes;
     query::HeadServer => new budget serve;
     query::Metrics => register record_finished record_rejected record_cache_outcome record_cache_bypass
-        record_distribution record_cache_size;
+        record_distribution record_cache_size finished refused cached bypassed distributed cache_holds;
     query::Querier => series series_ignoring_lookback label_names label_values metadata exemplars settled source
-        statistics label_counts table_blocks;
+        statistics label_counts table_blocks blocks_of;
     query::Queries => run_batch shut_down new active options now_ms monotonic parse_options run begin newest
-        read_samples read_chunks evaluate;
+        read_samples read_chunks evaluate end;
     query::QueryId => parse;
     query::QueryKind => as_str;
     query::QueryRequest => of_rule;
-    query::RemoteHeads => new with_quorum_check with_backoff;
+    query::RemoteHeads => new with_quorum_check with_backoff with_pauses;
     query::Resolution => hours_span;
     query::blocks::BlockReaders => new open;
     query::budget::BatchedCharge => new charge;
     query::budget::NodeBudget => new;
     query::budget::QueryBudget => new within now_ms visible has_series_limit check_series charge check cancel_check
-        release set_held held remaining peak;
+        release set_held held remaining peak stopped settle left;
     query::budget::QueryScope => of;
     query::gather::SeriesCollector => add_head add_block add_hours;
-    query::slow::SlowLog => record;
+    query::results_cache::ResultsCache => answer new;
+    query::results_cache::extent::Extent => bytes;
+    query::results_cache::extent::SeriesSlice => bytes;
+    query::results_cache::extent::StepAlignment => of number time grid steps;
+    query::results_cache::extent::StepRange => count is_empty clip contains touches;
+    query::results_cache::lru::Lru<u8, u8> => new bytes capacity get insert;
+    query::slow::SlowLog => record note;
     raft::Group => activity is_fully_replicated is_sole_replica set_timers_enabled id replica now_ms is_leader
         applied_index durable_index propose is_stalled read_index leader_read_index snapshot_now force_election shutdown
         leader members committed_members members_if_leader has_member is_replicated is_voter caught_up
         time_since_response never_responded add_learner change_voters remove_learners is_blank bootstrap transfer_leader
-        has_applied_all read_index_from;
+        has_applied_all read_index_from is_even is_alone keep_clock flushed_index lead_read_index succeed
+        decided_members led_members votes silent_for unheard found read_index_by;
     raft::GroupId => ALERTING kind of_shard shard name;
     raft::Host => deliver install open open_with_router stored_groups start_group stored_replica groups group
         delete_group log_bytes snapshots_in_transit machine_ms is_stalled fatal accepts_leadership
-        set_accepts_leadership shutdown;
+        set_accepts_leadership shutdown log_extent takes_leads take_leads;
     raft::Members => is_joint;
     raft::Metrics => register;
     raft::NewLog => create add finish;
     raft::RaftError => from_failure;
-    raft::ReplicaStatuses => fetch;
-    raft::Router => over with_snapshot_rate cut heal;
+    raft::ReplicaStatuses => fetch ask;
+    raft::Router => over with_snapshot_rate cut heal paced;
     raft::Salvage => read groups replay;
     store::Bucket => open open_dir over fail_fast url directory store put create get get_if_exists exists list
         list_directories delete probe conservative_now_ms owner claim;
@@ -948,7 +1105,7 @@ methods! {
     store::FetchStats => totals;
     store::Metrics => register;
     store::TableSnapshot => empty tenant dir version history_version foreign blocks deletes blocks_in table_id
-        schema_version transactions has_file removed_at;
+        schema_version transactions has_file removed_at history;
     store::Tables => new horizons is_cached bucket latest at_exact all;
     store::catalog::Block => pending_deletes is_rollup has_pending_deletes open rank file file_refs bytes written_ms;
     store::catalog::BlockTags => new;
@@ -975,8 +1132,10 @@ methods! {
 }
 
 trait_methods! {
+    config::section::SettingsSection => visit sections;
+    config::value::SettingValue => set show kind;
     env::Clock => now_ms monotonic latest_ms machine_ms deviation_ms is_synchronised thread_cpu;
-    env::Disk => create open rename remove list create_dir sync_dir device_time;
+    env::Disk => create open rename remove list create_dir sync_dir device_time free_bytes;
     env::DiskFile => write_at read_at len is_empty sync read_exact_at;
     env::Rng => next_u64 below;
     error::HasKind => kind;
@@ -1239,4 +1398,32 @@ fn error_io(a: impl std::fmt::Display) {
 
 fn cell_map(cell: impl promql::histogram::cell::Cell) {
     cell.map(f64::abs);
+}
+
+fn failure_new() {
+    let _unused = proto::v1::Failure::new(any::<proto::v1::failure::Kind>(), any());
+}
+
+fn host_standings(a: impl IntoIterator<Item = raft::GroupId>) {
+    let _unused = raft::Host::standings(any(), a);
+}
+
+fn head_part_and_select_within<E>() {
+    let _unused = head::Head::part::<E>(any(), any(), any(), any(), any(), |_| any());
+    let _unused = head::Head::select_within::<E>(any(), any(), any(), any(), |_| any());
+}
+
+fn faulty_stores() {
+    let _unused = store::faulty::FaultyStore::over(any(), |_, _| any());
+    let _unused = store::faulty::FaultyStore::far_away(any(), |_, _| any(), any);
+    let _unused = store::faulty::FaultyStore::with_latency(any(), |_, _| any(), any);
+    let _unused = store::faulty::FaultyStore::in_time(any(), |_, _| any(), any, |_| any());
+    let _unused = store::faulty::FaultyStore::with_modified_times(any(), |_, _| any(), any, |_| any());
+}
+
+fn ingest_callbacks(a: impl Iterator<Item = u64>) {
+    ingest::limits::series_budget::SeriesBudget::applied(any(), any(), a);
+    ingest::route::Hints::retain(any(), |_| any());
+    ingest::outcome::Rejections::add(any(), any(), any(), any);
+    ingest::outcome::Metrics::record(any(), any(), any(), any);
 }
