@@ -22,6 +22,7 @@
 //! *Not here:* registering deletes (`ingest::delete`), deleting replaced files (`store::gc`).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::commit::Claim;
 use super::compactor::{PlanningView, next_sequence, write_raw};
@@ -50,6 +51,9 @@ use crate::store::layout;
 const REWRITE_DELAY_MS: i64 = 15 * 60_000;
 /// With this many live deletes, blocks are rewritten without the delay.
 const MAX_WAITING_DELETES: usize = 100;
+/// How long a request waits for other nodes, and how often it looks.
+const MAX_WAIT: Duration = Duration::from_secs(300);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a delete stays live for an import that began before it. After that the import counts as abandoned.
 const IMPORT_WAIT_MS: i64 = 7 * DAY_MS;
@@ -100,14 +104,27 @@ impl Reason {
 }
 
 impl Compactor {
-    /// Removes a tenant's deleted samples from its blocks without waiting for the next pass.
+    /// Removes a tenant's deleted samples from its blocks without waiting for the next pass. Waits for the parts that
+    /// other nodes have taken.
     pub(crate) async fn clean_tombstones(&self, tenant: &TenantId) -> Result<(), CompactError> {
+        let mut deadline = None;
+        loop {
+            let (result, now) = (self.clean_own_part(tenant).await, self.clock.monotonic());
+            if !matches!(result, Err(CompactError::Superseded)) || now >= *deadline.get_or_insert(now + MAX_WAIT) {
+                return result;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn clean_own_part(&self, tenant: &TenantId) -> Result<(), CompactError> {
         let _guard = self.pass_lock.lock().await;
         let Some(view) = self.view(tenant).await?.filter(|view| !view.table.deletes().is_empty()) else {
             return Ok(());
         };
         // The operator may have restored a damaged block.
         self.quarantined.lock().retain(|name, _| view.table.blocks().iter().all(|block| block.name != *name));
+        self.metrics.quarantined.set(self.quarantined.lock().len() as i64);
         let pass = self.begin_pass();
         let mut turn = self.begin_turn(&pass, tenant).await?.ok_or(CompactError::Superseded)?;
         self.clean_up(&mut turn, true).await?;

@@ -28,6 +28,7 @@ scenarios! {
         alerts_are_refused_until_the_last_upgrade
     }
     compaction_tests {
+        concurrent_cleanings_of_tombstones_all_succeed_and_lift_only_their_own_quarantines
         a_job_that_is_overtaken_by_other_jobs_a_delete_and_a_sweep_still_commits
         nodes_and_cores_share_the_parts_of_days
         a_compactor_may_die_at_every_step_of_every_job

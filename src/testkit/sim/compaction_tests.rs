@@ -16,6 +16,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use futures::future::join_all;
 use object_store::ObjectStoreExt;
 use tokio::time::sleep;
 
@@ -29,6 +30,7 @@ use crate::compact::compactor::CompactionSummary;
 use crate::compact::plan::Eligibility;
 use crate::config::Config;
 use crate::env::{crash, rng};
+use crate::error::Kind;
 use crate::ingest::delete::DeleteRequest;
 use crate::meta::sweep::Sweep;
 use crate::model::labels::series_hash;
@@ -220,4 +222,19 @@ pub async fn all_old_blocks_but_a_damaged_one_are_rewritten_and_keep_their_rank(
     assert_eq!(versions, [Version::V2, Version::V2, Version::V1]);
     assert!(after.blocks().iter().zip(before.blocks()).all(|(new, old)| new.tags == old.tags));
     assert_eq!(after.history_version(), before.history_version(), "cached results stay valid");
+}
+
+pub async fn concurrent_cleanings_of_tombstones_all_succeed_and_lift_only_their_own_quarantines() {
+    let cluster = Cluster::start(|_| ()).await;
+    cluster.add_blocks(&[5, 4, 3, 2]).await;
+    cluster.compact(1).await;
+    cluster.delete_a_series().await;
+    let (compactors, tenant) = ([1, 1, 2, 3].map(|node| cluster.node(node).compactor), tenant());
+    let (own, foreign) = (cluster.table().await.blocks()[0].name.clone(), BlockName::of_compaction(0, 1, 0));
+    compactors[0].quarantined.lock().extend([(own, Kind::Corrupt), (foreign.clone(), Kind::Corrupt)]);
+    let results = join_all(compactors.iter().map(|compactor| compactor.clean_tombstones(&tenant))).await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    assert_eq!(Vec::from_iter(compactors[0].quarantined.lock().keys()), [&foreign]);
+    assert_eq!(compactors[0].metrics.quarantined.get(), 1);
+    cluster.assert_holds(SERIES - 1, 4).await;
 }
