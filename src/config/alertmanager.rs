@@ -9,7 +9,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::section::section;
-use super::value::{LIST_SEPARATOR, SettingValue};
+use super::value::{ByteSize, LIST_SEPARATOR, SettingValue};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -23,6 +23,9 @@ section! {
         enabled: bool = false;
         /// How long expired silences are kept, and resolved alerts that a receiver has not heard of yet.
         retention: Duration = 120 * HOUR, within Duration::from_secs(60), 24 * 365 * HOUR;
+        /// Maximum size of the alerts of all tenants, which every node holds in memory; 0 is unlimited. A tenant may
+        /// fill half of what the others leave.
+        max_total_alerts_bytes: ByteSize = ByteSize::mib(2048);
     }
 }
 

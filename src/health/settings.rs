@@ -20,7 +20,7 @@ const OF_ALL_NODES: [&str; 9] = [
     "query.lookback_delta",
     "query.features",
 ];
-const OF_RULERS: [&str; 7] = [
+const OF_RULERS: [&str; 8] = [
     "builtin_alerts",
     "scrape_tenant",
     "rule_files_tenant",
@@ -28,6 +28,7 @@ const OF_RULERS: [&str; 7] = [
     "rule_query_offset",
     "pushgateway.interval",
     "alertmanager.retention",
+    "alertmanager.max_total_alerts_bytes",
 ];
 
 /// The hash of each such setting, by key. This formats the overrides of all tenants.

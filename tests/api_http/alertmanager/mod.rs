@@ -205,3 +205,21 @@ async fn a_failing_receiver_raises_an_alert_even_if_the_tenant_is_full() {
     assert_eq!(found["alerts"][0]["labels"]["integration"], "webhook[0]");
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tenants_share_a_limit_of_alerts_and_leave_room_for_the_next() {
+    let (dir, config) = (tempfile::tempdir().unwrap(), "{route: {receiver: a}, receivers: [{name: a}]}");
+    let node = start(dir.path(), config, &[("alertmanager.max_total_alerts_bytes", "1MiB")]).await;
+    let post = async |tenant: &str, count: usize| {
+        let alert = |n| json!({"labels": {"alertname": format!("A{n}")}, "annotations": {"text": "x".repeat(60_000)}});
+        let request = node.client.post(format!("{}{ALERTS}", node.url)).header("X-Scope-OrgID", tenant);
+        Reply::of(request.json(&Vec::from_iter((0..count).map(alert))).send().await.unwrap()).await
+    };
+    for (tenant, refused) in [("a", 2), ("b", 6), ("c", 8)] {
+        let Reply { status, body, .. } = post(tenant, 10).await;
+        assert!(status == 429 && body.contains(&format!("no room for {refused} of")), "{tenant}: {status} {body}");
+        assert!(body.contains("alertmanager.max_total_alerts_bytes"), "{body}");
+    }
+    assert_eq!([post("a", 8).await.status, post("a", 9).await.status, post("d", 1).await.status], [200, 429, 200]);
+    node.stop().await;
+}

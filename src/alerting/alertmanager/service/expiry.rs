@@ -52,9 +52,8 @@ impl Service {
         self.metrics.record_config(&tenant, matches!(self.config(&tenant).await, Ok(Some(_))));
         let (state, now, metrics) = (self.view(&tenant), self.now_ms(), self.metrics.clone());
         let max_ms = i64::try_from(self.settings.alertmanager.retention.as_millis()).unwrap_or(i64::MAX);
-        let limits = self.settings.limits_of(&tenant);
-        let is_crowded = state
-            .is_crowded(limits.alertmanager_max_alerts_count, limits.alertmanager_max_alerts_size_bytes.0)
+        let (limits, (max_count, max_bytes)) = (self.settings.limits_of(&tenant), self.limits(&tenant));
+        let is_crowded = state.is_crowded(max_count, max_bytes)
             || is_near(state.groups.len() as u64, limits.alertmanager_max_dispatcher_aggregation_groups);
         let retention =
             Retention { resolved_ms: if is_crowded { CROWDED_RETENTION_MS } else { RESOLVED_RETENTION_MS }, max_ms };

@@ -86,16 +86,30 @@ impl Service {
     }
 
     /// How many alerts the tenant may have, and how many bytes of them.
-    fn limits(&self, tenant: &TenantId) -> (u64, u64) {
+    pub(super) fn limits(&self, tenant: &TenantId) -> (u64, u64) {
         let limits = self.settings.limits_of(tenant);
-        (limits.alertmanager_max_alerts_count, limits.alertmanager_max_alerts_size_bytes.0)
+        let own = Some(limits.alertmanager_max_alerts_size_bytes.0).filter(|bytes| *bytes > 0);
+        (limits.alertmanager_max_alerts_count, own.into_iter().chain(self.share(tenant)).min().unwrap_or(0))
+    }
+
+    /// The tenant's part of the limit for all tenants: half of what the others leave, so that the next one finds room.
+    fn share(&self, tenant: &TenantId) -> Option<u64> {
+        let total = Some(self.settings.alertmanager.max_total_alerts_bytes.0).filter(|bytes| *bytes > 0)?;
+        let (own, others) = self.state().alerts_bytes(tenant);
+        let left = total.saturating_sub(others);
+        // The reserve for built-in alerts begins at this limit, so it covers what the tenant stored when it had more.
+        Some(own.clamp(left / 2, left).max(1))
     }
 
     fn limit_error(&self, tenant: &TenantId, alerts: u64) -> Error {
         let (max_count, max_bytes) = self.limits(tenant);
+        let bytes_limit = match max_bytes == self.settings.limits_of(tenant).alertmanager_max_alerts_size_bytes.0 {
+            true => format!("limits.alertmanager_max_alerts_size_bytes ({max_bytes})"),
+            false => format!("alertmanager.max_total_alerts_bytes (the tenant's share is {max_bytes})"),
+        };
         let message = format!(
             "tenant {tenant} has no room for {alerts} of these alerts: raise limits.alertmanager_max_alerts_count \
-             ({max_count}) or limits.alertmanager_max_alerts_size_bytes ({max_bytes})"
+             ({max_count}) or {bytes_limit}"
         );
         Error::new(Kind::Limited, message)
     }

@@ -32,6 +32,13 @@ impl StateHandle {
         self.state.read().tenants.keys().cloned().collect()
     }
 
+    /// The bytes of alerts that `tenant` has, and those of all others.
+    pub(crate) fn alerts_bytes(&self, tenant: &TenantId) -> (u64, u64) {
+        let tenants = &self.state.read().tenants;
+        let own = tenants.get(tenant).map_or(0, |state| state.alerts_bytes);
+        (own, tenants.values().map(|state| state.alerts_bytes).sum::<u64>() - own)
+    }
+
     /// The operator's file that is in force.
     pub(crate) fn file(&self) -> Option<Arc<StoredConfig>> {
         self.state.read().file.clone()
