@@ -12,6 +12,7 @@ use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
+use std::thread::sleep;
 use std::time::Duration;
 
 use openraft::storage::IOFlushed;
@@ -158,7 +159,7 @@ impl LogWriter {
     pub(crate) fn run(mut self, queue: &Receiver<LogOp>) {
         let mut ops = Vec::new();
         let mut next = None;
-        while let Some(first) = next.take().or_else(|| queue.try_recv().ok()).or_else(|| wait_for_batch(queue)) {
+        while let Some(first) = next.take().or_else(|| queue.try_recv().ok()).or_else(|| wait_for_batch(queue, sleep)) {
             let bytes = dequeue_batch(first, queue, &mut ops, &mut next);
             let write_result = self.write(&mut ops, bytes);
             let sync_result = write_result.and_then(|locations| self.sync().map(|()| locations));
@@ -426,10 +427,10 @@ impl LogWriter {
 }
 
 /// Waits for the first operation of a group commit, and gives others the time to join an append.
-fn wait_for_batch(queue: &Receiver<LogOp>) -> Option<LogOp> {
+fn wait_for_batch(queue: &Receiver<LogOp>, sleep: impl FnOnce(Duration)) -> Option<LogOp> {
     let first = queue.recv().ok()?;
     if matches!(first.kind, LogOpKind::Append(_)) {
-        std::thread::sleep(COMMIT_DELAY);
+        sleep(COMMIT_DELAY);
     }
     Some(first)
 }
@@ -460,5 +461,28 @@ impl GroupTail {
             committed: state.committed,
         };
         Self { group: group.clone(), checkpoint, next: state.next() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::index::GroupState;
+
+    #[test]
+    fn an_idle_writer_lets_others_join_an_append_and_nothing_else() {
+        let group = GroupLog::new(GroupId::ALERTING, 1, GroupState::default());
+        for (kind, expected) in [(LogOpKind::Append(Vec::new()), 2), (LogOpKind::Flush, 1)] {
+            let ((sender, queue), mut batch) = (std::sync::mpsc::channel(), Vec::new());
+            let send =
+                |kind| sender.send(LogOp { group: Arc::clone(&group), kind, callback: WriteCallback::Ignore }).unwrap();
+            send(kind);
+            let first = wait_for_batch(&queue, |delay| {
+                assert!((100..1000).contains(&delay.as_micros()), "{delay:?}");
+                send(LogOpKind::Append(Vec::new()));
+            });
+            dequeue_batch(first.unwrap(), &queue, &mut batch, &mut None);
+            assert_eq!(batch.len(), expected);
+        }
     }
 }

@@ -207,3 +207,41 @@ async fn the_ruler_reports_its_own_problems() {
     receiver.expect(json!({"alertname": "MetrolithRuleFailing", "resolved": true})).await;
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_built_in_alert_resolves_under_its_old_labels_when_they_change() {
+    let (dir, receiver) = (tempfile::tempdir().unwrap(), Receiver::start().await);
+    let alerting = json!({"alertmanagers": [receiver.entry(json!({}))]});
+    let config =
+        |zone, hold| json!({"external_labels": {"zone": zone}, "builtin_alerts_for": hold, "alerting": alerting});
+    let node = setup(dir.path(), &config("old", "1s")).start().await;
+    let duplicate = json!({"alert": "A", "expr": "vector(1) or absent(none{a='b'})", "labels": {"a": "c"}});
+    set_group(&node.api, "broken", "g", &[duplicate]).await;
+    receiver.expect(json!({"alertname": "MetrolithRuleFailing", "zone": "old"})).await;
+    // An alert that has merely vanished would now keep firing for longer than this test waits.
+    assert_eq!(reload(&node.api, dir.path(), &config("new", "1h")).await, 200);
+    for (zone, resolved) in [("old", true), ("new", false)] {
+        receiver.expect(json!({"alertname": "MetrolithRuleFailing", "zone": zone, "resolved": resolved})).await;
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn posted_alerts_get_503_if_no_ruler_has_the_alertmanager() {
+    let [dir, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let ruler = setup(dir.path(), &json!({"bucket": dir.path().join("bucket")}));
+    let config =
+        json!({"roles": "ingest", "node_name": "other", "join": ruler.grpc(), "alertmanager": {"enabled": true}});
+    let ruler = ruler.start().await;
+    // Without rules, the ruler would send no pulses, and the other node would stand in for it.
+    set_group(&ruler.api, "a", "g", &[inactive("A")]).await;
+    let node = setup(other.path(), &config).start().await;
+    let (status, _) = until("the refusal", 4 * TIMEOUT, || async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let (headers, body) = ([("Content-Type", "application/json")], json!([{"labels": {"a": "b"}}]).to_string());
+        let reply = node.api.post("/alertmanager/api/v2/alerts", &headers, body.into_bytes()).await;
+        reply.ok().filter(|(_, text)| text.contains("the nodes with the role rule"))
+    })
+    .await;
+    assert_eq!(status, 503);
+}

@@ -130,6 +130,13 @@ async fn a_stateless_compactor_applies_only_a_retention_that_the_cluster_has() {
     let compactor = compactor.flag("node-name", "compactor").flag("limits-retention", "20d").start().await;
     post_until_done(&compactor.api, "compact").await;
     assert_eq!(counts(&node.api).await, ["prod 2"]);
+    node.stop().await;
+    let node = ingester.flag("limits-retention", "20d").start().await;
+    until("the same compactor to expire the old day", TIMEOUT, || async {
+        post_until_done(&compactor.api, "compact").await;
+        (counts(&node.api).await == ["prod 1"]).then_some(())
+    })
+    .await;
     compactor.stop().await;
     node.stop().await;
 }

@@ -325,9 +325,36 @@ async fn a_node_on_an_old_data_directory_exits_once_the_bucket_is_back() {
 
     s3.set_behaviour(S3Behaviour::Unavailable);
     let mut node = setup.start().await;
+    // A stateless node has no directory to be old, but would answer from the old cluster's tables.
+    let (querier, _s3) = querier_with_its_own_way_to_the_bucket(&setup).await;
+    assert!(querier.start_expecting_failure().await.contains("older than bucket"));
     s3.set_behaviour(S3Behaviour::Healthy);
     assert_eq!(node.program.wait_for_exit(TIMEOUT).await.code(), Some(2));
     assert!(node.program.log().contains("older than bucket"), "{}", node.program.tail());
+}
+
+async fn querier_with_its_own_way_to_the_bucket(ingester: &Setup) -> (Setup, S3) {
+    let (s3, dir) = (S3::start(&ingester.dir.join("s3")).await, ingester.dir.join("querier"));
+    std::fs::create_dir(&dir).unwrap();
+    let setup = Setup::new(&dir).flag("roles", "query").flag("node-name", "querier").flag("join", &ingester.grpc());
+    (s3.env().iter().fold(setup, |setup, (k, v)| setup.env(k, v)), s3)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_querier_that_cannot_estimate_a_query_leaves_it_to_the_replicas() {
+    let dir = tempfile::tempdir().unwrap();
+    let s3 = S3::start(&dir.path().join("s3")).await;
+    let setup = Setup::new(dir.path()).flag("bucket", &format!("s3://{}", s3.bucket)).flag("shards", "1");
+    let setup = s3.env().iter().fold(setup, |setup, (k, v)| setup.env(k, v));
+    let (node, then) = (setup.start().await, now_ms() - 72 * HOUR);
+    let sample = encode(&[(vec![("__name__", METRIC.to_owned())], vec![(then, 7.0)])]);
+    assert_eq!(send(&node.api, sample).await.unwrap().0, 204);
+    assert_eq!(node.api.post("/api/v1/admin/cluster/flush", &[], Vec::new()).await.unwrap().0, 204);
+    let (querier, its_s3) = querier_with_its_own_way_to_the_bucket(&setup).await;
+    its_s3.set_behaviour(S3Behaviour::Unavailable);
+    let querier = querier.start().await;
+    assert_eq!(querier.api.instant(&format!("sum({METRIC})"), then).await.unwrap()[0]["value"][1], "7");
+    assert_eq!(querier.api.instant_data(METRIC, then).await.unwrap().unwrap_err().status, 503);
 }
 
 /// In `tests/golden/bucket_2`, the pod `pN` of 1,100 has the samples 0, N and 2 N, in a raw block and its rollup.

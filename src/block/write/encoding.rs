@@ -208,3 +208,24 @@ impl Levels {
         at
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_counts_of_histograms_are_plain_from_version_2() {
+        let columns = parquet::arrow::ArrowSchemaConverter::new()
+            .convert(&crate::block::schema::file_schema(FileKind::Histograms, &[]))
+            .unwrap();
+        for (version, expected) in [(Version::V1, ""), (Version::V2, "count negative positive sum zero_count")] {
+            let settings = properties(StoredKind::Data(FileKind::Histograms), version, 1).unwrap();
+            let paths = columns.columns().iter().map(|column| column.path());
+            let plain =
+                paths.filter(|p| settings.encoding(p) == Some(Encoding::PLAIN) && !settings.dictionary_enabled(p));
+            let mut fields = Vec::from_iter(plain.filter_map(|path| path.parts().get(3).cloned()));
+            fields.sort();
+            assert_eq!(fields.join(" "), expected);
+        }
+    }
+}
