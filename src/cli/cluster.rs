@@ -28,6 +28,7 @@ use clap::Subcommand;
 use serde_json::Value;
 
 use super::server;
+use crate::env::work::WaitFor;
 use progress::ChangeGoal;
 use view::ClusterStatus;
 
@@ -126,7 +127,7 @@ struct WaitArgs {
 
 pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
-    runtime.block_on(ClusterClient { url: args.url.trim_end_matches('/').to_owned() }.execute(args.command))
+    runtime.wait_for(ClusterClient { url: args.url.trim_end_matches('/').to_owned() }.execute(args.command))
 }
 
 /// Client for one node's cluster API.

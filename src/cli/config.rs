@@ -12,6 +12,7 @@ use crate::api::http::WebConfig;
 use crate::config::{self, Config, LiveConfig, docs, environment};
 use crate::discovery::check_files;
 use crate::env::SystemClock;
+use crate::env::work::WaitFor;
 use crate::model::NodeId;
 use crate::peers::tls::Tls;
 use crate::store::Bucket;
@@ -40,7 +41,7 @@ enum Command {
 fn check_grpc_tls(config: &Config) -> anyhow::Result<()> {
     let (clock, mut registry) = (Arc::new(SystemClock::new()), Registry::default());
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
-    runtime.block_on(Tls::open(&config.grpc_tls, clock, &mut registry))?;
+    runtime.wait_for(Tls::open(&config.grpc_tls, clock, &mut registry))?;
     Ok(())
 }
 

@@ -22,6 +22,7 @@ use super::progress::Progress;
 use super::query::time;
 use super::server::{Refusal, RetryingClient, ServerArgs};
 use super::units;
+use crate::env::work::WaitFor;
 use crate::env::{Clock, SystemClock};
 use crate::model::time::{DAY_MS, HOUR_MS, WINDOW_MS};
 use crate::model::{Matcher, TimeRange};
@@ -111,7 +112,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let selectors = selectors.collect::<anyhow::Result<Vec<_>>>()?;
     let reader = match &args.bucket {
         Some(url) => {
-            let source = runtime.block_on(async {
+            let source = runtime.wait_for(async {
                 BucketTables::new(url)?.source(args.server.tenant.as_deref(), Resolution::Raw).await
             })?;
             Reader::Bucket(Box::new(source), &runtime)

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 
 use super::columns::printable;
 use super::server;
-use crate::env::work::spawn;
+use crate::env::work::{WaitFor, spawn};
 use crate::env::{Clock, SystemClock};
 use crate::ingest::decode::WriteProtocol;
 use crate::model::time::parse_duration_ms;
@@ -107,10 +107,10 @@ pub struct Args {
 pub fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     if let Some(log) = &args.verify {
-        return runtime.block_on(verify_acks(&args, log));
+        return runtime.wait_for(verify_acks(&args, log));
     }
     let json = args.json;
-    let report = runtime.block_on(generate_load(args))?;
+    let report = runtime.wait_for(generate_load(args))?;
     let mut out = std::io::stdout().lock();
     if json {
         serde_json::to_writer(&mut out, &report)?;

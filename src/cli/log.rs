@@ -11,6 +11,7 @@ use anyhow::{Context, bail};
 use clap::Subcommand;
 
 use super::serve::restrict_umask;
+use crate::env::work::WaitFor;
 use crate::node::repair::{GroupRecovery, StoppedLog};
 
 const EXAMPLES: &str = "\
@@ -80,7 +81,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
         Command::Repair => {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
-            let (repaired_groups, backup_dir) = runtime.block_on(log.repair())?;
+            let (repaired_groups, backup_dir) = runtime.wait_for(log.repair())?;
             print(&repaired_groups.iter().map(format_losses).collect::<String>())?;
             print(&format!(
                 "repaired. The damaged log is in {}: remove it when no longer needed\n",

@@ -22,6 +22,7 @@ use serde_json::Value;
 use super::columns::printable;
 use super::progress::Progress;
 use super::{server, units};
+use crate::env::work::WaitFor;
 use crate::env::{Clock, SystemClock};
 use crate::model::StepGrid;
 use crate::model::time::DAY_MS;
@@ -109,8 +110,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let (clock, timeout) = (SystemClock::new(), Duration::from_millis(timeout.unsigned_abs()));
     let started = clock.monotonic();
     let mut reply = match &args.bucket {
-        Some(url) => runtime.block_on(offline::run(&args, url, request.times))?,
-        None => response::parse(&runtime.block_on(send_query(&args, &request, timeout))?)?,
+        Some(url) => runtime.wait_for(offline::run(&args, url, request.times))?,
+        None => response::parse(&runtime.wait_for(send_query(&args, &request, timeout))?)?,
     };
     if let Some(stats) = reply.data.as_object_mut().and_then(|data| data.shift_remove("stats")).filter(|_| args.stats) {
         eprintln!("{}", describe_cost(&stats["storage"], clock.monotonic().saturating_sub(started)));

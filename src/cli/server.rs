@@ -17,6 +17,7 @@ use tokio::runtime::Runtime;
 use url::{Host, Url};
 
 use super::columns::printable;
+use crate::env::work::WaitFor;
 
 /// Timeout of one request of an import or export, which may carry hundreds of megabytes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
@@ -151,7 +152,7 @@ impl<'a> RetryingClient<'a> {
         let url = format!("{}/api/v1/{path}", self.args.url);
         let mut pauses = RETRY_PAUSES_S.into_iter();
         loop {
-            let error = match self.runtime.block_on(self.attempt(request_to(&url))) {
+            let error = match self.runtime.wait_for(self.attempt(request_to(&url))) {
                 Ok(body) => return Ok(body),
                 Err(e) => e,
             };

@@ -20,6 +20,7 @@ use object_store::ObjectStore;
 
 use super::bucket::BucketTables;
 use crate::block::{BlockFooters, OpenBlock, PieceCache};
+use crate::env::work::WaitFor;
 use crate::store::catalog::Block;
 use crate::store::layout::TableDir;
 
@@ -163,7 +164,7 @@ enum TableFormat {
 
 pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
-    let text = runtime.block_on(async {
+    let text = runtime.wait_for(async {
         match args.command {
             Command::Ls(args) => ls::run(&args).await,
             Command::Inspect(args) => inspect::run(&args).await,

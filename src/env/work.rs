@@ -1,14 +1,16 @@
 //! Starts tasks, and runs blocking work on a thread or, in a single-threaded simulation, inline.
 //!
 //! tokio compiles its task machinery anew for every type of future or closure, which slows the build.
-//! These functions box their argument first, so all callers share one copy.
+//! These functions erase the type of their argument, so all callers share one copy.
 //!
 //! *Invariants:* [`offload`] starts no thread in a simulation, so equal seeds give the same order of events.
 
 use std::any::Any;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 
 use futures::FutureExt;
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, Runtime};
 use tokio::task::{AbortHandle, JoinError, JoinHandle, JoinSet};
 
 use super::rng;
@@ -36,6 +38,29 @@ pub(crate) fn reap(tasks: &mut JoinSet<()>, task: &str) {
     }
 }
 
+/// `block_on`, compiled once for all futures.
+pub(crate) trait WaitFor {
+    fn wait(&self, future: Pin<&mut dyn Future<Output = ()>>);
+
+    fn wait_for<T>(&self, future: impl Future<Output = T>) -> T {
+        let (mut future, mut output) = (pin!(future), None);
+        self.wait(pin!(poll_fn(|context| future.as_mut().poll(context).map(|value| output = Some(value)))));
+        output.unwrap_or_else(|| unreachable!("BUG: the future has completed"))
+    }
+}
+
+impl WaitFor for Handle {
+    fn wait(&self, future: Pin<&mut dyn Future<Output = ()>>) {
+        self.block_on(future);
+    }
+}
+
+impl WaitFor for Runtime {
+    fn wait(&self, future: Pin<&mut dyn Future<Output = ()>>) {
+        self.block_on(future);
+    }
+}
+
 type AnyOutput = Box<dyn Any + Send>;
 
 /// Runs `work` on a thread that may block. Fails if it panics or the runtime shuts down.
@@ -55,7 +80,7 @@ where
         return Ok(work.await);
     }
     let runtime = Handle::current();
-    run_blocking(move || runtime.block_on(work)).await
+    run_blocking(move || runtime.wait_for(work)).await
 }
 
 #[doc(hidden)]

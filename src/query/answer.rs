@@ -12,6 +12,7 @@ use super::hourly_steps;
 use super::nearest::{self, Attempts, Precision, find_borders};
 use super::results_cache::extent::StepAlignment;
 use super::results_cache::{CacheRequest, ResultsCache, ResultsKey};
+use crate::env::work::WaitFor;
 use crate::error::Error;
 use crate::model::TimeRange;
 use crate::promql::ast::Ast;
@@ -103,14 +104,14 @@ impl Attempts for CachedQuery<'_> {
         };
         let settled = evaluator.source.querier.settled(&active.job.tenant, &active.budget, self.now_ms);
         let settled = with_fetch_stats(Arc::clone(&active.fetched), evaluator.source.unless_cancelled(settled));
-        let settled = evaluator.runtime.block_on(settled).map_err(EvalError::Storage)?;
+        let settled = evaluator.runtime.wait_for(settled).map_err(EvalError::Storage)?;
         cache.get_or_evaluate(request, settled, active, &mut |grid| evaluator.run_within_budget(Times::Range(grid)))
     }
 
     fn borders(&self, requests: &[SelectRequest]) -> Result<Borders, Error> {
         let QueryEvaluator { source, active, runtime, .. } = &self.evaluator;
         let borders = source.unless_cancelled(find_borders(requests, |request| Box::pin(source.border(request))));
-        runtime.block_on(with_fetch_stats(Arc::clone(&active.fetched), borders))
+        runtime.wait_for(with_fetch_stats(Arc::clone(&active.fetched), borders))
     }
 }
 

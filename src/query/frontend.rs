@@ -45,6 +45,7 @@ use super::stats::slow::SlowLog;
 use super::stats::top::TopQueries;
 use crate::config::{self, Feature, Features};
 use crate::env::Clock;
+use crate::env::work::WaitFor;
 use crate::error::{Error, Kind};
 use crate::model::time::format_duration_ms;
 use crate::model::{StepGrid, TenantId};
@@ -410,7 +411,7 @@ impl QueryEvaluator<'_> {
         let result = match self.evaluate_distributed(&plan, times)? {
             Some(result) => result,
             None => self.engine.with_fallback(|engine| {
-                let fetched = self.runtime.block_on(engine.select(&self.source, &plan, |_| true, cancel))?;
+                let fetched = self.runtime.wait_for(engine.select(&self.source, &plan, |_| true, cancel))?;
                 self.active.record_cost(|s| s.prepare += self.timer.next());
                 let (input, meter) = ((fetched, Partials::default()), Arc::clone(budget) as _);
                 engine.evaluate_selected(&plan, input, times, cancel, Some(meter))

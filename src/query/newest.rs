@@ -11,6 +11,7 @@ use super::frontend::Queries;
 use super::jobs::active::{JobOutput, QueryJob};
 use super::jobs::budget::BatchedCharge;
 use super::lookup::distinct_selectors;
+use crate::env::work::WaitFor;
 use crate::error::Error;
 use crate::model::{Columns, Histogram, Labels, Matcher, SampleSelection, TimeRange, is_stale};
 use crate::promql::exec::column::Sample;
@@ -44,7 +45,7 @@ impl Queries {
             let distinct =
                 if selectors.is_empty() { selectors } else { distinct_selectors(&selectors, &active.budget) };
             for matchers in distinct {
-                let set = runtime.block_on(source.select(&SelectRequest { matchers, sight: selection }))?;
+                let set = runtime.wait_for(source.select(&SelectRequest { matchers, sight: selection }))?;
                 active.record_cost(|s| s.series += set.series.len() as u64);
                 for mut series in set.series {
                     let Some((t, sample)) = last_sample(series.cursor.as_mut(), &mut columns)? else { continue };

@@ -21,6 +21,7 @@ use super::partitions::Partitioner;
 use super::resolution::Resolution;
 use super::rollups::{BlockSelector, ReadMode, TableBlocks};
 use super::scan::Scan;
+use crate::env::work::WaitFor;
 use crate::error::Error;
 use crate::model::hours::whole_hours;
 use crate::model::{Matcher, TenantId, TimeRange, TimeRanges};
@@ -83,14 +84,14 @@ impl Attempts for TableQuery<'_> {
     fn evaluate(&mut self, engine: &Engine) -> Result<QueryResult, QueryError> {
         let (plan, cancel) = (engine.plan(self.ast, self.times)?, CancelToken::default());
         Ok(engine.with_fallback(|engine| {
-            let selected = self.runtime.block_on(engine.select(&self.source, &plan, |_| true, &cancel))?;
+            let selected = self.runtime.wait_for(engine.select(&self.source, &plan, |_| true, &cancel))?;
             engine.evaluate_selected(&plan, (selected, Partials::default()), self.times, &cancel, None)
         })?)
     }
 
     fn borders(&self, requests: &[SelectRequest]) -> Result<Borders, Error> {
         let borders = find_borders(requests, |request| Box::pin(self.border(request)));
-        self.runtime.block_on(fetch_stats::with_fetch_stats(Arc::clone(&self.source.stats), borders))
+        self.runtime.wait_for(fetch_stats::with_fetch_stats(Arc::clone(&self.source.stats), borders))
     }
 }
 

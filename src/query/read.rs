@@ -20,7 +20,7 @@ use super::frontend::{Queries, check_length};
 use super::jobs::active::{ActiveQuery, JobOutput, QueryJob};
 use super::source::TenantSource;
 use crate::chunk::prometheus::{PrometheusChunk, PrometheusEncoder};
-use crate::env::work::spawn;
+use crate::env::work::{WaitFor, spawn};
 use crate::error::{Error, Kind};
 use crate::model::{Columns, Histogram, Labels, Matcher, TimeRange};
 use crate::promql::source::{SampleCursor, SelectRequest, SeriesSet, Source};
@@ -99,7 +99,7 @@ fn select(source: &TenantSource, query: ReadQuery, active: &ActiveQuery, runtime
         check_length(&source.querier.config.limits_of(&active.job.tenant), range.start, range.end)?;
     }
     let request = SelectRequest { matchers: query.matchers, sight: query.range.into() };
-    let found = runtime.block_on(source.select(&request))?;
+    let found = runtime.wait_for(source.select(&request))?;
     active.record_cost(|s| s.series += found.series.len() as u64);
     Ok(found)
 }
@@ -215,7 +215,7 @@ fn send(
     runtime: &Handle,
 ) -> Result<(), Error> {
     let cancelled_error = || Error::new(Kind::Cancelled, "remote read cancelled or client disconnected");
-    runtime.block_on(async {
+    runtime.wait_for(async {
         tokio::select! {
             biased;
             () = active.stop.cancelled() => Err(cancelled_error()),

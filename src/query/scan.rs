@@ -31,6 +31,7 @@ use super::rollups::{BlockSelector, ReadMode};
 use super::source::unless_cancelled;
 use crate::block::order::Key;
 use crate::block::ranks::{arrange, label_and_block_order};
+use crate::env::work::WaitFor;
 use crate::error::{Error, Kind};
 use crate::head::HeadSeries;
 use crate::model::Labels;
@@ -304,7 +305,7 @@ impl SeriesBatches for BlockingScan<'_> {
         let (readers, bucket) = (self.scan.selector.readers, self.scan.selector.bucket);
         self.scan.selector.trace.iter_mut().for_each(|trace| trace.resume());
         let next = readers.probe.guard(bucket, BucketRead::Blocks, Box::pin(self.scan.next()));
-        let next = self.runtime.block_on(with_fetch_stats(Arc::clone(self.stats), unless_cancelled(self.stop, next)));
+        let next = self.runtime.wait_for(with_fetch_stats(Arc::clone(self.stats), unless_cancelled(self.stop, next)));
         self.scan.selector.trace.iter_mut().for_each(|trace| trace.pause());
         next
     }

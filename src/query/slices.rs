@@ -11,6 +11,7 @@
 use super::error::QueryError;
 use super::frontend::{QueryEvaluator, charge};
 use super::results_cache::extent::{SeriesSlice, join};
+use crate::env::work::WaitFor;
 use crate::error::{HasKind, Kind};
 use crate::model::StepGrid;
 use crate::model::time::DAY_MS;
@@ -61,7 +62,7 @@ impl QueryEvaluator<'_> {
         if budget.has_series_limit() {
             budget.set_held(held);
             let plan = self.engine.plan(&self.ast, Times::Range(grid))?;
-            self.runtime.block_on(self.source.check_series_limit(&plan.requests)).map_err(EvalError::Storage)?;
+            self.runtime.wait_for(self.source.check_series_limit(&plan.requests)).map_err(EvalError::Storage)?;
         }
         let mut failed = grid;
         for length in SLICE_LENGTHS_MS {

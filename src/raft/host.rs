@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use openraft::{Config, ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, Semaphore};
@@ -204,59 +205,71 @@ impl Host {
         machine: Box<dyn StateMachine>,
         bootstrap: Bootstrap,
     ) -> Result<Group, RaftError> {
-        let inner = &*self.inner;
-        let _starting = inner.starting.read().await;
-        if inner.shared.stopping.load(Ordering::Relaxed) {
-            return Err(RaftError::Unavailable { group: id, reason: "this node is stopping".into() });
-        }
-        if inner.groups.lock().contains_key(&id) {
-            return Err(RaftError::NoSuchGroup { group: id, reason: "is already started".into() });
-        }
-        let (log, members) = self.prepare_log(id, bootstrap).await?;
-        let snapshots = self.snapshots(id);
-        let newest = {
-            let snapshots = snapshots.clone();
-            disk::blocking(&*inner.disk, move || snapshots.newest()).await.map_err(RaftError::fatal)??
-        };
-        match newest.as_ref().and_then(|snapshot| snapshot.meta.last_log_id) {
-            Some(last) => inner.log.align_with_snapshot(&log, last).map_err(RaftError::fatal)?,
-            None if log.state.lock().purged.is_some() => {
-                let dir = inner.options.dir.join("snapshots");
-                return Err(RaftError::corrupt(dir.display(), format!("the snapshot of {} is missing", id.name())));
+        self.starting_group(id, machine, bootstrap).await
+    }
+
+    /// Boxed, so that it is not compiled again for each caller.
+    fn starting_group(
+        &self,
+        id: GroupId,
+        machine: Box<dyn StateMachine>,
+        bootstrap: Bootstrap,
+    ) -> BoxFuture<'_, Result<Group, RaftError>> {
+        Box::pin(async move {
+            let inner = &*self.inner;
+            let _starting = inner.starting.read().await;
+            if inner.shared.stopping.load(Ordering::Relaxed) {
+                return Err(RaftError::Unavailable { group: id, reason: "this node is stopping".into() });
             }
-            None => {}
-        }
-        let machine = MachineAdapter::new(machine, log.clone(), inner.shared.clone(), snapshots.clone(), newest);
-        let applied = machine.applied();
-        let links = LinkFactory { router: inner.router.clone(), log: log.clone(), snapshots };
-        let store = LogStore { log: inner.log.clone(), group: log.clone() };
-        let raft = Raft::new(log.replica, inner.config.clone(), links, store, machine).await;
-        let raft = raft.map_err(|e| RaftError::fatal(format!("start group {id}: {e}")))?;
-        inner.router.register(id, log.replica, raft.clone());
-        let group = Group {
-            inner: Arc::new(group::GroupInner {
-                raft: raft.clone(),
-                log,
-                shared: inner.shared.clone(),
-                applied,
-                vote_requests: AtomicU64::new(0),
-                timers_enabled: AtomicBool::new(true),
-                is_transferring: AtomicBool::new(false),
-                router: inner.router.clone(),
-                inflight: inner.inflight.clone(),
-                inflight_limit: inner.options.inflight_bytes,
-                barrier: Mutex::default(),
-            }),
-        };
-        inner.groups.lock().insert(id, group.clone());
-        if let Err(e) = activate(&group, members).await {
-            // Unregister the group so that the start can be retried.
-            inner.groups.lock().remove(&id);
-            group.shutdown().await;
-            return Err(e);
-        }
-        spawn(tick_while_replicated(raft, group.inner.log.replica));
-        Ok(group)
+            if inner.groups.lock().contains_key(&id) {
+                return Err(RaftError::NoSuchGroup { group: id, reason: "is already started".into() });
+            }
+            let (log, members) = self.prepare_log(id, bootstrap).await?;
+            let snapshots = self.snapshots(id);
+            let newest = {
+                let snapshots = snapshots.clone();
+                disk::blocking(&*inner.disk, move || snapshots.newest()).await.map_err(RaftError::fatal)??
+            };
+            match newest.as_ref().and_then(|snapshot| snapshot.meta.last_log_id) {
+                Some(last) => inner.log.align_with_snapshot(&log, last).map_err(RaftError::fatal)?,
+                None if log.state.lock().purged.is_some() => {
+                    let dir = inner.options.dir.join("snapshots");
+                    return Err(RaftError::corrupt(dir.display(), format!("the snapshot of {} is missing", id.name())));
+                }
+                None => {}
+            }
+            let machine = MachineAdapter::new(machine, log.clone(), inner.shared.clone(), snapshots.clone(), newest);
+            let applied = machine.applied();
+            let links = LinkFactory { router: inner.router.clone(), log: log.clone(), snapshots };
+            let store = LogStore { log: inner.log.clone(), group: log.clone() };
+            let raft = Raft::new(log.replica, inner.config.clone(), links, store, machine).await;
+            let raft = raft.map_err(|e| RaftError::fatal(format!("start group {id}: {e}")))?;
+            inner.router.register(id, log.replica, raft.clone());
+            let group = Group {
+                inner: Arc::new(group::GroupInner {
+                    raft: raft.clone(),
+                    log,
+                    shared: inner.shared.clone(),
+                    applied,
+                    vote_requests: AtomicU64::new(0),
+                    timers_enabled: AtomicBool::new(true),
+                    is_transferring: AtomicBool::new(false),
+                    router: inner.router.clone(),
+                    inflight: inner.inflight.clone(),
+                    inflight_limit: inner.options.inflight_bytes,
+                    barrier: Mutex::default(),
+                }),
+            };
+            inner.groups.lock().insert(id, group.clone());
+            if let Err(e) = activate(&group, members).await {
+                // Unregister the group so that the start can be retried.
+                inner.groups.lock().remove(&id);
+                group.shutdown().await;
+                return Err(e);
+            }
+            spawn(tick_while_replicated(raft, group.inner.log.replica));
+            Ok(group)
+        })
     }
 
     /// Returns the group's log, and the initial members to use if the group is uninitialised.

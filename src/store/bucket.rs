@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
@@ -165,13 +166,20 @@ impl Bucket {
 
     /// Writes or overwrites an object. Large objects use a multipart upload.
     pub async fn put(&self, key: &Path, bytes: Bytes) -> Result<(), Error> {
-        if bytes.len() <= MULTIPART_BYTES {
-            let result = self.store.put(key, PutPayload::from_bytes(bytes)).await;
-            return result.map(drop).map_err(|e| Error::bucket("put", key, e));
-        }
-        let parts: Vec<Result<Bytes, Error>> =
-            bytes.chunks(Self::PART_BYTES).map(|part| Ok(bytes.slice_ref(part))).collect();
-        self.put_parts(key, parts.into_iter()).await
+        self.putting(key, bytes).await
+    }
+
+    /// Boxed, so that it is not compiled again for each caller.
+    fn putting<'a>(&'a self, key: &'a Path, bytes: Bytes) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            if bytes.len() <= MULTIPART_BYTES {
+                let result = self.store.put(key, PutPayload::from_bytes(bytes)).await;
+                return result.map(drop).map_err(|e| Error::bucket("put", key, e));
+            }
+            let parts: Vec<Result<Bytes, Error>> =
+                bytes.chunks(Self::PART_BYTES).map(|part| Ok(bytes.slice_ref(part))).collect();
+            self.put_parts(key, parts.into_iter()).await
+        })
     }
 
     /// The size of a part of a multipart upload.

@@ -14,8 +14,6 @@
 
 use std::fmt;
 
-use jiff::civil::Date;
-use jiff::tz::TimeZone;
 use object_store::path::{Path, PathPart};
 
 use crate::block::{FileKind, StoredKind, StoredName};

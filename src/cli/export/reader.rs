@@ -16,6 +16,7 @@ use tokio::runtime::Runtime;
 
 use crate::cli::query::time;
 use crate::cli::server::RetryingClient;
+use crate::env::work::WaitFor;
 use crate::ingest::decode::{DecodeLimits, Decoder, WriteProtocol};
 use crate::model::{Batch, Columns, Labels, MatchOp, Matcher, SeriesRow, TenantId, TimeRange};
 use crate::promql::source::{SelectRequest, Source};
@@ -46,7 +47,7 @@ impl Reader<'_> {
         let mut all = NextSamples { from_ms: None, exceeds_lookback: false };
         for matchers in selectors {
             let next = match self {
-                Self::Bucket(source, runtime) => runtime.block_on(source.export(matchers, range).next_samples())?,
+                Self::Bucket(source, runtime) => runtime.wait_for(source.export(matchers, range).next_samples())?,
                 Self::Node(client) => client.data(Method::GET, &path("next", matchers, range))?,
             };
             all.from_ms = all.from_ms.into_iter().chain(next.from_ms).min();
@@ -58,7 +59,7 @@ impl Reader<'_> {
     pub(super) fn rollups(&self, matchers: &[Matcher], range: TimeRange, from: Position) -> anyhow::Result<RollupPage> {
         match self {
             Self::Bucket(source, runtime) => {
-                Ok(runtime.block_on(source.export(matchers, range).rollups(from, &|_, _| true))?)
+                Ok(runtime.wait_for(source.export(matchers, range).rollups(from, &|_, _| true))?)
             }
             Self::Node(client) => {
                 let from = serde_json::to_string(&from)?;
@@ -80,7 +81,7 @@ impl Reader<'_> {
                 Self::Node(client) => found.extend(remote_read(client, matchers, slice)?),
                 Self::Bucket(source, runtime) => {
                     let request = SelectRequest { matchers: matchers.clone(), sight: slice.into() };
-                    let mut selected = runtime.block_on(source.select(&request))?.series;
+                    let mut selected = runtime.wait_for(source.select(&request))?.series;
                     // Reading the series in storage order is cheapest.
                     selected.sort_by_key(|series| series.place);
                     for mut series in selected {

@@ -26,6 +26,7 @@ use super::Args;
 use super::blocks::BlockUploader;
 use super::source::{ImportSource, SourceSummary, id_of};
 use crate::cli::columns::printable;
+use crate::env::work::WaitFor;
 use crate::model::{Labels, TimeRange};
 use crate::store::Bucket;
 use crate::transfer::rollups::FILE_SUFFIX;
@@ -115,7 +116,7 @@ pub(super) fn sources<'a>(
     });
     // The head is opened before the blocks are listed, so that samples cannot move out of it unseen.
     let head = if let Location::Local(dir) = &*location { HeadFiles::open(dir)? } else { None };
-    let found = runtime.block_on(find_blocks(&location, has_rollups || head.is_some(), losses))?;
+    let found = runtime.wait_for(find_blocks(&location, has_rollups || head.is_some(), losses))?;
     let candidates: Vec<Candidate> = found.iter().map(|block| block.candidate.clone()).collect();
     for name in args.replica_labels.iter().chain(&args.dropped_labels) {
         let is_known = candidates.iter().any(|block| block.meta.external_labels.has(name));
@@ -257,7 +258,7 @@ impl BlockSource<'_> {
             Location::Local(dir) => (dir.join(&self.directory), None),
             Location::Remote { bucket, work_dir } => {
                 let download =
-                    self.runtime.block_on(self.download(bucket, work_dir, report)).context("download the block")?;
+                    self.runtime.wait_for(self.download(bucket, work_dir, report)).context("download the block")?;
                 (download.0.clone(), Some(download))
             }
         };
@@ -322,7 +323,7 @@ impl ImportSource for BlockSource<'_> {
                 (sizes.sum::<std::io::Result<u64>>()?, Some(metrics))
             }
             Location::Remote { bucket, .. } => {
-                (self.runtime.block_on(self.list(bucket))?.iter().map(|file| file.size).sum(), None)
+                (self.runtime.wait_for(self.list(bucket))?.iter().map(|file| file.size).sum(), None)
             }
         };
         let range = self.ranges.iter().copied().reduce(|first, last| TimeRange::new(first.start, last.end));
@@ -344,6 +345,6 @@ impl ImportSource for BlockSource<'_> {
     }
 
     fn is_gone(&self) -> bool {
-        matches!(self.runtime.block_on(self.location.read(&self.directory, META)), Ok(None))
+        matches!(self.runtime.wait_for(self.location.read(&self.directory, META)), Ok(None))
     }
 }

@@ -17,6 +17,7 @@ use reqwest::{Method, StatusCode};
 use super::{ServerArgs, SyncArgs};
 use crate::cli::columns::printable;
 use crate::cli::server::{client, without_passwords};
+use crate::env::work::WaitFor;
 use crate::promql::ParseOptions;
 use crate::rules::file::{FileOptions, GroupSpec, read, read_listing};
 use crate::rules::serialize::SerializedGroup;
@@ -122,7 +123,7 @@ fn shown((namespace, name): &GroupName) -> String {
 
 pub(super) fn run_async(work: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
-    runtime.block_on(work)
+    runtime.wait_for(work)
 }
 
 /// Prints the lines that only one of two groups has.

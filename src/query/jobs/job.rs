@@ -21,6 +21,7 @@ use tokio::runtime::Handle;
 use super::active::{ActiveQuery, JobOutcome, JobOutput, QueryJob, QueryKind};
 use super::budget::{QueryBudget, QueryScope};
 use crate::env::warm_threads::WarmThreads;
+use crate::env::work::WaitFor;
 use crate::error::Error;
 pub use crate::query::error::Interrupted;
 use crate::query::frontend::Queries;
@@ -94,7 +95,7 @@ impl Queries {
         find: impl for<'a> FnOnce(&'a Querier, &'a ActiveQuery) -> BoxFuture<'a, Result<T, Error>> + Send + 'static,
     ) -> Result<JobOutput<T>, Error> {
         self.job(job, None, |querier, active, runtime| {
-            runtime.block_on(with_fetch_stats(
+            runtime.wait_for(with_fetch_stats(
                 Arc::clone(&active.fetched),
                 unless_cancelled(&active.stop, find(querier, active)),
             ))

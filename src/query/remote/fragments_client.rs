@@ -19,6 +19,7 @@ use futures::future::join_all;
 use super::heads_client::{MAX_IDLE_POLLS, RemoteHeads, RemoteReadError, next, nodes_of};
 use super::routing::Route;
 use super::wire::{EvaluateRpc, decompress};
+use crate::env::work::WaitFor;
 use crate::error::{Error, HasKind, Kind};
 use crate::meta;
 use crate::model::{NodeId, ShardId};
@@ -69,7 +70,7 @@ impl QueryEvaluator<'_> {
         if fragments.is_empty() {
             return Ok(None);
         }
-        let route = self.runtime.block_on(self.route(plan, &fragments)).map_err(EvalError::Storage)?;
+        let route = self.runtime.wait_for(self.route(plan, &fragments)).map_err(EvalError::Storage)?;
         Ok(route.and_then(|route| self.push_down(plan, fragments, times, &route)))
     }
 
@@ -82,7 +83,7 @@ impl QueryEvaluator<'_> {
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
         let (request, shapes) = (self.request(plan, &fragments, map), shapes(plan, &fragments));
         let client = FragmentClient::new(&call, request, shapes, self.active, &self.source.querier);
-        let source = self.runtime.block_on(self.source.restricted(&subset, requests))?;
+        let source = self.runtime.wait_for(self.source.restricted(&subset, requests))?;
         let fetched = async {
             let fetched = self.engine.select(&source, plan, |_| true, &self.active.cancel).await;
             fetched.map_err(|e| Error::new(e.kind(), e.to_string()))
@@ -91,7 +92,7 @@ impl QueryEvaluator<'_> {
         let groups: Vec<_> = groups.collect();
         let remote_partials = querier.remote.unless_quorum_lost(&groups, querier.fetch_partials(&client, route));
         let both = async { futures::try_join!(fetched, remote_partials) };
-        let result = self.runtime.block_on(both).and_then(|(fetched, responses)| {
+        let result = self.runtime.wait_for(both).and_then(|(fetched, responses)| {
             self.active.record_cost(|s| s.prepare += self.timer.next());
             let (cancel, meter) = (&self.active.cancel, Arc::clone(budget) as _);
             let parts = (fetched, by_fragment(&fragments, responses));

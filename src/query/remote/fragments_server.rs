@@ -23,6 +23,7 @@ use tokio::runtime::Handle;
 use super::fragments_client::shapes;
 use super::steps;
 use super::wire::{EvaluateRpc, compress};
+use crate::env::work::WaitFor;
 use crate::error::{Error, HasKind, Kind};
 use crate::meta::{ShardMap, protocol};
 use crate::model::{Epoch, ShardId, StepGrid, TenantId};
@@ -192,7 +193,7 @@ impl FragmentRequest {
         let source = source.with_rollups(self.options.hours_span.is_some());
         if fragments.is_empty() {
             let fetched =
-                runtime.block_on(engine.select(&source, &plan, |_| true, &active.cancel)).map_err(to_error)?;
+                runtime.wait_for(engine.select(&source, &plan, |_| true, &active.cancel)).map_err(to_error)?;
             let (times, meter) = (Times::Range(self.grid), Some(Arc::clone(&active.budget) as _));
             let result = engine
                 .evaluate_selected(&plan, (fetched, Partials::default()), times, &active.cancel, meter)
@@ -201,7 +202,7 @@ impl FragmentRequest {
             let partial = steps::to_partial(result, self.grid).ok_or_else(not_joinable)?;
             return encode(&[partial], vec![steps::shape(self.grid)], active);
         }
-        let local = runtime.block_on(source.local());
+        let local = runtime.wait_for(source.local());
         let state = source.querier.meta.current();
         // The caller's shard ids are valid only if this node has the same shard map and no resharding is under way.
         let map = sole_shard_map(&state, &self.tenant).filter(|sole| sole.map == self.map);
@@ -214,9 +215,9 @@ impl FragmentRequest {
         };
         let subset = subset.filter(is_readable).ok_or_else(no_replica)?;
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
-        let source = runtime.block_on(source.restricted(&subset, requests)).ok_or_else(no_replica)?;
+        let source = runtime.wait_for(source.restricted(&subset, requests)).ok_or_else(no_replica)?;
         let is_wanted = |request| fragments.iter().any(|f| f.request == request);
-        let fetched = runtime.block_on(engine.select(&source, &plan, is_wanted, &active.cancel)).map_err(to_error)?;
+        let fetched = runtime.wait_for(engine.select(&source, &plan, is_wanted, &active.cancel)).map_err(to_error)?;
         let meter = Some(Arc::clone(&active.budget) as _);
         let partials =
             engine.partials_of_selected(&plan, &fragments, fetched, &active.cancel, meter).map_err(to_error)?;

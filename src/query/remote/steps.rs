@@ -11,6 +11,7 @@ use super::dispatch::FanOut;
 use super::fragments_client::FragmentClient;
 use super::leaves::{Share, candidates};
 use super::wire::EvaluateRpc;
+use crate::env::work::WaitFor;
 use crate::error::{Error, Kind};
 use crate::meta::ShardMap;
 use crate::model::time::DAY_MS;
@@ -35,9 +36,9 @@ impl QueryEvaluator<'_> {
         let Some(call) = self.source.querier.evaluate.as_ref().filter(|_| self.has_divisible_steps(plan)) else {
             return Ok(None);
         };
-        let Some(fan_out) = self.runtime.block_on(self.divide_steps(plan))? else { return Ok(None) };
+        let Some(fan_out) = self.runtime.wait_for(self.divide_steps(plan))? else { return Ok(None) };
         let held_before = self.active.budget.held();
-        let result = self.runtime.block_on(self.fetch_slices(call, plan, &fan_out));
+        let result = self.runtime.wait_for(self.fetch_slices(call, plan, &fan_out));
         self.metrics.record_distribution(if result.is_ok() { Distribution::Merged } else { Distribution::Whole });
         if let Err(e) = &result {
             tracing::debug!(error = %e, "evaluation in slices on other nodes failed, evaluating locally");

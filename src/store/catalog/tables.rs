@@ -12,17 +12,16 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 
 use super::actions::ActionLine;
 use super::base::ReplayBase;
-use super::checkpoint;
-use super::foreign;
 use super::horizon::{Horizon, Horizons};
-use super::log;
 use super::snapshot::TableSnapshot;
 use super::uncompared::Uncompared;
+use super::{checkpoint, foreign, log};
 use crate::model::TenantId;
 use crate::store::bucket::Bucket;
 use crate::store::error::Error;
@@ -241,37 +240,40 @@ impl Tables {
     }
 
     /// Loads the table at version `to` without using the cached snapshot.
-    pub(crate) async fn read(
-        &self,
-        dir: &TableDir,
+    /// The future is boxed, so that it is not compiled again for each caller.
+    pub(crate) fn read<'a>(
+        &'a self,
+        dir: &'a TableDir,
         to: u64,
-        pending: &(impl Fn(u64) -> Option<Bytes> + Send + Sync),
-    ) -> Result<TableSnapshot, Error> {
-        // Replay starts from a base: a checkpoint or the empty table. A checkpoint of a pending version is no valid
-        // base, because another tool may have written its own entry and checkpoint with that number.
-        let is_copied = |version| version <= to && pending(version).is_none();
-        if let Some(base) = ReplayBase::from_hint(&self.bucket, dir, is_copied).await? {
-            match self.advance(base, to, pending).await {
-                // The log has been trimmed, and the hint is missing or outdated.
-                Err(Error::NoVersion { .. }) => {}
-                outcome => return outcome,
+        pending: &'a (dyn Fn(u64) -> Option<Bytes> + Send + Sync),
+    ) -> BoxFuture<'a, Result<TableSnapshot, Error>> {
+        Box::pin(async move {
+            // Replay starts from a base: a checkpoint or the empty table. A checkpoint of a pending version is no valid
+            // base, because another tool may have written its own entry and checkpoint with that number.
+            let is_copied = |version| version <= to && pending(version).is_none();
+            if let Some(base) = ReplayBase::from_hint(&self.bucket, dir, is_copied).await? {
+                match self.advance(base, to, pending).await {
+                    // The log has been trimmed, and the hint is missing or outdated.
+                    Err(Error::NoVersion { .. }) => {}
+                    outcome => return outcome,
+                }
             }
-        }
-        let base = ReplayBase::from_listing(&self.bucket, dir, is_copied).await?;
-        match (self.advance(base.snapshot, to, pending).await, base.fallback) {
-            (Err(Error::NoVersion { .. }), Some(fallback)) => {
-                tracing::warn!(table = %dir, "entries of the table's log are missing, using another tool's checkpoint");
-                self.advance(fallback, to, pending).await
+            let base = ReplayBase::from_listing(&self.bucket, dir, is_copied).await?;
+            match (self.advance(base.snapshot, to, pending).await, base.fallback) {
+                (Err(Error::NoVersion { .. }), Some(fallback)) => {
+                    tracing::warn!(table = %dir, "entries of the table's log are missing, using another tool's checkpoint");
+                    self.advance(fallback, to, pending).await
+                }
+                (outcome, _) => outcome,
             }
-            (outcome, _) => outcome,
-        }
+        })
     }
 
     async fn advance(
         &self,
         mut snapshot: TableSnapshot,
         to: u64,
-        pending: &(impl Fn(u64) -> Option<Bytes> + Send + Sync),
+        pending: &(dyn Fn(u64) -> Option<Bytes> + Send + Sync),
     ) -> Result<TableSnapshot, Error> {
         let dir = snapshot.dir().clone();
         let first = snapshot.version().map_or(0, |v| v + 1);

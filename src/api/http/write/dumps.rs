@@ -24,7 +24,7 @@ use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::write_error;
 use crate::api::http::tenant::Tenant;
-use crate::env::work::run_blocking;
+use crate::env::work::{WaitFor, run_blocking};
 use crate::error::{Error, Kind};
 use crate::ingest::outcome::WriteOutcome;
 use crate::ingest::write::Write;
@@ -128,8 +128,8 @@ fn store(
     let mut flush = |builder: &mut BatchBuilder| {
         write.permit.grow(builder.batch.bytes().saturating_sub(reserved)).map_err(to_error)?;
         reserved = reserved.max(builder.batch.bytes());
-        outcome.merge(&runtime.block_on(store_batch(&write, builder, outcome.samples > 0)).map_err(to_error)?);
-        runtime.block_on(uncounted.find_in(&builder.batch, &mut outcome))?;
+        outcome.merge(&runtime.wait_for(store_batch(&write, builder, outcome.samples > 0)).map_err(to_error)?);
+        runtime.wait_for(uncounted.find_in(&builder.batch, &mut outcome))?;
         builder.clear();
         Ok::<(), Error>(())
     };
@@ -148,7 +148,7 @@ fn store(
         })
     });
     failure.map_or_else(|| flush(&mut builder), Err)?;
-    runtime.block_on(uncounted.reject(&mut outcome))?;
+    runtime.wait_for(uncounted.reject(&mut outcome))?;
     let stored = format!("{} samples are stored", outcome.samples);
     let report = report.map_err(|e| {
         let is_timeout = matches!(&e, transfer::Error::Io { source, .. } if source.kind() == io::ErrorKind::TimedOut);
@@ -216,7 +216,7 @@ struct BodyReader<'a> {
 impl Read for BodyReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.chunk.is_empty() {
-            let next = self.runtime.block_on(async { tokio::time::timeout(IDLE_TIMEOUT, self.chunks.next()).await });
+            let next = self.runtime.wait_for(async { tokio::time::timeout(IDLE_TIMEOUT, self.chunks.next()).await });
             let Some(chunk) = next.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))? else { return Ok(0) };
             self.chunk = chunk.map_err(io::Error::other)?;
         }
