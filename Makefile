@@ -24,7 +24,7 @@ check-rest:
 	$(timed) nice cargo clippy --locked --lib --profile test -- -D warnings
 
 quick: ## an incremental optimised build for trials and profiles: target/release/metrolith
-	cargo build --locked --release $(foreach setting,incremental=true codegen-units=256 strip=false,\
+	cargo build --locked --release $(foreach setting,incremental=true codegen-units=8192 strip=false,\
 	  --config profile.release.package.metrolith.$(setting))
 
 # As in CI. Cargo keeps what the wrapper builds apart, so the next `make check` is still incremental.
