@@ -24,9 +24,7 @@ use crate::block::Version;
 pub use crate::model::time::DAY_MS;
 use crate::model::time::WINDOW_MS;
 use crate::model::{BlockName, TimeRange};
-use crate::store::catalog::Block;
-use crate::store::catalog::BlockTags;
-use crate::store::catalog::TableSnapshot;
+use crate::store::catalog::{Block, BlockTags, TableSnapshot};
 pub use crate::store::layout::RAW;
 
 /// Recent data is queried most, so it is compacted every 8 h instead of staying in a hundred blocks until midnight.

@@ -27,8 +27,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::cluster::DEFAULT_REPLICATION;
-use super::cluster::META;
+use super::cluster::{DEFAULT_REPLICATION, META};
 use super::codec::{FieldReader, FieldWriter, MetaDecodeError};
 use super::recorded_time::RecordedTime;
 use super::shard_map::ShardMap;

@@ -30,10 +30,9 @@ use tonic::transport::server::{Router, TcpIncoming};
 
 use super::announce::REJOIN_HINT;
 use super::bootstrap::{self, JoinList};
-use super::bucket;
 use super::components::SCHEMA_VERSION;
 use super::identity::NodeIdentity;
-use super::{PermanentFailure, amnesia, joining};
+use super::{PermanentFailure, amnesia, bucket, joining};
 use crate::block::Scratch;
 use crate::config::Config;
 use crate::env::{Clock, Rng, SystemDisk, SystemRng};

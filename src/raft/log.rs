@@ -18,9 +18,8 @@
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
@@ -29,12 +28,11 @@ use tokio::sync::{Notify, oneshot};
 
 use super::context::LogContext;
 use super::error::RaftError;
-use super::frame;
 use super::index::{EntrySlot, FrameLocation, GroupLog, GroupState};
-use super::recover;
 use super::segment::Segments;
 use super::types::{Entry, GroupId, LogId, Vote, next_index};
 use super::writer::{LogOp, LogOpKind, LogWriter, LogWriterOptions, WriteCallback};
+use super::{frame, recover};
 use crate::env::Disk;
 use crate::env::work::spawn;
 

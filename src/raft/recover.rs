@@ -12,8 +12,7 @@
 //!
 //! *Not here:* writing (`writer`), frame encoding (`frame`).
 
-use std::collections::hash_map;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet, hash_map};
 use std::sync::Arc;
 
 use super::codec;

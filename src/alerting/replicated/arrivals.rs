@@ -24,7 +24,7 @@ impl Command for RecordArrivals {
     }
 }
 
-pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     let RecordArrivals { now_ms, reports } = read_message(r)?;
     state.senders.prune(now_ms);
     for SenderReport { tenant, sender, arrival, measured } in reports {

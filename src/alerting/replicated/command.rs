@@ -121,11 +121,7 @@ impl Command for SetFiles {
 }
 
 impl SetFiles {
-    pub(in crate::alerting) fn apply(
-        state: &mut State,
-        index: u64,
-        r: &mut ByteReader<'_>,
-    ) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let node = NodeId(r.varint("node")?);
         let digest = u128::from(r.u64("digest")?) | u128::from(r.u64("digest")?) << 64;
         let groups = (0..r.count("groups")?).map(|_| read_group(state, r)).collect::<Result<_, Malformed>>()?;
@@ -154,11 +150,7 @@ impl Command for SetGroup {
 }
 
 impl SetGroup {
-    pub(in crate::alerting) fn apply(
-        state: &mut State,
-        index: u64,
-        r: &mut ByteReader<'_>,
-    ) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (key, definition) = read_group(state, r)?;
         state.define(index, |other| *other == key, vec![(key.clone(), definition)]);
         Ok(reply(Ok(())))
@@ -180,11 +172,7 @@ impl Command for AdoptGroup {
 }
 
 impl AdoptGroup {
-    pub(in crate::alerting) fn apply(
-        state: &mut State,
-        index: u64,
-        r: &mut ByteReader<'_>,
-    ) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (key, definition) = read_group(state, r)?;
         let alerts = state.alerts_in_other_groups(&key, &definition);
         state.define(index, |other| *other == key, vec![(key.clone(), definition)]);
@@ -217,11 +205,7 @@ impl Command for DeleteGroups {
 }
 
 impl DeleteGroups {
-    pub(in crate::alerting) fn apply(
-        state: &mut State,
-        index: u64,
-        r: &mut ByteReader<'_>,
-    ) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let tenant = r.str("tenant")?;
         let mut optional = || (r.varint("flag")? == 1).then(|| r.str("name")).transpose();
         let (namespace, name): (Option<&str>, Option<&str>) = (optional()?, optional()?);
@@ -262,11 +246,7 @@ impl Command for RecordPulse {
 }
 
 impl RecordPulse {
-    pub(in crate::alerting) fn apply(
-        state: &mut State,
-        index: u64,
-        r: &mut ByteReader<'_>,
-    ) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let node = NodeId(r.varint("node")?);
         let (wall_ms, now_ms, available_since_ms) = (r.zigzag("time")?, r.zigzag("time")?, r.zigzag("time")?);
         let pulse = Pulse { entry: index, wall_ms, now_ms, available_since_ms };
@@ -294,7 +274,7 @@ impl Command for EvictNode {
 }
 
 impl EvictNode {
-    pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (node, last_pulse) = (NodeId(r.varint("node")?), r.varint("entry")?);
         if state.nodes.get(&node).is_some_and(|pulse| pulse.entry == last_pulse) {
             state.nodes.remove(&node);
@@ -314,14 +294,14 @@ pub(crate) struct DecisionBase {
 }
 
 impl DecisionBase {
-    pub(in crate::alerting) fn put(&self, out: &mut Vec<u8>) {
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
         self.key.put(out);
         put_varint(out, self.version);
         put_time(out, self.position.map(|position| position.slot));
         put_varint(out, u64::from(self.position.map_or(0, |position| position.step)));
     }
 
-    pub(in crate::alerting) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         let (key, version, slot, step) = (GroupKey::read(r)?, r.varint("version")?, read_time(r)?, r.varint("step")?);
         Ok(Self { key, version, position: slot.map(|slot| StepPosition { slot, step: step as u32 }) })
     }
@@ -350,7 +330,7 @@ impl Decide {
         self.rules.len()
     }
 
-    pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (base, at) =
             (DecisionBase::read(r)?, StepPosition { slot: r.zigzag("slot")?, step: r.varint("step")? as u32 });
         Self::apply_results(state, &base, at, r)
@@ -404,7 +384,7 @@ impl Command for SkipSlots {
 }
 
 impl SkipSlots {
-    pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (base, to) = (DecisionBase::read(r)?, r.zigzag("slot")?);
         let checked = state.group_for_decision(&base.key, base.version, base.position).map(drop);
         Ok(reply(checked.and_then(|()| state.skip_slots(&base.key, to))))
@@ -429,7 +409,7 @@ impl Command for RecordDelivery {
 }
 
 impl RecordDelivery {
-    pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (key, delivery) = (GroupKey::read(r)?, Delivery::read(r)?);
         let delivery = if r.is_empty() { delivery } else { delivery.read_fingerprints(r)? };
         Ok(reply(state.record_delivery(&key, delivery)))

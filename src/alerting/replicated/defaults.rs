@@ -30,7 +30,7 @@ impl Command for SetDefaults {
     }
 }
 
-pub(in crate::alerting) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     let (command, defaults) = (read_message::<SetDefaults>(r)?, &mut state.defaults);
     if command.configured.is_some() && command.if_author.is_none_or(|author| author == defaults.author) {
         (defaults.configured, defaults.author) = (command.configured, command.node);

@@ -46,7 +46,7 @@ impl Command for ObserveReplica {
 }
 
 impl ObserveReplica {
-    pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let tenant = TenantId::new(r.str("tenant")?).map_err(|_| r.malformed("tenant"))?;
         let (cluster, name) = (r.str("cluster")?.to_owned(), r.str("replica")?.to_owned());
         let (seen_ms, max_clusters) = (r.zigzag("time")?, r.varint("clusters")?);

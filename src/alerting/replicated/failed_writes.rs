@@ -19,7 +19,7 @@ impl Command for FailedWrite {
     }
 }
 
-pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     state.failed_writes.insert(read_message::<FailedWrite>(r)?);
     Ok(reply(Ok(())))
 }

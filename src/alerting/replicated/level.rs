@@ -22,7 +22,7 @@ impl Command for RaiseLevel {
     }
 }
 
-pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     state.level = state.level.max(read_message::<RaiseLevel>(r)?.level);
     Ok(reply(Ok(())))
 }

@@ -63,7 +63,7 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    pub(in crate::alerting) fn put(&self, out: &mut Vec<u8>) {
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
         put_zigzag(out, self.at);
         put_str(out, &self.alertmanager);
         put_varint(out, self.alerts);
@@ -75,7 +75,7 @@ impl Delivery {
     }
 
     /// Reads all but the fingerprints.
-    pub(in crate::alerting) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         let (at, alertmanager) = (r.zigzag("time")?, r.str("address")?.to_owned());
         let (alerts, error) = (r.varint("alerts")?, r.str("error")?);
         let error = (!error.is_empty()).then(|| error.to_owned());
@@ -131,7 +131,7 @@ impl AlertLog {
         }
     }
 
-    pub(in crate::alerting) fn put(&self, out: &mut Vec<u8>) {
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, self.0.len() as u64);
         for event in &self.0 {
             match event {
@@ -152,7 +152,7 @@ impl AlertLog {
         }
     }
 
-    pub(in crate::alerting) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         let event = |r: &mut ByteReader<'_>| {
             let state = match r.byte("event")? {
                 0 => AlertState::Inactive,

@@ -28,7 +28,7 @@ impl Command for MissSlots {
     }
 }
 
-pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     let command = read_message::<MissSlots>(r)?;
     let base = DecisionBase::read(&mut ByteReader::new(&command.base))?;
     let checked = state.group_for_decision(&base.key, base.version, base.position).map(drop);

@@ -19,7 +19,7 @@ impl Command for UpdateOpenAlerts {
     }
 }
 
-pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     state.open_alerts.apply(read_message(r)?).ok_or_else(|| r.malformed("open alerts"))?;
     Ok(reply(Ok(())))
 }

@@ -39,7 +39,7 @@ impl Command for DecisionPart {
 }
 
 impl DecisionPart {
-    pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (key, token, number) = (GroupKey::read(r)?, r.varint("token")?, r.varint("number")?);
         let bytes = read_bytes(r)?;
         if !state.groups.contains_key(&key) {
@@ -84,7 +84,7 @@ impl Command for DecideParts {
 }
 
 impl DecideParts {
-    pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (base, at) =
             (DecisionBase::read(r)?, StepPosition { slot: r.zigzag("slot")?, step: r.varint("step")? as u32 });
         let (token, count) = (r.varint("token")?, r.varint("parts")?);

@@ -16,13 +16,13 @@ pub struct PendingParts {
 }
 
 impl PendingParts {
-    pub(in crate::alerting) fn put(&self, out: &mut Vec<u8>) {
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, self.token);
         put_varint(out, self.parts.len() as u64);
         self.parts.iter().for_each(|part| put_bytes(out, part));
     }
 
-    pub(in crate::alerting) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         let token = r.varint("token")?;
         let parts = (0..r.count("parts")?).map(|_| read_bytes(r)).collect::<Result<_, _>>()?;
         Ok(Self { token, parts })

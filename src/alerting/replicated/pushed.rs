@@ -85,7 +85,7 @@ pub(crate) fn size_of_group<'a>(key: &Labels, families: impl Iterator<Item = (&'
 
 impl Pushed {
     /// A refused push still counts towards the rates, and sets the failure time of its group.
-    pub(in crate::alerting) fn apply(&mut self, change: ChangePushed) -> Result<(), String> {
+    pub(super) fn apply(&mut self, change: ChangePushed) -> Result<(), String> {
         let tenant = TenantId::new(&change.tenant).map_err(|_| "the tenant is malformed")?;
         let key = Labels::from_canonical(&change.key).ok_or("the grouping key is malformed")?;
         let (now_ms, total_bytes) = (change.now_ms, self.tenants.values().map(|groups| groups.bytes).sum());

@@ -28,7 +28,7 @@ impl Command for ChangePushed {
     }
 }
 
-pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     Ok(reply(state.pushed.apply(read_message(r)?).map_err(CommandRejection::Invalid)))
 }
 

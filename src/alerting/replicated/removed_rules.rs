@@ -79,7 +79,7 @@ impl Command for ForgetRules {
     }
 }
 
-pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     for id in read_message::<ForgetRules>(r)?.ids {
         state.removed.rules.remove(&id);
     }

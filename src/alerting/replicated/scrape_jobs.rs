@@ -25,7 +25,7 @@ impl Command for AnnounceJobs {
     }
 }
 
-pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     let AnnounceJobs { node, jobs, departed } = read_message(r)?;
     state.scrape_jobs.retain(|known, _| known.0 != node && !departed.contains(&known.0));
     if let Some(jobs) = jobs.filter(|jobs| *jobs != ScrapeJobs::default()) {

@@ -32,7 +32,7 @@ pub(in crate::alerting) fn command(node: NodeId, tenants: Option<&BTreeSet<Tenan
     ServedTenants { node: node.0, all: tenants.is_none(), tenants: names.collect() }
 }
 
-pub(in crate::alerting) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     record(state, &read_message(r)?)?;
     Ok(reply(Ok(())))
 }

@@ -314,7 +314,7 @@ impl State {
     }
 
     /// Applies the results of a step.
-    pub(in crate::alerting) fn decide(
+    pub(super) fn decide(
         &mut self,
         key: &GroupKey,
         at: StepPosition,

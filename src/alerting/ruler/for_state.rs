@@ -40,7 +40,7 @@ pub(in crate::alerting) fn known_alerts(state: &State, tenant: &TenantId, name: 
 
 /// Returns those of the `present` alerts of one rule that were active before `slot`. `known` gives the
 /// [`known_alerts`] of a name. An error is transient.
-pub(in crate::alerting) async fn restore(
+pub(super) async fn restore(
     querier: GroupQuerier<'_>,
     present: &BTreeSet<Labels>,
     known: impl FnOnce(&str) -> BTreeSet<Labels>,

@@ -44,7 +44,7 @@ impl RuleResultWriter {
     }
 
     /// Runs the writes of all groups until dropped.
-    pub(in crate::alerting) async fn run(&self) {
+    pub(super) async fn run(&self) {
         let mut tasks = JoinSet::new();
         loop {
             self.opened.notified().await;
@@ -154,11 +154,7 @@ fn build_batch(tenant: &TenantId, all: &[Arc<Results>]) -> BatchBuilder {
 }
 
 /// Appends a series of a query's result.
-pub(in crate::alerting) fn push(
-    builder: &mut BatchBuilder,
-    labels: &Labels,
-    samples: impl IntoIterator<Item = (i64, Sample)>,
-) {
+pub(super) fn push(builder: &mut BatchBuilder, labels: &Labels, samples: impl IntoIterator<Item = (i64, Sample)>) {
     for (t, sample) in samples {
         match sample {
             Sample::Float(v) => builder.float(SampleRow { t, v, start: 0 }),

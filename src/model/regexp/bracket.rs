@@ -6,10 +6,9 @@
 
 use regex_syntax::hir::{ClassUnicode, ClassUnicodeRange};
 
-use super::SyntaxError;
-use super::class;
 use super::escape::{Rune, escape};
 use super::parse::consumed;
+use super::{SyntaxError, class};
 
 /// Parses the class at the start of `input`, and returns it with the remaining text. `fold` ignores case.
 pub(super) fn bracket(input: &str, fold: bool) -> Result<(ClassUnicode, &str), SyntaxError> {

@@ -7,10 +7,9 @@
 
 use regex_syntax::hir::{Capture, Class, ClassUnicode, ClassUnicodeRange, Dot, Hir, Look, Repetition};
 
-use super::SyntaxError;
 use super::bracket::bracket;
-use super::class;
 use super::escape::{Rune, escape};
+use super::{SyntaxError, class};
 
 /// Maximum repeat count. The counts of nested repetitions are multiplied.
 const MAX_REPEAT: i64 = 1000;

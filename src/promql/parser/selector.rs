@@ -6,8 +6,7 @@
 
 use std::sync::Arc;
 
-use super::PATTERN_BYTES;
-use super::{Parser, SyntaxContext};
+use super::{PATTERN_BYTES, Parser, SyntaxContext};
 use crate::model::regexp::{check_length, working_bytes};
 use crate::model::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher};
 use crate::promql::ast::{Expr, ExprId, Shift, VectorSelector};

@@ -14,8 +14,8 @@
 //! *Invariants:* a list never decides which series a query finds, so it needs no invalidation. It relies only on a
 //! series id keeping its labels within a head.
 //!
-//! *Not here:* which series match (`query::cache::match_cache`), selections that overlap blocks (`query::cache::flushed`), results
-//! (`query::results_cache`).
+//! *Not here:* which series match (`query::cache::match_cache`), selections that overlap blocks
+//! (`query::cache::flushed`), results (`query::results_cache`).
 
 use std::sync::Arc;
 

@@ -12,7 +12,8 @@
 //!
 //! *Invariants:* an answer is the same with a cache as without.
 //!
-//! *Not here:* results (`query::results_cache`), pieces of blocks (`block::read::pieces`), their bytes (`store::cache`).
+//! *Not here:* results (`query::results_cache`), pieces of blocks (`block::read::pieces`), their bytes
+//! (`store::cache`).
 
 mod flushed;
 mod flushed_lists;

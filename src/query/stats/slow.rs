@@ -41,6 +41,8 @@ impl SlowLog {
             JobOutcome::Abandoned => ("abandoned", None),
         };
         tracing::warn!(
+            // Log filters select the slow-query log by this name.
+            target: "metrolith::query::slow",
             id = %active.id,
             tenant = active.job.tenant.as_str(),
             kind = active.job.kind.as_str(),
