@@ -5,24 +5,15 @@
 //!
 //! *Not here:* the estimate for one sender (`sender`), when the command is proposed (`waits`).
 
-use prost::Message;
-
 use super::codec::read_message;
-use super::command::{Command, reply};
+use super::command::{Command, message_command, reply};
 use super::state::State;
 use crate::codec::{ByteReader, Malformed};
 use crate::proto::alerting::{RecordArrivals, Sender, SenderReport, Senders};
 
 const PRUNE_INTERVAL_MS: u64 = 60_000;
 
-impl Command for RecordArrivals {
-    type CommandReply = ();
-    const KIND: u8 = 22;
-
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend(self.encode_to_vec());
-    }
-}
+message_command!(22 RecordArrivals -> ());
 
 pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     let RecordArrivals { now_ms, reports } = read_message(r)?;

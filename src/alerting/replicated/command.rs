@@ -45,6 +45,21 @@ pub trait Command {
     }
 }
 
+/// Makes a protobuf message the command with this number and this reply.
+macro_rules! message_command {
+    ($kind:literal $message:ident -> $reply:ty) => {
+        impl Command for $message {
+            type CommandReply = $reply;
+            const KIND: u8 = $kind;
+
+            fn put(&self, out: &mut Vec<u8>) {
+                out.extend(prost::Message::encode_to_vec(self));
+            }
+        }
+    };
+}
+pub(in crate::alerting) use message_command;
+
 /// The payload of a successful reply.
 pub trait CommandReply: Sized {
     fn put(&self, out: &mut Vec<u8>);

@@ -13,7 +13,7 @@ use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::codec::read_message;
-use super::command::{Command, reply};
+use super::command::{Command, message_command, reply};
 use super::definition::{GroupDefaults, GroupKey};
 use super::state::State;
 use crate::codec::{ByteReader, Malformed};
@@ -21,14 +21,7 @@ use crate::config::{Config, Limits, LiveConfig};
 use crate::model::{NodeId, TenantId};
 use crate::proto::alerting::{SetDefaults, Timing, Timings};
 
-impl Command for SetDefaults {
-    type CommandReply = ();
-    const KIND: u8 = 18;
-
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend(self.encode_to_vec());
-    }
-}
+message_command!(18 SetDefaults -> ());
 
 pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     let (command, defaults) = (read_message::<SetDefaults>(r)?, &mut state.defaults);

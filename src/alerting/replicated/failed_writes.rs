@@ -2,22 +2,13 @@
 //!
 //! *Not here:* what is remembered, and for how long (`ingest::retries`), proposing (`failed_writes_client`).
 
-use prost::Message;
-
 use super::codec::read_message;
-use super::command::{Command, reply};
+use super::command::{Command, message_command, reply};
 use super::state::State;
 use crate::codec::{ByteReader, Malformed};
 use crate::proto::alerting::FailedWrite;
 
-impl Command for FailedWrite {
-    type CommandReply = ();
-    const KIND: u8 = 23;
-
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend(self.encode_to_vec());
-    }
-}
+message_command!(23 FailedWrite -> ());
 
 pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     state.failed_writes.insert(read_message::<FailedWrite>(r)?);

@@ -4,23 +4,14 @@
 //!
 //! *Not here:* replacing all groups of files (`command`), when these commands are proposed (`rule_files`).
 
-use prost::Message;
-
 use super::codec::read_message;
-use super::command::{Command, SetFiles, reply};
+use super::command::{Command, SetFiles, message_command, reply};
 use super::definition::GroupOrigin;
 use super::state::{CommandRejection, State};
 use crate::codec::{ByteReader, Malformed};
 use crate::proto::alerting::{ReleaseFiles, SetFirstFiles};
 
-impl Command for SetFirstFiles {
-    type CommandReply = ();
-    const KIND: u8 = 19;
-
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend(self.encode_to_vec());
-    }
-}
+message_command!(19 SetFirstFiles -> ());
 
 impl SetFirstFiles {
     pub(in crate::alerting) fn of(command: &SetFiles) -> Self {
@@ -43,15 +34,8 @@ pub(super) fn apply_first(state: &mut State, index: u64, r: &mut ByteReader<'_>)
     SetFiles::apply(state, index, &mut ByteReader::new(&command.files))
 }
 
-impl Command for ReleaseFiles {
-    /// The number of nodes that still have files.
-    type CommandReply = u64;
-    const KIND: u8 = 20;
-
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend(self.encode_to_vec());
-    }
-}
+// The reply is the number of nodes that still have files.
+message_command!(20 ReleaseFiles -> u64);
 
 /// Forgets the files of some nodes. The groups of files go with the last one.
 pub(super) fn apply_release(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {

@@ -5,22 +5,13 @@
 //!
 //! *Not here:* the meaning of levels (`meta::protocol`), when the command is proposed (`client`).
 
-use prost::Message;
-
 use super::codec::read_message;
-use super::command::{Command, reply};
+use super::command::{Command, message_command, reply};
 use super::state::State;
 use crate::codec::{ByteReader, Malformed};
 use crate::proto::alerting::RaiseLevel;
 
-impl Command for RaiseLevel {
-    type CommandReply = ();
-    const KIND: u8 = 13;
-
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend(self.encode_to_vec());
-    }
-}
+message_command!(13 RaiseLevel -> ());
 
 pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     state.level = state.level.max(read_message::<RaiseLevel>(r)?.level);

@@ -3,10 +3,8 @@
 //!
 //! *Not here:* when slots are skipped (`pace`).
 
-use prost::Message;
-
 use super::codec::read_message;
-use super::command::{Command, DecisionBase, reply};
+use super::command::{Command, DecisionBase, message_command, reply};
 use super::state::State;
 use crate::codec::{ByteReader, Malformed};
 use crate::proto::alerting::MissSlots;
@@ -19,14 +17,7 @@ impl MissSlots {
     }
 }
 
-impl Command for MissSlots {
-    type CommandReply = ();
-    const KIND: u8 = 14;
-
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend(self.encode_to_vec());
-    }
-}
+message_command!(14 MissSlots -> ());
 
 pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     let command = read_message::<MissSlots>(r)?;

@@ -2,22 +2,13 @@
 //!
 //! *Not here:* the record (`open_alerts`), when the command is proposed (`notify::queue`).
 
-use prost::Message;
-
 use super::codec::read_message;
-use super::command::{Command, reply};
+use super::command::{Command, message_command, reply};
 use super::state::State;
 use crate::codec::{ByteReader, Malformed};
 use crate::proto::alerting::UpdateOpenAlerts;
 
-impl Command for UpdateOpenAlerts {
-    type CommandReply = ();
-    const KIND: u8 = 21;
-
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend(self.encode_to_vec());
-    }
-}
+message_command!(21 UpdateOpenAlerts -> ());
 
 pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     state.open_alerts.apply(read_message(r)?).ok_or_else(|| r.malformed("open alerts"))?;

@@ -2,10 +2,8 @@
 //!
 //! *Not here:* the groups (`pushed`), when the command is proposed (`api`, `scrape::internal`).
 
-use prost::Message;
-
 use super::codec::read_message;
-use super::command::{Command, reply};
+use super::command::{Command, message_command, reply};
 use super::pushed::Pushed;
 use super::state::{CommandRejection, State};
 use crate::codec::{ByteReader, Malformed};
@@ -19,14 +17,7 @@ impl ChangePushed {
     }
 }
 
-impl Command for ChangePushed {
-    type CommandReply = ();
-    const KIND: u8 = 25;
-
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend(self.encode_to_vec());
-    }
-}
+message_command!(25 ChangePushed -> ());
 
 pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     Ok(reply(state.pushed.apply(read_message(r)?).map_err(CommandRejection::Invalid)))

@@ -8,10 +8,8 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use prost::Message;
-
 use super::codec::read_message;
-use super::command::{Command, reply};
+use super::command::{Command, message_command, reply};
 use super::definition::{GroupKey, labels_of};
 use super::state::{RemovedRule, RuleGroup, State};
 use crate::codec::{ByteReader, Malformed};
@@ -70,14 +68,7 @@ fn may_produce(name: &str, rule_labels: &BTreeMap<String, String>, series: &Labe
     rule_name(series) == name && has_labels
 }
 
-impl Command for ForgetRules {
-    type CommandReply = ();
-    const KIND: u8 = 15;
-
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend(self.encode_to_vec());
-    }
-}
+message_command!(15 ForgetRules -> ());
 
 pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     for id in read_message::<ForgetRules>(r)?.ids {

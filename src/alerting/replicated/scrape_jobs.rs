@@ -7,23 +7,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use prost::Message;
-
 use super::codec::read_message;
-use super::command::{Command, reply};
+use super::command::{Command, message_command, reply};
 use super::state::State;
 use crate::codec::{ByteReader, Malformed};
 use crate::model::NodeId;
 use crate::proto::alerting::{AnnounceJobs, ScrapeJobs};
 
-impl Command for AnnounceJobs {
-    type CommandReply = ();
-    const KIND: u8 = 24;
-
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend(self.encode_to_vec());
-    }
-}
+message_command!(24 AnnounceJobs -> ());
 
 pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     let AnnounceJobs { node, jobs, departed } = read_message(r)?;

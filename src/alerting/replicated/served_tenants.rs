@@ -8,23 +8,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use prost::Message;
-
 use super::codec::read_message;
-use super::command::{Command, reply};
+use super::command::{Command, message_command, reply};
 use super::state::State;
 use crate::codec::{ByteReader, Malformed};
 use crate::model::{NodeId, TenantId};
 use crate::proto::alerting::ServedTenants;
 
-impl Command for ServedTenants {
-    type CommandReply = ();
-    const KIND: u8 = 17;
-
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend(self.encode_to_vec());
-    }
-}
+message_command!(17 ServedTenants -> ());
 
 /// `None` stands for all tenants.
 pub(in crate::alerting) fn command(node: NodeId, tenants: Option<&BTreeSet<TenantId>>) -> ServedTenants {

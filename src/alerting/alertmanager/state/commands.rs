@@ -12,7 +12,7 @@ use super::codec::{decode_config, decode_silence};
 use super::data::{State, TenantState};
 use super::feed::Changes;
 use super::{alerts, groups};
-use crate::alerting::replicated::command::{Command, CommandReply, VERSION, reply};
+use crate::alerting::replicated::command::{Command, CommandReply, VERSION, message_command, reply};
 use crate::alerting::replicated::state::CommandRejection;
 use crate::alertmanager::silence::SilenceId;
 use crate::codec::{ByteReader, Malformed, put_varint};
@@ -32,14 +32,7 @@ pub(super) struct Applying<'a> {
 
 macro_rules! commands {
     ($($kind:literal $message:ident => $apply:ident -> $reply:ty;)*) => {
-        $(impl Command for $message {
-            type CommandReply = $reply;
-            const KIND: u8 = $kind;
-
-            fn put(&self, out: &mut Vec<u8>) {
-                out.extend(self.encode_to_vec());
-            }
-        })*
+        $(message_command!($kind $message -> $reply);)*
 
         /// Whether an entry of the alerting group belongs to the Alertmanager.
         pub(crate) fn is_command(entry: &[u8]) -> bool {
