@@ -15,6 +15,7 @@
 //!
 //! *Not here:* the HTTP route (`api`), the metrics of each module (its `Metrics`).
 
+pub(crate) mod add;
 mod compat;
 #[doc(hidden)]
 pub mod exposition;

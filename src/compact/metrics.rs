@@ -11,6 +11,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
+use crate::telemetry::add::{add, add_in};
+
 #[derive(Debug, Clone)]
 pub struct Metrics {
     compactions: Counter,
@@ -36,40 +38,23 @@ pub struct Metrics {
 impl Metrics {
     /// Registers the metrics of this module.
     pub fn register(registry: &mut Registry) -> Self {
-        let m = Self {
-            compactions: Counter::default(),
-            blocks: Counter::default(),
-            samples: Counter::default(),
-            bytes_in: Counter::default(),
-            bytes_out: Counter::default(),
-            seconds: Histogram::new(exponential_buckets(0.1, 2.0, 14)),
-            expired: Counter::default(),
-            rewritten: Counter::default(),
-            upgraded: Counter::default(),
-            rollups: Counter::default(),
-            failures: Counter::default(),
-            failed_tables: Gauge::default(),
-            quarantined: Gauge::default(),
-        };
         let r = registry.sub_registry_with_prefix("compaction");
-        r.register("compactions", "Compactions committed, each for one period of a tenant", m.compactions.clone());
-        r.register("blocks", "Input blocks merged", m.blocks.clone());
-        r.register("samples", "Samples rewritten", m.samples.clone());
-        r.register_with_unit("read", "Size of the input blocks", Unit::Bytes, m.bytes_in.clone());
-        r.register_with_unit("written", "Size of the output blocks", Unit::Bytes, m.bytes_out.clone());
-        r.register_with_unit("duration", "Time to compact one period of a tenant", Unit::Seconds, m.seconds.clone());
-        r.register(
-            "expired_blocks",
-            "Blocks removed because their samples are older than the retention",
-            m.expired.clone(),
-        );
-        r.register("rewritten_blocks", "Blocks rewritten to remove deleted or expired series", m.rewritten.clone());
-        r.register("upgraded_blocks", "Blocks rewritten in the current version of the format", m.upgraded.clone());
-        r.register("rollups", "Periods of a tenant whose rollups were written or merged", m.rollups.clone());
-        r.register("failures", "Compactions that failed and will be retried", m.failures.clone());
-        r.register("failed_tables", "Tables whose compaction failed in the last pass", m.failed_tables.clone());
-        r.register("quarantined_blocks", "Unreadable blocks excluded from compaction", m.quarantined.clone());
-        m
+        let seconds = Histogram::new(exponential_buckets(0.1, 2.0, 14));
+        Self {
+            compactions: add(r, "compactions", "Compactions committed, each for one period of a tenant"),
+            blocks: add(r, "blocks", "Input blocks merged"),
+            samples: add(r, "samples", "Samples rewritten"),
+            bytes_in: add_in(r, "read", "Size of the input blocks", Unit::Bytes, Counter::default()),
+            bytes_out: add_in(r, "written", "Size of the output blocks", Unit::Bytes, Counter::default()),
+            seconds: add_in(r, "duration", "Time to compact one period of a tenant", Unit::Seconds, seconds),
+            expired: add(r, "expired_blocks", "Blocks removed because their samples are older than the retention"),
+            rewritten: add(r, "rewritten_blocks", "Blocks rewritten to remove deleted or expired series"),
+            upgraded: add(r, "upgraded_blocks", "Blocks rewritten in the current version of the format"),
+            rollups: add(r, "rollups", "Periods of a tenant whose rollups were written or merged"),
+            failures: add(r, "failures", "Compactions that failed and will be retried"),
+            failed_tables: add(r, "failed_tables", "Tables whose compaction failed in the last pass"),
+            quarantined: add(r, "quarantined_blocks", "Unreadable blocks excluded from compaction"),
+        }
     }
 
     /// Records a committed compaction.

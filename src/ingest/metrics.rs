@@ -13,6 +13,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
+use crate::telemetry::add::{add, add_in};
+
 /// Why an attempt to deliver a shard's rows has to be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RetryReason {
@@ -100,72 +102,53 @@ pub struct Metrics {
 
 impl Metrics {
     /// Registers the metrics of this module.
-    pub fn register(registry: &mut Registry) -> Self {
+    pub fn register(r: &mut Registry) -> Self {
+        let write_seconds = Histogram::new(exponential_buckets(0.0005, 2.0, 16));
+        let flush_seconds = Histogram::new(exponential_buckets(0.01, 2.0, 14));
         let m = Self {
-            write_seconds: Histogram::new(exponential_buckets(0.0005, 2.0, 16)),
-            inflight_bytes: Gauge::default(),
-            refused: Family::default(),
-            untranslated: Family::default(),
-            overloaded: Counter::default(),
-            influx_text_fields: Counter::default(),
-            head_series: Gauge::default(),
-            head_samples: Gauge::default(),
-            head_bytes: Gauge::default(),
-            head_unrelieved: Gauge::default(),
-            backlog_bytes: Gauge::default(),
-            flushes: Counter::default(),
-            flush_failures: Counter::default(),
-            forwarded_rows: Counter::default(),
-            forwarded_bytes: Counter::default(),
-            ha_dropped: Counter::default(),
-            unchecked: Counter::default(),
-            retries: Family::default(),
-            flush_seconds: Histogram::new(exponential_buckets(0.01, 2.0, 14)),
-            flushed_samples: Counter::default(),
-            flushed_bytes: Counter::default(),
+            write_seconds: add_in(r, "write", "Time to store a write request durably", Unit::Seconds, write_seconds),
+            inflight_bytes: add_in(r, "write_inflight", "In-flight request bytes", Unit::Bytes, Gauge::default()),
+            refused: add(r, "write_requests_refused", "Write requests rejected in full or in part, by HTTP status"),
+            untranslated: add(
+                r,
+                "otlp_untranslated_points",
+                "OTLP data points that could not be turned into samples, by reason",
+            ),
+            overloaded: add(r, "write_overloaded", "Write requests rejected with 503 due to overload"),
+            influx_text_fields: add(
+                r,
+                "influx_skipped_fields",
+                "Fields of Influx lines that were skipped because they hold text",
+            ),
+            ha_dropped: add(r, "ha_samples_dropped", "Samples dropped because their HA replica is not elected"),
+            unchecked: add(r, "write_unchecked_samples", "Samples that could not be compared with flushed ones"),
+            head_series: add(r, "head_series", "Series in memory"),
+            head_samples: add(r, "head_samples", "Samples in memory"),
+            head_bytes: add_in(r, "head", "Memory of all heads", Unit::Bytes, Gauge::default()),
+            head_unrelieved: add(
+                r,
+                "head_memory_unrelieved",
+                "1 while heads hold three quarters of head.max_memory_bytes and a flush would free little",
+            ),
+            backlog_bytes: add_in(
+                r,
+                "flush_backlog",
+                "Bytes of closed windows that are not in the bucket",
+                Unit::Bytes,
+                Gauge::default(),
+            ),
+            forwarded_rows: add(r, "distributor_forwarded_rows", "Series rows stored by leaders on other nodes"),
+            forwarded_bytes: add(r, "distributor_forwarded_bytes", "Bytes of rows sent to leaders on other nodes"),
+            retries: add(r, "distributor_retries", "Retried attempts to deliver rows to a shard leader, by reason"),
+            flushes: add(r, "flushes", "Windows written to the bucket"),
+            flush_failures: add(r, "flush_failures", "Flushes that failed and will be retried"),
+            flush_seconds: add_in(r, "flush", "Time to flush a window", Unit::Seconds, flush_seconds),
+            flushed_samples: add(r, "flushed_samples", "Samples written to the bucket"),
+            flushed_bytes: add(r, "flushed_bytes", "Bytes written to the bucket"),
         };
-        let s = Unit::Seconds;
-        let help = "Time to store a write request durably";
-        registry.register_with_unit("write", help, s.clone(), m.write_seconds.clone());
-        let bytes = Unit::Bytes;
-        registry.register_with_unit(
-            "write_inflight",
-            "In-flight request bytes",
-            bytes.clone(),
-            m.inflight_bytes.clone(),
-        );
         [400, 503].into_iter().for_each(|code| drop(m.refused.get_or_create(&RefusedLabel { code })));
-        let help = "Write requests rejected in full or in part, by HTTP status";
-        registry.register("write_requests_refused", help, m.refused.clone());
-        let help = "OTLP data points that could not be turned into samples, by reason";
-        registry.register("otlp_untranslated_points", help, m.untranslated.clone());
-        registry.register("write_overloaded", "Write requests rejected with 503 due to overload", m.overloaded.clone());
-        let help = "Fields of Influx lines that were skipped because they hold text";
-        registry.register("influx_skipped_fields", help, m.influx_text_fields.clone());
-        let help = "Samples dropped because their HA replica is not elected";
-        registry.register("ha_samples_dropped", help, m.ha_dropped.clone());
-        let help = "Samples that could not be compared with flushed ones";
-        registry.register("write_unchecked_samples", help, m.unchecked.clone());
-        registry.register("head_series", "Series in memory", m.head_series.clone());
-        registry.register("head_samples", "Samples in memory", m.head_samples.clone());
-        registry.register_with_unit("head", "Memory of all heads", bytes.clone(), m.head_bytes.clone());
-        let help = "1 while heads hold three quarters of head.max_memory_bytes and a flush would free little";
-        registry.register("head_memory_unrelieved", help, m.head_unrelieved.clone());
-        let help = "Bytes of closed windows that are not in the bucket";
-        registry.register_with_unit("flush_backlog", help, bytes, m.backlog_bytes.clone());
-        let help = "Series rows stored by leaders on other nodes";
-        registry.register("distributor_forwarded_rows", help, m.forwarded_rows.clone());
-        let help = "Bytes of rows sent to leaders on other nodes";
-        registry.register("distributor_forwarded_bytes", help, m.forwarded_bytes.clone());
         // Create all series at zero, or `rate` would miss their first increments.
         RetryReason::ALL.into_iter().for_each(|reason| drop(m.retries.get_or_create(&RetryLabel { reason })));
-        let help = "Retried attempts to deliver rows to a shard leader, by reason";
-        registry.register("distributor_retries", help, m.retries.clone());
-        registry.register("flushes", "Windows written to the bucket", m.flushes.clone());
-        registry.register("flush_failures", "Flushes that failed and will be retried", m.flush_failures.clone());
-        registry.register_with_unit("flush", "Time to flush a window", s, m.flush_seconds.clone());
-        registry.register("flushed_samples", "Samples written to the bucket", m.flushed_samples.clone());
-        registry.register("flushed_bytes", "Bytes written to the bucket", m.flushed_bytes.clone());
         m
     }
 

@@ -18,6 +18,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::jobs::active::{ActiveQuery, QueryKind};
 use crate::promql::stepwise::StepDependency;
+use crate::telemetry::add::{add, add_in};
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct QueryLabels {
@@ -103,23 +104,23 @@ pub struct Metrics {
 
 impl Metrics {
     /// Registers the metrics of this module.
-    pub fn register(registry: &mut Registry) -> Self {
+    pub fn register(r: &mut Registry) -> Self {
+        let seconds = Histogram::new(exponential_buckets(0.001, 2.0, 18));
         let m = Self {
-            queries: Family::default(),
-            seconds: Histogram::new(exponential_buckets(0.001, 2.0, 18)),
-            samples: Counter::default(),
-            fetched_bytes: Counter::default(),
-            fetch_requests: Counter::default(),
-            cache_requests: Family::default(),
-            cache_bytes: Gauge::default(),
-            cache_evicted: Counter::default(),
-            distributed: Family::default(),
+            queries: add(r, "queries", "Queries by kind and outcome"),
+            seconds: add_in(r, "query", "Duration of queries", Unit::Seconds, seconds),
+            samples: add(r, "query_samples", "Samples read by queries"),
+            fetched_bytes: add(r, "query_fetched_bytes", "Bytes queries fetched from the bucket"),
+            fetch_requests: add(r, "query_fetch_requests", "Requests queries sent to the bucket"),
+            cache_requests: add(r, "query_results_cache_requests", "Range queries by results cache outcome"),
+            cache_bytes: add(r, "query_results_cache_bytes", "Size of the results cache"),
+            distributed: add(
+                r,
+                "query_distributed",
+                "Evaluations that pushed aggregations down to other nodes, by outcome",
+            ),
+            cache_evicted: add(r, "query_results_cache_evicted", "Queries evicted from the results cache"),
         };
-        registry.register("queries", "Queries by kind and outcome", m.queries.clone());
-        registry.register_with_unit("query", "Duration of queries", Unit::Seconds, m.seconds.clone());
-        registry.register("query_samples", "Samples read by queries", m.samples.clone());
-        registry.register("query_fetched_bytes", "Bytes queries fetched from the bucket", m.fetched_bytes.clone());
-        registry.register("query_fetch_requests", "Requests queries sent to the bucket", m.fetch_requests.clone());
         for outcome in [CacheOutcome::Hit, CacheOutcome::Partial, CacheOutcome::Miss] {
             // Export zero from the start, so that `rate` sees the first increment.
             drop(m.cache_requests.get_or_create(&CacheLabels { outcome, reason: None }));
@@ -127,13 +128,6 @@ impl Metrics {
         for outcome in [Distribution::Merged, Distribution::Whole] {
             drop(m.distributed.get_or_create(&DistributedLabels { outcome }));
         }
-        let help = "Range queries by results cache outcome";
-        registry.register("query_results_cache_requests", help, m.cache_requests.clone());
-        registry.register("query_results_cache_bytes", "Size of the results cache", m.cache_bytes.clone());
-        let help = "Evaluations that pushed aggregations down to other nodes, by outcome";
-        registry.register("query_distributed", help, m.distributed.clone());
-        let help = "Queries evicted from the results cache";
-        registry.register("query_results_cache_evicted", help, m.cache_evicted.clone());
         m
     }
 

@@ -10,6 +10,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
+use crate::telemetry::add::{add, add_in};
+
 /// Label set of per-group metrics.
 pub(crate) type GroupLabels = [(&'static str, u64); 1];
 
@@ -52,53 +54,38 @@ impl Metrics {
     pub fn register(registry: &mut Registry) -> Self {
         let r = registry.sub_registry_with_prefix("raft");
         let seconds = || Histogram::new(exponential_buckets(0.000_1, 2.0, 16));
-        let this = Self {
-            log_written: Counter::default(),
-            log_entries: Counter::default(),
-            log_fsync: seconds(),
-            log_slow_fsyncs: Counter::default(),
-            log_batch_bytes: Histogram::new(exponential_buckets(256.0, 4.0, 9)),
+        let log_batch_bytes = Histogram::new(exponential_buckets(256.0, 4.0, 9));
+        let m = Self {
+            log_written: add_in(r, "log_written", "Bytes written to the log", Unit::Bytes, Counter::default()),
+            log_entries: add(r, "log_entries", "Entries written to the log"),
+            log_fsync: add_in(r, "log_fsync", "Duration of a log fsync", Unit::Seconds, seconds()),
+            log_slow_fsyncs: add(r, "log_slow_fsyncs", "Log fsyncs that took over half a second"),
+            log_batch_bytes: add_in(r, "log_batch", "Size of one group commit", Unit::Bytes, log_batch_bytes),
             log_batch_entries: Histogram::new(exponential_buckets(1.0, 2.0, 11)),
-            log_segments: Gauge::default(),
-            log_live: Gauge::default(),
-            log_cached: Gauge::default(),
-            log_stalled: Gauge::default(),
-            log_reads: Counter::default(),
-            log_truncated_bytes: Counter::default(),
-            proposals: Counter::default(),
-            proposals_failed: Counter::default(),
-            read_indexes: Counter::default(),
-            applied: Counter::default(),
-            apply_lag: Family::default(),
-            quiesced_groups: Gauge::default(),
-            snapshots: Counter::default(),
-            snapshots_failed: Counter::default(),
-            snapshot_bytes: Counter::default(),
-            snapshot_seconds: seconds(),
+            log_segments: add(r, "log_segments", "Segment files of the log"),
+            log_live: add_in(r, "log_live", "Bytes in all segments of the log", Unit::Bytes, Gauge::default()),
+            log_cached: add_in(r, "log_cached", "Recent entries kept in memory", Unit::Bytes, Gauge::default()),
+            log_stalled: add(r, "log_stalled", "1 while the log waits for disk space"),
+            log_reads: add(r, "log_reads", "Entries read back from segments"),
+            log_truncated_bytes: add_in(
+                r,
+                "log_cut",
+                "Torn bytes truncated at start-up",
+                Unit::Bytes,
+                Counter::default(),
+            ),
+            proposals: add(r, "proposals", "Entries proposed"),
+            proposals_failed: add(r, "proposals_failed", "Proposals that returned an error"),
+            read_indexes: add(r, "read_indexes", "Linearizable read barriers"),
+            applied: add(r, "applied_entries", "Entries applied to state machines"),
+            quiesced_groups: add(r, "quiet_groups", "Quiesced (idle) groups on this node"),
+            apply_lag: add(r, "apply_lag_entries", "Entries durable on this node but not yet applied"),
+            snapshots: add(r, "snapshots", "Snapshots written"),
+            snapshots_failed: add(r, "snapshots_failed", "Snapshots that could not be written"),
+            snapshot_bytes: add_in(r, "snapshot_written", "Bytes of snapshots", Unit::Bytes, Counter::default()),
+            snapshot_seconds: add_in(r, "snapshot", "Time to write a snapshot", Unit::Seconds, seconds()),
         };
-        let bytes = || Unit::Bytes;
-        r.register_with_unit("log_written", "Bytes written to the log", bytes(), this.log_written.clone());
-        r.register("log_entries", "Entries written to the log", this.log_entries.clone());
-        r.register_with_unit("log_fsync", "Duration of a log fsync", Unit::Seconds, this.log_fsync.clone());
-        r.register("log_slow_fsyncs", "Log fsyncs that took over half a second", this.log_slow_fsyncs.clone());
-        r.register_with_unit("log_batch", "Size of one group commit", bytes(), this.log_batch_bytes.clone());
-        r.register("log_batch_entries", "Entries in one group commit", this.log_batch_entries.clone());
-        r.register("log_segments", "Segment files of the log", this.log_segments.clone());
-        r.register_with_unit("log_live", "Bytes in all segments of the log", bytes(), this.log_live.clone());
-        r.register_with_unit("log_cached", "Recent entries kept in memory", bytes(), this.log_cached.clone());
-        r.register("log_stalled", "1 while the log waits for disk space", this.log_stalled.clone());
-        r.register("log_reads", "Entries read back from segments", this.log_reads.clone());
-        r.register_with_unit("log_cut", "Torn bytes truncated at start-up", bytes(), this.log_truncated_bytes.clone());
-        r.register("proposals", "Entries proposed", this.proposals.clone());
-        r.register("proposals_failed", "Proposals that returned an error", this.proposals_failed.clone());
-        r.register("read_indexes", "Linearizable read barriers", this.read_indexes.clone());
-        r.register("applied_entries", "Entries applied to state machines", this.applied.clone());
-        r.register("quiet_groups", "Quiesced (idle) groups on this node", this.quiesced_groups.clone());
-        r.register("apply_lag_entries", "Entries durable on this node but not yet applied", this.apply_lag.clone());
-        r.register("snapshots", "Snapshots written", this.snapshots.clone());
-        r.register("snapshots_failed", "Snapshots that could not be written", this.snapshots_failed.clone());
-        r.register_with_unit("snapshot_written", "Bytes of snapshots", bytes(), this.snapshot_bytes.clone());
-        r.register_with_unit("snapshot", "Time to write a snapshot", Unit::Seconds, this.snapshot_seconds.clone());
-        this
+        r.register("log_batch_entries", "Entries in one group commit", m.log_batch_entries.clone());
+        m
     }
 }
