@@ -70,8 +70,12 @@ pub fn put_f64(buf: &mut Vec<u8>, v: f64) {
 
 /// Appends a length-prefixed string.
 pub fn put_str(buf: &mut Vec<u8>, text: &str) {
-    put_varint(buf, text.len() as u64);
-    buf.extend_from_slice(text.as_bytes());
+    put_bytes(buf, text.as_bytes());
+}
+
+pub(crate) fn put_bytes(buf: &mut Vec<u8>, bytes: &[u8]) {
+    put_varint(buf, bytes.len() as u64);
+    buf.extend_from_slice(bytes);
 }
 
 /// The input is not valid in this format.

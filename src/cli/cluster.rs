@@ -20,7 +20,6 @@ mod progress;
 mod table;
 mod view;
 
-use std::io::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -28,6 +27,7 @@ use clap::Subcommand;
 use serde_json::Value;
 
 use super::server;
+use super::table::print;
 use crate::env::work::WaitFor;
 use progress::ChangeGoal;
 use view::ClusterStatus;
@@ -254,14 +254,5 @@ const ALL_IN_PLACE: &str = "all replicas are where they should be";
 impl CopiesArgs {
     fn parameter(&self) -> (&'static str, String) {
         ("fewer_copies", self.fewer_copies.to_string())
-    }
-}
-
-/// Writes to standard output.
-fn print(text: &str) -> anyhow::Result<()> {
-    match std::io::stdout().lock().write_all(text.as_bytes()) {
-        // The reader closed the pipe (`| head`).
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-        outcome => outcome.context("writing to standard output"),
     }
 }

@@ -201,7 +201,7 @@ async fn open_as_stored(store: &Arc<dyn ObjectStore>, block: &Block) -> anyhow::
     Ok(OpenBlock::new(&footers, &PieceCache::new(PIECE_CACHE_BYTES)))
 }
 
-fn print(text: &str) -> anyhow::Result<()> {
+pub(super) fn print(text: &str) -> anyhow::Result<()> {
     match std::io::stdout().lock().write_all(text.as_bytes()) {
         // The reader closed the pipe (`| head`).
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use url::Url;
 
 use super::de::optional_path;
-use super::inline::{expand_http, with_http_config};
+use super::inline::{expand_http, with_defaults, with_http_config};
 
 /// The headers that `http_headers` must not set, as in Prometheus, and `Transfer-Encoding`, which would corrupt the
 /// request.
@@ -88,21 +88,15 @@ pub struct BasicAuth {
     pub password_file: Option<PathBuf>,
 }
 
-/// The value of the `Authorization` header.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Authorization {
-    /// The scheme, such as `Bearer`.
-    #[serde(rename = "type")]
-    pub kind: String,
-    pub credentials: Secret,
-    #[serde(deserialize_with = "optional_path")]
-    pub credentials_file: Option<PathBuf>,
-}
-
-impl Default for Authorization {
-    fn default() -> Self {
-        Self { kind: "Bearer".into(), credentials: Secret::default(), credentials_file: None }
+with_defaults! {
+    /// The value of the `Authorization` header.
+    pub struct Authorization {
+        /// The scheme, such as `Bearer`.
+        #[serde(rename = "type")]
+        pub kind: String = "Bearer".into(),
+        pub credentials: Secret,
+        #[serde(deserialize_with = "optional_path")]
+        pub credentials_file: Option<PathBuf>,
     }
 }
 

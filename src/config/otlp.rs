@@ -4,27 +4,29 @@
 
 use serde::{Deserialize, Deserializer};
 
-/// The `otlp` section.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Otlp {
-    pub(crate) translation_strategy: TranslationStrategy,
-    /// Resource attributes that become labels of every series.
-    #[serde(deserialize_with = "attribute_names")]
-    pub(crate) promote_resource_attributes: Vec<String>,
-    pub(crate) promote_all_resource_attributes: bool,
-    /// Exceptions to `promote_all_resource_attributes`.
-    #[serde(deserialize_with = "attribute_names")]
-    pub(crate) ignore_resource_attributes: Vec<String>,
-    /// Whether `target_info` also has the attributes that `job` and `instance` are made of.
-    pub(crate) keep_identifying_resource_attributes: bool,
-    /// Whether series get `otel_scope_*` labels.
-    pub(crate) promote_scope_metadata: bool,
-    /// Whether histograms with explicit bounds become native histograms with custom buckets.
-    pub(crate) convert_histograms_to_nhcb: bool,
-    /// Whether a label name that begins with a single underscore gets the prefix `key`.
-    pub(crate) label_name_underscore_sanitization: bool,
-    pub(crate) label_name_preserve_multiple_underscores: bool,
+use super::inline::with_defaults;
+
+with_defaults! {
+    /// The `otlp` section.
+    pub struct Otlp {
+        pub(crate) translation_strategy: TranslationStrategy = TranslationStrategy::UnderscoreEscapingWithSuffixes,
+        /// Resource attributes that become labels of every series.
+        #[serde(deserialize_with = "attribute_names")]
+        pub(crate) promote_resource_attributes: Vec<String>,
+        pub(crate) promote_all_resource_attributes: bool,
+        /// Exceptions to `promote_all_resource_attributes`.
+        #[serde(deserialize_with = "attribute_names")]
+        pub(crate) ignore_resource_attributes: Vec<String>,
+        /// Whether `target_info` also has the attributes that `job` and `instance` are made of.
+        pub(crate) keep_identifying_resource_attributes: bool,
+        /// Whether series get `otel_scope_*` labels.
+        pub(crate) promote_scope_metadata: bool,
+        /// Whether histograms with explicit bounds become native histograms with custom buckets.
+        pub(crate) convert_histograms_to_nhcb: bool,
+        /// Whether a label name that begins with a single underscore gets the prefix `key`.
+        pub(crate) label_name_underscore_sanitization: bool = true,
+        pub(crate) label_name_preserve_multiple_underscores: bool = true,
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -39,22 +41,6 @@ impl TranslationStrategy {
     /// Whether names are reduced to the legacy character set.
     pub(crate) fn escapes(self) -> bool {
         matches!(self, Self::UnderscoreEscapingWithSuffixes | Self::UnderscoreEscapingWithoutSuffixes)
-    }
-}
-
-impl Default for Otlp {
-    fn default() -> Self {
-        Self {
-            translation_strategy: TranslationStrategy::UnderscoreEscapingWithSuffixes,
-            promote_resource_attributes: Vec::new(),
-            promote_all_resource_attributes: false,
-            ignore_resource_attributes: Vec::new(),
-            keep_identifying_resource_attributes: false,
-            promote_scope_metadata: false,
-            convert_histograms_to_nhcb: false,
-            label_name_underscore_sanitization: true,
-            label_name_preserve_multiple_underscores: true,
-        }
     }
 }
 

@@ -7,6 +7,7 @@
 use serde::de::IntoDeserializer;
 use serde::{Deserialize, Deserializer};
 
+use super::inline::with_defaults;
 use crate::model::labels::is_legacy_label_name;
 use crate::model::regexp::Pattern;
 
@@ -35,37 +36,23 @@ impl NameScheme {
     }
 }
 
-/// One relabelling rule, as in Prometheus' `relabel_config`.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Relabel {
-    /// Labels whose values are joined to form the source value.
-    pub source_labels: Vec<String>,
-    /// Separator between the joined values.
-    pub separator: String,
-    /// Pattern that must match the entire source value.
-    pub regex: String,
-    /// The label that is set.
-    pub target_label: String,
-    /// The value written to the target label.
-    pub replacement: String,
-    /// Modulus of the `hashmod` action.
-    pub modulus: u64,
-    #[serde(deserialize_with = "action")]
-    pub action: RelabelAction,
-}
-
-impl Default for Relabel {
-    fn default() -> Self {
-        Self {
-            source_labels: Vec::new(),
-            separator: ";".into(),
-            regex: "(.*)".into(),
-            target_label: String::new(),
-            replacement: "$1".into(),
-            modulus: 0,
-            action: RelabelAction::Replace,
-        }
+with_defaults! {
+    /// One relabelling rule, as in Prometheus' `relabel_config`.
+    pub struct Relabel {
+        /// Labels whose values are joined to form the source value.
+        pub source_labels: Vec<String>,
+        /// Separator between the joined values.
+        pub separator: String = ";".into(),
+        /// Pattern that must match the entire source value.
+        pub regex: String = "(.*)".into(),
+        /// The label that is set.
+        pub target_label: String,
+        /// The value written to the target label.
+        pub replacement: String = "$1".into(),
+        /// Modulus of the `hashmod` action.
+        pub modulus: u64,
+        #[serde(deserialize_with = "action")]
+        pub action: RelabelAction = RelabelAction::Replace,
     }
 }
 

@@ -15,6 +15,7 @@ use super::series::MemSeries;
 use super::window::{WindowInfo, start_of};
 use crate::chunk::Chunk;
 use crate::chunk::bits::{push_varint, push_zigzag};
+use crate::codec::put_str;
 use crate::model::MetadataRow;
 
 /// First bytes of a snapshot; the last is the version.
@@ -218,14 +219,9 @@ pub(super) fn push_window(out: &mut Vec<u8>, w: &WindowInfo) {
     push_varint(out, w.bytes);
 }
 
-pub(super) fn push_text(out: &mut Vec<u8>, text: &str) {
-    push_varint(out, text.len() as u64);
-    out.extend_from_slice(text.as_bytes());
-}
-
 pub(super) fn tenant_section(tenant: &HeadTenant) -> SnapshotSection {
     let mut section = SnapshotSection::new(SectionTag::Tenant);
-    push_text(&mut section.inline_bytes, tenant.id.as_str());
+    put_str(&mut section.inline_bytes, tenant.id.as_str());
     push_zigzag(&mut section.inline_bytes, tenant.newest);
     section
 }
@@ -241,7 +237,7 @@ pub(super) fn push_identity(
     push_varint(out, u64::from(id));
     push_varint(out, u64::from(tenant));
     out.extend_from_slice(&series.hash.to_le_bytes());
-    push_text(out, canonical);
+    put_str(out, canonical);
     // The float encoder tracks the series' newest timestamp, even if the series holds histograms.
     push_zigzag(out, series.floats.last_t());
 }
@@ -292,7 +288,7 @@ pub(super) fn push_exemplar(section: &mut SnapshotSection, series: u32, e: &Exem
     push_varint(out, u64::from(e.generation));
     push_zigzag(out, e.exemplar.t);
     out.extend_from_slice(&e.exemplar.value.to_bits().to_le_bytes());
-    push_text(out, e.exemplar.labels.canonical());
+    put_str(out, e.exemplar.labels.canonical());
 }
 
 fn metadata_section(tenant: &HeadTenant) -> SnapshotSection {
@@ -306,8 +302,8 @@ fn metadata_section(tenant: &HeadTenant) -> SnapshotSection {
 pub(super) fn push_metadata(section: &mut SnapshotSection, row: &MetadataRow) {
     let MetadataRow { metric, kind, help, unit } = row;
     let out = section.item();
-    push_text(out, metric);
+    put_str(out, metric);
     out.push(*kind as u8);
-    push_text(out, help);
-    push_text(out, unit);
+    put_str(out, help);
+    put_str(out, unit);
 }

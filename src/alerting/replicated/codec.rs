@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::codec::{ByteReader, Malformed, put_f64, put_str, put_varint};
+use crate::codec::{ByteReader, Malformed, put_f64, put_str, put_varint, put_zigzag};
 use crate::ingest::shard::histogram_codec::{put_histogram, read_histogram};
 use crate::model::Labels;
 use crate::promql::exec::column::Sample;
@@ -66,11 +66,6 @@ pub(super) fn read_sample(r: &mut ByteReader<'_>) -> Result<Sample, Malformed> {
     }
 }
 
-pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    put_varint(out, bytes.len() as u64);
-    out.extend_from_slice(bytes);
-}
-
 pub(super) fn read_bytes(r: &mut ByteReader<'_>) -> Result<Bytes, Malformed> {
     let length = r.count("bytes")?;
     r.take(length, "part").map(Bytes::copy_from_slice)
@@ -80,4 +75,14 @@ pub(super) fn read_bytes(r: &mut ByteReader<'_>) -> Result<Bytes, Malformed> {
 pub(super) fn read_message<M: prost::Message + Default>(r: &mut ByteReader<'_>) -> Result<M, Malformed> {
     let bytes = r.take(r.rest().len(), "message")?;
     M::decode(bytes).map_err(|_| r.malformed("message"))
+}
+
+/// Appends an optional timestamp.
+pub(super) fn put_time(out: &mut Vec<u8>, t: Option<i64>) {
+    put_bool(out, t.is_some());
+    t.into_iter().for_each(|t| put_zigzag(out, t));
+}
+
+pub(super) fn read_time(r: &mut ByteReader<'_>) -> Result<Option<i64>, Malformed> {
+    read_bool(r)?.then(|| r.zigzag("time")).transpose()
 }

@@ -6,8 +6,9 @@
 
 use bytes::Bytes;
 
+use super::codec::{put_time, read_time};
 use super::definition::{Definition, GroupKey, GroupOrigin};
-use super::delta::{put_rule, put_time, read_rule, read_time};
+use super::delta::{put_rule, read_rule};
 use super::log::Delivery;
 use super::state::{CommandRejection, Pulse, RuleGroup, RuleState, State, StepPosition};
 use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};

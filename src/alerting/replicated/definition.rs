@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::codec::{put_bool, put_string_map, read_bool, read_string_map};
+use super::codec::{put_string_map, put_time, read_string_map, read_time};
 use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::config::{Config, Limits, LiveConfig};
 use crate::model::TenantId;
@@ -172,8 +172,8 @@ impl Definition {
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         let group = &self.group;
         put_str(out, &group.name);
-        put_optional(out, group.interval_ms);
-        put_optional(out, group.query_offset_ms);
+        put_time(out, group.interval_ms);
+        put_time(out, group.query_offset_ms);
         put_zigzag(out, group.limit);
         put_string_map(out, &group.labels);
         put_varint(out, group.source_tenants.len() as u64);
@@ -196,8 +196,8 @@ impl Definition {
     pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         let mut group = GroupSpec {
             name: r.str("group")?.to_owned(),
-            interval_ms: read_optional(r)?,
-            query_offset_ms: read_optional(r)?,
+            interval_ms: read_time(r)?,
+            query_offset_ms: read_time(r)?,
             limit: r.zigzag("limit")?,
             labels: read_string_map(r)?,
             source_tenants: (0..r.count("tenants")?)
@@ -223,15 +223,6 @@ impl Definition {
         }
         Ok(Self { group, interval_ms, query_offset_ms, steps })
     }
-}
-
-fn put_optional(out: &mut Vec<u8>, n: Option<i64>) {
-    put_bool(out, n.is_some());
-    n.into_iter().for_each(|n| put_zigzag(out, n));
-}
-
-fn read_optional(r: &mut ByteReader<'_>) -> Result<Option<i64>, Malformed> {
-    read_bool(r)?.then(|| r.zigzag("duration")).transpose()
 }
 
 fn put_rule(out: &mut Vec<u8>, rule: &Rule) {

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::codec::{put_bool, put_labels, put_sample, read_bool, read_labels, read_sample};
+use super::codec::{put_bool, put_labels, put_sample, put_time, read_bool, read_labels, read_sample, read_time};
 use super::state::{Alert, RuleState};
 use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag, unzigzag, zigzag};
 use crate::model::Labels;
@@ -113,16 +113,6 @@ pub(super) fn read_rule(r: &mut ByteReader<'_>, before: &RuleState) -> Result<Ru
         alerts.insert(labels, Alert { times, result, value: read_sample(r)? });
     }
     Ok(RuleState { evaluated_at, duration_us: elapsed_us, error, written_t, series, alerts, ended })
-}
-
-/// Appends an optional timestamp.
-pub(super) fn put_time(out: &mut Vec<u8>, t: Option<i64>) {
-    put_bool(out, t.is_some());
-    t.into_iter().for_each(|t| put_zigzag(out, t));
-}
-
-pub(super) fn read_time(r: &mut ByteReader<'_>) -> Result<Option<i64>, Malformed> {
-    read_bool(r)?.then(|| r.zigzag("time")).transpose()
 }
 
 fn put_times(out: &mut Vec<u8>, times: &AlertTimes) {

@@ -10,12 +10,12 @@
 
 use bytes::Bytes;
 
-use super::codec::{put_bytes, read_bytes};
+use super::codec::read_bytes;
 use super::command::{Command, Decide, DecisionBase, reply};
 use super::definition::GroupKey;
 use super::pending_parts::PendingParts;
 use super::state::{CommandRejection, State, StepPosition};
-use crate::codec::{ByteReader, Malformed, put_varint, put_zigzag};
+use crate::codec::{ByteReader, Malformed, put_bytes, put_varint, put_zigzag};
 
 /// A part of the results of a step.
 #[derive(Debug, Clone, PartialEq, Eq)]

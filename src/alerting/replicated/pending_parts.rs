@@ -4,8 +4,8 @@
 
 use bytes::Bytes;
 
-use super::codec::{put_bytes, read_bytes};
-use crate::codec::{ByteReader, Malformed, put_varint};
+use super::codec::read_bytes;
+use crate::codec::{ByteReader, Malformed, put_bytes, put_varint};
 
 /// The parts received so far for a decision.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use super::codec::{put_labels, read_labels, read_message};
+use super::codec::{put_labels, put_time, read_labels, read_message, read_time};
 use super::definition::{Definition, GroupKey};
-use super::delta::{put_rule, put_time, read_rule, read_time};
+use super::delta::{put_rule, read_rule};
 use super::elected::ElectedReplica;
 use super::log::AlertLog;
 use super::pending_parts::PendingParts;

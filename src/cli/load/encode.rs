@@ -10,6 +10,8 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
+use prost::encoding::encoded_len_varint;
+
 use super::templates::{FIELD_COUNT, TargetField, ValueTemplate};
 use super::workload::Workload;
 use crate::codec::put_varint;
@@ -149,19 +151,15 @@ impl RequestEncoder {
 /// Appends a sample, which is field 2 of a series in both protocol versions.
 fn push_sample(series: &mut Vec<u8>, v: f64, t: i64) {
     // Protobuf tags: 0x12 is the sample, 0x09 its value, 0x10 its timestamp.
-    series.extend_from_slice(&[0x12, 10 + varint_len(t as u64) as u8, 0x09]);
+    series.extend_from_slice(&[0x12, 10 + encoded_len_varint(t as u64) as u8, 0x09]);
     series.extend_from_slice(&v.to_le_bytes());
     series.push(0x10);
     put_varint(series, t as u64);
 }
 
-fn varint_len(n: u64) -> usize {
-    (64 - (n | 1).leading_zeros() as usize).div_ceil(7)
-}
-
 /// Length of a length-delimited field with a one-byte tag.
 fn field_len(len: usize) -> usize {
-    1 + varint_len(len as u64) + len
+    1 + encoded_len_varint(len as u64) + len
 }
 
 fn push_bytes_field(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use super::{Point, REMEMBERED_POINTS, Total, TotalKey, sum};
 use crate::chunk::bits::{push_zigzag, take_zigzag};
 use crate::chunk::{Chunk, HistogramEncoder};
+use crate::codec::put_str;
 use crate::head::core::Head;
 use crate::head::ooo::OooValue;
 use crate::head::restore::{SectionError, take_text, take_u8, take_u64};
-use crate::head::snapshot::{SectionTag, SnapshotSection, push_text};
+use crate::head::snapshot::{SectionTag, SnapshotSection};
 use crate::head::window::window_of;
 use crate::model::{Columns, Labels, TenantId};
 
@@ -83,9 +84,9 @@ impl Head {
     }
 
     fn push_total(&self, out: &mut Vec<u8>, (tenant, hash): TotalKey, total: &Total) {
-        push_text(out, self.tenants[tenant as usize].id.as_str());
+        put_str(out, self.tenants[tenant as usize].id.as_str());
         out.extend_from_slice(&hash.to_le_bytes());
-        push_text(out, total.labels.canonical());
+        put_str(out, total.labels.canonical());
         push_zigzag(out, total.last_t);
         out.push(total.points.len() as u8);
         for point in &total.points {

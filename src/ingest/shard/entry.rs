@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::drop::DropSamples;
 use super::histogram_codec::{put_histogram, read_histogram};
-use crate::codec::{ByteReader, Malformed, put_f64, put_str, put_varint, put_zigzag, unzigzag, zigzag};
+use crate::codec::{ByteReader, Malformed, put_bytes, put_f64, put_str, put_varint, put_zigzag, unzigzag, zigzag};
 use crate::model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
 
 pub(super) const VERSION: u8 = 1;
@@ -192,9 +192,9 @@ impl SectionBuilder {
         put_varint(&mut out, out_of_order_ms.max(0) as u64);
         put_counted(&mut out, self.new_count, &self.new_series);
         put_varint(&mut out, self.floats);
-        put_part(&mut out, &self.refs);
-        put_part(&mut out, &self.times);
-        put_part(&mut out, &self.starts);
+        put_bytes(&mut out, &self.refs);
+        put_bytes(&mut out, &self.times);
+        put_bytes(&mut out, &self.starts);
         out.extend_from_slice(&self.values);
         put_counted(&mut out, self.histogram_count, &self.histograms);
         put_counted(&mut out, self.exemplar_count, &self.exemplars);
@@ -222,14 +222,9 @@ fn read_start(reader: &mut ByteReader<'_>, t: i64) -> Result<i64, Malformed> {
     Ok(t.wrapping_sub(unzigzag(z)))
 }
 
-fn put_part(out: &mut Vec<u8>, part: &[u8]) {
-    put_varint(out, part.len() as u64);
-    out.extend_from_slice(part);
-}
-
 fn put_counted(out: &mut Vec<u8>, count: u64, part: &[u8]) {
     put_varint(out, count);
-    put_part(out, part);
+    put_bytes(out, part);
 }
 
 /// Builds one entry from several sections, so that concurrent appends to a shard are replicated together.
@@ -240,7 +235,7 @@ pub fn append_entry<'a>(sections: impl ExactSizeIterator<Item = &'a [u8]> + Clon
     out.extend_from_slice(&[VERSION, APPEND]);
     put_varint(&mut out, sections.len() as u64);
     for section in sections {
-        put_part(&mut out, section);
+        put_bytes(&mut out, section);
     }
     out.into()
 }

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::TryFromIntError;
 
-use crate::codec::{put_varint, zigzag};
+use crate::codec::{put_str, put_varint, zigzag};
 use crate::model::Labels;
 
 const HEADER: [u8; 5] = [0xba, 0xaa, 0xd7, 0x00, 2];
@@ -119,9 +119,4 @@ fn put_table<T>(
 pub(super) fn put_crc(out: &mut Vec<u8>, from: usize) {
     let crc = crc32c::crc32c(&out[from..]);
     out.extend(crc.to_be_bytes());
-}
-
-fn put_str(out: &mut Vec<u8>, text: &str) {
-    put_varint(out, text.len() as u64);
-    out.extend_from_slice(text.as_bytes());
 }

@@ -20,7 +20,7 @@ use crate::api::http::reply::{ApiError, ErrorType, enveloped, html_safe, success
 use crate::api::http::tenant::Tenants;
 use crate::api::http::times::parse_duration;
 use crate::error::{HasKind, Kind};
-use crate::model::StepGrid;
+use crate::model::{StepGrid, TenantId};
 use crate::promql::annotations::{API_LIMIT, Severity};
 use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
@@ -46,19 +46,8 @@ pub(super) async fn instant(
 ) -> Result<Response, ApiError> {
     let (limit, stats_level) = (params.limit()?, StatsLevel::of(&params, app.queries.options().features));
     let t = params.time("time")?.unwrap_or_else(|| app.queries.now_ms());
-    let request = QueryRequest {
-        sources: Vec::new(),
-        tenant,
-        text: params.get("query").unwrap_or_default().to_owned(),
-        times: Times::Instant(t),
-        timeout: timeout(&params)?,
-        lookback_ms: lookback(&params)?,
-        count_samples: stats_level.counts_samples(),
-        no_cache: is_set(&params, "nocache"),
-        partial: is_set(&params, "partial_response"),
-        resolution: Resolution::Auto,
-    };
-    run(&app, request, &params, limit, stats_level).await
+    let times = Times::Instant(t);
+    run(&app, request_of(tenant, times, &params, stats_level)?, &params, limit, stats_level).await
 }
 
 /// `GET|POST /api/v1/query_range`.
@@ -83,19 +72,8 @@ pub(super) async fn range(
                        Try decreasing the query resolution (?step=XX)";
         return Err(ApiError::new(ErrorType::BadData, problem));
     }
-    let request = QueryRequest {
-        sources: Vec::new(),
-        tenant,
-        text: params.get("query").unwrap_or_default().to_owned(),
-        times: Times::Range(StepGrid { start, end, step: (step_ns / NS_PER_MS as i64).max(1) }),
-        timeout: timeout(&params)?,
-        lookback_ms: lookback(&params)?,
-        count_samples: stats_level.counts_samples(),
-        no_cache: is_set(&params, "nocache"),
-        partial: is_set(&params, "partial_response"),
-        resolution: Resolution::Auto,
-    };
-    run(&app, request, &params, limit, stats_level).await
+    let times = Times::Range(StepGrid { start, end, step: (step_ns / NS_PER_MS as i64).max(1) });
+    run(&app, request_of(tenant, times, &params, stats_level)?, &params, limit, stats_level).await
 }
 
 /// `GET|POST /api/v1/format_query`.
@@ -117,6 +95,21 @@ pub(in crate::api::http) fn parse_query_parameter(app: &App, params: &Params) ->
 /// Parses the `query` parameter for endpoints that do not evaluate it.
 pub(in crate::api::http) fn parse_ast(app: &App, params: &Params) -> Result<Ast, String> {
     parse_text(app, params.get("query").unwrap_or_default())
+}
+
+fn request_of(tenant: TenantId, times: Times, params: &Params, stats: StatsLevel) -> Result<QueryRequest, ApiError> {
+    Ok(QueryRequest {
+        sources: Vec::new(),
+        tenant,
+        text: params.get("query").unwrap_or_default().to_owned(),
+        times,
+        timeout: timeout(params)?,
+        lookback_ms: lookback(params)?,
+        count_samples: stats.counts_samples(),
+        no_cache: is_set(params, "nocache"),
+        partial: is_set(params, "partial_response"),
+        resolution: Resolution::Auto,
+    })
 }
 
 fn timeout(params: &Params) -> Result<Option<Duration>, ApiError> {

@@ -12,7 +12,7 @@ mod tests;
 use std::collections::HashMap;
 
 use super::cells::Cells;
-use crate::codec::{put_varint, take_varint};
+use crate::codec::{put_str, put_varint, take_varint};
 use crate::error::{Error, Kind};
 use crate::model::Labels;
 use crate::promql::annotations::{Annotations, Severity};
@@ -116,8 +116,8 @@ pub fn encode_chunks(partials: &[Partial]) -> Option<Vec<Vec<u8>>> {
             put_varint(&mut out, number);
             put_varint(&mut out, u64::from(row.partition));
             out.push(u8::from(row.dropped));
-            push_text(&mut out, row.labels.canonical());
-            push_text(&mut out, row.first.canonical());
+            put_str(&mut out, row.labels.canonical());
+            put_str(&mut out, row.first.canonical());
             row.cells.write(&mut out);
             if out.len() >= CHUNK_BYTES {
                 chunks.push(std::mem::take(&mut out));
@@ -127,7 +127,7 @@ pub fn encode_chunks(partials: &[Partial]) -> Option<Vec<Vec<u8>>> {
         out.push(END);
         put_varint(&mut out, number);
         out.push(u8::from(metric.is_some()));
-        push_text(&mut out, metric.as_deref().unwrap_or_default());
+        put_str(&mut out, metric.as_deref().unwrap_or_default());
         put_varint(&mut out, *samples_read);
         put_varint(&mut out, *series_read);
         let notes = notes.plain()?;
@@ -136,7 +136,7 @@ pub fn encode_chunks(partials: &[Partial]) -> Option<Vec<Vec<u8>>> {
             out.push(u8::from(severity == Severity::Warning));
             put_varint(&mut out, u64::from(span.start));
             put_varint(&mut out, u64::from(span.end));
-            push_text(&mut out, text);
+            put_str(&mut out, text);
         }
     }
     chunks.push(out);
@@ -233,11 +233,6 @@ fn end(data: &mut &[u8]) -> Option<End> {
         if is_warning { notes.warning(span, text) } else { notes.info(span, text) }
     }
     Some(End { metric, samples_read, series_read, notes })
-}
-
-fn push_text(out: &mut Vec<u8>, text: &str) {
-    put_varint(out, text.len() as u64);
-    out.extend_from_slice(text.as_bytes());
 }
 
 fn take_text<'d>(data: &mut &'d [u8]) -> Option<&'d str> {
