@@ -24,7 +24,7 @@ section! {
         /// How long expired silences are kept, and resolved alerts that a receiver has not heard of yet.
         retention: Duration = 120 * HOUR, within Duration::from_secs(60), 24 * 365 * HOUR;
         /// Maximum size of the alerts of all tenants, which every node holds in memory; 0 is unlimited. A tenant may
-        /// fill half of what the others leave.
+        /// fill half of what the others leave, and always 128 KiB.
         max_total_alerts_bytes: ByteSize = ByteSize::mib(2048);
     }
 }

@@ -221,5 +221,8 @@ async fn tenants_share_a_limit_of_alerts_and_leave_room_for_the_next() {
         assert!(body.contains("alertmanager.max_total_alerts_bytes"), "{body}");
     }
     assert_eq!([post("a", 8).await.status, post("a", 9).await.status, post("d", 1).await.status], [200, 429, 200]);
+    for late in ["e", "f", "g", "h"] {
+        assert_eq!([post(late, 2).await.status, post(late, 3).await.status], [200, 429], "{late}");
+    }
     node.stop().await;
 }

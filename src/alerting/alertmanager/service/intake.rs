@@ -23,6 +23,8 @@ use crate::proto::alertmanager::PutAlerts;
 /// An entry ends with the alert that reaches this size.
 const ENTRY_BYTES: u64 = 256 << 10;
 const MAX_ALERT_BYTES: usize = 1 << 20;
+/// A tenant can always page, however many others have filled the limit for all.
+const MIN_SHARE_BYTES: u64 = 128 << 10;
 /// Up to so many alerts are validated faster than another thread wakes up.
 const MAX_INLINE_ALERTS: usize = 256;
 /// For a tenant without a usable configuration.
@@ -98,7 +100,7 @@ impl Service {
         let (own, others) = self.state().alerts_bytes(tenant);
         let left = total.saturating_sub(others);
         // The reserve for built-in alerts begins at this limit, so it covers what the tenant stored when it had more.
-        Some(own.clamp(left / 2, left).max(1))
+        Some(own.clamp(left / 2, left).max(MIN_SHARE_BYTES))
     }
 
     fn limit_error(&self, tenant: &TenantId, alerts: u64) -> Error {
