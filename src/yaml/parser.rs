@@ -13,7 +13,7 @@ use serde::de::IgnoredAny;
 
 use super::cursor::{Cursor, Dialect, UNICODE_BREAKS, is_printable};
 use super::document::{MAX_DEPTH, YamlKind, YamlNode, YamlPosition};
-use super::scanner::{Token, scan};
+use super::scanner::{Scanner, Token};
 
 /// The documents of a text.
 #[derive(Debug, Default)]
@@ -61,9 +61,10 @@ pub(super) fn parse_as(text: &str, dialect: Dialect) -> Result<Documents, String
 }
 
 fn documents(cursor: Cursor<'_>) -> Result<Documents, String> {
-    let (tokens, previous, is_standard) = (scan(cursor).into_iter(), cursor.position, cursor.is_standard());
+    let mut scanner = Scanner::new(cursor);
+    let (tokens, previous, is_standard) = (scanner.next_tokens().into_iter(), cursor.position, cursor.is_standard());
     let (mut parser, mut roots) =
-        (Parser { tokens, previous, anchors: HashMap::new(), depth: 0, is_standard }, Vec::new());
+        (Parser { scanner, tokens, previous, anchors: HashMap::new(), depth: 0, is_standard }, Vec::new());
     loop {
         match parser.document(roots.is_empty()) {
             Ok(Some(root)) => roots.push(root),
@@ -76,6 +77,7 @@ fn documents(cursor: Cursor<'_>) -> Result<Documents, String> {
 type Parsed = Result<Arc<YamlNode>, String>;
 
 struct Parser<'a> {
+    scanner: Scanner<'a>,
     tokens: std::vec::IntoIter<(Token<'a>, YamlPosition)>,
     /// The position of the last consumed token.
     previous: YamlPosition,
@@ -95,7 +97,11 @@ impl<'a> Parser<'a> {
 
     fn take(&mut self) -> Token<'a> {
         self.previous = self.position();
-        self.tokens.next().map_or(Token::End, |(token, _)| token)
+        let token = self.tokens.next().map_or(Token::End, |(token, _)| token);
+        if token == Token::Dash && self.tokens.len() == 0 {
+            self.tokens = self.scanner.next_tokens().into_iter();
+        }
+        token
     }
 
     fn skip(&mut self, token: &Token<'_>) -> bool {

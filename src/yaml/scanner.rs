@@ -36,7 +36,7 @@ pub(super) enum Token<'a> {
     End,
 }
 
-struct Scanner<'a> {
+pub(super) struct Scanner<'a> {
     cursor: Cursor<'a>,
     tokens: Vec<(Token<'a>, YamlPosition)>,
     /// The columns of the open block collections.
@@ -49,22 +49,30 @@ struct Scanner<'a> {
     allows_key: bool,
 }
 
-pub(super) fn scan(cursor: Cursor<'_>) -> Vec<(Token<'_>, YamlPosition)> {
-    let mut scanner =
-        Scanner { cursor, tokens: Vec::new(), indents: Vec::new(), key: None, flows: Vec::new(), allows_key: true };
-    while !matches!(scanner.tokens.last(), Some((Token::End | Token::Error(_), _))) {
-        if let Err(message) = scanner.advance() {
-            // A possible key has no `Key` before it yet, so the parser would blame it instead of the cause.
-            if let Some((index, _)) = scanner.flows.first().map_or(&scanner.key, |(_, key)| key) {
-                scanner.tokens.truncate(*index);
+impl<'a> Scanner<'a> {
+    pub(super) fn new(cursor: Cursor<'a>) -> Self {
+        Self { cursor, tokens: Vec::new(), indents: Vec::new(), key: None, flows: Vec::new(), allows_key: true }
+    }
+
+    /// Scans up to the next item of a block list, before which nothing is inserted any more. All tokens of a long list
+    /// would take more memory than its tree.
+    pub(super) fn next_tokens(&mut self) -> Vec<(Token<'a>, YamlPosition)> {
+        loop {
+            if let Err(message) = self.advance() {
+                // A possible key has no `Key` before it yet, so the parser would blame it instead of the cause.
+                if let Some((index, _)) = self.flows.first().map_or(&self.key, |(_, key)| key) {
+                    self.tokens.truncate(*index);
+                }
+                self.tokens.push((Token::Error(message.into()), self.cursor.position));
             }
-            scanner.tokens.push((Token::Error(message.into()), scanner.cursor.position));
+            match self.tokens.last() {
+                Some((Token::Dash, _)) if self.is_in_flow() => {}
+                Some((Token::Dash | Token::End | Token::Error(_), _)) => return std::mem::take(&mut self.tokens),
+                _ => {}
+            }
         }
     }
-    scanner.tokens
-}
 
-impl<'a> Scanner<'a> {
     fn is_in_flow(&self) -> bool {
         !self.flows.is_empty()
     }
