@@ -14,8 +14,13 @@ const MAX_ALIASED_BYTES: usize = 128 << 20;
 /// A longer unknown key may be a token.
 const MAX_KEY_BYTES: usize = 32;
 
-pub(super) const MORE_DOCUMENTS: &str =
-    "only the first YAML document is read: remove the `---` after it, or the indentation of its first key";
+/// The complaint about whatever follows the first document.
+pub(super) fn more_documents(documents: &Documents) -> Option<String> {
+    let second = documents.roots.iter().skip(1).find(|root| !root.is_null());
+    let place = second.map(|root| format!("line {}", root.position.line));
+    let place = place.as_deref().or_else(|| documents.error.as_ref()?.split(": ").nth(1))?;
+    Some(format!("{place}: only the first YAML document is read: remove the `---` above, or unindent the first key"))
+}
 
 /// Gives `reader` the text as YAML 1.2, or else as Prometheus reads it.
 pub(super) fn read<T>(text: &str, reader: impl Fn(&Documents) -> Result<T, String>) -> Result<T, String> {
@@ -28,9 +33,9 @@ pub(super) fn read<T>(text: &str, reader: impl Fn(&Documents) -> Result<T, Strin
 
 /// Reads a text of at most one document.
 pub(crate) fn parse<T: DeserializeOwned + Default>(text: &str) -> Result<T, String> {
-    read(text, |documents| match documents.has_more() {
-        true => Err(MORE_DOCUMENTS.into()),
-        false => documents.first().map_or_else(|| Ok(T::default()), yaml::from_node).map_err(explain),
+    read(text, |documents| match more_documents(documents) {
+        Some(error) => Err(error),
+        None => documents.first().map_or_else(|| Ok(T::default()), yaml::from_node).map_err(explain),
     })
 }
 

@@ -164,14 +164,14 @@ fn parse_raw(text: &str, documents: &Documents) -> Result<RawConfig, String> {
     let mut raw = RawConfig { known_keys: keys_of(&mut Config::default()), ..RawConfig::default() };
     Config::sections(&mut |name, _| raw.sections.push(name));
     raw.known_keys.extend(raw.sections.iter().chain(&STRUCTURED_KEYS).map(|name| (*name).to_owned()));
-    if documents.has_more() {
+    if let Some(complaint) = syntax::more_documents(documents) {
         // Prometheus ignores the rest of its file. In a file for Metrolith, the rest may keep data or restrict access.
         let parsed = documents.roots.iter().flat_map(|root| root.entries()).map(|(key, _)| key);
         let mut keys = parsed.chain(text.lines().filter_map(|line| Some(line.split_once(':')?.0)));
         if keys.any(|key| raw.knows(key) && !PROMETHEUS_KEYS.contains(&key)) {
-            return Err(syntax::MORE_DOCUMENTS.into());
+            return Err(complaint);
         }
-        raw.warnings.push(syntax::MORE_DOCUMENTS.into());
+        raw.warnings.push(complaint);
     }
     if let Some(root) = documents.first() {
         root.merged_entries().map_err(syntax::explain)?.into_iter().try_for_each(|entry| raw.top_level(entry))?;

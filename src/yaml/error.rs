@@ -59,6 +59,10 @@ impl serde::de::Error for Mismatch {
         Self::new(0, format_args!("expected {expected}"))
     }
 
+    fn unknown_variant(_: &str, known: &'static [&'static str]) -> Self {
+        Self::new(0, format_args!("expected one of {}", known.join(", ")))
+    }
+
     fn unknown_field(_: &str, known: &'static [&'static str]) -> Self {
         Self { known_keys: Some(known), ..Self::new(0, "unknown key") }
     }

@@ -187,6 +187,7 @@ impl<'a> Parser<'a> {
             false => *tag != "!",
         };
         let tag = tag.filter(has_effect);
+        let kind = if self.is_standard && tag == Some("!!null") { YamlKind::Scalar("".into(), true) } else { kind };
         let kind = tagged(kind, tag).ok_or_else(|| position.error("!!binary value is not base64 of UTF-8 text"))?;
         let node = YamlNode::new(position, kind)?;
         self.anchors.extend(anchor.map(|name| (name, Arc::clone(&node))));

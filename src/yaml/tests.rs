@@ -60,7 +60,7 @@ fn settings_keep_their_meaning_where_the_dialects_differ() {
         "k: |\n  a",
         "k: {a:, b:}",
         "k: {\"a\"\n : b}",
-        "k: [?a, &x :b, ! ~, !t ]",
+        "k: [?a, &x :b, ! ~, !t , !!null x]",
         "j: &a:b? c\nk: *a:b?",
         "k: 'a\u{85}b \u{2028} c'",
         "%OTHER\n---\nk: a\n---\n",

@@ -33,6 +33,9 @@ pub(crate) fn parse_bounded(text: &str, dialect: Dialect, max_aliased_bytes: usi
         Some((position, _)) => {
             format!("{position}unknown anchor: define it first, or quote a value that starts with *")
         }
+        None if error.ends_with("any token") => format!("{error}: quote a value that starts with @, %, `, | or >"),
+        None if error.ends_with("end of stream") => format!("{error}: close the quote"),
+        None if error.contains("expected ','") => format!("{error}: look for an open quote or bracket before it"),
         None => error,
     })?;
     let limit = max_aliased_bytes + NODE_BYTES * text.len();

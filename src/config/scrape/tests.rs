@@ -66,7 +66,7 @@ fn what_promtool_accepts_loads() {
 #[test]
 fn a_second_document_is_a_warning_in_a_file_for_prometheus_and_an_error_in_any_other() {
     let warnings = load("global: {}\n---\nscrape_configs: [").unwrap().warnings;
-    assert!(warnings.concat().starts_with("only the first YAML document"), "{warnings:?}");
+    assert!(warnings.concat().starts_with("line 3: only the first YAML document"), "{warnings:?}");
     for text in
         [" limits: {retention: 1d}\nglobal: {}", "global: {}\n---\n overrides: {}", " global: {}\noverrides: {}"]
     {
@@ -104,6 +104,9 @@ fn errors_name_their_place_and_no_secret() {
         (job("basic_auth: {password: hunter2, password_file: f}"), "line 3: job \"b\": basic_auth: at most one"),
         (job("bearer_token: 'hunter2${NONE}'"), "line 3: job \"b\": environment variable NONE"),
         (job("basic_auth: {password: a,hunter2}"), "line 3: unknown key, expected one of username"),
+        (job("tls_config: {min_version: TLS12 key:hunter2}"), "line 3: min_version: expected one of TLS10"),
+        (job("bearer_token: @hunter2"), "quote a value that starts with @"),
+        (job("bearer_token: 'hunter2"), "close the quote"),
         (job("bearer_token: *hunter2"), "line 3: unknown anchor"),
         (job("bearer_token_file: ~/token"), "~ is not expanded"),
         (job("static_configs: [{targets: a}]"), "line 3: targets: expected a list such as [a, b]"),
