@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer};
 use url::{Position, Url};
 
 use super::de::{duration, optional_path, or_default};
-use super::http::{Expandable, Secret};
+use super::http::{Expandable, Secret, without_login};
 use super::inline::{expand_http, with_defaults, with_http_config};
 
 /// One source of targets.
@@ -357,7 +357,7 @@ impl<'a> Expandable<'a> {
 /// Catches a URL in place of an address.
 pub(crate) fn validate_addresses(lists: &[StaticConfig]) -> Result<(), String> {
     match lists.iter().flat_map(|list| &list.targets).find(|target| target.contains('/') || target.is_empty()) {
-        Some(target) => Err(format!("static_configs: {target:?} is not a valid host:port")),
+        Some(target) => Err(format!("static_configs: {:?} is not a valid host:port", without_login(target))),
         None => Ok(()),
     }
 }

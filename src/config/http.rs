@@ -402,6 +402,11 @@ impl<'a> Expandable<'a> {
     }
 }
 
+/// An invalid address, for an error. Its password may stand anywhere before the last `@`.
+pub(crate) fn without_login(address: &str) -> String {
+    address.rsplit_once('@').map_or_else(|| address.to_owned(), |(_, host)| format!("***@{host}"))
+}
+
 #[cfg(test)]
 mod tests {
     use crate::config::{Config, LoadedConfig};

@@ -13,7 +13,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::job::{self, Job};
-use crate::config::http::within;
+use crate::config::http::{within, without_login};
 use crate::config::scrape::validate_timeout;
 use crate::config::value::SettingValue;
 use crate::discovery::ADDRESS_LABEL;
@@ -83,7 +83,7 @@ fn relabel(job: &Job, mut labels: LabelsBuilder) -> Option<Labels> {
 fn url(job: &Job, labels: &Labels) -> Result<String, String> {
     let (address, path) = (labels.get(ADDRESS_LABEL), labels.get(job::METRICS_PATH));
     if address.is_empty() || address.contains('/') {
-        return Err(format!("{ADDRESS_LABEL}: expected host:port, got {address:?}"));
+        return Err(format!("{ADDRESS_LABEL}: expected host:port, got {:?}", without_login(address)));
     }
     Ok(format!(
         "{}://{}{}{}{}",
@@ -147,6 +147,15 @@ mod tests {
     fn target(job: &str, label: (&str, &str)) -> Target {
         let labels = Labels::from_pairs([(ADDRESS_LABEL, "h:1"), label]).to_builder();
         Target::new(&Job::from_yaml(job).unwrap(), labels).unwrap().unwrap()
+    }
+
+    #[test]
+    fn the_error_for_a_url_hides_its_password() {
+        for address in ["http://u:hunter2@h:1", "u:hunter2@h:1/metrics"] {
+            let labels = Labels::from_pairs([(ADDRESS_LABEL, address)]).to_builder();
+            let error = Target::new(&Job::from_yaml("job_name: a").unwrap(), labels).err().unwrap();
+            assert!(error.contains("@h:1") && !error.contains("hunter2"), "{error}");
+        }
     }
 
     #[test]
