@@ -13,11 +13,14 @@ tidy: fmt ## format, layers, sizes and links: after a change to docs or comments
 
 check: tidy ## tidy, Clippy, unit, PromQL and API tests, three seeds: before a commit
 	$(timed) cargo test --locked --no-run --lib --test promql --test api_http --test simulate
-	$(MAKE) --no-print-directory --jobs=2 --output-sync=target check-tests check-rest
+	$(MAKE) --no-print-directory --jobs=3 --output-sync=target check-api check-tests check-rest
 
-.PHONY: tidy check check-tests check-rest quick
+.PHONY: tidy check check-api check-tests check-rest quick
+check-api: # mostly waits
+	$(timed) cargo test --locked --quiet --test api_http
+
 check-tests:
-	$(timed) cargo test --locked --quiet --lib --test promql --test api_http
+	$(timed) cargo test --locked --quiet --lib --test promql
 
 check-rest:
 	$(timed) cargo test --locked --quiet --test simulate three_seeds
