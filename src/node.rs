@@ -41,6 +41,7 @@ pub(crate) mod roles;
 mod rollback;
 mod rules;
 mod scraping;
+mod stalls;
 mod startup;
 mod stateless;
 

@@ -18,6 +18,7 @@ pub mod crash;
 pub(crate) mod descriptors;
 #[doc(hidden)]
 pub mod disk;
+pub(crate) mod long_work;
 #[doc(hidden)]
 pub mod rng;
 pub(crate) mod warm_threads;
@@ -27,4 +28,5 @@ pub mod work;
 pub(crate) use backoff::Backoff;
 pub use clock::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock};
 pub use disk::{Disk, DiskFile, SimDisk, SystemDisk};
+pub(crate) use long_work::LongLock;
 pub use rng::{Rng, SeededRng, SystemRng};

@@ -34,7 +34,7 @@ use super::shard::ingester::Shard;
 use super::shard::machine::LockedShard;
 use super::shard::totals;
 use crate::block;
-use crate::env::{crash, work};
+use crate::env::{LongLock, crash, work};
 use crate::error::{Error, Kind};
 use crate::head::HeadReader;
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
@@ -195,7 +195,7 @@ impl Deleter {
             // `applied` is the last delete that the shard applied. Flushes up to `applied.last_sequence` may have read
             // the head before that delete. `flushed` is the sequence number of the last completed flush.
             let (applied, flushed) = {
-                let ledger = &shard.state.read().ledger;
+                let ledger = &shard.state.lock_read().ledger;
                 (ledger.last_delete(&tenant), ledger.flushed)
             };
             if applied.version >= newest {
@@ -227,11 +227,11 @@ fn resolve(
         let (range, selectors) = (TimeRange::new(delete.start, delete.end), parse_all(&delete.selectors)?);
         let mut ids = RoaringBitmap::new();
         for matchers in &selectors {
-            ids |= HeadReader::new(&mut LockedShard(shard.state.read()), &tenant).series_ids(matchers);
+            ids |= HeadReader::new(&mut LockedShard(shard.state.lock_read()), &tenant).series_ids(matchers);
         }
         cuts.push((range, ids));
         // The series of a total may be retired, and then has no id.
-        let mut deleted = shard.state.read().head.totals_ending_in(&tenant, range);
+        let mut deleted = shard.state.lock_read().head.totals_ending_in(&tenant, range);
         deleted.retain(|(_, labels)| selectors.iter().any(|matchers| all_match(matchers, labels.canonical())));
         let hashes: Vec<u64> = deleted.iter().map(|(hash, _)| *hash).collect();
         entries.extend(hashes.chunks(TOTALS_PER_ENTRY).map(|part| totals::delete_entry(&tenant, from, range, part)));

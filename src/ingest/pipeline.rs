@@ -35,7 +35,7 @@ use super::shard::entry::RowKind;
 use super::shard::ingester::IngestRequest;
 use super::stored::StoredSamples;
 use crate::config::{Limits, LiveConfig};
-use crate::env::Clock;
+use crate::env::{Clock, LongLock};
 use crate::head::WindowState;
 use crate::meta::protocol;
 use crate::model::labels::LabelBounds;
@@ -238,7 +238,7 @@ impl Ingest {
     pub fn observe(&self) -> u64 {
         let (mut series, mut samples, mut bytes, mut backlog) = (0, 0, 0, 0);
         for shard in self.distributor.context.shards.all().iter() {
-            let state = shard.state.read();
+            let state = shard.state.lock_read();
             let stats = state.head.stats();
             series += stats.series;
             samples += stats.samples;

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use super::shard::registry::Shards;
 use crate::config::LiveConfig;
-use crate::env::Rng;
+use crate::env::{LongLock, Rng};
 use crate::meta::admin::ClusterAdmin;
 use crate::meta::{self, State, protocol};
 use crate::model::TenantId;
@@ -110,7 +110,7 @@ impl SpreadPlanner {
         }
         let mut series = BTreeMap::<TenantId, u64>::new();
         for shard in &replicas {
-            let head = &shard.state.read().head;
+            let head = &shard.state.lock_read().head;
             for (_, tenant) in head.tenants() {
                 // Take the larger count, because a flush may have removed active series from the head.
                 let held =

@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 
 use super::PermanentFailure;
 use super::components::Components;
+use crate::env::LongLock;
 use crate::env::work::SpawnBoxed;
 use crate::ingest::Shards;
 use crate::meta::{State, Views};
@@ -127,7 +128,7 @@ async fn find_forgotten_flush(state: &State, shards: &Shards) -> Option<String> 
     shards.retain(|shard| shard.epoch == state.shard_map.epoch && shard.group.is_sole_replica());
     for shard in shards {
         let flushed = state.applications.get(&flush_app_id(shard.epoch, shard.id)).copied().unwrap_or(0);
-        let is_behind = || shard.state.read().ledger.last_sequence < flushed;
+        let is_behind = || shard.state.lock_read().ledger.last_sequence < flushed;
         // The shard numbers a flush before meta commits it, so after a barrier it must know all those of `state`.
         if is_behind() && shard.group.leader_read_index().await.is_ok() && is_behind() {
             return Some(format!("the only replica of {} lacks its flush {flushed}", shard.group.id().name()));

@@ -17,8 +17,8 @@ use tokio::time::MissedTickBehavior;
 use super::bucket;
 use crate::api::http::Readiness;
 use crate::config::LiveConfig;
-use crate::env::Clock;
 use crate::env::work::run_blocking;
+use crate::env::{Clock, LongLock, long_work};
 use crate::ingest::decode::exposition;
 use crate::ingest::{Ingest, Origin};
 use crate::meta::sweep::Sweep;
@@ -58,9 +58,7 @@ pub(super) async fn count_active(ingest: Arc<Ingest>) {
         let context = &ingest.distributor.context;
         context.shards.age(&context.views.current().epochs);
         for shard in context.shards.all().iter() {
-            shard.state.write().head.count_active(idle_minutes);
-            // Let other tasks run between shards.
-            tokio::task::yield_now().await;
+            long_work::run(|| shard.state.lock_write().head.count_active(idle_minutes));
         }
         tokio::time::sleep(MINUTE).await;
     }
@@ -72,12 +70,12 @@ pub(super) async fn repack_heads(ingest: Arc<Ingest>) {
     loop {
         for shard in Vec::clone(&context.shards.all()) {
             while context.views.current().protocol_level() >= protocol::COLUMNAR_CHUNKS
-                && shard.state.read().head.needs_repacking()
+                && shard.state.lock_read().head.needs_repacking()
             {
                 let state = Arc::clone(&shard.state);
                 let repack = move || {
-                    let batch = state.write().head.take_repack_batch();
-                    batch.convert().map(|repacked| state.write().head.put_repacked(&repacked))
+                    let batch = state.lock_write().head.take_repack_batch();
+                    batch.convert().map(|repacked| state.lock_write().head.put_repacked(&repacked))
                 };
                 match run_blocking(repack).await {
                     Ok(Ok(())) => {}

@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use crate::env::LongLock;
 use crate::ingest::Shards;
 use crate::meta::TableEditor;
 use crate::model::TenantId;
@@ -87,7 +88,7 @@ impl Eraser {
         let in_meta = self.newest_deletes().iter().map(|(_, version)| version).sum();
         let shards = self.shards.all();
         let in_shards =
-            shards.iter().map(|shard| shard.state.read().ledger.deletes.values().map(|d| d.version).sum::<u64>());
+            shards.iter().map(|shard| shard.state.lock_read().ledger.deletes.values().map(|d| d.version).sum::<u64>());
         (in_meta, in_shards.sum())
     }
 }

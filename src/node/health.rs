@@ -7,6 +7,7 @@ use tokio::task::JoinSet;
 
 use super::components::Components;
 use super::roles::RunningRoles;
+use super::stalls::StallMeter;
 use crate::api::http::{RulerHandles, WebConfig};
 use crate::env::work::SpawnBoxed;
 use crate::health::{Monitor, Sources, TenantGauges};
@@ -35,6 +36,7 @@ impl Components {
             damaged_reads: self.metrics.damage.files.clone(),
         };
         tasks.spawn_boxed(Monitor::new(self.me.node(), self.meta.clone(), registry).run(sources));
+        tasks.spawn_boxed(StallMeter::register(registry).run());
         tasks.spawn_boxed(TenantGauges::register(registry).run(Arc::clone(&roles.ingest)));
     }
 }

@@ -34,6 +34,7 @@ use super::read_trace::ReadTrace;
 use super::remote::heads_client::RemotePart;
 use super::remote::wire::HeadQuery;
 use super::sample_filter::SampleFilter;
+use crate::env::LongLock;
 use crate::error::{Error, Kind};
 use crate::head::HeadReader;
 use crate::ingest::shard::ingester::Shard;
@@ -266,7 +267,7 @@ impl Querier {
             while let Some(part) = parts.next_if(|part| part.group < group) {
                 found.push(HeadRead::of_part(part, query.tenant, &mut from_head));
             }
-            let mut locked = LockedShard(shard.state.read());
+            let mut locked = LockedShard(shard.state.lock_read());
             let value = from_head(&mut HeadReader::new(&mut locked, query.tenant), query.matchers);
             // Read the ledger (the shard's record of flushes and deletes) after the head, so that its table version
             // covers anything flushed meanwhile.

@@ -15,6 +15,7 @@ use super::remote::wire::HeadQuery;
 use super::rollups::ReadMode;
 use super::sample_filter::SampleFilter;
 use super::select::SeriesOrder;
+use crate::env::long_work;
 use crate::error::{Error, Kind};
 use crate::head::{HeadPartKind, HeadReader};
 use crate::ingest::stored::{StoredSamples, StoredValues};
@@ -80,7 +81,9 @@ impl StoredSamples for StoredReader {
         margin_ms: i64,
     ) -> BoxFuture<'static, Result<StoredValues, Error>> {
         let (querier, budget) = (Arc::clone(&self.querier), self.budget());
-        Box::pin(async move { querier.stored_at(&tenant, &samples, margin_ms, &budget).await })
+        Box::pin(long_work::poll(Box::pin(
+            async move { querier.stored_at(&tenant, &samples, margin_ms, &budget).await },
+        )))
     }
 }
 

@@ -17,11 +17,16 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 
 use super::context::LogContext;
+use super::frame::entry_size;
 use super::index::GroupLog;
 use super::log::Log;
 use super::snapshot::{SnapshotFile, Snapshots};
 use super::state_machine::{SnapshotWriter, StateMachine};
 use super::types::{Command, LeaderId, LogId, Payload, Peer, SnapshotMeta, StoredMembership, TypeConfig, next_index};
+use crate::env::long_work;
+
+/// A replica that catches up lets other tasks run after so many bytes of entries.
+const BYTES_PER_TURN: usize = 256 << 10;
 
 pub(crate) type Snapshot = openraft::Snapshot<LeaderId, u64, Peer, SnapshotFile>;
 
@@ -113,8 +118,14 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
+        let mut bytes_in_turn = 0;
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
+            if bytes_in_turn >= BYTES_PER_TURN {
+                bytes_in_turn = 0;
+                tokio::task::yield_now().await;
+            }
+            bytes_in_turn += entry_size(&entry);
             let reply = match entry.payload {
                 Payload::Blank => Bytes::new(),
                 Payload::Normal(Command(bytes)) => self.inner.get_mut().apply(entry.log_id.index(), &bytes),
@@ -136,8 +147,9 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotJob {
         let meta = SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() };
+        let _turn = self.shared.capturing.lock().await;
         SnapshotJob {
-            writer: Mutex::new(Some(self.inner.get_mut().snapshot())),
+            writer: Mutex::new(Some(long_work::run(|| self.inner.get_mut().snapshot()))),
             meta,
             snapshots: self.snapshots.clone(),
             current_snapshot: self.current_snapshot.clone(),
@@ -157,7 +169,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
             let snapshots = self.snapshots.clone();
             self.snapshots.blocking(move || snapshots.adopt(snapshot)).await?
         };
-        self.restore(&snapshot)?;
+        long_work::run(|| self.restore(&snapshot))?;
         replace_if_newer(&self.current_snapshot, snapshot);
         Ok(())
     }

@@ -18,6 +18,7 @@ use futures::future::{join_all, try_join_all};
 use tokio::time::{sleep, timeout};
 
 use super::split::MAX_POINT_AGE_MS;
+use crate::env::LongLock;
 use crate::head::EncodedTotal;
 use crate::ingest::Shards;
 use crate::ingest::shard::ingester::Shard;
@@ -66,7 +67,7 @@ impl TotalsUpkeep {
         }
         let idle_since = self.meta.clock.now_ms() - MAX_IDLE_MS;
         let (is_handing_over, may_be_idle) = {
-            let state = shard.state.read();
+            let state = shard.state.lock_read();
             (state.is_handing_over(), state.head.totals().may_be_idle_since(idle_since - EXPIRY_SLACK_MS))
         };
         let group = shard.group.id();
@@ -86,7 +87,7 @@ impl TotalsUpkeep {
     async fn hand_over(&self, shard: &Shard) -> Result<(), RaftError> {
         let mut cursor = None;
         loop {
-            let (mut page, mut epoch) = (shard.state.read().head.page_of_totals(&mut cursor), shard.epoch);
+            let (mut page, mut epoch) = (shard.state.lock_read().head.page_of_totals(&mut cursor), shard.epoch);
             if page.is_empty() {
                 return self.propose(shard.group.id(), expire_entry(i64::MAX)).await.map(drop);
             }

@@ -35,7 +35,7 @@ use tokio::sync::{Mutex, Notify};
 use super::blocks::{FlushBlock, build_as};
 use super::pressure::{HeadMemory, largest_windows};
 use crate::block::Version;
-use crate::env::{Clock, crash, work};
+use crate::env::{Clock, LongLock, crash, long_work, work};
 use crate::head::WindowState;
 use crate::ingest::IngestError;
 use crate::ingest::metrics::Metrics;
@@ -155,7 +155,7 @@ impl Flusher {
         if !pressure_windows.is_empty() {
             last.under_pressure = Some(monotonic);
         }
-        let has_many_windows = |shard: &Arc<Shard>| shard.state.read().head.windows().len() > MANY_WINDOWS;
+        let has_many_windows = |shard: &Arc<Shard>| shard.state.lock_read().head.windows().len() > MANY_WINDOWS;
         let closes_late =
             has_elapsed(last.late, self.options.late_interval) || self.shards.all().iter().any(has_many_windows);
         if closes_late {
@@ -164,7 +164,7 @@ impl Flusher {
         for shard in self.shards.all().iter().filter(|s| s.group.is_leader()) {
             let epoch_ended = self.has_epoch_ended(shard);
             let close_windows = async {
-                if epoch_ended && !shard.state.read().ledger.sealed {
+                if epoch_ended && !shard.state.lock_read().ledger.sealed {
                     self.propose_entry(shard, seal_entry()).await?;
                     self.shards.announce_totals();
                 }
@@ -192,7 +192,7 @@ impl Flusher {
     fn under_pressure(&self) -> BTreeSet<(GroupId, i64)> {
         let (shards, mut memory, mut windows) = (self.shards.all(), HeadMemory::default(), Vec::new());
         for shard in shards.iter() {
-            let open = memory.add(&shard.state.read().head);
+            let open = memory.add(&shard.state.lock_read().head);
             if shard.group.is_leader() {
                 windows.extend(open.into_iter().map(|w| (w.bytes, (shard.group.id(), w.start))));
             }
@@ -214,7 +214,7 @@ impl Flusher {
     async fn report_empty_shards(&self) -> Result<(), IngestError> {
         for shard in self.shards.all().iter().filter(|s| s.group.is_leader() && self.has_epoch_ended(s)) {
             let group = shard.group.id();
-            if !shard.state.read().is_drained() || self.views.current().emptied.contains(&group) {
+            if !shard.state.lock_read().is_drained() || self.views.current().emptied.contains(&group) {
                 continue;
             }
             match self.meta.propose(Command::Emptied(group)).await.map_err(IngestError::Meta)? {
@@ -238,7 +238,7 @@ impl Flusher {
         }
         self.flush_closed().await?;
         // If leadership moved meanwhile, the new leader finishes the flush.
-        closed.retain(|shard| shard.state.read().ledger.closed.is_empty());
+        closed.retain(|shard| shard.state.lock_read().ledger.closed.is_empty());
         Ok(closed.iter().map(|shard| shard.group.id()).collect())
     }
 
@@ -275,7 +275,7 @@ impl Flusher {
     }
 
     async fn flush_shard(&self, shard: &Arc<Shard>) -> Result<(), IngestError> {
-        let closed = shard.state.read().ledger.closed.clone();
+        let closed = shard.state.lock_read().ledger.closed.clone();
         for window in closed {
             self.flush_window(shard, window).await?;
         }
@@ -299,10 +299,10 @@ impl Flusher {
         }
         let upload_start_ms = self.clock.now_ms();
         let name = BlockName::of_flush(shard.epoch, shard.id, window.start, window.sequence);
-        let snapshot = {
-            let state = shard.state.read();
+        let snapshot = long_work::run(|| {
+            let state = shard.state.lock_read();
             (state.head.window_snapshot(window.start, window.generation), state.ledger.deletes.clone())
-        };
+        });
         let (shard_id, epoch, version) = (shard.id, shard.epoch, self.block_version());
         let work = async move { build_as(version, snapshot, name, shard_id, epoch, window, upload_start_ms) };
         let blocks = work::offload(work).await.map_err(|_| IngestError::Stopping)??;
@@ -415,7 +415,7 @@ impl Flusher {
 impl Shard {
     /// Start timestamps of the open windows that are due.
     fn windows_to_close(&self, is_due: impl Fn(i64) -> bool) -> Vec<i64> {
-        let windows = self.state.read().head.windows();
+        let windows = self.state.lock_read().head.windows();
         let open = windows.iter().filter(|w| w.state == WindowState::Open);
         open.map(|w| w.start).filter(|start| is_due(*start)).collect()
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use tokio::task::JoinError;
 
+use crate::env::LongLock;
 use crate::env::work::run_blocking;
 use crate::head::Head;
 use crate::ingest::Ingest;
@@ -30,7 +31,7 @@ impl Ingest {
         let led_shards = shards.iter().filter(|shard| shard.epoch == newest).count() as u32;
         let mut reply = TenantLoadReply { led_shards, rates, ..TenantLoadReply::default() };
         for shard in shards {
-            let counts = active_series(&shard.state.read().head, name);
+            let counts = active_series(&shard.state.lock_read().head, name);
             for (tenant, series) in counts {
                 *reply.active_series.entry(tenant.as_str().to_owned()).or_default() += series;
             }

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::series_budget::SeriesBudgets;
-use crate::env::Clock;
+use crate::env::{Clock, LongLock};
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::registry::Shards;
 use crate::meta::Views;
@@ -271,13 +271,13 @@ impl SeriesQuotas {
     /// The replicas whose series this node counts: the leaders that accept writes. A series moves to the next epoch
     /// only once its shard is sealed, so it counts once.
     pub(super) fn led_replicas(&self) -> Vec<Arc<Shard>> {
-        let is_counted = |shard: &&Arc<Shard>| shard.group.is_leader() && !shard.state.read().ledger.sealed;
+        let is_counted = |shard: &&Arc<Shard>| shard.group.is_leader() && !shard.state.lock_read().ledger.sealed;
         self.shards.all().iter().filter(is_counted).cloned().collect()
     }
 
     fn local_usage(&self, tenant: &TenantId) -> QuotaReply {
         let led_replicas = self.led_replicas();
-        let in_heads = || led_replicas.iter().map(|shard| shard.state.read().head.active_series(tenant)).sum();
+        let in_heads = || led_replicas.iter().map(|shard| shard.state.lock_read().head.active_series(tenant)).sum();
         let (active, accounted) = self.budgets.of(tenant).count(in_heads);
         let led_shards =
             led_replicas.iter().fold(0, |led_shards, shard| led_shards ^ xxh3_64(&shard.group.id().0.to_le_bytes()));

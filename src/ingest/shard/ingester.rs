@@ -21,6 +21,7 @@ use super::machine::SharedShard;
 use super::queue::AppendQueue;
 use super::reply::SectionReply;
 use super::tally::{SentRows, describe_too_old};
+use crate::env::LongLock;
 use crate::head::SeriesKey;
 use crate::ingest::IngestError;
 use crate::ingest::limits::admit::describe;
@@ -89,7 +90,7 @@ impl Shard {
 
     /// The entry that must precede a close or a delete at this protocol level, unless the shard has applied it.
     pub(crate) fn upgrade_entry(&self, level: u32) -> Option<Bytes> {
-        let is_due = level >= protocol::CARRIED_EXEMPLARS && !self.state.read().head.carries_exemplars();
+        let is_due = level >= protocol::CARRIED_EXEMPLARS && !self.state.lock_read().head.carries_exemplars();
         is_due.then(|| Bytes::from_static(CARRY_EXEMPLARS_ENTRY))
     }
 
@@ -113,7 +114,7 @@ impl Shard {
         let kind = rows.kind;
         if kind == RowKind::Deltas {
             // The rows are retried all through a handover, and should not fill the log.
-            if self.state.read().ledger.sealed {
+            if self.state.lock_read().ledger.sealed {
                 return Err(self.sealed_error(kind));
             }
         } else if let Some((batch, mut outcome)) = self.reject_out_of_order(request, rows.rows) {
@@ -145,7 +146,7 @@ impl Shard {
 
     /// The answer of a sealed shard. Delta rows must not reach the next epoch before their totals, so they are retried.
     fn sealed_error(&self, kind: RowKind) -> IngestError {
-        match kind == RowKind::Deltas && self.state.read().is_handing_over() {
+        match kind == RowKind::Deltas && self.state.lock_read().is_handing_over() {
             true => self.group.unavailable("it is handing the totals of deltas over to the next epoch").into(),
             false => IngestError::Sealed,
         }
@@ -193,7 +194,7 @@ impl Shard {
     /// `None` if nothing is rejected.
     fn reject_out_of_order(&self, request: IngestRequest<'_>, rows: &[u32]) -> Option<(Batch, WriteOutcome)> {
         let (limit, batch) = (request.series_out_of_order_ms?, request.batch);
-        let state = self.state.read();
+        let state = self.state.lock_read();
         let tenant = state.head.tenant(request.tenant)?;
         let newest = state.head.tenant_stats(request.tenant)?.newest_t.min(self.group.now_ms());
         let oldest_allowed = newest.saturating_sub(limit);
@@ -241,7 +242,7 @@ impl Shard {
     /// The out-of-order limit to put in the entry, milliseconds. The limit is measured from the tenant's newest sample.
     /// If that sample is in the future, the limit grows by its distance from now, so that current samples are accepted.
     fn adjusted_out_of_order_ms(&self, tenant: &TenantId, limit_ms: i64) -> i64 {
-        let newest = self.state.read().head.tenant_stats(tenant).map_or(i64::MIN, |stats| stats.newest_t);
+        let newest = self.state.lock_read().head.tenant_stats(tenant).map_or(i64::MIN, |stats| stats.newest_t);
         let ahead = newest.saturating_sub(self.group.now_ms());
         limit_ms.saturating_add(ahead.max(0))
     }
@@ -280,7 +281,7 @@ impl Shard {
     fn put_new_metadata(&self, request: IngestRequest<'_>, metadata: &[u32], section: &mut SectionBuilder) {
         // In chunks, so that `apply` does not wait long for the lock.
         for chunk in metadata.chunks(256) {
-            let state = self.state.read();
+            let state = self.state.lock_read();
             // A sealed shard must refuse the rows, so that they go to the next epoch.
             let tenant = state.head.tenant(request.tenant).filter(|_| !state.ledger.sealed);
             for row in chunk.iter().map(|index| &request.batch.metadata[*index as usize]) {
@@ -303,7 +304,7 @@ impl Shard {
         if unknown.is_empty() {
             return unknown;
         }
-        let newest = self.state.read().head.tenant_stats(request.tenant).map_or(i64::MIN, |stats| stats.newest_t);
+        let newest = self.state.lock_read().head.tenant_stats(request.tenant).map_or(i64::MIN, |stats| stats.newest_t);
         let (oldest_allowed, mut with_samples) = (newest.saturating_sub(request.out_of_order_ms), HashSet::new());
         unknown.retain(|index| {
             let row = &request.batch.series[*index as usize];
@@ -328,7 +329,7 @@ impl Shard {
 
     /// Hashes of recently retired series, which still count towards the limit and need no new quota.
     fn recently_retired(&self, request: IngestRequest<'_>, unknown: &[u32]) -> HashSet<u64> {
-        let state = self.state.read();
+        let state = self.state.lock_read();
         let hashes = unknown.iter().map(|index| request.batch.series[*index as usize].hash);
         hashes.filter(|hash| state.head.is_recently_retired(request.tenant, *hash)).collect()
     }
@@ -346,7 +347,7 @@ impl Shard {
         let keys: Cow<'_, [SeriesKey]> =
             if keys.len() == rows.len() { keys.into() } else { rows.iter().map(key_of).collect() };
         let (mut resolved, mut unknown) = (Vec::with_capacity(rows.len()), Vec::new());
-        let state = self.state.read();
+        let state = self.state.lock_read();
         let Some(tenant) = state.head.tenant(request.tenant) else { return (resolved, rows.to_vec()) };
         for (index, known) in rows.iter().zip(state.head.lookup_keys(tenant, &keys)) {
             match known {

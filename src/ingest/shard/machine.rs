@@ -29,6 +29,7 @@ use super::entry::{CARRY_EXEMPLARS_ENTRY, Command, RowKind, Section, SeriesRef};
 use super::reply::{RowRejection, SectionReply, append_reply};
 use super::totals::TotalsCommand;
 use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
+use crate::env::{LongLock, long_work};
 use crate::head::{Head, LateSamples, SharedHead, Verdict};
 use crate::ingest::limits::series_budget::SeriesBudgets;
 use crate::meta::{Views, protocol};
@@ -84,7 +85,7 @@ pub struct ShardState {
     pub ledger: Ledger,
 }
 
-/// A shard's state, shared by the one writer (apply) and many readers.
+/// A shard's state, shared by the one writer (apply) and many readers. Tasks lock it as a `LongLock`.
 pub type SharedShard = Arc<RwLock<ShardState>>;
 
 /// Read lock on the state of a shard.
@@ -124,7 +125,7 @@ impl ShardMachine {
 
 impl Drop for ShardMachine {
     fn drop(&mut self) {
-        let held = self.state.read().counted_series();
+        let held = self.state.lock_read().counted_series();
         held.iter().for_each(|(tenant, n)| self.budgets.of(tenant).record_retired(*n));
     }
 }
@@ -132,14 +133,16 @@ impl Drop for ShardMachine {
 impl StateMachine for ShardMachine {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
         if entry[..] == *CARRY_EXEMPLARS_ENTRY {
-            self.state.write().head.start_carrying_exemplars();
+            self.state.lock_write().head.start_carrying_exemplars();
             return Bytes::new();
         }
         let result = TotalsCommand::decode(entry).and_then(|command| match command {
-            Some(command) => Ok(command.apply(&mut self.state.write())),
+            Some(command) => Ok(command.apply(&mut self.state.lock_write())),
             None => {
                 let command = Command::decode(entry)?;
-                self.state.write().apply_command(index, &command, &self.budgets)
+                let apply = || self.state.lock_write().apply_command(index, &command, &self.budgets);
+                // The other commands visit every series.
+                if matches!(command, Command::Append(_)) { apply() } else { long_work::run(apply) }
             }
         });
         // The entry passed its CRC, so a malformed one means that an incompatible program wrote the log.
@@ -148,7 +151,7 @@ impl StateMachine for ShardMachine {
     }
 
     fn snapshot(&mut self) -> io::Result<SnapshotWriter> {
-        let state = self.state.read();
+        let state = self.state.lock_read();
         let ledger = state.ledger.encode();
         let level = self.views.as_ref().map_or(0, |views| views.current().protocol_level());
         let head = state.head.capture(level >= protocol::RETIRED_SERIES);
@@ -165,15 +168,15 @@ impl StateMachine for ShardMachine {
         let mut ledger = Vec::new();
         from.take(u64::from(u32::from_le_bytes(len))).read_to_end(&mut ledger)?;
         let ledger = Ledger::decode(&ledger).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
-        let mut state = self.state.write();
-        let seed = state.head.seed();
+        let seed = self.state.lock_read().head.seed();
         let head = Head::restore(from, seed).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
-        let before = state.counted_series();
-        state.head = head;
-        state.ledger = ledger;
+        let mut state = self.state.lock_write();
+        let old = std::mem::replace(&mut *state, ShardState { head, ledger });
         // Add before subtracting: a brief overcount is safe, but an undercount could exceed a limit.
         state.counted_series().iter().for_each(|(tenant, n)| self.budgets.of(tenant).add(*n));
-        before.iter().for_each(|(tenant, n)| self.budgets.of(tenant).record_retired(*n));
+        old.counted_series().iter().for_each(|(tenant, n)| self.budgets.of(tenant).record_retired(*n));
+        // Readers need not wait while the old head is freed.
+        drop(state);
         Ok(())
     }
 }

@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 
 use super::ingester::Shard;
 use super::machine::SharedShard;
+use crate::env::LongLock;
 use crate::meta::ShardMap;
 use crate::model::{Epoch, TenantId};
 use crate::raft::GroupId;
@@ -73,7 +74,7 @@ impl Shards {
     /// Removes the replica of a group.
     pub fn remove(&self, group: GroupId) {
         let is_worth_keeping = |state: &SharedShard| {
-            let state = state.read();
+            let state = state.lock_read();
             state.ledger.sealed && state.head.stats().series == 0
         };
         let state = self.get(group).map(|shard| Arc::clone(&shard.state)).filter(is_worth_keeping);
@@ -83,7 +84,7 @@ impl Shards {
 
     /// Whether any replica has totals of delta points.
     pub(crate) fn have_totals(&self) -> bool {
-        self.list.load().iter().any(|shard| !shard.state.read().head.totals().is_empty())
+        self.list.load().iter().any(|shard| !shard.state.lock_read().head.totals().is_empty())
     }
 
     /// Wakes the task that looks after totals, if there are any.
@@ -103,7 +104,7 @@ impl Shards {
         let mut states: Vec<SharedShard> = self.all().iter().map(|shard| Arc::clone(&shard.state)).collect();
         states.extend_from_slice(&self.earlier.lock().removed);
         let mut found = Vec::new();
-        for state in states.iter().map(|state| state.read()).filter(|state| state.ledger.sealed) {
+        for state in states.iter().map(|state| state.lock_read()).filter(|state| state.ledger.sealed) {
             found.extend(hashes.iter().filter(|hash| state.head.knows_hash(tenant, **hash)));
         }
         found
