@@ -75,6 +75,7 @@ use crate::telemetry;
 use alertmanager::over_network;
 use components::{Components, Metrics};
 use roles::RunningRoles;
+use startup::with_progress;
 
 /// Time allowed at shutdown for the groups to write their snapshots. Open HTTP connections get a quarter as long.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -225,7 +226,7 @@ impl RunningNode {
         let components = Components::open(config, clock, metrics, tls, Arc::clone(&rejection), &mut background).await?;
         let rollback_check = components.begin_rollback_check(&rejection, &mut background).await?;
         components.start_clock_sync(cluster_clock, &mut background);
-        let shards = components.start_shards(&mut background).await?;
+        let shards = with_progress(&components.host, &startup_router, components.start_shards(&mut background)).await?;
         components.watch_flushes(&shards, &rejection, &mut background);
         components.persist_horizons(&mut background);
         let cache = components.cache().await?;

@@ -61,6 +61,11 @@ impl WaitFor for Runtime {
     }
 }
 
+/// The number of threads that can run at once.
+pub(crate) fn cores() -> usize {
+    if rng::is_seeded() { 1 } else { std::thread::available_parallelism().map_or(1, usize::from) }
+}
+
 type AnyOutput = Box<dyn Any + Send>;
 
 /// Runs `work` on a thread that may block. Fails if it panics or the runtime shuts down.

@@ -26,6 +26,7 @@ use anyhow::{Context, anyhow, bail};
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use tokio::net::TcpListener;
 use tokio::sync::SetOnce;
+use tokio::time::Instant;
 use tonic::transport::server::{Router, TcpIncoming};
 
 use super::announce::REJOIN_HINT;
@@ -33,6 +34,7 @@ use super::bootstrap::{self, JoinList};
 use super::components::SCHEMA_VERSION;
 use super::identity::NodeIdentity;
 use super::{PermanentFailure, amnesia, bucket, joining};
+use crate::api::http::StartupRouter;
 use crate::block::Scratch;
 use crate::config::Config;
 use crate::env::{Clock, Rng, SystemDisk, SystemRng};
@@ -48,8 +50,9 @@ use crate::store::{self, Bucket, Tables};
 const FIRST_NODE_ID: NodeId = NodeId(1);
 /// Directory of the log and the snapshots, in the data directory.
 pub(super) const RAFT_DIR: &str = "raft";
-/// How often a joining node logs that it is still waiting.
+/// How often a starting node logs that it is still waiting.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The bound gRPC socket and its advertised address.
 pub(super) struct GrpcSocket {
@@ -332,6 +335,23 @@ pub(super) async fn unless_failed<T>(
         output = step => Ok(output),
         reason = rejection_reason.wait() => Err(PermanentFailure(reason.clone()).into()),
         reason = host.fatal() => Err(anyhow!("catch up with the cluster: {reason}")),
+    }
+}
+
+/// Awaits `restore`, and tells clients and the log how many of the stored replicas run.
+pub(super) async fn with_progress<T>(host: &Host, router: &StartupRouter, restore: impl Future<Output = T>) -> T {
+    let (mut restore, mut logged_at) = (std::pin::pin!(restore), Instant::now());
+    loop {
+        if let Ok(output) = tokio::time::timeout(PROGRESS_INTERVAL, &mut restore).await {
+            router.set_progress(None);
+            return output;
+        }
+        let progress = format!("{} of {} replicas are restored", host.groups().len(), host.stored_groups().len());
+        if logged_at.elapsed() >= WAIT_LOG_INTERVAL {
+            logged_at = Instant::now();
+            tracing::info!("{progress}");
+        }
+        router.set_progress(Some(progress));
     }
 }
 

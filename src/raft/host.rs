@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use openraft::metrics::WaitError;
 use openraft::{Config, ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, Semaphore};
@@ -34,13 +35,13 @@ use super::transport::{LinkFactory, Raft, Router};
 use super::types::{GroupId, Peer, ReplicaId};
 use super::writer::LogWriterOptions;
 use crate::env::disk::{self, Disk};
-use crate::env::work::spawn;
+use crate::env::work::{cores, offload, spawn};
 use crate::env::{Clock, Rng};
 use crate::model::ids::NodeId;
 use crate::proto::v1::SnapshotProgress;
 
-/// How long a single-replica group may take to elect itself.
-const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a group that is electing itself checks whether the node is stopping.
+const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone)]
 pub struct HostOptions {
@@ -106,6 +107,8 @@ struct HostInner {
     groups: Mutex<BTreeMap<GroupId, Group>>,
     /// Held while a group starts, because shutting it down halfway would raise a spurious failure.
     starting: RwLock<()>,
+    /// One permit for each core.
+    restoring: Semaphore,
     inflight: Arc<Semaphore>,
     /// The task that trims the log: it snapshots groups so that old segments can be deleted.
     trimmer: Mutex<Option<JoinHandle<()>>>,
@@ -172,6 +175,7 @@ impl Host {
                 shared,
                 groups,
                 starting: RwLock::default(),
+                restoring: Semaphore::new(cores()),
                 inflight,
                 trimmer,
                 accepts_leadership,
@@ -242,8 +246,7 @@ impl Host {
             let applied = machine.applied();
             let links = LinkFactory { router: inner.router.clone(), log: log.clone(), snapshots };
             let store = LogStore { log: inner.log.clone(), group: log.clone() };
-            let raft = Raft::new(log.replica, inner.config.clone(), links, store, machine).await;
-            let raft = raft.map_err(|e| RaftError::fatal(format!("start group {id}: {e}")))?;
+            let raft = self.restore(links, store, machine).await?;
             inner.router.register(id, log.replica, raft.clone());
             let group = Group {
                 inner: Arc::new(group::GroupInner {
@@ -270,6 +273,15 @@ impl Host {
             spawn(tick_while_replicated(raft, group.inner.log.replica));
             Ok(group)
         })
+    }
+
+    /// Loads a replica's snapshot and replays its log, on a thread of its own.
+    async fn restore(&self, links: LinkFactory, store: LogStore, machine: MachineAdapter) -> Result<Raft, RaftError> {
+        let (id, replica) = (store.group.id, store.group.replica);
+        let start_error = |e: &dyn std::fmt::Display| RaftError::fatal(format!("start group {id}: {e}"));
+        let _core = self.inner.restoring.acquire().await.map_err(|e| start_error(&e))?;
+        let restored = offload(Raft::new(replica, self.inner.config.clone(), links, store, machine)).await;
+        restored.map_err(|e| start_error(&e))?.map_err(|e| start_error(&e))
     }
 
     /// Returns the group's log, and the initial members to use if the group is uninitialised.
@@ -473,8 +485,12 @@ async fn activate(group: &Group, members: Option<BTreeMap<u64, Peer>>) -> Result
         raft.runtime_config().tick(true);
         return Ok(());
     }
-    let wait = raft.wait(Some(SELF_ELECTION_TIMEOUT));
-    wait.state(ServerState::Leader, "become leader").await.map_err(|e| start_error(&e))?;
+    // Nothing but a slow disk or processor can delay this election, so it has no deadline.
+    while let Err(e) = raft.wait(Some(STOP_CHECK_INTERVAL)).state(ServerState::Leader, "become leader").await {
+        if !matches!(e, WaitError::Timeout(..)) || group.inner.shared.is_stopping() {
+            return Err(start_error(&e));
+        }
+    }
     group.read_index().await?;
     Ok(())
 }

@@ -296,3 +296,18 @@ async fn the_only_replica_keeps_no_applied_entry_in_memory() {
     assert!(cached <= 2, "{cached} entries are kept, only the last may not have been applied in time");
     host.shutdown().await;
 }
+
+#[tokio::test]
+async fn a_group_waits_for_its_own_election_however_long_the_disk_takes() {
+    let disk = SimDisk::new(1);
+    single_replica(&disk, options(1)).await.unwrap().0.shutdown().await;
+    let host = host(&disk, options(1)).await.unwrap();
+    disk.set_full(true);
+    let mut start = std::pin::pin!(host.start_group(GROUP, Box::new(Journal::default()), Bootstrap::Resume));
+    tokio::time::pause();
+    assert!(tokio::time::timeout(Duration::from_secs(3600), &mut start).await.is_err());
+    tokio::time::resume();
+    disk.set_full(false);
+    assert!(start.await.unwrap().is_leader());
+    host.shutdown().await;
+}
