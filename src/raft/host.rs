@@ -1,6 +1,6 @@
 //! Hosts all groups of a node: opens the log, starts groups on it and limits its size.
 //!
-//! *Invariants:* the log never grows much beyond the larger of [`HostOptions::snapshot_log_bytes`] and twice the size
+//! *Invariants:* the log never grows much beyond the larger of its limit (`log_limit`) and twice the size
 //! of the entries that cannot be purged. A log failure is fatal for the node: [`Host::fatal`] resolves.
 //!
 //! *Not here:* which groups a node has (`meta`).
@@ -50,7 +50,7 @@ pub struct HostOptions {
     pub node: NodeId,
     /// Bytes of a log segment. Default 64 MiB.
     pub segment_bytes: u64,
-    /// Log size above which groups are snapshotted; limits replay at start-up. Default 256 MiB.
+    /// Log size above which groups are snapshotted, unless their snapshots are large. Default 256 MiB.
     pub snapshot_log_bytes: u64,
     /// Bytes of recent entries kept in memory. Default 64 MiB.
     pub cache_bytes: u64,

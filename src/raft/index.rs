@@ -31,7 +31,8 @@ pub(crate) struct FrameLocation {
 /// The index record of one log entry.
 pub(crate) struct EntrySlot {
     pub(crate) leader: LeaderId,
-    pub(crate) cached: Option<Entry>,
+    /// Boxed, because a long log has millions of entries, and few are cached.
+    pub(crate) cached: Option<Box<Entry>>,
     pub(crate) location: Option<FrameLocation>,
 }
 
@@ -41,6 +42,8 @@ pub(crate) struct GroupLog {
     /// This node's replica of the group.
     pub(crate) replica: u64,
     pub(crate) state: Mutex<GroupState>,
+    /// The size of the group's newest snapshot.
+    pub(super) snapshot_bytes: AtomicU64,
     /// One past the last locally durable index.
     flushed: AtomicU64,
     /// Replicas whose log ends before this index receive a snapshot instead of entries.
@@ -96,6 +99,7 @@ impl GroupLog {
             id,
             replica,
             state: Mutex::new(state),
+            snapshot_bytes: AtomicU64::new(0),
             flushed,
             snapshot_below,
             blocked_purge,

@@ -29,9 +29,10 @@ use tokio::sync::{Notify, oneshot};
 use super::context::LogContext;
 use super::error::RaftError;
 use super::index::{EntrySlot, FrameLocation, GroupLog, GroupState};
+use super::ops::{LogOp, LogOpKind, WriteCallback};
 use super::segment::Segments;
 use super::types::{Entry, GroupId, LogId, Vote, next_index};
-use super::writer::{LogOp, LogOpKind, LogWriter, LogWriterOptions, WriteCallback};
+use super::writer::{LogWriter, LogWriterOptions};
 use super::{frame, recover};
 use crate::env::Disk;
 use crate::env::work::spawn;
@@ -141,7 +142,7 @@ impl Log {
             let mut state = group.state.lock();
             for entry in &entries {
                 let leader = *entry.log_id.committed_leader_id();
-                let slot = EntrySlot { leader, cached: Some(entry.clone()), location: None };
+                let slot = EntrySlot { leader, cached: Some(Box::new(entry.clone())), location: None };
                 state.push(entry.log_id.index(), slot).map_err(|expected| {
                     io::Error::other(format!("BUG: append entry {}, expected index {expected}", entry.log_id.index()))
                 })?;
@@ -229,7 +230,7 @@ impl Log {
             for index in from..to {
                 let Some(slot) = state.slots.get((index - state.first) as usize) else { break };
                 let (source, size) = match (&slot.cached, &slot.location) {
-                    (Some(entry), _) => (EntrySource::Cached(entry.clone()), frame::entry_size(entry)),
+                    (Some(entry), _) => (EntrySource::Cached(Entry::clone(entry)), frame::entry_size(entry)),
                     (None, Some(location)) => {
                         (EntrySource::Stored(LogId::new(slot.leader, index), location.clone()), location.len as usize)
                     }

@@ -89,6 +89,7 @@ impl MachineAdapter {
         if body.read(&mut [0])? > 0 {
             return Err(io::Error::other("BUG: state machine left snapshot bytes unread"));
         }
+        self.group.snapshot_bytes.store(from.body_bytes, Ordering::Relaxed);
         self.last_applied = from.meta.last_log_id;
         self.membership = from.meta.last_membership.clone();
         self.publish_progress();
@@ -151,6 +152,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
         SnapshotJob {
             writer: Mutex::new(Some(long_work::run(|| self.inner.get_mut().snapshot()))),
             meta,
+            group: self.group.clone(),
             snapshots: self.snapshots.clone(),
             current_snapshot: self.current_snapshot.clone(),
             shared: self.shared.clone(),
@@ -195,6 +197,7 @@ pub(crate) struct SnapshotJob {
     /// The mutex only provides `Sync`, which openraft requires.
     writer: Mutex<Option<io::Result<SnapshotWriter>>>,
     meta: SnapshotMeta,
+    group: Arc<GroupLog>,
     snapshots: Snapshots,
     current_snapshot: Arc<Mutex<Option<SnapshotFile>>>,
     shared: Arc<LogContext>,
@@ -213,6 +216,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotJob {
         let file = result.inspect_err(|_| {
             metrics.snapshots_failed.inc();
         })?;
+        self.group.snapshot_bytes.store(file.body_bytes, Ordering::Relaxed);
         metrics.snapshots.inc();
         metrics.snapshot_bytes.inc_by(file.body_bytes);
         metrics.snapshot_seconds.observe(self.shared.clock.monotonic().saturating_sub(started_at).as_secs_f64());

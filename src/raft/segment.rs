@@ -75,6 +75,10 @@ impl Segments {
         self.disk.device_time()
     }
 
+    pub(super) fn free_bytes(&self) -> Option<u64> {
+        self.disk.free_bytes(&self.dir)
+    }
+
     pub(crate) fn path(&self, number: u64) -> PathBuf {
         self.dir.join(format!("{number:016x}.log"))
     }

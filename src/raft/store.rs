@@ -14,8 +14,8 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 
 use super::index::GroupLog;
 use super::log::Log;
+use super::ops::WriteCallback;
 use super::types::{Entry, LogId, TypeConfig, Vote};
-use super::writer::WriteCallback;
 
 /// Maximum bytes of entries read for one replication request or one apply step.
 const READ_BYTES: usize = 1 << 20;

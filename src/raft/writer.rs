@@ -11,6 +11,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::thread::sleep;
 use std::time::Duration;
@@ -22,66 +23,10 @@ use super::codec::{self, GroupCheckpoint};
 use super::context::{LogContext, LogUsage};
 use super::frame::{BatchBuf, FrameHeader, FrameKind, entry_size};
 use super::index::{EntrySlot, FrameLocation, GroupLog};
+use super::log_limit::log_limit;
+use super::ops::{BATCH_BYTES, LogOp, LogOpKind, dequeue_batch, wait_for_batch};
 use super::segment::{HEADER, Segment, SegmentHeader, Segments};
 use super::types::{Entry, GroupId, LogId, TypeConfig, Vote};
-
-/// Maximum size of a group commit; a larger operation gets a commit of its own.
-const BATCH_BYTES: usize = 8 << 20;
-
-/// How long an idle writer waits after an append. A request appends to all shards within about this time. Without the
-/// delay, the first would get a sync of its own, for which the others would have to wait.
-const COMMIT_DELAY: Duration = Duration::from_micros(200);
-
-/// The recipient to notify once an operation is durable.
-pub(crate) enum WriteCallback {
-    Raft(IOFlushed<TypeConfig>),
-    Waiter(oneshot::Sender<io::Result<()>>),
-    Ignore,
-}
-
-impl WriteCallback {
-    fn notify(self, result: io::Result<()>) {
-        match self {
-            WriteCallback::Raft(callback) => callback.io_completed(result),
-            // The caller may have been cancelled.
-            WriteCallback::Waiter(waiter) => drop(waiter.send(result)),
-            WriteCallback::Ignore => {}
-        }
-    }
-}
-
-/// One operation of one group.
-pub(crate) struct LogOp {
-    pub(crate) group: Arc<GroupLog>,
-    pub(crate) kind: LogOpKind,
-    pub(crate) callback: WriteCallback,
-}
-
-pub(crate) enum LogOpKind {
-    Append(Vec<Entry>),
-    /// Rewrites existing entries so that their old segment can be deleted.
-    CarryOver(Vec<Entry>),
-    Vote(Vote),
-    /// Holds the index records of the removed entries until the frame is durable, so that their segments are not
-    /// deleted earlier.
-    TruncateAfter(Option<LogId>, VecDeque<EntrySlot>),
-    Purged(LogId, VecDeque<EntrySlot>),
-    Created,
-    Deleted,
-    /// Writes only the newest commit index, if it is still unwritten.
-    Flush,
-    /// Starts a segment in a new file, and marks all earlier segments for erasure.
-    Rotate,
-}
-
-impl LogOp {
-    fn size(&self) -> usize {
-        match &self.kind {
-            LogOpKind::Append(entries) | LogOpKind::CarryOver(entries) => entries.iter().map(entry_size).sum(),
-            _ => 128,
-        }
-    }
-}
 
 /// A group's state as of the end of the log.
 struct GroupTail {
@@ -94,7 +39,7 @@ struct GroupTail {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LogWriterOptions {
     pub(crate) segment_bytes: u64,
-    /// Total size of all segments above which the oldest are due for deletion.
+    /// The lowest limit of the log's size.
     pub(crate) log_bytes: u64,
     pub(crate) cache_bytes: u64,
     /// Whether the file of a deleted segment is reused for a new one.
@@ -118,6 +63,8 @@ pub(crate) struct LogWriter {
     cached_bytes: u64,
     /// Segments below this number are being erased: they are due for deletion, and their files are not reused.
     first_reusable: u64,
+    /// Total size of all segments above which the oldest are due for deletion.
+    limit_bytes: u64,
 }
 
 impl LogWriter {
@@ -147,6 +94,7 @@ impl LogWriter {
             cached: VecDeque::new(),
             cached_bytes: 0,
             first_reusable: 0,
+            limit_bytes: options.log_bytes,
         };
         this.encode_checkpoints();
         this.shared.wait_for_space(|| this.write_buffer())?;
@@ -346,7 +294,17 @@ impl LogWriter {
         self.end = HEADER as u64;
         self.buf.segment = number;
         self.encode_checkpoints();
+        self.update_limit();
         Ok(())
+    }
+
+    fn update_limit(&mut self) {
+        let groups = || self.tails.values().map(|tail| &tail.group);
+        let snapshot_bytes = groups().map(|group| group.snapshot_bytes.load(Ordering::Relaxed)).sum();
+        let space_bytes = self.segments.free_bytes().map(|free| free.saturating_add(self.shared.usage().live_bytes));
+        // The ids of replicas are random.
+        let salt = groups().map(|group| group.replica).min().unwrap_or(0);
+        self.limit_bytes = log_limit(self.options.log_bytes, snapshot_bytes, space_bytes, salt);
     }
 
     /// Records a durable operation in the group's in-memory state and notifies the caller.
@@ -415,7 +373,7 @@ impl LogWriter {
         let live_bytes = self.old_segments.iter().map(|(_, len)| len).sum::<u64>() + self.end;
         let mut remaining_bytes = live_bytes;
         let trim_up_to = self.old_segments.iter().take_while(|(segment, len)| {
-            let too_long = remaining_bytes > self.options.log_bytes;
+            let too_long = remaining_bytes > self.limit_bytes;
             remaining_bytes -= len;
             too_long || segment.number < self.first_reusable
         });
@@ -424,31 +382,6 @@ impl LogWriter {
             .set_usage(LogUsage { newest: self.active.number, live_bytes, trim_up_to }, self.old_segments.len() + 1);
         Ok(())
     }
-}
-
-/// Waits for the first operation of a group commit, and gives others the time to join an append.
-fn wait_for_batch(queue: &Receiver<LogOp>, sleep: impl FnOnce(Duration)) -> Option<LogOp> {
-    let first = queue.recv().ok()?;
-    if matches!(first.kind, LogOpKind::Append(_)) {
-        sleep(COMMIT_DELAY);
-    }
-    Some(first)
-}
-
-/// Dequeues up to one group commit into `ops` and returns its estimated size. An operation that does not fit goes into
-/// `next`.
-fn dequeue_batch(first: LogOp, queue: &Receiver<LogOp>, ops: &mut Vec<LogOp>, next: &mut Option<LogOp>) -> usize {
-    let mut bytes = first.size();
-    ops.push(first);
-    while let Ok(op) = queue.try_recv() {
-        if bytes + op.size() > BATCH_BYTES {
-            *next = Some(op);
-            break;
-        }
-        bytes += op.size();
-        ops.push(op);
-    }
-    bytes
 }
 
 impl GroupTail {
@@ -461,28 +394,5 @@ impl GroupTail {
             committed: state.committed,
         };
         Self { group: group.clone(), checkpoint, next: state.next() }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::raft::index::GroupState;
-
-    #[test]
-    fn an_idle_writer_lets_others_join_an_append_and_nothing_else() {
-        let group = GroupLog::new(GroupId::ALERTING, 1, GroupState::default());
-        for (kind, expected) in [(LogOpKind::Append(Vec::new()), 2), (LogOpKind::Flush, 1)] {
-            let ((sender, queue), mut batch) = (std::sync::mpsc::channel(), Vec::new());
-            let send =
-                |kind| sender.send(LogOp { group: Arc::clone(&group), kind, callback: WriteCallback::Ignore }).unwrap();
-            send(kind);
-            let first = wait_for_batch(&queue, |delay| {
-                assert!((100..1000).contains(&delay.as_micros()), "{delay:?}");
-                send(LogOpKind::Append(Vec::new()));
-            });
-            dequeue_batch(first.unwrap(), &queue, &mut batch, &mut None);
-            assert_eq!(batch.len(), expected);
-        }
     }
 }

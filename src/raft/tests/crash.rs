@@ -6,9 +6,10 @@ use super::*;
 use crate::raft::context::LogContext;
 use crate::raft::frame::{BatchBuf, FrameHeader, FrameKind};
 use crate::raft::log::Log;
+use crate::raft::ops::WriteCallback;
 use crate::raft::segment::{SegmentHeader, Segments};
 use crate::raft::types::{Command, Entry, LeaderId, LogId, Payload, Vote};
-use crate::raft::writer::{LogWriterOptions, WriteCallback};
+use crate::raft::writer::LogWriterOptions;
 
 const OPTIONS: LogWriterOptions =
     LogWriterOptions { segment_bytes: 700, log_bytes: u64::MAX, cache_bytes: 200, recycle: true };

@@ -1,0 +1,128 @@
+//! The operations that groups queue for the log's writer, and how they are gathered into group commits.
+//!
+//! *Not here:* writing them (`writer`).
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+use std::time::Duration;
+
+use openraft::storage::IOFlushed;
+use tokio::sync::oneshot;
+
+use super::frame::entry_size;
+use super::index::{EntrySlot, GroupLog};
+use super::types::{Entry, LogId, TypeConfig, Vote};
+
+/// Maximum size of a group commit; a larger operation gets a commit of its own.
+pub(super) const BATCH_BYTES: usize = 8 << 20;
+
+/// How long an idle writer waits after an append. A request appends to all shards within about this time. Without the
+/// delay, the first would get a sync of its own, for which the others would have to wait.
+const COMMIT_DELAY: Duration = Duration::from_micros(200);
+
+/// The recipient to notify once an operation is durable.
+pub(crate) enum WriteCallback {
+    Raft(IOFlushed<TypeConfig>),
+    Waiter(oneshot::Sender<io::Result<()>>),
+    Ignore,
+}
+
+impl WriteCallback {
+    pub(super) fn notify(self, result: io::Result<()>) {
+        match self {
+            WriteCallback::Raft(callback) => callback.io_completed(result),
+            // The caller may have been cancelled.
+            WriteCallback::Waiter(waiter) => drop(waiter.send(result)),
+            WriteCallback::Ignore => {}
+        }
+    }
+}
+
+/// One operation of one group.
+pub(crate) struct LogOp {
+    pub(crate) group: Arc<GroupLog>,
+    pub(crate) kind: LogOpKind,
+    pub(crate) callback: WriteCallback,
+}
+
+pub(crate) enum LogOpKind {
+    Append(Vec<Entry>),
+    /// Rewrites existing entries so that their old segment can be deleted.
+    CarryOver(Vec<Entry>),
+    Vote(Vote),
+    /// Holds the index records of the removed entries until the frame is durable, so that their segments are not
+    /// deleted earlier.
+    TruncateAfter(Option<LogId>, VecDeque<EntrySlot>),
+    Purged(LogId, VecDeque<EntrySlot>),
+    Created,
+    Deleted,
+    /// Writes only the newest commit index, if it is still unwritten.
+    Flush,
+    /// Starts a segment in a new file, and marks all earlier segments for erasure.
+    Rotate,
+}
+
+impl LogOp {
+    fn size(&self) -> usize {
+        match &self.kind {
+            LogOpKind::Append(entries) | LogOpKind::CarryOver(entries) => entries.iter().map(entry_size).sum(),
+            _ => 128,
+        }
+    }
+}
+
+/// Waits for the first operation of a group commit, and gives others the time to join an append.
+pub(super) fn wait_for_batch(queue: &Receiver<LogOp>, sleep: impl FnOnce(Duration)) -> Option<LogOp> {
+    let first = queue.recv().ok()?;
+    if matches!(first.kind, LogOpKind::Append(_)) {
+        sleep(COMMIT_DELAY);
+    }
+    Some(first)
+}
+
+/// Dequeues up to one group commit into `ops` and returns its estimated size. An operation that does not fit goes into
+/// `next`.
+pub(super) fn dequeue_batch(
+    first: LogOp,
+    queue: &Receiver<LogOp>,
+    ops: &mut Vec<LogOp>,
+    next: &mut Option<LogOp>,
+) -> usize {
+    let mut bytes = first.size();
+    ops.push(first);
+    while let Ok(op) = queue.try_recv() {
+        if bytes + op.size() > BATCH_BYTES {
+            *next = Some(op);
+            break;
+        }
+        bytes += op.size();
+        ops.push(op);
+    }
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::index::GroupState;
+    use crate::raft::types::GroupId;
+
+    #[test]
+    fn an_idle_writer_lets_others_join_an_append_and_nothing_else() {
+        let group = GroupLog::new(GroupId::ALERTING, 1, GroupState::default());
+        for (kind, expected) in [(LogOpKind::Append(Vec::new()), 2), (LogOpKind::Flush, 1)] {
+            let ((sender, queue), mut batch) = (std::sync::mpsc::channel(), Vec::new());
+            let send =
+                |kind| sender.send(LogOp { group: Arc::clone(&group), kind, callback: WriteCallback::Ignore }).unwrap();
+            send(kind);
+            let first = wait_for_batch(&queue, |delay| {
+                assert!((100..1000).contains(&delay.as_micros()), "{delay:?}");
+                send(LogOpKind::Append(Vec::new()));
+            });
+            dequeue_batch(first.unwrap(), &queue, &mut batch, &mut None);
+            assert_eq!(batch.len(), expected);
+        }
+    }
+}
