@@ -77,6 +77,11 @@ impl InvertedIndex {
         &self.names[id as usize].text
     }
 
+    /// One more than the highest pair id.
+    pub(super) fn pair_ids(&self) -> usize {
+        self.pairs.len()
+    }
+
     pub(super) fn pair(&self, id: u32) -> &InternedPair {
         &self.pairs[id as usize]
     }

@@ -55,6 +55,7 @@ mod selected;
 mod series;
 mod shrink;
 mod snapshot;
+mod symbols;
 mod totals;
 mod watermark;
 mod window;
@@ -74,6 +75,7 @@ pub use repack::{RepackBatch, RepackedChunks};
 pub use restore::RestoreError;
 pub use selected::HeadSeries;
 pub use snapshot::HeadSnapshot;
+pub(crate) use snapshot::SnapshotFormat;
 pub(crate) use totals::{DecodedTotals, EncodedTotal, REMEMBERED_POINTS};
 pub use window::{WindowInfo, WindowState};
 

@@ -26,6 +26,7 @@ use super::snapshot::{
 use super::watermark::Watermark;
 use crate::chunk::Chunk;
 use crate::chunk::bits::{push_varint, push_zigzag};
+use crate::codec::put_str;
 use crate::model::{Matcher, MetadataRow, TimeRange};
 
 /// Size at which a [`SnapshotSection`] or a frame is full.
@@ -240,7 +241,7 @@ impl<A: FnMut(usize) -> Result<(), E>, E> HeadPartBuilder<A> {
         self.series += 1;
         let id = self.series;
         let section = self.section_for(SectionTag::Series);
-        push_identity(section, (id, 0), series, &text);
+        push_identity(section, (id, 0), series, |out| put_str(out, &text));
         push_varint(&mut section.inline_bytes, chunks.len() as u64);
         for chunk in chunks {
             push_varint(&mut section.inline_bytes, 0);

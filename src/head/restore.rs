@@ -17,6 +17,7 @@ use super::ooo::{OooBuffer, OooSample, OooValue, for_each_sample};
 use super::retired::HashPrefix;
 use super::series::MemSeries;
 use super::snapshot::{MAGIC, SectionTag};
+use super::symbols::SymbolReader;
 use super::totals::DecodedTotals;
 use super::watermark::Watermark;
 use super::window::{HeadWindows, WindowInfo, WindowState, window_of};
@@ -166,11 +167,17 @@ pub(super) struct Restorer {
     /// Whether the input is an extract for a query (`HeadPart`): one tenant, series numbered from 1 without gaps, some
     /// samples omitted.
     is_part: bool,
+    symbols: SymbolReader,
 }
 
 impl Restorer {
     pub(super) fn new(seed: u64, is_part: bool) -> Self {
-        Self { head: Head::new(HeadOptions::default(), seed), exemplars: Vec::new(), is_part }
+        Self {
+            head: Head::new(HeadOptions::default(), seed),
+            exemplars: Vec::new(),
+            is_part,
+            symbols: SymbolReader::default(),
+        }
     }
 
     /// Applies one section. Returns `true` for the end section.
@@ -189,11 +196,8 @@ impl Restorer {
         match tag {
             t if t == SectionTag::Head as u8 => self.head_section(data)?,
             t if t == SectionTag::Tenant as u8 => self.tenant_section(data)?,
-            t if t == SectionTag::Series as u8 => {
-                for _ in 0..take_varint(data)? {
-                    self.series(data)?;
-                }
-            }
+            t if t == SectionTag::Series as u8 => self.series_section(data, false)?,
+            t if t == SectionTag::SeriesWithSymbols as u8 && !self.is_part => self.series_section(data, true)?,
             t if t == SectionTag::Exemplars as u8 => self.exemplar_section(data)?,
             t if t == SectionTag::Metadata as u8 => self.metadata_section(data)?,
             t if t == SectionTag::OmittedChunks as u8 && self.is_part => self.omitted_chunks_section(data)?,
@@ -233,9 +237,25 @@ impl Restorer {
         Ok(())
     }
 
-    fn series(&mut self, data: &mut &[u8]) -> Result<(), SectionError> {
-        let (id, tenant, hash) = (take_u32(data)?, take_u32(data)?, take_u64(data)?);
-        let canonical = take_text(data)?;
+    fn series_section(&mut self, data: &mut &[u8], has_symbols: bool) -> Result<(), SectionError> {
+        let mut canonical = String::new();
+        for _ in 0..take_varint(data)? {
+            let identity = (take_u32(data)?, take_u32(data)?, take_u64(data)?);
+            match has_symbols {
+                true => self.symbols.take_labels(data, &mut canonical)?,
+                false => take_text(data)?.clone_into(&mut canonical),
+            }
+            self.series(identity, &canonical, data)?;
+        }
+        Ok(())
+    }
+
+    fn series(
+        &mut self,
+        (id, tenant, hash): (u32, u32, u64),
+        canonical: &str,
+        data: &mut &[u8],
+    ) -> Result<(), SectionError> {
         if id >= self.head.next_id || self.head.series_exists(crate::model::SeriesId(id)) {
             return Err(SectionError::Malformed("a series id is out of order"));
         }

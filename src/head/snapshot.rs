@@ -12,6 +12,7 @@ use std::io::{self, Write};
 use super::core::{Head, HeadTenant};
 use super::exemplars::ExemplarEntry;
 use super::series::MemSeries;
+use super::symbols::SymbolWriter;
 use super::window::{WindowInfo, start_of};
 use crate::chunk::Chunk;
 use crate::chunk::bits::{push_varint, push_zigzag};
@@ -40,6 +41,15 @@ pub(super) enum SectionTag {
     Retired = 9,
     Carriers = 10,
     Totals = 11,
+    SeriesWithSymbols = 12,
+}
+
+/// The sections that not every release reads.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct SnapshotFormat {
+    /// The recently retired series, on which replicas need not agree.
+    pub has_retired: bool,
+    pub has_symbols: bool,
 }
 
 /// One section: bytes, into which shared chunks are spliced.
@@ -131,17 +141,16 @@ impl HeadSnapshot {
 impl Head {
     /// Captures the current state of the head.
     pub fn snapshot(&self) -> HeadSnapshot {
-        self.capture(false)
+        self.capture(SnapshotFormat::default())
     }
 
-    /// `with_retired` adds the recently retired series, on which replicas need not agree.
-    pub(crate) fn capture(&self, with_retired: bool) -> HeadSnapshot {
+    pub(crate) fn capture(&self, format: SnapshotFormat) -> HeadSnapshot {
         let mut sections = vec![self.head_section()];
         for tenant in &self.tenants {
             sections.push(tenant_section(tenant));
             sections.push(exemplar_section(tenant));
             sections.push(metadata_section(tenant));
-            if with_retired && tenant.activity.retired.len() > 0 {
+            if format.has_retired && tenant.activity.retired.len() > 0 {
                 sections.push(retired_section(tenant, self.minute));
             }
         }
@@ -152,14 +161,21 @@ impl Head {
         // appending.
         let mut slots: Vec<(u32, u32)> = self.slab.iter().map(|(slot, s)| (s.id, slot)).collect();
         slots.sort_unstable();
-        let mut canonical = String::new();
+        let (mut canonical, mut symbols) = (String::new(), format.has_symbols.then(|| SymbolWriter::new(self)));
+        let tag = if format.has_symbols { SectionTag::SeriesWithSymbols } else { SectionTag::Series };
         for section_slots in slots.chunks(SERIES_PER_SECTION) {
-            let mut section = SnapshotSection::list(SectionTag::Series);
+            let mut section = SnapshotSection::list(tag);
             for series in section_slots.iter().filter_map(|(_, slot)| self.slab.get(*slot)) {
-                canonical.clear();
-                let list = self.labels.get(series.labels_at, series.label_count);
-                self.tenants[series.tenant as usize].index.write_canonical(list, &mut canonical);
-                push_series(&mut section, series, &canonical);
+                push_identity(&mut section, (series.id, series.tenant), series, |out| match &mut symbols {
+                    Some(symbols) => symbols.push_labels(out, series),
+                    None => {
+                        canonical.clear();
+                        let list = self.labels.get(series.labels_at, series.label_count);
+                        self.tenants[series.tenant as usize].index.write_canonical(list, &mut canonical);
+                        put_str(out, &canonical);
+                    }
+                });
+                push_samples(&mut section, series);
             }
             sections.push(section);
         }
@@ -231,19 +247,18 @@ pub(super) fn push_identity(
     section: &mut SnapshotSection,
     (id, tenant): (u32, u32),
     series: &MemSeries,
-    canonical: &str,
+    push_labels: impl FnOnce(&mut Vec<u8>),
 ) {
     let out = section.item();
     push_varint(out, u64::from(id));
     push_varint(out, u64::from(tenant));
     out.extend_from_slice(&series.hash.to_le_bytes());
-    put_str(out, canonical);
+    push_labels(out);
     // The float encoder tracks the series' newest timestamp, even if the series holds histograms.
     push_zigzag(out, series.floats.last_t());
 }
 
-fn push_series(section: &mut SnapshotSection, series: &MemSeries, canonical: &str) {
-    push_identity(section, (series.id, series.tenant), series, canonical);
+fn push_samples(section: &mut SnapshotSection, series: &MemSeries) {
     let out = &mut section.inline_bytes;
     push_varint(out, series.sealed.len() as u64);
     for sealed in &series.sealed {

@@ -51,10 +51,30 @@ fn read(series: HeadSeries) -> Columns {
     all
 }
 
+fn with_symbols(head: &Head) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    head.capture(SnapshotFormat { has_symbols: true, has_retired: false }).write(&mut bytes).unwrap();
+    bytes
+}
+
+#[test]
+fn a_snapshot_spells_each_label_pair_once() {
+    let mut head = head_with_all_data_kinds();
+    for n in 0..3 {
+        create(&mut head, &tenant(), &labels(&[("a", "shared"), ("n", &n.to_string())]));
+    }
+    let written = with_symbols(&head);
+    assert_eq!(String::from_utf8_lossy(&written).matches("shared").count(), 1);
+    let stored = golden("head_snapshot_symbols.bin", &written);
+    assert_eq!(all_rows(&Head::restore(&mut &stored[..], 0).unwrap()), all_rows(&head));
+}
+
 fn snapshot_and_restore(head: &Head) -> Head {
     let mut bytes = Vec::new();
     head.snapshot().write(&mut bytes).unwrap();
-    let restored_head = Head::restore(&mut &bytes[..], 0).unwrap();
+    let plain = Head::restore(&mut &bytes[..], 0).unwrap();
+    assert_eq!(with_symbols(&plain), with_symbols(head), "symbols do not depend on the ids of pairs");
+    let restored_head = Head::restore(&mut &with_symbols(head)[..], 0).unwrap();
     restored_head.check_invariants();
     let mut second_snapshot = Vec::new();
     restored_head.snapshot().write(&mut second_snapshot).unwrap();

@@ -19,7 +19,7 @@
 use crate::block::Version;
 
 /// The level of this build.
-pub(crate) const CURRENT: u32 = 11;
+pub(crate) const CURRENT: u32 = 12;
 
 /// Tables may require a Delta writer feature, which keeps other Delta tools from writing them.
 pub(crate) const TABLE_WRITER_FEATURE: u32 = 1;
@@ -126,6 +126,9 @@ pub(crate) const CARRIED_EXEMPLARS: u32 = 11;
 
 /// The alerting group records the level, and may have commands from number 13 and snapshots with sections.
 pub(crate) const ALERTING_SECTIONS: u32 = 11;
+
+/// Snapshots of heads may have a symbol table.
+pub(crate) const SNAPSHOT_SYMBOLS: u32 = 12;
 
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";

@@ -30,7 +30,7 @@ use super::reply::{RowRejection, SectionReply, append_reply};
 use super::totals::TotalsCommand;
 use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::env::{LongLock, long_work};
-use crate::head::{Head, LateSamples, SharedHead, Verdict};
+use crate::head::{Head, LateSamples, SharedHead, SnapshotFormat, Verdict};
 use crate::ingest::limits::series_budget::SeriesBudgets;
 use crate::meta::{Views, protocol};
 use crate::model::{SeriesId, TenantId};
@@ -154,7 +154,10 @@ impl StateMachine for ShardMachine {
         let state = self.state.lock_read();
         let ledger = state.ledger.encode();
         let level = self.views.as_ref().map_or(0, |views| views.current().protocol_level());
-        let head = state.head.capture(level >= protocol::RETIRED_SERIES);
+        let head = state.head.capture(SnapshotFormat {
+            has_retired: level >= protocol::RETIRED_SERIES,
+            has_symbols: level >= protocol::SNAPSHOT_SYMBOLS,
+        });
         Ok(Box::new(move |out| {
             out.write_all(&(ledger.len() as u32).to_le_bytes())?;
             out.write_all(&ledger)?;
