@@ -138,7 +138,10 @@ impl ReplicaManager {
             GroupKind::Shard(_, shard) if self.shards.get(id).is_none() => shard,
             GroupKind::Alerting if self.host.group(id).is_none() => {
                 let machine = alerting::Machine::new(self.alerting.clone());
-                return self.host.start_group(id, Box::new(machine), bootstrap).await.map(drop);
+                let group = self.host.start_group(id, Box::new(machine), bootstrap).await?;
+                // After a crash, a pulse is out of date anyway.
+                group.set_expendable(alerting::Machine::is_pulse);
+                return Ok(());
             }
             // The replica is already running. The meta replica always is, because it starts first.
             _ => return Ok(()),

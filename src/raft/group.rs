@@ -137,6 +137,12 @@ impl Group {
         result
     }
 
+    /// Names the entries that a crash may lose while the group has one replica. They take effect at once, and reach the
+    /// disk with the node's next write. Only the first call has an effect.
+    pub(crate) fn set_expendable(&self, is_expendable: fn(&[u8]) -> bool) {
+        self.inner.log.expendable.get_or_init(|| is_expendable);
+    }
+
     async fn try_propose(&self, entry: Bytes) -> Result<AppliedEntry, RaftError> {
         let (inner, group) = (&*self.inner, self.id());
         let bytes = entry.len();

@@ -7,15 +7,15 @@
 //! *Not here:* the on-disk format (`segment`, `frame`), writing (`writer`).
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::segment::Segment;
-use super::types::{Entry, GroupId, LeaderId, LogId, Vote, next_index};
+use super::types::{Command, Entry, GroupId, LeaderId, LogId, Payload, Vote, next_index};
 
 /// Minimum time that a replica has after a snapshot transfer to fetch the following entries.
 const MIN_CATCH_UP_TIME: Duration = Duration::from_secs(10);
@@ -44,6 +44,7 @@ pub(crate) struct GroupLog {
     pub(crate) state: Mutex<GroupState>,
     /// The size of the group's newest snapshot.
     pub(super) snapshot_bytes: AtomicU64,
+    pub(super) expendable: OnceLock<fn(&[u8]) -> bool>,
     /// One past the last locally durable index.
     flushed: AtomicU64,
     /// Replicas whose log ends before this index receive a snapshot instead of entries.
@@ -100,6 +101,7 @@ impl GroupLog {
             replica,
             state: Mutex::new(state),
             snapshot_bytes: AtomicU64::new(0),
+            expendable: OnceLock::new(),
             flushed,
             snapshot_below,
             blocked_purge,
@@ -111,6 +113,17 @@ impl GroupLog {
     /// Records that this is the only replica and has applied everything before `next`.
     pub(crate) fn allow_eviction_below(&self, next: u64) {
         self.evictable_below.store(next, Ordering::Relaxed);
+    }
+
+    /// Whether a crash may lose `entry`. No other replica may learn of it before it is durable. That holds if this
+    /// replica proposed it, is alone, and has applied all earlier entries, so that no change of members is under way.
+    pub(super) fn is_expendable(&self, entry: &Entry) -> bool {
+        let (Some(is_expendable), Payload::Normal(Command(bytes))) = (self.expendable.get(), &entry.payload) else {
+            return false;
+        };
+        entry.log_id.committed_leader_id().node_id == self.replica
+            && entry.log_id.index() == self.evictable_below.load(Ordering::Relaxed)
+            && is_expendable(bytes)
     }
 
     /// Whether the state machine or a follower may still read the entry.

@@ -22,9 +22,14 @@ pub(super) const BATCH_BYTES: usize = 8 << 20;
 /// delay, the first would get a sync of its own, for which the others would have to wait.
 const COMMIT_DELAY: Duration = Duration::from_micros(200);
 
+/// So many expendable appends get a group commit of their own.
+const MAX_DEFERRED: usize = 512;
+
 /// The recipient to notify once an operation is durable.
 pub(crate) enum WriteCallback {
     Raft(IOFlushed<TypeConfig>),
+    /// Like `Raft`, for entries that a crash may lose. `None` once it has been notified.
+    Expendable(Option<IOFlushed<TypeConfig>>),
     Waiter(oneshot::Sender<io::Result<()>>),
     Ignore,
 }
@@ -32,10 +37,10 @@ pub(crate) enum WriteCallback {
 impl WriteCallback {
     pub(super) fn notify(self, result: io::Result<()>) {
         match self {
-            WriteCallback::Raft(callback) => callback.io_completed(result),
+            WriteCallback::Raft(callback) | WriteCallback::Expendable(Some(callback)) => callback.io_completed(result),
             // The caller may have been cancelled.
             WriteCallback::Waiter(waiter) => drop(waiter.send(result)),
-            WriteCallback::Ignore => {}
+            WriteCallback::Ignore | WriteCallback::Expendable(None) => {}
         }
     }
 }
@@ -101,6 +106,17 @@ pub(super) fn dequeue_batch(
         ops.push(op);
     }
     bytes
+}
+
+/// If all of `ops` are expendable, acknowledges them and returns `true`: they then wait for the next group commit.
+pub(super) fn defer(ops: &mut [LogOp]) -> bool {
+    let is_deferred =
+        ops.len() < MAX_DEFERRED && ops.iter().all(|op| matches!(op.callback, WriteCallback::Expendable(_)));
+    if is_deferred {
+        ops.iter_mut()
+            .for_each(|op| std::mem::replace(&mut op.callback, WriteCallback::Expendable(None)).notify(Ok(())));
+    }
+    is_deferred
 }
 
 #[cfg(test)]

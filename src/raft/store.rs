@@ -106,7 +106,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.log.append(&self.group, entries.into_iter().collect(), WriteCallback::Raft(callback))
+        let entries = Vec::from_iter(entries);
+        let callback = match &entries[..] {
+            [entry] if self.group.is_expendable(entry) => WriteCallback::Expendable(Some(callback)),
+            _ => WriteCallback::Raft(callback),
+        };
+        self.log.append(&self.group, entries, callback)
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {

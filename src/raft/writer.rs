@@ -1,7 +1,8 @@
 //! The log's single writer: batches the operations of all groups into one write and one sync.
 //!
 //! *Invariants:*
-//! - Operations reach the log in queue order. Each completes only after everything up to it is synced.
+//! - Operations reach the log in queue order. Each completes only after everything up to it is synced, unless it is
+//!   expendable (`Group::set_expendable`).
 //! - The first failed write or sync is fatal: all later operations fail too.
 //! - Every segment begins with a checkpoint of each group's vote, purged id and committed id, so older segments are
 //!   needed only for their entries. Segments are deleted oldest first, once they hold no needed entry.
@@ -14,19 +15,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::thread::sleep;
-use std::time::Duration;
 
-use openraft::storage::IOFlushed;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
 use super::codec::{self, GroupCheckpoint};
 use super::context::{LogContext, LogUsage};
-use super::frame::{BatchBuf, FrameHeader, FrameKind, entry_size};
-use super::index::{EntrySlot, FrameLocation, GroupLog};
+use super::frame::{BatchBuf, FrameHeader, FrameKind};
+use super::index::{FrameLocation, GroupLog};
 use super::log_limit::log_limit;
-use super::ops::{BATCH_BYTES, LogOp, LogOpKind, dequeue_batch, wait_for_batch};
+use super::ops::{BATCH_BYTES, LogOp, LogOpKind, defer, dequeue_batch, wait_for_batch};
 use super::segment::{HEADER, Segment, SegmentHeader, Segments};
-use super::types::{Entry, GroupId, LogId, TypeConfig, Vote};
+use super::types::GroupId;
 
 /// A group's state as of the end of the log.
 struct GroupTail {
@@ -109,6 +108,9 @@ impl LogWriter {
         let mut next = None;
         while let Some(first) = next.take().or_else(|| queue.try_recv().ok()).or_else(|| wait_for_batch(queue, sleep)) {
             let bytes = dequeue_batch(first, queue, &mut ops, &mut next);
+            if defer(&mut ops) {
+                continue;
+            }
             let write_result = self.write(&mut ops, bytes);
             let sync_result = write_result.and_then(|locations| self.sync().map(|()| locations));
             self.complete_batch(&mut ops, sync_result);
@@ -129,6 +131,9 @@ impl LogWriter {
                 Err(TryRecvError::Disconnected) => return,
             };
             let bytes = dequeue_batch(first, &queue, &mut ops, &mut next);
+            if defer(&mut ops) {
+                continue;
+            }
             let write_result = self.write(&mut ops, bytes);
             tokio::time::sleep(self.segments.device_time().unwrap_or_default()).await;
             let sync_result = write_result.and_then(|locations| self.sync().map(|()| locations));

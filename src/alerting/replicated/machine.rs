@@ -96,6 +96,10 @@ impl Machine {
         Self(handle)
     }
 
+    pub(crate) fn is_pulse(entry: &[u8]) -> bool {
+        entry.get(1) == Some(&RecordPulse::KIND)
+    }
+
     fn apply_to_alertmanager(&self, index: u64, entry: &[u8]) -> Bytes {
         let level = self.0.read().level;
         let reply = match level >= ALERTMANAGER {
@@ -109,7 +113,7 @@ impl Machine {
 
     fn apply_to_rules(&self, index: u64, entry: &[u8]) -> Option<Bytes> {
         let reply = dispatch::apply(&mut self.0.state.write(), index, entry);
-        if entry.get(1) == Some(&RecordPulse::KIND) {
+        if Self::is_pulse(entry) {
             let newest = self.0.read().nodes.values().map(|pulse| pulse.now_ms).max();
             self.0.alertmanager.record_pulse(newest.unwrap_or(0));
         }

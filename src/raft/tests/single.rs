@@ -311,3 +311,23 @@ async fn a_group_waits_for_its_own_election_however_long_the_disk_takes() {
     assert!(start.await.unwrap().is_leader());
     host.shutdown().await;
 }
+
+#[tokio::test]
+async fn expendable_entries_wait_for_the_next_write_while_the_replica_is_alone() {
+    let disk = SimDisk::new(1);
+    let (host, group, journal) = single_replica(&disk, options(1)).await.unwrap();
+    group.set_expendable(|entry| entry == b"pulse");
+    let is_durable =
+        async |entry: &'static str| group.propose(entry.into()).await.unwrap().index <= group.durable_index();
+    let operations = disk.operations();
+    assert!(!is_durable("pulse").await && !is_durable("pulse").await);
+    assert_eq!((disk.operations(), journal.entries().len()), (operations, 2));
+    assert!(is_durable("other").await);
+    group.add_learner(ReplicaId(2), NodeId(2)).await.unwrap();
+    assert!(is_durable("pulse").await);
+    host.shutdown().await;
+    disk.crash();
+    let (host, _, journal) = single_replica(&disk, options(1)).await.unwrap();
+    assert_eq!(journal.entries(), ["pulse", "pulse", "other", "pulse"]);
+    host.shutdown().await;
+}
