@@ -24,6 +24,7 @@ mod catch_up;
 mod clocks;
 mod compat;
 pub(crate) mod components;
+mod cooldowns;
 mod data_dir;
 mod eraser;
 mod external_url;

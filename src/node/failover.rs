@@ -8,7 +8,7 @@
 //!
 //! *Not here:* elections (`raft`), leadership transfer at shutdown (`node::reconciler`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::net::TcpStream;
 
+use super::cooldowns::Cooldowns;
 use crate::env::Clock;
 use crate::model::NodeId;
 use crate::peers::Peers;
@@ -58,7 +59,7 @@ impl Failover {
 
     /// Fails over from hung nodes, which accept connections but do not respond.
     async fn watch_hung_nodes(&self) {
-        let (probes, mut failed_over) = (self.peers.probes(), BTreeMap::<NodeId, Duration>::new());
+        let (probes, cooldowns) = (self.peers.probes(), Cooldowns::new(FAILOVER_COOLDOWN));
         let (mut last_check, mut answering) = (self.clock.monotonic(), BTreeSet::<NodeId>::new());
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -70,16 +71,14 @@ impl Failover {
                 last_check = self.clock.monotonic();
                 continue;
             }
-            failed_over.retain(|_, at| now.saturating_sub(*at) < FAILOVER_COOLDOWN);
             let is_hung = |node: &NodeId| {
                 probes.silence(*node, now).is_some_and(|silence| (HANG_RANGE[0]..HANG_RANGE[1]).contains(&silence))
-                    && !failed_over.contains_key(node)
             };
             // Only a leader that falls silent counts. A node that has just returned may lead before its next probe.
-            let hung_nodes: Vec<NodeId> = answering.iter().copied().filter(is_hung).collect();
+            let hung_nodes: Vec<NodeId> =
+                answering.iter().copied().filter(|node| is_hung(node) && cooldowns.try_acquire(*node, now)).collect();
             answering = self.leaders();
             answering.retain(|node| probes.is_alive(*node, now, HANG_RANGE[0]));
-            failed_over.extend(hung_nodes.iter().map(|node| (*node, now)));
             join_all(hung_nodes.into_iter().map(|node| self.take_over(node))).await;
         }
     }

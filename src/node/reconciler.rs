@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt, stream};
-use parking_lot::Mutex;
 
+use super::cooldowns::Cooldowns;
 use super::stateless;
 use crate::env::{CLOCK_TOLERANCE_MS, Clock, Rng, SystemRng};
 use crate::meta::membership::{self, MembershipStep};
@@ -56,7 +56,7 @@ impl Reconciler {
     /// Runs until dropped, which is safe at any point.
     pub(super) async fn run(self) {
         let (mut placed_at, mut contacts, cooldowns) =
-            (Duration::ZERO, LastContacts::default(), TransferCooldowns::default());
+            (Duration::ZERO, LastContacts::default(), Cooldowns::new(TRANSFER_COOLDOWN));
         let mut bootstrapping_since = BTreeMap::new();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -224,22 +224,9 @@ impl LastContacts {
     }
 }
 
-/// When this node last transferred the leadership of each group. Without a cooldown, this node would be re-elected and
-/// transfer again and again to a node that is too slow to stay leader.
-#[derive(Default)]
-struct TransferCooldowns(Mutex<BTreeMap<GroupId, Duration>>);
-
-impl TransferCooldowns {
-    /// Returns whether a transfer is allowed now, and records it if so.
-    fn try_acquire(&self, group: GroupId, now: Duration) -> bool {
-        let mut cooldowns = self.0.lock();
-        let is_allowed = cooldowns.get(&group).is_none_or(|at| now.saturating_sub(*at) >= TRANSFER_COOLDOWN);
-        if is_allowed {
-            cooldowns.insert(group, now);
-        }
-        is_allowed
-    }
-}
+/// By group and target. Without a cooldown, this node would be re-elected and transfer again and again to a node that
+/// is too slow to stay leader.
+type TransferCooldowns = Cooldowns<(GroupId, ReplicaId)>;
 
 /// The peers, and a predicate for whether a node's clock is accurate enough to lead.
 pub(super) type TransferTargets<'a> = (&'a Peers, &'a (dyn Fn(NodeId) -> bool + Sync));
@@ -279,7 +266,7 @@ async fn step(
         MembershipStep::TransferLeader(replica) => {
             // A transfer to a node that has just died would leave the group leaderless until the next election.
             let Some(node) = members.voters.get(&replica) else { return Ok(()) };
-            if !peers.is_reachable(*node, PROBE_TIMEOUT).await || !cooldowns.try_acquire(group.id(), now) {
+            if !peers.is_reachable(*node, PROBE_TIMEOUT).await || !cooldowns.try_acquire((group.id(), replica), now) {
                 return Ok(());
             }
             tracing::info!(group = group.id().0, %replica, "transferring leadership");
@@ -334,16 +321,6 @@ mod tests {
         // Leadership was lost and regained between two updates: earlier responses still count.
         contacts.update(unresponsive(None), secs(111));
         assert_eq!([A, B].map(|r| contacts.unresponsive_for(r, secs(111))), [Some(secs(3)), Some(secs(11))]);
-    }
-
-    #[test]
-    fn leadership_transfers_have_a_cooldown_per_group() {
-        let cooldowns = TransferCooldowns::default();
-        let try_acquire = |group, at| cooldowns.try_acquire(GroupId(group), secs(at));
-        assert_eq!(
-            [try_acquire(1, 0), try_acquire(1, 4), try_acquire(2, 4), try_acquire(1, 5), try_acquire(1, 9)],
-            [true, false, true, true, false]
-        );
     }
 
     #[test]
