@@ -1,12 +1,14 @@
 //! Detects the duplicates and conflicts that heads cannot: those with flushed samples, and those of history.
 //!
 //! *Invariants:* history is never written unchecked. Samples for the heads are looked up only if they are at or before
-//! the horizon of the tenant's table. If that fails they are still written, so that they do not depend on the bucket: a
-//! flushed value ranks before them. An imported value does not, so samples that could replace one fail (`precedence`).
+//! the last one of their series in the tenant's table. If the table cannot be read they are still written, so that they
+//! do not depend on the bucket: a flushed value ranks before them. An imported value does not, so samples that could
+//! replace one fail (`precedence`). So do those whose look-up is merely too slow.
 //!
 //! *Not here:* duplicates of samples that heads still hold (`head::late`), samples that are too old for the heads
 //! (`backfill`).
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use super::outcome::{Reason, WriteOutcome};
@@ -18,10 +20,9 @@ use crate::model::{Batch, Labels, SeriesRow, TenantId};
 
 /// Series per read. A request of Prometheus has at most this many by default.
 const SERIES_PER_READ: usize = 2_000;
-/// Limits how long live samples wait for one read of a slow or unavailable bucket.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The limit once a read has timed out, so that senders keep their throughput. It is enough for cached blocks.
-const SHORT_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
+/// Live samples do not wait for a bucket that has answered nothing for this long.
+const MAX_SILENCE: Duration = Duration::from_millis(4500);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// While a node does not know how far a table reaches, only samples younger than this are taken to be beyond it.
 const CURRENT_MS: i64 = 60_000;
 
@@ -35,34 +36,43 @@ impl Ingest {
         batch.times().any(|t| t <= horizon).then_some(horizon)
     }
 
-    /// Returns the samples that are not stored yet, and the outcome of the others. Returns `None` if the lookup fails
-    /// and the caller may write the entire batch.
+    /// Returns the samples that are not stored yet, and the outcome of the others. Returns `None` if the caller
+    /// may write the entire batch.
     pub(super) async fn without_flushed(
         &self,
         tenant: &TenantId,
         batch: &Batch,
         horizon: i64,
     ) -> Result<Option<(Batch, WriteOutcome)>, IngestError> {
-        let (overlap, started_at) = (batch.part(|t| t <= horizon), self.clock.monotonic());
+        let (stored, timeout) = (self.stored.get().ok_or(IngestError::NoShards)?, self.config.write.timeout);
         let imported = newest_imported(&self.distributor.context.views.current(), tenant);
-        let could_replace = overlap.times().any(|t| Some(t) <= imported);
-        let timeout = match (could_replace, self.history.slow_tables.contains(tenant, started_at)) {
-            (true, _) => self.config.write.timeout,
-            (false, true) => SHORT_LOOKUP_TIMEOUT,
-            (false, false) => LOOKUP_TIMEOUT,
+        let look_up = async {
+            let series = stored.overlapped_series(tenant, batch).await.map_err(IngestError::ReadStored)?;
+            if series.as_ref().is_some_and(HashSet::is_empty) {
+                return Ok(None);
+            }
+            let rows =
+                batch.series.iter().filter(|row| series.as_ref().is_none_or(|series| series.contains(&row.hash)));
+            let overlap = batch.with_series(rows).part(|t| t <= horizon);
+            Ok(Some(split_stored(batch, &self.read_stored_values(tenant, &overlap, 0, Duration::MAX).await?)))
         };
-        let error = match self.read_stored_values(tenant, &overlap, 0, timeout).await {
-            Ok(stored) => return Ok(Some(split_stored(batch, &stored))),
-            Err(e) if could_replace => return Err(e),
-            Err(e) => e,
+        let could_replace = batch.times().any(|t| Some(t) <= imported);
+        // Each read has the time of a write.
+        let timeout = (timeout * batch.series.len().div_ceil(SERIES_PER_READ) as u32).max(2 * MAX_SILENCE);
+        let error = tokio::select! {
+            biased;
+            result = look_up => match result {
+                Err::<_, IngestError>(e) if !could_replace => e.to_string(),
+                result => return result,
+            },
+            () = stored.bucket_silence(MAX_SILENCE), if !could_replace => "the bucket does not answer".to_owned(),
+            () = tokio::time::sleep(timeout) => return Err(IngestError::ReadStored(timed_out(timeout))),
         };
-        self.metrics.unchecked.inc_by(overlap.times().count() as u64);
-        let (now, message) = (self.clock.monotonic(), "accepting samples without comparing them with flushed ones");
-        let has_waited = timeout == LOOKUP_TIMEOUT && now.saturating_sub(started_at) > SHORT_LOOKUP_TIMEOUT;
-        if has_waited && self.history.slow_tables.insert(tenant, now) {
-            tracing::warn!(%tenant, %error, "{message}");
-        } else {
-            tracing::debug!(%tenant, %error, "{message}");
+        self.metrics.unchecked.inc_by(batch.times().filter(|t| *t <= horizon).count() as u64);
+        let (now, mut warned_at) = (self.clock.monotonic(), self.history.warned_at.lock());
+        if warned_at.is_none_or(|at| now >= at + WARNING_INTERVAL) {
+            *warned_at = Some(now);
+            tracing::warn!(%tenant, error, "accepting samples without comparing them with flushed ones");
         }
         Ok(None)
     }
@@ -111,8 +121,7 @@ impl Ingest {
         while let Some(part) = pending.pop() {
             let read =
                 stored.read_around(tenant.clone(), samples.with_series(part.iter().copied().flatten()), margin_ms);
-            let timed_out = |_| Err(Error::new(Kind::Unavailable, format!("timed out after {timeout:?}")));
-            match tokio::time::timeout(timeout, read).await.unwrap_or_else(timed_out) {
+            match tokio::time::timeout(timeout, read).await.unwrap_or_else(|_| Err(timed_out(timeout))) {
                 Ok(found) => values.0.extend(found.0),
                 // The read exceeds the memory of a query.
                 Err(e) if e.kind == Kind::Limited && part.len() > 1 => pending.extend(part.chunks(part.len() / 2)),
@@ -121,6 +130,10 @@ impl Ingest {
         }
         Ok(values)
     }
+}
+
+fn timed_out(after: Duration) -> Error {
+    Error::new(Kind::Unavailable, format!("timed out after {after:?}"))
 }
 
 /// Returns the samples whose timestamps are not stored, and the outcome of the others.

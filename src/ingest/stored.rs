@@ -4,12 +4,11 @@
 //!
 //! *Not here:* the implementation (`query::stored`), its uses (`ingest::backfill`, `ingest::duplicates`).
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 
 use crate::error::Error;
 use crate::model::{Batch, Columns, Histogram, HistogramRow, SampleRow, SeriesRow, TenantId};
@@ -25,6 +24,20 @@ pub trait StoredSamples: Send + Sync {
     /// Whether [`Self::newest_in_table`] has missed a version, as after a restart. A successful read corrects it.
     fn is_horizon_outdated(&self, tenant: &TenantId) -> bool;
 
+    /// The hashes of the series of which the table may hold one of `samples`; `None` if that may be any.
+    fn overlapped_series<'a>(
+        &'a self,
+        _tenant: &'a TenantId,
+        _samples: &'a Batch,
+    ) -> BoxFuture<'a, Result<Option<HashSet<u64>>, Error>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    /// Resolves once the bucket has answered nothing for `duration`.
+    fn bucket_silence(&self, duration: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(tokio::time::sleep(duration))
+    }
+
     /// Reads the stored values at the timestamps of `samples`.
     fn read(&self, tenant: TenantId, samples: Batch) -> BoxFuture<'static, Result<StoredValues, Error>> {
         self.read_around(tenant, samples, 0)
@@ -38,26 +51,6 @@ pub trait StoredSamples: Send + Sync {
         samples: Batch,
         margin_ms: i64,
     ) -> BoxFuture<'static, Result<StoredValues, Error>>;
-}
-
-/// The tenants for which a read has recently timed out, each with the monotonic time until which it counts as slow.
-#[derive(Default)]
-pub(super) struct SlowTables(Mutex<HashMap<TenantId, Duration>>);
-
-impl SlowTables {
-    /// How long a table counts as slow.
-    const PERIOD: Duration = Duration::from_secs(30);
-
-    pub(super) fn contains(&self, tenant: &TenantId, now: Duration) -> bool {
-        self.0.lock().get(tenant).is_some_and(|until| now < *until)
-    }
-
-    /// Returns whether the table did not count as slow yet.
-    pub(super) fn insert(&self, tenant: &TenantId, now: Duration) -> bool {
-        let mut tables = self.0.lock();
-        tables.retain(|_, until| now < *until);
-        tables.insert(tenant.clone(), now + Self::PERIOD).is_none()
-    }
 }
 
 /// Stored samples by the hash of their series. The samples of a series are sorted by timestamp.

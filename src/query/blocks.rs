@@ -36,6 +36,7 @@ pub struct BlockReaders {
     client_opens: Opens,
     rule_opens: Opens,
     pub(super) probe: BucketProbe,
+    pub(super) reading_ends: tokio::sync::Mutex<()>,
 }
 
 struct Opens {
@@ -58,6 +59,7 @@ impl BlockReaders {
             client_opens: Opens::default(),
             rule_opens: Opens::default(),
             probe: BucketProbe::default(),
+            reading_ends: tokio::sync::Mutex::default(),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Tells a slow read from an unavailable bucket, so that rules wait for the first and fail on the second.
+//! Tells a slow read from an unavailable bucket, so that rules and writes wait only for the first.
 //!
 //! *Flow:* a rule whose read takes a while starts a *probe*: a small request that is repeated until the bucket answers.
 //! Once the probe is older than a rule's bucket timeout, that rule's reads fail as soon as they miss the cache.
@@ -79,6 +79,15 @@ impl BucketProbe {
                 Err(Error::new(Kind::Unavailable, format!("{BUCKET_FAILURE}: {e}")))
             }
             result => result,
+        }
+    }
+
+    /// Resolves once `bucket` has not answered for `duration`, but leaves a cached read the time to finish.
+    pub(super) async fn silence(&self, bucket: &Arc<dyn ObjectStore>, duration: Duration) {
+        sleep(PROBE_INTERVAL).await;
+        while !self.is_silent_for(duration) {
+            self.start(bucket);
+            sleep(PROBE_INTERVAL).await;
         }
     }
 

@@ -65,6 +65,7 @@ mod scan;
 #[doc(hidden)]
 pub mod search;
 mod select;
+mod series_ends;
 #[doc(hidden)]
 pub mod settled;
 mod slices;

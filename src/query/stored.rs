@@ -4,8 +4,9 @@
 //!
 //! *Not here:* classifying late samples (`ingest::backfill`).
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 
@@ -72,6 +73,18 @@ impl StoredSamples for StoredReader {
     fn is_horizon_outdated(&self, tenant: &TenantId) -> bool {
         let committed = self.querier.meta.current().tables.get(tenant).and_then(|table| table.version);
         self.querier.tables.horizons().get(tenant).map(|horizon| horizon.version) < committed
+    }
+
+    fn overlapped_series<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        samples: &'a Batch,
+    ) -> BoxFuture<'a, Result<Option<HashSet<u64>>, Error>> {
+        Box::pin(async { self.querier.overlapped_series(tenant, samples, &self.budget()).await })
+    }
+
+    fn bucket_silence(&self, duration: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(self.querier.blocks.probe.silence(self.querier.tables.bucket().store(), duration))
     }
 
     fn read_around(

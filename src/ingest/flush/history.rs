@@ -29,7 +29,7 @@ use crate::ingest::precedence::{raise_newest_imported, sequence_after};
 use crate::ingest::retries::ExpectedRetries;
 use crate::ingest::shard::entry::flushed_entry;
 use crate::ingest::shard::propose::propose_on_leader;
-use crate::ingest::stored::{SlowTables, first_values};
+use crate::ingest::stored::first_values;
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken};
 use crate::meta::upgrade::schema_for;
 use crate::meta::{Command, Commit, MetaReply, Refusal, shard_group};
@@ -69,7 +69,8 @@ pub struct HistoryWriter {
     queue: mpsc::Sender<PendingHistory>,
     notifier: ShardNotifier,
     pub(crate) retries: ExpectedRetries,
-    pub(in crate::ingest) slow_tables: SlowTables,
+    /// When the node last warned of unchecked samples.
+    pub(in crate::ingest) warned_at: parking_lot::Mutex<Option<Duration>>,
 }
 
 impl HistoryWriter {
@@ -78,7 +79,7 @@ impl HistoryWriter {
         let (queue, receiver) = mpsc::channel(MAX_ARRIVALS);
         let notifier = ShardNotifier { flusher: Arc::clone(&flusher), node };
         spawn(HistoryTask { flusher, node, notifier: notifier.clone() }.run(receiver));
-        Self { config, queue, notifier, retries: ExpectedRetries::default(), slow_tables: SlowTables::default() }
+        Self { config, queue, notifier, retries: ExpectedRetries::default(), warned_at: Default::default() }
     }
 
     /// Makes the readers of all shards use at least this version of a tenant's table.

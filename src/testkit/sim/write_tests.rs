@@ -256,6 +256,9 @@ pub async fn a_slow_bucket_hides_no_conflict_and_a_silent_one_delays_few_writes(
     assert!(cluster.write_value(t, 1.0).await.unwrap());
     cluster.flush().await;
     sleep(Duration::from_secs(1)).await;
+    cluster.world.bucket.latency_us.store(3_000_000, Ordering::Relaxed);
+    let slowest = cluster.write_value(t, 2.0).await;
+    assert!(matches!(slowest, Ok(false) | Err(IngestError::ReadStored(_))), "{slowest:?}");
     cluster.world.bucket.latency_us.store(500_000, Ordering::Relaxed);
     assert!(!cluster.write_value(t, 2.0).await.unwrap());
 
