@@ -115,7 +115,7 @@ impl TenantSource {
         }
     }
 
-    fn branches(&self, request: &SelectRequest) -> Vec<Branch> {
+    pub(super) fn branches(&self, request: &SelectRequest) -> Vec<Branch> {
         match self.is_federated() {
             true => Branch::across(&self.source_tenants, &request.matchers),
             false => Branch::all_of(&self.tenant, &request.matchers),

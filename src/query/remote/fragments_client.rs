@@ -17,6 +17,7 @@ use std::sync::atomic::Ordering;
 use futures::future::join_all;
 
 use super::heads_client::{MAX_IDLE_POLLS, RemoteHeads, RemoteReadError, next, nodes_of};
+use super::rounds::{LocalFragments, shapes, to_error};
 use super::routing::Route;
 use super::wire::{EvaluateRpc, decompress};
 use crate::env::work::WaitFor;
@@ -27,7 +28,7 @@ use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::partial::{self, Partial, Partials, Reader, Shape};
 use crate::promql::exec::result::QueryResult;
-use crate::promql::plan::{Fragment, Op, Plan};
+use crate::promql::plan::{Fragment, Plan};
 use crate::proto::v1::failure::Kind as FailureKind;
 use crate::proto::v1::{EvaluateRequest, Failure, FragmentReads};
 use crate::query::frontend::QueryEvaluator;
@@ -75,42 +76,49 @@ impl QueryEvaluator<'_> {
     }
 
     fn push_down(&mut self, plan: &Plan, fragments: Vec<Fragment>, times: Times, route: &Route) -> Option<QueryResult> {
-        let call = self.source.querier.evaluate.clone()?;
-        let is_read_here = |shard| route.map.uses(shard) && !route.shards.contains(&shard);
-        let (map, subset) = (route.map.map, ShardSubset::of(route.map, is_read_here));
-        let budget = &self.active.budget;
-        let held_before = budget.held();
-        let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
-        let (request, shapes) = (self.request(plan, &fragments, map), shapes(plan, &fragments));
-        let client = FragmentClient::new(&call, request, shapes, self.active, &self.source.querier);
-        let source = self.runtime.wait_for(self.source.restricted(&subset, requests))?;
-        let fetched = async {
-            let fetched = self.engine.select(&source, plan, |_| true, &self.active.cancel).await;
-            fetched.map_err(|e| Error::new(e.kind(), e.to_string()))
-        };
-        let (querier, groups) = (&self.source.querier, route.shards.iter().map(|s| meta::shard_group(map.epoch, *s)));
-        let groups: Vec<_> = groups.collect();
-        let remote_partials = querier.remote.unless_quorum_lost(&groups, querier.fetch_partials(&client, route));
-        let both = async { futures::try_join!(fetched, remote_partials) };
-        let result = self.runtime.wait_for(both).and_then(|(fetched, responses)| {
-            self.active.record_cost(|s| s.prepare += self.timer.next());
-            let (cancel, meter) = (&self.active.cancel, Arc::clone(budget) as _);
-            let parts = (fetched, by_fragment(&fragments, responses));
-            let result = self.engine.evaluate_selected(plan, parts, times, cancel, Some(meter));
-            result.map_err(|e| Error::new(e.kind(), e.to_string()))
-        });
-        match result {
-            Ok(result) => {
-                self.metrics.record_distribution(Distribution::Merged);
-                Some(result)
-            }
-            Err(e) => {
-                tracing::debug!(error = %e, "distributed evaluation failed, evaluating locally");
-                self.metrics.record_distribution(Distribution::Whole);
-                budget.set_held(held_before);
-                None
-            }
+        let (engine, source, active, runtime) = (&self.engine, &self.source, self.active, self.runtime);
+        let here = LocalFragments { engine, plan, fragments: &fragments, source, active, runtime };
+        let subset = ShardSubset::of(route.map, |shard| route.map.uses(shard) && !route.shards.contains(&shard));
+        let (mut rounds, held_before) = (here.rounds(&subset), active.budget.held());
+        let last = rounds.pop().filter(|_| !rounds.is_empty() || !route.shards.is_empty())?;
+        let earlier = (!rounds.is_empty()).then(|| here.evaluate(&rounds)).transpose();
+        let result = earlier.and_then(|earlier| self.merge(plan, &fragments, times, route, (earlier, &last)));
+        if !route.shards.is_empty() {
+            self.metrics.record_distribution(if result.is_ok() { Distribution::Merged } else { Distribution::Whole });
         }
+        if let Err(e) = &result {
+            tracing::debug!(error = %e, "distributed evaluation failed, evaluating locally");
+            active.budget.set_held(held_before);
+        }
+        result.ok()
+    }
+
+    /// Evaluates the plan over the `last` round, with the results of the `earlier` ones and of the other nodes.
+    fn merge(
+        &mut self,
+        plan: &Plan,
+        fragments: &[Fragment],
+        times: Times,
+        route: &Route,
+        (earlier, last): (Option<Vec<Partial>>, &ShardSubset),
+    ) -> Result<QueryResult, Error> {
+        let (querier, map, unavailable) =
+            (&self.source.querier, route.map.map, |why| Error::new(Kind::Unavailable, why));
+        let call = querier.evaluate.as_ref().ok_or_else(|| unavailable("this querier has no peers"))?;
+        let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
+        let (request, shapes) = (self.request(plan, fragments, map), shapes(plan, fragments));
+        let client = FragmentClient::new(call, request, shapes, self.active, querier);
+        let source = self.runtime.wait_for(self.source.restricted(last, requests));
+        let source = source.ok_or_else(|| unavailable("a reshard has begun"))?;
+        let fetched =
+            async { self.engine.select(&source, plan, |_| true, &self.active.cancel).await.map_err(to_error) };
+        let groups: Vec<_> = route.shards.iter().map(|s| meta::shard_group(map.epoch, *s)).collect();
+        let remote_partials = querier.remote.unless_quorum_lost(&groups, querier.fetch_partials(&client, route));
+        let (fetched, mut responses) = self.runtime.wait_for(async { futures::try_join!(fetched, remote_partials) })?;
+        responses.extend(earlier);
+        self.active.record_cost(|s| s.prepare += self.timer.next());
+        let (parts, meter) = ((fetched, by_fragment(fragments, responses)), Arc::clone(&self.active.budget) as _);
+        self.engine.evaluate_selected(plan, parts, times, &self.active.cancel, Some(meter)).map_err(to_error)
     }
 
     pub(super) fn request(&self, plan: &Plan, fragments: &[Fragment], map: meta::ShardMap) -> EvaluateRequest {
@@ -138,15 +146,6 @@ impl QueryEvaluator<'_> {
             max_bytes: options.limits.max_bytes as u64,
         }
     }
-}
-
-/// Returns the shape of each fragment's partial result: its aggregation and number of steps.
-pub(crate) fn shapes(plan: &Plan, fragments: &[Fragment]) -> Vec<Shape> {
-    let shape = |f: &Fragment| match &plan.node(f.node).op {
-        Op::Aggregate { op, .. } => Shape { op: *op, steps: plan.node(f.node).grid.len() },
-        _ => unreachable!("BUG: a fragment ends with an aggregation"),
-    };
-    fragments.iter().map(shape).collect()
 }
 
 /// Regroups responses by fragment. Each response holds all fragments in order.

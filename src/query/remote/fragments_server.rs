@@ -20,11 +20,11 @@ use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use tokio::runtime::Handle;
 
-use super::fragments_client::shapes;
+use super::rounds::{LocalFragments, shapes, to_error};
 use super::steps;
 use super::wire::{EvaluateRpc, compress};
 use crate::env::work::WaitFor;
-use crate::error::{Error, HasKind, Kind};
+use crate::error::{Error, Kind};
 use crate::meta::{ShardMap, protocol};
 use crate::model::{Epoch, ShardId, StepGrid, TenantId};
 use crate::peers::{Peers, failed};
@@ -187,7 +187,6 @@ impl FragmentRequest {
         active: &Arc<ActiveQuery>,
         runtime: &Handle,
     ) -> Result<Vec<Vec<u8>>, Error> {
-        let to_error = |e: crate::promql::exec::error::Error| Error::new(e.kind(), e.to_string());
         let (plan, fragments) = self.plan(engine, active)?;
         // `hours_span` is `None` if the query must not use hourly summaries.
         let source = source.with_rollups(self.options.hours_span.is_some());
@@ -214,13 +213,8 @@ impl FragmentRequest {
             state.protocol_level() >= protocol::FAN_OUT || subset.shards().all(|shard| local.has(subset.group(shard)))
         };
         let subset = subset.filter(is_readable).ok_or_else(no_replica)?;
-        let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
-        let source = runtime.wait_for(source.restricted(&subset, requests)).ok_or_else(no_replica)?;
-        let is_wanted = |request| fragments.iter().any(|f| f.request == request);
-        let fetched = runtime.wait_for(engine.select(&source, &plan, is_wanted, &active.cancel)).map_err(to_error)?;
-        let meter = Some(Arc::clone(&active.budget) as _);
-        let partials =
-            engine.partials_of_selected(&plan, &fragments, fetched, &active.cancel, meter).map_err(to_error)?;
+        let here = LocalFragments { engine, plan: &plan, fragments: &fragments, source: &source, active, runtime };
+        let partials = here.evaluate(&here.rounds(&subset))?;
         encode(&partials, shapes(&plan, &fragments), active)
     }
 

@@ -12,6 +12,7 @@ pub mod heads_client;
 pub(crate) mod heads_server;
 mod leaves;
 pub(crate) mod quorum;
+mod rounds;
 mod routing;
 mod steps;
 pub mod wire;

@@ -29,7 +29,7 @@ pub(super) struct Route {
 }
 
 impl QueryEvaluator<'_> {
-    /// Returns `None` if this node should evaluate the whole query.
+    /// Returns `None` if this node should evaluate the whole query at once.
     pub(super) async fn route(&self, plan: &Plan, fragments: &[Fragment]) -> Result<Option<Route>, Error> {
         let (querier, local) = (&self.source.querier, self.source.local().await);
         let state = querier.meta.current();
@@ -59,7 +59,7 @@ impl QueryEvaluator<'_> {
         }
         let is_missing = |shard: &ShardId| map.uses(*shard) && !local.has(meta::shard_group(map.map.epoch, *shard));
         let shards: BTreeSet<ShardId> = map.map.ids().filter(is_missing).collect();
-        Ok((!shards.is_empty()).then_some(Route { map, shards, fan_out: None }))
+        Ok(Some(Route { map, shards, fan_out: None }))
     }
 
     /// Returns `None` if the query must not be divided by its size.

@@ -138,23 +138,16 @@ impl Evaluation<'_> {
     /// Aggregates the local series and merges in the remote partial results.
     fn merge(&mut self, input: NodeId, mut local: Aggregation, remote: Vec<Partial>) -> Result<Aggregation, Error> {
         let earlier_notes = std::mem::take(&mut self.notes);
-        let mut metric = self.feed(input, &mut local)?;
-        let mut merged_notes = std::mem::replace(&mut self.notes, earlier_notes);
+        let metric = self.feed(input, &mut local)?;
+        let mut merged = End { metric, notes: std::mem::replace(&mut self.notes, earlier_notes), ..End::default() };
         for Partial { rows, end } in remote {
-            if end.metric.is_some() && metric.is_some() && end.metric != metric {
-                return Err(Error::NotMergeable(MIXED_METRIC_NAMES));
-            }
-            metric = metric.or(end.metric);
-            if !merged_notes.agrees(&end.notes) {
-                return Err(Error::NotMergeable(AMBIGUOUS_ANNOTATIONS));
-            }
-            merged_notes.merge(end.notes);
-            self.budget.samples_read += end.samples_read;
+            merged.append(end)?;
             for row in rows {
                 local.absorb(row, &mut self.budget)?;
             }
         }
-        self.notes.merge(merged_notes);
+        self.budget.samples_read += merged.samples_read;
+        self.notes.merge(merged.notes);
         // `is_whole` is false if annotations were dropped because there were too many.
         if self.notes.is_whole() { Ok(local) } else { Err(Error::NotMergeable(AMBIGUOUS_ANNOTATIONS)) }
     }
@@ -180,6 +173,30 @@ impl Evaluation<'_> {
         let samples_read = self.budget.samples_read - read_before;
         let end = End { metric, samples_read, series_read: 0, notes };
         Ok(Partial { rows: aggregation.into_rows(), end })
+    }
+}
+
+impl Partial {
+    /// Adds the result of other partitions.
+    pub(crate) fn append(&mut self, mut other: Self) -> Result<(), Error> {
+        self.rows.append(&mut other.rows);
+        self.end.append(other.end)
+    }
+}
+
+impl End {
+    fn append(&mut self, other: Self) -> Result<(), Error> {
+        if other.metric.is_some() && self.metric.is_some() && other.metric != self.metric {
+            return Err(Error::NotMergeable(MIXED_METRIC_NAMES));
+        }
+        if !other.notes.is_whole() || !self.notes.agrees(&other.notes) {
+            return Err(Error::NotMergeable(AMBIGUOUS_ANNOTATIONS));
+        }
+        self.metric = self.metric.take().or(other.metric);
+        self.notes.merge(other.notes);
+        self.samples_read += other.samples_read;
+        self.series_read += other.series_read;
+        Ok(())
     }
 }
 
