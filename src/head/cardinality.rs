@@ -6,33 +6,8 @@ use roaring::RoaringBitmap;
 
 use super::matching::infallible;
 use super::reader::{HeadReader, ITEMS_PER_SLICE, VALUE_WORK};
+use super::reduced::LabelPairs;
 use crate::model::Matcher;
-
-/// Series counts per label pair. They are copied out of the head because aggregating takes longer than copying.
-#[derive(Debug, Default)]
-pub struct LabelPairs {
-    /// Number of selected series.
-    pub series: u64,
-    names: Vec<Box<str>>,
-    /// Index into `names`, end offset of the value in `texts`, number of series.
-    values: Vec<(u32, usize, u64)>,
-    texts: String,
-}
-
-impl LabelPairs {
-    /// Name, value and number of series, in no order.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &str, u64)> {
-        let mut begin = 0;
-        self.values.iter().map(move |(name, end, series)| {
-            let value = std::mem::replace(&mut begin, *end)..*end;
-            (&*self.names[*name as usize], &self.texts[value], *series)
-        })
-    }
-
-    fn bytes(&self) -> usize {
-        self.texts.capacity() + size_of_val(&*self.values) + size_of_val(&*self.names)
-    }
-}
 
 impl HeadReader<'_> {
     /// Returns every label pair of the matching series with its series count. `admit` receives the bytes by which the
@@ -40,8 +15,11 @@ impl HeadReader<'_> {
     pub fn label_pairs<E>(
         &mut self,
         matchers: &[Matcher],
-        admit: impl FnMut(usize) -> Result<(), E>,
+        mut admit: impl FnMut(usize) -> Result<(), E>,
     ) -> Result<LabelPairs, E> {
+        if let pairs @ LabelPairs { series: 1.., .. } = &self.head().reduced.pairs {
+            return admit(pairs.bytes()).map(|()| pairs.clone());
+        }
         let selected = (!matchers.is_empty()).then(|| self.matching(matchers));
         self.count_pairs(selected, admit)
     }
@@ -84,8 +62,7 @@ impl HeadReader<'_> {
                 *next += 1;
                 let series = selected.as_ref().map_or_else(|| pair.postings.len(), |ids| pair.postings.count_in(ids));
                 if series > 0 {
-                    out.texts.push_str(&pair.value);
-                    out.values.push((out.names.len() as u32 - 1, out.texts.len(), series));
+                    out.push(&pair.value, series);
                 }
             }
             let bytes = out.bytes();

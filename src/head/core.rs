@@ -25,6 +25,7 @@ use super::by_labels::{SeriesKey, SeriesLookup};
 use super::exemplars::ExemplarRing;
 use super::index::InvertedIndex;
 use super::metadata::MetadataStore;
+use super::reduced::Reduced;
 use super::series::MemSeries;
 use super::totals::Totals;
 use super::watermark::Watermark;
@@ -95,6 +96,7 @@ pub struct Head {
     pub(super) labels: LabelArena,
     pub(super) windows: HeadWindows,
     pub(super) totals: Totals,
+    pub(super) reduced: Reduced,
     pub(super) next_id: u32,
     /// See `carriers`.
     pub(super) carries_exemplars: bool,
@@ -125,6 +127,7 @@ impl Head {
             labels: LabelArena::default(),
             windows: HeadWindows::default(),
             totals: Totals::default(),
+            reduced: Reduced::default(),
             next_id: 1,
             carries_exemplars: false,
             layout_token: Arc::default(),
@@ -246,7 +249,10 @@ impl Head {
 
     pub fn tenant_stats(&self, tenant: &TenantId) -> Option<TenantStats> {
         let tenant = &self.tenants[self.tenant(tenant)?.0 as usize];
-        Some(TenantStats { series: tenant.index.all.len() as usize, newest_t: tenant.newest })
+        Some(TenantStats {
+            series: (tenant.index.all.len() + self.reduced.pairs.series) as usize,
+            newest_t: tenant.newest,
+        })
     }
 
     pub fn stats(&self) -> HeadUsage {
@@ -270,6 +276,7 @@ impl Head {
             + self.by_labels.heap_bytes()
             + self.labels.heap_bytes()
             + self.totals.heap_bytes()
+            + self.reduced.heap_bytes()
     }
 
     /// Stores a metadata row. Returns `false` if the tenant is at its limit of metrics with metadata.

@@ -18,6 +18,8 @@ use super::core::{Head, HeadTenant};
 use super::exemplars::ExemplarEntry;
 use super::matching::infallible;
 use super::reader::{HeadReader, ITEMS_PER_SLICE, SERIES_WORK};
+use super::reduced::push_pair_count;
+use super::reduction::Reduction;
 use super::restore::{RestoreError, Restorer, read_section};
 use super::series::MemSeries;
 use super::snapshot::{
@@ -103,8 +105,22 @@ impl HeadReader<'_> {
         range: TimeRange,
         admit: impl FnMut(usize) -> Result<(), E>,
     ) -> Result<HeadPart, E> {
+        self.reduced_part((kind, None), matchers, range, admit)
+    }
+
+    /// Like [`HeadReader::part`]. With a `reduction`, the part answers only that read.
+    pub(crate) fn reduced_part<E>(
+        &mut self,
+        (kind, reduction): (HeadPartKind<'_>, Option<Reduction<'_>>),
+        matchers: &[Matcher],
+        range: TimeRange,
+        admit: impl FnMut(usize) -> Result<(), E>,
+    ) -> Result<HeadPart, E> {
         let mut builder = HeadPartBuilder { admit, series: 0, sections: Vec::new(), text: String::new() };
-        self.extract(&mut builder, kind, matchers, range)?;
+        match reduction {
+            Some(reduction) => self.reduce(&mut builder, reduction, matchers, range)?,
+            None => self.extract(&mut builder, kind, matchers, range)?,
+        }
         // A `Counts` part contains no chunks, so it carries their number instead.
         let omitted_chunks = (kind == HeadPartKind::Counts).then(|| self.chunks());
         let mut sections = vec![part_head_section(self.head(), builder.series, kind)];
@@ -119,6 +135,35 @@ impl HeadReader<'_> {
         }
         sections.push(SnapshotSection::new(SectionTag::End));
         Ok(HeadPart { sections })
+    }
+
+    fn reduce<E>(
+        &mut self,
+        builder: &mut HeadPartBuilder<impl FnMut(usize) -> Result<(), E>>,
+        reduction: Reduction<'_>,
+        matchers: &[Matcher],
+        range: TimeRange,
+    ) -> Result<(), E> {
+        match reduction {
+            Reduction::PairCounts => {
+                let pairs = self.label_pairs(matchers, &mut builder.admit)?;
+                pairs.iter().chain([("", "", pairs.series)]).try_for_each(|pair| {
+                    self.pause();
+                    builder.item(SectionTag::PairCounts, |out| push_pair_count(out, pair))
+                })
+            }
+            Reduction::Outlines(label) => self.outlines(matchers, range, label, |outline| {
+                builder.item(SectionTag::Outlines, |out| outline.push(out))
+            }),
+            Reduction::First(limit) => {
+                let ids = self.matching_in(matchers, range);
+                let ids =
+                    if ids.len() > limit as u64 { self.first_series(&ids, limit, &mut builder.admit)? } else { ids };
+                self.for_each_series(&ids, |head, tenant, series| {
+                    builder.series(head, tenant, series, &[]).map(|()| SERIES_WORK)
+                })
+            }
+        }
     }
 
     fn extract<E>(
@@ -229,6 +274,14 @@ impl<A: FnMut(usize) -> Result<(), E>, E> HeadPartBuilder<A> {
         }
         let last = self.sections.len() - 1;
         &mut self.sections[last]
+    }
+
+    fn item(&mut self, tag: SectionTag, push: impl FnOnce(&mut Vec<u8>)) -> Result<(), E> {
+        let out = self.section_for(tag).item();
+        let before = out.len();
+        push(out);
+        let bytes = out.len() - before;
+        (self.admit)(bytes)
     }
 
     /// Adds a series with its selected chunks, in order and all as sealed chunks.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use super::core::{Head, HeadOptions, TenantIdx};
 use super::exemplars::ExemplarEntry;
+use super::fields::{SectionError, take, take_text, take_u8, take_u32, take_u64};
 use super::ooo::{OooBuffer, OooSample, OooValue, for_each_sample};
 use super::retired::HashPrefix;
 use super::series::MemSeries;
@@ -72,43 +73,6 @@ impl HasKind for RestoreError {
             _ => Kind::Corrupt,
         }
     }
-}
-
-/// An error inside a section, before the section index is attached.
-pub(super) enum SectionError {
-    Chunk(chunk::Error),
-    Malformed(&'static str),
-}
-
-impl From<chunk::Error> for SectionError {
-    fn from(e: chunk::Error) -> Self {
-        Self::Chunk(e)
-    }
-}
-
-fn take<'a>(data: &mut &'a [u8], len: usize) -> Result<&'a [u8], SectionError> {
-    let (bytes, rest) = data.split_at_checked(len).ok_or(SectionError::Malformed("unexpected end of data"))?;
-    *data = rest;
-    Ok(bytes)
-}
-
-pub(super) fn take_u8(data: &mut &[u8]) -> Result<u8, SectionError> {
-    Ok(take(data, 1)?[0])
-}
-
-pub(super) fn take_u64(data: &mut &[u8]) -> Result<u64, SectionError> {
-    let (bytes, rest) = data.split_first_chunk::<8>().ok_or(SectionError::Malformed("unexpected end of data"))?;
-    *data = rest;
-    Ok(u64::from_le_bytes(*bytes))
-}
-
-fn take_u32(data: &mut &[u8]) -> Result<u32, SectionError> {
-    u32::try_from(take_varint(data)?).map_err(|_| SectionError::Malformed("a number is larger than 32 bits"))
-}
-
-pub(super) fn take_text<'a>(data: &mut &'a [u8]) -> Result<&'a str, SectionError> {
-    let len = take_u32(data)? as usize;
-    std::str::from_utf8(take(data, len)?).map_err(|_| SectionError::Malformed("a string is not valid UTF-8"))
 }
 
 fn take_window(data: &mut &[u8]) -> Result<i32, SectionError> {
@@ -202,6 +166,8 @@ impl Restorer {
             t if t == SectionTag::Metadata as u8 => self.metadata_section(data)?,
             t if t == SectionTag::OmittedChunks as u8 && self.is_part => self.omitted_chunks_section(data)?,
             t if t == SectionTag::Watermark as u8 && self.is_part => self.watermark_section(data)?,
+            t if t == SectionTag::PairCounts as u8 && self.is_part => self.head.reduced.take_pair_counts(data)?,
+            t if t == SectionTag::Outlines as u8 && self.is_part => self.head.reduced.take_outlines(data)?,
             t if t == SectionTag::Retired as u8 && !self.is_part => self.retired_section(data)?,
             t if t == SectionTag::Carriers as u8 && !self.is_part => self.carriers_section(data)?,
             t if t == SectionTag::Totals as u8 && !self.is_part => self.head.adopt_totals(DecodedTotals::take(data)?),

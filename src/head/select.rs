@@ -19,7 +19,6 @@ use super::matching::{HeadMatches, infallible};
 use super::reader::{HeadReader, SERIES_WORK};
 use super::selected::HeadSeries;
 use super::series::MemSeries;
-use crate::chunk::Chunk;
 use crate::model::{Columns, Exemplar, Labels, Matcher, SampleSelection, TenantId, TimeRange};
 
 impl HeadReader<'_> {
@@ -64,24 +63,6 @@ impl HeadReader<'_> {
             Ok(())
         })?;
         Ok(out)
-    }
-
-    /// Calls `visit` with the labels and hash of every series that `select` would return, and with its chunks that
-    /// overlap the range. An error from `visit` aborts.
-    pub(crate) fn for_each_with_chunks<E>(
-        &mut self,
-        matchers: &[Matcher],
-        range: TimeRange,
-        mut visit: impl FnMut(&Labels, u64, &[Chunk]) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let ids = self.matching(matchers);
-        self.for_each_series(&ids, |head, _, series| {
-            let chunks = series.chunks_in(range);
-            if !chunks.is_empty() {
-                visit(&head.labels_of(series), series.hash, &chunks)?;
-            }
-            Ok(SERIES_WORK)
-        })
     }
 
     /// Calls `visit` with the label set of every series that `select` would return. An error from `visit` aborts.

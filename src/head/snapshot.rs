@@ -42,6 +42,10 @@ pub(super) enum SectionTag {
     Carriers = 10,
     Totals = 11,
     SeriesWithSymbols = 12,
+    /// Occurs only in a reduced part.
+    PairCounts = 13,
+    /// Likewise.
+    Outlines = 14,
 }
 
 /// The sections that not every release reads.

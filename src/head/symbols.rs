@@ -4,7 +4,7 @@
 //! is never longer than the symbols defined so far.
 
 use super::core::Head;
-use super::restore::{SectionError, take_text};
+use super::fields::{SectionError, take_text};
 use super::series::MemSeries;
 use crate::chunk::bits::{push_varint, take_varint};
 use crate::codec::put_str;

@@ -95,7 +95,13 @@ impl Querier {
     ) -> Result<Export<'a>, Error> {
         // Only a `Counts` part has the windows. Its series are not needed.
         let no_series = [Matcher::equal(METRIC_NAME, "")];
-        let query = HeadQuery { tenant, kind: HeadPartKind::Counts, matchers: &no_series, range: whole_hours(range) };
+        let query = HeadQuery {
+            tenant,
+            kind: HeadPartKind::Counts,
+            reduction: None,
+            matchers: &no_series,
+            range: whole_hours(range),
+        };
         let times = |head: &mut HeadReader<'_>, _: &[Matcher]| super::unflushed::times_in(head, tenant);
         let (heads, blocks) = self.read(&self.barrier().await, query, budget, times).await?;
         let (matchers, unflushed) = (cancellable(matchers, budget), heads.into_iter().flat_map(|h| h.found).collect());

@@ -22,7 +22,7 @@ use super::rollups::TableBlocks;
 use crate::block::Error::Refused;
 use crate::block::{self, OpenBlock, SeriesRow};
 use crate::error::Error;
-use crate::head::{HeadPartKind, HeadReader};
+use crate::head::{HeadPartKind, HeadReader, Reduction};
 use crate::model::hours::whole_hours;
 use crate::model::{
     Exemplar, Labels, Matcher, MetadataRow, ORIGINAL_TENANT_LABEL, TENANT_LABEL, TenantId, TimeRange, TimeRanges,
@@ -265,10 +265,12 @@ impl Querier {
         present: Present<T>,
     ) -> Result<C, Error> {
         let local = self.barrier().await;
+        // The label that a union adds can change the order.
+        let reduction = (kind == HeadPartKind::Labels && !tenant.is_union()).then_some(Reduction::First(limit));
         let found = Mutex::new(LookupResults::new(limit, budget));
         for branch in branches(tenant, distinct_selectors(selectors, budget)) {
             let Branch { tenant, matchers, .. } = &branch;
-            let query = HeadQuery { tenant, kind, matchers, range };
+            let query = HeadQuery { tenant, kind, reduction, matchers, range };
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
                 let mut found = found.lock();
                 from_head(head, matchers, &HeadItems { found: RefCell::new(&mut found), branch: &branch, present })
@@ -380,7 +382,7 @@ impl Querier {
         for branch in branches(tenant, selectors) {
             budget.check()?;
             let branch @ Branch { tenant, matchers, .. } = &branch;
-            let query = HeadQuery { tenant, kind: HeadPartKind::Exemplars, matchers, range };
+            let query = HeadQuery { tenant, kind: HeadPartKind::Exemplars, reduction: None, matchers, range };
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| head.exemplars(matchers, range);
             let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
             for series in heads.into_iter().flat_map(|head| head.found) {

@@ -94,7 +94,7 @@ impl Querier {
         };
         let matchers = cancellable(&request.matchers, budget);
         let trace = local.trace.as_ref().map(|trace| trace.begin(&request.matchers));
-        let query = HeadQuery { tenant, kind: HeadPartKind::Samples, matchers: &matchers, range };
+        let query = HeadQuery { tenant, kind: HeadPartKind::Samples, reduction: None, matchers: &matchers, range };
         let selection = SampleSelection { range, ..request.sight };
         let read = SelectorRead { local, query, selection, budget };
         let cache = local.label_cache.as_ref().filter(|_| matches!(order, SeriesOrder::Labels));

@@ -21,6 +21,7 @@ mod exemplars;
 mod explaining;
 mod federation;
 mod histogram_rollups;
+mod large_heads;
 mod lateness;
 mod limits;
 mod nearest;

@@ -110,7 +110,7 @@ fn extract(shard: &Shard, query: &DecodedHeadQuery, budget: QueryBudget) -> Resu
         let mut locked = LockedShard(shard.state.read());
         let admit = |bytes: usize| budget.charge(bytes as u64);
         let mut head = HeadReader::new(&mut locked, &query.tenant);
-        let part = head.part(query.kind(), &matchers, query.range, admit)?;
+        let part = head.reduced_part((query.kind(), query.reduction()), &matchers, query.range, admit)?;
         let part = part.with_watermark(locked.0.head.watermark(&query.tenant).filter(|_| query.wants_watermark()));
         // The ledger is the shard's replicated record of its flushes and deletes.
         let ledger = &locked.0.ledger;

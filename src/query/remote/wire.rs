@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 
-use crate::head::{HeadPartKind, RestoreError};
+use crate::head::{HeadPartKind, Reduction, RestoreError};
 use crate::model::{MatchOp, Matcher, NodeId, TenantId, TimeRange};
 use crate::peers::{MESSAGE_BYTES, PeerError, compress_zstd, decompress_zstd};
 use crate::proto::v1::label_matcher::Op;
@@ -35,6 +35,8 @@ const WITH_WATERMARK: &str = "watermark";
 pub(crate) struct HeadQuery<'a> {
     pub(crate) tenant: &'a TenantId,
     pub(crate) kind: HeadPartKind<'a>,
+    /// Travels in the request's `name`, which earlier releases ignore for these kinds.
+    pub(crate) reduction: Option<Reduction<'a>>,
     pub(crate) matchers: &'a [Matcher],
     pub(crate) range: TimeRange,
 }
@@ -42,7 +44,7 @@ pub(crate) struct HeadQuery<'a> {
 impl<'a> HeadQuery<'a> {
     /// Builds a query with no matchers and an unbounded range.
     pub(crate) fn all(tenant: &'a TenantId, kind: HeadPartKind<'a>) -> Self {
-        Self { tenant, kind, matchers: &[], range: TimeRange::all() }
+        Self { tenant, kind, reduction: None, matchers: &[], range: TimeRange::all() }
     }
 }
 
@@ -80,7 +82,12 @@ pub(crate) fn encode_request(group: GroupId, query: HeadQuery<'_>, max_bytes: u6
         group: group.0,
         tenant: query.tenant.as_str().to_owned(),
         kind: kind.into(),
-        name: name.to_owned(),
+        name: match query.reduction {
+            None => name.to_owned(),
+            Some(Reduction::PairCounts) => "pairs:".to_owned(),
+            Some(Reduction::Outlines(label)) => format!("outlines:{label}"),
+            Some(Reduction::First(limit)) => format!("first:{limit}"),
+        },
         matchers: query.matchers.iter().map(matcher_to_wire).collect(),
         start: query.range.start,
         end: query.range.end,
@@ -109,6 +116,15 @@ impl DecodedHeadQuery {
 
     pub(crate) fn wants_watermark(&self) -> bool {
         self.kind == WirePartKind::Tenant && self.name == WITH_WATERMARK
+    }
+
+    pub(crate) fn reduction(&self) -> Option<Reduction<'_>> {
+        match (self.kind, self.name.split_once(':')?) {
+            (WirePartKind::Counts, ("pairs", "")) => Some(Reduction::PairCounts),
+            (WirePartKind::Samples, ("outlines", label)) => Some(Reduction::Outlines(label)),
+            (WirePartKind::Labels, ("first", limit)) => limit.parse().ok().map(Reduction::First),
+            _ => None,
+        }
     }
 
     pub(crate) fn kind(&self) -> HeadPartKind<'_> {

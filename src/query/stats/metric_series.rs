@@ -10,10 +10,9 @@ use std::collections::{HashMap, HashSet};
 use parking_lot::Mutex;
 
 use crate::block::{self, OpenBlock, SeriesRow};
-use crate::chunk::Chunk;
 use crate::error::Error;
-use crate::head::{HeadPartKind, HeadReader};
-use crate::model::{Labels, METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange};
+use crate::head::{HeadPartKind, HeadReader, Outline, Reduction};
+use crate::model::{METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange};
 use crate::query::federated::Branch;
 use crate::query::jobs::budget::{BatchedCharge, QueryBudget, cancellable};
 use crate::query::lookup::{branches, distinct_selectors};
@@ -47,8 +46,8 @@ impl Querier {
         let Some(range) = budget.visible(range).filter(|_| !names.is_empty()) else { return Ok(found) };
         let positions: HashMap<&str, usize> = names.iter().copied().zip(0..).collect();
         let (mut seen, mut charges) = (HashSet::new(), BatchedCharge::new(budget));
-        let mut add = |labels: &Labels, hash: u64, last_ms: i64| {
-            let Some(metric) = positions.get(labels.metric()).map(|at| &mut found[*at]) else { return budget.check() };
+        let mut add = |name: &str, hash: u64, last_ms: i64| {
+            let Some(metric) = positions.get(name).map(|at| &mut found[*at]) else { return budget.check() };
             let is_new = seen.insert(hash);
             metric.series += u64::from(is_new);
             metric.newest_ms = metric.newest_ms.max(Some(last_ms));
@@ -57,10 +56,11 @@ impl Querier {
         let (local, by_name) = (self.barrier().await.sequential(), cancellable(name_matcher(names).as_slice(), budget));
         for Branch { ref tenant, mut matchers, .. } in branches(tenant, distinct_selectors(selectors, budget)) {
             matchers.extend(by_name.iter().cloned());
-            let query = HeadQuery { tenant, kind: HeadPartKind::Samples, matchers: &matchers, range };
+            let reduction = Some(Reduction::Outlines(METRIC_NAME));
+            let query = HeadQuery { tenant, kind: HeadPartKind::Samples, reduction, matchers: &matchers, range };
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
-                head.for_each_with_chunks(matchers, range, |labels, hash, chunks| {
-                    add(labels, hash, chunks.iter().map(Chunk::last_t).fold(i64::MIN, i64::max))
+                head.outlines(matchers, range, METRIC_NAME, |Outline { hash, value, spans }| {
+                    add(value, hash, spans.iter().map(|span| span.range.end).fold(i64::MIN, i64::max))
                 })
             };
             let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
@@ -68,7 +68,7 @@ impl Querier {
             let (add, matchers) = (&Mutex::new(&mut add), &matchers);
             let read = |block: OpenBlock| async move {
                 let mut each =
-                    |s: SeriesRow| (**add.lock())(&s.labels, s.hash, s.span.end).map_err(block::Error::Refused);
+                    |s: SeriesRow| (**add.lock())(s.labels.metric(), s.hash, s.span.end).map_err(block::Error::Refused);
                 block.for_each_series(matchers, range, &mut each).await
             };
             self.blocks.read_each(&self.blocks_with_series(tenant, blocks, budget), read).await?;

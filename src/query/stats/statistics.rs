@@ -13,7 +13,7 @@ use hashbrown::hash_map::EntryRef;
 
 use super::metric_series::SERIES_HASH_BYTES;
 use crate::error::Error;
-use crate::head::{HeadPartKind, HeadReader};
+use crate::head::{HeadPartKind, HeadReader, Reduction};
 use crate::meta::shard_of_group;
 use crate::model::{METRIC_NAME, Matcher, ORIGINAL_TENANT_LABEL, TENANT_LABEL, TenantId, TimeRange};
 use crate::query::federated::Branch;
@@ -132,11 +132,12 @@ impl Querier {
         mut visit: impl FnMut(&mut HeadReader<'_>, &TenantId) -> bool,
     ) -> Result<LabelCounts, Error> {
         // The barrier waits until the local replicas have applied all acknowledged writes, and returns their shards.
-        let (local, mut by_tenant) = (self.barrier().await, LabelValueCounts::default());
+        let (local, mut by_tenant) = (self.barrier().await.sequential(), LabelValueCounts::default());
         let (mut counts, mut seen) = (LabelCounts::default(), self.spans_epochs(&local).then(HashSet::new));
+        let reduction = seen.is_none().then_some(Reduction::PairCounts);
         for Branch { tenant, matchers, .. } in &Branch::all_of(tenant, matchers) {
             let (query, before) =
-                (HeadQuery { matchers, ..HeadQuery::all(tenant, HeadPartKind::Counts) }, counts.series);
+                (HeadQuery { matchers, reduction, ..HeadQuery::all(tenant, HeadPartKind::Counts) }, counts.series);
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| match visit(head, tenant) {
                 true => counts.add(head, matchers, seen.as_mut(), budget),
                 false => Ok(()),

@@ -19,11 +19,10 @@ use hashbrown::HashMap;
 
 use super::metric_series::SERIES_HASH_BYTES;
 use crate::block::{self, OpenBlock, SeriesRow, SeriesUsage};
-use crate::chunk::Chunk;
 use crate::error::Error;
-use crate::head::{HeadPartKind, HeadReader};
+use crate::head::{HeadPartKind, HeadReader, Outline, Reduction};
 use crate::model::time::DAY_MS;
-use crate::model::{Labels, Matcher, TenantId, TimeRange};
+use crate::model::{Matcher, TenantId, TimeRange};
 use crate::query::blocks::read_error;
 use crate::query::error::storage_error;
 use crate::query::heads::LocalShards;
@@ -44,6 +43,10 @@ pub(crate) struct UsageRequest {
 }
 
 impl UsageRequest {
+    fn label_name(&self) -> &str {
+        self.label.as_deref().unwrap_or_default()
+    }
+
     /// Whether the series of blocks are read.
     pub(crate) fn opens_blocks(&self) -> bool {
         self.label.is_some() || !self.matchers.is_empty()
@@ -149,11 +152,11 @@ impl<'a> UsageCounter<'a> {
     }
 
     /// Counts a series unless it was seen before, and returns its row.
-    fn series_row(&mut self, labels: &Labels, hash: u64) -> Result<&mut UsageRow, Error> {
+    fn series_row(&mut self, value: &str, hash: u64) -> Result<&mut UsageRow, Error> {
         let is_new = self.request.opens_blocks() && self.seen.insert(hash);
         self.charges.charge(if is_new { SERIES_HASH_BYTES } else { 0 })?;
         let (tenant, request) = (self.tenant, self.request);
-        let row = self.row(request.label.as_ref().map_or(tenant.as_str(), |label| labels.get(label)))?;
+        let row = self.row(if request.label.is_some() { value } else { tenant.as_str() })?;
         row.series += u64::from(is_new);
         Ok(row)
     }
@@ -178,13 +181,13 @@ impl<'a> UsageCounter<'a> {
         Ok(in_range)
     }
 
-    fn add_head_series(&mut self, labels: &Labels, hash: u64, chunks: &[Chunk]) -> Result<(), Error> {
+    fn add_head_series(&mut self, Outline { hash, value, spans }: Outline<'_>) -> Result<(), Error> {
         let mut total = Volume::default();
-        for chunk in chunks {
-            let (head_samples, head_bytes) = (chunk.len() as f64, chunk.bytes().len() as f64);
-            total.add(&self.add_to_days(chunk.range(), Volume { head_samples, head_bytes, ..Volume::default() })?, 1.0);
+        for span in spans {
+            let (head_samples, head_bytes) = (span.samples as f64, span.bytes as f64);
+            total.add(&self.add_to_days(span.range, Volume { head_samples, head_bytes, ..Volume::default() })?, 1.0);
         }
-        let row = self.series_row(labels, hash)?;
+        let row = self.series_row(value, hash)?;
         row.head_series += 1;
         row.volume.add(&total, 1.0);
         Ok(())
@@ -208,7 +211,8 @@ impl<'a> UsageCounter<'a> {
             let Some(share) = shares.get(series.id as usize) else { return Ok(()) };
             let volume = Volume::in_block(block, share.samples, share.value_bytes + shared_bytes);
             let volume = self.add_to_days(series.span, volume).map_err(block::Error::Refused)?;
-            self.series_row(&series.labels, series.hash).map_err(block::Error::Refused)?.volume.add(&volume, 1.0);
+            let row = self.series_row(series.labels.get(request.label_name()), series.hash);
+            row.map_err(block::Error::Refused)?.volume.add(&volume, 1.0);
             Ok(())
         };
         reader.for_each_series(&request.matchers, request.range, &mut add).await.map_err(read_error)
@@ -263,12 +267,11 @@ impl Querier {
         let (tenant, request, range) = (counter.tenant, counter.request, counter.request.range);
         let kind = if request.includes_heads { HeadPartKind::Samples } else { HeadPartKind::Tenant };
         let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| match request.includes_heads {
-            true => head.for_each_with_chunks(matchers, range, |labels, hash, chunks| {
-                counter.add_head_series(labels, hash, chunks)
-            }),
+            true => head.outlines(matchers, range, request.label_name(), |outline| counter.add_head_series(outline)),
             false => Ok(()),
         };
-        let query = HeadQuery { tenant, kind, matchers: &request.matchers, range };
+        let reduction = request.includes_heads.then(|| Reduction::Outlines(request.label_name()));
+        let query = HeadQuery { tenant, kind, reduction, matchers: &request.matchers, range };
         let (heads, blocks) = self.read(local, query, budget, read_head).await?;
         heads.into_iter().try_for_each(|head| head.found)?;
         let blocks: Vec<Arc<Block>> = [blocks.raw, blocks.rollups].concat();
