@@ -253,6 +253,7 @@ impl Components {
             budgets,
             alerting: self.alerting.clone(),
             clock: Arc::clone(&self.clock),
+            pace: Arc::default(),
             retired: Mutex::default(),
         };
         let state = self.meta.views.current();

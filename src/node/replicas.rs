@@ -21,6 +21,7 @@ use crate::ingest::Shards;
 use crate::ingest::limits::series_budget::SeriesBudgets;
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::machine::{ShardMachine, ShardState};
+use crate::ingest::shard::pace::Pace;
 use crate::meta::{self, META, State, shard_of_group};
 use crate::model::NodeId;
 use crate::raft::{Bootstrap, GroupId, GroupKind, Host, Peer, RaftError, ReplicaId};
@@ -36,6 +37,7 @@ pub(super) struct ReplicaManager {
     pub me: NodeId,
     pub host: Host,
     pub shards: Shards,
+    pub pace: Arc<Pace>,
     pub meta: meta::Client,
     /// Counts the series in this node's heads.
     pub budgets: SeriesBudgets,
@@ -149,7 +151,7 @@ impl ReplicaManager {
         let state = Arc::new(RwLock::new(ShardState::new(Head::new(HeadOptions::default(), SystemRng.next_u64()))));
         let machine = ShardMachine::new(Arc::clone(&state), self.budgets.clone()).with_views(self.meta.views.clone());
         let group = self.host.start_group(id, Box::new(machine), bootstrap).await?;
-        self.shards.add(Arc::new(Shard::new(shard, state, group)));
+        self.shards.add(Arc::new(Shard::paced(shard, state, group, Arc::clone(&self.pace))));
         Ok(())
     }
 

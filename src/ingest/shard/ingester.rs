@@ -18,6 +18,7 @@ use hashbrown::{HashMap, HashSet};
 
 use super::entry::{CARRY_EXEMPLARS_ENTRY, RowKind, SectionBuilder, SeriesRef, with_out_of_order_limit};
 use super::machine::SharedShard;
+use super::pace::Pace;
 use super::queue::AppendQueue;
 use super::reply::SectionReply;
 use super::tally::{SentRows, describe_too_old};
@@ -83,7 +84,12 @@ impl<'a> From<&'a [u32]> for KeyedRows<'a> {
 impl Shard {
     /// `group` must already be running.
     pub fn new(id: ShardId, state: SharedShard, group: Group) -> Self {
-        let queue = AppendQueue::start(group.clone());
+        Self::paced(id, state, group, Arc::default())
+    }
+
+    /// Like [`Shard::new`], for one of the shards that share `pace`.
+    pub(crate) fn paced(id: ShardId, state: SharedShard, group: Group, pace: Arc<Pace>) -> Self {
+        let queue = AppendQueue::paced(group.clone(), pace);
         let epoch = shard_of_group(group.id()).map_or_else(Epoch::default, |(epoch, _)| epoch);
         Self { id, epoch, state, group, queue }
     }

@@ -5,10 +5,11 @@
 //! *Invariants:*
 //! - Sections keep their queue order. Each gets exactly one result, even when the node stops.
 //! - Few entries of a shard are in flight at once, and those of a replicated shard start [`BATCH_INTERVAL`] apart
-//!   unless they are full. Entries therefore grow under load, while an idle shard proposes without a delay.
+//!   unless they are full. Entries therefore grow under load, while an idle shard waits only for its node's `pace`.
 //!
 //! *Not here:* building sections (`ingest::shard::ingester`), replication (`raft`).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -18,6 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::entry::append_entry;
+use super::pace::Pace;
 use super::reply::{SectionReply, read_append_reply};
 use crate::env::work::spawn;
 use crate::ingest::IngestError;
@@ -59,8 +61,12 @@ pub struct AppendQueue {
 impl AppendQueue {
     /// Starts the task that proposes to `group`; it ends when all senders are gone.
     pub fn start(group: Group) -> Self {
+        Self::paced(group, Arc::default())
+    }
+
+    pub(super) fn paced(group: Group, pace: Arc<Pace>) -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        spawn(run(group, receiver));
+        spawn(run(group, pace, receiver));
         Self { sender }
     }
 
@@ -117,13 +123,13 @@ fn batch_interval(latency: Duration) -> Duration {
     (latency * 2).clamp(BATCH_INTERVAL[0], BATCH_INTERVAL[1])
 }
 
-async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
+async fn run(group: Group, pace: Arc<Pace>, mut receiver: mpsc::Receiver<PendingSection>) {
     let mut in_flight = FuturesUnordered::new();
     let mut batch = SectionBatch::default();
     let interval_timer = tokio::time::sleep(Duration::ZERO);
     tokio::pin!(interval_timer);
     let (mut started_at, mut within_interval, mut is_open) = (Instant::now(), false, true);
-    let mut yields = 0;
+    let (mut yields, mut counted_in, mut has_waited) = (0, None, false);
     loop {
         let is_replicated = group.is_replicated();
         while is_open && !batch.is_full() {
@@ -136,13 +142,22 @@ async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
             }
         }
         if batch.is_ready(in_flight.len(), is_replicated, within_interval && is_open) {
+            if !std::mem::replace(&mut has_waited, true)
+                && let Some(beat) = pace.next_beat(if is_replicated { 3 } else { 1 }, &mut counted_in)
+                && !batch.is_full()
+            {
+                // Sections that arrive until then do not wake this task.
+                tokio::join!(tokio::time::sleep_until(beat), in_flight.next());
+                yields = YIELDS_BEFORE_PROPOSAL;
+                continue;
+            }
             if !is_replicated && yields < YIELDS_BEFORE_PROPOSAL {
                 yields += 1;
                 tokio::task::yield_now().await;
                 continue;
             }
             in_flight.push(propose(&group, batch.take()));
-            (started_at, within_interval, yields) = (Instant::now(), is_replicated, 0);
+            (started_at, within_interval, yields, has_waited) = (Instant::now(), is_replicated, 0, false);
             interval_timer.as_mut().reset(started_at + BATCH_INTERVAL[0]);
             continue;
         }
