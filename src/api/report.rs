@@ -4,7 +4,7 @@
 //!
 //! *Not here:* collecting the reports (`http::status::cluster_reports`, `http::status::setting_differences`).
 
-use crate::config::{LiveConfig, container};
+use crate::config::LiveConfig;
 use crate::env::disk::DiskSpace;
 use crate::env::work::run_blocking;
 use crate::ingest::Ingest;
@@ -21,7 +21,7 @@ pub(super) async fn node_report(host: &Host, ingest: &Ingest) -> NodeReport {
             cores: std::thread::available_parallelism().ok().map(|cores| cores.get() as u64),
             load1: process.machine_load1,
             memory_bytes: process.resident_bytes,
-            memory_limit_bytes: container::memory_limit().into_iter().chain(process.machine_memory_bytes).min(),
+            memory_limit_bytes: process.memory_limit_bytes(),
             disk_bytes: disk.map(|disk| disk.total_bytes),
             disk_free_bytes: disk.map(|disk| disk.free_bytes),
             ..NodeReport::default()

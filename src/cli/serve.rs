@@ -6,7 +6,7 @@
 //! - *key*: a setting's dotted path; `query.max_samples` has the flag `--query-max-samples`.
 //!
 //! *Flow:*
-//! 1. Restrict the umask, load the configuration and fit its defaults to the container's memory.
+//! 1. Restrict the umask, load the configuration and fit its defaults to the memory.
 //! 2. Set up logging and raise the open file limit.
 //! 3. Run the node.
 //!
@@ -21,8 +21,9 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::runtime::Runtime;
 
-use crate::config::{self, ByteSize, Config, LiveConfig, container, docs, environment};
+use crate::config::{self, ByteSize, Config, LiveConfig, docs, environment};
 use crate::env::descriptors;
+use crate::telemetry::ProcessUsage;
 use crate::{node, telemetry};
 
 const EXAMPLES: &str = "\
@@ -95,21 +96,21 @@ impl clap::FromArgMatches for Args {
 /// Runs a node until shutdown.
 pub(super) fn run(args: Args) -> anyhow::Result<()> {
     restrict_umask();
-    let memory = container::memory_limit();
+    let memory = ProcessUsage::read().memory_limit_bytes();
     let load = move || {
         let mut loaded = Config::load(args.config.as_deref(), &environment::process_variable, &args.flags)?;
-        let reduced_settings = memory.map_or_else(Vec::new, |bytes| loaded.fit_into(bytes));
-        Ok::<_, config::Error>((loaded, reduced_settings))
+        let scaled_settings = memory.map_or_else(Vec::new, |bytes| loaded.scale_defaults(bytes, true));
+        Ok::<_, config::Error>((loaded, scaled_settings))
     };
-    let (loaded, reduced_settings) = load()?;
+    let (loaded, scaled_settings) = load()?;
     let filter = telemetry::init_logs(&loaded.config.log)?;
     for warning in &loaded.warnings {
         tracing::warn!("configuration: {warning}");
     }
-    if let (Some(bytes), false) = (memory, reduced_settings.is_empty()) {
+    if let (Some(bytes), false) = (memory, scaled_settings.is_empty()) {
         let settings =
-            reduced_settings.iter().map(|(name, size)| format!("{name}={size}")).collect::<Vec<_>>().join(" ");
-        tracing::info!(memory = %ByteSize(bytes), settings, "reduced defaults to fit the container's memory limit");
+            scaled_settings.iter().map(|(name, size)| format!("{name}={size}")).collect::<Vec<_>>().join(" ");
+        tracing::info!(memory = %ByteSize(bytes), settings, "scaled the defaults to the memory of the container or machine");
     }
     descriptors::raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;

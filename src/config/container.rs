@@ -1,23 +1,29 @@
 //! Detects the container's memory limit and scales defaults to fit it.
 //!
-//! *Invariants:* explicit settings are unchanged, and no setting grows. Defaults keep their proportions and stay in
-//! range.
+//! *Invariants:* explicit settings are unchanged. Defaults keep their proportions and stay in range.
 //!
 //! *Not here:* handling memory pressure (`ingest::limits::gate`, `query::jobs::budget`).
 
 use std::path::Path;
 
 use super::value::SettingValue;
-use super::{ByteSize, LoadedConfig};
+use super::{ByteSize, Config, LoadedConfig};
 
 /// Percentage of the memory limit that the memory settings share. Compaction, catalogs, threads,
 /// connections and the allocator use the rest.
 const MEMORY_BUDGET_PERCENT: u64 = 70;
+/// Defaults grow no further on a larger machine.
+const MAX_MEMORY_BYTES: u64 = 256 << 30;
 
 impl LoadedConfig {
     /// Scales the default memory settings down if all memory settings together exceed `MEMORY_BUDGET_PERCENT` of
     /// `memory_bytes`. Returns the changed settings and values.
     pub fn fit_into(&mut self, memory_bytes: u64) -> Vec<(&'static str, String)> {
+        self.scale_defaults(memory_bytes, false)
+    }
+
+    /// Like [`Self::fit_into`]. With `may_grow`, the defaults also fill what the explicit settings leave.
+    pub(crate) fn scale_defaults(&mut self, memory_bytes: u64, may_grow: bool) -> Vec<(&'static str, String)> {
         let config = &mut self.config;
         // A node-wide limit must not drop below the limit for one query or one request body; `validate` requires this.
         // `origins` has a key for each setting that was set explicitly.
@@ -39,18 +45,28 @@ impl LoadedConfig {
         let counts_towards_total = |name: &str| {
             !matches!(name, "query.max_bytes" | "compaction.max_memory_bytes" | "store.catalog_memory_bytes")
         };
-        let total: u64 =
-            settings.iter().filter(|(name, ..)| counts_towards_total(name)).map(|(_, size, _)| size.0).sum();
-        let budget = memory_bytes / 100 * MEMORY_BUDGET_PERCENT;
-        if total <= budget {
-            return Vec::new();
-        }
+        let counted = || settings.iter().filter(|(name, ..)| counts_towards_total(name));
+        let total: u64 = counted().map(|(_, size, _)| size.0).sum();
+        let explicit: u64 =
+            counted().filter(|(name, ..)| self.origins.contains_key(*name)).map(|(_, size, _)| size.0).sum();
+        let budget_of = |memory_bytes: u64| memory_bytes / 100 * MEMORY_BUDGET_PERCENT;
+        let (budget, total) = match budget_of(memory_bytes) {
+            budget if budget < total => (budget, total),
+            _ if !may_grow => return Vec::new(),
+            budget => {
+                let defaults = Config::default();
+                // A single default must not take the room of all that were set lower.
+                let usual = defaults.head.max_memory_bytes.0 + defaults.query.max_total_bytes.0;
+                let total = (total - explicit).max(usual);
+                ((budget - explicit).min(budget_of(MAX_MEMORY_BYTES)).max(total), total)
+            }
+        };
         let mut changed = Vec::new();
         for (name, size, min) in settings.into_iter().filter(|(name, ..)| !self.origins.contains_key(*name)) {
             let scaled_bytes = (u128::from(size.0) * u128::from(budget) / u128::from(total.max(1))) as u64;
             // Whole MiB are easier to read.
             let scaled_size = ByteSize((scaled_bytes >> 20 << 20).max(min.0));
-            if scaled_size < *size {
+            if scaled_size < *size || budget > total {
                 *size = scaled_size;
                 changed.push((name, size.show()));
             }
@@ -87,7 +103,6 @@ fn cgroup_limit(cgroups: &str, root: &Path) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Config;
 
     #[test]
     fn defaults_scale_with_the_limit_and_explicit_settings_do_not() {
@@ -105,6 +120,27 @@ mod tests {
             let mut small = LoadedConfig::default();
             small.fit_into(mib << 20);
             small.config.validate().unwrap();
+        }
+    }
+
+    #[test]
+    fn defaults_grow_into_the_memory_that_explicit_settings_leave() {
+        for (gib, explicit_head, head_and_queries) in [
+            (16, None, [4, 4]),
+            (256, None, [78, 78]),
+            (4096, None, [78, 78]),
+            (16, Some(8), [8, 2]),
+            (512, Some(300), [300, 29]),
+        ] {
+            let mut loaded = LoadedConfig::default();
+            if let Some(gib) = explicit_head {
+                loaded.config.head.max_memory_bytes = ByteSize::gib(gib);
+                loaded.origins.insert("head.max_memory_bytes".to_owned(), "flag".to_owned());
+            }
+            loaded.scale_defaults(gib << 30, true);
+            loaded.config.validate().unwrap();
+            let Config { head, query, .. } = loaded.config;
+            assert_eq!([head.max_memory_bytes.0 >> 30, query.max_total_bytes.0 >> 30], head_and_queries, "{gib} GiB");
         }
     }
 

@@ -57,6 +57,8 @@ struct LiveConfigState {
 
 struct EffectiveConfig {
     loaded: Arc<LoadedConfig>,
+    /// What the heads of the cluster can hold.
+    series_capacity: u64,
     limits: Arc<Limits>,
     overrides: Arc<BTreeMap<TenantId, Arc<Limits>>>,
     api_limits: Arc<ApiLimits>,
@@ -84,7 +86,7 @@ pub struct Reload {
 impl LiveConfig {
     /// Wraps the startup configuration.
     pub fn new(loaded: LoadedConfig, loader: ConfigLoader, set_log_level: SetLogLevel) -> Self {
-        let (startup, current) = (loaded.config.clone(), ArcSwap::from_pointee(EffectiveConfig::of(loaded)));
+        let (startup, current) = (loaded.config.clone(), ArcSwap::from_pointee(EffectiveConfig::of(loaded, 0)));
         let (update_lock, prepare_alerting, reloads) = (Mutex::new(()), OnceLock::new(), watch::Sender::new(()));
         let state = LiveConfigState { startup, current, update_lock, loader, set_log_level, prepare_alerting, reloads };
         Self(Arc::new(state))
@@ -135,6 +137,23 @@ impl LiveConfig {
         let (current, api_limits) = (self.0.current.load_full(), newest());
         if !Arc::ptr_eq(&current.api_limits, &api_limits) {
             self.0.current.store(Arc::new(current.with_api_limits(api_limits)));
+        }
+    }
+
+    /// Like [`Self::set_api_limits`], for the number to which series limits rise where none is set.
+    pub(crate) fn set_series_capacity(&self, newest: impl FnOnce() -> u64) {
+        let _updating = self.0.update_lock.lock();
+        let (current, series) = (self.0.current.load_full(), newest());
+        if current.series_capacity != series {
+            let changed = EffectiveConfig::of(
+                LoadedConfig::clone(&current.loaded).with_capacity(current.series_capacity, series),
+                series,
+            );
+            tracing::info!(
+                series = changed.limits.max_global_series_per_user,
+                "the series limit of a tenant without its own"
+            );
+            self.0.current.store(Arc::new(changed.with_api_limits(Arc::clone(&current.api_limits))));
         }
     }
 
@@ -228,14 +247,32 @@ impl Default for LiveConfig {
     }
 }
 
+impl LoadedConfig {
+    /// Moves the series limits that are not set from the default for one capacity to that for another.
+    fn with_capacity(mut self, from: u64, to: u64) -> Self {
+        let [from, to] = [from, to].map(|series| series.max(Limits::default().max_global_series_per_user));
+        let is_set_in = |section: &str| self.origins.contains_key(&format!("{section}.max_global_series_per_user"));
+        let overrides =
+            self.config.overrides.iter_mut().filter(|(tenant, _)| !is_set_in(&format!("overrides.{tenant}")));
+        for limits in overrides.map(|(_, limits)| limits).chain([&mut self.config.limits]) {
+            // A configuration that a program has built has no origins.
+            if limits.max_global_series_per_user == from && !is_set_in("limits") {
+                limits.max_global_series_per_user = to;
+            }
+        }
+        self
+    }
+}
+
 impl EffectiveConfig {
-    fn of(loaded: LoadedConfig) -> Self {
+    fn of(loaded: LoadedConfig, series_capacity: u64) -> Self {
         let Config { limits, overrides, .. } = &loaded.config;
         let overrides = overrides.iter().map(|(tenant, limits)| (tenant.clone(), Arc::new(limits.clone()))).collect();
         Self {
             limits: Arc::new(limits.clone()),
             overrides: Arc::new(overrides),
             loaded: Arc::new(loaded),
+            series_capacity,
             api_limits: Arc::default(),
             api_overrides: BTreeMap::new(),
         }
@@ -252,6 +289,7 @@ impl EffectiveConfig {
         };
         Self {
             loaded: Arc::clone(&self.loaded),
+            series_capacity: self.series_capacity,
             limits: Arc::clone(&self.limits),
             overrides: Arc::clone(&self.overrides),
             api_overrides: api_limits.iter().map(resolve).collect(),
@@ -294,6 +332,7 @@ impl Reload {
         }
         let _updating = inner.update_lock.lock();
         let previous = inner.current.load_full();
+        let loaded = loaded.with_capacity(0, previous.series_capacity);
         let (old, new) = (&previous.loaded.config, &loaded.config);
         let mut effective = old.clone();
         // Only these settings are reloadable.
@@ -347,7 +386,8 @@ impl Reload {
                 None => origins.remove(key),
             };
         }
-        let reloaded = EffectiveConfig::of(LoadedConfig { config: effective, origins, ..loaded });
+        let reloaded =
+            EffectiveConfig::of(LoadedConfig { config: effective, origins, ..loaded }, previous.series_capacity);
         inner.current.store(Arc::new(reloaded.with_api_limits(Arc::clone(&previous.api_limits))));
         inner.reloads.send_replace(());
     }
@@ -400,5 +440,23 @@ mod tests {
         assert!(live.overrides_summary().starts_with("tenants: 1, checksum: "));
         live.set_api_limits(Arc::default);
         assert_eq!(rates(), (1.0, 2.0));
+    }
+
+    #[test]
+    fn only_a_series_limit_that_is_not_set_rises_with_the_capacity() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let overrides = "overrides: {a: {ingestion_rate: 1}, b: {max_global_series_per_user: 2000000}}";
+        for (limits, capacity, millions) in
+            [("", 5, [5, 2, 5]), ("", 1, [2, 2, 2]), ("limits: {max_global_series_per_user: 2000000}", 5, [2, 2, 2])]
+        {
+            std::fs::write(&file, format!("{limits}\n{overrides}")).unwrap();
+            let live = LiveConfig::from(Config::load(Some(file.path()), &|_| None, &[]).unwrap());
+            live.set_series_capacity(|| 9_000_000);
+            live.set_series_capacity(|| capacity * 1_000_000);
+            live.prepare_reload().unwrap().apply();
+            let limit = |name| live.limits_of(&TenantId::new(name).unwrap()).max_global_series_per_user / 1_000_000;
+            assert_eq!(["a", "b", "c"].map(limit), millions, "{limits}");
+            assert_eq!(live.to_flags()["limits-max-global-series-per-user"], format!("{}000000", millions[2]));
+        }
     }
 }

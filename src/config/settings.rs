@@ -348,7 +348,7 @@ section! {
         /// Maximum length of a label value, in bytes.
         max_label_value_length: usize = 2048, within 1, 65_536;
         /// Maximum number of active series per tenant across the cluster; 0 is unlimited. Existing series are never
-        /// rejected.
+        /// rejected. The default rises to what the cluster's heads can hold.
         max_global_series_per_user: u64 = 2_000_000;
         /// Maximum samples per second per tenant across the cluster; 0 is unlimited. Excess requests fail with 503,
         /// which senders retry.

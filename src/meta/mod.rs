@@ -21,6 +21,7 @@
 pub(crate) mod admin;
 pub(crate) mod admission;
 pub(crate) mod barrier;
+pub(crate) mod capacity;
 #[doc(hidden)]
 pub mod client;
 #[doc(hidden)]

@@ -160,7 +160,7 @@ pub(crate) fn reached_level_of(version: &str) -> u32 {
     number_after(REACHED, version)
 }
 
-fn number_after(identifier: &str, version: &str) -> u32 {
+pub(super) fn number_after(identifier: &str, version: &str) -> u32 {
     identifier_after(identifier, version).and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 

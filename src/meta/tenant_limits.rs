@@ -44,6 +44,7 @@ fn check(state: &State, tenant: &TenantId, values: &LimitValues) -> Result<(), E
 
 /// Puts the limits of this node's newest view into effect.
 pub(crate) fn publish(views: &Views, config: &LiveConfig) {
+    config.set_series_capacity(|| views.current().series_capacity());
     config.set_api_limits(|| Arc::clone(&views.current().limits));
 }
 

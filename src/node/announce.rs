@@ -18,6 +18,7 @@ use super::bootstrap::JoinList;
 use super::identity::NodeIdentity;
 use super::{joining, startup};
 use crate::config::LiveConfig;
+use crate::meta::capacity::with_head_bytes;
 use crate::meta::roles::with_roles;
 use crate::meta::{self, Command, JoinDetails, MetaReply, State, admission, protocol};
 use crate::proto::v1::JoinRequest;
@@ -94,7 +95,11 @@ impl Announcer {
     }
 
     fn version(&self, state: &State) -> String {
-        with_roles(protocol::announced_version_at(state.protocol_level()), self.me.roles(self.config.role_set))
+        let version = with_head_bytes(
+            protocol::announced_version_at(state.protocol_level()),
+            self.config.head.max_memory_bytes.0,
+        );
+        with_roles(version, self.me.roles(self.config.role_set))
     }
 
     fn is_up_to_date(&self, state: &State) -> bool {

@@ -38,6 +38,7 @@ use crate::api::http::StartupRouter;
 use crate::block::Scratch;
 use crate::config::Config;
 use crate::env::{Clock, Rng, SystemDisk, SystemRng};
+use crate::meta::capacity::with_head_bytes;
 use crate::meta::{self, ClusterId, Command, Init, META, MetaReply, Views, protocol, rebuild};
 use crate::model::NodeId;
 use crate::peers::tls::{PeerConnection, Tls};
@@ -149,7 +150,7 @@ pub(super) async fn identify(
     let mut request = request(config, &socket.address);
     request.meta_replica = provisional.meta_replica()?.0;
     request.join.clone_from(&join_list.all);
-    request.version = meta::roles::with_roles(protocol::announced_version(), provisional.roles(config.role_set));
+    request.version = meta::roles::with_roles(first_version(config), provisional.roles(config.role_set));
     if provisional.is_stateless {
         request.cluster = meta::admission::STATELESS_JOIN.to_owned();
     }
@@ -168,6 +169,11 @@ pub(super) async fn identify(
     }
     tracing::info!(node = joined.identity.node, cluster = joined.identity.cluster, "joined a cluster");
     Ok(Some(joined.identity))
+}
+
+/// The version that a node announces before it knows the level of its cluster.
+fn first_version(config: &Config) -> String {
+    with_head_bytes(protocol::announced_version(), config.head.max_memory_bytes.0)
 }
 
 /// Builds the join request that describes this node, except for its version.
@@ -225,7 +231,7 @@ pub(super) async fn bootstrap_cluster(
         zone: config.zone.clone(),
         grpc: socket.address.clone(),
         http: config.http.to_string(),
-        version: protocol::announced_version(),
+        version: first_version(config),
         meta_replica: Some(meta.replica()),
         ..meta::Node::default()
     };

@@ -13,6 +13,8 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 
+use crate::config::container;
+
 /// Clock ticks per second in `/proc/*/stat`: 100 on every Linux (`USER_HZ` is part of its ABI).
 const TICKS_PER_SECOND: f64 = 100.0;
 
@@ -64,6 +66,11 @@ pub(crate) struct ProcessUsage {
 }
 
 impl ProcessUsage {
+    /// The limit of the container, or else the memory of the machine.
+    pub(crate) fn memory_limit_bytes(&self) -> Option<u64> {
+        container::memory_limit().into_iter().chain(self.machine_memory_bytes).min()
+    }
+
     pub(crate) fn read() -> Self {
         let (stat, load) = (ProcStat::read(), fs::read_to_string("/proc/loadavg").ok());
         Self {

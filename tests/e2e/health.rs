@@ -53,6 +53,7 @@ async fn a_node_reports_its_bucket_files_rules_notifications_targets_and_tenants
         ["config.yml", "rules.yml", "history", "moved"].map(|name| dir.path().join(name));
     let setup = Setup::new(dir.path()).flag("shards", "1").flag("config", config.to_str().unwrap());
     let setup = setup.flag("bucket", &format!("file://{}", bucket.display()));
+    let setup = setup.flag("limits-max-global-series-per-user", "1500000");
     // The node itself stands in for a target and an Alertmanager that answer with errors.
     let itself = json!([{"targets": [setup.api().url.trim_start_matches("http://")]}]);
     let job = json!({"job_name": "j", "scrape_interval": "5s", "metrics_path": "/none", "static_configs": itself});
@@ -79,7 +80,7 @@ async fn a_node_reports_its_bucket_files_rules_notifications_targets_and_tenants
         .await;
     }
     let limit = r#"metrolith_tenant_limit{tenant="anonymous",limit="max_global_series_per_user"}"#;
-    assert_eq!(gauge(&node.api, limit).await, Some(2e6));
+    assert_eq!(gauge(&node.api, limit).await, Some(1.5e6));
 
     let kinds =
         ["bucket_unavailable", "configuration_rejected", "rules_failing", "notifications_failing", "targets_down"];

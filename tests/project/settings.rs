@@ -10,12 +10,12 @@ fn the_settings_reference_is_up_to_date() {
     assert!(page == metrolith::config::docs::markdown(), "docs/configuration.md is out of date: run `make fix`");
 }
 
-/// Runs the program; returns the first line of stderr and the exit code.
+/// Runs the program; returns the first line of stderr that is not its log, and the exit code.
 fn run(dir: &Path, variables: &[(&str, &str)], args: &[&str]) -> (String, Option<i32>) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_metrolith"));
     let output = command.args(args).envs(variables.iter().copied()).current_dir(dir).output().unwrap();
     let message = String::from_utf8(output.stderr).unwrap();
-    (message.lines().next().unwrap_or_default().to_owned(), output.status.code())
+    (message.lines().find(|line| !line.starts_with("ts=")).unwrap_or_default().to_owned(), output.status.code())
 }
 
 /// Invalid configuration files, and the errors expected from `config check` and `serve`.
