@@ -136,6 +136,13 @@ scrape-peers: ## CPU time and memory of scraping, beside both servers; OTLP comp
 alertmanager-peers: ## CPU time and memory of 100,000 alerts and 10,000 silences, beside upstream's Alertmanager
 	./scripts/peers.sh alertmanager_peers
 
+.PHONY: capacity cluster-scale
+capacity: ## a node with three million series and a cluster with one, through a flush and a compaction: PARTS, SERIES
+	./scripts/peers.sh capacity
+
+cluster-scale: ## messages, entries and fsyncs per node in simulated clusters of 10, 30 and 100 nodes
+	METROLITH_SIM_NODES="10 30 100" cargo test --locked --release --test simulate -- scale_tests --nocapture
+
 cluster-cost: ## CPU time of three nodes compared with one, for the same writes and queries
 	./scripts/peers.sh cluster_cost
 
