@@ -40,6 +40,9 @@ scenarios! {
         a_retry_across_reshards_counts_once
         an_idle_total_expires_after_its_retries_are_refused
     }
+    scale_tests {
+        the_entries_and_fsyncs_of_a_node_do_not_grow_with_the_cluster
+    }
     scrape_tests {
         targets_leave_a_dead_node_and_return_to_it
         a_drain_and_a_stop_miss_no_scrape

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Planted;
-use super::world::{EPOCH, INITIAL_SHARDS, NODES, REPLICAS, World, initial_groups};
-use crate::meta::{ClusterId, Command, Init, JoinDetails, META, MetaReply, Node, Placement, protocol};
-use crate::model::NodeId;
+use super::world::{EPOCH, NODES, REPLICAS, World};
+use crate::meta::{ClusterId, Command, Init, JoinDetails, META, MetaReply, Node, Placement, protocol, shard_group};
+use crate::model::{NodeId, ShardId};
 use crate::raft::{GroupId, Peer, ReplicaId};
 
 pub(super) const CLUSTER: ClusterId = ClusterId(uuid::Uuid::from_u128(0x51));
@@ -25,8 +25,8 @@ pub(super) fn initial_members() -> BTreeMap<ReplicaId, Peer> {
 }
 
 /// Returns the initial placement of a group.
-fn placement(group: GroupId, nodes: u64) -> Placement {
-    let replicas = (1..=nodes).map(|node| (ReplicaId(group.0 << 32 | node), NodeId(node))).collect();
+fn placement(group: GroupId, nodes: impl Iterator<Item = u64>) -> Placement {
+    let replicas = nodes.map(|node| (ReplicaId(group.0 << 32 | node), NodeId(node))).collect();
     Placement { replicas, ..Placement::default() }
 }
 
@@ -51,13 +51,14 @@ pub(super) async fn bootstrap(world: &Arc<World>) {
         node: first,
         bucket: String::new(),
         replication: REPLICAS as u32,
-        shards: INITIAL_SHARDS,
+        shards: world.shards,
         shard_replicas: Vec::new(),
         epoch: EPOCH,
         tables: Vec::new(),
     };
     propose_until_applied(world, Command::Init(init)).await;
-    for node in 2..=NODES {
+    let nodes = world.nodes.len() as u64;
+    for node in 2..=nodes {
         let meta_replica = Some(meta_replica(node));
         let join = JoinDetails {
             name: name(node),
@@ -68,8 +69,12 @@ pub(super) async fn bootstrap(world: &Arc<World>) {
         };
         propose_until_applied(world, Command::Join(join)).await;
     }
-    let shards = initial_groups().map(|group| (group, placement(group, REPLICAS)));
-    let changes = shards.chain([(META, placement(META, NODES))]).collect();
+    let shards = (0..world.shards).map(|shard| {
+        let (group, first) =
+            (shard_group(EPOCH, ShardId(shard)), if world.is_large() { u64::from(shard) * REPLICAS } else { 0 });
+        (group, placement(group, (first..first + REPLICAS).map(|n| n % nodes + 1)))
+    });
+    let changes = shards.chain([(META, placement(META, 1..=NODES))]).collect();
     // `based_on` is the log index that the placements were computed from. With the maximum they are never outdated.
     propose_until_applied(world, Command::Place { changes, based_on: u64::MAX }).await;
 }

@@ -33,6 +33,7 @@ pub(super) struct NodeDisk {
     pub(super) latency_us: Arc<AtomicU64>,
     /// The process is paused until this time.
     pub(super) paused_until: Arc<Mutex<Instant>>,
+    pub(super) syncs: Arc<AtomicU64>,
     pub(super) planted: Option<Planted>,
     /// A file whose sync was skipped; it is synced before the next write.
     pub(super) deferred_sync: Arc<Mutex<Option<Arc<dyn DiskFile>>>>,
@@ -133,6 +134,7 @@ impl DiskFile for NodeFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        self.node_disk.syncs.fetch_add(1, Ordering::Relaxed);
         let skips_sync = match *self.last_write.lock() {
             WriteKind::Vote => matches!(self.node_disk.planted, Some(Planted::AckBeforeSync | Planted::VoteNotSynced)),
             WriteKind::LogFrames => self.node_disk.planted == Some(Planted::AckBeforeSync),

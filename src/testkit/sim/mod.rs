@@ -41,6 +41,7 @@ mod node;
 mod operator;
 mod planted;
 mod rules;
+pub mod scale_tests;
 pub mod scrape_tests;
 mod trace;
 mod workload;

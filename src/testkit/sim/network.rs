@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -50,6 +50,7 @@ pub(super) const HEALTHY_LINKS: LinkQuality = LinkQuality { lost: 0, delay_us: (
 pub(super) struct Network {
     rng: SeededRng,
     state: Mutex<NetworkState>,
+    pub(super) requests: AtomicU64,
 }
 
 struct NetworkState {
@@ -72,7 +73,7 @@ impl Network {
     pub(super) fn new(seed: u64) -> Self {
         let state =
             NetworkState { quality: HEALTHY_LINKS, cut: BTreeSet::new(), isolated: None, listeners: BTreeMap::new() };
-        Self { rng: SeededRng::new(seed), state: Mutex::new(state) }
+        Self { rng: SeededRng::new(seed), state: Mutex::new(state), requests: AtomicU64::new(0) }
     }
 
     pub(super) fn set_quality(&self, quality: LinkQuality) {
@@ -149,6 +150,7 @@ impl Port {
 
     /// Delivers one call. Its request and its response, even if streamed, arrive completely or not at all.
     async fn call(self, to: u64, request: http::Request<Body>) -> Result<http::Response<Body>, StdError> {
+        self.world.network.requests.fetch_add(1, Ordering::Relaxed);
         let (head, body) = request.into_parts();
         let request = http::Request::from_parts(head, body.collect().await?.to_bytes());
         if self.world.planted(Planted::SkippedReadIndex)

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::task::JoinSet;
@@ -52,6 +53,7 @@ pub(super) struct SimNode {
     pub(super) disk: SimDisk,
     pub(super) clock: Arc<SimClock>,
     pub(super) latency_us: Arc<AtomicU64>,
+    pub(super) syncs: Arc<AtomicU64>,
     /// The process is paused until this time.
     paused_until: Arc<Mutex<Instant>>,
     pub(super) process: Mutex<Option<SimProcess>>,
@@ -73,6 +75,7 @@ pub(super) struct SimProcess {
     pub(super) rules: Option<Arc<RulerContext>>,
     /// The number of quiesced groups.
     pub(super) quiesced: Gauge,
+    pub(super) log_entries: Counter,
     tasks: Arc<Mutex<JoinSet<()>>>,
 }
 
@@ -83,6 +86,7 @@ impl SimNode {
             clock: Arc::new(clock),
             latency_us: Arc::new(AtomicU64::new(latency_us)),
             paused_until: Arc::new(Mutex::new(Instant::now())),
+            syncs: Arc::default(),
             process: Mutex::default(),
             rng: SeededRng::new(!seed),
             incarnations: AtomicU64::new(0),
@@ -150,15 +154,14 @@ impl World {
             rng: Arc::new(SeededRng::new(node.rng.next_u64())),
             latency_us: node.latency_us.clone(),
             paused_until: node.paused_until.clone(),
+            syncs: node.syncs.clone(),
             planted: self.options.planted,
             deferred_sync: Arc::default(),
         };
-        let options = HostOptions {
-            segment_bytes: 16 << 10,
-            snapshot_log_bytes: 64 << 10,
-            cache_bytes: 4 << 10,
-            ..HostOptions::new(PathBuf::from("/data"), NodeId(id))
-        };
+        let mut options = HostOptions::new(PathBuf::from("/data"), NodeId(id));
+        if !self.is_large() {
+            (options.segment_bytes, options.snapshot_log_bytes, options.cache_bytes) = (16 << 10, 64 << 10, 4 << 10);
+        }
         let rng = Arc::new(SeededRng::new(node.rng.next_u64()));
         let peers = Peers::simulated(port.transport());
         peers.identify(peers::Identity { cluster: bootstrap::CLUSTER.to_string(), node: NodeId(id) });
@@ -193,8 +196,11 @@ impl World {
     ) -> anyhow::Result<SimProcess> {
         let alive = port.alive.clone();
         let (machine, views) = meta::MetaMachine::new();
-        let initial =
-            Bootstrap::Members { replica: bootstrap::meta_replica(id), members: bootstrap::initial_members() };
+        let replica = bootstrap::meta_replica(id);
+        let initial = match bootstrap::initial_members() {
+            members if members.contains_key(&replica) => Bootstrap::Members { replica, members },
+            _ => Bootstrap::Joining { replica },
+        };
         let bootstrap = if host.stored_replica(META).is_some() { Bootstrap::Resume } else { initial };
         let group = host.start_group(META, Box::new(machine), bootstrap).await?;
         let meta = meta::Client { group, views, peers, clock };
@@ -224,8 +230,8 @@ impl World {
         if self.planted(Planted::DuplicateFlush) {
             tasks.spawn(flush_duplicates(ingest.flusher.clone()));
         }
-        let tasks = Arc::new(Mutex::new(tasks));
-        Ok(SimProcess { alive, host, meta, shards, ingest, compactor, queries, rules, quiesced, tasks })
+        let (tasks, log_entries) = (Arc::new(Mutex::new(tasks)), components.metrics.raft.log_entries);
+        Ok(SimProcess { alive, host, meta, shards, ingest, compactor, queries, rules, quiesced, log_entries, tasks })
     }
 
     /// Kills a node's process, with a power loss if `loses_power` is set, and restarts it after `downtime`.

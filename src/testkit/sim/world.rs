@@ -54,6 +54,8 @@ pub(super) struct World {
     pub(super) trace: Trace,
     pub(super) network: Network,
     pub(super) nodes: BTreeMap<u64, SimNode>,
+    /// Shards of the first epoch.
+    pub(super) shards: u32,
     pub(super) bucket: SimBucket,
     /// Fault-free access to the tables.
     tables: Tables,
@@ -174,6 +176,7 @@ impl World {
             trace: Trace::new(options.print),
             network,
             nodes,
+            shards: INITIAL_SHARDS,
             bucket,
             tables,
             config: config(options.seed, compares_clocks, has_expiring_client).into(),
@@ -204,10 +207,15 @@ impl World {
 
     /// Starts all nodes and bootstraps the cluster.
     pub(super) async fn start_cluster(self: &Arc<Self>) {
-        for id in 1..=NODES {
-            self.start(id).await;
+        for id in self.nodes.keys() {
+            self.start(*id).await;
         }
         bootstrap::bootstrap(self).await;
+    }
+
+    /// Whether the cluster has more nodes than faults and invariants know of.
+    pub(super) fn is_large(&self) -> bool {
+        self.nodes.len() as u64 > NODES
     }
 
     /// Ends the fault phase. Crashed nodes restart by themselves.
