@@ -48,8 +48,8 @@ pub(crate) struct SnapshotFile {
 #[derive(Clone)]
 pub(crate) struct Snapshots {
     disk: Arc<dyn Disk>,
-    /// The node's Raft metrics, and whether it is stopping.
-    shared: Arc<LogContext>,
+    /// The node's clock and Raft metrics, and whether it is stopping.
+    pub(super) shared: Arc<LogContext>,
     dir: PathBuf,
     group: GroupId,
     /// Serialises renames, because a replica may build one snapshot while installing another.

@@ -20,6 +20,7 @@ use openraft::raft::{
 };
 use openraft::{OptionalSend, RaftNetworkFactory};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::index::GroupLog;
 use super::machine::{MachineAdapter, Snapshot};
@@ -143,6 +144,31 @@ pub(crate) struct Link {
     from: u64,
     to: u64,
     node: NodeId,
+    patience: Patience,
+}
+
+/// How long a link waits for a response. A busy replica answers late, and sending its entries again makes it busier.
+#[derive(Default)]
+struct Patience(parking_lot::Mutex<Duration>);
+
+impl Patience {
+    const MAX: Duration = Duration::from_secs(2);
+    /// A busy node still answers probes. Waiting long for one that is cut off would only delay its return.
+    const MAX_SILENCE: Duration = Duration::from_secs(2);
+
+    fn reset(&self) {
+        *self.0.lock() = Duration::ZERO;
+    }
+
+    fn extend(&self, usual: Duration) -> Duration {
+        usual.max(*self.0.lock())
+    }
+
+    /// Rises at once, and falls slowly.
+    fn record(&self, waited: Duration) {
+        let mut patience = self.0.lock();
+        *patience = (*patience * 15 / 16).max(waited * 3).min(Self::MAX);
+    }
 }
 
 impl Link {
@@ -162,8 +188,15 @@ impl Link {
                 .map(|reply| reply.map_err(|e| self.unreachable(&e.to_string()))),
             ReplicaLocation::Remote(peers) => {
                 let body = request.encode();
-                let timeout = request_timeout(option.hard_ttl(), body.len());
-                tokio::time::timeout(timeout, self.send(&peers, body, timeout)).await
+                let (base, sent_at) = (self.patience.extend(option.hard_ttl()), Instant::now());
+                let timeout = request_timeout(base, body.len());
+                let response = tokio::time::timeout(timeout, self.send(&peers, body, timeout)).await;
+                let (is_answered, now) = (matches!(response, Ok(Ok(_))), self.snapshots.shared.clock.monotonic());
+                match is_answered || peers.probes().is_alive(self.node, now, Patience::MAX_SILENCE) {
+                    true => self.patience.record(sent_at.elapsed()),
+                    false => self.patience.reset(),
+                }
+                response
             }
         };
         // A response that arrives after the timeout is discarded.
@@ -267,7 +300,16 @@ impl RaftNetworkFactory<TypeConfig> for LinkFactory {
 
     async fn new_client(&mut self, target: u64, peer: &Peer) -> Link {
         let (router, log, snapshots) = (self.router.clone(), self.log.clone(), self.snapshots.clone());
-        Link { router, group: log.id, from: log.replica, log, snapshots, to: target, node: peer.node }
+        Link {
+            patience: Patience::default(),
+            router,
+            group: log.id,
+            from: log.replica,
+            log,
+            snapshots,
+            to: target,
+            node: peer.node,
+        }
     }
 }
 
@@ -361,6 +403,15 @@ impl RaftNetworkV2<TypeConfig> for Link {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_link_waits_longer_while_its_replica_is_slow() {
+        let (patience, usual) = (Patience::default(), Duration::from_millis(250));
+        for (waited_ms, times, timeout_ms) in [(5, 1, 250), (250, 1, 750), (750, 1, 2000), (5, 1, 1875), (5, 40, 250)] {
+            (0..times).for_each(|_| patience.record(Duration::from_millis(waited_ms)));
+            assert_eq!(patience.extend(usual).as_millis(), timeout_ms);
+        }
+    }
 
     #[test]
     fn timeout_covers_the_largest_entry_on_a_slow_link() {
