@@ -38,8 +38,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a change. The server may have to wait for nodes, leaders and the bucket in turn.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Timeout of a flush of all nodes.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout of a flush of all nodes, which takes longer the more series they have.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 const EXAMPLES: &str = "\
 Examples:

@@ -19,8 +19,9 @@ use crate::meta;
 use crate::model::{NodeId, TenantId};
 use crate::raft::GroupId;
 
-/// How long a node may take to flush the shards it leads.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a node may take to flush the shards it leads. That grows with its series, and a dead node or bucket
+/// fails the flush much earlier.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(86_400);
 /// Maximum attempts while shards are changing leaders.
 const MAX_ATTEMPTS: u32 = 20;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
