@@ -194,7 +194,7 @@ impl Head {
     }
 
     /// Like [`Head::lookup`], but compares the labels themselves, so that every replica gets the same result.
-    fn lookup_exact(&self, tenant: TenantIdx, hash: u64, canonical: &str) -> Option<SeriesId> {
+    pub(super) fn lookup_exact(&self, tenant: TenantIdx, hash: u64, canonical: &str) -> Option<SeriesId> {
         let index = &self.tenants.get(tenant.0 as usize)?.index;
         let is_match = |id| {
             self.series_by_id(id).is_some_and(|s| {

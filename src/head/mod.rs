@@ -31,6 +31,7 @@ mod activity;
 mod append;
 mod arena;
 mod by_labels;
+mod capture;
 mod cardinality;
 mod carriers;
 mod compat;
@@ -65,6 +66,7 @@ mod window;
 
 pub use append::Verdict;
 pub(crate) use by_labels::SeriesKey;
+pub(crate) use capture::Capture;
 pub use core::{Head, HeadOptions, HeadUsage, TenantIdx, TenantStats};
 pub use exemplars::SeriesExemplars;
 pub use flush::{TenantWindow, WindowSeries, WindowSnapshot};

@@ -294,7 +294,7 @@ impl<A: FnMut(usize) -> Result<(), E>, E> HeadPartBuilder<A> {
         self.series += 1;
         let id = self.series;
         let section = self.section_for(SectionTag::Series);
-        push_identity(section, (id, 0), series, |out| put_str(out, &text));
+        push_identity(section, (id, 0), (series.hash, series.floats.last_t()), |out| put_str(out, &text));
         push_varint(&mut section.inline_bytes, chunks.len() as u64);
         for chunk in chunks {
             push_varint(&mut section.inline_bytes, 0);

@@ -1,18 +1,17 @@
-//! Captures the head, and writes the capture as a stream.
+//! Encodes a head as a stream of sections.
 //!
 //! *Terms:* a *section* is a tagged, checksummed record of the stream; it is unrelated to the sections of a log entry.
 //!
-//! *Invariants:* the capture is consistent and cheap: sealed chunks are shared, and everything else is encoded into
-//! memory immediately. Equal heads produce equal bytes, apart from their retired series.
+//! *Invariants:* sections do not depend on the head: sealed chunks are shared, and everything else is encoded into
+//! memory. Equal heads produce equal bytes, apart from their retired series.
 //!
-//! *Not here:* reading it back (`restore`), files (`raft::snapshot`).
+//! *Not here:* the order of the work (`capture`), reading it back (`restore`), files (`raft::snapshot`).
 
 use std::io::{self, Write};
 
 use super::core::{Head, HeadTenant};
 use super::exemplars::ExemplarEntry;
 use super::series::MemSeries;
-use super::symbols::SymbolWriter;
 use super::window::{WindowInfo, start_of};
 use crate::chunk::Chunk;
 use crate::chunk::bits::{push_varint, push_zigzag};
@@ -21,8 +20,6 @@ use crate::model::MetadataRow;
 
 /// First bytes of a snapshot; the last is the version.
 pub(super) const MAGIC: [u8; 8] = *b"MLHEAD\0\x01";
-/// Limits how much a reader has to buffer.
-const SERIES_PER_SECTION: usize = 4096;
 
 /// The type of a section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +94,13 @@ impl SnapshotSection {
         self.spliced.push((self.inline_bytes.len() as u32, chunk.clone()));
     }
 
+    /// Continues the current item with the bytes of `other`.
+    pub(super) fn append(&mut self, other: Self) {
+        let offset = self.inline_bytes.len() as u32;
+        self.spliced.extend(other.spliced.into_iter().map(|(at, chunk)| (offset + at, chunk)));
+        self.inline_bytes.extend_from_slice(&other.inline_bytes);
+    }
+
     /// Writes tag, length, payload and a CRC-32 over all three.
     pub(super) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut items = Vec::new();
@@ -128,14 +132,17 @@ impl SnapshotSection {
 /// A captured head; independent of the live one.
 #[derive(Debug)]
 pub struct HeadSnapshot {
-    sections: Vec<SnapshotSection>,
+    pub(super) sections: Vec<SnapshotSection>,
 }
 
 impl HeadSnapshot {
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut out = io::BufWriter::with_capacity(1 << 16, out);
-        out.write_all(&MAGIC)?;
         for section in &self.sections {
+            // A later slice of a capture continues the stream.
+            if section.tag == SectionTag::Head {
+                out.write_all(&MAGIC)?;
+            }
             section.write(&mut out)?;
         }
         out.flush()
@@ -143,12 +150,8 @@ impl HeadSnapshot {
 }
 
 impl Head {
-    /// Captures the current state of the head.
-    pub fn snapshot(&self) -> HeadSnapshot {
-        self.capture(SnapshotFormat::default())
-    }
-
-    pub(crate) fn capture(&self, format: SnapshotFormat) -> HeadSnapshot {
+    /// The sections that precede the series.
+    pub(super) fn leading_sections(&self, format: SnapshotFormat) -> Vec<SnapshotSection> {
         let mut sections = vec![self.head_section()];
         for tenant in &self.tenants {
             sections.push(tenant_section(tenant));
@@ -161,31 +164,7 @@ impl Head {
         if self.carries_exemplars {
             sections.push(carriers_section(&self.tenants));
         }
-        // Write series in id order, not in the order of their slots in `slab`, because restore builds postings by
-        // appending.
-        let mut slots: Vec<(u32, u32)> = self.slab.iter().map(|(slot, s)| (s.id, slot)).collect();
-        slots.sort_unstable();
-        let (mut canonical, mut symbols) = (String::new(), format.has_symbols.then(|| SymbolWriter::new(self)));
-        let tag = if format.has_symbols { SectionTag::SeriesWithSymbols } else { SectionTag::Series };
-        for section_slots in slots.chunks(SERIES_PER_SECTION) {
-            let mut section = SnapshotSection::list(tag);
-            for series in section_slots.iter().filter_map(|(_, slot)| self.slab.get(*slot)) {
-                push_identity(&mut section, (series.id, series.tenant), series, |out| match &mut symbols {
-                    Some(symbols) => symbols.push_labels(out, series),
-                    None => {
-                        canonical.clear();
-                        let list = self.labels.get(series.labels_at, series.label_count);
-                        self.tenants[series.tenant as usize].index.write_canonical(list, &mut canonical);
-                        put_str(out, &canonical);
-                    }
-                });
-                push_samples(&mut section, series);
-            }
-            sections.push(section);
-        }
-        sections.extend(self.totals_sections());
-        sections.push(SnapshotSection::new(SectionTag::End));
-        HeadSnapshot { sections }
+        sections
     }
 
     fn head_section(&self) -> SnapshotSection {
@@ -250,19 +229,18 @@ pub(super) fn tenant_section(tenant: &HeadTenant) -> SnapshotSection {
 pub(super) fn push_identity(
     section: &mut SnapshotSection,
     (id, tenant): (u32, u32),
-    series: &MemSeries,
+    (hash, last_t): (u64, i64),
     push_labels: impl FnOnce(&mut Vec<u8>),
 ) {
     let out = section.item();
     push_varint(out, u64::from(id));
     push_varint(out, u64::from(tenant));
-    out.extend_from_slice(&series.hash.to_le_bytes());
+    out.extend_from_slice(&hash.to_le_bytes());
     push_labels(out);
-    // The float encoder tracks the series' newest timestamp, even if the series holds histograms.
-    push_zigzag(out, series.floats.last_t());
+    push_zigzag(out, last_t);
 }
 
-fn push_samples(section: &mut SnapshotSection, series: &MemSeries) {
+pub(super) fn push_samples(section: &mut SnapshotSection, series: &MemSeries) {
     let out = &mut section.inline_bytes;
     push_varint(out, series.sealed.len() as u64);
     for sealed in &series.sealed {

@@ -13,23 +13,21 @@ use crate::model::labels::push_canonical;
 /// Stands in place of a number before the definition of the next symbol.
 const NEW: u32 = 0;
 
-pub(super) struct SymbolWriter<'a> {
-    head: &'a Head,
+pub(super) struct SymbolWriter {
     /// By tenant and pair id.
     numbers: Vec<Vec<u32>>,
     count: u32,
 }
 
-impl<'a> SymbolWriter<'a> {
-    pub(super) fn new(head: &'a Head) -> Self {
-        Self { head, numbers: head.tenants.iter().map(|tenant| vec![NEW; tenant.index.pair_ids()]).collect(), count: 0 }
+impl SymbolWriter {
+    pub(super) fn new(head: &Head) -> Self {
+        Self { numbers: head.tenants.iter().map(|tenant| vec![NEW; tenant.index.pair_ids()]).collect(), count: 0 }
     }
 
-    pub(super) fn push_labels(&mut self, out: &mut Vec<u8>, series: &MemSeries) {
-        let (index, numbers) =
-            (&self.head.tenants[series.tenant as usize].index, &mut self.numbers[series.tenant as usize]);
+    pub(super) fn push_labels(&mut self, out: &mut Vec<u8>, head: &Head, series: &MemSeries) {
+        let (index, numbers) = (&head.tenants[series.tenant as usize].index, &mut self.numbers[series.tenant as usize]);
         push_varint(out, series.label_count.into());
-        for id in self.head.labels.get(series.labels_at, series.label_count) {
+        for id in head.labels.get(series.labels_at, series.label_count) {
             push_varint(out, numbers[*id as usize].into());
             if numbers[*id as usize] == NEW {
                 self.count += 1;

@@ -31,8 +31,6 @@ pub(crate) struct LogContext {
     usage: Mutex<LogUsage>,
     /// Notified when a new segment is started.
     pub(crate) segment_started: Notify,
-    /// Held while a group captures a snapshot. It applies nothing meanwhile, so it should not compete for the cores.
-    pub(super) capturing: tokio::sync::Mutex<()>,
 }
 
 /// The log's newest segment and total size.
@@ -56,7 +54,6 @@ impl LogContext {
             stopping: AtomicBool::new(false),
             usage: Mutex::default(),
             segment_started: Notify::new(),
-            capturing: tokio::sync::Mutex::default(),
         })
     }
 

@@ -148,7 +148,6 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotJob {
         let meta = SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() };
-        let _turn = self.shared.capturing.lock().await;
         SnapshotJob {
             writer: Mutex::new(Some(long_work::run(|| self.inner.get_mut().snapshot()))),
             meta,

@@ -29,6 +29,8 @@ const HEADER_BYTES: usize = 24;
 /// Bytes after the body: its length, its CRC, padding.
 const TRAILER_BYTES: usize = 16;
 const CHUNK: usize = 256 << 10;
+/// A file is synced after so many bytes, because a sync of the log queues behind all of them.
+const SYNC_BYTES: u64 = 8 << 20;
 /// Suffix of incomplete files.
 const TEMP: &str = ".tmp";
 
@@ -297,9 +299,10 @@ impl Write for BodyWriter {
     fn flush(&mut self) -> io::Result<()> {
         self.crc.update(&self.buf);
         self.append(&self.buf)?;
+        let is_sync_due = self.at % SYNC_BYTES + self.buf.len() as u64 >= SYNC_BYTES;
         self.at += self.buf.len() as u64;
         self.buf.clear();
-        Ok(())
+        if is_sync_due { self.file.sync() } else { Ok(()) }
     }
 }
 

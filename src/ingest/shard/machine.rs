@@ -16,6 +16,7 @@
 //! *Not here:* proposing (`ingest::shard::ingester`), writing blocks (`ingest::flush::flusher`), consensus (`raft`).
 
 mod salvage;
+mod snapshots;
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -37,6 +38,7 @@ use crate::model::{SeriesId, TenantId};
 use crate::raft::{SnapshotWriter, StateMachine};
 
 pub use salvage::SalvagedShard;
+use snapshots::RunningCapture;
 
 /// An id that no series has.
 const NO_SERIES: SeriesId = SeriesId(u32::MAX);
@@ -108,12 +110,13 @@ pub struct ShardMachine {
     budgets: SeriesBudgets,
     /// Tells which snapshot formats all nodes can read. `apply` never reads it.
     views: Option<Views>,
+    capture: RunningCapture,
 }
 
 impl ShardMachine {
     /// `state` must be empty, and is shared with readers. The machine counts its series in `budgets`.
     pub fn new(state: SharedShard, budgets: SeriesBudgets) -> Self {
-        Self { state, budgets, views: None }
+        Self { state, budgets, views: None, capture: RunningCapture::default() }
     }
 
     /// Lets snapshots use the formats of the cluster's protocol level.
@@ -132,6 +135,7 @@ impl Drop for ShardMachine {
 
 impl StateMachine for ShardMachine {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
+        self.capture.precede(&self.state, entry);
         if entry[..] == *CARRY_EXEMPLARS_ENTRY {
             self.state.lock_write().head.start_carrying_exemplars();
             return Bytes::new();
@@ -151,21 +155,16 @@ impl StateMachine for ShardMachine {
     }
 
     fn snapshot(&mut self) -> io::Result<SnapshotWriter> {
-        let state = self.state.lock_read();
-        let ledger = state.ledger.encode();
         let level = self.views.as_ref().map_or(0, |views| views.current().protocol_level());
-        let head = state.head.capture(SnapshotFormat {
+        let format = SnapshotFormat {
             has_retired: level >= protocol::RETIRED_SERIES,
             has_symbols: level >= protocol::SNAPSHOT_SYMBOLS,
-        });
-        Ok(Box::new(move |out| {
-            out.write_all(&(ledger.len() as u32).to_le_bytes())?;
-            out.write_all(&ledger)?;
-            head.write(out)
-        }))
+        };
+        Ok(self.capture.begin(&self.state, format))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.capture.complete(&self.state);
         let mut len = [0; 4];
         from.read_exact(&mut len)?;
         let mut ledger = Vec::new();

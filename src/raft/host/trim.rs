@@ -18,6 +18,8 @@ use crate::raft::index::GroupLog;
 
 /// Maximum number of groups snapshotted concurrently.
 const SNAPSHOT_CONCURRENCY: usize = 4;
+/// Larger snapshots wait for the processor rather than the disk. They go one at a time, and leave cores for requests.
+const MAX_CONCURRENT_SNAPSHOT_BYTES: u64 = 16 << 20;
 
 impl Host {
     /// Marks all current segments for erasure. `trim` then snapshots their groups in the background, so that the writer
@@ -37,8 +39,10 @@ impl Host {
         let Some(trim_up_to) = self.inner.shared.usage().trim_up_to else { return };
         let pinning_groups =
             || self.groups().into_iter().filter(|group| group.inner.log.oldest_segment() <= trim_up_to);
+        let largest = pinning_groups().map(|group| group.inner.log.snapshot_bytes.load(Ordering::Relaxed)).max();
+        let concurrency = if largest > Some(MAX_CONCURRENT_SNAPSHOT_BYTES) { 1 } else { SNAPSHOT_CONCURRENCY };
         stream::iter(pinning_groups())
-            .for_each_concurrent(SNAPSHOT_CONCURRENCY, async |group| {
+            .for_each_concurrent(concurrency, async |group| {
                 let release_result = match group.snapshot_now().await {
                     // A snapshot keeps some entries for slow followers. `release_log` purges those too.
                     Ok(_) if group.inner.log.oldest_segment() <= trim_up_to => group.release_log().await,

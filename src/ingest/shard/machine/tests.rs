@@ -213,3 +213,41 @@ fn an_exemplar_of_a_retired_series_counts_as_dropped_unless_a_sample_brings_it_b
     let reply = m.apply(1, &append_entry([section.finish(TENANT, HOUR).as_slice()].into_iter()));
     assert_eq!(read_append_reply(&reply, 1).unwrap()[0].dropped_exemplars, 1);
 }
+
+/// Calls a function after each slice of a snapshot.
+struct BetweenSlices<F>(Vec<u8>, F);
+
+impl<F: FnMut()> io::Write for BetweenSlices<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.1();
+        Ok(())
+    }
+}
+
+#[test]
+fn entries_that_are_applied_between_its_slices_do_not_change_a_snapshot() {
+    let changes: [fn(&mut ShardMachine); 6] = [
+        |m| _ = append(m, 2, Err(8500), &[(WINDOW_MS - 9, 3.0), (2 * WINDOW_MS, 4.0)]),
+        |m| _ = ["m7", "m5000", "m8999", "new"].map(|name| append(m, 2, Ok(name), &[(WINDOW_MS + 1, 3.0)])),
+        |m| _ = [close_entry(0), close_entry(WINDOW_MS), flushed_entry(2, &[])].map(|entry| m.apply(2, &entry)),
+        |m| m.restore(&mut &snapshot_of(&mut machine().0)[..]).unwrap(),
+        |m| _ = (m.snapshot().unwrap(), append(m, 2, Err(8500), &[(WINDOW_MS + 1, 3.0)])),
+        |m| _ = (append(m, 2, Err(8500), &[(WINDOW_MS + 1, 3.0)]), m.apply(3, &close_entry(WINDOW_MS))),
+    ];
+    let (mut m, _) = machine();
+    for n in 0..9000 {
+        append(&mut m, 1, Ok(&format!("m{n}")), &[(WINDOW_MS - 1, 1.0), (WINDOW_MS, f64::from(n))]);
+    }
+    let expected = snapshot_of(&mut m);
+    for (number, change) in changes.into_iter().enumerate() {
+        m.restore(&mut &expected[..]).unwrap();
+        let (write, mut out) = (m.snapshot().unwrap(), BetweenSlices(Vec::new(), || change(&mut m)));
+        write(&mut out).unwrap();
+        assert!(out.0 == expected, "change {number} entered the snapshot");
+        assert!(snapshot_of(&mut m) != expected, "change {number} is none");
+    }
+}
