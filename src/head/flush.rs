@@ -7,6 +7,7 @@
 //!
 //! *Not here:* blocks (`block`), the order of these steps in the log (`ingest::shard::machine`).
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use roaring::RoaringBitmap;
@@ -14,6 +15,7 @@ use smallvec::SmallVec;
 
 use super::core::Head;
 use super::exemplars::{ExemplarEntry, SeriesExemplars};
+use super::reader::{HeadReader, SERIES_WORK, SharedHead};
 use super::series::MemSeries;
 use super::window::window_of;
 use crate::chunk::{Chunk, ChunkCursor, Error};
@@ -131,24 +133,32 @@ impl Head {
 
     /// Returns the contents of a generation by tenant. Cheap if it is closed: chunks are shared, labels copied.
     pub fn window_snapshot(&self, window_start: i64, generation: u32) -> WindowSnapshot {
-        let mut out = WindowSnapshot { start: window_start, generation, tenants: Vec::new() };
-        let Some(window) = window_of(window_start) else { return out };
-        for tenant in &self.tenants {
-            let mut tenant_window =
-                TenantWindow { tenant: tenant.id.clone(), series: Vec::new(), exemplars: Vec::new() };
-            for series in tenant.index.all.iter().filter_map(|id| self.series_by_id(id)) {
+        Self::copy_window(&mut &*self, window_start, generation)
+    }
+
+    /// Like [`Head::window_snapshot`], for a closed generation, and yields to writers. The result may lack samples that
+    /// are deleted or flushed meanwhile, and has nothing that is written meanwhile.
+    pub(crate) fn copy_window(shared: &mut dyn SharedHead, start: i64, generation: u32) -> WindowSnapshot {
+        let mut out = WindowSnapshot { start, generation, tenants: Vec::new() };
+        let (head, Some(window)) = (shared.head(), window_of(start)) else { return out };
+        let ids = Vec::from_iter(head.tenants.iter().map(|tenant| tenant.index.all.clone()));
+        out.tenants.extend(head.tenants.iter().map(|tenant| TenantWindow {
+            tenant: tenant.id.clone(),
+            series: Vec::new(),
+            exemplars:
+                head.exemplars_where(tenant, TimeRange::all(), |e| head.is_flushed_with(e, (window, generation))),
+        }));
+        for (part, ids) in out.tenants.iter_mut().zip(&ids) {
+            let Ok(()) = HeadReader::new(shared, &part.tenant).for_each_series(ids, |head, _, series| {
                 let chunks = series.chunks_of(window, generation);
                 if !chunks.is_empty() {
-                    let labels = self.labels_of(series);
-                    tenant_window.series.push(WindowSeries { labels, hash: series.hash, chunks });
+                    part.series.push(WindowSeries { labels: head.labels_of(series), hash: series.hash, chunks });
                 }
-            }
-            tenant_window.exemplars =
-                self.exemplars_where(tenant, TimeRange::all(), |e| self.is_flushed_with(e, (window, generation)));
-            if !tenant_window.series.is_empty() || !tenant_window.exemplars.is_empty() {
-                out.tenants.push(tenant_window);
-            }
+                Ok::<_, Infallible>(SERIES_WORK)
+            });
+            shared.pause();
         }
+        out.tenants.retain(|part| !part.series.is_empty() || !part.exemplars.is_empty());
         out
     }
 

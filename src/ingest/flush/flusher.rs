@@ -36,12 +36,12 @@ use super::blocks::{FlushBlock, build_as};
 use super::pressure::{HeadMemory, largest_windows};
 use crate::block::Version;
 use crate::env::{Clock, LongLock, crash, long_work, work};
-use crate::head::WindowState;
+use crate::head::{Head, WindowState};
 use crate::ingest::IngestError;
 use crate::ingest::metrics::Metrics;
 use crate::ingest::shard::entry::{close_entry, flushed_entry, seal_entry};
 use crate::ingest::shard::ingester::Shard;
-use crate::ingest::shard::machine::ClosedWindow;
+use crate::ingest::shard::machine::{ClosedWindow, LockedShard};
 use crate::ingest::shard::registry::Shards;
 use crate::meta::upgrade::{directory_for, schema_for};
 use crate::meta::{self, Command, Commit, MetaReply, Refusal, Views, protocol, shard_of_group};
@@ -61,6 +61,10 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Above this many windows in a head, every pass closes late windows, to stay clear of the head's window limit.
 const MANY_WINDOWS: usize = 256;
+
+/// A close locks its shard while it visits every series. Without a rest after it, a write would follow the closes from
+/// shard to shard, and wait for them all.
+const SERIES_PER_REST_MS: usize = 2000;
 
 /// How often to check whether the log has been synced.
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -250,6 +254,10 @@ impl Flusher {
             }
             self.propose_entry(shard, close_entry(*start)).await?;
             crash::point("flush-closed");
+            let series = shard.state.lock_read().head.stats().series;
+            if series >= SERIES_PER_REST_MS {
+                tokio::time::sleep(Duration::from_millis((series / SERIES_PER_REST_MS) as u64)).await;
+            }
         }
         Ok(())
     }
@@ -300,8 +308,10 @@ impl Flusher {
         let upload_start_ms = self.clock.now_ms();
         let name = BlockName::of_flush(shard.epoch, shard.id, window.start, window.sequence);
         let snapshot = long_work::run(|| {
-            let state = shard.state.lock_read();
-            (state.head.window_snapshot(window.start, window.generation), state.ledger.deletes.clone())
+            let mut locked = LockedShard(shard.state.lock_read());
+            // Readers of the block apply the deletes that arrive during the copy.
+            let deletes = locked.0.ledger.deletes.clone();
+            (Head::copy_window(&mut locked, window.start, window.generation), deletes)
         });
         let (shard_id, epoch, version) = (shard.id, shard.epoch, self.block_version());
         let work = async move { build_as(version, snapshot, name, shard_id, epoch, window, upload_start_ms) };
