@@ -226,7 +226,7 @@ impl Ingest {
             accepts_new_series: self.gate.accepts_new_series(),
             series_out_of_order_ms: self.series_out_of_order_ms(limits),
         };
-        self.distributor.append_counting(request, kind, outcome).await
+        self.distributor.append_gathered(request, kind, outcome).await
     }
 
     /// Closes and flushes all windows of the shards that this node leads. Returns the flushed shards.

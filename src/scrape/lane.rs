@@ -8,20 +8,15 @@
 //!
 //! *Not here:* the order and the retries of one target's scrapes (`writer`).
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 
+use crate::ingest::combiner::Combiner;
 use crate::model::labels::LabelBounds;
 use crate::model::{Batch, BatchBuilder, TenantId};
 
 const CONCURRENT_WRITES: usize = 32;
-/// A larger scrape gains too little for its copy.
-const MAX_SMALL_SERIES: usize = 5000;
-const MAX_COMBINED_SERIES: usize = 10_000;
 /// Writers that are due at the same time wake within this.
 const GATHERING: Duration = Duration::from_millis(5);
 
@@ -36,33 +31,13 @@ pub(super) enum Combined {
 
 /// The writes of one tenant's scrapes on this node.
 pub(super) struct Lane {
-    tenant: TenantId,
     pub permits: Semaphore,
-    newest: Mutex<Weak<Group>>,
-    /// Of the last group. The next one starts with that capacity, because growing would copy its labels again.
-    last_label_bytes: AtomicUsize,
-}
-
-/// Its first member holds it, and writes for all.
-struct Group {
-    /// `None` once the write has begun.
-    rows: Mutex<Option<BatchBuilder>>,
-    result: watch::Sender<Combined>,
-}
-
-enum Member {
-    First(Arc<Group>),
-    Other(watch::Receiver<Combined>),
+    combiner: Combiner<Combined>,
 }
 
 impl Lane {
     pub(super) fn new(tenant: TenantId) -> Self {
-        Self {
-            tenant,
-            permits: Semaphore::new(CONCURRENT_WRITES),
-            newest: Mutex::default(),
-            last_label_bytes: AtomicUsize::new(0),
-        }
+        Self { permits: Semaphore::new(CONCURRENT_WRITES), combiner: Combiner::new(tenant) }
     }
 
     /// Stores a scrape together with others, by the `write` of one of them.
@@ -71,38 +46,11 @@ impl Lane {
         (batch, bounds): (&Batch, LabelBounds),
         write: impl FnOnce(BatchBuilder) -> F,
     ) -> Combined {
-        if batch.series.len() > MAX_SMALL_SERIES {
-            return Combined::Alone;
-        }
-        match self.join(batch, bounds) {
-            Member::Other(mut result) => result.changed().await.map_or(Combined::Alone, |()| result.borrow().clone()),
-            Member::First(group) => {
-                tokio::time::sleep(GATHERING).await;
-                let _permit = self.permits.acquire().await;
-                let Some(rows) = group.rows.lock().take() else { unreachable!("BUG: a group is written twice") };
-                self.last_label_bytes.store(rows.batch.labels.len(), Ordering::Relaxed);
-                let result = write(rows).await;
-                group.result.send_replace(result.clone());
-                result
-            }
-        }
-    }
-
-    fn join(&self, batch: &Batch, bounds: LabelBounds) -> Member {
-        let mut newest = self.newest.lock();
-        if let Some(group) = newest.upgrade()
-            && let Some(rows) = group.rows.lock().as_mut()
-            && rows.batch.series.len() < MAX_COMBINED_SERIES
-        {
-            rows.append(batch, bounds);
-            return Member::Other(group.result.subscribe());
-        }
-        let mut rows = BatchBuilder::new(&self.tenant);
-        rows.batch.labels.reserve(self.last_label_bytes.load(Ordering::Relaxed));
-        rows.append(batch, bounds);
-        let group = Arc::new(Group { rows: Mutex::new(Some(rows)), result: watch::Sender::new(Combined::Alone) });
-        *newest = Arc::downgrade(&group);
-        Member::First(group)
+        let turn = async {
+            tokio::time::sleep(GATHERING).await;
+            self.permits.acquire().await
+        };
+        self.combiner.combine((batch, bounds), turn, write).await.unwrap_or(Combined::Alone)
     }
 }
 
@@ -118,7 +66,7 @@ mod tests {
     async fn small_scrapes_share_bounded_writes_and_their_results() {
         let lane = Lane::new(TenantId::anonymous());
         let series: Vec<Labels> = (0..5001).map(|n| Labels::from_pairs([("n", n.to_string())])).collect();
-        let [small, large] = [500, 5001].map(|count| stale_markers(&lane.tenant, &series[..count], 1));
+        let [small, large] = [500, 5001].map(|count| stale_markers(&TenantId::anonymous(), &series[..count], 1));
         let write = |rows: BatchBuilder| std::future::ready(Combined::Failed(rows.batch.times().count().to_string()));
         let batches = [&small; 22].into_iter().chain([&large]);
         let results = join_all(batches.map(|batch| lane.combine((batch, LabelBounds::UNKNOWN), write))).await;

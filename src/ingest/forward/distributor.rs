@@ -27,6 +27,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::attempt::AttemptResult;
 use super::by_id::PartById;
+use super::gather::{Gatherer, gathering_time};
 use super::route::{DeliveryAttempts, LeaderCandidates, LeaderHints, RouteStep};
 use super::rows::{PackedRows, ShardRows};
 use crate::env::{Clock, Rng};
@@ -125,17 +126,38 @@ pub struct Distributor {
     sealed: RwLock<HashSet<(GroupId, RowKind)>>,
     /// Emptied part lists of finished requests, so that splitting does not allocate.
     spare_parts: Mutex<Vec<Vec<ShardRows>>>,
+    gatherer: Gatherer,
 }
 
 impl Distributor {
     pub fn new(context: DistributorContext) -> Self {
-        Self { context, hints: LeaderHints::default(), sealed: RwLock::default(), spare_parts: Mutex::new(Vec::new()) }
+        let (hints, sealed, spare_parts, gatherer) = Default::default();
+        Self { context, hints, sealed, spare_parts, gatherer }
     }
 
     /// Stores a request's rows. Returns when they are durable, or with the first error from a shard.
     pub async fn append(&self, request: IngestRequest<'_>) -> Result<WriteOutcome, IngestError> {
         let mut outcome = WriteOutcome::default();
         self.append_counting(request, RowKind::Samples, &mut outcome).await.map(|()| outcome)
+    }
+
+    /// Like [`Self::append_counting`], together with other requests where that pays.
+    pub(crate) async fn append_gathered(
+        &self,
+        request: IngestRequest<'_>,
+        kind: RowKind,
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
+        let IngestRequest { tenant, batch, .. } = request;
+        let append = |batch| async move { self.append(IngestRequest { batch: &batch, ..request }).await };
+        if let (RowKind::Samples, Some(TenantMap { map, home: None })) = (kind, self.map_after(None, tenant))
+            && let Some(time) = gathering_time(batch, map.shards)
+            && let Some(stored) = Box::pin(self.gatherer.append((tenant, batch), time, append)).await?
+        {
+            outcome.merge(&stored);
+            return Ok(());
+        }
+        self.append_counting(request, kind, outcome).await
     }
 
     /// Like [`Self::append`]. Adds the outcome of each shard to `outcome`, even if another shard fails.

@@ -3,6 +3,7 @@
 pub(crate) mod attempt;
 mod by_id;
 pub(crate) mod distributor;
+mod gather;
 pub(crate) mod receive;
 pub(crate) mod route;
 pub mod rows;

@@ -15,6 +15,11 @@ const REPLICAS_PER_STEP: u64 = 40;
 const STEP_MS: u64 = 10;
 const MAX_PERIOD_MS: u64 = 50;
 
+/// How long work for so many replicas is gathered.
+pub(crate) fn period_ms(replicas: u64) -> u64 {
+    (replicas / REPLICAS_PER_STEP * STEP_MS).min(MAX_PERIOD_MS)
+}
+
 pub(crate) struct Pace {
     origin: Instant,
     /// A second since `origin`, and the replicas that were written to in the one before and in it.
@@ -40,7 +45,7 @@ impl Pace {
         if counted_in.replace(*second) != Some(*second) {
             counts[1] += replicas;
         }
-        let period_ms = (counts[0] / REPLICAS_PER_STEP * STEP_MS).min(MAX_PERIOD_MS);
+        let period_ms = period_ms(counts[0]);
         Some(self.origin + Duration::from_millis((now.as_millis() as u64 + 1).checked_next_multiple_of(period_ms)?))
     }
 }
