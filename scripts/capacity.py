@@ -2,7 +2,8 @@
 
 The hours pass in minutes: most requests have 20 samples of each series. Settings are the defaults, except that flushes and
 compactions wait until the script asks for them. Any refused request fails the run. Environment, besides that of peers.py:
-  PARTS   "node tenth peers cluster": one node with SERIES and with a tenth; with a third, each server, and a cluster
+  PARTS   "node tenth peers cluster exporter": one node with SERIES and with a tenth; with a third, each server, and
+          a cluster; Metrolith and VictoriaMetrics scrape one node exporter for ten minutes
   SERIES  3000000
 """
 
@@ -24,6 +25,7 @@ from typing import Any
 
 from capacity_fleet import Fleet
 from churn_servers import wait_until
+from scrape_peers import CONFIG_FLAGS
 
 import peers
 
@@ -72,6 +74,10 @@ class Process:
     def figure(self, file: str, name: str) -> int:
         return int(pathlib.Path(f"/proc/{self.child.pid}/{file}").read_text().split(f"\n{name}:")[1].split()[0])
 
+    def cost(self) -> tuple[float, int]:
+        """CPU-seconds and disk bytes."""
+        return peers.cpu_seconds(self.child.pid), self.figure("io", "write_bytes")
+
 
 class Run:
     """Writes go to `nodes` in turn, and queries to the last."""
@@ -100,7 +106,7 @@ class Run:
 
     def measure(self, phase: str, scrapes: int, depth: int = 1) -> None:
         def totals() -> tuple[float, int]:
-            return sum(peers.cpu_seconds(n.child.pid) for n in self.nodes), self.nodes[0].figure("io", "write_bytes")
+            return sum(node.cost()[0] for node in self.nodes), self.nodes[0].cost()[1]
 
         before, samples = totals(), scrapes * self.fleet.series
         self.send(scrapes, depth)
@@ -198,8 +204,28 @@ def running(server: peers.Server, size: int = 1) -> Iterator[list[Process]]:
             raise
 
 
+def scrape_one_exporter() -> None:
+    with tempfile.TemporaryDirectory(prefix="capacity-") as root, contextlib.ExitStack() as stack:
+        address, config = f"127.0.0.1:{peers.free_port()}", pathlib.Path(root, "scrape.yml")
+        command = [peers.tool("prometheus-node-exporter"), f"--web.listen-address={address}"]
+        stack.callback(subprocess.Popen(command, stderr=subprocess.DEVNULL).kill)
+        job = {"job_name": "node", "scrape_interval": "15s", "static_configs": [{"targets": [address]}]}
+        config.write_text(json.dumps({"scrape_configs": [job]}))
+        nodes = {}
+        for server in [server for server in peers.chosen() if server.kind != "prometheus"]:
+            nodes[server.name] = Process(server, pathlib.Path(root, server.name), [f"{CONFIG_FLAGS[server.kind]}={config}"])
+            stack.callback(nodes[server.name].kill)
+        time.sleep(60)
+        before = {name: node.cost() for name, node in nodes.items()}
+        time.sleep(600)
+        for name, node in nodes.items():
+            seconds, written = (now - then for now, then in zip(node.cost(), before[name], strict=True))
+            scrapes = node.get("query", query="sum_over_time(up[10m])")["result"][0]["value"][1]
+            print(f"| {name}, {scrapes} scrapes of a node exporter | CPU-seconds, disk MiB | {seconds:.2f}, {written / 2**20:.2f} |")
+
+
 def main() -> None:
-    parts = os.environ.get("PARTS", "node tenth peers cluster").split()
+    parts = os.environ.get("PARTS", "node tenth peers cluster exporter").split()
     for part, size, series in [("node", 1, SERIES), ("tenth", 1, SERIES // 10), ("cluster", 4, SERIES // 3)]:
         if part in parts:
             with running(peers.builds()[-1], size) as nodes:
@@ -212,6 +238,8 @@ def main() -> None:
             time.sleep(peers.SETTLE)
             run.measure("steady", DEPTH - 1)
             run.restart()
+    if "exporter" in parts:
+        scrape_one_exporter()
 
 
 if __name__ == "__main__":
