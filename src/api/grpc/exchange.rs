@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, TryStreamExt};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming};
 
 use super::roles::Roles;
@@ -40,7 +41,7 @@ pub(super) fn serve(
             let timeout = Duration::from_millis(request.timeout_ms.into());
             // The response to a probe carries this machine's time, so that the sender can compare clocks.
             let wall_ms = if is_probe(request.payload.as_ref()) { host.machine_ms() } else { 0 };
-            let result = tokio::time::timeout(timeout, respond(&host, roles, request.payload)).await;
+            let result = tokio::time::timeout(timeout, dispatch(host, roles, request.payload)).await;
             let payload = result.unwrap_or_else(|_| ResponsePayload::Refusal("request timed out".into()));
             Ok(ExchangeResponse { id: request.id, payload: Some(payload), wall_ms })
         }
@@ -51,6 +52,16 @@ pub(super) fn serve(
 /// Whether the request is a probe: a replica status request for no groups.
 fn is_probe(payload: Option<&RequestPayload>) -> bool {
     matches!(payload, Some(RequestPayload::Statuses(StatusRequest { groups })) if groups.is_empty())
+}
+
+/// The requests of a stream share a task. One that waits for the lock of a head would hold up heartbeats and probes, and
+/// the peer would take this node for dead. So only those stay in that task.
+async fn dispatch(host: Host, roles: Arc<OnceLock<Roles>>, payload: Option<RequestPayload>) -> ResponsePayload {
+    if matches!(payload, Some(RequestPayload::Raft(_) | RequestPayload::Statuses(_))) {
+        return respond(&host, roles, payload).await;
+    }
+    let task = AbortOnDropHandle::new(spawn(async move { respond(&host, roles, payload).await }));
+    task.await.unwrap_or_else(|e| ResponsePayload::Refusal(format!("request failed: {e}")))
 }
 
 async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<RequestPayload>) -> ResponsePayload {
