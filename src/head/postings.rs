@@ -37,7 +37,8 @@ impl Postings {
             Self::Inline { ids, .. } => {
                 let mut bitmap: RoaringBitmap = ids.iter().copied().collect();
                 bitmap.insert(id);
-                *self = Self::Bitmap(Box::new(bitmap));
+                // The original has room for four containers, and the labels of a pod need one.
+                *self = Self::Bitmap(Box::new(bitmap.clone()));
                 BITMAP_BYTES + 2 * (INLINE + 1)
             }
             Self::Bitmap(bitmap) => {

@@ -9,7 +9,9 @@
 //!
 //! *Not here:* the encoding (`chunk::join`), when to repack (`node::background`).
 
+use hashbrown::HashMap;
 use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::core::Head;
 use super::series::{HeadChunk, MemSeries};
@@ -33,10 +35,23 @@ pub struct RepackBatch(Vec<(u32, Run)>);
 #[derive(Debug)]
 pub struct RepackedChunks(Vec<(u32, Run, Chunk)>);
 
+/// Lets equal chunks share their memory. The series of a target have the same timestamps, and many stay at 0 or 1.
+/// [`Head::bytes`] still counts each of them.
+#[derive(Default)]
+pub(super) struct EqualChunks(HashMap<u64, Chunk>);
+
+impl EqualChunks {
+    pub(super) fn share(&mut self, chunk: Chunk) -> Chunk {
+        let first = self.0.entry(xxh3_64(chunk.bytes())).or_insert_with(|| chunk.clone());
+        if first.bytes() == chunk.bytes() { first.clone() } else { chunk }
+    }
+}
+
 impl RepackBatch {
     /// Joins the runs that become smaller.
     pub fn convert(self) -> Result<RepackedChunks, Error> {
         let (mut converted, mut scratch) = (Vec::with_capacity(self.0.len()), Columns::default());
+        let mut equal = EqualChunks::default();
         for (id, mut run) in self.0 {
             let mut joined = join(&run, &mut scratch)?;
             // The new samples may not fit the old ones: one stale marker among decimals is enough.
@@ -44,7 +59,7 @@ impl RepackBatch {
                 run.remove(0);
                 joined = join(&run, &mut scratch)?;
             }
-            converted.extend(joined.map(|joined| (id, run, joined)));
+            converted.extend(joined.map(|joined| (id, run, equal.share(joined))));
         }
         Ok(RepackedChunks(converted))
     }
@@ -214,5 +229,22 @@ mod tests {
         head.put_repacked(&repacked);
         head.check_invariants();
         assert_eq!(samples(&head).timestamps, (0..100).chain(102..300).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn equal_chunks_share_their_memory_also_after_a_restore() {
+        let mut head = Head::new(HeadOptions::default(), 0);
+        for (hash, v) in [(1, 0.0), (2, 1.0), (3, 0.0)] {
+            let labels = Labels::from_pairs([("n", hash.to_string())]);
+            let id = head.get_or_create(&TenantId::anonymous(), hash, labels.canonical());
+            (0..500).for_each(|n| _ = head.append_float(id, n * 15_000, v, 0, i64::MAX));
+        }
+        let (repacked, mut bytes) = (head.take_repack_batch().convert().unwrap(), Vec::new());
+        head.put_repacked(&repacked);
+        head.snapshot().write(&mut bytes).unwrap();
+        for head in [head, Head::restore(&mut &bytes[..], 0).unwrap()] {
+            let [a, b, c] = [1, 2, 3].map(|id| &head.series_by_id(id).unwrap().sealed[0].chunk);
+            assert!(a.is_same(c) && !a.is_same(b));
+        }
     }
 }

@@ -15,6 +15,7 @@ use super::core::{Head, HeadOptions, TenantIdx};
 use super::exemplars::ExemplarEntry;
 use super::fields::{SectionError, take, take_text, take_u8, take_u32, take_u64};
 use super::ooo::{OooBuffer, OooSample, OooValue, for_each_sample};
+use super::repack::EqualChunks;
 use super::retired::HashPrefix;
 use super::series::MemSeries;
 use super::snapshot::{MAGIC, SectionTag};
@@ -204,14 +205,14 @@ impl Restorer {
     }
 
     fn series_section(&mut self, data: &mut &[u8], has_symbols: bool) -> Result<(), SectionError> {
-        let mut canonical = String::new();
+        let (mut canonical, mut equal) = (String::new(), EqualChunks::default());
         for _ in 0..take_varint(data)? {
             let identity = (take_u32(data)?, take_u32(data)?, take_u64(data)?);
             match has_symbols {
                 true => self.symbols.take_labels(data, &mut canonical)?,
                 false => take_text(data)?.clone_into(&mut canonical),
             }
-            self.series(identity, &canonical, data)?;
+            self.series(identity, &canonical, &mut equal, data)?;
         }
         Ok(())
     }
@@ -220,6 +221,7 @@ impl Restorer {
         &mut self,
         (id, tenant, hash): (u32, u32, u64),
         canonical: &str,
+        equal: &mut EqualChunks,
         data: &mut &[u8],
     ) -> Result<(), SectionError> {
         if id >= self.head.next_id || self.head.series_exists(crate::model::SeriesId(id)) {
@@ -247,7 +249,8 @@ impl Restorer {
         series.last_sample_minute = 0u16.wrapping_sub(minutes_behind.clamp(0, i64::from(u16::MAX / 2)) as u16);
         for _ in 0..take_varint(data)? {
             let generation = take_u32(data)?;
-            series.push_sealed(Chunk::take(data)?, generation);
+            let chunk = Chunk::take(data)?;
+            series.push_sealed(if self.is_part { chunk } else { equal.share(chunk) }, generation);
         }
         match take_u8(data)? {
             0 => {}
@@ -378,6 +381,10 @@ fn restore_open_chunk(series: &mut MemSeries, data: &mut &[u8]) -> Result<(), Se
     }
     let mut columns = Columns::default();
     chunk.decode(&mut columns)?;
+    if columns.histograms.is_empty() && columns.starts.is_empty() {
+        columns.timestamps.iter().zip(&columns.values).for_each(|(t, v)| series.floats.push(*t, *v));
+        return Ok(());
+    }
     let mut n = 0;
     for_each_sample(&columns, |OooSample { t, start, value }| {
         if !columns.starts.is_empty() {
