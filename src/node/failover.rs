@@ -31,6 +31,8 @@ const RECONNECT_DELAYS: [Duration; 3] =
 /// already happened.
 const HANG_RANGE: [Duration; 2] = [Duration::from_millis(550), Duration::from_secs(3)];
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// A node without replicated groups has nobody to take over from, and waking up is most of its idle cost.
+const UNREPLICATED_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two failovers from the same hung node.
 const FAILOVER_COOLDOWN: Duration = Duration::from_secs(15);
 
@@ -62,6 +64,10 @@ impl Failover {
         let (probes, cooldowns) = (self.peers.probes(), Cooldowns::new(FAILOVER_COOLDOWN));
         let (mut last_check, mut answering) = (self.clock.monotonic(), BTreeSet::<NodeId>::new());
         loop {
+            while answering.is_empty() && self.host.groups().iter().all(Group::is_sole_replica) {
+                tokio::time::sleep(UNREPLICATED_INTERVAL).await;
+                last_check = self.clock.monotonic();
+            }
             tokio::time::sleep(CHECK_INTERVAL).await;
             let now = self.clock.monotonic();
             let was_paused = now.saturating_sub(std::mem::replace(&mut last_check, now)) > CHECK_INTERVAL * 4;

@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::telemetry::add::add_in;
 
-/// A stall may be longer than measured by this much.
-const INTERVAL: Duration = Duration::from_millis(50);
+/// A stall may be longer than measured by this much. Waking more often would be much of the cost of an idle node.
+const INTERVAL: Duration = Duration::from_millis(250);
 /// A stall is shown for one to two such periods, so that a scrape sees it.
 const PERIOD: Duration = Duration::from_secs(60);
 
