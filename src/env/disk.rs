@@ -102,6 +102,8 @@ pub trait DiskFile: Send + Sync {
     /// Makes all written data and the file length durable (fdatasync). An error cannot be retried: the data may be lost
     /// even though it is still readable.
     fn sync(&self) -> io::Result<()>;
+    /// Advises the system to drop the file's clean pages from its cache.
+    fn evict(&self) {}
 
     /// Fills `buf` from `offset` or fails with `UnexpectedEof`.
     fn read_exact_at(&self, mut offset: u64, mut buf: &mut [u8]) -> io::Result<()> {
@@ -212,5 +214,12 @@ impl DiskFile for SystemFile {
 
     fn sync(&self) -> io::Result<()> {
         self.0.sync_data()
+    }
+
+    #[cfg(target_os = "linux")]
+    fn evict(&self) {
+        if let Err(e) = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed) {
+            tracing::debug!(error = %e, "could not drop a file from the page cache");
+        }
     }
 }

@@ -141,7 +141,11 @@ impl Segments {
         let path = self.path(header.number);
         let spare = self.dir.join(SPARE);
         let (temp, file) = match self.disk.open(&spare) {
-            Ok(file) if recycle => (spare, file),
+            Ok(file) if recycle => {
+                // Large commits leave large pages in the cache, and each small commit would dirty a whole one.
+                file.evict();
+                (spare, file)
+            }
             _ => {
                 let temp = path.with_extension("tmp");
                 let file = self.disk.create(&temp)?;
