@@ -19,6 +19,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// Maximum offset from the other nodes' clocks before a clock counts as wrong, in milliseconds.
 pub const CLOCK_TOLERANCE_MS: i64 = 10_000;
 
+/// The time until the next multiple of `period`. Periodic checks that wait for it wake the process together, and waking
+/// is most of the cost of an idle node.
+pub(crate) fn until_next(period: Duration, clock: &dyn Clock) -> Duration {
+    let period_ms = (period.as_millis() as i64).max(1);
+    Duration::from_millis((period_ms - clock.now_ms().rem_euclid(period_ms)).unsigned_abs())
+}
+
 /// A source of time.
 pub trait Clock: Send + Sync + 'static {
     /// Wall time, milliseconds since the Unix epoch. A [`ClusterClock`] returns the earliest plausible time.
@@ -171,5 +178,19 @@ impl Clock for ManualClock {
 
     fn monotonic(&self) -> Duration {
         Duration::from_millis(self.now_ms().max(0) as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn periods_end_together_and_never_at_once() {
+        let clock = ManualClock::default();
+        for (passed_ms, left_ms) in [(0, [250, 500]), (260, [240, 240]), (501, [249, 499])] {
+            clock.set(passed_ms);
+            assert_eq!([250, 500].map(|ms| until_next(Duration::from_millis(ms), &clock).as_millis()), left_ms);
+        }
     }
 }

@@ -17,6 +17,7 @@ use tokio::time::MissedTickBehavior;
 use super::bucket;
 use crate::api::http::Readiness;
 use crate::config::LiveConfig;
+use crate::env::clock::until_next;
 use crate::env::work::run_blocking;
 use crate::env::{Clock, LongLock, long_work};
 use crate::ingest::decode::exposition;
@@ -37,13 +38,11 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// Reads head statistics for limits and metrics, and requests a flush under memory pressure.
 pub(super) async fn monitor_heads(ingest: Arc<Ingest>) {
-    let mut ticks = tokio::time::interval(HEAD_STATS_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
         if ingest.observe() > ingest.flusher.options.pressure_bytes {
             ingest.flusher.trigger.notify_one();
         }
+        tokio::time::sleep(until_next(HEAD_STATS_INTERVAL, &*ingest.clock)).await;
     }
 }
 
@@ -84,7 +83,7 @@ pub(super) async fn repack_heads(ingest: Arc<Ingest>) {
                 }
             }
         }
-        tokio::time::sleep(REPACK_INTERVAL).await;
+        tokio::time::sleep(until_next(REPACK_INTERVAL, &*ingest.clock)).await;
     }
 }
 

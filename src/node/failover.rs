@@ -18,6 +18,7 @@ use tokio::net::TcpStream;
 
 use super::cooldowns::Cooldowns;
 use crate::env::Clock;
+use crate::env::clock::until_next;
 use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::raft::{Group, Host, ReplicaId};
@@ -65,7 +66,7 @@ impl Failover {
         let (mut last_check, mut answering) = (self.clock.monotonic(), BTreeSet::<NodeId>::new());
         loop {
             while answering.is_empty() && self.host.groups().iter().all(Group::is_sole_replica) {
-                tokio::time::sleep(UNREPLICATED_INTERVAL).await;
+                tokio::time::sleep(until_next(UNREPLICATED_INTERVAL, &*self.clock)).await;
                 last_check = self.clock.monotonic();
             }
             tokio::time::sleep(CHECK_INTERVAL).await;

@@ -36,7 +36,7 @@ impl Components {
             damaged_reads: self.metrics.damage.files.clone(),
         };
         tasks.spawn_boxed(Monitor::new(self.me.node(), self.meta.clone(), registry).run(sources));
-        tasks.spawn_boxed(StallMeter::register(registry).run());
+        tasks.spawn_boxed(StallMeter::register(registry).run(Arc::clone(&roles.ingest.clock)));
         tasks.spawn_boxed(TenantGauges::register(registry).run(Arc::clone(&roles.ingest)));
     }
 }

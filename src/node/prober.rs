@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::time::MissedTickBehavior;
 
 use super::clocks::timekeepers;
 use crate::env::Clock;
+use crate::env::clock::until_next;
 use crate::meta::Views;
 use crate::model::NodeId;
 use crate::peers::Peers;
@@ -39,10 +39,10 @@ impl Prober {
         let mut in_flight = FuturesUnordered::new();
         let mut nodes_in_flight = BTreeSet::new();
         let mut ticks = tokio::time::interval(PROBE_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
+                    ticks.reset_after(until_next(PROBE_INTERVAL, &*self.clock));
                     in_flight.extend(self.begin_probes(&mut nodes_in_flight).into_iter().map(|node| self.probe(node)));
                     if self.clock.monotonic() >= close_at {
                         close_at = self.clock.monotonic() + IDLE_TIMEOUT;

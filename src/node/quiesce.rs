@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::env::Clock;
+use crate::env::clock::until_next;
 use crate::meta::META;
 use crate::model::NodeId;
 use crate::peers::PeerProbes;
@@ -77,7 +78,7 @@ impl Quiescer {
     pub(super) async fn run(self) {
         let mut seen: HashMap<GroupId, ObservedActivity> = HashMap::new();
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(until_next(CHECK_INTERVAL, &*self.clock)).await;
             let groups: Vec<Group> = self.host.groups().into_iter().filter(|group| group.id() != META).collect();
             // A single-replica group does not tick anyway.
             let groups: Vec<Group> = groups.into_iter().filter(|group| !group.is_sole_replica()).collect();

@@ -16,6 +16,7 @@ use futures::{StreamExt, stream};
 
 use super::cooldowns::Cooldowns;
 use super::stateless;
+use crate::env::clock::until_next;
 use crate::env::{CLOCK_TOLERANCE_MS, Clock, Rng, SystemRng};
 use crate::meta::membership::{self, MembershipStep};
 use crate::meta::{self, Command, Placement, State, placement, protocol};
@@ -59,7 +60,7 @@ impl Reconciler {
             (Duration::ZERO, LastContacts::default(), Cooldowns::new(TRANSFER_COOLDOWN));
         let mut bootstrapping_since = BTreeMap::new();
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(until_next(CHECK_INTERVAL, &*self.clock)).await;
             let state = self.meta.views.current();
             let now = self.clock.monotonic();
             contacts.update(self.meta.group.is_leader().then(|| self.meta.group.time_since_response()), now);

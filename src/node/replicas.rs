@@ -15,6 +15,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 
 use crate::alerting;
+use crate::env::clock::until_next;
 use crate::env::{Clock, Rng, SystemRng};
 use crate::head::{Head, HeadOptions};
 use crate::ingest::Shards;
@@ -58,7 +59,7 @@ impl ReplicaManager {
             }
             tokio::select! {
                 changed = views.changed() => if changed.is_none() { return },
-                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+                () = tokio::time::sleep(until_next(CHECK_INTERVAL, &*self.clock)) => {}
             }
         }
     }

@@ -1,5 +1,6 @@
 //! Measures how long the runtime keeps a task waiting, and so every request and probe.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 use tokio::time::{Instant, sleep_until};
 
+use crate::env::clock::{Clock, until_next};
 use crate::telemetry::add::add_in;
 
 /// A stall may be longer than measured by this much. Waking more often would be much of the cost of an idle node.
@@ -23,12 +25,12 @@ impl StallMeter {
     }
 
     /// Runs until dropped.
-    pub(super) async fn run(self) {
+    pub(super) async fn run(self, clock: Arc<dyn Clock>) {
         let mut longest = Duration::ZERO;
         loop {
             let (earlier, end) = (std::mem::take(&mut longest), Instant::now() + PERIOD);
             while Instant::now() < end {
-                let due = Instant::now() + INTERVAL;
+                let due = Instant::now() + until_next(INTERVAL, &*clock);
                 sleep_until(due).await;
                 longest = longest.max(due.elapsed());
                 self.0.set(longest.max(earlier).as_secs_f64());
@@ -44,7 +46,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stall_is_shown_for_at_least_a_period() {
         let gauge = Gauge::<f64, AtomicU64>::default();
-        tokio::spawn(StallMeter(gauge.clone()).run());
+        tokio::spawn(StallMeter(gauge.clone()).run(Arc::new(crate::env::clock::ManualClock::default())));
         tokio::task::yield_now().await;
         tokio::time::advance(Duration::from_secs(3)).await;
         for expected in [3.0, 0.0] {

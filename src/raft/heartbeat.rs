@@ -11,15 +11,15 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use openraft::async_runtime::WatchReceiver;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 
 use super::group::Group;
 use super::transport::Raft;
 
 /// Triggers heartbeats on every leader whose timers are enabled, until `groups` returns `None` (the host was dropped).
-pub(super) async fn run(interval: Duration, groups: impl Fn() -> Option<Vec<Group>>) {
-    let mut ticks = tokio::time::interval(interval);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+pub(super) async fn run(interval: Duration, delay: Duration, groups: impl Fn() -> Option<Vec<Group>>) {
+    let mut ticks = tokio::time::interval_at(Instant::now() + delay, interval);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         ticks.tick().await;
         let Some(groups) = groups() else { return };

@@ -34,6 +34,7 @@ use super::store::LogStore;
 use super::transport::{LinkFactory, Raft, Router};
 use super::types::{GroupId, Peer, ReplicaId};
 use super::writer::LogWriterOptions;
+use crate::env::clock::until_next;
 use crate::env::disk::{self, Disk};
 use crate::env::work::{cores, offload, spawn};
 use crate::env::{Clock, Rng};
@@ -184,7 +185,8 @@ impl Host {
         };
         let weak = Arc::downgrade(&host.inner);
         let groups = move || Some(Self { inner: weak.upgrade()? }.groups());
-        spawn(heartbeat::run(Duration::from_millis(host.inner.options.heartbeat_ms), groups));
+        let interval = Duration::from_millis(host.inner.options.heartbeat_ms);
+        spawn(heartbeat::run(interval, until_next(interval, &*host.inner.shared.clock), groups));
         let weak = Arc::downgrade(&host.inner);
         *host.inner.trimmer.lock() = Some(spawn(async move {
             // Trims after each new segment, until the host is dropped.

@@ -23,6 +23,7 @@ use super::pool::{Pool, PoolSpec};
 use super::problems::problems_of;
 use crate::alerting::replicated::liveness::PulseDemand;
 use crate::config::discovery::SourceConfig;
+use crate::env::clock::until_next;
 use crate::env::work::{SpawnBoxed, reap};
 use crate::meta::{NodeStatus, protocol};
 use crate::proto::alerting::{AnnounceJobs, ScrapeJobs};
@@ -45,15 +46,16 @@ impl Manager {
         driver.load_jobs(&self);
         loop {
             let is_active = driver.pass(&self);
-            if is_active {
-                sleep(PASS_INTERVALS.0).await;
-            }
+            let next_pass = tokio::time::Instant::now() + PASS_INTERVALS.0;
             tokio::select! {
                 biased;
                 _ = reloads.changed() => driver.load_jobs(&self),
                 _ = is_leaving.changed() => {}
                 _ = applied.changed() => {}
-                () = sleep(PASS_INTERVALS.1), if is_active => {}
+                () = sleep(until_next(PASS_INTERVALS.1, &*context.clock)), if is_active => {}
+            }
+            if is_active {
+                tokio::time::sleep_until(next_pass).await;
             }
         }
     }

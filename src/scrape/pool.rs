@@ -27,6 +27,7 @@ use super::target::Target;
 use super::target_set::TargetSet;
 use super::target_task::{Plan, TargetTask};
 use super::writer::TargetState;
+use crate::env::clock::until_next;
 use crate::env::work::{SpawnBoxed, offload, reap};
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -123,7 +124,6 @@ impl PoolTask {
     async fn follow(&mut self, mut specs: watch::Receiver<PoolSpec>) -> Result<(), JoinError> {
         let mut members = self.context.signals.members.subscribe();
         let mut upkeep = tokio::time::interval(UPKEEP_INTERVAL);
-        upkeep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let spec = specs.borrow_and_update().clone();
             let mut lists: Vec<_> = spec.lists.iter().map(|live| live.list.subscribe()).collect();
@@ -131,15 +131,18 @@ impl PoolTask {
             self.assign(&plan);
             loop {
                 tokio::select! {
-                    biased;
-                    _ = upkeep.tick() => self.upkeep(),
-                    changed = specs.changed() => match changed {
-                        Ok(()) => break,
-                        Err(_) => return Ok(()),
-                    },
-                    () = any_changed(&mut lists) => break,
-                    _ = members.changed() => self.assign(&plan),
+                                    biased;
+                                    _ = upkeep.tick() => {
+                upkeep.reset_after(until_next(UPKEEP_INTERVAL, &*self.context.clock));
+                self.upkeep();
                 }
+                                    changed = specs.changed() => match changed {
+                                        Ok(()) => break,
+                                        Err(_) => return Ok(()),
+                                    },
+                                    () = any_changed(&mut lists) => break,
+                                    _ = members.changed() => self.assign(&plan),
+                                }
                 // A certificate file may have appeared, or a task may have panicked.
                 if self.connected.is_none() || self.state.lock().owned.values().any(|owned| owned.plan.is_closed()) {
                     break;

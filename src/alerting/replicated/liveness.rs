@@ -21,6 +21,7 @@ use super::client::Client;
 use super::command::{EvictNode, RecordPulse};
 use crate::config::Role;
 use crate::env::Clock;
+use crate::env::clock::until_next;
 use crate::env::work::{SpawnBoxed, reap};
 use crate::ingest::Shards;
 use crate::model::NodeId;
@@ -37,9 +38,7 @@ pub(crate) const PULSE_VALIDITY: Duration = Duration::from_secs(2);
 
 /// Waits for the next multiple of [`TICK_INTERVAL`] in cluster time, so that ticks coincide with group evaluations.
 pub(in crate::alerting) async fn next_tick(clock: &dyn Clock) {
-    let interval_ms = TICK_INTERVAL.as_millis() as i64;
-    let delay_ms = interval_ms - clock.now_ms().rem_euclid(interval_ms);
-    tokio::time::sleep(Duration::from_millis(delay_ms.unsigned_abs())).await;
+    tokio::time::sleep(until_next(TICK_INTERVAL, clock)).await;
 }
 
 /// Keeps the node pulsing until it is dropped.

@@ -11,6 +11,7 @@ use super::rule_files::RuleFiles;
 use crate::alerting::replicated::client::Client;
 use crate::alerting::replicated::defaults::{NodeDefaults, configured};
 use crate::config::{Config, LiveConfig};
+use crate::env::clock::until_next;
 use crate::error::{Error, HasKind, Kind};
 use crate::meta::{protocol, tenant_limits};
 use crate::proto::alerting::Timings;
@@ -21,7 +22,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn follow(files: RuleFiles, config: LiveConfig, client: Client) {
     let builtin = configured(&Config::default());
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(until_next(CHECK_INTERVAL, &*client.meta.clock)).await;
         if client.meta.views.current().protocol_level() >= protocol::ALERTING_SECTIONS
             && let Err(e) = propose_changes(&files, &config, &client, &builtin).await
         {
