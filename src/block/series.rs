@@ -13,7 +13,8 @@ use arrow_array::{Array, ArrayRef, Int32Array, Int64Array, RecordBatch, StringAr
 use hashbrown::HashMap;
 
 use super::schema::promoted_column;
-use crate::model::{Labels, METRIC_NAME};
+use crate::model::labels::{SeriesHasher, push_canonical};
+use crate::model::{Labels, METRIC_NAME, TimeRange};
 
 /// One row of the file.
 #[derive(Debug, Clone)]
@@ -129,13 +130,41 @@ impl<'a> SeriesBatch<'a> {
         })
     }
 
-    /// Hash (where stored), first and last timestamp of row `i`.
-    pub(crate) fn scalars(&self, i: usize) -> (Option<u64>, i64, i64) {
-        (self.hash.map(|h| h.value(i) as u64), self.min_ts.value(i), self.max_ts.value(i))
+    /// Calls `each` with the sorted labels, the hash and the span of every row. A missing hash is computed from `tenant`.
+    pub(crate) fn for_each(
+        &self,
+        tenant: Option<&str>,
+        mut each: impl FnMut(&[(&str, &str)], u64, TimeRange) -> std::result::Result<(), String>,
+    ) -> std::result::Result<(), String> {
+        let (hasher, mut canonical) = (tenant.map(SeriesHasher::new), String::new());
+        let (mut pairs, mut order, mut sorted) = (Vec::new(), Vec::new(), Vec::new());
+        for i in 0..self.metric.len() {
+            pairs.clear();
+            self.labels(i, |name, value| pairs.push((name, value)))?;
+            // Neighbours mostly have the same names, so the previous order needs only a check.
+            if order.len() != pairs.len() {
+                order.clear();
+                order.extend(0..pairs.len());
+            }
+            order.sort_unstable_by_key(|at| pairs[*at].0);
+            sorted.clear();
+            sorted.extend(order.iter().map(|at| pairs[*at]));
+            let hash = match (self.hash, &hasher) {
+                (Some(hashes), _) => hashes.value(i) as u64,
+                (None, Some(hasher)) => {
+                    canonical.clear();
+                    sorted.iter().for_each(|(name, value)| push_canonical(&mut canonical, name, value));
+                    hasher.hash(&canonical)
+                }
+                (None, None) => return Err("file has neither series_hash nor a tenant name".into()),
+            };
+            each(&sorted, hash, TimeRange { start: self.min_ts.value(i), end: self.max_ts.value(i) })?;
+        }
+        Ok(())
     }
 
     /// Calls `each` for every label of row `i`, in unspecified order.
-    pub(crate) fn labels(&self, i: usize, mut each: impl FnMut(&str, &str)) -> std::result::Result<(), String> {
+    fn labels(&self, i: usize, mut each: impl FnMut(&'a str, &'a str)) -> std::result::Result<(), String> {
         if !self.metric.value(i).is_empty() {
             each(METRIC_NAME, self.metric.value(i));
         }
@@ -147,10 +176,10 @@ impl<'a> SeriesBatch<'a> {
 }
 
 /// Calls `each` for every pair in row `i` of a label map column.
-pub(crate) fn read_map(
-    maps: &arrow_array::MapArray,
+pub(crate) fn read_map<'a>(
+    maps: &'a arrow_array::MapArray,
     i: usize,
-    mut each: impl FnMut(&str, &str),
+    mut each: impl FnMut(&'a str, &'a str),
 ) -> std::result::Result<(), String> {
     let keys = maps.keys().as_string_opt::<i32>().ok_or("column labels has the wrong type")?;
     let values = maps.values().as_string_opt::<i32>().ok_or("column labels has the wrong type")?;

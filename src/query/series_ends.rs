@@ -16,7 +16,7 @@ use super::jobs::budget::QueryBudget;
 use super::partitions::sole_shard_map;
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
-use crate::block::{OpenBlock, Piece, PieceCache, PieceKey, SeriesRow};
+use crate::block::{OpenBlock, Piece, PieceKey};
 use crate::env::long_work;
 use crate::error::Error;
 use crate::head::HeadPartKind;
@@ -28,8 +28,6 @@ const TIME_BITS: u32 = 24;
 const MAX_TIME: u64 = (1 << TIME_BITS) - 1;
 /// A stray late sample is looked up faster than the ends of a block with more series than this are read.
 const MAX_SERIES_PER_ROW: u64 = 50_000;
-/// Holds the metadata of a block while its ends are read. Its decoded series would empty the node's cache.
-const SCRATCH_CACHE_BYTES: usize = 1 << 20;
 
 struct SeriesEnds {
     range: TimeRange,
@@ -78,13 +76,9 @@ impl BlockReaders {
     }
 
     async fn read_ends(&self, block: &Block) -> Result<SeriesEnds, Error> {
-        let open = OpenBlock::new(&*self.footers(block).await?, &PieceCache::new(SCRATCH_CACHE_BYTES));
+        let open = OpenBlock::new(&*self.footers(block).await?, &self.cache);
         let mut ends = SeriesEnds { range: block.tags.range, keys: Vec::new() };
-        let mut add = |series: SeriesRow| {
-            ends.keys.push(ends.key(series.hash, series.span.end));
-            Ok(())
-        };
-        open.for_each_series(&[], TimeRange::all(), &mut add).await.map_err(storage_error)?;
+        open.for_each_end(&mut |hash, end| ends.keys.push(ends.key(hash, end))).await.map_err(storage_error)?;
         ends.keys.sort_unstable();
         ends.keys.shrink_to_fit();
         Ok(ends)

@@ -13,7 +13,6 @@ use std::hash::BuildHasher;
 use super::id_runs::IdRuns;
 use super::pieces::Piece;
 use crate::block::series::SeriesBatch;
-use crate::model::labels::series_hash;
 use crate::model::{Labels, METRIC_NAME, Matcher, TimeRange};
 
 /// A table of interned strings.
@@ -36,8 +35,9 @@ impl BlockSymbols {
         self.table.find(hash(text), |s| self.get(*s) == text).copied()
     }
 
-    fn intern(&mut self, text: &str) -> Result<u32, String> {
-        if let Some(found) = self.find(text) {
+    /// A right `guess` saves the search.
+    fn intern(&mut self, text: &str, guess: Option<u32>) -> Result<u32, String> {
+        if let Some(found) = guess.filter(|guess| self.get(*guess) == text).or_else(|| self.find(text)) {
             return Ok(found);
         }
         self.text.push_str(text);
@@ -82,27 +82,19 @@ impl SeriesGroup {
     /// Validates and appends the rows of a record batch. A missing series hash is computed from `tenant` and labels.
     pub(crate) fn extend(&mut self, batch: &SeriesBatch<'_>, ids: &[u32], tenant: Option<&str>) -> Result<(), String> {
         self.ids.extend_from_slice(ids);
-        for i in 0..ids.len() {
-            let (hash, min_ts, max_ts) = batch.scalars(i);
+        batch.for_each(tenant, |labels, hash, span| {
             let from = self.pairs.len();
-            let (symbols, pairs, mut error) = (&mut self.symbols, &mut self.pairs, None);
-            batch.labels(i, |name, value| match (symbols.intern(name), symbols.intern(value)) {
-                (Ok(name), Ok(value)) => pairs.push((name, value)),
-                (Err(e), _) | (_, Err(e)) => error = Some(e),
-            })?;
-            if let Some(error) = error {
-                return Err(error);
+            for (name, value) in labels {
+                let above = self.pairs.len().checked_sub(labels.len()).map(|at| self.pairs[at]).unzip();
+                self.pairs.push((self.symbols.intern(name, above.0)?, self.symbols.intern(value, above.1)?));
             }
-            self.pairs[from..].sort_unstable_by(|a, b| self.symbols.get(a.0).cmp(self.symbols.get(b.0)));
             self.check_row(from)?;
             self.ends.push(u32::try_from(self.pairs.len()).map_err(|_| "more than 2^32 labels")?);
-            let row = self.ends.len() as u32 - 1;
-            let derived = || tenant.map(|tenant| series_hash(tenant, self.labels(row).canonical()));
-            self.hashes.push(hash.or_else(derived).ok_or("file has neither series_hash nor a tenant name")?);
-            self.times.push((min_ts, max_ts));
+            self.hashes.push(hash);
+            self.times.push((span.start, span.end));
             self.extend_runs();
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     fn check_row(&self, from: usize) -> Result<(), String> {

@@ -123,6 +123,14 @@ impl OpenBlock {
         }
     }
 
+    /// Calls `each` with the hash and the last timestamp of every series, also of hidden ones.
+    pub(crate) async fn for_each_end(&self, each: &mut (dyn FnMut(u64, i64) + Send)) -> Result<()> {
+        match &self.series {
+            Some(file) => series_file::visit_ends(file, each).await,
+            None => Ok(()),
+        }
+    }
+
     /// Returns, in block order, the series that match, may have a visible sample in `range`, and have a `wanted` hash.
     /// `admit` receives the size of their labels before those are built.
     pub(crate) async fn select(

@@ -71,6 +71,26 @@ pub(super) async fn visit(file: &OpenFile, wanted: &IdRuns, each: &mut GroupVisi
     Ok(())
 }
 
+/// Calls `each` with the hash and the last timestamp of every series. Builds and caches no groups.
+pub(super) async fn visit_ends(file: &OpenFile, each: &mut (dyn FnMut(u64, i64) + Send)) -> Result<()> {
+    let (promoted, mut next_id) = (promoted(file), 0);
+    let largest = (0..file.groups()).map(|row_group| file.rows(row_group)).fold(1, usize::max);
+    for row_groups in Vec::from_iter(0..file.groups()).chunks(SERIES_PER_FETCH.div_ceil(largest)) {
+        let (file, bytes) = file.load_with(row_groups, Pages::All).await?;
+        for row_group in row_groups {
+            file.decode(&bytes, *row_group, &columns(&file), &RowSet::All, |batch| {
+                let ids = Vec::from_iter((next_id..next_id + batch.num_rows()).map(|id| id as u32));
+                next_id += ids.len();
+                SeriesBatch::new(batch, &promoted, &ids)?.for_each(file.metadata_value(TENANT_KEY), |_, hash, span| {
+                    each(hash, span.end);
+                    Ok(())
+                })
+            })?;
+        }
+    }
+    Ok(())
+}
+
 async fn fetch(file: &OpenFile, places: Vec<&GroupPlace>) -> Result<(OpenFile, SparseFile)> {
     let mut row_groups: Vec<usize> = places.iter().map(|place| place.row_group).collect();
     row_groups.dedup();
@@ -88,6 +108,10 @@ async fn fetch(file: &OpenFile, places: Vec<&GroupPlace>) -> Result<(OpenFile, S
 
 fn columns(file: &OpenFile) -> Vec<&str> {
     file.column_names().filter(|name| *name != "block").collect()
+}
+
+fn promoted(file: &OpenFile) -> Vec<Arc<str>> {
+    file.column_names().filter_map(|n| n.strip_prefix("l_")).map(Arc::from).collect()
 }
 
 impl GroupPlace {
@@ -112,7 +136,7 @@ impl GroupPlace {
             }
             _ => (self.key(file), self.ids.clone().collect()),
         };
-        let promoted: Vec<Arc<str>> = file.column_names().filter_map(|n| n.strip_prefix("l_")).map(Arc::from).collect();
+        let promoted = promoted(file);
         let (rows, mut group) = (RowSet::Some(ids.iter().map(|id| id - self.base).collect()), SeriesGroup::default());
         file.decode(bytes, self.row_group, &columns(file), &rows, |batch| {
             let ids = ids.get(group.len()..group.len() + batch.num_rows()).ok_or("a row group has too many rows")?;

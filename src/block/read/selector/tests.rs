@@ -261,3 +261,12 @@ fn the_stored_outline_equals_the_footer_and_is_refused_if_cut() {
         assert!(Outline::decode(&zstd::bulk::compress(&plain[..len], 1).unwrap(), size).is_err());
     }
 }
+
+#[test]
+fn the_ends_are_those_of_all_series() {
+    for block in &*BLOCKS {
+        let mut ends = Vec::new();
+        block_on(block.for_each_end(&mut |hash, end| ends.push((hash, end)))).unwrap();
+        assert_eq!(ends, Vec::from_iter((0..SERIES.len() as u32).map(|id| (u64::from(id), time_of(id)))));
+    }
+}
