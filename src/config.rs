@@ -292,7 +292,9 @@ impl Config {
             return invalid("grpc", "must differ from the address of http");
         }
         if self.query.max_bytes > self.query.max_total_bytes {
-            return invalid("query.max_bytes", "must not exceed query.max_total_bytes");
+            let sizes =
+                format!("{} > {}, before defaults are scaled", self.query.max_bytes, self.query.max_total_bytes);
+            return invalid("query.max_bytes", &format!("must not exceed query.max_total_bytes ({sizes}): set both"));
         }
         if self.raft.segment_bytes > self.raft.snapshot_log_bytes {
             return invalid("raft.segment_bytes", "a segment may not be larger than raft.snapshot_log_bytes");

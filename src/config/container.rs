@@ -49,6 +49,10 @@ impl LoadedConfig {
         let total: u64 = counted().map(|(_, size, _)| size.0).sum();
         let explicit: u64 =
             counted().filter(|(name, ..)| self.origins.contains_key(*name)).map(|(_, size, _)| size.0).sum();
+        if explicit > memory_bytes {
+            let (set, memory) = (ByteSize(explicit), ByteSize(memory_bytes >> 20 << 20));
+            self.warnings.push(format!("memory budgets of {set} are set, but there are only {memory}: lower them"));
+        }
         let budget_of = |memory_bytes: u64| memory_bytes / 100 * MEMORY_BUDGET_PERCENT;
         let (budget, total) = match budget_of(memory_bytes) {
             budget if budget < total => (budget, total),
@@ -73,6 +77,9 @@ impl LoadedConfig {
         }
         // The result is not validated again, so make sure that the per-query limit stays within the total.
         config.query.max_bytes = config.query.max_bytes.min(config.query.max_total_bytes);
+        if let Some((_, shown)) = changed.iter_mut().find(|(name, _)| *name == "query.max_bytes") {
+            *shown = config.query.max_bytes.show();
+        }
         changed
     }
 }
@@ -142,6 +149,16 @@ mod tests {
             let Config { head, query, .. } = loaded.config;
             assert_eq!([head.max_memory_bytes.0 >> 30, query.max_total_bytes.0 >> 30], head_and_queries, "{gib} GiB");
         }
+    }
+
+    #[test]
+    fn an_explicit_total_caps_the_reported_limit_and_may_exceed_the_memory() {
+        let flags = [("query.max_total_bytes".to_owned(), "1GiB".to_owned())];
+        let [mut large, mut small] = [(); 2].map(|()| Config::load(None, &|_| None, &flags).unwrap());
+        assert!(large.scale_defaults(64 << 30, true).contains(&("query.max_bytes", "1GiB".into())));
+        assert!(large.warnings.is_empty());
+        small.scale_defaults(512 << 20, true);
+        assert_eq!(small.warnings, ["memory budgets of 1GiB are set, but there are only 512MiB: lower them"]);
     }
 
     #[test]

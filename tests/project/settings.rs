@@ -41,7 +41,10 @@ const FILES: [(&str, &str); 18] = [
         "external_url: metrics",
         "line 1: external_url: expected a URL such as https://metrics.example.com/, got \"metrics\"",
     ),
-    ("query: {max_bytes: 3GiB}", "line 1: query.max_bytes: must not exceed query.max_total_bytes"),
+    (
+        "query: {max_bytes: 3GiB}",
+        "line 1: query.max_bytes: must not exceed query.max_total_bytes (3GiB > 2GiB, before defaults are scaled): set both",
+    ),
     ("ui: {trace_url: 'javascript:open()'}", "line 1: ui.trace_url: expected an http or https URL"),
     ("ui: {user_header: 'X User'}", "line 1: ui.user_header: expected a header name, got \"X User\""),
 ];
