@@ -26,6 +26,14 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// While a node does not know how far a table reaches, only samples younger than this are taken to be beyond it.
 const CURRENT_MS: i64 = 60_000;
 
+/// What to read if some samples of a batch may be flushed.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum LookUp {
+    /// Only those. The heads judge the others, unless a flush takes their first values away before the append.
+    Overlap,
+    WholeBatch,
+}
+
 impl Ingest {
     /// The horizon of the tenant's table, if any sample of the batch is at or before it.
     pub(super) fn overlapped_horizon(&self, tenant: &TenantId, batch: &Batch) -> Option<i64> {
@@ -43,6 +51,7 @@ impl Ingest {
         tenant: &TenantId,
         batch: &Batch,
         horizon: i64,
+        extent: LookUp,
     ) -> Result<Option<(Batch, WriteOutcome)>, IngestError> {
         let (stored, timeout) = (self.stored.get().ok_or(IngestError::NoShards)?, self.config.write.timeout);
         let imported = newest_imported(&self.distributor.context.views.current(), tenant);
@@ -54,7 +63,8 @@ impl Ingest {
             let rows =
                 batch.series.iter().filter(|row| series.as_ref().is_none_or(|series| series.contains(&row.hash)));
             let overlap = batch.with_series(rows).part(|t| t <= horizon);
-            Ok(Some(split_stored(batch, &self.read_stored_values(tenant, &overlap, 0, Duration::MAX).await?)))
+            let wanted = if extent == LookUp::Overlap { &overlap } else { batch };
+            Ok(Some(split_stored(batch, &self.read_stored_values(tenant, wanted, 0, Duration::MAX).await?)))
         };
         let could_replace = batch.times().any(|t| Some(t) <= imported);
         // Each read has the time of a write.

@@ -14,10 +14,13 @@
 
 use std::sync::{Arc, OnceLock};
 
+use futures::FutureExt;
+
 use super::IngestError;
 use super::backfill::{leader_max_lateness_ms, live_from, max_lateness_ms};
 use super::decode::{DecodeLimits, DecoderPool};
 use super::deltas::split::{has_deltas, split_deltas};
+use super::duplicates::LookUp;
 use super::flush::flusher::Flusher;
 use super::flush::history::HistoryWriter;
 use super::forward::distributor::Distributor;
@@ -105,9 +108,9 @@ impl Ingest {
         }
         let exemplars: usize = batch.series.iter().map(|row| row.exemplars.len()).sum();
         if origin == Origin::Otlp && has_deltas(batch) {
-            Box::pin(self.store_with_deltas(tenant, batch, now, outcome)).await?;
+            self.store_with_deltas(tenant, batch, now, outcome).boxed().await?;
         } else if self.checks_lateness() && oldest < live_from(now, limits) {
-            self.backfill(tenant, batch, now, outcome).await?;
+            self.backfill(tenant, batch, now, outcome).boxed().await?;
         } else {
             self.append(tenant, batch, outcome).await?;
         }
@@ -177,15 +180,36 @@ impl Ingest {
         batch: &Batch,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
-        // Samples at or before the table's horizon may already be flushed, and must not be stored twice. The check is
-        // boxed to keep the future of every append small.
+        let version = || self.distributor.context.views.current().tables.get(tenant).and_then(|table| table.version);
+        let (checked_version, mut first) = (version(), WriteOutcome::default());
+        let result = match self.append_unflushed(tenant, batch, LookUp::Overlap, &mut first).await {
+            Ok(false) => self.append_all(tenant, batch, RowKind::Samples, &mut first).await,
+            result => result.map(drop),
+        };
+        // A flush between the check and the append hides a conflict from both. The first value stays, so a repeat sees it.
+        let may_be_overtaken = result.is_ok() && version() != checked_version;
+        if !(may_be_overtaken && self.append_unflushed(tenant, batch, LookUp::WholeBatch, outcome).await?) {
+            outcome.merge(&first);
+        }
+        result
+    }
+
+    /// If some samples may be flushed, compares them, appends the rest and returns true. Otherwise it does nothing.
+    async fn append_unflushed(
+        &self,
+        tenant: &TenantId,
+        batch: &Batch,
+        extent: LookUp,
+        outcome: &mut WriteOutcome,
+    ) -> Result<bool, IngestError> {
+        // The check is boxed to keep the future of every append small.
         if let Some(horizon) = self.overlapped_horizon(tenant, batch)
-            && let Some((rest, flushed)) = Box::pin(self.without_flushed(tenant, batch, horizon)).await?
+            && let Some((rest, flushed)) = Box::pin(self.without_flushed(tenant, batch, horizon, extent)).await?
         {
             outcome.merge(&flushed);
-            return self.append_all(tenant, &rest, RowKind::Samples, outcome).await;
+            return self.append_all(tenant, &rest, RowKind::Samples, outcome).boxed().await.map(|()| true);
         }
-        self.append_all(tenant, batch, RowKind::Samples, outcome).await
+        Ok(false)
     }
 
     async fn append_all(

@@ -22,6 +22,7 @@ use crate::error::Error;
 use crate::head::HeadPartKind;
 use crate::model::{Batch, TenantId, TimeRange};
 use crate::store::catalog::Block;
+use crate::store::layout::RAW;
 
 /// Enough for the milliseconds of a window. The other bits of a key are the low bits of the series' hash.
 const TIME_BITS: u32 = 24;
@@ -105,7 +106,10 @@ impl Querier {
     ) -> Result<Option<HashSet<u64>>, Error> {
         let (Some(first), Some(last)) = (samples.times().min(), samples.times().max()) else { return Ok(None) };
         let query = HeadQuery { range: TimeRange::new(first, last), ..HeadQuery::all(tenant, HeadPartKind::Tenant) };
-        let blocks = self.read(&self.barrier().await, query, budget, |_, _| ()).await?.1.raw;
+        let heads = self.read_heads(&self.barrier().await, query, budget, |_, _| ()).await?;
+        let table = self.table_for(tenant, &heads, query.range).await?;
+        // Unlike a query, this includes the blocks whose windows a head still has: it may drop them before the append.
+        let blocks = Vec::from_iter(table.iter().flat_map(|table| table.blocks_in(RAW, query.range)).cloned());
         // During a reshard, the head that gets a sample does not know what the former one holds.
         let Some(map) = sole_shard_map(&self.meta.current(), tenant) else { return Ok(None) };
         if !self.blocks.are_ends_worthwhile(&blocks, samples.series.len()) {

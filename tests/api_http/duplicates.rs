@@ -1,5 +1,6 @@
 //! Repeated and conflicting samples that the heads cannot detect.
 
+use futures::future::{FutureExt, join_all};
 use metrolith::proto::prometheus::TimeSeries;
 
 use super::requests::{metric, series};
@@ -53,5 +54,22 @@ async fn a_backlog_is_compared_up_to_the_last_flushed_sample_of_each_series() {
         assert_eq!(node.write(rows(20, t, 2.0)).await.written(), (written.0, [written.1, "0", "0"]));
     }
     assert!(node.instant("sum(sum_over_time(m[1m]))", t + 9).await.contains("\"95\""));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_conflict_is_reported_at_any_moment_of_a_flush() {
+    let (dir, start) = (tempfile::tempdir().unwrap(), now_ms() - 600_000);
+    let node = TestNode::start(dir.path()).await;
+    for t in start..start + 4 {
+        assert_eq!(node.write(rows(20, t, 1.0)).await.status, 204);
+        let flush = node.flush().shared();
+        let contradict = async |_| {
+            while flush.peek().is_none() {
+                assert_eq!(node.write(rows(20, t, 2.0)).await.written(), (400, ["0", "0", "0"]));
+            }
+        };
+        tokio::join!(flush.clone(), join_all((0..4).map(contradict)));
+    }
     node.stop().await;
 }
