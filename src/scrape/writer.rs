@@ -93,13 +93,10 @@ pub(super) struct Pending {
 impl Pending {
     pub(super) fn new(context: &Context, target: &Target, scraped: Scraped, start: Start) -> Self {
         let is_doubtful = scraped.status.error.is_some() || start.is_near_move || context.contact_since().is_none();
-        // After two moves in quick succession, both new owners would look for the other's scrape at the same moment.
-        let stagger =
-            if start.is_near_move { STAGGER_STEP * (context.me.0 % STAGGER_STEPS) as u32 } else { Duration::ZERO };
         let grid_ms = WRITE_GRIDS_MS[usize::from(target.interval >= LONG_INTERVAL)];
         let delay = match is_doubtful && !context.is_alone() {
             // By then a loss of contact shows, and another node has stored its scrape.
-            true => PULSE_VALIDITY + context.liveness.slack() + stagger,
+            true => PULSE_VALIDITY + context.liveness.slack(),
             false => Duration::from_millis((-context.clock.now_ms()).rem_euclid(grid_ms).unsigned_abs()),
         };
         let bytes = Share::new(&context.metrics.buffer_bytes, scraped.batch.bytes());
@@ -289,6 +286,8 @@ impl<'a> Writer<'a> {
     /// Empty if they cannot be read: a shard keeps the first value of a tick, so writing it again does less harm than
     /// losing it.
     async fn stored_ticks(&self, from: i64) -> BTreeMap<i64, bool> {
+        // After two quick moves, or when a partition heals, two owners would look for the other's scrape at one moment.
+        sleep(STAGGER_STEP * (self.context.me.0 % STAGGER_STEPS) as u32).await;
         for _ in 0..READ_ATTEMPTS {
             let range = TimeRange::new(from, self.context.clock.latest_ms());
             match self.context.stored.ticks(self.tenant, self.target, range).await {
