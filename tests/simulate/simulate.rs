@@ -232,7 +232,7 @@ fn assert_detected_in(seconds: u64, planted: &str, first_seed: u64, invariants: 
 
 #[test]
 fn an_ack_before_the_sync_is_detected() {
-    assert_detected("ack-before-sync", 33, &["catalog_and_heads_cover_once", "reads_see_acks"]);
+    assert_detected("ack-before-sync", 28, &["catalog_and_heads_cover_once", "reads_see_acks"]);
 }
 
 #[test]
