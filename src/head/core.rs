@@ -22,6 +22,7 @@ use hashbrown::HashMap;
 use super::activity::ActiveSeriesCounts;
 use super::arena::{IdMap, LabelArena, Slab};
 use super::by_labels::{SeriesKey, SeriesLookup};
+use super::ends::SeriesEnds;
 use super::exemplars::ExemplarRing;
 use super::index::InvertedIndex;
 use super::metadata::MetadataStore;
@@ -108,6 +109,8 @@ pub struct Head {
     pub(super) series_bytes: usize,
     /// The series that have sealed chunks since they were last repacked: by id, the first timestamp of those chunks.
     pub(super) to_repack: BTreeMap<u32, i64>,
+    /// By flush sequence, newest first.
+    pub(super) flush_ends: Vec<(u64, Arc<SeriesEnds>)>,
     pub(super) scratch: Vec<u32>,
     /// Minute counter, advanced by `count_active`. It may differ between replicas, so no append result depends on it.
     pub(super) minute: u16,
@@ -134,6 +137,7 @@ impl Head {
             series: 0,
             series_bytes: 0,
             to_repack: BTreeMap::new(),
+            flush_ends: Vec::new(),
             scratch: Vec::new(),
             minute: 0,
         }

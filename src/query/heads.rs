@@ -121,7 +121,11 @@ pub(super) struct MissingData(Mutex<BTreeSet<String>>);
 impl LocalShards {
     /// Whether the group has a usable local replica.
     pub(super) fn has(&self, group: GroupId) -> bool {
-        self.shards.binary_search_by_key(&group, |shard| shard.group.id()).is_ok()
+        self.get(group).is_some()
+    }
+
+    pub(super) fn get(&self, group: GroupId) -> Option<&Arc<Shard>> {
+        self.shards.get(self.shards.binary_search_by_key(&group, |shard| shard.group.id()).ok()?)
     }
 
     pub(super) fn groups(&self) -> Vec<GroupId> {

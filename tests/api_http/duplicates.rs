@@ -46,15 +46,22 @@ async fn a_second_value_in_one_request_is_rejected_at_any_age() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backlog_is_compared_up_to_the_last_flushed_sample_of_each_series() {
-    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms() - 60_000);
-    let node = TestNode::start(dir.path()).await;
-    assert_eq!(node.write([rows(20, t, 1.0), rows(5, t + 9, 1.0)].concat()).await.status, 204);
-    node.flush().await;
-    for (t, written) in [(t, (400, "0")), (t + 1, (204, "20")), (t + 1, (204, "20")), (t + 9, (400, "15"))] {
-        assert_eq!(node.write(rows(20, t, 2.0)).await.written(), (written.0, [written.1, "0", "0"]));
+    for later_flushes in [0, 2] {
+        let (dir, t) = (tempfile::tempdir().unwrap(), now_ms() - 60_000);
+        let node = TestNode::start(dir.path()).await;
+        assert_eq!(node.write([rows(20, t, 1.0), rows(5, t + 9, 1.0)].concat()).await.status, 204);
+        node.flush().await;
+        // The heads remember their last two flushes.
+        for n in 0..later_flushes {
+            assert_eq!(node.write(rows(20, t + 100 + n, 1.0)).await.status, 204);
+            node.flush().await;
+        }
+        for (t, written) in [(t, (400, "0")), (t + 1, (204, "20")), (t + 1, (204, "20")), (t + 9, (400, "15"))] {
+            assert_eq!(node.write(rows(20, t, 2.0)).await.written(), (written.0, [written.1, "0", "0"]));
+        }
+        assert!(node.instant("sum(sum_over_time(m[1m]))", t + 9).await.contains("\"95\""));
+        node.stop().await;
     }
-    assert!(node.instant("sum(sum_over_time(m[1m]))", t + 9).await.contains("\"95\""));
-    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -381,6 +381,7 @@ impl ShardState {
             self.ledger.last_sequence += 1;
             let sequence = self.ledger.last_sequence;
             self.ledger.closed.push(ClosedWindow { sequence, start: window_start, generation });
+            self.head.remember_ends(sequence, window_start, generation);
         }
     }
 
