@@ -53,7 +53,7 @@ pub struct HostOptions {
     pub segment_bytes: u64,
     /// Log size above which groups are snapshotted, unless their snapshots are large. Default 256 MiB.
     pub snapshot_log_bytes: u64,
-    /// Bytes of recent entries kept in memory. Default 64 MiB.
+    /// Bytes of recent entries kept in memory. Default 16 MiB, which three million series write in five seconds.
     pub cache_bytes: u64,
     /// Node-wide limit on in-flight proposals; further proposals wait. Default 64 MiB.
     pub inflight_bytes: usize,
@@ -70,7 +70,7 @@ impl HostOptions {
             node,
             segment_bytes: 64 << 20,
             snapshot_log_bytes: 256 << 20,
-            cache_bytes: 64 << 20,
+            cache_bytes: 16 << 20,
             inflight_bytes: 64 << 20,
             heartbeat_ms: 250,
             election_ms: (750, 1000),
