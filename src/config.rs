@@ -291,16 +291,18 @@ impl Config {
         if self.grpc == self.http && self.grpc.port() != 0 {
             return invalid("grpc", "must differ from the address of http");
         }
-        if self.query.max_bytes > self.query.max_total_bytes {
-            let sizes =
-                format!("{} > {}, before defaults are scaled", self.query.max_bytes, self.query.max_total_bytes);
-            return invalid("query.max_bytes", &format!("must not exceed query.max_total_bytes ({sizes}): set both"));
+        let Self { query, write, .. } = self;
+        for (key, one, total_key, total) in [
+            ("query.max_bytes", query.max_bytes, "query.max_total_bytes", query.max_total_bytes),
+            ("write.max_body_bytes", write.max_body_bytes, "write.max_inflight_bytes", write.max_inflight_bytes),
+        ] {
+            if one > total {
+                let sizes = format!("{one} > {total}, before defaults are scaled");
+                return invalid(key, &format!("must not exceed {total_key} ({sizes}): lower it, or raise that"));
+            }
         }
         if self.raft.segment_bytes > self.raft.snapshot_log_bytes {
             return invalid("raft.segment_bytes", "a segment may not be larger than raft.snapshot_log_bytes");
-        }
-        if self.write.max_body_bytes > self.write.max_inflight_bytes {
-            return invalid("write.max_body_bytes", "one body may not be larger than write.max_inflight_bytes");
         }
         if !self.external_url.is_empty() && !settings::is_http_url(&self.external_url) {
             let message = format!("expected a URL such as https://metrics.example.com/, got {:?}", self.external_url);

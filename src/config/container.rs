@@ -49,10 +49,6 @@ impl LoadedConfig {
         let total: u64 = counted().map(|(_, size, _)| size.0).sum();
         let explicit: u64 =
             counted().filter(|(name, ..)| self.origins.contains_key(*name)).map(|(_, size, _)| size.0).sum();
-        if explicit > memory_bytes {
-            let (set, memory) = (ByteSize(explicit), ByteSize(memory_bytes >> 20 << 20));
-            self.warnings.push(format!("memory budgets of {set} are set, but there are only {memory}: lower them"));
-        }
         let budget_of = |memory_bytes: u64| memory_bytes / 100 * MEMORY_BUDGET_PERCENT;
         let (budget, total) = match budget_of(memory_bytes) {
             budget if budget < total => (budget, total),
@@ -65,7 +61,7 @@ impl LoadedConfig {
                 ((budget - explicit).min(budget_of(MAX_MEMORY_BYTES)).max(total), total)
             }
         };
-        let mut changed = Vec::new();
+        let (mut changed, mut sum) = (Vec::new(), explicit);
         for (name, size, min) in settings.into_iter().filter(|(name, ..)| !self.origins.contains_key(*name)) {
             let scaled_bytes = (u128::from(size.0) * u128::from(budget) / u128::from(total.max(1))) as u64;
             // Whole MiB are easier to read.
@@ -74,6 +70,11 @@ impl LoadedConfig {
                 *size = scaled_size;
                 changed.push((name, size.show()));
             }
+            sum += if counts_towards_total(name) { size.0 } else { 0 };
+        }
+        if sum > memory_bytes {
+            let (sum, memory) = (ByteSize(sum), ByteSize(memory_bytes >> 20 << 20));
+            self.warnings.push(format!("memory budgets add up to {sum}, but there are only {memory}: lower them"));
         }
         // The result is not validated again, so make sure that the per-query limit stays within the total.
         config.query.max_bytes = config.query.max_bytes.min(config.query.max_total_bytes);
@@ -157,8 +158,8 @@ mod tests {
         let [mut large, mut small] = [(); 2].map(|()| Config::load(None, &|_| None, &flags).unwrap());
         assert!(large.scale_defaults(64 << 30, true).contains(&("query.max_bytes", "1GiB".into())));
         assert!(large.warnings.is_empty());
-        small.scale_defaults(512 << 20, true);
-        assert_eq!(small.warnings, ["memory budgets of 1GiB are set, but there are only 512MiB: lower them"]);
+        small.scale_defaults(1100 << 20, true);
+        assert!(small.warnings.concat().ends_with("MiB, but there are only 1100MiB: lower them"), "defaults count too");
     }
 
     #[test]

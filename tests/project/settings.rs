@@ -43,7 +43,7 @@ const FILES: [(&str, &str); 18] = [
     ),
     (
         "query: {max_bytes: 3GiB}",
-        "line 1: query.max_bytes: must not exceed query.max_total_bytes (3GiB > 2GiB, before defaults are scaled): set both",
+        "line 1: query.max_bytes: must not exceed query.max_total_bytes (3GiB > 2GiB, before defaults are scaled): lower it, or raise that",
     ),
     ("ui: {trace_url: 'javascript:open()'}", "line 1: ui.trace_url: expected an http or https URL"),
     ("ui: {user_header: 'X User'}", "line 1: ui.user_header: expected a header name, got \"X User\""),
