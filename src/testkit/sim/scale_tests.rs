@@ -37,7 +37,8 @@ async fn start(nodes: u64, shards: u32) -> Arc<World> {
     settings.nodes = (1..=nodes).map(|id| (id, SimNode::new(id, DISK_LATENCY_US, SimClock::new(true)))).collect();
     world.heal();
     world.start_cluster().await;
-    sleep(Duration::from_secs(30)).await;
+    // Meta adds two learners a second.
+    sleep(Duration::from_secs(nodes.max(30))).await;
     world
 }
 
