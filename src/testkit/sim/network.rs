@@ -221,6 +221,7 @@ async fn serve(
     request: http::Request<Bytes>,
     raft_message: Option<RaftMessage>,
 ) -> Result<http::Response<Body>, StdError> {
+    let earlier = raft_message.as_ref().and_then(|message| world.promises.lock().highest(message.group, message.to));
     let (head, body) = server.call(request.map(|data| grpc::body(data, None))).await?.into_parts();
     let body = body.collect().await?;
     let (trailers, data) = (body.trailers().cloned(), body.to_bytes());
@@ -229,7 +230,7 @@ async fn serve(
         && let Some((promise, is_granted)) = vote_of(&message.body, &reply.body)
     {
         // A promise is the vote that the responder now holds. The simulator records it to check later votes against it.
-        world.promises.lock().record(world, message.group, message.to, promise);
+        world.promises.lock().record(world, (message.group, message.to), earlier, promise);
         if is_granted {
             // A weight of 5 makes a crash five times as likely, because votes are rare.
             super::faults::maybe_crash(world, node, 5, "after a vote");

@@ -11,11 +11,22 @@ use crate::raft::{Candidacy, GroupId, ReplicaId};
 pub(in super::super) struct Promises(BTreeMap<(u64, u64), Candidacy>);
 
 impl Promises {
-    /// Records the vote in a replica's response to a candidate.
-    pub(in super::super) fn record(&mut self, world: &World, group: u64, replica: u64, promise: Candidacy) {
+    pub(in super::super) fn highest(&self, group: u64, replica: u64) -> Option<Candidacy> {
+        self.0.get(&(group, replica)).copied()
+    }
+
+    /// Records the vote in a replica's response to a candidate. `earlier` was its highest when the request arrived:
+    /// responses that wait for the same sync may leave in any order.
+    pub(in super::super) fn record(
+        &mut self,
+        world: &World,
+        (group, replica): (u64, u64),
+        earlier: Option<Candidacy>,
+        promise: Candidacy,
+    ) {
         let highest = self.0.entry((group, replica)).or_insert(promise);
-        if promise < *highest {
-            let details = format!("group {group}, replica {replica:x}: promised {highest:?}, then {promise:?}");
+        if let Some(earlier) = earlier.filter(|earlier| promise < *earlier) {
+            let details = format!("group {group}, replica {replica:x}: promised {earlier:?}, then {promise:?}");
             world.record_violation("promises_are_kept", details);
         }
         *highest = promise.max(*highest);
