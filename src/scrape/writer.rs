@@ -44,8 +44,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const WRITE_GRIDS_MS: [i64; 2] = [250, 1000];
 /// From this interval on, a target has the coarser grid.
 const LONG_INTERVAL: Duration = Duration::from_secs(10);
-const STAGGER_STEP: Duration = Duration::from_millis(200);
-const STAGGER_STEPS: u64 = 5;
+/// Nodes take turns, in cluster time, to read contested ticks.
+const TURNS: u64 = 5;
+const TURN_MS: i64 = 200;
 /// A node that is back in contact has the current list of targets after this time.
 const LIST_RECOVERY: Duration = Duration::from_secs(10);
 /// A node that resumes from a pause is back in contact within this time, unless it is cut off too.
@@ -287,7 +288,9 @@ impl<'a> Writer<'a> {
     /// losing it.
     async fn stored_ticks(&self, from: i64) -> BTreeMap<i64, bool> {
         // After two quick moves, or when a partition heals, two owners would look for the other's scrape at one moment.
-        sleep(STAGGER_STEP * (self.context.me.0 % STAGGER_STEPS) as u32).await;
+        let turn_ms = (self.context.me.0 % TURNS) as i64 * TURN_MS;
+        let wait_ms = (turn_ms - self.context.clock.now_ms()).rem_euclid(TURNS as i64 * TURN_MS);
+        sleep(Duration::from_millis(wait_ms.unsigned_abs())).await;
         for _ in 0..READ_ATTEMPTS {
             let range = TimeRange::new(from, self.context.clock.latest_ms());
             match self.context.stored.ticks(self.tenant, self.target, range).await {
