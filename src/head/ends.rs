@@ -1,7 +1,7 @@
 //! The last timestamp of each series in a flush, in eight bytes a series.
 //!
 //! *Invariants:* a series never ends too early. A collision of hashes, a rounded time or a later delete only make it
-//! seem longer. What a head remembers is not replicated state: a restored head has forgotten it.
+//! seem longer. The ends are a local cache: snapshots do not include them.
 //!
 //! *Not here:* reading the ends from a block, and what they save (`query::series_ends`).
 

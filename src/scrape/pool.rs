@@ -131,18 +131,18 @@ impl PoolTask {
             self.assign(&plan);
             loop {
                 tokio::select! {
-                                    biased;
-                                    _ = upkeep.tick() => {
-                upkeep.reset_after(until_next(UPKEEP_INTERVAL, &*self.context.clock));
-                self.upkeep();
+                    biased;
+                    _ = upkeep.tick() => {
+                        upkeep.reset_after(until_next(UPKEEP_INTERVAL, &*self.context.clock));
+                        self.upkeep();
+                    }
+                    changed = specs.changed() => match changed {
+                        Ok(()) => break,
+                        Err(_) => return Ok(()),
+                    },
+                    () = any_changed(&mut lists) => break,
+                    _ = members.changed() => self.assign(&plan),
                 }
-                                    changed = specs.changed() => match changed {
-                                        Ok(()) => break,
-                                        Err(_) => return Ok(()),
-                                    },
-                                    () = any_changed(&mut lists) => break,
-                                    _ = members.changed() => self.assign(&plan),
-                                }
                 // A certificate file may have appeared, or a task may have panicked.
                 if self.connected.is_none() || self.state.lock().owned.values().any(|owned| owned.plan.is_closed()) {
                     break;

@@ -46,7 +46,7 @@ const WRITE_GRIDS_MS: [i64; 2] = [250, 1000];
 const LONG_INTERVAL: Duration = Duration::from_secs(10);
 /// Nodes take turns, in cluster time, to read contested ticks.
 const TURNS: u64 = 5;
-const TURN_MS: i64 = 200;
+const TURN_MS: i64 = 100;
 /// A node that is back in contact has the current list of targets after this time.
 const LIST_RECOVERY: Duration = Duration::from_secs(10);
 /// A node that resumes from a pause is back in contact within this time, unless it is cut off too.

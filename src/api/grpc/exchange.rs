@@ -54,8 +54,8 @@ fn is_probe(payload: Option<&RequestPayload>) -> bool {
     matches!(payload, Some(RequestPayload::Statuses(StatusRequest { groups })) if groups.is_empty())
 }
 
-/// The requests of a stream share a task. One that waits for the lock of a head would hold up heartbeats and probes, and
-/// the peer would take this node for dead. So only those stay in that task.
+/// Answers Raft messages and probes in the stream's task, and spawns a task for any other request. That request may
+/// wait for the lock of a head, which would delay heartbeats and cause a failover.
 async fn dispatch(host: Host, roles: Arc<OnceLock<Roles>>, payload: Option<RequestPayload>) -> ResponsePayload {
     if matches!(payload, Some(RequestPayload::Raft(_) | RequestPayload::Statuses(_))) {
         return respond(&host, roles, payload).await;

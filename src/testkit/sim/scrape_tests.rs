@@ -246,8 +246,7 @@ pub async fn without_any_majority_scrapes_wait_until_the_buffer_is_full() {
     (1..=NODES).for_each(|node| cluster.isolate(node));
     wait(14).await;
     cluster.world.network.heal();
-    // For ten seconds of renewed contact, a scrape may wait for its node's turn.
-    wait(14).await;
+    wait(9).await;
     cluster.check(TARGETS, 0).await;
 
     let metrics = cluster.manager(cluster.leader()).context.metrics.clone();
