@@ -24,6 +24,7 @@
 
 mod activity;
 mod codec;
+mod commit_notices;
 mod compat;
 mod context;
 mod delivery;

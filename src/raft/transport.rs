@@ -10,18 +10,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::v2::RaftNetworkV2;
-use openraft::network::{Backoff, RPCOption};
+use openraft::network::{Backoff, RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::commit_notices;
 use super::index::GroupLog;
 use super::machine::{MachineAdapter, Snapshot};
 use super::snapshot::{SnapshotFile, Snapshots};
@@ -38,6 +42,8 @@ use crate::proto::v1::RaftMessage;
 pub(crate) type Raft = openraft::Raft<TypeConfig, MachineAdapter>;
 
 pub(crate) type OpenraftError = openraft::errors::RaftError<TypeConfig>;
+
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
 /// Assumed throughput of a slow link between nodes: about 1 MiB/s.
 const SLOW_LINK_BYTES_PER_MS: usize = 1 << 10;
@@ -340,6 +346,20 @@ impl RaftNetworkV2<TypeConfig> for Link {
         Ok(reply)
     }
 
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        // Nodes act on the state of meta and alerting without a read, so those groups announce their commits at once.
+        let (router, is_shard) = (Arc::clone(&self.router), self.group.shard().is_some());
+        let is_enabled = move || is_shard && router.state.lock().replicas.len() >= commit_notices::MIN_REPLICAS;
+        stream_append_sequential(self, commit_notices::piggyback(input, is_enabled).boxed(), option)
+    }
+
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
@@ -411,6 +431,9 @@ mod tests {
             (0..times).for_each(|_| patience.record(Duration::from_millis(waited_ms)));
             assert_eq!(patience.extend(usual).as_millis(), timeout_ms);
         }
+        patience.record(Patience::MAX);
+        patience.reset();
+        assert_eq!(patience.extend(usual), usual);
     }
 
     #[test]
