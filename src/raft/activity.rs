@@ -55,6 +55,10 @@ impl Group {
     /// Enables or disables the timers: heartbeats on a leader, the election timeout on a follower.
     pub fn set_timers_enabled(&self, enabled: bool) {
         self.inner.timers_enabled.store(enabled, Ordering::Relaxed);
+        self.set_ticks(enabled);
+    }
+
+    pub(super) fn set_ticks(&self, enabled: bool) {
         self.inner.raft.runtime_config().tick(enabled);
     }
 }

@@ -48,6 +48,9 @@ impl Host {
         }
         let is_confirmation = matches!(request, RaftRequest::Confirm(..));
         let reply = handle_request(&raft, request).await.map_err(|e| self.replica_error(group, e))?;
+        if let (RaftResponse::Append(AppendEntriesResponse::Success), Some(local_replica)) = (&reply, &local_replica) {
+            local_replica.inner.has_heard_from_leader.store(true, Ordering::Relaxed);
+        }
         // If a later leader had removed the entry, the reply would be its higher vote.
         if is_confirmation
             && reply == RaftResponse::Append(AppendEntriesResponse::Conflict)

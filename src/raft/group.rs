@@ -82,6 +82,8 @@ pub(crate) struct GroupInner {
     pub(crate) vote_requests: AtomicU64,
     /// Whether this replica sends heartbeats while it leads.
     pub(crate) timers_enabled: AtomicBool,
+    /// Whether a leader's request has succeeded since `heartbeat` last looked.
+    pub(crate) has_heard_from_leader: AtomicBool,
     /// Whether a task is retrying a leadership transfer.
     pub(crate) is_transferring: AtomicBool,
 }

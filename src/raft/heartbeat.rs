@@ -1,8 +1,8 @@
 //! Raft ticks and heartbeats. All groups led by a node send heartbeats at the same moment, so that those for one peer
 //! share a network write.
 //!
-//! *Invariants:* a group whose queue is full skips that heartbeat and never delays other groups. A single-replica group
-//! needs no timers.
+//! *Invariants:* a group whose queue is full skips that heartbeat and never delays other groups. Only a replica that
+//! misses its leader ticks.
 //!
 //! *Not here:* quiesced groups (`node::quiesce`), the shared stream to each node (`peers::exchange`).
 
@@ -16,13 +16,14 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::group::Group;
 use super::transport::Raft;
 
-/// Triggers heartbeats on every leader whose timers are enabled, until `groups` returns `None` (the host was dropped).
+/// Switches ticks, and triggers the heartbeats of leaders, until `groups` returns `None` (the host was dropped).
 pub(super) async fn run(interval: Duration, delay: Duration, groups: impl Fn() -> Option<Vec<Group>>) {
     let mut ticks = tokio::time::interval_at(Instant::now() + delay, interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         ticks.tick().await;
         let Some(groups) = groups() else { return };
+        groups.iter().for_each(|group| group.set_ticks(needs_ticks(group)));
         let needs_heartbeat = |group: &&Group| {
             group.inner.timers_enabled.load(Ordering::Relaxed) && group.is_leader() && !group.is_sole_replica()
         };
@@ -42,14 +43,12 @@ pub(super) fn is_sole_voter(raft: &Raft, replica: u64) -> bool {
         && metrics.membership_config.voter_ids().any(|id| id == replica)
 }
 
-/// Disables ticks while the replica leads a single-replica group, where they would only cost CPU time.
-pub(super) async fn tick_while_replicated(raft: Raft, replica: u64) {
-    let mut changes = raft.server_metrics();
-    loop {
-        let leads_alone = is_sole_voter(&raft, replica) && raft.is_leader();
-        raft.runtime_config().tick(!leads_alone);
-        if changes.changed().await.is_err() {
-            return;
-        }
-    }
+/// Ticks only start elections, and cost more than heartbeats. A follower that has heard from its leader since the last
+/// call can do without them until the next: it campaigns only after the leader's lease and an election timeout, each
+/// of which is longer than the heartbeat interval.
+pub(super) fn needs_ticks(group: &Group) -> bool {
+    let has_heard = group.inner.has_heard_from_leader.swap(false, Ordering::Relaxed);
+    let is_awake = || group.inner.timers_enabled.load(Ordering::Relaxed) || group.is_sole_replica();
+    // A full disk takes no vote, and the ticks would pile up behind it.
+    !has_heard && !group.is_leader() && is_awake() && !group.is_stalled()
 }

@@ -23,7 +23,7 @@ use tokio::task::JoinHandle;
 use super::context::LogContext;
 use super::error::RaftError;
 use super::group::{self, Group};
-use super::heartbeat::{self, is_sole_voter, tick_while_replicated};
+use super::heartbeat::{self, is_sole_voter};
 use super::index::GroupLog;
 use super::log::Log;
 use super::machine::MachineAdapter;
@@ -252,12 +252,13 @@ impl Host {
             inner.router.register(id, log.replica, raft.clone());
             let group = Group {
                 inner: Arc::new(group::GroupInner {
-                    raft: raft.clone(),
+                    raft,
                     log,
                     shared: inner.shared.clone(),
                     applied,
                     vote_requests: AtomicU64::new(0),
                     timers_enabled: AtomicBool::new(true),
+                    has_heard_from_leader: AtomicBool::new(false),
                     is_transferring: AtomicBool::new(false),
                     router: inner.router.clone(),
                     inflight: inner.inflight.clone(),
@@ -272,7 +273,6 @@ impl Host {
                 group.shutdown().await;
                 return Err(e);
             }
-            spawn(tick_while_replicated(raft, group.inner.log.replica));
             Ok(group)
         })
     }
@@ -454,10 +454,12 @@ fn raft_config(options: &HostOptions) -> Result<Config, RaftError> {
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: u64::MAX,
         max_payload_entries: 4096,
+        // After saving a vote, the core sends to this queue itself. If ticks had filled it, it would wait for ever.
+        notification_channel_size: Some(1 << 28),
         enable_pre_vote: Some(true),
         // A restarted leader that resumed its old term could serve reads from a regressed state.
         enable_leader_restore: Some(false),
-        // Single-replica groups need no ticks; `tick_while_replicated` enables them for the other groups.
+        // The `heartbeat` module enables the ticks of the replicas that need them.
         enable_tick: false,
         ..Config::default()
     };
@@ -484,7 +486,7 @@ async fn activate(group: &Group, members: Option<BTreeMap<u64, Peer>>) -> Result
         }
     };
     if !is_sole_replica {
-        raft.runtime_config().tick(true);
+        group.set_ticks(true);
         return Ok(());
     }
     // Nothing but a slow disk or processor can delay this election, so it has no deadline.
