@@ -63,8 +63,10 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
 const MANY_WINDOWS: usize = 256;
 
 /// A close locks its shard while it visits every series. Without a rest after it, a write would follow the closes from
-/// shard to shard, and wait for them all.
-const SERIES_PER_REST_MS: usize = 2000;
+/// shard to shard, and wait for them all. The rest is twice as long as the close, so it grows on a busy node.
+const MAX_REST: Duration = Duration::from_secs(1);
+/// The close of a smaller shard takes mostly the time of its replication.
+const MIN_SERIES_TO_REST: usize = 2000;
 
 /// How often to check whether the log has been synced.
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -252,11 +254,12 @@ impl Flusher {
             if let Some(entry) = shard.upgrade_entry(level) {
                 self.propose_entry(shard, entry).await?;
             }
+            let started_at = self.clock.monotonic();
             self.propose_entry(shard, close_entry(*start)).await?;
             crash::point("flush-closed");
             let series = shard.state.lock_read().head.stats().series;
-            if series >= SERIES_PER_REST_MS {
-                tokio::time::sleep(Duration::from_millis((series / SERIES_PER_REST_MS) as u64)).await;
+            if series >= MIN_SERIES_TO_REST {
+                tokio::time::sleep(MAX_REST.min(self.clock.monotonic().saturating_sub(started_at) * 2)).await;
             }
         }
         Ok(())
