@@ -1,7 +1,7 @@
 //! A pool of decoders, so that requests reuse their memory.
 //!
-//! *Invariants:* the pool keeps at most `max_idle` decoders, none larger than [`MAX_POOLED_BYTES`], so a huge request
-//! does not pin its memory.
+//! *Invariants:* the pool keeps at most `max_idle` decoders of each size, none larger than [`MAX_POOLED_BYTES`], so a
+//! huge request does not pin its memory.
 //!
 //! *Not here:* how many requests may run at once (`api`).
 
@@ -19,18 +19,25 @@ const MAX_POOLED_BYTES: usize = 8 << 20;
 #[derive(Clone)]
 pub struct DecoderPool {
     decoders: Arc<Mutex<Vec<Decoder>>>,
+    /// For forwarded rows, which are many and small. In one list, every decoder would grow to the size of a request.
+    small_decoders: Arc<Mutex<Vec<Decoder>>>,
     max_idle: usize,
 }
 
 impl DecoderPool {
     pub fn new(max_idle: usize) -> Self {
-        Self { decoders: Arc::default(), max_idle }
+        Self { decoders: Arc::default(), small_decoders: Arc::default(), max_idle }
     }
 
     /// Returns an idle decoder, or a new one.
     pub fn take(&self) -> PooledDecoder {
         let decoder = self.decoders.lock().pop().unwrap_or_default();
         PooledDecoder { decoder, pool: self.clone() }
+    }
+
+    /// Like [`Self::take`], for one shard's part of a request.
+    pub(crate) fn take_small(&self) -> PooledDecoder {
+        Self { decoders: Arc::clone(&self.small_decoders), ..self.clone() }.take()
     }
 }
 
@@ -71,6 +78,14 @@ impl Drop for PooledDecoder {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn requests_do_not_grow_the_decoders_of_forwarded_rows() {
+        let pool = DecoderPool::new(2);
+        pool.take_small().batch.labels.reserve_exact(100);
+        pool.take().batch.labels.reserve_exact(9000);
+        assert_eq!([pool.take_small(), pool.take()].map(|decoder| decoder.batch.labels.capacity()), [100, 9000]);
+    }
 
     #[test]
     fn drops_surplus_and_oversized_decoders() {

@@ -74,7 +74,7 @@ impl Ingest {
         permit.grow(rows.batch_bytes()).map_err(|e| failure(&e))?;
         let tenant = TenantId::new(rows.tenant()).map_err(|e| Failure::new(FailureKind::Invalid, e))?;
         let (kind, out_of_order_ms) = (rows.kind(), rows.out_of_order_ms());
-        let mut decoder = self.decoders.take();
+        let mut decoder = self.decoders.take_small();
         rows.decode(&mut decoder.batch).map_err(malformed)?;
         let (batch, map) = (&decoder.batch, state.tenant_map(map, &tenant));
         if batch.series.iter().any(|row| map.shard_of(row.hash) != shard.id) {
