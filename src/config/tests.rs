@@ -126,6 +126,24 @@ fn a_misspelt_retention_override_keeps_the_samples() {
 }
 
 #[test]
+fn a_retention_at_the_wrong_depth_keeps_the_samples() {
+    let file = |overrides: &str| read(&format!("limits: {{retention: 1d}}\noverrides: {{{overrides}}}\n"));
+    for overrides in [
+        "t: {limits: {retention: 10y}}",
+        "t: {compactor: [{blocks: {retenton: 10y}}]}",
+        "other: {retention: 1d, t: {retention: 10y}}",
+        "tenants: {t: {<<: {compactor_blocks_retention_period: 10y}}}",
+    ] {
+        let (config, warnings) = file(overrides).unwrap();
+        let retentions = ["t", "other"].map(|name| config.limits_of(&TenantId::new(name).unwrap()).retention_ms());
+        assert_eq!(retentions, [None, Some(86_400_000)], "{overrides}");
+        assert!(warnings.iter().any(|w| w.contains("overrides of t:") && w.contains("do not expire")), "{warnings:?}");
+    }
+    let error = file("t: {retention: 1d, limits: {retention_rules: [{match: up, keep: 1y}]}}").unwrap_err();
+    assert!(error.contains("line 2") && error.contains("limits.retention_rules"), "{error}");
+}
+
+#[test]
 fn overrides_inherit_the_limits_of_the_file() {
     let text = "overrides:\n  team-a:\n    max_global_series_per_user: 5\n    ruler_evaluation_delay_duration: 7\n\
                 limits:\n  max_label_value_length: 99\n";

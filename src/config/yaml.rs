@@ -16,7 +16,7 @@ use super::section::SettingsSection;
 use super::value::LIST_SEPARATOR;
 use super::{Config, Limits, keys_of, set_in, syntax, unknown_key_message};
 use crate::model::TenantId;
-use crate::yaml::{Documents, Entry};
+use crate::yaml::{Documents, Entry, YamlNode};
 
 #[derive(Debug)]
 pub(super) struct ParsedConfig {
@@ -80,7 +80,9 @@ pub(super) fn apply_overrides(
             let message = unknown_key_message(&key, &known_keys);
             // Reject a misspelt `retention_rules` or `retention_1h`: ignoring it could delete the samples that it was
             // meant to keep.
-            if [RULES_KEY, "retention_1h"].iter().any(|name| strsim::damerau_levenshtein(&key, name) <= 2) {
+            let is_like =
+                |name: &&str| key.split('.').chain([&*key]).any(|part| strsim::damerau_levenshtein(part, name) <= 2);
+            if [RULES_KEY, "retention_1h"].iter().any(is_like) {
                 return Err(format!("line {line}: overrides of {tenant}: {message}"));
             }
             let mut warning = format!("line {line}: overrides of {tenant}: {message} (ignored)");
@@ -223,6 +225,7 @@ impl RawConfig {
             let entry = Entry { key: canonical_name(entry.key), ..entry };
             let setting = format!("limits.{}", entry.key);
             let text = match self.knows(&setting) {
+                false if self.add_nested_retentions(&mut vec![tenant.key, entry.key], entry.value, entry.line) => None,
                 // In a Mimir file, the value of an unknown limit may be a list or a map.
                 false => Some(String::new()),
                 // As in Mimir, null keeps the default.
@@ -231,6 +234,25 @@ impl RawConfig {
             };
             self.add(Some(tenant.key.to_owned()), entry, text)
         })
+    }
+
+    /// Looks for retentions below an unknown limit, and returns whether there are any. Each key on the way to one may be
+    /// the tenant that it is meant for, at the wrong indentation, so each gets it as an unknown limit.
+    fn add_nested_retentions<'a>(&mut self, path: &mut Vec<&'a str>, node: &'a YamlNode, line: usize) -> bool {
+        let before = self.entries.len();
+        for item in node.items().unwrap_or_default() {
+            self.add_nested_retentions(path, item, line);
+        }
+        for (key, value) in node.entries() {
+            for tenant in path.iter().filter(|name| resembles_retention(key) && TenantId::new(name).is_ok()) {
+                let (tenant, key) = (Some((*tenant).to_owned()), format!("{}.{key}", path[1..].join(".")));
+                self.entries.push(RawSetting { tenant, key, text: String::new(), line: line as u64 });
+            }
+            path.push(key);
+            self.add_nested_retentions(path, value, line);
+            path.pop();
+        }
+        self.entries.len() > before
     }
 
     /// Rejects a limit set under both its Mimir name and its Metrolith name. Otherwise one of the two values would
