@@ -361,10 +361,15 @@ impl Config {
         TenantId::new(&self.rule_files_tenant).unwrap_or_else(|_| TenantId::anonymous())
     }
 
+    /// The bucket of a new cluster that is told none.
+    pub(crate) fn default_bucket(&self) -> Result<String, Error> {
+        bucket_url(&format!("file://{}", self.data_dir.join("bucket").display()))
+    }
+
     /// Fills in the defaults that depend on other settings or on the host.
     fn fill_defaults(&mut self) -> Result<(), Error> {
         if self.bucket.is_empty() && self.join.is_empty() {
-            self.bucket = format!("file://{}", self.data_dir.join("bucket").display());
+            self.bucket = self.default_bucket()?;
         }
         self.bucket = bucket_url(&self.bucket)?;
         let peers = self.join.split([',', value::LIST_SEPARATOR]).map(str::trim).filter(|peer| !peer.is_empty());

@@ -7,6 +7,7 @@
 //! - A cluster member does not start if its bucket is an empty directory, which may be the mount point of an unmounted
 //!   disk. The node would flush into that directory and drop the data from its log. Mounting the disk later would
 //!   then hide the only copy.
+//! - A node does not start if it is told a bucket that its cluster does not own. It may be a copy of another node.
 //! - A cluster is never bootstrapped on another cluster's bucket, because that cluster would delete the new files.
 //!
 //! *Not here:* the owner marker (`store::owner`).
@@ -43,10 +44,24 @@ pub(super) async fn open(config: &Config, identity: Option<&NodeIdentity>) -> an
         if is_owned_by(&config.bucket, &me.cluster).await {
             return Ok(Bucket::open(&config.bucket).map_err(config_error)?);
         }
-        let (used, ignored) = (&me.bucket, &config.bucket);
-        tracing::warn!(used, ignored, "setting bucket ignored: its value or default is not this cluster's bucket");
+        let (own, told, cluster) = (&me.bucket, &config.bucket, &me.cluster);
+        if *told == config.default_bucket()? {
+            tracing::warn!(used = own, "setting bucket: the default is not this cluster's bucket, and is not used");
+        } else if normalised(told) != normalised(own) {
+            bail!(
+                "setting bucket: {told} is unavailable, or is not the bucket of cluster {cluster}. The data directory \
+                 belongs to that cluster, which uses {own}. If this node is a copy of another, start it with an empty \
+                 data directory. Otherwise correct the setting, or see \"Move data\" in docs/backup.md"
+            );
+        }
     }
     Ok(Bucket::open(&me.bucket).map_err(config_error)?)
+}
+
+/// Another spelling of its own bucket must not keep a node from starting while that bucket is unavailable.
+fn normalised(url: &str) -> String {
+    let url = percent_encoding::percent_decode_str(url.trim_end_matches('/')).decode_utf8_lossy();
+    url.replace("s3a://", "s3://").replace("azure://", "az://")
 }
 
 /// Whether the bucket's owner marker names `cluster`.
@@ -137,7 +152,7 @@ pub(super) async fn probe(bucket: &Bucket, config: &Config, cluster_exists: bool
     match owner.filter(|_| !cluster_exists) {
         Some(owner) if owner == config.take_over_bucket => {
             tracing::warn!(bucket = url, former_cluster = owner, "taking over the bucket");
-            bucket.delete(&layout::OWNER.into()).await.with_context(|| format!("take over bucket {url}"))
+            bucket.depose_owner().await.with_context(|| format!("take over bucket {url}"))
         }
         Some(owner) => bail!(
             "bucket {url} belongs to cluster {owner}, and two clusters on one bucket destroy each other's data. \
@@ -214,6 +229,14 @@ mod tests {
         verify_owner(&bucket, "a", false).await.unwrap();
         let foreign = verify_owner(&bucket, "b", false).await.unwrap_err().to_string();
         assert!(foreign.contains("belongs to cluster a"), "{foreign}");
+    }
+
+    #[test]
+    fn spellings_of_one_bucket_are_equal() {
+        assert_eq!(
+            ["s3a://b/p/", "file:///a%20b", "s3://b/q"].map(normalised),
+            ["s3://b/p", "file:///a b", "s3://b/q"]
+        );
     }
 
     #[tokio::test]

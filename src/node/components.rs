@@ -224,6 +224,7 @@ impl Components {
         background.spawn_boxed(announcer.run());
         startup::unless_failed(&host, &rejection, startup::wait_until_member(&meta, &me, &clock)).await??;
         let (bucket, me) = bucket::resolve_location(&config, bucket, me, &meta).await?;
+        let bucket = bucket.fenced(&me.cluster);
         meta::tenant_limits::publish(&meta.views, &config);
         background.spawn_boxed(meta::tenant_limits::follow(meta.views.clone(), config.clone()));
         Ok(Self {

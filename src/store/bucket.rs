@@ -40,6 +40,7 @@ use object_store::{
 
 use super::error::Error;
 use super::fail_fast::FailFastStore;
+use super::fence::Fence;
 use super::layout;
 use super::mounted::MountedStore;
 use super::transport::{Connector, RequestCounts};
@@ -79,6 +80,7 @@ pub struct Bucket {
     fail_fast: Arc<dyn ObjectStore>,
     url: Arc<str>,
     counts: RequestCounts,
+    pub(super) fence: Option<Arc<Fence>>,
 }
 
 impl Bucket {
@@ -136,7 +138,7 @@ impl Bucket {
             true => Arc::clone(&store),
             false => Arc::new(FailFastStore::over(Arc::clone(&store), Arc::clone(&url))),
         };
-        Self { store, fail_fast, url, counts: RequestCounts::default() }
+        Self { store, fail_fast, url, counts: RequestCounts::default(), fence: None }
     }
 
     /// Returns a handle for queries: a stalled read fails quickly, with an error that names the bucket.
@@ -173,6 +175,7 @@ impl Bucket {
     fn putting<'a>(&'a self, key: &'a Path, bytes: Bytes) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             if bytes.len() <= MULTIPART_BYTES {
+                self.check_fence(key).await.map_err(|e| Error::bucket("put", key, e))?;
                 let result = self.store.put(key, PutPayload::from_bytes(bytes)).await;
                 return result.map(drop).map_err(|e| Error::bucket("put", key, e));
             }
@@ -193,6 +196,7 @@ impl Bucket {
         parts: impl Iterator<Item = Result<Bytes, E>>,
     ) -> Result<(), E> {
         let bucket_error = |e| E::from(Error::bucket("put", key, e));
+        self.check_fence(key).await.map_err(bucket_error)?;
         let upload = self.store.put_multipart(key).await.map_err(bucket_error)?;
         let mut upload = WriteMultipart::new_with_chunk_size(upload, Self::PART_BYTES);
         for part in parts {
@@ -212,6 +216,7 @@ impl Bucket {
 
     /// Writes an object only if it does not exist. Not every store enforces this; see [`ConditionalPut`].
     pub async fn create(&self, key: &Path, bytes: Bytes) -> Result<(), object_store::Error> {
+        self.check_fence(key).await?;
         let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
         let result = self.store.put_opts(key, PutPayload::from_bytes(bytes), options).await;
         result.map(drop).map_err(|e| match e {
@@ -300,6 +305,7 @@ impl Bucket {
 
     /// Deletes an object. A missing object is not an error.
     pub async fn delete(&self, key: &Path) -> Result<(), Error> {
+        self.check_fence(key).await.map_err(|e| Error::bucket("delete", key, e))?;
         match self.store.delete(key).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(e) => Err(Error::bucket("delete", key, e)),

@@ -29,6 +29,7 @@ pub mod error;
 pub(crate) mod fail_fast;
 #[doc(hidden)]
 pub mod faulty;
+mod fence;
 pub(crate) mod fetch_stats;
 #[doc(hidden)]
 pub mod gc;

@@ -48,6 +48,36 @@ async fn a_node_refuses_an_old_copy_of_its_data_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_told_another_bucket_does_not_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let [own, other] = ["own", "other"].map(|name| dir.path().join(name).display().to_string());
+    TestNode::start_with(dir.path(), &[("bucket", &own)], &[]).await.stop().await;
+    let error = TestNode::try_start(dir.path(), &[("bucket", &other)], &[]).await.err().expect("started").to_string();
+    assert!(error.contains(&own) && error.contains(&other), "{error}");
+    // A node that is told no bucket keeps its own.
+    TestNode::start(dir.path()).await.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_former_owner_keeps_its_samples_out_of_the_bucket() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, bucket) = (TestNode::start(dir.path()).await, dir.path().join("data/bucket"));
+    let marker = bucket.join("_metrolith/cluster");
+    let owner = fs::read(&marker).unwrap();
+    fs::write(&marker, "successor").unwrap();
+    // Outlasts the permission to write that the start may have got.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(node.write_as("a", vec![metric("up", &[(now_ms() - 60_000, 1.0)])]).await.status, 204);
+    let reply = node.post_form("admin/flush", &[]).await;
+    assert!(reply.status == 503 && reply.body.contains("successor has taken over"), "{} {}", reply.status, reply.body);
+    assert!(!bucket.join("tables/a").exists());
+    fs::write(&marker, owner).unwrap();
+    node.store_sample("a", 1000).await;
+    assert_eq!(node.count_stored("a").await, Ok(2));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn answers_carry_a_warning_until_the_node_has_compared_itself_with_the_bucket() {
     let dir = tempfile::tempdir().unwrap();
     TestNode::start(dir.path()).await.stop().await;
