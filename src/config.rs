@@ -24,6 +24,7 @@
 pub(crate) mod alerting;
 pub(crate) mod alertmanager;
 pub(crate) mod api_limits;
+mod archive;
 mod compat;
 pub(crate) mod container;
 pub(crate) mod de;
@@ -38,6 +39,7 @@ mod inline;
 pub(crate) mod live;
 pub(crate) mod otlp;
 mod paths;
+mod read_only;
 pub(crate) mod relabel;
 pub(crate) mod retention;
 mod roles;
@@ -206,7 +208,7 @@ impl Config {
         };
         config.reject_tildes().map_err(with_origin)?;
         config.fill_defaults().and_then(|()| config.validate()).map_err(with_origin)?;
-        if let Some((path, raw)) = file.zip(scraping) {
+        if let Some((path, raw)) = file.zip(scraping).filter(|_| !config.read_only) {
             let (jobs, job_warnings) = raw.load(path, &config.scrape_tenant, variables)?;
             config.scraping = jobs;
             warnings.extend(job_warnings);
@@ -368,6 +370,7 @@ impl Config {
 
     /// Fills in the defaults that depend on other settings or on the host.
     fn fill_defaults(&mut self) -> Result<(), Error> {
+        self.apply_read_only()?;
         if self.bucket.is_empty() && self.join.is_empty() {
             self.bucket = self.default_bucket()?;
         }

@@ -68,6 +68,8 @@ pub(crate) mod alerting;
 
 pub(crate) mod scrape;
 
+pub(crate) mod recovery;
+
 pub(crate) mod health;
 
 // Entry points.

@@ -17,6 +17,7 @@
 mod alertmanager;
 mod amnesia;
 mod announce;
+mod archive;
 mod background;
 mod bootstrap;
 mod bucket;
@@ -29,11 +30,13 @@ mod data_dir;
 mod eraser;
 mod external_url;
 mod failover;
+mod fitness;
 mod health;
 pub(crate) mod identity;
 mod joining;
 mod prober;
 mod quiesce;
+mod read_only;
 mod reconciler;
 pub(crate) mod repair;
 mod replacement;
@@ -45,6 +48,7 @@ mod scraping;
 mod stalls;
 mod startup;
 mod stateless;
+pub(crate) mod survivor;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -70,6 +74,8 @@ use crate::model::NodeId;
 use crate::peers::tls::Tls;
 use crate::query::Queries;
 use crate::raft::{Group, Host};
+use crate::recovery::Recovery;
+use crate::recovery::key::Key;
 use crate::scrape;
 use crate::store::cache::CachedStore;
 use crate::telemetry;
@@ -96,6 +102,21 @@ pub struct PermanentFailure(String);
 
 /// Runs a node until it receives a stop signal or fails.
 pub async fn run(config: LiveConfig, metrics: telemetry::RootRegistry) -> anyhow::Result<()> {
+    let (data_dir, had_diverged) = (config.data_dir.clone(), amnesia::has_diverged(&config.data_dir));
+    let outcome = serve(config, metrics).await;
+    if !had_diverged
+        && amnesia::has_diverged(&data_dir)
+        && let Err(e) = amnesia::save_diverged(&data_dir).await
+    {
+        tracing::error!(
+            error = format!("{e:#}"),
+            "cannot hand this node's samples to the cluster: run `metrolith import`"
+        );
+    }
+    outcome
+}
+
+async fn serve(config: LiveConfig, metrics: telemetry::RootRegistry) -> anyhow::Result<()> {
     let (mut stop, data_dir) = (std::pin::pin!(background::stop_signal()), config.data_dir.clone());
     let mut node = tokio::select! {
         signal = &mut stop => {
@@ -189,6 +210,58 @@ fn invalid_web_config(error: http::WebError) -> config::Error {
     config::Error::InvalidSetting { key: "web_config_file".into(), message: error.to_string() }
 }
 
+/// The roles that store and read samples.
+struct Storage {
+    roles: RunningRoles,
+    cache: CachedStore,
+    recovery: Arc<Recovery>,
+    had_bucket: bool,
+}
+
+async fn start_storage(
+    components: &Components,
+    router: &StartupRouter,
+    rejection: &Arc<SetOnce<String>>,
+    background: &mut JoinSet<()>,
+) -> anyhow::Result<Storage> {
+    let shards = with_progress(&components.host, router, components.start_shards(background)).await?;
+    components.watch_flushes(&shards, rejection, background);
+    components.exit_on_take_over(rejection, background);
+    components.persist_horizons(background);
+    let cache = components.cache().await?;
+    let roles = components.start_roles(&shards, Some(cache.clone()), background)?;
+    components.monitor_ingest(&roles.ingest, background);
+    let recovery = components.start_archive(&roles.ingest, background);
+    let had_bucket =
+        startup::unless_failed(&components.host, rejection, components.await_replay(&recovery, router)).await??;
+    Ok(Storage { roles, cache, recovery, had_bucket })
+}
+
+fn routes(
+    components: &Components,
+    roles: RunningRoles,
+    rules: http::RulerHandles,
+    telemetry: telemetry::Metrics,
+    ready: &Arc<Readiness>,
+) -> Router {
+    let (shards, RunningRoles { ingest, queries, compactor }) = (roles.ingest.flusher.shards.clone(), roles);
+    http::router(Arc::new(AppState {
+        ingest,
+        compactor,
+        import_permits: Arc::new(tokio::sync::Semaphore::new(http::MAX_CONCURRENT_IMPORTS)),
+        event_streams: http::EventStreams::default(),
+        queries,
+        shards,
+        host: components.host.clone(),
+        cluster: components.meta.clone(),
+        rules,
+        telemetry,
+        ready: Arc::clone(ready),
+        process_info: components.process_info(),
+        admin: components.config.enable_admin_api,
+    }))
+}
+
 /// A running node.
 pub struct RunningNode {
     host: Host,
@@ -220,6 +293,8 @@ impl RunningNode {
         // Without a handler, SIGHUP ends the process. A SIGHUP during start-up triggers a reload afterwards.
         let hangups = signal(SignalKind::hangup()).context("install the SIGHUP handler")?;
         let lock = data_dir::DataDirLock::acquire(&config.data_dir)?;
+        let is_new = !config.data_dir.join(startup::RAFT_DIR).exists();
+        Key::read(&config.archive.key_file).map_err(|e| PermanentFailure(e.to_string()))?;
         let web = WebConfig::start(&config.web_config_file, root.modules()).await.map_err(invalid_web_config)?;
         let (startup_router, stop_http, http, address) = listen(&config, web.clone()).await?;
         let (metrics, mut background, rejection) = (Metrics::register(root.modules()), JoinSet::new(), Arc::default());
@@ -227,39 +302,23 @@ impl RunningNode {
         let components = Components::open(config, clock, metrics, tls, Arc::clone(&rejection), &mut background).await?;
         let rollback_check = components.begin_rollback_check(&rejection, &mut background).await?;
         components.start_clock_sync(cluster_clock, &mut background);
-        let shards = with_progress(&components.host, &startup_router, components.start_shards(&mut background)).await?;
-        components.watch_flushes(&shards, &rejection, &mut background);
-        components.persist_horizons(&mut background);
-        let cache = components.cache().await?;
-        let roles = components.start_roles(&shards, Some(cache.clone()), &mut background)?;
-        let RunningRoles { ingest, queries, compactor } = roles.clone();
-        components.monitor_ingest(&ingest, &mut background);
+        let Storage { roles, cache, recovery, had_bucket } =
+            start_storage(&components, &startup_router, &rejection, &mut background).await?;
+        let (RunningRoles { ingest, queries, .. }, shards) = (roles.clone(), roles.ingest.flusher.shards.clone());
         let registry = root.unprefixed();
         components.metrics.alerting.register_prometheus_names(registry);
-        let rules = components.start_rules(&ingest, &queries, shards.clone(), hangups, web.clone(), &mut background)?;
+        let rules = components.start_rules(&ingest, &queries, shards, hangups, web.clone(), &mut background)?;
         let scrape = components.start_scraping(&rules.context, scraping::over_http(), registry, &mut background)?;
         let dispatcher = components.start_alertmanager(&rules.context, over_network(), registry, &mut background);
-        components.start_health((&roles, &rules, &scrape), web, root.modules(), &mut background);
+        components.start_health((&roles, &rules, &scrape), (web, &recovery), root.modules(), &mut background);
         let telemetry = root.finish();
         components.start_self_monitoring(&ingest, &telemetry, &mut background);
         let (ready, notifier) = (Arc::new(Readiness::default()), Arc::clone(&rules.context.notifier));
         components.refresh_limits().await;
-        let routes = http::router(Arc::new(AppState {
-            ingest: Arc::clone(&ingest),
-            compactor,
-            import_permits: Arc::new(tokio::sync::Semaphore::new(http::MAX_CONCURRENT_IMPORTS)),
-            event_streams: http::EventStreams::default(),
-            queries: Arc::clone(&queries),
-            shards,
-            host: components.host.clone(),
-            cluster: components.meta.clone(),
-            rules,
-            telemetry,
-            ready: Arc::clone(&ready),
-            process_info: components.process_info(),
-            admin: components.config.enable_admin_api,
-        }));
+        let fitness = components.fitness(&recovery, Arc::clone(&rules.context.liveness), &ready, (is_new, had_bucket));
+        let routes = routes(&components, roles, rules, telemetry, &ready).layer(Extension(recovery));
         startup_router.open(with_extensions(routes, &scrape, dispatcher.as_ref()));
+        background.spawn_boxed(fitness.run());
         components.catch_up_and_check(rollback_check, &rejection, &mut background).await?;
         alertmanager::check_file(dispatcher.as_deref()).await?;
         log_start(&components, address, started_at);

@@ -42,6 +42,12 @@ pub(crate) mod alerting {
     include!(concat!(env!("OUT_DIR"), "/metrolith.v1.alerting.rs"));
 }
 
+/// The objects of the archive.
+#[allow(clippy::all, clippy::pedantic, unreachable_pub)]
+pub(crate) mod archive {
+    include!(concat!(env!("OUT_DIR"), "/metrolith.v1.archive.rs"));
+}
+
 /// The Alertmanager's commands and snapshot section.
 #[allow(clippy::all, clippy::pedantic, unreachable_pub)]
 pub(crate) mod alertmanager {

@@ -33,6 +33,20 @@ groups:
         annotations:
           summary: "shards have too few replicas; another failure may stop them"
           runbook_url: docs/runbook.md#metrolithreplicasmissing
+      - alert: MetrolithReplicationLow
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="replication_low"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the cluster keeps fewer copies than its settings ask"
+          runbook_url: docs/runbook.md#metrolithreplicationlow
+      - alert: MetrolithZoneHoldsMajority
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="zone_holds_majority"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "losing one zone would stop the cluster"
+          runbook_url: docs/runbook.md#metrolithzoneholdsmajority
       - alert: MetrolithNetworkDegraded
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="network_degraded"}) == 1
         for: 5m
@@ -95,6 +109,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no disk space for its write-ahead log"
           runbook_url: docs/runbook.md#metrolithlogstalled
+      - alert: MetrolithDiskHung
+        expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="disk_hung"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "the disk of {{ $labels.node_name }} does not answer"
+          runbook_url: docs/runbook.md#metrolithdiskhung
       - alert: MetrolithDiskLow
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="disk_low"}) == 1
         for: 5m
@@ -170,6 +191,34 @@ groups:
         annotations:
           summary: "a block in the bucket cannot be read; see the logs of {{ $labels.instance }} for its name"
           runbook_url: docs/runbook.md#metrolithblockunreadable
+      - alert: MetrolithTableUnreadable
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="table_unreadable"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "a tenant's table cannot be read"
+          runbook_url: docs/runbook.md#metrolithtableunreadable
+      - alert: MetrolithHistoryRemoved
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="history_removed"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a new retention has removed history"
+          runbook_url: docs/runbook.md#metrolithhistoryremoved
+      - alert: MetrolithArchiveIncomplete
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="archive_incomplete"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a restore from the bucket would lack something"
+          runbook_url: docs/runbook.md#metrolitharchiveincomplete
+      - alert: MetrolithRestoreIncomplete
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="restore_incomplete"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "samples or receivers in the archive are not restored"
+          runbook_url: docs/runbook.md#metrolithrestoreincomplete
       - alert: MetrolithRuleEvaluationsFail
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="rules_failing"}) == 1
         for: 5m

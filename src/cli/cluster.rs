@@ -17,6 +17,7 @@
 //! *Not here:* validation of changes (`api::http::status::cluster`, `meta::state`).
 
 mod progress;
+mod recover;
 mod table;
 mod view;
 
@@ -91,7 +92,7 @@ enum Command {
         /// Remove nodes even if replicas are still placed on them; for machines that are permanently lost
         #[arg(long)]
         force: bool,
-        /// Abandon unavailable shards and lose the data that only they hold; other shards take over their series. List
+        /// Abandon unavailable shards, after saving what living replicas and the archive hold of them. List
         /// all lost nodes. Shards may have fewer copies afterwards
         #[arg(long, requires = "force")]
         lose_data: bool,
@@ -102,6 +103,18 @@ enum Command {
     },
     /// Flush in-memory samples to the bucket on all nodes, for example before a backup or to read them with other tools
     Flush,
+    /// Change the number of copies of each shard
+    Replication {
+        /// 1, 3, 5 or 7
+        copies: u32,
+        /// Confirm a lower number
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Make a new cluster of one stopped node, after a majority is lost for good
+    Recover(recover::Args),
     /// Start a new epoch with a different number of shards
     Reshard {
         /// New number of shards
@@ -165,6 +178,13 @@ impl ClusterClient {
                 print(&format!("removed from the cluster: {}. Removed nodes can now be stopped\n", nodes.join(", ")))?;
                 self.report_progress(ChangeGoal::InPlace, wait, ALL_IN_PLACE).await
             }
+            Command::Replication { copies, yes, wait } => {
+                self.change("replication", vec![("copies", copies.to_string()), ("fewer_copies", yes.to_string())])
+                    .await?;
+                print(&format!("shards get {copies} copies, given enough nodes: set `replication` to match\n"))?;
+                self.report_progress(ChangeGoal::InPlace, wait, "all replicas that the nodes allow are in place").await
+            }
+            Command::Recover(args) => recover::run(&args).await,
             Command::Flush => {
                 self.change("flush", Vec::new()).await?;
                 print("all samples written so far are in the bucket\n")
@@ -221,7 +241,9 @@ impl ClusterClient {
         let url = format!("{}/api/v1/{path}", self.url);
         let timeout = match form {
             None => STATUS_TIMEOUT,
-            Some(_) if path.ends_with("/flush") => FLUSH_TIMEOUT,
+            Some(ref form) if path.ends_with("/flush") || form.contains(&("lose_data", true.to_string())) => {
+                FLUSH_TIMEOUT
+            }
             Some(_) => CHANGE_TIMEOUT,
         };
         let client = server::client(&self.url)?.timeout(timeout).build()?;

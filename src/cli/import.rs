@@ -14,7 +14,9 @@
 //!
 //! *Not here:* the formats (`transfer`), the node's side (`ingest::import`).
 
+pub(super) mod backup;
 mod blocks;
+pub(super) mod data_dir;
 mod dumps;
 mod generated;
 mod rollup_file;
@@ -38,6 +40,7 @@ use super::server::{RetryingClient, ServerArgs};
 use super::units;
 use crate::ingest::import::{ImportedBlock, Registration};
 use crate::model::{Labels, LabelsBuilder, TimeRange};
+use crate::node::survivor::Survivor;
 use blocks::{BlockUploader, ImportCounts};
 use source::{ImportSource, SourceSummary, id_of};
 
@@ -71,7 +74,8 @@ enum FileFormat {
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Args {
-    /// TSDB blocks, directories or buckets (s3://…, gs://…, az://…) that hold them, or files
+    /// TSDB blocks, directories or buckets (s3://…, gs://…, az://…) that hold them, files, or the data
+    /// directories of stopped nodes
     #[arg(value_name = "SOURCE", required_unless_present = "generate")]
     sources: Vec<String>,
     #[command(flatten)]
@@ -103,6 +107,12 @@ pub(super) struct Args {
     /// Directory for the download of blocks from a bucket [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
+    /// Also add the rule groups, receivers, silences, limits and pushed groups that the cluster lacks
+    #[arg(long, help_heading = "Data directories of nodes")]
+    with_settings: bool,
+    /// Import samples even if the table's log no longer tells whether they were deleted
+    #[arg(long, help_heading = "Data directories of nodes")]
+    with_deleted: bool,
     /// Instead of reading sources, generate this many series of counters and gauges, to try out long queries
     #[arg(long, value_name = "SERIES", conflicts_with = "sources", help_heading = "Generated data")]
     generate: Option<u32>,
@@ -131,6 +141,9 @@ impl Args {
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     let client = RetryingClient::new(&args.server, &runtime)?;
+    if args.sources.iter().any(|source| Survivor::is_data_dir(Path::new(source))) {
+        return data_dir::import_all(args, &client);
+    }
     let mut imported = BTreeSet::new();
     loop {
         match import_pending(args, &runtime, &client, &mut imported) {

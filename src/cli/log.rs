@@ -92,7 +92,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
 }
 
 /// Describes a group's losses in one line; empty if it lost nothing.
-fn format_losses(recovery: &GroupRecovery) -> String {
+pub(super) fn format_losses(recovery: &GroupRecovery) -> String {
     let GroupRecovery { group, entries, lost, lost_samples } = recovery;
     match (lost, lost_samples) {
         (0, _) => String::new(),

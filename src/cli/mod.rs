@@ -18,6 +18,7 @@
 
 mod about;
 mod alertmanager;
+mod backup;
 mod bucket;
 mod cluster;
 mod columns;
@@ -69,7 +70,7 @@ enum Command {
     Serve(serve::Args),
     /// Run a PromQL query against a node, or against a bucket alone
     Query(query::Args),
-    /// Import history from Prometheus, Thanos, Mimir, Cortex, VictoriaMetrics or OpenMetrics files
+    /// Import history from Prometheus, Thanos, Mimir, Cortex, VictoriaMetrics, OpenMetrics files or a stopped node
     Import(import::Args),
     /// Export series to Parquet, CSV, OpenMetrics or Prometheus' TSDB blocks
     Export(export::Args),
@@ -79,7 +80,11 @@ enum Command {
     Load(load::Args),
     /// Show cluster status, drain or remove nodes
     Cluster(cluster::Args),
-    /// Inspect the tables in a bucket, without a node
+    /// Copy a running cluster's samples and settings to another bucket
+    Backup(backup::Args),
+    /// Copy a backup into a bucket, or one of its tenants into a running cluster
+    Restore(backup::restore::Args),
+    /// Inspect the tables in a bucket, undo a retention or a delete, give up lost files
     Table(table::Args),
     /// Check or repair the write-ahead log of a node that fails to start
     Log(log::Args),
@@ -102,7 +107,14 @@ pub fn run() -> ExitCode {
     let command = Cli::parse().command;
     let is_client = matches!(
         command,
-        Command::Query(_) | Command::Load(_) | Command::Cluster(_) | Command::Import(_) | Command::Export(_)
+        Command::Query(_)
+            | Command::Load(_)
+            | Command::Cluster(_)
+            | Command::Import(_)
+            | Command::Export(_)
+            | Command::Backup(_)
+            | Command::Restore(_)
+            | Command::Table(_)
     );
     let is_compare = matches!(command, Command::Compare(_));
     let outcome = match command {
@@ -116,6 +128,8 @@ pub fn run() -> ExitCode {
         },
         Command::Load(args) => load::run(args),
         Command::Cluster(args) => cluster::run(args),
+        Command::Backup(args) => backup::run(&args),
+        Command::Restore(args) => backup::restore::run(&args),
         Command::Table(args) => table::run(args),
         Command::Log(args) => log::run(args),
         Command::Rules(args) => return rules::run(args),

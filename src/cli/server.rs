@@ -168,8 +168,12 @@ impl<'a> RetryingClient<'a> {
 
     /// Like [`Self::send`], and decodes the `data` of the response.
     pub(super) fn data<T: DeserializeOwned>(&self, method: Method, path: &str) -> anyhow::Result<T> {
+        self.data_for(method, path, Bytes::new())
+    }
+
+    pub(super) fn data_for<T: DeserializeOwned>(&self, method: Method, path: &str, body: Bytes) -> anyhow::Result<T> {
         let not_ours = || format!("{} does not answer as Metrolith does", self.args.url);
-        let envelope: Value = serde_json::from_slice(&self.send(method, path, Bytes::new())?).with_context(not_ours)?;
+        let envelope: Value = serde_json::from_slice(&self.send(method, path, body)?).with_context(not_ours)?;
         T::deserialize(&envelope["data"]).with_context(not_ours)
     }
 

@@ -1,10 +1,12 @@
-//! `metrolith table`: inspects the tables in a bucket, without a node.
+//! `metrolith table`: inspects the tables in a bucket, without a node. `change` asks a node to alter them.
 //!
-//! *Invariants:* only `repair --yes` writes; a missing bucket directory is not created. Nodes may write concurrently;
+//! *Invariants:* only `--yes` writes; a missing bucket directory is not created. Nodes may write concurrently;
 //! the output shows each table at the version that was newest when the command read it.
 //!
 //! *Not here:* values of samples (`metrolith query`).
 
+mod change;
+mod history;
 mod inspect;
 mod ls;
 mod repair;
@@ -85,6 +87,12 @@ enum Command {
     /// Revert changes that another Delta tool made to tables
     #[command(after_help = REPAIR_EXAMPLES)]
     Repair(RepairArgs),
+    /// List the commits of a table with their cause, newest first
+    History(history::Args),
+    /// Bring back what a wrong retention or a delete has removed; needs a running node
+    Restore(change::RestoreArgs),
+    /// Give up the blocks and commits that the bucket has lost; needs a running node
+    AcceptLoss(change::LossArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -164,15 +172,16 @@ enum TableFormat {
 
 pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
-    let text = runtime.wait_for(async {
-        match args.command {
-            Command::Ls(args) => ls::run(&args).await,
-            Command::Inspect(args) => inspect::run(&args).await,
-            Command::Stats(args) => stats::run(&args).await,
-            Command::Verify(args) => verify::run(&args).await,
-            Command::Repair(args) => repair::run(&args).await,
-        }
-    })?;
+    let text = match args.command {
+        Command::Ls(args) => runtime.wait_for(ls::run(&args)),
+        Command::Inspect(args) => runtime.wait_for(inspect::run(&args)),
+        Command::Stats(args) => runtime.wait_for(stats::run(&args)),
+        Command::Verify(args) => runtime.wait_for(verify::run(&args)),
+        Command::Repair(args) => runtime.wait_for(repair::run(&args)),
+        Command::History(args) => runtime.wait_for(history::run(&args)),
+        Command::Restore(args) => change::restore(&args, &runtime),
+        Command::AcceptLoss(args) => change::accept_loss(&args, &runtime),
+    }?;
     print(&text)
 }
 

@@ -237,7 +237,11 @@ impl Compactor {
         let actions = retagged.iter().flat_map(|(block, tags)| view.table.retag(block, tags)).collect();
         let deletes_samples = !reason.is_upgrade() || replaced.iter().any(|block| block.has_pending_deletes());
         let removes = removes(&view.table, &replaced, deletes_samples);
-        let change = TableChange { adds: output.adds, removes, actions, transactions: Vec::new() };
+        let transactions = match reason {
+            Reason::Expired(retention) if !replaced.is_empty() => self.record_of(retention, claim, &replaced).await?,
+            _ => Vec::new(),
+        };
+        let change = TableChange { adds: output.adds, removes, actions, transactions };
         self.commit(claim, output.started_ms, change).await?;
         let (tenant, blocks) = (view.table.tenant(), replaced.len() as u64);
         if reason.is_upgrade() {
@@ -279,7 +283,9 @@ impl Compactor {
             let remove =
                 |delete: &&Delete| RemoveFile { file: delete.file.clone(), size: delete.size, data_change: false };
             let (removes, sequence) = (finished.iter().map(remove).collect(), next_sequence(&view));
-            let mut transactions = vec![(FINISHED_APP_ID, last.version)];
+            // An undo may have revived a delete that was finished.
+            let finished_before = view.table.transactions().get(FINISHED_APP_ID).copied().unwrap_or(0);
+            let mut transactions = vec![(FINISHED_APP_ID, last.version.max(finished_before))];
             transactions.extend(self.decision(&view.table, sequence, None));
             let change = TableChange { removes, transactions, ..TableChange::default() };
             let id = (layout::compaction_app_id(tenant), sequence);

@@ -49,16 +49,22 @@ impl Compactor {
             return Err(CompactError::Superseded);
         }
         crash::point_on(self.me, "compact-uploaded");
-        let tenant = claim.view.table.tenant();
+        let (tenant, own_transactions) = (claim.view.table.tenant(), change.transactions.clone());
         for _ in 0..MAX_ATTEMPTS {
             let current = self.view(tenant).await?.ok_or(CompactError::Superseded)?;
             let may_be_swept =
                 !change.adds.is_empty() && claim.view.sequence <= last_decided(&current.table, current.sequence);
-            if may_be_swept || !claim.scope.is_unchanged(&claim.view.table, &current.table) {
+            // An undo removes deletes that the job has applied, and revives others that it knows nothing of.
+            let last_undo = current.table.transactions().get(&layout::restore_app_id(tenant)).copied();
+            if may_be_swept
+                || last_undo > claim.view.table.version()
+                || !claim.scope.is_unchanged(&claim.view.table, &current.table)
+            {
                 return Err(CompactError::Superseded);
             }
             crash::point_on(self.me, "compact-checked");
             change.transactions = Vec::from_iter(self.decision(&current.table, current.sequence, Some(&claim.lease)));
+            change.transactions.extend(&own_transactions);
             if self.propose(&current, uploaded_ms, &change).await? {
                 crash::point_on(self.me, "compact-committed");
                 return Ok(());

@@ -30,6 +30,7 @@ use crate::model::hours::whole_hours;
 use crate::model::time::DAY_MS;
 use crate::model::{NodeId, TenantId};
 use crate::store::TableSnapshot;
+use crate::store::catalog::history;
 use crate::store::catalog::{Block, BlockTags, TableChange};
 use crate::store::layout::{HOURLY, RAW};
 
@@ -41,6 +42,14 @@ const MISMATCH_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 /// How long raw samples stay that had expired when they were written. The rest of their hours may still be on its way,
 /// and a summary cannot take samples in its middle.
 const IMPORT_GRACE_MS: i64 = DAY_MS;
+
+/// A block that is this far beyond its retention has not just aged out.
+const OVERDUE_MS: i64 = DAY_MS / 4;
+
+/// Identifies the retention settings in a table's log, whose numbers are signed.
+pub(crate) fn retention_id(limits: &Limits) -> u64 {
+    (limits.retention_fingerprint() >> 1) ^ limits.retention_ms().unwrap_or(0).unsigned_abs()
+}
 
 /// A tenant's retention as one pass applies it.
 #[derive(Clone)]
@@ -98,6 +107,7 @@ fn rollups_to_mark<'a>(table: &'a TableSnapshot, expired: &'a [Arc<Block>]) -> i
 pub(super) struct Expiry {
     pub blocks: Vec<Arc<Block>>,
     rollups_to_mark: Vec<Arc<Block>>,
+    retention: Retention,
 }
 
 impl Expiry {
@@ -105,7 +115,7 @@ impl Expiry {
         let blocks = retention.expired(table);
         let rollups_to_mark: Vec<_> = rollups_to_mark(table, &blocks).cloned().collect();
         let scope = Scope::around(blocks.iter().chain(&rollups_to_mark))?;
-        Some(Job { scope, work: Work::Expire(Self { blocks, rollups_to_mark }) })
+        Some(Job { scope, work: Work::Expire(Self { blocks, rollups_to_mark, retention: retention.clone() }) })
     }
 }
 
@@ -165,12 +175,35 @@ impl Compactor {
         let mark =
             |rollup: &Arc<Block>| table.retag(rollup, &BlockTags { expiry_mark: Some(0), ..rollup.tags.clone() });
         let actions = expiry.rollups_to_mark.iter().flat_map(mark).collect();
-        let change = TableChange { removes: removes(table, blocks, true), actions, ..TableChange::default() };
+        let transactions = self.record_of(&expiry.retention, claim, blocks).await?;
+        let change = TableChange { removes: removes(table, blocks, true), actions, transactions, adds: Vec::new() };
         self.commit(claim, self.clock.now_ms(), change).await?;
         let bytes: u64 = blocks.iter().map(|block| block.bytes()).sum();
         self.metrics.expired.inc_by(blocks.len() as u64);
         tracing::info!(tenant = %table.tenant(), blocks = blocks.len(), bytes, "removed expired blocks");
         Ok(())
+    }
+
+    /// The transactions with which a commit records that `retention` has removed samples from `blocks`.
+    pub(super) async fn record_of(
+        &self,
+        Retention { limits, now, .. }: &Retention,
+        claim: &Claim,
+        blocks: &[Arc<Block>],
+    ) -> Result<Vec<(&'static str, u64)>, CompactError> {
+        let (tenant, id) = (claim.view.table.tenant(), retention_id(limits));
+        let table = self.view(tenant).await?.ok_or(CompactError::Superseded)?.table;
+        let is_overdue = |block: &Arc<Block>| {
+            let excesses =
+                limits.keeps(block.is_rollup()).into_iter().map(|keep| age_ms(block, *now).saturating_sub(keep));
+            excesses.filter(|excess| *excess > 0).min() > Some(OVERDUE_MS)
+        };
+        let mut record = vec![(history::RETENTION, id)];
+        if table.transactions().get(history::RETENTION) != Some(&id) && blocks.iter().any(is_overdue) {
+            tracing::warn!(%tenant, "a new retention removes history: if that is a mistake, see `metrolith table restore`");
+            record.push((history::RETENTION_CHANGED, now.unsigned_abs()));
+        }
+        Ok(record)
     }
 
     /// Whether at least half of the nodes answer, all with this node's retention for a tenant.

@@ -51,6 +51,8 @@ pub use compactor::CompactOptions;
 pub use compactor::Compactor;
 pub use error::CompactError;
 pub use metrics::Metrics;
+pub(crate) use output::removes;
+pub(crate) use scope::times_of;
 
 #[doc(hidden)]
 pub use compat::in_compact::*;

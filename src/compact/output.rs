@@ -143,7 +143,7 @@ impl Output {
 
 /// Builds the remove actions for all files of `blocks`. `data_change` is true if their samples are deleted rather than
 /// rewritten.
-pub(super) fn removes(snapshot: &TableSnapshot, blocks: &[Arc<Block>], data_change: bool) -> Vec<RemoveFile> {
+pub(crate) fn removes(snapshot: &TableSnapshot, blocks: &[Arc<Block>], data_change: bool) -> Vec<RemoveFile> {
     let files = blocks.iter().flat_map(|block| {
         block.files.iter().map(|file| RemoveFile {
             file: DataFile::new(&block.resolution, &file.kind, block.tags.window_start, block.name.clone()),

@@ -60,7 +60,7 @@ impl Scope {
 }
 
 /// The whole period of a block: a rollup also stands for the hours in which it has no samples.
-pub(super) fn times_of(block: &Block) -> TimeRange {
+pub(crate) fn times_of(block: &Block) -> TimeRange {
     let length = period_length(block).max(if block.is_rollup() { DAY_MS } else { 0 });
     let start = period_start(block.tags.window_start, length);
     hull(TimeRange::new(start, start.saturating_add(length - 1)), block.tags.range)

@@ -65,7 +65,8 @@ section! {
         /// their cluster; an existing member resumes. The list may include the node itself, so all nodes can share one
         /// list: the first node listed then bootstraps the cluster once all the others report that they belong to none.
         join: String = String::new();
-        /// Number of replicas per shard, given enough nodes. Only read when a cluster is bootstrapped.
+        /// Number of replicas per shard, given enough nodes. An even number counts as the next odd one. Only read when
+        /// a cluster is bootstrapped: `metrolith cluster replication` changes it later.
         replication: u32 = 3, within 1, 7;
         /// How long a node may be unreachable before its replicas move to other nodes.
         replace_after: Duration = secs(600), within secs(5), hours(240);
@@ -75,6 +76,9 @@ section! {
         bucket: String = String::new();
         /// The id of a cluster that is gone for good. A new cluster takes over its bucket, with all the data in it.
         take_over_bucket: String = String::new();
+        /// Serves the tables of another cluster's `bucket`, and follows its commits. The node changes nothing there,
+        /// joins no cluster, and runs no rules or scrapes.
+        read_only: bool = false;
         /// Name of this node in logs and in the member list. Empty means the hostname.
         node_name: String = String::new();
         /// Failure zone of this node.
@@ -131,6 +135,8 @@ section! {
         compaction: Compaction;
         /// Caching and garbage collection of the bucket.
         store: Store;
+        /// What the bucket holds besides tables: unflushed samples and tenants' settings.
+        archive: super::archive::Archive;
         /// PromQL query execution.
         query: Query;
         /// Queries across tenants, which are off by default.

@@ -37,6 +37,7 @@ pub(super) async fn watch(bucket: &Bucket, meta: &meta::Client, symptom: &Mutex<
         let found = match &owner {
             Err(_) => Some(unavailable(&format!("no read succeeds within {} s", TIMEOUT.as_secs()))),
             Ok(Err(e)) => Some(unavailable(&root_cause(e))),
+            Ok(Ok(_)) if bucket.is_read_only() => degradation(url, took, requests),
             Ok(Ok(None)) => Some(unavailable("it has no owner marker, so it may be deleted, emptied or not mounted")),
             Ok(Ok(owner)) if *owner != cluster => Some(unavailable("it belongs to another cluster")),
             Ok(Ok(_)) => degradation(url, took, requests),

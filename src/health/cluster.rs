@@ -38,7 +38,7 @@ impl Survey<'_> {
             let (name, me) = (self.state.name_of(node), self.state.name_of(self.me));
             Symptom::new(&kinds::NODE_UNREACHABLE, format!("{name} does not answer {me}.")).on(&name)
         });
-        let compared = [self.network(), self.roles(), self.releases(), self.settings(), self.targets()];
+        let compared = [self.network(), self.zones(), self.roles(), self.releases(), self.settings(), self.targets()];
         let mut all: Vec<Symptom> =
             unreachable.chain(self.replicas()).chain(compared.into_iter().flatten()).chain(self.reported()).collect();
         // One outage should page once.
@@ -130,6 +130,21 @@ impl Survey<'_> {
         let names = links.iter().map(|(a, b)| format!("{} to {}", self.state.name_of(*a), self.state.name_of(*b)));
         let summary = format!("Requests between nodes are slow or lost: {}.", list(names));
         (!links.is_empty()).then(|| Symptom::new(&kinds::NETWORK_DEGRADED, summary).after(NETWORK_HOLD))
+    }
+
+    /// Nodes that are all in one zone promise nothing about its loss.
+    fn zones(&self) -> Option<Symptom> {
+        let zones = BTreeSet::from_iter(self.state.stateful_nodes().map(|node| &node.zone));
+        let holds_majority = |zone: &&&String| {
+            self.state.groups.values().filter(|group| group.replicas.len() > 1).any(|group| {
+                let nodes = group.replicas.values().filter_map(|node| self.state.nodes.get(node));
+                nodes.filter(|node| node.zone == ***zone).count() * 2 > group.replicas.len()
+            })
+        };
+        let critical = Vec::from_iter(zones.iter().filter(holds_majority));
+        let summary =
+            format!("Losing one zone would stop the cluster, because it holds a majority: {}.", list(&critical));
+        (zones.len() > 1 && !critical.is_empty()).then(|| Symptom::new(&kinds::ZONE_HOLDS_MAJORITY, summary))
     }
 
     fn roles(&self) -> Option<Symptom> {
@@ -227,6 +242,18 @@ mod tests {
             judge(&cluster(3, 1), 1, |_, _| ())[2..],
             ["Writes and queries fail: n1 reaches no majority of shard 0."]
         );
+    }
+
+    #[test]
+    fn one_of_two_zones_holds_a_majority() {
+        let mut state = cluster(3, 1);
+        state.nodes.values_mut().for_each(|node| node.zone = format!("z{}", node.id.0 % 2));
+        assert_eq!(
+            judge(&state, 3, |_, _| ()),
+            ["Losing one zone would stop the cluster, because it holds a majority: z1."]
+        );
+        state.nodes.values_mut().for_each(|node| node.zone = node.name.clone());
+        assert_eq!(judge(&state, 3, |_, _| ()), [""; 0]);
     }
 
     #[test]

@@ -43,6 +43,10 @@ kinds! {
          with a new name. Once that has joined, run `metrolith cluster remove --force` for the dead one.";
     REPLICAS_MISSING: "replicas_missing", WARNING, "MetrolithReplicasMissing",
         "Stop no further node. Start the unreachable ones, or add nodes until there are as many as `replication`.";
+    REPLICATION_LOW: "replication_low", WARNING, "MetrolithReplicationLow",
+        "Run `metrolith cluster replication` with the wanted number, or lower the setting `replication`.";
+    ZONE_HOLDS_MAJORITY: "zone_holds_majority", WARNING, "MetrolithZoneHoldsMajority",
+        "Spread the nodes evenly over at least three zones.";
     NETWORK_DEGRADED: "network_degraded", WARNING, "MetrolithNetworkDegraded",
         "Check the network between these nodes, and whether one of them is short of CPU.";
     ROLE_MISSING: "role_missing", WARNING, "MetrolithRoleMissing",
@@ -61,6 +65,8 @@ kinds! {
         "Replace the certificate and its key. The node needs no restart.";
     DISK_FULL: "disk_full", CRITICAL, "MetrolithLogStalled",
         "Enlarge the volume or free space on it. Never delete files of the write-ahead log.";
+    DISK_HUNG: "disk_hung", CRITICAL, "MetrolithDiskHung",
+        "Stop no other node. Repair the volume of `data_dir`, or replace the node.";
     DISK_LOW: "disk_low", WARNING, "MetrolithDiskLow",
         "Enlarge the volume, or lower `store.cache_disk_bytes`.";
     DISK_SLOW: "disk_slow", WARNING, "MetrolithFsyncSlow",
@@ -83,7 +89,16 @@ kinds! {
     COMPACTION_BACKLOG: "compaction_backlog", WARNING, "MetrolithCompactionBacklog",
         "Look for failed compactions in the log. If there are none, add nodes with the role `compact`.";
     BLOCK_UNREADABLE: "block_unreadable", CRITICAL, "MetrolithBlockUnreadable",
-        "Run `metrolith table verify`, and restore the block from a backup.";
+        "Run `metrolith table verify`. Copy the block back with `metrolith restore`, or give it up with \
+         `metrolith table accept-loss`.";
+    TABLE_UNREADABLE: "table_unreadable", CRITICAL, "MetrolithTableUnreadable",
+        "Copy the missing files back, then give up the rest with `metrolith table accept-loss`.";
+    HISTORY_REMOVED: "history_removed", WARNING, "MetrolithHistoryRemoved",
+        "If that is a mistake, correct the retention on all nodes, and run `metrolith table restore` before that time.";
+    ARCHIVE_INCOMPLETE: "archive_incomplete", WARNING, "MetrolithArchiveIncomplete",
+        "Check that the nodes can write to the bucket, and that all have the same `archive.key_file`.";
+    RESTORE_INCOMPLETE: "restore_incomplete", CRITICAL, "MetrolithRestoreIncomplete",
+        "Correct the cause: the cluster keeps trying. To give that part up, delete its directory from the bucket.";
     RULES_FAILING: "rules_failing", WARNING, "MetrolithRuleEvaluationsFail",
         "Read the errors in `/api/v1/rules` or the web UI, and correct the rules or raise the limit that they meet.";
     RULES_BEHIND: "rules_behind", WARNING, "MetrolithRuleEvaluationsLate",

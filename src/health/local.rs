@@ -20,12 +20,14 @@ use crate::compact::Compactor;
 use crate::env::CLOCK_TOLERANCE_MS;
 use crate::env::disk::DiskSpace;
 use crate::ingest::Ingest;
+use crate::meta::placement::copies;
 use crate::model::NodeId;
 use crate::model::time::format_timestamp;
 use crate::peers::tls::Validity;
 use crate::proto::v1::{HealthReport, LedGroup};
 use crate::query::Queries;
 use crate::raft::{self, Group, Host};
+use crate::recovery::Recovery;
 use crate::{meta, scrape};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -51,6 +53,7 @@ pub(crate) struct Sources {
     pub queries: Arc<Queries>,
     pub compactor: Arc<Compactor>,
     pub notifier: Arc<Notifier>,
+    pub recovery: Arc<Recovery>,
     pub scrape: Arc<scrape::Manager>,
     pub web: Box<dyn Fn() -> WebStatus + Send + Sync>,
     pub raft_metrics: raft::Metrics,
@@ -120,7 +123,12 @@ impl LocalChecks {
         let of_cluster =
             [leaders(&state, &groups), self.backlogs(&state), self.compaction(), self.alerting(), self.scraping()];
         let present = of_node.into_iter().flatten().map(|symptom| symptom.on(&name));
-        let present = present.chain(of_cluster.into_iter().flatten()).chain(bucket).collect();
+        let present = present
+            .chain(of_cluster.into_iter().flatten())
+            .chain(bucket)
+            .chain(super::recovery::symptoms(&self.sources))
+            .chain(replication(&state, self.sources.ingest.config.replication))
+            .collect();
         let Sources { meta, scrape, .. } = &self.sources;
         HealthReport {
             findings: self.symptoms.observe(present),
@@ -134,7 +142,12 @@ impl LocalChecks {
 
     fn disk(&mut self, name: &str) -> Vec<Symptom> {
         let Sources { host, ingest, raft_metrics, .. } = &self.sources;
-        let mut found = Vec::from_iter(disk_space(name, DiskSpace::of(&ingest.config.data_dir), host.is_stalled()));
+        let mut found = Vec::from_iter(disk_space(
+            name,
+            DiskSpace::of(&ingest.config.data_dir),
+            host.is_stalled() && !host.is_hung(),
+        ));
+        found.extend(host.is_hung().then(|| hung_disk(name)));
         if self.failures.slow_fsyncs.within(MINUTE / 2, &raft_metrics.log_slow_fsyncs) {
             let summary = format!("The disk of {name} keeps taking over {:?} for an fsync.", raft::Metrics::SLOW_FSYNC);
             found.push(Symptom::new(&kinds::DISK_SLOW, summary).after(2 * MINUTE));
@@ -278,6 +291,18 @@ fn moving_group(state: &meta::State, group: &Group) -> Option<LedGroup> {
     let voters = group.members().voters;
     (voters != placement.replicas)
         .then(|| LedGroup { group: group.id().0, voting_nodes: voters.values().map(|node| node.0).collect() })
+}
+
+pub(super) fn hung_disk(name: &str) -> Symptom {
+    let summary = format!("The disk of {name} does not answer, so each of its shards is one replica short.");
+    Symptom::new(&kinds::DISK_HUNG, summary).on(name)
+}
+
+fn replication(state: &meta::State, asked: u32) -> Option<Symptom> {
+    let kept = copies::desired(state.replication);
+    let summary =
+        format!("The setting replication asks for {asked} copies of each shard, but the cluster keeps {kept}.");
+    (kept < asked as usize && !state.has_single_stateful_node()).then(|| Symptom::new(&kinds::REPLICATION_LOW, summary))
 }
 
 fn disk_space(name: &str, space: Option<DiskSpace>, is_stalled: bool) -> Option<Symptom> {

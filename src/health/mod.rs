@@ -21,6 +21,7 @@ mod kinds;
 mod local;
 mod metrics;
 mod monitor;
+mod recovery;
 mod settings;
 mod symptoms;
 mod tenants;

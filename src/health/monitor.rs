@@ -45,7 +45,9 @@ impl Monitor {
     /// Runs until dropped, or until a check panics.
     pub(crate) async fn run(self, sources: Sources) {
         let (meta, store, probed) = (self.meta.clone(), sources.ingest.flusher.bucket.clone(), Mutex::default());
+        let (editor, config) = (sources.compactor.editor.clone(), sources.ingest.config.clone());
         tokio::select! {
+            never = super::recovery::recheck_tables(&editor, &config) => match never {},
             Err(e) = run_checks(LocalChecks::new(sources), &meta, &probed) => {
                 tracing::error!(error = %e, "the health checks have stopped");
             }
@@ -116,8 +118,18 @@ async fn run_checks(
     loop {
         rounds.tick().await;
         let bucket = probed.lock().clone();
+        let mut round = std::pin::pin!(run_blocking(move || (checks.report(bucket), checks)));
         let report;
-        (report, checks) = run_blocking(move || (checks.report(bucket), checks)).await?;
+        (report, checks) = match timeout(6 * ROUND, &mut round).await {
+            Ok(result) => result?,
+            // A mount that has lost its server does not even tell its free space.
+            Err(_) => {
+                let name = meta.views.current().name_of(meta.peers.me().unwrap_or_default().node);
+                let findings = vec![super::local::hung_disk(&name).finding];
+                meta.peers.health().set_report(HealthReport { findings, ..meta.peers.health().report() });
+                round.await?
+            }
+        };
         meta.peers.health().set_report(report);
     }
 }

@@ -9,7 +9,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::config::{LiveConfig, Role};
 
 /// Prefixes of keys.
-const OF_ALL_NODES: [&str; 9] = [
+const OF_ALL_NODES: [&str; 10] = [
+    "archive.",
     "limits.",
     "tenant_",
     "replace_after",

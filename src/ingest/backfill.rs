@@ -5,6 +5,7 @@
 //!
 //! *Invariants:*
 //! - Lateness is measured against the tenant's newest stored sample, regardless of the shard a series hashes to.
+//! - A sender's backlog is not late (`backlog`).
 //! - A sample that is already stored with the same value is not late, so a request whose response was lost can be
 //!   retried.
 //! - Storing one part of a request never makes the remaining parts late, so a request that failed half-way can be
@@ -14,11 +15,13 @@
 //! *Not here:* requests with only live samples (`pipeline`), history blocks (`flush::history`), order within a series
 //! (`head`).
 
+use futures::FutureExt;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::limits::admit::admit_up_to_age;
 use super::outcome::{Reason, WriteOutcome};
+use super::pipeline::Rows;
 use super::retries::RequestId;
 use super::{Ingest, IngestError, Origin};
 use crate::config::Limits;
@@ -31,6 +34,9 @@ use crate::model::{Batch, Labels, TenantId};
 const MIN_LATENESS_MS: i64 = 3_600_000;
 /// Samples older than this are *history*: they bypass the heads and go directly into the tenant's table.
 const HISTORY_AGE_MS: i64 = 12 * WINDOW_MS;
+/// Covers all samples that are not history.
+pub(super) const BACKLOG_LATENESS_MS: i64 = HISTORY_AGE_MS + WINDOW_MS;
+
 /// Extra lateness that shard leaders allow, because they check later than the receiving node and by another clock.
 const LEADER_SLACK_MS: i64 = 5_000;
 /// Rule results and imported samples this close to becoming late bypass the heads, because storing takes time and
@@ -115,12 +121,17 @@ impl Ingest {
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let max_lateness = max_lateness_ms(&self.config.limits_of(tenant));
-        let mut cutoff = history_before(now);
+        let (mut cutoff, mut kind) = (history_before(now), Rows::Samples);
         match newest {
             Some(newest) if self.is_newest_from_self_monitoring(tenant, newest.saturating_sub(max_lateness)) => {
                 cutoff = cutoff.max(newest.saturating_sub(max_lateness))
             }
-            Some(newest) => self.remove_late(tenant, batch, newest, outcome).await?,
+            Some(newest) => {
+                let late_before = newest.saturating_sub(max_lateness);
+                let backlog_start = self.backlog_start(tenant, batch, late_before).boxed().await?;
+                kind = backlog_start.map_or(kind, |_| Rows::Backlog);
+                self.remove_late(tenant, batch, (backlog_start.unwrap_or(late_before), newest), outcome).await?;
+            }
             None => {}
         }
         let metadata = std::mem::take(&mut batch.metadata);
@@ -138,7 +149,7 @@ impl Ingest {
         }
         while let Some(oldest) = rest.times().min() {
             let end = oldest.saturating_add(max_lateness);
-            self.append_judged(tenant, &rest.part(|t| t <= end), outcome).await?;
+            self.append_judged(tenant, &rest.part(|t| t <= end), kind, outcome).await?;
             rest = rest.part(|t| t > end);
         }
         // Store metadata, and exemplars that arrived without a sample.
@@ -233,16 +244,15 @@ impl Ingest {
             && self.senders.newest(self.clock.monotonic()).is_some_and(|newest_sent| newest_sent < time)
     }
 
-    /// Removes late samples from `batch`. Those already stored count as written, and the rest as rejected.
+    /// Removes the samples before `oldest`. Those already stored count as written, and the rest as rejected.
     async fn remove_late(
         &self,
         tenant: &TenantId,
         batch: &mut Batch,
-        newest: i64,
+        (oldest, newest): (i64, i64),
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let limits = &*self.config.limits_of(tenant);
-        let oldest = newest.saturating_sub(max_lateness_ms(limits));
         let late = batch.part(|t| t < oldest);
         if late.series.is_empty() {
             return Ok(());
@@ -272,10 +282,11 @@ impl Ingest {
         &self,
         tenant: &TenantId,
         part: &Batch,
+        kind: Rows,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let mut appended = WriteOutcome::default();
-        let result = self.append(tenant, part, &mut appended).await;
+        let result = self.append_as(tenant, part, kind, &mut appended).await;
         if result.is_err() || appended.rejected.count(Reason::SampleTooOld) == 0 {
             outcome.merge(&appended);
             return result;

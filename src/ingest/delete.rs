@@ -49,7 +49,7 @@ use crate::store::catalog::{Delete, TableChange, delete};
 use crate::store::layout::{DataFile, RAW, delete_app_id};
 
 /// A range ends at most this long after now, so that a delete without an end time does not match future samples.
-const MAX_AHEAD_MS: i64 = 600_000;
+pub(crate) const MAX_AHEAD_MS: i64 = 600_000;
 /// Limits on a tenant's live deletes, which every node keeps in memory and matches against each block it opens.
 const MAX_LIVE_DELETES: usize = 1000;
 const MAX_LIVE_SELECTOR_BYTES: usize = 1 << 20;

@@ -21,6 +21,7 @@
 //! are independent of each other.
 
 pub(crate) mod backfill;
+mod backlog;
 pub(crate) mod combiner;
 mod compat;
 pub mod decode;

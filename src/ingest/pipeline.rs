@@ -12,11 +12,13 @@
 //!
 //! *Not here:* the stages that depend on the origin (`write`), the stages themselves (their modules).
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use futures::FutureExt;
 
 use super::IngestError;
+use super::backfill::BACKLOG_LATENESS_MS;
 use super::backfill::{leader_max_lateness_ms, live_from, max_lateness_ms};
 use super::decode::{DecodeLimits, DecoderPool};
 use super::deltas::split::{has_deltas, split_deltas};
@@ -47,6 +49,14 @@ use crate::raft::GroupId;
 
 /// Maximum [`Batch::weight`] sent to the shards in one append. A float sample weighs 1, a histogram more.
 const MAX_APPEND_WEIGHT: usize = 250_000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rows {
+    Samples,
+    Deltas,
+    /// Samples that the heads take however late they are.
+    Backlog,
+}
 
 /// The entry point of a node's write path.
 pub struct Ingest {
@@ -143,7 +153,7 @@ impl Ingest {
         } else {
             self.append(tenant, &samples, outcome).await?;
         }
-        self.append_all(tenant, &deltas, RowKind::Deltas, outcome).await
+        self.append_all(tenant, &deltas, Rows::Deltas, outcome).await
     }
 
     /// Returns `now` if samples expire by it. While the clock is not trusted enough to expire data, retention rejects
@@ -180,15 +190,25 @@ impl Ingest {
         batch: &Batch,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
+        self.append_as(tenant, batch, Rows::Samples, outcome).await
+    }
+
+    pub(super) async fn append_as(
+        &self,
+        tenant: &TenantId,
+        batch: &Batch,
+        kind: Rows,
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
         let version = || self.distributor.context.views.current().tables.get(tenant).and_then(|table| table.version);
         let (checked_version, mut first) = (version(), WriteOutcome::default());
-        let result = match self.append_unflushed(tenant, batch, LookUp::Overlap, &mut first).await {
-            Ok(false) => self.append_all(tenant, batch, RowKind::Samples, &mut first).await,
+        let result = match self.append_unflushed(tenant, batch, (kind, LookUp::Overlap), &mut first).await {
+            Ok(false) => self.append_all(tenant, batch, kind, &mut first).await,
             result => result.map(drop),
         };
         // A flush between the check and the append hides a conflict from both. The first value stays, so a repeat sees it.
         let may_be_overtaken = result.is_ok() && version() != checked_version;
-        if !(may_be_overtaken && self.append_unflushed(tenant, batch, LookUp::WholeBatch, outcome).await?) {
+        if !(may_be_overtaken && self.append_unflushed(tenant, batch, (kind, LookUp::WholeBatch), outcome).await?) {
             outcome.merge(&first);
         }
         result
@@ -199,7 +219,7 @@ impl Ingest {
         &self,
         tenant: &TenantId,
         batch: &Batch,
-        extent: LookUp,
+        (kind, extent): (Rows, LookUp),
         outcome: &mut WriteOutcome,
     ) -> Result<bool, IngestError> {
         // The check is boxed to keep the future of every append small.
@@ -207,7 +227,7 @@ impl Ingest {
             && let Some((rest, flushed)) = Box::pin(self.without_flushed(tenant, batch, horizon, extent)).await?
         {
             outcome.merge(&flushed);
-            return self.append_all(tenant, &rest, RowKind::Samples, outcome).boxed().await.map(|()| true);
+            return self.append_all(tenant, &rest, kind, outcome).boxed().await.map(|()| true);
         }
         Ok(false)
     }
@@ -216,7 +236,7 @@ impl Ingest {
         &self,
         tenant: &TenantId,
         batch: &Batch,
-        kind: RowKind,
+        kind: Rows,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         if batch.weight() <= MAX_APPEND_WEIGHT {
@@ -232,7 +252,7 @@ impl Ingest {
         &self,
         tenant: &TenantId,
         batch: &Batch,
-        kind: RowKind,
+        kind: Rows,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let limits = &*self.config.limits_of(tenant);
@@ -250,7 +270,20 @@ impl Ingest {
             accepts_new_series: self.gate.accepts_new_series(),
             series_out_of_order_ms: self.series_out_of_order_ms(limits),
         };
-        self.distributor.append_gathered(request, kind, outcome).await
+        match kind {
+            Rows::Samples => self.distributor.append_gathered(request, RowKind::Samples, outcome).await,
+            Rows::Deltas => self.distributor.append_gathered(request, RowKind::Deltas, outcome).await,
+            // Not gathered: other requests must not get its limit.
+            Rows::Backlog => {
+                let out_of_order_ms = out_of_order_ms.max(BACKLOG_LATENESS_MS);
+                Box::pin(self.distributor.append_counting(
+                    IngestRequest { out_of_order_ms, ..request },
+                    RowKind::Samples,
+                    outcome,
+                ))
+                .await
+            }
+        }
     }
 
     /// Closes and flushes all windows of the shards that this node leads. Returns the flushed shards.
@@ -271,6 +304,9 @@ impl Ingest {
             backlog += closed.map(|w| w.bytes).sum::<u64>();
         }
         self.gate.observe(bytes, backlog);
+        let is_urgent =
+            backlog > self.config.flush.max_backlog_bytes.0 / 2 || bytes > self.flusher.options.pressure_bytes;
+        self.flusher.bucket.troubles.is_flush_urgent.store(is_urgent, Ordering::Relaxed);
         self.metrics.head_series.set(series as i64);
         self.metrics.head_samples.set(samples as i64);
         self.metrics.head_bytes.set(bytes as i64);

@@ -61,6 +61,9 @@ pub(crate) trait SharedFailedWrites: Send + Sync {
     fn find(&self, request: RequestId) -> BoxFuture<'_, Result<Option<FailedWrite>, Error>>;
 
     fn share(&self, failed: FailedWrite) -> BoxFuture<'_, Result<(), Error>>;
+
+    /// Like `find`, as of its last call or later.
+    fn knows(&self, request: RequestId) -> bool;
 }
 
 /// The requests that failed on this node or another.
@@ -73,6 +76,11 @@ pub(crate) struct ExpectedRetries {
 impl ExpectedRetries {
     pub(crate) fn share_through(&self, shared: Arc<dyn SharedFailedWrites>) {
         self.shared.get_or_init(|| shared);
+    }
+
+    /// Whether a verdict is remembered, as of the last [`Self::newest_for`] or later.
+    pub(super) fn knows(&self, request: RequestId) -> bool {
+        self.local.lock().get(request).is_some() || self.shared.get().is_some_and(|shared| shared.knows(request))
     }
 
     /// The time to judge a request by: that of its first attempt, or else `newest`.

@@ -13,15 +13,18 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
+use super::amendment::Amendment;
 use super::client::Client;
 use super::cluster::{Node, NodeStatus, Placement, shard_of_group};
 use super::command::Command;
 use super::placement::{self, copies};
+use super::protocol;
 use super::reply::{MetaReply, Refusal};
 use super::state::State;
 use crate::env::Rng;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::{Epoch, NodeId, TenantId};
+use crate::proto::v1::RecoveryRequest;
 use crate::raft::{Group, GroupId, Members, ReplicaId};
 
 /// How long groups may take to elect a leader after losing a node, and how often they are polled.
@@ -31,6 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RETIREMENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to keep probing before a node counts as unreachable: it may be busy or starting.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The conditions under which nodes may be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,6 +95,19 @@ impl ClusterAdmin<'_> {
             self.propose(command).await?;
         }
         Ok(())
+    }
+
+    /// Changes the number of replicas per shard.
+    pub(crate) async fn set_replication(&self, wanted: u32, allow_fewer_copies: bool) -> Result<(), Error> {
+        self.sync_meta().await?;
+        let current = copies::desired(self.meta.views.current().replication);
+        if copies::desired(wanted) < current && !allow_fewer_copies {
+            let remedy = "confirm with --yes, or the parameter fewer_copies=true";
+            return Err(conflict(format!("replication would fall from {current} to {wanted}: {remedy}")));
+        }
+        self.check_reachable(&|node| node.status == NodeStatus::Active, "replicas may move to any node").await?;
+        Amendment::SetReplication(wanted).propose(self.meta).await?;
+        self.sync_meta().await
     }
 
     /// Starts an epoch with the given number of shards.
@@ -173,6 +191,7 @@ impl ClusterAdmin<'_> {
         }
         // Another node may have failed meanwhile.
         self.check_reachable(&is_other_node, reason).await?;
+        self.save_remains(&unresponsive).await?;
         let state = self.meta.views.current();
         let newest = state.shard_map;
         // A shard that responds also needs a new epoch if all its voters are placed on the removed nodes.
@@ -190,7 +209,7 @@ impl ClusterAdmin<'_> {
             .await?;
         }
         for group in &unresponsive {
-            tracing::warn!(group = group.0, "abandoning an unreachable shard, its unflushed samples are lost");
+            tracing::warn!(group = group.0, "abandoning an unreachable shard, with the samples that were not saved");
             self.propose(Command::Emptied(*group)).await?;
         }
         // Wait for the other shards of the old epoch to flush to the bucket.
@@ -203,6 +222,21 @@ impl ClusterAdmin<'_> {
                 return Err(conflict(text.to_owned()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Has the nodes save what they and the archive hold of `groups`. The cluster replays it afterwards.
+    async fn save_remains(&self, groups: &BTreeSet<GroupId>) -> Result<(), Error> {
+        let (peers, level) = (&self.meta.peers, self.meta.views.current().protocol_level());
+        if groups.is_empty() || level < protocol::RECOVERY || !peers.serves_recovery() {
+            return Ok(());
+        }
+        for (at, node) in self.meta.reachable_nodes().await.into_iter().enumerate() {
+            let abandoned = groups.iter().map(|group| group.0).collect();
+            let request = RecoveryRequest { abandoned, saves_archive: at == 0, ..RecoveryRequest::default() };
+            let saved = peers.ask_recovery(node, request, SAVE_TIMEOUT).await;
+            saved.map_err(|e| Error::new(e.kind, format!("save what is left of the lost shards: {e}")))?;
         }
         Ok(())
     }

@@ -170,6 +170,11 @@ impl Copier {
     /// Copies a table's versions in order until one fails. Returns the last version copied, if any.
     async fn copy_table(&self, tenant: &TenantId, table: &Table) -> Option<u64> {
         let (dir, mut last_copied) = (table.dir(tenant), None);
+        if let Err(e) = self.bucket.check_version(&dir, table.copied).await {
+            self.metrics.copy_failures.inc();
+            tracing::warn!(%tenant, error = %e, "table version not copied, will retry");
+            return None;
+        }
         for (version, content) in table.pending() {
             match write_version(&self.bucket, &self.store_metrics, &dir, version, content).await {
                 Ok(written) => {

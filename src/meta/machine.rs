@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::watch;
 
+use super::amendment::Amendment;
 use super::codec::MetaDecodeError;
 use super::command::Command;
 use super::reply::{MetaReply, Refusal};
@@ -72,8 +73,12 @@ impl StateMachine for MetaMachine {
         // infrequent.
         let state = Arc::make_mut(&mut self.state);
         state.applied = index;
-        let reply = match Command::decode(entry) {
-            Ok(command) => state.apply(command),
+        let applied = match Command::decode(entry) {
+            Err(MetaDecodeError::Unknown(_)) => Amendment::decode(entry).map(|amendment| amendment.apply(state)),
+            command => command.map(|command| state.apply(command)),
+        };
+        let reply = match applied {
+            Ok(reply) => reply,
             Err(MetaDecodeError::Unknown(kind)) => {
                 panic!("entry {index} of meta is from a later release (kind {kind}): start this node with that release")
             }

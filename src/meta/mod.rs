@@ -20,6 +20,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod admission;
+pub(crate) mod amendment;
 pub(crate) mod barrier;
 pub(crate) mod capacity;
 #[doc(hidden)]

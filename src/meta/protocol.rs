@@ -130,6 +130,9 @@ pub(crate) const ALERTING_SECTIONS: u32 = 11;
 /// Snapshots of heads may have a symbol table.
 pub(crate) const SNAPSHOT_SYMBOLS: u32 = 12;
 
+/// The bucket may hold an archive, commits may be undone, and meta knows amendments.
+pub(crate) const RECOVERY: u32 = 12;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

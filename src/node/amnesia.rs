@@ -19,9 +19,11 @@ use tokio::task::JoinSet;
 
 use super::PermanentFailure;
 use super::components::Components;
+use super::survivor::{RECOVERING_DIR, Survivor};
 use crate::env::LongLock;
 use crate::env::work::SpawnBoxed;
 use crate::ingest::Shards;
+use crate::meta::protocol;
 use crate::meta::{State, Views};
 use crate::raft::Host;
 use crate::store::layout::flush_app_id;
@@ -43,8 +45,10 @@ const OUTDATED: Mark = Mark {
 const DIVERGED: Mark = Mark {
     file: "diverged",
     problem: "has acknowledged writes that the cluster has lost, because another member ran on an old copy",
-    remedy: "Keep it, and start with an empty one and the setting join",
+    remedy: "Keep it for `metrolith import`, and start with an empty one and the setting join",
 };
+
+pub(super) const MARK_FILES: [&str; 2] = [OUTDATED.file, DIVERGED.file];
 
 impl Mark {
     fn explain(&self, data_dir: &Path, proof: &str) -> String {
@@ -66,6 +70,12 @@ impl Components {
 
 /// Fails if an earlier process has marked the directory.
 pub(super) fn refuse_marked(data_dir: &Path) -> anyhow::Result<()> {
+    if fs::read_dir(data_dir.join(RECOVERING_DIR)).is_ok_and(|mut files| files.next().is_some()) {
+        bail!(PermanentFailure(format!(
+            "`metrolith cluster recover` was interrupted in {}: run it again",
+            data_dir.display()
+        )));
+    }
     for mark in [OUTDATED, DIVERGED] {
         let path = data_dir.join(mark.file);
         let proof = match fs::read_to_string(&path) {
@@ -135,4 +145,18 @@ async fn find_forgotten_flush(state: &State, shards: &Shards) -> Option<String> 
         }
     }
     None
+}
+
+pub(super) fn has_diverged(data_dir: &Path) -> bool {
+    data_dir.join(DIVERGED.file).exists()
+}
+
+/// Hands the samples of a diverged directory to its cluster, which imports them.
+pub(super) async fn save_diverged(data_dir: &Path) -> anyhow::Result<()> {
+    let mut survivor = Survivor::open(data_dir)?;
+    survivor.state().require_level(protocol::RECOVERY)?;
+    let bucket = survivor.bucket().await?.fenced(&survivor.identity.cluster);
+    survivor
+        .save_shards(&bucket, &mut |saved| tracing::info!(group = saved.group, "saved to the archive for the cluster"))
+        .await
 }

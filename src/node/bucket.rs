@@ -22,10 +22,12 @@ use tokio::task::JoinSet;
 use super::PermanentFailure;
 use super::components::Components;
 use super::identity::NodeIdentity;
+use crate::config::LiveConfig;
 use crate::config::{self, Config};
 use crate::env::SystemDisk;
 use crate::env::work::SpawnBoxed;
 use crate::meta::{self, Command, HorizonKeeper, MetaReply, protocol};
+use crate::store::DEPOSED;
 use crate::store::catalog::HorizonFile;
 use crate::store::catalog::tables::newest_version;
 use crate::store::{self, Bucket, layout};
@@ -35,8 +37,15 @@ pub(super) const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens the bucket recorded in the node's identity. The configured bucket is used instead if there is no cluster yet,
 /// or if this cluster owns it: the bucket has then been moved, possibly along with the data directory.
-pub(super) async fn open(config: &Config, identity: Option<&NodeIdentity>) -> anyhow::Result<Bucket> {
+pub(super) async fn open(config: &LiveConfig, identity: Option<&NodeIdentity>) -> anyhow::Result<Bucket> {
     let config_error = |e: store::Error| config::Error::InvalidSetting { key: "bucket".into(), message: e.to_string() };
+    if config.read_only {
+        // Opening a missing directory would create it.
+        if config.bucket.strip_prefix("file://").is_some_and(|dir| !Path::new(&normalised(dir)).is_dir()) {
+            bail!("setting bucket: {} does not exist", config.bucket);
+        }
+        return Ok(Bucket::open(&config.bucket).map_err(config_error)?.read_only());
+    }
     let Some(me) = identity.filter(|me| !me.bucket.is_empty()) else {
         return Ok(Bucket::open(&config.bucket).map_err(config_error)?);
     };
@@ -45,7 +54,7 @@ pub(super) async fn open(config: &Config, identity: Option<&NodeIdentity>) -> an
             return Ok(Bucket::open(&config.bucket).map_err(config_error)?);
         }
         let (own, told, cluster) = (&me.bucket, &config.bucket, &me.cluster);
-        if *told == config.default_bucket()? {
+        if *told == config.default_bucket()? && !config.reloaded().origins.contains_key("bucket") {
             tracing::warn!(used = own, "setting bucket: the default is not this cluster's bucket, and is not used");
         } else if normalised(told) != normalised(own) {
             bail!(
@@ -149,10 +158,16 @@ pub(super) async fn probe(bucket: &Bucket, config: &Config, cluster_exists: bool
         Err(e) => return Err(e).with_context(|| format!("write to bucket {url} (setting bucket)")),
     }
     let owner = bucket.owner().await.with_context(|| format!("read the owner of bucket {url}"))?;
-    match owner.filter(|_| !cluster_exists) {
+    match owner.as_deref().filter(|_| !cluster_exists).map(|owner| owner.trim_start_matches(DEPOSED)) {
+        Some(owner) if owner.starts_with(layout::BACKUP_OF) => {
+            bail!("{url} is a backup: copy it to a bucket with `metrolith restore`, or serve it with --read-only true")
+        }
+        Some(owner) if owner.starts_with(layout::RESTORING) => {
+            bail!("{url} is not restored completely: run `metrolith restore` again")
+        }
         Some(owner) if owner == config.take_over_bucket => {
             tracing::warn!(bucket = url, former_cluster = owner, "taking over the bucket");
-            bucket.depose_owner().await.with_context(|| format!("take over bucket {url}"))
+            bucket.depose(owner).await.with_context(|| format!("take over bucket {url}"))
         }
         Some(owner) => bail!(
             "bucket {url} belongs to cluster {owner}, and two clusters on one bucket destroy each other's data. \
@@ -160,7 +175,11 @@ pub(super) async fn probe(bucket: &Bucket, config: &Config, cluster_exists: bool
              If that cluster is gone for good, or this is a copy of its bucket, start with --take-over-bucket {owner}: \
              the new cluster then takes over the data"
         ),
-        None => Ok(()),
+        None if cluster_exists || config.take_over_bucket.is_empty() => Ok(()),
+        None => match bucket.list_directories(&layout::tables()).await?.is_empty() {
+            true => bail!("setting take_over_bucket: {url} is empty. Correct the setting bucket, or omit this one"),
+            false => Ok(()),
+        },
     }
 }
 
@@ -191,7 +210,9 @@ pub(super) async fn verify_owner(bucket: &Bucket, cluster: &str, may_claim: bool
     };
     match owner {
         Some(owner) if owner == cluster => Ok(()),
-        Some(owner) => bail!("bucket {url} belongs to cluster {owner}, but this node is in cluster {cluster}"),
+        // An unavailable bucket must not stop ingestion.
+        Some(owner) if owner.strip_prefix(layout::RESTORING) == Some(cluster) => Ok(()),
+        Some(owner) => bail!(taken_over(bucket, &format!("cluster {owner}"), cluster)),
         None => bail!(
             "{url} on this machine is not the bucket of cluster {cluster}: is it not mounted? All nodes need the same \
              directory (\"Grow\" in docs/clusters.md). If it has moved, set bucket to its new location. If this is \
@@ -199,6 +220,22 @@ pub(super) async fn verify_owner(bucket: &Bucket, cluster: &str, may_claim: bool
             layout::OWNER
         ),
     }
+}
+
+/// Claims the bucket for a new cluster, also from a deposed owner.
+pub(super) async fn succeed(bucket: &Bucket, cluster: &str) -> anyhow::Result<()> {
+    if bucket.owner().await.context("read the owner of the bucket")?.is_some_and(|owner| owner.starts_with(DEPOSED)) {
+        bucket.set_owner(cluster).await?;
+    }
+    verify_owner(bucket, cluster, true).await
+}
+
+pub(super) fn taken_over(bucket: &Bucket, owner: &str, cluster: &str) -> String {
+    format!(
+        "bucket {} belongs to {owner}, but this node is in cluster {cluster}. After a take-over, `metrolith import` \
+         brings the samples of this data directory into the new cluster (docs/backup.md)",
+        bucket.url()
+    )
 }
 
 impl Components {

@@ -23,6 +23,7 @@ use super::failover::Failover;
 use super::identity::NodeIdentity;
 use super::prober::Prober;
 use super::quiesce::{self, Quiescer};
+use super::read_only;
 use super::reconciler::Reconciler;
 use super::replacement::ReplacementNode;
 use super::replicas::ReplicaManager;
@@ -175,25 +176,19 @@ impl Components {
         let (peers, socket) = (Peers::over(tls.clone()), GrpcSocket::open(&config, tls).await?);
         let identity = startup::identify(&config, &peers, &socket).await?;
         let bucket = bucket::open(&config, identity.as_ref()).await?;
-        let has_log = config.data_dir.join(startup::RAFT_DIR).exists();
+        let log_dir =
+            if config.read_only { read_only::empty_log_dir(&config)? } else { config.data_dir.join(startup::RAFT_DIR) };
+        let has_log = log_dir.exists();
         match &identity {
             Some(me) => {
                 bucket::verify_owner(&bucket, &me.cluster, bucket::may_claim(&bucket)).await?;
             }
             // Check before creating the log, so that a node rejected here can still join another cluster.
-            None if !has_log => bucket::probe(&bucket, &config, false).await?,
+            None if !has_log && !config.read_only => bucket::probe(&bucket, &config, false).await?,
             None => {}
         }
-        let mut options =
-            HostOptions::new(config.data_dir.join(startup::RAFT_DIR), startup::node_of(identity.as_ref()));
-        options.segment_bytes = config.raft.segment_bytes.0;
-        options.snapshot_log_bytes = config.raft.snapshot_log_bytes.0;
-        let snapshot_rate = config.raft.snapshot_send_bytes_per_second.0;
-        let router = Arc::new(Router::over(peers.clone()).with_snapshot_rate(snapshot_rate));
-        let (disk, rng) = (Arc::new(SystemDisk), Arc::new(SystemRng));
-        let host = Host::open_with_router(options, disk, Arc::clone(&clock), rng, metrics.raft.clone(), router)
-            .await
-            .with_context(|| format!("open the log in {}", config.data_dir.display()))?;
+        let options = HostOptions::new(log_dir, startup::node_of(identity.as_ref()));
+        let host = open_log(&config, options, &peers, Arc::clone(&clock), &metrics).await?;
         let (group, views) = startup::start_meta(&host, identity.as_ref()).await?;
         let me = match identity {
             Some(me) => me,
@@ -202,19 +197,21 @@ impl Components {
                     bucket::probe(&bucket, &config, views.current().cluster.is_some()).await?;
                 }
                 let tables = Tables::without_fail_fast(bucket.clone(), metrics.store.clone());
-                startup::bootstrap_cluster(&config, &socket, &group, &views, &tables).await?;
+                startup::bootstrap_cluster(&config, &socket.address, &group, &views, &tables).await?;
                 startup::persist_identity(&config, &bucket, &group, &views).await?
             }
         };
         startup::set_peer_identity(&peers, &me);
         let meta = meta::Client { group, views, peers: peers.clone(), clock: Arc::clone(&clock) };
         let service = grpc::PeerService::new(host.clone(), meta.clone());
-        let (address, server) = (socket.address.clone(), peers::server().add_service(service.clone().server()));
+        let (address, server) =
+            (socket.address.clone(), peers::server().add_service(peers.relaying(service.clone().server())));
         background.spawn_boxed(async move {
             if let Err(e) = socket.serve(server, false).await {
                 tracing::error!(error = %e, "the gRPC server failed");
             }
         });
+        background.spawn_boxed(peers.clone().route_around_cuts(Arc::clone(&clock)));
         background.spawn_boxed(startup::sync_addresses(peers, meta.views.clone()));
         let rejection = Arc::clone(&rejection_reason);
         amnesia::watch_replicas(&host, &config.data_dir, &rejection, background);
@@ -224,7 +221,7 @@ impl Components {
         background.spawn_boxed(announcer.run());
         startup::unless_failed(&host, &rejection, startup::wait_until_member(&meta, &me, &clock)).await??;
         let (bucket, me) = bucket::resolve_location(&config, bucket, me, &meta).await?;
-        let bucket = bucket.fenced(&me.cluster);
+        let bucket = if config.read_only { bucket } else { bucket.fenced(&me.cluster) };
         meta::tenant_limits::publish(&meta.views, &config);
         background.spawn_boxed(meta::tenant_limits::follow(meta.views.clone(), config.clone()));
         Ok(Self {
@@ -450,4 +447,21 @@ impl Components {
         };
         Queries::new(Arc::new(querier), node_budget, options, Arc::clone(&self.clock), self.metrics.query.clone())
     }
+}
+
+async fn open_log(
+    config: &LiveConfig,
+    mut options: HostOptions,
+    peers: &Peers,
+    clock: Arc<dyn Clock>,
+    metrics: &Metrics,
+) -> anyhow::Result<Host> {
+    options.segment_bytes = config.raft.segment_bytes.0;
+    options.snapshot_log_bytes = config.raft.snapshot_log_bytes.0;
+    let snapshot_rate = config.raft.snapshot_send_bytes_per_second.0;
+    let router = Arc::new(Router::over(peers.clone()).with_snapshot_rate(snapshot_rate));
+    let (disk, rng) = (Arc::new(SystemDisk), Arc::new(SystemRng));
+    Host::open_with_router(options, disk, clock, rng, metrics.raft.clone(), router)
+        .await
+        .with_context(|| format!("open the log in {}", config.data_dir.display()))
 }

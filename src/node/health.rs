@@ -11,13 +11,14 @@ use super::stalls::StallMeter;
 use crate::api::http::{RulerHandles, WebConfig};
 use crate::env::work::SpawnBoxed;
 use crate::health::{Monitor, Sources, TenantGauges};
+use crate::recovery::Recovery;
 use crate::scrape;
 
 impl Components {
     pub(super) fn start_health(
         &self,
         (roles, rules, scrape): (&RunningRoles, &RulerHandles, &Arc<scrape::Manager>),
-        web: WebConfig,
+        (web, recovery): (WebConfig, &Arc<Recovery>),
         registry: &mut Registry,
         tasks: &mut JoinSet<()>,
     ) {
@@ -30,6 +31,7 @@ impl Components {
             compactor: Arc::clone(&roles.compactor),
             notifier: Arc::clone(&rules.context.notifier),
             scrape: Arc::clone(scrape),
+            recovery: Arc::clone(recovery),
             web: Box::new(move || web.status()),
             raft_metrics: self.metrics.raft.clone(),
             meta_metrics: self.metrics.meta.clone(),

@@ -17,7 +17,7 @@ use crate::model::NodeId;
 use crate::raft::ReplicaId;
 
 /// Name of the file in the data directory.
-const FILE: &str = "node.json";
+pub(super) const FILE: &str = "node.json";
 
 /// The contents of `node.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -38,10 +38,10 @@ const DAMAGED_LOG_DIR: &str = "raft.damaged";
 /// The log of a stopped node.
 pub(crate) struct StoppedLog {
     /// The intact entries of the log, and the list of its damaged parts.
-    salvage: Salvage,
+    pub(super) salvage: Salvage,
     data_dir: PathBuf,
     /// Meta's state, as far as it can be recovered from the log.
-    state: Arc<State>,
+    pub(super) state: Arc<State>,
     /// Meta's state machine after the replay, and the numbers of entries that were replayed and lost.
     meta: (meta::MetaMachine, ReplaySummary),
     _lock: DataDirLock,
@@ -59,15 +59,15 @@ pub(crate) struct GroupRecovery {
     pub lost_samples: u64,
 }
 
-fn disk() -> Arc<dyn Disk> {
+pub(super) fn disk() -> Arc<dyn Disk> {
     Arc::new(SystemDisk)
 }
 
-fn clock() -> Arc<dyn Clock> {
+pub(super) fn clock() -> Arc<dyn Clock> {
     Arc::new(SystemClock::new())
 }
 
-fn metrics() -> Metrics {
+pub(super) fn metrics() -> Metrics {
     Metrics::register(&mut Registry::default())
 }
 
@@ -153,7 +153,10 @@ impl StoppedLog {
         Ok((recoveries, self.swap_logs(&new_dir)?))
     }
 
-    fn replay_shard(&mut self, id: GroupId) -> anyhow::Result<(GroupRecovery, ReplaySummary, SalvagedShard)> {
+    pub(super) fn replay_shard(
+        &mut self,
+        id: GroupId,
+    ) -> anyhow::Result<(GroupRecovery, ReplaySummary, SalvagedShard)> {
         let mut salvaged = SalvagedShard::new(SystemRng.next_u64());
         let summary = self.salvage.replay(id, &mut |step| {
             match step {
@@ -235,7 +238,7 @@ impl StoppedLog {
 }
 
 /// Gives the new files the same owner as the old log, because repairs are often run as root.
-fn copy_ownership(data_dir: &Path, new: &Path, old: &Path) -> anyhow::Result<()> {
+pub(super) fn copy_ownership(data_dir: &Path, new: &Path, old: &Path) -> anyhow::Result<()> {
     let owner = fs::metadata(old).with_context(|| format!("stat {}", old.display()))?;
     let mut paths = vec![data_dir.join("lock"), new.to_owned()];
     while let Some(path) = paths.pop() {
@@ -274,7 +277,11 @@ impl GroupRecovery {
 
 /// Replays a group, skipping lost entries. This works for meta and alerting, whose commands use explicit keys. A shard
 /// needs `replay_shard`, because its entries refer to series ids that earlier entries assigned.
-fn replay(salvage: &mut Salvage, id: GroupId, machine: &mut dyn StateMachine) -> anyhow::Result<ReplaySummary> {
+pub(super) fn replay(
+    salvage: &mut Salvage,
+    id: GroupId,
+    machine: &mut dyn StateMachine,
+) -> anyhow::Result<ReplaySummary> {
     let summary = salvage.replay(id, &mut |step| {
         match step {
             ReplayStep::Restore(from) => machine.restore(from)?,

@@ -48,7 +48,11 @@ impl Components {
         cache: Option<CachedStore>,
         tasks: &mut JoinSet<()>,
     ) -> anyhow::Result<RunningRoles> {
-        tasks.spawn_boxed(self.copier().run());
+        if self.config.read_only {
+            self.follow_bucket(tasks);
+        } else {
+            tasks.spawn_boxed(self.copier().run());
+        }
         let ingest = Arc::new(self.ingest(shards.clone()));
         tasks.spawn_boxed(Arc::clone(&ingest.flusher).run(self.config.flush.check_interval));
         tasks.spawn_boxed(TotalsUpkeep { me: self.me.node(), shards: shards.clone(), meta: self.meta.clone() }.run());
@@ -74,7 +78,9 @@ impl Components {
         };
         ensure!(is_first_call && self.roles.set(roles).is_ok(), "BUG: the roles of a node are built twice");
         self.host.set_accepts_leadership(true);
-        tasks.spawn_boxed(self.sweeper().run());
+        if !self.config.read_only {
+            tasks.spawn_boxed(self.sweeper().run());
+        }
         // The eraser removes deleted samples from this node's disk.
         let (host, query_timeout) = (self.host.clone(), self.config.query.timeout);
         let eraser = Eraser { host, editor: self.editor(), shards: shards.clone(), cache, query_timeout };
@@ -95,7 +101,9 @@ impl Components {
         tasks.spawn_boxed(background::count_active(Arc::clone(ingest)));
         tasks.spawn_boxed(background::repack_heads(Arc::clone(ingest)));
         let (meta, shards) = (self.meta.clone(), ingest.flusher.shards.clone());
-        tasks.spawn_boxed(SpreadPlanner { meta, shards, config: self.config.clone() }.run(SystemRng));
+        if !self.config.read_only {
+            tasks.spawn_boxed(SpreadPlanner { meta, shards, config: self.config.clone() }.run(SystemRng));
+        }
     }
 
     /// Starts storing the node's own metrics, if that is enabled.
@@ -152,7 +160,7 @@ impl Components {
         }
     }
 
-    fn editor(&self) -> TableEditor {
+    pub(super) fn editor(&self) -> TableEditor {
         let (meta, tables, bucket) = (self.meta.clone(), Arc::clone(&self.tables), self.bucket.clone());
         TableEditor { meta, tables, bucket, schema: Self::schema() }
     }

@@ -45,6 +45,9 @@ impl Components {
         rejection_reason: &Arc<SetOnce<String>>,
         background: &mut JoinSet<()>,
     ) -> anyhow::Result<Option<RollbackCheck>> {
+        if self.config.read_only {
+            return Ok(None);
+        }
         self.tables.set_uncompared(Uncompared::All);
         let check = RollbackCheck {
             tables: Tables::new(self.bucket.clone(), self.metrics.store.clone()),
@@ -122,8 +125,11 @@ impl RollbackCheck {
     async fn attempt(&mut self) -> anyhow::Result<()> {
         let (url, cluster) = (self.tables.bucket().url(), &self.cluster);
         if let Some(owner) = self.tables.bucket().owner().await?.filter(|owner| owner != cluster) {
-            bail!(PermanentFailure(format!(
-                "bucket {url} belongs to cluster {owner}, but this node is in cluster {cluster}"
+            anyhow::ensure!(!owner.starts_with(layout::RESTORING), "the bucket is being restored");
+            bail!(PermanentFailure(super::bucket::taken_over(
+                self.tables.bucket(),
+                &format!("cluster {owner}"),
+                cluster
             )));
         }
         let mut dirs = self.tables.all().await?;
@@ -138,8 +144,8 @@ impl RollbackCheck {
                 Ok(Some(version)) => bail!(PermanentFailure(format!(
                     "the data directory is older than bucket {url}: it lacks version {version} of the table of tenant \
                      {}. Start with the current data directory. If that is lost, start with an empty one and \
-                     --take-over-bucket {cluster} (\"Restore\" in docs/backup.md). Samples that only this directory \
-                     holds must be sent again",
+                     --take-over-bucket {cluster} (docs/backup.md). `metrolith import` then adds the \
+                     samples that only this directory holds",
                     dir.tenant()
                 ))),
                 Err(e) => {

@@ -45,6 +45,7 @@ use crate::peers::tls::{PeerConnection, Tls};
 use crate::peers::{self, Peers};
 use crate::proto::v1::JoinRequest;
 use crate::raft::{Bootstrap, Group, Host, ReplicaId};
+use crate::recovery::versions;
 use crate::store::{self, Bucket, Tables};
 
 /// The id of the node that bootstraps a cluster.
@@ -111,6 +112,9 @@ pub(super) async fn identify(
     peers: &Peers,
     socket: &GrpcSocket,
 ) -> anyhow::Result<Option<NodeIdentity>> {
+    if config.read_only {
+        return Ok(None);
+    }
     amnesia::refuse_marked(&config.data_dir)?;
     super::stateless::discard_membership(&config.data_dir)?;
     let stored = NodeIdentity::read(&config.data_dir)?;
@@ -211,7 +215,7 @@ pub(super) async fn start_meta(host: &Host, identity: Option<&NodeIdentity>) -> 
 /// Bootstraps a single-node cluster with the tables already in the bucket. Does nothing if the cluster exists.
 pub(super) async fn bootstrap_cluster(
     config: &Config,
-    socket: &GrpcSocket,
+    address: &str,
     meta: &Group,
     views: &Views,
     tables: &Tables,
@@ -219,6 +223,12 @@ pub(super) async fn bootstrap_cluster(
     if views.current().cluster.is_some() {
         return Ok(());
     }
+    let first_epoch = match config.read_only {
+        true => super::read_only::EPOCH,
+        false => {
+            versions::prepare_take_over(tables.bucket()).await.context("look through the archive in the bucket")?
+        }
+    };
     let restored = match rebuild::restore(tables, SCHEMA_VERSION).await {
         // An operator must investigate first.
         Err(e @ store::Error::Foreign { .. }) => return Err(PermanentFailure(e.to_string()).into()),
@@ -229,7 +239,7 @@ pub(super) async fn bootstrap_cluster(
         id: FIRST_NODE_ID,
         name: config.node_name.clone(),
         zone: config.zone.clone(),
-        grpc: socket.address.clone(),
+        grpc: address.to_owned(),
         http: config.http.to_string(),
         version: first_version(config),
         meta_replica: Some(meta.replica()),
@@ -239,10 +249,11 @@ pub(super) async fn bootstrap_cluster(
         cluster: ClusterId(uuid::Uuid::new_v4()),
         node,
         bucket: config.bucket.clone(),
-        replication: config.replication,
+        // Groups have an odd number of voters.
+        replication: config.replication | 1,
         shards: config.shards,
         shard_replicas: (0..config.shards).map(|_| ReplicaId(SystemRng.next_u64().max(1))).collect(),
-        epoch: restored.epoch,
+        epoch: restored.epoch.max(first_epoch),
         tables: restored.tables,
     };
     let applied = meta.propose(Command::Init(init).encode()).await.context("create the cluster")?;
@@ -262,13 +273,19 @@ pub(super) async fn persist_identity(
     meta: &Group,
     views: &Views,
 ) -> anyhow::Result<NodeIdentity> {
+    let me = first_identity(config, meta, views)?;
+    if !config.read_only {
+        bucket::succeed(bucket, &me.cluster).await?;
+        me.write(&config.data_dir)?;
+    }
+    Ok(me)
+}
+
+pub(super) fn first_identity(config: &Config, meta: &Group, views: &Views) -> anyhow::Result<NodeIdentity> {
     let state = views.current();
     let cluster = state.cluster.context("BUG: a cluster without an id")?.to_string();
-    bucket::verify_owner(bucket, &cluster, true).await?;
     let url = if state.bucket.is_empty() { config.bucket.clone() } else { state.bucket.clone() };
-    let me = NodeIdentity::new(cluster, FIRST_NODE_ID, meta.replica(), url);
-    me.write(&config.data_dir)?;
-    Ok(me)
+    Ok(NodeIdentity::new(cluster, FIRST_NODE_ID, meta.replica(), url))
 }
 
 /// Sets the identity that this node presents to its peers.

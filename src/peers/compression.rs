@@ -81,6 +81,7 @@ fn compressible_payload(payload: &mut RequestPayload) -> Option<(&mut Bytes, &mu
         | RequestPayload::Queries(_)
         | RequestPayload::Quota(_)
         | RequestPayload::Health(_)
+        | RequestPayload::Recovery(_)
         | RequestPayload::Scrape(_)
         | RequestPayload::Retention(_)
         | RequestPayload::ApplyDeletes(_)

@@ -26,6 +26,13 @@ impl Links {
         (*probed_at, *history) = (now, *history << 1 | u16::from(round_trip.is_none_or(|time| time > SLOW_PROBE)));
     }
 
+    /// The peers whose last three probes were slow or lost.
+    pub(super) fn silent(&self, now: Duration) -> Vec<NodeId> {
+        let is_silent =
+            |(at, history): &(Duration, u16)| now.saturating_sub(*at) < MAX_AGE && history.trailing_ones() >= 3;
+        self.0.iter().filter(|(_, link)| is_silent(link)).map(|(node, _)| *node).collect()
+    }
+
     fn slow(&mut self, now: Duration) -> Vec<NodeId> {
         self.0.retain(|_, (probed_at, _)| now.saturating_sub(*probed_at) < MAX_AGE);
         self.0
@@ -38,7 +45,9 @@ impl Links {
 
 impl Peers {
     pub(crate) fn slow_peers(&self, now: Duration) -> Vec<NodeId> {
-        self.0.read().links.lock().slow(now)
+        let registry = self.0.read();
+        let slow = registry.links.lock().slow(now);
+        slow.into_iter().chain(registry.relays.keys().copied()).collect()
     }
 }
 

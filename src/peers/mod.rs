@@ -21,6 +21,8 @@ mod exchange;
 mod health;
 mod links;
 pub(crate) mod probes;
+pub(crate) mod recovery;
+mod relay;
 mod reports;
 pub(crate) mod scrape;
 pub mod tls;
@@ -38,6 +40,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Channel;
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Status};
 
@@ -149,6 +152,11 @@ struct PeerRegistry {
     links: Mutex<links::Links>,
     health: Arc<health::PublishedHealth>,
     scrape_service: Option<Weak<dyn scrape::ScrapeService>>,
+    recovery_service: Option<Weak<dyn recovery::RecoveryService>>,
+    /// For each node whose link is cut, the node that relays to it.
+    relays: HashMap<NodeId, NodeId>,
+    /// The connections on which this node relays.
+    onward: HashMap<NodeId, Channel>,
     /// Replaces real connections in simulations.
     simulated: Option<SimulatedHandler>,
 }
@@ -199,6 +207,7 @@ impl Peers {
             return;
         }
         registry.clients.remove(&node);
+        registry.onward.remove(&node);
         registry.exchanges.remove(&node);
         match address {
             Some(address) => registry.addresses.insert(node, address),
@@ -219,10 +228,7 @@ impl Peers {
         let interceptor = IdentityInterceptor::of(registry.me.as_ref(), Some(node));
         let client = match &registry.simulated {
             Some(handler) => client_over(PeerChannel::Simulated(node, Arc::clone(handler)), interceptor),
-            None => {
-                let address = registry.addresses.get(&node).ok_or(PeerError::Unknown(node))?;
-                connect(address, interceptor, registry.tls.as_ref())?
-            }
+            None => registry.connect_to(node, registry.relays.get(&node).copied())?,
         };
         registry.clients.insert(node, client.clone());
         registry.is_used.insert(node, AtomicBool::new(true));
@@ -232,6 +238,7 @@ impl Peers {
     /// Closes the connections on which no request has begun since the last call. Running requests finish first.
     pub(crate) fn close_unused(&self) {
         let mut registry = self.0.write();
+        registry.onward.clear();
         let PeerRegistry { clients, exchanges, is_used, .. } = &mut *registry;
         is_used.retain(|_, is_used| std::mem::take(is_used.get_mut()));
         clients.retain(|node, _| is_used.contains_key(node));
@@ -437,6 +444,10 @@ pub async fn check_listening(address: &str, timeout: Duration) -> io::Result<()>
 }
 
 fn connect(address: &str, interceptor: IdentityInterceptor, tls: Option<&Tls>) -> Result<Client, PeerError> {
+    Ok(client_over(PeerChannel::Connection(open_channel(address, tls)?), interceptor))
+}
+
+fn open_channel(address: &str, tls: Option<&Tls>) -> Result<Channel, PeerError> {
     let invalid = |e: &dyn std::fmt::Display| PeerError::Address { address: address.to_owned(), reason: e.to_string() };
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|e| invalid(&e))?
@@ -445,11 +456,10 @@ fn connect(address: &str, interceptor: IdentityInterceptor, tls: Option<&Tls>) -
         .keep_alive_timeout(KEEP_ALIVE.1)
         .initial_connection_window_size(WINDOW_BYTES)
         .tcp_nodelay(true);
-    let channel = match tls {
+    Ok(match tls {
         None => endpoint.connect_lazy(),
         Some(tls) => tls.channel(endpoint),
-    };
-    Ok(client_over(PeerChannel::Connection(channel), interceptor))
+    })
 }
 
 fn client_over(channel: PeerChannel, interceptor: IdentityInterceptor) -> Client {

@@ -1,7 +1,9 @@
 //! The state of a node's log that all its users share: its fatal failure, its size, and whether it is *stalled*
-//! (waiting for disk space).
+//! (waiting for a full or hung disk).
 //!
 //! *Invariants:* the first fatal failure is kept, and never cleared.
+//!
+//! *Not here:* writing (`writer`), what a stalled node gives up (`node::fitness`).
 
 use std::io;
 use std::sync::Arc;
@@ -17,6 +19,9 @@ use crate::env::Clock;
 /// How long to wait before trying again to write to a full disk.
 pub(super) const FULL_DISK_RETRY: Duration = Duration::from_millis(200);
 
+/// A disk is hung once one group commit has taken this long.
+const HUNG_AFTER_MS: u64 = 15_000;
+
 /// State shared by the writer, the host and the groups.
 pub(crate) struct LogContext {
     pub(crate) clock: Arc<dyn Clock>,
@@ -27,6 +32,8 @@ pub(crate) struct LogContext {
     /// The proof that a leader lacks entries that a replica on this node has committed.
     pub(crate) divergence: SetOnce<String>,
     stalled: AtomicBool,
+    /// How long the running group commit has taken, counted in heartbeats so that a paused process adds nothing.
+    writing_ms: Mutex<Option<u64>>,
     pub(crate) stopping: AtomicBool,
     usage: Mutex<LogUsage>,
     /// Notified when a new segment is started.
@@ -51,6 +58,7 @@ impl LogContext {
             amnesia: SetOnce::new(),
             divergence: SetOnce::new(),
             stalled: AtomicBool::new(false),
+            writing_ms: Mutex::default(),
             stopping: AtomicBool::new(false),
             usage: Mutex::default(),
             segment_started: Notify::new(),
@@ -86,7 +94,28 @@ impl LogContext {
     }
 
     pub(crate) fn is_stalled(&self) -> bool {
-        self.stalled.load(Ordering::Relaxed)
+        self.stalled.load(Ordering::Relaxed) || self.is_hung()
+    }
+
+    pub(crate) fn is_hung(&self) -> bool {
+        *self.writing_ms.lock() >= Some(HUNG_AFTER_MS)
+    }
+
+    pub(super) fn set_writing(&self, is_writing: bool) {
+        if std::mem::replace(&mut *self.writing_ms.lock(), is_writing.then_some(0)) >= Some(HUNG_AFTER_MS) {
+            tracing::info!("the disk of the log answers again");
+        }
+    }
+
+    pub(super) fn watch_writer(&self, elapsed: Duration) {
+        let was_hung = self.is_hung();
+        if let Some(writing_ms) = &mut *self.writing_ms.lock() {
+            *writing_ms =
+                if self.stalled.load(Ordering::Relaxed) { 0 } else { *writing_ms + elapsed.as_millis() as u64 };
+        }
+        if !was_hung && self.is_hung() {
+            tracing::error!("a write to the log does not return: check the disk of data_dir");
+        }
     }
 
     pub(crate) fn set_stalled(&self, stalled: bool) {

@@ -151,6 +151,9 @@ impl Group {
         if bytes > MAX_PAYLOAD {
             return Err(RaftError::TooLarge { group, bytes, limit: MAX_PAYLOAD });
         }
+        if inner.shared.is_hung() {
+            return Err(self.unavailable("the disk of the log hangs"));
+        }
         if inner.shared.is_stalled() {
             return Err(self.unavailable("the log waits for disk space"));
         }

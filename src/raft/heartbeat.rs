@@ -49,6 +49,6 @@ pub(super) fn is_sole_voter(raft: &Raft, replica: u64) -> bool {
 pub(super) fn needs_ticks(group: &Group) -> bool {
     let has_heard = group.inner.has_heard_from_leader.swap(false, Ordering::Relaxed);
     let is_awake = || group.inner.timers_enabled.load(Ordering::Relaxed) || group.is_sole_replica();
-    // A full disk takes no vote, and the ticks would pile up behind it.
+    // A full or hung disk takes no vote, and the ticks would pile up behind it.
     !has_heard && !group.is_leader() && is_awake() && !group.is_stalled()
 }

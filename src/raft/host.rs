@@ -5,17 +5,18 @@
 //!
 //! *Not here:* which groups a node has (`meta`).
 
+mod export;
+mod options;
 mod trim;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use openraft::metrics::WaitError;
-use openraft::{Config, ServerState, SnapshotPolicy};
+use openraft::{Config, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, Semaphore};
 use tokio::task::JoinHandle;
@@ -38,45 +39,13 @@ use crate::env::clock::until_next;
 use crate::env::disk::{self, Disk};
 use crate::env::work::{cores, offload, spawn};
 use crate::env::{Clock, Rng};
-use crate::model::ids::NodeId;
 use crate::proto::v1::SnapshotProgress;
+pub(crate) use export::{EntryRun, LogMark, StoredSnapshot};
+pub use options::HostOptions;
+use options::raft_config;
 
 /// How often a group that is electing itself checks whether the node is stopping.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-#[derive(Debug, Clone)]
-pub struct HostOptions {
-    /// Parent directory of the log (`log/`) and the snapshots (`snapshots/`).
-    pub dir: PathBuf,
-    pub node: NodeId,
-    /// Bytes of a log segment. Default 64 MiB.
-    pub segment_bytes: u64,
-    /// Log size above which groups are snapshotted, unless their snapshots are large. Default 256 MiB.
-    pub snapshot_log_bytes: u64,
-    /// Bytes of recent entries kept in memory. Default 16 MiB, which three million series write in five seconds.
-    pub cache_bytes: u64,
-    /// Node-wide limit on in-flight proposals; further proposals wait. Default 64 MiB.
-    pub inflight_bytes: usize,
-    /// Heartbeat interval of an otherwise idle leader. Default 250 ms.
-    pub heartbeat_ms: u64,
-    /// Range of the election timeout. Default 750 to 1000 ms.
-    pub election_ms: (u64, u64),
-}
-
-impl HostOptions {
-    pub fn new(dir: impl Into<PathBuf>, node: NodeId) -> Self {
-        Self {
-            dir: dir.into(),
-            node,
-            segment_bytes: 64 << 20,
-            snapshot_log_bytes: 256 << 20,
-            cache_bytes: 16 << 20,
-            inflight_bytes: 64 << 20,
-            heartbeat_ms: 250,
-            election_ms: (750, 1000),
-        }
-    }
-}
 
 /// How a replica is started.
 #[derive(Debug, Clone)]
@@ -184,7 +153,7 @@ impl Host {
             }),
         };
         let weak = Arc::downgrade(&host.inner);
-        let groups = move || Some(Self { inner: weak.upgrade()? }.groups());
+        let groups = move || Some(Self { inner: weak.upgrade()? }.tick());
         let interval = Duration::from_millis(host.inner.options.heartbeat_ms);
         spawn(heartbeat::run(interval, until_next(interval, &*host.inner.shared.clock), groups));
         let weak = Arc::downgrade(&host.inner);
@@ -197,6 +166,15 @@ impl Host {
             }
         }));
         Ok(host)
+    }
+
+    /// Looks after the log once per heartbeat. Returns the started groups.
+    fn tick(&self) -> Vec<Group> {
+        let groups = self.groups();
+        self.inner.shared.watch_writer(Duration::from_millis(self.inner.options.heartbeat_ms));
+        let replicated = groups.iter().filter(|group| group.id().shard().is_some() && !group.is_sole_replica());
+        replicated.for_each(|group| self.inner.log.flush_idle_commit(&group.inner.log));
+        groups
     }
 
     /// The groups in the log, sorted by id.
@@ -339,6 +317,13 @@ impl Host {
     }
 
     pub(crate) fn replica(&self, group: GroupId, replica: u64) -> Result<Raft, RaftError> {
+        // The other replicas may hold acknowledged entries too, without knowing it.
+        if self.inner.shared.divergence.initialized() {
+            return Err(RaftError::Unavailable {
+                group,
+                reason: "this node has diverged, and keeps its log as it is".into(),
+            });
+        }
         let not_found = || {
             let reason = format!("replica {} is not on this node", ReplicaId(replica));
             RaftError::NoSuchGroup { group, reason }
@@ -389,7 +374,12 @@ impl Host {
         self.inner.shared.clock.machine_ms()
     }
 
-    /// Whether the log is waiting for disk space: reads work, proposals are rejected.
+    /// Whether a write to the log does not return.
+    pub(crate) fn is_hung(&self) -> bool {
+        self.inner.shared.is_hung()
+    }
+
+    /// Whether the log is waiting for a full or hung disk: reads work, proposals are rejected.
     pub fn is_stalled(&self) -> bool {
         self.inner.shared.is_stalled()
     }
@@ -438,32 +428,6 @@ impl Host {
             self.inner.shared.fail("BUG: closing the log panicked".into());
         }
     }
-}
-
-fn raft_config(options: &HostOptions) -> Result<Config, RaftError> {
-    let config = Config {
-        cluster_name: "metrolith".into(),
-        heartbeat_interval: options.heartbeat_ms,
-        heartbeat_min_interval: Some(options.heartbeat_ms * 2 / 5),
-        election_timeout_min: options.election_ms.0,
-        election_timeout_max: options.election_ms.1,
-        // The `heartbeat` module triggers the heartbeats of all groups together.
-        enable_heartbeat: false,
-        // `Host::trim` triggers snapshots by the log's size in bytes; openraft's policy can only count entries.
-        snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: u64::MAX,
-        replication_lag_threshold: u64::MAX,
-        max_payload_entries: 4096,
-        // After saving a vote, the core sends to this queue itself. If ticks had filled it, it would wait for ever.
-        notification_channel_size: Some(1 << 28),
-        enable_pre_vote: Some(true),
-        // A restarted leader that resumed its old term could serve reads from a regressed state.
-        enable_leader_restore: Some(false),
-        // The `heartbeat` module enables the ticks of the replicas that need them.
-        enable_tick: false,
-        ..Config::default()
-    };
-    config.validate().map_err(|e| RaftError::fatal(format!("BUG: raft settings: {e}")))
 }
 
 /// Initialises the group if necessary, then elects a sole replica or enables ticks.

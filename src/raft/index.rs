@@ -87,6 +87,8 @@ pub(crate) struct GroupState {
     pub(crate) committed: Option<LogId>,
     /// `committed` has moved since it was last written.
     pub(crate) is_committed_dirty: bool,
+    /// The heartbeats since `committed` last changed, while it is dirty.
+    pub(crate) dirty_beats: u8,
     pub(crate) purged: Option<LogId>,
     pub(crate) first: u64,
     pub(crate) slots: VecDeque<EntrySlot>,

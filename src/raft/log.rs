@@ -40,6 +40,9 @@ use crate::env::work::spawn;
 /// Maximum bytes of entries carried over at once.
 const MAX_CARRY_OVER_BYTES: usize = 1 << 20;
 
+/// A group without a commit for so many heartbeats is idle.
+const IDLE_BEATS: u8 = 5;
+
 /// The log of a node.
 pub(crate) struct Log {
     groups: Mutex<HashMap<GroupId, Arc<GroupLog>>>,
@@ -154,6 +157,15 @@ impl Log {
     /// Removes entries after `last`; ordered before later appends, durable with them.
     pub(crate) fn truncate_after(&self, group: &Arc<GroupLog>, last: Option<LogId>) -> io::Result<()> {
         let slots = group.state.lock().truncate_after(last.as_ref());
+        if !slots.is_empty() {
+            let hint = "they were never acknowledged, unless another member runs on an old copy (docs/backup.md)";
+            tracing::warn!(
+                group = group.id.name(),
+                entries = slots.len(),
+                hint,
+                "discarding entries that the leader lacks"
+            );
+        }
         self.send(LogOp {
             group: group.clone(),
             kind: LogOpKind::TruncateAfter(last, slots),
@@ -213,7 +225,18 @@ impl Log {
     pub(crate) fn save_committed(group: &GroupLog, committed: Option<LogId>) {
         let mut state = group.state.lock();
         state.committed = committed;
-        state.is_committed_dirty = true;
+        (state.is_committed_dirty, state.dirty_beats) = (true, 0);
+    }
+
+    /// Writes a commit index that no later entry has carried to the disk. After a power failure, it is the only proof
+    /// that the last entries were acknowledged. Call this once per heartbeat.
+    pub(crate) fn flush_idle_commit(&self, group: &Arc<GroupLog>) {
+        let mut state = group.state.lock();
+        state.dirty_beats = state.dirty_beats.saturating_add(u8::from(state.is_committed_dirty));
+        if state.is_committed_dirty && state.dirty_beats == IDLE_BEATS {
+            // A closed log has written its commit indexes.
+            drop(self.send(LogOp { group: group.clone(), kind: LogOpKind::Flush, callback: WriteCallback::Ignore }));
+        }
     }
 
     /// Reads the available entries in `from..to`: about `budget` bytes at most, but at least one entry.

@@ -66,6 +66,7 @@ pub use activity::ReplicaActivity;
 pub use error::RaftError;
 pub use group::{AppliedEntry, Group};
 pub use host::{Bootstrap, Host, HostOptions};
+pub(crate) use host::{EntryRun, LogMark, StoredSnapshot};
 pub use members::Members;
 pub use metrics::Metrics;
 pub use replica_status::ReplicaStatuses;

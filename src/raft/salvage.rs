@@ -181,6 +181,10 @@ impl Salvage {
 }
 
 impl ReplaySummary {
+    pub(crate) fn last_index(&self) -> u64 {
+        self.last.map_or(0, |last| last.index())
+    }
+
     /// Reports the entries in `next..upto` as lost, if there are any.
     fn report_gap(
         &mut self,

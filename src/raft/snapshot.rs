@@ -41,7 +41,7 @@ pub(crate) struct SnapshotFile {
     pub(crate) meta: SnapshotMeta,
     body_at: u64,
     pub(crate) body_bytes: u64,
-    body_crc: u32,
+    pub(crate) body_crc: u32,
     /// The temporary file of a received snapshot that has not been adopted yet.
     temporary: Option<Arc<TempFileGuard>>,
 }

@@ -111,9 +111,11 @@ impl LogWriter {
             if defer(&mut ops) {
                 continue;
             }
+            self.shared.set_writing(true);
             let write_result = self.write(&mut ops, bytes);
             let sync_result = write_result.and_then(|locations| self.sync().map(|()| locations));
             self.complete_batch(&mut ops, sync_result);
+            self.shared.set_writing(false);
         }
     }
 
@@ -134,10 +136,12 @@ impl LogWriter {
             if defer(&mut ops) {
                 continue;
             }
+            self.shared.set_writing(true);
             let write_result = self.write(&mut ops, bytes);
             tokio::time::sleep(self.segments.device_time().unwrap_or_default()).await;
             let sync_result = write_result.and_then(|locations| self.sync().map(|()| locations));
             self.complete_batch(&mut ops, sync_result);
+            self.shared.set_writing(false);
         }
     }
 

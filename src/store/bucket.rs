@@ -17,6 +17,7 @@
 //! *Not here:* key names (`layout`), throttling and timeouts (`transport`), retries over hours (`meta::copier`),
 //! caching (`cache`).
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path as FsPath;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use object_store::aws::AmazonS3Builder;
@@ -38,6 +40,7 @@ use object_store::{
     WriteMultipart,
 };
 
+use super::catalog::troubles::TableTroubles;
 use super::error::Error;
 use super::fail_fast::FailFastStore;
 use super::fence::Fence;
@@ -81,6 +84,7 @@ pub struct Bucket {
     url: Arc<str>,
     counts: RequestCounts,
     pub(super) fence: Option<Arc<Fence>>,
+    pub(crate) troubles: Arc<TableTroubles>,
 }
 
 impl Bucket {
@@ -138,7 +142,7 @@ impl Bucket {
             true => Arc::clone(&store),
             false => Arc::new(FailFastStore::over(Arc::clone(&store), Arc::clone(&url))),
         };
-        Self { store, fail_fast, url, counts: RequestCounts::default(), fence: None }
+        Self { store, fail_fast, url, counts: RequestCounts::default(), fence: None, troubles: Arc::default() }
     }
 
     /// Returns a handle for queries: a stalled read fails quickly, with an error that names the bucket.
@@ -175,14 +179,30 @@ impl Bucket {
     fn putting<'a>(&'a self, key: &'a Path, bytes: Bytes) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             if bytes.len() <= MULTIPART_BYTES {
-                self.check_fence(key).await.map_err(|e| Error::bucket("put", key, e))?;
-                let result = self.store.put(key, PutPayload::from_bytes(bytes)).await;
-                return result.map(drop).map_err(|e| Error::bucket("put", key, e));
+                return self.put_whole(key, bytes).await;
             }
             let parts: Vec<Result<Bytes, Error>> =
                 bytes.chunks(Self::PART_BYTES).map(|part| Ok(bytes.slice_ref(part))).collect();
             self.put_parts(key, parts.into_iter()).await
         })
+    }
+
+    /// Writes or overwrites an object in one request.
+    pub(crate) async fn put_whole(&self, key: &Path, bytes: Bytes) -> Result<(), Error> {
+        self.check_fence(key).await.map_err(|e| Error::bucket("put", key, e))?;
+        self.store.put(key, PutPayload::from_bytes(bytes)).await.map(drop).map_err(|e| Error::bucket("put", key, e))
+    }
+
+    /// Reads up to `length` bytes. Stores refuse a range beyond the end with an error like that of an outage.
+    pub(crate) async fn get_part(&self, key: &Path, offset: u64, length: u64) -> Result<Bytes, Error> {
+        let bucket_error = |e| Error::bucket("get", key, e);
+        let end = self.store.head(key).await.map_err(bucket_error)?.size.min(offset.saturating_add(length));
+        if offset < end { self.store.get_range(key, offset..end).await.map_err(bucket_error) } else { Ok(Bytes::new()) }
+    }
+
+    /// The size of each object under `prefix`.
+    pub(crate) async fn sizes(&self, prefix: &Path) -> Result<BTreeMap<Path, u64>, Error> {
+        self.list(prefix, None).map_ok(|object| (object.location, object.size)).try_collect().await
     }
 
     /// The size of a part of a multipart upload.

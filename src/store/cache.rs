@@ -235,7 +235,8 @@ impl CachedStore {
         for range in ranges.iter().filter(|range| range.start < range.end) {
             requested.extend(range.start / CACHE_PART_BYTES..=(range.end - 1) / CACHE_PART_BYTES);
         }
-        let parts = self.parts(location, (self.file_key(location), requester), &requested).await?;
+        let parts = self.parts(location, (self.file_key(location), requester), &requested).await;
+        let parts = parts.inspect_err(|e| self.count_missing(e))?;
         Ok(ranges.iter().map(|range| assemble(range, &parts)).collect())
     }
 

@@ -1,4 +1,4 @@
-//! Stops a cluster from changing a bucket that it no longer owns.
+//! Stops a cluster from changing a bucket that it does not own.
 //!
 //! *Invariants:* a write or delete through a fenced handle begins only if the owner marker has just named the cluster.
 //! A take-over waits that long before it reads the tables. A request that is already under way is not stopped.
@@ -10,57 +10,93 @@ use std::time::Duration;
 use futures::FutureExt;
 use object_store::path::Path;
 use parking_lot::Mutex;
+use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
-use super::bucket::Bucket;
-use super::error::Error;
-use super::layout;
+use super::{Bucket, Error, layout};
 
 /// How long one read of the marker permits writes, so that a flush of many files needs few reads.
 const LEASE: Duration = Duration::from_secs(1);
+/// Precedes the former owner's id in the marker, until the new cluster exists.
+pub(crate) const DEPOSED: &str = "taken-from-";
 
 #[derive(Debug)]
-pub(super) struct Fence {
-    cluster: String,
-    lease_end: Mutex<Instant>,
+pub(super) enum Fence {
+    Owner { cluster: String, lease_end: Mutex<Instant>, deposed: SetOnce<()> },
+    Reader,
 }
 
 impl Bucket {
     /// Returns a handle that changes the bucket only while `cluster` owns it.
     pub(crate) fn fenced(mut self, cluster: &str) -> Self {
-        self.fence = Some(Fence { cluster: cluster.to_owned(), lease_end: Instant::now().into() }.into());
+        let (cluster, lease_end) = (cluster.to_owned(), Instant::now().into());
+        self.fence = Some(Fence::Owner { cluster, lease_end, deposed: SetOnce::new() }.into());
         self
     }
 
-    /// Removes the marker, and waits until the former owner begins no more writes.
-    pub(crate) async fn depose_owner(&self) -> Result<(), Error> {
-        self.delete(&layout::OWNER.into()).await?;
+    /// Returns a handle that changes nothing.
+    pub(crate) fn read_only(mut self) -> Self {
+        self.fence = Some(Fence::Reader.into());
+        self
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        matches!(self.fence.as_deref(), Some(Fence::Reader))
+    }
+
+    /// Waits until the former owner begins no more writes. The marker stays, or that cluster could claim it again.
+    pub(crate) async fn depose(&self, cluster: &str) -> Result<(), Error> {
+        self.set_owner(&format!("{DEPOSED}{cluster}")).await?;
         tokio::time::sleep(2 * LEASE).await;
         Ok(())
     }
 
+    /// Resolves once a read of the marker has shown a take-over.
+    pub(crate) async fn taken_over(&self) {
+        match self.fence.as_deref() {
+            Some(Fence::Owner { deposed, .. }) => *deposed.wait().await,
+            _ => std::future::pending().await,
+        }
+    }
+
+    /// A marker that is empty or mistyped is no take-over.
+    pub(super) fn note_owner(&self, owner: &str) {
+        if let Some(Fence::Owner { cluster, deposed, .. }) = self.fence.as_deref()
+            && owner != cluster
+            && uuid::Uuid::try_parse(owner.trim_start_matches(DEPOSED)).is_ok()
+        {
+            // An earlier read may have shown it.
+            let _ = deposed.set(());
+        }
+    }
+
     /// The marker itself is exempt, so that a bucket without an owner can be claimed.
     pub(super) async fn check_fence(&self, key: &Path) -> Result<(), object_store::Error> {
-        let Some(Fence { cluster, lease_end }) = self.fence.as_deref() else { return Ok(()) };
-        let (now, url, marker) = (Instant::now(), self.url(), layout::OWNER);
-        if now < *lease_end.lock() || key.as_ref() == marker {
-            return Ok(());
-        }
-        let source = match self.owner().boxed().await {
-            Ok(Some(owner)) if owner == *cluster => {
-                *lease_end.lock() = now + LEASE;
-                return Ok(());
-            }
-            Ok(Some(owner)) => {
-                format!("cluster {owner} has taken over {url}: stop this cluster, and keep its data directories").into()
-            }
-            Ok(None) => format!(
-                "{url} has no {marker}: unless the bucket was moved or is being taken over, write {cluster} to it"
-            )
-            .into(),
-            Err(e) => e.into(),
+        let refusal = |source| Err(object_store::Error::Generic { store: "bucket", source });
+        let (cluster, lease_end) = match self.fence.as_deref() {
+            None => return Ok(()),
+            Some(Fence::Reader) => return refusal("this node is read-only".into()),
+            Some(Fence::Owner { cluster, lease_end, .. }) => (cluster, lease_end),
         };
-        Err(object_store::Error::Generic { store: "bucket", source })
+        let (url, marker) = (self.url(), layout::OWNER);
+        // The second read follows a pause of the process. A bucket that is always this slow must stay writable.
+        for _ in 0..2 {
+            let now = Instant::now();
+            if now < *lease_end.lock() || key.as_ref() == marker {
+                break;
+            }
+            match self.owner().boxed().await {
+                Ok(Some(owner)) if owner == *cluster => *lease_end.lock() = now + LEASE,
+                Ok(Some(owner)) => return refusal(format!("cluster {owner} has taken over {url}").into()),
+                Ok(None) => {
+                    return refusal(
+                        format!("{url} has no {marker}: unless the bucket was moved, write {cluster} to it").into(),
+                    );
+                }
+                Err(e) => return refusal(e.into()),
+            }
+        }
+        Ok(())
     }
 }
 
@@ -76,8 +112,9 @@ mod tests {
         let (former, kept, new) = (bucket.clone().fenced("old"), Path::from("kept"), Path::from("new"));
         assert_eq!(former.claim("old").await.unwrap(), "old");
         former.put(&kept, Bytes::new()).await.unwrap();
-        bucket.depose_owner().await.unwrap();
-        for reason in ["has no _metrolith/cluster", "cluster next has taken over"] {
+        bucket.depose("old").await.unwrap();
+        assert_eq!(former.claim("old").await.unwrap(), "taken-from-old");
+        for reason in ["cluster taken-from-old has taken over", "cluster next has taken over"] {
             let errors = [
                 former.put(&new, Bytes::new()).await.unwrap_err().to_string(),
                 former.put_parts::<Error>(&new, [Ok(Bytes::new())].into_iter()).await.unwrap_err().to_string(),
@@ -86,7 +123,7 @@ mod tests {
             ];
             assert!(errors.iter().all(|error| error.contains(reason)), "{errors:?}");
             assert!(former.exists(&kept).await.unwrap() && !former.exists(&new).await.unwrap());
-            bucket.claim("next").await.unwrap();
+            bucket.set_owner("next").await.unwrap();
         }
     }
 }

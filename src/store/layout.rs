@@ -60,6 +60,12 @@ pub const PROBE: &str = "_metrolith/probe";
 pub const METADATA_DIR: &str = "_metrolith";
 /// Key of the object that is written to read the bucket's clock.
 pub const CLOCK: &str = "_metrolith/clock";
+/// Precedes a cluster's id in the owner marker of its backup.
+pub(crate) const BACKUP_OF: &str = "backup-of-";
+
+/// Precedes it in the marker of a bucket into which that backup is being copied.
+pub(crate) const RESTORING: &str = "restoring-";
+
 /// Key of the object that holds the owning cluster's id.
 pub const OWNER: &str = "_metrolith/cluster";
 
@@ -306,6 +312,18 @@ pub fn compaction_app_id(tenant: &TenantId) -> String {
 pub fn delete_app_id(tenant: &TenantId) -> String {
     format!("{DELETE_APP_PREFIX}{tenant}")
 }
+
+/// The transaction id of the commits that undo others. The sequence number is their version.
+pub(crate) fn restore_app_id(tenant: &TenantId) -> String {
+    format!("restore-{tenant}")
+}
+
+/// The transaction id of the commits that give up lost files. The sequence number is their version.
+pub(crate) fn loss_app_id(tenant: &TenantId) -> String {
+    format!("{LOSS_APP_PREFIX}{tenant}")
+}
+
+pub(crate) const LOSS_APP_PREFIX: &str = "loss-";
 
 /// Prefix of the transaction ids of deletes.
 pub const DELETE_APP_PREFIX: &str = "delete-";

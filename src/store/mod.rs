@@ -47,6 +47,7 @@ pub use bucket::{Bucket, ConditionalPut};
 pub use cache::{CacheConfig, CachedStore};
 pub use catalog::{AddFile, RemoveFile, TableSnapshot, Tables};
 pub use error::Error;
+pub(crate) use fence::DEPOSED;
 pub use fetch_stats::FetchStats;
 pub use metrics::Metrics;
 

@@ -1,8 +1,7 @@
 //! Bucket ownership: `_metrolith/cluster` holds, as text, the id of the only cluster that writes to the bucket.
 //!
-//! *Invariants:* the id is written only if absent. Another cluster can claim the bucket only after the object is
-//! deleted, by hand or through the setting `take_over_bucket`. On a store without conditional puts, two simultaneous
-//! claims may overwrite each other.
+//! *Invariants:* a claim writes the id only if it is absent. Only a take-over or a restore replaces it. On a store
+//! without conditional puts, two simultaneous claims may overwrite each other.
 //!
 //! *Not here:* handling a bucket owned by another cluster (`node::bucket`).
 
@@ -19,7 +18,12 @@ impl Bucket {
         let key = Path::from(layout::OWNER);
         let Some(bytes) = self.get_if_exists(&key).await? else { return Ok(None) };
         let id = std::str::from_utf8(&bytes).map_err(|e| Error::corrupt(&key, e))?;
+        self.note_owner(id.trim());
         Ok(Some(id.trim().to_owned()))
+    }
+
+    pub(crate) async fn set_owner(&self, owner: &str) -> Result<(), Error> {
+        self.put(&layout::OWNER.into(), format!("{owner}\n").into()).await
     }
 
     /// Claims the bucket for `cluster` unless it already has an owner. Returns the owner's id.

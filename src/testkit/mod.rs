@@ -26,6 +26,7 @@ use std::path::PathBuf;
 
 pub use crate::alerting::alertmanager::state::arbitrary::apply_arbitrary as apply_arbitrary_alertmanager_entries;
 pub use crate::exposition::arbitrary::parse_arbitrary as parse_arbitrary_exposition;
+pub use crate::recovery::arbitrary::read_arbitrary as read_arbitrary_archive;
 
 /// Returns the directory of external corpora and recorded data: `METROLITH_SHARED`, by default `../shared`. If it is
 /// missing, calls [`skip`].

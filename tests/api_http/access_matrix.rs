@@ -11,7 +11,7 @@ const PROBES: [&str; 6] =
     ["/-/healthy", "/-/ready", "/health", "/ready", "/alertmanager/-/healthy", "/alertmanager/-/ready"];
 
 /// The paths, besides the web UI's, that serve a caller whichever tenant it names. They tell of no tenant.
-const SHARED: [&str; 20] = [
+const SHARED: [&str; 21] = [
     "/",
     "/ping",
     "/query",
@@ -23,6 +23,7 @@ const SHARED: [&str; 20] = [
     "/api/v1/admin/cluster/drain",
     "/api/v1/admin/cluster/flush",
     "/api/v1/admin/cluster/remove",
+    "/api/v1/admin/cluster/replication",
     "/api/v1/admin/cluster/reshard",
     "/api/v1/features",
     "/api/v1/format_query",
@@ -40,6 +41,8 @@ fn allowed_roles(method: &str, path: &str) -> &'static [&'static str] {
     let is_change = method != "GET";
     match path {
         "/" => &ROLES,
+        // A backup needs both admin and read.
+        _ if has(&["{tenant}/checkpoint", "{tenant}/file", "/archive/settings"]) => &[],
         _ if has(&["/admin/", "/compactor/", "/-/reload", "/delete_tenant_config"]) => &["admin"],
         "/ping" | "/query" => &["push", "write"],
         "/mimir/api/v1/alerts" | "/alertmanager/api/v2/receivers/test" => &["receivers", "admin"],

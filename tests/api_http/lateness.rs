@@ -225,7 +225,7 @@ async fn self_monitoring_on_a_single_node_does_not_make_other_samples_late() {
     assert_eq!(count(&node, "anonymous", "count_over_time(live[7h])").await, "5");
     // Once a client sends current samples, the older ones count as late.
     assert_eq!(node.write_as("anonymous", vec![metric("now", &[(now_ms(), 1.0)])]).await.status, STORED);
-    assert_eq!(node.write_as("anonymous", vec![metric("live", &[(sender_time(9), 9.0)])]).await.status, 400);
+    assert_eq!(node.write_as("anonymous", vec![metric("stray", &[(sender_time(9), 9.0)])]).await.status, 400);
     node.stop().await;
 }
 
@@ -275,5 +275,24 @@ async fn metadata_is_stored_even_if_the_sample_is_rejected_as_out_of_order() {
     let reply = node.send("application/x-protobuf", compress(&request.encode_to_vec())).await;
     assert_eq!(reply.status, 400, "{}", reply.body);
     assert!(node.get("/api/v1/metadata").await.body.contains("its help"));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_is_stored_with_its_new_series_after_another_sender_has_caught_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, cut_at) = (TestNode::start_with(dir.path(), &LONG_TIMEOUT, &[]).await, recent() - 30 * HOUR);
+    let write = async |name: &str, t: i64| node.write_as("anonymous", vec![metric(name, &[(t, 1.0)])]).await.status;
+    assert_eq!([write("slow", cut_at).await, write("fast", cut_at).await, write("fast", recent()).await], [STORED; 3]);
+    assert_eq!([write("stray", cut_at + HOUR).await, write("fast", cut_at + 20 * HOUR).await], [400; 2]);
+    let (start, end) = ((cut_at / HOUR + 20) * 3600, (cut_at / HOUR + 22) * 3600);
+    let cached = format!("/api/v1/query_range?query=count_over_time(slow[2h])&start={start}&end={end}&step=60");
+    assert!(node.get(&cached).await.body.contains("\"result\":[]"));
+    for hour in (2..30).step_by(2) {
+        let t = cut_at + hour * HOUR;
+        assert_eq!([write("slow", t).await, write(&format!("new_{hour}"), t + HOUR).await], [STORED; 2], "{hour}");
+    }
+    assert_eq!(count(&node, "anonymous", "count_over_time(slow[2d])").await, "15");
+    assert_eq!(node.get(&cached).await.body.matches("\"1\"]").count(), 121);
     node.stop().await;
 }

@@ -34,6 +34,13 @@ scenarios! {
         a_compactor_may_die_at_every_step_of_every_job
         all_old_blocks_but_a_damaged_one_are_rewritten_and_keep_their_rank
     }
+    disaster_tests {
+        a_take_over_after_random_faults_keeps_what_was_archived_and_fences_the_former_owner
+        the_last_replica_of_an_abandoned_shard_keeps_what_the_archive_lacks
+        a_cluster_on_old_copies_gets_the_later_writes_from_the_archive
+        a_leader_whose_disk_hangs_steps_aside_and_returns
+        a_member_notices_that_old_copies_have_lost_the_last_writes_that_it_logged
+    }
     delta_tests {
         totals_stay_exact_through_each_kind_of_failure
         a_total_outlives_a_flush_but_not_a_delete_of_its_last_sample

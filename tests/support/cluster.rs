@@ -123,6 +123,12 @@ impl Cluster {
         self.setups[n] = self.setups[n].clone().env(name, value);
     }
 
+    /// Gives all nodes one join list, as the chart does, from their next start.
+    pub(crate) fn share_join_list(&mut self) {
+        let addresses = Vec::from_iter(self.setups.iter().map(Setup::grpc)).join(",");
+        (0..self.setups.len()).for_each(|n| self.set(n, "join", &addresses));
+    }
+
     pub(crate) fn setup(&self, n: usize) -> &Setup {
         &self.setups[n]
     }

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use crate::source::{self, Source};
 
 /// The modules in dependency order, as in `src/lib.rs`.
-const ORDER: [&str; 34] = [
+const ORDER: [&str; 35] = [
     "error",
     "codec",
     "model",
@@ -36,6 +36,7 @@ const ORDER: [&str; 34] = [
     "query",
     "alerting",
     "scrape",
+    "recovery",
     "health",
     "api",
     "node",

@@ -95,7 +95,7 @@ impl GroupKey {
         format!("{};{}", self.namespace, self.name)
     }
 
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
         put_str(out, self.tenant.as_str());
         out.push(match self.origin {
             GroupOrigin::File => 0,
@@ -105,7 +105,7 @@ impl GroupKey {
         put_str(out, &self.name);
     }
 
-    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
+    pub(crate) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         let tenant = TenantId::new(r.str("tenant")?).map_err(|_| r.malformed("tenant"))?;
         let origin = match r.byte("origin")? {
             0 => GroupOrigin::File,
@@ -169,7 +169,7 @@ impl Definition {
         (self.steps.len() as u32).saturating_sub(1)
     }
 
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
         let group = &self.group;
         put_str(out, &group.name);
         put_time(out, group.interval_ms);
@@ -193,7 +193,7 @@ impl Definition {
         self.steps.iter().for_each(|end| put_varint(out, u64::from(*end)));
     }
 
-    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
+    pub(crate) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         let mut group = GroupSpec {
             name: r.str("group")?.to_owned(),
             interval_ms: read_time(r)?,

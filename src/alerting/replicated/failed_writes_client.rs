@@ -25,10 +25,13 @@ impl SharedFailedWrites for Client {
         })
     }
 
+    fn knows(&self, request: RequestId) -> bool {
+        self.state.read().failed_writes.get(request).is_some()
+    }
+
     fn share(&self, failed: FailedWrite) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            let is_known = self.state.read().failed_writes.get(RequestId(failed.request)).is_some();
-            if is_known || !is_supported(self) {
+            if self.knows(RequestId(failed.request)) || !is_supported(self) {
                 return Ok(());
             }
             self.wait_for_replica().await?;

@@ -52,6 +52,8 @@ pub struct Liveness {
     has_role: bool,
     /// Whether it acts as if it had the role, because no running node has it.
     is_standing_in: AtomicBool,
+    /// Whether it leaves its work to others, because they can do it better.
+    is_standing_down: AtomicBool,
     client: Client,
     clock: Arc<dyn Clock>,
     /// Has one more reference for each [`PulseDemand`].
@@ -115,6 +117,7 @@ impl Liveness {
             me,
             has_role,
             is_standing_in: AtomicBool::new(false),
+            is_standing_down: AtomicBool::new(false),
             client,
             clock,
             demands: Arc::default(),
@@ -141,7 +144,18 @@ impl Liveness {
     }
 
     pub(in crate::alerting) fn is_ruler(&self) -> bool {
-        self.has_role || self.is_standing_in.load(Ordering::Relaxed)
+        (self.has_role || self.is_standing_in.load(Ordering::Relaxed)) && !self.is_standing_down.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_standing_down(&self, stands_down: bool) {
+        if self.is_standing_down.swap(stands_down, Ordering::Relaxed) != stands_down {
+            match stands_down {
+                true => {
+                    tracing::warn!("leaving rules and targets to other nodes: this one lacks its disk or the bucket")
+                }
+                false => tracing::info!("taking rules and targets again"),
+            }
+        }
     }
 
     /// Whether this node is a ruler, and has just been in contact with a majority.

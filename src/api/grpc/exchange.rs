@@ -22,7 +22,8 @@ use crate::model::TenantId;
 use crate::peers::decompress_request;
 use crate::proto::v1::{
     AppendRequest, ExchangeRequest, ExchangeResponse, FlushReply, FlushRequest, NodeReportRequest, RatesReply,
-    RatesRequest, RequestPayload, ResponsePayload, RetentionReply, RetentionRequest, SettingsRequest, StatusRequest,
+    RatesRequest, RecoveryRequest, RequestPayload, ResponsePayload, RetentionReply, RetentionRequest, SettingsRequest,
+    StatusRequest,
 };
 use crate::raft::{GroupId, Host};
 
@@ -104,6 +105,7 @@ async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<Reque
             (None, _) => ResponsePayload::Refusal("this node is still starting".into()),
             (_, Err(reason)) => ResponsePayload::Refusal(reason),
         },
+        Some(RequestPayload::Recovery(request)) => recovery(roles, request).boxed().await,
         Some(RequestPayload::Queries(request)) => queries(&roles, &request),
         Some(RequestPayload::Flush(FlushRequest {})) => flush(roles).boxed().await,
         Some(RequestPayload::ApplyDeletes(request)) => match roles.get() {
@@ -161,4 +163,10 @@ async fn append(roles: Arc<OnceLock<Roles>>, request: AppendRequest) -> Response
         Some(roles) => ResponsePayload::Append(roles.ingest.append_rows(request).await),
         None => ResponsePayload::Refusal("this node is still starting".into()),
     }
+}
+
+async fn recovery(roles: Arc<OnceLock<Roles>>, request: RecoveryRequest) -> ResponsePayload {
+    let Some(roles) = roles.get() else { return ResponsePayload::Refusal("this node is still starting".into()) };
+    let reply = roles.ingest.flusher.meta.peers.answer_recovery(request).await;
+    reply.map_or_else(ResponsePayload::Refusal, ResponsePayload::Recovery)
 }

@@ -12,6 +12,7 @@ use tonic::{Status, Streaming};
 
 use crate::alerting;
 use crate::error::{HasKind, Kind};
+use crate::meta::amendment::Amendment;
 use crate::meta::{Command, META};
 use crate::model::NodeId;
 use crate::proto::v1::{
@@ -44,6 +45,7 @@ pub(super) async fn propose(host: &Host, request: ProposeRequest) -> ProposeRepl
         let group = group(host, request.group)?;
         if group.id() == META
             && let Err(e) = Command::decode(&request.entry)
+            && Amendment::decode(&request.entry).is_err()
         {
             let reason = format!("its leader cannot read the entry ({e}): is it running an older release?");
             return Err(RaftError::Unavailable { group: META, reason });

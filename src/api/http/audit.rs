@@ -25,7 +25,9 @@ const MAX_DETAILS_BYTES: usize = 8 << 10;
 const MAX_PATH_BYTES: usize = 1024;
 
 /// The kind of a change, by a part of its route. The first match counts.
-const KINDS: [(&str, &str); 12] = [
+const KINDS: [(&str, &str); 14] = [
+    ("/tables/", "recovery"),
+    ("/archive/", "recovery"),
     ("/delete_tenant_config", "receivers"),
     ("/delete", "delete"),
     ("/clean_tombstones", "delete"),

@@ -45,11 +45,15 @@ use std::sync::Arc;
 
 use self::paths::{ALERTMANAGER_PREFIXES, READ_API_PREFIXES};
 use axum::extract::DefaultBodyLimit;
+use axum::extract::Request;
 use axum::http::header;
+use axum::middleware::Next;
 use axum::middleware::{from_fn, from_fn_with_state, map_response};
+use axum::response::IntoResponse;
 use axum::response::Response;
 use axum::routing::{any, get, post};
 use axum::{Extension, Router};
+use reply::{ApiError, ErrorType};
 use tower::util::MapRequestLayer;
 use tower_http::CompressionLevel;
 use tower_http::compression::CompressionLayer;
@@ -78,11 +82,11 @@ pub use write::dumps::MAX_CONCURRENT_IMPORTS;
 
 /// Builds the router with all routes.
 pub fn router(app: App) -> Router {
-    let write_routes = write::routes()
+    let write_routes = unless_read_only(&app, write::routes())
         .route_layer(from_fn_with_state(Arc::clone(&app), write::count_refused))
         .route_layer(from_fn_with_state(Arc::clone(&app), audit::imports_and_deletes))
         .layer(from_fn(access::require_push));
-    let rule_config_routes = rules::config_routes(&app)
+    let rule_config_routes = unless_read_only(&app, rules::config_routes(&app))
         .layer(from_fn(access::require_role_by_method))
         .layer(DefaultBodyLimit::max(MAX_FORM_BYTES));
     let scrape_routes = Router::new()
@@ -100,7 +104,9 @@ pub fn router(app: App) -> Router {
         .nest(READ_API_PREFIXES[1], read_routes.clone())
         .nest(READ_API_PREFIXES[2], read_routes)
         .layer((from_fn(paths::check), from_fn(access::require_read)));
-    let if_enabled = |routes| if app.admin { routes } else { Router::new().fallback(any(admin::node::disabled)) };
+    let if_enabled = |routes| {
+        if app.admin { unless_read_only(&app, routes) } else { Router::new().fallback(any(admin::node::disabled)) }
+    };
     let routes = Router::new()
         .nest("/api/v1/admin", if_enabled(admin_routes()))
         .nest("/compactor", if_enabled(admin::tenant_deletion_routes().layer(from_fn(access::require_admin))))
@@ -128,6 +134,18 @@ pub fn router(app: App) -> Router {
         .layer(MapRequestLayer::new(tenant::merge_headers(&app.ingest.config.tenant_header)))
         .with_state(app);
     paths::with_path_normalisation(routes, &READ_API_PREFIXES).layer(from_fn(ui::redirect_browsers))
+}
+
+/// Refuses the changes among `routes` on a read-only node.
+fn unless_read_only(app: &App, routes: Router<App>) -> Router<App> {
+    let refuse = async |request: Request, next: Next| {
+        if request.method().is_safe() || request.uri().path().starts_with("/active_queries/") {
+            return next.run(request).await;
+        }
+        ApiError::new(ErrorType::Forbidden, "this node is read-only: send changes to the cluster that owns its bucket")
+            .into_response()
+    };
+    if app.ingest.config.read_only { routes.route_layer(from_fn(refuse)) } else { routes }
 }
 
 /// Level 1 of gzip, deflate and zstd. At gzip's default level, compressing an answer costs more than computing it.
@@ -189,6 +207,7 @@ fn alertmanager_routes(app: &App) -> Router<App> {
 /// The admin API. A caller that is restricted to tenants must neither see the others nor raise its own limits.
 fn admin_routes() -> Router<App> {
     admin::all_tenants_routes()
+        .merge(admin::backup_routes().route_layer(from_fn(access::require_read)))
         .route_layer(from_fn(access::require_all_tenants))
         .merge(admin::routes())
         .layer(from_fn(access::require_admin))

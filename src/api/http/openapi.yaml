@@ -931,6 +931,27 @@ paths:
     post: {tags: [operators], operationId: cluster_reshard, summary: Starts an epoch with a new number of shards, parameters: [{name: shards, in: query, required: true, description: Number of shards, schema: {type: integer, minimum: 1, maximum: 4096}}], responses: *done}
   /api/v1/admin/cluster/flush:
     post: {tags: [operators], operationId: cluster_flush, summary: Flushes all nodes to the bucket and waits for completion, responses: *done}
+  /api/v1/admin/cluster/replication:
+    post: {tags: [operators], operationId: cluster_replication, summary: Changes the number of copies of each shard, parameters: [{name: copies, in: query, required: true, description: An odd number up to 7, schema: {type: integer}}, {name: fewer_copies, in: query, description: Confirms a lower number, schema: {type: boolean}}], responses: *done}
+  /api/v1/admin/tables:
+    get: {tags: [operators], operationId: tables, summary: The id of the cluster and the version of each table, responses: *object_replies}
+  /api/v1/admin/tables/{tenant}/restore:
+    post: {tags: [operators], operationId: table_restore, summary: Undoes a delete or all retentions but the current one, parameters: [&p_table {name: tenant, in: path, required: true, description: Owner of the table, schema: {type: string}}, {name: delete, in: query, description: Version of the delete, schema: {type: integer}}, &p_yes {name: 'yes', in: query, description: Applies the change instead of only describing it, schema: {type: boolean}}], responses: *object_replies}
+  /api/v1/admin/tables/{tenant}/accept_loss:
+    post: {tags: [operators], operationId: table_accept_loss, summary: Gives up the blocks and commits that the bucket has lost, parameters: [*p_table, {name: block, in: query, description: A damaged block to give up too, schema: {type: string}}, *p_yes], responses: *object_replies}
+  /api/v1/admin/tables/{tenant}/removals:
+    get: {tags: [operators], operationId: table_removals, summary: A text that changes with each delete or loss or new retention, parameters: [*p_table], responses: &for_commands {'200': {description: For the command line}, default: {$ref: '#/components/responses/Error'}}}
+  /api/v1/admin/tables/{tenant}/checkpoint:
+    get: {tags: [operators], operationId: table_checkpoint, summary: A version of the table as a Delta checkpoint, parameters: [*p_table, {name: version, in: query, required: true, description: Version of the table, schema: {type: integer}}], responses: *for_commands}
+  /api/v1/admin/tables/{tenant}/file:
+    get: {tags: [operators], operationId: table_file, summary: A part of a file of the table, parameters: [*p_table, {name: path, in: query, required: true, description: Relative to the table, schema: {type: string}}, {name: offset, in: query, required: true, description: First byte, schema: {type: integer}}, {name: length, in: query, required: true, description: At most 64 MiB are returned, schema: {type: integer}}], responses: *for_commands}
+  /api/v1/admin/archive/settings:
+    get: {tags: [operators], operationId: archived_settings, summary: The settings of all tenants as the archive holds them, responses: *for_commands}
+    post: {tags: [operators], operationId: restore_settings, summary: Adds those settings in the body that the cluster lacks, responses: *for_commands}
+  /api/v1/admin/archive/imports/{id}:
+    post: {tags: [operators], operationId: replay_shards, summary: Imports the uploaded shards of a data directory, parameters: [{$ref: '#/components/parameters/import_id'}, {name: with_deleted, in: query, description: Goes on if a log no longer tells what was deleted, schema: {type: boolean}}], responses: *for_commands}
+  /api/v1/admin/archive/imports/{id}/files/{group}/{name}:
+    put: {tags: [operators], operationId: upload_shard, summary: Uploads a part of a shard, parameters: [{$ref: '#/components/parameters/import_id'}, {name: group, in: path, required: true, description: Raft group of the shard, schema: {type: integer}}, {name: name, in: path, required: true, description: Name of the object, schema: {type: string}}], responses: *done}
   /api/v1/admin/active_queries:
     get: {tags: [operators], operationId: all_active_queries, summary: Active queries of all tenants, parameters: [*p_all_nodes], responses: *list_replies}
   /api/v1/admin/active_queries/{id}:

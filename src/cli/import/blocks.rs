@@ -25,7 +25,7 @@ use crate::meta::protocol;
 use crate::model::labels::series_hash;
 use crate::model::matcher::all_match;
 use crate::model::time::{DAY_MS, WINDOW_MS};
-use crate::model::{BlockName, Columns, Labels, Matcher, TenantId, TimeRange};
+use crate::model::{BlockName, Columns, Exemplar, Labels, Matcher, TenantId, TimeRange};
 use crate::promql::parse_selector;
 use crate::store::catalog::FileStats;
 use crate::store::layout::{RAW, stored_kind_name};
@@ -194,7 +194,16 @@ impl<'a> BlockUploader<'a> {
     }
 
     /// Adds the next series of the current period. Series must arrive sorted as in a block (`block::order`).
-    pub(super) fn push(&mut self, labels: &Labels, mut samples: Columns) -> anyhow::Result<()> {
+    pub(super) fn push(&mut self, labels: &Labels, samples: Columns) -> anyhow::Result<()> {
+        self.push_with_exemplars(labels, samples, &[])
+    }
+
+    pub(super) fn push_with_exemplars(
+        &mut self,
+        labels: &Labels,
+        mut samples: Columns,
+        exemplars: &[Exemplar],
+    ) -> anyhow::Result<()> {
         let accepted = self.accepted_for(labels);
         let too_old = samples.timestamps.partition_point(|t| *t < accepted.start);
         let too_new = samples.len() - samples.timestamps.partition_point(|t| *t <= accepted.end);
@@ -204,7 +213,7 @@ impl<'a> BlockUploader<'a> {
             let all = std::mem::take(&mut samples);
             samples.append_where(&all, |t| accepted.contains(t));
         }
-        if samples.is_empty() {
+        if samples.is_empty() && !exemplars.iter().any(|exemplar| accepted.contains(exemplar.t)) {
             return Ok(());
         }
         let open = match self.open.take() {
@@ -216,7 +225,7 @@ impl<'a> BlockUploader<'a> {
         let (writer, values) = self.open.insert(open);
         self.counts.samples += samples.len() as u64;
         let hash = series_hash(self.tenant.as_str(), labels.canonical());
-        writer.push(SeriesInput { labels, hash, samples: &samples, exemplars: &[] })?;
+        writer.push(SeriesInput { labels, hash, samples: &samples, exemplars })?;
         *values +=
             samples.len() + samples.histograms.iter().map(|(_, h)| h.positive.len() + h.negative.len()).sum::<usize>();
         if *values >= MAX_BLOCK_VALUES { self.end_block() } else { Ok(()) }

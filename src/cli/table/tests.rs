@@ -107,6 +107,8 @@ async fn table(line: &[&str]) -> anyhow::Result<String> {
         Command::Stats(args) => stats::run(&args).await,
         Command::Verify(args) => verify::run(&args).await,
         Command::Repair(args) => repair::run(&args).await,
+        Command::History(args) => history::run(&args).await,
+        Command::Restore(_) | Command::AcceptLoss(_) => unreachable!("these need a node"),
     }
 }
 

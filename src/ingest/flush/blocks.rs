@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashMap};
 use bytes::Bytes;
 
 use crate::block::{self, BlockWriter, FinishedBlock, FinishedFile, Scratch, SeriesInput, Version, WriterOptions};
-use crate::head::{SeriesExemplars, WindowSeries, WindowSnapshot};
+use crate::head::{SeriesExemplars, TenantWindow, WindowSeries, WindowSnapshot};
 use crate::ingest::IngestError;
 use crate::ingest::shard::machine::{AppliedDelete, ClosedWindow};
 use crate::model::time::{DAY_MS, window_start};
@@ -89,6 +89,21 @@ pub(crate) fn build_as(
         blocks.push(flushed);
     }
     Ok(blocks)
+}
+
+/// Like [`build_as`], for one tenant and blocks that no shard commits.
+pub(crate) fn encode_window(
+    version: Version,
+    (start, part): (i64, TenantWindow),
+    mut next_name: impl FnMut() -> BlockName,
+) -> Result<Vec<FinishedBlock>, IngestError> {
+    let (inside, outside) = split_exemplars(&part.tenant, part.exemplars, start);
+    let all = std::iter::once((&part.series[..], inside)).chain(outside.into_iter().map(|(_, day)| (&[][..], day)));
+    all.filter(|(series, exemplars)| !(series.is_empty() && exemplars.is_empty()))
+        .map(|(series, exemplars)| {
+            encode_block(WriterOptions::flush(next_name()).for_tenant(&part.tenant), version, series, exemplars)
+        })
+        .collect()
 }
 
 /// Returns the exemplars inside the window at `start`, and the others by day, with the start of their first window.

@@ -316,6 +316,7 @@ impl Flusher {
             let deletes = locked.0.ledger.deletes.clone();
             (Head::copy_window(&mut locked, window.start, window.generation), deletes)
         });
+        self.check_tables(snapshot.0.tenants.iter().map(|part| part.tenant.clone()).collect()).await?;
         let (shard_id, epoch, version) = (shard.id, shard.epoch, self.block_version());
         let work = async move { build_as(version, snapshot, name, shard_id, epoch, window, upload_start_ms) };
         let blocks = work::offload(work).await.map_err(|_| IngestError::Stopping)??;

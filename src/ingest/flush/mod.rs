@@ -5,6 +5,7 @@ pub(crate) mod flusher;
 pub(crate) mod history;
 mod history_queue;
 pub(crate) mod pressure;
+mod readable;
 
 #[doc(hidden)]
 pub use crate::ingest::compat::in_flush::*;

@@ -45,6 +45,10 @@ pub(crate) struct Integrity {
 }
 
 impl CachedStore {
+    pub(super) fn count_missing(&self, error: &object_store::Error) {
+        self.integrity.metrics.files.inc_by(u64::from(matches!(error, object_store::Error::NotFound { .. })));
+    }
+
     pub(crate) fn with_integrity(self, integrity: Integrity) -> Self {
         Self { integrity, ..self }
     }

@@ -160,7 +160,10 @@ enum ActionRow<'a> {
     Remove(&'a Remove),
 }
 
-fn encode(snapshot: &TableSnapshot, version: u64) -> Result<(Bytes, u64), Box<dyn std::error::Error + Send + Sync>> {
+pub(crate) fn encode(
+    snapshot: &TableSnapshot,
+    version: u64,
+) -> Result<(Bytes, u64), Box<dyn std::error::Error + Send + Sync>> {
     let mut rows = (snapshot.protocol.iter().map(ActionRow::Protocol))
         .chain(snapshot.meta_data.iter().map(ActionRow::MetaData))
         .chain(snapshot.txns.iter().map(|(app, version)| ActionRow::Txn(app, *version)))
@@ -334,7 +337,7 @@ fn protocol_column(rows: &[ActionRow]) -> Result<StructArray, ArrowError> {
     )
 }
 
-fn decode(dir: &TableDir, version: u64, bytes: Bytes) -> Result<Checkpoint, String> {
+pub(crate) fn decode(dir: &TableDir, version: u64, bytes: Bytes) -> Result<Checkpoint, String> {
     let builder = ParquetRecordBatchReaderBuilder::try_new(bytes.clone()).map_err(|e| e.to_string())?;
     let is_verified = checksum::verify(&bytes, builder.metadata().file_metadata(), version)?;
     let reader = builder.build().map_err(|e| e.to_string())?;

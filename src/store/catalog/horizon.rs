@@ -78,7 +78,7 @@ impl Horizons {
     }
 
     /// Records a horizon, unless this process has already recorded one of a newer version.
-    pub(super) fn record(&self, tenant: &TenantId, horizon: Horizon) {
+    pub(crate) fn record(&self, tenant: &TenantId, horizon: Horizon) {
         let mut state = self.state.lock();
         let has_newer_version = |entry: &HorizonEntry| !entry.is_restored && entry.horizon.version > horizon.version;
         if state.all.get(tenant).is_some_and(|entry| has_newer_version(entry) || entry.horizon == horizon) {

@@ -29,6 +29,7 @@ pub mod delete;
 pub(crate) mod entry_checksum;
 mod files;
 pub(crate) mod foreign;
+pub(crate) mod history;
 pub(crate) mod horizon;
 pub(crate) mod horizon_file;
 #[doc(hidden)]
@@ -36,6 +37,7 @@ pub mod log;
 pub mod snapshot;
 #[doc(hidden)]
 pub mod tables;
+pub(crate) mod troubles;
 pub(crate) mod uncompared;
 
 pub use actions::{AddFile, BlockTags, FileStats, RemoveFile, TableChange, TableRules, TableSchema};

@@ -260,7 +260,8 @@ pub(super) fn is_flush_or_compaction(lines: &[ActionLine]) -> bool {
         lines.iter().filter_map(|line| line.txn.as_ref()).any(|txn| Some(&txn.app_id) == app.as_ref())
     };
     lines.iter().all(|line| {
-        line.remove.as_ref().is_none_or(|remove| !remove.data_change)
+        line.txn.as_ref().is_none_or(|txn| !txn.app_id.starts_with(layout::LOSS_APP_PREFIX))
+            && line.remove.as_ref().is_none_or(|remove| !remove.data_change)
             && line.add.as_ref().is_none_or(|add| !add.data_change || is_flushed(add))
     })
 }

@@ -126,6 +126,11 @@ impl Tables {
         *self.uncompared.lock() = tables;
     }
 
+    /// Whether this node has reached the bucket since its start.
+    pub(crate) fn are_listed(&self) -> bool {
+        !matches!(*self.uncompared.lock(), Uncompared::All)
+    }
+
     /// The warning for every answer to `tenant`, while its table is [`Uncompared`].
     pub(crate) fn caveat(&self, tenant: &TenantId) -> Option<&'static str> {
         tenant.members().iter().any(|member| self.uncompared.lock().contains(member)).then_some(
@@ -181,27 +186,38 @@ impl Tables {
         if let Some(snapshot) = current() {
             return Ok(snapshot);
         }
-        let snapshot = match cached.current.load_full() {
-            Some(known) if known.version() >= version.checked_sub(checkpoint::VERSION_INTERVAL) => {
-                match self.advance((*known).clone(), version, &pending).await {
-                    // A checkpoint may replace the damaged entry.
-                    Err(first) if first.is_damage() => {
-                        self.read(dir, version, &pending).await.map_err(|e| if e.is_damage() { first } else { e })?
-                    }
-                    advanced => advanced?,
-                }
-            }
-            // Queries of recent samples do not refresh the table, so the cached snapshot may be far behind. Starting
-            // from a checkpoint is then cheaper.
-            _ => self.read(dir, version, &pending).await?,
-        };
-        let snapshot = Arc::new(snapshot);
+        let snapshot = self.refresh(dir, cached.current.load_full(), version, &pending).await;
+        let snapshot = Arc::new(snapshot.inspect_err(|e| self.bucket.troubles.note_error(dir, e))?);
+        self.bucket.troubles.note_table(&snapshot);
         if let Some(horizon) = Horizon::of(&snapshot) {
             self.horizons.record(dir.tenant(), horizon);
         }
         cached.current.store(Some(snapshot.clone()));
         self.cache.lock().record_load(&snapshot, self.large_tables_bytes);
         Ok(snapshot)
+    }
+
+    async fn refresh(
+        &self,
+        dir: &TableDir,
+        known: Option<Arc<TableSnapshot>>,
+        version: u64,
+        pending: &(dyn Fn(u64) -> Option<Bytes> + Send + Sync),
+    ) -> Result<TableSnapshot, Error> {
+        // Queries of recent samples do not refresh the table, so the cached snapshot may be far behind. Starting
+        // from a checkpoint is then cheaper.
+        let known = known.filter(|known| known.version() >= version.checked_sub(checkpoint::VERSION_INTERVAL));
+        let Some(known) = known else { return self.read(dir, version, pending).await };
+        let last_loss = |table: &TableSnapshot| table.transactions().get(&layout::loss_app_id(dir.tenant())).copied();
+        match self.advance((*known).clone(), version, pending).await {
+            // A checkpoint may replace the damaged entry.
+            Err(first) if first.is_damage() => {
+                self.read(dir, version, pending).await.map_err(|e| if e.is_damage() { first } else { e })
+            }
+            // The cached snapshot may include the versions that were given up.
+            Ok(table) if last_loss(&table) != last_loss(&known) => self.read(dir, version, pending).await,
+            advanced => advanced,
+        }
     }
 
     /// Returns the table at the newest version in the bucket. For readers that run without a cluster.

@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use super::Planted;
 use super::world::{EPOCH, NODES, REPLICAS, World};
+use crate::meta::rebuild::{RestoredBucket, restore};
 use crate::meta::{ClusterId, Command, Init, JoinDetails, META, MetaReply, Node, Placement, protocol, shard_group};
 use crate::model::{NodeId, ShardId};
 use crate::raft::{GroupId, Peer, ReplicaId};
+use crate::recovery::versions::prepare_take_over;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(uuid::Uuid::from_u128(0x51));
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -46,15 +48,19 @@ pub(super) async fn bootstrap(world: &Arc<World>) {
         meta_replica: Some(meta_replica(1)),
         ..Node::default()
     };
+    let RestoredBucket { epoch, tables } = match take_over(world).await {
+        Ok(restored) => restored,
+        Err(e) => return world.record_violation("cluster_bootstraps", e.to_string()),
+    };
     let init = Init {
-        cluster: CLUSTER,
+        cluster: world.cluster,
         node: first,
         bucket: String::new(),
         replication: REPLICAS as u32,
         shards: world.shards,
         shard_replicas: Vec::new(),
-        epoch: EPOCH,
-        tables: Vec::new(),
+        epoch,
+        tables,
     };
     propose_until_applied(world, Command::Init(init)).await;
     let nodes = world.nodes.len() as u64;
@@ -71,12 +77,25 @@ pub(super) async fn bootstrap(world: &Arc<World>) {
     }
     let shards = (0..world.shards).map(|shard| {
         let (group, first) =
-            (shard_group(EPOCH, ShardId(shard)), if world.is_large() { u64::from(shard) * REPLICAS } else { 0 });
+            (shard_group(epoch, ShardId(shard)), if world.is_large() { u64::from(shard) * REPLICAS } else { 0 });
         (group, placement(group, (first..first + REPLICAS).map(|n| n % nodes + 1)))
     });
     let changes = shards.chain([(META, placement(META, 1..=NODES))]).collect();
     // `based_on` is the log index that the placements were computed from. With the maximum they are never outdated.
     propose_until_applied(world, Command::Place { changes, based_on: u64::MAX }).await;
+}
+
+async fn take_over(world: &World) -> anyhow::Result<RestoredBucket> {
+    if !world.has_archive {
+        return Ok(RestoredBucket { epoch: EPOCH, tables: Vec::new() });
+    }
+    let tables = world.bucket.tables();
+    if let Some(owner) = tables.bucket().owner().await? {
+        tables.bucket().depose(&owner).await?;
+    }
+    let (epoch, restored) = (prepare_take_over(tables.bucket()).await?, restore(&tables, 0).await?);
+    tables.bucket().set_owner(&world.cluster.to_string()).await?;
+    Ok(RestoredBucket { epoch: epoch.max(restored.epoch), ..restored })
 }
 
 async fn propose_until_applied(world: &World, command: Command) {

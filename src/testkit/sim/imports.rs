@@ -2,7 +2,8 @@
 //!
 //! *Invariants:* a request is stored completely, even if it needs retries, and a repeated request changes nothing. This
 //! holds because no other client writes newer samples to these tenants, which would make the imported ones too old.
-//! Samples sent after the import that are too old are rejected, whichever shard they hash to.
+//! Samples sent after the import that are too old are rejected, whichever shard they hash to, unless they are a
+//! backlog.
 //!
 //! *Not here:* live samples (`workload`).
 
@@ -149,10 +150,12 @@ impl Import {
         let newest = self.times.last().copied()?;
         let late = newest - OUT_OF_ORDER.as_millis() as i64 - (3 + world.rng.below(MAX_AGE_HOURS)) as i64 * HOUR_MS;
         // Choose a timestamp that is unlikely to be stored already.
-        self.times = BTreeSet::from([late / 1000 * 1000 + 1 - newest.rem_euclid(2)]);
-        self.series = 8;
+        let late = late / 1000 * 1000 + 1 - newest.rem_euclid(2);
+        let is_backlog = self.times.range(late - 24 * HOUR_MS..=late + 24 * HOUR_MS).last().is_some_and(|t| *t < late);
+        (self.times, self.series) = (BTreeSet::from([late]), 8);
+        let expected = if is_backlog { (self.series, 0) } else { (0, self.series) };
         let outcome = self.store(world).await?;
-        if outcome.samples != 0 || outcome.rejected.count(Reason::SampleTooOld) != self.series {
+        if (outcome.samples, outcome.rejected.count(Reason::SampleTooOld)) != expected {
             let (tenant, stored, rejected) = (&self.tenant, outcome.samples, &outcome.rejected);
             let details = format!("{tenant}: {stored} of {} late samples stored, {rejected}", self.series);
             world.record_violation("late_samples_are_judged_alike", details);

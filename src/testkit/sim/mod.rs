@@ -30,6 +30,7 @@ mod clock;
 pub mod compaction_tests;
 mod deleting;
 pub mod delta_tests;
+pub mod disaster_tests;
 mod disk;
 mod expiring;
 mod faults;

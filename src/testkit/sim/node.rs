@@ -164,7 +164,7 @@ impl World {
         }
         let rng = Arc::new(SeededRng::new(node.rng.next_u64()));
         let peers = Peers::simulated(port.transport());
-        peers.identify(peers::Identity { cluster: bootstrap::CLUSTER.to_string(), node: NodeId(id) });
+        peers.identify(peers::Identity { cluster: self.cluster.to_string(), node: NodeId(id) });
         let router = Arc::new(Router::over(peers.clone()));
         let raft = metrics.raft.clone();
         let cluster_clock = self.compares_clocks.then(|| Arc::new(ClusterClock::new(node.clock.clone())));
@@ -207,8 +207,9 @@ impl World {
         let service = grpc::PeerService::new(host.clone(), meta.clone());
         self.network.add_listener(id, Listener { server: service.clone().server(), alive: alive.clone() });
         let identity =
-            NodeIdentity::new(bootstrap::CLUSTER.to_string(), NodeId(id), bootstrap::meta_replica(id), String::new());
+            NodeIdentity::new(self.cluster.to_string(), NodeId(id), bootstrap::meta_replica(id), String::new());
         let (bucket, quiesced) = (bucket::for_process(self, alive.clone()), metrics.raft.quiesced_groups.clone());
+        let bucket = if self.has_archive { bucket.fenced(&identity.cluster) } else { bucket };
         let mut tasks = JoinSet::new();
         let config = self.config_of(id, port.incarnation);
         let mut components = Components::new(config, identity, service, bucket, metrics, &mut tasks);
@@ -222,6 +223,9 @@ impl World {
         }
         let shards = components.start_shards(&mut tasks).await?;
         let RunningRoles { ingest, queries, compactor } = components.start_roles(&shards, None, &mut tasks)?;
+        if self.has_archive {
+            components.start_archive(&ingest, &mut tasks);
+        }
         let roles = (&ingest, &queries, shards.clone());
         let rules = self.compares_clocks.then(|| rules::start(&port, &components, roles, &mut tasks)).transpose()?;
         if let (Some(start), Some(rules)) = (&self.start_more, &rules) {

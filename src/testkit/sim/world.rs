@@ -66,6 +66,9 @@ pub(super) struct World {
     /// Whether the client with a short retention runs (`expiring`).
     pub(super) has_expiring_client: bool,
     pub(super) start_more: Option<StartMore>,
+    pub(super) cluster: meta::ClusterId,
+    /// Whether nodes write the archive, and check the owner marker.
+    pub(super) has_archive: bool,
     /// The reference clock, without skew.
     clock: SimClock,
     /// The record of the clients' writes and reads (not history in the sense of old samples).
@@ -183,6 +186,8 @@ impl World {
             compares_clocks,
             has_expiring_client,
             start_more: None,
+            cluster: bootstrap::CLUSTER,
+            has_archive: false,
             clock: clock(),
             history: Mutex::default(),
             leaders: Mutex::default(),

@@ -6,8 +6,10 @@
 //! *Not here:* flushing one node (`ingest::flush::flusher`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::extract::State;
 use axum::response::Response;
 use futures::future::join_all;
@@ -18,6 +20,7 @@ use crate::env::work::spawn;
 use crate::meta;
 use crate::model::{NodeId, TenantId};
 use crate::raft::GroupId;
+use crate::recovery::Recovery;
 
 /// How long a node may take to flush the shards it leads. That grows with its series, and a dead node or bucket
 /// fails the flush much earlier.
@@ -29,11 +32,19 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `POST /api/v1/admin/cluster/flush`.
-pub(super) async fn flush(State(app): State<App>) -> Result<Response, ApiError> {
+pub(super) async fn flush(
+    State(app): State<App>,
+    recovery: Option<Extension<Arc<Recovery>>>,
+) -> Result<Response, ApiError> {
     // Run in a separate task, so that a client disconnect cannot interrupt the flush between steps.
     let work = spawn(async move {
         flush_shards(&app).await?;
-        wait_for_catalogs(&app).await
+        wait_for_catalogs(&app).await?;
+        let Some(recovery) = recovery else { return Ok(()) };
+        recovery
+            .archive_everywhere()
+            .await
+            .map_err(|e| ApiError::new(ErrorType::Unavailable, format!("the samples are flushed, but: {e}")))
     });
     work.await.map_err(|e| ApiError::new(ErrorType::Internal, format!("flush failed: {e}")))??;
     Ok(no_data())

@@ -6,6 +6,7 @@ mod cluster_flush;
 mod deletes;
 mod imports;
 pub(super) mod node;
+mod recovery;
 pub(super) mod tenant_limits;
 
 use axum::Router;
@@ -35,11 +36,13 @@ pub(super) fn routes() -> Router<App> {
         .route("/cluster/activate", post(cluster::activate))
         .route("/cluster/remove", post(cluster::remove))
         .route("/cluster/reshard", post(cluster::reshard))
+        .route("/cluster/replication", post(cluster::replication))
         .route("/cluster/flush", post(cluster_flush::flush))
 }
 
 /// Below `/api/v1/admin`, for callers that are not restricted to tenants.
 pub(super) fn all_tenants_routes() -> Router<App> {
+    let large_body = DefaultBodyLimit::max(imports::MAX_BODY_BYTES);
     Router::new()
         .route("/tenants/{tenant}/limits", get(tenant_limits::get).put(tenant_limits::set).delete(tenant_limits::clear))
         .layer(DefaultBodyLimit::max(tenant_limits::MAX_BODY_BYTES))
@@ -48,6 +51,21 @@ pub(super) fn all_tenants_routes() -> Router<App> {
         .route("/active_queries/{id}", delete(active::cancel::<AllTenants>))
         .route("/top_queries", get(top_queries::list::<AllTenants>))
         .route("/tenants", get(tenants::list))
+        .route("/tables", get(recovery::tables))
+        .route("/tables/{tenant}/removals", get(recovery::removals))
+        .route("/tables/{tenant}/restore", post(recovery::undo))
+        .route("/tables/{tenant}/accept_loss", post(recovery::accept_loss))
+        .route("/archive/imports/{id}", post(recovery::replay))
+        .route("/archive/imports/{id}/files/{group}/{name}", put(recovery::upload).layer(large_body))
+}
+
+/// Like [`all_tenants_routes`], for callers that may also read samples and rules.
+pub(super) fn backup_routes() -> Router<App> {
+    let large_body = DefaultBodyLimit::max(imports::MAX_BODY_BYTES);
+    Router::new()
+        .route("/tables/{tenant}/checkpoint", get(recovery::checkpoint))
+        .route("/tables/{tenant}/file", get(recovery::file))
+        .route("/archive/settings", get(recovery::settings).post(recovery::restore_settings).layer(large_body))
 }
 
 /// Mimir's tenant deletion, below `/compactor`.

@@ -276,6 +276,14 @@ fn single_node(nodes: &BTreeSet<NodeId>) -> Result<NodeId, ApiError> {
     }
 }
 
+/// `POST /api/v1/admin/cluster/replication`.
+pub(in crate::api::http) async fn replication(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
+    let copies = params.get("copies").and_then(|text| text.parse().ok()).filter(|n| [1, 3, 5, 7].contains(n));
+    let invalid =
+        || ApiError::parameter("copies", "expected 1, 3, 5 or 7: one more copy would survive no further failure");
+    respond(admin(&app).set_replication(copies.ok_or_else(invalid)?, is_set(&params, FEWER_COPIES)?).await)
+}
+
 fn admin(app: &App) -> ClusterAdmin<'_> {
     ClusterAdmin { meta: &app.cluster, local_replica: Box::new(|group| replica(app, group)), rng: &SystemRng }
 }

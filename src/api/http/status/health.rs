@@ -20,7 +20,7 @@ pub(in crate::api::http) const STOPPING_HEADER: &str = "x-prometheus-stopping";
 
 /// `GET /-/ready`.
 pub(in crate::api::http) async fn ready(State(app): State<App>) -> Response {
-    // A full disk matters only in a single-node cluster; otherwise other nodes take over leadership.
+    // In a larger cluster, a full disk counts only while another node has none (`node::fitness`).
     let is_disk_full = app.cluster.group.is_stalled() && app.cluster.views.current().has_single_stateful_node();
     if app.ready.is_ready() && !is_disk_full {
         let sender_warning =
@@ -33,6 +33,8 @@ pub(in crate::api::http) async fn ready(State(app): State<App>) -> Response {
     let problem = match (is_removed, is_stopping) {
         (true, _) => Some("this node was removed from its cluster".to_owned()),
         (false, true) => None,
+        (false, false) if app.host.is_hung() => Some("the disk of data_dir does not answer".to_owned()),
+        (false, false) if app.ready.impairment().is_some() => app.ready.impairment().map(str::to_owned),
         (false, false) if is_disk_full => {
             Some("the disk of data_dir is full, and writes wait for free space".to_owned())
         }

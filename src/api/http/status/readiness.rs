@@ -12,6 +12,7 @@ const STOPPING: u8 = 2;
 pub struct Readiness {
     phase: AtomicU8,
     isolated: AtomicBool,
+    impairment: parking_lot::Mutex<Option<&'static str>>,
     stopping: CancellationToken,
 }
 
@@ -42,11 +43,22 @@ impl Readiness {
         }
     }
 
+    /// Records why other nodes would answer better than this one, if they would.
+    pub(crate) fn set_impairment(&self, reason: Option<&'static str>) {
+        *self.impairment.lock() = reason;
+    }
+
+    pub(super) fn impairment(&self) -> Option<&'static str> {
+        *self.impairment.lock()
+    }
+
     pub(super) fn is_stopping(&self) -> bool {
         self.phase.load(Ordering::Acquire) == STOPPING
     }
 
     pub fn is_ready(&self) -> bool {
-        self.phase.load(Ordering::Acquire) == READY && !self.isolated.load(Ordering::Acquire)
+        self.phase.load(Ordering::Acquire) == READY
+            && !self.isolated.load(Ordering::Acquire)
+            && self.impairment().is_none()
     }
 }

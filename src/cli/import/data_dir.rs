@@ -1,0 +1,70 @@
+//! Imports the data directory of a stopped node: uploads each shard to the archive, and has the node replay it.
+//!
+//! *Not here:* reading the directory (`node::survivor`), replaying (`recovery`).
+
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use prost::Message;
+use reqwest::Method;
+
+use super::Args;
+use super::source::id_of;
+use crate::cli::log::format_losses;
+use crate::cli::server::RetryingClient;
+use crate::cli::table::print;
+use crate::cli::units;
+use crate::env::{Rng, SystemRng};
+use crate::node::survivor::Survivor;
+use crate::proto::archive::Settings;
+
+pub(super) fn import_all(args: &Args, client: &RetryingClient<'_>) -> anyhow::Result<()> {
+    let changes_series = !(args.labels.is_empty() && args.replica_labels.is_empty() && args.dropped_labels.is_empty());
+    ensure!(
+        args.server.tenant.is_none() && !changes_series,
+        "a node's data directory keeps its tenants and labels: omit those flags"
+    );
+    let mut losses = Vec::new();
+    for path in &args.sources {
+        import(args, client, Path::new(path), &mut losses).with_context(|| path.clone())?;
+    }
+    args.loss.check(&losses)
+}
+
+fn import(args: &Args, client: &RetryingClient<'_>, path: &Path, losses: &mut Vec<String>) -> anyhow::Result<()> {
+    let mut survivor = Survivor::open(path)?;
+    print(&format!("{}: its flushed samples are not here, but in {}\n", path.display(), survivor.identity.bucket))?;
+    let run = if args.again { SystemRng.next_u64() } else { 0 };
+    let id = id_of(&[&survivor.identity.cluster, &survivor.identity.meta_replica()?.to_string(), &run.to_string()]);
+    if args.with_settings && !args.dry_run {
+        losses.extend(restore_settings(client, &survivor.settings()?.0)?);
+    }
+    for group in survivor.shards() {
+        let (objects, recovery) = survivor.shard(group)?;
+        losses.extend(format_losses(&recovery).lines().map(str::to_owned));
+        if args.dry_run {
+            let bytes = objects.iter().map(|(_, bytes)| bytes.len() as u64).sum();
+            print(&format!("{}: would import {}\n", group.name(), units::bytes(bytes)))?;
+            continue;
+        }
+        for (object, bytes) in objects {
+            client.send(Method::PUT, &format!("admin/archive/imports/{id}/files/{group}/{object}"), bytes)?;
+        }
+        let samples: u64 =
+            client.data(Method::POST, &format!("admin/archive/imports/{id}?with_deleted={}", args.with_deleted))?;
+        print(&format!("{}: {samples} samples imported\n", group.name()))?;
+    }
+    Ok(())
+}
+
+/// Returns what could not be restored.
+pub(in crate::cli) fn restore_settings(
+    client: &RetryingClient<'_>,
+    settings: &Settings,
+) -> anyhow::Result<Option<String>> {
+    let locked: Vec<String> =
+        client.data_for(Method::POST, "admin/archive/settings", settings.encode_to_vec().into())?;
+    let cause = "it needs the same archive.key_file when it is saved and restored";
+    Ok((!locked.is_empty())
+        .then(|| format!("the Alertmanager configuration of {} is not restored: {cause}", locked.join(", "))))
+}

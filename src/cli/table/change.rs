@@ -1,0 +1,98 @@
+//! `metrolith table restore` and `accept-loss`: changes of tables that only their cluster can commit.
+//!
+//! *Invariants:* nothing changes without `--yes`. A table that fails does not stop the others.
+//!
+//! *Not here:* the changes (`recovery::undo`, `recovery::loss`).
+
+use anyhow::ensure;
+use reqwest::Method;
+use tokio::runtime::Runtime;
+use url::form_urlencoded::Serializer;
+
+use super::print;
+use crate::cli::backup::Manifest;
+use crate::cli::columns::printable;
+use crate::cli::progress::Progress;
+use crate::cli::server::{RetryingClient, ServerArgs};
+use crate::cli::{chain, units};
+use crate::model::TenantId;
+use crate::recovery::undo::Effect;
+
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("tenant", |tenant| tenant.help("Change only this tenant's table [default: all tables]")))]
+struct Target {
+    #[command(flatten)]
+    server: ServerArgs,
+    /// Apply the change; without this flag it is only shown
+    #[arg(long)]
+    yes: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct RestoreArgs {
+    #[command(flatten)]
+    target: Target,
+    /// Undo the delete with this version in `table history` [default: undo all retentions but the current one]
+    #[arg(long, value_name = "VERSION", requires = "tenant")]
+    delete: Option<u64>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct LossArgs {
+    #[command(flatten)]
+    target: Target,
+    /// Also give up this block, which `table verify` reports as damaged; repeatable
+    #[arg(long = "block", value_name = "NAME", requires = "tenant")]
+    blocks: Vec<String>,
+}
+
+pub(super) fn restore(args: &RestoreArgs, runtime: &Runtime) -> anyhow::Result<String> {
+    let (query, idle) = match args.delete {
+        Some(version) => (format!("delete={version}"), "that delete is undone already"),
+        None => {
+            (String::new(), "only the current retention has removed history lately. If it is wrong, correct it first")
+        }
+    };
+    args.target.change(runtime, &format!("restore?{query}"), ["would bring back", "brought back"], idle)
+}
+
+pub(super) fn accept_loss(args: &LossArgs, runtime: &Runtime) -> anyhow::Result<String> {
+    let query = Serializer::new(String::new()).extend_pairs(args.blocks.iter().map(|name| ("block", name))).finish();
+    args.target.change(runtime, &format!("accept_loss?{query}"), ["would give up", "gave up"], "no file is missing")
+}
+
+impl Target {
+    fn change(&self, runtime: &Runtime, request: &str, verbs: [&str; 2], idle: &str) -> anyhow::Result<String> {
+        let client = RetryingClient::new(&self.server, runtime)?;
+        let all = client.data::<Manifest>(Method::GET, "admin/tables")?.tables()?;
+        let tenants: Vec<TenantId> = match &self.server.tenant {
+            Some(name) => vec![TenantId::new(name).map_err(anyhow::Error::msg)?],
+            None => all.iter().map(|(dir, _)| dir.tenant().clone()).collect(),
+        };
+        let (mut progress, mut is_needed, mut failures) = (Progress::new(), false, Vec::new());
+        for (done, tenant) in tenants.iter().enumerate() {
+            progress.update(Some(done as f64 / tenants.len() as f64), || format!("tenant {tenant}"));
+            match client.data::<Effect>(Method::POST, &format!("admin/tables/{tenant}/{request}&yes={}", self.yes)) {
+                Ok(Effect { is_needed: needs_change, blocks, samples, min_ts, max_ts, mut notes }) => {
+                    is_needed |= needs_change;
+                    if let Some((from, to)) = min_ts.map(units::time).zip(max_ts.map(units::time)) {
+                        let verb = verbs[usize::from(self.yes)];
+                        notes.insert(
+                            0,
+                            format!("{verb} {blocks} blocks with {samples} raw samples, from {from} to {to}"),
+                        );
+                    }
+                    progress.clear();
+                    notes.iter().try_for_each(|note| print(&format!("tenant {tenant}: {}\n", printable(note))))?;
+                }
+                Err(e) => failures.push(format!("tenant {tenant}: {}", chain(&e))),
+            }
+        }
+        ensure!(failures.is_empty(), "{}", failures.join("; "));
+        Ok(match (is_needed, self.yes) {
+            (false, _) => format!("nothing to do: {idle}\n"),
+            (true, false) => "nothing was changed: apply this with --yes\n".to_owned(),
+            (true, true) => "done\n".to_owned(),
+        })
+    }
+}

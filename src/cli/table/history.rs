@@ -1,0 +1,64 @@
+//! `metrolith table history`: lists the commits of a table.
+
+use futures::{StreamExt, TryStreamExt};
+use serde::Serialize;
+
+use super::{BucketArgs, BucketTables, TableFormat};
+use crate::cli::columns::aligned;
+use crate::cli::units;
+use crate::store::catalog::history::{self, PastCommit};
+use crate::store::catalog::tables::newest_version;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Args {
+    #[command(flatten)]
+    bucket_args: BucketArgs,
+    /// Tenant that owns the table
+    #[arg(long, default_value = "anonymous")]
+    tenant: String,
+    /// Read at most this many commits
+    #[arg(long, value_name = "N", default_value = "1000")]
+    limit: usize,
+}
+
+#[derive(Serialize)]
+struct Row {
+    version: u64,
+    time: Option<i64>,
+    cause: &'static str,
+    added_bytes: u64,
+    removed_bytes: u64,
+    selectors: Vec<String>,
+}
+
+pub(super) async fn run(args: &Args) -> anyhow::Result<String> {
+    let tables = BucketTables::new(&args.bucket_args.bucket)?;
+    let dir = tables.table_of(&args.tenant).await?;
+    let newest = newest_version(&tables.bucket, &dir).await?.unwrap_or(0);
+    let (mut commits, mut rows) =
+        (history::backwards(&tables.bucket, &dir, newest, |_| None).take(args.limit), Vec::new());
+    while let Some(commit) = commits.try_next().await? {
+        rows.extend(commit.as_ref().map(row_of).transpose()?);
+    }
+    if args.bucket_args.format == TableFormat::Json {
+        return Ok(serde_json::to_string_pretty(&rows)? + "\n");
+    }
+    let mut lines = vec![["VERSION", "TIME", "CAUSE", "ADDED", "REMOVED", "SELECTORS"].map(str::to_owned).to_vec()];
+    for Row { version, time, cause, added_bytes, removed_bytes, selectors } in rows {
+        let (time, [added, removed]) =
+            (time.map(units::time).unwrap_or_default(), [added_bytes, removed_bytes].map(units::bytes));
+        lines.push(vec![version.to_string(), time, cause.to_owned(), added, removed, selectors.join(" ")]);
+    }
+    Ok(aligned(&lines))
+}
+
+fn row_of(commit: &PastCommit) -> anyhow::Result<Row> {
+    Ok(Row {
+        version: commit.version,
+        time: commit.time_ms(),
+        cause: commit.cause(),
+        added_bytes: commit.adds().map(|add| add.size.unsigned_abs()).sum(),
+        removed_bytes: commit.removes().filter_map(|remove| remove.size).map(i64::unsigned_abs).sum(),
+        selectors: commit.delete().map_err(anyhow::Error::msg)?.map(|delete| delete.selectors).unwrap_or_default(),
+    })
+}

@@ -1,0 +1,66 @@
+//! The commands of protocol level 12. They stand apart because [`Command`](super::Command) is public and exhaustive.
+//!
+//! ```text
+//! kinds    25 set replication, 26 follow a table
+//! ```
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::codec::{FieldWriter, MetaDecodeError};
+use super::command::{VERSION, open};
+use super::editor::to_error;
+use super::{Client, MetaReply, State, Table, protocol};
+use crate::error::Error;
+use crate::model::TenantId;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Amendment {
+    SetReplication(u32),
+    /// On a read-only node, records a version that the bucket's owner has written.
+    FollowTable {
+        tenant: TenantId,
+        id: String,
+        version: u64,
+    },
+}
+
+impl Amendment {
+    fn encode(&self) -> Bytes {
+        let mut w = FieldWriter::default();
+        match self {
+            Self::SetReplication(copies) => w.number(VERSION).number(25).number(u64::from(*copies)),
+            Self::FollowTable { tenant, id, version } => {
+                w.number(VERSION).number(26).text(tenant.as_str()).text(id).number(*version)
+            }
+        };
+        w.0.into()
+    }
+
+    pub(crate) fn decode(entry: &Bytes) -> Result<Self, MetaDecodeError> {
+        let mut r = open(entry)?;
+        let amendment = match r.number()? {
+            25 => Self::SetReplication(r.number32()?),
+            26 => Self::FollowTable { tenant: r.tenant()?, id: r.text()?, version: r.number()? },
+            kind => return Err(MetaDecodeError::Unknown(kind)),
+        };
+        r.end().map(|()| amendment)
+    }
+
+    pub(super) fn apply(self, state: &mut State) -> MetaReply {
+        match self {
+            Self::SetReplication(copies) => state.replication = copies.max(1),
+            Self::FollowTable { tenant, id, version } => {
+                let table = Table { id, version: Some(version), copied: Some(version), ..Table::default() };
+                state.tables.insert(tenant, Arc::new(table));
+            }
+        }
+        MetaReply::Done
+    }
+
+    pub(crate) async fn propose(&self, meta: &Client) -> Result<(), Error> {
+        meta.views.current().require_level(protocol::RECOVERY)?;
+        meta.propose_entry(self.encode()).await.map(drop).map_err(to_error)
+    }
+}

@@ -1,0 +1,96 @@
+//! Starts the archive, and holds a starting node back until that of a former cluster is replayed.
+//!
+//! *Invariants:* rules and queries begin after the replay, because they would see a gap before it.
+//!
+//! *Not here:* the archive itself (`recovery`).
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use prost::Message;
+use tokio::sync::SetOnce;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::bucket::{OWNER_TIMEOUT, taken_over};
+use super::components::Components;
+use super::survivor::RECEIVERS_FILE;
+use crate::alerting;
+use crate::api::http::StartupRouter;
+use crate::env::work::SpawnBoxed;
+use crate::ingest::Ingest;
+use crate::proto::archive::Settings;
+use crate::recovery::Recovery;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+impl Components {
+    pub(crate) fn start_archive(&self, ingest: &Arc<Ingest>, tasks: &mut JoinSet<()>) -> Arc<Recovery> {
+        let alerting =
+            alerting::Client { host: self.host.clone(), state: self.alerting.clone(), meta: self.meta.clone() };
+        let recovery = Recovery::new(Arc::clone(ingest), self.editor(), alerting, &self.me.cluster);
+        tasks.spawn_boxed(Arc::clone(&recovery).run());
+        recovery
+    }
+
+    /// A former owner would acknowledge writes that it can never flush, and page beside its successor.
+    pub(super) fn exit_on_take_over(&self, rejection: &Arc<SetOnce<String>>, tasks: &mut JoinSet<()>) {
+        let (bucket, cluster, rejection) = (self.bucket.clone(), self.me.cluster.clone(), Arc::clone(rejection));
+        tasks.spawn_boxed(async move {
+            bucket.taken_over().await;
+            // If the cell is set, the node is exiting already.
+            let _ = rejection.set(taken_over(&bucket, "another cluster", &cluster));
+            std::future::pending().await
+        });
+    }
+
+    /// Returns whether the bucket has answered.
+    pub(super) async fn await_replay(&self, recovery: &Recovery, router: &StartupRouter) -> anyhow::Result<bool> {
+        let has_bucket = matches!(timeout(OWNER_TIMEOUT, self.bucket.owner()).await, Ok(Ok(_)));
+        if has_bucket {
+            Self::report_replay(recovery, router).await;
+        }
+        self.restore_receivers(recovery).await.context("restore the receivers that `cluster recover` has kept")?;
+        Ok(has_bucket)
+    }
+
+    async fn report_replay(recovery: &Recovery, router: &StartupRouter) {
+        let mut waiting = 0;
+        loop {
+            match recovery.groups_to_replay().await {
+                Ok(0) => break,
+                Ok(groups) if groups == waiting => {}
+                Ok(groups) => {
+                    let progress = format!("replaying the archive of the former cluster: {groups} groups are left");
+                    tracing::info!("{progress}");
+                    router.set_progress(Some(progress));
+                    waiting = groups;
+                }
+                Err(e) => {
+                    tracing::warn!(error = %e, "cannot tell whether an archive waits for its replay");
+                    if waiting == 0 {
+                        break;
+                    }
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        router.set_progress(None);
+    }
+
+    async fn restore_receivers(&self, recovery: &Recovery) -> anyhow::Result<()> {
+        let path = self.config.data_dir.join(RECEIVERS_FILE);
+        let settings = match std::fs::read(&path) {
+            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(()),
+            bytes => Settings::decode(&*bytes?)?,
+        };
+        while let Err(e) = recovery.restore_settings(settings.clone()).await {
+            tracing::warn!(error = %e, "cannot restore the receivers yet");
+            sleep(POLL_INTERVAL).await;
+        }
+        tracing::info!(target: "metrolith::audit", kind = "recovery", details = "cluster recover", outcome = "done", "change");
+        Ok(std::fs::remove_file(path)?)
+    }
+}

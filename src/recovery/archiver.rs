@@ -1,0 +1,165 @@
+//! Keeps the cluster's source current: each node archives the groups that it leads.
+//!
+//! *Invariants:* a round takes one listing and one write for each group that has changed, however many tenants and
+//! series it has. Settings never wait for samples.
+//!
+//! *Not here:* a shard's log (`mirror`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::Recovery;
+use super::mirror::Mirror;
+use super::objects::Object;
+use crate::env::{LongLock, long_work};
+use crate::error::Error;
+use crate::ingest::shard::ingester::Shard;
+use crate::meta::editor::to_error;
+use crate::proto::archive::Settings;
+use crate::raft::{Group, GroupId};
+
+/// Each holds up to three copies of an object in memory.
+const SHARDS_IN_FLIGHT: usize = 2;
+/// A group that has not changed is compared with the bucket this often, because the bucket may have.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+
+/// For each group, the index or hash that was last archived, and when.
+#[derive(Default)]
+pub(super) struct Archived(BTreeMap<GroupId, (u64, Instant)>);
+
+impl Archived {
+    fn has(&self, group: GroupId, state: u64) -> bool {
+        self.0.get(&group).is_some_and(|(last, at)| *last == state && at.elapsed() < RECHECK_INTERVAL)
+    }
+}
+
+impl Recovery {
+    pub(super) async fn keep_shards_archived(&self) {
+        loop {
+            let next = Instant::now() + self.ingest.config.archive.interval;
+            if let Err(e) = self.archive_shards(false).await {
+                tracing::warn!(error = %e, "cannot archive unflushed samples, trying again");
+            }
+            sleep_until(next).await;
+        }
+    }
+
+    pub(super) async fn keep_settings_archived(&self, interval: Duration) {
+        loop {
+            if let Err(e) = self.archive_settings(false).await {
+                tracing::warn!(error = %e, "cannot archive the settings of tenants, trying again");
+            }
+            sleep(interval).await;
+        }
+    }
+
+    pub(super) async fn archive_shards(&self, is_forced: bool) -> Result<(), Error> {
+        let (mut archived, state) = (self.shards.lock().await, self.meta().views.current());
+        let mut led = Vec::clone(&self.ingest.flusher.shards.all());
+        led.retain(|shard| self.is_active() && shard.group.is_leader() && state.has_group(shard.group.id()));
+        led.retain(|shard| is_forced || !archived.has(shard.group.id(), shard.group.applied_index()));
+        archived.0.retain(|group, _| state.has_group(*group));
+        let is_due = |group: &GroupId| group.shard().is_none() || led.iter().any(|shard| shard.group.id() == *group);
+        self.problems.lock().unarchived.retain(|group, _| is_due(group));
+        let archive = |shard: Arc<Shard>| async move {
+            (shard.group.id(), shard.group.applied_index(), self.archive_shard(&shard).await)
+        };
+        let (mut results, mut outcome) =
+            (stream::iter(led).map(archive).buffer_unordered(SHARDS_IN_FLIGHT).boxed(), Ok(()));
+        while let Some((group, index, result)) = results.next().await {
+            archived.0.extend(result.is_ok().then(|| (group, (index, Instant::now()))));
+            outcome = outcome.and(self.noted(group, result));
+        }
+        outcome?;
+        let (meta, first_epoch) = (&self.meta().group, state.epochs.first().map_or(0, |map| map.epoch.0));
+        // The last flush of a retired shard must be in its tables first.
+        if self.is_active() && meta.is_leader() && state.backlog().0 == 0 && !archived.has(meta.id(), first_epoch) {
+            for (group, objects) in self.source.list().await?.groups {
+                if group.shard().is_some_and(|(epoch, _)| epoch.0 < first_epoch) {
+                    self.source.remove(group, &objects).await?;
+                }
+            }
+            archived.0.insert(meta.id(), (first_epoch, Instant::now()));
+        }
+        Ok(())
+    }
+
+    async fn archive_shard(&self, shard: &Shard) -> Result<(), Error> {
+        let (group, source, config) = (&shard.group, &self.source, &self.ingest.config);
+        let (log, mut others): (Vec<_>, Vec<_>) =
+            source.objects(group.id()).await?.into_iter().partition(|object| object.last().is_some());
+        let data_dir = std::path::absolute(&config.data_dir).ok();
+        let shares_disk = source.bucket.directory().zip(data_dir).is_some_and(|(bucket, dir)| bucket.starts_with(dir));
+        match config.archive.samples && !shares_disk {
+            true => Mirror { host: &self.alerting.host, meta: self.meta(), group, source }.update(log).await?,
+            false => source.remove(group.id(), &log).await?,
+        }
+        let metadata = long_work::run(|| Settings::metadata_of(&shard.state.lock_read().head));
+        let current = Object::Metadata { hash: metadata.fingerprint(None) };
+        if !metadata.tenants.is_empty() && !others.contains(&current) {
+            source.write(group.id(), current, metadata).await?;
+        }
+        others.retain(|object| matches!(object, Object::Metadata { .. }) && *object != current);
+        source.remove(group.id(), &others).await
+    }
+
+    pub(super) async fn archive_settings(&self, is_forced: bool) -> Result<(), Error> {
+        let mut archived = self.settings.lock().await;
+        let led = self.alerting.group().filter(|group| group.is_leader() && self.is_active());
+        if is_forced || led.is_none() {
+            archived.0.clear();
+            self.problems.lock().unprotected.clear();
+        }
+        let result = match led {
+            Some(group) => self.write_settings(&group, &mut archived).await,
+            None => Ok(()),
+        };
+        self.noted(GroupId::ALERTING, result)
+    }
+
+    async fn write_settings(&self, group: &Group, archived: &mut Archived) -> Result<(), Error> {
+        let (id, key) = (group.id(), self.key()?);
+        let collect = || {
+            long_work::run(|| {
+                let settings = Settings::of(&self.meta().views.current(), &self.alerting.state);
+                (settings.fingerprint(key.as_ref()), settings)
+            })
+        };
+        if archived.has(id, collect().0) {
+            return Ok(());
+        }
+        let stored = self.source.objects(id).await?;
+        group.leader_read_index().await.map_err(to_error)?;
+        self.meta().barrier().await.map_err(to_error)?;
+        let (applied, (fingerprint, settings)) = (group.applied_index(), collect());
+        self.problems.lock().unprotected =
+            settings.only_receivers().tenants.into_keys().filter(|_| key.is_none()).collect();
+        match stored[..] {
+            [] if settings.tenants.is_empty() => {}
+            [Object::Settings { hash, index }] if hash == fingerprint && index <= applied => {}
+            _ => {
+                // The group was abandoned and created again, or runs on old copies.
+                let is_ahead = |object: &Object| matches!(*object, Object::Settings { index, hash } if index > applied && hash != fingerprint);
+                let (ahead, mut older): (Vec<_>, Vec<_>) = stored.into_iter().partition(is_ahead);
+                self.source.set_aside(id, &ahead).await?;
+                let new = settings.write(&self.source, applied, key.as_ref()).await?;
+                older.retain(|object| *object != new);
+                self.source.remove(id, &older).await?;
+            }
+        }
+        archived.0.insert(id, (fingerprint, Instant::now()));
+        Ok(())
+    }
+
+    fn noted(&self, group: GroupId, result: Result<(), Error>) -> Result<(), Error> {
+        match &result {
+            Ok(()) => self.problems.lock().unarchived.remove(&group),
+            Err(e) => self.problems.lock().unarchived.insert(group, e.to_string()),
+        };
+        result
+    }
+}

@@ -1,0 +1,34 @@
+//! The ways back from a disaster: the archive in the bucket, undoing commits, and accepting losses.
+//!
+//! *Terms:*
+//! - *archive*: what the bucket holds besides tables: copies of the shards' logs, and tenants' settings.
+//! - *source*: one directory of the archive. A cluster writes the source that has its id, and replays all others.
+//! - *chain*: a shard's newest snapshot in a source, and the entries that follow it without a gap.
+//!
+//! *Flow:*
+//! 1. Leaders keep their cluster's source current (`archiver`, `mirror`).
+//! 2. Whatever would otherwise be lost becomes another source: that of a former owner, a stopped data directory, the
+//!    last replica of an abandoned shard, or a chain that is ahead of its leader.
+//! 3. Meta's leader imports such a source into the tables, and then removes it (`replay`, `import`).
+//!
+//! *Invariants:* no write waits for the archive. A replay only adds, and can be repeated at any point.
+//!
+//! *Not here:* reading a data directory (`node::survivor`), backups (`cli::backup`).
+#![doc = include_str!("format.md")]
+
+#[cfg(any(test, feature = "testkit"))]
+pub(crate) mod arbitrary;
+mod archiver;
+mod import;
+pub(crate) mod key;
+pub(crate) mod loss;
+mod mirror;
+pub(crate) mod objects;
+mod replay;
+mod service;
+pub(crate) mod settings;
+pub(crate) mod undo;
+pub(crate) mod versions;
+
+pub(crate) use import::UnknownDeletes;
+pub(crate) use service::{Problems, Recovery};

@@ -1,0 +1,155 @@
+//! A node's part in the archive: its state, and the requests of other nodes.
+//!
+//! *Invariants:* a node runs one round of each kind at a time, and none below protocol level 12.
+//!
+//! *Not here:* the rounds (`archiver`, `replay`), acting on an impairment (`node::fitness`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+
+use super::archiver::Archived;
+use super::key::Key;
+use super::mirror::Mirror;
+use super::objects::{Object, Source, chain};
+use crate::alerting;
+use crate::error::Error;
+use crate::ingest::Ingest;
+use crate::meta::{self, TableEditor, protocol};
+use crate::model::NodeId;
+use crate::peers::recovery::RecoveryService;
+use crate::proto::archive::Settings;
+use crate::proto::v1::{RecoveryReply, RecoveryRequest, TableHorizon};
+use crate::raft::GroupId;
+use crate::store::catalog::Horizon;
+
+/// Settings are archived, and other sources looked for, at least this often.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(20);
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// What the health checks report.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Problems {
+    /// Why groups that this node leads were not archived.
+    pub unarchived: BTreeMap<GroupId, String>,
+    /// Tenants whose receivers are not archived, for want of a key.
+    pub unprotected: Vec<String>,
+    /// For each source, what is not restored from it.
+    pub unreplayed: BTreeMap<String, String>,
+}
+
+pub(crate) struct Recovery {
+    pub(super) ingest: Arc<Ingest>,
+    pub(super) editor: TableEditor,
+    pub(super) alerting: alerting::Client,
+    /// The cluster's own source.
+    pub source: Source,
+    /// Each is held during a round.
+    pub(super) shards: tokio::sync::Mutex<Archived>,
+    pub(super) settings: tokio::sync::Mutex<Archived>,
+    /// A replay holds a whole shard in memory.
+    pub(super) replaying: tokio::sync::Mutex<()>,
+    pub problems: Mutex<Problems>,
+    pub is_impaired: AtomicBool,
+}
+
+impl Recovery {
+    pub(crate) fn new(
+        ingest: Arc<Ingest>,
+        editor: TableEditor,
+        alerting: alerting::Client,
+        cluster: &str,
+    ) -> Arc<Self> {
+        let (shards, settings, replaying, problems, is_impaired) = Default::default();
+        let source = Source::new(&editor.bucket, cluster);
+        let this =
+            Arc::new(Self { ingest, editor, alerting, source, shards, settings, replaying, problems, is_impaired });
+        this.meta().peers.serve_recovery(Arc::downgrade(&this) as _);
+        this
+    }
+
+    /// Archives and replays until dropped.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let interval = self.ingest.config.archive.interval.min(MAX_CHECK_INTERVAL);
+        tokio::join!(self.keep_shards_archived(), self.keep_settings_archived(interval), self.keep_replaying(interval));
+    }
+
+    pub(super) fn meta(&self) -> &meta::Client {
+        &self.editor.meta
+    }
+
+    /// An earlier release would neither continue the archive nor remove deleted samples from it.
+    pub(super) fn is_active(&self) -> bool {
+        self.meta().views.current().protocol_level() >= protocol::RECOVERY && !self.editor.bucket.is_read_only()
+    }
+
+    /// Reads the file each time, so that the key can be changed.
+    pub(super) fn key(&self) -> Result<Option<Key>, Error> {
+        Key::read(&self.ingest.config.archive.key_file)
+    }
+
+    /// Has all running nodes bring the archive up to date. It retries, because leaders may change meanwhile.
+    pub(crate) async fn archive_everywhere(&self) -> Result<(), Error> {
+        if !self.is_active() {
+            return Ok(());
+        }
+        let ask = |node: NodeId| {
+            let request = RecoveryRequest { archives: true, ..RecoveryRequest::default() };
+            self.meta().peers.ask_recovery(node, request, ARCHIVE_TIMEOUT)
+        };
+        let mut outcome = Ok(());
+        for pause in [0, 1, 2] {
+            tokio::time::sleep(Duration::from_secs(pause)).await;
+            let replies = join_all(self.meta().reachable_nodes().await.into_iter().map(ask)).await;
+            outcome = replies.into_iter().try_for_each(|reply| reply.map(drop));
+            if outcome.is_ok() {
+                break;
+            }
+        }
+        outcome
+    }
+
+    async fn save_abandoned(&self, id: GroupId, saves_archive: bool) -> Result<(), Error> {
+        // The next alerting group finds the archived settings by itself.
+        if saves_archive && id.shard().is_some() {
+            self.source.set_aside(id, &chain(&self.source.objects(id).await?)).await?;
+        }
+        let host = &self.alerting.host;
+        let Some(group) = &host.group(id) else { return Ok(()) };
+        let source = &self.source.sibling(group.replica());
+        if id.shard().is_some() {
+            Mirror { host, meta: self.meta(), group, source }.save().await?;
+        } else {
+            let settings = Settings::of(&self.meta().views.current(), &self.alerting.state);
+            settings.write(source, group.applied_index(), self.key()?.as_ref()).await?;
+        }
+        tracing::info!(group = id.name(), source = %source.dir(), "saved the replica of a group that is being abandoned");
+        source.mark(Object::Complete).await
+    }
+}
+
+impl RecoveryService for Recovery {
+    fn answer(self: Arc<Self>, request: RecoveryRequest) -> BoxFuture<'static, Result<RecoveryReply, String>> {
+        Box::pin(async move {
+            if request.archives {
+                let (shards, settings) = tokio::join!(self.archive_shards(true), self.archive_settings(true));
+                shards.and(settings).map_err(|e| format!("write the archive: {e}"))?;
+            }
+            for group in request.abandoned {
+                self.save_abandoned(GroupId(group), request.saves_archive).await.map_err(|e| e.to_string())?;
+            }
+            let known = request.wants_horizons.then(|| self.editor.tables.horizons().all()).into_iter().flatten();
+            let horizons = known.map(|(tenant, Horizon { version, history, newest_ms })| TableHorizon {
+                tenant: tenant.to_string(),
+                version,
+                history,
+                newest_ms,
+            });
+            Ok(RecoveryReply { is_impaired: self.is_impaired.load(Ordering::Relaxed), horizons: horizons.collect() })
+        })
+    }
+}
