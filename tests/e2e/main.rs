@@ -20,6 +20,7 @@ mod clients;
 mod cluster;
 mod compare;
 mod crash;
+mod disasters;
 mod discovery;
 mod explaining;
 mod health;
