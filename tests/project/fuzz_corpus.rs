@@ -67,6 +67,15 @@ fn alertmanager_entry() {
 }
 
 #[test]
+fn archive_with_any_byte_changed() {
+    replay("archive", |data| {
+        for (at, byte) in (0..data.len()).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
+            metrolith::testkit::read_arbitrary_archive(&[&data[..at], &[byte], &data[at + 1..]].concat());
+        }
+    });
+}
+
+#[test]
 fn log_reader() {
     replay("log_reader", log_checks::log_reader);
 }
