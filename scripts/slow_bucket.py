@@ -26,6 +26,7 @@ class Bucket(http.server.ThreadingHTTPServer):
         self.root, self.url = root.resolve(), f"http://127.0.0.1:{self.server_port}"
         # For each answered read of a block: one more than the greatest depth that was answered when it arrived.
         self.depths: list[int] = []
+        self.methods: list[str] = []
 
     def round_trips(self) -> int:
         return max(self.depths, default=0)
@@ -50,6 +51,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
     server: Bucket
 
     def route(self) -> None:
+        self.server.methods.append(self.command)
         url, root = urllib.parse.urlsplit(self.path), self.server.root
         file = (root / urllib.parse.unquote(url.path).removeprefix(f"/{NAME}").lstrip("/")).resolve()
         if not file.is_relative_to(root):
