@@ -181,7 +181,7 @@ impl ClusterClient {
             Command::Replication { copies, yes, wait } => {
                 self.change("replication", vec![("copies", copies.to_string()), ("fewer_copies", yes.to_string())])
                     .await?;
-                print(&format!("shards get {copies} copies, given enough nodes: set `replication` to match\n"))?;
+                print(&format!("the replication becomes {copies}, given enough nodes: set `replication` to match\n"))?;
                 self.report_progress(ChangeGoal::InPlace, wait, "all replicas that the nodes allow are in place").await
             }
             Command::Recover(args) => recover::run(&args).await,

@@ -93,7 +93,7 @@ pub struct TableBlocks {
     /// The raw blocks of all hours that the range touches, to compare them with the rollups.
     pub(super) raw_of_hours: Vec<Arc<Block>>,
     /// The rollups in whose time raw samples may have expired, whatever today's settings are.
-    pub(super) outliving: Vec<Arc<Block>>,
+    pub(crate) outliving: Vec<Arc<Block>>,
     /// Whether the tenant keeps rollups longer than raw samples. Only then does a query fail if it needs raw samples in
     /// `expired`. Otherwise those rollups are about to expire too, or are left from an earlier setting.
     pub outlive_raw: bool,

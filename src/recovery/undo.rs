@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::Recovery;
 use crate::compact::expiry::retention_id;
 use crate::compact::{removes, times_of};
+use crate::config::{Config, Limits};
 use crate::error::{Error, Kind};
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
 use crate::meta::{TableView, protocol};
@@ -53,7 +54,7 @@ impl Effect {
 }
 
 /// How long a commit can be undone. Near the end of `gc_age`, a running sweep could delete a restored file.
-pub(crate) fn undo_period_ms(config: &crate::config::Config) -> i64 {
+pub(crate) fn undo_period_ms(config: &Config) -> i64 {
     config.store.gc_age.as_millis() as i64 / 48 * 47
 }
 
@@ -80,7 +81,8 @@ impl Recovery {
         for _ in 0..MAX_ATTEMPTS {
             let view = self.editor.read(tenant).await?.ok_or_else(|| no_table(tenant))?;
             view.state.require_level(protocol::RECOVERY)?;
-            let retention = retention_id(&self.ingest.config.limits_of(tenant));
+            let limits = self.ingest.config.limits_of(tenant);
+            let retention = retention_id(&limits);
             let commits = self.commits_to_undo(&view, delete, retention).await?;
             if commits.is_empty() {
                 return Ok(Effect::default());
@@ -103,6 +105,7 @@ impl Recovery {
                     undone.selectors.join(", ")
                 ));
             } else {
+                effect.notes.push(describe_current(&limits));
                 change.transactions.extend([(UNDONE_RETENTION, retention), (RETENTION, retention)]);
                 let is_corrected = view.table.transactions().get(RETENTION) != Some(&retention);
                 change.transactions.extend(is_corrected.then_some((RETENTION_CHANGED, 0)));
@@ -259,4 +262,14 @@ impl Past {
 
 pub(super) fn no_table(tenant: &TenantId) -> Error {
     Error::new(Kind::NotFound, format!("tenant {tenant} has no table"))
+}
+
+fn describe_current(limits: &Limits) -> String {
+    let [raw, rollups] = [false, true].map(|is_rollup| {
+        let show = |ms| if ms == i64::MAX { "for ever".to_owned() } else { Limits::format_retention(Some(ms)) };
+        Vec::from_iter(limits.keeps(is_rollup).into_iter().map(show)).join(" or ")
+    });
+    format!(
+        "the current retention is not undone (raw: {raw}; rollups: {rollups}). If it is wrong, correct it and repeat this"
+    )
 }

@@ -398,7 +398,7 @@ async fn a_backup_brings_back_a_bucket_a_tenant_and_everything() {
     site.variables.insert("BACKUP", site.dir.path().join("second").display().to_string());
     site.run("metrolith backup --to $BACKUP").await;
     damage(&site.dir.path().join("second"));
-    site.run("metrolith backup --to $BACKUP --verify").await;
+    assert!(site.run("metrolith backup --to $BACKUP --verify").await.contains("is damaged"));
     until("the reader to follow", TIMEOUT, || async { ledger.check(&reader.api, "load", 0, now_ms()).await.ok() })
         .await;
     site.post("/compactor/delete_tenant", Value::Null).await;
@@ -406,4 +406,23 @@ async fn a_backup_brings_back_a_bucket_a_tenant_and_everything() {
     drop(ledger);
     site.row("A tenant").await;
     site.check().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_tenant_has_the_rollups_of_series_that_a_rule_has_expired() {
+    let (mut site, earlier) = (Site::start(1).await, now_ms() - 100 * DAY_MS);
+    for metric in ["brief", "lasting"] {
+        site.write(metric, earlier).await;
+    }
+    site.set_retention("2y, retention_1h: 5y, retention_rules: [{match: brief, keep: 1d}]").await;
+    for _ in 0..2 {
+        site.api().compact().await;
+    }
+    site.run("metrolith backup --to $BACKUP").await;
+    site.post("/compactor/delete_tenant", Value::Null).await;
+    site.row("A tenant").await;
+    for metric in ["brief", "lasting"] {
+        let count = site.api().instant(&format!("count_over_time({metric}[300d])"), now_ms() / DAY_MS * DAY_MS).await;
+        assert_eq!(count.unwrap()[0]["value"][1], "1", "{metric}");
+    }
 }

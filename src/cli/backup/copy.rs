@@ -112,8 +112,9 @@ impl<'a> Copier<'a> {
     }
 
     pub(super) fn summary(&self) -> String {
+        let verified = if self.problems.is_empty() { " and verified" } else { "" };
         let [total, copied] = [self.total_bytes, self.copied_bytes.load(Ordering::Relaxed)].map(units::bytes);
-        format!("{} tables with {total}, of which {copied} were copied and verified", self.tables)
+        format!("{} tables with {total}, of which {copied} were copied{verified}", self.tables)
     }
 
     pub(super) fn check_complete(&self) -> anyhow::Result<()> {
@@ -210,6 +211,7 @@ impl<'a> Copier<'a> {
                 if let Origin::Backup(backup) = self.origin {
                     verify(backup)?;
                 }
+                eprintln!("warning: block {} is damaged in {}: copying it again", block.name, self.target.url());
                 there.iter().try_for_each(|file| self.copy_file(dir, &file.key))?;
                 self.copied_bytes.fetch_add(there.iter().map(|file| file.size).sum(), Ordering::Relaxed);
                 verify(self.target)

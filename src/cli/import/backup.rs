@@ -23,6 +23,7 @@ use crate::error::{HasKind, Kind};
 use crate::ingest::import::{Registration, RegistrationReply};
 use crate::model::time::DAY_MS;
 use crate::model::{Columns, TimeRange};
+use crate::query::rollups::TableBlocks;
 use crate::store::catalog::Block;
 use crate::store::{Bucket, TableSnapshot};
 
@@ -39,8 +40,9 @@ pub(in crate::cli) fn import_table(
 ) -> anyhow::Result<Vec<String>> {
     // Rollups come first, because they cannot join stored samples. Those of complete raw samples are computed again.
     // Blocks that may hold a second value of a timestamp come after those that outrank them.
+    let rollups = TableBlocks::of(table, TimeRange::all(), true).outliving;
     let mut steps = BTreeMap::<_, Vec<&Arc<Block>>>::new();
-    for block in table.blocks().iter().filter(|block| !block.is_rollup() || block.tags.expiry_mark.is_some()) {
+    for block in table.blocks().iter().filter(|block| !block.is_rollup()).chain(&rollups) {
         let rank = (!block.is_rollup(), block.rank().0, block.ranks_after_heads().then_some(block.rank().1));
         steps.entry((block.tags.window_start.div_euclid(PERIOD_MS), rank)).or_default().push(block);
     }

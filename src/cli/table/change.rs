@@ -77,10 +77,8 @@ impl Target {
                     is_needed |= needs_change;
                     if let Some((from, to)) = min_ts.map(units::time).zip(max_ts.map(units::time)) {
                         let verb = verbs[usize::from(self.yes)];
-                        notes.insert(
-                            0,
-                            format!("{verb} {blocks} blocks with {samples} raw samples, from {from} to {to}"),
-                        );
+                        let content = if samples > 0 { format!("{samples} raw samples") } else { "rollups".to_owned() };
+                        notes.insert(0, format!("{verb} {blocks} blocks with {content}, from {from} to {to}"));
                     }
                     progress.clear();
                     notes.iter().try_for_each(|note| print(&format!("tenant {tenant}: {}\n", printable(note))))?;
