@@ -20,10 +20,11 @@ use url::Url;
 use super::source::{MAX_DOCUMENT_BYTES, MIN_INTERVAL, Publisher, SourceState, blocking};
 use super::target::{ADDRESS_LABEL, Groups, TargetGroup, host_and_port, meta_label};
 use crate::config::discovery::ConsulConfig;
-use crate::config::http::BasicAuth;
+use crate::config::http::{BasicAuth, Header, HttpConfig, Secret};
 use crate::http_client::{HttpClient, Request};
 use crate::model::{Labels, LabelsBuilder};
 
+const TOKEN_HEADER: &str = "X-Consul-Token";
 /// How long Consul holds a query while nothing changes. It adds up to a sixteenth.
 const WAIT: Duration = Duration::from_secs(120);
 /// The time for an answer, beyond any wait.
@@ -107,7 +108,11 @@ impl Consul {
     async fn connect(config: &ConsulConfig) -> Result<Self, String> {
         let mut settings = config.http_config();
         if !config.token.0.is_empty() {
-            settings.http_headers.entry("X-Consul-Token".into()).or_default().secrets.push(config.token.clone());
+            settings.http_headers.entry(TOKEN_HEADER.into()).or_default().secrets.push(config.token.clone());
+        } else if !has_token(&settings) {
+            settings
+                .http_headers
+                .extend(token_of(|name| std::env::var(name).ok()).map(|token| (TOKEN_HEADER.into(), token)));
         }
         if config.has_login() {
             let (username, password) = (config.username.clone(), config.password.clone());
@@ -292,4 +297,19 @@ impl Instance {
             .find(|status| checks().any(|check| check.status == *status))
             .unwrap_or("passing")
     }
+}
+
+fn has_token(settings: &HttpConfig) -> bool {
+    let has_bearer = !settings.bearer_token.0.is_empty() || settings.bearer_token_file.is_some();
+    let has_header = settings.http_headers.keys().any(|name| name.eq_ignore_ascii_case(TOKEN_HEADER));
+    has_bearer || has_header || settings.authorization.is_some()
+}
+
+/// The token that Consul's own client takes from the environment.
+pub(super) fn token_of(environment: impl Fn(&str) -> Option<String>) -> Option<Header> {
+    let variable = |name| environment(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
+    Some(match variable("CONSUL_HTTP_TOKEN_FILE") {
+        Some(file) => Header { files: vec![file.into()], ..Header::default() },
+        None => Header { secrets: vec![Secret(variable("CONSUL_HTTP_TOKEN")?)], ..Header::default() },
+    })
 }

@@ -220,3 +220,11 @@ proptest! {
         prop_assert!(list::parse_json(&bytes[..cut % bytes.len()]).is_err());
     }
 }
+
+#[test]
+fn consul_takes_its_token_from_the_environment() {
+    let with = |set: &str| super::consul::token_of(|name| Some(if name == set { "t\n" } else { "" }.to_owned()));
+    assert_eq!(with("CONSUL_HTTP_TOKEN").unwrap().secrets[0].0, "t");
+    assert_eq!(with("CONSUL_HTTP_TOKEN_FILE").unwrap().files, [std::path::Path::new("t")]);
+    assert_eq!(with(""), None);
+}

@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -161,25 +162,44 @@ impl Stream {
 }
 
 fn explain_handshake(error: io::Error) -> String {
-    use tokio_rustls::rustls::{Error, InvalidMessage};
-    match error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) {
+    use tokio_rustls::rustls::AlertDescription::{HandshakeFailure, InsufficientSecurity, ProtocolVersion};
+    use tokio_rustls::rustls::{CertificateError, Error, InvalidMessage};
+    let hint = match error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) {
         Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
-            "TLS handshake: the server does not speak TLS; try the scheme http".to_owned()
+            return "TLS handshake: the server does not speak TLS; try the scheme http".to_owned();
         }
-        _ => format!("TLS handshake: {error}"),
-    }
+        Some(
+            Error::PeerIncompatible(_)
+            | Error::AlertReceived(HandshakeFailure | InsufficientSecurity | ProtocolVersion),
+        ) => "; the server wants a client certificate, or lacks TLS 1.2 with ECDHE and AES-GCM or ChaCha20",
+        Some(Error::InvalidCertificate(CertificateError::Other(other))) => match other.0.downcast_ref() {
+            Some(webpki::Error::UnsupportedCertVersion) => "; issue the server's certificate with a subjectAltName",
+            Some(webpki::Error::CaUsedAsEndEntity) => "; name the server's certificate or its CA in ca_file",
+            _ => "",
+        },
+        _ => "",
+    };
+    format!("TLS handshake: {error}{hint}")
 }
+
+/// Whether a connection has carried a response. Its responses and errors have it as an extension.
+#[derive(Clone, Default)]
+pub(super) struct HasAnswered(pub Arc<AtomicBool>);
 
 impl Connection for Stream {
     fn connected(&self) -> Connected {
-        let connected = Connected::new().proxy(self.is_forwarded);
+        let connected = Connected::new().proxy(self.is_forwarded).extra(HasAnswered::default());
         if self.is_http2 { connected.negotiated_h2() } else { connected }
     }
 }
 
 impl AsyncRead for Stream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_read(cx, buf)
+        match Pin::new(&mut self.io).poll_read(cx, buf) {
+            // Many servers close without TLS' close_notify. HTTP still notices a cut in a body with a length or chunks.
+            Poll::Ready(Err(e)) if e.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            read => read,
+        }
     }
 }
 

@@ -8,13 +8,14 @@
 //!
 //! *Invariants:*
 //! - Each request uses the current content of certificate and secret files.
-//! - Credentials and configured headers go only to the origin of the request's URL.
+//! - Credentials and configured headers go only to the host of the request's URL, and never from TLS to plain text.
 //! - A client with a `guard` connects only to addresses that pass it. Clients never share connections.
 //! - No error contains a secret. Time and response size are bounded, except for the body of a stream.
 //!
 //! *Not here:* the settings (`config::http`), retries and the meaning of a status (the caller).
 
 mod buffer;
+mod ca_flag;
 mod connector;
 mod credentials;
 mod guard;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::crypto::aws_lc_rs;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 
 use super::verifier::{Trust, Verifier};
@@ -44,10 +44,6 @@ impl Pem {
 
     fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         pem::certificates(&self.content).map_err(|e| self.invalid(e))
-    }
-
-    fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
-        pem::key(&self.content).map_err(|e| self.invalid(e))
     }
 }
 
@@ -89,12 +85,15 @@ impl Tls {
         let versions =
             [config.allows(TlsVersion::Tls13).then_some(&TLS13), config.allows(TlsVersion::Tls12).then_some(&TLS12)];
         let versions: Vec<_> = versions.into_iter().flatten().collect();
-        let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&versions);
+        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&versions);
         let builder = builder.map_err(|e| e.to_string())?.dangerous().with_custom_certificate_verifier(verifier);
         let without_alpn = match &pems.cert_and_key {
-            Some((cert, key)) => builder
-                .with_client_auth_cert(cert.certificates()?, key.key()?)
-                .map_err(|e| key.invalid(format!("cannot be used with {}: {e}", cert.source)))?,
+            Some((cert, key)) => {
+                let identity = pem::identity(cert.certificates()?, &key.content, &provider);
+                let identity =
+                    identity.map_err(|e| key.invalid(format!("cannot be used with {}: {e}", cert.source)))?;
+                builder.with_client_cert_resolver(Arc::new(identity))
+            }
             None => builder.with_no_client_auth(),
         };
         let mut to_server = without_alpn.clone();

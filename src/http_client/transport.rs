@@ -9,21 +9,22 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, LOCATION, PROXY_AUTHORIZATION};
+use hyper::http::Extensions;
 use hyper::{StatusCode, Uri};
-use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use tokio::sync::Mutex;
 use url::{Position, Url};
 
 use super::buffer::Buffer;
-use super::connector::Connector;
+use super::connector::{Connector, HasAnswered};
 use super::credentials::Credentials;
 use super::guard::AddressGuard;
 use super::message::{Request, Response};
@@ -104,23 +105,46 @@ impl Transport {
         credentials: &Credentials,
     ) -> Result<hyper::Response<Incoming>, String> {
         let pool = self.pool(request.unix_socket.as_deref()).await;
-        let (mut url, mut has_left_origin) = (request.url.clone(), false);
+        let (mut url, mut has_left_host) = (request.url.clone(), false);
         for _ in 0..=MAX_REDIRECTS {
             // Credentials stay off after a detour, or the other server could choose a path that receives them.
-            has_left_origin |= url.origin() != request.url.origin();
+            has_left_host |= !may_get_credentials(&request.url, &url);
             let mut message = self.message(request, &url)?;
             let own_authorization = message.headers_mut().remove(AUTHORIZATION);
-            if !has_left_origin {
+            if !has_left_host {
                 message.headers_mut().extend(credentials.headers.clone());
                 if let Some(value) = own_authorization {
                     message.headers_mut().insert(AUTHORIZATION, value);
                 }
             }
-            let response = pool.request(message).await.map_err(|e| root_cause(&e))?;
+            let response =
+                self.exchange(&pool, request.unix_socket.as_deref(), message).await.map_err(|e| root_cause(&e))?;
             let Some(next) = self.redirect(request, &url, &response) else { return Ok(response) };
             url = next;
         }
         Err(format!("stopped after {MAX_REDIRECTS} redirects"))
+    }
+
+    /// A server may close an idle connection just as it is reused. RFC 9112, 9.3.1 allows repeating a GET then.
+    async fn exchange(
+        &self,
+        pool: &Pool,
+        unix_socket: Option<&Path>,
+        message: hyper::Request<Full<Bytes>>,
+    ) -> Result<hyper::Response<Incoming>, legacy::Error> {
+        let spare = message.method().is_safe().then(|| message.clone());
+        let response = match (pool.request(message).await, spare) {
+            (Err(error), Some(message)) if is_of_reused_connection(&error) => {
+                // The pool's other connections may be just as old.
+                let fresh = new_pool(&self.current.lock().await.tls, &self.proxies, &self.guard, unix_socket);
+                fresh.request(message).await?
+            }
+            (response, _) => response?,
+        };
+        if let Some(HasAnswered(has_answered)) = response.extensions().get() {
+            has_answered.store(true, Ordering::Relaxed);
+        }
+        Ok(response)
     }
 
     pub(super) async fn read(
@@ -202,11 +226,25 @@ impl Transport {
     }
 }
 
+pub(super) fn may_get_credentials(asked: &Url, next: &Url) -> bool {
+    next.host() == asked.host() && (next.scheme() == "https" || asked.scheme() == "http")
+}
+
+fn is_of_reused_connection(error: &legacy::Error) -> bool {
+    let mut extras = Extensions::new();
+    error.connect_info().inspect(|connection| connection.get_extras(&mut extras));
+    extras.get().is_some_and(|HasAnswered(has_answered)| has_answered.load(Ordering::Relaxed))
+}
+
 fn new_pool(tls: &Arc<Tls>, proxies: &Arc<Proxies>, guard: &Option<AddressGuard>, unix_socket: Option<&Path>) -> Pool {
     Client::builder(TokioExecutor::new())
         .timer(TokioTimer::new())
         .pool_timer(TokioTimer::new())
         .http1_max_buf_size(MAX_BUFFER_BYTES)
+        // As Go does, which is all that the servers in some devices were tested with.
+        .http1_title_case_headers(true)
+        .http1_allow_obsolete_multiline_headers_in_responses(true)
+        .http1_allow_spaces_after_header_name_in_responses(true)
         .http2_keep_alive_interval(PING_INTERVAL)
         .http2_keep_alive_timeout(PING_INTERVAL)
         .build(Connector {

@@ -16,6 +16,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
+use super::ca_flag::is_signed_despite_ca_flag;
+
 /// Loaded at its first use, so that plain HTTP works on a system without CA certificates.
 static SYSTEM: LazyLock<Result<rustls_platform_verifier::Verifier, Error>> =
     LazyLock::new(|| rustls_platform_verifier::Verifier::new(Arc::new(aws_lc_rs::default_provider())));
@@ -61,9 +63,12 @@ impl ServerCertVerifier for Verifier {
             }
             Trust::Only { certificates, roots } => {
                 let (parsed, algorithms) = (ParsedCertificate::try_from(leaf)?, self.algorithms.all);
+                let is_signed = || is_signed_despite_ca_flag(leaf, roots, intermediates, now, algorithms);
                 match verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, algorithms) {
                     Err(e) if !lacks_only_a_chain(&e) => Err(e),
-                    Err(_) if !certificates.contains(leaf) => Err(CertificateError::UnknownIssuer.into()),
+                    Err(_) if !certificates.contains(leaf) && !is_signed() => {
+                        Err(CertificateError::UnknownIssuer.into())
+                    }
                     _ => verify_server_name(&parsed, name).map(|()| ServerCertVerified::assertion()),
                 }
             }

@@ -1,11 +1,11 @@
-//! Requests to an API server: through `kube` with a service account or a kubeconfig file, and through `http_client`
-//! with `api_server`, whose settings are Prometheus' own.
+//! Requests to an API server: through `kube` with a service account or a credential program, and otherwise through
+//! `http_client`.
 //!
 //! *Invariants:* no wait is unbounded. No error contains a secret.
 //!
 //! *Not here:* what is requested (`watch`).
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,10 +13,11 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use http_body_util::BodyExt;
 use kube::client::AuthError;
-use kube::config::{Kubeconfig, KubeconfigError};
+
 use tokio::time::timeout;
 use url::Url;
 
+use super::kubeconfig;
 use crate::config::discovery::KubernetesConfig;
 use crate::config::http::HttpConfig;
 use crate::discovery::source::{MAX_DOCUMENT_BYTES, blocking};
@@ -57,7 +58,17 @@ impl Server {
                 Self::Url(url, settings) => {
                     return Ok(Client::Http(url, Box::new(HttpClient::new(*settings, MAX_SILENCE)?)));
                 }
-                Self::Kubeconfig(file) => read_kubeconfig(&file)?,
+                Self::Kubeconfig(file) => {
+                    let config = kubeconfig::read(&file)?;
+                    let in_file = |reason| format!("{}: {reason}", file.display());
+                    if let Some((url, settings)) = kubeconfig::as_http_config(&config).map_err(in_file)? {
+                        return Ok(Client::Http(
+                            url,
+                            Box::new(HttpClient::new(settings, MAX_SILENCE).map_err(in_file)?),
+                        ));
+                    }
+                    config
+                }
                 Self::InCluster => kube::Config::incluster().map_err(|e| {
                     format!("found no service account ({e}): mount its token, or set api_server or kubeconfig_file")
                 })?,
@@ -110,20 +121,6 @@ impl Body {
         while self.read(&mut bytes).await? {}
         Ok(bytes)
     }
-}
-
-fn read_kubeconfig(file: &Path) -> Result<kube::Config, String> {
-    Kubeconfig::read_from(file).and_then(kube::Config::try_from).map_err(|error| match error {
-        // Its message quotes the file.
-        KubeconfigError::Parse(e) => {
-            format!(
-                "{} is not a valid kubeconfig file, at line {}",
-                file.display(),
-                e.location().map_or(1, |at| at.line())
-            )
-        }
-        e => format!("{}: {e}", file.display()),
-    })
 }
 
 fn describe(error: kube::Error) -> String {

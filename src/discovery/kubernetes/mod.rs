@@ -13,6 +13,7 @@
 
 mod client;
 mod endpoints;
+mod kubeconfig;
 mod labels;
 mod object;
 mod roles;

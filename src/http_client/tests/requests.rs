@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+use super::super::transport::may_get_credentials;
 use super::server::Server;
 use super::{Request, client, post};
 
@@ -12,13 +15,17 @@ async fn redirector() -> Arc<Server> {
 }
 
 #[tokio::test]
-async fn credentials_follow_redirects_only_within_their_origin() {
+async fn credentials_follow_redirects_only_within_their_host() {
     let (home, other) = (redirector().await, redirector().await);
     let client = client("bearer_token: t, http_headers: {A: {secrets: [s]}}");
-    let detour = format!("{}307?{}", other.url, home.url);
-    for (location, server, expected) in
-        [("/", &home, ["Bearer t", "s"]), (&other.url, &other, ["", ""]), (&detour, &home, ["", ""])]
-    {
+    let elsewhere = other.url.replace("127.0.0.1", "localhost");
+    let detour = format!("{elsewhere}307?{}", home.url);
+    for (location, server, expected) in [
+        ("/", &home, ["Bearer t", "s"]),
+        (&other.url, &other, ["Bearer t", "s"]),
+        (&elsewhere, &other, ["", ""]),
+        (&detour, &home, ["", ""]),
+    ] {
         assert_eq!(post(&client, &format!("{}307?{location}", home.url)).await.unwrap().status, 200);
         let request = server.last();
         assert_eq!([request.header("authorization"), request.header("a")], expected, "{location}");
@@ -55,4 +62,31 @@ async fn a_silent_server_times_out() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let error = post(&client(""), &format!("http://{}", silent.local_addr().unwrap())).await.err().unwrap();
     assert!(error.contains("timed out"), "{error}");
+}
+
+#[test]
+fn credentials_never_leave_tls() {
+    let [plain, secure] = ["http://a", "https://a"].map(|url| url.parse().unwrap());
+    assert!(may_get_credentials(&plain, &secure) && !may_get_credentials(&secure, &plain));
+}
+
+#[tokio::test]
+async fn a_get_reaches_an_old_server_that_hangs_up_on_reused_connections() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let request = Request::get(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+    tokio::spawn(async move {
+        while let Ok((socket, _)) = listener.accept().await {
+            let (mut socket, mut head) = (BufReader::new(socket), String::new());
+            tokio::spawn(async move {
+                while socket.read_line(&mut head).await? > 2 {}
+                assert!(head.contains("\nUser-Agent: "), "{head}");
+                socket.write_all(b"HTTP/1.1 200 OK\r\nA: b\r\n c\r\nContent-Length: 0\r\n\r\n").await?;
+                socket.read_line(&mut head).await
+            });
+        }
+    });
+    let client = client("");
+    for _ in 0..4 {
+        assert_eq!(client.send(&request).await.unwrap().headers["a"], "b c");
+    }
 }

@@ -33,10 +33,14 @@ impl Identity {
     }
 
     pub(super) fn expiring(name: &str, signer: Option<&Self>, year: i32) -> Self {
+        Self::build(name, signer, year, signer.is_none())
+    }
+
+    pub(super) fn build(name: &str, signer: Option<&Self>, year: i32, is_ca: bool) -> Self {
         let (mut params, key) = (CertificateParams::new([name.to_owned()]).unwrap(), KeyPair::generate().unwrap());
         params.distinguished_name.push(DnType::CommonName, name);
         params.not_after = rcgen::date_time_ymd(year, 1, 1);
-        params.is_ca = if signer.is_none() { IsCa::Ca(BasicConstraints::Unconstrained) } else { IsCa::NoCa };
+        params.is_ca = if is_ca { IsCa::Ca(BasicConstraints::Unconstrained) } else { IsCa::NoCa };
         let cert = signer.map_or_else(|| params.self_signed(&key), |ca| params.signed_by(&key, &ca.issuer)).unwrap();
         Self { cert: cert.pem(), key: key.serialize_pem(), der: cert.der().clone(), issuer: Issuer::new(params, key) }
     }
@@ -69,7 +73,7 @@ pub(super) struct Server {
     pub url: String,
     pub received: Mutex<Vec<Received>>,
     answer: Box<dyn Fn(&Received) -> Answer + Send + Sync>,
-    tls: Option<TlsAcceptor>,
+    pub tls: Option<TlsAcceptor>,
 }
 
 impl Server {

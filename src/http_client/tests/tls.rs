@@ -1,6 +1,8 @@
 //! Tests of `tls_config`.
 
 use hyper::Version;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 
 use super::server::{Identity, Server};
@@ -17,12 +19,18 @@ async fn a_certificate_is_trusted_if_it_is_listed_or_signed_and_valid() {
     let (ca, own, stranger) = (Identity::new("ca", None), Identity::new(HOST, None), Identity::new(HOST, None));
     let signed = Identity::new(HOST, Some(&ca));
     let (expired, expired_leaf) = (Identity::expiring(HOST, None, 2001), Identity::expiring(HOST, Some(&ca), 2001));
-    for (shown, trusted) in [(&own, &own), (&signed, &ca), (&signed, &signed)] {
+    let namesake = Identity::new("ca", None);
+    let [marked, marked_expired, marked_other] =
+        [(HOST, 4000), (HOST, 2001), ("other", 4000)].map(|(name, year)| Identity::build(name, Some(&ca), year, true));
+    for (shown, trusted) in [(&own, &own), (&marked, &ca), (&signed, &ca), (&signed, &signed)] {
         Server::tls(shown).await.request_of(&trusting(trusted, "")).await;
     }
     for (shown, trusted, expected) in [
         (&stranger, &own, "UnknownIssuer"),
         (&signed, &own, "UnknownIssuer"),
+        (&marked, &namesake, "UnknownIssuer"),
+        (&marked_expired, &ca, "expired"),
+        (&marked_other, &ca, "not valid for name"),
         (&ca, &ca, "not valid for name"),
         (&expired, &expired, "expired"),
         (&expired_leaf, &expired_leaf, "expired"),
@@ -99,5 +107,24 @@ fn invalid_certificates_are_named_when_the_client_is_built() {
     ] {
         let error = try_client(&format!("tls_config: {{{settings}}}")).err().unwrap();
         assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_body_without_a_length_may_end_with_its_connection() {
+    let own = Identity::new(HOST, None);
+    let (acceptor, listener) =
+        (Server::tls(&own).await.tls.clone().unwrap(), TcpListener::bind((HOST, 0)).await.unwrap());
+    let client = client(&format!("enable_http2: false, tls_config: {{ca: {:?}}}", own.cert));
+    let url = format!("https://{}", listener.local_addr().unwrap());
+    for (length, expected) in [("", Some("up".into())), ("Content-Length: 3\r\n", None)] {
+        let answer = async {
+            let mut stream = acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
+            stream.read_u8().await.unwrap();
+            stream.write_all(format!("HTTP/1.0 200 OK\r\n{length}\r\nup").as_bytes()).await.unwrap();
+            stream.get_mut().0.shutdown().await.unwrap();
+            stream
+        };
+        assert_eq!(tokio::join!(post(&client, &url), answer).0.unwrap().body.ok(), expected);
     }
 }

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
 use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{NamedGroup, ServerConfig, SupportedProtocolVersion};
 
@@ -89,7 +89,7 @@ impl ServerTls {
         let validity = chain.first().and_then(Validity::of);
         let in_section = |e| format!("tls_server_config.{e}");
         let provider = Arc::new(provider(tls).map_err(in_section)?);
-        let identity = SingleCertAndKey::from(certified_key(chain, &key, &provider).map_err(in_section)?);
+        let identity = pem::identity(chain, &key, &provider).map_err(|e| in_section(format!("key_file: {e}")))?;
         let verifier = client_auth::verifier(tls, ca, &provider).map_err(in_section)?;
         let verifies_clients = verifier.offer_client_auth();
         let restricts_names = verifies_clients && tls.client_allowed_sans.is_some();
@@ -106,22 +106,6 @@ impl ServerTls {
             restricts_names,
         })
     }
-}
-
-/// Unlike rustls' own check of the key, this one reads X.509 version 1, which older releases of `openssl x509` write.
-fn certified_key(
-    chain: Vec<CertificateDer<'static>>,
-    key: &[u8],
-    provider: &CryptoProvider,
-) -> Result<CertifiedKey, String> {
-    let key = pem::key(key).map_err(|e| format!("key_file: {e}"))?;
-    let key = provider.key_provider.load_private_key(key).map_err(|e| format!("key_file: {e}"))?;
-    let leaf = webpki::anchor_from_trusted_cert(&chain[0]).map_err(|e| format!("cert_file: {e}"))?;
-    // webpki strips the outer tag and length.
-    if !key.public_key().is_some_and(|public| public.ends_with(&leaf.subject_public_key_info)) {
-        return Err("key_file: the key does not match the certificate".to_owned());
-    }
-    Ok(CertifiedKey::new(chain, key))
 }
 
 /// The algorithms that `cipher_suites` and `curve_preferences` allow. An empty list allows all.
