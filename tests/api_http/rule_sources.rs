@@ -89,3 +89,19 @@ async fn an_empty_directory_is_valid_but_removes_no_rules() {
     expect_groups(&node, json!([["file", 60], ["api", 60]])).await;
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_absent_file_fails_a_reload_only_if_its_rules_are_in_force() {
+    let dir = tempfile::tempdir().unwrap();
+    let [a, b] = ["a.yml", "b.yml"].map(|name| dir.path().join(name).display().to_string());
+    let node = TestNode::start_with(dir.path(), &[("rule_files", &format!("{a},{b}"))], &[]).await;
+    node.set_rule_group("anonymous", &format!("{{name: api, {RULES}}}")).await;
+    for file in [&a, &b] {
+        std::fs::write(file, format!("groups: [{{name: file, {RULES}}}]")).unwrap();
+        assert_eq!(post(&node, "/-/reload", String::new()).await.status, 200);
+    }
+    std::fs::remove_file(&b).unwrap();
+    assert_eq!(post(&node, "/-/reload", String::new()).await.status, 500);
+    expect_groups(&node, json!([["file", 60], ["file", 60], ["api", 60]])).await;
+    node.stop().await;
+}

@@ -67,8 +67,31 @@ pub(crate) struct FileContents {
     pub groups: Vec<(GroupKey, Definition)>,
     pub warnings: Vec<String>,
     pub errors: Vec<String>,
-    /// No pattern matches a file, which is the only warning.
+    /// The files among the errors that do not exist.
+    absent: Vec<String>,
+    /// Nothing is there to load, as the warnings say.
     is_unmatched: bool,
+}
+
+impl FileContents {
+    /// As in Prometheus, a name without a file adds no rules. It stays an error if it would remove some.
+    async fn excuse_absent_files(&mut self, client: &Client) -> Result<(), Error> {
+        if self.absent.is_empty() || self.absent.len() < self.errors.len() {
+            return Ok(());
+        }
+        client.barrier().await?;
+        let is_lost = |key: &GroupKey| {
+            let is_of = |path: &String| {
+                key.namespace.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('#'))
+            };
+            key.origin == GroupOrigin::File && (self.groups.is_empty() || self.absent.iter().any(is_of))
+        };
+        if !client.state.read().groups.keys().any(is_lost) {
+            self.warnings.append(&mut self.errors);
+            self.is_unmatched = self.groups.is_empty();
+        }
+        Ok(())
+    }
 }
 
 /// A node without the role `rule` ignores `rule_files`, so that all nodes can share one configuration.
@@ -135,6 +158,7 @@ impl RuleFiles {
         }
         for path in paths {
             if let Err(message) = self.read_file(&path, &mut contents) {
+                contents.absent.extend(matches!(path.try_exists(), Ok(false)).then(|| path.display().to_string()));
                 contents.errors.extend(message.lines().map(|line| format!("{}: {line}", path.display())));
             }
         }
@@ -210,10 +234,11 @@ impl RuleFiles {
     async fn try_load(&self, client: &Client, force: bool) -> Result<(), Error> {
         let this = self.clone();
         let read = run_blocking(move || this.read()).await;
-        let FileContents { groups, warnings, errors, is_unmatched } =
-            read.map_err(|_| Error::new(Kind::Internal, "reading rule files stopped unexpectedly"))?;
+        let mut contents = read.map_err(|_| Error::new(Kind::Internal, "reading rule files stopped unexpectedly"))?;
+        contents.excuse_absent_files(client).await?;
+        let FileContents { groups, warnings, errors, is_unmatched, .. } = contents;
         if is_unmatched {
-            return accept_unmatched(client, warnings.concat()).await;
+            return accept_unmatched(client, warnings.join("; ")).await;
         }
         let verdict = if errors.is_empty() { Ok(()) } else { Err(Error::new(Kind::Invalid, errors.join("\n"))) };
         if verdict.is_err() && (force || groups.is_empty()) {
