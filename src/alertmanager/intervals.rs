@@ -87,7 +87,7 @@ impl Interval {
         let times = || section.sections("times").iter().filter_map(read_times).collect();
         let location = section.text("location").unwrap_or_default();
         if location == "Local" {
-            section.warn("location", "Local means UTC on every node: name a zone such as Europe/Berlin");
+            section.warn("location", "Local is the TZ of each node, or else UTC: name a zone such as Europe/Berlin");
         }
         Self {
             minutes_of_day: section.has("times").then(times),

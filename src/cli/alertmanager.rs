@@ -73,7 +73,7 @@ fn doubts(config: &Config) -> Vec<String> {
     let notification = Notification { templates: &config.templates, data: &data, group_key: "", memo: "" };
     for receiver in &config.receivers {
         for integration in &receiver.integrations {
-            if let Err(error) = integration.render(&notification) {
+            if let Some(error) = integration.render(&notification).map_or_else(Some, |message| message.template_error) {
                 doubts
                     .push(format!("{}: {integration} fails for an alert that has only a name: {error}", receiver.name));
             }

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::{LiveConfig, Role};
+use crate::model::time_zone;
 
 /// Prefixes of keys.
 const OF_ALL_NODES: [&str; 10] = [
@@ -39,8 +40,12 @@ pub(super) fn shared_settings(config: &LiveConfig) -> HashMap<String, u64> {
     let shared = config.describe().into_iter().filter(|s| prefixes().any(|prefix| s.key.starts_with(prefix)));
     let labels =
         is_ruler.then(|| ("external_labels".to_owned(), format!("{:?}", config.reloaded().config.external_labels)));
-    let values =
-        shared.map(|s| (s.key, s.value)).chain(labels).chain([("overrides".to_owned(), config.overrides_summary())]);
+    let zone = is_ruler.then(|| ("TZ".to_owned(), time_zone::LOCAL.iana_name().unwrap_or_default().to_owned()));
+    let values = shared
+        .map(|s| (s.key, s.value))
+        .chain(labels)
+        .chain(zone)
+        .chain([("overrides".to_owned(), config.overrides_summary())]);
     values.map(|(key, value)| (key, xxh3_64(value.as_bytes()))).collect()
 }
 

@@ -15,6 +15,8 @@ macro_rules! scenarios {
 scenarios! {
     alertmanager_tests {
         groups_wait_mute_repeat_and_resolve_as_upstreams
+        an_alert_that_ends_while_muted_is_resolved_and_pages_when_it_returns
+        a_rejected_group_is_reported_although_others_succeed_and_is_sent_after_a_repair
         a_hanging_integration_delays_no_other_and_hears_the_news_afterwards
         a_node_that_cannot_reach_the_receiver_lets_the_next_one_send
         overlapping_flushes_do_not_keep_a_group_on_a_node_that_reaches_no_receiver

@@ -217,6 +217,8 @@ impl Notifier {
                 problems.extend(service.file_rejection().map(|why| settings.problems.rejected_alertmanager_file(&why)));
                 let failing = service.failures.current(service.now_ms());
                 problems.extend(failing.iter().map(|name| settings.problems.failing_receiver(name)));
+                let failing = service.template_failures.current(service.now_ms());
+                problems.extend(failing.iter().map(|name| settings.problems.failing_template(name)));
             }
             upkeep.tick(&settings.targets, &settings.problems, problems);
         }

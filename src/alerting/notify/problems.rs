@@ -90,8 +90,16 @@ impl ProblemSettings {
     }
 
     pub(super) fn failing_receiver(&self, name: &IntegrationName) -> Problem {
+        self.receiver_problem("MetrolithReceiverFailing", name, "Notifications do not reach a receiver.")
+    }
+
+    pub(super) fn failing_template(&self, name: &IntegrationName) -> Problem {
+        self.receiver_problem("MetrolithTemplateFailing", name, "A template fails, so a receiver gets default texts.")
+    }
+
+    fn receiver_problem(&self, alert: &str, name: &IntegrationName, summary: &str) -> Problem {
         let labels = [
-            (ALERT_NAME, "MetrolithReceiverFailing"),
+            (ALERT_NAME, alert),
             ("node", self.node.as_str()),
             ("receiver", &*name.receiver),
             ("integration", name.integration.as_str()),
@@ -100,7 +108,7 @@ impl ProblemSettings {
             name.owner.as_ref().unwrap_or(&self.operator),
             "The page Notifications and the node's log have its answer.",
         );
-        self.problem(to, &labels, "Notifications do not reach a receiver.", advice)
+        self.problem(to, &labels, summary, advice)
     }
 
     /// One problem per Alertmanager for the operator, and one for each tenant whose own Alertmanager it is.

@@ -35,4 +35,19 @@ impl Attempt {
         let text = cut(text.into(), MAX_TEXT_CHARS).replace(char::is_control, " ");
         Self { verdict, status, text, retry_after: None, memo: String::new() }
     }
+
+    /// For a service that confirms in its body. Without the field, a gateway has answered in its place.
+    pub(super) fn require_field(&mut self, body: &[u8], name: &str, confirmation: &serde_json::Value) {
+        if self.verdict == Verdict::Delivered {
+            self.verdict = match serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default().get(name) {
+                Some(value) if value == confirmation => Verdict::Delivered,
+                Some(_) => Verdict::Rejected,
+                None => Verdict::Retry,
+            };
+        }
+    }
+
+    pub(super) fn add_note(&mut self, note: &str) {
+        self.text = Self::new(self.verdict, None, format!("{}; {note}", self.text)).text;
+    }
 }

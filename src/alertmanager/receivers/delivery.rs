@@ -32,7 +32,12 @@ impl Sender for NetworkSender {
         Box::pin(async move {
             let limit = integration.timeout;
             let attempt = tokio::time::timeout(limit, integration.send(message, guard.as_ref())).await;
-            attempt.unwrap_or_else(|_| Attempt::new(Verdict::Retry, None, format!("no answer within {limit:?}")))
+            let mut attempt =
+                attempt.unwrap_or_else(|_| Attempt::new(Verdict::Retry, None, format!("no answer within {limit:?}")));
+            if let Some(error) = &message.template_error {
+                attempt.add_note(&format!("a default replaced {error}"));
+            }
+            attempt
         })
     }
 }

@@ -87,7 +87,11 @@ enum Channel {
 }
 
 /// A rendered notification.
-pub(crate) struct Message(pub(super) Content);
+pub(crate) struct Message {
+    pub(super) content: Content,
+    /// Why a field has its default instead of the configured text.
+    pub template_error: Option<String>,
+}
 
 pub(super) enum Content {
     Http(Vec<Call>),
@@ -97,7 +101,7 @@ pub(super) enum Content {
 impl Message {
     /// The approximate size in bytes.
     pub(crate) fn len(&self) -> usize {
-        match &self.0 {
+        match &self.content {
             Content::Http(calls) => calls.iter().flat_map(Call::with_fallbacks).map(|call| call.body.len()).sum(),
             Content::Mail(mail) => mail.body().len(),
         }
@@ -106,7 +110,7 @@ impl Message {
     /// The mail, or the body of the first request without its secrets.
     #[cfg(any(test, feature = "testkit"))]
     pub(crate) fn body(&self) -> &[u8] {
-        match &self.0 {
+        match &self.content {
             Content::Http(calls) => calls.first().map_or(&[], |call| &call.body),
             Content::Mail(mail) => mail.body(),
         }
@@ -162,14 +166,16 @@ fn read_channel(kind: Kind, section: &Section, globals: &Globals) -> Channel {
 impl Integration {
     /// Runs templates, which takes too long for an async worker.
     pub(crate) fn render(&self, notification: &Notification) -> Result<Message, String> {
-        Ok(Message(match &self.channel {
-            Channel::Http(service, _) => Content::Http(service.render(&Rendering::new(notification))?),
-            Channel::Email(email) => Content::Mail(Box::new(email.render(notification)?)),
-        }))
+        let rendering = Rendering::new(notification);
+        let content = match &self.channel {
+            Channel::Http(service, _) => Content::Http(service.render(&rendering)?),
+            Channel::Email(email) => Content::Mail(Box::new(email.render(&rendering)?)),
+        };
+        Ok(Message { content, template_error: rendering.error.into_inner() })
     }
 
     pub(super) async fn send(&self, message: &Message, guard: Option<&AddressGuard>) -> Attempt {
-        match (&self.channel, &message.0) {
+        match (&self.channel, &message.content) {
             (Channel::Http(service, client), Content::Http(calls)) => client.send(&**service, calls, guard).await,
             (Channel::Email(email), Content::Mail(mail)) => Box::pin(email.send(mail, guard)).await,
             _ => unreachable!("BUG: {self} got the message of another integration"),

@@ -1,10 +1,11 @@
 //! Renders the templated settings of a service into the fields of its message.
 //!
-//! *Invariants:* a template stops at the limit of its field, so a large group costs no more than a small one. An error
-//! names its setting.
+//! *Invariants:* a template stops at the limit of its field, so a large group costs no more than a small one. A field
+//! whose template fails gets its built-in default.
 //!
 //! *Not here:* templates whose output has a syntax (`structured`).
 
+use std::cell::OnceCell;
 use std::ops::Deref;
 
 use serde_json::{Map, Value};
@@ -13,7 +14,6 @@ use sha2::{Digest, Sha256};
 use super::cut::cut;
 use crate::alertmanager::section::Section;
 use crate::alertmanager::template::{Data, Renderer, Templates};
-use crate::config::http::within;
 
 /// For the fields whose service documents no limit.
 const DEFAULT_MAX_CHARS: usize = 8000;
@@ -32,10 +32,16 @@ pub(crate) struct Notification<'a> {
     pub memo: &'a str,
 }
 
+type Render = fn(&Renderer, &str, Option<usize>) -> Result<String, String>;
+
 /// A notification whose templates share one budget of work.
 pub(super) struct Rendering<'a> {
     notification: Notification<'a>,
     pub renderer: Renderer,
+    /// Has the built-in templates and a budget of its own, because a configuration can spoil both.
+    fallback: Renderer,
+    /// The first template that has failed, with the name of its setting.
+    pub error: OnceCell<String>,
 }
 
 impl<'a> Deref for Rendering<'a> {
@@ -48,7 +54,9 @@ impl<'a> Deref for Rendering<'a> {
 
 impl<'a> Rendering<'a> {
     pub(super) fn new(notification: &Notification<'a>) -> Self {
-        Self { notification: *notification, renderer: notification.templates.renderer(notification.data) }
+        let [renderer, fallback] =
+            [notification.templates, &Templates::default()].map(|templates| templates.renderer(notification.data));
+        Self { notification: *notification, renderer, fallback, error: OnceCell::new() }
     }
 
     /// The id of the group's incident at PagerDuty and Opsgenie.
@@ -56,15 +64,28 @@ impl<'a> Rendering<'a> {
         Sha256::digest(self.group_key).iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    pub(super) fn text(&self, key: &str, source: &str, max_chars: usize) -> Result<String, String> {
-        let text = self.renderer.text(source, Some(max_chars * MAX_BYTES_PER_CHAR));
-        Ok(cut(text.map_err(within(key))?, max_chars))
+    pub(super) fn text(&self, key: &str, sources: [&str; 2], max_chars: usize) -> String {
+        cut(self.or_default(key, sources, Renderer::text, max_chars * MAX_BYTES_PER_CHAR), max_chars)
     }
-}
 
-/// Reads a setting whose default is the template `name`.
-pub(super) fn template_or(section: &Section, key: &str, name: &str) -> String {
-    section.template(key, &if name.is_empty() { String::new() } else { format!("{{{{ template \"{name}\" . }}}}") })
+    /// Renders the setting `key`, or its default if that fails.
+    pub(super) fn or_default(
+        &self,
+        key: &str,
+        [source, default]: [&str; 2],
+        render: Render,
+        max_bytes: usize,
+    ) -> String {
+        render(&self.renderer, source, Some(max_bytes)).unwrap_or_else(|error| {
+            self.note_error(key, &error);
+            // The rest of the message is worth sending even without this field.
+            render(&self.fallback, default, Some(max_bytes)).unwrap_or_default()
+        })
+    }
+
+    pub(super) fn note_error(&self, key: &str, error: &str) {
+        self.error.get_or_init(|| format!("{key}: {error}"));
+    }
 }
 
 /// Reads a list of mappings.
@@ -106,6 +127,10 @@ impl Field {
     pub(super) const fn even_empty(self) -> Self {
         Self { is_sent_empty: true, ..self }
     }
+
+    fn default_source(&self) -> String {
+        if self.default.is_empty() { String::new() } else { format!("{{{{ template \"{}\" . }}}}", self.default) }
+    }
 }
 
 /// The templates for the strings of one JSON object.
@@ -113,7 +138,7 @@ pub(super) struct Fields(Vec<(&'static Field, String)>);
 
 impl Fields {
     pub(super) fn read(section: &Section, fields: &'static [Field]) -> Self {
-        Self(fields.iter().map(|field| (field, template_or(section, field.key, field.default))).collect())
+        Self(fields.iter().map(|field| (field, section.template(field.key, &field.default_source()))).collect())
     }
 
     pub(super) fn source(&self, key: &str) -> &str {
@@ -124,15 +149,15 @@ impl Fields {
         !self.source(key).is_empty()
     }
 
-    pub(super) fn render(&self, rendering: &Rendering) -> Result<Object, String> {
+    pub(super) fn render(&self, rendering: &Rendering) -> Object {
         let mut object = Object::default();
         for (field, source) in &self.0 {
-            let text = rendering.text(field.key, source, field.max_chars)?;
+            let text = rendering.text(field.key, [source, &field.default_source()], field.max_chars);
             if field.is_sent_empty || !text.is_empty() {
                 object.set(field.name, text);
             }
         }
-        Ok(object)
+        object
     }
 }
 

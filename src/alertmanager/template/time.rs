@@ -1,7 +1,7 @@
 //! Times and durations in notification templates. Unlike those of rules, a time has a zone and may be Go's zero time,
 //! and a duration compares with integers.
 //!
-//! *Invariants:* `Local` is UTC, so that every node renders the same text.
+//! *Invariants:* a time is in UTC until a template asks for another zone.
 //!
 //! *Not here:* layouts (`template::time`), parsing (`parse_time`).
 
@@ -11,6 +11,7 @@ use std::sync::Arc;
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp, Zoned};
 
+use crate::model::time_zone;
 use crate::template::time::{
     DISPLAY_LAYOUT, MONTHS, check_arity, checked_layout, duration_method, format_duration, format_time, time_method,
     weekday, wrong_type_error,
@@ -152,7 +153,8 @@ fn call_time_method(time: &Zoned, name: &str, arguments: &[TemplateValue]) -> Re
         "Compare" => TemplateValue::Int(order()? as i64),
         "IsZero" => TemplateValue::Bool(since_zero == 0),
         "IsDST" => TemplateValue::Bool(time.time_zone().to_offset_info(time.timestamp()).dst().is_dst()),
-        "UTC" | "Local" => Temporal::Time(time.with_time_zone(TimeZone::UTC)).into(),
+        "Local" => Temporal::Time(time.with_time_zone(time_zone::LOCAL.clone())).into(),
+        "UTC" => Temporal::Time(time.with_time_zone(TimeZone::UTC)).into(),
         "Location" => Temporal::Location(time.time_zone().clone()).into(),
         "In" => match Temporal::of(&arguments[0]) {
             Some(Temporal::Location(zone)) => Temporal::Time(time.with_time_zone(zone.clone())).into(),

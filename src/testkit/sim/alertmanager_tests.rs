@@ -42,6 +42,7 @@ route:
   group_interval: 2s
   routes:
     - {matchers: [group=w], group_wait: 14s}
+    - {matchers: [group=l], group_interval: 1h}
     - {matchers: [group=r], repeat_interval: 4s}
     - {matchers: [group=f], receiver: flaky}
     - {matchers: [group=~"a|x"]}
@@ -67,6 +68,8 @@ struct Outside {
     failure: Option<(usize, Duration)>,
     /// The node that reaches no receiver.
     cut_off: Option<u64>,
+    /// The group whose notifications get 400.
+    rejected: Option<&'static str>,
 }
 
 struct SimSender(Port, Arc<Mutex<Outside>>);
@@ -81,6 +84,9 @@ impl Sender for SimSender {
             }
             let body: Value = serde_json::from_slice(delivery.message.body()).unwrap();
             self.1.lock().last = Some((self.0.node, body["groupKey"].as_str().unwrap().to_owned()));
+            if self.1.lock().rejected.is_some_and(|group| body["groupLabels"]["group"] == group) {
+                return Attempt::new(Verdict::Rejected, Some(400), "bad request");
+            }
             let failure = self.1.lock().failure.filter(|(index, _)| *index == delivery.integration.index);
             if let Some((_, time)) = failure {
                 sleep(time).await;
@@ -365,4 +371,35 @@ pub async fn alerts_are_refused_until_the_last_upgrade() {
         assert_eq!(cluster.post(1, "a", HOUR_S).await, expected);
     }
     assert_eq!(cluster.after(5).await, ["a"]);
+}
+
+pub async fn an_alert_that_ends_while_muted_is_resolved_and_pages_when_it_returns() {
+    let cluster = Cluster::start().await;
+    cluster.fire(1, "b1 b2").await;
+    assert_eq!(cluster.after(2).await, ["b1 b2"]);
+    for name in ["b1", "b2", "c"] {
+        cluster.silence(1, name, 6).await.unwrap();
+    }
+    cluster.fire(1, "c").await;
+    cluster.resolve(1, "b1").await;
+    assert_eq!(cluster.after(2).await, [""; 0], "the incident stays open while b2 fires");
+    cluster.resolve(1, "b2 c").await;
+    assert_eq!(cluster.after(4).await, ["-b1 -b2"]);
+    cluster.fire(1, "b1").await;
+    assert_eq!(cluster.after(2).await, ["b1"]);
+}
+
+pub async fn a_rejected_group_is_reported_although_others_succeed_and_is_sent_after_a_repair() {
+    let cluster = Cluster::start().await;
+    let is_reported = || (1..=NODES).any(|node| !cluster.node(node).service.failures.current(0).is_empty());
+    cluster.outside.lock().rejected = Some("l");
+    cluster.fire(1, "l").await;
+    cluster.next_request().await;
+    cluster.fire(1, "b c d e g h j k m n o p q s t u").await;
+    assert_eq!((cluster.after(2).await.len(), is_reported()), (16, true));
+    cluster.outside.lock().rejected = None;
+    std::fs::write(&cluster.file, FILE.replace("127.0.0.1/", "127.0.0.1/right")).unwrap();
+    cluster.node(1).service.reload().await.unwrap();
+    assert_eq!(cluster.after(2).await, ["l"]);
+    assert!(!is_reported());
 }

@@ -207,6 +207,20 @@ async fn a_failing_receiver_raises_an_alert_even_if_the_tenant_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failing_template_raises_an_alert() {
+    let (dir, listener) = (tempfile::tempdir().unwrap(), tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let slack = json!({"api_url": format!("http://{}", listener.local_addr().unwrap()), "text": "{{ .No }}"});
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback("ok")).into_future());
+    let receiver = json!({"name": "a", "slack_configs": [slack]});
+    let config = json!({"route": {"receiver": "a", "group_wait": "0s"}, "receivers": [receiver]});
+    let node = start(dir.path(), &config.to_string(), &[("builtin_alerts_for", "1s")]).await;
+    assert_eq!(send(&node, "root", "POST", ALERTS, &json!([{"labels": {"alertname": "A"}}])).await.status, 200);
+    let found = wait_for(&node, "alerts?search=Metrolith", |list| list["total"] == 1).await;
+    assert_eq!(found["alerts"][0]["labels"]["alertname"], "MetrolithTemplateFailing");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tenants_share_a_limit_of_alerts_and_leave_room_for_the_next() {
     let (dir, config) = (tempfile::tempdir().unwrap(), "{route: {receiver: a}, receivers: [{name: a}]}");
     let node = start(dir.path(), config, &[("alertmanager.max_total_alerts_bytes", "1MiB")]).await;

@@ -121,7 +121,7 @@ impl Evidence {
         let is_early =
             |call: &&Notification| call.at < if call.status == Firing { condition.start } else { condition.end };
         let is_silenced = silence.mutes && silence.id.is_some();
-        // A silence may be in effect without an acknowledgement, and it mutes resolutions too.
+        // A silence may be in effect without an acknowledgement, and upstream's mutes resolutions too.
         let checks = [
             (Finding::Missed, !silence.mutes && firing().next().is_none()),
             (Finding::LostResolution, !silence.mutes && calls.last().is_some_and(|call| call.status == Firing)),

@@ -24,7 +24,7 @@ use super::lanes::{Lane, Lanes};
 use super::message::Subject;
 use super::plan::{Notice, Plan};
 use super::standing::Mode;
-use crate::alerting::alertmanager::service::IntegrationName;
+use crate::alerting::alertmanager::service::{Failure, IntegrationName};
 use crate::alertmanager::receivers::{Attempt, Delivery, Integration, Kind, Verdict};
 use crate::env::work::offload;
 use crate::env::{Backoff, Rng, SystemRng};
@@ -178,13 +178,32 @@ impl Flush {
         end
     }
 
-    /// A failure counts until the next flush has had time to try again.
-    fn report(&self, notice: &Notice, is_delivered: bool) {
+    fn failure(&self, notice: &Notice, group: Option<u64>) -> Failure {
         let Subject { tenant, compiled, receiver, .. } = &self.subject;
         let (owner, receiver) = (compiled.is_own.then(|| tenant.clone()), Arc::clone(receiver));
-        let name = IntegrationName { owner, receiver, integration: notice.integration.to_string() };
+        let integration = IntegrationName { owner, receiver, integration: notice.integration.to_string() };
+        Failure { integration, tenant: tenant.clone(), group }
+    }
+
+    /// A failure counts until the next flush has had time to try again.
+    fn report(&self, notice: &Notice, attempt: &Attempt) {
+        let group = (attempt.verdict != Verdict::Retry || attempt.status.is_some()).then_some(self.id);
         let lasts_ms = self.subject.route().group_interval_ms + notice.integration.timeout.as_millis() as i64;
-        self.context.service.failures.record(name, (!is_delivered).then(|| self.context.clock.now_ms() + lasts_ms));
+        let until_ms = (attempt.verdict != Verdict::Delivered).then(|| self.context.clock.now_ms() + lasts_ms);
+        self.context.service.failures.record(self.failure(notice, group), until_ms);
+    }
+
+    /// A failure counts until the group is repeated. Built-in alerts do not count, or the report would renew itself.
+    fn report_templates(&self, notice: &Notice, lane: &Lane, error: Option<&str>) {
+        let (Subject { tenant, receiver, .. }, route) = (&self.subject, self.subject.route());
+        if let Some(error) = error.filter(|_| lane.may_warn()) {
+            tracing::warn!(%tenant, %receiver, error, "a template failed, sending the default text");
+        }
+        if !notice.alerts.firing.iter().chain(&notice.alerts.resolved).all(|alert| alert.is_built_in()) {
+            let until_ms =
+                error.map(|_| self.context.clock.now_ms() + route.repeat_interval_ms + route.group_interval_ms);
+            self.context.service.template_failures.record(self.failure(notice, Some(self.id)), until_ms);
+        }
     }
 
     /// Without an attempt, only the log changes.
@@ -253,7 +272,7 @@ impl<'a> Sending<'a> {
             if is_last || self.failures == 0 {
                 flush.record(notice, Some(&attempt));
             }
-            flush.report(notice, is_delivered);
+            flush.report(notice, &attempt);
             if !is_delivered && self.lane.may_warn() {
                 tracing::warn!(%tenant, %receiver, integration = %notice.integration, error = attempt.text, "a notification failed");
             }
@@ -300,6 +319,9 @@ impl<'a> Sending<'a> {
         }
         let started_at = Instant::now();
         let attempt = context.sender.attempt(&delivery).await;
+        if attempt.verdict == Verdict::Delivered {
+            flush.report_templates(&flush.plan.notices[self.at], self.lane, delivery.message.template_error.as_deref());
+        }
         context.metrics.requested(
             delivery.integration.kind,
             attempt.verdict == Verdict::Delivered,

@@ -46,14 +46,19 @@ impl Subject {
             reason: notice.reason,
             now_ms: context.clock.now_ms(),
         };
+        let mut label_error = None;
         if !self.route().labels.is_empty() {
             let sources = Vec::from_iter(self.route().labels.as_ref().clone());
-            group.route_labels = config.templates.route_labels(&sources, &Data::new(group.clone(), alerts()))?;
+            match config.templates.route_labels(&sources, &Data::new(group.clone(), alerts())) {
+                Ok(labels) => group.route_labels = labels,
+                Err(error) => label_error = Some(error),
+            }
         }
         let data = Data::new(group, alerts());
         let notification =
             Notification { templates: &config.templates, data: &data, group_key: &self.key, memo: &notice.memo };
-        let message = integration.render(&notification)?;
+        let mut message = integration.render(&notification)?;
+        message.template_error = label_error.or(message.template_error);
         Ok(Delivery { integration, message, guard: config.trust.allowed_networks().map(AddressGuard::new) })
     }
 }

@@ -1,7 +1,8 @@
 //! Works out which integrations must hear what at a tick.
 //!
-//! *Invariants:* a late flush leaves out what was muted at its tick, and what is muted now. A node that is alone
-//! reports nothing as resolved, and repeats only the alerts that were posted to it.
+//! *Invariants:* a late flush leaves out what was muted at its tick, and what is muted now. Nothing mutes the end of an
+//! alert that was notified. A node that is alone reports nothing as resolved, and repeats only the alerts that were
+//! posted to it.
 //!
 //! *Not here:* the reasons to notify (`alertmanager::dedup`), sending (`flush`).
 
@@ -9,7 +10,7 @@ use std::sync::Arc;
 
 use super::index::{Index, IndexedGroup, SourceCache};
 use super::recorder::joined;
-use super::timing::Timeline;
+use super::timing::{Timeline, record_of};
 use crate::alerting::alertmanager::state::TenantState;
 use crate::alertmanager::alert::{Alert, Fingerprint};
 use crate::alertmanager::dedup::{self, Report};
@@ -54,10 +55,7 @@ pub(super) struct Planner<'a> {
 }
 
 fn entry_of<'a>(log: &'a [proto::Integration], integration: &Integration) -> Option<&'a Notified> {
-    let is_its = |entry: &&proto::Integration| {
-        entry.name == integration.kind.name() && entry.index as usize == integration.index
-    };
-    log.iter().find(is_its)?.notified.as_ref()
+    record_of(log, integration)?.notified.as_ref()
 }
 
 fn lists(entry: Option<&Notified>, alert: &Alert) -> bool {
@@ -84,7 +82,18 @@ impl<'a> Planner<'a> {
         if has_no_news {
             return Plan { notices: Vec::new(), settled };
         }
-        let alerts = Arc::new(Alerts { firing: self.unmuted(firing, cache), resolved: self.unmuted(resolved, cache) });
+        let is_open = |alert: &&Arc<Alert>| log.iter().any(|entry| lists(*entry, alert));
+        let (stays_open, ended) =
+            (firing.iter().any(is_open), Vec::from_iter(resolved.iter().copied().filter(is_open)));
+        let mut alerts = Alerts { firing: self.unmuted(firing, cache), resolved: self.unmuted(resolved, cache) };
+        // A message would either break the silence or close the incident too early, so the ends stay in the group.
+        if stays_open && !ended.is_empty() && alerts.firing.is_empty() && alerts.resolved.is_empty() {
+            return Plan::default();
+        }
+        alerts.resolved.extend(ended.into_iter().cloned());
+        alerts.resolved.sort_by_key(|alert| alert.fingerprint);
+        alerts.resolved.dedup_by_key(|alert| alert.fingerprint);
+        let alerts = Arc::new(alerts);
         let notices = self.integrations.iter().zip(log).filter_map(|(to, last)| self.notice(to, last, &alerts));
         Plan { notices: notices.collect(), settled }
     }

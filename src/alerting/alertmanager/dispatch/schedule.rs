@@ -28,6 +28,7 @@ use super::standing::{Mode, Standing};
 use super::timing::Timeline;
 use crate::alerting::alertmanager::service::Compiled;
 use crate::alerting::alertmanager::state::TenantState;
+use crate::alertmanager::receivers::Integration;
 use crate::env::CLOCK_TOLERANCE_MS;
 use crate::model::TenantId;
 use crate::proto::alertmanager::{self as proto, Group, GroupUpdate};
@@ -116,6 +117,10 @@ impl Schedule {
         }
         if changes_sides {
             self.forget_timers();
+        }
+        if is_reconfigured && self.compiled.is_some() {
+            self.context.service.failures.forget(&self.tenant);
+            self.context.service.template_failures.forget(&self.tenant);
         }
         self.is_outdated |= is_reconfigured || standing != self.standing;
         (self.standing, self.compiled) = (standing, compiled);
@@ -225,7 +230,13 @@ impl Schedule {
         let flushed_ms = timer.flushed_ms.max(recorded_ms);
         let due =
             if is_unfinished { Some(recorded_ms) } else { timeline.due_tick(group.alerts(state), anchor, flushed_ms) };
-        let Some(tick) = due else { return Some(timeline.tick_after(anchor, flushed_ms)) };
+        // A new configuration may have repaired a receiver, which then need not wait for the next tick.
+        let may_be_repaired = |to: &Arc<Integration>| timeline.has_failed_before(to, index.configured_ms);
+        let is_retry =
+            due.is_none() && recorded_ms > 0 && progress.is_none() && integrations.iter().any(may_be_repaired);
+        let Some(tick) = due.or(is_retry.then_some(flushed_ms)) else {
+            return Some(timeline.tick_after(anchor, flushed_ms));
+        };
         timer.flushed_ms = tick;
         let planner = Planner { index, state, group, integrations, timeline, tick };
         let is_catching_up = self.alerts_seen.1.elapsed() < CATCH_UP_TIME;
@@ -233,6 +244,10 @@ impl Schedule {
             true => planner.plan_alone(&unrecorded.unwrap_or_default(), is_catching_up, &mut pass.sources),
             false => planner.plan(&mut pass.sources),
         };
+        if is_retry {
+            plan.notices.retain(|notice| may_be_repaired(&notice.integration));
+            plan.settled = None;
+        }
         if let Some(running) = self.running.get_mut(&id) {
             running.has_missed_tick = true;
             plan.notices.retain(|notice| !busy.contains(&(notice.integration.kind, notice.integration.index)));

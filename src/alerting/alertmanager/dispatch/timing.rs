@@ -9,8 +9,10 @@
 use std::sync::Arc;
 
 use crate::alertmanager::alert::Alert;
+use crate::alertmanager::receivers::Integration;
 use crate::alertmanager::route::Route;
 use crate::env::CLOCK_TOLERANCE_MS;
+use crate::proto::alertmanager as proto;
 use crate::proto::alertmanager::{Flush, Group, Notified};
 
 /// A group's past, as seen at `now`.
@@ -43,6 +45,12 @@ impl<'a> Timeline<'a> {
     /// Whether a receiver takes some alert of the group to be firing.
     pub(super) fn is_open(&self) -> bool {
         self.log().any(|entry| !entry.firing.is_empty())
+    }
+
+    /// Whether the last attempt to notify an integration failed, and was before `ms`.
+    pub(super) fn has_failed_before(&self, integration: &Integration, ms: i64) -> bool {
+        let last = record_of(&self.record.integrations, integration).and_then(|record| record.attempts.first());
+        last.is_some_and(|attempt| !attempt.ok && attempt.at_ms < ms && ms <= self.now)
     }
 
     fn is_notified_after(&self, alert: &Alert, ms: i64) -> bool {
@@ -99,4 +107,11 @@ impl<'a> Timeline<'a> {
         });
         ticks.min().or(Some(last))
     }
+}
+
+pub(super) fn record_of<'a>(
+    log: &'a [proto::Integration],
+    integration: &Integration,
+) -> Option<&'a proto::Integration> {
+    log.iter().find(|entry| entry.name == integration.kind.name() && entry.index as usize == integration.index)
 }

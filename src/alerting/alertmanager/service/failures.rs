@@ -1,4 +1,4 @@
-//! The integrations whose last request from this node has failed.
+//! The integrations for which a group's last notification from this node has failed.
 //!
 //! *Invariants:* a failure lapses unless it is repeated, because its group or its receiver may be gone.
 //!
@@ -19,22 +19,39 @@ pub(crate) struct IntegrationName {
     pub integration: String,
 }
 
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Failure {
+    pub integration: IntegrationName,
+    pub tenant: TenantId,
+    /// `None` if it says nothing about the message, so that the success of any group ends it.
+    pub group: Option<u64>,
+}
+
 /// Each with the time at which it lapses.
 #[derive(Default)]
-pub(crate) struct Failures(Mutex<BTreeMap<IntegrationName, i64>>);
+pub(crate) struct Failures(Mutex<BTreeMap<Failure, i64>>);
 
 impl Failures {
     /// `None` records a success.
-    pub(crate) fn record(&self, name: IntegrationName, failing_until_ms: Option<i64>) {
-        match failing_until_ms {
-            Some(until_ms) => self.0.lock().insert(name, until_ms),
-            None => self.0.lock().remove(&name),
-        };
+    pub(crate) fn record(&self, failure: Failure, failing_until_ms: Option<i64>) {
+        let mut failures = self.0.lock();
+        if let Some(until_ms) = failing_until_ms {
+            failures.insert(failure, until_ms);
+        } else {
+            failures.remove(&failure);
+            failures.remove(&Failure { group: None, ..failure });
+        }
+    }
+
+    pub(crate) fn forget(&self, tenant: &TenantId) {
+        self.0.lock().retain(|failure, _| failure.tenant != *tenant);
     }
 
     pub(crate) fn current(&self, now_ms: i64) -> Vec<IntegrationName> {
         let mut failures = self.0.lock();
         failures.retain(|_, until_ms| *until_ms > now_ms);
-        failures.keys().cloned().collect()
+        let mut names = Vec::from_iter(failures.keys().map(|failure| &failure.integration));
+        names.dedup();
+        names.into_iter().cloned().collect()
     }
 }

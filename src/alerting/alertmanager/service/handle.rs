@@ -35,6 +35,7 @@ pub(crate) struct Service {
     pub(super) compiled: CompiledCache,
     pub(super) rates: Rates,
     pub failures: Failures,
+    pub template_failures: Failures,
     /// Set by the dispatcher until it has committed what it sent without a majority.
     pub has_unrecorded_notifications: watch::Sender<bool>,
     pub(super) proposed_bytes: Semaphore,
@@ -66,6 +67,7 @@ impl Service {
             compiled: CompiledCache::default(),
             rates: Rates::default(),
             failures: Failures::default(),
+            template_failures: Failures::default(),
             has_unrecorded_notifications: watch::Sender::new(false),
             proposed_bytes: Semaphore::new(MAX_PROPOSED_BYTES),
             uploads: Arc::new(Semaphore::new(MAX_UPLOADS)),

@@ -21,6 +21,6 @@ mod rates;
 mod silences;
 
 pub(crate) use compiled::Compiled;
-pub(crate) use failures::IntegrationName;
+pub(crate) use failures::{Failure, IntegrationName};
 pub(crate) use handle::Service;
 pub(crate) use metrics::Metrics;

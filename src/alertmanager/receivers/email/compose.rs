@@ -13,8 +13,9 @@ use lettre::message::header::{self, ContentTransferEncoding, ContentType, Header
 use lettre::message::{Mailboxes, MultiPart, SinglePart};
 
 use super::super::cut::cut_by;
-use super::super::render::{Notification, Rendering};
-use super::settings::{Email, THREAD_HEADERS, Threading};
+use super::super::render::Rendering;
+use super::addresses::parse_addresses;
+use super::settings::{DEFAULT_HTML, DEFAULT_SUBJECT, Email, THREAD_HEADERS, Threading};
 use crate::alertmanager::template::Renderer;
 use crate::config::http::within;
 use crate::env::rng::random_u64;
@@ -43,8 +44,7 @@ impl Mail {
 }
 
 impl Email {
-    pub(crate) fn render(&self, notification: &Notification) -> Result<Mail, String> {
-        let notification = &Rendering::new(notification);
+    pub(in crate::alertmanager::receivers) fn render(&self, notification: &Rendering) -> Result<Mail, String> {
         let renderer = &notification.renderer;
         let from = addresses(renderer, &self.smtp.from).map_err(within("from"))?;
         let to = addresses(renderer, &self.to).map_err(within("to"))?;
@@ -56,11 +56,17 @@ impl Email {
         headers.set(header::From::from(from));
         headers.set(header::To::from(to));
         for (name, source) in &self.headers {
-            let text = renderer.text(source, Some(MAX_HEADER_BYTES)).map_err(|e| format!("header {name}: {e}"))?;
+            let default = match &**name {
+                "Subject" => DEFAULT_SUBJECT,
+                "From" => &self.smtp.from,
+                "To" => &self.to,
+                _ => "",
+            };
+            let text = notification.or_default(name, [source, default], Renderer::text, MAX_HEADER_BYTES);
             let text = one_line(&cut_by(text, MAX_HEADER_BYTES, char::len_utf8));
             set_header(&mut headers, name, text, source.contains("=?"));
         }
-        let body = [headers.to_string().into_bytes(), self.parts(renderer)?.formatted()].concat();
+        let body = [headers.to_string().into_bytes(), self.parts(notification).formatted()].concat();
         Ok(Mail { from: sender, to: recipients, body })
     }
 
@@ -82,19 +88,19 @@ impl Email {
         headers
     }
 
-    fn parts(&self, renderer: &Renderer) -> Result<MultiPart, String> {
+    fn parts(&self, rendering: &Rendering) -> MultiPart {
         // Quoted-printable text cannot contain `=_`.
         let mut parts = MultiPart::alternative().boundary("=_metrolith").build();
         if !self.text.is_empty() || self.html.is_empty() {
-            let text = renderer.text(&self.text, Some(MAX_PART_BYTES)).map_err(within("text"))?;
+            let text = rendering.or_default("text", [&self.text, DEFAULT_SUBJECT], Renderer::text, MAX_PART_BYTES);
             parts = parts.singlepart(part(ContentType::TEXT_PLAIN, text));
         }
         // Clients prefer the last part.
         if !self.html.is_empty() {
-            let html = renderer.html(&self.html, Some(MAX_PART_BYTES)).map_err(within("html"))?;
+            let html = rendering.or_default("html", [&self.html, DEFAULT_HTML], Renderer::html, MAX_PART_BYTES);
             parts = parts.singlepart(part(ContentType::TEXT_HTML, html));
         }
-        Ok(parts)
+        parts
     }
 }
 
@@ -121,12 +127,6 @@ fn addresses(renderer: &Renderer, source: &str) -> Result<Mailboxes, String> {
     }
     let expected = "expected addresses such as a@example.org, Name <b@example.org>";
     parse_addresses(&one_line(&text)).ok_or_else(|| format!("{expected}; got {:?}", cut_by(text, 100, char::len_utf8)))
-}
-
-/// Skips empty entries, which a template leaves for a missing label. Returns `None` unless there is an address.
-fn parse_addresses(text: &str) -> Option<Mailboxes> {
-    let entries: Vec<_> = text.split(',').filter(|entry| !entry.trim().is_empty()).collect();
-    entries.join(",").trim().parse().ok().filter(|_| !entries.is_empty())
 }
 
 /// With `is_encoded`, the configuration itself contains encoded words (RFC 2047), which are then left as they are.

@@ -12,6 +12,8 @@ use crate::alertmanager::section::{SecretSource, Section};
 use crate::config::http::TlsConfig;
 
 const MAX_HEADERS: usize = 100;
+pub(super) const DEFAULT_SUBJECT: &str = r#"{{ template "email.default.subject" . }}"#;
+pub(super) const DEFAULT_HTML: &str = r#"{{ template "email.default.html" . }}"#;
 pub(super) const THREAD_HEADERS: [&str; 2] = ["References", "In-Reply-To"];
 
 /// The settings that exist in `global`, prefixed with `smtp_`, and in each entry.
@@ -98,7 +100,7 @@ impl Email {
             to: section.template("to", ""),
             headers: headers(&section.section_or_empty("headers")),
             text: section.template("text", ""),
-            html: section.template("html", r#"{{ template "email.default.html" . }}"#),
+            html: section.template("html", DEFAULT_HTML),
             threading: threading(&section.section_or_empty("threading")),
         };
         let thread_header = THREAD_HEADERS.into_iter().find(|name| email.headers.iter().any(|(set, _)| set == name));
@@ -132,7 +134,7 @@ fn headers(section: &Section) -> Vec<(HeaderName, String)> {
         }
     }
     if !headers.iter().any(|(name, _)| *name == "Subject") {
-        headers.push((HeaderName::new_from_ascii_str("Subject"), r#"{{ template "email.default.subject" . }}"#.into()));
+        headers.push((HeaderName::new_from_ascii_str("Subject"), DEFAULT_SUBJECT.into()));
     }
     headers
 }

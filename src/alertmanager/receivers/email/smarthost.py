@@ -51,21 +51,30 @@ class Handler:
         return "421 this must not undo a delivery"
 
 
+class OldSMTP(SMTP):
+    async def smtp_EHLO(self, hostname):
+        await self.push("502 unknown command")
+
+    async def push(self, status):
+        await super().push(b"250 accept\xe9" if status == "250 queued" else status)
+
+
 async def main():
     logging.disable()
     loop = asyncio.get_running_loop()
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(sys.argv[1])
 
-    async def listen(implicit_tls=None, **options):
+    async def listen(implicit_tls=None, protocol=SMTP, **options):
         def connection():
-            return SMTP(Handler(), hostname="test", authenticator=authenticate, **options)
+            return protocol(Handler(), hostname="test", authenticator=authenticate, **options)
 
         server = await loop.create_server(connection, "127.0.0.1", 0, ssl=implicit_tls)
         return server.sockets[0].getsockname()[1]
 
     ports = {
         "plain": await listen(),
+        "old": await listen(protocol=OldSMTP),
         "starttls": await listen(tls_context=tls, require_starttls=True, auth_required=True),
         "implicit": await listen(tls, auth_require_tls=False, auth_exclude_mechanism=["PLAIN"]),
     }

@@ -22,7 +22,12 @@ fn read(settings: &str) -> Result<Email, String> {
 }
 
 fn render(email: &Email, data: &Data) -> Result<Mail, String> {
-    email.render(&Notification { templates: &Templates::default(), data, group_key: "{}:{}", memo: "" })
+    email.render(&super::super::render::Rendering::new(&Notification {
+        templates: &Templates::default(),
+        data,
+        group_key: "{}:{}",
+        memo: "",
+    }))
 }
 
 struct Smarthost {
@@ -192,4 +197,14 @@ fn invalid_settings_are_refused() {
         let error = read(&format!("smtp_smarthost: '127.0.0.1:1', to: a@b, {settings}")).err().unwrap();
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[tokio::test]
+async fn a_mail_with_failing_templates_reaches_a_relay_that_lacks_ehlo_and_answers_in_latin_1() {
+    let Some(mut host) = Smarthost::start() else { return };
+    assert_eq!(host.attempt("old", "to: a@b").await.verdict, Verdict::Rejected, "TLS is still required");
+    let settings = "require_tls: false, to: a@b, html: '{{ .No }}', headers: {subject: '{{ .No }}'}";
+    assert_eq!(host.attempt("old", settings).await, Attempt::new(Verdict::Delivered, Some(250), "accept?"));
+    let (mail, default) = (host.next(), host.deliver("plain", "require_tls: false, to: a@b").await);
+    assert_eq!([&mail["parts"], &mail["headers"]["Subject"]], [&default["parts"], &default["headers"]["Subject"]]);
 }

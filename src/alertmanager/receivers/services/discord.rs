@@ -32,7 +32,7 @@ impl Discord {
 
 impl Service for Discord {
     fn render(&self, rendering: &Rendering) -> Result<Vec<Call>, String> {
-        let (mut message, mut embed) = (self.message.render(rendering)?, self.embed.render(rendering)?);
+        let (mut message, mut embed) = (self.message.render(rendering), self.embed.render(rendering));
         embed.set("color", if rendering.data.is_firing() { RED } else { GREEN });
         message.set("embeds", vec![embed]);
         Ok(vec![Call::post_to_secret(&self.url, message.into_json())])

@@ -32,7 +32,7 @@ impl MsTeams {
 
 impl Service for MsTeams {
     fn render(&self, rendering: &Rendering) -> Result<Vec<Call>, String> {
-        let card = self.card.render(rendering)?;
+        let card = self.card.render(rendering);
         let color = if rendering.data.is_firing() { "Attention" } else { "Good" };
         let room = MAX_MESSAGE_BYTES - message(card.text("title"), color, "").len();
         let text = cut_by(card.text("text").to_owned(), room, json_bytes);

@@ -64,11 +64,11 @@ impl Opsgenie {
     }
 
     /// The configured details and the common labels. Short values get their room first, so a long one displaces none.
-    fn details(&self, rendering: &Rendering) -> Result<Object, String> {
+    fn details(&self, rendering: &Rendering) -> Object {
         let labels = rendering.data.common_labels().iter().filter(|(name, _)| !self.details.contains_key(*name));
         let mut pairs: Vec<_> = labels.map(|(name, value)| (name, value.to_owned())).collect();
         for (name, source) in &self.details {
-            pairs.push((name, rendering.text("details", source, MAX_DETAILS_CHARS)?));
+            pairs.push((name, rendering.text("details", [source, ""], MAX_DETAILS_CHARS)));
         }
         pairs.sort_by_key(|(_, value)| value.len());
         let (mut details, mut room) = (Object::default(), MAX_DETAILS_CHARS);
@@ -79,13 +79,13 @@ impl Opsgenie {
             details.set(name, value);
         }
         details.0.sort_keys();
-        Ok(details)
+        details
     }
 
-    fn responders(&self, rendering: &Rendering) -> Result<Vec<serde_json::Value>, String> {
+    fn responders(&self, rendering: &Rendering) -> Vec<serde_json::Value> {
         let mut responders = Vec::new();
         for fields in &self.responders {
-            let mut responder = fields.render(rendering)?;
+            let mut responder = fields.render(rendering);
             responder.set("type", responder.text("type").to_lowercase());
             if responder.text("type") == "teams" {
                 responders.extend(items(responder.text("name")).map(|name| json!({"name": name, "type": "team"})));
@@ -94,7 +94,7 @@ impl Opsgenie {
             }
             responders.truncate(MAX_RESPONDERS);
         }
-        Ok(responders)
+        responders
     }
 }
 
@@ -104,15 +104,15 @@ impl Service for Opsgenie {
         let alerts = format!("{}/v2/alerts", self.api_url.trim_end_matches('/'));
         let post = |url: &str, body| Call::post(url, body).with(Place::Authorization("GenieKey"), &api_key);
         let change = |action, body| post(&format!("{alerts}/{alias}/{action}?identifierType=alias"), body);
-        let source = self.source.render(rendering)?;
+        let source = self.source.render(rendering);
         if !rendering.data.is_firing() {
             return Ok(vec![change("close", source.into_json())]);
         }
-        let (mut alert, lists) = (self.alert.render(rendering)?, self.lists.render(rendering)?);
+        let (mut alert, lists) = (self.alert.render(rendering), self.lists.render(rendering));
         alert.set("alias", alias.as_str());
-        alert.set("details", self.details(rendering)?);
+        alert.set("details", self.details(rendering));
         alert.0.extend(source.0);
-        alert.set_list("responders", self.responders(rendering)?);
+        alert.set_list("responders", self.responders(rendering));
         for (name, max) in [("tags", MAX_TAGS), ("actions", MAX_ACTIONS)] {
             let items = items(lists.text(name)).take(max).map(|item| cut(item.to_owned(), MAX_ITEM_CHARS));
             alert.set_list(name, items.collect());

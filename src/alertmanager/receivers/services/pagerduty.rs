@@ -72,8 +72,8 @@ impl PagerDuty {
         }
     }
 
-    fn event(&self, rendering: &Rendering, details: Value) -> Result<String, String> {
-        let (client, mut payload) = (self.client.render(rendering)?, self.payload.render(rendering)?);
+    fn event(&self, rendering: &Rendering, details: Value) -> String {
+        let (client, mut payload) = (self.client.render(rendering), self.payload.render(rendering));
         let action = if rendering.data.is_firing() { "trigger" } else { "resolve" };
         let mut event = Object::default();
         if self.is_v1 {
@@ -82,7 +82,7 @@ impl PagerDuty {
             event.set("description", payload.text("summary"));
             event.0.extend(client.0.into_iter().filter(|_| rendering.data.is_firing()));
             event.set("details", details);
-            return Ok(event.into_json());
+            return event.into_json();
         }
         // PagerDuty rejects an event without these, as when a template prints a label that the alerts lack.
         for (name, default) in
@@ -98,11 +98,11 @@ impl PagerDuty {
         event.set("payload", payload);
         event.0.extend(client.0);
         for (name, items, required) in [("images", &self.images, "src"), ("links", &self.links, "href")] {
-            let mut items = items.iter().map(|item| item.render(rendering)).collect::<Result<Vec<_>, _>>()?;
+            let mut items = items.iter().map(|item| item.render(rendering)).collect::<Vec<_>>();
             items.retain(|item| !item.text(required).is_empty());
             event.set_list(name, items);
         }
-        Ok(event.into_json())
+        event.into_json()
     }
 }
 
@@ -110,11 +110,14 @@ impl Service for PagerDuty {
     fn render(&self, rendering: &Rendering) -> Result<Vec<Call>, String> {
         // The details get a budget of their own, because they may use it up.
         let whole = match render_tree(&Rendering::new(rendering).renderer, &self.details, MAX_EVENT_BYTES) {
-            Ok(details) => Some(self.event(rendering, details)?).filter(|event| event.len() <= MAX_EVENT_BYTES),
+            Ok(details) => Some(self.event(rendering, details)).filter(|event| event.len() <= MAX_EVENT_BYTES),
             Err(TreeError::TooLarge) => None,
-            Err(TreeError::Template(error)) => Some(self.event(rendering, json!({"error": error}))?),
+            Err(TreeError::Template(error)) => {
+                rendering.note_error("details", &error);
+                Some(self.event(rendering, json!({"error": error})))
+            }
         };
-        let event = whole.map_or_else(|| self.event(rendering, json!({"error": TOO_LARGE})), Ok)?;
+        let event = whole.unwrap_or_else(|| self.event(rendering, json!({"error": TOO_LARGE})));
         let place = Place::JsonField(if self.is_v1 { "service_key" } else { "routing_key" });
         // One `pagerduty_url` serves both versions.
         let v1_url = self.url.strip_suffix("/v2/enqueue").filter(|_| self.is_v1).map(|host| [host, V1_PATH].concat());

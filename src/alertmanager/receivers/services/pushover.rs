@@ -2,18 +2,20 @@
 
 use url::form_urlencoded;
 
+use crate::alertmanager::receivers::attempt::Attempt;
 use crate::alertmanager::receivers::call::{Call, Place, Service};
 use crate::alertmanager::receivers::cut::{cut_html, size};
-use crate::alertmanager::receivers::render::{Field, Fields, MAX_BYTES_PER_CHAR, Rendering, field, template_or};
+use crate::alertmanager::receivers::render::{Field, Fields, MAX_BYTES_PER_CHAR, Rendering, field};
 use crate::alertmanager::receivers::secret::Secret;
 use crate::alertmanager::receivers::settings::{duration, require, secret};
 use crate::alertmanager::section::Section;
-use crate::config::http::within;
+use crate::alertmanager::template::Renderer;
 
 const API_URL: &str = "https://api.pushover.net/1/messages.json";
 const MAX_MESSAGE_CHARS: usize = 1024;
 const MAX_URL_CHARS: usize = 512;
 const MAX_PRIORITY_CHARS: usize = 100;
+const DEFAULT_MESSAGE: &str = r#"{{ template "pushover.default.message" . }}"#;
 /// An emergency, which repeats until someone acknowledges it.
 const DEFAULT_PRIORITY: &str = r#"{{ if eq .Status "firing" }}2{{ else }}0{{ end }}"#;
 const FORM: &[Field] = &[
@@ -49,7 +51,7 @@ impl Pushover {
             user_key,
             token,
             form: Fields::read(section, FORM),
-            message: template_or(section, "message", "pushover.default.message"),
+            message: section.template("message", DEFAULT_MESSAGE),
             priority: section.template("priority", DEFAULT_PRIORITY),
             is_html,
             numbers: [
@@ -62,27 +64,28 @@ impl Pushover {
         }
     }
 
-    fn message(&self, rendering: &Rendering) -> Result<String, String> {
+    fn message(&self, rendering: &Rendering) -> String {
         if !self.is_html {
-            return rendering.text("message", &self.message, MAX_MESSAGE_CHARS);
+            return rendering.text("message", [&self.message, DEFAULT_MESSAGE], MAX_MESSAGE_CHARS);
         }
         let max_bytes = MAX_MESSAGE_CHARS * MAX_BYTES_PER_CHAR;
-        let html = rendering.renderer.html(&self.message, Some(max_bytes));
-        Ok(cut_html(html.map_err(within("message"))?, MAX_MESSAGE_CHARS, MAX_MESSAGE_CHARS, char::len_utf16))
+        let html = rendering.or_default("message", [&self.message, DEFAULT_MESSAGE], Renderer::html, max_bytes);
+        cut_html(html, MAX_MESSAGE_CHARS, MAX_MESSAGE_CHARS, char::len_utf16)
     }
 }
 
 impl Service for Pushover {
     fn render(&self, rendering: &Rendering) -> Result<Vec<Call>, String> {
-        let mut fields = self.form.render(rendering)?;
+        let mut fields = self.form.render(rendering);
         // A cut link leads nowhere.
         if size(fields.text("url"), char::len_utf16) > MAX_URL_CHARS {
             fields.0.shift_remove("url");
         }
         // Pushover rejects an empty message.
-        let message = self.message(rendering)?;
+        let message = self.message(rendering);
         fields.set("message", if message.trim().is_empty() { "(no details)" } else { message.trim() });
-        fields.set("priority", rendering.text("priority", &self.priority, MAX_PRIORITY_CHARS)?.trim());
+        fields
+            .set("priority", rendering.text("priority", [&self.priority, DEFAULT_PRIORITY], MAX_PRIORITY_CHARS).trim());
         for (name, number) in self.numbers.iter().filter(|(_, number)| *number > 0) {
             fields.set(name, number.to_string());
         }
@@ -91,5 +94,9 @@ impl Service for Pushover {
             .with(Place::FormField("token"), &self.token.expanded(rendering)?)
             .with(Place::FormField("user"), &self.user_key.expanded(rendering)?);
         Ok(vec![Call { content_type: "application/x-www-form-urlencoded", ..call }])
+    }
+
+    fn review(&self, attempt: &mut Attempt, body: &[u8]) {
+        attempt.require_field(body, "status", &1.into());
     }
 }

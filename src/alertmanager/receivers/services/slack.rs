@@ -84,23 +84,23 @@ impl Slack {
         }
     }
 
-    fn message(&self, rendering: &Rendering) -> Result<Object, String> {
-        let (mut message, mut attachment) = (self.message.render(rendering)?, self.attachment.render(rendering)?);
+    fn message(&self, rendering: &Rendering) -> Object {
+        let (mut message, mut attachment) = (self.message.render(rendering), self.attachment.render(rendering));
         let mut fields = Vec::new();
         for (texts, is_short) in &self.fields {
-            let mut field = texts.render(rendering)?;
+            let mut field = texts.render(rendering);
             field.set("short", *is_short);
             fields.push(field);
         }
         attachment.set_list("fields", fields);
-        let actions: Result<Vec<_>, _> = self.actions.iter().map(|action| action.render(rendering)).collect();
-        attachment.set_list("actions", actions?);
+        let actions = self.actions.iter().map(|action| action.render(rendering)).collect();
+        attachment.set_list("actions", actions);
         attachment.set("mrkdwn_in", self.mrkdwn_in.clone());
         if self.links_names {
             message.set("link_names", true);
         }
         message.set("attachments", vec![attachment]);
-        Ok(message)
+        message
     }
 
     fn call(&self, url: &Secret, message: Object) -> Call {
@@ -112,7 +112,7 @@ impl Slack {
 
 impl Service for Slack {
     fn render(&self, rendering: &Rendering) -> Result<Vec<Call>, String> {
-        let message = self.message(rendering)?;
+        let message = self.message(rendering);
         if self.updates_message
             && rendering.data.group().reason != "first notification"
             && let Some((url, (channel, timestamp))) = update_url(&self.url).zip(rendering.memo.split_once(' '))
@@ -193,14 +193,14 @@ impl Action {
         Self { button, reply, confirmation }
     }
 
-    fn render(&self, rendering: &Rendering) -> Result<Object, String> {
-        let mut action = self.button.render(rendering)?;
+    fn render(&self, rendering: &Rendering) -> Object {
+        let mut action = self.button.render(rendering);
         if !self.button.has("url") {
-            action.0.extend(self.reply.render(rendering)?.0);
+            action.0.extend(self.reply.render(rendering).0);
             if let Some(confirmation) = &self.confirmation {
-                action.set("confirm", confirmation.render(rendering)?);
+                action.set("confirm", confirmation.render(rendering));
             }
         }
-        Ok(action)
+        action
     }
 }

@@ -4,18 +4,20 @@
 
 use std::sync::Arc;
 
+use crate::alertmanager::receivers::attempt::Attempt;
 use crate::alertmanager::receivers::call::{Call, Place, Service};
 use crate::alertmanager::receivers::cut::cut_html;
 use crate::alertmanager::receivers::globals::Globals;
-use crate::alertmanager::receivers::render::{Object, Rendering, template_or};
+use crate::alertmanager::receivers::render::{Object, Rendering};
 use crate::alertmanager::receivers::secret::Secret;
 use crate::alertmanager::receivers::settings::{require, secret, url};
 use crate::alertmanager::section::Section;
-use crate::config::http::within;
+use crate::alertmanager::template::Renderer;
 
 /// Without the markup.
 const MAX_CHARS: usize = 4096;
 const MAX_HTML_BYTES: usize = 32 << 10;
+const DEFAULT_MESSAGE: &str = r#"{{ template "telegram.default.message" . }}"#;
 
 pub(crate) struct Telegram {
     api_url: Arc<str>,
@@ -45,7 +47,7 @@ impl Telegram {
             chat_id: require(section, chat_id.or(chat_id_file), "missing chat_id or chat_id_file on telegram_config"),
             bot_token: require(section, bot_token, "missing bot_token or bot_token_file on telegram_config"),
             thread_id: section.int("message_thread_id").filter(|id| *id != 0),
-            message: template_or(section, "message", "telegram.default.message"),
+            message: section.template("message", DEFAULT_MESSAGE),
             is_silent: section.boolean("disable_notifications").unwrap_or(false),
             parse_mode,
         }
@@ -72,16 +74,21 @@ impl Telegram {
 
 impl Service for Telegram {
     fn render(&self, rendering: &Rendering) -> Result<Vec<Call>, String> {
-        let text = rendering.text("message", &self.message, MAX_CHARS)?;
+        let text = rendering.text("message", [&self.message, DEFAULT_MESSAGE], MAX_CHARS);
         let plain = self.call(&text, None);
         let marked_up = match self.parse_mode.as_str() {
             "" => return Ok(vec![plain]),
             "HTML" => {
-                let html = rendering.renderer.html(&self.message, Some(MAX_HTML_BYTES));
-                cut_html(html.map_err(within("message"))?, MAX_CHARS, MAX_HTML_BYTES, char::len_utf8)
+                let html =
+                    rendering.or_default("message", [&self.message, DEFAULT_MESSAGE], Renderer::html, MAX_HTML_BYTES);
+                cut_html(html, MAX_CHARS, MAX_HTML_BYTES, char::len_utf8)
             }
             _ => text,
         };
         Ok(vec![self.call(&marked_up, Some(&self.parse_mode)).or(plain)])
+    }
+
+    fn review(&self, attempt: &mut Attempt, body: &[u8]) {
+        attempt.require_field(body, "ok", &true.into());
     }
 }

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use crate::alertmanager::receivers::attempt::{Attempt, Verdict};
 use crate::alertmanager::receivers::call::{Call, Service};
 use crate::alertmanager::receivers::render::{Notification, Rendering};
 use crate::alertmanager::receivers::secret::Secret;
@@ -38,15 +39,26 @@ impl Service for Webhook {
     fn render(&self, whole: &Rendering) -> Result<Vec<Call>, String> {
         let data = &whole.data.truncated(self.max_alerts);
         let rendering = &Rendering::new(&Notification { data, ..**whole });
+        let standard = || data.webhook_json(whole.group_key, whole.data.alerts().len() - data.alerts().len());
         let body =
             match self.payload.as_ref().map(|payload| render_tree(&rendering.renderer, payload, MAX_PAYLOAD_BYTES)) {
-                None => data.webhook_json(whole.group_key, whole.data.alerts().len() - data.alerts().len()),
+                None => standard(),
                 Some(Ok(payload)) => payload.to_string(),
-                Some(Err(TreeError::Template(error))) => return Err(format!("payload: {error}")),
+                Some(Err(TreeError::Template(error))) => {
+                    whole.note_error("payload", &error);
+                    standard()
+                }
                 Some(Err(TreeError::TooLarge)) => {
                     return Err(format!("payload: larger than {MAX_PAYLOAD_BYTES} bytes; set max_alerts"));
                 }
             };
         Ok(vec![Call::post_to_secret(&self.url.expanded_by(rendering, render_url)?, body)])
+    }
+
+    fn review(&self, attempt: &mut Attempt, _: &[u8]) {
+        // The POST was processed (RFC 9110, 15.4.4).
+        if attempt.status == Some(303) {
+            attempt.verdict = Verdict::Delivered;
+        }
     }
 }

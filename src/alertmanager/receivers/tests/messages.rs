@@ -9,7 +9,7 @@ use crate::http_client::Request;
 
 fn requests(kind: &str, settings: &str, data: &Data) -> Vec<Request> {
     let integration = read(kind, &settings.replace("LABEL", "{{ .CommonLabels.l }}")).unwrap();
-    let Content::Http(calls) = render(&integration, data, "{}:{}", "").0 else { unreachable!() };
+    let Content::Http(calls) = render(&integration, data, "{}:{}", "").content else { unreachable!() };
     calls.iter().map(|call| call.complete().now_or_never().unwrap().unwrap().0).collect()
 }
 
@@ -148,4 +148,23 @@ fn opsgenie_splits_teams_and_updates_its_alert() {
     let describe = |request: &Request| format!("{} {}", request.method, request.url.path().rsplit('/').next().unwrap());
     let requests: Vec<_> = requests("opsgenie", settings, &data).iter().map(describe).collect();
     assert_eq!(requests, ["POST alerts", "PUT message", "PUT description"]);
+}
+
+#[test]
+fn a_failing_template_gives_the_default_and_is_named() {
+    for (kind, settings, key) in [
+        ("slack", "api_url: 'http://a'", "title"),
+        ("discord", "webhook_url: 'http://a'", "message"),
+        ("msteamsv2", "webhook_url: 'http://a'", "text"),
+        ("pagerduty", "routing_key: k", "severity"),
+        ("opsgenie", "api_key: k", "message"),
+        ("pushover", "token: t, user_key: k", "priority"),
+        ("telegram", "bot_token: t, chat_id: 1", "message"),
+        ("webhook", "url: 'http://a'", "payload"),
+    ] {
+        let [sound, failing] = [settings, &format!("{settings}, {key}: '{{{{ .No }}}}'")]
+            .map(|settings| render(&read(kind, settings).unwrap(), &firing(1, "v"), "", ""));
+        assert_eq!(failing.body(), sound.body(), "{kind}");
+        assert!(sound.template_error.is_none() && failing.template_error.unwrap().starts_with(key), "{kind}");
+    }
 }

@@ -19,7 +19,7 @@ use crate::http_client::AddressGuard;
 #[derive(Default)]
 struct Mock {
     url: String,
-    /// After these it answers `200 ok`.
+    /// After these it confirms.
     answers: Mutex<VecDeque<(u16, &'static str)>>,
     received: Mutex<VecDeque<(Parts, Value)>>,
     connections: Mutex<usize>,
@@ -51,7 +51,7 @@ impl Mock {
         let (head, body) = request.into_parts();
         let body = serde_json::from_slice(&body.collect().await.unwrap().to_bytes()).unwrap();
         self.received.lock().push_back((head, body));
-        let (status, text) = self.answers.lock().pop_front().unwrap_or((200, "ok"));
+        let (status, text) = self.answers.lock().pop_front().unwrap_or((200, r#"{"ok":true}"#));
         hyper::Response::builder().status(status).header("retry-after", "7").body(text.into())
     }
 
@@ -66,7 +66,7 @@ impl Mock {
 
     /// Checks first that no request goes to the default URL of a real service.
     async fn send(&self, delivery: &Delivery) -> Attempt {
-        let Content::Http(calls) = &delivery.message.0 else { unreachable!() };
+        let Content::Http(calls) = &delivery.message.content else { unreachable!() };
         for call in calls {
             assert!(call.complete().await.ok().is_none_or(|(request, _)| request.url.as_str().starts_with(&self.url)));
         }
@@ -135,6 +135,7 @@ async fn requests_are_those_that_upstream_sends() {
 async fn the_answer_decides_about_a_retry() {
     for (answer, expected) in [
         ((200, r#"{"ok":true}"#), Verdict::Delivered),
+        ((200, "ok"), Verdict::Delivered),
         ((200, r#"{"ok":false,"error":"channel_not_found"}"#), Verdict::Rejected),
         ((200, r#"{"ok":false,"error":"ratelimited"}"#), Verdict::Retry),
         ((200, "<html>Sign in"), Verdict::Rejected),
@@ -232,5 +233,19 @@ async fn slack_gets_a_new_message_if_the_one_to_update_is_gone() {
         let (head, body) = mock.next();
         assert!(head.uri == path && head.headers["authorization"] == "Bearer t", "{head:?}");
         assert!(body["channel"] == channel && body["ts"].as_str() == timestamp, "{body}");
+    }
+}
+
+#[tokio::test]
+async fn the_status_alone_does_not_tell_a_delivery() {
+    let telegram = ("telegram", "api_url: MOCK, bot_token: t, chat_id: 5, parse_mode: ''");
+    for ((kind, settings), answer, expected) in [
+        (telegram, (200, "<html>Try again"), Verdict::Retry),
+        (telegram, (200, r#"{"ok":false}"#), Verdict::Rejected),
+        (("webhook", "url: MOCK"), (303, ""), Verdict::Delivered),
+        (("webhook", "url: MOCK"), (302, ""), Verdict::Rejected),
+    ] {
+        let mock = Mock::start(&[answer]).await;
+        assert_eq!(mock.send(&mock.delivery(kind, settings, "")).await.verdict, expected, "{answer:?}");
     }
 }
