@@ -177,7 +177,7 @@ simulate: ## SEEDS seeds (default 1000) of the simulated cluster, 60 s of faults
 fuzz: ## every fuzz target for SECONDS (default 60)
 	./scripts/fuzz.sh $(or $(SECONDS),60)
 
-chaos: ## real nodes and faults: PROFILE (long: an hour; short, alerts, alertmanager, rules, scrape, health, kill-leader, kill-all, elastic), SEED, METROLITH_BIN
+chaos: ## real nodes and faults: PROFILE (long: an hour; short, alerts, alertmanager, rules, scrape, paging, health, kill-leader, kill-all, elastic), SEED, METROLITH_BIN
 	./scripts/chaos.sh $(or $(PROFILE),long) $(or $(SEED),1)
 
 upgrade: ## a cluster of revision FROM, upgraded node by node under load: nothing fails or is lost for clients behind a balancer that follows /-/ready; SEED, METROLITH_OLD_BIN, METROLITH_BIN

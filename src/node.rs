@@ -79,7 +79,7 @@ use crate::recovery::key::Key;
 use crate::scrape;
 use crate::store::cache::CachedStore;
 use crate::telemetry;
-use alertmanager::over_network;
+use alertmanager::network_and_disk;
 use components::{Components, Metrics};
 use roles::RunningRoles;
 use startup::with_progress;
@@ -309,7 +309,7 @@ impl RunningNode {
         components.metrics.alerting.register_prometheus_names(registry);
         let rules = components.start_rules(&ingest, &queries, shards, hangups, web.clone(), &mut background)?;
         let scrape = components.start_scraping(&rules.context, scraping::over_http(), registry, &mut background)?;
-        let dispatcher = components.start_alertmanager(&rules.context, over_network(), registry, &mut background);
+        let dispatcher = components.start_alertmanager(&rules.context, network_and_disk(), registry, &mut background);
         components.start_health((&roles, &rules, &scrape), (web, &recovery), root.modules(), &mut background);
         let telemetry = root.finish();
         components.start_self_monitoring(&ingest, &telemetry, &mut background);

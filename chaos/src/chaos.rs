@@ -42,7 +42,7 @@ use anyhow::{Context, Result, bail};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::alerts::built_in;
+use crate::alerts::{built_in, paging};
 use crate::hosts::Hosts;
 use crate::node::Setup;
 use crate::report::Verdict;
@@ -51,7 +51,7 @@ use crate::schedule::{Capabilities, FaultKind, Profile};
 
 const USAGE: &str = "\
 chaos [--profile short|rules|kill-leader|kill-all|elastic|upgrade|mixed|long|alerts|alerts-short|alertmanager|scrape
-                 |health|alerts-health]
+                 |paging|health|alerts-health]
       [--seed N] [--dir DIR] [--seconds N] [--shards N] [--targets N] [--only FAULT,FAULT] [--loopback] [--keep]
 
 METROLITH_BIN is the binary to test; the `upgrade` and `mixed` profiles start with METROLITH_OLD_BIN.
@@ -85,6 +85,7 @@ enum Workload {
     Alerts(alerts::Profile),
     Alertmanager(built_in::Profile),
     Scrape(scrape::Profile),
+    Paging(paging::Profile),
 }
 
 impl Workload {
@@ -96,11 +97,14 @@ impl Workload {
             }
             return scrape::Profile::new(only).map(Self::Scrape);
         }
-        if name == built_in::NAME {
+        if name == built_in::NAME || name == paging::NAME {
             if seconds.is_some() {
                 bail!("--seconds does not apply to {name}: list its faults with --only");
             }
-            return built_in::Profile::new(only).map(Self::Alertmanager);
+            return match name {
+                paging::NAME => paging::Profile::new(only).map(Self::Paging),
+                _ => built_in::Profile::new(only).map(Self::Alertmanager),
+            };
         }
         if let Some(mut profile) = alerts::Profile::named(name) {
             if seconds.is_some() {
@@ -111,7 +115,8 @@ impl Workload {
             }
             return Ok(Self::Alerts(profile));
         }
-        let names = [&Profile::NAMES[..], &alerts::Profile::NAMES, &[built_in::NAME, scrape::NAME]].concat();
+        let names =
+            [&Profile::NAMES[..], &alerts::Profile::NAMES, &[built_in::NAME, scrape::NAME, paging::NAME]].concat();
         let mut profile =
             Profile::named(name).with_context(|| format!("no profile {name:?}, expected one of {names:?}"))?;
         profile.seconds = seconds.unwrap_or(profile.seconds);
@@ -208,7 +213,7 @@ async fn start(options: Options) -> Result<ExitCode> {
     let max_nodes = match &options.workload {
         Workload::Samples(profile) if !options.loopback => profile.max_nodes,
         Workload::Scrape(_) if !options.loopback => scrape::NODES,
-        Workload::Alertmanager(_) if !options.loopback => built_in::NODES,
+        Workload::Alertmanager(_) | Workload::Paging(_) if !options.loopback => built_in::NODES,
         // No fault of the other alert profiles needs namespaces.
         _ => return run_on_loopback(options).await,
     };
@@ -286,6 +291,7 @@ async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
         Workload::Samples(profile) => run::run(plan(profile, seed, setup).await?, interrupted).await?,
         Workload::Alerts(profile) => (alerts::run(profile, seed, setup, interrupted).await?, true),
         Workload::Alertmanager(profile) => (built_in::run(profile, seed, setup, interrupted).await?, true),
+        Workload::Paging(profile) => (paging::run(profile, seed, setup, interrupted).await?, true),
         Workload::Scrape(profile) => (scrape::run(profile, seed, setup, interrupted).await?, true),
     };
     println!("results are in {}", dir.display());

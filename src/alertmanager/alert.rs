@@ -76,6 +76,8 @@ pub(crate) struct Alert {
     pub generator_url: Arc<str>,
     pub starts_at: i64,
     pub ends_at: i64,
+    /// The end that its sender gave, if an outage has extended `ends_at`.
+    pub lapses_at: Option<i64>,
     /// When a node last received it.
     pub updated_at: i64,
     /// The sender gave no end, so `ends_at` comes from `resolve_timeout`.
@@ -94,6 +96,11 @@ impl Alert {
     /// Whether it arrived as resolved. Any other alert ends only because no resend arrived in time.
     pub(crate) fn is_resolved_by_sender(&self) -> bool {
         self.is_resolved(self.updated_at)
+    }
+
+    /// Until when a sender has vouched for it.
+    pub(crate) fn confirmed_end(&self) -> i64 {
+        self.lapses_at.unwrap_or(self.ends_at)
     }
 
     /// Its end, or the arrival of its resolution if that was later.
@@ -132,6 +139,7 @@ impl Alert {
                 !update.is_timeout && update.is_resolved(update.updated_at.saturating_add(SENDER_SKEW_MS));
             let keeps_later_end = if is_resolution { self.is_resolved(update.updated_at) } else { !self.is_timeout };
             if keeps_later_end {
+                update.lapses_at = self.lapses_at.map(|at| at.max(update.ends_at)).filter(|at| *at < self.ends_at);
                 update.ends_at = update.ends_at.max(self.ends_at);
             }
         }
@@ -180,6 +188,7 @@ impl PostedAlert {
             generator_url,
             starts_at,
             ends_at,
+            lapses_at: None,
             updated_at: now,
             is_timeout,
             received_at: now,

@@ -5,13 +5,18 @@
 //!
 //! *Not here:* finding the silences of an alert (`mute`), storage and limits (`alerting::alertmanager`).
 
-use super::alert::Annotations;
-use super::matcher::Matcher;
+use super::alert::{Alert, Annotations};
+use super::matcher::{Matcher, all_match};
 use crate::model::MatchOp;
 use crate::model::labels::Quoted;
 
 /// The memory of a silence's compiled matchers. A short pattern can compile to megabytes.
 const MAX_COMPILED_BYTES: usize = 1 << 20;
+
+/// The annotation that makes a silence an acknowledgement.
+const ACKNOWLEDGEMENT: (&str, &str) = ("until", "resolved");
+/// The nodes that receive an alert and its acknowledgement differ in their clocks by less.
+const CLOCK_SKEW_MS: i64 = 1000;
 
 pub(crate) type SilenceId = uuid::Uuid;
 
@@ -96,6 +101,22 @@ impl Silence {
         } else {
             SilenceState::Active
         }
+    }
+
+    /// Whether it ends with the alerts that it matched at its start.
+    pub(crate) fn is_acknowledgement(&self) -> bool {
+        self.annotations.iter().any(|pair| pair == ACKNOWLEDGEMENT)
+    }
+
+    /// Whether the alert has fired ever since the silence began.
+    pub(crate) fn is_outlasted_by(&self, alert: &Alert, now: i64) -> bool {
+        !alert.is_resolved(now) && alert.received_at <= self.starts_at.saturating_add(CLOCK_SKEW_MS)
+    }
+
+    /// An alert that keeps this acknowledgement going. This compiles the matchers.
+    pub(crate) fn acknowledged<'a>(&self, mut alerts: impl Iterator<Item = &'a Alert>, now: i64) -> Option<&'a Alert> {
+        let matchers = self.matchers.iter().map(|matcher| matcher.compile().ok()).collect::<Option<Vec<_>>>()?;
+        alerts.find(|alert| self.is_outlasted_by(alert, now) && all_match(&matchers, &alert.labels))
     }
 
     /// The silence ended at `now`, or `None` if it has expired already.

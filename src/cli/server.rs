@@ -18,6 +18,7 @@ use url::{Host, Url};
 
 use super::columns::printable;
 use crate::env::work::WaitFor;
+use crate::http_client::client_config;
 
 /// Timeout of one request of an import or export, which may carry hundreds of megabytes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
@@ -84,7 +85,15 @@ fn client_with_authorization(urls: &str, variable: &str) -> anyhow::Result<Clien
         Some(Host::Ipv6(ip)) => ip.is_loopback(),
         None => false,
     };
-    let mut builder = ClientBuilder::new();
+    let mut builder =
+        ClientBuilder::new().http1_title_case_headers().http1_allow_obsolete_multiline_headers_in_responses(true);
+    // With a directory too, the system's verifier reads both.
+    let ca_file = std::env::var_os("SSL_CERT_FILE").filter(|_| std::env::var_os("SSL_CERT_DIR").is_none());
+    if let Some(file) = ca_file.filter(|_| urls.contains("https://")) {
+        builder = builder.tls_backend_preconfigured(
+            client_config(file.into()).map_err(anyhow::Error::msg).context("SSL_CERT_FILE")?,
+        );
+    }
     if let Ok(authorization) = std::env::var(variable) {
         let mut authorization: HeaderValue =
             authorization.trim().parse().with_context(|| format!("{variable} cannot be sent as a header"))?;
@@ -199,7 +208,7 @@ pub(super) fn hint(error: &str) -> Option<&'static str> {
     let hints = [
         ("tcp connect error", "check that the server is running at this address"),
         ("invalid HTTP version", "--url needs the node's HTTP port (9009), not its gRPC port"),
-        ("CaUsedAsEndEntity", "create the server's certificate with basicConstraints=CA:FALSE"),
+        ("CaUsedAsEndEntity", "set SSL_CERT_FILE to the server's certificate, and unset SSL_CERT_DIR"),
         ("UnknownIssuer", "set SSL_CERT_FILE to the certificate of the server's CA"),
         ("admin APIs disabled", "start the node with --enable-admin-api true"),
         (

@@ -348,11 +348,11 @@ section! {
         /// How far in the future a sample's timestamp may be.
         creation_grace_period: Duration = secs(600), within secs(0), hours(24 * 365);
         /// Maximum number of labels per series, including the metric name.
-        max_label_names_per_series: usize = 64, within 1, 1024;
+        max_label_names_per_series: usize = 256, within 1, 1024;
         /// Maximum length of a label name, in bytes.
         max_label_name_length: usize = 1024, within 1, 65_536;
         /// Maximum length of a label value, in bytes.
-        max_label_value_length: usize = 2048, within 1, 65_536;
+        max_label_value_length: usize = 16_384, within 1, 65_536;
         /// Maximum number of active series per tenant across the cluster; 0 is unlimited. Existing series are never
         /// rejected. The default rises to what the cluster's heads can hold.
         max_global_series_per_user: u64 = 2_000_000;

@@ -88,7 +88,9 @@ impl Files {
             }
             true
         });
-        has_changed.then(|| SourceState::merged(self.known.values().map(|file| &file.state).chain([&self.listing])))
+        let states = || self.known.values().map(|file| &file.state);
+        let files = states().filter(|state| state.error.is_none()).count();
+        has_changed.then(|| SourceState { files, ..SourceState::merged(states().chain([&self.listing])) })
     }
 }
 

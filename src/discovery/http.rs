@@ -27,7 +27,7 @@ pub(super) async fn run(config: &HttpSdConfig, publisher: &Publisher) -> Result<
     loop {
         let next = sleep(interval);
         match fetch(&client, &request, config.shown_url()).await {
-            Ok(groups) => publisher.publish(SourceState { groups, is_complete: true, error: None }),
+            Ok(groups) => publisher.publish(SourceState { groups, is_complete: true, ..SourceState::default() }),
             Err(reason) => publisher.fail(format!("GET {}: {reason}", request.url.path())),
         }
         next.await;

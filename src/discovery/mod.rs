@@ -56,7 +56,11 @@ impl Discovery {
     /// Starts a source, unless an equal one runs. To keep its targets across a reload, subscribe before dropping it.
     pub(crate) fn subscribe(&self, config: &SourceConfig) -> Source {
         if let SourceConfig::Static(lists) = config {
-            return Source::constant(SourceState { groups: list::groups(lists, None), is_complete: true, error: None });
+            return Source::constant(SourceState {
+                groups: list::groups(lists, None),
+                is_complete: true,
+                ..SourceState::default()
+            });
         }
         self.sources.subscribe(config, |state| {
             run(config.clone(), Arc::clone(&self.watches), Publisher::new(config, state, &self.metrics)).boxed()

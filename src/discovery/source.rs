@@ -28,13 +28,15 @@ pub(crate) struct SourceState {
     pub is_complete: bool,
     /// Why the groups may be outdated now.
     pub error: Option<String>,
+    /// The number of files that were read without an error.
+    pub files: usize,
 }
 
 impl SourceState {
     /// Records an answer or a failure of one part.
     pub(super) fn record(&mut self, result: Result<Groups, String>) {
         match result {
-            Ok(groups) => *self = Self { groups, is_complete: true, error: None },
+            Ok(groups) => *self = Self { groups, is_complete: true, ..Self::default() },
             Err(reason) => self.error = Some(reason),
         }
     }

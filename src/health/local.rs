@@ -258,11 +258,18 @@ impl LocalChecks {
     }
 
     fn scraping(&mut self) -> Vec<Symptom> {
+        let limited = self.sources.scrape.limited_jobs();
+        let limited =
+            Vec::from_iter(limited.iter().map(|(tenant, job, limit)| format!("{job} (tenant {tenant}, {limit})")));
         let metrics = &self.sources.scrape.context.metrics;
-        let summary = if self.failures.scrapes.within(MINUTE / 2, &metrics.dropped) {
+        let drops = self.failures.scrapes.within(MINUTE / 2, &metrics.dropped);
+        if let Some(symptom) = listing(&kinds::SCRAPING_IMPAIRED, "Limits refuse scraped samples of", &limited) {
+            return vec![symptom];
+        }
+        let summary = if drops {
             "Scrapes are dropped, because they cannot be stored."
         } else if metrics.problems.get() > 0 {
-            "A scrape job has a failing discovery, invalid targets, differing settings or no node that scrapes it."
+            "A scrape job has a failing discovery, invalid targets, differing settings, or nodes that cannot scrape it."
         } else {
             return Vec::new();
         };

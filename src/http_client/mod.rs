@@ -41,6 +41,7 @@ pub(crate) use credentials::read_file;
 pub(crate) use guard::AddressGuard;
 pub(crate) use message::{Request, Response, redact};
 use oauth2::TokenSource;
+pub(crate) use tls::client_config;
 use transport::{Redirects, Transport};
 
 pub(crate) struct HttpClient {

@@ -104,3 +104,9 @@ impl Tls {
         Ok(Self { to_server: Arc::new(to_server).into(), without_alpn: Arc::new(without_alpn).into(), server_name })
     }
 }
+
+/// The TLS of this client, for the commands' client.
+pub(crate) fn client_config(ca_file: PathBuf) -> Result<ClientConfig, String> {
+    let config = TlsConfig { ca_file: Some(ca_file), ..TlsConfig::default() };
+    Ok(ClientConfig::clone(Tls::new(&config, &TlsPems::read(&config)?, false)?.to_server.config()))
+}

@@ -8,6 +8,8 @@ pub(crate) enum Origin {
     Otlp,
     Influx,
     Scrape,
+    /// The `up` of a scrape that met a limit, or the stale markers of a target. The tenant's limits do not apply.
+    TargetState,
     /// A dump sent to an import path.
     Import,
     Rule,
@@ -46,6 +48,7 @@ impl Origin {
         match self {
             Self::RemoteWrite | Self::Otlp | Self::Influx => true,
             Self::Scrape => matches!(stage, Stage::Gate | Stage::TenantLabel | Stage::SampleRate),
+            Self::TargetState => matches!(stage, Stage::Gate | Stage::TenantLabel),
             Self::Import => matches!(stage, Stage::Gate | Stage::RequestRate | Stage::SampleRate),
             Self::Rule | Self::Backfill | Self::SelfMonitoring => false,
         }
@@ -55,9 +58,13 @@ impl Origin {
         match self {
             Self::Import => LateSamples::Imported,
             Self::Backfill => LateSamples::Computed,
-            Self::RemoteWrite | Self::Otlp | Self::Influx | Self::Scrape | Self::Rule | Self::SelfMonitoring => {
-                LateSamples::Rejected
-            }
+            Self::RemoteWrite
+            | Self::Otlp
+            | Self::Influx
+            | Self::Scrape
+            | Self::TargetState
+            | Self::Rule
+            | Self::SelfMonitoring => LateSamples::Rejected,
         }
     }
 }

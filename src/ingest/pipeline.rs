@@ -56,6 +56,8 @@ pub(super) enum Rows {
     Deltas,
     /// Samples that the heads take however late they are.
     Backlog,
+    /// Samples whose series need no quota.
+    Unlimited,
 }
 
 /// The entry point of a node's write path.
@@ -112,6 +114,12 @@ impl Ingest {
         let (limits, rejected) = (&*self.config.limits_of(tenant), &mut outcome.rejected);
         let (now, earlier_future_rejections) = (self.clock.now_ms(), rejected.count(Reason::TooFarInFuture));
         let times = (self.clock.latest_ms(), self.expiry_time(limits, now));
+        let is_unlimited = origin == Origin::TargetState;
+        let bounds = if is_unlimited {
+            LabelBounds { max_labels: 0, max_bytes: 0, may_lack_metric_name: false }
+        } else {
+            bounds
+        };
         let oldest = admit((batch, bounds), limits, times, rejected);
         if rejected.count(Reason::TooFarInFuture) > earlier_future_rejections && !self.clock.is_synchronised() {
             return Err(IngestError::ClockNotCompared);
@@ -122,7 +130,7 @@ impl Ingest {
         } else if self.checks_lateness() && oldest < live_from(now, limits) {
             self.backfill(tenant, batch, now, outcome).boxed().await?;
         } else {
-            self.append(tenant, batch, outcome).await?;
+            self.append_as(tenant, batch, if is_unlimited { Rows::Unlimited } else { Rows::Samples }, outcome).await?;
         }
         outcome.dropped_exemplars = (exemplars as u64).saturating_sub(outcome.exemplars);
         if outcome.rejected.count(Reason::HeadFull) > 0 {
@@ -274,14 +282,14 @@ impl Ingest {
             Rows::Samples => self.distributor.append_gathered(request, RowKind::Samples, outcome).await,
             Rows::Deltas => self.distributor.append_gathered(request, RowKind::Deltas, outcome).await,
             // Not gathered: other requests must not get its limit.
-            Rows::Backlog => {
-                let out_of_order_ms = out_of_order_ms.max(BACKLOG_LATENESS_MS);
-                Box::pin(self.distributor.append_counting(
-                    IngestRequest { out_of_order_ms, ..request },
-                    RowKind::Samples,
-                    outcome,
-                ))
-                .await
+            Rows::Backlog | Rows::Unlimited => {
+                let request = match kind {
+                    Rows::Backlog => {
+                        IngestRequest { out_of_order_ms: out_of_order_ms.max(BACKLOG_LATENESS_MS), ..request }
+                    }
+                    _ => IngestRequest { series_limit: IngestRequest::UNLIMITED, ..request },
+                };
+                Box::pin(self.distributor.append_counting(request, RowKind::Samples, outcome)).await
             }
         }
     }

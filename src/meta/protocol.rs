@@ -133,6 +133,12 @@ pub(crate) const SNAPSHOT_SYMBOLS: u32 = 12;
 /// The bucket may hold an archive, commits may be undone, and meta knows amendments.
 pub(crate) const RECOVERY: u32 = 12;
 
+/// The alerting group follows a clock that is set back, and knows which alerts have lapsed.
+pub(crate) const CLOCK_STEPS: u32 = 12;
+
+/// Nodes announce what they cannot reach, and report the jobs of senders.
+pub(crate) const REACH: u32 = 12;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

@@ -13,10 +13,11 @@ use crate::alerting::alertmanager::service::{self, Service};
 use crate::alerting::ruler::group_task::RulerContext;
 use crate::alertmanager::receivers::{NetworkSender, Sender};
 use crate::config;
+use crate::env::disk::{Disk, SystemDisk};
 use crate::env::work::SpawnBoxed;
 
-pub(super) fn over_network() -> Arc<dyn Sender> {
-    Arc::new(NetworkSender)
+pub(super) fn network_and_disk() -> (Arc<dyn Sender>, Arc<dyn Disk>) {
+    (Arc::new(NetworkSender), Arc::new(SystemDisk))
 }
 
 /// A node that could notify nobody must not report ready.
@@ -31,7 +32,7 @@ impl Components {
     pub(crate) fn start_alertmanager(
         &self,
         ruler: &RulerContext,
-        sender: Arc<dyn Sender>,
+        (sender, disk): (Arc<dyn Sender>, Arc<dyn Disk>),
         registry: &mut Registry,
         tasks: &mut JoinSet<()>,
     ) -> Option<Arc<Dispatcher>> {
@@ -44,7 +45,7 @@ impl Components {
         tasks.spawn_boxed(Arc::clone(&service).run());
         let metrics = dispatch::Metrics::register(registry);
         let dispatcher = Dispatcher::new(Context::new(me, config, ruler, service, sender, metrics));
-        tasks.spawn_boxed(Arc::clone(&dispatcher).run());
+        tasks.spawn_boxed(Arc::clone(&dispatcher).run(disk));
         Some(dispatcher)
     }
 }

@@ -22,6 +22,7 @@ use crate::alerting::replicated::liveness::Liveness;
 use crate::alerting::ruler::backfill::Backfills;
 use crate::alerting::ruler::evaluation::{RuleEvaluator, RuleQuerier};
 use crate::alerting::ruler::group_task::{PART_BYTES, RulerContext, run_group};
+use crate::alerting::ruler::prefetch::Prefetcher;
 use crate::alerting::ruler::rule_files::RuleFiles;
 use crate::alerting::ruler::rule_settings;
 use crate::alerting::ruler::template_cache::TemplateQueryCache;
@@ -72,6 +73,10 @@ impl Components {
         ));
         background.spawn_boxed(Ruler { me: self.me.node(), context: Arc::clone(&ruler_context), run_group }.run());
         background.spawn_boxed(Arc::clone(&ruler_context.liveness).run(shards));
+        if self.config.role_set.has(Role::Rule) {
+            let context = Arc::clone(&ruler_context);
+            background.spawn_boxed(async move { context.prefetcher.run().await });
+        }
         if !self.me.is_stateless {
             background.spawn_boxed(rule_settings::follow(
                 files.clone(),
@@ -99,7 +104,7 @@ impl Components {
         };
         let clock = Arc::clone(&self.clock);
         let evaluator = Arc::new(RuleEvaluator {
-            querier,
+            querier: Arc::clone(&querier),
             state: self.alerting.clone(),
             template_env: Arc::new(template_env).into(),
             clock: Arc::clone(&clock),
@@ -118,6 +123,7 @@ impl Components {
             (self.metrics.discovery.clone(), connect),
         );
         Ok(RulerContext {
+            prefetcher: Prefetcher::new(client.clone(), Arc::clone(&self.tables), querier),
             senders: SenderWaits::new(self.me.node(), client.clone(), config.clone(), self.metrics.waits.clone()),
             client,
             liveness,

@@ -35,6 +35,7 @@ impl Components {
             client: ruler.client.clone(),
             liveness: Arc::clone(&ruler.liveness),
             senders: Arc::clone(&ruler.senders),
+            notifier: Arc::clone(&ruler.notifier),
             ingest: Arc::clone(&roles.ingest),
             stored: StoredScrapes::new(self.stored(&roles.queries, &roles.heads)),
             discovery: self.metrics.discovery.clone(),

@@ -17,6 +17,8 @@
 pub(crate) mod alert;
 pub(crate) mod compiled;
 pub(crate) mod file;
+pub(crate) mod gap;
+pub(crate) mod inputs;
 pub(crate) mod result;
 pub(crate) mod schedule;
 pub(crate) mod serialize;

@@ -3,6 +3,7 @@
 //! *Not here:* building it (`node::scraping`).
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 
+use super::answers::Answers;
 use super::job::Job;
 use super::lane::Lane;
 use super::members::Members;
@@ -17,11 +19,13 @@ use super::metrics::Metrics;
 use super::scraper::{Fetch, Scrapers};
 use super::stored::StoredScrapes;
 use crate::alerting::Client;
+use crate::alerting::notify::Notifier;
 use crate::alerting::replicated::liveness::Liveness;
 use crate::alerting::ruler::waits::SenderWaits;
 use crate::discovery::Discovery;
 use crate::env::Clock;
 use crate::ingest::Ingest;
+use crate::meta::protocol;
 use crate::model::{NodeId, TenantId};
 use crate::proto::scrape::{Request, request};
 
@@ -38,6 +42,7 @@ pub(crate) struct Context {
     pub client: Client,
     pub liveness: Arc<Liveness>,
     pub senders: Arc<SenderWaits>,
+    pub notifier: Arc<Notifier>,
     pub ingest: Arc<Ingest>,
     pub stored: StoredScrapes,
     pub discovery: Discovery,
@@ -58,6 +63,9 @@ pub(crate) struct Signals {
     pub(super) is_leaving: watch::Sender<bool>,
     /// No more scrapes begin. The task of each target holds a receiver until it has stored its last one.
     pub(super) is_halted: watch::Sender<bool>,
+    /// The node has no majority, and has taken all targets.
+    pub(super) is_stranded: AtomicBool,
+    pub(super) answers: Answers,
     /// The start of the contact in which this node stored its first scrape.
     first_contact: OnceLock<Duration>,
 }
@@ -73,6 +81,11 @@ impl Context {
 
     pub(super) fn is_alone(&self) -> bool {
         self.client.meta.views.current().nodes.len() == 1
+    }
+
+    /// Whether there are other nodes, and all of them understand what this one announces of its reach.
+    pub(super) fn shares_reach(&self) -> bool {
+        !self.is_alone() && self.client.meta.views.current().protocol_level() >= protocol::REACH
     }
 
     /// The monotonic time since which this node has been in contact, if it is now.
@@ -96,12 +109,23 @@ impl Context {
 
     /// An error names the node.
     pub(super) async fn ask<R: Message + Default>(&self, node: NodeId, kind: request::Kind) -> Result<R, String> {
+        self.ask_patiently(node, kind, Duration::ZERO).await
+    }
+
+    /// Like [`Self::ask`], for a request whose `work` takes time.
+    pub(super) async fn ask_patiently<R: Message + Default>(
+        &self,
+        node: NodeId,
+        kind: request::Kind,
+        work: Duration,
+    ) -> Result<R, String> {
+        let limit = PEER_TIMEOUT + work;
         let request = Request { kind: Some(kind) }.encode_to_vec();
-        let call = Box::pin(self.client.meta.peers.ask_scraper(node, request.into(), PEER_TIMEOUT));
-        let reply = match tokio::time::timeout(PEER_TIMEOUT, call).await {
+        let call = Box::pin(self.client.meta.peers.ask_scraper(node, request.into(), limit));
+        let reply = match tokio::time::timeout(limit, call).await {
             Ok(Ok(bytes)) => R::decode(bytes).map_err(|e| e.to_string()),
             Ok(Err(e)) => Err(e.reason()),
-            Err(_) => Err(format!("no answer within {PEER_TIMEOUT:?}")),
+            Err(_) => Err(format!("no answer within {limit:?}")),
         };
         reply.map_err(|reason| format!("node {}: {reason}", self.name_of(node)))
     }

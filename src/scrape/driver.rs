@@ -1,12 +1,13 @@
 //! Keeps the pools in step with the configuration, announces their jobs, and tells them which nodes are alive.
 //!
 //! *Invariants:* a reload leaves unchanged jobs and sources running. A node without jobs runs no timer and sends
-//! nothing, unless another node has jobs. Nothing is owned before the node knows cluster time.
+//! nothing, unless another node has jobs. Unless it is stranded, it owns nothing before it knows cluster time.
 //!
 //! *Not here:* running a job (`pool`), the command (`alerting::replicated::scrape_jobs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -22,12 +23,14 @@ use super::members::{Members, PoolKey};
 use super::pool::{Pool, PoolSpec};
 use super::problems::problems_of;
 use crate::alerting::replicated::liveness::PulseDemand;
+use crate::config::Role;
 use crate::config::discovery::SourceConfig;
 use crate::env::clock::until_next;
 use crate::env::work::{SpawnBoxed, reap};
 use crate::meta::{NodeStatus, protocol};
 use crate::proto::alerting::{AnnounceJobs, ScrapeJobs};
 use crate::proto::scrape::ListName;
+use crate::raft::GroupId;
 
 /// The least and the most time between two looks at the replicated state, which may change all the time.
 const PASS_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
@@ -35,6 +38,12 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 /// A problem is logged when two checks in a row find it. Most pass sooner, as during a start or a rollout.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A node is stranded after this long without contact, if most voters have been silent for as long.
+const STRANDED_AFTER: Duration = Duration::from_secs(3);
+
+/// Voters that answer again get this long to elect a leader and take their targets.
+const RETURN_TIME: Duration = Duration::from_secs(10);
 
 impl Manager {
     /// Runs until dropped, which is safe at any point.
@@ -70,6 +79,9 @@ struct Driver {
     /// Monotonic times.
     next_announcement: Duration,
     next_check: Duration,
+    next_survey: Duration,
+    stranded_until: Duration,
+    contact_lost_at: Option<Duration>,
     pulses: Option<PulseDemand>,
     /// How many checks in a row have found each problem.
     problems: BTreeMap<String, u32>,
@@ -83,7 +95,9 @@ impl Driver {
         self.jobs.digests.clear();
         for config in &context.ingest.config.reloaded().config.scraping.jobs {
             let unchanged = old.iter().find(|spec| spec.job.config == *config).map(|spec| Arc::clone(&spec.job));
-            let job = match unchanged.map_or_else(|| Job::new(config).map(Arc::new), Ok) {
+            let job = match unchanged
+                .map_or_else(|| Job::new(config).map(|job| Arc::new(job.on_node(&context.ingest.config.node_name))), Ok)
+            {
                 Ok(job) => job,
                 Err(reason) => {
                     tracing::error!(reason, "cannot start a scrape job");
@@ -110,10 +124,16 @@ impl Driver {
         if !is_in_use && context.client.state.read().scrape_jobs.is_empty() {
             return false;
         }
-        let members = Members::of(&context.client.state.read());
+        self.survey(manager);
+        let is_stranded = self.is_stranded(context);
+        context.signals.is_stranded.store(is_stranded, Ordering::Relaxed);
+        let members = match is_stranded {
+            true => Members::only(context.me, self.jobs.clone()),
+            false => Members::of(&context.client.state.read()),
+        };
         // Only a leader that pulses evicts dead nodes, and any node may become the leader.
         self.pulses = members.has_jobs().then(|| context.liveness.demand());
-        if context.clock.is_synchronised() && *context.members() != members {
+        if (is_stranded || context.clock.is_synchronised()) && *context.members() != members {
             context.signals.members.send_replace(Arc::new(members));
         }
         let has_pools = !manager.pools.lock().is_empty();
@@ -122,6 +142,39 @@ impl Driver {
             self.check(manager);
         }
         is_in_use || !is_announced
+    }
+
+    /// Lost contact alone is not enough: nodes that are short of CPU must not all take all targets.
+    fn is_stranded(&mut self, context: &Context) -> bool {
+        let (meta, now) = (&context.client.meta, context.clock.monotonic());
+        let lacks_contact = context.ingest.config.role_set.has(Role::Rule) && context.contact_since().is_none();
+        self.contact_lost_at =
+            self.contact_lost_at.or(Some(now)).filter(|_| lacks_contact && !self.jobs.digests.is_empty());
+        let Some(lost_at) = self.contact_lost_at else { return false };
+        let view = meta.views.current();
+        let Some(voters) = view.groups.get(&GroupId::ALERTING).map(|group| group.voting_nodes()) else { return false };
+        let alive = voters
+            .iter()
+            .filter(|node| **node == context.me || meta.peers.probes().is_alive(**node, now, STRANDED_AFTER));
+        if 2 * alive.count() <= voters.len() && now >= lost_at + STRANDED_AFTER {
+            self.stranded_until = now + RETURN_TIME;
+        }
+        now < self.stranded_until && view.protocol_level() >= protocol::SCRAPING
+    }
+
+    /// Collects what the node cannot reach, for its next announcement.
+    fn survey(&mut self, manager: &Manager) {
+        let now = manager.context.clock.monotonic();
+        if now < self.next_survey {
+            return;
+        }
+        self.next_survey = now + ANNOUNCE_INTERVAL / 2;
+        (self.jobs.stand_ins, self.jobs.source_ranks) = Default::default();
+        let pools = if manager.context.shares_reach() { manager.pools.lock().clone() } else { return };
+        for pool in pools.values() {
+            self.jobs.stand_ins.extend(&pool.state.lock().stand_ins);
+            self.jobs.source_ranks.extend(pool.spec.borrow().lists.iter().filter_map(|live| live.rank()));
+        }
     }
 
     /// Proposes this node's jobs, unless the replicated state has them. Returns whether it has.
@@ -155,6 +208,7 @@ impl Driver {
     fn check(&mut self, manager: &Manager) {
         let (context, pools) = (&manager.context, manager.pools.lock().clone());
         self.next_check = context.clock.monotonic() + CHECK_INTERVAL;
+        *context.notifier.limited_jobs.lock() = manager.limited_jobs();
         let before = std::mem::take(&mut self.problems);
         for problem in pools.iter().flat_map(|(key, pool)| problems_of(context, key, pool)) {
             let count = before.get(&problem).map_or(1, |count| count.saturating_add(1));
@@ -178,19 +232,21 @@ impl Lists<'_> {
     fn of(&mut self, job: &Job, tasks: &mut JoinSet<()>) -> Vec<Arc<LiveList>> {
         let (sources, mut lists) = (job.config.sources(), Vec::new());
         for (index, source) in sources.iter().enumerate() {
-            if let Some(shared) = self.new.iter().find(|live| live.source == *source) {
+            let is_local = job.node.is_some();
+            let is_same = |live: &&Arc<LiveList>| live.source == *source && live.is_local == is_local;
+            if let Some(shared) = self.new.iter().find(is_same) {
                 lists.push(Arc::clone(shared));
                 continue;
             }
             let name = ListName { job: PoolKey::of(job).announced_name(), digest: job.digest, source: index as u32 };
-            let live = match self.old.iter().flat_map(|spec| &spec.lists).find(|live| live.source == *source) {
+            let live = match self.old.iter().flat_map(|spec| &spec.lists).find(is_same) {
                 Some(running) => {
                     running.name.send_replace(name);
                     Arc::clone(running)
                 }
                 None => {
                     let inherited = self.replaced(job, source.mechanism(), &sources);
-                    Arc::new(LiveList::start(self.context, (source.clone(), name), &inherited, tasks))
+                    Arc::new(LiveList::start(self.context, (source.clone(), name, is_local), &inherited, tasks))
                 }
             };
             self.new.push(Arc::clone(&live));

@@ -75,7 +75,7 @@ body_size_limit: 1GiB
     ))?;
     let mut lists = Vec::new();
     for source in job.config.sources() {
-        lists.push(Arc::new(LiveList::start(context, (source, ListName::default()), &List::default(), tasks)));
+        lists.push(Arc::new(LiveList::start(context, (source, ListName::default(), false), &List::default(), tasks)));
     }
     let fetch: Arc<dyn Fetch> = Arc::new(ReadGroups(Arc::clone(context)));
     let connect: Connect = Arc::new(move |_: &Job| Ok(Arc::clone(&fetch)));

@@ -44,6 +44,8 @@ pub(crate) struct Job {
     pub has_legacy_names: bool,
     pub extra_scrape_metrics: bool,
     pub config: Arc<ScrapeConfig>,
+    /// This node's name, if every node scrapes the job's targets.
+    pub node: Option<String>,
     default_labels: Labels,
 }
 
@@ -60,9 +62,14 @@ impl Job {
             metric_relabeller: Relabeller::with_names(&config.metric_relabel_configs, names)?,
             has_legacy_names: names == NameScheme::Legacy,
             extra_scrape_metrics: config.extra_scrape_metrics.unwrap_or_default(),
+            node: None,
             default_labels: default_labels(config),
             config: Arc::clone(config),
         })
+    }
+
+    pub(super) fn on_node(self, name: &str) -> Self {
+        Self { node: self.config.every_node.then(|| name.to_owned()), ..self }
     }
 
     /// Reads one entry of `scrape_configs`.

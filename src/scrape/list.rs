@@ -143,7 +143,7 @@ mod tests {
             targets: [Labels::from_pairs([("a", value)])].into(),
         };
         let groups = groups.iter().map(|&(key, value)| (key.into(), group(value))).collect();
-        List::of(&SourceState { groups, is_complete, error: None }, &List::default())
+        List::of(&SourceState { groups, is_complete, ..SourceState::default() }, &List::default())
     }
 
     /// Returns the number of groups in each reply.

@@ -24,7 +24,7 @@ use crate::env::work::offload;
 use crate::model::TenantId;
 use crate::peers::MESSAGE_BYTES;
 use crate::peers::scrape::ScrapeService;
-use crate::proto::scrape::{ListName, Report, ReportRequest, Request, request};
+use crate::proto::scrape::{ListName, ProbeReply, ProbeRequest, Report, ReportRequest, Request, request};
 use crate::proto::v1::JobHealth;
 
 /// Time allowed at shutdown for telling the other nodes, and then for the running scrapes.
@@ -96,6 +96,18 @@ impl Manager {
         offload(async move { report(&context, &pools, &request) }).await.map_err(|e| e.to_string())
     }
 
+    async fn probe(&self, request: ProbeRequest) -> Option<ProbeReply> {
+        let pool = self.pools.lock().get(&PoolKey::from_announced_name(&request.job)?)?.clone();
+        let plan = pool.state.lock().plan.clone()?;
+        Some(ProbeReply { is_reached: plan.reaches(pool.targets().active.get(&request.target)?).await })
+    }
+
+    /// The tenants and jobs whose samples a limit refuses on this node, each with that limit.
+    pub(crate) fn limited_jobs(&self) -> Vec<(TenantId, String, String)> {
+        let pools = self.pools.lock().clone();
+        pools.into_iter().filter_map(|(key, pool)| Some((key.tenant, key.name, pool.limit()?))).collect()
+    }
+
     fn list(&self, name: &ListName) -> Option<Arc<List>> {
         let spec = self.pools.lock().get(&PoolKey::from_announced_name(&name.job)?)?.spec.borrow().clone();
         spec.lists.get(name.source as usize).filter(|_| spec.job.digest == name.digest).map(|live| live.current())
@@ -111,6 +123,9 @@ impl ScrapeService for Manager {
                     list.ok_or("the job has other settings there")?.reply(&request).encode_to_vec()
                 }
                 Some(request::Kind::Report(request)) => self.report(request).await?.encode_to_vec(),
+                Some(request::Kind::Probe(request)) => {
+                    self.probe(request).await.ok_or("the target is unknown there")?.encode_to_vec()
+                }
                 None => return Err("unknown request: is the node running an older release?".to_owned()),
             };
             // An oversized message would end the stream that Raft uses too.

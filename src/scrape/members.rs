@@ -1,7 +1,7 @@
 //! Which live nodes have which jobs, and which of them owns a target.
 //!
-//! *Invariants:* ownership depends only on the replicated state. A node that drains or stops gets work only if no other
-//! node can do it.
+//! *Invariants:* with a majority, ownership depends only on the replicated state. A node that drains or stops gets
+//! work only if no other node can do it.
 //!
 //! *Not here:* pulses and evictions (`alerting::replicated::liveness`), announcing jobs (`driver`).
 
@@ -50,6 +50,29 @@ impl Members {
         Self(Owners::of(state).nodes().map(jobs_of).collect())
     }
 
+    /// The view of a node without a majority.
+    pub(super) fn only(me: NodeId, jobs: ScrapeJobs) -> Self {
+        Self([(me, Arc::new(jobs))].into())
+    }
+
+    /// The node that scrapes a target: its home, or the stand-in that its home has found.
+    pub(super) fn owner_of(&self, target: &Target, scrapers: &[NodeId], me: NodeId) -> Option<NodeId> {
+        if target.is_local {
+            return Some(me);
+        }
+        let home = home_of(target, scrapers)?;
+        let stand_in = self.0.get(&home).and_then(|jobs| jobs.stand_ins.get(&target.hash)).map(|node| NodeId(*node));
+        stand_in.filter(|node| scrapers.contains(node)).or(Some(home))
+    }
+
+    pub(super) fn has_stand_in(&self, home: NodeId, targets: &BTreeMap<u64, Arc<Target>>) -> bool {
+        self.0.get(&home).is_some_and(|jobs| jobs.stand_ins.keys().any(|hash| targets.contains_key(hash)))
+    }
+
+    pub(super) fn source_rank(&self, node: NodeId, source: u64) -> i64 {
+        self.0.get(&node).and_then(|jobs| jobs.source_ranks.get(&source)).copied().unwrap_or(0)
+    }
+
     pub(super) fn has_jobs(&self) -> bool {
         self.0.values().any(|jobs| !jobs.digests.is_empty())
     }
@@ -83,8 +106,21 @@ impl Members {
 
 /// Hashes the URL, not the identity: while a change of labels or interval reaches one node after the other, both forms
 /// of a target then have one owner, which scrapes exactly one of them.
-pub(super) fn owner_of(target: &Target, scrapers: &[NodeId]) -> Option<NodeId> {
+pub(super) fn home_of(target: &Target, scrapers: &[NodeId]) -> Option<NodeId> {
     choose(xxh3_64(target.url.as_bytes()), scrapers.iter().copied())
+}
+
+/// The home of a target, and then the nodes that would become it one after the other.
+pub(super) fn homes_of(target: &Target, nodes: Vec<NodeId>) -> impl Iterator<Item = NodeId> + use<> {
+    in_order(xxh3_64(target.url.as_bytes()), nodes)
+}
+
+pub(super) fn in_order(hash: u64, mut nodes: Vec<NodeId>) -> impl Iterator<Item = NodeId> {
+    std::iter::from_fn(move || {
+        let next = choose(hash, nodes.iter().copied())?;
+        nodes.retain(|node| *node != next);
+        Some(next)
+    })
 }
 
 #[cfg(test)]
@@ -95,7 +131,7 @@ mod tests {
     fn a_leaving_node_keeps_only_the_jobs_that_no_other_has() {
         let node = |id, jobs: &[(&str, u64)], is_leaving| {
             let digests = jobs.iter().map(|&(name, digest)| (name.to_owned(), digest)).collect();
-            (NodeId(id), Arc::new(ScrapeJobs { digests, is_leaving }))
+            (NodeId(id), Arc::new(ScrapeJobs { digests, is_leaving, ..ScrapeJobs::default() }))
         };
         let nodes =
             [node(1, &[("t/a", 1), ("t/b/c", 1)], true), node(2, &[("t/a", 1)], false), node(3, &[("t/a", 2)], false)];

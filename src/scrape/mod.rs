@@ -3,7 +3,8 @@
 //! *Terms:*
 //! - *pool*: a job as it runs on one node.
 //! - *tick*: a time at which a target is scraped, and the timestamp of its samples.
-//! - *owner*: the node that scrapes a target.
+//! - *owner*: the node that scrapes a target. It is the target's *home*, unless only a *stand-in* reaches the target.
+//! - *stranded*: a node that reaches no majority.
 //! - *in contact*: a node's last pulse is so recent that no other node has taken its targets.
 //!
 //! *Flow:*
@@ -26,19 +27,23 @@ pub(crate) mod target;
 pub(crate) mod scraper;
 
 // Who scrapes what, and when.
+mod answers;
 mod context;
 mod driver;
 mod internal;
 mod lane;
 mod list;
 mod list_task;
+mod loopback;
 mod manager;
 mod members;
 mod metrics;
 mod pool;
 mod problems;
+mod refusals;
 mod removed;
 mod report;
+mod stand_ins;
 mod status;
 mod stored;
 mod target_set;

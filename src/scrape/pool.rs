@@ -1,7 +1,6 @@
 //! Runs one job: follows its lists, and starts and ends the tasks of the targets that this node owns.
 //!
-//! *Invariants:* a node that hears nothing from the others keeps its last share. The task of a pool outlives its job
-//! until the last scrapes are stored and the series are marked.
+//! *Invariants:* the task of a pool outlives its job until the last scrapes are stored and the series are marked.
 //!
 //! *Not here:* which jobs there are (`driver`), the choice of an owner (`members`).
 
@@ -20,9 +19,11 @@ use super::context::{Connect, Context};
 use super::job::Job;
 use super::list::List;
 use super::list_task::LiveList;
-use super::members::{PoolKey, owner_of};
+use super::loopback::{is_on_loopback, spans_machines};
+use super::members::PoolKey;
 use super::removed::RemovedTargets;
 use super::scraper::{Body, Fetch, FetchError};
+use super::stand_ins::StandIns;
 use super::target::Target;
 use super::target_set::TargetSet;
 use super::target_task::{Plan, TargetTask};
@@ -52,6 +53,9 @@ pub(super) struct PoolState {
     pub targets: Arc<TargetSet>,
     /// By the hash of the target.
     pub owned: BTreeMap<u64, OwnedTarget>,
+    pub plan: Option<Plan>,
+    /// As in the announcement.
+    pub stand_ins: BTreeMap<u64, u64>,
 }
 
 /// Dropping it ends the target's task.
@@ -64,7 +68,8 @@ pub(super) struct OwnedTarget {
 impl Pool {
     pub(super) fn start(context: &Arc<Context>, key: PoolKey, spec: PoolSpec, tasks: &mut JoinSet<()>) -> Self {
         let targets = Arc::new(TargetSet::empty(Arc::clone(&spec.job)));
-        let state = Arc::new(Mutex::new(PoolState { targets, owned: BTreeMap::new() }));
+        let state =
+            Arc::new(Mutex::new(PoolState { targets, owned: BTreeMap::new(), plan: None, stand_ins: BTreeMap::new() }));
         let (spec, specs) = watch::channel(spec);
         let task = PoolTask {
             context: Arc::clone(context),
@@ -72,6 +77,7 @@ impl Pool {
             state: Arc::clone(&state),
             connected: None,
             removed: RemovedTargets::default(),
+            stand_ins: StandIns::default(),
             tasks: JoinSet::new(),
         };
         tasks.spawn_boxed(task.run(specs));
@@ -82,17 +88,22 @@ impl Pool {
         Arc::clone(&self.spec.borrow().job)
     }
 
+    /// A limit that refuses samples of the targets on this node.
+    pub(super) fn limit(&self) -> Option<String> {
+        self.state.lock().owned.values().find_map(|owned| owned.state.lock().limit.clone())
+    }
+
     pub(super) fn targets(&self) -> Arc<TargetSet> {
         Arc::clone(&self.state.lock().targets)
     }
 }
 
 /// Fails every scrape without a request.
-struct Refusal(String);
+struct Refusal(FetchError);
 
 impl Fetch for Refusal {
     fn fetch<'a>(&'a self, _: &'a Job, _: &'a Target) -> BoxFuture<'a, Result<Body, FetchError>> {
-        Box::pin(async move { Err(FetchError::Failed(self.0.clone())) })
+        Box::pin(async move { Err(self.0.clone()) })
     }
 }
 
@@ -103,6 +114,7 @@ struct PoolTask {
     /// The last job for which a client could be built.
     connected: Option<Plan>,
     removed: RemovedTargets,
+    stand_ins: StandIns,
     tasks: JoinSet<()>,
 }
 
@@ -156,6 +168,24 @@ impl PoolTask {
         if !self.removed.is_empty() {
             self.removed.mark_due(&self.context, &self.key, &mut self.tasks);
         }
+        if !self.key.is_internal && self.context.shares_reach() && self.context.contact_since().is_some() {
+            self.find_stand_ins();
+        }
+    }
+
+    fn find_stand_ins(&mut self) {
+        let (context, state) = (&self.context, &mut *self.state.lock());
+        let Some(plan) = state.plan.as_ref().filter(|plan| plan.job.node.is_none()) else { return };
+        let failed = state
+            .owned
+            .values()
+            .filter(|owned| owned.state.lock().last_scrape.as_ref().is_some_and(|last| last.is_unanswered));
+        // Another machine's answer would hide that this one's is down.
+        let movable = failed.filter(|owned| {
+            !(is_on_loopback(&owned.target) && spans_machines(context, &context.members().scrapers(&self.key)))
+        });
+        let unanswered = movable.map(|owned| (owned.target.hash, Arc::clone(&owned.target))).collect();
+        state.stand_ins = self.stand_ins.update(context, (&self.key, plan), &state.targets.active, &unanswered);
     }
 
     /// Relabels the current lists, and returns how to scrape their targets.
@@ -171,11 +201,12 @@ impl PoolTask {
         let (fetch, targets) = offload(work).await?;
         let plan_of = |fetch: Arc<dyn Fetch>| Plan { job: Arc::clone(&spec.job), fetch };
         self.connected = fetch.clone().ok().map(plan_of);
-        let plan = match targets.check_limit().and(fetch) {
+        let plan = match targets.check_limit().map_err(FetchError::Failed).and(fetch.map_err(FetchError::Unanswered)) {
             Ok(fetch) => plan_of(fetch),
             Err(reason) => plan_of(Arc::new(Refusal(reason))),
         };
         self.replace_targets(targets);
+        self.state.lock().plan = Some(plan.clone());
         Ok(plan)
     }
 
@@ -193,9 +224,11 @@ impl PoolTask {
 
     fn assign(&mut self, plan: &Plan) {
         let (context, mut state) = (&self.context, self.state.lock());
-        let PoolState { targets, owned } = &mut *state;
-        let (scrapers, is_halted) = (context.members().scrapers(&self.key), *context.signals.is_halted.borrow());
-        let is_mine = |target: &Target| !is_halted && owner_of(target, &scrapers) == Some(context.me);
+        let PoolState { targets, owned, .. } = &mut *state;
+        let members = context.members();
+        let (scrapers, is_halted) = (members.scrapers(&self.key), *context.signals.is_halted.borrow());
+        let is_mine =
+            |target: &Target| !is_halted && members.owner_of(target, &scrapers, context.me) == Some(context.me);
         owned.retain(|_, owned| is_mine(&owned.target) && !owned.plan.is_closed());
         for target in targets.active.values().filter(|target| is_mine(target)) {
             let owned = owned.entry(target.hash).or_insert_with(|| {

@@ -2,11 +2,8 @@
 //!
 //! *Not here:* the errors of single scrapes (`scraper`), logging (`driver`).
 
-use std::collections::BTreeSet;
-
-use url::{Host, Url};
-
 use super::context::Context;
+use super::loopback::{is_on_loopback, spans_machines};
 use super::members::PoolKey;
 use super::pool::Pool;
 use super::target_set::TargetSet;
@@ -23,7 +20,7 @@ pub(super) fn problems_of(context: &Context, key: &PoolKey, pool: &Pool) -> Vec<
         problems.push(
             "no node scrapes it yet: that needs a majority, and a node with this job and the role rule".to_owned(),
         );
-    } else if !key.is_internal {
+    } else if !key.is_internal && targets.job.node.is_none() {
         let agreeing = members.agreeing(&key.announced_name(), targets.job.digest);
         let others = scrapers.iter().filter(|node| **node != context.me && !agreeing.contains(node));
         let others: Vec<String> = others.map(|node| context.name_of(*node)).collect();
@@ -33,7 +30,20 @@ pub(super) fn problems_of(context: &Context, key: &PoolKey, pool: &Pool) -> Vec<
         }
         problems.extend(loopback_problem(context, &targets, &scrapers));
     }
+    problems.extend(pool.limit().map(|limit| format!("a limit refuses samples ({limit}): raise it, or drop series")));
+    for node in &scrapers {
+        if members.has_stand_in(*node, &targets.active) {
+            problems.push(format!("{} cannot reach some targets, so other nodes scrape them", context.name_of(*node)));
+        }
+    }
     for live in &pool.spec.borrow().lists {
+        for node in live.laggards(&members) {
+            problems.push(format!(
+                "{} discovery fails or lacks files on {}, so another node runs it",
+                live.source.mechanism(),
+                context.name_of(node)
+            ));
+        }
         if let Some(error) = &live.current().error {
             problems.push(format!("{} discovery fails, and keeps its last targets: {error}", live.source.mechanism()));
         }
@@ -46,26 +56,11 @@ pub(super) fn problems_of(context: &Context, key: &PoolKey, pool: &Pool) -> Vec<
 }
 
 fn loopback_problem(context: &Context, targets: &TargetSet, scrapers: &[NodeId]) -> Option<String> {
-    let meta = context.client.meta.views.current();
-    let hosts = scrapers.iter().filter_map(|node| host_of(&format!("http://{}", meta.nodes.get(node)?.grpc)));
-    if hosts.filter(|host| !is_loopback(host)).collect::<BTreeSet<_>>().len() < 2 {
+    if !spans_machines(context, scrapers) {
         return None;
     }
-    let mut active = targets.active.values();
-    let local =
-        active.find(|target| target.unix_socket.is_some() || host_of(&target.url).as_ref().is_some_and(is_loopback))?;
-    let instance = local.labels.get("instance");
-    Some(format!("target {instance} is a different one on each machine: give an address that all nodes reach"))
-}
-
-fn host_of(url: &str) -> Option<Host> {
-    Url::parse(url).ok()?.host().map(|host| host.to_owned())
-}
-
-fn is_loopback(host: &Host) -> bool {
-    match host {
-        Host::Domain(name) => name == "localhost",
-        Host::Ipv4(address) => address.is_loopback(),
-        Host::Ipv6(address) => address.is_loopback(),
-    }
+    let instance = targets.active.values().find(|target| is_on_loopback(target))?.labels.get("instance");
+    Some(format!(
+        "target {instance} is a different one on each machine: set every_node, or give an address that all nodes reach"
+    ))
 }

@@ -16,14 +16,14 @@ use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::context::Context;
-use super::members::{PoolKey, owner_of};
-use super::stored::LOOKBACK_MS;
+use super::members::PoolKey;
+use super::stored::{LOOKBACK_MS, selector_of};
 use super::target::Target;
 use super::ticks::Ticks;
 use super::writer::{TargetState, mark_stale};
 use crate::env::work::SpawnBoxed;
 use crate::error::Error;
-use crate::model::{TenantId, TimeRange};
+use crate::model::{Batch, TenantId, TimeRange};
 
 /// Another node may learn of a removal this much later, and scrape until then.
 const LIST_LAG: Duration = Duration::from_secs(2);
@@ -80,7 +80,10 @@ impl RemovedTargets {
         let (in_contact, scrapers) = (context.clock.monotonic().saturating_sub(since), context.members().scrapers(key));
         for (removed, attempt) in self.0.values_mut() {
             // If no node has the job any more, all that remember the target look at it.
-            let is_mine = owner_of(&removed.target, &scrapers).is_none_or(|owner| owner == context.me);
+            let is_mine = context
+                .members()
+                .owner_of(&removed.target, &scrapers, context.me)
+                .is_none_or(|owner| owner == context.me);
             let lead_ms = if is_mine { 0 } else { OWNER_LEAD_MS };
             let is_due = overdue_ms(removed, removed.silent_since_ms.load(Ordering::Relaxed)) >= lead_ms;
             if is_due && in_contact >= removed.wait && attempt.as_ref().is_none_or(AbortHandle::is_finished) {
@@ -103,7 +106,10 @@ impl Removed {
         let lag_ms = if self.state.is_some() { 0 } else { LIST_LAG.as_millis() as i64 };
         let silence = TimeRange::new(since_ms + lag_ms + 1, context.clock.latest_ms());
         let known = self.state.as_ref().map(|state| state.lock().unfindable_series.clone()).unwrap_or_default();
-        let mut silent = context.stored.silent_series(tenant, &self.target, silence).await?;
+        let mut silent = context
+            .stored
+            .silent_series(tenant, &self.target, selector_of(&self.target, &Batch::default())?, silence)
+            .await?;
         silent.extend(context.stored.silent_among(tenant, &known, silence).await?);
         // Read last, so that it shows a scrape that has made some series look alive.
         let last_up = context.stored.ticks(tenant, &self.target, silence).await?.pop_last();

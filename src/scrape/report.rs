@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::context::Context;
-use super::members::{PoolKey, owner_of};
+use super::members::PoolKey;
 use super::pool::Pool;
 use super::problems::problems_of;
 use crate::model::{LabelsBuilder, MetadataRow};
@@ -75,7 +75,7 @@ fn describe(context: &Context, (key, pool): (&PoolKey, &Pool), lists_active: boo
                     url: target.url.clone(),
                     interval_ms: target.interval.as_millis() as u64,
                     timeout_ms: target.timeout.as_millis() as u64,
-                    owner: owner_of(target, &scrapers).map(|node| node.0),
+                    owner: context.members().owner_of(target, &scrapers, context.me).map(|node| node.0),
                 }),
                 Ok(None) if lists_dropped && (max_dropped == 0 || described.dropped.len() < max_dropped) => {
                     described.dropped.push(discovered(labels));

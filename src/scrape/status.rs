@@ -129,6 +129,13 @@ impl Manager {
     fn informants(&self, tenant: &TenantId, request: &ReportRequest) -> BTreeMap<NodeId, Vec<String>> {
         let (members, mut informants) = (self.context.members(), BTreeMap::<NodeId, Vec<String>>::new());
         for key in self.keys(tenant) {
+            if self.pools.lock().get(&key).is_some_and(|pool| pool.job().node.is_some()) {
+                let announced = self.context.client.state.read().scrape_jobs.clone();
+                for (node, _) in announced.iter().filter(|(_, jobs)| jobs.digests.contains_key(&key.announced_name())) {
+                    informants.entry(*node).or_default().extend((!request.metadata).then(|| key.name.clone()));
+                }
+                continue;
+            }
             let scrapers = members.scrapers(&key);
             for node in scrapers.iter().filter(|_| request.active || request.metadata) {
                 informants.entry(*node).or_default();

@@ -1,11 +1,11 @@
 //! Reads back what any node has stored of a target.
 //!
-//! *Invariants:* a read sees every acknowledged write. A series counts as the target's if it has the target's labels
+//! *Invariants:* a read sees every acknowledged write. A series counts as the target's if it matches [`selector_of`]
 //! and its last sample is on the target's ticks.
 //!
 //! *Not here:* writing stale markers (`writer`, `removed`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -16,8 +16,10 @@ use super::target::Target;
 use super::ticks::Ticks;
 use crate::error::{Error, Kind};
 use crate::ingest::stored::StoredSamples;
-use crate::model::labels::series_hash;
-use crate::model::{Columns, Labels, METRIC_NAME, Matcher, SampleSelection, TenantId, TimeRange, is_stale};
+use crate::model::labels::{LabelIter, series_hash};
+use crate::model::{
+    Batch, Columns, Labels, METRIC_NAME, MatchOp, Matcher, SampleSelection, TenantId, TimeRange, is_stale,
+};
 use crate::promql::source::SelectRequest;
 use crate::query::stored::StoredReader;
 
@@ -62,10 +64,11 @@ impl StoredScrapes {
         &self,
         tenant: &TenantId,
         target: &Target,
+        matchers: Vec<Matcher>,
         silence: TimeRange,
     ) -> Result<Vec<(Labels, i64)>, Error> {
         let (ticks, mut silent) = (Ticks::of(target), Vec::new());
-        if target.labels.is_empty() {
+        if matchers.iter().all(|matcher| matcher.matches("")) {
             return Ok(silent);
         }
         let mut visit = |labels: &Labels, samples: &Columns| {
@@ -73,7 +76,7 @@ impl StoredScrapes {
             silent.extend(last.filter(|_| !is_named_like_a_rule(labels)).map(|t| (labels.clone(), t)));
         };
         let sight = SampleSelection::newest(TimeRange::new(silence.start - LOOKBACK_MS, silence.end));
-        let request = SelectRequest { matchers: matchers_of(target).collect(), sight };
+        let request = SelectRequest { matchers, sight };
         self.bounded(Box::pin(self.reader.visit(tenant, &request, &mut visit))).await?;
         Ok(silent)
     }
@@ -103,6 +106,27 @@ impl StoredScrapes {
         let timed_out = |_| Error::new(Kind::Unavailable, "read the stored series of a target: timed out");
         tokio::time::timeout(READ_TIMEOUT, in_turn).await.map_err(timed_out)?
     }
+}
+
+/// Selects the series of a target. `honor_labels` and relabelling replace its labels, so each may also have the values
+/// that it has in what the target has `exposed`.
+pub(super) fn selector_of(target: &Target, exposed: &Batch) -> Result<Vec<Matcher>, Error> {
+    let matcher = |(name, own): (&str, &str)| {
+        let value =
+            |row| LabelIter::over(exposed.labels_of(row)).find(|label| label.0 == name).map_or("", |label| label.1);
+        let others: BTreeSet<&str> = exposed.series.iter().map(value).filter(|value| *value != own).collect();
+        if others.is_empty() {
+            return Ok(Matcher::equal(name, own));
+        }
+        let pattern = Vec::from_iter(others.into_iter().chain([own]).map(regex_syntax::escape)).join("|");
+        Matcher::accepted(name, MatchOp::Regex, &pattern)
+            .map_err(|e| Error::new(Kind::Internal, format!("label {name}: {e}")))
+    };
+    // A series that has ended may have been the only one with its value.
+    let is_telling = |(name, _): &(&str, &str)| {
+        !target.honors_labels || matches!(*name, "job" | "instance") || (target.is_local && *name == "node")
+    };
+    target.labels.iter().filter(is_telling).map(matcher).collect()
 }
 
 fn matchers_of(target: &Target) -> impl Iterator<Item = Matcher> {

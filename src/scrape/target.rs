@@ -40,6 +40,9 @@ pub(crate) struct Target {
     pub convert_to_nhcb: bool,
     /// Where to connect instead of the URL's host.
     pub unix_socket: Option<PathBuf>,
+    /// No other node has this target.
+    pub is_local: bool,
+    pub honors_labels: bool,
 }
 
 impl Target {
@@ -63,6 +66,8 @@ impl Target {
             always_classic: flag(labels, job::ALWAYS_CLASSIC, job.config.always_scrape_classic_histograms)?,
             convert_to_nhcb: flag(labels, job::CONVERT_TO_NHCB, job.config.convert_classic_histograms_to_nhcb)?,
             unix_socket: Some(labels.get("__unix_socket__")).filter(|path| !path.is_empty()).map(PathBuf::from),
+            is_local: job.node.is_some(),
+            honors_labels: job.config.honor_labels,
         })
     }
 }
@@ -75,6 +80,9 @@ fn relabel(job: &Job, mut labels: LabelsBuilder) -> Option<Labels> {
     if labels.get("instance").is_empty() {
         let address = labels.get(ADDRESS_LABEL).to_owned();
         labels.set("instance", &address);
+    }
+    if let Some(node) = &job.node {
+        labels.set("node", node);
     }
     Some(labels.retain(|name| !name.starts_with("__meta_")).build())
 }

@@ -6,6 +6,7 @@
 //! *Not here:* the scrape itself (`scraper`), storing it (`writer`), who owns a target (`pool`).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 use super::context::Context;
 use super::job::Job;
 use super::metrics::Share;
-use super::scraper::{Fetch, Scraper};
+use super::scraper::{Fetch, FetchError, Scraped, Scraper};
 use super::stored::is_named_like_a_rule;
 use super::target::Target;
 use super::ticks::Ticks;
@@ -24,11 +25,23 @@ use crate::model::Labels;
 /// Two nodes may learn of a move this far apart. The new owner therefore also scrapes a tick that has just passed.
 const MOVE_SKEW_MS: i64 = 500;
 
+/// Rules wait for a target whose answers take at most this long, twice as long as its last one and a margin.
+const MAX_AWAITED_ANSWER: Duration = Duration::from_secs(5);
+const ANSWER_MARGIN: Duration = Duration::from_secs(1);
+
 /// How the targets of a pool are scraped.
 #[derive(Clone)]
 pub(super) struct Plan {
     pub job: Arc<Job>,
     pub fetch: Arc<dyn Fetch>,
+}
+
+impl Plan {
+    /// Whether the target answers this node, with whatever status.
+    pub(super) async fn reaches(&self, target: &Target) -> bool {
+        let answer = tokio::time::timeout(target.timeout, self.fetch.fetch(&self.job, target)).await;
+        !matches!(answer, Err(_) | Ok(Err(FetchError::Unanswered(_))))
+    }
 }
 
 pub(super) struct TargetTask {
@@ -81,9 +94,17 @@ impl TargetTask {
                 scraper.resend_metadata();
             }
             let running = Some(context.senders.expect_scrape(&job.tenant, tick));
-            let start =
-                Start { at: context.clock.monotonic(), is_near_move: (tick - moved_ms).abs() < skew_ms, running };
-            if let Some(scraped) = Box::pin(scraper.scrape(tick)).await {
+            let mut start = Start {
+                at: context.clock.monotonic(),
+                is_near_move: (tick - moved_ms).abs() < skew_ms,
+                is_stranded: context.signals.is_stranded.load(Ordering::Relaxed),
+                is_overdue: false,
+                running,
+            };
+            if let Some(scraped) = Box::pin(self.scrape(&mut scraper, &job, tick, &mut start)).await {
+                if !scraped.status.is_unanswered && !target.is_local && target.url.starts_with("http") {
+                    context.signals.answers.record(context.clock.monotonic());
+                }
                 state.lock().last_scrape = Some(scraped.status.clone());
                 let is_sent = writer.send(Box::new(Pending::new(context, target, scraped, start))).is_ok();
                 assert!(is_sent, "BUG: the writer of a target has ended before its scraper");
@@ -96,6 +117,25 @@ impl TargetTask {
             series.shrink_to_fit();
             state.lock().unfindable_series = series;
         }
+    }
+
+    /// Lets rules go on while the target hangs. Those of later slots wait again, for the write.
+    async fn scrape(&self, scraper: &mut Scraper, job: &Job, tick: i64, start: &mut Start) -> Option<Scraped> {
+        let patience = match &self.state.lock().last_scrape {
+            None => MAX_AWAITED_ANSWER,
+            Some(last) if last.error.is_none() && last.duration <= MAX_AWAITED_ANSWER => {
+                2 * last.duration + ANSWER_MARGIN
+            }
+            Some(_) => ANSWER_MARGIN,
+        };
+        let mut scrape = std::pin::pin!(scraper.scrape(tick));
+        if let Ok(scraped) = tokio::time::timeout(patience, &mut scrape).await {
+            return scraped;
+        }
+        (start.running, start.is_overdue) = (None, true);
+        let scraped = scrape.await;
+        start.running = Some(self.context.senders.expect_scrape(&job.tenant, self.context.clock.now_ms()));
+        scraped
     }
 
     /// Returns `tick` when it is due, or an earlier one if the clock was set back.

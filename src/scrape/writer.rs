@@ -7,8 +7,8 @@
 //! - A contested tick is written only if it has no `up`, or if that cannot be read.
 //! - A node that was out of contact may have an outdated list, so it does not revive a target that has ended meanwhile.
 //!   If nobody scraped the previous tick, the target may be about to end, and the scrape waits for the current list.
-//! - A failed scrape is written only if the node stayed in contact beyond it. Otherwise its own network may have
-//!   failed, and the stale markers would land in living series.
+//! - An unanswered scrape is written only if the node stayed in contact beyond it, or other targets answered. Otherwise
+//!   its own network may have failed, and the stale markers would land in living series.
 //! - After a tick that it has not written, the writer marks the stored series that the next scrape lacks.
 //!
 //! *Not here:* when to scrape (`target_task`), the markers of a removed target (`removed`).
@@ -22,19 +22,22 @@ use tokio::time::sleep;
 
 use super::context::Context;
 use super::lane::Combined;
+use super::members::homes_of;
 use super::metrics::Share;
+use super::refusals::{is_refusal, limit_of, store_up};
 use super::scraper::{Scraped, Status, stale_markers};
-use super::stored::LOOKBACK_MS;
+use super::stored::{LOOKBACK_MS, selector_of};
 use super::target::Target;
 use super::ticks::Ticks;
 use crate::alerting::replicated::liveness::PULSE_VALIDITY;
 use crate::alerting::ruler::running_scrapes::RunningScrape;
+use crate::env::CLOCK_TOLERANCE_MS;
 use crate::error::{Error, HasKind, Kind};
 use crate::ingest::outcome::{Reason, Rejections};
 use crate::ingest::{IngestError, Origin};
 use crate::model::labels::{LabelBounds, series_hash};
 use crate::model::time::HOUR_MS;
-use crate::model::{BatchBuilder, Labels, TenantId, TimeRange};
+use crate::model::{BatchBuilder, Labels, Matcher, TenantId, TimeRange};
 
 /// The memory of a node for scrapes that cannot be stored at once.
 const MAX_BUFFER_BYTES: i64 = 256 << 20;
@@ -51,6 +54,10 @@ const TURN_MS: i64 = 100;
 const LIST_RECOVERY: Duration = Duration::from_secs(10);
 /// A node that resumes from a pause is back in contact within this time, unless it is cut off too.
 const CONTACT_RECOVERY: Duration = Duration::from_secs(30);
+/// Stranded nodes have the same ticks. The first few in a target's order store theirs this far apart.
+const STRANDED_TURNS: (usize, Duration) = (4, Duration::from_secs(2));
+/// The time for rules to finish that did not wait for a slow scrape.
+const RULES_LEAD: Duration = Duration::from_secs(3);
 const READ_ATTEMPTS: u32 = 3;
 const NO_CONTACT: &str = "this node cannot reach a majority, and buffers its scrapes";
 
@@ -59,6 +66,8 @@ const NO_CONTACT: &str = "this node cannot reach a majority, and buffers its scr
 pub(super) struct TargetState {
     pub last_scrape: Option<Status>,
     pub write_error: Option<String>,
+    /// The limit that has refused samples of the last scrape.
+    pub limit: Option<String>,
     /// A batch was not written, so the next one must repeat the metadata.
     pub has_lost_batch: bool,
     /// Once the task has ended: its series that a read by the target's labels and ticks would miss.
@@ -74,6 +83,9 @@ pub(super) struct Start {
     pub at: Duration,
     /// The previous owner may not have known of the move yet.
     pub is_near_move: bool,
+    pub is_stranded: bool,
+    /// Rules have stopped waiting for the answer.
+    pub is_overdue: bool,
     /// Makes rules wait for the samples.
     pub running: Option<RunningScrape>,
 }
@@ -95,14 +107,15 @@ impl Pending {
     pub(super) fn new(context: &Context, target: &Target, scraped: Scraped, start: Start) -> Self {
         let is_doubtful = scraped.status.error.is_some() || start.is_near_move || context.contact_since().is_none();
         let grid_ms = WRITE_GRIDS_MS[usize::from(target.interval >= LONG_INTERVAL)];
-        let delay = match is_doubtful && !context.is_alone() {
+        let delay = match is_doubtful && !context.is_alone() && !target.is_local {
             // By then a loss of contact shows, and another node has stored its scrape.
             true => PULSE_VALIDITY + context.liveness.slack(),
             false => Duration::from_millis((-context.clock.now_ms()).rem_euclid(grid_ms).unsigned_abs()),
         };
         let bytes = Share::new(&context.metrics.buffer_bytes, scraped.batch.bytes());
-        let due = context.clock.monotonic() + delay;
-        Self { scraped, start, due, is_settled: false, awaits_list: false, _bytes: bytes }
+        let lead = if start.is_overdue && scraped.status.error.is_none() { RULES_LEAD } else { Duration::ZERO };
+        let due = context.clock.monotonic() + delay.max(lead);
+        Self { scraped, start, due, is_settled: target.is_local, awaits_list: false, _bytes: bytes }
     }
 
     fn tick(&self) -> i64 {
@@ -189,8 +202,9 @@ impl<'a> Writer<'a> {
         if let Some(delay) = self.queue.front().and_then(|oldest| oldest.due.checked_sub(context.clock.monotonic())) {
             sleep(delay).await;
         }
-        let contact_since = context.contact_since().ok_or(NO_CONTACT)?;
+        let contact_since = self.contact_since()?;
         if self.queue.front().is_some_and(|oldest| !oldest.is_settled) {
+            self.await_turn(contact_since).await;
             self.settle(contact_since).await;
             return Ok(());
         }
@@ -209,14 +223,37 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Nobody contests a local target, so even a node without the role `rule` may write it.
+    fn contact_since(&self) -> Result<Duration, &'static str> {
+        self.context.contact_since().or(self.target.is_local.then_some(Duration::ZERO)).ok_or(NO_CONTACT)
+    }
+
+    async fn await_turn(&mut self, contact_since: Duration) {
+        if !self.queue.iter().any(|pending| pending.start.is_stranded) {
+            return;
+        }
+        let (context, clock) = (self.context, &self.context.clock);
+        let nodes = context.client.state.read().scrape_jobs.keys().copied().collect();
+        let turn = homes_of(self.target, nodes).take(STRANDED_TURNS.0).take_while(|node| *node != context.me).count();
+        sleep((contact_since + turn as u32 * STRANDED_TURNS.1).saturating_sub(clock.monotonic())).await;
+        // A node that started alone had only its own clock.
+        let began_ms = |start: &Start| clock.now_ms() - clock.monotonic().saturating_sub(start.at).as_millis() as i64;
+        let (count, tolerance_ms) = (self.queue.len(), CLOCK_TOLERANCE_MS + self.target.timeout.as_millis() as i64);
+        self.queue.retain(|pending| {
+            !pending.start.is_stranded || (began_ms(&pending.start) - pending.tick()).abs() <= tolerance_ms
+        });
+        (self.queue.len()..count).for_each(|_| self.count_loss());
+    }
+
     /// Returns `false` if the scrape is refused for good, and an error if it should wait.
     async fn store(&mut self, scraped: &mut Scraped) -> Result<bool, String> {
         let (context, tenant, lane) = (self.context, self.tenant, self.context.lane_of(self.tenant));
-        if !self.was_refused {
+        if !self.was_refused && !self.target.is_local {
             let write = |rows| Box::pin(store_combined(context, tenant, rows));
             match lane.combine((&scraped.batch, scraped.bounds), write).await {
                 Combined::Stored => {
-                    self.state.lock().write_error = None;
+                    let mut state = self.state.lock();
+                    (state.write_error, state.limit) = (None, None);
                     return Ok(true);
                 }
                 Combined::Failed(reason) => return Err(reason),
@@ -224,10 +261,17 @@ impl<'a> Writer<'a> {
             }
         }
         let _permit = lane.permits.acquire().await;
-        context.contact_since().ok_or(NO_CONTACT)?;
+        self.contact_since()?;
         let result =
             Box::pin(context.ingest.store_from(Origin::Scrape, tenant, (&mut scraped.batch, scraped.bounds))).await;
         self.was_refused = result.as_ref().map_or_else(is_refusal, |outcome| outcome.rejected.total() > 0);
+        let limit = limit_of(&result);
+        if limit.is_some() {
+            Box::pin(store_up(context, tenant, self.target, &scraped.status)).await?;
+        }
+        if !result.as_ref().is_err_and(|e| self.is_worth_a_retry(e)) {
+            self.state.lock().limit = limit;
+        }
         match &result {
             Ok(outcome) => self.record(&outcome.rejected),
             Err(e) if self.is_worth_a_retry(e) => return Err(e.to_string()),
@@ -268,7 +312,9 @@ impl<'a> Writer<'a> {
                 return true;
             }
             pending.is_settled = true;
-            let is_own_failure = pending.scraped.status.error.is_some() && lost_contact(pending);
+            let is_own_failure = pending.scraped.status.is_unanswered
+                && lost_contact(pending)
+                && !self.context.signals.answers.surround(pending.start.at, self.target.interval);
             let last_stored = stored.range(..pending.tick()).next_back();
             let has_ended = last_stored.is_some_and(|(_, is_marker)| *is_marker);
             let previous_tick = own_tick.max(last_stored.map(|(tick, _)| *tick));
@@ -320,8 +366,9 @@ impl<'a> Writer<'a> {
             return;
         }
         let present: HashSet<u64> = written.scraped.batch.series.iter().map(|row| row.hash).collect();
+        let selector = selector_of(self.target, &written.scraped.batch);
         drop(written);
-        self.handover_attempts = match Box::pin(self.mark_ended(tick, &present)).await {
+        self.handover_attempts = match Box::pin(async { self.mark_ended(tick, selector?, &present).await }).await {
             Ok(()) => 0,
             Err(error) => {
                 tracing::debug!(%error, "cannot mark the series that ended while a target moved");
@@ -331,22 +378,19 @@ impl<'a> Writer<'a> {
     }
 
     /// Marks the series of earlier scrapes whose hashes are not `present` at `tick`.
-    async fn mark_ended(&self, tick: i64, present: &HashSet<u64>) -> Result<(), Error> {
+    async fn mark_ended(&self, tick: i64, selector: Vec<Matcher>, present: &HashSet<u64>) -> Result<(), Error> {
         let (context, tenant, target) = (self.context, self.tenant, self.target);
         // For a new target, one series shows that there is nothing to read.
         if context.stored.ticks(tenant, target, TimeRange::new(tick - LOOKBACK_MS, tick - 1)).await?.is_empty() {
             return Ok(());
         }
-        let mut ended =
-            context.stored.silent_series(tenant, target, TimeRange::new(tick, context.clock.latest_ms())).await?;
+        let mut ended = context
+            .stored
+            .silent_series(tenant, target, selector, TimeRange::new(tick, context.clock.latest_ms()))
+            .await?;
         ended.retain(|(labels, _)| !present.contains(&series_hash(tenant.as_str(), labels.canonical())));
         mark_stale(context, tenant, ended, tick).await
     }
-}
-
-/// Whether the cause may lie in the batch.
-fn is_refusal(error: &IngestError) -> bool {
-    matches!(error, IngestError::RateLimited { .. }) || error.kind() == Kind::Invalid
 }
 
 async fn store_combined(context: &Context, tenant: &TenantId, mut rows: BatchBuilder) -> Combined {
@@ -372,6 +416,7 @@ pub(super) async fn mark_stale(
     }
     let series: Vec<Labels> = silent.into_iter().map(|(labels, _)| labels).collect();
     let mut batch = stale_markers(tenant, &series, t);
-    let outcome = Box::pin(context.ingest.store_from(Origin::Scrape, tenant, (&mut batch, LabelBounds::UNKNOWN))).await;
+    let outcome =
+        Box::pin(context.ingest.store_from(Origin::TargetState, tenant, (&mut batch, LabelBounds::UNKNOWN))).await;
     outcome.map(drop).map_err(|e| Error::new(e.kind(), e.to_string()))
 }

@@ -105,3 +105,25 @@ async fn an_absent_file_fails_a_reload_only_if_its_rules_are_in_force() {
     expect_groups(&node, json!([["file", 60], ["file", 60], ["api", 60]])).await;
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rule_whose_range_a_limit_shortens_says_so_and_still_fires() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with(dir.path(), &[("limits.max_query_lookback", "1h")], &[]).await;
+    node.set_rule_group(
+        "anonymous",
+        "{name: g, interval: 1s, rules: [{alert: A, expr: 'absent_over_time(a[1h] offset 1h)'}]}",
+    )
+    .await;
+    let mut rule = Value::Null;
+    for _ in 0..600 {
+        rule = node.api_get("rules", &[]).await.json()["data"]["groups"][0]["rules"][0].take();
+        if rule["state"] == "firing" {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    let error = "the rule reads 2h, but sees only 1h: raise limits.max_query_lookback";
+    assert_eq!(json!([rule["state"], rule["lastError"]]), json!(["firing", error]));
+    node.stop().await;
+}

@@ -422,6 +422,24 @@ async fn rule_backfill_is_idempotent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_flush_on_request_leaves_in_the_cache_what_rules_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let s3 = S3::start(&dir.path().join("s3")).await;
+    let setup = Setup::new(dir.path()).flag("bucket", &format!("s3://{}/history", s3.bucket));
+    let node = s3.env().into_iter().fold(setup, |setup, (name, value)| setup.env(name, &value)).start().await;
+    let row = (vec![("__name__", "recent".to_owned())], vec![(now_ms(), 1.0)]);
+    assert_eq!(send(&node.api, encode(&[row])).await.unwrap().0, 204);
+    let file = dir.path().join("team.yml");
+    std::fs::write(&file, "groups: [{name: g, interval: 1d, rules: [{alert: A, expr: recent == 1}]}]").unwrap();
+    assert_eq!(rules_command(&node.api.url, "sync", &file).1, Some(0));
+    node.api.flush().await;
+    s3.set_behaviour(S3Behaviour::Hangs);
+    assert_eq!(node.api.instant("recent == 1", now_ms()).await.unwrap()[0]["value"][1], "1");
+    s3.set_behaviour(S3Behaviour::Healthy);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_the_rules_that_need_an_unavailable_bucket_fail() {
     let dir = tempfile::tempdir().unwrap();
     let s3 = S3::start(&dir.path().join("s3")).await;

@@ -16,6 +16,10 @@ scenarios! {
     alertmanager_tests {
         groups_wait_mute_repeat_and_resolve_as_upstreams
         an_alert_that_ends_while_muted_is_resolved_and_pages_when_it_returns
+        an_acknowledgement_ends_with_its_alert
+        a_lapsed_alert_inhibits_only_lapsed_ones
+        the_alert_of_a_node_without_a_majority_is_resolved_after_its_restart
+        clock_steps_repeat_nothing_and_hold_nothing_back
         a_rejected_group_is_reported_although_others_succeed_and_is_sent_after_a_repair
         a_hanging_integration_delays_no_other_and_hears_the_news_afterwards
         a_node_that_cannot_reach_the_receiver_lets_the_next_one_send
@@ -55,6 +59,9 @@ scenarios! {
     scrape_tests {
         targets_leave_a_dead_node_and_return_to_it
         a_drain_and_a_stop_miss_no_scrape
+        a_blind_node_reports_its_targets_and_lends_them_out_until_it_reaches_them
+        the_last_node_scrapes_all_targets_after_its_restart_and_keeps_their_failures
+        series_that_replace_a_label_of_their_target_go_stale_across_a_move
         a_minority_adds_only_the_ticks_that_the_majority_lacks_and_none_of_its_failures
         without_any_majority_scrapes_wait_until_the_buffer_is_full
         a_paused_node_stores_no_late_value

@@ -47,6 +47,7 @@ const CLOSED = { rule: null, state: null, value: null, alert: null, instances: n
 
 const StoryPanel = lazy(async () => (await import('./story.js')).StoryPanel);
 const Received = lazy(async () => (await import('../alertmanager/received.js')).Received);
+const ReceivedGroups = lazy(async () => (await import('../alertmanager/received.js')).ReceivedGroups);
 
 /** The unfolded sections. */
 function shownSections() {
@@ -331,6 +332,8 @@ export function Screen() {
   if (!session.value?.alertmanager) return h(OfRules, null);
   return h(Fragment, null,
     h('div', null,
-      h(Views, { screen: 'alerts', options: [['rules', 'By rule'], ['received', 'In the Alertmanager']] })),
-    h(param('view') === 'received' ? Received : OfRules, {}));
+      h(Views, {
+        screen: 'alerts', options: [['rules', 'By rule'], ['received', 'In the Alertmanager'], ['groups', 'Groups']],
+      })),
+    h(param('view') === 'received' ? Received : param('view') === 'groups' ? ReceivedGroups : OfRules, {}));
 }

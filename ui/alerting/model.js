@@ -72,6 +72,7 @@ import { secondsOf } from '../core/time.js';
  * @property {string | null} resolvedAt
  * @property {Delivery[]} [deliveries] the last attempts, per Alertmanager
  * @property {number} [muted]
+ * @property {import('../alertmanager/model.js').Outcomes} [outcomes]
  */
 
 /** @typedef {{total: number, commonLabels: Labels, alerts: Alert[]}} Instances */

@@ -57,12 +57,19 @@ export function ExploreButton({ rule, alerts = [] }) {
   return h(Button, { icon: 'explore', href: link }, 'Explore');
 }
 
-/** Opens the form of a silence, as does the key `s`. @param {{match: string[]}} props */
-export function SilenceButton({ match }) {
+/**
+ * Opens the form of a silence, as does the key `s`.
+ * @param {{match: string[], fires?: boolean}} props an alert that fires in the built-in Alertmanager can be acknowledged
+ */
+export function SilenceButton({ match, fires }) {
   const link = useSilenceLink(match);
   const run = () => (webLink(link) ? location.assign(link) : navigate(link));
   useKeys([{ key: 's', help: 'Silence the alert', run }]);
-  return h(Button, { kind: 'primary', icon: 'silenced', href: link }, 'Silence');
+  const acknowledgement = href('silences', { new: true, match, until: 'resolved', for: '1d', why: 'I am on it' });
+  return [
+    h(Button, { kind: 'primary', icon: 'silenced', href: link }, 'Silence'),
+    fires && h(Button, { href: acknowledgement }, 'Acknowledge'),
+  ];
 }
 
 /** @param {{rows: {time: string, tone: string, text: string}[]}} props */

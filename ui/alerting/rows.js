@@ -6,6 +6,7 @@
  */
 
 import { Fragment, h } from '../vendor/libs.js';
+import { receiverNotes, withCommas } from '../alertmanager/outcomes.js';
 import { call, MAX_ROWS, useLoad } from '../core/api.js';
 import { formatDuration, formatNumber, formatValue, parseValue } from '../core/format.js';
 import { findThreshold } from '../core/meaning.js';
@@ -36,6 +37,7 @@ import { fixedLabels, hostOf, sinceOf, sourceKey, sourceLabels, summaryOf, value
  * @property {import('./model.js').Labels} annotations
  * @property {import('./model.js').Delivery[]} [deliveries]
  * @property {number} [muted]
+ * @property {import('../alertmanager/model.js').Outcomes} [outcomes]
  */
 
 const COLUMNS = 6;
@@ -88,20 +90,26 @@ function mutedMark({ muted }, total = 1) {
 
 /** @param {Alert} alert */
 function marks(alert) {
-  const failure = alert.deliveries?.find(({ error }) => error);
-  return [mutedMark(alert), failure && [h(Sign, { level: 'critical' }, `Not sent to ${hostOf(failure)}`), ' ']];
+  const failing = [
+    ...alert.deliveries?.filter(({ error }) => error).map(hostOf).slice(0, 1) ?? [],
+    ...Object.entries(alert.outcomes ?? {}).filter(([, { failed }]) => failed > 0).map(([receiver]) => receiver),
+  ];
+  return [mutedMark(alert), failing.length > 0 && [h(Sign, { level: 'critical' }, `Not sent to ${failing.join(', ')}`), ' ']];
 }
 
 /** @param {AlertGroup} group */
-function Notified({ rule, state, activeAt, alerts: { firing }, deliveries = [] }) {
+function Notified({ rule, state, activeAt, alerts: { firing }, deliveries = [], outcomes }) {
   if (state === 'pending') return h('span', { class: 'muted' }, `fires ${firesIn(activeAt, rule)}`);
-  if (deliveries.length === 0) return h('span', { class: 'muted' }, 'none recorded');
-  return h(Fragment, null, h('span', { class: 'narrow' }, 'sent to '), deliveries.map((delivery, index) => {
+  // That the built-in Alertmanager took an alert says nothing of its receivers.
+  const hosts = deliveries.filter(({ alertmanager, error }) => error || alertmanager !== 'built-in').map((delivery) => {
     const { alertmanager, error, alerts, failed } = delivery;
-    return [index > 0 && ', ', h('span', { class: classes(error && 'critical'), title: error ?? alertmanager },
+    return h('span', { class: classes(error && 'critical'), title: error ?? alertmanager },
       h('span', { class: 'host cut' }, hostOf(delivery)),
-      error ? ` (${formatNumber(failed)} failed)` : alerts < firing && ` (${formatNumber(alerts)} recorded)`)];
-  }));
+      error ? ` (${formatNumber(failed)} failed)` : alerts < firing && ` (${formatNumber(alerts)} recorded)`);
+  });
+  const notes = [...receiverNotes(outcomes), ...hosts];
+  if (notes.length === 0) return h('span', { class: 'muted' }, 'none recorded');
+  return h(Fragment, null, h('span', { class: 'narrow' }, 'sent to '), withCommas(notes));
 }
 
 /** @param {{alert: Alert, unit?: import('../core/format.js').Unit}} props */
@@ -136,8 +144,10 @@ function InstanceRows({ group: { rule, state, value }, filter }) {
       h('td', null),
       h('td', null, h(RowLink, { href: link }, Object.keys(labels).length > 0 ? h(LabelChips, { labels }) : rule.name),
         marks(alert)),
-      h('td', { class: 'num' }, h(Value, { alert, unit })),
-      h('td', { class: 'wide muted', colSpan: COLUMNS - 3 }, h(Since, alert), extremes(alert)));
+      h('td', { class: 'num' }, h('span', { class: 'narrow' }, h(Value, { alert, unit }))),
+      h('td', { class: 'wide muted', colSpan: COLUMNS - 4 },
+        'value ', h('b', null, h(Value, { alert, unit })), ', ', h(Since, alert), extremes(alert)),
+      h('td', { class: 'wide' }, withCommas(receiverNotes(alert.outcomes))));
   });
   const pager = {
     name: 'instances', size: INSTANCES_PER_PAGE, total: data?.total ?? 0, label: `alerts of ${rule.name}`,
@@ -288,7 +298,7 @@ export function OtherAlert({ fingerprint, labels: { alertname: name = 'Without a
       link: href('alerts', { view: 'received', alert: fingerprint }),
     }),
     h('td', { class: 'wide', colSpan: 2 }, h(LabelChips, { labels })), h('td', { class: 'wide num' }, age),
-    h('td', { class: 'wide' })));
+    h('td', { class: 'wide' }, withCommas(receiverNotes(alert.outcomes)))));
 }
 
 /** A rule whose alerts are unknown. @param {{rule: Rule}} props */

@@ -154,7 +154,7 @@ function Actions(story) {
     : { ...commonLabels, alertname: rule.name };
   const link = webLink(runbookOf(alerts.at(0)?.annotations ?? {}));
   return h('div', { class: 'bar actions' },
-    h(SilenceButton, { match: matchersOfLabels(labels) }),
+    h(SilenceButton, { match: matchersOfLabels(labels), fires: !!delivery?.alert && alerts.at(0)?.state === 'firing' }),
     h(ExploreButton, { rule, alerts }),
     link && h(Button, { href: link }, 'Runbook'),
     h(CopyButton, { kind: 'bare', label: 'Copy as text', text: () => toTicket(story) }));

@@ -3,13 +3,14 @@
 import { h, useLayoutEffect, useRef, useState } from '../vendor/libs.js';
 import { call, request, session, useLoad } from '../core/api.js';
 import { formatCount } from '../core/format.js';
+import { withoutLabels } from '../core/promql.js';
 import { href, navigate, now, param, params, preference, zone } from '../core/state.js';
 import { formatMoment, parseTime, secondsOf, toEditable, toRfc3339 } from '../core/time.js';
 import { hasRole, useAction } from '../parts/actions.js';
 import { Failure, loaded, Notice, Pager } from '../parts/content.js';
-import { Button, Form, Segments, TextField } from '../parts/controls.js';
+import { Button, Checkbox, Form, Segments, TextField } from '../parts/controls.js';
 import { Card } from '../parts/figures.js';
-import { matchersOfSilence, parseEnd, readMatchers, toFilter } from './model.js';
+import { isAcknowledgement, matchersOfSilence, parseEnd, readMatchers, toFilter } from './model.js';
 import { alertTable } from './parts.js';
 
 /** @typedef {import('./model.js').Silence} Silence */
@@ -75,6 +76,7 @@ function readTexts(texts) {
 export function SilenceForm({ silence }) {
   const [initial] = useState(() => initialTexts(silence));
   const [texts, setTexts] = useState(initial);
+  const [acknowledges, setAcknowledges] = useState(isAcknowledgement(silence ?? { annotations: { until: param('until') } }));
   const [wasSubmitted, setSubmitted] = useState(false);
   const saving = useAction('Save the silence');
   const card = useRef(/** @type {HTMLElement | null} */ (null));
@@ -91,8 +93,10 @@ export function SilenceForm({ silence }) {
     const read = readTexts(texts);
     if (Object.values(read.errors).some(Boolean)) return;
     lastAuthor.value = texts.author;
+    const annotations = acknowledges ? { ...silence?.annotations, until: 'resolved' }
+      : silence && isAcknowledgement(silence) ? withoutLabels(silence.annotations ?? {}, { until: '' }) : silence?.annotations;
     saving.run((options) => saveSilence({
-      id: silence?.id, annotations: silence?.annotations, createdBy: texts.author, comment: texts.comment,
+      id: silence?.id, annotations, createdBy: texts.author, comment: texts.comment,
       matchers: matchers.map(({ name, op, value }) =>
         ({ name, value, isRegex: op[1] === '~', isEqual: op[0] === '=' })),
       // Another start, even by the milliseconds that the field lacks, would replace the silence.
@@ -112,6 +116,7 @@ export function SilenceForm({ silence }) {
           onChange: (text) => setTexts({ ...texts, end: text }),
         }),
         !errors.end && h('span', { class: 'muted' }, `Ends ${formatMoment(end, zone.value)}`)),
+      h(Checkbox, { label: 'End earlier, with the alerts that fire now', checked: acknowledges, onChange: setAcknowledges }),
       saving.error && h(Failure, { error: saving.error }),
       h('div', { class: 'bar' },
         h(Button, { kind: 'primary', submit: true, disabled: saving.busy || !hasRole('write') }, 'Save the silence'),

@@ -8,7 +8,10 @@ import { parseDuration, parseTime, secondsOf } from '../core/time.js';
  * @typedef {import('../core/promql.js').Matcher} Matcher
  * @typedef {{fingerprint: string, labels: Labels, annotations: Labels, startsAt: string, endsAt: string,
  *   generatorURL?: string, receivers: {name: string}[], status: {state: 'active' | 'suppressed' | 'resolved',
- *   silencedBy: string[], inhibitedBy: string[]}}} Alert
+ *   silencedBy: string[], inhibitedBy: string[]}, outcomes?: Outcomes}} Alert
+ * @typedef {Record<string, {alerts: number, sent: number, failed: number, muted: number, discarded: number,
+ *   error: string | null}>} Outcomes by receiver
+ * @typedef {{route: string, receiver: string, labels: Labels, total: number, outcomes: Outcomes, alerts: Alert[]}} Group
  * @typedef {{total: number, counts: Record<string, number>, alerts: Alert[]}} Alerts
  * @typedef {{id: string, status: {state: 'active' | 'pending' | 'expired'}, startsAt: string, endsAt: string,
  *   matchers: {name: string, value: string, isRegex: boolean, isEqual: boolean}[], createdBy: string, comment: string,
@@ -31,6 +34,11 @@ import { parseDuration, parseTime, secondsOf } from '../core/time.js';
 /** `slack`, or `slack 2` for a receiver's second. @param {Integration} integration */
 export function integrationName({ name, index }) {
   return index > 0 ? `${name} ${index + 1}` : name;
+}
+
+/** Whether a silence ends with its alerts. @param {Pick<Silence, 'annotations'>} silence */
+export function isAcknowledgement({ annotations }) {
+  return annotations?.until === 'resolved';
 }
 
 /** Matchers as the URL holds them. @param {Labels} labels */

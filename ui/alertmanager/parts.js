@@ -1,6 +1,7 @@
 /** The parts that the Alertmanager's screens share. */
 
 import { Fragment, h } from '../vendor/libs.js';
+import { summaryOf } from '../alerting/model.js';
 import { formatDuration, formatNumber } from '../core/format.js';
 import { formatLabels } from '../core/promql.js';
 import { href, param, params, setParams } from '../core/state.js';
@@ -8,7 +9,8 @@ import { secondsOf } from '../core/time.js';
 import { Age, LabelChips, Notice, RowLink, severityLevel, Sign, table, When } from '../parts/content.js';
 import { MatcherField } from '../parts/controls.js';
 import { Choice, chosen, matchers, offset, PAGE_SIZE } from '../parts/params.js';
-import { toFilter } from './model.js';
+import { matchersOfLabels, toFilter } from './model.js';
+import { receiverNotes } from './outcomes.js';
 
 /** @typedef {import('./model.js').Alert} Alert */
 /** @typedef {import('../parts/params.js').Options} Options */
@@ -62,19 +64,43 @@ function stateSign({ labels, status: { state, silencedBy, inhibitedBy } }) {
   return inhibitedBy.length > 0 ? h(Sign, { level: 'inhibited' }, 'Inhibited') : h(Sign, { level: 'pending' }, 'Muted');
 }
 
+/** @param {Pick<Alert, 'receivers' | 'outcomes'>} alert */
+function routedTo({ receivers, outcomes }) {
+  const notes = receiverNotes(outcomes);
+  return (notes.length > 0 ? notes : receivers.map(({ name }) => name)).map((note) => h('div', null, note));
+}
+
+/** @param {import('./model.js').Group[]} rows */
+export function groupTable(rows) {
+  const describe = (/** @type {import('./model.js').Group} */ { receiver, labels, alerts, total }) => [
+    h(RowLink, { href: href('alerts', { view: 'received', receiver, state: param('state'), match: matchersOfLabels(labels) }) },
+      Object.keys(labels).length > 0 ? h(LabelChips, { labels }) : 'All alerts of the route'),
+    [...new Set(alerts.map((alert) => summaryOf(alert.annotations) || formatLabels(alert.labels)))]
+      .map((summary) => h('div', { class: 'muted' }, summary)),
+    total > alerts.length && h('div', { class: 'muted' }, `and ${formatNumber(total - alerts.length)} more`),
+  ];
+  return table({
+    label: 'Groups', rows, rowKey: ({ route, labels }) => route + formatLabels(labels),
+    columns: [
+      { title: 'Group', cell: describe }, { title: 'Alerts', numeric: true, cell: ({ total }) => formatNumber(total) },
+      { title: 'Routed to', cell: ({ receiver: name, outcomes }) => routedTo({ receivers: [{ name }], outcomes }) },
+    ],
+  });
+}
+
 /** @param {string} label @param {Alert[]} rows @param {(alert: Alert) => string} [linkOf] */
 export function alertTable(label, rows, linkOf) {
   const describe = (/** @type {Alert} */ alert) => {
     const { alertname = 'Without a name', ...labels } = alert.labels;
     return [h('div', null, linkOf ? h(RowLink, { href: linkOf(alert) }, alertname) : h('b', null, alertname)),
-      h(LabelChips, { labels })];
+      h('div', { class: 'muted' }, summaryOf(alert.annotations)), h(LabelChips, { labels })];
   };
   return h('div', { class: 'stated' }, table({
     label, rows, rowKey: ({ fingerprint }) => fingerprint,
     isSelected: ({ fingerprint }) => fingerprint === param('alert'),
     columns: [
       { title: 'State', cell: stateSign }, { title: 'Alert', cell: describe },
-      { title: 'Routed to', wide: true, cell: ({ receivers }) => receivers.map(({ name }) => h('div', null, name)) },
+      { title: 'Routed to', wide: true, cell: routedTo },
       { title: 'Age', wide: true, numeric: true, cell: ({ startsAt }) => h(Age, { time: secondsOf(startsAt) }) },
     ],
   }));

@@ -11,7 +11,7 @@ import { Button, classes, CopyButton } from '../parts/controls.js';
 import { Pages } from '../parts/params.js';
 import { Groups, verdictLines, Verdicts } from './delivery.js';
 import { matchersOfLabels } from './model.js';
-import { alertTable, Filters, selection, when } from './parts.js';
+import { alertTable, Filters, groupTable, selection, when } from './parts.js';
 
 /** @type {import('../parts/params.js').Options} */
 const STATES = [['', 'Firing'], ['active', 'Not muted'], ['suppressed', 'Muted'], ['resolved', 'Ended']];
@@ -26,10 +26,11 @@ function AlertPanel({ fingerprint }) {
     const { labels, annotations, startsAt, endsAt, generatorURL } = story.alert;
     const status = story.alert.status.state === 'resolved' ? ['Fired from ', when(startsAt), ' to ', when(endsAt)]
       : h(Sign, { level: severityLevel(labels.severity) }, h('span', null, 'Firing since ', when(startsAt)));
+    const fires = story.alert.status.state !== 'resolved';
     const source = webLink(generatorURL);
     const text = () => [formatLabels(labels), ...verdictLines(story), location.href].join('\n');
     return h(Panel, { title: labels.alertname ?? 'Without a name', status, onClose },
-      h('div', { class: 'bar actions' }, h(SilenceButton, { match: matchersOfLabels(labels) }),
+      h('div', { class: 'bar actions' }, h(SilenceButton, { match: matchersOfLabels(labels), fires }),
         source && h(Button, { icon: 'explore', href: source }, 'Source'),
         h(CopyButton, { kind: 'bare', label: 'Copy as text', text })),
       h(Verdicts, story), h(Groups, story), h(LabelsAndAnnotations, { labels, annotations }));
@@ -55,4 +56,14 @@ export function Received() {
       match.length > 0 && h(Button, { icon: 'silenced', href: href('silences', { new: true, match }) }, 'Silence…')),
     h('div', { class: classes(fingerprint && 'split') }, h('div', { class: 'stack received' }, list),
       fingerprint && h(AlertPanel, { fingerprint, key: fingerprint })));
+}
+
+export function ReceivedGroups() {
+  const { inputs, query } = selection(STATES);
+  /** @type {import('../core/api.js').Load<import('./model.js').Alerts & {groups: import('./model.js').Group[]}>} */
+  const load = useLoad((signal) => call('alertmanager/alerts', { ...query(), grouped: 'true' }, { signal }),
+    [inputs], { live: 'poll', delayMs: 250 });
+  return h(Fragment, null, h(Filters, { label: 'Filter alerts', states: STATES, counts: load.data?.counts }),
+    loaded(load, ({ groups, total }) => h('div', { class: 'card clipped' },
+      total > 0 ? groupTable(groups) : h(Empty, { title: 'No group to show' }), h(Pages, { total }))));
 }

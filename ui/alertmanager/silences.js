@@ -12,7 +12,7 @@ import { Facts, Inspector } from '../parts/figures.js';
 import { Pages } from '../parts/params.js';
 import { BuiltInIsOff, ExternalNotice } from './external.js';
 import { saveSilence, SilenceForm } from './form.js';
-import { matchersOfSilence } from './model.js';
+import { isAcknowledgement, matchersOfSilence } from './model.js';
 import { chips, Filters, selection, when } from './parts.js';
 
 /** @typedef {import('./model.js').Silence & {alerts: number}} Silence */
@@ -79,7 +79,8 @@ function Opened({ id, onChange }) {
     /** @type {[string, import('../parts/controls.js').Children][]} */
     const facts = [
       ['State', stateSign(silence)], ['Author', silence.createdBy], ['Start', when(silence.startsAt)],
-      ['End', when(silence.endsAt)], ['Matches', alerts], ['Id', id],
+      ['End', [when(silence.endsAt), isAcknowledgement(silence) && ', or with its alerts']],
+      ['Matches', alerts], ['Id', id],
     ];
     return [h('p', null, silence.comment), chips(match), h(Facts, { facts }),
       h(Actions, { silence, onChange: reload })];

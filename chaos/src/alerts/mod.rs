@@ -12,7 +12,7 @@
 //!
 //! *Invariants:* faults last until the alerts have arrived or are overdue, so healing never helps an alert through.
 //!
-//! *Not here:* acknowledged samples (`crate::run`). The profile in `built_in` has faults and a judge of its own.
+//! *Not here:* acknowledged samples (`crate::run`). `built_in` and `paging` have faults and judges of their own.
 
 pub mod built_in;
 mod faults;
@@ -20,6 +20,7 @@ mod gateway;
 mod groups;
 mod judge;
 mod observations;
+pub mod paging;
 mod profile;
 mod receiver;
 mod recorded;

@@ -101,6 +101,8 @@ pub struct Notifier {
     local: Option<LocalService>,
     reconfigured: Notify,
     rule_files: OnceLock<RuleFiles>,
+    /// The tenants and scrape jobs whose samples a limit refuses on this node, each with that limit.
+    pub(crate) limited_jobs: Mutex<Vec<(TenantId, String, String)>>,
     parse: ParseOptions,
 }
 
@@ -131,6 +133,7 @@ impl Notifier {
             local,
             reconfigured: Notify::new(),
             rule_files: OnceLock::new(),
+            limited_jobs: Mutex::default(),
             parse: parse_options(config.query.features),
         })
     }
@@ -213,6 +216,12 @@ impl Notifier {
             let settings = self.settings();
             let rejection = self.rule_files.get().and_then(RuleFiles::rejection);
             let mut problems = Vec::from_iter(rejection.map(|why| settings.problems.rejected_files(&why)));
+            problems.extend(
+                self.limited_jobs
+                    .lock()
+                    .iter()
+                    .map(|(tenant, job, limit)| settings.problems.limited_job(tenant, job, limit)),
+            );
             if let Some(service) = self.built_in() {
                 problems.extend(service.file_rejection().map(|why| settings.problems.rejected_alertmanager_file(&why)));
                 let failing = service.failures.current(service.now_ms());

@@ -89,6 +89,13 @@ impl ProblemSettings {
         self.problem(&self.operator, &labels, "A node cannot use an Alertmanager configuration. Correct it.", reason)
     }
 
+    pub(super) fn limited_job(&self, tenant: &TenantId, job: &str, limit: &str) -> Problem {
+        let labels =
+            [(ALERT_NAME, "MetrolithScrapeLimited"), ("node", &self.node), ("tenant", tenant.as_str()), ("job", job)];
+        let description = format!("The limit is {limit}. The page Targets has the details.");
+        self.problem(tenant, &labels, "Scraped samples are refused. Raise the limit, or drop series.", &description)
+    }
+
     pub(super) fn failing_receiver(&self, name: &IntegrationName) -> Problem {
         self.receiver_problem("MetrolithReceiverFailing", name, "Notifications do not reach a receiver.")
     }
@@ -186,7 +193,8 @@ impl GroupProgress {
         if self.skips >= MIN_SKIPS && self.last_skip - self.first_skip >= hold_ms {
             return problem(skipping, Duration::ZERO);
         }
-        let age_ms = now - group.position.map_or(self.first_seen, |position| position.slot);
+        // A group may also be ahead, of a clock that was set back.
+        let age_ms = (now - group.position.map_or(self.first_seen, |position| position.slot)).abs();
         if age_ms > 2 * interval_ms + SENDER_WAIT_MS {
             return problem(&format!("The group has not been evaluated for {} s.", age_ms / 1000), settings.hold);
         }

@@ -18,10 +18,13 @@ message_command!(22 RecordArrivals -> ());
 pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     let RecordArrivals { now_ms, reports } = read_message(r)?;
     state.senders.prune(now_ms);
-    for SenderReport { tenant, sender, arrival, measured } in reports {
+    for SenderReport { tenant, sender, arrival, measured, jobs } in reports {
         let senders = &mut state.senders.tenants.entry(tenant).or_default().senders;
         match senders.get_mut(&sender) {
-            Some(known) => arrival.into_iter().for_each(|arrival| known.observe(arrival)),
+            Some(known) => {
+                arrival.into_iter().for_each(|arrival| known.observe(arrival));
+                known.jobs |= jobs;
+            }
             None => senders.extend(measured.map(|measured| (sender, measured))),
         }
     }

@@ -146,6 +146,12 @@ impl Definition {
         has_changed.then(|| Self { interval_ms, query_offset_ms, ..self.clone() })
     }
 
+    /// Its source tenants, or else its own.
+    pub(crate) fn tenants_read(&self, key: &GroupKey) -> Vec<TenantId> {
+        let sources = self.sources();
+        if sources.is_empty() { vec![key.tenant.clone()] } else { sources }
+    }
+
     /// The source tenants of the rules. Empty if they read only their own tenant.
     pub fn sources(&self) -> Vec<TenantId> {
         // `Definition::new` has already rejected invalid names.

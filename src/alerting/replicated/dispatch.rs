@@ -46,6 +46,7 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (proto::RecordArrivals::KIND, super::arrivals::apply),
     (proto::FailedWrite::KIND, super::failed_writes::apply),
     (proto::AnnounceJobs::KIND, super::scrape_jobs::apply),
+    (proto::RewindSlots::KIND, super::rewind::apply),
 ];
 
 /// Whether this release can apply an entry.

@@ -20,9 +20,9 @@ use tokio::task::JoinSet;
 use super::client::Client;
 use super::command::{EvictNode, RecordPulse};
 use crate::config::Role;
-use crate::env::Clock;
 use crate::env::clock::until_next;
 use crate::env::work::{SpawnBoxed, reap};
+use crate::env::{CLOCK_TOLERANCE_MS, Clock};
 use crate::ingest::Shards;
 use crate::model::NodeId;
 
@@ -59,6 +59,7 @@ pub struct Liveness {
     /// Has one more reference for each [`PulseDemand`].
     demands: Arc<()>,
     pulses: Mutex<OwnPulses>,
+    started_at: Duration,
 }
 
 #[derive(Default)]
@@ -109,6 +110,8 @@ struct TaskState {
     leaderless_since: Option<Duration>,
     /// The time since which no node with the role `rule` has had a pulse.
     rulerless_since: Option<Duration>,
+    /// Cluster time minus monotonic time.
+    clock_offset_ms: Option<i64>,
 }
 
 impl Liveness {
@@ -119,6 +122,7 @@ impl Liveness {
             is_standing_in: AtomicBool::new(false),
             is_standing_down: AtomicBool::new(false),
             client,
+            started_at: clock.monotonic(),
             clock,
             demands: Arc::default(),
             pulses: Mutex::default(),
@@ -137,6 +141,12 @@ impl Liveness {
             self.tick(&shards, &mut task);
             reap(&mut task.tasks, "pulse");
         }
+    }
+
+    /// When the only node of a cluster started. Pulses hide a quick restart, which may still cost a scrape.
+    pub(in crate::alerting) fn restarted_ms(&self) -> Option<i64> {
+        let uptime_ms = self.clock.monotonic().saturating_sub(self.started_at).as_millis() as i64;
+        self.client.meta.views.current().has_single_stateful_node().then(|| self.clock.now_ms() - uptime_ms)
     }
 
     pub(crate) fn slack(&self) -> Duration {
@@ -175,6 +185,7 @@ impl Liveness {
         let has_recent_pulse = self.pulses.lock().is_recent(now, OUTAGE_THRESHOLD);
         let has_leaders = shards.all().iter().all(|shard| shard.group.leader().is_some());
         let now_ms = self.clock.is_synchronised().then(|| self.clock.now_ms());
+        task.notice_clock_step(now_ms, now);
         // The live nodes' pulses report since when the shards have been available. Start from that time, so that a
         // restart of this node does not look like an outage.
         let since = now_ms.map(|now| self.client.state.read().inherited_availability_ms(now));
@@ -227,6 +238,7 @@ impl Liveness {
     fn pulse(self: &Arc<Self>, task: &mut TaskState) {
         let this = Arc::clone(self);
         let now = this.clock.now_ms();
+        task.notice_clock_step(this.clock.is_synchronised().then_some(now), this.clock.monotonic());
         let available_since_ms = task.available_since_ms.unwrap_or(now);
         let command = RecordPulse { node: self.me, wall_ms: this.clock.machine_ms(), now_ms: now, available_since_ms };
         task.tasks.spawn_boxed(async move {
@@ -260,6 +272,14 @@ impl Liveness {
 }
 
 impl TaskState {
+    /// A suspend or a step of the clock is an outage that the monotonic clock does not show.
+    fn notice_clock_step(&mut self, now_ms: Option<i64>, now: Duration) {
+        let before = std::mem::replace(&mut self.clock_offset_ms, now_ms.map(|ms| ms - now.as_millis() as i64));
+        if before.zip(self.clock_offset_ms).is_some_and(|(old, new)| (new - old).abs() > CLOCK_TOLERANCE_MS) {
+            self.available_since_ms = None;
+        }
+    }
+
     /// Updates `available_since_ms`. Shards are available if a pulse committed recently and all of them have a leader.
     /// `since` is the start time to record if they have just become available; it is `None` until cluster time is
     /// known.

@@ -115,7 +115,8 @@ impl Machine {
         let reply = dispatch::apply(&mut self.0.state.write(), index, entry);
         if Self::is_pulse(entry) {
             let newest = self.0.read().nodes.values().map(|pulse| pulse.now_ms).max();
-            self.0.alertmanager.record_pulse(newest.unwrap_or(0));
+            let level = self.0.read().level;
+            self.0.alertmanager.record_pulse(newest.unwrap_or(0), level);
         }
         reply
     }

@@ -38,6 +38,7 @@ pub(crate) mod pending_parts;
 pub(crate) mod pushed;
 pub(crate) mod pushed_command;
 pub(crate) mod removed_rules;
+mod rewind;
 pub(crate) mod scrape_jobs;
 pub(crate) mod sections;
 pub(crate) mod sender;

@@ -134,6 +134,13 @@ impl Sender {
         lag_ms.max(now_ms - watermark_ms).min(MAX_LAG_MS)
     }
 
+    /// The wait of a group that reads these `jobs`. Only a sample of the requests shows the sender's jobs, so other
+    /// groups still allow for its usual lag, but not for a stall.
+    pub(in crate::alerting) fn wait_for_jobs_ms(&self, jobs: u64, now_ms: i64) -> i64 {
+        let is_read = self.jobs == 0 || self.jobs & jobs != 0;
+        self.wait_ms(now_ms).min(if is_read { MAX_LAG_MS } else { (self.lag_ms() + MARGIN_MS).min(WARM_UP_LAG_MS) })
+    }
+
     /// Like [`Self::wait_ms`], but where that drops at once, this falls by a second per second.
     pub(in crate::alerting) fn fading_wait_ms(&self, now_ms: i64) -> i64 {
         let resumed_ms = self.resumed_ms + RESUME_MS;

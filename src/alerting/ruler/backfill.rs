@@ -30,6 +30,7 @@ use crate::model::{BatchBuilder, StepGrid, TenantId, is_stale};
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
+use crate::query::jobs::budget::QueryScope;
 use crate::query::{QueryError, QueryRequest, Resolution};
 use crate::rules::compiled::CompiledRule;
 use crate::rules::file::RuleKind;
@@ -164,6 +165,14 @@ impl Backfills {
         let rules = groups.iter().map(|(_, group)| count_recording_rules(&group.definition)).sum();
         if rules == 0 {
             return Err(Error::new(Kind::NotFound, "no recording rule matches the request"));
+        }
+        let (config, now_ms) = (&self.context.writer.ingest.config, self.context.clock.now_ms());
+        let mut tenants = groups.iter().flat_map(|(key, group)| group.definition.tenants_read(key));
+        if tenants.any(|tenant| spec.range[0] < QueryScope::of(&config.limits_of(&tenant), now_ms).oldest_ms) {
+            return Err(Error::new(
+                Kind::Invalid,
+                "limits.max_query_lookback hides the start: raise it, or start later",
+            ));
         }
         let mut jobs = self.jobs.lock();
         reap(&mut jobs.tasks, "rule backfill");

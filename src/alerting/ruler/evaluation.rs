@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
 use super::for_state;
+use super::grace::{Gap, Grace};
 use super::queries::GroupQuerier;
 pub(crate) use super::queries::RuleQuerier;
 use super::template_cache::TemplateQueryCache;
@@ -27,7 +28,7 @@ use crate::error::{Error, Kind};
 use crate::model::{Labels, TenantId};
 use crate::query::bucket_probe::BUCKET_FAILURE;
 use crate::query::jobs::batch::TimedResult;
-use crate::rules::alert::{AlertState, AlertTimes, AlertTiming, Alerts, advance, alert_series};
+use crate::rules::alert::{AlertTimes, AlertTiming, Alerts, advance, alert_series};
 use crate::rules::compiled::{CompiledAlert, CompiledRule, PresentAlert, TemplateEnv};
 use crate::rules::result::{RuleSample, to_template_result};
 use crate::template::{NeedsQuery, TemplateQueryResult, TemplateQueryResults};
@@ -58,34 +59,20 @@ struct RuleEvaluation<'a> {
     slot: i64,
     /// The query result, if the query ran in a batch.
     batch_result: Option<TimedResult>,
-}
-
-impl RuleEvaluation<'_> {
-    /// Treats all pending and firing alerts as present. Samples may still be missing after an outage, and that must not
-    /// resolve an alert. A pending alert that the query did not return makes no progress towards `for`, because its
-    /// condition is unconfirmed.
-    fn keep_absent_alerts_active(&self, times: &mut Alerts, present_labels: &mut BTreeSet<Labels>) {
-        // `active_at` moves forward by the time since the last evaluation. If slots were skipped (`gap`), count only
-        // from the end of the gap: `alerts_before` has already moved `active_at` by the time before that.
-        let last = self.group.rules[self.rule_index].evaluated_at.max(self.group.gap.map(|gap| gap.to));
-        for (labels, alert) in times.iter_mut().filter(|(_, alert)| alert.is_active()) {
-            if present_labels.insert(labels.clone()) && alert.state() == AlertState::Pending {
-                alert.active_at += self.slot - last.unwrap_or(self.slot);
-            }
-        }
-    }
+    gap: Option<&'a Gap>,
 }
 
 impl RuleEvaluator {
     /// Evaluates a step and returns the new states of its rules. On error the step must be retried.
-    pub async fn step(
+    pub(crate) async fn step(
         &self,
         key: &GroupKey,
         group: &RuleGroup,
         rules: &[CompiledRule],
         at: StepPosition,
+        gap: Option<&Gap>,
     ) -> Result<Vec<RuleState>, Error> {
-        let evaluate = |batch| self.batch(&key.tenant, group, rules, at.slot, batch).boxed();
+        let evaluate = |batch| self.batch(&key.tenant, group, rules, at.slot, batch, gap).boxed();
         let batches: Vec<BoxFuture<'_, _>> =
             batches(group.definition.step(at.step), rules, &group.rules).into_iter().map(evaluate).collect();
         let evaluated: Vec<Vec<RuleState>> =
@@ -103,6 +90,7 @@ impl RuleEvaluator {
         rules: &[CompiledRule],
         slot: i64,
         batch: Range<usize>,
+        gap: Option<&Gap>,
     ) -> Result<Vec<RuleState>, Error> {
         // A rule that has never been evaluated is alone in its batch, and runs as an ordinary query.
         let batch_results = if batch.len() > 1 || group.rules[batch.start].evaluated_at.is_some() {
@@ -122,6 +110,7 @@ impl RuleEvaluator {
                     rule: &rules[rule_index],
                     slot,
                     batch_result: result,
+                    gap,
                 })
                 .await?,
             );
@@ -185,17 +174,15 @@ impl RuleEvaluator {
         };
         let before = eval.group.alerts_before(eval.rule_index);
         let mut times: Alerts = before.iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
-        let mut present_labels: BTreeSet<Labels> = present.iter().map(|alert| alert.labels.clone()).collect();
+        let present_labels: BTreeSet<Labels> = present.iter().map(|alert| alert.labels.clone()).collect();
         if for_state::may_restore(&eval.group.rules[eval.rule_index]) {
             let known = |name: &str| for_state::known_alerts(&self.state.read(), eval.tenant, name);
             let querier = self.querier_of(eval.tenant, &eval.group.definition);
             times =
                 Box::pin(for_state::restore(querier, &present_labels, known, alert.timing.hold_ms, eval.slot)).await?;
         }
-        if eval.group.may_miss_samples(eval.slot) {
-            eval.keep_absent_alerts_active(&mut times, &mut present_labels);
-        }
-        if let Err(reason) = advance(&mut times, &present_labels, eval.slot, alert.timing) {
+        let grace = Grace::of(eval.group, eval.rule_index, &eval.rule.query, eval.slot, eval.gap);
+        if let Err(reason) = grace.advance(&mut times, present_labels, eval.slot, alert.timing) {
             return Ok(Err(reason));
         }
         let mut found: BTreeMap<Labels, RuleSample> =
@@ -391,6 +378,7 @@ mod tests {
     use crate::promql::exec::column::Sample;
     use crate::promql::exec::result::{InstantSample, QueryValue};
     use crate::query::{QueryBatch, QueryError, QueryRequest};
+    use crate::rules::alert::AlertState;
     use crate::rules::file::{FileOptions, read_group};
     use crate::template::Strings;
 
@@ -490,7 +478,7 @@ mod tests {
                 template_results: TemplateQueryCache::default(),
             };
             let at = StepPosition { slot, step: 0 };
-            group = group.with_decision(at, evaluator.step(&key, &group, &rules, at).await.unwrap());
+            group = group.with_decision(at, evaluator.step(&key, &group, &rules, at, None).await.unwrap());
             states.push(match group.rules[0].alerts.values().next().map(|alert| alert.times.state()) {
                 None => '.',
                 Some(AlertState::Inactive) => 'i',

@@ -24,7 +24,9 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::evaluation::RuleEvaluator;
+use super::grace::Gap;
 use super::pace::{Pace, can_catch_up};
+use super::prefetch::Prefetcher;
 use super::waits::{SenderWaits, recheck_delay_ms};
 use super::writer::{GroupWriter, RuleResultWriter};
 use crate::alerting::metrics::Metrics;
@@ -35,14 +37,16 @@ use crate::alerting::replicated::definition::{Definition, GroupKey};
 use crate::alerting::replicated::liveness::Liveness;
 use crate::alerting::replicated::removed_rules::Orphans;
 use crate::alerting::replicated::state::{RuleGroup, RuleState, StepPosition};
-use crate::env::{Clock, rng};
+use crate::env::{CLOCK_TOLERANCE_MS, Clock, rng};
 use crate::error::{Error, Kind};
 use crate::ingest::lag::MAX_LAG_MS;
 use crate::meta::protocol;
+use crate::model::time::format_duration_ms;
 use crate::promql::ParseOptions;
-use crate::proto::alerting::MissSlots;
+use crate::proto::alerting::{MissSlots, RewindSlots};
 use crate::query::rule::measure_work;
 use crate::rules::compiled::CompiledRule;
+use crate::rules::inputs;
 use crate::rules::schedule::{late_readers_of, readers_of};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -88,6 +92,7 @@ pub struct RulerContext {
     /// Signals that groups were added, changed or removed.
     pub redefined: watch::Sender<()>,
     pub metrics: Metrics,
+    pub(crate) prefetcher: Prefetcher,
     /// The size above which results are split, normally [`PART_BYTES`].
     pub part_bytes: usize,
 }
@@ -162,6 +167,10 @@ impl<'a> GroupTask<'a> {
     async fn run_slots(&mut self) -> Result<(), Error> {
         let (context, key, grid) = (self.context, self.key, self.key.grid(&self.group.definition));
         loop {
+            if self.group.position.is_some_and(|last| context.is_ahead(last.slot)) {
+                tracing::warn!(group = key.label(), "the clock was set back: rules go on at the present");
+                return context.commit(&RewindSlots::new(&self.base(), grid.slot_at(context.clock.now_ms()))).await;
+            }
             let first = || StepPosition { slot: grid.after(grid.slot_at(context.clock.now_ms())), step: 0 };
             let mut at = self.group.next(key).unwrap_or_else(first);
             if !context.wait_for_slot(key, &self.group, at).await {
@@ -255,12 +264,33 @@ impl<'a> GroupTask<'a> {
         }
         // Taken before the queries, which miss a write that ends while they run.
         self.held.extend(readers_of(&self.writer.queue.unwritten(), &self.rules));
-        let mut results = self.context.evaluator.step(self.key, &self.group, &self.rules, at).await?;
+        let gap = self.last_gap();
+        let mut results = self.context.evaluator.step(self.key, &self.group, &self.rules, at, gap.as_ref()).await?;
         hold_rules(&self.group, at, &self.held, &mut results);
         for (rule, state) in self.group.definition.step(at.step).zip(&mut results) {
-            state.error = state.error.take().or_else(|| self.writer.queue.error(rule));
+            state.error = state.error.take().or_else(|| self.writer.queue.error(rule)).or_else(|| self.clipping(rule));
         }
         Ok(results)
+    }
+
+    fn last_gap(&self) -> Option<Gap> {
+        let (context, now) = (self.context, self.context.clock.now_ms());
+        let available_ms = context.client.state.read().available_since_ms(context.pulse_time(now));
+        let resumed_ms = available_ms.unwrap_or(now).max(context.liveness.restarted_ms().unwrap_or(0));
+        let tenants = self.group.definition.tenants_read(self.key);
+        Gap::of(&self.group, resumed_ms, &context.writer.ingest.config.reloaded().config, &tenants)
+    }
+
+    /// The error of a rule that may not see all of its range. Its results still count: they may be a page.
+    fn clipping(&self, rule: usize) -> Option<String> {
+        let (definition, config) = (&self.group.definition, &self.context.writer.ingest.config);
+        let limits =
+            definition.tenants_read(self.key).into_iter().map(|tenant| config.limits_of(&tenant).max_query_lookback);
+        let limit_ms = limits.filter(|limit| !limit.is_zero()).min()?.as_millis() as i64;
+        let needed_ms = inputs::lookback_ms(&self.rules[rule].query).saturating_add(definition.query_offset_ms);
+        let [needed, limit] = [needed_ms, limit_ms].map(format_duration_ms);
+        (needed_ms > limit_ms)
+            .then(|| format!("the rule reads {needed}, but sees only {limit}: raise limits.max_query_lookback"))
     }
 
     /// Keeps the first step, which knows only its own results, from ending series that other rules go on producing.
@@ -292,6 +322,7 @@ impl RulerContext {
                 Ok(rules) => {
                     let rules = Arc::new(rules);
                     self.notifier.track(key, &group, &rules);
+                    self.senders.track(key, &rules);
                     return Some((group, rules));
                 }
                 Err(reason) => {
@@ -325,12 +356,15 @@ impl RulerContext {
     }
 
     /// Waits until a slot is due, pulses show whether it fell in an outage, and senders have had time to catch up.
-    /// Returns `false` if the group was redefined or deleted in the meantime.
+    /// Returns `false` if the group was redefined or deleted in the meantime, or the clock was set back.
     async fn wait_for_slot(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> bool {
         let mut redefined = self.redefined.subscribe();
         let start_time = start_time(at.slot, group.definition.interval_ms);
         loop {
             if self.client.state.read().groups.get(key).is_none_or(|now| now.version != group.version) {
+                return false;
+            }
+            if self.is_ahead(group.position.map_or(at.slot - group.definition.interval_ms, |last| last.slot)) {
                 return false;
             }
             let now = self.clock.now_ms();
@@ -349,6 +383,13 @@ impl RulerContext {
             // Both a timeout and a redefinition lead to another check.
             let _ = tokio::time::timeout(delay, redefined.changed()).await;
         }
+    }
+
+    /// Whether the clock has been set back to before a time that had passed.
+    fn is_ahead(&self, ms: i64) -> bool {
+        ms > self.clock.latest_ms() + CLOCK_TOLERANCE_MS
+            && self.clock.is_synchronised()
+            && self.supports(protocol::CLOCK_STEPS)
     }
 
     /// The time by which pulses are judged fresh.

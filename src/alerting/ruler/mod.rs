@@ -12,8 +12,10 @@
 pub(crate) mod backfill;
 pub(crate) mod evaluation;
 pub(crate) mod for_state;
+pub(crate) mod grace;
 pub(crate) mod group_task;
 pub(crate) mod pace;
+pub(crate) mod prefetch;
 pub(crate) mod queries;
 pub(crate) mod rule_files;
 pub(crate) mod rule_settings;

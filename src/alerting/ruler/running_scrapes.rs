@@ -68,7 +68,7 @@ impl RunningScrapes {
         let stored_until_ms = now_ms - self.wait_ms(tenant, now_ms)?;
         let arrival = Arrival { at_ms: now_ms, oldest_ms: stored_until_ms, newest_ms: stored_until_ms, lag_ms: 0 };
         let measured = Some(Sender::new(false, arrival));
-        Some(SenderReport { tenant: tenant.as_str().to_owned(), sender, arrival: Some(arrival), measured })
+        Some(SenderReport { tenant: tenant.as_str().to_owned(), sender, arrival: Some(arrival), measured, jobs: 0 })
     }
 }
 

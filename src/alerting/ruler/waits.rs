@@ -29,8 +29,11 @@ use crate::alerting::replicated::definition::{Definition, GroupKey};
 use crate::config::LiveConfig;
 use crate::env::Clock;
 use crate::meta::protocol;
-use crate::model::{NodeId, TenantId, TimeRange};
+use crate::model::labels::LabelIter;
+use crate::model::{Batch, NodeId, TenantId, TimeRange};
 use crate::proto::alerting::{Arrival, RecordArrivals, Sender, SenderReport, Senders};
+use crate::rules::compiled::CompiledRule;
+use crate::rules::inputs;
 
 const REPORT_INTERVAL_MS: i64 = 1000;
 /// A report is usually applied on all nodes after this time.
@@ -44,6 +47,19 @@ const FIRST_REPORT_MS: i64 = 500;
 const SENDERS_PER_TENANT: u64 = 256;
 /// Prefixes of the `User-Agent` of programs that send continuously.
 const SCRAPERS: [&str; 6] = ["Prometheus/", "Alloy/", "GrafanaAgent/", "vmagent", "opentelemetry-collector", "otelcol"];
+
+/// The jobs are read from this many of a tenant's first requests, and then from one in so many.
+const SAMPLED_REQUESTS: (u64, u64) = (1000, 17);
+const ALL_JOBS: u64 = u64::MAX;
+
+fn job_bit(job: &str) -> u64 {
+    1 << (xxh3_64(job.as_bytes()) % 64)
+}
+
+fn jobs_of(batch: &Batch) -> u64 {
+    let job = |row| LabelIter::over(batch.labels_of(row)).find(|(name, _)| *name == "job").map_or("", |(_, job)| job);
+    batch.series.iter().fold(0, |jobs, row| jobs | job_bit(job(row)))
+}
 
 /// When to look again at a slot that is `ahead_ms` ahead of the samples that have arrived; 0 if it is not ahead. It
 /// becomes evaluable as time passes or with the next reports. Groups that wait wake up together.
@@ -95,9 +111,26 @@ impl WaitMetrics {
 struct LocalArrivals {
     senders: Senders,
     unreported: BTreeMap<(TenantId, u32), Arrival>,
+    /// The number of requests of each tenant that rules wait for.
+    requests: BTreeMap<TenantId, u64>,
 }
 
 impl LocalArrivals {
+    /// Counts a request, and returns whether to read its jobs.
+    fn is_sampled(&mut self, tenant: &TenantId) -> bool {
+        let Some(count) = self.requests.get_mut(tenant) else { return false };
+        *count += 1;
+        *count <= SAMPLED_REQUESTS.0 || count.is_multiple_of(SAMPLED_REQUESTS.1)
+    }
+
+    fn add_jobs(&mut self, tenant: &TenantId, id: SenderId, jobs: u64) {
+        if let Some(sender) =
+            self.senders.tenants.get_mut(tenant.as_str()).and_then(|all| all.senders.get_mut(&id.number))
+        {
+            sender.jobs |= jobs;
+        }
+    }
+
     fn record(&mut self, tenant: &TenantId, id: SenderId, times: TimeRange, at_ms: i64) {
         let arrival = Arrival { at_ms, oldest_ms: times.start, newest_ms: times.end, lag_ms: at_ms - times.start };
         let senders = &mut self.senders.tenants.entry(tenant.as_str().to_owned()).or_default().senders;
@@ -116,15 +149,21 @@ impl LocalArrivals {
                 let is_new = !is_known && local.may_be_awaited() && !local.is_outdated(now_ms);
                 if is_new || (is_known && arrival.is_some()) {
                     let measured = is_new.then(|| local.clone());
-                    reports.push(SenderReport { tenant: tenant.as_str().to_owned(), sender, arrival, measured });
+                    reports.push(SenderReport {
+                        tenant: tenant.as_str().to_owned(),
+                        sender,
+                        arrival,
+                        measured,
+                        jobs: local.jobs,
+                    });
                 }
             }
         }
         RecordArrivals { now_ms, reports }
     }
 
-    fn wait_ms(&self, tenant: &str, replicated: &Senders, now_ms: i64) -> i64 {
-        self.longest_ms(tenant, replicated, |sender| sender.wait_ms(now_ms))
+    fn wait_ms(&self, tenant: &str, replicated: &Senders, now_ms: i64, jobs: u64) -> i64 {
+        self.longest_ms(tenant, replicated, |sender| sender.wait_for_jobs_ms(jobs, now_ms))
     }
 
     fn longest_ms(&self, tenant: &str, replicated: &Senders, wait_ms: impl Fn(&Sender) -> i64) -> i64 {
@@ -142,17 +181,31 @@ pub struct SenderWaits {
     /// Locked after the replicated state, so that a write never waits for that.
     local: Mutex<LocalArrivals>,
     scrapes: RunningScrapes,
+    /// The jobs that each group reads, if this node has run it.
+    jobs: Mutex<BTreeMap<GroupKey, u64>>,
 }
 
 impl SenderWaits {
     pub(crate) fn new(me: NodeId, client: Client, config: LiveConfig, metrics: WaitMetrics) -> Arc<Self> {
-        let (local, scrapes) = Default::default();
-        Arc::new(Self { me, clock: Arc::clone(&client.meta.clock), client, config, metrics, local, scrapes })
+        let (local, scrapes, jobs) = Default::default();
+        Arc::new(Self { me, clock: Arc::clone(&client.meta.clock), client, config, metrics, local, scrapes, jobs })
     }
 
     /// Records that samples at `times` have just been stored.
-    pub(crate) fn record(&self, tenant: &TenantId, sender: SenderId, times: TimeRange) {
-        self.local.lock().record(tenant, sender, times, self.clock.now_ms());
+    pub(crate) fn record(&self, tenant: &TenantId, sender: SenderId, times: TimeRange, batch: &Batch) {
+        let mut local = self.local.lock();
+        local.record(tenant, sender, times, self.clock.now_ms());
+        let is_sampled = local.is_sampled(tenant);
+        drop(local);
+        if is_sampled && self.client.meta.views.current().protocol_level() >= protocol::REACH {
+            let jobs = jobs_of(batch);
+            self.local.lock().add_jobs(tenant, sender, jobs);
+        }
+    }
+
+    pub(super) fn track(&self, key: &GroupKey, rules: &[CompiledRule]) {
+        let jobs = rules.iter().flat_map(|rule| inputs::jobs(&rule.query));
+        self.jobs.lock().insert(key.clone(), jobs.fold(0, |jobs, job| jobs | job.map_or(ALL_JOBS, job_bit)));
     }
 
     /// Announces a scrape. The caller keeps the result until it has stored the samples or given them up.
@@ -176,7 +229,8 @@ impl SenderWaits {
         let is_new = self.client.state.group(key).is_some_and(|group| group.position.is_none());
         let least_ms = if is_new && self.client.meta.views.current().nodes.len() > 1 { FIRST_REPORT_MS } else { 0 };
         let tenants = self.awaited_tenants(key, definition);
-        now_ms - tenants.iter().map(|tenant| self.tenant_wait_ms(tenant, now_ms).max(least_ms)).max().unwrap_or(0)
+        let jobs = self.jobs.lock().get(key).copied().unwrap_or(ALL_JOBS);
+        now_ms - tenants.iter().map(|tenant| self.tenant_wait_ms(tenant, now_ms, jobs).max(least_ms)).max().unwrap_or(0)
     }
 
     /// By how much the group may be behind because a long wait has just ended, which makes many slots due at once.
@@ -191,9 +245,9 @@ impl SenderWaits {
         longest_ms(Sender::fading_wait_ms) - longest_ms(Sender::wait_ms)
     }
 
-    fn tenant_wait_ms(&self, tenant: &TenantId, now_ms: i64) -> i64 {
+    fn tenant_wait_ms(&self, tenant: &TenantId, now_ms: i64, jobs: u64) -> i64 {
         let state = self.client.state.read();
-        let pushed_ms = self.local.lock().wait_ms(tenant.as_str(), &state.senders, now_ms);
+        let pushed_ms = self.local.lock().wait_ms(tenant.as_str(), &state.senders, now_ms, jobs);
         let is_other_node = |number: u32| u64::from(number) >= SENDERS_PER_TENANT && number != self.own_number();
         let nodes = state.senders.of(tenant.as_str()).filter(|(number, _)| is_other_node(**number));
         let scraped_ms = nodes.map(|(_, node)| reported_wait_ms(node, now_ms));
@@ -206,8 +260,7 @@ impl SenderWaits {
         if has_offset || self.config.rule_query_offset_of(&key.tenant).is_some() {
             return Vec::new();
         }
-        let sources = definition.sources();
-        if sources.is_empty() { vec![key.tenant.clone()] } else { sources }
+        definition.tenants_read(key)
     }
 
     /// Reports arrivals until dropped, which is safe at any point. `redefined` signals changes of the groups.
@@ -227,7 +280,7 @@ impl SenderWaits {
             }
             self.report(&tenants).await;
             for tenant in &tenants {
-                let seconds = self.tenant_wait_ms(tenant, self.clock.now_ms()) as f64 / 1e3;
+                let seconds = self.tenant_wait_ms(tenant, self.clock.now_ms(), ALL_JOBS) as f64 / 1e3;
                 self.metrics.0.get_or_create(&WaitLabels { tenant: tenant.to_string() }).set(seconds);
             }
         }
@@ -238,7 +291,10 @@ impl SenderWaits {
         let state = self.client.state.read();
         let awaited = state.groups.iter().flat_map(|(key, group)| self.awaited_tenants(key, &group.definition));
         let before = std::mem::replace(tenants, awaited.collect());
+        self.jobs.lock().retain(|key, _| state.groups.contains_key(key));
+        self.local.lock().requests.extend(tenants.difference(&before).map(|tenant| (tenant.clone(), 0)));
         for tenant in before.difference(tenants) {
+            self.local.lock().requests.remove(tenant);
             self.metrics.0.remove(&WaitLabels { tenant: tenant.to_string() });
         }
     }
@@ -294,15 +350,25 @@ mod tests {
             let report = node.take_report(&tenants, &state.senders, now);
             dispatch::apply(&mut state, second as u64, &Command::encode(&report)).unwrap();
             if second == 99 {
-                assert_eq!(LocalArrivals::default().wait_ms("t", &state.senders, now), 8500);
-                assert_eq!(node.wait_ms("t", &Senders::default(), now), 8500, "before the protocol level");
+                assert_eq!(LocalArrivals::default().wait_ms("t", &state.senders, now, ALL_JOBS), 8500);
+                assert_eq!(node.wait_ms("t", &Senders::default(), now, ALL_JOBS), 8500, "before the protocol level");
             }
         }
-        assert_eq!(nodes[0].wait_ms("t", &state.senders, now), 27_500, "the slow sender stalls");
+        assert_eq!(nodes[0].wait_ms("t", &state.senders, now, ALL_JOBS), 27_500, "the slow sender stalls");
         assert!(nodes[0].take_report(&tenants, &state.senders, now).reports.is_empty());
         assert_eq!(state.senders.tenants.len(), 1);
         assert_eq!(snapshot::decode(&snapshot::encode(&state).flatten().collect::<Vec<u8>>()).unwrap(), state);
         state.senders.prune(now + 600_000);
         assert!(state.senders.tenants.is_empty());
+    }
+
+    #[test]
+    fn a_stopped_sender_holds_up_only_the_groups_that_read_its_jobs() {
+        let (mut local, tenant, id) =
+            (LocalArrivals::default(), TenantId::anonymous(), SenderId::new("", "Prometheus/3"));
+        (100..200).for_each(|s| local.record(&tenant, id, TimeRange::new(s * 1000, s * 1000), s * 1000 + 1000));
+        local.add_jobs(&tenant, id, job_bit("db"));
+        let wait_s = |jobs| local.wait_ms(tenant.as_str(), &Senders::default(), 240_000, jobs) / 1000;
+        assert_eq!([ALL_JOBS, job_bit("db"), job_bit("web")].map(wait_s), [40, 40, 1]);
     }
 }

@@ -695,7 +695,7 @@ paths:
       - &p_alert_state {name: state, in: query, description: '`inactive` alerts were resolved in the last 15 minutes', schema: {type: array, items: {enum: [firing, pending, inactive]}, default: [firing, pending]}}
       - &p_alert_severity {name: severity, in: query, description: 'The class of the `severity` label: `critical` (also page, error, emergency, fatal, p0, p1), `warning` (also warn, p2, p3) or `info` (all others)', schema: {type: array, items: {enum: [critical, warning, info]}}}
       - &p_alert_search {name: search, in: query, description: 'Text in a label value, in any case', schema: {type: string}}
-      - &p_alertmanager {name: alertmanager, in: query, description: 'Ask the built-in Alertmanager. Each row gains the number of its `muted` alerts, and the list by rule gains the firing alerts that no rule has', schema: {type: boolean, default: false}}
+      - &p_alertmanager {name: alertmanager, in: query, description: 'Ask the built-in Alertmanager. Each row gains the number of its `muted` alerts and their `outcomes` by receiver, and the list by rule gains the firing alerts that no rule has', schema: {type: boolean, default: false}}
       - &p_alert_fingerprint {name: fingerprint, in: query, description: Filter by the `fingerprint` of an alert, schema: {type: string}}
       - *p_rule
       - *p_offset
@@ -1145,6 +1145,7 @@ paths:
       - *p_tenant
       - *am_filter
       - {name: receiver, in: query, description: The name of a receiver, schema: {type: string}}
+      - {name: grouped, in: query, description: 'List the `groups` of these alerts instead', schema: {type: boolean, default: false}}
       - {name: state, in: query, description: By default all but `resolved`, schema: {type: array, items: {enum: [active, suppressed, resolved]}}}
       - *p_alert_search
       - *p_offset

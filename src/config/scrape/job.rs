@@ -40,6 +40,8 @@ with_discovery! {
         #[serde(deserialize_with = "choice")]
         pub fallback_scrape_protocol: Option<Protocol>,
         pub enable_compression: bool = true,
+        /// Each node discovers and scrapes the targets for itself.
+        pub every_node: bool,
         pub honor_labels: bool,
         pub honor_timestamps: bool = true,
         pub track_timestamps_staleness: bool,
@@ -96,7 +98,8 @@ impl ScrapeConfig {
         for file in portable.expandable().files {
             *file = file.file_name().unwrap_or_default().into();
         }
-        xxh3_64(format!("{portable:?}").as_bytes())
+        // Earlier releases lack this setting, and must agree on a job without it.
+        xxh3_64(format!("{portable:?}").replace(" every_node: false,", "").as_bytes())
     }
 
     /// The files that the job names and that do not exist, without patterns.

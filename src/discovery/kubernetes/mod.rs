@@ -122,6 +122,7 @@ impl Builder {
             }
         }
         SourceState {
+            files: 0,
             groups: self.built.iter().map(|(key, (group, _))| (Arc::clone(key), group.clone())).collect(),
             is_complete: namespaces.iter().all(is_listed),
             error: namespaces.iter().flat_map(Stores::values).find_map(|store| store.error.clone()),

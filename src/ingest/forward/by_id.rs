@@ -41,7 +41,14 @@ impl PartById {
         let attached = packed
             .filter(|packed| section.len() + packed.bytes.len() <= MAX_PAYLOAD_BYTES)
             .map(|packed| AttachedRows { rows: packed.bytes, uncompressed_bytes: packed.uncompressed });
-        AppendRequest { group: group.0, shards, section, attached, ..AppendRequest::default() }
+        AppendRequest {
+            group: group.0,
+            shards,
+            section,
+            attached,
+            is_unlimited: request.is_unlimited(),
+            ..AppendRequest::default()
+        }
     }
 
     /// Returns the outcome of the stored rows, and the rows to resend with their labels. Returns `None` if the leader

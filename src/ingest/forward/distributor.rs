@@ -252,7 +252,7 @@ impl Distributor {
                         Some(packed) => packed,
                         None => progress.packed.insert(part.pack(request, group)?),
                     };
-                    let result = Box::pin(self.send(node, map, shard, packed, remaining)).await;
+                    let result = Box::pin(self.send(node, map, shard, packed, request.is_unlimited(), remaining)).await;
                     self.update_hint(group, node, &result, part.rows.len());
                     (node, result)
                 }
@@ -349,6 +349,7 @@ impl Distributor {
         map: ShardMap,
         shard: ShardId,
         packed: &PackedRows,
+        is_unlimited: bool,
         remaining: Duration,
     ) -> AttemptResult {
         let request = AppendRequest {
@@ -356,6 +357,7 @@ impl Distributor {
             shards: map.shards,
             rows: packed.bytes.clone(),
             uncompressed_bytes: packed.uncompressed,
+            is_unlimited,
             ..AppendRequest::default()
         };
         self.context.metrics.forwarded_bytes.inc_by(packed.bytes.len() as u64);

@@ -33,8 +33,9 @@ impl Ingest {
         let Some(AttachedRows { rows, uncompressed_bytes }) = request.attached.take() else {
             return self.receive(request).await;
         };
-        let AppendRequest { group, shards, .. } = request;
-        let attached = AppendRequest { group, shards, rows, uncompressed_bytes, ..AppendRequest::default() };
+        let AppendRequest { group, shards, is_unlimited, .. } = request;
+        let attached =
+            AppendRequest { group, shards, rows, uncompressed_bytes, is_unlimited, ..AppendRequest::default() };
         // The section and the attached rows are appended concurrently, so they usually share a log entry. Boxed to keep
         // the future of every other request small.
         let (reply, attached) = Box::pin(join(self.receive(request), self.receive(attached))).await;
@@ -81,7 +82,8 @@ impl Ingest {
             return Err(Failure::new(FailureKind::Invalid, format!("a row does not belong to shard {}", shard.id)));
         }
         let limits = &*self.config.limits_of(&tenant);
-        let (series_limit, series_out_of_order_ms) = (self.series_limit(limits), self.series_out_of_order_ms(limits));
+        let series_limit = if request.is_unlimited { IngestRequest::UNLIMITED } else { self.series_limit(limits) };
+        let series_out_of_order_ms = self.series_out_of_order_ms(limits);
         let has_memory_for_series = self.gate.accepts_new_series();
         // Series quotas came with the same protocol level as the lateness check.
         let quotas = self.checks_lateness().then_some(&self.quotas);

@@ -66,6 +66,15 @@ pub struct IngestRequest<'a> {
     pub series_out_of_order_ms: Option<i64>,
 }
 
+impl IngestRequest<'_> {
+    /// A `series_limit` that also lifts the limit which a leader on another node knows.
+    pub(crate) const UNLIMITED: u64 = u64::MAX;
+
+    pub(crate) fn is_unlimited(&self) -> bool {
+        self.series_limit == Self::UNLIMITED
+    }
+}
+
 /// Rows of a batch, with their keys if those have been computed.
 #[derive(Clone, Copy)]
 pub(crate) struct KeyedRows<'a> {

@@ -29,6 +29,9 @@ pub(crate) struct Body {
 pub(crate) enum FetchError {
     #[error("{0}")]
     Failed(String),
+    /// The cause may lie with this node.
+    #[error("{0}")]
+    Unanswered(String),
     #[error("the body has {0} bytes or more (body_size_limit)")]
     TooLarge(usize),
 }

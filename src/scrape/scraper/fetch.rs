@@ -38,7 +38,7 @@ impl Fetch for HttpFetch {
     fn fetch<'a>(&'a self, job: &'a Job, target: &'a Target) -> BoxFuture<'a, Result<Body, FetchError>> {
         Box::pin(async move {
             let request = request(job, target).map_err(FetchError::Failed)?;
-            let response = self.0.send(&request).await.map_err(FetchError::Failed)?;
+            let response = self.0.send(&request).await.map_err(FetchError::Unanswered)?;
             if response.status != StatusCode::OK {
                 return Err(FetchError::Failed(format!("server returned HTTP status {}", response.status)));
             }

@@ -130,7 +130,7 @@ impl Scraper {
             }
         }
         let error = format!("timed out after {} (scrape_timeout)", format_duration_ms(timeout_ms));
-        (steps >= MIN_STEPS_OF_A_TIMEOUT).then_some(Err(FetchError::Failed(error)))
+        (steps >= MIN_STEPS_OF_A_TIMEOUT).then_some(Err(FetchError::Unanswered(error)))
     }
 
     async fn convert(&mut self, tick_ms: i64, duration: Duration, body: Result<Body, FetchError>) -> Option<Scraped> {

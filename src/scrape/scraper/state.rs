@@ -34,6 +34,7 @@ pub(crate) struct Status {
     pub duration: Duration,
     /// Why the target is down.
     pub error: Option<String>,
+    pub is_unanswered: bool,
     /// Before relabelling.
     pub samples: usize,
     pub metadata: Arc<[MetadataRow]>,
@@ -102,8 +103,9 @@ impl State {
         }
         shared.metrics.scrapes.inc();
         (self.is_up, self.target) = (report.is_up, target.labels.clone());
+        let is_unanswered = matches!(error, Some(FetchError::Unanswered(_)));
         let (error, samples) = (error.map(|error| error.to_string()), report.counts.scraped);
-        let status = Status { tick_ms, duration, error, samples, metadata: self.families.listed() };
+        let status = Status { tick_ms, duration, error, is_unanswered, samples, metadata: self.families.listed() };
         let (batch, bounds) = parsed.rows.finish();
         // A series without a name has failed the scrape.
         Scraped { batch, bounds: LabelBounds { may_lack_metric_name: false, ..bounds }, status }

@@ -25,10 +25,11 @@ use super::Options;
 use super::network::Port;
 use super::world::{NODES, World, has_compared_clocks};
 use crate::alerting::alertmanager::dispatch::Dispatcher;
-use crate::alertmanager::alert::PostedAlert;
+use crate::alertmanager::alert::{Annotations, PostedAlert};
 use crate::alertmanager::receivers::{Attempt, Delivery, Sender, Verdict};
 use crate::alertmanager::silence::{PostedSilence, SilenceMatcher};
 use crate::config::Config;
+use crate::env::disk::{Disk, SimDisk};
 use crate::env::rng;
 use crate::error::Kind;
 use crate::meta::{Command, JoinDetails, protocol};
@@ -61,6 +62,7 @@ struct Outside {
     /// Whether a starting node leaves the Alertmanager off.
     is_off: bool,
     dispatchers: BTreeMap<u64, Arc<Dispatcher>>,
+    disks: BTreeMap<u64, Arc<dyn Disk>>,
     received: Vec<String>,
     /// The node and the group key of the last request.
     last: Option<(u64, String)>,
@@ -131,7 +133,10 @@ impl Cluster {
                 return;
             }
             let sender = Arc::new(SimSender(port.clone(), Arc::clone(&shared)));
-            let dispatcher = components.start_alertmanager(ruler, sender, &mut Registry::default(), tasks);
+            let disk: Arc<dyn Disk> =
+                Arc::clone(shared.lock().disks.entry(port.node).or_insert_with(|| Arc::new(SimDisk::new(1))));
+            disk.create_dir(&components.config.data_dir).unwrap();
+            let dispatcher = components.start_alertmanager(ruler, (sender, disk), &mut Registry::default(), tasks);
             shared.lock().dispatchers.insert(port.node, dispatcher.unwrap());
         }));
         world.heal();
@@ -164,6 +169,10 @@ impl Cluster {
     }
 
     async fn silence(&self, node: u64, name: &str, seconds: i64) -> Result<(), Kind> {
+        self.silence_with(node, name, seconds, Annotations::default()).await
+    }
+
+    async fn silence_with(&self, node: u64, name: &str, seconds: i64, annotations: Annotations) -> Result<(), Kind> {
         let service = &self.node(node).service;
         let silence = PostedSilence {
             matchers: vec![SilenceMatcher {
@@ -174,6 +183,7 @@ impl Cluster {
             }],
             starts_at: Some(service.now_ms()),
             ends_at: Some(service.now_ms() + seconds * 1000),
+            annotations,
             ..PostedSilence::default()
         };
         service.set_silence(&TenantId::anonymous(), silence).await.map(drop).map_err(|error| error.kind)
@@ -402,4 +412,51 @@ pub async fn a_rejected_group_is_reported_although_others_succeed_and_is_sent_af
     cluster.node(1).service.reload().await.unwrap();
     assert_eq!(cluster.after(2).await, ["l"]);
     assert!(!is_reported());
+}
+
+pub async fn an_acknowledgement_ends_with_its_alert() {
+    let cluster = Cluster::start().await;
+    let acknowledge = || cluster.silence_with(2, "r", HOUR_S, Annotations::from_pairs([("until", "resolved")]));
+    assert_eq!(acknowledge().await, Err(Kind::Invalid));
+    cluster.fire(1, "r").await;
+    assert_eq!(cluster.after(2).await, ["r"]);
+    acknowledge().await.unwrap();
+    assert_eq!(cluster.after(7).await, [""; 0]);
+    cluster.resolve(1, "r").await;
+    cluster.fire(1, "r").await;
+    assert_eq!(cluster.after(4).await, ["r"]);
+}
+
+pub async fn a_lapsed_alert_inhibits_only_lapsed_ones() {
+    let cluster = Cluster::start().await;
+    cluster.post(1, "a1 i1", 5).await.unwrap();
+    assert_eq!(cluster.after(2).await, ["a1"]);
+    (1..=NODES).for_each(|node| cluster.crash(node, 11));
+    assert_eq!(cluster.after(17).await, [""; 0]);
+    cluster.fire(1, "i2").await;
+    assert_eq!(cluster.after(3).await, ["i2"]);
+}
+
+pub async fn the_alert_of_a_node_without_a_majority_is_resolved_after_its_restart() {
+    let cluster = Cluster::start().await;
+    cluster.isolate(5);
+    assert_eq!(cluster.after(19).await, [NO_MAJORITY[0]]);
+    cluster.crash(5, 0);
+    cluster.world.network.heal();
+    assert_eq!(cluster.after(8).await, [NO_MAJORITY[1]]);
+}
+
+pub async fn clock_steps_repeat_nothing_and_hold_nothing_back() {
+    let cluster = Cluster::start().await;
+    let set_clocks = |seconds: i64| cluster.world.nodes.values().for_each(|node| node.clock.set_skew(seconds * 1000));
+    set_clocks(120);
+    cluster.after(4).await;
+    cluster.fire(1, "b c d").await;
+    assert_eq!(cluster.after(2).await, ["b", "c", "d"]);
+    cluster.resolve(1, "b").await;
+    assert_eq!(cluster.after(2).await, ["-b"]);
+    set_clocks(0);
+    assert_eq!(cluster.after(6).await, [""; 0]);
+    cluster.resolve(1, "c").await;
+    assert_eq!(cluster.after(3).await, ["-c"]);
 }

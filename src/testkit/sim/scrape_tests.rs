@@ -48,19 +48,24 @@ struct Outside {
     generation: u64,
     /// The nodes that reach no target.
     cut_off: BTreeSet<u64>,
+    /// By instance.
+    failures: BTreeMap<&'static str, FetchError>,
     managers: BTreeMap<u64, Arc<Manager>>,
 }
 
 struct SimFetch(Port, Arc<Mutex<Outside>>);
 
 impl Fetch for SimFetch {
-    fn fetch<'a>(&'a self, _: &'a Job, _: &'a Target) -> BoxFuture<'a, Result<Body, FetchError>> {
+    fn fetch<'a>(&'a self, _: &'a Job, target: &'a Target) -> BoxFuture<'a, Result<Body, FetchError>> {
         Box::pin(async move {
             sleep(LATENCY).await;
             self.0.world.nodes[&self.0.node].wait_while_paused().await;
             let mut outside = self.1.lock();
             if outside.cut_off.contains(&self.0.node) {
-                return Err(FetchError::Failed("no route to host".into()));
+                return Err(FetchError::Unanswered("no route to host".into()));
+            }
+            if let Some(error) = outside.failures.get(target.labels.get("instance")) {
+                return Err(error.clone());
             }
             outside.requests += 1;
             let Outside { requests, generation, .. } = *outside;
@@ -234,11 +239,49 @@ pub async fn a_minority_adds_only_the_ticks_that_the_majority_lacks_and_none_of_
     cluster.world.network.heal();
     wait(9).await;
     cluster.check(TARGETS, 1).await;
+}
 
-    cluster.outside.lock().cut_off.insert(first);
-    wait(9).await;
-    let down = cluster.series("up").await.iter().filter(|(_, samples)| samples[samples.len() - 1].1 == 0.0).count();
-    assert_eq!(down, cluster.share_of(first).await, "an owner that has lost only its targets reports them");
+pub async fn a_blind_node_reports_its_targets_and_lends_them_out_until_it_reaches_them() {
+    let cluster = Cluster::start(static_job(TARGETS)).await;
+    let (blind, share) = (cluster.leader(), cluster.share_of(cluster.leader()).await);
+    cluster.outside.lock().cut_off.insert(blind);
+    wait(15).await;
+    let up = cluster.series("up").await;
+    assert_eq!(up.iter().flat_map(|(_, samples)| samples).filter(|(_, v)| *v == 0.0).count(), share);
+    assert!(up.iter().all(|(_, samples)| samples[samples.len() - 1].1 == 1.0), "{up:?}");
+    assert!(cluster.targets().await.warnings[0].contains("cannot reach some targets"));
+    cluster.outside.lock().cut_off.clear();
+    wait(28).await;
+    assert_eq!(cluster.share_of(blind).await, share);
+}
+
+pub async fn the_last_node_scrapes_all_targets_after_its_restart_and_keeps_their_failures() {
+    let cluster = Cluster::start(static_job(TARGETS)).await;
+    (1..=NODES)
+        .for_each(|node| cluster.world.crash(node, false, Duration::from_secs(if node == 1 { 0 } else { 20 }), "test"));
+    cluster.outside.lock().failures =
+        [("t0", FetchError::Failed("500".into())), ("t1", FetchError::Unanswered("refused".into()))].into();
+    wait(7).await;
+    let outage = cluster.world.now_ms()..cluster.world.now_ms() + 2 * INTERVAL_MS;
+    wait(30).await;
+    let up = cluster.series("up").await;
+    assert_eq!(up.len(), TARGETS);
+    for (labels, samples) in up {
+        let values = Vec::from_iter(samples.iter().filter(|(t, _)| outage.contains(t)).map(|(_, v)| *v));
+        assert_eq!(values, [f64::from(!["t0", "t1"].contains(&labels.get("instance"))); 2], "{labels}");
+    }
+}
+
+pub async fn series_that_replace_a_label_of_their_target_go_stale_across_a_move() {
+    let targets =
+        format!("honor_labels: true, static_configs: [{{targets: {}, labels: {{n: own}}}}]", addresses(TARGETS));
+    let cluster = Cluster::start(job(&targets)).await;
+    cluster.world.crash(cluster.leader(), true, Duration::from_secs(600), "test");
+    cluster.next_generation();
+    wait(14).await;
+    let series = cluster.series("generation").await;
+    let ended = series.iter().filter(|(_, samples)| samples.iter().any(|(_, v)| is_stale(*v)));
+    assert_eq!(Vec::from_iter(ended.map(|(labels, _)| labels.get("n"))), ["0"; TARGETS]);
 }
 
 pub async fn without_any_majority_scrapes_wait_until_the_buffer_is_full() {

@@ -99,3 +99,18 @@ pageTest('labels are tried on the routes, and a receiver is tested', async (page
   await page.getByRole('button', { name: 'Send' }).click();
   await page.getByText('webhook took it').waitFor();
 });
+
+pageTest('rows and groups show what reached each receiver, and an alert is acknowledged', async (page) => {
+  await page.goto('alerts');
+  await page.getByRole('row', { name: /DiskFull.*pager/ }).waitFor();
+  await page.getByRole('row', { name: /NodeDown.*chat \(failed\)/ }).waitFor();
+  await page.goto('alerts?view=groups');
+  await page.getByRole('row', { name: /Slow.*60 chat \(muted\)/ }).waitFor();
+  await checkScreen(page, 'alert groups');
+  await page.getByRole('link', { name: 'NodeDown' }).click();
+  await page.getByRole('link', { name: 'NodeDown', exact: true }).click();
+  await page.getByRole('link', { name: 'Acknowledge' }).click();
+  await page.getByLabel('Author').fill('Ada');
+  await page.getByRole('button', { name: 'Save the silence' }).click();
+  await page.getByText('or with its alerts').waitFor();
+});

@@ -40,7 +40,9 @@ pub fn addresses(hosts: &Hosts) -> Result<[Vec<SocketAddr>; 2]> {
 
 pub struct Faults {
     pub cluster: Cluster,
-    pub outages: Vec<Outage>,
+    pub(super) outages: Vec<Outage>,
+    /// A Prometheus for each of the first hosts, if any.
+    pub scrapers: Vec<Tool>,
     api: Api,
     upstream: Vec<(SocketAddr, Tool)>,
 }
@@ -63,7 +65,7 @@ impl Faults {
                 (cluster.setup.hosts.command_prefix(slot), cluster.setup.dir.join(format!("upstream{slot}")));
             upstream.push((*address, Tool::start_on(host, "alertmanager", &dir, config, &args)?));
         }
-        Ok(Self { cluster, outages: Vec::new(), api, upstream })
+        Ok(Self { cluster, outages: Vec::new(), scrapers: Vec::new(), api, upstream })
     }
 
     /// Waits until each system has all its members.
@@ -126,13 +128,13 @@ impl Faults {
     }
 
     pub async fn stop_all(&mut self) -> Result<()> {
-        for (_, tool) in &mut self.upstream {
+        for tool in self.upstream.iter_mut().map(|(_, tool)| tool).chain(&mut self.scrapers) {
             tool.stop().await?;
         }
         self.cluster.kill(&self.cluster.slots()).await
     }
 
-    async fn kill(&mut self, slots: &[usize], absence: Duration) -> Result<()> {
+    pub async fn kill(&mut self, slots: &[usize], absence: Duration) -> Result<()> {
         self.signal_upstream(slots, "KILL").await?;
         self.cluster.kill(slots).await?;
         self.begin_outage(slots, false);
@@ -144,6 +146,9 @@ impl Faults {
     async fn restart(&mut self, slots: &[usize]) -> Result<()> {
         for slot in slots {
             self.upstream[*slot].1.restart().await?;
+            if let Some(scraper) = self.scrapers.get_mut(*slot) {
+                scraper.restart().await?;
+            }
         }
         self.cluster.start(slots).await
     }
@@ -151,6 +156,9 @@ impl Faults {
     async fn signal_upstream(&self, slots: &[usize], signal: &str) -> Result<()> {
         for slot in slots {
             self.upstream[*slot].1.signal(signal).await?;
+            if let Some(scraper) = self.scrapers.get(*slot) {
+                scraper.signal(signal).await?;
+            }
         }
         Ok(())
     }

@@ -9,7 +9,7 @@
 //!
 //! *Not here:* how soon rules fire (`super::judge`).
 
-mod faults;
+pub(super) mod faults;
 mod judge;
 mod profile;
 mod run;

@@ -16,7 +16,7 @@ use crate::alerting::replicated::liveness::{Liveness, PULSE_VALIDITY};
 use crate::alerting::ruler::group_task::RulerContext;
 use crate::alertmanager::receivers::Sender;
 use crate::config::LiveConfig;
-use crate::env::Clock;
+use crate::env::{CLOCK_TOLERANCE_MS, Clock};
 use crate::model::{Labels, NodeId, TenantId};
 
 pub(crate) struct Context {
@@ -64,7 +64,8 @@ impl Context {
         let pulse = state.read().nodes.get(&self.me).copied();
         // The first pulse after an outage also extends the alerts. It is visible a moment before they are.
         let applied_ms = pulse.filter(|pulse| pulse.entry <= *state.applied().borrow()).map(|pulse| pulse.now_ms);
-        self.liveness.has_recent_pulse() && applied_ms.is_some_and(|ms| self.clock.now_ms() - ms <= max_age_ms)
+        self.liveness.has_recent_pulse()
+            && applied_ms.is_some_and(|ms| (-CLOCK_TOLERANCE_MS..=max_age_ms).contains(&(self.clock.now_ms() - ms)))
     }
 
     /// An incident closes under the key that opened it, even if the configuration has changed.

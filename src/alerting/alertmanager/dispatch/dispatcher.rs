@@ -13,16 +13,17 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::context::Context;
-use super::no_majority;
 use super::standing::{Mode, Observer};
 use super::tenants::Tenants;
 use super::test_notification::{TestOutcome, Tester};
 use super::view::View;
+use super::{acknowledgements, no_majority};
 use crate::alerting::alertmanager::service::Service;
 use crate::alerting::replicated::client::Client;
 use crate::alerting::replicated::liveness::next_tick;
 use crate::alerting::replicated::owners::Owners;
 use crate::alertmanager::alert::{Annotations, PostedAlert};
+use crate::env::disk::Disk;
 use crate::error::{Error, Kind};
 use crate::meta::protocol;
 use crate::model::{Labels, NodeId, TenantId};
@@ -65,14 +66,15 @@ impl Dispatcher {
     }
 
     /// Runs until dropped.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>, disk: Arc<dyn Disk>) {
         let (context, _pulses) = (&self.context, self.context.liveness.demand());
         tokio::join!(
             self.observe(),
             self.stay_announced(),
             self.tenants.run(),
             context.recorder.run(),
-            no_majority::run(context)
+            no_majority::run(context, &disk),
+            acknowledgements::run(context)
         );
     }
 
@@ -90,6 +92,9 @@ impl Dispatcher {
         }
         if context.is_current() {
             announce(self.service.client(), context.me, false).await;
+        } else {
+            // The last notifications have yet to reach the disk.
+            sleep(3 * no_majority::SAVE_INTERVAL).await;
         }
     }
 

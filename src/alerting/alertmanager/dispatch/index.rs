@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::alerting::alertmanager::service::Compiled;
 use crate::alerting::alertmanager::state::TenantState;
-use crate::alertmanager::alert::{Alert, Fingerprint};
+use crate::alertmanager::alert::{Alert, Fingerprint, fingerprint};
 use crate::alertmanager::inhibit::{Inhibitor, SourceClass};
 use crate::alertmanager::mute::Silencer;
 use crate::alertmanager::route::Route;
@@ -53,7 +53,7 @@ impl IndexedGroup {
 
 /// For each class, a firing source or else the last to end, with its end. It holds for one state and time, and keeps
 /// many targets from each searching many resolved sources.
-pub(super) type SourceCache = HashMap<SourceClass, Option<(i64, Fingerprint)>>;
+pub(super) type SourceCache = HashMap<(SourceClass, bool), Option<(i64, Fingerprint)>>;
 
 /// An index, and a state that is at least as new.
 pub(super) struct Indexed {
@@ -169,7 +169,8 @@ impl Index {
         }
     }
 
-    /// An alert that inhibits `labels`, and fired at some time from `tick` to `now`.
+    /// An alert that inhibits `labels`, and fired at some time from `tick` to `now`. One that has lapsed in an
+    /// outage inhibits only others that have.
     pub(super) fn inhibitor_of(
         &self,
         state: &TenantState,
@@ -178,9 +179,16 @@ impl Index {
         cache: &mut SourceCache,
     ) -> Option<Fingerprint> {
         self.inhibitor.classes_against(labels).find_map(|class| {
-            let ends = || self.inhibitor.sources(class).filter_map(|id| Some((state.alerts.get(&id)?.ends_at, id)));
+            let has_lapsed =
+                state.alert(fingerprint(labels)).and_then(|target| target.lapses_at).is_some_and(|at| at <= now);
+            let end = |source: &Alert| if has_lapsed { source.ends_at } else { source.confirmed_end() };
+            let ends = || self.inhibitor.sources(class).filter_map(|id| Some((end(state.alert(id)?), id)));
             let search = || ends().find(|(end, _)| *end > now).or_else(|| ends().max());
-            cache.entry(class).or_insert_with(search).filter(|(end, _)| *end > tick).map(|(_, source)| source)
+            cache
+                .entry((class, has_lapsed))
+                .or_insert_with(search)
+                .filter(|(end, _)| *end > tick)
+                .map(|(_, source)| source)
         })
     }
 }

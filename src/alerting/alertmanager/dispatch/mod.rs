@@ -17,6 +17,7 @@
 //!
 //! *Not here:* storing alerts and silences (`service`), the requests to receivers (`alertmanager::receivers`).
 
+mod acknowledgements;
 mod context;
 mod dispatcher;
 mod flush;

@@ -104,6 +104,15 @@ impl Recorder {
         self.outcomes.lock().get(&(group, tenant.clone())).map(|outcome| outcome.update.integrations.clone())
     }
 
+    /// The outcomes that are not committed yet, and in which `alert` fired.
+    pub(super) fn unrecorded_of(&self, tenant: &TenantId, alert: u64) -> Vec<GroupUpdate> {
+        let lists_it =
+            |log: &Integration| log.notified.as_ref().is_some_and(|sent| sent.firing.binary_search(&alert).is_ok());
+        let outcomes = self.outcomes.lock();
+        let updates = outcomes.iter().filter(|((_, of), _)| of == tenant).map(|(_, outcome)| &outcome.update);
+        updates.filter(|update| update.integrations.iter().any(lists_it)).cloned().collect()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.outcomes.lock().is_empty()
     }

@@ -70,6 +70,11 @@ impl View {
         self.index.read().inhibitor_of(&self.state, labels, [self.now_ms; 2], &mut self.sources.lock())
     }
 
+    /// The stored record of the group that `route` has for an alert with these labels.
+    pub(crate) fn record(&self, route: &Route, alert: &Labels) -> Option<&Arc<Group>> {
+        self.state.groups.get(&group_id(&self.compiled, route, &route.group_labels(alert)))
+    }
+
     /// The group that `route` has for an alert with these labels.
     pub(crate) fn group(&self, route: &Route, alert: &Labels) -> GroupInfo {
         let (index, labels, absent) = (self.index.read(), route.group_labels(alert), Group::default());

@@ -40,8 +40,18 @@ impl Service {
             false => posted.into_silence(new_id, now),
         };
         let new = new.map_err(|reason| Error::new(Kind::Invalid, reason))?;
+        if new.is_acknowledgement() {
+            self.check_acknowledgement(tenant, Silence { starts_at: now, ..new.clone() }).await?;
+        }
         let is_created = self.change_silence(tenant, old_id, &|old| new.clone().replacing(old)).await?;
         Ok(old_id.filter(|_| !is_created).unwrap_or(new_id))
+    }
+
+    async fn check_acknowledgement(&self, tenant: &TenantId, silence: Silence) -> Result<(), Error> {
+        let (state, now) = (self.read(tenant).await?, self.now_ms());
+        let search = move || silence.acknowledged(state.alerts.values().map(AsRef::as_ref), now).map(drop);
+        let message = "there is nothing to acknowledge: no firing alert matches this silence";
+        compute("matching a silence", search).await?.ok_or_else(|| Error::new(Kind::Invalid, message))
     }
 
     /// Succeeds also if the silence has expired already.

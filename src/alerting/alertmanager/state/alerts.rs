@@ -11,6 +11,7 @@ use super::data::{State, TenantState};
 use super::feed::Changes;
 use crate::alerting::replicated::state::CommandRejection;
 use crate::alertmanager::alert::{Alert, Fingerprint};
+use crate::meta::protocol::CLOCK_STEPS;
 use crate::model::TenantId;
 use crate::proto::alertmanager::PutAlerts;
 
@@ -139,25 +140,55 @@ pub(super) fn put(
 
 /// Notes the time of the newest pulse. Resends cannot commit during an outage, so afterwards no alert ends for lack of
 /// one until senders have had time. Nodes notify only after a pulse, so they never see these alerts ended.
-pub(super) fn record_pulse(state: &mut State, now: i64, changes: &mut Changes) {
+pub(super) fn record_pulse(state: &mut State, now: i64, level: u32, changes: &mut Changes) {
     let is_used = !state.tenants.is_empty() || !state.dispatchers.is_empty();
     let before = std::mem::replace(&mut state.pulse_ms, if is_used { now } else { 0 });
     let (until, granted) = (now.saturating_add(GRACE_MS), state.grace_until_ms);
+    if level >= CLOCK_STEPS && before.saturating_sub(now) > OUTAGE_MS {
+        rewind(state, now, changes);
+    }
     if before != 0 && now.saturating_sub(before) > OUTAGE_MS {
-        grant_grace(state, until, &|alert| before < alert.ends_at && alert.ends_at < until, changes);
+        grant_grace(state, until, level, &|alert| before < alert.ends_at && alert.ends_at < until, changes);
     } else if granted != 0 && granted.saturating_sub(until) > WRONG_CLOCK_MS {
         // What looked like an outage was a clock that has since been corrected.
-        grant_grace(state, until, &|alert| alert.ends_at == granted, changes);
+        grant_grace(state, until, level, &|alert| alert.ends_at == granted, changes);
     }
 }
 
-fn grant_grace(state: &mut State, until: i64, is_affected: &dyn Fn(&Alert) -> bool, changes: &mut Changes) {
+fn grant_grace(state: &mut State, until: i64, level: u32, is_affected: &dyn Fn(&Alert) -> bool, changes: &mut Changes) {
     state.grace_until_ms = until;
     for (tenant, state) in &mut state.tenants {
         let alerts = state.alerts.clone();
         for alert in alerts.values().filter(|alert| !alert.is_resolved_by_sender() && is_affected(alert)) {
-            Arc::make_mut(state).insert_alert(Arc::new(Alert { ends_at: until, ..Alert::clone(alert) }));
+            let lapses_at = (level >= CLOCK_STEPS).then(|| alert.confirmed_end().min(until));
+            Arc::make_mut(state).insert_alert(Arc::new(Alert { ends_at: until, lapses_at, ..Alert::clone(alert) }));
             changes.of(tenant).alerts.insert(alert.fingerprint);
         }
+    }
+}
+
+/// Moves what has happened into the past of a clock that was set back. Otherwise resolved alerts would fire again,
+/// updates would look outdated, and notifications would be repeated.
+fn rewind(state: &mut State, now: i64, changes: &mut Changes) {
+    let clamp = |ms: &mut i64| *ms = now.min(*ms);
+    for (tenant, state) in &mut state.tenants {
+        let (before, state) = (Arc::clone(state), Arc::make_mut(state));
+        for alert in before.alerts.values().filter(|alert| alert.updated_at > now) {
+            let mut alert = Alert::clone(alert);
+            if alert.is_resolved_by_sender() {
+                clamp(&mut alert.ends_at);
+            }
+            [&mut alert.starts_at, &mut alert.updated_at, &mut alert.received_at].into_iter().for_each(clamp);
+            state.insert_alert(Arc::new(alert));
+        }
+        for mut group in before.groups.values().cloned().map(Arc::unwrap_or_clone) {
+            group.flush.iter_mut().flat_map(|flush| [&mut flush.tick_ms, &mut flush.settled_ms]).for_each(clamp);
+            for log in &mut group.integrations {
+                log.notified.iter_mut().for_each(|notified| clamp(&mut notified.at_ms));
+                log.attempts.iter_mut().for_each(|attempt| clamp(&mut attempt.at_ms));
+            }
+            state.groups.insert(group.id, Arc::new(group));
+        }
+        changes.of(tenant).is_reset = true;
     }
 }

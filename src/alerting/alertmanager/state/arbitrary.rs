@@ -12,7 +12,7 @@ pub fn apply_arbitrary(data: &[u8]) {
     let entries = std::iter::from_fn(|| r.count("entry").and_then(|length| r.take(length, "entry")).ok());
     for (index, entry) in (1..).zip(entries) {
         handle.apply(index, entry);
-        handle.record_pulse(entry.len() as i64 * 10_000);
+        handle.record_pulse(entry.len() as i64 * 10_000, crate::meta::protocol::CURRENT);
     }
     let (state, mut bytes) = (handle.snapshot(), Vec::new());
     assert!(state.write(&mut bytes).is_ok(), "BUG: writing to memory failed");

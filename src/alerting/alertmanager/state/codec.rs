@@ -19,11 +19,12 @@ fn texts_digest(alert: &Alert) -> u64 {
 
 /// Leaves out the texts if they are those of `stored`.
 pub(crate) fn encode_alert(alert: &Alert, stored: Option<&Alert>) -> proto::Alert {
-    let &Alert { fingerprint, starts_at, ends_at, updated_at, is_timeout, received_at, version, .. } = alert;
+    let &Alert { fingerprint, starts_at, ends_at, lapses_at, updated_at, is_timeout, received_at, version, .. } = alert;
     let times = proto::Alert {
         fingerprint,
         starts_at,
         ends_at,
+        lapses_at,
         updated_at,
         is_timeout,
         received_at,
@@ -56,7 +57,17 @@ impl AlertDecoder {
             let labels = known.cloned().or_else(|| Labels::from_canonical(&alert.labels))?;
             (labels, Annotations::from_canonical(self.share(&alert.annotations))?, self.share(&alert.generator_url))
         };
-        let &proto::Alert { fingerprint, starts_at, ends_at, updated_at, is_timeout, received_at, version, .. } = alert;
+        let &proto::Alert {
+            fingerprint,
+            starts_at,
+            ends_at,
+            lapses_at,
+            updated_at,
+            is_timeout,
+            received_at,
+            version,
+            ..
+        } = alert;
         Some(Alert {
             fingerprint,
             labels,
@@ -64,6 +75,7 @@ impl AlertDecoder {
             generator_url,
             starts_at,
             ends_at,
+            lapses_at,
             updated_at,
             is_timeout,
             received_at,

@@ -70,9 +70,9 @@ impl StateHandle {
     }
 
     /// Takes the time of the newest pulse, as part of applying one.
-    pub(crate) fn record_pulse(&self, now_ms: i64) {
+    pub(crate) fn record_pulse(&self, now_ms: i64, level: u32) {
         let mut changes = Changes::default();
-        record_pulse(&mut self.state.write(), now_ms, &mut changes);
+        record_pulse(&mut self.state.write(), now_ms, level, &mut changes);
         self.publish(&changes);
     }
 

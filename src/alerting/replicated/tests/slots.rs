@@ -17,7 +17,7 @@ use crate::alerting::ruler::writer::GroupWriter;
 use crate::alerting::{GroupKey, GroupOrigin, Metrics};
 use crate::meta::protocol::ALERTING_SECTIONS;
 use crate::model::TenantId;
-use crate::proto::alerting::{ForgetRules, MissSlots, RaiseLevel};
+use crate::proto::alerting::{ForgetRules, MissSlots, RaiseLevel, RewindSlots};
 
 const MINUTE: i64 = 60_000;
 const INTERVAL: i64 = 15_000;
@@ -171,4 +171,16 @@ async fn a_new_owner_writes_the_results_from_before_a_failure() {
     writer.write(&group, 0);
     writer.queue.settle().await;
     assert_eq!(*times.lock(), [slot]);
+}
+
+#[test]
+fn a_clock_that_jumps_ahead_and_back_adds_nothing_to_for() {
+    let (mut fixture, key, slot) = evaluated(ALERTING_SECTIONS);
+    outage(&mut fixture, &key, slot + 50 * MINUTE);
+    let command = RewindSlots::new(&base(&key, &fixture.handle.group(&key).unwrap()), slot + MINUTE);
+    assert_eq!([fixture.run(&command), fixture.run(&command)], [Ok(()), Err(CommandRejection::Stale)]);
+    let group = fixture.handle.group(&key).unwrap();
+    assert_eq!(group.next(&key).unwrap().slot, command.to + INTERVAL);
+    assert_eq!(group.alerts_before(2).values().next().unwrap().times.active_at, command.to);
+    fixture.step(&key).unwrap();
 }

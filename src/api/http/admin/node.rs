@@ -5,6 +5,8 @@
 //!
 //! *Not here:* cluster changes (`cluster`).
 
+use std::sync::Arc;
+
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -18,8 +20,12 @@ use crate::env::work::spawn;
 /// `POST /api/v1/admin/flush`: closes all windows of the shards this node leads and waits until they are flushed.
 pub(super) async fn flush(State(app): State<App>) -> Response {
     // Run in a separate task, so that a client disconnect cannot interrupt the flush between steps.
-    match spawn(async move { app.ingest.flush_now().await }).await {
-        Ok(Ok(_)) => StatusCode::NO_CONTENT.into_response(),
+    let ingest = Arc::clone(&app.ingest);
+    match spawn(async move { ingest.flush_now().await }).await {
+        Ok(Ok(_)) => {
+            app.rules.context.prefetcher.after_flush().await;
+            StatusCode::NO_CONTENT.into_response()
+        }
         Ok(Err(e)) => ApiError::of(&e).into_response(),
         Err(e) => ApiError::new(ErrorType::Internal, format!("flush failed: {e}")).into_response(),
     }

@@ -88,7 +88,7 @@ impl Context {
     async fn snapshot(&self) -> Result<(Snapshot, OwnedSemaphorePermit, OwnedSemaphorePermit), Error> {
         let (service, permit) = (&self.dispatcher.service, self.admission.read(&self.tenant).await?);
         service.read(&self.tenant).await?;
-        let view = self.dispatcher.view(&self.tenant).await?;
+        let view = self.dispatcher.view(&self.tenant).await?.map(Arc::new);
         let computing = self.admission.computation().await?;
         let (state, now_ms) = match &view {
             Some(view) => (Arc::clone(&view.state), view.now_ms),
@@ -118,7 +118,7 @@ impl Context {
 pub(super) struct Snapshot {
     pub(super) state: Arc<TenantState>,
     /// `None` if no configuration serves the tenant.
-    pub(super) view: Option<View>,
+    pub(super) view: Option<Arc<View>>,
     pub(super) now_ms: i64,
     /// The tenant is served by the file, and may not see it.
     pub(super) is_shared: bool,

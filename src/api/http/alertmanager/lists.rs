@@ -13,8 +13,10 @@ use axum::response::Response;
 use serde_json::{Value, json};
 
 use super::context::{Context, Snapshot};
-use super::encode::{ListedMatcher, ListedSilence};
+use super::encode::{ListedAlert, ListedMatcher, ListedSilence, Object};
+use super::outcomes::{Outcomes, WithOutcomes};
 use super::{filter, silences};
+use crate::alerting::alertmanager::dispatch::View;
 use crate::alertmanager::alert::Alert;
 use crate::alertmanager::match_index::MatchIndex;
 use crate::alertmanager::matcher::{Matcher, all_match};
@@ -22,6 +24,8 @@ use crate::alertmanager::silence::{Silence, SilenceMatcher};
 use crate::api::http::listing::{Page, TextSearch, choices};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, success};
+
+const ALERTS_PER_GROUP: usize = 3;
 
 /// The parameter `state`, and the number of items in each state.
 struct States {
@@ -50,7 +54,7 @@ pub(super) async fn alerts(context: Context, params: Params) -> Result<Response,
 }
 
 fn alert_page(snapshot: &Snapshot, params: &Params) -> Result<Response, ApiError> {
-    let page = Page::of(params, &["filter", "receiver", "state", "search"])?;
+    let page = Page::of(params, &["filter", "receiver", "state", "search", "grouped"])?;
     let mut states = States::of(params, ["active", "suppressed", "resolved"])?;
     let (matchers, search) = (filter::matchers(params, "filter")?, TextSearch::of(params));
     let (receiver, intervals) = (params.get("receiver"), snapshot.muting_intervals());
@@ -65,12 +69,44 @@ fn alert_page(snapshot: &Snapshot, params: &Params) -> Result<Response, ApiError
             && listed(alert).is_some_and(|listed| states.count(listed.state()))
     }));
     all.sort_by_cached_key(|alert| Reverse(alert.starts_at));
+    let view = snapshot.view.as_deref();
+    if params.boolean("grouped", false)? {
+        let alerts = Vec::from_iter(all.into_iter().filter_map(listed));
+        let (total, groups) = view.map(|view| group_page(view, &alerts, receiver, &page)).unwrap_or_default();
+        return Ok(success(&json!({"total": total, "counts": states.counts, "groups": groups})));
+    }
+    let shown = Vec::from_iter(page.slice(&all).iter().copied().filter_map(listed));
     Ok(success(&json!({
         "total": all.len(),
         "counts": states.counts,
         "matchers": Value::from_iter(matchers.iter().map(|matcher| json!(ListedMatcher(&filter::stored(matcher))))),
-        "alerts": Vec::from_iter(page.slice(&all).iter().copied().filter_map(listed)),
+        "alerts": Vec::from_iter(shown.iter().map(|listed| WithOutcomes(view, listed))),
     })))
+}
+
+/// Returns the number of the alerts' groups, and one page of them, each with its first few alerts.
+fn group_page(view: &View, alerts: &[ListedAlert], receiver: Option<&str>, page: &Page) -> (usize, Vec<Value>) {
+    let (routes, mut groups) = (&view.compiled.config.routes, BTreeMap::<_, Vec<&ListedAlert>>::new());
+    for listed in alerts {
+        let taken = routes.matching(&listed.alert.labels).into_iter();
+        for route in taken.filter(|route| receiver.is_none_or(|name| *route.receiver == *name)) {
+            groups.entry((route.index, route.group_labels(&listed.alert.labels))).or_default().push(listed);
+        }
+    }
+    let groups = Vec::from_iter(groups);
+    let shown = page.slice(&groups).iter().map(|((route, labels), members)| {
+        let (route, mut outcomes) = (&routes.all()[*route], Outcomes::default());
+        members.iter().for_each(|listed| outcomes.add(view, listed, &[route]));
+        json!({
+            "route": route.index.to_string(),
+            "receiver": route.receiver,
+            "labels": Object(labels.iter()),
+            "total": members.len(),
+            "outcomes": outcomes,
+            "alerts": members[..members.len().min(ALERTS_PER_GROUP)],
+        })
+    });
+    (groups.len(), shown.collect())
 }
 
 /// `GET /api/v1/alertmanager/silences`.

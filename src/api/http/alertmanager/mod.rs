@@ -13,6 +13,7 @@ mod encode;
 mod failure;
 mod filter;
 mod lists;
+mod outcomes;
 mod overview;
 mod receivers;
 mod routing;

@@ -1,24 +1,27 @@
-//! What the Alertmanager adds to the alerts of rules: which of them are muted, and which other alerts fire.
+//! What the Alertmanager adds to the alerts of rules: which of them are muted or sent, and which other alerts fire.
 //!
 //! *Invariants:* an alert of a rule is recognised by the labels that it is sent with.
 //!
 //! *Not here:* filters and pages (`api::http::rules::alert_list`).
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use serde::Serialize;
 
 use super::context::Context;
 use super::encode::ListedAlert;
+use super::outcomes::{Outcomes, WithOutcomes};
+use crate::alerting::alertmanager::dispatch::View;
 use crate::alertmanager::alert::{Alert, fingerprint};
 use crate::api::http::reply::ApiError;
 use crate::model::Labels;
 
 #[derive(Default)]
 pub(in crate::api::http) struct Overview {
-    /// The alerts of rules that a silence, another alert or a time interval mutes.
-    pub muted: HashSet<Labels>,
+    /// By the labels that they have in their rules.
+    of_rules: HashMap<Labels, ListedAlert>,
+    view: Option<Arc<View>>,
     others: Vec<ListedAlert>,
     /// The reason why the overview is empty.
     pub error: Option<String>,
@@ -39,23 +42,34 @@ impl Overview {
                 let routes = snapshot.routes(&alert.labels);
                 snapshot.listed(alert, &routes).with_intervals(&routes, &intervals)
             };
-            let (mut muted, mut known) = (HashSet::new(), HashSet::new());
+            let (mut found, mut known) = (HashMap::new(), HashSet::new());
             for labels in of_rules {
                 let sent = app.rules.context.notifier.built_in_labels(&tenant, &labels);
                 let Some(alert) = sent.and_then(|sent| snapshot.state.alerts.get(&fingerprint(&sent))) else {
                     continue;
                 };
                 known.insert(alert.fingerprint);
-                muted.extend(listed(alert).is_suppressed().then_some(labels));
+                found.insert(labels, listed(alert));
             }
             let others = snapshot.firing().filter(|alert| !known.contains(&alert.fingerprint)).map(listed).collect();
-            Ok(Self { muted, others, error: None })
+            Ok(Self { of_rules: found, view: snapshot.view.clone(), others, error: None })
         });
         Ok(read.await?.0)
     }
 
+    /// Whether a silence, another alert or a time interval mutes the alert of a rule.
+    pub(in crate::api::http) fn is_muted(&self, alert: &Labels) -> bool {
+        self.of_rules.get(alert).is_some_and(ListedAlert::is_suppressed)
+    }
+
+    pub(in crate::api::http) fn outcomes<'a>(&self, of_rules: impl IntoIterator<Item = &'a Labels>) -> Outcomes {
+        Outcomes::of(self.view.as_deref(), of_rules.into_iter().filter_map(|labels| self.of_rules.get(labels)))
+    }
+
     /// The firing alerts that are built in or were posted: their labels, whether they are muted, and their JSON.
     pub(in crate::api::http) fn others(&self) -> impl Iterator<Item = (&Labels, bool, impl Serialize)> {
-        self.others.iter().map(|listed| (&listed.alert.labels, listed.is_suppressed(), listed))
+        self.others
+            .iter()
+            .map(|listed| (&listed.alert.labels, listed.is_suppressed(), WithOutcomes(self.view.as_deref(), listed)))
     }
 }

@@ -33,7 +33,7 @@ pub(super) async fn tree(context: Context) -> Result<Response, ApiError> {
             (false, true) => "shared",
             (false, false) => "file",
         });
-        let view = snapshot.view.as_ref().filter(|_| !snapshot.is_shared);
+        let view = snapshot.view.as_deref().filter(|_| !snapshot.is_shared);
         Ok(success(&json!({
             "source": source,
             "majority": snapshot.has_majority,

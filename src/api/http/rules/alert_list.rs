@@ -175,7 +175,7 @@ fn describe_overview(overview: &Overview, filter: &AlertFilter, listed: &[AlertV
 }
 
 fn count_muted(overview: &Overview, alerts: &[AlertView<'_>]) -> usize {
-    alerts.iter().filter(|alert| alert.state == AlertState::Firing && overview.muted.contains(alert.labels)).count()
+    alerts.iter().filter(|alert| alert.state == AlertState::Firing && overview.is_muted(alert.labels)).count()
 }
 
 /// `GET /api/v1/alerting/alerts`.
@@ -204,6 +204,7 @@ pub(super) async fn by_rule(
         }
         if let Some(overview) = &overview {
             group["muted"] = count_muted(overview, alerts).into();
+            group["outcomes"] = json!(overview.outcomes(alerts.iter().map(|alert| alert.labels)));
         }
         groups.push(group);
     }
@@ -313,6 +314,7 @@ pub(super) async fn instances(
         let mut described = describe_alert(alert, &annotations);
         if let Some(overview) = &overview {
             described["muted"] = count_muted(overview, std::slice::from_ref(alert)).into();
+            described["outcomes"] = json!(overview.outcomes([alert.labels]));
         }
         alerts.push(described);
     }

@@ -85,7 +85,7 @@ impl<'a> Push<'a> {
             return Err(WriteFailure::new(kind, outcome.rejected.to_string()));
         }
         if let Some(times) = recent_times(batch, ingest.clock.now_ms()) {
-            self.app.rules.context.senders.record(self.tenant, self.sender_id, times);
+            self.app.rules.context.senders.record(self.tenant, self.sender_id, times, batch);
         }
         Ok(())
     }

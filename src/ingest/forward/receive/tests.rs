@@ -20,6 +20,7 @@ use crate::ingest::limits::rates::RateLimiter;
 use crate::ingest::limits::series_budget::{SeriesBudget, SeriesBudgets};
 use crate::ingest::limits::series_quota::SeriesQuotas;
 use crate::ingest::outcome::{self, Reason, Rejections};
+use crate::ingest::shard::entry::RowKind;
 use crate::ingest::shard::machine::{ShardMachine, ShardState};
 use crate::ingest::{Shards, metrics};
 use crate::meta::{self, ClusterId, Command, Init, META, Node, Views, shard_group};
@@ -376,5 +377,16 @@ async fn misrouted_and_malformed_rows_are_rejected() {
     };
     let failure = leader.ingest.append_rows(misplaced).await.failure.unwrap();
     assert_eq!((failure.kind(), failure.message.as_str()), (FailureKind::Invalid, "a row does not belong to shard 0"));
+    leader.host.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_leader_lifts_its_series_limit_on_request() {
+    let (leader, tenant, budget) = (leader(1 << 20).await, TenantId::anonymous(), Arc::default());
+    let (batch, mut outcome) = (batch(0..100, 1.0), WriteOutcome::default());
+    assert!(batch.series.len() as u64 > SERIES_LIMIT);
+    let request = IngestRequest { series_limit: IngestRequest::UNLIMITED, ..request(&tenant, &batch, &budget) };
+    remote_distributor(&leader).append_counting(request, RowKind::Samples, &mut outcome).await.unwrap();
+    assert_eq!(outcome.samples, 100);
     leader.host.shutdown().await;
 }

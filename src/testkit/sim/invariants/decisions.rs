@@ -17,6 +17,7 @@ use crate::alerting::GroupKey;
 use crate::alerting::replicated::owners::Owners;
 use crate::alerting::replicated::snapshot::encode;
 use crate::alerting::replicated::state::{Alert, RuleGroup, RuleState, State, StepPosition};
+use crate::ingest::lag::MAX_LAG_MS;
 use crate::model::{Labels, stale_nan};
 use crate::promql::exec::column::Sample;
 use crate::rules::alert::{AlertState, AlertTiming, Alerts, advance};
@@ -166,7 +167,9 @@ fn check(world: &World, key: &GroupKey, previous: &RuleGroup, group: &RuleGroup,
 /// adding the time since the previous slot to its `active_at`. If `current` shows that shift, the result has it too.
 fn times_before(before: &RuleGroup, rule: usize, slot: i64, current: &RuleState) -> Alerts {
     let last_slot = before.rules[rule].evaluated_at.max(before.gap.map(|gap| gap.to));
-    let unobserved_ms = last_slot.filter(|_| before.may_miss_samples(slot)).map(|last_slot| slot - last_slot);
+    let unobserved_ms = last_slot
+        .filter(|_| before.gap.is_some_and(|gap| gap.to - gap.from > MAX_LAG_MS))
+        .map(|last_slot| slot - last_slot);
     let times_of = |(labels, alert): (&Labels, &Alert)| {
         let mut times = alert.times;
         let shifted_active_at = unobserved_ms

@@ -1,0 +1,73 @@
+//! Keeps rules independent of the bucket after a flush of recent samples, as on request or for lack of memory.
+//!
+//! Each ruler runs the tenant's rule queries once, which fills its caches with just what they read.
+//!
+//! *Not here:* the caches (`store::cache`), a rule that finds the bucket away (`query::bucket_probe`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::queries::{GroupQuerier, RuleQuerier};
+use crate::alerting::replicated::client::Client;
+use crate::model::TenantId;
+use crate::store::catalog::Tables;
+
+/// A regular flush takes only older samples.
+const RECENT_MS: i64 = 5 * 60_000;
+/// How long the request for a flush waits. The work then goes on in the background.
+const MAX_WAIT: Duration = Duration::from_secs(30);
+
+pub(crate) struct Prefetcher {
+    client: Client,
+    tables: Arc<Tables>,
+    querier: Arc<dyn RuleQuerier>,
+    /// The last version of each table that was dealt with.
+    versions: tokio::sync::Mutex<BTreeMap<TenantId, u64>>,
+}
+
+impl Prefetcher {
+    pub(crate) fn new(client: Client, tables: Arc<Tables>, querier: Arc<dyn RuleQuerier>) -> Self {
+        Self { client, tables, querier, versions: Default::default() }
+    }
+
+    /// Runs until dropped.
+    pub(crate) async fn run(&self) {
+        let mut views = self.client.meta.views.clone();
+        while views.changed().await.is_some() {
+            // The shards of one flush commit one by one, and the horizons follow.
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            self.pass().await;
+        }
+        std::future::pending().await
+    }
+
+    pub(crate) async fn after_flush(&self) {
+        if tokio::time::timeout(MAX_WAIT, self.pass()).await.is_err() {
+            tracing::warn!("the samples are flushed, but rules still need the bucket for some of them");
+        }
+    }
+
+    async fn pass(&self) {
+        let mut versions = self.versions.lock().await;
+        let (meta, groups) = (self.client.meta.views.current(), self.client.state.read().groups.clone());
+        let (now_ms, mut done) = (self.client.meta.clock.now_ms(), BTreeMap::new());
+        for (key, group) in &groups {
+            let mut is_due = false;
+            for tenant in group.definition.tenants_read(key) {
+                let Some(version) = meta.tables.get(&tenant).and_then(|table| table.version) else { continue };
+                let horizon = self.tables.horizons().get(&tenant).filter(|horizon| horizon.version >= version);
+                is_due |= versions.get(&tenant) != Some(&version)
+                    && horizon.is_none_or(|known| known.newest_ms > now_ms - RECENT_MS);
+                done.insert(tenant, version);
+            }
+            let querier = GroupQuerier { querier: &*self.querier, tenant: &key.tenant, definition: &group.definition };
+            for rule in group.definition.group.rules.iter().filter(|_| is_due) {
+                if let Err(error) = querier.query(&rule.expr, now_ms - group.definition.query_offset_ms).await {
+                    tracing::debug!(%error, "cannot read ahead for a rule");
+                }
+            }
+        }
+        *versions = done;
+    }
+}

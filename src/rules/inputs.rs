@@ -1,0 +1,27 @@
+//! What the query of a rule reads, as far as its syntax tells.
+
+use crate::model::MatchOp;
+use crate::promql::ast::{Ast, Expr};
+
+/// For each selector, the only job that it reads, or `None` if it may read several.
+pub(crate) fn jobs(query: &Ast) -> impl Iterator<Item = Option<&str>> {
+    query.post_order(query.root).into_iter().filter_map(|id| query.selector(id)).map(|selector| {
+        let job = selector.matchers.iter().find(|matcher| &*matcher.name == "job" && matcher.op == MatchOp::Equal);
+        job.map(|matcher| &*matcher.value)
+    })
+}
+
+/// How far the ranges and offsets reach into the past.
+pub(crate) fn lookback_ms(query: &Ast) -> i64 {
+    let mut reaches = vec![0_i64; query.nodes.len()];
+    for id in query.post_order(query.root) {
+        let inner_ms = query.children(id).iter().map(|child| reaches[child.0 as usize]).max().unwrap_or(0);
+        reaches[id.0 as usize] = inner_ms.saturating_add(match query.expr(id) {
+            Expr::Vector(selector) => selector.shift.offset_ms,
+            Expr::Matrix(matrix) => matrix.range_ms,
+            Expr::Subquery(subquery) => subquery.range_ms.saturating_add(subquery.shift.offset_ms),
+            _ => 0,
+        });
+    }
+    reaches[query.root.0 as usize]
+}

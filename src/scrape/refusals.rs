@@ -1,0 +1,49 @@
+//! What happens when a limit refuses some of a scrape: `up` is stored nevertheless.
+//!
+//! *Not here:* the finding and the alert (`problems`, `driver`).
+
+use super::context::Context;
+use super::scraper::Status;
+use super::target::Target;
+use crate::error::{HasKind, Kind};
+use crate::ingest::outcome::{Reason, WriteOutcome};
+use crate::ingest::{IngestError, Origin};
+use crate::model::{BatchBuilder, METRIC_NAME, SampleRow, TenantId};
+
+const LIMITS: [Reason; 6] = [
+    Reason::MaxLabelNamesPerSeries,
+    Reason::LabelNameTooLong,
+    Reason::LabelValueTooLong,
+    Reason::LabelSetTooLong,
+    Reason::MaxSeriesPerUser,
+    Reason::HeadFull,
+];
+
+/// Names the limit that a write has met.
+pub(super) fn limit_of(result: &Result<WriteOutcome, IngestError>) -> Option<String> {
+    match result {
+        Ok(outcome) => {
+            LIMITS.iter().find(|limit| outcome.rejected.count(**limit) > 0).map(|limit| limit.as_str().to_owned())
+        }
+        Err(error) => is_refusal(error).then(|| "ingestion_rate or ingestion_burst_size".to_owned()),
+    }
+}
+
+/// Whether the cause may lie in the batch.
+pub(super) fn is_refusal(error: &IngestError) -> bool {
+    matches!(error, IngestError::RateLimited { .. }) || error.kind() == Kind::Invalid
+}
+
+/// An error means that a retry may help.
+pub(super) async fn store_up(
+    context: &Context,
+    tenant: &TenantId,
+    target: &Target,
+    status: &Status,
+) -> Result<(), String> {
+    let (mut rows, labels) = (BatchBuilder::new(tenant), target.labels.to_builder().set(METRIC_NAME, "up").build());
+    rows.float(SampleRow { t: status.tick_ms, v: f64::from(status.error.is_none()), start: 0 })
+        .end_series(labels.canonical());
+    let stored = context.ingest.store_from(Origin::TargetState, tenant, (&mut rows.batch, rows.bounds)).await;
+    stored.err().filter(|error| !is_refusal(error)).map_or(Ok(()), |error| Err(error.to_string()))
+}
