@@ -416,7 +416,7 @@ mod tests {
         );
         let length = |tenant: &TenantId| live.limits_of(tenant).max_label_value_length;
         let reload = live.prepare_reload().unwrap();
-        assert_eq!(length(&tenant), 2048, "it is not applied yet");
+        assert_eq!(length(&tenant), 16_384, "it is not applied yet");
         reload.apply();
         assert_eq!([length(&tenant), length(&TenantId::anonymous())], [99, 77]);
         assert_eq!((live.slow_log_threshold(), levels.lock().unwrap().len()), (Duration::from_secs(1), 1));

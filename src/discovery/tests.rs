@@ -117,7 +117,7 @@ fn a_broken_file_keeps_its_targets_and_a_deleted_one_loses_them() {
 
     fs::remove_file(&json).unwrap();
     fs::write(&yaml, "# none yet\n").unwrap();
-    assert_eq!(files.poll(), Some(SourceState { is_complete: true, ..SourceState::default() }));
+    assert_eq!(files.poll(), Some(SourceState { is_complete: true, files: 1, ..SourceState::default() }));
 }
 
 #[tokio::test]

@@ -103,7 +103,8 @@ pub(super) fn next_index(chain: &[Object]) -> u64 {
 }
 
 pub(crate) fn compress(content: &[u8]) -> io::Result<Bytes> {
-    let mut compressor = zstd::bulk::Compressor::new(1)?;
+    // The objects live for hours. Level 1 makes them a third smaller, and takes over twice the time.
+    let mut compressor = zstd::bulk::Compressor::new(-5)?;
     compressor.include_checksum(true)?;
     compressor.compress(content).map(Bytes::from)
 }

@@ -8,6 +8,8 @@
 //!
 //! *Not here:* finding gaps, and holding alerts (`alerting::ruler::grace`).
 
+use std::collections::BTreeMap;
+
 use crate::model::Matcher;
 use crate::promql::ast::{AggregateOp, Ast, Binary, BinaryOp, Expr, ExprId};
 
@@ -24,6 +26,14 @@ pub(crate) struct Cadence {
     pub delay_ms: i64,
 }
 
+/// Where the samples of selectors come from.
+pub(crate) trait Sources {
+    fn cadence(&self, matchers: &[Matcher]) -> Cadence;
+
+    /// The doubt of the recording rules that produce a metric, if any.
+    fn recorded(&mut self, metric: &str) -> Doubt;
+}
+
 /// For how long after the gap each error is possible.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Doubt {
@@ -34,18 +44,22 @@ pub(crate) struct Doubt {
 }
 
 impl Doubt {
-    pub(crate) fn of(query: &Ast, gap_ms: i64, cadence_of: &dyn Fn(&[Matcher]) -> Cadence) -> Self {
+    pub(crate) fn of(query: &Ast, gap_ms: i64, sources: &mut dyn Sources) -> Self {
         let mut doubts = vec![Self::default(); query.nodes.len()];
-        let cadence = |id| query.selector(id).map(|selector| cadence_of(&selector.matchers));
-        let intervals_ms = |id, count: i64| cadence(id).map_or(0, |c| count * c.interval_ms + c.delay_ms);
         let nodes = query.post_order(query.root);
+        let cadences = BTreeMap::from_iter(
+            nodes.iter().filter_map(|id| Some((*id, sources.cadence(&query.selector(*id)?.matchers)))),
+        );
+        let intervals_ms = |id, count: i64| cadences.get(&id).map_or(0, |c| count * c.interval_ms + c.delay_ms);
         let first_samples_ms = nodes.iter().map(|id| intervals_ms(*id, 1)).max().unwrap_or(0);
         for id in nodes {
             let (children, of) = (query.children(id), |id: ExprId| doubts[id.0 as usize]);
             let inputs = children.iter().map(|child| of(*child)).fold(Self::default(), Self::or);
             doubts[id.0 as usize] = match query.expr(id) {
-                Expr::Vector(_) => Self { missing_ms: intervals_ms(id, 1), ..inputs },
-                Expr::Matrix(_) => Self { missing_ms: intervals_ms(id, 2), ..inputs },
+                Expr::Vector(selector) => {
+                    selector.name.as_ref().map_or(inputs, |name| sources.recorded(name)).missing(intervals_ms(id, 1))
+                }
+                Expr::Matrix(_) => inputs.missing(intervals_ms(id, 2)),
                 Expr::Unary { negative: true, .. } => inputs.negated(),
                 Expr::Binary(binary) => Self::of_binary(binary, of(binary.lhs), of(binary.rhs)),
                 Expr::Aggregate(aggregate) => match aggregate.op {
@@ -106,7 +120,18 @@ impl Doubt {
         }
     }
 
-    fn or(self, other: Self) -> Self {
+    /// Of results that are read up to `ms` after they were computed.
+    pub(crate) fn delayed(mut self, ms: i64) -> Self {
+        let all = [&mut self.missing_ms, &mut self.spurious_ms, &mut self.too_low_ms, &mut self.too_high_ms];
+        all.into_iter().filter(|time| **time > 0).for_each(|time| *time = time.saturating_add(ms).min(MAX_DOUBT_MS));
+        self
+    }
+
+    fn missing(self, ms: i64) -> Self {
+        Self { missing_ms: self.missing_ms.max(ms), ..self }
+    }
+
+    pub(crate) fn or(self, other: Self) -> Self {
         let (missing_ms, spurious_ms) =
             (self.missing_ms.max(other.missing_ms), self.spurious_ms.max(other.spurious_ms));
         Self { missing_ms, spurious_ms, ..self.low(other.too_low_ms).high(other.too_high_ms) }
@@ -147,6 +172,18 @@ mod tests {
     use super::*;
     use crate::promql::{ParseOptions, parse};
 
+    struct Scraped;
+
+    impl Sources for Scraped {
+        fn cadence(&self, _: &[Matcher]) -> Cadence {
+            Cadence { interval_ms: 15_000, delay_ms: 0 }
+        }
+
+        fn recorded(&mut self, _: &str) -> Doubt {
+            Doubt::default()
+        }
+    }
+
     #[test]
     fn the_direction_of_a_comparison_decides_what_is_doubted() {
         for (query, seconds) in [
@@ -163,7 +200,7 @@ mod tests {
             ("changes(beat[10m]) == 0", [600, 600]),
         ] {
             let ast = parse(query, ParseOptions::default()).unwrap();
-            let doubt = Doubt::of(&ast, 240_000, &|_| Cadence { interval_ms: 15_000, delay_ms: 0 });
+            let doubt = Doubt::of(&ast, 240_000, &mut Scraped);
             assert_eq!([doubt.missing_ms / 1000, doubt.spurious_ms / 1000], seconds, "{query}");
         }
     }

@@ -59,6 +59,8 @@ const STRANDED_TURNS: (usize, Duration) = (4, Duration::from_secs(2));
 /// The time for rules to finish that did not wait for a slow scrape.
 const RULES_LEAD: Duration = Duration::from_secs(3);
 const READ_ATTEMPTS: u32 = 3;
+/// One for each scrape. Reads time out while a node takes over many targets.
+const HANDOVER_ATTEMPTS: u32 = 20;
 const NO_CONTACT: &str = "this node cannot reach a majority, and buffers its scrapes";
 
 /// What the task of a target tells others.
@@ -360,7 +362,7 @@ impl<'a> Writer<'a> {
     async fn follow_up(&mut self, written: Pending) {
         let tick = written.tick();
         if self.last_written_tick.replace(tick) != Some(tick - Ticks::of(self.target).interval_ms) {
-            self.handover_attempts = READ_ATTEMPTS;
+            self.handover_attempts = HANDOVER_ATTEMPTS;
         }
         if self.handover_attempts == 0 {
             return;

@@ -8,7 +8,7 @@
 
 import { Fragment, h } from '../vendor/libs.js';
 import { call, callAllPages, session, useLoad, useSilenceLink } from '../core/api.js';
-import { formatCount, formatNumber, parseValue, toCsv } from '../core/format.js';
+import { formatCount, formatNumber, parseValue, toCsv, summaryOf } from '../core/format.js';
 import { formatLabels, selector } from '../core/promql.js';
 import { href, now, param, params, setParams, toggled } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
@@ -17,7 +17,6 @@ import { Age, Empty, Failure, lazy, useSteadyList } from '../parts/content.js';
 import { Button, classes, download, Icon, MatcherField, Menu } from '../parts/controls.js';
 import { matchers as readMatchers, offset, Pages, Views } from '../parts/params.js';
 import { useEndings, useLastDay } from './history.js';
-import { summaryOf } from './model.js';
 import { CountButton, useStaleNotice } from './parts.js';
 import {
   ActiveGroup, EndedGroup, FailingRule, firesIn, ForgottenGroup, FullRow, OtherAlert, SingleAlert,

@@ -165,11 +165,6 @@ export function mergePeriods(periods) {
   return merged;
 }
 
-/** @param {Labels} annotations */
-export function summaryOf(annotations) {
-  return annotations.summary || annotations.message || annotations.description || '';
-}
-
 /** The text as a link, if it is an absolute http or https URL. @param {string | undefined} text */
 export function webLink(text = '') {
   return /^https?:\/\/\S+$/i.test(text.trim()) && URL.canParse(text) ? new URL(text).href : undefined;

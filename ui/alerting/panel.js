@@ -59,7 +59,7 @@ export function ExploreButton({ rule, alerts = [] }) {
 
 /**
  * Opens the form of a silence, as does the key `s`.
- * @param {{match: string[], fires?: boolean}} props an alert that fires in the built-in Alertmanager can be acknowledged
+ * @param {{match: string[], fires?: boolean}} props `fires` in the built-in Alertmanager
  */
 export function SilenceButton({ match, fires }) {
   const link = useSilenceLink(match);

@@ -6,18 +6,19 @@
  */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { receiverNotes, withCommas } from '../alertmanager/outcomes.js';
 import { call, MAX_ROWS, useLoad } from '../core/api.js';
-import { formatDuration, formatNumber, formatValue, parseValue } from '../core/format.js';
+import { formatDuration, formatNumber, formatValue, parseValue, summaryOf } from '../core/format.js';
 import { findThreshold } from '../core/meaning.js';
 import { formatLabels, labelValue, withoutLabels } from '../core/promql.js';
 import { href, hrefWith, now, param } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
-import { Age, Failure, formatAge, LabelChips, RowLink, severityLevel, Sign, When } from '../parts/content.js';
+import {
+  Age, Failure, formatAge, LabelChips, receiverNotes, RowLink, severityLevel, Sign, When,
+} from '../parts/content.js';
 import { classes } from '../parts/controls.js';
 import { offset, Pages } from '../parts/params.js';
 import { lastDay, Strip, useExtremes, useUnit } from './history.js';
-import { fixedLabels, hostOf, sinceOf, sourceKey, sourceLabels, summaryOf, valueQueryOf } from './model.js';
+import { fixedLabels, hostOf, sinceOf, sourceKey, sourceLabels, valueQueryOf } from './model.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */
 /** @typedef {import('../core/state.js').Params} Params */
@@ -94,7 +95,13 @@ function marks(alert) {
     ...alert.deliveries?.filter(({ error }) => error).map(hostOf).slice(0, 1) ?? [],
     ...Object.entries(alert.outcomes ?? {}).filter(([, { failed }]) => failed > 0).map(([receiver]) => receiver),
   ];
-  return [mutedMark(alert), failing.length > 0 && [h(Sign, { level: 'critical' }, `Not sent to ${failing.join(', ')}`), ' ']];
+  return [mutedMark(alert),
+    failing.length > 0 && [h(Sign, { level: 'critical' }, `Not sent to ${failing.join(', ')}`), ' ']];
+}
+
+/** @param {Children[]} notes */
+function withCommas(notes) {
+  return notes.map((note, index) => [index > 0 && ', ', note]);
 }
 
 /** @param {AlertGroup} group */

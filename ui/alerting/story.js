@@ -9,13 +9,13 @@ import { Fragment, h } from '../vendor/libs.js';
 import { Groups, verdictLines, Verdicts } from '../alertmanager/delivery.js';
 import { matchersOfLabels } from '../alertmanager/model.js';
 import { call, session, useLoad } from '../core/api.js';
-import { formatCount, formatExact, parseValue } from '../core/format.js';
+import { formatCount, formatExact, parseValue, summaryOf } from '../core/format.js';
 import { formatLabels, matchersOf, sharedLabels, withoutLabels } from '../core/promql.js';
 import { href, zone } from '../core/state.js';
 import { formatMoment, secondsOf } from '../core/time.js';
 import { Age, loaded, Notice, severityLevel, Sign, When } from '../parts/content.js';
 import { Button, CopyButton } from '../parts/controls.js';
-import { hostOf, mergeChanges, sinceOf, summaryOf, webLink } from './model.js';
+import { hostOf, mergeChanges, sinceOf, webLink } from './model.js';
 import {
   Calendar, ExploreButton, LabelsAndAnnotations, Panel, RuleGraph, RuleText, SilenceButton, Timeline,
 } from './panel.js';

@@ -76,7 +76,8 @@ function readTexts(texts) {
 export function SilenceForm({ silence }) {
   const [initial] = useState(() => initialTexts(silence));
   const [texts, setTexts] = useState(initial);
-  const [acknowledges, setAcknowledges] = useState(isAcknowledgement(silence ?? { annotations: { until: param('until') } }));
+  const [acknowledges, setAcknowledges] =
+    useState(silence ? isAcknowledgement(silence) : param('until') === 'resolved');
   const [wasSubmitted, setSubmitted] = useState(false);
   const saving = useAction('Save the silence');
   const card = useRef(/** @type {HTMLElement | null} */ (null));
@@ -94,7 +95,8 @@ export function SilenceForm({ silence }) {
     if (Object.values(read.errors).some(Boolean)) return;
     lastAuthor.value = texts.author;
     const annotations = acknowledges ? { ...silence?.annotations, until: 'resolved' }
-      : silence && isAcknowledgement(silence) ? withoutLabels(silence.annotations ?? {}, { until: '' }) : silence?.annotations;
+      : silence && isAcknowledgement(silence) ? withoutLabels(silence.annotations ?? {}, { until: '' })
+        : silence?.annotations;
     saving.run((options) => saveSilence({
       id: silence?.id, annotations, createdBy: texts.author, comment: texts.comment,
       matchers: matchers.map(({ name, op, value }) =>
@@ -116,7 +118,8 @@ export function SilenceForm({ silence }) {
           onChange: (text) => setTexts({ ...texts, end: text }),
         }),
         !errors.end && h('span', { class: 'muted' }, `Ends ${formatMoment(end, zone.value)}`)),
-      h(Checkbox, { label: 'End earlier, with the alerts that fire now', checked: acknowledges, onChange: setAcknowledges }),
+      h(Checkbox,
+        { label: 'End earlier, with the alerts that fire now', checked: acknowledges, onChange: setAcknowledges }),
       saving.error && h(Failure, { error: saving.error }),
       h('div', { class: 'bar' },
         h(Button, { kind: 'primary', submit: true, disabled: saving.busy || !hasRole('write') }, 'Save the silence'),

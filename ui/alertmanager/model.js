@@ -11,7 +11,8 @@ import { parseDuration, parseTime, secondsOf } from '../core/time.js';
  *   silencedBy: string[], inhibitedBy: string[]}, outcomes?: Outcomes}} Alert
  * @typedef {Record<string, {alerts: number, sent: number, failed: number, muted: number, discarded: number,
  *   error: string | null}>} Outcomes by receiver
- * @typedef {{route: string, receiver: string, labels: Labels, total: number, outcomes: Outcomes, alerts: Alert[]}} Group
+ * @typedef {{route: string, receiver: string, labels: Labels, total: number, outcomes: Outcomes,
+ *   alerts: Alert[]}} Group
  * @typedef {{total: number, counts: Record<string, number>, alerts: Alert[]}} Alerts
  * @typedef {{id: string, status: {state: 'active' | 'pending' | 'expired'}, startsAt: string, endsAt: string,
  *   matchers: {name: string, value: string, isRegex: boolean, isEqual: boolean}[], createdBy: string, comment: string,

@@ -1,16 +1,14 @@
 /** The parts that the Alertmanager's screens share. */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { summaryOf } from '../alerting/model.js';
-import { formatDuration, formatNumber } from '../core/format.js';
+import { formatDuration, formatNumber, summaryOf } from '../core/format.js';
 import { formatLabels } from '../core/promql.js';
 import { href, param, params, setParams } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
-import { Age, LabelChips, Notice, RowLink, severityLevel, Sign, table, When } from '../parts/content.js';
+import { Age, LabelChips, Notice, receiverNotes, RowLink, severityLevel, Sign, table, When } from '../parts/content.js';
 import { MatcherField } from '../parts/controls.js';
 import { Choice, chosen, matchers, offset, PAGE_SIZE } from '../parts/params.js';
 import { matchersOfLabels, toFilter } from './model.js';
-import { receiverNotes } from './outcomes.js';
 
 /** @typedef {import('./model.js').Alert} Alert */
 /** @typedef {import('../parts/params.js').Options} Options */
@@ -73,7 +71,8 @@ function routedTo({ receivers, outcomes }) {
 /** @param {import('./model.js').Group[]} rows */
 export function groupTable(rows) {
   const describe = (/** @type {import('./model.js').Group} */ { receiver, labels, alerts, total }) => [
-    h(RowLink, { href: href('alerts', { view: 'received', receiver, state: param('state'), match: matchersOfLabels(labels) }) },
+    h(RowLink,
+      { href: href('alerts', { view: 'received', receiver, state: param('state'), match: matchersOfLabels(labels) }) },
       Object.keys(labels).length > 0 ? h(LabelChips, { labels }) : 'All alerts of the route'),
     [...new Set(alerts.map((alert) => summaryOf(alert.annotations) || formatLabels(alert.labels)))]
       .map((summary) => h('div', { class: 'muted' }, summary)),

@@ -130,3 +130,8 @@ export function shellQuote(text) {
 export function toSentence(text) {
   return text.trimEnd().replace(/[^.!?]$/, '$&.');
 }
+
+/** @param {Record<string, string>} annotations */
+export function summaryOf(annotations) {
+  return annotations.summary || annotations.message || annotations.description || '';
+}

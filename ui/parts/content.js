@@ -245,3 +245,14 @@ export function lazy(load) {
     return component ? h(component, props) : loaded(module, () => null);
   };
 }
+
+/** One without a remark has got all alerts. @param {import('../alertmanager/model.js').Outcomes} outcomes */
+export function receiverNotes(outcomes = {}) {
+  return Object.entries(outcomes).map(([receiver, { alerts, sent, failed, muted, discarded, error }]) => {
+    const remarks = Object.entries({ failed, muted, discarded, waiting: alerts - sent - failed - muted - discarded })
+      .filter(([, count]) => count > 0)
+      .map(([word, count]) => (count < alerts ? `${formatNumber(count)} ${word}` : word));
+    return h('span', { class: failed > 0 ? 'critical' : sent > 0 ? '' : 'muted', title: error ?? receiver },
+      h('span', { class: 'host cut' }, receiver), remarks.length > 0 && ` (${remarks.join(', ')})`);
+  });
+}

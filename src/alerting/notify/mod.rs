@@ -65,6 +65,7 @@ use problems::ProblemSettings;
 use queues::Queues;
 use target::Targets;
 use tracker::TrackedGroup;
+pub(super) use tracker::of_tenant;
 use upkeep::{TICK_INTERVAL, Upkeep};
 
 /// Polling interval while waiting for the queues to drain.

@@ -20,7 +20,7 @@ use crate::rules::compiled::CompiledRule;
 const OVERDUE_MARGIN_MS: i64 = 5_000;
 
 /// The entries of one tenant's groups.
-pub(super) fn of_tenant<'a, T>(
+pub(in crate::alerting) fn of_tenant<'a, T>(
     groups: &'a BTreeMap<GroupKey, T>,
     tenant: &'a TenantId,
 ) -> impl Iterator<Item = (&'a GroupKey, &'a T)> {

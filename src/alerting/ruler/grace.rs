@@ -5,15 +5,19 @@
 //!
 //! *Not here:* which rules are in doubt (`rules::gap`), skipping the gap's slots (`group_task`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use crate::alerting::replicated::definition::Definition;
 use crate::alerting::replicated::state::RuleGroup;
 use crate::config::Config;
 use crate::ingest::lag::MAX_LAG_MS;
 use crate::model::{Labels, Matcher, TenantId, TimeRange};
 use crate::promql::ast::Ast;
+use crate::promql::{ParseOptions, parse};
 use crate::rules::alert::{AlertState, AlertTiming, Alerts, advance};
-use crate::rules::gap::{Cadence, Doubt, MAX_DOUBT_MS};
+use crate::rules::file::RuleKind;
+use crate::rules::gap::{Cadence, Doubt, MAX_DOUBT_MS, Sources};
 
 /// The time for discovery after a start, and for storing buffered scrapes.
 const SETTLING_MS: i64 = 15_000;
@@ -24,11 +28,17 @@ const MAX_INTERVAL_MS: i64 = 5 * 60_000;
 /// A pending alert is held no longer, or separate spikes would add up to its `for`.
 const MAX_PENDING_HOLD_MS: i64 = 5 * 60_000;
 
+/// The recorded metrics that are followed for one query. This bounds the recursion.
+const MAX_RECORDED: usize = 64;
+
 /// A recent time without samples.
 pub(crate) struct Gap {
     period: TimeRange,
     /// The scrape jobs of the tenants that the group reads.
     jobs: Vec<(String, Cadence)>,
+    /// Their rule groups.
+    pub(super) groups: Vec<Arc<Definition>>,
+    pub(super) parse: ParseOptions,
 }
 
 impl Gap {
@@ -50,14 +60,57 @@ impl Gap {
         };
         // Senders deliver the samples of a short outage, and rules wait for them.
         let is_long = group.gap.is_some_and(|gap| gap.from == period.start && gap.to - gap.from > MAX_LAG_MS);
-        (is_long || !jobs.is_empty()).then_some(Self { period, jobs })
+        let is_recent =
+            group.position.is_none_or(|last| last.slot - group.definition.query_offset_ms < period.end + MAX_DOUBT_MS);
+        (is_recent && (is_long || !jobs.is_empty())).then(|| Self {
+            period,
+            jobs,
+            groups: Vec::new(),
+            parse: ParseOptions::default(),
+        })
+    }
+}
+
+/// Follows a query through the recording rules that it reads.
+struct Inputs<'a> {
+    gap: &'a Gap,
+    recorded: BTreeMap<String, Doubt>,
+}
+
+impl Inputs<'_> {
+    fn doubt(&mut self, query: &Ast) -> Doubt {
+        Doubt::of(query, self.gap.period.end - self.gap.period.start, self)
+    }
+}
+
+impl Sources for Inputs<'_> {
+    fn recorded(&mut self, metric: &str) -> Doubt {
+        let (gap, mut doubt) = (self.gap, Doubt::default());
+        if self.recorded.contains_key(metric) || self.recorded.len() >= MAX_RECORDED {
+            return self.recorded.get(metric).copied().unwrap_or(doubt);
+        }
+        // A rule may read itself.
+        self.recorded.insert(metric.to_owned(), doubt);
+        for group in &gap.groups {
+            let rules = group
+                .group
+                .rules
+                .iter()
+                .filter(|rule| rule.name() == metric && matches!(rule.kind, RuleKind::Record(_)));
+            // A rule that this node cannot parse is reported by its own group.
+            for query in rules.filter_map(|rule| parse(&rule.expr, gap.parse).ok()) {
+                doubt = doubt.or(self.doubt(&query).delayed(group.interval_ms + SETTLING_MS));
+            }
+        }
+        self.recorded.insert(metric.to_owned(), doubt);
+        doubt
     }
 
     /// That of the jobs that the selector names, or else of all: relabelling may have changed the label.
-    fn cadence_of(&self, matchers: &[Matcher]) -> Cadence {
+    fn cadence(&self, matchers: &[Matcher]) -> Cadence {
         let is_named = |job: &str| matchers.iter().all(|matcher| &*matcher.name != "job" || matcher.matches(job));
         let slowest =
-            self.jobs.iter().max_by_key(|(job, cadence)| (is_named(job), cadence.interval_ms + cadence.delay_ms));
+            self.gap.jobs.iter().max_by_key(|(job, cadence)| (is_named(job), cadence.interval_ms + cadence.delay_ms));
         slowest.map_or(SENDER_CADENCE, |(_, cadence)| *cadence)
     }
 }
@@ -79,7 +132,7 @@ impl Grace {
         let mut grace = Self { elapsed_ms: slot - last.unwrap_or(slot), ..Self::default() };
         let t = slot - group.definition.query_offset_ms;
         if let Some(gap) = gap.filter(|gap| (gap.period.start..gap.period.end + MAX_DOUBT_MS).contains(&t)) {
-            let doubt = Doubt::of(query, gap.period.end - gap.period.start, &|matchers| gap.cadence_of(matchers));
+            let doubt = Inputs { gap, recorded: BTreeMap::new() }.doubt(query);
             let since_ms = (t - gap.period.end).max(0);
             grace.keeps_firing_until = (since_ms < doubt.missing_ms).then_some(slot - since_ms);
             grace.keeps_pending = since_ms < doubt.missing_ms.min(MAX_PENDING_HOLD_MS);

@@ -30,7 +30,7 @@ use super::prefetch::Prefetcher;
 use super::waits::{SenderWaits, recheck_delay_ms};
 use super::writer::{GroupWriter, RuleResultWriter};
 use crate::alerting::metrics::Metrics;
-use crate::alerting::notify::Notifier;
+use crate::alerting::notify::{Notifier, of_tenant};
 use crate::alerting::replicated::client::Client;
 use crate::alerting::replicated::command::{Command, Decide, DecisionBase, SkipSlots};
 use crate::alerting::replicated::definition::{Definition, GroupKey};
@@ -278,7 +278,11 @@ impl<'a> GroupTask<'a> {
         let available_ms = context.client.state.read().available_since_ms(context.pulse_time(now));
         let resumed_ms = available_ms.unwrap_or(now).max(context.liveness.restarted_ms().unwrap_or(0));
         let tenants = self.group.definition.tenants_read(self.key);
-        Gap::of(&self.group, resumed_ms, &context.writer.ingest.config.reloaded().config, &tenants)
+        let mut gap = Gap::of(&self.group, resumed_ms, &context.writer.ingest.config.reloaded().config, &tenants)?;
+        let state = context.client.state.read();
+        let groups = tenants.iter().flat_map(|tenant| of_tenant(&state.groups, tenant));
+        (gap.groups, gap.parse) = (groups.map(|(_, group)| Arc::clone(&group.definition)).collect(), context.parse);
+        Some(gap)
     }
 
     /// The error of a rule that may not see all of its range. Its results still count: they may be a page.

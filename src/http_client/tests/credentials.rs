@@ -128,9 +128,9 @@ fn secrets_are_hidden_where_they_overlap_or_are_cut_and_never_multiply() {
 }
 
 #[tokio::test]
-async fn the_authorization_of_a_request_wins_and_stays_with_its_origin() {
+async fn the_authorization_of_a_request_wins_and_stays_with_its_host() {
     let other = Server::plain().await;
-    let location = other.url.clone();
+    let location = other.url.replace("127.0.0.1", "localhost");
     let server = Server::answering(move |_| (307, location.clone())).await;
     let mut request = super::Request::get(&server.url).unwrap();
     request.headers.insert("authorization", "Key own".parse().unwrap());

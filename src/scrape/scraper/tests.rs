@@ -358,7 +358,7 @@ async fn http_bodies_are_negotiated_decompressed_and_limited() {
         let (request, fetched) = tokio::join!(server, http.fetch(&job, &target));
         let found = format!("{:?}", fetched.and_then(|body| body.decompressed(1024)));
         assert!(found.contains(expected), "{found}");
-        for part in ["GET /metrics ", &job.accept, "accept-encoding: gzip", "scrape-timeout-seconds: 10\r"] {
+        for part in ["GET /metrics ", &job.accept, "Accept-Encoding: gzip", "Scrape-Timeout-Seconds: 10\r"] {
             assert!(request.contains(part), "{request}");
         }
     }

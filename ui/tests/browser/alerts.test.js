@@ -40,7 +40,7 @@ pageTest('the list and an alert fit both sizes and themes', async (page) => {
   await panel.getByText('Firing: 3 alerts').waitFor();
   await panel.getByText(`Alertmanager ${alertmanager} took 3 alerts`).waitFor();
   await panel.getByText(/It fired on [12] days?/).waitFor();
-  await row(page, 'handler=/cart').getByText(/^1\.\d+\ss$/).waitFor();
+  await row(page, 'handler=/cart').getByText(/^value 1\.\d+\ss, since/).waitFor();
   await row(page, 'handler=/payment').getByText(/, at most (1\.9|2)[\d.]*\ss$/).waitFor();
   assert.equal(await panel.getByRole('link', { name: 'Runbook' }).getAttribute('href'),
     'https://wiki.example/checkout');

@@ -95,6 +95,21 @@ impl Case {
     }
 }
 
+#[test]
+fn a_recorded_rate_is_doubted_like_its_query() {
+    let text = "{name: g, rules: [{record: idle, expr: 'rate(total[5m])'}, {record: busy, expr: 1 - idle or busy}]}";
+    let (spec, options) = (read_group(text, FileOptions::default()).unwrap(), ParseOptions::default());
+    let definition = Definition::new(spec, GroupDefaults { interval_ms: 15_000, query_offset_ms: 0 }, options).unwrap();
+    let gap = Gap {
+        period: TimeRange::new(0, 240_000),
+        jobs: Vec::new(),
+        groups: vec![Arc::new(definition)],
+        parse: options,
+    };
+    let doubt = Inputs { gap: &gap, recorded: BTreeMap::new() }.doubt(&parse("busy > 0.9", options).unwrap());
+    assert_eq!(doubt.spurious_ms, 360_000);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 

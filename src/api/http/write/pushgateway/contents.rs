@@ -92,7 +92,7 @@ mod tests {
             read(Format::Text, body.as_bytes(), (key, action), groups, &Limits::default())
         };
         let [job, host, long] =
-            ["", "x", &"x".repeat(3000)].map(|host| Labels::from_pairs([("job", "j"), ("host", host)]));
+            ["", "x", &"x".repeat(20_000)].map(|host| Labels::from_pairs([("job", "j"), ("host", host)]));
         let mut groups = Groups::default();
         let families = push(&groups, &host, PushAction::Replace, "a_sum 1\npush_time_seconds 1").unwrap();
         assert_eq!(families.len(), 1);
