@@ -222,6 +222,7 @@ async fn start_storage(
     components: &Components,
     router: &StartupRouter,
     rejection: &Arc<SetOnce<String>>,
+    is_new: bool,
     background: &mut JoinSet<()>,
 ) -> anyhow::Result<Storage> {
     let shards = with_progress(&components.host, router, components.start_shards(background)).await?;
@@ -233,7 +234,8 @@ async fn start_storage(
     components.monitor_ingest(&roles.ingest, background);
     let recovery = components.start_archive(&roles.ingest, background);
     let had_bucket =
-        startup::unless_failed(&components.host, rejection, components.await_replay(&recovery, router)).await??;
+        startup::unless_failed(&components.host, rejection, components.await_replay(&recovery, router, is_new))
+            .await??;
     Ok(Storage { roles, cache, recovery, had_bucket })
 }
 
@@ -303,11 +305,12 @@ impl RunningNode {
         let rollback_check = components.begin_rollback_check(&rejection, &mut background).await?;
         components.start_clock_sync(cluster_clock, &mut background);
         let Storage { roles, cache, recovery, had_bucket } =
-            start_storage(&components, &startup_router, &rejection, &mut background).await?;
+            start_storage(&components, &startup_router, &rejection, is_new, &mut background).await?;
         let (RunningRoles { ingest, queries, .. }, shards) = (roles.clone(), roles.ingest.flusher.shards.clone());
         let registry = root.unprefixed();
         components.metrics.alerting.register_prometheus_names(registry);
         let rules = components.start_rules(&ingest, &queries, shards, hangups, web.clone(), &mut background)?;
+        components.start_prefetcher(&rules.context, &recovery, &mut background);
         let scrape = components.start_scraping(&rules.context, scraping::over_http(), registry, &mut background)?;
         let dispatcher = components.start_alertmanager(&rules.context, network_and_disk(), registry, &mut background);
         components.start_health((&roles, &rules, &scrape), (web, &recovery), root.modules(), &mut background);

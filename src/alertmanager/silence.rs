@@ -105,12 +105,20 @@ impl Silence {
 
     /// Whether it ends with the alerts that it matched at its start.
     pub(crate) fn is_acknowledgement(&self) -> bool {
-        self.annotations.iter().any(|pair| pair == ACKNOWLEDGEMENT)
+        self.annotations
+            .iter()
+            .any(|(name, text)| name == ACKNOWLEDGEMENT.0 && text.eq_ignore_ascii_case(ACKNOWLEDGEMENT.1))
     }
 
     /// Whether the alert has fired ever since the silence began.
     pub(crate) fn is_outlasted_by(&self, alert: &Alert, now: i64) -> bool {
-        !alert.is_resolved(now) && alert.received_at <= self.starts_at.saturating_add(CLOCK_SKEW_MS)
+        !alert.is_resolved(now) && self.covers(Some(alert))
+    }
+
+    /// Whether it mutes an alert that it matches. An acknowledgement mutes none that fires after its start.
+    pub(crate) fn covers(&self, alert: Option<&Alert>) -> bool {
+        !self.is_acknowledgement()
+            || alert.is_some_and(|alert| alert.received_at <= self.starts_at.saturating_add(CLOCK_SKEW_MS))
     }
 
     /// An alert that keeps this acknowledgement going. This compiles the matchers.
@@ -127,7 +135,11 @@ impl Silence {
 
     /// Puts this new silence in the place of `old`. It takes over the id only if that does not rewrite what `old` has
     /// muted in the past.
-    pub(crate) fn replacing(self, old: Option<&Self>) -> SilenceChange {
+    pub(crate) fn replacing(mut self, old: Option<&Self>) -> SilenceChange {
+        // Clients that know no annotations leave them out of an update.
+        if let Some(old) = old.filter(|old| old.is_acknowledgement() && self.annotations.canonical().is_empty()) {
+            self.annotations = old.annotations.clone();
+        }
         let now = self.updated_at;
         if let Some(old) = old.filter(|old| old.can_become(&self, now)) {
             let changed = Self { id: old.id, updated_at: old.next_update(now), ..self };
@@ -291,5 +303,14 @@ mod tests {
         assert_eq!(active.state(NOW - 5), SilenceState::Active);
         let expired = active.expired(NOW + 10).unwrap();
         assert_eq!((expired.state(NOW + 5), expired.expired(NOW + 5)), (SilenceState::Expired, None));
+    }
+
+    #[test]
+    fn an_update_without_annotations_leaves_an_acknowledgement_one() {
+        let matchers = vec![SilenceMatcher { name: "a".into(), value: "b".into(), is_regex: false, is_equal: true }];
+        let posted = PostedSilence { matchers, starts_at: Some(0), ends_at: Some(9), ..PostedSilence::default() };
+        let plain = posted.into_silence(SilenceId::nil(), 0).unwrap();
+        let old = Silence { annotations: Annotations::from_pairs([ACKNOWLEDGEMENT]), ..plain.clone() };
+        assert!(plain.replacing(Some(&old)).changed.unwrap().is_acknowledgement());
     }
 }

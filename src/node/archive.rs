@@ -6,9 +6,11 @@
 
 use std::io::ErrorKind;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context;
+use futures::future::join_all;
 use prost::Message;
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
@@ -22,8 +24,12 @@ use crate::api::http::StartupRouter;
 use crate::env::work::SpawnBoxed;
 use crate::ingest::Ingest;
 use crate::proto::archive::Settings;
+use crate::proto::v1::RecoveryRequest;
 use crate::recovery::Recovery;
 
+/// In the data directory while the node waits for a replay, in case it restarts without its bucket.
+const REPLAYING_FILE: &str = "replaying";
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Components {
@@ -47,17 +53,43 @@ impl Components {
     }
 
     /// Returns whether the bucket has answered.
-    pub(super) async fn await_replay(&self, recovery: &Recovery, router: &StartupRouter) -> anyhow::Result<bool> {
-        let has_bucket = matches!(timeout(OWNER_TIMEOUT, self.bucket.owner()).await, Ok(Ok(_)));
-        if has_bucket {
+    pub(super) async fn await_replay(
+        &self,
+        recovery: &Recovery,
+        router: &StartupRouter,
+        is_new: bool,
+    ) -> anyhow::Result<bool> {
+        let marker = self.config.data_dir.join(REPLAYING_FILE);
+        let is_known = marker.exists() || (is_new && !self.config.take_over_bucket.is_empty());
+        let has_bucket = !is_known && matches!(timeout(OWNER_TIMEOUT, self.bucket.owner()).await, Ok(Ok(_)));
+        let listed = if has_bucket { recovery.groups_to_replay().await.ok() } else { None };
+        let waits = match listed {
+            Some(groups) => groups > 0,
+            None => is_known || self.does_a_peer_await_replay().await,
+        };
+        if waits {
+            recovery.awaits_replay.store(true, Ordering::Relaxed);
+            std::fs::write(&marker, "").with_context(|| format!("write {}", marker.display()))?;
             Self::report_replay(recovery, router).await;
+            std::fs::remove_file(&marker).with_context(|| format!("remove {}", marker.display()))?;
+            recovery.awaits_replay.store(false, Ordering::Relaxed);
         }
         self.restore_receivers(recovery).await.context("restore the receivers that `cluster recover` has kept")?;
-        Ok(has_bucket)
+        Ok(has_bucket || waits)
+    }
+
+    async fn does_a_peer_await_replay(&self) -> bool {
+        let state = self.meta.views.current();
+        let others = state.nodes.keys().filter(|node| **node != self.me.node());
+        let requests = Vec::from_iter(
+            others.map(|node| self.meta.peers.ask_recovery(*node, RecoveryRequest::default(), PEER_TIMEOUT)),
+        );
+        join_all(requests).await.iter().flatten().any(|reply| reply.awaits_replay)
     }
 
     async fn report_replay(recovery: &Recovery, router: &StartupRouter) {
         let mut waiting = 0;
+        router.set_progress(Some("waiting for the bucket, which has the archive of the former cluster".to_owned()));
         loop {
             match recovery.groups_to_replay().await {
                 Ok(0) => break,
@@ -70,9 +102,6 @@ impl Components {
                 }
                 Err(e) => {
                     tracing::warn!(error = %e, "cannot tell whether an archive waits for its replay");
-                    if waiting == 0 {
-                        break;
-                    }
                 }
             }
             sleep(POLL_INTERVAL).await;

@@ -35,6 +35,7 @@ use crate::env::work::SpawnBoxed;
 use crate::error::Kind;
 use crate::ingest::{Ingest, Shards};
 use crate::query::{Queries, parse_options};
+use crate::recovery::Recovery;
 use crate::rules::compiled::TemplateEnv;
 use crate::template::string_map;
 
@@ -73,10 +74,7 @@ impl Components {
         ));
         background.spawn_boxed(Ruler { me: self.me.node(), context: Arc::clone(&ruler_context), run_group }.run());
         background.spawn_boxed(Arc::clone(&ruler_context.liveness).run(shards));
-        if self.config.role_set.has(Role::Rule) {
-            let context = Arc::clone(&ruler_context);
-            background.spawn_boxed(async move { context.prefetcher.run().await });
-        }
+
         if !self.me.is_stateless {
             background.spawn_boxed(rule_settings::follow(
                 files.clone(),
@@ -85,6 +83,14 @@ impl Components {
             ));
         }
         Ok(RulerHandles { backfills: Backfills::new(Arc::clone(&ruler_context)), context: ruler_context, files })
+    }
+
+    pub(super) fn start_prefetcher(&self, ruler: &Arc<RulerContext>, recovery: &Recovery, tasks: &mut JoinSet<()>) {
+        if self.config.role_set.has(Role::Rule) {
+            recovery.ruler.get_or_init(|| Arc::downgrade(ruler));
+            let ruler = Arc::clone(ruler);
+            tasks.spawn_boxed(async move { ruler.prefetcher.run().await });
+        }
     }
 
     /// Builds the ruler's dependencies. `connect` builds the transports to Alertmanagers.

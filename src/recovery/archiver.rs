@@ -129,10 +129,15 @@ impl Recovery {
                 (settings.fingerprint(key.as_ref()), settings)
             })
         };
-        if archived.has(id, collect().0) {
+        // A restore may have put older settings in their place.
+        let (stored, (current, settings)) = (self.source.objects(id).await?, collect());
+        let is_stored = match stored[..] {
+            [Object::Settings { hash, .. }] => hash == current,
+            _ => stored.is_empty() && settings.tenants.is_empty(),
+        };
+        if is_stored && archived.has(id, current) {
             return Ok(());
         }
-        let stored = self.source.objects(id).await?;
         group.leader_read_index().await.map_err(to_error)?;
         self.meta().barrier().await.map_err(to_error)?;
         let (applied, (fingerprint, settings)) = (group.applied_index(), collect());

@@ -5,8 +5,8 @@
 //! *Not here:* the rounds (`archiver`, `replay`), acting on an impairment (`node::fitness`).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
@@ -17,6 +17,7 @@ use super::key::Key;
 use super::mirror::Mirror;
 use super::objects::{Object, Source, chain};
 use crate::alerting;
+use crate::alerting::ruler::group_task::RulerContext;
 use crate::error::Error;
 use crate::ingest::Ingest;
 use crate::meta::{self, TableEditor, protocol};
@@ -55,6 +56,10 @@ pub(crate) struct Recovery {
     pub(super) replaying: tokio::sync::Mutex<()>,
     pub problems: Mutex<Problems>,
     pub is_impaired: AtomicBool,
+    /// The node is starting, and knows that the archive of a former cluster is not replayed yet.
+    pub awaits_replay: AtomicBool,
+    /// Set on a node with the role `rule`.
+    pub ruler: OnceLock<Weak<RulerContext>>,
 }
 
 impl Recovery {
@@ -64,10 +69,21 @@ impl Recovery {
         alerting: alerting::Client,
         cluster: &str,
     ) -> Arc<Self> {
-        let (shards, settings, replaying, problems, is_impaired) = Default::default();
+        let (shards, settings, replaying, problems, is_impaired, awaits_replay, ruler) = Default::default();
         let source = Source::new(&editor.bucket, cluster);
-        let this =
-            Arc::new(Self { ingest, editor, alerting, source, shards, settings, replaying, problems, is_impaired });
+        let this = Arc::new(Self {
+            ingest,
+            editor,
+            alerting,
+            source,
+            shards,
+            settings,
+            replaying,
+            problems,
+            is_impaired,
+            awaits_replay,
+            ruler,
+        });
         this.meta().peers.serve_recovery(Arc::downgrade(&this) as _);
         this
     }
@@ -113,6 +129,26 @@ impl Recovery {
         outcome
     }
 
+    /// After a flush, waits until the rules of all running nodes can do without the bucket.
+    pub(crate) async fn prefetch_everywhere(&self) {
+        let ask = |node| {
+            self.meta().peers.ask_recovery(
+                node,
+                RecoveryRequest { prefetches: true, ..RecoveryRequest::default() },
+                ARCHIVE_TIMEOUT,
+            )
+        };
+        if self.is_active() && !self.alerting.state.read().groups.is_empty() {
+            for error in join_all(self.meta().reachable_nodes().await.into_iter().map(ask))
+                .await
+                .into_iter()
+                .filter_map(Result::err)
+            {
+                tracing::warn!(%error, "the samples are flushed, but the rules of a node may need the bucket for them");
+            }
+        }
+    }
+
     async fn save_abandoned(&self, id: GroupId, saves_archive: bool) -> Result<(), Error> {
         // The next alerting group finds the archived settings by itself.
         if saves_archive && id.shard().is_some() {
@@ -135,6 +171,9 @@ impl Recovery {
 impl RecoveryService for Recovery {
     fn answer(self: Arc<Self>, request: RecoveryRequest) -> BoxFuture<'static, Result<RecoveryReply, String>> {
         Box::pin(async move {
+            if let Some(ruler) = self.ruler.get().and_then(Weak::upgrade).filter(|_| request.prefetches) {
+                ruler.prefetcher.after_flush().await;
+            }
             if request.archives {
                 let (shards, settings) = tokio::join!(self.archive_shards(true), self.archive_settings(true));
                 shards.and(settings).map_err(|e| format!("write the archive: {e}"))?;
@@ -149,7 +188,11 @@ impl RecoveryService for Recovery {
                 history,
                 newest_ms,
             });
-            Ok(RecoveryReply { is_impaired: self.is_impaired.load(Ordering::Relaxed), horizons: horizons.collect() })
+            Ok(RecoveryReply {
+                is_impaired: self.is_impaired.load(Ordering::Relaxed),
+                awaits_replay: self.awaits_replay.load(Ordering::Relaxed),
+                horizons: horizons.collect(),
+            })
         })
     }
 }

@@ -123,8 +123,7 @@ impl ListTask {
         let (context, has_files) = (&self.context, matches!(self.source, SourceConfig::File(_)));
         let (mut running, mut failing_since) = (None, None);
         loop {
-            let is_needed =
-                has_files || self.rank.load(Ordering::Relaxed) < 0 || self.choose_except(None) == Some(context.me);
+            let is_needed = has_files || self.rank.load(Ordering::Relaxed) < 0 || self.discoverer() == Some(context.me);
             running = is_needed.then(|| running.unwrap_or_else(|| context.discovery.subscribe(&self.source)));
             let (state, now) = (running.as_ref().map(Source::state).unwrap_or_default(), context.clock.monotonic());
             failing_since = failing_since.or(Some(now)).filter(|_| state.error.is_some() && !has_files);
@@ -151,7 +150,7 @@ impl ListTask {
     async fn next_discoverer(&self, current: Option<NodeId>) -> Option<NodeId> {
         let (mut members, mut name) = (self.context.signals.members.subscribe(), self.name.clone());
         loop {
-            if let Some(node) = self.choose_except(None).filter(|node| Some(*node) != current) {
+            if let Some(node) = self.discoverer().filter(|node| Some(*node) != current) {
                 return Some(node);
             }
             tokio::select! {
@@ -162,12 +161,16 @@ impl ListTask {
         }
     }
 
-    fn choose_except(&self, excluded: Option<NodeId>) -> Option<NodeId> {
+    fn discoverer(&self) -> Option<NodeId> {
+        self.candidates().first().copied()
+    }
+
+    fn candidates(&self) -> Vec<NodeId> {
         let ranked = match self.is_local {
             true => vec![(self.context.me, 0)],
             false => candidates(&self.context.members(), &self.source, &self.name.borrow()),
         };
-        ranked.into_iter().map(|(node, _)| node).find(|node| Some(*node) != excluded)
+        ranked.into_iter().map(|(node, _)| node).collect()
     }
 
     fn current(&self) -> Arc<List> {
@@ -193,7 +196,13 @@ impl ListTask {
                 sleep(COPY_INTERVAL / 4).await;
                 continue;
             }
-            if state.error.is_some() && outdated.as_ref().is_some_and(|old| old.groups == state.groups) {
+            // A stranded node cannot ask whether the others have the files that it lacks.
+            let lacks_files = state.files == 0 && matches!(self.source, SourceConfig::File(_)) && !self.is_local;
+            let is_unsure = lacks_files && self.context.signals.is_stranded.load(Ordering::Relaxed);
+            if is_unsure {
+                inherited = Arc::clone(&current);
+            }
+            if is_unsure || (state.error.is_some() && outdated.as_ref().is_some_and(|old| old.groups == state.groups)) {
                 state = Arc::new(SourceState { error: state.error.clone(), ..SourceState::default() });
             }
             lacks_inheritance &= !state.is_complete;
@@ -204,15 +213,17 @@ impl ListTask {
             tokio::select! {
                 biased;
                 () = source.changed() => {}
+                () = sleep(COPY_INTERVAL), if is_unsure => {}
                 list = self.inherit(), if lacks_inheritance => (inherited, lacks_inheritance) = (list, false),
             }
         }
     }
 
-    /// Waits for the list of the node that discovers when this one does not. A node that has just started has none.
+    /// Waits for the list of another node, if possible the one that discovers when this one does not.
+    /// A node that has just started has none.
     async fn inherit(&self) -> Arc<List> {
         loop {
-            if let Some(predecessor) = self.choose_except(Some(self.context.me)) {
+            for predecessor in self.candidates().into_iter().filter(|node| *node != self.context.me).take(CANDIDATES) {
                 match self.copy(predecessor, self.current()).await {
                     Ok(list) if !list.groups.is_empty() => return list,
                     Ok(_) => {}

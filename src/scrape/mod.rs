@@ -38,6 +38,7 @@ mod loopback;
 mod manager;
 mod members;
 mod metrics;
+mod pending;
 mod pool;
 mod problems;
 mod refusals;

@@ -4,7 +4,7 @@
 //!
 //! *Not here:* which jobs there are (`driver`), the choice of an owner (`members`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -180,12 +180,18 @@ impl PoolTask {
             .owned
             .values()
             .filter(|owned| owned.state.lock().last_scrape.as_ref().is_some_and(|last| last.is_unanswered));
+        let failed = BTreeSet::from_iter(failed.map(|owned| owned.target.hash));
         // Another machine's answer would hide that this one's is down.
-        let movable = failed.filter(|owned| {
+        let movable = failed.iter().map(|hash| &state.owned[hash]).filter(|owned| {
             !(is_on_loopback(&owned.target) && spans_machines(context, &context.members().scrapers(&self.key)))
         });
         let unanswered = movable.map(|owned| (owned.target.hash, Arc::clone(&owned.target))).collect();
         state.stand_ins = self.stand_ins.update(context, (&self.key, plan), &state.targets.active, &unanswered);
+        for (hash, owned) in &state.owned {
+            let mut target = owned.state.lock();
+            let is_judged = failed.contains(hash) && target.last_scrape.as_ref().is_some_and(|last| last.is_unanswered);
+            target.is_down_for_all = is_judged && !self.stand_ins.may_find(*hash);
+        }
     }
 
     /// Relabels the current lists, and returns how to scrape their targets.

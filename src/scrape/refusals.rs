@@ -10,22 +10,22 @@ use crate::ingest::outcome::{Reason, WriteOutcome};
 use crate::ingest::{IngestError, Origin};
 use crate::model::{BatchBuilder, METRIC_NAME, SampleRow, TenantId};
 
-const LIMITS: [Reason; 6] = [
-    Reason::MaxLabelNamesPerSeries,
-    Reason::LabelNameTooLong,
-    Reason::LabelValueTooLong,
-    Reason::LabelSetTooLong,
-    Reason::MaxSeriesPerUser,
-    Reason::HeadFull,
+const LIMITS: [(Reason, &str); 6] = [
+    (Reason::MaxLabelNamesPerSeries, "limits.max_label_names_per_series"),
+    (Reason::LabelNameTooLong, "limits.max_label_name_length"),
+    (Reason::LabelValueTooLong, "limits.max_label_value_length"),
+    (Reason::LabelSetTooLong, "the size of a label set"),
+    (Reason::MaxSeriesPerUser, "limits.max_global_series_per_user"),
+    (Reason::HeadFull, "head.max_memory_bytes"),
 ];
 
 /// Names the limit that a write has met.
 pub(super) fn limit_of(result: &Result<WriteOutcome, IngestError>) -> Option<String> {
     match result {
         Ok(outcome) => {
-            LIMITS.iter().find(|limit| outcome.rejected.count(**limit) > 0).map(|limit| limit.as_str().to_owned())
+            LIMITS.iter().find(|(reason, _)| outcome.rejected.count(*reason) > 0).map(|(_, name)| (*name).to_owned())
         }
-        Err(error) => is_refusal(error).then(|| "ingestion_rate or ingestion_burst_size".to_owned()),
+        Err(error) => is_refusal(error).then(|| "limits.ingestion_rate or ingestion_burst_size".to_owned()),
     }
 }
 

@@ -72,6 +72,11 @@ impl StandIns {
         self.targets.iter().filter_map(|(hash, known)| Some((*hash, known.stand_in?.0))).collect()
     }
 
+    /// Whether another node may turn out to reach a target that does not answer this one.
+    pub(super) fn may_find(&self, target: u64) -> bool {
+        self.targets.get(&target).is_some_and(|known| known.stand_in.is_some() || known.pause.is_zero())
+    }
+
     fn collect(&mut self, me: NodeId, now: Duration) {
         while let Some(ended) = self.searches.try_join_next() {
             let log = |error: &_| tracing::error!(%error, "the search for a node that reaches a target has stopped");

@@ -15,11 +15,12 @@ use tokio::sync::{mpsc, watch};
 use super::context::Context;
 use super::job::Job;
 use super::metrics::Share;
+use super::pending::{Pending, Start};
 use super::scraper::{Fetch, FetchError, Scraped, Scraper};
 use super::stored::is_named_like_a_rule;
 use super::target::Target;
 use super::ticks::Ticks;
-use super::writer::{IsListed, Pending, Start, TargetState, Writer};
+use super::writer::{IsListed, TargetState, Writer};
 use crate::model::Labels;
 
 /// Two nodes may learn of a move this far apart. The new owner therefore also scrapes a tick that has just passed.

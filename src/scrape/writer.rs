@@ -9,6 +9,7 @@
 //!   If nobody scraped the previous tick, the target may be about to end, and the scrape waits for the current list.
 //! - An unanswered scrape is written only if the node stayed in contact beyond it, or other targets answered. Otherwise
 //!   its own network may have failed, and the stale markers would land in living series.
+//! - Its markers are *withheld* while another node may reach the target, because they would resolve its alerts.
 //! - After a tick that it has not written, the writer marks the stored series that the next scrape lacks.
 //!
 //! *Not here:* when to scrape (`target_task`), the markers of a removed target (`removed`).
@@ -23,30 +24,24 @@ use tokio::time::sleep;
 use super::context::Context;
 use super::lane::Combined;
 use super::members::homes_of;
-use super::metrics::Share;
+use super::pending::{Pending, Start};
 use super::refusals::{is_refusal, limit_of, store_up};
 use super::scraper::{Scraped, Status, stale_markers};
 use super::stored::{LOOKBACK_MS, selector_of};
 use super::target::Target;
 use super::ticks::Ticks;
-use crate::alerting::replicated::liveness::PULSE_VALIDITY;
-use crate::alerting::ruler::running_scrapes::RunningScrape;
 use crate::env::CLOCK_TOLERANCE_MS;
 use crate::error::{Error, HasKind, Kind};
 use crate::ingest::outcome::{Reason, Rejections};
 use crate::ingest::{IngestError, Origin};
 use crate::model::labels::{LabelBounds, series_hash};
 use crate::model::time::HOUR_MS;
-use crate::model::{BatchBuilder, Labels, Matcher, TenantId, TimeRange};
+use crate::model::{Batch, BatchBuilder, Labels, Matcher, TenantId, TimeRange, is_stale};
 
 /// The memory of a node for scrapes that cannot be stored at once.
 const MAX_BUFFER_BYTES: i64 = 256 << 20;
 const MAX_AGE_MS: i64 = HOUR_MS;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Writes begin at multiples of one of these, so that the scrapes of many targets share log entries and an fsync.
-const WRITE_GRIDS_MS: [i64; 2] = [250, 1000];
-/// From this interval on, a target has the coarser grid.
-const LONG_INTERVAL: Duration = Duration::from_secs(10);
 /// Nodes take turns, in cluster time, to read contested ticks.
 const TURNS: u64 = 5;
 const TURN_MS: i64 = 100;
@@ -56,8 +51,6 @@ const LIST_RECOVERY: Duration = Duration::from_secs(10);
 const CONTACT_RECOVERY: Duration = Duration::from_secs(30);
 /// Stranded nodes have the same ticks. The first few in a target's order store theirs this far apart.
 const STRANDED_TURNS: (usize, Duration) = (4, Duration::from_secs(2));
-/// The time for rules to finish that did not wait for a slow scrape.
-const RULES_LEAD: Duration = Duration::from_secs(3);
 const READ_ATTEMPTS: u32 = 3;
 /// One for each scrape. Reads time out while a node takes over many targets.
 const HANDOVER_ATTEMPTS: u32 = 20;
@@ -70,6 +63,8 @@ pub(super) struct TargetState {
     pub write_error: Option<String>,
     /// The limit that has refused samples of the last scrape.
     pub limit: Option<String>,
+    /// The target does not answer, and no other node will take it.
+    pub is_down_for_all: bool,
     /// A batch was not written, so the next one must repeat the metadata.
     pub has_lost_batch: bool,
     /// Once the task has ended: its series that a read by the target's labels and ticks would miss.
@@ -78,52 +73,6 @@ pub(super) struct TargetState {
 
 /// Tells whether the pool still has the target, whoever owns it.
 pub(super) type IsListed = dyn Fn(&Target) -> bool + Send + Sync;
-
-/// How a scrape began.
-pub(super) struct Start {
-    /// Monotonic time.
-    pub at: Duration,
-    /// The previous owner may not have known of the move yet.
-    pub is_near_move: bool,
-    pub is_stranded: bool,
-    /// Rules have stopped waiting for the answer.
-    pub is_overdue: bool,
-    /// Makes rules wait for the samples.
-    pub running: Option<RunningScrape>,
-}
-
-/// A scrape that is not stored yet.
-pub(super) struct Pending {
-    scraped: Scraped,
-    start: Start,
-    /// The monotonic time before which it is not written.
-    due: Duration,
-    /// This node is to write the tick.
-    is_settled: bool,
-    /// It is written only if the target is still listed when it is due.
-    awaits_list: bool,
-    _bytes: Share,
-}
-
-impl Pending {
-    pub(super) fn new(context: &Context, target: &Target, scraped: Scraped, start: Start) -> Self {
-        let is_doubtful = scraped.status.error.is_some() || start.is_near_move || context.contact_since().is_none();
-        let grid_ms = WRITE_GRIDS_MS[usize::from(target.interval >= LONG_INTERVAL)];
-        let delay = match is_doubtful && !context.is_alone() && !target.is_local {
-            // By then a loss of contact shows, and another node has stored its scrape.
-            true => PULSE_VALIDITY + context.liveness.slack(),
-            false => Duration::from_millis((-context.clock.now_ms()).rem_euclid(grid_ms).unsigned_abs()),
-        };
-        let bytes = Share::new(&context.metrics.buffer_bytes, scraped.batch.bytes());
-        let lead = if start.is_overdue && scraped.status.error.is_none() { RULES_LEAD } else { Duration::ZERO };
-        let due = context.clock.monotonic() + delay.max(lead);
-        Self { scraped, start, due, is_settled: target.is_local, awaits_list: false, _bytes: bytes }
-    }
-
-    fn tick(&self) -> i64 {
-        self.scraped.status.tick_ms
-    }
-}
 
 pub(super) struct Writer<'a> {
     context: &'a Context,
@@ -135,10 +84,13 @@ pub(super) struct Writer<'a> {
     /// When this node took the target, in monotonic time and in cluster time.
     owned_since: (Duration, i64),
     last_written_tick: Option<i64>,
+    /// The last tick before the clock was set back. Up to it, the earlier samples win over stale markers.
+    rewound_from: Option<i64>,
     /// The attempts that are left to mark the series that ended during a gap.
     handover_attempts: u32,
     /// Some of the last scrape was refused, so the next would spoil a combined write.
     was_refused: bool,
+    withheld: Option<Box<Batch>>,
 }
 
 impl<'a> Writer<'a> {
@@ -158,17 +110,28 @@ impl<'a> Writer<'a> {
             queue: VecDeque::new(),
             owned_since: (context.clock.monotonic(), context.clock.now_ms()),
             last_written_tick: None,
+            rewound_from: None,
             handover_attempts: 0,
             was_refused: false,
+            withheld: None,
         }
     }
 
     /// Returns once the channel is closed and no scrape waits.
     pub(super) async fn run(mut self, mut scrapes: UnboundedReceiver<Box<Pending>>) {
         loop {
+            if self.withheld.is_some() && self.state.lock().is_down_for_all {
+                Box::pin(self.release_markers()).await;
+            }
             if self.queue.is_empty() {
-                let Some(first) = scrapes.recv().await else { return };
-                self.queue.push_back(*first);
+                tokio::select! {
+                    biased;
+                    first = scrapes.recv() => match first {
+                        Some(first) => self.queue.push_back(*first),
+                        None => return,
+                    },
+                    () = sleep(RETRY_INTERVAL), if self.withheld.is_some() => continue,
+                }
             }
             self.queue.extend(std::iter::from_fn(|| scrapes.try_recv().ok().map(|pending| *pending)));
             self.trim(1);
@@ -214,8 +177,16 @@ impl<'a> Writer<'a> {
         if pending.awaits_list && !(self.is_listed)(self.target) {
             return Ok(());
         }
+        let may_move = pending.scraped.status.is_unanswered
+            && context.shares_reach()
+            && !self.target.is_local
+            && !self.state.lock().is_down_for_all;
+        match may_move {
+            true => self.withhold_markers(&mut pending.scraped.batch),
+            false => Box::pin(self.release_markers()).await,
+        }
         match self.store(&mut pending.scraped).await {
-            Ok(true) => self.follow_up(pending).await,
+            Ok(true) => self.follow_up(pending, may_move).await,
             Ok(false) => self.count_loss(),
             Err(reason) => {
                 self.queue.push_front(pending);
@@ -223,6 +194,28 @@ impl<'a> Writer<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Only the first of several failed scrapes has markers.
+    fn withhold_markers(&mut self, batch: &mut Batch) {
+        let count =
+            batch.series.iter().take_while(|row| batch.samples_of(row).iter().all(|sample| is_stale(sample.v))).count();
+        if count > 0 {
+            let series = batch.series.drain(..count).collect();
+            self.withheld = Some(Box::new(Batch { series, ..batch.clone() }));
+        }
+    }
+
+    async fn release_markers(&mut self) {
+        let Some(mut markers) = self.withheld.take() else { return };
+        let lane = self.context.lane_of(self.tenant);
+        let _permit = lane.permits.acquire().await;
+        if let Err(error) =
+            self.context.ingest.store_from(Origin::Scrape, self.tenant, (&mut markers, LabelBounds::UNKNOWN)).await
+        {
+            tracing::debug!(%error, "cannot end the series of a target that is down, trying again after its next scrape");
+            self.handover_attempts = HANDOVER_ATTEMPTS;
+        }
     }
 
     /// Nobody contests a local target, so even a node without the role `rule` may write it.
@@ -359,12 +352,15 @@ impl<'a> Writer<'a> {
         self.state.lock().write_error = (rejected.total() > conflicts).then(|| rejected.to_string());
     }
 
-    async fn follow_up(&mut self, written: Pending) {
+    async fn follow_up(&mut self, written: Pending, may_move: bool) {
         let tick = written.tick();
-        if self.last_written_tick.replace(tick) != Some(tick - Ticks::of(self.target).interval_ms) {
+        let previous = self.last_written_tick.replace(tick);
+        self.rewound_from = self.rewound_from.max(previous.filter(|previous| *previous >= tick));
+        let has_caught_up = self.rewound_from.take_if(|from| *from < tick).is_some();
+        if has_caught_up || previous != Some(tick - Ticks::of(self.target).interval_ms) {
             self.handover_attempts = HANDOVER_ATTEMPTS;
         }
-        if self.handover_attempts == 0 {
+        if self.handover_attempts == 0 || may_move {
             return;
         }
         let present: HashSet<u64> = written.scraped.batch.series.iter().map(|row| row.hash).collect();

@@ -41,7 +41,10 @@ impl MountedStore {
         if tokio::fs::try_exists(&self.owner_file).await.unwrap_or(false) {
             self.owner_seen.store(true, Ordering::Relaxed);
         } else if self.owner_seen.load(Ordering::Relaxed) {
-            let reason = format!("{} is gone: is the directory mounted?", self.owner_file.display());
+            let reason = format!(
+                "{} is gone: is the directory mounted? If it is lost, write the cluster's id to that file",
+                self.owner_file.display()
+            );
             return Err(Error::Generic { store: "directory", source: reason.into() });
         }
         Ok(())
@@ -133,7 +136,7 @@ mod tests {
         std::fs::create_dir(dir.path().join("mount")).unwrap();
         for result in [bucket.put(&other, bytes.clone()).await, bucket.get(&key).await.map(drop)] {
             let e = result.unwrap_err();
-            assert!(e.kind() == Kind::Unavailable && e.to_string().ends_with("is the directory mounted?"), "{e}");
+            assert!(e.kind() == Kind::Unavailable && e.to_string().contains("is the directory mounted?"), "{e}");
         }
         assert!(!root.exists(), "the mount point stays empty");
         std::fs::remove_dir(dir.path().join("mount")).unwrap();

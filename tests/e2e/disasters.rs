@@ -426,3 +426,43 @@ async fn a_restored_tenant_has_the_rollups_of_series_that_a_rule_has_expired() {
         assert_eq!(count.unwrap()[0]["value"][1], "1", "{metric}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_backup_says_what_it_lacks_and_does_not_replace_newer_settings() {
+    let (mut site, earlier) = (Site::start(1).await, now_ms() / DAY_MS * DAY_MS - 10 * DAY_MS);
+    site.write("old", earlier + 1).await;
+    site.run("metrolith backup --to $BACKUP").await;
+    site.write("old", earlier + 2).await;
+    site.api().compact().await;
+    site.shows("/metrics", "metrolith_catalog_backlog_versions 0").await;
+    let rules = json!({"name": "g", "rules": [{"alert": "Newer", "expr": "newer"}]});
+    site.post("/prometheus/config/v1/rules/later", rules).await;
+    site.shows("/api/v1/admin/archive/settings", "Newer").await;
+    for pattern in ["tables/*/resolution=*", "_metrolith/archive"] {
+        let found =
+            Vec::from_iter(glob::glob(&format!("{}/metrics/prod/{pattern}", site.dir.path().display())).unwrap());
+        assert!(!found.is_empty(), "{pattern}");
+        found.into_iter().for_each(|dir| std::fs::remove_dir_all(dir.unwrap()).unwrap());
+    }
+    let restored = site.try_run("metrolith restore --from $BACKUP --to $BUCKET --yes").await;
+    assert!(restored.unwrap_err().contains("rewritten after the backup"));
+    site.run("metrolith table accept-loss --yes").await;
+    site.row("A tenant").await;
+    assert_eq!(site.count("old").await, 1);
+    site.shows("/api/v1/admin/archive/settings", "Newer").await;
+
+    // A node that restarts during the replay, without its bucket, must not serve half of the data.
+    site.write("archived", now_ms()).await;
+    site.shows("/api/v1/admin/archive/settings", "Newer").await;
+    site.lose(0);
+    site.cluster.set(0, "take-over-bucket", &site.variables["ID"]);
+    site.cluster.setup(0).clone().env("METROLITH_CRASH_AT", "replay-imported").run().wait_for_exit(TIMEOUT).await;
+    site.s3.set_behaviour(S3Behaviour::Unavailable);
+    let mut node = site.cluster.setup(0).run();
+    site.shows("/-/ready", "waiting for the bucket").await;
+    node.kill9();
+    site.s3.set_behaviour(S3Behaviour::Healthy);
+    site.serve(None).await;
+    assert_eq!(site.count("archived").await, 1);
+    site.shows("/prometheus/config/v1/rules", "Newer").await;
+}

@@ -81,6 +81,7 @@ function severityChip(level, word) {
 /** The time until a pending alert fires. @param {string} activeAt @param {Rule} rule */
 export function firesIn(activeAt, rule) {
   const time = secondsOf(activeAt) + (rule.duration ?? 0);
+  if (time + 2 * rule.interval < now()) return 'once its samples are complete';
   return time > now() ? `in ${formatAge(time)}` : 'at the next evaluation';
 }
 

@@ -3,7 +3,6 @@
 import { h, useLayoutEffect, useRef, useState } from '../vendor/libs.js';
 import { call, request, session, useLoad } from '../core/api.js';
 import { formatCount } from '../core/format.js';
-import { withoutLabels } from '../core/promql.js';
 import { href, navigate, now, param, params, preference, zone } from '../core/state.js';
 import { formatMoment, parseTime, secondsOf, toEditable, toRfc3339 } from '../core/time.js';
 import { hasRole, useAction } from '../parts/actions.js';
@@ -30,16 +29,17 @@ export async function saveSilence(silence, options) {
   return (await response.json()).silenceID;
 }
 
-/** @param {{filter: string[]}} props */
-function Preview({ filter }) {
+/** @param {{filter: string[], acknowledges: boolean}} props */
+function Preview({ filter, acknowledges }) {
   const [page, setPage] = useState({ of: '', offset: 0 });
+  const remark = !acknowledges && 'and mutes those that fire later';
   const offset = page.of === filter.join() ? page.offset : 0;
   /** @type {import('../core/api.js').Load<import('./model.js').Alerts & {of: string}>} */
   const load = useLoad(async (signal) =>
     ({ ...await call('alertmanager/alerts', { filter, offset, limit: PREVIEW_ROWS }, { signal }), of: filter.join() }),
   [filter, offset], { live: 'poll', delayMs: 250 });
   return loaded({ ...load, data: load.data?.of === filter.join() ? load.data : undefined }, ({ total, alerts, of }) =>
-    h(Card, { title: `It matches ${formatCount(total, 'firing alert')}`, remark: 'and mutes those that fire later' },
+    h(Card, { title: `It matches ${formatCount(total, 'firing alert')}`, remark },
       total > 0 && alertTable('Matching alerts', alerts),
       h(Pager, { offset, total, size: PREVIEW_ROWS, onChange: (next) => setPage({ of, offset: next }) })));
 }
@@ -94,9 +94,8 @@ export function SilenceForm({ silence }) {
     const read = readTexts(texts);
     if (Object.values(read.errors).some(Boolean)) return;
     lastAuthor.value = texts.author;
-    const annotations = acknowledges ? { ...silence?.annotations, until: 'resolved' }
-      : silence && isAcknowledgement(silence) ? withoutLabels(silence.annotations ?? {}, { until: '' })
-        : silence?.annotations;
+    const until = acknowledges ? 'resolved' : silence && isAcknowledgement(silence) && 'end';
+    const annotations = { ...silence?.annotations, ...until && { until } };
     saving.run((options) => saveSilence({
       id: silence?.id, annotations, createdBy: texts.author, comment: texts.comment,
       matchers: matchers.map(({ name, op, value }) =>
@@ -119,10 +118,10 @@ export function SilenceForm({ silence }) {
         }),
         !errors.end && h('span', { class: 'muted' }, `Ends ${formatMoment(end, zone.value)}`)),
       h(Checkbox,
-        { label: 'End earlier, with the alerts that fire now', checked: acknowledges, onChange: setAcknowledges }),
+        { label: 'Only what fires now, until it ends', checked: acknowledges, onChange: setAcknowledges }),
       saving.error && h(Failure, { error: saving.error }),
       h('div', { class: 'bar' },
         h(Button, { kind: 'primary', submit: true, disabled: saving.busy || !hasRole('write') }, 'Save the silence'),
         h(Button, { href: href('silences', { id: silence?.id }) }, 'Cancel'))),
-    matchers.length > 0 && h(Preview, { filter: toFilter(matchers) }));
+    matchers.length > 0 && h(Preview, { filter: toFilter(matchers), acknowledges }));
 }

@@ -39,7 +39,7 @@ export function integrationName({ name, index }) {
 
 /** Whether a silence ends with its alerts. @param {Pick<Silence, 'annotations'>} silence */
 export function isAcknowledgement({ annotations }) {
-  return annotations?.until === 'resolved';
+  return annotations?.until?.toLowerCase() === 'resolved';
 }
 
 /** Matchers as the URL holds them. @param {Labels} labels */

@@ -92,7 +92,9 @@ impl ProblemSettings {
     pub(super) fn limited_job(&self, tenant: &TenantId, job: &str, limit: &str) -> Problem {
         let labels =
             [(ALERT_NAME, "MetrolithScrapeLimited"), ("node", &self.node), ("tenant", tenant.as_str()), ("job", job)];
-        let description = format!("The limit is {limit}. The page Targets has the details.");
+        let description = format!(
+            "The limit is {limit}. The page Targets has the details. A dropped series counts until it is idle."
+        );
         self.problem(tenant, &labels, "Scraped samples are refused. Raise the limit, or drop series.", &description)
     }
 
@@ -113,7 +115,7 @@ impl ProblemSettings {
         ];
         let (to, advice) = (
             name.owner.as_ref().unwrap_or(&self.operator),
-            "The page Notifications and the node's log have its answer.",
+            "The node's log has the error, and so has the page of an affected alert.",
         );
         self.problem(to, &labels, summary, advice)
     }

@@ -14,6 +14,9 @@ use crate::codec::{ByteReader, Malformed};
 use crate::proto::alerting::RewindSlots;
 use crate::rules::alert::{AlertState, AlertTimes};
 
+/// After a step of up to this length, rules leave the results alone that they have already written for those times.
+const MAX_SILENT_MS: i64 = 5 * 60_000;
+
 impl RewindSlots {
     pub(in crate::alerting) fn new(base: &DecisionBase, to: i64) -> Self {
         let mut command = Self { base: Vec::new(), to };
@@ -39,16 +42,18 @@ fn rewound(before: &RuleGroup, to: i64) -> Result<RuleGroup, CommandRejection> {
         return Err(CommandRejection::Invalid(format!("cannot rewind to {to}: not an earlier time")));
     };
     let mut group = before.clone();
+    // If the step undoes a jump ahead, only the samples since that jump are misplaced.
+    let jumped_at = before.gap.filter(|gap| (gap.from..gap.to).contains(&to)).map(|gap| gap.from);
     for (index, rule) in group.rules.iter_mut().enumerate() {
         rule.alerts = before.alerts_before(index).into_owned();
         rule.alerts.values_mut().for_each(|alert| rewind_alert(&mut alert.times, from, to));
         rule.evaluated_at = rule.evaluated_at.and(Some(to));
-        rule.written_t = rule.written_t.min(Some(to - before.definition.query_offset_ms - 1));
+        if jumped_at.is_some() || from - to > MAX_SILENT_MS {
+            rule.written_t = rule.written_t.min(Some(to - before.definition.query_offset_ms - 1));
+        }
     }
     group.position = Some(StepPosition { slot: to, step: before.definition.last_step() });
-    // Samples have had wrong times since the clock jumped ahead, if that was the last gap.
-    let jumped_at = before.gap.filter(|gap| gap.to > to).map_or(to, |gap| gap.from.min(to));
-    group.gap = Some(SlotGap { from: jumped_at, to });
+    group.gap = Some(SlotGap { from: jumped_at.unwrap_or(to - (from - to)), to });
     Ok(group)
 }
 

@@ -43,7 +43,12 @@ impl Prefetcher {
     }
 
     pub(crate) async fn after_flush(&self) {
-        if tokio::time::timeout(MAX_WAIT, self.pass()).await.is_err() {
+        let pass = async {
+            let seen = self.client.meta.barrier().await;
+            self.pass().await;
+            seen
+        };
+        if !matches!(tokio::time::timeout(MAX_WAIT, pass).await, Ok(Ok(_))) {
             tracing::warn!("the samples are flushed, but rules still need the bucket for some of them");
         }
     }

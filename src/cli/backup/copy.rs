@@ -23,6 +23,7 @@ use crate::cli::server::{Refusal, RetryingClient};
 use crate::cli::{chain, columns::printable, units};
 use crate::env::work::WaitFor;
 use crate::error::{HasKind, Kind};
+use crate::store::catalog::BlockFile;
 use crate::store::catalog::{Block, TableSnapshot, checkpoint};
 use crate::store::layout::{self, TableDir};
 use crate::store::{self, Bucket, Tables};
@@ -115,6 +116,35 @@ impl<'a> Copier<'a> {
         let verified = if self.problems.is_empty() { " and verified" } else { "" };
         let [total, copied] = [self.total_bytes, self.copied_bytes.load(Ordering::Relaxed)].map(units::bytes);
         format!("{} tables with {total}, of which {copied} were copied{verified}", self.tables)
+    }
+
+    /// Notes each table that lacks files whose samples the backup has in other blocks, as after a compaction.
+    pub(super) fn check_rewritten(&mut self, manifest: &Manifest) -> anyhow::Result<()> {
+        let tables = Tables::without_fail_fast(self.target.clone(), store::Metrics::default());
+        for (dir, version) in manifest.tables()? {
+            // The copy has reported a damaged backup, and `accept-loss` mends a log with a gap.
+            let (Ok(saved), Ok(current)) = (self.read_table(&dir, version), self.runtime.wait_for(tables.latest(&dir)))
+            else {
+                continue;
+            };
+            let is_listed = |file: &BlockFile| {
+                layout::relative_to_table(&dir, &file.key).is_some_and(|path| current.has_file(&path))
+            };
+            let replaced = Vec::from_iter(saved.blocks().iter().filter(|block| !block.files.iter().any(is_listed)));
+            if replaced.is_empty() {
+                continue;
+            }
+            let (present, tenant) = (self.runtime.wait_for(self.target.sizes(&layout::table(&dir)))?, dir.tenant());
+            let mut lost =
+                current.blocks().iter().filter(|block| block.files.iter().any(|file| !present.contains_key(&file.key)));
+            if lost.any(|block| replaced.iter().any(|old| old.tags.range.overlaps(&block.tags.range))) {
+                self.problems.push(format!(
+                    "tenant {tenant} has lost blocks that were rewritten after the backup: run `metrolith table accept-loss`, \
+                     then `metrolith restore --tenant {tenant}`"
+));
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn check_complete(&self) -> anyhow::Result<()> {

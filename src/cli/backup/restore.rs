@@ -104,6 +104,7 @@ fn into_bucket(runtime: &Runtime, mut backup: Backup, target: &Bucket, applies: 
             let mut copier = Copier::new(runtime, Origin::Backup(&backup.bucket), target);
             if applies {
                 copier.mend_tables(&backup.manifest)?;
+                copier.check_rewritten(&backup.manifest)?;
                 print(&format!("checked {}\n", copier.summary()))?;
             }
             return copier.check_complete();
@@ -130,6 +131,7 @@ fn into_bucket(runtime: &Runtime, mut backup: Backup, target: &Bucket, applies: 
     let (mut copier, source) =
         (Copier::new(runtime, Origin::Backup(&backup.bucket), target), Source::new(target, &cluster));
     copier.copy_tables(&mut backup.manifest, &Manifest::default())?;
+    copier.check_rewritten(&backup.manifest)?;
     if runtime.wait_for(source.objects(GroupId::ALERTING))?.is_empty() {
         runtime.wait_for(backup.settings.write(&source, 0, None))?;
     }

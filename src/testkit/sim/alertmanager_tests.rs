@@ -424,7 +424,17 @@ pub async fn an_acknowledgement_ends_with_its_alert() {
     assert_eq!(cluster.after(7).await, [""; 0]);
     cluster.resolve(1, "r").await;
     cluster.fire(1, "r").await;
-    assert_eq!(cluster.after(4).await, ["r"]);
+    assert_eq!(cluster.after(2).await, ["r"]);
+    let state = cluster.node(1).service.view(&TenantId::anonymous());
+    assert!(state.silences.values().all(|silence| silence.ends_at <= cluster.node(1).service.now_ms()));
+
+    cluster.fire(1, "b").await;
+    assert_eq!(cluster.after(2).await, ["b"]);
+    cluster.silence_with(2, "b", HOUR_S, Annotations::from_pairs([("until", "resolved")])).await.unwrap();
+    cluster.after(2).await;
+    cluster.resolve(1, "b").await;
+    cluster.fire(1, "b").await;
+    assert!(cluster.after(2).await.contains(&"b".to_owned()), "no flush saw its end, and no repeat is due");
 }
 
 pub async fn a_lapsed_alert_inhibits_only_lapsed_ones() {

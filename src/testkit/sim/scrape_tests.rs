@@ -46,6 +46,7 @@ struct Outside {
     file: String,
     requests: u64,
     generation: u64,
+    is_slow: bool,
     /// The nodes that reach no target.
     cut_off: BTreeSet<u64>,
     /// By instance.
@@ -58,7 +59,8 @@ struct SimFetch(Port, Arc<Mutex<Outside>>);
 impl Fetch for SimFetch {
     fn fetch<'a>(&'a self, _: &'a Job, target: &'a Target) -> BoxFuture<'a, Result<Body, FetchError>> {
         Box::pin(async move {
-            sleep(LATENCY).await;
+            let is_slow = self.1.lock().is_slow;
+            sleep(if is_slow { 6 * LATENCY } else { LATENCY }).await;
             self.0.world.nodes[&self.0.node].wait_while_paused().await;
             let mut outside = self.1.lock();
             if outside.cut_off.contains(&self.0.node) {
@@ -244,8 +246,10 @@ pub async fn a_minority_adds_only_the_ticks_that_the_majority_lacks_and_none_of_
 pub async fn a_blind_node_reports_its_targets_and_lends_them_out_until_it_reaches_them() {
     let cluster = Cluster::start(static_job(TARGETS)).await;
     let (blind, share) = (cluster.leader(), cluster.share_of(cluster.leader()).await);
+    cluster.outside.lock().is_slow = true;
     cluster.outside.lock().cut_off.insert(blind);
-    wait(15).await;
+    wait(17).await;
+    assert!(cluster.series("requests").await.iter().flat_map(|(_, samples)| samples).all(|(_, v)| !is_stale(*v)));
     let up = cluster.series("up").await;
     assert_eq!(up.iter().flat_map(|(_, samples)| samples).filter(|(_, v)| *v == 0.0).count(), share);
     assert!(up.iter().all(|(_, samples)| samples[samples.len() - 1].1 == 1.0), "{up:?}");
@@ -253,6 +257,10 @@ pub async fn a_blind_node_reports_its_targets_and_lends_them_out_until_it_reache
     cluster.outside.lock().cut_off.clear();
     wait(28).await;
     assert_eq!(cluster.share_of(blind).await, share);
+
+    cluster.outside.lock().cut_off.extend(1..=NODES);
+    wait(14).await;
+    assert!(cluster.series("requests").await.iter().all(|(_, samples)| is_stale(samples[samples.len() - 1].1)));
 }
 
 pub async fn the_last_node_scrapes_all_targets_after_its_restart_and_keeps_their_failures() {
@@ -421,5 +429,17 @@ pub async fn a_resumed_node_adds_nothing_to_targets_that_were_removed_during_its
         let scraped: Vec<i64> = samples.iter().filter(|(_, v)| !is_stale(*v)).map(|(t, _)| *t).collect();
         let is_unbroken = scraped.windows(2).all(|pair| pair[1] - pair[0] == INTERVAL_MS);
         assert!(is_unbroken || ["t0", "t1"].contains(&labels.get("instance")), "{labels}: {samples:?}");
+    }
+}
+
+pub async fn a_series_that_ends_after_a_step_back_goes_stale_once_its_old_samples_have_passed() {
+    let cluster = Cluster::start(static_job(2)).await;
+    wait(12).await;
+    cluster.world.nodes.values().for_each(|node| node.clock.set_skew(-20_000));
+    wait(2).await;
+    cluster.next_generation();
+    wait(30).await;
+    for (labels, samples) in cluster.series("generation").await {
+        assert_eq!(is_stale(samples[samples.len() - 1].1), labels.get("n") == "0", "{labels}: {samples:?}");
     }
 }

@@ -15,6 +15,7 @@ use crate::alerting::alertmanager::state::TenantState;
 use crate::alertmanager::alert::{Alert, Fingerprint};
 use crate::alertmanager::dedup::{self, Report};
 use crate::alertmanager::receivers::Integration;
+use crate::alertmanager::silence::Silence;
 use crate::proto::alertmanager::{self as proto, Flush, Notified};
 
 /// Both lists are in the order of fingerprints.
@@ -78,7 +79,10 @@ impl<'a> Planner<'a> {
         // The usual case. It spares the alerts that everybody knows from being matched against silences.
         let has_no_news = resolved.is_empty()
             && log.iter().all(|entry| entry.is_some_and(is_recent))
-            && firing.iter().all(|alert| log.iter().all(|entry| lists(*entry, alert)) || self.is_muted(alert, cache));
+            && firing.iter().all(|alert| {
+                log.iter().all(|entry| lists(*entry, alert) && !self.has_returned(*entry, alert))
+                    || self.is_muted(alert, cache)
+            });
         if has_no_news {
             return Plan { notices: Vec::new(), settled };
         }
@@ -132,8 +136,17 @@ impl<'a> Planner<'a> {
         [self.tick, self.timeline.now]
     }
 
+    /// Whether an alert was silenced, has ended and fires again, all since the notification.
+    fn has_returned(&self, entry: Option<&Notified>, alert: &Alert) -> bool {
+        let Some(entry) = entry.filter(|entry| entry.at_ms < self.timeline.past(alert.received_at)) else {
+            return false;
+        };
+        let was_between = |silence: &Silence| silence.starts_at < alert.received_at && entry.at_ms < silence.ends_at;
+        self.index.silencer.matching_if(&alert.labels, was_between).next().is_some()
+    }
+
     fn is_muted(&self, alert: &Alert, cache: &mut SourceCache) -> bool {
-        self.index.silencer.matching(&alert.labels, self.times()).next().is_some()
+        self.index.silencer.matching(&alert.labels, self.times()).any(|silence| silence.covers(Some(alert)))
             || self.index.inhibitor_of(self.state, &alert.labels, self.times(), cache).is_some()
     }
 
@@ -151,11 +164,14 @@ impl<'a> Planner<'a> {
         if firing.is_empty() && resolved.is_empty() {
             return None;
         }
-        let before = last.map(|last| Report {
-            at_ms: self.timeline.past(last.at_ms),
-            firing: &last.firing,
-            resolved: &last.resolved,
-        });
+        let returned = Vec::from_iter(
+            alerts.firing.iter().filter(|alert| self.has_returned(last, alert)).map(|alert| alert.fingerprint),
+        );
+        let known = Vec::from_iter(
+            last.iter().flat_map(|last| &last.firing).copied().filter(|alert| returned.binary_search(alert).is_err()),
+        );
+        let before =
+            last.map(|last| Report { at_ms: self.timeline.past(last.at_ms), firing: &known, resolved: &last.resolved });
         let current = Report { at_ms: self.tick, firing: &firing, resolved: &resolved };
         let reason = dedup::reason(
             before.unwrap_or_default(),

@@ -14,7 +14,7 @@ use super::index::{Index, Indexed, SourceCache, group_id};
 use super::timing::Timeline;
 use crate::alerting::alertmanager::service::Compiled;
 use crate::alerting::alertmanager::state::TenantState;
-use crate::alertmanager::alert::{Alert, Fingerprint};
+use crate::alertmanager::alert::{Alert, Fingerprint, fingerprint};
 use crate::alertmanager::route::Route;
 use crate::alertmanager::silence::Silence;
 use crate::model::{Labels, TenantId};
@@ -50,6 +50,7 @@ impl View {
     /// The active silences that match, by id.
     pub(crate) fn silenced_by(&self, labels: &Labels) -> Vec<Arc<Silence>> {
         let mut silences = Vec::from_iter(self.index.read().silencer.matching(labels, [self.now_ms; 2]).cloned());
+        silences.retain(|silence| silence.covers(self.state.alert(fingerprint(labels))));
         silences.sort_by_key(|silence| silence.id);
         silences
     }
@@ -58,6 +59,7 @@ impl View {
     pub(crate) fn once_silenced_by(&self, alert: &Alert) -> Vec<Arc<Silence>> {
         let has_muted = |silence: &Silence| {
             silence.ends_at < self.now_ms
+                && silence.covers(Some(alert))
                 && silence.starts_at.max(alert.received_at) < silence.ends_at.min(alert.ends_at)
         };
         let mut silences = Vec::from_iter(self.index.read().silencer.matching_if(&alert.labels, has_muted).cloned());

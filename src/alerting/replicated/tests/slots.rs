@@ -184,3 +184,11 @@ fn a_clock_that_jumps_ahead_and_back_adds_nothing_to_for() {
     assert_eq!(group.alerts_before(2).values().next().unwrap().times.active_at, command.to);
     fixture.step(&key).unwrap();
 }
+
+#[test]
+fn a_step_back_is_a_gap_of_its_length() {
+    let (mut fixture, key, slot) = evaluated(ALERTING_SECTIONS);
+    fixture.run(&RewindSlots::new(&base(&key, &fixture.handle.group(&key).unwrap()), slot - MINUTE)).unwrap();
+    let gap = fixture.handle.group(&key).unwrap().gap.unwrap();
+    assert_eq!([gap.from, gap.to], [slot - 2 * MINUTE, slot - MINUTE]);
+}

@@ -40,8 +40,8 @@ pub(super) async fn flush(
     let work = spawn(async move {
         flush_shards(&app).await?;
         wait_for_catalogs(&app).await?;
-        app.rules.context.prefetcher.after_flush().await;
         let Some(recovery) = recovery else { return Ok(()) };
+        recovery.prefetch_everywhere().await;
         recovery
             .archive_everywhere()
             .await

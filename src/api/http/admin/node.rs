@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use axum::Extension;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -16,14 +17,16 @@ use crate::api::http::app::App;
 use crate::api::http::reply::{ApiError, ErrorType};
 use crate::compact::plan::Eligibility;
 use crate::env::work::spawn;
+use crate::recovery::Recovery;
 
 /// `POST /api/v1/admin/flush`: closes all windows of the shards this node leads and waits until they are flushed.
-pub(super) async fn flush(State(app): State<App>) -> Response {
+pub(super) async fn flush(State(app): State<App>, recovery: Option<Extension<Arc<Recovery>>>) -> Response {
     // Run in a separate task, so that a client disconnect cannot interrupt the flush between steps.
-    let ingest = Arc::clone(&app.ingest);
-    match spawn(async move { ingest.flush_now().await }).await {
+    match spawn(async move { app.ingest.flush_now().await }).await {
         Ok(Ok(_)) => {
-            app.rules.context.prefetcher.after_flush().await;
+            if let Some(recovery) = recovery {
+                recovery.prefetch_everywhere().await;
+            }
             StatusCode::NO_CONTENT.into_response()
         }
         Ok(Err(e)) => ApiError::of(&e).into_response(),
