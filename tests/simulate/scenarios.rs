@@ -17,6 +17,7 @@ scenarios! {
         groups_wait_mute_repeat_and_resolve_as_upstreams
         an_alert_that_ends_while_muted_is_resolved_and_pages_when_it_returns
         an_acknowledgement_ends_with_its_alert
+        an_acknowledgement_mutes_no_alert_that_returns_after_a_clock_step
         a_lapsed_alert_inhibits_only_lapsed_ones
         the_alert_of_a_node_without_a_majority_is_resolved_after_its_restart
         clock_steps_repeat_nothing_and_hold_nothing_back

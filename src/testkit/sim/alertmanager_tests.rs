@@ -456,6 +456,21 @@ pub async fn the_alert_of_a_node_without_a_majority_is_resolved_after_its_restar
     assert_eq!(cluster.after(8).await, [NO_MAJORITY[1]]);
 }
 
+pub async fn an_acknowledgement_mutes_no_alert_that_returns_after_a_clock_step() {
+    let cluster = Cluster::start().await;
+    let set_clocks = |seconds: i64| cluster.world.nodes.values().for_each(|node| node.clock.set_skew(seconds * 1000));
+    set_clocks(120);
+    cluster.after(4).await;
+    cluster.fire(1, "r").await;
+    assert_eq!(cluster.after(2).await, ["r"]);
+    cluster.silence_with(2, "r", HOUR_S, Annotations::from_pairs([("until", "resolved")])).await.unwrap();
+    set_clocks(0);
+    assert_eq!(cluster.after(12).await, [""; 0]);
+    cluster.resolve(1, "r").await;
+    cluster.fire(1, "r").await;
+    assert!(cluster.after(2).await.contains(&"r".to_owned()));
+}
+
 pub async fn clock_steps_repeat_nothing_and_hold_nothing_back() {
     let cluster = Cluster::start().await;
     let set_clocks = |seconds: i64| cluster.world.nodes.values().for_each(|node| node.clock.set_skew(seconds * 1000));

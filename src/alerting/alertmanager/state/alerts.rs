@@ -11,6 +11,7 @@ use super::data::{State, TenantState};
 use super::feed::Changes;
 use crate::alerting::replicated::state::CommandRejection;
 use crate::alertmanager::alert::{Alert, Fingerprint};
+use crate::alertmanager::silence::{Silence, SilenceState};
 use crate::meta::protocol::CLOCK_STEPS;
 use crate::model::TenantId;
 use crate::proto::alertmanager::PutAlerts;
@@ -145,6 +146,7 @@ pub(super) fn record_pulse(state: &mut State, now: i64, level: u32, changes: &mu
     let before = std::mem::replace(&mut state.pulse_ms, if is_used { now } else { 0 });
     let (until, granted) = (now.saturating_add(GRACE_MS), state.grace_until_ms);
     if level >= CLOCK_STEPS && before.saturating_sub(now) > OUTAGE_MS {
+        state.tenants.values_mut().for_each(|tenant| rewind_acknowledgements(tenant, before, now));
         rewind(state, now, changes);
     }
     if before != 0 && now.saturating_sub(before) > OUTAGE_MS {
@@ -164,6 +166,40 @@ fn grant_grace(state: &mut State, until: i64, level: u32, is_affected: &dyn Fn(&
             Arc::make_mut(state).insert_alert(Arc::new(Alert { ends_at: until, lapses_at, ..Alert::clone(alert) }));
             changes.of(tenant).alerts.insert(alert.fingerprint);
         }
+    }
+}
+
+/// An acknowledgement mutes the alerts that arrived before its start. So both move back together, which keeps their
+/// order, and puts alerts that arrive from now on after it.
+fn rewind_acknowledgements(state: &mut Arc<TenantState>, from: i64, now: i64) {
+    let before = Arc::clone(state);
+    let active = Vec::from_iter(
+        before
+            .silences
+            .values()
+            .filter(|silence| silence.is_acknowledgement() && silence.state(from) == SilenceState::Active),
+    );
+    // An alert may have arrived between the step and the pulse that shows it.
+    let stepped_at = now.saturating_sub(OUTAGE_MS);
+    let Some(latest) = active.iter().map(|silence| silence.starts_at).max().filter(|at| *at > stepped_at) else {
+        return;
+    };
+    let (state, shift) = (Arc::make_mut(state), latest.saturating_sub(stepped_at));
+    for silence in active {
+        state.insert_silence(Arc::new(Silence {
+            starts_at: silence.starts_at.saturating_sub(shift),
+            ..Silence::clone(silence)
+        }));
+    }
+    for alert in before
+        .alerts
+        .values()
+        .filter(|alert| alert.received_at < stepped_at || alert.updated_at > now || alert.received_at > now)
+    {
+        state.insert_alert(Arc::new(Alert {
+            received_at: alert.received_at.saturating_sub(shift),
+            ..Alert::clone(alert)
+        }));
     }
 }
 
