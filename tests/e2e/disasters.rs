@@ -184,6 +184,16 @@ impl Site {
         self.cluster.wait_until_converged().await;
     }
 
+    /// Takes directories out of the bucket, each at once, because the cluster may be writing to it.
+    fn remove(&self, pattern: &str) {
+        let found =
+            Vec::from_iter(glob::glob(&format!("{}/metrics/prod/{pattern}", self.dir.path().display())).unwrap());
+        assert!(!found.is_empty(), "{pattern}");
+        for dir in found {
+            std::fs::rename(dir.unwrap(), tempfile::tempdir_in(&self.dir).unwrap().path()).unwrap();
+        }
+    }
+
     fn marker(&self) -> PathBuf {
         self.dir.path().join("metrics/prod/_metrolith/cluster")
     }
@@ -425,6 +435,13 @@ async fn a_restored_tenant_has_the_rollups_of_series_that_a_rule_has_expired() {
         let count = site.api().instant(&format!("count_over_time({metric}[300d])"), now_ms() / DAY_MS * DAY_MS).await;
         assert_eq!(count.unwrap()[0]["value"][1], "1", "{metric}");
     }
+    site.remove("tables/*/resolution=*");
+    assert!(
+        site.try_run("metrolith restore --from $BACKUP --tenant $TENANT --yes")
+            .await
+            .unwrap_err()
+            .contains("lacks files")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -438,12 +455,8 @@ async fn an_old_backup_says_what_it_lacks_and_does_not_replace_newer_settings() 
     let rules = json!({"name": "g", "rules": [{"alert": "Newer", "expr": "newer"}]});
     site.post("/prometheus/config/v1/rules/later", rules).await;
     site.shows("/api/v1/admin/archive/settings", "Newer").await;
-    for pattern in ["tables/*/resolution=*", "_metrolith/archive"] {
-        let found =
-            Vec::from_iter(glob::glob(&format!("{}/metrics/prod/{pattern}", site.dir.path().display())).unwrap());
-        assert!(!found.is_empty(), "{pattern}");
-        found.into_iter().for_each(|dir| std::fs::remove_dir_all(dir.unwrap()).unwrap());
-    }
+    site.remove("tables/*/resolution=*");
+    site.remove("_metrolith/archive");
     let restored = site.try_run("metrolith restore --from $BACKUP --to $BUCKET --yes").await;
     assert!(restored.unwrap_err().contains("rewritten after the backup"));
     site.run("metrolith table accept-loss --yes").await;

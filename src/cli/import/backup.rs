@@ -24,6 +24,7 @@ use crate::ingest::import::{Registration, RegistrationReply};
 use crate::model::time::DAY_MS;
 use crate::model::{Columns, TimeRange};
 use crate::query::rollups::TableBlocks;
+use crate::recovery::undo::Effect;
 use crate::store::catalog::Block;
 use crate::store::{Bucket, TableSnapshot};
 
@@ -52,6 +53,7 @@ pub(in crate::cli) fn import_table(
     let (mut losses, id_for) = (Vec::new(), |blocks: &[&Arc<Block>]| {
         id_of(&Vec::from_iter(blocks.iter().map(|block| &*block.name.0).chain([&*removals])))
     });
+    let mut has_skipped = false;
     for mut blocks in steps.into_values() {
         if !client.data::<Registration>(Method::GET, &format!("admin/imports/{}", id_for(&blocks)))?.is_done {
             for block in std::mem::take(&mut blocks) {
@@ -67,6 +69,7 @@ pub(in crate::cli) fn import_table(
         let id = id_for(&blocks);
         let reply: RegistrationReply = client.data(Method::POST, &format!("admin/imports/{id}"))?;
         if reply.registration.is_done {
+            has_skipped = true;
             done_bytes += blocks.iter().map(|block| block.bytes()).sum::<u64>();
             continue;
         }
@@ -81,8 +84,19 @@ pub(in crate::cli) fn import_table(
         counts.add(&uploader.commit()?);
     }
     progress.clear();
+    if has_skipped {
+        losses.extend(missing_files(client, table)?);
+    }
     print(&format!("{counts}\n"))?;
     Ok([losses, counts.losses()].concat())
+}
+
+/// The files of a period that counts as finished may have been lost since.
+fn missing_files(client: &RetryingClient<'_>, table: &TableSnapshot) -> anyhow::Result<Option<String>> {
+    let lost: Effect = client.data(Method::POST, &format!("admin/tables/{}/accept_loss?yes=false", table.tenant()))?;
+    Ok(lost
+        .is_needed
+        .then(|| "the tenant's table lacks files: run `metrolith table accept-loss`, then this again".to_owned()))
 }
 
 fn push_block(
