@@ -102,7 +102,10 @@ impl TargetTask {
                 is_overdue: false,
                 running,
             };
-            if let Some(scraped) = Box::pin(self.scrape(&mut scraper, &job, tick, &mut start)).await {
+            let scraped = Box::pin(self.scrape(&mut scraper, &job, tick, &mut start)).await;
+            // A tick from before the move leaves a slow target less than its timeout.
+            let is_cut_short = tick < moved_ms && context.clock.now_ms() >= tick + target.timeout.as_millis() as i64;
+            if let Some(scraped) = scraped.filter(|scraped| !(is_cut_short && scraped.status.is_unanswered)) {
                 if !scraped.status.is_unanswered && !target.is_local && target.url.starts_with("http") {
                     context.signals.answers.record(context.clock.monotonic());
                 }

@@ -268,7 +268,7 @@ impl<'a> Writer<'a> {
             self.state.lock().limit = limit;
         }
         match &result {
-            Ok(outcome) => self.record(&outcome.rejected),
+            Ok(outcome) => self.record(&outcome.rejected, scraped.status.tick_ms),
             Err(e) if self.is_worth_a_retry(e) => return Err(e.to_string()),
             Err(e) => self.state.lock().write_error = Some(e.to_string()),
         }
@@ -344,10 +344,12 @@ impl<'a> Writer<'a> {
     }
 
     /// Rejections are final, even those of a full head: retries would hold up the target's other series.
-    fn record(&self, rejected: &Rejections) {
+    fn record(&mut self, rejected: &Rejections, tick: i64) {
         let conflicts = rejected.count(Reason::NewValueForTimestamp);
         if conflicts > 0 {
             self.context.metrics.conflicts.inc();
+            // The clock may have been set back before this node took the target.
+            self.rewound_from = self.rewound_from.max(Some(tick));
         }
         self.state.lock().write_error = (rejected.total() > conflicts).then(|| rejected.to_string());
     }

@@ -255,11 +255,13 @@ pub async fn a_blind_node_reports_its_targets_and_lends_them_out_until_it_reache
     assert!(up.iter().all(|(_, samples)| samples[samples.len() - 1].1 == 1.0), "{up:?}");
     assert!(cluster.targets().await.warnings[0].contains("cannot reach some targets"));
     cluster.outside.lock().cut_off.clear();
-    wait(28).await;
+    wait(32).await;
+    let up = cluster.series("up").await;
+    assert_eq!(up.iter().flat_map(|(_, samples)| samples).filter(|(_, v)| *v == 0.0).count(), share, "{up:?}");
     assert_eq!(cluster.share_of(blind).await, share);
 
     cluster.outside.lock().cut_off.extend(1..=NODES);
-    wait(14).await;
+    wait(16).await;
     assert!(cluster.series("requests").await.iter().all(|(_, samples)| is_stale(samples[samples.len() - 1].1)));
 }
 
@@ -433,13 +435,18 @@ pub async fn a_resumed_node_adds_nothing_to_targets_that_were_removed_during_its
 }
 
 pub async fn a_series_that_ends_after_a_step_back_goes_stale_once_its_old_samples_have_passed() {
-    let cluster = Cluster::start(static_job(2)).await;
-    wait(12).await;
-    cluster.world.nodes.values().for_each(|node| node.clock.set_skew(-20_000));
+    let cluster = Cluster::without_jobs().await;
+    let set_clocks = |ms| cluster.world.nodes.values().for_each(|node| node.clock.set_skew(ms));
+    set_clocks(0);
+    wait(5).await;
+    cluster.reload(static_job(2));
+    wait(21).await;
+    set_clocks(-20_000);
     wait(2).await;
     cluster.next_generation();
     wait(30).await;
+    let now = cluster.world.now_ms();
     for (labels, samples) in cluster.series("generation").await {
-        assert_eq!(is_stale(samples[samples.len() - 1].1), labels.get("n") == "0", "{labels}: {samples:?}");
+        assert_eq!(is_stale(samples[samples.len() - 1].1), labels.get("n") == "0", "{labels} at {now}: {samples:?}");
     }
 }
