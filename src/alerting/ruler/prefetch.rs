@@ -4,7 +4,7 @@
 //!
 //! *Not here:* the caches (`store::cache`), a rule that finds the bucket away (`query::bucket_probe`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,6 +57,7 @@ impl Prefetcher {
         let mut versions = self.versions.lock().await;
         let (meta, groups) = (self.client.meta.views.current(), self.client.state.read().groups.clone());
         let (now_ms, mut done) = (self.client.meta.clock.now_ms(), BTreeMap::new());
+        let mut seen = BTreeSet::new();
         for (key, group) in &groups {
             let mut is_due = false;
             for tenant in group.definition.tenants_read(key) {
@@ -68,6 +69,9 @@ impl Prefetcher {
             }
             let querier = GroupQuerier { querier: &*self.querier, tenant: &key.tenant, definition: &group.definition };
             for rule in group.definition.group.rules.iter().filter(|_| is_due) {
+                if !seen.insert((group.definition.tenants_read(key), group.definition.query_offset_ms, &rule.expr)) {
+                    continue;
+                }
                 if let Err(error) = querier.query(&rule.expr, now_ms - group.definition.query_offset_ms).await {
                     tracing::debug!(%error, "cannot read ahead for a rule");
                 }
