@@ -161,7 +161,7 @@ pub async fn a_replica_whose_samples_are_all_rejected_is_not_elected() {
     let cluster = Cluster::start().await;
     let now = cluster.world.now_ms();
     cluster.write(&[("__name__", "other")], &[now]).await.unwrap();
-    for (metric, t) in [("up", now + DAY_MS), ("up", now - DAY_MS), (&"x".repeat(5000), now)] {
+    for (metric, t) in [("up", now + DAY_MS), ("up", now - DAY_MS), (&"x".repeat(20_000), now)] {
         assert_eq!(cluster.write_as("a", metric, &[t]).await, (0, 1));
     }
     cluster.write_as("b", "up", &[now]).await;

@@ -1,7 +1,8 @@
 //! Generates a stream: random routes and inhibition rules, and steps that each change one alert or silence.
 //!
 //! A small model says how many notifications a step causes, so that the next step can wait for them. The generator
-//! drops a step whose outcome would depend on the moment of a flush, or on the release of upstream.
+//! drops a step whose outcome would depend on the moment of a flush, or on the release of upstream. It also drops
+//! those in which Metrolith differs on purpose: a notified alert ends while muted, or returns after a silence.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -114,6 +115,7 @@ struct Model {
     /// The step in which each firing alert began.
     firing: BTreeMap<usize, usize>,
     silences: Vec<Matcher>,
+    expired_silences: Vec<Matcher>,
     notifications: usize,
 }
 
@@ -175,7 +177,7 @@ impl Model {
         let (time, future) =
             (|step| format!("2020-01-01T00:{:02}:{:02}Z", step / 60, step % 60), "2100-01-01T00:00:00Z");
         if !self.silences.is_empty() && rng.random_bool(0.25) {
-            self.silences.remove(0);
+            self.expired_silences.push(self.silences.remove(0));
             return Action::Expire;
         }
         if self.silences.len() < 2 && rng.random_bool(0.1) {
@@ -203,10 +205,25 @@ impl Model {
         }]))
     }
 
+    fn differs_on_purpose(&self, before: &Self, notified: usize) -> bool {
+        match [before, self].map(|model| model.firing.contains_key(&notified)) {
+            [true, false] => self.is_muted(notified),
+            [false, true] => self
+                .silences
+                .iter()
+                .chain(&self.expired_silences)
+                .any(|silence| silence.matches(&self.alerts[notified])),
+            _ => false,
+        }
+    }
+
     /// Flushes all groups after an action. Returns `None` if a flush at another moment could send something else.
     fn flushed(mut self, before: &Self) -> Option<Self> {
         let status = |model: &Self, alert: usize| (!model.is_muted(alert)).then(|| model.firing.contains_key(&alert));
         for mut group in std::mem::take(&mut self.groups) {
+            if group.logged.iter().flatten().any(|alert| self.differs_on_purpose(before, *alert)) {
+                return None;
+            }
             let is_known = |alert: &usize| before.firing.contains_key(alert) || self.firing.contains_key(alert);
             let members: Vec<usize> = group.members.iter().copied().filter(is_known).collect();
             let sent = group.flush(&members.iter().filter_map(|a| Some((*a, status(&self, *a)?))).collect());
