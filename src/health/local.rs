@@ -5,15 +5,13 @@
 //!
 //! *Not here:* the bucket's probe (`bucket`), comparing nodes (`cluster`).
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use tokio::sync::watch;
 
 use super::kinds::{self, Kind};
-use super::settings::shared_settings;
+use super::settings::SharedSettings;
 use super::symptoms::{DEFAULT_HOLD, ROUND, Symptom, Symptoms, list};
 use crate::alerting::notify::{Notifier, RuleWatch};
 use crate::compact::Compactor;
@@ -93,30 +91,23 @@ pub(super) struct LocalChecks {
     failures: Failures,
     rules: RuleWatch,
     symptoms: Symptoms,
-    reloads: watch::Receiver<()>,
-    settings: HashMap<String, u64>,
+    settings: SharedSettings,
 }
 
 impl LocalChecks {
     pub(super) fn new(sources: Sources) -> Self {
-        let (rules, mut reloads) =
-            (RuleWatch::new(&sources.ingest.config, DEFAULT_HOLD), sources.ingest.config.reloads());
-        reloads.mark_changed();
+        let rules = RuleWatch::new(&sources.ingest.config, DEFAULT_HOLD);
         Self {
             sources,
             failures: Failures::default(),
             rules,
             symptoms: Symptoms::default(),
-            reloads,
-            settings: HashMap::new(),
+            settings: SharedSettings::default(),
         }
     }
 
     /// Runs one round. It may block on the disk.
     pub(super) fn report(&mut self, bucket: Option<Symptom>) -> HealthReport {
-        if self.reloads.borrow_and_update().has_changed() {
-            self.settings = shared_settings(&self.sources.ingest.config);
-        }
         let (state, groups) = (self.sources.meta.views.current(), self.sources.host.groups());
         let name = state.name_of(self.sources.me);
         let of_node = [self.disk(&name), self.load(&name), self.clock(&name), self.files(&name)];
@@ -135,7 +126,7 @@ impl LocalChecks {
             slow_peers: meta.peers.slow_peers(meta.clock.monotonic()).iter().map(|node| node.0).collect(),
             moving_groups: groups.iter().filter_map(|group| moving_group(&state, group)).collect(),
             jobs: scrape.job_health(),
-            settings: self.settings.clone(),
+            settings: self.settings.current(&self.sources.ingest.config),
             has_same_settings: false,
         }
     }

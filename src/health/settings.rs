@@ -3,10 +3,11 @@
 //! *Not here:* sizes, paths and addresses, which may suit each machine; scrape jobs, which `scrape` compares.
 
 use std::collections::HashMap;
+use std::sync::{Arc, Weak};
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::config::{LiveConfig, Role};
+use crate::config::{LiveConfig, LoadedConfig, Role};
 use crate::model::time_zone;
 
 /// Prefixes of keys.
@@ -33,8 +34,25 @@ const OF_RULERS: [&str; 8] = [
     "alertmanager.max_total_alerts_bytes",
 ];
 
+/// Keeps the hashes until the configuration changes: by a reload, or with the capacity of the cluster.
+#[derive(Default)]
+pub(super) struct SharedSettings {
+    source: Weak<LoadedConfig>,
+    hashes: HashMap<String, u64>,
+}
+
+impl SharedSettings {
+    pub(super) fn current(&mut self, config: &LiveConfig) -> HashMap<String, u64> {
+        let source = Arc::downgrade(&config.reloaded());
+        if !self.source.ptr_eq(&source) {
+            *self = Self { source, hashes: shared_settings(config) };
+        }
+        self.hashes.clone()
+    }
+}
+
 /// The hash of each such setting, by key. This formats the overrides of all tenants.
-pub(super) fn shared_settings(config: &LiveConfig) -> HashMap<String, u64> {
+fn shared_settings(config: &LiveConfig) -> HashMap<String, u64> {
     let is_ruler = config.role_set.has(Role::Rule);
     let prefixes = || OF_ALL_NODES.iter().chain(OF_RULERS.iter().filter(|_| is_ruler));
     let shared = config.describe().into_iter().filter(|s| prefixes().any(|prefix| s.key.starts_with(prefix)));
@@ -53,6 +71,16 @@ pub(super) fn shared_settings(config: &LiveConfig) -> HashMap<String, u64> {
 mod tests {
     use super::*;
     use crate::config::Config;
+
+    #[test]
+    fn a_node_agrees_with_one_that_starts_after_the_cluster_has_grown() {
+        let config = LiveConfig::from(Config::load(None, &|_| None, &[]).unwrap());
+        let mut settings = SharedSettings::default();
+        let before = settings.current(&config);
+        config.set_series_capacity(|| 9_000_000);
+        assert_ne!(settings.current(&config), before);
+        assert_eq!(settings.current(&config), SharedSettings::default().current(&config));
+    }
 
     #[test]
     fn every_prefix_names_a_setting() {
