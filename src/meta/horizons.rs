@@ -1,13 +1,14 @@
 //! Updates table horizons as versions are committed, and saves them to the local disk for the next start.
 //!
-//! *Invariants:* no other task waits for this one, and it never reads the bucket. It reads each version from meta,
-//! which keeps a version only until it is copied to the bucket. If the task misses a version, the horizon is updated
-//! only when a query reads the table. A disk failure loses only the saved horizons.
+//! *Invariants:* no other task waits for this one. It reads each version from meta, which keeps a version only until it
+//! is copied to the bucket. If the task misses one, it reads the table while the bucket is still there. A disk failure
+//! loses only the saved horizons.
 //!
 //! *Not here:* the definition of a horizon (`store::catalog::horizon`), its use (`query::heads`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::machine::Views;
 use super::state::Table;
@@ -15,6 +16,9 @@ use crate::env::disk::{self, Disk};
 use crate::model::TenantId;
 use crate::store::Tables;
 use crate::store::catalog::{Horizon, HorizonFile};
+
+/// Gathers the commits of one flush, and paces the attempts while the bucket is away.
+const READ_DELAY: Duration = Duration::from_secs(5);
 
 /// Tracks the table versions that meta commits.
 pub struct HorizonKeeper {
@@ -27,7 +31,16 @@ pub struct HorizonKeeper {
 
 impl HorizonKeeper {
     /// Runs until the state machine is gone or the future is dropped, which is safe at any point.
-    pub async fn run(mut self, mut file: HorizonFile) {
+    pub async fn run(self, file: HorizonFile) {
+        let (tables, views) = (Arc::clone(&self.tables), self.views.clone());
+        tokio::select! {
+            biased;
+            () = self.follow(file) => {}
+            () = read_missed(&tables, views) => {}
+        }
+    }
+
+    async fn follow(mut self, mut file: HorizonFile) {
         let mut seen = BTreeMap::new();
         loop {
             self.update_horizons(&mut seen).await;
@@ -71,5 +84,28 @@ impl HorizonKeeper {
             file
         });
         task.await.ok()
+    }
+}
+
+/// Reads the tables whose horizons meta cannot bring up to date. Otherwise the first query would, perhaps in an outage.
+async fn read_missed(tables: &Tables, mut views: Views) {
+    loop {
+        tokio::time::sleep(READ_DELAY).await;
+        let (state, mut is_complete) = (views.current(), true);
+        for (tenant, table) in &state.tables {
+            if tables.horizons().get(tenant).map(|known| known.version) < table.copied
+                && let Err(error) =
+                    tables.at(&table.dir(tenant), table.version, |version| table.pending_at(version)).await
+            {
+                tracing::debug!(%tenant, %error, "cannot read the newest timestamp of a table, trying again");
+                if !error.is_damage() {
+                    is_complete = false;
+                    break;
+                }
+            }
+        }
+        if is_complete && views.changed().await.is_none() {
+            return;
+        }
     }
 }

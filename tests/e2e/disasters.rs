@@ -64,6 +64,7 @@ impl Site {
             ("shards", "2"),
             ("small-tenant-series", "0"),
             ("archive-interval", "2s"),
+            ("compaction-check-interval", "24h"),
             ("archive-key-file", key.to_str().unwrap()),
             ("alertmanager-enabled", "true"),
             ("limits-alertmanager-allowed-networks", "127.0.0.1/32"),
@@ -207,7 +208,13 @@ impl Site {
         self.variables.extend([("DIR", kept.display().to_string()), ("ID", id.trim().to_owned())]);
     }
 
-    /// Returns once every node has applied every acknowledged write.
+    /// Returns once every node has applied every acknowledged write. It asks for a time that no block has.
+    async fn catch_up(&self) {
+        for api in self.cluster.apis() {
+            until("a node to catch up", TIMEOUT, || async { api.instant("load", now_ms() + DAY_MS).await.ok() }).await;
+        }
+    }
+
     async fn check_samples(&self, ledger: &Ledger) {
         for api in self.cluster.running().into_iter().map(|n| self.cluster.setup(n).api()) {
             let check = || async {
@@ -251,6 +258,7 @@ async fn a_cluster_comes_back_from_one_most_and_all_lost_disks() {
     site.cluster.share_join_list();
     site.write_history().await;
     site.shows("/metrics", "metrolith_catalog_backlog_versions 0").await;
+    site.catch_up().await;
     site.s3.set_behaviour(S3Behaviour::Unavailable);
     site.lose(1);
     site.row("One disk").await;
@@ -264,7 +272,7 @@ async fn a_cluster_comes_back_from_one_most_and_all_lost_disks() {
     site.s3.set_behaviour(S3Behaviour::Unavailable);
     site.write("unarchived", now_ms()).await;
     let ledger = load.lock().await;
-    site.check_samples(&ledger).await;
+    site.catch_up().await;
     site.cluster.stop(2).await;
     (0..2).for_each(|n| site.lose(n));
     drop(ledger);
@@ -288,7 +296,7 @@ async fn a_cluster_comes_back_from_one_most_and_all_lost_disks() {
     assert!(archived.contains("Broken") && !archived.contains("secret-token"));
     site.s3.set_behaviour(S3Behaviour::Unavailable);
     site.write("last_minute", now_ms()).await;
-    site.check_samples(&ledger).await;
+    site.catch_up().await;
     let mut directories = Vec::new();
     for n in 0..3 {
         site.lose(n);

@@ -70,6 +70,11 @@ pub(crate) fn now_ms() -> i64 {
     SystemClock::new().now_ms()
 }
 
+thread_local! {
+    /// What this test waited for in vain. It is repeated after the logs, because CI shows only the end of the output.
+    static AWAITED: std::cell::RefCell<String> = const { std::cell::RefCell::new(String::new()) };
+}
+
 /// Polls until `poll` returns a value. Panics with `description` after `timeout`.
 pub(crate) async fn until<T, F: Future<Output = Option<T>>>(
     description: &str,
@@ -81,7 +86,10 @@ pub(crate) async fn until<T, F: Future<Output = Option<T>>>(
         if let Some(value) = poll().await {
             return value;
         }
-        assert!(clock.monotonic() < timeout, "waited {timeout:?} for {description}");
+        if clock.monotonic() >= timeout {
+            AWAITED.set(description.to_owned());
+            panic!("waited {timeout:?} for {description}");
+        }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -88,6 +88,11 @@ impl Drop for Program {
         let _ = self.child.wait();
         if std::thread::panicking() {
             println!("--- end of the log of {} ---\n{}", self.name, self.tail());
+            super::AWAITED.with_borrow(|awaited| {
+                if !awaited.is_empty() {
+                    println!("--- the test waited in vain for {awaited} ---");
+                }
+            });
         }
     }
 }
