@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::queries::{GroupQuerier, RuleQuerier};
 use crate::alerting::replicated::client::Client;
 use crate::model::TenantId;
+use crate::query::bucket_probe::BUCKET_FAILURE;
 use crate::store::catalog::Tables;
 
 /// A regular flush takes only older samples.
@@ -37,7 +38,9 @@ impl Prefetcher {
         while views.changed().await.is_some() {
             // The shards of one flush commit one by one, and the horizons follow.
             tokio::time::sleep(Duration::from_millis(500)).await;
-            self.pass().await;
+            while !self.pass().await {
+                tokio::time::sleep(MAX_WAIT).await;
+            }
         }
         std::future::pending().await
     }
@@ -53,11 +56,12 @@ impl Prefetcher {
         }
     }
 
-    async fn pass(&self) {
+    /// Returns whether all rules could read their samples.
+    async fn pass(&self) -> bool {
         let mut versions = self.versions.lock().await;
         let (meta, groups) = (self.client.meta.views.current(), self.client.state.read().groups.clone());
         let (now_ms, mut done) = (self.client.meta.clock.now_ms(), BTreeMap::new());
-        let mut seen = BTreeSet::new();
+        let (mut seen, mut failed) = (BTreeSet::new(), BTreeSet::new());
         for (key, group) in &groups {
             let mut is_due = false;
             for tenant in group.definition.tenants_read(key) {
@@ -72,11 +76,18 @@ impl Prefetcher {
                 if !seen.insert((group.definition.tenants_read(key), group.definition.query_offset_ms, &rule.expr)) {
                     continue;
                 }
-                if let Err(error) = querier.query(&rule.expr, now_ms - group.definition.query_offset_ms).await {
-                    tracing::debug!(%error, "cannot read ahead for a rule");
+                let result = querier.query(&rule.expr, now_ms - group.definition.query_offset_ms).await;
+                // The evaluation of the rule reports any other error.
+                let lacks_bucket = |own: Result<_, String>| own.err().filter(|error| error.contains(BUCKET_FAILURE));
+                if let Some(error) = result.map_or_else(|error| Some(error.to_string()), lacks_bucket) {
+                    tracing::warn!(tenant = %key.tenant, error, "rules still need the bucket for flushed samples");
+                    failed.extend(group.definition.tenants_read(key));
+                    break;
                 }
             }
         }
+        done.retain(|tenant, _| !failed.contains(tenant));
         *versions = done;
+        failed.is_empty()
     }
 }

@@ -9,6 +9,7 @@
 //! *Not here:* the entries (`query::cache::flushed`, `query::cache::flushed_lists`), eviction (`block::read::pieces`).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 
@@ -18,11 +19,14 @@ use crate::model::Matcher;
 use crate::query::blocks::BlockReaders;
 use crate::query::jobs::budget::QueryBudget;
 use crate::query::jobs::charge::allowance;
-use crate::query::rule::RuleQuery;
+use crate::query::rule::{RuleQuery, with_rule};
 use crate::store::catalog::Block;
 
 /// An entry that could not be built is tried again after this many reads.
 const RETRY_INTERVAL: usize = 64;
+
+/// An entry needs more than the read that builds it, and a rule must hardly wait for the bucket for that.
+const BUCKET_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Building an entry takes more memory than the entry.
 const WORKING_MEMORY_FACTOR: u64 = 4;
@@ -47,15 +51,15 @@ impl BlockReaders {
         if let Some(entry) = self.cache.get(key.clone()) {
             return Some(entry);
         }
-        // An entry needs more than the read that builds it, and a rule must not wait for the bucket for that.
-        if RuleQuery::current().is_some() {
+        if self.probe.is_silent_for(BUCKET_TIMEOUT) {
             return None;
         }
         if self.cache.count_miss(key.clone()) % RETRY_INTERVAL != 1 {
             return None;
         }
         let limit = (WORKING_MEMORY_FACTOR * self.max_entry_bytes() as u64).min(allowance(budget, 0));
-        let built = build(budget.with_own_limit(limit)).await;
+        let mark = RuleQuery::current().map(|_| RuleQuery::new(BUCKET_TIMEOUT));
+        let built = with_rule(mark, build(budget.with_own_limit(limit))).await;
         // A cancelled regex matcher returns unreliable matches.
         match budget.check().and(built) {
             Ok(entry) => entry.map(|entry| self.cache.insert(key, entry)),

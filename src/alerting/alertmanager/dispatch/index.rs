@@ -169,8 +169,8 @@ impl Index {
         }
     }
 
-    /// An alert that inhibits `labels`, and fired at some time from `tick` to `now`. One that has lapsed in an
-    /// outage inhibits only others that have.
+    /// An alert that inhibits `labels`, and fired at some time from `tick` to `now`. An alert that has lapsed
+    /// in an outage inhibits only alerts that have lapsed too.
     pub(super) fn inhibitor_of(
         &self,
         state: &TenantState,
