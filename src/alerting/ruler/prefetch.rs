@@ -67,7 +67,8 @@ impl Prefetcher {
             for tenant in group.definition.tenants_read(key) {
                 let Some(version) = meta.tables.get(&tenant).and_then(|table| table.version) else { continue };
                 let horizon = self.tables.horizons().get(&tenant).filter(|horizon| horizon.version >= version);
-                is_due |= versions.get(&tenant) != Some(&version)
+                is_due |= !failed.contains(&tenant)
+                    && versions.get(&tenant) != Some(&version)
                     && horizon.is_none_or(|known| known.newest_ms > now_ms - RECENT_MS);
                 done.insert(tenant, version);
             }

@@ -19,7 +19,7 @@ use crate::chunk::{self, Chunk, ChunkCursor};
 use crate::error::Error;
 use crate::head::HeadSeries;
 use crate::model::time::{DAY_MS, HOUR_MS, WINDOW_MS};
-use crate::model::{Columns, Labels, TimeRange};
+use crate::model::{Columns, Labels, SampleSelection, TimeRange};
 use crate::promql::batches::Delivery;
 use crate::promql::source::{SampleCursor, SelectedSeries};
 use crate::query::gather::{HeadSampleCursor, SERIES_BYTES, sorted};
@@ -55,6 +55,8 @@ struct FlushedSeries {
     /// The position in block order.
     place: u32,
     chunks: Range<usize>,
+    /// The last sample, if it is a plain float. Rules mostly read no other.
+    last: Option<(i64, f64)>,
 }
 
 impl Piece for FlushedSelection {
@@ -90,7 +92,7 @@ impl BlockSelector<'_> {
             return Ok(None);
         }
         self.budget.charge_data(bytes)?;
-        let series = flushed.with_heads(std::mem::take(heads), range, &self.partitioner);
+        let series = flushed.with_heads(std::mem::take(heads), self.selection, &self.partitioner)?;
         self.budget.check_series(series.len() as u64)?;
         Ok(Some(series))
     }
@@ -167,7 +169,10 @@ impl FlushedSelection {
             }
             let hash = partitioner.hash_of(&labels);
             all.by_hash.insert(hash, rank);
-            encoded.push((rank, FlushedSeries { labels, hash, place, chunks: first..all.chunks.len() }));
+            encoded.push((
+                rank,
+                FlushedSeries { labels, hash, place, chunks: first..all.chunks.len(), last: last_float(&samples) },
+            ));
         }
         encoded.sort_unstable_by_key(|(rank, _)| *rank);
         all.series = encoded.into_iter().map(|(_, series)| series).collect();
@@ -175,8 +180,13 @@ impl FlushedSelection {
         Ok(Some(all))
     }
 
-    /// The series that have samples in `range`, here or in `heads`, in label order.
-    fn with_heads(&self, heads: Heads, range: TimeRange, partitioner: &Partitioner) -> Vec<SelectedSeries> {
+    /// The series that have selected samples, here or in `heads`, in label order.
+    fn with_heads(
+        &self,
+        heads: Heads,
+        selection: SampleSelection,
+        partitioner: &Partitioner,
+    ) -> Result<Vec<SelectedSeries>, Error> {
         let (mut in_heads, mut new): (Vec<Option<HeadSeries>>, _) = (Vec::new(), Vec::new());
         for series in heads.into_iter().flat_map(|(_, series)| series) {
             match self.by_hash.get(&series.hash).filter(|at| self.series[**at].labels == series.labels) {
@@ -188,22 +198,48 @@ impl FlushedSelection {
             }
         }
         let (mut all, mut in_heads) = (Vec::with_capacity(self.series.len() + new.len()), in_heads.into_iter());
-        for FlushedSeries { labels, hash, place, chunks } in &self.series {
-            let chunks = self.chunks[chunks.clone()].iter().filter(|chunk| chunk.range().overlaps(&range));
-            if let Some(cursor) = joined(ChunkCursor::new(chunks.cloned(), range), in_heads.next().flatten()) {
+        let mut scratch = Columns::default();
+        for series @ FlushedSeries { labels, hash, place, .. } in &self.series {
+            if let Some(cursor) = joined(self.cursor(series, selection, &mut scratch)?, in_heads.next().flatten()) {
                 let (labels, partition) = (labels.clone(), partitioner.of_hash(*hash));
                 all.push(SelectedSeries { labels, place: *place, partition, batch: 0, cursor });
             }
         }
         if new.is_empty() {
-            return all;
+            return Ok(all);
         }
         all.extend(new.into_iter().map(|series| {
             let (partition, (labels, cursor)) = (partitioner.of_hash(series.hash), series.into_parts());
             SelectedSeries { labels, place: 0, partition, batch: 0, cursor: Box::new(HeadSampleCursor(cursor)) }
         }));
-        sorted(all)
+        Ok(sorted(all))
     }
+
+    /// A newest sample is decoded here, so that the rules of a group share that work.
+    fn cursor(
+        &self,
+        series: &FlushedSeries,
+        selection: SampleSelection,
+        scratch: &mut Columns,
+    ) -> Result<ChunkCursor, Error> {
+        let (range, of_float) = (selection.range, |(t, v)| ChunkCursor::of_floats(&[t], &[v]));
+        if let Some(last) = series.last.filter(|(t, _)| selection.is_newest_only() && range.contains(*t)) {
+            return Ok(of_float(last));
+        }
+        let chunks = self.chunks[series.chunks.clone()].iter().filter(|chunk| chunk.range().overlaps(&range));
+        let all = ChunkCursor::new(chunks.cloned(), range);
+        if !selection.is_newest_only() || series.last.is_none() {
+            return Ok(all);
+        }
+        scratch.clear();
+        HeadSampleCursor(all.clone()).read_into(scratch, &mut Columns::default())?;
+        Ok(last_float(scratch).map_or(all, of_float))
+    }
+}
+
+fn last_float(samples: &Columns) -> Option<(i64, f64)> {
+    let at = samples.len().checked_sub(1).filter(|at| samples.start(*at) == 0 && samples.histogram(*at).is_none())?;
+    Some((samples.timestamps[at], samples.values[at]))
 }
 
 /// One cursor over the flushed samples of a series and those in its head; `None` if it has neither.
