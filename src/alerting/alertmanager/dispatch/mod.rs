@@ -38,4 +38,5 @@ mod view;
 pub(crate) use context::Context;
 pub(crate) use dispatcher::{Dispatcher, stay_withdrawn};
 pub(crate) use metrics::Metrics;
+pub(crate) use timing::record_of;
 pub(crate) use view::View;

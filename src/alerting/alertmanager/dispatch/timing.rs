@@ -109,7 +109,7 @@ impl<'a> Timeline<'a> {
     }
 }
 
-pub(super) fn record_of<'a>(
+pub(crate) fn record_of<'a>(
     log: &'a [proto::Integration],
     integration: &Integration,
 ) -> Option<&'a proto::Integration> {

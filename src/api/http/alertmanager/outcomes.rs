@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::encode::ListedAlert;
 use crate::alerting::alertmanager::dispatch::View;
+use crate::alerting::alertmanager::dispatch::record_of;
 use crate::alertmanager::route::Route;
 
 /// An alert in none of the counts waits for its group's next flush.
@@ -34,9 +35,7 @@ impl Outcomes {
         for route in routes.iter().filter(|_| !listed.is_resolved) {
             let (config, record) = (&view.compiled.config, view.record(route, &alert.labels));
             let integrations = config.receiver(&route.receiver).map_or(&[][..], |receiver| &receiver.integrations);
-            let logs = integrations.iter().map(|to| {
-                record?.integrations.iter().find(|log| log.name == to.kind.name() && log.index as usize == to.index)
-            });
+            let logs = integrations.iter().map(|to| record_of(&record?.integrations, to));
             let unsent = Vec::from_iter(logs.filter(|log| {
                 log.and_then(|log| log.notified.as_ref())
                     .is_none_or(|sent| sent.firing.binary_search(&alert.fingerprint).is_err())
