@@ -235,7 +235,8 @@ impl Replay {
                     }
                     self.last_batch = frame.head.batch;
                     self.prepare_for(&frame.head);
-                    if self.apply(&frame, Self::location(segment, at, &frame)).is_err() {
+                    let is_malformed = frame.head.is_entry() && frame.entry(|_| Bytes::new()).is_none();
+                    if is_malformed || self.apply(&frame, Self::location(segment, at, &frame)).is_err() {
                         on_damage(at, at + frame.size);
                     }
                     at += frame.size;
