@@ -247,6 +247,13 @@ groups:
         annotations:
           summary: "a scrape job has a problem, or scrapes are dropped"
           runbook_url: docs/runbook.md#metrolithscrapingimpaired
+      - alert: MetrolithSeriesShared
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="series_shared"}) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "several senders write one series, so its rates are wrong"
+          runbook_url: docs/runbook.md#metrolithseriesshared
       - alert: MetrolithTargetsDown
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="targets_down"}) == 1
         for: 10m

@@ -17,6 +17,9 @@ with_defaults! {
         /// Exceptions to `promote_all_resource_attributes`.
         #[serde(deserialize_with = "attribute_names")]
         pub(crate) ignore_resource_attributes: Vec<String>,
+        /// The resource attributes that make `instance` where `service.instance.id` is missing.
+        #[serde(deserialize_with = "attribute_names")]
+        pub(crate) instance_from_attributes: Vec<String>,
         /// Whether `target_info` also has the attributes that `job` and `instance` are made of.
         pub(crate) keep_identifying_resource_attributes: bool,
         /// Whether series get `otel_scope_*` labels.

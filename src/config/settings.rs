@@ -203,6 +203,8 @@ section! {
         timeout: Duration = secs(10), within Duration::from_millis(100), hours(1);
         /// Whether the field `value` of an Influx line is stored under the name of its measurement, without `_value`.
         influx_bare_value: bool = false;
+        /// The label that gets the `bucket` of an InfluxDB 2 write. Empty: all buckets share their series.
+        influx_bucket_label: String = String::new();
     }
 }
 

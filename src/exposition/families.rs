@@ -30,6 +30,10 @@ const ENTRY_BYTES: usize = 64;
 pub(crate) fn convert(format: Format, body: &[u8], key: &Labels, max_bytes: usize) -> Result<Families, String> {
     let mut collector = Collector { key: key.clone(), max_bytes, ..Collector::default() };
     parse(format, body, Options { always_classic: true, lenient: true, ..Options::default() }, &mut collector)?;
+    let last_line = body.rsplit(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii();
+    if collector.seen.is_empty() && format != Format::Protobuf && last_line.contains(&b'#') && last_line != b"# EOF" {
+        return Err("the body has no sample and ends within a comment: use curl --data-binary, not -d".into());
+    }
     let families = collector.families.into_iter().filter(|(_, family)| family.has_metrics());
     Ok(families.map(|(name, family)| (name.clone(), family.encode(name))).collect())
 }

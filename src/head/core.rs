@@ -28,6 +28,7 @@ use super::index::InvertedIndex;
 use super::metadata::MetadataStore;
 use super::reduced::Reduced;
 use super::series::MemSeries;
+use super::shared::SharedSeries;
 use super::totals::Totals;
 use super::watermark::Watermark;
 use super::window::{HeadWindows, WindowInfo, start_of};
@@ -97,6 +98,7 @@ pub struct Head {
     pub(super) labels: LabelArena,
     pub(super) windows: HeadWindows,
     pub(super) totals: Totals,
+    pub(super) shared: SharedSeries,
     pub(super) reduced: Reduced,
     pub(super) next_id: u32,
     /// See `carriers`.
@@ -130,6 +132,7 @@ impl Head {
             labels: LabelArena::default(),
             windows: HeadWindows::default(),
             totals: Totals::default(),
+            shared: SharedSeries::default(),
             reduced: Reduced::default(),
             next_id: 1,
             carries_exemplars: false,

@@ -58,6 +58,7 @@ mod retired;
 mod select;
 mod selected;
 mod series;
+mod shared;
 mod shrink;
 mod snapshot;
 mod symbols;
@@ -85,7 +86,7 @@ pub use restore::RestoreError;
 pub use selected::HeadSeries;
 pub use snapshot::HeadSnapshot;
 pub(crate) use snapshot::SnapshotFormat;
-pub(crate) use totals::{DecodedTotals, EncodedTotal, REMEMBERED_POINTS};
+pub(crate) use totals::{DecodedTotals, DeltaSection, EncodedTotal, MAX_DELTA_AGE_MS};
 pub use window::{WindowInfo, WindowState};
 
 #[doc(hidden)]

@@ -107,6 +107,8 @@ kinds! {
         "Check the address and the credentials of each destination. The node's log has its answer.";
     SCRAPING_IMPAIRED: "scraping_impaired", WARNING, "MetrolithScrapingImpaired",
         "Correct the problem that the page Targets or the node's log names.";
+    SERIES_SHARED: "series_shared", WARNING, "MetrolithSeriesShared",
+        "Give each sender a `service.instance.id`, or set `otlp.instance_from_attributes`.";
     TARGETS_DOWN: "targets_down", WARNING, "MetrolithTargetsDown",
         "Read the errors on the page Targets, and repair the targets or remove them from the job.";
 }

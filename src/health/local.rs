@@ -18,6 +18,7 @@ use crate::compact::Compactor;
 use crate::env::CLOCK_TOLERANCE_MS;
 use crate::env::disk::DiskSpace;
 use crate::ingest::Ingest;
+use crate::ingest::advice::SHARED_SERIES_REMEDY;
 use crate::meta::placement::copies;
 use crate::model::NodeId;
 use crate::model::time::format_timestamp;
@@ -92,6 +93,7 @@ pub(super) struct LocalChecks {
     rules: RuleWatch,
     symptoms: Symptoms,
     settings: SharedSettings,
+    has_shared_series: bool,
 }
 
 impl LocalChecks {
@@ -103,6 +105,7 @@ impl LocalChecks {
             rules,
             symptoms: Symptoms::default(),
             settings: SharedSettings::default(),
+            has_shared_series: false,
         }
     }
 
@@ -117,6 +120,7 @@ impl LocalChecks {
         let present = present
             .chain(of_cluster.into_iter().flatten())
             .chain(bucket)
+            .chain(self.shared_series())
             .chain(super::recovery::symptoms(&self.sources))
             .chain(replication(&state, self.sources.ingest.config.replication))
             .collect();
@@ -246,6 +250,15 @@ impl LocalChecks {
             listing(&kinds::NOTIFICATIONS_FAILING, "Alerts do not reach", &notifier.failing_destinations()),
         ];
         found.into_iter().flatten().collect()
+    }
+
+    fn shared_series(&mut self) -> Option<Symptom> {
+        let series = self.sources.ingest.shared_series();
+        let (was_known, series) = (std::mem::replace(&mut self.has_shared_series, series.is_some()), series?);
+        if !was_known {
+            tracing::warn!(series, "several senders write one series, so its rates are wrong: {SHARED_SERIES_REMEDY}");
+        }
+        Some(Symptom::new(&kinds::SERIES_SHARED, format!("Several senders write {series}, so its rates are wrong.")))
     }
 
     fn scraping(&mut self) -> Vec<Symptom> {

@@ -11,13 +11,14 @@ use crate::config::{LiveConfig, LoadedConfig, Role};
 use crate::model::time_zone;
 
 /// Prefixes of keys.
-const OF_ALL_NODES: [&str; 10] = [
+const OF_ALL_NODES: [&str; 11] = [
     "archive.",
     "limits.",
     "tenant_",
     "replace_after",
     "small_tenant_series",
     "write.influx_bare_value",
+    "write.influx_bucket_label",
     "compaction.part_series",
     "store.gc_age",
     "query.lookback_delta",

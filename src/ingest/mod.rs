@@ -20,6 +20,7 @@
 //! *Not here:* consensus (`raft`), in-memory storage (`head`), files (`block`). This module connects those three, which
 //! are independent of each other.
 
+pub(crate) mod advice;
 pub(crate) mod backfill;
 mod backlog;
 pub(crate) mod combiner;

@@ -21,7 +21,7 @@ use super::IngestError;
 use super::backfill::BACKLOG_LATENESS_MS;
 use super::backfill::{leader_max_lateness_ms, live_from, max_lateness_ms};
 use super::decode::{DecodeLimits, DecoderPool};
-use super::deltas::split::{has_deltas, split_deltas};
+use super::deltas::split::{MAX_POINT_AGE_MS, has_deltas, split_deltas};
 use super::duplicates::LookUp;
 use super::flush::flusher::Flusher;
 use super::flush::history::HistoryWriter;
@@ -41,7 +41,7 @@ use super::shard::ingester::IngestRequest;
 use super::stored::StoredSamples;
 use crate::config::{Limits, LiveConfig};
 use crate::env::{Clock, LongLock};
-use crate::head::WindowState;
+use crate::head::{MAX_DELTA_AGE_MS, WindowState};
 use crate::meta::protocol;
 use crate::model::labels::LabelBounds;
 use crate::model::{Batch, TenantId};
@@ -53,7 +53,7 @@ const MAX_APPEND_WEIGHT: usize = 250_000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rows {
     Samples,
-    Deltas,
+    Deltas(RowKind),
     /// Samples that the heads take however late they are.
     Backlog,
     /// Samples whose series need no quota.
@@ -151,7 +151,13 @@ impl Ingest {
     ) -> Result<(), IngestError> {
         self.distributor.context.views.current().require_level(protocol::DELTAS).map_err(IngestError::Meta)?;
         let earlier_rejections = outcome.rejected.total();
-        let (mut samples, deltas) = split_deltas(batch, now, &mut outcome.rejected);
+        let (kind, max_age_ms) = match self.distributor.context.views.current().protocol_level() {
+            protocol::TIMED_DELTAS.. => {
+                (RowKind::TimedDeltas, max_lateness_ms(&self.config.limits_of(tenant)).min(MAX_DELTA_AGE_MS))
+            }
+            _ => (RowKind::Deltas, MAX_POINT_AGE_MS),
+        };
+        let (mut samples, deltas) = split_deltas(batch, (now, max_age_ms), &mut outcome.rejected);
         if outcome.rejected.total() > earlier_rejections && !self.clock.is_synchronised() {
             return Err(IngestError::ClockNotCompared);
         }
@@ -161,7 +167,7 @@ impl Ingest {
         } else {
             self.append(tenant, &samples, outcome).await?;
         }
-        self.append_all(tenant, &deltas, Rows::Deltas, outcome).await
+        self.append_all(tenant, &deltas, Rows::Deltas(kind), outcome).await
     }
 
     /// Returns `now` if samples expire by it. While the clock is not trusted enough to expire data, retention rejects
@@ -188,6 +194,17 @@ impl Ingest {
     pub(super) fn series_limit(&self, limits: &Limits) -> u64 {
         let limit = limits.max_global_series_per_user;
         if self.checks_lateness() { limit } else { self.distributor.context.share_of(limit) }
+    }
+
+    /// Whether the tenant has more than `room` series left below `limit`.
+    pub(crate) async fn has_room_for_series(&self, tenant: &TenantId, limit: u64, room: u64) -> bool {
+        let Some(lower) = limit.checked_sub(room).filter(|lower| *lower > 0) else { return false };
+        let budget = self.budgets.of(tenant);
+        let _quota_lock = budget.quota_lock().await;
+        let grant = self.quotas.grant(tenant, lower, 1).await;
+        let has_room = grant.series > 0;
+        drop(budget.reserve_granted(grant));
+        has_room
     }
 
     /// Appends samples to the heads of their shards. A very large request is appended in consecutive parts, so that no
@@ -280,7 +297,7 @@ impl Ingest {
         };
         match kind {
             Rows::Samples => self.distributor.append_gathered(request, RowKind::Samples, outcome).await,
-            Rows::Deltas => self.distributor.append_gathered(request, RowKind::Deltas, outcome).await,
+            Rows::Deltas(kind) => self.distributor.append_gathered(request, kind, outcome).await,
             // Not gathered: other requests must not get its limit.
             Rows::Backlog | Rows::Unlimited => {
                 let request = match kind {

@@ -139,6 +139,9 @@ pub(crate) const CLOCK_STEPS: u32 = 12;
 /// Nodes announce what they cannot reach, and report the jobs of senders.
 pub(crate) const REACH: u32 = 12;
 
+/// Sections of deltas may have a time, and totals then remember all their points.
+pub(crate) const TIMED_DELTAS: u32 = 12;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

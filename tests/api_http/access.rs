@@ -154,6 +154,8 @@ async fn roles_and_tenants_restrict_access() {
             "/alertmanager/-/healthy",
             "/alertmanager/-/ready",
             "/health",
+            "/influx/ping",
+            "/influx/query",
             "/ping",
             "/query",
             "/ready"

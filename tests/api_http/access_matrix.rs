@@ -11,10 +11,12 @@ const PROBES: [&str; 6] =
     ["/-/healthy", "/-/ready", "/health", "/ready", "/alertmanager/-/healthy", "/alertmanager/-/ready"];
 
 /// The paths, besides the web UI's, that serve a caller whichever tenant it names. They tell of no tenant.
-const SHARED: [&str; 21] = [
+const SHARED: [&str; 23] = [
     "/",
     "/ping",
     "/query",
+    "/influx/ping",
+    "/influx/query",
     "/-/reload",
     "/alertmanager/-/reload",
     "/api/v1/admin/flush",
@@ -44,7 +46,7 @@ fn allowed_roles(method: &str, path: &str) -> &'static [&'static str] {
         // A backup needs both admin and read.
         _ if has(&["{tenant}/checkpoint", "{tenant}/file", "/archive/settings"]) => &[],
         _ if has(&["/admin/", "/compactor/", "/-/reload", "/delete_tenant_config"]) => &["admin"],
-        "/ping" | "/query" => &["push", "write"],
+        "/ping" | "/query" | "/influx/ping" | "/influx/query" => &["push", "write"],
         "/mimir/api/v1/alerts" | "/alertmanager/api/v2/receivers/test" => &["receivers", "admin"],
         "/api/v1/alerts" if is_change => &["receivers", "admin"],
         _ if is_change && has(&["/rules", "/backfills", "/alertmanager/api/"]) => &["write"],

@@ -52,6 +52,7 @@ scenarios! {
         totals_stay_exact_through_each_kind_of_failure
         a_total_outlives_a_flush_but_not_a_delete_of_its_last_sample
         a_retry_across_reshards_counts_once
+        deltas_add_up_to_what_cumulative_points_say
         an_idle_total_expires_after_its_retries_are_refused
     }
     scale_tests {

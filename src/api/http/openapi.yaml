@@ -370,6 +370,7 @@ paths:
       - *p_tenant
       - {name: precision, in: query, description: Unit of the timestamps; by default their size tells it, schema: {enum: [ns, 'n', us, u, ms, s, m, h]}}
       - {name: db, in: query, description: The label `db` of lines without such a tag, schema: {type: string}}
+      - {name: bucket, in: query, description: The value of the label that `write.influx_bucket_label` names, schema: {type: string}}
       - {name: extra_label, in: query, description: '`name=value` for every series', schema: {type: array, items: {type: string}}}
       requestBody: &influx_lines {content: {text/plain: {schema: {type: string}}}}
       responses: &influx_replies
@@ -393,6 +394,15 @@ paths:
       parameters: &influx_statement [{name: q, in: query, description: The statement, schema: {type: string}}]
       responses: &influx_results {'200': {description: The result, content: *influx_json}, '400': {description: Any other statement, content: *influx_json}, default: {$ref: '#/components/responses/PlainError'}}
     post: {tags: [write], operationId: influx_query_post, summary: Same as GET, parameters: *influx_statement, responses: *influx_results}
+  /influx/write:
+    post: {tags: [write], operationId: vm_influx_write_v1, summary: Same as `/write`, parameters: *influx_parameters, requestBody: *influx_lines, responses: *influx_replies}
+  /influx/api/v2/write:
+    post: {tags: [write], operationId: vm_influx_write_v2, summary: Same as `/api/v2/write`, parameters: *influx_parameters, requestBody: *influx_lines, responses: *influx_replies}
+  /influx/ping:
+    get: {tags: [write], operationId: vm_influx_ping, summary: Same as `/ping`, responses: {'204': {description: The node answers}}}
+  /influx/query:
+    get: {tags: [write], operationId: vm_influx_query, summary: Same as `/query`, parameters: *influx_statement, responses: *influx_results}
+    post: {tags: [write], operationId: vm_influx_query_post, summary: Same as GET, parameters: *influx_statement, responses: *influx_results}
   /api/v1/write:
     post:
       tags: [write]
@@ -430,6 +440,8 @@ paths:
         default: {description: A `google.rpc.Status`; try again only after 429 or 503, content: *otlp}
   /otlp/v1/metrics:
     post: {tags: [write], operationId: mimir_otlp, summary: Same as `/api/v1/otlp/v1/metrics`, parameters: *tenant, requestBody: *otlp_request, responses: *otlp_replies}
+  /opentelemetry/v1/metrics:
+    post: {tags: [write], operationId: vm_otlp, summary: Same as `/api/v1/otlp/v1/metrics`, parameters: *tenant, requestBody: *otlp_request, responses: *otlp_replies}
   /v1/metrics:
     post: {tags: [write], operationId: collector_otlp, summary: Same as `/api/v1/otlp/v1/metrics`, parameters: *tenant, requestBody: *otlp_request, responses: *otlp_replies}
   /opentelemetry.proto.collector.metrics.v1.MetricsService/Export:

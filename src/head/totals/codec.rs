@@ -8,6 +8,8 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use super::counted::CountedPoints;
+use super::repeats::Repeats;
 use super::{Point, REMEMBERED_POINTS, Total, TotalKey, sum};
 use crate::chunk::bits::{push_zigzag, take_zigzag};
 use crate::chunk::{Chunk, HistogramEncoder};
@@ -21,6 +23,8 @@ use crate::model::{Columns, Labels, TenantId};
 
 const FLOAT: u8 = 0;
 const HISTOGRAM: u8 = 1;
+/// Precedes the number of points if the total has fingerprints.
+const COUNTED: u8 = 255;
 
 /// A snapshot section or a page ends once it has this size.
 const PAGE_BYTES: usize = 1 << 20;
@@ -88,6 +92,13 @@ impl Head {
         out.extend_from_slice(&hash.to_le_bytes());
         put_str(out, total.labels.canonical());
         push_zigzag(out, total.last_t);
+        if let Some(CountedPoints { from_s, needed_until, fingerprints }) = &total.counted {
+            out.push(COUNTED);
+            [*from_s, *needed_until, fingerprints.len() as i64].into_iter().for_each(|number| push_zigzag(out, number));
+            fingerprints.iter().for_each(|fingerprint| out.extend_from_slice(&fingerprint.to_le_bytes()));
+            out.extend(total.repeats.interval_ms.to_le_bytes());
+            out.extend([total.repeats.left, total.repeats.points_since_pause]);
+        }
         out.push(total.points.len() as u8);
         for point in &total.points {
             out.extend_from_slice(&point.end_ns.to_le_bytes());
@@ -113,6 +124,12 @@ fn take_total(data: &mut &[u8]) -> Result<Total, SectionError> {
     let labels = Labels::from_canonical(take_text(data)?);
     let labels = labels.ok_or(SectionError::Malformed("a label set is not canonical"))?;
     let (last_t, mut points) = (take_zigzag(data)?, Vec::new());
+    let counted = (data.first() == Some(&COUNTED)).then(|| take_counted(data)).transpose()?;
+    let mut repeats = Repeats::default();
+    if counted.is_some() {
+        let interval_ms = u16::from_le_bytes([take_u8(data)?, take_u8(data)?]);
+        repeats = Repeats { interval_ms, left: take_u8(data)?, points_since_pause: take_u8(data)? };
+    }
     for _ in 0..take_u8(data)? {
         points.push(Point { end_ns: take_u64(data)?, length_and_checksum: take_u64(data)? });
     }
@@ -131,5 +148,15 @@ fn take_total(data: &mut &[u8]) -> Result<Total, SectionError> {
         _ => None,
     };
     let value = value.ok_or(SectionError::Malformed("the value of a total is not valid"))?;
-    Ok(Total { labels, series: None, value, last_t, points })
+    Ok(Total { labels, series: None, value, last_t, points, counted, repeats })
+}
+
+fn take_counted(data: &mut &[u8]) -> Result<CountedPoints, SectionError> {
+    let (_, from_s, needed_until) = (take_u8(data)?, take_zigzag(data)?, take_zigzag(data)?);
+    let mut fingerprints = (0..take_zigzag(data)?).map(|_| take_u64(data)).collect::<Result<Vec<_>, _>>()?;
+    fingerprints.shrink_to_fit();
+    if !fingerprints.is_sorted() || [from_s, needed_until].iter().any(|t| *t < 0 || window_of(*t).is_none()) {
+        return Err(SectionError::Malformed("the points of a total are not valid"));
+    }
+    Ok(CountedPoints { from_s, needed_until, fingerprints })
 }

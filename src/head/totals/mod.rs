@@ -1,12 +1,17 @@
 //! Adds up delta points (`model::delta`), and stores each new total as an ordinary sample.
 //!
-//! *Terms:* a *total* is the sum of a series' points, with the intervals of the newest ones. It is kept apart from the
+//! *Terms:* a *total* is the sum of a series' points, with a memory of them. It is kept apart from the
 //! series, because a flush retires that.
 //!
 //! *Flow:*
 //! 1. Answer a remembered point as a duplicate. Refuse one that may have been forgotten.
-//! 2. Append a zero if the point starts a total, so that `rate` sees the reset and the first point.
-//! 3. Append the total at the point's end, or 1 ms after the series' newest sample if that is later.
+//! 2. Append a zero if the point starts a total, so that `rate` sees the reset and the first point. After a pause,
+//!    repeat the total (`repeats`).
+//! 3. Append the total at the point's end, or 1 ms after the series' newest sample if that is later. A point that ends
+//!    in the future counts at the time of its entry.
+//!
+//! Entries of protocol level 11 have no time. Until a total meets a newer one, it remembers sixteen points and is never
+//! repeated, because replicas of earlier releases must compute the same.
 //!
 //! *Invariants:*
 //! - While a total exists, it counts no point twice: each forgotten point is older than all remembered ones.
@@ -16,21 +21,32 @@
 //! *Not here:* arithmetic (`sum`), bytes (`codec`), when totals expire or move (`ingest::deltas`).
 
 mod codec;
+mod counted;
+mod repeats;
 mod sum;
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::append::Verdict;
 use super::core::Head;
 use super::ooo::OooValue;
 use crate::model::delta::DeltaInterval;
+use crate::model::time::DAY_MS;
 use crate::model::{HistogramRow, Labels, SampleRow, SeriesId, TenantId, TimeRange};
 
 pub(crate) use codec::{DecodedTotals, EncodedTotal};
+use counted::CountedPoints;
+use repeats::Repeats;
 
-/// How many points a total remembers. It is part of the log's format.
-pub(crate) const REMEMBERED_POINTS: usize = 16;
+/// How many points a total of protocol level 11 remembers. All these constants are part of the log's format.
+const REMEMBERED_POINTS: usize = 16;
+
+/// No out-of-order window admits an older point: heads hold no such samples.
+pub(crate) const MAX_DELTA_AGE_MS: i64 = DAY_MS;
+
+/// A total outlives the admission of its points by the idle time of an expiry, less this.
+const IDLE_CREDIT_MS: i64 = 3_600_000;
 
 /// The zero that starts a total is at most this long before its first point ends.
 const MAX_ZERO_LEAD_MS: i64 = 3_600_000;
@@ -67,13 +83,24 @@ struct Total {
     value: OooValue,
     /// The time of the sample that holds `value`, milliseconds.
     last_t: i64,
-    /// Ascending by interval.
+    /// Ascending by interval. Once `counted` is set, they get no more.
     points: Vec<Point>,
+    counted: Option<CountedPoints>,
+    repeats: Repeats,
 }
 
 impl Total {
     /// Where a point belongs among the remembered ones, or why it is not added.
     fn position_of(&self, point: Point) -> Result<usize, Verdict> {
+        if let Some(counted) = &self.counted {
+            // Nodes of level 12 move the end of a point within its millisecond.
+            let key = |point: &Point| (point.interval().end_ms(), point.length_and_checksum);
+            return if self.points.iter().any(|known| key(known) == key(&point)) {
+                Err(Verdict::Duplicate)
+            } else {
+                counted.position_of(point)
+            };
+        }
         match self.points.binary_search_by_key(&point.interval(), Point::interval) {
             Ok(at) if self.points[at] == point => Err(Verdict::Duplicate),
             Ok(_) => Err(Verdict::Conflict),
@@ -82,8 +109,15 @@ impl Total {
         }
     }
 
-    fn remember(&mut self, at: usize, point: Point) {
-        if self.points.len() < REMEMBERED_POINTS {
+    /// The time that an expiry compares.
+    fn idle_since(&self) -> i64 {
+        self.counted.as_ref().map_or(self.last_t, |counted| self.last_t.max(counted.needed_until - IDLE_CREDIT_MS))
+    }
+
+    fn remember(&mut self, at: usize, point: Point, window_ms: i64) {
+        if let Some(counted) = &mut self.counted {
+            counted.remember(at, point, window_ms);
+        } else if self.points.len() < REMEMBERED_POINTS {
             self.points.insert(at, point);
         } else {
             self.points.copy_within(1..at, 0);
@@ -95,7 +129,8 @@ impl Total {
         let histogram = if let OooValue::Histogram(h) = &self.value { h.heap_bytes() } else { 0 };
         // The nodes of a B-tree are about two thirds full.
         let entry = size_of::<(TotalKey, Self)>() * 3 / 2;
-        entry + self.labels.heap_bytes() + self.points.capacity() * size_of::<Point>() + histogram
+        let counted = self.counted.as_ref().map_or(0, |counted| counted.fingerprints.capacity() * size_of::<u64>());
+        entry + self.labels.heap_bytes() + counted + self.points.capacity() * size_of::<Point>() + histogram
     }
 }
 
@@ -104,8 +139,10 @@ impl Total {
 pub(crate) struct Totals {
     by_series: BTreeMap<TotalKey, Total>,
     bytes: usize,
-    /// No `last_t` is before this time. Replicas may differ in it.
+    /// No total is idle since an earlier time. Replicas may differ in it.
     oldest_t: Option<i64>,
+    /// The next repeat of each total, and outdated ones. Replicas may differ in the latter.
+    repeats: BTreeSet<(i64, TotalKey)>,
 }
 
 impl Totals {
@@ -125,6 +162,7 @@ impl Totals {
     fn insert(&mut self, key: TotalKey, total: Total) {
         self.oldest_t = Some(total.last_t.min(self.oldest_t.unwrap_or(i64::MAX)));
         self.bytes += total.heap_bytes();
+        self.repeats.extend(total.next_repeat().map(|t| (t, key)));
         self.bytes -= self.by_series.insert(key, total).map_or(0, |replaced| replaced.heap_bytes());
     }
 
@@ -133,15 +171,39 @@ impl Totals {
     }
 }
 
-/// A delta point on its way into a series.
-struct Addition {
+/// The series that gets the samples of a total.
+struct Target {
     id: SeriesId,
-    interval: DeltaInterval,
-    delta: OooValue,
     tenant: usize,
     /// The time of the series' newest sample, which need not come from a total.
     series_last_t: i64,
     ooo_limit_ms: i64,
+}
+
+/// A delta point on its way into a series.
+struct Addition {
+    target: Target,
+    interval: DeltaInterval,
+    delta: OooValue,
+    now_ms: Option<i64>,
+}
+
+impl Addition {
+    /// The start and end of the point, moved back if it ends in the future.
+    fn times(&self) -> (i64, i64) {
+        let Some(now_ms) = self.now_ms else { return (self.interval.start_ms(), self.interval.end_ms()) };
+        let end = self.interval.end_ms().min(now_ms.max(0));
+        (end - self.interval.length_ns.div_ceil(1_000_000) as i64, end)
+    }
+}
+
+/// What a section of the log says about its delta rows.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DeltaSection {
+    /// See [`Head::append_float`].
+    pub ooo_limit_ms: i64,
+    /// The leader's time, from protocol level 12 on.
+    pub now_ms: Option<i64>,
 }
 
 impl Head {
@@ -149,31 +211,43 @@ impl Head {
         &self.totals
     }
 
-    /// Adds a delta row to the total of its series. See [`Head::append_float`] for `ooo_limit_ms`.
-    pub(crate) fn add_float_delta(&mut self, id: SeriesId, row: &SampleRow, ooo_limit_ms: i64) -> Verdict {
-        self.add_delta(id, (row.t, row.start), OooValue::Float(row.v), ooo_limit_ms)
+    /// Adds a delta row to the total of its series.
+    pub(crate) fn add_float_delta(&mut self, id: SeriesId, row: &SampleRow, section: DeltaSection) -> Verdict {
+        self.add_delta(id, (row.t, row.start), OooValue::Float(row.v), section)
     }
 
     /// Like [`Head::add_float_delta`], for a native histogram.
-    pub(crate) fn add_histogram_delta(&mut self, id: SeriesId, row: HistogramRow, ooo_limit_ms: i64) -> Verdict {
-        self.add_delta(id, (row.t, row.start), OooValue::Histogram(sum::finest_if_empty(row.h)), ooo_limit_ms)
+    pub(crate) fn add_histogram_delta(&mut self, id: SeriesId, row: HistogramRow, section: DeltaSection) -> Verdict {
+        self.add_delta(id, (row.t, row.start), OooValue::Histogram(sum::finest_if_empty(row.h)), section)
     }
 
-    fn add_delta(&mut self, id: SeriesId, (t, start): (i64, i64), delta: OooValue, ooo_limit_ms: i64) -> Verdict {
+    fn add_delta(&mut self, id: SeriesId, (t, start): (i64, i64), delta: OooValue, section: DeltaSection) -> Verdict {
         let Some(series) = self.series_by_id(id.0) else { return Verdict::UnknownSeries };
         let Some(interval) = DeltaInterval::of_row(t, start) else { return Verdict::TooOld };
         let (key, series_last_t) = ((series.tenant, series.hash), series.floats.last_t());
-        let addition = Addition { id, interval, delta, tenant: key.0 as usize, series_last_t, ooo_limit_ms };
+        let DeltaSection { ooo_limit_ms, now_ms } = section;
+        let target = Target { id, tenant: key.0 as usize, series_last_t, ooo_limit_ms };
+        let addition = Addition { target, interval, delta, now_ms };
         // Appending borrows the whole head.
         let mut totals = std::mem::take(&mut self.totals);
         let result = if let Some(total) = totals.by_series.get_mut(&key) {
             let before = total.heap_bytes();
+            total.next_repeat().inspect(|t| _ = totals.repeats.remove(&(*t, key)));
             let result = self.add_to(total, &addition);
             totals.bytes = totals.bytes + total.heap_bytes() - before;
+            totals.repeats.extend(total.next_repeat().map(|t| (t, key)));
             result
         } else {
             let (labels, value) = (self.labels(id).unwrap_or_default(), OooValue::Float(0.0));
-            let mut total = Total { labels, series: Some(id), value, last_t: i64::MIN, points: Vec::new() };
+            let mut total = Total {
+                labels,
+                series: Some(id),
+                value,
+                last_t: i64::MIN,
+                points: Vec::new(),
+                counted: None,
+                repeats: Repeats::default(),
+            };
             self.add_to(&mut total, &addition).map(|()| totals.insert(key, total))
         };
         self.totals = totals;
@@ -182,56 +256,74 @@ impl Head {
 
     fn add_to(&mut self, total: &mut Total, addition: &Addition) -> Result<(), Verdict> {
         // Two label sets may have the same hash.
-        if total.series != Some(addition.id) && self.labels(addition.id).as_ref() != Some(&total.labels) {
+        if total.series != Some(addition.target.id) && self.labels(addition.target.id).as_ref() != Some(&total.labels) {
             return Err(Verdict::Conflict);
         }
-        total.series = Some(addition.id);
+        total.series = Some(addition.target.id);
         let point = Point::new(addition.interval, &addition.delta);
+        let ((_, end), window_ms) = (addition.times(), addition.target.ooo_limit_ms.clamp(0, MAX_DELTA_AGE_MS));
+        if addition.now_ms.is_some() {
+            total
+                .counted
+                .get_or_insert_with(|| CountedPoints::new(&total.points, end - window_ms, window_ms))
+                .forget_before(end - window_ms);
+        }
+        // Most buckets of a histogram have such points, whose retries do no harm.
+        let is_empty = total.counted.is_some() && matches!(addition.delta, OooValue::Float(0.0));
+        if is_empty && end <= total.last_t {
+            return Err(Verdict::Duplicate);
+        }
         let position = total.position_of(point)?;
-        let continued = if total.points.is_empty() { None } else { sum::continued(&total.value, &addition.delta) };
+        let continued = if total.last_t == i64::MIN { None } else { sum::continued(&total.value, &addition.delta) };
         let value = match continued {
-            Some(value) => value,
+            Some(value) => {
+                self.repeat_through_pause(total, addition)?;
+                value
+            }
             None => {
                 let zero = sum::zero_like(&addition.delta);
                 let first = sum::sum(&zero, &addition.delta).ok_or(Verdict::Conflict)?;
-                self.append_total(total, addition, self.time_of_zero(addition), zero)?;
+                self.append_total(total, &addition.target, self.time_of_zero(addition), zero)?;
                 first
             }
         };
-        self.append_total(total, addition, addition.interval.end_ms(), value)?;
-        total.remember(position, point);
+        self.append_total(total, &addition.target, end, value)?;
+        total.plan_repeats(addition);
+        if !is_empty {
+            total.remember(position, point, window_ms);
+        }
         Ok(())
     }
 
     /// The start of the point, or 1 ms before its end if the start is missing or too old.
     fn time_of_zero(&self, addition: &Addition) -> i64 {
-        let (start, end) = (addition.interval.start_ms(), addition.interval.end_ms());
-        let oldest = self.tenants[addition.tenant].newest.saturating_sub(addition.ooo_limit_ms);
+        let (start, end) = addition.times();
+        let oldest = self.tenants[addition.target.tenant].newest.saturating_sub(addition.target.ooo_limit_ms);
         if (oldest.max(end - MAX_ZERO_LEAD_MS)..end).contains(&start) { start } else { end - 1 }
     }
 
     /// Appends `value` at `t`, or as soon after it as is in order, and makes it the value of the total.
-    fn append_total(&mut self, total: &mut Total, addition: &Addition, t: i64, value: OooValue) -> Result<(), Verdict> {
-        let t = t.max(total.last_t.max(addition.series_last_t).saturating_add(1));
+    fn append_total(&mut self, total: &mut Total, target: &Target, t: i64, value: OooValue) -> Result<(), Verdict> {
+        let t = t.max(total.last_t.max(target.series_last_t).saturating_add(1));
         let verdict = match value.clone() {
-            OooValue::Float(v) => self.append_float(addition.id, t, v, 0, addition.ooo_limit_ms),
-            OooValue::Histogram(h) => self.append_histogram(addition.id, t, h, 0, addition.ooo_limit_ms),
+            OooValue::Float(v) => self.append_float(target.id, t, v, 0, target.ooo_limit_ms),
+            OooValue::Histogram(h) => self.append_histogram(target.id, t, h, 0, target.ooo_limit_ms),
         };
         if verdict != Verdict::Accepted {
             return Err(verdict);
         }
         // `check_watermark` has seen only the time of the row.
-        self.tenants[addition.tenant].watermark.take_if(|mark| t < mark.t);
+        self.tenants[target.tenant].watermark.take_if(|mark| t < mark.t);
         (total.value, total.last_t) = (value, t);
         Ok(())
     }
 
-    /// Removes the totals whose last sample is before `t`. O(totals).
+    /// Removes the totals that are idle since before `t`. O(totals).
     pub(crate) fn expire_totals(&mut self, t: i64) {
         let totals = &mut self.totals;
-        totals.by_series.retain(|_, total| total.last_t >= t);
+        totals.by_series.retain(|_, total| total.idle_since() >= t);
         totals.bytes = totals.recount_bytes();
-        totals.oldest_t = totals.by_series.values().map(|total| total.last_t).min();
+        totals.oldest_t = totals.by_series.values().map(Total::idle_since).min();
     }
 
     /// Hash and labels of the tenant's totals whose last sample is in `range`.

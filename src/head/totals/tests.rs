@@ -15,6 +15,7 @@ use crate::testkit::golden::golden;
 /// The times of these tests are milliseconds after this one.
 const T0: i64 = 1000 * WINDOW_MS;
 const HOUR: i64 = 3_600_000;
+const LEVEL_11: DeltaSection = DeltaSection { ooo_limit_ms: HOUR, now_ms: None };
 
 fn new_head() -> Head {
     Head::new(HeadOptions::default(), 0)
@@ -30,12 +31,21 @@ fn row_times((start, end): (i64, i64)) -> (i64, i64) {
 
 fn add(head: &mut Head, interval: (i64, i64), v: f64) -> Verdict {
     let (id, (t, start)) = (series(head, "a"), row_times(interval));
-    head.add_float_delta(id, &SampleRow { t, v, start }, HOUR)
+    head.add_float_delta(id, &SampleRow { t, v, start }, LEVEL_11)
+}
+
+fn add_at(head: &mut Head, now: i64, interval: (i64, i64), v: f64) -> Verdict {
+    let (id, (t, start)) = (series(head, "a"), row_times(interval));
+    head.add_float_delta(
+        id,
+        &SampleRow { t, v, start },
+        DeltaSection { ooo_limit_ms: 4 * HOUR, now_ms: Some(T0 + now) },
+    )
 }
 
 fn add_histogram(head: &mut Head, interval: (i64, i64), h: Histogram) -> Verdict {
     let (id, (t, start)) = (series(head, "a"), row_times(interval));
-    head.add_histogram_delta(id, HistogramRow { t, h: Arc::new(h), start }, HOUR)
+    head.add_histogram_delta(id, HistogramRow { t, h: Arc::new(h), start }, LEVEL_11)
 }
 
 fn histogram(schema: i32, offset: i32, counts: &[f64]) -> Histogram {
@@ -116,7 +126,7 @@ fn a_refused_point_changes_nothing() {
     let (same_hash, (t, start)) = (series(head, "b"), row_times((10, 20)));
     head.append_float(same_hash, T0 + 2 * HOUR, 1.0, 0, HOUR);
     let before = snapshot(head);
-    assert_eq!(head.add_float_delta(same_hash, &SampleRow { t, v: 1.0, start }, HOUR), Verdict::Conflict);
+    assert_eq!(head.add_float_delta(same_hash, &SampleRow { t, v: 1.0, start }, LEVEL_11), Verdict::Conflict);
     assert_eq!(add(head, (10, 20), 2.0), Verdict::TooOld);
     assert_eq!(snapshot(head), before);
 }
@@ -196,14 +206,91 @@ fn pages_and_sections_hold_each_total_once() {
     let labels = Labels::from_pairs([("a", "x".repeat(60_000))]);
     for n in 0..30 {
         let id = head.get_or_create(&TenantId::new(&n.to_string()).unwrap(), n, labels.canonical());
-        head.add_float_delta(id, &SampleRow { t, v: 1.0, start }, HOUR);
+        head.add_float_delta(id, &SampleRow { t, v: 1.0, start }, LEVEL_11);
     }
     let (head, mut cursor) = (Head::restore(&mut &snapshot(&head)[..], 1).unwrap(), None);
     assert_eq!([(); 3].map(|()| head.page_of_totals(&mut cursor).len()), [18, 12, 0]);
 }
 
+#[test]
+fn a_pause_repeats_the_total_and_a_future_point_counts_now() {
+    let head = &mut new_head();
+    for (now, end) in [(60, 60), (300, 300), (310, 800), (315, 800), (320, 320)] {
+        add_at(head, now * 1000, ((end - 60) * 1000, end * 1000), 1.0);
+    }
+    let expected = [(0, 0), (60, 1), (120, 1), (180, 1), (240, 1), (300, 2), (310, 3), (320, 4)];
+    assert_eq!(stored(head).0, expected.map(|(t, v)| (t * 1000, f64::from(v))));
+}
+
+#[test]
+fn a_rare_point_is_repeated_for_a_while_and_a_steady_series_is_not() {
+    for (points, repeats) in [(1, 8), (3, 8), (4, 0)] {
+        let mut head = new_head();
+        for now in (1..300).map(|second| second * 1000) {
+            if now % 10_000 == 0 && now <= points * 10_000 {
+                add_at(&mut head, now, (now - 10_000, now), 1.0);
+            }
+            head = Head::restore(&mut &snapshot(&head)[..], 1).unwrap();
+            head.repeat_totals(T0 + now);
+        }
+        assert_eq!(stored(&head).0, Vec::from_iter((0..=points + repeats).map(|n| (n * 10_000, n.min(points) as f64))));
+    }
+}
+
+#[test]
+fn a_total_knows_its_retries_across_an_upgrade_and_until_their_window_ends() {
+    let (head, point) = (&mut new_head(), |n: i64| (n * 1000, n * 1000 + 1000));
+    (0..20).for_each(|n| _ = add(head, point(n), 1.0));
+    assert_eq!(
+        [0, 19, 20].map(|n| add_at(head, HOUR, point(n), 1.0)),
+        [Verdict::TooOld, Verdict::Duplicate, Verdict::Accepted]
+    );
+    let head = &mut Head::restore(&mut &golden("head_snapshot_totals_2.bin", &snapshot(head))[..], 1).unwrap();
+    head.expire_totals(T0 + 2 * HOUR);
+    assert_eq!(add(head, point(20), 1.0), Verdict::Duplicate, "from a node that has not seen the new level");
+    assert_eq!([18_000, 20].map(|n| add_at(head, 6 * HOUR, point(n), 1.0)), [Verdict::Accepted, Verdict::TooOld]);
+    assert_eq!(stored(head).0.pop().unwrap().1, 22.0);
+    head.expire_totals(T0 + 9 * HOUR);
+    assert!(head.totals().is_empty());
+}
+
+#[test]
+fn a_point_a_minute_takes_less_than_three_kilobytes() {
+    let head = &mut new_head();
+    for end in (1..600).map(|minute| minute * 60_000) {
+        assert_eq!(add_at(head, end, (end - 60_000, end), 1.0), Verdict::Accepted);
+        assert!(head.totals().heap_bytes() < 2600, "{}", head.totals().heap_bytes());
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn points_of_many_senders_count_once_in_any_order(
+        steps in prop::collection::vec((0..20, 0..30i64, 0..8i64), 1..400),
+    ) {
+        let (mut head, mut counted) = (new_head(), BTreeSet::new());
+        for (event, turn, sender) in steps {
+            match event {
+                0 => flush(&mut head),
+                1 => head = Head::restore(&mut &snapshot(&head)[..], 1).unwrap(),
+                2 => {
+                    let totals = copy_of_totals(&std::mem::replace(&mut head, new_head()));
+                    head.adopt_totals(totals);
+                }
+                _ => {}
+            }
+            let verdict = add_at(&mut head, 4 * HOUR, (turn * 400_000, turn * 400_000 + 60_000), (sender + 1) as f64);
+            if counted.insert((turn, sender)) {
+                let total: i64 = counted.iter().map(|(_, sender)| sender + 1).sum();
+                prop_assert_eq!((verdict, stored(&head).0.pop().unwrap().1), (Verdict::Accepted, total as f64));
+            } else {
+                prop_assert_eq!(verdict, Verdict::Duplicate);
+            }
+        }
+        head.check_invariants();
+    }
 
     #[test]
     fn each_point_counts_once_across_flushes_and_restarts(steps in prop::collection::vec((0..12, 0..40i64), 0..90)) {

@@ -1,4 +1,5 @@
-//! Looks after the totals of the shards that this node leads: idle ones expire, and a sealed shard hands all over.
+//! Looks after the totals of the shards that this node leads: rare ones are repeated, idle ones expire, and a sealed
+//! shard hands all over.
 //!
 //! *Flow* of a handover:
 //! 1. Read the totals page by page. The seal has frozen them.
@@ -23,7 +24,7 @@ use crate::head::EncodedTotal;
 use crate::ingest::Shards;
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::propose::propose_on_leader;
-use crate::ingest::shard::totals::{ADOPTED, adopt_entry, expire_entry};
+use crate::ingest::shard::totals::{ADOPTED, adopt_entry, expire_entry, repeat_entry};
 use crate::meta::{self, shard_group};
 use crate::model::{Epoch, NodeId};
 use crate::raft::{GroupId, RaftError};
@@ -65,12 +66,20 @@ impl TotalsUpkeep {
         if !shard.group.is_leader() {
             return;
         }
-        let idle_since = self.meta.clock.now_ms() - MAX_IDLE_MS;
-        let (is_handing_over, may_be_idle) = {
+        let now_ms = self.meta.clock.now_ms();
+        let idle_since = now_ms - MAX_IDLE_MS;
+        let (is_handing_over, may_be_idle, has_repeats) = {
             let state = shard.state.lock_read();
-            (state.is_handing_over(), state.head.totals().may_be_idle_since(idle_since - EXPIRY_SLACK_MS))
+            (
+                state.is_handing_over(),
+                state.head.totals().may_be_idle_since(idle_since - EXPIRY_SLACK_MS),
+                !state.ledger.sealed && state.head.totals().has_due_repeats(now_ms),
+            )
         };
         let group = shard.group.id();
+        if has_repeats && let Err(e) = self.propose(group, repeat_entry(now_ms)).await {
+            tracing::warn!(shard = %shard.id, error = %e, "cannot repeat totals of deltas, their next points will");
+        }
         if is_handing_over {
             match self.hand_over(shard).await {
                 Ok(()) => tracing::info!(shard = %shard.id, group = group.0, "totals of deltas handed over"),

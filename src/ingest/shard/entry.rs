@@ -15,6 +15,8 @@ use super::histogram_codec::{put_histogram, read_histogram};
 use crate::codec::{ByteReader, Malformed, put_bytes, put_f64, put_str, put_varint, put_zigzag, unzigzag, zigzag};
 use crate::model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
 
+pub(crate) use super::row_kind::RowKind;
+
 pub(super) const VERSION: u8 = 1;
 const APPEND: u8 = 1;
 const CLOSE: u8 = 2;
@@ -25,38 +27,10 @@ const CARRY_EXEMPLARS: u8 = 6;
 pub(super) const ADOPT_TOTALS: u8 = 7;
 pub(super) const EXPIRE_TOTALS: u8 = 8;
 pub(super) const DELETE_TOTALS: u8 = 9;
-
-/// The first byte of a section of deltas. Any other section starts with the length of its tenant, which is not empty.
-const DELTAS: u8 = 0;
+pub(super) const REPEAT_TOTALS: u8 = 10;
 
 /// The entry from which on a head carries exemplars (`head::carriers`). It has nothing to decode, and no [`Command`].
 pub(super) const CARRY_EXEMPLARS_ENTRY: &[u8] = &[VERSION, CARRY_EXEMPLARS];
-
-/// What the floats and histograms of a section are.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(crate) enum RowKind {
-    #[default]
-    Samples,
-    /// Delta rows (`model::delta`).
-    Deltas,
-}
-
-impl RowKind {
-    pub(super) fn of_section(section: &[u8]) -> Self {
-        if section.first() == Some(&DELTAS) { Self::Deltas } else { Self::Samples }
-    }
-
-    fn put(self, out: &mut Vec<u8>) {
-        if self == Self::Deltas {
-            out.push(DELTAS);
-        }
-    }
-
-    fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
-        let kind = Self::of_section(r.rest());
-        r.take(usize::from(kind == Self::Deltas), "row kind").map(|_| kind)
-    }
-}
 
 /// A reference to a series within a section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -336,7 +310,7 @@ pub fn validate_forwarded(section: &[u8]) -> Result<(), Malformed> {
 /// Replaces a section's out-of-order limit with the result of `adjust(tenant, current limit)`.
 pub fn with_out_of_order_limit(section: Vec<u8>, adjust: impl FnOnce(&str, i64) -> i64) -> Result<Vec<u8>, Malformed> {
     let mut r = ByteReader::new(&section);
-    let kind = RowKind::read(&mut r)?;
+    let (kind, _) = RowKind::read(&mut r)?;
     let (tenant, limit) = (r.str("tenant")?, r.varint("out-of-order limit")? as i64);
     let new_limit = adjust(tenant, limit);
     if new_limit == limit {
@@ -354,6 +328,8 @@ pub fn with_out_of_order_limit(section: Vec<u8>, adjust: impl FnOnce(&str, i64) 
 #[derive(Debug)]
 pub struct Section<'a> {
     pub(crate) kind: RowKind,
+    /// The leader's time, if the kind has one.
+    pub(super) now_ms: Option<i64>,
     pub tenant: &'a str,
     /// How far behind the tenant's newest sample a sample may be, milliseconds.
     pub out_of_order_ms: i64,
@@ -375,7 +351,7 @@ pub struct Section<'a> {
 impl<'a> Section<'a> {
     /// Parses the layout of a section. Its rows are decoded lazily.
     pub(crate) fn decode(mut r: ByteReader<'a>) -> Result<Self, Malformed> {
-        let kind = RowKind::read(&mut r)?;
+        let (kind, now_ms) = RowKind::read(&mut r)?;
         let tenant = r.str("tenant")?;
         let out_of_order_ms = r.varint("out-of-order limit")? as i64;
         let new_count = r.count("series count")?;
@@ -391,6 +367,7 @@ impl<'a> Section<'a> {
         let metadata = r.part("metadata")?;
         Ok(Self {
             kind,
+            now_ms,
             tenant,
             out_of_order_ms,
             new_count,

@@ -21,6 +21,7 @@ use super::machine::SharedShard;
 use super::pace::Pace;
 use super::queue::AppendQueue;
 use super::reply::SectionReply;
+use super::row_kind::set_time;
 use super::tally::{SentRows, describe_too_old};
 use crate::env::LongLock;
 use crate::head::SeriesKey;
@@ -127,7 +128,7 @@ impl Shard {
         metadata: &[u32],
     ) -> Result<WriteOutcome, IngestError> {
         let kind = rows.kind;
-        if kind == RowKind::Deltas {
+        if kind.has_deltas() {
             // The rows are retried all through a handover, and should not fill the log.
             if self.state.lock_read().ledger.sealed {
                 return Err(self.sealed_error(kind));
@@ -161,13 +162,14 @@ impl Shard {
 
     /// The answer of a sealed shard. Delta rows must not reach the next epoch before their totals, so they are retried.
     fn sealed_error(&self, kind: RowKind) -> IngestError {
-        match kind == RowKind::Deltas && self.state.lock_read().is_handing_over() {
+        match kind.has_deltas() && self.state.lock_read().is_handing_over() {
             true => self.group.unavailable("it is handing the totals of deltas over to the next epoch").into(),
             false => IngestError::Sealed,
         }
     }
 
-    async fn propose_section(&self, kind: RowKind, section: Vec<u8>) -> Result<SectionReply, IngestError> {
+    async fn propose_section(&self, kind: RowKind, mut section: Vec<u8>) -> Result<SectionReply, IngestError> {
+        set_time(&mut section, || self.group.now_ms());
         match self.queue.append(section).await {
             Err(IngestError::Sealed) => Err(self.sealed_error(kind)),
             result => result,

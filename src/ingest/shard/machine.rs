@@ -31,7 +31,7 @@ use super::reply::{RowRejection, SectionReply, append_reply};
 use super::totals::TotalsCommand;
 use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::env::{LongLock, long_work};
-use crate::head::{Head, LateSamples, SharedHead, SnapshotFormat, Verdict};
+use crate::head::{DeltaSection, Head, LateSamples, SharedHead, SnapshotFormat, Verdict};
 use crate::ingest::limits::series_budget::SeriesBudgets;
 use crate::meta::{Views, protocol};
 use crate::model::{SeriesId, TenantId};
@@ -275,7 +275,7 @@ impl ShardState {
         };
         let refused = match section.kind {
             RowKind::Samples => self.append_samples(section, id)?,
-            RowKind::Deltas => self.add_deltas(section, &id)?,
+            RowKind::Deltas | RowKind::TimedDeltas => self.add_deltas(section, &id)?,
         };
         let dropped_exemplars = self.append_exemplars(section, id)?;
         for metadata in section.metadata() {
@@ -347,15 +347,16 @@ impl ShardState {
         section: &Section<'_>,
         id: &dyn Fn(SeriesRef) -> SeriesId,
     ) -> Result<Vec<(u32, RowRejection)>, Malformed> {
-        let (mut refused, mut rows, limit) = (Vec::new(), 0.., section.out_of_order_ms);
+        let (mut refused, mut rows) = (Vec::new(), 0..);
+        let times = DeltaSection { ooo_limit_ms: section.out_of_order_ms, now_ms: section.now_ms };
         let mut record = |row: u32, verdict| refused.extend(RowRejection::of(verdict).map(|reason| (row, reason)));
         for (float, row) in section.floats().zip(&mut rows) {
             let (series, delta) = float?;
-            record(row, self.head.add_float_delta(id(series), &delta, limit));
+            record(row, self.head.add_float_delta(id(series), &delta, times));
         }
         for (histogram, row) in section.histograms().zip(&mut rows) {
             let (series, delta) = histogram?;
-            record(row, self.head.add_histogram_delta(id(series), delta, limit));
+            record(row, self.head.add_histogram_delta(id(series), delta, times));
         }
         Ok(refused)
     }

@@ -10,6 +10,7 @@ pub(crate) mod propose;
 pub(crate) mod queue;
 pub mod registry;
 pub mod reply;
+mod row_kind;
 mod tally;
 pub(crate) mod totals;
 

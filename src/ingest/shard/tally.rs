@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 
 use super::entry::{RowKind, SectionBuilder, SeriesRef};
 use super::reply::{RowRejection, SectionReply};
-use crate::head::REMEMBERED_POINTS;
 use crate::ingest::limits::admit::describe;
 use crate::ingest::outcome::{Reason, WriteOutcome};
 use crate::model::time::format_duration_ms;
@@ -75,13 +74,11 @@ impl SentRows {
                         format!("another delta of {series} is counted for the interval up to {}: {advice}", origin.t)
                     })
                 }
-                RowRejection::TooOld if self.kind == RowKind::Deltas => {
-                    outcome.rejected.add(Reason::SampleTooOld, 1, || {
-                        let (series, t) = (labels(), origin.t);
-                        let advice = "send in order, and give each sender its own service.instance.id";
-                        format!("the delta of {series} at {t} follows {REMEMBERED_POINTS} that are no older: {advice}")
-                    })
-                }
+                RowRejection::TooOld if self.kind.has_deltas() => outcome.rejected.add(Reason::SampleTooOld, 1, || {
+                    let (series, t) = (labels(), origin.t);
+                    let advice = "send in order, and give each sender its own service.instance.id";
+                    format!("the delta of {series} at {t} is too late to be told from a retry: {advice}")
+                }),
                 RowRejection::Conflict => outcome.rejected.add(Reason::NewValueForTimestamp, 1, || {
                     format!("another value is stored for this timestamp of {}: {}", labels(), origin.t)
                 }),

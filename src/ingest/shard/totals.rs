@@ -1,4 +1,4 @@
-//! The log entries that move or remove the totals of delta points (`ingest/deltas/format.md`).
+//! The log entries that move, repeat or remove the totals of delta points (`ingest/deltas/format.md`).
 //!
 //! *Invariants:* each entry may be repeated. A sealed shard's totals can only be removed, so once it has none, it never
 //! has any again.
@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use super::entry::{ADOPT_TOTALS, DELETE_TOTALS, EXPIRE_TOTALS, VERSION};
+use super::entry::{ADOPT_TOTALS, DELETE_TOTALS, EXPIRE_TOTALS, REPEAT_TOTALS, VERSION};
 use super::machine::ShardState;
 use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::head::{DecodedTotals, EncodedTotal};
@@ -31,6 +31,13 @@ pub(crate) fn expire_entry(before_ms: i64) -> Bytes {
     out.into()
 }
 
+/// The entry that repeats the totals of rare points.
+pub(crate) fn repeat_entry(now_ms: i64) -> Bytes {
+    let mut out = vec![VERSION, REPEAT_TOTALS];
+    put_zigzag(&mut out, now_ms);
+    out.into()
+}
+
 /// The entry that removes totals whose last sample is about to be deleted. `from` is as in `DropSamples`.
 pub(crate) fn delete_entry(tenant: &TenantId, from: u64, range: TimeRange, hashes: &[u64]) -> Bytes {
     let mut out = vec![VERSION, DELETE_TOTALS];
@@ -47,6 +54,7 @@ pub(crate) fn delete_entry(tenant: &TenantId, from: u64, range: TimeRange, hashe
 pub(super) enum TotalsCommand {
     Adopt(DecodedTotals),
     Expire { before_ms: i64 },
+    Repeat { now_ms: i64 },
     Delete { tenant: TenantId, from: u64, range: TimeRange, hashes: Vec<u64> },
 }
 
@@ -58,6 +66,7 @@ impl TotalsCommand {
         Ok(Some(match *kind {
             ADOPT_TOTALS => Self::Adopt(DecodedTotals::decode(rest).ok_or(r.malformed("totals"))?),
             EXPIRE_TOTALS => Self::Expire { before_ms: r.zigzag("time")? },
+            REPEAT_TOTALS => Self::Repeat { now_ms: r.zigzag("time")? },
             DELETE_TOTALS => Self::Delete {
                 tenant: TenantId::new(r.str("tenant")?).map_err(|_| r.malformed("tenant"))?,
                 from: r.varint("delete")?,
@@ -78,7 +87,8 @@ impl TotalsCommand {
             Self::Delete { tenant, from, range, hashes } if state.ledger.last_delete(&tenant).version <= from => {
                 state.head.delete_totals(&tenant, &hashes, range);
             }
-            Self::Adopt(_) | Self::Delete { .. } => {}
+            Self::Repeat { now_ms } if !state.ledger.sealed => state.head.repeat_totals(now_ms),
+            Self::Adopt(_) | Self::Repeat { .. } | Self::Delete { .. } => {}
         }
         Bytes::new()
     }

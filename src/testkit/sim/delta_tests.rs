@@ -308,6 +308,48 @@ async fn a_new_leader_ends_a_handover_two_epochs_later(cluster: Cluster) {
     cluster.assert_exact(other).await;
 }
 
+/// Sends the same events as deltas and as cumulative points, in random order and with retries, amid faults.
+pub async fn deltas_add_up_to_what_cumulative_points_say() {
+    const POINTS: u64 = 26;
+    let mut cluster = Cluster::start(true, None, 0).await;
+    let below = {
+        let world = Arc::clone(&cluster.world);
+        move |n: u64| world.rng.below(n)
+    };
+    for (epoch, metric) in (2..).zip(["first", "second"]) {
+        cluster.metric = metric;
+        let mut order =
+            Vec::from_iter((0..POINTS).chain((0..10).map(|_| below(POINTS))).map(|n| (below(1000), n as i64)));
+        order.sort_unstable();
+        let [kill, reshard] = [(); 2].map(|()| below(POINTS));
+        for (turn, (_, n)) in (0..).zip(order) {
+            if turn == reshard {
+                cluster.reshard(epoch, 1 + below(3) as u32).await;
+            }
+            let fault = async {
+                if turn == kill {
+                    sleep(Duration::from_millis(below(10))).await;
+                    cluster.world.crash(2 + below(NODES - 1), true, SECOND, "test");
+                }
+            };
+            tokio::join!(cluster.count(1, n), fault);
+            let (mut rows, total) = (BatchBuilder::new(&tenant()), (0..=n as i32).map(|n| 4f64.powi(n)).sum());
+            rows.float(SampleRow { t: cluster.start_ms + (n + 1) * 1000, v: total, start: cluster.start_ms })
+                .end_series(Labels::from_pairs([("__name__", "cumulative")]).canonical());
+            let (ingest, tenant) = (cluster.node(1).ingest, tenant());
+            while let Err(e) = Box::pin(ingest.store_from(Origin::Otlp, &tenant, (&mut rows.batch, rows.bounds))).await
+            {
+                assert_eq!(e.kind(), Kind::Unavailable, "{e}");
+            }
+        }
+        wait_until(&|| (1..=NODES).all(|node| cluster.world.process(node).is_some())).await;
+        let totals = async |metric| {
+            Vec::from_iter(cluster.values(1, metric).await.iter().map(|values| values[values.len() - 1]))
+        };
+        assert_eq!(totals(metric).await, totals("cumulative").await.repeat(SERIES as usize));
+    }
+}
+
 pub async fn an_idle_total_expires_after_its_retries_are_refused() {
     let mut cluster = Cluster::start(false, None, 0).await;
     cluster.count(1, 0).await;

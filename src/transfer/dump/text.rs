@@ -31,6 +31,9 @@ pub(super) fn decode(dialect: Dialect, mut lines: Lines, options: &Options, sink
             return Err(lines.error("there is text after `# EOF`; keep `# EOF` only as the last line"));
         } else if let Some(comment) = line.strip_prefix(b"#") {
             has_ended = is_open_metrics && comment == b" EOF";
+            if lines.number() == 1 && !lines.has_line_break() && !has_ended {
+                return Err(lines.error("the input is one unfinished comment; use curl --data-binary, not -d"));
+            }
             parser.comment(comment);
         } else {
             match parser.sample(line, lines.has_line_break()) {

@@ -11,21 +11,30 @@ mod pushgateway;
 mod receive;
 mod remote;
 
-use axum::Router;
+use std::sync::Arc;
+
 use axum::extract::DefaultBodyLimit;
 use axum::routing::{get, post};
+use axum::{Extension, Router};
 
 pub(super) use self::failure::count_refused;
 use self::pushgateway::change_group;
 use super::app::App;
+use crate::ingest::advice::InfluxBuckets;
 
 pub(super) fn routes() -> Router<App> {
+    let small = DefaultBodyLimit::max(influx::MAX_QUERY_BYTES);
     Router::new()
         .route("/ping", get(influx::ping))
-        .route("/query", get(influx::query).post(influx::query).layer(DefaultBodyLimit::max(influx::MAX_QUERY_BYTES)))
+        .route("/query", get(influx::query).post(influx::query).layer(small))
         .route("/write", post(influx::write_v1))
         .route("/api/v2/write", post(influx::write_v2))
+        .route("/influx/ping", get(influx::ping))
+        .route("/influx/query", get(influx::query).post(influx::query).layer(small))
+        .route("/influx/write", post(influx::write_v1))
+        .route("/influx/api/v2/write", post(influx::write_v2))
         .route("/api/v1/push/influx/write", post(influx::write_v2))
+        .layer(Extension(Arc::<InfluxBuckets>::default()))
         .route("/api/v1/write", post(remote::remote_write))
         .route("/api/v1/push", post(remote::remote_write))
         .route("/api/v1/receive", post(remote::remote_write))
@@ -33,6 +42,7 @@ pub(super) fn routes() -> Router<App> {
         .route("/api/v1/otlp/v1/metrics", post(otlp::export))
         .route("/otlp/v1/metrics", post(otlp::export))
         .route("/v1/metrics", post(otlp::export))
+        .route("/opentelemetry/v1/metrics", post(otlp::export))
         .route("/opentelemetry.proto.collector.metrics.v1.MetricsService/Export", post(otlp::export))
         .route("/prometheus/api/v1/write", post(remote::remote_write))
         .route("/api/v1/import", post(dumps::json_lines).put(dumps::json_lines))

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::body::header_text;
 use super::failure::WriteFailure;
-use super::receive::receive;
+use super::receive::{Received, receive};
 use crate::api::http::app::App;
 use crate::api::http::server::grpc;
 use crate::api::http::tenant::Tenant;
@@ -64,6 +64,7 @@ async fn store(
             settings: &loaded.config.otlp,
             type_and_unit_labels: query.features.has(Feature::TypeAndUnitLabels),
             lookback_ms: query.lookback_delta.as_millis() as i64,
+            marks_deltas: ingest.distributor.context.views.current().protocol_level() >= protocol::TIMED_DELTAS,
             delta_obstacle: deltas.err().map(|e| e.to_string()),
         };
         decode((encoding, body), &options, &ingest.decode_limits, builder).map_err(|e| match e {
@@ -71,7 +72,8 @@ async fn store(
             OtlpError::TooLarge(_) => WriteFailure::with_status(StatusCode::PAYLOAD_TOO_LARGE, e.to_string()),
         })
     });
-    let (report, outcome) = received.await?;
+    let Received { mut report, outcome, warning } = received.await?;
+    report.first_warning = warning.or(report.first_warning);
     for (reason, points) in &report.refused {
         app.ingest.metrics.record_untranslated(reason, *points);
     }

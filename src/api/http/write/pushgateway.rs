@@ -1,12 +1,14 @@
 //! The Pushgateway's API: PUT, POST and DELETE at `/metrics/job/…`.
 //!
 //! *Invariants:* success means that the change is committed. A refused push leaves the metrics of its group as they
-//! were. Rates are checked before a push reaches the log, which rules share.
+//! were, unless the limit on series refuses a part of it.
+//! Rates are checked before a push reaches the log, which rules share.
 //!
 //! *Not here:* the groups and their size limits (`alerting::replicated::pushed`), storing samples (`scrape::internal`).
 
 mod contents;
 mod key;
+mod series_limit;
 
 use std::sync::Arc;
 
@@ -74,7 +76,11 @@ impl Change {
         let exists = groups.by_key.contains_key(&key);
         let read = async move { contents::read(format, &body, (&key, action), &groups, &limits) };
         match offload(read).await.map_err(task_failure)? {
-            Ok(families) => self.propose(action, families).await,
+            Ok(families) => {
+                let bytes = size_of_group(&self.key, families.iter());
+                self.propose(action, families).await?;
+                self.check_series_limit(bytes).await
+            }
             Err(reason) => {
                 if exists && let Err(failure) = self.propose(PushAction::Fail, Families::new()).await {
                     tracing::warn!(error = failure.message, "the time of a refused push could not be recorded");

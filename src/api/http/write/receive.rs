@@ -91,13 +91,21 @@ impl<'a> Push<'a> {
     }
 }
 
+pub(super) struct Received<T> {
+    /// What the decoder has returned.
+    pub report: T,
+    pub outcome: WriteOutcome,
+    /// Only OTLP has a place for this.
+    pub warning: Option<String>,
+}
+
 /// Reads a request, and stores what `decode` makes of its decompressed body. The outcome's rejections are permanent.
 pub(super) async fn receive<T: Send + 'static>(
     app: &App,
     (origin, tenant): (Origin, TenantId),
     request: Request,
     decode: impl FnOnce(&[u8], &mut BatchBuilder, &mut Rejections) -> Result<T, WriteFailure> + Send + 'static,
-) -> Result<(T, WriteOutcome), WriteFailure> {
+) -> Result<Received<T>, WriteFailure> {
     let (app, (request, body)) = (Arc::clone(app), request.into_parts());
     let task = spawn(async move {
         let mut push = Push::begin(&app, origin, &tenant, &request)?;
@@ -122,7 +130,8 @@ pub(super) async fn receive<T: Send + 'static>(
         push.write.permit.grow(pooled.batch.bytes().saturating_sub(2 * length))?;
         let mut outcome = WriteOutcome::default();
         push.store(&mut pooled, started_at, &mut outcome).await?;
-        Ok::<_, WriteFailure>((report, outcome))
+        let warning = (origin == Origin::Otlp).then(|| app.ingest.sharing_warning(&pooled.batch)).flatten();
+        Ok::<_, WriteFailure>(Received { report, outcome, warning })
     });
     task.await.unwrap_or_else(|e| Err(task_failure(e)))
 }

@@ -6,10 +6,13 @@
 
 mod lines;
 
+use hashbrown::{HashMap, HashSet};
+
 use self::lines::{LineError, Lines, Point};
 use super::DecodeLimits;
+use crate::ingest::limits::admit::describe;
 use crate::model::labels::push_canonical;
-use crate::model::{BatchBuilder, Labels, METRIC_NAME, SampleRow};
+use crate::model::{Batch, BatchBuilder, Labels, METRIC_NAME, SampleRow};
 
 /// How many invalid lines a report describes.
 const MAX_EXAMPLES: usize = 3;
@@ -22,6 +25,8 @@ pub(crate) struct Options {
     pub(crate) now_ms: i64,
     /// The label `db` of lines without such a tag.
     pub(crate) db: String,
+    /// The name and value of a label for the bucket, likewise.
+    pub(crate) bucket: Option<(String, String)>,
     /// These replace tags of the same names.
     pub(crate) extra_labels: Labels,
     /// Whether the field `value` is named after its measurement alone.
@@ -36,6 +41,9 @@ pub(crate) struct Report {
     pub(crate) invalid_lines: u64,
     /// The numbers and faults of the first invalid lines.
     pub(crate) examples: Vec<String>,
+    /// Points that differ from another only by a part of a millisecond, and the series of one.
+    pub(crate) collapsed: u64,
+    pub(crate) first_collapsed: Option<String>,
 }
 
 /// The unit that the parameter `precision` names.
@@ -55,12 +63,19 @@ pub(crate) fn unit_ns(precision: &str) -> Option<i64> {
 pub(crate) fn decode(body: &[u8], options: &Options, builder: &mut BatchBuilder) -> Result<Report, String> {
     let (mut lines, mut point, mut labels) = (Lines::new(body), Point::default(), SeriesLabels::default());
     let (mut report, DecodeLimits { series, text_bytes, .. }) = (Report::default(), &options.limits);
+    let mut fractions = Vec::new();
     while let Some(line) = lines.seek() {
         let time = lines.read(&mut point).and_then(|()| {
+            if point.fields.iter().all(|(_, value)| value.is_none()) {
+                report.text_fields += point.fields.len() as u64;
+                return Err(LineError("only numbers and booleans are stored, and the line has none", line));
+            }
             let time = labels.set_tags(&mut point, options).and_then(|()| time_ms(point.time, options));
             time.map_err(|fault| LineError(fault, line))
         });
-        let Ok(t) = time.inspect_err(|error| report.add_invalid(&body[..body.len() - line.len()], error)) else {
+        let Ok((t, fraction_ns)) =
+            time.inspect_err(|error| report.add_invalid(&body[..body.len() - line.len()], error))
+        else {
             continue;
         };
         for (field, value) in &point.fields {
@@ -68,6 +83,7 @@ pub(crate) fn decode(body: &[u8], options: &Options, builder: &mut BatchBuilder)
                 report.text_fields += 1;
                 continue;
             };
+            fractions.push(fraction_ns);
             labels.set_name(&point.measurement, field, options);
             builder.float(SampleRow { t, v, start: 0 }).end_counted_series(&labels.canonical, point.tags.len() + 1);
             // Every field repeats the tags, so a small body can make a huge batch.
@@ -78,10 +94,28 @@ pub(crate) fn decode(body: &[u8], options: &Options, builder: &mut BatchBuilder)
             }
         }
     }
+    if fractions.is_empty() && body.starts_with(b"#") && !body.contains(&b'\n') {
+        report.add_invalid(&[], &LineError("the body is one comment: use curl --data-binary, not -d", body));
+    }
+    if fractions.iter().any(|fraction| *fraction != fractions[0]) {
+        report.count_collapsed(&builder.batch, &fractions);
+    }
     Ok(report)
 }
 
 impl Report {
+    /// Heads take such points for repeats. They report those whose values differ.
+    fn count_collapsed(&mut self, batch: &Batch, fractions: &[i64]) {
+        let (mut first, mut seen) = (HashMap::with_capacity(fractions.len()), HashSet::new());
+        for ((row, sample), fraction) in batch.series.iter().zip(&batch.samples).zip(fractions) {
+            let (value, own) = *first.entry((row.hash, sample.t)).or_insert((sample.v, fraction));
+            if own != fraction && value == sample.v && seen.insert((row.hash, sample.t, fraction)) {
+                self.collapsed += 1;
+                self.first_collapsed.get_or_insert_with(|| describe(batch.labels_of(row)));
+            }
+        }
+    }
+
     /// `before` is the body up to the line.
     fn add_invalid(&mut self, before: &[u8], error: &LineError<'_>) {
         self.invalid_lines += 1;
@@ -91,9 +125,10 @@ impl Report {
     }
 }
 
-fn time_ms(time: Option<i64>, options: &Options) -> Result<i64, &'static str> {
+/// Also returns the nanoseconds that are cut off.
+fn time_ms(time: Option<i64>, options: &Options) -> Result<(i64, i64), &'static str> {
     let (time, unit_ns) = match (time, options.unit_ns) {
-        (None, _) | (Some(0), None) => return Ok(options.now_ms),
+        (None, _) | (Some(0), None) => return Ok((options.now_ms, 0)),
         (Some(time), Some(unit_ns)) => (time, unit_ns),
         // Correct for any time from 1974 on.
         (Some(time), None) => match time.unsigned_abs().ilog10() {
@@ -104,7 +139,7 @@ fn time_ms(time: Option<i64>, options: &Options) -> Result<i64, &'static str> {
         },
     };
     let time_ns = time.checked_mul(unit_ns).ok_or("the timestamp is out of range: check the parameter precision")?;
-    Ok(time_ns.div_euclid(1_000_000))
+    Ok((time_ns.div_euclid(1_000_000), time_ns.rem_euclid(1_000_000)))
 }
 
 /// Writes the label sets of a line's fields, which differ only in the metric name.
@@ -121,6 +156,7 @@ impl SeriesLabels {
     fn set_tags<'a>(&mut self, point: &mut Point<'a>, options: &'a Options) -> Result<(), &'static str> {
         let tags = &mut point.tags;
         tags.insert(0, ("db".into(), options.db.as_str().into()));
+        tags.splice(..0, options.bucket.iter().map(|(name, value)| (name.into(), value.into())));
         tags.extend(options.extra_labels.iter().map(|(name, value)| (name.into(), value.into())));
         tags.retain(|(_, value)| !value.is_empty());
         // The sort is stable, so the last tag of a name wins.

@@ -42,6 +42,7 @@ fn agrees_with_victoria_metrics_but_invents_no_zeros_and_keeps_valid_lines() {
             |labels: &Labels| text("input").contains(&format!("{}=\"", labels.metric().trim_start_matches("m_")));
         expected.retain(|(labels, _, v)| !(*v == 0.0 && is_string(labels)));
         let text_fields = (recorded - expected.len()) as u64;
+        invalid_lines += u64::from(text_fields > 0 && expected.is_empty());
         let m_f = |v: f64| (Labels::from_pairs([(METRIC_NAME, "m_f")]), 1_700_000_000_000, v);
         // These three follow InfluxDB.
         match text("name") {

@@ -65,7 +65,7 @@ pub(crate) struct Report {
     /// The number of points that were not translated, by reason.
     pub(crate) refused: BTreeMap<&'static str, u64>,
     pub(super) first_refusal: Option<String>,
-    pub(super) first_warning: Option<String>,
+    pub(crate) first_warning: Option<String>,
     pub(super) translated: Vec<Translated>,
 }
 

@@ -60,13 +60,20 @@ pub fn decode_arbitrary(data: &[u8]) {
         translation_strategy: TranslationStrategy::NoUTF8EscapingWithSuffixes,
         promote_all_resource_attributes: true,
         promote_scope_metadata: true,
+        instance_from_attributes: vec!["host.name".to_owned()],
         convert_histograms_to_nhcb: true,
         ..Otlp::default()
     };
     let (tenant, limits) = (TenantId::anonymous(), DecodeLimits::for_body_size(1 << 20));
     for (settings, type_and_unit_labels) in [(&Otlp::default(), false), (&opposite, true)] {
         for encoding in [Encoding::Protobuf, Encoding::Json] {
-            let options = Options { settings, type_and_unit_labels, lookback_ms: 300_000, delta_obstacle: None };
+            let options = Options {
+                settings,
+                type_and_unit_labels,
+                lookback_ms: 300_000,
+                delta_obstacle: None,
+                marks_deltas: true,
+            };
             let mut builder = BatchBuilder::new(&tenant);
             let Ok(report) = decode((encoding, data), &options, &limits, &mut builder) else { continue };
             let (batch, reported) = (&builder.batch, report.translated.iter().map(|entry| entry.samples as usize));

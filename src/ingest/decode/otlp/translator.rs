@@ -39,6 +39,8 @@ pub(crate) struct Options<'a> {
     pub(crate) lookback_ms: i64,
     /// Why the cluster cannot add up deltas yet.
     pub(crate) delta_obstacle: Option<String>,
+    /// Whether all nodes [`mark`] deltas.
+    pub(crate) marks_deltas: bool,
 }
 
 /// A metric's name, unit and shape, and whether it is monotonic.
@@ -132,7 +134,10 @@ impl<'a> Translator<'a> {
             (Some(namespace), Some(service)) => namespace + "/" + service,
             (_, service) => service.unwrap_or_default(),
         };
-        push_label(&mut inherited.overrides, "instance", &instance?.unwrap_or_default());
+        match instance?.filter(|id| !id.is_empty()) {
+            Some(id) => push_label(&mut inherited.overrides, "instance", &id),
+            None => push_label(&mut inherited.overrides, "instance", &derived_instance(&self.resource, settings)?),
+        }
         push_label(&mut inherited.overrides, "job", &job);
         for attribute in &self.resource {
             if let Some(key) = std::str::from_utf8(attribute.key).ok().filter(|key| settings.promotes(key)) {
@@ -218,12 +223,21 @@ impl<'a> Translator<'a> {
 
     fn add_point(&mut self, at: ProtoReader<'a>, metric: &Metric<'_>, shape: Shape, name: &str) -> PointResult<()> {
         let (point, rows, settings) = (&mut self.point, &mut self.rows, self.options.settings);
+        if point.value.is_none() && !point.is_stale && matches!(shape, Shape::Gauge | Shape::Sum) {
+            return refuse(
+                "value",
+                "a point has neither asDouble nor asInt; in JSON, write NaN as \"NaN\", not as null",
+            );
+        }
         let value = point.value.unwrap_or(0.0);
         let (t, start) = match metric.temporality {
             // Nothing was recorded, so there is nothing to add.
             Some(DELTA) if point.is_stale => return Ok(()),
             Some(DELTA) if !value.is_finite() || (metric.is_monotonic && value < 0.0) => {
                 return refuse("value", format!("a delta of {value} would spoil the total"));
+            }
+            Some(DELTA) if self.options.marks_deltas => {
+                mark(delta_interval(point, self.origin), point, self.origin).to_row()
             }
             Some(DELTA) => delta_interval(point, self.origin).to_row(),
             _ => (point.time_ms(), (point.start_ns / NANOS_PER_MS) as i64),
@@ -278,6 +292,12 @@ impl<'a> Translator<'a> {
     }
 }
 
+fn derived_instance(resource: &[Attribute<'_>], settings: &Otlp) -> PointResult<String> {
+    let find = |key: &String| resource.iter().find(|attribute| attribute.key == key.as_bytes());
+    let values = settings.instance_from_attributes.iter().filter_map(find).map(|attribute| attribute.value.to_text());
+    Ok(values.collect::<PointResult<Vec<_>>>()?.join("/"))
+}
+
 fn promote(list: &mut String, key: &str, value: Value<'_>, settings: &Otlp) -> PointResult<()> {
     let mut name = String::with_capacity(key.len());
     push_name(&mut name, key, settings)?;
@@ -322,4 +342,17 @@ fn delta_interval(point: &Point<'_>, origin: u64) -> DeltaInterval {
     let earliest_ms = (latest_ms + 2).saturating_sub(DeltaInterval::MAX_LENGTH_NS / NANOS_PER_MS);
     let start_ms = (point.start_ns / NANOS_PER_MS).clamp(earliest_ms, latest_ms);
     DeltaInterval::new(start_ms * NANOS_PER_MS + point.start_ns.wrapping_add(origin) % NANOS_PER_MS, point.time_ns)
+}
+
+/// Moves the end within its millisecond by a hash of the whole point. Two classic histograms that differ may still have
+/// equal counts, whose series would take the second for a retry.
+fn mark(interval: DeltaInterval, point: &Point<'_>, origin: u64) -> DeltaInterval {
+    let words = [interval.end_ns, point.count, point.value.map_or(0, f64::to_bits)]
+        .into_iter()
+        .chain(point.buckets.counts.iter().copied());
+    let hash = words.fold(origin, |hash, word| xxh3_64_with_seed(&word.to_le_bytes(), hash));
+    DeltaInterval {
+        end_ns: (interval.end_ns - interval.end_ns % NANOS_PER_MS).saturating_add(hash % NANOS_PER_MS),
+        ..interval
+    }
 }

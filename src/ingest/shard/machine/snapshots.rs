@@ -14,6 +14,7 @@ use super::SharedShard;
 use crate::env::{LongLock, long_work};
 use crate::head::{Capture, SnapshotFormat};
 use crate::ingest::shard::entry::{Command, SeriesRef};
+use crate::ingest::shard::totals::TotalsCommand;
 use crate::model::{SeriesId, TenantId};
 use crate::raft::SnapshotWriter;
 
@@ -41,6 +42,10 @@ impl RunningCapture {
     /// Captures what `entry` may change. Applying it reports malformed parts.
     pub(super) fn precede(&mut self, shared: &SharedShard, entry: &Bytes) {
         let Some(capture) = self.0.upgrade() else { return };
+        if let Ok(Some(TotalsCommand::Repeat { now_ms })) = TotalsCommand::decode(entry) {
+            let (state, mut capture) = (shared.lock_write(), capture.lock());
+            return state.head.series_with_due_repeats(now_ms).for_each(|id| capture.preserve(&state.head, id));
+        }
         let Ok(Command::Append(sections)) = Command::decode(entry) else { return self.complete(shared) };
         // The write lock waits for a slice without stalling the runtime, and keeps the next one from starting.
         let (state, mut capture) = (shared.lock_write(), capture.lock());

@@ -3,7 +3,7 @@
 //! *Invariants:* a tenant's groups share one scrape, so accepted families must never fail it. They are therefore
 //! checked as that scrape reads them.
 //!
-//! *Not here:* the limit on active series, which applies when samples are stored (`ingest`).
+//! *Not here:* the limit on active series, which `series_limit` checks.
 
 use std::collections::HashSet;
 

@@ -81,9 +81,10 @@ fn requests_are_translated_as_by_prometheus() {
         let settings = Otlp::deserialize(Value::Object(settings)).unwrap();
         let options = Options { delta_obstacle, type_and_unit_labels, ..options(&settings) };
         let (batch, report) = decode_with(&case["request"].to_string(), &options).unwrap();
-        // Prometheus refuses an invalid histogram only when it appends it.
-        let (valid, invalid): (Vec<_>, Vec<_>) =
-            list(&case["samples"]).partition(|sample| sample["histogram"]["validation_error"].is_null());
+        // Prometheus refuses an invalid histogram only when it appends it. It stores 0 for a point without a value.
+        let is_made_up = |sample: &Value| case["name"] == "gauge/no_value_is_zero" && sample["value"] == "0";
+        let (valid, invalid): (Vec<_>, Vec<_>) = list(&case["samples"])
+            .partition(|sample| sample["histogram"]["validation_error"].is_null() && !is_made_up(sample));
         assert_eq!(batch.series.len(), valid.len());
         batch.series.iter().zip(valid).for_each(|(row, expected)| assert_series(&batch, row, expected));
         assert_eq!(report.first_refusal.is_some(), case["error"].is_string() || !invalid.is_empty());

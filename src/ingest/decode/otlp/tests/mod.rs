@@ -22,7 +22,7 @@ use crate::model::{Batch, BatchBuilder, Labels, SeriesRow, TenantId};
 const REQUEST: &str = include_str!("request.json");
 
 fn options(settings: &Otlp) -> Options<'_> {
-    Options { settings, type_and_unit_labels: false, lookback_ms: 300_000, delta_obstacle: None }
+    Options { settings, type_and_unit_labels: false, lookback_ms: 300_000, delta_obstacle: None, marks_deltas: false }
 }
 
 fn decode_with(json: &str, options: &Options<'_>) -> Result<(Batch, Report), OtlpError> {
@@ -43,6 +43,8 @@ fn attributes(pairs: &[(&str, String)]) -> Value {
 }
 
 fn gauge(resource: &[(&str, String)], points: &[Value]) -> String {
+    let mut points = points.to_vec();
+    points.iter_mut().for_each(|point| point["asInt"] = json!(1));
     let scope = json!({"metrics": [{"name": "g", "gauge": {"dataPoints": points}}]});
     json!({"resourceMetrics": [{"resource": {"attributes": attributes(resource)}, "scopeMetrics": [scope]}]})
         .to_string()
