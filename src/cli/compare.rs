@@ -145,7 +145,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     let old_server = ServerArgs { url: args.old_url.clone(), tenant: args.old_tenant.clone() };
-    let (old, new) = (System::old(args, &old_server, &runtime, end)?, System::metrolith(args, &runtime, end)?);
+    let old = System::old(args, &old_server, &runtime, end)?;
+    let new = System::metrolith(args, &runtime, old.scope_in_metrolith(window)?, end)?;
     let (comparison, mut report) = (Comparison { args, window, step_ms, old, new }, Report::new());
     report.print(&format!("comparing {} to {} UTC", units::time(start), units::time(end)))?;
     for expression in &expressions {

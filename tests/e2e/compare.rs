@@ -153,6 +153,19 @@ async fn victoriametrics_moves_in_whole_through_vmctl() {
         assert_eq!(report.1.matches("equal: 4 series").count(), 4, "{}", report.1);
         assert_report(report, 0, &["2 equal"]);
     }
+    // Every series has a label `pod` of its own, and the range begins off the hour where only rollups are left.
+    let start = (today - 20 * DAY - 110 * MINUTE) / 1000;
+    let off_the_hour = format!(
+        "compare --old-url {} --label pod=added --start {} --end {} --rules rules.yml",
+        old.url,
+        start + 3600,
+        start + 3 * 3600
+    );
+    assert_report(
+        metrolith(dir.path(), &node.api.url, &off_the_hour),
+        0,
+        &["only rollups are left", "equal: 4 series", "1 equal"],
+    );
     delete(&node, "match[]=queue{pod='b'}").await;
     let missing = r#"queue{pod="b"}: missing in Metrolith (61 samples)"#;
     assert_report(metrolith(dir.path(), &node.api.url, &args), 1, &[missing, "Queue: differs", "differences: 5\n"]);

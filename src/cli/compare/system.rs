@@ -5,7 +5,7 @@
 //!
 //! *Not here:* comparing answers (`counts`, `values`), retries (`cli::server`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context;
 use reqwest::{Method, StatusCode};
@@ -14,10 +14,12 @@ use serde::de::DeserializeOwned;
 use tokio::runtime::Runtime;
 use url::form_urlencoded::Serializer;
 
+use super::counts::{MAX_SPAN_MS, split};
 use super::{Args, Window};
 use crate::cli::query::time::seconds;
 use crate::cli::server::{Refusal, RetryingClient, ServerArgs};
 use crate::model::hours::{ceil_hour, floor_hour};
+use crate::model::time::DAY_MS;
 use crate::model::{Labels, METRIC_NAME, MatchOp, Matcher};
 use crate::promql::ast::{Ast, Expr};
 
@@ -74,11 +76,15 @@ impl<'a> System<'a> {
         Self { name, client, params, scope, hidden_labels: &args.labels, has_closed_ranges: false }.probed(at)
     }
 
-    pub(super) fn metrolith(args: &'a Args, runtime: &'a Runtime, at: i64) -> anyhow::Result<Self> {
+    pub(super) fn metrolith(
+        args: &'a Args,
+        runtime: &'a Runtime,
+        scope: Vec<Matcher>,
+        at: i64,
+    ) -> anyhow::Result<Self> {
         let (client, params) = (RetryingClient::new(&args.server, runtime)?, vec![("resolution", "exact")]);
-        let (name, scope) =
-            ("Metrolith", args.labels.iter().map(|(name, value)| Matcher::equal(name, value)).collect());
-        Self { name, client, params, scope, hidden_labels: &args.labels, has_closed_ranges: false }.probed(at)
+        Self { name: "Metrolith", client, params, scope, hidden_labels: &args.labels, has_closed_ranges: false }
+            .probed(at)
     }
 
     /// Checks that the system answers, and finds out how it reads ranges. Versions would not tell: several imitate one.
@@ -87,10 +93,53 @@ impl<'a> System<'a> {
         Ok(Self { has_closed_ranges: steps.values().any(|steps| *steps == 2), ..self })
     }
 
+    /// Selects this system's series in Metrolith. A series that had one of the added labels has kept its own value.
+    pub(super) fn scope_in_metrolith(&self, window: Window) -> anyhow::Result<Vec<Matcher>> {
+        let (mut scope, all) =
+            (Vec::new(), [Matcher::new(METRIC_NAME, MatchOp::NotEqual, "").map_err(anyhow::Error::msg)?]);
+        for (name, added) in self.hidden_labels {
+            let mut values = BTreeSet::from([added.clone()]);
+            for span in split(window, MAX_SPAN_MS) {
+                values.extend(self.values_in_parts(name, &all, span)?);
+            }
+            let pattern = Vec::from_iter(values.iter().map(|value| regex::escape(value))).join("|");
+            scope.push(match values.len() {
+                1 => Matcher::equal(name, added),
+                _ => Matcher::new(name, MatchOp::Regex, &pattern).map_err(anyhow::Error::msg)?,
+            });
+        }
+        Ok(scope)
+    }
+
+    /// A span may be over a limit that its days are not.
+    fn values_in_parts(&self, name: &str, matchers: &[Matcher], span: Window) -> anyhow::Result<Vec<String>> {
+        match self.values(name, matchers, span) {
+            Err(e) if e.is::<Refusal>() => Ok(split(span, DAY_MS)
+                .map(|day| self.values(name, matchers, day))
+                .collect::<anyhow::Result<Vec<_>>>()?
+                .concat()),
+            values => values,
+        }
+    }
+
+    /// Whether a series has a value of its own for an added label. Any of the sources of Metrolith may have sent it.
+    pub(super) fn has_own_label(&self, labels: &Labels) -> bool {
+        self.hidden_labels.iter().any(|(name, _)| labels.has(name))
+    }
+
+    /// Whether `error` says that only rollups are left, which answer on whole hours.
+    pub(super) fn needs_whole_hours(&self, error: &anyhow::Error) -> bool {
+        self.rejection(error).is_some_and(|reason| reason.contains("raw samples, which have expired"))
+    }
+
     pub(super) fn metrics(&self, matchers: &[Matcher], window: Window) -> anyhow::Result<Vec<String>> {
+        self.values(METRIC_NAME, matchers, window)
+    }
+
+    fn values(&self, name: &str, matchers: &[Matcher], window: Window) -> anyhow::Result<Vec<String>> {
         let (selector, start, end) = (self.selector(matchers)?, seconds(window.start), seconds(window.end));
         let form = self.form(&[("match[]", &selector), ("start", &start), ("end", &end)]);
-        let body = self.client.send(Method::GET, &format!("label/__name__/values?{form}"), Default::default());
+        let body = self.client.send(Method::GET, &format!("label/{name}/values?{form}"), Default::default());
         Ok(self.decode::<Option<Vec<String>>>(&body.context(self.name)?)?.unwrap_or_default())
     }
 
@@ -102,7 +151,7 @@ impl<'a> System<'a> {
             e.downcast_ref::<Refusal>().is_some_and(|refusal| refusal.status == StatusCode::UNPROCESSABLE_ENTITY)
         };
         match self.counts(&format!("count_over_time({}[{length_ms}ms])", self.selector(matchers)?), window.end) {
-            Err(e) if is_limit(&e) && window.start < middle && middle < window.end => {
+            Err(e) if is_limit(&e) && !self.needs_whole_hours(&e) && window.start < middle && middle < window.end => {
                 let mut counts = self.samples(matchers, Window { end: middle, ..window })?;
                 for (labels, count) in self.samples(matchers, Window { start: middle, ..window })? {
                     *counts.entry(labels).or_default() += count;

@@ -11,6 +11,7 @@ use super::system::{Points, without_name};
 use crate::cli::server::{Refusal, without_passwords};
 use crate::cli::units;
 use crate::model::Labels;
+use crate::model::hours::ceil_hour;
 use crate::promql::ast::Ast;
 
 /// The series of one answer.
@@ -21,7 +22,16 @@ impl Comparison<'_> {
         let valid = Vec::from_iter(expressions.iter().filter_map(|found| Some((found, found.ast.as_ref().ok()?))));
         let total = valid.len();
         let (mut done, mut equal, mut empty, mut different) = (0, 0, 0, 0);
-        let ask = |(expression, ast): &(&Expression, &Ast)| self.compare_expression(ast, expression.is_instant);
+        let ask = |(expression, ast): &(&Expression, &Ast)| match self.compare_expression(
+            ast,
+            expression.is_instant,
+            self.step_ms,
+        ) {
+            Err(e) if self.new.needs_whole_hours(&e) => {
+                self.compare_expression(ast, expression.is_instant, ceil_hour(self.step_ms))
+            }
+            answer => answer,
+        };
         self.for_each(&valid, ask, |(Expression { source, is_hidden, .. }, ast), answer| {
             done += 1;
             report.progress.update(Some(f64::from(done) / valid.len() as f64), || format!("evaluating {source}"));
@@ -47,16 +57,18 @@ impl Comparison<'_> {
     }
 
     /// Returns `None` if there is no series to compare.
-    fn compare_expression(&self, ast: &Ast, is_instant: bool) -> anyhow::Result<Option<Differences>> {
+    fn compare_expression(&self, ast: &Ast, is_instant: bool, step_ms: i64) -> anyhow::Result<Option<Differences>> {
         // Steps are multiples of their length, because query frontends may move them there anyway.
-        let floor = |t: i64| t - t.rem_euclid(self.step_ms);
+        let floor = |t: i64| t - t.rem_euclid(step_ms);
         let last = floor(self.window.end);
-        let first = if is_instant { last } else { floor(self.window.start) + self.step_ms };
+        let first = if is_instant { last } else { last.min(floor(self.window.start) + step_ms) };
         let compare_at = |shift: i64| {
-            let steps = [first + shift, last + shift, self.step_ms];
+            let steps = [first + shift, last + shift, step_ms];
             let [old, mut new] =
                 without_needless_names([self.old.evaluate(ast, steps)?, self.new.evaluate(ast, steps)?]);
-            new.retain(|labels, _| !self.args.ignore_extra || old.contains_key(labels));
+            new.retain(|labels, _| {
+                old.contains_key(labels) || !(self.args.ignore_extra || self.new.has_own_label(labels))
+            });
             anyhow::Ok((!old.is_empty() || !new.is_empty()).then(|| differing_series(&old, &new, self.args.tolerance)))
         };
         let Some(mut differing) = compare_at(0)? else { return Ok(None) };
