@@ -19,6 +19,8 @@ use super::{Columns, ResetHint, TimeRange, is_stale};
 
 /// Length of a tail, in milliseconds.
 pub const TAIL_MS: i64 = 300_000;
+/// An hour with this many evenly spaced samples has at least two in its tail.
+pub(crate) const MIN_DENSE_SAMPLES: u32 = 30;
 
 /// The last full hour at or before `t`.
 pub fn floor_hour(t: i64) -> i64 {
@@ -141,7 +143,7 @@ impl Summary {
     }
 
     /// Joins the summaries of two parts of an hour, unless they overlap or only one has histograms.
-    fn joined(&self, other: &Self) -> Option<Self> {
+    pub(crate) fn joined(&self, other: &Self) -> Option<Self> {
         let (a, b) = if self.first_t < other.first_t { (self, other) } else { (other, self) };
         if a.last_t < b.first_t && a.has_key_samples() && b.has_key_samples() {
             let (span, samples) = (TimeRange::new(a.first_t, b.last_t), a.samples().saturating_add(b.samples()));

@@ -146,3 +146,15 @@ impl Columns {
             + self.histograms.iter().map(|(_, h)| h.heap_bytes()).sum::<usize>()
     }
 }
+
+/// Whether start timestamps indicate a counter reset between two samples.
+///
+/// A `start` strictly between `previous_t` and `t` is a reset. A `start` equal to `previous_t` is a reset only in a
+/// series with delta temporality (OpenTelemetry), where `previous_start` is set and precedes `previous_t`. Any other
+/// `previous_start` is invalid or marks a cumulative series with an unknown start.
+pub fn is_start_reset(previous_start: i64, previous_t: i64, start: i64, t: i64) -> bool {
+    if start == 0 || start >= t || start < previous_t {
+        return false;
+    }
+    start > previous_t || (previous_start != 0 && previous_start < previous_t)
+}

@@ -8,7 +8,7 @@
 use futures::future::BoxFuture;
 
 use super::plan::HoursRequest;
-use super::plan::moved::NearestRequest;
+use super::plan::estimated::EstimateRequest;
 use super::source::{SelectRequest, SeriesSet, Source};
 use crate::error::Error;
 
@@ -20,7 +20,7 @@ pub(crate) enum SelectKind {
     Unlabelled,
     Hours(HoursRequest),
     /// Has no method: a plain source has all its raw samples.
-    Nearest(NearestRequest),
+    Estimated(EstimateRequest),
 }
 
 impl SelectKind {
@@ -30,7 +30,7 @@ impl SelectKind {
         request: &'a SelectRequest,
     ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         match self {
-            Self::Sorted | Self::Nearest(_) => source.select(request),
+            Self::Sorted | Self::Estimated(_) => source.select(request),
             Self::Unsorted => source.select_unsorted(request),
             Self::Unlabelled => source.select_unlabelled(request),
             Self::Hours(hours) => source.select_hours(request, hours),

@@ -2,14 +2,15 @@
 //!
 //! *Invariants:* queries share cached steps only if they use the same windows for them.
 //!
-//! *Not here:* which queries are cached (`query::frontend`), moving windows (`query::nearest`, `query::hourly_steps`).
+//! *Not here:* which queries are cached (`query::frontend`), estimates (`query::estimated`), moving steps
+//! (`query::hourly_steps`).
 
 use std::sync::Arc;
 
 use super::error::QueryError;
+use super::estimated::{self, Attempts, Precision, find_borders};
 use super::frontend::QueryEvaluator;
 use super::hourly_steps;
-use super::nearest::{self, Attempts, Precision, find_borders};
 use super::results_cache::extent::StepAlignment;
 use super::results_cache::{CacheRequest, ResultsCache, ResultsKey};
 use crate::env::work::WaitFor;
@@ -20,7 +21,7 @@ use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryResult;
 use crate::promql::exec::{Engine, Times};
 use crate::promql::plan::Plan;
-use crate::promql::plan::nearest::Borders;
+use crate::promql::plan::estimated::Borders;
 use crate::promql::source::SelectRequest;
 use crate::store::fetch_stats::with_fetch_stats;
 
@@ -45,13 +46,13 @@ impl QueryEvaluator<'_> {
         now_ms: i64,
     ) -> Result<QueryResult, QueryError> {
         let (engine, ast, held) = (self.engine.clone(), Arc::clone(&self.ast), self.active.budget.held());
-        let times = if precision == Precision::Nearest { self.times_for(requested) } else { requested };
+        let times = if precision == Precision::Estimated { self.times_for(requested) } else { requested };
         let mut query = CachedQuery { evaluator: self, times, cache, held, now_ms };
-        let (mut result, moves) = nearest::evaluate(&mut query, (&engine, &ast, times), precision)?;
+        let (mut result, until) = estimated::evaluate(&mut query, (&engine, &ast, times), precision)?;
         if times != requested {
             hourly_steps::restore(&mut result, requested.grid().start - times.grid().start);
-            result.annotations.storage_warning(nearest::warning(requested.grid().end, hourly_steps::REASON, &moves));
-        } else if let Some(warning) = nearest::expiry_warning(&moves) {
+            result.annotations.storage_warning(estimated::warning(requested.grid().end, hourly_steps::REASON));
+        } else if let Some(warning) = until.map(estimated::expiry_warning) {
             result.annotations.storage_warning(warning);
         }
         Ok(result)
@@ -73,10 +74,10 @@ impl QueryEvaluator<'_> {
 }
 
 impl CachedQuery<'_> {
-    /// Adapts the request to moved steps and windows. `None` bypasses the cache.
+    /// Adapts the request to moved steps and to estimates. `None` bypasses the cache.
     fn moved_request(&self, asked: &CacheRequest, engine: &Engine) -> Option<CacheRequest> {
         let (grid, ast) = (self.times.grid(), &self.evaluator.ast);
-        // Moved windows begin earlier, and so may reach beyond `max_query_lookback`.
+        // Both read earlier samples, and so may reach beyond `max_query_lookback`.
         let is_visible =
             |range: TimeRange| range.is_empty() || self.evaluator.active.budget.visible(range) == Some(range);
         engine.plan(ast, self.times).ok().filter(|plan| plan.requests.iter().all(|r| is_visible(r.sight.range)))?;

@@ -16,10 +16,9 @@ use super::jobs::charge::Charge;
 use super::rollups::TableBlocks;
 use crate::block::HourSelection;
 use crate::error::Error;
-use crate::model::hours::{Aggregates, Summary, TAIL_MS, ceil_hour, whole_hours};
+use crate::model::hours::{Aggregates, MIN_DENSE_SAMPLES, Summary, TAIL_MS, ceil_hour, whole_hours};
 use crate::model::time::HOUR_MS;
 use crate::model::{Columns, Labels, Matcher, TimeRange, TimeRanges};
-use crate::promql::plan::moved::Border;
 use crate::store::catalog::Block;
 
 /// Series whose hours are in memory at once.
@@ -27,8 +26,6 @@ const BATCH_SERIES: usize = 8192;
 
 /// The series of each rollup that are tested for thin tails. The series of an import are alike in this.
 const TESTED_SERIES: usize = 8;
-/// An hour with this many evenly spaced samples has at least two in its tail.
-const MIN_DENSE_SAMPLES: u32 = 30;
 /// Failed scrapes can thin a tail too, but hardly in this many hours in a row.
 const MIN_THIN_HOURS: usize = 3;
 
@@ -87,7 +84,7 @@ impl TableBlocks {
         Ok(until)
     }
 
-    /// Like [`TableBlocks::last_expired`], for planning the nearest windows.
+    /// Like [`TableBlocks::last_expired`], rounded up to the hour.
     pub(super) async fn border(
         &self,
         readers: &BlockReaders,
@@ -95,16 +92,12 @@ impl TableBlocks {
         range: TimeRange,
         is_kept: &(dyn Fn(&Labels, i64) -> bool + Sync),
         budget: &QueryBudget,
-    ) -> Result<Option<Border>, Error> {
+    ) -> Result<Option<i64>, Error> {
         let needed = TimeRanges::from_iter([range]);
-        let Some(until) = self.last_expired(readers, matchers, &needed, is_kept, budget).await? else {
-            return Ok(None);
-        };
-        let has_thin_tails = self.has_thin_tails(readers, matchers, range, budget).await?;
-        Ok(Some(Border { until: ceil_hour(until), has_thin_tails }))
+        Ok(self.last_expired(readers, matchers, &needed, is_kept, budget).await?.map(ceil_hour))
     }
 
-    /// Computes [`Border::has_thin_tails`].
+    /// Whether some tails have only the last of their samples, as in imported rollups.
     pub(super) async fn has_thin_tails(
         &self,
         readers: &BlockReaders,

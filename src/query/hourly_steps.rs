@@ -3,7 +3,7 @@
 //! *Invariants:* steps move only if rollups then answer more selectors. The moved query is an ordinary one, so it has
 //! the cost of that query in UTC, and shares its cached steps. The result has the requested timestamps.
 //!
-//! *Not here:* windows that move because raw samples have expired (`query::nearest`).
+//! *Not here:* estimates of expired samples (`query::estimated`).
 
 use super::rollups::{MIN_TAIL_SPAN_MS, is_short};
 use crate::model::StepGrid;

@@ -15,7 +15,7 @@
 //! 3. `remote::fragments_client` sends fragments to other nodes, while `source` reads heads and blocks.
 //! 4. `promql` evaluates the plan, and pulls large selections from `scan` in batches.
 //! 5. If the query still exceeds its budget, `slices` repeats steps 3 and 4 for shorter ranges.
-//! 6. If raw samples have expired, `nearest` repeats steps 2 to 5 with the windows that rollups have.
+//! 6. If raw samples have expired, `estimated` repeats steps 2 to 5 with what rollups know of them.
 //!
 //! *Invariants:* a result is complete or an error, unless the client allows a partial response. A query sees every
 //! write acknowledged before it began.
@@ -28,6 +28,7 @@ pub(crate) mod bucket_probe;
 mod cache;
 mod compat;
 mod error;
+pub(crate) mod estimated;
 mod expired;
 pub(crate) mod export;
 mod federated;
@@ -44,7 +45,6 @@ mod lookup_results;
 pub mod merge;
 #[doc(hidden)]
 pub mod metrics;
-pub(crate) mod nearest;
 #[doc(hidden)]
 pub mod newest;
 pub(crate) mod observers;

@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::blocks::BlockReaders;
 use super::error::QueryError;
+use super::estimated::{Attempts, find_borders};
 use super::export::Export;
 use super::jobs::budget::QueryBudget;
-use super::nearest::{Attempts, find_borders};
 use super::partitions::Partitioner;
 use super::resolution::Resolution;
 use super::rollups::{BlockSelector, ReadMode, TableBlocks};
@@ -31,8 +31,7 @@ use crate::promql::exec::control::CancelToken;
 use crate::promql::exec::partial::Partials;
 use crate::promql::exec::result::QueryResult;
 use crate::promql::exec::{Engine, Times};
-use crate::promql::plan::moved::Border;
-use crate::promql::plan::nearest::Borders;
+use crate::promql::plan::estimated::Borders;
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
 use crate::store::{FetchStats, TableSnapshot, fetch_stats};
 
@@ -74,7 +73,7 @@ pub(crate) struct TableQuery<'a> {
 }
 
 impl TableQuery<'_> {
-    async fn border(&self, request: &SelectRequest) -> Result<Option<Border>, Error> {
+    async fn border(&self, request: &SelectRequest) -> Result<Option<i64>, Error> {
         let (TableSource { table, readers, budget, .. }, range) = (&self.source, request.sight.range);
         TableBlocks::of(table, range, true).border(readers, &request.matchers, range, &|_, _| true, budget).await
     }
@@ -110,7 +109,7 @@ impl BatchSource for TableSource {
             (Resolution::Auto, SelectKind::Hours(hours)) if hours.is_preferred || blocks.needs_rollups() => {
                 ReadMode::Hours(hours)
             }
-            (Resolution::Auto, SelectKind::Nearest(nearest)) => ReadMode::Nearest(nearest),
+            (Resolution::Auto, SelectKind::Estimated(request)) => ReadMode::Estimated(request),
             (Resolution::Auto, _) => ReadMode::Samples,
         };
         let selector = BlockSelector {

@@ -30,11 +30,11 @@ use crate::block::HourSelection;
 use crate::config::Limits;
 use crate::error::{Error, Kind};
 use crate::head::HeadSeries;
-use crate::model::hours::{TAIL_MS, ceil_hour, is_in_tail, whole_hours};
+use crate::model::hours::{Aggregates, TAIL_MS, ceil_hour, is_in_tail, whole_hours};
 use crate::model::time::{DAY_MS, HOUR_MS, format_time};
 use crate::model::{Labels, Matcher, SampleSelection, TimeRange, TimeRanges};
 use crate::promql::plan::HoursRequest;
-use crate::promql::plan::moved::NearestRequest;
+use crate::promql::plan::estimated::EstimateRequest;
 use crate::store::catalog::{Block, TableSnapshot};
 use crate::store::fetch_stats;
 use crate::store::layout::{HOURLY, RAW};
@@ -53,19 +53,18 @@ pub(crate) enum ReadMode {
     /// Hours, unless they cannot answer for the native histograms of a series (`query::scan`).
     Hours(HoursRequest),
     /// Rollups for the steps that have lost their raw samples, and raw blocks for the others.
-    Nearest(NearestRequest),
+    Estimated(EstimateRequest),
 }
 
 impl ReadMode {
     pub(crate) fn has_hours(self) -> bool {
-        self.hours().is_some()
+        matches!(self, Self::Hours(_) | Self::Estimated(_))
     }
 
     pub(super) fn hours(self) -> Option<HoursRequest> {
         match self {
             Self::Hours(request) => Some(request),
-            Self::Nearest(request) => request.hours,
-            Self::Raw | Self::Samples => None,
+            Self::Estimated(_) | Self::Raw | Self::Samples => None,
         }
     }
 
@@ -73,8 +72,7 @@ impl ReadMode {
     pub(super) fn with_hours(self, hours: Option<HoursRequest>) -> Self {
         match self {
             Self::Hours(_) => hours.map_or(Self::Samples, Self::Hours),
-            Self::Nearest(request) => Self::Nearest(NearestRequest { hours, ..request }),
-            Self::Raw | Self::Samples => self,
+            Self::Estimated(_) | Self::Raw | Self::Samples => self,
         }
     }
 
@@ -133,7 +131,7 @@ impl TableBlocks {
     pub(super) fn mode_for(&self, allowed: ReadMode) -> ReadMode {
         match allowed {
             ReadMode::Hours(hours) if hours.is_preferred || self.outlive_raw || self.needs_rollups() => allowed,
-            ReadMode::Nearest(_) => allowed,
+            ReadMode::Estimated(_) => allowed,
             _ => allowed.without_hours(),
         }
     }
@@ -290,7 +288,7 @@ impl BlockSelector<'_> {
                 Box::pin(self.hours_reads(request, in_heads)).await?,
                 Box::pin(self.check_raw(&request.cut_hours())).await?,
             ),
-            ReadMode::Nearest(request) => Box::pin(self.plan_nearest(request, in_heads)).await?,
+            ReadMode::Estimated(request) => Box::pin(self.plan_estimate(request, in_heads)).await?,
         };
         if let Some(stats) = fetch_stats::current() {
             stats
@@ -300,24 +298,40 @@ impl BlockSelector<'_> {
         Ok((reads, expired_until))
     }
 
-    async fn plan_nearest(
+    async fn plan_estimate(
         &self,
-        request: NearestRequest,
+        request: EstimateRequest,
         in_heads: Option<TimeRange>,
     ) -> Result<(Vec<BlockRead>, Option<i64>), Error> {
-        let visible = |part: SampleSelection| {
-            Some(SampleSelection { range: part.range.intersection(self.selection.range)?, ..part })
+        let (blocks, all) = (&self.blocks, self.selection.range);
+        let (mut reads, stale) = self.summary_reads(request.aggregates, in_heads).await?;
+        let cut: TimeRanges = match request.summarised {
+            Some(inner) => [TimeRange::new(all.start, inner.start - 1), TimeRange::new(inner.end + 1, all.end)]
+                .into_iter()
+                .collect(),
+            None => TimeRanges::from_iter([all]),
         };
-        let mut reads = match request.hours {
-            Some(hours) => self.hours_reads(hours, in_heads).await?,
-            None => {
-                visible(request.tails).map(|tails| self.blocks.current_tail_reads(tails, in_heads)).unwrap_or_default()
-            }
+        let (before, after) =
+            (TimeRange::new(all.start, request.border), TimeRange::new(all.start.max(request.border + 1), all.end));
+        let raw: TimeRanges = cut.iter().chain(stale.iter()).collect();
+        for (side, selection) in [(before, self.selection), (after, request.in_windows)] {
+            reads.extend(
+                blocks.raw_reads(&raw.iter().filter_map(|times| times.intersection(side)).collect(), selection),
+            );
+        }
+        let kept = if request.reads_key_samples {
+            vec![all]
+        } else {
+            cut.iter().filter_map(|times| times.intersection(before)).collect()
         };
-        let raw: Vec<SampleSelection> = request.raw.into_iter().flatten().filter_map(visible).collect();
-        let needed: TimeRanges = raw.iter().map(|part| part.range).collect();
-        reads.extend(raw.into_iter().flat_map(|part| self.blocks.raw_reads(&needed, part)));
-        Ok((reads, self.check_raw(&needed).await?))
+        for range in kept {
+            reads.extend(
+                blocks
+                    .tail_reads(SampleSelection { range, ..self.selection })
+                    .filter(|read| read.block.tags.range.overlaps(&range)),
+            );
+        }
+        Ok((reads, self.check_raw(&after.intersection(request.in_windows.range).into_iter().collect()).await?))
     }
 
     /// Fails if raw samples at the `needed` times have expired while their rollups are meant to remain. If they remain
@@ -364,6 +378,26 @@ impl BlockSelector<'_> {
     /// The reads of stored hours, and of samples for stale times and for the partial hours at the ends of windows.
     async fn hours_reads(&self, request: HoursRequest, in_heads: Option<TimeRange>) -> Result<Vec<BlockRead>, Error> {
         let blocks = &self.blocks;
+        let mut aggregates = request.aggregates;
+        // In an hour with histograms, `lost` is the number of samples.
+        aggregates.lost |= request.reads_key_samples;
+        let (mut reads, stale) = self.summary_reads(aggregates, in_heads).await?;
+        reads.extend(blocks.raw_reads(&stale.iter().chain(request.cut_hours().iter()).collect(), self.selection));
+        if request.reads_key_samples {
+            reads.extend(blocks.tail_reads(self.selection));
+        } else if let Some(tails) = request.tails() {
+            reads.extend(blocks.tail_reads(SampleSelection { windows: Some(tails), ..self.selection }));
+        }
+        Ok(reads)
+    }
+
+    /// The reads of stored hours, and the stale times.
+    async fn summary_reads(
+        &self,
+        aggregates: Aggregates,
+        in_heads: Option<TimeRange>,
+    ) -> Result<(Vec<BlockRead>, TimeRanges), Error> {
+        let blocks = &self.blocks;
         let hidden: Vec<_> = blocks
             .rollups
             .iter()
@@ -372,19 +406,9 @@ impl BlockSelector<'_> {
             .collect();
         let hidden: Vec<Option<TimeRanges>> = stream::iter(hidden).buffered(BLOCKS_IN_FLIGHT).try_collect().await?;
         let stale = blocks.stale(hidden.iter().flatten().flat_map(TimeRanges::iter).chain(in_heads));
-        let mut aggregates = request.aggregates;
-        // In an hour with histograms, `lost` is the number of samples.
-        aggregates.lost |= request.reads_key_samples;
         let content = Content::Hours(HourSelection { samples: self.selection, aggregates });
-        let mut reads: Vec<_> =
-            blocks.rollups.iter().map(|block| BlockRead { block: Arc::clone(block), content }).collect();
-        reads.extend(blocks.raw_reads(&stale.iter().chain(request.cut_hours().iter()).collect(), self.selection));
-        if request.reads_key_samples || request.reads_all_tails {
-            reads.extend(blocks.tail_reads(self.selection));
-        } else if let Some(tails) = request.tails() {
-            reads.extend(blocks.tail_reads(SampleSelection { windows: Some(tails), ..self.selection }));
-        }
-        Ok(reads)
+        let reads = blocks.rollups.iter().map(|block| BlockRead { block: Arc::clone(block), content }).collect();
+        Ok((reads, stale))
     }
 
     /// The times at which pending deletes hide a selected series of a rollup.

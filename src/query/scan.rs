@@ -230,6 +230,16 @@ impl<'a> Scan<'a> {
 
     /// Adapts the mode to the native histograms in `fetched`. Returns whether the scan must therefore start again.
     fn changes_mode(&mut self, fetched: &[Fetched]) -> Result<bool, Error> {
+        if let ReadMode::Estimated(request) = &mut self.mode
+            && request.summarised.is_some()
+            && !request.reads_key_samples
+            && fetched.iter().any(Fetched::has_histograms)
+        {
+            // No summary has the sum of histograms.
+            request.summarised.take_if(|_| request.aggregates.sum);
+            request.reads_key_samples = request.summarised.is_some();
+            return Ok(true);
+        }
         let Some(request) = self.mode.hours() else { return Ok(false) };
         self.mode = self.mode.with_hours(hours_for_histograms(request, fetched)?);
         Ok(self.mode.hours() != Some(request))
@@ -256,7 +266,7 @@ impl<'a> Scan<'a> {
         for (rank, series, is_rollup) in samples {
             match self.mode.hours() {
                 Some(request) if is_rollup && request.reads_key_samples => {
-                    collector.add_key_samples(rank, series, request.reads_all_tails || request.tails().is_some());
+                    collector.add_key_samples(rank, series, request.tails().is_some());
                 }
                 _ => collector.add_block(rank, series),
             }

@@ -85,9 +85,9 @@ impl Querier {
     ) -> Result<Found<'a>, Error> {
         // `sight` is the samples that the selector needs. The budget clips it to the tenant's `max_query_lookback`.
         let Some(range) = budget.visible(request.sight.range) else { return Ok(Found::Whole(SeriesSet::default())) };
-        // Moved windows need hours, so they go without the hour that the limit cuts.
+        // Estimates need whole hours, so they go without the hour that the limit cuts.
         let range = match mode {
-            ReadMode::Nearest(_) if mode.has_hours() && range != request.sight.range => {
+            ReadMode::Estimated(_) if range != request.sight.range => {
                 TimeRange::new(range.end.min(ceil_hour(range.start) + 1), range.end)
             }
             _ => range,
@@ -107,7 +107,7 @@ impl Querier {
             }
         }
         // A range that `max_query_lookback` has clipped may begin within an hour, so it is read as samples.
-        let has_whole_hours = range == request.sight.range || matches!(mode, ReadMode::Nearest(_));
+        let has_whole_hours = range == request.sight.range || matches!(mode, ReadMode::Estimated(_));
         let mode = if has_whole_hours { blocks.mode_for(mode) } else { mode.without_hours() };
         let map =
             local.subset.as_ref().map(|subset| subset.map).or_else(|| sole_shard_map(&self.meta.current(), tenant));

@@ -32,7 +32,6 @@ use crate::meta::protocol;
 use crate::model::TenantId;
 use crate::promql::batches::{BatchSource, Delivery, SelectKind, Selected};
 use crate::promql::plan::HoursRequest;
-use crate::promql::plan::moved::Border;
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
 use crate::store::FetchStats;
 use crate::store::fetch_stats::with_fetch_stats;
@@ -110,7 +109,7 @@ impl TenantSource {
     fn mode_of(&self, kind: SelectKind) -> ReadMode {
         match kind {
             SelectKind::Hours(hours) => ReadMode::Hours(hours),
-            SelectKind::Nearest(nearest) => ReadMode::Nearest(nearest),
+            SelectKind::Estimated(request) => ReadMode::Estimated(request),
             SelectKind::Sorted | SelectKind::Unsorted | SelectKind::Unlabelled => self.mode,
         }
     }
@@ -141,7 +140,7 @@ impl TenantSource {
                 _ if selections.is_some() => SeriesOrder::Labels,
                 SelectKind::Unsorted => SeriesOrder::Any,
                 SelectKind::Unlabelled => SeriesOrder::Unlabelled,
-                SelectKind::Sorted | SelectKind::Hours(_) | SelectKind::Nearest(_) => SeriesOrder::Labels,
+                SelectKind::Sorted | SelectKind::Hours(_) | SelectKind::Estimated(_) => SeriesOrder::Labels,
             };
             let selected = if self.is_federated() {
                 let select = |branch: &Branch| {
@@ -231,12 +230,12 @@ impl TenantSource {
     }
 
     /// Where the raw samples of the selected series begin; `None` if they are complete.
-    pub(super) async fn border(&self, request: &SelectRequest) -> Result<Option<Border>, Error> {
+    pub(super) async fn border(&self, request: &SelectRequest) -> Result<Option<i64>, Error> {
         let (local, mut borders) = (self.local().await, Vec::new());
         for Branch { tenant, matchers, .. } in self.branches(request) {
             borders.extend(self.querier.border(local, &tenant, (&matchers, request.sight.range), &self.budget).await?);
         }
-        Ok(borders.into_iter().reduce(Border::and))
+        Ok(borders.into_iter().max())
     }
 
     /// If `allowed`, skips unavailable data with a warning.

@@ -21,7 +21,7 @@ use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::value_type::ValueType;
 use crate::promql::{ParseOptions, parse};
 use crate::query::Resolution;
-use crate::query::nearest::{self, Precision};
+use crate::query::estimated::{self, Precision};
 use crate::query::offline::TableQuery;
 use crate::query::resolution::align_to_hours;
 use crate::store::FetchStats;
@@ -43,15 +43,15 @@ pub(super) async fn run(args: &Args, url: &str, mut times: Times) -> anyhow::Res
     let limits = Limits { max_samples: usize::MAX / 2, ..Limits::default() };
     let engine =
         Engine::new(EngineOptions { limits, hours_span: resolution.hours_span(times), ..EngineOptions::default() });
-    let precision = if args.resolution.as_deref() == Some("exact") { Precision::Exact } else { Precision::Nearest };
+    let precision = if args.resolution.as_deref() == Some("exact") { Precision::Exact } else { Precision::Estimated };
     let text = Arc::clone(&ast.text);
     let (stats, runtime) = (Arc::clone(&source.stats), Handle::current());
     // The engine blocks while it waits for a batch, so this thread must stay free to drive the reads.
     let evaluation = run_blocking(move || {
-        nearest::evaluate(&mut TableQuery { source, ast: &ast, times, runtime }, (&engine, &ast, times), precision)
+        estimated::evaluate(&mut TableQuery { source, ast: &ast, times, runtime }, (&engine, &ast, times), precision)
     });
-    let (mut result, moves) = with_progress(&stats, evaluation).await??;
-    nearest::expiry_warning(&moves).into_iter().for_each(|warning| result.annotations.storage_warning(warning));
+    let (mut result, until) = with_progress(&stats, evaluation).await??;
+    until.map(estimated::expiry_warning).into_iter().for_each(|warning| result.annotations.storage_warning(warning));
     let mut data: Value = serde_json::from_slice(&query_data(result.value))?;
     let mut storage = reads(&stats);
     storage["seriesRead"] = result.stats.series_read.into();

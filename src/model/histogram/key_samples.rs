@@ -1,7 +1,8 @@
 //! Chooses the samples that a rollup keeps.
 //!
 //! *Terms:* the *key samples* of an hour with native histograms are its first and last sample, and the two around each
-//! counter reset or change of bucket layout. An hour that also has floats keeps every sample.
+//! counter reset or change of bucket layout. An hour that also has floats keeps every sample. In any series, the two
+//! samples around a restart that start timestamps show are key samples too.
 //!
 //! *Invariants:* a rate reads only key samples and the number of all samples, so it has the same bits without the
 //! others. Choosing again among the kept samples keeps them all.
@@ -10,15 +11,35 @@
 
 use super::reset::has_decreased;
 use crate::model::hours::{Summary, is_in_tail};
+use crate::model::sample::is_start_reset;
+use crate::model::time::HOUR_MS;
 use crate::model::{Columns, Histogram, ResetHint, TimeRange, TimeRanges, is_stale};
 
 /// The tails of `samples`, and the key samples of those `hours` that have them.
 pub(crate) fn kept_samples(samples: &Columns, hours: &[Summary]) -> Columns {
     let with_keys = hours.iter().filter(|hour| hour.has_key_samples());
-    let keys: TimeRanges = with_keys.flat_map(|hour| key_times(samples, hour)).collect();
+    let keys: TimeRanges = with_keys.flat_map(|hour| key_times(samples, hour)).chain(restarts(samples)).collect();
     let mut kept = Columns::default();
     kept.append_where(samples, |t| is_in_tail(t) || keys.contains(t));
     kept
+}
+
+/// The times around each new start timestamp. The first sample counts if its counter has just begun.
+fn restarts(samples: &Columns) -> impl Iterator<Item = TimeRange> {
+    let (ts, live) = (&samples.timestamps, (0..samples.starts.len()).filter(|at| !is_stale(samples.values[*at])));
+    let first = live.clone().take(1).filter(|at| (1..HOUR_MS).contains(&ts[*at].saturating_sub(samples.start(*at))));
+    let pairs = live.clone().zip(live.skip(1)).filter(|(left, right)| is_restart(samples, *left, *right));
+    first.map(|at| (at, at)).chain(pairs).map(|(left, right)| TimeRange::new(ts[left], ts[right]))
+}
+
+fn is_restart(samples: &Columns, left: usize, right: usize) -> bool {
+    is_start_reset(samples.start(left), samples.timestamps[left], samples.start(right), samples.timestamps[right])
+}
+
+/// Whether a restart or a change of buckets lies between two rows.
+pub(crate) fn is_break(samples: &Columns, left: usize, right: usize) -> bool {
+    is_restart(samples, left, right)
+        || samples.histogram(right).zip(samples.histogram(left)).is_some_and(|(h, before)| !continues(h, before))
 }
 
 fn key_times(samples: &Columns, hour: &Summary) -> Vec<TimeRange> {

@@ -22,7 +22,7 @@ pub mod trim;
 pub use accumulator::{Accumulator, IncompatibleSchemas};
 pub use arithmetic::{CombinedHistogram, add, compacted, divided, same, scaled, sub};
 pub use cell::Compensated;
-pub(crate) use key_samples::kept_samples;
+pub(crate) use key_samples::{is_break, kept_samples};
 pub use mean::HistogramMean;
 pub use quantile::{NanObservations, fraction, quantile, variance};
 pub use reset::detect_reset;

@@ -17,13 +17,13 @@ use super::calls::range::{self, RangeFunction};
 use super::column::{Column, ScalarColumn, Series, Value, Vector};
 use super::control::{Budget, CancelToken};
 use super::error::Error;
+use super::estimate::{Estimator, overlaps};
 use super::operators::binary::ElementwiseOp;
 use super::operators::join::Join;
 use super::operators::set::set_operation;
 use super::pipeline::helpers::Helpers;
-use super::pipeline::nearest::{NearestCall, NearestLeaf};
 use super::pipeline::pass::BatchedRequest;
-use super::pipeline::reader::{RangeSamples, read_all};
+use super::pipeline::reader::{RangeSamples, SeriesHours, read_all};
 use super::pipeline::stage::Stage;
 use super::pipeline::stream::{
     Context, Pipeline, RankedSeries, computed_input, in_reading_order, per_step, stored_input,
@@ -38,7 +38,7 @@ use crate::promql::annotations::Annotations;
 use crate::promql::functions::window::ABSENT;
 use crate::promql::functions::{math, time};
 use crate::promql::operator::BinaryOp;
-use crate::promql::plan::nearest::Moves;
+use crate::promql::plan::estimated::Estimates;
 use crate::promql::plan::{NodeId, Op, Plan, RangeInput, RangeVector, SelectorOutput};
 use crate::promql::signature::FunctionName;
 use crate::promql::source::SelectedSeries;
@@ -70,7 +70,7 @@ pub struct Evaluation<'a> {
     /// Set if the query is profiled.
     pub(super) recorder: Option<Arc<Recorder>>,
     /// The effect of expired raw samples.
-    pub(super) moves: Moves,
+    pub(super) estimates: Estimates,
 }
 
 impl<'a> Evaluation<'a> {
@@ -104,7 +104,7 @@ impl<'a> Evaluation<'a> {
             entangled,
             partials,
             recorder: None,
-            moves: Moves::default(),
+            estimates: Estimates::default(),
         }
     }
 
@@ -150,7 +150,10 @@ impl<'a> Evaluation<'a> {
         match &node.op {
             Op::Number(v) => Ok(Value::Scalar(ScalarColumn::Same(*v))),
             Op::String(bytes) => Ok(Value::Text(bytes.clone())),
-            Op::Time => self.step_times(id).map(Value::Scalar),
+            Op::Time => {
+                self.budget.check_fits(8 * steps)?;
+                Ok(Value::Scalar(ScalarColumn::Steps(node.grid.iter().map(|t| t as f64 / 1000.0).collect())))
+            }
             Op::Matrix(range) => self.matrix(id, range),
             Op::Repeat(input) => self.repeat(*input, steps),
             Op::Same(original) => {
@@ -170,12 +173,17 @@ impl<'a> Evaluation<'a> {
                 Ok(Value::Scalar(ScalarColumn::Steps(values.collect())))
             }
             Op::VectorBinary { op, lhs, rhs, return_bool, matching } => {
-                let (lhs, rhs) = (self.vector(*lhs)?.series, self.vector(*rhs)?.series);
+                let [left, right] = [lhs, rhs].map(|side| self.estimates.steps(plan, *side));
+                let (mut lhs, mut rhs) = (self.vector(*lhs)?.series, self.vector(*rhs)?.series);
                 if op.is_set() {
                     return Ok(Value::Vector(set_operation(*op, lhs, rhs, matching, steps, &mut self.budget)?.into()));
                 }
                 let elements = ElementwiseOp { op: *op, return_bool: *return_bool, span: node.span };
                 let join = Join { elements, matching, removal: self.removal, steps };
+                if left + right > 0 && overlaps::separate(&join, [(&mut lhs, left), (&mut rhs, right)], &self.budget)? {
+                    self.notes.warning(node.span, overlaps::WARNING.to_owned());
+                    self.entangled = true;
+                }
                 Ok(Value::Vector(join.eval(lhs, rhs, &mut self.notes, &mut self.budget)?.into()))
             }
             Op::Aggregate { .. } => self.aggregate(id),
@@ -184,7 +192,9 @@ impl<'a> Evaluation<'a> {
                 Ok(call::absent(&vector.series, labels, steps))
             }
             Op::Info { input, info: series, matchers } => {
-                let (base, series) = (self.vector(*input)?, self.vector(*series)?);
+                let estimated = self.estimates.steps(plan, *series);
+                let (base, mut series) = (self.vector(*input)?, self.vector(*series)?);
+                overlaps::break_ties(&mut series.series, estimated);
                 Ok(Value::Vector(info(base.series, &series.series, matchers, steps, &mut self.budget)?.into()))
             }
             Op::RangeCall { function: FunctionName::AbsentOverTime, range, .. } => {
@@ -257,7 +267,7 @@ impl<'a> Evaluation<'a> {
     /// the node of its leaf, unless that only passes on series that are already computed.
     pub(super) fn pipeline(&mut self, id: NodeId) -> Result<(Pipeline, Option<NodeId>), Error> {
         let plan = self.plan;
-        let (mut at, mut stages, mut nearest) = (id, Vec::new(), None);
+        let (mut at, mut stages) = (id, Vec::new());
         let (leaf, series) = loop {
             let node = plan.node(at);
             // A node that is already evaluated becomes the leaf, rather than being run again as a stage.
@@ -266,10 +276,6 @@ impl<'a> Evaluation<'a> {
             }
             // `streams` returns the input of an operation that transforms each sample independently.
             if let Some(input) = node.op.streams() {
-                if self.moves.clocks.contains_key(&at) {
-                    // Sets the result of `timestamp` back to its clock.
-                    stages.push((Stage::Clamp(ScalarColumn::Same(f64::NEG_INFINITY), self.step_times(at)?), None));
-                }
                 stages.push((self.stage(at)?, Some(at)));
                 at = input;
                 continue;
@@ -280,21 +286,12 @@ impl<'a> Evaluation<'a> {
                     (Leaf::Ready, Vec::new())
                 }
                 Op::Select { request, windows, pick } => {
-                    nearest = self.moves.nodes.get(&at).copied().map(NearestLeaf::Select);
                     (Leaf::Select { windows: *windows, pick: *pick, span: node.span }, self.take_fetched(*request))
                 }
                 Op::RangeCall { function, range, params } => {
                     let steps = range.windows.grid.len();
                     self.budget.hold(0, 8 * steps * params.len())?;
-                    let mut values = per_step(self.scalars(params)?, steps);
-                    if let Some((clock, ahead)) = self.moves.clocks.get(&at).zip(values.first_mut()) {
-                        // `predict_linear` counts from its clock.
-                        node.grid.iter().zip(ahead).for_each(|(t, ahead)| *ahead -= (t - clock.at(t)) as f64 / 1000.0);
-                    }
-                    nearest = self.moves.nodes.get(&at).map(|moved| {
-                        let (range, params, cancel) = (range.clone(), values.clone(), self.cancel.clone());
-                        NearestLeaf::Call(Box::new(NearestCall { moved: *moved, range, params, cancel }))
-                    });
+                    let values = per_step(self.scalars(params)?, steps);
                     self.range_leaf(*function, range, (params, values))?
                 }
                 _ => (Leaf::Ready, self.take_evaluated(at)?),
@@ -306,7 +303,12 @@ impl<'a> Evaluation<'a> {
         let series_options = SeriesOptions { removal: self.removal, with_starts, type_labels };
         let probe = self.recorder.clone().map(|recorder| PipelineProbe { recorder, stages: stage_nodes });
         let reader = (!matches!(leaf, Leaf::Ready)).then_some(at);
-        Ok((Pipeline::new((leaf, series), at, stages, series_options).with_probe(probe).with_nearest(nearest), reader))
+        let pipeline = Pipeline::new((leaf, series), at, stages, series_options);
+        Ok((pipeline.with_probe(probe).with_estimator(self.estimator(at)), reader))
+    }
+
+    fn estimator(&self, id: NodeId) -> Option<Estimator> {
+        self.estimates.leaves.get(&id).map(|leaf| Estimator { leaf: *leaf, options: self.options })
     }
 
     /// Takes the series of an evaluated node as pipeline input, unchanged.
@@ -348,13 +350,6 @@ impl<'a> Evaluation<'a> {
             Value::Vector(v) => Ok(v),
             _ => Err(Error::query("BUG: operand is neither vector nor scalar")),
         }
-    }
-
-    /// The time that a node sees at each of its steps, in seconds.
-    fn step_times(&mut self, id: NodeId) -> Result<ScalarColumn, Error> {
-        let (grid, clock) = (self.plan.node(id).grid, self.moves.clocks.get(&id));
-        self.budget.check_fits(8 * grid.len())?;
-        Ok(ScalarColumn::Steps(grid.iter().map(|t| clock.map_or(t, |clock| clock.at(t)) as f64 / 1000.0).collect()))
     }
 
     fn stage(&mut self, id: NodeId) -> Result<Stage, Error> {
@@ -424,6 +419,11 @@ impl<'a> Evaluation<'a> {
                 for (_, mut series) in in_reading_order(self.fetched.take(request)) {
                     self.cancel.check()?;
                     read_all(series.cursor.as_mut(), &mut columns, &mut scratch)?;
+                    if let Some(estimator) = self.estimator(id) {
+                        let mut hours = SeriesHours::default();
+                        hours.read(series.cursor.as_mut(), &columns)?;
+                        estimator.complete(&mut columns, &hours.all);
+                    }
                     self.budget.samples_read += columns.len() as u64;
                     self.budget.check_fits(columns.heap_bytes())?;
                     samples.take(&mut columns, false);

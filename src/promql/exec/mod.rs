@@ -31,6 +31,7 @@ pub mod column;
 pub mod control;
 pub mod counts;
 pub mod error;
+mod estimate;
 pub mod evaluate;
 pub mod histogram_notes;
 pub mod labels;
@@ -57,9 +58,8 @@ use super::annotations::Annotations;
 use super::ast::Ast;
 use super::batches::{BatchSource, Delivery, SelectKind, Selected, Unbatched};
 use super::duration::folded;
-use super::plan::moved::{MovedWindows, NearestRequest};
-use super::plan::nearest::{Borders, Moves};
-use super::plan::{self, Fragment, HoursRequest, NodeId, Op, Plan, PlanOptions};
+use super::plan::estimated::{Borders, EstimateRequest, Estimates};
+use super::plan::{self, Fragment, HoursRequest, Op, Plan, PlanOptions};
 use super::source::{SeriesSet, Source};
 use super::stepwise::{self, StepDependency};
 use crate::model::StepGrid;
@@ -159,7 +159,7 @@ impl Engine {
         Self { helpers, profiler, ..self }
     }
 
-    /// An engine that uses the nearest windows of rollups before `borders`.
+    /// An engine that estimates the expired samples before `borders`.
     pub(crate) fn with_borders(&self, borders: Borders) -> Self {
         Self { borders: Some(Arc::new(borders)), ..self.clone() }
     }
@@ -168,20 +168,14 @@ impl Engine {
         self.borders.as_deref()
     }
 
-    fn moves(&self, plan: &Plan) -> Moves {
-        self.borders().map(|borders| plan.moves(borders)).unwrap_or_default()
+    fn estimates(&self, plan: &Plan) -> Estimates {
+        self.borders().map(|borders| plan.estimates(borders)).unwrap_or_default()
     }
 
-    /// The requests of nodes with moved windows, by index.
-    fn nearest_requests(&self, plan: &Plan) -> BTreeMap<usize, NearestRequest> {
-        let request = |(id, moved): (NodeId, MovedWindows)| {
-            let request = moved.request();
-            Some((
-                plan.node(id).op.request()?,
-                NearestRequest { hours: self.options.hours_span.and(request.hours), ..request },
-            ))
-        };
-        self.moves(plan).nodes.into_iter().filter_map(request).collect()
+    /// The requests of estimated nodes, by index.
+    fn estimate_requests(&self, plan: &Plan) -> BTreeMap<usize, EstimateRequest> {
+        let (leaves, with_starts) = (self.estimates(plan).leaves.into_iter(), self.options.use_start_timestamps);
+        leaves.filter_map(|(id, leaf)| Some((plan.node(id).op.request()?, leaf.request(with_starts)))).collect()
     }
 
     /// Calls `evaluate` with this engine. If hourly summaries cannot give the result, calls it again with one that
@@ -198,10 +192,10 @@ impl Engine {
     /// Plans a checked AST, folding durations and resolving times.
     pub fn plan(&self, ast: &Ast, times: Times) -> Result<Plan, Error> {
         let ast = folded(ast, &times.grid()).map_err(Error::Duration)?;
-        let plan = match self.borders() {
-            Some(borders) => borders.plan(&ast, times.grid(), self.plan_options()),
-            None => plan::build(&ast, times.grid(), self.plan_options()),
-        };
+        let mut plan = plan::build(&ast, times.grid(), self.plan_options());
+        if let Some(borders) = self.borders() {
+            borders.widen_requests(&mut plan);
+        }
         // A subquery can have more steps than fit in memory. No column is allocated before this check.
         let Limits { max_samples, max_bytes } = self.options.limits;
         for node in &plan.nodes {
@@ -274,7 +268,7 @@ impl Engine {
         let is_raw = plan.nodes.iter().any(|node| matches!(node.op, Op::Matrix(_)) && node.op.request().is_some());
         let delivery = if is_raw { Delivery::Whole } else { Delivery::WholeOrBatches };
         let (wanted, hours, counted) = (&wanted, &self.hours_requests(plan), &plan.counted_requests());
-        let (unlabelled, nearest) = (&plan.unlabelled_requests(), &self.nearest_requests(plan));
+        let (unlabelled, estimated) = (&plan.unlabelled_requests(), &self.estimate_requests(plan));
         let selects = plan.requests.iter().enumerate().map(|(number, request)| async move {
             cancel.check()?;
             // `sight` describes the samples that the request reads.
@@ -287,7 +281,7 @@ impl Engine {
                 None if counted[number] => SelectKind::Unsorted,
                 None => SelectKind::Sorted,
             };
-            let kind = nearest.get(&number).map_or(kind, |nearest| SelectKind::Nearest(*nearest));
+            let kind = estimated.get(&number).copied().map_or(kind, SelectKind::Estimated);
             source.select_as(request, kind, delivery).await.map_err(Error::Storage)
         });
         // Limit concurrency: a query can have 100,000 requests.
@@ -410,7 +404,7 @@ impl Engine {
         let recorder = self.profiler.as_ref().map(|profiler| profiler.begin(plan, &sets));
         let mut evaluation = Evaluation::new(plan, self.options, sets, budget, cancel_and_helpers, annotations);
         (evaluation.recorder, evaluation.batched) = (recorder, batched);
-        evaluation.moves = self.moves(plan);
+        evaluation.estimates = self.estimates(plan);
         (evaluation, series_read)
     }
 

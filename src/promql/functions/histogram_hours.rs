@@ -37,7 +37,12 @@ impl OmittedHistograms {
 
     /// The total for the full hours of `window`.
     pub(crate) fn within(&self, window: Window) -> u64 {
+        self.between(ceil_hour(window.start), floor_hour(window.end))
+    }
+
+    /// The total for the summaries that end after `start`, up to `end`.
+    pub(crate) fn between(&self, start: i64, end: i64) -> u64 {
         let up_to = |t: i64| self.0[..self.0.partition_point(|(end, _)| *end <= t)].last().map_or(0, |(_, n)| *n);
-        up_to(floor_hour(window.end)).saturating_sub(up_to(ceil_hour(window.start)))
+        up_to(end).saturating_sub(up_to(start))
     }
 }

@@ -49,6 +49,8 @@ pub struct HourKernel {
     next_reset: usize,
     /// Whether `resets` is filled. Short windows find their resets faster by themselves.
     has_reset_index: bool,
+    /// Whether summaries cover all samples, and no edge of a window divides one. Windows may then have any length.
+    pub(crate) are_hours_cut: bool,
 }
 
 /// The pieces of one window.
@@ -81,7 +83,16 @@ impl HourKernel {
             _ => return None,
         };
         let (ends, counts, extremes, resets) = Default::default();
-        Some(Self { function, ends, counts, extremes, resets, next_reset: 0, has_reset_index: false })
+        Some(Self {
+            function,
+            ends,
+            counts,
+            extremes,
+            resets,
+            next_reset: 0,
+            has_reset_index: false,
+            are_hours_cut: false,
+        })
     }
 
     /// The fields of a summary that the function reads.
@@ -102,6 +113,7 @@ impl HourKernel {
         // At steps of whole hours, all windows are equally far from the hours, which saves two divisions each.
         let margins = |window: Window| (ceil_hour(window.start) - window.start, window.end - floor_hour(window.end));
         let fixed_margins = (windows.grid.step % HOUR_MS == 0).then(|| margins(windows.window(0)));
+        let fixed_margins = if self.are_hours_cut { Some((0, 0)) } else { fixed_margins };
         if let (HourFunction::Rate(rate), Some((0, 0)), false) =
             (&mut self.function, fixed_margins, self.has_reset_index)
         {

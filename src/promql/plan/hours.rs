@@ -16,12 +16,11 @@ use crate::model::time::{DAY_MS, HOUR_MS};
 use crate::model::{ReadWindows, TimeRange, TimeRanges};
 use crate::promql::functions::hours::HourKernel;
 use crate::promql::functions::window::Windows;
-use crate::promql::signature::FunctionName;
 
 /// Aligned windows prefer summaries if the query reads at least this span. Shorter queries are fast enough on raw
 /// samples, which give the same bits as Prometheus.
 const MIN_ALIGNED_SPAN_MS: i64 = 14 * DAY_MS;
-pub(super) const MIN_LONG_RANGE_MS: i64 = 2 * DAY_MS;
+const MIN_LONG_RANGE_MS: i64 = 2 * DAY_MS;
 
 /// The windows of a storage request that hours can answer.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -36,8 +35,6 @@ pub struct HoursRequest {
     pub is_preferred: bool,
     /// Storage sets this once it has found an hour with native histograms, so that floats do not pay for them.
     pub(crate) reads_key_samples: bool,
-    /// Whether the function reads the tail of every hour besides its summary.
-    pub(crate) reads_all_tails: bool,
 }
 
 impl HoursRequest {
@@ -50,25 +47,13 @@ impl HoursRequest {
         let is_single = windows.at.is_some() || (is_instant && windows.grid.len() == 1);
         let (end, length) = (windows.window(0).end, windows.range);
         let (every, count) = if is_single { (HOUR_MS, 1) } else { (windows.grid.step, windows.grid.len()) };
-        let (is_preferred, reads_key_samples, reads_all_tails) = (false, false, false);
+
         let request =
-            Self { end, every, length, windows: count, aggregates, is_preferred, reads_key_samples, reads_all_tails };
+            Self { end, every, length, windows: count, aggregates, is_preferred: false, reads_key_samples: false };
         let is_long = length >= MIN_LONG_RANGE_MS && (is_single || every >= MIN_LONG_RANGE_MS);
         let steps_ms = if is_single { 0 } else { every.saturating_mul(count as i64 - 1).saturating_add(unplanned_ms) };
         let is_preferred = is_long || steps_ms.saturating_add(length) >= MIN_ALIGNED_SPAN_MS;
         (is_long || request.is_aligned()).then_some(Self { is_preferred, ..request })
-    }
-
-    /// The request of `function` for windows that were moved onto whole hours.
-    pub(super) fn of_aligned(function: FunctionName, windows: &Windows) -> Option<Self> {
-        Self::new(windows, HourKernel::new(function, windows.range)?.aggregates(), false, 0)
-    }
-
-    /// Like [`HoursRequest::of_aligned`], for `changes` and `resets`.
-    pub(super) fn of_transitions(function: FunctionName, windows: &Windows) -> Option<Self> {
-        let resets = function == FunctionName::Resets;
-        let aggregates = Aggregates { min: !resets, max: !resets, sum: false, lost: resets };
-        Some(Self { reads_all_tails: true, ..Self::new(windows, aggregates, false, 0)? })
     }
 
     fn is_aligned(&self) -> bool {

@@ -23,14 +23,12 @@
 //! *Not here:* evaluation (`exec`), distribution across the cluster (`query::remote::fragments_client`).
 
 mod build;
-pub(crate) mod clock;
 mod counted;
+pub(crate) mod estimated;
 mod fragment;
 mod hours;
 mod inputs;
 mod invariant;
-pub(crate) mod moved;
-pub(crate) mod nearest;
 mod share;
 mod totals;
 

@@ -26,7 +26,7 @@ use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
-use crate::query::nearest::Precision;
+use crate::query::estimated::Precision;
 use crate::query::observers::QueryObservers;
 use crate::query::resolution::align_to_hours;
 use crate::query::{QueryError, QueryOutput, QueryRequest, Resolution};
@@ -160,7 +160,7 @@ async fn run(
         tracks_metrics: params.boolean("track", true)?,
         explanation: explainer.as_ref().map(|explainer| explainer.explanation.clone()),
     };
-    let precision = if params.get("resolution") == Some("exact") { Precision::Exact } else { Precision::Nearest };
+    let precision = if params.get("resolution") == Some("exact") { Precision::Exact } else { Precision::Estimated };
     match app.queries.run_observed(request, observers, precision).await {
         Ok(output) => {
             let explanation = explainer.map(|explainer| html_safe(&explainer.describe(&output.active))).transpose();

@@ -193,6 +193,11 @@ impl RangeFunction {
         })
     }
 
+    /// Declares that summaries will be cut at the edges of the windows.
+    pub(crate) fn expect_cut_hours(&mut self) {
+        self.hours.iter_mut().for_each(|kernel| kernel.are_hours_cut = true);
+    }
+
     /// Evaluates one series on all steps.
     pub fn eval(
         &mut self,
@@ -272,9 +277,11 @@ impl RangeFunction {
             }
             let float = Some(std::mem::replace(&mut out.values[step], ABSENT)).filter(|v| !is_absent(*v));
             let contents = WindowContents { samples, floats, histograms };
-            if let Some(sample) =
-                self.histograms.eval_key_samples(contents, omitted.within(window) as usize, float, window)
-            {
+            let omitted = match self.hours.as_ref().is_some_and(|kernel| kernel.are_hours_cut) {
+                true => omitted.between(window.start, window.end),
+                false => omitted.within(window),
+            };
+            if let Some(sample) = self.histograms.eval_key_samples(contents, omitted as usize, float, window) {
                 out.put(step, sample);
             }
         }

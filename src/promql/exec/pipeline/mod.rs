@@ -1,7 +1,6 @@
 //! Selectors and per-sample stages, evaluated one series at a time on one or several threads.
 
 pub mod helpers;
-pub(super) mod nearest;
 pub mod parallel;
 pub(super) mod pass;
 pub mod reader;

@@ -35,7 +35,7 @@ pub struct SeriesHours {
 
 impl SeriesHours {
     /// Fails if the sum of an hour may be infinite, or NaN, only because finite values overflowed.
-    pub(super) fn check_sums(&self) -> Result<(), Error> {
+    pub(crate) fn check_sums(&self) -> Result<(), Error> {
         let may_overflow = |hour: &Summary, v: f64| v.is_finite() && (2.0 * v * f64::from(hour.count)).is_infinite();
         let has_overflowed =
             |hour: &Summary| !hour.sum.is_finite() && (may_overflow(hour, hour.min) || may_overflow(hour, hour.max));
@@ -155,20 +155,6 @@ impl RangeSamples {
                 self.starts.push(columns.starts[i]);
             }
         }
-    }
-
-    /// Copies the samples to which `new_time` gives a time, without start timestamps. Of those that get the same time,
-    /// it keeps the first.
-    pub(super) fn thinned(&self, new_time: fn(i64) -> Option<i64>) -> Self {
-        let kept = |ts: &[i64]| {
-            let mut kept: Vec<_> = ts.iter().enumerate().filter_map(|(at, t)| Some((new_time(*t)?, at))).collect();
-            kept.dedup_by_key(|(t, _)| *t);
-            kept.into_iter()
-        };
-        let (ts, vs) = kept(&self.ts).map(|(t, at)| (t, self.vs[at])).unzip();
-        let histogram = |(t, at): (i64, usize)| (t, without_reset_hint(Arc::clone(&self.histograms[at])));
-        let (histogram_ts, histograms) = kept(&self.histogram_ts).map(histogram).unzip();
-        Self { ts, vs, histogram_ts, histograms, ..Self::default() }
     }
 
     /// Takes the samples of a subquery's series.

@@ -18,7 +18,6 @@ use std::sync::Arc;
 use foldhash::fast::FixedState;
 
 use super::helpers::Helpers;
-use super::nearest::NearestLeaf;
 use super::parallel::{self, Seen, Take};
 use super::stage::Stage;
 use super::work::{InputSeries, Leaf, NameRemoval, ReadAmount, SeriesOptions, Worker};
@@ -27,6 +26,7 @@ use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::{ScalarColumn, Series};
 use crate::promql::exec::control::{Budget, CancelToken};
 use crate::promql::exec::error::Error;
+use crate::promql::exec::estimate::Estimator;
 use crate::promql::exec::labels::{TYPE_LABEL, UNIT_LABEL, has_equal, merge_equal};
 use crate::promql::exec::profile::PipelineProbe;
 use crate::promql::plan::NodeId;
@@ -144,9 +144,12 @@ impl Pipeline {
         self
     }
 
-    /// Evaluates the leaf with moved windows, if `nearest` is set.
-    pub(crate) fn with_nearest(mut self, nearest: Option<NearestLeaf>) -> Self {
-        self.worker.nearest = nearest.map(Arc::new);
+    /// Stands in for expired samples, if `estimator` is set.
+    pub(crate) fn with_estimator(mut self, estimator: Option<Estimator>) -> Self {
+        if let (Leaf::Range(function), Some(_)) = (&mut self.worker.leaf, &estimator) {
+            function.expect_cut_hours();
+        }
+        self.worker.estimator = estimator.map(Arc::new);
         self
     }
 

@@ -12,7 +12,6 @@
 
 use std::sync::Arc;
 
-use super::nearest::{NearestLeaf, select_nearest};
 use super::reader::{RangeSamples, SeriesHours, read_all, totals_only};
 use super::select::select;
 use super::stage::Stage;
@@ -22,6 +21,7 @@ use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::{Column, Series};
 use crate::promql::exec::counts::SampleCounts;
 use crate::promql::exec::error::Error;
+use crate::promql::exec::estimate::Estimator;
 use crate::promql::exec::labels::{TYPE_LABEL, drop_name, drop_reserved};
 use crate::promql::exec::profile::PipelineProbe;
 use crate::promql::exec::range::RangeFunction;
@@ -160,8 +160,8 @@ pub struct Worker {
     pub rules: SeriesOptions,
     /// Set if the query is profiled.
     pub(super) probe: Option<PipelineProbe>,
-    /// Set if some steps of the leaf have moved windows.
-    pub(super) nearest: Option<Arc<NearestLeaf>>,
+    /// Set if some steps of the leaf need expired samples.
+    pub(super) estimator: Option<Arc<Estimator>>,
     columns: Columns,
     scratch: Columns,
     samples: RangeSamples,
@@ -179,7 +179,7 @@ impl Worker {
             stages: stages.into(),
             rules: options,
             probe: None,
-            nearest: None,
+            estimator: None,
             columns: Columns::default(),
             scratch: Columns::default(),
             samples: RangeSamples::default(),
@@ -196,7 +196,7 @@ impl Worker {
             stages: Arc::clone(&self.stages),
             rules: self.rules,
             probe: self.probe.clone(),
-            nearest: self.nearest.clone(),
+            estimator: self.estimator.clone(),
             columns: Columns::default(),
             scratch: Columns::default(),
             samples: RangeSamples::default(),
@@ -234,6 +234,9 @@ impl Worker {
             InputSeries::Stored(mut series) => {
                 read_all(series.cursor.as_mut(), &mut self.columns, &mut self.scratch)?;
                 self.hours.read(series.cursor.as_mut(), &self.columns)?;
+                if let Some(estimator) = &self.estimator {
+                    estimator.estimate(&mut self.columns, &mut self.hours)?;
+                }
                 let bytes = self.columns.heap_bytes() + size_of_val(&*self.hours.all);
                 *read = ReadAmount { samples: self.columns.len() + self.hours.all.len(), bytes };
                 (out.labels, out.dropped) = (series.labels, false);
@@ -259,12 +262,7 @@ impl Worker {
                     totals_only(&mut self.columns);
                 }
                 let mut found = Findings::default();
-                match self.nearest.as_deref() {
-                    Some(NearestLeaf::Select(moved)) => {
-                        select_nearest(&self.columns, moved, *pick, &mut out.column, &mut found)
-                    }
-                    _ => select(&self.columns, windows, *pick, &mut out.column, &mut found),
-                }
+                select(&self.columns, windows, *pick, &mut out.column, &mut found);
                 // Reading the labels would be a cache miss for every series.
                 if !found.is_empty() {
                     range_histogram::note(found, out.labels.metric(), *span, notes);
@@ -278,20 +276,16 @@ impl Worker {
                 if function.function == FunctionName::AvgOverTime {
                     self.hours.check_sums()?;
                 }
-                match self.nearest.as_deref() {
-                    Some(NearestLeaf::Call(call)) => call.eval(function, (&self.samples, &self.hours), out, notes)?,
-                    _ if self.hours.is_used => {
+                match self.hours.is_used {
+                    true => {
                         function.eval_rollup(&out.labels, &self.hours.all, &self.samples, &mut out.column, notes)?
                     }
-                    _ => function.eval(&out.labels, &self.samples, &mut out.column, notes)?,
+                    false => function.eval(&out.labels, &self.samples, &mut out.column, notes)?,
                 }
                 annotate_non_counter(function, out, &mut self.last_metric, self.rules.type_labels, notes);
             }
             Leaf::Subquery { function, .. } => {
-                match self.nearest.as_deref() {
-                    Some(NearestLeaf::Call(call)) => call.eval(function, (&self.samples, &self.hours), out, notes)?,
-                    _ => function.eval(&out.labels, &self.samples, &mut out.column, notes)?,
-                }
+                function.eval(&out.labels, &self.samples, &mut out.column, notes)?;
                 annotate_non_counter(function, out, &mut self.last_metric, self.rules.type_labels, notes);
             }
         }

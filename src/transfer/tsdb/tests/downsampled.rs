@@ -1,5 +1,7 @@
 //! Rollups from downsampled blocks, against the rollups of the raw samples.
 
+mod graphs;
+
 use std::ops::ControlFlow;
 
 use serde_json::Value;

@@ -3,12 +3,12 @@
 //! *Flow:*
 //! 1. Evaluate the query exactly. Nearly all queries end here, and pay nothing for the rest.
 //! 2. If raw samples were missing, find the border of each selector, once for all steps.
-//! 3. Evaluate it again with the nearest windows, and add the warning.
+//! 3. Evaluate it again with estimates for the expired samples, and add the warning.
 //!
 //! *Invariants:* other nodes evaluate only exact queries, so their releases do not matter. The warning follows from the
 //! plan, and is the same whichever steps were cached.
 //!
-//! *Not here:* the windows (`promql::plan::moved`), comparing rollups with raw blocks (`query::expired`).
+//! *Not here:* the estimates (`promql::exec::estimate`), comparing rollups with raw blocks (`query::expired`).
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -27,19 +27,18 @@ use crate::promql::ast::Ast;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryResult;
 use crate::promql::exec::{Engine, Times};
-use crate::promql::plan::moved::Border;
-use crate::promql::plan::nearest::{Borders, Moves};
+use crate::promql::plan::estimated::Borders;
 use crate::promql::source::SelectRequest;
 
 /// More raw samples may expire between finding the borders and reading.
 const MAX_ATTEMPTS: usize = 3;
 const SELECTORS_IN_FLIGHT: usize = 8;
 
-/// Whether a query may use other windows than it asks for.
+/// Whether a query may estimate expired samples.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Precision {
     Exact,
-    Nearest,
+    Estimated,
 }
 
 /// A query that can be evaluated more than once.
@@ -52,7 +51,7 @@ pub(crate) trait Attempts {
 
 pub(crate) async fn find_borders<'a>(
     requests: &'a [SelectRequest],
-    border_of: impl Fn(&'a SelectRequest) -> BoxFuture<'a, Result<Option<Border>, Error>>,
+    border_of: impl Fn(&'a SelectRequest) -> BoxFuture<'a, Result<Option<i64>, Error>>,
 ) -> Result<Borders, Error> {
     let requests = requests.iter().filter(|request| !request.sight.range.is_empty());
     let found: Vec<_> =
@@ -64,13 +63,13 @@ pub(crate) async fn find_borders<'a>(
     Ok(borders)
 }
 
-/// Evaluates a query, and returns the windows that had to move.
+/// Evaluates a query, and returns the last time of the result that is estimated.
 pub(crate) fn evaluate(
     query: &mut dyn Attempts,
     (engine, ast, times): (&Engine, &Ast, Times),
     precision: Precision,
-) -> Result<(QueryResult, Moves), QueryError> {
-    let (mut outcome, mut known, mut moves) = (query.evaluate(engine), Borders::default(), Moves::default());
+) -> Result<(QueryResult, Option<i64>), QueryError> {
+    let (mut outcome, mut known, mut until) = (query.evaluate(engine), Borders::default(), None);
     for _ in 0..MAX_ATTEMPTS {
         let lacks_samples = match &outcome {
             Ok(result) => result.annotations.has_warning(EXPIRED_WARNING),
@@ -79,39 +78,26 @@ pub(crate) fn evaluate(
         if !lacks_samples || precision == Precision::Exact {
             break;
         }
-        let plan = engine.with_borders(Borders::default()).plan(ast, times)?;
+        let plan = engine.plan(ast, times)?;
         let borders = query.borders(&plan.requests).map_err(EvalError::Storage)?;
         if borders == known {
             break;
         }
-        moves = plan.moves(&borders);
+        until = plan.estimates(&borders).until(plan.root);
         drop((outcome, plan));
         outcome = query.evaluate(&engine.with_borders(borders.clone()));
         known = borders;
     }
-    Ok((outcome?, moves))
+    Ok((outcome?, until))
 }
 
-/// The warning for a result with moved windows, if it has any.
-pub(crate) fn expiry_warning(moves: &Moves) -> Option<String> {
-    moves.until.map(|until| warning(until, "older raw samples have expired", moves))
+pub(crate) fn expiry_warning(until: i64) -> String {
+    warning(until, "older raw samples have expired")
 }
 
 /// The web UI reads the time from this text. It sorts before other warnings, so it is not among those that are omitted.
-pub(super) fn warning(until: i64, reason: &str, moves: &Moves) -> String {
-    let mut text = format!("answered with hourly resolution up to {} because {reason}", format_time(until));
-    for (names, effect) in [
-        (moves.sampled_functions(), "saw only the last five minutes of each hour"),
-        (moves.counting_functions(), "counted over whole hours, and may have missed repeats within one"),
-    ] {
-        if !names.is_empty() {
-            text += &format!("; {} {effect}", Vec::from_iter(names).join(", "));
-        }
-    }
-    if moves.has_ambiguous_clock {
-        text += "; ages may be off by up to an hour, because the offsets of their selectors differ";
-    }
-    text
+pub(super) fn warning(until: i64, reason: &str) -> String {
+    format!("answered with hourly resolution up to {} because {reason}", format_time(until))
 }
 
 impl Querier {
@@ -122,7 +108,7 @@ impl Querier {
         tenant: &TenantId,
         (matchers, range): (&[Matcher], TimeRange),
         budget: &QueryBudget,
-    ) -> Result<Option<Border>, Error> {
+    ) -> Result<Option<i64>, Error> {
         let Some(range) = budget.visible(range) else { return Ok(None) };
         let (matchers, limits) = (&cancellable(matchers, budget), self.config.limits_of(tenant));
         let query = HeadQuery { range, ..HeadQuery::all(tenant, HeadPartKind::Tenant) };
