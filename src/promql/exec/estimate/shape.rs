@@ -224,11 +224,12 @@ impl Line<'_> {
     fn gauge(&mut self, hour: &Summary, mean: f64, rests: bool, hides_fall: bool) -> &mut Self {
         let Self { left, right, gap: Gap { count, .. }, .. } = *self;
         let mean = mean.max(hour.min).min(hour.max);
-        if hour.lost == hour.max && (right < left || hides_fall && hour.min < left) {
-            let (high, low) = (left.midpoint(hour.max), hour.min.midpoint(right));
-            if (low..=high).contains(&mean) {
-                let fall = self.share((mean - low) / (high - low));
-                return self.ramp(fall, hour.max).hold(fall + 1, hour.min).straight();
+        // After a single fall, `lost` is the value before it.
+        if (left..=hour.max).contains(&hour.lost) && (right < left || hides_fall && hour.min < left) {
+            let (high, low) = (left.midpoint(hour.lost), hour.min.midpoint(right));
+            if let before @ 0.0..=1.0 = (mean - low) / (high - low) {
+                let fall = self.share(before);
+                return self.ramp(fall, hour.lost).hold(fall + 1, hour.min).straight();
             }
         }
         let progress = (mean - left) / (right - left);
