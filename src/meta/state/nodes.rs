@@ -108,7 +108,8 @@ impl State {
             );
             return Err(Refusal::Conflict(text));
         }
-        let same_name = self.nodes.values().find(|node| node.name == join.name && node.id != join.node);
+        let same_name =
+            self.nodes.values().find(|node| node.name == join.name && (join.node.0 == 0 || node.id != join.node));
         let id = match same_name {
             // A retry: the reply to the first attempt was lost.
             Some(node) if join.node.0 == 0 && node.meta_replica.is_some() && node.meta_replica == join.meta_replica => {
