@@ -10,6 +10,8 @@ const MAX_CATCH_UP_MS: i64 = 10 * 60_000;
 const MIN_ROOM_MS: i64 = 5_000;
 /// An election can stall evaluations for this long, which says nothing about their cost.
 const MAX_STALL_MS: i64 = 10_000;
+/// A cut link can stall a single evaluation for longer, because TCP doubles its wait with each retransmission.
+const MAX_SINGLE_STALL_MS: i64 = 30_000;
 /// One stall delays at most this many evaluations by much.
 const MAX_STALLED_EVALUATIONS: i64 = 2;
 
@@ -34,7 +36,8 @@ impl Pace {
             shortest_ms = shortest_ms.min(duration_ms);
             total_ms += duration_ms;
             let is_steady = count > MAX_STALLED_EVALUATIONS && count * shortest_ms > MIN_ROOM_MS;
-            if is_steady || total_ms > MAX_STALL_MS {
+            let stall_ms = if count == 1 { MAX_SINGLE_STALL_MS } else { MAX_STALL_MS };
+            if is_steady || total_ms > stall_ms {
                 break;
             }
         }
@@ -100,6 +103,7 @@ mod tests {
         assert_eq!([cost_after(&[9_000]), cost_after(&[3_000, 3_000])], [10, 10]);
         assert_eq!([cost_after(&[2_000; 6]), cost_after(&[6_000; 2]), cost_after(&[60_000])], [2_000, 6_000, 60_000]);
         assert_eq!([cost_after(&[2_000; 3]), cost_after(&[900, 6_000, 900])], [2_000, 10]);
+        assert_eq!([cost_after(&[14_000]), cost_after(&[14_000; 2])], [10, 14_000], "a cut link, and a slow group");
         assert_eq!(cost_after(&[60_000, 20]), 20, "it is fast again");
     }
 }
