@@ -44,7 +44,7 @@ fn attributes(pairs: &[(&str, String)]) -> Value {
 
 fn gauge(resource: &[(&str, String)], points: &[Value]) -> String {
     let mut points = points.to_vec();
-    points.iter_mut().for_each(|point| point["asInt"] = json!(1));
+    points.iter_mut().filter(|point| point["as_double"].is_null()).for_each(|point| point["asInt"] = json!(1));
     let scope = json!({"metrics": [{"name": "g", "gauge": {"dataPoints": points}}]});
     json!({"resourceMetrics": [{"resource": {"attributes": attributes(resource)}, "scopeMetrics": [scope]}]})
         .to_string()
