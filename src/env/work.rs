@@ -14,6 +14,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::task::{AbortHandle, JoinError, JoinHandle, JoinSet};
 
 use super::rng;
+use crate::model::work_limit;
 
 /// Boxes the future and passes it to [`tokio::spawn`].
 pub(crate) fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
@@ -51,7 +52,11 @@ pub(crate) trait WaitFor {
 
 impl WaitFor for Handle {
     fn wait(&self, future: Pin<&mut dyn Future<Output = ()>>) {
-        self.block_on(future);
+        if !work_limit::is_attempt() {
+            self.block_on(future);
+        } else if tokio::task::unconstrained(future).now_or_never().is_none() {
+            work_limit::give_up();
+        }
     }
 }
 
@@ -90,3 +95,15 @@ where
 
 #[doc(hidden)]
 pub use crate::env::compat::in_work::*;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_attempt_ends_at_its_first_wait() {
+        let runtime = Handle::current();
+        assert_eq!(work_limit::attempt(10, || runtime.wait_for(async { 7 })), Some(7));
+        assert_eq!(work_limit::attempt(10, || runtime.wait_for(std::future::pending::<()>())), None);
+    }
+}

@@ -39,6 +39,7 @@ mod tenant_label;
 pub mod time;
 pub(crate) mod time_zone;
 pub(crate) mod unpack;
+pub(crate) mod work_limit;
 
 pub use batch::{Batch, ExemplarRow, HistogramRow, MetadataRow, MetricType, SampleRow, SeriesRow};
 pub(crate) use batch_builder::BatchBuilder;

@@ -12,9 +12,13 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use super::counts::SampleCounts;
 use super::error::Error;
 use crate::error;
+use crate::model::work_limit;
 
 /// Granularity of reservations from a meter.
 const RESERVATION_BYTES: usize = 256 << 10;
+
+/// Every long loop checks for cancellation, so the checks measure work that nothing else counts.
+const UNITS_PER_CHECK: usize = 64;
 
 const RUNNING: u8 = 0;
 const CANCELLED: u8 = 1;
@@ -37,6 +41,7 @@ impl CancelToken {
 
     /// Fails if the query was cancelled or timed out.
     pub fn check(&self) -> Result<(), Error> {
+        work_limit::spend(UNITS_PER_CHECK);
         match self.0.load(Ordering::Relaxed) {
             RUNNING => Ok(()),
             TIMED_OUT => Err(Error::TimedOut),

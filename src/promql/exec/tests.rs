@@ -12,7 +12,7 @@ use super::control::{CancelToken, Limits, Meter};
 use super::error::Error;
 use super::result::{QueryResult, QueryValue};
 use super::{Engine, EngineOptions, Times};
-use crate::model::{Labels, StepGrid};
+use crate::model::{Labels, StepGrid, work_limit};
 use crate::promql::memory::{MemorySource, Point};
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
 use crate::promql::{ParseOptions, parse, parse_metric};
@@ -147,6 +147,14 @@ fn cancellation_and_timeout_have_distinct_errors() {
     let run = |token| block_on(Engine::default().query(&source(), &ast, Times::Instant(0), token));
     assert!(matches!(run(&cancelled), Err(Error::Cancelled)));
     assert!(matches!(run(&timed_out), Err(Error::TimedOut)));
+}
+
+#[test]
+fn computing_much_from_few_samples_exceeds_a_limit_of_work() {
+    let run = |t| {
+        run_with_options(EngineOptions::default(), "max_over_time(deriv(b_total[1h:1s])[1h:1s])", Times::Instant(t))
+    };
+    assert_eq!([-1, 3_600_000].map(|t| work_limit::attempt(50_000, || run(t).unwrap()).is_some()), [true, false]);
 }
 
 #[test]

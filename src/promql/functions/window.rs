@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 
+use crate::model::work_limit;
 use crate::model::{STALE_NAN_BITS, StepGrid};
 
 /// Marks a step without a sample in a column of floats.
@@ -161,6 +162,8 @@ pub fn seek(ts: &[i64], from: usize, t: i64) -> usize {
 
 /// Number of window samples processed between cancellation checks.
 const SAMPLES_PER_CANCEL_CHECK: usize = 1 << 18;
+/// A sample in a window is less work than one that is read.
+const SAMPLES_PER_UNIT: usize = 8;
 
 /// Runs a kernel over all windows of one series.
 pub fn run<K: Kernel>(kernel: &mut K, points: Points<'_>, windows: &Windows, out: &mut [f64]) {
@@ -188,12 +191,13 @@ pub fn run_until<K: Kernel>(
         *slot = if lo < hi { kernel.eval(points, lo, hi, window) } else { ABSENT };
         samples_since_check += hi - lo;
         if samples_since_check >= SAMPLES_PER_CANCEL_CHECK {
-            samples_since_check = 0;
+            work_limit::spend(std::mem::take(&mut samples_since_check) / SAMPLES_PER_UNIT);
             if stopped() {
                 return;
             }
         }
     }
+    work_limit::spend(samples_since_check / SAMPLES_PER_UNIT);
 }
 
 #[cfg(test)]

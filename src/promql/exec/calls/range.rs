@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use super::range_histogram::{HistogramFunction, WindowContents};
 use crate::model::hours::Summary;
+use crate::model::work_limit;
 use crate::model::{Histogram, Labels};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::Column;
@@ -302,6 +303,7 @@ impl RangeFunction {
             let (start, end) = (window.start - self.windows.before, window.end + self.windows.after);
             floats.advance(points.ts, start, end);
             histograms.advance(&samples.histogram_ts, start, end);
+            work_limit::spend((floats.lo..floats.hi).len() + (histograms.lo..histograms.hi).len());
             let value = if floats.lo < floats.hi { self.floats.one(points, floats, window) } else { ABSENT };
             if histograms.lo == histograms.hi {
                 out.values[step] = value;
