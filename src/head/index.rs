@@ -7,6 +7,8 @@
 //!
 //! *Not here:* evaluating matchers (`matching`), label lists of series (`arena`).
 
+use std::ops::Range;
+
 use hashbrown::HashTable;
 use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -19,6 +21,22 @@ use crate::model::labels::{LabelIter, push_canonical};
 pub(super) struct InternedName {
     pub(super) text: Box<str>,
     pub(super) pairs: Vec<u32>,
+    /// The first bytes of each pair's value, side by side: a scan of them does not wait for memory.
+    initials: Vec<u64>,
+    /// The series that have the label.
+    pub(super) series: Postings,
+}
+
+impl InternedName {
+    /// The first of `places` in `pairs` whose value may begin with `prefix`.
+    pub(super) fn find_prefix(&self, prefix: &str, places: Range<usize>) -> Option<usize> {
+        let (wanted, mask) = (initials(prefix), !u64::MAX.unbounded_shl(8 * prefix.len().min(8) as u32));
+        self.initials[places.clone()].iter().position(|found| found & mask == wanted).map(|at| places.start + at)
+    }
+}
+
+fn initials(text: &str) -> u64 {
+    text.bytes().take(8).rev().fold(0, |word, byte| word << 8 | u64::from(byte))
 }
 
 /// A label value under its name.
@@ -139,7 +157,9 @@ impl InvertedIndex {
             } else if !self.is_pair(list[len], name, value) {
                 list[len] = self.intern(name, value);
             }
-            self.bytes += self.pairs[list[len] as usize].postings.push(id);
+            let pair = &mut self.pairs[list[len] as usize];
+            self.bytes += pair.postings.push(id);
+            self.names[pair.name as usize].series.push(id);
             len += 1;
         }
         list.truncate(len);
@@ -172,9 +192,11 @@ impl InvertedIndex {
                 self.pairs.len() as u32 - 1
             }
         };
-        let list = &mut self.names[name as usize].pairs;
-        grow_by_an_eighth(list);
-        list.push(id);
+        let lists = &mut self.names[name as usize];
+        grow_by_an_eighth(&mut lists.pairs);
+        lists.pairs.push(id);
+        grow_by_an_eighth(&mut lists.initials);
+        lists.initials.push(initials(value));
         let pairs = &self.pairs;
         let hash_of = |id: &u32| pair_hash(pairs[*id as usize].name, &pairs[*id as usize].value);
         self.by_pair.insert_unique(pair_hash(name, value), id, hash_of);
@@ -183,7 +205,12 @@ impl InvertedIndex {
 
     fn add_name(&mut self, name: &str) -> u32 {
         let id = self.names.len() as u32;
-        self.names.push(InternedName { text: Box::from(name), pairs: Vec::new() });
+        self.names.push(InternedName {
+            text: Box::from(name),
+            pairs: Vec::new(),
+            initials: Vec::new(),
+            series: Postings::default(),
+        });
         self.bytes += text_bytes(name.len());
         let names = &self.names;
         self.by_name.insert_unique(name_hash(name), id, |id| name_hash(&names[*id as usize].text));
@@ -194,6 +221,9 @@ impl InvertedIndex {
     pub(super) fn remove_series(&mut self, removed: &RoaringBitmap, pairs: &RoaringBitmap) {
         self.bytes -= 2 * self.all.intersection_len(removed) as usize;
         self.all -= removed;
+        for name in &mut self.names {
+            name.series.remove_all(removed);
+        }
         for id in pairs {
             let pair = &mut self.pairs[id as usize];
             self.bytes -= pair.postings.remove_all(removed);
@@ -210,6 +240,7 @@ impl InvertedIndex {
             entry.remove();
         }
         self.bytes -= text_bytes(value.len());
+        self.names[name as usize].initials.swap_remove(at as usize);
         let list = &mut self.names[name as usize].pairs;
         list.swap_remove(at as usize);
         if let Some(moved) = list.get(at as usize) {
@@ -229,7 +260,11 @@ impl InvertedIndex {
         self.bytes
             + self.pairs.capacity() * size_of::<InternedPair>()
             + self.free.capacity() * 4
-            + self.names.iter().map(|n| size_of::<InternedName>() + n.pairs.capacity() * 4).sum::<usize>()
+            + self
+                .names
+                .iter()
+                .map(|n| size_of::<InternedName>() + n.pairs.capacity() * 12 + n.series.bitmap_bytes())
+                .sum::<usize>()
             + table(&self.by_name)
             + table(&self.by_pair)
     }
@@ -239,5 +274,25 @@ impl InvertedIndex {
 fn grow_by_an_eighth<T>(list: &mut Vec<T>) {
     if list.len() == list.capacity() {
         list.reserve_exact((list.len() / 8).max(4));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_finds_its_values_after_others_were_removed() {
+        let mut index = InvertedIndex::default();
+        let ids = ["gone", "db-1", "d", "web-frontend-1", "é-1", "db-2"].map(|value| index.intern("pod", value));
+        index.remove_pair(ids[0]);
+        let name = index.name("pod").unwrap();
+        for (prefix, expected) in [("db-", "db-2 db-1"), ("web-frontend", "web-frontend-1"), ("é", "é-1"), ("gone", "")]
+        {
+            let places =
+                std::iter::successors(name.find_prefix(prefix, 0..5), |at| name.find_prefix(prefix, at + 1..5));
+            assert_eq!(Vec::from_iter(places.map(|at| &*index.pair(name.pairs[at]).value)).join(" "), expected);
+        }
+        assert_eq!(name.find_prefix("", 3..5), Some(3));
     }
 }

@@ -3,14 +3,13 @@
 //! *Terms:* a *probe* tests whether one series of a label pair has samples in the range.
 //!
 //! *Flow:* the index has the answer, and a few probes confirm most of it for a part of the head's time. Only the series
-//! of the remaining pairs are visited. The matching series are visited instead if they are few, or for their names.
+//! of the remaining pairs are visited. The matching series are visited instead if they are few.
 //!
 //! *Invariants:* series that writers create during a look-up are ignored, so it ends.
 //!
 //! *Not here:* removing duplicates and sorting (`query::lookup_results`).
 
 use std::cell::RefCell;
-use std::sync::Arc;
 
 use hashbrown::HashSet;
 use roaring::RoaringBitmap;
@@ -19,7 +18,7 @@ use super::core::Head;
 use super::index::InternedName;
 use super::matching::infallible;
 use super::postings::Postings;
-use super::reader::{HeadReader, ITEMS_PER_SLICE, LayoutChanged, SERIES_WORK};
+use super::reader::{HeadReader, ITEMS_PER_SLICE, SERIES_WORK};
 use crate::model::{Matcher, TimeRange};
 
 /// A name is probed with this many of its pairs.
@@ -48,12 +47,18 @@ impl HeadReader<'_> {
             return self.all_names(range, is_known);
         }
         let ids = self.matching_in(matchers, range);
-        loop {
-            // Retry if a flush or a delete renumbered the label pairs during the read.
-            if let Ok(names) = self.names_of(&ids) {
-                return names;
-            }
-        }
+        let scan = self.scan_index(<(usize, Vec<String>)>::default, |tenant, (next, found)| {
+            let slice = tenant.index.names_from(*next, ITEMS_PER_SLICE);
+            *next += slice.len();
+            found.extend(
+                slice
+                    .iter()
+                    .filter(|name| !is_known(&name.text) && name.series.intersects(&ids))
+                    .map(|name| name.text.to_string()),
+            );
+            Ok(slice.len() == ITEMS_PER_SLICE)
+        });
+        infallible(scan).1
     }
 
     fn all_names(&mut self, range: TimeRange, is_known: IsKnown<'_>) -> Vec<String> {
@@ -63,7 +68,7 @@ impl HeadReader<'_> {
         let scan = self.scan_head(NameScan::default, |head, tenant, (next, confirmed, others)| {
             let slice = tenant.index.names_from(*next, ITEMS_PER_SLICE);
             *next += slice.len();
-            for InternedName { text, pairs } in
+            for InternedName { text, pairs, .. } in
                 slice.iter().filter(|name| !name.pairs.is_empty() && !is_known(&name.text))
             {
                 let mut spread = pairs.iter().rev().step_by(pairs.len().div_ceil(PROBED_PAIRS));
@@ -76,26 +81,6 @@ impl HeadReader<'_> {
         // The first value ends the search.
         names.extend(others.into_iter().filter(|name| self.all_values(name, probe, &|_| false, |_| Err(())).is_err()));
         names
-    }
-
-    /// Label names of the given series.
-    fn names_of(&mut self, ids: &RoaringBitmap) -> Result<Vec<String>, LayoutChanged> {
-        let layout_token = Arc::clone(&self.head().layout_token);
-        let (mut is_found, mut names) = (Vec::new(), Vec::new());
-        self.for_each_series(ids, |head, tenant, series| {
-            if !Arc::ptr_eq(&layout_token, &head.layout_token) {
-                return Err(LayoutChanged);
-            }
-            for pair in head.labels.get(series.labels_at, series.label_count) {
-                let name = tenant.index.pair(*pair).name;
-                is_found.resize(is_found.len().max(name as usize + 1), false);
-                if !std::mem::replace(&mut is_found[name as usize], true) {
-                    names.push(tenant.index.name_text(name).to_owned());
-                }
-            }
-            Ok(SERIES_WORK)
-        })?;
-        Ok(names)
     }
 
     /// Calls `visit` with the values of one label of the matching series in the range, unsorted.

@@ -22,6 +22,9 @@ use crate::model::{METRIC_NAME, MatchOp, Matcher};
 /// per value.
 const SCAN_VALUES_FACTOR: u64 = 2;
 
+/// So many values with another prefix are skipped in the time that testing one takes.
+const SKIPS_PER_TEST: usize = 16;
+
 /// Maximum number of literal values that a read looks up before it yields to writers.
 const LITERALS_PER_SLICE: usize = 256;
 
@@ -136,7 +139,8 @@ impl HeadReader<'_> {
             }
             return;
         };
-        if ids.len() < SCAN_VALUES_FACTOR * name.pairs.len() as u64 {
+        let tested = name.pairs.len() / if m.prefix().is_empty() { 1 } else { SKIPS_PER_TEST };
+        if ids.len() < SCAN_VALUES_FACTOR * tested as u64 {
             *ids = self.filter_by_series_scan(m, ids);
         } else if matches_absent {
             *ids -= self.find_by_value_scan(m, false);
@@ -163,6 +167,7 @@ impl HeadReader<'_> {
         // The index of the next value, the number of values when the scan began, and the series found. Values added
         // later belong only to new series, which are not candidates.
         type ValueScan = (usize, usize, RoaringBitmap);
+        let prefix = if should_match { m.prefix() } else { "" };
         let (.., found) = infallible(self.scan_index(ValueScan::default, |tenant, (next, end, found)| {
             let Some(name) = tenant.index.name(&m.name) else { return Ok(false) };
             if *next == 0 {
@@ -170,11 +175,10 @@ impl HeadReader<'_> {
             }
             let mut work = 0;
             while work < SLICE_WORK {
-                let Some(pair) = name.pairs[..*end].get(*next).map(|id| tenant.index.pair(*id)) else {
-                    return Ok(false);
-                };
-                *next += 1;
-                work += VALUE_WORK + pair.value.len();
+                let Some(at) = name.find_prefix(prefix, *next..*end) else { return Ok(false) };
+                let pair = tenant.index.pair(name.pairs[at]);
+                work += at - *next + VALUE_WORK + pair.value.len();
+                *next = at + 1;
                 if m.matches(&pair.value) == should_match {
                     pair.postings.add_to(found);
                 }

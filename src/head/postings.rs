@@ -79,6 +79,14 @@ impl Postings {
         }
     }
 
+    /// Heap bytes. Unlike the estimate of [`Postings::push`], this allows for dense sets.
+    pub(super) fn bitmap_bytes(&self) -> usize {
+        match self {
+            Self::Inline { .. } => 0,
+            Self::Bitmap(bitmap) => BITMAP_BYTES + bitmap.serialized_size(),
+        }
+    }
+
     pub(super) fn len(&self) -> u64 {
         match self {
             Self::Inline { len, .. } => u64::from(*len),
@@ -175,7 +183,8 @@ impl Postings {
     pub(super) fn intersects(&self, set: &RoaringBitmap) -> bool {
         match self {
             Self::Inline { .. } => self.inline().iter().any(|id| set.contains(*id)),
-            Self::Bitmap(bitmap) => !bitmap.is_disjoint(set),
+            // Series of one kind mostly arrive together, and arrays are compared id by id.
+            Self::Bitmap(bitmap) => bitmap.min() <= set.max() && set.min() <= bitmap.max() && !bitmap.is_disjoint(set),
         }
     }
 }

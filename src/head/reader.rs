@@ -19,6 +19,7 @@ use smallvec::SmallVec;
 
 use super::core::{Head, HeadTenant};
 use super::series::MemSeries;
+use crate::model::work_limit;
 use crate::model::{SampleSelection, TenantId};
 
 /// Work budget of a slice. The unit is one byte scanned by a slow regular expression: up to 0.4 µs.
@@ -60,9 +61,6 @@ pub struct HeadReader<'a> {
     tenant: &'a TenantId,
 }
 
-/// The error of a read during which label names or values moved to other positions in the index.
-pub(super) struct LayoutChanged;
-
 /// Identifies a head. Wherever two tokens are equal, equal series ids stand for equal labels.
 #[derive(Debug, Clone)]
 pub(crate) struct HeadToken(Arc<()>);
@@ -95,6 +93,7 @@ impl<'a> HeadReader<'a> {
 
     /// Yields to a waiting writer. Nearly free when there is none.
     pub fn pause(&mut self) {
+        work_limit::spend(SLICE_WORK);
         self.shared.pause();
     }
 

@@ -111,7 +111,9 @@ impl Pattern {
             Some(shape) => shape,
             None => {
                 let anchored = Hir::concat(vec![Hir::look(Look::Start), hir, Hir::look(Look::End)]);
-                PatternShape::Other(Box::new(compile(&anchored, pattern)?))
+                // These find matches within a text, or their groups, and take long to build.
+                let config = meta::Config::new().auto_prefilter(false).onepass(false).dfa(false);
+                PatternShape::Other(Box::new(compile_with(config, &anchored, pattern)?))
             }
         };
         Ok(Self { shape, prefix })
@@ -230,7 +232,11 @@ impl Search {
 }
 
 fn compile(hir: &Hir, pattern: &str) -> Result<meta::Regex, SyntaxError> {
-    let config = meta::Config::new().nfa_size_limit(Some(SIZE_LIMIT)).hybrid_cache_capacity(CACHE_BYTES);
+    compile_with(meta::Config::new(), hir, pattern)
+}
+
+fn compile_with(config: meta::Config, hir: &Hir, pattern: &str) -> Result<meta::Regex, SyntaxError> {
+    let config = config.nfa_size_limit(Some(SIZE_LIMIT)).hybrid_cache_capacity(CACHE_BYTES);
     let mut builder = meta::Builder::new();
     builder.configure(config).syntax(syntax::Config::new().utf8(true));
     builder.build_from_hir(hir).map_err(|_| SyntaxError::new("expression too large", pattern))
