@@ -31,14 +31,12 @@ use crate::store::catalog::{Block, TableSnapshot};
 
 /// One selector of a look-up.
 #[derive(Clone, Copy)]
-pub(super) struct BlockSearch<'a> {
-    pub kind: HeadPartKind<'a>,
-    pub matchers: &'a [Matcher],
-    pub range: TimeRange,
-    pub budget: &'a QueryBudget,
+struct BlockSearch<'a> {
+    kind: HeadPartKind<'a>,
+    matchers: &'a [Matcher],
+    range: TimeRange,
+    budget: &'a QueryBudget,
 }
-
-type AddWithSpans<'a, T> = &'a (dyn Fn(T, &[TimeRange]) -> block::Result<()> + Sync);
 
 type AddItem<'a, T> = &'a (dyn Fn(T) -> block::Result<()> + Sync);
 
@@ -59,15 +57,7 @@ impl<T: LookupItem> HeadItems<'_, '_, T> {
 type Present<T> = fn(&Branch, T) -> T;
 
 /// An item that blocks can list.
-pub(super) trait FromBlock: LookupItem + Clone + Send + Sync + 'static {
-    /// Like `search`, at any time, with the spans of the series. If the block lies in `whole`, that may stand in for them.
-    fn list<'a>(
-        block: OpenBlock,
-        search: BlockSearch<'a>,
-        whole: Option<TimeRange>,
-        add: AddWithSpans<'a, Self>,
-    ) -> BoxFuture<'a, block::Result<()>>;
-
+trait FromBlock: LookupItem + Send + Sync + 'static {
     fn search<'a>(
         block: OpenBlock,
         search: BlockSearch<'a>,
@@ -76,16 +66,6 @@ pub(super) trait FromBlock: LookupItem + Clone + Send + Sync + 'static {
 }
 
 impl FromBlock for Labels {
-    fn list<'a>(
-        block: OpenBlock,
-        search: BlockSearch<'a>,
-        _: Option<TimeRange>,
-        add: AddWithSpans<'a, Self>,
-    ) -> BoxFuture<'a, block::Result<()>> {
-        let mut add = move |series: SeriesRow| add(series.labels, &[series.span]);
-        async move { block.for_each_series(search.matchers, TimeRange::all(), &mut add).await }.boxed()
-    }
-
     fn search<'a>(
         block: OpenBlock,
         search: BlockSearch<'a>,
@@ -110,17 +90,6 @@ impl<'a> BlockSearch<'a> {
 }
 
 impl FromBlock for String {
-    fn list<'a>(
-        block: OpenBlock,
-        search: BlockSearch<'a>,
-        whole: Option<TimeRange>,
-        add: AddWithSpans<'a, Self>,
-    ) -> BoxFuture<'a, block::Result<()>> {
-        let (admit, selector) = (search.admission(), (search.matchers, TimeRange::all()));
-        let add = move |text: &str, spans: &[TimeRange]| add(text.to_owned(), spans);
-        async move { block.label_spans(search.label(), selector, whole, &admit, &add).await }.boxed()
-    }
-
     fn search<'a>(
         block: OpenBlock,
         search: BlockSearch<'a>,
@@ -279,10 +248,7 @@ impl Querier {
             heads.into_iter().try_for_each(|head| head.found)?;
             let (blocks, search) =
                 (self.blocks_with_series(tenant, blocks, budget), BlockSearch { kind, matchers, range, budget });
-            if let Some(list) = Box::pin(self.blocks.cached_list::<T>(&blocks, search)).await {
-                found.lock().extend(list.within(range).map(|item| present(&branch, item.clone())))?;
-                continue;
-            }
+
             let add = |item: T| found.lock().extend([present(&branch, item)]).map_err(Refused);
             self.blocks.read_each(&blocks, |block| T::search(block, search, &add)).await?;
         }

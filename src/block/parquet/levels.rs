@@ -1,6 +1,6 @@
 //! Decodes the repetition and definition levels of a Parquet list page into rows.
 //!
-//! *Invariants:* a row is a null list or a non-empty list. The only allocation is one range per run of null elements,
+//! *Invariants:* a row is a null list or a non-empty list. A cursor allocates only one range per run of null elements,
 //! so the page size bounds memory use.
 //!
 //! *Not here:* the values (`delta`, `pages`).
@@ -9,7 +9,7 @@
 
 use std::ops::Range;
 
-use crate::codec::read_varint;
+use crate::codec::{read_varint, take_varint};
 
 /// The definition levels of a null list, a null element and a value; `None` where the column's type rules that case
 /// out. Empty lists have no level here, because they are never written.
@@ -186,9 +186,38 @@ impl<'a> ListRows<'a> {
 }
 
 /// Splits off a field with a four-byte length prefix; returns the field and the remainder.
-fn length_prefixed(bytes: &[u8]) -> Result<(&[u8], &[u8]), String> {
+pub(super) fn length_prefixed(bytes: &[u8]) -> Result<(&[u8], &[u8]), String> {
     let (len, rest) = bytes.split_first_chunk().ok_or("truncated levels")?;
     rest.split_at_checked(u32::from_le_bytes(*len) as usize).ok_or_else(|| "truncated levels".into())
+}
+
+/// Appends `count` numbers of `width` bits, which are encoded like levels.
+pub(super) fn append_runs(mut bytes: &[u8], width: u32, count: usize, out: &mut Vec<u32>) -> Result<(), String> {
+    let mask = 1u64.checked_shl(width).filter(|_| width <= u32::BITS).ok_or("invalid bit width")? - 1;
+    let (width, end) = (width as usize, out.len() + count);
+    // The rest grows as the runs prove the count.
+    out.reserve(count.min(1 << 16));
+    while out.len() < end {
+        let header = take_varint(&mut bytes).ok().filter(|header| header >> 35 == 0).ok_or("broken run header")?;
+        let (len, is_packed, left) = ((header >> 1) as usize, header & 1 == 1, end - out.len());
+        let rest = bytes.get(if is_packed { len * width } else { width.div_ceil(8) }..).ok_or("truncated run")?;
+        let at_bit = |bit: usize| (word_of(&bytes[bit / 8..]) >> (bit % 8) & mask) as u32;
+        match is_packed {
+            true => out.extend((0..left.min(8 * len)).map(|i| at_bit(i * width))),
+            false => out.resize(out.len() + left.min(len), at_bit(0)),
+        }
+        bytes = rest;
+    }
+    Ok(())
+}
+
+/// Up to eight bytes as a little-endian number.
+#[inline]
+fn word_of(bytes: &[u8]) -> u64 {
+    match bytes.first_chunk() {
+        Some(word) => u64::from_le_bytes(*word),
+        None => bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte)),
+    }
 }
 
 #[cfg(test)]

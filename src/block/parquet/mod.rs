@@ -4,9 +4,11 @@
 //!
 //! *Not here:* what the columns mean (`block::schema`), checksums (`block::integrity`).
 
+pub(super) mod columns;
 mod delta;
 mod levels;
 pub(super) mod outline;
+mod page_buffer;
 pub(super) mod pages;
 pub(super) mod size_checks;
 pub(super) mod sparse;

@@ -3,46 +3,22 @@
 //! *Invariants:* only version 1 data pages with RLE levels are accepted, either uncompressed or in zstd. Memory use is
 //! one uncompressed page, regardless of the counts that the page declares.
 //!
-//! *Not here:* row selection (`select`); all other columns, which the `parquet` crate decodes (`fetch`).
+//! *Not here:* row selection (`select`); the columns of the index (`columns`).
 //!
 //! Decoding rows dominates queries over blocks. Building Arrow lists with the `parquet` crate is three times slower: it
 //! creates a codec per call, levels and offsets per element, and two copies of each value.
 
-use std::cell::RefCell;
 use std::ops::Range;
 
-use parquet::basic::Compression;
 use parquet::file::metadata::page_index::RowGroupPageIndex;
 use parquet::file::page_index::offset_index::PageLocation;
-use zstd::bulk::Decompressor;
 
 use super::delta::{DeltaReader, SuspendedReader};
 use super::levels::{ListRow, ListRows, ListShape};
-use super::size_checks::{MAX_PAGE_BYTES, MAX_VALUES};
+use super::page_buffer::{DELTA_BINARY_PACKED, MAX_RETAINED_BYTES, PLAIN, RLE, is_compressed, with_page};
 use super::sparse::SparseFile;
-use super::thrift::PageHeader;
 use crate::block::read::fetch::OpenFile;
 use crate::model::decimal::Decimal;
-
-/// Encoding ids from the Parquet specification.
-const PLAIN: u64 = 0;
-const RLE: u64 = 3;
-const DELTA_BINARY_PACKED: u64 = 5;
-
-/// Maximum size of the page buffer that a thread retains for reuse.
-const MAX_RETAINED_BYTES: usize = 4 << 20;
-
-/// Reusable per-thread state for decompressing pages.
-#[derive(Default)]
-struct PageScratch {
-    page: Vec<u8>,
-    zstd: Option<Decompressor<'static>>,
-}
-
-thread_local! {
-    // Creating a decompressor costs as much as decompressing a small page.
-    static SCRATCH: RefCell<PageScratch> = RefCell::default();
-}
 
 /// The list columns that this module decodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -236,11 +212,7 @@ impl ListColumn {
         let chunk = row_group.column(at);
         let index = footer.page_index_for_row_group(0);
         index.offset_index(at).ok_or_else(|| format!("no offset index of column {name}"))?;
-        let compressed = match chunk.compression() {
-            Compression::ZSTD(_) => true,
-            Compression::UNCOMPRESSED => false,
-            other => return Err(format!("column {name} is compressed with {other}")),
-        };
+        let compressed = is_compressed(chunk)?;
         let rows = u32::try_from(file.rows(group)).unwrap_or(u32::MAX);
         let uncompressed_bytes = chunk.uncompressed_size().clamp(0, i64::from(u32::MAX)) as usize;
         Ok(Self { name, kind, index, at, rows, compressed, uncompressed_bytes })
@@ -307,19 +279,18 @@ impl ListColumn {
         read: impl FnOnce(&[u8], PageRows<'_>, PageValues<'_>) -> Result<T, String>,
     ) -> Result<T, String> {
         let (location, unread) = self.page_of(row)?;
-        let result = SCRATCH.with_borrow_mut(|scratch| {
-            let header = scratch.load(bytes, location, self.compressed)?;
+        let start = location.offset as u64;
+        let extent = start..start.saturating_add(location.compressed_page_size.max(0) as u64);
+        let result = with_page(bytes, extent, self.compressed, |header, page| {
             if header.encodings != Some([self.kind.encoding(), RLE, RLE]) {
                 return Err(format!("not a list page (encodings {:?})", header.encodings));
             }
-            let (levels, bytes) = ListRows::new(&scratch.page, header.values as usize, self.kind.shape())?;
+            let (levels, bytes) = ListRows::new(page, header.values as usize, self.kind.shape())?;
             let values = match self.kind {
                 ListKind::Doubles => PageValues::Doubles(bytes),
                 _ => PageValues::Integers(DeltaReader::new(bytes)?),
             };
-            let result = read(&scratch.page, PageRows { levels, unread }, values);
-            scratch.page.shrink_to(MAX_RETAINED_BYTES);
-            result
+            read(page, PageRows { levels, unread }, values)
         });
         result.map_err(|reason| format!("column {}, page at {}: {reason}", self.name, location.offset))
     }
@@ -408,34 +379,5 @@ impl OpenPage {
 
     pub(in crate::block) fn is_exhausted(&self) -> bool {
         self.next == self.rows.len() && self.passed.is_empty()
-    }
-}
-
-impl PageScratch {
-    /// Decompresses a page into `self.page`.
-    fn load(&mut self, bytes: &SparseFile, location: &PageLocation, compressed: bool) -> Result<PageHeader, String> {
-        let start = u64::try_from(location.offset).map_err(|e| e.to_string())?;
-        let len = usize::try_from(location.compressed_page_size).map_err(|e| e.to_string())?;
-        let part = bytes.read(start, len).map_err(|e| e.to_string())?;
-        let header = PageHeader::parse(&part).ok_or("page has a broken header")?;
-        if header.uncompressed > MAX_PAGE_BYTES || header.values > MAX_VALUES {
-            return Err(format!("page is too large: {} values in {} bytes", header.values, header.uncompressed));
-        }
-        let body = part[header.len..].get(..header.compressed as usize).ok_or("page is truncated")?;
-        self.page.clear();
-        if !compressed {
-            self.page.extend_from_slice(body);
-            return Ok(header);
-        }
-        let zstd = match &mut self.zstd {
-            Some(zstd) => zstd,
-            none => none.insert(Decompressor::new().map_err(|e| e.to_string())?),
-        };
-        self.page.reserve(header.uncompressed as usize);
-        let len = zstd.decompress_to_buffer(body, &mut self.page).map_err(|e| e.to_string())?;
-        match len as u64 == header.uncompressed {
-            true => Ok(header),
-            false => Err(format!("page decompressed to {len} bytes, expected {}", header.uncompressed)),
-        }
     }
 }

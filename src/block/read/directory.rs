@@ -10,34 +10,23 @@
 //!
 //! *Not here:* the list columns, which hold the values (`reader`).
 
-use arrow_array::cast::AsArray;
-use arrow_array::types::{Int8Type, Int32Type, Int64Type, TimestampMillisecondType};
-use arrow_array::{Array, ArrayRef, RecordBatch};
-
 use super::pieces::Piece;
+use crate::block::parquet::columns::{Column, ColumnReader, Integers};
+use crate::block::schema::FileKind;
 use crate::model::TimeRange;
 use crate::model::decimal::Decimal;
 
-/// The columns of a samples file that form its directory.
-pub(crate) const SAMPLE_COLUMNS: [&str; 6] = ["series_id", "min_ts", "max_ts", "timeline_id", "scale", "mul"];
-
-/// The columns of a histograms file that form its directory.
-pub(crate) const HISTOGRAM_COLUMNS: [&str; 4] = ["series_id", "min_ts", "max_ts", "timeline_id"];
-
-/// The columns of an hours file that form its directory.
-pub(crate) const HOUR_DIRECTORY_COLUMNS: [&str; 7] =
-    ["series_id", "min_ts", "max_ts", "timeline_id", "scale", "mul", "forms"];
-
 /// The scalar columns of a row group.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct RowDirectory {
     /// Each series id with its row, ascending. The rows do not ascend where they are ordered by stripe.
     series: Vec<(u32, u32)>,
     timeline: Vec<u32>,
-    min_ts: Vec<i64>,
-    max_ts: Vec<i64>,
-    /// Decimal parameters of each row; `None` if the row holds doubles. Empty for histograms.
-    decimal: Vec<Option<Decimal>>,
+    min_ts: Column<Integers>,
+    max_ts: Column<Integers>,
+    /// These two are null where a row holds doubles, and empty for histograms.
+    scale: Column<Integers>,
+    mul: Column<Integers>,
     /// How each row stores its summary fields (`hours::Form`); empty except in an hours file.
     forms: Vec<u32>,
 }
@@ -58,50 +47,46 @@ pub(crate) struct RowHit {
 }
 
 impl RowDirectory {
-    /// Validates and appends the rows of a batch.
-    pub(crate) fn extend(&mut self, batch: &RecordBatch) -> Result<(), String> {
-        let from = self.series.len();
+    /// Decodes and validates the directory of a file of this `kind`.
+    pub(super) fn decode(reader: &ColumnReader<'_>, kind: FileKind) -> Result<Self, String> {
         let ids = |name: &str| {
-            let values = non_null_column(batch, name)?
-                .as_primitive_opt::<Int32Type>()
-                .ok_or_else(|| invalid_column(name))?
-                .values();
-            values.iter().map(|n| u32::try_from(*n).map_err(|_| invalid_column(name))).collect::<Result<Vec<_>, _>>()
+            let column = reader.required::<Integers>(name)?;
+            match u32::try_from(column.values.iter().fold(0, |bits, n| bits | n)) {
+                Ok(_) => Ok(Vec::from_iter(reader.rows.clone().map(|row| column.at(row) as u32))),
+                Err(_) => Err(format!("column {name} has numbers that are negative or too large")),
+            }
         };
-        let times = |name: &str| {
-            let values = non_null_column(batch, name)?.as_primitive_opt::<TimestampMillisecondType>();
-            Ok::<_, String>(values.ok_or_else(|| invalid_column(name))?.values().to_vec())
-        };
-        self.series.extend(ids("series_id")?.into_iter().zip(from as u32..));
-        self.timeline.extend(ids("timeline_id")?);
-        if batch.column_by_name("forms").is_some() {
-            self.forms.extend(ids("forms")?);
-        }
-        self.min_ts.extend(times("min_ts")?);
-        self.max_ts.extend(times("max_ts")?);
-        let ascends = |series: &[(u32, u32)]| series.is_sorted_by(|a, b| a.0 < b.0);
-        if !ascends(&self.series[from.saturating_sub(1)..]) {
+        let mut series = Vec::from_iter(ids("series_id")?.into_iter().zip(0..));
+        // Histograms are never striped.
+        if kind != FileKind::Histograms {
             // Each stripe is sorted already, which the stable sort exploits.
-            self.series.sort();
-            // Histograms, which have no scale, are never striped.
-            if !ascends(&self.series) || batch.column_by_name("scale").is_none() {
-                return Err("series_id repeats or is out of order".into());
+            series.sort_by_key(|(id, _)| *id);
+        }
+        if !series.is_sorted_by(|a, b| a.0 < b.0) {
+            return Err("series_id repeats or is out of order".into());
+        }
+        let directory = Self {
+            series,
+            timeline: ids("timeline_id")?,
+            min_ts: reader.required("min_ts")?,
+            max_ts: reader.required("max_ts")?,
+            scale: reader.optional("scale")?.unwrap_or_default(),
+            mul: reader.optional("mul")?.unwrap_or_default(),
+            forms: if kind == FileKind::Hours { ids("forms")? } else { Vec::new() },
+        };
+        for row in reader.rows.clone().filter(|row| directory.decimal(*row).is_none()) {
+            match (directory.scale.get(row), directory.mul.get(row)) {
+                (None, None) => {}
+                (Some(scale), Some(mul)) => return Err(format!("invalid scale {scale} or mul {mul}")),
+                _ => return Err("only one of scale and mul is null".into()),
             }
         }
-        let Some(scale) = batch.column_by_name("scale") else { return Ok(()) };
-        let scale = scale.as_primitive_opt::<Int8Type>().ok_or_else(|| invalid_column("scale"))?;
-        let mul = column(batch, "mul")?.as_primitive_opt::<Int64Type>().ok_or_else(|| invalid_column("mul"))?;
-        for i in 0..scale.len() {
-            self.decimal.push(match (scale.is_valid(i), mul.is_valid(i)) {
-                (false, false) => None,
-                (true, true) => {
-                    let found = Decimal::from_stored(scale.value(i).into(), mul.value(i));
-                    Some(found.ok_or_else(|| format!("invalid scale {} or mul {}", scale.value(i), mul.value(i)))?)
-                }
-                _ => return Err("only one of scale and mul is null".into()),
-            });
-        }
-        Ok(())
+        Ok(directory)
+    }
+
+    #[inline]
+    fn decimal(&self, row: u32) -> Option<Decimal> {
+        Decimal::from_stored(i8::try_from(self.scale.get(row)?).ok()?.into(), self.mul.get(row)?)
     }
 
     /// Returns the rows that may have a sample in `range`, for the ascending series ids in `wanted`, in that order.
@@ -111,13 +96,18 @@ impl RowDirectory {
         let from = wanted.partition_point(|id| id < first);
         let mut position = 0;
         for (at, id) in wanted.iter().enumerate().skip(from).take_while(|(_, id)| *id <= last) {
-            position += self.series[position..].partition_point(|(series, _)| series < id);
-            let row = self.series[position].1 as usize;
-            let span = TimeRange::new(self.min_ts[row], self.max_ts[row]);
-            if self.series[position].0 == *id && range.overlaps(&span) {
-                let decimal = self.decimal.get(row).copied().flatten();
-                let (timeline, forms) = (self.timeline[row], self.forms.get(row).copied().unwrap_or(0));
-                hits.push(RowHit { row: row as u32, series_index: at, timeline, forms, span, decimal });
+            // Ids are distinct, and mostly consecutive.
+            let furthest = (position + id.saturating_sub(self.series[position].0) as usize).min(self.series.len() - 1);
+            position = match self.series[furthest].0 == *id {
+                true => furthest,
+                false => position + self.series[position..furthest].partition_point(|(series, _)| series < id),
+            };
+            let (found, row) = self.series[position];
+            let span = TimeRange::new(self.min_ts.at(row), self.max_ts.at(row));
+            if found == *id && range.overlaps(&span) {
+                let (timeline, forms) =
+                    (self.timeline[row as usize], self.forms.get(row as usize).copied().unwrap_or(0));
+                hits.push(RowHit { row, series_index: at, timeline, forms, span, decimal: self.decimal(row) });
             }
         }
         hits
@@ -127,19 +117,7 @@ impl RowDirectory {
 impl Piece for RowDirectory {
     fn heap_bytes(&self) -> usize {
         4 * (self.timeline.capacity() + self.forms.capacity())
-            + 8 * (self.series.capacity() + self.min_ts.capacity() + self.max_ts.capacity())
-            + size_of::<Option<Decimal>>() * self.decimal.capacity()
+            + 8 * self.series.capacity()
+            + [&self.min_ts, &self.max_ts, &self.scale, &self.mul].map(Column::heap_bytes).iter().sum::<usize>()
     }
-}
-
-fn column<'a>(batch: &'a RecordBatch, name: &str) -> Result<&'a ArrayRef, String> {
-    batch.column_by_name(name).ok_or_else(|| format!("no column {name}"))
-}
-
-fn non_null_column<'a>(batch: &'a RecordBatch, name: &str) -> Result<&'a ArrayRef, String> {
-    column(batch, name).and_then(|c| if c.null_count() > 0 { Err(invalid_column(name)) } else { Ok(c) })
-}
-
-fn invalid_column(name: &str) -> String {
-    format!("column {name} has the wrong type, nulls or negative numbers")
 }

@@ -23,12 +23,14 @@ use parquet::file::page_index::offset_index::PageLocation;
 use super::footer::{Footer, decoding};
 use super::pieces::{Piece, PieceCache, PieceKey};
 use crate::block::integrity::stored::StoredFile;
+use crate::block::parquet::columns::ColumnReader;
 use crate::block::parquet::outline::GroupOutline;
 use crate::block::parquet::size_checks;
 use crate::block::parquet::sparse::SparseFile;
 use crate::block::schema::FileKind;
 use crate::block::{Error, Result};
 use crate::model::TimeRange;
+use crate::model::work_limit;
 
 /// Rows per record batch.
 const BATCH_ROWS: usize = 1024;
@@ -239,6 +241,18 @@ impl OpenFile {
         self.footer.fetch(wanted).boxed().await
     }
 
+    /// Lets `read` decode index columns of `rows` in a row group. Its errors count as corruption.
+    pub(in crate::block) fn read_columns<T>(
+        &self,
+        bytes: &SparseFile,
+        group: usize,
+        rows: Range<u32>,
+        read: impl FnOnce(&ColumnReader<'_>) -> std::result::Result<T, String>,
+    ) -> Result<T> {
+        work_limit::give_up();
+        decoding(&self.footer.file, || read(&ColumnReader { footer: self.metadata(group)?, bytes, rows }))
+    }
+
     /// Decodes `rows` of `columns` in a row group and passes each batch to `each`, whose errors count as corruption.
     pub(crate) fn decode(
         &self,
@@ -248,6 +262,7 @@ impl OpenFile {
         rows: &RowSet,
         mut each: impl FnMut(&RecordBatch) -> std::result::Result<(), String>,
     ) -> Result<()> {
+        work_limit::give_up();
         let run = || -> std::result::Result<usize, String> {
             let metadata = Arc::clone(self.metadata(group)?);
             size_checks::check_pages(&metadata, bytes, columns, rows.selection(self.rows(group)))?;

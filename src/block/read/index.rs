@@ -1,271 +1,268 @@
-//! A decoded group of a block's series, with interned labels and lookup by matchers.
+//! A decoded group of a block's series, with lookup by matchers.
 //!
-//! *Invariants:* rows are in block order, so each metric is one run of rows; a row's labels are sorted by name.
+//! *Invariants:* the group keeps the columns of the file, so a row costs nearly nothing until it is selected. Its labels
+//! are checked when it is decoded: none is empty, and no name repeats.
 //!
 //! *Not here:* the file (`series`), samples.
 
 use std::ops::Range;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use foldhash::fast::FixedState;
-use hashbrown::HashTable;
-use std::hash::BuildHasher;
+use smallvec::SmallVec;
 
 use super::id_runs::IdRuns;
 use super::pieces::Piece;
-use crate::block::series::SeriesBatch;
+use crate::block::parquet::columns::{Column, ColumnReader, Integers, NULL, Texts, Values};
+use crate::model::labels::{series_hash_seeded, tenant_seed};
+use crate::model::work_limit;
 use crate::model::{Labels, METRIC_NAME, Matcher, TimeRange};
 
-/// A table of interned strings.
-#[derive(Default)]
-struct BlockSymbols {
-    text: String,
-    ends: Vec<u32>,
-    table: HashTable<u32>,
-}
-
-impl BlockSymbols {
-    #[inline(always)]
-    fn get(&self, symbol: u32) -> &str {
-        let i = symbol as usize;
-        let start = if i == 0 { 0 } else { self.ends[i - 1] as usize };
-        &self.text[start..self.ends[i] as usize]
-    }
-
-    fn find(&self, text: &str) -> Option<u32> {
-        self.table.find(hash(text), |s| self.get(*s) == text).copied()
-    }
-
-    /// A right `guess` saves the search.
-    fn intern(&mut self, text: &str, guess: Option<u32>) -> Result<u32, String> {
-        if let Some(found) = guess.filter(|guess| self.get(*guess) == text).or_else(|| self.find(text)) {
-            return Ok(found);
-        }
-        self.text.push_str(text);
-        let end = u32::try_from(self.text.len()).map_err(|_| "more than 4 GiB of label values")?;
-        let symbol = self.ends.len() as u32;
-        self.ends.push(end);
-        let Self { text: all, ends, table } = self;
-        table.insert_unique(hash(text), symbol, |s| {
-            let i = *s as usize;
-            let start = if i == 0 { 0 } else { ends[i - 1] as usize };
-            hash(&all[start..ends[i] as usize])
-        });
-        Ok(symbol)
-    }
-
-    fn heap_bytes(&self) -> usize {
-        self.text.capacity() + 4 * self.ends.capacity() + 5 * self.table.capacity()
-    }
-}
-
-fn hash(text: &str) -> u64 {
-    FixedState::default().hash_one(text)
-}
-
 /// Some series of a block. A *row* is a position in the group.
-#[derive(Default)]
 pub(crate) struct SeriesGroup {
     /// The id of each row, ascending.
     ids: Vec<u32>,
-    symbols: BlockSymbols,
-    /// The `(name, value)` symbols of all rows, concatenated.
-    pairs: Vec<(u32, u32)>,
-    /// End of each row in `pairs`.
-    ends: Vec<u32>,
-    hashes: Vec<u64>,
-    times: Vec<(i64, i64)>,
-    /// For each run of rows with one metric name: the first row, and the name's symbol (`None` for unnamed series).
-    runs: Vec<(u32, Option<u32>)>,
+    /// The labels with a column of their own, the metric among them, sorted by name.
+    promoted: Vec<(Box<str>, Column<Texts>)>,
+    /// The other labels of each row, sorted by name.
+    names: Column<Texts>,
+    values: Column<Texts>,
+    min_ts: Column<Integers>,
+    max_ts: Column<Integers>,
+    hashes: Hashes,
+}
+
+enum Hashes {
+    Stored(Column<Integers>),
+    /// Each is computed with the tenant's seed when it is first needed, and 0 until then.
+    Derived(u64, OnceLock<Box<[AtomicU64]>>),
 }
 
 impl SeriesGroup {
-    /// Validates and appends the rows of a record batch. A missing series hash is computed from `tenant` and labels.
-    pub(crate) fn extend(&mut self, batch: &SeriesBatch<'_>, ids: &[u32], tenant: Option<&str>) -> Result<(), String> {
-        self.ids.extend_from_slice(ids);
-        batch.for_each(tenant, |labels, hash, span| {
-            let from = self.pairs.len();
-            for (name, value) in labels {
-                let above = self.pairs.len().checked_sub(labels.len()).map(|at| self.pairs[at]).unzip();
-                self.pairs.push((self.symbols.intern(name, above.0)?, self.symbols.intern(value, above.1)?));
+    /// Decodes and validates the series `ids`. `columns` are the names of the file's columns.
+    pub(super) fn decode(
+        reader: &ColumnReader<'_>,
+        columns: &[&str],
+        ids: Range<u32>,
+        tenant: Option<&str>,
+    ) -> Result<Self, String> {
+        let stored_ids = reader.required::<Integers>("series_id")?;
+        if !ids.clone().all(|id| stored_ids.at(id - ids.start) == i64::from(id)) {
+            return Err("series_id is not the row number".into());
+        }
+        let mut promoted = vec![(METRIC_NAME.into(), reader.required("metric")?)];
+        for column in columns {
+            if let Some(name) = column.strip_prefix("l_") {
+                promoted.extend(reader.optional(column)?.map(|values| (Box::<str>::from(name), values)));
             }
-            self.check_row(from)?;
-            self.ends.push(u32::try_from(self.pairs.len()).map_err(|_| "more than 2^32 labels")?);
-            self.hashes.push(hash);
-            self.times.push((span.start, span.end));
-            self.extend_runs();
-            Ok(())
-        })
-    }
-
-    fn check_row(&self, from: usize) -> Result<(), String> {
-        let row = &self.pairs[from..];
-        let empty = row.iter().any(|(n, v)| self.symbols.get(*n).is_empty() || self.symbols.get(*v).is_empty());
-        if empty || row.windows(2).any(|w| w[0].0 == w[1].0) {
-            return Err(format!("series {} has an empty or duplicate label", self.ids[self.ends.len()]));
         }
-        Ok(())
-    }
-
-    fn extend_runs(&mut self) {
-        let row = self.ends.len() as u32 - 1;
-        let metric = self.value(row, self.symbols.find(METRIC_NAME));
-        if self.runs.last().is_none_or(|(_, last)| *last != metric) {
-            self.runs.push((row, metric));
+        promoted.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        let hashes = match (reader.has("series_hash"), tenant) {
+            (true, _) => Hashes::Stored(reader.required("series_hash")?),
+            (false, Some(tenant)) => Hashes::Derived(tenant_seed(tenant), OnceLock::new()),
+            (false, None) => return Err("file has neither series_hash nor a tenant name".into()),
+        };
+        let (names, values) = (reader.lists("labels", 0)?, reader.lists("labels", 1)?);
+        let (min_ts, max_ts) = (reader.required("min_ts")?, reader.required("max_ts")?);
+        let group = Self { ids: ids.clone().collect(), promoted, names, values, min_ts, max_ts, hashes };
+        if group.has_valid_labels() {
+            Ok(group)
+        } else {
+            Err(format!("one of the series {ids:?} has an empty or duplicate label"))
         }
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.ends.len()
+    fn has_valid_labels(&self) -> bool {
+        let has_no_empty = |column: &Column<Texts>| !column.values.iter().any(str::is_empty);
+        let mut checked: &[u32] = &[];
+        let names_ascend = |row: u32| {
+            // Neighbours mostly have the same names.
+            let cells = &self.names.cells[self.names.list(row)];
+            cells.len() < 2
+                || std::mem::replace(&mut checked, cells) == cells
+                || cells.is_sorted_by(|a, b| self.names.values.get(*a) < self.names.values.get(*b))
+        };
+        self.promoted.is_sorted_by(|a, b| a.0 < b.0)
+            && self
+                .promoted
+                .iter()
+                .all(|(name, column)| !name.is_empty() && (**name == *METRIC_NAME || has_no_empty(column)))
+            && self.names.has_lists_of(&self.values)
+            && self.names.values.iter().all(|name| !name.is_empty() && self.column_of(name).is_none())
+            && has_no_empty(&self.values)
+            && self.rows().all(names_ascend)
     }
 
-    pub(crate) fn shrink_to_fit(&mut self) {
-        self.symbols.text.shrink_to_fit();
-        self.pairs.shrink_to_fit();
+    /// The group of only these rows, which must ascend.
+    pub(super) fn excerpt(&self, rows: &[u32]) -> Self {
+        let promoted = self.promoted.iter().map(|(name, column)| (name.clone(), column.excerpt(rows)));
+        Self {
+            ids: rows.iter().map(|row| self.id(*row)).collect(),
+            promoted: promoted.filter(|(_, column)| column.values.count() > 0).collect(),
+            names: self.names.excerpt(rows),
+            values: self.values.excerpt(rows),
+            min_ts: self.min_ts.excerpt(rows),
+            max_ts: self.max_ts.excerpt(rows),
+            hashes: match &self.hashes {
+                Hashes::Stored(column) => Hashes::Stored(column.excerpt(rows)),
+                Hashes::Derived(seed, _) => Hashes::Derived(*seed, OnceLock::new()),
+            },
+        }
+    }
+
+    pub(super) fn rows(&self) -> Range<u32> {
+        0..self.ids.len() as u32
     }
 
     pub(crate) fn id(&self, row: u32) -> u32 {
         self.ids[row as usize]
     }
 
-    pub(crate) fn hash(&self, row: u32) -> u64 {
-        self.hashes[row as usize]
+    /// The hash of a series. If that takes its labels, they are left in `labels`, unless they are there already.
+    pub(super) fn hash(&self, row: u32, labels: &mut Option<Labels>) -> u64 {
+        let (seed, known) = match &self.hashes {
+            Hashes::Stored(column) => return column.at(row) as u64,
+            Hashes::Derived(seed, known) => (*seed, known),
+        };
+        let known = &known.get_or_init(|| self.rows().map(|_| AtomicU64::new(0)).collect())[row as usize];
+        if known.load(Ordering::Relaxed) == 0 {
+            let labels = labels.get_or_insert_with(|| self.labels(row));
+            known.store(series_hash_seeded(seed, labels.canonical()), Ordering::Relaxed);
+        }
+        known.load(Ordering::Relaxed)
     }
 
     pub(crate) fn labels(&self, row: u32) -> Labels {
-        // `check_row` has validated the row.
-        Labels::from_sorted(
-            self.row(row).iter().map(|(name, value)| (self.symbols.get(*name), self.symbols.get(*value))),
-        )
+        let mut pairs = SmallVec::<[(&str, &str); 32]>::new();
+        let mut others = self.names.list(row).map(|at| (self.names.text(at), self.values.text(at))).peekable();
+        for (name, column) in &self.promoted {
+            let value = column.text(row as usize);
+            if !value.is_empty() {
+                while let Some(other) = others.next_if(|(other, _)| *other < &**name) {
+                    pairs.push(other);
+                }
+                pairs.push((name, value));
+            }
+        }
+        Labels::from_sorted(pairs.iter().copied().chain(others))
+    }
+
+    /// From the first to the last timestamp of a series.
+    #[inline]
+    pub(crate) fn span(&self, row: u32) -> TimeRange {
+        TimeRange::new(self.min_ts.at(row), self.max_ts.at(row))
     }
 
     /// Returns, in ascending order, the rows among `ids` that match all matchers and may have a sample in `range`.
     pub(super) fn matching(&self, ids: &IdRuns, matchers: &[Matcher], range: TimeRange) -> Vec<u32> {
-        let mut out = Vec::new();
-        self.for_each_match(ids, matchers, |row| {
-            if range.overlaps(&self.span(row)) {
-                out.push(row);
-            }
-        });
-        out
-    }
-
-    /// From the first to the last timestamp of a series.
-    pub(crate) fn span(&self, row: u32) -> TimeRange {
-        let (min_ts, max_ts) = self.times[row as usize];
-        TimeRange::new(min_ts, max_ts)
+        let (Some(first), Some(last)) = (self.ids.first(), self.ids.last()) else { return Vec::new() };
+        let (mut rows, row_of) = (Vec::new(), |edge| self.ids.partition_point(|id| *id < edge) as u32);
+        ids.within(*first..last + 1).for_each(|run| rows.extend(row_of(run.start)..row_of(run.end)));
+        work_limit::spend(rows.len());
+        for matcher in matchers {
+            let label = self.label(&matcher.name);
+            // Each distinct value is tested once. The last result is that of an absent label.
+            let (texts, absent) = (label.texts(), label.texts().count());
+            let mut results: Vec<Option<bool>> = vec![None; absent + 1];
+            rows.retain(|row| {
+                let cell = label.cell(*row);
+                *results[absent.min(cell as usize)].get_or_insert_with(|| matcher.matches(texts.get(cell)))
+            });
+        }
+        rows.retain(|row| range.overlaps(&self.span(*row)));
+        rows
     }
 
     /// Returns the values of `label` in `rows`, or without one their label names, with the spans of their series. A text
-    /// repeats only for spans that do not overlap.
+    /// may repeat.
     pub(crate) fn label_texts(&self, label: Option<&str>, rows: &[u32]) -> Vec<(&str, TimeRange)> {
-        let (label, mut found) = (label.map(|name| self.symbols.find(name)), Vec::<(&str, TimeRange)>::new());
-        // The last position of each symbol in `found`.
-        let mut positions = vec![usize::MAX; self.symbols.ends.len()];
-        for row in rows {
-            for (name, value) in self.row(*row) {
-                let symbol = match label {
-                    None => *name,
-                    Some(label) if label == Some(*name) => *value,
-                    Some(_) => continue,
-                };
-                let (position, span) = (&mut positions[symbol as usize], self.span(*row));
-                if !found.get_mut(*position).is_some_and(|(_, known)| join(known, span)) {
-                    *position = found.len();
-                    found.push((self.symbols.get(symbol), span));
+        let spans = Vec::from_iter(rows.iter().map(|row| (*row, self.span(*row))));
+        if let Some(label) = label.map(|name| self.label(name)) {
+            return spans_by_text(label.texts(), spans.iter().map(|(row, span)| (label.cell(*row), *span)));
+        }
+        let others = spans.iter().flat_map(|(row, span)| self.names.list(*row).map(|at| (self.names.cells[at], *span)));
+        let mut found = spans_by_text(&self.names.values, others);
+        for (name, column) in &self.promoted {
+            let from = found.len();
+            // Only a metric can be empty.
+            let has_empty = **name == *METRIC_NAME && column.values.iter().any(str::is_empty);
+            let has_label = |row: usize| column.cells[row] != NULL && !(has_empty && column.text(row).is_empty());
+            for (_, span) in spans.iter().filter(|(row, _)| has_label(*row as usize)) {
+                if !found[from..].last_mut().is_some_and(|(_, known)| join(known, *span)) {
+                    found.push((name, *span));
                 }
             }
         }
         found
     }
 
-    /// Heap bytes that a row's label set occupies once materialised.
-    pub(crate) fn label_bytes(&self, row: u32) -> usize {
-        let text = |symbol: u32| self.symbols.get(symbol).len() + 2;
-        16 + self.row(row).iter().map(|(name, value)| text(*name) + text(*value)).sum::<usize>()
+    fn column_of(&self, name: &str) -> Option<&Column<Texts>> {
+        self.promoted.iter().find(|(promoted, _)| **promoted == *name).map(|(_, column)| column)
     }
 
-    fn for_each_match(&self, ids: &IdRuns, matchers: &[Matcher], mut each: impl FnMut(u32)) {
-        let (metric_matchers, others): (Vec<&Matcher>, Vec<&Matcher>) =
-            matchers.iter().partition(|m| &*m.name == METRIC_NAME);
-        let mut label_matchers = Vec::with_capacity(others.len());
-        for matcher in others {
-            match self.symbols.find(&matcher.name) {
-                Some(name) => label_matchers.push(MemoMatcher::new(matcher, name, self.symbols.ends.len())),
-                None if matcher.matches_empty() => {}
-                None => return,
-            }
-        }
-        for (i, (start, metric)) in self.runs.iter().enumerate() {
-            let metric = metric.map_or("", |m| self.symbols.get(m));
-            if !metric_matchers.iter().all(|m| m.matches(metric)) {
-                continue;
-            }
-            let end = self.runs.get(i + 1).map_or(self.len() as u32, |(next, _)| *next);
-            for run in ids.within(self.id(*start)..self.id(end - 1) + 1) {
-                let [from, to] = [run.start, run.end].map(|edge| self.ids.partition_point(|id| *id < edge) as u32);
-                for row in from..to {
-                    if label_matchers.iter_mut().all(|t| t.is_match(self.value(row, Some(t.name)), &self.symbols)) {
-                        each(row);
-                    }
-                }
-            }
+    fn label<'a, 'n>(&'a self, name: &'n str) -> LabelColumn<'a, 'n> {
+        self.column_of(name).map_or(LabelColumn::InMap(self, name), LabelColumn::Promoted)
+    }
+}
+
+/// Where the values of one label are.
+enum LabelColumn<'a, 'n> {
+    Promoted(&'a Column<Texts>),
+    InMap(&'a SeriesGroup, &'n str),
+}
+
+impl<'a> LabelColumn<'a, '_> {
+    fn texts(&self) -> &'a Texts {
+        match self {
+            Self::Promoted(column) => &column.values,
+            Self::InMap(group, _) => &group.values.values,
         }
     }
 
-    fn row_range(&self, row: u32) -> Range<usize> {
-        let i = row as usize;
-        let start = if i == 0 { 0 } else { self.ends[i - 1] as usize };
-        start..self.ends[i] as usize
+    #[inline]
+    fn cell(&self, row: u32) -> u32 {
+        match self {
+            Self::Promoted(column) => column.cells[row as usize],
+            Self::InMap(SeriesGroup { names, values, .. }, name) => {
+                names.list(row).find(|at| names.text(*at) == *name).map_or(NULL, |at| values.cells[at])
+            }
+        }
     }
+}
 
-    fn row(&self, row: u32) -> &[(u32, u32)] {
-        &self.pairs[self.row_range(row)]
-    }
-
-    fn value(&self, row: u32, name: Option<u32>) -> Option<u32> {
-        self.row(row).iter().find(|(n, _)| Some(*n) == name).map(|(_, v)| *v)
-    }
+/// Joins the spans of each cell where they overlap. Leaves out nulls and the empty text.
+fn spans_by_text(texts: &Texts, spans: impl Iterator<Item = (u32, TimeRange)>) -> Vec<(&str, TimeRange)> {
+    let (mut found, mut positions) = (Vec::<(&str, TimeRange)>::new(), vec![usize::MAX; texts.count()]);
+    spans.for_each(|(cell, span)| {
+        if let Some(position) = positions.get_mut(cell as usize)
+            && !found.get_mut(*position).is_some_and(|(_, known)| join(known, span))
+        {
+            *position = found.len();
+            found.push((texts.get(cell), span));
+        }
+    });
+    found.retain(|(text, _)| !text.is_empty());
+    found
 }
 
 impl Piece for SeriesGroup {
     fn heap_bytes(&self) -> usize {
-        self.symbols.heap_bytes()
-            + 8 * (self.pairs.capacity() + self.hashes.capacity())
-            + 4 * (self.ends.capacity() + self.ids.capacity())
-            + 16 * self.times.capacity()
-            + 12 * self.runs.capacity()
+        let promoted: usize = self.promoted.iter().map(|(name, column)| name.len() + column.heap_bytes()).sum();
+        let hashes = match &self.hashes {
+            Hashes::Stored(column) => column.heap_bytes(),
+            Hashes::Derived(..) => self.ids.len() * size_of::<u64>(),
+        };
+        let labels = size_of_val(&self.promoted[..]) + promoted + self.names.heap_bytes() + self.values.heap_bytes();
+        labels + hashes + size_of_val(&self.ids[..]) + self.min_ts.heap_bytes() + self.max_ts.heap_bytes()
     }
 }
 
 /// Extends `known` by `span` if they overlap, and returns whether they do.
+#[inline]
 pub(super) fn join(known: &mut TimeRange, span: TimeRange) -> bool {
     let overlaps = known.overlaps(&span);
     if overlaps {
         *known = TimeRange::new(known.start.min(span.start), known.end.max(span.end));
     }
     overlaps
-}
-
-/// A matcher that evaluates each distinct label value only once.
-struct MemoMatcher<'a> {
-    matcher: &'a Matcher,
-    name: u32,
-    matches_absent: bool,
-    /// Result per symbol: 0 = not evaluated, 1 = no match, 2 = match.
-    results: Vec<u8>,
-}
-
-impl<'a> MemoMatcher<'a> {
-    fn new(matcher: &'a Matcher, name: u32, symbols: usize) -> Self {
-        Self { matcher, name, matches_absent: matcher.matches_empty(), results: vec![0; symbols] }
-    }
-
-    fn is_match(&mut self, value: Option<u32>, symbols: &BlockSymbols) -> bool {
-        let Some(value) = value else { return self.matches_absent };
-        let result = &mut self.results[value as usize];
-        if *result == 0 {
-            *result = 1 + u8::from(self.matcher.matches(symbols.get(value)));
-        }
-        *result == 2
-    }
 }

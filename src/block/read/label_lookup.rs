@@ -28,9 +28,6 @@ const TEXT_BYTES: usize = 112;
 
 type TextVisitor<'a> = dyn Fn(&str) -> Result<()> + Sync + 'a;
 
-/// Receives a text with the spans of series that have it.
-type SpanVisitor<'a> = dyn Fn(&str, &[TimeRange]) -> Result<()> + Sync + 'a;
-
 impl OpenBlock {
     /// Calls `each` at least once with every value of `label`, or without one every label name, of the matching series
     /// that may have a visible sample in `range`. `admit` receives memory that is held until this returns.
@@ -41,21 +38,6 @@ impl OpenBlock {
         admit: &AllocationCheck<'_>,
         each: &TextVisitor<'_>,
     ) -> Result<()> {
-        let in_range =
-            |text: &str, spans: &[TimeRange]| if spans.iter().any(|s| range.overlaps(s)) { each(text) } else { Ok(()) };
-        self.label_spans(label, (matchers, range), Some(range), admit, &in_range).await
-    }
-
-    /// Like [`OpenBlock::label_texts`], with spans, and possibly with texts from outside `range`. If the block lies in
-    /// `whole`, that may stand in for the spans.
-    pub(crate) async fn label_spans(
-        &self,
-        label: Option<&str>,
-        (matchers, range): (&[Matcher], TimeRange),
-        whole: Option<TimeRange>,
-        admit: &AllocationCheck<'_>,
-        each: &SpanVisitor<'_>,
-    ) -> Result<()> {
         let Some(file) = &self.series else { return Ok(()) };
         let key = || file.key(usize::from(label.is_some())).with_text(label.unwrap_or("")).with_matchers(matchers);
         let mut is_cacheable = self.tombstones.is_empty();
@@ -65,14 +47,13 @@ impl OpenBlock {
                 return Ok(());
             }
             let selects_all = self.tombstones.is_empty() && matchers.iter().all(Matcher::matches_everything);
-            if let Some(whole) = whole.filter(|whole| selects_all && file.lies_in(*whole)) {
-                let each = |text: &str| each(text, &[whole]);
+            if selects_all && file.lies_in(range) {
                 let Some(label) = label else { return postings.names().try_for_each(each) };
-                return postings.values(label, &each).await;
+                return postings.values(label, each).await;
             }
         }
         if let Some(texts) = file.cache().get::<LabelTexts>(key()).filter(|_| is_cacheable) {
-            return texts.pass(each);
+            return texts.pass(range, each);
         }
         let (ids, mut texts) = (self.candidates(matchers).await?, LabelTexts::default());
         let mut admitted_bytes = FREE_BYTES;
@@ -84,12 +65,12 @@ impl OpenBlock {
             admitted_bytes = admitted_bytes.max(texts.bytes);
             if texts.bytes > MAX_HELD_BYTES {
                 is_cacheable = false;
-                std::mem::take(&mut texts).pass(each)?;
+                std::mem::take(&mut texts).pass(range, each)?;
             }
             Ok(())
         };
         self.visit(&ids, &mut add).await?;
-        texts.pass(each)?;
+        texts.pass(range, each)?;
         // A cancelled regex matcher returns unreliable matches.
         if is_cacheable && !matchers.iter().any(Matcher::is_cancelled) {
             file.cache().insert(key(), texts);
@@ -118,8 +99,9 @@ impl LabelTexts {
         }
     }
 
-    fn pass(&self, each: &SpanVisitor<'_>) -> Result<()> {
-        self.spans.iter().try_for_each(|(text, spans)| each(text, spans))
+    fn pass(&self, range: TimeRange, each: &TextVisitor<'_>) -> Result<()> {
+        let mut in_range = self.spans.iter().filter(|(_, spans)| spans.iter().any(|span| range.overlaps(span)));
+        in_range.try_for_each(|(text, _)| each(text))
     }
 }
 

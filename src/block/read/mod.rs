@@ -19,6 +19,7 @@ pub(super) mod packed;
 pub(super) mod packed_hours;
 pub(super) mod pieces;
 mod postings;
+mod preload;
 pub(super) mod reader;
 mod row_group;
 mod rows_file;

@@ -25,6 +25,7 @@ use super::timeline_view::PackedTimelines;
 use crate::block::Result;
 use crate::block::parquet::sparse::SparseFile;
 use crate::block::schema::FileKind;
+use crate::model::work_limit;
 use crate::model::{Columns, Labels, TimeRange, TimeRanges};
 
 /// Minimum number of series per batch: setting up a decoder takes longer than decoding a small page.
@@ -207,6 +208,7 @@ impl PackedSelection {
         if batch.left == 0 {
             self.open.lock().remove(&batch_index);
         }
+        work_limit::spend(samples.len());
         samples.move_to(out);
         samples.clear();
         let mut spare = self.spare.lock();

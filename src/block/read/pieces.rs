@@ -6,8 +6,9 @@
 //! *Not here:* fetched bytes (`store::cache`).
 
 use std::any::{Any, TypeId};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use foyer::{Cache, CacheBuilder};
 use object_store::path::Path;
@@ -83,6 +84,8 @@ impl PieceKey {
 struct Weighed {
     piece: Arc<dyn Any + Send + Sync>,
     bytes: usize,
+    /// Since the last [`PieceCache::release_unused`].
+    is_used: AtomicBool,
 }
 
 /// Evicts the least recently used pieces. Clones share them.
@@ -118,6 +121,7 @@ impl PieceCache {
 
     pub(crate) fn get<T: Piece>(&self, key: PieceKey) -> Option<Arc<T>> {
         let entry = self.pieces.get(&(TypeId::of::<T>(), key))?;
+        entry.value().is_used.store(true, Ordering::Relaxed);
         Arc::clone(&entry.value().piece).downcast().ok()
     }
 
@@ -126,17 +130,31 @@ impl PieceCache {
         let bytes = ENTRY_BYTES + key.detail.capacity() + size_of::<T>() + piece.heap_bytes();
         let piece = Arc::new(piece);
         if bytes <= self.max_piece_bytes {
-            self.pieces.insert((TypeId::of::<T>(), key), Weighed { piece: Arc::<T>::clone(&piece), bytes });
+            self.pieces.insert(
+                (TypeId::of::<T>(), key),
+                Weighed { piece: Arc::<T>::clone(&piece), bytes, is_used: AtomicBool::new(true) },
+            );
         }
         piece
+    }
+
+    /// Drops the pieces that were not used since the last call.
+    pub(crate) async fn release_unused(&self) {
+        self.pieces.flush_if(|_, entry| !entry.is_used.swap(false, Ordering::Relaxed)).await;
+    }
+
+    /// Drops the pieces of these files.
+    pub(crate) async fn forget(&self, paths: &[&Path]) {
+        let files = BTreeSet::from_iter(paths.iter().map(|path| PieceKey::of_file(path).file));
+        self.pieces.flush_if(|(_, key), _| files.contains(&key.file)).await;
     }
 
     /// Whether a read that missed the group at `key` should keep only an *excerpt*: the few rows that it wants.
     ///
     /// A panel of one pod wants a few rows of hundreds of groups, which would not fit whole. A scan in small batches
-    /// misses the same group again and again, and soon gets it whole.
+    /// misses the same group again and again, and soon gets it whole. So does every read while half the cache is free.
     pub(super) fn prefers_excerpt(&self, key: PieceKey) -> bool {
-        self.count_miss(key) % (MAX_EXCERPTS + 1) < MAX_EXCERPTS
+        self.bytes() > self.pieces.capacity() / 2 && self.count_miss(key) % (MAX_EXCERPTS + 1) < MAX_EXCERPTS
     }
 
     /// Records that a read missed `key`, and returns how many have before.
@@ -181,5 +199,17 @@ mod tests {
             assert_eq!(cache.get::<Blob>(file.at(n)).is_some(), bytes < 1 << 18);
             assert!(cache.bytes() <= 1 << 20);
         }
+    }
+
+    #[tokio::test]
+    async fn unused_and_forgotten_pieces_are_dropped() {
+        let (cache, paths) = (PieceCache::new(1 << 20), ["used", "unused", "replaced"].map(Path::from));
+        let has = |at: usize| cache.get::<Misses>(PieceKey::of_file(&paths[at]).at(7)).is_some();
+        paths.iter().for_each(|path| drop(cache.insert(PieceKey::of_file(path).at(7), Misses::default())));
+        cache.release_unused().await;
+        assert!(has(0) && has(2));
+        cache.release_unused().await;
+        cache.forget(&[&paths[2]]).await;
+        assert_eq!([0, 1, 2].map(has), [true, false, false]);
     }
 }

@@ -14,20 +14,17 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use arrow_array::cast::AsArray;
-use arrow_array::types::Int32Type;
-use arrow_array::{Array, RecordBatch};
 use futures::future::try_join_all;
 
-use super::fetch::{OpenFile, Pages, RowSet};
+use super::fetch::{OpenFile, Pages};
 use super::id_runs::IdRuns;
 use super::pieces::Piece;
 use crate::block::Result;
+use crate::block::parquet::columns::{Column, ColumnReader, Integers, Texts};
 use crate::block::write::index_encoder::GROUP_ROWS;
 use crate::block::write::postings_writer::{HEADER_KEY, LabelPair, PostingsHeader};
+use crate::model::work_limit;
 use crate::model::{MatchOp, Matcher};
-
-const COLUMNS: [&str; 3] = ["label_name", "label_value", "series_runs"];
 
 /// A matcher is cheap if it needs at most this many row groups of each segment.
 const CHEAP_GROUPS: usize = 2;
@@ -68,6 +65,11 @@ impl<'a> Postings<'a> {
             }
         }
         self.visit(&groups, false, &mut |group| group.rows_of(name, "").try_for_each(|(value, _)| each(value))).await
+    }
+
+    /// Puts all row groups into the cache.
+    pub(super) async fn load(&self) -> Result<()> {
+        self.visit(&Vec::from_iter(0..self.file.groups()), false, &mut |_| Ok(())).await
     }
 
     /// `matchers` must reject the empty value.
@@ -142,6 +144,7 @@ impl<'a> Postings<'a> {
         has_excerpt: bool,
         each: &mut (dyn FnMut(&PostingsGroup) -> Result<()> + Send),
     ) -> Result<()> {
+        work_limit::spend(groups.len() * GROUP_ROWS);
         let (cache, mut missing) = (self.file.cache(), Vec::new());
         for &group in groups {
             match cache.get::<PostingsGroup>(self.file.key(group)) {
@@ -152,8 +155,8 @@ impl<'a> Postings<'a> {
         for groups in missing.chunks(GROUPS_PER_FETCH) {
             let (file, bytes) = self.file.load_with(groups, Pages::All).await?;
             for &group in groups {
-                let mut rows = PostingsGroup::default();
-                file.decode(&bytes, group, &COLUMNS, &RowSet::All, |batch| rows.extend(batch, self.series_count))?;
+                let decode = |reader: &ColumnReader<'_>| PostingsGroup::decode(reader, self.series_count);
+                let rows = file.read_columns(&bytes, group, 0..file.rows(group) as u32, decode)?;
                 if !self.bounds(group).is_some_and(|bounds| rows.ascends_between(bounds)) {
                     return Err(file.corrupt(format!("the labels of row group {group} are out of order")));
                 }
@@ -188,52 +191,40 @@ impl Piece for PostingsHeader {
 }
 
 /// A decoded row group.
-#[derive(Default)]
 struct PostingsGroup {
-    /// The name and value of each row, back to back.
-    text: String,
+    names: Column<Texts>,
+    values: Column<Texts>,
     runs: Vec<Range<u32>>,
     rows: Vec<PostingsRow>,
 }
 
-/// The places of a row in the `text` and the `runs` of its group.
+/// The number of a row, and its places in the `runs` of its group.
 struct PostingsRow {
-    name: Range<usize>,
-    value_end: usize,
+    number: usize,
     runs: Range<usize>,
 }
 
 impl PostingsGroup {
-    /// Validates and appends the rows of a batch.
-    fn extend(&mut self, batch: &RecordBatch, series_count: u32) -> std::result::Result<(), String> {
-        let columns = || {
-            let [names, values, lists] = COLUMNS.map(|name| batch.column_by_name(name).filter(|c| c.null_count() == 0));
-            let lists = lists?.as_list_opt::<i32>()?;
-            let edges = lists.values().as_primitive_opt::<Int32Type>().filter(|edges| edges.null_count() == 0)?;
-            Some((names?.as_string_opt::<i32>()?, values?.as_string_opt::<i32>()?, lists.value_offsets(), edges))
-        };
-        let (names, values, offsets, edges) =
-            columns().ok_or("a column of the postings has the wrong type or nulls")?;
-        self.text.reserve_exact(names.value_data().len() + values.value_data().len());
-        self.runs.reserve_exact(edges.len() / 2);
-        for row in 0..batch.num_rows() {
-            let (name, value) = (names.value(row), values.value(row));
-            let edges: &[i32] = &edges.values()[offsets[row] as usize..offsets[row + 1] as usize];
-            let is_in_block = matches!(edges, [first, .., last] if *first >= 0 && *last as u32 <= series_count);
+    fn decode(reader: &ColumnReader<'_>, series_count: u32) -> std::result::Result<Self, String> {
+        let (names, values) = (reader.required::<Texts>("label_name")?, reader.required::<Texts>("label_value")?);
+        let lists = reader.lists::<Integers>("series_runs", 0)?;
+        let edges = Vec::from_iter(lists.cells.iter().map(|cell| lists.values[*cell as usize]));
+        let (mut runs, mut rows) = (Vec::with_capacity(edges.len() / 2), Vec::with_capacity(names.cells.len()));
+        for number in 0..names.cells.len() {
+            let (edges, first_run) = (&edges[lists.list(number as u32)], runs.len());
+            let is_in_block = matches!(edges, [first, .., last] if *first >= 0 && *last <= i64::from(series_count));
             if !is_in_block || !edges.len().is_multiple_of(2) || !edges.is_sorted_by(|a, b| a < b) {
+                let (name, value) = (names.text(number), values.text(number));
                 return Err(format!("the postings of {name}={value:?} are not runs of the block's series"));
             }
-            let (start, first_run) = (self.text.len(), self.runs.len());
-            self.runs.extend(edges.as_chunks::<2>().0.iter().map(|[start, end]| *start as u32..*end as u32));
-            self.text.extend([name, value]);
-            let (name, runs) = (start..start + name.len(), first_run..self.runs.len());
-            self.rows.push(PostingsRow { name, value_end: self.text.len(), runs });
+            runs.extend(edges.as_chunks::<2>().0.iter().map(|[start, end]| *start as u32..*end as u32));
+            rows.push(PostingsRow { number, runs: first_run..runs.len() });
         }
-        Ok(())
+        Ok(Self { names, values, runs, rows })
     }
 
     fn pair(&self, row: &PostingsRow) -> (&str, &str) {
-        (&self.text[row.name.clone()], &self.text[row.name.end..row.value_end])
+        (self.names.text(row.number), self.values.text(row.number))
     }
 
     /// The values of the label `name` that begin with `prefix`, and their series.
@@ -253,7 +244,8 @@ impl PostingsGroup {
 
 impl Piece for PostingsGroup {
     fn heap_bytes(&self) -> usize {
-        self.text.capacity()
+        self.names.heap_bytes()
+            + self.values.heap_bytes()
             + self.runs.capacity() * size_of::<Range<u32>>()
             + self.rows.capacity() * size_of::<PostingsRow>()
     }

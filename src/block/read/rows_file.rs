@@ -8,8 +8,8 @@
 
 use std::sync::Arc;
 
-use super::directory::{HISTOGRAM_COLUMNS, HOUR_DIRECTORY_COLUMNS, RowDirectory, RowHit, SAMPLE_COLUMNS};
-use super::fetch::{OpenFile, Pages, RowSet};
+use super::directory::{RowDirectory, RowHit};
+use super::fetch::{OpenFile, Pages};
 use super::pieces::{Piece, PieceKey, are_few};
 use crate::block::Result;
 use crate::block::parquet::sparse::SparseFile;
@@ -19,7 +19,7 @@ use crate::model::TimeRange;
 /// A file that has one row per series and slice.
 pub(crate) struct RowsFile {
     pub(crate) file: OpenFile,
-    columns: &'static [&'static str],
+    kind: FileKind,
 }
 
 /// Row groups, ascending, each with at least one hit.
@@ -30,12 +30,7 @@ struct DirectoryExcerpt(Vec<RowHit>);
 
 impl RowsFile {
     pub(crate) fn new(file: OpenFile, kind: FileKind) -> Self {
-        let columns = match kind {
-            FileKind::Samples => &SAMPLE_COLUMNS[..],
-            FileKind::Hours => &HOUR_DIRECTORY_COLUMNS[..],
-            _ => &HISTOGRAM_COLUMNS[..],
-        };
-        Self { file, columns }
+        Self { file, kind }
     }
 
     /// Finds the rows of the `wanted` series (ascending) that may have a sample in `range`. The returned file has their
@@ -56,7 +51,7 @@ impl RowsFile {
         let pages = cached.iter().map(|hits| if hits.is_some() { Pages::None } else { Pages::Scalars });
         let reads: Vec<(usize, Pages)> = groups.iter().copied().zip(pages).collect();
         let (file, bytes) = self.file.load_each(reads).await?;
-        let (loaded, mut found) = (Self { file, columns: self.columns }, GroupHits::new());
+        let (loaded, mut found) = (Self { file, kind: self.kind }, GroupHits::new());
         for (&group, cached) in groups.iter().zip(cached) {
             let positions = positions(group);
             let mut hits = cached.map_or_else(|| loaded.decode(&bytes, group, &wanted[positions.clone()]), Ok)?;
@@ -83,8 +78,8 @@ impl RowsFile {
     }
 
     fn decode(&self, bytes: &SparseFile, group: usize, ids: &[u32]) -> Result<Vec<RowHit>> {
-        let (cache, mut directory) = (self.file.cache(), RowDirectory::default());
-        self.file.decode(bytes, group, self.columns, &RowSet::All, |batch| directory.extend(batch))?;
+        let (cache, rows) = (self.file.cache(), 0..self.file.rows(group) as u32);
+        let directory = self.file.read_columns(bytes, group, rows, |reader| RowDirectory::decode(reader, self.kind))?;
         let hits = directory.hits(ids, TimeRange::all());
         match self.excerpt_key(group, ids).filter(|_| cache.prefers_excerpt(self.file.key(group))) {
             Some(key) => drop(cache.insert(key, DirectoryExcerpt(hits.clone()))),

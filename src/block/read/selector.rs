@@ -3,7 +3,7 @@
 //! *Terms:* the *candidates* of a selector are a superset of its series, found without decoding their rows.
 //!
 //! *Invariants:* all matchers are tested on the candidates' rows, so the result does not depend on how the candidates
-//! were found. Labels are built only for series that are returned.
+//! were found. Labels are built only for series that match.
 //!
 //! *Not here:* the search for candidates (`postings`, `column_filter`), names and values of labels (`label_lookup`).
 
@@ -22,6 +22,9 @@ use super::tombstones::HiddenRows;
 use crate::block::Result;
 use crate::model::{Labels, Matcher, TimeRange, TimeRanges};
 
+/// The labels of so many series are built before their memory is charged.
+const ROWS_PER_ADMISSION: usize = 64;
+
 /// A series as the series file lists it.
 #[derive(Debug, Clone)]
 pub(crate) struct SeriesRow {
@@ -37,8 +40,18 @@ pub(crate) struct SeriesRow {
 
 impl SeriesRow {
     pub(in crate::block) fn new(group: &SeriesGroup, row: u32, hidden: &HiddenRows) -> Self {
-        let (labels, hidden) = (group.labels(row), hidden.get(&row).cloned());
-        Self { id: group.id(row), labels, hash: group.hash(row), span: group.span(row), hidden }
+        Self::with_labels(group, row, None, hidden)
+    }
+
+    fn with_labels(group: &SeriesGroup, row: u32, mut labels: Option<Labels>, hidden: &HiddenRows) -> Self {
+        let (hash, hidden) = (group.hash(row, &mut labels), hidden.get(&row).cloned());
+        Self {
+            id: group.id(row),
+            labels: labels.unwrap_or_else(|| group.labels(row)),
+            hash,
+            span: group.span(row),
+            hidden,
+        }
     }
 
     pub(in crate::block) fn ids(series: &[Self]) -> Vec<u32> {
@@ -132,7 +145,7 @@ impl OpenBlock {
     }
 
     /// Returns, in block order, the series that match, may have a visible sample in `range`, and have a `wanted` hash.
-    /// `admit` receives the size of their labels before those are built.
+    /// `admit` receives the size of their labels, a few series at a time.
     pub(crate) async fn select(
         &self,
         matchers: &[Matcher],
@@ -166,10 +179,17 @@ impl OpenBlock {
     ) -> Result<Vec<SeriesRow>> {
         let mut found = Vec::new();
         let mut add = |group: &Arc<SeriesGroup>| -> Result<()> {
-            let (mut rows, hidden) = self.tombstones.visible(group, ids, matchers, range);
-            rows.retain(|row| wanted(group.hash(*row)));
-            admit(rows.iter().map(|row| group.label_bytes(*row)).sum())?;
-            found.extend(rows.into_iter().map(|row| SeriesRow::new(group, row, &hidden)));
+            let (rows, hidden) = self.tombstones.visible(group, ids, matchers, range);
+            for rows in rows.chunks(ROWS_PER_ADMISSION) {
+                let from = found.len();
+                for &row in rows {
+                    let mut labels = None;
+                    if wanted(group.hash(row, &mut labels)) {
+                        found.push(SeriesRow::with_labels(group, row, labels, &hidden));
+                    }
+                }
+                admit(found[from..].iter().map(|series| series.labels.heap_bytes()).sum())?;
+            }
             Ok(())
         };
         self.visit(ids, &mut add).await?;

@@ -16,7 +16,7 @@ use super::pieces::{PieceKey, are_few};
 use crate::block::Result;
 use crate::block::parquet::sparse::SparseFile;
 use crate::block::schema::TENANT_KEY;
-use crate::block::series::SeriesBatch;
+use crate::model::TimeRange;
 
 const MAX_GROUP_ROWS: u32 = 8192;
 
@@ -71,21 +71,17 @@ pub(super) async fn visit(file: &OpenFile, wanted: &IdRuns, each: &mut GroupVisi
     Ok(())
 }
 
-/// Calls `each` with the hash and the last timestamp of every series. Builds and caches no groups.
+/// Calls `each` with the hash and the last timestamp of every series. Caches no groups.
 pub(super) async fn visit_ends(file: &OpenFile, each: &mut (dyn FnMut(u64, i64) + Send)) -> Result<()> {
-    let (promoted, mut next_id) = (promoted(file), 0);
+    let mut base = 0;
     let largest = (0..file.groups()).map(|row_group| file.rows(row_group)).fold(1, usize::max);
     for row_groups in Vec::from_iter(0..file.groups()).chunks(SERIES_PER_FETCH.div_ceil(largest)) {
         let (file, bytes) = file.load_with(row_groups, Pages::All).await?;
-        for row_group in row_groups {
-            file.decode(&bytes, *row_group, &columns(&file), &RowSet::All, |batch| {
-                let ids = Vec::from_iter((next_id..next_id + batch.num_rows()).map(|id| id as u32));
-                next_id += ids.len();
-                SeriesBatch::new(batch, &promoted, &ids)?.for_each(file.metadata_value(TENANT_KEY), |_, hash, span| {
-                    each(hash, span.end);
-                    Ok(())
-                })
-            })?;
+        for &row_group in row_groups {
+            let end = base + file.rows(row_group) as u32;
+            let group = GroupPlace { row_group, base, ids: base..end }.decode_all(&file, &bytes)?;
+            group.rows().for_each(|row| each(group.hash(row, &mut None), group.span(row).end));
+            base = end;
         }
     }
     Ok(())
@@ -110,10 +106,6 @@ fn columns(file: &OpenFile) -> Vec<&str> {
     file.column_names().filter(|name| *name != "block").collect()
 }
 
-fn promoted(file: &OpenFile) -> Vec<Arc<str>> {
-    file.column_names().filter_map(|n| n.strip_prefix("l_")).map(Arc::from).collect()
-}
-
 impl GroupPlace {
     fn key(&self, file: &OpenFile) -> PieceKey {
         file.key(self.ids.start as usize)
@@ -130,19 +122,16 @@ impl GroupPlace {
     }
 
     fn decode(&self, file: &OpenFile, bytes: &SparseFile, wanted: &IdRuns) -> Result<Arc<SeriesGroup>> {
-        let (key, ids): (PieceKey, Vec<u32>) = match self.excerpt_key(file, wanted) {
-            Some(key) if file.cache().prefers_excerpt(self.key(file)) => {
-                (key, wanted.within(self.ids.clone()).flatten().collect())
-            }
-            _ => (self.key(file), self.ids.clone().collect()),
-        };
-        let promoted = promoted(file);
-        let (rows, mut group) = (RowSet::Some(ids.iter().map(|id| id - self.base).collect()), SeriesGroup::default());
-        file.decode(bytes, self.row_group, &columns(file), &rows, |batch| {
-            let ids = ids.get(group.len()..group.len() + batch.num_rows()).ok_or("a row group has too many rows")?;
-            group.extend(&SeriesBatch::new(batch, &promoted, ids)?, ids, file.metadata_value(TENANT_KEY))
-        })?;
-        group.shrink_to_fit();
-        Ok(file.cache().insert(key, group))
+        let (group, cache) = (self.decode_all(file, bytes)?, file.cache());
+        Ok(match self.excerpt_key(file, wanted).filter(|_| cache.prefers_excerpt(self.key(file))) {
+            Some(key) => cache.insert(key, group.excerpt(&group.matching(wanted, &[], TimeRange::all()))),
+            None => cache.insert(self.key(file), group),
+        })
+    }
+
+    fn decode_all(&self, file: &OpenFile, bytes: &SparseFile) -> Result<SeriesGroup> {
+        file.read_columns(bytes, self.row_group, self.ids.start - self.base..self.ids.end - self.base, |reader| {
+            SeriesGroup::decode(reader, &columns(file), self.ids.clone(), file.metadata_value(TENANT_KEY))
+        })
     }
 }

@@ -31,7 +31,9 @@ pub(super) struct TimelineView {
     /// Number of timestamps in the full timeline.
     pub(super) len: usize,
     /// Ascending index ranges of the selected timestamps.
-    pub(super) runs: Arc<Vec<Range<usize>>>,
+    pub(super) runs: Arc<[Range<usize>]>,
+    /// The length of `timestamps`, which plans read for every row.
+    selected_len: usize,
     /// The timestamps within `runs`.
     pub(super) timestamps: Arc<Vec<i64>>,
 }
@@ -47,11 +49,11 @@ impl TimelineView {
                 selected
             }
         };
-        Self { len, runs: Arc::new(runs), timestamps: Arc::new(timestamps) }
+        Self { len, runs: runs.into(), selected_len: timestamps.len(), timestamps: Arc::new(timestamps) }
     }
 
     fn heap_bytes(&self) -> usize {
-        8 * self.timestamps.capacity() + size_of::<Range<usize>>() * self.runs.capacity() + 64
+        8 * self.timestamps.capacity() + size_of::<Range<usize>>() * self.runs.len() + 64
     }
 }
 
@@ -138,7 +140,7 @@ impl PackedTimelines {
     /// The number of selected timestamps of a timeline; an estimate if it is still encoded.
     pub(super) fn selected_len(&self, id: u32) -> usize {
         match self.decoded.get(&id) {
-            Some(view) => view.timestamps.len(),
+            Some(view) => view.selected_len,
             None => self.rest.as_ref().map_or(0, |rest| rest.selected_lens[rest.pages.page_of(id)]),
         }
     }

@@ -5,7 +5,6 @@
 //! | `match_cache` | ids that patterns match in heads | tenant, matchers, shards | 8 MiB | newer series are tested too |
 //! | `label_cache` | labels and order of those series | the same | 32 MiB | replaced if other series match |
 //! | `flushed` | series and samples from blocks | files, matchers, span | shared | none: files are immutable |
-//! | `flushed_lists` | label names, values or series | files, matchers, kind | shared | the same |
 //! | `selections` | series read by a batch of rules | request, read mode | its budget | dropped with the batch |
 //!
 //! *Shared* is the block readers' cache of decoded pieces. `repeated` admits an entry to it on the second read.
@@ -16,7 +15,6 @@
 //! (`store::cache`).
 
 mod flushed;
-mod flushed_lists;
 pub(super) mod label_cache;
 mod match_cache;
 mod repeated;

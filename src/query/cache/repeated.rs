@@ -1,12 +1,12 @@
 //! Decides which reads of many blocks are cached as a whole, and under which key.
 //!
-//! A day has a block per shard and window until it is compacted, and a small read costs more per block than per sample.
+//! A small read costs more per block than per sample.
 //! Dashboards repeat their selectors, so the second read of the same blocks keeps what it finds in all of them.
 //!
 //! *Invariants:* a key names every block by its files, which are immutable, so no entry is ever stale. Blocks with
 //! pending deletes are not cached. If building an entry fails, the caller reads as if there were no cache.
 //!
-//! *Not here:* the entries (`query::cache::flushed`, `query::cache::flushed_lists`), eviction (`block::read::pieces`).
+//! *Not here:* the entries (`query::cache::flushed`), eviction (`block::read::pieces`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use crate::block::{Piece, PieceKey};
 use crate::error::Error;
 use crate::model::Matcher;
+use crate::model::work_limit;
 use crate::query::blocks::BlockReaders;
 use crate::query::jobs::budget::QueryBudget;
 use crate::query::jobs::charge::allowance;
@@ -54,6 +55,8 @@ impl BlockReaders {
         if self.probe.is_silent_for(BUCKET_TIMEOUT) {
             return None;
         }
+        // A build that was given up would not be tried again soon.
+        work_limit::give_up();
         if self.cache.count_miss(key.clone()) % RETRY_INTERVAL != 1 {
             return None;
         }

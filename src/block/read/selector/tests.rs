@@ -200,12 +200,16 @@ fn answers_do_not_depend_on_what_the_cache_keeps() {
 }
 
 #[test]
-fn postings_are_kept_only_once_several_selectors_need_them() {
-    let cache = PieceCache::unlimited();
+fn a_half_full_cache_keeps_postings_only_once_several_selectors_need_them() {
+    let cache = PieceCache::new(4 << 20);
+    for n in 0..3 {
+        cache.count_miss(crate::block::PieceKey::of_files([].iter()).with_numbers(vec![n; 100_000]));
+    }
+    let filled = cache.bytes();
     let block = block_on(open_in(Arc::new(InMemory::new()), &INDEXED, &cache));
     let [_, second, third] = ["p1", "p2", "p3"].map(|pod| {
         block_on(block.cursor(&[Matcher::equal("pod", pod)])).unwrap();
-        cache.bytes()
+        cache.bytes() - filled
     });
     assert!(2 * second < third, "{second} and {third}");
 }
