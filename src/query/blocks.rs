@@ -7,7 +7,7 @@
 //! *Not here:* cached file ranges (`store::cache`).
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use futures::future::{BoxFuture, Shared, WeakShared};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
@@ -20,6 +20,8 @@ use super::error::storage_error;
 use super::rule::RuleQuery;
 use crate::block::{self, BlockFooters, BlockReader, OpenBlock, PieceCache, PieceKey};
 use crate::error::{self, Error};
+use crate::model::work_limit;
+use crate::promql::exec::helpers::Helpers;
 use crate::store::catalog::Block;
 
 /// Blocks that one select or look-up reads at once. A cold read waits for the bucket up to six times in a row.
@@ -35,6 +37,8 @@ pub struct BlockReaders {
     pub(super) cache: PieceCache,
     client_opens: Opens,
     rule_opens: Opens,
+    /// The threads that the queries of a node share.
+    pub(super) helpers: OnceLock<Arc<Helpers>>,
     pub(super) probe: BucketProbe,
     pub(super) reading_ends: tokio::sync::Mutex<()>,
 }
@@ -58,6 +62,7 @@ impl BlockReaders {
             cache: PieceCache::new(capacity_bytes),
             client_opens: Opens::default(),
             rule_opens: Opens::default(),
+            helpers: OnceLock::new(),
             probe: BucketProbe::default(),
             reading_ends: tokio::sync::Mutex::default(),
         }
@@ -93,6 +98,7 @@ impl BlockReaders {
         if let Some(footers) = self.cache.get(key.clone()) {
             return Ok(footers);
         }
+        work_limit::give_up();
         // Only the query that runs an open sees its cache misses, which tell a rule to give up at once.
         if RuleQuery::current().is_some_and(|rule| self.probe.is_silent_for(rule.bucket_timeout)) {
             return self.open_and_cache(key.clone(), block.clone(), Arc::clone(&self.rule_opens.permits)).await;

@@ -13,8 +13,8 @@
 //! 4. Shrink the memory charge to the size of the result.
 //!
 //! *Invariants:* invalid PromQL is rejected without waiting for a permit, unless parsing it is itself expensive.
-//! Evaluation runs on a blocking thread, so it never occupies the async workers that serve writes. The AST and plan are
-//! charged to the budget.
+//! Evaluation runs on a blocking thread, so it does not hold up the async workers that serve writes; `jobs::small` has
+//! the exception. The AST and plan are charged to the budget.
 //!
 //! *Not here:* permits, timeouts and accounting (`query::jobs::job`), HTTP (`api::http::query`), reading samples
 //! (`query::source`).
@@ -32,6 +32,7 @@ use super::estimated::Precision;
 use super::jobs::active::{ActiveQueries, ActiveQuery, JobOutput, QueryJob, QueryKind};
 use super::jobs::budget::{NodeBudget, QueryBudget, QueryScope};
 use super::jobs::permits::Permits;
+use super::jobs::small::SmallJobs;
 use super::metrics::{BypassReason, Metrics};
 use super::observers::QueryObservers;
 use super::querier::Querier;
@@ -48,6 +49,7 @@ use crate::env::Clock;
 use crate::env::work::WaitFor;
 use crate::error::{Error, Kind};
 use crate::model::time::format_duration_ms;
+use crate::model::work_limit;
 use crate::model::{StepGrid, TenantId};
 use crate::promql::ast::{Ast, Expr, Node};
 use crate::promql::exec::control::Limits;
@@ -158,6 +160,7 @@ pub struct Queries {
     pub(super) fragment_permits: Permits,
     pub(super) node_budget: Arc<NodeBudget>,
     pub(super) helpers: Arc<Helpers>,
+    pub(super) small: Arc<SmallJobs>,
     pub(super) active: Arc<ActiveQueries>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) metrics: Metrics,
@@ -201,6 +204,7 @@ impl Queries {
         let [permits, fragment_permits] =
             [options.queue, usize::MAX].map(|queue| Permits::new(options.concurrency, queue));
         let helpers = Helpers::new(options.threads.saturating_sub(1));
+        querier.blocks.helpers.get_or_init(|| Arc::clone(&helpers));
         let active = ActiveQueries::new(clock.now_ms());
         let slow = SlowLog { config: querier.config.clone() };
         let capacity = options.results_cache_bytes;
@@ -218,6 +222,7 @@ impl Queries {
             metrics,
             slow,
             top: Arc::default(),
+            small: Arc::default(),
             results_cache,
             label_cache: Arc::default(),
             is_shutting_down: AtomicBool::new(false),
@@ -271,7 +276,7 @@ impl Queries {
             parse_and_check(&text, times, options, max_ast_bytes, &|_| true)
                 .inspect_err(|_| self.metrics.record_rejected(kind))
         });
-        let mut ast = ast.transpose()?;
+        let ast = ast.transpose()?;
         let lookback = lookback_ms.unwrap_or(self.options.lookback_ms);
         let engine = self.engine(lookback_ms, count_samples, resolution.hours_span(times)).with_profiler(profiler);
         let caching = CachingOptions { lookback, count_samples, no_cache: no_cache || partial || all_steps_hidden };
@@ -279,33 +284,38 @@ impl Queries {
         let cache_request = ast.as_ref().and_then(|ast| self.cache_request(&tenant, ast, &engine, times, caching));
         let cache_lookup = self.results_cache.clone().zip(cache_request);
         // Queued queries must hold little memory: drop a large AST and parse it again later.
-        ast = ast.filter(|ast| ast.heap_bytes() <= MAX_QUEUED_AST_BYTES);
+        let ast = ast.filter(|ast| ast.heap_bytes() <= MAX_QUEUED_AST_BYTES).map(Arc::new);
+        let is_repeatable = ast.is_some() && trace.is_none();
         let job = QueryJob { tenant, kind, text, times: Some(times) };
         let timer = StageTimer::new(&self.clock);
         let (metrics, now, label_cache) = (self.metrics.clone(), self.clock.now_ms(), Arc::clone(&self.label_cache));
         let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, runtime: &Handle| {
             let budget = &active.budget;
-            let ast = match ast.take() {
+            let ast = match ast {
                 Some(ast) => ast,
                 None => {
                     let parsed = budget.with_temporary_charge(|admit| {
                         parse_and_check(&active.job.text, times, options, max_ast_bytes, admit)
                     });
-                    parsed.map_err(EvalError::Bytes)??
+                    Arc::new(parsed.map_err(EvalError::Bytes)??)
                 }
             };
             charge(budget, ast.heap_bytes())?;
             last_queried.inspect(|last_queried| last_queried.record(&active.job.tenant, &ast, now));
             let source = querier.source(active).with_source_tenants(&sources).partial(partial).with_trace(trace);
             let source = source.with_label_cache(label_cache).with_rollups(resolution == Resolution::Auto);
-            let ast = Arc::new(ast);
+            let engine = if work_limit::is_attempt() { engine.with_helpers(Helpers::new(0)) } else { engine };
             let evaluator =
                 QueryEvaluator { engine, parser_options: options, ast, source, active, runtime, metrics, timer };
             let result = evaluator.answer(times, precision, cache_lookup, now)?;
             budget.set_held(result.value.bytes() as u64);
             Ok::<_, QueryError>(result)
         };
-        self.job(job, timeout, work).await.map(|JobOutput { value: result, active }| QueryOutput { result, active })
+        let output = match is_repeatable {
+            true => self.repeatable_job((job, ""), timeout, work).await,
+            false => self.job(job, timeout, work).await,
+        };
+        output.map(|JobOutput { value: result, active }| QueryOutput { result, active })
     }
 
     /// Drops the steps older than `max_query_lookback` and checks the rest against `max_total_query_length`. If no step

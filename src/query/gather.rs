@@ -22,6 +22,7 @@ use crate::chunk::ChunkCursor;
 use crate::error::{Error, HasKind};
 use crate::head::HeadSeries;
 use crate::model::hours::{self, Summary, is_in_tail};
+use crate::model::work_limit;
 use crate::model::{Columns, Labels, TimeRanges};
 use crate::promql::source::{SampleCursor, SelectedSeries};
 use crate::store::catalog::Block;
@@ -204,11 +205,14 @@ pub(super) struct HeadSampleCursor(pub(super) ChunkCursor);
 
 impl SampleCursor for HeadSampleCursor {
     fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
-        self.0.next(out).map_err(|e| Error::new(e.kind(), e.to_string()))
+        self.0.next(out).map_err(|e| Error::new(e.kind(), e.to_string())).inspect(|_| work_limit::spend(out.len()))
     }
 
     fn read_into(&mut self, out: &mut Columns, _: &mut Columns) -> Result<(), Error> {
-        self.0.read_into(out).map_err(|e| Error::new(e.kind(), e.to_string()))
+        self.0
+            .read_into(out)
+            .map_err(|e| Error::new(e.kind(), e.to_string()))
+            .inspect(|()| work_limit::spend(out.len()))
     }
 
     fn prefetch(&self) {

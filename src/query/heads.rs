@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{OptionFuture, join_all};
+use futures::future::{BoxFuture, OptionFuture, join_all};
 use parking_lot::Mutex;
 
 use super::bucket_probe::BucketRead;
@@ -40,6 +40,7 @@ use crate::head::HeadReader;
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::machine::LockedShard;
 use crate::meta::{self, shard_group, shard_of_group};
+use crate::model::work_limit;
 use crate::model::{Matcher, TenantId, TimeRange};
 use crate::raft::{Group, GroupId, ReplicaStatuses};
 use crate::store::catalog::horizon::Horizon;
@@ -47,6 +48,15 @@ use crate::store::catalog::snapshot::TableSnapshot;
 
 /// How long to wait for the local meta replica to reach a table version reported by a shard.
 const META_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+
+tokio::task_local! {
+    static PASSED: Option<Arc<LocalShards>>;
+}
+
+/// Runs the work of a job. If that has `passed` the barrier, its reads do not wait for it again.
+pub(super) fn behind<T>(passed: Option<Arc<LocalShards>>, work: impl FnOnce() -> T) -> T {
+    PASSED.sync_scope(passed, work)
+}
 
 /// A query's view of a tenant's table.
 enum TableLookup {
@@ -95,6 +105,7 @@ impl<T> HeadRead<T> {
 }
 
 /// Replicas of this node that have applied everything acknowledged before the query began.
+#[derive(Clone)]
 pub(super) struct LocalShards {
     /// Sorted by group id.
     shards: Vec<Arc<Shard>>,
@@ -188,7 +199,15 @@ impl Querier {
     /// Waits until this node has applied all acknowledged writes and has the current shard map. A replica that cannot
     /// get a read index is treated as absent, so its shard is read from another node.
     pub(super) async fn barrier(&self) -> LocalShards {
-        self.remote.with_quorum_probes(self.ready_shards()).await
+        match PASSED.try_with(|passed| passed.as_deref().cloned()) {
+            Ok(Some(passed)) => passed,
+            _ => self.remote.with_quorum_probes(self.ready_shards()).await,
+        }
+    }
+
+    /// Passes the barrier ahead of a job that has arrived; see [`behind`].
+    pub(super) fn pass_barrier(&self) -> BoxFuture<'_, Arc<LocalShards>> {
+        Box::pin(async { Arc::new(self.barrier().await) })
     }
 
     async fn ready_shards(&self) -> LocalShards {
@@ -371,6 +390,10 @@ impl Querier {
         };
         if let Some(horizon) = horizon.filter(is_committed) {
             return Ok(TableLookup::HorizonOnly(horizon));
+        }
+        if !self.tables.has_version(&dir, version) {
+            // Applying versions takes as long as the table is large.
+            work_limit::give_up();
         }
         let read = Box::pin(async { self.tables.at(&dir, Some(version), pending).await.map_err(storage_error) });
         self.blocks.probe.guard(self.tables.bucket().store(), BucketRead::Catalog, read).await.map(TableLookup::Read)

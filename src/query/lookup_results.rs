@@ -15,6 +15,7 @@ use super::jobs::budget::{BatchedCharge, QueryBudget};
 use crate::block::ranks::{arrange, label_order};
 use crate::error::Error;
 use crate::model::Labels;
+use crate::model::work_limit;
 
 /// Approximate overhead per entry of a set or map.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
@@ -84,6 +85,7 @@ impl<'a, T: LookupItem> LookupResults<'a, T> {
 
     pub(super) fn extend(&mut self, items: impl IntoIterator<Item = T>) -> Result<(), Error> {
         items.into_iter().try_for_each(|item| {
+            work_limit::spend(1);
             let bytes = self.insert(item);
             let reused = bytes.min(self.freed_bytes);
             self.freed_bytes -= reused;

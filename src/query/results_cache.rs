@@ -73,7 +73,7 @@ impl ResultsKey {
 }
 
 /// A cacheable range query.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct CacheRequest {
     pub key: ResultsKey,
     /// The query as the client wrote it.

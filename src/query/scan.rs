@@ -14,6 +14,7 @@
 //! *Not here:* which blocks are read (`query::rollups`), consuming batches (`promql::exec`).
 
 mod input;
+mod lanes;
 #[cfg(test)]
 mod tests;
 

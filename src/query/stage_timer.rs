@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::env::Clock;
 
 /// A clock and the start of the current stage.
+#[derive(Clone)]
 pub(super) struct StageTimer(Arc<dyn Clock>, Duration);
 
 impl StageTimer {

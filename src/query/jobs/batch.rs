@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use super::active::{ActiveQuery, JobOutcome, QueryJob, QueryKind};
-use super::job::JobContent;
+use super::job::{JobContent, Work};
 use crate::model::TenantId;
 use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
@@ -79,7 +79,7 @@ impl Queries {
             Ok(queries.iter().map(outcome).collect())
         };
         let job = QueryJob { tenant, kind: QueryKind::Instant, text, times: Some(times) };
-        match self.run_job(job, JobContent::Batch, None, work).await {
+        match self.run_job(job, JobContent::Batch, None, Work::once(work)).await {
             Ok(output) => output.value,
             Err(e) => {
                 tracing::debug!(error = %e, "query batch failed, running its queries individually");

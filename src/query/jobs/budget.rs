@@ -14,12 +14,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::config::Limits;
 use crate::error::{Error, HasKind, Kind};
+use crate::model::work_limit;
 use crate::model::{CancelCheck, Matcher, TimeRange};
 use crate::promql::exec::control::{CancelToken, Meter};
 use crate::query::rule::RuleQuery;
 
 /// Rules can always hold the node's budget divided by this, whatever other queries hold.
 const RULE_RESERVE_DIVISOR: u64 = 4;
+
+/// Memory counts as work, because it is charged before it is filled.
+const BYTES_PER_UNIT: u64 = 64;
 
 /// Memory budget shared by all queries of the node.
 #[derive(Debug)]
@@ -204,6 +208,7 @@ impl QueryBudget {
     }
 
     fn add(&self, bytes: u64) -> Result<(), Error> {
+        work_limit::spend((bytes / BYTES_PER_UNIT) as usize);
         let held = self.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let (node_held, fits_node) = self.node_budget.add(bytes, self.is_rule);
         let message = if held > self.limit {

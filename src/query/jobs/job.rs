@@ -1,4 +1,4 @@
-//! Runs every read as a job: registered, under a permit, on a blocking thread and with a timeout.
+//! Runs every read as a job: registered, under a permit, with a timeout, and on a thread unless it is `small`.
 //!
 //! *Invariants:*
 //! - At most `max_concurrency` jobs run, plus as many fragments of other nodes' queries. Fragments have their own
@@ -18,13 +18,15 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
-use super::active::{ActiveQuery, JobOutcome, JobOutput, QueryJob, QueryKind};
+use super::active::{ActiveQuery, JobOutcome, JobOutput, QueryCost, QueryJob, QueryKind};
 use super::budget::{QueryBudget, QueryScope};
 use crate::env::warm_threads::WarmThreads;
 use crate::env::work::WaitFor;
 use crate::error::Error;
+use crate::model::work_limit;
 pub use crate::query::error::Interrupted;
 use crate::query::frontend::Queries;
+use crate::query::heads::behind;
 use crate::query::querier::Querier;
 use crate::query::rule::{RuleQuery, call_with_rule, record_work};
 use crate::query::source::unless_cancelled;
@@ -39,6 +41,24 @@ pub(in crate::query) enum JobContent {
     OneQuery,
     /// Several queries, which the work itself adds to the top queries one by one.
     Batch,
+}
+
+type WorkFn<T, E> = Box<dyn FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Send>;
+
+pub(super) struct Work<T, E> {
+    run: WorkFn<T, E>,
+    /// The key among small jobs, if the work can be repeated.
+    key: Option<u64>,
+    /// A copy of `run` to try on the worker first, and the units that it may spend.
+    attempt: Option<(WorkFn<T, E>, u64)>,
+}
+
+impl<T, E> Work<T, E> {
+    pub(super) fn once(
+        run: impl FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Send + 'static,
+    ) -> Self {
+        Self { run: Box::new(run), key: None, attempt: None }
+    }
 }
 
 impl Queries {
@@ -58,7 +78,25 @@ impl Queries {
         T: Send + 'static,
         E: From<Interrupted> + std::fmt::Display + Send + 'static,
     {
-        self.run_job(job, JobContent::OneQuery, timeout, work).await
+        self.run_job(job, JobContent::OneQuery, timeout, Work::once(work)).await
+    }
+
+    /// Like [`Self::job`], for work that can be dropped and repeated. `detail` is what it asks for besides its text.
+    pub(in crate::query) async fn repeatable_job<T, E>(
+        &self,
+        (job, detail): (QueryJob, &str),
+        timeout: Option<Duration>,
+        work: impl FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Clone + Send + 'static,
+    ) -> Result<JobOutput<T>, E>
+    where
+        T: Send + 'static,
+        E: From<Interrupted> + std::fmt::Display + Send + 'static,
+    {
+        // A read of another node's head always waits.
+        let has_all_heads = self.querier.shards.all().len() >= self.querier.meta.current().shard_map.shards as usize;
+        let key = (has_all_heads && RuleQuery::current().is_none()).then(|| self.small.key(&job, detail));
+        let attempt = key.and_then(|key| self.small.allowance(key)).map(|units| (Box::new(work.clone()) as _, units));
+        self.run_job(job, JobContent::OneQuery, timeout, Work { run: Box::new(work), key, attempt }).await
     }
 
     /// Like [`Self::job`], for any content.
@@ -67,7 +105,7 @@ impl Queries {
         job: QueryJob,
         content: JobContent,
         timeout: Option<Duration>,
-        work: impl FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Send + 'static,
+        work: Work<T, E>,
     ) -> Result<JobOutput<T>, E>
     where
         T: Send + 'static,
@@ -94,11 +132,17 @@ impl Queries {
         job: QueryJob,
         find: impl for<'a> FnOnce(&'a Querier, &'a ActiveQuery) -> BoxFuture<'a, Result<T, Error>> + Send + 'static,
     ) -> Result<JobOutput<T>, Error> {
-        self.job(job, None, |querier, active, runtime| {
-            runtime.wait_for(with_fetch_stats(
-                Arc::clone(&active.fetched),
-                unless_cancelled(&active.stop, find(querier, active)),
-            ))
+        self.job(job, None, |querier, active, runtime| await_look_up(find(querier, active), active, runtime)).await
+    }
+
+    /// Like [`Self::look_up`], for the lists that dashboards repeat. `label` is the one whose values are listed.
+    pub(crate) async fn look_up_list<T: Send + 'static>(
+        &self,
+        (job, label): (QueryJob, &str),
+        find: impl for<'a> FnOnce(&'a Querier, &'a ActiveQuery) -> BoxFuture<'a, Result<T, Error>> + Clone + Send + 'static,
+    ) -> Result<JobOutput<T>, Error> {
+        self.repeatable_job((job, label), None, |querier, active, runtime| {
+            await_look_up(find(querier, active), active, runtime)
         })
         .await
     }
@@ -116,7 +160,7 @@ impl Queries {
         &self,
         active: &Arc<ActiveQuery>,
         timeout: Option<Duration>,
-        work: impl FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Send + 'static,
+        work: Work<T, E>,
     ) -> Result<T, E>
     where
         T: Send + 'static,
@@ -146,11 +190,7 @@ impl Queries {
         )
     }
 
-    async fn run_with_permit<T, E>(
-        &self,
-        active: &Arc<ActiveQuery>,
-        work: impl FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Send + 'static,
-    ) -> Result<T, E>
+    async fn run_with_permit<T, E>(&self, active: &Arc<ActiveQuery>, work: Work<T, E>) -> Result<T, E>
     where
         T: Send + 'static,
         E: From<Interrupted> + Send + 'static,
@@ -158,23 +198,45 @@ impl Queries {
         let permits = if active.job.kind == QueryKind::Fragment { &self.fragment_permits } else { &self.permits };
         let permit = permits.acquire(&active.job.tenant).await.map_err(Interrupted::QueueFull)?;
         active.record_cost(|s| s.queue = self.clock.monotonic().saturating_sub(active.since));
-        let (querier, active, clock) = (Arc::clone(&self.querier), Arc::clone(active), Arc::clone(&self.clock));
-        let (runtime, rule) = (Handle::current(), RuleQuery::current());
+        let (querier, clock, small) = (Arc::clone(&self.querier), Arc::clone(&self.clock), Arc::clone(&self.small));
+        let (Work { run, key, attempt }, runtime, rule, own) =
+            (work, Handle::current(), RuleQuery::current(), Arc::clone(active));
+        let measured = move |run: WorkFn<T, E>| {
+            let (cpu_before, units_before) = (clock.thread_cpu(), work_limit::spent());
+            let outcome = call_with_rule(rule.clone(), || run(&querier, &own, &runtime));
+            let cpu = clock.thread_cpu().zip(cpu_before).map(|(now, before)| now.saturating_sub(before));
+            own.record_cost(|s| s.cpu = cpu);
+            if let Some(key) = key {
+                small.record(key, cpu.filter(|_| outcome.is_ok()), work_limit::spent().wrapping_sub(units_before));
+            }
+            outcome
+        };
+        let mut barrier = None;
+        if let Some((key, (attempt, units))) = key.zip(attempt) {
+            // The attempt cannot wait for other nodes.
+            barrier = Some(self.querier.pass_barrier().await);
+            if let Some(outcome) = self.small.attempt(key, units, || behind(barrier.clone(), || measured(attempt))) {
+                return outcome;
+            }
+            active.budget.set_held(0);
+            active.budget.take_data_refusal();
+            active.record_cost(|s| *s = QueryCost { queue: s.queue, ..QueryCost::default() });
+        }
         // Decoding and evaluation are CPU-bound. The permit and memory are held until the thread ends, which for a
         // cancelled job is after its response.
         let blocking_task = move || {
             let _permit = permit;
-            let before = clock.thread_cpu();
-            let outcome = call_with_rule(rule, || work(&querier, &active, &runtime));
-            let cpu = clock.thread_cpu().zip(before).map(|(now, before)| now.saturating_sub(before));
-            active.record_cost(|s| s.cpu = cpu);
-            outcome
+            behind(barrier, || measured(run))
         };
         THREADS.run(blocking_task).await.map_err(|e| {
             tracing::error!(error = %e, "cannot run a query");
             Interrupted::Lost
         })?
     }
+}
+
+fn await_look_up<T>(find: BoxFuture<'_, Result<T, Error>>, active: &ActiveQuery, runtime: &Handle) -> Result<T, Error> {
+    runtime.wait_for(with_fetch_stats(Arc::clone(&active.fetched), unless_cancelled(&active.stop, find)))
 }
 
 /// Counts and logs a job when it ends or is dropped.

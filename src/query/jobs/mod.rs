@@ -13,3 +13,4 @@ pub(super) mod charge;
 #[doc(hidden)]
 pub mod job;
 pub(super) mod permits;
+pub(super) mod small;

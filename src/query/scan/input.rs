@@ -10,15 +10,16 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use futures::future::BoxFuture;
-use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use futures::TryFutureExt;
 
 use super::Position;
+use super::lanes::{MIN_PARALLEL_ROWS, read_all};
 use crate::block::order::{self, Key};
 use crate::block::{self, OpenBlock, PackedHours, PackedSeries, SeriesCursor, SeriesRow};
+use crate::env::rng;
 use crate::error::{Error, Kind};
 use crate::model::Labels;
-use crate::query::blocks::BLOCKS_IN_FLIGHT;
+use crate::promql::exec::helpers::Helpers;
 use crate::query::error::storage_error;
 use crate::query::gather::SERIES_BYTES;
 use crate::query::jobs::charge::Charge;
@@ -74,7 +75,7 @@ impl<'a> Inputs<'a> {
     pub(super) async fn open(selector: &BlockSelector<'a>, reads: Vec<BlockRead>) -> Result<Self, Error> {
         let hours = reads.partition_point(BlockRead::is_hours);
         let opens: Vec<_> = reads.into_iter().map(|read| Input::open(selector, read)).collect();
-        Ok(Self(read_all(opens, hours).await?))
+        Ok(Self(read_all(opens, hours, None).await?))
     }
 
     fn hours(&self) -> usize {
@@ -97,8 +98,9 @@ impl<'a> Inputs<'a> {
     /// advance: in a block without postings, all series may be candidates.
     pub(super) async fn load_all(&mut self, selector: &BlockSelector<'a>, max_rows: usize) -> Result<(), Error> {
         let (hours, rows) = (self.hours(), AtomicUsize::new(0));
+        let helpers = helpers_for(selector, self.remaining());
         let loads: Vec<_> = self.0.iter_mut().map(|input| input.load_all(selector, &rows, max_rows)).collect();
-        read_all(loads, hours).await.map(drop)
+        read_all(loads, hours, helpers).await.map(drop)
     }
 
     /// Fetches the loaded rows, and drops them.
@@ -107,9 +109,9 @@ impl<'a> Inputs<'a> {
         selector: &BlockSelector<'a>,
         charge: &Charge<'a>,
     ) -> Result<Vec<Fetched>, Error> {
-        let hours = self.hours();
+        let (hours, helpers) = (self.hours(), helpers_for(selector, self.rows_before(&Position::End)));
         let fetches: Vec<_> = self.0.iter_mut().map(|input| input.fetch_all(selector, charge)).collect();
-        read_all(fetches, hours).await
+        read_all(fetches, hours, helpers).await
     }
 
     /// Loads a batch of about `rows` rows, and returns its end. If `rows` is 1, that follows the first series.
@@ -130,7 +132,7 @@ impl<'a> Inputs<'a> {
                 let ahead = input.rows.len() - input.before(&horizon).len();
                 loads.push(input.load(selector, if 2 * ahead < share { share } else { 0 }));
             }
-            read_all(loads, hours).await?;
+            read_all(loads, hours, helpers_for(selector, rows.min(remaining))).await?;
         }
     }
 
@@ -166,9 +168,9 @@ impl<'a> Inputs<'a> {
         selector: &BlockSelector<'a>,
         charge: &Charge<'a>,
     ) -> Result<Vec<Fetched>, Error> {
-        let hours = self.hours();
+        let (hours, helpers) = (self.hours(), helpers_for(selector, self.rows_before(end)));
         let fetches: Vec<_> = self.0.iter_mut().map(|input| input.fetch_before(end, selector, charge)).collect();
-        read_all(fetches, hours).await
+        read_all(fetches, hours, helpers).await
     }
 
     /// Drops the rows before `end`.
@@ -311,18 +313,7 @@ fn bytes_of(rows: &[SeriesRow]) -> usize {
     size_of_val(rows) + rows.iter().map(|row| row.labels.heap_bytes()).sum::<usize>()
 }
 
-/// Awaits one read per input, and returns the results in order. The first `hours` reads have a limit of their own, so
-/// that the raw samples at the ends of a month do not wait for its rollups.
-fn read_all<'f, T, F>(mut reads: Vec<F>, hours: usize) -> BoxFuture<'f, Result<Vec<T>, Error>>
-where
-    T: Send + 'f,
-    F: Future<Output = Result<Option<T>, Error>> + Send + 'f,
-{
-    let of_hours: Vec<F> = reads.drain(..hours).collect();
-    let [hours, samples] =
-        [of_hours, reads].map(|reads| stream::iter(reads).buffered(BLOCKS_IN_FLIGHT).try_collect::<Vec<Option<T>>>());
-    Box::pin(async move {
-        let (hours, samples) = futures::try_join!(hours, samples)?;
-        Ok(hours.into_iter().chain(samples).flatten().collect())
-    })
+/// The threads that may help with so many rows.
+fn helpers_for<'a>(selector: &BlockSelector<'a>, rows: usize) -> Option<&'a Helpers> {
+    selector.readers.helpers.get().filter(|_| rows >= MIN_PARALLEL_ROWS && !rng::is_seeded()).map(|helpers| &**helpers)
 }

@@ -162,6 +162,11 @@ impl Tables {
         self.cache.lock().tables.get(dir).is_some_and(|(table, _)| table.current.load().is_some())
     }
 
+    /// Whether [`Self::at`] has this version or a newer one in memory.
+    pub(crate) fn has_version(&self, dir: &TableDir, version: u64) -> bool {
+        self.cached(dir).current.load().as_ref().is_some_and(|snapshot| snapshot.version() >= Some(version))
+    }
+
     pub fn bucket(&self) -> &Bucket {
         &self.bucket
     }

@@ -42,7 +42,7 @@ pub(super) async fn series(
     let max_listed = if limit == 0 { usize::MAX } else { limit };
     // One more than the limit shows whether the list is truncated.
     let wanted = (range, max_listed.saturating_add(1));
-    let found = app.queries.look_up(job(tenant, QueryKind::Series, &params), move |querier, active| {
+    let found = app.queries.look_up_list((job(tenant, QueryKind::Series, &params), ""), move |querier, active| {
         Box::pin(async move {
             let series = querier.first_series(&active.job.tenant, &selectors, wanted, &active.budget).await?;
             active.budget.check_series(series.len().min(max_listed) as u64)?;
@@ -60,7 +60,7 @@ pub(super) async fn names(
     params: Params,
 ) -> Result<Response, ApiError> {
     let (limit, range, selectors) = (params.limit()?, range(&params)?, selectors(&params)?);
-    let found = app.queries.look_up(job(tenant, QueryKind::Labels, &params), move |querier, active| {
+    let found = app.queries.look_up_list((job(tenant, QueryKind::Labels, &params), ""), move |querier, active| {
         async move { querier.label_names(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
     });
     Ok(list_response(found.await.map_err(|e| ApiError::of(&e))?, limit, |out, text: String| push_text(out, &text)))
@@ -74,7 +74,8 @@ pub(super) async fn values(
     params: Params,
 ) -> Result<Response, ApiError> {
     let (limit, range, selectors) = (params.limit()?, range(&params)?, selectors(&params)?);
-    let found = app.queries.look_up(job(tenant, QueryKind::Labels, &params), move |querier, active| {
+    let label = name.clone();
+    let found = app.queries.look_up_list((job(tenant, QueryKind::Labels, &params), &label), move |querier, active| {
         async move { querier.label_values(&active.job.tenant, &name, &selectors, range, &active.budget).await }.boxed()
     });
     Ok(list_response(found.await.map_err(|e| ApiError::of(&e))?, limit, |out, text: String| push_text(out, &text)))
