@@ -43,6 +43,7 @@ use crate::ingest::delete::Deleter;
 use crate::meta::editor::TableView;
 use crate::meta::{self, Leases, TableEditor, Views, protocol};
 use crate::model::{BlockName, NodeId, TenantId, TimeRange};
+use crate::store::CachedStore;
 use crate::store::catalog::{Block, BlockTags, TableSnapshot};
 use crate::store::layout;
 
@@ -113,6 +114,8 @@ pub struct Compactor {
     pub editor: TableEditor,
     /// Holds the files of new blocks until they are uploaded.
     pub(crate) scratch: Scratch,
+    /// Gets the recent blocks that this node writes, if it serves queries.
+    pub(crate) cache: Option<CachedStore>,
     /// Completes deletes that some shard has not applied.
     pub deleter: Arc<Deleter>,
     pub unflushed: Box<dyn UnflushedTimes>,

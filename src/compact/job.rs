@@ -15,6 +15,7 @@ use super::cleanup::{Reason, rewritten_tags};
 use super::commit::Claim;
 use super::compactor::{CompactionSummary, write_raw};
 use super::expiry::{Expiry, Retention};
+use super::flushes::flush_jobs;
 use super::input::InputBlock;
 use super::output::{Output, OutputSpec, removes};
 use super::parts::Division;
@@ -24,7 +25,10 @@ use super::rollup_plan::{RollupJob, merge_jobs, summary_jobs};
 use super::scope::Scope;
 use super::{CompactError, Compactor};
 use crate::meta::protocol;
+use crate::model::TimeRange;
+use crate::model::time::DAY_MS;
 use crate::store::catalog::{Block, BlockTags, TableChange, TableSnapshot};
+use crate::store::layout::RAW;
 
 /// The least memory that a large input takes in a merge.
 const INPUT_BYTES: usize = 1 << 20;
@@ -32,6 +36,10 @@ const INPUT_BYTES: usize = 1 << 20;
 pub(super) enum Stage {
     /// Removes the blocks that have expired.
     Expire(Retention),
+    /// Merges the flushes of each window that has ended by this time.
+    MergeFlushes {
+        ended_by_ms: i64,
+    },
     Merge(Ready),
     RollUp(Ready),
     Rewrite(Reason),
@@ -47,6 +55,18 @@ pub(super) struct Ready {
 pub(super) struct Job {
     pub scope: Scope,
     pub work: Work,
+}
+
+impl Job {
+    fn of_part(PartJob { job, hashes, cut }: PartJob) -> Self {
+        Self {
+            scope: Scope::of_part(job.range(), hashes, &job.blocks),
+            work: match cut {
+                Some(cut) => Work::Split(job.blocks, cut),
+                None => Work::Merge(job),
+            },
+        }
+    }
 }
 
 pub(super) enum Work {
@@ -66,6 +86,11 @@ impl Compactor {
     pub(super) fn find_job(&self, table: &TableSnapshot, stage: &Stage, accepts: &Accepts<'_>) -> Option<Job> {
         match stage {
             Stage::Expire(retention) => Expiry::plan(table, retention).filter(|job| accepts(&job.scope)),
+            Stage::MergeFlushes { ended_by_ms } => {
+                let blocks = table.blocks_in(RAW, TimeRange::all()).filter(|block| !self.is_quarantined(block));
+                let jobs = flush_jobs(blocks, self.views.current().shard_map, self.division(), *ended_by_ms);
+                jobs.into_iter().map(Job::of_part).find(|job| accepts(&job.scope))
+            }
             Stage::Merge(ready) => self.merges(table, ready).into_iter().find(|job| accepts(&job.scope)),
             Stage::RollUp(ready) => self.find_rollup(table, ready, accepts),
             Stage::Rewrite(reason) => self.find_rewrite(table, reason, accepts),
@@ -88,8 +113,7 @@ impl Compactor {
         let (limits, now) = (self.config.limits_of(table.tenant()), self.clock.now_ms());
         // A tenant in one shard has only twelve flushes a day, too few to be worth merging before the day is over.
         // It therefore skips interim jobs, whose output would be merged again with the rest of the day.
-        let state = self.views.current();
-        let is_small = state.tenant_map(state.shard_map, table.tenant()).home.is_some();
+        let is_small = !self.views.current().is_in_all_shards(table.tenant());
         // A raw block may span only a fraction of the shortest retention of its series. Once the series with a short
         // retention have expired, the next longer retention applies, so older blocks may span more time.
         let planned = limits.block_lengths(false).into_iter().flat_map(|(min_age_ms, longest_ms)| {
@@ -99,14 +123,7 @@ impl Compactor {
             let jobs = part_jobs(table, eligibility, &excluded, longest_ms, self.division());
             jobs.into_iter().filter(move |part| !(is_small && part.job.is_interim(longest_ms)))
         });
-        let to_job = |PartJob { job, hashes, cut }: PartJob| Job {
-            scope: Scope::of_part(job.range(), hashes, &job.blocks),
-            work: match cut {
-                Some(cut) => Work::Split(job.blocks, cut),
-                None => Work::Merge(job),
-            },
-        };
-        planned.map(to_job).collect()
+        planned.map(Job::of_part).collect()
     }
 
     fn find_rollup(&self, table: &TableSnapshot, ready: &Ready, accepts: &Accepts<'_>) -> Option<Job> {
@@ -171,7 +188,8 @@ impl Compactor {
 
     async fn merge(&self, claim: &Claim, job: &CompactionJob) -> Result<(), CompactError> {
         let (view, started) = (&claim.view, self.clock.monotonic());
-        let (output, mut inputs) = (self.output_of(claim), self.open(&job.blocks).await?);
+        let (mut output, mut inputs) = (self.output_of(claim), self.open(&job.blocks).await?);
+        output.cache = self.cache.clone().filter(|_| self.is_read_soon(job));
         let masks = self.open(&self.masks(&view.table, job)).await?;
         inputs.extend(masks.into_iter().map(|input| InputBlock { mask: Some(job.range()), ..input }));
         // Queries must still see that series have expired. No rule has the mark 0, so the rules are applied again.
@@ -188,6 +206,13 @@ impl Compactor {
         let (tenant, start, hours, blocks) = (view.table.tenant(), job.start, job.length / 3_600_000, job.blocks.len());
         tracing::info!(%tenant, start, hours, blocks, samples, bytes_in, bytes_out, "compacted");
         Ok(())
+    }
+
+    /// Whether the blocks of a job are worth their place in the disk cache before a query asks for them.
+    fn is_read_soon(&self, job: &CompactionJob) -> bool {
+        job.range().end > self.clock.now_ms() - DAY_MS
+            && job.blocks.iter().map(|block| block.tags.samples).sum::<u64>() >= Block::MIN_EAGER_SAMPLES
+            && job.blocks.iter().map(|block| block.bytes()).sum::<u64>() <= self.config.store.cache_disk_bytes.0 / 4
     }
 
     async fn split(&self, claim: &Claim, blocks: &[Arc<Block>], cut: u64) -> Result<(), CompactError> {

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use super::flushes::flush_jobs;
 use super::parts::{ALL_HASHES, Division};
 use super::plan::{Eligibility, jobs, part_jobs};
 use super::scope::{JobLease, Scope};
 use super::tests::{compacted_days, flushed_file, table};
+use crate::meta::ShardMap;
 use crate::model::time::{DAY_MS, WINDOW_MS};
-use crate::model::{BlockName, TenantId, TimeRange};
-use crate::store::catalog::AddFile;
+use crate::model::{BlockName, Epoch, ShardId, TenantId, TimeRange};
+use crate::store::catalog::{AddFile, Block};
 
 const QUARTER: u64 = 1 << 62;
 
@@ -84,4 +86,29 @@ fn the_name_of_a_lease_is_pinned() {
     let name = lease.name(&TenantId::new("team-1").unwrap());
     assert_eq!(name, "compact-team-1/-5/9/0/ffffffffffffffff/12");
     assert_eq!(JobLease::parse(&name), Some(lease));
+}
+
+#[test]
+fn a_window_is_merged_once_each_shard_of_a_part_has_flushed_it() {
+    let flush = |shard: u64, sequence, samples| {
+        let mut add = in_quarters(flushed_file(0, sequence, 0), shard, shard);
+        (add.tags.shard, add.tags.samples) = (Some(ShardId(shard as u32)), samples);
+        add
+    };
+    let all = [0, 1, 2, 3].map(|shard| flush(shard, 1, 60_000));
+    let with_history = [&all[..], &[flush(0, Block::HEAD_SEQUENCE + 1, 1)]].concat();
+    for (case, adds, max_series, ended_by_ms, inputs) in [
+        ("all shards", &all[..], 1000, WINDOW_MS, &[4][..]),
+        ("one is missing", &all[..3], 1000, WINDOW_MS, &[]),
+        ("flushed before its time", &all, 1000, WINDOW_MS - 1, &[]),
+        ("a trickle", &[0, 1, 2, 3].map(|shard| flush(shard, 1, 10)), 1000, WINDOW_MS, &[]),
+        ("history waits for the heads", &with_history, 1000, WINDOW_MS, &[4]),
+        ("two parts", &all, 200, WINDOW_MS, &[2, 2]),
+        ("one part is complete", &all[..3], 200, WINDOW_MS, &[2]),
+    ] {
+        let (map, division) =
+            (ShardMap { epoch: Epoch(1), shards: 4 }, Division { max_series, shards: 4, ..Division::NONE });
+        let jobs = flush_jobs(table(adds).blocks().iter(), map, division, ended_by_ms);
+        assert_eq!(Vec::from_iter(jobs.iter().map(|part| part.job.blocks.len())), inputs, "{case}");
+    }
 }

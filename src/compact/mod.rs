@@ -7,6 +7,7 @@
 //!
 //! *Flow:*
 //! 1. `compactor` goes through the tables. For each, `job` finds work with `expiry`, `plan`, `rollup_plan` and `cleanup`.
+//!    Between passes, `flushes` finds the windows that have just been flushed.
 //! 2. `scheduler` leases the job's `scope`.
 //! 3. `merge` streams the series, `rollup` summarises them, and `output` uploads the new blocks.
 //! 4. `commit` checks the scope and commits through meta.
@@ -27,6 +28,7 @@ mod compat;
 #[doc(hidden)]
 pub mod error;
 pub(crate) mod expiry;
+mod flushes;
 mod input;
 mod job;
 #[cfg(test)]

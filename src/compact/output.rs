@@ -16,6 +16,7 @@ use super::plan::MAX_BLOCK_SAMPLES;
 use crate::block::{self, BlockWriter, FinishedBlock, Scratch, SeriesInput, Version, WriterOptions};
 use crate::model::{BlockName, TimeRange};
 use crate::store::Bucket;
+use crate::store::CachedStore;
 use crate::store::catalog::{AddFile, Block, BlockTags, FileStats, RemoveFile, TableSnapshot};
 use crate::store::layout::{DataFile, RAW, TableDir, stored_kind_name};
 
@@ -27,6 +28,8 @@ pub(super) struct Output {
     pub scratch: Scratch,
     /// Only the series with these hashes are written.
     pub hashes: RangeInclusive<u64>,
+    /// Gets a copy of the files.
+    pub cache: Option<CachedStore>,
     bucket: Bucket,
     /// Sequence number of the commit.
     sequence: u64,
@@ -55,7 +58,18 @@ impl Output {
         version: Version,
         scratch: Scratch,
     ) -> Self {
-        Self { dir, version, scratch, hashes: 0..=u64::MAX, bucket, sequence, started_ms, adds: Vec::new(), blocks: 0 }
+        Self {
+            dir,
+            version,
+            scratch,
+            hashes: 0..=u64::MAX,
+            cache: None,
+            bucket,
+            sequence,
+            started_ms,
+            adds: Vec::new(),
+            blocks: 0,
+        }
     }
 
     /// Writes the merged series of `inputs` as one block, or several if large.
@@ -127,6 +141,11 @@ impl Output {
                 tags: tags.clone(),
             };
             let key = add.file.key(&self.dir);
+            if let Some(cache) = &self.cache {
+                for (part, offset) in file.content.parts(Bucket::PART_BYTES).zip((0..).step_by(Bucket::PART_BYTES)) {
+                    cache.keep(&key, offset, &part.map_err(read_error)?).await;
+                }
+            }
             if add.size <= 2 * Bucket::PART_BYTES as u64 {
                 self.bucket.put(&key, file.content.into_bytes().map_err(read_error)?).await?;
             } else {

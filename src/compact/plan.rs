@@ -27,7 +27,7 @@ use crate::model::{BlockName, TimeRange};
 use crate::store::catalog::{Block, BlockTags, TableSnapshot};
 pub use crate::store::layout::RAW;
 
-/// Recent data is queried most, so it is compacted every 8 h instead of staying in a hundred blocks until midnight.
+/// Recent data is queried most, so it is compacted every 8 h instead of staying in twelve blocks until midnight.
 pub const EIGHT_HOURS_MS: i64 = DAY_MS / 3;
 
 /// Period lengths, each a multiple of the previous one. Longer blocks reduce the per-block cost of long queries. The
@@ -166,7 +166,7 @@ fn jobs_of_length(blocks: &[Arc<Block>], length: i64, eligibility: Eligibility, 
                 && (length <= DAY_MS || is_worth_merging(&blocks, division))
             {
                 blocks.retain(|block| cut.is_none_or(|cut| crosses(block, cut)));
-                let blocks = limit_inputs(blocks, division.max_inputs.clamp(2, MAX_INPUTS));
+                let blocks = limit_inputs(blocks, division);
                 jobs.push(PartJob { job: CompactionJob { start, length, blocks }, hashes, cut });
             }
         }
@@ -182,7 +182,8 @@ fn is_quiet(blocks: &[Arc<Block>], eligibility: Eligibility) -> bool {
     ingested().all(|block| block.written_ms() <= eligibility.quiet_since_ms) || ingested().count() >= MAX_INPUTS
 }
 
-fn limit_inputs(mut blocks: Vec<Arc<Block>>, max_inputs: usize) -> Vec<Arc<Block>> {
+pub(super) fn limit_inputs(mut blocks: Vec<Arc<Block>>, division: Division) -> Vec<Arc<Block>> {
+    let max_inputs = division.max_inputs.clamp(2, MAX_INPUTS);
     if blocks.len() > max_inputs && blocks.iter().filter(|block| is_ingested(block)).count() > 1 {
         blocks.retain(is_ingested);
         // The rank of an ingested block is its position in commit order.

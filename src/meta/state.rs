@@ -38,6 +38,7 @@ use super::shard_map::{ShardMap, TenantMap};
 use crate::config::{ApiLimits, LimitValues};
 use crate::model::{Epoch, NodeId, TenantId};
 use crate::raft::{GroupId, ReplicaId};
+use crate::store::Tables;
 use crate::store::catalog::actions::table_lines;
 use crate::store::layout::{DirEncoding, TableDir, parse_flush_app_id};
 
@@ -164,6 +165,21 @@ impl State {
     /// Returns how a tenant's series are assigned to the shards of `map`, which must belong to a live epoch.
     pub fn tenant_map(&self, map: ShardMap, tenant: &TenantId) -> TenantMap {
         map.for_tenant(tenant, self.spread.get(&map.epoch).map(|spread| &**spread))
+    }
+
+    pub(crate) fn is_in_all_shards(&self, tenant: &TenantId) -> bool {
+        self.tenant_map(self.shard_map, tenant).home.is_none()
+    }
+
+    /// The tables that are worth reading after each commit, with their versions: those of the tenants that are in all
+    /// shards. If these are too many to keep in memory, only the `loaded` ones.
+    pub(crate) fn followed_tables(&self, loaded: &Tables) -> Vec<(&TenantId, u64)> {
+        const FEW_TABLES: usize = 100;
+        let mut spread = Vec::from_iter(self.tables.iter().filter(|(tenant, _)| self.is_in_all_shards(tenant)));
+        if spread.len() > FEW_TABLES {
+            spread.retain(|(tenant, table)| loaded.is_cached(&table.dir(tenant)));
+        }
+        spread.into_iter().filter_map(|(tenant, table)| Some((tenant, table.version?))).collect()
     }
 
     /// Whether this cluster derives this Delta id for the tenant's table.

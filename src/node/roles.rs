@@ -27,6 +27,7 @@ use crate::ingest::spread::SpreadPlanner;
 use crate::ingest::{Ingest, Shards};
 use crate::meta::{Copier, TableEditor};
 use crate::query::Queries;
+use crate::query::preload::Preloader;
 use crate::query::remote::cache::CacheClient;
 use crate::store::CachedStore;
 use crate::telemetry;
@@ -81,13 +82,17 @@ impl Components {
         if !self.config.read_only {
             tasks.spawn_boxed(self.sweeper().run());
         }
+        if let Some(cache) = cache.clone() {
+            tasks.spawn_boxed(Preloader::new(Arc::clone(&queries), cache).run());
+        }
+        let compactor = Arc::new(self.compactor(deleter, unflushed, cache.clone()));
         // The eraser removes deleted samples from this node's disk.
         let (host, query_timeout) = (self.host.clone(), self.config.query.timeout);
         let eraser = Eraser { host, editor: self.editor(), shards: shards.clone(), cache, query_timeout };
         tasks.spawn_boxed(eraser.run(self.config.store.gc_interval));
-        let compactor = Arc::new(self.compactor(deleter, unflushed));
         if self.config.compaction.enabled && self.config.role_set.has(Role::Compact) {
             tasks.spawn_boxed(Arc::clone(&compactor).run());
+            tasks.spawn_boxed(Arc::clone(&compactor).merge_flushes());
         }
         Ok(RunningRoles { ingest, queries, compactor })
     }
@@ -165,7 +170,12 @@ impl Components {
         TableEditor { meta, tables, bucket, schema: Self::schema() }
     }
 
-    fn compactor(&self, deleter: Arc<Deleter>, unflushed: Box<dyn UnflushedTimes>) -> Compactor {
+    fn compactor(
+        &self,
+        deleter: Arc<Deleter>,
+        unflushed: Box<dyn UnflushedTimes>,
+        cache: Option<CachedStore>,
+    ) -> Compactor {
         let config = &self.config.compaction;
         Compactor {
             me: self.me.node(),
@@ -175,6 +185,7 @@ impl Components {
             leases: Arc::clone(&self.leases),
             editor: self.editor(),
             scratch: self.scratch.clone(),
+            cache: cache.filter(|_| self.config.role_set.has(Role::Query)),
             deleter,
             unflushed,
             clock: Arc::clone(&self.clock),

@@ -50,6 +50,7 @@ pub mod newest;
 pub(crate) mod observers;
 pub(crate) mod offline;
 mod partitions;
+pub(crate) mod preload;
 pub(crate) mod querier;
 #[doc(hidden)]
 pub mod read;

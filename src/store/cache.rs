@@ -27,6 +27,7 @@
 
 mod disk;
 mod integrity;
+mod upkeep;
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -54,9 +55,7 @@ use super::error::Error;
 use super::fetch_stats::{self, FetchStats};
 use super::metrics::Metrics;
 use crate::block::FileCache;
-use crate::env::work;
 use disk::CacheDirectory;
-pub(crate) use disk::ErasedDeletes;
 pub(crate) use integrity::{DamageMetrics, Integrity};
 
 /// The unit of caching.
@@ -139,6 +138,7 @@ struct CachedStoreInner {
     /// Maps each part being fetched to its request and the index of that request's first part.
     inflight: Mutex<HashMap<InflightKey, (WeakShared<FetchFuture>, u64)>>,
     remote: OnceLock<Box<dyn RemoteCaches>>,
+    used: upkeep::UseMarks,
 }
 
 /// An object store that caches range reads; cheap to clone.
@@ -186,7 +186,8 @@ impl CachedStore {
         let cache = builder.build().await.map_err(cache_error)?;
         let (namespace, inflight, remote) = (config.namespace, Mutex::default(), OnceLock::new());
         let directory = config.disk.map(|(path, _)| CacheDirectory::new(path));
-        let inner = CachedStoreInner { store, cache, directory, namespace, metrics, inflight, remote };
+        let used = upkeep::UseMarks::new(config.memory_bytes);
+        let inner = CachedStoreInner { store, cache, directory, namespace, metrics, inflight, remote, used };
         Ok(Self { inner: Arc::new(inner), integrity: Integrity::default() })
     }
 
@@ -204,24 +205,6 @@ impl CachedStore {
     pub async fn close(&self) -> Result<(), Error> {
         let cache_error = |e: foyer::Error| Error::Cache { path: String::new(), reason: e.to_string() };
         self.inner.cache.close().await.map_err(cache_error)
-    }
-
-    /// The argument of the last [`CachedStore::erase`]; `None` if there is no disk cache, or during shutdown.
-    pub(crate) async fn erased_deletes(&self) -> Option<ErasedDeletes> {
-        let inner = Arc::clone(&self.inner);
-        work::offload(async move { inner.directory.as_ref().map(CacheDirectory::erased_deletes) }).await.ok()?
-    }
-
-    /// Empties the cache and removes its bytes from the disk. Removing single entries would leave their bytes there.
-    pub(crate) async fn erase(&self, erased: ErasedDeletes) -> Result<(), Error> {
-        let Some(directory) = &self.inner.directory else { return Ok(()) };
-        let error = |reason: String| Error::Cache { path: directory.path.display().to_string(), reason };
-        // `clear` would forget the entries in memory but still count their bytes against the capacity.
-        self.inner.cache.flush_if(|_, _| true).await;
-        self.inner.cache.storage().destroy().await.map_err(|e| error(e.to_string()))?;
-        let inner = Arc::clone(&self.inner);
-        let erase = async move { inner.directory.iter().try_for_each(|directory| directory.erase(&erased)) };
-        work::offload(erase).await.map_err(|e| error(e.to_string()))?.map_err(|e| error(e.to_string()))
     }
 
     fn add_to_query_stats(&self, counter: fn(&FetchStats) -> &AtomicU64, n: usize) {
@@ -245,6 +228,7 @@ impl CachedStore {
     }
 
     async fn cached(&self, key: CachePartKey) -> Option<Bytes> {
+        self.inner.used.of(&key).store(true, Ordering::Relaxed);
         let found = self.inner.cache.get(&key).await.unwrap_or_else(|e| {
             tracing::debug!(error = %e, "cannot read disk cache, fetching from the bucket instead");
             None

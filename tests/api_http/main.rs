@@ -21,6 +21,7 @@ mod events;
 mod exemplars;
 mod explaining;
 mod federation;
+mod first_reads;
 mod histogram_rollups;
 mod large_heads;
 mod lateness;

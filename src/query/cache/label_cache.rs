@@ -190,6 +190,13 @@ impl Default for LabelCache {
 }
 
 impl LabelCache {
+    /// Drops what was not used since the last call.
+    pub(in crate::query) fn release_unused(&self) {
+        let unused = (self.lists.lock().release_unused(), self.matches.0.lock().release_unused());
+        // Free them outside the locks.
+        drop(unused);
+    }
+
     /// Starts a selection.
     pub(in crate::query) fn entry(&self, key: SelectorKey) -> LabelCacheEntry<'_> {
         let list = self.lists.lock().get(&key).unwrap_or_default();

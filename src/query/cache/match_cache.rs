@@ -22,7 +22,7 @@ const CAPACITY_BYTES: usize = 8 << 20;
 /// The matches in each head, in the order in which the heads are read. A part of a remote head has none.
 type AllMatches = Arc<[Option<Arc<HeadMatches>>]>;
 
-pub(in crate::query) struct MatchCache(Mutex<Lru<SelectorKey, AllMatches>>);
+pub(in crate::query) struct MatchCache(pub(super) Mutex<Lru<SelectorKey, AllMatches>>);
 
 impl Default for MatchCache {
     fn default() -> Self {

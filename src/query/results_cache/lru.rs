@@ -17,6 +17,8 @@ pub struct Lru<K, V> {
     bytes: usize,
     /// Logical clock, incremented on every use.
     clock: u64,
+    /// The clock at the last [`Lru::release_unused`].
+    released_at: u64,
     entries: HashMap<Arc<K>, LruEntry<V>>,
     /// Keys ordered by last use.
     last_use: BTreeMap<u64, Arc<K>>,
@@ -32,7 +34,7 @@ struct LruEntry<V> {
 impl<K: Hash + Eq, V: Clone> Lru<K, V> {
     /// Creates an empty cache of `capacity` bytes.
     pub fn new(capacity: usize) -> Self {
-        Self { capacity, bytes: 0, clock: 0, entries: HashMap::new(), last_use: BTreeMap::new() }
+        Self { capacity, bytes: 0, clock: 0, released_at: 0, entries: HashMap::new(), last_use: BTreeMap::new() }
     }
 
     /// Bytes of all entries.
@@ -85,6 +87,13 @@ impl<K: Hash + Eq, V: Clone> Lru<K, V> {
         (removed, evicted)
     }
 
+    /// Removes and returns the values that were not used since the last call.
+    pub(crate) fn release_unused(&mut self) -> Vec<V> {
+        let since = std::mem::replace(&mut self.released_at, self.clock);
+        let unused = Vec::from_iter(self.last_use.range(..=since).map(|(_, key)| Arc::clone(key)));
+        unused.iter().filter_map(|key| self.remove(key)).collect()
+    }
+
     fn remove(&mut self, key: &K) -> Option<V> {
         let entry = self.entries.remove(key)?;
         self.last_use.remove(&entry.last_use);
@@ -118,5 +127,14 @@ mod tests {
         assert_eq!((lru.get(&"a"), lru.bytes()), (Some(2), ENTRY_BYTES + 20));
         assert_eq!(lru.insert("a", 3, 1001), (vec![2], 0), "the stale value is removed");
         assert_eq!((lru.get(&"a"), lru.bytes(), lru.last_use.len()), (None, 0, 0));
+    }
+
+    #[test]
+    fn entries_that_were_not_used_since_the_last_release_are_released() {
+        let mut cache = Lru::new(1 << 20);
+        (0..3).for_each(|n| drop(cache.insert(n, n, 0)));
+        assert!(cache.release_unused().is_empty());
+        cache.get(&1);
+        assert_eq!((cache.release_unused(), cache.bytes()), (vec![0, 2], ENTRY_BYTES));
     }
 }

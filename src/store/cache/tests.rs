@@ -6,7 +6,9 @@ use object_store::memory::InMemory;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 
+use super::disk::ErasedDeletes;
 use super::*;
+use crate::env::work;
 use crate::store::faulty::{Fault, FaultyStore};
 use crate::store::fetch_stats::with_fetch_stats;
 
@@ -252,4 +254,32 @@ async fn two_nodes_that_take_each_other_for_the_owner_do_not_deadlock() {
     let reads = join_all([a.get_range(&key, 0..9), b.get_range(&key, 0..9)]);
     let reads = tokio::time::timeout(std::time::Duration::from_secs(3600), reads).await.unwrap();
     assert!(reads.into_iter().all(|read| read.unwrap() == content(9)));
+}
+
+#[tokio::test]
+async fn a_kept_file_is_read_without_the_bucket_until_it_is_forgotten() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, metrics, key) = cache_with_file(200_000, config(8 << 20, Some((dir.path().into(), 64 << 20)))).await;
+    store.keep(&key, 0, &content(200_000)[..CACHE_PART_BYTES as usize]).await;
+    store.keep(&key, CACHE_PART_BYTES, &content(200_000)[CACHE_PART_BYTES as usize..]).await;
+    store.inner.cache.storage().wait().await;
+    assert_eq!(store.get_range(&key, 0..200_000).await.unwrap(), content(200_000));
+    assert_eq!(metrics.fetch_bytes.get(), 0);
+    store.forget(&key, 200_000);
+    assert_eq!(store.get_range(&key, 0..200_000).await.unwrap(), content(200_000));
+    assert_eq!(metrics.fetch_bytes.get(), 200_000);
+}
+
+#[tokio::test]
+async fn unused_parts_move_to_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, metrics, key) = cache_with_file(200_000, config(8 << 20, Some((dir.path().into(), 64 << 20)))).await;
+    for (end, parts) in [(200_000, 4), (1, 1)] {
+        store.get_range(&key, 0..end).await.unwrap();
+        store.release_unused().await;
+        assert_eq!(store.inner.cache.memory().entries(), parts);
+    }
+    store.inner.cache.storage().wait().await;
+    assert_eq!(store.get_range(&key, 0..200_000).await.unwrap(), content(200_000));
+    assert_eq!(metrics.fetch_requests.get(), 1);
 }

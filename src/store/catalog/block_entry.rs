@@ -50,6 +50,9 @@ impl Block {
     /// the number is above that of any flush. It is below those of history writes and imports.
     pub(crate) const HEAD_SEQUENCE: u64 = 1 << 39;
 
+    /// Fewer samples, such as a trickle of late ones, are not worth a merge or a read ahead of time.
+    pub(crate) const MIN_EAGER_SAMPLES: u64 = 100_000;
+
     /// The deletes that a reader of this block must apply, oldest first.
     pub fn pending_deletes(&self) -> impl Iterator<Item = &Delete> {
         self.deletes.iter().map(|delete| &**delete).filter(|delete| delete.hides_in(&self.tags))
