@@ -1,5 +1,5 @@
 # verify changes no tracked file; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools dist api-check ui-lint ui-test ui-vendor bench dashboard-peers rule-peers scrape-peers alertmanager-peers cluster-cost idle-cost history-cost churn-cost storage-cost tenant-cost catalog-cost archive-cost buckets memory simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools dist api-check ui-lint ui-test ui-vendor bench dashboard-peers first-requests rule-peers scrape-peers alertmanager-peers cluster-cost idle-cost history-cost churn-cost storage-cost tenant-cost catalog-cost archive-cost buckets memory simulate fuzz chaos chaos-short upgrade
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -126,6 +126,9 @@ bench: ## criterion benches
 
 dashboard-peers: ## queries, writes and memory on real scrapes, beside VictoriaMetrics and Prometheus: PARTS, QUERIES, SCALE, METROLITH
 	./scripts/peers.sh dashboard_peers
+
+first-requests: ## the same queries after a restart, and from a distant bucket: STAGES, SCALE, METROLITH
+	./scripts/peers.sh first_requests
 
 rule-peers: ## CPU time of rules, compared with Prometheus
 	./scripts/peers.sh rule_peers

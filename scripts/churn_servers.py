@@ -27,7 +27,7 @@ import slow_bucket
 import peers
 
 NODE_FLAGS = [
-    *("--enable-admin-api", "true", "--compaction-enabled", "false"),
+    *("--enable-admin-api", "true", "--compaction-check-interval", "1d"),
     *("--query-results-cache-bytes", "0", "--query-timeout", "15m"),
     *os.environ.get("NODE_FLAGS", "").split(),
 ]

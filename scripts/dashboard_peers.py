@@ -109,8 +109,15 @@ def running(server: peers.Server, existing: pathlib.Path | None = None) -> Itera
     with tempfile.TemporaryDirectory(prefix="dashboards-", dir=peers.ROOT / "target") as directory:
         if existing:
             existing.rename(f"{directory}/data")
-        with history_cost.running(server, directory, FLAGS[server.kind]) as (url, pid):
-            yield Running(url, pid, server, pathlib.Path(directory))
+        with running_in(server, pathlib.Path(directory)) as node:
+            yield node
+
+
+@contextlib.contextmanager
+def running_in(server: peers.Server, directory: pathlib.Path) -> Iterator[Running]:
+    directory.mkdir(exist_ok=True)
+    with history_cost.running(server, str(directory), FLAGS[server.kind]) as (url, pid):
+        yield Running(url, pid, server, directory)
 
 
 def ask(connection: http.client.HTTPConnection, path: str, written: bytes | None = None) -> bytes:

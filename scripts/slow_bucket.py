@@ -20,6 +20,7 @@ LATENCY_SECONDS = 0.3
 
 class Bucket(http.server.ThreadingHTTPServer):
     request_queue_size = 1024
+    latency = LATENCY_SECONDS
 
     def __init__(self, root: pathlib.Path) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
@@ -77,7 +78,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def read(self, file: pathlib.Path) -> None:
         if file.parent.name.startswith("date="):
             depth = self.server.round_trips() + 1
-            time.sleep(LATENCY_SECONDS)
+            time.sleep(self.server.latency)
             self.server.depths.append(depth)
         if "Range" not in self.headers:
             self.answer(200, file.read_bytes())
