@@ -125,7 +125,8 @@ impl ClusterAdmin<'_> {
         self.begin_epoch(state, (state.shard_map.shards, spread), &|_| true).await
     }
 
-    /// Fails if groups depend on the nodes. A forced removal retries while groups that lost their leader elect another.
+    /// Fails if groups depend on the nodes. Retries while groups that lost their leader elect another, as they also do
+    /// at the end of a drain.
     async fn check_removal(&self, nodes: &BTreeSet<NodeId>, force: bool) -> Result<(), Error> {
         let deadline = self.meta.clock.monotonic() + ELECTION_WAIT;
         loop {
@@ -136,7 +137,9 @@ impl ClusterAdmin<'_> {
             let (members, reachable) = tokio::join!(join_all(requests), self.meta.reachable_nodes());
             let dependence = NodeDependence::on(nodes, &members, &reachable);
             let Some(objection) = dependence.objection(&format_nodes(nodes), force) else { return Ok(()) };
-            if !force || dependence.sole_copy > 0 || self.meta.clock.monotonic() >= deadline {
+            let is_placed = || state.groups.values().any(|placement| !placement.voting_nodes().is_disjoint(nodes));
+            let is_final = if force { dependence.sole_copy > 0 } else { is_placed() };
+            if is_final || self.meta.clock.monotonic() >= deadline {
                 return Err(conflict(objection));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -347,11 +350,17 @@ impl NodeDependence {
     fn objection(&self, names: &str, force: bool) -> Option<String> {
         let Self { groups, sole_copy, without_majority, unresponsive } = *self;
         if !force {
-            let text = format!(
-                "{groups} groups still have replicas on {names}, and {unresponsive} groups do not answer: drain it \
-                 first, which needs another node that takes them over, or wait until they have moved"
-            );
-            return (groups + unresponsive > 0).then_some(text);
+            return match (groups, unresponsive) {
+                (0, 0) => None,
+                (0, _) => Some(format!(
+                    "{unresponsive} groups do not answer, and may have replicas on {names}: start the nodes that are \
+                     down, or try again in a moment"
+                )),
+                _ => Some(format!(
+                    "{groups} groups still have replicas on {names}: drain it first, which needs another node that \
+                     takes them over, or wait until they have moved"
+                )),
+            };
         }
         Some(match (sole_copy, unresponsive, without_majority) {
             (0, 0, 0) => return None,
@@ -389,6 +398,7 @@ fn refusal_error(refusal: &Refusal) -> Error {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
     use crate::env::{Clock, SeededRng, SimDisk, SystemClock};
@@ -417,8 +427,8 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn a_repeated_reshard_succeeds_but_a_concurrent_one_conflicts() {
+    /// A cluster of node 1, whose only shard has no replica running.
+    async fn cluster() -> (Host, Client) {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
         let metrics = raft::Metrics::register(&mut Default::default());
         let (options, disk) = (HostOptions::new("/node", NodeId(1)), Arc::new(SimDisk::new(1)));
@@ -437,6 +447,25 @@ mod tests {
             tables: Vec::new(),
         };
         meta.propose(Command::Init(init)).await.unwrap();
+        (host, meta)
+    }
+
+    #[tokio::test]
+    async fn the_removal_of_a_drained_node_waits_for_an_election() {
+        let ((host, meta), lookups) = (cluster().await, AtomicUsize::new(0));
+        let elected_later = |_| (lookups.fetch_add(1, Ordering::Relaxed) >= 2).then(|| meta.group.clone());
+        let admin = ClusterAdmin { meta: &meta, local_replica: Box::new(elected_later), rng: &SeededRng::new(1) };
+        admin.check_removal(&[NodeId(2)].into(), false).await.unwrap();
+        // A node that is not drained is refused after one look at the two groups.
+        let before = lookups.load(Ordering::Relaxed);
+        assert!(admin.check_removal(&[NodeId(1)].into(), false).await.is_err());
+        assert_eq!(lookups.load(Ordering::Relaxed) - before, 2);
+        host.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_repeated_reshard_succeeds_but_a_concurrent_one_conflicts() {
+        let (host, meta) = cluster().await;
         let before = meta.views.current();
         // The same seed gives the same command, like a retry after a lost reply.
         for (seed, succeeds) in [(1, true), (1, true), (2, false)] {

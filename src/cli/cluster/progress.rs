@@ -30,7 +30,11 @@ impl ChangeGoal {
         match self {
             Self::Empty(name) => {
                 let id = view.node(name)?.id;
-                let replicas = view.shard_groups().filter(|group| group.member_nodes().contains(&id)).count();
+                // A move that began before the drain may still bring a replica.
+                let is_on_node = |group: &&ReportedGroup| {
+                    group.member_nodes().contains(&id) || group.replicas.iter().any(|replica| replica.node == id)
+                };
+                let replicas = view.shard_groups().filter(is_on_node).count();
                 let no_destination = !view.eligible_nodes().any(|node| node.id != id);
                 let outlook =
                     if no_destination { "stay until another node accepts replicas" } else { "move to other nodes" };
@@ -150,6 +154,8 @@ mod tests {
         let message = remaining(&[2], &[2]).unwrap();
         assert!(message.ends_with("which stay until another node accepts replicas"), "{message}");
         assert_eq!(remaining(&[2], &[1]), None, "it was removed");
+        let arriving = ChangeGoal::Empty("n1".to_owned()).remaining(&view(Value::Null, &[2], &[1, 2]));
+        assert!(arriving.is_some(), "the placement still names it");
     }
 
     #[test]
