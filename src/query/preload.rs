@@ -1,8 +1,8 @@
 //! Opens recent blocks before a query asks for them, and gives back the memory of what nobody reads.
 //!
 //! *Flow:* at the start, after a table has changed, and before each release of memory:
-//! 1. List the merged blocks of the last day, and drop from the caches those that were replaced.
-//! 2. Load their footers, labels and postings, then the rest of them, newest first and as far as the budget allows.
+//! 1. List the blocks of the last day, and drop from the caches those that were replaced.
+//! 2. Load the footers, labels and postings of the merged ones, then their rest, newest first and within the budget.
 //!
 //! *Invariants:* no answer depends on this. It skips tenants that live in one shard: there may be thousands, and each
 //! of their blocks takes one round trip.
@@ -10,7 +10,7 @@
 //! *Not here:* merging flushes (`compact::flushes`), the caches (`query::cache`, `store::cache`).
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ use crate::config::Role;
 use crate::env::long_work;
 use crate::error::{Error, Kind};
 use crate::model::time::DAY_MS;
-use crate::model::{TenantId, TimeRange};
+use crate::model::{BlockName, TenantId, TimeRange};
 use crate::store::CachedStore;
 use crate::store::catalog::{Block, BlockFile};
 use crate::store::layout::RAW;
@@ -110,7 +110,7 @@ impl Preloader {
     async fn list(&mut self, all: bool) -> bool {
         let (querier, mut has_new) = (&self.queries.querier, false);
         let (state, recent) = (querier.meta.current(), TimeRange::new(self.queries.now_ms() - DAY_MS, i64::MAX));
-        let mut before = std::mem::take(&mut self.tables);
+        let (mut before, mut replaced) = (std::mem::take(&mut self.tables), Vec::new());
         for (tenant, version) in state.followed_tables(&querier.tables) {
             let known = before.remove(tenant);
             let is_current = known.as_ref().is_some_and(|(tried, _)| *tried == version && !all);
@@ -118,37 +118,36 @@ impl Preloader {
             if !is_current {
                 match querier.table_for::<()>(tenant, &[], recent).await {
                     Ok(table) => {
-                        let is_merged = |block: &&Arc<Block>| {
-                            block.tags.epoch.is_none()
-                                && block.tags.samples >= Block::MIN_EAGER_SAMPLES
-                                && !block.is_outdated(Version::V2)
-                        };
-                        let listed = table.iter().flat_map(|table| table.blocks_in(RAW, recent)).filter(is_merged);
+                        let listed = table.iter().flat_map(|table| table.blocks_in(RAW, recent));
                         let earlier = std::mem::replace(&mut blocks, listed.cloned().collect());
-                        has_new |= absent(&blocks, &earlier).next().is_some();
-                        for replaced in absent(&earlier, &blocks) {
-                            if replaced.tags.range.overlaps(&recent) {
-                                self.forget(replaced).await;
-                            }
-                        }
+                        has_new |= absent(&blocks, &earlier).any(is_preloaded);
+                        // The others have only grown old.
+                        replaced.extend(
+                            absent(&earlier, &blocks).filter(|block| block.tags.range.overlaps(&recent)).cloned(),
+                        );
                     }
                     Err(error) => tracing::debug!(%tenant, %error, "cannot list the blocks to preload"),
                 }
             }
             self.tables.insert(tenant.clone(), (version, blocks));
         }
+        if !replaced.is_empty() {
+            self.forget(&replaced).await;
+        }
         has_new
     }
 
-    async fn forget(&self, block: &Block) {
-        block.files.iter().for_each(|file| self.store.forget(&file.key, file.size));
-        let paths = Vec::from_iter(block.files.iter().map(|file| &file.key));
-        self.queries.querier.blocks.cache.forget(&paths).await;
+    async fn forget(&self, blocks: &[Arc<Block>]) {
+        let files = Vec::from_iter(blocks.iter().flat_map(|block| &block.files));
+        files.iter().for_each(|file| self.store.forget(&file.key, file.size));
+        self.queries.querier.blocks.cache.forget(&Vec::from_iter(files.iter().map(|file| &file.key))).await;
     }
 
     /// Loading a block again costs little, and marks it as used.
     async fn load_all(&self) {
-        let blocks = Vec::from_iter(self.tables.values().flat_map(|(_, blocks)| blocks).cloned());
+        let blocks = Vec::from_iter(
+            self.tables.values().flat_map(|(_, blocks)| blocks).filter(|block| is_preloaded(block)).cloned(),
+        );
         let loads = plan(blocks, self.queries.querier.config.store.cache_memory_bytes.0 / BUDGET_DIVISOR);
         let load = |at: usize| self.load(&loads[at].0, loads[at].1);
         let mut results = stream::iter(0..loads.len()).map(load).buffer_unordered(BLOCKS_IN_FLIGHT);
@@ -186,7 +185,46 @@ impl Preloader {
     }
 }
 
+/// Flushes are not, because they are soon merged.
+fn is_preloaded(block: &Arc<Block>) -> bool {
+    block.tags.epoch.is_none() && block.tags.samples >= Block::MIN_EAGER_SAMPLES && !block.is_outdated(Version::V2)
+}
+
 /// Those of `blocks` that are not among `others`.
 fn absent<'a>(blocks: &'a [Arc<Block>], others: &'a [Arc<Block>]) -> impl Iterator<Item = &'a Arc<Block>> + Send {
-    blocks.iter().filter(|block| others.iter().all(|other| other.name != block.name))
+    let names = HashSet::<&BlockName>::from_iter(others.iter().map(|other| &other.name));
+    blocks.iter().filter(move |block| !names.contains(&block.name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::catalog::BlockTags;
+
+    fn block(end: i64) -> Arc<Block> {
+        let file = |(kind, size): (&str, u64)| BlockFile {
+            kind: kind.into(),
+            key: kind.into(),
+            size,
+            rows: 100,
+            modified_ms: 0,
+            stats: None,
+        };
+        let files = [("series", 1 << 20), ("postings", 1 << 20), ("samples", 8 << 20)].map(file).into();
+        let (name, tags) = (BlockName(end.to_string().into()), BlockTags::new(TimeRange::new(0, end), 1, 1));
+        Arc::new(Block { name, resolution: RAW.into(), tags, files, deletes: Arc::default() })
+    }
+
+    #[test]
+    fn the_budget_goes_to_all_indexes_before_the_samples_of_the_newest_blocks() {
+        let deepest = |budget: u64| {
+            let loads = plan(vec![block(1), block(3), block(2)], budget);
+            assert!(loads.iter().map(|(block, depth)| depth.bytes(block)).sum::<u64>() <= budget);
+            [3, 2, 1].map(|end| loads.iter().rfind(|(block, _)| block.tags.range.end == end).map(|(_, depth)| *depth))
+        };
+        assert_eq!(deepest(400 << 10), [Some(Depth::Footers), Some(Depth::Footers), None]);
+        assert_eq!(deepest(2 << 20), [Depth::Postings, Depth::Footers, Depth::Footers].map(Some));
+        assert_eq!(deepest(16 << 20), [Depth::Whole, Depth::Postings, Depth::Postings].map(Some));
+        assert_eq!(deepest(64 << 20), [Some(Depth::Whole); 3]);
+    }
 }

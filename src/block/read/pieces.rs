@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use foyer::{Cache, CacheBuilder};
 use object_store::path::Path;
-use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_128;
 
 use crate::model::Matcher;
 
@@ -32,24 +33,20 @@ pub(crate) trait Piece: Any + Send + Sync {
 /// Identifies a piece among those of its type.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct PieceKey {
-    file: u128,
+    /// The hashes of the paths that the piece was read from.
+    files: SmallVec<[u128; 1]>,
     position: usize,
     detail: Vec<u8>,
 }
 
 impl PieceKey {
     pub(crate) fn of_file(path: &Path) -> Self {
-        Self { file: xxh3_128(path.as_ref().as_bytes()), position: 0, detail: Vec::new() }
+        Self::of_files(std::iter::once(path))
     }
 
     /// The key of something that was read from all of these files.
     pub(crate) fn of_files<'a>(paths: impl Iterator<Item = &'a Path>) -> Self {
-        let mut hasher = Xxh3Default::new();
-        for path in paths {
-            hasher.update(path.as_ref().as_bytes());
-            hasher.update(&[0xff]);
-        }
-        Self { file: hasher.digest128(), position: 0, detail: Vec::new() }
+        Self { files: paths.map(|path| xxh3_128(path.as_ref().as_bytes())).collect(), position: 0, detail: Vec::new() }
     }
 
     pub(crate) fn with_numbers(mut self, numbers: impl IntoIterator<Item = i64>) -> Self {
@@ -127,7 +124,8 @@ impl PieceCache {
 
     /// Keeps `piece`, unless it would displace much of the cache.
     pub(crate) fn insert<T: Piece>(&self, key: PieceKey, piece: T) -> Arc<T> {
-        let bytes = ENTRY_BYTES + key.detail.capacity() + size_of::<T>() + piece.heap_bytes();
+        let bytes =
+            ENTRY_BYTES + size_of_val(&key.files[..]) + key.detail.capacity() + size_of::<T>() + piece.heap_bytes();
         let piece = Arc::new(piece);
         if bytes <= self.max_piece_bytes {
             self.pieces.insert(
@@ -143,10 +141,10 @@ impl PieceCache {
         self.pieces.flush_if(|_, entry| !entry.is_used.swap(false, Ordering::Relaxed)).await;
     }
 
-    /// Drops the pieces of these files.
+    /// Drops the pieces that were read from any of these files.
     pub(crate) async fn forget(&self, paths: &[&Path]) {
-        let files = BTreeSet::from_iter(paths.iter().map(|path| PieceKey::of_file(path).file));
-        self.pieces.flush_if(|(_, key), _| files.contains(&key.file)).await;
+        let files = BTreeSet::from_iter(PieceKey::of_files(paths.iter().copied()).files);
+        self.pieces.flush_if(|(_, key), _| key.files.iter().any(|file| files.contains(file))).await;
     }
 
     /// Whether a read that missed the group at `key` should keep only an *excerpt*: the few rows that it wants.
@@ -209,7 +207,10 @@ mod tests {
         cache.release_unused().await;
         assert!(has(0) && has(2));
         cache.release_unused().await;
+        let of_two = PieceKey::of_files([&paths[0], &paths[2]].into_iter());
+        cache.insert(of_two.clone(), Misses::default());
         cache.forget(&[&paths[2]]).await;
+        assert!(cache.get::<Misses>(of_two).is_none());
         assert_eq!([0, 1, 2].map(has), [true, false, false]);
     }
 }
