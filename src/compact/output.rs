@@ -141,17 +141,17 @@ impl Output {
                 tags: tags.clone(),
             };
             let key = add.file.key(&self.dir);
-            if let Some(cache) = &self.cache {
-                for (part, offset) in file.content.parts(Bucket::PART_BYTES).zip((0..).step_by(Bucket::PART_BYTES)) {
-                    cache.keep(&key, offset, &part.map_err(read_error)?).await;
-                }
-            }
+            let parts = || file.content.parts(Bucket::PART_BYTES).map(|part| part.map_err(read_error));
             if add.size <= 2 * Bucket::PART_BYTES as u64 {
-                self.bucket.put(&key, file.content.into_bytes().map_err(read_error)?).await?;
+                let whole = file.content.parts(2 * Bucket::PART_BYTES).next().transpose().map_err(read_error)?;
+                self.bucket.put(&key, whole.unwrap_or_default()).await?;
             } else {
-                self.bucket
-                    .put_parts(&key, file.content.parts(Bucket::PART_BYTES).map(|part| part.map_err(read_error)))
-                    .await?;
+                self.bucket.put_parts(&key, parts()).await?;
+            }
+            if let Some(cache) = &self.cache {
+                for (part, offset) in parts().zip((0..).step_by(Bucket::PART_BYTES)) {
+                    cache.keep(&key, offset, &part?).await;
+                }
             }
             self.adds.push(add);
         }

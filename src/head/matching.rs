@@ -22,6 +22,9 @@ use crate::model::{METRIC_NAME, MatchOp, Matcher};
 /// per value.
 const SCAN_VALUES_FACTOR: u64 = 2;
 
+/// A slice ends after skipping so many values in a row.
+const SKIPS_PER_SLICE: usize = 16 * SLICE_WORK;
+
 /// So many values with another prefix are skipped in the time that testing one takes.
 const SKIPS_PER_TEST: usize = 16;
 
@@ -175,7 +178,11 @@ impl HeadReader<'_> {
             }
             let mut work = 0;
             while work < SLICE_WORK {
-                let Some(at) = name.find_prefix(prefix, *next..*end) else { return Ok(false) };
+                let slice_end = (*end).min(*next + SKIPS_PER_SLICE);
+                let Some(at) = name.find_prefix(prefix, *next..slice_end) else {
+                    *next = slice_end;
+                    return Ok(slice_end < *end);
+                };
                 let pair = tenant.index.pair(name.pairs[at]);
                 work += at - *next + VALUE_WORK + pair.value.len();
                 *next = at + 1;
@@ -239,7 +246,7 @@ mod tests {
     use crate::head::{Head, HeadOptions};
     use crate::model::labels::series_hash;
     use crate::model::time::WINDOW_MS;
-    use crate::model::{Labels, TenantId};
+    use crate::model::{Labels, TenantId, work_limit};
 
     fn add(head: &mut Head, tenant: &TenantId, pods: std::ops::Range<u32>, t: i64) {
         for pod in pods {
@@ -247,6 +254,16 @@ mod tests {
             let id = head.get_or_create(tenant, series_hash(tenant.as_str(), labels.canonical()), labels.canonical());
             head.append_float(id, t, 1.0, 0, i64::MAX);
         }
+    }
+
+    #[test]
+    fn a_prefix_is_found_beyond_a_slice_of_other_values() {
+        let (mut head, tenant) = (Head::new(HeadOptions::default(), 0), TenantId::anonymous());
+        add(&mut head, &tenant, 100_000..100_100 + SKIPS_PER_SLICE as u32, 0);
+        add(&mut head, &tenant, 70..72, 0);
+        let (matchers, before) = ([Matcher::new("pod", MatchOp::Regex, "7.*").unwrap()], work_limit::spent());
+        assert_eq!(HeadReader::new(&mut &head, &tenant).matching(&matchers).len(), 2);
+        assert!(work_limit::spent() - before >= SLICE_WORK as u64, "the scan pauses");
     }
 
     #[test]

@@ -391,7 +391,7 @@ impl Querier {
         if let Some(horizon) = horizon.filter(is_committed) {
             return Ok(TableLookup::HorizonOnly(horizon));
         }
-        if !self.tables.has_version(&dir, version) {
+        if work_limit::is_attempt() && !self.tables.has_version(&dir, version) {
             // Applying versions takes as long as the table is large.
             work_limit::give_up();
         }

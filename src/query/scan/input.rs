@@ -234,7 +234,10 @@ impl<'a> Input<'a> {
         let charge = Charge::new(selector.budget, false);
         let is_wanted = |hash: u64| {
             let is_wanted = selector.is_wanted(hash);
-            count.fetch_add(usize::from(is_wanted), Ordering::Relaxed);
+            // Most rows belong to other leaves, and all threads share the counter.
+            if is_wanted {
+                count.fetch_add(1, Ordering::Relaxed);
+            }
             is_wanted
         };
         let admit = |bytes: usize| match count.load(Ordering::Relaxed) > max_rows {
