@@ -456,10 +456,10 @@ mod tests {
         let elected_later = |_| (lookups.fetch_add(1, Ordering::Relaxed) >= 2).then(|| meta.group.clone());
         let admin = ClusterAdmin { meta: &meta, local_replica: Box::new(elected_later), rng: &SeededRng::new(1) };
         admin.check_removal(&[NodeId(2)].into(), false).await.unwrap();
-        // A node that is not drained is refused after one look at the two groups.
+        // A node that is not drained is refused after one look at each group.
         let before = lookups.load(Ordering::Relaxed);
         assert!(admin.check_removal(&[NodeId(1)].into(), false).await.is_err());
-        assert_eq!(lookups.load(Ordering::Relaxed) - before, 2);
+        assert_eq!(lookups.load(Ordering::Relaxed) - before, meta.views.current().groups.len());
         host.shutdown().await;
     }
 
