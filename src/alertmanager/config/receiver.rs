@@ -13,20 +13,13 @@ use crate::alertmanager::section::Section;
 /// Each integration has its own notification log in every group of its receiver.
 const MAX_TENANT_INTEGRATIONS: usize = 64;
 
-const UNSUPPORTED: [&str; 9] =
-    ["incidentio", "jira", "mattermost", "msteams", "rocketchat", "sns", "victorops", "webex", "wechat"];
+const UNSUPPORTED: [&str; 8] =
+    ["incidentio", "jira", "mattermost", "msteams", "rocketchat", "sns", "victorops", "webex"];
 
 /// The global settings of unsupported integrations. They load, because upstream's status lists some in every file.
-const UNUSED_GLOBALS: [&str; 6] = [
-    "jira_api_url",
-    "rocketchat_api_url",
-    "victorops_api_url",
-    "webex_api_url",
-    "wechat_api_corp_id",
-    "wechat_api_url",
-];
-const UNUSED_GLOBAL_SECRETS: [&str; 5] =
-    ["mattermost_webhook_url", "rocketchat_token", "rocketchat_token_id", "victorops_api_key", "wechat_api_secret"];
+const UNUSED_GLOBALS: [&str; 4] = ["jira_api_url", "rocketchat_api_url", "victorops_api_url", "webex_api_url"];
+const UNUSED_GLOBAL_SECRETS: [&str; 4] =
+    ["mattermost_webhook_url", "rocketchat_token", "rocketchat_token_id", "victorops_api_key"];
 
 #[derive(Debug)]
 pub(crate) struct Receiver {

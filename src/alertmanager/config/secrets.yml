@@ -26,3 +26,4 @@ receivers:
   discord_configs: [{webhook_url: 'http://127.0.0.1/hunter2', http_config: {http_headers: {A: {secrets: [hunter2]}}}}]
   msteamsv2_configs: [{webhook_url: 'http://127.0.0.1/hunter2', http_config: {bearer_token: hunter2}}]
   pushover_configs: [{user_key: hunter2, token: hunter2}]
+  wechat_configs: [{api_url: 'http://127.0.0.1/', api_secret: hunter2, corp_id: a}]

@@ -53,7 +53,7 @@ fn upstream_configurations() {
     for case in cases("alertmanager_configs.json", "cases") {
         let (name, text) = (&case["name"], case["config"].as_str().unwrap());
         let error = compile(text).err().unwrap_or_default();
-        let kinds = ["mattermost", "rocketchat", "sns", "victorops", "wechat"];
+        let kinds = ["mattermost", "rocketchat", "sns", "victorops"];
         let unsupported = kinds.iter().find(|kind| text.contains(&format!("{kind}_configs")));
         match (unsupported, case["error"].as_str()) {
             (Some(kind), expected) => {

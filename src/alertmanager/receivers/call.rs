@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::AUTHORIZATION;
+use parking_lot::Mutex;
 use serde_json::Value;
 use url::form_urlencoded;
 
@@ -23,6 +24,26 @@ pub(super) trait Service: Send + Sync {
 
     /// Corrects what `attempt` has concluded from the status alone.
     fn review(&self, _attempt: &mut Attempt, _body: &[u8]) {}
+
+    fn login(&self) -> Option<&Login> {
+        None
+    }
+}
+
+/// Exchanges a secret for a token, which serves all calls until the service refuses it.
+pub(super) struct Login {
+    pub call: Call,
+    /// The field of the answer that has the token, and the parameter of the calls that takes it.
+    pub name: &'static str,
+    /// Whether an answer asks for a new token.
+    pub is_refusal: fn(&Value) -> bool,
+    pub token: Mutex<Option<Secret>>,
+}
+
+impl Login {
+    pub(super) fn new(call: Call, name: &'static str, is_refusal: fn(&Value) -> bool) -> Self {
+        Self { call, name, is_refusal, token: Mutex::default() }
+    }
 }
 
 /// Where a secret goes.
@@ -35,8 +56,11 @@ pub(super) enum Place {
     /// In a body that is an object with other fields.
     JsonField(&'static str),
     FormField(&'static str),
+    /// In the query of the URL.
+    Parameter(&'static str),
 }
 
+#[derive(Clone)]
 pub(super) struct Call {
     pub method: Method,
     pub url: String,
@@ -76,6 +100,7 @@ impl Call {
         let (mut url, mut body, mut authorization, mut values) = (self.url.clone(), self.body.clone(), None, vec![]);
         for (place, secret) in &self.secrets {
             let value = secret.read().await?;
+            let pair = |name| form_urlencoded::Serializer::new(String::new()).append_pair(name, &value).finish();
             match *place {
                 Place::Url(suffix) => url.extend([&value, suffix]),
                 Place::Authorization(scheme) => {
@@ -85,9 +110,9 @@ impl Call {
                     let start = format!("{{\"{name}\":{},", Value::from(value.as_str()));
                     body = [start.as_bytes(), &body[1..]].concat().into();
                 }
-                Place::FormField(name) => {
-                    let pair = form_urlencoded::Serializer::new(String::new()).append_pair(name, &value).finish();
-                    body = [&body[..], b"&", pair.as_bytes()].concat().into();
+                Place::FormField(name) => body = [&body[..], b"&", pair(name).as_bytes()].concat().into(),
+                Place::Parameter(name) => {
+                    url = format!("{url}{}{}", if url.contains('?') { '&' } else { '?' }, pair(name))
                 }
             }
             values.push(value);

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::{DATE, RETRY_AFTER};
 use percent_encoding::percent_decode_str;
@@ -16,7 +17,8 @@ use tokio::sync::Mutex;
 use url::{Position, Url, form_urlencoded};
 
 use super::attempt::{Attempt, Verdict};
-use super::call::{Call, Service};
+use super::call::{Call, Place, Service};
+use super::secret::Secret;
 use crate::config::http::{HttpConfig, within};
 use crate::env::work::run_blocking;
 use crate::http_client::{AddressGuard, HttpClient, Response, redact};
@@ -57,22 +59,54 @@ impl Client {
     }
 
     async fn call(&self, service: &dyn Service, call: &Call, guard: Option<&AddressGuard>) -> Result<Attempt, String> {
+        let Some(login) = service.login() else { return Ok(self.exchange(service, call, guard).await?.0) };
+        let with_token = |token: &Secret| call.clone().with(Place::Parameter(login.name), token);
+        let json = |body: &[u8]| serde_json::from_slice::<Value>(body).unwrap_or_default();
+        let known = login.token.lock().as_ref().map(with_token);
+        if let Some(call) = known {
+            let (attempt, body) = self.exchange(service, &call, guard).await?;
+            if !(login.is_refusal)(&json(&body)) {
+                return Ok(attempt);
+            }
+            *login.token.lock() = None;
+        }
+        let (attempt, body) = self.exchange(service, &login.call, guard).await.map_err(within("get a token"))?;
+        if attempt.verdict != Verdict::Delivered {
+            let text = format!("get a token: {}", attempt.text);
+            return Ok(Attempt {
+                retry_after: attempt.retry_after,
+                ..Attempt::new(attempt.verdict, attempt.status, text)
+            });
+        }
+        let token = Secret::Inline(json(&body)[login.name].as_str().ok_or("get a token: the answer has none")?.into());
+        *login.token.lock() = Some(token.clone());
+        Ok(self.exchange(service, &with_token(&token), guard).await?.0)
+    }
+
+    /// Also returns the body of the answer.
+    async fn exchange(
+        &self,
+        service: &dyn Service,
+        call: &Call,
+        guard: Option<&AddressGuard>,
+    ) -> Result<(Attempt, Bytes), String> {
         let client = self.client(guard).await?;
         let (mut request, secrets) = call.complete().await?;
         request.max_response_bytes = MAX_RESPONSE_BYTES;
         let mut response = match client.send(&request).await {
             Ok(response) => response,
-            Err(error) if AddressGuard::has_refused(&error) => return Ok(Attempt::new(Verdict::Rejected, None, error)),
+            Err(error) if AddressGuard::has_refused(&error) => {
+                return Ok((Attempt::new(Verdict::Rejected, None, error), Bytes::new()));
+            }
             Err(error) => return Err(redact(&error, &spellings(secrets, &request.url))),
         };
-        let attempt = judge(service, &response);
+        let (attempt, body) = (judge(service, &response), response.body.clone().unwrap_or_default());
         if attempt.verdict == Verdict::Delivered {
-            return Ok(attempt);
+            return Ok((attempt, body));
         }
         response.secrets.extend(spellings(secrets, &request.url));
-        let retry_after = retry_after(&response.headers, response.body.as_deref().unwrap_or_default());
-        let answer = response.describe();
-        Ok(Attempt { retry_after, ..Attempt::new(attempt.verdict, attempt.status, answer.trim_end_matches(": ")) })
+        let failed = Attempt::new(attempt.verdict, attempt.status, response.describe().trim_end_matches(": "));
+        Ok((Attempt { retry_after: retry_after(&response.headers, &body), ..failed }, body))
     }
 
     async fn client(&self, guard: Option<&AddressGuard>) -> Result<Arc<HttpClient>, String> {

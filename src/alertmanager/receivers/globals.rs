@@ -27,6 +27,9 @@ pub(crate) struct Globals {
     pub(super) opsgenie_api_key: Option<Secret>,
     pub(super) telegram_api_url: Arc<str>,
     pub(super) telegram_bot_token: Option<Secret>,
+    pub(super) wechat_api_url: Arc<str>,
+    pub(super) wechat_api_secret: Option<Secret>,
+    pub(super) wechat_api_corp_id: Option<Arc<str>>,
 }
 
 impl Globals {
@@ -45,6 +48,9 @@ impl Globals {
             opsgenie_api_key: secret(section, "opsgenie_api_key"),
             telegram_api_url: url(section, "telegram_api_url", &"https://api.telegram.org".into()),
             telegram_bot_token: secret(section, "telegram_bot_token"),
+            wechat_api_url: url(section, "wechat_api_url", &"https://qyapi.weixin.qq.com/cgi-bin/".into()),
+            wechat_api_secret: secret(section, "wechat_api_secret"),
+            wechat_api_corp_id: section.text("wechat_api_corp_id").map(Arc::from),
         };
         let has_webhook =
             globals.slack_api_url.as_ref().is_some_and(|url| url.inline() != Some(&globals.slack_app_url));

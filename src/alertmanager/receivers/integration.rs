@@ -14,7 +14,7 @@ use super::client::Client;
 use super::email::{Email, Mail};
 use super::globals::Globals;
 use super::render::{Notification, Rendering};
-use super::services::{Discord, MsTeams, Opsgenie, PagerDuty, Pushover, Slack, Telegram, Webhook};
+use super::services::{Discord, MsTeams, Opsgenie, PagerDuty, Pushover, Slack, Telegram, WeChat, Webhook};
 use super::settings;
 use crate::alertmanager::section::Section;
 use crate::config::http::ProxyConfig;
@@ -36,10 +36,11 @@ pub(crate) enum Kind {
     Discord,
     Telegram,
     MsTeamsV2,
+    WeChat,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Webhook,
         Self::Email,
         Self::PagerDuty,
@@ -49,6 +50,7 @@ impl Kind {
         Self::Discord,
         Self::Telegram,
         Self::MsTeamsV2,
+        Self::WeChat,
     ];
 
     /// The key in a receiver.
@@ -63,6 +65,7 @@ impl Kind {
             Self::Discord => "discord_configs",
             Self::Telegram => "telegram_configs",
             Self::MsTeamsV2 => "msteamsv2_configs",
+            Self::WeChat => "wechat_configs",
         }
     }
 
@@ -125,7 +128,9 @@ pub(crate) fn read_integrations(receiver: &Section, globals: &Globals) -> Vec<In
             integrations.push(Integration {
                 kind,
                 index,
-                send_resolved: section.boolean("send_resolved").unwrap_or(!matches!(kind, Kind::Email | Kind::Slack)),
+                send_resolved: section
+                    .boolean("send_resolved")
+                    .unwrap_or(!matches!(kind, Kind::Email | Kind::Slack | Kind::WeChat)),
                 timeout: read_timeout(&section),
                 channel: read_channel(kind, &section, globals),
             });
@@ -154,6 +159,7 @@ fn read_channel(kind: Kind, section: &Section, globals: &Globals) -> Channel {
         Kind::Discord => Box::new(Discord::read(section)),
         Kind::Telegram => Box::new(Telegram::read(section, globals)),
         Kind::MsTeamsV2 => Box::new(MsTeams::read(section)),
+        Kind::WeChat => Box::new(WeChat::read(section, globals)),
     };
     let Some(mut http) = own_http else { return Channel::Http(service, Arc::clone(&globals.client)) };
     // Upstream makes this exception for Teams alone.

@@ -12,6 +12,7 @@ mod pushover;
 mod slack;
 mod telegram;
 mod webhook;
+mod wechat;
 
 pub(super) use discord::Discord;
 pub(super) use msteams::MsTeams;
@@ -21,3 +22,4 @@ pub(super) use pushover::Pushover;
 pub(super) use slack::Slack;
 pub(super) use telegram::Telegram;
 pub(super) use webhook::Webhook;
+pub(super) use wechat::WeChat;

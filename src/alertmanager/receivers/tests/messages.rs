@@ -49,6 +49,8 @@ fn invalid_settings_are_named_without_their_secrets() {
         ("telegram", "bot_token: t, chat_id: 1, parse_mode: html", "unknown parse_mode"),
         ("pushover", "token: hunter2", "one of user_key or user_key_file"),
         ("pushover", "token: t, user_key: u, html: true, monospace: true", "monospace & html"),
+        ("wechat", "api_secret: hunter2", "set corp_id"),
+        ("wechat", "api_secret: s, corp_id: c, message_type: card", "text or markdown"),
         ("msteamsv2", "title: t", "no msteamsv2 webhook URL"),
     ] {
         let error = read(kind, settings).unwrap_err();
@@ -79,6 +81,8 @@ fn a_large_group_fits_every_service() {
     assert!((25_000..28_000).contains(&requests("msteamsv2", "webhook_url: 'http://a'", &data)[0].body.len()));
     let telegram = body("telegram", "bot_token: t, chat_id: 1, message: '<b>LABEL LABEL LABEL</b>'", &data);
     assert!(telegram["text"].as_str().unwrap().ends_with("…</b>"));
+    let wechat = body("wechat", "api_secret: s, corp_id: c, message_type: markdown", &data);
+    assert!((2040..=2048).contains(&wechat["markdown"]["content"].as_str().unwrap().len()));
     assert_eq!(body("webhook", "url: 'http://a', max_alerts: 1", &data)["truncatedAlerts"], 39);
 }
 
@@ -160,6 +164,7 @@ fn a_failing_template_gives_the_default_and_is_named() {
         ("opsgenie", "api_key: k", "message"),
         ("pushover", "token: t, user_key: k", "priority"),
         ("telegram", "bot_token: t, chat_id: 1", "message"),
+        ("wechat", "api_secret: s, corp_id: c", "message"),
         ("webhook", "url: 'http://a'", "payload"),
     ] {
         let [sound, failing] = [settings, &format!("{settings}, {key}: '{{{{ .No }}}}'")]

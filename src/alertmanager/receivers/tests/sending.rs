@@ -49,7 +49,7 @@ impl Mock {
         request: hyper::Request<Incoming>,
     ) -> hyper::http::Result<hyper::Response<String>> {
         let (head, body) = request.into_parts();
-        let body = serde_json::from_slice(&body.collect().await.unwrap().to_bytes()).unwrap();
+        let body = serde_json::from_slice(&body.collect().await.unwrap().to_bytes()).unwrap_or_default();
         self.received.lock().push_back((head, body));
         let (status, text) = self.answers.lock().pop_front().unwrap_or((200, r#"{"ok":true}"#));
         hyper::Response::builder().status(status).header("retry-after", "7").body(text.into())
@@ -247,5 +247,47 @@ async fn the_status_alone_does_not_tell_a_delivery() {
     ] {
         let mock = Mock::start(&[answer]).await;
         assert_eq!(mock.send(&mock.delivery(kind, settings, "")).await.verdict, expected, "{answer:?}");
+    }
+}
+
+const WECHAT: &str = "api_url: MOCK/cgi-bin/, corp_id: c, api_secret: 'hunter2&', agent_id: 7, to_user: '@all'";
+const WECHAT_OK: (u16, &str) = (200, r#"{"errcode":0,"errmsg":"ok"}"#);
+const WECHAT_TOKEN: (u16, &str) = (200, r#"{"errcode":0,"access_token":"first","expires_in":7200}"#);
+
+#[tokio::test]
+async fn wechat_keeps_its_token_until_it_is_refused() {
+    let (expired, renewed) = (r#"{"errcode":42001}"#, r#"{"errcode":0,"access_token":"second"}"#);
+    let mock = Mock::start(&[WECHAT_TOKEN, WECHAT_OK, WECHAT_OK, (200, expired), (200, renewed), WECHAT_OK]).await;
+    let delivery = mock.delivery("wechat", WECHAT, "");
+    for _ in 0..3 {
+        assert_eq!(mock.send(&delivery).await.verdict, Verdict::Delivered);
+    }
+    let content = "[FIRING:1]  (A a_b)\n\nAlerts Firing:\nLabels:\n - alertname = A\n - l = a_b\nAnnotations:\nSource: \n\n\n\
+        AlertmanagerUrl:\n/#/alerts?receiver=";
+    let message = serde_json::json!({
+        "touser": "@all", "agentid": "7", "safe": "0", "msgtype": "text", "text": {"content": content},
+    });
+    let login = ("GET /cgi-bin/gettoken?corpid=c&corpsecret=hunter2%26".to_owned(), Value::Null);
+    let send = |token| (format!("POST /cgi-bin/message/send?access_token={token}"), message.clone());
+    for expected in [login.clone(), send("first"), send("first"), send("first"), login, send("second")] {
+        let (head, body) = mock.next();
+        assert_eq!((format!("{} {}", head.method, head.uri), body), expected);
+    }
+}
+
+#[tokio::test]
+async fn wechats_error_code_decides_about_a_retry() {
+    for (answers, verdict, text) in [
+        (&[(200, r#"{"errcode":40001,"errmsg":"bad hunter2&"}"#)][..], Verdict::Rejected, "get a token: answered 200"),
+        (&[WECHAT_OK], Verdict::Retry, "get a token: the answer has none"),
+        (&[WECHAT_TOKEN, (200, r#"{"errcode":81013,"errmsg":"first"}"#)], Verdict::Rejected, "81013"),
+        (&[WECHAT_TOKEN, (200, r#"{"errcode":45009}"#)], Verdict::Retry, "45009"),
+        (&[WECHAT_TOKEN, (200, "<html>Try again")], Verdict::Retry, "Try again"),
+        (&[WECHAT_TOKEN, (200, r#"{"errcode":0,"invaliduser":"a|b"}"#)], Verdict::Delivered, "not sent to a|b"),
+    ] {
+        let mock = Mock::start(answers).await;
+        let attempt = mock.send(&mock.delivery("wechat", WECHAT, "")).await;
+        assert!(attempt.verdict == verdict && attempt.text.contains(text), "{attempt:?}");
+        assert!(!attempt.text.contains("hunter2") && !attempt.text.contains("first"), "{attempt:?}");
     }
 }
