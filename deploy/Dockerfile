@@ -29,9 +29,11 @@ USER 65532:65532
 WORKDIR /var/lib/metrolith
 VOLUME /var/lib/metrolith
 EXPOSE 9009 9095
+# Arguments replace CMD, but not these. A configuration file overrides them.
+ENV METROLITH_DEFAULT_DATA_DIR=/var/lib/metrolith METROLITH_DEFAULT_HTTP=0.0.0.0:9009 METROLITH_DEFAULT_GRPC=0.0.0.0:9095
 STOPSIGNAL SIGTERM
-# The start period is long because a node cannot serve queries while it waits for its cluster.
+# The start period is long because a node is not ready while it waits for its cluster.
 HEALTHCHECK --interval=5s --timeout=5s --start-period=10m --retries=6 \
-    CMD ["/usr/local/bin/metrolith", "query", "vector(1)"]
+    CMD ["/usr/local/bin/metrolith", "ready"]
 ENTRYPOINT ["/usr/local/bin/metrolith"]
 CMD ["serve", "--data-dir", "/var/lib/metrolith", "--http", "0.0.0.0:9009", "--grpc", "0.0.0.0:9095"]

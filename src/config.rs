@@ -169,13 +169,23 @@ impl Config {
         variables: Variables<'_>,
         flags: &[(String, String)],
     ) -> Result<LoadedConfig, Error> {
-        let (mut config, mut warnings, mut origins) = (Self::default(), Vec::new(), Origins::new());
+        Self::default().load_over(file, variables, flags)
+    }
+
+    /// Like [`Config::load`], with `self` as the defaults.
+    pub(crate) fn load_over(
+        self,
+        file: Option<&Path>,
+        variables: Variables<'_>,
+        flags: &[(String, String)],
+    ) -> Result<LoadedConfig, Error> {
+        let (mut config, mut warnings, mut origins) = (self, Vec::new(), Origins::new());
         let file_error = |path: &Path, message| Error::File { path: path.to_owned(), message };
         let (mut rest_of_file, mut scraping) = (None, None);
         if let Some(path) = file {
             let text = std::fs::File::open(path).and_then(crate::yaml::read_text);
             let text = text.map_err(|source| Error::Read { path: path.to_owned(), source })?;
-            let parsed = yaml::read(&text, variables).map_err(|message| file_error(path, message))?;
+            let parsed = yaml::read(&text, config, variables).map_err(|message| file_error(path, message))?;
             (config, warnings, scraping) = (parsed.config, parsed.warnings, Some(parsed.scraping));
             config.resolve_paths(path);
             rest_of_file = Some((path, parsed.overrides, parsed.lines));
@@ -378,6 +388,12 @@ impl Config {
         let peers = self.join.split([',', value::LIST_SEPARATOR]).map(str::trim).filter(|peer| !peer.is_empty());
         self.join =
             peers.map(|peer| peer.trim_start_matches("http://").trim_end_matches('/')).collect::<Vec<_>>().join(",");
+        // Kubernetes gives a pod's address without brackets.
+        if let Some((host, port)) = self.grpc_advertise.rsplit_once(':')
+            && host.parse::<std::net::Ipv6Addr>().is_ok()
+        {
+            self.grpc_advertise = format!("[{host}]:{port}");
+        }
         if self.node_name.is_empty() {
             self.node_name = hostname();
         }

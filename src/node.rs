@@ -81,6 +81,7 @@ use crate::store::cache::CachedStore;
 use crate::telemetry;
 use alertmanager::network_and_disk;
 use components::{Components, Metrics};
+pub(crate) use identity::is_data_dir;
 use roles::RunningRoles;
 use startup::with_progress;
 

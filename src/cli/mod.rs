@@ -33,12 +33,14 @@ mod log;
 mod loss;
 mod progress;
 mod query;
+mod ready;
 mod rules;
 mod serve;
 mod server;
 mod table;
 mod units;
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
@@ -68,6 +70,8 @@ pub struct Cli {
 enum Command {
     /// Run a node
     Serve(serve::Args),
+    /// Exit with 0 if a node is ready; needs no login
+    Ready(ready::Args),
     /// Run a PromQL query against a node, or against a bucket alone
     Query(query::Args),
     /// Import history from Prometheus, Thanos, Mimir, Cortex, VictoriaMetrics, OpenMetrics files or a stopped node
@@ -104,7 +108,7 @@ enum Command {
 
 /// Parses the command line and runs the subcommand.
 pub fn run() -> ExitCode {
-    let command = Cli::parse().command;
+    let command = Cli::parse_from(with_subcommand(std::env::args_os().collect())).command;
     let is_client = matches!(
         command,
         Command::Query(_)
@@ -119,6 +123,7 @@ pub fn run() -> ExitCode {
     let is_compare = matches!(command, Command::Compare(_));
     let outcome = match command {
         Command::Serve(args) => serve::run(args),
+        Command::Ready(args) => ready::run(&args),
         Command::Query(args) => query::run(args),
         Command::Import(args) => import::run(&args),
         Command::Export(args) => export::run(&args),
@@ -158,6 +163,15 @@ pub fn run() -> ExitCode {
     }
 }
 
+/// Prometheus has no subcommands, so a command line that begins with a flag is one of `serve`.
+fn with_subcommand(mut line: Vec<OsString>) -> Vec<OsString> {
+    let is_flag = |first: &OsString| first.as_encoded_bytes().starts_with(b"--");
+    if line.get(1).is_some_and(|first| is_flag(first) && first != "--help" && first != "--version") {
+        line.insert(1, "serve".into());
+    }
+    line
+}
+
 /// Formats an error and its causes on one line, skipping causes that repeat the preceding text.
 fn chain(error: &anyhow::Error) -> String {
     let mut line = String::new();
@@ -184,6 +198,13 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn flags_alone_run_a_node() {
+        let parse = |line: &str| Cli::try_parse_from(with_subcommand(line.split(' ').map(OsString::from).collect()));
+        assert!(matches!(parse("metrolith --config.file=p.yml").unwrap().command, Command::Serve(_)));
+        assert!(parse("metrolith --help").unwrap_err().to_string().contains(ABOUT));
     }
 
     #[test]

@@ -12,9 +12,13 @@
 //!
 //! *Not here:* the node (`node`), what the settings mean (`config`).
 
+mod defaults;
+mod prometheus;
+
 use std::path::PathBuf;
 
 use anyhow::Context;
+use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use rustix::fs::Mode;
@@ -31,7 +35,9 @@ Examples:
   metrolith serve
   metrolith serve --data-dir /var/lib/metrolith --http 0.0.0.0:9009 --bucket s3://metrics/prod
   metrolith serve --config metrolith.yaml --log-level debug
+  metrolith --config.file=prometheus.yml --web.listen-address=:9090
 
+Prometheus' flags work too: see docs/prometheus.md.
 Every configuration key is also a flag and an environment variable (METROLITH_LOG_LEVEL); flags take precedence.
 SIGTERM stops the node gracefully; kill -9 is safe too.";
 
@@ -40,6 +46,7 @@ pub(super) struct Args {
     config: Option<PathBuf>,
     /// Dotted key and text of every flag given.
     flags: Vec<(String, String)>,
+    prometheus: prometheus::Flags,
 }
 
 impl clap::Args for Args {
@@ -55,18 +62,13 @@ impl clap::Args for Args {
             let is_nested = key.contains('.');
             let value = key.rsplit('.').next().unwrap_or(&key).to_uppercase();
             let heading = key.split_once('.').map(|(group, _)| format!("Settings: {group}"));
-            // Accept Prometheus' flag names too, so that existing command lines work.
-            let alias = match key.as_str() {
-                "query.features" => Some("enable-feature"),
-                "web_config_file" => Some("web.config.file"),
-                _ => None,
-            };
+            let alias = (key == "web_config_file").then_some("web.config.file");
             let arg =
                 Arg::new(key).visible_aliases(alias).long(flag).value_name(value).help(help).hide_short_help(is_nested);
             let arg = if is_switch { arg.num_args(0..=1).default_missing_value("true") } else { arg };
             if let Some(heading) = heading { arg.help_heading(heading) } else { arg }
         });
-        command.arg(file).args(flags).after_help(EXAMPLES)
+        command.arg(file).args(flags).args(prometheus::arguments()).after_help(EXAMPLES)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -77,14 +79,25 @@ impl clap::Args for Args {
 impl clap::FromArgMatches for Args {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let is_given = |key: &String| matches.value_source(key) == Some(ValueSource::CommandLine);
-        let flags = docs::flags()
+        let mut flags: Vec<(String, String)> = docs::flags()
             .into_iter()
             .map(|(key, ..)| key)
             .filter(is_given)
             .filter_map(|key| Some((matches.get_one::<String>(&key)?.clone(), key)))
             .map(|(text, key)| (key, text))
             .collect();
-        Ok(Self { config: matches.get_one("config").cloned(), flags })
+        let invalid = |message: String| clap::Error::raw(ErrorKind::ValueValidation, message);
+        let (config, prometheus) =
+            (matches.get_one("config").cloned(), prometheus::Flags::read(matches).map_err(invalid)?);
+        let repeated = prometheus.settings.iter().map(|(key, _)| key).find(|key| is_given(key));
+        let repeated = repeated.map(|key| config::flag_name(key));
+        if let Some(flag) =
+            repeated.or_else(|| config.as_ref().and(prometheus.config_file.as_ref()).map(|_| "config".into()))
+        {
+            return Err(invalid(format!("--{flag} is also given by Prometheus' flag for it: remove one of them")));
+        }
+        flags.extend(prometheus.settings.iter().cloned());
+        Ok(Self { config: config.or_else(|| prometheus.config_file.clone()), flags, prometheus })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -97,8 +110,13 @@ impl clap::FromArgMatches for Args {
 pub(super) fn run(args: Args) -> anyhow::Result<()> {
     restrict_umask();
     let memory = ProcessUsage::read().memory_limit_bytes();
+    // Chosen once, because they depend on directories that the node then fills.
+    let defaults = defaults::apply(Config::default(), &args.prometheus, &environment::process_variable)?;
     let load = move || {
-        let mut loaded = Config::load(args.config.as_deref(), &environment::process_variable, &args.flags)?;
+        let mut loaded =
+            defaults.clone().load_over(args.config.as_deref(), &environment::process_variable, &args.flags)?;
+        loaded.warnings.extend(args.prometheus.warnings.iter().cloned());
+        loaded.warnings.extend(defaults::check(&loaded.config, &args.prometheus)?);
         let scaled_settings = memory.map_or_else(Vec::new, |bytes| loaded.scale_defaults(bytes, true));
         Ok::<_, config::Error>((loaded, scaled_settings))
     };
@@ -153,6 +171,10 @@ mod tests {
         assert_eq!(flags, [("data_dir", "/d"), ("query.max_samples", "7")]);
         let args = parse(&["--enable-feature=promql-per-step-stats"]).unwrap();
         assert_eq!(args.flags, [("query.features".to_owned(), "promql-per-step-stats".to_owned())]);
+        assert_eq!(parse(&["--config.file", "p.yml"]).unwrap().config, Some(PathBuf::from("p.yml")));
+        for both in [["--config=a", "--config.file=b"], ["--limits-retention=9d", "--storage.tsdb.retention.time=1d"]] {
+            assert!(parse(&both).unwrap_err().to_string().contains("remove one of them"));
+        }
     }
 
     #[test]

@@ -331,7 +331,7 @@ section! {
         /// Comma-separated PromQL features to enable, named as in Prometheus' `--enable-feature`:
         /// `promql-experimental-functions`, `promql-extended-range-selectors`, `promql-binop-fill-modifiers`,
         /// `promql-delayed-name-removal`, `promql-per-step-stats`, `use-start-timestamps`, `type-and-unit-labels`;
-        /// `promql-duration-expr` is always on. The flag is also called `--enable-feature`.
+        /// `promql-duration-expr` is always on. `--enable-feature` takes them too.
         features: Features = Features::default();
         /// Memory for caching finished steps of range queries for later queries; 0 disables the cache.
         results_cache_bytes: ByteSize = ByteSize::mib(64), within ByteSize(0), ByteSize::gib(1024);

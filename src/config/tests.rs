@@ -6,7 +6,7 @@ use super::*;
 const NO_VARIABLES: Variables<'_> = &|_| None;
 
 fn read(text: &str) -> Result<(Config, Vec<String>), String> {
-    let mut file = yaml::read(text, NO_VARIABLES)?;
+    let mut file = yaml::read(text, Config::default(), NO_VARIABLES)?;
     let warnings =
         yaml::apply_overrides(file.overrides, &file.config.limits.clone(), &mut file.config, &mut file.lines)?;
     Ok((file.config, warnings))

@@ -33,7 +33,7 @@ pub(super) struct ParsedConfig {
 pub(super) struct RawOverrides(Vec<RawSetting>);
 
 /// Reads a whole file; the error names the line.
-pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig, String> {
+pub(super) fn read(text: &str, defaults: Config, variables: Variables<'_>) -> Result<ParsedConfig, String> {
     let RawConfig { mut entries, mut alerting, mut external_labels, otlp, scraping, mut warnings, mut lines, .. } =
         syntax::read(text, |documents| parse_raw(text, documents))?;
     for RawSetting { key, text, line, .. } in &mut entries {
@@ -47,7 +47,7 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig,
     for (key, text) in alerting_strings.chain(external_labels.values_mut().map(|text| ("external_labels", text))) {
         *text = expand(text, variables).map_err(|reason| format!("line {}: {key}: {reason}", lines[key]))?;
     }
-    let mut config = Config { alerting, external_labels, otlp, ..Config::default() };
+    let mut config = Config { alerting, external_labels, otlp, ..defaults };
     let (mut overrides, settings): (Vec<_>, Vec<_>) = entries.into_iter().partition(|e| e.tenant.is_some());
     // The effect of a misspelt key depends on whether the tenant sets `retention`, so read that first.
     overrides.sort_by_key(|setting| setting.key != "retention");

@@ -19,6 +19,11 @@ use crate::raft::ReplicaId;
 /// Name of the file in the data directory.
 pub(super) const FILE: &str = "node.json";
 
+/// Whether a node has started in `dir`.
+pub(crate) fn is_data_dir(dir: &Path) -> bool {
+    dir.join(FILE).exists()
+}
+
 /// The contents of `node.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeIdentity {

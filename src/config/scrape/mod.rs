@@ -50,7 +50,7 @@ impl Scraping {
     /// Reads the jobs of a configuration, without environment variables.
     #[cfg(any(test, feature = "testkit"))]
     pub fn from_yaml(text: &str) -> Result<Self, String> {
-        let file = super::yaml::read(text, &|_| None)?;
+        let file = super::yaml::read(text, Default::default(), &|_| None)?;
         let loaded = file.scraping.load(Path::new("prometheus.yml"), &file.config.scrape_tenant, &|_| None);
         loaded.map(|(scraping, _)| scraping).map_err(|e| e.to_string())
     }

@@ -1,7 +1,5 @@
 //! The Dockerfile: the files it copies exist, and it runs the binary it builds.
 
-use metrolith::config::docs;
-
 use super::*;
 
 /// Returns the instructions and their arguments, with continuation lines joined.
@@ -84,7 +82,11 @@ fn the_image_runs_the_binary_as_an_unprivileged_user() {
     assert_eq!(config.data_dir.to_str(), Some(DATA));
     let health = single_instruction("HEALTHCHECK");
     let command = parse_exec_form(health.split_once("CMD ").unwrap().1);
-    assert_eq!(command, ["/usr/local/bin/metrolith", "query", "vector(1)"], "it queries port {}", PORTS[0]);
-    let default = docs::flags().into_iter().find(|(key, ..)| key == "http").unwrap().2;
-    assert!(default.contains(&format!("127.0.0.1:{}", PORTS[0])), "{default}");
+    assert_eq!(command, ["/usr/local/bin/metrolith", "ready"]);
+    let defaults =
+        [("DATA_DIR", DATA.to_owned()), ("HTTP", config.http.to_string()), ("GRPC", config.grpc.to_string())];
+    assert_eq!(
+        single_instruction("ENV"),
+        defaults.map(|(key, value)| format!("METROLITH_DEFAULT_{key}={value}")).join(" ")
+    );
 }

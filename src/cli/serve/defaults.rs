@@ -1,0 +1,132 @@
+//! The defaults that the container image and Prometheus' flags change. A file, a variable and a flag override them.
+//!
+//! *Invariants:* no default leads a node away from a data directory that it has used, or into one of Prometheus.
+//!
+//! *Not here:* the built-in defaults (`config::settings`).
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use super::prometheus::Flags;
+use crate::config::environment::Variables;
+use crate::config::{Config, Error};
+use crate::node::is_data_dir;
+
+/// The variables with which an image changes a default.
+const VARIABLES: [(&str, &str); 3] = [
+    ("data_dir", "METROLITH_DEFAULT_DATA_DIR"),
+    ("http", "METROLITH_DEFAULT_HTTP"),
+    ("grpc", "METROLITH_DEFAULT_GRPC"),
+];
+const PROMETHEUS_PORT: u16 = 9090;
+
+/// Returns `config` with the changed defaults.
+pub(super) fn apply(mut config: Config, flags: &Flags, variables: Variables<'_>) -> Result<Config, Error> {
+    // An earlier image ran with the built-in defaults whenever it had arguments.
+    if !is_data_dir(&config.data_dir) {
+        for (key, name, text) in VARIABLES.into_iter().filter_map(|(key, name)| Some((key, name, variables(name)?))) {
+            config.set(key, &text).map_err(|message| Error::Variable { name: name.to_owned(), message })?;
+        }
+    }
+    if flags.config_file.is_some() {
+        config.http = SocketAddr::new(config.http.ip(), PROMETHEUS_PORT);
+    }
+    // Once Prometheus' data is imported and deleted, its directory is free, but the node lives in another.
+    let is_free = |path: &Path| !has_prometheus_data(path) && !is_data_dir(&config.data_dir);
+    if let Some(path) = flags.tsdb_path.as_ref().filter(|path| is_data_dir(path) || is_free(path)) {
+        config.data_dir.clone_from(path);
+    }
+    Ok(config)
+}
+
+/// Refuses a data directory of Prometheus, and returns what the user of Prometheus' flags must know.
+pub(super) fn check(config: &Config, flags: &Flags) -> Result<Vec<String>, Error> {
+    let (data_dir, mut warnings) = (&config.data_dir, Vec::new());
+    let import = |path: &Path| {
+        let url = format!("http://127.0.0.1:{}", config.http.port());
+        format!(
+            "To take over its history, start with --enable-admin-api and run: metrolith import --url {url} {path:?}"
+        )
+    };
+    if has_prometheus_data(data_dir) && !is_data_dir(data_dir) {
+        let message =
+            format!("{data_dir:?} holds Prometheus' data: choose another with --data-dir. {}", import(data_dir));
+        return Err(Error::InvalidSetting { key: "data_dir".into(), message });
+    }
+    if let Some(path) = flags.tsdb_path.as_ref().filter(|path| *path != data_dir) {
+        let unused = format!("--storage.tsdb.path {path:?} stays as it is, and this node stores in {data_dir:?}");
+        warnings.push(if has_prometheus_data(path) { format!("{unused}. {}", import(path)) } else { unused });
+    }
+    if flags.config_file.is_some() && !config.limits.has_retention() {
+        warnings.push("samples never expire, where Prometheus keeps 15 days: see --storage.tsdb.retention.time".into());
+    }
+    if flags.config_file.is_some() && !config.http.ip().is_loopback() && config.web_config_file.is_empty() {
+        warnings.push("unlike Prometheus, Metrolith accepts writes from every client: see --web.config.file".into());
+    }
+    Ok(warnings)
+}
+
+fn has_prometheus_data(dir: &Path) -> bool {
+    let has_block =
+        || dir.read_dir().into_iter().flatten().flatten().any(|entry| entry.path().join("meta.json").exists());
+    ["chunks_head", "queries.active", "wal/00000000"].iter().any(|name| dir.join(name).exists()) || has_block()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use super::*;
+
+    /// A directory with a node, with Prometheus' data, or with nothing.
+    fn directory(root: &Path, name: &str, file: Option<&str>) -> PathBuf {
+        let dir = root.join(name);
+        if let Some(file) = file.map(|file| dir.join(file)) {
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, "{}").unwrap();
+        }
+        dir
+    }
+
+    const NODE: Option<&str> = Some("node.json");
+    const BLOCK: Option<&str> = Some("01ARZ3NDEKTSV4RRFFQ69G5FAV/meta.json");
+
+    #[test]
+    fn the_node_stays_in_its_directory_and_out_of_prometheus() {
+        for (in_default, in_tsdb, uses_tsdb, warning) in [
+            (None, None, true, ""),
+            (None, NODE, true, ""),
+            (NODE, NODE, true, ""),
+            (NODE, None, false, "stays as it is"),
+            (None, BLOCK, false, "metrolith import --url http://127.0.0.1:9009 \""),
+            (None, Some("chunks_head/000001"), false, "metrolith import"),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let (default, tsdb) = (directory(root.path(), "data", in_default), directory(root.path(), "tsdb", in_tsdb));
+            let flags = Flags { tsdb_path: Some(tsdb.clone()), ..Flags::default() };
+            let config = apply(Config { data_dir: default.clone(), ..Config::default() }, &flags, &|_| None).unwrap();
+            assert_eq!(config.data_dir, if uses_tsdb { tsdb } else { default }, "{in_default:?} {in_tsdb:?}");
+            let warnings = check(&config, &flags).unwrap().concat();
+            assert!(warnings.contains(warning) && warnings.is_empty() == warning.is_empty(), "{warnings}");
+        }
+        let root = tempfile::tempdir().unwrap();
+        let config = Config { data_dir: directory(root.path(), "data", BLOCK), ..Config::default() };
+        assert!(check(&config, &Flags::default()).unwrap_err().to_string().contains("holds Prometheus' data"));
+    }
+
+    #[test]
+    fn an_image_changes_the_defaults_of_a_new_volume_only() {
+        let variables = |name: &str| match name {
+            "METROLITH_DEFAULT_DATA_DIR" => Some("/volume".to_owned()),
+            "METROLITH_DEFAULT_HTTP" => Some("0.0.0.0:9009".to_owned()),
+            _ => None,
+        };
+        let flags = Flags { config_file: Some("prometheus.yml".into()), ..Flags::default() };
+        for (found, moves, http) in [(None, true, "0.0.0.0:9090"), (NODE, false, "127.0.0.1:9090")] {
+            let root = tempfile::tempdir().unwrap();
+            let built_in = Config { data_dir: directory(root.path(), "data", found), ..Config::default() };
+            let config = apply(built_in, &flags, &variables).unwrap();
+            assert_eq!((config.data_dir == Path::new("/volume"), config.http.to_string().as_str()), (moves, http));
+        }
+    }
+}

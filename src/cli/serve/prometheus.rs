@@ -1,0 +1,292 @@
+//! Reads the flags of Prometheus' command line, so that Metrolith can take its place in a unit or a Compose file.
+//!
+//! *Invariants:* a flag has its effect, warns, or is refused. It is refused if ignoring it would fill a disk.
+//!
+//! *Not here:* Metrolith's own flags (`serve`), the choice of a data directory (`defaults`).
+
+use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
+
+use clap::{Arg, ArgAction, ArgMatches};
+
+use crate::config::features::FEATURES;
+
+#[derive(Clone, Copy)]
+enum Meaning {
+    /// The value is that of this setting.
+    Setting(&'static str),
+    /// The value, or nothing for a switch, goes to a function.
+    Read(fn(&mut Flags, &str) -> Result<(), String>),
+    /// Metrolith always does this.
+    Always,
+    /// Has no effect. The text may say why.
+    Ignored(&'static str),
+    Refused(&'static str),
+}
+use Meaning::{Always, Ignored, Read, Refused, Setting};
+
+const NO_CONSOLES: Meaning = Ignored("Metrolith has its own web UI, and no consoles");
+const NO_TSDB: Meaning = Ignored("Metrolith has another storage engine");
+const NO_AGENT: &str = "Metrolith does not send remote write, so it cannot replace an agent";
+const UNUSED: Meaning = Ignored("remove it");
+
+/// The flags that take a value.
+const OPTIONS: &[(&str, Meaning)] = &[
+    ("config.file", Read(|flags, path| set_path(&mut flags.config_file, path))),
+    ("storage.tsdb.path", Read(|flags, path| set_path(&mut flags.tsdb_path, path))),
+    ("web.listen-address", Read(Flags::listen)),
+    ("web.route-prefix", Read(Flags::route_prefix)),
+    ("enable-feature", Read(Flags::enable)),
+    ("web.external-url", Setting("external_url")),
+    ("storage.tsdb.retention.time", Setting("limits.retention")),
+    ("storage.tsdb.retention", Setting("limits.retention")),
+    ("query.lookback-delta", Setting("query.lookback_delta")),
+    ("query.timeout", Setting("query.timeout")),
+    ("query.max-concurrency", Setting("query.max_concurrency")),
+    ("query.max-samples", Setting("query.max_samples")),
+    ("log.level", Setting("log.level")),
+    ("log.format", Setting("log.format")),
+    ("storage.tsdb.retention.size", Read(Flags::retention_size)),
+    ("web.remote-write-receiver.accepted-protobuf-messages", Ignored("Metrolith accepts both versions")),
+    ("web.cors.origin", Ignored("pages of every origin may read, so require a login in --web.config.file")),
+    ("config.auto-reload-interval", Ignored("reload with SIGHUP or POST /-/reload")),
+    ("web.console.libraries", NO_CONSOLES),
+    ("web.console.templates", NO_CONSOLES),
+    ("web.local-assets", NO_CONSOLES),
+    ("web.user-assets", NO_CONSOLES),
+    ("web.page-title", NO_CONSOLES),
+    ("storage.tsdb.min-block-duration", Ignored("there are no blocks for a Thanos sidecar to upload: set bucket")),
+    ("storage.tsdb.max-block-duration", Ignored("there are no blocks for a Thanos sidecar to upload: set bucket")),
+    ("storage.tsdb.max-block-chunk-segment-size", NO_TSDB),
+    ("storage.tsdb.wal-segment-size", NO_TSDB),
+    ("storage.tsdb.wal-compression-type", NO_TSDB),
+    ("storage.tsdb.head-chunks-write-queue-size", NO_TSDB),
+    ("storage.tsdb.samples-per-chunk", NO_TSDB),
+    ("storage.tsdb.delay-compact-file.path", NO_TSDB),
+    ("storage.agent.path", UNUSED),
+    ("storage.remote.flush-deadline", UNUSED),
+    ("storage.remote.read-sample-limit", UNUSED),
+    ("storage.remote.read-concurrent-limit", UNUSED),
+    ("storage.remote.read-max-bytes-in-frame", UNUSED),
+    ("rules.alert.for-outage-tolerance", Ignored("alerts keep their state across a restart of any length")),
+    ("rules.alert.for-grace-period", Ignored("alerts keep their state across a restart of any length")),
+    ("rules.alert.resend-delay", UNUSED),
+    ("rules.max-concurrent-evals", UNUSED),
+    ("alertmanager.notification-queue-capacity", UNUSED),
+    ("alertmanager.notification-batch-size", UNUSED),
+    ("alertmanager.timeout", Ignored("set timeout in the entry of alerting.alertmanagers")),
+    ("scrape.timestamp-tolerance", UNUSED),
+    ("scrape.discovery-reload-interval", UNUSED),
+    ("auto-gomemlimit.ratio", UNUSED),
+    ("web.read-timeout", UNUSED),
+    ("web.max-connections", UNUSED),
+    ("web.max-notifications-subscribers", UNUSED),
+];
+
+/// The flags without a value, and what the form `--no-NAME` means.
+const SWITCHES: &[(&str, Meaning, Meaning)] = &[
+    ("web.enable-admin-api", Read(|flags, _| flags.set("enable_admin_api", "true")), Always),
+    ("web.enable-lifecycle", Always, Ignored("POST /-/reload is always served")),
+    ("web.enable-remote-write-receiver", Always, Ignored("only --web.config.file restricts writes")),
+    ("web.enable-otlp-receiver", Always, Ignored("only --web.config.file restricts writes")),
+    ("agent", Refused(NO_AGENT), Always),
+    ("auto-gomaxprocs", Always, UNUSED),
+    ("auto-gomemlimit", Always, UNUSED),
+    ("config.auto-reload", Ignored("reload with SIGHUP or POST /-/reload"), Always),
+    ("storage.tsdb.no-lockfile", NO_TSDB, Always),
+    ("storage.tsdb.wal-compression", NO_TSDB, NO_TSDB),
+    ("storage.tsdb.allow-overlapping-blocks", NO_TSDB, NO_TSDB),
+    ("storage.tsdb.allow-overlapping-compaction", NO_TSDB, NO_TSDB),
+    ("alertmanager.drain-notification-queue-on-shutdown", UNUSED, UNUSED),
+    ("scrape.adjust-timestamps", UNUSED, UNUSED),
+];
+
+/// The features outside PromQL for which Metrolith needs no flag.
+const FEATURES_ALWAYS_ON: [&str; 10] = [
+    "auto-gomaxprocs",
+    "auto-gomemlimit",
+    "exemplar-storage",
+    "expand-external-labels",
+    "new-service-discovery-manager",
+    "otlp-deltatocumulative",
+    "otlp-write-receiver",
+    "promql-at-modifier",
+    "promql-negative-offset",
+    "remote-write-receiver",
+];
+
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Flags {
+    pub config_file: Option<PathBuf>,
+    pub tsdb_path: Option<PathBuf>,
+    /// Dotted keys with their texts.
+    pub settings: Vec<(String, String)>,
+    pub warnings: Vec<String>,
+}
+
+/// The name, the meaning, and whether it takes a value.
+fn all() -> impl Iterator<Item = (String, Meaning, bool)> {
+    let options = OPTIONS.iter().map(|(name, meaning)| ((*name).to_owned(), *meaning, true));
+    let forms = |(name, on, off): &(&str, Meaning, Meaning)| [((*name).to_owned(), *on), (format!("no-{name}"), *off)];
+    options.chain(SWITCHES.iter().flat_map(forms).map(|(name, meaning)| (name, meaning, false)))
+}
+
+/// Some flags are spelled like the keys that identify Metrolith's own.
+fn id(name: &str) -> String {
+    format!("prometheus {name}")
+}
+
+pub(super) fn arguments() -> impl Iterator<Item = Arg> {
+    all().map(|(name, _, has_value)| {
+        let argument = Arg::new(id(&name)).long(name).value_name("VALUE").hide(true).action(ArgAction::Append);
+        if has_value { argument } else { argument.num_args(0).default_missing_value("") }
+    })
+}
+
+fn set_path(place: &mut Option<PathBuf>, path: &str) -> Result<(), String> {
+    place.replace(path.into()).map_or(Ok(()), |_| Err("is given twice".into()))
+}
+
+impl Flags {
+    pub(super) fn read(matches: &ArgMatches) -> Result<Self, String> {
+        let mut flags = Self::default();
+        for (name, meaning, _) in all() {
+            for value in matches.get_many::<String>(&id(&name)).into_iter().flatten() {
+                let outcome = match meaning {
+                    Setting(key) => flags.set(key, value),
+                    Read(read) => read(&mut flags, value),
+                    Always => Ok(()),
+                    Ignored(advice) => flags.ignore(&format!("--{name}"), advice),
+                    Refused(reason) => Err(reason.to_owned()),
+                };
+                outcome.map_err(|reason| format!("--{name}: {reason}"))?;
+            }
+        }
+        Ok(flags)
+    }
+
+    fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
+        if self.settings.iter().any(|(other, _)| other == key) {
+            return Err(format!("{key} takes one value, and this is the second"));
+        }
+        // The error then names the flag as it was given.
+        crate::config::Config::default().set(key, text)?;
+        self.settings.push((key.to_owned(), text.to_owned()));
+        Ok(())
+    }
+
+    fn ignore(&mut self, flag: &str, advice: &str) -> Result<(), String> {
+        self.warnings.push(format!("{flag} has no effect: {advice}"));
+        Ok(())
+    }
+
+    fn listen(&mut self, address: &str) -> Result<(), String> {
+        let found = match address.strip_prefix(':').and_then(|port| port.parse().ok()) {
+            Some(port) => Some(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))),
+            // Like Go, prefer IPv4.
+            None => address.to_socket_addrs().ok().and_then(|all| all.min_by_key(SocketAddr::is_ipv6)),
+        };
+        self.set(
+            "http",
+            &found.ok_or_else(|| format!("expected an address such as :9090, got {address:?}"))?.to_string(),
+        )
+    }
+
+    /// Routes are served at the root and below the path of `external_url`.
+    fn route_prefix(&mut self, prefix: &str) -> Result<(), String> {
+        match prefix.trim_matches('/') {
+            "" => Ok(()),
+            _ => self.ignore("--web.route-prefix", "routes are served at / and below the path of --web.external-url"),
+        }
+    }
+
+    fn retention_size(&mut self, size: &str) -> Result<(), String> {
+        match size.trim_end_matches(char::is_alphabetic) {
+            "0" => Ok(()),
+            _ => Err("Metrolith expires samples only by age: replace it by --storage.tsdb.retention.time".into()),
+        }
+    }
+
+    /// Features of PromQL go to `query.features`, which refuses a misspelt one.
+    fn enable(&mut self, names: &str) -> Result<(), String> {
+        for name in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {
+            let is_promql = FEATURES.iter().any(|(_, known)| *known == name) || name.starts_with("promql-");
+            let advice = match name {
+                _ if FEATURES_ALWAYS_ON.contains(&name) => continue,
+                _ if is_promql => {
+                    let known = self.settings.iter().position(|(key, _)| key == "query.features");
+                    let known = known.map(|at| self.settings.remove(at).1 + ",").unwrap_or_default();
+                    self.set("query.features", &(known + name))?;
+                    continue;
+                }
+                "agent" => return Err(NO_AGENT.into()),
+                "native-histograms" => "they are always stored; to scrape them, set global.scrape_native_histograms",
+                "extra-scrape-metrics" => "set global.extra_scrape_metrics",
+                "auto-reload-config" => "reload with SIGHUP or POST /-/reload",
+                _ => "remove it",
+            };
+            self.ignore(&format!("--enable-feature={name}"), advice)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(line: &str) -> Result<Flags, String> {
+        let command = clap::Command::new("serve").no_binary_name(true).args(arguments());
+        Flags::read(&command.try_get_matches_from(line.split(' ')).unwrap())
+    }
+
+    #[test]
+    fn flags_become_settings() {
+        for (line, key, text) in [
+            ("--web.listen-address=:9091", "http", "0.0.0.0:9091"),
+            ("--web.listen-address [::]:1", "http", "[::]:1"),
+            ("--web.listen-address=localhost:9090", "http", "127.0.0.1:9090"),
+            ("--storage.tsdb.retention.time=1y --storage.tsdb.retention.size=0B", "limits.retention", "1y"),
+            ("--web.enable-lifecycle --web.enable-admin-api --web.route-prefix=/", "enable_admin_api", "true"),
+            (
+                "--enable-feature=exemplar-storage,promql-per-step-stats --enable-feature=use-start-timestamps",
+                "query.features",
+                "promql-per-step-stats,use-start-timestamps",
+            ),
+        ] {
+            assert_eq!(read(line).unwrap(), Flags { settings: vec![(key.into(), text.into())], ..Flags::default() });
+        }
+    }
+
+    #[test]
+    fn every_counterpart_is_a_setting() {
+        let keys = Vec::from_iter(crate::config::docs::flags().into_iter().map(|(key, ..)| key));
+        for (name, meaning, _) in all() {
+            assert!(!matches!(meaning, Setting(key) if !keys.iter().any(|known| known == key)), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_flag_without_effect_warns() {
+        for line in ["--web.console.templates=a", "--no-web.enable-remote-write-receiver", "--enable-feature=old-ui"] {
+            let Flags { settings, warnings, .. } = read(line).unwrap();
+            assert!(settings.is_empty() && warnings.len() == 1, "{warnings:?}");
+            assert!(warnings[0].starts_with(line.trim_end_matches("=a")), "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn an_error_names_its_flag() {
+        for (line, expected) in [
+            ("--storage.tsdb.retention.size=50GB", "--storage.tsdb.retention.size: Metrolith expires samples only by"),
+            ("--storage.tsdb.retention.time=long", "--storage.tsdb.retention.time: "),
+            ("--storage.tsdb.retention=1d --storage.tsdb.retention.time=9d", "--storage.tsdb.retention: limits."),
+            ("--enable-feature=promql-per-step-stat", "--enable-feature: unknown feature"),
+            ("--web.listen-address=9090", "--web.listen-address: expected an address"),
+            ("--agent", "--agent: Metrolith does not send"),
+        ] {
+            let error = read(line).unwrap_err();
+            assert!(error.starts_with(expected), "{error}");
+        }
+    }
+}
