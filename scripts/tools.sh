@@ -96,7 +96,7 @@ if ! ./scripts/ui.sh has-node && command -v micromamba >/dev/null; then
 fi
 ./scripts/ui.sh install
 
-if ! "$tools/venv/bin/python" -c 'import aiosmtpd, duckdb, deltalake, pyarrow, polars, prometheus_api_client, influxdb_client, opentelemetry.sdk, kubernetes_validate, mypy, numpy, ruff' 2>/dev/null; then
+if ! "$tools/venv/bin/python" -c 'import aiosmtpd, duckdb, deltalake, pyarrow, polars, prometheus_api_client, influxdb_client, opentelemetry.sdk, kubernetes_validate, moto.server, mypy, numpy, ruff' 2>/dev/null; then
   echo "tools: making a Python environment with duckdb, deltalake, polars, prometheus-api-client and kubernetes-validate"
   python3 -m venv "$tools/venv"
   "$tools/venv/bin/pip" install -q --disable-pip-version-check -r tests/sql/requirements.txt \

@@ -25,6 +25,7 @@ pub(crate) mod alerting;
 pub(crate) mod alertmanager;
 pub(crate) mod api_limits;
 mod archive;
+pub(crate) mod aws;
 mod compat;
 pub(crate) mod container;
 pub(crate) mod de;

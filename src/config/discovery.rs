@@ -4,6 +4,8 @@
 //!
 //! *Not here:* finding targets (`discovery`).
 
+mod machines;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use url::{Position, Url};
 use super::de::{duration, optional_path, or_default};
 use super::http::{Expandable, Secret, without_login};
 use super::inline::{expand_http, with_defaults, with_http_config};
+pub(crate) use machines::{DockerConfig, Ec2Config};
 
 /// One source of targets.
 #[derive(Debug, Clone, PartialEq)]
@@ -24,6 +27,8 @@ pub(crate) enum SourceConfig {
     Dns(DnsConfig),
     Kubernetes(Box<KubernetesConfig>),
     Consul(Box<ConsulConfig>),
+    Docker(Box<DockerConfig>),
+    Ec2(Box<Ec2Config>),
 }
 
 /// A fixed list of targets. Files and HTTP discovery have the same format.
@@ -185,6 +190,8 @@ impl SourceConfig {
             Self::Dns(_) => "dns",
             Self::Kubernetes(_) => "kubernetes",
             Self::Consul(_) => "consul",
+            Self::Docker(_) => "docker",
+            Self::Ec2(_) => "ec2",
         }
     }
 
@@ -197,6 +204,8 @@ impl SourceConfig {
             Self::Dns(config) => config.names.join(", "),
             Self::Kubernetes(config) => origin(config.api_url()),
             Self::Consul(config) => origin(config.url()),
+            Self::Docker(config) => origin(config.daemon().map(|(url, _)| url)),
+            Self::Ec2(config) => config.region.clone(),
         };
         format!("{} {server}", self.mechanism()).trim_end().to_owned()
     }
@@ -214,6 +223,8 @@ impl SourceConfig {
             Self::Dns(_) => Ok(()),
             Self::Kubernetes(config) => config.validate(),
             Self::Consul(config) => config.validate(),
+            Self::Docker(config) => config.validate(),
+            Self::Ec2(config) => config.validate(),
         };
         result.map_err(|reason| format!("{}_sd_configs: {reason}", self.mechanism()))
     }

@@ -91,6 +91,8 @@ macro_rules! with_discovery {
                 pub dns_sd_configs: Vec<$crate::config::discovery::DnsConfig>,
                 pub kubernetes_sd_configs: Vec<$crate::config::discovery::KubernetesConfig>,
                 pub consul_sd_configs: Vec<$crate::config::discovery::ConsulConfig>,
+                pub docker_sd_configs: Vec<$crate::config::discovery::DockerConfig>,
+                pub ec2_sd_configs: Vec<$crate::config::discovery::Ec2Config>,
             }
         }
 
@@ -107,6 +109,8 @@ macro_rules! with_discovery {
                 sources.extend(self.dns_sd_configs.iter().cloned().map(SourceConfig::Dns));
                 sources.extend(self.kubernetes_sd_configs.iter().cloned().map(Box::new).map(SourceConfig::Kubernetes));
                 sources.extend(self.consul_sd_configs.iter().cloned().map(Box::new).map(SourceConfig::Consul));
+                sources.extend(self.docker_sd_configs.iter().cloned().map(Box::new).map(SourceConfig::Docker));
+                sources.extend(self.ec2_sd_configs.iter().cloned().map(Box::new).map(SourceConfig::Ec2));
                 sources
             }
         }
@@ -136,6 +140,8 @@ macro_rules! expand_discovery {
         $values.texts.extend($section.dns_sd_configs.iter_mut().flat_map(|config| &mut config.names));
         $section.kubernetes_sd_configs.iter_mut().for_each(|config| $values.kubernetes(config));
         $section.consul_sd_configs.iter_mut().for_each(|config| $values.consul(config));
+        $section.docker_sd_configs.iter_mut().for_each(|config| $values.docker(config));
+        $section.ec2_sd_configs.iter_mut().for_each(|config| $values.ec2(config));
     }};
 }
 

@@ -67,8 +67,8 @@ pub(super) fn unknown_field_message(field: &str, has_value: bool, known: &[&str]
     let discoveries: Vec<&str> = known.iter().copied().filter(is_discovery).collect();
     if is_discovery(&field) && !discoveries.is_empty() {
         return format!(
-            "{field} is not supported, only {}. List these targets in a file or at a URL, or scrape them with a \
-             Prometheus agent that writes to Metrolith",
+            "{field} is not supported, only {}. Have a script list these targets at a URL or in a file, and use \
+             http_sd_configs or file_sd_configs (docs/discovery.md#other-systems)",
             discoveries.join(", ")
         );
     }

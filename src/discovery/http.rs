@@ -8,10 +8,9 @@ use std::convert::Infallible;
 
 use hyper::StatusCode;
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderValue};
-use tokio::time::sleep;
 
 use super::list;
-use super::source::{MAX_DOCUMENT_BYTES, MIN_INTERVAL, Publisher, SourceState, blocking};
+use super::source::{MAX_DOCUMENT_BYTES, MIN_INTERVAL, Publisher, blocking};
 use super::target::Groups;
 use crate::config::discovery::HttpSdConfig;
 use crate::http_client::{HttpClient, Request};
@@ -24,14 +23,10 @@ pub(super) async fn run(config: &HttpSdConfig, publisher: &Publisher) -> Result<
     let mut request = Request { max_response_bytes: MAX_DOCUMENT_BYTES, ..Request::get(&config.url.0)? };
     request.headers.insert(ACCEPT, HeaderValue::from_static(JSON));
     request.headers.insert("x-prometheus-refresh-interval-seconds", interval.as_secs().into());
-    loop {
-        let next = sleep(interval);
-        match fetch(&client, &request, config.shown_url()).await {
-            Ok(groups) => publisher.publish(SourceState { groups, is_complete: true, ..SourceState::default() }),
-            Err(reason) => publisher.fail(format!("GET {}: {reason}", request.url.path())),
-        }
-        next.await;
-    }
+    let list = || async {
+        fetch(&client, &request, config.shown_url()).await.map_err(|e| format!("GET {}: {e}", request.url.path()))
+    };
+    Ok(publisher.poll(interval, list).await)
 }
 
 async fn fetch(client: &HttpClient, request: &Request, shown_url: String) -> Result<Groups, String> {

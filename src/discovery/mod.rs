@@ -1,4 +1,5 @@
-//! Service discovery: finds groups of labelled targets in lists, files, HTTP, DNS, Kubernetes and Consul.
+//! Service discovery: finds groups of labelled targets in lists, files, HTTP, DNS, Kubernetes, Consul, Docker
+//! and EC2.
 //!
 //! *Terms:* a *source* is one entry of a `*_sd_configs` list. Its *parts* answer and fail separately: files, DNS names,
 //! namespaces, services.
@@ -11,6 +12,8 @@
 
 mod consul;
 mod dns;
+mod docker;
+mod ec2;
 mod file;
 mod http;
 mod kubernetes;
@@ -77,6 +80,8 @@ async fn run(config: SourceConfig, watches: Arc<kubernetes::Watches>, publisher:
             SourceConfig::Dns(config) => dns::run(config, &publisher).boxed(),
             SourceConfig::Kubernetes(config) => kubernetes::run(config, &watches, &publisher).boxed(),
             SourceConfig::Consul(config) => consul::run(config, &publisher).boxed(),
+            SourceConfig::Docker(config) => docker::run(config, &publisher).boxed(),
+            SourceConfig::Ec2(config) => ec2::run(config, &publisher).boxed(),
         };
         let Err(reason) = source.await;
         publisher.fail(reason);

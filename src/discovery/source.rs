@@ -4,6 +4,7 @@
 //!
 //! *Not here:* asking anybody for targets.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -99,6 +100,21 @@ impl Publisher {
     pub(super) fn fail(&self, reason: String) {
         let old = SourceState::clone(&self.state.borrow());
         self.publish(SourceState { error: Some(reason), ..old });
+    }
+
+    /// Publishes the result of `list` once per `interval`, for ever.
+    pub(super) async fn poll<F>(&self, interval: Duration, list: impl Fn() -> F) -> Infallible
+    where
+        F: Future<Output = Result<Groups, String>>,
+    {
+        loop {
+            let next = tokio::time::sleep(interval);
+            match list().await {
+                Ok(groups) => self.publish(SourceState { groups, is_complete: true, ..SourceState::default() }),
+                Err(reason) => self.fail(reason),
+            }
+            next.await;
+        }
     }
 }
 

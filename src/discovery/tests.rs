@@ -1,5 +1,7 @@
 //! Sources against files and scripted servers. `tests/e2e/discovery` has the real Kubernetes and Consul.
 
+mod machines;
+
 use std::convert::Infallible;
 use std::fs;
 
@@ -89,6 +91,12 @@ fn invalid_sources_are_named_without_their_secrets() {
         ("kubernetes", "role: pod, selectors: [{role: pod}, {role: pod}]", "two for pod"),
         ("consul", "token: hunter2, authorization: {}", "at most one"),
         ("consul", "server: ''", "server: expected"),
+        ("docker", "", "host: expected unix://"),
+        ("docker", "host: 'ssh://u:hunter2@a'", "host: expected"),
+        ("ec2", "secret_key: hunter2", "must be set together"),
+        ("ec2", "region: a.example.com/", "region: expected"),
+        ("ec2", "external_id: hunter2", "needs role_arn"),
+        ("ec2", "filters: [{name: a}]", "has no values"),
     ] {
         let config = config(&format!("{kind}_sd_configs: [{{{settings}}}]"));
         let error = config.validate().unwrap_err();

@@ -42,6 +42,11 @@ impl Request {
         request.headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
         Ok(request)
     }
+
+    pub(crate) fn post_form<'a>(url: &str, form: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Self, String> {
+        let body = url::form_urlencoded::Serializer::new(String::new()).extend_pairs(form).finish();
+        Self::post(url, "application/x-www-form-urlencoded", body)
+    }
 }
 
 pub(crate) struct Response {
@@ -55,6 +60,11 @@ pub(crate) struct Response {
 }
 
 impl Response {
+    /// The body, if the status is a success.
+    pub(crate) fn into_success(self) -> Result<Bytes, String> {
+        if self.status.is_success() { self.body } else { Err(self.describe()) }
+    }
+
     /// The status and the start of the body, for an error message. Some servers quote the credentials that they
     /// refuse, so those are redacted.
     pub(crate) fn describe(&self) -> String {

@@ -99,8 +99,7 @@ impl TokenSource {
         }
         form.retain(|_, value| !value.is_empty());
         form.extend(endpoint_params.iter().map(|(name, value)| (name.as_str(), value.0.as_str())));
-        let body = form_urlencoded::Serializer::new(String::new()).extend_pairs(form).finish();
-        let request = Request::post(&token_url.0, "application/x-www-form-urlencoded", body)?;
+        let request = Request::post_form(&token_url.0, form.into_iter())?;
         self.transport.send(&request, &credentials).await.map_err(within("token_url"))
     }
 }

@@ -1,8 +1,9 @@
-//! Service discovery against a real Kubernetes API server and a real Consul.
+//! Service discovery against a real Kubernetes API server, a real Consul, and moto for EC2.
 //!
 //! *Invariants:* the servers listen on loopback only. Every job drops its targets, so none is scraped.
 
 mod consul;
+mod ec2;
 pub(crate) mod kubernetes;
 
 use std::collections::BTreeMap;

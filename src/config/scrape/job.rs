@@ -98,8 +98,9 @@ impl ScrapeConfig {
         for file in portable.expandable().files {
             *file = file.file_name().unwrap_or_default().into();
         }
-        // Earlier releases lack this setting, and must agree on a job without it.
-        xxh3_64(format!("{portable:?}").replace(" every_node: false,", "").as_bytes())
+        // Earlier releases lack these settings, and must agree on a job without them.
+        let unset = [" every_node: false,", " docker_sd_configs: [],", " ec2_sd_configs: [],"];
+        xxh3_64(unset.iter().fold(format!("{portable:?}"), |text, setting| text.replace(setting, "")).as_bytes())
     }
 
     /// The files that the job names and that do not exist, without patterns.

@@ -98,7 +98,7 @@ fn sections_without_effect_give_a_warning_each() {
 fn errors_name_their_place_and_no_secret() {
     let job = |settings: &str| format!("scrape_configs:\n- job_name: a\n- {{job_name: b, {settings}}}");
     for (text, expected) in [
-        (job("ec2_sd_configs: [{secret_key: hunter2}]"), "line 3: ec2_sd_configs is not supported, only"),
+        (job("azure_sd_configs: [{client_secret: hunter2}]"), "line 3: azure_sd_configs is not supported, only"),
         (job("scrape_intervall: 1s"), "line 3: unknown key \"scrape_intervall\", did you mean \"scrape_interval\""),
         (job("basic_auth: {password:hunter2}"), "line 3: expected a colon and a space"),
         (job("basic_auth: {password: hunter2, password_file: f}"), "line 3: job \"b\": basic_auth: at most one"),

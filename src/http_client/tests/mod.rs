@@ -1,5 +1,6 @@
 //! Tests of the client against servers on loopback.
 
+mod aws;
 mod credentials;
 mod guard;
 mod proxies;

@@ -116,6 +116,8 @@ fn describe_job(job: &ScrapeConfig) -> Value {
         "dns_sd_configs": dns.collect::<Value>(),
         "kubernetes_sd_configs": kubernetes.collect::<Value>(),
         "consul_sd_configs": consul.collect::<Value>(),
+        "docker_sd_configs": vec![json!({"host": SECRET}); job.docker_sd_configs.len()],
+        "ec2_sd_configs": job.ec2_sd_configs.iter().map(|source| json!({"region": source.region})).collect::<Value>(),
         "relabel_configs": rules(&job.relabel_configs),
         "metric_relabel_configs": rules(&job.metric_relabel_configs),
     }))
