@@ -18,6 +18,7 @@ mod built_in_alertmanager;
 mod chart;
 mod clients;
 mod cluster;
+mod command_line;
 mod compare;
 mod crash;
 mod disasters;

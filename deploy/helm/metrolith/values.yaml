@@ -24,6 +24,9 @@ serviceAccount:
 config:
   # Needed to import, delete and drain. List users or tokens in `web.secret` first, or every client can use it.
   # enable_admin_api: true
+  # For IPv6. The ports are fixed.
+  # http: "[::]:9009"
+  # grpc: "[::]:9095"
   # The pods are annotated for scraping instead.
   self_monitoring:
     enabled: false
@@ -114,6 +117,8 @@ serviceMonitor:
 # The rest applies to all pods, queriers included, and is written as in a Pod.
 podAnnotations: {}
 podLabels: {}
+# On OpenShift, set these three to null, so that the platform chooses them.
+podSecurityContext: {runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532}
 extraEnv: []
 extraEnvFrom: []
 extraVolumes: []

@@ -16,8 +16,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::http::{PostAlerts, TransportFactory};
 use super::local::LOCAL_URL;
-use crate::config::Config;
 use crate::config::alerting::Alertmanagers;
+use crate::config::{Config, Role};
 use crate::discovery::{ADDRESS_LABEL, Discovery, Source, SourceState, TargetGroup};
 use crate::env::work::run_blocking;
 use crate::model::{Labels, LabelsBuilder, TENANT_LABEL, TenantId};
@@ -153,6 +153,15 @@ impl Targets {
         let entries = config.alerting.alertmanagers.iter().enumerate();
         let sets = entries.map(|(at, entry)| {
             connect(entry).and_then(|post| set(entry, post)).map_err(|reason| format!("alertmanagers[{at}]: {reason}"))
+        });
+        // A querier shares its settings with the other nodes, but often not their certificates and passwords.
+        let is_needed = config.role_set.has(Role::Rule) || config.role_set.has(Role::Ingest);
+        let sets = sets.filter(|set| match set {
+            Err(reason) if !is_needed => {
+                tracing::info!(reason, "skipping an Alertmanager, because this node evaluates no rules");
+                false
+            }
+            _ => true,
         });
         let sets = sets.collect::<Result<_, String>>()?;
         let local = local.map(|post| set(&Alertmanagers::default(), post)).transpose()?;

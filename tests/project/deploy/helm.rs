@@ -238,3 +238,20 @@ fn rules_and_the_web_configuration_come_from_the_values() {
     let shadowed = helm(&["template", chart.to_str().unwrap(), "--set", "config.bucket=s3://mine"]).unwrap();
     assert!(String::from_utf8_lossy(&shadowed.stderr).contains("config.bucket is set by the chart"));
 }
+
+#[test]
+fn the_chart_fits_openshift_ipv6_and_a_parent_chart() {
+    let ids = "podSecurityContext.runAsUser=null,podSecurityContext.runAsGroup=null,podSecurityContext.fsGroup=null";
+    let Some(release) = objects(&["--set", ids, "--set", "enabled=true,config.http=[::]:9009,config.grpc=[::]:9095"])
+    else {
+        return;
+    };
+    let security =
+        at(&release[&("StatefulSet".to_owned(), "metrolith".to_owned())], "/spec/template/spec/securityContext");
+    assert!(security["runAsNonRoot"] == true && !security.to_string().contains("65532"), "{security}");
+    assert!(config(&release).http.is_ipv6() && config(&release).grpc.is_ipv6());
+    let advertised = load_config(&["serve".into(), "--grpc-advertise=fd00::1:9095".into()], None).grpc_advertise;
+    assert_eq!(advertised, "[fd00::1]:9095");
+    let moved = helm(&["template", path("helm/metrolith").to_str().unwrap(), "--set", "config.http=[::]:80"]).unwrap();
+    assert!(String::from_utf8_lossy(&moved.stderr).contains("config.http must end in :9009"));
+}

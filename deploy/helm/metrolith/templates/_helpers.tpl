@@ -36,7 +36,7 @@ The ConfigMap records the answer, so that removing enable_admin_api from the val
 
 {{/* Settings shared by all nodes, except `join`, which changes with their number. */}}
 {{- define "metrolith.config" -}}
-{{- $fixed := dict "data_dir" "/var/lib/metrolith" "http" "0.0.0.0:9009" "grpc" "0.0.0.0:9095" "bucket" .Values.bucket -}}
+{{- $fixed := dict "data_dir" "/var/lib/metrolith" "bucket" .Values.bucket -}}
 {{- if eq (include "metrolith.adminSource" .) "inherited" }}{{ $_ := set $fixed "enable_admin_api" true }}{{ end -}}
 {{- if .Values.tlsSecret -}}
 {{- $tls := "/etc/metrolith-tls" -}}
@@ -49,6 +49,11 @@ The ConfigMap records the answer, so that removing enable_admin_api from the val
 {{- end -}}
 {{- range append (keys $fixed) "join" -}}
 {{- if hasKey $.Values.config . }}{{ fail (printf "config.%s is set by the chart: see values.yaml" .) }}{{ end -}}
+{{- end -}}
+{{- range $key, $port := dict "http" ":9009" "grpc" ":9095" -}}
+{{- $address := get $.Values.config $key | default (print "0.0.0.0" $port) | toString -}}
+{{- if not (hasSuffix $port $address) }}{{ fail (printf "config.%s must end in %s, the port of the services and probes" $key $port) }}{{ end -}}
+{{- $_ := set $fixed $key $address -}}
 {{- end -}}
 {{- if (.Values.alertmanager).secret -}}
 {{- if (.Values.config.alertmanager).config_file }}{{ fail "config.alertmanager.config_file is set by the chart: see values.yaml" }}{{ end -}}
