@@ -146,6 +146,7 @@ async fn metric_names_have_statistics_and_are_sorted_by_them() {
     let newest = |at: usize| results[at]["newest_sample"].as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
     assert_eq!([0, 1].map(|at| newest(at).as_millisecond()), [start, start + 5000]);
     assert_eq!([0, 1, 2].map(|at| results[at]["last_queried"].is_string()), [false, true, false]);
+    assert_eq!(trailer["node"], node.data_as(None, "status/settings", &[]).await["node"].as_str().unwrap());
     assert!(trailer["queried_since"].as_str() <= results[1]["last_queried"].as_str(), "{trailer}");
 
     for (key, first) in [("series", "big"), ("last_queried", "big"), ("rules", "small"), ("newest_sample", "big")] {

@@ -20,7 +20,7 @@ import { TenantsView } from './tenants.js';
 /** @typedef {{key: string, value: string, default: string, origin: string | null, help: string}} Setting */
 /** @typedef {{key: string, expected: boolean, values: {node: number, value: string | null}[]}} Difference */
 /** @typedef {{nodes: {id: number, name: string, state: string}[], differences: Difference[]}} Comparison */
-/** @typedef {{startTime: string, lastConfigTime: string, reloadConfigSuccess: boolean}} Runtime */
+/** @typedef {{hostname: string, startTime: string, lastConfigTime: string, reloadConfigSuccess: boolean}} Runtime */
 
 /** @type {import('../parts/params.js').Options} */
 const OPTIONS = [['settings', 'Settings'], ['tenants', 'Tenants'], ['build', 'Build']];
@@ -89,11 +89,11 @@ function Differences({ words }) {
 }
 
 function SettingsView() {
-  /** @type {import('../core/api.js').Load<{settings: Setting[]}>} */
+  /** @type {import('../core/api.js').Load<{node: string, settings: Setting[]}>} */
   const load = useLoad((signal) => call('status/settings', {}, { signal }), []);
   const runtime = useRuntime();
   const words = normalise(param('search')).split(' ').filter(Boolean);
-  return loaded(load, ({ settings }) => {
+  return loaded(load, ({ node, settings }) => {
     const found = settings.filter(({ key, value, help }) =>
       words.every((word) => normalise(`${key} ${value} ${help}`).includes(word)));
     // A value that somebody has set matters more than one that the node has derived.
@@ -102,9 +102,9 @@ function SettingsView() {
     const others = param('changed') ? [] : found.filter((setting) => setting.value === setting.default);
     return h(Fragment, null,
       runtime.data?.reloadConfigSuccess === false && h(Notice, { level: 'critical' },
-        'The last reload failed, so the files differ from the settings below. The node’s log says why.'),
+        `The last reload failed on ${runtime.data.hostname}, so its files differ from its settings. Its log says why.`),
       h(Differences, { words }),
-      settingCard('Changed', `in effect on ${session.value?.node}`, changed),
+      settingCard('Changed', `in effect on ${node}`, changed),
       settingCard('Unchanged', 'at the default', others),
       changed.length + others.length === 0 && h('div', { class: 'card' }, h(Empty, { title: 'No setting matches' })));
   });
@@ -122,9 +122,9 @@ function BuildView() {
   };
   const card = (/** @type {string} */ title, /** @type {[string, import('preact').ComponentChildren][]} */ facts) =>
     h(Card, { title }, h('div', { class: 'build' }, h(Facts, { facts })));
-  return loaded(runtime, ({ startTime, lastConfigTime }) => loaded(load, ([build, features]) => [
+  return loaded(runtime, ({ hostname, startTime, lastConfigTime }) => loaded(load, ([build, features]) => [
     card(`Metrolith ${build.applicationVersion}`, [
-      ['Node', session.value?.node],
+      ['Node', hostname],
       ['Revision', h('code', null, build.revision)],
       ['Prometheus API', build.version],
       ['Started', when(startTime)],

@@ -6,7 +6,7 @@
  */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { call, search, session, tenants, useLoad } from '../core/api.js';
+import { call, search, tenants, useLoad } from '../core/api.js';
 import { formatCount, formatNumber } from '../core/format.js';
 import { boundsUnit, unitOf } from '../core/meaning.js';
 import { formatMatcher, selector } from '../core/promql.js';
@@ -82,6 +82,7 @@ async function loadMetric(name, signal) {
   return {
     metric: /** @type {Metric | undefined} */ (found.results[0]),
     queriedSince: secondsOf(found.trailer.queried_since),
+    node: String(found.trailer.node),
     labels: labels.results.map((label) => String(label.name)).filter((label) => label !== '__name__'),
     match, narrowing, range,
   };
@@ -98,8 +99,8 @@ function Preview({ metric, suggestion: { title, query, view }, range }) {
     loaded(load, (unit) => h(QueryGraph, { label: title, query, range, unit, asHeatmap, height: 150 })));
 }
 
-/** @param {{metric: Metric, queriedSince: number}} props */
-function Use({ metric, queriedSince }) {
+/** @param {{metric: Metric, queriedSince: number, node: string}} props */
+function Use({ metric, queriedSince, node }) {
   const { name, rules, rule_names: names, last_queried: lastQueried } = metric;
   const unnamed = rules - names.length;
   const links = [...new Set(names)]
@@ -108,7 +109,7 @@ function Use({ metric, queriedSince }) {
   return h(Section, { title: 'Use' },
     h(Facts, { facts: [
       ['Rules', rules === 0 ? 'none' : [links, unnamed > 0 && more]],
-      [`Queried on ${session.value?.node}`, ago(lastQueried) || ['not since ', h(When, { time: queriedSince })]],
+      [`Queried on ${node}`, ago(lastQueried) || ['not since ', h(When, { time: queriedSince })]],
     ] }),
     h('details', null, h('summary', null, 'Stop sending this metric'), h('div', { class: 'stack' },
       h('p', { class: 'muted small' }, 'Add this to remote_write in Prometheus. It drops all series of the metric, '
@@ -117,7 +118,7 @@ function Use({ metric, queriedSince }) {
 }
 
 /** @param {Awaited<ReturnType<typeof loadMetric>>} found */
-function describe({ metric, queriedSince, labels, match, narrowing, range }) {
+function describe({ metric, queriedSince, node, labels, match, narrowing, range }) {
   if (!metric) {
     return h('p', null, `The metric has no ${narrowing.length > 0 ? 'matching ' : ''}series in this range. `,
       param('from') !== 'now-1y' && h('a', { href: hrefWith({ from: 'now-1y', to: null }) }, 'Search the last year'));
@@ -143,7 +144,7 @@ function describe({ metric, queriedSince, labels, match, narrowing, range }) {
         && h('p', { class: 'muted small' }, `Further labels: ${labels.slice(MAX_LABELS).join(', ')}`)),
     h(Section, { title: 'More queries' }, others.map((other) => h('div', null,
       h('a', { href: explore(other) }, other.title), h('div', null, h(Query, { query: other.query }))))),
-    h(Use, { metric, queriedSince }));
+    h(Use, { metric, queriedSince, node }));
 }
 
 /** @param {{name: string}} props */

@@ -6,7 +6,7 @@
  */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { call, MAX_ROWS, search, session, useLoad } from '../core/api.js';
+import { call, MAX_ROWS, search, useLoad } from '../core/api.js';
 import { formatBytes, formatCount, formatNumber } from '../core/format.js';
 import { escapeRegex, selector } from '../core/promql.js';
 import { dropRule } from '../core/relabel.js';
@@ -40,7 +40,7 @@ async function loadUnused(signal) {
   const isUnused = (/** @type {string} */ name) => !written.includes(name)
     && results.some((metric) => metric.name === name && !metric.last_queried && metric.rules === 0);
   const since = secondsOf(trailer.queried_since);
-  return { usage, rows: usage.rows.filter(({ name }) => isUnused(name)), since };
+  return { usage, rows: usage.rows.filter(({ name }) => isUnused(name)), since, node: String(trailer.node) };
 }
 
 /** @param {{rows: Row[]}} props */
@@ -78,9 +78,9 @@ function unusedTable(rows, estimated) {
 
 export function UnusedView() {
   const load = useLoad(loadUnused, []);
-  return loaded(load, ({ usage, rows, since }) => h(Fragment, null,
+  return loaded(load, ({ usage, rows, since, node }) => h(Fragment, null,
     h(Notice, { level: now() - since < RELIABLE_SECONDS ? 'warning' : 'info' },
-      `Only the queries that ${session.value?.node} answered in the last `, h(Age, { time: since }),
+      `Only the queries that ${node} answered in the last `, h(Age, { time: since }),
       ' are known, and only if they name the metric. Check the other nodes before you drop a metric.'),
     h('div', { class: 'split' },
       h(Card, { title: 'Sent, but not read', remark: 'No rule and no known query reads them; last 7 days' },

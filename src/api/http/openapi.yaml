@@ -221,7 +221,7 @@ paths:
       summary: Searches metric names
       parameters:
       - {name: include_metadata, in: query, description: 'Include type, help and unit', schema: {type: boolean, default: false}}
-      - {name: include_stats, in: query, description: 'Include `series` and `newest_sample` within the range, `last_queried` on this node, and the `rules` that read the metric; the trailer gains `total` and `queried_since`', schema: {type: boolean, default: false}}
+      - {name: include_stats, in: query, description: 'Include `series` and `newest_sample` within the range, `last_queried` on this node, and the `rules` that read the metric; the trailer gains `total`, `node` and `queried_since`', schema: {type: boolean, default: false}}
       - {name: offset, in: query, description: 'With `include_stats`, the number of results to skip', schema: {type: integer, minimum: 0, maximum: 4294967295, default: 0}}
       - {name: type, in: query, description: 'Filter by metric type. With this, `search_help` or `include_stats`, a name such as `x_bucket` has the metadata of `x`', schema: {type: array, items: {enum: [counter, gauge, histogram, gaugehistogram, summary, info, stateset, unknown]}}}
       - {name: search_help, in: query, description: 'A metric also matches, with score 0, if its help contains a search term in any case', schema: {type: boolean, default: false}}

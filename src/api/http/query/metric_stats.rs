@@ -94,6 +94,8 @@ pub(super) struct StatsRequest {
     groups: Vec<KeyedGroup>,
     parse: ParseOptions,
     pub last_queried: Arc<LastQueried>,
+    /// The node whose queries those are.
+    pub node: String,
     /// The statistic to sort by, and whether in descending order.
     order: Option<(StatsKey, bool)>,
 }
@@ -101,7 +103,13 @@ pub(super) struct StatsRequest {
 impl StatsRequest {
     pub(super) async fn new(app: &App, tenant: &TenantId, order: Option<(StatsKey, bool)>) -> Result<Self, ApiError> {
         let (groups, last_queried) = (groups_reading(app, tenant).await?, Arc::clone(&app.queries.last_queried));
-        Ok(Self { groups, parse: app.rules.context.parse, last_queried, order })
+        Ok(Self {
+            groups,
+            parse: app.rules.context.parse,
+            last_queried,
+            node: app.process_info.node_name.clone(),
+            order,
+        })
     }
 
     /// Returns a `page` of all `hits`, with their statistics by name.

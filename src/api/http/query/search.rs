@@ -168,6 +168,7 @@ fn find<'a>(
         if let Some(request) = stats_request {
             trailer["total"] = hits.len().into();
             trailer["queried_since"] = format_timestamp(request.last_queried.since_ms(tenant)).into();
+            trailer["node"] = request.node.as_str().into();
             (hits, stats) = request.page_of((querier, active), hits, (&selectors, range), page).await?;
         }
         Ok(SearchResults { hits, trailer, metadata, stats })

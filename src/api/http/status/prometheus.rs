@@ -80,7 +80,7 @@ pub(in crate::api::http) async fn config_file(State(app): State<App>) -> Respons
 
 /// `GET /api/v1/status/settings`.
 pub(super) async fn settings(State(app): State<App>) -> Response {
-    success(&json!({ "settings": app.ingest.config.describe() }))
+    success(&json!({ "node": app.process_info.node_name, "settings": app.ingest.config.describe() }))
 }
 
 /// `GET /api/v1/notifications`: the banners of Prometheus' web UI. Metrolith has none.
