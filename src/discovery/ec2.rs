@@ -17,7 +17,8 @@ use super::source::{MAX_DOCUMENT_BYTES, MIN_INTERVAL, Publisher, blocking};
 use super::target::{ADDRESS_LABEL, Groups, TargetGroup, host_and_port, meta_label};
 use crate::config::discovery::Ec2Config;
 use crate::config::environment::process_variable;
-use crate::http_client::{Aws, HttpClient, Request, parse_xml};
+use crate::http_client::aws::{Aws, parse_xml};
+use crate::http_client::{HttpClient, Request};
 use crate::model::{Labels, LabelsBuilder};
 
 const API_VERSION: &str = "2016-11-15";

@@ -14,7 +14,7 @@
 //!
 //! *Not here:* the settings (`config::http`), retries and the meaning of a status (the caller).
 
-mod aws;
+pub(crate) mod aws;
 mod buffer;
 mod ca_flag;
 mod connector;
@@ -36,7 +36,6 @@ use hyper::StatusCode;
 use hyper::body::Incoming;
 
 use crate::config::http::{HttpConfig, within};
-pub(crate) use aws::{Aws, parse_xml};
 pub(crate) use connector::{connect_tcp, start_tls};
 use credentials::Credentials;
 pub(crate) use credentials::read_file;

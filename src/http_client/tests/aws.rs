@@ -4,7 +4,7 @@ use super::server::Server;
 use super::{Request, client, file};
 use crate::config::aws::AwsLogin;
 use crate::config::http::Secret;
-use crate::http_client::Aws;
+use crate::http_client::aws::Aws;
 
 /// Returns the key and the scope of a request, without the date.
 async fn signer(aws: &Aws, server: &Server) -> Result<String, String> {
