@@ -15,10 +15,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     prost_build::Config::new().compile_fds(descriptors)?;
     let descriptors = protox::compile(["metrolith/v1/peer.proto"], ["proto"])?;
     tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
-    let files = ["alerting", "alertmanager", "archive", "scrape"].map(|name| format!("metrolith/v1/{name}.proto"));
+    let files =
+        ["alerting", "alertmanager", "archive", "outbox", "scrape"].map(|name| format!("metrolith/v1/{name}.proto"));
     let descriptors = protox::compile(files, ["proto"])?;
     // Ordered maps, because all replicas must encode the same bytes.
-    prost_build::Config::new().btree_map(["."]).bytes([".metrolith.v1.archive"]).compile_fds(descriptors)?;
+    prost_build::Config::new()
+        .btree_map(["."])
+        .bytes([".metrolith.v1.archive", ".metrolith.v1.outbox"])
+        .compile_fds(descriptors)?;
     embed_revision();
     embed_ui()
 }

@@ -13,6 +13,7 @@ COPY benches benches
 COPY chaos chaos
 COPY tests/simulate tests/simulate
 COPY tests/tidy tests/tidy
+COPY docs/runbook.md docs/runbook.md
 COPY src src
 COPY ui ui
 ARG METROLITH_REVISION=unknown

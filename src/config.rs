@@ -38,6 +38,7 @@ mod federation;
 pub(crate) mod http;
 mod inline;
 pub(crate) mod live;
+pub(crate) mod operator;
 pub(crate) mod otlp;
 mod paths;
 mod read_only;
@@ -48,6 +49,7 @@ mod rule_default;
 pub(crate) mod scrape;
 #[doc(hidden)]
 pub mod section;
+pub(crate) mod sending;
 #[doc(hidden)]
 pub mod settings;
 pub(crate) mod syntax;
@@ -191,7 +193,7 @@ impl Config {
             config.resolve_paths(path);
             rest_of_file = Some((path, parsed.overrides, parsed.lines));
         }
-        let Limits { retention, retention_1h, retention_rules, rollups, .. } = config.limits.clone();
+        let Limits { retention, retention_1h, retention_rules, retention_size, rollups, .. } = config.limits.clone();
         let found = keys_of(&mut config).into_iter().filter_map(|key| Some((variables(&variable_name(&key))?, key)));
         let found: Vec<_> = found.map(|(text, key)| (SettingOrigin::Variable, key, text)).collect();
         let flags = flags.iter().map(|(key, text)| (SettingOrigin::Flag, key.clone(), text.clone()));
@@ -201,7 +203,8 @@ impl Config {
         }
         if let Some((path, overrides, mut lines)) = rest_of_file {
             // A flag must not begin to expire the samples of tenants for which the file keeps them.
-            let inherited = Limits { retention, retention_1h, retention_rules, rollups, ..config.limits.clone() };
+            let inherited =
+                Limits { retention, retention_1h, retention_rules, retention_size, rollups, ..config.limits.clone() };
             let skipped = yaml::apply_overrides(overrides, &inherited, &mut config, &mut lines);
             warnings.extend(skipped.map_err(|e| file_error(path, e))?);
             for (key, origin) in origins.iter().filter(|_| inherited != config.limits) {

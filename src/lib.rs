@@ -68,7 +68,11 @@ pub(crate) mod alerting;
 
 pub(crate) mod scrape;
 
+pub(crate) mod operator;
+
 pub(crate) mod recovery;
+
+pub(crate) mod sending;
 
 pub(crate) mod health;
 

@@ -30,11 +30,13 @@ mod data_dir;
 mod eraser;
 mod external_url;
 mod failover;
+mod first_copies;
 mod fitness;
 mod health;
 pub(crate) mod identity;
 mod joining;
 mod prober;
+mod prometheus_names;
 mod quiesce;
 mod read_only;
 mod reconciler;
@@ -309,10 +311,10 @@ impl RunningNode {
             start_storage(&components, &startup_router, &rejection, is_new, &mut background).await?;
         let (RunningRoles { ingest, queries, .. }, shards) = (roles.clone(), roles.ingest.flusher.shards.clone());
         let registry = root.unprefixed();
-        components.metrics.alerting.register_prometheus_names(registry);
+        components.register_prometheus_names(&roles, registry);
         let rules = components.start_rules(&ingest, &queries, shards, hangups, web.clone(), &mut background)?;
         components.start_prefetcher(&rules.context, &recovery, &mut background);
-        let scrape = components.start_scraping(&rules.context, scraping::over_http(), registry, &mut background)?;
+        let scrape = components.start_collection(&rules.context, &roles, registry, &mut background)?;
         let dispatcher = components.start_alertmanager(&rules.context, network_and_disk(), registry, &mut background);
         components.start_health((&roles, &rules, &scrape), (web, &recovery), root.modules(), &mut background);
         let telemetry = root.finish();
@@ -326,7 +328,7 @@ impl RunningNode {
         components.catch_up_and_check(rollback_check, &rejection, &mut background).await?;
         alertmanager::check_file(dispatcher.as_deref()).await?;
         log_start(&components, address, started_at);
-        components.report_readiness(&ready, &mut background);
+        components.report_readiness(&ready, is_new, &mut background);
         Ok(Self {
             host: components.host,
             meta: components.meta,

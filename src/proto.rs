@@ -54,6 +54,12 @@ pub(crate) mod alertmanager {
     include!(concat!(env!("OUT_DIR"), "/metrolith.v1.alertmanager.rs"));
 }
 
+/// The samples that wait to be sent on.
+#[allow(clippy::all, clippy::pedantic, unreachable_pub)]
+pub(crate) mod outbox {
+    include!(concat!(env!("OUT_DIR"), "/metrolith.v1.outbox.rs"));
+}
+
 /// What scraping nodes ask each other.
 #[allow(clippy::all, clippy::pedantic, unreachable_pub)]
 pub(crate) mod scrape {

@@ -1,5 +1,5 @@
-# Alerts for Metrolith. Each `runbook_url` is relative to the source tree or release archive: docs/monitoring.md shows
-# how to point it at your copy. `metrolith cluster status` has the details.
+# Alerts for Metrolith. Each `runbook_url` leads to the node that evaluates it: see docs/monitoring.md if
+# Prometheus does. `metrolith cluster status` has the details.
 groups:
   - name: metrolith
     rules:
@@ -9,7 +9,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is down; if another node fails, shards lose their majority"
-          runbook_url: docs/runbook.md#metrolithnodedown
+          runbook_url: "{{ $externalURL }}/runbook#metrolithnodedown"
       # One alert for each kind of finding. Every node exports the findings of its whole cluster, hence the `max by`.
       # Alerts on a node's own findings keep its `instance`, which routes and silences rely on.
       - alert: MetrolithLeaderMissing
@@ -18,249 +18,263 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "a node knows no leader of a group, although a majority answers"
-          runbook_url: docs/runbook.md#metrolithleadermissing
+          runbook_url: "{{ $externalURL }}/runbook#metrolithleadermissing"
       - alert: MetrolithNodeUnreachable
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="node_unreachable"}) == 1
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_name }} does not answer the other nodes"
-          runbook_url: docs/runbook.md#metrolithnodeunreachable
+          runbook_url: "{{ $externalURL }}/runbook#metrolithnodeunreachable"
       - alert: MetrolithReplicasMissing
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="replicas_missing"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "shards have too few replicas; another failure may stop them"
-          runbook_url: docs/runbook.md#metrolithreplicasmissing
+          runbook_url: "{{ $externalURL }}/runbook#metrolithreplicasmissing"
       - alert: MetrolithReplicationLow
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="replication_low"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "the cluster keeps fewer copies than its settings ask"
-          runbook_url: docs/runbook.md#metrolithreplicationlow
+          runbook_url: "{{ $externalURL }}/runbook#metrolithreplicationlow"
       - alert: MetrolithZoneHoldsMajority
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="zone_holds_majority"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "losing one zone would stop the cluster"
-          runbook_url: docs/runbook.md#metrolithzoneholdsmajority
+          runbook_url: "{{ $externalURL }}/runbook#metrolithzoneholdsmajority"
       - alert: MetrolithNetworkDegraded
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="network_degraded"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "requests between nodes are slow or lost"
-          runbook_url: docs/runbook.md#metrolithnetworkdegraded
+          runbook_url: "{{ $externalURL }}/runbook#metrolithnetworkdegraded"
       - alert: MetrolithRoleMissing
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="role_missing"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "no running node has the role compact, or none has the role rule"
-          runbook_url: docs/runbook.md#metrolithrolemissing
+          runbook_url: "{{ $externalURL }}/runbook#metrolithrolemissing"
       - alert: MetrolithReleasesDiffer
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="releases_differ"}) == 1
         for: 2h
         labels: {severity: warning}
         annotations:
           summary: "the nodes run different releases"
-          runbook_url: docs/runbook.md#metrolithreleasesdiffer
+          runbook_url: "{{ $externalURL }}/runbook#metrolithreleasesdiffer"
       - alert: MetrolithSettingsDiffer
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="settings_differ"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "settings that must agree differ between nodes"
-          runbook_url: docs/runbook.md#metrolithsettingsdiffer
+          runbook_url: "{{ $externalURL }}/runbook#metrolithsettingsdiffer"
       - alert: MetrolithConfigurationRejected
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="configuration_rejected"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_name }} cannot load a configuration or rule file"
-          runbook_url: docs/runbook.md#metrolithconfigurationrejected
+          runbook_url: "{{ $externalURL }}/runbook#metrolithconfigurationrejected"
       - alert: MetrolithClockWrong
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="clock_wrong"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "the clock of {{ $labels.node_name }} is wrong"
-          runbook_url: docs/runbook.md#metrolithclockwrong
+          runbook_url: "{{ $externalURL }}/runbook#metrolithclockwrong"
       - alert: MetrolithCertificateExpiring
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="certificate_expiring"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "a certificate of {{ $labels.node_name }} expires soon"
-          runbook_url: docs/runbook.md#metrolithcertificateexpiring
+          runbook_url: "{{ $externalURL }}/runbook#metrolithcertificateexpiring"
       - alert: MetrolithCertificateExpired
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="certificate_expired"}) == 1
         labels: {severity: critical}
         annotations:
           summary: "a certificate of {{ $labels.node_name }} has expired"
-          runbook_url: docs/runbook.md#metrolithcertificateexpired
+          runbook_url: "{{ $externalURL }}/runbook#metrolithcertificateexpired"
       - alert: MetrolithLogStalled
         expr: max without (kind) (metrolith_health_own_finding{kind="disk_full"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has no disk space for its write-ahead log"
-          runbook_url: docs/runbook.md#metrolithlogstalled
+          runbook_url: "{{ $externalURL }}/runbook#metrolithlogstalled"
       - alert: MetrolithDiskHung
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="disk_hung"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "the disk of {{ $labels.node_name }} does not answer"
-          runbook_url: docs/runbook.md#metrolithdiskhung
+          runbook_url: "{{ $externalURL }}/runbook#metrolithdiskhung"
       - alert: MetrolithDiskLow
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="disk_low"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "the disk of {{ $labels.node_name }} is nearly full"
-          runbook_url: docs/runbook.md#metrolithdisklow
+          runbook_url: "{{ $externalURL }}/runbook#metrolithdisklow"
       - alert: MetrolithFsyncSlow
         expr: max without (kind) (metrolith_health_own_finding{kind="disk_slow"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "the disk of {{ $labels.instance }} is slow, which delays write acknowledgements"
-          runbook_url: docs/runbook.md#metrolithfsyncslow
+          runbook_url: "{{ $externalURL }}/runbook#metrolithfsyncslow"
       - alert: MetrolithSnapshotsFail
         expr: max without (kind) (metrolith_health_own_finding{kind="snapshots_failing"}) == 1
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot write snapshots, so its write-ahead log keeps growing"
-          runbook_url: docs/runbook.md#metrolithsnapshotsfail
+          runbook_url: "{{ $externalURL }}/runbook#metrolithsnapshotsfail"
       - alert: MetrolithWritesRefused
         expr: max without (kind) (metrolith_health_own_finding{kind="writes_refused"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is overloaded and rejects writes with 503"
-          runbook_url: docs/runbook.md#metrolithwritesrefused
+          runbook_url: "{{ $externalURL }}/runbook#metrolithwritesrefused"
       - alert: MetrolithQueriesQueued
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="queries_queued"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "queries wait for a free slot on {{ $labels.node_name }}"
-          runbook_url: docs/runbook.md#metrolithqueriesqueued
+          runbook_url: "{{ $externalURL }}/runbook#metrolithqueriesqueued"
       - alert: MetrolithBucketAway
         expr: max without (kind) (metrolith_health_own_finding{kind="bucket_unavailable"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot use the bucket; samples wait in memory and in the log"
-          runbook_url: docs/runbook.md#metrolithbucketaway
+          runbook_url: "{{ $externalURL }}/runbook#metrolithbucketaway"
       - alert: MetrolithBucketDegraded
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="bucket_degraded"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "the bucket is slow, or fails many requests"
-          runbook_url: docs/runbook.md#metrolithbucketdegraded
+          runbook_url: "{{ $externalURL }}/runbook#metrolithbucketdegraded"
       - alert: MetrolithFlushesFail
         expr: max without (kind) (metrolith_health_own_finding{kind="flush_backlog"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot write blocks; the backlog is held in memory and in the log"
-          runbook_url: docs/runbook.md#metrolithflushesfail
+          runbook_url: "{{ $externalURL }}/runbook#metrolithflushesfail"
       - alert: MetrolithCatalogBacklog
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="catalog_backlog"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "the tables in the bucket lag behind the cluster"
-          runbook_url: docs/runbook.md#metrolithcatalogbacklog
+          runbook_url: "{{ $externalURL }}/runbook#metrolithcatalogbacklog"
       - alert: MetrolithCompactionBacklog
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="compaction_backlog"}) == 1
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "compaction fails or does not keep up"
-          runbook_url: docs/runbook.md#metrolithcompactionbacklog
+          runbook_url: "{{ $externalURL }}/runbook#metrolithcompactionbacklog"
       - alert: MetrolithBlockUnreadable
         expr: max without (kind) (metrolith_health_own_finding{kind="block_unreadable"}) == 1
         labels: {severity: critical}
         annotations:
           summary: "a block in the bucket cannot be read; see the logs of {{ $labels.instance }} for its name"
-          runbook_url: docs/runbook.md#metrolithblockunreadable
+          runbook_url: "{{ $externalURL }}/runbook#metrolithblockunreadable"
       - alert: MetrolithTableUnreadable
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="table_unreadable"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "a tenant's table cannot be read"
-          runbook_url: docs/runbook.md#metrolithtableunreadable
+          runbook_url: "{{ $externalURL }}/runbook#metrolithtableunreadable"
       - alert: MetrolithHistoryRemoved
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="history_removed"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "a new retention has removed history"
-          runbook_url: docs/runbook.md#metrolithhistoryremoved
+          runbook_url: "{{ $externalURL }}/runbook#metrolithhistoryremoved"
       - alert: MetrolithArchiveIncomplete
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="archive_incomplete"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "a restore from the bucket would lack something"
-          runbook_url: docs/runbook.md#metrolitharchiveincomplete
+          runbook_url: "{{ $externalURL }}/runbook#metrolitharchiveincomplete"
       - alert: MetrolithRestoreIncomplete
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="restore_incomplete"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "samples or receivers in the archive are not restored"
-          runbook_url: docs/runbook.md#metrolithrestoreincomplete
+          runbook_url: "{{ $externalURL }}/runbook#metrolithrestoreincomplete"
       - alert: MetrolithRuleEvaluationsFail
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="rules_failing"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "rules fail to evaluate"
-          runbook_url: docs/runbook.md#metrolithruleevaluationsfail
+          runbook_url: "{{ $externalURL }}/runbook#metrolithruleevaluationsfail"
       - alert: MetrolithRuleEvaluationsLate
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="rules_behind"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "rule groups are behind, so their alerts are late"
-          runbook_url: docs/runbook.md#metrolithruleevaluationslate
+          runbook_url: "{{ $externalURL }}/runbook#metrolithruleevaluationslate"
       - alert: MetrolithAlertsUndelivered
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="notifications_failing"}) == 1
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "alerts do not reach an Alertmanager or a receiver"
-          runbook_url: docs/runbook.md#metrolithalertsundelivered
+          runbook_url: "{{ $externalURL }}/runbook#metrolithalertsundelivered"
       - alert: MetrolithScrapingImpaired
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="scraping_impaired"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "a scrape job has a problem, or scrapes are dropped"
-          runbook_url: docs/runbook.md#metrolithscrapingimpaired
+          runbook_url: "{{ $externalURL }}/runbook#metrolithscrapingimpaired"
+      - alert: MetrolithObjectsRejected
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="objects_rejected"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a monitor or a PrometheusRule is not in effect"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithobjectsrejected"
+      - alert: MetrolithSendingImpaired
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="sending_impaired"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a destination of remote_write is behind, or loses samples"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithsendingimpaired"
       - alert: MetrolithSeriesShared
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="series_shared"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "several senders write one series, so its rates are wrong"
-          runbook_url: docs/runbook.md#metrolithseriesshared
+          runbook_url: "{{ $externalURL }}/runbook#metrolithseriesshared"
       - alert: MetrolithTargetsDown
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="targets_down"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "over a tenth of the targets of a scrape job are down"
-          runbook_url: docs/runbook.md#metrolithtargetsdown
+          runbook_url: "{{ $externalURL }}/runbook#metrolithtargetsdown"
       - alert: MetrolithTenantNearSeriesLimit
         # The count dips while a shard has no leader, and after a move until each series has sent again.
         # The slowest series take five minutes, so a count that is still rising gets a sixth.
@@ -276,7 +290,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "tenant {{ $labels.tenant }} uses {{ $value | humanizePercentage }} of its series limit"
-          runbook_url: docs/runbook.md#metrolithtenantnearserieslimit
+          runbook_url: "{{ $externalURL }}/runbook#metrolithtenantnearserieslimit"
       - alert: MetrolithTenantNearSampleRateLimit
         expr: |
           sum by (cluster, namespace, job, tenant) (avg_over_time(metrolith_tenant_samples_per_second[5m]))
@@ -285,7 +299,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "tenant {{ $labels.tenant }} sends {{ $value | humanizePercentage }} of its ingestion_rate"
-          runbook_url: docs/runbook.md#metrolithtenantnearsampleratelimit
+          runbook_url: "{{ $externalURL }}/runbook#metrolithtenantnearsampleratelimit"
       - alert: MetrolithTenantNearRequestRateLimit
         expr: |
           sum by (cluster, namespace, job, tenant) (avg_over_time(metrolith_tenant_requests_per_second[5m]))
@@ -294,7 +308,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "tenant {{ $labels.tenant }} sends {{ $value | humanizePercentage }} of its request_rate"
-          runbook_url: docs/runbook.md#metrolithtenantnearrequestratelimit
+          runbook_url: "{{ $externalURL }}/runbook#metrolithtenantnearrequestratelimit"
       # A write that is stuck retries several times a second. The range is short, so that three elections cannot fill
       # the ten minutes.
       - alert: MetrolithWritesNotTaken
@@ -303,7 +317,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot write to some shards: a majority is unreachable, or a disk is full"
-          runbook_url: docs/runbook.md#metrolithwritesnottaken
+          runbook_url: "{{ $externalURL }}/runbook#metrolithwritesnottaken"
       # Only nodes with the built-in Alertmanager have these metrics. Route the alerts to two kinds of receiver.
       - alert: MetrolithReceiverFailing
         expr: |
@@ -312,7 +326,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} gave up on {{ $labels.integration }} notifications; its log names the receiver"
-          runbook_url: docs/runbook.md#metrolithreceiverfailing
+          runbook_url: "{{ $externalURL }}/runbook#metrolithreceiverfailing"
       - alert: MetrolithAlertsOverLimit
         expr: |
           (increase(alertmanager_alerts_limited_total[5m]) > 0 or alertmanager_dispatcher_ungrouped_alerts > 0)
@@ -320,7 +334,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "a limit on {{ $labels.instance }} keeps alerts from being notified"
-          runbook_url: docs/runbook.md#metrolithalertsoverlimit
+          runbook_url: "{{ $externalURL }}/runbook#metrolithalertsoverlimit"
       - alert: MetrolithAlertmanagerFileRejected
         expr: |
           alertmanager_config_last_reload_successful == 0
@@ -329,4 +343,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot load alertmanager.config_file; its log says why"
-          runbook_url: docs/runbook.md#metrolithalertmanagerfilerejected
+          runbook_url: "{{ $externalURL }}/runbook#metrolithalertmanagerfilerejected"

@@ -49,23 +49,21 @@ services:
     ports: ["127.0.0.1:9011:9009"]
 
   s3:
-    image: docker.io/minio/minio:RELEASE.2025-09-07T16-13-09Z
-    command: [server, /data]
+    image: &seaweedfs docker.io/chrislusf/seaweedfs:4.18
+    command: [server, -dir=/data, -ip.bind=0.0.0.0, -s3, -s3.port=9000]
     environment:
-      MINIO_ROOT_USER: *user
-      MINIO_ROOT_PASSWORD: *password
+      AWS_ACCESS_KEY_ID: *user
+      AWS_SECRET_ACCESS_KEY: *password
     volumes: ["s3:/data"]
     restart: unless-stopped
     healthcheck:
-      test: [CMD, mc, ready, local]
+      test: [CMD, wget, -qO-, "http://127.0.0.1:9000/status"]
       interval: 2s
       timeout: 5s
-      retries: 30
+      retries: 60
   make-bucket:
-    image: docker.io/minio/minio:RELEASE.2025-09-07T16-13-09Z
-    environment:
-      MC_HOST_s3: http://metrolith:${METROLITH_S3_PASSWORD:-only-for-trying}@s3:9000
-    entrypoint: [mc, mb, --ignore-existing, s3/metrics]
+    image: *seaweedfs
+    entrypoint: [sh, -c, 'wget -qO/dev/null "http://s3:8888/buckets/$$0/" || echo "s3.bucket.create -name $$0" | weed shell -master=s3:9333', metrics]
     depends_on:
       s3:
         condition: service_healthy

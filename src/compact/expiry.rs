@@ -1,4 +1,4 @@
-//! Retention: removes blocks whose newest sample is older than their tenant's retention.
+//! Retention: removes blocks whose newest sample is older than their tenant's retention, or beyond its size.
 //!
 //! *Invariants:*
 //! - A single wrong clock cannot expire data. Expiry uses the earlier of the cluster's and the bucket's time, and
@@ -11,6 +11,7 @@
 //! *Not here:* removing series that expire early under `retention_rules` (`cleanup`), block lengths (`plan`),
 //! deleting files (`store::gc`), rejecting old samples (`ingest::limits::admit`).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -87,7 +88,28 @@ impl Retention {
     pub(super) fn expired(&self, table: &TableSnapshot) -> Vec<Arc<Block>> {
         let keep_of = |block: &Block| self.limits.longest_keep_ms(block.is_rollup());
         let is_over = |block: &Block| keep_of(block).is_some_and(|keep| age_ms(block, self.now) > keep);
-        table.blocks().iter().filter(|block| is_over(block) && self.may_expire(table, block)).cloned().collect()
+        let kept_from = self.kept_from(table);
+        // Queries trust the tag of a raw block that says that its rollup exists.
+        let is_needed = |block: &Block| {
+            block.is_rollup() && table.blocks_in(RAW, block.tags.range).any(|raw| raw.tags.range.end >= kept_from)
+        };
+        let is_expired = |block: &&Arc<Block>| {
+            (is_over(block) && self.may_expire(table, block)) || (block.tags.range.end < kept_from && !is_needed(block))
+        };
+        table.blocks().iter().filter(is_expired).cloned().collect()
+    }
+
+    /// The start of the oldest day that fits `retention_size`, or of yesterday.
+    fn kept_from(&self, table: &TableSnapshot) -> i64 {
+        let (limit, mut days, mut total) = (self.limits.retention_size.0, BTreeMap::<i64, u64>::new(), 0);
+        for block in table.blocks().iter().take_while(|_| limit > 0) {
+            *days.entry(block.tags.range.end.div_euclid(DAY_MS)).or_default() += block.bytes();
+        }
+        let excess = days.into_iter().rev().find(|(_, bytes)| {
+            total += bytes;
+            total > limit
+        });
+        excess.map_or(i64::MIN, |(day, _)| (day + 1).min(self.now.div_euclid(DAY_MS) - 1) * DAY_MS)
     }
 }
 
@@ -198,8 +220,10 @@ impl Compactor {
                 limits.keeps(block.is_rollup()).into_iter().map(|keep| age_ms(block, *now).saturating_sub(keep));
             excesses.filter(|excess| *excess > 0).min() > Some(OVERDUE_MS)
         };
+        let is_oversized = (1..blocks.iter().map(|block| 2 * block.bytes()).sum()).contains(&limits.retention_size.0);
         let mut record = vec![(history::RETENTION, id)];
-        if table.transactions().get(history::RETENTION) != Some(&id) && blocks.iter().any(is_overdue) {
+        if table.transactions().get(history::RETENTION) != Some(&id) && (is_oversized || blocks.iter().any(is_overdue))
+        {
             tracing::warn!(%tenant, "a new retention removes history: if that is a mistake, see `metrolith table restore`");
             record.push((history::RETENTION_CHANGED, now.unsigned_abs()));
         }
@@ -231,7 +255,7 @@ impl Compactor {
         if now.saturating_sub(*since) >= MISMATCH_GRACE_PERIOD {
             *since = now;
             let (mine, theirs) = (Limits::format_retention(mine.0), Limits::format_retention(theirs.0));
-            let hint = "the tenant's blocks do not expire: set the same retention, retention_1h and retention_rules on all nodes";
+            let hint = "the tenant's blocks do not expire: set the same retention settings on all nodes";
             tracing::warn!(%tenant, node = node.0, mine, theirs, hint, "retention differs between nodes");
         }
         false

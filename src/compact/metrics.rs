@@ -15,7 +15,7 @@ use crate::telemetry::add::{add, add_in};
 
 #[derive(Debug, Clone)]
 pub struct Metrics {
-    compactions: Counter,
+    pub(crate) compactions: Counter,
     blocks: Counter,
     samples: Counter,
     bytes_in: Counter,

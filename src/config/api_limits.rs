@@ -23,7 +23,7 @@ const DELETES_SAMPLES: &str = "a wrong value would delete samples";
 const WIDENS_ACCESS: &str = "it opens the nodes' files or networks to a tenant";
 
 /// The limits that the API rejects, each with the reason.
-pub(crate) const FILE_ONLY_LIMITS: [(&str, &str); 8] = [
+pub(crate) const FILE_ONLY_LIMITS: [(&str, &str); 9] = [
     ("alertmanager_allow_proxies", WIDENS_ACCESS),
     ("alertmanager_allowed_networks", WIDENS_ACCESS),
     ("alertmanager_secrets_dir", WIDENS_ACCESS),
@@ -31,6 +31,7 @@ pub(crate) const FILE_ONLY_LIMITS: [(&str, &str); 8] = [
     ("retention", DELETES_SAMPLES),
     ("retention_1h", DELETES_SAMPLES),
     ("retention_rules", DELETES_SAMPLES),
+    ("retention_size", DELETES_SAMPLES),
     ("rollups", "it decides what is left once raw samples expire"),
 ];
 

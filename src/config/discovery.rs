@@ -104,6 +104,9 @@ with_http_config! {
         pub namespaces: Namespaces,
         pub selectors: Vec<Selector>,
         pub attach_metadata: AttachMetadata,
+        /// Picks its namespaces from watches of the whole cluster, which all such sources share.
+        #[serde(skip)]
+        pub watches_all: bool,
     }
 }
 
@@ -373,7 +376,7 @@ pub(crate) fn validate_addresses(lists: &[StaticConfig]) -> Result<(), String> {
     }
 }
 
-fn http_url(text: &str) -> Option<Url> {
+pub(super) fn http_url(text: &str) -> Option<Url> {
     Url::parse(text).ok().filter(|url| ["http", "https"].contains(&url.scheme()))
 }
 

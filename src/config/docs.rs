@@ -53,7 +53,7 @@ const PAGE_FOOTER: &str = "
 Per-tenant overrides of `limits`: a map from tenant to any of the limits above, as in the
 `overrides` of a Mimir runtime file. A limit Metrolith does not have is skipped with a warning in the log.
 A tenant inherits the limits that it does not set, whether they come from the file, a variable or a flag.
-It inherits `retention`, `retention_1h`, `retention_rules` and `rollups` only from the file. A flag or variable for one of
+It inherits `retention`, `retention_1h`, `retention_rules`, `retention_size` and `rollups` only from the file. A flag or variable for one of
 them gives a warning, or an error if the tenant could lose samples that the flag would keep.
 
 ## alerting
@@ -67,9 +67,9 @@ other [service discovery](discovery.md), `scheme`, `path_prefix`, `timeout`, `re
 
 Labels added to outgoing alerts that do not already have them: a map from name to value.
 
-## global, scrape_configs, scrape_config_files, otlp
+## global, scrape_configs, scrape_config_files, remote_write, otlp
 
-As in Prometheus, so the file may be a `prometheus.yml`: see [scraping](scraping.md) and [OTLP](otlp.md).
+As in Prometheus, so the file may be a `prometheus.yml`: see [scraping](scraping.md), [sending](sending.md) and [OTLP](otlp.md).
 ";
 
 /// Renders the complete page.

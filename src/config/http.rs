@@ -6,14 +6,16 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use hyper::header::{HeaderName, HeaderValue};
 use serde::Deserialize;
 use url::Url;
 
 use super::de::optional_path;
+use super::environment::{Variables, expand};
 use super::inline::{expand_http, with_defaults, with_http_config};
+use super::paths::reject_tilde;
 
 /// The headers that `http_headers` must not set, as in Prometheus, and `Transfer-Encoding`, which would corrupt the
 /// request.
@@ -359,6 +361,19 @@ pub(super) struct Expandable<'a> {
 }
 
 impl<'a> Expandable<'a> {
+    /// Expands environment variables, and resolves relative paths against `directory`.
+    pub(super) fn resolve(self, directory: &Path, variables: Variables<'_>) -> Result<(), String> {
+        for text in self.texts {
+            *text = expand(text, variables)?;
+        }
+        for file in self.files {
+            let path = expand(&file.to_string_lossy(), variables)?;
+            reject_tilde(&path)?;
+            *file = directory.join(path);
+        }
+        Ok(())
+    }
+
     pub(super) fn text_or_file(&mut self, text: &'a mut String, file: &'a mut Option<PathBuf>) {
         self.texts.push(text);
         self.files.extend(file);

@@ -26,6 +26,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::api_limits::{self, ApiLimits, LimitValues};
 use super::docs::{self, SettingDescription};
 use super::federation::strictest_for_queries;
+use super::sending::Sent;
 use super::yaml::scalar;
 use super::{Config, Error, Limits, LoadedConfig, LogLevel, values_of};
 use crate::model::TenantId;
@@ -120,6 +121,10 @@ impl LiveConfig {
         current.limits_of(tenant).ruler_query_offset.0.or(is_set.then_some(global))
     }
 
+    pub(crate) fn sent_of(&self, tenant: &TenantId) -> Option<Sent> {
+        self.0.current.load().loaded.config.scraping.remote_write.sent_of(tenant.as_str())
+    }
+
     pub(crate) fn limit_layers(&self, tenant: &TenantId) -> LimitLayers {
         let current = self.0.current.load();
         LimitLayers {
@@ -207,6 +212,11 @@ impl LiveConfig {
     /// Reads file, variables and flags again.
     pub fn prepare_reload(&self) -> Result<Reload, Error> {
         let loaded = (self.0.loader)()?;
+        // A start skips an invalid entry. Here it would end the sending of one that works.
+        let (old, new) = (&self.reloaded().config.scraping.remote_write, &loaded.config.scraping.remote_write);
+        if new.errors.len() > old.errors.len() {
+            return Err(Error::InvalidSetting { key: "remote_write".into(), message: new.errors.join("; ") });
+        }
         let prepared = self.0.prepare_alerting.get().map(|prepare| prepare(&loaded.config)).transpose();
         let apply_alerting = prepared.map_err(|message| Error::InvalidSetting { key: "alerting".into(), message })?;
         Ok(Reload { live: self.clone(), loaded, apply_alerting })
@@ -364,7 +374,8 @@ impl Reload {
             ("alerting", old.alerting != new.alerting),
             ("external_labels", old.external_labels != new.external_labels),
             ("otlp", old.otlp != new.otlp),
-            ("scrape_configs", old.scraping != new.scraping),
+            ("scrape_configs", old.scraping.jobs != new.scraping.jobs),
+            ("remote_write", old.scraping.remote_write != new.scraping.remote_write),
         ];
         for (setting, _) in structured.into_iter().filter(|(_, has_changed)| *has_changed) {
             tracing::info!(setting, "a setting has changed");

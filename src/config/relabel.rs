@@ -90,6 +90,14 @@ impl RelabelAction {
 }
 
 impl Relabel {
+    /// Validates strictly. An error names the rule.
+    pub(crate) fn validate_all(rules: &[Self], names: NameScheme) -> Result<(), String> {
+        rules
+            .iter()
+            .zip(1..)
+            .try_for_each(|(rule, n)| rule.validate_strictly(names).map_err(|e| format!("rule {n}: {e}")))
+    }
+
     /// Also rejects, as Prometheus does, what earlier releases accepted in `alerting`: invalid names, and fields that
     /// the action ignores.
     pub(crate) fn validate_strictly(&self, names: NameScheme) -> Result<(), String> {

@@ -27,6 +27,7 @@ const FOREVER: i64 = i64::MAX;
 /// long its oldest samples outlive their retention.
 const KEEP_PER_BLOCK: i64 = 8;
 
+const MIN_SIZE_BYTES: u64 = 1 << 20;
 const SYNTAX: &str = "expected a list such as [{match: '{env=\"dev\"}', keep: 30d}], with the selector in quotes";
 
 /// The retention of the series that match a selector.
@@ -120,6 +121,9 @@ impl SettingValue for RetentionRules {
 impl Limits {
     /// Returns the name of an invalid setting and the reason.
     pub(super) fn check_retention(&self) -> Result<(), (&'static str, &'static str)> {
+        if (1..MIN_SIZE_BYTES).contains(&self.retention_size.0) {
+            return Err(("retention_size", "must be 0, which is unlimited, or at least 1MiB: is the unit missing?"));
+        }
         check_keep(self.retention).map_err(|e| ("retention", e))?;
         check_rollup_keep(self.retention, self.retention_1h).map_err(|e| ("retention_1h", e))?;
         match self.rollups || !self.rollups_outlive_raw() {
@@ -176,7 +180,7 @@ impl Limits {
 
     /// Whether any samples expire.
     pub fn has_retention(&self) -> bool {
-        self.periods().any(|(raw, _)| !raw.is_zero())
+        self.retention_size.0 > 0 || self.periods().any(|(raw, _)| !raw.is_zero())
     }
 
     /// Whether the rollups of any series are kept longer than its raw samples.
@@ -212,14 +216,17 @@ impl Limits {
         }
         let keeps = self.keeps(is_rollup);
         let expired = keeps.iter().take_while(|keep| age_ms > **keep).count();
-        let mark =
-            || xxh3_64(format!("{expired} {} {}", self.retention.show(), self.retention_fingerprint()).as_bytes());
+        let mark = || xxh3_64(format!("{expired} {} {}", self.retention.show(), self.periods_fingerprint()).as_bytes());
         (1..keeps.len()).contains(&expired).then(mark)
     }
 
-    /// A hash of all retention settings, so that nodes can compare them. 0 if there are no rules and rollups do not
+    /// A hash of all retention settings, so that nodes can compare them. 0 without rules, a size, and rollups that
     /// outlive raw samples, because [`Limits::retention_ms`] then describes the retention fully.
     pub fn retention_fingerprint(&self) -> u64 {
+        self.periods_fingerprint().wrapping_add(self.retention_size.0.wrapping_mul(2))
+    }
+
+    fn periods_fingerprint(&self) -> u64 {
         if self.retention_rules.0.is_empty() && !self.rollups_outlive_raw() {
             return 0;
         }
@@ -232,14 +239,19 @@ impl Limits {
 
     /// The maximum time span of a new raw block.
     pub fn longest_block_ms(&self) -> i64 {
-        self.periods().map(|(raw, _)| keep_ms(raw)).min().unwrap_or(FOREVER) / KEEP_PER_BLOCK
+        self.block_ms(self.periods().map(|(raw, _)| keep_ms(raw)).min().unwrap_or(FOREVER))
+    }
+
+    /// With a size, days expire one by one.
+    fn block_ms(&self, keep: i64) -> i64 {
+        (keep / KEEP_PER_BLOCK).min(if self.retention_size.0 > 0 { DAY_MS } else { FOREVER })
     }
 
     /// Pairs of a minimum age and the maximum time span of blocks of that age. Blocks may grow once their short-lived
     /// series have expired.
     pub fn block_lengths(&self, is_rollup: bool) -> Vec<(i64, i64)> {
         let keeps = self.keeps(is_rollup);
-        std::iter::once(0).chain(keeps.iter().copied()).zip(keeps.iter().map(|keep| keep / KEEP_PER_BLOCK)).collect()
+        std::iter::once(0).chain(keeps.iter().copied()).zip(keeps.iter().map(|keep| self.block_ms(*keep))).collect()
     }
 
     /// Formats a retention as in the configuration file.

@@ -137,6 +137,10 @@ section! {
         store: Store;
         /// What the bucket holds besides tables: unflushed samples and tenants' settings.
         archive: super::archive::Archive;
+        /// The samples that wait for the destinations of `remote_write`.
+        sending: super::sending::Sending;
+        /// The Prometheus Operator's objects, which are off by default.
+        operator: super::operator::Operator;
         /// PromQL query execution.
         query: Query;
         /// Queries across tenants, which are off by default.
@@ -441,6 +445,9 @@ section! {
         retention_rules: RetentionRules = RetentionRules::default();
         /// How long hourly rollups are kept, if longer than `retention`; 0s keeps them as long as the raw samples.
         retention_1h: Duration = secs(0), within secs(0), hours(24 * 365 * 100);
+        /// The size of a tenant's table above which its oldest days are removed, rollups included; 0 is unlimited. The
+        /// last 24 hours always stay. Removed and replaced files take space for `store.gc_age` more.
+        retention_size: ByteSize = ByteSize(0);
         /// Whether finished days get hourly rollups, which make queries over months faster and add about a fifth to the
         /// size of the bucket.
         rollups: bool = true;

@@ -13,6 +13,7 @@ use super::environment::{Variables, expand};
 use super::otlp::Otlp;
 use super::scrape::RawScraping;
 use super::section::SettingsSection;
+use super::sending::RawRemoteWrite;
 use super::value::LIST_SEPARATOR;
 use super::{Config, Limits, keys_of, set_in, syntax, unknown_key_message};
 use crate::model::TenantId;
@@ -82,13 +83,13 @@ pub(super) fn apply_overrides(
             // meant to keep.
             let is_like =
                 |name: &&str| key.split('.').chain([&*key]).any(|part| strsim::damerau_levenshtein(part, name) <= 2);
-            if [RULES_KEY, "retention_1h"].iter().any(is_like) {
+            if [RULES_KEY, "retention_1h", "retention_size"].iter().any(is_like) {
                 return Err(format!("line {line}: overrides of {tenant}: {message}"));
             }
             let mut warning = format!("line {line}: overrides of {tenant}: {message} (ignored)");
             // The default retention must not delete samples that a misspelt override was meant to keep.
             if resembles_retention(&key) && !lines.contains_key(&format!("overrides.{tenant}.retention")) {
-                (limits.retention, limits.retention_1h) = (Duration::ZERO, Duration::ZERO);
+                (limits.retention, limits.retention_1h, limits.retention_size.0) = (Duration::ZERO, Duration::ZERO, 0);
                 if !lines.contains_key(&format!("overrides.{tenant}.{RULES_KEY}")) {
                     limits.retention_rules = Default::default();
                 }
@@ -135,11 +136,19 @@ struct RawSetting {
 }
 
 /// The top-level keys that are neither a setting nor a section of settings.
-const STRUCTURED_KEYS: [&str; 7] =
-    ["overrides", "alerting", "external_labels", "global", "scrape_configs", "scrape_config_files", "otlp"];
+const STRUCTURED_KEYS: [&str; 8] = [
+    "overrides",
+    "alerting",
+    "external_labels",
+    "global",
+    "scrape_configs",
+    "scrape_config_files",
+    "otlp",
+    "remote_write",
+];
 
 /// The top-level keys with an effect that Prometheus has too, some of them in `global`.
-const PROMETHEUS_KEYS: [&str; 9] = [
+const PROMETHEUS_KEYS: [&str; 10] = [
     "global",
     "evaluation_interval",
     "external_labels",
@@ -149,12 +158,12 @@ const PROMETHEUS_KEYS: [&str; 9] = [
     "scrape_configs",
     "scrape_config_files",
     "otlp",
+    "remote_write",
 ];
 
 /// What to do instead, for the sections of a prometheus.yml that have no effect.
 fn advice_for_ignored(section: &str) -> Option<&'static str> {
     Some(match section {
-        "remote_write" => "samples are stored here and not sent on, so keep an agent for other receivers",
         "remote_read" => "queries read only what is stored here, so bring other data in with `metrolith import`",
         "storage" => "set limits.retention and limits.out_of_order_time_window instead",
         "tracing" | "runtime" => "remove it",
@@ -195,6 +204,7 @@ impl RawConfig {
             "alerting" => self.alerting = syntax::value(entry)?,
             "external_labels" => self.external_labels = syntax::value(entry)?,
             "otlp" => self.otlp = syntax::value(entry)?,
+            "remote_write" => self.scraping.remote_write = RawRemoteWrite::read(entry),
             "global" => self.scraping.global = syntax::value(entry)?,
             "scrape_configs" => self.scraping.jobs = syntax::items(entry)?,
             "scrape_config_files" => self.scraping.files = syntax::items(entry)?,
@@ -288,8 +298,15 @@ pub(super) fn canonical_name(key: &str) -> &str {
 }
 
 /// Settings whose value may be a YAML list.
-const LIST_SETTINGS: [&str; 5] =
-    ["join", "roles", "rule_files", "query.features", "limits.alertmanager_allowed_networks"];
+const LIST_SETTINGS: [&str; 7] = [
+    "operator.namespaces",
+    "operator.trusted_namespaces",
+    "join",
+    "roles",
+    "rule_files",
+    "query.features",
+    "limits.alertmanager_allowed_networks",
+];
 
 /// The limit whose value is a list of maps.
 const RULES_KEY: &str = "retention_rules";

@@ -306,7 +306,7 @@ fn has_token(settings: &HttpConfig) -> bool {
 }
 
 /// The token that Consul's own client takes from the environment.
-pub(super) fn token_of(environment: impl Fn(&str) -> Option<String>) -> Option<Header> {
+pub(crate) fn token_of(environment: impl Fn(&str) -> Option<String>) -> Option<Header> {
     let variable = |name| environment(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
     Some(match variable("CONSUL_HTTP_TOKEN_FILE") {
         Some(file) => Header { files: vec![file.into()], ..Header::default() },

@@ -92,7 +92,8 @@ impl Ec2<'_> {
         let form = [("Action", action), ("Version", API_VERSION)].into_iter().chain(parameters);
         let request =
             Request { max_response_bytes: MAX_DOCUMENT_BYTES, ..Request::post_form(self.url.as_str(), form)? };
-        self.aws.send(&self.client, "ec2", request).await.map_err(|reason| format!("{action}: {reason}"))
+        let response = self.aws.send(&self.client, "ec2", request).await;
+        response.and_then(|response| response.into_success()).map_err(|reason| format!("{action}: {reason}"))
     }
 }
 

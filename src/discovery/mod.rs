@@ -16,7 +16,7 @@ mod docker;
 mod ec2;
 mod file;
 mod http;
-mod kubernetes;
+pub(crate) mod kubernetes;
 mod list;
 mod shared;
 mod source;
@@ -31,6 +31,7 @@ use futures::FutureExt;
 use prometheus_client::registry::Registry;
 
 use crate::config::discovery::SourceConfig;
+pub(crate) use consul::token_of as consul_token_of;
 pub(crate) use file::check_files;
 use shared::{SharedTasks, Subscription};
 pub(crate) use source::SourceState;
@@ -54,6 +55,10 @@ pub(crate) struct Discovery {
 impl Discovery {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         Self { metrics: Metrics::register(registry), ..Self::default() }
+    }
+
+    pub(crate) fn register_prometheus_names(&self, registry: &mut Registry) {
+        self.metrics.register_prometheus_names(registry);
     }
 
     /// Starts a source, unless an equal one runs. To keep its targets across a reload, subscribe before dropping it.

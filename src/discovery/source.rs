@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -57,6 +58,8 @@ impl SourceState {
 #[derive(Clone, Default)]
 pub(super) struct Metrics {
     failing: Family<[(&'static str, &'static str); 1], Gauge>,
+    refresh_failures: Family<[(&'static str, &'static str); 1], Counter>,
+    watch_failures: Counter,
 }
 
 impl Metrics {
@@ -66,23 +69,38 @@ impl Metrics {
         registry.register("discovery_failing_sources", help, metrics.failing.clone());
         metrics
     }
+
+    pub(super) fn register_prometheus_names(&self, registry: &mut Registry) {
+        registry.register(
+            "prometheus_sd_refresh_failures",
+            "Failed attempts to list targets",
+            self.refresh_failures.clone(),
+        );
+        registry.register("prometheus_sd_kubernetes_failures", "Failed lists and watches", self.watch_failures.clone());
+    }
 }
 
 pub(super) struct Publisher {
     state: Sender<SourceState>,
     upstream: String,
     failing: Gauge,
+    pub failures: Counter,
 }
 
 impl Publisher {
     pub(super) fn new(config: &SourceConfig, state: Sender<SourceState>, metrics: &Metrics) -> Self {
         let failing = metrics.failing.get_or_create(&[("mechanism", config.mechanism())]).clone();
-        Self { state, upstream: config.upstream(), failing }
+        let failures = match config {
+            SourceConfig::Kubernetes(_) => metrics.watch_failures.clone(),
+            _ => metrics.refresh_failures.get_or_create(&[("mechanism", config.mechanism())]).clone(),
+        };
+        Self { state, upstream: config.upstream(), failing, failures }
     }
 
     pub(super) fn publish(&self, mut state: SourceState) {
         let old = Arc::clone(&self.state.borrow());
         state.is_complete |= old.is_complete;
+        self.failures.inc_by(state.error.is_some().into());
         if state.error != old.error {
             self.failing.inc_by(i64::from(state.error.is_some()) - i64::from(old.error.is_some()));
             match &state.error {

@@ -26,6 +26,7 @@ use super::ends::SeriesEnds;
 use super::exemplars::ExemplarRing;
 use super::index::InvertedIndex;
 use super::metadata::MetadataStore;
+use super::outbox::Outbox;
 use super::reduced::Reduced;
 use super::series::MemSeries;
 use super::shared::SharedSeries;
@@ -98,6 +99,8 @@ pub struct Head {
     pub(super) labels: LabelArena,
     pub(super) windows: HeadWindows,
     pub(super) totals: Totals,
+    /// Not a part of the head's own snapshot.
+    pub(crate) outbox: Outbox,
     pub(super) shared: SharedSeries,
     pub(super) reduced: Reduced,
     pub(super) next_id: u32,
@@ -132,6 +135,7 @@ impl Head {
             labels: LabelArena::default(),
             windows: HeadWindows::default(),
             totals: Totals::default(),
+            outbox: Outbox::default(),
             shared: SharedSeries::default(),
             reduced: Reduced::default(),
             next_id: 1,

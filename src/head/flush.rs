@@ -216,6 +216,7 @@ impl Head {
         let mut per_tenant = vec![(RoaringBitmap::new(), RoaringBitmap::new()); self.tenants.len()];
         for slot in slots.iter().filter(|slot| !with_exemplars.contains(**slot)) {
             let Some(series) = self.slab.remove(*slot) else { continue };
+            self.keep_queued_labels(&series);
             self.series_bytes -= series.heap_bytes();
             let idle_minutes = self.minute.wrapping_sub(series.last_sample_minute);
             self.tenants[series.tenant as usize].activity.retire(series.hash, series.last_sample_minute, idle_minutes);

@@ -47,6 +47,7 @@ mod late;
 mod matching;
 mod metadata;
 mod ooo;
+mod outbox;
 mod part;
 mod postings;
 mod reader;

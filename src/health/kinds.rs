@@ -107,6 +107,10 @@ kinds! {
         "Check the address and the credentials of each destination. The node's log has its answer.";
     SCRAPING_IMPAIRED: "scraping_impaired", WARNING, "MetrolithScrapingImpaired",
         "Correct the problem that the page Targets or the node's log names.";
+    OBJECTS_REJECTED: "objects_rejected", WARNING, "MetrolithObjectsRejected",
+        "Correct the Kubernetes object or the permission that the page Targets or the node's log names.";
+    SENDING_IMPAIRED: "sending_impaired", WARNING, "MetrolithSendingImpaired",
+        "Repair the receiver, or correct its entry of `remote_write` and reload. Samples wait for `sending.max_backlog`.";
     SERIES_SHARED: "series_shared", WARNING, "MetrolithSeriesShared",
         "Give each sender a `service.instance.id`, or set `otlp.instance_from_attributes`.";
     TARGETS_DOWN: "targets_down", WARNING, "MetrolithTargetsDown",

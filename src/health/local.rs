@@ -248,6 +248,8 @@ impl LocalChecks {
             listing(&kinds::RULES_FAILING, "Rules fail in", &groups.failing),
             listing(&kinds::RULES_BEHIND, "Evaluations are late or skipped in", &groups.behind),
             listing(&kinds::NOTIFICATIONS_FAILING, "Alerts do not reach", &notifier.failing_destinations()),
+            listing(&kinds::SENDING_IMPAIRED, "Remote write:", &notifier.sending_problems.lock()),
+            listing(&kinds::OBJECTS_REJECTED, "Not in effect:", &self.sources.scrape.supplied.borrow().subjects()),
         ];
         found.into_iter().flatten().collect()
     }

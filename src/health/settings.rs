@@ -11,7 +11,8 @@ use crate::config::{LiveConfig, LoadedConfig, Role};
 use crate::model::time_zone;
 
 /// Prefixes of keys.
-const OF_ALL_NODES: [&str; 11] = [
+const OF_ALL_NODES: [&str; 12] = [
+    "sending.max_backlog",
     "archive.",
     "limits.",
     "tenant_",
@@ -24,7 +25,8 @@ const OF_ALL_NODES: [&str; 11] = [
     "query.lookback_delta",
     "query.features",
 ];
-const OF_RULERS: [&str; 8] = [
+const OF_RULERS: [&str; 9] = [
+    "operator.",
     "builtin_alerts",
     "scrape_tenant",
     "rule_files_tenant",
@@ -64,6 +66,7 @@ fn shared_settings(config: &LiveConfig) -> HashMap<String, u64> {
         .map(|s| (s.key, s.value))
         .chain(labels)
         .chain(zone)
+        .chain([("remote_write".to_owned(), config.reloaded().config.scraping.remote_write.summary())])
         .chain([("overrides".to_owned(), config.overrides_summary())]);
     values.map(|(key, value)| (key, xxh3_64(value.as_bytes()))).collect()
 }

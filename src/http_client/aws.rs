@@ -16,7 +16,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use hyper::Method;
 use hyper::header::AUTHORIZATION;
 use object_store::aws::{AmazonS3Builder, AwsAuthorizer, AwsCredential, AwsCredentialProvider};
@@ -26,7 +25,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use url::Url;
 
-use super::{HttpClient, Request};
+use super::{HttpClient, Request, Response};
 use crate::config::aws::{AwsLogin, validate_region};
 use crate::config::http::{HttpSection, header_value};
 use crate::env::work::run_blocking;
@@ -92,8 +91,8 @@ impl Aws {
         Url::parse(&format!("https://{service}.{}.amazonaws.com{suffix}/", self.region)).map_err(|e| e.to_string())
     }
 
-    /// Returns the body of a successful answer.
-    pub(crate) async fn send(&self, client: &HttpClient, service: &str, request: Request) -> Result<Bytes, String> {
+    /// Fails if there is no response. Any status is a response.
+    pub(crate) async fn send(&self, client: &HttpClient, service: &str, request: Request) -> Result<Response, String> {
         let credential = match self.login.role_arn.as_str() {
             "" => self.own_credential().await?,
             role => self.assume(client, role).await?,
@@ -107,11 +106,11 @@ impl Aws {
         client: &HttpClient,
         service: &str,
         mut request: Request,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Response, String> {
         sign(&mut request, credential, service, &self.region)?;
         let mut response = client.send(&request).await?;
         response.secrets.extend(credential.token.iter().chain([&credential.secret_key]).cloned());
-        response.into_success()
+        Ok(response)
     }
 
     async fn own_credential(&self) -> Result<Arc<AwsCredential>, String> {
@@ -140,7 +139,10 @@ impl Aws {
         ];
         let request = Request::post_form(&url, form.into_iter().filter(|(_, value)| !value.is_empty()))?;
         let (own, renew_at) = (self.own_credential().await?, Instant::now() + SESSION_RENEWAL);
-        let answer = self.send_as(&own, client, "sts", request).await.and_then(|body| parse_xml::<Assumed>(&body));
+        let answer = self
+            .send_as(&own, client, "sts", request)
+            .await
+            .and_then(|response| parse_xml::<Assumed>(&response.into_success()?));
         let keys = answer.map_err(|reason| format!("assume the role {role}: {reason}"))?.assume_role_result.credentials;
         let (key_id, secret_key) = (keys.access_key_id, keys.secret_access_key);
         let credential = Arc::new(AwsCredential { key_id, secret_key, token: Some(keys.session_token) });

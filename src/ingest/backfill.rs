@@ -23,6 +23,7 @@ use super::limits::admit::admit_up_to_age;
 use super::outcome::{Reason, WriteOutcome};
 use super::pipeline::Rows;
 use super::retries::RequestId;
+use super::shard::entry::RowKind;
 use super::{Ingest, IngestError, Origin};
 use crate::config::Limits;
 use crate::error::Kind;
@@ -75,7 +76,7 @@ impl Ingest {
     /// Stores a batch that has samples older than [`live_from`].
     pub(super) async fn backfill(
         &self,
-        tenant: &TenantId,
+        (tenant, kind): (&TenantId, RowKind),
         batch: &mut Batch,
         now: i64,
         outcome: &mut WriteOutcome,
@@ -87,7 +88,7 @@ impl Ingest {
             let lookup_error = |e| IngestError::History(format!("check whether late samples are a retry: {e}"));
             newest = self.history.retries.newest_for(request, newest).await.map_err(lookup_error)?;
         }
-        let result = self.backfill_behind(tenant, batch, (now, newest), outcome).await;
+        let result = self.backfill_behind((tenant, kind), batch, (now, newest), outcome).await;
         if result.is_err() || outcome.rejected.kind() == Some(Kind::Unavailable) {
             self.history.retries.record_failure(request, newest).await;
         }
@@ -115,13 +116,13 @@ impl Ingest {
     /// Stores the samples that are not late, measured from `newest`.
     async fn backfill_behind(
         &self,
-        tenant: &TenantId,
+        (tenant, kind): (&TenantId, RowKind),
         batch: &mut Batch,
         (now, newest): (i64, Option<i64>),
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let max_lateness = max_lateness_ms(&self.config.limits_of(tenant));
-        let (mut cutoff, mut kind) = (history_before(now), Rows::Samples);
+        let (mut cutoff, mut rows) = (history_before(now), Rows::Plain(kind));
         match newest {
             Some(newest) if self.is_newest_from_self_monitoring(tenant, newest.saturating_sub(max_lateness)) => {
                 cutoff = cutoff.max(newest.saturating_sub(max_lateness))
@@ -129,7 +130,7 @@ impl Ingest {
             Some(newest) => {
                 let late_before = newest.saturating_sub(max_lateness);
                 let backlog_start = self.backlog_start(tenant, batch, late_before).boxed().await?;
-                kind = backlog_start.map_or(kind, |_| Rows::Backlog);
+                rows = backlog_start.map_or(rows, |_| Rows::Backlog(kind));
                 self.remove_late(tenant, batch, (backlog_start.unwrap_or(late_before), newest), outcome).await?;
             }
             None => {}
@@ -149,12 +150,12 @@ impl Ingest {
         }
         while let Some(oldest) = rest.times().min() {
             let end = oldest.saturating_add(max_lateness);
-            self.append_judged(tenant, &rest.part(|t| t <= end), kind, outcome).await?;
+            self.append_judged(tenant, &rest.part(|t| t <= end), rows, outcome).await?;
             rest = rest.part(|t| t > end);
         }
         // Store metadata, and exemplars that arrived without a sample.
         if !(metadata.is_empty() && rest.exemplars.is_empty()) {
-            self.append(tenant, &Batch { metadata, ..rest }, outcome).await?;
+            self.append(tenant, &Batch { metadata, ..rest }, Rows::Plain(kind), outcome).await?;
         }
         failure.map_or(Ok(()), Err)
     }
@@ -286,7 +287,7 @@ impl Ingest {
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let mut appended = WriteOutcome::default();
-        let result = self.append_as(tenant, part, kind, &mut appended).await;
+        let result = self.append(tenant, part, kind, &mut appended).await;
         if result.is_err() || appended.rejected.count(Reason::SampleTooOld) == 0 {
             outcome.merge(&appended);
             return result;
@@ -296,7 +297,7 @@ impl Ingest {
         let history = self.store_history(tenant, part.part(|t| t < cutoff)).await;
         let history = history.inspect_err(|_| outcome.merge(&appended))?;
         outcome.merge(&history);
-        self.append(tenant, &part.part(|t| t >= cutoff), outcome).await
+        self.append(tenant, &part.part(|t| t >= cutoff), kind, outcome).await
     }
 }
 

@@ -269,6 +269,8 @@ pub struct Metrics {
     dropped_exemplars: Family<TenantLabel, Counter>,
     rejected: Family<RejectLabels, Counter>,
     rate_limited: Family<TenantLabel, Counter>,
+    /// The floats and histograms of all tenants.
+    pub(crate) appended: Counter,
 }
 
 impl Metrics {
@@ -300,6 +302,7 @@ impl Metrics {
     /// Records a finished request. Call it once per request, because the label lookups are too slow per sample.
     /// `holds_series` returns whether the tenant has series on this node.
     pub fn record(&self, tenant: &TenantId, outcome: &WriteOutcome, holds_series: impl FnOnce() -> bool) {
+        self.appended.inc_by(outcome.samples + outcome.histograms);
         let label = || TenantLabel { tenant: tenant.as_str().to_owned() };
         for (family, n) in [
             (&self.written, outcome.samples),

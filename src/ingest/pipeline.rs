@@ -39,6 +39,7 @@ use super::outcome::{self, Reason, WriteOutcome};
 use super::shard::entry::RowKind;
 use super::shard::ingester::IngestRequest;
 use super::stored::StoredSamples;
+use crate::config::sending::Sent;
 use crate::config::{Limits, LiveConfig};
 use crate::env::{Clock, LongLock};
 use crate::head::{MAX_DELTA_AGE_MS, WindowState};
@@ -52,12 +53,11 @@ const MAX_APPEND_WEIGHT: usize = 250_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rows {
-    Samples,
-    Deltas(RowKind),
+    Plain(RowKind),
     /// Samples that the heads take however late they are.
-    Backlog,
+    Backlog(RowKind),
     /// Samples whose series need no quota.
-    Unlimited,
+    Unlimited(RowKind),
 }
 
 /// The entry point of a node's write path.
@@ -125,12 +125,14 @@ impl Ingest {
             return Err(IngestError::ClockNotCompared);
         }
         let exemplars: usize = batch.series.iter().map(|row| row.exemplars.len()).sum();
+        let kind = self.row_kind(origin, tenant);
         if origin == Origin::Otlp && has_deltas(batch) {
-            self.store_with_deltas(tenant, batch, now, outcome).boxed().await?;
+            self.store_with_deltas((tenant, kind), batch, now, outcome).boxed().await?;
         } else if self.checks_lateness() && oldest < live_from(now, limits) {
-            self.backfill(tenant, batch, now, outcome).boxed().await?;
+            self.backfill((tenant, kind), batch, now, outcome).boxed().await?;
         } else {
-            self.append_as(tenant, batch, if is_unlimited { Rows::Unlimited } else { Rows::Samples }, outcome).await?;
+            let rows = if is_unlimited { Rows::Unlimited(kind) } else { Rows::Plain(kind) };
+            self.append(tenant, batch, rows, outcome).await?;
         }
         outcome.dropped_exemplars = (exemplars as u64).saturating_sub(outcome.exemplars);
         if outcome.rejected.count(Reason::HeadFull) > 0 {
@@ -140,11 +142,21 @@ impl Ingest {
         Ok(())
     }
 
+    /// Tells the shards whether to send the samples on.
+    fn row_kind(&self, origin: Origin, tenant: &TenantId) -> RowKind {
+        let is_supported = || self.distributor.context.views.current().protocol_level() >= protocol::OUTBOX;
+        match self.config.sent_of(tenant).filter(|_| is_supported()) {
+            Some(_) if matches!(origin, Origin::Scrape | Origin::TargetState | Origin::Rule) => RowKind::OwnSamples,
+            Some(Sent::All) => RowKind::MirroredSamples,
+            Some(Sent::Own) | None => RowKind::Samples,
+        }
+    }
+
     /// Stores an admitted batch that has delta rows. They are no values, so they are never compared with stored samples
     /// or written as history. They go last, because they could make the other samples late.
     async fn store_with_deltas(
         &self,
-        tenant: &TenantId,
+        (tenant, sample_kind): (&TenantId, RowKind),
         batch: &Batch,
         now: i64,
         outcome: &mut WriteOutcome,
@@ -153,7 +165,8 @@ impl Ingest {
         let earlier_rejections = outcome.rejected.total();
         let (kind, max_age_ms) = match self.distributor.context.views.current().protocol_level() {
             protocol::TIMED_DELTAS.. => {
-                (RowKind::TimedDeltas, max_lateness_ms(&self.config.limits_of(tenant)).min(MAX_DELTA_AGE_MS))
+                let kind = if sample_kind == RowKind::Samples { RowKind::TimedDeltas } else { RowKind::MirroredDeltas };
+                (kind, max_lateness_ms(&self.config.limits_of(tenant)).min(MAX_DELTA_AGE_MS))
             }
             _ => (RowKind::Deltas, MAX_POINT_AGE_MS),
         };
@@ -163,11 +176,11 @@ impl Ingest {
         }
         let oldest = samples.times().fold(i64::MAX, i64::min);
         if oldest < live_from(now, &self.config.limits_of(tenant)) {
-            self.backfill(tenant, &mut samples, now, outcome).await?;
+            self.backfill((tenant, sample_kind), &mut samples, now, outcome).await?;
         } else {
-            self.append(tenant, &samples, outcome).await?;
+            self.append(tenant, &samples, Rows::Plain(sample_kind), outcome).await?;
         }
-        self.append_all(tenant, &deltas, Rows::Deltas(kind), outcome).await
+        self.append_all(tenant, &deltas, Rows::Plain(kind), outcome).await
     }
 
     /// Returns `now` if samples expire by it. While the clock is not trusted enough to expire data, retention rejects
@@ -210,15 +223,6 @@ impl Ingest {
     /// Appends samples to the heads of their shards. A very large request is appended in consecutive parts, so that no
     /// entry blocks its shard for long.
     pub(super) async fn append(
-        &self,
-        tenant: &TenantId,
-        batch: &Batch,
-        outcome: &mut WriteOutcome,
-    ) -> Result<(), IngestError> {
-        self.append_as(tenant, batch, Rows::Samples, outcome).await
-    }
-
-    pub(super) async fn append_as(
         &self,
         tenant: &TenantId,
         batch: &Batch,
@@ -296,17 +300,16 @@ impl Ingest {
             series_out_of_order_ms: self.series_out_of_order_ms(limits),
         };
         match kind {
-            Rows::Samples => self.distributor.append_gathered(request, RowKind::Samples, outcome).await,
-            Rows::Deltas(kind) => self.distributor.append_gathered(request, kind, outcome).await,
+            Rows::Plain(kind) => self.distributor.append_gathered(request, kind, outcome).await,
             // Not gathered: other requests must not get its limit.
-            Rows::Backlog | Rows::Unlimited => {
+            Rows::Backlog(row_kind) | Rows::Unlimited(row_kind) => {
                 let request = match kind {
-                    Rows::Backlog => {
+                    Rows::Backlog(_) => {
                         IngestRequest { out_of_order_ms: out_of_order_ms.max(BACKLOG_LATENESS_MS), ..request }
                     }
                     _ => IngestRequest { series_limit: IngestRequest::UNLIMITED, ..request },
                 };
-                Box::pin(self.distributor.append_counting(request, RowKind::Samples, outcome)).await
+                Box::pin(self.distributor.append_counting(request, row_kind, outcome)).await
             }
         }
     }

@@ -141,6 +141,8 @@ pub(crate) const REACH: u32 = 12;
 
 /// Sections of deltas may have a time, and totals then remember all their points.
 pub(crate) const TIMED_DELTAS: u32 = 12;
+/// Shards may queue samples for remote write.
+pub(crate) const OUTBOX: u32 = 12;
 
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";

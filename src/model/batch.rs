@@ -125,6 +125,24 @@ pub struct MetadataRow {
     pub unit: Arc<str>,
 }
 
+/// The suffixes that the series of a metric family may add to its name, by the family's type.
+const SUFFIXES: [(&str, &[MetricType]); 4] = [
+    ("_total", &[MetricType::Counter]),
+    ("_bucket", &[MetricType::Histogram, MetricType::GaugeHistogram]),
+    ("_sum", &[MetricType::Histogram, MetricType::Summary]),
+    ("_count", &[MetricType::Histogram, MetricType::Summary]),
+];
+
+impl MetadataRow {
+    /// The row of a metric name, or else that of its family.
+    pub(crate) fn of_series<'a>(name: &str, row_of: impl Fn(&str) -> Option<&'a Self>) -> Option<&'a Self> {
+        let of_family = |(suffix, types): &(&str, &[MetricType])| {
+            row_of(name.strip_suffix(suffix)?).filter(|row| types.contains(&row.kind))
+        };
+        row_of(name).or_else(|| SUFFIXES.iter().find_map(of_family))
+    }
+}
+
 /// A decoded write request. Reused between requests: [`Batch::clear`] keeps the allocations.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Batch {

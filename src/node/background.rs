@@ -26,6 +26,7 @@ use crate::meta::sweep::Sweep;
 use crate::meta::{self, Command, protocol};
 use crate::model::labels::LabelBounds;
 use crate::model::{Batch, Labels, NodeId, TenantId};
+use crate::sending;
 use crate::store::gc::LogRetention;
 use crate::store::{self, Bucket, Tables, staged};
 use crate::telemetry::{Exposition, Metrics};
@@ -210,6 +211,9 @@ impl Sweeper {
                 Sweep { bucket, tables, views, metrics: &self.metrics, now_ms, grace: self.config.store.gc_age };
             let stats = sweep.run(|tenant| self.log_retention(tenant)).await;
             self.remove_staged(now_ms).await;
+            if let Err(e) = sending::sweep(bucket, &views.current()).await {
+                tracing::warn!(error = %e, "cannot remove old backlogs of remote write, the next sweep tries again");
+            }
             tracing::info!(
                 removed = stats.removed,
                 waiting = stats.waiting,

@@ -279,13 +279,19 @@ impl Components {
     }
 
     /// Reports the node as ready until it is removed. A replacement node first waits for lost replicas to be rebuilt.
-    pub(crate) fn report_readiness(&self, ready: &Arc<Readiness>, background: &mut JoinSet<()>) {
+    pub(crate) fn report_readiness(&self, ready: &Arc<Readiness>, is_new: bool, background: &mut JoinSet<()>) {
         let (me, meta) = (self.me.node(), self.meta.clone());
         background.spawn_boxed(background::watch_removal(me, meta.views.clone(), Arc::clone(ready)));
         background.spawn_boxed(background::watch_isolation(me, meta.clone(), Arc::clone(ready)));
         let replacement = ReplacementNode { me, host: self.host.clone(), meta };
         if replacement.is_replacement() {
             background.spawn_boxed(replacement.run(Arc::clone(ready)));
+        } else if is_new && !self.me.is_stateless && self.config.join.contains(',') {
+            background.spawn_boxed(super::first_copies::report_ready(
+                self.host.clone(),
+                self.meta.clone(),
+                Arc::clone(ready),
+            ));
         } else {
             ready.set_ready();
             tracing::info!("ready");

@@ -1,4 +1,4 @@
-//! Builds this node's scraper.
+//! Builds this node's scraper, with what supplies its jobs and sends its samples on.
 //!
 //! *Not here:* scraping (`scrape`), the order of stopping (`node`).
 
@@ -9,17 +9,45 @@ use prometheus_client::registry::Registry;
 use tokio::task::JoinSet;
 
 use super::components::Components;
+use super::roles::RunningRoles;
 use crate::alerting::ruler::group_task::RulerContext;
+use crate::config::Role;
 use crate::env::work::SpawnBoxed;
 use crate::scrape::job::Job;
 use crate::scrape::scraper::{self, Fetch, HttpFetch, Scrapers};
 use crate::scrape::{Connect, Context, Manager, Metrics, StoredScrapes};
+use crate::{operator, sending};
 
-pub(super) fn over_http() -> Connect {
+fn over_http() -> Connect {
     Arc::new(|job: &Job| HttpFetch::new(job).map(|fetch| Arc::new(fetch) as Arc<dyn Fetch>))
 }
 
 impl Components {
+    pub(super) fn start_collection(
+        &self,
+        ruler: &Arc<RulerContext>,
+        roles: &RunningRoles,
+        registry: &mut Registry,
+        tasks: &mut JoinSet<()>,
+    ) -> anyhow::Result<Arc<Manager>> {
+        let (scrape, config) = (self.start_scraping(ruler, over_http(), registry, tasks)?, self.config.clone());
+        if config.operator.enabled && config.role_set.has(Role::Rule) && !config.read_only {
+            tasks.spawn_boxed(operator::run(config.clone(), Arc::clone(&scrape), Arc::clone(ruler)));
+        }
+        let context = sending::Context {
+            me: self.me.node(),
+            cluster: self.me.cluster.clone(),
+            config,
+            meta: self.meta.clone(),
+            shards: roles.ingest.flusher.shards.clone(),
+            bucket: self.bucket.clone(),
+            queries: Arc::clone(&roles.queries),
+            destinations: Default::default(),
+        };
+        tasks.spawn_boxed(sending::Service::new(context, Arc::clone(&ruler.notifier), registry).run());
+        Ok(scrape)
+    }
+
     /// The scraper shares the ruler's pulses and its client of the alerting group.
     pub(crate) fn start_scraping(
         &self,

@@ -258,7 +258,7 @@ fn labels_of(labels: &Labels) -> Vec<wire::Label> {
     labels.iter().map(|(name, value)| wire::Label { name: name.to_owned(), value: value.to_owned() }).collect()
 }
 
-fn histogram_of(timestamp: i64, h: &Histogram) -> wire::Histogram {
+pub(crate) fn histogram_of(timestamp: i64, h: &Histogram) -> wire::Histogram {
     use wire::histogram::{Count, ZeroCount};
     let spans = |spans: &[crate::model::Span]| {
         spans.iter().map(|s| wire::BucketSpan { offset: s.offset, length: s.length }).collect()

@@ -26,6 +26,7 @@ use crate::alerting::replicated::liveness::PulseDemand;
 use crate::config::Role;
 use crate::config::discovery::SourceConfig;
 use crate::env::clock::until_next;
+use crate::env::long_work;
 use crate::env::work::{SpawnBoxed, reap};
 use crate::meta::{NodeStatus, protocol};
 use crate::proto::alerting::{AnnounceJobs, ScrapeJobs};
@@ -51,7 +52,7 @@ impl Manager {
         let context = &self.context;
         let (mut reloads, mut applied) = (context.ingest.config.reloads(), context.client.state.applied());
         let mut is_leaving = context.signals.is_leaving.subscribe();
-        let mut driver = Driver::default();
+        let (mut driver, mut supplied) = (Driver::default(), self.supplied.subscribe());
         driver.load_jobs(&self);
         loop {
             let is_active = driver.pass(&self);
@@ -59,6 +60,7 @@ impl Manager {
             tokio::select! {
                 biased;
                 _ = reloads.changed() => driver.load_jobs(&self),
+                _ = supplied.changed() => long_work::run(|| driver.load_jobs(&self)),
                 _ = is_leaving.changed() => {}
                 _ = applied.changed() => {}
                 () = sleep(until_next(PASS_INTERVALS.1, &*context.clock)), if is_active => {}
@@ -89,11 +91,13 @@ struct Driver {
 
 impl Driver {
     fn load_jobs(&mut self, manager: &Manager) {
-        let (context, mut pools) = (&manager.context, manager.pools.lock());
+        // Only this task changes the pools, and thousands of jobs take too long for their lock.
+        let (context, mut pools) = (&manager.context, manager.pools.lock().clone());
+        let supplied = manager.supplied.borrow().jobs.clone();
         let old: Vec<PoolSpec> = pools.values().map(|pool| pool.spec.borrow().clone()).collect();
         let mut lists = Lists { context, old: &old, new: Vec::new() };
         self.jobs.digests.clear();
-        for config in &context.ingest.config.reloaded().config.scraping.jobs {
+        for config in context.ingest.config.reloaded().config.scraping.jobs.iter().chain(&supplied) {
             let unchanged = old.iter().find(|spec| spec.job.config == *config).map(|spec| Arc::clone(&spec.job));
             let job = match unchanged
                 .map_or_else(|| Job::new(config).map(|job| Arc::new(job.on_node(&context.ingest.config.node_name))), Ok)
@@ -108,11 +112,13 @@ impl Driver {
             self.jobs.digests.insert(key.announced_name(), job.digest);
             let spec = PoolSpec { lists: lists.of(&job, &mut self.tasks), job, connect: Arc::clone(&context.connect) };
             match pools.get(&key) {
+                Some(pool) if Arc::ptr_eq(&pool.job(), &spec.job) => {}
                 Some(pool) => drop(pool.spec.send_replace(spec)),
                 None => drop(pools.insert(key.clone(), Pool::start(context, key, spec, &mut self.tasks))),
             }
         }
         pools.retain(|key, _| key.is_internal || self.jobs.digests.contains_key(&key.announced_name()));
+        *manager.pools.lock() = pools;
     }
 
     /// Returns whether there is work that needs a timer.
@@ -209,6 +215,13 @@ impl Driver {
         let (context, pools) = (&manager.context, manager.pools.lock().clone());
         self.next_check = context.clock.monotonic() + CHECK_INTERVAL;
         *context.notifier.limited_jobs.lock() = manager.limited_jobs();
+        for targets in pools.values().map(Pool::targets) {
+            context.metrics.over_target_limit.inc_by(targets.check_limit().is_err().into());
+            context
+                .metrics
+                .invalid_targets
+                .inc_by(targets.outcomes().filter(|outcome| outcome.is_err()).count() as u64);
+        }
         let before = std::mem::take(&mut self.problems);
         for problem in pools.iter().flat_map(|(key, pool)| problems_of(context, key, pool)) {
             let count = before.get(&problem).map_or(1, |count| count.saturating_add(1));

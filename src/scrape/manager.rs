@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prost::Message;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::context::Context;
@@ -20,6 +21,7 @@ use super::list::List;
 use super::members::PoolKey;
 use super::pool::Pool;
 use super::report::report;
+use super::supplied::Supplied;
 use crate::env::work::offload;
 use crate::model::TenantId;
 use crate::peers::MESSAGE_BYTES;
@@ -33,11 +35,13 @@ const STOP_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 pub(crate) struct Manager {
     pub(crate) context: Arc<Context>,
     pub(super) pools: Mutex<BTreeMap<PoolKey, Pool>>,
+    pub(crate) supplied: watch::Sender<Supplied>,
 }
 
 impl Manager {
     pub(crate) fn new(context: Context) -> Arc<Self> {
-        let manager = Arc::new(Self { context: Arc::new(context), pools: Mutex::default() });
+        let manager =
+            Arc::new(Self { context: Arc::new(context), pools: Mutex::default(), supplied: watch::Sender::default() });
         manager.context.client.meta.peers.serve_scrapers(Arc::<Self>::downgrade(&manager));
         manager
     }

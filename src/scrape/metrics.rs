@@ -11,6 +11,9 @@ pub(crate) struct Metrics {
     pub(crate) buffer_bytes: Gauge,
     pub(crate) dropped: Counter,
     pub(crate) conflicts: Counter,
+    pub(super) too_old: Counter,
+    pub(super) over_target_limit: Counter,
+    pub(super) invalid_targets: Counter,
 }
 
 impl Metrics {
@@ -31,6 +34,17 @@ impl Metrics {
         registry.register("metrolith_scrapes_dropped", "Scrapes that could not be stored", metrics.dropped.clone());
         let help = "Scrapes with samples whose timestamp already had another value";
         registry.register("metrolith_scrape_conflicts", help, metrics.conflicts.clone());
+        for (name, help, counter) in [
+            ("scrapes_sample_out_of_order", "Scraped samples that were too late", &metrics.too_old),
+            (
+                "scrape_pool_exceeded_target_limit",
+                "Checks that found a job above target_limit",
+                &metrics.over_target_limit,
+            ),
+            ("sync_failed", "Invalid targets, counted at each check", &metrics.invalid_targets),
+        ] {
+            registry.register(format!("prometheus_target_{name}"), help, counter.clone());
+        }
         metrics
     }
 }

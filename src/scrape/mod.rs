@@ -21,6 +21,7 @@
 
 // What is scraped.
 pub(crate) mod job;
+pub(crate) mod supplied;
 pub(crate) mod target;
 
 // One scrape of one target.

@@ -82,6 +82,7 @@ impl Manager {
         let combined = combined.unwrap_or_else(|e| Err(e.to_string()));
         let mut targets = combined.unwrap_or_else(|reason| Targets { warnings: vec![reason], ..Targets::default() });
         targets.warnings.extend(warnings);
+        targets.warnings.extend(self.supplied.borrow().warnings(tenant));
         targets
     }
 

@@ -31,6 +31,9 @@ impl TargetSet {
     pub(super) fn updated(&self, job: Arc<Job>, lists: &[Arc<List>]) -> Self {
         let mut set = Self::empty(job);
         for (hash, group) in lists.iter().flat_map(|list| list.groups.values()) {
+            if set.job.config.required_labels.iter().any(|(name, value)| group.common_labels.get(name) != value) {
+                continue;
+            }
             let outcomes: Arc<[Outcome]> = match self.groups.get(hash) {
                 Some((_, outcomes)) if Arc::ptr_eq(&self.job, &set.job) => Arc::clone(outcomes),
                 _ => {

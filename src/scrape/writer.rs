@@ -345,6 +345,10 @@ impl<'a> Writer<'a> {
 
     /// Rejections are final, even those of a full head: retries would hold up the target's other series.
     fn record(&mut self, rejected: &Rejections, tick: i64) {
+        self.context
+            .metrics
+            .too_old
+            .inc_by(rejected.count(Reason::SampleTooOld) + rejected.count(Reason::SampleOutOfOrder));
         let conflicts = rejected.count(Reason::NewValueForTimestamp);
         if conflicts > 0 {
             self.context.metrics.conflicts.inc();

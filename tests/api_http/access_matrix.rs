@@ -11,8 +11,9 @@ const PROBES: [&str; 6] =
     ["/-/healthy", "/-/ready", "/health", "/ready", "/alertmanager/-/healthy", "/alertmanager/-/ready"];
 
 /// The paths, besides the web UI's, that serve a caller whichever tenant it names. They tell of no tenant.
-const SHARED: [&str; 23] = [
+const SHARED: [&str; 24] = [
     "/",
+    "/runbook",
     "/ping",
     "/query",
     "/influx/ping",

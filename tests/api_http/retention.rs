@@ -114,3 +114,30 @@ async fn samples_that_have_expired_for_their_series_are_rejected() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_size_expires_the_oldest_days_and_never_the_last() {
+    let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
+    let node =
+        TestNode::start_with(dir.path(), &[("write.timeout", "2m"), ("limits.retention_size", "1MiB")], &[]).await;
+    node.compact().await;
+    // Random values take their eight bytes.
+    let days_after = async |start: i64, kib: i64| {
+        let value = |t: i64| f64::from_bits(xxhash_rust::xxh3::xxh3_64(&t.to_le_bytes()) >> 2);
+        let samples = Vec::from_iter((start..start + kib * 128).map(|t| (t, value(t))));
+        assert_eq!(
+            node.write(vec![series(&[("__name__", "m"), ("start", &start.to_string())], &samples)]).await.status,
+            204
+        );
+        node.flush().await;
+        node.compact().await;
+        let found = node.instant("count_over_time(m[30d])", now).await;
+        assert!(found.contains(&start.to_string()), "{found}");
+        found.matches("start").count()
+    };
+    for (days_ago, left) in [(9, 1), (8, 2), (7, 2)] {
+        assert_eq!(days_after((now / DAY - days_ago) * DAY + 1, 400).await, left);
+    }
+    assert_eq!(days_after(now - 3_600_000, 1200).await, 1);
+    node.stop().await;
+}

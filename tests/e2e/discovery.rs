@@ -1,10 +1,11 @@
 //! Service discovery against a real Kubernetes API server, a real Consul, and moto for EC2.
 //!
-//! *Invariants:* the servers listen on loopback only. Every job drops its targets, so none is scraped.
+//! *Invariants:* the servers listen on loopback only. Every job drops its targets, or has the test as its proxy.
 
 mod consul;
 mod ec2;
 pub(crate) mod kubernetes;
+mod operator;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -41,6 +41,7 @@ mod reports;
 mod retention;
 mod rules;
 mod scraping;
+mod sending;
 mod table;
 mod tenant_limits;
 mod tls;

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use crate::source::{self, Source};
 
 /// The modules in dependency order, as in `src/lib.rs`.
-const ORDER: [&str; 35] = [
+const ORDER: [&str; 37] = [
     "error",
     "codec",
     "model",
@@ -36,7 +36,9 @@ const ORDER: [&str; 35] = [
     "query",
     "alerting",
     "scrape",
+    "operator",
     "recovery",
+    "sending",
     "health",
     "api",
     "node",

@@ -61,6 +61,12 @@ scraping:
   # Secrets with credentials of targets. Each is mounted at /etc/metrolith-secrets/NAME.
   secrets: []
 
+# The Prometheus Operator's monitors and rules, without the operator (docs/operator.md). `scraping.rbac` and
+# `scraping.namespaces` apply, and further settings go into `config.operator`.
+operator:
+  # The role then also lets the nodes read Secrets, which monitors name.
+  enabled: false
+
 web:
   # Secret with web.yml (docs/security.md) and the certificates that it names.
   secret: ""

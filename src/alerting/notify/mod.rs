@@ -104,6 +104,8 @@ pub struct Notifier {
     rule_files: OnceLock<RuleFiles>,
     /// The tenants and scrape jobs whose samples a limit refuses on this node, each with that limit.
     pub(crate) limited_jobs: Mutex<Vec<(TenantId, String, String)>>,
+    /// What is wrong with the destinations of `remote_write`.
+    pub(crate) sending_problems: Mutex<Vec<String>>,
     parse: ParseOptions,
 }
 
@@ -135,6 +137,7 @@ impl Notifier {
             reconfigured: Notify::new(),
             rule_files: OnceLock::new(),
             limited_jobs: Mutex::default(),
+            sending_problems: Mutex::default(),
             parse: parse_options(config.query.features),
         })
     }
@@ -223,6 +226,7 @@ impl Notifier {
                     .iter()
                     .map(|(tenant, job, limit)| settings.problems.limited_job(tenant, job, limit)),
             );
+            problems.extend(settings.problems.failing_remote_write(&self.sending_problems.lock()));
             if let Some(service) = self.built_in() {
                 problems.extend(service.file_rejection().map(|why| settings.problems.rejected_alertmanager_file(&why)));
                 let failing = service.failures.current(service.now_ms());

@@ -98,6 +98,12 @@ impl ProblemSettings {
         self.problem(tenant, &labels, "Scraped samples are refused. Raise the limit, or drop series.", &description)
     }
 
+    pub(super) fn failing_remote_write(&self, problems: &[String]) -> Option<Problem> {
+        let labels = [(ALERT_NAME, "MetrolithRemoteWriteFailing"), ("node", self.node.as_str())];
+        let summary = "Samples do not reach a destination of remote_write.";
+        (!problems.is_empty()).then(|| self.problem(&self.operator, &labels, summary, &problems.join("; ")))
+    }
+
     pub(super) fn failing_receiver(&self, name: &IntegrationName) -> Problem {
         self.receiver_problem("MetrolithReceiverFailing", name, "Notifications do not reach a receiver.")
     }

@@ -15,6 +15,7 @@ pub(crate) mod for_state;
 pub(crate) mod grace;
 pub(crate) mod group_task;
 pub(crate) mod pace;
+pub(crate) mod posted;
 pub(crate) mod prefetch;
 pub(crate) mod queries;
 pub(crate) mod rule_files;

@@ -119,6 +119,7 @@ pub fn router(app: App) -> Router {
         .merge(ui_routes())
         // For a proxy that forwards only this prefix.
         .nest("/prometheus", ui_routes())
+        .route("/runbook", get(ui::runbook::page).layer(from_fn(access::require_read)))
         .route("/-/ready", get(health::ready))
         .route("/ready", get(health::ready))
         .route("/-/healthy", get(health::healthy))

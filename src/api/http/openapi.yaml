@@ -1039,6 +1039,8 @@ paths:
     get: {tags: [query], operationId: graph, summary: The current result of a query as an HTML page; alerts link to it and browsers are redirected to the web UI, parameters: [{name: g0.expr, in: query, description: PromQL, schema: {type: string}}], responses: &page {'200': {description: A page, content: {text/html: {schema: {type: string}}}}, default: {$ref: '#/components/responses/PlainError'}}}
   /prometheus/graph:
     get: {tags: [query], operationId: prometheus_graph, summary: Same as `/graph`, responses: *page}
+  /runbook:
+    get: {tags: [operators], operationId: runbook, summary: What to do about each of Metrolith's own alerts, responses: *page}
   /ui:
     get: {tags: [operators], operationId: ui_root, summary: 'Redirects to `/ui/`', responses: {'302': {description: The redirect}}}
   /ui/:

@@ -50,7 +50,9 @@ pub(super) fn with_path_normalisation(routes: Router, prefixes: &'static [&'stat
         if prefixes.contains(&uri.path()) {
             return redirect(method, &format!("{}/", uri.path()), uri.query());
         }
-        match decode_unreserved(uri) {
+        // mimirtool has one address for all its commands, and only `/mimir/api/v1/alerts` differs from the root.
+        let without_mimir = || with_path(uri, uri.path().strip_prefix("/mimir").filter(|rest| rest.starts_with('/'))?);
+        match decode_unreserved(uri).or_else(without_mimir) {
             Some(uri) => {
                 let (mut parts, body) = request.into_parts();
                 parts.uri = uri;

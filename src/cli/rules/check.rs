@@ -1,12 +1,15 @@
 //! `rules check`: validates and lints rule files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::process::ExitCode;
 
 use super::super::columns::printable;
 use super::{CheckArgs, Lint};
-use crate::rules::file::{FileOptions, RuleFile, read};
+use crate::model::{METRIC_NAME, MatchOp};
+use crate::promql::parser::parse;
+use crate::rules::file::{FileOptions, Rule, RuleFile, read};
+use crate::telemetry::upstream;
 use crate::yaml::read_text;
 
 /// Exit code for lint findings with `--lint-fatal`.
@@ -36,7 +39,10 @@ pub(super) fn run(args: &CheckArgs) -> ExitCode {
                 error.lines().for_each(|line| eprintln!("{}: {}", printable(&name), printable(line)));
             }
             Ok(file) => {
-                file.warnings.iter().for_each(|warning| eprintln!("  warning: {}", printable(warning)));
+                file.warnings
+                    .iter()
+                    .chain(&missing_metrics(&file, options))
+                    .for_each(|warning| eprintln!("  warning: {}", printable(warning)));
                 let duplicate_rules = if args.lint == Lint::None { Vec::new() } else { duplicates(&file) };
                 if duplicate_rules.is_empty() {
                     let rules: usize = file.all_groups().map(|(_, group)| group.rules.len()).sum();
@@ -64,6 +70,24 @@ fn read_with_hint(text: &str, options: FileOptions) -> Result<RuleFile, String> 
         ),
         Err(_) => error,
     })
+}
+
+/// Such a rule falls silent once Metrolith has replaced the program that it watches.
+fn missing_metrics(file: &RuleFile, options: FileOptions) -> Vec<String> {
+    let warning = |rule: &Rule| {
+        let query = parse(&rule.expr, options.parse).ok()?;
+        let matchers = query
+            .post_order(query.root)
+            .into_iter()
+            .filter_map(|id| query.selector(id))
+            .flat_map(|selector| &selector.matchers);
+        let names = matchers
+            .filter(|matcher| &*matcher.name == METRIC_NAME && matcher.op == MatchOp::Equal)
+            .map(|matcher| &*matcher.value);
+        let missing = Vec::from_iter(BTreeSet::from_iter(names.filter(|name| upstream::is_missing(name)))).join(", ");
+        (!missing.is_empty()).then(|| format!("{} reads {missing}, which Metrolith does not export", rule.name()))
+    };
+    file.all_groups().flat_map(|(_, group)| &group.rules).filter_map(warning).collect()
 }
 
 type NameAndLabels = (String, BTreeMap<String, String>);

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, ArgMatches};
 
 use crate::config::features::FEATURES;
+use crate::config::scrape::parse_size;
 
 #[derive(Clone, Copy)]
 enum Meaning {
@@ -27,7 +28,7 @@ use Meaning::{Always, Ignored, Read, Refused, Setting};
 
 const NO_CONSOLES: Meaning = Ignored("Metrolith has its own web UI, and no consoles");
 const NO_TSDB: Meaning = Ignored("Metrolith has another storage engine");
-const NO_AGENT: &str = "Metrolith does not send remote write, so it cannot replace an agent";
+const NO_AGENT: &str = "Metrolith always stores what it sends: replace it by --storage.tsdb.retention.time=2h";
 const UNUSED: Meaning = Ignored("remove it");
 
 /// The flags that take a value.
@@ -201,10 +202,8 @@ impl Flags {
     }
 
     fn retention_size(&mut self, size: &str) -> Result<(), String> {
-        match size.trim_end_matches(char::is_alphabetic) {
-            "0" => Ok(()),
-            _ => Err("Metrolith expires samples only by age: replace it by --storage.tsdb.retention.time".into()),
-        }
+        let bytes = parse_size(size).ok_or_else(|| format!("expected a size such as 50GB, got {size:?}"))?;
+        self.set("limits.retention_size", &bytes.to_string())
     }
 
     /// Features of PromQL go to `query.features`, which refuses a misspelt one.
@@ -246,7 +245,8 @@ mod tests {
             ("--web.listen-address=:9091", "http", "0.0.0.0:9091"),
             ("--web.listen-address [::]:1", "http", "[::]:1"),
             ("--web.listen-address=localhost:9090", "http", "127.0.0.1:9090"),
-            ("--storage.tsdb.retention.time=1y --storage.tsdb.retention.size=0B", "limits.retention", "1y"),
+            ("--storage.tsdb.retention.time=1y", "limits.retention", "1y"),
+            ("--storage.tsdb.retention.size=2GB", "limits.retention_size", "2147483648"),
             ("--web.enable-lifecycle --web.enable-admin-api --web.route-prefix=/", "enable_admin_api", "true"),
             (
                 "--enable-feature=exemplar-storage,promql-per-step-stats --enable-feature=use-start-timestamps",
@@ -278,12 +278,12 @@ mod tests {
     #[test]
     fn an_error_names_its_flag() {
         for (line, expected) in [
-            ("--storage.tsdb.retention.size=50GB", "--storage.tsdb.retention.size: Metrolith expires samples only by"),
+            ("--storage.tsdb.retention.size=50", "--storage.tsdb.retention.size: expected a size"),
             ("--storage.tsdb.retention.time=long", "--storage.tsdb.retention.time: "),
             ("--storage.tsdb.retention=1d --storage.tsdb.retention.time=9d", "--storage.tsdb.retention: limits."),
             ("--enable-feature=promql-per-step-stat", "--enable-feature: unknown feature"),
             ("--web.listen-address=9090", "--web.listen-address: expected an address"),
-            ("--agent", "--agent: Metrolith does not send"),
+            ("--agent", "--agent: Metrolith always stores"),
         ] {
             let error = read(line).unwrap_err();
             assert!(error.starts_with(expected), "{error}");

@@ -20,7 +20,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const NO_FAILURE_LOG: &str = "scrape_failure_log_file has no effect: /api/v1/targets has the last errors";
 
 /// A zero means that the setting is not set.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Global {
     evaluation_interval: Option<String>,

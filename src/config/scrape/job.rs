@@ -6,7 +6,6 @@
 //! *Not here:* what the settings do (`scrape`).
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -14,10 +13,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::global::{Global, validate_timeout};
 use super::values::{Escaping, Protocol, choice, scalar, size, validate_protocols};
 use crate::config::discovery::{SourceConfig, validate_addresses};
-use crate::config::environment::{Variables, expand};
 use crate::config::http::{Expandable, within};
 use crate::config::inline::{expand_discovery, expand_http, with_discovery};
-use crate::config::paths::reject_tilde;
 use crate::config::relabel::{NameScheme, Relabel};
 use crate::model::TenantId;
 
@@ -77,6 +74,9 @@ with_discovery! {
         pub scrape_failure_log_file: String,
         pub relabel_configs: Vec<Relabel>,
         pub metric_relabel_configs: Vec<Relabel>,
+        /// A group of targets without these labels is skipped before relabelling, and not listed as dropped.
+        #[serde(skip)]
+        pub required_labels: Vec<(String, String)>,
     }
 }
 
@@ -99,7 +99,13 @@ impl ScrapeConfig {
             *file = file.file_name().unwrap_or_default().into();
         }
         // Earlier releases lack these settings, and must agree on a job without them.
-        let unset = [" every_node: false,", " docker_sd_configs: [],", " ec2_sd_configs: [],"];
+        let unset = [
+            " every_node: false,",
+            " docker_sd_configs: [],",
+            " ec2_sd_configs: [],",
+            " required_labels: [],",
+            " watches_all: false,",
+        ];
         xxh3_64(unset.iter().fold(format!("{portable:?}"), |text, setting| text.replace(setting, "")).as_bytes())
     }
 
@@ -109,21 +115,12 @@ impl ScrapeConfig {
         missing.map(|file| file.display().to_string()).filter(|name| !name.contains(['*', '?', '['])).collect()
     }
 
-    /// Expands environment variables, and resolves relative paths against `directory`.
-    pub(super) fn expand(&mut self, directory: &Path, variables: Variables<'_>) -> Result<(), String> {
-        let Expandable { texts, files } = self.expandable();
-        for text in texts {
-            *text = expand(text, variables)?;
-        }
-        for file in files {
-            let path = expand(&file.to_string_lossy(), variables)?;
-            reject_tilde(&path)?;
-            *file = directory.join(path);
-        }
-        Ok(())
+    /// The first file of the node that the job reads.
+    pub(crate) fn first_file(&mut self) -> Option<String> {
+        self.expandable().files.first().map(|file| file.display().to_string())
     }
 
-    fn expandable(&mut self) -> Expandable<'_> {
+    pub(super) fn expandable(&mut self) -> Expandable<'_> {
         let mut values = Expandable::default();
         values.texts.extend([&mut self.job_name, &mut self.tenant, &mut self.scheme, &mut self.metrics_path]);
         values.texts.extend(self.params.values_mut().flatten().flatten());
@@ -175,14 +172,9 @@ impl ScrapeConfig {
         if self.relabel_configs.is_empty() {
             validate_addresses(&self.static_configs)?;
         }
-        for (key, rules) in
-            [("relabel_configs", &self.relabel_configs), ("metric_relabel_configs", &self.metric_relabel_configs)]
-        {
-            for (at, rule) in rules.iter().enumerate() {
-                rule.validate_strictly(self.name_scheme()).map_err(|e| format!("{key}: rule {}: {e}", at + 1))?;
-            }
-        }
-        Ok(())
+        Relabel::validate_all(&self.relabel_configs, self.name_scheme()).map_err(within("relabel_configs"))?;
+        Relabel::validate_all(&self.metric_relabel_configs, self.name_scheme())
+            .map_err(within("metric_relabel_configs"))
     }
 }
 

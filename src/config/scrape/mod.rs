@@ -19,14 +19,15 @@ use std::time::Duration;
 
 use super::environment::{Variables, expand};
 use super::paths::reject_tilde;
+use super::sending::{RawRemoteWrite, RemoteWrite};
 use super::{Error, syntax};
 use crate::model::TenantId;
 use crate::yaml::{Documents, read_text};
 pub(crate) use global::{Global, validate_timeout};
 pub(crate) use job::ScrapeConfig;
-pub(crate) use values::Protocol;
+pub(crate) use values::{Protocol, parse_size};
 
-/// The scrape jobs of a node.
+/// The scrape jobs of a node, and where their samples are sent on.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Scraping {
     pub(crate) jobs: Vec<Arc<ScrapeConfig>>,
@@ -34,6 +35,8 @@ pub struct Scraping {
     pub(crate) interval: Duration,
     /// The `scrape_timeout` of `global`.
     pub(crate) timeout: Duration,
+    pub(crate) remote_write: RemoteWrite,
+    global: Global,
 }
 
 impl Default for Scraping {
@@ -44,7 +47,20 @@ impl Default for Scraping {
 
 impl Scraping {
     fn new(jobs: Vec<Arc<ScrapeConfig>>, global: &Global) -> Self {
-        Self { jobs, interval: global.interval(), timeout: global.timeout() }
+        Self {
+            jobs,
+            interval: global.interval(),
+            timeout: global.timeout(),
+            remote_write: RemoteWrite::default(),
+            global: global.clone(),
+        }
+    }
+
+    /// Reads a job that is not in a file. It inherits from `global`, and has no environment variables.
+    pub(crate) fn read_job(&self, text: &str, tenant: &TenantId) -> Result<ScrapeConfig, String> {
+        let mut job: ScrapeConfig = syntax::parse(text)?;
+        job.inherit(&self.global, tenant);
+        job.validate().map(|()| job)
     }
 
     /// Reads the jobs of a configuration, without environment variables.
@@ -59,9 +75,7 @@ impl Scraping {
 impl ScrapeConfig {
     /// Reads a single job, with the default `global` and without environment variables.
     pub(crate) fn from_yaml(text: &str) -> Result<Self, String> {
-        let mut job: Self = syntax::parse(text)?;
-        job.inherit(&Global::default(), &TenantId::anonymous());
-        job.validate().map(|()| job)
+        Scraping::default().read_job(text, &TenantId::anonymous())
     }
 }
 
@@ -71,6 +85,7 @@ pub(super) struct RawScraping {
     pub global: Global,
     pub jobs: Vec<(usize, ScrapeConfig)>,
     pub files: Vec<(usize, String)>,
+    pub remote_write: RawRemoteWrite,
 }
 
 impl RawScraping {
@@ -98,7 +113,11 @@ impl RawScraping {
             }
             files.iter().try_for_each(|file| loader.add_file(file))?;
         }
-        Ok((Scraping::new(loader.jobs, &loader.global), loader.warnings))
+        let remote_write = self.remote_write.load(directory_of(path), &loader.tenant, variables);
+        loader
+            .warnings
+            .extend(remote_write.errors.iter().map(|e| format!("{e} (this entry of remote_write gets no samples)")));
+        Ok((Scraping { remote_write, ..Scraping::new(loader.jobs, &loader.global) }, loader.warnings))
     }
 }
 
@@ -130,7 +149,7 @@ impl JobLoader<'_> {
     }
 
     fn add_job(&mut self, path: &Path, line: usize, mut job: ScrapeConfig) -> Result<(), String> {
-        job.expand(directory_of(path), self.variables)?;
+        job.expandable().resolve(directory_of(path), self.variables)?;
         job.inherit(&self.global, &self.tenant);
         job.validate()?;
         if let Some(first) = self.places.insert(job.job_name.clone(), format!("{}:{line}", path.display())) {

@@ -93,7 +93,7 @@ pub(super) fn size<'de, D: Deserializer<'de>>(de: D) -> Result<usize, D::Error> 
 }
 
 /// Parses `1.5GiB` or `1GB512MB`. In Prometheus, both spellings of a unit are powers of 1024.
-fn parse_size(mut text: &str) -> Option<usize> {
+pub(crate) fn parse_size(mut text: &str) -> Option<usize> {
     if text == "0" {
         return Some(0);
     }

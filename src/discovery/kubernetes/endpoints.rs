@@ -16,7 +16,7 @@ const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
 pub(super) fn of_endpoints(endpoints: &Object, common: &mut MetaLabels, view: &mut View<'_>) -> Vec<Labels> {
     common.object("endpoints", endpoints);
-    if let Some(service) = view.by_key(Kind::Service, endpoints.key()) {
+    if let Some(service) = view.by_key(Kind::Service, endpoints.metadata.key()) {
         common.object("service", service);
     }
     let mut targets = Targets::default();
@@ -98,7 +98,7 @@ struct Targets<'a> {
 impl<'a> Targets<'a> {
     fn add(&mut self, mut labels: MetaLabels, host: &str, port: &Port, pod: Option<&'a Object>) {
         if let Some(pod) = pod {
-            self.pods.entry(pod.key()).or_insert((pod, Vec::new())).1.extend(port.number);
+            self.pods.entry(pod.metadata.key()).or_insert((pod, Vec::new())).1.extend(port.number);
             for (container, is_init) in pod.containers() {
                 if let Some(own) = container.ports.iter().find(|own| own.number == port.number) {
                     labels.container(container, is_init, own);

@@ -12,6 +12,7 @@
 //! *Not here:* the settings (`config::discovery`).
 
 mod client;
+pub(crate) mod documents;
 mod endpoints;
 mod kubeconfig;
 mod labels;
@@ -31,7 +32,7 @@ use super::source::{MIN_INTERVAL, Publisher, SourceState, blocking};
 use super::target::TargetGroup;
 use crate::config::discovery::{KubernetesConfig, KubernetesRole};
 use client::Server;
-use object::Kind;
+use object::{Kind, Object};
 use view::{Reads, Stores, View};
 use watch::{Store, Watch};
 
@@ -39,7 +40,7 @@ const OWN_NAMESPACE_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/
 
 /// The watches of one node.
 #[derive(Default)]
-pub(super) struct Watches(SharedTasks<Watch, Store>);
+pub(super) struct Watches(SharedTasks<Watch, Store<Object>>);
 
 pub(super) async fn run(
     config: &KubernetesConfig,
@@ -48,17 +49,22 @@ pub(super) async fn run(
 ) -> Result<Infallible, String> {
     let (server, role) = (Server::of(config)?, config.role()?);
     let (kinds, mut subscriptions) = (watched_kinds(config, role), Vec::new());
-    for namespace in namespaces(config, role).await? {
+    let names = namespaces(config, role).await?;
+    for namespace in &names {
+        let namespace = if config.watches_all { "" } else { namespace };
         for &kind in &kinds {
             let selector = config.selectors.iter().find(|selector| Kind::from(selector.role) == kind).cloned();
-            let watch = Watch { server: server.clone(), path: kind.path(&namespace), selector };
-            subscriptions.push(watches.0.subscribe(&watch, |store| watch.clone().run(store).boxed()));
+            let selectors = selector.map(|selector| [selector.label, selector.field]).unwrap_or_default();
+            let watch = Watch { server: server.clone(), path: kind.path(namespace), selectors };
+            subscriptions.push(
+                watches.0.subscribe(&watch, |store| watch.clone().run(store, publisher.failures.clone()).boxed()),
+            );
         }
     }
-    let mut builder = Builder { config: config.clone(), role, built: BTreeMap::new() };
+    let mut builder = Builder { config: config.clone(), role, names, built: BTreeMap::new() };
     loop {
         Subscription::any_changed(&mut subscriptions).await;
-        let stores = |watches: &[Subscription<Store>]| {
+        let stores = |watches: &[Subscription<Store<Object>>]| {
             kinds.iter().copied().zip(watches.iter().map(Subscription::state)).collect()
         };
         let namespaces: Vec<Stores> = subscriptions.chunks(kinds.len()).map(stores).collect();
@@ -103,6 +109,8 @@ async fn namespaces(config: &KubernetesConfig, role: KubernetesRole) -> Result<V
 struct Builder {
     config: KubernetesConfig,
     role: KubernetesRole,
+    /// The namespaces, in the order of their stores.
+    names: Vec<String>,
     built: BTreeMap<Arc<str>, (TargetGroup, Reads)>,
 }
 
@@ -110,8 +118,11 @@ impl Builder {
     fn build(&mut self, namespaces: &[Stores]) -> SourceState {
         let (mut before, kind) = (std::mem::take(&mut self.built), Kind::from(self.role));
         let is_listed = |stores: &Stores| stores.values().all(|store| store.is_listed);
-        for stores in namespaces.iter().filter(|stores| is_listed(stores)) {
-            for key in stores[&kind].objects.keys() {
+        for (stores, name) in namespaces.iter().zip(&self.names).filter(|(stores, _)| is_listed(stores)) {
+            let prefix = if name.is_empty() { "".into() } else { object::key(name, "") };
+            for (key, _) in
+                stores[&kind].objects.range(Arc::clone(&prefix)..).take_while(|(key, _)| key.starts_with(&*prefix))
+            {
                 let built = before.remove(key).filter(|(_, reads)| reads.are_current(stores)).unwrap_or_else(|| {
                     let mut view = View::new(&self.config, stores);
                     let group =

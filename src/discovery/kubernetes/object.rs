@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use crate::config::de::or_default;
 use crate::config::discovery::KubernetesRole;
@@ -54,9 +55,14 @@ impl Kind {
             Self::ReplicaSet => ("/apis/apps/v1", "replicasets"),
             Self::Job => ("/apis/batch/v1", "jobs"),
         };
-        let namespace: String = url::form_urlencoded::byte_serialize(namespace.as_bytes()).collect();
-        if namespace.is_empty() { format!("{api}/{plural}") } else { format!("{api}/namespaces/{namespace}/{plural}") }
+        collection_path(api, namespace, plural)
     }
+}
+
+/// The empty namespace stands for all.
+pub(super) fn collection_path(api: &str, namespace: &str, plural: &str) -> String {
+    let namespace: String = url::form_urlencoded::byte_serialize(namespace.as_bytes()).collect();
+    if namespace.is_empty() { format!("{api}/{plural}") } else { format!("{api}/namespaces/{namespace}/{plural}") }
 }
 
 /// Identifies an object among those of its kind.
@@ -64,16 +70,29 @@ pub(super) fn key(namespace: &str, name: &str) -> Arc<str> {
     format!("{namespace}/{name}").into()
 }
 
-impl Object {
+/// What a watch can keep.
+pub(super) trait Watched: DeserializeOwned + PartialEq + Send + Sync + 'static {
+    fn metadata(&mut self) -> &mut Metadata;
+
+    /// Without their versions, two states of an object are equal if their fields in use are.
+    fn take_version(&mut self) -> String {
+        std::mem::take(&mut self.metadata().resource_version)
+    }
+}
+
+impl Watched for Object {
+    fn metadata(&mut self) -> &mut Metadata {
+        &mut self.metadata
+    }
+}
+
+impl Metadata {
     pub(super) fn key(&self) -> Arc<str> {
-        key(&self.metadata.namespace, &self.metadata.name)
+        key(&self.namespace, &self.name)
     }
+}
 
-    /// Without their versions, two states of an object are equal if they give the same labels.
-    pub(super) fn take_version(&mut self) -> String {
-        std::mem::take(&mut self.metadata.resource_version)
-    }
-
+impl Object {
     pub(super) fn controller(&self) -> Option<&Reference> {
         self.metadata.owner_references.iter().find(|owner| owner.controller)
     }
@@ -109,7 +128,7 @@ api_types! {
         pub ports: Box<[Port]>,
     }
 
-    pub(super) struct Metadata {
+    pub(crate) struct Metadata {
         pub name: String,
         pub namespace: String,
         pub uid: String,

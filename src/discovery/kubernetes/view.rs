@@ -12,7 +12,7 @@ use super::watch::Store;
 use crate::config::discovery::KubernetesConfig;
 
 /// What a source watches for one namespace.
-pub(super) type Stores = BTreeMap<Kind, Arc<Store>>;
+pub(super) type Stores = BTreeMap<Kind, Arc<Store<Object>>>;
 
 pub(super) struct View<'a> {
     pub config: &'a KubernetesConfig,

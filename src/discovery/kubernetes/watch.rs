@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use kube::core::Request;
 use kube::core::params::{ListParams, WatchParams};
+use prometheus_client::metrics::counter::Counter;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
 use super::client::{Body, Client, Server};
-use super::object::Object;
-use crate::config::discovery::Selector;
+use super::object::Watched;
 use crate::discovery::shared::Sender;
 use crate::discovery::source::{MIN_INTERVAL, blocking};
 use crate::env::Backoff;
@@ -33,20 +33,32 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 pub(super) struct Watch {
     pub server: Server,
     pub path: String,
-    pub selector: Option<Selector>,
+    /// Of labels and of fields. An empty one selects all.
+    pub selectors: [String; 2],
 }
 
-#[derive(Clone, Default)]
-pub(super) struct Store {
-    pub objects: BTreeMap<Arc<str>, Arc<Object>>,
+pub(crate) struct Store<T> {
+    pub objects: BTreeMap<Arc<str>, Arc<T>>,
     pub is_listed: bool,
     pub error: Option<String>,
 }
 
+impl<T> Default for Store<T> {
+    fn default() -> Self {
+        Self { objects: BTreeMap::new(), is_listed: false, error: None }
+    }
+}
+
+impl<T> Clone for Store<T> {
+    fn clone(&self) -> Self {
+        Self { objects: self.objects.clone(), is_listed: self.is_listed, error: self.error.clone() }
+    }
+}
+
 #[derive(Deserialize)]
-struct Page {
+struct Page<T> {
     metadata: PageMetadata,
-    items: Option<Vec<Object>>,
+    items: Option<Vec<T>>,
 }
 
 #[derive(Deserialize)]
@@ -58,10 +70,10 @@ struct PageMetadata {
 }
 
 #[derive(Deserialize)]
-struct Event {
+struct Event<T> {
     #[serde(rename = "type")]
     kind: String,
-    object: Object,
+    object: T,
 }
 
 /// Why a watch must list again.
@@ -78,11 +90,12 @@ impl From<String> for Interruption {
 }
 
 impl Watch {
-    pub(super) async fn run(self, store: Sender<Store>) {
+    pub(super) async fn run<T: Watched>(self, store: Sender<Store<T>>, failures: Counter) {
         let mut backoff = Backoff::doubling(MIN_INTERVAL, MAX_RETRY_PAUSE);
         loop {
             let started = Instant::now();
             if let Err(Interruption::Failed(reason)) = self.list_and_follow(&store).await {
+                failures.inc();
                 set_error(&store, Some(format!("watch {}: {reason}", self.path)));
             }
             if started.elapsed() > MAX_RETRY_PAUSE {
@@ -92,7 +105,7 @@ impl Watch {
         }
     }
 
-    async fn list_and_follow(&self, store: &Sender<Store>) -> Result<(), Interruption> {
+    async fn list_and_follow<T: Watched>(&self, store: &Sender<Store<T>>) -> Result<(), Interruption> {
         let client = self.server.clone().client().await?;
         let mut version = self.list(&client, store).await?;
         let [label_selector, field_selector] = self.selectors();
@@ -108,17 +121,17 @@ impl Watch {
     }
 
     /// Returns the version of the list.
-    async fn list(&self, client: &Client, store: &Sender<Store>) -> Result<String, String> {
+    async fn list<T: Watched>(&self, client: &Client, store: &Sender<Store<T>>) -> Result<String, String> {
         let [label_selector, field_selector] = self.selectors();
         let mut params = ListParams { label_selector, field_selector, ..ListParams::default() }.limit(PAGE_SIZE);
         let mut objects = BTreeMap::new();
         loop {
             let request = Request::new(&self.path).list(&params).map_err(|e| e.to_string())?;
             let bytes = client.get(request).await?.read_all().await?;
-            let page: Page = blocking(move || serde_json::from_slice(&bytes).map_err(|e| e.to_string())).await?;
+            let page: Page<T> = blocking(move || serde_json::from_slice(&bytes).map_err(|e| e.to_string())).await?;
             for mut object in page.items.unwrap_or_default() {
                 object.take_version();
-                let key = object.key();
+                let key = object.metadata().key();
                 let unchanged = store.borrow().objects.get(&key).filter(|known| ***known == object).cloned();
                 objects.insert(key, unchanged.unwrap_or_else(|| Arc::new(object)));
             }
@@ -133,13 +146,16 @@ impl Watch {
     }
 
     fn selectors(&self) -> [Option<String>; 2] {
-        let Some(Selector { label, field, .. }) = self.selector.clone() else { return [None, None] };
-        [label, field].map(|text| Some(text).filter(|text| !text.is_empty()))
+        self.selectors.clone().map(|text| Some(text).filter(|text| !text.is_empty()))
     }
 }
 
 /// Applies one event per line, until the response ends.
-async fn follow(mut events: Body, version: &mut String, store: &Sender<Store>) -> Result<(), Interruption> {
+async fn follow<T: Watched>(
+    mut events: Body,
+    version: &mut String,
+    store: &Sender<Store<T>>,
+) -> Result<(), Interruption> {
     let mut buffer = Vec::new();
     loop {
         let (mut start, searched) = (0, buffer.len());
@@ -161,10 +177,11 @@ async fn follow(mut events: Body, version: &mut String, store: &Sender<Store>) -
 }
 
 /// Returns the version after the event.
-fn apply(line: &[u8], store: &Sender<Store>) -> Result<String, Interruption> {
+fn apply<T: Watched>(line: &[u8], store: &Sender<Store<T>>) -> Result<String, Interruption> {
     // The object of an error has another shape.
-    let Event { kind, mut object } = serde_json::from_slice(line).map_err(|e| interruption(line, &e.to_string()))?;
-    let (version, key) = (object.take_version(), object.key());
+    let Event::<T> { kind, mut object } =
+        serde_json::from_slice(line).map_err(|e| interruption(line, &e.to_string()))?;
+    let (version, key) = (object.take_version(), object.metadata().key());
     match kind.as_str() {
         "BOOKMARK" => {}
         "MODIFIED" if store.borrow().objects.get(&key).is_some_and(|known| **known == object) => {}
@@ -185,7 +202,7 @@ fn interruption(line: &[u8], default_reason: &str) -> Interruption {
     }
 }
 
-fn set_error(store: &Sender<Store>, error: Option<String>) {
+fn set_error<T: Watched>(store: &Sender<Store<T>>, error: Option<String>) {
     if store.borrow().error != error {
         store.send_modify(|store| Arc::make_mut(store).error = error);
     }

@@ -314,6 +314,7 @@ impl Head {
         }
         // `check_watermark` has seen only the time of the row.
         self.tenants[target.tenant].watermark.take_if(|mark| t < mark.t);
+        self.outbox.note_total(&self.tenants[target.tenant].id, target.id, t, &value);
         (total.value, total.last_t) = (value, t);
         Ok(())
     }

@@ -8,7 +8,7 @@ use crate::http_client::aws::Aws;
 
 /// Returns the key and the scope of a request, without the date.
 async fn signer(aws: &Aws, server: &Server) -> Result<String, String> {
-    aws.send(&client(""), "ec2", Request::post(&server.url, "text/plain", "")?).await?;
+    aws.send(&client(""), "ec2", Request::post(&server.url, "text/plain", "")?).await?.into_success()?;
     let header = server.last().header("authorization");
     let parts = Vec::from_iter(header.split(['=', '/']));
     Ok([parts[1], parts[3], parts[4]].join(" "))
@@ -62,7 +62,8 @@ async fn a_role_is_assumed_once_in_the_region_of_the_instance() {
     let aws = Aws::new(login, &variable).await.unwrap();
     assert_eq!(aws.endpoint("ec2").unwrap().as_str(), "https://ec2.cn-north-1.amazonaws.com.cn/");
     assert_eq!(signer(&aws, &server).await.unwrap(), "role cn-north-1 ec2");
-    let refused = aws.send(&client(""), "ec2", Request::get(&format!("{origin}/echo")).unwrap()).await;
+    let refused =
+        aws.send(&client(""), "ec2", Request::get(&format!("{origin}/echo")).unwrap()).await.unwrap().into_success();
     assert_eq!(refused.unwrap_err(), "answered 403 Forbidden: <secret>");
     assert_eq!(server.received.lock().iter().filter(|request| request.body.contains("RoleArn=arn%3Ar")).count(), 1);
 }

@@ -137,8 +137,12 @@ impl Distributor {
 
     /// Stores a request's rows. Returns when they are durable, or with the first error from a shard.
     pub async fn append(&self, request: IngestRequest<'_>) -> Result<WriteOutcome, IngestError> {
+        self.append_as(request, RowKind::Samples).await
+    }
+
+    async fn append_as(&self, request: IngestRequest<'_>, kind: RowKind) -> Result<WriteOutcome, IngestError> {
         let mut outcome = WriteOutcome::default();
-        self.append_counting(request, RowKind::Samples, &mut outcome).await.map(|()| outcome)
+        self.append_counting(request, kind, &mut outcome).await.map(|()| outcome)
     }
 
     /// Like [`Self::append_counting`], together with other requests where that pays.
@@ -149,10 +153,10 @@ impl Distributor {
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let IngestRequest { tenant, batch, .. } = request;
-        let append = |batch| async move { self.append(IngestRequest { batch: &batch, ..request }).await };
-        if let (RowKind::Samples, Some(TenantMap { map, home: None })) = (kind, self.map_after(None, tenant))
+        let append = |batch| async move { self.append_as(IngestRequest { batch: &batch, ..request }, kind).await };
+        if let (false, Some(TenantMap { map, home: None })) = (kind.has_deltas(), self.map_after(None, tenant))
             && let Some(time) = gathering_time(batch, map.shards)
-            && let Some(stored) = Box::pin(self.gatherer.append((tenant, batch), time, append)).await?
+            && let Some(stored) = Box::pin(self.gatherer.append((tenant, kind, batch), time, append)).await?
         {
             outcome.merge(&stored);
             return Ok(());

@@ -20,6 +20,7 @@ use crate::error::{HasKind, Kind};
 use crate::ingest::IngestError;
 use crate::ingest::combiner::Combiner;
 use crate::ingest::outcome::WriteOutcome;
+use crate::ingest::shard::entry::RowKind;
 use crate::ingest::shard::pace::period_ms;
 use crate::model::labels::LabelBounds;
 use crate::model::{Batch, BatchBuilder, TenantId};
@@ -30,7 +31,7 @@ const PAUSE: Duration = Duration::from_secs(30);
 const MAX_TENANTS: usize = 1024;
 
 #[derive(Default)]
-pub(super) struct Gatherer(Mutex<BTreeMap<TenantId, Arc<TenantRequests>>>);
+pub(super) struct Gatherer(Mutex<BTreeMap<(TenantId, RowKind), Arc<TenantRequests>>>);
 
 struct TenantRequests {
     /// The result tells whether all rows are stored.
@@ -48,11 +49,11 @@ impl Gatherer {
     /// Stores a batch with others, by the `append` of one of them. `None` means that it has to be appended alone.
     pub(super) async fn append<F: Future<Output = Result<WriteOutcome, IngestError>>>(
         &self,
-        (tenant, batch): (&TenantId, &Batch),
+        (tenant, kind, batch): (&TenantId, RowKind, &Batch),
         time: Duration,
         append: impl FnOnce(Batch) -> F,
     ) -> Result<Option<WriteOutcome>, IngestError> {
-        let requests = &*self.of(tenant);
+        let requests = &*self.of(tenant, kind);
         if Instant::now() < *requests.paused_until.lock() {
             return Ok(None);
         }
@@ -69,13 +70,13 @@ impl Gatherer {
         Ok(is_stored.unwrap_or(Ok(false))?.then(|| all_stored(batch)))
     }
 
-    fn of(&self, tenant: &TenantId) -> Arc<TenantRequests> {
+    fn of(&self, tenant: &TenantId, kind: RowKind) -> Arc<TenantRequests> {
         let mut tenants = self.0.lock();
         if tenants.len() > MAX_TENANTS {
             tenants.retain(|_, requests| Arc::strong_count(requests) > 1);
         }
         let new = || TenantRequests { combiner: Combiner::new(tenant.clone()), paused_until: Instant::now().into() };
-        Arc::clone(tenants.entry(tenant.clone()).or_insert_with(|| Arc::new(new())))
+        Arc::clone(tenants.entry((tenant.clone(), kind)).or_insert_with(|| Arc::new(new())))
     }
 }
 
@@ -122,8 +123,9 @@ mod tests {
                 std::future::ready(max_samples.clone().map(stored))
             };
             let time = Duration::from_millis(10);
-            let results =
-                join_all(requests.iter().map(|(tenant, batch)| gatherer.append((tenant, batch), time, append)));
+            let results = join_all(
+                requests.iter().map(|(tenant, batch)| gatherer.append((tenant, RowKind::Samples, batch), time, append)),
+            );
             let samples =
                 results.await.into_iter().map(|result| result.map_or(-1, |o| o.map_or(0, |o| o.samples as i64)));
             (Vec::from_iter(samples), std::mem::take(&mut *appended.lock()))

@@ -28,6 +28,7 @@ pub(super) const ADOPT_TOTALS: u8 = 7;
 pub(super) const EXPIRE_TOTALS: u8 = 8;
 pub(super) const DELETE_TOTALS: u8 = 9;
 pub(super) const REPEAT_TOTALS: u8 = 10;
+pub(super) const UPDATE_OUTBOX: u8 = 11;
 
 /// The entry from which on a head carries exemplars (`head::carriers`). It has nothing to decode, and no [`Command`].
 pub(super) const CARRY_EXEMPLARS_ENTRY: &[u8] = &[VERSION, CARRY_EXEMPLARS];
@@ -327,6 +328,8 @@ pub fn with_out_of_order_limit(section: Vec<u8>, adjust: impl FnOnce(&str, i64) 
 /// One request's rows for one shard.
 #[derive(Debug)]
 pub struct Section<'a> {
+    /// The whole section.
+    pub(super) bytes: &'a [u8],
     pub(crate) kind: RowKind,
     /// The leader's time, if the kind has one.
     pub(super) now_ms: Option<i64>,
@@ -351,6 +354,7 @@ pub struct Section<'a> {
 impl<'a> Section<'a> {
     /// Parses the layout of a section. Its rows are decoded lazily.
     pub(crate) fn decode(mut r: ByteReader<'a>) -> Result<Self, Malformed> {
+        let bytes = r.rest();
         let (kind, now_ms) = RowKind::read(&mut r)?;
         let tenant = r.str("tenant")?;
         let out_of_order_ms = r.varint("out-of-order limit")? as i64;
@@ -366,6 +370,7 @@ impl<'a> Section<'a> {
         let metadata_count = r.count("metadata count")?;
         let metadata = r.part("metadata")?;
         Ok(Self {
+            bytes,
             kind,
             now_ms,
             tenant,
@@ -384,6 +389,15 @@ impl<'a> Section<'a> {
             metadata_count,
             metadata,
         })
+    }
+
+    /// The number of floats and histograms.
+    pub(super) fn rows(&self) -> usize {
+        self.floats + self.histogram_count
+    }
+
+    pub(super) fn has_exemplars(&self) -> bool {
+        self.exemplar_count > 0
     }
 
     pub fn float_count(&self) -> usize {

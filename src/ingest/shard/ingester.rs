@@ -136,7 +136,8 @@ impl Shard {
         } else if let Some((batch, mut outcome)) = self.reject_out_of_order(request, rows.rows) {
             let request = IngestRequest { series_out_of_order_ms: None, ..request };
             let rows: Vec<u32> = (0..batch.series.len() as u32).collect();
-            outcome.merge(&Box::pin(self.append(IngestRequest { batch: &batch, ..request }, &rows, &[])).await?);
+            let rows = KeyedRows { kind, rows: &rows, keys: &[] };
+            outcome.merge(&Box::pin(self.append_keyed(IngestRequest { batch: &batch, ..request }, rows, &[])).await?);
             // The filtered batch has no metadata.
             if !metadata.is_empty() {
                 outcome.merge(&Box::pin(self.append(request, &[], metadata)).await?);

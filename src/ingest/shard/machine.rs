@@ -15,6 +15,7 @@
 //!
 //! *Not here:* proposing (`ingest::shard::ingester`), writing blocks (`ingest::flush::flusher`), consensus (`raft`).
 
+mod ledger;
 mod salvage;
 mod snapshots;
 
@@ -24,63 +25,28 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::{RwLock, RwLockReadGuard};
+use prost::Message;
 
 use super::drop::DropSamples;
 use super::entry::{CARRY_EXEMPLARS_ENTRY, Command, RowKind, Section, SeriesRef};
+use super::outbox::decode_update;
 use super::reply::{RowRejection, SectionReply, append_reply};
 use super::totals::TotalsCommand;
-use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
+use crate::codec::Malformed;
 use crate::env::{LongLock, long_work};
 use crate::head::{DeltaSection, Head, LateSamples, SharedHead, SnapshotFormat, Verdict};
 use crate::ingest::limits::series_budget::SeriesBudgets;
 use crate::meta::{Views, protocol};
 use crate::model::{SeriesId, TenantId};
+use crate::proto::outbox::{Queues, Record};
 use crate::raft::{SnapshotWriter, StateMachine};
 
+pub use ledger::{AppliedDelete, ClosedWindow, Ledger};
 pub use salvage::SalvagedShard;
 use snapshots::RunningCapture;
 
 /// An id that no series has.
 const NO_SERIES: SeriesId = SeriesId(u32::MAX);
-
-/// A window that is closed and waits for its blocks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ClosedWindow {
-    /// Flush sequence of the shard, from 1, without gaps.
-    pub sequence: u64,
-    /// Start of the window, milliseconds.
-    pub start: i64,
-    /// Tells the closings of one window apart: late samples reopen a window as its next generation.
-    pub generation: u32,
-}
-
-/// Tracks a shard's closed and flushed windows.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Ledger {
-    /// The last flush sequence assigned.
-    pub last_sequence: u64,
-    /// Everything up to this sequence is in the table and no longer in the head.
-    pub flushed: u64,
-    /// Closed, not flushed; ascending sequence.
-    pub closed: Vec<ClosedWindow>,
-    /// The minimum table version that readers of this shard must use, by tenant. Flushes, deletes, history and imports
-    /// raise it.
-    pub tables: BTreeMap<String, u64>,
-    /// Whether the shard has stopped accepting samples because its epoch has ended.
-    pub sealed: bool,
-    /// The last delete applied, by tenant.
-    pub deletes: BTreeMap<String, AppliedDelete>,
-}
-
-/// The last delete of a tenant that a shard has applied.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct AppliedDelete {
-    /// The table version of the delete; 0 before the first.
-    pub version: u64,
-    /// The shard's last flush sequence when it applied the delete. Flushes up to that sequence may have read the head
-    /// earlier, so their blocks may hold the deleted samples.
-    pub last_sequence: u64,
-}
 
 pub struct ShardState {
     pub head: Head,
@@ -143,6 +109,9 @@ impl StateMachine for ShardMachine {
         let result = TotalsCommand::decode(entry).and_then(|command| match command {
             Some(command) => Ok(command.apply(&mut self.state.lock_write())),
             None => {
+                if let Some(update) = decode_update(entry) {
+                    return Ok(self.state.lock_write().update_outbox(update?));
+                }
                 let command = Command::decode(entry)?;
                 let apply = || self.state.lock_write().apply_command(index, &command, &self.budgets);
                 // The other commands visit every series.
@@ -169,9 +138,10 @@ impl StateMachine for ShardMachine {
         from.read_exact(&mut len)?;
         let mut ledger = Vec::new();
         from.take(u64::from(u32::from_le_bytes(len))).read_to_end(&mut ledger)?;
-        let ledger = Ledger::decode(&ledger).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
+        let (ledger, queues) = Ledger::decode(&ledger).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
         let seed = self.state.lock_read().head.seed();
-        let head = Head::restore(from, seed).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
+        let mut head = Head::restore(from, seed).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
+        head.outbox.queues = Queues::decode(queues)?;
         let mut state = self.state.lock_write();
         let old = std::mem::replace(&mut *state, ShardState { head, ledger });
         // Add before subtracting: a brief overcount is safe, but an undercount could exceed a limit.
@@ -273,9 +243,9 @@ impl ShardState {
             // An out-of-range index is treated as an unknown series.
             SeriesRef::New(index) => ids.get(index as usize).copied().unwrap_or(NO_SERIES),
         };
-        let refused = match section.kind {
-            RowKind::Samples => self.append_samples(section, id)?,
-            RowKind::Deltas | RowKind::TimedDeltas => self.add_deltas(section, &id)?,
+        let refused = match section.kind.has_deltas() {
+            true => self.add_deltas(section, &id)?,
+            false => self.append_samples(section, &ids, id)?,
         };
         let dropped_exemplars = self.append_exemplars(section, id)?;
         for metadata in section.metadata() {
@@ -313,10 +283,15 @@ impl ShardState {
     fn append_samples(
         &mut self,
         section: &Section<'_>,
+        new_ids: &[SeriesId],
         id: impl Fn(SeriesRef) -> SeriesId,
     ) -> Result<Vec<(u32, RowRejection)>, Malformed> {
         let (mut refused, mut late, limit) = (Vec::new(), LateSamples::default(), section.out_of_order_ms);
+        let mut queued = Record::default();
         let mut record = |row: u32, verdict: Verdict| {
+            if verdict != Verdict::Accepted && section.kind != RowKind::Samples {
+                queued.skipped_rows.push(row);
+            }
             if let Some(rejection) = RowRejection::of(verdict) {
                 refused.push((row, rejection));
             }
@@ -336,6 +311,8 @@ impl ShardState {
         }
         self.head.apply_late(&mut late);
         late.verdicts().iter().for_each(|(row, verdict)| record(*row, *verdict));
+        queued.late_rows.extend(late.verdicts().iter().map(|(row, _)| *row));
+        self.queue_samples(section, new_ids, queued);
         refused.sort_unstable_by_key(|(row, _)| *row);
         Ok(refused)
     }
@@ -347,6 +324,9 @@ impl ShardState {
         section: &Section<'_>,
         id: &dyn Fn(SeriesRef) -> SeriesId,
     ) -> Result<Vec<(u32, RowRejection)>, Malformed> {
+        if section.kind == RowKind::MirroredDeltas {
+            self.head.outbox.queue_mut(section.tenant).is_mirrored = true;
+        }
         let (mut refused, mut rows) = (Vec::new(), 0..);
         let times = DeltaSection { ooo_limit_ms: section.out_of_order_ms, now_ms: section.now_ms };
         let mut record = |row: u32, verdict| refused.extend(RowRejection::of(verdict).map(|reason| (row, reason)));
@@ -358,6 +338,7 @@ impl ShardState {
             let (series, delta) = histogram?;
             record(row, self.head.add_histogram_delta(id(series), delta, times));
         }
+        self.queue_totals();
         Ok(refused)
     }
 
@@ -406,9 +387,13 @@ impl ShardState {
         }
     }
 
-    /// Whether the shard is sealed, all its samples are flushed, and its totals handed over.
+    /// Whether the shard is sealed, all its samples are flushed and sent on, and its totals handed over.
     pub fn is_drained(&self) -> bool {
-        self.ledger.sealed && self.ledger.closed.is_empty() && self.head.windows().is_empty() && !self.is_handing_over()
+        self.ledger.sealed
+            && self.ledger.closed.is_empty()
+            && self.head.windows().is_empty()
+            && !self.is_handing_over()
+            && self.head.outbox.is_empty()
     }
 
     /// Whether the shard is sealed, and has totals that the next epoch may still lack.
@@ -420,69 +405,6 @@ impl ShardState {
     fn counted_series(&self) -> BTreeMap<TenantId, u64> {
         let tenants = self.head.tenants().filter(|_| !self.ledger.sealed);
         tenants.map(|(_, tenant)| (tenant.clone(), self.series_of(tenant))).collect()
-    }
-}
-
-impl Ledger {
-    pub fn last_delete(&self, tenant: &TenantId) -> AppliedDelete {
-        self.deletes.get(tenant.as_str()).copied().unwrap_or_default()
-    }
-
-    fn encode(&self) -> Vec<u8> {
-        // The first byte is the format version. Write version 2 if there are no deletes, so that earlier releases can
-        // read it. Deletes are allowed only once no such release is left.
-        let mut out = vec![if self.deletes.is_empty() { 2 } else { 3 }];
-        put_varint(&mut out, self.last_sequence);
-        put_varint(&mut out, self.flushed);
-        put_varint(&mut out, self.closed.len() as u64);
-        for window in &self.closed {
-            put_varint(&mut out, window.sequence);
-            put_zigzag(&mut out, window.start);
-            put_varint(&mut out, u64::from(window.generation));
-        }
-        put_varint(&mut out, self.tables.len() as u64);
-        for (tenant, version) in &self.tables {
-            put_str(&mut out, tenant);
-            put_varint(&mut out, *version);
-        }
-        out.push(u8::from(self.sealed));
-        if !self.deletes.is_empty() {
-            put_varint(&mut out, self.deletes.len() as u64);
-        }
-        for (tenant, applied) in &self.deletes {
-            put_str(&mut out, tenant);
-            put_varint(&mut out, applied.version);
-            put_varint(&mut out, applied.last_sequence);
-        }
-        out
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
-        let mut r = ByteReader::new(bytes);
-        let version = r.byte("ledger version")?;
-        if !(1..=3).contains(&version) {
-            return Err(r.malformed("ledger version"));
-        }
-        let (last_sequence, flushed) = (r.varint("sequence")?, r.varint("sequence")?);
-        let n = r.count("windows")?;
-        let window = |r: &mut ByteReader<'_>| {
-            let (sequence, start) = (r.varint("sequence")?, r.zigzag("window start")?);
-            let generation = u32::try_from(r.varint("generation")?).map_err(|_| r.malformed("generation"))?;
-            Ok(ClosedWindow { sequence, start, generation })
-        };
-        let closed = (0..n).map(|_| window(&mut r)).collect::<Result<_, _>>()?;
-        let n = r.count("tables")?;
-        let table = |r: &mut ByteReader<'_>| Ok((r.str("tenant")?.to_owned(), r.varint("version")?));
-        let tables = (0..n).map(|_| table(&mut r)).collect::<Result<_, _>>()?;
-        // Version 1 has no sealed flag.
-        let sealed = version > 1 && r.byte("sealed")? != 0;
-        let n = if version > 2 { r.count("deletes")? } else { 0 };
-        let delete = |r: &mut ByteReader<'_>| {
-            let tenant = r.str("tenant")?.to_owned();
-            Ok((tenant, AppliedDelete { version: r.varint("delete")?, last_sequence: r.varint("sequence")? }))
-        };
-        let deletes = (0..n).map(|_| delete(&mut r)).collect::<Result<_, _>>()?;
-        Ok(Self { last_sequence, flushed, closed, tables, sealed, deletes })
     }
 }
 

@@ -5,6 +5,7 @@ pub mod entry;
 pub(crate) mod histogram_codec;
 pub mod ingester;
 pub mod machine;
+pub(crate) mod outbox;
 pub(crate) mod pace;
 pub(crate) mod propose;
 pub(crate) mod queue;

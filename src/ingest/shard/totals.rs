@@ -90,6 +90,7 @@ impl TotalsCommand {
             Self::Repeat { now_ms } if !state.ledger.sealed => state.head.repeat_totals(now_ms),
             Self::Adopt(_) | Self::Repeat { .. } | Self::Delete { .. } => {}
         }
+        state.queue_totals();
         Bytes::new()
     }
 }

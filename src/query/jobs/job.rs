@@ -67,6 +67,11 @@ impl Queries {
         self.permits.has_waiting_clients()
     }
 
+    /// The clients' queries that run or wait.
+    pub(crate) fn load(&self) -> usize {
+        self.permits.clients()
+    }
+
     /// Runs `work` as a job.
     pub(in crate::query) async fn job<T, E>(
         &self,

@@ -33,6 +33,11 @@ impl Permits {
         Self { clients: FairSemaphore::new(concurrency, queue), rules }
     }
 
+    pub(super) fn clients(&self) -> usize {
+        let state = self.clients.state.lock();
+        state.waiting + state.held.values().sum::<usize>()
+    }
+
     pub(super) fn has_waiting_clients(&self) -> bool {
         self.clients.state.lock().waiting > 0
     }

@@ -6,6 +6,7 @@
 
 use std::borrow::Cow;
 
+use super::metrics::Metrics;
 use crate::exposition::Pairs;
 use crate::ingest::limits::admit::describe;
 use crate::model::Labels;
@@ -51,7 +52,7 @@ fn add_target_labels<'a>(pairs: &mut Pairs<'a>, target: &'a Labels, honor_labels
 }
 
 /// An error fails the scrape.
-pub(super) fn check(job: &Job, labels: &Labels) -> Result<(), String> {
+pub(super) fn check(job: &Job, labels: &Labels, metrics: &Metrics) -> Result<(), String> {
     if labels.is_empty() {
         return Ok(());
     }
@@ -73,6 +74,7 @@ pub(super) fn check(job: &Job, labels: &Labels) -> Result<(), String> {
         (value_bytes, "bytes in a label value", job.config.label_value_length_limit, "label_value_length_limit"),
     ] {
         if limit > 0 && actual > limit {
+            metrics.over_label_limits.inc();
             return fail(&format!("{actual} {what}, the limit is {limit} ({setting})"));
         }
     }

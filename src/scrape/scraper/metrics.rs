@@ -14,6 +14,7 @@ pub(crate) struct Metrics {
     pub(super) inconsistent_histograms: Counter,
     pub(super) over_body_size_limit: Counter,
     pub(super) over_sample_limit: Counter,
+    pub(super) over_label_limits: Counter,
     pub(super) duplicates: Counter,
 }
 
@@ -40,6 +41,10 @@ impl Metrics {
             over_sample_limit: counter(
                 "prometheus_target_scrapes_exceeded_sample_limit",
                 "Scrapes that failed at sample_limit",
+            ),
+            over_label_limits: counter(
+                "prometheus_target_scrape_pool_exceeded_label_limits",
+                "Scrapes that failed at a limit on labels",
             ),
             duplicates: counter(
                 "prometheus_target_scrapes_sample_duplicate_timestamp",

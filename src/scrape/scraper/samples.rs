@@ -172,7 +172,7 @@ impl Visitor for Reader<'_> {
             Some(line) => line,
             None => {
                 let labels = stored_labels(job, &target.labels, sample.series.pairs()?);
-                check(job, &labels)?;
+                check(job, &labels, self.rows.metrics)?;
                 self.new_line.line(sample.series.text, sample.series.kind, &labels, &self.rows.target)
             }
         };

@@ -17,7 +17,7 @@ const SHOP: &str = "/api/v1/namespaces/shop";
 
 pub(crate) struct Cluster {
     etcd: Program,
-    server: Program,
+    pub(super) server: Program,
     url: String,
     client: reqwest::Client,
     pub(crate) dir: tempfile::TempDir,
@@ -73,7 +73,7 @@ impl Cluster {
             .await;
     }
 
-    async fn create_objects(&self) {
+    pub(super) async fn create_objects(&self) {
         let collections: Value = serde_saphyr::from_str(include_str!("objects.yaml")).unwrap();
         for (path, objects) in collections.as_object().unwrap() {
             for object in objects.as_array().unwrap() {

@@ -124,16 +124,12 @@ fn nodes_are_configured_for_the_s3_server_and_its_bucket() {
         let env = at(&node, "/environment");
         assert_eq!(string(env, "/AWS_ENDPOINT_URL"), "http://s3:9000", "{name}");
         assert_eq!(string(env, "/AWS_ALLOW_HTTP"), "true");
-        assert_eq!(at(env, "/AWS_ACCESS_KEY_ID"), at(s3, "/MINIO_ROOT_USER"));
-        assert_eq!(at(env, "/AWS_SECRET_ACCESS_KEY"), at(s3, "/MINIO_ROOT_PASSWORD"));
+        assert_eq!(at(env, "/AWS_ACCESS_KEY_ID"), at(s3, "/AWS_ACCESS_KEY_ID"));
+        assert_eq!(at(env, "/AWS_SECRET_ACCESS_KEY"), at(s3, "/AWS_SECRET_ACCESS_KEY"));
     }
     let make_bucket = &services["make-bucket"];
-    let (user, password) = (string(s3, "/MINIO_ROOT_USER"), string(s3, "/MINIO_ROOT_PASSWORD"));
-    assert_eq!(string(make_bucket, "/environment/MC_HOST_s3"), format!("http://{user}:{password}@s3:9000"));
+
     let bucket = load_config(&strings(&nodes()[0].1, "/command"), Some("compose/metrolith.yaml")).bucket;
     let created_bucket = strings(make_bucket, "/entrypoint").pop().unwrap();
-    assert!(
-        bucket.starts_with(&format!("{}/", created_bucket.replace("s3/", "s3://"))),
-        "{bucket} is not in {created_bucket}"
-    );
+    assert!(bucket.starts_with(&format!("s3://{created_bucket}/")), "{bucket} is not in {created_bucket}");
 }

@@ -72,8 +72,9 @@ fn every_alert_has_a_summary_a_severity_and_a_runbook_entry() {
             assert!(["warning", "critical"].contains(&string(rule, "/labels/severity")));
             assert!(!string(rule, "/annotations/summary").is_empty());
             assert!(runbook.contains(&format!("### {}\n", string(rule, "/alert"))), "{rule}");
-            let link = format!("docs/runbook.md#{}", string(rule, "/alert").to_lowercase());
-            assert_eq!(string(rule, "/annotations/runbook_url"), link);
+            let link = format!("/runbook#{}", string(rule, "/alert").to_lowercase());
+            let origin = string(rule, "/annotations/runbook_url").replace(&link, "");
+            assert!(["{{ $externalURL }}", "http://127.0.0.1:9009"].contains(&origin.as_str()), "{rule}");
         }
     }
 }

@@ -67,5 +67,10 @@ The ConfigMap records the answer, so that removing enable_admin_api from the val
 {{- end -}}
 {{- $_ := set $fixed "scrape_configs" (append (.Values.config.scrape_configs | default list) $job) -}}
 {{- end }}{{ end -}}
-{{- toYaml (mergeOverwrite (deepCopy .Values.config) $fixed) -}}
+{{- $defaults := dict -}}
+{{- if (.Values.operator).enabled -}}
+{{- /* Whoever can create objects in the release's namespace usually holds its service account anyway. */ -}}
+{{- $_ := set $defaults "operator" (dict "enabled" true "namespaces" ((.Values.scraping).namespaces | default list) "trusted_namespaces" (list .Release.Namespace)) -}}
+{{- end -}}
+{{- toYaml (mergeOverwrite $defaults (deepCopy .Values.config) $fixed) -}}
 {{- end }}

@@ -4,6 +4,7 @@
 {{- with first . -}}
 {{- $app := print (include "metrolith.name" .) (ternary "-querier" "" $isQuerier) -}}
 {{- $scraping := ternary dict (.Values.scraping | default dict) $isQuerier -}}
+{{- $discovers := or $scraping.enabled (and (not $isQuerier) (.Values.operator).enabled) -}}
 {{- $alertmanager := ternary dict (.Values.alertmanager | default dict) $isQuerier -}}
 {{- $annotations := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9009" -}}
 {{- if .Values.web.https }}{{ $_ := set $annotations "prometheus.io/scheme" "https" }}{{ end -}}
@@ -13,8 +14,8 @@ metadata:
   labels: {{- toYaml (merge (dict "app.kubernetes.io/name" $app) (.Values.podLabels | default dict)) | nindent 4 }}
   annotations: {{- toYaml (merge (dict "checksum/config" $checksum) (.Values.podAnnotations | default dict) $annotations) | nindent 4 }}
 spec:
-  automountServiceAccountToken: {{ $scraping.enabled | default false }}
-  {{- with .Values.serviceAccountName | default (and (or $scraping.enabled (include "metrolith.hasIdentity" .)) (include "metrolith.name" .)) }}
+  automountServiceAccountToken: {{ $discovers | default false }}
+  {{- with .Values.serviceAccountName | default (and (or $discovers (include "metrolith.hasIdentity" .)) (include "metrolith.name" .)) }}
   serviceAccountName: {{ . }}
   {{- end }}
   {{- with .Values.imagePullSecrets }}

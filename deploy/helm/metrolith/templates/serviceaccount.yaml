@@ -1,6 +1,6 @@
 {{- if .Values.serviceAccountName }}
 {{- if include "metrolith.hasIdentity" . }}{{ fail "serviceAccountName names an existing account: remove it, or serviceAccount" }}{{ end }}
-{{- else if or (include "metrolith.hasIdentity" .) (.Values.scraping).enabled }}
+{{- else if or (include "metrolith.hasIdentity" .) (.Values.scraping).enabled (.Values.operator).enabled }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -158,6 +158,8 @@ impl Service {
         let file = self.judge_file(reading).await?;
         self.majority.catch_up(REQUEST_WAIT).await?;
         let (digests, cluster) = (self.state().file_digests(), self.client().meta.views.current());
+        // A float holds 48 bits exactly.
+        self.metrics.config_hash.set(file.as_ref().map_or(0, |file| (file.digest & ((1 << 48) - 1)) as i64));
         let is_new = digests.get(&self.me) != file.as_ref().map(|file| &file.digest);
         if is_new || (force && self.state().file() != file) {
             let has_left = |node: &NodeId| node.0 < cluster.next_node && !cluster.nodes.contains_key(node);

@@ -31,6 +31,7 @@ pub(crate) struct Metrics {
     pub(super) held: Gauge,
     reload_successful: Gauge,
     reloaded_at: Gauge,
+    pub(super) config_hash: Gauge,
     /// The label sets in use, which a family cannot list.
     label_sets: Arc<Mutex<BTreeSet<(TenantId, LabelSet)>>>,
 }
@@ -44,6 +45,7 @@ impl Metrics {
         r.register("alerts_held", "Alerts that this node has accepted and not yet committed", m.held.clone());
         r.register("alerts", "Stored alerts", m.alerts.clone());
         r.register("silences", "Stored silences", m.silences.clone());
+        r.register("config_hash", "A hash of this node's file", m.config_hash.clone());
         r.register("config_usable", "Whether a valid configuration serves the tenant", m.has_config.clone());
         r.register("config_last_reload_successful", "Whether this node's file was loaded", m.reload_successful.clone());
         let help = "When this node's file was last loaded";

@@ -5,17 +5,9 @@ use std::collections::HashMap;
 use crate::api::http::listing::choices;
 use crate::api::http::params::Params;
 use crate::api::http::reply::ApiError;
-use crate::model::{MetadataRow, MetricType};
+use crate::model::MetadataRow;
 
 const TYPES: [&str; 8] = ["counter", "gauge", "histogram", "gaugehistogram", "summary", "info", "stateset", "unknown"];
-
-/// The suffixes that the series of a metric family may add to its name, by the family's type.
-const SUFFIXES: [(&str, &[MetricType]); 4] = [
-    ("_total", &[MetricType::Counter]),
-    ("_bucket", &[MetricType::Histogram, MetricType::GaugeHistogram]),
-    ("_sum", &[MetricType::Histogram, MetricType::Summary]),
-    ("_count", &[MetricType::Histogram, MetricType::Summary]),
-];
 
 /// The metadata of a tenant's metrics, and the use that a search makes of it.
 #[derive(Default)]
@@ -54,10 +46,11 @@ impl MetricMetadata {
     }
 
     fn row(&self, name: &str) -> Option<&MetadataRow> {
-        let of_family = |(suffix, types): &(&str, &[MetricType])| {
-            self.rows.get(name.strip_suffix(suffix)?).filter(|row| self.uses_families && types.contains(&row.kind))
-        };
-        self.rows.get(name).or_else(|| SUFFIXES.iter().find_map(of_family))
+        if self.uses_families {
+            MetadataRow::of_series(name, |family| self.rows.get(family))
+        } else {
+            self.rows.get(name)
+        }
     }
 
     /// The metadata to send with a result.

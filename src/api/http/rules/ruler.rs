@@ -1,7 +1,7 @@
 //! The rule configuration API at Mimir's and Cortex's paths, and reloading of rule files.
 //!
 //! *Invariants:* a success response means that the change is committed. The configuration API neither lists nor
-//! changes groups from rule files.
+//! changes groups from rule files or Kubernetes objects.
 //!
 //! *Not here:* the state of rules (`state`).
 
@@ -16,10 +16,9 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::alerting::replicated::command::{AdoptGroup, Command, DeleteGroups, SetGroup};
-use crate::alerting::replicated::definition::GroupDefaults;
-use crate::alerting::replicated::state::{CommandRejection, RuleState};
+use crate::alerting::replicated::command::DeleteGroups;
 use crate::alerting::ruler::group_task::RulerContext;
+use crate::alerting::ruler::posted::{check_group_count, define, set_group};
 use crate::alerting::ruler::rule_files::{RuleFiles, ignores_rule_files};
 use crate::alerting::{Definition, GroupKey, GroupOrigin};
 use crate::api::http::access::WebConfig;
@@ -30,8 +29,8 @@ use crate::api::http::reply::{ApiError, ErrorType, read_error, success};
 use crate::api::http::tenant::Tenant;
 use crate::config::LiveConfig;
 use crate::error::{Error, Kind};
-use crate::meta::protocol;
 use crate::model::TenantId;
+use crate::operator::RULE_NAMESPACE_PREFIX;
 use crate::rules::file::{FileOptions, GroupSpec, read_posted};
 use crate::rules::serialize::SerializedGroup;
 use crate::yaml::to_yaml;
@@ -39,9 +38,9 @@ use crate::yaml::to_yaml;
 /// Timeout for a rule change; clients do not wait longer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Proposes a change. After a timeout the change may still be committed.
-async fn propose<C: Command>(app: &App, command: &C) -> Result<Result<C::CommandReply, CommandRejection>, ApiError> {
-    let result = tokio::time::timeout(CHANGE_TIMEOUT, app.rules.context.client.propose(command)).await;
+/// Waits for a proposal. After a timeout the change may still be committed.
+async fn in_time<T>(proposal: impl Future<Output = Result<T, Error>>) -> Result<T, ApiError> {
+    let result = tokio::time::timeout(CHANGE_TIMEOUT, proposal).await;
     let timed_out = |_| {
         let message = "no majority of the alerting group responded in time: the change may take effect later; retry it";
         Err(Error::new(Kind::Unavailable, message))
@@ -78,6 +77,7 @@ async fn groups(app: &App, tenant: &TenantId) -> Result<BTreeMap<String, Vec<Gro
     for (key, group) in state.groups.iter().filter(|(key, _)| key.tenant == *tenant && key.origin == GroupOrigin::Api) {
         groups.entry(key.namespace.clone()).or_default().push(group.definition.group.clone());
     }
+    groups.retain(|namespace, _| check_namespace(app, namespace).is_ok());
     Ok(groups)
 }
 
@@ -153,7 +153,10 @@ pub(super) async fn set(
     for (object, group) in file.all_groups() {
         if object.is_some() && group.rules.is_empty() {
             warnings.push(format!("group {:?} has no rules and is skipped", group.name));
-        } else if posted.insert(key(&namespace, &group.name), define(&app, &tenant, group.clone())?).is_some() {
+            continue;
+        }
+        let definition = define(&app.rules.context, &app.ingest.config, &tenant, group.clone()).map_err(invalid)?;
+        if posted.insert(key(&namespace, &group.name), definition).is_some() {
             return Err(invalid(format!(
                 "two objects have a group '{}': post them to different namespaces",
                 group.name
@@ -165,18 +168,18 @@ pub(super) async fn set(
     }
     let query: BTreeMap<_, _> = url::form_urlencoded::parse(query.as_deref().unwrap_or_default().as_bytes()).collect();
     let old_namespace = query.get("replaces_namespace").map_or(namespace.as_str(), |name| &**name);
+    check_namespace(&app, &namespace).and(check_namespace(&app, old_namespace))?;
     let replaced = query.get("replaces").map(|name| key(old_namespace, name)).filter(|old| !posted.contains_key(old));
     app.rules.context.client.barrier().await.map_err(|e| ApiError::of(&e))?;
     check_group_limit(&app, &tenant, &posted, replaced.as_ref())?;
     for (key, definition) in posted {
         audit::note("group", &key.name);
-        set_group(&app, key, definition).await?;
+        in_time(set_group(&app.rules.context.client, key, definition)).await?.map_err(invalid)?;
     }
     if let Some(GroupKey { tenant, namespace, name, .. }) = replaced {
         audit::note("replaces", format_args!("{namespace}/{name}"));
-        propose(&app, &DeleteGroups { tenant, namespace: Some(namespace), name: Some(name) })
-            .await?
-            .map_err(invalid)?;
+        let command = DeleteGroups { tenant, namespace: Some(namespace), name: Some(name) };
+        in_time(app.rules.context.client.propose(&command)).await?.map_err(invalid)?;
     }
     if !warnings.is_empty() {
         // Most clients do not show the answer.
@@ -185,38 +188,12 @@ pub(super) async fn set(
     Ok(accepted(&warnings))
 }
 
-/// Checks a posted group, and resolves its defaults.
-fn define(app: &App, tenant: &TenantId, mut group: GroupSpec) -> Result<Definition, ApiError> {
-    let (context, config) = (&app.rules.context, &app.ingest.config);
-    if !group.source_tenants.is_empty() {
-        return Err(invalid("source_tenants: only groups of the nodes' rule files may read other tenants"));
+/// The groups of Kubernetes objects would return at once, but without their alerts.
+fn check_namespace(app: &App, namespace: &str) -> Result<(), ApiError> {
+    match app.ingest.config.operator.enabled && namespace.starts_with(RULE_NAMESPACE_PREFIX) {
+        true => Err(invalid(format!("namespace {namespace:?} belongs to a Kubernetes object: change that instead"))),
+        false => Ok(()),
     }
-    if group.rules.is_empty() {
-        return Err(invalid(format!("rule group '{}' has no rules", group.name)));
-    }
-    let max = config.limits_of(tenant).ruler_max_rules_per_rule_group;
-    check_limit("rules per rule group", "ruler_max_rules_per_rule_group", max, group.rules.len())?;
-    if context.client.meta.views.current().protocol_level() < protocol::ALERTING_SECTIONS {
-        // Older nodes cannot decode them. The offset applies all the same.
-        group.offset_fields.clear();
-    }
-    Definition::new(group, GroupDefaults::of(config, tenant), context.parse).map_err(invalid)
-}
-
-async fn set_group(app: &App, key: GroupKey, definition: Definition) -> Result<(), ApiError> {
-    let context = &app.rules.context;
-    let supports_adoption = context.client.meta.views.current().protocol_level() >= protocol::ADOPTED_ALERTS;
-    // With `AdoptGroup`, new rules inherit the alerts of identical rules in other groups. A second `AdoptGroup` before
-    // the first evaluation would overwrite the inherited alerts, so `SetGroup` is proposed in that case.
-    let has_unevaluated_alerts = |rule: &RuleState| rule.evaluated_at.is_none() && !rule.alerts.is_empty();
-    let has_adopted =
-        context.client.state.group(&key).is_some_and(|group| group.rules.iter().any(has_unevaluated_alerts));
-    let command = SetGroup { key, definition };
-    let result = match supports_adoption && !has_adopted {
-        true => propose(app, &AdoptGroup(command)).await?,
-        false => propose(app, &command).await?,
-    };
-    result.map_err(invalid)
 }
 
 /// Rejects a change that raises the number of a tenant's groups above its limit.
@@ -233,19 +210,12 @@ fn check_group_limit(
     if count <= existing.count() {
         return Ok(());
     }
-    let max = app.ingest.config.limits_of(tenant).ruler_max_rule_groups_per_tenant;
-    check_limit("rule groups", "ruler_max_rule_groups_per_tenant", max, count)
-}
-
-fn check_limit(resource: &str, setting: &str, max: u64, count: usize) -> Result<(), ApiError> {
-    if max == 0 || count as u64 <= max {
-        return Ok(());
-    }
-    Err(invalid(format!("per-user {resource} limit (limit: {max} actual: {count}) exceeded: limits.{setting}")))
+    check_group_count(&app.ingest.config, tenant, count).map_err(invalid)
 }
 
 async fn remove(app: &App, command: DeleteGroups, not_found_message: &str) -> Result<Response, ApiError> {
-    match propose(app, &command).await?.map_err(invalid)? {
+    check_namespace(app, command.namespace.as_deref().unwrap_or_default())?;
+    match in_time(app.rules.context.client.propose(&command)).await?.map_err(invalid)? {
         0 => Ok(not_found(not_found_message)),
         _ => Ok(accepted(&[])),
     }

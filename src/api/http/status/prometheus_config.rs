@@ -54,7 +54,10 @@ pub(super) async fn flags(State(app): State<App>, OptionalTenant(tenant): Option
     let config = &app.ingest.config;
     let prometheus_flags = [
         ("storage.tsdb.retention.time", retention(&app, tenant.as_ref())),
-        ("storage.tsdb.retention.size", "0B".to_owned()),
+        (
+            "storage.tsdb.retention.size",
+            format!("{}B", config.limits_of(&tenant.unwrap_or_else(TenantId::anonymous)).retention_size.0),
+        ),
         ("storage.tsdb.path", config.data_dir.display().to_string()),
         // The length of a head window. The Thanos sidecar requires the two to be equal.
         ("storage.tsdb.min-block-duration", "2h".to_owned()),

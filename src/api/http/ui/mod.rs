@@ -9,6 +9,7 @@ mod assets;
 #[cfg(any(test, feature = "testkit"))]
 mod listing;
 mod old_links;
+pub(super) mod runbook;
 
 use axum::body::Body;
 use axum::extract::{Path, Request};

@@ -21,10 +21,7 @@ use crate::ingest::Origin;
 use crate::ingest::decode::WriteProtocol;
 use crate::ingest::outcome::WriteOutcome;
 use crate::model::TenantId;
-
-const SAMPLES_WRITTEN_HEADER: &str = "x-prometheus-remote-write-samples-written";
-const HISTOGRAMS_WRITTEN_HEADER: &str = "x-prometheus-remote-write-histograms-written";
-const EXEMPLARS_WRITTEN_HEADER: &str = "x-prometheus-remote-write-exemplars-written";
+use crate::sending::{CLUSTER_HEADER, LOOP, WRITTEN_HEADERS};
 
 /// `POST /api/v1/write` and its aliases.
 pub(super) async fn remote_write(State(app): State<App>, Tenant(tenant): Tenant, request: Request) -> Response {
@@ -56,6 +53,10 @@ async fn read_and_store(
         Err(e) if e.status == StatusCode::PAYLOAD_TOO_LARGE => return Err(WriteFailure::new(Kind::Invalid, e.message)),
         result => result?,
     };
+    let is_this_cluster = |sender| app.cluster.views.current().cluster.is_some_and(|id| id.to_string() == sender);
+    if header_text(&request.headers, CLUSTER_HEADER).is_some_and(is_this_cluster) {
+        return Err(WriteFailure::new(Kind::Invalid, LOOP));
+    }
     let started_at = app.ingest.clock.monotonic();
     let mut decoded = push.write.decode_remote_write(protocol, &body)?;
     push.store(&mut decoded, started_at, outcome).await?;
@@ -63,12 +64,7 @@ async fn read_and_store(
 }
 
 fn with_counts(mut response: Response, outcome: &WriteOutcome) -> Response {
-    let counts = [
-        (SAMPLES_WRITTEN_HEADER, outcome.samples),
-        (HISTOGRAMS_WRITTEN_HEADER, outcome.histograms),
-        (EXEMPLARS_WRITTEN_HEADER, outcome.exemplars),
-    ];
-    for (name, n) in counts {
+    for (name, n) in WRITTEN_HEADERS.into_iter().zip([outcome.samples, outcome.histograms, outcome.exemplars]) {
         response.headers_mut().insert(name, HeaderValue::from(n));
     }
     response

@@ -9,11 +9,13 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use prost::Message;
 
 use super::SharedShard;
 use crate::env::{LongLock, long_work};
 use crate::head::{Capture, SnapshotFormat};
 use crate::ingest::shard::entry::{Command, SeriesRef};
+use crate::ingest::shard::outbox::decode_update;
 use crate::ingest::shard::totals::TotalsCommand;
 use crate::model::{SeriesId, TenantId};
 use crate::raft::SnapshotWriter;
@@ -26,6 +28,7 @@ impl RunningCapture {
     pub(super) fn begin(&mut self, shared: &SharedShard, format: SnapshotFormat) -> SnapshotWriter {
         self.complete(shared);
         let (state, shared) = (shared.lock_read(), Arc::clone(shared));
+        let queues = state.head.outbox.queues.clone();
         let (ledger, capture) = (state.ledger.encode(), Arc::new(Mutex::new(Capture::begin(&state.head, format))));
         self.0 = Arc::downgrade(&capture);
         let next_slice = move || {
@@ -33,6 +36,8 @@ impl RunningCapture {
             capture.lock().next_slice(&state.head)
         };
         Box::new(move |out| {
+            let ledger = [ledger, queues.encode_to_vec()].concat();
+            drop(queues);
             out.write_all(&(ledger.len() as u32).to_le_bytes())?;
             out.write_all(&ledger)?;
             std::iter::from_fn(next_slice).try_for_each(|slice| slice.write(out))
@@ -41,7 +46,7 @@ impl RunningCapture {
 
     /// Captures what `entry` may change. Applying it reports malformed parts.
     pub(super) fn precede(&mut self, shared: &SharedShard, entry: &Bytes) {
-        let Some(capture) = self.0.upgrade() else { return };
+        let Some(capture) = self.0.upgrade().filter(|_| decode_update(entry).is_none()) else { return };
         if let Ok(Some(TotalsCommand::Repeat { now_ms })) = TotalsCommand::decode(entry) {
             let (state, mut capture) = (shared.lock_write(), capture.lock());
             return state.head.series_with_due_repeats(now_ms).for_each(|id| capture.preserve(&state.head, id));

@@ -1,0 +1,196 @@
+//! Turns a ServiceMonitor, PodMonitor, Probe or ScrapeConfig into scrape jobs.
+//!
+//! *Invariants:* trust is checked on the finished job, so it does not depend on the field that a value came from.
+//!
+//! *Not here:* single fields (`fields`), the generated rules (`relabelling`).
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::fields::{Fields, Lookup, take, translate};
+use super::relabelling::Rules;
+use crate::config::Config;
+use crate::config::discovery::KubernetesRole;
+use crate::config::environment::process_variable;
+use crate::config::http::within;
+use crate::config::relabel::{Relabel, RelabelAction};
+use crate::config::scrape::ScrapeConfig;
+use crate::discovery::consul_token_of;
+use crate::model::TenantId;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    ServiceMonitor,
+    PodMonitor,
+    Probe,
+    ScrapeConfig,
+}
+
+pub(super) struct Monitor<'a> {
+    pub kind: Kind,
+    pub namespace: &'a str,
+    pub name: &'a str,
+    pub tenant: &'a TenantId,
+    pub config: &'a Config,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct NamespaceSelector {
+    any: bool,
+    match_names: Vec<String>,
+}
+
+impl Monitor<'_> {
+    pub(super) fn jobs(&self, spec: &Value, lookup: Lookup<'_>) -> Result<Vec<ScrapeConfig>, String> {
+        let mut spec = spec.as_object().cloned().ok_or("it has no spec")?;
+        // Either mechanism gives the same targets.
+        spec.remove("selectorMechanism");
+        if spec.contains_key("scrapeClass") {
+            return Err("scrapeClass: there are no classes, so put the settings into the object".into());
+        }
+        let name = |kind: &str| format!("{kind}/{}/{}", self.namespace, self.name);
+        let (name, list) = match self.kind {
+            Kind::ServiceMonitor => (name("serviceMonitor"), "endpoints"),
+            Kind::PodMonitor => (name("podMonitor"), "podMetricsEndpoints"),
+            Kind::Probe => return Ok(vec![self.job(name("probe"), spec, lookup)?]),
+            Kind::ScrapeConfig => return Ok(vec![self.job(name("scrapeConfig"), spec, lookup)?]),
+        };
+        let jobs = take::<Vec<Fields>>(&mut spec, list)?.into_iter().enumerate().map(|(n, endpoint)| {
+            let fields = spec.clone().into_iter().chain(endpoint).collect();
+            self.job(format!("{name}/{n}"), fields, lookup).map_err(|reason| format!("{list}[{n}]: {reason}"))
+        });
+        jobs.collect()
+    }
+
+    fn job(&self, name: String, mut fields: Fields, lookup: Lookup<'_>) -> Result<ScrapeConfig, String> {
+        if self.config.scraping.jobs.iter().any(|job| job.job_name == name) {
+            return Err(format!("the configuration file has a job {name} too"));
+        }
+        let mut rules = self.take_targets(&mut fields)?;
+        let mut settings = translate(fields, lookup)?;
+        let mut own_rules: Vec<Value> = take(&mut settings, "relabel_configs")?;
+        // Without any rule, a job refuses the URLs that probes have as their targets.
+        own_rules.push(json!({"action": "keep"}));
+        settings.extend([("job_name".into(), name.into()), ("relabel_configs".into(), own_rules.into())]);
+        let read = self.config.scraping.read_job(&Value::from(settings).to_string(), self.tenant);
+        let mut job = read.map_err(|reason| reason.trim_start_matches("line 1: ").to_owned())?;
+        job.relabel_configs.pop();
+        Relabel::validate_all(&rules.list, job.name_scheme()).map_err(within("its selector or port"))?;
+        rules.list.append(&mut job.relabel_configs);
+        let operator = &self.config.operator;
+        if !operator.trusted_namespaces.0.iter().any(|trusted| trusted == self.namespace) {
+            self.confine(&mut job).map_err(|what| format!("only objects in operator.trusted_namespaces may {what}"))?;
+            rules.filter(RelabelAction::Drop, &["__unix_socket__".into()], ".+".into());
+        }
+        for source in job.kubernetes_sd_configs.iter_mut().filter(|source| source.api_server.0.is_empty()) {
+            source.kubeconfig_file =
+                (!operator.kubeconfig_file.is_empty()).then(|| operator.kubeconfig_file.clone().into());
+            source.watches_all = operator.namespaces.0.is_empty();
+            if source.namespaces == Default::default() {
+                source.namespaces.names.clone_from(&operator.namespaces.0);
+            }
+        }
+        Ok(ScrapeConfig { relabel_configs: rules.list, required_labels: rules.required_labels, ..job })
+    }
+
+    /// Replaces the fields that describe the targets by those of a ScrapeConfig.
+    fn take_targets(&self, fields: &mut Fields) -> Result<Rules, String> {
+        let mut rules = Rules::new();
+        rules.set("job", &take::<String>(fields, "jobName")?);
+        match self.kind {
+            Kind::ServiceMonitor => {
+                let role: Option<String> = take(fields, "serviceDiscoveryRole")?;
+                let has_slices = role.map_or(self.config.operator.endpoint_slices, |role| role == "EndpointSlice");
+                rules.service_monitor(fields, has_slices)?;
+                self.discover(if has_slices { "endpointslice" } else { "endpoints" }, fields)?;
+            }
+            Kind::PodMonitor => {
+                rules.pod_monitor(fields, &format!("{}/{}", self.namespace, self.name))?;
+                self.discover("pod", fields)?;
+            }
+            Kind::Probe => self.probe(fields, &mut rules)?,
+            Kind::ScrapeConfig => {}
+        }
+        Ok(rules)
+    }
+
+    fn discover(&self, role: &str, fields: &mut Fields) -> Result<(), String> {
+        let names = match take(fields, "namespaceSelector")? {
+            NamespaceSelector { any: true, .. } => Vec::new(),
+            NamespaceSelector { match_names, .. } if match_names.is_empty() => vec![self.namespace.to_owned()],
+            NamespaceSelector { match_names, .. } => match_names,
+        };
+        let source =
+            json!({"role": role, "namespaces": {"names": names}, "attachMetadata": fields.remove("attachMetadata")});
+        fields.insert("kubernetesSDConfigs".into(), json!([source]));
+        Ok(())
+    }
+
+    fn probe(&self, fields: &mut Fields, rules: &mut Rules) -> Result<(), String> {
+        let (mut prober, mut targets): (Fields, Fields) = (take(fields, "prober")?, take(fields, "targets")?);
+        let url: String = take(&mut prober, "url")?;
+        if url.is_empty() || url.contains('/') {
+            return Err("prober: url: expected host:port".into());
+        }
+        prober.entry("path").or_insert("/probe".into());
+        fields.extend(prober);
+        let mut params = Fields::new();
+        for mut param in take::<Vec<Fields>>(fields, "params")? {
+            params.insert(take(&mut param, "name")?, take(&mut param, "values")?);
+        }
+        params.extend(
+            fields.remove("module").filter(|module| module != "").map(|module| ("module".into(), json!([module]))),
+        );
+        fields.insert("params".into(), params.into());
+        if let Some(list) = take::<Option<Fields>>(&mut targets, "staticConfig")? {
+            fields.extend(list);
+            let mut labels: Fields = take(fields, "labels")?;
+            labels.entry("namespace").or_insert(self.namespace.into());
+            let group = json!({"targets": fields.remove("static"), "labels": labels});
+            fields.insert("staticConfigs".into(), json!([group]));
+            rules.static_probe(&url);
+        } else {
+            fields.extend(
+                take::<Option<Fields>>(&mut targets, "ingress")?.ok_or("targets: expected staticConfig or ingress")?,
+            );
+            rules.ingress_probe(fields, &url)?;
+            self.discover("ingress", fields)?;
+        }
+        let own_rules = take(fields, "relabelingConfigs")?;
+        fields.insert("relabelings".into(), own_rules);
+        Ok(())
+    }
+
+    /// The error says what the job would do.
+    fn confine(&self, job: &mut ScrapeConfig) -> Result<(), String> {
+        if let Some(file) = job.first_file() {
+            return Err(format!("read a file of the node, such as {file}: name a Secret instead"));
+        }
+        if job.docker_sd_configs.iter().any(|source| !matches!(source.daemon(), Ok((_, None)))) {
+            return Err("use a socket of the node".into());
+        }
+        if job
+            .ec2_sd_configs
+            .iter()
+            .any(|source| source.access_key.is_empty() || source.region.is_empty() || !source.profile.is_empty())
+        {
+            return Err("use the node's AWS settings: set region, accessKey and secretKey".into());
+        }
+        if job.consul_sd_configs.iter().any(|source| source.token.0.is_empty())
+            && consul_token_of(process_variable).is_some()
+        {
+            return Err("use the node's Consul token: set tokenRef".into());
+        }
+        let is_apart = self.config.operator.tenant_per_namespace;
+        for source in job.kubernetes_sd_configs.iter_mut().filter(|source| is_apart && source.api_server.0.is_empty()) {
+            let reaches_out =
+                source.namespaces.own_namespace || source.namespaces.names.iter().any(|name| name != self.namespace);
+            if reaches_out || source.role == Some(KubernetesRole::Node) {
+                return Err("discover outside their namespace".into());
+            }
+            source.namespaces.names = vec![self.namespace.to_owned()];
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,36 @@
+//! Sends stored samples on by remote write, once for the cluster.
+//!
+//! *Terms:* a *destination* is an entry of `remote_write`. A shard has a *queue* of *parcels* for each tenant
+//! (`head::outbox`). A *spill* is an object in the bucket that holds parcels in place of memory.
+//!
+//! *Flow:*
+//! 1. Every replica queues the samples as it applies them (`ingest::shard::outbox`).
+//! 2. The leader runs a task for each queue and destination (`service`, `delivery`). It seals a parcel, turns its `rows`
+//!    into requests (`encode`, `wire`), sends them (`destination`), and commits the position.
+//! 3. Another task spills a backlog, and gives up what is beyond its bounds (`backlog`).
+//!
+//! *Invariants:* no write waits for a destination. A new leader repeats at most one parcel, as the same requests:
+//! Prometheus refuses a whole request for one old sample, so none may mix repeated samples with new ones.
+//!
+//! *Not here:* the settings (`config::sending`).
+#![doc = ""]
+#![doc = include_str!("format.md")]
+
+mod backlog;
+mod delivery;
+mod destination;
+mod encode;
+mod metadata;
+mod metrics;
+mod queue;
+mod rows;
+mod service;
+mod spill;
+#[cfg(test)]
+mod tests;
+mod wire;
+
+pub(crate) use destination::{CLUSTER_HEADER, LOOP, WRITTEN_HEADERS};
+pub(crate) use queue::Context;
+pub(crate) use service::Service;
+pub(crate) use spill::sweep;

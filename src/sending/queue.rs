@@ -1,0 +1,80 @@
+//! A leader's access to one replicated queue.
+//!
+//! *Not here:* the effect of a change (`head::outbox`).
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+
+use super::destination::Destination;
+use super::spill::Spills;
+use crate::config::LiveConfig;
+use crate::config::sending::Sent;
+use crate::env::LongLock;
+use crate::ingest::Shards;
+use crate::ingest::shard::ingester::Shard;
+use crate::ingest::shard::outbox::update_entry;
+use crate::meta;
+use crate::model::NodeId;
+use crate::proto::outbox::update::Change;
+use crate::proto::outbox::{Queue, Span, Update};
+use crate::query::Queries;
+use crate::store::Bucket;
+
+/// What all sending tasks of a node share.
+pub(crate) struct Context {
+    pub me: NodeId,
+    pub cluster: String,
+    pub config: LiveConfig,
+    pub meta: meta::Client,
+    pub shards: Shards,
+    pub bucket: Bucket,
+    pub queries: Arc<Queries>,
+    pub destinations: ArcSwap<Vec<Arc<Destination>>>,
+}
+
+#[derive(Clone)]
+pub(super) struct LedQueue {
+    pub context: Arc<Context>,
+    pub shard: Arc<Shard>,
+    pub tenant: String,
+}
+
+impl LedQueue {
+    pub(super) fn read<T>(&self, read: impl FnOnce(&Queue) -> T) -> T {
+        read(self.shard.state.lock_read().head.outbox.queue(&self.tenant).unwrap_or(&Queue::default()))
+    }
+
+    pub(super) fn spills(&self) -> Spills<'_> {
+        Spills::new(&self.context.bucket, &self.context.cluster, self.shard.group.id(), &self.tenant)
+    }
+
+    pub(super) fn entry(&self, change: Change) -> Bytes {
+        let section = &self.context.config.reloaded().config.scraping.remote_write;
+        update_entry(&Update {
+            tenant: self.tenant.clone(),
+            destinations: section.of(&self.tenant).map(|config| config.name.clone()).collect(),
+            is_mirrored: section.sent_of(&self.tenant) == Some(Sent::All),
+            change: Some(change),
+        })
+    }
+
+    pub(super) async fn commit(&self, change: Change) -> Result<(), String> {
+        self.shard.group.propose(self.entry(change)).await.map(drop).map_err(|e| e.to_string())
+    }
+
+    /// Drops parcels, and reports the loss for each destination that lacks them.
+    pub(super) async fn give_up(&self, span: Span, reason: &str) -> Result<(), String> {
+        let destinations = self.context.destinations.load_full();
+        let lost = |queue: &Queue, to: &Destination| -> u64 {
+            let unsent = queue.unsent(&to.config.name).filter(|(number, _)| (span.first..span.end).contains(number));
+            unsent.map(|(_, parcel)| to.samples_in(parcel)).sum()
+        };
+        let own = destinations.iter().filter(|to| to.config.tenant == self.tenant);
+        let losses = self.read(|queue| Vec::from_iter(own.map(|to| (to, lost(queue, to)))));
+        self.commit(Change::Dropped(span)).await?;
+        losses.into_iter().for_each(|(to, samples)| to.record_loss(samples, reason));
+        Ok(())
+    }
+}

@@ -1,0 +1,99 @@
+//! The Prometheus Operator's objects on a real API server, beside a real Prometheus.
+
+use std::collections::BTreeSet;
+
+use axum::http::HeaderMap;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::kubernetes::Cluster;
+use super::{TIMEOUT, await_text, send, start_node};
+use crate::support::http::Api;
+use crate::support::{prometheus, until};
+
+const SHOP: &str = "/apis/monitoring.coreos.com/v1/namespaces/shop";
+
+/// Defines the kind without a schema, and creates one object of it.
+async fn create(cluster: &Cluster, kind: &str, spec: &Value) {
+    let (plural, version) = (kind.to_lowercase() + "s", if kind == "ScrapeConfig" { "v1alpha1" } else { "v1" });
+    let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+    let definition = json!({
+        "metadata": {"name": format!("{plural}.monitoring.coreos.com")},
+        "spec": {
+            "group": "monitoring.coreos.com", "scope": "Namespaced", "names": {"kind": kind, "plural": plural},
+            "versions": [{"name": version, "served": true, "storage": true, "schema": schema}],
+        },
+    });
+    send(cluster.request(Method::POST, "/apis/apiextensions.k8s.io/v1/customresourcedefinitions").json(&definition))
+        .await;
+    let api = format!("monitoring.coreos.com/{version}");
+    let object =
+        json!({"apiVersion": api, "kind": kind, "metadata": {"name": "m", "labels": {"release": "a"}}, "spec": spec});
+    let post = || cluster.request(Method::POST, &format!("/apis/{api}/namespaces/shop/{plural}")).json(&object).send();
+    until(kind, TIMEOUT, || async { post().await.ok()?.error_for_status().ok() }).await;
+}
+
+async fn active(api: &Api, count: usize) -> BTreeSet<String> {
+    until(&format!("{count} targets of {}", api.url), TIMEOUT, || async {
+        let mut body: Value = api.get("/api/v1/targets?state=active").await.ok()?.1.parse().ok()?;
+        body.sort_all_objects();
+        let line = |target: &Value| {
+            ["scrapePool", "scrapeUrl", "scrapeInterval", "labels"].map(|field| target[field].to_string()).concat()
+        };
+        Some(BTreeSet::from_iter(body["data"]["activeTargets"].as_array()?.iter().map(line)))
+            .filter(|all| all.len() == count)
+    })
+    .await
+}
+
+#[tokio::test]
+async fn objects_give_the_targets_of_the_operator_and_follow_edits() {
+    let Some(mut cluster) = Cluster::start().await else { return };
+    cluster.create_objects().await;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let text = include_str!("monitors.yaml").replace("PROXY", &format!("'http://{}'", listener.local_addr().unwrap()));
+    let echo = async |headers: HeaderMap| {
+        headers.get("authorization").map_or_else(String::new, |login| format!("login{{with={login:?}}} 1\n"))
+    };
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(echo)).into_future());
+    let fixture: Value = serde_saphyr::from_str(&text).unwrap();
+    cluster
+        .patch(
+            "/api/v1/namespaces/shop/services/web",
+            json!({"metadata": {"labels": {"app.kubernetes.io/name": "store"}}}),
+        )
+        .await;
+    futures::future::join_all(
+        fixture["objects"].as_object().unwrap().iter().map(|(kind, spec)| create(&cluster, kind, spec)),
+    )
+    .await;
+    let (dir, jobs) = (cluster.dir.path(), json!({"scrape_configs": fixture["scrape_configs"]}).to_string());
+    let Some(reference) = prometheus::start_with(dir, &jobs, &[]).await else { return };
+    let operator = json!({"enabled": true, "kubeconfig_file": dir.join("kubeconfig"), "selector": "release=a", "namespace_selector": "team"});
+    let node = start_node(dir, &json!({"operator": operator, "shards": 1})).await;
+    let api = &node.api;
+
+    await_text(api, "/api/v1/targets", "ServiceMonitor shop/m: endpoints[0]: authorization: credentials: there is no")
+        .await;
+    let secret = |token| json!({"metadata": {"name": "login"}, "stringData": {"token": token}});
+    send(cluster.request(Method::POST, "/api/v1/namespaces/shop/secrets").json(&secret("first\n"))).await;
+    assert_eq!(active(api, 9).await, active(&reference.api, 9).await);
+    await_text(api, "/api/v1/query?query=login", "Bearer first").await;
+    cluster.patch("/api/v1/namespaces/shop/secrets/login", secret("second")).await;
+    await_text(api, "/api/v1/query?query=login", "Bearer second").await;
+
+    await_text(api, "/api/v1/query?query=answer", "\"42\"").await;
+    assert_eq!(api.get("/mimir/prometheus/config/v1/rules").await.unwrap().1.trim(), "{}");
+    let rules = format!("{SHOP}/prometheusrules/m");
+    cluster.patch(&rules, json!({"spec": {"groups": [{"name": "h", "rules": [{"record": "r", "expr": "("}]}]}})).await;
+    await_text(api, "/api/v1/cluster", "Not in effect: PrometheusRule shop/m").await;
+    await_text(api, "/api/v1/rules", "answer").await;
+    cluster.patch(&rules, json!({"metadata": {"labels": {"release": "b"}}})).await;
+    await_text(api, "/api/v1/rules", "\"groups\":[]").await;
+    send(cluster.request(Method::DELETE, &format!("{SHOP}/probes/m"))).await;
+    let left = active(api, 6).await;
+
+    cluster.server.kill9();
+    await_text(api, "/api/v1/targets", "changes of servicemonitors").await;
+    assert_eq!(active(api, 6).await, left);
+}

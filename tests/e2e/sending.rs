@@ -1,0 +1,122 @@
+//! Three nodes send to a real Prometheus and to a second Metrolith, under kills and outages of the receivers.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::support::cluster::Cluster;
+use crate::support::http::{Api, sorted};
+use crate::support::node::Setup;
+use crate::support::{free_port, now_ms, prometheus, until};
+
+const PATIENCE: Duration = Duration::from_secs(180);
+
+fn save(dir: &Path, name: &str, content: &Value) -> String {
+    std::fs::write(dir.join(name), content.to_string()).unwrap();
+    dir.join(name).to_str().unwrap().to_owned()
+}
+
+async fn await_text(api: &Api, path: &str, text: &str) {
+    until(text, PATIENCE, || async { api.get(path).await.ok()?.1.contains(text).then_some(()) }).await;
+}
+
+async fn push(api: &Api, round: usize) {
+    let t = now_ms();
+    let lines: String = (0..1000).map(|n| format!("pushed,n={n} v={round} {t}000000\n")).collect();
+    let post = || async { (api.post("/write", &[], lines.clone().into()).await.ok()?.0 == 204).then_some(()) };
+    until("a write", PATIENCE, post).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn receivers_get_every_sample_despite_kills_and_outages() {
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let flags = ["--web.enable-remote-write-receiver"];
+    let Some(reference) = prometheus::start_with(dir.path(), "{}", &flags).await else { return };
+    let mirror = Setup::new(other.path()).flag("shards", "1");
+    let (queue, url) = (json!({"batch_send_deadline": "1s", "max_samples_per_send": 100}), |api: &Api| {
+        format!("{}/api/v1/write", api.url)
+    });
+    let rules =
+        json!({"groups": [{"name": "g", "interval": "2s", "rules": [{"record": "recorded", "expr": "time()"}]}]});
+    let config = json!({
+        "rule_files": [save(dir.path(), "rules.yml", &rules)],
+        "scrape_configs": [{"job_name": "down", "scrape_interval": "1s", "static_configs": [{"targets": [format!("127.0.0.1:{}", free_port())]}]}],
+        "remote_write": [
+            {"url": url(&reference.api), "queue_config": queue, "mirror": true},
+            {"url": url(&mirror.api()), "queue_config": queue, "mirror": true, "protobuf_message": "io.prometheus.write.v2.Request"},
+            {"url": url(&mirror.api()), "queue_config": queue, "headers": {"X-Scope-OrgID": "own"}},
+        ],
+    });
+    let file = save(dir.path(), "sender.yml", &config);
+    let flags = [("config", &*file), ("shards", "2"), ("sending-max-memory-bytes", "256KiB")];
+    let mut cluster = Cluster::start(dir.path(), 3, &flags).await;
+    let apis = cluster.apis();
+    for node in 0..3 {
+        for round in 0..4 {
+            push(&apis[node], round).await;
+        }
+        cluster.kill9(node);
+        push(&apis[(node + 1) % 3], 9).await;
+        apis[(node + 1) % 3].flush().await;
+        cluster.restart(node).await;
+    }
+    let spills = || {
+        glob::glob(&format!("{}/**/outbox/*/*/*/*[0-9]", dir.path().display()))
+            .unwrap()
+            .flatten()
+            .filter(|path| !path.to_string_lossy().contains('#'))
+            .count()
+    };
+    until("a backlog in the bucket", PATIENCE, || async { (spills() > 0).then_some(()) }).await;
+
+    let (mirror, end) = (mirror.start().await, now_ms());
+    // Without a window for them, Prometheus refuses the scrapes that a new owner stores late.
+    for (api, query) in [(&reference.api, "pushed_v[1h]"), (&mirror.api, "{__name__!=''}[1h]")] {
+        let samples = async |api: &Api| api.instant(query, end).await.ok().map(|result| sorted(&result));
+        until(query, PATIENCE, || async { (samples(api).await? == samples(&apis[0]).await?).then_some(()) }).await;
+        assert_eq!(api.instant("sum(count_over_time(pushed_v[1h]))", end).await.unwrap()[0]["value"][1], "15000");
+    }
+    until("only scrapes and rules", PATIENCE, || async {
+        let (_, series) = mirror
+            .api
+            .post("/api/v1/series?match[]={__name__!=''}", &[("X-Scope-OrgID", "own")], Vec::new())
+            .await
+            .ok()?;
+        assert!(!series.contains("pushed"));
+        (series.contains("recorded") && series.contains("down")).then_some(())
+    })
+    .await;
+    until("the backlog to go", PATIENCE, || async { (spills() == 0).then_some(()) }).await;
+}
+
+#[tokio::test]
+async fn a_loop_and_a_loss_are_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let setup = Setup::new(dir.path()).flag("shards", "1").flag("sending-max-backlog", "10s");
+    let destinations = [("loop", setup.api().url), ("away", format!("http://127.0.0.1:{}", free_port()))];
+    let destinations =
+        destinations.map(|(name, url)| json!({"name": name, "url": url + "/api/v1/write", "mirror": true}));
+    let receivers =
+        save(dir.path(), "alertmanager.yml", &json!({"route": {"receiver": "r"}, "receivers": [{"name": "r"}]}));
+    let config =
+        json!({"remote_write": destinations, "alertmanager": {"config_file": receivers}, "builtin_alerts_for": "1s"});
+    let node = setup.flag("config", &save(dir.path(), "sender.yml", &config)).start().await;
+    push(&node.api, 0).await;
+    await_text(&node.api, "/api/v1/cluster", "waited for longer").await;
+    await_text(&node.api, "/api/v1/cluster", "leads back to the cluster").await;
+    await_text(&node.api, "/mimir/alertmanager/api/v2/alerts", "MetrolithRemoteWriteFailing").await;
+    let (_, metrics) = node.api.get("/mimir/metrics").await.unwrap();
+    let lost = metrics.lines().filter(|line| line.starts_with("prometheus_remote_storage_samples_failed_total"));
+    assert_eq!(lost.filter(|line| line.ends_with(" 1000")).count(), 2, "{metrics}");
+
+    let names = metrics.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split(['{', ' ']).next());
+    let rules =
+        Vec::from_iter(names.chain(["prometheus_tsdb_reloads_total"]).map(|name| json!({"alert": "A", "expr": name})));
+    let file = save(dir.path(), "rules.yml", &json!({"groups": [{"name": "g", "rules": rules}]}));
+    let output =
+        Command::new(env!("CARGO_BIN_EXE_metrolith")).args(["rules", "check", "--lint=none", &file]).output().unwrap();
+    let expected = "  warning: A reads prometheus_tsdb_reloads_total, which Metrolith does not export\n";
+    assert_eq!(String::from_utf8_lossy(&output.stderr), expected);
+}
