@@ -176,7 +176,10 @@ impl RemoteWrite {
             config.tenant = tenant.to_string();
         }
         for (name, value) in std::mem::take(&mut config.headers) {
-            config.http_headers.entry(name).or_default().secrets.push(value);
+            // A tenant's name would be hidden wherever it occurs in an error.
+            let is_secret = !name.eq_ignore_ascii_case("x-scope-orgid");
+            let header = config.http_headers.entry(name).or_default();
+            if is_secret { header.secrets.push(value) } else { header.values.push(value.0) }
         }
         config.validate()?;
         if config.name.is_empty() {

@@ -43,10 +43,25 @@ pub(super) fn definitions(
     let options = FileOptions { allows_extensions: true, parse: ruler.parse, ..FileOptions::default() };
     // Positions in the JSON text mean nothing to the object's author.
     let plain = |line: &str| line.trim_start_matches(|c: char| c.is_ascii_digit() || ": ".contains(c)).to_owned();
-    let file =
-        read(&spec.to_string(), options).map_err(|errors| Vec::from_iter(errors.lines().map(plain)).join("; "))?;
+    let file = read(&without_empty_durations(spec.clone()).to_string(), options)
+        .map_err(|errors| Vec::from_iter(errors.lines().map(plain)).join("; "))?;
     let groups = file.groups.into_iter().filter(|group| !group.rules.is_empty());
     groups.map(|group| define(ruler, config, tenant, group)).collect()
+}
+
+/// Charts write a duration that is not set as `""`.
+fn without_empty_durations(mut object: Value) -> Value {
+    if let Some(fields) = object.as_object_mut() {
+        fields.retain(|key, value| {
+            *value != "" || !["interval", "query_offset", "for", "keep_firing_for"].contains(&&**key)
+        });
+        fields
+            .values_mut()
+            .filter_map(Value::as_array_mut)
+            .flatten()
+            .for_each(|item| *item = without_empty_durations(item.take()));
+    }
+    object
 }
 
 /// `wanted` is `None` while this node's list may be incomplete or outdated.
@@ -100,4 +115,15 @@ async fn pass(client: &Client, wanted: &Wanted, is_due: &(dyn Fn(&Owner) -> bool
         reply.map_err(|e| e.to_string())?.map_err(|rejection| rejection.to_string())?;
     }
     outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_duration_is_not_set() {
+        let spec = r#"{"groups":[{"interval":"","rules":[{"for":"","labels":{"for":""}}]}]}"#.parse().unwrap();
+        assert_eq!(without_empty_durations(spec).to_string(), r#"{"groups":[{"rules":[{"labels":{"for":""}}]}]}"#);
+    }
 }

@@ -203,6 +203,7 @@ impl Destination {
             }
             200..300 => Outcome::Stored,
             429 if self.config.queue_config.retry_on_http_429 => Outcome::Failed(response.describe(), pause),
+            413 => Outcome::Failed(format!("{}: lower max_samples_per_send", response.describe()), pause),
             400 | 409 | 422 | 429 => Outcome::Refused(response.describe(), stored.unwrap_or(0).min(samples)),
             _ => Outcome::Failed(response.describe(), pause),
         }

@@ -64,14 +64,26 @@ impl Encoder {
             0 => i64::MIN,
             limit => now_ms.saturating_sub(limit),
         };
-        let rounds = rows.chunk_by(|a, b| a.is_late == b.is_late).map(|rows| self.round(rows, source, oldest_ms));
-        let rounds: Vec<Vec<Body>> = rounds.collect::<Result<_, _>>()?;
+        let (limit, mut rounds) = (config.queue_config.max_samples_per_send.max(1), Vec::new());
+        let length = |rows: &[Row]| if rows.get(limit).is_none_or(Row::is_exemplar) { rows.len() } else { limit };
+        for rows in rows.chunk_by(|a, b| a.is_late == b.is_late) {
+            // A series that is longer than a request goes on in the next round.
+            let mut series = Vec::from_iter(rows.chunk_by(|a, b| a.series == b.series));
+            while !series.is_empty() {
+                rounds.push(self.round(series.iter().map(|rows| &rows[..length(rows)]), source, oldest_ms)?);
+                series.retain_mut(|rows| rows.split_off(..length(rows)).is_some() && !rows.is_empty());
+            }
+        }
         let kept = rounds.iter().flatten().map(|body| body.samples).sum();
         Ok(Requests { rounds, dropped: self.to.samples_in(parcel).saturating_sub(kept) })
     }
 
-    fn round(&mut self, rows: &[Row], source: LabelSource<'_>, oldest_ms: i64) -> Result<Vec<Body>, String> {
-        let mut series = rows.chunk_by(|a, b| a.series == b.series);
+    fn round<'a>(
+        &mut self,
+        mut series: impl Iterator<Item = &'a [Row]> + Clone,
+        source: LabelSource<'_>,
+        oldest_ms: i64,
+    ) -> Result<Vec<Body>, String> {
         let ids = Vec::from_iter(series.clone().map(|rows| rows[0].series));
         let (metadata, limit) = (self.to.metadata.load_full(), self.to.config.queue_config.max_samples_per_send);
         let (mut writer, mut bodies, mut count) = (Writer::new(self.to.config.is_v2(), &metadata), Vec::new(), 0);

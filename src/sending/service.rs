@@ -69,6 +69,8 @@ impl Service {
         let (config, old) = (&context.config.reloaded().config, context.destinations.load_full());
         let labels = Labels::from_pairs(&config.external_labels);
         for config in &config.scraping.remote_write.destinations {
+            // With external labels, two clusters that mirror each other would have each series twice.
+            let labels = if config.mirror { Labels::empty() } else { labels.clone() };
             if let Some(same) = old.iter().find(|to| to.config == *config && to.external_labels == labels) {
                 new.push(Arc::clone(same));
                 continue;
@@ -80,7 +82,7 @@ impl Service {
                 tenant = config.tenant,
                 "sending by remote write"
             );
-            match Destination::new(config, labels.clone(), &context.cluster, self.metrics.of(config)) {
+            match Destination::new(config, labels, &context.cluster, self.metrics.of(config)) {
                 Ok(to) => new.push(Arc::new(to)),
                 Err(reason) => tracing::error!(name = config.name, reason, "cannot start remote write"),
             }
@@ -133,7 +135,7 @@ impl Service {
             }
             self.metrics.record_backlog(config, samples, lag_ms, context.meta.clock.now_ms());
             let is_behind = Duration::from_millis(lag_ms) > config.queue_config.batch_send_deadline + MAX_LAG;
-            let cause = || to.failure.recent().unwrap_or_else(|| "it is too slow".into());
+            let cause = || to.failure.recent().unwrap_or_else(|| "it answers, but has not caught up".into());
             let found = [
                 context
                     .meta

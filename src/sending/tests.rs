@@ -20,7 +20,7 @@ use crate::ingest::shard::outbox::{FINISHED, update_entry};
 use crate::model::labels::series_hash;
 use crate::model::{ExemplarRow, Histogram, HistogramRow, Labels, SampleRow};
 use crate::proto::outbox::update::Change;
-use crate::proto::outbox::{Queue, Sent, Span, Update};
+use crate::proto::outbox::{Queue, Sent, Span, Spill, Update};
 use crate::proto::{prometheus as v1, write_v2 as v2};
 use crate::raft::StateMachine;
 
@@ -105,7 +105,7 @@ fn each_stored_sample_is_sent_once_and_late_ones_apart() {
     replica.write(RowKind::OwnSamples, "a", &[10, 15, 20, 30]);
     assert_eq!(show(&replica.rounds("")), "a,x,own,z[10, 20, 30];a,x,own,z[15]");
     let mirror = "mirror: true, queue_config: {max_samples_per_send: 2}";
-    assert_eq!(show(&replica.rounds(mirror)), "a,x,own,z[10, 20, 30]|b,x,own,z[10];a,x,own,z[15]");
+    assert_eq!(show(&replica.rounds(mirror)), "a,x,own,z[10, 20]|b,x,own,z[10];a,x,own,z[30];a,x,own,z[15]");
     let rules = "[{source_labels: [__name__, dc], regex: a;x, action: drop}, {regex: zone, action: labeldrop}]";
     assert_eq!(show(&replica.rounds(&format!("mirror: true, write_relabel_configs: {rules}"))), "b,x,own[10];");
 }
@@ -200,4 +200,31 @@ fn an_invalid_entry_costs_only_itself() {
     assert!(section.errors[0].starts_with("line 2: ") && section.errors[1].starts_with("line 3: "), "{section:?}");
     assert_ne!(section.destinations[0].name, section.destinations[1].name);
     assert!(!format!("{section:?}{}", section.summary()).contains("hunter2"));
+}
+
+#[test]
+fn damaged_updates_and_spills_never_panic() {
+    let mut replica = Replica::new();
+    replica.write(RowKind::OwnSamples, "histogram", &[1, 2]);
+    let spill = with_labels(replica.queue().parcels, &replica.1, TENANT).unwrap();
+    let damaged = |bytes: Vec<u8>| {
+        (0..8 * bytes.len()).map(move |bit| {
+            let mut bytes = bytes.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            bytes
+        })
+    };
+    let (to, mut errors) = (destination("mirror: true"), 0);
+    for spill in damaged(spill.encode_to_vec()).filter_map(|bytes| Spill::decode(&bytes[..]).ok()) {
+        let encode = |parcel| Encoder::new(&to).encode(parcel, LabelSource::Spill(&spill.labels), 0);
+        errors += spill.parcels.iter().map(encode).filter(Result::is_err).count();
+    }
+    assert!(errors > 0);
+    for (first, end) in [(0, 1), (2, 0), (0, 1 << 63), (1 << 63, 1 << 63)] {
+        let span = Span { first, end };
+        for change in [Change::Seal(end), Change::Spilled(span), sent("a", end), Change::Dropped(span)] {
+            replica.write(RowKind::OwnSamples, &format!("{change:?}"), &[3]);
+            replica.update(&["a"], change);
+        }
+    }
 }

@@ -59,7 +59,9 @@ async fn receivers_get_every_sample_despite_kills_and_outages() {
         }
         cluster.kill9(node);
         push(&apis[(node + 1) % 3], 9).await;
-        apis[(node + 1) % 3].flush().await;
+        // A flush gets 503 while its shard changes leaders.
+        let flush = || apis[(node + 1) % 3].post("/api/v1/admin/flush", &[], Vec::new());
+        until("a flush", PATIENCE, || async { (flush().await.ok()?.0 == 204).then_some(()) }).await;
         cluster.restart(node).await;
     }
     let spills = || {

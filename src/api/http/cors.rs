@@ -110,6 +110,7 @@ mod tests {
         for (origin, host, forwarded) in [
             ("", "a:9009", ""),
             ("http://a:9009", "a:9009", ""),
+            ("https://karma.example.org", "a:9009", "karma.example.org"),
             ("http://A.example", "a.example:80", ""),
             ("https://a.example", "a.example", ""),
             ("https://a.example", "a.example:443", ""),

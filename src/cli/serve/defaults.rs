@@ -44,9 +44,10 @@ pub(super) fn check(config: &Config, flags: &Flags) -> Result<Vec<String>, Error
     let (data_dir, mut warnings) = (&config.data_dir, Vec::new());
     let import = |path: &Path| {
         let url = format!("http://127.0.0.1:{}", config.http.port());
-        format!(
-            "To take over its history, start with --enable-admin-api and run: metrolith import --url {url} {path:?}"
-        )
+        // The log would escape double quotes.
+        let path = path.display().to_string().replace('\'', "'\\''");
+        let first = if config.enable_admin_api { "" } else { "start with --enable-admin-api and " };
+        format!("To take over its history, {first}run once: metrolith import --url {url} '{path}'")
     };
     if has_prometheus_data(data_dir) && !is_data_dir(data_dir) {
         let message =
@@ -98,7 +99,7 @@ mod tests {
             (None, NODE, true, ""),
             (NODE, NODE, true, ""),
             (NODE, None, false, "stays as it is"),
-            (None, BLOCK, false, "metrolith import --url http://127.0.0.1:9009 \""),
+            (None, BLOCK, false, "metrolith import --url http://127.0.0.1:9009 '"),
             (None, Some("chunks_head/000001"), false, "metrolith import"),
         ] {
             let root = tempfile::tempdir().unwrap();

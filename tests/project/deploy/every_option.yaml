@@ -14,6 +14,8 @@ tlsServerName: peers.test
 rules: {none: "groups: []"}
 alertmanager: {secret: pager, key: pager.yaml}
 scraping: {enabled: true, secrets: [targets]}
+operator: {enabled: true}
+podSecurityContext: {runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000}
 web: {secret: web, https: true}
 resources: {limits: {memory: 8Gi}}
 queriers:

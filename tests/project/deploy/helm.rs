@@ -255,3 +255,12 @@ fn the_chart_fits_openshift_ipv6_and_a_parent_chart() {
     let moved = helm(&["template", path("helm/metrolith").to_str().unwrap(), "--set", "config.http=[::]:80"]).unwrap();
     assert!(String::from_utf8_lossy(&moved.stderr).contains("config.http must end in :9009"));
 }
+
+#[test]
+fn one_value_follows_the_operators_objects() {
+    let Some(release) = objects(&["--set", "operator.enabled=true"]) else { return };
+    assert_eq!(config(&release).evaluation_interval.as_secs(), 30);
+    assert!(
+        release.iter().any(|((kind, _), role)| kind == "ClusterRole" && role.to_string().contains("servicemonitors"))
+    );
+}

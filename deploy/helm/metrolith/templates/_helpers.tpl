@@ -71,6 +71,8 @@ The ConfigMap records the answer, so that removing enable_admin_api from the val
 {{- if (.Values.operator).enabled -}}
 {{- /* Whoever can create objects in the release's namespace usually holds its service account anyway. */ -}}
 {{- $_ := set $defaults "operator" (dict "enabled" true "namespaces" ((.Values.scraping).namespaces | default list) "trusted_namespaces" (list .Release.Namespace)) -}}
+{{- $_ = set $defaults "global" (dict "scrape_interval" "30s") -}}
+{{- if not .Values.config.evaluation_interval }}{{ $_ = set $defaults.global "evaluation_interval" "30s" }}{{ end -}}
 {{- end -}}
 {{- toYaml (mergeOverwrite $defaults (deepCopy .Values.config) $fixed) -}}
 {{- end }}
