@@ -444,6 +444,8 @@ async fn the_heads_shrink_their_sealed_chunks_and_give_the_same_results() {
     let query = "sum(changes(m[10m])) + sum(sum_over_time(m[10m]))";
     // The query comes first, because it waits until all shards have applied the write.
     let (result, bytes) = (node.instant(query, window_end - 1).await, head_bytes().await);
+    // The periodic update of the gauge can overwrite one reading with an older value.
+    let bytes = bytes.max(head_bytes().await);
     // The first sample of the next window seals the chunks.
     write(&samples[500..]).await;
     let has_shrunk = async {

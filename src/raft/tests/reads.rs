@@ -160,9 +160,9 @@ async fn slow_follower_blocks_only_one_purge() {
     cluster.transfer_leadership_to(1).await;
     cluster.converged().await;
     *cluster.network.slow_node.lock() = Some((NodeId(3), Duration::from_millis(100)));
-    // Only one entry fits in a message, so the follower needs ten seconds for all of them.
+    // Only one entry fits in a message, so the follower needs ten seconds for a hundred.
     let (group, _) = &cluster.groups[&1][0];
-    for _ in 0..100 {
+    for _ in (0..600).take_while(|_| group.applied_index() < cluster.groups[&3][0].0.applied_index() + 100) {
         group.propose(Bytes::from(vec![b'.'; 600 << 10])).await.unwrap();
     }
     let first = group.release_log().await.unwrap();
