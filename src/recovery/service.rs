@@ -18,7 +18,7 @@ use super::mirror::Mirror;
 use super::objects::{Object, Source, chain};
 use crate::alerting;
 use crate::alerting::ruler::group_task::RulerContext;
-use crate::error::Error;
+use crate::error::{Error, Kind};
 use crate::ingest::Ingest;
 use crate::meta::{self, TableEditor, protocol};
 use crate::model::NodeId;
@@ -121,8 +121,14 @@ impl Recovery {
         for pause in [0, 1, 2] {
             tokio::time::sleep(Duration::from_secs(pause)).await;
             let replies = join_all(self.meta().reachable_nodes().await.into_iter().map(ask)).await;
+            // No node archives a group that is between two leaders.
+            let mut missed = Vec::from_iter(self.meta().views.current().groups.keys().copied());
+            missed.retain(|group| !replies.iter().flatten().any(|reply| reply.led_groups.contains(&group.0)));
             outcome = replies.into_iter().try_for_each(|reply| reply.map(drop));
-            if outcome.is_ok() {
+            if outcome.is_ok() && missed.contains(&GroupId::ALERTING) {
+                outcome = Err(Error::new(Kind::Unavailable, "cannot archive the settings: their group has no leader"));
+            }
+            if outcome.is_ok() && missed.is_empty() {
                 break;
             }
         }
@@ -174,6 +180,8 @@ impl RecoveryService for Recovery {
             if let Some(ruler) = self.ruler.get().and_then(Weak::upgrade).filter(|_| request.prefetches) {
                 ruler.prefetcher.after_flush().await;
             }
+            let mut led = self.alerting.host.groups();
+            led.retain(|group| request.archives && group.is_leader());
             if request.archives {
                 let (shards, settings) = tokio::join!(self.archive_shards(true), self.archive_settings(true));
                 shards.and(settings).map_err(|e| format!("write the archive: {e}"))?;
@@ -192,6 +200,7 @@ impl RecoveryService for Recovery {
                 is_impaired: self.is_impaired.load(Ordering::Relaxed),
                 awaits_replay: self.awaits_replay.load(Ordering::Relaxed),
                 horizons: horizons.collect(),
+                led_groups: led.iter().filter(|group| group.is_leader()).map(|group| group.id().0).collect(),
             })
         })
     }

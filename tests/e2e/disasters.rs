@@ -292,8 +292,10 @@ async fn a_cluster_comes_back_from_one_most_and_all_lost_disks() {
     site.write("private", now_ms()).await;
     let ledger = load.lock().await;
     // This brings the archive up to date, as its interval would.
-    let archived = site.api().get("/api/v1/admin/archive/settings").await.unwrap().1;
-    assert!(archived.contains("Broken") && !archived.contains("secret-token"));
+    let archive =
+        || async { site.api().get("/api/v1/admin/archive/settings").await.ok().filter(|reply| reply.0 != 503) };
+    let archived = until("the archive", TIMEOUT, archive).await.1;
+    assert!(archived.contains("Broken") && !archived.contains("secret-token"), "{archived}");
     site.s3.set_behaviour(S3Behaviour::Unavailable);
     site.write("last_minute", now_ms()).await;
     site.catch_up().await;
