@@ -67,6 +67,7 @@ use tokio::task::JoinSet;
 use crate::alerting::alertmanager::dispatch::Dispatcher;
 use crate::alerting::notify::Notifier;
 use crate::api::http::{self, AppState, Readiness, StartupRouter, WebConfig};
+use crate::api::shared_use::SharedUse;
 use crate::config::{self, Config, LiveConfig};
 use crate::env::work::{SpawnBoxed, spawn};
 use crate::env::{Clock, ClusterClock, SystemClock};
@@ -157,6 +158,7 @@ async fn listen(
     config: &Config,
     web: WebConfig,
 ) -> anyhow::Result<(StartupRouter, oneshot::Sender<()>, HttpServerTask, SocketAddr)> {
+    web.keep_keys_in(&config.data_dir);
     let address = config.http;
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("listen on {address} (setting http)"))?;
@@ -281,6 +283,7 @@ pub struct RunningNode {
     cache: CachedStore,
     ingest: Arc<Ingest>,
     queries: Arc<Queries>,
+    shared_use: Arc<SharedUse>,
     notifier: Arc<Notifier>,
     scrape: Arc<scrape::Manager>,
     dispatcher: Option<Arc<Dispatcher>>,
@@ -310,6 +313,8 @@ impl RunningNode {
         let Storage { roles, cache, recovery, had_bucket } =
             start_storage(&components, &startup_router, &rejection, is_new, &mut background).await?;
         let (RunningRoles { ingest, queries, .. }, shards) = (roles.clone(), roles.ingest.flusher.shards.clone());
+        let shared_use = SharedUse::open(&queries, components.meta.clone()).await;
+        background.spawn_boxed(Arc::clone(&shared_use).run());
         let registry = root.unprefixed();
         components.register_prometheus_names(&roles, registry);
         let rules = components.start_rules(&ingest, &queries, shards, hangups, web.clone(), &mut background)?;
@@ -318,7 +323,7 @@ impl RunningNode {
         let dispatcher = components.start_alertmanager(&rules.context, network_and_disk(), registry, &mut background);
         components.start_health((&roles, &rules, &scrape), (web, &recovery), root.modules(), &mut background);
         let telemetry = root.finish();
-        components.start_self_monitoring(&ingest, &telemetry, &mut background);
+        components.start_self_monitoring(&ingest, &telemetry, &rules.context.notifier, &mut background);
         let (ready, notifier) = (Arc::new(Readiness::default()), Arc::clone(&rules.context.notifier));
         components.refresh_limits().await;
         let fitness = components.fitness(&recovery, Arc::clone(&rules.context.liveness), &ready, (is_new, had_bucket));
@@ -341,6 +346,7 @@ impl RunningNode {
             cache,
             ingest,
             queries,
+            shared_use,
             notifier,
             scrape,
             dispatcher,
@@ -389,11 +395,13 @@ impl RunningNode {
         if tokio::time::timeout(DRAIN_TIMEOUT, self.notifier.drained()).await.is_err() {
             tracing::warn!("some alerts are still queued, the next owner of their rules will send them");
         }
+        self.shared_use.exchange().await;
         if let Some(me) = self.stateless_id {
             stateless::remove(&self.meta, me).await;
         }
         self.background.shutdown().await;
         self.queries.shut_down().await;
+        self.shared_use.save().await;
         // Replicas may have been added or removed in the meantime.
         let groups = self.host.groups();
         let snapshots = join_all(groups.iter().map(Group::snapshot_now));

@@ -36,6 +36,12 @@ impl Relabeller {
         self.0.iter().all(|rule| rule.apply(labels))
     }
 
+    /// The labels after the rules; `None` if they are dropped, or none is left.
+    pub(crate) fn result(&self, labels: &Labels) -> Option<Labels> {
+        let mut builder = labels.to_builder();
+        self.apply(&mut builder).then(|| builder.build()).filter(|result| !result.is_empty())
+    }
+
     /// Each rule with the labels after it, which are `None` from the rule on that drops them.
     pub(crate) fn trace(&self, mut labels: LabelsBuilder) -> impl Iterator<Item = (&Relabel, Option<Labels>)> {
         let mut is_kept = true;

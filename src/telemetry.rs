@@ -162,7 +162,7 @@ impl Metrics {
 
     /// All metrics as OpenMetrics text, except those about other tenants.
     pub fn encode_for(&self, tenant: &TenantId) -> Result<String, Error> {
-        Ok(exposition::filter_by_label(&self.encode(Exposition::OpenMetrics)?, TENANT, tenant.as_str()))
+        Ok(exposition::filter_by_label(&self.encode(Exposition::OpenMetrics)?, TENANT, &[tenant.as_str()]))
     }
 }
 

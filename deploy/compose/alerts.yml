@@ -261,6 +261,20 @@ groups:
         annotations:
           summary: "a destination of remote_write is behind, or loses samples"
           runbook_url: "{{ $externalURL }}/runbook#metrolithsendingimpaired"
+      - alert: MetrolithSeriesRefused
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="series_refused"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "new series of a metric or a label set are refused"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithseriesrefused"
+      - alert: MetrolithSeriesMerged
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="series_merged"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "relabelling makes different series equal"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithseriesmerged"
       - alert: MetrolithSeriesShared
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="series_shared"}) == 1
         for: 15m

@@ -20,3 +20,4 @@ pub mod grpc;
 pub mod http;
 mod query_lists;
 mod report;
+pub(crate) mod shared_use;

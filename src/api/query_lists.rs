@@ -14,17 +14,20 @@ use serde_json::{Value, json};
 
 use crate::model::{StepGrid, TenantId};
 use crate::promql::exec::Times;
+use crate::query::stats::metric_use::Changes;
 use crate::query::stats::top::{Figure, QueryHistory, QueryTotals};
 use crate::query::{ActiveQuery, Queries, QueryId};
 
 /// The most finished queries in an answer.
 pub(super) const MAX_FINISHED: usize = 1000;
+pub(super) const USES_PER_PAGE: usize = 400;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Question {
     Running,
     Finished { since_ms: i64, sort: Figure },
     Cancel { id: String },
+    Uses { own: Changes, after: u64 },
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -38,6 +41,8 @@ pub(super) struct Answer {
     pub total: usize,
     pub start_ms: i64,
     pub is_complete: bool,
+    /// The process that answers, and its changes to the use of metrics.
+    pub uses: (i64, Changes),
 }
 
 /// The runs of one query. Caller and range are those of the last run.
@@ -140,7 +145,12 @@ pub(super) fn answer(queries: &Queries, tenant: Option<&TenantId>, question: &Qu
             let QueryHistory { start_ms, is_complete, queries: mut all } = queries.top.since(*since_ms, tenant);
             all.sort_by_key(|totals| Reverse((totals.figure(*sort), totals.total_time)));
             let (total, finished) = (all.len(), all.into_iter().take(MAX_FINISHED).map(Finished::of).collect());
-            return Answer { running: Vec::new(), finished, total, start_ms, is_complete };
+            return Answer { finished, total, start_ms, is_complete, ..Answer::default() };
+        }
+        Question::Uses { own, after } => {
+            let record = &queries.metric_use;
+            record.merge(own);
+            return Answer { uses: (record.process, record.changes(*after, USES_PER_PAGE)), ..Answer::default() };
         }
     };
     Answer { running: running.iter().map(|active| describe(queries, active)).collect(), ..Answer::default() }

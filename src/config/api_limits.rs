@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::lists::is_list;
 use super::yaml::canonical_name;
 use super::{Error, Limits, check_bounds, set_in};
 use crate::model::TenantId;
@@ -19,14 +20,18 @@ pub type LimitValues = BTreeMap<String, String>;
 pub type ApiLimits = BTreeMap<TenantId, Arc<LimitValues>>;
 
 const MAX_VALUE_BYTES: usize = 256;
+const MAX_LIST_BYTES: usize = 128 << 10;
+const DROPS_SAMPLES: &str = "a wrong value would drop samples without an error";
 const DELETES_SAMPLES: &str = "a wrong value would delete samples";
 const WIDENS_ACCESS: &str = "it opens the nodes' files or networks to a tenant";
 
 /// The limits that the API rejects, each with the reason.
-pub(crate) const FILE_ONLY_LIMITS: [(&str, &str); 9] = [
+pub(crate) const FILE_ONLY_LIMITS: [(&str, &str); 11] = [
     ("alertmanager_allow_proxies", WIDENS_ACCESS),
     ("alertmanager_allowed_networks", WIDENS_ACCESS),
     ("alertmanager_secrets_dir", WIDENS_ACCESS),
+    ("drop_labels", DROPS_SAMPLES),
+    ("metric_relabel_configs", DROPS_SAMPLES),
     ("out_of_order_time_window", "nodes also read it at start-up, to decide when they flush"),
     ("retention", DELETES_SAMPLES),
     ("retention_1h", DELETES_SAMPLES),
@@ -50,6 +55,9 @@ pub(super) fn apply(tenant: &TenantId, configured: &Limits, values: &LimitValues
     for (name, text) in values {
         let mut changed = limits.clone();
         match set(&mut changed, name, text) {
+            Ok(()) if name == "blocked_queries" => {
+                limits.blocked_queries = limits.blocked_queries.followed_by(&changed.blocked_queries);
+            }
             Ok(()) => limits = changed,
             Err(reason) => tracing::warn!(%tenant, limit = name, reason, "ignoring a limit from the admin API"),
         }
@@ -61,8 +69,9 @@ fn set(limits: &mut Limits, name: &str, text: &str) -> Result<(), String> {
     if let Some((_, reason)) = FILE_ONLY_LIMITS.iter().find(|(limit, _)| *limit == canonical_name(name)) {
         return Err(format!("only the configuration file can set it, because {reason}: use overrides on every node"));
     }
-    if text.len() > MAX_VALUE_BYTES {
-        return Err(format!("the value has more than {MAX_VALUE_BYTES} bytes"));
+    let max_bytes = if is_list(name) { MAX_LIST_BYTES } else { MAX_VALUE_BYTES };
+    if text.len() > max_bytes {
+        return Err(format!("the value has more than {max_bytes} bytes"));
     }
     set_in(limits, name, text)?;
     check_bounds(limits, "").map_err(|error| match error {

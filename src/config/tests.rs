@@ -94,7 +94,7 @@ fn features_may_be_a_string_or_a_list() {
 
 #[test]
 fn mimir_runtime_files_load_with_list_limits_and_aliases() {
-    let text = "overrides:\n  t:\n    metric_relabel_configs: [{action: labeldrop, regex: a}]\n    blocked_queries: {a: b}\n\
+    let text = "overrides:\n  t:\n    limited_queries: [{pattern: a}]\n    active_series_custom_trackers: {a: b}\n\
                 \u{20}   compactor_blocks_retention_period: 30d\n";
     let (config, warnings) = read(text).unwrap();
     let retention = config.limits_of(&TenantId::new("t").unwrap()).retention_ms();

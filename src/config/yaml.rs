@@ -5,11 +5,13 @@
 //!
 //! *Not here:* range checks (`Config::validate`).
 
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::alerting::Alerting;
 use super::environment::{Variables, expand};
+use super::lists::is_list;
 use super::otlp::Otlp;
 use super::scrape::RawScraping;
 use super::section::SettingsSection;
@@ -37,7 +39,8 @@ pub(super) struct RawOverrides(Vec<RawSetting>);
 pub(super) fn read(text: &str, defaults: Config, variables: Variables<'_>) -> Result<ParsedConfig, String> {
     let RawConfig { mut entries, mut alerting, mut external_labels, otlp, scraping, mut warnings, mut lines, .. } =
         syntax::read(text, |documents| parse_raw(text, documents))?;
-    for RawSetting { key, text, line, .. } in &mut entries {
+    // In a relabelling rule, `${1}` is no variable.
+    for RawSetting { key, text, line, .. } in entries.iter_mut().filter(|setting| !is_list(&setting.key)) {
         *text = expand(text, variables).map_err(|reason| format!("line {line}: {key}: {reason}"))?;
     }
     for file in alerting.files_mut() {
@@ -284,11 +287,30 @@ fn entries_of(entry: Entry<'_>) -> Result<impl Iterator<Item = Entry<'_>>, Strin
 /// The text that the flag of `setting` would have. A missing value is the empty string.
 fn text_of(setting: &str, entry: Entry<'_>) -> Result<String, String> {
     match entry.value.text() {
-        Err(_) if setting.ends_with(RULES_KEY) => Ok(syntax::value::<serde_json::Value>(entry)?.to_string()),
+        Err(_) if setting.ends_with(RULES_KEY) => Ok(syntax::value::<Value>(entry)?.to_string()),
+        Err(_) if is_list(setting) => Ok(json_of(entry)?.to_string()),
         Err(_) if LIST_SETTINGS.contains(&setting) => {
             Ok(syntax::value::<Vec<String>>(entry)?.iter().map(|item| format!("{item}{LIST_SEPARATOR}")).collect())
         }
         _ => syntax::value(entry),
+    }
+}
+
+/// Keeps the text of each scalar: the label value `1.10` must not become `1.1`.
+fn json_of(entry: Entry<'_>) -> Result<Value, String> {
+    if entry.value.is_null() {
+        return Ok(Value::Null);
+    }
+    if entry.value.text().is_ok() {
+        let text: String = syntax::value(entry)?;
+        let plain = text.parse::<u64>().map(Value::from).or_else(|_| text.parse::<bool>().map(Value::from));
+        return Ok(plain.ok().filter(|value| value.to_string().len() == text.len()).unwrap_or(Value::String(text)));
+    }
+    match entries_of(entry) {
+        Ok(fields) => fields.map(|field| Ok((field.key, json_of(field)?))).collect(),
+        Err(_) => {
+            entry.value.items().unwrap_or_default().iter().map(|value| json_of(Entry { value, ..entry })).collect()
+        }
     }
 }
 
@@ -318,5 +340,5 @@ pub(super) fn scalar(text: &str) -> String {
         && text.chars().all(|c| is_safe(c) || "-:,=*@+".contains(c))
         && !text.ends_with(':')
         && !text.eq_ignore_ascii_case("null");
-    if is_plain { text.to_owned() } else { serde_json::Value::from(text).to_string() }
+    if is_plain { text.to_owned() } else { Value::from(text).to_string() }
 }

@@ -223,3 +223,11 @@ impl DiskFile for SystemFile {
         }
     }
 }
+
+/// Replaces a small file that is no part of the replicated state. A crash leaves the old or the new content.
+pub(crate) async fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    let temporary = path.with_extension("tmp");
+    tokio::fs::write(&temporary, content).await?;
+    tokio::fs::File::open(&temporary).await?.sync_all().await?;
+    tokio::fs::rename(&temporary, path).await
+}

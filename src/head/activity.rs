@@ -11,6 +11,8 @@
 use super::core::Head;
 use super::retired::RetiredSeries;
 use crate::model::TenantId;
+use crate::model::labels::{LabelIter, Labels};
+use roaring::RoaringBitmap;
 
 /// A series counts as being written for this many minutes after its last sample.
 const WRITTEN_MINUTES: u16 = 5;
@@ -25,6 +27,8 @@ pub(super) struct ActiveSeriesCounts {
     idle_timeout: Option<u16>,
     /// Series that were being written at the last count, plus those created since.
     written: u64,
+    /// The ids of the series that were not active at the last count.
+    idle: RoaringBitmap,
     /// Series that were retired while they were being written.
     pub(super) retired: RetiredSeries,
 }
@@ -72,11 +76,16 @@ impl Head {
             activity.idle_timeout = Some(*idle_timeout);
             activity.retired.retain(|last_sample_minute| minute.wrapping_sub(last_sample_minute) <= WRITTEN_MINUTES);
             (activity.active, activity.written) = (0, 0);
+            activity.idle.clear();
         }
         for (_, series) in self.slab.iter() {
             let (tenant, age_minutes) = (series.tenant as usize, minute.wrapping_sub(series.last_sample_minute));
             let activity = &mut self.tenants[tenant].activity;
-            activity.active += u64::from(age_minutes <= idle_timeouts[tenant]);
+            if age_minutes <= idle_timeouts[tenant] {
+                activity.active += 1;
+            } else {
+                activity.idle.insert(series.id);
+            }
             let written_minutes =
                 if series.has_at_most_one_sample() { SINGLE_SAMPLE_WRITTEN_MINUTES } else { WRITTEN_MINUTES };
             activity.written += u64::from(age_minutes <= written_minutes);
@@ -87,6 +96,32 @@ impl Head {
     pub fn active_series(&self, tenant: &TenantId) -> u64 {
         let activity = self.tenant(tenant).map(|n| &self.tenants[n.0 as usize].activity);
         activity.map_or(0, |activity| activity.active + activity.retired.len())
+    }
+
+    /// The active series that have all of some labels, which are in canonical form.
+    fn active_ids(&self, tenant: &TenantId, labels: &str) -> Option<RoaringBitmap> {
+        let tenant = &self.tenants[self.tenant(tenant)?.0 as usize];
+        let mut ids = None;
+        for (name, value) in LabelIter::over(labels) {
+            let postings = &tenant.index.find(name, value)?.postings;
+            ids = Some(ids.map_or_else(|| postings.to_bitmap(), |ids| postings.intersection(&ids)));
+        }
+        Some(ids.unwrap_or_else(|| tenant.index.all.clone()) - &tenant.activity.idle)
+    }
+
+    /// Counts the active series that have the labels `with`, and not those of any of `without`.
+    pub(crate) fn active_with(&self, tenant: &TenantId, with: &str, without: &[&str]) -> u64 {
+        if with.is_empty() && without.is_empty() {
+            return self.active_series(tenant);
+        }
+        let excluded = without.iter().filter_map(|labels| self.active_ids(tenant, labels));
+        excluded.fold(self.active_ids(tenant, with).unwrap_or_default(), |ids, excluded| ids - excluded).len()
+    }
+
+    /// The newest active series that have some labels.
+    pub(crate) fn newest_with(&self, tenant: &TenantId, labels: &str, max: usize) -> Vec<Labels> {
+        let ids = (max > 0).then(|| self.active_ids(tenant, labels)).flatten().unwrap_or_default();
+        ids.iter().rev().take(max).filter_map(|id| Some(self.labels_of(self.series_by_id(id)?))).collect()
     }
 
     /// Whether a flush retired the series while it was being written.

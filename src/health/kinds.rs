@@ -111,6 +111,10 @@ kinds! {
         "Correct the Kubernetes object or the permission that the page Targets or the node's log names.";
     SENDING_IMPAIRED: "sending_impaired", WARNING, "MetrolithSendingImpaired",
         "Repair the receiver, or correct its entry of `remote_write` and reload. Samples wait for `sending.max_backlog`.";
+    SERIES_REFUSED: "series_refused", WARNING, "MetrolithSeriesRefused",
+        "Remove the label at its source, drop the metric with `metric_relabel_configs`, or raise the limit.";
+    SERIES_MERGED: "series_merged", WARNING, "MetrolithSeriesMerged",
+        "Keep a label that tells the series apart: correct the tenant's `metric_relabel_configs` or `drop_labels`.";
     SERIES_SHARED: "series_shared", WARNING, "MetrolithSeriesShared",
         "Give each sender a `service.instance.id`, or set `otlp.instance_from_attributes`.";
     TARGETS_DOWN: "targets_down", WARNING, "MetrolithTargetsDown",

@@ -121,6 +121,7 @@ impl LocalChecks {
             .chain(of_cluster.into_iter().flatten())
             .chain(bucket)
             .chain(self.shared_series())
+            .chain(self.tenants().into_iter().flatten())
             .chain(super::recovery::symptoms(&self.sources))
             .chain(replication(&state, self.sources.ingest.config.replication))
             .collect();
@@ -252,6 +253,14 @@ impl LocalChecks {
             listing(&kinds::OBJECTS_REJECTED, "Not in effect:", &self.sources.scrape.supplied.borrow().subjects()),
         ];
         found.into_iter().flatten().collect()
+    }
+
+    fn tenants(&self) -> [Option<Symptom>; 2] {
+        let (ingest, now) = (&self.sources.ingest, self.sources.ingest.clock.monotonic());
+        [
+            listing(&kinds::SERIES_REFUSED, "New series are refused:", &ingest.quotas.groups.refusals.current(now)),
+            listing(&kinds::SERIES_MERGED, "Samples are mixed:", &ingest.shaping.merged.current(now)),
+        ]
     }
 
     fn shared_series(&mut self) -> Option<Symptom> {

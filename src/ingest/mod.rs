@@ -38,6 +38,7 @@ pub(crate) mod lag;
 pub mod limits;
 #[doc(hidden)]
 pub mod metrics;
+mod notices;
 mod origin;
 #[doc(hidden)]
 pub mod outcome;
@@ -45,6 +46,7 @@ pub mod outcome;
 pub mod pipeline;
 mod precedence;
 pub(crate) mod retries;
+pub(crate) mod shaping;
 pub mod shard;
 pub(crate) mod spread;
 pub(crate) mod stored;

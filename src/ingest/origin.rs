@@ -29,6 +29,8 @@ pub(super) enum Stage {
     /// Compares the sender's clock with the node's.
     SenderClock,
     HaPairs,
+    /// The tenant's relabelling. An import, which stores a batch again, asks for it by itself.
+    Shaping,
     SampleRate,
 }
 

@@ -36,6 +36,7 @@ use super::limits::series_quota::SeriesQuotas;
 use super::metrics::Metrics;
 use super::origin::Origin;
 use super::outcome::{self, Reason, WriteOutcome};
+use super::shaping::Shaping;
 use super::shard::entry::RowKind;
 use super::shard::ingester::IngestRequest;
 use super::stored::StoredSamples;
@@ -81,6 +82,7 @@ pub struct Ingest {
     pub quotas: SeriesQuotas,
     /// Per-tenant series counts on this node.
     pub budgets: SeriesBudgets,
+    pub(crate) shaping: Shaping,
     pub decoders: DecoderPool,
     pub decode_limits: DecodeLimits,
     pub clock: Arc<dyn Clock>,

@@ -3,10 +3,11 @@
 //! *Flow*, as far as the origin passes these stages:
 //! 1. [`Ingest::begin`] reserves memory and checks the request rate.
 //! 2. The caller reads and decodes its input, and reserves what that takes.
-//! 3. [`Write::store`] renames foreign tenant labels, compares clocks, drops the samples of standby HA replicas and
-//!    checks the sample rate. `pipeline` stores the rest.
+//! 3. [`Write::store`] renames foreign tenant labels, compares clocks, drops the samples of standby HA replicas,
+//!    relabels and checks the sample rate. `pipeline` stores the rest.
 //!
-//! *Invariants:* the stages run in this order. A batch that has failed can be stored again.
+//! *Invariants:* the stages run in this order. A batch that has failed can be stored again, unless its origin is
+//! relabelled here.
 //!
 //! *Not here:* HTTP (`api::http::write`), the stages themselves (`limits`).
 
@@ -164,11 +165,17 @@ impl<'a> Write<'a> {
         if origin.passes(Stage::HaPairs) && limits.accept_ha_samples {
             return Box::pin(ingest.store_elected((origin, tenant), (batch, bounds), &limits, outcome)).await;
         }
+        let dropped = (origin.passes(Stage::Shaping) && limits.has_shaping())
+            .then(|| Box::new(ingest.shape(tenant, batch, &mut bounds)));
         if origin.passes(Stage::SampleRate) {
             ingest.admit_rate(tenant, batch, &limits)?;
         }
         let stored = match origin.late_samples() {
-            LateSamples::Rejected => return ingest.store_bounded((origin, tenant), (batch, bounds), outcome).await,
+            LateSamples::Rejected => {
+                ingest.store_bounded((origin, tenant), (batch, bounds), outcome).await?;
+                let Some(dropped) = dropped else { return Ok(()) };
+                *dropped
+            }
             LateSamples::Imported => Box::pin(ingest.store_with_history(tenant, batch)).await?,
             LateSamples::Computed => Box::pin(ingest.store_computed(tenant, batch)).await?,
         };

@@ -134,6 +134,12 @@ const SUFFIXES: [(&str, &[MetricType]); 4] = [
 ];
 
 impl MetadataRow {
+    /// The metric names that the family's series may have.
+    pub(crate) fn series_names(&self) -> impl Iterator<Item = String> {
+        let suffixes = SUFFIXES.iter().filter(|(_, types)| types.contains(&self.kind)).map(|(suffix, _)| *suffix);
+        suffixes.chain([""]).map(|suffix| format!("{}{suffix}", self.metric))
+    }
+
     /// The row of a metric name, or else that of its family.
     pub(crate) fn of_series<'a>(name: &str, row_of: impl Fn(&str) -> Option<&'a Self>) -> Option<&'a Self> {
         let of_family = |(suffix, types): &(&str, &[MetricType])| {

@@ -26,6 +26,7 @@ pub(crate) mod delta;
 pub mod histogram;
 pub mod hours;
 pub mod ids;
+mod label_filter;
 pub mod labels;
 pub mod matcher;
 pub mod number;
@@ -45,6 +46,7 @@ pub use batch::{Batch, ExemplarRow, HistogramRow, MetadataRow, MetricType, Sampl
 pub(crate) use batch_builder::BatchBuilder;
 pub use histogram::{Histogram, ResetHint, Span};
 pub use ids::{BlockName, Epoch, NodeId, SeriesId, ShardId, TenantId};
+pub(crate) use label_filter::LabelFilter;
 pub use labels::{Labels, LabelsBuilder, METRIC_NAME, TENANT_LABEL};
 pub use matcher::{CancelCheck, MatchOp, Matcher};
 pub(crate) use prefetch::prefetch;

@@ -15,6 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::MissedTickBehavior;
 
 use super::bucket;
+use crate::alerting::notify::Notifier;
 use crate::api::http::Readiness;
 use crate::config::LiveConfig;
 use crate::env::clock::until_next;
@@ -29,6 +30,7 @@ use crate::model::{Batch, Labels, NodeId, TenantId};
 use crate::sending;
 use crate::store::gc::LogRetention;
 use crate::store::{self, Bucket, Tables, staged};
+use crate::telemetry::exposition::filter_by_label;
 use crate::telemetry::{Exposition, Metrics};
 
 /// How often head statistics are read.
@@ -56,6 +58,8 @@ pub(super) async fn count_active(ingest: Arc<Ingest>) {
             u16::try_from(timeout.as_secs() / 60).unwrap_or(u16::MAX)
         };
         let context = &ingest.distributor.context;
+        long_work::run(|| ingest.shaping.sweep(ingest.clock.monotonic()));
+        ingest.quotas.groups.sweep(ingest.clock.monotonic());
         context.shards.age(&context.views.current().epochs);
         for shard in context.shards.all().iter() {
             long_work::run(|| shard.state.lock_write().head.count_active(idle_minutes));
@@ -89,7 +93,13 @@ pub(super) async fn repack_heads(ingest: Arc<Ingest>) {
 }
 
 /// Ingests the node's own metrics, so that a new user has something to query.
-pub(super) async fn ingest_own_metrics(ingest: Arc<Ingest>, metrics: Metrics, me: NodeId, views: meta::Views) {
+pub(super) async fn ingest_own_metrics(
+    ingest: Arc<Ingest>,
+    metrics: Metrics,
+    me: NodeId,
+    views: meta::Views,
+    notifier: Arc<Notifier>,
+) {
     let settings = &ingest.config.self_monitoring;
     let tenant = settings.tenant_id();
     let mut ticks = tokio::time::interval(settings.interval);
@@ -106,7 +116,9 @@ pub(super) async fn ingest_own_metrics(ingest: Arc<Ingest>, metrics: Metrics, me
         // Only the operator's tenant may see the metrics about other tenants.
         let text = match settings.is_operator(&tenant) {
             true => metrics.encode(Exposition::OpenMetrics),
-            false => metrics.encode_for(&tenant),
+            false => metrics
+                .encode_for(&tenant)
+                .map(|text| filter_by_label(&text, "alertmanager", &notifier.alertmanagers(Some(&tenant))[0])),
         };
         let result = text
             .map_err(|e| e.to_string())

@@ -42,6 +42,7 @@ use crate::ingest::flush::flusher::{COMMIT_PIECE_BYTES, FlushOptions, Flusher};
 use crate::ingest::flush::history::HistoryWriter;
 use crate::ingest::forward::distributor::{Distributor, DistributorContext, peer_row_sender};
 use crate::ingest::limits::gate::{Gate, GateOptions};
+use crate::ingest::limits::group_quota::GroupQuotas;
 use crate::ingest::limits::rates::RateLimiter;
 use crate::ingest::limits::sender_clocks::SenderClocks;
 use crate::ingest::limits::series_budget::SeriesBudgets;
@@ -361,23 +362,13 @@ impl Components {
         };
         let body_bytes = config.write.max_body_bytes.0 as usize;
         let flusher = Arc::new(flusher);
-        let quotas = SeriesQuotas {
-            me: self.me.node(),
-            views: self.meta.views.clone(),
-            probes: self.meta.peers.probes(),
-            shards: flusher.shards.clone(),
-            budgets: self.budgets.clone(),
-            clock: Arc::clone(&self.clock),
-            send: series_quota::peer_quota_sender(self.meta.peers.clone()),
-            coordinators: Mutex::default(),
-            // Seeded from the clock, so sequence numbers keep increasing across restarts.
-            sequence: AtomicU64::new(self.clock.machine_ms().max(0).unsigned_abs() << 20),
-        };
+        let quotas = self.series_quotas(&flusher);
         Ingest {
             config: config.clone(),
             distributor: Distributor::new(routing),
             history: HistoryWriter::start(Arc::clone(&flusher), self.me.node(), config.clone()),
             elections: Default::default(),
+            shaping: Default::default(),
             stored: OnceLock::new(),
             flusher,
             quotas,
@@ -390,6 +381,22 @@ impl Components {
             clock: Arc::clone(&self.clock),
             metrics: self.metrics.ingest.clone(),
             outcomes: self.metrics.outcomes.clone(),
+        }
+    }
+
+    fn series_quotas(&self, flusher: &Flusher) -> SeriesQuotas {
+        SeriesQuotas {
+            me: self.me.node(),
+            views: self.meta.views.clone(),
+            probes: self.meta.peers.probes(),
+            shards: flusher.shards.clone(),
+            budgets: self.budgets.clone(),
+            clock: Arc::clone(&self.clock),
+            send: series_quota::peer_quota_sender(self.meta.peers.clone()),
+            coordinators: Mutex::default(),
+            groups: GroupQuotas::new(self.config.clone()),
+            // Seeded from the clock, so sequence numbers keep increasing across restarts.
+            sequence: AtomicU64::new(self.clock.machine_ms().max(0).unsigned_abs() << 20),
         }
     }
 

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use super::background;
 use super::components::Components;
 use super::eraser::Eraser;
+use crate::alerting::notify::Notifier;
 use crate::api::grpc;
 use crate::compact::precedence::UnflushedTimes;
 use crate::compact::{CompactOptions, Compactor};
@@ -116,11 +117,18 @@ impl Components {
         &self,
         ingest: &Arc<Ingest>,
         metrics: &telemetry::Metrics,
+        notifier: &Arc<Notifier>,
         tasks: &mut JoinSet<()>,
     ) {
         if self.config.self_monitoring.enabled {
             let (me, views) = (self.me.node(), self.meta.views.clone());
-            tasks.spawn_boxed(background::ingest_own_metrics(Arc::clone(ingest), metrics.clone(), me, views));
+            tasks.spawn_boxed(background::ingest_own_metrics(
+                Arc::clone(ingest),
+                metrics.clone(),
+                me,
+                views,
+                Arc::clone(notifier),
+            ));
         }
     }
 

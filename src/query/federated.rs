@@ -1,6 +1,6 @@
 //! Reads several tenants as one source: for queries across tenants, and for operator rules with `source_tenants`.
 //!
-//! *Terms:* a *branch* is the part of a selector that reads one tenant.
+//! *Terms:* a *branch* is the part of a selector that reads one tenant, within one part of the reader's filter.
 //!
 //! *Invariants:*
 //! - Each series carries its tenant in `__tenant_id__`, which matchers may filter on.
@@ -12,6 +12,7 @@
 use futures::future::try_join_all;
 
 use super::jobs::budget::QueryBudget;
+use super::jobs::budget::cancellable;
 use crate::error::Error;
 use crate::model::{Labels, MatchOp, Matcher, ORIGINAL_TENANT_LABEL, TENANT_LABEL, TenantId};
 use crate::promql::batches::{NextBatch, Selected, SeriesBatches};
@@ -28,20 +29,21 @@ pub(super) struct Branch {
 
 impl Branch {
     /// The branches of a selector, which share no series. Only those of a union label their series.
-    pub(super) fn all_of(tenant: &TenantId, matchers: &[Matcher]) -> Vec<Self> {
+    pub(super) fn all_of(tenant: &TenantId, matchers: &[Matcher], budget: &QueryBudget) -> Vec<Self> {
+        let branch = |matchers| Self { tenant: tenant.clone(), matchers, is_labelled: false };
         match tenant.is_union() {
-            true => Self::across(&tenant.members(), matchers),
-            false => vec![Self { tenant: tenant.clone(), matchers: matchers.to_vec(), is_labelled: false }],
+            true => Self::across(&tenant.members(), matchers, budget),
+            false => admitted(matchers, budget).into_iter().map(branch).collect(),
         }
     }
 
-    pub(super) fn across(tenants: &[TenantId], matchers: &[Matcher]) -> Vec<Self> {
+    pub(super) fn across(tenants: &[TenantId], matchers: &[Matcher], budget: &QueryBudget) -> Vec<Self> {
         let (of_tenant, others): (Vec<Matcher>, Vec<Matcher>) =
             matchers.iter().cloned().partition(|matcher| &*matcher.name == TENANT_LABEL);
         let (stored, mut branches) = (stored_selectors(others), Vec::new());
         for tenant in tenants.iter().filter(|tenant| of_tenant.iter().all(|m| m.matches(tenant.as_str()))) {
             let branch = |matchers| Self { tenant: tenant.clone(), matchers, is_labelled: true };
-            branches.extend(stored.iter().cloned().map(branch));
+            branches.extend(stored.iter().flat_map(|matchers| admitted(matchers, budget)).map(branch));
         }
         branches
     }
@@ -54,6 +56,14 @@ impl Branch {
     /// The name under which a stored label appears.
     pub(super) fn label_name(&self, stored: String) -> String {
         if self.is_labelled && stored == TENANT_LABEL { ORIGINAL_TENANT_LABEL.to_owned() } else { stored }
+    }
+}
+
+/// Applies the reader's filter. Every read of series comes through here, which `read_heads` verifies.
+fn admitted(matchers: &[Matcher], budget: &QueryBudget) -> Vec<Vec<Matcher>> {
+    match &budget.reader.filter {
+        Some(filter) => filter.narrow(matchers).iter().map(|part| cancellable(part, budget)).collect(),
+        None => vec![matchers.to_vec()],
     }
 }
 
@@ -102,7 +112,7 @@ pub(super) async fn select_branches<'a, F: Future<Output = Result<Selected<'a>, 
 fn label(series: &mut [SelectedSeries], branch: &Branch, first_place: u32) -> u64 {
     series.sort_by_key(|series| series.place);
     for (series, place) in series.iter_mut().zip(first_place..) {
-        (series.labels, series.place) = (series.labels.with_tenant(&branch.tenant), place);
+        (series.labels, series.place) = (branch.labelled(series.labels.clone()), place);
     }
     (series.len() * (TENANT_LABEL.len() + branch.tenant.as_str().len())) as u64
 }

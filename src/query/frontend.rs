@@ -36,12 +36,14 @@ use super::jobs::small::SmallJobs;
 use super::metrics::{BypassReason, Metrics};
 use super::observers::QueryObservers;
 use super::querier::Querier;
+use super::reader::Reader;
 use super::resolution::Resolution;
 use super::results_cache::extent::StepAlignment;
 use super::results_cache::{CacheRequest, ResultsCache, ResultsKey};
 use super::source::TenantSource;
 use super::stage_timer::StageTimer;
-use super::stats::last_queried::LastQueried;
+use super::stats::metric_use::MetricUse;
+use super::stats::reads::reads;
 use super::stats::slow::SlowLog;
 use super::stats::top::TopQueries;
 use crate::config::{self, Feature, Features};
@@ -168,7 +170,7 @@ pub struct Queries {
     pub(crate) top: Arc<TopQueries>,
     results_cache: Option<Arc<ResultsCache>>,
     pub(super) label_cache: Arc<LabelCache>,
-    pub(crate) last_queried: Arc<LastQueried>,
+    pub(crate) metric_use: Arc<MetricUse>,
     pub(super) is_shutting_down: AtomicBool,
 }
 
@@ -210,7 +212,7 @@ impl Queries {
         let capacity = options.results_cache_bytes;
         let results_cache = (capacity > 0).then(|| Arc::new(ResultsCache::new(capacity, metrics.clone())));
         Self {
-            last_queried: Arc::new(LastQueried::new(clock.now_ms())),
+            metric_use: Arc::new(MetricUse::new(clock.now_ms())),
             querier,
             options,
             permits,
@@ -264,7 +266,7 @@ impl Queries {
     ) -> Result<QueryOutput, QueryError> {
         let (profiler, trace) =
             observers.explanation.map(|explanation| (explanation.profiler, explanation.reads)).unzip();
-        let last_queried = observers.tracks_metrics.then(|| Arc::clone(&self.last_queried));
+        let metric_use = observers.tracks_metrics.then(|| Arc::clone(&self.metric_use));
         let QueryRequest { tenant, sources, text, times, timeout, lookback_ms, count_samples, partial, .. } = request;
         let (no_cache, resolution) = (request.no_cache || profiler.is_some(), request.resolution);
         let kind = if matches!(times, Times::Instant(_)) { QueryKind::Instant } else { QueryKind::Range };
@@ -301,7 +303,7 @@ impl Queries {
                 }
             };
             charge(budget, ast.heap_bytes())?;
-            last_queried.inspect(|last_queried| last_queried.record(&active.job.tenant, &ast, now));
+            metric_use.inspect(|all| all.record(&active.job.tenant, &reads(&ast), &budget.reader, now));
             let source = querier.source(active).with_source_tenants(&sources).partial(partial).with_trace(trace);
             let source = source.with_label_cache(label_cache).with_rollups(resolution == Resolution::Auto);
             let engine = if work_limit::is_attempt() { engine.with_helpers(Helpers::new(0)) } else { engine };
@@ -376,7 +378,8 @@ impl Queries {
         let is_within_scope = || scope.oldest_ms == i64::MIN || engine.plan(ast, times).is_ok_and(reads_within_scope);
         let reach = reach.and_then(|reach| if is_within_scope() { Ok(reach) } else { Err(BypassReason::Hidden) });
         let reach = reach.inspect_err(|reason| self.metrics.record_cache_bypass(*reason)).ok()?;
-        let (tenant, query) = (tenant.clone(), ast.to_string().into());
+        let query = Reader::current().filter.map_or_else(|| ast.to_string(), |filter| format!("{ast} # {filter:?}"));
+        let (tenant, query) = (tenant.clone(), query.into());
         let key = ResultsKey {
             hours: hours_key(engine, ast, times),
             tenant,

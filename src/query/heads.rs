@@ -36,6 +36,7 @@ use super::remote::wire::HeadQuery;
 use super::sample_filter::SampleFilter;
 use crate::env::LongLock;
 use crate::error::{Error, Kind};
+use crate::head::HeadPartKind;
 use crate::head::HeadReader;
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::machine::LockedShard;
@@ -258,9 +259,7 @@ impl Querier {
         budget: &QueryBudget,
         mut from_head: impl FnMut(&mut HeadReader<'_>, &[Matcher]) -> T,
     ) -> Result<Vec<HeadRead<T>>, Error> {
-        if query.tenant.is_union() {
-            return Err(Error::new(Kind::Internal, "BUG: a union of tenants is read like one tenant"));
-        }
+        check_branch(query, budget)?;
         let state = self.meta.current();
         if state.epochs.is_empty() {
             // Every cluster has shards, so an empty result would be wrong.
@@ -425,4 +424,16 @@ fn may_hold(state: &meta::State, group: GroupId, tenant: &TenantId) -> bool {
 /// The shards that may hold samples, ascending.
 fn live_groups(state: &meta::State) -> impl Iterator<Item = GroupId> + '_ {
     state.epochs.iter().flat_map(|map| map.ids().map(|shard| shard_group(map.epoch, shard)))
+}
+
+/// Fails if a read has bypassed `federated::Branch`.
+fn check_branch(query: HeadQuery<'_>, budget: &QueryBudget) -> Result<(), Error> {
+    if query.tenant.is_union() {
+        return Err(Error::new(Kind::Internal, "BUG: a union of tenants is read like one tenant"));
+    }
+    let has_series = !matches!(query.kind, HeadPartKind::Tenant | HeadPartKind::Metadata(_));
+    if has_series && budget.reader.filter.as_ref().is_some_and(|filter| !filter.is_part_of(query.matchers)) {
+        return Err(Error::new(Kind::Internal, "BUG: series are read without the reader's filter"));
+    }
+    Ok(())
 }

@@ -23,7 +23,9 @@ use crate::block::Error::Refused;
 use crate::block::{self, OpenBlock, SeriesRow};
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader, Reduction};
+use crate::model::METRIC_NAME;
 use crate::model::hours::whole_hours;
+use crate::model::time::DAY_MS;
 use crate::model::{
     Exemplar, Labels, Matcher, MetadataRow, ORIGINAL_TENANT_LABEL, TENANT_LABEL, TenantId, TimeRange, TimeRanges,
 };
@@ -237,7 +239,7 @@ impl Querier {
         // The label that a union adds can change the order.
         let reduction = (kind == HeadPartKind::Labels && !tenant.is_union()).then_some(Reduction::First(limit));
         let found = Mutex::new(LookupResults::new(limit, budget));
-        for branch in branches(tenant, distinct_selectors(selectors, budget)) {
+        for branch in branches(tenant, distinct_selectors(selectors, budget), budget) {
             let Branch { tenant, matchers, .. } = &branch;
             let query = HeadQuery { tenant, kind, reduction, matchers, range };
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
@@ -330,7 +332,14 @@ impl Querier {
         let rows = heads.into_iter().map(|h| h.found).collect::<Result<Vec<_>, Error>>()?;
         // During a reshard, the heads of two epochs hold the same rows.
         let mut seen = HashSet::new();
-        Ok(rows.into_iter().flatten().filter(|row| seen.insert(row.clone())).collect())
+        let mut rows = Vec::from_iter(rows.into_iter().flatten().filter(|row| seen.insert(row.clone())));
+        if budget.reader.filter.is_some() {
+            // Metadata belongs to no series, so it goes with the names that the reader has lately had.
+            let recent = TimeRange::new(budget.now_ms().saturating_sub(DAY_MS), i64::MAX);
+            let names = Box::pin(self.label_values(tenant, METRIC_NAME, &[], recent, budget)).await?;
+            rows.retain(|row| row.series_names().any(|name| names.contains(&name)));
+        }
+        Ok(rows)
     }
 
     /// Distinct exemplars in `range` of the series that match any selector, sorted by series and then time.
@@ -345,7 +354,7 @@ impl Querier {
         let local = self.barrier().await;
         let mut all: BTreeMap<Labels, Vec<Exemplar>> = BTreeMap::new();
         let selectors: Vec<_> = selectors.iter().map(|matchers| cancellable(matchers, budget)).collect();
-        for branch in branches(tenant, selectors) {
+        for branch in branches(tenant, selectors, budget) {
             budget.check()?;
             let branch @ Branch { tenant, matchers, .. } = &branch;
             let query = HeadQuery { tenant, kind: HeadPartKind::Exemplars, reduction: None, matchers, range };
@@ -386,8 +395,12 @@ fn add_exemplars(
     Ok(())
 }
 
-pub(super) fn branches(tenant: &TenantId, selectors: Vec<Vec<Matcher>>) -> impl Iterator<Item = Branch> + Send {
-    selectors.into_iter().flat_map(move |matchers| Branch::all_of(tenant, &matchers))
+pub(super) fn branches(
+    tenant: &TenantId,
+    selectors: Vec<Vec<Matcher>>,
+    budget: &QueryBudget,
+) -> impl Iterator<Item = Branch> + Send {
+    selectors.into_iter().flat_map(move |matchers| Branch::all_of(tenant, &matchers, budget))
 }
 
 /// Deduplicates the selectors. If there are none, returns one empty selector, which matches every series.

@@ -55,6 +55,7 @@ pub(crate) mod querier;
 #[doc(hidden)]
 pub mod read;
 pub(crate) mod read_trace;
+pub(crate) mod reader;
 pub mod remote;
 pub(crate) mod resolution;
 #[doc(hidden)]

@@ -34,6 +34,7 @@ impl Queries {
         selectors: Vec<Vec<Matcher>>,
         now: i64,
     ) -> Result<JobOutput<Vec<NewestSample>>, Error> {
+        self.record_use(&job.tenant, &selectors, None);
         let start = now.saturating_sub(self.options.lookback_ms).saturating_add(1);
         let selection = SampleSelection::newest(TimeRange::new(start, now));
         self.job(job, None, move |querier, active, runtime| {

@@ -9,7 +9,7 @@ use crate::promql::exec::profile::Profiler;
 /// The measurements that a request asks for.
 #[derive(Default)]
 pub(crate) struct QueryObservers {
-    /// Whether the query counts as a use of the metrics that it names (`query::stats::last_queried`).
+    /// Whether the query counts as a use of the metrics that it names (`query::stats::metric_use`).
     pub tracks_metrics: bool,
     /// An explained query runs on one thread and bypasses the results cache.
     pub explanation: Option<Explanation>,

@@ -18,6 +18,7 @@ use tokio::sync::mpsc;
 
 use super::frontend::{Queries, check_length};
 use super::jobs::active::{ActiveQuery, JobOutput, QueryJob};
+use super::reader::Reader;
 use super::source::TenantSource;
 use crate::chunk::prometheus::{PrometheusChunk, PrometheusEncoder};
 use crate::env::work::{WaitFor, spawn};
@@ -68,7 +69,7 @@ impl Queries {
     ) -> mpsc::Receiver<Result<Bytes, Error>> {
         let (frames, receiver) = mpsc::channel(BUFFERED_FRAMES);
         let (this, error_sender) = (Arc::clone(self), frames.clone());
-        spawn(async move {
+        spawn(Reader::current().scope(async move {
             let work = this.job(job, None, move |querier, active, runtime| {
                 let source = querier.source(active);
                 queries.into_iter().enumerate().try_for_each(|(index, query)| {
@@ -85,7 +86,7 @@ impl Queries {
                 // The receiver may be gone, in which case the error is irrelevant.
                 let _ = error_sender.send(Err(e)).await;
             }
-        });
+        }));
         receiver
     }
 }

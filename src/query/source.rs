@@ -116,8 +116,8 @@ impl TenantSource {
 
     pub(super) fn branches(&self, request: &SelectRequest) -> Vec<Branch> {
         match self.is_federated() {
-            true => Branch::across(&self.source_tenants, &request.matchers),
-            false => Branch::all_of(&self.tenant, &request.matchers),
+            true => Branch::across(&self.source_tenants, &request.matchers, &self.budget),
+            false => Branch::all_of(&self.tenant, &request.matchers, &self.budget),
         }
     }
 
@@ -142,7 +142,7 @@ impl TenantSource {
                 SelectKind::Unlabelled => SeriesOrder::Unlabelled,
                 SelectKind::Sorted | SelectKind::Hours(_) | SelectKind::Estimated(_) => SeriesOrder::Labels,
             };
-            let selected = if self.is_federated() {
+            let selected = if self.is_federated() || self.budget.reader.filter.is_some() {
                 let select = |branch: &Branch| {
                     let (tenant, matchers) = (branch.tenant.clone(), branch.matchers.clone());
                     let request = SelectRequest { matchers, sight: request.sight };
@@ -199,6 +199,10 @@ impl TenantSource {
 
     /// Whether other nodes can evaluate fragments of this source. They learn its tenants from the name of a union.
     pub(super) fn is_known_to_peers(&self) -> bool {
+        // A fragment carries no filter.
+        if self.budget.reader.filter.is_some() {
+            return false;
+        }
         !self.is_federated()
             || self.tenant.is_union() && self.querier.meta.current().protocol_level() >= protocol::TENANT_UNIONS
     }

@@ -119,6 +119,7 @@ impl Driver {
         }
         pools.retain(|key, _| key.is_internal || self.jobs.digests.contains_key(&key.announced_name()));
         *manager.pools.lock() = pools;
+        self.pushed.reload(manager, &mut self.tasks);
     }
 
     /// Returns whether there is work that needs a timer.

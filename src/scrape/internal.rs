@@ -23,8 +23,11 @@ use super::scraper::{Body, Fetch, FetchError};
 use super::target::Target;
 use crate::alerting::replicated::pushed::Groups;
 use crate::config::scrape::Protocol;
+use crate::config::scrape::ScrapeConfig;
 use crate::env::work::offload;
-use crate::model::TenantId;
+use crate::exposition::{Format, Options, Sample, Visitor, parse};
+use crate::model::labels::LabelBounds;
+use crate::model::{Batch, BatchBuilder, HistogramRow, SampleRow, TenantId};
 use crate::proto::alerting::ChangePushed;
 use crate::proto::scrape::ListName;
 
@@ -54,6 +57,22 @@ impl PushedPools {
         }
         self.0 = tenants;
     }
+
+    /// Gives the pools their tenants' relabelling after a reload.
+    pub(super) fn reload(&self, manager: &Manager, tasks: &mut JoinSet<()>) {
+        for (PoolKey { tenant, .. }, pool) in
+            manager.pools.lock().iter().filter(|(key, _)| key.is_internal && self.0.contains(&key.tenant))
+        {
+            if pool.job().config.metric_relabel_configs
+                != manager.context.ingest.config.limits_of(tenant).shaping_rules()
+            {
+                match pool_spec(&manager.context, tenant, tasks) {
+                    Ok(spec) => drop(pool.spec.send_replace(spec)),
+                    Err(reason) => tracing::error!(%tenant, reason, "cannot change the relabelling of pushed groups"),
+                }
+            }
+        }
+    }
 }
 
 fn pool_spec(context: &Arc<Context>, tenant: &TenantId, tasks: &mut JoinSet<()>) -> Result<PoolSpec, String> {
@@ -73,6 +92,8 @@ always_scrape_classic_histograms: true
 body_size_limit: 1GiB
 "#
     ))?;
+    let metric_relabel_configs = context.ingest.config.limits_of(tenant).shaping_rules();
+    let job = Job::new(&Arc::new(ScrapeConfig { metric_relabel_configs, ..ScrapeConfig::clone(&job.config) }))?;
     let mut lists = Vec::new();
     for source in job.config.sources() {
         lists.push(Arc::new(LiveList::start(context, (source, ListName::default(), false), &List::default(), tasks)));
@@ -107,9 +128,43 @@ impl Fetch for ReadGroups {
         Box::pin(async move {
             self.expire(&job.tenant, target.timeout / 4).await;
             let groups = self.groups(&job.tenant);
-            let body =
-                offload(async move { groups.exposition() }).await.map_err(|e| FetchError::Failed(e.to_string()))?;
+            let (context, tenant) = (Arc::clone(&self.0), job.tenant.clone());
+            let read = async move {
+                let body = groups.exposition();
+                // Only to report series that become equal. The scrape relabels by itself, and reports an invalid body.
+                if context.ingest.config.limits_of(&tenant).has_shaping()
+                    && let Ok((mut batch, mut bounds)) = batch_of(&body, &tenant, 0)
+                {
+                    context.ingest.shape(&tenant, &mut batch, &mut bounds);
+                }
+                body
+            };
+            let body = offload(read).await.map_err(|e| FetchError::Failed(e.to_string()))?;
             Ok(Body::new(Protocol::PrometheusProto.media_type(), body))
         })
+    }
+}
+
+/// The samples of the exposition of pushed groups, at time `t`.
+pub(crate) fn batch_of(body: &[u8], tenant: &TenantId, t: i64) -> Result<(Batch, LabelBounds), String> {
+    let mut rows = Rows { builder: BatchBuilder::new(tenant), t };
+    let options = Options { always_classic: true, ..Options::default() };
+    parse(Format::Protobuf, body, options, &mut rows)?;
+    Ok(rows.builder.finish())
+}
+
+struct Rows {
+    builder: BatchBuilder,
+    t: i64,
+}
+
+impl Visitor for Rows {
+    fn sample(&mut self, sample: &Sample<'_>) -> Result<(), String> {
+        match sample.histogram {
+            Some(h) => self.builder.histogram(HistogramRow { t: self.t, h: h.clone().into(), start: 0 }),
+            None => self.builder.float(SampleRow { t: self.t, v: sample.value, start: 0 }),
+        };
+        self.builder.end_series(sample.series.labels()?.canonical());
+        Ok(())
     }
 }

@@ -31,7 +31,7 @@ pub(crate) mod scraper;
 mod answers;
 mod context;
 mod driver;
-mod internal;
+pub(crate) mod internal;
 mod lane;
 mod list;
 mod list_task;

@@ -68,13 +68,13 @@ pub(super) fn to_prometheus(openmetrics: &str) -> String {
 }
 
 /// Removes the samples whose `label` has a value other than `value` from OpenMetrics text.
-pub(super) fn filter_by_label(openmetrics: &str, label: &str, value: &str) -> String {
+pub(crate) fn filter_by_label(openmetrics: &str, label: &str, values: &[impl AsRef<str>]) -> String {
     // Quotes inside label values are escaped, so neither pattern can match there.
     let (first, later) = (format!("{{{label}=\""), format!(",{label}=\""));
-    let expected = format!("{value}\"");
+    let is_expected = |rest: &str| values.iter().any(|value| rest.split('"').next() == Some(value.as_ref()));
     let is_other = |line: &str| {
         let found = line.split_once(&first).or_else(|| line.split_once(&later));
-        !line.starts_with('#') && found.is_some_and(|(_, rest)| !rest.starts_with(&expected))
+        !line.starts_with('#') && found.is_some_and(|(_, rest)| !is_expected(rest))
     };
     openmetrics.split_inclusive('\n').filter(|line| !is_other(line)).collect()
 }
@@ -128,7 +128,7 @@ a{b=\",tenant=\\\"other\"} 7
 # EOF
 ";
         let kept: Vec<&str> = text.lines().filter(|line| !line.ends_with(['3', '4', '6'])).collect();
-        assert_eq!(filter_by_label(text, "tenant", "me").lines().collect::<Vec<_>>(), kept);
+        assert_eq!(filter_by_label(text, "tenant", &["me"]).lines().collect::<Vec<_>>(), kept);
     }
 
     #[test]

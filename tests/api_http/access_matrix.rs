@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 
 use super::*;
 
-const ROLES: [&str; 5] = ["read", "push", "write", "receivers", "admin"];
+const ROLES: [&str; 6] = ["read", "push", "write", "receivers", "tenant_admin", "admin"];
 const PROBES: [&str; 6] =
     ["/-/healthy", "/-/ready", "/health", "/ready", "/alertmanager/-/healthy", "/alertmanager/-/ready"];
 
@@ -39,17 +39,20 @@ const SHARED: [&str; 24] = [
 ];
 
 /// The roles of which each allows an operation, as `docs/security.md` describes them.
-fn allowed_roles(method: &str, path: &str) -> &'static [&'static str] {
+pub(super) fn allowed_roles(method: &str, path: &str) -> &'static [&'static str] {
     let has = |parts: &[&str]| parts.iter().any(|part| path.contains(part));
     let is_change = method != "GET";
     match path {
         "/" => &ROLES,
         // A backup needs both admin and read.
         _ if has(&["{tenant}/checkpoint", "{tenant}/file", "/archive/settings"]) => &[],
-        _ if has(&["/admin/", "/compactor/", "/-/reload", "/delete_tenant_config"]) => &["admin"],
+        _ if has(&["/admin/tsdb/", "/admin/deletes", "/admin/imports/", "/delete_tenant"]) => {
+            &["tenant_admin", "admin"]
+        }
+        _ if has(&["/admin/", "/-/reload"]) => &["admin"],
         "/ping" | "/query" | "/influx/ping" | "/influx/query" => &["push", "write"],
-        "/mimir/api/v1/alerts" | "/alertmanager/api/v2/receivers/test" => &["receivers", "admin"],
-        "/api/v1/alerts" if is_change => &["receivers", "admin"],
+        "/mimir/api/v1/alerts" | "/alertmanager/api/v2/receivers/test" => &["receivers", "tenant_admin", "admin"],
+        "/api/v1/alerts" if is_change => &["receivers", "tenant_admin", "admin"],
         _ if is_change && has(&["/rules", "/backfills", "/alertmanager/api/"]) => &["write"],
         _ if is_change && has(&["/write", "/push", "/receive", "/import", "metrics"]) => &["push", "write"],
         _ => &["read"],
@@ -57,7 +60,7 @@ fn allowed_roles(method: &str, path: &str) -> &'static [&'static str] {
 }
 
 /// Methods and paths.
-fn operations() -> Vec<(String, String)> {
+pub(super) fn operations() -> Vec<(String, String)> {
     let api: Value = serde_saphyr::from_str(include_str!("../../src/api/http/openapi.yaml")).unwrap();
     let paths = api["paths"].as_object().unwrap().iter();
     let all = paths.flat_map(|(path, item)| ["get", "post", "put", "delete"].map(|method| (method, path, item)));

@@ -253,7 +253,11 @@ async fn protobuf_federation_includes_native_histograms() {
     node.stop().await;
 }
 
-fn request(matchers: &[(Type, &str, &str)], range: (i64, i64), accepted: &[ResponseType]) -> v1::ReadRequest {
+pub(super) fn request(
+    matchers: &[(Type, &str, &str)],
+    range: (i64, i64),
+    accepted: &[ResponseType],
+) -> v1::ReadRequest {
     let matcher =
         |(t, n, v): &(Type, &str, &str)| v1::LabelMatcher { r#type: *t as i32, name: (*n).into(), value: (*v).into() };
     let query = v1::Query {

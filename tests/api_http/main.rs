@@ -23,6 +23,8 @@ mod explaining;
 mod federation;
 mod first_reads;
 mod histogram_rollups;
+mod issuers;
+mod label_access;
 mod large_heads;
 mod lateness;
 mod limits;
@@ -41,6 +43,7 @@ mod rule_sources;
 mod session;
 mod small_tenants;
 mod targets;
+mod teams;
 mod tenant_limits;
 mod tenants;
 mod top_queries;
@@ -104,6 +107,18 @@ impl TestNode {
         let node = RunningNode::start(config, telemetry::RootRegistry::new()).await?;
         let url = format!("http://{}", node.address());
         Ok(Self { node, url, client: Client::builder().no_proxy().build().unwrap() })
+    }
+
+    /// Starts a node that has the directory `dir`, and a stateless querier beside it.
+    async fn with_querier(dir: &Path, settings: &[(&str, &str)], token: &str) -> [Self; 2] {
+        let bucket = format!("file://{}/bucket", dir.display());
+        let settings = [settings, &[("bucket", &bucket)]].concat();
+        let holder = Self::start_with(dir, &settings, &[]).await;
+        let status = holder.client.get(format!("{}/api/v1/cluster", holder.url)).bearer_auth(token);
+        let status = Reply::of(status.send().await.unwrap()).await.json();
+        let own =
+            [("join", status["data"]["nodes"][0]["grpc"].as_str().unwrap()), ("roles", "query"), ("node_name", "q")];
+        [holder, Self::start_with(&dir.join("q"), &[&settings[..], &own].concat(), &[]).await]
     }
 
     async fn stop(self) {

@@ -43,6 +43,7 @@ mod rules;
 mod scraping;
 mod sending;
 mod table;
+mod teams;
 mod tenant_limits;
 mod tls;
 mod transfer;

@@ -32,6 +32,7 @@ mod prefix;
 mod query;
 mod reply;
 mod request;
+mod restriction;
 mod rules;
 mod server;
 mod startup;
@@ -62,8 +63,7 @@ use self::query::{federate, graph};
 use self::rules::ruler;
 use self::status::{health, session};
 
-/// Maximum body size for the read and rule configuration APIs.
-const MAX_FORM_BYTES: usize = 4 << 20;
+use params::MAX_FORM_BYTES;
 
 #[cfg(any(test, feature = "testkit"))]
 pub use access::read_arbitrary_certificate;
@@ -94,9 +94,11 @@ pub fn router(app: App) -> Router {
         .route("/config", get(status::prometheus::config_file).layer(from_fn(access::require_all_tenants)))
         .route("/federate", get(federate::federate))
         .route("/prometheus/federate", get(federate::federate))
-        .layer(from_fn_with_state(Arc::clone(&app), session::attribute_queries))
+        .layer(from_fn_with_state(Arc::clone(&app), restriction::as_reader))
         .layer(fast_compression())
         .layer(from_fn(access::require_read));
+    let as_reader = from_fn_with_state(Arc::clone(&app), restriction::as_reader);
+    let reading = (from_fn(access::require_read), as_reader);
     let admission = Extension(Arc::new(alertmanager::Admission::default()));
     let read_routes = read_routes(&app).route_layer(admission.clone());
     let read_routes = Router::new()
@@ -109,11 +111,12 @@ pub fn router(app: App) -> Router {
     };
     let routes = Router::new()
         .nest("/api/v1/admin", if_enabled(admin_routes()))
-        .nest("/compactor", if_enabled(admin::tenant_deletion_routes().layer(from_fn(access::require_admin))))
+        .nest("/compactor", if_enabled(admin::tenant_deletion_routes().layer(from_fn(access::require_tenant_admin))))
         .route("/-/reload", post(ruler::reload).put(ruler::reload).layer(from_fn(access::require_admin)))
         .merge(rule_config_routes)
         .merge(scrape_routes)
         .merge(alertmanager_routes(&app).route_layer(admission))
+        .route_layer(from_fn_with_state(Arc::clone(&app), restriction::refuse))
         .route_layer(from_fn_with_state(Arc::clone(&app), audit::changes))
         .merge(write_routes)
         .merge(ui_routes())
@@ -126,9 +129,9 @@ pub fn router(app: App) -> Router {
         // vmctl asks for this before it imports.
         .route("/health", get(health::healthy))
         .route("/", get(health::index))
-        .route("/graph", get(graph::graph).layer(from_fn(access::require_read)))
+        .route("/graph", get(graph::graph).layer(reading.clone()))
         // For an `external_url` that includes the API's `/prometheus` prefix.
-        .route("/prometheus/graph", get(graph::graph).layer(from_fn(access::require_read)))
+        .route("/prometheus/graph", get(graph::graph).layer(reading))
         .layer(from_fn_with_state(Arc::clone(&app), cors::guard))
         // Merged after the guard, because these routes allow cross-origin reads.
         .merge(read_routes)
@@ -182,8 +185,8 @@ fn read_routes(app: &App) -> Router<App> {
             from_fn_with_state(Arc::clone(app), cors::cors),
             fast_compression(),
             from_fn(gzip::compress_whole),
-            from_fn_with_state(Arc::clone(app), session::attribute_queries),
             DefaultBodyLimit::max(MAX_FORM_BYTES),
+            from_fn_with_state(Arc::clone(app), restriction::as_reader),
         ))
         // Added after the CORS layer, so that pages of other origins cannot read the names of tenants.
         .route("/status/session", get(session::session))
@@ -199,7 +202,7 @@ fn alertmanager_routes(app: &App) -> Router<App> {
         .merge(alertmanager::health_routes());
     let routes = alertmanager::config_routes(app.ingest.config.alertmanager.is_on())
         .route_layer(from_fn(access::require_receivers))
-        .merge(alertmanager::offboarding_routes().route_layer(from_fn(access::require_admin)))
+        .merge(alertmanager::offboarding_routes().route_layer(from_fn(access::require_tenant_admin)))
         .merge(alertmanager::probe_routes().route_layer(from_fn(access::require_read)));
     let routes = ALERTMANAGER_PREFIXES.iter().fold(routes, |routes, prefix| routes.nest(prefix, nested.clone()));
     routes.route_layer(map_response(async |response: Response| ([(header::CACHE_CONTROL, "no-store")], response)))
@@ -212,6 +215,7 @@ fn admin_routes() -> Router<App> {
         .route_layer(from_fn(access::require_all_tenants))
         .merge(admin::routes())
         .layer(from_fn(access::require_admin))
+        .merge(admin::tenant_routes().route_layer(from_fn(access::require_tenant_admin)))
 }
 
 #[doc(hidden)]

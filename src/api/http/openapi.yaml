@@ -221,7 +221,8 @@ paths:
       summary: Searches metric names
       parameters:
       - {name: include_metadata, in: query, description: 'Include type, help and unit', schema: {type: boolean, default: false}}
-      - {name: include_stats, in: query, description: 'Include `series` and `newest_sample` within the range, `last_queried` on this node, and the `rules` that read the metric; the trailer gains `total`, `node` and `queried_since`', schema: {type: boolean, default: false}}
+      - {name: include_stats, in: query, description: 'Include `series` and `newest_sample` within the range, `last_queried` and the last `readers` in the cluster, and the `rules` that read the metric; the trailer gains `total`, `node` and `queried_since`', schema: {type: boolean, default: false}}
+      - {name: include_labels, in: query, description: 'With `include_stats`, add `unread_labels` where no reader needs all labels', schema: {type: boolean, default: false}}
       - {name: offset, in: query, description: 'With `include_stats`, the number of results to skip', schema: {type: integer, minimum: 0, maximum: 4294967295, default: 0}}
       - {name: type, in: query, description: 'Filter by metric type. With this, `search_help` or `include_stats`, a name such as `x_bucket` has the metadata of `x`', schema: {type: array, items: {enum: [counter, gauge, histogram, gaugehistogram, summary, info, stateset, unknown]}}}
       - {name: search_help, in: query, description: 'A metric also matches, with score 0, if its help contains a search term in any case', schema: {type: boolean, default: false}}
@@ -569,6 +570,23 @@ paths:
       - &p_usage_heads {name: include_heads, in: query, description: Count the samples that are not flushed yet, schema: {type: boolean, default: true}}
       - &p_offset {name: offset, in: query, description: Number of entries to skip, schema: {type: integer, minimum: 0, default: 0}}
       - &p_page {name: limit, in: query, description: Maximum number of entries; `total` counts all, schema: {type: integer, minimum: 0, maximum: 500, default: 50}}
+      responses: *object_replies
+  /api/v1/relabel_dry_run:
+    get:
+      tags: [status]
+      operationId: relabel_dry_run
+      summary: How many active series some rules would leave unchanged, change, drop or merge, with examples
+      parameters: &p_dry_run
+      - *p_tenant
+      - {name: metric_relabel_configs, in: query, description: A list of rules in YAML or JSON, schema: {type: string}}
+      - {name: drop_labels, in: query, description: A list of label names in YAML or JSON, schema: {type: string}}
+      - {$ref: '#/components/parameters/selector'}
+      responses: *object_replies
+    post:
+      tags: [status]
+      operationId: relabel_dry_run_post
+      summary: The same, with the parameters also in a form
+      parameters: *p_dry_run
       responses: *object_replies
   /api/v1/status/self_metrics:
     get:

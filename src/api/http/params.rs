@@ -23,6 +23,9 @@ use crate::model::labels::Quoted;
 use crate::promql;
 use crate::promql::parser::PATTERN_BYTES;
 
+/// Maximum body size for the read and rule configuration APIs.
+pub(super) const MAX_FORM_BYTES: usize = 4 << 20;
+
 /// Decoded parameters in order: URL-encoded body, query string, multipart body.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Params {
@@ -74,8 +77,12 @@ impl<S: Send + Sync> FromRequest<S> for Params {
 impl Params {
     /// The parameters of the URL alone, for routes whose body is data whatever its `Content-Type` says.
     pub(super) fn of_url(uri: &Uri) -> Self {
+        Self::of_query(uri.query().unwrap_or_default().as_bytes())
+    }
+
+    pub(super) fn of_query(query: &[u8]) -> Self {
         let mut form = Form::default();
-        if form.read(uri.query().unwrap_or_default().as_bytes()).is_err() {
+        if form.read(query).is_err() {
             form.problem = Some(format!("more than {MAX_PAIRS} parameters"));
         }
         Self { non_multipart_len: form.pairs.len(), form, has_unread_body: false }

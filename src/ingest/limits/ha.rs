@@ -86,7 +86,7 @@ impl Ingest {
     pub(crate) async fn store_elected(
         &self,
         (origin, tenant): (Origin, &TenantId),
-        (batch, bounds): (&mut Batch, LabelBounds),
+        (batch, mut bounds): (&mut Batch, LabelBounds),
         limits: &Limits,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
@@ -96,9 +96,10 @@ impl Ingest {
         let result = {
             let mut store = pin!(async {
                 self.drop_covered_backlog(tenant, (batch, sent_label_bytes), limits, &elected, &mut dropped).await?;
+                let unwanted = self.shape(tenant, batch, &mut bounds);
                 self.admit_rate(tenant, batch, limits)?;
                 // The bounds still hold: deduplication only removes labels, and never the metric name.
-                self.store_bounded((origin, tenant), (batch, bounds), outcome).await
+                self.store_bounded((origin, tenant), (batch, bounds), outcome).await.map(|()| outcome.merge(&unwanted))
             });
             loop {
                 match tokio::time::timeout(SLOW_REQUEST, &mut store).await {

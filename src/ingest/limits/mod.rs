@@ -2,6 +2,8 @@
 
 pub(crate) mod admit;
 pub(crate) mod gate;
+mod group_ledger;
+pub(crate) mod group_quota;
 pub(crate) mod ha;
 mod load;
 mod moved_series;

@@ -26,6 +26,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::series_budget::SeriesBudgets;
 use crate::env::{Clock, LongLock};
+use crate::ingest::limits::group_quota::GroupQuotas;
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::registry::Shards;
 use crate::meta::Views;
@@ -34,7 +35,7 @@ use crate::peers::{PeerProbes, Peers};
 use crate::proto::v1::{QuotaReply, QuotaRequest};
 
 /// Timeout of a request to the coordinator.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of the coordinator's poll of another node.
 pub(super) const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum interval between polls of all nodes' series counts, while leaders are stable.
@@ -79,6 +80,7 @@ pub struct SeriesQuotas {
     pub coordinators: Mutex<HashMap<TenantId, QuotaCoordinator>>,
     /// Sequence number of this node's last quota request.
     pub sequence: AtomicU64,
+    pub(crate) groups: GroupQuotas,
 }
 
 /// Quota granted for new series.
@@ -182,7 +184,7 @@ impl SeriesQuotas {
             wanted,
             limit,
             led_shards,
-            hashes: Vec::new(),
+            ..QuotaRequest::default()
         };
         for coordinator in self.coordinators_of(tenant).into_iter().take_while(|coordinator| *coordinator != self.me) {
             let response =
@@ -197,6 +199,9 @@ impl SeriesQuotas {
     /// Handles another node's request for quota, or its poll of the local series count (`request.node` is 0).
     pub async fn handle(&self, request: QuotaRequest) -> QuotaReply {
         let Ok(tenant) = TenantId::new(&request.tenant) else { return QuotaReply::default() };
+        if !request.groups.is_empty() {
+            return QuotaReply { groups: self.answer_groups(&tenant, &request).await, ..QuotaReply::default() };
+        }
         if request.node != 0 {
             return QuotaReply { granted: self.decide(&tenant, &request).await, ..QuotaReply::default() };
         }
@@ -320,6 +325,7 @@ mod tests {
             send,
             coordinators: Mutex::default(),
             sequence: AtomicU64::default(),
+            groups: GroupQuotas::new(Default::default()),
         }
     }
 

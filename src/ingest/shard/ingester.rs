@@ -433,6 +433,12 @@ async fn reserve_new_series(
     let shared = request.budget.share_reserved(unknown.iter().map(hash));
     already_counted.extend(shared.hashes());
     already_counted.extend(shard.resolve(request, unknown.into()).0.iter().map(|(index, _)| hash(index)));
+    let new = unknown.iter().map(|index| &request.batch.series[*index as usize]);
+    let new = Vec::from_iter(new.filter(|row| !request.is_unlimited() && !already_counted.contains(&row.hash)));
+    let refused = quotas
+        .refuse_by_group((request.tenant, request.series_limit), request.batch, &new, &mut outcome.rejected)
+        .await;
+    let unknown = &Vec::from_iter(unknown.iter().copied().filter(|index| !refused.contains(&hash(index))));
     let mut wanted: Vec<u64> = unknown.iter().map(hash).filter(|hash| !already_counted.contains(hash)).collect();
     wanted.sort_unstable();
     wanted.dedup();

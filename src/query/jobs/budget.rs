@@ -17,6 +17,7 @@ use crate::error::{Error, HasKind, Kind};
 use crate::model::work_limit;
 use crate::model::{CancelCheck, Matcher, TimeRange};
 use crate::promql::exec::control::{CancelToken, Meter};
+use crate::query::reader::Reader;
 use crate::query::rule::RuleQuery;
 
 /// Rules can always hold the node's budget divided by this, whatever other queries hold.
@@ -88,6 +89,7 @@ pub struct QueryBudget {
     node_budget: Arc<NodeBudget>,
     is_rule: bool,
     scope: QueryScope,
+    pub(crate) reader: Reader,
     held: AtomicU64,
     peak: AtomicU64,
     /// Set when a charge of data read from storage does not fit.
@@ -103,6 +105,7 @@ impl QueryBudget {
             node_budget,
             is_rule: RuleQuery::current().is_some(),
             scope: QueryScope::default(),
+            reader: Reader::current(),
             held: AtomicU64::new(0),
             peak: AtomicU64::new(0),
             has_refused_data: AtomicBool::new(false),
@@ -117,7 +120,9 @@ impl QueryBudget {
 
     /// A separate budget within the node's, which is cancelled with this one. It has no scope.
     pub(in crate::query) fn with_own_limit(&self, limit: u64) -> Self {
-        Self::new(Arc::clone(&self.node_budget), limit, self.cancel.clone())
+        let mut own = Self::new(Arc::clone(&self.node_budget), limit, self.cancel.clone());
+        own.reader = self.reader.clone();
+        own
     }
 
     /// Restricts the query to `scope`.

@@ -66,7 +66,8 @@ impl Querier {
         let mut row_ms = DAY_MS;
         let mut branches = Vec::new();
         for selector in selectors {
-            branches.extend(Branch::all_of(tenant, &selector.request.matchers).into_iter().map(|b| (selector, b)));
+            branches
+                .extend(Branch::all_of(tenant, &selector.request.matchers, budget).into_iter().map(|b| (selector, b)));
         }
         for (selector, Branch { tenant, matchers, .. }) in &branches {
             let Some(range) = budget.visible(selector.request.sight.range).filter(|r| !r.is_empty()) else { continue };

@@ -12,8 +12,10 @@ use parking_lot::Mutex;
 use crate::block::{self, OpenBlock, SeriesRow};
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader, Outline, Reduction};
+use crate::model::labels::{Labels, series_hash};
 use crate::model::{METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange};
 use crate::query::federated::Branch;
+use crate::query::jobs::budget::ChargeGuard;
 use crate::query::jobs::budget::{BatchedCharge, QueryBudget, cancellable};
 use crate::query::lookup::{branches, distinct_selectors};
 use crate::query::querier::Querier;
@@ -33,6 +35,40 @@ pub(crate) struct MetricSeries {
 }
 
 impl Querier {
+    /// Visits each matching series that has a sample within the tenant's idle timeout once. `visit` may keep 64 bytes.
+    pub(crate) async fn for_each_active(
+        &self,
+        tenant: &TenantId,
+        matchers: &[Matcher],
+        budget: &QueryBudget,
+        mut visit: impl FnMut(Labels) + Send,
+    ) -> Result<(), Error> {
+        let timeout = self.config.limits_of(tenant).active_series_idle_timeout.as_millis() as i64;
+        let Some(range) = budget.visible(TimeRange::new(budget.now_ms() - timeout, i64::MAX)) else { return Ok(()) };
+        let (local, mut seen, mut charge) =
+            (self.barrier().await.sequential(), HashSet::new(), ChargeGuard::new(budget));
+        let mut add = |labels: Labels| {
+            if seen.insert(series_hash("", labels.canonical())) {
+                visit(labels);
+            }
+            charge.charge(3 * SERIES_HASH_BYTES)
+        };
+        for Branch { tenant, matchers, .. } in &Branch::all_of(tenant, &cancellable(matchers, budget), budget) {
+            let query = HeadQuery { tenant, kind: HeadPartKind::Labels, reduction: None, matchers, range };
+            let read_head =
+                |head: &mut HeadReader<'_>, matchers: &[Matcher]| head.series_labels(matchers, range, &mut add);
+            let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
+            heads.into_iter().try_for_each(|head| head.found)?;
+            let add = &Mutex::new(&mut add);
+            let read = |block: OpenBlock| async move {
+                let mut each = |series: SeriesRow| (**add.lock())(series.labels).map_err(block::Error::Refused);
+                block.for_each_series(matchers, range, &mut each).await
+            };
+            self.blocks.read_each(&blocks.raw, read).await?;
+        }
+        budget.check()
+    }
+
     /// For each of `names`, counts the series that match any selector and may have a sample in `range`.
     pub(crate) async fn metric_series(
         &self,
@@ -54,7 +90,7 @@ impl Querier {
             charges.charge(if is_new { SERIES_HASH_BYTES } else { 0 })
         };
         let (local, by_name) = (self.barrier().await.sequential(), cancellable(name_matcher(names).as_slice(), budget));
-        for Branch { ref tenant, mut matchers, .. } in branches(tenant, distinct_selectors(selectors, budget)) {
+        for Branch { ref tenant, mut matchers, .. } in branches(tenant, distinct_selectors(selectors, budget), budget) {
             matchers.extend(by_name.iter().cloned());
             let reduction = Some(Reduction::Outlines(METRIC_NAME));
             let query = HeadQuery { tenant, kind: HeadPartKind::Samples, reduction, matchers: &matchers, range };

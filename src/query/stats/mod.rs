@@ -1,9 +1,10 @@
-//! Reports on what tenants store (`usage`, `statistics`, `metric_series`) and ask (`top`, `last_queried`, `slow`).
+//! Reports on what tenants store (`usage`, `statistics`, `metric_series`) and ask (`top`, `metric_use`, `slow`).
 //!
 //! *Not here:* limits (`query::jobs`), the node's own metrics (`query::metrics`).
 
-pub(crate) mod last_queried;
 pub(crate) mod metric_series;
+pub(crate) mod metric_use;
+pub(crate) mod reads;
 pub mod slow;
 #[doc(hidden)]
 pub mod statistics;

@@ -135,7 +135,7 @@ impl Querier {
         let (local, mut by_tenant) = (self.barrier().await.sequential(), LabelValueCounts::default());
         let (mut counts, mut seen) = (LabelCounts::default(), self.spans_epochs(&local).then(HashSet::new));
         let reduction = seen.is_none().then_some(Reduction::PairCounts);
-        for Branch { tenant, matchers, .. } in &Branch::all_of(tenant, matchers) {
+        for Branch { tenant, matchers, .. } in &Branch::all_of(tenant, matchers, budget) {
             let (query, before) =
                 (HeadQuery { matchers, reduction, ..HeadQuery::all(tenant, HeadPartKind::Counts) }, counts.series);
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| match visit(head, tenant) {

@@ -18,7 +18,7 @@ const SHOP: &str = "/api/v1/namespaces/shop";
 pub(crate) struct Cluster {
     etcd: Program,
     pub(super) server: Program,
-    url: String,
+    pub(crate) url: String,
     client: reqwest::Client,
     pub(crate) dir: tempfile::TempDir,
 }

@@ -16,6 +16,7 @@ use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 
 use super::grants::{Entry, Grants};
+use super::issuers::{Issuer, IssuerSection};
 use super::rate_limit::{RateLimit, RateLimitSection};
 use super::tls::ServerTls;
 use super::tls_section::TlsServer;
@@ -57,6 +58,8 @@ struct RawWebFile {
     basic_auth_users: Option<Credentials>,
     #[serde(deserialize_with = "present")]
     bearer_tokens: Option<Credentials>,
+    #[serde(deserialize_with = "present")]
+    jwt_issuers: Option<Vec<IssuerSection>>,
     access: Option<BTreeMap<String, Option<Entry>>>,
 }
 
@@ -78,6 +81,7 @@ pub(super) struct WebFile {
     /// Token names, keyed by the SHA-256 of the token.
     tokens: BTreeMap<[u8; 32], String>,
     pub(super) grants: Grants,
+    pub(super) issuers: Vec<Issuer>,
     pub(super) objections: Vec<String>,
     /// Digest of the file and the certificates it names, used to detect changes.
     pub(super) digest: [u8; 32],
@@ -86,6 +90,13 @@ pub(super) struct WebFile {
 }
 
 impl WebFile {
+    pub(super) fn warn_of_restricted_admins(&self) {
+        let issuers = self.issuers.iter().filter(|issuer| issuer.has_restricted_admin()).map(Issuer::name);
+        for name in self.grants.restricted_admins().chain(issuers) {
+            tracing::warn!(name, "an admin with tenants can still operate the cluster: give it tenant_admin instead");
+        }
+    }
+
     pub(super) fn token_name(&self, token: &str) -> Option<&str> {
         self.tokens.get(&<[u8; 32]>::from(Sha256::digest(token))).map(String::as_str)
     }
@@ -113,12 +124,19 @@ impl WebFile {
         let certificates = file.server_tls.as_ref().map(|tls| tls.digest).unwrap_or_default();
         file.digest = Sha256::new().chain_update(text).chain_update(certificates).finalize().into();
 
-        file.requires_authentication =
-            self.requires_authentication || raw.basic_auth_users.is_some() || raw.bearer_tokens.is_some();
+        file.requires_authentication = self.requires_authentication
+            || raw.basic_auth_users.is_some()
+            || raw.bearer_tokens.is_some()
+            || raw.jwt_issuers.is_some();
+        for (section, n) in raw.jwt_issuers.into_iter().flatten().zip(1..) {
+            file.issuers
+                .push(Issuer::new(section, dir, &self.issuers).map_err(|e| format!("jwt_issuers: entry {n}: {e}"))?);
+        }
+        file.objections.extend(file.issuers.iter().filter_map(Issuer::objection));
         (file.basic_auth_users, file.tokens) = (parse_users(raw.basic_auth_users)?, parse_tokens(raw.bearer_tokens)?);
         let names = file.basic_auth_users.keys().chain(file.tokens.values()).collect();
         file.grants = self.grants.updated(&names, &raw.access.unwrap_or_default(), &mut file.objections)?;
-        if file.requires_authentication && names.is_empty() {
+        if file.requires_authentication && names.is_empty() && file.issuers.is_empty() {
             let objection = "there is no user and no token, so nobody is admitted: add one, or start the node without \
                              the keys basic_auth_users and bearer_tokens to admit everybody";
             file.objections.push(objection.to_owned());

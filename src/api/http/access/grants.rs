@@ -13,7 +13,14 @@ use serde::Deserialize;
 
 use super::yaml::list;
 use crate::api::http::reply::{ApiError, ErrorType};
+use crate::config::http::within;
+use crate::model::LabelFilter;
+use crate::model::Matcher;
 use crate::model::TenantId;
+use crate::promql::parse_selector;
+use crate::promql::parser::PATTERN_BYTES;
+
+const MAX_MATCHERS: usize = 500;
 
 /// A permission granted to a caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -27,6 +34,9 @@ pub(crate) enum Role {
     Write,
     /// Read and change Alertmanager configurations, which hold secrets, and send test notifications.
     Receivers,
+    /// Delete and import the samples of a tenant, and all that `Receivers` allows.
+    #[serde(rename = "tenant_admin")]
+    TenantAdmin,
     /// Operate the cluster.
     Admin,
 }
@@ -42,6 +52,7 @@ impl Role {
             Self::Push => "push",
             Self::Write => "write",
             Self::Receivers => "receivers",
+            Self::TenantAdmin => "tenant_admin",
             Self::Admin => "admin",
         }
     }
@@ -50,13 +61,15 @@ impl Role {
     pub(super) fn wider(self) -> Option<Self> {
         match self {
             Self::Push => Some(Self::Write),
-            Self::Receivers => Some(Self::Admin),
+            Self::Receivers | Self::TenantAdmin => Some(Self::Admin),
             Self::Read | Self::Write | Self::Admin => None,
         }
     }
 
     pub(super) fn is_covered_by(self, roles: &[Self]) -> bool {
-        roles.contains(&self) || self.wider().is_some_and(|wider| roles.contains(&wider))
+        roles.contains(&self)
+            || self.wider().is_some_and(|wider| roles.contains(&wider))
+            || (self == Self::Receivers && roles.contains(&Self::TenantAdmin))
     }
 }
 
@@ -68,11 +81,14 @@ pub(super) struct Entry {
     tenants: Option<Vec<String>>,
     #[serde(deserialize_with = "list")]
     roles: Option<Vec<Role>>,
+    #[serde(deserialize_with = "list")]
+    selectors: Option<Vec<String>>,
 }
 
 #[derive(Clone)]
 struct Grant {
     roles: Vec<Role>,
+    filter: Option<LabelFilter>,
     /// `None` allows all tenants.
     tenants: Option<Vec<TenantId>>,
     /// The tenant of a request that names none, instead of `anonymous`.
@@ -107,7 +123,7 @@ impl Grants {
                 None if stray.is_some() && previous.is_none() => (&no_keys, &[][..]),
                 None => (&no_keys, &Role::ALL[..]),
             };
-            let mut grant = Grant::of(entry, default_roles).map_err(|e| format!("access.{name}.tenants: {e}"))?;
+            let mut grant = Grant::of(entry, default_roles).map_err(|e| format!("access.{name}.{e}"))?;
             for key in previous.map(|previous| grant.limit_defaults(entry, previous)).unwrap_or_default() {
                 objections.push(format!(
                     "access.{name}.{key} is missing, so the previous restriction stays: list them, or restart the node"
@@ -120,19 +136,55 @@ impl Grants {
 
     /// Looks up an authenticated caller.
     pub(super) fn caller(&self, name: String) -> Option<Caller> {
-        let Grant { roles, tenants, implied_tenant } = self.0.get(&name)?.clone();
-        // An empty `Caller::tenants` means all tenants, so a caller with no tenant gets no roles.
-        let roles = if tenants.as_ref().is_some_and(Vec::is_empty) { Vec::new() } else { roles };
-        Some(Caller { name, roles, tenants: tenants.unwrap_or_default(), implied_tenant })
+        Some(self.0.get(&name)?.clone().into_caller(name))
+    }
+
+    /// The callers that are restricted to tenants, but may operate the cluster.
+    pub(super) fn restricted_admins(&self) -> impl Iterator<Item = &String> {
+        self.0
+            .iter()
+            .filter(|(_, grant)| grant.tenants.is_some() && grant.roles.contains(&Role::Admin))
+            .map(|(name, _)| name)
     }
 }
 
+/// The filter that admits the series of any of the selectors.
+pub(in crate::api::http) fn parse_filter<'a>(selectors: impl Iterator<Item = &'a str>) -> Result<LabelFilter, String> {
+    let (mut all, mut matchers, mut pattern_bytes) = (Vec::new(), 0, 0);
+    for text in selectors {
+        let selector = parse_selector(text).map_err(|e| e.to_string())?;
+        if selector.is_empty() {
+            return Err("an empty selector would admit every series".into());
+        }
+        matchers += selector.len();
+        pattern_bytes += selector.iter().map(Matcher::pattern_bytes).sum::<usize>();
+        if matchers > MAX_MATCHERS || pattern_bytes > PATTERN_BYTES {
+            return Err(format!("more than {MAX_MATCHERS} matchers, or {PATTERN_BYTES} bytes of regular expressions"));
+        }
+        all.push(selector);
+    }
+    LabelFilter::any_of(&all)
+}
+
 impl Grant {
+    fn new(roles: Vec<Role>, tenants: Option<Vec<TenantId>>, filter: Option<LabelFilter>) -> Self {
+        let implied_tenant = tenants.as_ref().filter(|tenants| tenants.len() == 1).map(|only| only[0].clone());
+        Self { roles, filter, tenants, implied_tenant }
+    }
+
+    fn into_caller(self, name: String) -> Caller {
+        let Self { roles, filter, tenants, implied_tenant } = self;
+        // An empty `Caller::tenants` means all tenants, so a caller with no tenant gets no roles.
+        let roles = if tenants.as_ref().is_some_and(Vec::is_empty) { Vec::new() } else { roles };
+        Caller { name, roles, filter, is_person: false, tenants: tenants.unwrap_or_default(), implied_tenant }
+    }
+
     fn of(entry: &Entry, default_roles: &[Role]) -> Result<Self, String> {
         let tenants = entry.tenants.as_ref().map(|names| names.iter().map(|name| TenantId::new(name)).collect());
-        let tenants: Option<Vec<_>> = tenants.transpose()?;
-        let implied_tenant = tenants.as_ref().filter(|tenants| tenants.len() == 1).map(|only| only[0].clone());
-        Ok(Self { roles: entry.roles.clone().unwrap_or_else(|| default_roles.to_vec()), tenants, implied_tenant })
+        let tenants: Option<Vec<_>> = tenants.transpose().map_err(within("tenants"))?;
+        let filter = entry.selectors.as_ref().map(|all| parse_filter(all.iter().map(String::as_str)));
+        let roles = entry.roles.clone().unwrap_or_else(|| default_roles.to_vec());
+        Ok(Self::new(roles, tenants, filter.transpose().map_err(within("selectors"))?))
     }
 
     /// Limits what `entry` leaves unsaid to what `previous` allowed. Returns the missing keys that this affects.
@@ -141,6 +193,10 @@ impl Grant {
         if entry.roles.is_none() && !self.roles.iter().all(|role| role.is_covered_by(&previous.roles)) {
             self.roles = previous.roles.iter().copied().filter(|role| role.is_covered_by(&self.roles)).collect();
             limited.push("roles");
+        }
+        if self.filter.is_none() && previous.filter.is_some() {
+            self.filter.clone_from(&previous.filter);
+            limited.extend((!self.roles.is_empty()).then_some("selectors"));
         }
         let Some(previous_tenants) = &previous.tenants else { return limited };
         if self.tenants.is_none() {
@@ -159,6 +215,10 @@ impl Grant {
 pub(in crate::api::http) struct Caller {
     pub name: String,
     pub roles: Vec<Role>,
+    /// The series that the caller may read; `None` means all.
+    pub filter: Option<LabelFilter>,
+    /// An issuer vouches for the name, so nothing else in the request replaces it.
+    pub is_person: bool,
     /// Tenants the caller may access; empty means all.
     pub tenants: Vec<TenantId>,
     /// The tenant of a request that names none, instead of `anonymous`.
@@ -166,6 +226,16 @@ pub(in crate::api::http) struct Caller {
 }
 
 impl Caller {
+    /// `None` allows all tenants.
+    pub(super) fn person(
+        name: String,
+        roles: Vec<Role>,
+        tenants: Option<Vec<TenantId>>,
+        filter: Option<LabelFilter>,
+    ) -> Self {
+        Self { is_person: true, ..Grant::new(roles, tenants, filter).into_caller(name) }
+    }
+
     /// Resolves and authorises the tenant of a request; `tenant` is the one in its header, if any.
     pub(in crate::api::http) fn tenant(&self, tenant: Option<TenantId>) -> Result<TenantId, ApiError> {
         let tenant = tenant.or_else(|| self.implied_tenant.clone()).unwrap_or_else(TenantId::anonymous);

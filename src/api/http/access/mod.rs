@@ -1,7 +1,7 @@
 //! Authentication and authorisation of HTTP requests, as set in the web configuration file.
 //!
-//! *Terms:* a *caller* is a user with a password or a named token. Its *roles* are read, push, write, receivers and
-//! admin; it may be restricted to some tenants.
+//! *Terms:* a *caller* is a user with a password, a named token or the holder of a JWT. It has *roles*, and may be
+//! restricted to some tenants and series.
 //!
 //! *Invariants:* a node that has never had users or tokens allows every request. Otherwise only the health and
 //! readiness paths are open. A caller restricted to tenants gets no data of other tenants, and no access to `/metrics`,
@@ -10,9 +10,12 @@
 //! *Not here:* the file and TLS (`file`, `reload`, `tls`), other nodes (`peers::tls`).
 
 mod alt_names;
+mod claims;
 mod client_auth;
 mod file;
 pub(super) mod grants;
+mod issuer_keys;
+mod issuers;
 mod passwords;
 mod rate_limit;
 mod refusals;
@@ -25,6 +28,7 @@ mod yaml;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::OnceLock;
 
 use arc_swap::ArcSwap;
 use axum::extract::{Request, State};
@@ -42,6 +46,7 @@ pub use alt_names::read_arbitrary_certificate;
 pub use file::WebError;
 use file::WebFile;
 pub(super) use grants::{Caller, Role};
+use issuers::TokenError;
 use passwords::{LoginError, Passwords};
 use refusals::{Attempt, Code, Refusals};
 use refused_changes::RefusedChanges;
@@ -57,6 +62,7 @@ pub struct WebConfig(Arc<WebConfigState>);
 #[derive(Default)]
 struct WebConfigState {
     path: Option<Arc<Path>>,
+    key_dir: OnceLock<Box<Path>>,
     current: ArcSwap<WebFile>,
     /// Held from reading the file to applying it, so that an older text cannot replace a newer one.
     loading: tokio::sync::Mutex<()>,
@@ -102,7 +108,20 @@ impl WebConfig {
         if !self.requires_authentication() {
             return Ok(());
         }
-        match self.caller(request.headers(), attempt).await {
+        let caller = match self.holder(request.headers()).await {
+            None => self.caller(request.headers(), attempt).await,
+            Some(Ok(caller)) => Ok(caller),
+            Some(Err(TokenError::NoKeys)) => {
+                let message = "this node has not got the keys of the token's issuer yet: its log says why";
+                return Err(ApiError::new(ErrorType::Unavailable, message).into_response());
+            }
+            Some(Err(TokenError::Invalid(reason))) => {
+                self.0.refusals.record(Code::Unauthorized, attempt, &reason);
+                let challenge = [(header::WWW_AUTHENTICATE, "Bearer error=\"invalid_token\"")];
+                return Err((StatusCode::UNAUTHORIZED, challenge, format!("Unauthorized: {reason}\n")).into_response());
+            }
+        };
+        match caller {
             Ok(caller) => {
                 attempt.caller = Some(caller.name.clone());
                 request.extensions_mut().insert(Arc::new(caller));
@@ -124,6 +143,25 @@ impl WebConfig {
                 Err((StatusCode::UNAUTHORIZED, challenge, "Unauthorized\n").into_response())
             }
         }
+    }
+
+    fn key_dir(&self) -> Option<&Path> {
+        self.0.key_dir.get().map(|dir| &**dir)
+    }
+
+    /// Authenticates a request by its JWT, if it has one. A forwarded identity replaces the login of its proxy.
+    async fn holder(&self, headers: &HeaderMap) -> Option<Result<Caller, TokenError>> {
+        let file = self.0.current.load_full();
+        let is_forwarded = file.issuers.iter().any(|issuer| issuer.has_own_header(headers));
+        let mut verdict = is_forwarded.then(|| Err(TokenError::Invalid("the token is of no known issuer".into())));
+        for issuer in &file.issuers {
+            if let Some(token) = issuer.token(headers, is_forwarded)
+                && !matches!(verdict, Some(Ok(_)))
+            {
+                verdict = Some(Box::pin(issuer.caller(token, self.key_dir())).await);
+            }
+        }
+        verdict
     }
 
     /// Authenticates a request by its `Authorization` header. Notes a known user in `attempt`.
@@ -204,6 +242,10 @@ pub(super) async fn require_role_by_method(request: Request, next: Next) -> Resp
 
 pub(super) async fn require_receivers(request: Request, next: Next) -> Response {
     require(Role::Receivers, request, next).await
+}
+
+pub(super) async fn require_tenant_admin(request: Request, next: Next) -> Response {
+    require(Role::TenantAdmin, request, next).await
 }
 
 pub(super) async fn require_admin(request: Request, next: Next) -> Response {

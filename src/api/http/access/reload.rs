@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures::future::join_all;
 use prometheus_client::registry::Registry;
 use tokio::time::sleep;
 
@@ -25,6 +26,8 @@ const EMPTY_FILE_CHECKS: u32 = 4;
 /// The pause between two readings while somebody waits: at start-up, and for a requested reload.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 const SETTLE_ATTEMPTS: usize = 10;
+/// How long a key is still accepted after its issuer has withdrawn it.
+const KEY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One reading of the file.
 #[derive(Clone, PartialEq)]
@@ -83,12 +86,30 @@ impl WebConfig {
         if !file.objections.is_empty() {
             return Err(invalid(file.objections.join("; ")));
         }
+        file.warn_of_restricted_admins();
         let (path, current) = (Some(path.into()), Arc::new(file).into());
         Ok(Self(Arc::new(WebConfigState { path, current, ..WebConfigState::default() })))
     }
 
     /// Reloads the files when they change, as Prometheus does. Never returns.
     pub async fn watch(self) -> Infallible {
+        tokio::select! { never = self.watch_file() => never, never = self.watch_keys() => never }
+    }
+
+    /// Saves the keys of issuers in `dir`, for a start at which they are away.
+    pub(crate) fn keep_keys_in(&self, dir: &Path) {
+        self.0.key_dir.get_or_init(|| dir.into());
+    }
+
+    async fn watch_keys(&self) -> Infallible {
+        loop {
+            let file = self.0.current.load_full();
+            join_all(file.issuers.iter().map(|issuer| issuer.refresh(self.key_dir()))).await;
+            file.replaced.run_until_cancelled(sleep(KEY_INTERVAL)).await;
+        }
+    }
+
+    async fn watch_file(&self) -> Infallible {
         let Some(path) = &self.0.path else { return std::future::pending().await };
         let (mut last, mut unchanged_checks, mut last_result) = (None, 0_u32, Ok(()));
         loop {
@@ -133,6 +154,7 @@ impl WebConfig {
     fn apply(&self, file: WebFile) -> Result<(), String> {
         let objections = file.objections.join("; ");
         if file.digest != self.0.current.load().digest {
+            file.warn_of_restricted_admins();
             self.0.current.swap(Arc::new(file)).replaced.cancel();
             tracing::info!("reloaded the web configuration file");
         }

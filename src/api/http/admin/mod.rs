@@ -17,12 +17,10 @@ use super::app::App;
 use super::status::{active, cluster, tenants, top_queries, usage};
 use super::tenant::AllTenants;
 
-/// Below `/api/v1/admin`.
-pub(super) fn routes() -> Router<App> {
+/// Below `/api/v1/admin`: what affects only the tenant of the request.
+pub(super) fn tenant_routes() -> Router<App> {
     let large_body = DefaultBodyLimit::max(imports::MAX_BODY_BYTES);
     Router::new()
-        .route("/flush", post(node::flush))
-        .route("/compact", post(node::compact))
         .route("/tsdb/delete_series", post(deletes::delete_series).put(deletes::delete_series))
         .route("/tsdb/clean_tombstones", post(deletes::clean_tombstones).put(deletes::clean_tombstones))
         .route("/tsdb/deletes", get(deletes::status))
@@ -32,6 +30,13 @@ pub(super) fn routes() -> Router<App> {
         .route("/imports/{id}/stored", post(imports::stored).layer(large_body))
         .route("/imports/{id}/uncounted", post(imports::uncounted))
         .route("/imports/{id}/commit", post(imports::commit).layer(large_body))
+}
+
+/// Below `/api/v1/admin`.
+pub(super) fn routes() -> Router<App> {
+    Router::new()
+        .route("/flush", post(node::flush))
+        .route("/compact", post(node::compact))
         .route("/cluster/drain", post(cluster::drain))
         .route("/cluster/activate", post(cluster::activate))
         .route("/cluster/remove", post(cluster::remove))

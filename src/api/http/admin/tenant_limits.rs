@@ -18,10 +18,11 @@ use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorDetails, ErrorType, success};
 use crate::config::LimitValues;
 use crate::config::api_limits::{FILE_ONLY_LIMITS, validate};
+use crate::config::lists::is_list;
 use crate::meta::tenant_limits;
 use crate::model::TenantId;
 
-pub(super) const MAX_BODY_BYTES: usize = 16 << 10;
+pub(super) const MAX_BODY_BYTES: usize = 512 << 10;
 
 /// `GET /api/v1/admin/tenants/{tenant}/limits`.
 pub(super) async fn get(State(app): State<App>, Path(tenant): Path<String>, uri: Uri) -> Result<Response, ApiError> {
@@ -59,6 +60,7 @@ fn parse_limits(body: &[u8]) -> Result<LimitValues, ApiError> {
             Value::Null => Err("the value is null: omit the limit to remove it".to_owned()),
             Value::String(text) => validate(&name, &text),
             Value::Number(_) | Value::Bool(_) => validate(&name, &value.to_string()),
+            Value::Array(_) if is_list(&name) => validate(&name, &value.to_string()),
             // A label name could be any text, so validation alone would accept this.
             _ => validate(&name, &value.to_string()).and(Err("expected a string, number or boolean".to_owned())),
         };

@@ -4,12 +4,14 @@
 //!
 //! *Not here:* validation, and when an update keeps the id (`alertmanager::silence`).
 
+use axum::Extension;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
+use std::sync::Arc;
 
 use super::admission::SMALL_BODY_BYTES;
 use super::context::{Context, Snapshot};
@@ -17,6 +19,7 @@ use super::encode::{ListedSilence, push, stream};
 use super::failure::{Failure, WRONG_TYPE};
 use super::{decode, filter};
 use crate::alertmanager::silence::{SilenceId, SilenceState};
+use crate::api::http::access::Caller;
 use crate::api::http::audit;
 use crate::api::http::params::Params;
 use crate::api::http::reply::ApiError;
@@ -50,9 +53,18 @@ pub(super) fn select(snapshot: &Snapshot, params: &Params) -> Result<Vec<ListedS
 }
 
 /// `POST silences`.
-pub(super) async fn set(context: Context, headers: HeaderMap, body: Body) -> Result<Json<Value>, Failure> {
+pub(super) async fn set(
+    context: Context,
+    caller: Option<Extension<Arc<Caller>>>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<Value>, Failure> {
     let (body, _) = context.json_body(&headers, body, SMALL_BODY_BYTES).await?;
-    let id = context.dispatcher.service.set_silence(&context.tenant, decode::silence(&body)?).await?;
+    let mut silence = decode::silence(&body)?;
+    if let Some(person) = caller.filter(|caller| caller.is_person) {
+        silence.created_by.clone_from(&person.name);
+    }
+    let id = context.dispatcher.service.set_silence(&context.tenant, silence).await?;
     audit::note("silence", id);
     Ok(Json(json!({"silenceID": id.to_string()})))
 }

@@ -122,7 +122,7 @@ pub(super) async fn user_limits(State(app): State<App>, Tenant(tenant): Tenant) 
         "ingestion_burst_size": limits.ingestion_burst_size,
         "ingestion_burst_factor": 0,
         "max_global_series_per_user": limits.max_global_series_per_user,
-        "max_global_series_per_metric": 0,
+        "max_global_series_per_metric": limits.max_global_series_per_metric,
         "max_global_exemplars_per_user": 0,
         "max_fetched_chunks_per_query": 0,
         "max_fetched_series_per_query": limits.max_fetched_series_per_query,

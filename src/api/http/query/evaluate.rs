@@ -10,6 +10,7 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::response::Response;
 
+use super::blocked;
 use super::explain::Explainer;
 use super::json::QueryData;
 use super::stats::{self, StatsLevel};
@@ -17,6 +18,7 @@ use super::text::parse_text;
 use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, enveloped, html_safe, success};
+use crate::api::http::restriction;
 use crate::api::http::tenant::Tenants;
 use crate::api::http::times::parse_duration;
 use crate::error::{HasKind, Kind};
@@ -28,6 +30,7 @@ use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
 use crate::query::estimated::Precision;
 use crate::query::observers::QueryObservers;
+use crate::query::reader::Reader;
 use crate::query::resolution::align_to_hours;
 use crate::query::{QueryError, QueryOutput, QueryRequest, Resolution};
 
@@ -153,9 +156,15 @@ async fn run(
     limit: usize,
     stats_level: StatsLevel,
 ) -> Result<Response, ApiError> {
+    let grid = matches!(request.times, Times::Range(_)).then(|| request.times.grid());
+    blocked::check(app, &request.tenant, &request.text, grid).map_err(|e| ApiError::new(ErrorType::BadData, e))?;
     let info = apply_resolution(app, params, &mut request)?;
     let has_zero_timeout = request.timeout == Some(Duration::ZERO);
     let explainer = params.boolean("explain", false)?.then(|| Explainer::new(app, &request.text)).transpose()?;
+    // An explanation counts the series of whole blocks.
+    if explainer.is_some() && Reader::current().filter.is_some() {
+        return Err(restriction::refusal("explain"));
+    }
     let observers = QueryObservers {
         tracks_metrics: params.boolean("track", true)?,
         explanation: explainer.as_ref().map(|explainer| explainer.explanation.clone()),

@@ -12,8 +12,10 @@ use axum::http::HeaderValue;
 use axum::http::header::CONTENT_SECURITY_POLICY;
 use axum::response::{Html, IntoResponse, Response};
 
+use super::blocked;
 use crate::api::http::app::App;
 use crate::api::http::params::Params;
+use crate::api::http::reply::{ApiError, ErrorType};
 use crate::api::http::tenant::Tenants;
 use crate::model::histogram;
 use crate::promql::exec::Times;
@@ -27,6 +29,9 @@ const MAX_SERIES: usize = 1000;
 /// `GET /graph`.
 pub(in crate::api::http) async fn graph(State(app): State<App>, Tenants(tenant): Tenants, params: Params) -> Response {
     let text = params.get("g0.expr").unwrap_or_default().to_owned();
+    if let Err(message) = blocked::check(&app, &tenant, &text, None) {
+        return ApiError::new(ErrorType::BadData, message).into_response();
+    }
     let mut page = format!(
         "<!doctype html><meta charset=utf-8><title>Metrolith</title><h1><code>{}</code></h1>",
         escape_html(&text)

@@ -39,6 +39,9 @@ pub(super) async fn series(
     }
     let (limit, range) = (params.limit()?, range(&params)?);
     let selectors = params.selectors().map_err(|e| ApiError::parameter("match[]", e))?;
+    if params.get("track") != Some("false") {
+        app.queries.record_use(&tenant, &selectors, None);
+    }
     let max_listed = if limit == 0 { usize::MAX } else { limit };
     // One more than the limit shows whether the list is truncated.
     let wanted = (range, max_listed.saturating_add(1));
@@ -74,6 +77,9 @@ pub(super) async fn values(
     params: Params,
 ) -> Result<Response, ApiError> {
     let (limit, range, selectors) = (params.limit()?, range(&params)?, selectors(&params)?);
+    if params.get("track") != Some("false") {
+        app.queries.record_use(&tenant, &selectors, Some(&name));
+    }
     let label = name.clone();
     let found = app.queries.look_up_list((job(tenant, QueryKind::Labels, &params), &label), move |querier, active| {
         async move { querier.label_values(&active.job.tenant, &name, &selectors, range, &active.budget).await }.boxed()

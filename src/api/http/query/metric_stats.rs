@@ -4,25 +4,30 @@
 //! a metric if one of its selectors has matchers of the name, and they all match. Rules of other tenants that read
 //! this one are counted, but not named.
 //!
-//! *Not here:* counting series (`query::stats::metric_series`), the times of queries (`query::stats::last_queried`), the search
+//! *Not here:* counting series (`query::stats::metric_series`), the times of queries (`query::stats::metric_use`), the search
 //! (`api::http::query::search`).
 
+use std::collections::BTreeMap;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 
 use serde::Serialize;
 
+use super::advice::{self, UnreadLabels};
 use crate::api::http::app::App;
 use crate::api::http::reply::ApiError;
+use crate::api::http::restriction;
 use crate::api::http::rules::rule_view::{KeyedGroup, groups_reading};
 use crate::error::Error;
 use crate::model::time::format_timestamp;
 use crate::model::{Matcher, TenantId, TimeRange};
 use crate::promql::{ParseOptions, parse};
 use crate::query::jobs::budget::QueryBudget;
+use crate::query::reader::Reader;
 use crate::query::search::Hit;
-use crate::query::stats::last_queried::{LastQueried, name_matchers};
+use crate::query::stats::metric_use::{MetricUse, Use, keys_of};
+use crate::query::stats::reads::reads;
 use crate::query::{ActiveQuery, Querier};
 
 const MAX_RULE_NAMES: usize = 10;
@@ -52,7 +57,8 @@ impl StatsKey {
 pub(super) struct MetricStats {
     series: u64,
     newest_ms: Option<i64>,
-    last_queried_ms: Option<i64>,
+    used: Use,
+    unread_labels: Option<UnreadLabels>,
     rules: u64,
     rule_names: Vec<Arc<str>>,
 }
@@ -65,17 +71,26 @@ pub(super) struct StatsRecord<'a> {
     last_queried: Option<String>,
     rules: u64,
     rule_names: &'a [Arc<str>],
+    readers: BTreeMap<&'a str, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unread_labels: Option<&'a UnreadLabels>,
 }
 
 impl MetricStats {
+    fn last_queried_ms(&self) -> Option<i64> {
+        Some(self.used.last_ms).filter(|ms| *ms > 0)
+    }
+
     pub(super) fn record(&self) -> StatsRecord<'_> {
-        let [newest_sample, last_queried] = [self.newest_ms, self.last_queried_ms].map(|ms| ms.map(format_timestamp));
+        let [newest_sample, last_queried] = [self.newest_ms, self.last_queried_ms()].map(|ms| ms.map(format_timestamp));
         StatsRecord {
             series: self.series,
             newest_sample,
             last_queried,
             rules: self.rules,
             rule_names: &self.rule_names,
+            readers: self.used.readers.iter().map(|(name, ms)| (&**name, format_timestamp(*ms))).collect(),
+            unread_labels: self.unread_labels.as_ref(),
         }
     }
 
@@ -83,7 +98,7 @@ impl MetricStats {
         match key {
             StatsKey::Series => Some(self.series as i64),
             StatsKey::NewestSample => self.newest_ms,
-            StatsKey::LastQueried => self.last_queried_ms,
+            StatsKey::LastQueried => self.last_queried_ms(),
             StatsKey::Rules => Some(self.rules as i64),
         }
     }
@@ -93,20 +108,31 @@ impl MetricStats {
 pub(super) struct StatsRequest {
     groups: Vec<KeyedGroup>,
     parse: ParseOptions,
-    pub last_queried: Arc<LastQueried>,
-    /// The node whose queries those are.
+    pub metric_use: Arc<MetricUse>,
+    includes_labels: bool,
+    /// The node that answers.
     pub node: String,
     /// The statistic to sort by, and whether in descending order.
     order: Option<(StatsKey, bool)>,
 }
 
 impl StatsRequest {
-    pub(super) async fn new(app: &App, tenant: &TenantId, order: Option<(StatsKey, bool)>) -> Result<Self, ApiError> {
-        let (groups, last_queried) = (groups_reading(app, tenant).await?, Arc::clone(&app.queries.last_queried));
+    pub(super) async fn new(
+        app: &App,
+        tenant: &TenantId,
+        order: Option<(StatsKey, bool)>,
+        includes_labels: bool,
+    ) -> Result<Self, ApiError> {
+        // Rules and readers belong to the whole tenant.
+        if Reader::current().filter.is_some() {
+            return Err(restriction::refusal("include_stats"));
+        }
+        let (groups, metric_use) = (groups_reading(app, tenant).await?, Arc::clone(&app.queries.metric_use));
         Ok(Self {
             groups,
             parse: app.rules.context.parse,
-            last_queried,
+            metric_use,
+            includes_labels,
             node: app.process_info.node_name.clone(),
             order,
         })
@@ -129,15 +155,20 @@ impl StatsRequest {
         budget.charge((hits.len() * 3 * size_of::<(Hit, MetricStats)>()) as u64)?;
         let names: Vec<&str> = hits.iter().map(|hit| hit.name.as_str()).collect();
         let counted = querier.metric_series(tenant, &names, selection, budget).await?;
-        let mut stats: Vec<MetricStats> = (names.iter().zip(counted))
-            .map(|(name, counted)| MetricStats {
+        let mut stats: Vec<MetricStats> = counted
+            .into_iter()
+            .map(|counted| MetricStats {
                 series: counted.series,
                 newest_ms: counted.newest_ms,
-                last_queried_ms: self.last_queried.get(tenant, name),
+
                 ..MetricStats::default()
             })
             .collect();
-        self.count_rules(tenant, &names, &mut stats, budget)?;
+
+        let mut uses = self.metric_use.of(tenant, &names);
+        self.count_rules(tenant, &names, (&mut stats, &mut uses), budget)?;
+        let uses = advice::resolve((querier, active), &uses, &names, selection.1).await?;
+        stats.iter_mut().zip(uses).for_each(|(stats, used)| stats.used = used);
         let mut all: Vec<(Hit, MetricStats)> = hits.into_iter().zip(stats).collect();
         if let Some((key, is_descending)) = self.order {
             // The sort is stable, so equal metrics stay sorted by name.
@@ -146,6 +177,11 @@ impl StatsRequest {
                 if is_descending { order.reverse() } else { order }
             });
         }
+        for (hit, stats) in all.iter_mut().take(page.end).skip(page.start) {
+            if self.includes_labels && (stats.rules > 0 || stats.last_queried_ms().is_some()) {
+                stats.unread_labels = advice::unread_labels((querier, active), &hit.name, &stats.used).await?;
+            }
+        }
         Ok(all.into_iter().take(page.end).skip(page.start).map(|(hit, stats)| (hit.clone(), (hit.name, stats))).unzip())
     }
 
@@ -153,7 +189,7 @@ impl StatsRequest {
         &self,
         tenant: &TenantId,
         names: &[&str],
-        stats: &mut [MetricStats],
+        (stats, uses): (&mut [MetricStats], &mut BTreeMap<String, Use>),
         budget: &QueryBudget,
     ) -> Result<(), Error> {
         let positions: HashMap<&str, usize> = names.iter().copied().zip(0..).collect();
@@ -165,7 +201,20 @@ impl StatsRequest {
             // Only a node that lacks a PromQL feature of the others fails here, and it cannot evaluate the rule either.
             let Ok(ast) = parse(&rule.expr, self.parse) else { continue };
             let mut read = BTreeSet::new();
-            for matchers in name_matchers(&ast).filter(|matchers| !matchers.is_empty()) {
+            for selector in reads(&ast) {
+                let matchers = Vec::from_iter(selector.name_matchers());
+                // A rule that names no metric cannot be counted here, so it stands among the readers.
+                let used = if matchers.is_empty() {
+                    Use::of(&selector, Some("a rule"), budget.now_ms())
+                } else {
+                    Use::of(&selector, None, 0)
+                };
+                for key in keys_of(&selector) {
+                    uses.entry(key).or_default().merge(&used);
+                }
+                if matchers.is_empty() {
+                    continue;
+                }
                 budget.check()?;
                 let candidates: Vec<usize> = match matchers.iter().find_map(|matcher| matcher.literals()) {
                     Some(literals) => literals.iter().filter_map(|name| positions.get(name).copied()).collect(),

@@ -2,7 +2,10 @@
 //!
 //! *Not here:* roles and CORS (`api::http`), evaluation (`query`).
 
+mod advice;
+mod blocked;
 mod cardinality;
+mod dry_run;
 pub(super) mod evaluate;
 mod exemplars;
 mod explain;
@@ -42,6 +45,7 @@ pub(super) fn routes() -> Router<App> {
         .route("/search/label_values", get(search::label_values).post(search::label_values))
         .route("/cardinality/label_names", get(cardinality::label_names).post(cardinality::label_names))
         .route("/cardinality/label_values", get(cardinality::label_values).post(cardinality::label_values))
+        .route("/relabel_dry_run", get(dry_run::dry_run).post(dry_run::dry_run))
         .route("/user_limits", get(cardinality::user_limits))
         // Responses that already have a `Content-Encoding` are not compressed again.
         .route("/read", post(read::read))

@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use futures::stream;
 use prost::Message;
 
+use super::blocked;
 use crate::api::http::app::App;
 use crate::api::http::body::{body_of, streamed};
 use crate::api::http::reply::read_error;
@@ -48,6 +49,10 @@ pub(super) async fn read(State(app): State<App>, Tenants(tenant): Tenants, body:
         let matchers: Vec<String> = q.matchers.iter().map(Matcher::to_string).collect();
         format!("{{{}}}", matchers.join(","))
     };
+    if let Err(message) = queries.iter().try_for_each(|query| blocked::check(&app, &tenant, &selector(query), None)) {
+        return (StatusCode::BAD_REQUEST, message).into_response();
+    }
+    app.queries.record_use(&tenant, queries.iter().map(|query| &query.matchers), None);
     let text = queries.iter().map(selector).collect::<Vec<_>>().join(", ");
     let job = QueryJob { tenant, kind: QueryKind::Read, text, times: None };
     let result = match response_type {

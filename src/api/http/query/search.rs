@@ -104,7 +104,10 @@ async fn respond(
 ) -> Result<Response, ApiError> {
     let search_request = search_request(params, endpoint, app.queries.now_ms(), details)?;
     let stats = match search_request.details.stats {
-        true => Some(StatsRequest::new(app, &tenant, search_request.stats_order).await?),
+        true => Some(
+            StatsRequest::new(app, &tenant, search_request.stats_order, params.boolean("include_labels", false)?)
+                .await?,
+        ),
         false => None,
     };
     let (batch_size, include_scores) = (search_request.batch_size, search_request.include_scores);
@@ -167,7 +170,7 @@ fn find<'a>(
         let mut stats = HashMap::new();
         if let Some(request) = stats_request {
             trailer["total"] = hits.len().into();
-            trailer["queried_since"] = format_timestamp(request.last_queried.since_ms(tenant)).into();
+            trailer["queried_since"] = format_timestamp(request.metric_use.since_ms(tenant)).into();
             trailer["node"] = request.node.as_str().into();
             (hits, stats) = request.page_of((querier, active), hits, (&selectors, range), page).await?;
         }

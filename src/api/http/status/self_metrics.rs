@@ -32,7 +32,12 @@ pub(super) async fn self_metrics(
     app.ingest.observe();
     let families = match app.ingest.config.self_monitoring.is_operator(&tenant) {
         true => app.telemetry.families(),
-        false => app.telemetry.families_for(&tenant),
+        false => app.telemetry.families_for(&tenant).map(|mut families| {
+            let [own, _] = app.rules.context.notifier.alertmanagers(Some(&tenant));
+            let is_foreign = |label: &LabelPair| label.name == "alertmanager" && !own.contains(&label.value);
+            families.iter_mut().for_each(|family| family.metric.retain(|metric| !metric.label.iter().any(is_foreign)));
+            families
+        }),
     };
     let families = families.map_err(|e| ApiError::of(&e))?;
     let matching = families.iter().filter(|f| matcher.as_ref().is_none_or(|m| m.matches(&f.name)));

@@ -7,9 +7,8 @@
 
 use std::sync::Arc;
 
-use axum::extract::{FromRequestParts, MatchedPath, Request, State};
+use axum::extract::{FromRequestParts, MatchedPath, State};
 use axum::http::request::Parts;
-use axum::middleware::Next;
 use axum::response::Response;
 use serde_json::json;
 
@@ -19,10 +18,9 @@ use crate::api::http::app::App;
 use crate::api::http::listing::TextSearch;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, success};
-use crate::api::http::request::{ClientAddress, TENANT_HEADER, user_name};
+use crate::api::http::request::{TENANT_HEADER, user_name};
 use crate::api::http::tenant::Tenants;
 use crate::model::TenantId;
-use crate::query::with_caller;
 
 const MAX_TENANTS: usize = 1000;
 
@@ -67,16 +65,4 @@ pub(in crate::api::http) async fn session(
         "costPerGibMonth": Some(config.ui.cost_per_gib_month).filter(|cost| *cost > 0.0),
         "currency": config.ui.currency,
     })))
-}
-
-/// Middleware that attributes the queries of a request to its user, or else to its client's address.
-pub(in crate::api::http) async fn attribute_queries(State(app): State<App>, request: Request, next: Next) -> Response {
-    let (parts, body) = request.into_parts();
-    let address = || parts.extensions.get::<ClientAddress>().map(|ClientAddress(address)| address.to_string());
-    let caller = user_name(&app, &parts).or_else(address);
-    let response = next.run(Request::from_parts(parts, body));
-    match caller {
-        Some(caller) => with_caller(caller.into(), response).await,
-        None => response.await,
-    }
 }

@@ -16,18 +16,21 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 
 use super::body::{Limit, header_text, read_decompressed};
+use super::dumps::extra_labels;
 use super::failure::WriteFailure;
 use crate::alerting::ruler::waits::SenderId;
 use crate::api::http::app::App;
+use crate::api::http::params::Params;
 use crate::api::http::request::ClientAddress;
 use crate::env::work::{offload, spawn};
 use crate::error::{HasKind, Kind};
 use crate::ingest::decode::Decoder;
 use crate::ingest::lag::recent_times;
 use crate::ingest::outcome::{Rejections, WriteOutcome};
+use crate::ingest::shaping::set_labels;
 use crate::ingest::write::Write;
 use crate::ingest::{IngestError, Origin};
-use crate::model::{BatchBuilder, TenantId};
+use crate::model::{BatchBuilder, Labels, TenantId};
 
 /// A larger message is decoded on another thread.
 const MAX_INLINE_BYTES: usize = 256 << 10;
@@ -41,6 +44,7 @@ pub(super) struct Push<'a> {
     app: &'a App,
     tenant: &'a TenantId,
     sender_id: SenderId,
+    extra_labels: Option<Labels>,
     pub(super) write: Write<'a>,
 }
 
@@ -53,19 +57,33 @@ impl<'a> Push<'a> {
     ) -> Result<Self, WriteFailure> {
         let mut write = app.ingest.begin(origin, tenant, 0)?;
         write.sender = request.extensions.get::<ClientAddress>().map(|client| client.0);
-        Ok(Self { app, tenant, sender_id: identify_sender(write.sender, &request.headers), write })
+        // The decoder of Influx lines sets them itself.
+        let extra_labels = request
+            .uri
+            .query()
+            .filter(|_| origin != Origin::Influx)
+            .map(|_| extra_labels(&Params::of_url(&request.uri)));
+        let extra_labels = extra_labels
+            .transpose()
+            .map_err(|e| WriteFailure::new(Kind::Invalid, e))?
+            .filter(|labels| !labels.is_empty());
+        Ok(Self { app, tenant, extra_labels, sender_id: identify_sender(write.sender, &request.headers), write })
     }
 
     /// Stores a request whose decoding began at `started_at`. After a failure, `outcome` counts the samples that are
     /// known to be stored.
     pub(super) async fn store(
-        &self,
+        &mut self,
         Decoder { batch, bounds, rejected, .. }: &mut Decoder,
         started_at: Duration,
         outcome: &mut WriteOutcome,
     ) -> Result<(), WriteFailure> {
         let ingest = &self.app.ingest;
         outcome.rejected = std::mem::take(rejected);
+        if let Some(extra) = &self.extra_labels {
+            self.write.permit.grow(batch.labels.len() + batch.series.len() * extra.canonical().len())?;
+            set_labels(self.tenant, (batch, bounds), extra).map_err(|e| WriteFailure::new(Kind::Invalid, e))?;
+        }
         match self.write.store((&mut *batch, *bounds), outcome).await {
             Err(e @ IngestError::AppendTimeout { .. }) => {
                 // The request has already waited for `write.timeout`, so a short delay to find the cause is acceptable.

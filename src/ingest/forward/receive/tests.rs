@@ -16,6 +16,7 @@ use crate::ingest::forward::by_id::PartById;
 use crate::ingest::forward::distributor::{Distributor, DistributorContext};
 use crate::ingest::forward::rows::ShardRows;
 use crate::ingest::limits::gate::{Gate, GateOptions};
+use crate::ingest::limits::group_quota::GroupQuotas;
 use crate::ingest::limits::rates::RateLimiter;
 use crate::ingest::limits::series_budget::{SeriesBudget, SeriesBudgets};
 use crate::ingest::limits::series_quota::SeriesQuotas;
@@ -99,6 +100,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
         history: HistoryWriter::start(Arc::clone(&flusher), NodeId(1), LiveConfig::default()),
         stored: Default::default(),
         elections: Default::default(),
+        shaping: Default::default(),
         flusher,
         quotas: SeriesQuotas {
             me: NodeId(1),
@@ -109,6 +111,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
             clock: clock(),
             send: Arc::new(|_, _| Box::pin(async { None })),
             coordinators: Default::default(),
+            groups: GroupQuotas::new(LiveConfig::default()),
             sequence: Default::default(),
         },
         rates: Arc::new(RateLimiter::new(clock())),

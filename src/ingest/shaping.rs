@@ -1,0 +1,261 @@
+//! Applies a tenant's `metric_relabel_configs` and `drop_labels` to pushed series.
+//!
+//! The rules run once for a series. Their result is kept as an *edit*, which most series share with many others.
+//!
+//! *Invariants:* a batch is shaped once, because rules need not be idempotent. Two series that become equal are reported
+//! if they are sent side by side, but not if one succeeds the other, as pods do.
+//!
+//! *Not here:* the rules (`relabel`), pushed groups (`scrape::internal`).
+
+use std::cmp::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use foldhash::fast::RandomState;
+use hashbrown::{HashMap, HashSet};
+use parking_lot::{Mutex, RwLock};
+
+use super::limits::admit::describe;
+use super::notices::Notices;
+use super::outcome::{Reason, WriteOutcome};
+use super::pipeline::Ingest;
+use crate::config::Limits;
+use crate::model::labels::{LabelBounds, LabelIter, SeriesHasher, push_canonical};
+use crate::model::{Batch, Labels, SeriesRow, TenantId};
+use crate::relabel::Relabeller;
+
+/// A series that is not sent between two sweeps is forgotten.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+/// Of one tenant. Further series are relabelled each time.
+const MAX_SERIES: usize = 3_500_000;
+const MAX_EXTRA_BYTES: usize = 64 << 20;
+
+type Map<K, V> = HashMap<K, V, RandomState>;
+
+#[derive(PartialEq, Eq, Hash)]
+enum Edit {
+    Drop,
+    /// The labels to set, by name. An empty value removes one.
+    Set(Vec<(String, String)>),
+}
+
+struct Known {
+    /// `None` if the series stays as it is.
+    edit: Option<Arc<Edit>>,
+    is_used: AtomicBool,
+    /// A series that came later has the same result.
+    has_rival: bool,
+}
+
+#[derive(Default)]
+struct Results {
+    by_hash: Map<u64, Known>,
+    /// By the hash of a changed series, its hash as it was sent.
+    sources: Map<u64, u64>,
+    edits: HashSet<Arc<Edit>, RandomState>,
+}
+
+struct Shaper {
+    limits: Arc<Limits>,
+    rules: Relabeller,
+    hasher: SeriesHasher,
+    results: RwLock<Results>,
+}
+
+#[derive(Default)]
+pub(crate) struct Shaping {
+    tenants: Mutex<Map<TenantId, Arc<Shaper>>>,
+    swept_at: Mutex<Duration>,
+    pub(crate) merged: Notices,
+}
+
+impl Shaping {
+    fn shaper(&self, tenant: &TenantId, limits: Arc<Limits>) -> Result<Arc<Shaper>, String> {
+        let is_current = |own: &Limits| {
+            own.metric_relabel_configs == limits.metric_relabel_configs && own.drop_labels == limits.drop_labels
+        };
+        let mut tenants = self.tenants.lock();
+        if let Some(shaper) = tenants.get(tenant).filter(|shaper| is_current(&shaper.limits)) {
+            return Ok(Arc::clone(shaper));
+        }
+        let (rules, hasher) = (Relabeller::new(&limits.shaping_rules())?, SeriesHasher::new(tenant.as_str()));
+        let shaper = Arc::new(Shaper { limits, rules, hasher, results: RwLock::default() });
+        tenants.insert(tenant.clone(), Arc::clone(&shaper));
+        Ok(shaper)
+    }
+
+    /// Forgets the series and tenants that are no longer sent, if that is due.
+    pub(crate) fn sweep(&self, now: Duration) {
+        if now.saturating_sub(*self.swept_at.lock()) < SWEEP_INTERVAL {
+            return;
+        }
+        *self.swept_at.lock() = now;
+        let all = self.tenants.lock().clone();
+        for (tenant, shaper) in all {
+            let Results { by_hash, sources, edits } = &mut *shaper.results.write();
+            // A series with a rival is examined anew, in case the rival has gone.
+            by_hash.retain(|_, known| std::mem::take(known.is_used.get_mut()) && !known.has_rival);
+            sources.retain(|_, source| by_hash.contains_key(source));
+            edits.retain(|edit| Arc::strong_count(edit) > 1);
+            if by_hash.is_empty() {
+                self.tenants.lock().remove(&tenant);
+            }
+        }
+    }
+}
+
+impl Ingest {
+    /// Returns what the rules have dropped. It counts as written, so that the sender sees no error.
+    pub(crate) fn shape(&self, tenant: &TenantId, batch: &mut Batch, bounds: &mut LabelBounds) -> WriteOutcome {
+        let limits = self.config.limits_of(tenant);
+        let shaper = match limits.has_shaping().then(|| self.shaping.shaper(tenant, limits)) {
+            None => return WriteOutcome::default(),
+            Some(Ok(shaper)) => shaper,
+            Some(Err(reason)) => {
+                let mut outcome = WriteOutcome::default();
+                outcome.rejected.add(Reason::LabelInvalid, batch.times().count() as u64, || {
+                    format!("limits.metric_relabel_configs: {reason}")
+                });
+                batch.clear();
+                return outcome;
+            }
+        };
+        let (dropped, merged) = shaper.shape(batch, bounds);
+        if let Some(labels) = merged {
+            let text = format!("relabelling makes {} equal to another series", describe(labels.canonical()));
+            self.shaping.merged.note(tenant, labels.metric(), &text, self.clock.monotonic());
+        }
+        dropped
+    }
+}
+
+impl Shaper {
+    /// Also returns a series that has become equal to another.
+    fn shape(&self, batch: &mut Batch, bounds: &mut LabelBounds) -> (WriteOutcome, Option<Labels>) {
+        let (mut results, mut surplus) = (self.results.read(), Map::default());
+        // In a loop of their own, the cache misses of the look-ups overlap.
+        let mut known = Vec::from_iter(batch.series.iter().map(|row| results.by_hash.get(&row.hash)));
+        if known.iter().any(Option::is_none) {
+            let new =
+                Vec::from_iter(batch.series.iter().zip(known).filter(|(_, known)| known.is_none()).map(|(row, _)| row));
+            drop(results);
+            surplus = self.learn(batch, new);
+            results = self.results.read();
+            known = batch.series.iter().map(|row| results.by_hash.get(&row.hash)).collect();
+        }
+        let (mut dropped, mut merged, mut known) = (WriteOutcome::default(), None, known.into_iter());
+        let (Batch { labels, series, .. }, max_labels, mut edited) = (batch, bounds.max_labels, String::new());
+        series.retain_mut(|row| {
+            let (sent, computed) = (&labels[row.labels.start as usize..row.labels.end as usize], &mut None);
+            let edit = match known.next().flatten() {
+                Some(known) => {
+                    if !known.is_used.load(Relaxed) {
+                        known.is_used.store(true, Relaxed);
+                    }
+                    if known.has_rival && merged.is_none() {
+                        merged = Labels::from_canonical(sent);
+                    }
+                    known.edit.as_deref()
+                }
+                None => computed.insert(surplus.remove(&row.hash).unwrap_or_else(|| self.relabel(sent).0)).as_ref(),
+            };
+            match edit {
+                None => {}
+                Some(Edit::Drop) => {
+                    dropped.samples += row.samples.len() as u64;
+                    dropped.histograms += row.histograms.len() as u64;
+                    dropped.exemplars += row.exemplars.len() as u64;
+                    return false;
+                }
+                Some(Edit::Set(changes)) => {
+                    apply(sent, changes, &mut edited);
+                    bounds.include(&edited, max_labels.saturating_add(changes.len()));
+                    (row.hash, row.labels) =
+                        (self.hasher.hash(&edited), labels.len() as u32..(labels.len() + edited.len()) as u32);
+                    labels.push_str(&edited);
+                }
+            }
+            true
+        });
+        (dropped, merged)
+    }
+
+    /// Relabels new series. Returns the edits for which there is no room.
+    fn learn(&self, batch: &Batch, new: Vec<&SeriesRow>) -> Map<u64, Option<Edit>> {
+        let new = Vec::from_iter(new.into_iter().map(|row| (row.hash, self.relabel(batch.labels_of(row)))));
+        let (Results { by_hash, sources, edits }, mut surplus) = (&mut *self.results.write(), Map::default());
+        for (hash, (edit, result)) in new {
+            if by_hash.len() >= MAX_SERIES || by_hash.contains_key(&hash) {
+                surplus.insert(hash, edit);
+                continue;
+            }
+            let rival = match edit {
+                None => sources.get(&hash).copied(),
+                Some(Edit::Drop) => None,
+                Some(Edit::Set(_)) => {
+                    sources.insert(result, hash).or_else(|| by_hash.get(&result)?.edit.is_none().then_some(result))
+                }
+            };
+            if let Some(rival) = rival.and_then(|rival| by_hash.get_mut(&rival)) {
+                rival.has_rival = true;
+            }
+            let edit = edit.map(|edit| Arc::clone(edits.get_or_insert(Arc::new(edit))));
+            by_hash.insert(hash, Known { edit, is_used: AtomicBool::new(true), has_rival: false });
+        }
+        surplus
+    }
+
+    /// The edit, and the hash of the result.
+    fn relabel(&self, canonical: &str) -> (Option<Edit>, u64) {
+        let sent = Labels::from_sorted(LabelIter::over(canonical));
+        let Some(result) = self.rules.result(&sent) else { return (Some(Edit::Drop), 0) };
+        let removed = sent.iter().filter(|(name, _)| !result.has(name)).map(|(name, _)| (name, ""));
+        let set = result.iter().filter(|(name, value)| sent.get(name) != *value);
+        let mut changes = Vec::from_iter(removed.chain(set).map(|(name, value)| (name.to_owned(), value.to_owned())));
+        changes.sort_unstable();
+        ((!changes.is_empty()).then_some(Edit::Set(changes)), self.hasher.hash(result.canonical()))
+    }
+}
+
+/// Sets labels on every series, as `extra_label` asks.
+pub(crate) fn set_labels(
+    tenant: &TenantId,
+    (batch, bounds): (&mut Batch, &mut LabelBounds),
+    extra: &Labels,
+) -> Result<(), String> {
+    if batch.series.len() * extra.canonical().len() > MAX_EXTRA_BYTES {
+        return Err(format!("extra_label adds more than {MAX_EXTRA_BYTES} bytes to this request"));
+    }
+    let changes = Vec::from_iter(extra.iter().map(|(name, value)| (name.to_owned(), value.to_owned())));
+    let (Batch { labels, series, .. }, hasher, mut edited) = (batch, SeriesHasher::new(tenant.as_str()), String::new());
+    for row in series {
+        apply(&labels[row.labels.start as usize..row.labels.end as usize], &changes, &mut edited);
+        (row.hash, row.labels) = (hasher.hash(&edited), labels.len() as u32..(labels.len() + edited.len()) as u32);
+        labels.push_str(&edited);
+    }
+    *bounds = LabelBounds::UNKNOWN;
+    Ok(())
+}
+
+fn apply(mut rest: &str, changes: &[(String, String)], out: &mut String) {
+    out.clear();
+    for (name, value) in changes {
+        let (mut labels, mut from) = (LabelIter::over(rest), rest);
+        let after = loop {
+            // The first bytes nearly always differ, and need no call of `memcmp`.
+            match labels.next().map(|(own, _)| own.bytes().cmp(name.bytes())) {
+                Some(Ordering::Less) => from = labels.rest(),
+                Some(Ordering::Equal) => break labels.rest(),
+                Some(Ordering::Greater) | None => break from,
+            }
+        };
+        out.push_str(&rest[..rest.len() - from.len()]);
+        if !value.is_empty() {
+            push_canonical(out, name, value);
+        }
+        rest = after;
+    }
+    out.push_str(rest);
+}

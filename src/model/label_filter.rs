@@ -1,0 +1,77 @@
+//! The series that a reader may see.
+//!
+//! *Invariants:* no series matches two parts of a filter, so what the parts select can be added up.
+//!
+//! *Not here:* where a filter comes from (`api::http::restriction`), applying it (`query::federated`).
+
+use super::{MatchOp, Matcher, ORIGINAL_TENANT_LABEL, TENANT_LABEL};
+
+/// Each part is one more read for each selector of a query.
+const MAX_PARTS: usize = 256;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LabelFilter(Vec<Vec<Matcher>>);
+
+impl LabelFilter {
+    /// Admits the series that match any of `selectors`.
+    pub(crate) fn any_of(selectors: &[Vec<Matcher>]) -> Result<Self, String> {
+        if selectors.iter().flatten().any(|matcher| [TENANT_LABEL, ORIGINAL_TENANT_LABEL].contains(&&*matcher.name)) {
+            return Err(format!("a filter cannot name {TENANT_LABEL}: restrict the tenants instead"));
+        }
+        let mut all = Self(Vec::new());
+        for (at, selector) in selectors.iter().enumerate() {
+            let own = selectors[..at].iter().try_fold(Self(vec![selector.clone()]), |own, earlier| {
+                Self::of(own.0.iter().flat_map(|part| without(part, earlier)))
+            })?;
+            all = Self::of(all.0.into_iter().chain(own.0))?;
+        }
+        Ok(all)
+    }
+
+    /// Admits the series that both admit.
+    pub(crate) fn and(&self, other: &Self) -> Result<Self, String> {
+        Self::of(self.0.iter().flat_map(|part| other.narrow(part)))
+    }
+
+    fn of(parts: impl Iterator<Item = Vec<Matcher>>) -> Result<Self, String> {
+        let parts = Vec::from_iter(parts.take(MAX_PARTS + 1));
+        match parts.len() {
+            0..=MAX_PARTS => Ok(Self(parts)),
+            _ => Err(format!("the selectors make more than {MAX_PARTS} cases: join some in a regular expression")),
+        }
+    }
+
+    /// The selectors of the admitted series among those of `matchers`.
+    pub(crate) fn narrow(&self, matchers: &[Matcher]) -> Vec<Vec<Matcher>> {
+        self.0.iter().filter(|part| !excludes(part, matchers)).map(|part| [part, matchers].concat()).collect()
+    }
+
+    /// Whether `matchers` have been narrowed.
+    pub(crate) fn is_part_of(&self, matchers: &[Matcher]) -> bool {
+        self.0.iter().any(|part| part.iter().all(|matcher| matchers.contains(matcher)))
+    }
+}
+
+/// Whether it is evident that no series matches both.
+fn excludes(a: &[Matcher], b: &[Matcher]) -> bool {
+    let rejects = |a: &Matcher, b: &Matcher| b.op == MatchOp::Equal && !a.matches(&b.value);
+    a.iter().any(|a| b.iter().any(|b| a.name == b.name && (rejects(a, b) || rejects(b, a))))
+}
+
+/// Divides the series of `part` that do not match `other` by the first matcher that they fail.
+fn without(part: &[Matcher], other: &[Matcher]) -> Vec<Vec<Matcher>> {
+    if excludes(part, other) {
+        return vec![part.to_vec()];
+    }
+    let failing_at = |at: usize| {
+        let mut opposite = other[at].clone();
+        opposite.op = match opposite.op {
+            MatchOp::Equal => MatchOp::NotEqual,
+            MatchOp::NotEqual => MatchOp::Equal,
+            MatchOp::Regex => MatchOp::NotRegex,
+            MatchOp::NotRegex => MatchOp::Regex,
+        };
+        [part, &other[..at], &[opposite]].concat()
+    };
+    (0..other.len()).filter(|at| !part.contains(&other[*at])).take(MAX_PARTS + 1).map(failing_at).collect()
+}

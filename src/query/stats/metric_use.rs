@@ -1,0 +1,302 @@
+//! When each metric was last read, by whom, and for which labels.
+//!
+//! *Terms:* a *key* is a metric's name, or a *pattern*: the text of a selector that lists no names.
+//!
+//! *Invariants:* records merge in any order, so nodes need no consensus. A tenant's record is complete from
+//! [`MetricUse::since_ms`] on. Beyond [`MAX_BYTES`] the largest tenant forgets its older half, which moves that time.
+//!
+//! *Not here:* exchanging and saving records (`api::shared_use`), their format (`format.md`).
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::reads::{MAX_LABELS, Read};
+use crate::model::{METRIC_NAME, Matcher, TenantId};
+use crate::query::frontend::Queries;
+use crate::query::reader::Reader;
+
+const MAX_BYTES: usize = 64 << 20;
+/// Of one tenant. Each may need a look-up before advice is given.
+const MAX_PATTERNS: usize = 500;
+const MAX_READERS: usize = 5;
+const MAX_NAME_BYTES: usize = 128;
+/// A longer key stands for all metrics.
+const MAX_KEY_BYTES: usize = 4096;
+/// Times that are closer are no news for other nodes.
+const PRECISION_MS: i64 = 60_000;
+/// As a key, and as a tenant for all of them: the time up to which reads are forgotten.
+const HORIZON: &str = "";
+/// As a label: all of them.
+pub(crate) const ALL_LABELS: &str = "";
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Use {
+    pub last_ms: i64,
+    /// Like `labels`, each with the time of its last read.
+    pub readers: BTreeMap<String, i64>,
+    pub labels: BTreeMap<String, i64>,
+    /// This node's count of changes at the last one of this record.
+    #[serde(skip)]
+    version: u64,
+}
+
+/// Tenant, key and use.
+pub(crate) type Record = (String, String, Use);
+
+/// Returns whether that is news.
+fn advance(time: &mut i64, to: i64) -> bool {
+    std::mem::replace(time, to.max(*time)) / PRECISION_MS < to / PRECISION_MS
+}
+
+impl Use {
+    pub(crate) fn of(read: &Read<'_>, reader: Option<&str>, now_ms: i64) -> Self {
+        let names = read
+            .labels
+            .as_deref()
+            .unwrap_or(&[ALL_LABELS])
+            .iter()
+            .copied()
+            .chain(read.matchers.iter().map(|m| &*m.name));
+        let names = names
+            .filter(|name| *name != METRIC_NAME)
+            .map(|name| if name.len() > MAX_NAME_BYTES { ALL_LABELS } else { name });
+        let reader = reader.map(|name| (name[..name.floor_char_boundary(MAX_NAME_BYTES)].to_owned(), now_ms));
+        Self {
+            last_ms: now_ms,
+            readers: reader.into_iter().collect(),
+            labels: names.map(|name| (name.to_owned(), now_ms)).collect(),
+            version: 0,
+        }
+    }
+
+    /// Returns whether `other` had news.
+    pub(crate) fn merge(&mut self, other: &Self) -> bool {
+        let mut is_news = advance(&mut self.last_ms, other.last_ms);
+        for (name, time) in &other.labels {
+            let name = if self.labels.len() < MAX_LABELS || self.labels.contains_key(name) { name } else { ALL_LABELS };
+            is_news |= advance(self.labels.entry(name.to_owned()).or_default(), *time);
+        }
+        for (name, time) in &other.readers {
+            let is_later = advance(self.readers.entry(name.clone()).or_default(), *time);
+            let oldest =
+                self.readers.iter().min_by_key(|(_, time)| **time).filter(|_| self.readers.len() > MAX_READERS);
+            if let Some(oldest) = oldest.map(|(name, _)| name.clone()) {
+                self.readers.remove(&oldest);
+            }
+            is_news |= is_later && self.readers.contains_key(name);
+        }
+        is_news
+    }
+
+    fn bytes(&self, key: &str) -> usize {
+        // Most of it is the nodes of the two maps.
+        900 + key.len() + self.readers.keys().chain(self.labels.keys()).map(|name| 32 + name.len()).sum::<usize>()
+    }
+}
+
+pub(crate) fn keys_of(read: &Read<'_>) -> Vec<String> {
+    let pattern = || {
+        let has_name = read
+            .name_matchers()
+            .any(|matcher| !matches!(&*matcher.value, "" | ".+" | ".*") && !matcher.op.is_negative());
+        // The other matchers often hold a dashboard's variables, and would make many keys.
+        let kept = read.matchers.iter().filter(|matcher| !has_name || *matcher.name == *METRIC_NAME);
+        vec![format!("{{{}}}", Vec::from_iter(kept.map(Matcher::to_string)).join(","))]
+    };
+    let names = read.name_matchers().find_map(Matcher::literals).filter(|names| !names.contains(&HORIZON));
+    let keys = names.map_or_else(pattern, |names| names.into_iter().map(str::to_owned).collect());
+    keys.into_iter()
+        .map(|key| if key.len() > MAX_KEY_BYTES { format!("{{{METRIC_NAME}!=\"\"}}") } else { key })
+        .collect()
+}
+
+type Uses = BTreeMap<String, Use>;
+
+pub(crate) fn patterns(uses: &Uses) -> impl Iterator<Item = (&String, &Use)> {
+    uses.range("{".to_owned().."|".to_owned())
+}
+
+#[derive(Default)]
+struct Records {
+    tenants: BTreeMap<String, Uses>,
+    bytes: usize,
+    version: u64,
+    /// When the first node began to watch.
+    started_ms: i64,
+}
+
+/// Records in the order in which they have changed on a node.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Changes {
+    pub records: Vec<Record>,
+    /// Where the next ones follow.
+    pub version: u64,
+    started_ms: Option<i64>,
+}
+
+pub(crate) struct MetricUse {
+    records: Mutex<Records>,
+    /// Tells the versions of this process from those of another.
+    pub(crate) process: i64,
+}
+
+impl Queries {
+    /// Records a read other than PromQL, of one label or of all.
+    pub(crate) fn record_use<'a>(
+        &self,
+        tenant: &TenantId,
+        selectors: impl IntoIterator<Item = &'a Vec<Matcher>>,
+        label: Option<&'a str>,
+    ) {
+        let reads = selectors.into_iter().map(|matchers| Read { matchers, labels: label.map(|label| vec![label]) });
+        // Any metric can give the values of a label.
+        let reads = reads
+            .filter(|read| label.is_none_or(|label| label != METRIC_NAME && read.name_matchers().next().is_some()));
+        self.metric_use.record(tenant, &Vec::from_iter(reads), &Reader::current(), self.now_ms());
+    }
+}
+
+impl MetricUse {
+    pub(in crate::query) fn new(now_ms: i64) -> Self {
+        Self { records: Mutex::new(Records { started_ms: now_ms, ..Records::default() }), process: now_ms }
+    }
+
+    pub(in crate::query) fn record(&self, tenant: &TenantId, reads: &[Read<'_>], reader: &Reader, now_ms: i64) {
+        let members = tenant.members();
+        for read in reads {
+            let used = Use::of(read, reader.name.as_deref(), now_ms);
+            for key in keys_of(read) {
+                members.iter().for_each(|member| self.records.lock().add(member.as_str(), &key, &used));
+            }
+        }
+    }
+
+    /// The uses of `names`, and of all patterns.
+    pub(crate) fn of(&self, tenant: &TenantId, names: &[&str]) -> Uses {
+        let (records, mut all) = (self.records.lock(), Uses::new());
+        for uses in tenant.members().iter().filter_map(|member| records.tenants.get(member.as_str())) {
+            for (key, used) in names.iter().filter_map(|name| uses.get_key_value(*name)).chain(patterns(uses)) {
+                all.entry(key.clone()).or_default().merge(used);
+            }
+        }
+        all
+    }
+
+    pub(crate) fn since_ms(&self, tenant: &TenantId) -> i64 {
+        let records = self.records.lock();
+        tenant.members().iter().map(|member| records.horizon(member.as_str())).fold(records.started_ms, i64::max)
+    }
+
+    /// Notes that reads up to now may be unknown.
+    pub(crate) fn record_gap(&self, now_ms: i64) {
+        self.records.lock().merge(HORIZON, HORIZON, &Use { last_ms: now_ms, ..Use::default() });
+    }
+
+    pub(crate) fn version(&self) -> u64 {
+        self.records.lock().version
+    }
+
+    pub(crate) fn changes(&self, after: u64, max: usize) -> Changes {
+        let all = self.records.lock();
+        let tenants = all.tenants.iter().take_while(|_| all.version > after);
+        let changed = tenants.flat_map(|(tenant, uses)| uses.iter().map(move |(key, used)| (tenant, key, used)));
+        let mut changed = Vec::from_iter(changed.filter(|(.., used)| used.version > after));
+        changed.sort_unstable_by_key(|(.., used)| used.version);
+        let version = changed.get(max).map_or(all.version, |(.., next)| next.version - 1);
+        let records =
+            changed.into_iter().take(max).map(|(tenant, key, used)| (tenant.clone(), key.clone(), used.clone()));
+        Changes { records: records.collect(), version, started_ms: Some(all.started_ms) }
+    }
+
+    pub(crate) fn merge(&self, changes: &Changes) {
+        changes.records.iter().for_each(|(tenant, key, used)| self.records.lock().add(tenant, key, used));
+        let mut records = self.records.lock();
+        records.started_ms = records.started_ms.min(changes.started_ms.unwrap_or(i64::MAX));
+    }
+}
+
+impl Records {
+    fn horizon(&self, tenant: &str) -> i64 {
+        [tenant, HORIZON]
+            .iter()
+            .filter_map(|tenant| self.tenants.get(*tenant)?.get(HORIZON))
+            .map(|used| used.last_ms)
+            .fold(0, i64::max)
+    }
+
+    fn merge(&mut self, tenant: &str, key: &str, used: &Use) {
+        let own = self.tenants.entry(tenant.to_owned()).or_default().entry(key.to_owned()).or_default();
+        self.bytes -= if own.version == 0 { 0 } else { own.bytes(key) };
+        if own.merge(used) || own.version == 0 {
+            self.version += 1;
+            own.version = self.version;
+        }
+        self.bytes += own.bytes(key);
+    }
+
+    fn add(&mut self, tenant: &str, key: &str, used: &Use) {
+        self.merge(tenant, key, used);
+        if key.starts_with('{') && self.tenants.get(tenant).is_some_and(|uses| patterns(uses).count() > MAX_PATTERNS) {
+            self.forget_half(tenant, "{");
+        }
+        if self.bytes > MAX_BYTES {
+            // Clients can invent tenants too, of which none is large.
+            let largest =
+                self.tenants.iter().max_by_key(|(_, uses)| uses.len()).filter(|(_, uses)| uses.len() > MAX_PATTERNS);
+            self.forget_half(&largest.map(|(tenant, _)| tenant.clone()).unwrap_or_default(), "");
+        }
+    }
+
+    /// Forgets the older half of the keys that begin with `prefix`.
+    fn forget_half(&mut self, tenant: &str, prefix: &str) {
+        let mut chosen = Vec::from_iter(
+            self.tenants.iter_mut().filter(|(name, _)| tenant == HORIZON || *name == tenant).map(|(_, uses)| uses),
+        );
+        let keys = chosen.iter().flat_map(|uses| uses.iter()).filter(|(key, _)| key.starts_with(prefix));
+        let mut times = Vec::from_iter(keys.map(|(_, used)| used.last_ms));
+        times.sort_unstable();
+        let Some(&last_ms) = times.get(times.len() / 2) else { return };
+        for uses in &mut chosen {
+            let forgotten = uses.extract_if(.., |key, used| key.starts_with(prefix) && used.last_ms <= last_ms);
+            self.bytes -= forgotten.map(|(key, used)| used.bytes(&key)).sum::<usize>();
+        }
+        self.tenants.retain(|_, uses| !uses.is_empty());
+        self.merge(tenant, HORIZON, &Use { last_ms, ..Use::default() });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(all: &MetricUse, tenant: &str, metric: &str, now_ms: i64) {
+        let reads = [Read { matchers: &[Matcher::equal(METRIC_NAME, metric)], labels: None }];
+        all.record(&TenantId::new(tenant).unwrap(), &reads, &Reader::default(), now_ms);
+    }
+
+    #[test]
+    fn a_tenant_that_invents_names_forgets_only_its_own_and_says_so() {
+        let (all, [quiet, loud]) = (MetricUse::new(1), ["quiet", "loud"].map(|name| TenantId::new(name).unwrap()));
+        read(&all, "quiet", "m", 2);
+        (3..30_000).for_each(|n| read(&all, "loud", &format!("{n:3000}"), n));
+        assert!(all.records.lock().bytes <= MAX_BYTES);
+        assert_eq!((all.since_ms(&quiet), all.of(&quiet, &["m"])["m"].last_ms), (1, 2));
+        let is_known = |n: i64| !all.of(&loud, &[&format!("{n:3000}")]).is_empty();
+        assert!(!is_known(all.since_ms(&loud)) && is_known(all.since_ms(&loud) + 1));
+    }
+
+    #[test]
+    fn pages_carry_all_records_and_their_echo_is_no_news() {
+        let (old, new, mut after) = (MetricUse::new(1), MetricUse::new(9), 0);
+        (0..7).for_each(|n| read(&old, "anonymous", &format!("m{n}"), 100_000));
+        for _ in 0..3 {
+            let page = old.changes(after, 3);
+            new.merge(&page);
+            after = page.version;
+        }
+        old.merge(&new.changes(0, 100));
+        assert_eq!((new.version(), old.version(), new.since_ms(&TenantId::anonymous())), (7, 7, 1));
+    }
+}
