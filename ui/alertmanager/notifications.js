@@ -126,7 +126,7 @@ function describe({ name, integrations }) {
 /** @param {Routing} routing */
 function Receivers({ receivers }) {
   const [tested, setTested] = useState('');
-  const mayTest = hasRole('receivers') || hasRole('admin');
+  const mayTest = hasRole('receivers') || hasRole('tenant_admin') || hasRole('admin');
   const rows = receivers.toSorted((a, b) => Number(isFailing(b)) - Number(isFailing(a)));
   const test = (/** @type {Receiver} */ { name, integrations }) => mayTest && integrations.length > 0
     && h(Button, { label: `Test ${name}`, onClick: () => setTested(name) }, 'Test');

@@ -87,7 +87,7 @@ export const SCREENS = [
   },
   {
     name: 'queries', title: 'Queries', section: 'System', icon: 'stopwatch', federated: true,
-    files: ['queries/queries.js', 'queries/queries.css', ...FIGURES],
+    files: ['queries/queries.js', 'queries/blocked.js', 'queries/queries.css', ...FIGURES],
   },
   {
     name: 'config', title: 'Configuration', section: 'System', icon: 'settings',

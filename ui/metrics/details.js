@@ -14,7 +14,7 @@ import { dropRule } from '../core/relabel.js';
 import { currentRange, href, hrefWith, param, params } from '../core/state.js';
 import { roundStep, secondsOf, toDuration } from '../core/time.js';
 import { QueryGraph } from '../graph/graph.js';
-import { isAdmin } from '../parts/actions.js';
+import { mayDelete } from '../parts/actions.js';
 import { Age, loaded, Query, Snippet, When } from '../parts/content.js';
 import { Button } from '../parts/controls.js';
 import { Facts, Inspector, Meter, Section } from '../parts/figures.js';
@@ -24,7 +24,7 @@ import { suggest } from './suggest.js';
 
 /**
  * @typedef {{name: string, type?: string, help?: string, unit?: string, series: number, newest_sample: string | null,
- *   last_queried: string | null, rules: number, rule_names: string[]}} Metric
+ *   last_queried: string | null, rules: number, rule_names: string[], readers: Record<string, string>}} Metric
  * @typedef {{total: number, rows: {name: string, series: number}[]}} LabelUsage
  * @typedef {import('../core/time.js').Range} Range
  */
@@ -82,7 +82,6 @@ async function loadMetric(name, signal) {
   return {
     metric: /** @type {Metric | undefined} */ (found.results[0]),
     queriedSince: secondsOf(found.trailer.queried_since),
-    node: String(found.trailer.node),
     labels: labels.results.map((label) => String(label.name)).filter((label) => label !== '__name__'),
     match, narrowing, range,
   };
@@ -99,8 +98,8 @@ function Preview({ metric, suggestion: { title, query, view }, range }) {
     loaded(load, (unit) => h(QueryGraph, { label: title, query, range, unit, asHeatmap, height: 150 })));
 }
 
-/** @param {{metric: Metric, queriedSince: number, node: string}} props */
-function Use({ metric, queriedSince, node }) {
+/** @param {{metric: Metric, queriedSince: number}} props */
+function Use({ metric, queriedSince }) {
   const { name, rules, rule_names: names, last_queried: lastQueried } = metric;
   const unnamed = rules - names.length;
   const links = [...new Set(names)]
@@ -109,16 +108,16 @@ function Use({ metric, queriedSince, node }) {
   return h(Section, { title: 'Use' },
     h(Facts, { facts: [
       ['Rules', rules === 0 ? 'none' : [links, unnamed > 0 && more]],
-      [`Queried on ${node}`, ago(lastQueried) || ['not since ', h(When, { time: queriedSince })]],
+      ['Readers', Object.keys(metric.readers).join(', ') || 'none'],
+      ['Queried', ago(lastQueried) || ['not since ', h(When, { time: queriedSince })]],
     ] }),
     h('details', null, h('summary', null, 'Stop sending this metric'), h('div', { class: 'stack' },
-      h('p', { class: 'muted small' }, 'Add this to remote_write in Prometheus. It drops all series of the metric, '
-        + 'which dashboards may read through other nodes.'),
+      h('p', { class: 'muted small' }, 'Add this to remote_write in Prometheus. It drops all series of the metric.'),
       h(Snippet, { text: dropRule([name]) }))));
 }
 
 /** @param {Awaited<ReturnType<typeof loadMetric>>} found */
-function describe({ metric, queriedSince, node, labels, match, narrowing, range }) {
+function describe({ metric, queriedSince, labels, match, narrowing, range }) {
   if (!metric) {
     return h('p', null, `The metric has no ${narrowing.length > 0 ? 'matching ' : ''}series in this range. `,
       param('from') !== 'now-1y' && h('a', { href: hrefWith({ from: 'now-1y', to: null }) }, 'Search the last year'));
@@ -135,7 +134,7 @@ function describe({ metric, queriedSince, node, labels, match, narrowing, range 
     h('div', { class: 'bar' },
       h(Button, { kind: 'primary', icon: 'explore', href: explore(preview) }, 'Explore'),
       h(Button, { icon: 'storage', href: usageLink({}) }, 'Usage'),
-      isAdmin() && h(Button, { href: href('storage', { view: 'retention', delete: match }) }, 'Delete…')),
+      mayDelete() && h(Button, { href: href('storage', { view: 'retention', delete: match }) }, 'Delete…')),
     h(Preview, { metric, suggestion: preview, range }),
     labels.length > 0 && tenants.value.length === 1 && h(Section, { title: 'Series by label' },
       h('ul', { class: 'stack' }, labels.slice(0, MAX_LABELS).map((label) =>
@@ -144,7 +143,7 @@ function describe({ metric, queriedSince, node, labels, match, narrowing, range 
         && h('p', { class: 'muted small' }, `Further labels: ${labels.slice(MAX_LABELS).join(', ')}`)),
     h(Section, { title: 'More queries' }, others.map((other) => h('div', null,
       h('a', { href: explore(other) }, other.title), h('div', null, h(Query, { query: other.query }))))),
-    h(Use, { metric, queriedSince, node }));
+    h(Use, { metric, queriedSince }));
 }
 
 /** @param {{name: string}} props */

@@ -41,7 +41,6 @@ async function findMetrics(text, type, sort, signal) {
     matchers,
     total: Number(trailer.total),
     queriedSince: secondsOf(trailer.queried_since),
-    node: String(trailer.node),
     isFiltered: Boolean(text || type || matchers.length > 0),
   };
 }
@@ -108,13 +107,13 @@ function MetricTable({ rows, matchers, sort, opened }) {
 }
 
 /** @param {Awaited<ReturnType<typeof findMetrics>>} found @param {string} sort @param {string} opened */
-function results({ metrics, matchers, total, queriedSince, node, nearest, isFiltered }, sort, opened) {
+function results({ metrics, matchers, total, queriedSince, nearest, isFiltered }, sort, opened) {
   if (total === 0) return h(NoMetrics, { nearest, isFiltered });
   return [
     h('p', { class: 'metric-count muted', role: 'status' }, formatCount(total, 'metric')),
     h(MetricTable, { rows: metrics, matchers, sort, opened }), h(Pages, { total }),
-    h(Footnote, null, 'Series are counted within the range; costs are estimates. Queries count if they name the ',
-      `metric, and ${node} has answered them since `, h(When, { time: queriedSince }), '.'),
+    h(Footnote, null, 'Series are counted within the range; costs are estimates. The queries of all nodes are ',
+      'known since ', h(When, { time: queriedSince }), '.'),
   ];
 }
 

@@ -16,7 +16,7 @@ import { Button, Dialog, Form, TextField } from './controls.js';
  * @typedef {(options: import('../core/api.js').CallOptions) => Promise<unknown>} Action
  */
 
-/** @param {'write' | 'receivers' | 'admin'} role */
+/** @param {'write' | 'receivers' | 'tenant_admin' | 'admin'} role */
 export function hasRole(role) {
   return Boolean(session.value?.roles.includes(role));
 }
@@ -24,6 +24,10 @@ export function hasRole(role) {
 /** Tells whether the node accepts admin calls from this user. */
 export function isAdmin() {
   return Boolean(session.value?.adminApi) && hasRole('admin');
+}
+
+export function mayDelete() {
+  return isAdmin() || (Boolean(session.value?.adminApi) && hasRole('tenant_admin'));
 }
 
 /** Tells whether the node also accepts admin calls about all tenants. */

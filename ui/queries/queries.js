@@ -16,6 +16,7 @@ import { CsvButton, Empty, Notice, Query, RowLink, Sign, table, useSteadyList, W
 import { Button } from '../parts/controls.js';
 import { Card, Footnote } from '../parts/figures.js';
 import { Choice, choice, chosen, PAGE_SIZE } from '../parts/params.js';
+import { Block, BlockedQueries } from './blocked.js';
 
 /**
  * @typedef {{tenant: string, caller: string | null, kind: string, query: string, start: number | null,
@@ -130,8 +131,8 @@ function keyOf(query) {
   return JSON.stringify([query.tenant, query.kind, query.query]);
 }
 
-/** @param {Top} top @param {string} sort @param {boolean} withTenant */
-function finishedTable({ queries }, sort, withTenant) {
+/** @param {Top} top @param {string} sort @param {boolean} withTenant @param {(job: Job) => void} onBlock */
+function finishedTable({ queries }, sort, withTenant, onBlock) {
   const duration = (/** @type {number} */ seconds) => formatValue(seconds, 'seconds');
   /** @type {(import('../parts/content.js').Column<Finished> & {sort: string})[]} */
   const figures = [
@@ -155,6 +156,9 @@ function finishedTable({ queries }, sort, withTenant) {
       { title: 'Query', cell: describe },
       ...figures.map((column) => ({ ...column, numeric: true, wide: column.sort !== sort })),
       { title: 'Last run', numeric: true, wide: true, cell: ({ lastRun }) => h(When, { time: lastRun }) },
+      { title: 'Action', untitled: true, numeric: true, wide: true, cell: (job) =>
+        isOperator() && explainLink(job) && job.caller !== 'ruler' && !job.tenant.includes('|')
+          && h(Button, { onClick: () => onBlock(job) }, 'Block…') },
     ],
   });
 }
@@ -166,6 +170,8 @@ export function Screen() {
   const load = useLoad((signal) =>
     call(`${prefix}/top_queries`, { all_nodes: 'true', sort, since, limit: PAGE_SIZE }, { signal }),
   [prefix, sort, since], { live: 'poll' });
+  const [blocking, setBlocking] = useState(/** @type {Job | undefined} */ (undefined));
+  const owner = tenant.value || session.value?.defaultTenant;
   const csv = () =>
     [[...CSV_FIELDS], ...(load.data?.queries ?? []).map((query) => CSV_FIELDS.map((field) => query[field]))];
   const controls = [
@@ -176,10 +182,12 @@ export function Screen() {
   return h(Fragment, null,
     isOperator() && h('div', null, h(Choice, { name: 'scope', label: 'Tenants', options: SCOPES })),
     h(RunningQueries, { prefix, onStop: load.reload }),
+    blocking ? h(Block, { job: blocking, onClose: () => setBlocking(undefined) })
+      : isOperator() && owner && !owner.includes('|') && h(BlockedQueries, { tenant: owner }),
     h(Card, { title: 'Most expensive', remark, controls }, useSteadyList(load, keysOf, (top) => top.total === 0
       ? h(Empty, { title: 'No query has finished in this period' },
         h('p', null, h('a', { href: href('explore') }, 'Run one in Explore')))
-      : [finishedTable(top, sort, prefix === 'admin'), h(Footnote, null,
+      : [finishedTable(top, sort, prefix === 'admin', setBlocking), h(Footnote, null,
         `${formatNumber(top.queries.length)} of ${formatCount(top.total, 'distinct query', 'distinct queries')}. `,
         'Runs of the same text are added up; caller and range are those of the last run.',
         !top.complete && ' A node is silent or has dropped cheap queries, so sums may be too low.')])));

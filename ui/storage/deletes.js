@@ -10,7 +10,7 @@ import { call, effectiveTenant, request, useLoad } from '../core/api.js';
 import { formatBytes, formatCount } from '../core/format.js';
 import { href, now, param, params, setParams, zone } from '../core/state.js';
 import { formatMoment, parseDuration, parseTime, secondsOf } from '../core/time.js';
-import { adminRequirement, Confirm, isAdmin } from '../parts/actions.js';
+import { adminRequirement, Confirm, mayDelete } from '../parts/actions.js';
 import { Failure, loaded, Notice, Query, Sign, table, When } from '../parts/content.js';
 import { Button, TextField } from '../parts/controls.js';
 import { Card, Footnote } from '../parts/figures.js';
@@ -159,7 +159,7 @@ function Deletes() {
 }
 
 export function RetentionView() {
-  return h(Fragment, null, h(Retention, null), isAdmin()
+  return h(Fragment, null, h(Retention, null), mayDelete()
     ? h(Deletes, null)
     : h(Card, { title: 'Deletes' }, h(Footnote, null, adminRequirement('Deleting series or listing deletes'))));
 }

@@ -1,7 +1,8 @@
 /**
- * The largest metrics that no rule reads and no query has named, and the rule that drops them.
+ * The largest metrics that no rule reads and no query has selected, the labels that no reader needs, and the rules
+ * that save them.
  *
- * *Invariants:* the view says on which node and since when queries are known; the rule drops only ticked metrics.
+ * *Invariants:* the view says since when queries are known; the rule drops only ticked metrics.
  * *Not here:* dropping, which the sender does.
  */
 
@@ -9,7 +10,7 @@ import { Fragment, h } from '../vendor/libs.js';
 import { call, MAX_ROWS, search, useLoad } from '../core/api.js';
 import { formatBytes, formatCount, formatNumber } from '../core/format.js';
 import { escapeRegex, selector } from '../core/promql.js';
-import { dropRule } from '../core/relabel.js';
+import { dropRule, sumRule } from '../core/relabel.js';
 import { href, now, params, setParams, toggled } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
 import { Age, Empty, loaded, Notice, RowLink, Snippet, table } from '../parts/content.js';
@@ -36,11 +37,16 @@ async function loadUnused(signal) {
     && selector('', [{ name: '__name__', op: '=~', value: names }, { name: 'job', op: '!=', value: 'metrolith' }]);
   // The search covers the last hour, and so leaves out metrics that are no longer sent.
   const { results, trailer } = await search('metric_names',
-    { 'match[]': match, include_stats: 'true', limit: MAX_ROWS }, { signal, method: 'POST' });
+    { 'match[]': match, include_stats: 'true', include_labels: 'true', limit: MAX_ROWS }, { signal, method: 'POST' });
   const isUnused = (/** @type {string} */ name) => !written.includes(name)
     && results.some((metric) => metric.name === name && !metric.last_queried && metric.rules === 0);
   const since = secondsOf(trailer.queried_since);
-  return { usage, rows: usage.rows.filter(({ name }) => isUnused(name)), since, node: String(trailer.node) };
+  const reducible = usage.rows.flatMap(({ name, bytes }) => {
+    const unread = results.find((metric) => metric.name === name)?.unread_labels;
+    const series = unread ? unread.series - unread.series_left : 0;
+    return series > 0 ? [{ name, series, bytes: bytes * series / unread.series, labels: unread.names }] : [];
+  }).sort((a, b) => b.bytes - a.bytes).slice(0, PAGE_SIZE);
+  return { usage, rows: usage.rows.filter(({ name }) => isUnused(name)), since, reducible };
 }
 
 /** @param {{rows: Row[]}} props */
@@ -54,7 +60,8 @@ function Saving({ rows }) {
       h('p', null, `Dropping ${formatCount(rows.length, 'metric')} saves about `, h('b', null, formatBytes(bytes)),
         ` a week and ${formatCount(sum((row) => row.series ?? 0), 'series', 'series')}.`,
         cost && ` Each such week costs ${cost} a month to keep.`),
-      h('p', { class: 'muted' }, 'Add this to remote_write in Prometheus. Stored samples stay.'),
+      h('p', { class: 'muted' }, 'Add this to remote_write in Prometheus, or as metric_relabel_configs to the ',
+        'limits of the tenant. Stored samples stay.'),
       h(Snippet, { text: dropRule(rows.map(({ name }) => name)) }),
     ]);
 }
@@ -76,12 +83,24 @@ function unusedTable(rows, estimated) {
   ] });
 }
 
+/** @param {{rows: {name: string, series: number, bytes: number, labels: string[]}[]}} props */
+function UnreadLabels({ rows }) {
+  return h(Card, { title: 'Labels that no reader needs', remark: 'What the metric would save without them' },
+    table({ label: 'Unread labels', rows, rowKey: ({ name }) => name, columns: [
+      { title: 'Metric', cell: ({ name, labels }) => h('details', null,
+        h('summary', null, `${name}: ${labels.join(', ')}`), h(Snippet, { text: sumRule(name, labels) })) },
+      { title: 'Series', numeric: true, wide: true, cell: ({ series }) => formatNumber(series) },
+      { title: approximately('Bytes', true), numeric: true, cell: ({ bytes }) => formatBytes(bytes) },
+    ] }),
+    h(Footnote, null, 'Dropping these labels would mix series. Remove them in the program, or record what its ',
+      'readers compute, move them to that, and keep the metric briefly.'));
+}
+
 export function UnusedView() {
   const load = useLoad(loadUnused, []);
-  return loaded(load, ({ usage, rows, since, node }) => h(Fragment, null,
+  return loaded(load, ({ usage, rows, since, reducible }) => h(Fragment, null,
     h(Notice, { level: now() - since < RELIABLE_SECONDS ? 'warning' : 'info' },
-      `Only the queries that ${node} answered in the last `, h(Age, { time: since }),
-      ' are known, and only if they name the metric. Check the other nodes before you drop a metric.'),
+      'The reads of all nodes are known for the last ', h(Age, { time: since }), '.'),
     h('div', { class: 'split' },
       h(Card, { title: 'Sent, but not read', remark: 'No rule and no known query reads them; last 7 days' },
         rows.length === 0
@@ -91,5 +110,6 @@ export function UnusedView() {
         h(Footnote, null, usage.total > MAX_ROWS
           ? `The ${MAX_ROWS} largest of ${formatCount(usage.total, 'metric')} were examined.`
           : `${formatCount(usage.total, 'metric was', 'metrics were')} examined.`)),
-      h(Saving, { rows: rows.filter(({ name }) => params('drop').includes(name)) }))));
+      h(Saving, { rows: rows.filter(({ name }) => params('drop').includes(name)) })),
+    reducible.length > 0 && h(UnreadLabels, { rows: reducible })));
 }

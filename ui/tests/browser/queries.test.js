@@ -50,3 +50,16 @@ pageTest('a running query appears by itself and is stopped', async (page) => {
   await assert.rejects(response.arrayBuffer());
   await page.getByText('No query is running').waitFor();
 });
+
+pageTest('a query is blocked with a reason, and allowed again', async (page) => {
+  await node.get('query?query=costly', 'blocking');
+  await page.goto('queries?t=blocking');
+  await page.getByRole('button', { name: 'Block…' }).click();
+  await page.getByLabel('Reason').fill('too slow');
+  await page.getByRole('button', { name: 'Block', exact: true }).click();
+  await page.getByRole('button', { name: 'Lift…' }).click();
+  await assert.rejects(node.get('query?query=costly', 'blocking'), /400/);
+  await page.getByRole('button', { name: 'Lift', exact: true }).click();
+  await page.getByRole('dialog').waitFor({ state: 'detached' });
+  await node.get('query?query=costly', 'blocking');
+});

@@ -76,6 +76,16 @@ pageTest('unused metrics are those without a rule or a query, and a tick drops o
   await checkScreen(page, 'unused');
 });
 
+pageTest('a label that every reader sums away is offered with its rule', async (page) => {
+  await node.write(['1', '2', '3'].map((pod) =>
+    ({ labels: { __name__: 'summed', job: 'a', pod }, samples: samples(2, () => 1) })), 'summing');
+  await node.get('query?query=sum(summed)by(job)', 'summing');
+  await page.goto('storage?view=unused&t=summing');
+  assert.deepEqual((await tableRows(page, 'Unread labels'))[0].slice(0, 2), ['summed: pod', '2']);
+  await page.getByText('summed: pod').click();
+  await page.getByText('sum without (pod) (summed)').waitFor();
+});
+
 pageTest('the metrics that rules write are not called unused', async (page) => {
   const names = ['ALERTS', 'ALERTS_FOR_STATE', 'job:sent:sum', 'sent'];
   await node.write(names.map((name) => ({ labels: { __name__: name }, samples: samples(2, () => 1) })), 'ruled');

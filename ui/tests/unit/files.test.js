@@ -49,7 +49,7 @@ test('the page stays within its size budgets', (context) => {
   const budgets = [
     ['Explore without the editor, compressed', compressed(explore), 120],
     ['the editor, compressed', compressed(editor), 150],
-    ['everything, compressed', compressed(served), 350],
+    ['everything, compressed', compressed(served), 355],
     ['everything, in the binary', served.reduce((sum, file) => sum + Buffer.byteLength(read(file)), 0), 1500],
   ];
   for (const [part, bytes, limit] of budgets) {
@@ -81,7 +81,7 @@ test('the first paint needs as many scripts as decision 14 says', () => {
   const counts = Object.fromEntries(SCREENS.map(({ name, files }) => [name, scripts(files)]));
   assert.deepEqual({ frame: scripts(preloaded), ...counts }, {
     frame: 11, explore: 4, metrics: 13, alerts: 10, silences: 8, rules: 17, notifications: 7, cluster: 7, storage: 11,
-    targets: 4, queries: 4, config: 5,
+    targets: 4, queries: 5, config: 5,
   });
 });
 
