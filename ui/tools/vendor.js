@@ -33,7 +33,12 @@ function without(filter, code, replacement = '') {
   return { name: 'without-unused-code', setup: (bundler) => bundler.onLoad({ filter }, load) };
 }
 
+/** The editor has no gutters, panels or dialogs, and leaves the cursor and the selection to the browser. */
+const UNUSED_STYLES = 'gutter|lineNumbers|activeLine|panels|dialog|button|textfield|specialChar|highlight|trailing|'
+  + 'layer|selection|cursor|dropCursor|blink|tooltip-arrow';
+
 const plugins = [
+  without(/view.dist.index\.js$/, RegExp(`^ {4}"[^"]*cm-(${UNUSED_STYLES}).*": \\{(.*\\},?$|[^]*?^ {4}\\},?)`, 'gm')),
   // No command that opens the panel of problems is bundled.
   without(/lint.dist.index\.js$/, /LintPanel\.open|showPanel\.from\(.*\)|(?<=panel-lint.*": )\{[^]*?^ {4}\}/gm, '[]'),
   // editor/codemirror.js turns the icons of completions off.

@@ -49,7 +49,7 @@ test('the page stays within its size budgets', (context) => {
   const budgets = [
     ['Explore without the editor, compressed', compressed(explore), 120],
     ['the editor, compressed', compressed(editor), 150],
-    ['everything, compressed', compressed(served), 355],
+    ['everything, compressed', compressed(served), 350],
     ['everything, in the binary', served.reduce((sum, file) => sum + Buffer.byteLength(read(file)), 0), 1500],
   ];
   for (const [part, bytes, limit] of budgets) {
