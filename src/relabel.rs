@@ -26,6 +26,27 @@ impl Relabeller {
         configs.iter().map(|config| RelabelRule::new(config, names)).collect::<Result<_, _>>().map(Self)
     }
 
+    /// Like [`Self::new`] for the rules of a request, whose short patterns may compile to large automata.
+    pub(crate) fn within(configs: &[Relabel], max_bytes: usize) -> Result<Self, String> {
+        let (mut rules, mut bytes) = (Vec::new(), 0);
+        for config in configs {
+            let rule = RelabelRule::new(config, NameScheme::Utf8)?;
+            bytes +=
+                rule.pattern.heap_bytes() + rule.rewrite.as_ref().map_or(0, |rewrite| rewrite.replacer.heap_bytes());
+            if bytes > max_bytes {
+                return Err(format!("the regular expressions take more than {max_bytes} bytes"));
+            }
+            rules.push(rule);
+        }
+        Ok(Self(rules))
+    }
+
+    /// Whether each label set is either dropped or left as it is.
+    pub(crate) fn only_filters(&self) -> bool {
+        use RelabelAction::{Drop, DropEqual, Keep, KeepEqual};
+        self.0.iter().all(|rule| matches!(rule.config.action, Keep | Drop | KeepEqual | DropEqual))
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -227,5 +248,12 @@ mod tests {
         assert_eq!(get(relabelled(hash_mod_config), "t").as_deref(), Some("725"));
         let empty_replacement = Relabel { target_label: "a".into(), replacement: String::new(), ..Relabel::default() };
         assert_eq!(relabelled(empty_replacement).unwrap().len(), 2, "an empty value removes the label");
+    }
+
+    #[test]
+    fn the_patterns_of_a_request_share_one_limit() {
+        let rules = vec![Relabel { regex: "[a-c]{500}".into(), target_label: "a".into(), ..Relabel::default() }; 200];
+        assert!(Relabeller::within(&rules[..1], 1 << 20).is_ok());
+        assert!(Relabeller::within(&rules, 1 << 20).is_err());
     }
 }

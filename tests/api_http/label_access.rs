@@ -169,6 +169,8 @@ async fn a_client_cannot_widen_the_filter_of_its_gateway() {
         ("team", 400),
         ("team=a&extra_filters[]={}", 400),
         ("team=a;", 400),
+        ("team=a&extra_label[]=b=c", 400),
+        ("team=a&extra_filter=m", 400),
         ("__tenant_id__=a", 400),
         ("team=a&explain=true", 403),
     ] {

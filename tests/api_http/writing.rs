@@ -416,7 +416,7 @@ async fn import_paths_behave_as_clients_of_victoriametrics_expect() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(dir.path()).await;
     assert_eq!(node.get("/health").await.status, 200);
-    let url = format!("{}/api/v1/import/prometheus?extra_label=a=b", node.url);
+    let url = format!("{}/api/v1/import/prometheus?extra_label=a=b&extra_label=a=", node.url);
     let response = node.client.put(url).body("m 1 1700000000\nbroken{\nm 2 1700000001000\n").send().await.unwrap();
     let (status, body) = (response.status().as_u16(), response.text().await.unwrap());
     assert!(status == 400 && body.contains("line 2") && body.contains("2 samples are stored"), "{status} {body}");

@@ -102,11 +102,15 @@ impl Params {
             let message = "the body is not a form: send parameters in the URL or as application/x-www-form-urlencoded";
             return Err(ApiError::new(ErrorType::BadData, message));
         }
-        let Some((name, _)) = self.form.pairs.iter().find(|(name, _)| !known.contains(&name.as_str())) else {
+        let Some(name) = self.names().find(|name| !known.contains(name)) else {
             return Ok(());
         };
         let expected = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
         Err(ApiError::new(ErrorType::BadData, format!("unknown parameter {}; expected {expected}", Quoted(name))))
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.form.pairs.iter().map(|(name, _)| name.as_str())
     }
 
     /// Whether `name` is present outside a multipart body.

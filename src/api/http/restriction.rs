@@ -6,7 +6,7 @@
 //! *Not here:* applying the filter (`query::federated`), `extra_label` of writes (`write::dumps`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequest, FromRequestParts, MatchedPath, Request, State};
@@ -29,6 +29,7 @@ use crate::query::reader::Reader;
 use crate::query::with_caller;
 
 const POLICY_HEADER: &str = "x-prom-label-policy";
+const PARAMETERS: [&str; 3] = ["extra_label", "extra_filters[]", "extra_filters"];
 const MAX_EXTRA_LABELS: usize = 64;
 /// The routes that apply a filter, or tell nothing of any series.
 const ROUTES: [&str; 20] = [
@@ -133,11 +134,14 @@ async fn filters_of(app: &App, request: &mut Parts) -> Result<Vec<LabelFilter>, 
 
 /// Spares nearly all requests a second decoding.
 fn names_filter(encoded: &[u8]) -> bool {
-    let is_filter = |at: usize| {
-        let name = Vec::from_iter(percent_encoding::percent_decode(&encoded[at..]).take(16));
-        name.starts_with(b"extra_label") || name.starts_with(b"extra_filters")
-    };
-    memmem::find_iter(encoded, b"extra").any(is_filter)
+    static PREFIX: LazyLock<memmem::Finder> = LazyLock::new(|| memmem::Finder::new("extra"));
+    let is_filter =
+        |at: usize| resembles_filter(&Vec::from_iter(percent_encoding::percent_decode(&encoded[at..]).take(16)));
+    PREFIX.find_iter(encoded).any(is_filter)
+}
+
+fn resembles_filter(name: &[u8]) -> bool {
+    name.starts_with(b"extra_label") || name.starts_with(b"extra_filter")
 }
 
 async fn form_of(request: &Parts, body: Bytes) -> Result<Params, ApiError> {
@@ -149,6 +153,9 @@ async fn form_of(request: &Parts, body: Bytes) -> Result<Params, ApiError> {
 fn of_params(params: &Params) -> Result<Vec<LabelFilter>, ApiError> {
     // A malformed pair is skipped, and may have been a filter.
     params.check_well_formed()?;
+    if let Some(name) = params.names().find(|name| resembles_filter(name.as_bytes()) && !PARAMETERS.contains(name)) {
+        return Err(invalid(format!("unknown parameter {name:.100}; expected {}", PARAMETERS.join(", "))));
+    }
     if params.all("extra_label").count() > MAX_EXTRA_LABELS {
         return Err(ApiError::parameter("extra_label", format!("more than {MAX_EXTRA_LABELS} values")));
     }

@@ -21,6 +21,7 @@ use crate::config::value::SettingValue;
 use crate::model::Labels;
 use crate::model::labels::series_hash;
 use crate::promql::parse_selector;
+use crate::promql::parser::PATTERN_BYTES;
 use crate::query::{QueryJob, QueryKind};
 use crate::relabel::Relabeller;
 
@@ -52,6 +53,8 @@ impl Report {
     fn add(&mut self, before: &Labels, after: Option<Labels>) {
         let effect = match &after {
             None => &mut self.dropped,
+            // A write would refuse it.
+            Some(after) if after.metric().is_empty() => &mut self.dropped,
             Some(after) if !self.results.insert(series_hash("", after.canonical())) => &mut self.merged,
             Some(after) if after == before => &mut self.unchanged,
             Some(_) => &mut self.changed,
@@ -115,5 +118,5 @@ fn rules_of(params: &Params) -> Result<Relabeller, ApiError> {
             ));
         }
     }
-    Relabeller::new(&rules).map_err(|e| ApiError::parameter(RULES, e))
+    Relabeller::within(&rules, PATTERN_BYTES).map_err(|e| ApiError::parameter(RULES, e))
 }

@@ -107,7 +107,10 @@ pub(super) fn extra_labels(params: &Params) -> Result<Labels, String> {
     for label in params.all("extra_label") {
         let pair = label.split_once('=').filter(|(name, _)| !name.is_empty());
         let (name, value) = pair.ok_or_else(|| format!("extra_label: expected name=value, got {label:?}"))?;
-        labels.set(name, value);
+        // An empty value would cancel the one that a gateway has added.
+        if !value.is_empty() {
+            labels.set(name, value);
+        }
     }
     Ok(labels.build())
 }
