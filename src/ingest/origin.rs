@@ -5,6 +5,8 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     RemoteWrite,
+    /// Remote write from a mirror, for a tenant that has one too. A series with changed labels would return as a second.
+    MutualMirror,
     Otlp,
     Influx,
     Scrape,
@@ -49,6 +51,7 @@ impl Origin {
     pub(super) fn passes(self, stage: Stage) -> bool {
         match self {
             Self::RemoteWrite | Self::Otlp | Self::Influx => true,
+            Self::MutualMirror => !matches!(stage, Stage::HaPairs | Stage::Shaping),
             Self::Scrape => matches!(stage, Stage::Gate | Stage::TenantLabel | Stage::SampleRate),
             Self::TargetState => matches!(stage, Stage::Gate | Stage::TenantLabel),
             Self::Import => matches!(stage, Stage::Gate | Stage::RequestRate | Stage::SampleRate),
@@ -63,6 +66,7 @@ impl Origin {
             Self::RemoteWrite
             | Self::Otlp
             | Self::Influx
+            | Self::MutualMirror
             | Self::Scrape
             | Self::TargetState
             | Self::Rule

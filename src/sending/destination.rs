@@ -28,6 +28,9 @@ use crate::relabel::Relabeller;
 /// Has the id of the sending cluster, which refuses such a request with [`LOOP`].
 pub(crate) const CLUSTER_HEADER: &str = "x-metrolith-cluster";
 pub(crate) const LOOP: &str = "this URL leads back to the cluster that sends: remove it from remote_write";
+/// Marks the requests of a mirror, with [`RELABELLED`] if its rules can change labels.
+pub(crate) const MIRROR_HEADER: &str = "x-metrolith-mirror";
+pub(crate) const RELABELLED: &str = "relabelled";
 /// They count the stored floats, histograms and exemplars.
 pub(crate) const WRITTEN_HEADERS: [&str; 3] = [
     "x-prometheus-remote-write-samples-written",
@@ -111,6 +114,7 @@ impl Destination {
             tracing::warn!(
                 name = self.config.name,
                 url = self.config.shown_url(),
+                tenant = self.config.tenant,
                 error,
                 "remote write fails, and its samples wait"
             );
@@ -123,6 +127,7 @@ impl Destination {
             tracing::error!(
                 name = self.config.name,
                 url = self.config.shown_url(),
+                tenant = self.config.tenant,
                 samples,
                 reason,
                 "remote write has given up samples"
@@ -180,6 +185,10 @@ impl Destination {
         request.headers.insert(CONTENT_ENCODING, HeaderValue::from_static("snappy"));
         request.headers.insert("x-prometheus-remote-write-version", HeaderValue::from_static(version));
         request.headers.insert(CLUSTER_HEADER, self.cluster.clone());
+        if config.mirror {
+            let labels = if self.relabeller.only_filters() { "unchanged" } else { RELABELLED };
+            request.headers.insert(MIRROR_HEADER, HeaderValue::from_static(labels));
+        }
         match aws.as_ref().zip(config.sigv4.as_ref()) {
             Some((aws, sigv4)) => aws.send(client, &sigv4.service_name, request).await,
             None => client.send(&request).await,

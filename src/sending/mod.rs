@@ -30,7 +30,7 @@ mod spill;
 mod tests;
 mod wire;
 
-pub(crate) use destination::{CLUSTER_HEADER, LOOP, WRITTEN_HEADERS};
+pub(crate) use destination::{CLUSTER_HEADER, LOOP, MIRROR_HEADER, RELABELLED, WRITTEN_HEADERS};
 pub(crate) use queue::Context;
 pub(crate) use service::Service;
 pub(crate) use spill::sweep;

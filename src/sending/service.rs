@@ -147,7 +147,8 @@ impl Service {
                 to.loss.recent().map(|reason| format!("has lost samples: {reason}")),
                 is_behind.then(|| format!("is {} s behind: {}", lag_ms / 1000, cause())),
             ];
-            problems.extend(found.into_iter().flatten().map(|problem| format!("{} {problem}", config.shown_url())));
+            let subject = format!("{} of tenant {}", config.shown_url(), config.tenant);
+            problems.extend(found.into_iter().flatten().map(|problem| format!("{subject} {problem}")));
         }
         problems
     }

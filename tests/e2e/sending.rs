@@ -122,3 +122,27 @@ async fn a_loop_and_a_loss_are_reported() {
     let expected = "  warning: A reads prometheus_tsdb_reloads_total, which Metrolith does not export\n";
     assert_eq!(String::from_utf8_lossy(&output.stderr), expected);
 }
+
+#[tokio::test]
+async fn mutual_mirrors_refuse_changed_labels_and_lose_nothing() {
+    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let setups = dirs.each_ref().map(|dir| Setup::new(dir.path()).flag("shards", "1"));
+    let [a, b] = setups.each_ref().map(Setup::api);
+    let configure = |own: usize, to: &Api, rules: Value| {
+        let (url, queue) = (format!("{}/api/v1/write", to.url), json!({"batch_send_deadline": "1s"}));
+        let entry = json!({"url": url, "mirror": true, "queue_config": queue, "write_relabel_configs": rules});
+        save(dirs[own].path(), "node.yml", &json!({"remote_write": [entry]}))
+    };
+    let [first, second] = setups;
+    let _a =
+        first.flag("config", &configure(0, &b, json!([{"target_label": "from", "replacement": "a"}]))).start().await;
+    let _b = second.flag("config", &configure(1, &a, json!([]))).flag("limits-drop-labels", "[n]").start().await;
+    push(&a, 1).await;
+    await_text(&a, "/api/v1/cluster", "write_relabel_configs must change no labels").await;
+    configure(0, &b, json!([{"action": "drop", "source_labels": ["n"], "regex": "0"}]));
+    assert_eq!(a.post("/-/reload", &[], Vec::new()).await.unwrap().0, 200);
+    let headers = [("x-metrolith-mirror", "unchanged"), ("content-type", "application/x-protobuf")];
+    assert_eq!(b.post("/api/v1/write?extra_label=via=a", &headers, vec![0]).await.unwrap().0, 412);
+    await_text(&b, "/api/v1/query?query=count(pushed_v)", "\"999\"").await;
+    await_text(&a, "/api/v1/query?query=count(pushed_v)", "\"1000\"").await;
+}

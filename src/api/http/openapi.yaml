@@ -419,6 +419,7 @@ paths:
             X-Prometheus-Remote-Write-Histograms-Written: {schema: {type: integer}}
             X-Prometheus-Remote-Write-Exemplars-Written: {schema: {type: integer}}
         '400': {description: The samples named in the body were rejected permanently; the rest are stored, headers: *counts, content: {text/plain: {schema: {type: string}}, application/json: {schema: {$ref: '#/components/schemas/Error'}}}}
+        '412': {description: 'A mirror would change labels in a tenant that has a mirror too', content: {text/plain: {schema: {type: string}}}}
         '429': {description: A limit was reached; try again later, content: &said {text/plain: {schema: {type: string}}}}
         '503': {description: Temporarily unavailable; try again later, content: *said}
         default: *plain_error

@@ -16,7 +16,7 @@ mod tally;
 pub(crate) mod totals;
 
 #[cfg(any(test, feature = "testkit"))]
-pub use totals::apply_arbitrary_totals;
+pub use {outbox::apply_arbitrary_update, totals::apply_arbitrary_totals};
 
 #[doc(hidden)]
 pub use crate::ingest::compat::in_shard::*;

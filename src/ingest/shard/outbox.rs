@@ -30,6 +30,20 @@ pub(super) fn decode_update(entry: &[u8]) -> Option<Result<Update, Malformed>> {
     Some(Update::decode(message).map_err(|_| Malformed { what: "update of an outbox", at: 2 }))
 }
 
+/// Applies arbitrary bytes as an update of a queue that has parcels, for the fuzz target. Returns whether they are one.
+#[cfg(any(test, feature = "testkit"))]
+pub fn apply_arbitrary_update(entry: &[u8]) -> bool {
+    let Some(Ok(update)) = decode_update(entry) else { return false };
+    let mut state = ShardState::new(crate::head::Head::new(Default::default(), 0));
+    for pushed in 1..=3 {
+        state.head.outbox.queue_mut(&update.tenant).push(Record::default(), 1);
+        state.update_outbox(update.clone());
+        let unsent = state.head.outbox.queue_mut(&update.tenant).unsent("").map(|(_, parcel)| parcel.samples);
+        assert!(unsent.sum::<u64>() <= pushed, "BUG: an update has added samples");
+    }
+    true
+}
+
 impl ShardState {
     pub(super) fn update_outbox(&mut self, update: Update) -> Bytes {
         let outbox = &mut self.head.outbox;

@@ -125,6 +125,7 @@ pub async fn each_origin_passes_its_stages() {
     let labels = Labels::from_pairs([("__name__", "up"), ("__replica__", "a"), ("cluster", "c"), (TENANT_LABEL, "x")]);
     for (origin, expected) in [
         (Origin::RemoteWrite, "tenant_label ha lateness sample_rate request_rate gate"),
+        (Origin::MutualMirror, "tenant_label lateness sample_rate request_rate gate"),
         (Origin::Otlp, "tenant_label ha lateness sample_rate request_rate gate"),
         (Origin::Influx, "tenant_label ha lateness sample_rate request_rate gate"),
         (Origin::Scrape, "tenant_label lateness sample_rate gate"),

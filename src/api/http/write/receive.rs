@@ -44,7 +44,7 @@ pub(super) struct Push<'a> {
     app: &'a App,
     tenant: &'a TenantId,
     sender_id: SenderId,
-    extra_labels: Option<Labels>,
+    pub(super) extra_labels: Option<Labels>,
     pub(super) write: Write<'a>,
 }
 

@@ -15,13 +15,14 @@ use super::failure::WriteFailure;
 use super::receive::{Push, body_limit, task_failure};
 use crate::api::http::app::App;
 use crate::api::http::tenant::Tenant;
+use crate::config::sending::Sent;
 use crate::env::work::spawn;
 use crate::error::Kind;
 use crate::ingest::Origin;
 use crate::ingest::decode::WriteProtocol;
 use crate::ingest::outcome::WriteOutcome;
 use crate::model::TenantId;
-use crate::sending::{CLUSTER_HEADER, LOOP, WRITTEN_HEADERS};
+use crate::sending::{CLUSTER_HEADER, LOOP, MIRROR_HEADER, RELABELLED, WRITTEN_HEADERS};
 
 /// `POST /api/v1/write` and its aliases.
 pub(super) async fn remote_write(State(app): State<App>, Tenant(tenant): Tenant, request: Request) -> Response {
@@ -47,7 +48,8 @@ async fn read_and_store(
     outcome: &mut WriteOutcome,
 ) -> Result<(), WriteFailure> {
     let (request, body) = request.into_parts();
-    let mut push = Push::begin(app, Origin::RemoteWrite, tenant, &request)?;
+    let mirror = header_text(&request.headers, MIRROR_HEADER).filter(|_| has_mirror(app, tenant));
+    let mut push = Push::begin(app, mirror.map_or(Origin::RemoteWrite, |_| Origin::MutualMirror), tenant, &request)?;
     let body = match body::read(&request.headers, body, body_limit(app), &mut push.write.permit).await {
         // As in Prometheus, whose senders do not split a request.
         Err(e) if e.status == StatusCode::PAYLOAD_TOO_LARGE => return Err(WriteFailure::new(Kind::Invalid, e.message)),
@@ -57,10 +59,22 @@ async fn read_and_store(
     if header_text(&request.headers, CLUSTER_HEADER).is_some_and(is_this_cluster) {
         return Err(WriteFailure::new(Kind::Invalid, LOOP));
     }
+    if mirror.is_some_and(|labels| labels == RELABELLED || push.extra_labels.is_some()) {
+        let message = format!(
+            "tenant {tenant} has a mirror too, so series could return twice: \
+             extra_label and write_relabel_configs must change no labels"
+        );
+        // A mirror keeps the samples on this status.
+        return Err(WriteFailure::with_status(StatusCode::PRECONDITION_FAILED, message));
+    }
     let started_at = app.ingest.clock.monotonic();
     let mut decoded = push.write.decode_remote_write(protocol, &body)?;
     push.store(&mut decoded, started_at, outcome).await?;
     outcome.rejected.kind().map_or(Ok(()), |kind| Err(WriteFailure::new(kind, outcome.rejected.to_string())))
+}
+
+fn has_mirror(app: &App, tenant: &TenantId) -> bool {
+    app.ingest.config.reloaded().config.scraping.remote_write.sent_of(tenant.as_str()) == Some(Sent::All)
 }
 
 fn with_counts(mut response: Response, outcome: &WriteOutcome) -> Response {
