@@ -118,10 +118,12 @@ impl Head {
         excluded.fold(self.active_ids(tenant, with).unwrap_or_default(), |ids, excluded| ids - excluded).len()
     }
 
-    /// The newest active series that have some labels.
+    /// A sample of the newest active series that have some labels.
     pub(crate) fn newest_with(&self, tenant: &TenantId, labels: &str, max: usize) -> Vec<Labels> {
         let ids = (max > 0).then(|| self.active_ids(tenant, labels)).flatten().unwrap_or_default();
-        ids.iter().rev().take(max).filter_map(|id| Some(self.labels_of(self.series_by_id(id)?))).collect()
+        // Neighbours tend to come from one target.
+        let step = (ids.len() as usize / max.max(1)).clamp(1, 20);
+        ids.iter().rev().step_by(step).take(max).filter_map(|id| Some(self.labels_of(self.series_by_id(id)?))).collect()
     }
 
     /// Whether a flush retired the series while it was being written.

@@ -78,6 +78,8 @@ async fn pushes_are_relabelled_once_and_equal_series_are_reported() {
         json!(["unchanged", "changed", "dropped", "merged"].map(|effect| &report[effect]["series"])),
         json!([0, 1, 1, 2])
     );
+    let rules = [rules[0], ("metric_relabel_configs", "- {action: labelkeep, regex: team}")];
+    assert_eq!(node.data_as(None, "relabel_dry_run", &rules).await["dropped"]["series"], 4, "they have no name");
     node.stop().await;
 }
 
@@ -97,6 +99,11 @@ async fn metrics_and_label_sets_have_limits_of_their_own() {
         assert!(reply.status == 400 && reply.body.contains(limit), "{reply:?}");
         assert_eq!(node.data_as(None, "series", &[("match[]", metric)]).await.as_array().unwrap().len(), stored);
     }
+    let bucket = |n: usize| {
+        series(&[("__name__", "h"), ("le", &(n % 25).to_string()), ("pod", &(n / 25).to_string())], &[(now_ms(), 1.0)])
+    };
+    let reply = node.write((0..100).map(bucket).collect()).await;
+    assert!(reply.body.contains("its label pod"), "{reply:?}");
     node.stop().await;
 }
 

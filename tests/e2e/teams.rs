@@ -34,6 +34,11 @@ async fn an_explosion_during_a_rollout_hits_only_itself() {
             push(&apis[(round + 1) % 3], "requests,job=shop,path", 0..10_000).await;
             cluster.restart(round % 3).await;
         }
+        // Only the disks remember the explosion.
+        if round == 12 {
+            (0..3).for_each(|node| cluster.kill9(node));
+            cluster.restart_all(&[0, 1, 2]).await;
+        }
         if round >= 5 {
             refusal = push(&apis[round % 3], "requests,job=shop,path", round * 10_000..(round + 1) * 10_000).await.1;
         }

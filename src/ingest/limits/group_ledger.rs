@@ -134,10 +134,10 @@ impl GroupLedger {
     }
 
     /// Takes over what another node knows of a group's growth.
-    pub(super) fn learn(&mut self, key: &str, reply: &GroupReply, now: Duration) {
-        if reply.growth >= self.growth(key, now).max(MIN_GROWTH) {
+    pub(super) fn learn(&mut self, key: &str, growth: u64, now: Duration) {
+        if growth > self.growth(key, now).max(MIN_GROWTH) {
             let count = self.counts.entry(key.to_owned()).or_default();
-            (count.growth, count.asked_at) = (reply.growth as f64, now);
+            (count.growth, count.asked_at) = (growth as f64, now);
         }
     }
 
@@ -146,7 +146,7 @@ impl GroupLedger {
         let mut order = Vec::from_iter(groups.iter().enumerate());
         order.sort_by_cached_key(|(_, group)| self.growth(&group.key, now) + group.wanted);
         let mut replies = vec![GroupReply::default(); groups.len()];
-        for (at, group @ SeriesGroup { key, wanted, limit }) in order {
+        for (at, group @ SeriesGroup { key, wanted, limit, .. }) in order {
             let allowed = if *limit == 0 { *wanted } else { limit.saturating_sub(self.series(key)).min(*wanted) };
             let series = if self.is_suspect(group, room, now) {
                 self.outside_reserve(group, room, now).min(allowed)
@@ -193,8 +193,11 @@ mod tests {
     use crate::model::Labels;
 
     fn ask(ledger: &mut GroupLedger, metric: &str, wanted: u64, minute: u64) -> u64 {
-        let group =
-            SeriesGroup { key: Labels::from_pairs([(METRIC_NAME, metric)]).canonical().into(), wanted, limit: 0 };
+        let group = SeriesGroup {
+            key: Labels::from_pairs([(METRIC_NAME, metric)]).canonical().into(),
+            wanted,
+            ..SeriesGroup::default()
+        };
         ledger.decide(&[group], Room { limit: 100_000, reserve: 20_000 }, Duration::from_secs(60 * minute))[0].series
     }
 

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::admit::describe;
+use super::explosions::Explosions;
 use super::group_ledger::{GroupLedger, Room, metric_of};
 use super::series_quota::{POLL_TIMEOUT, REQUEST_TIMEOUT, SeriesQuotas};
 use crate::config::{Limits, LiveConfig};
@@ -32,11 +33,12 @@ pub(crate) struct GroupQuotas {
     config: LiveConfig,
     ledgers: Mutex<BTreeMap<TenantId, GroupLedger>>,
     pub(crate) refusals: Notices,
+    pub(crate) explosions: Explosions,
 }
 
 impl GroupQuotas {
     pub(crate) fn new(config: LiveConfig) -> Self {
-        Self { config, ledgers: Mutex::default(), refusals: Notices::default() }
+        Self { config, ledgers: Mutex::default(), refusals: Notices::default(), explosions: Explosions::default() }
     }
 
     pub(crate) fn sweep(&self, now: Duration) {
@@ -130,10 +132,12 @@ impl SeriesQuotas {
     ) -> Option<String> {
         groups.retain(|_, (_, rows)| !rows.is_empty());
         groups.first_key_value()?;
+
         let asked = groups.iter().map(|(key, (limit, rows))| SeriesGroup {
             key: key.clone(),
             wanted: rows.len() as u64,
             limit: *limit,
+            growth: self.saved_growth(tenant, key),
         });
         let request = QuotaRequest {
             tenant: tenant.as_str().to_owned(),
@@ -142,9 +146,13 @@ impl SeriesQuotas {
             ..QuotaRequest::default()
         };
         let (replies, mut first) = (self.ask_coordinator(tenant, request).await, None);
-        for ((key, (max, rows)), reply) in
-            groups.iter().zip(replies).filter(|((_, (_, rows)), reply)| reply.series < rows.len() as u64)
-        {
+        for ((key, (max, rows)), reply) in groups.iter().zip(replies) {
+            if reply.series >= rows.len() as u64 {
+                continue;
+            }
+            if let Some(metric) = metric_of(key).filter(|_| reply.is_exploding) {
+                self.groups.explosions.record(tenant, metric, reply.growth, self.clock.now_ms()).await;
+            }
             refused.extend(rows[reply.series as usize..].iter().map(|row| row.hash));
             let is_per_metric =
                 metric_of(key).is_some() && *max == self.groups.config.limits_of(tenant).max_global_series_per_metric;
@@ -157,7 +165,7 @@ impl SeriesQuotas {
                 false => format!("has reached {max} series (limits.limits_per_label_set)"),
             };
             let examined =
-                rows.iter().take(EXAMINED_SERIES).filter_map(|row| Labels::from_canonical(batch.labels_of(row)));
+                rows.iter().take(EXAMINED_SERIES / 2).filter_map(|row| Labels::from_canonical(batch.labels_of(row)));
             let reason = format!("{} {cause}{}", describe(key), self.culprit(tenant, key, examined.collect()));
             self.groups.refusals.note(tenant, key, &reason, self.clock.monotonic());
             first.get_or_insert(reason);
@@ -175,6 +183,8 @@ impl SeriesQuotas {
         series.iter().flat_map(Labels::iter).for_each(|(name, value)| {
             values.entry(name).or_default().insert(value);
         });
+        // These have many values by design, and a metric is useless without them.
+        values.retain(|name, _| !matches!(*name, "le" | "quantile"));
         let label = values.iter().max_by_key(|(_, values)| values.len()).map_or("", |(name, _)| name);
         let job = values
             .get("job")
@@ -196,7 +206,7 @@ impl SeriesQuotas {
                     .groups
                     .iter()
                     .zip(&reply.groups)
-                    .for_each(|(group, reply)| ledger.learn(&group.key, reply, now));
+                    .for_each(|(group, reply)| ledger.learn(&group.key, reply.growth, now));
                 return reply.groups;
             }
         }
@@ -210,8 +220,13 @@ impl SeriesQuotas {
         }
         let reserve = (request.limit as f64 * self.groups.config.limits_of(tenant).series_reserve) as u64;
         let (room, began) = (Room { limit: request.limit, reserve }, self.clock.monotonic());
-        let stale = self.groups.ledgers.lock().entry(tenant.clone()).or_default().stale(&request.groups, room, began);
-        let groups = Vec::from_iter(stale.into_iter().map(|key| SeriesGroup { key, wanted: 0, limit: 0 }));
+        let stale = {
+            let mut ledgers = self.groups.ledgers.lock();
+            let ledger = ledgers.entry(tenant.clone()).or_default();
+            request.groups.iter().for_each(|group| ledger.learn(&group.key, group.growth, began));
+            ledger.stale(&request.groups, room, began)
+        };
+        let groups = Vec::from_iter(stale.into_iter().map(|key| SeriesGroup { key, ..SeriesGroup::default() }));
         let poll = QuotaRequest { tenant: request.tenant.clone(), groups, ..QuotaRequest::default() };
         let others =
             self.coordinators_of(tenant).into_iter().filter(|node| *node != self.me && !poll.groups.is_empty());
@@ -224,7 +239,7 @@ impl SeriesQuotas {
             // Any replica counts, so that a shard does while it has no leader.
             let mut by_shard = BTreeMap::new();
             for reply in replies.iter().filter_map(|groups| groups.get(at)) {
-                ledger.learn(&group.key, reply, began);
+                ledger.learn(&group.key, reply.growth, began);
                 for (shard, series) in &reply.by_shard {
                     let most = by_shard.entry(*shard).or_insert(0);
                     *most = (*series).max(*most);
@@ -233,6 +248,12 @@ impl SeriesQuotas {
             ledger.record(group.key, by_shard.values().sum(), began);
         }
         ledger.decide(&request.groups, room, self.clock.monotonic())
+    }
+
+    fn saved_growth(&self, tenant: &TenantId, key: &str) -> u64 {
+        metric_of(key)
+            .and_then(|metric| self.groups.explosions.growth(tenant, metric, self.clock.now_ms()))
+            .unwrap_or(0)
     }
 
     fn count_groups(&self, tenant: &TenantId, groups: &[SeriesGroup]) -> Vec<GroupReply> {
@@ -245,7 +266,8 @@ impl SeriesQuotas {
                 .ledgers
                 .lock()
                 .get(tenant)
-                .map_or(0, |ledger| ledger.growth(&group.key, self.clock.monotonic()));
+                .map_or(0, |ledger| ledger.growth(&group.key, self.clock.monotonic()))
+                .max(self.saved_growth(tenant, &group.key));
             let counts = shards.iter().filter_map(|shard| {
                 let state = shard.state.lock_read();
                 (!state.ledger.sealed).then(|| (shard.group.id().0, state.head.active_with(tenant, with, without)))

@@ -1,6 +1,7 @@
 //! Admission of writes: the node's capacity, tenants' rates and series limits, HA pairs, and label and time checks.
 
 pub(crate) mod admit;
+mod explosions;
 pub(crate) mod gate;
 mod group_ledger;
 pub(crate) mod group_quota;
