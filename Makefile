@@ -1,5 +1,5 @@
 # verify changes no tracked file; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools dist api-check ui-lint ui-test ui-vendor bench dashboard-peers first-requests rule-peers scrape-peers alertmanager-peers cluster-cost idle-cost history-cost churn-cost storage-cost tenant-cost catalog-cost archive-cost buckets memory simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools dist api-check ui-lint ui-test ui-vendor bench dashboard-peers first-requests rule-peers scrape-peers alertmanager-peers cluster-cost idle-cost history-cost churn-cost storage-cost tenant-cost catalog-cost archive-cost pipeline-cost buckets memory simulate fuzz chaos chaos-short upgrade
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -169,6 +169,9 @@ catalog-cost: ## the takeover of a bucket with 100,000 blocks, and the memory of
 
 archive-cost: ## CPU time and bucket requests of the archive, beside those of the writes
 	./scripts/peers.sh archive_cost
+
+pipeline-cost: ## CPU time of relabelling and of sending, beside vmagent: SCALE, INTERVALS
+	./scripts/peers.sh pipeline_cost
 
 memory: ## resident memory of a node: idle, loaded, after its series were replaced, flushed
 	./scripts/memory.sh

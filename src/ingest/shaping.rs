@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use foldhash::fast::RandomState;
 use hashbrown::{HashMap, HashSet};
+use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock};
 
 use super::limits::admit::describe;
@@ -28,8 +29,8 @@ use crate::relabel::Relabeller;
 
 /// A series that is not sent between two sweeps is forgotten.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
-/// Of one tenant. Further series are relabelled each time.
-const MAX_SERIES: usize = 3_500_000;
+/// So many series of a tenant are remembered, or twice its limit. Further ones are relabelled each time.
+const MIN_CAPACITY: usize = 7_000_000;
 const MAX_EXTRA_BYTES: usize = 64 << 20;
 
 type Map<K, V> = HashMap<K, V, RandomState>;
@@ -51,10 +52,25 @@ struct Known {
 
 #[derive(Default)]
 struct Results {
-    by_hash: Map<u64, Known>,
+    /// In the order in which the series were first sent.
+    by_hash: IndexMap<u64, Known, RandomState>,
     /// By the hash of a changed series, its hash as it was sent.
     sources: Map<u64, u64>,
     edits: HashSet<Arc<Edit>, RandomState>,
+}
+
+impl Results {
+    /// Senders repeat their series in the same order, which spares most of them the cache misses of the hash table.
+    fn find_all(&self, rows: &[SeriesRow]) -> Vec<Option<&Known>> {
+        let mut next = 0;
+        let find = |row: &SeriesRow| {
+            let is_guessed = self.by_hash.get_index(next).is_some_and(|(hash, _)| *hash == row.hash);
+            let at = if is_guessed { next } else { self.by_hash.get_index_of(&row.hash)? };
+            next = at + 1;
+            Some(&self.by_hash[at])
+        };
+        rows.iter().map(find).collect()
+    }
 }
 
 struct Shaper {
@@ -110,6 +126,7 @@ impl Ingest {
     /// Returns what the rules have dropped. It counts as written, so that the sender sees no error.
     pub(crate) fn shape(&self, tenant: &TenantId, batch: &mut Batch, bounds: &mut LabelBounds) -> WriteOutcome {
         let limits = self.config.limits_of(tenant);
+        let capacity = MIN_CAPACITY.max(limits.max_global_series_per_user.saturating_mul(2) as usize);
         let shaper = match limits.has_shaping().then(|| self.shaping.shaper(tenant, limits)) {
             None => return WriteOutcome::default(),
             Some(Ok(shaper)) => shaper,
@@ -122,9 +139,16 @@ impl Ingest {
                 return outcome;
             }
         };
-        let (dropped, merged) = shaper.shape(batch, bounds);
-        if let Some(labels) = merged {
-            let text = format!("relabelling makes {} equal to another series", describe(labels.canonical()));
+        let (dropped, suspect) = shaper.shape(batch, bounds, capacity);
+        if let Some((labels, is_certain)) = suspect {
+            let series = describe(labels.canonical());
+            let text = match is_certain {
+                true => format!("relabelling makes {series} equal to another series"),
+                false => format!(
+                    "relabelling may make {series} equal to another series: only {capacity} are compared. Send fewer, \
+                     or raise limits.max_global_series_per_user"
+                ),
+            };
             self.shaping.merged.note(tenant, labels.metric(), &text, self.clock.monotonic());
         }
         dropped
@@ -132,18 +156,22 @@ impl Ingest {
 }
 
 impl Shaper {
-    /// Also returns a series that has become equal to another.
-    fn shape(&self, batch: &mut Batch, bounds: &mut LabelBounds) -> (WriteOutcome, Option<Labels>) {
+    /// Also returns a series that may have become equal to another, and whether that is certain.
+    fn shape(
+        &self,
+        batch: &mut Batch,
+        bounds: &mut LabelBounds,
+        capacity: usize,
+    ) -> (WriteOutcome, Option<(Labels, bool)>) {
         let (mut results, mut surplus) = (self.results.read(), Map::default());
-        // In a loop of their own, the cache misses of the look-ups overlap.
-        let mut known = Vec::from_iter(batch.series.iter().map(|row| results.by_hash.get(&row.hash)));
+        let mut known = results.find_all(&batch.series);
         if known.iter().any(Option::is_none) {
             let new =
                 Vec::from_iter(batch.series.iter().zip(known).filter(|(_, known)| known.is_none()).map(|(row, _)| row));
             drop(results);
-            surplus = self.learn(batch, new);
+            surplus = self.learn(batch, new, capacity);
             results = self.results.read();
-            known = batch.series.iter().map(|row| results.by_hash.get(&row.hash)).collect();
+            known = results.find_all(&batch.series);
         }
         let (mut dropped, mut merged, mut known) = (WriteOutcome::default(), None, known.into_iter());
         let (Batch { labels, series, .. }, max_labels, mut edited) = (batch, bounds.max_labels, String::new());
@@ -155,11 +183,17 @@ impl Shaper {
                         known.is_used.store(true, Relaxed);
                     }
                     if known.has_rival && merged.is_none() {
-                        merged = Labels::from_canonical(sent);
+                        merged = Labels::from_canonical(sent).zip(Some(true));
                     }
                     known.edit.as_deref()
                 }
-                None => computed.insert(surplus.remove(&row.hash).unwrap_or_else(|| self.relabel(sent).0)).as_ref(),
+                None => {
+                    let edit = surplus.remove(&row.hash).unwrap_or_else(|| self.relabel(sent).0);
+                    if matches!(edit, Some(Edit::Set(_))) && merged.is_none() && results.by_hash.len() >= capacity {
+                        merged = Labels::from_canonical(sent).zip(Some(false));
+                    }
+                    computed.insert(edit).as_ref()
+                }
             };
             match edit {
                 None => {}
@@ -172,9 +206,7 @@ impl Shaper {
                 Some(Edit::Set(changes)) => {
                     apply(sent, changes, &mut edited);
                     bounds.include(&edited, max_labels.saturating_add(changes.len()));
-                    (row.hash, row.labels) =
-                        (self.hasher.hash(&edited), labels.len() as u32..(labels.len() + edited.len()) as u32);
-                    labels.push_str(&edited);
+                    replace_labels(row, labels, &edited, &self.hasher);
                 }
             }
             true
@@ -183,11 +215,11 @@ impl Shaper {
     }
 
     /// Relabels new series. Returns the edits for which there is no room.
-    fn learn(&self, batch: &Batch, new: Vec<&SeriesRow>) -> Map<u64, Option<Edit>> {
+    fn learn(&self, batch: &Batch, new: Vec<&SeriesRow>, capacity: usize) -> Map<u64, Option<Edit>> {
         let new = Vec::from_iter(new.into_iter().map(|row| (row.hash, self.relabel(batch.labels_of(row)))));
         let (Results { by_hash, sources, edits }, mut surplus) = (&mut *self.results.write(), Map::default());
         for (hash, (edit, result)) in new {
-            if by_hash.len() >= MAX_SERIES || by_hash.contains_key(&hash) {
+            if by_hash.len() >= capacity || by_hash.contains_key(&hash) {
                 surplus.insert(hash, edit);
                 continue;
             }
@@ -232,11 +264,15 @@ pub(crate) fn set_labels(
     let (Batch { labels, series, .. }, hasher, mut edited) = (batch, SeriesHasher::new(tenant.as_str()), String::new());
     for row in series {
         apply(&labels[row.labels.start as usize..row.labels.end as usize], &changes, &mut edited);
-        (row.hash, row.labels) = (hasher.hash(&edited), labels.len() as u32..(labels.len() + edited.len()) as u32);
-        labels.push_str(&edited);
+        replace_labels(row, labels, &edited, &hasher);
     }
     *bounds = LabelBounds::UNKNOWN;
     Ok(())
+}
+
+fn replace_labels(row: &mut SeriesRow, arena: &mut String, labels: &str, hasher: &SeriesHasher) {
+    (row.hash, row.labels) = (hasher.hash(labels), arena.len() as u32..(arena.len() + labels.len()) as u32);
+    arena.push_str(labels);
 }
 
 fn apply(mut rest: &str, changes: &[(String, String)], out: &mut String) {
@@ -258,4 +294,28 @@ fn apply(mut rest: &str, changes: &[(String, String)], out: &mut String) {
         rest = after;
     }
     out.push_str(rest);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::value::SettingValue;
+
+    #[test]
+    fn a_changed_series_that_cannot_be_compared_is_reported() {
+        let mut limits = Limits::default();
+        limits.drop_labels.set("[pod]").unwrap();
+        for (capacity, expected) in [(1, Some(false)), (2, None)] {
+            let shaper = Shaping::default().shaper(&TenantId::anonymous(), Arc::new(limits.clone())).unwrap();
+            let (mut batch, mut bounds) = (Batch::default(), LabelBounds::UNKNOWN);
+            for job in ["a", "b"] {
+                let mut row = SeriesRow { hash: 0, labels: 0..0, samples: 0..0, histograms: 0..0, exemplars: 0..0 };
+                let labels = Labels::from_pairs([("job", job), ("pod", "1")]);
+                replace_labels(&mut row, &mut batch.labels, labels.canonical(), &shaper.hasher);
+                batch.series.push(row);
+            }
+            assert_eq!(shaper.shape(&mut batch, &mut bounds, capacity).1.map(|(_, is_certain)| is_certain), expected);
+            assert_eq!(batch.labels_of(&batch.series[1]), Labels::from_pairs([("job", "b")]).canonical());
+        }
+    }
 }
