@@ -23,7 +23,7 @@ section! {
         /// jobs belong to `scrape_tenant`, and rules to `rule_files_tenant`.
         tenant_per_namespace: bool = false;
         /// Objects in these namespaces may use the node's files, sockets and credentials, and discover everywhere.
-        /// Whoever can create one there can read every Secret that the node can.
+        /// Their authors can read every Secret that the node may read.
         trusted_namespaces: StringList = StringList::default();
         /// Whether ServiceMonitors read EndpointSlices instead of Endpoints, unless they choose.
         endpoint_slices: bool = false;

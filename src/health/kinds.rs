@@ -108,7 +108,7 @@ kinds! {
     SCRAPING_IMPAIRED: "scraping_impaired", WARNING, "MetrolithScrapingImpaired",
         "Correct the problem that the page Targets or the node's log names.";
     OBJECTS_REJECTED: "objects_rejected", WARNING, "MetrolithObjectsRejected",
-        "Correct the Kubernetes object or the permission that the page Targets or the node's log names.";
+        "The page Targets or the node's log names the cause: an object, a permission, or the API server.";
     SENDING_IMPAIRED: "sending_impaired", WARNING, "MetrolithSendingImpaired",
         "Repair the receiver, or correct its entry of `remote_write` and reload. Samples wait for `sending.max_backlog`.";
     SERIES_REFUSED: "series_refused", WARNING, "MetrolithSeriesRefused",

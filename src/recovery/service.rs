@@ -109,6 +109,7 @@ impl Recovery {
     }
 
     /// Has all running nodes bring the archive up to date. It retries, because leaders may change meanwhile.
+    /// Only the settings must succeed: a caller that needs the samples flushes first, which fails without a leader.
     pub(crate) async fn archive_everywhere(&self) -> Result<(), Error> {
         if !self.is_active() {
             return Ok(());

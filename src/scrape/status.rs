@@ -81,6 +81,7 @@ impl Manager {
         let combined = offload(async move { combine(reports, &|node| context.name_of(node)) }).await;
         let combined = combined.unwrap_or_else(|e| Err(e.to_string()));
         let mut targets = combined.unwrap_or_else(|reason| Targets { warnings: vec![reason], ..Targets::default() });
+        shorten(&mut targets.warnings, pool);
         targets.warnings.extend(warnings);
         targets.warnings.extend(self.supplied.borrow().warnings(tenant));
         targets
@@ -213,4 +214,27 @@ fn last_scrape(scrape: proto::Scrape) -> LastScrape {
 fn metadata_row(row: proto::Metadata) -> MetadataRow {
     let kind = MetricType::from_wire(row.kind);
     MetadataRow { metric: row.metric.into(), kind, help: row.help.into(), unit: row.unit.into() }
+}
+
+/// One failing API server gives every job a warning. Those of the wanted pool are kept first.
+fn shorten(warnings: &mut Vec<String>, pool: Option<&str>) {
+    const MAX_WARNINGS: usize = 100;
+    if warnings.len() > MAX_WARNINGS {
+        warnings.sort_by_key(|warning| !pool.is_some_and(|pool| warning.contains(pool)));
+        let more = warnings.split_off(MAX_WARNINGS).len();
+        warnings.push(format!("and {more} more warnings: ask for one scrape pool to see its own"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_warnings_are_counted_and_those_of_the_wanted_pool_stay() {
+        let mut warnings = Vec::from_iter((0..1000).map(|n| format!("job j{n}: away")));
+        shorten(&mut warnings, Some("j999"));
+        assert_eq!((warnings.len(), &*warnings[0]), (101, "job j999: away"));
+        assert!(warnings[100].starts_with("and 900 more"));
+    }
 }
