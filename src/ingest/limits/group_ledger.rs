@@ -37,6 +37,7 @@ struct Count {
     series: u64,
     polled_at: Option<Duration>,
     recent_grants: Vec<(Duration, u64)>,
+    granted_since_poll: u64,
     growth: f64,
     asked_at: Duration,
     is_exploding: bool,
@@ -52,6 +53,7 @@ impl Count {
         self.recent_grants.retain(|(at, _)| now.saturating_sub(*at) < APPLY_TIME);
         self.recent_grants.push((now, reply.series));
         self.series += reply.series;
+        self.granted_since_poll += reply.series;
         (self.growth, self.asked_at, self.is_exploding) =
             (self.growth(now) + reply.series as f64, now, reply.is_exploding);
     }
@@ -109,9 +111,12 @@ impl GroupLedger {
     /// The keys that must be polled before a decision.
     pub(super) fn stale(&self, groups: &[SeriesGroup], room: Room, now: Duration) -> Vec<String> {
         let mut needed = BTreeMap::new();
+        // A poll misses the series in flight that needed no grant, and a burst can reach the reserve before the next.
+        let is_burst = self.counts.get(TENANT).is_some_and(|count| count.granted_since_poll > room.min_growth());
+        let tenant_age = if is_burst { Duration::ZERO } else { MAX_AGES.0 };
         for group in groups {
             if self.is_suspect(group, room, now) {
-                needed.extend([(TENANT, MAX_AGES.0), (&group.key, MAX_AGES.0)]);
+                needed.extend([(TENANT, tenant_age), (&group.key, MAX_AGES.0)]);
             } else if group.limit > 0 {
                 needed.insert(
                     &group.key,
@@ -130,7 +135,7 @@ impl GroupLedger {
         let count = self.counts.entry(key).or_default();
         let recent = count.recent_grants.iter().filter(|(granted_at, _)| *granted_at + APPLY_TIME > at);
         count.series = count.series.clamp(polled, polled + recent.map(|(_, series)| series).sum::<u64>());
-        count.polled_at = Some(at);
+        (count.polled_at, count.granted_since_poll) = (Some(at), 0);
     }
 
     /// Takes over what another node knows of a group's growth.
@@ -215,5 +220,17 @@ mod tests {
     fn slow_growth_gets_the_whole_limit() {
         let ledger = &mut GroupLedger::default();
         assert!((0..1000).all(|minute| ask(ledger, "a", 70, minute) + ask(ledger, "b", 30, minute) == 100));
+    }
+
+    #[test]
+    fn a_burst_is_counted_again_at_once() {
+        let (ledger, room) = (&mut GroupLedger::default(), Room { limit: 100_000, reserve: 20_000 });
+        let key = Labels::from_pairs([(METRIC_NAME, "bad")]).canonical().into();
+        let groups = [SeriesGroup { key, wanted: 5000, ..SeriesGroup::default() }];
+        for (granted, is_stale) in [(5000, true), (500, false)] {
+            ledger.record(TENANT.into(), 10_000, Duration::ZERO);
+            ask(ledger, "bad", granted, 0);
+            assert_eq!(ledger.stale(&groups, room, Duration::ZERO).contains(&TENANT.into()), is_stale);
+        }
     }
 }
