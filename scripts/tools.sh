@@ -4,14 +4,21 @@
 # with DuckDB, deltalake, Polars, a Prometheus API client and the Kubernetes schemas. The web UI's packages go into
 # ui/node_modules. It installs nothing system-wide and starts no services.
 # With the argument `benchmarks`, it adds the newest VictoriaMetrics in target/tools/benchmarks, where no test looks.
-# Safe to rerun: existing tools are kept. Tests look in PATH first, then in target/tools.
+# Safe to rerun: existing tools are kept. Tests use no other copy of these programs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 tools=$PWD/target/tools
-mkdir -p "$tools"
+mkdir -p "$tools/root/usr/bin"
+
+link_system() { # program
+  local found
+  found=$(command -v "$1") && { [ -x "$tools/root/usr/bin/$1" ] || ln -sf "$found" "$tools/root/usr/bin/$1"; }
+}
+for program in curl script systemd-analyze; do
+  link_system "$program" || echo "tools: install $program, or its tests are skipped"
+done
 
 fetch_deb() { # package, program
-  command -v "$2" >/dev/null && return
   [ -x "$tools/root/usr/bin/$2" ] && return
   echo "tools: fetching $1"
   (cd "$tools" && { apt-get -qq download "$1" 2>/dev/null || { apt-get -qq update && apt-get -qq download "$1"; }; } &&
@@ -40,7 +47,6 @@ fetch_from_testing() { # directory, packages
 fetch_prometheus() {
   is_current() { [[ $("$1" --version 2>&1) == *"version 3."* ]]; }
   is_current "$tools/root/usr/bin/prometheus" && is_current "$tools/root/usr/bin/promtool" && return
-  is_current prometheus && is_current promtool && return
   fetch_from_testing "$tools/root" prometheus promtool
 }
 fetch_prometheus
@@ -51,11 +57,11 @@ fi
 
 # Unpacks Chromium and any missing libraries into their own directory. The launcher is written last, marking success.
 fetch_chromium() {
-  command -v chromium >/dev/null && return
+  link_system chromium && return
   [ -x "$tools/root/usr/bin/chromium" ] && return
   echo "tools: fetching chromium"
   missing() { apt-get install --simulate --no-install-recommends chromium 2>/dev/null | awk '/^Inst /{print $2}'; }
-  rm -rf "$tools/chromium" && mkdir -p "$tools/chromium" "$tools/root/usr/bin"
+  rm -rf "$tools/chromium" && mkdir -p "$tools/chromium"
   (
     cd "$tools/chromium"
     # The package lists may be stale or missing.
@@ -74,12 +80,11 @@ fetch_chromium
 
 # For programs that Debian lacks.
 fetch_conda() { # package, program, directory
-  command -v "$2" >/dev/null && return
   [ -x "$tools/$3/bin/$2" ] && return
   if command -v micromamba >/dev/null; then
     echo "tools: fetching $2"
     micromamba create -q -y -p "$tools/$3" -c conda-forge "$1" >/dev/null
-  else
+  elif ! link_system "$2"; then
     echo "tools: there is no micromamba to fetch $2 with: install either of them"
   fi
 }

@@ -22,7 +22,7 @@ pub mod sim;
 pub mod stored_source;
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 pub use crate::alerting::alertmanager::state::arbitrary::apply_arbitrary as apply_arbitrary_alertmanager_entries;
 pub use crate::exposition::arbitrary::parse_arbitrary as parse_arbitrary_exposition;
@@ -40,6 +40,37 @@ pub fn shared() -> Option<PathBuf> {
         return None;
     }
     Some(dir)
+}
+
+/// Returns a program that `make tools` has put into `METROLITH_TOOLS`, by default `target/tools`. If it is missing,
+/// calls [`skip`]. The `PATH` does not count, because tests expect the answers of certain versions.
+pub fn tool(name: &str) -> Option<PathBuf> {
+    // CI runs the tests of this list again, without the tools.
+    if let Some(list) = std::env::var_os("METROLITH_TOOL_USERS") {
+        let line = format!("{}\n", std::thread::current().name().unwrap_or_default());
+        let file = std::fs::File::options().create(true).append(true).open(&list);
+        let written = file.and_then(|mut file| file.write_all(line.as_bytes()));
+        assert!(written.is_ok(), "append to {list:?}: {written:?}");
+    }
+    let tools = std::env::var_os("METROLITH_TOOLS").unwrap_or_else(|| "target/tools".into());
+    let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join(tools);
+    let prefixes = ["root/usr", "venv", "helm", "kubernetes", "etcd", "consul"];
+    let found = prefixes.iter().map(|prefix| tools.join(prefix).join("bin").join(name)).find(|file| file.is_file());
+    if found.is_none() {
+        skip(&format!("{name} is not in {}: run `make tools`", tools.display()));
+    }
+    found
+}
+
+/// Like [`tool`], for a Python that can import `modules`.
+pub fn python_with(modules: &str) -> Option<PathBuf> {
+    let python = tool("python")?;
+    let import = std::process::Command::new(&python).args(["-c", &format!("import {modules}")]).output();
+    if !import.is_ok_and(|output| output.status.success()) {
+        skip(&format!("{} lacks {modules}: run `make tools`", python.display()));
+        return None;
+    }
+    Some(python)
 }
 
 /// Says that the current test is left out, and why. With `CI=true`, fails it instead.

@@ -1,5 +1,6 @@
-//! What the tests say when they lack their data.
+//! What the tests say when they lack their data or tools.
 
+use std::os::unix::fs::symlink;
 use std::process::Command;
 
 #[test]
@@ -11,4 +12,15 @@ fn a_test_without_its_data_says_so_and_fails_only_in_ci() {
         let says_so = String::from_utf8_lossy(&output.stderr).contains("SKIPPED real_scrapes::");
         assert_eq!((output.status.success(), says_so), (!ci, !ci), "{output:?}");
     }
+}
+
+#[test]
+fn a_program_on_the_path_does_not_stand_in_for_a_tool() {
+    let (dir, this) = (tempfile::tempdir().unwrap(), std::env::current_exe().unwrap());
+    symlink(&this, dir.path().join("helm")).unwrap();
+    let mut tests = Command::new(this);
+    tests.arg("deploy::helm::").env("PATH", dir.path()).env("METROLITH_TOOLS", "/no/such/tools").env_remove("CI");
+    let output = tests.output().unwrap();
+    let says_so = String::from_utf8_lossy(&output.stderr).contains("SKIPPED deploy::helm::");
+    assert!(output.status.success() && says_so, "{output:?}");
 }

@@ -21,27 +21,16 @@ pub(crate) mod s3;
 pub(crate) mod writer;
 
 use std::future::Future;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use metrolith::env::{Clock, SystemClock};
+pub(crate) use metrolith::testkit::tool;
 
 /// Root of the repository.
 pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-}
-
-/// A program from `PATH`, or from `target/tools` where `scripts/tools.sh` puts it.
-pub(crate) fn tool(name: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let tool_dirs = ["root/usr/bin", "venv/bin", "helm/bin", "kubernetes/bin", "etcd/bin", "consul/bin"]
-        .map(|dir| root().join("target/tools").join(dir));
-    let found = std::env::split_paths(&path).chain(tool_dirs).map(|dir| dir.join(name)).find(|file| file.is_file());
-    if found.is_none() {
-        missing(name);
-    }
-    found
 }
 
 /// Reports that a test is skipped because `name` is missing; panics on CI.

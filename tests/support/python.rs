@@ -3,24 +3,13 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use super::{missing, root};
+pub(crate) use metrolith::testkit::python_with as find_with;
+
+use super::root;
 
 /// Finds a Python interpreter with the table readers installed.
 pub(crate) fn find() -> Option<PathBuf> {
     find_with("duckdb, deltalake, polars")
-}
-
-/// Finds a Python interpreter that can import all of `modules`.
-pub(crate) fn find_with(modules: &str) -> Option<PathBuf> {
-    let venv_python = root().join("target/tools/venv/bin/python");
-    let found = [venv_python, PathBuf::from("python3")].into_iter().find(|python| {
-        let import_result = Command::new(python).args(["-c", &format!("import {modules}")]).output();
-        import_result.is_ok_and(|out| out.status.success())
-    });
-    if found.is_none() {
-        missing(&format!("Python with {modules}"));
-    }
-    found
 }
 
 /// Runs `tests/<script>` and parses its output as JSON.

@@ -181,10 +181,7 @@ fn every_route_of_the_alertmanager_has_a_receiver() {
     let config = yaml("compose/alertmanager.yml").remove(0);
     let known: Vec<&str> = list(&config, "/receivers").iter().map(|r| string(r, "/name")).collect();
     assert!(known.contains(&string(&config, "/route/receiver")));
-    // `scripts/tools.sh` does not install amtool, so it is optional.
-    let found =
-        std::env::split_paths(&std::env::var_os("PATH").unwrap()).map(|d| d.join("amtool")).find(|f| f.is_file());
-    if let Some(amtool) = found {
+    if let Some(amtool) = support::tool("amtool") {
         let out = Command::new(amtool).arg("check-config").arg(path("compose/alertmanager.yml")).output().unwrap();
         assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     }

@@ -41,13 +41,7 @@ struct Smarthost {
 
 impl Smarthost {
     fn start() -> Option<Self> {
-        let has_server = |python: &&str| {
-            Command::new(python).args(["-c", "import aiosmtpd"]).output().is_ok_and(|output| output.status.success())
-        };
-        let Some(python) = ["target/tools/venv/bin/python", "python3"].into_iter().find(has_server) else {
-            crate::testkit::skip("Python with aiosmtpd is missing: run `make tools`");
-            return None;
-        };
+        let python = crate::testkit::python_with("aiosmtpd")?;
         let keys = rcgen::generate_simple_self_signed(["mail.test".to_owned()]).unwrap();
         let (certificate, file) = (keys.cert.pem(), tempfile::NamedTempFile::new().unwrap());
         std::fs::write(&file, keys.signing_key.serialize_pem() + &certificate).unwrap();
