@@ -9,6 +9,7 @@ use prometheus_client::registry::Registry;
 use crate::alerting::Metrics;
 use crate::alerting::ruler::rule_files::RuleFiles;
 use crate::api::http::WebConfig;
+use crate::config::scrape::Jobs;
 use crate::config::{self, Config, LiveConfig, docs, environment};
 use crate::discovery::check_files;
 use crate::env::SystemClock;
@@ -62,7 +63,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
             }
             WebConfig::open(&loaded.config.web_config_file).map_err(|e| invalid("web_config_file", e.to_string()))?;
             check_grpc_tls(&loaded.config)?;
-            let mut lists = loaded.config.scraping.jobs.iter().flat_map(|job| &job.file_sd_configs);
+            let jobs = Jobs::of(&loaded.config);
+            let mut lists = jobs.iter().flat_map(|job| &job.file_sd_configs);
             lists.try_for_each(check_files).map_err(|reason| invalid("file_sd_configs", reason))?;
             let files = RuleFiles::from_config(&loaded.config, NodeId(0), Metrics::default()).read();
             files.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));

@@ -26,6 +26,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::api_limits::{self, ApiLimits, LimitValues};
 use super::docs::{self, SettingDescription};
 use super::federation::strictest_for_queries;
+use super::scrape::Jobs;
 use super::sending::Sent;
 use super::yaml::scalar;
 use super::{Config, Error, Limits, LoadedConfig, LogLevel, values_of};
@@ -54,6 +55,7 @@ struct LiveConfigState {
     set_log_level: SetLogLevel,
     prepare_alerting: OnceLock<PrepareAlerting>,
     reloads: watch::Sender<()>,
+    jobs: watch::Sender<Arc<Jobs>>,
 }
 
 struct EffectiveConfig {
@@ -89,7 +91,9 @@ impl LiveConfig {
     pub fn new(loaded: LoadedConfig, loader: ConfigLoader, set_log_level: SetLogLevel) -> Self {
         let (startup, current) = (loaded.config.clone(), ArcSwap::from_pointee(EffectiveConfig::of(loaded, 0)));
         let (update_lock, prepare_alerting, reloads) = (Mutex::new(()), OnceLock::new(), watch::Sender::new(()));
-        let state = LiveConfigState { startup, current, update_lock, loader, set_log_level, prepare_alerting, reloads };
+        let jobs = watch::Sender::new(Arc::new(Jobs::of(&startup)));
+        let state =
+            LiveConfigState { startup, current, update_lock, loader, set_log_level, prepare_alerting, reloads, jobs };
         Self(Arc::new(state))
     }
 
@@ -101,6 +105,24 @@ impl LiveConfig {
     /// The configuration with all reloads applied, but without the limits from the admin API.
     pub(crate) fn reloaded(&self) -> Arc<LoadedConfig> {
         Arc::clone(&self.0.current.load().loaded)
+    }
+
+    /// The scrape jobs in force.
+    pub(crate) fn jobs(&self) -> Arc<Jobs> {
+        Arc::clone(&self.0.jobs.borrow())
+    }
+
+    /// Signals each later change of [`Self::jobs`], and each reload.
+    pub(crate) fn job_changes(&self) -> watch::Receiver<Arc<Jobs>> {
+        self.0.jobs.subscribe()
+    }
+
+    /// Returns whether the jobs have changed.
+    pub(crate) fn update_jobs(&self, update: impl FnOnce(&Jobs) -> Jobs) -> bool {
+        self.0.jobs.send_if_modified(|jobs| {
+            let updated = Arc::new(update(jobs));
+            std::mem::replace(jobs, updated) != *jobs
+        })
     }
 
     /// The limits of one tenant. For a union of tenants, only the limits on queries have a meaning.
@@ -400,6 +422,7 @@ impl Reload {
         let reloaded =
             EffectiveConfig::of(LoadedConfig { config: effective, origins, ..loaded }, previous.series_capacity);
         inner.current.store(Arc::new(reloaded.with_api_limits(Arc::clone(&previous.api_limits))));
+        inner.jobs.send_modify(|jobs| *jobs = Arc::new(jobs.with_file(&reloaded.loaded.config)));
         inner.reloads.send_replace(());
     }
 }

@@ -227,7 +227,9 @@ impl DiskFile for SystemFile {
 /// Replaces a small file that is no part of the replicated state. A crash leaves the old or the new content.
 pub(crate) async fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
+    // Some of these files hold credentials.
+    let file = tokio::fs::File::options().write(true).create(true).truncate(false).mode(0o600).open(&temporary).await?;
     tokio::fs::write(&temporary, content).await?;
-    tokio::fs::File::open(&temporary).await?.sync_all().await?;
+    file.sync_all().await?;
     tokio::fs::rename(&temporary, path).await
 }

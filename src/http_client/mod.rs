@@ -77,14 +77,14 @@ impl HttpClient {
         .await
     }
 
-    /// Returns the body unread, for the caller to limit. Fails unless the status is a success.
-    pub(crate) async fn stream(&self, request: &Request) -> Result<Incoming, String> {
+    /// Returns the body unread, for the caller to limit. The inner error is an answer that is no success.
+    pub(crate) async fn stream(&self, request: &Request) -> Result<Result<Incoming, Response>, String> {
         self.in_time(async {
             let (response, credentials) = self.open(request).await?;
             if response.status().is_success() {
-                return Ok(response.into_body());
+                return Ok(Ok(response.into_body()));
             }
-            Err(self.transport.read(response, request.max_response_bytes, &credentials).await.describe())
+            Ok(Err(self.transport.read(response, request.max_response_bytes, &credentials).await))
         })
         .await
     }

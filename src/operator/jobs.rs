@@ -64,9 +64,6 @@ impl Monitor<'_> {
     }
 
     fn job(&self, name: String, mut fields: Fields, lookup: Lookup<'_>) -> Result<ScrapeConfig, String> {
-        if self.config.scraping.jobs.iter().any(|job| job.job_name == name) {
-            return Err(format!("the configuration file has a job {name} too"));
-        }
         let mut rules = self.take_targets(&mut fields)?;
         let mut settings = translate(fields, lookup)?;
         let mut own_rules: Vec<Value> = take(&mut settings, "relabel_configs")?;

@@ -1,11 +1,13 @@
 //! Reads the watched objects after each change, and hands on their jobs and rule groups.
 //!
 //! *Invariants:* an object is translated again only if it, a Secret of it, or the configuration has changed. While a
-//! Secret is being fetched, its object keeps its jobs.
+//! Secret is being fetched, its object keeps its jobs. Saved objects are translated anew, under the present settings.
 //!
 //! *Not here:* translating (`jobs`, `rules`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,11 +22,14 @@ use crate::alerting::ruler::posted::check_group_count;
 use crate::config::scrape::ScrapeConfig;
 use crate::config::{Config, LiveConfig};
 use crate::discovery::kubernetes::documents::{Document, Documents, Store};
+use crate::env::disk::replace_file;
 use crate::env::long_work;
 use crate::model::TenantId;
 use crate::scrape::Manager;
 use crate::scrape::supplied::{Rejection, Supplied};
 
+/// In the data directory (`format.md`).
+const SAVED_MONITORS: &str = "monitors.json";
 const CORE: &str = "/api/v1";
 const STABLE: &str = "/apis/monitoring.coreos.com/v1";
 const MONITORS: [(Kind, (&str, &str)); 4] = [
@@ -39,15 +44,25 @@ const ROUND_INTERVALS: (Duration, Duration) = (Duration::from_millis(500), Durat
 /// Runs until dropped, which is safe at any point.
 pub(crate) async fn run(config: LiveConfig, scrape: Arc<Manager>, ruler: Arc<RulerContext>) {
     let kubeconfig = Some(&config.operator.kubeconfig_file).filter(|file| !file.is_empty());
-    let (documents, mut reloads) = (Documents::new(kubeconfig.map(Into::into)), config.reloads());
-    let (monitors, rules, supplied) = Default::default();
-    let mut reader = Reader { config, ruler: Arc::clone(&ruler), documents, monitors, rules, supplied };
+    let (mut documents, mut reloads) = (Documents::new(kubeconfig.map(Into::into)), config.reloads());
+    let file = config.data_dir.join(SAVED_MONITORS);
+    if let Err(error) = restore(&mut documents, &file).await {
+        tracing::warn!(?file, %error, "cannot read the last known monitors: their jobs wait for the API server");
+    }
+    let (monitors, rules, supplied, unsaved) = Default::default();
+    let mut reader = Reader { config, ruler: Arc::clone(&ruler), documents, monitors, rules, supplied, unsaved };
     let (wanted, receiver) = watch::channel(None);
     let read = async {
         loop {
             let (supplied, groups) = long_work::run(|| reader.round());
             wanted.send_replace(groups.map(Arc::new));
             publish(&scrape, supplied);
+            if let Some(content) = &reader.unsaved {
+                match replace_file(&file, content.as_bytes()).await {
+                    Ok(()) => reader.unsaved = None,
+                    Err(error) => tracing::warn!(?file, %error, "cannot save the monitors, trying again"),
+                }
+            }
             tokio::time::sleep(ROUND_INTERVALS.0).await;
             tokio::select! {
                 () = reader.documents.changed() => {}
@@ -57,6 +72,13 @@ pub(crate) async fn run(config: LiveConfig, scrape: Arc<Manager>, ruler: Arc<Rul
         }
     };
     tokio::join!(read, rules::keep(&ruler.client, receiver));
+}
+
+async fn restore(documents: &mut Documents, file: &Path) -> io::Result<()> {
+    match tokio::fs::read(file).await {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        content => long_work::run(|| Ok(documents.restore(&content?)?)),
+    }
 }
 
 fn publish(scrape: &Manager, supplied: Supplied) {
@@ -78,41 +100,72 @@ struct Reader {
     rules: BTreeMap<String, (Arc<Document>, Arc<[Definition]>)>,
     /// What the current round has found.
     supplied: Supplied,
+    /// The next content of [`SAVED_MONITORS`].
+    unsaved: Option<String>,
 }
 
 struct Translated {
     object: Arc<Document>,
-    /// The Secrets and ConfigMaps that it has read: the plural, the name, and their state.
-    reads: Vec<(String, String, Arc<Store<Document>>)>,
+    reads: Vec<Read>,
     jobs: Result<Vec<Arc<ScrapeConfig>>, String>,
+}
+
+/// A key of a Secret or ConfigMap that a monitor has read.
+struct Read {
+    plural: String,
+    name: String,
+    key: String,
+    store: Arc<Store<Document>>,
+}
+
+/// The selected objects of a kind.
+struct Listing {
+    objects: Vec<Arc<Document>>,
+    /// They were all at some time.
+    is_complete: bool,
+    is_current: bool,
 }
 
 impl Reader {
     fn round(&mut self) -> (Supplied, Option<Wanted>) {
         let (loaded, mut before) = (self.config.reloaded(), std::mem::take(&mut self.monitors));
+        let (mut jobs, mut is_complete) = (Vec::new(), true);
         for (kind, collection) in MONITORS {
-            for object in self.list(collection).0 {
+            let listing = self.list(collection);
+            is_complete &= listing.is_complete;
+            for object in listing.objects {
                 let subject = format!("{kind:?} {}/{}", object.metadata.namespace, object.metadata.name);
                 let Some(tenant) = self.tenant_of(&object, &loaded.config.scrape_tenant) else { continue };
                 let translated = self.translate((kind, &tenant, &loaded.config), object, before.remove(&subject));
+                is_complete &= translated.reads.iter().all(|read| read.store.is_listed);
                 match &translated.jobs {
-                    Ok(jobs) => self.supplied.jobs.extend_from_slice(jobs),
+                    Ok(own) => jobs.extend_from_slice(own),
                     Err(reason) => self.reject(&subject, reason.clone(), Some(tenant)),
                 }
                 self.monitors.insert(subject, translated);
             }
+        }
+        // Before the rules are read: they are replicated, and a saved copy could bring old ones back.
+        if self.config.update_jobs(|all| all.with_objects(jobs, is_complete)) {
+            self.unsaved = Some(self.saved_monitors());
         }
         let wanted = self.rule_groups();
         self.documents.drop_unused();
         (std::mem::take(&mut self.supplied), wanted)
     }
 
+    fn saved_monitors(&self) -> String {
+        let keys = BTreeSet::from_iter(self.monitors.values().flat_map(|monitor| {
+            monitor.reads.iter().map(|read| [&*monitor.object.metadata.namespace, &read.name, &read.key])
+        }));
+        self.documents.save(|object, key| keys.contains(&[&*object.metadata.namespace, &object.metadata.name, key]))
+    }
+
     fn reject(&mut self, subject: &str, reason: String, tenant: Option<TenantId>) {
         self.supplied.rejections.insert(Rejection { subject: subject.to_owned(), reason, tenant });
     }
 
-    /// The selected objects of a kind, and whether that list is complete and current.
-    fn list(&mut self, collection: (&str, &str)) -> (Vec<Arc<Document>>, bool) {
+    fn list(&mut self, collection: (&str, &str)) -> Listing {
         let (settings, all) = (self.config.operator.clone(), [String::new()]);
         let mut names =
             Vec::from_iter(if settings.namespaces.0.is_empty() { &all[..] } else { &settings.namespaces.0 });
@@ -127,12 +180,12 @@ impl Reader {
             stores.push(selected);
         }
         // Few clusters define all five kinds.
-        if let Some(error) =
-            stores.iter().filter_map(|store| store.error.as_ref()).find(|error| !error.contains("answered 404"))
-        {
+        if let Some(error) = stores.iter().filter(|store| !store.is_undefined).find_map(|store| store.error.as_ref()) {
             self.reject(&format!("changes of {}", collection.1), error.clone(), None);
         }
-        (objects, stores.iter().all(|store| store.is_listed && store.error.is_none()))
+        let is_complete = stores.iter().all(|store| store.is_listed || store.is_undefined);
+        let is_current = stores.iter().all(|store| store.is_listed && !store.is_restored && store.error.is_none());
+        Listing { objects, is_complete, is_current }
     }
 
     fn tenant_of(&mut self, object: &Document, configured: &str) -> Option<TenantId> {
@@ -154,7 +207,7 @@ impl Reader {
         };
         let is_current = |known: &mut Translated| {
             Arc::ptr_eq(&known.object, &object)
-                && known.reads.iter().all(|(plural, name, store)| Arc::ptr_eq(store, &fetch(plural, name)))
+                && known.reads.iter().all(|read| Arc::ptr_eq(&read.store, &fetch(&read.plural, &read.name)))
         };
         if let Some(known) = known.take_if(is_current) {
             return known;
@@ -162,11 +215,11 @@ impl Reader {
         let mut reads = Vec::new();
         let mut lookup = |plural: &str, name: &str, key: &str| {
             let store = fetch(plural, name);
-            reads.push((plural.to_owned(), name.to_owned(), Arc::clone(&store)));
+            reads.push(Read { plural: plural.into(), name: name.into(), key: key.into(), store: Arc::clone(&store) });
             value_in(&store, key, plural == "secrets")
         };
         let jobs = Monitor { kind, namespace, name, tenant, config }.jobs(&object.spec, &mut lookup);
-        let jobs = match reads.iter().any(|(.., store)| !store.is_listed && store.error.is_none()) {
+        let jobs = match reads.iter().any(|Read { store, .. }| !store.is_listed && store.error.is_none()) {
             true => known.map_or(Ok(Vec::new()), |known| known.jobs),
             false => jobs.map(|jobs| jobs.into_iter().map(Arc::new).collect()),
         };
@@ -174,7 +227,8 @@ impl Reader {
     }
 
     fn rule_groups(&mut self) -> Option<Wanted> {
-        let ((mut objects, is_current), config) = (self.list((STABLE, "prometheusrules")), self.config.clone());
+        let (Listing { mut objects, is_current, .. }, config) =
+            (self.list((STABLE, "prometheusrules")), self.config.clone());
         let (mut before, mut wanted, mut counts) = (std::mem::take(&mut self.rules), Wanted::new(), BTreeMap::new());
         let name_of = |object: &Document| format!("{}/{}", object.metadata.namespace, object.metadata.name);
         // At a tenant's limit, the newcomer is refused.

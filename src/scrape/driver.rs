@@ -50,17 +50,16 @@ impl Manager {
     /// Runs until dropped, which is safe at any point.
     pub(crate) async fn run(self: Arc<Self>) {
         let context = &self.context;
-        let (mut reloads, mut applied) = (context.ingest.config.reloads(), context.client.state.applied());
+        let (mut jobs, mut applied) = (context.ingest.config.job_changes(), context.client.state.applied());
         let mut is_leaving = context.signals.is_leaving.subscribe();
-        let (mut driver, mut supplied) = (Driver::default(), self.supplied.subscribe());
+        let mut driver = Driver::default();
         driver.load_jobs(&self);
         loop {
             let is_active = driver.pass(&self);
             let next_pass = tokio::time::Instant::now() + PASS_INTERVALS.0;
             tokio::select! {
                 biased;
-                _ = reloads.changed() => driver.load_jobs(&self),
-                _ = supplied.changed() => long_work::run(|| driver.load_jobs(&self)),
+                _ = jobs.changed() => long_work::run(|| driver.load_jobs(&self)),
                 _ = is_leaving.changed() => {}
                 _ = applied.changed() => {}
                 () = sleep(until_next(PASS_INTERVALS.1, &*context.clock)), if is_active => {}
@@ -93,11 +92,10 @@ impl Driver {
     fn load_jobs(&mut self, manager: &Manager) {
         // Only this task changes the pools, and thousands of jobs take too long for their lock.
         let (context, mut pools) = (&manager.context, manager.pools.lock().clone());
-        let supplied = manager.supplied.borrow().jobs.clone();
         let old: Vec<PoolSpec> = pools.values().map(|pool| pool.spec.borrow().clone()).collect();
         let mut lists = Lists { context, old: &old, new: Vec::new() };
         self.jobs.digests.clear();
-        for config in context.ingest.config.reloaded().config.scraping.jobs.iter().chain(&supplied) {
+        for config in context.ingest.config.jobs().iter() {
             let unchanged = old.iter().find(|spec| spec.job.config == *config).map(|spec| Arc::clone(&spec.job));
             let job = match unchanged
                 .map_or_else(|| Job::new(config).map(|job| Arc::new(job.on_node(&context.ingest.config.node_name))), Ok)

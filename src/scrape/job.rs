@@ -156,7 +156,9 @@ mod tests {
         let cases = std::fs::read_to_string(shared.join("ingest/testdata/scrape_config.json")).unwrap();
         for case in serde_json::from_str::<Vec<Value>>(&cases).unwrap() {
             match Scraping::from_yaml(case["config"].as_str().unwrap()) {
-                Ok(scraping) => assert_eq!(describe(&Job::new(&scraping.jobs[0]).unwrap()), case["result"], "{case}"),
+                Ok(scraping) => {
+                    assert_eq!(describe(&Job::new(scraping.first_job()).unwrap()), case["result"], "{case}")
+                }
                 Err(error) => assert!(case["error"].is_string() && error.contains("line "), "{case}: {error}"),
             }
         }

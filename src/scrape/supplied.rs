@@ -1,16 +1,13 @@
-//! The jobs that come from Kubernetes objects instead of a file.
+//! The Kubernetes objects that supply no jobs or rules, and why.
 //!
-//! *Not here:* making them (`operator`).
+//! *Not here:* reading them (`operator`), the jobs of the others (`config::scrape::Jobs`).
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use crate::config::scrape::ScrapeConfig;
 use crate::model::TenantId;
 
 #[derive(Default, PartialEq)]
 pub(crate) struct Supplied {
-    pub jobs: Vec<Arc<ScrapeConfig>>,
     pub rejections: BTreeSet<Rejection>,
 }
 

@@ -171,7 +171,7 @@ mod tests {
         let Some(shared) = crate::testkit::shared() else { return };
         let cases = std::fs::read_to_string(shared.join("ingest/testdata/targets.json")).unwrap();
         for case in serde_json::from_str::<Vec<Value>>(&cases).unwrap() {
-            let job = Job::new(&Scraping::from_yaml(case["config"].as_str().unwrap()).unwrap().jobs[0]).unwrap();
+            let job = Job::new(Scraping::from_yaml(case["config"].as_str().unwrap()).unwrap().first_job()).unwrap();
             let found = Labels::from_pairs(pairs(&case["group"]).chain(pairs(&case["target"]))).to_builder();
             let expected = |key: &str| Labels::from_pairs(pairs(&case["result"][key]));
             match Target::new(&job, found.clone()) {

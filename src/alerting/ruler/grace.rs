@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use crate::alerting::replicated::definition::Definition;
 use crate::alerting::replicated::state::RuleGroup;
-use crate::config::Config;
+use crate::config::scrape::Jobs;
 use crate::ingest::lag::MAX_LAG_MS;
 use crate::model::{Labels, Matcher, TenantId, TimeRange};
 use crate::promql::ast::Ast;
@@ -43,8 +43,8 @@ pub(crate) struct Gap {
 
 impl Gap {
     /// The last gap of a group that reads `tenants`, whose samples have been stored without a break since `resumed_ms`.
-    pub(super) fn of(group: &RuleGroup, resumed_ms: i64, config: &Config, tenants: &[TenantId]) -> Option<Self> {
-        let jobs = config.scraping.jobs.iter().filter(|job| tenants.iter().any(|tenant| tenant.as_str() == job.tenant));
+    pub(super) fn of(group: &RuleGroup, resumed_ms: i64, jobs: &Jobs, tenants: &[TenantId]) -> Option<Self> {
+        let jobs = jobs.iter().filter(|job| tenants.iter().any(|tenant| tenant.as_str() == job.tenant));
         let jobs = Vec::from_iter(jobs.map(|job| {
             let interval_ms = (job.scrape_interval.as_millis() as i64).min(MAX_INTERVAL_MS);
             (

@@ -278,7 +278,7 @@ impl<'a> GroupTask<'a> {
         let available_ms = context.client.state.read().available_since_ms(context.pulse_time(now));
         let resumed_ms = available_ms.unwrap_or(now).max(context.liveness.restarted_ms().unwrap_or(0));
         let tenants = self.group.definition.tenants_read(self.key);
-        let mut gap = Gap::of(&self.group, resumed_ms, &context.writer.ingest.config.reloaded().config, &tenants)?;
+        let mut gap = Gap::of(&self.group, resumed_ms, &context.writer.ingest.config.jobs(), &tenants)?;
         let state = context.client.state.read();
         let groups = tenants.iter().flat_map(|tenant| of_tenant(&state.groups, tenant));
         (gap.groups, gap.parse) = (groups.map(|(_, group)| Arc::clone(&group.definition)).collect(), context.parse);

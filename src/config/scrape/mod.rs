@@ -6,6 +6,7 @@
 //! *Not here:* the rest of the file (`yaml`), targets and scrapes (`scrape`).
 
 mod global;
+mod in_force;
 mod job;
 #[cfg(test)]
 mod tests;
@@ -24,13 +25,15 @@ use super::{Error, syntax};
 use crate::model::TenantId;
 use crate::yaml::{Documents, read_text};
 pub(crate) use global::{Global, validate_timeout};
+pub(crate) use in_force::Jobs;
 pub(crate) use job::ScrapeConfig;
 pub(crate) use values::{Protocol, parse_size};
 
 /// The scrape jobs of a node, and where their samples are sent on.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Scraping {
-    pub(crate) jobs: Vec<Arc<ScrapeConfig>>,
+    /// Only those of the file: see [`Jobs`].
+    pub(super) jobs: Vec<Arc<ScrapeConfig>>,
     /// The `scrape_interval` of `global`.
     pub(crate) interval: Duration,
     /// The `scrape_timeout` of `global`.
@@ -59,8 +62,16 @@ impl Scraping {
     /// Reads a job that is not in a file. It inherits from `global`, and has no environment variables.
     pub(crate) fn read_job(&self, text: &str, tenant: &TenantId) -> Result<ScrapeConfig, String> {
         let mut job: ScrapeConfig = syntax::parse(text)?;
+        if self.jobs.iter().any(|own| own.job_name == job.job_name) {
+            return Err(format!("the configuration file has a job {} too", job.job_name));
+        }
         job.inherit(&self.global, tenant);
         job.validate().map(|()| job)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn first_job(&self) -> &Arc<ScrapeConfig> {
+        &self.jobs[0]
     }
 
     /// Reads the jobs of a configuration, without environment variables.

@@ -42,6 +42,19 @@ pub(super) enum Client {
 
 pub(super) struct Body(BoxStream<'static, Result<Bytes, String>>);
 
+/// Why a request has failed.
+pub(super) struct Failure {
+    pub reason: String,
+    /// Of the answer, if there was one.
+    pub status: Option<hyper::StatusCode>,
+}
+
+impl From<String> for Failure {
+    fn from(reason: String) -> Self {
+        Self { reason, status: None }
+    }
+}
+
 impl Server {
     pub(super) fn of(config: &KubernetesConfig) -> Result<Self, String> {
         Ok(match &config.kubeconfig_file {
@@ -83,11 +96,14 @@ impl Server {
 
 impl Client {
     /// Fails unless the status is a success.
-    pub(super) async fn get(&self, request: hyper::Request<Vec<u8>>) -> Result<Body, String> {
+    pub(super) async fn get(&self, request: hyper::Request<Vec<u8>>) -> Result<Body, Failure> {
         match self {
             Self::Http(url, client) => {
                 let request = Request::get(&format!("{}{}", url.as_str().trim_end_matches('/'), request.uri()))?;
-                Ok(Body(client.stream(&request).await?.into_data_stream().map_err(|e| root_cause(&e)).boxed()))
+                let answer = client.stream(&request).await?;
+                let body =
+                    answer.map_err(|refusal| Failure { reason: refusal.describe(), status: Some(refusal.status) })?;
+                Ok(Body(body.into_data_stream().map_err(|e| root_cause(&e)).boxed()))
             }
             Self::Kube(client) => {
                 let response = timeout(MAX_SILENCE, client.send(request.map(Into::into))).await;
@@ -97,7 +113,9 @@ impl Client {
                     return Ok(body);
                 }
                 let status: serde_json::Value = serde_json::from_slice(&body.read_all().await?).unwrap_or_default();
-                Err(format!("answered {}: {}", head.status, status["message"].as_str().unwrap_or("no reason given")))
+                let reason =
+                    format!("answered {}: {}", head.status, status["message"].as_str().unwrap_or("no reason given"));
+                Err(Failure { reason, status: Some(head.status) })
             }
         }
     }

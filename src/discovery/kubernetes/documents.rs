@@ -1,6 +1,7 @@
 //! Watches objects of any kind with their whole `spec` and `data`, for a reader whose needs change.
 //!
-//! *Invariants:* a collection is watched from its first [`Documents::get`] until a round does not ask for it.
+//! *Invariants:* a collection is watched from its first [`Documents::get`] until a round does not ask for it. A
+//! restored copy stands in for it only until the server has listed it.
 //!
 //! *Not here:* the objects that become targets (`object`).
 
@@ -10,6 +11,7 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use serde::Deserialize;
+use serde_json::{Value, json};
 
 use super::client::Server;
 use super::object::{Metadata, Watched, collection_path};
@@ -21,7 +23,7 @@ use crate::discovery::shared::{SharedTasks, Subscription};
 #[serde(default)]
 pub(crate) struct Document {
     pub metadata: Metadata,
-    pub spec: serde_json::Value,
+    pub spec: Value,
     /// Of a ConfigMap, or in Base64 of a Secret.
     pub data: BTreeMap<String, String>,
 }
@@ -32,20 +34,29 @@ impl Watched for Document {
     }
 }
 
-/// By path and selectors.
-type Subscriptions = BTreeMap<(String, [String; 2]), Subscription<Store<Document>>>;
+/// A path, and its selectors.
+type Collection = (String, [String; 2]);
+type Subscriptions = BTreeMap<Collection, Subscription<Store<Document>>>;
+
+#[derive(Deserialize)]
+struct SavedCollection {
+    path: String,
+    selectors: [String; 2],
+    items: Vec<Document>,
+}
 
 pub(crate) struct Documents {
     server: Server,
     tasks: SharedTasks<Watch, Store<Document>>,
     previous: Subscriptions,
     current: Subscriptions,
+    restored: BTreeMap<Collection, Arc<Store<Document>>>,
 }
 
 impl Documents {
     pub(crate) fn new(kubeconfig: Option<PathBuf>) -> Self {
-        let (tasks, previous, current) = Default::default();
-        Self { server: kubeconfig.map_or(Server::InCluster, Server::Kubeconfig), tasks, previous, current }
+        let (tasks, previous, current, restored) = Default::default();
+        Self { server: kubeconfig.map_or(Server::InCluster, Server::Kubeconfig), tasks, previous, current, restored }
     }
 
     /// What is known of a collection so far. `selectors` are those of labels and of fields.
@@ -56,17 +67,53 @@ impl Documents {
         selectors: [&str; 2],
     ) -> Arc<Store<Document>> {
         let key = (collection_path(api, namespace, plural), selectors.map(str::to_owned));
-        let subscribe = |key: &(String, [String; 2])| {
+        let subscribe = |key: &Collection| {
             self.previous.remove(key).unwrap_or_else(|| {
                 let watch = Watch { server: self.server.clone(), path: key.0.clone(), selectors: key.1.clone() };
                 self.tasks.subscribe(&watch, |store| watch.clone().run(store, Default::default()).boxed())
             })
         };
-        self.current.entry(key).or_insert_with_key(subscribe).state()
+        let live = self.current.entry(key.clone()).or_insert_with_key(subscribe).state();
+        if live.is_listed || live.is_undefined {
+            self.restored.remove(&key);
+        }
+        let Some(restored) = self.restored.get_mut(&key) else { return live };
+        if restored.error != live.error {
+            Arc::make_mut(restored).error.clone_from(&live.error);
+        }
+        Arc::clone(restored)
+    }
+
+    /// The collections of this round so far, as JSON. `is_needed` selects the keys of `data`. Annotations are left out,
+    /// because they may hold a copy of it.
+    pub(crate) fn save(&self, is_needed: impl Fn(&Document, &str) -> bool) -> String {
+        let item = |object: &Arc<Document>| {
+            let Metadata { name, namespace, .. } = &object.metadata;
+            let data = BTreeMap::from_iter(object.data.iter().filter(|(key, _)| is_needed(object, key)));
+            json!({"metadata": {"name": name, "namespace": namespace}, "spec": object.spec, "data": data})
+        };
+        let saved = self.current.iter().filter_map(|(key @ (path, selectors), watch)| {
+            let store = self.restored.get(key).cloned().unwrap_or_else(|| watch.state());
+            let items = Value::from_iter(store.objects.values().map(item));
+            (store.is_listed || store.is_undefined)
+                .then(|| json!({"path": path, "selectors": selectors, "items": items}))
+        });
+        Value::from_iter(saved).to_string()
+    }
+
+    /// Reads the result of [`Self::save`].
+    pub(crate) fn restore(&mut self, saved: &[u8]) -> serde_json::Result<()> {
+        for SavedCollection { path, selectors, items } in serde_json::from_slice::<Vec<_>>(saved)? {
+            let objects = items.into_iter().map(|object| (object.metadata.key(), Arc::new(object))).collect();
+            let store = Store { objects, is_listed: true, is_restored: true, ..Store::default() };
+            self.restored.insert((path, selectors), Arc::new(store));
+        }
+        Ok(())
     }
 
     /// Ends a round.
     pub(crate) fn drop_unused(&mut self) {
+        self.restored.retain(|key, _| self.current.contains_key(key));
         self.previous = std::mem::take(&mut self.current);
     }
 

@@ -17,7 +17,7 @@ use prometheus_client::metrics::counter::Counter;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
-use super::client::{Body, Client, Server};
+use super::client::{Body, Client, Failure, Server};
 use super::object::Watched;
 use crate::discovery::shared::Sender;
 use crate::discovery::source::{MIN_INTERVAL, blocking};
@@ -41,17 +41,21 @@ pub(crate) struct Store<T> {
     pub objects: BTreeMap<Arc<str>, Arc<T>>,
     pub is_listed: bool,
     pub error: Option<String>,
+    /// The error is that the server does not know the kind.
+    pub is_undefined: bool,
+    /// The list is from before the start of this node.
+    pub is_restored: bool,
 }
 
 impl<T> Default for Store<T> {
     fn default() -> Self {
-        Self { objects: BTreeMap::new(), is_listed: false, error: None }
+        Self { objects: BTreeMap::new(), is_listed: false, error: None, is_undefined: false, is_restored: false }
     }
 }
 
 impl<T> Clone for Store<T> {
     fn clone(&self) -> Self {
-        Self { objects: self.objects.clone(), is_listed: self.is_listed, error: self.error.clone() }
+        Self { objects: self.objects.clone(), error: self.error.clone(), ..*self }
     }
 }
 
@@ -80,12 +84,12 @@ struct Event<T> {
 enum Interruption {
     /// The server no longer has the changes since our version, which is normal.
     Expired,
-    Failed(String),
+    Failed(Failure),
 }
 
-impl From<String> for Interruption {
-    fn from(reason: String) -> Self {
-        Self::Failed(reason)
+impl<T: Into<Failure>> From<T> for Interruption {
+    fn from(failure: T) -> Self {
+        Self::Failed(failure.into())
     }
 }
 
@@ -94,9 +98,9 @@ impl Watch {
         let mut backoff = Backoff::doubling(MIN_INTERVAL, MAX_RETRY_PAUSE);
         loop {
             let started = Instant::now();
-            if let Err(Interruption::Failed(reason)) = self.list_and_follow(&store).await {
+            if let Err(Interruption::Failed(Failure { reason, status })) = self.list_and_follow(&store).await {
                 failures.inc();
-                set_error(&store, Some(format!("watch {}: {reason}", self.path)));
+                set_error(&store, Some(Failure { reason: format!("watch {}: {reason}", self.path), status }));
             }
             if started.elapsed() > MAX_RETRY_PAUSE {
                 backoff.reset();
@@ -121,7 +125,7 @@ impl Watch {
     }
 
     /// Returns the version of the list.
-    async fn list<T: Watched>(&self, client: &Client, store: &Sender<Store<T>>) -> Result<String, String> {
+    async fn list<T: Watched>(&self, client: &Client, store: &Sender<Store<T>>) -> Result<String, Failure> {
         let [label_selector, field_selector] = self.selectors();
         let mut params = ListParams { label_selector, field_selector, ..ListParams::default() }.limit(PAGE_SIZE);
         let mut objects = BTreeMap::new();
@@ -138,8 +142,9 @@ impl Watch {
             params.continue_token = page.metadata.next.filter(|token| !token.is_empty());
             if params.continue_token.is_none() {
                 // An error ends only with a watch, which needs a permission of its own.
-                let error = store.borrow().error.clone();
-                store.send_replace(Arc::new(Store { objects, is_listed: true, error }));
+                store.send_modify(|old| {
+                    *old = Arc::new(Store { objects, is_listed: true, error: old.error.clone(), ..**old })
+                });
                 return Ok(page.metadata.version);
             }
         }
@@ -198,12 +203,17 @@ fn interruption(line: &[u8], default_reason: &str) -> Interruption {
     let event: serde_json::Value = serde_json::from_slice(line).unwrap_or_default();
     match &event["object"] {
         status if status["code"] == 410 => Interruption::Expired,
-        status => Interruption::Failed(status["message"].as_str().unwrap_or(default_reason).to_owned()),
+        status => status["message"].as_str().unwrap_or(default_reason).to_owned().into(),
     }
 }
 
-fn set_error<T: Watched>(store: &Sender<Store<T>>, error: Option<String>) {
+fn set_error<T: Watched>(store: &Sender<Store<T>>, failure: Option<Failure>) {
+    let is_undefined = failure.as_ref().is_some_and(|failure| failure.status == Some(hyper::StatusCode::NOT_FOUND));
+    let error = failure.map(|failure| failure.reason);
     if store.borrow().error != error {
-        store.send_modify(|store| Arc::make_mut(store).error = error);
+        store.send_modify(|store| {
+            let store = Arc::make_mut(store);
+            (store.error, store.is_undefined) = (error, is_undefined);
+        });
     }
 }

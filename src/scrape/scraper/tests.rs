@@ -94,7 +94,7 @@ fn labels_are_those_of_prometheus() {
     let cases: Vec<Value> = serde_json::from_str(&text).unwrap();
     assert!(cases.len() >= 11);
     for case in &cases {
-        let job = Job::new(&Scraping::from_yaml(case["config"].as_str().unwrap()).unwrap().jobs[0]).unwrap();
+        let job = Job::new(Scraping::from_yaml(case["config"].as_str().unwrap()).unwrap().first_job()).unwrap();
         let discovered = Labels::from_pairs(pairs(&case["group"]).chain(pairs(&case["target"])));
         let target = Target::new(&job, discovered.to_builder()).unwrap().unwrap();
         let exposed: Pairs<'_> = pairs(&case["sample"]).map(|(n, v)| (Cow::from(n), Cow::from(v))).collect();

@@ -70,12 +70,13 @@ async fn objects_give_the_targets_of_the_operator_and_follow_edits() {
     let (dir, jobs) = (cluster.dir.path(), json!({"scrape_configs": fixture["scrape_configs"]}).to_string());
     let Some(reference) = prometheus::start_with(dir, &jobs, &[]).await else { return };
     let operator = json!({"enabled": true, "kubeconfig_file": dir.join("kubeconfig"), "selector": "release=a", "namespace_selector": "team"});
-    let node = start_node(dir, &json!({"operator": operator, "shards": 1})).await;
+    let settings = json!({"operator": operator, "shards": 1});
+    let node = start_node(dir, &settings).await;
     let api = &node.api;
 
     await_text(api, "/api/v1/targets", "ServiceMonitor shop/m: endpoints[0]: authorization: credentials: there is no")
         .await;
-    let secret = |token| json!({"metadata": {"name": "login"}, "stringData": {"token": token}});
+    let secret = |token| json!({"metadata": {"name": "login"}, "stringData": {"token": token, "unread": "private"}});
     send(cluster.request(Method::POST, "/api/v1/namespaces/shop/secrets").json(&secret("first\n"))).await;
     assert_eq!(active(api, 9).await, active(&reference.api, 9).await);
     await_text(api, "/api/v1/query?query=login", "Bearer first").await;
@@ -96,4 +97,15 @@ async fn objects_give_the_targets_of_the_operator_and_follow_edits() {
     cluster.server.kill9();
     await_text(api, "/api/v1/targets", "changes of servicemonitors").await;
     assert_eq!(active(api, 6).await, left);
+
+    let jobs = async |api: &Api| api.get("/api/v1/scrape_pools").await.unwrap().1;
+    let before = jobs(api).await;
+    drop(node);
+    let node = start_node(dir, &settings).await;
+    await_text(&node.api, "/api/v1/status/config", "serviceMonitor/shop/m/0").await;
+    await_text(&node.api, "/api/v1/targets?state=active", "\"scrapePool\":\"scrapeConfig/shop/m").await;
+    await_text(&node.api, "/api/v1/targets", "changes of servicemonitors").await;
+    assert_eq!(jobs(&node.api).await, before);
+    let saved = std::fs::read_to_string(dir.join("data/monitors.json")).unwrap();
+    assert!(saved.contains("\"token\":") && !saved.contains("unread"), "{saved}");
 }

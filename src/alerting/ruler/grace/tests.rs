@@ -9,6 +9,7 @@ use proptest::test_runner::RngSeed;
 use super::*;
 use crate::alerting::replicated::definition::{Definition, GroupDefaults};
 use crate::alerting::replicated::state::{Alert, RuleState, SlotGap};
+use crate::config::Config;
 use crate::config::scrape::Scraping;
 use crate::promql::ParseOptions;
 use crate::promql::exec::column::Sample;
@@ -78,8 +79,12 @@ impl Case {
             let result = block_on(engine.query(&source, &rule.query, Times::Instant(slot), &CancelToken::default()));
             let present =
                 rule_samples(result.unwrap().value).unwrap().into_iter().map(|sample| sample.labels).collect();
-            let gap =
-                Gap::of(&group, if t < STOP { 0 } else { self.start() * 1000 }, &config, &[TenantId::anonymous()]);
+            let gap = Gap::of(
+                &group,
+                if t < STOP { 0 } else { self.start() * 1000 },
+                &Jobs::of(&config),
+                &[TenantId::anonymous()],
+            );
             let mut alerts: Alerts =
                 group.alerts_before(0).iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
             let timing = rule.alert.as_ref().unwrap().timing;

@@ -40,7 +40,7 @@ pub(super) async fn config(State(app): State<App>) -> Result<Response, ApiError>
             "external_labels": config.external_labels,
         },
         "rule_files": config.rule_files.0,
-        "scrape_configs": config.scraping.jobs.iter().map(|job| describe_job(job)).collect::<Value>(),
+        "scrape_configs": app.ingest.config.jobs().iter().map(|job| describe_job(job)).collect::<Value>(),
     });
     let failed = |e| ApiError::new(ErrorType::Internal, format!("writing the configuration as YAML: {e}"));
     let mut yaml = to_yaml(&sections).map_err(failed)?;
