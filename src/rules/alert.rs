@@ -52,7 +52,7 @@ pub struct AlertTimes {
     pub active_at: i64,
     /// When it began to fire.
     pub fired_at: Option<i64>,
-    /// When the alert became absent while firing, which starts `keep_firing_for`.
+    /// When the alert became absent while it was kept active, by `keep_firing_for` or after an outage.
     pub keep_firing_since: Option<i64>,
     /// When it was resolved. An alert that is pending again keeps its previous `fired_at` and `resolved_at`, in case an
     /// Alertmanager missed the resolution.

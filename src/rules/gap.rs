@@ -1,169 +1,143 @@
-//! For how long after a gap in the samples a query's result cannot be trusted.
+//! Which samples an outage has cost a query, and what their lack can do to its result.
 //!
-//! Missing samples make a rate, a sum or a count too low, and an age too high. The direction of each comparison then
-//! tells whether results can vanish or appear. `up == 0` can only lose results, so it pages at once, whereas `absent(up)`
-//! and `1 - rate(idle[5m]) > 0.9` must wait.
+//! Missing samples make a rate, a sum or a count too low, and an age too high. Any query can lose results that way. The
+//! direction of its comparisons tells whether it can also gain some: `up == 0` cannot, but `count(up) < 3` can.
 //!
-//! *Invariants:* only the syntax is read. Factors are taken to be positive.
+//! *Invariants:* factors are taken to be positive.
 //!
-//! *Not here:* finding gaps, and holding alerts (`alerting::ruler::grace`).
+//! *Not here:* reading the samples, and holding alerts (`alerting::ruler::grace`).
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-use crate::model::Matcher;
-use crate::promql::ast::{AggregateOp, Ast, Binary, BinaryOp, Expr, ExprId};
+use crate::model::TimeRange;
+use crate::promql::ast::{AggregateOp, Ast, BinaryOp, Expr, ExprId, VectorSelector};
 
-/// A range that a gap fills by less than one part in this many is good enough.
-const NEGLIGIBLE_PARTS: i64 = 4;
-/// No doubt lasts longer.
-pub(crate) const MAX_DOUBT_MS: i64 = 3_600_000;
+/// A series has ended if it is not back this long after its second scrape was due. Discovery and senders take time.
+const RETURN_MS: i64 = 60_000;
 
-/// When the samples of a selector come again after a gap.
+/// The samples that one or more series lack.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Cadence {
+pub(crate) struct Hole {
+    pub length_ms: i64,
+    /// The usual time between two samples.
     pub interval_ms: i64,
-    /// From a sample's time until it is stored.
-    pub delay_ms: i64,
+    /// The time of the second sample after the hole, or the latest at which it is expected.
+    pub settled_ms: i64,
 }
 
-/// Where the samples of selectors come from.
-pub(crate) trait Sources {
-    fn cadence(&self, matchers: &[Matcher]) -> Cadence;
+impl Hole {
+    /// The hole of a series that has no sample from `from_ms` on.
+    pub(crate) fn open(from_ms: i64, outage: TimeRange, interval_ms: i64) -> Self {
+        let due_ms = outage.end + interval_ms;
+        Self { length_ms: due_ms - from_ms, interval_ms, settled_ms: due_ms + interval_ms + RETURN_MS }
+    }
 
-    /// The doubt of the recording rules that produce a metric, if any.
-    fn recorded(&mut self, metric: &str) -> Doubt;
-}
-
-/// For how long after the gap each error is possible.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Doubt {
-    pub missing_ms: i64,
-    pub spurious_ms: i64,
-    too_low_ms: i64,
-    too_high_ms: i64,
-}
-
-impl Doubt {
-    pub(crate) fn of(query: &Ast, gap_ms: i64, sources: &mut dyn Sources) -> Self {
-        let mut doubts = vec![Self::default(); query.nodes.len()];
-        let nodes = query.post_order(query.root);
-        let cadences = BTreeMap::from_iter(
-            nodes.iter().filter_map(|id| Some((*id, sources.cadence(&query.selector(*id)?.matchers)))),
-        );
-        let intervals_ms = |id, count: i64| cadences.get(&id).map_or(0, |c| count * c.interval_ms + c.delay_ms);
-        let first_samples_ms = nodes.iter().map(|id| intervals_ms(*id, 1)).max().unwrap_or(0);
-        for id in nodes {
-            let (children, of) = (query.children(id), |id: ExprId| doubts[id.0 as usize]);
-            let inputs = children.iter().map(|child| of(*child)).fold(Self::default(), Self::or);
-            doubts[id.0 as usize] = match query.expr(id) {
-                Expr::Vector(selector) => {
-                    selector.name.as_ref().map_or(inputs, |name| sources.recorded(name)).missing(intervals_ms(id, 1))
-                }
-                Expr::Matrix(_) => inputs.missing(intervals_ms(id, 2)),
-                Expr::Unary { negative: true, .. } => inputs.negated(),
-                Expr::Binary(binary) => Self::of_binary(binary, of(binary.lhs), of(binary.rhs)),
-                Expr::Aggregate(aggregate) => match aggregate.op {
-                    AggregateOp::Sum | AggregateOp::Count | AggregateOp::Max => {
-                        inputs.low(inputs.missing_ms).high(inputs.spurious_ms)
-                    }
-                    AggregateOp::Min => inputs.high(inputs.missing_ms),
-                    _ => inputs,
-                },
-                Expr::Call(call) => {
-                    let ranges = children.iter().map(|child| range_ms(query, *child));
-                    let spoilt = ranges.filter(|range_ms| range_ms / NEGLIGIBLE_PARTS <= gap_ms + inputs.missing_ms);
-                    let refill_ms = spoilt.max().unwrap_or(0).max(inputs.missing_ms);
-                    inputs.through(call.function.name, refill_ms, first_samples_ms)
-                }
-                _ => inputs,
+    /// What a series with samples at `times` lacks at `t` because of the outage.
+    pub(crate) fn find(times: &[i64], max_interval_ms: i64, outage: TimeRange, t: i64) -> Option<Self> {
+        let interval_ms = times.windows(2).map(|pair| pair[1] - pair[0]).fold(max_interval_ms, i64::min);
+        let holes = times.iter().enumerate().filter(|(_, last)| **last < outage.end).filter_map(|(n, &last)| {
+            let open = Self::open(last, outage, interval_ms);
+            let Some(&next) = times.get(n + 1) else {
+                let was_alive = last + 2 * interval_ms > outage.start;
+                return (was_alive && (last + interval_ms..open.settled_ms).contains(&t)).then_some(open);
             };
-        }
-        doubts[query.root.0 as usize]
+            let hole = Self { length_ms: next - last, interval_ms, settled_ms: next + interval_ms };
+            (next > outage.start && 2 * hole.length_ms > 3 * interval_ms).then_some(hole)
+        });
+        holes.reduce(Self::join)
     }
 
-    fn through(self, function: &str, refill_ms: i64, first_samples_ms: i64) -> Self {
-        match function {
-            "absent" | "absent_over_time" => self.inverted(),
-            "rate" | "increase" | "changes" | "resets" | "count_over_time" | "sum_over_time" | "max_over_time" => {
-                self.low(refill_ms)
-            }
-            "min_over_time" => self.high(refill_ms),
-            "delta" => self.low(refill_ms).high(refill_ms),
-            // The times that samples hold are as old as the gap.
-            "time" => self.high(first_samples_ms),
-            // As in `… or vector(0)`.
-            "vector" => self.low(first_samples_ms),
-            "histogram_quantile" | "histogram_fraction" | "histogram_avg" => self.unbiased(),
-            _ => self,
-        }
-    }
-
-    fn of_binary(binary: &Binary, lhs: Self, rhs: Self) -> Self {
-        let difference = lhs.or(rhs.negated());
-        let Self { too_low_ms: low_ms, too_high_ms: high_ms, .. } = difference;
-        let (missing_ms, spurious_ms) = match binary.op {
-            BinaryOp::Gt | BinaryOp::Ge => (low_ms, high_ms),
-            BinaryOp::Lt | BinaryOp::Le => (high_ms, low_ms),
-            BinaryOp::Eq | BinaryOp::Ne => (low_ms.max(high_ms), low_ms.max(high_ms)),
-            // Both sides of a ratio lack the same part.
-            BinaryOp::Div if lhs.too_low_ms == rhs.too_low_ms && lhs.too_high_ms == rhs.too_high_ms => {
-                return difference.unbiased();
-            }
-            BinaryOp::Sub | BinaryOp::Div => return difference,
-            BinaryOp::And => return lhs.or(rhs.unbiased()),
-            BinaryOp::Unless => return lhs.or(rhs.inverted()),
-            _ => return lhs.or(rhs),
-        };
-        match binary.return_bool {
-            true => difference.unbiased().low(missing_ms).high(spurious_ms),
-            false => lhs.or(rhs.unbiased()).or(Self { missing_ms, spurious_ms, ..Self::default() }),
-        }
-    }
-
-    /// Of results that are read up to `ms` after they were computed.
-    pub(crate) fn delayed(mut self, ms: i64) -> Self {
-        let all = [&mut self.missing_ms, &mut self.spurious_ms, &mut self.too_low_ms, &mut self.too_high_ms];
-        all.into_iter().filter(|time| **time > 0).for_each(|time| *time = time.saturating_add(ms).min(MAX_DOUBT_MS));
-        self
-    }
-
-    fn missing(self, ms: i64) -> Self {
-        Self { missing_ms: self.missing_ms.max(ms), ..self }
-    }
-
-    pub(crate) fn or(self, other: Self) -> Self {
-        let (missing_ms, spurious_ms) =
-            (self.missing_ms.max(other.missing_ms), self.spurious_ms.max(other.spurious_ms));
-        Self { missing_ms, spurious_ms, ..self.low(other.too_low_ms).high(other.too_high_ms) }
-    }
-
-    fn low(self, ms: i64) -> Self {
-        Self { too_low_ms: self.too_low_ms.max(ms), ..self }
-    }
-
-    fn high(self, ms: i64) -> Self {
-        Self { too_high_ms: self.too_high_ms.max(ms), ..self }
-    }
-
-    fn unbiased(self) -> Self {
-        Self { too_low_ms: 0, too_high_ms: 0, ..self }
-    }
-
-    fn negated(self) -> Self {
-        Self { too_low_ms: self.too_high_ms, too_high_ms: self.too_low_ms, ..self }
-    }
-
-    /// Of an expression that has a result where this one has none.
-    fn inverted(self) -> Self {
-        Self { missing_ms: self.spurious_ms, spurious_ms: self.missing_ms, ..Self::default() }
+    pub(crate) fn join(self, other: Self) -> Self {
+        let (length_ms, settled_ms) = (self.length_ms.max(other.length_ms), self.settled_ms.max(other.settled_ms));
+        Self { length_ms, settled_ms, interval_ms: self.interval_ms.max(other.interval_ms) }
     }
 }
 
-fn range_ms(query: &Ast, id: ExprId) -> i64 {
+/// What missing samples can do to an expression, as far as its syntax tells.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Bias {
+    pub adds_results: bool,
+    /// How much later the recording rules in between pass a sample on.
+    pub lag_ms: i64,
+    low: bool,
+    high: bool,
+    /// The value is off while a hole lies in one of these ranges.
+    ranges_ms: BTreeSet<i64>,
+}
+
+impl Bias {
+    pub(crate) fn of(query: &Ast, of_selector: &mut dyn FnMut(&VectorSelector) -> Self) -> Self {
+        let mut all = vec![Self::default(); query.nodes.len()];
+        for id in query.post_order(query.root) {
+            let (children, of) = (query.children(id), |id: ExprId| &all[id.0 as usize]);
+            let mut bias = children.iter().fold(Self::default(), |bias, child| bias.join(of(*child)));
+            match query.expr(id) {
+                Expr::Vector(selector) => bias = of_selector(selector),
+                Expr::Unary { negative: true, .. } => (bias.low, bias.high) = (bias.high, bias.low),
+                Expr::Binary(binary) => bias.apply(binary.op, of(binary.lhs), of(binary.rhs)),
+                Expr::Aggregate(aggregate) => {
+                    bias.low |= matches!(aggregate.op, AggregateOp::Sum | AggregateOp::Count | AggregateOp::Max);
+                    bias.high |= matches!(aggregate.op, AggregateOp::Min);
+                }
+                Expr::Call(call) => bias.call(call.function.name, children.iter().find_map(|id| range_ms(query, *id))),
+                _ => {}
+            }
+            all[id.0 as usize] = bias;
+        }
+        all.swap_remove(query.root.0 as usize)
+    }
+
+    /// When the result is right again. A hole that fills less than a quarter of a range does not matter there.
+    pub(crate) fn ends_ms(&self, hole: Hole) -> i64 {
+        hole.settled_ms + self.lag_ms + self.ranges_ms.range(..=4 * hole.length_ms).next_back().unwrap_or(&0)
+    }
+
+    pub(crate) fn join(mut self, other: &Self) -> Self {
+        self.ranges_ms.extend(&other.ranges_ms);
+        let (adds_results, lag_ms) = (self.adds_results || other.adds_results, self.lag_ms.max(other.lag_ms));
+        Self { adds_results, lag_ms, low: self.low || other.low, high: self.high || other.high, ..self }
+    }
+
+    fn call(&mut self, function: &str, range_ms: Option<i64>) {
+        match function {
+            "absent" | "absent_over_time" => return self.adds_results = true,
+            // `vector` as in `… or vector(0)`.
+            "rate" | "increase" | "changes" | "resets" | "vector" => self.low = true,
+            "count_over_time" | "sum_over_time" | "max_over_time" => self.low = true,
+            // The times that samples hold are as old as the hole.
+            "min_over_time" | "time" => self.high = true,
+            "delta" => (self.low, self.high) = (true, true),
+            "histogram_quantile" | "histogram_fraction" | "histogram_avg" => return self.cancel(),
+            _ => return,
+        }
+        self.ranges_ms.extend(range_ms);
+    }
+
+    fn apply(&mut self, op: BinaryOp, lhs: &Self, rhs: &Self) {
+        // Of `lhs - rhs`.
+        let (low, high) = (lhs.low || rhs.high, lhs.high || rhs.low);
+        match op {
+            BinaryOp::Gt | BinaryOp::Ge => self.adds_results |= high,
+            BinaryOp::Lt | BinaryOp::Le => self.adds_results |= low,
+            BinaryOp::Eq | BinaryOp::Ne => self.adds_results |= low || high,
+            BinaryOp::Unless => self.adds_results = true,
+            BinaryOp::Div if lhs.low && rhs.low && lhs.ranges_ms == rhs.ranges_ms => self.cancel(),
+            BinaryOp::Sub | BinaryOp::Div => (self.low, self.high) = (low, high),
+            _ => {}
+        }
+    }
+
+    /// Both sides of a ratio lack the same part.
+    fn cancel(&mut self) {
+        (self.low, self.high, self.ranges_ms) = Default::default();
+    }
+}
+
+fn range_ms(query: &Ast, id: ExprId) -> Option<i64> {
     match query.expr(query.unwrap_parens(id)) {
-        Expr::Matrix(matrix) => matrix.range_ms,
-        Expr::Subquery(subquery) => subquery.range_ms,
-        _ => 0,
+        Expr::Matrix(matrix) => Some(matrix.range_ms),
+        Expr::Subquery(subquery) => Some(subquery.range_ms),
+        _ => None,
     }
 }
 
@@ -172,36 +146,36 @@ mod tests {
     use super::*;
     use crate::promql::{ParseOptions, parse};
 
-    struct Scraped;
-
-    impl Sources for Scraped {
-        fn cadence(&self, _: &[Matcher]) -> Cadence {
-            Cadence { interval_ms: 15_000, delay_ms: 0 }
-        }
-
-        fn recorded(&mut self, _: &str) -> Doubt {
-            Doubt::default()
+    #[test]
+    fn the_direction_of_a_comparison_decides_whether_a_hole_adds_results() {
+        for (query, expected) in [
+            ("up == 0 or free < 10", (false, 0)),
+            ("absent(up)", (true, 0)),
+            ("count(up) < 3", (true, 0)),
+            ("wanted unless running", (true, 0)),
+            ("(time() - last_success) / 60 > 1", (true, 0)),
+            ("rate(errors[5m]) > 1", (false, 300)),
+            ("rate(errors[6h]) > 1", (false, 0)),
+            ("sum(rate(errors[5m])) / sum(rate(requests[5m])) > 0.1", (false, 0)),
+            ("(rate(requests[5m]) - rate(fast[5m])) / rate(requests[5m]) > 0.1", (false, 0)),
+            ("1 - avg(rate(idle[5m])) > 0.9", (true, 300)),
+            ("changes(beat[10m]) == 0", (true, 600)),
+        ] {
+            let bias = Bias::of(&parse(query, ParseOptions::default()).unwrap(), &mut |_| Bias::default());
+            let hole = Hole { length_ms: 240_000, interval_ms: 15_000, settled_ms: 0 };
+            assert_eq!((bias.adds_results, bias.ends_ms(hole) / 1000), expected, "{query}");
         }
     }
 
     #[test]
-    fn the_direction_of_a_comparison_decides_what_is_doubted() {
-        for (query, seconds) in [
-            ("vector(1) == 1", [0, 0]),
-            ("up == 0 or free < 10", [15, 0]),
-            ("absent(up)", [0, 15]),
-            ("count(up) < 3", [15, 15]),
-            ("wanted unless running", [15, 15]),
-            ("time() - last_success > 60", [15, 15]),
-            ("rate(errors[5m]) > 1", [300, 0]),
-            ("rate(errors[6h]) > 1", [30, 0]),
-            ("sum(rate(errors[5m])) / sum(rate(requests[5m])) > 0.1", [30, 0]),
-            ("1 - avg(rate(idle[5m])) > 0.9", [30, 300]),
-            ("changes(beat[10m]) == 0", [600, 600]),
-        ] {
-            let ast = parse(query, ParseOptions::default()).unwrap();
-            let doubt = Doubt::of(&ast, 240_000, &mut Scraped);
-            assert_eq!([doubt.missing_ms / 1000, doubt.spurious_ms / 1000], seconds, "{query}");
-        }
+    fn only_a_sample_that_was_due_in_the_outage_makes_a_hole() {
+        let settled = |times: &[i64], t: i64| {
+            let (times, outage) = (Vec::from_iter(times.iter().map(|s| s * 1000)), TimeRange::new(100_000, 135_000));
+            Hole::find(&times, 60_000, outage, t * 1000).map(|hole| hole.settled_ms / 1000)
+        };
+        assert_eq!(settled(&[110, 120, 131, 140], 500), None, "a restart between two scrapes");
+        assert_eq!([139, 140].map(|t| settled(&[120, 130], t)), [None, Some(215)], "the next scrape is due at 140");
+        assert_eq!(settled(&[110, 120, 140], 141), Some(150));
+        assert_eq!([settled(&[60, 70], 140), settled(&[120, 130], 215)], [None; 2], "the series has ended");
     }
 }

@@ -37,7 +37,7 @@ const MAX_AHEAD_MS: i64 = 5_000;
 const PULSE_VALIDITY_MS: i64 = 5_000;
 
 /// The default query lookback. After a longer outage, queries find no samples until senders catch up.
-const LOOKBACK_MS: i64 = 5 * 60_000;
+pub(in crate::alerting) const LOOKBACK_MS: i64 = 5 * 60_000;
 
 /// Everything the alerting group replicates.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -59,7 +59,7 @@ struct RuleEvaluation<'a> {
     slot: i64,
     /// The query result, if the query ran in a batch.
     batch_result: Option<TimedResult>,
-    gap: Option<&'a Gap>,
+    gap: &'a Gap,
 }
 
 impl RuleEvaluator {
@@ -70,7 +70,7 @@ impl RuleEvaluator {
         group: &RuleGroup,
         rules: &[CompiledRule],
         at: StepPosition,
-        gap: Option<&Gap>,
+        gap: &Gap,
     ) -> Result<Vec<RuleState>, Error> {
         let evaluate = |batch| self.batch(&key.tenant, group, rules, at.slot, batch, gap).boxed();
         let batches: Vec<BoxFuture<'_, _>> =
@@ -90,7 +90,7 @@ impl RuleEvaluator {
         rules: &[CompiledRule],
         slot: i64,
         batch: Range<usize>,
-        gap: Option<&Gap>,
+        gap: &Gap,
     ) -> Result<Vec<RuleState>, Error> {
         // A rule that has never been evaluated is alone in its batch, and runs as an ordinary query.
         let batch_results = if batch.len() > 1 || group.rules[batch.start].evaluated_at.is_some() {
@@ -175,16 +175,18 @@ impl RuleEvaluator {
         let before = eval.group.alerts_before(eval.rule_index);
         let mut times: Alerts = before.iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
         let present_labels: BTreeSet<Labels> = present.iter().map(|alert| alert.labels.clone()).collect();
+        let querier = self.querier_of(eval.tenant, &eval.group.definition);
         if for_state::may_restore(&eval.group.rules[eval.rule_index]) {
             let known = |name: &str| for_state::known_alerts(&self.state.read(), eval.tenant, name);
-            let querier = self.querier_of(eval.tenant, &eval.group.definition);
             times =
                 Box::pin(for_state::restore(querier, &present_labels, known, alert.timing.hold_ms, eval.slot)).await?;
         }
-        let grace = Grace::of(eval.group, eval.rule_index, &eval.rule.query, eval.slot, eval.gap);
-        if let Err(reason) = grace.advance(&mut times, present_labels, eval.slot, alert.timing) {
+        let (&RuleEvaluation { group, rule_index: rule, slot, .. }, mut after) = (eval, times.clone());
+        if let Err(reason) = advance(&mut after, &present_labels, slot, alert.timing) {
             return Ok(Err(reason));
         }
+        let grace = Grace { group, rule, slot, before: &times, present: &present_labels, querier };
+        let times = grace.amend(after, &eval.rule.query, eval.gap).boxed().await?;
         let mut found: BTreeMap<Labels, RuleSample> =
             present.into_iter().map(|alert| alert.labels).zip(results).collect();
         let state = |(labels, times): (Labels, _)| {
@@ -478,7 +480,7 @@ mod tests {
                 template_results: TemplateQueryCache::default(),
             };
             let at = StepPosition { slot, step: 0 };
-            group = group.with_decision(at, evaluator.step(&key, &group, &rules, at, None).await.unwrap());
+            group = group.with_decision(at, evaluator.step(&key, &group, &rules, at, &Gap::default()).await.unwrap());
             states.push(match group.rules[0].alerts.values().next().map(|alert| alert.times.state()) {
                 None => '.',
                 Some(AlertState::Inactive) => 'i',

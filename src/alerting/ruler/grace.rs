@@ -1,180 +1,169 @@
-//! The grace period after a gap in time: a restart, a suspend, a clock step or an outage.
+//! Keeps the samples that an outage has cost from resolving alerts, and from raising false ones at once.
 //!
-//! *Invariants:* while a rule may lack results, its alerts from before the gap go on firing. While it may have spurious
-//! ones, they stay pending. That time counts towards `for`, so a true one with a long enough `for` pages on time.
+//! *Invariants:* a rule that lacks no sample is left alone. A new alert waits for at most two scrapes. Each limit counts
+//! from a time in the alert's replicated state, so a further outage renews none.
 //!
-//! *Not here:* which rules are in doubt (`rules::gap`), skipping the gap's slots (`group_task`).
+//! *Not here:* what missing samples do to a query (`rules::gap`), skipping the slots of an outage (`group_task`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::queries::GroupQuerier;
 use crate::alerting::replicated::definition::Definition;
-use crate::alerting::replicated::state::RuleGroup;
-use crate::config::scrape::Jobs;
+use crate::alerting::replicated::state::{LOOKBACK_MS, RuleGroup};
+use crate::config::scrape::{DEFAULT_INTERVAL, ScrapeConfig};
+use crate::error::Error;
 use crate::ingest::lag::MAX_LAG_MS;
-use crate::model::{Labels, Matcher, TenantId, TimeRange};
-use crate::promql::ast::Ast;
+use crate::model::{Labels, TimeRange};
+use crate::promql::ast::{Ast, VectorSelector};
 use crate::promql::{ParseOptions, parse};
-use crate::rules::alert::{AlertState, AlertTiming, Alerts, advance};
+use crate::rules::alert::{AlertState, Alerts};
 use crate::rules::file::RuleKind;
-use crate::rules::gap::{Cadence, Doubt, MAX_DOUBT_MS, Sources};
+use crate::rules::gap::{Bias, Hole};
 
-/// The time for discovery after a start, and for storing buffered scrapes.
-const SETTLING_MS: i64 = 15_000;
-/// Prometheus' defaults, for samples that are pushed.
-const SENDER_CADENCE: Cadence = Cadence { interval_ms: 60_000, delay_ms: SETTLING_MS };
-/// Samples that are further apart do not last from one to the next even without a gap.
-const MAX_INTERVAL_MS: i64 = 5 * 60_000;
-/// A pending alert is held no longer, or separate spikes would add up to its `for`.
-const MAX_PENDING_HOLD_MS: i64 = 5 * 60_000;
-
+/// No outage matters for longer.
+const MAX_HOLD_MS: i64 = 3_600_000;
 /// The recorded metrics that are followed for one query. This bounds the recursion.
 const MAX_RECORDED: usize = 64;
 
-/// A recent time without samples.
+/// The recent outages of a group, and the jobs and groups that produce its samples.
+#[derive(Default)]
 pub(crate) struct Gap {
-    period: TimeRange,
-    /// The scrape jobs of the tenants that the group reads.
-    jobs: Vec<(String, Cadence)>,
-    /// Their rule groups.
+    pub(super) outages: Vec<TimeRange>,
+    pub(super) jobs: Vec<Arc<ScrapeConfig>>,
     pub(super) groups: Vec<Arc<Definition>>,
     pub(super) parse: ParseOptions,
 }
 
-impl Gap {
-    /// The last gap of a group that reads `tenants`, whose samples have been stored without a break since `resumed_ms`.
-    pub(super) fn of(group: &RuleGroup, resumed_ms: i64, jobs: &Jobs, tenants: &[TenantId]) -> Option<Self> {
-        let jobs = jobs.iter().filter(|job| tenants.iter().any(|tenant| tenant.as_str() == job.tenant));
-        let jobs = Vec::from_iter(jobs.map(|job| {
-            let interval_ms = (job.scrape_interval.as_millis() as i64).min(MAX_INTERVAL_MS);
-            (
-                job.job_name.clone(),
-                Cadence { interval_ms, delay_ms: job.scrape_timeout.as_millis() as i64 + SETTLING_MS },
-            )
-        }));
-        // An outage skips no slot if it is short, or lies between two.
-        let unrecorded_from = resumed_ms - MAX_LAG_MS - group.definition.interval_ms;
-        let period = match group.gap.filter(|gap| gap.to >= unrecorded_from) {
-            Some(gap) => TimeRange::new(gap.from, gap.to.max(resumed_ms)),
-            None => TimeRange::new(unrecorded_from, resumed_ms),
-        };
-        // Senders deliver the samples of a short outage, and rules wait for them.
-        let is_long = group.gap.is_some_and(|gap| gap.from == period.start && gap.to - gap.from > MAX_LAG_MS);
-        let is_recent =
-            group.position.is_none_or(|last| last.slot - group.definition.query_offset_ms < period.end + MAX_DOUBT_MS);
-        (is_recent && (is_long || !jobs.is_empty())).then(|| Self {
-            period,
-            jobs,
-            groups: Vec::new(),
-            parse: ParseOptions::default(),
-        })
-    }
+/// The outages that matter at `slot`: the one that ended at `resumed_ms`, and the last one that skipped slots.
+pub(super) fn outages(group: &RuleGroup, resumed_ms: i64, slot: i64) -> Vec<TimeRange> {
+    // An outage skips no slot if it is short, or lies between two.
+    let unrecorded_ms = MAX_LAG_MS + group.definition.interval_ms;
+    let last = TimeRange::new(resumed_ms - unrecorded_ms, resumed_ms);
+    let mut all = match group.gap {
+        Some(gap) if gap.to >= last.start => vec![TimeRange::new(gap.from, gap.to.max(resumed_ms))],
+        Some(gap) => vec![TimeRange::new(gap.from, gap.to + unrecorded_ms), last],
+        None => vec![last],
+    };
+    all.retain(|outage| (outage.start..outage.end + MAX_HOLD_MS).contains(&(slot - group.definition.query_offset_ms)));
+    all
 }
 
-/// Follows a query through the recording rules that it reads.
-struct Inputs<'a> {
-    gap: &'a Gap,
-    recorded: BTreeMap<String, Doubt>,
+/// What a query reads, through the recording rules in between.
+#[derive(Default)]
+struct Inputs {
+    recorded: BTreeMap<Arc<str>, Bias>,
+    /// Each with the longest interval that its series may have.
+    selectors: BTreeMap<String, i64>,
 }
 
-impl Inputs<'_> {
-    fn doubt(&mut self, query: &Ast) -> Doubt {
-        Doubt::of(query, self.gap.period.end - self.gap.period.start, self)
-    }
-}
-
-impl Sources for Inputs<'_> {
-    fn recorded(&mut self, metric: &str) -> Doubt {
-        let (gap, mut doubt) = (self.gap, Doubt::default());
-        if self.recorded.contains_key(metric) || self.recorded.len() >= MAX_RECORDED {
-            return self.recorded.get(metric).copied().unwrap_or(doubt);
+impl Inputs {
+    fn add(&mut self, gap: &Gap, selector: &VectorSelector) -> Bias {
+        let name = selector.name.clone().unwrap_or_default();
+        if let Some(known) = self.recorded.get(&name) {
+            return known.clone();
         }
-        // A rule may read itself.
-        self.recorded.insert(metric.to_owned(), doubt);
-        for group in &gap.groups {
-            let rules = group
-                .group
-                .rules
-                .iter()
-                .filter(|rule| rule.name() == metric && matches!(rule.kind, RuleKind::Record(_)));
+        for group in if self.recorded.len() < MAX_RECORDED { &gap.groups[..] } else { &[] } {
+            let rules = group.group.rules.iter().filter(|r| matches!(&r.kind, RuleKind::Record(n) if **n == *name));
             // A rule that this node cannot parse is reported by its own group.
             for query in rules.filter_map(|rule| parse(&rule.expr, gap.parse).ok()) {
-                doubt = doubt.or(self.doubt(&query).delayed(group.interval_ms + SETTLING_MS));
+                // Inserted first, because a rule may read itself.
+                let known = self.recorded.entry(Arc::clone(&name)).or_default().clone();
+                let mut bias = Bias::of(&query, &mut |selector| self.add(gap, selector));
+                bias.lag_ms += group.interval_ms;
+                self.recorded.insert(Arc::clone(&name), bias.join(&known));
             }
         }
-        self.recorded.insert(metric.to_owned(), doubt);
-        doubt
+        self.recorded.get(&name).cloned().unwrap_or_else(|| {
+            // If the selector names no job, relabelling may have changed the label of any.
+            let is_named = |job: &str| selector.matchers.iter().all(|m| &*m.name != "job" || m.matches(job));
+            let slowest = gap.jobs.iter().map(|job| (is_named(&job.job_name), job.scrape_interval)).max();
+            let interval_ms = slowest.map_or(DEFAULT_INTERVAL, |(_, interval)| interval).as_millis() as i64;
+            let matchers = Vec::from_iter(selector.matchers.iter().map(ToString::to_string));
+            self.selectors.insert(format!("{{{}}}", matchers.join(",")), interval_ms.min(LOOKBACK_MS));
+            Bias::default()
+        })
     }
 
-    /// That of the jobs that the selector names, or else of all: relabelling may have changed the label.
-    fn cadence(&self, matchers: &[Matcher]) -> Cadence {
-        let is_named = |job: &str| matchers.iter().all(|matcher| &*matcher.name != "job" || matcher.matches(job));
-        let slowest =
-            self.gap.jobs.iter().max_by_key(|(job, cadence)| (is_named(job), cadence.interval_ms + cadence.delay_ms));
-        slowest.map_or(SENDER_CADENCE, |(_, cadence)| *cadence)
+    fn largest_hole(&self, outage: TimeRange) -> Option<Hole> {
+        self.selectors.values().max().map(|ms| Hole::open(outage.start - 2 * ms, outage, *ms))
+    }
+
+    async fn hole(&self, querier: GroupQuerier<'_>, outage: TimeRange, t: i64) -> Result<Option<Hole>, Error> {
+        let (mut series, start) = (Vec::new(), outage.start.max(outage.end - MAX_HOLD_MS));
+        for (selector, &ms) in &self.selectors {
+            let end = t.min(Hole::open(start, outage, ms).settled_ms);
+            match querier.sample_times(selector, TimeRange::new(start.min(end) - 2 * ms, end)).await? {
+                Some(found) => series.extend(found.into_iter().map(|times| (times, ms))),
+                None => return Ok(self.largest_hole(outage)),
+            }
+        }
+        // As after the first start, all earlier samples are missing.
+        if series.iter().all(|(times, ms)| times.first().is_none_or(|first| first + ms > outage.end)) {
+            series.iter_mut().for_each(|(times, ms)| times.insert(0, outage.start - 3 * *ms));
+        }
+        let holes = series.iter().filter_map(|(times, ms)| Hole::find(times, *ms, outage, t));
+        Ok(if series.is_empty() { self.largest_hole(outage) } else { holes.reduce(Hole::join) })
     }
 }
 
-/// What one evaluation of a rule must not conclude.
-#[derive(Default)]
-pub(super) struct Grace {
-    /// Firing alerts that became active up to this time are kept without a result.
-    keeps_firing_until: Option<i64>,
-    keeps_pending: bool,
-    defers_firing: bool,
-    /// The time since the last evaluation, without skipped slots.
-    elapsed_ms: i64,
+/// One evaluation of an alerting rule, whose query has returned the alerts `present`.
+pub(super) struct Grace<'a> {
+    pub group: &'a RuleGroup,
+    pub rule: usize,
+    pub slot: i64,
+    pub before: &'a Alerts,
+    pub present: &'a BTreeSet<Labels>,
+    pub querier: GroupQuerier<'a>,
 }
 
-impl Grace {
-    pub(super) fn of(group: &RuleGroup, rule: usize, query: &Ast, slot: i64, gap: Option<&Gap>) -> Self {
-        let last = group.rules[rule].evaluated_at.max(group.gap.map(|gap| gap.to));
-        let mut grace = Self { elapsed_ms: slot - last.unwrap_or(slot), ..Self::default() };
-        let t = slot - group.definition.query_offset_ms;
-        if let Some(gap) = gap.filter(|gap| (gap.period.start..gap.period.end + MAX_DOUBT_MS).contains(&t)) {
-            let doubt = Inputs { gap, recorded: BTreeMap::new() }.doubt(query);
-            let since_ms = (t - gap.period.end).max(0);
-            grace.keeps_firing_until = (since_ms < doubt.missing_ms).then_some(slot - since_ms);
-            grace.keeps_pending = since_ms < doubt.missing_ms.min(MAX_PENDING_HOLD_MS);
-            grace.defers_firing = since_ms < doubt.spurious_ms;
+impl Grace<'_> {
+    /// Takes back those changes in `after` that missing samples may have caused. An error is transient.
+    pub(super) async fn amend(&self, mut after: Alerts, query: &Ast, gap: &Gap) -> Result<Alerts, Error> {
+        let (t, mut inputs) = (self.slot - self.group.definition.query_offset_ms, Inputs::default());
+        if self.group.may_miss_samples(self.slot) {
+            self.hold(&mut after, 0, LOOKBACK_MS);
         }
-        if group.may_miss_samples(slot) {
-            (grace.keeps_firing_until, grace.keeps_pending) = (Some(slot), true);
+        for &outage in if after == *self.before { &[][..] } else { &gap.outages } {
+            let bias = Bias::of(query, &mut |selector| inputs.add(gap, selector));
+            let amended = |hole| self.with_hole(after.clone(), &bias, outage, hole);
+            // Samples are read only if they can make a difference.
+            if inputs.largest_hole(outage).is_some_and(|hole| amended(hole) != after) {
+                after = inputs.hole(self.querier, outage, t).await?.map(amended).unwrap_or(after);
+            }
         }
-        grace
+        Ok(after)
     }
 
-    /// Like [`advance`]. A pending alert that is kept without a result makes no progress towards `for`.
-    pub(super) fn advance(
-        &self,
-        alerts: &mut Alerts,
-        mut present: BTreeSet<Labels>,
-        slot: i64,
-        timing: AlertTiming,
-    ) -> Result<(), String> {
-        let mut deferred = Vec::new();
-        if self.defers_firing {
-            deferred
-                .extend(present.iter().map(|labels| (labels.clone(), alerts.get(labels).copied().unwrap_or_default())));
+    fn with_hole(&self, mut alerts: Alerts, bias: &Bias, outage: TimeRange, hole: Hole) -> Alerts {
+        let t = self.slot - self.group.definition.query_offset_ms;
+        if !(outage.end..bias.ends_ms(hole)).contains(&t) {
+            return if t < outage.end { self.before.clone() } else { alerts };
         }
-        for (labels, alert) in alerts.iter_mut() {
-            let is_kept = match alert.state() {
-                AlertState::Firing => Some(alert.active_at) <= self.keeps_firing_until,
-                AlertState::Pending => self.keeps_pending,
-                AlertState::Inactive => false,
-            };
-            if is_kept && present.insert(labels.clone()) && alert.state() == AlertState::Pending {
-                alert.active_at += self.elapsed_ms;
-                deferred.push((labels.clone(), *alert));
+        self.hold(&mut alerts, t - outage.end, bias.ends_ms(hole) - outage.end);
+        for (labels, alert) in alerts.iter_mut().filter(|(_, alert)| alert.fired_at == Some(self.slot)) {
+            let (age_ms, old) = (self.slot - alert.active_at, self.before.get(labels).copied().unwrap_or_default());
+            // A rate has its first result at the second scrape, so only a later one starts an alert beyond doubt.
+            if bias.adds_results && age_ms < 2 * hole.interval_ms && t - age_ms < hole.settled_ms + hole.interval_ms {
+                (alert.fired_at, alert.resolved_at) = (old.fired_at, old.resolved_at);
             }
         }
-        advance(alerts, &present, slot, timing)?;
-        for (labels, before) in deferred {
-            if let Some(alert) = alerts.get_mut(&labels).filter(|alert| alert.fired_at == Some(slot)) {
-                (alert.fired_at, alert.resolved_at) = (before.fired_at, before.resolved_at);
+        alerts
+    }
+
+    /// Keeps the alerts from before an outage that ended `since_ms` ago, until they have been absent for `hold_ms`.
+    fn hold(&self, alerts: &mut Alerts, since_ms: i64, hold_ms: i64) {
+        let last = self.group.rules[self.rule].evaluated_at.max(self.group.gap.map(|gap| gap.to)).unwrap_or(self.slot);
+        for (labels, &(mut alert)) in self.before.iter().filter(|(labels, _)| !self.present.contains(labels)) {
+            let is_old = alert.keep_firing_since.is_some() || self.slot - alert.active_at > since_ms;
+            let absent_ms = self.slot - *alert.keep_firing_since.get_or_insert(self.slot);
+            // A pending one makes no progress. Held for longer, separate spikes would add up to its `for`.
+            let is_pending = alert.state() == AlertState::Pending && since_ms < LOOKBACK_MS;
+            if is_old && absent_ms < hold_ms && (is_pending || alert.state() == AlertState::Firing) {
+                alert.active_at += if is_pending { self.slot - last } else { 0 };
+                alerts.insert(labels.clone(), alert);
             }
         }
-        Ok(())
     }
 }
 

@@ -24,7 +24,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::evaluation::RuleEvaluator;
-use super::grace::Gap;
+use super::grace::{Gap, outages};
 use super::pace::{Pace, can_catch_up};
 use super::prefetch::Prefetcher;
 use super::waits::{SenderWaits, recheck_delay_ms};
@@ -37,6 +37,7 @@ use crate::alerting::replicated::definition::{Definition, GroupKey};
 use crate::alerting::replicated::liveness::Liveness;
 use crate::alerting::replicated::removed_rules::Orphans;
 use crate::alerting::replicated::state::{RuleGroup, RuleState, StepPosition};
+use crate::config::scrape::ScrapeConfig;
 use crate::env::{CLOCK_TOLERANCE_MS, Clock, rng};
 use crate::error::{Error, Kind};
 use crate::ingest::lag::MAX_LAG_MS;
@@ -264,8 +265,8 @@ impl<'a> GroupTask<'a> {
         }
         // Taken before the queries, which miss a write that ends while they run.
         self.held.extend(readers_of(&self.writer.queue.unwritten(), &self.rules));
-        let gap = self.last_gap();
-        let mut results = self.context.evaluator.step(self.key, &self.group, &self.rules, at, gap.as_ref()).await?;
+        let gap = self.gap_at(at.slot);
+        let mut results = self.context.evaluator.step(self.key, &self.group, &self.rules, at, &gap).await?;
         hold_rules(&self.group, at, &self.held, &mut results);
         for (rule, state) in self.group.definition.step(at.step).zip(&mut results) {
             state.error = state.error.take().or_else(|| self.writer.queue.error(rule)).or_else(|| self.clipping(rule));
@@ -273,16 +274,19 @@ impl<'a> GroupTask<'a> {
         Ok(results)
     }
 
-    fn last_gap(&self) -> Option<Gap> {
+    fn gap_at(&self, slot: i64) -> Gap {
         let (context, now) = (self.context, self.context.clock.now_ms());
         let available_ms = context.client.state.read().available_since_ms(context.pulse_time(now));
         let resumed_ms = available_ms.unwrap_or(now).max(context.liveness.restarted_ms().unwrap_or(0));
-        let tenants = self.group.definition.tenants_read(self.key);
-        let mut gap = Gap::of(&self.group, resumed_ms, &context.writer.ingest.config.jobs(), &tenants)?;
-        let state = context.client.state.read();
-        let groups = tenants.iter().flat_map(|tenant| of_tenant(&state.groups, tenant));
-        (gap.groups, gap.parse) = (groups.map(|(_, group)| Arc::clone(&group.definition)).collect(), context.parse);
-        Some(gap)
+        let mut outages = outages(&self.group, resumed_ms, slot);
+        let jobs = outages.first().and_then(|_| context.jobs_of(self.key, &self.group));
+        // Senders deliver the samples of a short outage, and rules wait for them.
+        let long = self.group.gap.filter(|gap| gap.to - gap.from > MAX_LAG_MS);
+        outages.retain(|outage| jobs.is_some() || long.is_some_and(|gap| gap.from == outage.start));
+        let (state, tenants) = (context.client.state.read(), self.group.definition.tenants_read(self.key));
+        let groups = tenants.iter().filter(|_| !outages.is_empty()).flat_map(|tenant| of_tenant(&state.groups, tenant));
+        let groups = groups.map(|(_, group)| Arc::clone(&group.definition)).collect();
+        Gap { outages, jobs: jobs.unwrap_or_default(), groups, parse: context.parse }
     }
 
     /// The error of a rule that may not see all of its range. Its results still count: they may be a page.
@@ -376,7 +380,9 @@ impl RulerContext {
                 ..=0 => recheck_delay_ms(at.slot - self.evaluable_until_ms(key, &group.definition), now),
                 until_start_ms => until_start_ms,
             };
-            if remaining_ms == 0 && self.was_available_at(at.slot, now).is_some() && self.senders_caught_up(group, now)
+            if remaining_ms == 0
+                && self.was_available_at(at.slot, now).is_some()
+                && self.senders_caught_up(key, group, now)
             {
                 return true;
             }
@@ -413,10 +419,20 @@ impl RulerContext {
     }
 
     /// Whether there was no outage since the group's last slot, or senders have had time to deliver their backlog.
-    fn senders_caught_up(&self, group: &RuleGroup, now: i64) -> bool {
+    fn senders_caught_up(&self, key: &GroupKey, group: &RuleGroup, now: i64) -> bool {
         let Some(last) = group.position else { return true };
         let since = self.client.state.read().available_since_ms(self.pulse_time(now));
-        since.is_some_and(|since| last.slot >= since || now >= since + SENDER_GRACE_MS)
+        // Each start of a crash loop would renew the wait. Scrapes have no backlog, and `waits` still knows the senders.
+        let is_restart =
+            |since| since - last.slot < MAX_LAG_MS + group.definition.interval_ms && self.jobs_of(key, group).is_some();
+        since.is_some_and(|since| last.slot >= since || now >= since + SENDER_GRACE_MS || is_restart(since))
+    }
+
+    /// The known scrape jobs of the tenants that a group reads, or `None` if it is certain that they have none.
+    fn jobs_of(&self, key: &GroupKey, group: &RuleGroup) -> Option<Vec<Arc<ScrapeConfig>>> {
+        let (all, tenants) = (self.writer.ingest.config.jobs(), group.definition.tenants_read(key));
+        let jobs = all.iter().filter(|job| tenants.iter().any(|tenant| tenant.as_str() == job.tenant));
+        Some(Vec::from_iter(jobs.cloned())).filter(|jobs| !jobs.is_empty() || !all.is_complete)
     }
 
     /// The last slot to skip, if `slot` fell in an outage.

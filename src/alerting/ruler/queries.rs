@@ -5,6 +5,7 @@
 //!
 //! *Not here:* what becomes of the results (`evaluation`), the permits and memory of rules (`query::rule`).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use futures::future::BoxFuture;
 
 use crate::alerting::replicated::definition::Definition;
 use crate::error::{Error, HasKind, Kind};
-use crate::model::TenantId;
+use crate::model::{TenantId, TimeRange};
 use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
@@ -90,6 +91,17 @@ impl GroupQuerier<'_> {
     pub(in crate::alerting) async fn query(self, text: &str, t: i64) -> Result<Result<QueryValue, String>, Error> {
         let (tenant, sources) = (self.tenant.clone(), self.definition.sources());
         self.run(QueryRequest::of_rule(tenant, sources, text.to_owned(), Times::Instant(t))).await
+    }
+
+    /// The timestamps of each series of a selector, or `None` if they cannot be read. An error is transient.
+    pub(super) async fn sample_times(self, selector: &str, range: TimeRange) -> Result<Option<Vec<Vec<i64>>>, Error> {
+        let outcome = self.query(&format!("{selector}[{}ms]", range.end - range.start), range.end).await?;
+        let Ok(QueryValue::Matrix(all)) = outcome else {
+            tracing::debug!(selector, ?outcome, "cannot tell which samples an outage has cost, assuming all");
+            return Ok(None);
+        };
+        let times = all.iter().map(|s| s.floats.iter().map(|f| f.0).chain(s.histograms.iter().map(|h| h.0)));
+        Ok(Some(times.map(|times| Vec::from_iter(BTreeSet::from_iter(times))).collect()))
     }
 
     /// The inner error fails the query; the outer error is transient and worth a retry.

@@ -14,7 +14,7 @@ use crate::config::relabel::NameScheme;
 use crate::config::settings::Config;
 use crate::config::value::SettingValue;
 
-const DEFAULT_INTERVAL: Duration = Duration::from_secs(60);
+pub(crate) const DEFAULT_INTERVAL: Duration = Duration::from_secs(60);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) const NO_FAILURE_LOG: &str = "scrape_failure_log_file has no effect: /api/v1/targets has the last errors";

@@ -24,7 +24,7 @@ use super::sending::{RawRemoteWrite, RemoteWrite};
 use super::{Error, syntax};
 use crate::model::TenantId;
 use crate::yaml::{Documents, read_text};
-pub(crate) use global::{Global, validate_timeout};
+pub(crate) use global::{DEFAULT_INTERVAL, Global, validate_timeout};
 pub(crate) use in_force::Jobs;
 pub(crate) use job::ScrapeConfig;
 pub(crate) use values::{Protocol, parse_size};

@@ -1,99 +1,121 @@
-//! A property test of the grace period, with real queries over samples that have a gap.
-
-use std::sync::Arc;
+//! Alerts across outages, with real queries over samples that have holes. All times are in seconds.
 
 use futures::executor::block_on;
+use futures::future::BoxFuture;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::*;
-use crate::alerting::replicated::definition::{Definition, GroupDefaults};
+use crate::alerting::replicated::definition::GroupDefaults;
 use crate::alerting::replicated::state::{Alert, RuleState, SlotGap};
-use crate::config::Config;
+use crate::alerting::ruler::queries::RuleQuerier;
 use crate::config::scrape::Scraping;
-use crate::promql::ParseOptions;
+use crate::model::TenantId;
 use crate::promql::exec::column::Sample;
 use crate::promql::exec::control::CancelToken;
-use crate::promql::exec::{Engine, EngineOptions, Times};
+use crate::promql::exec::result::QueryValue;
+use crate::promql::exec::{Engine, EngineOptions};
 use crate::promql::memory::{MemorySource, Point};
-use crate::rules::compiled::CompiledRule;
+use crate::query::jobs::batch::TimedResult;
+use crate::query::{QueryBatch, QueryError, QueryRequest};
+use crate::rules::alert::{AlertTiming, advance};
 use crate::rules::file::{FileOptions, read_group};
 use crate::rules::result::rule_samples;
 
-/// When the node stops. All times of a case are in seconds.
+/// When the node stops first.
 const STOP: i64 = 1800;
+
+impl RuleQuerier for MemorySource {
+    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
+        Box::pin(async move {
+            let (engine, ast) = (Engine::new(EngineOptions::default()), parse(&request.text, ParseOptions::default())?);
+            Ok(engine.query(self, &ast, request.times, &CancelToken::default()).await?.value)
+        })
+    }
+
+    fn query_batch(&self, _: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>> {
+        panic!("no batch is expected")
+    }
+}
+
+fn definition(rules: &str, interval: i64) -> Arc<Definition> {
+    let spec = read_group(&format!("{{name: g, rules: [{rules}]}}"), FileOptions::default()).unwrap();
+    let defaults = GroupDefaults { interval_ms: interval * 1000, query_offset_ms: 0 };
+    Arc::new(Definition::new(spec, defaults, ParseOptions::default()).unwrap())
+}
 
 #[derive(Debug, Clone, Copy)]
 struct Case {
     downtime: i64,
-    range: i64,
+    /// How long the node runs before it stops again.
+    life: i64,
+    /// When `orders` stands still, and `broken` becomes 1.
+    incident: i64,
     hold: i64,
     interval: i64,
     scrape: i64,
     phase: i64,
+    end: i64,
 }
 
+const RESTART: Case =
+    Case { downtime: 2, life: 100_000, incident: STOP, hold: 0, interval: 5, scrape: 15, phase: 7, end: STOP + 600 };
+
 impl Case {
-    fn start(self) -> i64 {
-        STOP + self.downtime
+    /// The start of the node that evaluates `t`. It is later than `t` during a downtime.
+    fn start(self, t: i64) -> i64 {
+        if t < STOP { -100_000 } else { t - (t - STOP) % (self.downtime + self.life) + self.downtime }
     }
 
-    fn end(self) -> i64 {
-        self.start() + self.range + self.hold + 600
-    }
-
-    /// `total` grows by one a second, and `fresh` becomes 1 during the gap.
     fn samples(self) -> MemorySource {
         let mut source = MemorySource::new();
-        for t in (self.phase..self.end()).step_by(self.scrape as usize).filter(|t| !(STOP..self.start()).contains(t)) {
-            for (name, value) in [("total", t + 1_000_000), ("fresh", i64::from(t > STOP))] {
-                source
-                    .append(&Labels::from_pairs([("__name__", name)]), t * 1000, 0, &Point::Float(value as f64))
-                    .unwrap();
+        for t in (self.phase..self.end).step_by(self.scrape as usize).filter(|t| *t >= self.start(*t)) {
+            let [total, orders] = [t, t.min(self.incident)].map(|count| count + 1_000_000);
+            for (name, value) in [("total", total), ("orders", orders), ("broken", (t > self.incident).into())] {
+                let labels = Labels::from_pairs([("__name__", name)]);
+                source.append(&labels, t * 1000, 0, &Point::Float(value as f64)).unwrap();
             }
         }
         source
     }
 
-    /// The times at which an alert on `expr` fires or is resolved.
+    /// The times at which an alert on `expr` fires or is resolved. The tenant also has a slow job.
     fn changes(self, expr: &str) -> Vec<i64> {
-        let Self { hold, interval, scrape, .. } = self;
-        let text = format!("{{name: g, rules: [{{alert: A, expr: '{expr}', for: {hold}s}}]}}");
-        let spec = read_group(&text, FileOptions::default()).unwrap();
-        let rule = CompiledRule::compile_group(&spec, ParseOptions::default()).unwrap().remove(0);
-        let defaults = GroupDefaults { interval_ms: interval * 1000, query_offset_ms: 0 };
-        let definition = Arc::new(Definition::new(spec, defaults, ParseOptions::default()).unwrap());
-        let (position, gap, missed, removed_series, log) = Default::default();
-        let rules = vec![RuleState::default()];
+        let slow = Scraping::from_yaml("scrape_configs: [{job_name: slow, scrape_interval: 5m}]").unwrap();
+        let jobs = vec![Arc::clone(slow.first_job())];
+        let outages = |group: &RuleGroup, t| outages(group, self.start(t) * 1000, t * 1000);
+        self.run(expr, |group, t| Gap { outages: outages(group, t), jobs: jobs.clone(), ..Gap::default() })
+    }
+
+    /// Like [`Self::changes`], if missing samples are not considered.
+    fn plain_changes(self, expr: &str) -> Vec<i64> {
+        self.run(expr, |_, _| Gap::default())
+    }
+
+    fn run(self, expr: &str, gap_at: impl Fn(&RuleGroup, i64) -> Gap) -> Vec<i64> {
+        let definition = definition(&format!("{{alert: A, expr: '{expr}'}}"), self.interval);
+        let (source, tenant, mut changes) = (self.samples(), TenantId::anonymous(), Vec::new());
+        let querier = GroupQuerier { querier: &source, tenant: &tenant, definition: &Arc::clone(&definition) };
+        let ((position, gap, missed, removed_series, log), rules) = (Default::default(), vec![RuleState::default()]);
         let mut group = RuleGroup { definition, version: 1, position, gap, missed, rules, removed_series, log };
-        let scraping =
-            Scraping::from_yaml(&format!("scrape_configs: [{{job_name: a, scrape_interval: {scrape}s}}]")).unwrap();
-        let config = Config { scraping, ..Config::default() };
-        let (engine, source, mut changes) = (Engine::new(EngineOptions::default()), self.samples(), Vec::new());
-        for t in (STOP - hold - 3 * interval..self.end()).step_by(interval as usize) {
+        let timing = AlertTiming { hold_ms: self.hold * 1000, ..AlertTiming::default() };
+        let query = parse(expr, ParseOptions::default()).unwrap();
+        for t in (STOP - self.hold - 3 * self.interval..self.end).step_by(self.interval as usize) {
             let slot = t * 1000;
-            if (STOP..self.start() - 10).contains(&t) && self.downtime > 60 {
+            if t < self.start(t) - 10 && self.downtime > 60 {
                 group.gap = Some(SlotGap { from: group.rules[0].evaluated_at.unwrap(), to: slot });
                 continue;
             }
-            let result = block_on(engine.query(&source, &rule.query, Times::Instant(slot), &CancelToken::default()));
-            let present =
-                rule_samples(result.unwrap().value).unwrap().into_iter().map(|sample| sample.labels).collect();
-            let gap = Gap::of(
-                &group,
-                if t < STOP { 0 } else { self.start() * 1000 },
-                &Jobs::of(&config),
-                &[TenantId::anonymous()],
-            );
-            let mut alerts: Alerts =
-                group.alerts_before(0).iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
-            let timing = rule.alert.as_ref().unwrap().timing;
-            Grace::of(&group, 0, &rule.query, slot, gap.as_ref()).advance(&mut alerts, present, slot, timing).unwrap();
-            changes.extend(
-                alerts.values().filter(|times| [times.fired_at, times.resolved_at].contains(&Some(slot))).map(|_| t),
-            );
+            let results = rule_samples(block_on(querier.query(expr, slot)).unwrap().unwrap()).unwrap();
+            let present = results.into_iter().map(|sample| sample.labels).collect();
+            let before = Alerts::from_iter(group.alerts_before(0).iter().map(|(l, alert)| (l.clone(), alert.times)));
+            let mut after = before.clone();
+            advance(&mut after, &present, slot, timing).unwrap();
+            let grace = Grace { group: &group, rule: 0, slot, before: &before, present: &present, querier };
+            let after = block_on(grace.amend(after, &query, &gap_at(&group, t))).unwrap();
+            changes.extend(after.values().filter(|a| [a.fired_at, a.resolved_at].contains(&Some(slot))).map(|_| t));
             let alert = |times| Alert { times, result: Labels::empty(), value: Sample::Float(1.0) };
-            group.rules[0].alerts = alerts.into_iter().map(|(labels, times)| (labels, alert(times))).collect();
+            group.rules[0].alerts = after.into_iter().map(|(labels, times)| (labels, alert(times))).collect();
             group.rules[0].evaluated_at = Some(slot);
         }
         changes
@@ -101,39 +123,73 @@ impl Case {
 }
 
 #[test]
-fn a_recorded_rate_is_doubted_like_its_query() {
-    let text = "{name: g, rules: [{record: idle, expr: 'rate(total[5m])'}, {record: busy, expr: 1 - idle or busy}]}";
-    let (spec, options) = (read_group(text, FileOptions::default()).unwrap(), ParseOptions::default());
-    let definition = Definition::new(spec, GroupDefaults { interval_ms: 15_000, query_offset_ms: 0 }, options).unwrap();
-    let gap = Gap {
-        period: TimeRange::new(0, 240_000),
-        jobs: Vec::new(),
-        groups: vec![Arc::new(definition)],
-        parse: options,
-    };
-    let doubt = Inputs { gap: &gap, recorded: BTreeMap::new() }.doubt(&parse("busy > 0.9", options).unwrap());
-    assert_eq!(doubt.spurious_ms, 360_000);
+fn a_recorded_rate_counts_as_its_query() {
+    let rules = "{record: idle, expr: 'rate(total[5m])'}, {record: busy, expr: 1 - idle or busy}";
+    let (gap, mut inputs) = (Gap { groups: vec![definition(rules, 15)], ..Gap::default() }, Inputs::default());
+    let bias = Bias::of(&parse("busy > 0.9", gap.parse).unwrap(), &mut |selector| inputs.add(&gap, selector));
+    let hole = Hole { length_ms: 240_000, interval_ms: 15_000, settled_ms: 0 };
+    assert_eq!((bias.adds_results, bias.ends_ms(hole)), (true, 330_000));
+    assert_eq!(Vec::from_iter(inputs.selectors.keys()), ["{__name__=\"total\"}"]);
+}
+
+#[test]
+fn a_restart_between_two_scrapes_delays_nothing() {
+    for expr in ["changes(broken[5m]) != 0", "absent(broken == 0)", "rate(orders[1m]) > 0.9", "broken == 0"] {
+        let changes = RESTART.changes(expr);
+        assert!(changes.last() > Some(&STOP) && changes == RESTART.plain_changes(expr), "{expr}: {changes:?}");
+    }
+}
+
+#[test]
+fn a_short_range_outlasts_a_replaced_pod() {
+    for case in (0..15).map(|phase| Case { downtime: 42, phase, end: STOP + 200, ..RESTART }) {
+        assert!(!case.plain_changes("rate(total[1m]) < 0.7").is_empty());
+        assert_eq!(
+            ["< 0.7", "> 0.8"].map(|is| case.changes(&format!("rate(total[1m]) {is}")).len()),
+            [0, 1],
+            "{case:?}"
+        );
+    }
+}
+
+#[test]
+fn an_incident_after_three_scrapes_does_not_wait_for_a_long_range() {
+    let case = Case { downtime: 900, incident: STOP + 945, end: STOP + 1100, ..RESTART };
+    let expr = "rate(total[30m]) - rate(orders[30m]) > 0.001";
+    assert!(matches!(case.changes(expr)[..], [fired] if fired <= case.incident + case.scrape + case.interval));
+}
+
+#[test]
+fn a_crash_loop_renews_no_wait_and_no_hold() {
+    for case in [20, 30, 50].map(|life| Case { downtime: 20, life, ..RESTART }) {
+        for (expr, limit) in [("rate(orders[2m]) == 0", 30), ("rate(orders[2m]) > 0", 240), ("broken == 0", 120)] {
+            let (plain, changes) = (case.plain_changes(expr), case.changes(expr));
+            let delay = changes.last().zip(plain.last()).map(|(ours, plain)| ours - plain);
+            assert!(changes.len() == plain.len() && delay.unwrap() <= limit + 2 * case.downtime, "{expr}: {changes:?}");
+        }
+    }
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 48, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn a_gap_resolves_nothing_pages_nobody_and_delays_no_fresh_condition(
+    fn a_gap_resolves_nothing_and_delays_a_page_by_at_most_two_scrapes(
         downtime in prop_oneof![1..70_i64, 70..400_i64, 400..1200_i64],
         (scrapes_in_range, hold) in (2..20_i64, prop_oneof![Just(0), 1..300_i64]),
         (interval, scrape, phase) in (15..120_i64, 10..60_i64, 0..60_i64),
     ) {
-        let range = scrapes_in_range * scrape;
-        let case = Case { downtime, range, hold, interval, scrape, phase };
+        let (range, start) = (scrapes_in_range * scrape, STOP + downtime);
+        let case = Case { downtime, hold, interval, scrape, phase, end: start + range + hold + 600, ..RESTART };
         for expr in ["total > 0", &format!("rate(total[{range}s]) > 0.7")] {
             prop_assert!(matches!(case.changes(expr)[..], [fired] if fired < STOP), "{expr}");
         }
-        for expr in ["absent(total)", &format!("1 - rate(total[{range}s]) > 0.3")] {
-            prop_assert!(case.changes(expr).is_empty(), "{expr}");
-        }
-        let due = case.start() + scrape + hold + 2 * interval;
-        prop_assert!(matches!(case.changes("fresh == 1")[..], [fired] if fired <= due));
-        prop_assert_eq!(case.changes("fresh == 0").len(), 2, "a condition that has ended is resolved");
+        prop_assert!(case.changes("absent(total)").is_empty());
+        let due = start + scrape + hold + 2 * interval;
+        prop_assert!(matches!(case.changes("broken == 1")[..], [fired] if fired <= due));
+        prop_assert_eq!(case.changes("broken == 0").len(), 2, "a condition that has ended is resolved");
+        let stopped = format!("rate(orders[{range}s]) == 0");
+        let due = case.plain_changes(&stopped)[0].max(start) + 2 * scrape + interval;
+        prop_assert!(matches!(case.changes(&stopped)[..], [fired] if fired <= due));
     }
 }

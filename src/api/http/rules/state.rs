@@ -266,7 +266,7 @@ async fn describe_alerts(
         fields.insert("annotations".into(), json!(annotations));
         fields.insert("state".into(), alert.times.state().as_str().into());
         fields.insert("activeAt".into(), format_timestamp(alert.times.active_at).into());
-        if let Some(since) = alert.times.keep_firing_since {
+        if let Some(since) = alert.times.keep_firing_since.filter(|_| alert.times.state() == AlertState::Firing) {
             fields.insert("keepFiringSince".into(), format_timestamp(since).into());
         }
         fields.insert("value".into(), format_value(&alert.value).into());

@@ -149,9 +149,10 @@ fn check(world: &World, key: &GroupKey, previous: &RuleGroup, group: &RuleGroup,
             keep_firing_ms: rule.keep_firing_ms,
             limit: group.definition.group.limit,
         };
-        let is_consistent =
-            advance(&mut times, &present.collect(), at.slot, timing).is_ok() && times == state.alert_times();
-        if !is_consistent {
+        let held = held_alerts(previous, &times, at.slot, state);
+        let outcome = advance(&mut times, &present.collect(), at.slot, timing);
+        times.extend(held);
+        if outcome.is_err() || times != state.alert_times() {
             let (name, actual) = (&rule.name, state.alert_times());
             world.record_violation(
                 "alerts_match_results",
@@ -159,6 +160,17 @@ fn check(world: &World, key: &GroupKey, previous: &RuleGroup, group: &RuleGroup,
             );
         }
     }
+}
+
+/// After a long outage, the owner may keep absent alerts. Only the start of their absence is recorded then, and once.
+fn held_alerts(before: &RuleGroup, times: &Alerts, slot: i64, current: &RuleState) -> Alerts {
+    let mut held = times.clone();
+    held.retain(|labels, times| {
+        times.keep_firing_since.get_or_insert(slot);
+        let is_kept = times.is_active() && current.alerts.get(labels).is_some_and(|alert| alert.times == *times);
+        is_kept && before.gap.is_some_and(|gap| gap.to - gap.from > MAX_LAG_MS)
+    });
+    held
 }
 
 /// Returns a rule's alert times before an evaluation.
