@@ -19,7 +19,7 @@
 use crate::block::Version;
 
 /// The level of this build.
-pub(crate) const CURRENT: u32 = 12;
+pub(crate) const CURRENT: u32 = 13;
 
 /// Tables may require a Delta writer feature, which keeps other Delta tools from writing them.
 pub(crate) const TABLE_WRITER_FEATURE: u32 = 1;
@@ -138,6 +138,9 @@ pub(crate) const CLOCK_STEPS: u32 = 12;
 
 /// Nodes announce what they cannot reach, and report the jobs of senders.
 pub(crate) const REACH: u32 = 12;
+
+/// The state of a rule says whether its result is an estimate.
+pub(crate) const ESTIMATED_RULES: u32 = 13;
 
 /// Sections of deltas may have a time, and totals then remember all their points.
 pub(crate) const TIMED_DELTAS: u32 = 12;

@@ -52,8 +52,9 @@ impl QueryEvaluator<'_> {
         if times != requested {
             hourly_steps::restore(&mut result, requested.grid().start - times.grid().start);
             result.annotations.storage_warning(estimated::warning(requested.grid().end, hourly_steps::REASON));
-        } else if let Some(warning) = until.map(estimated::expiry_warning) {
-            result.annotations.storage_warning(warning);
+        } else if let Some(until) = until {
+            query.evaluator.active.estimated_until.get_or_init(|| until);
+            result.annotations.storage_warning(estimated::expiry_warning(until));
         }
         Ok(result)
     }

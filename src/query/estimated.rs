@@ -39,6 +39,8 @@ const SELECTORS_IN_FLIGHT: usize = 8;
 pub(crate) enum Precision {
     Exact,
     Estimated,
+    /// Like `Estimated`, but `limits.align_long_queries` moves no step.
+    EstimatedInPlace,
 }
 
 /// A query that can be evaluated more than once.

@@ -257,6 +257,11 @@ impl Queries {
         self.run_observed(request, QueryObservers::default(), Precision::Exact).await
     }
 
+    /// Like [`Queries::run`], but estimates expired samples from their rollups.
+    pub(crate) async fn run_rule(&self, request: QueryRequest) -> Result<QueryOutput, QueryError> {
+        self.run_observed(request, QueryObservers::default(), Precision::EstimatedInPlace).await
+    }
+
     /// Like [`Queries::run`], with measurements and a choice of precision.
     pub(crate) async fn run_observed(
         &self,

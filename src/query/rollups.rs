@@ -188,7 +188,7 @@ fn expired_error(end_ms: i64) -> Error {
     let message = format!(
         "this query needs raw samples, which have expired up to {}: start later, or on a whole hour with step=1h \
          (resolution=1h moves a query there). Over more than 5m, rollups answer exactly only rate, increase, delta and \
-         the simple _over_time functions. Outside rules, resolution=auto answers with hourly resolution",
+         the simple _over_time functions. resolution=auto answers with hourly resolution",
         format_time(ceil_hour(end_ms))
     );
     Error::new(Kind::Expired, message)

@@ -88,6 +88,8 @@ pub(crate) struct Trial {
     pub history: BTreeMap<Labels, AlertHistory>,
     pub failed_evaluations: u64,
     pub last_error: Option<String>,
+    /// Rollups stood in for expired samples in some evaluation.
+    pub is_estimated: bool,
 }
 
 impl Trial {
@@ -106,6 +108,7 @@ impl Trial {
             history: BTreeMap::new(),
             failed_evaluations: 0,
             last_error: None,
+            is_estimated: false,
         })
     }
 

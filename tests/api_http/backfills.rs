@@ -9,7 +9,7 @@ use super::{TestNode, now_ms, seconds};
 const MINUTE: i64 = 60_000;
 
 /// Creates a group, backfills the `minutes` up to `end`, and returns the finished job.
-async fn backfill(node: &TestNode, (group, rules): (&str, &str), minutes: i64, end: i64) -> Value {
+pub(super) async fn backfill(node: &TestNode, (group, rules): (&str, &str), minutes: i64, end: i64) -> Value {
     node.set_rule_group("anonymous", &format!("{{name: {group}, interval: 1m, rules: [{rules}]}}")).await;
     let (start, end) = (seconds(end - minutes * MINUTE + 1), seconds(end));
     let reply = node.post_form("backfills", &[("group", group), ("start", &start), ("end", &end)]).await;

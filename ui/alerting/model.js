@@ -36,6 +36,7 @@ import { secondsOf } from '../core/time.js';
  * @property {number} series
  * @property {'ok' | 'err' | 'unknown'} health
  * @property {string | null} lastError
+ * @property {boolean} estimated
  * @property {string | null} lastEvaluation
  * @property {number} evaluationTime
  */

@@ -121,6 +121,7 @@ const RULE_COLUMNS = [
       h('div', { class: 'summary' },
         h(Query, { query: rule.query.replace(/\s*\n\s*/g, rule.query.includes('#') ? '\n' : ' ') })),
       rule.lastError && h('div', { class: 'critical small summary' }, rule.lastError),
+      rule.estimated && h('div', { class: 'muted small' }, 'Estimated from hourly rollups'),
       h('div', { class: 'muted narrow' }, resultOf(rule)[1]),
     ],
   },

@@ -33,6 +33,7 @@ import { firingBands, thresholdLine } from './panel.js';
  * @property {number} interval
  * @property {number} failedEvaluations
  * @property {string | null} lastError
+ * @property {boolean} estimated
  * @property {number} evaluationTime
  * @property {number} total
  * @property {number} firings
@@ -93,6 +94,7 @@ function Result({ outcome, span, definition: { expr: query, labels }, interval =
     failedEvaluations > 0
       && h(Notice, { level: 'warning' },
         `${formatCount(failedEvaluations, 'evaluation')} failed: ${outcome.lastError}`),
+    outcome.estimated && h('p', { class: 'muted small' }, 'Estimated from hourly rollups.'),
     outcome.interval > interval && h('p', { class: 'muted small' },
       `The trial evaluated it every ${formatDuration(outcome.interval)} instead of every ${formatDuration(interval)}.`),
     h(QueryGraph, {

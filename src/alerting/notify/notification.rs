@@ -167,11 +167,10 @@ mod tests {
 
     use super::super::test_group;
     use super::*;
-    use crate::alerting::ruler::evaluation::RuleQuerier;
+    use crate::alerting::ruler::evaluation::{RuleQuerier, RuleValue};
     use crate::env::SystemClock;
     use crate::promql::ParseOptions;
     use crate::promql::exec::column::Sample;
-    use crate::promql::exec::result::QueryValue;
     use crate::query::jobs::batch::TimedResult;
     use crate::query::{QueryBatch, QueryError, QueryRequest};
     use crate::rules::compiled::TemplateEnv;
@@ -179,7 +178,7 @@ mod tests {
     struct HangingQuerier;
 
     impl RuleQuerier for HangingQuerier {
-        fn query_one(&self, _: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
+        fn query_one(&self, _: QueryRequest) -> BoxFuture<'_, Result<RuleValue, QueryError>> {
             Box::pin(std::future::pending())
         }
 

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::codec::{put_bool, put_labels, put_sample, put_time, read_bool, read_labels, read_sample, read_time};
+use super::codec::{put_labels, put_sample, put_time, read_labels, read_sample, read_time};
 use super::state::{Alert, RuleState};
 use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag, unzigzag, zigzag};
 use crate::model::Labels;
@@ -62,7 +62,7 @@ impl<'a> LabelDictionary<'a> {
 pub(super) fn put_rule(out: &mut Vec<u8>, before: &RuleState, rule: &RuleState) {
     put_time(out, rule.evaluated_at);
     put_varint(out, rule.duration_us);
-    put_bool(out, rule.error.is_some());
+    out.push(u8::from(rule.error.is_some()) | u8::from(rule.is_estimated) << 1);
     rule.error.iter().for_each(|error| put_str(out, error));
     put_time(out, rule.written_t);
     let mut dictionary = LabelDictionary::indexed(before.series.iter().map(|(labels, _)| labels));
@@ -94,7 +94,8 @@ pub(super) fn put_rule(out: &mut Vec<u8>, before: &RuleState, rule: &RuleState) 
 /// Decodes the output of [`put_rule`], given the same `before`.
 pub(super) fn read_rule(r: &mut ByteReader<'_>, before: &RuleState) -> Result<RuleState, Malformed> {
     let (evaluated_at, elapsed_us) = (read_time(r)?, r.varint("microseconds")?);
-    let error = read_bool(r)?.then(|| r.str("error").map(str::to_owned)).transpose()?;
+    let flags @ 0..4 = r.byte("flag")? else { return Err(r.malformed("flag")) };
+    let error = (flags & 1 != 0).then(|| r.str("error").map(str::to_owned)).transpose()?;
     let written_t = read_time(r)?;
     let mut dictionary = LabelDictionary::new(before.series.iter().map(|(labels, _)| labels));
     let series = (0..r.count("series")?)
@@ -112,7 +113,16 @@ pub(super) fn read_rule(r: &mut ByteReader<'_>, before: &RuleState) -> Result<Ru
         let result = if change_flags & 2 == 0 { old.ok_or_else(missing)?.result.clone() } else { read_labels(r)? };
         alerts.insert(labels, Alert { times, result, value: read_sample(r)? });
     }
-    Ok(RuleState { evaluated_at, duration_us: elapsed_us, error, written_t, series, alerts, ended })
+    Ok(RuleState {
+        evaluated_at,
+        duration_us: elapsed_us,
+        error,
+        is_estimated: flags & 2 != 0,
+        written_t,
+        series,
+        alerts,
+        ended,
+    })
 }
 
 fn put_times(out: &mut Vec<u8>, times: &AlertTimes) {
@@ -127,4 +137,20 @@ fn read_times(r: &mut ByteReader<'_>) -> Result<AlertTimes, Malformed> {
         keep_firing_since: read_time(r)?,
         resolved_at: read_time(r)?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_estimate_changes_one_bit_of_the_released_encoding() {
+        for (is_estimated, flags) in [(false, 1), (true, 3)] {
+            let (empty, mut bytes) = (RuleState::default(), Vec::new());
+            let rule = RuleState { is_estimated, error: Some("e".into()), ..RuleState::default() };
+            put_rule(&mut bytes, &empty, &rule);
+            assert_eq!(bytes, [0, 0, flags, 1, b'e', 0, 0, 0, 0]);
+            assert_eq!(read_rule(&mut ByteReader::new(&bytes), &empty).unwrap(), rule);
+        }
+    }
 }

@@ -146,6 +146,8 @@ pub struct RuleState {
     pub duration_us: u64,
     /// The error, if the last evaluation failed.
     pub error: Option<String>,
+    /// Rollups stood in for expired samples in the last evaluation.
+    pub is_estimated: bool,
     /// Timestamp of the newest samples, in milliseconds.
     pub written_t: Option<i64>,
     /// The series of a recording rule, with their newest values.

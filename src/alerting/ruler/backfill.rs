@@ -84,6 +84,8 @@ pub struct BackfillProgress {
     pub samples: u64,
     /// Number of results that were not stored, because their series has a sample in that interval.
     pub(crate) existing: u64,
+    /// Rollups stood in for expired samples in some evaluation.
+    pub(crate) is_estimated: bool,
     /// Number of rules that were abandoned or never succeeded, and the description of the first.
     abandoned: Option<(usize, String)>,
     /// Samples rejected because a different value is already stored or a series limit is reached.
@@ -186,6 +188,7 @@ impl Backfills {
             evaluated_to: None,
             samples: 0,
             existing: 0,
+            is_estimated: false,
             abandoned: None,
             refused: 0,
             failed: 0,
@@ -369,7 +372,10 @@ impl GroupBackfill<'_> {
     async fn query(&self, request: QueryRequest) -> Result<QueryValue, String> {
         loop {
             match self.context.evaluator.querier.query_one(request.clone()).await {
-                Ok(value) => return Ok(value),
+                Ok(found) => {
+                    self.job.update_progress(|progress| progress.is_estimated |= found.is_estimated);
+                    return Ok(found.value);
+                }
                 Err(e) if e.kind() == Kind::Unavailable && !is_timeout(&e) => tokio::time::sleep(RETRY_INTERVAL).await,
                 Err(e) => return Err(e.to_string()),
             }

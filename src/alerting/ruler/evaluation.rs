@@ -18,7 +18,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use super::for_state;
 use super::grace::{Gap, Grace};
 use super::queries::GroupQuerier;
-pub(crate) use super::queries::RuleQuerier;
+pub(crate) use super::queries::{RuleQuerier, RuleValue};
 use super::template_cache::TemplateQueryCache;
 use crate::alerting::replicated::definition::{Definition, GroupKey};
 use crate::alerting::replicated::machine::AlertingStateHandle;
@@ -92,8 +92,7 @@ impl RuleEvaluator {
         batch: Range<usize>,
         gap: &Gap,
     ) -> Result<Vec<RuleState>, Error> {
-        // A rule that has never been evaluated is alone in its batch, and runs as an ordinary query.
-        let batch_results = if batch.len() > 1 || group.rules[batch.start].evaluated_at.is_some() {
+        let batch_results = if batch.len() > 1 || !runs_alone(&group.rules[batch.start]) {
             let queries = rules[batch.clone()].iter().map(|rule| Arc::clone(&rule.query)).collect();
             let at = slot - group.definition.query_offset_ms;
             self.querier_of(tenant, &group.definition).batch(queries, at).await
@@ -123,13 +122,14 @@ impl RuleEvaluator {
         let before = &eval.group.rules[eval.rule_index];
         let querier = self.querier_of(eval.tenant, &eval.group.definition);
         let (results, query_time) = match eval.batch_result.take() {
-            Some(timed) => timed,
+            Some((result, elapsed)) => (result.map(RuleValue::from), elapsed),
             None => {
                 let text = &eval.group.definition.group.rules[eval.rule_index].expr;
                 (querier.query(text, t).await?, Duration::ZERO)
             }
         };
-        let outcome = match (results.and_then(|value| querier.samples_of(value)), &eval.rule.alert) {
+        let is_estimated = results.as_ref().is_ok_and(|found| found.is_estimated);
+        let outcome = match (results.and_then(|found| querier.samples_of(found.value)), &eval.rule.alert) {
             (Err(reason), _) => Err(reason),
             (Ok(results), None) => eval.rule.record(results).map(|series| {
                 let mut series: Vec<_> = series.into_iter().map(|sample| (sample.labels, sample.value)).collect();
@@ -139,7 +139,7 @@ impl RuleEvaluator {
             (Ok(results), Some(alert)) => self.alerts(&eval, alert, results).await?.map(|alerts| (Vec::new(), alerts)),
         };
         let duration_us = (query_time + self.clock.monotonic().saturating_sub(started_at)).as_micros() as u64;
-        let evaluated = RuleState { evaluated_at: Some(eval.slot), duration_us, ..RuleState::default() };
+        let evaluated = RuleState { evaluated_at: Some(eval.slot), duration_us, is_estimated, ..RuleState::default() };
         Ok(match outcome {
             // If the query offset was increased, `t` can be at or before the time of the last written samples
             // (`written_t`). This slot then writes no samples.
@@ -238,7 +238,11 @@ impl RuleEvaluator {
         if let Some(cached) = self.template_results.get(&cache_key) {
             return Ok(cached);
         }
-        let template_result = self.querier_of(tenant, definition).query(query, t).await?.and_then(to_template_result);
+        let template_result = self
+            .querier_of(tenant, definition)
+            .query(query, t)
+            .await?
+            .and_then(|found| to_template_result(found.value));
         self.template_results.insert(cache_key, &template_result);
         Ok(template_result)
     }
@@ -310,13 +314,17 @@ struct RuleBatch {
     selectors: HashSet<u64>,
 }
 
-/// Splits a step into batches. A slow rule only joins a batch that already reads all its selectors. A rule that has
-/// never been evaluated runs alone.
+/// The cost of a new rule is unknown, and a batch does not estimate.
+fn runs_alone(rule: &RuleState) -> bool {
+    rule.evaluated_at.is_none() || rule.is_estimated
+}
+
+/// Splits a step into batches. A slow rule only joins a batch that already reads all its selectors.
 fn batches(step: Range<usize>, rules: &[CompiledRule], states: &[RuleState]) -> Vec<Range<usize>> {
     let mut batches: Vec<RuleBatch> = Vec::new();
     for rule_index in step {
         let (selectors, state) = (&rules[rule_index].selector_hashes, &states[rule_index]);
-        let duration_us = state.evaluated_at.map_or(SHARED_BUDGET_US, |_| state.duration_us);
+        let duration_us = if runs_alone(state) { SHARED_BUDGET_US } else { state.duration_us };
         if let Some(last) = batches.last_mut() {
             let budget_us = if selectors.iter().all(|hash| last.selectors.contains(hash)) {
                 SHARED_BUDGET_US
@@ -425,12 +433,12 @@ mod tests {
     struct StubQuerier(bool);
 
     impl RuleQuerier for StubQuerier {
-        fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
+        fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<RuleValue, QueryError>> {
             let (Times::Instant(t), labels) = (request.times, Labels::from_pairs([("i", "a")])) else {
                 panic!("expected an instant query")
             };
             let sample = InstantSample { labels, t, sample: Sample::Float(1.0) };
-            std::future::ready(Ok(QueryValue::Vector(self.0.then_some(sample).into_iter().collect()))).boxed()
+            std::future::ready(Ok(QueryValue::Vector(self.0.then_some(sample).into_iter().collect()).into())).boxed()
         }
 
         fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>> {

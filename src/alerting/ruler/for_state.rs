@@ -87,7 +87,7 @@ async fn read(
         }
         _ => None,
     };
-    Ok(value.and_then(rule_samples).map(|samples| samples.into_iter().filter_map(entry).collect()))
+    Ok(value.and_then(|found| rule_samples(found.value)).map(|samples| samples.into_iter().filter_map(entry).collect()))
 }
 
 /// The start of an alert that was active from `since` until it was last `seen_at`. The time after that does not count.

@@ -270,6 +270,7 @@ impl<'a> GroupTask<'a> {
         hold_rules(&self.group, at, &self.held, &mut results);
         for (rule, state) in self.group.definition.step(at.step).zip(&mut results) {
             state.error = state.error.take().or_else(|| self.writer.queue.error(rule)).or_else(|| self.clipping(rule));
+            state.is_estimated = state.is_estimated && self.context.supports(protocol::ESTIMATED_RULES);
         }
         Ok(results)
     }

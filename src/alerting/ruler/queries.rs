@@ -31,9 +31,23 @@ const CALLER: &str = "ruler";
 const MIN_BUCKET_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_BUCKET_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The result of a rule's query.
+#[derive(Debug)]
+pub struct RuleValue {
+    pub value: QueryValue,
+    /// Rollups stood in for expired samples.
+    pub is_estimated: bool,
+}
+
+impl From<QueryValue> for RuleValue {
+    fn from(value: QueryValue) -> Self {
+        Self { value, is_estimated: false }
+    }
+}
+
 /// Runs the queries of rules and backfills.
 pub trait RuleQuerier: Send + Sync {
-    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>>;
+    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<RuleValue, QueryError>>;
 
     /// Runs a batch and returns the results in order. `None` means that the query must be run on its own.
     fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>>;
@@ -45,8 +59,12 @@ pub trait RuleQuerier: Send + Sync {
 }
 
 impl RuleQuerier for Queries {
-    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
-        with_caller(CALLER.into(), async { Ok(self.run(request).await?.result.value) }).boxed()
+    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<RuleValue, QueryError>> {
+        let run = async {
+            let output = self.run_rule(request).await?;
+            Ok(RuleValue { is_estimated: output.active.estimated_until.get().is_some(), value: output.result.value })
+        };
+        with_caller(CALLER.into(), run).boxed()
     }
 
     fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>> {
@@ -88,7 +106,7 @@ impl GroupQuerier<'_> {
     }
 
     /// Like [`Self::run`], on the tenants that the group reads.
-    pub(in crate::alerting) async fn query(self, text: &str, t: i64) -> Result<Result<QueryValue, String>, Error> {
+    pub(in crate::alerting) async fn query(self, text: &str, t: i64) -> Result<Result<RuleValue, String>, Error> {
         let (tenant, sources) = (self.tenant.clone(), self.definition.sources());
         self.run(QueryRequest::of_rule(tenant, sources, text.to_owned(), Times::Instant(t))).await
     }
@@ -96,7 +114,7 @@ impl GroupQuerier<'_> {
     /// The timestamps of each series of a selector, or `None` if they cannot be read. An error is transient.
     pub(super) async fn sample_times(self, selector: &str, range: TimeRange) -> Result<Option<Vec<Vec<i64>>>, Error> {
         let outcome = self.query(&format!("{selector}[{}ms]", range.end - range.start), range.end).await?;
-        let Ok(QueryValue::Matrix(all)) = outcome else {
+        let Ok(RuleValue { value: QueryValue::Matrix(all), .. }) = outcome else {
             tracing::debug!(selector, ?outcome, "cannot tell which samples an outage has cost, assuming all");
             return Ok(None);
         };
@@ -105,7 +123,7 @@ impl GroupQuerier<'_> {
     }
 
     /// The inner error fails the query; the outer error is transient and worth a retry.
-    pub(in crate::alerting) async fn run(self, request: QueryRequest) -> Result<Result<QueryValue, String>, Error> {
+    pub(in crate::alerting) async fn run(self, request: QueryRequest) -> Result<Result<RuleValue, String>, Error> {
         let mark = self.mark();
         match with_rule(Some(Arc::clone(&mark)), self.querier.query_one(request)).await {
             Ok(value) => Ok(Ok(value)),

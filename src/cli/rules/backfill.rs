@@ -54,6 +54,9 @@ pub(super) fn backfill(args: &BackfillArgs) -> ExitCode {
                         job["refused"],
                         existing.unwrap_or_default()
                     );
+                    if job["estimated"] == true {
+                        eprintln!("some results are estimated from rollups, because raw samples have expired");
+                    }
                     if let Some(reason) = job["failure"].as_str() {
                         eprintln!(
                             "{} evaluations failed and produced no samples; last error: {}",

@@ -144,6 +144,8 @@ pub struct ActiveQuery {
     pub(crate) caveat: OnceLock<&'static str>,
     /// Names a setting that would make the query cheaper.
     pub(crate) hint: OnceLock<&'static str>,
+    /// The last time of the result that is estimated from rollups.
+    pub(crate) estimated_until: OnceLock<i64>,
     /// Cancels the evaluation thread.
     pub(in crate::query) cancel: CancelToken,
     /// Wakes the tasks that wait for the query.
@@ -212,6 +214,7 @@ impl ActiveQueries {
             cost: Mutex::default(),
             caveat: OnceLock::new(),
             hint: OnceLock::new(),
+            estimated_until: OnceLock::new(),
             cancel,
             stop: CancellationToken::new(),
             list: Arc::clone(self),

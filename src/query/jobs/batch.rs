@@ -3,7 +3,8 @@
 //!
 //! *Invariants:* a query yields the same value, PromQL error or bucket failure as it would alone. After any other
 //! failure, such as a timeout, the query has no result and must be retried alone: the rest of the batch may have used up
-//! its time or memory. All memory stays charged until the last query finishes.
+//! its time or memory. All memory stays charged until the last query finishes. A query that needs expired samples
+//! runs alone too, where they are estimated.
 //!
 //! *Not here:* which queries are batched (`alerting::ruler::evaluation`).
 
@@ -22,6 +23,7 @@ use crate::promql::exec::result::QueryValue;
 use crate::query::error::QueryError;
 use crate::query::frontend::{Queries, QueryEvaluator};
 use crate::query::querier::Querier;
+use crate::query::rollups::EXPIRED_WARNING;
 use crate::query::rule::RuleQuery;
 use crate::query::stage_timer::StageTimer;
 use crate::query::stats::top::{Reads, Run};
@@ -70,7 +72,11 @@ impl Queries {
                 let (started, reads_before) = (clock.monotonic(), Reads::of(active));
                 evaluator.ast = Arc::clone(query);
                 // A query without a definitive result is recorded when it runs alone.
-                let result = definitive_result(evaluator.run(times).map(|result| result.value))?;
+                let result = evaluator.run(times);
+                if result.as_ref().is_ok_and(|result| result.annotations.has_warning(EXPIRED_WARNING)) {
+                    return None;
+                }
+                let result = definitive_result(result.map(|result| result.value))?;
                 let elapsed = clock.monotonic().saturating_sub(started);
                 let outcome = result.as_ref().map_or_else(|e| JobOutcome::Failed(e), |_| JobOutcome::Succeeded);
                 top.record(active, Run { text: &query.text, elapsed, outcome, reads_before }, clock.now_ms());

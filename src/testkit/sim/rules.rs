@@ -23,7 +23,7 @@ use super::world::{NODES, World};
 use crate::alerting::notify::http::{DeliveryError, PostAlerts};
 use crate::alerting::replicated::command::SetFiles;
 use crate::alerting::replicated::definition::GroupDefaults;
-use crate::alerting::ruler::evaluation::RuleQuerier;
+use crate::alerting::ruler::evaluation::{RuleQuerier, RuleValue};
 use crate::alerting::ruler::group_task::{RulerContext, run_group};
 use crate::alerting::{Definition, GroupKey, GroupOrigin, Ruler};
 use crate::config::Alerting;
@@ -167,11 +167,11 @@ impl InlineEvaluator {
 }
 
 impl RuleQuerier for InlineEvaluator {
-    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
+    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<RuleValue, QueryError>> {
         async move {
             let QueryRequest { tenant, text, times, .. } = request;
             let query = parse(&text, ParseOptions::default())?;
-            evaluate(&self.source(tenant, text, times), &query, times).await
+            evaluate(&self.source(tenant, text, times), &query, times).await.map(RuleValue::from)
         }
         .boxed()
     }

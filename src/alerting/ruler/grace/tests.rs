@@ -1,5 +1,6 @@
 //! Alerts across outages, with real queries over samples that have holes. All times are in seconds.
 
+use futures::FutureExt;
 use futures::executor::block_on;
 use futures::future::BoxFuture;
 use proptest::prelude::*;
@@ -8,12 +9,11 @@ use proptest::test_runner::RngSeed;
 use super::*;
 use crate::alerting::replicated::definition::GroupDefaults;
 use crate::alerting::replicated::state::{Alert, RuleState, SlotGap};
-use crate::alerting::ruler::queries::RuleQuerier;
+use crate::alerting::ruler::queries::{RuleQuerier, RuleValue};
 use crate::config::scrape::Scraping;
 use crate::model::TenantId;
 use crate::promql::exec::column::Sample;
 use crate::promql::exec::control::CancelToken;
-use crate::promql::exec::result::QueryValue;
 use crate::promql::exec::{Engine, EngineOptions};
 use crate::promql::memory::{MemorySource, Point};
 use crate::query::jobs::batch::TimedResult;
@@ -26,11 +26,11 @@ use crate::rules::result::rule_samples;
 const STOP: i64 = 1800;
 
 impl RuleQuerier for MemorySource {
-    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
-        Box::pin(async move {
-            let (engine, ast) = (Engine::new(EngineOptions::default()), parse(&request.text, ParseOptions::default())?);
-            Ok(engine.query(self, &ast, request.times, &CancelToken::default()).await?.value)
-        })
+    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<RuleValue, QueryError>> {
+        let (engine, cancel) = (Engine::new(EngineOptions::default()), CancelToken::default());
+        let ast = parse(&request.text, ParseOptions::default()).unwrap();
+        let result = engine.query(self, &ast, request.times, &cancel).now_or_never().unwrap().unwrap();
+        Box::pin(std::future::ready(Ok(result.value.into())))
     }
 
     fn query_batch(&self, _: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>> {
@@ -106,7 +106,7 @@ impl Case {
                 group.gap = Some(SlotGap { from: group.rules[0].evaluated_at.unwrap(), to: slot });
                 continue;
             }
-            let results = rule_samples(block_on(querier.query(expr, slot)).unwrap().unwrap()).unwrap();
+            let results = rule_samples(block_on(querier.query(expr, slot)).unwrap().unwrap().value).unwrap();
             let present = results.into_iter().map(|sample| sample.labels).collect();
             let before = Alerts::from_iter(group.alerts_before(0).iter().map(|(l, alert)| (l.clone(), alert.times)));
             let mut after = before.clone();

@@ -137,6 +137,7 @@ impl TrialQueries<'_> {
             let slots = StepGrid { start: all.at(first), end: all.at(last), ..all };
             let steps = StepGrid { start: slots.start - offset_ms, end: slots.end - offset_ms, ..all };
             let output = self.query(Times::Range(steps)).await?;
+            trial.is_estimated |= output.active.estimated_until.get().is_some();
             trial = self.apply(trial, output, slots).await?;
         }
         let output = self.query(Times::Instant(all.end - offset_ms)).await?;
@@ -146,7 +147,7 @@ impl TrialQueries<'_> {
 
     async fn query(&self, times: Times) -> Result<QueryOutput, ApiError> {
         let request = QueryRequest::of_rule(self.tenant.clone(), Vec::new(), self.text.to_owned(), times);
-        self.app.queries.run(request).await.map_err(|e| query_error(&e))
+        self.app.queries.run_rule(request).await.map_err(|e| query_error(&e))
     }
 
     /// Runs as a job, because templates and state changes can take as long as the query.
@@ -175,6 +176,7 @@ fn describe(trial: &Trial, slots: StepGrid, evaluation_time: Duration, page: Pag
         "evaluations": slots.len(),
         "failedEvaluations": trial.failed_evaluations,
         "lastError": trial.last_error,
+        "estimated": trial.is_estimated,
         "evaluationTime": evaluation_time.as_secs_f64(),
         "total": all.len(),
         "firings": all.iter().map(|(_, history)| history.firings).sum::<u64>(),

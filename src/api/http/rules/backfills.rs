@@ -72,6 +72,7 @@ fn to_json(job: &BackfillJob) -> Value {
         "evaluatedTo": progress.evaluated_to.map(format_timestamp),
         "samples": progress.samples,
         "existing": progress.existing,
+        "estimated": progress.is_estimated,
         "refused": progress.refused,
         "failed": progress.failed,
         "failure": progress.failure,

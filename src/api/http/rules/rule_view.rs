@@ -125,6 +125,7 @@ impl<'a> RuleView<'a> {
             "series": self.state.series.len(),
             "health": health_of(self.state),
             "lastError": self.state.error,
+            "estimated": self.state.is_estimated,
             "lastEvaluation": self.state.evaluated_at.map(format_timestamp),
             "evaluationTime": seconds(self.state.duration_us),
         })

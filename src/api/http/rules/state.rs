@@ -223,6 +223,9 @@ async fn describe_rules(
         if let Some(error) = &state.error {
             fields.insert("lastError".into(), error.clone().into());
         }
+        if state.is_estimated {
+            fields.insert("estimated".into(), true.into());
+        }
         fields.insert("evaluationTime".into(), seconds(state.duration_us).into());
         fields.insert("lastEvaluation".into(), format_evaluation_time(state.evaluated_at).into());
         fields.insert("type".into(), if is_alert { "alerting" } else { "recording" }.into());
