@@ -147,6 +147,16 @@ async fn label_text_stays_text() {
 }
 
 #[tokio::test]
+async fn the_members_of_a_group_get_the_mail() {
+    let Some(mut host) = Smarthost::start() else { return };
+    let settings =
+        r#"require_tls: false, to: 'Ops: a@b, "c d"@e;, Nobody:;', headers: {to: 'Hidden:;', cc: 'G: f@g;'}"#;
+    let mail = host.deliver("plain", settings).await;
+    assert_eq!([&mail["smtp"][2], &mail["smtp"][3]], ["RCPT TO:<a@b>", "RCPT TO:<\"c d\"@e>"]);
+    assert_eq!([&mail["headers"]["To"], &mail["headers"]["Cc"]], ["Hidden:;", "f@g"]);
+}
+
+#[tokio::test]
 async fn mails_match_upstream() {
     let Some(mut host) = Smarthost::start() else { return };
     let settings =
