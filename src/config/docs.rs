@@ -65,7 +65,7 @@ other [service discovery](discovery.md), `scheme`, `path_prefix`, `timeout`, `re
 
 ## external_labels
 
-Labels added to outgoing alerts that do not already have them: a map from name to value.
+Labels added to outgoing alerts and [samples](sending.md#external-labels) that do not already have them: a map from name to value.
 
 ## global, scrape_configs, scrape_config_files, remote_write, otlp
 

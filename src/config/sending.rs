@@ -56,8 +56,11 @@ pub(crate) struct RemoteWrite {
 with_http_config! {
     pub(crate) struct DestinationConfig {
         pub url: Secret,
-        /// Identifies its position. By default, a hash of the URL.
+        /// By default, a hash of the URL and of the number of earlier entries with that URL.
         pub name: String,
+        /// Identifies its position in the queues (`sending/format.md`).
+        #[serde(skip)]
+        pub key: String,
         /// The tenant whose samples are sent.
         pub tenant: String,
         /// Also sends what the tenant receives.
@@ -88,7 +91,8 @@ with_defaults! {
         pub min_backoff: Duration = Duration::from_millis(30),
         #[serde(deserialize_with = "duration")]
         pub max_backoff: Duration = Duration::from_secs(5),
-        pub retry_on_http_429: bool = true,
+        /// Without it, samples wait unless the receiver refuses only some series.
+        pub retry_on_http_429: Option<bool>,
         #[serde(deserialize_with = "duration")]
         pub sample_age_limit: Duration,
         // These have no effect.
@@ -190,6 +194,7 @@ impl RemoteWrite {
         if self.of(&config.tenant).any(|other| other.name == config.name) {
             return Err(format!("another entry has the name {:?}", config.name));
         }
+        config.key = config.position_key();
         self.destinations.push(Arc::new(config));
         Ok(())
     }
@@ -211,6 +216,19 @@ impl DestinationConfig {
     /// The URL without its login and parameters.
     pub(crate) fn shown_url(&self) -> String {
         Url::parse(&self.url.0).map(|url| url.origin().ascii_serialization() + url.path()).unwrap_or_default()
+    }
+
+    fn position_key(&self) -> String {
+        let headers = self.http_headers.values().flat_map(|header| &header.secrets);
+        let tokens = self.authorization.iter().map(|login| &login.credentials).chain([&self.bearer_token, &self.url]);
+        let secrets = Vec::from_iter(headers.chain(tokens).map(|secret| &secret.0));
+        let logins = (&self.basic_auth, &self.authorization, &self.bearer_token_file, &self.oauth2, &self.sigv4);
+        let account = format!("{:?}", (&self.http_headers, logins, &self.tls_config.cert_file, secrets));
+        let selection = format!("{:?}", (self.mirror, &self.write_relabel_configs));
+        // The hashes are too short to identify a secret.
+        let [url, account, selection] =
+            [self.shown_url(), account, selection].map(|text| xxh3_64_with_seed(text.as_bytes(), 0) >> 40);
+        format!("{}\0{url:x}\0{account:x}\0{selection:x}", self.name)
     }
 
     fn expandable(&mut self) -> Expandable<'_> {

@@ -5,10 +5,12 @@
 //! *Invariants:*
 //! - A sealed parcel never changes, so every leader makes the same requests of it. Only the last parcel can be open.
 //! - The labels of a parcel in memory stay known, even if its series leave the head.
+//! - A position follows its entry of `remote_write` through edits, whatever the entry's place in the file.
 //! - A queue has its own clock, so neither a downtime nor a wrong wall clock expires anything.
 //!
 //! *Not here:* filling and storing the queues (`ingest::shard::outbox`), sending (`sending`).
 
+use std::cmp::Reverse;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -75,7 +77,7 @@ impl Queue {
         (number.max(self.first)..).zip(&self.parcels[self.places(Span { first: number, end: u64::MAX })])
     }
 
-    /// The parcels that a destination lacks. A new one begins with the oldest, so a corrected URL gets the backlog.
+    /// The parcels that a destination lacks. One without a position lacks all.
     pub(crate) fn unsent(&self, destination: &str) -> impl Iterator<Item = (u64, &Parcel)> {
         let next = self.positions.get(destination).map_or(0, |position| position.next);
         self.since(next).filter(|(_, parcel)| !parcel.is_dropped())
@@ -107,6 +109,7 @@ impl Queue {
         if let Some(Change::ElapsedMs(ms)) = change {
             self.clock_ms = self.clock_ms.saturating_add(ms);
         }
+        self.follow_edits(&destinations);
         for name in destinations {
             self.positions.entry(name).or_insert(Position { next: self.first, named_ms: 0 }).named_ms = self.clock_ms;
         }
@@ -136,6 +139,29 @@ impl Queue {
         self.trim();
     }
 
+    /// Gives each new key the position of the most similar key that is gone (`sending/format.md`).
+    fn follow_edits(&mut self, keys: &[String]) {
+        let mut pairs = Vec::new();
+        for new in keys.iter().filter(|key| !self.positions.contains_key(*key)) {
+            for (old, position) in self.positions.iter().filter(|(old, _)| !keys.contains(old)) {
+                // Level 12 has only names, and its entries must keep their effect.
+                if new.contains('\0') || old.contains('\0') {
+                    pairs.push((Reverse(likeness(old, new)), position.next, old.clone(), new));
+                }
+            }
+        }
+        pairs.sort();
+        for (Reverse(likeness), _, old, new) in pairs {
+            if let Some(position) = self.positions.get(&old).copied().filter(|_| !self.positions.contains_key(new)) {
+                self.positions.insert(new.clone(), position);
+                // An unlike key may be a corrected URL or another receiver, so the old entry can still return.
+                if likeness.is_some() {
+                    self.positions.remove(&old);
+                }
+            }
+        }
+    }
+
     fn places(&self, Span { first, end }: Span) -> Range<usize> {
         let place = |number: u64| (number.clamp(self.first, self.end()) - self.first) as usize;
         place(first)..place(end.max(first))
@@ -154,6 +180,13 @@ impl Queue {
         let oldest = in_memory.map_or(u64::MAX, |(number, _)| number);
         self.retired.retain(|retired| retired.until > oldest);
     }
+}
+
+/// Which parts of two keys are equal, the weightiest first. `None` unless they share the name or the receiver.
+fn likeness(old: &str, new: &str) -> Option<[bool; 4]> {
+    let mut parts = old.split('\0').zip(new.split('\0'));
+    let [name, url, account, selection] = [(); 4].map(|()| parts.next().is_some_and(|(old, new)| old == new));
+    (name || (url && account)).then_some([url, account, selection, name])
 }
 
 impl Parcel {

@@ -3,6 +3,8 @@
 //! *Not here:* sending (`transport`).
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue, USER_AGENT};
@@ -23,6 +25,8 @@ pub(crate) struct Request {
     pub max_response_bytes: usize,
     /// Connect here instead of to the URL's host or a proxy.
     pub unix_socket: Option<PathBuf>,
+    /// Tells the caller after a failure whether the server may have got the request.
+    pub may_have_arrived: Arc<AtomicBool>,
 }
 
 impl Request {
@@ -34,6 +38,7 @@ impl Request {
             body: Bytes::new(),
             max_response_bytes: DEFAULT_MAX_RESPONSE_BYTES,
             unix_socket: None,
+            may_have_arrived: Arc::default(),
         })
     }
 

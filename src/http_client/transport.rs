@@ -117,8 +117,12 @@ impl Transport {
                     message.headers_mut().insert(AUTHORIZATION, value);
                 }
             }
-            let response =
-                self.exchange(&pool, request.unix_socket.as_deref(), message).await.map_err(|e| root_cause(&e))?;
+            // Set beforehand, because a timeout drops this future.
+            request.may_have_arrived.store(true, Ordering::Relaxed);
+            let response = self.exchange(&pool, request.unix_socket.as_deref(), message).await.map_err(|error| {
+                request.may_have_arrived.store(!error.is_connect(), Ordering::Relaxed);
+                root_cause(&error)
+            })?;
             let Some(next) = self.redirect(request, &url, &response) else { return Ok(response) };
             url = next;
         }

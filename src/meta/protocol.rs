@@ -147,6 +147,12 @@ pub(crate) const TIMED_DELTAS: u32 = 12;
 /// Shards may queue samples for remote write.
 pub(crate) const OUTBOX: u32 = 12;
 
+/// The alerting group chooses the external labels of remote write.
+pub(crate) const SHARED_LABELS: u32 = 13;
+
+/// A position in an outbox may have a key of several parts, and then follows the edits of its entry.
+pub(crate) const POSITION_KEYS: u32 = 13;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

@@ -39,6 +39,7 @@ impl Components {
             cluster: self.me.cluster.clone(),
             config,
             meta: self.meta.clone(),
+            alerting: ruler.client.clone(),
             shards: roles.ingest.flusher.shards.clone(),
             bucket: self.bucket.clone(),
             queries: Arc::clone(&roles.queries),

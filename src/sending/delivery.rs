@@ -3,21 +3,24 @@
 //! *Invariants:* a parcel begins only after the position of the one before is committed, and after the shards of
 //! earlier epochs have sent all. So each series arrives in order.
 //!
-//! *Not here:* retrying a request (`destination`).
+//! *Not here:* retrying a request (`sender`).
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt, stream};
 use parking_lot::Mutex;
+use roaring::RoaringBitmap;
 use tokio::time::{Instant, sleep};
 
 use super::destination::Destination;
 use super::encode::{Encoder, Requests};
 use super::queue::LedQueue;
 use super::rows::LabelSource;
+use super::sender::Sender;
 use crate::env::LongLock;
+use crate::env::rng::random_u64;
 use crate::env::work::run_blocking;
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::outbox::FINISHED;
@@ -28,7 +31,6 @@ use crate::raft::GroupId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
-const REQUESTS_IN_FLIGHT: usize = 8;
 /// Shards work off a backlog side by side, because receivers refuse what is an hour behind their newest sample.
 const MAX_LEAD_MS: u64 = 600_000;
 
@@ -56,8 +58,9 @@ impl Delivery {
         while self.queue.commit(Change::ElapsedMs(0)).await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
+        let mut sender = Sender::new(Arc::clone(&self.to), Arc::clone(&self.to).over_http());
         loop {
-            match self.step().await {
+            match self.step(&mut sender).await {
                 Ok(true) => continue,
                 Ok(false) => {}
                 Err(error) if self.queue.shard.group.is_leader() => self.to.record_failure(&error),
@@ -67,50 +70,92 @@ impl Delivery {
         }
     }
 
+    fn key(&self) -> &str {
+        self.queue.context.key_of(&self.to.config)
+    }
+
     /// Returns whether there may be more to do at once.
-    async fn step(&mut self) -> Result<bool, String> {
+    async fn step(&mut self, sender: &mut Sender) -> Result<bool, String> {
+        let key = self.key();
         let next = self.queue.read(|queue| {
-            let (number, parcel) = queue.unsent(&self.to.config.name).next()?;
-            Some((number, parcel.is_sealed.then(|| parcel.clone())))
+            let next =
+                queue.unsent(key).next().map(|(number, parcel)| (number, parcel.is_sealed.then(|| parcel.clone())));
+            queue.positions.contains_key(key).then_some(next)
         });
+        // The key has changed with the protocol level. Any update moves the position to it.
+        let Some(next) = next else { return self.queue.commit(Change::ElapsedMs(0)).await.map(|()| false) };
+        // Nobody sends a parcel before it is sealed.
+        self.may_repeat &= matches!(next, Some((_, Some(_))));
         match next {
             Some((number, None)) if Instant::now() >= self.next_seal => self.queue.commit(Change::Seal(number)).await?,
             Some((number, Some(parcel))) if !self.is_ahead() && self.are_earlier_epochs_sent().await => {
-                self.send(number, parcel).await?
+                self.send(sender, number, parcel).await?
             }
             _ => return Ok(false),
         }
         Ok(true)
     }
 
-    async fn send(&mut self, number: u64, parcel: Parcel) -> Result<(), String> {
+    async fn send(&mut self, sender: &mut Sender, number: u64, parcel: Parcel) -> Result<(), String> {
         self.next_seal = Instant::now() + self.to.config.queue_config.batch_send_deadline;
-        self.spill.take_if(|(span, _)| Some(*span) != parcel.spill);
-        if let (Some(span), None) = (parcel.spill, &self.spill) {
-            match self.queue.spills().read(span).await? {
-                Ok(spill) => self.spill = Some((span, Arc::new(spill))),
-                Err(reason) => return self.queue.give_up(span, &reason).await,
-            }
-        }
-        let Requests { rounds, dropped } = self.encode(number, parcel).await?;
-        let (may_repeat, to) = (std::mem::replace(&mut self.may_repeat, true), &self.to);
-        let deliver = async {
-            for round in rounds {
-                let deliver = |body| async move { to.deliver(&body, may_repeat).await };
-                stream::iter(round).for_each_concurrent(REQUESTS_IN_FLIGHT, deliver).await;
-            }
-        };
+        let Some(Requests { rounds, dropped }) = self.encode(number, parcel).await? else { return Ok(()) };
+        let may_repeat = std::mem::replace(&mut self.may_repeat, true);
+        let (queue, to) = (self.queue.clone(), Arc::clone(&self.to));
         tokio::select! {
-            () = deliver => {}
-            () = self.given_up(number) => return Ok(()),
+            () = sender.send(rounds, may_repeat) => {}
+            () = given_up(&queue, &to, number) => return Ok(()),
+            never = self.keep_offering_candidates(number) => match never {},
         }
-        self.queue.commit(Change::Sent(Sent { destination: to.config.name.clone(), parcel: number })).await?;
+        self.queue.commit(Change::Sent(Sent { destination: self.key().to_owned(), parcel: number })).await?;
         to.metrics.dropped.inc_by(dropped);
         self.may_repeat = false;
         Ok(())
     }
 
-    async fn encode(&self, number: u64, parcel: Parcel) -> Result<Requests, String> {
+    async fn keep_offering_candidates(&mut self, first: u64) -> Infallible {
+        loop {
+            self.to.prober.candidate_wanted().await;
+            if let Err(error) = self.offer_candidates(first).await {
+                tracing::debug!(error, "cannot read the backlog of remote write for a probe, trying again");
+            }
+        }
+    }
+
+    /// Looks for a series that the receiver takes. Parcel `first` may have none, so it goes on to the later ones.
+    async fn offer_candidates(&mut self, first: u64) -> Result<(), String> {
+        let (attempt, mut seen, mut start_ms) = (Arc::clone(&self.to).over_http(), RoaringBitmap::new(), None);
+        for number in first..u64::MAX {
+            let parcel = self.queue.read(|queue| queue.parcels.get(number.checked_sub(queue.first)? as usize).cloned());
+            let is_near = |parcel: &Parcel| parcel.opened_ms <= *start_ms.get_or_insert(parcel.opened_ms) + MAX_LEAD_MS;
+            let Some(parcel) = parcel.filter(is_near) else { break };
+            let is_sealed = parcel.is_sealed;
+            let rounds = self.encode(number, parcel).await?.unwrap_or_default().rounds;
+            let runs = Vec::from_iter(rounds.into_iter().flatten().flatten().filter(|run| seen.insert(run.series)));
+            // A receiver at its limit most likely knows the oldest series.
+            let oldest = runs.iter().min_by_key(|run| run.series).cloned();
+            let any = runs.get(random_u64() as usize % runs.len().max(1)).cloned();
+            drop(runs);
+            for candidate in oldest.into_iter().chain(any) {
+                self.to.prober.try_candidate(&*attempt, &candidate).await;
+            }
+            // An open parcel can get further series, whose later samples would then look like their first.
+            if !is_sealed {
+                break;
+            }
+            self.to.prober.candidate_wanted().await;
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the parcel's spill is lost.
+    async fn encode(&mut self, number: u64, parcel: Parcel) -> Result<Option<Requests>, String> {
+        self.spill.take_if(|(span, _)| Some(*span) != parcel.spill);
+        if let (Some(span), None) = (parcel.spill, &self.spill) {
+            match self.queue.spills().read(span).await? {
+                Ok(spill) => self.spill = Some((span, Arc::new(spill))),
+                Err(reason) => return self.queue.give_up(span, &reason).await.map(|()| None),
+            }
+        }
         let (encoder, spill, queue) = (Arc::clone(&self.encoder), self.spill.clone(), self.queue.clone());
         let encode = move || {
             let (parcel, source) = match &spill {
@@ -121,19 +166,12 @@ impl Delivery {
             };
             encoder.lock().encode(parcel.ok_or("a spill lacks a parcel")?, source, queue.shard.group.now_ms())
         };
-        run_blocking(encode).await.map_err(|e| e.to_string())?
-    }
-
-    async fn given_up(&self, number: u64) {
-        while self.queue.read(|queue| queue.unsent(&self.to.config.name).next().is_some_and(|(next, _)| next == number))
-        {
-            sleep(2 * POLL_INTERVAL).await;
-        }
+        run_blocking(encode).await.map_err(|e| e.to_string())?.map(Some)
     }
 
     /// Compares with the replicas on this node whose leaders have the destination.
     fn is_ahead(&self) -> bool {
-        let (name, own) = (&self.to.config.name, &self.queue.shard);
+        let (name, own) = (self.key(), &self.queue.shard);
         let lag_ms = |shard: &Arc<Shard>| {
             let state = shard.state.lock_read();
             let queue = state.head.outbox.queue(&self.queue.tenant)?;
@@ -154,7 +192,7 @@ impl Delivery {
         for group in state.groups.keys() {
             let is_earlier = group.shard().is_some_and(|(epoch, _)| epoch < own);
             if is_earlier && !state.emptied.contains(group) && !self.finished.contains(group) {
-                let question = self.queue.entry(Change::Ask(self.to.config.name.clone()));
+                let question = self.queue.entry(Change::Ask(self.key().to_owned()));
                 let reply = Box::pin(propose_on_leader(
                     (context.me, &context.shards, &context.meta),
                     *group,
@@ -169,5 +207,12 @@ impl Delivery {
             }
         }
         true
+    }
+}
+
+async fn given_up(queue: &LedQueue, to: &Destination, number: u64) {
+    let key = || queue.context.key_of(&to.config);
+    while queue.read(|queue| queue.unsent(key()).any(|(waiting, _)| waiting == number)) {
+        sleep(2 * POLL_INTERVAL).await;
     }
 }

@@ -1,24 +1,29 @@
-//! One receiver of remote write: its client, what its answers mean, and what has gone wrong lately.
+//! One receiver of remote write: its client, and what has gone wrong lately.
 //!
-//! *Invariants:* a request is given up only if the receiver refuses its content. A wrong path or password can be
-//! corrected, so its samples wait.
+//! *Invariants:* a node has at most `max_shards` requests in flight to it, probes included.
 //!
-//! *Not here:* which requests there are (`delivery`).
+//! *Not here:* which requests there are (`delivery`), what an answer means (`answer`), retries (`sender`).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use futures::FutureExt;
+use hyper::header::{CONTENT_ENCODING, HeaderValue};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
+use super::answer::{Answer, Attempt, Outcome};
 use super::metrics::DestinationMetrics;
-use super::wire::{Body, Families};
+use super::probe::Prober;
+use super::run::Run;
+use super::sender::Budget;
+use super::wire::{Body, Families, samples_body};
 use crate::config::environment::process_variable;
 use crate::config::sending::DestinationConfig;
-use crate::env::Backoff;
+use crate::env::work::run_blocking;
 use crate::http_client::aws::Aws;
 use crate::http_client::{HttpClient, Request, Response};
 use crate::model::Labels;
@@ -31,14 +36,6 @@ pub(crate) const LOOP: &str = "this URL leads back to the cluster that sends: re
 /// Marks the requests of a mirror, with [`RELABELLED`] if its rules can change labels.
 pub(crate) const MIRROR_HEADER: &str = "x-metrolith-mirror";
 pub(crate) const RELABELLED: &str = "relabelled";
-/// They count the stored floats, histograms and exemplars.
-pub(crate) const WRITTEN_HEADERS: [&str; 3] = [
-    "x-prometheus-remote-write-samples-written",
-    "x-prometheus-remote-write-histograms-written",
-    "x-prometheus-remote-write-exemplars-written",
-];
-const MIN_BACKOFF: Duration = Duration::from_millis(10);
-const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// A loss is reported for so long, which lets its alerts fire.
 const TROUBLE_MEMORY: Duration = Duration::from_secs(600);
@@ -55,6 +52,8 @@ pub(crate) struct Destination {
     /// Built on first use, because a certificate may be missing for a while.
     client: OnceCell<(HttpClient, Option<Aws>)>,
     in_flight: Semaphore,
+    pub(super) budget: Mutex<Budget>,
+    pub(super) prober: Prober,
 }
 
 /// The last reason, when it was seen, and when one was last logged.
@@ -75,15 +74,6 @@ impl Trouble {
     }
 }
 
-#[derive(Debug, PartialEq)]
-pub(super) enum Outcome {
-    Stored,
-    /// With the number of samples that are stored nevertheless.
-    Refused(String, u64),
-    /// With the pause that the receiver asks for.
-    Failed(String, Duration),
-}
-
 impl Destination {
     pub(super) fn new(
         config: &Arc<DestinationConfig>,
@@ -102,6 +92,8 @@ impl Destination {
             cluster: HeaderValue::from_str(cluster).map_err(|e| format!("the cluster's id: {e}"))?,
             client: OnceCell::new(),
             in_flight: Semaphore::new(config.queue_config.max_shards.into()),
+            budget: Budget::full(),
+            prober: Prober::default(),
         })
     }
 
@@ -135,39 +127,34 @@ impl Destination {
         }
     }
 
-    /// Returns once the request is stored or given up. `may_repeat` says that an earlier leader may have sent it.
-    pub(super) async fn deliver(&self, body: &Body, mut may_repeat: bool) {
-        let queue = &self.config.queue_config;
-        let mut backoff = Backoff::doubling(queue.min_backoff.max(MIN_BACKOFF), queue.max_backoff.max(MIN_BACKOFF));
-        loop {
-            match self.attempt(body).await {
-                Outcome::Stored => break,
-                Outcome::Refused(reason, _) if may_repeat && reason.replace('-', " ").contains("out of order") => break,
-                Outcome::Refused(reason, stored) => {
-                    self.metrics.sent.inc_by(stored);
-                    return self.record_loss(body.samples - stored, &reason);
-                }
-                Outcome::Failed(reason, pause) => {
-                    self.record_failure(&reason);
-                    self.metrics.retried.inc_by(body.samples);
-                    may_repeat = true;
-                    sleep(backoff.next_delay().max(pause)).await;
-                }
-            }
-        }
-        self.metrics.sent.inc_by(body.samples);
-        self.metrics.bytes.inc_by(body.bytes.len() as u64);
+    pub(super) fn over_http(self: Arc<Self>) -> Arc<Attempt> {
+        Arc::new(move |runs| Arc::clone(&self).attempt_runs(runs).boxed())
     }
 
-    pub(super) async fn attempt(&self, body: &Body) -> Outcome {
+    async fn attempt_runs(self: Arc<Self>, runs: Vec<Run>) -> Answer {
+        let (is_v2, families) = (self.config.is_v2(), self.metadata.load_full());
+        let body = match run_blocking(move || samples_body(&runs, is_v2, &families)).await {
+            Ok(Ok(body)) => body,
+            Ok(Err(reason)) => return Answer::failure(reason),
+            Err(error) => return Answer::failure(error.to_string()),
+        };
+        let answer = self.attempt(&body).await;
+        if matches!(answer.outcome, Outcome::Stored(_)) {
+            self.metrics.bytes.inc_by(body.bytes.len() as u64);
+        }
+        answer
+    }
+
+    pub(super) async fn attempt(&self, body: &Body) -> Answer {
         let _permit = self.in_flight.acquire().await;
-        match Box::pin(self.post(body)).await {
-            Ok(response) => self.judge(&response, body.samples),
-            Err(reason) => Outcome::Failed(reason, Duration::ZERO),
+        let may_have_arrived = Arc::new(AtomicBool::new(false));
+        match Box::pin(self.post(body, Arc::clone(&may_have_arrived))).await {
+            Ok(response) => Answer::of(&response, &self.config, body.samples),
+            Err(reason) => Answer { is_ambiguous: may_have_arrived.load(Ordering::Relaxed), ..Answer::failure(reason) },
         }
     }
 
-    async fn post(&self, body: &Body) -> Result<Response, String> {
+    async fn post(&self, body: &Body, may_have_arrived: Arc<AtomicBool>) -> Result<Response, String> {
         let config = &self.config;
         let connect = || async {
             let aws = match &config.sigv4 {
@@ -181,7 +168,8 @@ impl Destination {
             true => ("application/x-protobuf;proto=io.prometheus.write.v2.Request", "2.0.0"),
             false => ("application/x-protobuf", "0.1.0"),
         };
-        let mut request = Request::post(&config.url.0, content_type, body.bytes.clone())?;
+        let mut request =
+            Request { may_have_arrived, ..Request::post(&config.url.0, content_type, body.bytes.clone())? };
         request.headers.insert(CONTENT_ENCODING, HeaderValue::from_static("snappy"));
         request.headers.insert("x-prometheus-remote-write-version", HeaderValue::from_static(version));
         request.headers.insert(CLUSTER_HEADER, self.cluster.clone());
@@ -192,29 +180,6 @@ impl Destination {
         match aws.as_ref().zip(config.sigv4.as_ref()) {
             Some((aws, sigv4)) => aws.send(client, &sigv4.service_name, request).await,
             None => client.send(&request).await,
-        }
-    }
-
-    pub(super) fn judge(&self, response: &Response, samples: u64) -> Outcome {
-        let header = |name: &str| response.headers.get(name)?.to_str().ok();
-        let number = |name: &str| header(name)?.parse::<u64>().ok();
-        let stored = WRITTEN_HEADERS[..2].iter().filter_map(|name| number(name)).reduce(u64::saturating_add);
-        let is_page = header(CONTENT_TYPE.as_str()).is_some_and(|kind| kind.starts_with("text/html"))
-            && response.body.as_ref().is_ok_and(|body| body.trim_ascii().starts_with(b"<"));
-        let pause = Duration::from_secs(number(RETRY_AFTER.as_str()).unwrap_or(0)).min(MAX_RETRY_AFTER);
-        match response.status.as_u16() {
-            200..300 if is_page => {
-                Outcome::Failed("answered with a web page: check the path and the login".into(), pause)
-            }
-            // To a receiver of only 1.0, a request of 2.0 looks empty.
-            200..300 if self.config.is_v2() && stored.is_none() => {
-                Outcome::Failed("does not confirm remote write 2.0: remove protobuf_message".into(), pause)
-            }
-            200..300 => Outcome::Stored,
-            429 if self.config.queue_config.retry_on_http_429 => Outcome::Failed(response.describe(), pause),
-            413 => Outcome::Failed(format!("{}: lower max_samples_per_send", response.describe()), pause),
-            400 | 409 | 422 | 429 => Outcome::Refused(response.describe(), stored.unwrap_or(0).min(samples)),
-            _ => Outcome::Failed(response.describe(), pause),
         }
     }
 }

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 
-use super::destination::{Destination, Outcome};
+use super::answer::Outcome;
+use super::destination::Destination;
 use super::queue::Context;
 use super::wire::metadata_body;
 use crate::env::Backoff;
@@ -49,9 +50,10 @@ async fn refresh(context: &Context, to: &Destination) -> Result<(), String> {
         return Ok(());
     }
     for rows in rows.chunks(to.config.metadata_config.max_samples_per_send) {
-        if let Outcome::Refused(reason, _) | Outcome::Failed(reason, _) = to.attempt(&metadata_body(rows)?).await {
+        let answer = to.attempt(&metadata_body(rows)?).await;
+        if !matches!(answer.outcome, Outcome::Stored(_)) {
             to.metrics.metadata_failed.inc_by(rows.len() as u64);
-            return Err(reason);
+            return Err(answer.reason);
         }
     }
     Ok(())

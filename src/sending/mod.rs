@@ -6,31 +6,38 @@
 //! *Flow:*
 //! 1. Every replica queues the samples as it applies them (`ingest::shard::outbox`).
 //! 2. The leader runs a task for each queue and destination (`service`, `delivery`). It seals a parcel, turns its `rows`
-//!    into requests (`encode`, `wire`), sends them (`destination`), and commits the position.
+//!    into requests (`encode`, `wire`) under the cluster's `labels`, sends them (`sender`, `destination`), and commits
+//!    the position.
 //! 3. Another task spills a backlog, and gives up what is beyond its bounds (`backlog`).
 //!
-//! *Invariants:* no write waits for a destination. A new leader repeats at most one parcel, as the same requests:
+//! *Invariants:* no write waits for a destination. A new leader repeats at most one parcel, cut in the same places:
 //! Prometheus refuses a whole request for one old sample, so none may mix repeated samples with new ones.
 //!
 //! *Not here:* the settings (`config::sending`).
 #![doc = ""]
 #![doc = include_str!("format.md")]
 
+mod answer;
 mod backlog;
 mod delivery;
 mod destination;
 mod encode;
+mod labels;
 mod metadata;
 mod metrics;
+mod probe;
 mod queue;
 mod rows;
+mod run;
+mod sender;
 mod service;
 mod spill;
 #[cfg(test)]
 mod tests;
 mod wire;
 
-pub(crate) use destination::{CLUSTER_HEADER, LOOP, MIRROR_HEADER, RELABELLED, WRITTEN_HEADERS};
+pub(crate) use answer::WRITTEN_HEADERS;
+pub(crate) use destination::{CLUSTER_HEADER, LOOP, MIRROR_HEADER, RELABELLED};
 pub(crate) use queue::Context;
 pub(crate) use service::Service;
 pub(crate) use spill::sweep;

@@ -9,13 +9,14 @@ use bytes::Bytes;
 
 use super::destination::Destination;
 use super::spill::Spills;
+use crate::alerting::replicated::client::Client;
 use crate::config::LiveConfig;
-use crate::config::sending::Sent;
+use crate::config::sending::{DestinationConfig, Sent};
 use crate::env::LongLock;
 use crate::ingest::Shards;
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::outbox::update_entry;
-use crate::meta;
+use crate::meta::{self, protocol};
 use crate::model::NodeId;
 use crate::proto::outbox::update::Change;
 use crate::proto::outbox::{Queue, Span, Update};
@@ -28,10 +29,18 @@ pub(crate) struct Context {
     pub cluster: String,
     pub config: LiveConfig,
     pub meta: meta::Client,
+    pub alerting: Client,
     pub shards: Shards,
     pub bucket: Bucket,
     pub queries: Arc<Queries>,
     pub destinations: ArcSwap<Vec<Arc<Destination>>>,
+}
+
+impl Context {
+    /// The key of a destination's position.
+    pub(super) fn key_of<'a>(&self, config: &'a DestinationConfig) -> &'a str {
+        if self.meta.views.current().protocol_level() >= protocol::POSITION_KEYS { &config.key } else { &config.name }
+    }
 }
 
 #[derive(Clone)]
@@ -52,9 +61,17 @@ impl LedQueue {
 
     pub(super) fn entry(&self, change: Change) -> Bytes {
         let section = &self.context.config.reloaded().config.scraping.remote_write;
+        let mut destinations = Vec::from_iter(section.of(&self.tenant).map(|to| self.context.key_of(to).to_owned()));
+        // Any other position may belong to an invalid entry, and must not expire. But edited entries find theirs first.
+        if !section.errors.is_empty() {
+            let known = self.read(|queue| Vec::from_iter(queue.positions.keys().cloned()));
+            if destinations.iter().all(|key| known.contains(key)) {
+                destinations = known;
+            }
+        }
         update_entry(&Update {
             tenant: self.tenant.clone(),
-            destinations: section.of(&self.tenant).map(|config| config.name.clone()).collect(),
+            destinations,
             is_mirrored: section.sent_of(&self.tenant) == Some(Sent::All),
             change: Some(change),
         })
@@ -68,7 +85,9 @@ impl LedQueue {
     pub(super) async fn give_up(&self, span: Span, reason: &str) -> Result<(), String> {
         let destinations = self.context.destinations.load_full();
         let lost = |queue: &Queue, to: &Destination| -> u64 {
-            let unsent = queue.unsent(&to.config.name).filter(|(number, _)| (span.first..span.end).contains(number));
+            let unsent = queue
+                .unsent(self.context.key_of(&to.config))
+                .filter(|(number, _)| (span.first..span.end).contains(number));
             unsent.map(|(_, parcel)| to.samples_in(parcel)).sum()
         };
         let own = destinations.iter().filter(|to| to.config.tenant == self.tenant);

@@ -3,7 +3,7 @@
 //! *Invariants:* a reload leaves unchanged destinations running. A queue is bounded even by a leader that has no
 //! destination for it.
 //!
-//! *Not here:* the tasks (`delivery`, `backlog`, `metadata`).
+//! *Not here:* the tasks (`delivery`, `backlog`, `labels`, `metadata`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,13 +12,14 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::delivery::Delivery;
 use super::destination::Destination;
 use super::metrics::Metrics;
 use super::queue::{Context, LedQueue};
-use super::{backlog, metadata};
+use super::{backlog, labels, metadata};
 use crate::alerting::notify::Notifier;
 use crate::env::LongLock;
 use crate::env::clock::until_next;
@@ -40,17 +41,29 @@ pub(crate) struct Service {
     notifier: Arc<Notifier>,
     metrics: Metrics,
     tasks: BTreeMap<TaskKey, AbortOnDropHandle<()>>,
+    /// The cluster's external labels, once they are known.
+    labels: watch::Sender<Option<Labels>>,
+    /// Whether the destinations have them.
+    has_labels: bool,
 }
 
 impl Service {
     /// `registry` has no prefix.
     pub(crate) fn new(context: Context, notifier: Arc<Notifier>, registry: &mut Registry) -> Self {
-        Self { context: Arc::new(context), notifier, metrics: Metrics::register(registry), tasks: BTreeMap::new() }
+        Self {
+            context: Arc::new(context),
+            notifier,
+            metrics: Metrics::register(registry),
+            tasks: BTreeMap::new(),
+            labels: watch::Sender::new(None),
+            has_labels: false,
+        }
     }
 
     /// Runs until dropped, which is safe at any point.
     pub(crate) async fn run(mut self) {
         let mut reloads = self.context.config.reloads();
+        let mut labels = self.labels.subscribe();
         self.configure();
         loop {
             let queues = self.led_queues();
@@ -59,6 +72,7 @@ impl Service {
             let interval = if self.tasks.is_empty() { CHECK_INTERVALS.1 } else { CHECK_INTERVALS.0 };
             tokio::select! {
                 _ = reloads.changed() => self.configure(),
+                _ = labels.changed() => self.configure(),
                 () = tokio::time::sleep(until_next(interval, &*self.context.meta.clock)) => {}
             }
         }
@@ -67,7 +81,9 @@ impl Service {
     fn configure(&mut self) {
         let (context, mut new) = (&self.context, Vec::new());
         let (config, old) = (&context.config.reloaded().config, context.destinations.load_full());
-        let labels = Labels::from_pairs(&config.external_labels);
+        let labels = self.labels.borrow().clone();
+        self.has_labels = labels.is_some();
+        let labels = labels.unwrap_or_else(|| Labels::from_pairs(&config.external_labels));
         for config in &config.scraping.remote_write.destinations {
             // With external labels, two clusters that mirror each other would have each series twice.
             let labels = if config.mirror { Labels::empty() } else { labels.clone() };
@@ -80,6 +96,7 @@ impl Service {
                 name = config.name,
                 url = config.shown_url(),
                 tenant = config.tenant,
+                external_labels = %labels,
                 "sending by remote write"
             );
             match Destination::new(config, labels, &context.cluster, self.metrics.of(config)) {
@@ -109,7 +126,14 @@ impl Service {
         for queue in queues {
             keep((queue.tenant.clone(), Some(queue.shard.group.id()), None), &|| backlog::run(queue.clone()).boxed());
         }
-        for to in self.context.destinations.load().iter() {
+        let destinations = self.context.destinations.load();
+        if destinations.iter().any(|to| !to.config.mirror) && !self.context.config.role_set.is_stateless() {
+            keep(TaskKey::default(), &|| labels::run(Arc::clone(&self.context), self.labels.clone()).boxed());
+        } else {
+            // Nothing keeps them current now.
+            self.labels.send_if_modified(|labels| labels.take().is_some());
+        }
+        for to in destinations.iter().filter(|to| to.config.mirror || self.has_labels) {
             let key = |group| (to.config.tenant.clone(), group, Some(to.config.name.clone()));
             keep(key(None), &|| metadata::run(Arc::clone(&self.context), Arc::clone(to)).boxed());
             for queue in queues.iter().filter(|queue| queue.tenant == to.config.tenant) {
@@ -128,7 +152,7 @@ impl Service {
             let (config, mut samples, mut lag_ms) = (&to.config, 0, 0);
             for queue in queues.iter().filter(|queue| queue.tenant == config.tenant) {
                 queue.read(|queue| {
-                    for (_, parcel) in queue.unsent(&config.name) {
+                    for (_, parcel) in queue.unsent(context.key_of(config)) {
                         (samples, lag_ms) = (samples + to.samples_in(parcel), lag_ms.max(queue.age_ms(parcel)));
                     }
                 });

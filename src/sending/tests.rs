@@ -1,17 +1,21 @@
 //! Follows samples from a shard's entries to decoded requests.
 
+mod refusals;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
 use prost::Message;
 
-use super::destination::{Destination, Outcome, WRITTEN_HEADERS};
-use super::encode::Encoder;
+use super::answer::{Answer, Outcome, WRITTEN_HEADERS};
+use super::destination::Destination;
+use super::encode::{Encoder, Round};
 use super::rows::LabelSource;
 use super::spill::with_labels;
-use super::wire::Body;
+use super::wire::{Body, samples_body};
 use crate::config::scrape::Scraping;
+use crate::config::sending::DestinationConfig;
 use crate::head::Head;
 use crate::http_client::Response;
 use crate::ingest::shard::entry::{RowKind, SectionBuilder, append_entry, close_entry, flushed_entry, seal_entry};
@@ -66,15 +70,30 @@ impl Replica {
 
     fn rounds(&self, settings: &str) -> Vec<Vec<Body>> {
         let source = LabelSource::Head(&self.1, TENANT);
-        Encoder::new(&destination(settings)).encode(&self.queue().parcels[0], source, 0).unwrap().rounds
+        let to = destination(settings);
+        bodies(&Encoder::new(&to).encode(&self.queue().parcels[0], source, 0).unwrap().rounds, to.config.is_v2())
     }
+}
+
+fn bodies(rounds: &[Round], is_v2: bool) -> Vec<Vec<Body>> {
+    let body = |runs: &Vec<_>| samples_body(runs, is_v2, &Default::default()).unwrap();
+    rounds.iter().map(|round| round.iter().map(body).collect()).collect()
+}
+
+fn response(status: u16) -> Response {
+    let (status, headers) = (hyper::StatusCode::from_u16(status).unwrap(), Default::default());
+    Response { status, headers, body: Ok("<p>".into()), is_too_large: false, secrets: Vec::new() }
 }
 
 fn destination(settings: &str) -> Arc<Destination> {
     let section =
         Scraping::from_yaml(&format!("remote_write: [{{url: 'http://a/', {settings}}}]")).unwrap().remote_write;
+    destination_of(&section.destinations[0])
+}
+
+fn destination_of(config: &Arc<DestinationConfig>) -> Arc<Destination> {
     let external = Labels::from_pairs([("dc", "x"), ("job", "external"), ("zone", "z")]);
-    Arc::new(Destination::new(&section.destinations[0], external, "c", Default::default()).unwrap())
+    Arc::new(Destination::new(config, external, "c", Default::default()).unwrap())
 }
 
 fn decode<M: Message + Default>(body: &Body) -> M {
@@ -127,7 +146,7 @@ fn a_parcel_outlives_its_series_in_a_snapshot_and_in_a_spill() {
     restored.update(&["a"], Change::Spilled(Span { first: 0, end: 1 }));
     assert!(restored.queue().memory_bytes() == 0 && restored.queue().retired.is_empty());
     let requests = Encoder::new(&destination("")).encode(&spill.parcels[0], LabelSource::Spill(&spill.labels), 0);
-    assert_eq!(requests.unwrap().rounds[0][0].bytes, replica.rounds("")[0][0].bytes);
+    assert_eq!(bodies(&requests.unwrap().rounds, false)[0][0].bytes, replica.rounds("")[0][0].bytes);
 
     restored.0.apply(4, &seal_entry());
     assert!(!restored.1.read().is_drained() && restored.update(&[], Change::Ask("a".into())) != FINISHED);
@@ -168,28 +187,87 @@ fn version_2_keeps_the_order_of_floats_and_histograms() {
 }
 
 #[test]
-fn only_a_refusal_of_the_content_loses_samples() {
+fn the_status_and_the_headers_decide() {
     let (none, written) = (("server", "x"), (WRITTEN_HEADERS[0], "3"));
-    for (settings, status, (name, value), stored) in [
-        ("", 204, none, Some(5)),
-        ("", 200, ("content-type", "text/html"), None),
-        (V2, 204, none, None),
-        (V2, 400, written, Some(3)),
-        ("", 401, none, None),
-        ("", 404, none, None),
-        ("", 429, none, None),
-        ("queue_config: {retry_on_http_429: false}", 429, none, Some(0)),
-        ("", 503, written, None),
+    for (settings, status, (name, value), outcome) in [
+        ("", 204, none, Outcome::Stored(5)),
+        ("", 200, ("content-type", "text/html"), Outcome::Failed),
+        (V2, 204, none, Outcome::Failed),
+        (V2, 204, written, Outcome::Stored(3)),
+        (V2, 400, written, Outcome::Partial(3)),
+        ("", 400, none, Outcome::Refused),
+        ("", 404, none, Outcome::Unclear(404)),
+        ("", 429, none, Outcome::Unclear(429)),
+        ("queue_config: {retry_on_http_429: true}", 429, none, Outcome::Failed),
+        ("queue_config: {retry_on_http_429: false}", 429, none, Outcome::Partial(0)),
+        ("", 503, written, Outcome::Failed),
     ] {
         let headers = [(name.parse().unwrap(), value.parse().unwrap())].into_iter().collect();
-        let status = hyper::StatusCode::from_u16(status).unwrap();
-        let response = Response { status, headers, body: Ok("<p>".into()), is_too_large: false, secrets: Vec::new() };
-        let outcome = match destination(settings).judge(&response, 5) {
-            Outcome::Stored => Some(5),
-            Outcome::Refused(_, stored) => Some(stored),
-            Outcome::Failed(..) => None,
-        };
-        assert_eq!(outcome, stored, "{settings} {status}");
+        let answer = Answer::of(&Response { headers, ..response(status) }, &destination(settings).config, 5);
+        assert_eq!(answer.outcome, outcome, "{settings} {status}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_request_that_found_a_connection_may_have_arrived() {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let mut config = Arc::clone(&destination("").config);
+    Arc::make_mut(&mut config).url.0 = format!("http://{}", socket.local_addr().unwrap());
+    let (to, body) = (destination_of(&config), Body { bytes: Bytes::new(), samples: 0 });
+    assert!(!to.attempt(&body).await.is_ambiguous);
+    let listener = socket.listen(1).unwrap();
+    let (answer, ()) =
+        tokio::join!(to.attempt(&body), async { listener.accept().await.unwrap().0.readable().await.unwrap() });
+    assert!(answer.is_ambiguous);
+}
+
+#[test]
+fn old_samples_and_histograms_have_requests_of_their_own() {
+    let mut replica = Replica::new();
+    replica.write(RowKind::OwnSamples, "a", &[3_000_000]);
+    replica.write(RowKind::OwnSamples, "old", &[1, 3_000_000]);
+    replica.write(RowKind::OwnSamples, "histogram", &[3_000_000]);
+    replica.write(RowKind::OwnSamples, "b", &[2_990_000]);
+    let expected = "old[1]|histogram[]|a[3000000] b[2990000];old[3000000]";
+    assert_eq!(show(&replica.rounds("mirror: true")).replace(",x,own,z", ""), expected);
+}
+
+#[test]
+fn each_entry_keeps_its_position_through_edits() {
+    let entries = |list: &str| {
+        let list =
+            list.replace('A', "url: 'http://x', headers: {t: a}").replace('B', "url: 'http://x', headers: {t: b}");
+        let list = list.replace('C', "url: 'http://y'");
+        Scraping::from_yaml(&format!("remote_write: [{list}]")).unwrap().remote_write.destinations
+    };
+    let original = "{A}, {B}, {C}";
+    for (edited, expected) in [
+        ("{C}, {B}, {A}", &[2, 3, 1][..]),
+        ("{B}, {C}", &[3, 2]),
+        ("{A, unknown: 1}, {B}, {C}", &[3, 2]),
+        ("{A, name: n}, {B}, {C, name: m}", &[1, 3, 2]),
+        ("{url: 'http://z'}, {B}, {C}", &[1, 3, 2]),
+        ("{A, bearer_token: t}, {B, mirror: true}, {C}", &[1, 3, 2]),
+        ("{A, mirror: true}, {A}, {B}, {C}", &[3, 1, 3, 2]),
+    ] {
+        // The positions begin under their names, as at level 12.
+        let (mut replica, before) = (Replica::new(), entries(original));
+        let names = Vec::from_iter(before.iter().map(|to| to.name.as_str()));
+        for number in 0..3 {
+            replica.write(RowKind::OwnSamples, "a", &[number as i64]);
+            replica.update(&names, Change::Seal(number));
+        }
+        replica.update(&names, sent(names[0], 1));
+        replica.update(&names, sent(names[2], 0));
+        // During a rollout, a leader with the old file can follow one with the new.
+        for (list, expected) in [(original, &[1, 3, 2][..]), (edited, expected), (original, &[1, 3, 2])] {
+            let after = entries(list);
+            let keys = Vec::from_iter(after.iter().map(|to| to.key.as_str()));
+            replica.update(&keys, Change::ElapsedMs(0));
+            let unsent = Vec::from_iter(keys.iter().map(|key| replica.queue().unsent(key).count()));
+            assert_eq!(unsent, expected, "{edited}: {list}");
+        }
     }
 }
 
@@ -216,7 +294,11 @@ fn damaged_updates_and_spills_never_panic() {
     };
     let (to, mut errors) = (destination("mirror: true"), 0);
     for spill in damaged(spill.encode_to_vec()).filter_map(|bytes| Spill::decode(&bytes[..]).ok()) {
-        let encode = |parcel| Encoder::new(&to).encode(parcel, LabelSource::Spill(&spill.labels), 0);
+        let encode = |parcel| {
+            Encoder::new(&to)
+                .encode(parcel, LabelSource::Spill(&spill.labels), 0)
+                .map(|requests| bodies(&requests.rounds, false))
+        };
         errors += spill.parcels.iter().map(encode).filter(Result::is_err).count();
     }
     assert!(errors > 0);

@@ -13,6 +13,7 @@ use prost::Message;
 use prost::encoding::encode_varint;
 
 use super::rows::{Row, Value};
+use super::run::{Run, samples_in};
 use crate::codec::{put_f64, put_str, put_varint};
 use crate::model::labels::LabelIter;
 use crate::model::{METRIC_NAME, MetadataRow};
@@ -38,9 +39,8 @@ struct Fields {
 const V1: Fields = Fields { series: 1, histograms: 4, exemplars: 3 };
 const V2: Fields = Fields { series: 5, histograms: 3, exemplars: 4 };
 
-pub(super) struct Writer<'a> {
+struct Writer<'a> {
     message: Vec<u8>,
-    samples: u64,
     /// Only 2.0 has them.
     symbols: Option<Symbols>,
     families: &'a Families,
@@ -67,18 +67,12 @@ impl Symbols {
     }
 }
 
-impl<'a> Writer<'a> {
-    pub(super) fn new(is_v2: bool, families: &'a Families) -> Self {
-        Self { message: Vec::new(), samples: 0, symbols: is_v2.then(Symbols::default), families }
-    }
-
-    /// Exemplars without a sample are left out in 2.0, which forbids such a series.
-    pub(super) fn series(&mut self, labels: &str, samples: &[Row], mut exemplars: &[Row]) {
-        self.samples += samples.len() as u64;
+impl Writer<'_> {
+    fn series(&mut self, labels: &str, samples: &[Row], mut exemplars: &[Row]) {
         for run in samples.chunk_by(|a, b| discriminant(&a.value) == discriminant(&b.value)) {
             self.time_series(labels, run, std::mem::take(&mut exemplars));
         }
-        if !exemplars.is_empty() && self.symbols.is_none() {
+        if !exemplars.is_empty() {
             self.time_series(labels, &[], exemplars);
         }
     }
@@ -116,19 +110,19 @@ impl<'a> Writer<'a> {
             }
         });
     }
+}
 
-    /// Ends a request, unless it is empty, and begins the next.
-    pub(super) fn finish(&mut self) -> Option<Result<Body, String>> {
-        if let Some(symbols) = &mut self.symbols {
-            // Mimir wants the symbols before the series.
-            symbols.encoded.append(&mut self.message);
-            std::mem::swap(&mut symbols.encoded, &mut self.message);
-            symbols.numbers.clear();
-        }
-        let body = (!self.message.is_empty()).then(|| compress(&self.message, std::mem::take(&mut self.samples)));
-        self.message.clear();
-        body
+pub(super) fn samples_body(runs: &[Run], is_v2: bool, families: &Families) -> Result<Body, String> {
+    let mut writer = Writer { message: Vec::new(), symbols: is_v2.then(Symbols::default), families };
+    for run in runs {
+        writer.series(&run.labels, &run.rows[run.samples.clone()], &run.rows[run.exemplars.clone()]);
     }
+    let message = match writer.symbols {
+        // Mimir wants the symbols before the series.
+        Some(symbols) => [symbols.encoded, writer.message].concat(),
+        None => writer.message,
+    };
+    compress(&message, samples_in(runs))
 }
 
 /// A request of 1.0 with only metadata.

@@ -1,9 +1,15 @@
-//! Three nodes send to a real Prometheus and to a second Metrolith, under kills and outages of the receivers.
+//! Nodes send to a real Prometheus, a second Metrolith and a stand-in, under kills, outages, refusals and edits.
 
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::{HeaderMap, StatusCode};
+use bytes::Bytes;
+use metrolith::proto::prometheus::WriteRequest;
+use parking_lot::Mutex;
+use prost::Message;
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
@@ -105,13 +111,21 @@ async fn a_loop_and_a_loss_are_reported() {
     let config =
         json!({"remote_write": destinations, "alertmanager": {"config_file": receivers}, "builtin_alerts_for": "1s"});
     let node = setup.flag("config", &save(dir.path(), "sender.yml", &config)).start().await;
-    push(&node.api, 0).await;
+    let write = async |lines: &str| assert_eq!(node.api.post("/write", &[], lines.into()).await.unwrap().0, 204);
+    write("a v=1").await;
+    // The first parcel can pass for a repeat, whose refusal is only counted.
+    await_counter(&node.api, "samples_failed_total").await;
+    write("b v=1\nc v=1").await;
     await_text(&node.api, "/api/v1/cluster", "waited for longer").await;
     await_text(&node.api, "/api/v1/cluster", "leads back to the cluster").await;
     await_text(&node.api, "/mimir/alertmanager/api/v2/alerts", "MetrolithRemoteWriteFailing").await;
-    let (_, metrics) = node.api.get("/mimir/metrics").await.unwrap();
-    let lost = metrics.lines().filter(|line| line.starts_with("prometheus_remote_storage_samples_failed_total"));
-    assert_eq!(lost.filter(|line| line.ends_with(" 1000")).count(), 2, "{metrics}");
+    let metrics = until("all losses", PATIENCE, || async {
+        let (_, metrics) = node.api.get("/mimir/metrics").await.ok()?;
+        let lost = metrics.lines().filter(|line| line.starts_with("prometheus_remote_storage_samples_failed_total"));
+        let count = lost.filter(|line| line.ends_with(" 3")).count();
+        (count == 2).then_some(metrics)
+    })
+    .await;
 
     let names = metrics.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split(['{', ' ']).next());
     let rules =
@@ -145,4 +159,114 @@ async fn mutual_mirrors_refuse_changed_labels_and_lose_nothing() {
     assert_eq!(b.post("/api/v1/write?extra_label=via=a", &headers, vec![0]).await.unwrap().0, 412);
     await_text(&b, "/api/v1/query?query=count(pushed_v)", "\"999\"").await;
     await_text(&a, "/api/v1/query?query=count(pushed_v)", "\"1000\"").await;
+}
+
+/// Refuses whole requests: with 503 for the tenant in `away`, and with 429 if they have the metric `surplus_v`.
+#[derive(Default)]
+struct Receiver {
+    away: &'static str,
+    /// For each sample, the tenant and the values of its labels.
+    samples: Vec<String>,
+}
+
+impl Receiver {
+    async fn start(away: &'static str) -> (String, Arc<Mutex<Self>>) {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let receiver = Arc::new(Mutex::new(Self { away, ..Self::default() }));
+        let served = Arc::clone(&receiver);
+        let answer = move |headers: HeaderMap, body: Bytes| std::future::ready(served.lock().answer(&headers, &body));
+        tokio::spawn(axum::serve(listener, axum::Router::new().route("/", axum::routing::post(answer))).into_future());
+        (url, receiver)
+    }
+
+    fn answer(&mut self, headers: &HeaderMap, body: &[u8]) -> StatusCode {
+        let tenant = headers.get("x-scope-orgid").map_or("none", |value| value.to_str().unwrap());
+        let request = WriteRequest::decode(&snap::raw::Decoder::new().decompress_vec(body).unwrap()[..]).unwrap();
+        if tenant == self.away {
+            return StatusCode::SERVICE_UNAVAILABLE;
+        }
+        if request.timeseries.iter().any(|series| series.labels[0].value == "surplus_v") {
+            return StatusCode::TOO_MANY_REQUESTS;
+        }
+        for series in request.timeseries {
+            let labels = Vec::from_iter(series.labels.into_iter().map(|label| label.value)).join(" ");
+            self.samples.extend(series.samples.iter().map(|_| format!("{tenant} {labels}")));
+        }
+        StatusCode::NO_CONTENT
+    }
+}
+
+async fn await_samples(receiver: &Mutex<Receiver>, text: &str, count: usize) {
+    let found = || receiver.lock().samples.iter().filter(|sample| sample.contains(text)).count();
+    until(text, PATIENCE, || async { (found() >= count).then_some(()) }).await;
+}
+
+async fn await_counter(api: &Api, name: &str) {
+    until(name, PATIENCE, || async {
+        let (_, metrics) = api.get("/mimir/metrics").await.ok()?;
+        metrics.lines().any(|line| !line.starts_with('#') && line.contains(name) && !line.ends_with(" 0")).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn sending_goes_on_even_if_the_first_parcel_has_only_refused_series() {
+    let (dir, (url, receiver)) = (tempfile::tempdir().unwrap(), Receiver::start("").await);
+    let file = save(dir.path(), "node.yml", &json!({"remote_write": [{"url": url, "mirror": true}]}));
+    let node = Setup::new(dir.path()).flag("shards", "1").flag("config", &file).start().await;
+    assert_eq!(node.api.post("/write", &[], b"surplus v=1".to_vec()).await.unwrap().0, 204);
+    await_counter(&node.api, "samples_retried_total").await;
+    push(&node.api, 0).await;
+    await_samples(&receiver, "pushed_v 999", 1).await;
+    await_text(&node.api, "/api/v1/cluster", "has lost samples").await;
+}
+
+#[tokio::test]
+async fn removing_an_entry_keeps_the_backlog_of_another_with_its_url() {
+    let (dir, (url, receiver)) = (tempfile::tempdir().unwrap(), Receiver::start("slow").await);
+    let configure = |tenants: &[&str]| {
+        let queue = json!({"batch_send_deadline": "1s"});
+        let entry = |t| json!({"url": url, "mirror": true, "queue_config": queue, "headers": {"X-Scope-OrgID": t}});
+        save(dir.path(), "node.yml", &json!({"remote_write": Vec::from_iter(tenants.iter().map(entry))}))
+    };
+    let node = Setup::new(dir.path()).flag("shards", "1").flag("config", &configure(&["fast", "slow"])).start().await;
+    for round in 1..=2 {
+        push(&node.api, round).await;
+        await_samples(&receiver, "fast", 1000 * round).await;
+    }
+    configure(&["slow"]);
+    assert_eq!(node.api.post("/-/reload", &[], Vec::new()).await.unwrap().0, 200);
+    receiver.lock().away = "";
+    await_samples(&receiver, "slow", 2000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_keeps_its_external_labels_until_they_are_edited() {
+    let (dir, (url, receiver)) = (tempfile::tempdir().unwrap(), Receiver::start("").await);
+    let configure = |dc: &str, host: &str| {
+        let targets = json!([{"targets": [url.trim_start_matches("http://")]}]);
+        let config = json!({
+            "external_labels": {"dc": dc, "host": host},
+            "scrape_configs": [{"job_name": "j", "scrape_interval": "1s", "static_configs": targets}],
+            "remote_write": [{"url": url, "queue_config": {"batch_send_deadline": "1s"}}],
+        });
+        save(dir.path(), "node.yml", &config)
+    };
+    let mut cluster = Cluster::start(dir.path(), 1, &[("config", &configure("old", "n0")), ("shards", "1")]).await;
+    await_samples(&receiver, "up old n0", 1).await;
+    for host in ["n1", "n2"] {
+        configure("old", host);
+        cluster.add().await;
+    }
+    cluster.wait_until_converged().await;
+    cluster.kill9(0);
+    let before = receiver.lock().samples.len();
+    await_samples(&receiver, "old", before + 30).await;
+    for (node, host) in [(1, "n1"), (2, "n2")] {
+        configure("new", host);
+        assert_eq!(cluster.apis()[node].post("/-/reload", &[], Vec::new()).await.unwrap().0, 200);
+    }
+    await_samples(&receiver, "up new", 1).await;
+    assert_eq!(receiver.lock().samples.iter().find(|sample| !sample.contains(" n0 ")), None);
 }

@@ -47,6 +47,7 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (proto::FailedWrite::KIND, super::failed_writes::apply),
     (proto::AnnounceJobs::KIND, super::scrape_jobs::apply),
     (proto::RewindSlots::KIND, super::rewind::apply),
+    (proto::AnnounceLabels::KIND, super::external_labels::apply),
 ];
 
 /// Whether this release can apply an entry.

@@ -1,7 +1,7 @@
 //! The alerting group: one Raft group for state that changes many times a second.
 //!
 //! It holds rule groups with their decided results and alerts, the elected replicas of HA pairs, failed writes, pushed
-//! metrics and scrape jobs. `format.md` describes its entries and snapshots.
+//! metrics, scrape jobs and external labels. `format.md` describes its entries and snapshots.
 //!
 //! *Flow:* `client` proposes a `command`. On every replica, `machine` lets `dispatch` apply it to the `state`, which
 //! `snapshot` saves. `liveness` keeps the list of live nodes, from which `owners` derives who evaluates what.
@@ -21,6 +21,7 @@ pub(crate) mod delta;
 pub(crate) mod dispatch;
 pub(crate) mod elected;
 pub(crate) mod elections;
+mod external_labels;
 pub(crate) mod failed_writes;
 pub(crate) mod failed_writes_client;
 pub(crate) mod file_commands;

@@ -20,6 +20,7 @@ pub(in crate::alerting) fn collect(state: &State) -> Sections {
         served_tenants: super::served_tenants::collect(state),
         open_alerts: state.open_alerts.to_updates(),
         scrape_jobs: super::scrape_jobs::collect(state),
+        external_labels: Some(state.external_labels.clone()).filter(|labels| *labels != Default::default()),
     }
 }
 
@@ -37,5 +38,6 @@ pub(in crate::alerting) fn restore(state: &mut State, sections: &Sections) -> Re
     super::served_tenants::restore(state, &sections.served_tenants)?;
     super::open_alerts_command::restore(state, &sections.open_alerts)?;
     super::scrape_jobs::restore(state, &sections.scrape_jobs);
+    state.external_labels = sections.external_labels.clone().unwrap_or_default();
     Ok(())
 }

@@ -68,6 +68,7 @@ pub struct State {
     /// Write requests with old samples that their senders will retry.
     pub(crate) failed_writes: crate::ingest::retries::FailedWrites,
     pub(crate) scrape_jobs: BTreeMap<NodeId, Arc<crate::proto::alerting::ScrapeJobs>>,
+    pub(crate) external_labels: crate::proto::alerting::ExternalLabels,
 }
 
 /// A node's periodic report that it is alive.
