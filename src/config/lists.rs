@@ -16,6 +16,7 @@ use super::relabel::{NameScheme, Relabel, RelabelAction};
 use super::value::SettingValue;
 use super::{Limits, syntax};
 use crate::model::METRIC_NAME;
+use crate::model::TenantId;
 
 /// Whether a setting is a [`List`].
 pub(crate) fn is_list(key: &str) -> bool {
@@ -121,6 +122,8 @@ impl Item for LabelSetLimit {
     }
 }
 
+const TENANT_LABEL: &str = "__meta_tenant_id";
+
 impl Limits {
     pub(crate) fn has_shaping(&self) -> bool {
         !(self.metric_relabel_configs.is_empty() && self.drop_labels.is_empty())
@@ -130,14 +133,20 @@ impl Limits {
         self.max_global_series_per_metric > 0 || !self.limits_per_label_set.is_empty()
     }
 
-    /// `metric_relabel_configs` and `drop_labels` as one list.
-    pub(crate) fn shaping_rules(&self) -> Vec<Relabel> {
-        let rule = |name: &String| Relabel {
-            action: RelabelAction::LabelDrop,
-            regex: regex::escape(name),
-            ..Relabel::default()
-        };
-        self.metric_relabel_configs.iter().cloned().chain(self.drop_labels.iter().map(rule)).collect()
+    /// `metric_relabel_configs` and `drop_labels` as one list. As in Mimir, the former see the tenant in a label.
+    pub(crate) fn shaping_rules(&self, tenant: &TenantId) -> Vec<Relabel> {
+        let remove =
+            |name: &str| Relabel { action: RelabelAction::LabelDrop, regex: regex::escape(name), ..Relabel::default() };
+        let mut rules = Vec::from_iter(self.metric_relabel_configs.iter().cloned());
+        if !rules.is_empty() {
+            // A tenant's name has no `$`.
+            let set =
+                Relabel { target_label: TENANT_LABEL.into(), replacement: tenant.to_string(), ..Relabel::default() };
+            rules.insert(0, set);
+            rules.push(remove(TENANT_LABEL));
+        }
+        rules.extend(self.drop_labels.iter().map(|name| remove(name)));
+        rules
     }
 }
 

@@ -96,7 +96,7 @@ impl Shaping {
         if let Some(shaper) = tenants.get(tenant).filter(|shaper| is_current(&shaper.limits)) {
             return Ok(Arc::clone(shaper));
         }
-        let (rules, hasher) = (Relabeller::new(&limits.shaping_rules())?, SeriesHasher::new(tenant.as_str()));
+        let (rules, hasher) = (Relabeller::new(&limits.shaping_rules(tenant))?, SeriesHasher::new(tenant.as_str()));
         let shaper = Arc::new(Shaper { limits, rules, hasher, results: RwLock::default() });
         tenants.insert(tenant.clone(), Arc::clone(&shaper));
         Ok(shaper)

@@ -64,7 +64,7 @@ impl PushedPools {
             manager.pools.lock().iter().filter(|(key, _)| key.is_internal && self.0.contains(&key.tenant))
         {
             if pool.job().config.metric_relabel_configs
-                != manager.context.ingest.config.limits_of(tenant).shaping_rules()
+                != manager.context.ingest.config.limits_of(tenant).shaping_rules(tenant)
             {
                 match pool_spec(&manager.context, tenant, tasks) {
                     Ok(spec) => drop(pool.spec.send_replace(spec)),
@@ -92,7 +92,7 @@ always_scrape_classic_histograms: true
 body_size_limit: 1GiB
 "#
     ))?;
-    let metric_relabel_configs = context.ingest.config.limits_of(tenant).shaping_rules();
+    let metric_relabel_configs = context.ingest.config.limits_of(tenant).shaping_rules(tenant);
     let job = Job::new(&Arc::new(ScrapeConfig { metric_relabel_configs, ..ScrapeConfig::clone(&job.config) }))?;
     let mut lists = Vec::new();
     for source in job.config.sources() {

@@ -84,6 +84,29 @@ async fn pushes_are_relabelled_once_and_equal_series_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn relabelling_reads_the_tenant_from_a_label_that_is_not_stored() {
+    let dir = tempfile::tempdir().unwrap();
+    let rules = "[{source_labels: [__meta_tenant_id], target_label: team}]";
+    let node = start(dir.path(), &format!(" {{metric_relabel_configs: {rules}}}")).await;
+    let forged = series(&[("__meta_tenant_id", "other"), ("__name__", "m")], &[(now_ms(), 1.0)]);
+    assert_eq!(node.write(vec![forged]).await.status, 204);
+    let push = node.client.post(format!("{}/metrics/job/grouped", node.url)).body("m 1\n");
+    assert_eq!(push.send().await.unwrap().status(), 200);
+    await_text(&node, "/api/v1/series?match[]=m", "grouped").await;
+    assert_eq!(
+        node.data_as(None, "series", &[("match[]", "m{team='anonymous',__meta_tenant_id=''}")])
+            .await
+            .as_array()
+            .unwrap()
+            .len(),
+        2
+    );
+    let report = node.data_as(None, "relabel_dry_run", &[("selector", "m"), ("metric_relabel_configs", rules)]).await;
+    assert_eq!(report["unchanged"]["series"], 2);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn metrics_and_label_sets_have_limits_of_their_own() {
     let dir = tempfile::tempdir().unwrap();
     let limits = "

@@ -18,8 +18,8 @@ use crate::api::http::reply::{ApiError, success_of};
 use crate::api::http::tenant::Tenant;
 use crate::config::Limits;
 use crate::config::value::SettingValue;
-use crate::model::Labels;
 use crate::model::labels::series_hash;
+use crate::model::{Labels, TenantId};
 use crate::promql::parse_selector;
 use crate::promql::parser::PATTERN_BYTES;
 use crate::query::{QueryJob, QueryKind};
@@ -74,7 +74,7 @@ pub(super) async fn dry_run(
 ) -> Result<Response, ApiError> {
     params.check_well_formed()?;
     params.check_known(&[RULES, "drop_labels", "selector"])?;
-    let rules = rules_of(&params)?;
+    let rules = rules_of(&params, &tenant)?;
     let matchers = params.get("selector").map(parse_selector).transpose();
     let matchers = matchers.map_err(|e| ApiError::parameter("selector", e))?.unwrap_or_default();
     let text = params.get("selector").unwrap_or_default().to_owned();
@@ -97,7 +97,7 @@ pub(super) async fn dry_run(
     Ok(success_of(&found.value, found.active))
 }
 
-fn rules_of(params: &Params) -> Result<Relabeller, ApiError> {
+fn rules_of(params: &Params, tenant: &TenantId) -> Result<Relabeller, ApiError> {
     let set = |name: &str, list: &mut dyn SettingValue| match params.get(name).unwrap_or_default() {
         text if text.len() > MAX_RULE_BYTES => {
             Err(ApiError::parameter(name, format!("more than {MAX_RULE_BYTES} bytes")))
@@ -107,7 +107,7 @@ fn rules_of(params: &Params) -> Result<Relabeller, ApiError> {
     let mut limits = Limits::default();
     set(RULES, &mut limits.metric_relabel_configs)?;
     set("drop_labels", &mut limits.drop_labels)?;
-    let rules = limits.shaping_rules();
+    let rules = limits.shaping_rules(tenant);
     for rule in &rules {
         if rule.source_labels.len() + rule.replacement.matches('$').count() + rule.target_label.matches('$').count()
             > MAX_REFERENCES
