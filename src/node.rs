@@ -313,7 +313,6 @@ impl RunningNode {
         let Storage { roles, cache, recovery, had_bucket } =
             start_storage(&components, &startup_router, &rejection, is_new, &mut background).await?;
         let (RunningRoles { ingest, queries, .. }, shards) = (roles.clone(), roles.ingest.flusher.shards.clone());
-        ingest.quotas.groups.explosions.open(&ingest.config.data_dir).await;
         let shared_use = SharedUse::open(&queries, components.meta.clone()).await;
         background.spawn_boxed(Arc::clone(&shared_use).run());
         let registry = root.unprefixed();

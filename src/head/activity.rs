@@ -118,12 +118,15 @@ impl Head {
         excluded.fold(self.active_ids(tenant, with).unwrap_or_default(), |ids, excluded| ids - excluded).len()
     }
 
-    /// A sample of the newest active series that have some labels.
-    pub(crate) fn newest_with(&self, tenant: &TenantId, labels: &str, max: usize) -> Vec<Labels> {
-        let ids = (max > 0).then(|| self.active_ids(tenant, labels)).flatten().unwrap_or_default();
-        // Neighbours tend to come from one target.
-        let step = (ids.len() as usize / max.max(1)).clamp(1, 20);
-        ids.iter().rev().step_by(step).take(max).filter_map(|id| Some(self.labels_of(self.series_by_id(id)?))).collect()
+    /// Like [`Self::active_series`], without the retired ones.
+    pub(crate) fn active_in_head(&self, tenant: &TenantId) -> u64 {
+        self.tenant(tenant).map_or(0, |n| self.tenants[n.0 as usize].activity.active)
+    }
+
+    /// Every `step`th of the active series that have some labels, oldest first.
+    pub(crate) fn sample_active(&self, tenant: &TenantId, labels: &str, step: u64) -> Vec<Labels> {
+        let ids = self.active_ids(tenant, labels).unwrap_or_default();
+        ids.iter().step_by(step as usize).filter_map(|id| Some(self.labels_of(self.series_by_id(id)?))).collect()
     }
 
     /// Whether a flush retired the series while it was being written.

@@ -59,7 +59,7 @@ pub(super) async fn count_active(ingest: Arc<Ingest>) {
         };
         let context = &ingest.distributor.context;
         long_work::run(|| ingest.shaping.sweep(ingest.clock.monotonic()));
-        ingest.quotas.groups.sweep(ingest.clock.monotonic());
+        ingest.quotas.sweep(ingest.clock.monotonic());
         context.shards.age(&context.views.current().epochs);
         for shard in context.shards.all().iter() {
             long_work::run(|| shard.state.lock_write().head.count_active(idle_minutes));

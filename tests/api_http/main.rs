@@ -40,6 +40,7 @@ mod restoring;
 mod retention;
 mod rollups;
 mod rule_sources;
+mod series_limits;
 mod session;
 mod small_tenants;
 mod targets;

@@ -34,13 +34,19 @@ async fn an_explosion_during_a_rollout_hits_only_itself() {
             push(&apis[(round + 1) % 3], "requests,job=shop,path", 0..10_000).await;
             cluster.restart(round % 3).await;
         }
-        // Only the disks remember the explosion.
         if round == 12 {
             (0..3).for_each(|node| cluster.kill9(node));
             cluster.restart_all(&[0, 1, 2]).await;
         }
         if round >= 5 {
             refusal = push(&apis[round % 3], "requests,job=shop,path", round * 10_000..(round + 1) * 10_000).await.1;
+        }
+        // A query waits for the node's replicas, from which it tells what explodes.
+        for api in &apis {
+            until("a query", PATIENCE, || async {
+                api.get("/api/v1/query?query=up").await.ok().filter(|reply| reply.0 == 200)
+            })
+            .await;
         }
         for metric in ["cpu", "memory", "ready"] {
             let reply = push(&apis[(round + 1) % 3], &format!("{metric},pod"), 0..500 + round * 40).await;

@@ -28,7 +28,7 @@ section! {
         /// Maximum number of active series per tenant across the cluster; 0 is unlimited. Existing series are never
         /// rejected. The default rises to what the cluster's heads can hold.
         max_global_series_per_user: u64 = 2_000_000;
-        /// The share of that limit which a fast-growing metric must leave to the other metrics; 0 turns this off.
+        /// The share by which a tenant may exceed that limit, except for the series that explode; 0 makes it hard.
         series_reserve: f64 = 0.2, within 0.0, 0.5;
         /// Maximum number of active series of one metric across the cluster; 0 is unlimited.
         max_global_series_per_metric: u64 = 0;

@@ -1,9 +1,9 @@
 //! Admission of writes: the node's capacity, tenants' rates and series limits, HA pairs, and label and time checks.
 
 pub(crate) mod admit;
-mod explosions;
+mod claims;
+mod explosion;
 pub(crate) mod gate;
-mod group_ledger;
 pub(crate) mod group_quota;
 pub(crate) mod ha;
 mod load;

@@ -5,7 +5,7 @@
 //! - A tenant's *quota coordinator* is the node that grants quota for new series to the shard leaders.
 //!
 //! *Invariants:*
-//! - The coordinator grants quota only while the active and granted series that it knows of are below the limit. A
+//! - The coordinator decides (`claims`) on the active and granted series that it knows of. A
 //!   node that does not answer its poll counts as having no series.
 //! - The coordinator denies a request only on counts that it polled from all nodes within [`REFRESH_INTERVAL`].
 //! - If the coordinator does not respond, the next node in rank takes over, and finally the requesting node itself. The
@@ -22,8 +22,10 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
+use tokio::time::timeout;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use super::claims::Admissions;
 use super::series_budget::SeriesBudgets;
 use crate::env::{Clock, LongLock};
 use crate::ingest::limits::group_quota::GroupQuotas;
@@ -32,19 +34,19 @@ use crate::ingest::shard::registry::Shards;
 use crate::meta::Views;
 use crate::model::{NodeId, TenantId};
 use crate::peers::{PeerProbes, Peers};
-use crate::proto::v1::{QuotaReply, QuotaRequest};
+use crate::proto::v1::{GroupReply, QuotaReply, QuotaRequest, SeriesGroup};
 
 /// Timeout of a request to the coordinator.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of the coordinator's poll of another node.
 pub(super) const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum interval between polls of all nodes' series counts, while leaders are stable.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Older counts are polled again even far below the limit: nodes report no series while a tenant has no limit.
-const MAX_COUNT_AGE: Duration = Duration::from_secs(30);
+pub(super) const MAX_COUNT_AGE: Duration = Duration::from_secs(30);
 /// The coordinator stops counting a grant after this time, even if the node has not yet reported a count that includes
 /// it.
-const GRANT_TTL: Duration = Duration::from_secs(2);
+pub(super) const GRANT_TTL: Duration = Duration::from_secs(2);
 /// A node that has not responded to probes for this long is not chosen as coordinator.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 /// From this many tenants on, idle tenants are evicted whenever the map would have to grow.
@@ -100,6 +102,7 @@ pub struct QuotaCoordinator {
     /// When a shard's leader last changed. For [`GRANT_TTL`] after that, every denial needs a new poll, because rows in
     /// flight to the old leader request quota again and could count twice.
     leader_changed_at: Option<Duration>,
+    pub(super) admissions: Admissions,
 }
 
 /// The series of a tenant on one node.
@@ -155,25 +158,34 @@ impl QuotaCoordinator {
 
     /// Grants the requested quota if it is available. Otherwise grants the remainder if `allow_partial` is set, or
     /// returns `None`.
-    fn grant(&mut self, request: &QuotaRequest, now: Duration, allow_partial: bool) -> Option<u64> {
+    fn grant(&mut self, request: &QuotaRequest, now: Duration, allow_partial: bool) -> Option<GroupReply> {
         // A node sends a tenant's requests one at a time, so this one supersedes its previous grant.
         self.nodes.entry(NodeId(request.node)).or_default().granted = None;
-        let left = request.limit.saturating_sub(self.total(now));
-        if left < request.wanted && !allow_partial {
+        let (used, demand) = (self.total(now), demand(request));
+        if !allow_partial && !self.admissions.fits(&demand, used) {
             return None;
         }
-        let grant = QuotaGrant { series: request.wanted.min(left), sequence: request.sequence };
+        let decision = self.admissions.decide(&demand, used, now);
+        let grant = QuotaGrant { series: decision.series, sequence: request.sequence };
         self.nodes.entry(NodeId(request.node)).or_default().granted = Some((grant, now));
-        Some(grant.series)
+        Some(decision)
     }
+}
+
+fn demand(QuotaRequest { limit, wanted, claims, .. }: &QuotaRequest) -> SeriesGroup {
+    SeriesGroup { limit: *limit, wanted: *wanted, claims: claims.clone(), ..SeriesGroup::default() }
 }
 
 impl SeriesQuotas {
     /// Requests quota for `wanted` new series of a tenant. A `limit` of 0 means unlimited.
     pub async fn grant(&self, tenant: &TenantId, limit: u64, wanted: u64) -> QuotaGrant {
-        let sequence = self.sequence.fetch_add(1, Ordering::Relaxed) + 1;
+        self.request_quota(tenant, &SeriesGroup { limit, wanted, ..SeriesGroup::default() }).await.0
+    }
+
+    pub(super) async fn request_quota(&self, tenant: &TenantId, all: &SeriesGroup) -> (QuotaGrant, GroupReply) {
+        let (limit, wanted, sequence) = (all.limit, all.wanted, self.sequence.fetch_add(1, Ordering::Relaxed) + 1);
         if limit == 0 || wanted == 0 {
-            return QuotaGrant { series: wanted, sequence };
+            return (QuotaGrant { series: wanted, sequence }, GroupReply { series: wanted, ..GroupReply::default() });
         }
         let QuotaReply { active, led_shards, .. } = self.local_usage(tenant);
         let request = QuotaRequest {
@@ -184,26 +196,31 @@ impl SeriesQuotas {
             wanted,
             limit,
             led_shards,
+            claims: all.claims.clone(),
             ..QuotaRequest::default()
         };
+        let QuotaReply { granted: series, admitted, .. } = self.ask_coordinator(tenant, &request).await;
+        (QuotaGrant { series, sequence }, GroupReply { series, admitted, ..GroupReply::default() })
+    }
+
+    pub(super) async fn ask_coordinator(&self, tenant: &TenantId, request: &QuotaRequest) -> QuotaReply {
         for coordinator in self.coordinators_of(tenant).into_iter().take_while(|coordinator| *coordinator != self.me) {
-            let response =
-                tokio::time::timeout(REQUEST_TIMEOUT, (self.send)(coordinator, request.clone())).await.ok().flatten();
-            if let Some(reply) = response {
-                return QuotaGrant { series: reply.granted, sequence };
+            if let Ok(Some(reply)) = timeout(REQUEST_TIMEOUT, (self.send)(coordinator, request.clone())).await {
+                return reply;
             }
         }
-        QuotaGrant { series: self.decide(tenant, &request).await, sequence }
+        self.handle(request.clone()).await
     }
 
     /// Handles another node's request for quota, or its poll of the local series count (`request.node` is 0).
     pub async fn handle(&self, request: QuotaRequest) -> QuotaReply {
         let Ok(tenant) = TenantId::new(&request.tenant) else { return QuotaReply::default() };
         if !request.groups.is_empty() {
-            return QuotaReply { groups: self.answer_groups(&tenant, &request).await, ..QuotaReply::default() };
+            return QuotaReply { groups: self.answer_groups(&tenant, &request.groups).await, ..QuotaReply::default() };
         }
         if request.node != 0 {
-            return QuotaReply { granted: self.decide(&tenant, &request).await, ..QuotaReply::default() };
+            let GroupReply { series, admitted, .. } = self.decide(&tenant, &request).await;
+            return QuotaReply { granted: series, admitted, ..QuotaReply::default() };
         }
         QuotaReply { moved: self.shards.in_sealed_shards(&tenant, &request.hashes), ..self.local_usage(&tenant) }
     }
@@ -220,7 +237,7 @@ impl SeriesQuotas {
     }
 
     /// Decides, as coordinator, how many of the requested series to grant.
-    async fn decide(&self, tenant: &TenantId, request: &QuotaRequest) -> u64 {
+    async fn decide(&self, tenant: &TenantId, request: &QuotaRequest) -> GroupReply {
         if let Some(granted) = self.decide_from_cache(tenant, request) {
             return granted;
         }
@@ -229,11 +246,11 @@ impl SeriesQuotas {
         let (now, mut coordinators) = (self.clock.monotonic(), self.coordinators.lock());
         let coordinator = coordinators.entry(tenant.clone()).or_default();
         coordinator.refresh(&others, node, polled_at, now);
-        coordinator.grant(request, now, true).unwrap_or(0)
+        coordinator.grant(request, now, true).unwrap_or_default()
     }
 
     /// Decides without polling if possible: grants the full request, or the remainder if the counts are fresh.
-    fn decide_from_cache(&self, tenant: &TenantId, request: &QuotaRequest) -> Option<u64> {
+    fn decide_from_cache(&self, tenant: &TenantId, request: &QuotaRequest) -> Option<GroupReply> {
         let (now, mut coordinators) = (self.clock.monotonic(), self.coordinators.lock());
         let age = |coordinator: &QuotaCoordinator| coordinator.refreshed_at.map(|at| now.saturating_sub(at));
         if coordinators.len() >= EVICTION_THRESHOLD && coordinators.len() == coordinators.capacity() {
@@ -248,7 +265,7 @@ impl SeriesQuotas {
         };
         coordinator.record(NodeId(request.node), usage, now);
         let age = age(coordinator).filter(|age| *age < MAX_COUNT_AGE)?;
-        if age >= REFRESH_INTERVAL && coordinator.upper_bound().saturating_add(request.wanted) > request.limit {
+        if age >= REFRESH_INTERVAL && !coordinator.admissions.fits(&demand(request), coordinator.upper_bound()) {
             return None;
         }
         let has_stable_leaders = coordinator.leader_changed_at.is_none_or(|at| now.saturating_sub(at) >= GRANT_TTL);
@@ -265,7 +282,7 @@ impl SeriesQuotas {
             async move {
                 let reply = match node == self.me {
                     true => Some(self.local_usage(tenant)),
-                    false => tokio::time::timeout(POLL_TIMEOUT, (self.send)(node, request)).await.ok().flatten(),
+                    false => timeout(POLL_TIMEOUT, (self.send)(node, request)).await.ok().flatten(),
                 };
                 Some((node, reply?))
             }
@@ -362,10 +379,10 @@ mod tests {
         let clock = Arc::new(ManualClock::at(0));
         let (quotas, tenant) = (SeriesQuotas { clock: clock.clone(), ..quotas }, TenantId::new("t").unwrap());
         let request = |node, wanted| QuotaRequest { node, wanted, sequence: 1, limit: 10, ..QuotaRequest::default() };
-        assert_eq!(quotas.decide(&tenant, &request(2, 7)).await, 7);
+        assert_eq!(quotas.decide(&tenant, &request(2, 7)).await.series, 7);
         on_node_two.store(7, Ordering::Relaxed);
         clock.set(10_000);
-        assert_eq!(quotas.decide(&tenant, &request(3, 5)).await, 3);
+        assert_eq!(quotas.decide(&tenant, &request(3, 5)).await.series, 3);
     }
 
     #[tokio::test]
@@ -378,10 +395,10 @@ mod tests {
         }));
         let clock = Arc::new(ManualClock::at(0));
         let (quotas, tenant) = (SeriesQuotas { clock: clock.clone(), ..quotas }, TenantId::new("t").unwrap());
-        assert_eq!(quotas.decide(&tenant, &quota_request(3, 1, 5)).await, 5);
+        assert_eq!(quotas.decide(&tenant, &quota_request(3, 1, 5)).await.series, 5);
         on_node_two.store(1000, Ordering::Relaxed);
         clock.set(60_000);
-        assert_eq!(quotas.decide(&tenant, &quota_request(3, 2, 5)).await, 0);
+        assert_eq!(quotas.decide(&tenant, &quota_request(3, 2, 5)).await.series, 0);
     }
 
     #[tokio::test]
@@ -398,7 +415,7 @@ mod tests {
         for (sequence, now_ms) in [(1, 0), (2, 0), (3, 2000), (4, 2000)] {
             clock.set(now_ms);
             let request = QuotaRequest { wanted: 5, limit: 10, led_shards: 7, ..quota_request(2, sequence, 0) };
-            assert_eq!(quotas.decide(&tenant, &request).await, 4);
+            assert_eq!(quotas.decide(&tenant, &request).await.series, 4);
             polls.push(poll_count.load(Ordering::Relaxed));
         }
         assert_eq!(polls, [1, 2, 3, 3]);
@@ -430,9 +447,9 @@ mod tests {
     #[test]
     fn a_grant_counts_until_its_node_confirms_it() {
         let (mut coordinator, now) = (QuotaCoordinator::default(), Duration::from_secs(100));
-        assert_eq!(coordinator.grant(&quota_request(1, 1, 600), now, false), Some(600));
-        assert_eq!(coordinator.grant(&quota_request(2, 1, 600), now, false), None);
-        assert_eq!(coordinator.grant(&quota_request(2, 1, 600), now, true), Some(400));
+        assert_eq!(coordinator.grant(&quota_request(1, 1, 600), now, false).map(|it| it.series), Some(600));
+        assert_eq!(coordinator.grant(&quota_request(2, 1, 600), now, false).map(|it| it.series), None);
+        assert_eq!(coordinator.grant(&quota_request(2, 1, 600), now, true).map(|it| it.series), Some(400));
         coordinator.record(NodeId(1), usage(0, 0), now);
         assert_eq!(coordinator.total(now), 1000, "the first node has not received its grant yet");
         coordinator.record(NodeId(1), usage(600, 1), now);
@@ -449,10 +466,13 @@ mod tests {
         coordinator.record(NodeId(1), usage(0, 1), at(10));
         for (sequence, active) in [(1, 0), (2, 300)] {
             coordinator.record(NodeId(2), usage(active, sequence), at(11));
-            assert_eq!(coordinator.grant(&quota_request(2, sequence, 300), at(11), true), Some(300));
+            assert_eq!(
+                coordinator.grant(&quota_request(2, sequence, 300), at(11), true).map(|it| it.series),
+                Some(300)
+            );
         }
         coordinator.refresh(&[(NodeId(2), usage(0, 0))], NodeId(1), at(10), at(12));
-        assert_eq!(coordinator.grant(&quota_request(1, 1, 600), at(12), true), Some(400));
+        assert_eq!(coordinator.grant(&quota_request(1, 1, 600), at(12), true).map(|it| it.series), Some(400));
         // Later node 2 reports no series, and node 1 counts as empty because it does not respond.
         coordinator.refresh(&[(NodeId(2), usage(0, 2))], NodeId(3), at(20), at(21));
         assert_eq!(coordinator.total(at(21)), 0);

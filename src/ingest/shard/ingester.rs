@@ -4,7 +4,7 @@
 //! *row* of a batch is an index into `batch.series`.
 //!
 //! *Invariants:* nothing is acknowledged before its entry is applied, and an entry is applied only after a majority has
-//! synced it. A tenant's series limit is checked before the append and never exceeded: series are reserved first, and
+//! synced it. A tenant's series limit is checked before the append: series are reserved first, and
 //! the reservations become part of the series count when the entry is applied.
 //!
 //! *Not here:* which rows belong to which shard (`ingest::forward::distributor`), what `apply` decides
@@ -27,6 +27,7 @@ use crate::env::LongLock;
 use crate::head::SeriesKey;
 use crate::ingest::IngestError;
 use crate::ingest::limits::admit::describe;
+use crate::ingest::limits::group_quota::Refusal;
 use crate::ingest::limits::series_budget::{ReserveGuard, SeriesBudget, SeriesReservation};
 use crate::ingest::limits::series_quota::SeriesQuotas;
 use crate::ingest::outcome::{Reason, WriteOutcome};
@@ -73,6 +74,11 @@ impl IngestRequest<'_> {
 
     pub(crate) fn is_unlimited(&self) -> bool {
         self.series_limit == Self::UNLIMITED
+    }
+
+    pub(crate) fn limit_reached_by(&self, labels: &str) -> String {
+        let (limit, series) = (self.series_limit, describe(labels));
+        format!("limit of {limit} active series (limits.max_global_series_per_user) reached by {series}")
     }
 }
 
@@ -434,17 +440,18 @@ async fn reserve_new_series(
     already_counted.extend(shared.hashes());
     already_counted.extend(shard.resolve(request, unknown.into()).0.iter().map(|(index, _)| hash(index)));
     let new = unknown.iter().map(|index| &request.batch.series[*index as usize]);
-    let new = Vec::from_iter(new.filter(|row| !request.is_unlimited() && !already_counted.contains(&row.hash)));
-    let refused = quotas
-        .refuse_by_group((request.tenant, request.series_limit), request.batch, &new, &mut outcome.rejected)
-        .await;
-    let unknown = &Vec::from_iter(unknown.iter().copied().filter(|index| !refused.contains(&hash(index))));
-    let mut wanted: Vec<u64> = unknown.iter().map(hash).filter(|hash| !already_counted.contains(hash)).collect();
-    wanted.sort_unstable();
-    wanted.dedup();
-    let grant = quotas.grant(request.tenant, request.series_limit, wanted.len() as u64).await;
-    if grant.series < wanted.len() as u64 {
-        already_counted.extend(Box::pin(quotas.moved_series(request.tenant, wanted)).await);
+    let new = Vec::from_iter(new.filter(|row| !already_counted.contains(&row.hash)));
+    let (grant, refusals) = quotas.admit(request, &new).await;
+    let unknown = &mut unknown.to_vec();
+    for Refusal { key, reason, hashes } in refusals {
+        already_counted.extend(quotas.moved_series(request.tenant, hashes.iter().copied().collect()).await);
+        let is_refused = |hash: u64| hashes.contains(&hash) && !already_counted.contains(&hash);
+        let samples = new.iter().filter(|row| is_refused(row.hash)).map(|row| row.samples.len() + row.histograms.len());
+        if let samples @ 1.. = samples.sum::<usize>() as u64 {
+            quotas.groups.refusals.note(request.tenant, &key, &reason, quotas.clock.monotonic());
+            outcome.rejected.add(Reason::MaxSeriesPerUser, samples, || reason);
+        }
+        unknown.retain(|index| !is_refused(hash(index)));
     }
     let guard = request.budget.reserve_granted(grant);
     declare_new_series(request, guard, (unknown, already_counted), section, resolved, outcome).merge(shared)
@@ -472,10 +479,7 @@ fn declare_new_series(
             Some(series) => resolved.push((*index, *series)),
             None => {
                 let samples = (row.samples.len() + row.histograms.len()) as u64;
-                outcome.rejected.add(Reason::MaxSeriesPerUser, samples, || {
-                    let (limit, series) = (request.series_limit, describe(labels(*index)));
-                    format!("limit of {limit} active series (limits.max_global_series_per_user) reached by {series}")
-                });
+                outcome.rejected.add(Reason::MaxSeriesPerUser, samples, || request.limit_reached_by(labels(*index)));
             }
         }
     }

@@ -20,7 +20,7 @@ impl Change {
         let (ingest, limit) = (&self.app.ingest, self.limits.max_global_series_per_user);
         let is_plain = !self.limits.has_group_limits();
         // No series takes less than eight bytes.
-        let room = bytes / 8 + MARGIN + (limit as f64 * self.limits.series_reserve) as u64;
+        let room = bytes / 8 + MARGIN;
         if is_plain && (limit == 0 || ingest.has_room_for_series(&self.tenant, limit, room).await) {
             return Ok(());
         }

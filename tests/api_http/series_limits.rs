@@ -1,0 +1,119 @@
+//! The reserve above a tenant's series limit, and classic histograms at every limit.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use metrolith::model::labels::series_hash;
+
+use super::requests::series;
+use super::{TestNode, now_ms};
+
+const LIMIT: (&str, &str) = ("limits.max_global_series_per_user", "1000");
+
+/// Series as `name label=value …`, for each pattern of a list with each number in place of `#`.
+fn many(patterns: &str, numbers: Range<usize>) -> Vec<String> {
+    numbers.flat_map(|n| patterns.split(", ").map(move |pattern| pattern.replace('#', &n.to_string()))).collect()
+}
+
+fn ten_metrics(labels: &str) -> String {
+    many(&format!("m# {labels}").replace("=#", "=@"), 0..10).join(", ").replace('@', "#")
+}
+
+/// It has ten parts.
+fn histogram(labels: &str) -> String {
+    let parts = [many("h_bucket le=#", 0..7), many("h_bucket le=+Inf, h_sum, h_count", 0..1)].concat();
+    Vec::from_iter(parts.iter().map(|part| format!("{part} {labels}"))).join(", ")
+}
+
+fn shuffled(mut all: Vec<String>) -> Vec<String> {
+    all.sort_by_key(|text| series_hash("", text));
+    all
+}
+
+/// Returns how many are stored.
+async fn send(node: &TestNode, tenant: &str, all: &[String]) -> usize {
+    let mut stored = 0;
+    for request in all.chunks(400) {
+        let rows = request.iter().map(|text| {
+            let mut labels =
+                Vec::from_iter(text.split(' ').map(|word| word.split_once('=').unwrap_or(("__name__", word))));
+            labels.sort_unstable();
+            series(&labels, &[(now_ms(), 1.0)])
+        });
+        stored += node.write_as(tenant, rows.collect()).await.written().1[0].parse::<usize>().unwrap();
+    }
+    stored
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_explodes_stops_at_the_limit_and_a_larger_job_gets_the_reserve_after_a_restart() {
+    let (dir, healthy) = (tempfile::tempdir().unwrap(), ten_metrics("job=big instance=#"));
+    let explosions = [
+        "requests job=bad user=#".to_owned(),
+        "requests user=#".into(),
+        "requests job=big instance=0 user=#".into(),
+        "m0 job=bad instance=#".into(),
+        "name# job=bad".into(),
+        "name#".into(),
+        "requests job=a user=#, requests job=b user=#, requests job=c user=#".into(),
+        histogram("job=bad user=#"),
+        ten_metrics("job=bad user=#"),
+        ten_metrics("job=bad instance=#"),
+        ten_metrics("job=#"),
+    ];
+    let node = TestNode::start_with(dir.path(), &[LIMIT], &[]).await;
+    for (n, explosion) in explosions.iter().enumerate() {
+        assert_eq!(send(&node, &format!("t{n}"), &many(&healthy, 0..70)).await, 700);
+        assert_eq!(send(&node, &format!("t{n}"), &many(explosion, 0..800)[..800]).await, 300, "{explosion}");
+    }
+    node.stop().await;
+    let node = TestNode::start_with(dir.path(), &[LIMIT], &[]).await;
+    for (n, explosion) in explosions.iter().enumerate() {
+        for (pods, stored) in [(70..78, 80), (78..85, 70), (85..99, 50)] {
+            assert_eq!(send(&node, &format!("t{n}"), &many(explosion, 800..810)).await, 0, "{explosion}");
+            assert_eq!(send(&node, &format!("t{n}"), &many(&healthy, pods)).await, stored, "{explosion}");
+        }
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tenant_gets_its_whole_limit_and_without_a_reserve_no_more() {
+    for (reserve, above) in [("0.2", 1), ("0", 0)] {
+        let dir = tempfile::tempdir().unwrap();
+        let node = TestNode::start_with(dir.path(), &[LIMIT, ("limits.series_reserve", reserve)], &[]).await;
+        assert_eq!(send(&node, "names", &many("name# job=a", 0..1500)).await, 1000);
+        assert_eq!(send(&node, "names", &many("up job=a", 0..1)).await, above);
+        let pod = [histogram("job=a instance=#"), ten_metrics("job=a instance=#")].join(", ");
+        for (pods, stored) in [(0..25, 500), (25..50, 500), (50..60, 0)] {
+            assert_eq!(send(&node, "rollout", &shuffled(many(&pod, pods))).await, stored);
+        }
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_limit_leaves_a_histogram_in_parts() {
+    for limit in [
+        ("limits.max_global_series_per_user", "305"),
+        ("limits.max_global_series_per_metric", "245"),
+        ("limits.limits_per_label_set", "[{label_set: {job: a}, limits: {max_series: 305}}]"),
+        ("limits.limits_per_label_set", "[{label_set: {}, limits: {max_series: 305}}]"),
+        ("limits.limits_per_label_set", "[{label_set: {__name__: h_count}, limits: {max_series: 30}}]"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let node = TestNode::start_with(dir.path(), &[limit], &[]).await;
+        send(&node, "t", &shuffled(many(&histogram("job=a user=#"), 0..120))).await;
+        let mut parts = BTreeMap::new();
+        for series in node.data_as(Some("t"), "series", &[("match[]", "{job='a'}")]).await.as_array().unwrap() {
+            *parts.entry(series["user"].as_str().unwrap().to_owned()).or_insert(0) += 1;
+        }
+        assert_eq!(Vec::from_iter(parts.values().copied()), [10; 30], "{limit:?}");
+        node.stop().await;
+
+        let node = TestNode::start_with(dir.path(), &[limit], &[]).await;
+        let buckets = Vec::from_iter(parts.keys().map(|user| format!("h_bucket le=9 job=a user={user}")));
+        assert_eq!(send(&node, "t", &buckets).await, 30, "a new bucket at {limit:?}");
+        node.stop().await;
+    }
+}
