@@ -25,6 +25,8 @@ pub mod env;
 // Wire formats, connections and pure computation.
 pub mod proto;
 
+pub(crate) mod problems;
+
 pub(crate) mod exposition;
 
 pub mod peers;

@@ -1,5 +1,5 @@
-# Alerts for Metrolith. Each `runbook_url` leads to the node that evaluates it: see docs/monitoring.md if
-# Prometheus does. `metrolith cluster status` has the details.
+# Alerts for a monitor outside Metrolith. Grave problems page without this file: see docs/monitoring.md, which also
+# says how to adapt `runbook_url` for Prometheus. `metrolith cluster status` has the details.
 groups:
   - name: metrolith
     rules:
@@ -12,6 +12,7 @@ groups:
           runbook_url: "{{ $externalURL }}/runbook#metrolithnodedown"
       # One alert for each kind of finding. Every node exports the findings of its whole cluster, hence the `max by`.
       # Alerts on a node's own findings keep its `instance`, which routes and silences rely on.
+      # Generated from src/problems.
       - alert: MetrolithLeaderMissing
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="leader_missing"}) == 1
         for: 1m
@@ -233,6 +234,13 @@ groups:
         annotations:
           summary: "rule groups are behind, so their alerts are late"
           runbook_url: "{{ $externalURL }}/runbook#metrolithruleevaluationslate"
+      - alert: MetrolithRulesMisplaced
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="rules_misplaced"}) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "the rule files see none of their metrics, which another tenant has"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithrulesmisplaced"
       - alert: MetrolithAlertsUndelivered
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="notifications_failing"}) == 1
         for: 5m
@@ -240,6 +248,13 @@ groups:
         annotations:
           summary: "alerts do not reach an Alertmanager or a receiver"
           runbook_url: "{{ $externalURL }}/runbook#metrolithalertsundelivered"
+      - alert: MetrolithTemplatesFail
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="templates_failing"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a template fails, so a receiver gets default texts"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithtemplatesfail"
       - alert: MetrolithScrapingImpaired
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="scraping_impaired"}) == 1
         for: 5m
@@ -289,6 +304,7 @@ groups:
         annotations:
           summary: "over a tenth of the targets of a scrape job are down"
           runbook_url: "{{ $externalURL }}/runbook#metrolithtargetsdown"
+      # End of the generated rules.
       - alert: MetrolithTenantNearSeriesLimit
         # The count dips while a shard has no leader, and after a move until each series has sent again.
         # The slowest series take five minutes, so a count that is still rising gets a sixth.

@@ -91,12 +91,12 @@ section! {
         /// The work that this node does for the cluster: `all`, or any of `ingest`, `query`, `compact` and `rule`. A
         /// node that joins without `ingest` holds no replica and no vote, so it can be added and stopped at any time.
         role_set as "roles": RoleSet = RoleSet::ALL;
-        /// Whether to send alerts about failing rules, rule groups that are behind, undelivered notifications and
-        /// rejected rule files.
+        /// Whether to send alerts about grave problems, such as a lost block, a full disk, failing rules or undelivered
+        /// notifications.
         builtin_alerts: bool = true;
         /// How long such a problem must last before its alert fires.
         builtin_alerts_for: Duration = secs(60), within secs(1), hours(24);
-        /// The operator's tenant, whose Alertmanagers get the built-in alerts about notifications and rule files. These
+        /// The operator's tenant, whose Alertmanagers get the built-in alerts about nodes, storage and files. These
         /// alerts name other tenants. Empty means `rule_files_tenant`.
         builtin_alerts_tenant: String = String::new();
         /// Whether to serve the admin API (`/api/v1/admin/…`): flushes, compaction, draining and removing nodes, and

@@ -5,13 +5,12 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::kinds::{BUCKET_DEGRADED, BUCKET_UNAVAILABLE};
-use super::symptoms::Symptom;
 use crate::error::root_cause;
 use crate::meta;
+use crate::problems::kinds::{BUCKET_DEGRADED, BUCKET_UNAVAILABLE};
+use crate::problems::{Problem, Source};
 use crate::store::Bucket;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
@@ -24,11 +23,10 @@ const MAX_FAILED_PERCENT: u64 = 20;
 /// The good probes in a row after which the bucket is probed at the normal interval again.
 const RECOVERY_PROBES: u32 = 3;
 
-/// Keeps `symptom` up to date.
-pub(super) async fn watch(bucket: &Bucket, meta: &meta::Client, symptom: &Mutex<Option<Symptom>>) -> Infallible {
+pub(super) async fn watch(bucket: &Bucket, meta: &meta::Client) -> Infallible {
     let (url, mut good_probes) = (bucket.url(), RECOVERY_PROBES);
     let unavailable =
-        |reason: &str| Symptom::new(&BUCKET_UNAVAILABLE, format!("The bucket {url} is unavailable ({reason})."));
+        |reason: &str| Problem::new(&BUCKET_UNAVAILABLE, format!("The bucket {url} is unavailable ({reason})."));
     loop {
         let (started, mut read) = (meta.clock.monotonic(), std::pin::pin!(bucket.owner()));
         let owner = timeout(TIMEOUT, &mut read).await;
@@ -43,7 +41,7 @@ pub(super) async fn watch(bucket: &Bucket, meta: &meta::Client, symptom: &Mutex<
             Ok(Ok(_)) => degradation(url, took, requests),
         };
         good_probes = if found.is_some() { 0 } else { good_probes.saturating_add(1) };
-        *symptom.lock() = found;
+        bucket.problems.replace(Source::Bucket, Vec::from_iter(found));
         // Dropping the read of a hung mount would not free its thread, so each further probe would leak one.
         if owner.is_err()
             && bucket.directory().is_some()
@@ -56,7 +54,7 @@ pub(super) async fn watch(bucket: &Bucket, meta: &meta::Client, symptom: &Mutex<
 }
 
 /// Judges a probe that succeeded, together with all requests since the previous one.
-fn degradation(url: &str, took: Duration, (requests, failed): (u64, u64)) -> Option<Symptom> {
+fn degradation(url: &str, took: Duration, (requests, failed): (u64, u64)) -> Option<Problem> {
     let summary = if failed * 100 > requests * MAX_FAILED_PERCENT {
         format!("The bucket {url} failed or throttled {failed} of the last {requests} requests.")
     } else if took > SLOW_READ {
@@ -64,7 +62,7 @@ fn degradation(url: &str, took: Duration, (requests, failed): (u64, u64)) -> Opt
     } else {
         return None;
     };
-    Some(Symptom::new(&BUCKET_DEGRADED, summary))
+    Some(Problem::new(&BUCKET_DEGRADED, summary))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The symptoms that only the reports of all nodes together show.
+//! The problems that only the reports of all nodes together show.
 //!
 //! *Invariants:* no I/O. The work is linear in the groups and the reports. A group whose leader has not reported is
 //! assumed to match its placement.
@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::kinds;
-use super::symptoms::{Symptom, list};
 use crate::config::Role;
 use crate::meta::placement::copies;
 use crate::meta::{META, State, protocol};
 use crate::model::NodeId;
+use crate::problems::kinds;
+use crate::problems::{Problem, list};
 use crate::proto::v1::{HealthFinding, HealthReport};
 use crate::raft::GroupId;
 
@@ -33,17 +33,17 @@ pub(super) struct Survey<'a> {
 }
 
 impl Survey<'_> {
-    pub(super) fn symptoms(&self) -> Vec<Symptom> {
+    pub(super) fn problems(&self) -> Vec<Problem> {
         let unreachable = self.unreachable().map(|node| {
             let (name, me) = (self.state.name_of(node), self.state.name_of(self.me));
-            Symptom::new(&kinds::NODE_UNREACHABLE, format!("{name} does not answer {me}.")).on(&name)
+            Problem::new(&kinds::NODE_UNREACHABLE, format!("{name} does not answer {me}.")).on(&name)
         });
         let compared = [self.network(), self.zones(), self.roles(), self.releases(), self.settings(), self.targets()];
-        let mut all: Vec<Symptom> =
-            unreachable.chain(self.replicas()).chain(compared.into_iter().flatten()).chain(self.reported()).collect();
+        let mut all: Vec<Problem> = unreachable.chain(self.replicas()).chain(compared.into_iter().flatten()).collect();
+        all.extend(self.reported().iter().filter_map(Problem::of_finding));
         // One outage should page once.
-        if all.iter().any(|symptom| symptom.finding.kind == kinds::MAJORITY_LOST.name) {
-            all.retain(|symptom| symptom.finding.kind != kinds::LEADER_MISSING.name);
+        if all.iter().any(|problem| problem.kind.name == kinds::MAJORITY_LOST.name) {
+            all.retain(|problem| problem.kind.name != kinds::LEADER_MISSING.name);
         }
         all
     }
@@ -62,7 +62,7 @@ impl Survey<'_> {
     }
 
     /// The nodes' own findings. Those about the cluster are merged by kind.
-    fn reported(&self) -> Vec<Symptom> {
+    pub(super) fn reported(&self) -> Vec<HealthFinding> {
         type Reporters<'r> = BTreeMap<&'r str, Vec<NodeId>>;
         let mut merged: BTreeMap<(&str, &str), (&HealthFinding, Reporters<'_>)> = BTreeMap::new();
         for (node, report) in self.reports {
@@ -71,7 +71,7 @@ impl Survey<'_> {
                 reporters.entry(&found.summary).or_default().push(*node);
             }
         }
-        let symptom = |(first, reporters): (&HealthFinding, Reporters<'_>)| {
+        let merge = |(first, reporters): (&HealthFinding, Reporters<'_>)| {
             let mut finding = first.clone();
             if finding.node.is_empty() && self.state.nodes.len() > 1 {
                 let shown = reporters.iter().take(MAX_SUMMARIES);
@@ -81,12 +81,12 @@ impl Survey<'_> {
                 parts.extend((!others.is_empty()).then(|| format!("Also found by {}.", self.names(&others))));
                 finding.summary = parts.join(" ");
             }
-            Symptom { finding, hold: Duration::ZERO }
+            finding
         };
-        merged.into_values().map(symptom).collect()
+        merged.into_values().map(merge).collect()
     }
 
-    fn replicas(&self) -> Vec<Symptom> {
+    fn replicas(&self) -> Vec<Problem> {
         let moving = self.reports.values().flat_map(|report| &report.moving_groups);
         let moving: BTreeMap<GroupId, &Vec<u64>> = moving.map(|led| (GroupId(led.group), &led.voting_nodes)).collect();
         // A single node is a deployment of its own, not a cluster that lacks two nodes.
@@ -112,16 +112,16 @@ impl Survey<'_> {
                 (false, false) => "Rules have stopped",
             };
             let summary = format!("{effect}: {} reaches no majority of {}.", self.state.name_of(self.me), names(&lost));
-            found.push(Symptom::new(&kinds::MAJORITY_LOST, summary));
+            found.push(Problem::new(&kinds::MAJORITY_LOST, summary));
         }
         if !short.is_empty() {
             let summary = format!("Fewer than {wanted} replicas answer for {}.", names(&short));
-            found.push(Symptom::new(&kinds::REPLICAS_MISSING, summary));
+            found.push(Problem::new(&kinds::REPLICAS_MISSING, summary));
         }
         found
     }
 
-    fn network(&self) -> Option<Symptom> {
+    fn network(&self) -> Option<Problem> {
         let mut links = BTreeSet::new();
         for (node, report) in self.reports {
             let peers = report.slow_peers.iter().copied().map(NodeId).filter(|peer| self.answers(*peer));
@@ -129,11 +129,11 @@ impl Survey<'_> {
         }
         let names = links.iter().map(|(a, b)| format!("{} to {}", self.state.name_of(*a), self.state.name_of(*b)));
         let summary = format!("Requests between nodes are slow or lost: {}.", list(names));
-        (!links.is_empty()).then(|| Symptom::new(&kinds::NETWORK_DEGRADED, summary).after(NETWORK_HOLD))
+        (!links.is_empty()).then(|| Problem::new(&kinds::NETWORK_DEGRADED, summary).after(NETWORK_HOLD))
     }
 
     /// Nodes that are all in one zone promise nothing about its loss.
-    fn zones(&self) -> Option<Symptom> {
+    fn zones(&self) -> Option<Problem> {
         let zones = BTreeSet::from_iter(self.state.stateful_nodes().map(|node| &node.zone));
         let holds_majority = |zone: &&&String| {
             self.state.groups.values().filter(|group| group.replicas.len() > 1).any(|group| {
@@ -144,20 +144,20 @@ impl Survey<'_> {
         let critical = Vec::from_iter(zones.iter().filter(holds_majority));
         let summary =
             format!("Losing one zone would stop the cluster, because it holds a majority: {}.", list(&critical));
-        (zones.len() > 1 && !critical.is_empty()).then(|| Symptom::new(&kinds::ZONE_HOLDS_MAJORITY, summary))
+        (zones.len() > 1 && !critical.is_empty()).then(|| Problem::new(&kinds::ZONE_HOLDS_MAJORITY, summary))
     }
 
-    fn roles(&self) -> Option<Symptom> {
+    fn roles(&self) -> Option<Problem> {
         let is_played = |role| self.state.nodes.values().any(|node| node.plays(role) && self.answers(node.id));
         let effects = [(Role::Compact, "nothing is compacted or expires"), (Role::Rule, "no rule file is loaded")];
         let missing = effects.into_iter().filter(|(role, _)| !is_played(*role));
         let sentences: Vec<String> = missing
             .map(|(role, effect)| format!("No running node has the role {}, so {effect}.", role.name()))
             .collect();
-        (!sentences.is_empty()).then(|| Symptom::new(&kinds::ROLE_MISSING, sentences.join(" ")))
+        (!sentences.is_empty()).then(|| Problem::new(&kinds::ROLE_MISSING, sentences.join(" ")))
     }
 
-    fn releases(&self) -> Option<Symptom> {
+    fn releases(&self) -> Option<Problem> {
         let mut releases: BTreeMap<(u32, &str), Vec<NodeId>> = BTreeMap::new();
         for node in self.state.nodes.values().filter(|node| !node.is_lost()) {
             let release = (protocol::level_of(&node.version), protocol::release_of(&node.version));
@@ -166,12 +166,12 @@ impl Survey<'_> {
         let names =
             releases.iter().map(|((level, name), nodes)| format!("{name} at level {level} ({})", self.names(nodes)));
         (releases.len() > 1).then(|| {
-            Symptom::new(&kinds::RELEASES_DIFFER, format!("The nodes run different releases: {}.", list(names)))
+            Problem::new(&kinds::RELEASES_DIFFER, format!("The nodes run different releases: {}.", list(names)))
         })
     }
 
     /// A node that lacks a setting, because of its roles or its release, does not differ in it.
-    fn settings(&self) -> Option<Symptom> {
+    fn settings(&self) -> Option<Problem> {
         let mut settings: BTreeMap<&str, BTreeMap<u64, Vec<NodeId>>> = BTreeMap::new();
         for (node, report) in self.reports {
             for (key, hash) in &report.settings {
@@ -183,10 +183,10 @@ impl Survey<'_> {
             Some(format!("{key} (on {})", self.names(values.values().min_by_key(|nodes| nodes.len())?)))
         });
         let summary = format!("Settings differ between nodes: {}.", list(differences));
-        (!settings.is_empty()).then(|| Symptom::new(&kinds::SETTINGS_DIFFER, summary))
+        (!settings.is_empty()).then(|| Problem::new(&kinds::SETTINGS_DIFFER, summary))
     }
 
-    fn targets(&self) -> Option<Symptom> {
+    fn targets(&self) -> Option<Problem> {
         let mut jobs: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
         for job in self.reports.values().flat_map(|report| &report.jobs) {
             let (down, targets) = jobs.entry((&job.tenant, &job.name)).or_default();
@@ -195,7 +195,7 @@ impl Survey<'_> {
         jobs.retain(|_, (down, targets)| *down * 100 > *targets * MAX_DOWN_PERCENT);
         let names =
             jobs.iter().map(|((tenant, job), (down, all))| format!("{down} of {all} in job {job} (tenant {tenant})"));
-        (!jobs.is_empty()).then(|| Symptom::new(&kinds::TARGETS_DOWN, format!("Targets are down: {}.", list(names))))
+        (!jobs.is_empty()).then(|| Problem::new(&kinds::TARGETS_DOWN, format!("Targets are down: {}.", list(names))))
     }
 }
 
@@ -226,8 +226,8 @@ mod tests {
     fn judge(state: &State, answering: u64, fill: impl Fn(u64, &mut HealthReport)) -> Vec<String> {
         let mut reports: BTreeMap<_, _> = (1..=answering).map(|n| (NodeId(n), HealthReport::default())).collect();
         reports.iter_mut().for_each(|(node, report)| fill(node.0, report));
-        let symptoms = Survey { me: NodeId(1), state, reports: &reports }.symptoms();
-        symptoms.into_iter().map(|symptom| symptom.finding.summary).collect()
+        let problems = Survey { me: NodeId(1), state, reports: &reports }.problems();
+        problems.into_iter().map(|problem| problem.text).collect()
     }
 
     #[test]
@@ -277,7 +277,7 @@ mod tests {
                 [("a".into(), u64::from(node == 3)), ("b".into(), 7), (format!("only{node}"), node)].into();
             if node > 1 {
                 report.slow_peers = vec![5 - node];
-                report.findings = vec![Symptom::new(&kinds::BUCKET_UNAVAILABLE, "Gone.").finding];
+                report.findings = vec![kinds::BUCKET_UNAVAILABLE.finding("", "Gone.".into())];
             }
         });
         let expected = [
@@ -292,7 +292,7 @@ mod tests {
     #[test]
     fn a_node_is_named_only_beside_what_it_reported() {
         let found = judge(&cluster(3, 1), 3, |node, report| {
-            report.findings = vec![Symptom::new(&kinds::LEADER_MISSING, format!("Shard {}.", node % 2)).finding];
+            report.findings = vec![kinds::LEADER_MISSING.finding("", format!("Shard {}.", node % 2))];
         });
         assert_eq!(found, ["Shard 0. Reported by n2. Shard 1. Reported by n1, n3."]);
     }

@@ -1,34 +1,33 @@
 //! The checks that a node makes of itself.
 //!
 //! *Invariants:* no check sends a request. A summary quotes no configuration file, which may hold secrets. What many
-//! nodes see for one cause, such as a flush backlog, is a symptom of the cluster.
+//! nodes see for one cause, such as a flush backlog, is a problem of the cluster.
 //!
 //! *Not here:* the bucket's probe (`bucket`), comparing nodes (`cluster`).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 
-use super::kinds::{self, Kind};
 use super::settings::SharedSettings;
-use super::symptoms::{DEFAULT_HOLD, ROUND, Symptom, Symptoms, list};
-use crate::alerting::notify::{Notifier, RuleWatch};
+use crate::alerting::AlertingStateHandle;
 use crate::compact::Compactor;
 use crate::env::CLOCK_TOLERANCE_MS;
 use crate::env::disk::DiskSpace;
 use crate::ingest::Ingest;
-use crate::ingest::advice::SHARED_SERIES_REMEDY;
 use crate::meta::placement::copies;
 use crate::model::NodeId;
 use crate::model::time::format_timestamp;
 use crate::peers::tls::Validity;
-use crate::proto::v1::{HealthReport, LedGroup};
+use crate::problems::{DEFAULT_HOLD, Problem, Register, Source, kinds, list};
+use crate::proto::v1::{HealthFinding, HealthReport, LedGroup};
 use crate::query::Queries;
 use crate::raft::{self, Group, Host};
-use crate::recovery::Recovery;
 use crate::{meta, scrape};
 
+pub(super) const ROUND: Duration = Duration::from_secs(5);
 const MINUTE: Duration = Duration::from_secs(60);
 /// With less free space, the log may be unable to begin a segment.
 const FULL_DISK_BYTES: u64 = 64 << 20;
@@ -51,8 +50,8 @@ pub(crate) struct Sources {
     pub ingest: Arc<Ingest>,
     pub queries: Arc<Queries>,
     pub compactor: Arc<Compactor>,
-    pub notifier: Arc<Notifier>,
-    pub recovery: Arc<Recovery>,
+    pub alerting: AlertingStateHandle,
+    pub problems: Register,
     pub scrape: Arc<scrape::Manager>,
     pub web: Box<dyn Fn() -> WebStatus + Send + Sync>,
     pub raft_metrics: raft::Metrics,
@@ -60,74 +59,42 @@ pub(crate) struct Sources {
     pub damaged_reads: Counter,
 }
 
-/// Tells whether a counter has grown lately. It must be asked once in every round.
-#[derive(Default)]
-struct Growth {
-    value: u64,
-    since_growth: Option<Duration>,
-}
-
-impl Growth {
-    fn within(&mut self, period: Duration, counter: &Counter) -> bool {
-        let before = std::mem::replace(&mut self.value, counter.get());
-        self.since_growth =
-            if self.value > before { Some(Duration::ZERO) } else { self.since_growth.map(|age| age + ROUND) };
-        self.since_growth.is_some_and(|age| age < period)
+impl Sources {
+    /// Ends a round in which the checks have found `problems`.
+    pub(super) fn findings_with(&self, problems: Vec<Problem>) -> Vec<HealthFinding> {
+        self.problems.replace(Source::Checks, problems);
+        self.problems.findings(|source| source != Source::Verdict)
     }
-}
-
-#[derive(Default)]
-struct Failures {
-    slow_fsyncs: Growth,
-    snapshots: Growth,
-    writes: Growth,
-    flushes: Growth,
-    catalog_copies: Growth,
-    damaged_reads: Growth,
-    scrapes: Growth,
 }
 
 pub(super) struct LocalChecks {
-    sources: Sources,
-    failures: Failures,
-    rules: RuleWatch,
-    symptoms: Symptoms,
+    sources: Arc<Sources>,
+    /// The counters of failures in the last round, by the kind that they report.
+    counts: BTreeMap<&'static str, u64>,
     settings: SharedSettings,
-    has_shared_series: bool,
 }
 
 impl LocalChecks {
-    pub(super) fn new(sources: Sources) -> Self {
-        let rules = RuleWatch::new(&sources.ingest.config, DEFAULT_HOLD);
-        Self {
-            sources,
-            failures: Failures::default(),
-            rules,
-            symptoms: Symptoms::default(),
-            settings: SharedSettings::default(),
-            has_shared_series: false,
-        }
+    pub(super) fn new(sources: Arc<Sources>) -> Self {
+        Self { sources, counts: BTreeMap::new(), settings: SharedSettings::default() }
     }
 
     /// Runs one round. It may block on the disk.
-    pub(super) fn report(&mut self, bucket: Option<Symptom>) -> HealthReport {
+    pub(super) fn report(&mut self) -> HealthReport {
         let (state, groups) = (self.sources.meta.views.current(), self.sources.host.groups());
         let name = state.name_of(self.sources.me);
+        let backlogs = self.failures(&name, &state);
+        let Sources { meta, scrape, ingest, .. } = &*self.sources;
         let of_node = [self.disk(&name), self.load(&name), self.clock(&name), self.files(&name)];
-        let of_cluster =
-            [leaders(&state, &groups), self.backlogs(&state), self.compaction(), self.alerting(), self.scraping()];
-        let present = of_node.into_iter().flatten().map(|symptom| symptom.on(&name));
-        let present = present
-            .chain(of_cluster.into_iter().flatten())
-            .chain(bucket)
-            .chain(self.shared_series())
-            .chain(self.tenants().into_iter().flatten())
-            .chain(super::recovery::symptoms(&self.sources))
-            .chain(replication(&state, self.sources.ingest.config.replication))
-            .collect();
-        let Sources { meta, scrape, .. } = &self.sources;
+        let mut present = Vec::from_iter(of_node.into_iter().flatten().map(|problem| problem.on(&name)));
+        present.extend([backlogs, self.compaction(), scrape.problems()].into_iter().flatten());
+        present.extend(leaders(&state, &groups).into_iter().chain(replication(&state, ingest.config.replication)));
+        present.extend(super::recovery::removed_history(&self.sources));
+        present.extend(ingest.shared_series().map(|series| {
+            Problem::new(&kinds::SERIES_SHARED, format!("Several senders write {series}, so its rates are wrong."))
+        }));
         HealthReport {
-            findings: self.symptoms.observe(present),
+            findings: self.sources.findings_with(present),
             slow_peers: meta.peers.slow_peers(meta.clock.monotonic()).iter().map(|node| node.0).collect(),
             moving_groups: groups.iter().filter_map(|group| moving_group(&state, group)).collect(),
             jobs: scrape.job_health(),
@@ -136,44 +103,63 @@ impl LocalChecks {
         }
     }
 
-    fn disk(&mut self, name: &str) -> Vec<Symptom> {
-        let Sources { host, ingest, raft_metrics, .. } = &self.sources;
-        let mut found = Vec::from_iter(disk_space(
-            name,
-            DiskSpace::of(&ingest.config.data_dir),
-            host.is_stalled() && !host.is_hung(),
-        ));
-        found.extend(host.is_hung().then(|| hung_disk(name)));
-        if self.failures.slow_fsyncs.within(MINUTE / 2, &raft_metrics.log_slow_fsyncs) {
-            let summary = format!("The disk of {name} keeps taking over {:?} for an fsync.", raft::Metrics::SLOW_FSYNC);
-            found.push(Symptom::new(&kinds::DISK_SLOW, summary).after(2 * MINUTE));
+    /// Reports the failures that only counters tell of, and returns the backlogs.
+    fn failures(&mut self, name: &str, state: &meta::State) -> Vec<Problem> {
+        let Sources { ingest, raft_metrics, meta_metrics, damaged_reads, scrape, problems, .. } = &*self.sources;
+        let mut watch = |counter: &Counter, lifetime, problem: Problem| {
+            let count = counter.get();
+            if count > self.counts.insert(problem.kind.name, count).unwrap_or(0) {
+                problems.report(problem, lifetime);
+            }
+        };
+        let own = |kind, text: String| Problem::new(kind, text).on(name);
+        let text = format!("The disk of {name} keeps taking over {:?} for an fsync.", raft::Metrics::SLOW_FSYNC);
+        watch(&raft_metrics.log_slow_fsyncs, MINUTE / 2, own(&kinds::DISK_SLOW, text).after(2 * MINUTE));
+        let text = format!("{name} has failed to write a snapshot, without which its log keeps growing.");
+        watch(&raft_metrics.snapshots_failed, 5 * MINUTE, own(&kinds::SNAPSHOTS_FAILING, text));
+        let text = format!("{name} refuses some writes with 503, because of overload.");
+        watch(&ingest.metrics.overloaded, MINUTE / 2, own(&kinds::WRITES_REFUSED, text).after(MINUTE / 2 + ROUND));
+        let text = "Scrapes are dropped, because they cannot be stored.";
+        watch(&scrape.context.metrics.dropped, MINUTE / 2, Problem::new(&kinds::SCRAPING_IMPAIRED, text));
+        watch(damaged_reads, 60 * MINUTE, unreadable_block());
+
+        let (mib, mut backlogs) = (ingest.metrics.backlog_bytes.get().unsigned_abs().div_ceil(1 << 20), Vec::new());
+        let flushes = format!("Flushes fail or lag: {mib} MiB wait for the bucket on one node.");
+        let commits = "The tables in the bucket lack commits, so backups and other readers do too.";
+        for (failures, has_backlog, problem) in [
+            (&ingest.metrics.flush_failures, mib > 0, Problem::new(&kinds::FLUSH_BACKLOG, flushes)),
+            (&meta_metrics.copy_failures, state.backlog().0 > 0, Problem::new(&kinds::CATALOG_BACKLOG, commits)),
+        ] {
+            watch(failures, MINUTE, problem.clone());
+            problems.end(problem.kind, |_| !has_backlog);
+            // Each flush has a backlog while it runs.
+            backlogs.extend(has_backlog.then(|| problem.after(15 * MINUTE)));
         }
-        if self.failures.snapshots.within(5 * MINUTE, &raft_metrics.snapshots_failed) {
-            let summary = format!("{name} has failed to write a snapshot, without which its log keeps growing.");
-            found.push(Symptom::new(&kinds::SNAPSHOTS_FAILING, summary));
-        }
-        found
+        backlogs
     }
 
-    fn load(&mut self, name: &str) -> Vec<Symptom> {
+    fn disk(&self, name: &str) -> Vec<Problem> {
+        let Sources { host, ingest, .. } = &*self.sources;
+        let space = disk_space(name, DiskSpace::of(&ingest.config.data_dir), host.is_stalled() && !host.is_hung());
+        space.into_iter().chain(host.is_hung().then(|| hung_disk(name))).collect()
+    }
+
+    fn load(&self, name: &str) -> Vec<Problem> {
         let (ingest, mut found) = (&self.sources.ingest, Vec::new());
-        let has_refused = self.failures.writes.within(MINUTE / 2, &ingest.metrics.overloaded);
-        let refusal = |reason: &str| Symptom::new(&kinds::WRITES_REFUSED, format!("{name} refuses {reason}."));
+        let refusal = |reason: &str| Problem::new(&kinds::WRITES_REFUSED, format!("{name} refuses {reason}."));
         if ingest.metrics.backlog_bytes.get().unsigned_abs() > ingest.config.flush.max_backlog_bytes.0 {
             found.push(refusal("all writes, because it has reached flush.max_backlog_bytes"));
         } else if !ingest.gate.accepts_new_series() {
             found.push(refusal("new series, because it has reached head.max_memory_bytes"));
-        } else if has_refused {
-            found.push(refusal("some writes with 503, because of overload").after(MINUTE / 2));
         }
         if self.sources.queries.is_saturated() {
             let summary = format!("Queries wait on {name}, because it stays at query.max_concurrency.");
-            found.push(Symptom::new(&kinds::QUERIES_QUEUED, summary).after(MINUTE / 2));
+            found.push(Problem::new(&kinds::QUERIES_QUEUED, summary).after(MINUTE / 2));
         }
         found
     }
 
-    fn clock(&self, name: &str) -> Vec<Symptom> {
+    fn clock(&self, name: &str) -> Vec<Problem> {
         let (clock, senders) = (&self.sources.meta.clock, &self.sources.ingest.senders);
         let from_nodes = Some(clock.deviation_ms(clock.machine_ms())).filter(|ms| ms.abs() > CLOCK_TOLERANCE_MS);
         // A single node can compare its clock only with the timestamps of samples.
@@ -183,128 +169,50 @@ impl LocalChecks {
         let offset = from_nodes.map(|ms| (ms, "those of the other nodes")).or_else(from_senders);
         Vec::from_iter(offset.map(|(ms, reference)| {
             let (seconds, direction) = (ms.unsigned_abs() / 1000, if ms > 0 { "ahead of" } else { "behind" });
-            Symptom::new(&kinds::CLOCK_WRONG, format!("The clock of {name} is {seconds} s {direction} {reference}."))
+            Problem::new(&kinds::CLOCK_WRONG, format!("The clock of {name} is {seconds} s {direction} {reference}."))
         }))
     }
 
-    fn files(&self, name: &str) -> Vec<Symptom> {
-        let Sources { meta, notifier, web, .. } = &self.sources;
+    fn files(&self, name: &str) -> Vec<Problem> {
+        let Sources { meta, web, .. } = &*self.sources;
         let (web, now_s) = (web(), meta.clock.now_ms() / 1000);
         let certificates = [("HTTP", web.certificate), ("gRPC", meta.peers.certificate())].into_iter();
-        let mut found: Vec<Symptom> = certificates
+        let mut found: Vec<Problem> = certificates
             .filter_map(|(server, validity)| expiry(&format!("The {server} certificate of {name}"), validity?, now_s))
             .collect();
-        let mut rejected = notifier.rejected_files();
-        rejected.extend(web.is_rejected.then_some("web_config_file"));
-        found.extend(listing(&kinds::CONFIGURATION_REJECTED, &format!("{name} cannot load"), &rejected));
+        let rejected = || Problem::new(&kinds::CONFIGURATION_REJECTED, format!("{name} cannot load web_config_file."));
+        found.extend(web.is_rejected.then(rejected));
         found
     }
 
-    fn backlogs(&mut self, state: &meta::State) -> Vec<Symptom> {
-        let (Sources { ingest, meta_metrics, .. }, mut found) = (&self.sources, Vec::new());
-        // Each flush has a backlog while it runs.
-        let hold = |is_failing| if is_failing { DEFAULT_HOLD } else { 15 * MINUTE };
-        let flush_hold = hold(self.failures.flushes.within(MINUTE, &ingest.metrics.flush_failures));
-        let copy_hold = hold(self.failures.catalog_copies.within(MINUTE, &meta_metrics.copy_failures));
-        let (bytes, (versions, _)) = (ingest.metrics.backlog_bytes.get().unsigned_abs(), state.backlog());
-        if bytes > 0 {
-            let summary =
-                format!("Flushes fail or lag: {} MiB wait for the bucket on one node.", bytes.div_ceil(1 << 20));
-            found.push(Symptom::new(&kinds::FLUSH_BACKLOG, summary).after(flush_hold));
-        }
-        if versions > 0 {
-            let summary =
-                format!("The tables in the bucket lack commits ({versions}), so backups and other readers do too.");
-            found.push(Symptom::new(&kinds::CATALOG_BACKLOG, summary).after(copy_hold));
-        }
-        found
-    }
-
-    fn compaction(&mut self) -> Vec<Symptom> {
-        let (Sources { compactor, damaged_reads, .. }, mut found) = (&self.sources, Vec::new());
+    fn compaction(&self) -> Vec<Problem> {
+        let (compactor, mut found) = (&self.sources.compactor, Vec::new());
         let failed = compactor.metrics.failed_tables.get();
         if failed > 0 {
             // The next pass gets its chance first.
             let summary = format!("Compaction keeps failing for some tenants ({failed}), so their blocks pile up.");
             found.push(
-                Symptom::new(&kinds::COMPACTION_BACKLOG, summary).after(2 * compactor.options.interval + DEFAULT_HOLD),
+                Problem::new(&kinds::COMPACTION_BACKLOG, summary).after(2 * compactor.options.interval + DEFAULT_HOLD),
             );
         } else if compactor.pass_lock.try_lock().is_err() {
             let summary = "Compaction has a backlog that it has not worked off yet.";
-            found.push(Symptom::new(&kinds::COMPACTION_BACKLOG, summary).after(180 * MINUTE));
+            found.push(Problem::new(&kinds::COMPACTION_BACKLOG, summary).after(180 * MINUTE));
         }
-        if self.failures.damaged_reads.within(60 * MINUTE, damaged_reads) || compactor.metrics.quarantined.get() > 0 {
-            found.push(Symptom::new(
-                &kinds::BLOCK_UNREADABLE,
-                "A block in the bucket is damaged or missing. The log names it.",
-            ));
-        }
+        found.extend((compactor.metrics.quarantined.get() > 0).then(unreadable_block));
         found
     }
-
-    fn alerting(&mut self) -> Vec<Symptom> {
-        let notifier = &self.sources.notifier;
-        let groups = notifier.troubled_groups(&mut self.rules);
-        let found = [
-            listing(&kinds::RULES_FAILING, "Rules fail in", &groups.failing),
-            listing(&kinds::RULES_BEHIND, "Evaluations are late or skipped in", &groups.behind),
-            listing(&kinds::NOTIFICATIONS_FAILING, "Alerts do not reach", &notifier.failing_destinations()),
-            listing(&kinds::SENDING_IMPAIRED, "Remote write:", &notifier.sending_problems.lock()),
-            listing(&kinds::OBJECTS_REJECTED, "Not in effect:", &self.sources.scrape.supplied.borrow().subjects()),
-        ];
-        found.into_iter().flatten().collect()
-    }
-
-    fn tenants(&self) -> [Option<Symptom>; 2] {
-        let (ingest, now) = (&self.sources.ingest, self.sources.ingest.clock.monotonic());
-        [
-            listing(&kinds::SERIES_REFUSED, "New series are refused:", &ingest.quotas.groups.refusals.current(now)),
-            listing(&kinds::SERIES_MERGED, "Samples are mixed:", &ingest.shaping.merged.current(now)),
-        ]
-    }
-
-    fn shared_series(&mut self) -> Option<Symptom> {
-        let series = self.sources.ingest.shared_series();
-        let (was_known, series) = (std::mem::replace(&mut self.has_shared_series, series.is_some()), series?);
-        if !was_known {
-            tracing::warn!(series, "several senders write one series, so its rates are wrong: {SHARED_SERIES_REMEDY}");
-        }
-        Some(Symptom::new(&kinds::SERIES_SHARED, format!("Several senders write {series}, so its rates are wrong.")))
-    }
-
-    fn scraping(&mut self) -> Vec<Symptom> {
-        let limited = self.sources.scrape.limited_jobs();
-        let limited =
-            Vec::from_iter(limited.iter().map(|(tenant, job, limit)| format!("{job} (tenant {tenant}, {limit})")));
-        let metrics = &self.sources.scrape.context.metrics;
-        let drops = self.failures.scrapes.within(MINUTE / 2, &metrics.dropped);
-        if let Some(symptom) = listing(&kinds::SCRAPING_IMPAIRED, "Limits refuse scraped samples of", &limited) {
-            return vec![symptom];
-        }
-        let summary = if drops {
-            "Scrapes are dropped, because they cannot be stored."
-        } else if metrics.problems.get() > 0 {
-            "A scrape job has a failing discovery, invalid targets, differing settings, or nodes that cannot scrape it."
-        } else {
-            return Vec::new();
-        };
-        vec![Symptom::new(&kinds::SCRAPING_IMPAIRED, summary)]
-    }
 }
 
-/// A symptom whose summary ends with `names`, unless there are none.
-fn listing(kind: &Kind, start: &str, names: &[impl std::fmt::Display]) -> Option<Symptom> {
-    (!names.is_empty()).then(|| Symptom::new(kind, format!("{start} {}.", list(names))))
+fn unreadable_block() -> Problem {
+    Problem::new(&kinds::BLOCK_UNREADABLE, "A block in the bucket is damaged or missing. The log names it.")
 }
 
-fn leaders(state: &meta::State, groups: &[Group]) -> Vec<Symptom> {
+fn leaders(state: &meta::State, groups: &[Group]) -> Option<Problem> {
     let is_placed =
         |group: &Group| state.groups.get(&group.id()).is_some_and(|to| to.replicas.contains_key(&group.replica()));
     let leaderless = groups.iter().filter(|group| group.leader().is_none() && group.is_voter() && is_placed(group));
-    let names: Vec<String> = leaderless.map(|group| group.id().name()).collect();
-    Vec::from_iter(
-        listing(&kinds::LEADER_MISSING, "No leader is known for", &names).map(|found| found.after(MINUTE / 2)),
-    )
+    let names = Some(list(leaderless.map(|group| group.id().name()))).filter(|names| !names.is_empty())?;
+    Some(Problem::new(&kinds::LEADER_MISSING, format!("No leader is known for {names}.")).after(MINUTE / 2))
 }
 
 /// The voters of a group that this node leads, if they differ from its placement.
@@ -315,30 +223,30 @@ fn moving_group(state: &meta::State, group: &Group) -> Option<LedGroup> {
         .then(|| LedGroup { group: group.id().0, voting_nodes: voters.values().map(|node| node.0).collect() })
 }
 
-pub(super) fn hung_disk(name: &str) -> Symptom {
+pub(super) fn hung_disk(name: &str) -> Problem {
     let summary = format!("The disk of {name} does not answer, so each of its shards is one replica short.");
-    Symptom::new(&kinds::DISK_HUNG, summary).on(name)
+    Problem::new(&kinds::DISK_HUNG, summary).on(name)
 }
 
-fn replication(state: &meta::State, asked: u32) -> Option<Symptom> {
+fn replication(state: &meta::State, asked: u32) -> Option<Problem> {
     let kept = copies::desired(state.replication);
     let summary =
         format!("The setting replication asks for {asked} copies of each shard, but the cluster keeps {kept}.");
-    (kept < asked as usize && !state.has_single_stateful_node()).then(|| Symptom::new(&kinds::REPLICATION_LOW, summary))
+    (kept < asked as usize && !state.has_single_stateful_node()).then(|| Problem::new(&kinds::REPLICATION_LOW, summary))
 }
 
-fn disk_space(name: &str, space: Option<DiskSpace>, is_stalled: bool) -> Option<Symptom> {
+fn disk_space(name: &str, space: Option<DiskSpace>, is_stalled: bool) -> Option<Problem> {
     // Some file systems report no size.
     let space = space.filter(|space| space.total_bytes > 0);
     if is_stalled || space.is_some_and(|space| space.free_bytes < FULL_DISK_BYTES) {
-        return Some(Symptom::new(&kinds::DISK_FULL, format!("The disk of {name} is full.")));
+        return Some(Problem::new(&kinds::DISK_FULL, format!("The disk of {name} is full.")));
     }
     let DiskSpace { total_bytes, free_bytes } = space?;
     let summary = format!("The disk of {name} has {} of {} MiB free.", free_bytes >> 20, total_bytes >> 20);
-    (free_bytes < (total_bytes / 10).min(AMPLE_DISK_BYTES)).then(|| Symptom::new(&kinds::DISK_LOW, summary))
+    (free_bytes < (total_bytes / 10).min(AMPLE_DISK_BYTES)).then(|| Problem::new(&kinds::DISK_LOW, summary))
 }
 
-fn expiry(subject: &str, Validity { from_s, until_s }: Validity, now_s: i64) -> Option<Symptom> {
+fn expiry(subject: &str, Validity { from_s, until_s }: Validity, now_s: i64) -> Option<Problem> {
     let (kind, verb) = match until_s - now_s {
         ..0 => (&kinds::CERTIFICATE_EXPIRED, "expired"),
         left_s if left_s < ((until_s - from_s) / 5).min(MAX_EXPIRY_WARNING_S) => {
@@ -346,15 +254,15 @@ fn expiry(subject: &str, Validity { from_s, until_s }: Validity, now_s: i64) -> 
         }
         _ => return None,
     };
-    Some(Symptom::new(kind, format!("{subject} {verb} at {}.", format_timestamp(until_s * 1000))).after(Duration::ZERO))
+    Some(Problem::new(kind, format!("{subject} {verb} at {}.", format_timestamp(until_s * 1000))).after(Duration::ZERO))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn kind(symptom: Option<Symptom>) -> String {
-        symptom.map(|symptom| symptom.finding.kind).unwrap_or_default()
+    fn kind(problem: Option<Problem>) -> String {
+        problem.map(|problem| problem.kind.name.to_owned()).unwrap_or_default()
     }
 
     #[test]
@@ -380,15 +288,5 @@ mod tests {
         };
         assert_eq!([judge(24, 8), judge(24, 4), judge(24, -1)], ["", "certificate_expiring", "certificate_expired"]);
         assert_eq!([judge(8760, 15 * 24), judge(8760, 13 * 24)], ["", "certificate_expiring"]);
-    }
-
-    #[test]
-    fn growth_is_remembered_for_its_period() {
-        let (mut growth, counter) = (Growth::default(), Counter::default());
-        let seen = [0, 1, 0, 0, 2].map(|added| {
-            counter.inc_by(added);
-            growth.within(2 * ROUND, &counter)
-        });
-        assert_eq!(seen, [false, true, true, false, true]);
     }
 }

@@ -3,26 +3,27 @@
 //! *Invariants:* a node passes on only a verdict that it has reached itself, so an old one cannot circulate. The checks,
 //! the bucket's probe and the verdict do not wait for each other.
 //!
-//! *Not here:* what counts as a symptom (`local`, `bucket`, `cluster`).
+//! *Not here:* what counts as a problem (`local`, `bucket`, `cluster`).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tokio::task::JoinError;
 use tokio::time::{Interval, MissedTickBehavior, sleep, timeout};
 
 use super::bucket;
 use super::cluster::Survey;
-use super::local::{LocalChecks, Sources};
+use super::local::{LocalChecks, ROUND, Sources, hung_disk};
 use super::metrics::Metrics;
-use super::symptoms::{ROUND, Symptom, Symptoms};
 use crate::env::work::run_blocking;
 use crate::meta::{self, Node, protocol};
 use crate::model::NodeId;
+use crate::problems::kinds::Kind;
+use crate::problems::{Problem, Register, Source};
 use crate::proto::v1::{HealthFinding, HealthReport, HealthVerdict};
 
 /// A round has time for two requests in a row.
@@ -34,29 +35,26 @@ pub(crate) struct Monitor {
     me: NodeId,
     meta: meta::Client,
     metrics: Metrics,
-    symptoms: Symptoms,
 }
 
 impl Monitor {
     pub(crate) fn new(me: NodeId, meta: meta::Client, registry: &mut Registry) -> Self {
-        Self { me, meta, metrics: Metrics::register(registry), symptoms: Symptoms::default() }
+        Self { me, meta, metrics: Metrics::register(registry) }
     }
 
     /// Runs until dropped, or until a check panics.
-    pub(crate) async fn run(self, sources: Sources) {
-        let (meta, store, probed) = (self.meta.clone(), sources.ingest.flusher.bucket.clone(), Mutex::default());
-        let (editor, config) = (sources.compactor.editor.clone(), sources.ingest.config.clone());
+    pub(crate) async fn run(self, sources: Arc<Sources>) {
         tokio::select! {
-            never = super::recovery::recheck_tables(&editor, &config) => match never {},
-            Err(e) = run_checks(LocalChecks::new(sources), &meta, &probed) => {
+            never = super::recovery::recheck_tables(&sources.compactor.editor, &sources.ingest.config) => match never {},
+            Err(e) = run_checks(&sources) => {
                 tracing::error!(error = %e, "the health checks have stopped");
             }
-            never = bucket::watch(&store, &meta, &probed) => match never {},
-            never = self.run_verdicts() => match never {},
+            never = bucket::watch(&sources.ingest.flusher.bucket, &sources.meta) => match never {},
+            never = self.run_verdicts(&sources.problems) => match never {},
         }
     }
 
-    async fn run_verdicts(mut self) -> Infallible {
+    async fn run_verdicts(mut self, register: &Register) -> Infallible {
         sleep(VERDICT_DELAY).await;
         let mut rounds = rounds();
         loop {
@@ -64,10 +62,11 @@ impl Monitor {
             self.metrics.record_own(&self.meta.peers.health().report().findings);
             let (verdict, is_own) = match self.verdict_of_leader().await {
                 Some(verdict) => {
-                    self.symptoms = Symptoms::resume(&verdict.findings);
+                    // This node may have to send their alerts, or to take over as the judge.
+                    record_verdict(register, verdict.findings.iter().filter_map(Problem::of_finding).collect());
                     (verdict, false)
                 }
-                None => (self.judge().await, true),
+                None => (self.judge(register).await, true),
             };
             self.metrics.record(&verdict);
             self.meta.peers.health().set_verdict(verdict, is_own);
@@ -82,15 +81,16 @@ impl Monitor {
         timeout(REQUEST_TIMEOUT, self.meta.peers.health_verdict(leader, REQUEST_TIMEOUT)).await.ok()?.ok()
     }
 
-    async fn judge(&mut self) -> HealthVerdict {
-        let (state, this) = (self.meta.views.current(), &*self);
-        let ask = |node| async move { timeout(REQUEST_TIMEOUT, this.report_of(node)).await.ok().flatten() };
+    async fn judge(&self, register: &Register) -> HealthVerdict {
+        let state = self.meta.views.current();
+        let ask = |node| async move { timeout(REQUEST_TIMEOUT, self.report_of(node)).await.ok().flatten() };
         let replies = join_all(state.nodes.values().map(ask).collect::<Vec<_>>()).await;
         let reports: BTreeMap<NodeId, HealthReport> =
             state.nodes.keys().zip(replies).filter_map(|(node, reply)| Some((*node, reply?))).collect();
         let survey = Survey { me: self.me, state: &state, reports: &reports };
-        let findings = self.symptoms.observe(survey.symptoms());
-        log_changes(&self.meta.peers.health().findings(), &findings);
+        let mut findings = record_verdict(register, survey.problems());
+        findings.extend(survey.reported().into_iter().filter(|unknown| Problem::of_finding(unknown).is_none()));
+        findings.sort_by_key(Kind::rank);
         let unreachable_nodes = survey.unreachable().count() as u32;
         HealthVerdict { findings, reachable_nodes: reports.len() as u32, unreachable_nodes }
     }
@@ -109,23 +109,23 @@ impl Monitor {
     }
 }
 
-async fn run_checks(
-    mut checks: LocalChecks,
-    meta: &meta::Client,
-    probed: &Mutex<Option<Symptom>>,
-) -> Result<Infallible, JoinError> {
-    let mut rounds = rounds();
+fn record_verdict(register: &Register, problems: Vec<Problem>) -> Vec<HealthFinding> {
+    register.replace(Source::Verdict, problems);
+    register.findings(|source| source == Source::Verdict)
+}
+
+async fn run_checks(sources: &Arc<Sources>) -> Result<Infallible, JoinError> {
+    let (mut rounds, mut checks, meta) = (rounds(), LocalChecks::new(Arc::clone(sources)), &sources.meta);
     loop {
         rounds.tick().await;
-        let bucket = probed.lock().clone();
-        let mut round = std::pin::pin!(run_blocking(move || (checks.report(bucket), checks)));
+        let mut round = std::pin::pin!(run_blocking(move || (checks.report(), checks)));
         let report;
         (report, checks) = match timeout(6 * ROUND, &mut round).await {
             Ok(result) => result?,
             // A mount that has lost its server does not even tell its free space.
             Err(_) => {
-                let name = meta.views.current().name_of(meta.peers.me().unwrap_or_default().node);
-                let findings = vec![super::local::hung_disk(&name).finding];
+                let hung = hung_disk(&meta.views.current().name_of(sources.me)).after(Duration::ZERO);
+                let findings = sources.findings_with(vec![hung]);
                 meta.peers.health().set_report(HealthReport { findings, ..meta.peers.health().report() });
                 round.await?
             }
@@ -142,15 +142,4 @@ fn rounds() -> Interval {
 
 fn reports_health(node: &Node) -> bool {
     protocol::level_of(&node.version) >= protocol::HEALTH_REPORTS
-}
-
-fn log_changes(before: &[HealthFinding], now: &[HealthFinding]) {
-    let lacks =
-        |all: &[HealthFinding], one: &HealthFinding| !all.iter().any(|f| f.kind == one.kind && f.node == one.node);
-    for new in now.iter().filter(|found| lacks(before, found)) {
-        tracing::warn!(kind = new.kind, summary = new.summary, action = new.action, "new health finding");
-    }
-    for old in before.iter().filter(|found| lacks(now, found)) {
-        tracing::info!(kind = old.kind, node = old.node, "a health finding has cleared");
-    }
 }

@@ -14,7 +14,7 @@ use super::limits::admit::describe;
 use crate::env::LongLock;
 use crate::model::{Batch, TenantId};
 
-pub(crate) const SHARED_SERIES_REMEDY: &str = "give each a service.instance.id, or set otlp.instance_from_attributes";
+const SHARED_SERIES_REMEDY: &str = "give each a service.instance.id, or set otlp.instance_from_attributes";
 
 impl Ingest {
     /// Describes a series that several senders write.

@@ -38,7 +38,6 @@ pub(crate) mod lag;
 pub mod limits;
 #[doc(hidden)]
 pub mod metrics;
-mod notices;
 mod origin;
 #[doc(hidden)]
 pub mod outcome;

@@ -19,12 +19,12 @@ use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock};
 
 use super::limits::admit::describe;
-use super::notices::Notices;
 use super::outcome::{Reason, WriteOutcome};
 use super::pipeline::Ingest;
 use crate::config::Limits;
 use crate::model::labels::{LabelBounds, LabelIter, SeriesHasher, push_canonical};
 use crate::model::{Batch, Labels, SeriesRow, TenantId};
+use crate::problems::kinds;
 use crate::relabel::Relabeller;
 
 /// A series that is not sent between two sweeps is forgotten.
@@ -84,7 +84,6 @@ struct Shaper {
 pub(crate) struct Shaping {
     tenants: Mutex<Map<TenantId, Arc<Shaper>>>,
     swept_at: Mutex<Duration>,
-    pub(crate) merged: Notices,
 }
 
 impl Shaping {
@@ -149,7 +148,7 @@ impl Ingest {
                      or raise limits.max_global_series_per_user"
                 ),
             };
-            self.shaping.merged.note(tenant, labels.metric(), &text, self.clock.monotonic());
+            self.flusher.bucket.problems.report_write(&kinds::SERIES_MERGED, tenant, labels.metric(), &text);
         }
         dropped
     }

@@ -394,7 +394,7 @@ impl Components {
             clock: Arc::clone(&self.clock),
             send: series_quota::peer_quota_sender(self.meta.peers.clone()),
             coordinators: Mutex::default(),
-            groups: GroupQuotas::new(self.config.clone()),
+            groups: GroupQuotas::new(self.config.clone(), self.bucket.problems.clone()),
             // Seeded from the clock, so sequence numbers keep increasing across restarts.
             sequence: AtomicU64::new(self.clock.machine_ms().max(0).unsigned_abs() << 20),
         }

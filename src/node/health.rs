@@ -8,35 +8,36 @@ use tokio::task::JoinSet;
 use super::components::Components;
 use super::roles::RunningRoles;
 use super::stalls::StallMeter;
-use crate::api::http::{RulerHandles, WebConfig};
+use crate::api::http::WebConfig;
 use crate::env::work::SpawnBoxed;
-use crate::health::{Monitor, Sources, TenantGauges};
-use crate::recovery::Recovery;
+use crate::health::{Monitor, Sources, TenantGauges, watch_rule_inputs};
 use crate::scrape;
 
 impl Components {
     pub(super) fn start_health(
         &self,
-        (roles, rules, scrape): (&RunningRoles, &RulerHandles, &Arc<scrape::Manager>),
-        (web, recovery): (WebConfig, &Arc<Recovery>),
+        roles: &RunningRoles,
+        scrape: &Arc<scrape::Manager>,
+        web: WebConfig,
         registry: &mut Registry,
         tasks: &mut JoinSet<()>,
     ) {
-        let sources = Sources {
+        let sources = Arc::new(Sources {
             me: self.me.node(),
             host: self.host.clone(),
             meta: self.meta.clone(),
             ingest: Arc::clone(&roles.ingest),
             queries: Arc::clone(&roles.queries),
             compactor: Arc::clone(&roles.compactor),
-            notifier: Arc::clone(&rules.context.notifier),
+            alerting: self.alerting.clone(),
             scrape: Arc::clone(scrape),
-            recovery: Arc::clone(recovery),
+            problems: self.bucket.problems.clone(),
             web: Box::new(move || web.status()),
             raft_metrics: self.metrics.raft.clone(),
             meta_metrics: self.metrics.meta.clone(),
             damaged_reads: self.metrics.damage.files.clone(),
-        };
+        });
+        tasks.spawn_boxed(watch_rule_inputs(Arc::clone(&sources)));
         tasks.spawn_boxed(Monitor::new(self.me.node(), self.meta.clone(), registry).run(sources));
         tasks.spawn_boxed(StallMeter::register(registry).run(Arc::clone(&roles.ingest.clock)));
         tasks.spawn_boxed(TenantGauges::register(registry).run(Arc::clone(&roles.ingest)));

@@ -120,7 +120,7 @@ impl Components {
         let is_ruler = config.role_set.has(Role::Rule);
         let liveness = Arc::new(Liveness::new(self.me.node(), is_ruler, client.clone(), Arc::clone(&clock)));
         let notifier = Notifier::new(
-            self.me.node(),
+            self.bucket.problems.clone(),
             client.clone(),
             Arc::clone(&liveness),
             config,

@@ -45,7 +45,7 @@ impl Components {
             queries: Arc::clone(&roles.queries),
             destinations: Default::default(),
         };
-        tasks.spawn_boxed(sending::Service::new(context, Arc::clone(&ruler.notifier), registry).run());
+        tasks.spawn_boxed(sending::Service::new(context, registry).run());
         Ok(scrape)
     }
 
@@ -64,7 +64,6 @@ impl Components {
             client: ruler.client.clone(),
             liveness: Arc::clone(&ruler.liveness),
             senders: Arc::clone(&ruler.senders),
-            notifier: Arc::clone(&ruler.notifier),
             ingest: Arc::clone(&roles.ingest),
             stored: StoredScrapes::new(self.stored(&roles.queries, &roles.heads)),
             discovery: self.metrics.discovery.clone(),

@@ -82,9 +82,6 @@ async fn restore(documents: &mut Documents, file: &Path) -> io::Result<()> {
 }
 
 fn publish(scrape: &Manager, supplied: Supplied) {
-    for Rejection { subject, reason, .. } in supplied.rejections.difference(&scrape.supplied.borrow().rejections) {
-        tracing::warn!(subject, reason, "Kubernetes objects are not in effect");
-    }
     if *scrape.supplied.borrow() != supplied {
         scrape.supplied.send_replace(supplied);
     }

@@ -19,6 +19,8 @@ use crate::env::{LongLock, long_work};
 use crate::error::Error;
 use crate::ingest::shard::ingester::Shard;
 use crate::meta::editor::to_error;
+use crate::problems::kinds::ARCHIVE_INCOMPLETE;
+use crate::problems::{Problem, list};
 use crate::proto::archive::Settings;
 use crate::raft::{Group, GroupId};
 
@@ -26,6 +28,8 @@ use crate::raft::{Group, GroupId};
 const SHARDS_IN_FLIGHT: usize = 2;
 /// A group that has not changed is compared with the bucket this often, because the bucket may have.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// The subject of the problem that receivers are not archived. The other subjects are the numbers of groups.
+const NO_KEY: &str = "key";
 
 /// For each group, the index or hash that was last archived, and when.
 #[derive(Default)]
@@ -64,7 +68,7 @@ impl Recovery {
         led.retain(|shard| is_forced || !archived.has(shard.group.id(), shard.group.applied_index()));
         archived.0.retain(|group, _| state.has_group(*group));
         let is_due = |group: &GroupId| group.shard().is_none() || led.iter().any(|shard| shard.group.id() == *group);
-        self.problems.lock().unarchived.retain(|group, _| is_due(group));
+        self.problems.end(&ARCHIVE_INCOMPLETE, |group| group.parse().is_ok_and(|id| !is_due(&GroupId(id))));
         let archive = |shard: Arc<Shard>| async move {
             (shard.group.id(), shard.group.applied_index(), self.archive_shard(&shard).await)
         };
@@ -112,7 +116,7 @@ impl Recovery {
         let led = self.alerting.group().filter(|group| group.is_leader() && self.is_active());
         if is_forced || led.is_none() {
             archived.0.clear();
-            self.problems.lock().unprotected.clear();
+            self.problems.end(&ARCHIVE_INCOMPLETE, |subject| subject == NO_KEY);
         }
         let result = match led {
             Some(group) => self.write_settings(&group, &mut archived).await,
@@ -141,8 +145,12 @@ impl Recovery {
         group.leader_read_index().await.map_err(to_error)?;
         self.meta().barrier().await.map_err(to_error)?;
         let (applied, (fingerprint, settings)) = (group.applied_index(), collect());
-        self.problems.lock().unprotected =
-            settings.only_receivers().tenants.into_keys().filter(|_| key.is_none()).collect();
+        let tenants = list(settings.only_receivers().tenants.into_keys());
+        let text = format!("Without archive.key_file, a restore lacks the Alertmanager configurations of {tenants}.");
+        match key.is_none() && !tenants.is_empty() {
+            true => self.problems.report(Problem::new(&ARCHIVE_INCOMPLETE, text).about(NO_KEY), Duration::MAX),
+            false => self.problems.end(&ARCHIVE_INCOMPLETE, |subject| subject == NO_KEY),
+        }
         match stored[..] {
             [] if settings.tenants.is_empty() => {}
             [Object::Settings { hash, index }] if hash == fingerprint && index <= applied => {}
@@ -161,10 +169,13 @@ impl Recovery {
     }
 
     fn noted(&self, group: GroupId, result: Result<(), Error>) -> Result<(), Error> {
-        match &result {
-            Ok(()) => self.problems.lock().unarchived.remove(&group),
-            Err(e) => self.problems.lock().unarchived.insert(group, e.to_string()),
-        };
+        if let Err(e) = &result {
+            let text = format!("A restore would lack the latest changes of {}: {e}.", group.name());
+            let hold = 3 * self.ingest.config.archive.interval + Duration::from_secs(5);
+            self.problems.report(Problem::new(&ARCHIVE_INCOMPLETE, text).about(group.0).after(hold), Duration::MAX);
+        } else {
+            self.problems.end(&ARCHIVE_INCOMPLETE, |subject| subject.parse() == Ok(group.0));
+        }
         result
     }
 }

@@ -31,4 +31,4 @@ pub(crate) mod undo;
 pub(crate) mod versions;
 
 pub(crate) use import::UnknownDeletes;
-pub(crate) use service::{Problems, Recovery};
+pub(crate) use service::Recovery;

@@ -16,6 +16,8 @@ use super::{Recovery, UnknownDeletes};
 use crate::env::crash;
 use crate::error::Error;
 use crate::model::time::DAY_MS;
+use crate::problems::Problem;
+use crate::problems::kinds::RESTORE_INCOMPLETE;
 use crate::proto::archive::Settings;
 use crate::raft::GroupId;
 
@@ -34,7 +36,7 @@ impl Recovery {
         let (mut failures, mut due) = (Failures::new(), Instant::now());
         loop {
             if !(self.meta().group.is_leader() && self.is_active()) {
-                self.problems.lock().unreplayed.clear();
+                self.problems.end(&RESTORE_INCOMPLETE, |_| true);
                 failures.clear();
             } else if Instant::now() >= due {
                 if let Err(e) = self.replay_all(&mut failures).boxed().await {
@@ -91,9 +93,9 @@ impl Recovery {
 
     async fn replay_all(&self, failures: &mut Failures) -> Result<(), Error> {
         let sources = self.other_sources().await?;
-        let exists = |name: &String| sources.iter().any(|(source, _)| source.name == *name);
+        let exists = |name: &str| sources.iter().any(|(source, _)| source.name == *name);
         failures.retain(|name, _| exists(name));
-        self.problems.lock().unreplayed.retain(|name, _| exists(name));
+        self.problems.end(&RESTORE_INCOMPLETE, |name| !exists(name));
         for (source, listing) in sources {
             if !is_complete(&source, &listing) {
                 if self.meta().clock.now_ms() - listing.modified_ms > DAY_MS {
@@ -108,7 +110,7 @@ impl Recovery {
                 let delay = QUICK_RETRY * 4u32.saturating_pow(count.saturating_sub(QUICK_ATTEMPTS));
                 failures.insert(source.name.clone(), (count, Instant::now() + delay.min(MAX_RETRY_DELAY)));
                 if count >= QUICK_ATTEMPTS {
-                    self.problems.lock().unreplayed.insert(source.name.clone(), format!("{}: {e}", source.dir()));
+                    self.report_unreplayed(&source, &e.to_string());
                     source.mark(Object::Failed).await?;
                 }
             }
@@ -174,13 +176,17 @@ impl Recovery {
             return remove_all(source, &source.list().await?).await;
         };
         let problem = format!(
-            "{}: {} tenants, such as {first}, lack their Alertmanager configuration. Set archive.key_file to the key \
+            "{} tenants, such as {first}, lack their Alertmanager configuration. Set archive.key_file to the key \
              that it was archived with, or upload it again",
-            source.dir(),
             locked.tenants.len()
         );
-        self.problems.lock().unreplayed.insert(source.name.clone(), problem);
+        self.report_unreplayed(source, &problem);
         Ok(())
+    }
+
+    fn report_unreplayed(&self, source: &Source, cause: &str) {
+        let text = format!("Not restored: {}: {cause}.", source.dir());
+        self.problems.report(Problem::new(&RESTORE_INCOMPLETE, text).about(&source.name), Duration::MAX);
     }
 }
 

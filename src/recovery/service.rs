@@ -4,13 +4,11 @@
 //!
 //! *Not here:* the rounds (`archiver`, `replay`), acting on an impairment (`node::fitness`).
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use parking_lot::Mutex;
 
 use super::archiver::Archived;
 use super::key::Key;
@@ -23,6 +21,7 @@ use crate::ingest::Ingest;
 use crate::meta::{self, TableEditor, protocol};
 use crate::model::NodeId;
 use crate::peers::recovery::RecoveryService;
+use crate::problems::Register;
 use crate::proto::archive::Settings;
 use crate::proto::v1::{RecoveryReply, RecoveryRequest, TableHorizon};
 use crate::raft::GroupId;
@@ -31,17 +30,6 @@ use crate::store::catalog::Horizon;
 /// Settings are archived, and other sources looked for, at least this often.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// What the health checks report.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Problems {
-    /// Why groups that this node leads were not archived.
-    pub unarchived: BTreeMap<GroupId, String>,
-    /// Tenants whose receivers are not archived, for want of a key.
-    pub unprotected: Vec<String>,
-    /// For each source, what is not restored from it.
-    pub unreplayed: BTreeMap<String, String>,
-}
 
 pub(crate) struct Recovery {
     pub(super) ingest: Arc<Ingest>,
@@ -54,7 +42,7 @@ pub(crate) struct Recovery {
     pub(super) settings: tokio::sync::Mutex<Archived>,
     /// A replay holds a whole shard in memory.
     pub(super) replaying: tokio::sync::Mutex<()>,
-    pub problems: Mutex<Problems>,
+    pub(super) problems: Register,
     pub is_impaired: AtomicBool,
     /// The node is starting, and knows that the archive of a former cluster is not replayed yet.
     pub awaits_replay: AtomicBool,
@@ -69,8 +57,8 @@ impl Recovery {
         alerting: alerting::Client,
         cluster: &str,
     ) -> Arc<Self> {
-        let (shards, settings, replaying, problems, is_impaired, awaits_replay, ruler) = Default::default();
-        let source = Source::new(&editor.bucket, cluster);
+        let (shards, settings, replaying, is_impaired, awaits_replay, ruler) = Default::default();
+        let (source, problems) = (Source::new(&editor.bucket, cluster), editor.bucket.problems.clone());
         let this = Arc::new(Self {
             ingest,
             editor,

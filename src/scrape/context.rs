@@ -19,7 +19,6 @@ use super::metrics::Metrics;
 use super::scraper::{Fetch, Scrapers};
 use super::stored::StoredScrapes;
 use crate::alerting::Client;
-use crate::alerting::notify::Notifier;
 use crate::alerting::replicated::liveness::Liveness;
 use crate::alerting::ruler::waits::SenderWaits;
 use crate::discovery::Discovery;
@@ -42,7 +41,6 @@ pub(crate) struct Context {
     pub client: Client,
     pub liveness: Arc<Liveness>,
     pub senders: Arc<SenderWaits>,
-    pub notifier: Arc<Notifier>,
     pub ingest: Arc<Ingest>,
     pub stored: StoredScrapes,
     pub discovery: Discovery,

@@ -5,7 +5,6 @@
 //!
 //! *Not here:* running a job (`pool`), the command (`alerting::replicated::scrape_jobs`).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,7 +20,6 @@ use super::list_task::LiveList;
 use super::manager::Manager;
 use super::members::{Members, PoolKey};
 use super::pool::{Pool, PoolSpec};
-use super::problems::problems_of;
 use crate::alerting::replicated::liveness::PulseDemand;
 use crate::config::Role;
 use crate::config::discovery::SourceConfig;
@@ -37,7 +35,6 @@ use crate::raft::GroupId;
 const PASS_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-/// A problem is logged when two checks in a row find it. Most pass sooner, as during a start or a rollout.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node is stranded after this long without contact, if most voters have been silent for as long.
@@ -84,8 +81,6 @@ struct Driver {
     stranded_until: Duration,
     contact_lost_at: Option<Duration>,
     pulses: Option<PulseDemand>,
-    /// How many checks in a row have found each problem.
-    problems: BTreeMap<String, u32>,
 }
 
 impl Driver {
@@ -213,7 +208,6 @@ impl Driver {
     fn check(&mut self, manager: &Manager) {
         let (context, pools) = (&manager.context, manager.pools.lock().clone());
         self.next_check = context.clock.monotonic() + CHECK_INTERVAL;
-        *context.notifier.limited_jobs.lock() = manager.limited_jobs();
         for targets in pools.values().map(Pool::targets) {
             context.metrics.over_target_limit.inc_by(targets.check_limit().is_err().into());
             context
@@ -221,15 +215,6 @@ impl Driver {
                 .invalid_targets
                 .inc_by(targets.outcomes().filter(|outcome| outcome.is_err()).count() as u64);
         }
-        let before = std::mem::take(&mut self.problems);
-        for problem in pools.iter().flat_map(|(key, pool)| problems_of(context, key, pool)) {
-            let count = before.get(&problem).map_or(1, |count| count.saturating_add(1));
-            if count == 2 {
-                tracing::warn!("{problem}");
-            }
-            self.problems.insert(problem, count);
-        }
-        context.metrics.problems.set(self.problems.values().filter(|count| **count >= 2).count() as i64);
     }
 }
 

@@ -20,12 +20,14 @@ use super::job::Job;
 use super::list::List;
 use super::members::PoolKey;
 use super::pool::Pool;
+use super::problems;
 use super::report::report;
 use super::supplied::Supplied;
 use crate::env::work::offload;
 use crate::model::TenantId;
 use crate::peers::MESSAGE_BYTES;
 use crate::peers::scrape::ScrapeService;
+use crate::problems::{DEFAULT_HOLD, Problem, kinds};
 use crate::proto::scrape::{ListName, ProbeReply, ProbeRequest, Report, ReportRequest, Request, request};
 use crate::proto::v1::JobHealth;
 
@@ -106,10 +108,16 @@ impl Manager {
         Some(ProbeReply { is_reached: plan.reaches(pool.targets().active.get(&request.target)?).await })
     }
 
-    /// The tenants and jobs whose samples a limit refuses on this node, each with that limit.
-    pub(crate) fn limited_jobs(&self) -> Vec<(TenantId, String, String)> {
-        let pools = self.pools.lock().clone();
-        pools.into_iter().filter_map(|(key, pool)| Some((key.tenant, key.name, pool.limit()?))).collect()
+    /// Also updates their gauge.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let (pools, ingest) = (self.pools.lock().clone(), &self.context.ingest);
+        let hold = ingest.config.reloaded().config.builtin_alerts_for;
+        let mut all = Vec::from_iter(pools.iter().flat_map(|(key, pool)| problems::of_job(&self.context, key, pool)));
+        let mut lasting = ingest.flusher.bucket.problems.present(&kinds::SCRAPING_IMPAIRED);
+        lasting.retain(|entry| entry.age >= DEFAULT_HOLD && entry.problem.tenant.is_some());
+        self.context.metrics.problems.set(lasting.len() as i64);
+        all.extend(self.supplied.borrow().rejections.iter().map(|rejection| rejection.problem(hold)));
+        all
     }
 
     fn list(&self, name: &ListName) -> Option<Arc<List>> {

@@ -1,6 +1,6 @@
 //! Finds what keeps a job from being scraped as its author means it.
 //!
-//! *Not here:* the errors of single scrapes (`scraper`), logging (`driver`).
+//! *Not here:* the errors of single scrapes (`scraper`), logging (`problems`).
 
 use super::context::Context;
 use super::loopback::{is_on_loopback, spans_machines};
@@ -9,6 +9,23 @@ use super::pool::Pool;
 use super::target_set::TargetSet;
 use crate::meta::protocol;
 use crate::model::NodeId;
+use crate::problems::{DEFAULT_HOLD, Problem, kinds};
+
+pub(super) fn of_job(context: &Context, key: &PoolKey, pool: &Pool) -> Vec<Problem> {
+    let PoolKey { tenant, name, .. } = key;
+    let limited = pool.limit().map(|limit| {
+        let text = format!("Limits refuse scraped samples of {name} (tenant {tenant}, {limit}).");
+        let problem =
+            Problem::new(&kinds::SCRAPE_LIMITED, text).labelled(&[("tenant", tenant.as_str()), ("job", name)]);
+        problem.because("The page Targets has the details. A dropped series counts until it is idle.")
+    });
+    // Most pass sooner than this, as during a start or a rollout.
+    let others = problems_of(context, key, pool).into_iter().map(|message| {
+        let text = format!("The job {name} (tenant {tenant}) has a problem.");
+        Problem::new(&kinds::SCRAPING_IMPAIRED, text).about(&message).because(message).after(2 * DEFAULT_HOLD)
+    });
+    others.chain(limited).map(|problem| problem.of(tenant)).collect()
+}
 
 /// Each message names the job.
 pub(super) fn problems_of(context: &Context, key: &PoolKey, pool: &Pool) -> Vec<String> {

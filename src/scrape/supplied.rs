@@ -3,8 +3,10 @@
 //! *Not here:* reading them (`operator`), the jobs of the others (`config::scrape::Jobs`).
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::model::TenantId;
+use crate::problems::{Problem, kinds};
 
 #[derive(Default, PartialEq)]
 pub(crate) struct Supplied {
@@ -20,11 +22,20 @@ pub(crate) struct Rejection {
     pub tenant: Option<TenantId>,
 }
 
-impl Supplied {
-    pub(crate) fn subjects(&self) -> Vec<&str> {
-        self.rejections.iter().map(|rejection| rejection.subject.as_str()).collect()
+impl Rejection {
+    /// `hold` is `builtin_alerts_for`.
+    pub(super) fn problem(&self, hold: Duration) -> Problem {
+        let Self { subject, reason, tenant } = self;
+        let problem = Problem::new(&kinds::OBJECT_REJECTED, format!("Not in effect: {subject}.")).because(reason);
+        match tenant {
+            Some(tenant) => problem.of(tenant).labelled(&[("tenant", tenant.as_str()), ("object", subject)]),
+            // An upgrade takes the API server away for minutes, in which the known objects stay in effect.
+            None => problem.about(subject).fires_after(hold.max(Duration::from_mins(15))),
+        }
     }
+}
 
+impl Supplied {
     pub(super) fn warnings(&self, tenant: &TenantId) -> Vec<String> {
         let visible =
             self.rejections.iter().filter(|rejection| rejection.tenant.as_ref().is_none_or(|own| own == tenant));

@@ -27,6 +27,7 @@ use crate::env::work::run_blocking;
 use crate::http_client::aws::Aws;
 use crate::http_client::{HttpClient, Request, Response};
 use crate::model::Labels;
+use crate::problems::{Problem, Register, kinds};
 use crate::proto::outbox::Parcel;
 use crate::relabel::Relabeller;
 
@@ -46,8 +47,9 @@ pub(crate) struct Destination {
     pub(super) relabeller: Relabeller,
     pub(super) metadata: ArcSwap<Families>,
     pub(super) metrics: DestinationMetrics,
-    pub(super) failure: Trouble,
-    pub(super) loss: Trouble,
+    /// The last failure, and when one was last logged.
+    last_failure: Mutex<Option<(String, Instant)>>,
+    pub(super) problems: Register,
     cluster: HeaderValue,
     /// Built on first use, because a certificate may be missing for a while.
     client: OnceCell<(HttpClient, Option<Aws>)>,
@@ -56,30 +58,13 @@ pub(crate) struct Destination {
     pub(super) prober: Prober,
 }
 
-/// The last reason, when it was seen, and when one was last logged.
-#[derive(Default)]
-pub(super) struct Trouble(Mutex<Option<(String, Instant, Instant)>>);
-
-impl Trouble {
-    /// Returns whether it is time to log.
-    fn record(&self, reason: &str) -> bool {
-        let (mut last, now) = (self.0.lock(), Instant::now());
-        let logged = last.as_ref().map(|(.., logged)| *logged).filter(|at| at.elapsed() < LOG_INTERVAL);
-        *last = Some((reason.to_owned(), now, logged.unwrap_or(now)));
-        logged.is_none()
-    }
-
-    pub(super) fn recent(&self) -> Option<String> {
-        self.0.lock().as_ref().filter(|(_, at, _)| at.elapsed() < TROUBLE_MEMORY).map(|(reason, ..)| reason.clone())
-    }
-}
-
 impl Destination {
     pub(super) fn new(
         config: &Arc<DestinationConfig>,
         external_labels: Labels,
         cluster: &str,
         metrics: DestinationMetrics,
+        problems: Register,
     ) -> Result<Self, String> {
         Ok(Self {
             config: Arc::clone(config),
@@ -87,8 +72,8 @@ impl Destination {
             relabeller: Relabeller::new(&config.write_relabel_configs)?,
             metadata: ArcSwap::default(),
             metrics,
-            failure: Trouble::default(),
-            loss: Trouble::default(),
+            last_failure: Mutex::default(),
+            problems,
             cluster: HeaderValue::from_str(cluster).map_err(|e| format!("the cluster's id: {e}"))?,
             client: OnceCell::new(),
             in_flight: Semaphore::new(config.queue_config.max_shards.into()),
@@ -101,8 +86,22 @@ impl Destination {
         if self.config.mirror { parcel.samples } else { parcel.own_samples }
     }
 
+    /// `state` completes a sentence about the destination.
+    pub(super) fn problem(&self, state: &str) -> Problem {
+        let DestinationConfig { tenant, name, .. } = &*self.config;
+        let text = format!("Remote write: {} of tenant {tenant} {state}.", self.config.shown_url());
+        Problem::new(&kinds::REMOTE_WRITE_FAILING, text).about(format!("{tenant}/{name}"))
+    }
+
+    pub(super) fn recent_failure(&self) -> Option<String> {
+        self.last_failure.lock().clone().filter(|(_, at)| at.elapsed() < TROUBLE_MEMORY).map(|(error, _)| error)
+    }
+
     pub(super) fn record_failure(&self, error: &str) {
-        if self.failure.record(error) {
+        let mut last = self.last_failure.lock();
+        let logged_at = last.take().map(|(_, at)| at).filter(|at| at.elapsed() < LOG_INTERVAL);
+        *last = Some((error.to_owned(), logged_at.unwrap_or_else(Instant::now)));
+        if logged_at.is_none() {
             tracing::warn!(
                 name = self.config.name,
                 url = self.config.shown_url(),
@@ -115,15 +114,9 @@ impl Destination {
 
     pub(super) fn record_loss(&self, samples: u64, reason: &str) {
         self.metrics.failed.inc_by(samples);
-        if samples > 0 && self.loss.record(reason) {
-            tracing::error!(
-                name = self.config.name,
-                url = self.config.shown_url(),
-                tenant = self.config.tenant,
-                samples,
-                reason,
-                "remote write has given up samples"
-            );
+        if samples > 0 {
+            let problem = self.problem(&format!("has lost samples: {reason}"));
+            self.problems.report(problem.after(Duration::ZERO), TROUBLE_MEMORY);
         }
     }
 

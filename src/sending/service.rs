@@ -20,12 +20,12 @@ use super::destination::Destination;
 use super::metrics::Metrics;
 use super::queue::{Context, LedQueue};
 use super::{backlog, labels, metadata};
-use crate::alerting::notify::Notifier;
 use crate::env::LongLock;
 use crate::env::clock::until_next;
 use crate::env::work::spawn;
 use crate::meta::protocol;
 use crate::model::Labels;
+use crate::problems::{Problem, Source, kinds};
 use crate::raft::GroupId;
 
 /// With destinations, and without.
@@ -38,7 +38,6 @@ type TaskKey = (String, Option<GroupId>, Option<String>);
 
 pub(crate) struct Service {
     context: Arc<Context>,
-    notifier: Arc<Notifier>,
     metrics: Metrics,
     tasks: BTreeMap<TaskKey, AbortOnDropHandle<()>>,
     /// The cluster's external labels, once they are known.
@@ -49,10 +48,9 @@ pub(crate) struct Service {
 
 impl Service {
     /// `registry` has no prefix.
-    pub(crate) fn new(context: Context, notifier: Arc<Notifier>, registry: &mut Registry) -> Self {
+    pub(crate) fn new(context: Context, registry: &mut Registry) -> Self {
         Self {
             context: Arc::new(context),
-            notifier,
             metrics: Metrics::register(registry),
             tasks: BTreeMap::new(),
             labels: watch::Sender::new(None),
@@ -68,7 +66,7 @@ impl Service {
         loop {
             let queues = self.led_queues();
             self.assign(&queues);
-            *self.notifier.sending_problems.lock() = self.problems(&queues);
+            self.context.bucket.problems.replace(Source::Sending, self.problems(&queues));
             let interval = if self.tasks.is_empty() { CHECK_INTERVALS.1 } else { CHECK_INTERVALS.0 };
             tokio::select! {
                 _ = reloads.changed() => self.configure(),
@@ -99,7 +97,8 @@ impl Service {
                 external_labels = %labels,
                 "sending by remote write"
             );
-            match Destination::new(config, labels, &context.cluster, self.metrics.of(config)) {
+            let problems = context.bucket.problems.clone();
+            match Destination::new(config, labels, &context.cluster, self.metrics.of(config), problems) {
                 Ok(to) => new.push(Arc::new(to)),
                 Err(reason) => tracing::error!(name = config.name, reason, "cannot start remote write"),
             }
@@ -143,10 +142,11 @@ impl Service {
     }
 
     /// Also updates the gauges.
-    fn problems(&self, queues: &[LedQueue]) -> Vec<String> {
+    fn problems(&self, queues: &[LedQueue]) -> Vec<Problem> {
         let (context, mut problems) = (&self.context, Vec::new());
         if !context.config.reloaded().config.scraping.remote_write.errors.is_empty() {
-            problems.push("an entry is invalid and gets no samples, as `metrolith config check` explains".to_owned());
+            let text = "An entry of remote_write is invalid and gets no samples, as `metrolith config check` explains.";
+            problems.push(Problem::new(&kinds::REMOTE_WRITE_FAILING, text));
         }
         for to in context.destinations.load().iter() {
             let (config, mut samples, mut lag_ms) = (&to.config, 0, 0);
@@ -159,7 +159,7 @@ impl Service {
             }
             self.metrics.record_backlog(config, samples, lag_ms, context.meta.clock.now_ms());
             let is_behind = Duration::from_millis(lag_ms) > config.queue_config.batch_send_deadline + MAX_LAG;
-            let cause = || to.failure.recent().unwrap_or_else(|| "it answers, but has not caught up".into());
+            let cause = || to.recent_failure().unwrap_or_else(|| "it answers, but has not caught up".into());
             let found = [
                 context
                     .meta
@@ -168,11 +168,9 @@ impl Service {
                     .require_level(protocol::OUTBOX)
                     .err()
                     .map(|e| format!("gets nothing yet: {e}")),
-                to.loss.recent().map(|reason| format!("has lost samples: {reason}")),
                 is_behind.then(|| format!("is {} s behind: {}", lag_ms / 1000, cause())),
             ];
-            let subject = format!("{} of tenant {}", config.shown_url(), config.tenant);
-            problems.extend(found.into_iter().flatten().map(|problem| format!("{subject} {problem}")));
+            problems.extend(found.into_iter().flatten().map(|state| to.problem(&state)));
         }
         problems
     }

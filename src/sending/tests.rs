@@ -93,7 +93,7 @@ fn destination(settings: &str) -> Arc<Destination> {
 
 fn destination_of(config: &Arc<DestinationConfig>) -> Arc<Destination> {
     let external = Labels::from_pairs([("dc", "x"), ("job", "external"), ("zone", "z")]);
-    Arc::new(Destination::new(config, external, "c", Default::default()).unwrap())
+    Arc::new(Destination::new(config, external, "c", Default::default(), Default::default()).unwrap())
 }
 
 fn decode<M: Message + Default>(body: &Body) -> M {

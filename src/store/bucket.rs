@@ -47,6 +47,7 @@ use super::fence::Fence;
 use super::layout;
 use super::mounted::MountedStore;
 use super::transport::{Connector, RequestCounts};
+use crate::problems::Register;
 
 /// Larger objects use multipart uploads, so that a lost connection costs only one part.
 const MULTIPART_BYTES: usize = 16 << 20;
@@ -85,6 +86,8 @@ pub struct Bucket {
     counts: RequestCounts,
     pub(super) fence: Option<Arc<Fence>>,
     pub(crate) troubles: Arc<TableTroubles>,
+    /// The node's register. It starts here, because the bucket is the first part of a node that reports to it.
+    pub(crate) problems: Register,
 }
 
 impl Bucket {
@@ -142,7 +145,8 @@ impl Bucket {
             true => Arc::clone(&store),
             false => Arc::new(FailFastStore::over(Arc::clone(&store), Arc::clone(&url))),
         };
-        Self { store, fail_fast, url, counts: RequestCounts::default(), fence: None, troubles: Arc::default() }
+        let (counts, troubles, problems) = Default::default();
+        Self { store, fail_fast, url, counts, fence: None, troubles, problems }
     }
 
     /// Returns a handle for queries: a stalled read fails quickly, with an error that names the bucket.

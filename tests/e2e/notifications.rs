@@ -10,8 +10,10 @@ use axum::{Json, Router};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use crate::support::cluster::Cluster;
 use crate::support::http::Api;
 use crate::support::node::Setup;
+use crate::support::writer::{encode, send_as};
 use crate::support::{now_ms, until};
 
 /// Shorter than the resend delay, so that no resend hides a lost notification.
@@ -206,6 +208,78 @@ async fn the_ruler_reports_its_own_problems() {
     assert_eq!(reload(&node.api, dir.path(), &config).await, 200);
     receiver.expect(json!({"alertname": "MetrolithRuleFailing", "resolved": true})).await;
     node.stop().await;
+}
+
+async fn push_up(api: &Api, tenant: &str, job: &str) {
+    let row = (vec![("__name__", "up".to_owned()), ("job", job.to_owned())], vec![(now_ms(), 0.0)]);
+    assert_eq!(send_as(api, tenant, encode(&[row])).await.unwrap().0, 204);
+}
+
+/// Findings take several rounds.
+async fn expect_finding(receiver: &Receiver, fields: Value) {
+    until(&fields.to_string(), 8 * TIMEOUT, || async { (receiver.count(&fields) > 0).then_some(()) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_pages_its_operator_once_for_a_finding_and_also_without_a_majority() {
+    let (dir, receiver) = (tempfile::tempdir().unwrap(), Receiver::start().await);
+    let [file, table, moved] = ["metrolith.yml", "bucket/tables/shop", "moved"].map(|name| dir.path().join(name));
+    let alerting = json!({"alertmanagers": [receiver.entry(json!({}))]});
+    let config = json!({"builtin_alerts_for": "1s", "builtin_alerts_tenant": "ops", "alerting": alerting});
+    std::fs::write(&file, config.to_string()).unwrap();
+    let mut cluster = Cluster::start(dir.path(), 3, &[("shards", "1"), ("config", file.to_str().unwrap())]).await;
+    let apis = cluster.apis();
+    // A sample of this age goes straight to the table.
+    let old = (vec![("__name__", "up".to_owned())], vec![(now_ms() - 3 * 86_400_000, 1.0)]);
+    assert_eq!(send_as(&apis[0], "shop", encode(&[old])).await.unwrap().0, 204);
+    let first_commit = table.join("_delta_log/00000000000000000000.json");
+    until("the table", TIMEOUT, || async { first_commit.exists().then_some(()) }).await;
+    for node in 0..3 {
+        cluster.stop(node).await;
+    }
+    std::fs::rename(&table, &moved).unwrap();
+    cluster.restart_all(&[0, 1, 2]).await;
+    let page = json!({"alertname": "MetrolithTableUnreadable"});
+    until("the page", 4 * TIMEOUT, || async {
+        for api in &apis {
+            api.post("/api/v1/query?query=up%5B7d%5D", &[("X-Scope-OrgID", "shop")], Vec::new()).await.ok()?;
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        (receiver.count(&page) > 0).then_some(())
+    })
+    .await;
+    std::fs::rename(&moved, &table).unwrap();
+    expect_finding(&receiver, json!({"alertname": page["alertname"], "resolved": true})).await;
+    let of_cluster = json!({"alertname": page["alertname"], "org": "ops", "node": null, "severity": "critical"});
+    assert_eq!([receiver.count(&of_cluster), receiver.count(&json!({"org": "shop"}))], [receiver.count(&page), 0]);
+
+    receiver.alerts.lock().clear();
+    cluster.kill9(0);
+    cluster.kill9(1);
+    expect_finding(&receiver, json!({"alertname": "MetrolithMajorityLost", "org": "ops"})).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rule_files_page_while_only_another_tenant_has_their_metrics() {
+    let (dir, receiver) = (tempfile::tempdir().unwrap(), Receiver::start().await);
+    let down = json!({"alert": "Down", "expr": "up{job!='db'} == 0"});
+    // The tenant has what the other rules read, but no sender has provided it.
+    let rules = json!([down, {"record": "one", "expr": "vector(1)"}, {"alert": "Two", "expr": "one > 1"}]);
+    let groups = json!({"groups": [{"name": "g", "interval": "1s", "rules": rules}]});
+    std::fs::write(dir.path().join("rules.yml"), groups.to_string()).unwrap();
+    let alerting = json!({"alertmanagers": [receiver.entry(json!({}))]});
+    let config = json!({"rule_files": ["rules.yml"], "builtin_alerts_for": "1s", "alerting": alerting});
+    let node = setup(dir.path(), &config).flag("self-monitoring-enabled", "true").start().await;
+    set_group(&node.api, "new", "g", &[down]).await;
+    push_up(&node.api, "bystander", "db").await;
+    push_up(&node.api, "shop", "web").await;
+    let name = "MetrolithRulesMisplaced";
+    expect_finding(&receiver, json!({"alertname": name})).await;
+    push_up(&node.api, "anonymous", "db").await;
+    expect_finding(&receiver, json!({"alertname": name, "resolved": true})).await;
+    for alert in receiver.alerts.lock().iter().filter(|alert| alert["alertname"] == name) {
+        assert!(alert["tenant"] == "anonymous" && alert.to_string().contains("Tenant shop has up."), "{alert}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use crate::source::{self, Source};
 
 /// The modules in dependency order, as in `src/lib.rs`.
-const ORDER: [&str; 37] = [
+const ORDER: [&str; 38] = [
     "error",
     "codec",
     "model",
@@ -17,6 +17,7 @@ const ORDER: [&str; 37] = [
     "telemetry",
     "env",
     "proto",
+    "problems",
     "exposition",
     "peers",
     "http_client",

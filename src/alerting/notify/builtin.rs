@@ -1,110 +1,126 @@
-//! Turns lasting problems into built-in alerts.
+//! Turns the register's problems into built-in alerts.
 //!
-//! *Terms:* *watched time* passes only while this node reaches a majority, so an outage neither fires nor ends anything.
+//! *Invariants:* no query, shard or bucket is needed. A problem goes to its own tenant or to the operator, who does not
+//! get a tenant's details. It fires at once if its alert is still open: after a short break, or after a restart.
 //!
-//! *Invariants:* a problem fires once it has been present without a break for its hold time. It fires at once if its
-//! alert has not been resolved yet: after a short break, or after a restart.
-//!
-//! *Not here:* finding problems (`problems`); resolving, which happens to the orphan that a problem leaves (`queue`).
+//! *Not here:* timing (`problems`); resolving, which happens to the orphan that a problem leaves (`queue`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::notification::{AlertKey, Annotations, Notification, RESEND_MS};
 use super::tracker::FiredAlert;
+use crate::config::Config;
 use crate::model::{Labels, TenantId};
+use crate::problems::Entry;
+use crate::problems::kinds::{Page, Route};
+use crate::rules::alert::ALERT_NAME;
 
-/// For how much watched time after its start a node continues open alerts.
-const RESUME_WINDOW: Duration = Duration::from_secs(60);
+/// An absent problem is not resent, so its alert would expire if it were kept much longer.
+const MAX_KEEP_FIRING: Duration = Duration::from_secs(120);
+const MAX_DESCRIPTION_CHARS: usize = 1000;
 
 /// The tenant that receives an alert, and the alert's labels.
-pub(super) type ProblemKey = (TenantId, Labels);
+pub(super) type BuiltinKey = (TenantId, Labels);
 
-pub(super) struct Problem {
-    pub key: ProblemKey,
-    pub annotations: Annotations,
-    /// How long the problem must last before it fires. Time with `Duration::MAX` does not count.
+pub(super) struct BuiltinSettings {
+    pub is_enabled: bool,
     pub hold: Duration,
-    /// Whether this node sends the alert. The others follow it too, so that they can take over.
-    pub is_mine: bool,
+    pub operator: TenantId,
+    node: String,
 }
 
-struct WatchedProblem {
-    problem: Problem,
-    first_seen: Duration,
-    last_seen: Duration,
+#[derive(Default)]
+pub(super) struct BuiltinAlert {
+    pub annotations: Annotations,
+    is_due: bool,
+    /// Whether this node sends the alert. The others follow it too, so that they can take over.
+    pub is_mine: bool,
     fired_at: Option<i64>,
     queued_at: Option<i64>,
 }
 
+impl BuiltinSettings {
+    pub(super) fn of(config: &Config) -> Self {
+        let operator = TenantId::new(&config.builtin_alerts_tenant).unwrap_or_else(|_| config.files_tenant());
+        let node = config.node_name.clone();
+        Self { is_enabled: config.builtin_alerts, hold: config.builtin_alerts_for, operator, node }
+    }
+
+    /// How long a problem must be absent before its alert is resolved.
+    pub(super) fn keep_firing(&self) -> Duration {
+        if self.is_enabled { self.hold.min(MAX_KEEP_FIRING) } else { Duration::ZERO }
+    }
+
+    /// Only the time with a majority counts, so that the end of an outage fires nothing.
+    pub(super) fn alerts(&self, entries: &[Entry]) -> BTreeMap<BuiltinKey, BuiltinAlert> {
+        let mut alerts = BTreeMap::<_, BuiltinAlert>::new();
+        for Entry { problem, age_in_contact, .. } in entries.iter().filter(|_| self.is_enabled) {
+            let (kind, hold) = (problem.kind, problem.alert_hold.unwrap_or(self.hold));
+            let (name, summary, route, hold) = match kind.page {
+                Page::Never => continue,
+                Page::Finding(least) => (kind.alert, &*problem.text, Route::Operator, hold.max(least)),
+                Page::Each { alert, summary, route } => (alert, summary, route, hold),
+            };
+            let owner = problem.tenant.as_ref().unwrap_or(&self.operator);
+            let to = if route == Route::Operator { &self.operator } else { owner };
+            let node = if route == Route::Node { &self.node } else { &problem.node };
+            let labels = problem.labels.iter().chain([(ALERT_NAME, name), ("node", node), ("severity", "critical")]);
+            let alert = alerts.entry((to.clone(), Labels::from_pairs(labels))).or_default();
+            (alert.is_due, alert.is_mine) = (alert.is_due || *age_in_contact >= hold, route == Route::Node);
+            alert.annotations.insert("summary".to_owned(), summary.to_owned());
+            let description = alert.annotations.entry("description".to_owned()).or_default();
+            let detail = if to == owner && !problem.detail.is_empty() { &problem.detail } else { kind.action };
+            for part in [&problem.text, detail] {
+                if part != summary && !description.contains(part) {
+                    *description = format!("{description} {part}").trim().chars().take(MAX_DESCRIPTION_CHARS).collect();
+                }
+            }
+        }
+        alerts
+    }
+}
+
 #[derive(Default)]
 pub(super) struct BuiltinAlerts {
-    watched_time: Duration,
-    problems: BTreeMap<ProblemKey, WatchedProblem>,
+    pub alerts: BTreeMap<BuiltinKey, BuiltinAlert>,
     /// How long a problem must be absent before its alert is resolved.
     pub keep_firing: Duration,
 }
 
 impl BuiltinAlerts {
-    /// Records the problems that are present after `elapsed` more of watched time, and returns the alerts that are due.
-    /// `open_since` gives the start of an open alert.
-    pub(super) fn observe(
+    /// Replaces the alerts, and returns those to send. `open_since` gives the start of an open alert.
+    pub(super) fn update(
         &mut self,
-        present: Vec<Problem>,
-        elapsed: Duration,
+        present: BTreeMap<BuiltinKey, BuiltinAlert>,
         now: i64,
-        open_since: impl Fn(&ProblemKey) -> Option<i64>,
-    ) -> Vec<ProblemKey> {
-        self.watched_time += elapsed;
-        let (time, mut due) = (self.watched_time, Vec::new());
-        for problem in present {
-            let key = problem.key.clone();
-            let (first_seen, fired_at, queued_at) = match self.problems.get(&key) {
-                Some(known) => {
-                    (known.first_seen, known.fired_at, known.queued_at.filter(|_| known.last_seen + elapsed == time))
-                }
-                None => (time, (time <= RESUME_WINDOW).then(|| open_since(&key)).flatten(), None),
-            };
-            let first_seen = if problem.hold == Duration::MAX { time } else { first_seen };
-            let fired_at = fired_at.or((time - first_seen >= problem.hold).then_some(now));
-            let mut queued_at = queued_at.filter(|at| problem.is_mine && now - at < RESEND_MS);
-            if problem.is_mine && fired_at.is_some() && queued_at.is_none() {
-                queued_at = Some(now);
+        open_since: impl Fn(&BuiltinKey) -> Option<i64>,
+    ) -> Vec<BuiltinKey> {
+        let (before, mut due) = (std::mem::replace(&mut self.alerts, present), Vec::new());
+        for (key, alert) in &mut self.alerts {
+            let known = before.get(key);
+            alert.fired_at = known.map_or_else(|| open_since(key), |old| old.fired_at).or(alert.is_due.then_some(now));
+            alert.queued_at = known.and_then(|old| old.queued_at).filter(|at| alert.is_mine && now - at < RESEND_MS);
+            if alert.is_mine && alert.fired_at.is_some() && alert.queued_at.is_none() {
+                alert.queued_at = Some(now);
                 due.push(key.clone());
             }
-            self.problems.insert(key, WatchedProblem { problem, first_seen, last_seen: time, fired_at, queued_at });
         }
-        self.problems.retain(|_, known| {
-            known.last_seen == time || (known.fired_at.is_some() && time - known.last_seen <= self.keep_firing)
-        });
         due
     }
 
-    fn is_firing(&self, known: &WatchedProblem) -> bool {
-        known.fired_at.is_some() && known.last_seen == self.watched_time
-    }
-
-    pub(super) fn tenants(&self) -> BTreeSet<TenantId> {
-        self.problems.keys().map(|(tenant, _)| tenant.clone()).collect()
-    }
-
-    /// A tenant's firing alerts whose problems are `selected`.
-    pub(super) fn firing(&self, tenant: &TenantId, selected: fn(&Problem) -> bool) -> Vec<FiredAlert> {
-        let of_tenant =
-            self.problems.range((tenant.clone(), Labels::empty())..).take_while(|(key, _)| key.0 == *tenant);
-        let firing = of_tenant.filter(|(_, known)| self.is_firing(known) && selected(&known.problem));
-        let alert = |labels: &Labels| FiredAlert {
-            key: AlertKey::Builtin(labels.clone()),
-            labels: labels.clone(),
-            is_firing: true,
-        };
-        firing.map(|((_, labels), _)| alert(labels)).collect()
+    /// Those of a tenant's firing alerts that are `selected`.
+    pub(super) fn firing(&self, tenant: &TenantId, selected: fn(&BuiltinAlert) -> bool) -> Vec<FiredAlert> {
+        let of_tenant = self.alerts.range((tenant.clone(), Labels::empty())..).take_while(|(key, _)| key.0 == *tenant);
+        let firing = of_tenant.filter(|(_, alert)| alert.fired_at.is_some() && selected(alert));
+        let alert = |labels: Labels| FiredAlert { key: AlertKey::Builtin(labels.clone()), labels, is_firing: true };
+        firing.map(|((_, labels), _)| alert(labels.clone())).collect()
     }
 
     pub(super) fn notification(&self, tenant: &TenantId, labels: &Labels, external_url: &str) -> Option<Notification> {
-        let known = self.problems.get(&(tenant.clone(), labels.clone())).filter(|known| self.is_firing(known))?;
+        let known = self.alerts.get(&(tenant.clone(), labels.clone()))?;
         let (key, link) = (AlertKey::Builtin(labels.clone()), format!("{external_url}/"));
-        let annotations = known.problem.annotations.clone();
+        let annotations = known.annotations.clone();
         Some(Notification { annotations, ..Notification::new(key, labels.clone(), known.fired_at?, link) })
     }
 }
@@ -112,27 +128,53 @@ impl BuiltinAlerts {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::problems::kinds::{self, Kind};
+    use crate::problems::{Problem, Register, Source};
 
-    /// The steps of 20 s at which an alert with a hold time of 40 s is sent. In `history`, the problem is this node's
-    /// at `x`, another's at `o`, and absent at `.`.
-    fn sent_at(history: &str, open_since: Option<i64>) -> Vec<usize> {
-        let (step, hold) = (Duration::from_secs(20), Duration::from_secs(40));
-        let mut alerts = BuiltinAlerts { keep_firing: hold, ..BuiltinAlerts::default() };
-        let sent = history.char_indices().filter(|&(at, mark)| {
-            let key = (TenantId::anonymous(), Labels::empty());
-            let problem = Problem { key, annotations: Annotations::new(), hold, is_mine: mark == 'x' };
-            let present = if mark == '.' { Vec::new() } else { vec![problem] };
-            !alerts.observe(present, step, at as i64 * 20_000, |_| open_since).is_empty()
-        });
-        sent.map(|(at, _)| at).collect()
+    /// The minutes in which the alert of a finding is sent. Each mark of `history` is a minute: `x` with the finding,
+    /// `o` with another node as the sender, `-` without a majority, and `.` without the finding.
+    fn sent_in(kind: &'static Kind, history: &str, open_since: Option<i64>) -> Vec<usize> {
+        let (settings, register) = (BuiltinSettings::of(&Config::default()), Register::default());
+        let (mut alerts, mut sent) = (BuiltinAlerts::default(), Vec::new());
+        for (second, mark) in history.chars().flat_map(|mark| [mark; 60]).enumerate() {
+            register.replace(Source::Verdict, Vec::from_iter((mark != '.').then(|| Problem::new(kind, ""))));
+            register.findings(|_| true);
+            let mut present = settings.alerts(&register.tick(mark != '-'));
+            present.values_mut().for_each(|alert| alert.is_mine = mark == 'x');
+            sent.extend(alerts.update(present, second as i64 * 1000, |_| open_since).iter().map(|_| second / 60));
+        }
+        sent
     }
 
     #[test]
-    fn only_lasting_problems_fire_and_they_do_not_flap() {
-        assert!(sent_at("xx.xx.xx", None).is_empty());
-        assert_eq!(sent_at("xxxxxx", None), [2, 5]);
-        assert_eq!(sent_at("xxx..x...xx", None), [2, 5], "a short break, then a long one");
-        assert_eq!(sent_at("oooox", None), [4], "a failover");
-        assert_eq!(sent_at("x", Some(0)), [0], "a restart");
+    fn only_a_lasting_finding_pages() {
+        assert_eq!(sent_in(&kinds::DISK_HUNG, "x.x.xxx.", None), [5, 6]);
+        assert_eq!(sent_in(&kinds::DISK_HUNG, "oox", None), [2], "a failover");
+        assert_eq!(sent_in(&kinds::DISK_HUNG, "x", Some(0)), [0], "a restart");
+        assert_eq!(sent_in(&kinds::MAJORITY_LOST, "---x.", None), [0; 0], "the end of an outage");
+        assert_eq!(sent_in(&kinds::BUCKET_UNAVAILABLE, &format!("xxxxx.{}", "x".repeat(16)), None), [21]);
+    }
+
+    #[test]
+    fn the_findings_of_an_upgrade_a_drain_or_a_laptop_page_nobody() {
+        use kinds::*;
+        for kind in [&NODE_UNREACHABLE, &REPLICAS_MISSING, &RELEASES_DIFFER, &SETTINGS_DIFFER, &DISK_LOW, &CLOCK_WRONG]
+        {
+            assert_eq!(sent_in(kind, &"x".repeat(60), None), [0; 0], "{}", kind.name);
+        }
+    }
+
+    #[test]
+    fn only_its_tenant_gets_the_details_of_a_problem() {
+        let (register, tenant) = (Register::default(), TenantId::new("a").unwrap());
+        for kind in [&kinds::RULE_FAILING, &kinds::OBJECT_REJECTED, &kinds::TABLE_UNREADABLE] {
+            register.report(Problem::new(kind, "Wrong.").of(&tenant).because("secret"), Duration::MAX);
+        }
+        let alerts = BuiltinSettings::of(&Config::default()).alerts(&register.tick(true));
+        let told = alerts.iter().map(|((to, labels), alert)| {
+            (to.as_str(), labels.get(ALERT_NAME), alert.annotations["description"].contains("secret"))
+        });
+        let expected = [("a", "MetrolithRuleFailing", true), ("anonymous", "MetrolithObjectsRejected", false)];
+        assert_eq!(Vec::from_iter(told), expected);
     }
 }

@@ -54,7 +54,7 @@ impl NotifyContext {
 
     /// The alerts of a tenant that this node sends.
     pub(super) fn own_alerts(&self, tenant: &TenantId) -> Vec<FiredAlert> {
-        let mut alerts = self.builtin.lock().firing(tenant, |problem| problem.is_mine);
+        let mut alerts = self.builtin.lock().firing(tenant, |alert| alert.is_mine);
         let groups = self.groups.lock();
         alerts.extend(of_tenant(&*groups, tenant).flat_map(|(_, tracked)| tracked.fired_alerts()));
         alerts

@@ -4,8 +4,8 @@
 //! *orphan* is an open alert that nothing produces any more: its rule is gone, or its labels have changed.
 //!
 //! *Flow:*
-//! 1. After a decision, the owner queues the alerts that changed or are due for a resend (`tracker`). The ruler's own
-//!    problems become alerts too (`problems`, `builtin`).
+//! 1. After a decision, the owner queues the alerts that changed or are due for a resend (`tracker`). The node's
+//!    problems become alerts too (`builtin`).
 //! 2. A task per tenant and Alertmanager takes a batch, expands annotations, relabels and posts it (`queue`).
 //! 3. The task records the open alerts in the alerting group (`ledger`), and resolves orphans.
 //!
@@ -16,7 +16,6 @@
 mod backlog;
 mod builtin;
 mod context;
-mod health;
 pub(crate) mod http;
 mod ledger;
 mod local;
@@ -51,22 +50,22 @@ use super::ruler::rule_files::RuleFiles;
 use crate::config::Config;
 use crate::discovery::Discovery;
 use crate::env::work::reap;
-use crate::model::{Labels, NodeId, TenantId};
+use crate::model::{Labels, TenantId};
+use crate::problems::{Problem, Register, Source, TICK, kinds};
 use crate::promql::ParseOptions;
 use crate::query::parse_options;
 use crate::rules::compiled::{CompiledRule, TemplateEnv};
 use crate::template::Strings;
+use builtin::BuiltinSettings;
 use context::NotifyContext;
-pub(crate) use health::RuleWatch;
 use http::TransportFactory;
 use ledger::Ledger;
 use local::LocalService;
-use problems::ProblemSettings;
 use queues::Queues;
 use target::Targets;
 use tracker::TrackedGroup;
 pub(super) use tracker::of_tenant;
-use upkeep::{TICK_INTERVAL, Upkeep};
+use upkeep::Upkeep;
 
 /// Polling interval while waiting for the queues to drain.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -74,7 +73,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The notifier's part of a configuration, checked and ready for use.
 pub(crate) struct NotifierSettings {
     targets: Targets,
-    problems: ProblemSettings,
+    problems: BuiltinSettings,
     external_labels: Strings,
 }
 
@@ -87,7 +86,7 @@ impl NotifierSettings {
     ) -> Result<Self, String> {
         Ok(Self {
             targets: Targets::new(config, connect, discovery, local.cloned().map(local::transport))?,
-            problems: ProblemSettings::of(config),
+            problems: BuiltinSettings::of(config),
             external_labels: Arc::new(config.external_labels.clone()),
         })
     }
@@ -102,17 +101,14 @@ pub struct Notifier {
     local: Option<LocalService>,
     reconfigured: Notify,
     rule_files: OnceLock<RuleFiles>,
-    /// The tenants and scrape jobs whose samples a limit refuses on this node, each with that limit.
-    pub(crate) limited_jobs: Mutex<Vec<(TenantId, String, String)>>,
-    /// What is wrong with the destinations of `remote_write`.
-    pub(crate) sending_problems: Mutex<Vec<String>>,
+    pub(crate) problems: Register,
     parse: ParseOptions,
 }
 
 impl Notifier {
     /// Creates a notifier for the Alertmanagers that `discovery` finds. `connect` builds the transport for each entry.
     pub(crate) fn new(
-        me: NodeId,
+        problems: Register,
         client: Client,
         liveness: Arc<Liveness>,
         config: &Config,
@@ -124,7 +120,7 @@ impl Notifier {
         let settings = NotifierSettings::new(config, connect, &discovery, local.as_ref())?;
         let external_url = Arc::clone(&evaluator.template_env.load().external_url_variable);
         let (clock, ledger) = (Arc::clone(&evaluator.clock), Ledger::new(client.clone()));
-        let (groups, builtin) = (Mutex::default(), Mutex::default());
+        let (me, groups, builtin) = (liveness.me, Mutex::default(), Mutex::default());
         let context =
             NotifyContext { me, client, liveness, evaluator, clock, metrics, external_url, groups, builtin, ledger };
         context.builtin.lock().keep_firing = settings.problems.keep_firing();
@@ -136,8 +132,7 @@ impl Notifier {
             local,
             reconfigured: Notify::new(),
             rule_files: OnceLock::new(),
-            limited_jobs: Mutex::default(),
-            sending_problems: Mutex::default(),
+            problems,
             parse: parse_options(config.query.features),
         })
     }
@@ -216,47 +211,26 @@ impl Notifier {
     async fn run_upkeep(&self) {
         let mut upkeep = Upkeep::new(&self.context, &self.queues, self.parse);
         loop {
-            tokio::time::sleep(TICK_INTERVAL).await;
+            tokio::time::sleep(TICK).await;
             let settings = self.settings();
-            let rejection = self.rule_files.get().and_then(RuleFiles::rejection);
-            let mut problems = Vec::from_iter(rejection.map(|why| settings.problems.rejected_files(&why)));
-            problems.extend(
-                self.limited_jobs
-                    .lock()
-                    .iter()
-                    .map(|(tenant, job, limit)| settings.problems.limited_job(tenant, job, limit)),
-            );
-            problems.extend(settings.problems.failing_remote_write(&self.sending_problems.lock()));
-            if let Some(service) = self.built_in() {
-                problems.extend(service.file_rejection().map(|why| settings.problems.rejected_alertmanager_file(&why)));
-                let failing = service.failures.current(service.now_ms());
-                problems.extend(failing.iter().map(|name| settings.problems.failing_receiver(name)));
-                let failing = service.template_failures.current(service.now_ms());
-                problems.extend(failing.iter().map(|name| settings.problems.failing_template(name)));
-            }
-            upkeep.tick(&settings.targets, &settings.problems, problems);
+            let undelivered = self.queues.failures(&settings.targets, &settings.problems.operator);
+            self.problems.replace(Source::Notifier, [undelivered, self.rejected_files()].concat());
+            upkeep.tick(&settings.targets, &settings.problems, &self.problems);
         }
     }
 
-    pub(crate) fn troubled_groups(&self, watch: &mut RuleWatch) -> health::TroubledGroups {
-        watch.observe(&self.context)
-    }
-
-    /// The Alertmanagers and receivers that this node's alerts do not reach.
-    pub(crate) fn failing_destinations(&self) -> Vec<String> {
-        let integrations = self.built_in().map(|service| service.failures.current(service.now_ms()));
-        health::destination_names(&self.queues.failures(&self.settings().targets), &integrations.unwrap_or_default())
-    }
-
-    /// Names the files that this node could not load when it last tried.
-    pub(crate) fn rejected_files(&self) -> Vec<&'static str> {
-        let files = self.rule_files.get();
-        let names = [
-            files.is_some_and(RuleFiles::is_configuration_rejected).then_some("its configuration file"),
-            files.and_then(RuleFiles::rejection).map(|_| "rule_files"),
-            self.built_in().and_then(|service| service.file_rejection()).map(|_| "an Alertmanager configuration"),
+    /// The files that this node could not load when it last tried.
+    fn rejected_files(&self) -> Vec<Problem> {
+        let (files, name) = (self.rule_files.get(), self.context.client.meta.views.current().name_of(self.context.me));
+        let own = files.is_some_and(RuleFiles::is_configuration_rejected).then(String::new);
+        let routing = self.built_in().and_then(|service| service.file_rejection());
+        let all = [
+            (&kinds::CONFIGURATION_REJECTED, "its configuration file", own),
+            (&kinds::RULE_FILES_REJECTED, "rule_files", files.and_then(RuleFiles::rejection)),
+            (&kinds::ALERTMANAGER_CONFIG_REJECTED, "an Alertmanager configuration", routing),
         ];
-        names.into_iter().flatten().collect()
+        let problem = |kind, file| Problem::new(kind, format!("{name} cannot load {file}.")).on(&name);
+        all.into_iter().filter_map(|(kind, file, why)| why.map(|why| problem(kind, file).because(why))).collect()
     }
 
     /// The tenants for which this node's configuration has Alertmanagers. `None` means all.

@@ -23,12 +23,12 @@ use super::backlog::{Backlog, Batch};
 use super::context::NotifyContext;
 use super::http::DeliveryError;
 use super::notification::{AlertKey, Annotations, Notification};
-use super::problems::DeliveryFailure;
 use super::reports::{self, DeliveryRecorder};
 use super::target::{AlertmanagerSet, without_login};
 use crate::alerting::replicated::open_alerts::Destination;
 use crate::env::work::{SpawnBoxed, reap};
-use crate::model::Labels;
+use crate::model::{Labels, TenantId};
+use crate::problems::{Problem, kinds};
 
 /// How long an open alert that cannot be resolved is kept.
 pub(super) const ORPHAN_RETENTION: Duration = Duration::from_secs(15 * 60);
@@ -98,11 +98,17 @@ impl Queue {
         state.backlog.len() + state.in_flight + state.expansions.len()
     }
 
-    pub(super) fn failure(&self) -> Option<DeliveryFailure> {
+    /// The operator hears of each Alertmanager. Its answer may quote alerts, so only a tenant whose own it is gets that.
+    pub(super) fn problems(&self, operator: &TenantId) -> Vec<Problem> {
         let (state, tenant) = (self.state.lock(), &self.destination.0);
         let rejection = || state.rejection.clone().filter(|_| state.backlog.has_rejected_halves());
-        let error = state.reports.failure().or_else(rejection)?;
-        Some(DeliveryFailure { tenant: tenant.clone(), url: self.url.clone(), error, is_own: state.set.names(tenant) })
+        let Some(error) = state.reports.failure().or_else(rejection) else { return Vec::new() };
+        let text = format!("Alerts of tenant {tenant} do not reach {}.", self.url);
+        let problem = Problem::new(&kinds::ALERTMANAGER_FAILING, text).about(tenant);
+        let labels = [("alertmanager", &*self.url), ("tenant", tenant.as_str())];
+        let own = || problem.clone().of(tenant).labelled(&labels).because(error);
+        let own = (state.set.names(tenant) && tenant != operator).then(own);
+        own.into_iter().chain([problem.labelled(&labels[..1])]).collect()
     }
 
     /// Sends until dropped, which is safe at any point.

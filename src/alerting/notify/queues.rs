@@ -5,7 +5,7 @@
 //!
 //! *Not here:* sending (`queue`), which Alertmanagers a tenant has (`target`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -15,12 +15,12 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::context::NotifyContext;
 use super::local::LOCAL_URL;
 use super::notification::AlertKey;
-use super::problems::DeliveryFailure;
 use super::queue::Queue;
 use super::target::Targets;
 use crate::alerting::replicated::open_alerts::{Destination, OpenAlerts};
 use crate::env::work::SpawnBoxed;
 use crate::model::TenantId;
+use crate::problems::{Problem, kinds};
 
 /// A queue whose task ends when it is dropped.
 struct RunningQueue {
@@ -60,13 +60,13 @@ impl Queues {
         self.tenants.lock().get(tenant).is_some_and(|queues| queues.contains_key(id))
     }
 
-    pub(super) fn failures(&self, targets: &Targets) -> Vec<DeliveryFailure> {
+    pub(super) fn failures(&self, targets: &Targets, operator: &TenantId) -> Vec<Problem> {
         let mut failures = Vec::new();
         for (tenant, queues) in self.tenants.lock().iter() {
-            failures.extend(queues.values().filter_map(|running| running.queue.failure()));
+            failures.extend(queues.values().flat_map(|running| running.queue.problems(operator)));
             if queues.values().all(|running| running.queue.url == LOCAL_URL) && targets.serves_externally(tenant) {
-                let (url, error) = (String::new(), String::new());
-                failures.push(DeliveryFailure { tenant: tenant.clone(), url, error, is_own: false });
+                let text = format!("Discovery finds no Alertmanager for tenant {tenant}.");
+                failures.push(Problem::new(&kinds::ALERTMANAGER_FAILING, text).about(tenant));
             }
         }
         failures
@@ -75,7 +75,7 @@ impl Queues {
     /// Starts and stops queues to match the tenants and their Alertmanagers.
     pub(super) fn update(&self, context: &Arc<NotifyContext>, targets: &Targets, tasks: &mut JoinSet<()>) {
         let mut tenants = self.tenants.lock();
-        let mut needed = context.builtin.lock().tenants();
+        let mut needed = BTreeSet::from_iter(context.builtin.lock().alerts.keys().map(|key| key.0.clone()));
         needed.extend(context.groups.lock().keys().map(|key| key.tenant.clone()));
         needed.extend(context.ledger.read(OpenAlerts::destinations).into_iter().map(|(tenant, _)| tenant));
         tenants.retain(|tenant, _| needed.contains(tenant));

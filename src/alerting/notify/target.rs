@@ -186,10 +186,6 @@ impl Targets {
         self.sets.iter().filter(|set| set.config.tenants.is_empty()).collect()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.sets.is_empty() && self.local.is_none()
-    }
-
     pub(super) fn serves(&self, tenant: &TenantId) -> bool {
         self.local.is_some() || self.serves_externally(tenant)
     }

@@ -5,16 +5,19 @@
 //!
 //! *Not here:* audits (`queue`), what counts as a problem (`problems`).
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use super::builtin::Problem;
+use super::builtin::BuiltinSettings;
 use super::context::NotifyContext;
-use super::notification::AlertKey;
-use super::problems::{GroupProgress, ProblemSettings};
+use super::http::DeliveryError;
+use super::local::LOCAL_URL;
+use super::notification::{AlertKey, Notification};
+use super::problems::{GroupProgress, failing_rules};
 use super::queue::ORPHAN_RETENTION;
 use super::queues::Queues;
 use super::target::Targets;
@@ -23,10 +26,11 @@ use crate::alerting::replicated::liveness::PulseDemand;
 use crate::alerting::replicated::open_alerts::{Destination, OpenAlerts};
 use crate::alerting::replicated::owners::Owners;
 use crate::env::work::{SpawnBoxed, reap};
+use crate::problems::kinds::{CRITICAL, Page};
+use crate::problems::{Entry, Problem, Register, Source, TICK};
 use crate::promql::ParseOptions;
 use crate::rules::compiled::CompiledRule;
 
-pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time between audits. Changed rules and a changed number of nodes start one at once.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -62,27 +66,29 @@ impl<'a> Upkeep<'a> {
         }
     }
 
-    /// `local` are the problems of this node's files and receivers.
-    pub(super) fn tick(&mut self, targets: &Targets, settings: &ProblemSettings, local: Vec<Problem>) {
-        let (context, mut problems) = (self.context, Vec::new());
-        if settings.is_enabled && !targets.is_empty() {
-            problems = self.group_problems(settings);
-            problems.extend(settings.undelivered(&self.queues.failures(targets)));
-            problems.extend(local);
-            problems.retain(|problem| targets.serves(&problem.key.0));
+    pub(super) fn tick(&mut self, targets: &Targets, settings: &BuiltinSettings, register: &Register) {
+        let (context, is_in_contact) = (self.context, self.context.liveness.has_recent_pulse());
+        // Without a pulse, this node's copy of the groups may be outdated.
+        if is_in_contact {
+            register.replace(Source::RuleGroups, self.group_problems(settings.hold));
+        } else if !context.liveness.is_ruler() || context.client.state.read().groups.is_empty() {
+            register.replace(Source::RuleGroups, Vec::new());
         }
+        let problems = register.tick(is_in_contact);
+        let mut alerts = settings.alerts(&problems);
+        alerts.retain(|(tenant, _), _| targets.serves(tenant));
         let open = context.ledger.read(OpenAlerts::destinations);
         // Queues go once their tenants have no groups, problems or open alerts.
-        let has_work = !problems.is_empty() || !open.is_empty() || !self.queues.all().is_empty();
+        let has_work = !alerts.is_empty() || !open.is_empty() || !self.queues.all().is_empty();
         self.pulses = has_work.then(|| context.liveness.demand());
         self.report_queue_lengths();
-        if !context.liveness.has_recent_pulse() {
-            return;
+        if !is_in_contact {
+            return self.send_without_majority(targets, settings, problems);
         }
-        let due =
-            context.builtin.lock().observe(problems, TICK_INTERVAL, context.clock.now_ms(), |(tenant, labels)| {
-                context.ledger.read(|open| open.start_of_builtin(tenant, labels))
-            });
+        let owners = Owners::of(&context.client.state.read());
+        alerts.iter_mut().for_each(|((to, _), alert)| alert.is_mine |= owners.sender_of(to) == Some(context.me));
+        let starts = LazyCell::new(|| context.ledger.read(OpenAlerts::builtin_starts));
+        let due = context.builtin.lock().update(alerts, context.clock.now_ms(), |key| starts.get(key).copied());
         for (tenant, labels) in due {
             self.queues.push(&tenant, &[AlertKey::Builtin(labels)]);
         }
@@ -90,7 +96,7 @@ impl<'a> Upkeep<'a> {
             let state = context.client.state.read();
             (state.nodes.len(), state.groups.len(), state.groups.values().map(|group| group.version).max())
         };
-        self.since_audit += TICK_INTERVAL;
+        self.since_audit += TICK;
         if current != self.audited || self.since_audit >= AUDIT_INTERVAL.min(settings.hold) {
             (self.audited, self.since_audit) = (current, Duration::ZERO);
             self.refresh_groups();
@@ -100,8 +106,36 @@ impl<'a> Upkeep<'a> {
         }
     }
 
+    /// Queues need a majority and a disk, so critical findings then go straight to the external Alertmanagers. These
+    /// merge the equal alerts of several nodes, and let them expire. The built-in one has `MetrolithNoMajority`.
+    fn send_without_majority(&mut self, targets: &Targets, settings: &BuiltinSettings, mut problems: Vec<Entry>) {
+        reap(&mut self.tasks, "sending of findings");
+        problems.retain(|Entry { problem: Problem { kind, .. }, age, age_in_contact, .. }| {
+            let overdue = (*age - *age_in_contact).checked_sub(settings.hold);
+            let is_due = overdue.is_some_and(|by| by.as_secs().is_multiple_of(AUDIT_INTERVAL.as_secs()));
+            is_due && kind.severity == CRITICAL && matches!(kind.page, Page::Finding(_))
+        });
+        let (now, link) = (self.context.clock.now_ms(), format!("{}/", self.context.external_url));
+        // A node that was removed from the cluster lacks a majority too.
+        let is_member = self.context.client.meta.views.current().has_node(self.context.me);
+        problems.retain(|_| is_member && self.context.liveness.is_ruler());
+        for ((to, labels), alert) in &settings.alerts(&problems) {
+            for (url, set) in targets.alertmanagers(to).into_values().filter(|(url, _)| url != LOCAL_URL) {
+                let Some(sent) = set.sent_labels(to, labels) else { continue };
+                let bare = Notification::new(AlertKey::Builtin(labels.clone()), sent, now, link.clone());
+                let payload = Notification { annotations: alert.annotations.clone(), ..bare }.payload(now);
+                let request = (set.post)(url, to.clone(), vec![payload]);
+                self.tasks.spawn_boxed(async move {
+                    if let Err(DeliveryError::Refused(error) | DeliveryError::Failed(error)) = request.await {
+                        tracing::warn!(error, "cannot send a finding to an Alertmanager, trying again");
+                    }
+                });
+            }
+        }
+    }
+
     /// Looks at all groups, not only the owned ones: an owner may be stuck, or have no Alertmanager.
-    fn group_problems(&mut self, settings: &ProblemSettings) -> Vec<Problem> {
+    fn group_problems(&mut self, hold: Duration) -> Vec<Problem> {
         let (context, mut problems) = (self.context, Vec::new());
         let (state, now) = (context.client.state.read(), context.clock.now_ms());
         if !self.progress.keys().eq(state.groups.keys()) {
@@ -110,13 +144,8 @@ impl<'a> Upkeep<'a> {
                 self.progress.entry(key.clone()).or_insert_with(|| GroupProgress::new(now));
             }
         }
-        let owners = Owners::of(&state);
         for ((key, group), progress) in state.groups.iter().zip(self.progress.values_mut()) {
-            for problem in
-                settings.failing_rules(key, group).into_iter().chain(progress.observe(settings, key, group, now))
-            {
-                problems.push(Problem { is_mine: owners.sender_of(&key.tenant) == Some(context.me), ..problem });
-            }
+            problems.extend(failing_rules(hold, key, group).into_iter().chain(progress.observe(hold, key, group, now)));
         }
         problems
     }

@@ -47,7 +47,7 @@ pub(crate) struct PulseDemand {
 }
 
 pub struct Liveness {
-    me: NodeId,
+    pub(in crate::alerting) me: NodeId,
     /// Whether the node has the role `rule`. If not, it sends no pulses, so it owns nothing, but still evicts.
     has_role: bool,
     /// Whether it acts as if it had the role, because no running node has it.

@@ -32,11 +32,12 @@ impl OpenAlerts {
         self.0.keys().cloned().collect()
     }
 
-    /// The start of the built-in alert that has `labels` before relabelling, if it is open anywhere.
-    pub(in crate::alerting) fn start_of_builtin(&self, tenant: &TenantId, labels: &Labels) -> Option<i64> {
-        let of_tenant = self.0.range((tenant.clone(), 0)..=(tenant.clone(), u64::MAX));
-        let mut alerts = of_tenant.flat_map(|(_, alerts)| alerts.values());
-        alerts.find(|alert| alert.builtin_labels == labels.canonical()).map(|alert| alert.starts_at)
+    /// The starts of the built-in alerts that are open anywhere, by their tenant and their labels before relabelling.
+    pub(in crate::alerting) fn builtin_starts(&self) -> BTreeMap<(TenantId, Labels), i64> {
+        let all = self.0.iter().flat_map(|((tenant, _), alerts)| alerts.values().map(move |alert| (tenant, alert)));
+        all.filter(|(_, alert)| !alert.builtin_labels.is_empty())
+            .filter_map(|(to, a)| Some(((to.clone(), Labels::from_canonical(&a.builtin_labels)?), a.starts_at)))
+            .collect()
     }
 
     /// Returns `None`, and changes nothing, if the update is malformed.

@@ -18,10 +18,10 @@ use super::explosion::{Explosion, blame};
 use super::series_quota::{GRANT_TTL, MAX_COUNT_AGE, POLL_TIMEOUT, QuotaGrant, REFRESH_INTERVAL, SeriesQuotas};
 use crate::config::{Limits, LiveConfig};
 use crate::env::LongLock;
-use crate::ingest::notices::Notices;
 use crate::ingest::shard::ingester::IngestRequest;
 use crate::model::labels::{LabelIter, series_hash};
 use crate::model::{Labels, METRIC_NAME, SeriesRow, TenantId};
+use crate::problems::Register;
 use crate::proto::v1::{GroupReply, QuotaRequest, SeriesClaim, SeriesGroup};
 
 /// The key of the series that belong to no other entry of `limits_per_label_set`.
@@ -33,7 +33,7 @@ pub(crate) struct GroupQuotas {
     counts: Mutex<BTreeMap<(TenantId, String), Count>>,
     /// What exploded when a tenant had so many series. It is kept until the next sweep.
     pub(super) explosions: Mutex<BTreeMap<TenantId, (u64, Arc<Explosion>)>>,
-    pub(crate) refusals: Notices,
+    pub(crate) problems: Register,
 }
 
 #[derive(Default)]
@@ -45,8 +45,8 @@ struct Count {
 }
 
 impl GroupQuotas {
-    pub(crate) fn new(config: LiveConfig) -> Self {
-        Self { config, ..Self::default() }
+    pub(crate) fn new(config: LiveConfig, problems: Register) -> Self {
+        Self { config, problems, ..Self::default() }
     }
 }
 

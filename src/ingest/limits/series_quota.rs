@@ -342,7 +342,7 @@ mod tests {
             send,
             coordinators: Mutex::default(),
             sequence: AtomicU64::default(),
-            groups: GroupQuotas::new(Default::default()),
+            groups: GroupQuotas::new(Default::default(), Default::default()),
         }
     }
 

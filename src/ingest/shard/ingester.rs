@@ -34,6 +34,7 @@ use crate::ingest::outcome::{Reason, WriteOutcome};
 use crate::meta::{protocol, shard_of_group};
 use crate::model::time::format_duration_ms;
 use crate::model::{Batch, Epoch, ShardId, TenantId};
+use crate::problems::kinds;
 use crate::raft::Group;
 
 /// Maximum attempts for rows whose series is retired between resolving and applying.
@@ -448,7 +449,7 @@ async fn reserve_new_series(
         let is_refused = |hash: u64| hashes.contains(&hash) && !already_counted.contains(&hash);
         let samples = new.iter().filter(|row| is_refused(row.hash)).map(|row| row.samples.len() + row.histograms.len());
         if let samples @ 1.. = samples.sum::<usize>() as u64 {
-            quotas.groups.refusals.note(request.tenant, &key, &reason, quotas.clock.monotonic());
+            quotas.groups.problems.report_write(&kinds::SERIES_REFUSED, request.tenant, &key, &reason);
             outcome.rejected.add(Reason::MaxSeriesPerUser, samples, || reason);
         }
         unknown.retain(|index| !is_refused(hash(index)));

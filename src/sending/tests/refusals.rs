@@ -85,7 +85,7 @@ impl World {
     }
 
     fn reports_loss(&self) -> bool {
-        self.to.loss.recent().is_some()
+        !self.to.problems.findings(|_| true).is_empty()
     }
 }
 

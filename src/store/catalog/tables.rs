@@ -192,7 +192,7 @@ impl Tables {
             return Ok(snapshot);
         }
         let snapshot = self.refresh(dir, cached.current.load_full(), version, &pending).await;
-        let snapshot = Arc::new(snapshot.inspect_err(|e| self.bucket.troubles.note_error(dir, e))?);
+        let snapshot = Arc::new(snapshot.inspect_err(|e| self.bucket.note_error(dir, e))?);
         self.bucket.troubles.note_table(&snapshot);
         if let Some(horizon) = Horizon::of(&snapshot) {
             self.horizons.record(dir.tenant(), horizon);

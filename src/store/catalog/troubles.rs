@@ -1,21 +1,22 @@
 //! The tables of a bucket that need an operator, as far as this node has noticed.
 //!
-//! *Not here:* checking them again and reporting them (`health::recovery`).
+//! *Not here:* checking them again (`health::recovery`).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use super::history::RETENTION_CHANGED;
 use super::{TableSnapshot, Tables};
+use crate::problems::Problem;
+use crate::problems::kinds::TABLE_UNREADABLE;
 use crate::store::layout::{self, TableDir};
 use crate::store::{Bucket, Error, Metrics};
 
 #[derive(Debug, Default)]
 pub(crate) struct TableTroubles {
-    /// The error of each table whose log cannot be read.
-    pub unreadable: Mutex<BTreeMap<TableDir, String>>,
     /// When a changed retention first removed history from a table.
     pub shortened: Mutex<BTreeMap<TableDir, i64>>,
     /// Whether flushes can wait no longer for unreadable tables, because all tenants' writes would soon be refused.
@@ -23,12 +24,6 @@ pub(crate) struct TableTroubles {
 }
 
 impl TableTroubles {
-    pub(super) fn note_error(&self, dir: &TableDir, error: &Error) {
-        if error.is_damage() {
-            self.unreadable.lock().insert(dir.clone(), error.to_string());
-        }
-    }
-
     pub(super) fn note_table(&self, table: &TableSnapshot) {
         match table.transactions().get(RETENTION_CHANGED).filter(|ms| **ms > 0) {
             Some(ms) => self.shortened.lock().insert(table.dir().clone(), *ms as i64),
@@ -38,6 +33,14 @@ impl TableTroubles {
 }
 
 impl Bucket {
+    pub(super) fn note_error(&self, dir: &TableDir, error: &Error) {
+        let tenant = dir.tenant();
+        if error.is_damage() {
+            let text = format!("The table of {tenant} cannot be read, so its queries fail and flushes wait: {error}.");
+            self.problems.report(Problem::new(&TABLE_UNREADABLE, text).of(tenant).about(tenant), Duration::MAX);
+        }
+    }
+
     /// Fails if the next version after `copied` would lie behind a gap.
     pub(crate) async fn check_version(&self, dir: &TableDir, copied: Option<u64>) -> Result<(), Error> {
         let Some(version) = copied else { return Ok(()) };
@@ -47,17 +50,18 @@ impl Bucket {
             return Ok(());
         }
         let error = Error::NoVersion { tenant: dir.tenant().clone(), version };
-        self.troubles.note_error(dir, &error);
+        self.note_error(dir, &error);
         Err(error)
     }
 
     /// Like [`Self::check_version`]. A table that was unreadable is read again as a whole.
     pub(crate) async fn check_readable(&self, dir: &TableDir, copied: Option<u64>) -> Result<(), Error> {
         self.check_version(dir, copied).await?;
-        if let Some(version) = copied.filter(|_| self.troubles.unreadable.lock().contains_key(dir)) {
+        let was_unreadable = self.problems.tenants_with(&TABLE_UNREADABLE).contains(dir.tenant());
+        if let Some(version) = copied.filter(|_| was_unreadable) {
             Tables::without_fail_fast(self.clone(), Metrics::default()).read(dir, version, &|_| None).await?;
         }
-        self.troubles.unreadable.lock().remove(dir);
+        self.problems.end(&TABLE_UNREADABLE, |tenant| tenant == dir.tenant().as_str());
         Ok(())
     }
 }

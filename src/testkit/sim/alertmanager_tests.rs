@@ -34,6 +34,7 @@ use crate::env::rng;
 use crate::error::Kind;
 use crate::meta::{Command, JoinDetails, protocol};
 use crate::model::{Labels, NodeId, TenantId};
+use crate::problems::kinds::RECEIVER_FAILING;
 
 const FILE: &str = r#"
 route:
@@ -401,7 +402,8 @@ pub async fn an_alert_that_ends_while_muted_is_resolved_and_pages_when_it_return
 
 pub async fn a_rejected_group_is_reported_although_others_succeed_and_is_sent_after_a_repair() {
     let cluster = Cluster::start().await;
-    let is_reported = || (1..=NODES).any(|node| !cluster.node(node).service.failures.current(0).is_empty());
+    let problems = |node| cluster.world.process(node).unwrap().ingest.flusher.bucket.problems.clone();
+    let is_reported = || (1..=NODES).any(|node| !problems(node).present(&RECEIVER_FAILING).is_empty());
     cluster.outside.lock().rejected = Some("l");
     cluster.fire(1, "l").await;
     cluster.next_request().await;

@@ -70,12 +70,16 @@ async fn objects_give_the_targets_of_the_operator_and_follow_edits() {
     let (dir, jobs) = (cluster.dir.path(), json!({"scrape_configs": fixture["scrape_configs"]}).to_string());
     let Some(reference) = prometheus::start_with(dir, &jobs, &[]).await else { return };
     let operator = json!({"enabled": true, "kubeconfig_file": dir.join("kubeconfig"), "selector": "release=a", "namespace_selector": "team"});
-    let settings = json!({"operator": operator, "shards": 1});
+    let routing = dir.join("alertmanager.yml");
+    std::fs::write(&routing, "{route: {receiver: r}, receivers: [{name: r}]}").unwrap();
+    let paging = json!({"config_file": routing});
+    let settings = json!({"operator": operator, "shards": 1, "builtin_alerts_for": "1s", "alertmanager": paging});
     let node = start_node(dir, &settings).await;
     let api = &node.api;
 
     await_text(api, "/api/v1/targets", "ServiceMonitor shop/m: endpoints[0]: authorization: credentials: there is no")
         .await;
+    await_text(api, "/mimir/alertmanager/api/v2/alerts", "Not in effect: ServiceMonitor shop/m. endpoints[0]").await;
     let secret = |token| json!({"metadata": {"name": "login"}, "stringData": {"token": token, "unread": "private"}});
     send(cluster.request(Method::POST, "/api/v1/namespaces/shop/secrets").json(&secret("first\n"))).await;
     assert_eq!(active(api, 9).await, active(&reference.api, 9).await);

@@ -24,11 +24,11 @@ use super::lanes::{Lane, Lanes};
 use super::message::Subject;
 use super::plan::{Notice, Plan};
 use super::standing::Mode;
-use crate::alerting::alertmanager::service::{Failure, IntegrationName};
 use crate::alertmanager::receivers::{Attempt, Delivery, Integration, Kind, Verdict};
 use crate::env::work::offload;
 use crate::env::{Backoff, Rng, SystemRng};
 use crate::model::NodeId;
+use crate::problems::{Problem, kinds};
 use crate::proto::alertmanager::{self as proto, GroupUpdate, Notified};
 
 /// Retries end at the next tick, but not sooner than this.
@@ -178,19 +178,26 @@ impl Flush {
         end
     }
 
-    fn failure(&self, notice: &Notice, group: Option<u64>) -> Failure {
-        let Subject { tenant, compiled, receiver, .. } = &self.subject;
-        let (owner, receiver) = (compiled.is_own.then(|| tenant.clone()), Arc::clone(receiver));
-        let integration = IntegrationName { owner, receiver, integration: notice.integration.to_string() };
-        Failure { integration, tenant: tenant.clone(), group }
+    /// `group` is `None` if the failure says nothing about the message, so that the success of any group ends it.
+    fn failure(&self, kind: &'static kinds::Kind, notice: &Notice, group: Option<u64>) -> Problem {
+        let (Subject { tenant, compiled, receiver, .. }, name) = (&self.subject, notice.integration.to_string());
+        let start = if *kind == kinds::TEMPLATE_FAILING { "A template fails for" } else { "Alerts do not reach" };
+        let problem = Problem::new(kind, format!("{start} {name} of receiver {receiver} (tenant {tenant})."))
+            .labelled(&[("receiver", receiver), ("integration", &name)])
+            .about(format!("{tenant}/{receiver}/{name}/{group:?}"));
+        if compiled.is_own { problem.of(tenant) } else { problem }
     }
 
-    /// A failure counts until the next flush has had time to try again.
+    /// A failure counts until the next flush has had time to try again, because its group or receiver may be gone.
     fn report(&self, notice: &Notice, attempt: &Attempt) {
-        let group = (attempt.verdict != Verdict::Retry || attempt.status.is_some()).then_some(self.id);
-        let lasts_ms = self.subject.route().group_interval_ms + notice.integration.timeout.as_millis() as i64;
-        let until_ms = (attempt.verdict != Verdict::Delivered).then(|| self.context.clock.now_ms() + lasts_ms);
-        self.context.service.failures.record(self.failure(notice, group), until_ms);
+        let [own, any] = [Some(self.id), None].map(|group| self.failure(&kinds::RECEIVER_FAILING, notice, group));
+        let interval = Duration::from_millis(self.subject.route().group_interval_ms.unsigned_abs());
+        let (problems, lifetime) = (&self.context.notifier.problems, interval + notice.integration.timeout);
+        match attempt.verdict {
+            Verdict::Delivered => problems.end(own.kind, |subject| subject == own.subject || subject == any.subject),
+            Verdict::Retry if attempt.status.is_none() => problems.report(any, lifetime),
+            _ => problems.report(own, lifetime),
+        }
     }
 
     /// A failure counts until the group is repeated. Built-in alerts do not count, or the report would renew itself.
@@ -200,9 +207,12 @@ impl Flush {
             tracing::warn!(%tenant, %receiver, error, "a template failed, sending the default text");
         }
         if !notice.alerts.firing.iter().chain(&notice.alerts.resolved).all(|alert| alert.is_built_in()) {
-            let until_ms =
-                error.map(|_| self.context.clock.now_ms() + route.repeat_interval_ms + route.group_interval_ms);
-            self.context.service.template_failures.record(self.failure(notice, Some(self.id)), until_ms);
+            let failure = self.failure(&kinds::TEMPLATE_FAILING, notice, Some(self.id));
+            let lifetime = Duration::from_millis((route.repeat_interval_ms + route.group_interval_ms).unsigned_abs());
+            match error {
+                Some(_) => self.context.notifier.problems.report(failure, lifetime),
+                None => self.context.notifier.problems.end(failure.kind, |subject| subject == failure.subject),
+            }
         }
     }
 

@@ -31,6 +31,7 @@ use crate::alerting::alertmanager::state::TenantState;
 use crate::alertmanager::receivers::Integration;
 use crate::env::CLOCK_TOLERANCE_MS;
 use crate::model::TenantId;
+use crate::problems::kinds;
 use crate::proto::alertmanager::{self as proto, Group, GroupUpdate};
 
 /// How long a record outlives its group's alerts, which themselves stay for a while after they end.
@@ -119,8 +120,9 @@ impl Schedule {
             self.forget_timers();
         }
         if is_reconfigured && self.compiled.is_some() {
-            self.context.service.failures.forget(&self.tenant);
-            self.context.service.template_failures.forget(&self.tenant);
+            for kind in [&kinds::RECEIVER_FAILING, &kinds::TEMPLATE_FAILING] {
+                self.context.notifier.problems.end(kind, |of| of.split('/').next() == Some(self.tenant.as_str()));
+            }
         }
         self.is_outdated |= is_reconfigured || standing != self.standing;
         (self.standing, self.compiled) = (standing, compiled);

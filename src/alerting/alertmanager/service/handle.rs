@@ -9,7 +9,6 @@ use futures::future::join_all;
 use tokio::sync::{Semaphore, watch};
 
 use super::compiled::CompiledCache;
-use super::failures::Failures;
 use super::majority::Majority;
 use super::metrics::Metrics;
 use super::overlay::Overlay;
@@ -34,8 +33,6 @@ pub(crate) struct Service {
     pub(super) overlay: Overlay,
     pub(super) compiled: CompiledCache,
     pub(super) rates: Rates,
-    pub failures: Failures,
-    pub template_failures: Failures,
     /// Set by the dispatcher until it has committed what it sent without a majority.
     pub has_unrecorded_notifications: watch::Sender<bool>,
     pub(super) proposed_bytes: Semaphore,
@@ -66,8 +63,6 @@ impl Service {
             majority: Majority::new(client),
             compiled: CompiledCache::default(),
             rates: Rates::default(),
-            failures: Failures::default(),
-            template_failures: Failures::default(),
             has_unrecorded_notifications: watch::Sender::new(false),
             proposed_bytes: Semaphore::new(MAX_PROPOSED_BYTES),
             uploads: Arc::new(Semaphore::new(MAX_UPLOADS)),

@@ -11,7 +11,6 @@
 mod compiled;
 mod configs;
 mod expiry;
-mod failures;
 mod handle;
 mod intake;
 mod majority;
@@ -21,6 +20,5 @@ mod rates;
 mod silences;
 
 pub(crate) use compiled::Compiled;
-pub(crate) use failures::{Failure, IntegrationName};
 pub(crate) use handle::Service;
 pub(crate) use metrics::Metrics;

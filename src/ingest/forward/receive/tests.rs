@@ -111,7 +111,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
             clock: clock(),
             send: Arc::new(|_, _| Box::pin(async { None })),
             coordinators: Default::default(),
-            groups: GroupQuotas::new(LiveConfig::default()),
+            groups: GroupQuotas::new(LiveConfig::default(), Default::default()),
             sequence: Default::default(),
         },
         rates: Arc::new(RateLimiter::new(clock())),
