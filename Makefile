@@ -37,11 +37,11 @@ verify: fmt deny test-build ## all checks, on an optimised library: before a cha
 	$(MAKE) --no-print-directory --jobs=4 --keep-going --output-sync=target test background-checks
 
 # Tests of real nodes mostly wait, while the compiler and simulated clusters only compute: they run side by side.
-.PHONY: background-checks seeds-then-ui test-build more-seeds ui-run chaos-run
+.PHONY: background-checks seeds-then-ui test-build simulations ui-run chaos-run
 background-checks: chaos-run seeds-then-ui lint
 
 # The seeds have the lowest priority, so their end shows that there is room for a browser.
-seeds-then-ui: more-seeds
+seeds-then-ui: simulations
 	$(MAKE) --no-print-directory ui-run
 
 fmt:
@@ -64,17 +64,16 @@ clippy:
 	@# Again as releases are built: without the feature testkit, which the tests turn on.
 	cargo clippy --locked -- -D warnings
 
-test: ## unit, end-to-end and documentation tests, 20 seeds of the simulated cluster among them
+test: ## unit, end-to-end and documentation tests, three seeds of the simulated cluster among them
 	$(timed) cargo test --locked --no-fail-fast
 
 test-build:
 	$(timed) cargo test --locked --no-run --features chaos
 	cargo test --locked --no-run --features chaos --example chaos
 
-more-seeds: # the next 20 seeds, and those that once failed
+simulations: ## scripted faults, planted bugs, 40 seeds and those that once failed
 	@# Simulated time is immune to a low priority, and seeds fill any idle core, so all other work goes first.
-	$(timed) METROLITH_FIRST_SEED=21 METROLITH_SEEDS=20 \
-	nice -n 19 cargo test --locked --test simulate -- --exact invariants_hold_for_every_seed
+	$(timed) METROLITH_SEEDS=40 nice -n 19 cargo test --locked --test simulate -- --ignored
 
 doc:
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --locked --features testkit,chaos --lib --examples --no-deps --document-private-items --quiet
@@ -144,7 +143,7 @@ capacity: ## a node with three million series and a cluster with one, through a 
 	./scripts/peers.sh capacity
 
 cluster-scale: ## messages, entries and fsyncs per node in simulated clusters of 10, 30 and 100 nodes
-	METROLITH_SIM_NODES="10 30 100" cargo test --locked --release --test simulate -- scale_tests --nocapture
+	METROLITH_SIM_NODES="10 30 100" cargo test --locked --release --test simulate -- --ignored scale_tests --nocapture
 
 cluster-cost: ## CPU time of three nodes compared with one, for the same writes and queries
 	./scripts/peers.sh cluster_cost
@@ -178,7 +177,7 @@ memory: ## resident memory of a node: idle, loaded, after its series were replac
 
 simulate: ## SEEDS seeds (default 1000) of the simulated cluster, 60 s of faults each, from FIRST (default 1)
 	METROLITH_SEEDS=$(or $(SEEDS),1000) METROLITH_FIRST_SEED=$(or $(FIRST),1) METROLITH_SIM_SECONDS=60 \
-	cargo test --locked --release --test simulate -- --exact invariants_hold_for_every_seed --nocapture
+	cargo test --locked --release --test simulate -- --ignored --exact invariants_hold_for_every_seed --nocapture
 
 fuzz: ## every fuzz target for SECONDS (default 60)
 	./scripts/fuzz.sh $(or $(SECONDS),60)

@@ -5,6 +5,7 @@ macro_rules! scenarios {
     ($($file:ident { $($name:ident)+ })+) => {$(
         mod $file {$(
             #[tokio::test(start_paused = true)]
+            #[ignore = "make simulations"]
             async fn $name() {
                 metrolith::testkit::sim::$file::$name().await;
             }

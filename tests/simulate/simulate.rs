@@ -5,7 +5,7 @@
 //!   `make verify` sets it.
 //! - `METROLITH_SIM_SECONDS` sets the length of the fault phase.
 //!
-//! The default is a short run plus the regression seeds in `chaos/seeds.txt`.
+//! `cargo test` runs three seeds. The other tests are slow without optimisation, so `make verify` and CI run them.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "test code, helpers included")]
 // The future of a scenario nests those of a whole node.
@@ -143,6 +143,7 @@ fn one_seed() {
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn invariants_hold_for_every_seed() {
     if number::<u64>("METROLITH_SEED").is_some() {
         return;
@@ -171,6 +172,7 @@ fn invariants_hold_for_three_seeds() {
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn writes_and_reads_continue_while_meta_is_unavailable() {
     if number::<u64>("METROLITH_SEED").is_some() {
         return;
@@ -180,6 +182,7 @@ fn writes_and_reads_continue_while_meta_is_unavailable() {
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn rules_resume_after_a_shard_had_no_quorum_for_five_minutes() {
     if number::<u64>("METROLITH_SEED").is_some() {
         return;
@@ -189,6 +192,7 @@ fn rules_resume_after_a_shard_had_no_quorum_for_five_minutes() {
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn retention_bounds_the_size_of_the_bucket() {
     if number::<u64>("METROLITH_SEED").is_some() {
         return;
@@ -202,6 +206,7 @@ fn retention_bounds_the_size_of_the_bucket() {
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn a_seed_is_deterministic() {
     for seed in [3, 4] {
         let (first, second) = (run_in_subprocess(seed, 5, ""), run_in_subprocess(seed, 5, ""));
@@ -231,61 +236,73 @@ fn assert_detected_in(seconds: u64, planted: &str, first_seed: u64, invariants: 
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn an_ack_before_the_sync_is_detected() {
     assert_detected("ack-before-sync", 28, &["catalog_and_heads_cover_once", "reads_see_acks"]);
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn a_skipped_read_index_is_detected() {
     assert_detected("skipped-read-index", 2, &["reads_see_acks"]);
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn an_unsynced_vote_is_detected() {
     assert_detected("vote-not-synced", 7, &["promises_are_kept", "leaders_are_elected"]);
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn a_commit_before_its_upload_is_detected() {
     assert_detected("commit-before-upload", 2, &["catalog_and_heads_cover_once"]);
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn a_duplicate_flush_by_a_new_leader_is_detected() {
     assert_detected("duplicate-flush", 3, &["catalog_and_heads_cover_once"]);
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn per_shard_lateness_checks_are_detected() {
     assert_detected("judged-by-shards", 2, &["imports_are_stored_whole", "late_samples_are_judged_alike"]);
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn rule_results_written_before_their_decision_are_detected() {
     assert_detected("written-before-decided", 4, &["only_decided"]);
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn a_decision_not_rewritten_by_a_new_owner_is_detected() {
     assert_detected("not-written-again", 7, &["all_decided"]);
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn slots_scheduled_by_the_local_clock_are_detected() {
     assert_detected("slots-by-own-clock", 14, &["slots_are_not_early", "rules_make_progress"]);
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn expiry_by_a_single_nodes_clock_is_detected() {
     assert_detected_in(60, "expired-by-one-clock", 11, &["samples_are_kept"]);
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn a_live_series_marked_stale_is_detected() {
     assert_detected("living-series-ended", 2, &["stale_once"]);
 }
 
 #[test]
+#[ignore = "make simulations"]
 fn a_delete_that_skips_the_heads_is_detected() {
     assert_detected("delete-skips-heads", 6, &["deleted_samples_stay_gone"]);
 }
