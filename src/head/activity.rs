@@ -136,7 +136,7 @@ impl Head {
 
     /// Whether the head has a series with this hash, or has recently retired one.
     pub(crate) fn knows_hash(&self, tenant: &TenantId, hash: u64) -> bool {
-        let has_hash = |slot| self.slab.get(slot).is_some_and(|series| series.hash == hash);
+        let has_hash = |id| self.series_by_id(id).is_some_and(|series| series.hash == hash);
         self.by_labels.find_exact(hash, has_hash).is_some() || self.is_recently_retired(tenant, hash)
     }
 
