@@ -185,5 +185,12 @@ fuzz: ## every fuzz target for SECONDS (default 60)
 chaos: ## real nodes and faults: PROFILE (long: an hour; short, alerts, alertmanager, rules, scrape, paging, health, kill-leader, kill-all, elastic), SEED, METROLITH_BIN
 	./scripts/chaos.sh $(or $(PROFILE),long) $(or $(SEED),1)
 
+.PHONY: twin twin-short
+twin: ## an ordinary day in 20 minutes, on one node and on three, compared with Prometheus and Alertmanager: SEED, METROLITH_BIN
+	./scripts/chaos.sh twin $(or $(SEED),1)
+
+twin-short: # the same day in four minutes, on the binaries of `make test-build`
+	$(timed) METROLITH_BIN=$(or $(METROLITH_BIN),target/debug/metrolith) CHAOS_BIN=target/debug/examples/chaos ./scripts/chaos.sh twin-short $(or $(SEED),1)
+
 upgrade: ## a cluster of revision FROM, upgraded node by node under load: nothing fails or is lost for clients behind a balancer that follows /-/ready; SEED, METROLITH_OLD_BIN, METROLITH_BIN
 	./scripts/upgrade.sh "$(FROM)" $(or $(SEED),1)

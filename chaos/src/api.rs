@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use prost::Message;
 use reqwest::Method;
-use reqwest::header::{ACCEPT_ENCODING, HeaderMap, HeaderName, HeaderValue};
+use reqwest::header::{ACCEPT_ENCODING, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
 use serde_json::Value;
 
 use crate::history::WorkloadShape;
@@ -123,6 +123,11 @@ impl Api {
     /// Like [`Self::new`], for another tenant than the default one.
     pub fn for_tenant(tenant: &str) -> Result<Self> {
         Self::with_headers(HeaderMap::from_iter([(TENANT_HEADER.parse()?, tenant.parse()?)]))
+    }
+
+    /// Like [`Self::new`], with a `User-Agent`, by which nodes tell senders apart.
+    pub fn for_agent(agent: &str) -> Result<Self> {
+        Self::with_headers(HeaderMap::from_iter([(USER_AGENT, agent.parse()?)]))
     }
 
     fn with_headers(mut headers: HeaderMap) -> Result<Self> {

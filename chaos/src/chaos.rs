@@ -42,7 +42,7 @@ use anyhow::{Context, Result, bail};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::alerts::{built_in, paging};
+use crate::alerts::{built_in, paging, twin};
 use crate::hosts::Hosts;
 use crate::node::Setup;
 use crate::report::Verdict;
@@ -51,7 +51,7 @@ use crate::schedule::{Capabilities, FaultKind, Profile};
 
 const USAGE: &str = "\
 chaos [--profile short|rules|kill-leader|kill-all|elastic|upgrade|mixed|long|alerts|alerts-short|alertmanager|scrape
-                 |paging|health|alerts-health]
+                 |paging|twin|twin-short|health|alerts-health]
       [--seed N] [--dir DIR] [--seconds N] [--shards N] [--targets N] [--only FAULT,FAULT] [--loopback] [--keep]
 
 METROLITH_BIN is the binary to test; the `upgrade` and `mixed` profiles start with METROLITH_OLD_BIN.
@@ -86,11 +86,18 @@ enum Workload {
     Alertmanager(built_in::Profile),
     Scrape(scrape::Profile),
     Paging(paging::Profile),
+    Twin(twin::Profile),
 }
 
 impl Workload {
     /// The workload of a profile, with the values of `--only` and `--seconds` applied.
     fn new(name: &str, only: Option<&str>, seconds: Option<u64>) -> Result<Self> {
+        if let Some(profile) = twin::Profile::ALL.into_iter().find(|profile| profile.name == name) {
+            if only.is_some() || seconds.is_some() {
+                bail!("--only and --seconds do not apply to {name}, whose events come from the seed");
+            }
+            return Ok(Self::Twin(profile));
+        }
         if name == scrape::NAME {
             if seconds.is_some() {
                 bail!("--seconds does not apply to {name}, whose faults last two scrape intervals");
@@ -115,8 +122,10 @@ impl Workload {
             }
             return Ok(Self::Alerts(profile));
         }
+        let twins = twin::Profile::ALL.map(|profile| profile.name);
         let names =
-            [&Profile::NAMES[..], &alerts::Profile::NAMES, &[built_in::NAME, scrape::NAME, paging::NAME]].concat();
+            [&Profile::NAMES[..], &alerts::Profile::NAMES, &[built_in::NAME, scrape::NAME, paging::NAME], &twins]
+                .concat();
         let mut profile =
             Profile::named(name).with_context(|| format!("no profile {name:?}, expected one of {names:?}"))?;
         profile.seconds = seconds.unwrap_or(profile.seconds);
@@ -135,6 +144,9 @@ impl Workload {
         match self {
             // Each shard adds to the CPU time of every write and query.
             Self::Alerts(profile) if profile.shares_machine => 2,
+            Self::Twin(profile) if profile.shares_machine => 2,
+            // As a node has by default.
+            Self::Twin(_) => 12,
             _ => 6,
         }
     }
@@ -214,6 +226,7 @@ async fn start(options: Options) -> Result<ExitCode> {
         Workload::Samples(profile) if !options.loopback => profile.max_nodes,
         Workload::Scrape(_) if !options.loopback => scrape::NODES,
         Workload::Alertmanager(_) | Workload::Paging(_) if !options.loopback => built_in::NODES,
+        Workload::Twin(_) if !twin::has_tools()? => return Ok(ExitCode::SUCCESS),
         // No fault of the other alert profiles needs namespaces.
         _ => return run_on_loopback(options).await,
     };
@@ -233,6 +246,15 @@ async fn start(options: Options) -> Result<ExitCode> {
 
 fn is_ci() -> bool {
     std::env::var("CI").as_deref() == Ok("true")
+}
+
+/// Says what is left out, and why. With `CI=true`, fails instead.
+fn skip(what: &str) -> Result<()> {
+    if is_ci() {
+        bail!("with CI=true a run may not skip {what}");
+    }
+    println!("SKIPPED {what}");
+    Ok(())
 }
 
 async fn run_on_loopback(options: Options) -> Result<ExitCode> {
@@ -292,6 +314,7 @@ async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
         Workload::Alerts(profile) => (alerts::run(profile, seed, setup, interrupted).await?, true),
         Workload::Alertmanager(profile) => (built_in::run(profile, seed, setup, interrupted).await?, true),
         Workload::Paging(profile) => (paging::run(profile, seed, setup, interrupted).await?, true),
+        Workload::Twin(profile) => (twin::run(profile, seed, setup, interrupted).await?, true),
         Workload::Scrape(profile) => (scrape::run(profile, seed, setup, interrupted).await?, true),
     };
     println!("results are in {}", dir.display());

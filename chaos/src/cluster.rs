@@ -156,11 +156,18 @@ impl Cluster {
 
     /// Stops a node gracefully.
     pub async fn stop(&mut self, slot: usize) -> Result<()> {
-        self.signal(&[slot], "TERM").await?;
-        let node = self.node(slot)?;
-        let status = node.wait(STOP_TIMEOUT).await?;
-        if status != "exit status: 0" {
-            return Err(violation_error!("{} exited with {status} after SIGTERM", node.name));
+        self.stop_together(&[slot]).await
+    }
+
+    /// Stops nodes gracefully and simultaneously.
+    pub async fn stop_together(&mut self, slots: &[usize]) -> Result<()> {
+        self.signal(slots, "TERM").await?;
+        for slot in slots {
+            let node = self.node(*slot)?;
+            let status = node.wait(STOP_TIMEOUT).await?;
+            if status != "exit status: 0" {
+                return Err(violation_error!("{} exited with {status} after SIGTERM", node.name));
+            }
         }
         Ok(())
     }

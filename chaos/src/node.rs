@@ -84,6 +84,7 @@ impl Node {
             .args(["--self-monitoring-enabled", "false"])
             .envs(setup.bucket.environment())
             .envs(setup.environment.clone())
+            .env("HOSTNAME", &self.name)
             .env("RUST_BACKTRACE", "1");
         if let Some(config) = &setup.config {
             command.arg("--config").arg(config);

@@ -12,7 +12,7 @@
 //!
 //! *Invariants:* faults last until the alerts have arrived or are overdue, so healing never helps an alert through.
 //!
-//! *Not here:* acknowledged samples (`crate::run`). `built_in` and `paging` have faults and judges of their own.
+//! *Not here:* acknowledged samples (`crate::run`). `built_in`, `paging` and `twin` have faults and judges of their own.
 
 pub mod built_in;
 mod faults;
@@ -27,6 +27,7 @@ mod recorded;
 mod run;
 mod sender;
 mod tool;
+pub mod twin;
 
 pub use profile::Profile;
 pub use run::run;

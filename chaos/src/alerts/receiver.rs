@@ -28,9 +28,13 @@ use crate::server;
 pub async fn start(dir: &Path, address: &str, seen: SharedObservations) -> Result<Tool> {
     let webhook = start_webhook(HOST, &dir.join("notifications.jsonl"), Duration::ZERO, seen).await?;
     // The short interval lets even a brief false resolution through.
-    let config = config(webhook, "0s", "200ms");
+    start_alertmanager(dir, address, &config(webhook, "0s", "200ms"))
+}
+
+/// Starts an Alertmanager without peers.
+pub fn start_alertmanager(dir: &Path, address: &str, config: &Value) -> Result<Tool> {
     let args = ["--storage.path=data", "--cluster.listen-address=", &format!("--web.listen-address={address}")];
-    Tool::start("alertmanager", dir, &config, &args)
+    Tool::start("alertmanager", dir, config, &args)
 }
 
 /// An Alertmanager's configuration.

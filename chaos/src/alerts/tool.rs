@@ -4,7 +4,7 @@
 //!
 //! *Not here:* their configuration (`sender`, `receiver`).
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
@@ -14,6 +14,7 @@ use crate::hosts;
 use crate::node::server_command;
 
 const TOOLS_DIR: &str = "target/tools/root/usr/bin";
+const TEMPLATES_DIR: &str = "/usr/share/prometheus/alertmanager";
 
 pub struct Tool {
     name: String,
@@ -22,6 +23,21 @@ pub struct Tool {
 }
 
 impl Tool {
+    pub fn find(name: &str) -> Result<PathBuf> {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let dirs = std::env::split_paths(&path).chain([TOOLS_DIR.into()]);
+        // Debian adds a prefix to Alertmanager's name.
+        let mut candidates = dirs.flat_map(|dir| [dir.join(name), dir.join(format!("prometheus-{name}"))]);
+        let program = candidates.find(|file| file.is_file());
+        let program = program.with_context(|| format!("{name} is not in PATH or {TOOLS_DIR}: run `make tools`"))?;
+        if program.starts_with(TOOLS_DIR) && name == "alertmanager" && !Path::new(TEMPLATES_DIR).exists() {
+            bail!(
+                "Debian's Alertmanager needs its templates: copy target/tools/root{TEMPLATES_DIR} to {TEMPLATES_DIR}"
+            );
+        }
+        Ok(program)
+    }
+
     /// Starts a program in a directory of its own below `dir`.
     pub fn start(name: &str, dir: &Path, config: &Value, args: &[&str]) -> Result<Self> {
         Self::start_on(Vec::new(), name, &dir.join(name), config, args)
@@ -29,12 +45,7 @@ impl Tool {
 
     /// Starts a program in `own_dir`, on the host that the command `prefix` enters.
     pub fn start_on(prefix: Vec<String>, name: &str, own_dir: &Path, config: &Value, args: &[&str]) -> Result<Self> {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let dirs = std::env::split_paths(&path).chain([TOOLS_DIR.into()]);
-        // Debian adds a prefix to Alertmanager's name.
-        let mut candidates = dirs.flat_map(|dir| [dir.join(name), dir.join(format!("prometheus-{name}"))]);
-        let program = candidates.find(|file| file.is_file());
-        let program = program.with_context(|| format!("{name} is not in PATH or {TOOLS_DIR}: run `make tools`"))?;
+        let program = Self::find(name)?;
         std::fs::create_dir(own_dir)?;
         // JSON is valid YAML.
         std::fs::write(own_dir.join("config.yml"), config.to_string())?;
