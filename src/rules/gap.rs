@@ -12,9 +12,6 @@ use std::collections::BTreeSet;
 use crate::model::TimeRange;
 use crate::promql::ast::{AggregateOp, Ast, BinaryOp, Expr, ExprId, VectorSelector};
 
-/// A series has ended if it is not back this long after its second scrape was due. Discovery and senders take time.
-const RETURN_MS: i64 = 60_000;
-
 /// The samples that one or more series lack.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Hole {
@@ -26,10 +23,11 @@ pub(crate) struct Hole {
 }
 
 impl Hole {
-    /// The hole of a series that has no sample from `from_ms` on.
+    /// The hole of a series that has no sample from `from_ms` on. It has ended unless it returns in time: discovery
+    /// takes some seconds, and senders back off for up to a minute.
     pub(crate) fn open(from_ms: i64, outage: TimeRange, interval_ms: i64) -> Self {
-        let due_ms = outage.end + interval_ms;
-        Self { length_ms: due_ms - from_ms, interval_ms, settled_ms: due_ms + interval_ms + RETURN_MS }
+        let (due_ms, return_ms) = (outage.end + interval_ms, (outage.end - from_ms).clamp(15_000, 60_000));
+        Self { length_ms: due_ms - from_ms, interval_ms, settled_ms: due_ms + interval_ms + return_ms }
     }
 
     /// What a series with samples at `times` lacks at `t` because of the outage.
@@ -174,8 +172,8 @@ mod tests {
             Hole::find(&times, 60_000, outage, t * 1000).map(|hole| hole.settled_ms / 1000)
         };
         assert_eq!(settled(&[110, 120, 131, 140], 500), None, "a restart between two scrapes");
-        assert_eq!([139, 140].map(|t| settled(&[120, 130], t)), [None, Some(215)], "the next scrape is due at 140");
+        assert_eq!([139, 140].map(|t| settled(&[120, 130], t)), [None, Some(170)], "the next scrape is due at 140");
         assert_eq!(settled(&[110, 120, 140], 141), Some(150));
-        assert_eq!([settled(&[60, 70], 140), settled(&[120, 130], 215)], [None; 2], "the series has ended");
+        assert_eq!([settled(&[60, 70], 140), settled(&[120, 130], 170)], [None; 2], "the series has ended");
     }
 }

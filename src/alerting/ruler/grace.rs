@@ -92,7 +92,7 @@ impl Inputs {
     async fn hole(&self, querier: GroupQuerier<'_>, outage: TimeRange, t: i64) -> Result<Option<Hole>, Error> {
         let (mut series, start) = (Vec::new(), outage.start.max(outage.end - MAX_HOLD_MS));
         for (selector, &ms) in &self.selectors {
-            let end = t.min(Hole::open(start, outage, ms).settled_ms);
+            let end = t.min(Hole::open(start - 2 * ms, outage, ms).settled_ms);
             match querier.sample_times(selector, TimeRange::new(start.min(end) - 2 * ms, end)).await? {
                 Some(found) => series.extend(found.into_iter().map(|times| (times, ms))),
                 None => return Ok(self.largest_hole(outage)),
@@ -137,21 +137,26 @@ impl Grace<'_> {
 
     fn with_hole(&self, mut alerts: Alerts, bias: &Bias, outage: TimeRange, hole: Hole) -> Alerts {
         let t = self.slot - self.group.definition.query_offset_ms;
-        if !(outage.end..bias.ends_ms(hole)).contains(&t) {
-            return if t < outage.end { self.before.clone() } else { alerts };
+        if t < outage.end {
+            // Nothing was scraped then, so neither a wait nor a hold begins.
+            let is_credible = |key: &Labels| !bias.adds_results || self.before.get(key).is_some_and(|a| a.is_active());
+            let found = alerts.into_iter().filter(|(labels, _)| self.present.contains(labels) && is_credible(labels));
+            alerts = self.before.clone().into_iter().chain(found).collect();
+        } else if t < bias.ends_ms(hole) {
+            self.hold(&mut alerts, t - hole.settled_ms, bias.ends_ms(hole) - outage.end);
         }
-        self.hold(&mut alerts, t - outage.end, bias.ends_ms(hole) - outage.end);
+        let is_doubted = bias.adds_results && t < bias.ends_ms(hole);
         for (labels, alert) in alerts.iter_mut().filter(|(_, alert)| alert.fired_at == Some(self.slot)) {
             let (age_ms, old) = (self.slot - alert.active_at, self.before.get(labels).copied().unwrap_or_default());
             // A rate has its first result at the second scrape, so only a later one starts an alert beyond doubt.
-            if bias.adds_results && age_ms < 2 * hole.interval_ms && t - age_ms < hole.settled_ms + hole.interval_ms {
+            if is_doubted && age_ms < 2 * hole.interval_ms && t - age_ms < hole.settled_ms + hole.interval_ms {
                 (alert.fired_at, alert.resolved_at) = (old.fired_at, old.resolved_at);
             }
         }
         alerts
     }
 
-    /// Keeps the alerts from before an outage that ended `since_ms` ago, until they have been absent for `hold_ms`.
+    /// Keeps the alerts that are older than `since_ms`, until they have been absent for `hold_ms`.
     fn hold(&self, alerts: &mut Alerts, since_ms: i64, hold_ms: i64) {
         let last = self.group.rules[self.rule].evaluated_at.max(self.group.gap.map(|gap| gap.to)).unwrap_or(self.slot);
         for (labels, &(mut alert)) in self.before.iter().filter(|(labels, _)| !self.present.contains(labels)) {

@@ -160,6 +160,14 @@ fn an_incident_after_three_scrapes_does_not_wait_for_a_long_range() {
 }
 
 #[test]
+fn an_alert_that_begins_on_the_last_samples_before_a_gap_is_held_too() {
+    let case = Case { downtime: 45, phase: 14, ..RESTART };
+    let expr = format!("rate(total[65s]) > 0 and on() timestamp(vector(1)) > {}", STOP + 44);
+    assert!(case.plain_changes(&expr).len() > 1);
+    assert_eq!(case.changes(&expr), [STOP + 45]);
+}
+
+#[test]
 fn a_crash_loop_renews_no_wait_and_no_hold() {
     for case in [20, 30, 50].map(|life| Case { downtime: 20, life, ..RESTART }) {
         for (expr, limit) in [("rate(orders[2m]) == 0", 30), ("rate(orders[2m]) > 0", 240), ("broken == 0", 120)] {
