@@ -96,6 +96,15 @@ impl Sender {
             && arrival.lag_ms > self.lag_ms() + STALL_MS
     }
 
+    /// Whether the backlog of the cluster's own outage, which ended at `resumed_ms`, would pass for this sender's lag.
+    pub(in crate::alerting) fn is_misled_by(&self, arrival: Arrival, resumed_ms: i64) -> bool {
+        let mut after = self.clone();
+        after.observe(arrival);
+        // Shards elect their leaders and senders end their backoff some time after a start.
+        let is_backlog = self.first_arrival_ms < resumed_ms && arrival.oldest_ms < resumed_ms + MAX_LAG_MS / 2;
+        is_backlog && after.lag_ms() > self.lag_ms() + STALL_MS
+    }
+
     fn is_resuming(&self, now_ms: i64) -> bool {
         (now_ms - self.resumed_ms).abs() < RESUME_MS
     }
@@ -171,6 +180,16 @@ mod tests {
 
     fn arrival(at: i64, oldest: i64, newest: i64) -> Arrival {
         Arrival { at_ms: ms(at), oldest_ms: ms(oldest), newest_ms: ms(newest), lag_ms: ms(at) - ms(oldest) }
+    }
+
+    #[test]
+    fn the_backlogs_of_a_crash_loop_are_no_habit_of_the_sender() {
+        let mut sender = Sender::new(true, arrival(0, 0, 0));
+        (1..=100).for_each(|at| sender.observe(arrival(at, at, at)));
+        assert!(!sender.is_misled_by(arrival(115, 101, 115), ms(114)), "a first backlog counts as a stall");
+        sender.observe(arrival(115, 101, 115));
+        assert!(sender.is_misled_by(arrival(135, 116, 135), ms(134)));
+        assert!(!sender.is_misled_by(arrival(135, 116, 135), ms(80)), "the sender has stalled by itself");
     }
 
     /// Simulates ten minutes of a Prometheus whose three shards each send every 5 s, except during `stall`. A target is
