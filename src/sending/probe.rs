@@ -22,8 +22,9 @@ use crate::env::Backoff;
 
 /// How long a request is only repeated. It is shorter than the lag that raises a finding.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// A store that has lost some of its nodes answers 500 for some series, and Prometheus waits for it.
-const PATIENCE_WITH_500: Duration = Duration::from_secs(600);
+/// A store that has lost some of its nodes answers 500 for some series. Prometheus keeps their samples
+/// until it truncates its log, which takes up to this long.
+const PATIENCE_WITH_500: Duration = Duration::from_hours(3);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_SEARCH_INTERVAL: Duration = Duration::from_secs(120);
 /// Random failures pass a proof less than once in `2^PROOF_REQUESTS` times.

@@ -74,7 +74,7 @@ impl World {
             Run { series, labels: "".into(), rows: Arc::new(times.map(row).into()), samples: 0..2, exemplars: 0..0 }
         };
         let round = Vec::from_iter((0..self.series).map(run)).chunks(500).map(<[Run]>::to_vec).collect();
-        timeout(Duration::from_secs(7200), self.sender.send(vec![round], may_repeat)).await.unwrap();
+        timeout(Duration::from_hours(6), self.sender.send(vec![round], may_repeat)).await.unwrap();
         let store = self.store.lock();
         assert!(self.to.metrics.sent.get() <= store.series.values().map(|times| times.len() as u64).sum());
         (store.requests - before, store.series.values().filter(|stored| stored.ends_with(&times)).count())
@@ -181,7 +181,7 @@ async fn limits_of_rate_and_size_and_passing_failures_lose_nothing() {
             "rate" if used + samples_in(runs) > start.elapsed().as_millis() as u64 / 50 => 429,
             "size" if runs.len() > 40 => 413,
             "random" if random_u64() % 10 < 8 => 429,
-            "some nodes" if has_bad(runs) && start.elapsed().as_secs() < 300 => 500,
+            "some nodes" if has_bad(runs) && start.elapsed().as_secs() < 7200 => 500,
             _ => {
                 used += samples_in(runs);
                 store.append(runs)
