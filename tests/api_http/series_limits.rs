@@ -78,6 +78,17 @@ async fn what_explodes_stops_at_the_limit_and_a_larger_job_gets_the_reserve_afte
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_explosion_in_a_nearly_full_tenant_is_not_blamed_on_the_job_that_filled_it() {
+    let (dir, healthy) = (tempfile::tempdir().unwrap(), ten_metrics("job=big instance=#"));
+    let node = TestNode::start_with(dir.path(), &[(LIMIT.0, "10000")], &[]).await;
+    assert_eq!(send(&node, "t", &many(&healthy, 0..900)).await, 9000);
+    assert_eq!(send(&node, "t", &many("requests job=bad user=#", 0..1600)).await, 1000);
+    assert_eq!(send(&node, "t", &many(&healthy, 900..1000)).await, 1000);
+    assert_eq!(send(&node, "t", &many("requests job=bad user=#", 1600..1700)).await, 0);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tenant_gets_its_whole_limit_and_without_a_reserve_no_more() {
     for (reserve, above) in [("0.2", 1), ("0", 0)] {
         let dir = tempfile::tempdir().unwrap();

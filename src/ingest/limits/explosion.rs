@@ -1,15 +1,18 @@
 //! Finds the series that get no part of a tenant's reserve.
 //!
-//! Going back from the newest active series, the first job or metric with as many series as the reserve *explodes*.
-//! Of its series, those with the label that has the most values stop at the limit.
+//! The job or metric that added most of the last series below the limit *explodes*. Of its series, those with the
+//! label that has the most values stop at the limit.
 //!
-//! *Invariants:* the answer depends only on the active series and their order, which a restart keeps. Whoever uses the
-//! reserve is not taken for the explosion before it has used all of it.
+//! *Invariants:* the answer follows from the order of the active series, which a restart keeps. It stands while it
+//! refuses series, because churn changes that order. Whoever uses the reserve is not taken for the explosion.
 //!
 //! *Not here:* refusing series (`group_quota`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::claims::{split, value_of};
 use super::series_quota::SeriesQuotas;
@@ -18,6 +21,8 @@ use crate::model::{Labels, METRIC_NAME, TenantId};
 
 /// So many of a tenant's series tell what explodes.
 const SAMPLE: u64 = 5000;
+/// A tenth of the reserve shows an explosion, unless that is fewer series than this.
+const MIN_EVIDENCE: u64 = 400;
 /// The share of its limit from which a tenant is near it.
 const NEAR: f64 = 0.95;
 /// Jobs with up to so many series also count together, because `job` can be the label that explodes.
@@ -38,6 +43,7 @@ pub(super) struct Explosion {
     large_jobs: BTreeSet<String>,
     label: String,
     pub culprit: String,
+    pub refused_at: Mutex<Option<Duration>>,
 }
 
 impl Explosion {
@@ -48,7 +54,7 @@ impl Explosion {
         let large_jobs = &BTreeSet::from_iter(large_jobs.map(|(job, _)| job.to_owned()));
         let sources_of = |series| sources(Labels::canonical(series), large_jobs);
         let series_of = |source| newest.iter().filter(move |&series| sources_of(series).any(|own| own == source));
-        let (enough, mut counts) = ((reserve / weight) as usize, BTreeMap::new());
+        let (enough, mut counts) = (((reserve / 10).max(reserve.min(MIN_EVIDENCE)) / weight) as usize, BTreeMap::new());
         let mut walk = newest.iter().flat_map(sources_of);
         let first = walk.find(|source| *counts.entry(*source).and_modify(|n| *n += 1).or_insert(1) >= enough)?;
         // A metric that explodes in one job goes on in the others.
@@ -56,7 +62,13 @@ impl Explosion {
         let (source, _) = shares.into_iter().find(|(_, count)| 2 * count > enough as u64)?;
         let examined = Vec::from_iter(series_of(source).take(2 * enough).cloned());
         let (label, culprit) = (widest_label(&examined).into(), blame(&examined));
-        Some(Self { source: (source.0, source.1.into()), large_jobs: large_jobs.clone(), label, culprit })
+        Some(Self {
+            source: (source.0, source.1.into()),
+            large_jobs: large_jobs.clone(),
+            label,
+            culprit,
+            ..Self::default()
+        })
     }
 
     pub(super) fn includes(&self, series: &str) -> bool {
@@ -79,9 +91,13 @@ impl SeriesQuotas {
             return None;
         }
         let last = self.groups.explosions.lock().get(tenant).cloned();
-        last.filter(|(then, _)| then.abs_diff(series) <= series / 500).map(|(_, found)| found).or_else(|| {
-            let (step, reserve) = (series / SAMPLE + 1, (reserve as f64 / scale) as u64);
-            let found = long_work::run(|| Explosion::find(&self.newest(tenant, "", step), step, reserve));
+        let ([limit, reserve], step) = ([limit, reserve].map(|n| (n as f64 / scale) as u64), series / SAMPLE + 1);
+        let stands = |(then, found): &(u64, Arc<Explosion>)| {
+            then.abs_diff(series) <= series / 500 || (*then >= limit - limit / 100 && found.refused_at.lock().is_some())
+        };
+        last.filter(stands).map(|(_, found)| found).or_else(|| {
+            let above = (series.saturating_sub(limit) / step) as usize;
+            let found = long_work::run(|| Explosion::find(self.newest(tenant, "", step).get(above..)?, step, reserve));
             let found = Arc::new(found.unwrap_or_default());
             self.groups.explosions.lock().insert(tenant.clone(), (series, Arc::clone(&found)));
             Some(found)
@@ -92,10 +108,10 @@ impl SeriesQuotas {
     pub(super) fn newest(&self, tenant: &TenantId, labels: &str, step: u64) -> Vec<Labels> {
         let (epoch, mut all) = (self.views.current().shard_map.epoch, Vec::new());
         for shard in self.shards.all().iter().filter(|shard| shard.epoch == epoch) {
-            all.extend(shard.state.lock_read().head.sample_active(tenant, labels, step).into_iter().enumerate());
+            all.extend(shard.state.lock_read().head.sample_active(tenant, labels, step).into_iter().rev().enumerate());
         }
         all.sort_by_key(|(place, _)| *place);
-        all.into_iter().rev().map(|(_, labels)| labels).collect()
+        all.into_iter().map(|(_, labels)| labels).collect()
     }
 }
 

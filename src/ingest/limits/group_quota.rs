@@ -31,7 +31,7 @@ const REST: &str = "*";
 pub(crate) struct GroupQuotas {
     config: LiveConfig,
     counts: Mutex<BTreeMap<(TenantId, String), Count>>,
-    /// What exploded when a tenant had so many series. It is kept until the next sweep.
+    /// What exploded when a tenant had so many series. A sweep drops it unless it has refused series lately.
     pub(super) explosions: Mutex<BTreeMap<TenantId, (u64, Arc<Explosion>)>>,
     pub(crate) problems: Register,
 }
@@ -80,7 +80,9 @@ impl SeriesQuotas {
         }
         let (grant, reply) = self.request_quota(tenant, &all).await;
         if let Some((first, hashes)) = refused(&Vec::from_iter(&units), &all, &reply) {
-            let culprit = explosion.as_ref().filter(|it| it.includes(first)).map_or("", |it| &it.culprit);
+            let blamed = explosion.as_ref().filter(|it| it.includes(first));
+            let culprit =
+                blamed.inspect(|it| *it.refused_at.lock() = Some(self.clock.monotonic())).map_or("", |it| &it.culprit);
             refusals.push(Refusal { key: all.key, reason: request.limit_reached_by(first) + culprit, hashes });
         }
         (grant, refusals)
@@ -116,7 +118,7 @@ impl SeriesQuotas {
 
     pub(crate) fn sweep(&self, now: Duration) {
         self.groups.counts.lock().retain(|_, count| now < count.polled_at + MEMORY);
-        self.groups.explosions.lock().clear();
+        self.groups.explosions.lock().retain(|_, (_, it)| it.refused_at.lock().is_some_and(|at| now < at + MEMORY));
         self.coordinators.lock().values_mut().for_each(|coordinator| coordinator.admissions.sweep(now));
     }
 
