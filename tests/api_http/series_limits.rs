@@ -128,3 +128,14 @@ async fn no_limit_leaves_a_histogram_in_parts() {
         node.stop().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_histogram_of_which_a_restart_has_left_one_bucket_is_completed() {
+    let (dir, settings) = (tempfile::tempdir().unwrap(), [(LIMIT.0, "1"), ("shards", "1")]);
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+    assert_eq!(send(&node, "t", &many("h_bucket le=3 user=#", 0..1)).await, 1);
+    node.stop().await;
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+    assert_eq!(send(&node, "t", &many(&histogram("user=#"), 0..5)).await, 10);
+    node.stop().await;
+}

@@ -96,6 +96,12 @@ impl<'a> Unit<'a> {
         if self.histogram == 0 { &self.parts } else { &COMMON_PARTS }
     }
 
+    /// A part that it lacks. If only some parts are stored, one of them follows one that is sent again.
+    pub(super) fn next_part(&self) -> Option<Part<'a>> {
+        let layout = self.layout.as_ref()?;
+        layout.range(self.parts[0]..).chain(layout.iter()).find(|part| !self.parts.contains(part)).copied()
+    }
+
     /// Whether a part has all labels of a set, which is not empty.
     pub(super) fn is_in(&self, part: &Part<'_>, set: &Labels) -> bool {
         let has = |(name, value): (&str, &str)| match name {

@@ -107,7 +107,7 @@ impl SeriesQuotas {
 
     /// Finds the histograms that the coordinator has forgotten, and those that get a new bucket.
     fn has_stored_part(&self, tenant: &TenantId, unit: &Unit<'_>) -> bool {
-        COMMON_PARTS.iter().filter(|_| unit.histogram != 0).any(|part| {
+        COMMON_PARTS.into_iter().chain(unit.next_part()).filter(|_| unit.histogram != 0).any(|part| {
             let mut labels = Labels::from_sorted(LabelIter::over(unit.labels)).to_builder();
             labels.set(METRIC_NAME, &[unit.family, part.suffix].concat()).set("le", part.le);
             let (hash, state) = (series_hash(tenant.as_str(), labels.build().canonical()), self.views.current());
