@@ -45,6 +45,20 @@ impl Hole {
         holes.reduce(Self::join)
     }
 
+    /// The query with the ranges that begin in the hole cut to the fresh samples. `None` before the second scrape.
+    pub(crate) fn without(self, query: &Ast, outage: TimeRange, t: i64) -> Option<String> {
+        let (mut query, fresh_ms) = (query.clone(), t - outage.end.min(self.settled_ms - 2 * self.interval_ms));
+        let affected = fresh_ms..=fresh_ms + self.length_ms - self.interval_ms;
+        for node in &mut query.nodes {
+            if let Expr::Matrix(matrix) = &mut node.expr
+                && affected.contains(&matrix.range_ms)
+            {
+                (matrix.range_ms, matrix.range_expr) = (fresh_ms, None);
+            }
+        }
+        (fresh_ms >= 2 * self.interval_ms).then(|| query.to_string())
+    }
+
     pub(crate) fn join(self, other: Self) -> Self {
         let (length_ms, settled_ms) = (self.length_ms.max(other.length_ms), self.settled_ms.max(other.settled_ms));
         Self { length_ms, settled_ms, interval_ms: self.interval_ms.max(other.interval_ms) }

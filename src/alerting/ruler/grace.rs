@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::ingest::lag::MAX_LAG_MS;
 use crate::model::{Labels, TimeRange};
 use crate::promql::ast::{Ast, VectorSelector};
+use crate::promql::exec::result::QueryValue;
 use crate::promql::{ParseOptions, parse};
 use crate::rules::alert::{AlertState, Alerts};
 use crate::rules::file::RuleKind;
@@ -125,11 +126,17 @@ impl Grace<'_> {
             self.hold(&mut after, 0, LOOKBACK_MS);
         }
         for &outage in if after == *self.before { &[][..] } else { &gap.outages } {
-            let bias = Bias::of(query, &mut |selector| inputs.add(gap, selector));
-            let amended = |hole| self.with_hole(after.clone(), &bias, outage, hole);
+            let mut bias = Bias::of(query, &mut |selector| inputs.add(gap, selector));
             // Samples are read only if they can make a difference.
-            if inputs.largest_hole(outage).is_some_and(|hole| amended(hole) != after) {
-                after = inputs.hole(self.querier, outage, t).await?.map(amended).unwrap_or(after);
+            if inputs.largest_hole(outage).is_some_and(|all| self.with_hole(after.clone(), &bias, outage, all) != after)
+                && let Some(hole) = inputs.hole(self.querier, outage, t).await?
+            {
+                // From the second scrape on, the fresh samples decide.
+                if let Some(fresh) = hole.without(query, outage, t).filter(|_| bias.adds_results) {
+                    let found = self.querier.query(&fresh, t).await?;
+                    bias.adds_results = found.is_ok_and(|found| found.value == QueryValue::Vector(Vec::new()));
+                }
+                after = self.with_hole(after, &bias, outage, hole);
             }
         }
         Ok(after)
@@ -145,11 +152,9 @@ impl Grace<'_> {
         } else if t < bias.ends_ms(hole) {
             self.hold(&mut alerts, t - hole.settled_ms, bias.ends_ms(hole) - outage.end);
         }
-        let is_doubted = bias.adds_results && t < bias.ends_ms(hole);
         for (labels, alert) in alerts.iter_mut().filter(|(_, alert)| alert.fired_at == Some(self.slot)) {
-            let (age_ms, old) = (self.slot - alert.active_at, self.before.get(labels).copied().unwrap_or_default());
-            // A rate has its first result at the second scrape, so only a later one starts an alert beyond doubt.
-            if is_doubted && age_ms < 2 * hole.interval_ms && t - age_ms < hole.settled_ms + hole.interval_ms {
+            if bias.adds_results && t < bias.ends_ms(hole) && self.slot - alert.active_at < 2 * hole.interval_ms {
+                let old = self.before.get(labels).copied().unwrap_or_default();
                 (alert.fired_at, alert.resolved_at) = (old.fired_at, old.resolved_at);
             }
         }

@@ -153,6 +153,14 @@ fn a_short_range_outlasts_a_replaced_pod() {
 }
 
 #[test]
+fn a_rate_that_has_really_fallen_pages_at_the_second_scrape() {
+    for case in (0..15).map(|phase| Case { downtime: 90, phase, end: STOP + 200, ..RESTART }) {
+        let due = case.start(STOP) + 2 * case.scrape;
+        assert!(matches!(case.changes("rate(orders[1m]) < 0.7")[..], [fired] if fired <= due), "{case:?}");
+    }
+}
+
+#[test]
 fn an_incident_after_three_scrapes_does_not_wait_for_a_long_range() {
     let case = Case { downtime: 900, incident: STOP + 945, end: STOP + 1100, ..RESTART };
     let expr = "rate(total[30m]) - rate(orders[30m]) > 0.001";
@@ -197,7 +205,7 @@ proptest! {
         prop_assert!(matches!(case.changes("broken == 1")[..], [fired] if fired <= due));
         prop_assert_eq!(case.changes("broken == 0").len(), 2, "a condition that has ended is resolved");
         let stopped = format!("rate(orders[{range}s]) == 0");
-        let due = case.plain_changes(&stopped)[0].max(start) + 2 * scrape + interval;
+        let due = case.plain_changes(&stopped)[0].max(start + 2 * scrape + interval);
         prop_assert!(matches!(case.changes(&stopped)[..], [fired] if fired <= due));
     }
 }
