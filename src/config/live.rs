@@ -239,7 +239,9 @@ impl LiveConfig {
         if new.errors.len() > old.errors.len() {
             return Err(Error::InvalidSetting { key: "remote_write".into(), message: new.errors.join("; ") });
         }
-        let prepared = self.0.prepare_alerting.get().map(|prepare| prepare(&loaded.config)).transpose();
+        // Built-in alerts go to the tenant of the rule files, which changes only with a restart.
+        let alerting = Config { rule_files_tenant: self.rule_files_tenant.clone(), ..loaded.config.clone() };
+        let prepared = self.0.prepare_alerting.get().map(|prepare| prepare(&alerting)).transpose();
         let apply_alerting = prepared.map_err(|message| Error::InvalidSetting { key: "alerting".into(), message })?;
         Ok(Reload { live: self.clone(), loaded, apply_alerting })
     }

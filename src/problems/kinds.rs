@@ -153,7 +153,7 @@ kinds! {
         "Split the groups, raise their intervals, or add nodes with the role `rule`."
         => RULE_GROUP_BEHIND: "MetrolithRuleGroupBehind", Tenant, "A rule group is behind, so its alerts are late.";
     RULES_MISPLACED: "rules_misplaced", CRITICAL, "MetrolithRulesMisplaced",
-        "Set `rule_files_tenant` to the tenant that has the metrics, or correct the `X-Scope-OrgID` of their senders."
+        "Set `rule_files_tenant` to the tenant of the metrics and restart, or correct the senders' `X-Scope-OrgID`."
         => RULE_FILES_MISPLACED: "MetrolithRulesMisplaced", Operator, "The rule files see none of their metrics.";
     NOTIFICATIONS_FAILING: "notifications_failing", CRITICAL, "MetrolithAlertsUndelivered",
         "Check the address and the credentials of each destination. The node's log has its answer."
