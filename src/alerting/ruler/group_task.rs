@@ -424,8 +424,8 @@ impl RulerContext {
         let Some(last) = group.position else { return true };
         let since = self.client.state.read().available_since_ms(self.pulse_time(now));
         // Each start of a crash loop would renew the wait. Scrapes have no backlog, and `waits` still knows the senders.
-        let is_restart =
-            |since| since - last.slot < MAX_LAG_MS + group.definition.interval_ms && self.jobs_of(key, group).is_some();
+        let may_loop = || self.liveness.restarted_ms().is_some() || self.jobs_of(key, group).is_some();
+        let is_restart = |since| since - last.slot < MAX_LAG_MS + group.definition.interval_ms && may_loop();
         since.is_some_and(|since| last.slot >= since || now >= since + SENDER_GRACE_MS || is_restart(since))
     }
 
