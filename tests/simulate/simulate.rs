@@ -238,7 +238,7 @@ fn assert_detected_in(seconds: u64, planted: &str, first_seed: u64, invariants: 
 #[test]
 #[ignore = "make simulations"]
 fn an_ack_before_the_sync_is_detected() {
-    assert_detected("ack-before-sync", 28, &["catalog_and_heads_cover_once", "reads_see_acks"]);
+    assert_detected("ack-before-sync", 35, &["catalog_and_heads_cover_once", "reads_see_acks"]);
 }
 
 #[test]
@@ -292,7 +292,7 @@ fn slots_scheduled_by_the_local_clock_are_detected() {
 #[test]
 #[ignore = "make simulations"]
 fn expiry_by_a_single_nodes_clock_is_detected() {
-    assert_detected_in(60, "expired-by-one-clock", 11, &["samples_are_kept"]);
+    assert_detected_in(60, "expired-by-one-clock", 18, &["samples_are_kept"]);
 }
 
 #[test]
