@@ -50,7 +50,7 @@ fmt:
 lint:
 	@# cargo locks the target directory while it compiles: let the tests, which are already built, start first.
 	@sleep 15
-	$(timed) nice -n 8 $(MAKE) --no-print-directory --jobs=1 clippy doc lint-python ui-lint
+	$(timed) nice -n 13 $(MAKE) --no-print-directory --jobs=1 clippy doc lint-python ui-lint
 
 venv := target/tools/venv/bin
 lint-python:
@@ -65,7 +65,7 @@ clippy:
 	cargo clippy --locked -- -D warnings
 
 test: ## unit, end-to-end and documentation tests, three seeds of the simulated cluster among them
-	$(timed) cargo test --locked --no-fail-fast
+	$(timed) nice -n 5 cargo test --locked --no-fail-fast
 
 test-build:
 	$(timed) cargo test --locked --no-run --features chaos
