@@ -190,7 +190,8 @@ impl Config {
         if let Some(path) = file {
             let text = std::fs::File::open(path).and_then(crate::yaml::read_text);
             let text = text.map_err(|source| Error::Read { path: path.to_owned(), source })?;
-            let parsed = yaml::read(&text, config, variables).map_err(|message| file_error(path, message))?;
+            let parsed = yaml::read(&text, config, variables);
+            let parsed = parsed.map_err(|message| file_error(path, crate::yaml::with_false_space(&text, message)))?;
             (config, warnings, scraping) = (parsed.config, parsed.warnings, Some(parsed.scraping));
             config.resolve_paths(path);
             rest_of_file = Some((path, parsed.overrides, parsed.lines));
@@ -415,8 +416,7 @@ pub(crate) fn hostname() -> String {
 /// Converts a bucket directory to an absolute `file://` URL; other values are returned unchanged.
 pub fn bucket_url(bucket: &str) -> Result<String, Error> {
     let directory = match bucket.split_once("://") {
-        // Only explicit paths count as directories; anything else may be a mistyped URL.
-        None => ["/", "./", "../"].iter().any(|start| bucket.starts_with(start)).then(|| PathBuf::from(bucket)),
+        None => paths::is_directory(bucket).then(|| PathBuf::from(bucket)),
         Some(("file", path)) => Some(PathBuf::from(path)).filter(|path| path.is_relative() && path != Path::new("")),
         Some(_) => None,
     };

@@ -83,6 +83,13 @@ groups:
         annotations:
           summary: "{{ $labels.node_name }} cannot load a configuration or rule file"
           runbook_url: "{{ $externalURL }}/runbook#metrolithconfigurationrejected"
+      - alert: MetrolithAccessUnrestricted
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="access_unrestricted"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a user or token has no access entry, and may do everything"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithaccessunrestricted"
       - alert: MetrolithClockWrong
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="clock_wrong"}) == 1
         for: 5m

@@ -51,7 +51,7 @@ The node needs --enable-admin-api true. Each run copies only what is new. See do
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Args {
-    /// Where to keep the backups: ./DIR, /DIR, s3://BUCKET/PREFIX, gs://… or az://…
+    /// Where to keep the backups: a directory, s3://BUCKET/PREFIX, gs://… or az://…
     #[arg(long, value_name = "URL")]
     to: String,
     /// URL of any node. To authenticate, use https://user:password@host or set METROLITH_AUTHORIZATION='Bearer TOKEN'

@@ -61,7 +61,11 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
             if !bucket.is_empty() && !bucket.starts_with("file://") {
                 Bucket::open(bucket).map_err(|e| invalid("bucket", e.to_string()))?;
             }
-            WebConfig::open(&loaded.config.web_config_file).map_err(|e| invalid("web_config_file", e.to_string()))?;
+            let web = WebConfig::open(&loaded.config.web_config_file);
+            let web = web.map_err(|e| invalid("web_config_file", e.to_string()))?;
+            if let Some(problem) = web.status().unrestricted_access() {
+                eprintln!("warning: {} {}", problem.text, problem.kind.action);
+            }
             check_grpc_tls(&loaded.config)?;
             let jobs = Jobs::of(&loaded.config);
             let mut lists = jobs.iter().flat_map(|job| &job.file_sd_configs);

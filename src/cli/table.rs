@@ -10,6 +10,7 @@ mod history;
 mod inspect;
 mod ls;
 mod repair;
+mod sql;
 mod stats;
 mod verify;
 
@@ -28,6 +29,7 @@ use crate::store::layout::TableDir;
 
 /// Memory for the decoded series and directories of one block.
 const PIECE_CACHE_BYTES: usize = 32 << 20;
+const DEFAULT_BUCKET: &str = "file://./data/bucket";
 
 const LS_EXAMPLES: &str = "\
 Examples:
@@ -82,6 +84,9 @@ enum Command {
     /// Show samples and bytes by tenant, metric or label
     #[command(after_help = STATS_EXAMPLES)]
     Stats(StatsArgs),
+    /// Print the DuckDB statements that create the views `points`, `series` and `hours` of a table
+    #[command(after_help = sql::EXAMPLES)]
+    Sql(sql::Args),
     /// Read every block and compare it with its content hash and the catalog; exits with 1 if any differs
     Verify(VerifyArgs),
     /// Revert changes that another Delta tool made to tables
@@ -154,8 +159,8 @@ struct InspectArgs {
 /// The bucket and the output format.
 #[derive(Debug, clap::Args)]
 struct BucketArgs {
-    /// Bucket: ./DIR, /DIR, s3://BUCKET/PREFIX, gs://… or az://…; credentials from the usual environment variables
-    #[arg(long, value_name = "URL", default_value = "file://./data/bucket")]
+    /// Bucket: a directory, s3://BUCKET/PREFIX, gs://… or az://…; credentials from the usual environment variables
+    #[arg(long, value_name = "URL", default_value = DEFAULT_BUCKET)]
     bucket: String,
     /// Output format
     #[arg(long, value_enum, default_value = "table")]
@@ -176,6 +181,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
         Command::Ls(args) => runtime.wait_for(ls::run(&args)),
         Command::Inspect(args) => runtime.wait_for(inspect::run(&args)),
         Command::Stats(args) => runtime.wait_for(stats::run(&args)),
+        Command::Sql(args) => runtime.wait_for(sql::run(&args)),
         Command::Verify(args) => runtime.wait_for(verify::run(&args)),
         Command::Repair(args) => runtime.wait_for(repair::run(&args)),
         Command::History(args) => runtime.wait_for(history::run(&args)),

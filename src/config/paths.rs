@@ -38,6 +38,15 @@ impl Config {
     }
 }
 
+/// Whether a bucket without `://` is a directory. A mistyped URL such as `s3:/b` or `s3//b` is none, nor is a `~` or a
+/// variable that nothing has expanded: history would end up on the local disk unnoticed.
+pub(super) fn is_directory(bucket: &str) -> bool {
+    let is_explicit = ["/", "./", "../"].iter().any(|start| bucket.starts_with(start));
+    let first = bucket.split_once('/').map_or(bucket, |(first, _)| first);
+    let is_mistyped_url = first.contains(':') || bucket[first.len()..].starts_with("//");
+    is_explicit || !(is_mistyped_url || first.trim().is_empty() || first.starts_with(['~', '$']))
+}
+
 pub(super) fn reject_tilde(path: &str) -> Result<(), String> {
     if path.starts_with('~') {
         return Err(format!("~ is not expanded: write ${{HOME}}, or ./{path} for a directory of that name"));

@@ -28,7 +28,8 @@ pub(super) fn read<T>(text: &str, reader: impl Fn(&Documents) -> Result<T, Strin
         yaml::parse_bounded(text, dialect, MAX_ALIASED_BYTES).map_err(|e| e.trim_start_matches("yaml: ").to_owned())
     };
     let first = parse(Dialect::Standard).and_then(|documents| reader(&documents));
-    first.or_else(|error| reader(&parse(Dialect::Go).map_err(|_| error)?))
+    let result = first.or_else(|error| reader(&parse(Dialect::Go).map_err(|_| error)?));
+    result.map_err(|error| yaml::with_false_space(text, error))
 }
 
 /// Reads a text of at most one document.

@@ -305,8 +305,12 @@ fn a_bucket_directory_becomes_a_file_url() {
         Config::load(None, NO_VARIABLES, &flags).unwrap().config.bucket
     };
     let working_dir = std::env::current_dir().unwrap();
-    for text in ["file://history", "./history"] {
+    for text in ["file://history", "./history", "history"] {
         assert_eq!(bucket(text), format!("file://{}/history", working_dir.display()));
+    }
+    assert_eq!(bucket("backups/12:00"), format!("file://{}/backups/12:00", working_dir.display()));
+    for text in ["", " ", "s3:b", "s3//b", "minio:9000/b", "~/b", "$BUCKET"] {
+        assert_eq!(bucket_url(text).unwrap(), text);
     }
     assert_eq!(bucket("/mnt/history"), "file:///mnt/history");
     assert_eq!(["s3:/b", "s3://b/c", "file://"].map(bucket), ["s3:/b", "s3://b/c", "file://"]);
@@ -383,4 +387,15 @@ fn join_accepts_a_list_and_strips_url_schemes() {
     let mut config = read("join: ['http://a:1/', 'b:2']").unwrap().0;
     config.fill_defaults().unwrap();
     assert_eq!(config.join, "a:1,b:2");
+}
+
+#[test]
+fn a_pasted_non_breaking_space_is_named_once() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for text in ["limits:\n~~retention: 1d", "shards: 1\nzone:~a\njoin: b", "external_labels:\n  ~a: b"] {
+        std::fs::write(file.path(), text.replace('~', "\u{a0}")).unwrap();
+        let loaded = Config::load(Some(file.path()), NO_VARIABLES, &[]);
+        let said = loaded.map_or_else(|error| error.to_string(), |loaded| loaded.warnings.concat());
+        assert_eq!(said.matches("line 2 has a non-breaking space").count(), 1, "{text}: {said}");
+    }
 }

@@ -19,7 +19,7 @@ use super::sending::RawRemoteWrite;
 use super::value::LIST_SEPARATOR;
 use super::{Config, Limits, keys_of, set_in, syntax, unknown_key_message};
 use crate::model::TenantId;
-use crate::yaml::{Documents, Entry, YamlNode};
+use crate::yaml::{Documents, Entry, YamlNode, find_false_space};
 
 #[derive(Debug)]
 pub(super) struct ParsedConfig {
@@ -178,6 +178,8 @@ fn parse_raw(text: &str, documents: &Documents) -> Result<RawConfig, String> {
     let mut raw = RawConfig { known_keys: keys_of(&mut Config::default()), ..RawConfig::default() };
     Config::sections(&mut |name, _| raw.sections.push(name));
     raw.known_keys.extend(raw.sections.iter().chain(&STRUCTURED_KEYS).map(|name| (*name).to_owned()));
+    // Where the user chooses the keys, such a space is valid, and changes a name or the nesting.
+    raw.warnings.extend(find_false_space(text, 1));
     if let Some(complaint) = syntax::more_documents(documents) {
         // Prometheus ignores the rest of its file. In a file for Metrolith, the rest may keep data or restrict access.
         let parsed = documents.roots.iter().flat_map(|root| root.entries()).map(|(key, _)| key);

@@ -40,6 +40,17 @@ const MAX_EXPIRY_WARNING_S: i64 = 14 * 86_400;
 pub(crate) struct WebStatus {
     pub is_rejected: bool,
     pub certificate: Option<Validity>,
+    /// The users and tokens that may do everything for lack of an entry, although other callers have one.
+    pub unrestricted: Vec<String>,
+}
+
+impl WebStatus {
+    pub(crate) fn unrestricted_access(&self) -> Option<Problem> {
+        let text =
+            "These users and tokens have no entry under `access`, and may do everything, including deleting data";
+        let problem = || Problem::new(&kinds::ACCESS_UNRESTRICTED, format!("{text}: {}.", list(&self.unrestricted)));
+        (!self.unrestricted.is_empty()).then(problem)
+    }
 }
 
 /// The parts of a node that the checks read.
@@ -89,6 +100,7 @@ impl LocalChecks {
         let mut present = Vec::from_iter(of_node.into_iter().flatten().map(|problem| problem.on(&name)));
         present.extend([backlogs, self.compaction(), scrape.problems()].into_iter().flatten());
         present.extend(leaders(&state, &groups).into_iter().chain(replication(&state, ingest.config.replication)));
+        present.extend((self.sources.web)().unrestricted_access());
         present.extend(super::recovery::removed_history(&self.sources));
         present.extend(ingest.shared_series().map(|series| {
             Problem::new(&kinds::SERIES_SHARED, format!("Several senders write {series}, so its rates are wrong."))

@@ -31,6 +31,7 @@ use super::tls::{HTTP_2, Tls, TlsPems};
 use crate::config::http::{TlsConfig, within};
 use crate::env::work::run_blocking;
 use crate::error::root_cause;
+use crate::peers::tls::advice::remedy;
 
 /// The pool finishes a connection in the background if another became free first. No request's timeout covers that.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -135,7 +136,7 @@ pub(crate) async fn start_tls(config: &TlsConfig, host: &str, tcp: TcpStream) ->
     let loaded = run_blocking(move || Tls::new(&config, &TlsPems::read(&config)?, false)).await;
     let tls = loaded.map_err(|e| e.to_string())?.map_err(within("tls_config"))?;
     let name = tls.server_name.map_or_else(|| name_of(host), Ok)?;
-    tls.without_alpn.connect(name, tcp).await.map_err(|e| format!("TLS handshake: {e}"))
+    tls.without_alpn.connect(name, tcp).await.map_err(|e| with_remedy(&e))
 }
 
 async fn dial_unix(path: &Path) -> Result<Stream, String> {
@@ -175,11 +176,18 @@ fn explain_handshake(error: io::Error) -> String {
         Some(Error::InvalidCertificate(CertificateError::Other(other))) => match other.0.downcast_ref() {
             Some(webpki::Error::UnsupportedCertVersion) => "; issue the server's certificate with a subjectAltName",
             Some(webpki::Error::CaUsedAsEndEntity) => "; name the server's certificate or its CA in ca_file",
-            _ => "",
+            _ => return with_remedy(&error),
         },
-        _ => "",
+        _ => return with_remedy(&error),
     };
     format!("TLS handshake: {error}{hint}")
+}
+
+fn with_remedy(error: &io::Error) -> String {
+    match error.get_ref().and_then(|cause| cause.downcast_ref::<tokio_rustls::rustls::Error>()).and_then(remedy) {
+        Some(remedy) => format!("TLS handshake: {error}; {remedy}"),
+        None => format!("TLS handshake: {error}"),
+    }
 }
 
 /// Whether a connection has carried a response. Its responses and errors have it as an extension.

@@ -9,6 +9,7 @@
 //!
 //! *Not here:* validating the files (`keys`), checking a request's recipient (`peers`).
 
+pub(crate) mod advice;
 mod keys;
 pub(crate) mod pem;
 mod validity;
@@ -37,8 +38,9 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use super::CONNECT_TIMEOUT;
 use crate::config::GrpcTls;
 use crate::env::Clock;
+use advice::describe_error;
 pub use keys::TlsError;
-use keys::{TlsFiles, TlsKeys, describe_error, verify_name};
+use keys::{TlsFiles, TlsKeys, verify_name};
 pub(crate) use validity::Validity;
 
 /// How often the files are checked for changes.

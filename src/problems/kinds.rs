@@ -104,6 +104,8 @@ kinds! {
             "Rule files were rejected. Correct them and reload."
         => ALERTMANAGER_CONFIG_REJECTED: "MetrolithAlertmanagerConfigRejected", Node,
             "A node cannot use an Alertmanager configuration. Correct it.";
+    ACCESS_UNRESTRICTED: "access_unrestricted", WARNING, "MetrolithAccessUnrestricted",
+        "Give each an entry with its roles in the web configuration file, then set `require_access: true` there.";
     CLOCK_WRONG: "clock_wrong", WARNING, "MetrolithClockWrong",
         "Repair the time synchronisation of the machine.";
     CERTIFICATE_EXPIRING: "certificate_expiring", WARNING, "MetrolithCertificateExpiring",

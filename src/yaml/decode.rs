@@ -9,11 +9,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::document::{YamlKind, YamlNode, parse_float, parse_whole};
+use super::spaces::find_false_space;
 use crate::model::labels::Quoted;
 use crate::model::time::parse_duration_ms;
 
 /// Longer values are truncated in error messages.
 const MAX_QUOTED_BYTES: usize = 10;
+/// Longer values are not searched for false spaces, because each use of an alias repeats the search.
+const MAX_SUSPECT_BYTES: usize = 256;
 
 /// Maximum number of nodes decoded per document, which limits the expansion of nested aliases. A string counts as
 /// one more node for every [`TEXT_BYTES_PER_NODE`] bytes.
@@ -26,6 +29,8 @@ pub(crate) struct YamlDecoder {
     ignores_unknown: bool,
     /// One line per error.
     errors: Vec<String>,
+    /// A likely cause of the errors.
+    false_space: Option<String>,
     /// An error that is reported instead of all others.
     fatal: Option<String>,
     /// Number of nodes decoded, counting every use of an alias.
@@ -54,10 +59,11 @@ impl YamlDecoder {
     }
 
     /// Returns the collected errors, if any.
-    pub(crate) fn finish(self) -> Result<(), String> {
+    pub(crate) fn finish(mut self) -> Result<(), String> {
         if let Some(fatal) = self.fatal {
             return Err(fatal);
         }
+        self.errors.extend(self.false_space);
         match self.errors.is_empty() {
             true => Ok(()),
             false => Err(format!("yaml: unmarshal errors:\n  {}", self.errors.join("\n  "))),
@@ -73,7 +79,18 @@ impl YamlDecoder {
         self.nodes_read > MAX_NODES
     }
 
+    /// Looks for a false space in a node that has caused an error.
+    fn suspect(&mut self, node: &YamlNode) {
+        if let YamlKind::Scalar(text, true) = &node.kind
+            && self.false_space.is_none()
+            && text.len() <= MAX_SUSPECT_BYTES
+        {
+            self.false_space = find_false_space(text, node.position.line);
+        }
+    }
+
     fn report_mismatch(&mut self, node: &YamlNode, expected: &str) {
+        self.suspect(node);
         let value = match &node.kind {
             YamlKind::Scalar(text, _) if text.len() > MAX_QUOTED_BYTES => {
                 format!(" `{}...`", &text[..text.floor_char_boundary(MAX_QUOTED_BYTES - 3)])
@@ -107,6 +124,7 @@ impl YamlDecoder {
                 name if known.contains(&name) => drop(fields.0.insert(name, value)),
                 _ if self.ignores_unknown || key.is_null() => {}
                 name => {
+                    self.suspect(key);
                     self.errors.push(format!("line {}: field {name} not found in type {type_name}", key.position.line))
                 }
             }
@@ -140,6 +158,7 @@ impl YamlDecoder {
                 return false;
             }
             if let Some(first) = seen.insert(&**name, key.position.line) {
+                self.suspect(key);
                 let (line, name) = (key.position.line, Quoted(name));
                 self.errors.push(format!("line {line}: mapping key {name} already defined at line {first}"));
             }

@@ -20,6 +20,7 @@ mod error;
 mod parser;
 mod scalar;
 mod scanner;
+mod spaces;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -31,4 +32,5 @@ pub(crate) use document::{YamlKind, YamlNode, YamlPosition, parse_whole};
 pub(crate) use emit::to_yaml;
 pub(crate) use error::Mismatch;
 pub(crate) use parser::{Documents, parse};
+pub(crate) use spaces::{find_false_space, with_false_space};
 pub(crate) use tree::{Entry, Node, parse_bounded};

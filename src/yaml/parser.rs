@@ -14,6 +14,7 @@ use serde::de::IgnoredAny;
 use super::cursor::{Cursor, Dialect, UNICODE_BREAKS, is_printable};
 use super::document::{MAX_DEPTH, YamlKind, YamlNode, YamlPosition};
 use super::scanner::{Scanner, Token};
+use super::spaces::with_false_space;
 
 /// The documents of a text.
 #[derive(Debug, Default)]
@@ -38,6 +39,10 @@ impl Documents {
 
 /// Parses a text. Fails if its first document is invalid.
 pub(crate) fn parse(text: &str) -> Result<Documents, String> {
+    parse_as_go(text).map_err(|error| with_false_space(text, error))
+}
+
+fn parse_as_go(text: &str) -> Result<Documents, String> {
     // JSON strings hold unescaped characters that YAML forbids or folds.
     if serde_json::from_str::<IgnoredAny>(text).is_ok() {
         return documents(Cursor::new(text, Dialect::Go, false));
@@ -56,7 +61,7 @@ pub(super) fn parse_as(text: &str, dialect: Dialect) -> Result<Documents, String
     // A crash can leave zeros in place of a file's end, which must not pass as a comment.
     match dialect == Dialect::Standard && !text.contains('\0') {
         true => documents(Cursor::new(text, dialect, false)),
-        false => parse(text),
+        false => parse_as_go(text),
     }
 }
 

@@ -13,6 +13,7 @@ use super::cursor::Dialect;
 use super::document::{YamlKind, YamlNode};
 use super::error::Mismatch;
 use super::parser::{Documents, parse_as};
+use super::spaces::with_false_space;
 
 /// What a node counts besides its text.
 const NODE_BYTES: usize = 16;
@@ -37,7 +38,8 @@ pub(crate) fn parse_bounded(text: &str, dialect: Dialect, max_aliased_bytes: usi
         None if error.ends_with("end of stream") => format!("{error}: close the quote"),
         None if error.contains("expected ','") => format!("{error}: look for an open quote or bracket before it"),
         None => error,
-    })?;
+    });
+    let documents = documents.map_err(|error| with_false_space(text, error))?;
     let limit = max_aliased_bytes + NODE_BYTES * text.len();
     if documents.first().is_some_and(|root| root.expanded_bytes(limit).is_none()) {
         return Err("yaml: document contains excessive aliasing".into());

@@ -47,6 +47,7 @@ async fn gauge(api: &Api, series: &str) -> Option<f64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn a_node_reports_its_bucket_files_rules_notifications_targets_and_tenants() {
     let dir = tempfile::tempdir().unwrap();
     let [config, rules, bucket, moved] =
@@ -101,6 +102,7 @@ async fn a_node_reports_its_bucket_files_rules_notifications_targets_and_tenants
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn all_nodes_share_a_verdict_and_one_without_a_majority_reaches_its_own() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 3, &[("shards", "1")]).await;
@@ -144,5 +146,27 @@ async fn a_certificate_is_reported_until_it_is_renewed() {
     };
     until("the finding", TIMEOUT, async || is_reported().await.filter(|is| *is)).await;
     write("cert.pem", &late);
+    until("the finding to clear", TIMEOUT, async || is_reported().await.filter(|is| !*is)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_without_an_entry_is_reported_until_entries_are_required() {
+    let dir = tempfile::tempdir().unwrap();
+    // The SHA-256 of "admin".
+    let admin = "8c6976e5b5410415bde908bd4dee15dfb167a9c873fc4bb8a81f6f2ab448a918";
+    let tokens = json!({"admin": admin, "grafana": "a".repeat(64)});
+    let mut web = json!({"bearer_tokens": tokens, "access": {"admin": {"roles": ["read", "admin"]}}});
+    let file = dir.path().join("web.yml");
+    std::fs::write(&file, web.to_string()).unwrap();
+    let setup = Setup::new(dir.path()).flag("shards", "1").flag("web-config-file", file.to_str().unwrap());
+    let (_node, url) = (setup.run(), format!("{}/api/v1/cluster", setup.api().url));
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let is_reported = async || {
+        let response = client.get(&url).bearer_auth("admin").send().await.ok()?.error_for_status().ok()?;
+        Some(response.text().await.ok()?.contains("including deleting data: grafana."))
+    };
+    until("the finding", TIMEOUT, async || is_reported().await.filter(|is| *is)).await;
+    web["require_access"] = json!(true);
+    std::fs::write(&file, web.to_string()).unwrap();
     until("the finding to clear", TIMEOUT, async || is_reported().await.filter(|is| !*is)).await;
 }

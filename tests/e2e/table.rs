@@ -261,6 +261,7 @@ async fn look_up(api: &Api, path: &str, at: i64) -> (u16, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn recent_samples_are_readable_after_a_restart_while_the_bucket_is_unavailable() {
     let dir = tempfile::tempdir().unwrap();
     let s3 = S3::start(&dir.path().join("s3")).await;
@@ -390,4 +391,23 @@ async fn cleaning_tombstones_fails_until_a_damaged_file_is_restored() {
         assert_eq!(status, expected, "{text}");
     }
     node.stop().await;
+}
+
+#[test]
+fn the_printed_views_read_a_relative_directory_without_rollups() {
+    let Some(python) = python::find() else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let name = "it's [a] bucket";
+    std::fs::rename(copy_first_release_bucket(dir.path()), dir.path().join(name)).unwrap();
+    let (views, page) = (dir.path().join("views.sql"), root().join("tests/sql/view_sizes.md"));
+    for (tenant, _, samples) in FIRST_RELEASE {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_metrolith"));
+        command.args(["table", "sql", "--bucket", name, "--tenant", tenant]).current_dir(dir.path());
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        std::fs::write(&views, output.stdout).unwrap();
+        let found =
+            python::run(&python, "sql/documented.py", &["", views.to_str().unwrap(), page.to_str().unwrap()], &[]);
+        assert_eq!(found["Points and hours"], serde_json::json!([[samples, 0]]), "{tenant}");
+    }
 }

@@ -112,7 +112,7 @@ async fn a_certificate_from_another_ca_is_rejected_on_both_sides() {
     let mut settings = TestCa::new("theirs").issue(&dir.path().join("theirs"), SERVER_NAME, 2030);
     let theirs = open(&settings, 2025).await;
     let error = call(Some(&ours), &listen(Some(&theirs)).await).await.unwrap_err();
-    assert_eq!(error, "the certificate is not signed by a CA in ca_file");
+    assert!(error.starts_with("the certificate is not signed by a CA in ca_file: add its CA"), "{error}");
     // A node that trusts both CAs is still rejected by a peer that does not trust the node's CA.
     let both = dir.path().join("both.pem");
     let authorities =
@@ -133,9 +133,12 @@ async fn an_expired_certificate_is_refused_on_both_sides() {
     let behind = open(&short, 2025).await;
     call(Some(&behind), &listen(Some(&long)).await).await.unwrap_err();
     let error = call(Some(&long), &listen(Some(&behind)).await).await.unwrap_err();
-    assert_eq!(error, "the certificate has expired");
+    assert_eq!(error, "the certificate has expired: renew it");
     let error = Tls::open(&short, clock_in_year(2035), &mut Registry::default()).await.err().unwrap().to_string();
-    assert_eq!(error, format!("setting grpc_tls.cert_file, {}: the certificate has expired", short.cert_file));
+    assert_eq!(
+        error,
+        format!("setting grpc_tls.cert_file, {}: the certificate has expired: renew it", short.cert_file)
+    );
 }
 
 #[tokio::test]

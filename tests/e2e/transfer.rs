@@ -401,8 +401,10 @@ async fn the_sql_of_the_manual_gives_the_right_answers() {
         "Hours, and those that differ from raw samples": [[60, 0]],
     });
     let comparison = root().join("tests/sql/hours_match_raw.md");
+    let views = dir.path().join("views.sql");
+    std::fs::write(&views, metrolith(&["table", "sql", "--bucket", text(&dir.path().join("data/bucket"))])).unwrap();
     assert_eq!(
-        python::run(&python, "sql/documented.py", &[text(&table), text(&page), text(&comparison)], &[]),
+        python::run(&python, "sql/documented.py", &[text(&table), text(&views), text(&page), text(&comparison)], &[]),
         expected
     );
     node.stop().await;

@@ -68,7 +68,8 @@ operator:
   enabled: false
 
 web:
-  # Secret with web.yml (docs/security.md) and the certificates that it names.
+  # Secret with web.yml (docs/security.md) and the certificates that it names. If web.yml has users or tokens, give
+  # each an entry under `access`, and set `require_access: true`.
   secret: ""
   # Set this if web.yml turns on TLS, so that the probes use HTTPS. It needs `secret`, or your own
   # `config.web_config_file`.

@@ -55,7 +55,7 @@ pub(crate) fn read<T>(text: &str, trust: &Trust, reader: impl FnOnce(&Section<'_
         reading.borrow_mut().warnings.push("only the first YAML document is read: remove the `---` after it");
     }
     let value = reader(&Section::new(documents.first(), 1, trust, &reading));
-    reading.into_inner().error().map_or(Ok(value), Err)
+    reading.into_inner().error().map_or(Ok(value), |error| Err(yaml::with_false_space(text, error)))
 }
 
 /// Reads a YAML text as JSON.

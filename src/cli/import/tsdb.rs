@@ -122,6 +122,7 @@ pub(super) fn sources<'a>(
         let is_known = candidates.iter().any(|block| block.meta.external_labels.has(name));
         ensure!(is_known, "no block has the external label {name:?} (--replica-label, --drop-label)");
     }
+    warn_of_kept_replicas(args, &candidates);
     let Selection { selected, skipped, standbys, downsampled } = Selection::new(&candidates, &args.replica_labels);
     let used: BTreeSet<usize> = standbys.iter().map(|(block, _)| block).chain(&downsampled).map(|b| b.index).collect();
     for block in skipped.iter().filter(|block| !used.contains(&block.index)) {
@@ -149,6 +150,19 @@ pub(super) fn sources<'a>(
         sources.push(Box::new(HeadSource::new(place, files, floor.unwrap_or(i64::MIN), args.default_labels())?));
     }
     Ok(sources)
+}
+
+/// Warns of the external labels that seem to tell replicas apart, and that no flag removes.
+fn warn_of_kept_replicas(args: &Args, candidates: &[Candidate]) {
+    let is_kept = |name: &str| !args.replica_labels.iter().chain(&args.dropped_labels).any(|removed| removed == name);
+    let names = candidates.iter().flat_map(|block| block.meta.external_labels.iter()).map(|(name, _)| name);
+    let kept: BTreeSet<&str> = names.filter(|name| name.contains("replica") && is_kept(name)).collect();
+    for name in kept.into_iter().map(printable) {
+        eprintln!(
+            "warning: the external label {name} is kept, so sums count each replica: use --replica-label {name} for \
+             an HA pair, or --drop-label {name} for Thanos Receive"
+        );
+    }
 }
 
 async fn find_blocks(

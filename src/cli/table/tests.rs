@@ -105,6 +105,7 @@ async fn table(line: &[&str]) -> anyhow::Result<String> {
         Command::Ls(args) => ls::run(&args).await,
         Command::Inspect(args) => inspect::run(&args).await,
         Command::Stats(args) => stats::run(&args).await,
+        Command::Sql(args) => sql::run(&args).await,
         Command::Verify(args) => verify::run(&args).await,
         Command::Repair(args) => repair::run(&args).await,
         Command::History(args) => history::run(&args).await,

@@ -27,7 +27,7 @@ async fn a_certificate_is_trusted_if_it_is_listed_or_signed_and_valid() {
     }
     for (shown, trusted, expected) in [
         (&stranger, &own, "UnknownIssuer"),
-        (&signed, &own, "UnknownIssuer"),
+        (&signed, &own, "UnknownIssuer; add its CA to ca_file"),
         (&marked, &namesake, "UnknownIssuer"),
         (&marked_expired, &ca, "expired"),
         (&marked_other, &ca, "not valid for name"),

@@ -16,9 +16,10 @@ use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::time_provider::TimeProvider;
 use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{self, CertificateError, ClientConfig, InvalidMessage, RootCertStore, ServerConfig};
+use tokio_rustls::rustls::{self, ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use super::advice::describe_error;
 use super::pem;
 use super::validity::Validity;
 use crate::config::GrpcTls;
@@ -55,7 +56,8 @@ impl PemFile {
     async fn read(setting: &'static str, path: &str) -> Result<Self, TlsError> {
         let read = tokio::fs::read(path).await;
         let mut file = Self { setting, path: path.to_owned(), pem: Vec::new() };
-        file.pem = read.map_err(|e| file.invalid(e))?;
+        let hint = if path.starts_with('/') { "" } else { "; this path is relative to the working directory" };
+        file.pem = read.map_err(|e| file.invalid(format!("{e}{hint}")))?;
         Ok(file)
     }
 
@@ -111,7 +113,7 @@ impl TlsKeys {
         let key = pem::key(&files.key.pem).map_err(|e| files.key.invalid(e))?;
         let mut roots = RootCertStore::empty();
         for root in ca.certificates()? {
-            roots.add(root).map_err(|e| ca.invalid(e))?;
+            roots.add(root).map_err(|e| ca.invalid(describe_error(&e)))?;
         }
         let (provider, roots) = (Arc::new(aws_lc_rs::default_provider()), Arc::new(roots));
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
@@ -120,7 +122,8 @@ impl TlsKeys {
         verify_own_certificate(&chain, &*verifier, &roots, name, clock)
             .map_err(|e| certificate.invalid(describe_error(&e)))?;
 
-        let (time, invalid) = (Arc::new(TlsClock(Arc::clone(clock))), |e| files.key.invalid(e));
+        let time = Arc::new(TlsClock(Arc::clone(clock)));
+        let invalid = |e: rustls::Error| files.key.invalid(describe_error(&e));
         let server = ServerConfig::builder_with_details(Arc::clone(&provider), Arc::clone(&time) as _);
         let server = server.with_protocol_versions(&[&TLS13]).map_err(invalid)?.with_client_cert_verifier(verifier);
         let mut server = server.with_single_cert(chain.clone(), key.clone_key()).map_err(invalid)?;
@@ -157,20 +160,6 @@ pub(super) fn verify_name(certificate: &CertificateDer<'_>, name: &ServerName<'_
     verify_server_name(&ParsedCertificate::try_from(certificate)?, name)
 }
 
-/// Describes an error for operators. The text omits the current time, so a repeated failure compares equal.
-pub(super) fn describe_error(e: &rustls::Error) -> String {
-    match e {
-        rustls::Error::InvalidCertificate(invalid) => match invalid {
-            CertificateError::ExpiredContext { .. } => "the certificate has expired".to_owned(),
-            CertificateError::NotValidYetContext { .. } => "the certificate is not valid yet".to_owned(),
-            CertificateError::UnknownIssuer => "the certificate is not signed by a CA in ca_file".to_owned(),
-            invalid => invalid.to_string(),
-        },
-        rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => "the other side speaks no TLS".to_owned(),
-        e => e.to_string(),
-    }
-}
-
 /// Gives rustls the node's clock, against which it checks the validity periods of certificates.
 struct TlsClock(Arc<dyn Clock>);
 
@@ -193,7 +182,7 @@ fn now(clock: &Arc<dyn Clock>) -> UnixTime {
 #[cfg(test)]
 mod tests {
     use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-    use rcgen::{CertificateParams, KeyPair};
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
     use super::*;
     use crate::env::SystemClock;
@@ -211,5 +200,35 @@ mod tests {
         };
         let usages = [vec![], vec![ClientAuth, ServerAuth], vec![ClientAuth], vec![ServerAuth]];
         assert_eq!(usages.map(loads), [true, true, false, false]);
+    }
+
+    #[tokio::test]
+    async fn a_missing_relative_file_says_where_it_was_sought() {
+        let error = PemFile::read("cert_file", "missing.crt").await.err().unwrap();
+        assert!(error.reason.contains("working directory"), "{error}");
+    }
+
+    #[test]
+    fn a_refusal_says_what_to_change() {
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
+        let (key, other) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+        let file = |pem: String| PemFile { setting: "file", path: String::new(), pem: pem.into_bytes() };
+        let named = |name: &str| CertificateParams::new([name.to_owned()]).unwrap();
+        let (mut marked, mut for_servers) = (named("node"), named("node"));
+        marked.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        for_servers.extended_key_usages = vec![ServerAuth];
+        let name = ServerName::try_from("node").unwrap();
+        for (params, own_key, ca_key, expected) in [
+            (marked, &key, &key, "basicConstraints=CA:FALSE"),
+            (for_servers, &key, &key, "extendedKeyUsage=serverAuth,clientAuth"),
+            (named("another"), &key, &key, "that name in subjectAltName"),
+            (named("node"), &other, &key, "the key does not match"),
+            (named("node"), &key, &other, "if the CA was created anew"),
+        ] {
+            let [certificate, ca] = [&key, ca_key].map(|key| file(params.self_signed(key).unwrap().pem()));
+            let files = TlsFiles { certificate, key: file(own_key.serialize_pem()), ca };
+            let error = TlsKeys::new(files, Some(&name), &clock).err().unwrap();
+            assert!(error.reason.contains(expected), "{expected}: {error}");
+        }
     }
 }

@@ -53,6 +53,10 @@ async fn gaps_and_downsampled_days_arrive_and_a_damaged_log_is_named() {
     add_block(&gaps, "c", 0, floats(t - DAY + 20_000, 0..99));
     add_block(&old, "a", 300_000, floats(t - 2 * DAY, 0..80));
     add_block(&old, "b", 300_000, floats(t - 2 * DAY, 10..100));
+    for (line, warns) in [(&args(&whole)[..], false), (&["import", "--url", &node.api.url, text(&whole)][..], true)] {
+        let output = run(&[line, &["--dry-run"]].concat());
+        assert_eq!(String::from_utf8_lossy(&output.stderr).contains("label replica is kept"), warns, "{output:?}");
+    }
     // The last sample of `b` in `whole` is after the block of `a`.
     for (bucket, days, samples) in [(&whole, 0, "101"), (&gaps, 1, "100"), (&old, 2, "100")] {
         metrolith(&args(bucket));

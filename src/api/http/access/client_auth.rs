@@ -18,6 +18,7 @@ use tokio_rustls::rustls::{
 
 use super::alt_names::alt_names;
 use super::tls_section::TlsServer;
+use crate::peers::tls::advice::describe_error;
 
 /// Errors begin with the name of a key.
 pub(super) fn verifier(
@@ -60,7 +61,7 @@ fn chain_verifier(
 ) -> Result<Arc<dyn ClientCertVerifier>, String> {
     let mut roots = RootCertStore::empty();
     for root in ca.ok_or("required to verify client certificates. To trust the system's CAs, name their file")? {
-        roots.add(root).map_err(|e| e.to_string())?;
+        roots.add(root).map_err(|e| describe_error(&e))?;
     }
     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
         .build()
@@ -131,7 +132,10 @@ pub(super) fn refusal(error: &std::io::Error) -> Option<String> {
         Error::InvalidCertificate(CertificateError::NotValidForName) => {
             Some("the certificate has none of client_allowed_sans".to_owned())
         }
-        e @ (Error::InvalidCertificate(_) | Error::NoCertificatesPresented) => Some(e.to_string()),
+        Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
+            Some("the certificate is not signed by a CA in client_ca_file: add its CA there".to_owned())
+        }
+        e @ (Error::InvalidCertificate(_) | Error::NoCertificatesPresented) => Some(describe_error(e)),
         _ => None,
     }
 }

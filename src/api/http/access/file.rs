@@ -3,7 +3,8 @@
 //! *Terms:* an *objection* names a part of a valid file that may allow more than was meant.
 //!
 //! *Invariants:* an invalid file is rejected entirely, as is one with a restriction that cannot be enforced.
-//! Removing lines turns off neither authentication, nor TLS, nor the verification of client certificates.
+//! Removing lines turns off neither authentication, nor `require_access`, nor TLS, nor the verification of client
+//! certificates.
 //!
 //! *Not here:* certificates (`tls`), checking passwords (`passwords`), roles and tenants (`grants`).
 
@@ -61,6 +62,7 @@ struct RawWebFile {
     #[serde(deserialize_with = "present")]
     jwt_issuers: Option<Vec<IssuerSection>>,
     access: Option<BTreeMap<String, Option<Entry>>>,
+    require_access: Option<bool>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -81,6 +83,10 @@ pub(super) struct WebFile {
     /// Token names, keyed by the SHA-256 of the token.
     tokens: BTreeMap<[u8; 32], String>,
     pub(super) grants: Grants,
+    /// Whether a user or token needs an entry under `access` to have any role.
+    requires_access: bool,
+    /// The users and tokens that may do everything for lack of an entry, although other callers have one.
+    pub(super) unrestricted: Vec<String>,
     pub(super) issuers: Vec<Issuer>,
     pub(super) objections: Vec<String>,
     /// Digest of the file and the certificates it names, used to detect changes.
@@ -124,7 +130,13 @@ impl WebFile {
         let certificates = file.server_tls.as_ref().map(|tls| tls.digest).unwrap_or_default();
         file.digest = Sha256::new().chain_update(text).chain_update(certificates).finalize().into();
 
+        file.requires_access = raw.require_access.unwrap_or(self.requires_access);
+        if file.requires_access && raw.require_access.is_none() {
+            let objection = "require_access is missing, so it stays on until a restart: set it to true or false";
+            file.objections.push(objection.to_owned());
+        }
         file.requires_authentication = self.requires_authentication
+            || file.requires_access
             || raw.basic_auth_users.is_some()
             || raw.bearer_tokens.is_some()
             || raw.jwt_issuers.is_some();
@@ -135,10 +147,15 @@ impl WebFile {
         file.objections.extend(file.issuers.iter().filter_map(Issuer::objection));
         (file.basic_auth_users, file.tokens) = (parse_users(raw.basic_auth_users)?, parse_tokens(raw.bearer_tokens)?);
         let names = file.basic_auth_users.keys().chain(file.tokens.values()).collect();
-        file.grants = self.grants.updated(&names, &raw.access.unwrap_or_default(), &mut file.objections)?;
+        let entries = raw.access.unwrap_or_default();
+        file.grants = self.grants.updated(&names, &entries, file.requires_access, &mut file.objections)?;
+        if !entries.is_empty() || !file.issuers.is_empty() {
+            let unlisted = names.iter().copied().filter(|name| !entries.contains_key(*name));
+            file.unrestricted = unlisted.filter(|name| file.grants.allows_everything(name)).cloned().collect();
+        }
         if file.requires_authentication && names.is_empty() && file.issuers.is_empty() {
             let objection = "there is no user and no token, so nobody is admitted: add one, or start the node without \
-                             the keys basic_auth_users and bearer_tokens to admit everybody";
+                             the keys basic_auth_users, bearer_tokens and require_access to admit everybody";
             file.objections.push(objection.to_owned());
         }
         Ok(file)

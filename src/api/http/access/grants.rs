@@ -101,11 +101,12 @@ pub(super) struct Grants(BTreeMap<String, Grant>);
 
 impl Grants {
     /// The grants that follow these for a file with credentials for `names`. Adds to `objections` where it withholds
-    /// something, or suspects a mistake.
+    /// something, or suspects a mistake. With `requires_access`, a caller without an entry gets no role.
     pub(super) fn updated(
         &self,
         names: &BTreeSet<&String>,
         entries: &BTreeMap<String, Option<Entry>>,
+        requires_access: bool,
         objections: &mut Vec<String>,
     ) -> Result<Self, String> {
         // An entry without credentials is harmless, unless it is the misspelt entry of a caller that now has none.
@@ -120,7 +121,7 @@ impl Grants {
             let (entry, default_roles) = match entries.get(name) {
                 Some(Some(entry)) => (entry, &[Role::Read, Role::Write][..]),
                 Some(None) => (&no_keys, &[][..]),
-                None if stray.is_some() && previous.is_none() => (&no_keys, &[][..]),
+                None if requires_access || (stray.is_some() && previous.is_none()) => (&no_keys, &[][..]),
                 None => (&no_keys, &Role::ALL[..]),
             };
             let mut grant = Grant::of(entry, default_roles).map_err(|e| format!("access.{name}.{e}"))?;
@@ -137,6 +138,11 @@ impl Grants {
     /// Looks up an authenticated caller.
     pub(super) fn caller(&self, name: String) -> Option<Caller> {
         Some(self.0.get(&name)?.clone().into_caller(name))
+    }
+
+    pub(super) fn allows_everything(&self, name: &str) -> bool {
+        let grant = self.0.get(name).filter(|grant| grant.tenants.is_none());
+        grant.is_some_and(|grant| Role::ALL.iter().all(|role| role.is_covered_by(&grant.roles)))
     }
 
     /// The callers that are restricted to tenants, but may operate the cluster.

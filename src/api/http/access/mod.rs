@@ -219,9 +219,10 @@ async fn require(role: Role, request: Request, next: Next) -> Response {
         Some(caller) if !role.is_covered_by(&caller.roles) => {
             let (name, wider) =
                 (&caller.name, role.wider().map_or_else(String::new, |r| format!("{:?} or ", r.as_str())));
-            let cause = match caller.is_person && caller.roles.is_empty() {
-                true => ": the token matches no entry of access, or names no tenant in its tenants_claim",
-                false => "",
+            let cause = match (caller.roles.is_empty(), caller.is_person) {
+                (true, true) => ": the token matches no entry of access, or names no tenant in its tenants_claim",
+                (true, false) => ": give it roles under access",
+                (false, _) => "",
             };
             let message = format!("{name:?} has no role {wider}{:?} (web configuration file){cause}", role.as_str());
             ApiError::new(ErrorType::Forbidden, message).into_response()

@@ -129,8 +129,13 @@ impl WebConfig {
     }
 
     pub(crate) fn status(&self) -> WebStatus {
-        let certificate = self.0.current.load().server_tls.as_ref().and_then(|tls| tls.validity);
-        WebStatus { is_rejected: self.0.reload_successful.get() == 0, certificate }
+        let file = self.0.current.load();
+        let certificate = file.server_tls.as_ref().and_then(|tls| tls.validity);
+        WebStatus {
+            is_rejected: self.0.reload_successful.get() == 0,
+            certificate,
+            unrestricted: file.unrestricted.clone(),
+        }
     }
 
     /// Reloads the files now. Logs and returns an error if they are invalid or meet objections.

@@ -111,6 +111,34 @@ async fn a_revoked_token_stops_working_whatever_stays_behind() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_caller_without_an_entry_is_reported_or_has_no_rights() {
+    let server = Server::start(&tokens(&NAMES)).unwrap();
+    assert!(server.web.status().unrestricted.is_empty(), "Prometheus' own files have no entries");
+    let text = tokens(&NAMES) + "access: {ada: {roles: [read, write, admin]}}\n";
+    server.edit(&text).await;
+    assert_eq!(server.web.status().unrestricted, ["bob"]);
+    assert!(server.admits("bob").await);
+
+    let text = text + "require_access: true";
+    server.edit(&text).await;
+    assert!(!server.web.status().is_rejected);
+    for server in [server, Server::start(&text).unwrap()] {
+        assert!(server.admits("ada").await && !server.admits("bob").await);
+        assert!(server.web.status().unrestricted.is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn removing_require_access_gives_nobody_rights() {
+    for (line, admits_new) in [("", false), ("require_access:", false), ("require_access: false", true)] {
+        let server = Server::start(&(tokens(&["ada"]) + "require_access: true")).unwrap();
+        server.edit(&(tokens(&NAMES) + line)).await;
+        assert_eq!([server.admits("ada").await, server.admits("bob").await], [false, admits_new], "{line}");
+        assert!(server.web.reload().await.is_err(), "{line}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_misspelt_entry_leaves_no_new_caller_unrestricted() {
     let server = Server::start(&tokens(&["ada"])).unwrap();
     server.edit(&(tokens(&NAMES) + "access: {bop: {roles: [read]}}")).await;
@@ -123,6 +151,8 @@ async fn a_misspelt_entry_leaves_no_new_caller_unrestricted() {
 async fn a_server_does_not_start_on_a_file_that_may_grant_too_much() {
     for (text, expected) in [
         ("bearer_tokens: {}".to_owned(), "no user and no token"),
+        ("require_access: true".to_owned(), "no user and no token"),
+        (tokens(&["ada"]) + "access:\n\u{a0} ada: {}", "line 4 has a non-breaking space"),
         ("basic_auth_users:".to_owned(), "no user and no token"),
         (tokens(&["bob"]) + "access: {bop: {roles: [read]}}", "access.bop"),
         (tokens(&["ada"]) + &token("ada").replacen("ada", "bob", 1), "the same token"),
