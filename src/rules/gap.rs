@@ -12,6 +12,13 @@ use std::collections::BTreeSet;
 use crate::model::TimeRange;
 use crate::promql::ast::{AggregateOp, Ast, BinaryOp, Expr, ExprId, VectorSelector};
 
+/// The timestamps of a series.
+pub(crate) struct Timeline {
+    pub times: Vec<i64>,
+    /// A stale marker follows them, so no further sample is due.
+    pub is_stale: bool,
+}
+
 /// The samples that one or more series lack.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Hole {
@@ -30,13 +37,14 @@ impl Hole {
         Self { length_ms: due_ms - from_ms, interval_ms, settled_ms: due_ms + interval_ms + return_ms }
     }
 
-    /// What a series with samples at `times` lacks at `t` because of the outage.
-    pub(crate) fn find(times: &[i64], max_interval_ms: i64, outage: TimeRange, t: i64) -> Option<Self> {
+    /// What a series lacks at `t` because of the outage.
+    pub(crate) fn find(series: &Timeline, max_interval_ms: i64, outage: TimeRange, t: i64) -> Option<Self> {
+        let times = &series.times;
         let interval_ms = times.windows(2).map(|pair| pair[1] - pair[0]).fold(max_interval_ms, i64::min);
         let holes = times.iter().enumerate().filter(|(_, last)| **last < outage.end).filter_map(|(n, &last)| {
             let open = Self::open(last, outage, interval_ms);
             let Some(&next) = times.get(n + 1) else {
-                let was_alive = last + 2 * interval_ms > outage.start;
+                let was_alive = !series.is_stale && last + 2 * interval_ms > outage.start;
                 return (was_alive && (last + interval_ms..open.settled_ms).contains(&t)).then_some(open);
             };
             let hole = Self { length_ms: next - last, interval_ms, settled_ms: next + interval_ms };
@@ -183,7 +191,8 @@ mod tests {
     fn only_a_sample_that_was_due_in_the_outage_makes_a_hole() {
         let settled = |times: &[i64], t: i64| {
             let (times, outage) = (Vec::from_iter(times.iter().map(|s| s * 1000)), TimeRange::new(100_000, 135_000));
-            Hole::find(&times, 60_000, outage, t * 1000).map(|hole| hole.settled_ms / 1000)
+            Hole::find(&Timeline { times, is_stale: false }, 60_000, outage, t * 1000)
+                .map(|hole| hole.settled_ms / 1000)
         };
         assert_eq!(settled(&[110, 120, 131, 140], 500), None, "a restart between two scrapes");
         assert_eq!([139, 140].map(|t| settled(&[120, 130], t)), [None, Some(170)], "the next scrape is due at 140");

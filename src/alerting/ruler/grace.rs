@@ -94,16 +94,16 @@ impl Inputs {
         let (mut series, start) = (Vec::new(), outage.start.max(outage.end - MAX_HOLD_MS));
         for (selector, &ms) in &self.selectors {
             let end = t.min(Hole::open(start - 2 * ms, outage, ms).settled_ms);
-            match querier.sample_times(selector, TimeRange::new(start.min(end) - 2 * ms, end)).await? {
-                Some(found) => series.extend(found.into_iter().map(|times| (times, ms))),
+            match querier.timelines(selector, TimeRange::new(start.min(end) - 2 * ms, end)).await? {
+                Some(found) => series.extend(found.into_iter().map(|line| (line, ms))),
                 None => return Ok(self.largest_hole(outage)),
             }
         }
         // As after the first start, all earlier samples are missing.
-        if series.iter().all(|(times, ms)| times.first().is_none_or(|first| first + ms > outage.end)) {
-            series.iter_mut().for_each(|(times, ms)| times.insert(0, outage.start - 3 * *ms));
+        if series.iter().all(|(line, ms)| line.times.first().is_none_or(|first| first + ms > outage.end)) {
+            series.iter_mut().for_each(|(line, ms)| line.times.insert(0, outage.start - 3 * *ms));
         }
-        let holes = series.iter().filter_map(|(times, ms)| Hole::find(times, *ms, outage, t));
+        let holes = series.iter().filter_map(|(line, ms)| Hole::find(line, *ms, outage, t));
         Ok(if series.is_empty() { self.largest_hole(outage) } else { holes.reduce(Hole::join) })
     }
 }

@@ -22,6 +22,7 @@ use crate::promql::exec::result::QueryValue;
 use crate::query::jobs::batch::TimedResult;
 use crate::query::rule::{RuleQuery, with_rule};
 use crate::query::{Queries, QueryBatch, QueryError, QueryRequest, with_caller};
+use crate::rules::gap::Timeline;
 use crate::rules::result::{RuleSample, rule_samples};
 
 /// The caller of rules' queries in the lists of queries.
@@ -112,14 +113,23 @@ impl GroupQuerier<'_> {
     }
 
     /// The timestamps of each series of a selector, or `None` if they cannot be read. An error is transient.
-    pub(super) async fn sample_times(self, selector: &str, range: TimeRange) -> Result<Option<Vec<Vec<i64>>>, Error> {
-        let outcome = self.query(&format!("{selector}[{}ms]", range.end - range.start), range.end).await?;
-        let Ok(RuleValue { value: QueryValue::Matrix(all), .. }) = outcome else {
-            tracing::debug!(selector, ?outcome, "cannot tell which samples an outage has cost, assuming all");
+    pub(super) async fn timelines(self, selector: &str, range: TimeRange) -> Result<Option<Vec<Timeline>>, Error> {
+        let (length_ms, end) = (range.end - range.start, Times::Instant(range.end));
+        let all = self.query(&format!("{selector}[{length_ms}ms]"), range.end).await?;
+        // A range hides stale markers.
+        let request = QueryRequest::of_rule(self.tenant.clone(), self.definition.sources(), selector.into(), end);
+        let live = self.run(QueryRequest { lookback_ms: Some(length_ms), ..request }).await?;
+        let (all, live) = (all.map(|all| all.value), live.and_then(|live| rule_samples(live.value)));
+        let (Ok(QueryValue::Matrix(all)), Ok(live)) = (&all, &live) else {
+            let error = all.err().or(live.err());
+            tracing::debug!(selector, error, "cannot tell which samples an outage has cost, assuming all");
             return Ok(None);
         };
-        let times = all.iter().map(|s| s.floats.iter().map(|f| f.0).chain(s.histograms.iter().map(|h| h.0)));
-        Ok(Some(times.map(|times| Vec::from_iter(BTreeSet::from_iter(times))).collect()))
+        let live = BTreeSet::from_iter(live.iter().map(|sample| &sample.labels));
+        Ok(Some(Vec::from_iter(all.iter().map(|series| {
+            let times = series.floats.iter().map(|f| f.0).chain(series.histograms.iter().map(|h| h.0));
+            Timeline { times: Vec::from_iter(BTreeSet::from_iter(times)), is_stale: !live.contains(&series.labels) }
+        }))))
     }
 
     /// The inner error fails the query; the outer error is transient and worth a retry.

@@ -16,8 +16,6 @@ use crate::alerts::observations::{Alert, Notification, Status};
 
 /// Prometheus takes this long to apply a list of targets. A stop may also cost the scrapes that are this recent.
 const SETTLING_MS: i64 = 5000;
-/// How long resolutions may wait for a series to return after an outage.
-const RETURN_MS: i64 = 60_000;
 
 /// What one side did.
 #[derive(Debug, Clone, Default)]
@@ -114,21 +112,13 @@ impl Judge {
             // A gap may hold an alert until it has left the rule's range, and two fresh scrapes are there.
             for outage in own.outages.iter().filter(|outage| outage.end > paged) {
                 if own.uptime_ms(due..outage.start) <= self.profile.allowance_ms() {
-                    let hold_ms = (truth.range + 2) * self.profile.interval_ms + self.return_ms(alert, outage);
+                    let hold_ms = (truth.range + 2) * self.profile.interval_ms;
                     due = due.max(outage.end + hold_ms);
                 }
             }
             self.check_delay(&mut result, own, alert, due, own.resolution(alert));
         }
         result
-    }
-
-    /// A source of the alert's job that went around an outage looks like one that has yet to return.
-    fn return_ms(&self, alert: &Alert, outage: &Range<i64>) -> i64 {
-        let job = self.sources.get(&alert.subject).map(|source| source.job);
-        let around = outage.start - RETURN_MS - self.profile.allowance_ms()..outage.end + self.profile.interval_ms;
-        let has_gone = |source: &Source| Some(source.job) == job && around.contains(&source.present.end);
-        if self.sources.values().any(has_gone) { RETURN_MS } else { 0 }
     }
 
     fn check_delay(&self, result: &mut Comparison, own: &Record, alert: &Alert, due: i64, sent: Option<i64>) {

@@ -11,7 +11,7 @@ use crate::alerting::replicated::definition::GroupDefaults;
 use crate::alerting::replicated::state::{Alert, RuleState, SlotGap};
 use crate::alerting::ruler::queries::{RuleQuerier, RuleValue};
 use crate::config::scrape::Scraping;
-use crate::model::TenantId;
+use crate::model::{TenantId, stale_nan};
 use crate::promql::exec::column::Sample;
 use crate::promql::exec::control::CancelToken;
 use crate::promql::exec::{Engine, EngineOptions};
@@ -27,7 +27,8 @@ const STOP: i64 = 1800;
 
 impl RuleQuerier for MemorySource {
     fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<RuleValue, QueryError>> {
-        let (engine, cancel) = (Engine::new(EngineOptions::default()), CancelToken::default());
+        let options = EngineOptions { lookback: request.lookback_ms.unwrap_or(LOOKBACK_MS), ..Default::default() };
+        let (engine, cancel) = (Engine::new(options), CancelToken::default());
         let ast = parse(&request.text, ParseOptions::default()).unwrap();
         let result = engine.query(self, &ast, request.times, &cancel).now_or_never().unwrap().unwrap();
         Box::pin(std::future::ready(Ok(result.value.into())))
@@ -75,6 +76,11 @@ impl Case {
                 let labels = Labels::from_pairs([("__name__", name)]);
                 source.append(&labels, t * 1000, 0, &Point::Float(value as f64)).unwrap();
             }
+        }
+        // A target that is removed before the stop.
+        let labels = Labels::from_pairs([("__name__", "gone")]);
+        for (t, value) in [(45, 1.0), (30, 1.0), (15, stale_nan())] {
+            source.append(&labels, (STOP - t) * 1000, 0, &Point::Float(value)).unwrap();
         }
         source
     }
@@ -141,6 +147,12 @@ fn a_restart_between_two_scrapes_delays_nothing() {
 }
 
 #[test]
+fn a_series_that_has_gone_stale_is_not_awaited() {
+    let expr = "broken == 0 or gone == 0";
+    assert_eq!(RESTART.changes(expr), RESTART.plain_changes(expr));
+}
+
+#[test]
 fn a_short_range_outlasts_a_replaced_pod() {
     for case in (0..15).map(|phase| Case { downtime: 42, phase, end: STOP + 200, ..RESTART }) {
         assert!(!case.plain_changes("rate(total[1m]) < 0.7").is_empty());
@@ -187,7 +199,7 @@ fn a_crash_loop_renews_no_wait_and_no_hold() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
     fn a_gap_resolves_nothing_and_delays_a_page_by_at_most_two_scrapes(
