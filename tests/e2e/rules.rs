@@ -157,6 +157,7 @@ async fn a_group_slower_than_its_interval_notifies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn every_slot_is_evaluated_once_while_nodes_die() {
     let dir = tempfile::tempdir().unwrap();
     let (alertmanager, address) = MockAlertmanager::start().await;
@@ -199,6 +200,30 @@ async fn every_slot_is_evaluated_once_while_nodes_die() {
         assert!(received.len() == 1 && !received[0].1, "{alert} must fire once and keep firing: {received:?}");
     }
     cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
+async fn pushed_samples_page_while_all_nodes_keep_crashing() {
+    let (dir, (alertmanager, address)) = (tempfile::tempdir().unwrap(), MockAlertmanager::start().await);
+    let groups = "groups: [{name: g, interval: 1s, rules: [{alert: On, expr: vector(1)}, {alert: Beat, expr: beat}]}]";
+    std::fs::write(dir.path().join("rules.yml"), groups).unwrap();
+    let config = dir.path().join("metrolith.yml");
+    let targets = format!("alerting: {{alertmanagers: [{{static_configs: [{{targets: ['{address}']}}]}}]}}\n");
+    std::fs::write(&config, format!("rule_files: [rules.yml]\n{targets}")).unwrap();
+    let mut cluster = Cluster::start(dir.path(), 3, &[("shards", "1"), ("config", config.to_str().unwrap())]).await;
+    let has_paged = |alert: &str| alertmanager.received().contains_key(alert);
+    until("the first page", Duration::from_secs(60), || async { has_paged("On").then_some(()) }).await;
+    for life in (0..).take_while(|_| !has_paged("Beat")) {
+        assert!(life < 8, "no page in {life} lives");
+        (0..3).for_each(|n| cluster.kill9(n));
+        // Longer than a pulse is valid, and then shorter than the time that senders get after an outage.
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        cluster.restart_all(&[0, 1, 2]).await;
+        let writer = spawn_writer(cluster.apis(), Arc::default());
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        writer.abort();
+    }
 }
 
 /// Runs `metrolith rules`; returns its output and exit code.

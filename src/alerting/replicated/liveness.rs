@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 
 use super::client::Client;
 use super::command::{EvictNode, RecordPulse};
+use super::state::Pulse;
 use crate::config::Role;
 use crate::env::clock::until_next;
 use crate::env::work::{SpawnBoxed, reap};
@@ -32,6 +33,8 @@ const PULSE_INTERVAL: Duration = Duration::from_secs(1);
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// A shard that has no leader for this long counts as an outage: it accepts no samples and senders are backing off.
 const OUTAGE_THRESHOLD: Duration = Duration::from_secs(10);
+/// Rules may wait about this long for senders after an outage. Shards that are available for less are *flapping*.
+const STEADY_MS: i64 = 15_000;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long after its proposal a committed pulse counts as proof that this node is not partitioned.
 pub(crate) const PULSE_VALIDITY: Duration = Duration::from_secs(2);
@@ -72,9 +75,19 @@ struct OwnPulses {
     timed_until: Duration,
     /// Since when there has always been a recent pulse.
     unbroken_since: Duration,
+    is_flapping: bool,
 }
 
 impl OwnPulses {
+    /// Compares the next pulse with the `last` one in the replicated state, which may date from before a restart.
+    fn note_availability(&mut self, last: &Pulse, since_ms: i64) {
+        match last.now_ms - last.available_since_ms {
+            ..=0 => {}
+            1..STEADY_MS => self.is_flapping |= since_ms > last.available_since_ms,
+            _ => self.is_flapping = false,
+        }
+    }
+
     fn record(&mut self, proposed_at: Duration, committed_at: Duration) {
         if !self.is_recent(committed_at, PULSE_VALIDITY) {
             self.unbroken_since = committed_at;
@@ -143,10 +156,14 @@ impl Liveness {
         }
     }
 
-    /// When the only node of a cluster started. Pulses hide a quick restart, which may still cost a scrape.
-    pub(in crate::alerting) fn restarted_ms(&self) -> Option<i64> {
-        let uptime_ms = self.clock.monotonic().saturating_sub(self.started_at).as_millis() as i64;
-        self.client.meta.views.current().has_single_stateful_node().then(|| self.clock.now_ms() - uptime_ms)
+    /// When this node started. Pulses hide a quick restart of all nodes, which may still cost a scrape.
+    pub(in crate::alerting) fn started_ms(&self) -> i64 {
+        self.clock.now_ms() - self.clock.monotonic().saturating_sub(self.started_at).as_millis() as i64
+    }
+
+    /// Whether the shards have been available for less than [`STEADY_MS`], both before and since the last outage.
+    pub(in crate::alerting) fn is_flapping(&self) -> bool {
+        self.pulses.lock().is_flapping
     }
 
     pub(crate) fn slack(&self) -> Duration {
@@ -240,6 +257,8 @@ impl Liveness {
         let now = this.clock.now_ms();
         task.notice_clock_step(this.clock.is_synchronised().then_some(now), this.clock.monotonic());
         let available_since_ms = task.available_since_ms.unwrap_or(now);
+        let last = self.client.state.read().nodes.get(&self.me).copied().unwrap_or_default();
+        self.pulses.lock().note_availability(&last, available_since_ms);
         let command = RecordPulse { node: self.me, wall_ms: this.clock.machine_ms(), now_ms: now, available_since_ms };
         task.tasks.spawn_boxed(async move {
             let proposed_at = this.clock.monotonic();
@@ -315,6 +334,23 @@ mod tests {
         assert_eq!([6, 12, 14].map(|now| is_recent(&[(0, 3), (1, 6), (3, 6)], now)), [true, true, false]);
         assert!(!is_recent(&[(0, 0), (1, 9), (2, 9), (3, 9)], 9), "a stall");
         assert!(!is_recent(&[(0, 3), (3, 6), (6, 6)], 9), "commits are fast again");
+    }
+
+    #[test]
+    fn a_crash_loop_is_flapping_and_a_restart_is_not() {
+        // Each pulse is its second, and that since which the shards are available.
+        let is_flapping = |history: &[(i64, i64)]| {
+            let (mut own, mut last) = (OwnPulses::default(), Pulse::default());
+            for (now, since) in history {
+                own.note_availability(&last, since * 1000);
+                last = Pulse { now_ms: now * 1000, available_since_ms: since * 1000, ..last };
+            }
+            own.is_flapping
+        };
+        assert!(!is_flapping(&[(0, 0), (1, 1), (2, 1), (3, 1)]), "the first start");
+        assert!(!is_flapping(&[(600, 0), (700, 700), (701, 701), (702, 701), (703, 701)]), "a restart");
+        assert!(is_flapping(&[(8, 0), (300, 300), (301, 300), (302, 300)]));
+        assert!(!is_flapping(&[(8, 0), (300, 300), (315, 300), (316, 300)]), "the loop has ended");
     }
 
     #[test]

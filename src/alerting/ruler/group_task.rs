@@ -278,12 +278,13 @@ impl<'a> GroupTask<'a> {
     fn gap_at(&self, slot: i64) -> Gap {
         let (context, now) = (self.context, self.context.clock.now_ms());
         let available_ms = context.client.state.read().available_since_ms(context.pulse_time(now));
-        let resumed_ms = available_ms.unwrap_or(now).max(context.liveness.restarted_ms().unwrap_or(0));
+        let resumed_ms = available_ms.unwrap_or(now).max(context.liveness.started_ms());
         let mut outages = outages(&self.group, resumed_ms, slot);
         let jobs = outages.first().and_then(|_| context.jobs_of(self.key, &self.group));
         // Senders deliver the samples of a short outage, and rules wait for them.
         let long = self.group.gap.filter(|gap| gap.to - gap.from > MAX_LAG_MS);
-        outages.retain(|outage| jobs.is_some() || long.is_some_and(|gap| gap.from == outage.start));
+        let may_lack_samples = jobs.is_some() || context.liveness.is_flapping();
+        outages.retain(|outage| may_lack_samples || long.is_some_and(|gap| gap.from == outage.start));
         let (state, tenants) = (context.client.state.read(), self.group.definition.tenants_read(self.key));
         let groups = tenants.iter().filter(|_| !outages.is_empty()).flat_map(|tenant| of_tenant(&state.groups, tenant));
         let groups = groups.map(|(_, group)| Arc::clone(&group.definition)).collect();
@@ -315,7 +316,9 @@ impl<'a> GroupTask<'a> {
 impl RulerContext {
     /// The newest time whose slots may be evaluated. It may stall or step back.
     pub(crate) fn evaluable_until_ms(&self, key: &GroupKey, definition: &Definition) -> i64 {
-        self.senders.evaluable_until_ms(key, definition, self.clock.now_ms())
+        let now = self.clock.now_ms();
+        // In a crash loop no wait for senders would ever end.
+        if self.liveness.is_flapping() { now } else { self.senders.evaluable_until_ms(key, definition, now) }
     }
 
     /// Reads the latest state of a group and compiles its rules. Returns `None` if the group was deleted.
@@ -421,11 +424,11 @@ impl RulerContext {
 
     /// Whether there was no outage since the group's last slot, or senders have had time to deliver their backlog.
     fn senders_caught_up(&self, key: &GroupKey, group: &RuleGroup, now: i64) -> bool {
-        let Some(last) = group.position else { return true };
+        let Some(last) = group.position.filter(|_| !self.liveness.is_flapping()) else { return true };
         let since = self.client.state.read().available_since_ms(self.pulse_time(now));
-        // Each start of a crash loop would renew the wait. Scrapes have no backlog, and `waits` still knows the senders.
-        let may_loop = || self.liveness.restarted_ms().is_some() || self.jobs_of(key, group).is_some();
-        let is_restart = |since| since - last.slot < MAX_LAG_MS + group.definition.interval_ms && may_loop();
+        // Scrapes have no backlog, and after a short outage `waits` still knows the tenant's senders.
+        let is_short = |since| since - last.slot < MAX_LAG_MS + group.definition.interval_ms;
+        let is_restart = |since| is_short(since) && self.jobs_of(key, group).is_some();
         since.is_some_and(|since| last.slot >= since || now >= since + SENDER_GRACE_MS || is_restart(since))
     }
 
@@ -442,7 +445,8 @@ impl RulerContext {
         let in_outage = self.was_available_at(slot, now) == Some(false);
         let since = self.client.state.read().available_since_ms(self.pulse_time(now)).filter(|_| in_outage)?;
         // After a short outage, a wait that has not hit its limit shows that the slot's samples have arrived after all.
-        if since - slot < MAX_LAG_MS && (1..MAX_LAG_MS).contains(&self.senders.wait_ms(key, &group.definition)) {
+        let wait_ms = self.senders.wait_ms(key, &group.definition);
+        if since - slot < MAX_LAG_MS && (1..MAX_LAG_MS).contains(&wait_ms) && !self.liveness.is_flapping() {
             return None;
         }
         Some(key.grid(&group.definition).slot_at(since - OUTAGE_TOLERANCE_MS)).filter(|to| *to >= slot)
