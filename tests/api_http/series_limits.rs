@@ -139,3 +139,23 @@ async fn a_histogram_of_which_a_restart_has_left_one_bucket_is_completed() {
     assert_eq!(send(&node, "t", &many(&histogram("user=#"), 0..5)).await, 10);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn histograms_in_the_order_of_their_buckets_stop_whole_and_a_new_bucket_takes_no_more_room() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with(dir.path(), &[LIMIT, ("shards", "1")], &[]).await;
+    let mut sorted = many(&histogram("job=a user=#"), 0..300);
+    sorted.sort();
+    let stored = send(&node, "sorted", &sorted[..400]).await;
+    // The histograms that the first request has begun fit the limit when they are complete.
+    let begun = node.data_as(Some("sorted"), "label/user/values", &[]).await;
+    let begun = Vec::from_iter(begun.as_array().unwrap().iter().map(|user| user.as_str().unwrap()));
+    let rest = sorted[400..].iter().filter(|series| begun.contains(&series.rsplit('=').next().unwrap()));
+    assert!((60..=100).contains(&begun.len()), "{}", begun.len());
+    assert_eq!(stored + send(&node, "sorted", &Vec::from_iter(rest.cloned())).await, 10 * begun.len());
+
+    assert_eq!(send(&node, "grown", &many(&histogram("job=a user=#"), 0..80)).await, 800);
+    assert_eq!(send(&node, "grown", &many("h_bucket le=9 job=a user=#", 0..80)).await, 80);
+    assert_eq!(send(&node, "grown", &many("up job=b instance=#", 0..120)).await, 120);
+    node.stop().await;
+}

@@ -25,6 +25,10 @@ pub(super) const COMMON_PARTS: [Part<'static>; 3] =
     [Part { suffix: "_bucket", le: "+Inf" }, Part { suffix: "_sum", le: "" }, Part { suffix: "_count", le: "" }];
 /// With more parts, `le` is a label like any other.
 const MAX_PARTS: usize = 256;
+/// The estimate for a histogram whose request does not show its size. The defaults of client libraries have 14 to 18.
+const USUAL_PARTS: usize = 16;
+/// With so many series for each `le`, a request lacks sums and counts because it is sorted, and not by chance.
+const SORTED_RUN: usize = 4;
 /// How long a refusal stands, and room is kept. Prometheus holds a sample back for five seconds.
 const ARRIVAL_TIME: Duration = Duration::from_secs(10);
 /// How long an admission stands.
@@ -52,6 +56,22 @@ pub(super) fn split(canonical: &str) -> (&str, Part<'_>) {
     COMMON_PARTS.iter().find_map(as_part).unwrap_or((metric, Part { suffix: "", le: "" }))
 }
 
+/// The parts that a family has in a request, within one job.
+#[derive(Clone, Default)]
+struct Layout<'a> {
+    parts: BTreeSet<Part<'a>>,
+    series: usize,
+}
+
+impl Layout<'_> {
+    /// The parts that a sorted request has left to later ones.
+    fn unseen(&self) -> usize {
+        let has_only_buckets = self.parts.last().is_some_and(|part| !part.le.is_empty());
+        let is_sorted = has_only_buckets && self.series >= SORTED_RUN * self.parts.len();
+        if is_sorted { USUAL_PARTS.saturating_sub(self.parts.len()) } else { 0 }
+    }
+}
+
 /// One series, or those parts of one histogram that are in a request.
 #[derive(Default)]
 pub(super) struct Unit<'a> {
@@ -60,8 +80,7 @@ pub(super) struct Unit<'a> {
     pub family: &'a str,
     pub hashes: SmallVec<[u64; 1]>,
     parts: Vec<Part<'a>>,
-    /// The parts that its family has in the request, within its job.
-    layout: Option<Arc<BTreeSet<Part<'a>>>>,
+    layout: Option<Arc<Layout<'a>>>,
     /// 0 for a series of no histogram.
     pub histogram: u64,
     pub has_stored_part: bool,
@@ -70,11 +89,13 @@ pub(super) struct Unit<'a> {
 impl<'a> Unit<'a> {
     pub(super) fn all_of(batch: &'a Batch, rows: &[&SeriesRow]) -> Vec<Self> {
         let series = Vec::from_iter(rows.iter().map(|row| batch.labels_of(row)).map(|labels| (labels, split(labels))));
-        let mut layouts = HashMap::<_, Arc<BTreeSet<_>>, RandomState>::default();
+        let mut layouts = HashMap::<_, Arc<Layout<'_>>, RandomState>::default();
         for (labels, (family, part)) in series.iter().filter(|(_, (_, part))| !part.suffix.is_empty()) {
-            Arc::make_mut(layouts.entry([*family, value_of(labels, "job")]).or_default()).insert(*part);
+            let layout = Arc::make_mut(layouts.entry([*family, value_of(labels, "job")]).or_default());
+            layout.parts.insert(*part);
+            layout.series += 1;
         }
-        layouts.retain(|_, parts| parts.len() <= MAX_PARTS);
+        layouts.retain(|_, layout| layout.parts.len() <= MAX_PARTS);
         let mut units = IndexMap::<u64, Self, RandomState>::default();
         for (row, (labels, (family, part))) in rows.iter().zip(series) {
             let layout = if part.suffix.is_empty() { None } else { layouts.get(&[family, value_of(labels, "job")]) };
@@ -91,6 +112,11 @@ impl<'a> Unit<'a> {
         units.into_values().collect()
     }
 
+    /// Whether its size is assumed. A new bucket in stored histograms looks the same.
+    pub(super) fn has_unseen_parts(&self) -> bool {
+        self.layout.as_ref().is_some_and(|layout| layout.unseen() > 0)
+    }
+
     /// One part for each of its metrics, sent or not.
     pub(super) fn metrics(&self) -> &[Part<'a>] {
         if self.histogram == 0 { &self.parts } else { &COMMON_PARTS }
@@ -98,7 +124,7 @@ impl<'a> Unit<'a> {
 
     /// A part that it lacks. If only some parts are stored, one of them follows one that is sent again.
     pub(super) fn next_part(&self) -> Option<Part<'a>> {
-        let layout = self.layout.as_ref()?;
+        let layout = &self.layout.as_ref()?.parts;
         layout.range(self.parts[0]..).chain(layout.iter()).find(|part| !self.parts.contains(part)).copied()
     }
 
@@ -116,7 +142,8 @@ impl<'a> Unit<'a> {
     pub(super) fn claim(&self, counts: impl Fn(&Part<'_>) -> bool) -> SeriesClaim {
         let series = self.parts.iter().filter(|part| counts(part)).count() as u64;
         let layout = self.layout.as_ref().filter(|_| !self.has_stored_part);
-        let whole = layout.map_or(series, |parts| parts.iter().filter(|part| counts(part)).count() as u64);
+        let seen = layout.map_or(series, |layout| layout.parts.iter().filter(|part| counts(part)).count() as u64);
+        let whole = seen + layout.filter(|_| seen > 0).map_or(0, |layout| layout.unseen() as u64);
         SeriesClaim { series, whole, histogram: self.histogram, has_stored_part: self.has_stored_part, reserve: 0 }
     }
 }

@@ -4,7 +4,7 @@
 //! label that has the most values stop at the limit.
 //!
 //! *Invariants:* the answer follows from the order of the active series, which a restart keeps. It stands while it
-//! refuses series, because churn changes that order. Whoever uses the reserve is not taken for the explosion.
+//! refuses series, because churn changes that order. Series above the limit do not count as evidence.
 //!
 //! *Not here:* refusing series (`group_quota`).
 

@@ -64,8 +64,9 @@ impl SeriesQuotas {
         let (limits, mut units) = (self.groups.config.limits_of(tenant), Unit::all_of(request.batch, new));
         let (reserve, mut refusals) = ((limit as f64 * limits.series_reserve) as u64, Vec::new());
         let explosion = self.explosion(tenant, limit, reserve);
-        if explosion.is_some() || limits.has_group_limits() {
-            units.iter_mut().for_each(|unit| unit.has_stored_part = self.has_stored_part(tenant, unit));
+        let may_refuse = explosion.is_some() || limits.has_group_limits();
+        for unit in units.iter_mut().filter(|unit| may_refuse || unit.has_unseen_parts()) {
+            unit.has_stored_part = self.has_stored_part(tenant, unit);
         }
         // One after the other, so that a series which one limit refuses uses up no later one.
         let rounds = 0..COMMON_PARTS.len() + limits.limits_per_label_set.len();
