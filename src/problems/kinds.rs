@@ -167,7 +167,9 @@ kinds! {
     SCRAPING_IMPAIRED: "scraping_impaired", WARNING, "MetrolithScrapingImpaired",
         "Correct the problem that the page Targets or the node's log names."
         => SCRAPE_LIMITED: "MetrolithScrapeLimited", Node,
-            "Scraped samples are refused. Raise the limit, or drop series.";
+            "Scraped samples are refused. Raise the limit, or drop series."
+        => JOB_DIFFERS: "MetrolithJobDiffers", Tenant,
+            "A job differs between nodes, so some of its targets may not be scraped.";
     OBJECTS_REJECTED: "objects_rejected", WARNING, "MetrolithObjectsRejected",
         "The page Targets or the node's log names the cause: an object, a permission, or the API server."
         => OBJECT_REJECTED: "MetrolithObjectsRejected", Operator, "A monitor or a PrometheusRule is not in effect.";

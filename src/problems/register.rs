@@ -1,7 +1,7 @@
 //! Remembers and times a node's problems, logs them, and turns them into findings.
 //!
 //! *Invariants:* time is counted in ticks, so a pause of the process neither raises nor clears anything. A problem is
-//! logged once, by the node that found it. One that is absent for a single round keeps its age.
+//! logged once, by the node that found it. A problem that is absent for a single round keeps its age.
 //!
 //! *Not here:* ticking (`alerting::notify`), rounds (`health`).
 

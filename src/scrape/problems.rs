@@ -11,6 +11,9 @@ use crate::meta::protocol;
 use crate::model::NodeId;
 use crate::problems::{DEFAULT_HOLD, Problem, kinds};
 
+/// Jobs differ during every rollout of a file, so they page only after this multiple of `builtin_alerts_for`.
+const ROLLOUT_FACTOR: u32 = 30;
+
 pub(super) fn of_job(context: &Context, key: &PoolKey, pool: &Pool) -> Vec<Problem> {
     let PoolKey { tenant, name, .. } = key;
     let limited = pool.limit().map(|limit| {
@@ -19,12 +22,18 @@ pub(super) fn of_job(context: &Context, key: &PoolKey, pool: &Pool) -> Vec<Probl
             Problem::new(&kinds::SCRAPE_LIMITED, text).labelled(&[("tenant", tenant.as_str()), ("job", name)]);
         problem.because("The page Targets has the details. A dropped series counts until it is idle.")
     });
+    let text = || format!("The job {name} (tenant {tenant}) has a problem.");
+    // A target that its owner lacks has no `up`, so no rule would page for it.
+    let differing = (!differing_nodes(context, key, &pool.targets()).is_empty()).then(|| {
+        let hold = ROLLOUT_FACTOR * context.ingest.config.reloaded().config.builtin_alerts_for;
+        let problem = Problem::new(&kinds::JOB_DIFFERS, text()).labelled(&[("tenant", tenant.as_str()), ("job", name)]);
+        problem.because("Give all nodes the same file, and reload them.").after(hold).fires_after(hold)
+    });
     // Most pass sooner than this, as during a start or a rollout.
     let others = problems_of(context, key, pool).into_iter().map(|message| {
-        let text = format!("The job {name} (tenant {tenant}) has a problem.");
-        Problem::new(&kinds::SCRAPING_IMPAIRED, text).about(&message).because(message).after(2 * DEFAULT_HOLD)
+        Problem::new(&kinds::SCRAPING_IMPAIRED, text()).about(&message).because(message).after(2 * DEFAULT_HOLD)
     });
-    others.chain(limited).map(|problem| problem.of(tenant)).collect()
+    others.chain(limited).chain(differing).map(|problem| problem.of(tenant)).collect()
 }
 
 /// Each message names the job.
@@ -38,9 +47,7 @@ pub(super) fn problems_of(context: &Context, key: &PoolKey, pool: &Pool) -> Vec<
             "no node scrapes it yet: that needs a majority, and a node with this job and the role rule".to_owned(),
         );
     } else if !key.is_internal && targets.job.node.is_none() {
-        let agreeing = members.agreeing(&key.announced_name(), targets.job.digest);
-        let others = scrapers.iter().filter(|node| **node != context.me && !agreeing.contains(node));
-        let others: Vec<String> = others.map(|node| context.name_of(*node)).collect();
+        let others = differing_nodes(context, key, &targets);
         if !others.is_empty() {
             let (me, others) = (context.name_of(context.me), others.join(", "));
             problems.push(format!("its settings on {me} differ from those on {others}: give all nodes the same file"));
@@ -70,6 +77,14 @@ pub(super) fn problems_of(context: &Context, key: &PoolKey, pool: &Pool) -> Vec<
         problems.push(format!("invalid targets are left out ({}): {first}", invalid.count() + 1));
     }
     problems.iter().map(|problem| format!("job {}: {problem}", key.name)).collect()
+}
+
+/// The names of the nodes that share a job's targets with this one, but have other settings for it.
+fn differing_nodes(context: &Context, key: &PoolKey, targets: &TargetSet) -> Vec<String> {
+    let (members, is_shared) = (context.members(), !key.is_internal && targets.job.node.is_none());
+    let agreeing = members.agreeing(&key.announced_name(), targets.job.digest);
+    let differs = |node: &&NodeId| is_shared && **node != context.me && !agreeing.contains(node);
+    members.scrapers(key).iter().filter(differs).map(|node| context.name_of(*node)).collect()
 }
 
 fn loopback_problem(context: &Context, targets: &TargetSet, scrapers: &[NodeId]) -> Option<String> {

@@ -221,6 +221,7 @@ async fn expect_finding(receiver: &Receiver, fields: Value) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_cluster_pages_its_operator_once_for_a_finding_and_also_without_a_majority() {
     let (dir, receiver) = (tempfile::tempdir().unwrap(), Receiver::start().await);
     let [file, table, moved] = ["metrolith.yml", "bucket/tables/shop", "moved"].map(|name| dir.path().join(name));
@@ -260,6 +261,7 @@ async fn a_cluster_pages_its_operator_once_for_a_finding_and_also_without_a_majo
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn rule_files_page_while_only_another_tenant_has_their_metrics() {
     let (dir, receiver) = (tempfile::tempdir().unwrap(), Receiver::start().await);
     let down = json!({"alert": "Down", "expr": "up{job!='db'} == 0"});
@@ -301,6 +303,7 @@ async fn a_built_in_alert_resolves_under_its_old_labels_when_they_change() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn posted_alerts_get_503_if_no_ruler_has_the_alertmanager() {
     let [dir, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let ruler = setup(dir.path(), &json!({"bucket": dir.path().join("bucket")}));
@@ -318,4 +321,24 @@ async fn posted_alerts_get_503_if_no_ruler_has_the_alertmanager() {
     })
     .await;
     assert_eq!(status, 503);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
+async fn a_job_that_keeps_differing_between_nodes_pages_and_one_whose_rollout_ends_does_not() {
+    let ([dir, other], receiver) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), Receiver::start().await);
+    let config = |forgotten: &str, rolled_out: &str| {
+        let jobs = [("forgotten", forgotten), ("rolled-out", rolled_out)];
+        let jobs = jobs.map(|(name, path)| json!({"job_name": name, "metrics_path": path}));
+        let (alerting, bucket) = (json!({"alertmanagers": [receiver.entry(json!({}))]}), dir.path().join("bucket"));
+        json!({"scrape_configs": jobs, "builtin_alerts_for": "1s", "alerting": alerting, "bucket": bucket})
+    };
+    let first = setup(dir.path(), &config("/new", "/new"));
+    let second = setup(other.path(), &config("/old", "/old")).flag("node-name", "other").flag("join", &first.grpc());
+    let (_first, second) = (first.start().await, second.start().await);
+    assert_eq!(reload(&second.api, other.path(), &config("/old", "/new")).await, 200);
+    expect_finding(&receiver, json!({"alertname": "MetrolithJobDiffers", "job": "forgotten"})).await;
+    assert_eq!(reload(&second.api, other.path(), &config("/new", "/new")).await, 200);
+    expect_finding(&receiver, json!({"alertname": "MetrolithJobDiffers", "resolved": true})).await;
+    assert_eq!(receiver.count(&json!({"job": "rolled-out"})), 0);
 }
