@@ -183,6 +183,16 @@ mod tests {
         }
     }
 
+    proptest::proptest! {
+        #![proptest_config(proptest::test_runner::Config::with_cases(2000))]
+
+        #[test]
+        fn no_text_breaks_out_of_its_header(list in r#"(a@b|<c@d>|"e f"|[ö(),:;<>@."\[\]\\ \r\n]){0,8}"#) {
+            let header = parse_addresses(&list).map(|all| all.to_string()).unwrap_or_default();
+            proptest::prop_assert!(!header.contains(['\r', '\n']), "{:?}", header);
+        }
+    }
+
     #[test]
     fn a_mistake_hides_no_recipient() {
         let lists = "a@b (Jo, c@d|(nobody),|G:;|a@b c@d|a@b; c@d|G: a@b|G: H: a@b;;|a@b, c|a@b, \"c@d|<a@b|a b@c|a@|\
