@@ -34,7 +34,9 @@ quick: ## an incremental optimised build for trials and profiles: target/release
 verify: export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/scripts/rustc.sh
 verify: export CARGO_INCREMENTAL := 0
 verify: fmt deny test-build ## all checks, on an optimised library: before a change lands
-	$(MAKE) --no-print-directory --jobs=4 --keep-going --output-sync=target test background-checks
+	$(MAKE) --no-print-directory --jobs=4 --keep-going --output-sync=target all-tests background-checks
+	@# The twin compares the times of pages, so it has the machine to itself.
+	$(MAKE) --no-print-directory twin-short
 
 # Tests of real nodes mostly wait, while the compiler and simulated clusters only compute: they run side by side.
 .PHONY: background-checks seeds-then-ui test-build simulations ui-run chaos-run
@@ -66,6 +68,13 @@ clippy:
 
 test: ## unit, end-to-end and documentation tests, three seeds of the simulated cluster among them
 	$(timed) nice -n 5 cargo test --locked --no-fail-fast
+
+.PHONY: test-long all-tests
+test-long: ## the tests that take real nodes through long series of faults, and those on all real scrapes
+	$(timed) nice -n 5 cargo test --locked --no-fail-fast --test e2e --test project -- --ignored --skip fuzz_corpus
+
+all-tests:
+	$(MAKE) --no-print-directory --jobs=1 --keep-going test test-long
 
 test-build:
 	$(timed) cargo test --locked --no-run --features chaos

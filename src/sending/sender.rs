@@ -3,7 +3,7 @@
 //!
 //! *Invariants:*
 //! - A sample counts as sent only if an answer confirms it.
-//! - The extra requests have a budget. What is left when it runs out is given up, as Prometheus would do at once.
+//! - The extra requests have a budget. When it runs out, a refused request is given up whole, as in Prometheus.
 //! - Series that were given up travel apart until they are stored, so the search goes on where it has stopped.
 //!
 //! *Not here:* the meaning of a status (`answer`, `probe`), the order of parcels (`delivery`).

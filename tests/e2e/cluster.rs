@@ -253,6 +253,7 @@ async fn cluster_flush_writes_the_samples_of_all_nodes_to_the_bucket() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn nothing_acknowledged_is_lost_when_nodes_are_killed_one_after_another() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 3, SHARDS).await;
@@ -316,6 +317,7 @@ async fn a_node_that_reaches_none_of_the_others_is_not_ready() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn without_a_quorum_errors_name_the_shard_and_unreachable_nodes() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 3, SHARDS).await;
@@ -400,6 +402,7 @@ async fn wait_until_quiesced(cluster: &Cluster, groups: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn quiesced_groups_accept_writes_even_after_their_leader_dies() {
     let dir = tempfile::tempdir().unwrap();
     let flags = [("shards", "4"), ("raft-quiesce-after", "1s")];
@@ -432,6 +435,7 @@ async fn command(url: &str, args: &[&str]) -> std::process::Output {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn a_cluster_grows_and_shrinks_under_load() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 1, SHARDS).await;

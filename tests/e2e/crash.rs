@@ -66,6 +66,7 @@ impl Load {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn every_acknowledged_sample_survives_twenty_kills_in_a_row() {
     const KILLS: usize = 20;
     let dir = tempfile::tempdir().unwrap();
@@ -110,6 +111,7 @@ fn crash_points() -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn a_crash_at_any_step_of_a_flush_neither_loses_nor_duplicates_a_sample() {
     let points: Vec<String> = crash_points().into_iter().filter(|p| p.starts_with("flush")).collect();
     assert!(!points.is_empty(), "the sources have no crash point whose name begins with flush");
@@ -120,6 +122,7 @@ async fn a_crash_at_any_step_of_a_flush_neither_loses_nor_duplicates_a_sample() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn a_crash_at_any_step_of_a_compaction_neither_loses_nor_duplicates_a_sample() {
     let points: Vec<String> = crash_points().into_iter().filter(|p| p.starts_with("compact")).collect();
     assert!(points.len() > 1, "the sources lack crash points whose names begin with compact");

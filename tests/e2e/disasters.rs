@@ -252,6 +252,7 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_cluster_comes_back_from_one_most_and_all_lost_disks() {
     let mut site = Site::start(3).await;
     let load = Arc::clone(&site.ledger);
@@ -318,6 +319,7 @@ async fn a_cluster_comes_back_from_one_most_and_all_lost_disks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn shards_without_a_replica_come_back_from_the_archive() {
     let mut site = Site::start(3).await;
     assert!(site.try_run("metrolith cluster replication 1").await.unwrap_err().contains("--yes"));
@@ -336,6 +338,7 @@ async fn shards_without_a_replica_come_back_from_the_archive() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_retention_and_a_delete_are_undone_and_other_deletes_stay() {
     let mut site = Site::start(1).await;
     let earlier = now_ms() - 100 * DAY_MS;
@@ -375,6 +378,7 @@ async fn a_retention_and_a_delete_are_undone_and_other_deletes_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_backup_brings_back_a_bucket_a_tenant_and_everything() {
     let mut site = Site::start(1).await;
     let bucket = site.dir.path().join("metrics/prod");
@@ -455,6 +459,7 @@ async fn a_restored_tenant_has_the_rollups_of_series_that_a_rule_has_expired() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn an_old_backup_says_what_it_lacks_and_does_not_replace_newer_settings() {
     let (mut site, earlier) = (Site::start(1).await, now_ms() / DAY_MS * DAY_MS - 10 * DAY_MS);
     site.write("old", earlier + 1).await;

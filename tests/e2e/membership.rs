@@ -41,6 +41,7 @@ async fn nodes_with_new_addresses_find_each_other_through_the_join_list() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn a_removed_or_foreign_node_exits_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 3, SHARDS).await;
@@ -86,6 +87,7 @@ async fn a_removed_or_foreign_node_exits_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn a_cluster_continues_after_losing_the_only_replica_of_a_shard() {
     let dir = tempfile::tempdir().unwrap();
     // A two-node cluster keeps only one copy of each shard.
@@ -111,6 +113,7 @@ async fn a_cluster_continues_after_losing_the_only_replica_of_a_shard() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn a_node_with_a_new_disk_is_ready_only_once_its_old_replicas_are_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 4, SHARDS).await;

@@ -190,6 +190,7 @@ async fn pause_a_compactor_and_overtake_it(mut cluster: Cluster, call: &'static 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn a_merge_that_has_lost_its_lease_brings_nothing_back() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = cluster_with_idle_compactors(dir.path()).await;
@@ -199,6 +200,7 @@ async fn a_merge_that_has_lost_its_lease_brings_nothing_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn a_rollup_that_has_lost_its_lease_brings_nothing_back() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = cluster_with_idle_compactors(dir.path()).await;
@@ -207,6 +209,7 @@ async fn a_rollup_that_has_lost_its_lease_brings_nothing_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn a_rewrite_that_has_lost_its_lease_brings_nothing_back() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = cluster_with_idle_compactors(dir.path()).await;
@@ -216,6 +219,7 @@ async fn a_rewrite_that_has_lost_its_lease_brings_nothing_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn an_expiry_that_has_lost_its_lease_removes_only_expired_samples() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = cluster_with_idle_compactors(dir.path()).await;

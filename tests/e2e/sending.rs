@@ -100,6 +100,7 @@ async fn receivers_get_every_sample_despite_kills_and_outages() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn a_loop_and_a_loss_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let setup = Setup::new(dir.path()).flag("shards", "1").flag("sending-max-backlog", "10s");
@@ -138,6 +139,7 @@ async fn a_loop_and_a_loss_are_reported() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn mutual_mirrors_refuse_changed_labels_and_lose_nothing() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let setups = dirs.each_ref().map(|dir| Setup::new(dir.path()).flag("shards", "1"));
@@ -211,6 +213,7 @@ async fn await_counter(api: &Api, name: &str) {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn sending_goes_on_even_if_the_first_parcel_has_only_refused_series() {
     let (dir, (url, receiver)) = (tempfile::tempdir().unwrap(), Receiver::start("").await);
     let file = save(dir.path(), "node.yml", &json!({"remote_write": [{"url": url, "mirror": true}]}));

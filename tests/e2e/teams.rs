@@ -23,6 +23,7 @@ async fn push(api: &Api, series: &str, values: Range<usize>) -> (u16, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn an_explosion_during_a_rollout_hits_only_itself() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 3, &[("limits-max-global-series-per-user", "20000")]).await;

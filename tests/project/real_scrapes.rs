@@ -109,6 +109,7 @@ fn bits(samples: &Columns) -> Vec<(i64, u64)> {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn flushes_of_real_scrapes_are_exact_and_small() {
     let Some(dir) = testkit::shared().map(|dir| dir.join("data")) else { return };
     let (labels, windows) = (labels_by_id(&dir), windows(&dir));
@@ -130,6 +131,7 @@ async fn flushes_of_real_scrapes_are_exact_and_small() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_head_holds_three_hours_of_real_scrapes_exactly_and_in_little_memory() {
     let Some(dir) = testkit::shared().map(|dir| dir.join("data")) else { return };
     let (labels, windows, tenant) = (labels_by_id(&dir), windows(&dir), TenantId::anonymous());
