@@ -57,7 +57,7 @@ lint:
 venv := target/tools/venv/bin
 lint-python:
 	@if [ -x $(venv)/mypy ] || [ "$$CI" = true ]; then \
-	  $(venv)/ruff check --no-cache scripts tests && $(venv)/mypy --strict --cache-dir target/mypy scripts; \
+	  $(venv)/ruff check --no-cache scripts tests && $(venv)/mypy --strict --cache-dir target/mypy scripts tests/manual; \
 	else echo "lint-python: skipped, run make tools"; fi
 
 clippy:
@@ -83,6 +83,11 @@ test-build:
 simulations: ## scripted faults, planted bugs, 40 seeds and those that once failed
 	@# Simulated time is immune to a low priority, and seeds fill any idle core, so all other work goes first.
 	$(timed) METROLITH_SEEDS=40 nice -n 19 cargo test --locked --test simulate -- --ignored
+
+.PHONY: manual
+manual: ## the tutorial and the guides, run as printed on an existing target/debug/metrolith: PAGES, METROLITH_BIN
+	python3 tests/manual/test_run.py
+	$(timed) python3 tests/manual/run.py $(PAGES)
 
 doc:
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --locked --features testkit,chaos --lib --examples --no-deps --document-private-items --quiet
