@@ -2,11 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
+mod documents;
 mod layering;
 #[path = "../source/mod.rs"]
 mod source;
-
-use std::path::Path;
 
 use crate::source::Source;
 
@@ -153,50 +152,4 @@ fn every_scenario_of_the_simulator_runs() {
     for name in names {
         assert!(listed.split_whitespace().any(|word| word == name), "add {name} to tests/simulate/scenarios.rs");
     }
-}
-
-#[test]
-fn links_between_documents_resolve() {
-    let root = source::root();
-    let mut documents = Vec::new();
-    for dir in ["docs", "src"] {
-        source::walk(&root.join(dir), "md", &mut documents);
-    }
-    let top = std::fs::read_dir(root).unwrap().map(|e| e.unwrap().path());
-    documents.extend(top.filter(|p| p.extension().is_some_and(|e| e == "md")));
-    let mut problems = Vec::new();
-    for document in &documents {
-        let text = std::fs::read_to_string(document).unwrap();
-        for link in links(&text) {
-            let target = link.split('#').next().unwrap_or_default();
-            if target.is_empty() || link.contains("://") || link.starts_with("mailto:") {
-                continue;
-            }
-            if !document.parent().unwrap_or(Path::new("")).join(target).exists() {
-                problems.push(format!("{}: {link}", document.strip_prefix(root).unwrap().display()));
-            }
-        }
-    }
-    assert!(problems.is_empty(), "broken links:\n{}", problems.join("\n"));
-}
-
-/// Targets of `[text](target)` outside code blocks.
-fn links(text: &str) -> Vec<String> {
-    let mut found = Vec::new();
-    let mut fenced = false;
-    for line in text.lines() {
-        if line.trim_start().starts_with("```") {
-            fenced = !fenced;
-        }
-        if fenced {
-            continue;
-        }
-        // Skip inline code: every second part between backquotes.
-        let prose: String = line.split('`').step_by(2).collect::<Vec<_>>().join("`");
-        for (at, _) in prose.match_indices("](") {
-            let rest = &prose[at + 2..];
-            found.extend(rest.find(')').map(|end| rest[..end].to_owned()));
-        }
-    }
-    found
 }
