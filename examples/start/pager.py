@@ -1,0 +1,18 @@
+"""Prints the alerts that it receives as webhooks."""
+
+import json
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+
+class Pager(BaseHTTPRequestHandler):
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        for alert in json.loads(body)["alerts"]:
+            name = alert["labels"]["alertname"]
+            summary = alert["annotations"].get("summary", "")
+            print(f"{alert['status']}: {name}: {summary}", flush=True)
+        self.send_response_only(200)
+        self.end_headers()
+
+
+HTTPServer(("127.0.0.1", 5001), Pager).serve_forever()
