@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Downloads the tools for the end-to-end tests into target/tools: Prometheus 3, the node exporter, Alertmanager,
-# VictoriaMetrics, Chromium, Helm, the Kubernetes API server, etcd, Consul, cargo-deny, Node.js, and a Python environment
-# with DuckDB, deltalake, Polars, a Prometheus API client and the Kubernetes schemas. The web UI's packages go into
-# ui/node_modules. It installs nothing system-wide and starts no services.
+# VictoriaMetrics, Chromium, Helm, the Kubernetes API server, etcd, Consul, cargo-deny, Node.js, jq, DuckDB, mdBook, and
+# a Python environment with DuckDB, deltalake, Polars, a Prometheus API client and the Kubernetes schemas. The web UI's
+# packages go into ui/node_modules. It installs nothing system-wide and starts no services.
 # With the argument `benchmarks`, it adds the newest VictoriaMetrics in target/tools/benchmarks, where no test looks.
 # Safe to rerun: existing tools are kept. Tests use no other copy of these programs.
 set -euo pipefail
@@ -14,7 +14,7 @@ link_system() { # program
   local found
   found=$(command -v "$1") && { [ -x "$tools/root/usr/bin/$1" ] || ln -sf "$found" "$tools/root/usr/bin/$1"; }
 }
-for program in curl script systemd-analyze; do
+for program in curl openssl script systemd-analyze; do
   link_system "$program" || echo "tools: install $program, or its tests are skipped"
 done
 
@@ -92,7 +92,10 @@ fetch_conda kubernetes-helm helm helm
 fetch_conda cargo-deny=0.19 cargo-deny deny
 fetch_conda kubernetes-server=1.34 kube-apiserver kubernetes
 fetch_conda etcd etcd etcd
+link_system jq || fetch_conda jq jq jq
 fetch_conda consul=1.7 consul consul
+fetch_conda duckdb-cli duckdb duckdb
+fetch_conda mdbook=0.5 mdbook mdbook
 
 # The Node.js of Debian 12 is too old for the web UI's tests.
 if ! ./scripts/ui.sh has-node && command -v micromamba >/dev/null; then

@@ -53,7 +53,7 @@ def environment(root: Path, state: Path) -> dict[str, str]:
         (links / name).symlink_to(programs / debian)
     old = os.environ.get("METROLITH_OLD_BIN")
     return {
-        "PATH": f"{links}:{programs}:{tools}/venv/bin:{os.environ['PATH']}",
+        "PATH": f"{links}:{programs}:{tools}/venv/bin:{tools}/duckdb/bin:{os.environ['PATH']}:{tools}/jq/bin",
         "HOME": str(state),
         "TMPDIR": str(state),
         "LANG": "C.UTF-8",
@@ -113,17 +113,12 @@ def run_steps(plan: list[Step], state: Path, options: Options) -> None:
 
 
 def log_tails(state: Path) -> str:
-    tails = (
-        (log.name, log.read_text(errors="replace").splitlines()[-8:])
-        for log in sorted(state.rglob("*.log"))
-        if is_text(log)
-    )
-    return "".join(f"--- end of {name}:\n" + "".join(f"{line}\n" for line in lines) for name, lines in tails)
-
-
-def is_text(path: Path) -> bool:
-    with path.open("rb") as file:
-        return b"\0" not in file.read(1024)
+    lines = []
+    for log in sorted(state.rglob("*.log")):
+        text = log.read_text(errors="replace")
+        if "\0" not in text:
+            lines += [f"--- end of {log.name}:", *text.splitlines()[-8:]]
+    return "".join(f"{line}\n" for line in lines)
 
 
 def run_page(page: Path, options: Options) -> tuple[bool, str]:
