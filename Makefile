@@ -8,7 +8,7 @@ SHELL := bash
 # Put before a command, it prints the time of the stage.
 timed = TIMEFORMAT='$@: %0R s'; time
 
-tidy: fmt ## format, layers, sizes and links: after a change to docs or comments
+tidy: fmt ## format, layers, sizes, links and anchors: after a change to docs or comments
 	$(timed) cargo test --locked --quiet --test tidy
 
 check: tidy ## tidy, Clippy, unit, PromQL and API tests, three seeds: before a commit
@@ -57,7 +57,7 @@ lint:
 venv := target/tools/venv/bin
 lint-python:
 	@if [ -x $(venv)/mypy ] || [ "$$CI" = true ]; then \
-	  $(venv)/ruff check --no-cache scripts tests && $(venv)/mypy --strict --cache-dir target/mypy scripts tests/manual; \
+	  $(venv)/ruff check --no-cache scripts tests examples && $(venv)/mypy --strict --cache-dir target/mypy scripts tests/manual; \
 	else echo "lint-python: skipped, run make tools"; fi
 
 clippy:
@@ -84,7 +84,11 @@ simulations: ## scripted faults, planted bugs, 40 seeds and those that once fail
 	@# Simulated time is immune to a low priority, and seeds fill any idle core, so all other work goes first.
 	$(timed) METROLITH_SEEDS=40 nice -n 19 cargo test --locked --test simulate -- --ignored
 
-.PHONY: manual
+.PHONY: book manual
+book: export PATH := $(or $(METROLITH_TOOLS),$(CURDIR)/target/tools)/mdbook/bin:$(PATH)
+book: ## the manual as a website with navigation and search: target/book/index.html
+	python3 scripts/book.py
+
 manual: ## the tutorial and the guides, run as printed on an existing target/debug/metrolith: PAGES, METROLITH_BIN
 	python3 tests/manual/test_run.py
 	$(timed) python3 tests/manual/run.py $(PAGES)
