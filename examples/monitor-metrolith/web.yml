@@ -1,0 +1,5 @@
+require_access: true
+bearer_tokens:
+  monitor: "HASH_OF_monitor"
+access:
+  monitor: {roles: [read]}
