@@ -1,0 +1,12 @@
+tls_server_config:
+  cert_file: tls.crt
+  key_file: tls.key
+bearer_tokens:
+  admin: "HASH_OF_admin"
+  prometheus: "HASH_OF_prometheus"
+  grafana: "HASH_OF_grafana"
+require_access: true  # a token without an entry below may do nothing
+access:
+  admin: {roles: [admin, read, write]}
+  prometheus: {roles: [push], tenants: [anonymous]}
+  grafana: {roles: [read], tenants: [anonymous]}
