@@ -39,8 +39,12 @@ verify: fmt deny test-build ## all checks, on an optimised library: before a cha
 	$(MAKE) --no-print-directory twin-short
 
 # Tests of real nodes mostly wait, while the compiler and simulated clusters only compute: they run side by side.
-.PHONY: background-checks seeds-then-ui test-build simulations ui-run chaos-run
-background-checks: chaos-run seeds-then-ui lint
+.PHONY: background-checks chaos-then-manual seeds-then-ui test-build simulations ui-run chaos-run
+background-checks: chaos-then-manual seeds-then-ui lint
+
+# Both start clusters, which would starve each other.
+chaos-then-manual: chaos-run
+	$(MAKE) --no-print-directory manual
 
 # The seeds have the lowest priority, so their end shows that there is room for a browser.
 seeds-then-ui: simulations
@@ -52,7 +56,12 @@ fmt:
 lint:
 	@# cargo locks the target directory while it compiles: let the tests, which are already built, start first.
 	@sleep 15
-	$(timed) nice -n 13 $(MAKE) --no-print-directory --jobs=1 clippy doc lint-python ui-lint
+	$(timed) nice -n 13 $(MAKE) --no-print-directory --jobs=1 clippy doc lint-python ui-lint lint-book
+
+.PHONY: lint-book
+lint-book:
+	@if [ -d target/tools/mdbook ] || [ "$$CI" = true ]; then $(MAKE) --no-print-directory book; \
+	else echo "book: skipped, run make tools"; fi
 
 venv := target/tools/venv/bin
 lint-python:

@@ -17,7 +17,7 @@ stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
 mkdir -p "$out" "$stage/$name/"{completions,man}
 install --strip "$binary" "$stage/$name/metrolith"
-cp -r README.md CHANGELOG.md CONTRIBUTING.md LICENSE docs deploy "$stage/$name"
+cp -r README.md CHANGELOG.md CONTRIBUTING.md LICENSE docs examples deploy "$stage/$name"
 (
   cd "$stage/$name"
   ./metrolith man man >/dev/null

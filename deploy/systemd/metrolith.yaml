@@ -4,7 +4,7 @@
 # The unit sets the data directory, /var/lib/metrolith.
 http: 0.0.0.0:9009
 
-# Set this if you may add nodes later: all nodes must share the bucket, which is fixed at the first start.
+# Set this if you may add nodes later: all nodes must share the bucket, and moving it needs a downtime.
 #bucket: s3://metrics/metrolith
 
 # Needed for backups. Anyone who can reach the HTTP port can then also remove nodes.
