@@ -16,6 +16,8 @@ use crate::alerts::observations::{Alert, Notification, Status};
 
 /// Prometheus takes this long to apply a list of targets. A stop may also cost the scrapes that are this recent.
 const SETTLING_MS: i64 = 5000;
+/// How long resolutions may wait for a series to return after an outage.
+const RETURN_MS: i64 = 60_000;
 
 /// What one side did.
 #[derive(Debug, Clone, Default)]
@@ -112,13 +114,23 @@ impl Judge {
             // A gap may hold an alert until it has left the rule's range, and two fresh scrapes are there.
             for outage in own.outages.iter().filter(|outage| outage.end > paged) {
                 if own.uptime_ms(due..outage.start) <= self.profile.allowance_ms() {
-                    let hold_ms = (truth.range + 2) * self.profile.interval_ms;
+                    let hold_ms = (truth.range + 2) * self.profile.interval_ms + self.return_ms(own, alert, outage);
                     due = due.max(outage.end + hold_ms);
                 }
             }
             self.check_delay(&mut result, own, alert, due, own.resolution(alert));
         }
         result
+    }
+
+    /// A source of the alert's job looks like one that has yet to return, if a stop came before its stale markers.
+    fn return_ms(&self, own: &Record, alert: &Alert, outage: &Range<i64>) -> i64 {
+        let (job, interval_ms) = (self.sources.get(&alert.subject).map(|source| source.job), self.profile.interval_ms);
+        let recent = outage.start - RETURN_MS - self.profile.allowance_ms()..outage.end + interval_ms;
+        let unmarked = |stop: &Range<i64>| stop.start - SETTLING_MS - 3 * interval_ms..stop.end + interval_ms;
+        let mut ends = self.sources.values().filter(|source| Some(source.job) == job).map(|source| source.present.end);
+        let is_awaited = |end| recent.contains(&end) && own.outages.iter().any(|stop| unmarked(stop).contains(&end));
+        if ends.any(is_awaited) { RETURN_MS } else { 0 }
     }
 
     fn check_delay(&self, result: &mut Comparison, own: &Record, alert: &Alert, due: i64, sent: Option<i64>) {

@@ -163,3 +163,17 @@ fn a_slow_start_is_no_excuse() {
     };
     assert_eq!(failures(slow), ["starts"]);
 }
+
+#[test]
+fn only_a_target_that_a_stop_leaves_without_stale_markers_excuses_a_further_minute() {
+    let with_target_until = |end| {
+        failures(|own, judge| {
+            let guest = Source { job: "file", kind: Kind::Fragile, present: 0..end, incident: None };
+            judge.sources.insert("guest".to_owned(), guest);
+            own.outages.push(490_000..500_000);
+            own.notifications = calls("Errors", &[230, 850]);
+        })
+    };
+    assert_eq!(with_target_until(480_000), PASSES);
+    assert_eq!(with_target_until(350_000), ["resolutions"]);
+}
