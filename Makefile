@@ -17,7 +17,7 @@ check: tidy ## tidy, Clippy, unit, PromQL and API tests, three seeds: before a c
 
 .PHONY: tidy check check-api check-tests check-rest quick
 check-api: # mostly waits
-	$(timed) cargo test --locked --quiet --test api_http
+	$(timed) cargo test --locked --quiet --test api_http -- --include-ignored
 
 check-tests:
 	$(timed) cargo test --locked --quiet --lib --test promql
@@ -79,8 +79,8 @@ test: ## unit, end-to-end and documentation tests, three seeds of the simulated 
 	$(timed) nice -n 5 cargo test --locked --no-fail-fast
 
 .PHONY: test-long all-tests
-test-long: ## the tests that take real nodes through long series of faults, and those on all real scrapes
-	$(timed) nice -n 5 cargo test --locked --no-fail-fast --test e2e --test project -- --ignored --skip fuzz_corpus
+test-long: ## the tests that take 20 s or more: series of faults on real nodes, all real scrapes
+	$(timed) nice -n 5 cargo test --locked --no-fail-fast --test api_http --test e2e --test project -- --ignored --skip fuzz_corpus
 
 all-tests:
 	$(MAKE) --no-print-directory --jobs=1 --keep-going test test-long

@@ -228,6 +228,7 @@ async fn outcomes(node: &TestNode) -> Vec<(String, u64)> {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn random_queries_return_the_same_with_and_without_the_cache() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let dir = tempfile::tempdir().unwrap();

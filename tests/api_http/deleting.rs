@@ -198,6 +198,7 @@ fn files_containing(dir: &Path, text: &str) -> Vec<std::path::PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_deleted_series_leaves_the_raft_log_and_the_cache_of_an_idle_node() {
     let (dir, t, secret) = (tempfile::tempdir().unwrap(), now_ms(), "Xq7vZ2kPw9");
     let settings = [("store.gc_interval", "10s"), ("store.cache_disk_bytes", "64MiB"), ("query.timeout", "1s")];

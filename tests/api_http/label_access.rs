@@ -92,6 +92,7 @@ async fn restricted(request: RequestBuilder, case: u8) -> (u16, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn every_route_applies_a_restriction_or_refuses() {
     let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
     let hash = |token: &str| String::from_iter(Sha256::digest(token).iter().map(|byte| format!("{byte:02x}")));

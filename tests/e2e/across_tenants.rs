@@ -8,6 +8,7 @@ use crate::support::cluster::Cluster;
 use crate::support::{now_ms, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn a_query_across_tenants_is_divided_among_nodes_and_gives_the_same_bits() {
     let dir = tempfile::tempdir().unwrap();
     let flags = [

@@ -478,6 +478,7 @@ async fn a_cluster_grows_and_shrinks_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn concurrent_writes_of_overlapping_new_series_are_not_rejected_below_the_limit() {
     use crate::support::writer::{encode, send};
 

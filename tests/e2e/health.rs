@@ -150,6 +150,7 @@ async fn a_certificate_is_reported_until_it_is_renewed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn a_token_without_an_entry_is_reported_until_entries_are_required() {
     let dir = tempfile::tempdir().unwrap();
     // The SHA-256 of "admin".

@@ -155,6 +155,7 @@ fn nested(open: &str, inner: &str, close: &str, n: usize) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn deep_and_long_queries_return_a_result_or_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let hostile = Hostile::start(dir.path()).await;
@@ -193,6 +194,7 @@ async fn deep_and_long_queries_return_a_result_or_an_error() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
 async fn queries_over_all_series_stay_within_the_memory_budget() {
     let dir = tempfile::tempdir().unwrap();
     let hostile = Hostile::start(dir.path()).await;

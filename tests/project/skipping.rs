@@ -7,7 +7,7 @@ use std::process::Command;
 fn a_test_without_its_data_says_so_and_fails_only_in_ci() {
     for ci in [false, true] {
         let mut tests = Command::new(std::env::current_exe().unwrap());
-        tests.arg("real_scrapes::").env("METROLITH_SHARED", "/no/such/data").env("CI", ci.to_string());
+        tests.args(["--ignored", "real_scrapes::"]).env("METROLITH_SHARED", "/no/such/data").env("CI", ci.to_string());
         let output = tests.output().unwrap();
         let says_so = String::from_utf8_lossy(&output.stderr).contains("SKIPPED real_scrapes::");
         assert_eq!((output.status.success(), says_so), (!ci, !ci), "{output:?}");
