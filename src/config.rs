@@ -67,9 +67,11 @@ use crate::error::{HasKind, Kind};
 use crate::model::TenantId;
 pub use alerting::Alerting;
 pub use api_limits::{ApiLimits, LimitValues};
+pub(crate) use environment::hostname;
 use environment::{Variables, variable_name};
 pub use features::{Feature, Features};
 pub use live::LiveConfig;
+pub(crate) use paths::new_directory_warning;
 pub(crate) use roles::{Role, RoleSet};
 pub use rule_default::RuleDefault;
 use section::{Setting, SettingsSection};
@@ -223,6 +225,7 @@ impl Config {
             Error::InvalidSetting { key, message } if origins.contains_key(&key) => origins[&key].error(&key, message),
             other => other,
         };
+        warnings.extend(new_directory_warning("bucket", &config.bucket));
         config.reject_tildes().map_err(with_origin)?;
         config.fill_defaults().and_then(|()| config.validate()).map_err(with_origin)?;
         if let Some((path, raw)) = file.zip(scraping).filter(|_| !config.read_only) {
@@ -408,11 +411,6 @@ impl Config {
     }
 }
 
-pub(crate) fn hostname() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    if name.trim().is_empty() { "localhost".to_owned() } else { name.trim().to_owned() }
-}
-
 /// Converts a bucket directory to an absolute `file://` URL; other values are returned unchanged.
 pub fn bucket_url(bucket: &str) -> Result<String, Error> {
     let directory = match bucket.split_once("://") {
@@ -465,10 +463,11 @@ fn set_in(section: &mut impl SettingsSection, key: &str, text: &str) -> Result<(
 
 /// Builds the message for an unknown key, suggesting a similar known key if there is one.
 pub(crate) fn unknown_key_message<S: AsRef<str>>(key: &str, known: &[S]) -> String {
+    let stem = if last_component(key) == "retention_period" { key.trim_end_matches("_period") } else { key };
     let similarity = |name: &str| {
-        let key_score = strsim::normalized_damerau_levenshtein(key, name);
+        let key_score = strsim::normalized_damerau_levenshtein(stem, name);
         // Compare the parts after the last dot too, to recognise a key in the wrong section.
-        let component_score = strsim::normalized_damerau_levenshtein(last_component(key), last_component(name)) * 0.9;
+        let component_score = strsim::normalized_damerau_levenshtein(last_component(stem), last_component(name)) * 0.9;
         key_score.max(component_score)
     };
     let best = known.iter().map(|name| (similarity(name.as_ref()), name.as_ref())).max_by(|a, b| a.0.total_cmp(&b.0));

@@ -312,7 +312,8 @@ impl RunningNode {
         components.start_clock_sync(cluster_clock, &mut background);
         let Storage { roles, cache, recovery, had_bucket } =
             start_storage(&components, &startup_router, &rejection, is_new, &mut background).await?;
-        let (RunningRoles { ingest, queries, .. }, shards) = (roles.clone(), roles.ingest.flusher.shards.clone());
+        let (RunningRoles { ingest, queries, compactor }, shards) =
+            (roles.clone(), roles.ingest.flusher.shards.clone());
         let shared_use = SharedUse::open(&queries, components.meta.clone()).await;
         background.spawn_boxed(Arc::clone(&shared_use).run());
         let registry = root.unprefixed();
@@ -332,6 +333,7 @@ impl RunningNode {
         background.spawn_boxed(fitness.run());
         components.catch_up_and_check(rollback_check, &rejection, &mut background).await?;
         alertmanager::check_file(dispatcher.as_deref()).await?;
+        components.record_first_time(&compactor, is_new).await;
         log_start(&components, address, started_at);
         components.report_readiness(&ready, is_new, &mut background);
         Ok(Self {

@@ -28,7 +28,7 @@ use tokio::runtime::Runtime;
 use super::server::{RetryingClient, ServerArgs};
 use super::table::print;
 use super::units;
-use crate::config::bucket_url;
+use crate::config::{bucket_url, new_directory_warning};
 use crate::env::work::WaitFor;
 use crate::env::{Clock, SystemClock, crash};
 use crate::node::survivor::Survivor;
@@ -106,6 +106,14 @@ fn runtime() -> anyhow::Result<Runtime> {
     tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")
 }
 
+/// The URL of `--to`. Warns if it may have lost its scheme.
+fn target_url(to: &str) -> anyhow::Result<String> {
+    if let Some(warning) = new_directory_warning("--to", to) {
+        eprintln!("warning: {warning}");
+    }
+    bucket_url(to).context("--to")
+}
+
 async fn has_tables(bucket: &Bucket) -> anyhow::Result<bool> {
     Ok(bucket.list(&layout::tables(), None).try_next().await?.is_some())
 }
@@ -114,7 +122,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let (runtime, server) = (runtime()?, ServerArgs { url: args.url.clone(), tenant: None });
     let client = RetryingClient::new(&server, &runtime)?;
     let fetch_manifest = || client.data::<Manifest>(Method::GET, "admin/tables");
-    let (Manifest { cluster, bucket, .. }, url) = (fetch_manifest()?, bucket_url(&args.to).context("--to")?);
+    let (Manifest { cluster, bucket, .. }, url) = (fetch_manifest()?, target_url(&args.to)?);
     let target = Bucket::open(&url).context("--to")?;
     let is_in_data_dir = target.directory().is_some_and(|dir| dir.ancestors().any(Survivor::is_data_dir));
     if is_in_data_dir || url.starts_with(&format!("{}/", bucket.trim_end_matches('/'))) {

@@ -157,7 +157,15 @@ impl ClusterClient {
             Command::Status { json: false } => print(&table::table(&self.fetch_status().await?)),
             Command::Drain { node, copies, wait } => {
                 self.check_copies_kept(std::slice::from_ref(&node), &copies).await?;
+                // The drain does not depend on the status; `report_progress` tells if it cannot be fetched.
+                let lacks_zones = self.fetch_status().await.is_ok_and(|view| view.lacks_zones_without(&node));
                 self.change("drain", vec![("node", node.clone()), copies.parameter()]).await?;
+                if lacks_zones {
+                    eprintln!(
+                        "warning: the remaining nodes span fewer than three zones, so one zone holds a majority, \
+                         and its outage stops writes: add a node in the zone of {node}"
+                    );
+                }
                 print(&format!("{node} no longer accepts replicas\n"))?;
                 let done_message =
                     format!("{node} has no replicas: `metrolith cluster remove {node}` removes it from the cluster");

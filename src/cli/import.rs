@@ -261,7 +261,13 @@ fn find_sources<'a>(
         } else if rollup_file::holds_rollups(path) {
             rollups.push(path.to_owned());
         } else {
-            sources.push(Box::new(dumps::DumpFile::open(args, path).with_context(|| location.clone())?));
+            let name = || {
+                if location.starts_with(['/', '.', '-']) || path.exists() {
+                    return location.clone();
+                }
+                format!("{location} (a local path; write s3://{location} for an object store)")
+            };
+            sources.push(Box::new(dumps::DumpFile::open(args, path).with_context(name)?));
         }
         // Rollups come first: raw samples can join a stored hour, but a rollup cannot join stored samples.
         for path in rollups {

@@ -29,6 +29,8 @@ pub(super) fn run(Args { url: urls }: &Args) -> anyhow::Result<()> {
             };
             let (status, text) = (response.status(), response.text().await?);
             ensure!(status.is_success(), "{url} answered {status}: {}", text.trim());
+            // Port 9090 may belong to a Prometheus.
+            ensure!(text.starts_with("Metrolith is ready."), "{url} is not a Metrolith node: name the node with --url");
             return Ok(());
         }
         Err(anyhow!("BUG: --url is empty"))

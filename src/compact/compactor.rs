@@ -51,6 +51,8 @@ use crate::store::layout;
 const UPGRADE_TIME: Duration = Duration::from_secs(60);
 /// How often the compactor tries to record the time in meta, until meta holds one.
 const RECORD_TIME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The same, while a new node delays its readiness for it.
+const FIRST_TIME_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Up to this many tenants, every node checks every table in every pass.
 const FEW_TENANTS: usize = 100;
 /// With more tenants, each table is checked about this often.
@@ -156,6 +158,17 @@ impl Compactor {
                 quiet_since_ms: now - quiet,
             };
             self.compact(eligibility).await;
+        }
+    }
+
+    /// Records the time in meta if it holds none. Data that arrives before that would pause retention.
+    pub(crate) async fn record_first_time(&self) {
+        while self.views.current().time.is_none() {
+            if let Err(e) = self.expiry_time().await {
+                tracing::debug!(error = %e, "cannot record the time in meta yet");
+                return;
+            }
+            tokio::time::sleep(FIRST_TIME_POLL_INTERVAL).await;
         }
     }
 

@@ -61,3 +61,17 @@ fn resolve(config_file: &Path, pattern: &str) -> String {
     let path = config_file.parent().unwrap_or(Path::new("")).join(pattern).display().to_string();
     if pattern.starts_with('~') || (exists(pattern) && !exists(&path)) { pattern.to_owned() } else { path }
 }
+
+/// Warns of a bucket that may have lost its `s3://`: a relative directory without `./` that does not exist yet.
+pub(crate) fn new_directory_warning(setting: &str, bucket: &str) -> Option<String> {
+    let path = Path::new(bucket);
+    if bucket.starts_with(['/', '.']) || !is_directory(bucket) || path.exists() {
+        return None;
+    }
+    let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    Some(format!(
+        "{setting} {bucket} is a local directory at {}: write s3://{bucket} for an object store, \
+         or ./{bucket} to silence this warning",
+        absolute.display()
+    ))
+}

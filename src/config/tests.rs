@@ -399,3 +399,21 @@ fn a_pasted_non_breaking_space_is_named_once() {
         assert_eq!(said.matches("line 2 has a non-breaking space").count(), 1, "{text}: {said}");
     }
 }
+
+#[test]
+fn a_bucket_that_may_lack_its_scheme_gets_a_warning() {
+    let warning = |bucket: &str| crate::config::new_directory_warning("bucket", bucket);
+    assert!(warning("acme/live").unwrap().contains("/acme/live: write s3://acme/live"));
+    for bucket in ["", "./acme", "../acme", "/acme", "s3://acme/live", "file://acme"] {
+        assert_eq!(warning(bucket), None, "{bucket}");
+    }
+}
+
+#[test]
+fn retention_period_suggests_retention() {
+    let known = ["limits.retention", "limits.retention_size"];
+    for key in ["retention_period", "limits.retention_period"] {
+        let message = crate::config::unknown_key_message(key, &known);
+        assert!(message.ends_with("did you mean \"limits.retention\"?"), "{message}");
+    }
+}

@@ -95,7 +95,9 @@ async fn send_request(peers: &Peers, address: &str, request: &JoinRequest) -> an
     let mut client = peers.at(address).map_err(|e| anyhow!("setting join: {e}"))?;
     let response = match tokio::time::timeout(REQUEST_TIMEOUT, client.join(request.clone())).await {
         Err(_) => return Ok(JoinOutcome::Retry("request timed out".to_owned())),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => bail!("join {address}: {}", status.message()),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => {
+            bail!("join {address}: {}; name the other node's `grpc` address, not `http`", status.message().trim())
+        }
         // gRPC reports an HTTP/1.1 response with this message.
         Ok(Err(status)) if status.message().contains("invalid compression flag") => {
             return Ok(JoinOutcome::Retry("it speaks HTTP, not gRPC: name the other node's `grpc` address".to_owned()));

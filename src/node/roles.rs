@@ -98,6 +98,16 @@ impl Components {
         Ok(RunningRoles { ingest, queries, compactor })
     }
 
+    /// Lets the first node of a new cluster record the time before it reports readiness.
+    pub(super) async fn record_first_time(&self, compactor: &Compactor, is_new: bool) {
+        const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+        let compacts = self.config.compaction.enabled && self.config.role_set.has(Role::Compact);
+        let is_due = is_new && compacts && self.config.join.is_empty();
+        if is_due && tokio::time::timeout(TIMEOUT, Box::pin(compactor.record_first_time())).await.is_err() {
+            tracing::debug!("cannot record the time in meta yet");
+        }
+    }
+
     /// Starts tracking head memory, write rates and active series, repacking chunks, and deciding which tenants are
     /// spread over all shards. Simulated nodes run without this.
     pub(crate) fn monitor_ingest(&self, ingest: &Arc<Ingest>, tasks: &mut JoinSet<()>) {

@@ -83,7 +83,8 @@ kinds! {
          and their logs.";
     NODE_UNREACHABLE: "node_unreachable", WARNING, "MetrolithNodeUnreachable",
         "Start the node or repair its network. If it is gone for good and the majority is not lost, first start a node \
-         with a new name. Once that has joined, run `metrolith cluster remove --force` for the dead one.";
+         with a new name. Once that has joined, run `metrolith cluster remove --force` for the dead one. If only its \
+         disk is lost and the majority is not, start it with the same name on an empty disk.";
     REPLICAS_MISSING: "replicas_missing", WARNING, "MetrolithReplicasMissing",
         "Stop no further node. Start the unreachable ones, or add nodes until there are as many as `replication`.";
     REPLICATION_LOW: "replication_low", WARNING, "MetrolithReplicationLow",
@@ -105,7 +106,8 @@ kinds! {
         => ALERTMANAGER_CONFIG_REJECTED: "MetrolithAlertmanagerConfigRejected", Node,
             "A node cannot use an Alertmanager configuration. Correct it.";
     ACCESS_UNRESTRICTED: "access_unrestricted", WARNING, "MetrolithAccessUnrestricted",
-        "Give each an entry with its roles in the web configuration file, then set `require_access: true` there.";
+        "Give each an entry with its roles in the web configuration file, then set `require_access: true` there \
+         once all nodes are upgraded.";
     CLOCK_WRONG: "clock_wrong", WARNING, "MetrolithClockWrong",
         "Repair the time synchronisation of the machine.";
     CERTIFICATE_EXPIRING: "certificate_expiring", WARNING, "MetrolithCertificateExpiring",

@@ -128,7 +128,7 @@ pub fn router(app: App) -> Router {
         .route("/-/healthy", get(health::healthy))
         // vmctl asks for this before it imports.
         .route("/health", get(health::healthy))
-        .route("/", get(health::index))
+        .route("/", get(health::index).fallback(paths::method_not_allowed_at_root))
         .route("/graph", get(graph::graph).layer(reading.clone()))
         // For an `external_url` that includes the API's `/prometheus` prefix.
         .route("/prometheus/graph", get(graph::graph).layer(reading))

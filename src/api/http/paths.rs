@@ -68,6 +68,11 @@ pub(super) async fn not_found() -> Response {
     (StatusCode::NOT_FOUND, "404 page not found\n").into_response()
 }
 
+/// The response to a sender whose URL lacks the path.
+pub(super) async fn method_not_allowed_at_root() -> Response {
+    (StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed: send remote write to /api/v1/write\n").into_response()
+}
+
 /// Prometheus' response to an unsupported method.
 pub(super) async fn method_not_allowed() -> Response {
     (StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n").into_response()

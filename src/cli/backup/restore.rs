@@ -61,7 +61,9 @@ pub(in crate::cli) fn run(args: &Args) -> anyhow::Result<()> {
     let runtime = runtime()?;
     let backup = runtime.wait_for(open(args)).context("--from")?;
     match (&args.to, &args.server.tenant) {
-        (Some(to), _) => into_bucket(&runtime, backup, &Bucket::open(&bucket_url(to)?).context("--to")?, args.yes)?,
+        (Some(to), _) => {
+            into_bucket(&runtime, backup, &Bucket::open(&super::target_url(to)?).context("--to")?, args.yes)?
+        }
         (None, tenant) => into_cluster(&runtime, backup, tenant.as_deref().unwrap_or_default(), args)?,
     }
     if args.yes { Ok(()) } else { print("nothing was changed: restore with --yes\n") }

@@ -243,9 +243,10 @@ impl ClusterStatus {
             0 if has_unreachable => out.push_str("  Their copies move to other nodes once replace_after has passed\n"),
             0 => out.push_str("  Copies are being added on other nodes, a few shards at a time\n"),
             missing => {
+                let alternative = if has_unreachable { ", or start the unreachable ones" } else { "" };
                 let _ = writeln!(
                     out,
-                    "  {desired_copies} copies need {desired_copies} nodes that ingest: add {missing} more"
+                    "  {desired_copies} copies need {desired_copies} nodes that ingest: add {missing} more{alternative}"
                 );
             }
         }
@@ -271,6 +272,16 @@ impl ClusterStatus {
             count_after: copies_left,
             missing_nodes: desired_copies - eligible_nodes.min(desired_copies),
         })
+    }
+
+    /// Whether draining a node takes a zone away and leaves fewer than three.
+    pub(super) fn lacks_zones_without(&self, name: &str) -> bool {
+        let Some(leaving) = self.node(name) else { return false };
+        let holders = || self.nodes.iter().filter(|node| node.status == "active" && node.roles().has(Role::Ingest));
+        let before: BTreeSet<&str> = holders().map(|node| node.zone.as_str()).collect();
+        let after: BTreeSet<&str> =
+            holders().filter(|node| node.id != leaving.id).map(|node| node.zone.as_str()).collect();
+        after.len() < before.len().min(3)
     }
 
     /// Formats the cluster's protocol level and the nodes that keep it from being higher.
@@ -342,7 +353,7 @@ Too few copies:
 Too few copies:
   2 of 3: shards 0-3 of epoch 1
   These nodes hold copies but are unreachable: n2
-  3 copies need 3 nodes that ingest: add 1 more
+  3 copies need 3 nodes that ingest: add 1 more, or start the unreachable ones
 
 ";
         assert_eq!(message, expected);
@@ -377,5 +388,13 @@ Too few copies:
         assert_eq!(message, "shards 0-3 of epoch 1 would be left with 1 copy instead of 3, because 1 node is missing");
         assert_eq!(status.shortage_without(&[]), None);
         assert_eq!(status.shortage_without(&["n9".to_owned()]), None);
+    }
+
+    #[test]
+    fn draining_the_last_node_of_a_third_zone_is_noticed() {
+        let node = |id: u64, zone: &str| json!({"id": id, "name": format!("n{id}"), "zone": zone, "status": "active"});
+        let status = view(json!({"nodes": [node(1, "a"), node(2, "a"), node(3, "b"), node(4, "c")]}));
+        assert!(status.lacks_zones_without("n4"));
+        assert!(!status.lacks_zones_without("n1"));
     }
 }

@@ -120,7 +120,12 @@ pub(super) fn sources<'a>(
     let candidates: Vec<Candidate> = found.iter().map(|block| block.candidate.clone()).collect();
     for name in args.replica_labels.iter().chain(&args.dropped_labels) {
         let is_known = candidates.iter().any(|block| block.meta.external_labels.has(name));
-        ensure!(is_known, "no block has the external label {name:?} (--replica-label, --drop-label)");
+        let labels = candidates.iter().flat_map(|block| block.meta.external_labels.iter());
+        let known: BTreeSet<_> = labels.map(|(label, _)| label).collect();
+        ensure!(
+            is_known,
+            "no block has the external label {name:?} (--replica-label, --drop-label); they have {known:?}"
+        );
     }
     warn_of_kept_replicas(args, &candidates);
     let Selection { selected, skipped, standbys, downsampled } = Selection::new(&candidates, &args.replica_labels);
