@@ -3,8 +3,6 @@ enable_admin_api: true
 
 overrides:
   team-a:
-    retention: 1y     # Thanos' --retention.resolution-raw
-    retention_1h: 5y  # Thanos' --retention.resolution-1h
     # Stores the remote write of only one Prometheus of each HA pair.
     accept_ha_samples: true
     ha_cluster_label: cluster  # the external label that differs from pair to pair

@@ -133,6 +133,8 @@ def run_page(page: Path, options: Options) -> tuple[bool, str]:
             require_free_ports(page.read_text() + prerequisites)
         run_steps([Commands(setup.name, prerequisites), *plan], state, options)
         skipped = "".join(f"\n        not run: {s.place}: {s.reason}" for s in plan if isinstance(s, Skipped))
+        if "METROLITH_OLD_BIN" in prerequisites and not os.environ.get("METROLITH_OLD_BIN"):
+            skipped += "\n        not run: the older release: METROLITH_OLD_BIN is not set, so one binary played both"
         passed, report = True, f"ok      {page.stem} ({time.monotonic() - started:.0f} s){skipped}"
     except Unavailable as reason:
         passed = os.environ.get("CI") != "true"
