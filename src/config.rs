@@ -463,12 +463,13 @@ fn set_in(section: &mut impl SettingsSection, key: &str, text: &str) -> Result<(
 
 /// Builds the message for an unknown key, suggesting a similar known key if there is one.
 pub(crate) fn unknown_key_message<S: AsRef<str>>(key: &str, known: &[S]) -> String {
-    let stem = if last_component(key) == "retention_period" { key.trim_end_matches("_period") } else { key };
     let similarity = |name: &str| {
-        let key_score = strsim::normalized_damerau_levenshtein(stem, name);
+        let key_score = strsim::normalized_damerau_levenshtein(key, name);
         // Compare the parts after the last dot too, to recognise a key in the wrong section.
-        let component_score = strsim::normalized_damerau_levenshtein(last_component(stem), last_component(name)) * 0.9;
-        key_score.max(component_score)
+        let component_score = strsim::normalized_damerau_levenshtein(last_component(key), last_component(name)) * 0.9;
+        // A known key with a further word, as in `retention_period`, ranks below a slip of one letter.
+        let is_extended = last_component(key).rsplit_once('_').is_some_and(|(stem, _)| stem == last_component(name));
+        key_score.max(component_score).max(if is_extended { 0.8 } else { 0.0 })
     };
     let best = known.iter().map(|name| (similarity(name.as_ref()), name.as_ref())).max_by(|a, b| a.0.total_cmp(&b.0));
     match best {

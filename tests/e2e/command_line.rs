@@ -48,3 +48,14 @@ async fn only_a_querier_starts_without_the_files_of_its_alertmanagers() {
     assert!(!ruler.wait_for_exit(Duration::from_secs(120)).await.success());
     assert!(ruler.log().contains("absent.crt"), "{}", ruler.tail());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_health_check_takes_no_prometheus_for_a_node() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let prometheus = axum::Router::new().fallback(|| async { "Prometheus Server is Ready.\n" });
+    tokio::spawn(async move { axum::serve(listener, prometheus).await });
+    let output = Command::new(BINARY).args(["ready", "--url", &url]).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("is not a Metrolith node"), "{output:?}");
+    assert_eq!(output.status.code(), Some(1));
+}
