@@ -130,7 +130,12 @@ impl Components {
         );
         Ok(RulerContext {
             prefetcher: Prefetcher::new(client.clone(), Arc::clone(&self.tables), querier),
-            senders: SenderWaits::new(self.me.node(), client.clone(), config.clone(), self.metrics.waits.clone()),
+            senders: SenderWaits::new(
+                Arc::clone(&liveness),
+                client.clone(),
+                config.clone(),
+                self.metrics.waits.clone(),
+            ),
             client,
             liveness,
             evaluator,

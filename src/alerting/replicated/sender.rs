@@ -105,6 +105,11 @@ impl Sender {
         is_backlog && after.lag_ms() > self.lag_ms() + STALL_MS
     }
 
+    /// The arrival with its newest timestamp, but as if it had not been delayed.
+    pub(in crate::alerting) fn at_usual_lag(&self, arrival: Arrival) -> Arrival {
+        Arrival { lag_ms: self.lag_ms(), oldest_ms: arrival.oldest_ms.max(self.newest_ms), ..arrival }
+    }
+
     fn is_resuming(&self, now_ms: i64) -> bool {
         (now_ms - self.resumed_ms).abs() < RESUME_MS
     }
@@ -141,6 +146,11 @@ impl Sender {
         let is_warming_up = self.is_scraper && now_ms < self.first_arrival_ms + WARM_UP_MS;
         let lag_ms = (self.lag_ms() + MARGIN_MS).max(if is_warming_up { WARM_UP_LAG_MS } else { 0 });
         lag_ms.max(now_ms - watermark_ms).min(MAX_LAG_MS)
+    }
+
+    /// The wait without the allowances after a stall or a start, which a crash loop would renew for ever.
+    pub(in crate::alerting) fn bare_wait_ms(&self, now_ms: i64) -> i64 {
+        self.wait_ms(now_ms).min((now_ms - self.watermark_ms()).max(MARGIN_MS))
     }
 
     /// The wait of a group that reads these `jobs`. Only a sample of the requests shows the sender's jobs, so other
@@ -190,6 +200,17 @@ mod tests {
         sender.observe(arrival(115, 101, 115));
         assert!(sender.is_misled_by(arrival(135, 116, 135), ms(134)));
         assert!(!sender.is_misled_by(arrival(135, 116, 135), ms(80)), "the sender has stalled by itself");
+    }
+
+    #[test]
+    fn in_a_crash_loop_rules_follow_each_backlog_and_never_overtake_it() {
+        let mut sender = Sender::new(true, arrival(0, 0, 0));
+        (1..=100).for_each(|at| sender.observe(arrival(at, at, at)));
+        for at in [120, 140, 160, 180] {
+            assert_eq!(sender.bare_wait_ms(ms(at)), 19_500);
+            sender.observe(sender.at_usual_lag(arrival(at, at - 19, at)));
+            assert_eq!((sender.bare_wait_ms(ms(at)), sender.lag_ms()), (MARGIN_MS, 0));
+        }
     }
 
     /// Simulates ten minutes of a Prometheus whose three shards each send every 5 s, except during `stall`. A target is

@@ -316,9 +316,7 @@ impl<'a> GroupTask<'a> {
 impl RulerContext {
     /// The newest time whose slots may be evaluated. It may stall or step back.
     pub(crate) fn evaluable_until_ms(&self, key: &GroupKey, definition: &Definition) -> i64 {
-        let now = self.clock.now_ms();
-        // In a crash loop no wait for senders would ever end.
-        if self.liveness.is_flapping() { now } else { self.senders.evaluable_until_ms(key, definition, now) }
+        self.senders.evaluable_until_ms(key, definition, self.clock.now_ms())
     }
 
     /// Reads the latest state of a group and compiles its rules. Returns `None` if the group was deleted.
@@ -424,6 +422,7 @@ impl RulerContext {
 
     /// Whether there was no outage since the group's last slot, or senders have had time to deliver their backlog.
     fn senders_caught_up(&self, key: &GroupKey, group: &RuleGroup, now: i64) -> bool {
+        // Each start of a crash loop would renew the wait.
         let Some(last) = group.position.filter(|_| !self.liveness.is_flapping()) else { return true };
         let since = self.client.state.read().available_since_ms(self.pulse_time(now));
         // Scrapes have no backlog, and after a short outage `waits` still knows the tenant's senders.
@@ -445,8 +444,7 @@ impl RulerContext {
         let in_outage = self.was_available_at(slot, now) == Some(false);
         let since = self.client.state.read().available_since_ms(self.pulse_time(now)).filter(|_| in_outage)?;
         // After a short outage, a wait that has not hit its limit shows that the slot's samples have arrived after all.
-        let wait_ms = self.senders.wait_ms(key, &group.definition);
-        if since - slot < MAX_LAG_MS && (1..MAX_LAG_MS).contains(&wait_ms) && !self.liveness.is_flapping() {
+        if since - slot < MAX_LAG_MS && (1..MAX_LAG_MS).contains(&self.senders.wait_ms(key, &group.definition)) {
             return None;
         }
         Some(key.grid(&group.definition).slot_at(since - OUTAGE_TOLERANCE_MS)).filter(|to| *to >= slot)

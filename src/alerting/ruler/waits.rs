@@ -26,11 +26,12 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::running_scrapes::{RunningScrape, RunningScrapes, reported_wait_ms};
 use crate::alerting::replicated::client::Client;
 use crate::alerting::replicated::definition::{Definition, GroupKey};
+use crate::alerting::replicated::liveness::Liveness;
 use crate::config::LiveConfig;
 use crate::env::Clock;
 use crate::meta::protocol;
 use crate::model::labels::LabelIter;
-use crate::model::{Batch, NodeId, TenantId, TimeRange};
+use crate::model::{Batch, TenantId, TimeRange};
 use crate::proto::alerting::{Arrival, RecordArrivals, Sender, SenderReport, Senders};
 use crate::rules::compiled::CompiledRule;
 use crate::rules::inputs;
@@ -173,7 +174,7 @@ impl LocalArrivals {
 }
 
 pub struct SenderWaits {
-    me: NodeId,
+    liveness: Arc<Liveness>,
     client: Client,
     config: LiveConfig,
     clock: Arc<dyn Clock>,
@@ -186,9 +187,10 @@ pub struct SenderWaits {
 }
 
 impl SenderWaits {
-    pub(crate) fn new(me: NodeId, client: Client, config: LiveConfig, metrics: WaitMetrics) -> Arc<Self> {
+    pub(crate) fn new(liveness: Arc<Liveness>, client: Client, config: LiveConfig, metrics: WaitMetrics) -> Arc<Self> {
         let (local, scrapes, jobs) = Default::default();
-        Arc::new(Self { me, clock: Arc::clone(&client.meta.clock), client, config, metrics, local, scrapes, jobs })
+        let clock = Arc::clone(&client.meta.clock);
+        Arc::new(Self { liveness, clock, client, config, metrics, local, scrapes, jobs })
     }
 
     /// Records that samples at `times` have just been stored.
@@ -215,7 +217,7 @@ impl SenderWaits {
 
     /// The number under which this node reports its scrapes.
     fn own_number(&self) -> u32 {
-        (SENDERS_PER_TENANT + self.me.0) as u32
+        (SENDERS_PER_TENANT + self.liveness.me.0) as u32
     }
 
     /// How long after a slot the group is evaluated at present.
@@ -246,8 +248,12 @@ impl SenderWaits {
     }
 
     fn tenant_wait_ms(&self, tenant: &TenantId, now_ms: i64, jobs: u64) -> i64 {
-        let state = self.client.state.read();
-        let pushed_ms = self.local.lock().wait_ms(tenant.as_str(), &state.senders, now_ms, jobs);
+        let (is_flapping, state) = (self.liveness.is_flapping(), self.client.state.read());
+        let mut pushed_ms = self.local.lock().wait_ms(tenant.as_str(), &state.senders, now_ms, jobs);
+        if is_flapping {
+            let bare_ms = self.local.lock().longest_ms(tenant.as_str(), &state.senders, |s| s.bare_wait_ms(now_ms));
+            pushed_ms = pushed_ms.min(bare_ms);
+        }
         let is_other_node = |number: u32| u64::from(number) >= SENDERS_PER_TENANT && number != self.own_number();
         let nodes = state.senders.of(tenant.as_str()).filter(|(number, _)| is_other_node(**number));
         let scraped_ms = nodes.map(|(_, node)| reported_wait_ms(node, now_ms));
@@ -301,14 +307,22 @@ impl SenderWaits {
 
     /// A lost report is not repeated: rules then wait for the next one.
     async fn report(&self, tenants: &BTreeSet<TenantId>, uptime: Duration) {
+        let is_flapping = self.liveness.is_flapping();
         let mut command = {
             let state = self.client.state.read();
             let mut command = self.local.lock().take_report(tenants, &state.senders, self.clock.now_ms());
             let started_ms = command.now_ms - uptime.as_millis() as i64;
             let resumed_ms = state.available_since_ms(command.now_ms).unwrap_or(0).max(started_ms);
-            command.reports.retain(|report| {
+            command.reports.retain_mut(|report| {
                 let known = state.senders.tenants.get(&report.tenant).and_then(|all| all.senders.get(&report.sender));
-                !known.zip(report.arrival).is_some_and(|(sender, arrival)| sender.is_misled_by(arrival, resumed_ms))
+                match known.zip(report.arrival) {
+                    // In a crash loop there may be nothing but backlogs, so they must move the watermark.
+                    Some((sender, backlog)) if sender.is_misled_by(backlog, resumed_ms) => {
+                        report.arrival = Some(sender.at_usual_lag(backlog));
+                        is_flapping
+                    }
+                    _ => true,
+                }
             });
             command
         };
