@@ -29,8 +29,10 @@ const MAX_PARTS: usize = 256;
 const USUAL_PARTS: usize = 16;
 /// With so many series for each `le`, a request lacks sums and counts because it is sorted, and not by chance.
 const SORTED_RUN: usize = 4;
-/// How long a refusal stands, and room is kept. Prometheus holds a sample back for five seconds.
+/// How long a refusal stands. Prometheus holds a sample back for five seconds.
 const ARRIVAL_TIME: Duration = Duration::from_secs(10);
+/// How long room is kept. Under overload, the requests of one scrape can be this far apart.
+const ROOM_TIME: Duration = Duration::from_secs(60);
 /// How long an admission stands.
 pub(super) const MEMORY: Duration = Duration::from_secs(120);
 const MAX_REFUSALS: usize = 200_000;
@@ -225,7 +227,7 @@ impl Admissions {
         if now >= self.swept_at + ARRIVAL_TIME / 5 {
             self.refused_at.retain(|_, at| now < *at + ARRIVAL_TIME);
             self.begun.retain(|_, begun| now < begun.at + MEMORY);
-            let late = self.begun.values_mut().filter(|begun| now >= begun.at + ARRIVAL_TIME);
+            let late = self.begun.values_mut().filter(|begun| now >= begun.at + ROOM_TIME);
             self.awaited -= late.map(|begun| std::mem::take(&mut begun.awaited)).sum::<u64>();
             self.swept_at = now;
             self.begun.shrink_to(2 * self.begun.len());
@@ -249,8 +251,8 @@ mod tests {
             let demand = SeriesGroup { limit: 1000, claims: vec![part(histogram)], ..SeriesGroup::default() };
             admissions.decide(&demand, used, Duration::from_secs(second)).series
         };
-        assert_eq!([ask(1, 985, 0), ask(2, 986, 0), ask(2, 0, 5), ask(2, 986, 15)], [1, 0, 0, 1]);
-        assert_eq!([ask(1, 1999, 60), ask(1, 2000, 60)], [1, 0]);
+        assert_eq!([ask(1, 985, 0), ask(2, 986, 0), ask(2, 0, 5), ask(2, 986, 15), ask(2, 986, 65)], [1, 0, 0, 0, 1]);
+        assert_eq!([ask(1, 1999, 90), ask(1, 2000, 90)], [1, 0]);
     }
 
     #[test]

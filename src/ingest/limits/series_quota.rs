@@ -5,8 +5,8 @@
 //! - A tenant's *quota coordinator* is the node that grants quota for new series to the shard leaders.
 //!
 //! *Invariants:*
-//! - The coordinator decides (`claims`) on the active and granted series that it knows of. A
-//!   node that does not answer its poll counts as having no series.
+//! - The coordinator decides (`claims`) on the active and granted series that it knows of. If a node does not answer
+//!   its poll, it counts at least the series of its own replicas.
 //! - The coordinator denies a request only on counts that it polled from all nodes within [`REFRESH_INTERVAL`].
 //! - If the coordinator does not respond, the next node in rank takes over, and finally the requesting node itself. The
 //!   loss of a coordinator therefore never blocks new series.
@@ -102,6 +102,8 @@ pub struct QuotaCoordinator {
     /// When a shard's leader last changed. For [`GRANT_TTL`] after that, every denial needs a new poll, because rows in
     /// flight to the old leader request quota again and could count twice.
     leader_changed_at: Option<Duration>,
+    /// The series that the last poll has missed, as far as the coordinator's own replicas show them.
+    unreported: u64,
     pub(super) admissions: Admissions,
 }
 
@@ -123,13 +125,14 @@ impl QuotaCoordinator {
         let is_pending = |(_, at): &&(QuotaGrant, Duration)| now.saturating_sub(*at) < GRANT_TTL;
         let granted =
             |count: &NodeSeriesCount| count.granted.as_ref().filter(is_pending).map_or(0, |(grant, _)| grant.series);
-        self.nodes.values().map(|count| count.active + granted(count)).sum()
+        self.unreported + self.nodes.values().map(|count| count.active + granted(count)).sum::<u64>()
     }
 
     /// Like [`QuotaCoordinator::total`], with expired grants too. Until the next poll, they are the only sign of the
     /// series that were created with them.
     fn upper_bound(&self) -> u64 {
-        self.nodes.values().map(|count| count.active + count.granted.map_or(0, |(grant, _)| grant.series)).sum()
+        let counts = self.nodes.values().map(|count| count.active + count.granted.map_or(0, |(grant, _)| grant.series));
+        self.unreported + counts.sum::<u64>()
     }
 
     /// Records a node's series count, which includes its grants up to sequence number `usage.accounted`.
@@ -154,6 +157,11 @@ impl QuotaCoordinator {
             }
         }
         self.refreshed_at = Some(now);
+    }
+
+    /// Counts at least `series` until the next call.
+    fn set_floor(&mut self, series: u64, now: Duration) {
+        self.unreported = series.saturating_sub(self.total(now) - self.unreported);
     }
 
     /// Grants the requested quota if it is available. Otherwise grants the remainder if `allow_partial` is set, or
@@ -243,9 +251,13 @@ impl SeriesQuotas {
         }
         let (polled_at, node) = (self.clock.monotonic(), NodeId(request.node));
         let others = self.poll_nodes(tenant, node).await;
+        // An explosion overloads the nodes, so they are most likely to miss the poll when it matters.
+        let is_complete = others.len() + 1 >= self.views.current().stateful_nodes().count();
+        let floor = if is_complete { 0 } else { self.series_in_replicas(tenant) };
         let (now, mut coordinators) = (self.clock.monotonic(), self.coordinators.lock());
         let coordinator = coordinators.entry(tenant.clone()).or_default();
         coordinator.refresh(&others, node, polled_at, now);
+        coordinator.set_floor(floor, now);
         coordinator.grant(request, now, true).unwrap_or_default()
     }
 
@@ -295,6 +307,14 @@ impl SeriesQuotas {
     pub(super) fn led_replicas(&self) -> Vec<Arc<Shard>> {
         let is_counted = |shard: &&Arc<Shard>| shard.group.is_leader() && !shard.state.lock_read().ledger.sealed;
         self.shards.all().iter().filter(is_counted).cloned().collect()
+    }
+
+    fn series_in_replicas(&self, tenant: &TenantId) -> u64 {
+        let count = |shard: &Arc<Shard>| {
+            let state = shard.state.lock_read();
+            if state.ledger.sealed { 0 } else { state.head.active_series(tenant) }
+        };
+        self.shards.all().iter().map(count).sum()
     }
 
     fn local_usage(&self, tenant: &TenantId) -> QuotaReply {
@@ -487,6 +507,18 @@ mod tests {
         assert_eq!(coordinator.refreshed_at, Some(now));
         coordinator.record(NodeId(2), led_shards(10, 5), now);
         assert_eq!((coordinator.refreshed_at, coordinator.total(now)), (None, 40), "some series may count twice");
+    }
+
+    #[test]
+    fn the_series_of_a_silent_node_count_once() {
+        let (mut coordinator, now) = (QuotaCoordinator::default(), Duration::from_secs(100));
+        coordinator.record(NodeId(1), usage(400, 0), now);
+        coordinator.set_floor(900, now);
+        assert_eq!(coordinator.grant(&quota_request(1, 1, 600), now, true).map(|it| it.series), Some(100));
+        // The first node takes over the shards of the silent one.
+        coordinator.record(NodeId(1), usage(950, 1), now);
+        coordinator.set_floor(950, now);
+        assert_eq!(coordinator.total(now), 950);
     }
 
     #[test]
