@@ -159,3 +159,20 @@ async fn histograms_in_the_order_of_their_buckets_stop_whole_and_a_new_bucket_ta
     assert_eq!(send(&node, "grown", &many("up job=b instance=#", 0..120)).await, 120);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn histograms_whose_parts_travel_apart_get_exactly_the_room_that_is_left() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with(dir.path(), &[LIMIT, ("limits.series_reserve", "0"), ("shards", "1")], &[]).await;
+    // A rollout that just fits, and an explosion.
+    for (queues, end) in [(10, 100), (5, 100), (10, 200), (5, 200), (2, 130)] {
+        let (tenant, new) = (format!("t{queues}-{end}"), many(&histogram("job=a user=#"), 50..end));
+        let mut stored = send(&node, &tenant, &many(&histogram("job=a user=#"), 0..50)).await;
+        for queue in (0..queues).rev() {
+            stored += send(&node, &tenant, &Vec::from_iter(new.iter().skip(queue).step_by(queues).cloned())).await;
+        }
+        let users = node.data_as(Some(tenant.as_str()), "label/user/values", &[]).await;
+        assert_eq!((stored, users.as_array().unwrap().len()), (1000, 100), "{tenant}");
+    }
+    node.stop().await;
+}

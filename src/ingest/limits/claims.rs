@@ -1,7 +1,7 @@
 //! Divides new series into what a limit admits or refuses as a whole: a classic histogram, or any other series.
 //!
 //! A histogram's *parts* reach the quota coordinator from several shards and requests. The first part decides for all,
-//! and room is kept for the others. Their number is estimated from the other histograms of the metric in its request.
+//! and room is kept for the others. Their number is estimated from other histograms of the metric, sent or stored.
 //!
 //! *Invariants:* a histogram that has begun is completed, above the limit if the estimate was too low.
 //!
@@ -25,10 +25,10 @@ pub(super) const COMMON_PARTS: [Part<'static>; 3] =
     [Part { suffix: "_bucket", le: "+Inf" }, Part { suffix: "_sum", le: "" }, Part { suffix: "_count", le: "" }];
 /// With more parts, `le` is a label like any other.
 const MAX_PARTS: usize = 256;
-/// The estimate for a histogram whose request does not show its size. The defaults of client libraries have 14 to 18.
-const USUAL_PARTS: usize = 16;
-/// With so many series for each `le`, a request lacks sums and counts because it is sorted, and not by chance.
-const SORTED_RUN: usize = 4;
+/// The estimate for a new metric whose request does not show its size. Client libraries have 12 to 16 by default.
+pub(super) const USUAL_BUCKETS: usize = 14;
+/// With so many series for each part, a request does not lack other parts by chance.
+const MIN_REPEATS: usize = 4;
 /// How long a refusal stands. Prometheus holds a sample back for five seconds.
 const ARRIVAL_TIME: Duration = Duration::from_secs(10);
 /// How long room is kept. Under overload, the requests of one scrape can be this far apart.
@@ -63,14 +63,15 @@ pub(super) fn split(canonical: &str) -> (&str, Part<'_>) {
 struct Layout<'a> {
     parts: BTreeSet<Part<'a>>,
     series: usize,
+    /// The buckets of a whole histogram if the request is selective, else 0.
+    buckets: usize,
 }
 
 impl Layout<'_> {
-    /// The parts that a sorted request has left to later ones.
-    fn unseen(&self) -> usize {
-        let has_only_buckets = self.parts.last().is_some_and(|part| !part.le.is_empty());
-        let is_sorted = has_only_buckets && self.series >= SORTED_RUN * self.parts.len();
-        if is_sorted { USUAL_PARTS.saturating_sub(self.parts.len()) } else { 0 }
+    /// Whether the sender puts each part into requests of its own. Federation sorts by `le`, and Prometheus deals
+    /// series to its queues in turn, so that one of four queues gets the same three parts of twelve each time.
+    fn is_selective(&self) -> bool {
+        self.series >= MIN_REPEATS * self.parts.len() && !COMMON_PARTS.iter().all(|part| self.parts.contains(part))
     }
 }
 
@@ -89,7 +90,12 @@ pub(super) struct Unit<'a> {
 }
 
 impl<'a> Unit<'a> {
-    pub(super) fn all_of(batch: &'a Batch, rows: &[&SeriesRow]) -> Vec<Self> {
+    /// `stored` gives the buckets of a family's stored histograms in a job, if it has any.
+    pub(super) fn all_of(
+        batch: &'a Batch,
+        rows: &[&SeriesRow],
+        stored: impl Fn(&str, &str) -> Option<usize>,
+    ) -> Vec<Self> {
         let series = Vec::from_iter(rows.iter().map(|row| batch.labels_of(row)).map(|labels| (labels, split(labels))));
         let mut layouts = HashMap::<_, Arc<Layout<'_>>, RandomState>::default();
         for (labels, (family, part)) in series.iter().filter(|(_, (_, part))| !part.suffix.is_empty()) {
@@ -98,6 +104,10 @@ impl<'a> Unit<'a> {
             layout.series += 1;
         }
         layouts.retain(|_, layout| layout.parts.len() <= MAX_PARTS);
+        for ([family, job], layout) in layouts.iter_mut().filter(|(_, layout)| layout.is_selective()) {
+            let assumed = layout.parts.iter().any(|part| !part.le.is_empty()).then_some(USUAL_BUCKETS);
+            Arc::make_mut(layout).buckets = stored(family, job).or(assumed).unwrap_or(0).min(MAX_PARTS);
+        }
         let mut units = IndexMap::<u64, Self, RandomState>::default();
         for (row, (labels, (family, part))) in rows.iter().zip(series) {
             let layout = if part.suffix.is_empty() { None } else { layouts.get(&[family, value_of(labels, "job")]) };
@@ -114,9 +124,9 @@ impl<'a> Unit<'a> {
         units.into_values().collect()
     }
 
-    /// Whether its size is assumed. A new bucket in stored histograms looks the same.
+    /// Whether other requests hold its other parts. A new bucket in stored histograms looks the same.
     pub(super) fn has_unseen_parts(&self) -> bool {
-        self.layout.as_ref().is_some_and(|layout| layout.unseen() > 0)
+        self.layout.as_ref().is_some_and(|layout| layout.buckets > 0)
     }
 
     /// One part for each of its metrics, sent or not.
@@ -145,7 +155,9 @@ impl<'a> Unit<'a> {
         let series = self.parts.iter().filter(|part| counts(part)).count() as u64;
         let layout = self.layout.as_ref().filter(|_| !self.has_stored_part);
         let seen = layout.map_or(series, |layout| layout.parts.iter().filter(|part| counts(part)).count() as u64);
-        let whole = seen + layout.filter(|_| seen > 0).map_or(0, |layout| layout.unseen() as u64);
+        let buckets = layout.map_or(0, |layout| layout.buckets as u64);
+        let expected = COMMON_PARTS.iter().zip([buckets, 1, 1]).filter(|(part, _)| buckets > 0 && counts(part));
+        let whole = seen.max(expected.map(|(_, series)| series).sum::<u64>());
         SeriesClaim { series, whole, histogram: self.histogram, has_stored_part: self.has_stored_part, reserve: 0 }
     }
 }

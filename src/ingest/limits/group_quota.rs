@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::admit::describe;
-use super::claims::{Admissions, COMMON_PARTS, MEMORY, Part, Unit, refused};
+use super::claims::{Admissions, COMMON_PARTS, MEMORY, Part, USUAL_BUCKETS, Unit, refused};
 use super::explosion::{Explosion, blame};
 use super::series_quota::{GRANT_TTL, MAX_COUNT_AGE, POLL_TIMEOUT, QuotaGrant, REFRESH_INTERVAL, SeriesQuotas};
 use crate::config::{Limits, LiveConfig};
@@ -61,7 +61,8 @@ impl SeriesQuotas {
     /// Returns the quota for those `new` series that are not refused.
     pub(crate) async fn admit(&self, request: IngestRequest<'_>, new: &[&SeriesRow]) -> (QuotaGrant, Vec<Refusal>) {
         let (tenant, limit) = (request.tenant, request.series_limit);
-        let (limits, mut units) = (self.groups.config.limits_of(tenant), Unit::all_of(request.batch, new));
+        let limits = self.groups.config.limits_of(tenant);
+        let mut units = Unit::all_of(request.batch, new, |family, job| self.stored_buckets(tenant, family, job));
         let (reserve, mut refusals) = ((limit as f64 * limits.series_reserve) as u64, Vec::new());
         let explosion = self.explosion(tenant, limit, reserve);
         let may_refuse = explosion.is_some() || limits.has_group_limits();
@@ -104,6 +105,23 @@ impl SeriesQuotas {
             let reason = format!("{} has reached {} series (limits.{setting})", describe(&key), group.limit);
             Some(Refusal { key, reason: reason + &blame(&examined), hashes })
         })))
+    }
+
+    /// The number of buckets that a family's histograms have in a job, judged by a sample from this node's replicas.
+    fn stored_buckets(&self, tenant: &TenantId, family: &str, job: &str) -> Option<usize> {
+        let [(buckets, series), (_, sums), (_, counts)] = COMMON_PARTS.map(|part| {
+            let (mut labels, shards) = (Labels::empty().to_builder(), self.shards.all());
+            labels.set(METRIC_NAME, &[family, part.suffix].concat()).set("job", job);
+            let labels = labels.build().canonical().to_owned();
+            let series = shards.iter().map(|shard| shard.state.lock_read().head.active_with(tenant, &labels, &[]));
+            let series: u64 = series.sum();
+            (labels, series)
+        });
+        // A step that shares a factor with the number of buckets could miss some.
+        let sample = self.newest(tenant, &buckets, series / 1200 * 6 + 1);
+        let bounds: HashSet<&str> = sample.iter().map(|labels| labels.get("le")).collect();
+        let are_whole = sums > 0 && counts > 0 && bounds.contains("+Inf");
+        (series > 0).then_some(bounds.len().max(if are_whole { 0 } else { USUAL_BUCKETS }))
     }
 
     /// Finds the histograms that the coordinator has forgotten, and those that get a new bucket.
