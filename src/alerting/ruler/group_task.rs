@@ -283,8 +283,7 @@ impl<'a> GroupTask<'a> {
         let jobs = outages.first().and_then(|_| context.jobs_of(self.key, &self.group));
         // Senders deliver the samples of a short outage, and rules wait for them.
         let long = self.group.gap.filter(|gap| gap.to - gap.from > MAX_LAG_MS);
-        let may_lack_samples = jobs.is_some() || context.liveness.is_flapping();
-        outages.retain(|outage| may_lack_samples || long.is_some_and(|gap| gap.from == outage.start));
+        outages.retain(|outage| jobs.is_some() || long.is_some_and(|gap| gap.from == outage.start));
         let (state, tenants) = (context.client.state.read(), self.group.definition.tenants_read(self.key));
         let groups = tenants.iter().filter(|_| !outages.is_empty()).flat_map(|tenant| of_tenant(&state.groups, tenant));
         let groups = groups.map(|(_, group)| Arc::clone(&group.definition)).collect();
