@@ -70,7 +70,7 @@ pub(super) mod in_ingest {
     }
 
     pub mod histogram_codec {
-        pub use crate::ingest::shard::histogram_codec::{put_histogram, read_histogram};
+        pub use crate::model::histogram::codec::{put_histogram, read_histogram};
     }
 
     pub mod ingester {

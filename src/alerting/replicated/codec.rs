@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::codec::{ByteReader, Malformed, put_f64, put_str, put_varint, put_zigzag};
-use crate::ingest::shard::histogram_codec::{put_histogram, read_histogram};
 use crate::model::Labels;
+use crate::model::histogram::codec::{put_histogram, read_histogram};
 use crate::promql::exec::column::Sample;
 
 pub(super) fn put_bool(out: &mut Vec<u8>, value: bool) {

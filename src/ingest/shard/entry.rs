@@ -11,8 +11,8 @@
 use bytes::Bytes;
 
 use super::drop::DropSamples;
-use super::histogram_codec::{put_histogram, read_histogram};
 use crate::codec::{ByteReader, Malformed, put_bytes, put_f64, put_str, put_varint, put_zigzag, unzigzag, zigzag};
+use crate::model::histogram::codec::{put_histogram, read_histogram};
 use crate::model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
 
 pub(crate) use super::row_kind::RowKind;

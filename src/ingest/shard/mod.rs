@@ -2,7 +2,6 @@
 
 pub mod drop;
 pub mod entry;
-pub(crate) mod histogram_codec;
 pub mod ingester;
 pub mod machine;
 pub(crate) mod outbox;

@@ -10,6 +10,7 @@
 pub mod accumulator;
 pub mod arithmetic;
 pub mod cell;
+pub(crate) mod codec;
 mod key_samples;
 pub mod mean;
 pub mod quantile;

@@ -1,4 +1,4 @@
-//! Encodes one native histogram in a log entry.
+//! Encodes one native histogram, for log entries and messages.
 //!
 //! *Invariants:* the encoding round-trips bit for bit. Integer counts take a varint each, float counts eight bytes.
 //!
