@@ -271,7 +271,7 @@ impl SenderWaits {
 
     /// Reports arrivals until dropped, which is safe at any point. `redefined` signals changes of the groups.
     pub(crate) async fn run(self: Arc<Self>, mut redefined: watch::Receiver<()>) {
-        let (mut tenants, mut relist_at, started_at) = (BTreeSet::new(), Duration::ZERO, self.clock.monotonic());
+        let (mut tenants, mut relist_at) = (BTreeSet::new(), Duration::ZERO);
         loop {
             // Evaluations start on whole seconds too, so they share the wake-up and the log sync.
             let delay_ms = REPORT_INTERVAL_MS - self.clock.now_ms().rem_euclid(REPORT_INTERVAL_MS);
@@ -284,7 +284,7 @@ impl SenderWaits {
                 relist_at = self.clock.monotonic() + RELIST_INTERVAL;
                 self.relist(&mut tenants);
             }
-            self.report(&tenants, self.clock.monotonic().saturating_sub(started_at)).await;
+            self.report(&tenants).await;
             for tenant in &tenants {
                 let seconds = self.tenant_wait_ms(tenant, self.clock.now_ms(), ALL_JOBS) as f64 / 1e3;
                 self.metrics.0.get_or_create(&WaitLabels { tenant: tenant.to_string() }).set(seconds);
@@ -306,13 +306,12 @@ impl SenderWaits {
     }
 
     /// A lost report is not repeated: rules then wait for the next one.
-    async fn report(&self, tenants: &BTreeSet<TenantId>, uptime: Duration) {
+    async fn report(&self, tenants: &BTreeSet<TenantId>) {
         let is_flapping = self.liveness.is_flapping();
         let mut command = {
             let state = self.client.state.read();
             let mut command = self.local.lock().take_report(tenants, &state.senders, self.clock.now_ms());
-            let started_ms = command.now_ms - uptime.as_millis() as i64;
-            let resumed_ms = state.available_since_ms(command.now_ms).unwrap_or(0).max(started_ms);
+            let resumed_ms = state.available_since_ms(command.now_ms).unwrap_or(0).max(self.liveness.started_ms());
             command.reports.retain_mut(|report| {
                 let known = state.senders.tenants.get(&report.tenant).and_then(|all| all.senders.get(&report.sender));
                 match known.zip(report.arrival) {
