@@ -139,16 +139,23 @@ impl LocalArrivals {
         self.unreported.entry((tenant.clone(), id.number)).or_insert(arrival).merge(arrival);
     }
 
-    /// Takes what `replicated` lacks of the senders of `tenants`.
-    fn take_report(&mut self, tenants: &BTreeSet<TenantId>, replicated: &Senders, now_ms: i64) -> RecordArrivals {
+    /// Takes what `replicated` lacks of the senders of `tenants`. `amend` may change or drop a known one's arrival.
+    fn take_report(
+        &mut self,
+        tenants: &BTreeSet<TenantId>,
+        replicated: &Senders,
+        now_ms: i64,
+        amend: impl Fn(&Sender, Arrival) -> Option<Arrival>,
+    ) -> RecordArrivals {
         self.senders.prune(now_ms);
         let (unreported, mut reports) = (std::mem::take(&mut self.unreported), Vec::new());
         for tenant in tenants {
             for (&sender, local) in self.senders.of(tenant.as_str()) {
+                let known = replicated.tenants.get(tenant.as_str()).and_then(|all| all.senders.get(&sender));
                 let arrival = unreported.get(&(tenant.clone(), sender)).copied();
-                let is_known = replicated.contains(tenant.as_str(), sender);
-                let is_new = !is_known && local.may_be_awaited() && !local.is_outdated(now_ms);
-                if is_new || (is_known && arrival.is_some()) {
+                let arrival = known.map_or(arrival, |known| amend(known, arrival?));
+                let is_new = known.is_none() && local.may_be_awaited() && !local.is_outdated(now_ms);
+                if is_new || (known.is_some() && arrival.is_some()) {
                     let measured = is_new.then(|| local.clone());
                     reports.push(SenderReport {
                         tenant: tenant.as_str().to_owned(),
@@ -309,21 +316,14 @@ impl SenderWaits {
     async fn report(&self, tenants: &BTreeSet<TenantId>) {
         let is_flapping = self.liveness.is_flapping();
         let mut command = {
-            let state = self.client.state.read();
-            let mut command = self.local.lock().take_report(tenants, &state.senders, self.clock.now_ms());
-            let resumed_ms = state.available_since_ms(command.now_ms).unwrap_or(0).max(self.liveness.started_ms());
-            command.reports.retain_mut(|report| {
-                let known = state.senders.tenants.get(&report.tenant).and_then(|all| all.senders.get(&report.sender));
-                match known.zip(report.arrival) {
-                    // In a crash loop there may be nothing but backlogs, so they must move the watermark.
-                    Some((sender, backlog)) if sender.is_misled_by(backlog, resumed_ms) => {
-                        report.arrival = Some(sender.at_usual_lag(backlog));
-                        is_flapping
-                    }
-                    _ => true,
-                }
-            });
-            command
+            let (state, now_ms) = (self.client.state.read(), self.clock.now_ms());
+            let resumed_ms = state.available_since_ms(now_ms).unwrap_or(0).max(self.liveness.started_ms());
+            let amend = |sender: &Sender, arrival: Arrival| match sender.is_misled_by(arrival, resumed_ms) {
+                // In a crash loop there may be nothing but backlogs, so they must move the watermark.
+                true => is_flapping.then(|| sender.at_usual_lag(arrival)),
+                false => Some(arrival),
+            };
+            self.local.lock().take_report(tenants, &state.senders, now_ms, amend)
         };
         if self.client.meta.views.current().nodes.len() > 1 {
             let (number, now_ms) = (self.own_number(), command.now_ms);
@@ -367,7 +367,7 @@ mod tests {
             if second < 100 {
                 node.record(&tenant, slow, TimeRange::new(now - 8000, now - 8000), now);
             }
-            let report = node.take_report(&tenants, &state.senders, now);
+            let report = node.take_report(&tenants, &state.senders, now, |_, arrival| Some(arrival));
             dispatch::apply(&mut state, second as u64, &Command::encode(&report)).unwrap();
             if second == 99 {
                 assert_eq!(LocalArrivals::default().wait_ms("t", &state.senders, now, ALL_JOBS), 8500);
@@ -375,7 +375,7 @@ mod tests {
             }
         }
         assert_eq!(nodes[0].wait_ms("t", &state.senders, now, ALL_JOBS), 27_500, "the slow sender stalls");
-        assert!(nodes[0].take_report(&tenants, &state.senders, now).reports.is_empty());
+        assert!(nodes[0].take_report(&tenants, &state.senders, now, |_, arrival| Some(arrival)).reports.is_empty());
         assert_eq!(state.senders.tenants.len(), 1);
         assert_eq!(snapshot::decode(&snapshot::encode(&state).flatten().collect::<Vec<u8>>()).unwrap(), state);
         state.senders.prune(now + 600_000);
