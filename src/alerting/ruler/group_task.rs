@@ -174,12 +174,10 @@ impl<'a> GroupTask<'a> {
             }
             let first = || StepPosition { slot: grid.after(grid.slot_at(context.clock.now_ms())), step: 0 };
             let mut at = self.group.next(key).unwrap_or_else(first);
-            if !context.wait_for_slot(key, &self.group, at).await {
-                return Ok(());
-            }
+            let Some(since) = context.wait_for_slot(key, &self.group, at).await else { return Ok(()) };
             // A slot that has begun is finished, or the last steps of a slow group would never run.
             if at.step == 0 && self.group.position.is_some() {
-                if let Some(to) = context.end_of_outage(key, &self.group, at.slot) {
+                if let Some(to) = context.end_of_outage(key, &self.group, at.slot, since) {
                     tracing::warn!(
                         group = key.label(),
                         from = at.slot,
@@ -365,16 +363,17 @@ impl RulerContext {
     }
 
     /// Waits until a slot is due, pulses show whether it fell in an outage, and senders have had time to catch up.
-    /// Returns `false` if the group was redefined or deleted in the meantime, or the clock was set back.
-    async fn wait_for_slot(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> bool {
+    /// Returns since when the shards have been available, or `None` if the group was redefined or deleted in the
+    /// meantime, or the clock was set back.
+    async fn wait_for_slot(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> Option<i64> {
         let mut redefined = self.redefined.subscribe();
         let start_time = start_time(at.slot, group.definition.interval_ms);
         loop {
             if self.client.state.read().groups.get(key).is_none_or(|now| now.version != group.version) {
-                return false;
+                return None;
             }
             if self.is_ahead(group.position.map_or(at.slot - group.definition.interval_ms, |last| last.slot)) {
-                return false;
+                return None;
             }
             let now = self.clock.now_ms();
             let remaining_ms = match start_time - now {
@@ -382,10 +381,10 @@ impl RulerContext {
                 until_start_ms => until_start_ms,
             };
             if remaining_ms == 0
-                && self.was_available_at(at.slot, now).is_some()
-                && self.senders_caught_up(key, group, now)
+                && let Some(since) = self.available_since_ms(at.slot, now)
+                && self.senders_caught_up(key, group, since, now)
             {
-                return true;
+                return Some(since);
             }
             let delay =
                 if remaining_ms > 0 { remaining_ms } else { POLL_INTERVAL_MS - now.rem_euclid(POLL_INTERVAL_MS) };
@@ -408,26 +407,24 @@ impl RulerContext {
         now - self.liveness.slack().as_millis() as i64
     }
 
-    /// Whether the shards were accepting samples at `slot`. Returns `None` while an outstanding pulse could change the
-    /// result.
-    fn was_available_at(&self, slot: i64, now: i64) -> Option<bool> {
+    /// Since when the shards have been accepting samples. Returns `None` while an outstanding pulse could still show
+    /// that `slot` fell in no outage.
+    fn available_since_ms(&self, slot: i64, now: i64) -> Option<i64> {
         let state = self.client.state.read();
         let since = state.available_since_ms(self.pulse_time(now))?;
         let is_available = slot > since - OUTAGE_TOLERANCE_MS;
         // The pulses of a node with a wrong time are never fresh, yet they keep it from being evicted.
         (is_available || state.all_pulses_fresh(self.pulse_time(now)) || now - since > MAX_PULSE_WAIT_MS)
-            .then_some(is_available)
+            .then_some(since)
     }
 
     /// Whether there was no outage since the group's last slot, or senders have had time to deliver their backlog.
-    fn senders_caught_up(&self, key: &GroupKey, group: &RuleGroup, now: i64) -> bool {
+    fn senders_caught_up(&self, key: &GroupKey, group: &RuleGroup, since: i64, now: i64) -> bool {
         // Each start of a crash loop would renew the wait.
         let Some(last) = group.position.filter(|_| !self.liveness.is_flapping()) else { return true };
-        let since = self.client.state.read().available_since_ms(self.pulse_time(now));
         // Scrapes have no backlog, and after a short outage `waits` still knows the tenant's senders.
-        let is_short = |since| since - last.slot < MAX_LAG_MS + group.definition.interval_ms;
-        let is_restart = |since| is_short(since) && self.jobs_of(key, group).is_some();
-        since.is_some_and(|since| last.slot >= since || now >= since + SENDER_GRACE_MS || is_restart(since))
+        let is_short = since - last.slot < MAX_LAG_MS + group.definition.interval_ms;
+        last.slot >= since || now >= since + SENDER_GRACE_MS || (is_short && self.jobs_of(key, group).is_some())
     }
 
     /// The known scrape jobs of the tenants that a group reads, or `None` if it is certain that they have none.
@@ -437,16 +434,14 @@ impl RulerContext {
         Some(Vec::from_iter(jobs.cloned())).filter(|jobs| !jobs.is_empty() || !all.is_complete)
     }
 
-    /// The last slot to skip, if `slot` fell in an outage.
-    fn end_of_outage(&self, key: &GroupKey, group: &RuleGroup, slot: i64) -> Option<i64> {
-        let now = self.clock.now_ms();
-        let in_outage = self.was_available_at(slot, now) == Some(false);
-        let since = self.client.state.read().available_since_ms(self.pulse_time(now)).filter(|_| in_outage)?;
+    /// The last slot to skip, if `slot` fell in the outage that ended at `since`.
+    fn end_of_outage(&self, key: &GroupKey, group: &RuleGroup, slot: i64, since: i64) -> Option<i64> {
+        let to = Some(key.grid(&group.definition).slot_at(since - OUTAGE_TOLERANCE_MS)).filter(|to| *to >= slot)?;
         // After a short outage, a wait that has not hit its limit shows that the slot's samples have arrived after all.
         if since - slot < MAX_LAG_MS && (1..MAX_LAG_MS).contains(&self.senders.wait_ms(key, &group.definition)) {
             return None;
         }
-        Some(key.grid(&group.definition).slot_at(since - OUTAGE_TOLERANCE_MS)).filter(|to| *to >= slot)
+        Some(to)
     }
 }
 
