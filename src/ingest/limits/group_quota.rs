@@ -8,14 +8,12 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::timeout;
 
 use super::admit::describe;
 use super::claims::{Admissions, COMMON_PARTS, MEMORY, Part, USUAL_BUCKETS, Unit, refused};
 use super::explosion::{Explosion, blame};
-use super::series_quota::{GRANT_TTL, MAX_COUNT_AGE, POLL_TIMEOUT, QuotaGrant, REFRESH_INTERVAL, SeriesQuotas};
+use super::series_quota::{GRANT_TTL, MAX_COUNT_AGE, QuotaGrant, REFRESH_INTERVAL, SeriesQuotas};
 use crate::config::{Limits, LiveConfig};
 use crate::env::LongLock;
 use crate::ingest::shard::ingester::IngestRequest;
@@ -156,9 +154,8 @@ impl SeriesQuotas {
         let bare = |group: &SeriesGroup| SeriesGroup { key: group.key.clone(), ..SeriesGroup::default() };
         let stale = Vec::from_iter(groups.iter().filter(is_stale).map(bare));
         let poll = QuotaRequest { tenant: tenant.to_string(), groups: stale.clone(), ..QuotaRequest::default() };
-        let others = self.coordinators_of(tenant).into_iter().filter(|node| *node != self.me && !stale.is_empty());
-        let replies = join_all(others.map(|node| timeout(POLL_TIMEOUT, (self.send)(node, poll.clone())))).await;
-        let replies = replies.into_iter().flatten().flatten().map(|reply| reply.groups);
+        let replies = if stale.is_empty() { Vec::new() } else { self.poll(self.coordinators_of(tenant), poll).await };
+        let replies = replies.into_iter().map(|(_, reply)| reply.groups);
         let replies = Vec::from_iter(replies.chain([self.count_groups(tenant, &stale)]));
         let (mut counts, now) = (self.groups.counts.lock(), self.clock.monotonic());
         for (at, group) in stale.iter().enumerate() {

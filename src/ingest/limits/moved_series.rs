@@ -6,9 +6,7 @@
 //!
 //! *Not here:* granting quota for new series (`series_quota`).
 
-use futures::future::join_all;
-
-use super::series_quota::{POLL_TIMEOUT, SeriesQuotas};
+use super::series_quota::SeriesQuotas;
 use crate::model::TenantId;
 use crate::proto::v1::QuotaRequest;
 
@@ -20,9 +18,8 @@ impl SeriesQuotas {
         }
         let mut moved = self.shards.in_sealed_shards(tenant, &hashes);
         let request = QuotaRequest { tenant: tenant.as_str().to_owned(), hashes, ..QuotaRequest::default() };
-        let others = self.coordinators_of(tenant).into_iter().filter(|node| *node != self.me);
-        let polls = others.map(|node| tokio::time::timeout(POLL_TIMEOUT, (self.send)(node, request.clone())));
-        moved.extend(join_all(polls).await.into_iter().flatten().flatten().flat_map(|reply| reply.moved));
+        let replies = self.poll(self.coordinators_of(tenant), request).await;
+        moved.extend(replies.into_iter().flat_map(|(_, reply)| reply.moved));
         moved
     }
 }

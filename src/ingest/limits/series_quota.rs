@@ -39,7 +39,7 @@ use crate::proto::v1::{GroupReply, QuotaReply, QuotaRequest, SeriesGroup};
 /// Timeout of a request to the coordinator.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of the coordinator's poll of another node.
-pub(super) const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum interval between polls of all nodes' series counts, while leaders are stable.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Older counts are polled again even far below the limit: nodes report no series while a tenant has no limit.
@@ -250,7 +250,9 @@ impl SeriesQuotas {
             return granted;
         }
         let (polled_at, node) = (self.clock.monotonic(), NodeId(request.node));
-        let others = self.poll_nodes(tenant, node).await;
+        let nodes = Vec::from_iter(self.views.current().stateful_nodes().map(|it| it.id).filter(|id| *id != node));
+        let mut others = Vec::from_iter(nodes.contains(&self.me).then(|| (self.me, self.local_usage(tenant))));
+        others.extend(self.poll(nodes, QuotaRequest { tenant: tenant.to_string(), ..QuotaRequest::default() }).await);
         // An explosion overloads the nodes, so they are most likely to miss the poll when it matters.
         let is_complete = others.len() + 1 >= self.views.current().stateful_nodes().count();
         let floor = if is_complete { 0 } else { self.series_in_replicas(tenant) };
@@ -284,20 +286,11 @@ impl SeriesQuotas {
         coordinator.grant(request, now, has_stable_leaders && age < REFRESH_INTERVAL)
     }
 
-    /// Polls all nodes other than `except` for a tenant's series count. Nodes that do not respond are omitted.
-    async fn poll_nodes(&self, tenant: &TenantId, except: NodeId) -> Vec<(NodeId, QuotaReply)> {
-        let state = self.views.current();
-        let request = QuotaRequest { tenant: tenant.as_str().to_owned(), ..QuotaRequest::default() };
-        let nodes: Vec<NodeId> = state.stateful_nodes().map(|node| node.id).collect();
-        let polls = nodes.into_iter().filter(|node| *node != except).map(|node| {
-            let request = request.clone();
-            async move {
-                let reply = match node == self.me {
-                    true => Some(self.local_usage(tenant)),
-                    false => timeout(POLL_TIMEOUT, (self.send)(node, request)).await.ok().flatten(),
-                };
-                Some((node, reply?))
-            }
+    /// Sends a request to `nodes`, other than this one. Nodes that do not respond are omitted.
+    pub(super) async fn poll(&self, nodes: Vec<NodeId>, request: QuotaRequest) -> Vec<(NodeId, QuotaReply)> {
+        let polls = nodes.into_iter().filter(|node| *node != self.me).map(|node| {
+            let reply = timeout(POLL_TIMEOUT, (self.send)(node, request.clone()));
+            async move { Some((node, reply.await.ok().flatten()?)) }
         });
         join_all(polls).await.into_iter().flatten().collect()
     }
