@@ -255,7 +255,8 @@ impl SeriesQuotas {
         others.extend(self.poll(nodes, QuotaRequest { tenant: tenant.to_string(), ..QuotaRequest::default() }).await);
         // An explosion overloads the nodes, so they are most likely to miss the poll when it matters.
         let is_complete = others.len() + 1 >= self.views.current().stateful_nodes().count();
-        let floor = if is_complete { 0 } else { self.series_in_replicas(tenant) };
+        let in_replicas = if is_complete { Vec::new() } else { self.count_groups(tenant, &[SeriesGroup::default()]) };
+        let floor: u64 = in_replicas.iter().flat_map(|all| all.by_shard.values()).sum();
         let (now, mut coordinators) = (self.clock.monotonic(), self.coordinators.lock());
         let coordinator = coordinators.entry(tenant.clone()).or_default();
         coordinator.refresh(&others, node, polled_at, now);
@@ -300,14 +301,6 @@ impl SeriesQuotas {
     pub(super) fn led_replicas(&self) -> Vec<Arc<Shard>> {
         let is_counted = |shard: &&Arc<Shard>| shard.group.is_leader() && !shard.state.lock_read().ledger.sealed;
         self.shards.all().iter().filter(is_counted).cloned().collect()
-    }
-
-    fn series_in_replicas(&self, tenant: &TenantId) -> u64 {
-        let count = |shard: &Arc<Shard>| {
-            let state = shard.state.lock_read();
-            if state.ledger.sealed { 0 } else { state.head.active_series(tenant) }
-        };
-        self.shards.all().iter().map(count).sum()
     }
 
     fn local_usage(&self, tenant: &TenantId) -> QuotaReply {
