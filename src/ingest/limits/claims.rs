@@ -235,7 +235,7 @@ impl Admissions {
         is_admitted
     }
 
-    pub(super) fn sweep(&mut self, now: Duration) {
+    fn sweep(&mut self, now: Duration) {
         if now >= self.swept_at + ARRIVAL_TIME / 5 {
             self.refused_at.retain(|_, at| now < *at + ARRIVAL_TIME);
             self.begun.retain(|_, begun| now < begun.at + MEMORY);

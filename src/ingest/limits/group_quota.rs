@@ -136,7 +136,7 @@ impl SeriesQuotas {
     pub(crate) fn sweep(&self, now: Duration) {
         self.groups.counts.lock().retain(|_, count| now < count.polled_at + MEMORY);
         self.groups.explosions.lock().retain(|_, (_, it)| it.refused_at.lock().is_some_and(|at| now < at + MEMORY));
-        self.coordinators.lock().values_mut().for_each(|coordinator| coordinator.admissions.sweep(now));
+        self.coordinators.lock().retain(|_, coordinator| now < coordinator.asked_at + MEMORY);
     }
 
     /// Decides as the coordinator, or answers its poll.

@@ -49,9 +49,6 @@ pub(super) const MAX_COUNT_AGE: Duration = Duration::from_secs(30);
 pub(super) const GRANT_TTL: Duration = Duration::from_secs(2);
 /// A node that has not responded to probes for this long is not chosen as coordinator.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
-/// From this many tenants on, idle tenants are evicted whenever the map would have to grow.
-const EVICTION_THRESHOLD: usize = 1000;
-const TENANT_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Sends a quota request. Returns `None` if the node does not respond or does not support quotas.
 pub(crate) type SendQuotaRequest =
@@ -104,7 +101,9 @@ pub struct QuotaCoordinator {
     leader_changed_at: Option<Duration>,
     /// The series that the last poll has missed, as far as the coordinator's own replicas show them.
     unreported: u64,
-    pub(super) admissions: Admissions,
+    admissions: Admissions,
+    /// When a node last requested quota.
+    pub(super) asked_at: Duration,
 }
 
 /// The series of a tenant on one node.
@@ -267,10 +266,6 @@ impl SeriesQuotas {
     /// Decides without polling if possible: grants the full request, or the remainder if the counts are fresh.
     fn decide_from_cache(&self, tenant: &TenantId, request: &QuotaRequest) -> Option<GroupReply> {
         let (now, mut coordinators) = (self.clock.monotonic(), self.coordinators.lock());
-        let age = |coordinator: &QuotaCoordinator| coordinator.refreshed_at.map(|at| now.saturating_sub(at));
-        if coordinators.len() >= EVICTION_THRESHOLD && coordinators.len() == coordinators.capacity() {
-            coordinators.retain(|_, coordinator| age(coordinator).is_some_and(|age| age < TENANT_IDLE_TIMEOUT));
-        }
         let coordinator = coordinators.entry(tenant.clone()).or_default();
         let usage = QuotaReply {
             active: request.active,
@@ -279,7 +274,8 @@ impl SeriesQuotas {
             ..QuotaReply::default()
         };
         coordinator.record(NodeId(request.node), usage, now);
-        let age = age(coordinator).filter(|age| *age < MAX_COUNT_AGE)?;
+        coordinator.asked_at = now;
+        let age = coordinator.refreshed_at.map(|at| now.saturating_sub(at)).filter(|age| *age < MAX_COUNT_AGE)?;
         if age >= REFRESH_INTERVAL && !coordinator.admissions.fits(&demand(request), coordinator.upper_bound()) {
             return None;
         }
