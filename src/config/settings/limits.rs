@@ -116,8 +116,8 @@ section! {
         /// Maximum number of HA clusters per tenant; 0 means no limit.
         ha_max_clusters: u64 = 100;
         /// How long samples are kept: at least 2h, or 0s for ever. A block is removed once its newest sample expires,
-        /// so samples may be kept up to an eighth longer. Writes of expired samples are rejected. Also called
-        /// `compactor_blocks_retention_period`.
+        /// so samples may be kept up to an eighth longer. That margin is at least 2h and at most four weeks. Writes of
+        /// expired samples are rejected. Also called `compactor_blocks_retention_period`.
         retention: Duration = secs(0), within secs(0), hours(24 * 365 * 100);
         /// Other retentions for some series, as in `[{match: '{env="dev"}', keep: 30d}]`. The first rule that matches
         /// decides. `keep` corresponds to `retention`, and the optional `keep_1h` to `retention_1h`. Without it,
