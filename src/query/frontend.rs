@@ -252,19 +252,20 @@ impl Queries {
         parse_options(self.options.features)
     }
 
-    /// Runs an instant or range query, with exactly the windows that it asks for.
+    /// Runs an instant or range query for an unrestricted reader, with exactly the windows that it asks for.
     pub async fn run(&self, request: QueryRequest) -> Result<QueryOutput, QueryError> {
-        self.run_observed(request, QueryObservers::default(), Precision::Exact).await
+        self.run_observed(&Reader::UNRESTRICTED, request, QueryObservers::default(), Precision::Exact).await
     }
 
     /// Like [`Queries::run`], but estimates expired samples from their rollups.
-    pub(crate) async fn run_rule(&self, request: QueryRequest) -> Result<QueryOutput, QueryError> {
-        self.run_observed(request, QueryObservers::default(), Precision::EstimatedInPlace).await
+    pub(crate) async fn run_rule(&self, reader: &Reader, request: QueryRequest) -> Result<QueryOutput, QueryError> {
+        self.run_observed(reader, request, QueryObservers::default(), Precision::EstimatedInPlace).await
     }
 
     /// Like [`Queries::run`], with measurements and a choice of precision.
     pub(crate) async fn run_observed(
         &self,
+        reader: &Reader,
         request: QueryRequest,
         observers: QueryObservers,
         precision: Precision,
@@ -288,7 +289,8 @@ impl Queries {
         let engine = self.engine(lookback_ms, count_samples, resolution.hours_span(times)).with_profiler(profiler);
         let caching = CachingOptions { lookback, count_samples, no_cache: no_cache || partial || all_steps_hidden };
         // A query too large to parse eagerly is unlikely to repeat, so it skips the cache.
-        let cache_request = ast.as_ref().and_then(|ast| self.cache_request(&tenant, ast, &engine, times, caching));
+        let cache_request =
+            ast.as_ref().and_then(|ast| self.cache_request(reader, &tenant, ast, &engine, times, caching));
         let cache_lookup = self.results_cache.clone().zip(cache_request);
         // Queued queries must hold little memory: drop a large AST and parse it again later.
         let ast = ast.filter(|ast| ast.heap_bytes() <= MAX_QUEUED_AST_BYTES).map(Arc::new);
@@ -319,8 +321,8 @@ impl Queries {
             Ok::<_, QueryError>(result)
         };
         let output = match is_repeatable {
-            true => self.repeatable_job((job, ""), timeout, work).await,
-            false => self.job(job, timeout, work).await,
+            true => self.repeatable_job(reader, (job, ""), timeout, work).await,
+            false => self.job(reader, job, timeout, work).await,
         };
         output.map(|JobOutput { value: result, active }| QueryOutput { result, active })
     }
@@ -360,6 +362,7 @@ impl Queries {
     /// Builds the results cache request; `None` if the cache is disabled or must be bypassed.
     fn cache_request(
         &self,
+        reader: &Reader,
         tenant: &TenantId,
         ast: &Ast,
         engine: &Engine,
@@ -383,7 +386,7 @@ impl Queries {
         let is_within_scope = || scope.oldest_ms == i64::MIN || engine.plan(ast, times).is_ok_and(reads_within_scope);
         let reach = reach.and_then(|reach| if is_within_scope() { Ok(reach) } else { Err(BypassReason::Hidden) });
         let reach = reach.inspect_err(|reason| self.metrics.record_cache_bypass(*reason)).ok()?;
-        let query = Reader::current().filter.map_or_else(|| ast.to_string(), |filter| format!("{ast} # {filter:?}"));
+        let query = reader.filter.as_ref().map_or_else(|| ast.to_string(), |filter| format!("{ast} # {filter:?}"));
         let (tenant, query) = (tenant.clone(), query.into());
         let key = ResultsKey {
             hours: hours_key(engine, ast, times),

@@ -11,6 +11,7 @@ use super::frontend::Queries;
 use super::jobs::active::{JobOutput, QueryJob};
 use super::jobs::budget::BatchedCharge;
 use super::lookup::distinct_selectors;
+use super::reader::Reader;
 use crate::env::work::WaitFor;
 use crate::error::Error;
 use crate::model::{Columns, Histogram, Labels, Matcher, SampleSelection, TimeRange, is_stale};
@@ -27,17 +28,28 @@ pub struct NewestSample {
 }
 
 impl Queries {
-    /// Returns the newest sample within the lookback before `now` for each series that matches any selector.
+    /// Returns the newest sample within the lookback before `now` for each series that matches any selector. The
+    /// reader is unrestricted.
     pub async fn newest(
         &self,
         job: QueryJob,
         selectors: Vec<Vec<Matcher>>,
         now: i64,
     ) -> Result<JobOutput<Vec<NewestSample>>, Error> {
-        self.record_use(&job.tenant, &selectors, None);
+        self.newest_as(&Reader::UNRESTRICTED, job, selectors, now).await
+    }
+
+    pub(crate) async fn newest_as(
+        &self,
+        reader: &Reader,
+        job: QueryJob,
+        selectors: Vec<Vec<Matcher>>,
+        now: i64,
+    ) -> Result<JobOutput<Vec<NewestSample>>, Error> {
+        self.record_use(reader, &job.tenant, &selectors, None);
         let start = now.saturating_sub(self.options.lookback_ms).saturating_add(1);
         let selection = SampleSelection::newest(TimeRange::new(start, now));
-        self.job(job, None, move |querier, active, runtime| {
+        self.job(reader, job, None, move |querier, active, runtime| {
             let source = querier.source(active);
             let mut found: BTreeMap<(String, Labels), NewestSample> = BTreeMap::new();
             let mut columns = Columns::default();

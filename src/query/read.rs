@@ -42,9 +42,18 @@ pub struct ReadQuery {
 }
 
 impl Queries {
-    /// Returns an encoded `ReadResponse`.
+    /// Returns an encoded `ReadResponse`, for an unrestricted reader.
     pub async fn read_samples(&self, job: QueryJob, queries: Vec<ReadQuery>) -> Result<JobOutput<Vec<u8>>, Error> {
-        self.job(job, None, move |querier, active, runtime| {
+        self.read_samples_as(&Reader::UNRESTRICTED, job, queries).await
+    }
+
+    pub(crate) async fn read_samples_as(
+        &self,
+        reader: &Reader,
+        job: QueryJob,
+        queries: Vec<ReadQuery>,
+    ) -> Result<JobOutput<Vec<u8>>, Error> {
+        self.job(reader, job, None, move |querier, active, runtime| {
             let (source, mut response) = (querier.source(active), Vec::new());
             for query in queries {
                 let found = select(&source, query, active, runtime)?;
@@ -61,16 +70,26 @@ impl Queries {
         .await
     }
 
-    /// Streams `ChunkedReadResponse` frames as they are produced. The last item may be an error.
+    /// Streams `ChunkedReadResponse` frames as they are produced. The last item may be an error. The reader is
+    /// unrestricted.
     pub fn read_chunks(
         self: &Arc<Self>,
         job: QueryJob,
         queries: Vec<ReadQuery>,
     ) -> mpsc::Receiver<Result<Bytes, Error>> {
+        self.read_chunks_as(&Reader::UNRESTRICTED, job, queries)
+    }
+
+    pub(crate) fn read_chunks_as(
+        self: &Arc<Self>,
+        reader: &Reader,
+        job: QueryJob,
+        queries: Vec<ReadQuery>,
+    ) -> mpsc::Receiver<Result<Bytes, Error>> {
         let (frames, receiver) = mpsc::channel(BUFFERED_FRAMES);
-        let (this, error_sender) = (Arc::clone(self), frames.clone());
-        spawn(Reader::current().scope(async move {
-            let work = this.job(job, None, move |querier, active, runtime| {
+        let (this, reader, error_sender) = (Arc::clone(self), reader.clone(), frames.clone());
+        spawn(async move {
+            let work = this.job(&reader, job, None, move |querier, active, runtime| {
                 let source = querier.source(active);
                 queries.into_iter().enumerate().try_for_each(|(index, query)| {
                     let found = select(&source, query, active, runtime)?;
@@ -86,7 +105,7 @@ impl Queries {
                 // The receiver may be gone, in which case the error is irrelevant.
                 let _ = error_sender.send(Err(e)).await;
             }
-        }));
+        });
         receiver
     }
 }

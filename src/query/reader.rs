@@ -1,6 +1,7 @@
-//! On whose behalf a task reads.
+//! On whose behalf a job reads.
 //!
-//! *Invariants:* a query takes its reader along in its budget. A task that is spawned to run one must be given it.
+//! *Invariants:* a job is started for a reader, and takes it along in its budget. The public methods of `Queries` that
+//! take none read without restriction, so `clippy.toml` forbids those that a handler could use.
 //!
 //! *Not here:* finding the reader of a request (`api::http::restriction`), applying its filter (`federated`).
 
@@ -8,11 +9,7 @@ use std::sync::Arc;
 
 use crate::model::LabelFilter;
 
-tokio::task_local! {
-    static READER: Reader;
-}
-
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct Reader {
     /// The dashboard or caller.
     pub name: Option<Arc<str>>,
@@ -20,11 +17,6 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    pub(crate) fn current() -> Self {
-        READER.try_with(Self::clone).unwrap_or_default()
-    }
-
-    pub(crate) fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
-        READER.scope(self, future)
-    }
+    /// Sees every series of a tenant.
+    pub(crate) const UNRESTRICTED: Self = Self { name: None, filter: None };
 }

@@ -1,5 +1,7 @@
 //! Tests of job listing, queueing, cancellation and memory accounting, and of reads across epochs.
 
+#![allow(clippy::disallowed_methods, reason = "these tests read without restriction")]
+
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use super::error::QueryError;
 use super::frontend::{Queries, QueryOptions, QueryRequest};
 use super::jobs::active::{ActiveQuery, QueryJob, QueryKind};
 use super::jobs::budget::{NodeBudget, QueryBudget};
+use super::reader::Reader;
 use super::rule::{RuleQuery, with_rule};
 use super::{Metrics, Querier, RemoteHeads};
 use crate::config::Features;
@@ -105,7 +108,7 @@ async fn start_blocked_job(queries: &Arc<Queries>, text: &str) -> (BlockedJob, A
             release_rx.recv().unwrap();
             Ok::<_, Error>(())
         };
-        task_queries.job(job, None, work).await.map(|_| ())
+        task_queries.job(&Reader::UNRESTRICTED, job, None, work).await.map(|_| ())
     });
     (BlockedJob { release, task }, started_rx.await.unwrap())
 }
@@ -215,7 +218,7 @@ async fn shutdown_cancels_queries_and_waits_for_their_threads() {
             let source = querier.source(active);
             handle.block_on(source.unless_cancelled(std::future::pending::<Result<(), Error>>()))
         };
-        task_queries.job(job("stuck"), None, work).await.map(|_| ())
+        task_queries.job(&Reader::UNRESTRICTED, job("stuck"), None, work).await.map(|_| ())
     });
     started_rx.await.unwrap();
     queries.shut_down().await;

@@ -15,6 +15,7 @@ use super::queue::Context;
 use super::wire::metadata_body;
 use crate::env::Backoff;
 use crate::model::TenantId;
+use crate::query::reader::Reader;
 use crate::query::{ActiveQuery, Querier, QueryJob, QueryKind};
 
 /// The pauses grow from this, because the first scrapes bring most of the metadata.
@@ -41,7 +42,8 @@ async fn refresh(context: &Context, to: &Destination) -> Result<(), String> {
         text: String::new(),
         times: None,
     };
-    let rows = context.queries.look_up(job, |querier: &Querier, active: &ActiveQuery| {
+    let reader = Reader::UNRESTRICTED;
+    let rows = context.queries.look_up_as(&reader, job, |querier: &Querier, active: &ActiveQuery| {
         querier.metadata(&active.job.tenant, None, &active.budget).boxed()
     });
     let rows = rows.await.map_err(|e| e.to_string())?.value;

@@ -5,7 +5,7 @@
 //!
 //! *Not here:* signatures, generated protobuf code and `testkit`.
 
-#![allow(unused, clippy::let_unit_value, reason = "the items are only named")]
+#![allow(unused, clippy::let_unit_value, clippy::disallowed_methods, reason = "the items are only named")]
 
 use metrolith::*;
 

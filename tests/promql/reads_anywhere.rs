@@ -7,6 +7,8 @@
 //!
 //! *Not here:* the encoding of parts (`head::part`), the connection itself (`peers`).
 
+#![allow(clippy::disallowed_methods, reason = "these tests read without restriction")]
+
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -20,6 +20,7 @@ use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
 use crate::query::jobs::batch::TimedResult;
+use crate::query::reader::Reader;
 use crate::query::rule::{RuleQuery, with_rule};
 use crate::query::{Queries, QueryBatch, QueryError, QueryRequest, with_caller};
 use crate::rules::gap::Timeline;
@@ -62,7 +63,7 @@ pub trait RuleQuerier: Send + Sync {
 impl RuleQuerier for Queries {
     fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<RuleValue, QueryError>> {
         let run = async {
-            let output = self.run_rule(request).await?;
+            let output = self.run_rule(&Reader::UNRESTRICTED, request).await?;
             Ok(RuleValue { is_estimated: output.active.estimated_until.get().is_some(), value: output.result.value })
         };
         with_caller(CALLER.into(), run).boxed()

@@ -1,7 +1,8 @@
 //! Finds who reads, and to which series a gateway or the login restricts the request.
 //!
 //! *Invariants:* a series must pass each source of selectors, so a client cannot widen what a gateway has added in
-//! another way. A route that is not listed here refuses a restricted request.
+//! another way. A route that is not listed here refuses a restricted request. A handler that reads takes the [`Reader`]
+//! as an argument, and is not called unless a middleware of this module has found one.
 //!
 //! *Not here:* applying the filter (`query::federated`), `extra_label` of writes (`write::dumps`).
 
@@ -58,6 +59,15 @@ const ROUTES: [&str; 20] = [
 const ORIGIN_HEADERS: [(&str, &str); 3] =
     [("x-dashboard-title", "dashboard"), ("x-dashboard-uid", "dashboard"), ("x-rule-uid", "Grafana rule")];
 
+impl<S: Send + Sync> FromRequestParts<S> for Reader {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        let unknown = || ApiError::new(ErrorType::Internal, "BUG: this route does not find out who reads");
+        parts.extensions.get::<Self>().cloned().ok_or_else(unknown)
+    }
+}
+
 /// Middleware for the routes that read.
 pub(super) async fn as_reader(State(app): State<App>, request: Request, next: Next) -> Result<Response, ApiError> {
     let (mut parts, mut body) = request.into_parts();
@@ -83,7 +93,8 @@ pub(super) async fn as_reader(State(app): State<App>, request: Request, next: Ne
     });
     let reader =
         Reader { name: origin.or_else(|| caller.clone()), filter: filter.transpose().map_err(invalid)?.map(Arc::new) };
-    let response = reader.scope(next.run(Request::from_parts(parts, body)));
+    parts.extensions.insert(reader);
+    let response = next.run(Request::from_parts(parts, body));
     Ok(match caller {
         Some(caller) => with_caller(caller, response).await,
         None => response.await,
@@ -95,6 +106,9 @@ pub(super) async fn refuse(State(app): State<App>, request: Request, next: Next)
     let (mut parts, body) = request.into_parts();
     let filters = filters_of(&app, &mut parts).await?;
     check_route(&parts, &filters)?;
+    if filters.is_empty() {
+        parts.extensions.get_or_insert(Reader::UNRESTRICTED);
+    }
     Ok(next.run(Request::from_parts(parts, body)).await)
 }
 
@@ -185,4 +199,17 @@ fn of_policy(request: &Parts, tenants: &[TenantId]) -> Result<LabelFilter, Strin
     parse_filter(
         selectors.ok_or("each tenant of the request needs a policy, and all the same one")?.iter().map(String::as_str),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_has_no_reader_until_one_is_found() {
+        let (mut parts, _) = Request::new(Body::empty()).into_parts();
+        assert!(Reader::from_request_parts(&mut parts, &()).await.is_err());
+        parts.extensions.insert(Reader::UNRESTRICTED);
+        assert!(Reader::from_request_parts(&mut parts, &()).await.is_ok());
+    }
 }

@@ -23,6 +23,7 @@ use crate::promql::exec::result::QueryValue;
 use crate::query::error::QueryError;
 use crate::query::frontend::{Queries, QueryEvaluator};
 use crate::query::querier::Querier;
+use crate::query::reader::Reader;
 use crate::query::rollups::EXPIRED_WARNING;
 use crate::query::rule::RuleQuery;
 use crate::query::stage_timer::StageTimer;
@@ -85,7 +86,7 @@ impl Queries {
             Ok(queries.iter().map(outcome).collect())
         };
         let job = QueryJob { tenant, kind: QueryKind::Instant, text, times: Some(times) };
-        match self.run_job(job, JobContent::Batch, None, Work::once(work)).await {
+        match self.run_job(&Reader::UNRESTRICTED, job, JobContent::Batch, None, Work::once(work)).await {
             Ok(output) => output.value,
             Err(e) => {
                 tracing::debug!(error = %e, "query batch failed, running its queries individually");

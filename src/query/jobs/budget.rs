@@ -105,7 +105,7 @@ impl QueryBudget {
             node_budget,
             is_rule: RuleQuery::current().is_some(),
             scope: QueryScope::default(),
-            reader: Reader::current(),
+            reader: Reader::UNRESTRICTED,
             held: AtomicU64::new(0),
             peak: AtomicU64::new(0),
             has_refused_data: AtomicBool::new(false),
@@ -120,9 +120,13 @@ impl QueryBudget {
 
     /// A separate budget within the node's, which is cancelled with this one. It has no scope.
     pub(in crate::query) fn with_own_limit(&self, limit: u64) -> Self {
-        let mut own = Self::new(Arc::clone(&self.node_budget), limit, self.cancel.clone());
-        own.reader = self.reader.clone();
-        own
+        Self::new(Arc::clone(&self.node_budget), limit, self.cancel.clone()).for_reader(&self.reader)
+    }
+
+    /// Restricts the query to the series that `reader` may see.
+    pub(in crate::query) fn for_reader(mut self, reader: &Reader) -> Self {
+        self.reader = reader.clone();
+        self
     }
 
     /// Restricts the query to `scope`.

@@ -28,6 +28,7 @@ pub use crate::query::error::Interrupted;
 use crate::query::frontend::Queries;
 use crate::query::heads::behind;
 use crate::query::querier::Querier;
+use crate::query::reader::Reader;
 use crate::query::rule::{RuleQuery, call_with_rule, record_work};
 use crate::query::source::unless_cancelled;
 use crate::query::stats::top::{Reads, Run};
@@ -75,6 +76,7 @@ impl Queries {
     /// Runs `work` as a job.
     pub(in crate::query) async fn job<T, E>(
         &self,
+        reader: &Reader,
         job: QueryJob,
         timeout: Option<Duration>,
         work: impl FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Send + 'static,
@@ -83,12 +85,13 @@ impl Queries {
         T: Send + 'static,
         E: From<Interrupted> + std::fmt::Display + Send + 'static,
     {
-        self.run_job(job, JobContent::OneQuery, timeout, Work::once(work)).await
+        self.run_job(reader, job, JobContent::OneQuery, timeout, Work::once(work)).await
     }
 
     /// Like [`Self::job`], for work that can be dropped and repeated. `detail` is what it asks for besides its text.
     pub(in crate::query) async fn repeatable_job<T, E>(
         &self,
+        reader: &Reader,
         (job, detail): (QueryJob, &str),
         timeout: Option<Duration>,
         work: impl FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Clone + Send + 'static,
@@ -101,12 +104,13 @@ impl Queries {
         let has_all_heads = self.querier.shards.all().len() >= self.querier.meta.current().shard_map.shards as usize;
         let key = (has_all_heads && RuleQuery::current().is_none()).then(|| self.small.key(&job, detail));
         let attempt = key.and_then(|key| self.small.allowance(key)).map(|units| (Box::new(work.clone()) as _, units));
-        self.run_job(job, JobContent::OneQuery, timeout, Work { run: Box::new(work), key, attempt }).await
+        self.run_job(reader, job, JobContent::OneQuery, timeout, Work { run: Box::new(work), key, attempt }).await
     }
 
     /// Like [`Self::job`], for any content.
     pub(super) async fn run_job<T, E>(
         &self,
+        reader: &Reader,
         job: QueryJob,
         content: JobContent,
         timeout: Option<Duration>,
@@ -116,7 +120,7 @@ impl Queries {
         T: Send + 'static,
         E: From<Interrupted> + std::fmt::Display + Send + 'static,
     {
-        let active = self.begin(job);
+        let active = self.begin_as(reader, job);
         // The results cache needs no bypass: if data is missing indeed, the process ends before the caveat does.
         if let Some(caveat) = self.querier.tables.caveat(&active.job.tenant) {
             active.caveat.get_or_init(|| caveat);
@@ -131,34 +135,50 @@ impl Queries {
         outcome.map(|value| JobOutput { value, active })
     }
 
-    /// Runs a look-up in heads and blocks.
+    /// Runs a look-up in heads and blocks, for an unrestricted reader.
     pub async fn look_up<T: Send + 'static>(
         &self,
         job: QueryJob,
         find: impl for<'a> FnOnce(&'a Querier, &'a ActiveQuery) -> BoxFuture<'a, Result<T, Error>> + Send + 'static,
     ) -> Result<JobOutput<T>, Error> {
-        self.job(job, None, |querier, active, runtime| await_look_up(find(querier, active), active, runtime)).await
+        self.look_up_as(&Reader::UNRESTRICTED, job, find).await
     }
 
-    /// Like [`Self::look_up`], for the lists that dashboards repeat. `label` is the one whose values are listed.
+    pub(crate) async fn look_up_as<T: Send + 'static>(
+        &self,
+        reader: &Reader,
+        job: QueryJob,
+        find: impl for<'a> FnOnce(&'a Querier, &'a ActiveQuery) -> BoxFuture<'a, Result<T, Error>> + Send + 'static,
+    ) -> Result<JobOutput<T>, Error> {
+        self.job(reader, job, None, |querier, active, runtime| await_look_up(find(querier, active), active, runtime))
+            .await
+    }
+
+    /// Like [`Self::look_up_as`], for the lists that dashboards repeat. `label` is the one whose values are listed.
     pub(crate) async fn look_up_list<T: Send + 'static>(
         &self,
+        reader: &Reader,
         (job, label): (QueryJob, &str),
         find: impl for<'a> FnOnce(&'a Querier, &'a ActiveQuery) -> BoxFuture<'a, Result<T, Error>> + Clone + Send + 'static,
     ) -> Result<JobOutput<T>, Error> {
-        self.repeatable_job((job, label), None, |querier, active, runtime| {
+        self.repeatable_job(reader, (job, label), None, |querier, active, runtime| {
             await_look_up(find(querier, active), active, runtime)
         })
         .await
     }
 
-    /// Registers a job and creates its budget.
+    /// Registers a job and creates its budget, for an unrestricted reader.
     pub fn begin(&self, job: QueryJob) -> Arc<ActiveQuery> {
+        self.begin_as(&Reader::UNRESTRICTED, job)
+    }
+
+    pub(crate) fn begin_as(&self, reader: &Reader, job: QueryJob) -> Arc<ActiveQuery> {
         let now = (self.clock.now_ms(), self.clock.monotonic());
         let limit = self.options.limits.max_bytes as u64;
         let scope = QueryScope::of(&self.querier.config.limits_of(&job.tenant), now.0);
-        self.active
-            .begin(job, now, |cancel| QueryBudget::new(Arc::clone(&self.node_budget), limit, cancel).within(scope))
+        self.active.begin(job, now, |cancel| {
+            QueryBudget::new(Arc::clone(&self.node_budget), limit, cancel).within(scope).for_reader(reader)
+        })
     }
 
     async fn run_with_timeout<T, E>(

@@ -38,6 +38,7 @@ use crate::query::frontend::{AST_BUDGET_DIVISOR, PLAN_BYTES_PER_NODE, Queries};
 use crate::query::jobs::active::{ActiveQuery, JobOutput, QueryJob, QueryKind};
 use crate::query::partitions::{ShardSubset, sole_shard_map};
 use crate::query::querier::Querier;
+use crate::query::reader::Reader;
 use crate::query::rule::{RuleQuery, marked_request, with_rule};
 use crate::query::source::TenantSource;
 use crate::store::FetchStats;
@@ -76,7 +77,7 @@ impl Queries {
             active.budget.set_held(before + frames.iter().map(|p| p.len() as u64).sum::<u64>());
             Ok(frames)
         };
-        self.job(job, None, work).await.map_err(|e: Error| match RuleQuery::current() {
+        self.job(&Reader::UNRESTRICTED, job, None, work).await.map_err(|e: Error| match RuleQuery::current() {
             // After `Unavailable` the caller would ask each replica in turn, and each would wait for the bucket.
             Some(rule) if rule.take_bucket_failure() => Error::new(Kind::Limited, e.message),
             _ => e,

@@ -146,6 +146,7 @@ impl Queries {
     /// Records a read other than PromQL, of one label or of all.
     pub(crate) fn record_use<'a>(
         &self,
+        reader: &Reader,
         tenant: &TenantId,
         selectors: impl IntoIterator<Item = &'a Vec<Matcher>>,
         label: Option<&'a str>,
@@ -154,7 +155,7 @@ impl Queries {
         // Any metric can give the values of a label.
         let reads = reads
             .filter(|read| label.is_none_or(|label| label != METRIC_NAME && read.name_matchers().next().is_some()));
-        self.metric_use.record(tenant, &Vec::from_iter(reads), &Reader::current(), self.now_ms());
+        self.metric_use.record(tenant, &Vec::from_iter(reads), reader, self.now_ms());
     }
 }
 
@@ -273,7 +274,7 @@ mod tests {
 
     fn read(all: &MetricUse, tenant: &str, metric: &str, now_ms: i64) {
         let reads = [Read { matchers: &[Matcher::equal(METRIC_NAME, metric)], labels: None }];
-        all.record(&TenantId::new(tenant).unwrap(), &reads, &Reader::default(), now_ms);
+        all.record(&TenantId::new(tenant).unwrap(), &reads, &Reader::UNRESTRICTED, now_ms);
     }
 
     #[test]

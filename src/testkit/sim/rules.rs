@@ -44,6 +44,7 @@ use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::source::Source;
 use crate::promql::{ParseOptions, parse};
 use crate::query::jobs::batch::{TimedResult, definitive_result};
+use crate::query::reader::Reader;
 use crate::query::source::TenantSource;
 use crate::query::{Queries, QueryBatch, QueryError, QueryJob, QueryKind, QueryRequest};
 use crate::rules::file::{FileOptions, read};
@@ -161,7 +162,9 @@ struct InlineEvaluator(Arc<Queries>);
 
 impl InlineEvaluator {
     fn source(&self, tenant: TenantId, text: String, times: Times) -> TenantSource {
-        let active = self.0.begin(QueryJob { tenant, kind: QueryKind::Instant, text, times: Some(times) });
+        let active = self
+            .0
+            .begin_as(&Reader::UNRESTRICTED, QueryJob { tenant, kind: QueryKind::Instant, text, times: Some(times) });
         self.0.querier.source(&active)
     }
 }

@@ -24,6 +24,7 @@ use crate::ingest::decode::exposition::push;
 use crate::ingest::outcome::{Reason, Rejections};
 use crate::model::{Batch, Columns, Labels, Matcher, SampleRow, TenantId, TimeRange};
 use crate::promql::source::{SelectRequest, Source};
+use crate::query::reader::Reader;
 use crate::query::{QueryJob, QueryKind};
 use crate::store::layout::{DirEncoding, TableDir};
 
@@ -146,7 +147,7 @@ pub(super) async fn select_series(
     range: TimeRange,
 ) -> Result<Vec<(Labels, Vec<(i64, f64)>)>, Error> {
     let job = QueryJob { tenant, kind: QueryKind::Series, text: String::new(), times: None };
-    let active = process.queries.begin(job);
+    let active = process.queries.begin_as(&Reader::UNRESTRICTED, job);
     let source = process.queries.querier.source(&active);
     let (mut result, mut chunk) = (Vec::new(), Columns::default());
     for mut series in source.select(&SelectRequest { matchers: vec![matcher], sight: range.into() }).await?.series {

@@ -24,6 +24,7 @@ use crate::model::hours::whole_hours;
 use crate::model::time::format_time;
 use crate::model::{Matcher, TenantId, TimeRange};
 use crate::proto::alerting::ChangePushed;
+use crate::query::reader::Reader;
 use crate::query::{QueryJob, QueryKind};
 use crate::store::catalog::{Block, Delete, TableSnapshot, delete};
 use crate::store::layout::{BlockOrigin, DataFile};
@@ -41,6 +42,7 @@ const EVERYTHING: &str = "{}";
 /// `POST|PUT /api/v1/admin/tsdb/delete_series` and `POST /api/v1/admin/deletes`.
 pub(super) async fn delete_series(
     State(app): State<App>,
+    reader: Reader,
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -62,7 +64,7 @@ pub(super) async fn delete_series(
         Some(other) => return Err(ApiError::parameter("dry_run", format!("expected true or false, got {other:?}"))),
     };
     match is_dry_run {
-        true => preview(&app, tenant, matchers, &request).await,
+        true => preview(&app, &reader, tenant, matchers, &request).await,
         false => Ok(run(&app, tenant, request).await.err().unwrap_or_else(no_data)),
     }
 }
@@ -94,6 +96,7 @@ async fn run(app: &App, tenant: TenantId, request: DeleteRequest) -> Result<(), 
 /// Reports what a delete would affect.
 async fn preview(
     app: &App,
+    reader: &Reader,
     tenant: TenantId,
     matchers: Vec<Vec<Matcher>>,
     request: &DeleteRequest,
@@ -102,7 +105,7 @@ async fn preview(
     let table = table_of(app, &tenant).await?;
     let job = QueryJob { tenant, kind: QueryKind::Series, text: request.selectors.join(" "), times: None };
     let snapshot = table.clone();
-    let found = app.queries.look_up(job, move |querier, active| {
+    let found = app.queries.look_up_as(reader, job, move |querier, active| {
         Box::pin(async move {
             let series = querier.series_ignoring_lookback(&active.job.tenant, &matchers, range, &active.budget).await?;
             // Without raw samples, the summary of an hour that the range cuts cannot be computed again.

@@ -18,6 +18,7 @@ use crate::api::http::reply::{ApiError, ErrorType};
 use crate::api::http::tenant::{Tenant, Tenants};
 use crate::model::TenantId;
 use crate::promql::parse_selector;
+use crate::query::reader::Reader;
 use crate::query::stats::statistics::{LabelCounts, LabelValueCounts, highest};
 use crate::query::{JobOutput, QueryJob, QueryKind};
 
@@ -28,11 +29,12 @@ const MAX_LIMIT: usize = 500;
 /// `GET|POST /api/v1/cardinality/label_names`: label names with the number of their values.
 pub(super) async fn label_names(
     State(app): State<App>,
+    reader: Reader,
     Tenants(tenant): Tenants,
     params: Params,
 ) -> Result<Response, ApiError> {
     let limit = parse_limit(&params)?;
-    let JobOutput { value: counts, .. } = count_labels(&app, tenant, &params).await?;
+    let JobOutput { value: counts, .. } = count_labels(&app, &reader, tenant, &params).await?;
     let value_counts = counts.names.iter().map(|(name, values)| (name, values.len() as u64));
     let list: Vec<Value> = highest(value_counts, limit)
         .into_iter()
@@ -47,6 +49,7 @@ pub(super) async fn label_names(
 /// `GET|POST /api/v1/cardinality/label_values`: values of some labels with the number of their series.
 pub(super) async fn label_values(
     State(app): State<App>,
+    reader: Reader,
     Tenants(tenant): Tenants,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -56,7 +59,7 @@ pub(super) async fn label_values(
         return Err(ApiError::new(ErrorType::BadData, "'label_names[]' param is required"));
     }
     let limit = parse_limit(&params)?;
-    let JobOutput { value: counts, .. } = count_labels(&app, tenant, &params).await?;
+    let JobOutput { value: counts, .. } = count_labels(&app, &reader, tenant, &params).await?;
     let mut labels: Vec<(u64, Value)> = names.iter().map(|name| describe(name, &counts, limit)).collect();
     labels.sort_by_key(|(series, _)| Reverse(*series));
     let labels: Vec<Value> = labels.into_iter().map(|(_, label)| label).collect();
@@ -79,7 +82,12 @@ fn describe(name: &str, counts: &LabelCounts, limit: usize) -> (u64, Value) {
     (series, label)
 }
 
-async fn count_labels(app: &App, tenant: TenantId, params: &Params) -> Result<JobOutput<LabelCounts>, ApiError> {
+async fn count_labels(
+    app: &App,
+    reader: &Reader,
+    tenant: TenantId,
+    params: &Params,
+) -> Result<JobOutput<LabelCounts>, ApiError> {
     let text = params.get("selector").unwrap_or_default().to_owned();
     let matchers = match text.as_str() {
         "" => Vec::new(),
@@ -97,7 +105,7 @@ async fn count_labels(app: &App, tenant: TenantId, params: &Params) -> Result<Jo
         }
     }
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text, times: None };
-    let lookup = app.queries.look_up(job, move |querier, active| {
+    let lookup = app.queries.look_up_as(reader, job, move |querier, active| {
         async move { querier.label_counts(&active.job.tenant, &matchers, &active.budget).await }.boxed()
     });
     lookup.await.map_err(|e| ApiError::of(&e))

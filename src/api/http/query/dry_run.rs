@@ -22,6 +22,7 @@ use crate::model::labels::series_hash;
 use crate::model::{Labels, TenantId};
 use crate::promql::parse_selector;
 use crate::promql::parser::PATTERN_BYTES;
+use crate::query::reader::Reader;
 use crate::query::{QueryJob, QueryKind};
 use crate::relabel::Relabeller;
 
@@ -69,6 +70,7 @@ impl Report {
 /// `GET|POST /api/v1/relabel_dry_run`.
 pub(super) async fn dry_run(
     State(app): State<App>,
+    reader: Reader,
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -79,7 +81,7 @@ pub(super) async fn dry_run(
     let matchers = matchers.map_err(|e| ApiError::parameter("selector", e))?.unwrap_or_default();
     let text = params.get("selector").unwrap_or_default().to_owned();
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text, times: None };
-    let found = app.queries.look_up(job, move |querier, active| {
+    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
         async move {
             let mut report = Report::default();
             let visit = |labels: Labels| {

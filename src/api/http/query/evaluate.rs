@@ -44,18 +44,20 @@ pub(super) const TRUNCATED: &str = "results truncated due to limit";
 /// `GET|POST /api/v1/query`.
 pub(super) async fn instant(
     State(app): State<App>,
+    reader: Reader,
     Tenants(tenant): Tenants,
     params: Params,
 ) -> Result<Response, ApiError> {
     let (limit, stats_level) = (params.limit()?, StatsLevel::of(&params, app.queries.options().features));
     let t = params.time("time")?.unwrap_or_else(|| app.queries.now_ms());
     let times = Times::Instant(t);
-    run(&app, request_of(tenant, times, &params, stats_level)?, &params, limit, stats_level).await
+    run(&app, &reader, request_of(tenant, times, &params, stats_level)?, &params, limit, stats_level).await
 }
 
 /// `GET|POST /api/v1/query_range`.
 pub(super) async fn range(
     State(app): State<App>,
+    reader: Reader,
     Tenants(tenant): Tenants,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -76,7 +78,7 @@ pub(super) async fn range(
         return Err(ApiError::new(ErrorType::BadData, problem));
     }
     let times = Times::Range(StepGrid { start, end, step: (step_ns / NS_PER_MS as i64).max(1) });
-    run(&app, request_of(tenant, times, &params, stats_level)?, &params, limit, stats_level).await
+    run(&app, &reader, request_of(tenant, times, &params, stats_level)?, &params, limit, stats_level).await
 }
 
 /// `GET|POST /api/v1/format_query`.
@@ -151,6 +153,7 @@ fn is_set(params: &Params, name: &str) -> bool {
 
 async fn run(
     app: &App,
+    reader: &Reader,
     mut request: QueryRequest,
     params: &Params,
     limit: usize,
@@ -162,7 +165,7 @@ async fn run(
     let has_zero_timeout = request.timeout == Some(Duration::ZERO);
     let explainer = params.boolean("explain", false)?.then(|| Explainer::new(app, &request.text)).transpose()?;
     // An explanation counts the series of whole blocks.
-    if explainer.is_some() && Reader::current().filter.is_some() {
+    if explainer.is_some() && reader.filter.is_some() {
         return Err(restriction::refusal("explain"));
     }
     let observers = QueryObservers {
@@ -170,7 +173,7 @@ async fn run(
         explanation: explainer.as_ref().map(|explainer| explainer.explanation.clone()),
     };
     let precision = if params.get("resolution") == Some("exact") { Precision::Exact } else { Precision::Estimated };
-    match app.queries.run_observed(request, observers, precision).await {
+    match app.queries.run_observed(reader, request, observers, precision).await {
         Ok(output) => {
             let explanation = explainer.map(|explainer| html_safe(&explainer.describe(&output.active))).transpose();
             let explanation =

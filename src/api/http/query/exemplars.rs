@@ -21,11 +21,13 @@ use crate::api::http::reply::{ApiError, ErrorType, enveloped, no_data};
 use crate::api::http::tenant::Tenants;
 use crate::model::{Exemplar, Labels, Matcher, TimeRange};
 use crate::promql::ast::{Ast, Expr};
+use crate::query::reader::Reader;
 use crate::query::{JobOutput, QueryJob, QueryKind};
 
 /// `GET|POST /api/v1/query_exemplars`.
 pub(super) async fn exemplars(
     State(app): State<App>,
+    reader: Reader,
     Tenants(tenant): Tenants,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -42,7 +44,7 @@ pub(super) async fn exemplars(
     }
     let text = params.get("query").unwrap_or_default().to_owned();
     let job = QueryJob { tenant, kind: QueryKind::Exemplars, text, times: None };
-    let lookup = app.queries.look_up(job, move |querier, active| {
+    let lookup = app.queries.look_up_as(&reader, job, move |querier, active| {
         async move { querier.exemplars(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
     });
     let JobOutput { value, active } = lookup.await.map_err(|e| ApiError::of(&e))?;

@@ -13,12 +13,18 @@ use crate::api::http::tenant::Tenant;
 use crate::model::{Labels, Matcher, TenantId, TimeRange};
 use crate::promql::parse_selector;
 use crate::query::export::Position;
+use crate::query::reader::Reader;
 use crate::query::{QueryJob, QueryKind};
 
 /// `GET /api/v1/export/next`.
-pub(super) async fn next(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn next(
+    State(app): State<App>,
+    reader: Reader,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
     let (job, matchers, range) = parse(tenant, &params)?;
-    let found = app.queries.look_up(job, move |querier, active| {
+    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
         async move { querier.export(&active.job.tenant, &matchers, range, &active.budget).await?.next_samples().await }.boxed()
     });
     Ok(success(&found.await.map_err(|e| ApiError::of(&e))?.value))
@@ -27,6 +33,7 @@ pub(super) async fn next(State(app): State<App>, Tenant(tenant): Tenant, params:
 /// `GET /api/v1/export/rollups`.
 pub(super) async fn rollups(
     State(app): State<App>,
+    reader: Reader,
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -34,7 +41,7 @@ pub(super) async fn rollups(
     let (job, matchers, range) = parse(tenant, &params)?;
     let from = params.get("from").map_or(Ok(Position::at(range.start)), serde_json::from_str);
     let from = from.map_err(|e| ApiError::parameter("from", format!("expected the `next` of the last page: {e}")))?;
-    let found = app.queries.look_up(job, move |querier, active| {
+    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
         async move {
             let now = active.budget.now_ms();
             let is_kept = |labels: &Labels, t: i64| !limits.is_expired(labels, true, now.saturating_sub(t));

@@ -27,6 +27,7 @@ use crate::model::buckets::buckets;
 use crate::model::labels::{is_legacy_label_name, is_legacy_metric_name};
 use crate::model::number::format_g;
 use crate::promql::exec::column::Sample;
+use crate::query::reader::Reader;
 use crate::query::{JobOutput, NewestSample, QueryJob, QueryKind};
 
 /// `Accept` parameter of clients that support quoted UTF-8 names.
@@ -37,6 +38,7 @@ const METRIC_FAMILY_PROTO: &str = "io.prometheus.client.MetricFamily";
 /// `GET /federate`.
 pub(in crate::api::http) async fn federate(
     State(app): State<App>,
+    reader: Reader,
     Tenants(tenant): Tenants,
     headers: HeaderMap,
     params: Params,
@@ -49,7 +51,7 @@ pub(in crate::api::http) async fn federate(
     let job = QueryJob { tenant, kind: QueryKind::Federate, text, times: None };
     let accept = headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()).unwrap_or_default();
     let allow_utf8 = accept.contains(ALLOW_UTF8);
-    match app.queries.newest(job, selectors, app.queries.now_ms()).await {
+    match app.queries.newest_as(&reader, job, selectors, app.queries.now_ms()).await {
         Err(e) => read_error(&e),
         Ok(JobOutput { value, active }) => {
             let format = FederateFormat::preferred(accept);

@@ -22,12 +22,20 @@ use crate::promql::exec::Times;
 use crate::promql::exec::column::Sample;
 use crate::promql::exec::result::QueryValue;
 use crate::query::QueryRequest;
+use crate::query::estimated::Precision;
+use crate::query::observers::QueryObservers;
+use crate::query::reader::Reader;
 
 /// Maximum number of series shown.
 const MAX_SERIES: usize = 1000;
 
 /// `GET /graph`.
-pub(in crate::api::http) async fn graph(State(app): State<App>, Tenants(tenant): Tenants, params: Params) -> Response {
+pub(in crate::api::http) async fn graph(
+    State(app): State<App>,
+    reader: Reader,
+    Tenants(tenant): Tenants,
+    params: Params,
+) -> Response {
     let text = params.get("g0.expr").unwrap_or_default().to_owned();
     if let Err(message) = blocked::check(&app, &tenant, &text, None) {
         return ApiError::new(ErrorType::BadData, message).into_response();
@@ -48,7 +56,7 @@ pub(in crate::api::http) async fn graph(State(app): State<App>, Tenants(tenant):
         no_cache: true,
         partial: false,
     };
-    match app.queries.run(request).await {
+    match app.queries.run_observed(&reader, request, QueryObservers::default(), Precision::Exact).await {
         _ if text.is_empty() => page.push_str("<p>No query is given."),
         Ok(output) => render_table(&mut page, &output.result.value),
         Err(e) => page.push_str(&format!("<p>{}", escape_html(&e.to_string()))),

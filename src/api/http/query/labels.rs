@@ -24,11 +24,13 @@ use crate::api::http::reply::{ApiError, ErrorType, enveloped, push_html_safe};
 use crate::api::http::tenant::Tenants;
 use crate::model::labels::quote_bytes;
 use crate::model::{Labels, Matcher, MetadataRow, TenantId, TimeRange};
+use crate::query::reader::Reader;
 use crate::query::{ActiveQuery, JobOutput, Querier, QueryJob, QueryKind};
 
 /// `GET|POST /api/v1/series`.
 pub(super) async fn series(
     State(app): State<App>,
+    reader: Reader,
     Tenants(tenant): Tenants,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -40,12 +42,13 @@ pub(super) async fn series(
     let (limit, range) = (params.limit()?, range(&params)?);
     let selectors = params.selectors().map_err(|e| ApiError::parameter("match[]", e))?;
     if params.get("track") != Some("false") {
-        app.queries.record_use(&tenant, &selectors, None);
+        app.queries.record_use(&reader, &tenant, &selectors, None);
     }
     let max_listed = if limit == 0 { usize::MAX } else { limit };
     // One more than the limit shows whether the list is truncated.
     let wanted = (range, max_listed.saturating_add(1));
-    let found = app.queries.look_up_list((job(tenant, QueryKind::Series, &params), ""), move |querier, active| {
+    let job = job(tenant, QueryKind::Series, &params);
+    let found = app.queries.look_up_list(&reader, (job, ""), move |querier, active| {
         Box::pin(async move {
             let series = querier.first_series(&active.job.tenant, &selectors, wanted, &active.budget).await?;
             active.budget.check_series(series.len().min(max_listed) as u64)?;
@@ -59,11 +62,13 @@ pub(super) async fn series(
 /// `GET|POST /api/v1/labels`.
 pub(super) async fn names(
     State(app): State<App>,
+    reader: Reader,
     Tenants(tenant): Tenants,
     params: Params,
 ) -> Result<Response, ApiError> {
     let (limit, range, selectors) = (params.limit()?, range(&params)?, selectors(&params)?);
-    let found = app.queries.look_up_list((job(tenant, QueryKind::Labels, &params), ""), move |querier, active| {
+    let job = job(tenant, QueryKind::Labels, &params);
+    let found = app.queries.look_up_list(&reader, (job, ""), move |querier, active| {
         async move { querier.label_names(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
     });
     Ok(list_response(found.await.map_err(|e| ApiError::of(&e))?, limit, |out, text: String| push_text(out, &text)))
@@ -72,16 +77,18 @@ pub(super) async fn names(
 /// `GET /api/v1/label/<name>/values`.
 pub(super) async fn values(
     State(app): State<App>,
+    reader: Reader,
     Tenants(tenant): Tenants,
     LabelName(name): LabelName,
     params: Params,
 ) -> Result<Response, ApiError> {
     let (limit, range, selectors) = (params.limit()?, range(&params)?, selectors(&params)?);
     if params.get("track") != Some("false") {
-        app.queries.record_use(&tenant, &selectors, Some(&name));
+        app.queries.record_use(&reader, &tenant, &selectors, Some(&name));
     }
     let label = name.clone();
-    let found = app.queries.look_up_list((job(tenant, QueryKind::Labels, &params), &label), move |querier, active| {
+    let job = job(tenant, QueryKind::Labels, &params);
+    let found = app.queries.look_up_list(&reader, (job, &label), move |querier, active| {
         async move { querier.label_values(&active.job.tenant, &name, &selectors, range, &active.budget).await }.boxed()
     });
     Ok(list_response(found.await.map_err(|e| ApiError::of(&e))?, limit, |out, text: String| push_text(out, &text)))
@@ -128,6 +135,7 @@ struct MetadataItem<'a> {
 /// `GET /api/v1/metadata`.
 pub(super) async fn metadata(
     State(app): State<App>,
+    reader: Reader,
     Tenants(tenant): Tenants,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -136,7 +144,7 @@ pub(super) async fn metadata(
     let metric = params.get("metric").map(str::to_owned);
     let text = metric.clone().unwrap_or_default();
     let job = QueryJob { tenant, kind: QueryKind::Metadata, text, times: None };
-    let rows = app.queries.look_up(job, move |querier: &Querier, active: &ActiveQuery| {
+    let rows = app.queries.look_up_as(&reader, job, move |querier: &Querier, active: &ActiveQuery| {
         async move { querier.metadata(&active.job.tenant, metric.as_deref(), &active.budget).await }.boxed()
     });
     let JobOutput { value: mut rows, active } = rows.await.map_err(|e| ApiError::of(&e))?;

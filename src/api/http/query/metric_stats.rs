@@ -119,12 +119,13 @@ pub(super) struct StatsRequest {
 impl StatsRequest {
     pub(super) async fn new(
         app: &App,
+        reader: &Reader,
         tenant: &TenantId,
         order: Option<(StatsKey, bool)>,
         includes_labels: bool,
     ) -> Result<Self, ApiError> {
         // Rules and readers belong to the whole tenant.
-        if Reader::current().filter.is_some() {
+        if reader.filter.is_some() {
             return Err(restriction::refusal("include_stats"));
         }
         let (groups, metric_use) = (groups_reading(app, tenant).await?, Arc::clone(&app.queries.metric_use));

@@ -23,6 +23,7 @@ use crate::promql::parser::PATTERN_BYTES;
 use crate::proto::prometheus::label_matcher::Type;
 use crate::proto::prometheus::read_request::ResponseType;
 use crate::proto::prometheus::{LabelMatcher, ReadRequest};
+use crate::query::reader::Reader;
 use crate::query::{JobOutput, QueryJob, QueryKind, ReadQuery};
 
 /// Largest request after decompression.
@@ -36,7 +37,7 @@ const CHUNKS_TYPE: HeaderValue =
     HeaderValue::from_static("application/x-streamed-protobuf; proto=prometheus.ChunkedReadResponse");
 
 /// `POST /api/v1/read`.
-pub(super) async fn read(State(app): State<App>, Tenants(tenant): Tenants, body: Bytes) -> Response {
+pub(super) async fn read(State(app): State<App>, reader: Reader, Tenants(tenant): Tenants, body: Bytes) -> Response {
     let (queries, response_type) = match decode(&body) {
         Ok(decoded) => decoded,
         Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
@@ -52,18 +53,18 @@ pub(super) async fn read(State(app): State<App>, Tenants(tenant): Tenants, body:
     if let Err(message) = queries.iter().try_for_each(|query| blocked::check(&app, &tenant, &selector(query), None)) {
         return (StatusCode::BAD_REQUEST, message).into_response();
     }
-    app.queries.record_use(&tenant, queries.iter().map(|query| &query.matchers), None);
+    app.queries.record_use(&reader, &tenant, queries.iter().map(|query| &query.matchers), None);
     let text = queries.iter().map(selector).collect::<Vec<_>>().join(", ");
     let job = QueryJob { tenant, kind: QueryKind::Read, text, times: None };
     let result = match response_type {
-        ResponseType::Samples => samples(&app, job, queries).await,
-        ResponseType::StreamedXorChunks => chunks(&app, job, queries).await,
+        ResponseType::Samples => samples(&app, &reader, job, queries).await,
+        ResponseType::StreamedXorChunks => chunks(&app, &reader, job, queries).await,
     };
     result.unwrap_or_else(|e| read_error(&e))
 }
 
-async fn samples(app: &App, job: QueryJob, queries: Vec<ReadQuery>) -> Result<Response, Error> {
-    let JobOutput { value: encoded, active } = app.queries.read_samples(job, queries).await?;
+async fn samples(app: &App, reader: &Reader, job: QueryJob, queries: Vec<ReadQuery>) -> Result<Response, Error> {
+    let JobOutput { value: encoded, active } = app.queries.read_samples_as(reader, job, queries).await?;
     active.budget.charge(snap::raw::max_compress_len(encoded.len()) as u64)?;
     let compressed = snap::raw::Encoder::new().compress_vec(&encoded);
     let compressed = compressed.map_err(|e| Error::new(Kind::Internal, format!("compress response: {e}")))?;
@@ -76,8 +77,8 @@ async fn samples(app: &App, job: QueryJob, queries: Vec<ReadQuery>) -> Result<Re
     Ok(response)
 }
 
-async fn chunks(app: &App, job: QueryJob, queries: Vec<ReadQuery>) -> Result<Response, Error> {
-    let mut frames = app.queries.read_chunks(job, queries);
+async fn chunks(app: &App, reader: &Reader, job: QueryJob, queries: Vec<ReadQuery>) -> Result<Response, Error> {
+    let mut frames = app.queries.read_chunks_as(reader, job, queries);
     // An error before the first frame sets the status code; a later one aborts the connection.
     let first = frames.recv().await.transpose()?;
     let rest = stream::unfold((first.map(Ok), frames), |(pending, mut frames)| async move {

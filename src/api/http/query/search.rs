@@ -25,6 +25,7 @@ use crate::error::Error;
 use crate::model::labels::Quoted;
 use crate::model::time::format_timestamp;
 use crate::model::{METRIC_NAME, Matcher, MetadataRow, TimeRange};
+use crate::query::reader::Reader;
 use crate::query::search::{Algorithm, Hit, Order, Search};
 use crate::query::{ActiveQuery, Querier, QueryJob, QueryKind};
 
@@ -69,33 +70,49 @@ struct MetricDetails {
 /// `GET|POST /api/v1/search/metric_names`.
 pub(super) async fn metric_names(
     State(app): State<App>,
+    reader: Reader,
     tenant: Tenants,
     params: Params,
 ) -> Result<Response, ApiError> {
     let stats = params.boolean("include_stats", false)?;
     let offset = if stats { params.number_within("offset", 0..=u32::MAX as usize)?.unwrap_or(0) } else { 0 };
     let details = MetricDetails { metadata: MetricMetadata::of(&params, stats)?, stats, offset };
-    respond(&app, tenant, &params, "metric_names", SearchTarget::Values(METRIC_NAME.to_owned()), details).await
+    respond(&app, &reader, tenant, &params, "metric_names", SearchTarget::Values(METRIC_NAME.to_owned()), details).await
 }
 
 /// `GET|POST /api/v1/search/label_names`.
-pub(super) async fn label_names(State(app): State<App>, tenant: Tenants, params: Params) -> Result<Response, ApiError> {
-    respond(&app, tenant, &params, "label_names", SearchTarget::Names, MetricDetails::default()).await
+pub(super) async fn label_names(
+    State(app): State<App>,
+    reader: Reader,
+    tenant: Tenants,
+    params: Params,
+) -> Result<Response, ApiError> {
+    respond(&app, &reader, tenant, &params, "label_names", SearchTarget::Names, MetricDetails::default()).await
 }
 
 /// `GET|POST /api/v1/search/label_values`.
 pub(super) async fn label_values(
     State(app): State<App>,
+    reader: Reader,
     tenant: Tenants,
     params: Params,
 ) -> Result<Response, ApiError> {
     let label = params.get("label").ok_or_else(|| bad_data("missing required parameter \"label\""))?;
-    respond(&app, tenant, &params, "label_values", SearchTarget::Values(label.to_owned()), MetricDetails::default())
-        .await
+    respond(
+        &app,
+        &reader,
+        tenant,
+        &params,
+        "label_values",
+        SearchTarget::Values(label.to_owned()),
+        MetricDetails::default(),
+    )
+    .await
 }
 
 async fn respond(
     app: &App,
+    reader: &Reader,
     Tenants(tenant): Tenants,
     params: &Params,
     endpoint: &str,
@@ -105,15 +122,23 @@ async fn respond(
     let search_request = search_request(params, endpoint, app.queries.now_ms(), details)?;
     let stats = match search_request.details.stats {
         true => Some(
-            StatsRequest::new(app, &tenant, search_request.stats_order, params.boolean("include_labels", false)?)
-                .await?,
+            StatsRequest::new(
+                app,
+                reader,
+                &tenant,
+                search_request.stats_order,
+                params.boolean("include_labels", false)?,
+            )
+            .await?,
         ),
         false => None,
     };
     let (batch_size, include_scores) = (search_request.batch_size, search_request.include_scores);
     let text = params.all("search[]").collect::<Vec<_>>().join(", ");
     let job = QueryJob { tenant, kind: QueryKind::Labels, text, times: None };
-    let found = app.queries.look_up(job, move |querier, active| find(querier, active, search_request, target, stats));
+    let found = app
+        .queries
+        .look_up_as(reader, job, move |querier, active| find(querier, active, search_request, target, stats));
     let found = found.await.map_err(|e| ApiError::of(&e))?;
     let SearchResults { hits, mut trailer, metadata, stats } = found.value;
     let caveat = found.active.caveat.get().copied();

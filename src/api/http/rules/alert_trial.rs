@@ -31,6 +31,7 @@ use crate::model::{Labels, METRIC_NAME, StepGrid, TenantId};
 use crate::promql::exec::Times;
 use crate::promql::exec::result::QueryValue;
 use crate::query::frontend::check_length;
+use crate::query::reader::Reader;
 use crate::query::{QueryJob, QueryKind, QueryOutput, QueryRequest};
 use crate::rules::compiled::CompiledRule;
 use crate::rules::file::{AlertRule, GroupSpec, Rule, RuleKind};
@@ -46,6 +47,7 @@ const NS_PER_MS: i64 = 1_000_000;
 /// The queries of a trial.
 struct TrialQueries<'a> {
     app: &'a App,
+    reader: Reader,
     tenant: TenantId,
     text: &'a str,
     slots: StepGrid,
@@ -55,6 +57,7 @@ struct TrialQueries<'a> {
 /// `GET|POST /api/v1/alerting/try`.
 pub(super) async fn try_rule(
     State(app): State<App>,
+    reader: Reader,
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -63,7 +66,8 @@ pub(super) async fn try_rule(
     let (trial, slots) = (parse_trial(&app, &params)?, parse_slots(&app, &params, defaults)?);
     check_length(&app.ingest.config.limits_of(&tenant), slots.start, slots.end).map_err(|e| ApiError::of(&e))?;
     let offset_ms = duration_ms(&params, "query_offset")?.unwrap_or(defaults.query_offset_ms);
-    let queries = TrialQueries { app: &app, tenant, text: params.get("query").unwrap_or_default(), slots, offset_ms };
+    let queries =
+        TrialQueries { app: &app, reader, tenant, text: params.get("query").unwrap_or_default(), slots, offset_ms };
     let timed_out = |_| ApiError::new(ErrorType::Timeout, "the trial exceeded query.timeout: shorten the range");
     let (trial, evaluation_time) =
         tokio::time::timeout(app.queries.options().timeout, queries.run(trial)).await.map_err(timed_out)??;
@@ -147,14 +151,14 @@ impl TrialQueries<'_> {
 
     async fn query(&self, times: Times) -> Result<QueryOutput, ApiError> {
         let request = QueryRequest::of_rule(self.tenant.clone(), Vec::new(), self.text.to_owned(), times);
-        self.app.queries.run_rule(request).await.map_err(|e| query_error(&e))
+        self.app.queries.run_rule(&self.reader, request).await.map_err(|e| query_error(&e))
     }
 
     /// Runs as a job, because templates and state changes can take as long as the query.
     async fn apply(&self, mut trial: Trial, output: QueryOutput, slots: StepGrid) -> Result<Trial, ApiError> {
         let (tenant, text, offset_ms) = (self.tenant.clone(), self.text.to_owned(), self.offset_ms);
         let job = QueryJob { tenant, kind: QueryKind::Statistics, text, times: None };
-        let applied = self.app.queries.look_up(job, move |_, active| {
+        let applied = self.app.queries.look_up_as(&self.reader, job, move |_, active| {
             // The whole output moves here, so that the result stays charged to its query.
             let QueryOutput { result, active: _query } = output;
             let results = if let QueryValue::Matrix(series) = &result.value { series.as_slice() } else { &[] };

@@ -20,6 +20,7 @@ use crate::api::http::reply::{ApiError, ErrorType, enveloped, success, success_o
 use crate::api::http::tenant::{OptionalTenant, Tenant, Tenants};
 use crate::config::Feature;
 use crate::promql::signature::FUNCTIONS;
+use crate::query::reader::Reader;
 use crate::query::stats::statistics::NamedCount;
 use crate::query::{JobOutput, QueryJob, QueryKind};
 use crate::store::catalog::Block;
@@ -162,12 +163,13 @@ pub(super) async fn features(State(app): State<App>) -> Response {
 /// `GET /api/v1/status/tsdb`.
 pub(super) async fn tsdb(
     State(app): State<App>,
+    reader: Reader,
     Tenants(tenant): Tenants,
     params: Params,
 ) -> Result<Response, ApiError> {
     let top_limit = top_limit(&params)?;
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
-    let found = app.queries.look_up(job, move |querier, active| {
+    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
         async move { querier.statistics(&active.job.tenant, top_limit, &active.budget).await }.boxed()
     });
     let JobOutput { value: found, active } = found.await.map_err(|e| ApiError::of(&e))?;
@@ -204,13 +206,15 @@ fn top_limit(params: &Params) -> Result<usize, ApiError> {
 /// `GET /api/v1/status/tsdb/blocks`.
 pub(super) async fn blocks(
     State(app): State<App>,
+    reader: Reader,
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
     let includes_rollups = params.boolean("include_rollups", false)?;
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
-    let found =
-        app.queries.look_up(job, |querier, active| querier.table_blocks(&active.job.tenant, &active.budget).boxed());
+    let found = app
+        .queries
+        .look_up_as(&reader, job, |querier, active| querier.table_blocks(&active.job.tenant, &active.budget).boxed());
     let JobOutput { value: found, active } = found.await.map_err(|e| ApiError::of(&e))?;
     let listed = found.raw.iter().chain(found.rollups.iter().filter(|_| includes_rollups));
     let blocks: Vec<Value> = listed.map(|block| describe(block, app.compactor.is_quarantined(block))).collect();

@@ -23,6 +23,7 @@ use crate::model::{METRIC_NAME, TenantId, TimeRange};
 use crate::promql::parse_selector;
 use crate::query::frontend::check_length;
 use crate::query::jobs::budget::QueryScope;
+use crate::query::reader::Reader;
 use crate::query::stats::usage::{Usage, UsageRequest, UsageRow, Volume};
 use crate::query::{QueryJob, QueryKind};
 
@@ -42,6 +43,7 @@ struct UsageReport {
 /// `GET /api/v1/status/usage`.
 pub(super) async fn of_tenant(
     State(app): State<App>,
+    reader: Reader,
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -54,7 +56,7 @@ pub(super) async fn of_tenant(
     }
     let text = params.get("selector").unwrap_or_default().to_owned();
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text, times: None };
-    let lookup = app.queries.look_up(job, move |querier, active| {
+    let lookup = app.queries.look_up_as(&reader, job, move |querier, active| {
         async move { Ok(report.describe(&querier.usage(&active.job.tenant, &report.request, &active.budget).await?)) }
             .boxed()
     });
@@ -63,7 +65,11 @@ pub(super) async fn of_tenant(
 }
 
 /// `GET /api/v1/admin/usage`.
-pub(in crate::api::http) async fn of_all_tenants(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
+pub(in crate::api::http) async fn of_all_tenants(
+    State(app): State<App>,
+    reader: Reader,
+    params: Params,
+) -> Result<Response, ApiError> {
     let report = UsageReport::of(&app, &params, &["tenant"])?;
     let chosen = params.all("tenant").map(|name| TenantId::new(name).map_err(|e| ApiError::parameter("tenant", e)));
     let chosen: BTreeSet<TenantId> = chosen.collect::<Result<_, _>>()?;
@@ -73,7 +79,7 @@ pub(in crate::api::http) async fn of_all_tenants(State(app): State<App>, params:
     };
     let job = QueryJob { tenant: TenantId::admin(), kind: QueryKind::Statistics, text: String::new(), times: None };
     let scope = (report.request.range, report.request.includes_heads);
-    let lookup = app.queries.look_up(job, move |querier, active| {
+    let lookup = app.queries.look_up_as(&reader, job, move |querier, active| {
         async move { Ok(report.describe(&querier.usage_by_tenant(&tenants, scope, &active.budget).await?)) }.boxed()
     });
     let found = lookup.await.map_err(|e| ApiError::of(&e))?;
