@@ -31,6 +31,9 @@ const SKIPS_PER_TEST: usize = 16;
 /// Maximum number of literal values that a read looks up before it yields to writers.
 const LITERALS_PER_SLICE: usize = 256;
 
+/// So many literal values are looked up in the time that testing a series takes.
+const LITERALS_PER_TEST: u64 = 4;
+
 /// Beyond this many new series, the index finds the matches faster than testing each.
 const MAX_TESTED_SERIES: u32 = 512;
 
@@ -76,25 +79,25 @@ impl HeadReader<'_> {
         if self.lacks_metric(matchers) {
             return RoaringBitmap::new();
         }
-        let (mut scans, mut short_lists, mut long_lists) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut scans, mut short_lists, mut other_lists) = (Vec::new(), Vec::new(), Vec::new());
         let mut literal_count = 0;
         for m in matchers.iter().filter(|m| !m.matches_everything()) {
             match m.literals() {
-                Some(values) if !m.matches_empty() => {
+                Some(values) if !m.matches_empty() && literal_count + values.len() <= LITERALS_PER_SLICE => {
                     literal_count += values.len();
-                    let lists = if literal_count <= LITERALS_PER_SLICE { &mut short_lists } else { &mut long_lists };
-                    lists.push((m, values));
+                    short_lists.push((m, values));
                 }
-                _ => scans.push(m),
+                Some(values) => other_lists.push((m, values)),
+                None => scans.push(m),
             }
         }
         let found = self.current().and_then(|(_, tenant)| intersect_literals(&tenant.index, &short_lists));
         let Some(mut ids) = found else { return RoaringBitmap::new() };
-        for (m, values) in long_lists {
+        for (m, values) in other_lists {
             if ids.is_empty() {
                 return ids;
             }
-            ids &= self.union_literals(m, &values);
+            ids = self.filter_by_literals(m, &values, &ids);
         }
         // `!=` is cheap, so it runs first and leaves fewer candidates for the scans.
         scans.sort_by_key(|m| m.op != MatchOp::NotEqual);
@@ -114,19 +117,28 @@ impl HeadReader<'_> {
         self.current().is_none_or(|(_, tenant)| tenant.index.find(METRIC_NAME, &metric.value).is_none())
     }
 
-    /// Series that have any value from a long list.
-    fn union_literals(&mut self, m: &Matcher, values: &[&str]) -> RoaringBitmap {
-        let mut ids = RoaringBitmap::new();
-        for batch in values.chunks(LITERALS_PER_SLICE) {
+    /// Returns the `ids` that have one of `values`, which are sorted. The list may be long, or include the empty value.
+    fn filter_by_literals(&mut self, m: &Matcher, values: &[&str], ids: &RoaringBitmap) -> RoaringBitmap {
+        if LITERALS_PER_TEST * ids.len() < values.len() as u64 {
+            return self.filter_by_series_scan(m, ids);
+        }
+        let (mut kept, matches_absent) = (RoaringBitmap::new(), values.first() == Some(&""));
+        if matches_absent {
+            kept.clone_from(ids);
+            if let Some(name) = self.current().and_then(|(_, tenant)| tenant.index.name(&m.name)) {
+                name.series.remove_from(&mut kept);
+            }
+        }
+        for batch in values[usize::from(matches_absent)..].chunks(LITERALS_PER_SLICE) {
             let Some((_, tenant)) = self.current() else { break };
             let found = batch.iter().filter_map(|value| tenant.index.find(&m.name, value));
-            found.for_each(|pair| pair.postings.add_to(&mut ids));
+            found.for_each(|pair| pair.postings.add_within(ids, &mut kept));
             self.pause();
         }
-        ids
+        kept
     }
 
-    /// Filters `ids` by a matcher that has no list of literal values, or that also matches an absent label.
+    /// Filters `ids` by a matcher that has no list of literal values.
     fn scan(&mut self, m: &Matcher, ids: &mut RoaringBitmap) {
         let matches_absent = m.matches_empty();
         let Some((_, tenant)) = self.current() else { return ids.clear() };
@@ -264,6 +276,26 @@ mod tests {
         let (matchers, before) = ([Matcher::new("pod", MatchOp::Regex, "7.*").unwrap()], work_limit::spent());
         assert_eq!(HeadReader::new(&mut &head, &tenant).matching(&matchers).len(), 2);
         assert!(work_limit::spent() - before >= SLICE_WORK as u64, "the scan pauses");
+    }
+
+    #[test]
+    fn a_list_costs_its_values_or_its_candidates_whichever_are_fewer() {
+        let (mut head, tenant) = (Head::new(HeadOptions::default(), 0), TenantId::anonymous());
+        add(&mut head, &tenant, 0..5000, 0);
+        let bare = Labels::from_pairs([("__name__", "bare")]);
+        head.get_or_create(&tenant, series_hash(tenant.as_str(), bare.canonical()), bare.canonical());
+        let series_and_slices = |matchers: &[Matcher]| {
+            let before = work_limit::spent();
+            let series = HeadReader::new(&mut &head, &tenant).matching(matchers).len();
+            (series, (work_limit::spent() - before) / SLICE_WORK as u64)
+        };
+        assert_eq!(series_and_slices(&[Matcher::one_of("pod", ["", "7", "70", "x"])]), (3, 1));
+        assert_eq!(series_and_slices(&[Matcher::one_of("absent", [""])]), (5001, 0));
+        assert_eq!(series_and_slices(&[Matcher::one_of("pod", [])]), (0, 0));
+        let pods = Vec::from_iter((0..1000).map(|pod: u32| pod.to_string()));
+        let list = Matcher::one_of("pod", pods.iter().map(String::as_str));
+        assert_eq!(series_and_slices(&[list.clone(), Matcher::equal("__name__", "m")]), (1000, 4));
+        assert_eq!(series_and_slices(&[list, Matcher::equal("pod", "7")]), (1, 0));
     }
 
     #[test]

@@ -120,6 +120,17 @@ impl Postings {
         }
     }
 
+    /// `set ∪= self ∩ within`
+    pub(super) fn add_within(&self, within: &RoaringBitmap, set: &mut RoaringBitmap) {
+        match self {
+            Self::Inline { .. } => set.extend(self.inline().iter().copied().filter(|id| within.contains(*id))),
+            Self::Bitmap(bitmap) if bitmap.len() <= MAX_PROBED_IDS => {
+                set.extend(bitmap.iter().filter(|id| within.contains(*id)));
+            }
+            Self::Bitmap(_) => *set |= self.intersection(within),
+        }
+    }
+
     /// `self ∩ set`
     pub(super) fn intersection(&self, set: &RoaringBitmap) -> RoaringBitmap {
         match self {
@@ -195,6 +206,9 @@ pub(super) fn push_id(bitmap: &mut RoaringBitmap, id: u32) {
         bitmap.insert(id);
     }
 }
+
+/// So many ids are looked up one by one, because an operation on two bitmaps walks whole arrays.
+const MAX_PROBED_IDS: u64 = 64;
 
 /// A bitmap's container stores up to this many ids in an array.
 const MAX_ARRAY_IDS: u64 = 4096;

@@ -88,6 +88,13 @@ impl Matcher {
         Self { name: Arc::from(name), op: MatchOp::Equal, value: Arc::from(value), pattern: None, is_cancelled: None }
     }
 
+    /// Builds the matcher `name=~"a|b|c"`, which accepts exactly `values`: with `""` an absent label, and without any
+    /// nothing. Compiles nothing, and checks no length.
+    pub(crate) fn one_of<'a>(name: &str, values: impl IntoIterator<Item = &'a str>) -> Self {
+        let (pattern, text) = Pattern::one_of(values.into_iter().collect());
+        Self { op: MatchOp::Regex, pattern: Some(Arc::new(pattern)), ..Self::equal(name, &text) }
+    }
+
     /// Returns a cancellable copy, since matching a pattern against millions of values can be slow. Once the check
     /// returns true, `=~` matches nothing and `!~` everything, so call `is_cancelled` before using any results.
     pub fn until(&self, is_cancelled: &CancelCheck) -> Self {
@@ -114,7 +121,7 @@ impl Matcher {
         self.matches("")
     }
 
-    /// The accepted values, if the matcher is positive and accepts only a known finite set.
+    /// The accepted values, sorted, if the matcher is positive and accepts only a known finite set.
     pub fn literals(&self) -> Option<Vec<&str>> {
         match self.op {
             MatchOp::Equal => Some(vec![&self.value]),
@@ -130,7 +137,12 @@ impl Matcher {
 
     /// A text that every value that a `=~` matcher accepts begins with. Empty for the other operators.
     pub(crate) fn prefix(&self) -> &str {
-        self.pattern.as_ref().filter(|_| self.op == MatchOp::Regex).map_or("", |pattern| pattern.prefix())
+        self.required_pattern().map_or("", Pattern::prefix)
+    }
+
+    /// The pattern of a `=~` matcher.
+    pub(crate) fn required_pattern(&self) -> Option<&Pattern> {
+        self.pattern.as_deref().filter(|_| self.op == MatchOp::Regex)
     }
 
     /// Whether the check given to [`Matcher::until`] returns true.
@@ -190,6 +202,7 @@ pub use crate::model::compat::in_matcher::*;
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
@@ -225,6 +238,21 @@ mod tests {
         stop.store(true, Ordering::Relaxed);
         assert!(!m.matches("bxc"));
         assert!(m.pattern_bytes() > Matcher::new("a", MatchOp::Regex, "b|c").unwrap().pattern_bytes());
+    }
+
+    #[test]
+    fn a_list_of_values_reads_back_from_its_text() {
+        let ascii = String::from_iter('\0'..='\x7f');
+        let lists: [&[&str]; 6] =
+            [&[], &[""], &["b", "", "a|b", "b"], &["(?:a", "b)"], &["é\\", "a{2}"], &[ascii.as_str()]];
+        for values in lists {
+            let (built, sorted) = (Matcher::one_of("a", values.iter().copied()), BTreeSet::from_iter(values.to_vec()));
+            assert_eq!(built.literals(), Some(Vec::from_iter(sorted)));
+            // The anchor keeps the text from the fast path for lists.
+            for text in [built.value.to_string(), format!("^(?:{})", built.value)] {
+                assert_eq!(Matcher::new("a", built.op, &text).unwrap().literals(), built.literals(), "{text}");
+            }
+        }
     }
 
     #[test]

@@ -88,6 +88,20 @@ impl Texts {
         (0..self.ends.len() as u32).map(|cell| self.get(cell))
     }
 
+    /// For each cell, whether its text contains `infix`. One search runs over all texts.
+    pub(in crate::block) fn containing(&self, infix: &str) -> Vec<bool> {
+        let (finder, mut found) = (memchr::memmem::Finder::new(infix), Vec::with_capacity(self.ends.len()));
+        let find_from = |start: usize| finder.find(&self.all.as_bytes()[start..]).map_or(usize::MAX, |at| start + at);
+        let mut next = find_from(0);
+        for end in self.ends.iter().map(|end| *end as usize) {
+            found.push(next.saturating_add(infix.len()) <= end);
+            if next < end {
+                next = find_from(end);
+            }
+        }
+        found
+    }
+
     fn push(&mut self, text: &str) {
         self.all.push_str(text);
         self.ends.push(self.all.len() as u32);

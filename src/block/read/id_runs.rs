@@ -55,6 +55,13 @@ impl IdRuns {
         Self(few.0.iter().flat_map(|run| many.within(run.clone())).collect())
     }
 
+    /// The ids below `count` that are not among these.
+    pub(super) fn complement(&self, count: u32) -> Self {
+        let starts = std::iter::once(0).chain(self.0.iter().map(|run| run.end));
+        let ends = self.0.iter().map(|run| run.start).chain([count]);
+        Self::union(starts.zip(ends).map(|(start, end)| start..end).collect())
+    }
+
     /// The number of aligned groups of `size` ids that hold any of these.
     pub(super) fn groups(&self, size: u32) -> usize {
         std::iter::successors(self.first_from(0), |id| self.first_from((id / size + 1).saturating_mul(size))).count()

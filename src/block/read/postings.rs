@@ -3,7 +3,7 @@
 //! *Terms:* the *candidates* of a selector are a superset of its series. The matchers are tested on their rows.
 //!
 //! *Flow:*
-//! 1. The header gives the row groups of each matcher that requires its label, and so its cost.
+//! 1. The header gives the row groups of each matcher's values or prefixes, and so its cost.
 //! 2. The cheap matchers are read at once and intersected.
 //! 3. The others follow, cheapest first, while that costs less than decoding the candidates.
 //!
@@ -18,13 +18,14 @@ use futures::future::try_join_all;
 
 use super::fetch::{OpenFile, Pages};
 use super::id_runs::IdRuns;
-use super::pieces::Piece;
+use super::pieces::{Piece, PieceKey};
 use crate::block::Result;
 use crate::block::parquet::columns::{Column, ColumnReader, Integers, Texts};
 use crate::block::write::index_encoder::GROUP_ROWS;
 use crate::block::write::postings_writer::{HEADER_KEY, LabelPair, PostingsHeader};
+use crate::model::Matcher;
+use crate::model::regexp::Pattern;
 use crate::model::work_limit;
-use crate::model::{MatchOp, Matcher};
 
 /// A matcher is cheap if it needs at most this many row groups of each segment.
 const CHEAP_GROUPS: usize = 2;
@@ -56,15 +57,17 @@ impl<'a> Postings<'a> {
 
     /// Calls `each` at least once with every value of the label `name`.
     pub(super) async fn values(&self, name: &str, each: &(dyn Fn(&str) -> Result<()> + Sync)) -> Result<()> {
-        let mut groups = Vec::new();
-        for group in self.groups_of(name, &[""], true) {
+        let (mut groups, search) = (Vec::new(), ValueSearch::all(name));
+        for group in self.groups_of(&search) {
             // The header tells the value of a row group that lies inside one long list.
             match self.bounds(group) {
                 Some([first, last]) if first == last => each(&first.1)?,
                 _ => groups.push(group),
             }
         }
-        self.visit(&groups, false, &mut |group| group.rows_of(name, "").try_for_each(|(value, _)| each(value))).await
+        let mut pass =
+            |group: &PostingsGroup| group.rows_of(&search).into_iter().try_for_each(|row| each(group.value(row)));
+        self.visit(&groups, false, &mut pass).await
     }
 
     /// Puts all row groups into the cache.
@@ -72,64 +75,83 @@ impl<'a> Postings<'a> {
         self.visit(&Vec::from_iter(0..self.file.groups()), false, &mut |_| Ok(())).await
     }
 
-    /// `matchers` must reject the empty value.
+    /// Those of `matchers` that accept the empty value must list their values.
     pub(super) async fn candidates(&self, matchers: &[Matcher]) -> Result<IdRuns> {
         let mut plan = Vec::new();
         for matcher in matchers {
-            let groups = match matcher.literals() {
-                Some(values) => self.groups_of(&matcher.name, &values, false),
-                None => self.groups_of(&matcher.name, &[matcher.prefix()], true),
-            };
-            if groups.is_empty() {
+            let search = ValueSearch::of(matcher);
+            let groups = self.groups_of(&search);
+            if groups.is_empty() && !search.accepts_absent() {
                 return Ok(IdRuns::default());
             }
-            plan.push((matcher, groups));
+            let reads_label =
+                search.accepts_absent() && self.file.cache().get::<IdRuns>(self.key_of(search.name)).is_none();
+            let cost = if reads_label { self.groups_of(&ValueSearch::all(search.name)).len() } else { groups.len() };
+            plan.push(PostingsRead { matcher, search, groups, cost });
         }
-        plan.sort_by_key(|(_, groups)| groups.len());
-        let cheap = plan.partition_point(|(_, groups)| groups.len() <= CHEAP_GROUPS * self.header.segments.len());
-        let reads: Vec<_> = plan[..cheap].iter().map(|(matcher, groups)| self.series_of(matcher, groups)).collect();
+        plan.sort_by_key(|read| read.cost);
+        let cheap = plan.partition_point(|read| read.cost <= CHEAP_GROUPS * self.header.segments.len());
+        let reads: Vec<_> = plan[..cheap].iter().map(|read| self.series_of(read)).collect();
         let mut found = IdRuns::all(self.series_count);
         for series in try_join_all(reads).await? {
             found = found.intersection(&series);
         }
-        for (matcher, groups) in &plan[cheap..] {
-            if groups.len() <= SERIES_GROUP_COST * found.groups(GROUP_ROWS as u32) {
-                found = found.intersection(&self.series_of(matcher, groups).await?);
+        for read in &plan[cheap..] {
+            if read.cost <= SERIES_GROUP_COST * found.groups(GROUP_ROWS as u32) {
+                found = found.intersection(&self.series_of(read).await?);
             }
         }
         Ok(found)
     }
 
-    async fn series_of(&self, matcher: &Matcher, groups: &[usize]) -> Result<IdRuns> {
+    async fn series_of(&self, read: &PostingsRead<'_>) -> Result<IdRuns> {
         let mut found: Vec<Range<u32>> = Vec::new();
-        let prefix = if matcher.op == MatchOp::Equal { &matcher.value } else { matcher.prefix() };
+        if read.search.accepts_absent() {
+            let without = self.series_without(read.search.name).await?;
+            found.extend(without.within(0..self.series_count));
+        }
         let mut add = |group: &PostingsGroup| -> Result<()> {
-            let rows = group.rows_of(&matcher.name, prefix).filter(|(value, _)| matcher.matches(value));
-            rows.for_each(|(_, runs)| found.extend_from_slice(runs));
+            for row in group.rows_of(&read.search) {
+                if !read.search.are_prefixes || read.matcher.matches(group.value(row)) {
+                    found.extend_from_slice(group.runs_of(row));
+                }
+            }
             Ok(())
         };
-        self.visit(groups, true, &mut add).await?;
+        self.visit(&read.groups, true, &mut add).await?;
         Ok(IdRuns::union(found))
     }
 
-    /// The row groups, ascending, that may hold the label `name` with one of `values`, or with one as a prefix.
-    fn groups_of(&self, name: &str, values: &[&str], are_prefixes: bool) -> Vec<usize> {
-        let (mut groups, mut base) = (Vec::new(), 0);
-        if !self.header.names.contains(name) {
-            return groups;
+    /// The series without the label `name`. No row lists them, so they are derived once from all rows of the label.
+    async fn series_without(&self, name: &str) -> Result<Arc<IdRuns>> {
+        if let Some(found) = self.file.cache().get(self.key_of(name)) {
+            return Ok(found);
         }
+        let (search, mut labelled) = (ValueSearch::all(name), Vec::<Range<u32>>::new());
+        let mut add = |group: &PostingsGroup| -> Result<()> {
+            group.rows_of(&search).into_iter().for_each(|row| labelled.extend_from_slice(group.runs_of(row)));
+            Ok(())
+        };
+        self.visit(&self.groups_of(&search), true, &mut add).await?;
+        Ok(self.file.cache().insert(self.key_of(name), IdRuns::union(labelled).complement(self.series_count)))
+    }
+
+    fn key_of(&self, name: &str) -> PieceKey {
+        self.file.key(0).with_text(name)
+    }
+
+    /// The row groups, ascending, that may hold a value of `search`.
+    fn groups_of(&self, search: &ValueSearch<'_>) -> Vec<usize> {
+        let (mut groups, mut base) = (Vec::new(), 0);
+        let ends = search.keys.first().zip(search.keys.last()).filter(|_| self.header.names.contains(search.name));
+        let Some((&lowest, &highest)) = ends else { return groups };
         for segment in &self.header.segments {
-            for &value in values {
-                let start = segment.partition_point(|[_, last]| borrowed(last) < (name, value));
-                let end = segment.partition_point(|[first, _]| {
-                    borrowed(first) <= (name, value) || are_prefixes && first.0 == name && first.1.starts_with(value)
-                });
-                groups.extend(base + start..base + end);
-            }
+            let start = segment.partition_point(|[_, last]| borrowed(last) < (search.name, lowest));
+            let end = segment.partition_point(|[first, _]| !search.ends_before(highest, borrowed(first)));
+            let has_key = |at: &usize| !search.keys_between(segment[*at].each_ref().map(borrowed)).is_empty();
+            groups.extend((start..end).filter(has_key).map(|at| base + at));
             base += segment.len();
         }
-        groups.sort_unstable();
-        groups.dedup();
         groups
     }
 
@@ -167,6 +189,54 @@ impl<'a> Postings<'a> {
             }
         }
         Ok(())
+    }
+}
+
+/// What finding the series of one matcher takes.
+struct PostingsRead<'a> {
+    matcher: &'a Matcher,
+    search: ValueSearch<'a>,
+    groups: Vec<usize>,
+    /// In row groups.
+    cost: usize,
+}
+
+/// The values of a label that a matcher may accept.
+struct ValueSearch<'a> {
+    name: &'a str,
+    /// Ascending. Either exactly the values, or prefixes of which none begins another.
+    keys: Vec<&'a str>,
+    are_prefixes: bool,
+    /// A text, possibly empty, that the values contain.
+    infix: &'a str,
+}
+
+impl<'a> ValueSearch<'a> {
+    fn all(name: &'a str) -> Self {
+        Self { name, keys: vec![""], are_prefixes: true, infix: "" }
+    }
+
+    fn of(matcher: &'a Matcher) -> Self {
+        let (all, pattern) = (Self::all(&matcher.name), matcher.required_pattern());
+        match (matcher.literals(), pattern.map(Pattern::prefixes).unwrap_or_default()) {
+            (Some(keys), _) => Self { keys, are_prefixes: false, ..all },
+            (None, []) => Self { infix: pattern.map_or("", Pattern::infix), ..all },
+            (None, prefixes) => Self { keys: prefixes.iter().map(|prefix| &**prefix).collect(), ..all },
+        }
+    }
+
+    fn accepts_absent(&self) -> bool {
+        !self.are_prefixes && self.keys.first() == Some(&"")
+    }
+
+    /// Whether all values that `key` stands for sort before `pair`.
+    fn ends_before(&self, key: &str, pair: (&str, &str)) -> bool {
+        (self.name, key) < pair && !(self.are_prefixes && pair.0 == self.name && pair.1.starts_with(key))
+    }
+
+    fn keys_between(&self, [first, last]: [(&str, &str); 2]) -> &[&'a str] {
+        let keys = &self.keys[self.keys.partition_point(|key| self.ends_before(key, first))..];
+        &keys[..keys.partition_point(|key| (self.name, *key) <= last)]
     }
 }
 
@@ -224,16 +294,29 @@ impl PostingsGroup {
     }
 
     fn pair(&self, row: &PostingsRow) -> (&str, &str) {
-        (self.names.text(row.number), self.values.text(row.number))
+        (self.names.text(row.number), self.value(row))
     }
 
-    /// The values of the label `name` that begin with `prefix`, and their series.
-    fn rows_of<'a>(&'a self, name: &'a str, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a [Range<u32>])> {
-        let first = self.rows.partition_point(|row| self.pair(row) < (name, prefix));
-        self.rows[first..].iter().map_while(move |row| {
-            let ((found, value), runs) = (self.pair(row), &self.runs[row.runs.clone()]);
-            (found == name && value.starts_with(prefix)).then_some((value, runs))
-        })
+    fn value(&self, row: &PostingsRow) -> &str {
+        self.values.text(row.number)
+    }
+
+    fn runs_of(&self, row: &PostingsRow) -> &[Range<u32>] {
+        &self.runs[row.runs.clone()]
+    }
+
+    fn rows_of(&self, search: &ValueSearch<'_>) -> Vec<&PostingsRow> {
+        let (mut found, mut rest) = (Vec::<&PostingsRow>::new(), self.rows.as_slice());
+        let Some((first, last)) = rest.first().zip(rest.last()) else { return found };
+        for &key in search.keys_between([self.pair(first), self.pair(last)]) {
+            rest = &rest[count_leading(rest, |row| self.pair(row) < (search.name, key))..];
+            found.extend(&rest[..count_leading(rest, |row| !search.ends_before(key, self.pair(row)))]);
+        }
+        if !search.infix.is_empty() {
+            let has_infix = self.values.values.containing(search.infix);
+            found.retain(|row| has_infix.get(self.values.cells[row.number] as usize) == Some(&true));
+        }
+        found
     }
 
     fn ascends_between(&self, [first, last]: &[LabelPair; 2]) -> bool {
@@ -249,4 +332,13 @@ impl Piece for PostingsGroup {
             + self.runs.capacity() * size_of::<Range<u32>>()
             + self.rows.capacity() * size_of::<PostingsRow>()
     }
+}
+
+/// Like `partition_point`, in the logarithm of its result: the values of a long list lie close together.
+fn count_leading(rows: &[PostingsRow], is_leading: impl Fn(&PostingsRow) -> bool) -> usize {
+    let mut end = 1;
+    while end < rows.len() && is_leading(&rows[end]) {
+        end *= 2;
+    }
+    end / 2 + rows[end / 2..end.min(rows.len())].partition_point(is_leading)
 }

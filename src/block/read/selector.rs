@@ -20,6 +20,7 @@ use super::select::AllocationCheck;
 use super::series_file::{self, GroupVisitor};
 use super::tombstones::HiddenRows;
 use crate::block::Result;
+use crate::model::regexp::Pattern;
 use crate::model::{Labels, Matcher, TimeRange, TimeRanges};
 
 /// The labels of so many series are built before their memory is charged.
@@ -96,11 +97,13 @@ impl OpenBlock {
     pub(super) async fn candidates(&self, matchers: &[Matcher]) -> Result<Arc<IdRuns>> {
         let Some(file) = &self.series else { return Ok(Arc::default()) };
         let is_scanned = self.postings.is_none() && self.series_count() <= self.max_scanned_series;
-        // A matcher that accepts the empty value also selects the series without its label, which no list names.
-        if is_scanned || matchers.iter().all(Matcher::matches_empty) {
+        // A matcher that accepts the empty value mostly selects nearly all series, unless it lists other values too.
+        let is_list = |m: &Matcher| m.required_pattern().and_then(Pattern::literals).is_some_and(|all| all.len() > 1);
+        let narrows = |m: &Matcher| !m.matches_empty() || self.postings.is_some() && is_list(m);
+        let matchers: Vec<Matcher> = matchers.iter().filter(|m| !is_scanned && narrows(m)).cloned().collect();
+        if matchers.is_empty() {
             return Ok(Arc::new(IdRuns::all(file.total_rows())));
         }
-        let matchers: Vec<Matcher> = matchers.iter().filter(|matcher| !matcher.matches_empty()).cloned().collect();
         let key = || file.key(0).with_matchers(&matchers);
         if let Some(found) = file.cache().get(key()) {
             return Ok(found);

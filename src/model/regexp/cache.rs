@@ -1,4 +1,4 @@
-//! Keeps the patterns that need the regex engine, with the states of their lazy automata.
+//! Keeps the patterns that need an automaton, with the states that the regex engine has built for them.
 //!
 //! Compiling such a pattern takes longer than a small query, and dashboards and rules repeat theirs.
 //!
@@ -58,7 +58,7 @@ impl Pattern {
             return Ok(pattern);
         }
         let pattern = Arc::new(Self::new(text)?);
-        if matches!(pattern.shape, PatternShape::Other(_)) {
+        if matches!(pattern.shape, PatternShape::Short(_) | PatternShape::Other(_)) {
             PATTERNS.lock().insert(text, &pattern);
         }
         Ok(pattern)

@@ -2,13 +2,14 @@
 //!
 //! A custom parser builds the syntax tree, because `regex-syntax` implements a different dialect (`\<`, `(?x)`, `&&` in
 //! classes, Unicode `\d`). `regex-automata` executes the tree. Label patterns of a common *shape*, such as a list of
-//! plain values (`a|b|c`), are matched by string comparison instead.
+//! plain values (`a|b|c`), are matched by string comparison instead, and other short ones by `automaton`.
 //!
 //! *Invariants:* matching takes linear time in the input. Compiled size and nesting depth are limited for all patterns,
 //! and length for patterns from clients ([`check_length`]).
 //!
 //! *Not here:* label matchers (`model::matcher`).
 
+mod automaton;
 mod bracket;
 mod cache;
 mod class;
@@ -28,6 +29,7 @@ use regex_automata::util::captures::Captures;
 use regex_automata::util::syntax;
 use regex_syntax::hir::{Hir, Look};
 
+use automaton::Automaton;
 use parse::{Flags, ParsedRegex};
 use shape::PatternShape;
 pub use template::Template;
@@ -36,6 +38,8 @@ pub use template::Template;
 const SIZE_LIMIT: usize = 4 << 20;
 /// Capacity of a pattern's lazy DFA cache, per search direction.
 const CACHE_BYTES: usize = 128 << 10;
+/// A longer pattern goes to the engine at once. This bounds the work of writing out its repetitions.
+const MAX_SHORT_BYTES: usize = 1 << 10;
 
 /// Maximum length of a pattern from a client. Longer patterns rarely compile within [`SIZE_LIMIT`].
 pub const MAX_PATTERN_BYTES: usize = 256 << 10;
@@ -97,17 +101,23 @@ impl std::error::Error for SyntaxError {}
 pub struct Pattern {
     shape: PatternShape,
     prefix: Box<str>,
+    prefixes: Box<[Box<str>]>,
+    infix: Box<str>,
 }
 
 impl Pattern {
     pub fn new(pattern: &str) -> Result<Self, SyntaxError> {
         if let Some(values) = list::values(pattern) {
-            return Ok(Self { shape: PatternShape::Set(values), prefix: Box::default() });
+            return Ok(Self::of_set(values));
         }
         let flags = Flags { dot_matches_newline: true, ..Flags::default() };
         let ParsedRegex { hir, .. } = parse::parse(pattern, flags, false)?;
         let prefix = shape::prefix(&hir).into();
-        let shape = match shape::classify(&hir) {
+        let (prefixes, infix) = (shape::prefixes(&hir), shape::infix(&hir).into());
+        let short = || (pattern.len() <= MAX_SHORT_BYTES).then(|| shape::parts(&hir)).and_then(Automaton::new);
+        let simple = shape::classify(&hir).or_else(|| short().map(PatternShape::Short));
+        let shape = match simple {
+            Some(PatternShape::Set(values)) => return Ok(Self::of_set(values)),
             Some(shape) => shape,
             None => {
                 let anchored = Hir::concat(vec![Hir::look(Look::Start), hir, Hir::look(Look::End)]);
@@ -116,7 +126,19 @@ impl Pattern {
                 PatternShape::Other(Box::new(compile_with(config, &anchored, pattern)?))
             }
         };
-        Ok(Self { shape, prefix })
+        Ok(Self { shape, prefix, prefixes, infix })
+    }
+
+    /// The pattern that matches exactly `values`, and its text.
+    pub(crate) fn one_of(mut values: Vec<&str>) -> (Self, String) {
+        values.sort_unstable();
+        values.dedup();
+        (Self::of_set(values.iter().map(|value| Box::<str>::from(*value)).collect()), list::text(&values))
+    }
+
+    fn of_set(values: Box<[Box<str>]>) -> Self {
+        let shape = PatternShape::Set(values);
+        Self { shape, prefix: Box::default(), prefixes: Box::default(), infix: Box::default() }
     }
 
     /// Whether the entire value matches.
@@ -129,6 +151,16 @@ impl Pattern {
         &self.prefix
     }
 
+    /// Texts of which one begins every matching value; empty if none are known. They ascend, and none begins another.
+    pub(crate) fn prefixes(&self) -> &[Box<str>] {
+        &self.prefixes
+    }
+
+    /// A text, possibly empty, that every matching value contains.
+    pub(crate) fn infix(&self) -> &str {
+        &self.infix
+    }
+
     /// The matching values, sorted, if they are a known finite set.
     pub fn literals(&self) -> Option<&[Box<str>]> {
         match &self.shape {
@@ -139,7 +171,7 @@ impl Pattern {
 
     /// Heap size in bytes, including the cache that matching may allocate.
     pub fn heap_bytes(&self) -> usize {
-        self.shape.heap_bytes() + self.prefix.len()
+        self.shape.heap_bytes() + self.prefix.len() + shape::texts_bytes(&self.prefixes) + self.infix.len()
     }
 
     /// Whether every value matches.

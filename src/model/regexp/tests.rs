@@ -147,6 +147,7 @@ fn simple_patterns_need_no_engine() {
             format!("{prefix}{}{suffix}", if is_plus { ".+" } else { ".*" })
         }
         PatternShape::Contains(text) => format!(".*{text}.*"),
+        PatternShape::Short(_) => "short".to_owned(),
         PatternShape::Other(_) => "engine".to_owned(),
     };
     for (pattern, want) in [
@@ -165,12 +166,18 @@ fn simple_patterns_need_no_engine() {
         (".+foo", ".+foo"),
         ("foo.*?bar", "foo.*bar"),
         (".*foo.*", ".*foo.*"),
-        (".*foo.+", "engine"),
-        ("foo[^x]*", "engine"),
-        ("(?-s:foo.*)", "engine"),
-        ("[a-z]{3}", "engine"),
-        (r"\d\d\d\d", "engine"),
-        ("a*", "engine"),
+        (".*foo.+", "short"),
+        ("foo[^x]*", "short"),
+        ("(?-s:foo.*)", "short"),
+        ("[a-z]{3}", "short"),
+        (r"\d\d\d\d", "short"),
+        ("a*", "short"),
+        ("shop-(gateway|indexer)-[a-f0-9]{9}-[a-z0-9]{5}", "short"),
+        ("(?i).*checkout-GATEWAY-.*", "short"),
+        ("a{127}", "short"),
+        ("a{128}", "engine"),
+        (r"\pL+", "engine"),
+        (r".*\ba", "engine"),
     ] {
         assert_eq!(shape(pattern), want, "{pattern}");
     }
@@ -255,6 +262,24 @@ fn template_expansion_matches_go() {
     assert_eq!(same_name.replace("b", &same_name.template("$n")).as_deref(), Some("b"));
 }
 
+#[test]
+fn the_last_position_of_a_short_pattern_matches() {
+    assert_eq!([126, 127, 128].map(|len| matches("a{127}", &"a".repeat(len))), [false, true, false]);
+    assert_eq!([126, 127, 128].map(|len| matches("a{127,}", &"a".repeat(len))), [false, true, true]);
+}
+
+fn nested_pattern() -> impl Strategy<Value = String> {
+    let leaves = prop::sample::select(vec!["", "a", "b", "ab", "é", ".", ".*", "[ab]", "[^a]", "(?i:É)", "^", "$"]);
+    leaves.prop_map(String::from).prop_recursive(4, 16, 3, |part| {
+        let counts = prop::sample::select(vec!["?", "*", "+", "{0}", "{2}", "{2,}", "{1,3}"]);
+        prop_oneof![
+            prop::collection::vec(part.clone(), 2..4).prop_map(|parts| parts.concat()),
+            prop::collection::vec(part.clone(), 2..4).prop_map(|parts| format!("({})", parts.join("|"))),
+            (part, counts).prop_map(|(part, count)| format!("({part}){count}")),
+        ]
+    })
+}
+
 proptest! {
     /// Go's dialect and the `regex` crate agree on their common syntax. `a**` is excluded because Go rejects it.
     #[test]
@@ -266,6 +291,19 @@ proptest! {
             (Err(e), Ok(_)) => prop_assert!(e.to_string().contains("unexpected )"), "{}: {}", pattern, e),
             (Ok(_), Err(e)) => prop_assert!(false, "{}: {}", pattern, e),
             (Err(_), Err(_)) => {}
+        }
+    }
+
+    #[test]
+    fn shortcuts_agree_with_the_engine(text in nested_pattern(), values in prop::collection::vec("[abé]{0,5}", 32)) {
+        let (ours, theirs) = (Pattern::new(&text).unwrap(), regex::Regex::new(&format!("^(?s:{text})$")).unwrap());
+        for value in values {
+            prop_assert_eq!(ours.matches(&value), theirs.is_match(&value), "{}", value);
+            if ours.matches(&value) {
+                let prefixes = ours.prefixes().iter().filter(|prefix| value.starts_with(&***prefix)).count();
+                prop_assert_eq!(prefixes, ours.prefixes().len().min(1));
+                prop_assert!(value.contains(ours.infix()));
+            }
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arrow_array::builder::{Int32Builder, ListBuilder};
@@ -125,7 +126,8 @@ fn texts(block: &OpenBlock, label: Option<&str>, matchers: &[Matcher], range: Ti
 fn matcher() -> impl Strategy<Value = Matcher> {
     let of_pod =
         vec!["p0", "p17", "p99", "p1|p250|x", "p1.*", "p2[0-9]+5", "p1?7.*", "p1.+|p3.*", "(?i)P2.*", ".*7", "|p1"];
-    let of_others = vec!["", "a", "ab", "é", "a|b", "a.*", "a.+", "(?i)a", "a?", ".*", ".+"];
+    let of_pod = [of_pod, vec!["p[13]2.*", "p(1|12|3).+", ".*1p.*", ".+2[0-9]", r"[^\s\S]"]].concat();
+    let of_others = vec!["", "a", "ab", "é", "a|b", "a.*", "a.+", "(?i)a", "a?", "|ab|é|x", ".*", ".+"];
     let others = (select(vec!["__name__", "zone", "tier", "tier", "absent"]), select(of_others));
     let op = select(vec![MatchOp::Equal, MatchOp::NotEqual, MatchOp::Regex, MatchOp::Regex, MatchOp::NotRegex]);
     (prop_oneof![(Just("pod"), select(of_pod)), others], op)
@@ -212,6 +214,27 @@ fn a_half_full_cache_keeps_postings_only_once_several_selectors_need_them() {
         cache.bytes() - filled
     });
     assert!(2 * second < third, "{second} and {third}");
+}
+
+#[test]
+fn a_pattern_is_tested_only_on_the_values_that_it_may_select() {
+    let block = open(&INDEXED);
+    let patterns =
+        [("p1|p250|x", 0), ("|p1|p250", 0), (".*77", 3), (".*77[0-9]*", 3), ("p[12]7.+", 22), ("p17.+|p28.+", 22)];
+    for (pattern, values) in patterns {
+        // Each test of a value asks whether it is cancelled.
+        let tests = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&tests);
+        let count: CancelCheck = Arc::new(move || {
+            counter.fetch_add(1, Ordering::Relaxed);
+            false
+        });
+        let matchers = [Matcher::new("pod", MatchOp::Regex, pattern).unwrap().until(&count)];
+        let candidates = block_on(block.cursor(&matchers)).unwrap().remaining();
+        // The empty value, and the check before the result is cached.
+        assert_eq!(tests.load(Ordering::Relaxed), values + 2, "{pattern}");
+        assert_eq!(candidates, scan(&SERIES, &matchers).len(), "{pattern}");
+    }
 }
 
 #[test]
