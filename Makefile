@@ -1,5 +1,5 @@
 # verify changes no tracked file; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools dist api-check ui-lint ui-test ui-vendor bench dashboard-peers first-requests rule-peers scrape-peers alertmanager-peers cluster-cost idle-cost history-cost churn-cost storage-cost tenant-cost catalog-cost archive-cost pipeline-cost buckets memory simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools dist api-check ui-lint ui-test ui-vendor bench dashboard-peers first-requests shape-peers rule-spread rule-peers scrape-peers alertmanager-peers cluster-cost idle-cost history-cost churn-cost storage-cost tenant-cost catalog-cost archive-cost pipeline-cost buckets memory simulate fuzz chaos chaos-short upgrade
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -155,6 +155,12 @@ dashboard-peers: ## queries, writes and memory on real scrapes, beside VictoriaM
 
 first-requests: ## the same queries after a restart, and from a distant bucket: STAGES, SCALE, METROLITH
 	./scripts/peers.sh first_requests
+
+shape-peers: ## twelve shapes of queries over a million series, beside VictoriaMetrics: SERIES, QUERIES, HOLD, METROLITH_BIN
+	./scripts/peers.sh shape_peers
+
+rule-spread: ## the Kubernetes mixin over a million series, on one node and on six: SERIES, NODES, HOLD, METROLITH_BIN
+	./scripts/peers.sh rule_spread
 
 rule-peers: ## CPU time of rules, compared with Prometheus
 	./scripts/peers.sh rule_peers

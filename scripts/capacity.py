@@ -19,7 +19,7 @@ import tempfile
 import threading
 import time
 import urllib.parse
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -43,6 +43,7 @@ class Process:
     def __init__(self, server: peers.Server, directory: pathlib.Path, flags: list[str]) -> None:
         directory.mkdir()
         self.port, self.log = peers.free_port(), directory / "log"
+        self.url = f"http://127.0.0.1:{self.port}"
         self.command = [*server.command(self.port, str(directory)), *flags]
         self.start()
 
@@ -185,14 +186,14 @@ class Run:
 
 
 @contextlib.contextmanager
-def running(server: peers.Server, size: int = 1) -> Iterator[list[Process]]:
-    """The fourth node is a querier."""
+def running(server: peers.Server, size: int = 1, more_flags: Sequence[str] = (), querier: int | None = None) -> Iterator[list[Process]]:
+    """The node with the number `querier` has no other role."""
     with tempfile.TemporaryDirectory(prefix="capacity-") as root, contextlib.ExitStack() as stack:
         nodes: list[Process] = []
         for number in range(size):
-            flags = [*FLAGS, "--bucket", f"{root}/bucket", "--node-name", f"n{number}"] if server.kind == "metrolith" else []
+            flags = [*FLAGS, *more_flags, "--bucket", f"{root}/bucket", "--node-name", f"n{number}"] if server.kind == "metrolith" else []
             flags += ["--join", nodes[0].get("cluster")["nodes"][0]["grpc"]] if nodes else []
-            nodes.append(Process(server, pathlib.Path(root, str(number)), flags + ["--roles", "query"] * (number == 3)))
+            nodes.append(Process(server, pathlib.Path(root, str(number)), flags + ["--roles", "query"] * (number == querier)))
             stack.callback(nodes[-1].kill)
         if size > 1:
             wait_until("the replicas have moved", lambda: nodes[0].get("cluster", members="all")["settled"])
@@ -228,7 +229,7 @@ def main() -> None:
     parts = os.environ.get("PARTS", "node tenth peers cluster exporter").split()
     for part, size, series in [("node", 1, SERIES), ("tenth", 1, SERIES // 10), ("cluster", 4, SERIES // 3)]:
         if part in parts:
-            with running(peers.builds()[-1], size) as nodes:
+            with running(peers.builds()[-1], size, querier=3) as nodes:
                 Run(part, nodes, series).live()
     for server in peers.chosen() if "peers" in parts else []:
         with running(server) as nodes:

@@ -26,11 +26,8 @@ import slow_bucket
 
 import peers
 
-NODE_FLAGS = [
-    *("--enable-admin-api", "true", "--compaction-check-interval", "1d"),
-    *("--query-results-cache-bytes", "0", "--query-timeout", "15m"),
-    *os.environ.get("NODE_FLAGS", "").split(),
-]
+QUERY_FLAGS = ["--query-results-cache-bytes", "0", "--query-timeout", "15m", *os.environ.get("NODE_FLAGS", "").split()]
+NODE_FLAGS = ["--enable-admin-api", "true", "--compaction-check-interval", "1d", *QUERY_FLAGS]
 PEER_FLAGS = [
     *history_cost.PEER_FLAGS["victoria-metrics"],
     *("-search.maxUniqueTimeseries=100000000", "-search.maxSamplesPerQuery=0"),

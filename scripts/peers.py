@@ -2,20 +2,23 @@
 
 Environment:
   METROLITH_BINS  Metrolith builds as space-separated NAME=PATH: "old=/tmp/metrolith new=target/release/metrolith".
-                  The last one generates the load. Default: METROLITH (a path), or else the dist build
+                  The last one generates the load. Default: METROLITH_BIN or METROLITH (a path), or else the dist build
                   (cargo build --release)
   PEERS           other servers, from target/tools or PATH: "victoria-metrics prometheus". NAME=PATH selects another
                   build, whose file name must start with the server's name
   ONLY            measure only the server with this name
+  HOLD            if set, shape_peers and rule_spread leave their servers running until they are interrupted
   SCRAPES (20), SETTLE seconds (15)
 """
 
+import contextlib
 import dataclasses
 import gzip
 import os
 import pathlib
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -107,7 +110,7 @@ def pairs(text: str) -> list[tuple[str, str]]:
 
 def builds() -> list[Server]:
     """The builds of Metrolith."""
-    release = os.environ.get("METROLITH") or str(ROOT / "target/release/metrolith")
+    release = os.environ.get("METROLITH_BIN") or os.environ.get("METROLITH") or str(ROOT / "target/release/metrolith")
     given = pairs(os.environ.get("METROLITH_BINS", "")) or [("metrolith", release)]
     for name, path in given:
         if not os.access(path, os.X_OK):
@@ -185,6 +188,15 @@ def start(command: list[str], url: str, log: str, variables: dict[str, str] | No
         child.kill()
         raise
     return child
+
+
+def hold() -> None:
+    """With HOLD, waits for SIGINT or SIGTERM, so that the loaded servers can be queried and profiled."""
+    if os.environ.get("HOLD"):
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
+        print(f"The servers run until Ctrl-C or `kill {os.getpid()}`.", flush=True)
+        with contextlib.suppress(KeyboardInterrupt):
+            signal.pause()
 
 
 def with_ratio(name: str, values: list[float], digits: int) -> list[tuple[str, list[str]]]:
