@@ -1,7 +1,6 @@
 //! Queries a table in the bucket, without a cluster.
 //!
 //! *Invariants:* results equal those of a node whose heads are empty: deleted samples are hidden and rollups are used.
-//! A sum may differ in its last digits, because a node sums each shard separately and this source has no shards.
 //!
 //! *Not here:* the commands (`cli::query`, `cli::export`).
 

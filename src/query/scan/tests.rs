@@ -160,7 +160,6 @@ fn a_selection_larger_than_the_budget_has_the_same_answer() {
     let mut fleet = Fleet::new();
     let range = Times::Range(StepGrid { start: 1, end: DAYS * DAY_MS + HOUR_MS, step: DAY_MS / 2 });
     for (query, times) in [
-        // A variance is not compensated, so it shows any change of order.
         ("stdvar by (code) (increase(x{job!='native'}[3d]))", END),
         ("increase(x{job!='native'}[3d])", END),
         // Only the last batch shows that hours cannot answer, or that they need key samples.

@@ -1,16 +1,16 @@
 //! Aggregations that reduce each group to one series. Here a *group* is the series with equal grouping labels.
 //!
-//! *Invariants:* groups are ordered by their first series, and members are added in series order (label order for `sum`
-//! and `avg`). A group's metric name is marked for removal if any member's is.
+//! *Invariants:* groups are ordered by their first series, and the order of their members does not matter.
+//! A group's metric name is marked for removal if any member's is.
 //!
 //! *Not here:* aggregations that select series (`ranking`).
 
 use super::annotations::{self, HistogramOperation};
 use super::evaluator::Evaluator;
-use super::running::{self, CompensatedSum};
+use super::exact;
 use super::unpacked::UnpackedHistogram;
 use super::value::{Sample, StepSamples, StepSeries};
-use crate::model::{Histogram, Labels, METRIC_NAME, StepGrid};
+use crate::model::{Histogram, Labels, METRIC_NAME, ResetHint, StepGrid};
 use crate::promql::ast::{Aggregate, AggregateOp, Expr, ExprId};
 use crate::promql::exec::error::Error;
 use crate::promql::position::Span;
@@ -35,35 +35,6 @@ pub(super) fn groups<'s>(aggregate: &Aggregate, series: &'s [StepSeries]) -> Vec
     out
 }
 
-/// The samples of a group at one step.
-struct GroupSamples<'s> {
-    floats: Vec<f64>,
-    /// Histograms with their metric names.
-    histograms: Vec<(&'s str, &'s Histogram)>,
-    /// For each histogram, the number of floats that precede it.
-    floats_before: Vec<usize>,
-}
-
-impl GroupSamples<'_> {
-    /// Whether the group mixes floats and histograms. Samples after the first incompatible bucket layout are ignored.
-    fn is_mixed(&self) -> bool {
-        let Some((_, first)) = self.histograms.first() else { return false };
-        let first_incompatible = self.histograms.iter().position(|(_, h)| h.is_custom() != first.is_custom());
-        first_incompatible.map_or(self.floats.len(), |at| self.floats_before[at]) > 0
-    }
-}
-
-/// The context in which native histograms are summed.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum SumContext {
-    /// A group of an aggregation.
-    Group,
-    /// A group that also contains floats, and so yields no result.
-    MixedGroup,
-    /// The samples in the range of an `*_over_time` function.
-    Window,
-}
-
 impl Evaluator<'_> {
     /// Evaluates an aggregation at each step.
     pub(super) fn aggregate(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
@@ -75,11 +46,7 @@ impl Evaluator<'_> {
         let input = self.vector(aggregate.expr, grid)?;
         let span = ast.span(ast.unwrap_parens(aggregate.expr));
         let mut out = Vec::new();
-        for (labels, mut members) in groups(aggregate, &input) {
-            if matches!(aggregate.op, AggregateOp::Sum | AggregateOp::Avg) {
-                // Sum in label order, so that the operand's order cannot affect rounding.
-                members.sort_by(|a, b| a.labels.cmp(&b.labels));
-            }
+        for (labels, members) in groups(aggregate, &input) {
             let mut samples = StepSamples::new();
             for t in grid.iter() {
                 let found = self.aggregate_step(aggregate.op, span, &members, t);
@@ -94,18 +61,14 @@ impl Evaluator<'_> {
     }
 
     fn aggregate_step(&mut self, op: AggregateOp, span: Span, members: &[&StepSeries], t: i64) -> Option<Sample> {
-        let mut samples = GroupSamples { floats: Vec::new(), histograms: Vec::new(), floats_before: Vec::new() };
+        let (mut floats, mut histograms) = (Vec::<f64>::new(), Vec::<(&str, &Histogram)>::new());
         for s in members {
             match s.samples.get(&t) {
-                Some(Sample::Float(v)) => samples.floats.push(*v),
-                Some(Sample::Histogram(h)) => {
-                    samples.histograms.push((s.labels.metric(), h));
-                    samples.floats_before.push(samples.floats.len());
-                }
+                Some(Sample::Float(v)) => floats.push(*v),
+                Some(Sample::Histogram(h)) => histograms.push((s.labels.metric(), &**h)),
                 None => {}
             }
         }
-        let (floats, histograms) = (&samples.floats, &samples.histograms);
         let count = floats.len() + histograms.len();
         if count == 0 {
             return None;
@@ -114,38 +77,64 @@ impl Evaluator<'_> {
             AggregateOp::Count => return Some(Sample::Float(count as f64)),
             AggregateOp::Group => return Some(Sample::Float(1.0)),
             AggregateOp::Sum | AggregateOp::Avg if !histograms.is_empty() => {
-                // A mixed group has no result, but summing its histograms may still produce annotations. If the group
-                // starts with a float, the histograms are not summed at all.
-                let context = if samples.is_mixed() { SumContext::MixedGroup } else { SumContext::Group };
-                let follows_floats = samples.floats_before[0] > 0;
-                let sum = (!follows_floats)
-                    .then(|| self.sum_of_histograms(histograms, op == AggregateOp::Avg, context, span))
-                    .flatten();
-                if samples.is_mixed() {
+                if !floats.is_empty() {
                     self.annotations.warning(span, annotations::FLOATS_AND_HISTOGRAMS_AGGREGATED);
                     return None;
                 }
-                return sum;
+                return self.histogram_aggregate(op, histograms, span);
             }
             _ => {}
         }
         if !histograms.is_empty() {
             self.annotations.info(span, annotations::ignored_in_aggregation(op.as_str()));
         }
-        (!floats.is_empty()).then(|| Sample::Float(float_aggregate(op, floats)))
+        (!floats.is_empty()).then(|| Sample::Float(float_aggregate(op, &floats)))
     }
 
-    /// Sums or averages native histograms and records annotations. Returns `None` if they are incompatible.
+    /// Sums or averages the histograms of a group: first those of each layout, then the layouts, finest first.
+    fn histogram_aggregate(
+        &mut self,
+        op: AggregateOp,
+        mut named: Vec<(&str, &Histogram)>,
+        span: Span,
+    ) -> Option<Sample> {
+        named.sort_by(|a, b| a.0.cmp(b.0));
+        if let Some((metric, _)) = named.iter().find(|(_, h)| h.is_custom() != named[0].1.is_custom()) {
+            self.annotations.warning(span, annotations::exponential_and_custom(metric));
+            return None;
+        }
+        let layout = |h: &Histogram| {
+            (-h.schema, h.zero_threshold.to_bits(), h.custom_values.iter().map(|v| v.to_bits()).collect::<Vec<u64>>())
+        };
+        let mut all: Vec<&Histogram> = named.iter().map(|(_, h)| *h).collect();
+        all.sort_by_key(|h| layout(h));
+        let n = all.len() as f64;
+        let reduce = |values: &[f64]| if op == AggregateOp::Avg { exact::mean(values, n) } else { exact::sum(values) };
+        let mut layouts =
+            all.chunk_by(|a, b| layout(a) == layout(b)).map(|same| UnpackedHistogram::reduced(same, &reduce));
+        let mut total = layouts.next()?;
+        for next in layouts {
+            if total.add(&next.to_histogram(), 1.0).ok()?.bounds_reconciled {
+                self.annotations.info(span, annotations::bounds_reconciled(HistogramOperation::Aggregation));
+            }
+        }
+        if [ResetHint::Reset, ResetHint::NotReset].iter().all(|hint| all.iter().any(|h| h.reset_hint == *hint)) {
+            self.annotations.warning(span, annotations::conflicting_resets(HistogramOperation::Aggregation));
+        }
+        let (counts, sums): (Vec<f64>, Vec<f64>) = all.iter().map(|h| (h.count, h.sum)).unzip();
+        Some(Sample::Histogram(Histogram { count: reduce(&counts), sum: reduce(&sums), ..total.to_histogram() }.into()))
+    }
+
+    /// Sums or averages the histograms of a window and records annotations. Returns `None` if they are incompatible.
     pub(super) fn sum_of_histograms(
         &mut self,
         histograms: &[(&str, &Histogram)],
         average: bool,
-        context: SumContext,
         span: Span,
     ) -> Option<Sample> {
         let (_, first) = histograms.first()?;
         let has = |hint| histograms.iter().any(|(_, h)| h.reset_hint == hint);
-        let has_conflicting_hints = has(crate::model::ResetHint::Reset) && has(crate::model::ResetHint::NotReset);
+        let has_conflicting_hints = has(ResetHint::Reset) && has(ResetHint::NotReset);
         let (mut sum, mut were_bounds_reconciled) = (UnpackedHistogram::of(first), false);
         let mut running_mean: Option<UnpackedHistogram> = None;
         for (i, (metric, h)) in histograms.iter().enumerate().skip(1) {
@@ -168,9 +157,6 @@ impl Evaluator<'_> {
                 Some(mean) => add_to_mean(mean, h, count),
             };
             let Ok(mismatches) = result else {
-                if were_bounds_reconciled && context != SumContext::Window {
-                    self.annotations.info(span, annotations::bounds_reconciled(HistogramOperation::Aggregation));
-                }
                 self.annotations.warning(span, annotations::exponential_and_custom(metric));
                 return None;
             };
@@ -179,7 +165,7 @@ impl Evaluator<'_> {
         if were_bounds_reconciled {
             self.annotations.info(span, annotations::bounds_reconciled(HistogramOperation::Aggregation));
         }
-        if has_conflicting_hints && context != SumContext::MixedGroup {
+        if has_conflicting_hints {
             self.annotations.warning(span, annotations::conflicting_resets(HistogramOperation::Aggregation));
         }
         if let Some(mean) = running_mean {
@@ -206,30 +192,13 @@ fn add_to_mean(
 
 /// Aggregates a non-empty list of floats.
 fn float_aggregate(op: AggregateOp, values: &[f64]) -> f64 {
-    // Any number replaces NaN.
-    let extreme = |is_better: fn(f64, f64) -> bool| {
-        values.iter().skip(1).fold(values[0], |best, v| if is_better(*v, best) || best.is_nan() { *v } else { best })
-    };
+    let numbers = values.iter().copied().filter(|v| !v.is_nan());
     match op {
-        AggregateOp::Avg => running::mean(values),
-        AggregateOp::Min => extreme(|v, best| v < best),
-        AggregateOp::Max => extreme(|v, best| v > best),
-        AggregateOp::Stdvar => variance(values),
-        AggregateOp::Stddev => variance(values).sqrt(),
-        _ => values[1..]
-            .iter()
-            .fold(CompensatedSum { value: values[0], compensation: 0.0 }, |sum, v| sum.add(*v))
-            .total(),
+        AggregateOp::Avg => exact::mean(values, values.len() as f64),
+        AggregateOp::Min => numbers.min_by(f64::total_cmp).unwrap_or(f64::NAN),
+        AggregateOp::Max => numbers.max_by(f64::total_cmp).unwrap_or(f64::NAN),
+        AggregateOp::Stdvar => exact::variance(values),
+        AggregateOp::Stddev => exact::variance(values).sqrt(),
+        _ => exact::sum(values),
     }
-}
-
-/// Welford's variance. Unlike `stdvar_over_time`, it uses no compensated summation.
-fn variance(values: &[f64]) -> f64 {
-    let (mut mean, mut squares) = (values[0], if values[0].is_finite() { 0.0 } else { f64::NAN });
-    for (i, v) in values.iter().enumerate().skip(1) {
-        let delta = v - mean;
-        mean += delta / (i + 1) as f64;
-        squares += delta * (v - mean);
-    }
-    squares / values.len() as f64
 }

@@ -26,6 +26,7 @@ mod data;
 mod durations;
 mod elements;
 mod evaluator;
+pub(crate) mod exact;
 mod extended;
 mod float_math;
 mod info;

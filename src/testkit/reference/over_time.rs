@@ -4,7 +4,6 @@
 //!
 //! *Not here:* rates (`rate`), slopes (`trend`).
 
-use super::aggregate::SumContext;
 use super::annotations;
 use super::data::WindowSamples;
 use super::evaluator::Evaluator;
@@ -35,12 +34,7 @@ impl Evaluator<'_> {
                 }
                 let histograms: Vec<(&str, &Histogram)> =
                     window.histograms.iter().map(|p| (call.metric, &*p.h)).collect();
-                return self.sum_of_histograms(
-                    &histograms,
-                    call.function == F::AvgOverTime,
-                    SumContext::Window,
-                    call.span,
-                );
+                return self.sum_of_histograms(&histograms, call.function == F::AvgOverTime, call.span);
             }
             _ => {}
         }

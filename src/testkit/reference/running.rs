@@ -73,7 +73,7 @@ pub(super) fn quantile(q: f64, values: &[f64]) -> f64 {
     }
     let mut sorted: Vec<f64> = values.iter().copied().filter(|v| v.is_nan()).collect();
     let mut numbers: Vec<f64> = values.iter().copied().filter(|v| !v.is_nan()).collect();
-    numbers.sort_by(|a, b| a.partial_cmp(b).unwrap_or(std::cmp::Ordering::Equal));
+    numbers.sort_by(f64::total_cmp);
     sorted.extend(numbers);
     let last = (sorted.len() - 1) as f64;
     let rank = q * last;

@@ -56,6 +56,22 @@ impl UnpackedHistogram {
         }
     }
 
+    /// Reduces each bucket of `all`, which are not empty and have the same schema, zero threshold and bounds.
+    pub(super) fn reduced(all: &[&Histogram], reduce: &dyn Fn(&[f64]) -> f64) -> Self {
+        let mut out = Self::of(all[0]);
+        let mut sides: [BTreeMap<i32, Vec<f64>>; 2] = Default::default();
+        for h in all.iter().map(|h| Self::of(h)) {
+            out.merge_hint(h.hint);
+            for (side, buckets) in sides.iter_mut().zip([h.positive, h.negative]) {
+                buckets.into_iter().for_each(|(i, bucket)| side.entry(i).or_default().push(bucket.value));
+            }
+        }
+        [out.positive, out.negative] =
+            sides.map(|side| side.into_iter().map(|(i, counts)| (i, exact(reduce(&counts)))).collect::<BucketCounts>());
+        out.zero = exact(reduce(&all.iter().map(|h| h.zero_count).collect::<Vec<f64>>()));
+        out
+    }
+
     /// Packs the buckets into a histogram, omitting empty ones.
     pub(super) fn to_histogram(&self) -> Histogram {
         let (positive_spans, positive) = spans(&self.positive);

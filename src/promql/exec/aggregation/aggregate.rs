@@ -1,31 +1,38 @@
-//! Streaming aggregations, which consume one series at a time: `sum avg min max count group stddev stdvar`.
+//! Streaming aggregations, which consume one series at a time: `sum avg min max count group stddev stdvar quantile`.
 //!
 //! *Invariants:*
-//! - Floating-point sums depend on the order of addition, so a group's series are added in an order that depends only
-//!   on their labels (for stored series, the order in which they are read). Other series in the time range therefore
-//!   cannot change a sum. The exception is a variance over computed series, which uses input order.
-//! - Sums are compensated, as in Prometheus.
-//! - A group stores a few numbers per step, and at most the labels of one series.
-//! - For `sum avg min max`, each partition has its own cells (per-step accumulators). They are merged in partition
-//!   order at the end, so the result does not depend on which cluster node computes a partition.
+//! - Values and annotations are the same for any order of the input, and for any division of it among aggregations that
+//!   are then merged, directly or through records. Rows are less exact: they round a sum to two floats.
+//! - A group stores a few numbers per step (all values, for `quantile`), and at most the labels of one series.
 //!
-//! *Not here:* the accumulators (`aggregation::cells`), remote partial results (`aggregation::partial`), aggregations
-//! that need all series of a group at once (`aggregation::select_k`).
+//! *Not here:* the accumulators (`aggregation::floats`, `aggregation::histograms`), the encoding of rows
+//! (`aggregation::partial`), aggregations that select series (`aggregation::select_k`).
 
+mod records;
+#[cfg(test)]
+mod tests;
+
+use std::hash::BuildHasher;
 use std::sync::Arc;
 
-use super::cells::Cells;
-use super::histogram_cell::HistogramCell;
+use foldhash::fast::RandomState;
+use hashbrown::HashTable;
+
+use super::floats::Floats;
+use super::histograms::HistogramSum;
 use super::partial::Row;
 use crate::model::Labels;
 use crate::promql::annotations::Annotations;
-use crate::promql::exec::column::{Column, Series};
+use crate::promql::exec::column::{Column, ScalarColumn, Series};
 use crate::promql::exec::control::Budget;
 use crate::promql::exec::error::Error;
-use crate::promql::exec::labels::{KeyIndex, KeyLabels};
+use crate::promql::exec::labels::KeyLabels;
 use crate::promql::functions::window::{ABSENT, is_absent};
 use crate::promql::operator::AggregateOp;
 use crate::promql::position::Span;
+
+/// The memory of a group without its allocations. The index is half full after growing.
+const GROUP_BYTES: usize = size_of::<AggregationGroup>() + 2 * size_of::<usize>();
 
 /// The group labels of an aggregation.
 pub fn key_labels(grouping: &[Arc<str>], without: bool) -> KeyLabels {
@@ -38,15 +45,12 @@ pub struct Aggregation {
     keys: KeyLabels,
     steps: usize,
     span: Span,
-    index: KeyIndex,
+    /// Positions in `groups`, by the hash of their labels.
+    index: HashTable<usize>,
+    hasher: RandomState,
     groups: Vec<AggregationGroup>,
-    /// The aggregation's own annotations, emitted after those of its input.
-    notes: Annotations,
     buf: String,
-    /// The labels of each group's first series in label order. Set if some series have no rank: those of other nodes,
-    /// and unsorted ones. The groups are then sorted by these labels.
-    first_labels: Option<Vec<Labels>>,
-    /// Whether partial results of other nodes can be merged in.
+    /// Whether the state is exchanged as rows.
     is_mergeable: bool,
     /// Whether the ranks of the input series tell their label order.
     is_ranked: bool,
@@ -57,22 +61,30 @@ pub struct Aggregation {
 pub struct SeriesPosition {
     /// Position in label order.
     pub rank: u32,
-    /// The storage partition that holds the series.
+    /// The storage partition that holds the series. Only rows use it.
     pub partition: u32,
+}
+
+/// The place of a series in the order of the input.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Origin {
+    pub labels: Labels,
+    pub branch: u32,
 }
 
 struct AggregationGroup {
     labels: Labels,
     /// A series of the group is marked for delayed name removal.
     dropped: bool,
-    /// Lowest rank among the group's series.
-    first: u32,
-    /// Cells in ascending partition order. Operators other than `sum avg min max` use only partition 0.
-    parts: Vec<(u32, Cells)>,
-    /// Index of the most recently used entry of `parts`.
-    last_part: usize,
-    /// Per-step sums or means of native histograms; empty until the first histogram arrives.
-    histograms: Vec<Option<Box<HistogramCell>>>,
+    has_ignored_histograms: bool,
+    /// The least origin and the lowest rank among the group's series, which order the groups.
+    origin: Option<Origin>,
+    rank: u32,
+    /// The partition of one of the group's series.
+    partition: u32,
+    floats: Floats,
+    /// One per step; empty until the first histogram arrives.
+    histograms: Vec<HistogramSum>,
 }
 
 impl Aggregation {
@@ -83,35 +95,42 @@ impl Aggregation {
             keys,
             steps,
             span,
-            index: KeyIndex::default(),
+            index: HashTable::new(),
+            hasher: RandomState::default(),
             groups: Vec::new(),
-            notes: Annotations::default(),
             buf: String::new(),
-            first_labels: None,
             is_mergeable: false,
             is_ranked: true,
         }
     }
 
-    /// Enables merging with partial results of other partitions. A mergeable aggregation rejects native histograms.
+    /// Prepares for the exchange of rows, which cannot hold native histograms: [`Aggregation::push`] rejects them.
     pub fn mergeable(self) -> Self {
-        Self { first_labels: Some(Vec::new()), is_mergeable: true, ..self }
+        Self { is_mergeable: true, ..self }
     }
 
     pub fn is_mergeable(&self) -> bool {
         self.is_mergeable
     }
 
+    /// Whether the input series may be reordered, as they may for every operator.
+    pub fn is_compensated(&self) -> bool {
+        true
+    }
+
     /// Forgets all series, and [`Aggregation::ignore_ranks`].
     pub(crate) fn clear(&mut self) {
-        (self.index, self.groups, self.notes) = (KeyIndex::default(), Vec::new(), Annotations::default());
-        (self.first_labels, self.is_ranked) = (self.is_mergeable.then(Vec::new), true);
+        (self.index, self.groups, self.is_ranked) = (HashTable::new(), Vec::new(), true);
     }
 
     /// Ignores the ranks of the input, which is unsorted or comes in batches.
     pub(crate) fn ignore_ranks(&mut self) {
-        self.first_labels.get_or_insert_default();
         self.is_ranked = false;
+    }
+
+    /// The memory held. Visits every group.
+    pub(crate) fn bytes(&self) -> usize {
+        self.groups.iter().map(AggregationGroup::bytes).sum()
     }
 
     /// Adds one series and charges the retained memory to `budget`. If `nameless`, its metric name is treated as
@@ -123,193 +142,219 @@ impl Aggregation {
         nameless: bool,
         budget: &mut Budget,
     ) -> Result<(), Error> {
-        let rank = position.rank;
-        self.keys.write(&mut self.buf, &series.labels, nameless);
-        let (n, is_new) = self.index.number(&self.buf, budget)?;
-        if is_new {
-            let labels = Labels::from_canonical(&self.buf).unwrap_or_default();
-            budget.hold(0, size_of::<AggregationGroup>() + labels.heap_bytes())?;
-            self.groups.push(AggregationGroup::new(labels, rank));
-            if let Some(first_labels) = &mut self.first_labels {
-                // The labels outlive a batch.
-                budget.hold(0, size_of::<Labels>() + series.labels.heap_bytes())?;
-                first_labels.push(series.labels.clone());
-            }
-        }
-        let group = &mut self.groups[n];
-        group.dropped |= series.dropped;
-        let is_first = match &self.first_labels {
-            // A single group needs no order.
-            Some(first_labels) if !self.is_ranked => !self.keys.is_empty() && series.labels < first_labels[n],
-            _ => rank < group.first,
-        };
-        if is_first {
-            group.first = rank;
-            if let Some(first_labels) = &mut self.first_labels {
-                first_labels[n] = series.labels.clone();
-            }
-        }
         if self.is_mergeable && !series.column.histograms.is_empty() {
             return Err(Error::NotMergeable("native histograms are aggregated"));
         }
-        let partition = if self.op.depends_on_order() { position.partition } else { 0 };
-        group.cells(partition, self.op, self.steps, budget)?.push(&series.column.values);
+        let n = self.add_samples(series, nameless, budget)?;
+        let group = &mut self.groups[n];
+        // Ranks cannot be compared with those of other nodes or batches, so labels stand in for them.
+        let may_be_origin = !self.is_ranked || (self.is_mergeable && position.rank <= group.rank);
+        (group.rank, group.partition) = (group.rank.min(position.rank), position.partition);
+        if may_be_origin { self.add_origin(n, (&series.labels, 0), budget) } else { Ok(()) }
+    }
+
+    /// Like [`Aggregation::push`]. The groups are ordered by their least origin, and in any way without origins.
+    pub(crate) fn add(
+        &mut self,
+        series: &Series,
+        origin: Option<&Origin>,
+        nameless: bool,
+        budget: &mut Budget,
+    ) -> Result<(), Error> {
+        let n = self.add_samples(series, nameless, budget)?;
+        origin.map_or(Ok(()), |origin| self.add_origin(n, (&origin.labels, origin.branch), budget))
+    }
+
+    /// Returns the position of the series' group.
+    fn add_samples(&mut self, series: &Series, nameless: bool, budget: &mut Budget) -> Result<usize, Error> {
+        self.keys.write(&mut self.buf, &series.labels, nameless);
+        let n = match self.find(&self.buf) {
+            Some(n) => n,
+            None => {
+                budget.check()?;
+                let labels = Labels::from_canonical(&self.buf).unwrap_or_default();
+                let group = AggregationGroup::new(labels, self.op, self.steps);
+                budget.hold(0, group.bytes())?;
+                self.insert(group)
+            }
+        };
+        let group = &mut self.groups[n];
+        group.dropped |= series.dropped;
+        let before = group.floats.bytes();
+        group.floats.add(&series.column.values);
+        let mut added_bytes = group.floats.bytes() - before;
         if !series.column.histograms.is_empty() {
             let metric = if nameless { "" } else { series.labels.metric() };
-            let added_bytes = group.push_histograms(self.op, &series.column, (self.span, metric), &mut self.notes);
+            added_bytes += group.add_histograms(self.op, &series.column, metric);
+        }
+        if added_bytes > 0 {
             budget.hold(0, added_bytes)?;
         }
+        Ok(n)
+    }
+
+    fn add_origin(&mut self, n: usize, (labels, branch): (&Labels, u32), budget: &mut Budget) -> Result<(), Error> {
+        let group = &mut self.groups[n];
+        if group.origin.is_none() {
+            // The labels outlive their series.
+            budget.hold(0, labels.heap_bytes())?;
+        } else if self.keys.is_empty() {
+            // A single group needs no order.
+            return Ok(());
+        }
+        group.lower_origin(labels, branch);
         Ok(())
     }
 
-    /// Whether the input series may be reordered: compensated sums barely depend on the order. False for `stddev` and
-    /// `stdvar`, which are not compensated, so their result can change by several digits.
-    pub fn is_compensated(&self) -> bool {
-        !matches!(self.op, AggregateOp::Stddev | AggregateOp::Stdvar)
+    fn find(&self, key: &str) -> Option<usize> {
+        self.index.find(self.hasher.hash_one(key), |n| self.groups[*n].labels.canonical() == key).copied()
+    }
+
+    fn insert(&mut self, group: AggregationGroup) -> usize {
+        let n = self.groups.len();
+        self.groups.push(group);
+        let hash = |n: &usize| self.hasher.hash_one(self.groups[*n].labels.canonical());
+        self.index.insert_unique(hash(&n), n, hash);
+        n
+    }
+
+    /// Finds or creates a group.
+    fn group(&mut self, labels: Labels) -> &mut AggregationGroup {
+        let (op, steps, found) = (self.op, self.steps, self.find(labels.canonical()));
+        let n = found.unwrap_or_else(|| self.insert(AggregationGroup::new(labels, op, steps)));
+        &mut self.groups[n]
+    }
+
+    /// Adds the series of an aggregation that was created with the same arguments.
+    pub(crate) fn merge(&mut self, other: Self) {
+        assert!(self.op == other.op && self.steps == other.steps, "BUG: different aggregations are merged");
+        for group in other.groups {
+            if let Some(n) = self.find(group.labels.canonical()) {
+                self.groups[n].merge(group);
+            } else {
+                self.insert(group);
+            }
+        }
     }
 
     /// Merges a row of a remote partial result. Its cells have already been charged.
     pub fn absorb(&mut self, row: Row, budget: &mut Budget) -> Result<(), Error> {
-        let first_labels = self.first_labels.get_or_insert_default();
-        let (n, is_new) = self.index.number(row.labels.canonical(), budget)?;
-        if is_new {
-            budget.hold(0, size_of::<AggregationGroup>())?;
-            self.groups.push(AggregationGroup::new(row.labels, u32::MAX));
-            first_labels.push(row.first);
-        } else if row.first < first_labels[n] {
-            first_labels[n] = row.first;
-        }
-        let group = &mut self.groups[n];
+        budget.check()?;
+        let groups_before = self.groups.len();
+        let group = self.group(row.labels);
         group.dropped |= row.dropped;
-        match group.parts.binary_search_by_key(&row.partition, |(partition, _)| *partition) {
-            Err(at) => group.parts.insert(at, (row.partition, row.cells)),
-            Ok(at) if !self.op.depends_on_order() => group.parts[at].1.merge(&row.cells),
-            Ok(_) => return Err(Error::NotMergeable("a partition was received twice")),
-        }
-        Ok(())
+        group.partition = row.partition;
+        group.lower_origin(&row.first, 0);
+        let before = group.floats.bytes();
+        group.floats.absorb(&row.cells)?;
+        let added_bytes = group.floats.bytes() - before;
+        budget.hold(0, added_bytes + GROUP_BYTES * (self.groups.len() - groups_before))
     }
 
-    /// Converts the state into one row per group and partition, for sending to another cluster node.
+    /// Converts a mergeable aggregation into one row per group, for sending to another cluster node.
     pub fn into_rows(self) -> Vec<Row> {
-        let first_labels = self.first_labels.unwrap_or_default();
-        let mut rows = Vec::with_capacity(self.groups.len());
-        for (group, first) in self.groups.into_iter().zip(first_labels) {
-            let AggregationGroup { labels, dropped, parts, .. } = group;
-            rows.extend(parts.into_iter().map(|(partition, cells)| {
-                let (labels, first) = (labels.clone(), first.clone());
-                Row { labels, first, dropped, partition, cells }
-            }));
-        }
-        rows
+        let op = self.op;
+        let row = |group: AggregationGroup| {
+            let AggregationGroup { labels, dropped, origin, partition, floats, .. } = group;
+            let partition = if op.depends_on_order() { partition } else { 0 };
+            Some(Row { labels, first: origin?.labels, dropped, partition, cells: floats.into_cells(op)? })
+        };
+        self.groups.into_iter().filter_map(row).collect()
     }
 
-    /// Returns one series per group, sorted by the labels of each group's first input series.
-    pub fn finish(mut self, notes: &mut Annotations) -> Vec<Series> {
-        match self.first_labels.take() {
-            None => self.groups.sort_by_key(|g| g.first),
-            Some(first_labels) => {
-                let mut ordered: Vec<(Labels, AggregationGroup)> = first_labels.into_iter().zip(self.groups).collect();
-                ordered.sort_by(|(a, _), (b, _)| a.cmp(b));
-                self.groups = ordered.into_iter().map(|(_, group)| group).collect();
-            }
+    /// Returns one series per group, in the order of each group's first input series.
+    pub fn finish(self, notes: &mut Annotations) -> Vec<Series> {
+        self.finish_quantiles(&ScalarColumn::Same(f64::NAN), notes)
+    }
+
+    /// Like [`Aggregation::finish`], with the parameter of `quantile`. The caller warns if that is invalid.
+    pub(crate) fn finish_quantiles(self, q: &ScalarColumn, notes: &mut Annotations) -> Vec<Series> {
+        let Self { op, span, groups, .. } = self;
+        if groups.iter().any(|group| group.has_ignored_histograms) {
+            notes.info(span, format!("ignored histogram in {op} aggregation"));
         }
-        let (op, span) = (self.op, self.span);
-        notes.merge(self.notes);
-        let mut out = Vec::with_capacity(self.groups.len());
-        for mut group in self.groups {
-            let values = group.take_cells().finish(op == AggregateOp::Stddev);
-            let mut column = Column { values, histograms: Vec::new() };
-            for (step, cell) in group.histograms.into_iter().enumerate() {
-                let Some(cell) = cell else { continue };
-                let has_floats = !is_absent(std::mem::replace(&mut column.values[step], ABSENT));
-                if let Some(h) = cell.finish(has_floats, span, notes) {
+        let mut out = Vec::with_capacity(groups.len());
+        for group in groups {
+            let mut column = Column { values: group.floats.finish(op, q), histograms: Vec::new() };
+            for (step, sum) in group.histograms.into_iter().enumerate().filter(|(_, sum)| sum.entries() > 0) {
+                if !is_absent(std::mem::replace(&mut column.values[step], ABSENT)) {
+                    notes.warning(span, "encountered a mix of histograms and floats for aggregation");
+                } else if let Some(h) = sum.finish(op == AggregateOp::Avg, span, notes) {
                     column.histograms.push((step as u32, Arc::new(h)));
                 }
             }
             if !column.is_empty() {
-                out.push(Series { labels: std::mem::take(&mut group.labels), dropped: group.dropped, column });
+                out.push(((group.origin, group.rank), Series { labels: group.labels, dropped: group.dropped, column }));
             }
         }
-        out
+        out.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+        out.into_iter().map(|(_, series)| series).collect()
     }
 }
 
 impl AggregationGroup {
-    fn new(labels: Labels, first: u32) -> Self {
-        Self { labels, dropped: false, first, parts: Vec::new(), last_part: 0, histograms: Vec::new() }
-    }
-
-    /// Returns a partition's cells, creating them if needed.
-    #[inline(always)]
-    fn cells(
-        &mut self,
-        partition: u32,
-        op: AggregateOp,
-        steps: usize,
-        budget: &mut Budget,
-    ) -> Result<&mut Cells, Error> {
-        if self.parts.get(self.last_part).is_none_or(|(part_partition, _)| *part_partition != partition) {
-            self.last_part = match self.parts.binary_search_by_key(&partition, |(part_partition, _)| *part_partition) {
-                Ok(at) => at,
-                Err(at) => {
-                    budget.hold(0, size_of::<(u32, Cells)>() + steps * Cells::bytes_per_step(op))?;
-                    self.parts.insert(at, (partition, Cells::new(op, steps)));
-                    at
-                }
-            };
+    fn new(labels: Labels, op: AggregateOp, steps: usize) -> Self {
+        Self {
+            labels,
+            dropped: false,
+            has_ignored_histograms: false,
+            origin: None,
+            rank: u32::MAX,
+            partition: 0,
+            floats: Floats::new(op, steps),
+            histograms: Vec::new(),
         }
-        Ok(&mut self.parts[self.last_part].1)
     }
 
-    /// Merges the cells of all partitions.
-    fn take_cells(&mut self) -> Cells {
-        let mut parts = std::mem::take(&mut self.parts).into_iter().map(|(_, cells)| cells);
-        let first = parts.next().unwrap_or_else(|| unreachable!("BUG: a group without a series"));
-        parts.fold(first, |mut merged, part| {
-            merged.merge(&part);
-            merged
-        })
+    fn bytes(&self) -> usize {
+        let origin = self.origin.as_ref().map_or(0, |origin| origin.labels.heap_bytes());
+        let histograms: usize = self.histograms.iter().map(|sum| size_of::<HistogramSum>() + sum.bytes()).sum();
+        GROUP_BYTES + self.labels.heap_bytes() + origin + self.floats.bytes() + histograms
+    }
+
+    fn lower_origin(&mut self, labels: &Labels, branch: u32) {
+        if self.origin.as_ref().is_none_or(|least| (labels, branch) < (&least.labels, least.branch)) {
+            self.origin = Some(Origin { labels: labels.clone(), branch });
+        }
     }
 
     /// Adds the histograms of a series; returns the number of additional bytes held.
-    fn push_histograms(
-        &mut self,
-        op: AggregateOp,
-        column: &Column,
-        (span, metric): (Span, &str),
-        notes: &mut Annotations,
-    ) -> usize {
+    fn add_histograms(&mut self, op: AggregateOp, column: &Column, metric: &str) -> usize {
         let mut added_bytes = 0;
-        let Some((_, cells)) = self.parts.get_mut(self.last_part) else { return 0 };
-        match (cells, op) {
-            (Cells::Count(count), _) => {
-                for (step, _) in &column.histograms {
-                    let accumulator = &mut count[*step as usize];
-                    *accumulator = if is_absent(*accumulator) { 1.0 } else { *accumulator + 1.0 };
-                }
+        match op {
+            AggregateOp::Count | AggregateOp::Group => {
+                column.histograms.iter().for_each(|(step, _)| self.floats.count(*step as usize));
             }
-            (Cells::Group(group), _) => column.histograms.iter().for_each(|(step, _)| group[*step as usize] = 1.0),
-            (_, AggregateOp::Sum | AggregateOp::Avg) => {
+            AggregateOp::Sum | AggregateOp::Avg => {
                 if self.histograms.is_empty() {
-                    added_bytes += column.values.len() * size_of::<Option<Box<HistogramCell>>>();
-                    self.histograms.resize_with(column.values.len(), || None);
+                    added_bytes += column.values.len() * size_of::<HistogramSum>();
+                    self.histograms.resize_with(column.values.len(), HistogramSum::default);
                 }
                 for (step, h) in &column.histograms {
-                    let has_floats = self.parts.iter().any(|(_, cells)| cells.has(*step as usize));
-                    match &mut self.histograms[*step as usize] {
-                        Some(cell) => cell.push(h, has_floats, (span, metric), notes),
-                        accumulator if has_floats => *accumulator = Some(Box::new(HistogramCell::behind_floats())),
-                        accumulator => {
-                            *accumulator = Some(Box::new(HistogramCell::new(op == AggregateOp::Avg, h)));
-                            // Bucket indexes and compensated counts need 2.5 times the memory of `h`; round up to 3.
-                            added_bytes += 3 * h.heap_bytes();
-                        }
-                    }
+                    let sum = &mut self.histograms[*step as usize];
+                    let before = sum.bytes();
+                    sum.add(h, metric);
+                    added_bytes += sum.bytes().saturating_sub(before);
                 }
             }
-            _ => notes.info(span, format!("ignored histogram in {op} aggregation")),
+            _ => self.has_ignored_histograms = true,
         }
         added_bytes
+    }
+
+    fn merge(&mut self, other: Self) {
+        self.dropped |= other.dropped;
+        self.has_ignored_histograms |= other.has_ignored_histograms;
+        self.rank = self.rank.min(other.rank);
+        if let Some(origin) = &other.origin {
+            self.lower_origin(&origin.labels, origin.branch);
+        }
+        self.floats.merge(&other.floats);
+        if self.histograms.is_empty() {
+            self.histograms = other.histograms;
+        } else {
+            self.histograms.iter_mut().zip(&other.histograms).for_each(|(sum, more)| sum.merge(more));
+        }
     }
 }
 

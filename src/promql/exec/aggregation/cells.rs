@@ -1,9 +1,9 @@
-//! Per-step accumulators (cells) of an aggregation group.
+//! Per-step accumulators (cells) of an aggregation group, as the rows of `aggregation::partial` carry them.
 //!
 //! *Invariants:* the layout depends only on the operator and the number of steps. Merging is a pure function of its two
 //! operands, so cells of the same series merged in the same order are bit-identical wherever they were computed.
 //!
-//! *Not here:* grouping and merge order (`aggregation::aggregate`), native histograms (`aggregation::histogram_cell`).
+//! *Not here:* the exact accumulators of a running aggregation (`aggregation::floats`).
 
 use crate::model::simd::vectorised;
 use crate::promql::functions::kahan::{self, Mean};
@@ -202,7 +202,7 @@ impl Cells {
     }
 }
 
-/// Adds a series to the sums of its group: the hottest loop of most dashboards.
+/// Adds a series to the sums of its group.
 fn push_sum(sum: &mut [f64], c: &mut [f64], values: &[f64]) {
     vectorised(
         #[inline(always)]

@@ -5,13 +5,13 @@
 //! removed *at once*, by each operator, or *delayed*, at the end of the query; `dropped` marks a series whose name is
 //! still to be removed.
 //!
-//! *Invariants:* the result and annotations do not depend on which cluster node computed which partition. Where that
-//! cannot be guaranteed, evaluation fails with `NotMergeable`:
+//! *Invariants:* the result and annotations do not depend on which cluster node computed which partition, as long as
+//! each sum fits the two floats of a row. Where that cannot be guaranteed, evaluation fails with `NotMergeable`:
 //! - series of different metrics lose their names, and so could collide;
 //! - the same annotation would point to two different places in the query text;
 //! - native histograms are aggregated.
 //!
-//! *Not here:* the accumulators (`aggregation::cells`), which aggregations can be distributed (`plan::fragment`).
+//! *Not here:* the accumulators (`aggregation::aggregate`), which aggregations can be distributed (`plan::fragment`).
 
 use super::aggregate::{Aggregation, SeriesPosition, key_labels};
 use super::partial::{End, Partial};
@@ -22,6 +22,7 @@ use crate::promql::exec::column::Value;
 use crate::promql::exec::error::Error;
 use crate::promql::exec::evaluate::Evaluation;
 use crate::promql::exec::pipeline::pass::{Pass, Stop};
+use crate::promql::exec::pipeline::stream::Partitions;
 use crate::promql::exec::work::NameRemoval;
 use crate::promql::operator::AggregateOp;
 use crate::promql::plan::{Fragment, NodeId, Op};
@@ -109,11 +110,6 @@ impl Evaluation<'_> {
         }
         // Only the group labels survive, so there is no need to strip the name from each series.
         pass.pipeline.delay_removal();
-        // Sort, so that rounding does not depend on which other series exist. `stddev` and `stdvar` are not compensated
-        // and keep their input order, because another order can change several digits.
-        if aggregation.is_compensated() {
-            pass.pipeline.order_by_labels();
-        }
         if pass.is_batched() {
             aggregation.ignore_ranks();
         }
@@ -122,7 +118,8 @@ impl Evaluation<'_> {
             if needs_one_name && metric.is_none() {
                 metric = pass.pipeline.metric().map(Box::from);
             }
-            let partitions = pass.pipeline.partitions();
+            // Only rows name a partition.
+            let partitions = if aggregation.is_mergeable() { pass.pipeline.partitions() } else { Partitions::Same(0) };
             self.budget.hold(0, partitions.heap_bytes())?;
             pass.pipeline.run(&mut self.context(), |series, rank, budget| {
                 let nameless = removes_at_once && series.dropped;
@@ -201,7 +198,7 @@ impl End {
 }
 
 /// Validates the label name parameter of `count_values`.
-fn parse_label_name(bytes: &[u8]) -> Result<String, Error> {
+pub(crate) fn parse_label_name(bytes: &[u8]) -> Result<String, Error> {
     match std::str::from_utf8(bytes) {
         Ok(name) if !name.is_empty() => Ok(name.to_owned()),
         _ => Err(Error::query(format!("invalid label name {}", quote_bytes(bytes)))),

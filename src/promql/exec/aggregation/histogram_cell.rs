@@ -1,7 +1,9 @@
-//! The sum or mean of native histograms on one step of a group.
+//! The sum or mean of native histograms on one step of a group, in the order of their arrival, as in Prometheus.
 //!
 //! *Invariants:* exponential and custom buckets cannot be combined, nor can floats and histograms. Such a step yields a
 //! warning and no result. If a step's first sample is a float, its histograms are not inspected.
+//!
+//! *Not here:* the sums that queries use, which do not depend on order (`aggregation::histograms`).
 
 use crate::model::Histogram;
 use crate::model::histogram::{Accumulator, Compensated, HistogramMean};

@@ -2,7 +2,10 @@
 
 pub mod aggregate;
 pub mod cells;
+mod floats;
 pub mod grouping;
 pub mod histogram_cell;
+mod histograms;
 pub mod partial;
 pub mod select_k;
+mod sums;

@@ -35,12 +35,12 @@ pub type Partials = HashMap<NodeId, Vec<Partial>>;
 /// The result of an aggregation over one cluster node's series.
 #[derive(Debug, Default)]
 pub struct Partial {
-    /// One row per group and partition.
+    /// At most one row per group and partition.
     pub rows: Vec<Row>,
     pub end: End,
 }
 
-/// The cells of one group in one partition.
+/// The cells of some series of one group.
 #[derive(Debug)]
 pub struct Row {
     /// Labels of the group.
@@ -49,7 +49,7 @@ pub struct Row {
     pub first: Labels,
     /// A series of the group is marked for delayed name removal.
     pub dropped: bool,
-    /// Always 0 for order-independent operators.
+    /// The partition of one of the series; 0 for `count` and `group`.
     pub partition: u32,
     pub cells: Cells,
 }

@@ -174,8 +174,7 @@ impl Pipeline {
         self.worker.rules.removal = NameRemoval::Delayed;
     }
 
-    /// Sorts computed series by labels, keeping their ranks. Their original order depends on which other series exist,
-    /// and summing in a different order can change the last bit or the sign of an overflow.
+    /// Sorts computed series by labels, keeping their ranks.
     pub fn order_by_labels(&mut self) {
         let all = self.series.as_slice();
         let is_stored = matches!(all.first(), Some((_, InputSeries::Stored(_))));
