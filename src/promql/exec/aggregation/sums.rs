@@ -17,7 +17,7 @@ use crate::promql::functions::window::{ABSENT, is_absent};
 
 /// The `high` of a lane without values. Adding it changes nothing, and no sum of other numbers yields it.
 const EMPTY: f64 = -0.0;
-/// Lanes per run of the vector loop: one for each bit of a mask.
+/// Lanes per run of the vector loop. A run is undone as a whole.
 const RUN: usize = 64;
 /// Approximate memory of a remainder, with its share of the map.
 const REMAINDER_BYTES: usize = 256;
@@ -90,20 +90,18 @@ impl Sums {
     /// Adds one value to each lane from `first` on.
     #[inline]
     pub(super) fn add_all(&mut self, first: usize, values: &[f64]) {
-        if values.len() < 4 {
+        if values.len() < 8 {
             return (first..).zip(values).for_each(|(lane, v)| self.add(lane, *v));
         }
         vectorised(
             #[inline(always)]
             || {
                 let (lanes, mut first) = (self.lanes(), first);
+                let mut before = [[0.0; RUN]; 2];
                 for run in values.chunks(RUN) {
                     let (high, low) = self.parts.split_at_mut(lanes);
-                    let mut skipped = add_run(&mut high[first..], &mut low[first..], run);
-                    while skipped != 0 {
-                        let i = skipped.trailing_zeros() as usize;
-                        self.add(first + i, run[i]);
-                        skipped &= skipped - 1;
+                    if !add_run(&mut high[first..], &mut low[first..], run, &mut before) {
+                        (first..).zip(run).for_each(|(lane, v)| self.add(lane, *v));
                     }
                     first += RUN;
                 }
@@ -256,19 +254,25 @@ impl Sums {
     }
 }
 
-/// The hottest loop of most dashboards. Skips the lanes whose sum would not fit two floats, and returns their mask.
+/// The hottest loop of most dashboards. Changes nothing and returns `false` if a sum would not fit two floats. Saving
+/// the lanes in `before` is faster than choosing for each whether to change it.
 #[inline(always)]
-fn add_run(high: &mut [f64], low: &mut [f64], values: &[f64]) -> u64 {
-    let mut skipped = 0;
-    for (i, ((high, low), &v)) in high.iter_mut().zip(low).zip(values).enumerate() {
-        let (sum, error) = two_sum(*high, addend(v));
-        let errors = *low + error;
-        // Subtracting the larger operand is exact, so one of the two shows any rounding.
-        let fits = (errors - *low == error) & (errors - error == *low);
-        (*high, *low) = if fits { (sum, errors) } else { (*high, *low) };
-        skipped |= u64::from(!fits) << i;
+fn add_run(high: &mut [f64], low: &mut [f64], values: &[f64], before: &mut [[f64; RUN]; 2]) -> bool {
+    let (n, [old_high, old_low]) = (values.len(), before);
+    let (high, low, old_high, old_low) = (&mut high[..n], &mut low[..n], &mut old_high[..n], &mut old_low[..n]);
+    let mut differences = 0;
+    for i in 0..n {
+        let (was_high, was_low) = (high[i], low[i]);
+        let (sum, error) = two_sum(was_high, addend(values[i]));
+        let (errors, lost) = two_sum(was_low, error);
+        (old_high[i], old_low[i], high[i], low[i]) = (was_high, was_low, sum, errors);
+        differences |= lost.to_bits();
     }
-    skipped
+    if differences != 0 {
+        high.copy_from_slice(old_high);
+        low.copy_from_slice(old_low);
+    }
+    differences == 0
 }
 
 /// Turns −0 into +0, so that only an absent value leaves a lane [`EMPTY`].
