@@ -325,8 +325,8 @@ section! {
         /// Number of query threads. Each query has its own thread; threads beyond the first are shared helpers for
         /// queries that read many series. 1 disables the helpers; 0 means one thread per core.
         threads: usize = 0, within 0, 1024;
-        /// A large query over stored blocks is divided among nodes, one for this many estimated samples.
-        /// 0 divides no query by its size.
+        /// A large query gets one node for this many estimated samples. A series counts as 200.
+        /// With 0, no query gets more nodes for its size.
         samples_per_node: u64 = 10_000_000;
         /// Queries that take this long are logged with their cost; 0 disables the log.
         slow_log_threshold: Duration = secs(10), within secs(0), hours(24);
@@ -339,7 +339,7 @@ section! {
         features: Features = Features::default();
         /// Memory for caching finished steps of range queries for later queries; 0 disables the cache.
         results_cache_bytes: ByteSize = ByteSize::mib(64), within ByteSize(0), ByteSize::gib(1024);
-        /// Memory limit for one query.
+        /// Memory limit for one query, on each node.
         max_bytes: ByteSize = ByteSize::gib(1), within ByteSize::mib(1), ByteSize::gib(1024);
         /// Memory limit for all queries on the node together. If others have used it up, rules get a quarter more.
         max_total_bytes: ByteSize = ByteSize::gib(2), within ByteSize::mib(1), ByteSize::gib(4096);

@@ -84,6 +84,7 @@ pub(crate) use reduced::Outline;
 pub(crate) use reduction::Reduction;
 pub use repack::{RepackBatch, RepackedChunks};
 pub use restore::RestoreError;
+pub(crate) use select::Extract;
 pub use selected::HeadSeries;
 pub use snapshot::HeadSnapshot;
 pub(crate) use snapshot::SnapshotFormat;

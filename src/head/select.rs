@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use roaring::RoaringBitmap;
+use smallvec::SmallVec;
 
 use super::core::{Head, HeadTenant};
 use super::exemplars::{ExemplarEntry, SeriesExemplars};
@@ -20,6 +21,57 @@ use super::reader::{HeadReader, SERIES_WORK};
 use super::selected::HeadSeries;
 use super::series::MemSeries;
 use crate::model::{Columns, Exemplar, Labels, Matcher, SampleSelection, TenantId, TimeRange};
+
+/// What to copy of the matching series.
+#[derive(Clone, Copy)]
+pub(crate) struct Extract<'a> {
+    pub selection: SampleSelection,
+    /// Takes the hash of a series.
+    pub is_wanted: &'a dyn Fn(u64) -> bool,
+    /// The names of the labels, unless all are needed.
+    pub labels: Option<&'a [&'a str]>,
+}
+
+impl Extract<'_> {
+    pub(crate) fn all(selection: SampleSelection) -> Self {
+        Self { selection, is_wanted: &|_| true, labels: None }
+    }
+}
+
+/// Copies some labels of each series.
+struct Projection<'a> {
+    names: &'a [&'a str],
+    /// A bit for the length of each name, which rules out most others.
+    lengths: u64,
+    /// Series that were created together mostly differ in other labels, and can share the copy.
+    last: Labels,
+}
+
+impl<'a> Projection<'a> {
+    fn new(names: &'a [&'a str]) -> Self {
+        Self { names, lengths: names.iter().fold(0, |bits, name| bits | 1 << (name.len() % 64)), last: Labels::empty() }
+    }
+
+    fn labels_of(&mut self, head: &Head, series: &MemSeries) -> Labels {
+        if !self.names.is_empty() {
+            let mut pairs = SmallVec::<[(&str, &str); 8]>::new();
+            pairs.extend(
+                head.pairs_of(series)
+                    .filter(|(name, _)| self.lengths >> (name.len() % 64) & 1 == 1 && self.names.contains(name)),
+            );
+            if !self.last.iter().eq(pairs.iter().copied()) {
+                self.last = Labels::from_sorted(pairs.iter().copied());
+            }
+        }
+        self.last.clone()
+    }
+}
+
+impl HeadMatches {
+    pub(crate) fn count(&self) -> u64 {
+        self.ids.len()
+    }
+}
 
 impl HeadReader<'_> {
     /// Returns the matching series that may have samples the query needs, in id order.
@@ -35,7 +87,7 @@ impl HeadReader<'_> {
         admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Vec<HeadSeries>, E> {
         let matches = self.matches(matchers, None);
-        self.select_series(&matches, selection, |_| None, admit)
+        self.select_series(&matches, Extract::all(selection), |_| None, admit)
     }
 
     /// Like [`HeadReader::select_within`]. `known_labels` receives the id of each returned series, and may supply its
@@ -43,15 +95,21 @@ impl HeadReader<'_> {
     pub(crate) fn select_series<E>(
         &mut self,
         HeadMatches { ids, .. }: &HeadMatches,
-        selection: SampleSelection,
+        Extract { selection, is_wanted, labels }: Extract<'_>,
         mut known_labels: impl FnMut(u32) -> Option<Labels>,
         mut admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Vec<HeadSeries>, E> {
-        let (mut out, mut scratch) = (Vec::new(), Columns::default());
+        let (mut out, mut scratch, mut projection) = (Vec::new(), Columns::default(), labels.map(Projection::new));
         self.for_each_series_in(ids, selection, |head, series| {
+            if !is_wanted(series.hash) {
+                return Ok(());
+            }
             let cursor = series.cursor(selection, &mut scratch);
             if !cursor.is_empty() {
-                let labels = known_labels(series.id).unwrap_or_else(|| head.labels_of(series));
+                let labels = known_labels(series.id).unwrap_or_else(|| match &mut projection {
+                    Some(projection) => projection.labels_of(head, series),
+                    None => head.labels_of(series),
+                });
                 let found = HeadSeries { labels, hash: series.hash, cursor };
                 admit(&found)?;
                 if out.is_empty() {
@@ -109,8 +167,11 @@ impl Head {
     }
 
     pub(super) fn labels_of(&self, series: &MemSeries) -> Labels {
-        let list = self.labels.get(series.labels_at, series.label_count);
-        Labels::from_sorted(self.tenants[series.tenant as usize].index.pairs_in(list))
+        Labels::from_sorted(self.pairs_of(series))
+    }
+
+    fn pairs_of(&self, series: &MemSeries) -> impl Iterator<Item = (&str, &str)> {
+        self.tenants[series.tenant as usize].index.pairs_in(self.labels.get(series.labels_at, series.label_count))
     }
 
     pub fn labels(&self, id: crate::model::SeriesId) -> Option<Labels> {

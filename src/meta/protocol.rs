@@ -100,8 +100,8 @@ pub(crate) const EVEN_LOAD: u32 = 11;
 /// A node evaluates fragments over shards of which it has no replica, and whole queries for some of their steps.
 pub(crate) const FAN_OUT: u32 = 11;
 
-/// The tenant of a fragment may be a union, such as `a|b`.
-pub(crate) const TENANT_UNIONS: u32 = 11;
+/// Nodes evaluate shares of any query, with all its options.
+pub(crate) const PIECES: u32 = 13;
 
 /// Tables may hold blocks of version 2. Older nodes would take them for corrupt.
 pub(crate) const BLOCK_VERSION_2: u32 = 11;

@@ -33,7 +33,12 @@ impl LabelFilter {
         Self::of(self.0.iter().flat_map(|part| other.narrow(part)))
     }
 
-    fn of(parts: impl Iterator<Item = Vec<Matcher>>) -> Result<Self, String> {
+    pub(crate) fn parts(&self) -> &[Vec<Matcher>] {
+        &self.0
+    }
+
+    /// No series may match two of the parts.
+    pub(crate) fn of(parts: impl Iterator<Item = Vec<Matcher>>) -> Result<Self, String> {
         let parts = Vec::from_iter(parts.take(MAX_PARTS + 1));
         match parts.len() {
             0..=MAX_PARTS => Ok(Self(parts)),

@@ -112,6 +112,12 @@ impl Labels {
         self.0.is_empty()
     }
 
+    /// These labels with `name` set. An empty value removes it.
+    pub(crate) fn with(&self, name: &str, value: &str) -> Self {
+        let (before, after) = (self.iter().take_while(|(n, _)| *n < name), self.iter().skip_while(|(n, _)| *n <= name));
+        Self::from_sorted(before.chain((!value.is_empty()).then_some((name, value))).chain(after))
+    }
+
     /// A builder that starts from this label set.
     pub fn to_builder(&self) -> LabelsBuilder {
         LabelsBuilder { pairs: self.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect() }
@@ -281,7 +287,14 @@ impl Ord for Labels {
         if Arc::ptr_eq(&self.0, &other.0) {
             return Ordering::Equal;
         }
-        self.iter().cmp(other.iter())
+        // Series that are sorted together share most labels, which a comparison of whole words skips fastest.
+        let [own, others] = [self, other].map(|labels| labels.0.as_bytes().as_chunks::<8>().0);
+        let common = 8 * own.iter().zip(others).take_while(|(a, b)| a == b).count();
+        let (mut pairs, mut at) = (self.iter(), 0);
+        while pairs.next().is_some() && self.0.len() - pairs.rest.len() <= common {
+            at = self.0.len() - pairs.rest.len();
+        }
+        LabelIter::over(&self.0[at..]).cmp(LabelIter::over(&other.0[at..]))
     }
 }
 

@@ -55,7 +55,7 @@ use crate::peers::{self, Peers};
 use crate::promql::exec::control::Limits;
 use crate::query::blocks::BlockReaders;
 use crate::query::jobs::budget::NodeBudget;
-use crate::query::remote::fragments_server::evaluate_rpc;
+use crate::query::pieces::server::evaluate_rpc;
 use crate::query::remote::heads_server::read_head_rpc;
 use crate::query::stored::StoredReader;
 use crate::query::{self, HeadServer, Querier, Queries, QueryOptions, RemoteHeads};

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use super::position::{LineCol, Span};
+use crate::codec::{ByteReader, Malformed, put_str, put_varint};
 use crate::model::number::{format_g, format_g_precision};
 
 /// Maximum annotations per severity in an API response.
@@ -122,6 +123,36 @@ impl Annotations {
             _ => None,
         });
         entries.collect::<Option<_>>().filter(|_| self.is_whole())
+    }
+
+    /// Encodes the annotations as in `exec/divided/format.md`. They must have no bucket corrections.
+    pub(crate) fn write(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.entries.len() as u64);
+        for ((severity, text), origin) in &self.entries {
+            let numbers = match origin {
+                AnnotationOrigin::Storage => [0; 3],
+                AnnotationOrigin::Expression(span, _) => [1 + *severity as u32, span.start, span.end],
+            };
+            numbers.into_iter().for_each(|number| put_varint(out, number.into()));
+            put_str(out, text);
+        }
+        self.omitted.into_iter().for_each(|count| put_varint(out, count as u64));
+    }
+
+    pub(crate) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
+        let number =
+            |r: &mut ByteReader<'_>| u32::try_from(r.varint("annotation")?).map_err(|_| r.malformed("annotation"));
+        let mut all = Self::default();
+        for _ in 0..r.count("annotations")? {
+            let (kind, span, text) = (number(r)?, Span { start: number(r)?, end: number(r)? }, r.str("annotation")?);
+            match kind {
+                0 => all.storage_warning(text),
+                1 => all.warning(span, text),
+                _ => all.info(span, text),
+            }
+        }
+        all.omitted = [number(r)? as usize, number(r)? as usize];
+        Ok(all)
     }
 
     /// Adds a warning about the expression at `span`; `text` is without prefix and position.

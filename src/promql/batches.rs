@@ -73,6 +73,12 @@ impl From<SeriesSet> for Selected<'_> {
 pub(crate) enum Delivery {
     Whole,
     WholeOrBatches,
+    /// Like `WholeOrBatches`. A select fails as `Limited`, before it reads samples, if one head has more series, or if
+    /// the blocks have more at one time.
+    UpTo {
+        head_series: u64,
+        block_series: u64,
+    },
 }
 
 /// Storage that can answer in batches.

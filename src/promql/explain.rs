@@ -23,15 +23,13 @@ pub(crate) struct ExplainedExpr {
     pub series_in: Option<u64>,
     /// The time of the expression and its operands.
     pub total_time: Option<Duration>,
-    /// Whether other cluster nodes evaluated the expression too, so that the figures cover only this node's series.
-    pub is_partial: bool,
 }
 
 /// Lists the expressions of a query in pre-order.
 pub(crate) fn explain(ast: &Ast, profile: &Profile) -> Vec<ExplainedExpr> {
     let mut all: Vec<ExplainedExpr> = Vec::new();
     let mut stack: Vec<(ExprId, Option<usize>)> = vec![(ast.root, None)];
-    let is_distributed = |cost: Option<ExprCost>| cost.is_some_and(|cost| cost.remote_samples.is_some());
+
     while let Some((id, parent)) = stack.pop() {
         match ast.expr(id) {
             Expr::Paren(inner) | Expr::Unary { negative: false, expr: inner } => {
@@ -49,7 +47,6 @@ pub(crate) fn explain(ast: &Ast, profile: &Profile) -> Vec<ExplainedExpr> {
             cost,
             series_in: cost.and_then(|cost| cost.read).map(|read| read.series),
             total_time: cost.map(|cost| cost.time),
-            is_partial: is_distributed(cost) || above.is_some_and(|above| above.is_partial),
         };
         all.push(explained);
     }

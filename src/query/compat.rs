@@ -30,7 +30,7 @@ pub(super) mod in_query {
     }
 
     pub mod evaluate {
-        pub use crate::query::remote::fragments_server::evaluate_rpc as evaluate_through;
+        pub use crate::query::pieces::server::evaluate_rpc as evaluate_through;
     }
 
     pub mod leaf {

@@ -5,7 +5,6 @@
 //! *Invariants:*
 //! - Each series carries its tenant in `__tenant_id__`, which matchers may filter on.
 //! - Each tenant is read as if alone, with its own shards, rollups and retention. If one fails, the selection fails.
-//! - The engine reads branch after branch, so a sum depends neither on batches nor on the node that computes it.
 //!
 //! *Not here:* permission to read several tenants (`api::http::tenant`, `alerting::ruler::rule_files`).
 
@@ -13,6 +12,7 @@ use futures::future::try_join_all;
 
 use super::jobs::budget::QueryBudget;
 use super::jobs::budget::cancellable;
+use super::select::SeriesOrder;
 use crate::error::Error;
 use crate::model::{Labels, MatchOp, Matcher, ORIGINAL_TENANT_LABEL, TENANT_LABEL, TenantId};
 use crate::promql::batches::{NextBatch, Selected, SeriesBatches};
@@ -86,6 +86,7 @@ fn stored_selectors(mut matchers: Vec<Matcher>) -> Vec<Vec<Matcher>> {
 /// Joins what `select` finds for each branch. The result has batches if any branch has.
 pub(super) async fn select_branches<'a, F: Future<Output = Result<Selected<'a>, Error>>>(
     branches: Vec<Branch>,
+    order: SeriesOrder,
     budget: &'a QueryBudget,
     select: impl Fn(&Branch) -> F,
 ) -> Result<Selected<'a>, Error> {
@@ -101,7 +102,9 @@ pub(super) async fn select_branches<'a, F: Future<Output = Result<Selected<'a>, 
         }
     }
     if found.iter().all(|selected| selected.batches.is_none()) {
-        let series = in_label_order(found.into_iter().flat_map(|selected| selected.set.series).collect());
+        let is_sorted = found.len() == 1 && !branches[0].is_labelled;
+        let series = found.into_iter().flat_map(|selected| selected.set.series).collect();
+        let series = if matches!(order, SeriesOrder::Labels) && !is_sorted { in_label_order(series) } else { series };
         return Ok(SeriesSet { series, warnings }.into());
     }
     let batches = BranchBatches { branches: branches.into_iter().zip(found).collect(), current: 0 };
@@ -110,6 +113,9 @@ pub(super) async fn select_branches<'a, F: Future<Output = Result<Selected<'a>, 
 
 /// Adds the tenant to the series, and numbers them in reading order from `first_place`. Returns the added bytes.
 fn label(series: &mut [SelectedSeries], branch: &Branch, first_place: u32) -> u64 {
+    if first_place == 0 && !branch.is_labelled {
+        return 0;
+    }
     series.sort_by_key(|series| series.place);
     for (series, place) in series.iter_mut().zip(first_place..) {
         (series.labels, series.place) = (branch.labelled(series.labels.clone()), place);

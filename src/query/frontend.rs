@@ -48,7 +48,6 @@ use super::stats::slow::SlowLog;
 use super::stats::top::TopQueries;
 use crate::config::{self, Feature, Features};
 use crate::env::Clock;
-use crate::env::work::WaitFor;
 use crate::error::{Error, Kind};
 use crate::model::time::format_duration_ms;
 use crate::model::work_limit;
@@ -57,7 +56,6 @@ use crate::promql::ast::{Ast, Expr, Node};
 use crate::promql::exec::control::Limits;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::helpers::Helpers;
-use crate::promql::exec::partial::Partials;
 use crate::promql::exec::result::QueryResult;
 use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::plan::{Plan, PlanNode};
@@ -424,20 +422,12 @@ impl QueryEvaluator<'_> {
     pub(super) fn run(&mut self, times: Times) -> Result<QueryResult, QueryError> {
         // Start the first stage; the time before it is not recorded.
         self.timer.next();
-        let (engine, ast, cancel) = (&self.engine, &self.ast, &self.active.cancel);
+        let (engine, ast) = (self.engine.clone(), &self.ast);
         let budget = &self.active.budget;
         let plan_nodes = ast.nodes.iter().filter(|n| !matches!(n.expr, Expr::Paren(_))).count();
         let plan = with_charge(budget, PLAN_BYTES_PER_NODE * plan_nodes, || Ok(engine.plan(ast, times)?))?;
         charge(budget, plan.heap_bytes())?;
-        let result = match self.evaluate_distributed(&plan, times)? {
-            Some(result) => result,
-            None => self.engine.with_fallback(|engine| {
-                let fetched = self.runtime.wait_for(engine.select(&self.source, &plan, |_| true, cancel))?;
-                self.active.record_cost(|s| s.prepare += self.timer.next());
-                let (input, meter) = ((fetched, Partials::default()), Arc::clone(budget) as _);
-                engine.evaluate_selected(&plan, input, times, cancel, Some(meter))
-            })?,
-        };
+        let result = engine.with_fallback(|engine| self.evaluate(engine, &plan, times))?;
         budget.check_series(result.stats.series_read).map_err(EvalError::Storage)?;
         self.active.record_cost(|s| {
             s.evaluate += self.timer.next();

@@ -187,8 +187,8 @@ pub(crate) fn in_any_order(heads: Vec<Vec<HeadSeries>>) -> Vec<SelectedSeries> {
     all
 }
 
-/// Sorts series by labels, and sets each one's `place` to its position in the sort order of blocks, even if no block is
-/// read. Floats are summed in this order, and their rounding must not depend on flushes or on the length of the range.
+/// Sorts series by labels, and sets each one's `place` to its position in the sort order of blocks, in which they are
+/// cheapest to read.
 pub(super) fn sorted(mut series: Vec<SelectedSeries>) -> Vec<SelectedSeries> {
     if series.len() < 2 {
         return series;

@@ -140,20 +140,24 @@ impl LocalShards {
         self.shards.get(self.shards.binary_search_by_key(&group, |shard| shard.group.id()).ok()?)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.shards.is_empty()
+    }
+
     pub(super) fn groups(&self) -> Vec<GroupId> {
         self.shards.iter().map(|shard| shard.group.id()).collect()
     }
 
     /// Restricts reads to some partitions.
     pub(super) fn restricted(&self, subset: ShardSubset) -> Self {
-        let is_wanted = |(epoch, shard)| epoch == subset.epoch() && subset.has(shard);
+        let is_wanted = |(epoch, shard)| epoch != subset.epoch() || subset.has(shard);
         let is_wanted_replica = |shard: &&Arc<Shard>| shard_of_group(shard.group.id()).is_some_and(is_wanted);
         let shards = self.shards.iter().filter(is_wanted_replica).cloned().collect();
         Self {
             shards,
             is_meta_current: self.is_meta_current,
             subset: Some(subset),
-            missing_data: None,
+            missing_data: self.missing_data.clone(),
             trace: self.trace.clone(),
             label_cache: self.label_cache.clone(),
             sample_filter: self.sample_filter.clone(),
@@ -265,12 +269,11 @@ impl Querier {
             // Every cluster has shards, so an empty result would be wrong.
             return Err(Error::new(Kind::Unavailable, "this node has not received the shard map yet"));
         }
-        let is_used = |group| may_hold(&state, group, query.tenant);
-        let mut remote_groups: Vec<GroupId> = match &local.subset {
-            Some(subset) => subset.shards().map(|shard| subset.group(shard)).collect(),
-            None => live_groups(&state).collect(),
-        };
-        remote_groups.retain(|group| !local.has(*group) && is_used(*group));
+        let is_selected =
+            |group| local.subset.as_ref().is_none_or(|subset| subset.overlaps(&state, group, query.tenant));
+        let is_used = |group| may_hold(&state, group, query.tenant) && is_selected(group);
+        let mut remote_groups =
+            Vec::from_iter(live_groups(&state).filter(|group| !local.has(*group) && is_used(*group)));
         let may_skip = |e: &Error| local.skip_unavailable(e);
         let mut found = Vec::with_capacity(local.shards.len() + remote_groups.len());
         if local.is_sequential {
@@ -329,6 +332,11 @@ impl Querier {
             TableLookup::Read(table) => Ok(Some(table)),
             TableLookup::None | TableLookup::HorizonOnly(_) => Ok(None),
         }
+    }
+
+    /// Whether the table had samples from `start` on when it was last read. This is only a hint.
+    pub(super) fn has_blocks_from(&self, tenant: &TenantId, start: i64) -> bool {
+        self.tables.horizons().get(tenant).is_some_and(|horizon| horizon.newest_ms >= start)
     }
 
     /// The last table version that added or deleted samples. Flushes and compactions do not count: they only move

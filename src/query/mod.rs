@@ -50,6 +50,7 @@ pub mod newest;
 pub(crate) mod observers;
 pub(crate) mod offline;
 mod partitions;
+pub(crate) mod pieces;
 pub(crate) mod preload;
 pub(crate) mod querier;
 #[doc(hidden)]
@@ -70,7 +71,6 @@ mod select;
 mod series_ends;
 #[doc(hidden)]
 pub mod settled;
-mod slices;
 pub mod source;
 mod stage_timer;
 pub(crate) mod stats;

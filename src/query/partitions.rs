@@ -1,4 +1,5 @@
-//! Assigns series to partitions: the sets of series, one per shard, that the engine aggregates separately.
+//! Assigns series to shards, and names the subset of them that a piece of a query reads. A *partition* is the series
+//! of one shard.
 //!
 //! *Terms:* an epoch is *live* while its shards' heads may hold samples. A `TenantMap` is an epoch's shard map (its
 //! field `map`) and the tenant's home shard, if it has one.
@@ -6,10 +7,25 @@
 //! *Invariants:* within a tenant, labels alone determine a series' partition. While two epochs are live, all series
 //! are in partition 0, because a series may then be in a shard of each epoch.
 
-use crate::meta::{self, TenantMap, shard_group};
+use crate::meta::{self, TenantMap, shard_of_group};
 use crate::model::labels::{series_hash_seeded, tenant_seed};
 use crate::model::{Epoch, Labels, ShardId, TenantId};
 use crate::raft::GroupId;
+
+/// One of `count` parts of a shard's series. It goes by the low bits of their hashes, and shards go by the high ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct HashPart {
+    pub index: u64,
+    pub count: u64,
+}
+
+impl HashPart {
+    pub(super) const ALL: Self = Self { index: 0, count: 1 };
+
+    pub(super) fn halves(self) -> [Self; 2] {
+        [self.index, self.index + self.count].map(|index| Self { index, count: 2 * self.count })
+    }
+}
 
 /// A subset of an epoch's shards, for reading one tenant.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,39 +33,36 @@ pub(super) struct ShardSubset {
     pub(super) map: TenantMap,
     /// Indexed by shard id.
     is_selected: Box<[bool]>,
+    part: HashPart,
 }
 
 impl ShardSubset {
-    /// Selects the shards of `map` for which `is_selected` returns true.
-    pub(super) fn of(map: TenantMap, is_selected: impl Fn(ShardId) -> bool) -> Self {
-        Self { map, is_selected: map.map.ids().map(is_selected).collect() }
+    pub(super) fn of(map: TenantMap, shards: &[ShardId], part: HashPart) -> Self {
+        let mut is_selected: Box<[bool]> = vec![false; map.map.shards as usize].into();
+        shards.iter().for_each(|shard| is_selected[shard.0 as usize] = true);
+        Self { map, is_selected, part }
     }
 
     pub(super) fn epoch(&self) -> Epoch {
         self.map.map.epoch
     }
 
-    /// The selected shards, ascending.
-    pub(super) fn shards(&self) -> impl Iterator<Item = ShardId> {
-        self.map.map.ids().zip(&self.is_selected).filter(|(_, is_selected)| **is_selected).map(|(shard, _)| shard)
-    }
-
-    /// The group of one of the map's shards.
-    pub(super) fn group(&self, shard: ShardId) -> GroupId {
-        shard_group(self.epoch(), shard)
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        !self.is_selected.contains(&true)
+    /// Whether the head of `group` may have selected series. A shard of another epoch has another range of hashes.
+    pub(super) fn overlaps(&self, state: &meta::State, group: GroupId, tenant: &TenantId) -> bool {
+        let Some((epoch, shard)) = shard_of_group(group) else { return true };
+        let other = state.epochs.iter().find(|map| map.epoch == epoch).map(|map| state.tenant_map(*map, tenant));
+        let Some(other) = other.filter(|other| other.home.or(self.map.home).is_none()) else { return true };
+        let [own, others, at] = [self.map.map.shards, other.map.shards, shard.0].map(u64::from);
+        (at * own / others..((at + 1) * own).div_ceil(others)).any(|shard| self.has(ShardId(shard as u32)))
     }
 
     pub(super) fn has(&self, shard: ShardId) -> bool {
         self.is_selected.get(shard.0 as usize) == Some(&true)
     }
 
-    /// Whether a series hash belongs to a selected shard.
+    /// Whether a series hash is selected.
     pub(super) fn has_hash(&self, hash: u64) -> bool {
-        self.has(self.map.shard_of(hash))
+        self.has(self.map.shard_of(hash)) && (self.part.count == 1 || hash % self.part.count == self.part.index)
     }
 }
 

@@ -15,6 +15,8 @@ use crate::env::Clock;
 use crate::error::Error;
 use crate::meta::shard_of_group;
 use crate::model::Matcher;
+use crate::proto::v1::FragmentReads;
+use crate::proto::v1::share_end::{Selector, Source};
 use crate::raft::GroupId;
 use crate::store::FetchStats;
 use crate::store::catalog::Block;
@@ -63,6 +65,15 @@ pub(crate) struct SelectorReads {
     pub omitted: u64,
 }
 
+impl SelectorReads {
+    fn list(&mut self, source: (SourceKind, String), cost: ReadCost) {
+        match self.sources.len() < MAX_SOURCES || self.sources.contains_key(&source) {
+            true => self.sources.entry(source).or_default().add(cost),
+            false => self.omitted += cost.reads,
+        }
+    }
+}
+
 /// The reads of one query.
 pub(crate) struct ReadTrace {
     clock: Arc<dyn Clock>,
@@ -82,6 +93,48 @@ impl ReadTrace {
     /// The reads by [`selector_text`].
     pub(crate) fn selectors(&self) -> BTreeMap<String, SelectorReads> {
         self.selectors.lock().clone()
+    }
+
+    pub(super) fn to_wire(&self) -> Vec<Selector> {
+        let source = |kind: SourceKind, name: &str, &ReadCost { reads, series, fetched }: &ReadCost| {
+            let FetchTotals { requests, bytes, cache_hits, cache_misses } = fetched;
+            let fetched = Some(FragmentReads { requests, bytes, cache_hits, cache_misses, hours: 0, rollups: 0 });
+            Source { kind: kind as u32, name: name.to_owned(), reads, series, fetched }
+        };
+        let selector = |(text, reads): (String, SelectorReads)| Selector {
+            text,
+            nanoseconds: reads.time.as_nanos() as u64,
+            totals: reads.totals.iter().map(|(kind, cost)| source(*kind, "", cost)).collect(),
+            sources: reads.sources.iter().map(|((kind, name), cost)| source(*kind, name, cost)).collect(),
+            omitted: reads.omitted,
+        };
+        self.selectors().into_iter().map(selector).collect()
+    }
+
+    /// Adds the reads of a peer.
+    pub(super) fn add_remote(&self, selectors: &[Selector]) {
+        let kind = |source: &Source| {
+            [SourceKind::Block, SourceKind::Rollup]
+                .into_iter()
+                .find(|kind| *kind as u32 == source.kind)
+                .unwrap_or(SourceKind::RemoteHead)
+        };
+        let cost = |source: &Source| {
+            let FragmentReads { requests, bytes, cache_hits, cache_misses, .. } = source.fetched.unwrap_or_default();
+            ReadCost {
+                reads: source.reads,
+                series: source.series,
+                fetched: FetchTotals { requests, bytes, cache_hits, cache_misses },
+            }
+        };
+        let mut all = self.selectors.lock();
+        for selector in selectors {
+            let reads = all.entry(selector.text.clone()).or_default();
+            reads.time += Duration::from_nanos(selector.nanoseconds);
+            reads.omitted += selector.omitted;
+            selector.totals.iter().for_each(|total| reads.totals.entry(kind(total)).or_default().add(cost(total)));
+            selector.sources.iter().for_each(|source| reads.list((kind(source), source.name.clone()), cost(source)));
+        }
     }
 
     pub(super) fn begin(&self, matchers: &[Matcher]) -> SelectorTrace<'_> {
@@ -139,10 +192,7 @@ impl SelectorTrace<'_> {
     fn record(&self, source: (SourceKind, String), cost: ReadCost) {
         self.update(|reads| {
             reads.totals.entry(source.0).or_default().add(cost);
-            match reads.sources.len() < MAX_SOURCES || reads.sources.contains_key(&source) {
-                true => reads.sources.entry(source).or_default().add(cost),
-                false => reads.omitted += cost.reads,
-            }
+            reads.list(source, cost);
         });
     }
 

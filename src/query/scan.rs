@@ -8,7 +8,7 @@
 //! 2. Otherwise load the next rows of each input, choose the last series of a batch, and fetch the rows up to it.
 //! 3. Retry a batch that exceeds the allowance with fewer rows. After one that is far below it, take more.
 //!
-//! *Invariants:* batches follow block order, in which the engine sums, and each has all samples of its series. A scan
+//! *Invariants:* batches follow block order, and each has all samples of its series. A scan
 //! fails for memory only if a single series does not fit. Heads are read before the scan, and stay in memory.
 //!
 //! *Not here:* which blocks are read (`query::rollups`), consuming batches (`promql::exec`).
@@ -35,7 +35,7 @@ use crate::block::ranks::{arrange, label_and_block_order};
 use crate::env::work::WaitFor;
 use crate::error::{Error, Kind};
 use crate::head::HeadSeries;
-use crate::model::Labels;
+use crate::model::{Labels, TimeRange};
 use crate::promql::batches::{Delivery, NextBatch, Selected, SeriesBatches};
 use crate::promql::plan::HoursRequest;
 use crate::promql::source::SeriesSet;
@@ -155,9 +155,13 @@ impl<'a> Scan<'a> {
 
     /// Returns all series, charged until the query ends; `None` if they are to be read in batches.
     async fn read_whole(&mut self, delivery: Delivery) -> Result<Option<SeriesSet>, Error> {
-        let may_split = delivery == Delivery::WholeOrBatches;
+        let may_split = delivery != Delivery::Whole;
         loop {
             self.open().await?;
+            if matches!(delivery, Delivery::UpTo { block_series, .. } if self.inputs.candidates_at_end() > block_series)
+            {
+                return Err(not_small());
+            }
             match self.inputs.load_all(&self.selector, if may_split { self.batch_rows } else { usize::MAX }).await {
                 Err(e) if may_split && e.kind == Kind::Limited => return Ok(None),
                 loaded => loaded?,
@@ -277,6 +281,17 @@ impl<'a> Scan<'a> {
         self.selector.budget.check_series(self.series)?;
         Ok(SeriesSet { series, warnings: self.selector.warnings(self.expired_until) })
     }
+}
+
+/// The refusal of [`Delivery::UpTo`].
+pub(super) fn not_small() -> Error {
+    Error::new(Kind::Limited, "a selector has too many series to be read at once")
+}
+
+/// Takes the range and the series of each block, and adds up those that overlap the last one.
+pub(super) fn series_at_end(blocks: impl Iterator<Item = (TimeRange, u64)> + Clone) -> u64 {
+    let last_start = blocks.clone().map(|(range, _)| range.start).max();
+    blocks.filter(|(range, _)| Some(range.end) >= last_start).map(|(_, series)| series).sum()
 }
 
 /// Stored hours with histograms need their key samples too. Returns `None` if those cannot answer.

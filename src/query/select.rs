@@ -26,12 +26,12 @@ use super::partitions::{Partitioner, sole_shard_map};
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use super::rollups::{BlockSelector, ReadMode, TableBlocks};
-use super::scan::{Found, Heads, Scan};
+use super::scan::{Found, Heads, Scan, not_small};
 use crate::error::Error;
-use crate::head::{HeadPartKind, HeadReader, HeadSeries};
+use crate::head::{Extract, HeadPartKind, HeadReader, HeadSeries};
 use crate::meta::shard_group;
 use crate::model::hours::ceil_hour;
-use crate::model::{Labels, Matcher, SampleSelection, TenantId, TimeRange};
+use crate::model::{Matcher, SampleSelection, TenantId, TimeRange};
 use crate::promql::batches::Delivery;
 use crate::promql::source::{SelectRequest, SeriesSet};
 use crate::raft::GroupId;
@@ -44,6 +44,16 @@ pub(super) enum SeriesOrder {
     Any,
     /// Any order, and the labels may be left out.
     Unlabelled,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct SelectOptions<'a> {
+    pub order: SeriesOrder,
+    pub delivery: Delivery,
+    /// Further matchers. A trace does not show them.
+    pub narrowing: &'a [Matcher],
+    /// In any order, all other labels may be left out.
+    pub labels: Option<&'a [&'a str]>,
 }
 
 /// The series selected from one head, unless they exceeded the query's budget.
@@ -68,7 +78,8 @@ impl Querier {
         order: SeriesOrder,
         budget: &QueryBudget,
     ) -> Result<SeriesSet, Error> {
-        match self.select_as(local, tenant, request, (order, Delivery::Whole), budget).await? {
+        let options = SelectOptions { order, delivery: Delivery::Whole, narrowing: &[], labels: None };
+        match self.select_as(local, tenant, request, options, budget).await? {
             Found::Whole(set) => Ok(set),
             Found::Batches(_) => unreachable!("BUG: a select has batches that were not asked for"),
         }
@@ -80,7 +91,7 @@ impl Querier {
         local: &'a LocalShards,
         tenant: &TenantId,
         (request, mode): (&SelectRequest, ReadMode),
-        (order, delivery): (SeriesOrder, Delivery),
+        options @ SelectOptions { order, delivery, .. }: SelectOptions<'_>,
         budget: &'a QueryBudget,
     ) -> Result<Found<'a>, Error> {
         // `sight` is the samples that the selector needs. The budget clips it to the tenant's `max_query_lookback`.
@@ -92,14 +103,15 @@ impl Querier {
             }
             _ => range,
         };
-        let matchers = cancellable(&request.matchers, budget);
+        let mut matchers = cancellable(&request.matchers, budget);
+        matchers.extend_from_slice(options.narrowing);
         let trace = local.trace.as_ref().map(|trace| trace.begin(&request.matchers));
         let query = HeadQuery { tenant, kind: HeadPartKind::Samples, reduction: None, matchers: &matchers, range };
         let selection = SampleSelection { range, ..request.sight };
         let read = SelectorRead { local, query, selection, budget };
         let cache = local.label_cache.as_ref().filter(|_| matches!(order, SeriesOrder::Labels));
-        let cached = cache.map(|cache| cache.entry(SelectorKey::new(tenant, &request.matchers, local.groups())));
-        let (heads, blocks) = self.select_heads(read, order, cached.as_ref().map(|cached| &*cached.list)).await?;
+        let cached = cache.map(|cache| cache.entry(SelectorKey::new(tenant, &matchers, local.groups())));
+        let (heads, blocks) = self.select_heads(read, options, cached.as_ref().map(|cached| &*cached.list)).await?;
         if let Some(trace) = &trace {
             for head in &heads {
                 let series = head.found.as_ref().map_or(0, |found| found.series.len());
@@ -148,12 +160,17 @@ impl Querier {
     async fn select_heads(
         &self,
         SelectorRead { local, query, selection, budget }: SelectorRead<'_>,
-        order: SeriesOrder,
+        options: SelectOptions<'_>,
         cached: Option<&SeriesList>,
     ) -> Result<(Vec<SelectedHead>, TableBlocks), Error> {
-        // An instant query rarely overlaps a block.
-        let mut no_labels =
-            (matches!(order, SeriesOrder::Unlabelled) && selection.is_newest_only()).then(Labels::empty);
+        let labels = match options.order {
+            SeriesOrder::Labels => None,
+            SeriesOrder::Any => options.labels,
+            SeriesOrder::Unlabelled => Some(&[][..]),
+        };
+        let mut labels = labels.filter(|_| !self.has_blocks_from(query.tenant, selection.range.start));
+        let is_wanted = |hash: u64| local.subset.as_ref().is_none_or(|subset| subset.has_hash(hash));
+        let max_series = if let Delivery::UpTo { head_series, .. } = options.delivery { head_series } else { u64::MAX };
         loop {
             let (mut charges, mut charged_bytes, mut position) = (BatchedCharge::new(budget), 0, 0);
             let key = || SelectorKey::new(query.tenant, query.matchers, local.groups());
@@ -165,18 +182,28 @@ impl Querier {
                 };
                 let mut listed = cached.map(|list| list.cursor(position, &head.token()));
                 position += 1;
-                let known_labels = |id| no_labels.clone().or_else(|| listed.as_mut()?.labels_of(id));
+                if matches.count() > max_series
+                    && head.head().windows().iter().any(|window| window.min_t <= selection.range.end)
+                {
+                    return Err(not_small());
+                }
+                let known_labels = |id| listed.as_mut()?.labels_of(id);
                 let admit = |series: &HeadSeries| {
                     let bytes = (series.bytes() + SERIES_BYTES) as u64;
                     charges.charge(bytes).map(|()| charged_bytes += bytes)
                 };
-                HeadSelection::read(head, (&matches, selection), known_labels, admit)
+                HeadSelection::read(
+                    head,
+                    (&matches, Extract { selection, is_wanted: &is_wanted, labels }),
+                    known_labels,
+                    admit,
+                )
             };
             let (heads, blocks) = self.read(local, query, budget, from_head).await?;
             if let Some(known) = known {
                 known.store(query.matchers);
             }
-            if no_labels.take().is_none() || has_distinct_series(&heads, &blocks) {
+            if labels.take().is_none() || has_distinct_series(&heads, &blocks) {
                 return Ok((heads, blocks));
             }
             // Only its labels tell that a series in several places is the same.

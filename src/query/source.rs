@@ -1,7 +1,5 @@
 //! Presents a tenant's heads and blocks as one source.
 //!
-//! *Terms:* a *partition* is the series of one shard.
-//!
 //! *Invariants:* a query passes the read barrier once, before its first selection. It gets one read index per shard
 //! there, so it sees every write acknowledged before it.
 //!
@@ -21,16 +19,19 @@ use super::cache::selections::Selections;
 use super::federated::{Branch, select_branches};
 use super::heads::{LocalShards, MissingData};
 use super::jobs::active::ActiveQuery;
-use super::jobs::budget::QueryBudget;
-use super::partitions::{ShardSubset, sole_shard_map};
+use super::jobs::budget::{QueryBudget, cancellable};
 use super::querier::Querier;
 use super::read_trace::ReadTrace;
 use super::rollups::ReadMode;
-use super::select::SeriesOrder;
+use super::select::{SelectOptions, SeriesOrder};
+use crate::env::LongLock;
 use crate::error::{Error, Kind};
-use crate::meta::protocol;
-use crate::model::TenantId;
+use crate::head::HeadReader;
+use crate::ingest::shard::machine::LockedShard;
+use crate::meta::shard_group;
+use crate::model::{Matcher, ORIGINAL_TENANT_LABEL, TenantId};
 use crate::promql::batches::{BatchSource, Delivery, SelectKind, Selected};
+use crate::promql::exec::divided::Read;
 use crate::promql::plan::HoursRequest;
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
 use crate::store::FetchStats;
@@ -122,15 +123,17 @@ impl TenantSource {
     }
 
     /// Selects from the shards of `subsets`, or from all.
-    fn select_in<'a>(
+    pub(super) fn select_in<'a>(
         &'a self,
         subsets: Option<&'a Subsets>,
-        request: &'a SelectRequest,
-        kind: SelectKind,
+        Read { request, narrowing, kind, labels }: Read<'a>,
         delivery: Delivery,
     ) -> BoxFuture<'a, Result<Selected<'a>, Error>> {
         let key = (request, self.mode_of(kind));
         let future = async move {
+            if request.sight.range.is_empty() {
+                return Ok(Selected::default());
+            }
             let selections = self.selections.as_ref().filter(|_| subsets.is_none());
             if let Some(cached) = selections.and_then(|selections| selections.find(key)) {
                 return Ok(Selected::from(cached));
@@ -142,15 +145,19 @@ impl TenantSource {
                 SelectKind::Unlabelled => SeriesOrder::Unlabelled,
                 SelectKind::Sorted | SelectKind::Hours(_) | SelectKind::Estimated(_) => SeriesOrder::Labels,
             };
+            // Such a label is stored under another name.
+            let labels =
+                labels.as_deref().filter(|names| !names.iter().any(|name| name.ends_with(ORIGINAL_TENANT_LABEL)));
+            let options = SelectOptions { order, delivery, narrowing, labels };
             let selected = if self.is_federated() || self.budget.reader.filter.is_some() {
                 let select = |branch: &Branch| {
                     let (tenant, matchers) = (branch.tenant.clone(), branch.matchers.clone());
                     let request = SelectRequest { matchers, sight: request.sight };
-                    async move { self.select_of(&tenant, subsets, &request, (kind, order, delivery)).await }.boxed()
+                    async move { self.select_of(&tenant, subsets, &request, kind, options).await }.boxed()
                 };
-                Box::pin(select_branches(self.branches(request), &self.budget, select)).await?
+                Box::pin(select_branches(self.branches(request), order, &self.budget, select)).await?
             } else {
-                self.select_of(&self.tenant, subsets, request, (kind, order, delivery)).await?
+                self.select_of(&self.tenant, subsets, request, kind, options).await?
             };
             Ok(match selections {
                 Some(selections) if selected.batches.is_none() => selections.insert(key, selected.set).into(),
@@ -165,7 +172,8 @@ impl TenantSource {
         tenant: &TenantId,
         subsets: Option<&'a Subsets>,
         request: &SelectRequest,
-        (kind, order, delivery): (SelectKind, SeriesOrder, Delivery),
+        kind: SelectKind,
+        options: SelectOptions<'_>,
     ) -> Result<Selected<'a>, Error> {
         let local = match subsets.map(|subsets| subsets.get(tenant)) {
             None => self.local().await,
@@ -174,37 +182,39 @@ impl TenantSource {
         };
         let lacks_hours = matches!(kind, SelectKind::Hours(_)) && !self.querier.config.limits_of(tenant).rollups;
         let request = (request, if lacks_hours { self.mode } else { self.mode_of(kind) });
-        let found = self.querier.select_as(local, tenant, request, (order, delivery), &self.budget).await?;
+        let found = self.querier.select_as(local, tenant, request, options, &self.budget).await?;
         Ok(found.into_selected(&self.stats, &self.stop))
     }
 
-    /// Restricts `requests` to the shards of `subset`. Returns `None` if a reshard has begun since they were chosen.
-    pub(super) async fn restricted<'a>(
-        &'a self,
-        subset: &ShardSubset,
-        requests: Vec<&'a SelectRequest>,
-    ) -> Option<RestrictedSource<'a>> {
-        let (local, mut subsets) = (self.local().await, Subsets::new());
-        let state = self.querier.meta.current();
-        for tenant in self.tenant.members() {
-            // Tenants differ in how their series map to shards.
-            let map = sole_shard_map(&state, &tenant).filter(|sole| sole.map == subset.map.map)?;
-            let own = ShardSubset::of(map, |shard| subset.has(shard) && map.uses(shard));
-            if !own.is_empty() {
-                subsets.insert(tenant, local.restricted(own));
+    /// Estimates the series of a request in all heads. They are spread by their hash, so one local head stands for all.
+    pub(super) fn head_series(&self, request: &SelectRequest, narrowing: &[Matcher]) -> u64 {
+        let (state, mut series) = (self.querier.meta.current(), 0);
+        for Branch { tenant, matchers, .. } in self.branches(request) {
+            let matchers = cancellable(&[&matchers, narrowing].concat(), &self.budget);
+            for map in state.epochs.iter().map(|map| state.tenant_map(*map, &tenant)) {
+                let groups =
+                    || map.map.ids().filter(|shard| map.uses(*shard)).map(|shard| shard_group(map.map.epoch, shard));
+                let Some(shard) = groups().find_map(|group| self.querier.shards.get(group)) else { continue };
+                let mut locked = LockedShard(shard.state.lock_read());
+                if locked.0.head.windows().iter().any(|window| window.min_t <= request.sight.range.end) {
+                    series +=
+                        HeadReader::new(&mut locked, &tenant).series_ids(&matchers).len() * groups().count() as u64;
+                }
             }
         }
-        Some(RestrictedSource { source: self, subsets, requests })
+        series
     }
 
-    /// Whether other nodes can evaluate fragments of this source. They learn its tenants from the name of a union.
-    pub(super) fn is_known_to_peers(&self) -> bool {
-        // A fragment carries no filter.
-        if self.budget.reader.filter.is_some() {
-            return false;
-        }
-        !self.is_federated()
-            || self.tenant.is_union() && self.querier.meta.current().protocol_level() >= protocol::TENANT_UNIONS
+    pub(super) fn source_tenants(&self) -> &[TenantId] {
+        &self.source_tenants
+    }
+
+    pub(super) fn trace(&self) -> Option<&ReadTrace> {
+        self.trace.as_deref()
+    }
+
+    pub(super) fn reads_rollups(&self) -> bool {
+        self.mode != ReadMode::Raw
     }
 
     /// Fails if `requests` together match more series than the tenant's limit allows. Reads no samples.
@@ -296,7 +306,7 @@ impl BatchSource for TenantSource {
         kind: SelectKind,
         delivery: Delivery,
     ) -> BoxFuture<'a, Result<Selected<'a>, Error>> {
-        self.select_in(None, request, kind, delivery)
+        self.select_in(None, Read::whole(request, kind), delivery)
     }
 }
 
@@ -323,25 +333,22 @@ impl Source for TenantSource {
 }
 
 /// The shards to read of each tenant. A tenant that uses none of them is absent.
-type Subsets = BTreeMap<TenantId, LocalShards>;
+pub(super) type Subsets = BTreeMap<TenantId, LocalShards>;
 
-/// A source that restricts some requests to a subset of the partitions.
-pub(super) struct RestrictedSource<'a> {
-    source: &'a TenantSource,
-    /// The shards read for `requests`.
-    subsets: Subsets,
-    /// The restricted requests, compared by address.
-    requests: Vec<&'a SelectRequest>,
+/// A source whose selects read only `subsets`, or have another delivery.
+pub(super) struct ShapedSource<'a> {
+    pub source: &'a TenantSource,
+    pub subsets: Option<&'a Subsets>,
+    pub delivery: Option<Delivery>,
 }
 
-impl BatchSource for RestrictedSource<'_> {
+impl BatchSource for ShapedSource<'_> {
     fn select_as<'a>(
         &'a self,
         request: &'a SelectRequest,
         kind: SelectKind,
         delivery: Delivery,
     ) -> BoxFuture<'a, Result<Selected<'a>, Error>> {
-        let is_restricted = self.requests.iter().any(|r| std::ptr::eq(*r, request));
-        self.source.select_in(is_restricted.then_some(&self.subsets), request, kind, delivery)
+        self.source.select_in(self.subsets, Read::whole(request, kind), self.delivery.unwrap_or(delivery))
     }
 }

@@ -80,7 +80,7 @@ pub(super) enum ErrorDetails {
 
 /// An error response of the JSON API.
 #[derive(Debug, Clone)]
-pub(super) struct ApiError {
+pub(crate) struct ApiError {
     pub error_type: ErrorType,
     pub message: String,
     details: Option<ErrorDetails>,

@@ -39,6 +39,14 @@ impl Column {
         self.histograms.clear();
     }
 
+    /// Repeats the sample of a single step.
+    pub(crate) fn repeat(&mut self, steps: usize) {
+        self.values = vec![self.values.first().copied().unwrap_or(ABSENT); steps];
+        if let Some((_, h)) = self.histograms.pop() {
+            self.histograms = (0..steps as u32).map(|step| (step, h.clone())).collect();
+        }
+    }
+
     pub fn histogram(&self, step: usize) -> Option<&Arc<Histogram>> {
         if self.histograms.is_empty() {
             return None;

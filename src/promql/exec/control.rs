@@ -162,6 +162,14 @@ impl Budget {
         self.hold(0, 0)
     }
 
+    /// Runs `work`, and releases what it has charged.
+    pub(super) fn briefly<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T, Error>) -> Result<T, Error> {
+        let (samples, bytes) = (self.samples, self.bytes);
+        let outcome = work(self);
+        self.settle(samples, bytes)?;
+        outcome
+    }
+
     pub(super) fn checkpoint(&self) -> Checkpoint {
         Checkpoint {
             bytes: self.bytes,

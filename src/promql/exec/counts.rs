@@ -61,6 +61,17 @@ impl SampleCounts {
         self.read.extend(&later.read);
     }
 
+    /// `queryable`, then `read`.
+    pub(crate) fn columns(&self) -> Vec<u64> {
+        [&*self.queryable, &*self.read].concat()
+    }
+
+    /// Adds the [`SampleCounts::columns`] of other series.
+    pub(crate) fn add_columns(&mut self, columns: &[u64]) {
+        let counts = self.queryable.iter_mut().chain(&mut self.read);
+        counts.zip(columns).for_each(|(count, more)| *count = count.saturating_add(*more));
+    }
+
     /// Counts the samples that an instant vector selector selected from one series.
     pub fn selected(&mut self, node: NodeId, grid: StepGrid, column: &Column) {
         for (step, v) in column.values.iter().enumerate() {

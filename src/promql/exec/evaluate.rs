@@ -35,9 +35,9 @@ use super::shared::{AnnotationRecorder, FetchedSeries, ValueStore};
 use crate::model::histogram::variance;
 use crate::model::{Columns, Labels};
 use crate::promql::annotations::Annotations;
-use crate::promql::functions::window::ABSENT;
 use crate::promql::functions::{math, time};
 use crate::promql::operator::BinaryOp;
+use crate::promql::plan::division::Lookup;
 use crate::promql::plan::estimated::Estimates;
 use crate::promql::plan::{NodeId, Op, Plan, RangeInput, RangeVector, SelectorOutput};
 use crate::promql::signature::FunctionName;
@@ -130,12 +130,30 @@ impl<'a> Evaluation<'a> {
             let is_matrix = matches!(self.plan.node(id).op, Op::Matrix(_));
             recorder.record_value(id, mark, if is_matrix { self.budget.samples_read - read_before } else { 0 }, &value);
         }
+        self.store(id, value)
+    }
+
+    /// Stores the value of a node, whose consumed inputs and temporaries have been freed.
+    pub(super) fn store(&mut self, id: NodeId, value: Value) -> Result<(), Error> {
+        self.lend(id, value);
+        self.budget.settle(self.retained.0, self.retained.1)
+    }
+
+    /// Stores a value without charging it.
+    pub(super) fn lend(&mut self, id: NodeId, value: Value) {
         let (samples, bytes) = value.size();
         self.retained = (self.retained.0 + samples, self.retained.1 + bytes);
-        // The node's consumed inputs and temporaries have been freed.
-        self.budget.settle(self.retained.0, self.retained.1)?;
         self.values.keep(id, value);
-        Ok(())
+    }
+
+    pub(super) fn peek(&self, id: NodeId) -> Option<&Value> {
+        self.values.peek(id)
+    }
+
+    pub(super) fn join<'p>(&self, id: NodeId, lookup: &Lookup<'p>) -> Join<'p> {
+        let node = self.plan.node(id);
+        let elements = ElementwiseOp { op: lookup.op, return_bool: lookup.return_bool, span: node.span };
+        Join { elements, matching: lookup.matching, removal: self.removal, steps: node.grid.len() }
     }
 
     /// Returns the annotations, budget and `entangled` flag ([`QueryStats::entangled`](super::result::QueryStats)).
@@ -352,7 +370,7 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    fn stage(&mut self, id: NodeId) -> Result<Stage, Error> {
+    pub(super) fn stage(&mut self, id: NodeId) -> Result<Stage, Error> {
         use FunctionName as F;
         let plan = self.plan;
         let node = plan.node(id);
@@ -462,11 +480,7 @@ impl<'a> Evaluation<'a> {
                 for s in &mut vector.series {
                     self.budget.check()?;
                     self.budget.check_fits(8 * steps)?;
-                    let v = s.column.values.first().copied().unwrap_or(ABSENT);
-                    s.column.values = vec![v; steps];
-                    if let Some((_, h)) = s.column.histograms.pop() {
-                        s.column.histograms = (0..steps as u32).map(|index| (index, h.clone())).collect();
-                    }
+                    s.column.repeat(steps);
                     self.budget.hold(0, s.bytes())?;
                 }
                 Value::Vector(vector)

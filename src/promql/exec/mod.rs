@@ -30,6 +30,7 @@ mod calls;
 pub mod column;
 pub mod control;
 pub mod counts;
+pub(crate) mod divided;
 pub mod error;
 mod estimate;
 pub mod evaluate;
@@ -58,12 +59,14 @@ use super::annotations::Annotations;
 use super::ast::Ast;
 use super::batches::{BatchSource, Delivery, SelectKind, Selected, Unbatched};
 use super::duration::folded;
+use super::plan::division::{Division, Sizes};
 use super::plan::estimated::{Borders, EstimateRequest, Estimates};
 use super::plan::{self, Fragment, HoursRequest, Op, Plan, PlanOptions};
 use super::source::{SeriesSet, Source};
 use super::stepwise::{self, StepDependency};
 use crate::model::StepGrid;
 use aggregation::partial::{Partial, Partials};
+use column::Value;
 use control::{Budget, CancelToken, Limits, Meter};
 use counts::SampleCounts;
 use error::{Error, HOUR_OVERFLOW};
@@ -192,7 +195,30 @@ impl Engine {
     /// Plans a checked AST, folding durations and resolving times.
     pub fn plan(&self, ast: &Ast, times: Times) -> Result<Plan, Error> {
         let ast = folded(ast, &times.grid()).map_err(Error::Duration)?;
-        let mut plan = plan::build(&ast, times.grid(), self.plan_options());
+        self.complete(plan::build(&ast, times.grid(), self.plan_options()))
+    }
+
+    /// Plans a query for [`Engine::evaluate_divided`]. It must not [return raw samples](Plan::is_raw).
+    pub(crate) fn divide(&self, ast: &Ast, times: Times, sizes: Option<Sizes>) -> Result<Division, Error> {
+        let (ast, options) = (folded(ast, &times.grid()).map_err(Error::Duration)?, self.plan_options());
+        let mut plan = plan::build(&ast, times.grid(), PlanOptions { share: false, ..options });
+        if options.share {
+            plan.share_aggregations();
+        }
+        Ok(Division::new(self.complete(plan)?, sizes, self.keeps_order()))
+    }
+
+    /// Whether any operator may depend on the order of its series, by which it resolves duplicates.
+    fn keeps_order(&self) -> bool {
+        self.options.delayed_name_removal || self.borders.is_some()
+    }
+
+    pub(crate) fn is_profiled(&self) -> bool {
+        self.profiler.is_some()
+    }
+
+    /// Applies the borders and the limits.
+    fn complete(&self, mut plan: Plan) -> Result<Plan, Error> {
         if let Some(borders) = self.borders() {
             borders.widen_requests(&mut plan);
         }
@@ -264,9 +290,7 @@ impl Engine {
         wanted: impl Fn(usize) -> bool,
         cancel: &CancelToken,
     ) -> Result<Vec<Selected<'a>>, Error> {
-        // A result of raw samples is larger than its input, so batches would save nothing.
-        let is_raw = plan.nodes.iter().any(|node| matches!(node.op, Op::Matrix(_)) && node.op.request().is_some());
-        let delivery = if is_raw { Delivery::Whole } else { Delivery::WholeOrBatches };
+        let delivery = if plan.is_raw() { Delivery::Whole } else { Delivery::WholeOrBatches };
         let (wanted, hours, counted) = (&wanted, &self.hours_requests(plan), &plan.counted_requests());
         let (unlabelled, estimated) = (&plan.unlabelled_requests(), &self.estimate_requests(plan));
         let selects = plan.requests.iter().enumerate().map(|(number, request)| async move {
@@ -330,10 +354,22 @@ impl Engine {
     ) -> Result<QueryResult, Error> {
         let remote_series_read = partials.values().flatten().map(|p| p.end.series_read).sum::<u64>();
         let (mut evaluation, series_read) = self.begin(plan, fetched, cancel, meter);
-        let recorder = evaluation.recorder.clone().inspect(|recorder| recorder.record_partials(&partials));
+
         evaluation.partials = partials;
         let value = evaluation.run()?;
-        let series_read = series_read + evaluation.batched_series();
+        let series_read = series_read + evaluation.batched_series() + remote_series_read;
+        self.finish(evaluation, value, times, series_read)
+    }
+
+    /// Turns the value of the root into the result.
+    fn finish(
+        &self,
+        evaluation: Evaluation<'_>,
+        value: Value,
+        times: Times,
+        series_read: u64,
+    ) -> Result<QueryResult, Error> {
+        let (plan, recorder) = (evaluation.plan, evaluation.recorder.clone());
         // `entangled`: the result of a step may depend on other steps, so steps cannot be cached separately.
         let (annotations, mut budget, entangled) = evaluation.into_parts();
         let value = result::finish(value, plan.grid, matches!(times, Times::Instant(_)), &mut budget)?;
@@ -341,8 +377,7 @@ impl Engine {
             profiler.commit(plan, &recorder);
         }
         let (peak_samples, counts) = (budget.peak_samples as u64, budget.counts.take());
-        let (samples_read, series_read) = (budget.samples_read, series_read + remote_series_read);
-        let stats = QueryStats { samples_read, peak_samples, series_read, counts, entangled };
+        let stats = QueryStats { samples_read: budget.samples_read, peak_samples, series_read, counts, entangled };
         Ok(QueryResult { value, annotations, stats })
     }
 
@@ -378,6 +413,15 @@ impl Engine {
             first.end.series_read = series_read + evaluation.batched_series();
         }
         Ok(partials)
+    }
+
+    fn begin_without_series<'a>(
+        &'a self,
+        plan: &'a Plan,
+        cancel: &'a CancelToken,
+        meter: Option<Arc<dyn Meter>>,
+    ) -> Evaluation<'a> {
+        self.begin(plan, plan.requests.iter().map(|_| Selected::default()).collect(), cancel, meter).0
     }
 
     /// Creates an evaluation; also returns the number of fetched series.

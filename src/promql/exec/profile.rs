@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::aggregation::partial::Partials;
 use super::column::{RangeSeries, Series, Value};
 use crate::promql::functions::window::is_absent;
 use crate::promql::plan::{NodeId, Op, Plan};
@@ -72,8 +71,22 @@ pub(crate) struct ExprCost {
     pub time: Duration,
     /// Whether the value was taken from an equal expression.
     pub is_reused: bool,
-    /// The samples that other cluster nodes read, if they evaluated parts of this aggregation.
+    /// The part of the samples that other cluster nodes read.
     pub remote_samples: Option<u64>,
+}
+
+impl ExprCost {
+    /// Adds the cost of other series.
+    pub(crate) fn add(&mut self, other: &Self) {
+        let sum = |a: Amount, b: Amount| Amount {
+            series: a.series.saturating_add(b.series),
+            samples: a.samples.saturating_add(b.samples),
+        };
+        self.read = self.read.into_iter().chain(other.read).reduce(sum);
+        self.output = self.output.into_iter().chain(other.output).reduce(sum);
+        self.time = self.time.saturating_add(other.time);
+        self.remote_samples = self.remote_samples.into_iter().chain(other.remote_samples).reduce(u64::saturating_add);
+    }
 }
 
 /// The costs of a query's expressions.
@@ -221,12 +234,15 @@ impl Recorder {
         }
     }
 
-    /// Marks the aggregations to which other cluster nodes contributed.
-    pub(crate) fn record_partials(&self, partials: &Partials) {
-        let mut state = self.state.lock();
-        for (node, remote) in partials {
-            state.costs[node.0 as usize].remote_samples = Some(remote.iter().map(|part| part.end.samples_read).sum());
-        }
+    pub(crate) fn record_time(&self, node: NodeId, since: Mark) {
+        self.record(node, since, 0, |_| {});
+    }
+
+    /// Adds what another recorder has measured.
+    pub(crate) fn add(&self, node: NodeId, cost: &ExprCost) {
+        let total = &mut self.state.lock().costs[node.0 as usize];
+        total.add(cost);
+        total.output.get_or_insert_default();
     }
 }
 

@@ -53,6 +53,10 @@ impl ValueStore {
         self.values[id.0 as usize].is_some()
     }
 
+    pub(super) fn peek(&self, id: NodeId) -> Option<&Value> {
+        self.values[id.0 as usize].as_ref().map(|counted| &counted.inner)
+    }
+
     /// Consumes one use of a value.
     pub fn take(&mut self, id: NodeId) -> Option<ConsumedValue> {
         let entry = &mut self.values[id.0 as usize];

@@ -79,7 +79,7 @@ impl Replace {
     pub fn apply(&self, labels: &Labels) -> Result<Option<Labels>, String> {
         let value = self.pattern.replace_within(labels.get(&self.source), &self.replacement, MAX_VALUE_BYTES);
         let value = value.map_err(|bytes| too_long_message(bytes, "label_replace"))?;
-        Ok(value.map(|value| labels.to_builder().set(&self.target, &value).build()))
+        Ok(value.map(|value| labels.with(&self.target, &value)))
     }
 }
 

@@ -68,7 +68,7 @@ pub fn build(ast: &Ast, grid: StepGrid, options: PlanOptions) -> Plan {
     totals::mark(&mut plan);
     // Without a repeated request, common subexpressions read no series and are cheaper to evaluate than to detect.
     if options.share && has_repeated_request {
-        share::share(&mut plan);
+        share::share(&mut plan, |op| !matches!(op, Op::Number(_) | Op::String(_) | Op::Time));
     }
     plan
 }

@@ -20,7 +20,7 @@ use crate::promql::source::SelectRequest;
 
 /// The border of each selector that has lost raw samples, by the text of its matchers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Borders(BTreeMap<String, i64>);
+pub(crate) struct Borders(pub(crate) BTreeMap<String, i64>);
 
 impl Borders {
     pub(crate) fn add(&mut self, matchers: &[Matcher], border: i64) {

@@ -1,4 +1,5 @@
-//! Fragments: aggregations that can be evaluated over subsets of the series and then merged.
+//! Fragments: aggregations that can be evaluated over subsets of the series and then merged. Nodes below protocol level 13
+//! and users of the library ask for them; queries are divided by `division`.
 //!
 //! *Terms:* a *pipeline* is a *leaf* (a selector or range function) and the operations after it that transform each
 //! sample independently. For such an operation, `Op::streams` returns the input node.
@@ -6,7 +7,7 @@
 //! *Invariants:* a fragment reads exactly one storage request and processes each series independently. Its nodes feed
 //! only its final aggregation.
 //!
-//! *Not here:* assigning fragments to cluster nodes (`query::remote::fragments_client`), their results
+//! *Not here:* serving them (`query::pieces::fragments`), their results
 //! (`exec::aggregation::partial`).
 
 use std::collections::HashSet;

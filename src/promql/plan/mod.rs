@@ -4,7 +4,7 @@
 //! - *node*: one operation of the plan;
 //! - *request*: the matchers and time range that a selector fetches from storage;
 //! - *streamed*: computed one series at a time by its consumer, and never materialised;
-//! - *fragment*: an aggregation that other cluster nodes can evaluate over their own series.
+//! - *chain*: operations that can be evaluated over any subset of the series (`division`).
 //!
 //! *Flow:*
 //! 1. `invariant` finds step-invariant subexpressions.
@@ -20,10 +20,11 @@
 //! - Step-invariant subexpressions are evaluated at one step and repeated by [`Op::Repeat`].
 //! - A plan contains no label sets of stored series.
 //!
-//! *Not here:* evaluation (`exec`), distribution across the cluster (`query::remote::fragments_client`).
+//! *Not here:* evaluation (`exec`), distribution across the cluster (`query::pieces`).
 
 mod build;
 mod counted;
+pub(crate) mod division;
 pub(crate) mod estimated;
 mod fragment;
 mod hours;
@@ -243,6 +244,16 @@ impl Plan {
     pub fn heap_bytes(&self) -> usize {
         let matchers: usize = self.requests.iter().map(|r| size_of_val(&*r.matchers)).sum();
         size_of::<PlanNode>() * self.nodes.capacity() + size_of::<SelectRequest>() * self.requests.capacity() + matchers
+    }
+
+    /// Whether the result is stored samples. It is then larger than its input, so reading that bit by bit saves nothing.
+    pub(crate) fn is_raw(&self) -> bool {
+        matches!(&self.node(self.root).op, op @ Op::Matrix(_) if op.request().is_some())
+    }
+
+    /// Shares no other values, because they may be as large as their selectors.
+    pub(crate) fn share_aggregations(&mut self) {
+        share::share(self, |op| matches!(op, Op::Aggregate { .. }));
     }
 
     /// Whether the query has one step only.

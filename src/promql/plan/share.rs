@@ -20,14 +20,14 @@ use crate::promql::ast::Matching;
 use crate::promql::functions::window::Windows;
 use crate::promql::position::Span;
 
-/// Replaces each subtree that equals an earlier one with [`Op::Same`], except literals, `time()` and streamed nodes.
-pub(super) fn share(plan: &mut Plan) {
+/// Replaces each subtree that equals an earlier one with [`Op::Same`], if its root `is_worthwhile` and not streamed.
+pub(super) fn share(plan: &mut Plan, is_worthwhile: fn(&Op) -> bool) {
     let mut sharing = Deduplicator { nodes: Vec::with_capacity(plan.nodes.len()), ..Deduplicator::default() };
     // Maps old node ids to new ones.
     let mut new_ids: Vec<NodeId> = Vec::with_capacity(plan.nodes.len());
     for mut node in std::mem::take(&mut plan.nodes) {
         node.op.inputs_mut(|input| *input = new_ids[input.0 as usize]);
-        new_ids.push(sharing.push(node));
+        new_ids.push(sharing.push(node, is_worthwhile));
     }
     plan.root = new_ids[plan.root.0 as usize];
     plan.shared = sharing.shared();
@@ -52,12 +52,12 @@ struct PlanSubtree {
 }
 
 impl Deduplicator {
-    fn push(&mut self, node: PlanNode) -> NodeId {
+    fn push(&mut self, node: PlanNode, is_worthwhile: fn(&Op) -> bool) -> NodeId {
         let at = self.nodes.len() as u32;
         let mut begin = at;
         node.op.inputs(|input, _| begin = begin.min(self.subtrees[input.0 as usize].begin));
         let class = self.class_of(&node);
-        let is_shareable = !node.streamed && !matches!(node.op, Op::Number(_) | Op::String(_) | Op::Time);
+        let is_shareable = !node.streamed && is_worthwhile(&node.op);
         match &mut self.first[class as usize] {
             Some(original) if is_shareable => {
                 let same = PlanNode { op: Op::Same(*original), streamed: false, ..node };

@@ -23,8 +23,8 @@ use parking_lot::Mutex;
 
 use super::match_cache::MatchCache;
 use crate::block::ranks::label_and_block_order;
-use crate::head::{HeadMatches, HeadReader, HeadSeries, HeadToken};
-use crate::model::{Labels, MatchOp, Matcher, SampleSelection, TenantId, prefetch};
+use crate::head::{Extract, HeadMatches, HeadReader, HeadSeries, HeadToken};
+use crate::model::{Labels, MatchOp, Matcher, TenantId, prefetch};
 use crate::promql::source::SelectedSeries;
 use crate::query::gather::HeadSampleCursor;
 use crate::query::results_cache::lru::Lru;
@@ -71,7 +71,7 @@ impl HeadSelection {
     /// Like [`HeadReader::select_series`].
     pub(in crate::query) fn read<E>(
         head: &mut HeadReader<'_>,
-        (matches, selection): (&HeadMatches, SampleSelection),
+        (matches, extract): (&HeadMatches, Extract<'_>),
         mut known_labels: impl FnMut(u32) -> Option<Labels>,
         admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Self, E> {
@@ -80,7 +80,7 @@ impl HeadSelection {
             ids.push(id);
             known_labels(id)
         };
-        let series = head.select_series(matches, selection, note_id, admit)?;
+        let series = head.select_series(matches, extract, note_id, admit)?;
         Ok(Self { token, ids, series })
     }
 }
@@ -277,8 +277,10 @@ mod tests {
             let mut listed = entry.list.cursor(position, &reader.token());
             let known_labels = |id| listed.labels_of(id).inspect(|_| hits += 1);
             let matches = reader.matches(&[], None);
-            HeadSelection::read(&mut reader, (&matches, range.into()), known_labels, |_| Ok::<_, Infallible>(()))
-                .unwrap()
+            HeadSelection::read(&mut reader, (&matches, Extract::all(range.into())), known_labels, |_| {
+                Ok::<_, Infallible>(())
+            })
+            .unwrap()
         };
         let selected = heads.iter().enumerate().map(select_head).collect();
         let uncached = heads.iter().map(|head| (1, head.select(&tenant, &[], range))).collect();

@@ -165,7 +165,7 @@ impl QueryBudget {
         self.add(bytes)
     }
 
-    /// Like [`QueryBudget::charge`], for data read from blocks. Records a refusal, so that `query::slices` can retry
+    /// Like [`QueryBudget::charge`], for data read from blocks. Records a refusal, so that `query::pieces` can retry
     /// the query in shorter time ranges, which read less data.
     pub(crate) fn charge_data(&self, bytes: u64) -> Result<(), Error> {
         self.check()?;

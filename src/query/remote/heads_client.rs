@@ -138,9 +138,15 @@ impl RemoteHeads {
         if RuleQuery::current().is_some() { &self.avoided_by_rules } else { &self.avoided_by_clients }
     }
 
-    /// Like [`nodes_of`], with avoided nodes last.
+    pub(crate) fn me(&self) -> Option<NodeId> {
+        self.quorum.as_ref()?.me()
+    }
+
+    /// Like [`nodes_of`], with the replicas of this zone first and avoided nodes last.
     fn candidates(&self, state: &meta::State, group: GroupId, include_all_nodes: bool) -> Vec<NodeId> {
         let (mut nodes, avoided) = (nodes_of(state, group, include_all_nodes), self.avoided());
+        let (me, replicas) = (self.me(), state.groups.get(&group).map_or(0, |placement| placement.replicas.len()));
+        nodes[..replicas].sort_by_key(|node| is_in_other_zone(state, me, *node));
         nodes.sort_by_key(|node| avoided.contains(node));
         nodes
     }
@@ -268,6 +274,11 @@ pub(crate) fn nodes_of(state: &meta::State, group: GroupId, include_all_nodes: b
         nodes.extend(others);
     }
     nodes
+}
+
+/// Clouds charge for traffic between zones.
+pub(crate) fn is_in_other_zone(state: &meta::State, me: Option<NodeId>, node: NodeId) -> bool {
+    me.and_then(|me| state.nodes.get(&me)).zip(state.nodes.get(&node)).is_some_and(|(me, node)| me.zone != node.zone)
 }
 
 async fn sleep(duration: Duration, budget: &QueryBudget) -> Result<(), Error> {

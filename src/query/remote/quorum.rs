@@ -15,6 +15,7 @@ use tokio::sync::Mutex;
 
 use crate::error::{Error, Kind};
 use crate::meta;
+use crate::model::NodeId;
 use crate::raft::GroupId;
 
 /// How long a shard may lack a majority before its reads fail.
@@ -63,6 +64,10 @@ impl QuorumProbes {
 impl QuorumWatcher {
     pub(crate) fn new(meta: meta::Client) -> Self {
         Self { meta, probes: Mutex::default() }
+    }
+
+    pub(crate) fn me(&self) -> Option<NodeId> {
+        self.meta.peers.me().map(|me| me.node)
     }
 
     /// Resolves with an error once one of `groups` is lost.

@@ -142,7 +142,7 @@ impl DecodedHeadQuery {
     }
 }
 
-fn matcher_to_wire(m: &Matcher) -> LabelMatcher {
+pub(crate) fn matcher_to_wire(m: &Matcher) -> LabelMatcher {
     let op = match m.op {
         MatchOp::Equal => Op::Equal,
         MatchOp::NotEqual => Op::NotEqual,
@@ -152,7 +152,7 @@ fn matcher_to_wire(m: &Matcher) -> LabelMatcher {
     LabelMatcher { name: m.name.to_string(), op: op.into(), value: m.value.to_string() }
 }
 
-fn matcher_from_wire(m: &LabelMatcher) -> Result<Matcher, String> {
+pub(crate) fn matcher_from_wire(m: &LabelMatcher) -> Result<Matcher, String> {
     let op = match Op::try_from(m.op).map_err(|_| format!("matcher operator {} is unknown", m.op))? {
         Op::Equal => MatchOp::Equal,
         Op::NotEqual => MatchOp::NotEqual,

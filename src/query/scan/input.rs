@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::TryFutureExt;
 
-use super::Position;
 use super::lanes::{MIN_PARALLEL_ROWS, read_all};
+use super::{Position, series_at_end};
 use crate::block::order::{self, Key};
 use crate::block::{self, OpenBlock, PackedHours, PackedSeries, SeriesCursor, SeriesRow};
 use crate::env::rng;
@@ -85,6 +85,10 @@ impl<'a> Inputs<'a> {
     /// An upper bound on the rows that are not loaded yet.
     fn remaining(&self) -> usize {
         self.0.iter().map(Input::remaining).sum()
+    }
+
+    pub(super) fn candidates_at_end(&self) -> u64 {
+        series_at_end(self.0.iter().map(|input| (input.read.block.tags.range, input.remaining() as u64)))
     }
 
     pub(super) fn rewind(&mut self) {

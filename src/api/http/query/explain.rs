@@ -89,7 +89,8 @@ fn describe_node(ast: &Ast, node: &ExplainedExpr, selectors: &[&String]) -> Valu
         "totalSeconds": node.total_time.map(|time| time.as_secs_f64()),
         "read": selector.and_then(|selector| selectors.binary_search(&&selector).ok()),
         "reused": cost.is_some_and(|cost| cost.is_reused),
-        "partial": node.is_partial,
+        // Earlier releases left out the figures of other nodes.
+        "partial": false,
     })
 }
 
@@ -135,10 +136,7 @@ fn notes(profile: &Profile, nodes: &[ExplainedExpr]) -> Vec<String> {
         vec!["The query ran on one thread and without the results cache, so it may be slower than usual.".into()];
     let remote_samples = profile.costs.values().filter_map(|cost| cost.remote_samples).reduce(|a, b| a + b);
     notes.extend(remote_samples.map(|samples| {
-        format!(
-            "Other nodes evaluated the expressions marked as partial over their own shards, and read {samples} samples. \
-             Their series, time and reads are not included, except in the output of the aggregation."
-        )
+        format!("Other nodes read {samples} of the samples. Their times are added, although they ran side by side.")
     }));
     if profile.evaluations > 1 {
         notes.push(format!(

@@ -1,6 +1,7 @@
 //! Aggregations: streaming ones (`aggregate`), those that need a whole group (`select_k`), and partial results.
 
 pub mod aggregate;
+pub(super) mod best;
 pub mod cells;
 mod floats;
 pub mod grouping;

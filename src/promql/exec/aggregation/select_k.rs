@@ -1,6 +1,7 @@
 //! Aggregations over all series of a group at once: `topk bottomk limitk limit_ratio quantile count_values`.
 //!
-//! *Invariants:* given the same series order, ties are broken exactly as by Prometheus' heap.
+//! *Invariants:* given the same series order, ties are broken exactly as by Prometheus' heap. In a *large* input, the
+//! earlier series wins instead, and groups are in label order (`best`).
 //!
 //! *Not here:* streaming aggregations such as `sum` (`aggregation::aggregate`).
 
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use xxhash_rust::xxh64::xxh64;
 
+use super::best::{MAX_HEAP_ORDER_SERIES, best_first};
 use crate::model::histogram::text;
 use crate::model::number::{format_f, format_g};
 use crate::model::{Histogram, Labels};
@@ -44,6 +46,18 @@ impl SelectK<'_> {
     pub fn eval(
         &self,
         input: Vec<Series>,
+        notes: &mut Annotations,
+        budget: &mut Budget,
+    ) -> Result<(Vector, bool), Error> {
+        let count = input.len() as u64;
+        self.eval_candidates(input, count, notes, budget)
+    }
+
+    /// Like [`SelectK::eval`], for what [`SelectK::retain_candidates`] has left of `count` series.
+    pub(crate) fn eval_candidates(
+        &self,
+        input: Vec<Series>,
+        count: u64,
         notes: &mut Annotations,
         budget: &mut Budget,
     ) -> Result<(Vector, bool), Error> {
@@ -84,7 +98,7 @@ impl SelectK<'_> {
                 }
             }
         }
-        self.select_series(input, notes, budget)
+        self.select_series(input, count > MAX_HEAP_ORDER_SERIES, notes, budget)
     }
 
     /// The group of each series, and the labels of the groups.
@@ -139,6 +153,7 @@ impl SelectK<'_> {
     fn select_series(
         &self,
         input: Vec<Series>,
+        is_large: bool,
         notes: &mut Annotations,
         budget: &mut Budget,
     ) -> Result<(Vector, bool), Error> {
@@ -146,7 +161,8 @@ impl SelectK<'_> {
         // Per-series overhead: a heap entry, an output position, and the input and output entries.
         let bytes_per_series = size_of::<(f64, usize)>() + size_of::<usize>() + 2 * size_of::<Option<Series>>();
         budget.hold(0, bytes_per_series * input.len() + size_of::<TopKHeap>() * labels.len())?;
-        let mut heaps: Vec<TopKHeap> = (0..labels.len()).map(|_| TopKHeap::default()).collect();
+        let mut heaps: Vec<TopKHeap> =
+            (0..labels.len()).map(|_| TopKHeap { is_large, ..TopKHeap::default() }).collect();
         let mut columns: Vec<Option<Column>> = vec![None; input.len()];
         let mut order = Vec::new();
         let offsets: Vec<f64> = match self.op {
@@ -183,6 +199,8 @@ impl SelectK<'_> {
         }
         if !self.instant {
             order = (0..input.len()).collect();
+        } else if is_large {
+            order.sort_by_key(|i| &labels[groups[*i]]);
         }
         let mut input: Vec<Option<Series>> = input.into_iter().map(Some).collect();
         let mut series = Vec::new();
@@ -196,7 +214,7 @@ impl SelectK<'_> {
     }
 
     /// The number of series to select at a step.
-    fn k(&self, step: usize, input_len: usize) -> usize {
+    pub(super) fn k(&self, step: usize, input_len: usize) -> usize {
         (self.param.at(step) as i64).min(input_len as i64).max(0) as usize
     }
 
@@ -216,8 +234,7 @@ impl SelectK<'_> {
         let k = self.k(step, input_len);
         match (self.op, sample) {
             (AggregateOp::LimitRatio, _) => {
-                let r = param.clamp(-1.0, 1.0);
-                if (r >= 0.0 && offset < r) || (r < 0.0 && offset >= 1.0 + r) {
+                if is_in_ratio(offset, param) {
                     group.heap.push((0.0, i));
                 }
             }
@@ -240,6 +257,7 @@ struct TopKHeap {
     heap: Vec<(f64, usize)>,
     /// At some step, a series was excluded while another with the same value was kept.
     has_tie: bool,
+    is_large: bool,
 }
 
 impl TopKHeap {
@@ -248,8 +266,8 @@ impl TopKHeap {
     }
 
     fn less(&self, a: usize, b: usize) -> bool {
-        let (a, b) = (self.heap[a].0, self.heap[b].0);
-        a.is_nan() || a < b
+        let (a, b) = (self.heap[a], self.heap[b]);
+        if self.is_large { best_first(a.0, b.0).then(a.1.cmp(&b.1)).is_gt() } else { a.0.is_nan() || a.0 < b.0 }
     }
 
     /// Whether the heap is full and `v` is worse than all its values, as it is for most series. False for any NaN.
@@ -306,10 +324,13 @@ impl TopKHeap {
         }
     }
 
-    /// Best first, NaN last; ties stay in heap order.
+    /// Best first, NaN last; ties stay in heap order, unless the input is large.
     fn sort(&mut self, op: AggregateOp) {
         if matches!(op, AggregateOp::Topk | AggregateOp::Bottomk) {
-            self.heap.sort_by(|a, b| crate::promql::functions::quantile::nan_first(&b.0, &a.0));
+            if self.is_large {
+                self.heap.sort_unstable_by_key(|(_, i)| *i);
+            }
+            self.heap.sort_by(|a, b| best_first(a.0, b.0));
         }
     }
 }
@@ -318,8 +339,13 @@ fn is_equal(a: f64, b: f64) -> bool {
     a == b || (a.is_nan() && b.is_nan())
 }
 
+pub(super) fn is_in_ratio(offset: f64, ratio: f64) -> bool {
+    let r = ratio.clamp(-1.0, 1.0);
+    (r >= 0.0 && offset < r) || (r < 0.0 && offset >= 1.0 + r)
+}
+
 /// Maps a label set to [0, 1] for `limit_ratio`, by hashing it in Prometheus' encoding.
-fn ratio_offset(labels: &Labels) -> f64 {
+pub(super) fn ratio_offset(labels: &Labels) -> f64 {
     let mut bytes = Vec::new();
     for part in labels.iter().flat_map(|(n, v)| [n, v]) {
         match u8::try_from(part.len()) {
@@ -345,7 +371,7 @@ pub fn count_values(
     let mut index = KeyIndex::default();
     let mut out: Vec<Series> = Vec::new();
     let mut output_index = |s: &Series, value: &str, out: &mut Vec<Series>| -> Result<usize, Error> {
-        let labels = keys.of(&s.labels.to_builder().set(label, value).build());
+        let labels = keys.of(&s.labels.with(label, value));
         let (n, is_new) = index.number(labels.canonical(), budget)?;
         if is_new {
             budget.check_fits(8 * steps)?;

@@ -10,6 +10,7 @@
 //! *Not here:* per-series functions (`pipeline::stage`, `calls::range`), the `info` function (`calls::info`).
 
 use super::classic::{VectorHistograms, with_metric};
+use super::relabel::{self, Relabeling};
 use crate::model::histogram::{NanObservations, fraction, quantile};
 use crate::model::number::format_g;
 use crate::model::{Labels, StepGrid};
@@ -63,8 +64,7 @@ impl EvaluatedCall {
                 Ok(Value::Scalar(ScalarColumn::Steps(steps.collect())))
             }
             F::Sort | F::SortDesc | F::SortByLabel | F::SortByLabelDesc => self.sort(notes, budget),
-            F::LabelReplace => self.label_replace(budget),
-            F::LabelJoin => self.label_join(budget),
+            F::LabelReplace | F::LabelJoin => self.relabel(budget),
             F::HistogramQuantile => self.histogram_quantile(notes, budget),
             F::HistogramQuantiles => self.histogram_quantiles(notes, budget),
             F::HistogramFraction => self.histogram_fraction(notes, budget),
@@ -93,15 +93,8 @@ impl EvaluatedCall {
         }
     }
 
-    /// Takes a string argument, which must be UTF-8 like all label names and values.
-    fn text(&mut self, i: usize, error_prefix: &str) -> Result<String, Error> {
-        match self.take(i) {
-            Value::Text(bytes) => match String::from_utf8(bytes.into_vec()) {
-                Ok(text) => Ok(text),
-                Err(e) => Err(Error::query(format!("{error_prefix}: {}", String::from_utf8_lossy(e.as_bytes())))),
-            },
-            _ => Err(Error::query("BUG: argument is not a string")),
-        }
+    fn text(&self, i: usize, error_prefix: &str) -> Result<String, Error> {
+        relabel::text(&self.args[i], error_prefix)
     }
 
     fn sort(&mut self, notes: &mut Annotations, budget: &mut Budget) -> Result<Value, Error> {
@@ -136,43 +129,12 @@ impl EvaluatedCall {
         Ok(Value::Vector(Vector { series, ordered: true }))
     }
 
-    fn label_replace(&mut self, budget: &mut Budget) -> Result<Value, Error> {
+    fn relabel(&mut self, budget: &mut Budget) -> Result<Value, Error> {
         let Vector { mut series, ordered } = self.vector(0)?;
-        let target = self.text(1, "invalid destination label name in label_replace()")?;
-        let replacement = self.text(2, "invalid replacement in label_replace()")?;
-        let source = self.text(3, "invalid source label name in label_replace()")?;
-        let pattern = self.text(4, "invalid regular expression in label_replace()")?;
-        let replace = label::Replace::new(&target, &replacement, &source, &pattern).map_err(Error::Query)?;
+        let mut function = Relabeling::new(self.function, &self.args[1..])?;
         for s in &mut series {
             budget.check()?;
-            if let Some(labels) = replace.apply(&s.labels).map_err(Error::Query)? {
-                s.labels = labels;
-                s.dropped &= replace.target() != crate::model::METRIC_NAME;
-            }
-            budget.hold(0, s.bytes())?;
-        }
-        Ok(Value::Vector(Vector { series: merge_equal(series, budget)?, ordered }))
-    }
-
-    fn label_join(&mut self, budget: &mut Budget) -> Result<Value, Error> {
-        let Vector { mut series, ordered } = self.vector(0)?;
-        let target = self.text(1, "invalid destination label name in label_join()")?;
-        let separator = self.text(2, "invalid separator in label_join()")?;
-        let mut sources = Vec::new();
-        for i in 3..self.args.len() {
-            let name = self.text(i, "invalid source label name in label_join()")?;
-            if name.is_empty() {
-                return Err(Error::query(format!("invalid source label name in label_join(): {name}")));
-            }
-            sources.push(name);
-        }
-        if target.is_empty() {
-            return Err(Error::query(format!("invalid destination label name in label_join(): {target}")));
-        }
-        for s in &mut series {
-            budget.check()?;
-            s.labels = label::join(&s.labels, &target, &separator, &sources).map_err(Error::Query)?;
-            s.dropped &= target != crate::model::METRIC_NAME;
+            function.apply(s)?;
             budget.hold(0, s.bytes())?;
         }
         Ok(Value::Vector(Vector { series: merge_equal(series, budget)?, ordered }))

@@ -5,3 +5,4 @@ pub mod classic;
 pub mod info;
 pub mod range;
 pub mod range_histogram;
+pub(super) mod relabel;

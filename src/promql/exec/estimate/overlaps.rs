@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use crate::model::Labels;
-use crate::promql::ast::Cardinality;
+use crate::promql::ast::{Cardinality, Matching};
 use crate::promql::exec::column::Series;
 use crate::promql::exec::control::Budget;
 use crate::promql::exec::error::Error;
@@ -36,8 +36,14 @@ pub(crate) fn separate(
             || changes_meaning(join.elements.op) && is_reserved(name))
     };
     let of_result = |labels: &Labels| Labels::from_sorted(labels.iter().filter(|(name, _)| is_kept(name)));
-    Ok(keep_newest(one, &|labels| [keys.of(labels), Labels::empty()], budget)?
+    Ok(separate_one(matching, one, budget)?
         | keep_newest(many, &|labels| [keys.of(labels), of_result(labels)], budget)?)
+}
+
+/// Like [`separate`], for the "one" side alone.
+pub(crate) fn separate_one(matching: &Matching, one: (&mut [Series], usize), budget: &Budget) -> Result<bool, Error> {
+    let keys = signature_labels(matching);
+    keep_newest(one, &|labels| [keys.of(labels), Labels::empty()], budget)
 }
 
 /// Of the series with one key, each step keeps that which appeared last: the other one had a gap, or was ending.

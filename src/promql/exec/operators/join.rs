@@ -230,7 +230,11 @@ impl Join<'_> {
             }
         }
         let Some((step, a, b)) = first else { return Ok(None) };
-        let (a, b) = (&sides.one[a as usize].labels, &sides.one[b as usize].labels);
+        Ok(Some((step, self.duplicate_series(&sides.one[a as usize].labels, &sides.one[b as usize].labels))))
+    }
+
+    /// The error for two series of the "one" side that have the same signature.
+    pub(crate) fn duplicate_series(&self, a: &Labels, b: &Labels) -> Error {
         let group = PlainLabels(&signature_labels_of(self.matching, a)).to_string();
         let side = if self.is_swapped() { "left" } else { "right" };
         let mut pair = [PlainLabels(a).to_string(), PlainLabels(b).to_string()];
@@ -240,7 +244,16 @@ impl Join<'_> {
              [{}, {}];many-to-many matching not allowed: matching labels must be unique on one side",
             pair[0], pair[1]
         );
-        Ok(Some((step, Error::query(text))))
+        Error::query(text)
+    }
+
+    /// The error for two series of the "many" side that the join cannot tell apart.
+    pub(crate) fn multiple_matches(&self) -> Error {
+        let text = match self.matching.cardinality {
+            Cardinality::OneToOne => "many-to-one matching must be explicit (group_left/group_right)",
+            _ => "grouping labels must ensure unique matches",
+        };
+        Error::query(format!("multiple matches for labels: {text}"))
     }
 
     /// One-to-one: no two series of a signature may be matched on one step.
@@ -265,8 +278,7 @@ impl Join<'_> {
             let found = self.first_duplicate_step(sides, pairs.iter(), budget)?;
             first = first.into_iter().chain(found).min();
         }
-        let text = "many-to-one matching must be explicit (group_left/group_right)";
-        Ok(first.map(|step| (step, Error::query(format!("multiple matches for labels: {text}")))))
+        Ok(first.map(|step| (step, self.multiple_matches())))
     }
 
     /// The first step at which two of the pairs are both matched.
@@ -291,7 +303,7 @@ impl Join<'_> {
         Ok(None)
     }
 
-    fn combine(&self, many: &Column, one: &Column, notes: &mut Annotations) -> Column {
+    pub(crate) fn combine(&self, many: &Column, one: &Column, notes: &mut Annotations) -> Column {
         let mut out = Column::absent(self.steps);
         let (lhs, rhs) = if self.is_swapped() { (one, many) } else { (many, one) };
         self.elements.columns(lhs, rhs, &mut out, notes);
@@ -326,7 +338,7 @@ impl Join<'_> {
     }
 
     /// Builds the output series of a pair from its combined `column`.
-    fn series(&self, many: &Series, one: &Labels, column: Column) -> Series {
+    pub(crate) fn series(&self, many: &Series, one: &Labels, column: Column) -> Series {
         let return_bool = self.elements.return_bool;
         let mut labels = self.result_labels(&many.labels, one);
         if return_bool && self.removal == NameRemoval::AtOnce {
@@ -336,18 +348,16 @@ impl Join<'_> {
     }
 
     fn result_labels(&self, many: &Labels, one: &Labels) -> Labels {
-        let mut builder = many.to_builder();
-        if changes_meaning(self.elements.op) {
-            builder.retain(|name| !is_reserved(name));
-        }
-        let matching = self.matching;
-        if matching.cardinality == Cardinality::OneToOne {
-            builder.retain(|name| matching.labels.iter().any(|l| **l == *name) == matching.on);
-        }
-        for name in &matching.include {
-            builder.set(name, one.get(name));
-        }
-        builder.build()
+        let (matching, drops_name) = (self.matching, changes_meaning(self.elements.op));
+        let is_matched = |name: &str| matching.labels.iter().any(|l| **l == *name) == matching.on;
+        let is_kept = |name: &str| {
+            !(drops_name && is_reserved(name)) && (matching.cardinality != Cardinality::OneToOne || is_matched(name))
+        };
+        let kept = Labels::from_sorted(many.iter().filter(|(name, _)| is_kept(name)));
+        matching.include.iter().fold(kept, |labels, name| match one.get(name) {
+            value if value == labels.get(name) => labels,
+            value => labels.with(name, value),
+        })
     }
 
     /// Many-to-one: output series of one signature must have distinct labels at every step.
@@ -370,8 +380,7 @@ impl Join<'_> {
             let found = self.first_duplicate_step(sides, group.iter().copied(), budget)?;
             first = first.into_iter().chain(found).min();
         }
-        let text = "grouping labels must ensure unique matches";
-        Ok(first.map(|step| (step, Error::query(format!("multiple matches for labels: {text}")))))
+        Ok(first.map(|step| (step, self.multiple_matches())))
     }
 
     /// Whether a pair is combined at `step`: both sides have a sample, or one does and the fill value replaces the
@@ -389,6 +398,10 @@ impl Join<'_> {
             None if absent(&sides.one, &sides.one_indexes[pair.signature]) => fill(self.matching.fill_right),
             None => None,
         };
+        self.combines(many, one)
+    }
+
+    pub(crate) fn combines(&self, many: Option<Sample>, one: Option<Sample>) -> bool {
         let (Some(many), Some(one)) = (many, one) else { return false };
         let (lhs, rhs) = if self.is_swapped() { (one, many) } else { (many, one) };
         self.elements.is_possible(&lhs, &rhs)

@@ -101,15 +101,17 @@ fn filter(
             }
             continue;
         }
-        let keep = |step: usize| present[*n][step] == keep_present;
-        let Column { values, histograms } = &mut s.column;
-        values.iter_mut().enumerate().filter(|(step, _)| !keep(*step)).for_each(|(_, v)| *v = ABSENT);
-        histograms.retain(|(step, _)| keep(*step as usize));
+        retain_steps(&mut s.column, |step| present[*n][step] == keep_present);
         if !s.column.is_empty() {
             out.push(s);
         }
     }
     Ok(out)
+}
+
+pub(crate) fn retain_steps(Column { values, histograms }: &mut Column, keep: impl Fn(usize) -> bool) {
+    values.iter_mut().enumerate().filter(|(step, _)| !keep(*step)).for_each(|(_, v)| *v = ABSENT);
+    histograms.retain(|(step, _)| keep(*step as usize));
 }
 
 #[doc(hidden)]

@@ -158,7 +158,11 @@ impl Pipeline {
         Self { series: Vec::new().into_iter(), worker: self.worker.fork() }
     }
 
-    pub(super) fn set_input(&mut self, series: Vec<RankedSeries>) {
+    pub(crate) fn into_worker(self) -> Worker {
+        self.worker
+    }
+
+    pub(crate) fn set_input(&mut self, series: Vec<RankedSeries>) {
         self.series = series.into_iter();
     }
 

@@ -1,9 +1,9 @@
 //! Calls the leaves of a query side by side, and moves the share of a failed or slow leaf to another node.
 //!
-//! *Invariants:* each share has exactly one result, that of its first successful call; its other calls are cancelled.
+//! *Invariants:* each share has at most one result, that of its first successful call; its other calls are cancelled.
 //! At most half of the shares are repeated for being slow, once each, so an overloaded cluster gets little more work.
 //!
-//! *Not here:* the shares (`leaves`), a single call (`fragments_client`).
+//! *Not here:* the shares (`placement`), a single call (`client`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,16 +13,20 @@ use futures::future::{AbortHandle, abortable};
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
-use super::heads_client::RemoteReadError;
-use super::leaves::Share;
 use crate::error::Error;
 use crate::model::NodeId;
+use crate::query::remote::heads_client::RemoteReadError;
 
 /// After this many calls for one share, the cause is probably not the node.
 const MAX_CALLS: usize = 3;
 /// A leaf is slow once it has taken twice as long as half of the leaves, and at least this much longer. A silent node
 /// fails sooner, which makes later queries avoid it.
 const MIN_DELAY: Duration = Duration::from_secs(3);
+
+pub(super) struct Share<W> {
+    pub(super) leaf: NodeId,
+    pub(super) work: W,
+}
 
 pub(super) struct FanOut<W> {
     pub(super) shares: Vec<Share<W>>,
@@ -59,8 +63,8 @@ impl Calls {
 }
 
 impl<W> FanOut<W> {
-    /// Returns the result of each share, in order.
-    pub(super) async fn run<'a, T, F>(&'a self, call: impl Fn(NodeId, &'a W) -> F) -> Result<Vec<T>, Error>
+    /// Returns the result of each share, in order; `None` if its nodes have failed.
+    pub(super) async fn run<'a, T, F>(&'a self, call: impl Fn(NodeId, &'a W) -> F) -> Result<Vec<Option<T>>, Error>
     where
         F: Future<Output = Result<T, RemoteReadError>>,
     {
@@ -85,7 +89,9 @@ impl<W> FanOut<W> {
                 slow_at = slow_at.filter(|_| !due.is_empty());
                 continue;
             };
-            let Some((share, node, reply)) = next else { return Ok(results.into_values().collect()) };
+            let Some((share, node, reply)) = next else {
+                return Ok((0..self.shares.len()).map(|share| results.remove(&share)).collect());
+            };
             calls.running.remove(&(share, node));
             match reply {
                 Ok(Ok(result)) => {
@@ -96,10 +102,10 @@ impl<W> FanOut<W> {
                     }
                 }
                 Ok(Err(RemoteReadError::Fatal(e))) if !calls.is_running(share) => return Err(e),
-                Ok(Err(RemoteReadError::Fatal(e) | RemoteReadError::Retryable(e))) => {
+                Ok(Err(RemoteReadError::Fatal(_) | RemoteReadError::Retryable(_))) => {
                     calls.failed.insert(node);
                     if !calls.is_running(share) {
-                        due.push(calls.successor(share, &self.candidates).ok_or(e)?);
+                        due.extend(calls.successor(share, &self.candidates));
                     }
                 }
                 Err(_cancelled) => {}
@@ -133,7 +139,7 @@ mod tests {
             }
             Ok(node.0)
         });
-        (answered.await.ok(), calls.get(), began.elapsed().as_secs())
+        (answered.await.ok().and_then(Option::from_iter), calls.get(), began.elapsed().as_secs())
     }
 
     #[tokio::test(start_paused = true)]
@@ -153,7 +159,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_share_that_no_node_can_evaluate_fails_the_whole() {
+    async fn a_share_that_no_node_can_evaluate_has_no_result() {
         assert_eq!(run(&[DEAD; 9]).await.0, None);
         assert_eq!(run(&[10, 10, REFUSES]).await, (None, 3, 0));
     }

@@ -8,9 +8,6 @@
 //!
 //! *Not here:* which steps are independent (`promql::stepwise`).
 
-use super::error::QueryError;
-use super::frontend::{QueryEvaluator, charge};
-use super::results_cache::extent::{SeriesSlice, join};
 use crate::env::work::WaitFor;
 use crate::error::{HasKind, Kind};
 use crate::model::StepGrid;
@@ -19,23 +16,26 @@ use crate::promql::annotations::Annotations;
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::{QueryResult, QueryStats, QueryValue, RangeSeries};
+use crate::query::error::QueryError;
+use crate::query::frontend::{QueryEvaluator, charge};
+use crate::query::results_cache::extent::{SeriesSlice, join};
 
 /// The lengths of slices, in the order in which they are tried.
 const SLICE_LENGTHS_MS: [i64; 3] = [28 * DAY_MS, 7 * DAY_MS, DAY_MS];
 
 /// The results of the slices evaluated so far.
 #[derive(Default)]
-pub(super) struct SliceResults {
+struct SliceResults {
     series: Vec<Vec<RangeSeries>>,
     annotations: Annotations,
     stats: QueryStats,
     bytes: usize,
-    pub(super) samples: usize,
+    samples: usize,
 }
 
 impl QueryEvaluator<'_> {
     /// Evaluates the query, and retries in slices if that may cure its lack of memory.
-    pub(super) fn run_within_budget(&mut self, times: Times) -> Result<QueryResult, QueryError> {
+    pub(in crate::query) fn run_within_budget(&mut self, times: Times) -> Result<QueryResult, QueryError> {
         let budget = &self.active.budget;
         let held = budget.held();
         // Reading the flag clears it, so that only a refusal during this run counts.
@@ -106,11 +106,11 @@ fn first_slice(grid: StepGrid, length: i64) -> StepGrid {
 impl SliceResults {
     /// Whether a slice's result equals its part of the whole result: its steps do not depend on each other
     /// (`entangled`), and its annotations point to the same places in the query as those of earlier slices.
-    pub(super) fn accepts(&self, result: &QueryResult) -> bool {
+    fn accepts(&self, result: &QueryResult) -> bool {
         !result.stats.entangled && self.annotations.agrees(&result.annotations)
     }
 
-    pub(super) fn push(&mut self, QueryResult { value, annotations, stats }: QueryResult) {
+    fn push(&mut self, QueryResult { value, annotations, stats }: QueryResult) {
         self.bytes += value.bytes();
         if let QueryValue::Matrix(series) = value {
             self.samples += series.iter().map(RangeSeries::samples).sum::<usize>();
@@ -126,7 +126,7 @@ impl SliceResults {
         }
     }
 
-    pub(super) fn finish(self) -> QueryResult {
+    fn finish(self) -> QueryResult {
         let slices: Vec<_> =
             self.series.iter().map(|series| SeriesSlice { series, times: (i64::MIN, i64::MAX) }).collect();
         QueryResult { value: QueryValue::Matrix(join(&slices)), annotations: self.annotations, stats: self.stats }

@@ -1,0 +1,102 @@
+//! Follows labels through a plan: which ones a chain needs, and which reach a join as they are stored.
+//!
+//! *Not here:* leaving labels out (`head::select`), the matchers that narrow a selector (`exec::divided::side`).
+
+use super::{Chain, Division, Sink};
+use crate::model::TENANT_LABEL;
+use crate::promql::ast::{Cardinality, Matching};
+use crate::promql::operator::{AggregateOp as A, BinaryOp};
+use crate::promql::plan::{NodeId, Op};
+use crate::promql::signature::FunctionName as F;
+
+/// Keeps the search for joins linear in the size of the plan.
+const MAX_DISTANCE: usize = 64;
+
+/// The operand of a join without whose label values a stored series cannot affect the result.
+pub(crate) struct Narrowing<'p> {
+    pub by: NodeId,
+    /// Lists of names, each with whether a label must be on it, or must not.
+    conditions: Vec<(Vec<&'p str>, bool)>,
+}
+
+impl Narrowing<'_> {
+    /// Whether the join matches on this label, and sees its stored value.
+    pub(crate) fn applies_to(&self, name: &str) -> bool {
+        // Name removal and reads across tenants change these.
+        let is_stable = !name.starts_with("__") && !name.ends_with(TENANT_LABEL);
+        is_stable && self.conditions.iter().all(|(names, is_required)| names.contains(&name) == *is_required)
+    }
+}
+
+fn texts(names: &[std::sync::Arc<str>]) -> Vec<&str> {
+    names.iter().map(|name| &**name).collect()
+}
+
+impl Division {
+    /// The target of a label function, then its sources.
+    pub(crate) fn relabeling(&self, id: NodeId) -> Option<Vec<&str>> {
+        let (target, sources) = match &self.plan.node(id).op {
+            Op::Call { function: F::LabelReplace, args } => (&args[1], &args[3..4]),
+            Op::Call { function: F::LabelJoin, args } => (&args[1], &args[3..]),
+            _ => return None,
+        };
+        // Evaluation rejects a name that is no text.
+        let text = |arg: &NodeId| match &self.plan.node(*arg).op {
+            Op::String(bytes) => std::str::from_utf8(bytes).unwrap_or_default(),
+            _ => "",
+        };
+        Some([target].into_iter().chain(sources).map(text).collect())
+    }
+
+    /// The labels that the chain at `root` reads, apart from the metric's name, type and unit; `None` if it needs all.
+    pub(crate) fn needed_labels(&self, root: NodeId) -> Option<Vec<&str>> {
+        let chain = Some(&self.chains[&root]).filter(|chain| !self.is_ordered(chain))?;
+        let of_join = |id: NodeId| {
+            let Matching { on, labels, include, .. } = self.plan.node(id).op.lookup()?.matching;
+            on.then(|| [texts(labels), texts(include)].concat())
+        };
+        let mut needed = match (chain.sink, &self.plan.node(root).op) {
+            (Sink::Signatures(join), _) => of_join(join)?,
+            (Sink::Series, _) | (_, Op::Aggregate { without: true, .. } | Op::Aggregate { op: A::LimitRatio, .. }) => {
+                return None;
+            }
+            (_, Op::Aggregate { grouping, .. }) => texts(grouping),
+            _ => Vec::new(),
+        };
+        for join in chain.sides.keys() {
+            needed.extend(of_join(*join)?);
+        }
+        needed.extend(chain.nodes.iter().filter_map(|id| self.relabeling(*id)).flatten());
+        Some(needed)
+    }
+
+    /// The operands that can narrow the leaf of `chain`, if they are evaluated first.
+    pub(crate) fn narrowings(&self, chain: &Chain) -> Vec<Narrowing<'_>> {
+        let (mut at, mut conditions, mut found) = (chain.nodes[0], Vec::new(), Vec::new());
+        for _ in 0..MAX_DISTANCE {
+            let is_absent = matches!(self.plan.node(at).op, Op::RangeCall { function: F::AbsentOverTime, .. });
+            let Some(id) = self.facts[at.0 as usize].consumer.filter(|_| !is_absent) else { break };
+            let op = &self.plan.node(id).op;
+            if let Some(lookup) = op.lookup() {
+                let (is_many, matched) = (at == lookup.many, (texts(&lookup.matching.labels), lookup.matching.on));
+                if !(is_many && lookup.op == BinaryOp::Unless) {
+                    let conditions = conditions.iter().cloned().chain([matched.clone()]).collect();
+                    found.push(Narrowing { by: if is_many { lookup.one } else { lookup.many }, conditions });
+                }
+                if !is_many {
+                    break;
+                }
+                conditions.push((texts(&lookup.matching.include), false));
+                conditions.extend((lookup.matching.cardinality == Cardinality::OneToOne).then_some(matched));
+            } else if let Op::Aggregate { param: None, grouping, without, .. } = op {
+                conditions.push((texts(grouping), !without));
+            } else if op.series_input() == Some(at) {
+                conditions.extend(self.relabeling(id).map(|names| (vec![names[0]], false)));
+            } else {
+                break;
+            }
+            at = id;
+        }
+        found
+    }
+}

@@ -1,0 +1,186 @@
+//! Evaluates a share on this node, one piece after the other.
+//!
+//! *Invariants:* the query holds one piece and the merged results. A piece that fails leaves nothing behind.
+//!
+//! *Not here:* batches of the series of blocks (`query::scan`), which shards this node gets (`placement`).
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::runtime::Handle;
+
+use super::attempts::has_join;
+use crate::env::work::WaitFor;
+use crate::error::{HasKind, Kind};
+use crate::meta::{self, ShardMap, TenantMap};
+use crate::model::{ShardId, TenantId};
+use crate::promql::batches::{Delivery, Selected};
+use crate::promql::exec::divided::{Read, Results, Work};
+use crate::promql::exec::error::Error;
+use crate::promql::plan::Plan;
+use crate::query::jobs::active::ActiveQuery;
+use crate::query::partitions::{HashPart, ShardSubset};
+use crate::query::source::{Subsets, TenantSource};
+use crate::query::stage_timer::StageTimer;
+
+/// The assumed memory of a selected series, with its labels and samples.
+const SERIES_BYTES: u64 = 1 << 10;
+/// A piece aims at the query's available memory divided by this, because series may be larger.
+const HEADROOM: u64 = 2;
+/// Shards that lie in heads alone are not joined beyond this, because the processor's caches would not hold them.
+const HEAD_PIECE_BYTES: u64 = 16 << 20;
+/// Each part of a shard looks at all its matching series.
+const MAX_PARTS: u64 = 64;
+const READS_IN_FLIGHT: usize = 16;
+
+/// Assigns the series of a query to shards. Peers get it from the asking node, whose view may differ from theirs.
+pub(super) struct Layout {
+    pub map: ShardMap,
+    /// The home shard of each tenant that is read.
+    pub homes: Vec<Option<ShardId>>,
+}
+
+impl Layout {
+    pub(super) fn of(state: &meta::State, tenants: &[TenantId]) -> Self {
+        let map = state.shard_map;
+        Self { map, homes: tenants.iter().map(|tenant| state.tenant_map(map, tenant).home).collect() }
+    }
+
+    /// The shards that have series of the tenants.
+    pub(super) fn shards(&self) -> impl Iterator<Item = ShardId> {
+        self.map.ids().filter(|shard| self.homes.iter().any(|home| home.is_none_or(|home| home == *shard)))
+    }
+}
+
+/// Refuses selectors with more than about `series`. Blocks come in batches anyway, so only a join gains by that.
+pub(super) fn small_delivery(plan: &Plan, layout: &Layout, series: u64) -> Delivery {
+    let shards = if layout.homes.contains(&None) { layout.map.shards.max(1) } else { 1 };
+    let block_series = if has_join(plan) { series } else { u64::MAX };
+    Delivery::UpTo { head_series: series / u64::from(shards), block_series }
+}
+
+#[derive(Clone, Copy)]
+struct Piece<'s> {
+    shards: &'s [ShardId],
+    part: HashPart,
+}
+
+impl Piece<'_> {
+    /// Only the piece itself, if it is too small.
+    fn halves(self, max_parts: u64) -> Vec<Self> {
+        match self.shards.len() {
+            2.. => self.shards.chunks(self.shards.len().div_ceil(2)).map(|shards| Self { shards, ..self }).collect(),
+            _ if self.part.count < max_parts => self.part.halves().map(|part| Self { part, ..self }).into(),
+            _ => vec![self],
+        }
+    }
+}
+
+pub(super) struct LocalShare<'a> {
+    pub source: &'a TenantSource,
+    pub active: &'a ActiveQuery,
+    pub runtime: &'a Handle,
+    pub layout: &'a Layout,
+    pub shards: &'a [ShardId],
+}
+
+impl<'a> LocalShare<'a> {
+    /// Merges the share into `results`, and charges these. A small query is one piece, with up to `small_series`.
+    pub(super) fn evaluate(
+        &self,
+        work: &Work<'_>,
+        small_series: u64,
+        timer: &mut StageTimer,
+        results: &mut Results,
+    ) -> Result<(), Error> {
+        let (reads, budget, held) = (work.reads(), &self.active.budget, self.active.budget.held());
+        let mut evaluate = |subsets: &Subsets, delivery: Delivery| {
+            self.active.record_cost(|cost| cost.evaluate += timer.next());
+            let selects = reads.iter().map(|read| self.source.select_in(Some(subsets), read.clone(), delivery));
+            let selected = self
+                .runtime
+                .wait_for(stream::iter(selects).buffered(READS_IN_FLIGHT).try_collect::<Vec<Selected<'_>>>());
+            self.active.record_cost(|cost| cost.prepare += timer.next());
+            work.evaluate(selected.map_err(Error::Storage)?, &self.active.cancel, Some(Arc::clone(budget) as _))
+        };
+        let mut merge = |found: Results| {
+            work.merge(results, found)?;
+            budget.check_series(results.reads().map(|read| read.series).max().unwrap_or(0)).map_err(Error::Storage)?;
+            budget.set_held(held);
+            budget.charge(results.bytes() as u64).map_err(Error::Bytes)?;
+            Ok(if work.is_void(results) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        };
+        if work.division.sizes.is_some() {
+            return self.in_pieces(
+                &reads,
+                MAX_PARTS,
+                &mut |subsets| evaluate(subsets, Delivery::WholeOrBatches),
+                &mut merge,
+            );
+        }
+        let subsets = self.subsets(Piece { shards: self.shards, part: HashPart::ALL });
+        merge(evaluate(&subsets, small_delivery(&work.division.plan, self.layout, small_series))?).map(drop)
+    }
+
+    /// Calls `evaluate` for each piece, releases what that has charged, and passes its result to `merge`.
+    pub(super) fn in_pieces<T>(
+        &self,
+        reads: &[Read<'_>],
+        max_parts: u64,
+        evaluate: &mut dyn FnMut(&Subsets) -> Result<T, Error>,
+        merge: &mut dyn FnMut(T) -> Result<ControlFlow<()>, Error>,
+    ) -> Result<(), Error> {
+        let (budget, mut pieces) = (&self.active.budget, self.first_pieces(reads, max_parts));
+        while let Some(piece) = pieces.pop_front() {
+            let held = budget.held();
+            let outcome = evaluate(&self.subsets(piece));
+            budget.set_held(held);
+            match outcome {
+                // Series are spread by their hash, so the other pieces would not fit either.
+                Err(e) if e.kind() == Kind::Limited && piece.halves(max_parts).len() > 1 => {
+                    pieces = [piece].into_iter().chain(pieces).flat_map(|piece| piece.halves(max_parts)).collect();
+                }
+                outcome => {
+                    if merge(outcome?)?.is_break() {
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Pieces whose series of the heads probably fit. A node without replicas cannot count them.
+    fn first_pieces(&self, reads: &[Read<'_>], max_parts: u64) -> VecDeque<Piece<'a>> {
+        let series: u64 = reads.iter().map(|read| self.source.head_series(read.request, read.narrowing)).sum();
+        let bytes = (self.active.budget.available() / HEADROOM).max(1);
+        let shard_bytes = match self.runtime.wait_for(self.source.local()).is_empty() {
+            true => bytes.min(HEAD_PIECE_BYTES),
+            false => (series * SERIES_BYTES / self.layout.shards().count().max(1) as u64).max(1),
+        };
+        let reads_blocks = |read: &Read<'_>| {
+            self.source
+                .tenants()
+                .iter()
+                .any(|tenant| self.source.querier.has_blocks_from(tenant, read.request.sight.range.start))
+        };
+        // Each piece decodes the labels of all matching series of a compacted block.
+        let joined_bytes = if reads.iter().any(reads_blocks) { bytes } else { bytes.min(HEAD_PIECE_BYTES) };
+        let count = shard_bytes.div_ceil(bytes).min(max_parts);
+        let parts = |shards| (0..count).map(move |index| Piece { shards, part: HashPart { index, count } });
+        self.shards.chunks((joined_bytes / shard_bytes).max(1) as usize).flat_map(parts).collect()
+    }
+
+    fn subsets(&self, piece: Piece<'_>) -> Subsets {
+        let (local, mut subsets) = (self.runtime.wait_for(self.source.local()), Subsets::new());
+        for (tenant, home) in self.source.tenants().iter().zip(&self.layout.homes) {
+            let map = TenantMap { map: self.layout.map, home: *home };
+            if piece.shards.iter().any(|shard| map.uses(*shard)) {
+                subsets.insert(tenant.clone(), local.restricted(ShardSubset::of(map, piece.shards, piece.part)));
+            }
+        }
+        subsets
+    }
+}
