@@ -5,7 +5,7 @@
 //! - Readers assume no counter reset within a histogram chunk, so every possible reset starts a new chunk.
 //! - All histograms are encoded with float counts, which also represent integer counts.
 //!
-//! *Not here:* Metrolith's own encodings (`float`, `histogram`), remote read messages (`query::read`).
+//! *Not here:* Metrolith's own encodings (`float`, `histogram`), remote read messages (`query::lookups::read`).
 //!
 //! Source: Prometheus `tsdb/docs/format/chunks.md`.
 

@@ -10,7 +10,7 @@ use prometheus_client::registry::Registry;
 use crate::config;
 use crate::model::TenantId;
 use crate::query::Resolution;
-use crate::query::offline::TableSource;
+use crate::query::evaluation::offline::TableSource;
 use crate::store::layout::{self, TableDir};
 use crate::store::{self, Bucket, CacheConfig, CachedStore, TableSnapshot, Tables};
 

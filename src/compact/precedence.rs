@@ -12,7 +12,7 @@
 //! *Invariants:* the heads are read after a block was committed and before its job is planned. A sample that was
 //! acknowledged before the block is therefore in those heads, or in the table of the plan.
 //!
-//! *Not here:* ranks (`store::catalog::Block::rank`), reading heads (`query::unflushed`), applying masks (`merge`).
+//! *Not here:* ranks (`store::catalog::Block::rank`), reading heads (`query::services::unflushed`), applying masks (`merge`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

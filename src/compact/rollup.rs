@@ -12,7 +12,7 @@
 //! *Invariants:* a stored hour without raw samples is kept, so rollups survive the expiry of raw blocks. Merging
 //! rollups only concatenates their hours.
 //!
-//! *Not here:* choosing the work (`rollup_plan`), reading rollups (`query::rollups`).
+//! *Not here:* choosing the work (`rollup_plan`), reading rollups (`query::storage::rollups`).
 
 #[cfg(test)]
 mod tests;

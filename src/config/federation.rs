@@ -1,6 +1,6 @@
 //! The settings and limits of queries across tenants.
 //!
-//! *Not here:* reading several tenants (`query::federated`).
+//! *Not here:* reading several tenants (`query::storage::federated`).
 
 use super::Limits;
 use super::section::section;

@@ -3,7 +3,7 @@
 //! *Invariants:* a series never ends too early. A collision of hashes, a rounded time or a later delete only make it
 //! seem longer. The ends are a local cache: snapshots do not include them.
 //!
-//! *Not here:* reading the ends from a block, and what they save (`query::series_ends`).
+//! *Not here:* reading the ends from a block, and what they save (`query::lookups::series_ends`).
 
 use std::sync::Arc;
 

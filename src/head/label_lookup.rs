@@ -7,7 +7,7 @@
 //!
 //! *Invariants:* series that writers create during a look-up are ignored, so it ends.
 //!
-//! *Not here:* removing duplicates and sorting (`query::lookup_results`).
+//! *Not here:* removing duplicates and sorting (`query::lookups::lookup_results`).
 
 use std::cell::RefCell;
 

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* floats are compared by their bits, so a repeated NaN or stale marker is no conflict.
 //!
-//! *Not here:* the implementation (`query::stored`), its uses (`ingest::backfill`, `ingest::duplicates`).
+//! *Not here:* the implementation (`query::services::stored`), its uses (`ingest::backfill`, `ingest::duplicates`).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

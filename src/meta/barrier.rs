@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* if [`MetaBarrier::catch_up`] succeeds, this node's views include everything that meta acknowledged
 //! before the read began. If meta is unavailable, it returns `false` and the read continues with the last view. A query
-//! that has missed a reshard still notices it, because it finds the old epoch's shards sealed (`query::heads`).
+//! that has missed a reshard still notices it, because it finds the old epoch's shards sealed (`query::storage::heads`).
 //!
 //! *Not here:* the views (`machine`), read indexes (`raft`).
 

@@ -4,7 +4,7 @@
 //! is copied to the bucket. If the task misses one, it reads the table while the bucket is still there. A disk failure
 //! loses only the saved horizons.
 //!
-//! *Not here:* the definition of a horizon (`store::catalog::horizon`), its use (`query::heads`).
+//! *Not here:* the definition of a horizon (`store::catalog::horizon`), its use (`query::storage::heads`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* no series matches two parts of a filter, so what the parts select can be added up.
 //!
-//! *Not here:* where a filter comes from (`api::http::restriction`), applying it (`query::federated`).
+//! *Not here:* where a filter comes from (`api::http::restriction`), applying it (`query::storage::federated`).
 
 use super::{MatchOp, Matcher, ORIGINAL_TENANT_LABEL, TENANT_LABEL};
 

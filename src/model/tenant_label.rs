@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* no label value is lost.
 //!
-//! *Not here:* when the label is renamed (`ingest::limits::tenant_label`, `query::federated`, `alerting::notify`).
+//! *Not here:* when the label is renamed (`ingest::limits::tenant_label`, `query::storage::federated`, `alerting::notify`).
 
 use super::{Labels, LabelsBuilder, TENANT_LABEL, TenantId};
 

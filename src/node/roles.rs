@@ -28,8 +28,8 @@ use crate::ingest::spread::SpreadPlanner;
 use crate::ingest::{Ingest, Shards};
 use crate::meta::{Copier, TableEditor};
 use crate::query::Queries;
-use crate::query::preload::Preloader;
 use crate::query::remote::cache::CacheClient;
+use crate::query::storage::preload::Preloader;
 use crate::store::CachedStore;
 use crate::telemetry;
 

@@ -3,7 +3,7 @@
 //! *Invariants:* the batches of a request together equal its [`SeriesSet`]. Each is sorted by labels, and all its series
 //! precede those of the next batch in reading order (`SelectedSeries::place`).
 //!
-//! *Not here:* consuming batches (`exec::pipeline::pass`), producing them (`query::scan`).
+//! *Not here:* consuming batches (`exec::pipeline::pass`), producing them (`query::storage::scan`).
 
 use futures::future::BoxFuture;
 

@@ -3,7 +3,7 @@
 //! *Invariants:* the series of a [`SeriesSet`] are distinct. The samples of a series have strictly increasing
 //! timestamps within the requested range.
 //!
-//! *Not here:* any storage. Implementations: `query::source` (heads and blocks), `promql::memory`.
+//! *Not here:* any storage. Implementations: `query::storage::source` (heads and blocks), `promql::memory`.
 
 use futures::future::BoxFuture;
 

@@ -35,7 +35,7 @@ pub(super) mod in_query {
 
     pub mod leaf {
         pub use crate::query::Querier as Leaf;
-        pub use crate::query::source::TenantSource;
+        pub use crate::query::storage::source::TenantSource;
     }
 
     pub mod serve {
@@ -50,7 +50,7 @@ pub(super) mod in_active {
 }
 
 pub(super) mod in_blocks {
-    pub use crate::query::blocks::BlockReaders as Blocks;
+    pub use crate::query::storage::blocks::BlockReaders as Blocks;
 }
 
 pub(super) mod in_budget {
@@ -62,7 +62,7 @@ pub(super) mod in_frontend {
 }
 
 pub(super) mod in_gather {
-    pub use crate::query::gather::SeriesCollector as Gathered;
+    pub use crate::query::storage::gather::SeriesCollector as Gathered;
 }
 
 pub(super) mod in_job {
@@ -71,7 +71,7 @@ pub(super) mod in_job {
 }
 
 pub(super) mod in_merge {
-    pub use crate::query::merge::{CommitOrder as Rank, SampleRun as Piece};
+    pub use crate::query::storage::merge::{CommitOrder as Rank, SampleRun as Piece};
 
     pub const IN_HEAD: u64 = crate::store::catalog::Block::HEAD_SEQUENCE;
 }

@@ -17,7 +17,7 @@
 //! the exception. The AST and plan are charged to the budget.
 //!
 //! *Not here:* permits, timeouts and accounting (`query::jobs::job`), HTTP (`api::http::query`), reading samples
-//! (`query::source`).
+//! (`storage::source`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,27 +25,27 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use super::answer::hours_key;
 use super::cache::label_cache::LabelCache;
 pub use super::error::QueryError;
-use super::estimated::Precision;
+use super::evaluation::answer::hours_key;
+use super::evaluation::estimated::Precision;
+use super::evaluation::observers::QueryObservers;
+use super::evaluation::resolution::Resolution;
+use super::evaluation::stage_timer::StageTimer;
 use super::jobs::active::{ActiveQueries, ActiveQuery, JobOutput, QueryJob, QueryKind};
 use super::jobs::budget::{NodeBudget, QueryBudget, QueryScope};
 use super::jobs::permits::Permits;
 use super::jobs::small::SmallJobs;
 use super::metrics::{BypassReason, Metrics};
-use super::observers::QueryObservers;
 use super::querier::Querier;
 use super::reader::Reader;
-use super::resolution::Resolution;
 use super::results_cache::extent::StepAlignment;
 use super::results_cache::{CacheRequest, ResultsCache, ResultsKey};
-use super::source::TenantSource;
-use super::stage_timer::StageTimer;
 use super::stats::metric_use::MetricUse;
 use super::stats::reads::reads;
 use super::stats::slow::SlowLog;
 use super::stats::top::TopQueries;
+use super::storage::source::TenantSource;
 use crate::config::{self, Feature, Features};
 use crate::env::Clock;
 use crate::error::{Error, Kind};

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use super::blocks::BlockReaders;
 use super::remote::heads_client::RemoteHeads;
 use super::remote::wire::EvaluateRpc;
+use super::storage::blocks::BlockReaders;
 use crate::config::LiveConfig;
 use crate::ingest::Shards;
 use crate::meta::{self, Views};

@@ -3,7 +3,7 @@
 //! *Invariants:* the mark follows a query to its thread and to the nodes that it asks. Earlier releases ignore it.
 //!
 //! *Not here:* the permits (`query::jobs::permits`), the memory (`query::jobs::budget`), the bucket
-//! (`query::bucket_probe`).
+//! (`storage::bucket_probe`).
 
 use std::cell::Cell;
 use std::sync::Arc;

@@ -10,10 +10,10 @@ use std::hash::BuildHasher;
 
 use xxhash_rust::xxh3::Xxh3Builder;
 
-use super::heads::{HeadRead, LocalShards};
 use super::jobs::budget::QueryBudget;
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
+use super::storage::heads::{HeadRead, LocalShards};
 use crate::error::{Error, Kind};
 use crate::head::{HeadPartKind, HeadReader};
 use crate::ingest::backfill::{leader_max_lateness_ms, oldest_in_heads};

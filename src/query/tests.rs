@@ -8,13 +8,13 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
 
-use super::blocks::BlockReaders;
 use super::error::QueryError;
 use super::frontend::{Queries, QueryOptions, QueryRequest};
 use super::jobs::active::{ActiveQuery, QueryJob, QueryKind};
 use super::jobs::budget::{NodeBudget, QueryBudget};
 use super::reader::Reader;
 use super::rule::{RuleQuery, with_rule};
+use super::storage::blocks::BlockReaders;
 use super::{Metrics, Querier, RemoteHeads};
 use crate::config::Features;
 use crate::env::{SeededRng, SimDisk, SystemClock};

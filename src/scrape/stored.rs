@@ -21,7 +21,7 @@ use crate::model::{
     Batch, Columns, Labels, METRIC_NAME, MatchOp, Matcher, SampleSelection, TenantId, TimeRange, is_stale,
 };
 use crate::promql::source::SelectRequest;
-use crate::query::stored::StoredReader;
+use crate::query::services::stored::StoredReader;
 
 /// PromQL's default lookback. A series that has been silent for longer needs no marker.
 pub(super) const LOOKBACK_MS: i64 = 5 * 60_000;

@@ -18,7 +18,7 @@ use crate::codec::{put_f64, put_str, put_varint};
 use crate::model::labels::LabelIter;
 use crate::model::{METRIC_NAME, MetadataRow};
 use crate::proto::wire::{FIXED64, LEN, VARINT, tag};
-use crate::query::read::histogram_of;
+use crate::query::lookups::read::histogram_of;
 
 /// The metadata of a tenant, by metric family.
 pub(super) type Families = HashMap<Arc<str>, MetadataRow>;

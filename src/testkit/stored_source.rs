@@ -24,7 +24,7 @@ use crate::model::labels::series_hash;
 use crate::model::{BlockName, Epoch, Histogram, Labels, ShardId, TenantId, is_stale};
 use crate::promql::memory::Point;
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
-use crate::query::gather::{SeriesCollector, in_any_order};
+use crate::query::storage::gather::{SeriesCollector, in_any_order};
 
 const EPOCH: Epoch = Epoch(1);
 const SHARD: ShardId = ShardId(0);

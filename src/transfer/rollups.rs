@@ -3,7 +3,7 @@
 //! *Invariants:* a line gives back every number with the same bits, except the payload of a NaN that is no stale marker.
 //! The order of keys does not matter.
 //!
-//! *Not here:* choosing the hours (`query::export`), files (`cli`).
+//! *Not here:* choosing the hours (`query::lookups::export`), files (`cli`).
 
 use std::collections::BTreeMap;
 use std::io::BufRead;

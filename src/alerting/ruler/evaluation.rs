@@ -26,8 +26,8 @@ use crate::alerting::replicated::state::{Alert, RuleGroup, RuleState, StepPositi
 use crate::env::Clock;
 use crate::error::{Error, Kind};
 use crate::model::{Labels, TenantId};
-use crate::query::bucket_probe::BUCKET_FAILURE;
 use crate::query::jobs::batch::TimedResult;
+use crate::query::storage::bucket_probe::BUCKET_FAILURE;
 use crate::rules::alert::{AlertTimes, AlertTiming, Alerts, advance, alert_series};
 use crate::rules::compiled::{CompiledAlert, CompiledRule, PresentAlert, TemplateEnv};
 use crate::rules::result::{RuleSample, to_template_result};

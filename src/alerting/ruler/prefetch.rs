@@ -2,7 +2,7 @@
 //!
 //! Each ruler runs the tenant's rule queries once, which fills its caches with just what they read.
 //!
-//! *Not here:* the caches (`store::cache`), a rule that finds the bucket away (`query::bucket_probe`).
+//! *Not here:* the caches (`store::cache`), a rule that finds the bucket away (`query::storage::bucket_probe`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::queries::{GroupQuerier, RuleQuerier};
 use crate::alerting::replicated::client::Client;
 use crate::model::TenantId;
-use crate::query::bucket_probe::BUCKET_FAILURE;
+use crate::query::storage::bucket_probe::BUCKET_FAILURE;
 use crate::store::catalog::Tables;
 
 /// A regular flush takes only older samples.

@@ -4,7 +4,7 @@
 //! another way. A route that is not listed here refuses a restricted request. A handler that reads takes the [`Reader`]
 //! as an argument, and is not called unless a middleware of this module has found one.
 //!
-//! *Not here:* applying the filter (`query::federated`), `extra_label` of writes (`write::dumps`).
+//! *Not here:* applying the filter (`query::storage::federated`), `extra_label` of writes (`write::dumps`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};

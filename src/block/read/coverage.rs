@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* every sample in the requested range lies in a span, deleted ones included.
 //!
-//! *Not here:* comparing the spans with rollups (`query::expired`).
+//! *Not here:* comparing the spans with rollups (`query::storage::expired`).
 
 use super::timeline_view::{TimelineView, read_timelines};
 use crate::block::{OpenBlock, Result, SeriesRow};

@@ -3,7 +3,7 @@
 //! *Flow:* if all series of the block count, the postings have the answer. Otherwise the matching rows are read. Their
 //! texts are cached with the times of their series, which answers the same selector for any range.
 //!
-//! *Not here:* removing duplicates and sorting (`query::lookup_results`).
+//! *Not here:* removing duplicates and sorting (`query::lookups::lookup_results`).
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! Fills the caches with what the first reads of a block would load.
 //!
-//! *Not here:* choosing the blocks (`query::preload`).
+//! *Not here:* choosing the blocks (`query::storage::preload`).
 
 use super::id_runs::IdRuns;
 use super::open::OpenBlock;

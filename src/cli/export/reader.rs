@@ -21,8 +21,8 @@ use crate::ingest::decode::{DecodeLimits, Decoder, WriteProtocol};
 use crate::model::{Batch, Columns, Labels, MatchOp, Matcher, SeriesRow, TenantId, TimeRange};
 use crate::promql::source::{SelectRequest, Source};
 use crate::proto::prometheus as wire;
-use crate::query::export::{NextSamples, Position, RollupPage};
-use crate::query::offline::TableSource;
+use crate::query::evaluation::offline::TableSource;
+use crate::query::lookups::export::{NextSamples, Position, RollupPage};
 use crate::transfer::Series;
 
 pub(super) enum Reader<'a> {

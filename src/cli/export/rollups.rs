@@ -20,7 +20,7 @@ use crate::cli::progress::Progress;
 use crate::cli::units;
 use crate::model::matcher::all_match;
 use crate::model::{Matcher, TimeRange};
-use crate::query::export::Position;
+use crate::query::lookups::export::Position;
 use crate::transfer::rollups::{FILE_SUFFIX, RollupLine};
 
 /// Where the rollups go; `None` if the output is a stream and no file is named.

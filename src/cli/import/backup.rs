@@ -23,7 +23,7 @@ use crate::error::{HasKind, Kind};
 use crate::ingest::import::{Registration, RegistrationReply};
 use crate::model::time::DAY_MS;
 use crate::model::{Columns, TimeRange};
-use crate::query::rollups::TableBlocks;
+use crate::query::storage::rollups::TableBlocks;
 use crate::recovery::undo::Effect;
 use crate::store::catalog::Block;
 use crate::store::{Bucket, TableSnapshot};

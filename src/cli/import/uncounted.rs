@@ -3,7 +3,7 @@
 //! *Invariants:* a block is checked before its commit, so an interruption cannot hide a loss. If it has such samples, it
 //! is checked again after the last source, because other blocks may bring the rest of their hours.
 //!
-//! *Not here:* which samples these are (`query::uncounted`).
+//! *Not here:* which samples these are (`query::services::uncounted`).
 
 use anyhow::Context;
 use reqwest::Method;

@@ -21,9 +21,9 @@ use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::value_type::ValueType;
 use crate::promql::{ParseOptions, parse};
 use crate::query::Resolution;
-use crate::query::estimated::{self, Precision};
-use crate::query::offline::TableQuery;
-use crate::query::resolution::align_to_hours;
+use crate::query::evaluation::estimated::{self, Precision};
+use crate::query::evaluation::offline::TableQuery;
+use crate::query::evaluation::resolution::align_to_hours;
 use crate::store::FetchStats;
 
 /// Returns the response that a node would give, with statistics.

@@ -31,7 +31,7 @@ pub(crate) struct StoredRequest {
 /// The times of the first and last sample of each hour, by series hash. An hour may occur several times.
 pub(crate) type StoredHours = BTreeMap<u64, Vec<[i64; 2]>>;
 
-/// The raw samples of an uploaded block that the summaries of their hours ignore (`query::uncounted`).
+/// The raw samples of an uploaded block that the summaries of their hours ignore (`query::services::uncounted`).
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct UncountedSamples {
     pub samples: u64,

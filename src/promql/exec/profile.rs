@@ -9,7 +9,7 @@
 //! *Invariants:* measuring never changes a value. A node's time excludes that of its inputs, which requires that one
 //! thread evaluates the query.
 //!
-//! *Not here:* the tree that users see (`promql::explain`), the cost of fetching (`query::read_trace`).
+//! *Not here:* the tree that users see (`promql::explain`), the cost of fetching (`query::storage::read_trace`).
 
 use std::collections::HashMap;
 use std::fmt;

@@ -5,7 +5,7 @@
 //!
 //! *Invariants:* the plan keeps its nodes, steps and windows. A node with estimated steps has a request of its own.
 //!
-//! *Not here:* the estimate (`exec::estimate`), finding the borders (`query::estimated`).
+//! *Not here:* the estimate (`exec::estimate`), finding the borders (`query::evaluation::estimated`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -8,7 +8,7 @@
 //! *Invariants:* the decision depends only on the query, never on what is stored. A result is therefore bit-identical
 //! before and after the compactor writes rollups.
 //!
-//! *Not here:* reading hours (`query::rollups`), evaluating them (`functions::hours`).
+//! *Not here:* reading hours (`query::storage::rollups`), evaluating them (`functions::hours`).
 
 use super::{Op, Plan};
 use crate::model::hours::{Aggregates, Summary, TAIL_MS, ceil_hour, floor_hour};

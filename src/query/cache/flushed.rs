@@ -5,7 +5,7 @@
 //!
 //! *Invariants:* a select gives the same samples, order and partitions with an entry as without.
 //!
-//! *Not here:* when an entry is built (`query::cache::repeated`), reading the blocks (`query::scan`).
+//! *Not here:* when an entry is built (`query::cache::repeated`), reading the blocks (`storage::scan`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,13 +22,13 @@ use crate::model::time::{DAY_MS, HOUR_MS, WINDOW_MS};
 use crate::model::{Columns, Labels, SampleSelection, TimeRange};
 use crate::promql::batches::Delivery;
 use crate::promql::source::{SampleCursor, SelectedSeries};
-use crate::query::gather::{HeadSampleCursor, SERIES_BYTES, sorted};
 use crate::query::jobs::budget::QueryBudget;
 use crate::query::jobs::charge::allowance;
-use crate::query::merge::{SampleRun, merge};
-use crate::query::partitions::Partitioner;
-use crate::query::rollups::{BlockSelector, ReadMode, TableBlocks};
-use crate::query::scan::{Found, Heads, Scan};
+use crate::query::storage::gather::{HeadSampleCursor, SERIES_BYTES, sorted};
+use crate::query::storage::merge::{SampleRun, merge};
+use crate::query::storage::partitions::Partitioner;
+use crate::query::storage::rollups::{BlockSelector, ReadMode, TableBlocks};
+use crate::query::storage::scan::{Found, Heads, Scan};
 use crate::store::catalog::Block;
 
 /// Longer ranges read compacted blocks, and often only a part of their samples.

@@ -26,8 +26,8 @@ use crate::block::ranks::label_and_block_order;
 use crate::head::{Extract, HeadMatches, HeadReader, HeadSeries, HeadToken};
 use crate::model::{Labels, MatchOp, Matcher, TenantId, prefetch};
 use crate::promql::source::SelectedSeries;
-use crate::query::gather::HeadSampleCursor;
 use crate::query::results_cache::lru::Lru;
+use crate::query::storage::gather::HeadSampleCursor;
 use crate::raft::GroupId;
 
 /// Enough for about 120,000 series of ten labels.
@@ -243,7 +243,7 @@ mod tests {
     use crate::head::{Head, HeadOptions};
     use crate::model::labels::series_hash;
     use crate::model::{Columns, TimeRange};
-    use crate::query::gather::SeriesCollector;
+    use crate::query::storage::gather::SeriesCollector;
 
     /// Appends a sample whose value is the series' number. The `le` label makes block order differ from label order.
     fn append(heads: &mut [Head; 2], series: u32, t: i64) {

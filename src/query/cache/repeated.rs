@@ -17,10 +17,10 @@ use crate::block::{Piece, PieceKey};
 use crate::error::Error;
 use crate::model::Matcher;
 use crate::model::work_limit;
-use crate::query::blocks::BlockReaders;
 use crate::query::jobs::budget::QueryBudget;
 use crate::query::jobs::charge::allowance;
 use crate::query::rule::{RuleQuery, with_rule};
+use crate::query::storage::blocks::BlockReaders;
 use crate::store::catalog::Block;
 
 /// An entry that could not be built is tried again after this many reads.

@@ -11,7 +11,7 @@
 use parking_lot::Mutex;
 
 use crate::promql::source::{SelectRequest, SelectedSeries, SeriesSet};
-use crate::query::rollups::ReadMode;
+use crate::query::storage::rollups::ReadMode;
 
 /// Selected series by request and read mode.
 #[derive(Default)]

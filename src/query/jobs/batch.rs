@@ -21,13 +21,13 @@ use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
 use crate::query::error::QueryError;
+use crate::query::evaluation::stage_timer::StageTimer;
 use crate::query::frontend::{Queries, QueryEvaluator};
 use crate::query::querier::Querier;
 use crate::query::reader::Reader;
-use crate::query::rollups::EXPIRED_WARNING;
 use crate::query::rule::RuleQuery;
-use crate::query::stage_timer::StageTimer;
 use crate::query::stats::top::{Reads, Run};
+use crate::query::storage::rollups::EXPIRED_WARNING;
 
 /// Instant queries with the same evaluation time.
 #[derive(Debug, Clone)]

@@ -9,7 +9,7 @@
 //!   until its thread ends.
 //! - Every job is counted once, and logged if slow, however it ends.
 //!
-//! *Not here:* the work itself (`query::frontend`, `query::lookup`, `query::read`).
+//! *Not here:* the work itself (`query::frontend`, `lookups::lookup`, `lookups::read`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,12 +26,12 @@ use crate::error::Error;
 use crate::model::work_limit;
 pub use crate::query::error::Interrupted;
 use crate::query::frontend::Queries;
-use crate::query::heads::behind;
 use crate::query::querier::Querier;
 use crate::query::reader::Reader;
 use crate::query::rule::{RuleQuery, call_with_rule, record_work};
-use crate::query::source::unless_cancelled;
 use crate::query::stats::top::{Reads, Run};
+use crate::query::storage::heads::behind;
+use crate::query::storage::source::unless_cancelled;
 use crate::store::fetch_stats::with_fetch_stats;
 
 /// The threads of all jobs. Permits limit their number.

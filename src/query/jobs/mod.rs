@@ -3,7 +3,7 @@
 //! *Flow:* `job` lists a read as `active`, waits for one of the `permits`, and runs it under a `budget`, to which
 //! reads of blocks `charge` their memory. A `batch` runs several queries as one job.
 //!
-//! *Not here:* what a job reads (`query::source`), what it has cost (`query::stats`).
+//! *Not here:* what a job reads (`storage::source`), what it has cost (`query::stats`).
 
 #[doc(hidden)]
 pub mod active;

@@ -22,7 +22,7 @@ use crate::promql::operator::AggregateOp as A;
 use crate::promql::plan::division::{Division, Sizes};
 use crate::promql::plan::{Op, Plan};
 use crate::query::frontend::QueryEvaluator;
-use crate::query::source::ShapedSource;
+use crate::query::storage::source::ShapedSource;
 
 /// The most series of a selector in a small query. Up to about here, the caches of selectors save more than pieces.
 const SMALL_SERIES: u64 = 20_000;

@@ -23,7 +23,7 @@ use crate::query::jobs::active::ActiveQuery;
 use crate::query::jobs::budget::ChargeGuard;
 use crate::query::remote::heads_client::{MAX_IDLE_POLLS, RemoteReadError, next};
 use crate::query::remote::wire::{EvaluateRpc, decompress};
-use crate::query::source::TenantSource;
+use crate::query::storage::source::TenantSource;
 use crate::store::fetch_stats::FetchTotals;
 
 /// An error that any node would find.

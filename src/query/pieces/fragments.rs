@@ -26,7 +26,7 @@ use crate::promql::functions::window::ABSENT;
 use crate::promql::operator::AggregateOp;
 use crate::promql::plan::{Fragment, Plan};
 use crate::query::frontend::QueryEvaluator;
-use crate::query::source::{ShapedSource, Subsets};
+use crate::query::storage::source::{ShapedSource, Subsets};
 
 impl QueryEvaluator<'_> {
     /// Returns the encoded partial results.

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* the query holds one piece and the merged results. A piece that fails leaves nothing behind.
 //!
-//! *Not here:* batches of the series of blocks (`query::scan`), which shards this node gets (`placement`).
+//! *Not here:* batches of the series of blocks (`storage::scan`), which shards this node gets (`placement`).
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -20,10 +20,10 @@ use crate::promql::batches::{Delivery, Selected};
 use crate::promql::exec::divided::{Read, Results, Work};
 use crate::promql::exec::error::Error;
 use crate::promql::plan::Plan;
+use crate::query::evaluation::stage_timer::StageTimer;
 use crate::query::jobs::active::ActiveQuery;
-use crate::query::partitions::{HashPart, ShardSubset};
-use crate::query::source::{Subsets, TenantSource};
-use crate::query::stage_timer::StageTimer;
+use crate::query::storage::partitions::{HashPart, ShardSubset};
+use crate::query::storage::source::{Subsets, TenantSource};
 
 /// The assumed memory of a selected series, with its labels and samples.
 const SERIES_BYTES: u64 = 1 << 10;

@@ -1,5 +1,7 @@
 //! The request for a share: all that a peer needs to read and compute what the asking node would.
 //!
+//! *Invariants:* a peer reads with the filter and the tenants of the request, within the lower of both nodes' limits.
+//!
 //! *Not here:* the encoding of tasks (`promql::exec::divided`), sending and serving (`client`, `server`).
 
 use std::sync::Arc;

@@ -29,12 +29,12 @@ use crate::promql::plan::division::Sizes;
 use crate::promql::plan::estimated::Borders;
 use crate::proto::v1::share_end::Outcome;
 use crate::proto::v1::{EvaluateReply, EvaluateRequest, Failure, FragmentReads, Share, ShareEnd};
+use crate::query::evaluation::stage_timer::StageTimer;
 use crate::query::frontend::{AST_BUDGET_DIVISOR, PLAN_BYTES_PER_NODE, Queries, QueryEvaluator};
 use crate::query::jobs::active::{ActiveQuery, JobOutput, QueryJob, QueryKind};
 use crate::query::querier::Querier;
 use crate::query::remote::wire::{EvaluateRpc, compress, decompress};
 use crate::query::rule::{RuleQuery, marked_request, with_rule};
-use crate::query::stage_timer::StageTimer;
 use crate::store::FetchStats;
 
 /// Interval between empty messages while a share is being evaluated.

@@ -7,7 +7,7 @@
 //! - If a node is unreachable, the query reads another replica, and that node is tried last for a while.
 //! - A read fails once its shard has lacked a majority for a few seconds (`quorum`), instead of waiting for a timeout.
 //!
-//! *Not here:* extracting parts (`query::remote::heads_server`), connections (`peers`), reading parts (`query::heads`).
+//! *Not here:* extracting parts (`query::remote::heads_server`), connections (`peers`), reading parts (`storage::heads`).
 
 use std::collections::BTreeSet;
 use std::error::Error as _;

@@ -14,12 +14,12 @@ use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader, Outline, Reduction};
 use crate::model::labels::{Labels, series_hash};
 use crate::model::{METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange};
-use crate::query::federated::Branch;
 use crate::query::jobs::budget::ChargeGuard;
 use crate::query::jobs::budget::{BatchedCharge, QueryBudget, cancellable};
-use crate::query::lookup::{branches, distinct_selectors};
+use crate::query::lookups::lookup::{branches, distinct_selectors};
 use crate::query::querier::Querier;
 use crate::query::remote::wire::HeadQuery;
+use crate::query::storage::federated::Branch;
 
 /// Up to this many metrics are selected by name. For more, all series are scanned.
 const MAX_SELECTED_NAMES: usize = 1000;

@@ -16,12 +16,12 @@ use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader, Reduction};
 use crate::meta::shard_of_group;
 use crate::model::{METRIC_NAME, Matcher, ORIGINAL_TENANT_LABEL, TENANT_LABEL, TenantId, TimeRange};
-use crate::query::federated::Branch;
-use crate::query::heads::LocalShards;
 use crate::query::jobs::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
 use crate::query::querier::Querier;
 use crate::query::remote::wire::HeadQuery;
-use crate::query::rollups::TableBlocks;
+use crate::query::storage::federated::Branch;
+use crate::query::storage::heads::LocalShards;
+use crate::query::storage::rollups::TableBlocks;
 
 /// A name and its count.
 pub type NamedCount = (String, u64);

@@ -23,12 +23,12 @@ use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader, Outline, Reduction};
 use crate::model::time::DAY_MS;
 use crate::model::{Matcher, TenantId, TimeRange};
-use crate::query::blocks::read_error;
 use crate::query::error::storage_error;
-use crate::query::heads::LocalShards;
 use crate::query::jobs::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
 use crate::query::querier::Querier;
 use crate::query::remote::wire::HeadQuery;
+use crate::query::storage::blocks::read_error;
+use crate::query::storage::heads::LocalShards;
 use crate::store::catalog::Block;
 
 const BLOCKS_IN_FLIGHT: usize = 4;

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* unused parts leave the memory only if there is a disk cache.
 //!
-//! *Not here:* when this happens (`compact::output`, `query::preload`, `node::eraser`).
+//! *Not here:* when this happens (`compact::output`, `query::storage::preload`, `node::eraser`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -45,7 +45,7 @@ use crate::promql::source::Source;
 use crate::promql::{ParseOptions, parse};
 use crate::query::jobs::batch::{TimedResult, definitive_result};
 use crate::query::reader::Reader;
-use crate::query::source::TenantSource;
+use crate::query::storage::source::TenantSource;
 use crate::query::{Queries, QueryBatch, QueryError, QueryJob, QueryKind, QueryRequest};
 use crate::rules::file::{FileOptions, read};
 

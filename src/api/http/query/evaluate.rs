@@ -28,10 +28,10 @@ use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
-use crate::query::estimated::Precision;
-use crate::query::observers::QueryObservers;
+use crate::query::evaluation::estimated::Precision;
+use crate::query::evaluation::observers::QueryObservers;
+use crate::query::evaluation::resolution::align_to_hours;
 use crate::query::reader::Reader;
-use crate::query::resolution::align_to_hours;
 use crate::query::{QueryError, QueryOutput, QueryRequest, Resolution};
 
 /// Maximum steps of a range query.

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* responses have Prometheus' shape; a query without a selector returns no data.
 //!
-//! *Not here:* the look-up (`query::lookup`).
+//! *Not here:* the look-up (`query::lookups::lookup`).
 
 use std::io::Write;
 

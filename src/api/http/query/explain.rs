@@ -3,7 +3,7 @@
 //! *Invariants:* a figure that was not measured is null. The notes name every reason for which a figure of this query
 //! is incomplete. An explanation has at most [`MAX_NODES`] expressions.
 //!
-//! *Not here:* measuring (`promql::exec::profile`, `query::read_trace`), the tree (`promql::explain`).
+//! *Not here:* measuring (`promql::exec::profile`, `query::storage::read_trace`), the tree (`promql::explain`).
 
 use serde_json::{Map, Value, json};
 
@@ -15,8 +15,8 @@ use crate::promql::exec::profile::Profile;
 use crate::promql::explain::{ExplainedExpr, explain};
 use crate::promql::meaning::meaning;
 use crate::query::ActiveQuery;
-use crate::query::observers::Explanation;
-use crate::query::read_trace::{ReadCost, SelectorReads, SourceKind, selector_text};
+use crate::query::evaluation::observers::Explanation;
+use crate::query::storage::read_trace::{ReadCost, SelectorReads, SourceKind, selector_text};
 
 const MAX_NODES: usize = 1000;
 /// Every expression repeats the text of its operands, so the whole texts would take quadratic space.

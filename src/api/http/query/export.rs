@@ -1,6 +1,6 @@
 //! The endpoints that `metrolith export` uses besides remote read.
 //!
-//! *Not here:* reading (`query::export`).
+//! *Not here:* reading (`query::lookups::export`).
 
 use axum::extract::State;
 use axum::response::Response;
@@ -12,7 +12,7 @@ use crate::api::http::reply::{ApiError, success};
 use crate::api::http::tenant::Tenant;
 use crate::model::{Labels, Matcher, TenantId, TimeRange};
 use crate::promql::parse_selector;
-use crate::query::export::Position;
+use crate::query::lookups::export::Position;
 use crate::query::reader::Reader;
 use crate::query::{QueryJob, QueryKind};
 

@@ -3,7 +3,7 @@
 //! *Invariants:* metrics are sorted by name, and each family is contiguous. Native histograms with exponential buckets
 //! are omitted from the text format. Those with custom buckets are written as classic histograms in both formats.
 //!
-//! *Not here:* finding the samples (`query::newest`), the node's own metrics (`api::http::status::health`).
+//! *Not here:* finding the samples (`query::lookups::newest`), the node's own metrics (`api::http::status::health`).
 //!
 //! Source: Prometheus `web/federate.go`, text format 0.0.4.
 

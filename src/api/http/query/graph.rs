@@ -22,8 +22,8 @@ use crate::promql::exec::Times;
 use crate::promql::exec::column::Sample;
 use crate::promql::exec::result::QueryValue;
 use crate::query::QueryRequest;
-use crate::query::estimated::Precision;
-use crate::query::observers::QueryObservers;
+use crate::query::evaluation::estimated::Precision;
+use crate::query::evaluation::observers::QueryObservers;
 use crate::query::reader::Reader;
 
 /// Maximum number of series shown.

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* lists are sorted and have no duplicates; truncation by `limit` adds a warning, except for metadata.
 //!
-//! *Not here:* the look-ups (`query::lookup`).
+//! *Not here:* the look-ups (`query::lookups::lookup`).
 
 use std::collections::HashMap;
 use std::sync::Arc;

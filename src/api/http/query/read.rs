@@ -3,7 +3,7 @@
 //! *Invariants:* a body's uncompressed size is checked before the body is decompressed. Errors are plain text, as
 //! remote read clients expect.
 //!
-//! *Not here:* reading and encoding (`query::read`).
+//! *Not here:* reading and encoding (`query::lookups::read`).
 
 use axum::body::Bytes;
 use axum::extract::State;

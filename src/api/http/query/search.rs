@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* a response is NDJSON: batches of results, then a trailer with `has_more`.
 //!
-//! *Not here:* matching and scoring (`query::search`), the statistics of metrics (`api::http::query::metric_stats`).
+//! *Not here:* matching and scoring (`query::lookups::search`), the statistics of metrics (`api::http::query::metric_stats`).
 
 use std::collections::HashMap;
 
@@ -25,8 +25,8 @@ use crate::error::Error;
 use crate::model::labels::Quoted;
 use crate::model::time::format_timestamp;
 use crate::model::{METRIC_NAME, Matcher, MetadataRow, TimeRange};
+use crate::query::lookups::search::{Algorithm, Hit, Order, Search};
 use crate::query::reader::Reader;
-use crate::query::search::{Algorithm, Hit, Order, Search};
 use crate::query::{ActiveQuery, Querier, QueryJob, QueryKind};
 
 const MAX_TERMS: usize = 32;

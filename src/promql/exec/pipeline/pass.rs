@@ -8,7 +8,7 @@
 //! *Invariants:* values, annotations and the counts of series and samples do not depend on the division into batches.
 //! One batch is in memory at a time.
 //!
-//! *Not here:* computing series (`pipeline::stream`), the size of batches (`query::scan`).
+//! *Not here:* computing series (`pipeline::stream`), the size of batches (`query::storage::scan`).
 
 #[cfg(test)]
 mod tests;

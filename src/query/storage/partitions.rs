@@ -1,0 +1,101 @@
+//! Assigns series to shards, and names the subset of them that a piece of a query reads. A *partition* is the series
+//! of one shard.
+//!
+//! *Terms:* an epoch is *live* while its shards' heads may hold samples. A `TenantMap` is an epoch's shard map (its
+//! field `map`) and the tenant's home shard, if it has one.
+//!
+//! *Invariants:* within a tenant, labels alone determine a series' partition. While two epochs are live, all series
+//! are in partition 0, because a series may then be in a shard of each epoch.
+
+use crate::meta::{self, TenantMap, shard_of_group};
+use crate::model::labels::{series_hash_seeded, tenant_seed};
+use crate::model::{Epoch, Labels, ShardId, TenantId};
+use crate::raft::GroupId;
+
+/// One of `count` parts of a shard's series. It goes by the low bits of their hashes, and shards go by the high ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::query) struct HashPart {
+    pub index: u64,
+    pub count: u64,
+}
+
+impl HashPart {
+    pub(in crate::query) const ALL: Self = Self { index: 0, count: 1 };
+
+    pub(in crate::query) fn halves(self) -> [Self; 2] {
+        [self.index, self.index + self.count].map(|index| Self { index, count: 2 * self.count })
+    }
+}
+
+/// A subset of an epoch's shards, for reading one tenant.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::query) struct ShardSubset {
+    pub(in crate::query) map: TenantMap,
+    /// Indexed by shard id.
+    is_selected: Box<[bool]>,
+    part: HashPart,
+}
+
+impl ShardSubset {
+    pub(in crate::query) fn of(map: TenantMap, shards: &[ShardId], part: HashPart) -> Self {
+        let mut is_selected: Box<[bool]> = vec![false; map.map.shards as usize].into();
+        shards.iter().for_each(|shard| is_selected[shard.0 as usize] = true);
+        Self { map, is_selected, part }
+    }
+
+    pub(in crate::query) fn epoch(&self) -> Epoch {
+        self.map.map.epoch
+    }
+
+    /// Whether the head of `group` may have selected series. A shard of another epoch has another range of hashes.
+    pub(in crate::query) fn overlaps(&self, state: &meta::State, group: GroupId, tenant: &TenantId) -> bool {
+        let Some((epoch, shard)) = shard_of_group(group) else { return true };
+        let other = state.epochs.iter().find(|map| map.epoch == epoch).map(|map| state.tenant_map(*map, tenant));
+        let Some(other) = other.filter(|other| other.home.or(self.map.home).is_none()) else { return true };
+        let [own, others, at] = [self.map.map.shards, other.map.shards, shard.0].map(u64::from);
+        (at * own / others..((at + 1) * own).div_ceil(others)).any(|shard| self.has(ShardId(shard as u32)))
+    }
+
+    pub(in crate::query) fn has(&self, shard: ShardId) -> bool {
+        self.is_selected.get(shard.0 as usize) == Some(&true)
+    }
+
+    /// Whether a series hash is selected.
+    pub(in crate::query) fn has_hash(&self, hash: u64) -> bool {
+        self.has(self.map.shard_of(hash)) && (self.part.count == 1 || hash % self.part.count == self.part.index)
+    }
+}
+
+/// Returns a tenant's shard map if exactly one epoch is live. A union of tenants may use any shard.
+pub(in crate::query) fn sole_shard_map(state: &meta::State, tenant: &TenantId) -> Option<TenantMap> {
+    let [map] = state.epochs[..] else { return None };
+    Some(if tenant.is_union() { TenantMap { map, home: None } } else { state.tenant_map(map, tenant) })
+}
+
+/// Maps a tenant's series to partitions. Without a shard map, all are in partition 0.
+#[derive(Clone, Copy)]
+pub(in crate::query) struct Partitioner {
+    map: Option<TenantMap>,
+    seed: u64,
+}
+
+impl Partitioner {
+    pub(in crate::query) fn new(map: Option<TenantMap>, tenant: &TenantId) -> Self {
+        Self { map, seed: tenant_seed(tenant.as_str()) }
+    }
+
+    /// Returns the partition of a series.
+    pub(in crate::query) fn of(&self, labels: &Labels) -> u32 {
+        self.of_hash(self.hash_of(labels))
+    }
+
+    /// Returns the series hash.
+    pub(in crate::query) fn hash_of(&self, labels: &Labels) -> u64 {
+        series_hash_seeded(self.seed, labels.canonical())
+    }
+
+    /// Returns the partition of the series with this series hash.
+    pub(in crate::query) fn of_hash(&self, hash: u64) -> u32 {
+        self.map.map_or(0, |map| map.shard_of(hash).0)
+    }
+}
