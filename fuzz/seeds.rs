@@ -66,6 +66,7 @@ pub fn write(corpus: &FilePath) {
     }
     // A reply for three sections; the second has one row that was too late.
     save("peer_messages", "reply", [2, 0, 0, 1, 1, 5, 2, 0, 0].into());
+    save("peer_messages", "pieces", [8, 5, 0].into());
     save("peer_messages", "commands", [vec![4], commands()].concat());
     save("peer_messages", "answer", [&[5][..], &MetaReply::Done.encode()].concat());
     save("peer_messages", "snapshot", [vec![6], meta_snapshot()].concat());

@@ -21,7 +21,8 @@ const MAX_ROW_BYTES: usize = 16 << 20;
 /// Checks that decoding never panics, and returns whether it succeeded.
 ///
 /// The first byte selects the message: rows (0), compressed rows (1), an append reply (2), partial results (3), meta
-/// commands, each with a 2-byte length prefix (4), a meta reply (5), a meta snapshot (6), a compressed request (7).
+/// commands, each with a 2-byte length prefix (4), a meta reply (5), a meta snapshot (6), a compressed request (7),
+/// damage to the tasks or results of a divided query (8).
 pub fn peer_messages(data: &[u8]) -> bool {
     let Some((kind, bytes)) = data.split_first() else { return false };
     match kind {
@@ -33,6 +34,7 @@ pub fn peer_messages(data: &[u8]) -> bool {
         5 => MetaReply::decode(&Bytes::copy_from_slice(bytes)).is_ok(),
         6 => snapshot(bytes),
         7 => compressed_request(bytes),
+        8 => metrolith::testkit::pieces::evaluate_damaged(bytes),
         _ => false,
     }
 }

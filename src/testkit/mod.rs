@@ -7,6 +7,7 @@
 //!
 //! *Flow:*
 //! - `script` runs scripts against the engine or `reference`, over memory or a `stored_source`.
+//! - `pieces` divides a query at random.
 //! - `sim` runs a cluster under faults and checks invariants.
 //! - `golden` compares encodings with those of released versions.
 
@@ -15,6 +16,7 @@ pub mod alertmanager_config;
 pub(crate) mod golden;
 pub(crate) mod grpc;
 pub mod notification_template;
+pub mod pieces;
 pub mod reference;
 pub mod scrape_job;
 pub mod script;

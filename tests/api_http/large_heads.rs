@@ -33,6 +33,8 @@ async fn a_small_budget_gives_the_answers_of_a_large_one() {
         for (path, parameters) in [
             ("query", [("query", "count by (__name__) ({n!=''})"), ("time", &time)]),
             ("query", [("query", "sum(rate(a[1m])) / avg(b)"), ("time", &time)]),
+            ("query", [("query", "rate(a[1m]) > 1e9 or absent(b)"), ("time", &time)]),
+            ("query", [("query", "stddev(a) / quantile(0.9, b)"), ("time", &time)]),
             ("series", [("match[]", "{n!=''}"), ("limit", "7")]),
             ("status/tsdb", [("limit", "3"), ("end", &time)]),
             ("status/usage", [("by", "metric"), ("end", &time)]),

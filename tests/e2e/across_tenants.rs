@@ -52,8 +52,9 @@ async fn a_query_across_tenants_is_divided_among_nodes_and_gives_the_same_bits()
     };
     assert_eq!(result("sum(count_over_time(m[5m]))").await[0]["value"][1], (2 * (200 + 23 * 40)).to_string());
     for query in ["sum(sum_over_time(m[5m]))", "avg by(n)(m)", "count by(__tenant_id__)(m{__tenant_id__=~'t1.'})"] {
-        // With statistics, the receiving node evaluates the entire query itself.
-        let (expected, before) = (result(&format!("{query}&stats=all")).await, merged().await);
+        // `or` needs all series in one place, so the receiving node aggregates them itself.
+        let undivided = format!("{} or nothing)", query.strip_suffix(')').unwrap());
+        let (expected, before) = (result(&undivided).await, merged().await);
         // While a shard moves, a query may fall back to local evaluation.
         until("the query to be divided", Duration::from_secs(60), async || {
             assert_eq!(result(query).await, expected, "{query}");

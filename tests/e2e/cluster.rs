@@ -117,7 +117,7 @@ async fn counter(api: &Api, series: &str) -> u64 {
 }
 
 /// Returns the number of queries for which a node has merged fragments from other nodes.
-async fn merged_query_count(api: &Api) -> u64 {
+pub(crate) async fn merged_query_count(api: &Api) -> u64 {
     counter(api, "metrolith_query_distributed_total{outcome=\"Merged\"}").await
 }
 
@@ -178,7 +178,7 @@ async fn distributed_aggregation_gives_the_same_result_on_every_node() {
         format!("sum(rate({METRIC}[1m])) / count(rate({METRIC}[1m]))"),
     ] {
         let path = format!("/api/v1/query_range?query={query}&{range}");
-        // With per-step statistics, the receiving node evaluates the entire query itself.
+        // Each node has other shards, and so divides the query in another way.
         let (status, local) = apis[0].get(&format!("{path}&stats=all")).await.unwrap();
         let local: serde_json::Value = serde_json::from_str(&local).unwrap();
         assert_eq!(status, 200, "{local}");
@@ -210,22 +210,23 @@ async fn a_large_aggregation_over_history_is_divided_among_all_nodes() {
         }
         assert!(ledger.write(&apis[0], METRIC, 0..200, base + round * 15_000).await);
     }
-    let query = async |stats: &str| {
-        let (query, time) = (format!("sum(sum_over_time({METRIC}[10m]) / 7)"), base / 1000 + 80);
-        let (status, body) = apis[0].get(&format!("/api/v1/query?query={query}&time={time}{stats}")).await.unwrap();
+    let query = async |api: &Api, function: &str| {
+        let (query, time) = (format!("sum({function}({METRIC}[10m]) / 3)"), base / 1000 + 80);
+        let (status, body) = api.get(&format!("/api/v1/query?query={query}&time={time}")).await.unwrap();
         assert_eq!(status, 200, "{body}");
         let answer: serde_json::Value = serde_json::from_str(&body).unwrap();
         answer["data"]["result"][0]["value"][1].as_str().unwrap().to_owned()
     };
-    // With statistics, the receiving node evaluates the entire query itself.
-    assert_eq!(query("").await, query("&stats=all").await);
-    for api in &apis {
+    assert_eq!(query(&apis[0], "count_over_time").await, "400");
+    // The node that is asked evaluates its share as part of the query.
+    for api in &apis[1..] {
         assert!(
             counter(api, "metrolith_queries_total{kind=\"Fragment\",outcome=\"Answered\"}").await > 0,
             "{}",
             api.url
         );
     }
+    assert_eq!(query(&apis[0], "sum_over_time").await, query(&apis[1], "sum_over_time").await);
     cluster.stop_all().await;
 }
 

@@ -8,8 +8,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use metrolith::promql::exec::EngineOptions;
+use metrolith::testkit::pieces::Pieces;
 use metrolith::testkit::script::{self, EvalOutcome};
 use metrolith::testkit::shared;
+
+use crate::equivalence::env_number;
 
 /// Every file of the corpus.
 const FILES: [&str; 21] = [
@@ -39,10 +42,13 @@ const FILES: [&str; 21] = [
 /// The number of evals in the corpus.
 const EVALS: usize = 2214;
 
-fn run(dir: &Path, name: &str, options: EngineOptions) -> Vec<EvalOutcome> {
+fn read(dir: &Path, name: &str) -> String {
     let path = dir.join(format!("promql/testdata/{name}.test"));
-    let text = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-    script::run_script(&text, options).unwrap_or_else(|e| panic!("{name}: {e}"))
+    std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
+}
+
+fn run(dir: &Path, name: &str, options: EngineOptions) -> Vec<EvalOutcome> {
+    script::run_script(&read(dir, name), options).unwrap_or_else(|e| panic!("{name}: {e}"))
 }
 
 /// Evals that fail, by `file:line`.
@@ -64,6 +70,21 @@ fn every_eval_passes() {
     let report: Vec<String> = failed.iter().map(|(at, details)| format!("{at} {details}")).collect();
     assert!(failed.is_empty(), "{} evals fail:\n{}", failed.len(), report.join("\n"));
     assert_eq!(evals, EVALS);
+}
+
+#[test]
+fn every_eval_passes_in_pieces() {
+    let Some(dir) = shared() else { return };
+    let (seed, mut evals, mut report) = (u64::from(env_number("METROLITH_SEED").unwrap_or(0)), 0, Vec::new());
+    for pieces in [false, true].map(|is_large| Pieces { seed, is_large }) {
+        for name in FILES {
+            let outcomes = script::run_script_in_pieces(&read(&dir, name), script::options(), pieces).unwrap();
+            evals += outcomes.len();
+            report.extend(failures(name, outcomes).iter().map(|(at, details)| format!("{pieces:?} {at} {details}")));
+        }
+    }
+    assert!(report.is_empty(), "{} evals fail:\n{}", report.len(), report.join("\n"));
+    assert_eq!(evals, 2 * EVALS);
 }
 
 /// The scripts assume that `__name__` is removed at the end of a query. They also pass if each operation removes it

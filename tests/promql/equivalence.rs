@@ -64,7 +64,7 @@ struct Pair {
     options: EngineOptions,
 }
 
-fn times() -> impl Strategy<Value = Times> {
+pub(crate) fn times() -> impl Strategy<Value = Times> {
     let grid =
         (0..400i64, 1..12i64, select(&[15_000i64, 30_000, 7_000, 60_000, 1_001][..])).prop_map(|(start, n, step)| {
             let start = start * 1000;
@@ -73,7 +73,7 @@ fn times() -> impl Strategy<Value = Times> {
     prop_oneof![2 => (0..500i64).prop_map(|t| Times::Instant(t * 1000)), 3 => grid]
 }
 
-fn options() -> impl Strategy<Value = EngineOptions> {
+pub(crate) fn options() -> impl Strategy<Value = EngineOptions> {
     let rarely = || prop_oneof![5 => Just(false), 1 => Just(true)];
     (any::<bool>(), any::<bool>(), rarely(), rarely()).prop_map(|(delayed, starts, types, short)| EngineOptions {
         delayed_name_removal: delayed,
@@ -90,7 +90,7 @@ fn pair() -> impl Strategy<Value = Pair> {
 }
 
 /// Whether the order of an instant result is significant.
-fn is_ordered(ast: &Ast) -> bool {
+pub(crate) fn is_ordered(ast: &Ast) -> bool {
     use FunctionName as F;
     match ast.expr(ast.unwrap_parens(ast.root)) {
         Expr::Aggregate(a) => {
@@ -125,7 +125,7 @@ fn compare(pair: &Pair) -> Option<Result<ResultKind, String>> {
     })
 }
 
-fn env_number(name: &str) -> Option<u32> {
+pub(crate) fn env_number(name: &str) -> Option<u32> {
     std::env::var(name).ok()?.parse().ok()
 }
 

@@ -4,6 +4,7 @@
 
 mod conformance;
 mod equivalence;
+mod pieces;
 mod random;
 mod reads_anywhere;
 mod reference;

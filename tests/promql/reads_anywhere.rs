@@ -3,7 +3,7 @@
 //! A *head part* is the extract of a head that another node needs for one read.
 //!
 //! *Invariants:* both nodes read the same in-memory heads, so any difference comes from transferring head parts or
-//! fragments. In-process functions replace the network; each maps a request to a stream of replies.
+//! shares. In-process functions replace the network; each maps a request to a stream of replies.
 //!
 //! *Not here:* the encoding of parts (`head::part`), the connection itself (`peers`).
 
@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, stream};
+use metrolith::config::Config;
 use metrolith::env::{SeededRng, SimDisk, SystemClock};
 use metrolith::error::{Error, Kind};
 use metrolith::head::{Head, HeadOptions, HeadPartKind, HeadReader, PartReader};
@@ -51,11 +52,15 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
+mod shares;
+
 use crate::random::data::{self, RandomData};
 use crate::random::query;
 
 const SHARDS: u32 = 4;
 const EPOCH: Epoch = Epoch(1);
+/// The protocol level from which nodes send each other shares.
+const SHARES_LEVEL: u32 = 13;
 const TOTAL_BYTES: u64 = 1 << 30;
 
 /// The shards and meta state shared by both nodes.
@@ -64,6 +69,16 @@ struct World {
     views: Views,
     server: HeadServer,
     _host: Host,
+}
+
+/// The settings of a node.
+#[derive(Debug, Clone, Copy)]
+struct Setup {
+    /// A bit for each of the world's shards of which the node has a replica.
+    shard_mask: u32,
+    max_bytes: usize,
+    /// 1 makes every query large.
+    samples_per_node: u64,
 }
 
 fn new_state() -> ShardState {
@@ -76,13 +91,14 @@ fn shards(members: impl IntoIterator<Item = Arc<Shard>>) -> Shards {
     all
 }
 
-/// Returns a meta state in which node 1 has all replicas.
-fn views() -> Views {
+/// Returns a meta state in which node 1 has all replicas. A second epoch has `new_shards`, unless that is 0.
+fn views(level: u32, new_shards: u64) -> Views {
     let (mut machine, views) = meta::MetaMachine::new();
     let node = meta::Node {
         id: NodeId(1),
         name: "one".into(),
         grpc: "127.0.0.1:1".into(),
+        version: format!("0.1.0+level.{level}"),
         meta_replica: Some(ReplicaId(1)),
         ..meta::Node::default()
     };
@@ -98,24 +114,34 @@ fn views() -> Views {
     };
     let reply = machine.apply(1, &Command::Init(init).encode());
     assert_eq!(MetaReply::decode(&reply).unwrap(), MetaReply::Done);
+    if new_shards > 0 {
+        let shards = (0..new_shards).map(|n| meta::Placement::single(ReplicaId(200 + n), NodeId(1))).collect();
+        let reply = machine.apply(2, &Command::Reshard { epoch: Epoch(2), shards, spread: None }.encode());
+        assert_eq!(MetaReply::decode(&reply).unwrap(), MetaReply::Done);
+    }
     views
 }
 
 impl World {
     async fn new() -> Self {
+        Self::of(views(SHARES_LEVEL, 0)).await
+    }
+
+    async fn of(views: Views) -> Self {
         let options = HostOptions::new("/node", NodeId(1));
         let (disk, rng) = (Arc::new(SimDisk::new(1)), Arc::new(SeededRng::new(1)));
         let metrics = raft::Metrics::register(&mut Registry::default());
         let host = Host::open(options, disk, Arc::new(SystemClock::new()), rng, metrics).await.unwrap();
         let mut all = Vec::new();
-        for id in (0..SHARDS).map(ShardId) {
+        let epochs = views.current().epochs.clone();
+        for (epoch, id) in epochs.into_iter().flat_map(|map| (0..map.shards).map(move |n| (map.epoch, ShardId(n)))) {
             let state: SharedShard = Arc::new(RwLock::new(new_state()));
             let machine = Box::new(ShardMachine::new(Arc::clone(&state), SeriesBudgets::default()));
-            let group = host.start_group(shard_group(EPOCH, id), machine, Bootstrap::SingleVoter).await.unwrap();
+            let group = host.start_group(shard_group(epoch, id), machine, Bootstrap::SingleVoter).await.unwrap();
             all.push(Arc::new(Shard::new(id, state, group)));
         }
         let server = HeadServer::new(shards(all.clone()), NodeBudget::new(TOTAL_BYTES), 2);
-        Self { shards: all, views: views(), server, _host: host }
+        Self { shards: all, views, server, _host: host }
     }
 
     /// Builds a node that has the shards in the bit mask `shard_mask` and fetches the others.
@@ -131,18 +157,25 @@ impl World {
         read_head: ReadHeadRpc,
         evaluate: Option<EvaluateRpc>,
     ) -> Arc<Queries> {
+        let samples_per_node = Config::default().query.samples_per_node;
+        self.node(Setup { shard_mask, max_bytes, samples_per_node }, read_head, evaluate)
+    }
+
+    fn node(&self, setup: Setup, read_head: ReadHeadRpc, evaluate: Option<EvaluateRpc>) -> Arc<Queries> {
+        let (Setup { shard_mask, max_bytes, samples_per_node }, mut config) = (setup, Config::default());
+        config.query.samples_per_node = samples_per_node;
         let mut registry = Registry::default();
         let bucket = Bucket::open("memory://").unwrap();
         let blocks = BlockReaders::new(Arc::clone(bucket.store()), 1 << 20);
         let tables = Arc::new(Tables::new(bucket, store::Metrics::register(&mut registry)));
-        let has = |shard: &&Arc<Shard>| shard_mask & 1 << shard.id.0 != 0;
+        let local = (0..self.shards.len()).filter(|at| shard_mask & 1 << *at != 0);
         let querier = Querier {
-            shards: shards(self.shards.iter().filter(has).cloned()),
+            shards: shards(local.map(|at| Arc::clone(&self.shards[at]))),
             tables,
             meta: self.views.clone(),
             meta_barrier: None,
             blocks,
-            config: Default::default(),
+            config: config.into(),
             remote: RemoteHeads::new(read_head, Arc::new(SystemClock::new())).with_backoff(&[1, 1]),
             evaluate,
         };
@@ -178,11 +211,20 @@ impl World {
     }
 
     fn write<T>(&self, labels: &Labels, change: impl FnOnce(&mut Head, metrolith::model::SeriesId) -> T) -> T {
-        let (tenant, canonical) = (TenantId::anonymous(), labels.canonical());
-        let hash = series_hash(tenant.as_str(), canonical);
-        let shard = self.views.current().shard_map.shard_of(hash);
-        let mut state = self.shards[shard.0 as usize].state.write();
-        let id = state.head.get_or_create(&tenant, hash, canonical);
+        self.write_to((&TenantId::anonymous(), 0), labels, change)
+    }
+
+    /// Writes for a tenant, into the first (0) or second (1) epoch.
+    fn write_to<T>(
+        &self,
+        (tenant, epoch): (&TenantId, usize),
+        labels: &Labels,
+        change: impl FnOnce(&mut Head, metrolith::model::SeriesId) -> T,
+    ) -> T {
+        let hash = series_hash(tenant.as_str(), labels.canonical());
+        let shard = self.views.current().epochs[epoch].shard_of(hash);
+        let mut state = self.shards[epoch * SHARDS as usize + shard.0 as usize].state.write();
+        let id = state.head.get_or_create(tenant, hash, labels.canonical());
         change(&mut state.head, id)
     }
 
@@ -301,13 +343,18 @@ fn request(text: &str, times: Times) -> QueryRequest {
 }
 
 async fn run_query(queries: &Arc<Queries>, text: &str, times: Times) -> String {
+    run_and_count(queries, text, times).await.0
+}
+
+/// Also returns the samples read. A divided query reads more if it repeats an expression.
+async fn run_and_count(queries: &Arc<Queries>, text: &str, times: Times) -> (String, u64) {
     match queries.run(request(text, times)).await {
         // Use the `Debug` output: it is exact for floats and, unlike `==`, treats NaNs as equal.
         Ok(response) => {
             let result = &response.result;
-            format!("{:?} {:?} {}", result.value, result.annotations, result.stats.samples_read)
+            (format!("{:?} {:?}", result.value, result.annotations), result.stats.samples_read)
         }
-        Err(e) => format!("{e}"),
+        Err(e) => (format!("{e}"), 0),
     }
 }
 
@@ -346,9 +393,9 @@ proptest! {
             let fanout = world.distributing_queries(shard_mask, 1 << 30, world.read_head_rpc(), Some(world.evaluate()));
             for (query, times) in &queries {
                 for query in [query.clone(), format!("sum by (a) ({query})"), format!("avg(rate({query}[2m]))")] {
-                    let want = run_query(&full, &query, *times).await;
-                    prop_assert_eq!(&run_query(&sparse, &query, *times).await, &want, "{} {:?}", query, times);
-                    prop_assert_eq!(&run_query(&fanout, &query, *times).await, &want, "{} {:?}, distributed", query, times);
+                    let want = run_and_count(&full, &query, *times).await;
+                    prop_assert_eq!(&run_and_count(&sparse, &query, *times).await, &want, "{} {:?}", query, times);
+                    prop_assert_eq!(&run_query(&fanout, &query, *times).await, &want.0, "{} {:?}, distributed", query, times);
                 }
             }
             for (matchers, a, b) in &lookups {
@@ -460,6 +507,8 @@ const NOW: Times = Times::Instant(1_800_000);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_part_above_the_query_budget_is_aborted_while_streaming() {
+    // Any other query would try again in pieces.
+    const RAW: &str = "x[1m]";
     let world = filled_world(6000).await;
     let received = Arc::new(AtomicUsize::new(0));
     let (read_head, counter) = (world.read_head_rpc(), Arc::clone(&received));
@@ -473,15 +522,15 @@ async fn a_part_above_the_query_budget_is_aborted_while_streaming() {
         read_head(node, request).inspect(count).boxed()
     });
     let unlimited = world.queries(0, 1 << 30, Arc::clone(&count));
-    let want = run_query(&world.full_node(), COUNT, NOW).await;
-    assert_eq!(run_query(&unlimited, COUNT, NOW).await, want);
+    let want = run_query(&world.full_node(), RAW, NOW).await;
+    assert_eq!(run_query(&unlimited, RAW, NOW).await, want);
     let replies = received.swap(0, Ordering::Relaxed);
     assert!(replies > 8, "each part must span several replies: {replies}");
-    let error = run_query(&world.queries(0, 700_000, count), COUNT, NOW).await;
+    let error = run_query(&world.queries(0, 700_000, count), RAW, NOW).await;
     assert!(error.contains("query.max_bytes is 700000"), "{error}");
     assert!(received.load(Ordering::Relaxed) < replies);
     // The server also enforces the limit.
-    let error = run_query(&world.queries(0, 700_000, world.read_head_rpc()), COUNT, NOW).await;
+    let error = run_query(&world.queries(0, 700_000, world.read_head_rpc()), RAW, NOW).await;
     assert!(error.contains("query.max_bytes is"), "{error}");
 }
 
@@ -508,7 +557,10 @@ async fn a_broken_stream_is_retried_and_never_gives_a_partial_result() {
 
 /// Returns a world with two metrics whose sums depend on the order of additions, and some histograms.
 async fn world_with_inexact_sums(series: usize) -> World {
-    let world = World::new().await;
+    with_inexact_sums(World::new().await, series)
+}
+
+fn with_inexact_sums(world: World, series: usize) -> World {
     for n in 0..series {
         for metric in ["x_total", "y"] {
             let (n_text, group) = (n.to_string(), (n % 7).to_string());
@@ -604,6 +656,14 @@ async fn distributed_aggregations_match_local_evaluation() {
             "sum by (g) (rate(y[2m]))",
             "sum(quantile_over_time(3, x_total[2m]))",
             "sum({__name__=~\"x_total|y\"})",
+            "sum(h)",
+            "avg by (n) (rate(h[2m]))",
+            "stddev by (g) (x_total)",
+            "topk(3, x_total)",
+            "quantile(0.5, x_total)",
+            "sum(x_total) + sum(x_total + on (n) y)",
+            "sum(max_over_time(x_total[5m:1m]))",
+            "count_values(\"v\", x_total)",
             "sum(nothing)",
             "sum(histogram_count(h))",
         ] {
@@ -619,17 +679,9 @@ async fn distributed_aggregations_match_local_evaluation() {
             }
         }
         for query in [
-            "sum(h)",
-            "avg by (n) (rate(h[2m]))",
             "sum({__name__=~\"x_total|h\"})",
             "sum(rate({__name__=~\"x_total|y\"}[2m]))",
             "sum by (n) (rate({n=\"1\"}[2m]))",
-            "stddev by (g) (x_total)",
-            "topk(3, x_total)",
-            "quantile(0.5, x_total)",
-            "sum(x_total) + sum(x_total + on (n) y)",
-            "sum(max_over_time(x_total[5m:1m]))",
-            "count_values(\"v\", x_total)",
         ] {
             for times in EVAL_TIMES {
                 let want = run_query(&full, query, times).await;
@@ -703,10 +755,9 @@ async fn a_failed_fragment_falls_back_to_local_evaluation() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_rejects_a_fragment_it_cannot_fully_evaluate() {
-    let world = world_with_inexact_sums(5).await;
-    let request = EvaluateRequest {
+/// What a node below [`SHARES_LEVEL`] asks.
+fn fragment_request() -> EvaluateRequest {
+    EvaluateRequest {
         version: metrolith::promql::exec::partial::VERSION,
         tenant: "anonymous".into(),
         query: "sum(x_total)".into(),
@@ -721,7 +772,14 @@ async fn a_node_rejects_a_fragment_it_cannot_fully_evaluate() {
         max_samples: 1 << 30,
         max_bytes: 1 << 30,
         ..EvaluateRequest::default()
-    };
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_rejects_a_fragment_it_cannot_fully_evaluate() {
+    // From level 11 on, a node needs no replica.
+    let world = with_inexact_sums(World::of(views(10, 0)).await, 5);
+    let request = fragment_request();
     let error_text = async |queries: &Arc<Queries>, request: EvaluateRequest| {
         let replies: Vec<EvaluateReply> = queries.evaluate(request).collect().await;
         replies.last().unwrap().failure.as_ref().map_or(String::new(), |failure| failure.message.clone())
@@ -798,11 +856,15 @@ async fn a_partial_result_is_returned_only_on_request() {
     let world = filled_world(40).await;
     let failing_rpc: ReadHeadRpc = Arc::new(|_, _| stream::iter([Err(peer_error())]).boxed());
     let full = world.full_node().run(request(COUNT, NOW)).await.unwrap();
-    let sparse = world.distributing_queries(0b0111, 1 << 30, failing_rpc, Some(world.evaluate()));
+    let sparse = world.distributing_queries(0b0111, 1 << 30, Arc::clone(&failing_rpc), Some(world.evaluate()));
     let fanout = sparse.run(request(COUNT, NOW)).await.unwrap();
     assert_eq!(format!("{:?}", fanout.result.value), format!("{:?}", full.result.value));
+    // The peer cannot read the shard either.
+    let peer = world.queries(0b0111, 1 << 30, Arc::clone(&failing_rpc));
+    let evaluate: EvaluateRpc = Arc::new(move |_, request| peer.evaluate(request).map(Ok).boxed());
+    let sparse = world.distributing_queries(0b0111, 1 << 30, failing_rpc, Some(evaluate));
     let new_request = || request("count(x) + count(x)", NOW);
-    let error = sparse.run(QueryRequest { count_samples: true, ..new_request() }).await.unwrap_err();
+    let error = sparse.run(new_request()).await.unwrap_err();
     assert!(error.to_string().contains("no address"), "{error}");
     let found = sparse.run(QueryRequest { partial: true, ..new_request() }).await.unwrap();
     let warnings = found.result.annotations.render(Severity::Warning, "", 10);

@@ -5,6 +5,7 @@
 //! *Not here:* Prometheus' scripts (`conformance`), the language of scripts (`testkit::script`).
 
 use metrolith::promql::exec::EngineOptions;
+use metrolith::testkit::pieces::Pieces;
 use metrolith::testkit::reference::Reference;
 use metrolith::testkit::script::{self, EvalOutcome};
 
@@ -12,6 +13,9 @@ fn run(name: &str, text: &str, options: EngineOptions) {
     let reference = Reference::new(options);
     let evaluate = |source: &_, ast: &_, times| reference.query(source, ast, times).map_err(|e| e.to_string());
     check(name, script::run_script(text, options));
+    for pieces in [false, true].map(|is_large| Pieces { seed: 0, is_large }) {
+        check(&format!("{pieces:?}: {name}"), script::run_script_in_pieces(text, options, pieces));
+    }
     check(&format!("reference: {name}"), script::run_script_with(text, &evaluate));
 }
 

@@ -9,4 +9,4 @@ pub(crate) mod nhcb;
 pub(crate) mod parse;
 pub mod run;
 
-pub use run::{EvalOutcome, Storage, options, run_script, run_script_on, run_script_with};
+pub use run::{EvalOutcome, Storage, options, run_script, run_script_in_pieces, run_script_on, run_script_with};

@@ -1,6 +1,6 @@
 //! Runs test scripts against the engine, or another evaluator.
 //!
-//! *Invariants:* except in [`run_script_on`], each instant query also runs in variants that must give the same result.
+//! *Invariants:* in [`run_script_with`], each instant query also runs in variants that must give the same result.
 //! One variant is a range query around the original time. The others pin the query to that time with `@`, and run it at
 //! other times, as an instant and as a range query. Variants that would change the query's meaning are skipped.
 //!
@@ -20,6 +20,7 @@ use crate::promql::memory::{MemorySource, Point};
 use crate::promql::signature::FunctionName;
 use crate::promql::source::Source;
 use crate::promql::{ParseOptions, parse};
+use crate::testkit::pieces::Pieces;
 
 /// The outcome of one eval.
 #[derive(Debug, Clone)]
@@ -98,6 +99,16 @@ pub fn run_script_on<S: Storage + Source>(
         }
     };
     run(text, storage, Runner { evaluate: &evaluate, runs_variants: false })
+}
+
+/// Runs each eval as written, divided into pieces by the seeds from that of `first` on.
+pub fn run_script_in_pieces(text: &str, options: EngineOptions, first: Pieces) -> Result<Vec<EvalOutcome>, String> {
+    let next_seed = std::cell::Cell::new(first.seed);
+    let evaluate = |source: &MemorySource, ast: &Ast, times| {
+        let pieces = Pieces { seed: next_seed.replace(next_seed.get() + 1), ..first };
+        pieces.query(&Engine::new(options), source, ast, times).result.map_err(|e| e.to_string())
+    };
+    run(text, &mut MemorySource::new(), Runner { evaluate: &evaluate, runs_variants: false })
 }
 
 fn query(engine: &Engine, source: &dyn Source, ast: &Ast, times: Times) -> Result<QueryResult, String> {

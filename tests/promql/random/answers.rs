@@ -35,8 +35,52 @@ pub(crate) fn difference(query: &str, ordered: bool, want: &EvalResult, got: &Ev
     }
 }
 
+/// Equal labels, duplicates on the "one" side of a join, and on its other side.
+pub(crate) const DUPLICATE_ERRORS: [&str; 3] = ["the same labelset", "found duplicate series", "multiple matches"];
+
+/// How a divided query may differ from the undivided one. By default in nothing, not even in order or rounding.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Leeway {
+    /// It may report another of several errors, and miss unmatched duplicates on the "one" side of a join.
+    pub is_large: bool,
+    /// If it is large, it may also miss the duplicates, annotations and counts of the series that a join has ruled out.
+    pub has_unread_series: bool,
+}
+
+impl Leeway {
+    pub(crate) fn difference(self, query: &str, want: &EvalResult, got: &EvalResult) -> Option<String> {
+        let may_miss = self.is_large && self.has_unread_series;
+        let is_any = |e: &Error, texts: &[&str]| texts.iter().any(|text| e.to_string().contains(text));
+        let is_allowed = match (want, got) {
+            (Ok(_), Err(_)) => false,
+            (Err(want), Ok(_)) if may_miss => is_any(want, &DUPLICATE_ERRORS),
+            (Err(want), Ok(_)) => self.is_large && is_any(want, &DUPLICATE_ERRORS[1..2]),
+            (Err(want), Err(got)) => {
+                let may_differ = self.is_large && !is_any(got, &["BUG"]);
+                want.kind() == got.kind() && (may_differ || error_text(want) == error_text(got))
+            }
+            (Ok(want), Ok(got)) => {
+                let [all_notes, notes] = [want, got].map(|result| {
+                    [Severity::Warning, Severity::Info].map(|s| result.annotations.render(s, query, 0)).concat()
+                });
+                let [all_counts, counts] = [want, got].map(|result| {
+                    result.stats.counts.as_ref().map_or_else(Vec::new, |c| [&c.queryable[..], &c.read[..]].concat())
+                });
+                // An annotation has the position of the last expression that raises it.
+                let text = |note: &str| note.rsplit_once(" (").map_or(note, |(text, _)| text).to_owned();
+                let is_subset = notes.iter().all(|note| all_notes.iter().any(|known| text(known) == text(note)))
+                    && counts.len() == all_counts.len()
+                    && counts.iter().zip(&all_counts).all(|(count, all)| count <= all);
+                format!("{:?}", want.value) == format!("{:?}", got.value)
+                    && if may_miss { is_subset } else { notes == all_notes && counts == all_counts }
+            }
+        };
+        (!is_allowed).then(|| format!("\n    undivided {want:?}\n    divided   {got:?}"))
+    }
+}
+
 /// Returns an error's text without the details that depend on which duplicate was found first.
-fn error_text(e: &Error) -> String {
+pub(crate) fn error_text(e: &Error) -> String {
     let text = e.to_string();
     if text.starts_with("found duplicate series") { "found duplicate series".to_owned() } else { text }
 }

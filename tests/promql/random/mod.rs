@@ -2,4 +2,5 @@
 
 pub(crate) mod answers;
 pub(crate) mod data;
+pub(crate) mod joins;
 pub(crate) mod query;
