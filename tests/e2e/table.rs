@@ -355,7 +355,9 @@ async fn a_querier_that_cannot_estimate_a_query_leaves_it_to_the_replicas() {
     its_s3.set_behaviour(S3Behaviour::Unavailable);
     let querier = querier.start().await;
     assert_eq!(querier.api.instant(&format!("sum({METRIC})"), then).await.unwrap()[0]["value"][1], "7");
-    assert_eq!(querier.api.instant_data(METRIC, then).await.unwrap().unwrap_err().status, 503);
+    assert_eq!(querier.api.instant(METRIC, then).await.unwrap()[0]["value"][1], "7");
+    // Raw samples are read where they are asked for.
+    assert_eq!(querier.api.instant_data(&format!("{METRIC}[1m]"), then).await.unwrap().unwrap_err().status, 503);
 }
 
 /// In `tests/golden/bucket_2`, the pod `pN` of 1,100 has the samples 0, N and 2 N, in a raw block and its rollup.

@@ -81,7 +81,7 @@ pub(super) enum ErrorDetails {
 /// An error response of the JSON API.
 #[derive(Debug, Clone)]
 pub(crate) struct ApiError {
-    pub error_type: ErrorType,
+    pub(super) error_type: ErrorType,
     pub message: String,
     details: Option<ErrorDetails>,
 }

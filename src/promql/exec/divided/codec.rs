@@ -281,11 +281,13 @@ fn read_series(r: &mut ByteReader<'_>, steps: usize) -> Result<Series, Malformed
 
 /// Less than [`Histogram::validate`], because a computed histogram may have any counts.
 fn has_valid_layout(h: &Histogram) -> bool {
-    let fits =
-        |spans: &[Span], counts: &[f64]| spans.iter().map(|span| span.length as usize).sum::<usize>() == counts.len();
-    (h.is_custom() || (-4..=8).contains(&h.schema))
-        && fits(&h.positive_spans, &h.positive)
-        && fits(&h.negative_spans, &h.negative)
+    let fits = |spans: &[Span], counts: &[f64]| {
+        spans.iter().map(|span| span.length as usize).sum::<usize>() == counts.len()
+            && spans.iter().skip(1).all(|span| span.offset >= 0)
+    };
+    let end: i64 = h.positive_spans.iter().map(|span| i64::from(span.offset) + i64::from(span.length)).sum();
+    let has_bounds = if h.is_custom() { end <= h.custom_values.len() as i64 + 1 } else { (-4..=8).contains(&h.schema) };
+    has_bounds && fits(&h.positive_spans, &h.positive) && fits(&h.negative_spans, &h.negative)
 }
 
 fn put_loss(out: &mut Vec<u8>, loss: &Loss) {
