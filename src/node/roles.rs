@@ -84,7 +84,7 @@ impl Components {
             tasks.spawn_boxed(self.sweeper().run());
         }
         if let Some(cache) = cache.clone() {
-            tasks.spawn_boxed(Preloader::new(Arc::clone(&queries), cache).run());
+            tasks.spawn_boxed(Preloader::new(Arc::clone(&queries), cache, self.out_of_order_ms()).run());
         }
         let compactor = Arc::new(self.compactor(deleter, unflushed, cache.clone()));
         // The eraser removes deleted samples from this node's disk.

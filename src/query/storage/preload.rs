@@ -2,7 +2,7 @@
 //!
 //! *Flow:* at the start, after a table has changed, and before each release of memory:
 //! 1. List the blocks of the last day, and drop from the caches those that were replaced.
-//! 2. Load the footers, labels and postings of the merged ones, then their rest, newest first and within the budget.
+//! 2. Load the footers, labels and postings of those that will stay, then their rest, newest first and within the budget.
 //!
 //! *Invariants:* no answer depends on this. It skips tenants that live in one shard: there may be thousands, and each
 //! of their blocks takes one round trip.
@@ -22,7 +22,7 @@ use crate::block::{self, PART_BYTES, Version};
 use crate::config::Role;
 use crate::env::long_work;
 use crate::error::{Error, Kind};
-use crate::model::time::DAY_MS;
+use crate::model::time::{DAY_MS, WINDOW_MS};
 use crate::model::{BlockName, TenantId, TimeRange};
 use crate::query::Queries;
 use crate::query::error::storage_error;
@@ -76,13 +76,15 @@ fn plan(mut blocks: Vec<Arc<Block>>, mut budget: u64) -> Vec<(Arc<Block>, Depth)
 pub(crate) struct Preloader {
     queries: Arc<Queries>,
     store: CachedStore,
+    /// How long after its end the flushes of a window are merged.
+    merge_delay_ms: i64,
     /// The version of each table that was last tried, and its recent blocks.
     tables: BTreeMap<TenantId, (u64, Vec<Arc<Block>>)>,
 }
 
 impl Preloader {
-    pub(crate) fn new(queries: Arc<Queries>, store: CachedStore) -> Self {
-        Self { queries, store, tables: BTreeMap::new() }
+    pub(crate) fn new(queries: Arc<Queries>, store: CachedStore, merge_delay_ms: i64) -> Self {
+        Self { queries, store, merge_delay_ms, tables: BTreeMap::new() }
     }
 
     /// Runs until dropped.
@@ -120,7 +122,7 @@ impl Preloader {
                     Ok(table) => {
                         let listed = table.iter().flat_map(|table| table.blocks_in(RAW, recent));
                         let earlier = std::mem::replace(&mut blocks, listed.cloned().collect());
-                        has_new |= absent(&blocks, &earlier).any(is_preloaded);
+                        has_new |= absent(&blocks, &earlier).any(|block| is_preloaded(block, self.merged_until()));
                         // The others have only grown old.
                         replaced.extend(
                             absent(&earlier, &blocks).filter(|block| block.tags.range.overlaps(&recent)).cloned(),
@@ -137,6 +139,10 @@ impl Preloader {
         has_new
     }
 
+    fn merged_until(&self) -> i64 {
+        self.queries.now_ms() - self.merge_delay_ms
+    }
+
     async fn forget(&self, blocks: &[Arc<Block>]) {
         let files = Vec::from_iter(blocks.iter().flat_map(|block| &block.files));
         files.iter().for_each(|file| self.store.forget(&file.key, file.size));
@@ -146,7 +152,11 @@ impl Preloader {
     /// Loading a block again costs little, and marks it as used.
     async fn load_all(&self) {
         let blocks = Vec::from_iter(
-            self.tables.values().flat_map(|(_, blocks)| blocks).filter(|block| is_preloaded(block)).cloned(),
+            self.tables
+                .values()
+                .flat_map(|(_, blocks)| blocks)
+                .filter(|block| is_preloaded(block, self.merged_until()))
+                .cloned(),
         );
         let loads = plan(blocks, self.queries.querier.config.store.cache_memory_bytes.0 / BUDGET_DIVISOR);
         let load = |at: usize| self.load(&loads[at].0, loads[at].1);
@@ -185,9 +195,10 @@ impl Preloader {
     }
 }
 
-/// Flushes are not, because they are soon merged.
-fn is_preloaded(block: &Arc<Block>) -> bool {
-    block.tags.epoch.is_none() && block.tags.samples >= Block::MIN_EAGER_SAMPLES && !block.is_outdated(Version::V2)
+/// The flushes of a window that has ended by `merged_until` are not, because they are about to be merged.
+fn is_preloaded(block: &Block, merged_until: i64) -> bool {
+    let will_stay = block.tags.epoch.is_none() || block.tags.window_start + WINDOW_MS > merged_until;
+    will_stay && block.tags.samples >= Block::MIN_EAGER_SAMPLES && !block.is_outdated(Version::V2)
 }
 
 /// Those of `blocks` that are not among `others`.
@@ -213,6 +224,14 @@ mod tests {
         let files = [("series", 1 << 20), ("postings", 1 << 20), ("samples", 8 << 20)].map(file).into();
         let (name, tags) = (BlockName(end.to_string().into()), BlockTags::new(TimeRange::new(0, end), 1, 1));
         Arc::new(Block { name, resolution: RAW.into(), tags, files, deletes: Arc::default() })
+    }
+
+    #[test]
+    fn a_flush_is_preloaded_only_before_its_merge_is_due() {
+        let mut flush = Arc::into_inner(block(1)).unwrap();
+        (flush.name, flush.tags.window_start) = (Version::V2.stored_name(&flush.name, 1), 0);
+        (flush.tags.epoch, flush.tags.samples) = (Some(crate::model::Epoch(1)), Block::MIN_EAGER_SAMPLES);
+        assert_eq!([WINDOW_MS - 1, WINDOW_MS].map(|merged_until| is_preloaded(&flush, merged_until)), [true, false]);
     }
 
     #[test]
