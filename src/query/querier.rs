@@ -24,6 +24,6 @@ pub struct Querier {
     pub config: LiveConfig,
     /// The heads of other nodes.
     pub remote: RemoteHeads,
-    /// Pushes fragments down to other nodes. Without it, all evaluation is local.
+    /// Sends shares of queries to other nodes. Without it, all evaluation is local.
     pub evaluate: Option<EvaluateRpc>,
 }

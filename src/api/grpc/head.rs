@@ -1,4 +1,4 @@
-//! RPCs that read this node's heads and evaluate query fragments for other nodes.
+//! RPCs that read this node's heads and evaluate shares of queries for other nodes.
 
 use std::sync::Arc;
 

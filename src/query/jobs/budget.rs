@@ -221,7 +221,7 @@ impl QueryBudget {
         let held = self.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let (node_held, fits_node) = self.node_budget.add(bytes, self.is_rule);
         let message = if held > self.limit {
-            let advice = "select fewer series or a shorter range, or raise the limit";
+            let advice = "it is stopped there; aggregate earlier, select fewer series or steps, or raise the limit";
             format!("query holds {held} bytes, query.max_bytes is {}: {advice}", self.limit)
         } else if !fits_node {
             let limit = self.node_budget.limit;

@@ -1,9 +1,9 @@
 //! Runs every read as a job: registered, under a permit, with a timeout, and on a thread unless it is `small`.
 //!
 //! *Invariants:*
-//! - At most `max_concurrency` jobs run, plus as many fragments of other nodes' queries. Fragments have their own
-//!   permits, so two nodes whose queries wait for each other's fragments cannot deadlock.
-//! - Rules and their fragments have further permits, which no other query takes.
+//! - At most `max_concurrency` jobs run, plus as many shares of other nodes' queries. Shares have their own
+//!   permits, so two nodes whose queries wait for each other's shares cannot deadlock.
+//! - Rules and their shares have further permits, which no other query takes.
 //! - Tenants are served round-robin; the timeout includes time in the queue.
 //! - A job that times out, is cancelled or is abandoned (its future is dropped) returns at once, but keeps its permit
 //!   until its thread ends.

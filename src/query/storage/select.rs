@@ -252,6 +252,9 @@ async fn select_with_blocks(
     delivery: Delivery,
 ) -> Result<Found<'_>, Error> {
     match selector.select_cached(&mut heads, mode).await? {
+        Some(series) if matches!(delivery, Delivery::UpTo { block_series, .. } if series.len() as u64 > block_series) => {
+            Err(not_small())
+        }
         Some(series) => Ok(Found::Whole(SeriesSet { series, warnings: selector.warnings(None) })),
         None => Box::pin(Scan::select(selector, heads, mode, delivery)).await,
     }
