@@ -437,7 +437,7 @@ fn entangled_steps_are_detected() {
 }
 
 #[test]
-fn computed_series_are_aggregated_in_label_order() {
+fn a_sum_that_overflows_halfway_is_exact_in_any_order() {
     let mut source = MemorySource::new();
     for (a, b, v) in [("1", "z", 1e308), ("2", "y", 1e308), ("3", "x", -1e308), ("4", "w", -1e308)] {
         let labels = Labels::from_pairs([("__name__", "m"), ("a", a), ("b", b)]);
@@ -452,7 +452,7 @@ fn computed_series_are_aggregated_in_label_order() {
         v
     };
     // Groups are emitted in order of `a` but labelled by `b`, which sorts the opposite way.
-    assert_eq!(run_query("sum(m)"), f64::INFINITY);
-    assert_eq!(run_query("sum(sum by (b) (m))"), f64::NEG_INFINITY);
-    assert_eq!(run_query("sum(label_replace(m, 'a', '', '', ''))"), f64::NEG_INFINITY);
+    assert_eq!(run_query("sum(m)"), 0.0);
+    assert_eq!(run_query("sum(sum by (b) (m))"), 0.0);
+    assert_eq!(run_query("sum(label_replace(m, 'a', '', '', ''))"), 0.0);
 }

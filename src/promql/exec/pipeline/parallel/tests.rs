@@ -179,8 +179,9 @@ fn limits_do_not_depend_on_the_number_of_threads() {
     let limits = Limits { max_bytes: 20_000, ..Limits::default() };
     let result = run_query(&source, "rate(m[5m])", &Helpers::eager(3), limits, &CancelToken::default());
     assert!(matches!(result, Err(EvalError::TooManyBytes { limit: 20_000 })), "{result:?}");
+    // The values of `m` span so many digits that their exact sums alone would exceed the limit.
     assert!(
-        run_query(&source, "sum(m)", &Helpers::eager(3), limits, &CancelToken::default()).is_ok(),
+        run_query(&source, "sum(sgn(m))", &Helpers::eager(3), limits, &CancelToken::default()).is_ok(),
         "runs shrink to fit"
     );
 }
