@@ -25,6 +25,7 @@ pub(crate) mod recovery;
 mod relay;
 mod reports;
 pub(crate) mod scrape;
+mod timing;
 pub mod tls;
 
 use std::collections::HashMap;
@@ -56,6 +57,7 @@ use crate::proto::v1::{
 pub use channel::{PeerChannel, SimulatedHandler};
 pub use compression::{compress_zstd, decompress_request, decompress_zstd};
 pub use probes::{PeerProbe, PeerProbes};
+pub(crate) use timing::Timing;
 use tls::Tls;
 
 /// Metadata that names the cluster a request belongs to.
@@ -149,6 +151,7 @@ struct PeerRegistry {
     /// Notified when an exchange ends.
     exchange_closed: Arc<Notify>,
     probes: PeerProbes,
+    timing: Timing,
     links: Mutex<links::Links>,
     health: Arc<health::PublishedHealth>,
     scrape_service: Option<Weak<dyn scrape::ScrapeService>>,
@@ -347,6 +350,11 @@ impl Peers {
     /// The last successful probe of each other node.
     pub fn probes(&self) -> PeerProbes {
         self.0.read().probes.clone()
+    }
+
+    /// The measured round trips and fsync times, which give deadlines.
+    pub(crate) fn timing(&self) -> Timing {
+        self.0.read().timing.clone()
     }
 
     /// Sends a request over the exchange. `timeout` is only passed to the peer; the caller must enforce it.

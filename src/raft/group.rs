@@ -34,7 +34,7 @@ use super::transport::{Raft, Router};
 use super::types::{Command, GroupId, ReplicaId, TypeConfig};
 use crate::env::work::spawn;
 use crate::model::NodeId;
-use crate::peers::Peers;
+use crate::peers::{Peers, Timing};
 use crate::proto::v1::ReadIndexRequest;
 
 /// Retry interval and attempt limit of a proposal that waits for the leader lease to be renewed.
@@ -109,6 +109,11 @@ impl Group {
     /// The current time in milliseconds. Unlike `Host::machine_ms`, it may be corrected by other nodes' clocks.
     pub fn now_ms(&self) -> i64 {
         self.inner.shared.clock.now_ms()
+    }
+
+    /// The measurements of this node, which give deadlines.
+    pub(crate) fn timing(&self) -> &Timing {
+        &self.inner.router.timing
     }
 
     /// Whether this replica considers itself the leader. May be stale; only a read barrier confirms it.

@@ -39,6 +39,7 @@ use crate::env::clock::until_next;
 use crate::env::disk::{self, Disk};
 use crate::env::work::{cores, offload, spawn};
 use crate::env::{Clock, Rng};
+use crate::peers::Timing;
 use crate::proto::v1::SnapshotProgress;
 pub(crate) use export::{EntryRun, LogMark, StoredSnapshot};
 pub use options::HostOptions;
@@ -372,6 +373,11 @@ impl Host {
     /// This machine's own clock, not corrected by other nodes' clocks, in milliseconds since the Unix epoch.
     pub fn machine_ms(&self) -> i64 {
         self.inner.shared.clock.machine_ms()
+    }
+
+    /// The measurements of this node, which give deadlines.
+    pub(crate) fn timing(&self) -> &Timing {
+        &self.inner.router.timing
     }
 
     /// Whether a write to the log does not return.

@@ -36,7 +36,7 @@ use super::types::{GroupId, LogId, Peer, ReplicaId, TypeConfig, Vote};
 use super::wire::{self, RaftRequest, RaftResponse};
 use crate::env::work::spawn;
 use crate::model::NodeId;
-use crate::peers::Peers;
+use crate::peers::{Peers, Timing};
 use crate::proto::v1::RaftMessage;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, MachineAdapter>;
@@ -56,6 +56,7 @@ const BACKOFF: Duration = Duration::from_millis(200);
 pub struct Router {
     /// Connections to other nodes; `None` if all replicas are in this process.
     peers: Option<Peers>,
+    pub(super) timing: Timing,
     /// Throttles outgoing snapshots.
     throttle: ByteThrottle,
     pub(super) transfers: Transfers,
@@ -76,7 +77,7 @@ enum ReplicaLocation {
 impl Router {
     /// A router that reaches the replicas of other nodes through `peers`.
     pub fn over(peers: Peers) -> Self {
-        Self { peers: Some(peers), ..Self::default() }
+        Self { timing: peers.timing(), peers: Some(peers), ..Self::default() }
     }
 
     /// Limits the bandwidth of outgoing snapshots; 0 means unlimited.
