@@ -179,8 +179,8 @@ impl SeriesQuotas {
         }))
     }
 
-    /// The active series of each group in this node's replicas. The empty key stands for the whole tenant.
-    pub(super) fn count_groups(&self, tenant: &TenantId, groups: &[SeriesGroup]) -> Vec<GroupReply> {
+    /// The active series of each group in this node's replicas.
+    fn count_groups(&self, tenant: &TenantId, groups: &[SeriesGroup]) -> Vec<GroupReply> {
         let (shards, limits) = (self.shards.all(), self.groups.config.limits_of(tenant));
         let sets = Vec::from_iter(limits.limits_per_label_set.iter().map(|entry| Labels::from_pairs(&entry.label_set)));
         let sets = Vec::from_iter(sets.iter().map(Labels::canonical).filter(|set| !set.is_empty()));

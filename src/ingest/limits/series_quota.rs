@@ -5,8 +5,8 @@
 //! - A tenant's *quota coordinator* is the node that grants quota for new series to the shard leaders.
 //!
 //! *Invariants:*
-//! - The coordinator decides (`claims`) on the active and granted series that it knows of. If a node does not answer
-//!   its poll, it counts at least the series of its own replicas.
+//! - The coordinator decides (`claims`) on the active and granted series that it knows of. Each shard counts once,
+//!   also while no node or two nodes report leading it.
 //! - The coordinator denies a request only on counts that it polled from all nodes within [`REFRESH_INTERVAL`].
 //! - If the coordinator does not respond, the next node in rank takes over, and finally the requesting node itself. The
 //!   loss of a coordinator therefore never blocks new series.
@@ -15,6 +15,7 @@
 //! *Not here:* identifying new series (`shard::ingester`), counting series that are granted but not applied yet
 //! (`limits::series_budget`).
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,7 +35,7 @@ use crate::ingest::shard::registry::Shards;
 use crate::meta::Views;
 use crate::model::{NodeId, TenantId};
 use crate::peers::{PeerProbes, Peers};
-use crate::proto::v1::{GroupReply, QuotaReply, QuotaRequest, SeriesGroup};
+use crate::proto::v1::{GroupReply, QuotaReply, QuotaRequest, ReplicaSeries, SeriesGroup};
 
 /// Timeout of a request to the coordinator.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -94,13 +95,12 @@ pub struct QuotaGrant {
 #[derive(Debug, Default)]
 pub struct QuotaCoordinator {
     nodes: BTreeMap<NodeId, NodeSeriesCount>,
-    /// When all nodes were last polled. Cleared when a shard's leader changes, because its series could count twice.
+    /// When all nodes were last polled. Cleared when a shard's leader changes.
     refreshed_at: Option<Duration>,
     /// When a shard's leader last changed. For [`GRANT_TTL`] after that, every denial needs a new poll, because rows in
     /// flight to the old leader request quota again and could count twice.
     leader_changed_at: Option<Duration>,
-    /// The series that the last poll has missed, as far as the coordinator's own replicas show them.
-    unreported: u64,
+
     admissions: Admissions,
     /// When a node last requested quota.
     pub(super) asked_at: Duration,
@@ -113,6 +113,7 @@ struct NodeSeriesCount {
     active: u64,
     /// Hash of the set of shards that the node leads.
     led_shards: u64,
+    replicas: Vec<ReplicaSeries>,
     /// The last grant and its time. The node may not have received it yet.
     granted: Option<(QuotaGrant, Duration)>,
     /// When the node last reported its count.
@@ -120,18 +121,36 @@ struct NodeSeriesCount {
 }
 
 impl QuotaCoordinator {
+    /// The series that the nodes have reported, each at its own moment.
+    fn reported(&self) -> u64 {
+        let (mut shards, mut in_flight, mut of_earlier_releases) = (BTreeMap::<u64, (bool, u64)>::new(), 0, 0);
+        for count in self.nodes.values() {
+            let led: u64 = count.replicas.iter().filter(|it| it.is_leader).map(|it| it.series).sum();
+            let rest = if count.replicas.is_empty() { &mut of_earlier_releases } else { &mut in_flight };
+            *rest += count.active.saturating_sub(led);
+            for replica in &count.replicas {
+                // A leader goes first, because a follower may have applied series that the leader reported as in flight.
+                let best = shards.entry(replica.group).or_default();
+                *best = (replica.is_leader, replica.series).max(*best);
+            }
+        }
+        let [led, others] =
+            [true, false].map(|is_led| shards.values().filter(|it| it.0 == is_led).map(|it| it.1).sum::<u64>());
+        // Earlier releases do not tell which of the other shards they lead.
+        in_flight + led + others.max(of_earlier_releases)
+    }
+
     fn total(&self, now: Duration) -> u64 {
         let is_pending = |(_, at): &&(QuotaGrant, Duration)| now.saturating_sub(*at) < GRANT_TTL;
         let granted =
             |count: &NodeSeriesCount| count.granted.as_ref().filter(is_pending).map_or(0, |(grant, _)| grant.series);
-        self.unreported + self.nodes.values().map(|count| count.active + granted(count)).sum::<u64>()
+        self.reported() + self.nodes.values().map(granted).sum::<u64>()
     }
 
     /// Like [`QuotaCoordinator::total`], with expired grants too. Until the next poll, they are the only sign of the
     /// series that were created with them.
     fn upper_bound(&self) -> u64 {
-        let counts = self.nodes.values().map(|count| count.active + count.granted.map_or(0, |(grant, _)| grant.series));
-        self.unreported + counts.sum::<u64>()
+        self.reported() + self.nodes.values().filter_map(|count| Some(count.granted?.0.series)).sum::<u64>()
     }
 
     /// Records a node's series count, which includes its grants up to sequence number `usage.accounted`.
@@ -142,10 +161,11 @@ impl QuotaCoordinator {
         }
         (count.active, count.led_shards, count.reported_at) = (usage.active, usage.led_shards, now);
         count.granted = count.granted.take().filter(|(grant, _)| grant.sequence > usage.accounted);
+        count.replicas = usage.replicas;
     }
 
-    /// Records a poll, started at `polled_at`, of all nodes other than `except`. Nodes that did not respond count as
-    /// empty. A count from a quota request made since `polled_at` may be newer, and is kept.
+    /// Records a poll, started at `polled_at`, of all nodes other than `except`. Nodes that did not respond are
+    /// forgotten. A count from a quota request made since `polled_at` may be newer, and is kept.
     fn refresh(&mut self, responses: &[(NodeId, QuotaReply)], except: NodeId, polled_at: Duration, now: Duration) {
         let is_older = |count: &NodeSeriesCount| count.reported_at < polled_at;
         let responded = |node: &NodeId| responses.iter().any(|(other, _)| other == node);
@@ -156,11 +176,6 @@ impl QuotaCoordinator {
             }
         }
         self.refreshed_at = Some(now);
-    }
-
-    /// Counts at least `series` until the next call.
-    fn set_floor(&mut self, series: u64, now: Duration) {
-        self.unreported = series.saturating_sub(self.total(now) - self.unreported);
     }
 
     /// Grants the requested quota if it is available. Otherwise grants the remainder if `allow_partial` is set, or
@@ -194,7 +209,7 @@ impl SeriesQuotas {
         if limit == 0 || wanted == 0 {
             return (QuotaGrant { series: wanted, sequence }, GroupReply { series: wanted, ..GroupReply::default() });
         }
-        let QuotaReply { active, led_shards, .. } = self.local_usage(tenant);
+        let QuotaReply { active, led_shards, replicas, .. } = self.local_usage(tenant);
         let request = QuotaRequest {
             tenant: tenant.as_str().to_owned(),
             node: self.me.0,
@@ -203,6 +218,7 @@ impl SeriesQuotas {
             wanted,
             limit,
             led_shards,
+            replicas,
             claims: all.claims.clone(),
             ..QuotaRequest::default()
         };
@@ -252,14 +268,9 @@ impl SeriesQuotas {
         let nodes = Vec::from_iter(self.views.current().stateful_nodes().map(|it| it.id).filter(|id| *id != node));
         let mut others = Vec::from_iter(nodes.contains(&self.me).then(|| (self.me, self.local_usage(tenant))));
         others.extend(self.poll(nodes, QuotaRequest { tenant: tenant.to_string(), ..QuotaRequest::default() }).await);
-        // An explosion overloads the nodes, so they are most likely to miss the poll when it matters.
-        let is_complete = others.len() + 1 >= self.views.current().stateful_nodes().count();
-        let in_replicas = if is_complete { Vec::new() } else { self.count_groups(tenant, &[SeriesGroup::default()]) };
-        let floor: u64 = in_replicas.iter().flat_map(|all| all.by_shard.values()).sum();
         let (now, mut coordinators) = (self.clock.monotonic(), self.coordinators.lock());
         let coordinator = coordinators.entry(tenant.clone()).or_default();
         coordinator.refresh(&others, node, polled_at, now);
-        coordinator.set_floor(floor, now);
         coordinator.grant(request, now, true).unwrap_or_default()
     }
 
@@ -271,6 +282,7 @@ impl SeriesQuotas {
             active: request.active,
             accounted: request.sequence,
             led_shards: request.led_shards,
+            replicas: request.replicas.clone(),
             ..QuotaReply::default()
         };
         coordinator.record(NodeId(request.node), usage, now);
@@ -292,20 +304,29 @@ impl SeriesQuotas {
         join_all(polls).await.into_iter().flatten().collect()
     }
 
-    /// The replicas whose series this node counts: the leaders that accept writes. A series moves to the next epoch
-    /// only once its shard is sealed, so it counts once.
+    /// The leaders that accept writes.
     pub(super) fn led_replicas(&self) -> Vec<Arc<Shard>> {
         let is_counted = |shard: &&Arc<Shard>| shard.group.is_leader() && !shard.state.lock_read().ledger.sealed;
         self.shards.all().iter().filter(is_counted).cloned().collect()
     }
 
     fn local_usage(&self, tenant: &TenantId) -> QuotaReply {
-        let led_replicas = self.led_replicas();
-        let in_heads = || led_replicas.iter().map(|shard| shard.state.lock_read().head.active_series(tenant)).sum();
-        let (active, accounted) = self.budgets.of(tenant).count(in_heads);
+        let (shards, replicas) = (self.shards.all(), RefCell::new(Vec::<ReplicaSeries>::new()));
+        let count = |shard: &Arc<Shard>| {
+            let (group, is_leader) = (shard.group.id().0, shard.group.is_leader());
+            let state = shard.state.lock_read();
+            // A series moves to the next epoch only once its shard is sealed, so it counts once.
+            let series = if state.ledger.sealed { 0 } else { state.head.active_series(tenant) };
+            ReplicaSeries { group, series, is_leader }
+        };
+        let (active, accounted) = self.budgets.of(tenant).count(|| {
+            replicas.replace(shards.iter().map(count).collect());
+            replicas.borrow().iter().filter(|it| it.is_leader).map(|it| it.series).sum()
+        });
+        let replicas = replicas.into_inner();
         let led_shards =
-            led_replicas.iter().fold(0, |led_shards, shard| led_shards ^ xxh3_64(&shard.group.id().0.to_le_bytes()));
-        QuotaReply { active, accounted, led_shards, ..QuotaReply::default() }
+            self.led_replicas().iter().fold(0, |all, shard| all ^ xxh3_64(&shard.group.id().0.to_le_bytes()));
+        QuotaReply { active, accounted, led_shards, replicas, ..QuotaReply::default() }
     }
 }
 
@@ -492,15 +513,27 @@ mod tests {
     }
 
     #[test]
-    fn the_series_of_a_silent_node_count_once() {
-        let (mut coordinator, now) = (QuotaCoordinator::default(), Duration::from_secs(100));
-        coordinator.record(NodeId(1), usage(400, 0), now);
-        coordinator.set_floor(900, now);
-        assert_eq!(coordinator.grant(&quota_request(1, 1, 600), now, true).map(|it| it.series), Some(100));
-        // The first node takes over the shards of the silent one.
-        coordinator.record(NodeId(1), usage(950, 1), now);
-        coordinator.set_floor(950, now);
-        assert_eq!(coordinator.total(now), 950);
+    fn a_shard_counts_once_with_any_number_of_leaders() {
+        let node = |in_flight: u64, shards: [(bool, u64); 2]| {
+            let replicas =
+                (0..).zip(shards).map(|(group, (is_leader, series))| ReplicaSeries { group, series, is_leader });
+            let led: u64 = shards.iter().filter(|it| it.0).map(|it| it.1).sum();
+            QuotaReply { active: in_flight + led, replicas: replicas.collect(), ..QuotaReply::default() }
+        };
+        for (case, second, want) in [
+            ("one leader", Some(node(0, [(false, 400), (true, 500)])), 910),
+            ("a follower has applied what is in flight", Some(node(0, [(false, 410), (true, 500)])), 910),
+            ("no leader", Some(node(0, [(false, 400), (false, 500)])), 910),
+            ("two leaders", Some(node(0, [(true, 400), (true, 500)])), 910),
+            ("a leader of an earlier release", Some(usage(500, 0)), 910),
+            ("a silent leader", None, 900),
+            ("a sealed leader", Some(node(0, [(false, 400), (true, 0)])), 410),
+        ] {
+            let (mut coordinator, now) = (QuotaCoordinator::default(), Duration::from_secs(100));
+            coordinator.record(NodeId(1), node(10, [(true, 400), (false, 490)]), now);
+            coordinator.refresh(second.map(|reply| (NodeId(2), reply)).as_slice(), NodeId(1), now, now);
+            assert_eq!(coordinator.total(now), want, "{case}");
+        }
     }
 
     #[test]
