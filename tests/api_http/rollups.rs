@@ -340,7 +340,6 @@ async fn a_range_whose_blocks_exceed_the_memory_budget_is_read_in_slices() {
     let query = |text: &str| (text.to_owned(), [origin + 1000, origin + DAYS * DAY, 5 * HOUR]);
     let (independent, dependent) = (query("sum(max_over_time(x[7h]))"), query("max_over_time(x[7h]) * x @ end()"));
     let whole = node.range_at("raw", &independent).await.json()["data"].clone();
-    let unsliced = node.range_at("raw", &dependent).await.json()["data"]["result"].clone();
     node.stop().await;
 
     let node = TestNode::start_with(dir.path(), &[&SETTINGS[..], &[("query.max_bytes", "1MiB")]].concat(), &[]).await;
@@ -348,12 +347,8 @@ async fn a_range_whose_blocks_exceed_the_memory_budget_is_read_in_slices() {
     assert_eq!(sliced["data"]["result"], whole["result"], "{}", sliced["error"]);
     let counted = |data: &Value| data["stats"]["samples"]["totalQueryableSamples"].clone();
     assert_eq!(counted(&sliced["data"]), counted(&whole));
-    // Slices would move `end()`, so this query must fit in pieces or be refused.
-    let reply = node.range_at("raw", &dependent).await;
-    match reply.status {
-        200 => assert_eq!(reply.json()["data"]["result"], unsliced),
-        status => assert!(status == 422 && reply.body.contains("query.max_bytes"), "{reply:?}"),
-    }
+    let refused = node.range_at("raw", &dependent).await;
+    assert!(refused.status == 422 && refused.body.contains("query.max_bytes"), "{refused:?}");
     node.stop().await;
 }
 

@@ -235,6 +235,12 @@ async fn a_cluster_pages_its_operator_once_for_a_finding_and_also_without_a_majo
     assert_eq!(send_as(&apis[0], "shop", encode(&[old])).await.unwrap().0, 204);
     let first_commit = table.join("_delta_log/00000000000000000000.json");
     until("the table", TIMEOUT, || async { first_commit.exists().then_some(()) }).await;
+    // Until meta has recorded the copy, it would write that version into the bucket again.
+    until("the copy", TIMEOUT, || async {
+        let pages = futures::future::try_join_all(apis.iter().map(|api| api.get("/metrics"))).await.ok()?;
+        pages.iter().all(|(_, page)| page.contains("\nmetrolith_catalog_backlog_versions 0\n")).then_some(())
+    })
+    .await;
     for node in 0..3 {
         cluster.stop(node).await;
     }

@@ -343,7 +343,8 @@ fn request(text: &str, times: Times) -> QueryRequest {
 }
 
 async fn run_query(queries: &Arc<Queries>, text: &str, times: Times) -> String {
-    run_and_count(queries, text, times).await.0
+    let (result, samples) = run_and_count(queries, text, times).await;
+    format!("{result} {samples}")
 }
 
 /// Also returns the samples read. A divided query reads more if it repeats an expression.
@@ -395,7 +396,9 @@ proptest! {
                 for query in [query.clone(), format!("sum by (a) ({query})"), format!("avg(rate({query}[2m]))")] {
                     let want = run_and_count(&full, &query, *times).await;
                     prop_assert_eq!(&run_and_count(&sparse, &query, *times).await, &want, "{} {:?}", query, times);
-                    prop_assert_eq!(&run_query(&fanout, &query, *times).await, &want.0, "{} {:?}, distributed", query, times);
+                    let (result, samples) = run_and_count(&fanout, &query, *times).await;
+                    prop_assert_eq!(&result, &want.0, "{} {:?}, distributed", query, times);
+                    prop_assert!(samples >= want.1, "{} {:?}: {} of {} samples", query, times, samples, want.1);
                 }
             }
             for (matchers, a, b) in &lookups {
@@ -631,8 +634,10 @@ const EVAL_TIMES: [Times; 3] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn distributed_aggregations_match_local_evaluation() {
     let world = world_with_inexact_sums(60).await;
-    let (full, heads, fragments) = (world.full_node(), Traffic::default(), Traffic::default());
+    let (heads, fragments) = (Traffic::default(), Traffic::default());
     for shard_mask in [0b0000, 0b0101, 0b0111] {
+        // A node with cached results reads fewer samples.
+        let full = world.full_node();
         let evaluate = with_fragment_traffic(world.evaluate(), fragments.clone());
         let read_head = with_head_traffic(world.read_head_rpc(), heads.clone());
         let sparse = world.distributing_queries(shard_mask, 1 << 30, read_head, Some(evaluate));

@@ -38,3 +38,19 @@ fn evals_pass_with_immediate_name_removal() {
 fn evals_pass_with_delayed_name_removal() {
     run("names_delayed", include_str!("names_delayed.test"), script::options());
 }
+
+/// Only a large query may leave out an operand that cannot match.
+#[test]
+fn an_empty_operand_hides_no_error_of_the_other() {
+    let text = r#"
+load 1m
+  a 1
+  b 2
+
+eval instant at 0m -sum by (__name__) ({__name__=~"a|b"}) and on () (a == 2)
+  expect fail msg: vector cannot contain metrics with the same labelset
+"#;
+    let options = EngineOptions { delayed_name_removal: false, ..script::options() };
+    check("undivided", script::run_script(text, options));
+    check("small", script::run_script_in_pieces(text, options, Pieces { seed: 0, is_large: false }));
+}

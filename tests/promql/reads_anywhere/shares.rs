@@ -123,9 +123,9 @@ async fn queries_fit_a_budget_that_their_selection_exceeds() {
     let setup = |shard_mask| Setup { shard_mask, max_bytes: 1 << 20, samples_per_node: 0 };
     let (full, nodes) = (world.full_node(), [0b0000, 0b1111].map(|shard_mask| asker(&world, setup(shard_mask))));
     for text in SHAPES.into_iter().chain(["sum(x / on (n) group_left () (x + 1))"]) {
-        let want = run_query(&full, text, NOW).await;
+        let want = run_and_count(&full, text, NOW).await.0;
         for (at, node) in nodes.iter().enumerate() {
-            assert_eq!(run_query(node, text, NOW).await, want, "{text} on node {at}");
+            assert_eq!(run_and_count(node, text, NOW).await.0, want, "{text} on node {at}");
         }
     }
     assert!(is_refused(&answer(&nodes[1], request("x", NOW)).await), "the control");
@@ -140,7 +140,11 @@ async fn a_series_in_two_epochs_is_evaluated_once_with_all_its_samples() {
         let node =
             world.node(setup, world.read_head_rpc(), Some(with_fragment_traffic(world.evaluate(), shares.clone())));
         for text in SHAPES.into_iter().chain(["count_over_time(x[5m])"]) {
-            assert_eq!(run_query(&node, text, NOW).await, run_query(&full, text, NOW).await, "{text} {setup:?}");
+            assert_eq!(
+                run_and_count(&node, text, NOW).await.0,
+                run_and_count(&full, text, NOW).await.0,
+                "{text} {setup:?}"
+            );
             assert!(shares.take().1 > 0, "{text} {setup:?}");
         }
     }
@@ -153,7 +157,7 @@ async fn during_an_upgrade_a_node_sends_no_shares_and_answers_fragments() {
     let setup = Setup { shard_mask: 0b0001, max_bytes: AMPLE_BYTES, samples_per_node: 1 };
     let node = world.node(setup, world.read_head_rpc(), Some(evaluate));
     for text in SHAPES {
-        assert_eq!(run_query(&node, text, NOW).await, run_query(&full, text, NOW).await, "{text}");
+        assert_eq!(run_and_count(&node, text, NOW).await.0, run_and_count(&full, text, NOW).await.0, "{text}");
     }
     assert_eq!(shares.take(), (0, 0));
 
