@@ -372,7 +372,7 @@ impl RunningNode {
         let (host, peers) = (self.host.clone(), self.meta.peers.clone());
         let transfer_leadership = async move || {
             tokio::time::timeout(
-                LEADER_TRANSFER_TIMEOUT,
+                peers.timing().deadline(LEADER_TRANSFER_TIMEOUT),
                 reconciler::transfer_all_leadership(&host, (&peers, &|_| true)),
             )
             .await
@@ -390,11 +390,11 @@ impl RunningNode {
         });
         // Reject new writes.
         self.ingest.gate.close();
-        if tokio::time::timeout(SNAPSHOT_TIMEOUT / 4, &mut self.http).await.is_err() {
+        if tokio::time::timeout(self.meta.deadline(SNAPSHOT_TIMEOUT / 4), &mut self.http).await.is_err() {
             tracing::warn!("connections still open, closing them");
             self.http.abort();
         }
-        if tokio::time::timeout(DRAIN_TIMEOUT, self.notifier.drained()).await.is_err() {
+        if tokio::time::timeout(self.meta.deadline(DRAIN_TIMEOUT), self.notifier.drained()).await.is_err() {
             tracing::warn!("some alerts are still queued, the next owner of their rules will send them");
         }
         self.shared_use.exchange().await;

@@ -75,8 +75,10 @@ impl SharedUse {
     }
 
     pub(crate) async fn exchange(&self) {
-        if let Err(error) =
-            tokio::time::timeout(TIMEOUT, self.exchange_pages()).await.map_err(|e| e.to_string()).flatten()
+        if let Err(error) = tokio::time::timeout(self.meta.deadline(TIMEOUT), self.exchange_pages())
+            .await
+            .map_err(|e| e.to_string())
+            .flatten()
         {
             tracing::debug!(error, "cannot exchange the use of metrics, the next round goes on");
         }

@@ -203,7 +203,7 @@ section! {
         max_body_bytes: ByteSize = ByteSize::mib(32), within ByteSize::kib(64), ByteSize::gib(1);
         /// Maximum decompressed size of all in-flight requests; above it, requests fail with 503.
         max_inflight_bytes: ByteSize = ByteSize::mib(256), within ByteSize::mib(1), ByteSize::gib(64);
-        /// How long a request may try to reach the leaders of its shards before it fails with 503.
+        /// How long a request may try to reach its shards before it fails with 503. Slow links and disks extend it.
         timeout: Duration = secs(10), within Duration::from_millis(100), hours(1);
         /// Whether the field `value` of an Influx line is stored under the name of its measurement, without `_value`.
         influx_bare_value: bool = false;

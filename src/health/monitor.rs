@@ -78,13 +78,13 @@ impl Monitor {
         if leader == self.me || !reports_health(state.nodes.get(&leader)?) {
             return None;
         }
-        timeout(REQUEST_TIMEOUT, self.meta.peers.health_verdict(leader, REQUEST_TIMEOUT)).await.ok()?.ok()
+        let limit = self.meta.peers.timing().reply_deadline(leader, REQUEST_TIMEOUT);
+        timeout(limit, self.meta.peers.health_verdict(leader, limit)).await.ok()?.ok()
     }
 
     async fn judge(&self, register: &Register) -> HealthVerdict {
         let state = self.meta.views.current();
-        let ask = |node| async move { timeout(REQUEST_TIMEOUT, self.report_of(node)).await.ok().flatten() };
-        let replies = join_all(state.nodes.values().map(ask).collect::<Vec<_>>()).await;
+        let replies = join_all(state.nodes.values().map(|node| self.report_of(node)).collect::<Vec<_>>()).await;
         let reports: BTreeMap<NodeId, HealthReport> =
             state.nodes.keys().zip(replies).filter_map(|(node, reply)| Some((*node, reply?))).collect();
         let survey = Survey { me: self.me, state: &state, reports: &reports };
@@ -100,12 +100,16 @@ impl Monitor {
         if node.id == self.me {
             return Some(peers.health().report());
         }
-        if reports_health(node)
-            && let Ok(report) = peers.health_report(node.id, REQUEST_TIMEOUT).await
-        {
-            return Some(report);
-        }
-        peers.is_reachable(node.id, REQUEST_TIMEOUT).await.then(HealthReport::default)
+        let limit = peers.timing().reply_deadline(node.id, REQUEST_TIMEOUT);
+        let report = async {
+            if reports_health(node)
+                && let Ok(report) = peers.health_report(node.id, limit).await
+            {
+                return Some(report);
+            }
+            peers.is_reachable(node.id, REQUEST_TIMEOUT).await.then(HealthReport::default)
+        };
+        timeout(limit, report).await.ok().flatten()
     }
 }
 

@@ -90,7 +90,7 @@ impl Ingest {
         }
         let result = self.backfill_behind((tenant, kind), batch, (now, newest), outcome).await;
         if result.is_err() || outcome.rejected.kind() == Some(Kind::Unavailable) {
-            self.history.retries.record_failure(request, newest).await;
+            self.history.retries.record_failure(request, newest, self.flusher.meta.group.timing()).await;
         }
         result
     }
@@ -258,7 +258,7 @@ impl Ingest {
         if late.series.is_empty() {
             return Ok(());
         }
-        let missing = self.read_stored_values(tenant, &late, 0, self.config.write.timeout).await?.missing(&late);
+        let missing = self.read_stored_values(tenant, &late, 0, self.write_timeout()).await?.missing(&late);
         outcome.samples += (late.samples.len() - missing.samples.len()) as u64;
         outcome.histograms += (late.histograms.len() - missing.histograms.len()) as u64;
         for row in &missing.series {

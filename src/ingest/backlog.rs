@@ -45,7 +45,8 @@ impl Ingest {
         let continued = self.oldest_continuing(tenant, batch.part(|t| t < late_before)).await?;
         if let Some(t) = continued {
             tracing::info!(%tenant, behind_s = self.clock.now_ms().saturating_sub(t) / 1000, "accepting a sender's backlog");
-            self.history.retries.record_failure(hour_id(tenant, t.div_euclid(HOUR_MS), current), None).await;
+            let hour = hour_id(tenant, t.div_euclid(HOUR_MS), current);
+            self.history.retries.record_failure(hour, None, self.flusher.meta.group.timing()).await;
         }
         Ok(if (hour - 1..=hour + 1).any(is_open) { Some(oldest) } else { continued })
     }
@@ -60,7 +61,7 @@ impl Ingest {
             |row, histogram| firsts.contains(&(row.hash, histogram.t)),
             |_, _| false,
         );
-        let stored = self.read_stored_values(tenant, &probe, DAY_MS, self.config.write.timeout).await?;
+        let stored = self.read_stored_values(tenant, &probe, DAY_MS, self.write_timeout()).await?;
         let continues = |(hash, t): &(u64, i64)| {
             stored.0.get(hash).and_then(|series| series.timestamps.last()).is_some_and(|last| last < t)
         };

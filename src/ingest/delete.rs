@@ -91,7 +91,9 @@ impl Deleter {
         let version = self.register(tenant, &request.selectors, range).await?;
         tracing::info!(%tenant, version, selectors = ?request.selectors, range.start, range.end, "delete registered");
         crash::point("delete-registered");
-        let copied = tokio::time::timeout(TIMEOUT, self.editor.wait_until_copied(tenant, version)).await;
+        let copied =
+            tokio::time::timeout(self.editor.meta.deadline(TIMEOUT), self.editor.wait_until_copied(tenant, version))
+                .await;
         copied
             .map_err(|_| unavailable(format!("delete {version} is registered, but has not reached the bucket")))??;
         let view = self.editor.read_or_create(tenant).await?;
@@ -153,7 +155,8 @@ impl Deleter {
     /// Sends the request to each node that may lead the shard, until one accepts it.
     async fn apply_on_leader(&self, request: ApplyDeletesRequest) -> Result<ApplyDeletesReply, Error> {
         let (group, meta) = (GroupId(request.group), &self.editor.meta);
-        let (deadline, mut last_error) = (meta.clock.monotonic() + TIMEOUT, "it has no replica".to_owned());
+        let (deadline, mut last_error) =
+            (meta.clock.monotonic() + meta.deadline(TIMEOUT), "it has no replica".to_owned());
         while meta.clock.monotonic() < deadline {
             let state = meta.views.current();
             // A shard of an old epoch that was removed, or has flushed all its samples, has nothing to delete.
@@ -162,16 +165,14 @@ impl Deleter {
             }
             // While replicas move, the leader may be on a node that the placement no longer lists.
             let voters = state.groups.get(&group).map(|placement| placement.voting_nodes()).unwrap_or_default();
-            let mut tried = BTreeSet::new();
+            let (mut tried, limit) = (BTreeSet::new(), meta.deadline(ATTEMPT_TIMEOUT));
             for node in voters.into_iter().chain(state.nodes.keys().copied()).filter(|node| tried.insert(*node)) {
                 let reply = match node == self.me {
                     true => {
-                        let reply = tokio::time::timeout(ATTEMPT_TIMEOUT, self.apply(request.clone())).await;
+                        let reply = tokio::time::timeout(limit, self.apply(request.clone())).await;
                         reply.map_or(Err("timed out".to_owned()), |reply| reply.map_err(|e| e.message.to_string()))
                     }
-                    false => {
-                        meta.peers.apply_deletes(node, request.clone(), ATTEMPT_TIMEOUT).await.map_err(|e| e.reason())
-                    }
+                    false => meta.peers.apply_deletes(node, request.clone(), limit).await.map_err(|e| e.reason()),
                 };
                 match reply {
                     Ok(reply) => return Ok(reply),

@@ -53,7 +53,7 @@ impl Ingest {
         horizon: i64,
         extent: LookUp,
     ) -> Result<Option<(Batch, WriteOutcome)>, IngestError> {
-        let (stored, timeout) = (self.stored.get().ok_or(IngestError::NoShards)?, self.config.write.timeout);
+        let (stored, timeout) = (self.stored.get().ok_or(IngestError::NoShards)?, self.write_timeout());
         let imported = newest_imported(&self.distributor.context.views.current(), tenant);
         let look_up = async {
             let series = stored.overlapped_series(tenant, batch).await.map_err(IngestError::ReadStored)?;
@@ -93,7 +93,7 @@ impl Ingest {
         tenant: &TenantId,
         history: Batch,
     ) -> Result<(Batch, WriteOutcome), IngestError> {
-        let stored = self.read_stored_values(tenant, &history, 0, self.config.write.timeout).await?;
+        let stored = self.read_stored_values(tenant, &history, 0, self.write_timeout()).await?;
         let (new, mut outcome) = split_stored(&history, &stored);
         let first = StoredValues::first_of(&new);
         reject_conflicts(&first.conflicting(&new), &mut outcome);
@@ -107,7 +107,7 @@ impl Ingest {
         written: &Batch,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
-        let lost = self.read_stored_values(tenant, written, 0, self.config.write.timeout).await?.conflicting(written);
+        let lost = self.read_stored_values(tenant, written, 0, self.write_timeout()).await?.conflicting(written);
         outcome.samples -= lost.samples.len() as u64;
         outcome.histograms -= lost.histograms.len() as u64;
         reject_conflicts(&lost, outcome);

@@ -14,6 +14,7 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures::FutureExt;
 
@@ -95,6 +96,11 @@ impl Ingest {
     /// Largest body a request may have.
     pub fn max_body_bytes(&self) -> usize {
         self.decode_limits.body_bytes
+    }
+
+    /// `write.timeout`, extended on a slow network or slow disks.
+    pub(crate) fn write_timeout(&self) -> Duration {
+        self.flusher.meta.deadline(self.config.write.timeout)
     }
 
     pub(super) fn admit_rate(&self, tenant: &TenantId, batch: &Batch, limits: &Limits) -> Result<(), IngestError> {

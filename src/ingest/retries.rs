@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::error::{Error, Kind};
 use crate::model::Batch;
+use crate::peers::Timing;
 use crate::proto::alerting::FailedWrite;
 
 /// A sender retries one request per connection, so this is enough for hundreds of senders. Replicas must agree on it.
@@ -92,12 +93,13 @@ impl ExpectedRetries {
         Ok(first.map_or(newest, |first| newest.min(first.newest_ms)))
     }
 
-    pub(super) async fn record_failure(&self, request: RequestId, newest_ms: Option<i64>) {
+    pub(super) async fn record_failure(&self, request: RequestId, newest_ms: Option<i64>, timing: &Timing) {
         let failed = FailedWrite { request: request.0, newest_ms };
         self.local.lock().insert(failed);
         let Some(shared) = self.shared.get() else { return };
-        let timed_out = |_| Err(Error::new(Kind::Unavailable, format!("timed out after {SHARE_TIMEOUT:?}")));
-        if let Err(e) = tokio::time::timeout(SHARE_TIMEOUT, shared.share(failed)).await.unwrap_or_else(timed_out) {
+        let limit = timing.deadline(SHARE_TIMEOUT);
+        let timed_out = |_| Err(Error::new(Kind::Unavailable, format!("timed out after {limit:.1?}")));
+        if let Err(e) = tokio::time::timeout(limit, shared.share(failed)).await.unwrap_or_else(timed_out) {
             tracing::warn!(error = %e, "cannot tell other nodes of a failed write: they may reject its retry as late");
         }
     }

@@ -128,7 +128,7 @@ impl ClusterAdmin<'_> {
     /// Fails if groups depend on the nodes. Retries while groups that lost their leader elect another, as they also do
     /// at the end of a drain.
     async fn check_removal(&self, nodes: &BTreeSet<NodeId>, force: bool) -> Result<(), Error> {
-        let deadline = self.meta.clock.monotonic() + ELECTION_WAIT;
+        let deadline = self.meta.clock.monotonic() + self.meta.deadline(ELECTION_WAIT);
         loop {
             let state = self.meta.views.current();
             let requests = state.groups.iter().map(|(group, placement)| {
@@ -148,7 +148,7 @@ impl ClusterAdmin<'_> {
 
     /// Rejects changes that leave shards with fewer copies, after a short wait for unreachable nodes to return.
     async fn check_copies(&self, changes: &[Command]) -> Result<(), Error> {
-        let deadline = self.meta.clock.monotonic() + PROBE_TIMEOUT;
+        let deadline = self.meta.clock.monotonic() + self.meta.deadline(PROBE_TIMEOUT);
         loop {
             let (state, reachable) = (self.meta.views.current(), self.meta.reachable_nodes().await);
             let Some(shortage) = copies::shortage(&state, changes, &|node| reachable.contains(&node)) else {
@@ -184,7 +184,7 @@ impl ClusterAdmin<'_> {
         for node in removed_nodes {
             self.propose(Command::SetNodeStatus(*node, NodeStatus::Draining)).await?;
         }
-        let deadline = clock.monotonic() + ELECTION_WAIT;
+        let deadline = clock.monotonic() + self.meta.deadline(ELECTION_WAIT);
         // A shard that responds once is alive, even if it is changing leader at the next poll.
         let mut unresponsive = self.unreachable_shards().await;
         while !unresponsive.is_empty() && clock.monotonic() < deadline {
@@ -217,7 +217,7 @@ impl ClusterAdmin<'_> {
         }
         // Wait for the other shards of the old epoch to flush to the bucket.
         self.sync_meta().await?;
-        let deadline = clock.monotonic() + RETIREMENT_TIMEOUT;
+        let deadline = clock.monotonic() + self.meta.deadline(RETIREMENT_TIMEOUT);
         while self.meta.views.current().epochs.len() > 1 {
             if clock.monotonic() >= deadline {
                 let text = "unreachable shards were abandoned; the other shards of their epoch are still flushing to \
@@ -282,7 +282,7 @@ impl ClusterAdmin<'_> {
     /// accepts writes if a majority of its initial members never starts.
     async fn check_reachable(&self, is_needed: &(dyn Fn(&Node) -> bool + Sync), reason: &str) -> Result<(), Error> {
         let state = self.meta.views.current();
-        let deadline = self.meta.clock.monotonic() + PROBE_TIMEOUT;
+        let deadline = self.meta.clock.monotonic() + self.meta.deadline(PROBE_TIMEOUT);
         loop {
             let reachable = self.meta.reachable_nodes().await;
             let is_missing = |node: &&Node| is_needed(node) && !node.is_lost() && !reachable.contains(&node.id);

@@ -115,7 +115,8 @@ async fn live_node_at_address(meta: &Client, address: &str, meta_replica: Replic
 
 async fn responds(meta: &Client, node: NodeId) -> bool {
     let Ok(mut client) = meta.peers.client(node) else { return false };
-    let response = tokio::time::timeout(PROBE_TIMEOUT, client.ping(PingRequest {})).await;
+    let limit = meta.peers.timing().reply_deadline(node, PROBE_TIMEOUT);
+    let response = tokio::time::timeout(limit, client.ping(PingRequest {})).await;
     // A fresh node at the same address rejects requests addressed to the old one.
     matches!(response, Ok(Ok(_)))
 }

@@ -38,11 +38,12 @@ impl MetaBarrier {
     /// meta is unavailable.
     pub async fn catch_up(&self, statuses: &ReplicaStatuses) -> bool {
         let Some(group) = self.group() else { return false };
-        let reason = match tokio::time::timeout(BARRIER_TIMEOUT, group.read_index_from(statuses)).await {
-            Ok(Ok(_)) => return true,
-            Ok(Err(e)) => e.to_string(),
-            Err(_) => "timed out".to_owned(),
-        };
+        let reason =
+            match tokio::time::timeout(self.meta.deadline(BARRIER_TIMEOUT), group.read_index_from(statuses)).await {
+                Ok(Ok(_)) => return true,
+                Ok(Err(e)) => e.to_string(),
+                Err(_) => "timed out".to_owned(),
+            };
         tracing::warn!(reason = reason, "meta is unavailable, reads continue with this node's last known state");
         *self.retry_at.lock() = self.meta.clock.monotonic() + FAILURE_BACKOFF;
         false

@@ -49,6 +49,11 @@ pub struct Client {
 }
 
 impl Client {
+    /// The time for work that takes at most `floor` with a fast network and fast disks.
+    pub(crate) fn deadline(&self, floor: Duration) -> Duration {
+        self.peers.timing().deadline(floor)
+    }
+
     /// Proposes a command and returns meta's reply.
     pub async fn propose(&self, command: Command) -> Result<MetaReply, Error> {
         let entry = command.encode();
@@ -59,7 +64,7 @@ impl Client {
 
     /// Proposes an encoded command and returns the encoded reply. Retries while meta has no leader.
     pub async fn propose_entry(&self, entry: Bytes) -> Result<Bytes, RaftError> {
-        let deadline = self.clock.monotonic() + LEADER_WAIT;
+        let deadline = self.clock.monotonic() + self.deadline(LEADER_WAIT);
         loop {
             let last_error = match self.propose_once(&entry).await {
                 Err(e @ (RaftError::NotLeader { .. } | RaftError::Unavailable { .. })) => e,
@@ -87,8 +92,9 @@ impl Client {
         let mut client = self.peers.client(peer.node).map_err(|e| unreachable(&e))?;
         let request = client.propose(ProposeRequest { group: group.0, entry: entry.clone() });
         // A request that timed out may still take effect.
-        let response =
-            tokio::time::timeout(REQUEST_TIMEOUT, request).await.map_err(|_| RaftError::Unknown { group })?;
+        let response = tokio::time::timeout(self.deadline(REQUEST_TIMEOUT), request)
+            .await
+            .map_err(|_| RaftError::Unknown { group })?;
         let reply = response.map_err(|status| unreachable(&status.message()))?.into_inner();
         match reply.failure {
             Some(failure) => Err(RaftError::from_failure(group, failure)),
@@ -114,7 +120,7 @@ impl Client {
         while let Some(node) = candidates.pop() {
             let Some(mut client) = self.peers.client(node).ok().filter(|_| visited.insert(node)) else { continue };
             let response = client.read_index(ReadIndexRequest { group: group.0, with_members: true, replica: 0 });
-            let Ok(Ok(reply)) = tokio::time::timeout(MEMBERS_TIMEOUT, response).await else { continue };
+            let Ok(Ok(reply)) = tokio::time::timeout(self.deadline(MEMBERS_TIMEOUT), response).await else { continue };
             let reply = reply.into_inner();
             match reply.failure {
                 // The leader may be a replica that is being removed.
@@ -174,7 +180,7 @@ impl Client {
 
     /// Waits until this node's views include every command that meta acknowledged before the call.
     pub async fn barrier(&self) -> Result<u64, RaftError> {
-        let deadline = self.clock.monotonic() + LEADER_WAIT;
+        let deadline = self.clock.monotonic() + self.deadline(LEADER_WAIT);
         loop {
             match self.group.read_index().await {
                 // A voter that is being demoted to learner is briefly not a member.

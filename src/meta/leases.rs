@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{join, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -106,8 +107,9 @@ impl Leases {
 
     /// Renews held leases and releases dropped ones, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
+        let mut pause = RENEW_INTERVAL;
         loop {
-            let wakeup = tokio::time::timeout(RENEW_INTERVAL, self.dropped.notified());
+            let wakeup = tokio::time::timeout(pause, self.dropped.notified());
             // A timeout and a notification are handled alike.
             let _ = wakeup.await;
             let (state, now) = (self.meta.views.current(), self.meta.clock.monotonic());
@@ -115,6 +117,7 @@ impl Leases {
             if let Err(e) = self.renew_and_release(&state, now).await {
                 tracing::debug!(error = %e, "could not renew or release this node's leases");
             }
+            pause = (now + RENEW_INTERVAL).saturating_sub(self.meta.clock.monotonic());
         }
     }
 
@@ -122,15 +125,21 @@ impl Leases {
         let owned = state.leases.iter().filter(|(_, lease)| lease.node == self.me);
         let (kept, dropped): (Vec<_>, Vec<_>) =
             owned.partition(|(name, _)| self.tracker.lock().owned_names.contains(*name));
+        let mut releases = Vec::new();
         for (name, lease) in dropped {
             // The fencing token identifies the grant, so a delayed release cannot end a later one.
-            self.meta.propose(Command::Release { name: name.clone(), fence: lease.fence }).await?;
+            releases.push(self.meta.propose(Command::Release { name: name.clone(), fence: lease.fence }));
         }
-        if !kept.is_empty() {
-            self.meta.propose(Command::RenewLeases(self.me)).await?;
-            self.tracker.lock().record_renewal(now, self.meta.clock.monotonic());
-        }
-        Ok(())
+        let renewal = async {
+            if !kept.is_empty() {
+                self.meta.propose(Command::RenewLeases(self.me)).await?;
+                self.tracker.lock().record_renewal(now, self.meta.clock.monotonic());
+            }
+            Ok::<_, Error>(())
+        };
+        // One after the other, a few slow commits would outlast the leases.
+        let (released, renewed) = join(try_join_all(releases), renewal).await;
+        released.and(renewed)
     }
 }
 

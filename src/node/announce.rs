@@ -123,7 +123,8 @@ impl Announcer {
             meta_replica: self.me.meta_replica().ok(),
             bucket: String::new(),
         };
-        let Ok(reply) = tokio::time::timeout(META_TIMEOUT, self.meta.propose(Command::Join(join.clone()))).await else {
+        let limit = self.meta.deadline(META_TIMEOUT);
+        let Ok(reply) = tokio::time::timeout(limit, self.meta.propose(Command::Join(join.clone()))).await else {
             return self.announce_via_peers(state).await;
         };
         match reply {

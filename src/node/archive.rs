@@ -81,9 +81,9 @@ impl Components {
     async fn does_a_peer_await_replay(&self) -> bool {
         let state = self.meta.views.current();
         let others = state.nodes.keys().filter(|node| **node != self.me.node());
-        let requests = Vec::from_iter(
-            others.map(|node| self.meta.peers.ask_recovery(*node, RecoveryRequest::default(), PEER_TIMEOUT)),
-        );
+        let limit = self.meta.deadline(PEER_TIMEOUT);
+        let requests =
+            Vec::from_iter(others.map(|node| self.meta.peers.ask_recovery(*node, RecoveryRequest::default(), limit)));
         join_all(requests).await.iter().flatten().any(|reply| reply.awaits_replay)
     }
 

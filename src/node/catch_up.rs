@@ -21,7 +21,7 @@ const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl Components {
     /// Applies the limits that were set while this node was down. Stale ones could reject samples for good.
     pub(crate) async fn refresh_limits(&self) {
-        match tokio::time::timeout(LIMITS_TIMEOUT, wait_caught_up(&self.meta.group)).await {
+        match tokio::time::timeout(self.meta.deadline(LIMITS_TIMEOUT), wait_caught_up(&self.meta.group)).await {
             Ok(()) => meta::tenant_limits::publish(&self.meta.views, &self.config),
             Err(_) => tracing::info!("meta has no leader yet; using the tenant limits that this node last saw"),
         }

@@ -365,7 +365,7 @@ impl Components {
         let quotas = self.series_quotas(&flusher);
         Ingest {
             config: config.clone(),
-            distributor: Distributor::new(routing),
+            distributor: Distributor::new(routing).with_timing(self.meta.peers.timing()),
             history: HistoryWriter::start(Arc::clone(&flusher), self.me.node(), config.clone()),
             elections: Default::default(),
             shaping: Default::default(),

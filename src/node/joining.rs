@@ -93,7 +93,9 @@ enum JoinOutcome {
 /// Sends one request. An error means that no request to this address can ever succeed.
 async fn send_request(peers: &Peers, address: &str, request: &JoinRequest) -> anyhow::Result<JoinOutcome> {
     let mut client = peers.at(address).map_err(|e| anyhow!("setting join: {e}"))?;
-    let response = match tokio::time::timeout(REQUEST_TIMEOUT, client.join(request.clone())).await {
+    let response = match tokio::time::timeout(peers.timing().deadline(REQUEST_TIMEOUT), client.join(request.clone()))
+        .await
+    {
         Err(_) => return Ok(JoinOutcome::Retry("request timed out".to_owned())),
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
             bail!("join {address}: {}; name the other node's `grpc` address, not `http`", status.message().trim())

@@ -84,7 +84,8 @@ impl Reconciler {
             // A node whose log waits for disk space (is stalled), or whose clock is wrong, gives up all leaderships.
             if self.host.is_stalled() || clock_is_wrong {
                 let targets: TransferTargets<'_> = (&self.meta.peers, &may_lead);
-                if tokio::time::timeout(STEP_TIMEOUT, transfer_all_leadership(&self.host, targets)).await.is_err() {
+                let limit = self.meta.deadline(STEP_TIMEOUT);
+                if tokio::time::timeout(limit, transfer_all_leadership(&self.host, targets)).await.is_err() {
                     tracing::debug!(clock_is_wrong, "this node is unfit to lead, but leadership transfer timed out");
                 }
                 if self.host.is_stalled() {
@@ -138,7 +139,8 @@ impl Reconciler {
         if bootstrapped.is_empty() {
             return;
         }
-        match tokio::time::timeout(STEP_TIMEOUT, self.meta.propose(Command::Bootstrapped(bootstrapped))).await {
+        let limit = self.meta.deadline(STEP_TIMEOUT);
+        match tokio::time::timeout(limit, self.meta.propose(Command::Bootstrapped(bootstrapped))).await {
             Ok(Ok(_)) => {}
             Ok(Err(e)) => tracing::debug!(error = %e, "cannot report bootstrapped groups to meta"),
             Err(_) => tracing::debug!("cannot report bootstrapped groups to meta: timed out"),
@@ -240,7 +242,8 @@ async fn step_with_timeout(
     cooldowns: &TransferCooldowns,
     now: Duration,
 ) {
-    if let Ok(Err(e)) = tokio::time::timeout(STEP_TIMEOUT, step(&group, &desired, targets, cooldowns, now)).await {
+    let limit = group.timing().deadline(STEP_TIMEOUT);
+    if let Ok(Err(e)) = tokio::time::timeout(limit, step(&group, &desired, targets, cooldowns, now)).await {
         tracing::debug!(group = group.id().0, error = %e, "membership change failed, retrying");
     }
 }

@@ -103,7 +103,9 @@ impl Components {
         const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
         let compacts = self.config.compaction.enabled && self.config.role_set.has(Role::Compact);
         let is_due = is_new && compacts && self.config.join.is_empty();
-        if is_due && tokio::time::timeout(TIMEOUT, Box::pin(compactor.record_first_time())).await.is_err() {
+        if is_due
+            && tokio::time::timeout(self.meta.deadline(TIMEOUT), Box::pin(compactor.record_first_time())).await.is_err()
+        {
             tracing::debug!("cannot record the time in meta yet");
         }
     }

@@ -65,7 +65,7 @@ impl Components {
             liveness: Arc::clone(&ruler.liveness),
             senders: Arc::clone(&ruler.senders),
             ingest: Arc::clone(&roles.ingest),
-            stored: StoredScrapes::new(self.stored(&roles.queries, &roles.heads)),
+            stored: StoredScrapes::new(self.stored(&roles.queries, &roles.heads), self.meta.peers.timing()),
             discovery: self.metrics.discovery.clone(),
             connect,
             scrapers: Scrapers::new(Arc::clone(&self.clock), scraper::Metrics::register(registry)),

@@ -38,7 +38,8 @@ pub(super) fn discard_membership(data_dir: &Path) -> anyhow::Result<()> {
 
 /// Removes a stateless node from the cluster. After a failure, meta's leader tries again.
 pub(super) async fn remove(meta: &meta::Client, node: NodeId) {
-    match tokio::time::timeout(REMOVAL_TIMEOUT, meta.propose(Command::RemoveNode { node, force: false })).await {
+    let limit = meta.deadline(REMOVAL_TIMEOUT);
+    match tokio::time::timeout(limit, meta.propose(Command::RemoveNode { node, force: false })).await {
         Ok(Ok(MetaReply::Done)) => tracing::info!(%node, "removed a stateless node from the cluster"),
         outcome => tracing::warn!(%node, ?outcome, "cannot remove a stateless node from the cluster yet"),
     }

@@ -92,7 +92,7 @@ impl Context {
             return Some(Duration::ZERO);
         }
         let applied_pulse_ms = self.client.state.read().nodes.get(&self.me)?.now_ms;
-        let max_lag_ms = (MAX_REPLICA_LAG + self.liveness.slack()).as_millis() as i64;
+        let max_lag_ms = (self.client.meta.deadline(MAX_REPLICA_LAG) + self.liveness.slack()).as_millis() as i64;
         self.liveness.contact_since().filter(|_| self.clock.now_ms() - applied_pulse_ms <= max_lag_ms)
     }
 
@@ -117,13 +117,13 @@ impl Context {
         kind: request::Kind,
         work: Duration,
     ) -> Result<R, String> {
-        let limit = PEER_TIMEOUT + work;
+        let limit = self.client.meta.peers.timing().reply_deadline(node, PEER_TIMEOUT + work);
         let request = Request { kind: Some(kind) }.encode_to_vec();
         let call = Box::pin(self.client.meta.peers.ask_scraper(node, request.into(), limit));
         let reply = match tokio::time::timeout(limit, call).await {
             Ok(Ok(bytes)) => R::decode(bytes).map_err(|e| e.to_string()),
             Ok(Err(e)) => Err(e.reason()),
-            Err(_) => Err(format!("no answer within {limit:?}")),
+            Err(_) => Err(format!("no answer within {limit:.0?}")),
         };
         reply.map_err(|reason| format!("node {}: {reason}", self.name_of(node)))
     }

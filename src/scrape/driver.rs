@@ -157,7 +157,7 @@ impl Driver {
             .iter()
             .filter(|node| **node == context.me || meta.peers.probes().is_alive(**node, now, STRANDED_AFTER));
         if 2 * alive.count() <= voters.len() && now >= lost_at + STRANDED_AFTER {
-            self.stranded_until = now + RETURN_TIME;
+            self.stranded_until = now + meta.deadline(RETURN_TIME);
         }
         now < self.stranded_until && view.protocol_level() >= protocol::SCRAPING
     }
@@ -197,7 +197,7 @@ impl Driver {
         let command = AnnounceJobs { node: context.me.0, jobs: Some(self.jobs.clone()), departed };
         let client = context.client.clone();
         self.tasks.spawn_boxed(async move {
-            let outcome = timeout(ANNOUNCE_TIMEOUT, client.propose(&command)).await;
+            let outcome = timeout(client.meta.deadline(ANNOUNCE_TIMEOUT), client.propose(&command)).await;
             if !matches!(outcome, Ok(Ok(Ok(())))) {
                 tracing::debug!(?outcome, "cannot announce this node's scrape jobs, trying again");
             }

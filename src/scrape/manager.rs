@@ -32,7 +32,7 @@ use crate::proto::scrape::{ListName, ProbeReply, ProbeRequest, Report, ReportReq
 use crate::proto::v1::JobHealth;
 
 /// Time allowed at shutdown for telling the other nodes, and then for the running scrapes.
-const STOP_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3));
+const STOP_TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
 
 pub(crate) struct Manager {
     pub(crate) context: Arc<Context>,
@@ -70,17 +70,18 @@ impl Manager {
     /// Hands the targets to the other nodes, and stores the last scrapes.
     pub(crate) async fn stop(&self) {
         let (context, signals) = (&self.context, &self.context.signals);
+        let [to_announce, to_store] = STOP_TIMEOUTS.map(|floor| context.client.meta.deadline(floor));
         if !self.pools.lock().is_empty() && !context.is_alone() {
             signals.is_leaving.send_replace(true);
             let mut members = signals.members.subscribe();
-            if timeout(STOP_TIMEOUTS.0, members.wait_for(|members| !members.is_staying(context.me))).await.is_err() {
+            if timeout(to_announce, members.wait_for(|members| !members.is_staying(context.me))).await.is_err() {
                 tracing::warn!(
                     "cannot hand over the scrape targets: the other nodes take them when they miss this one"
                 );
             }
         }
         signals.is_halted.send_replace(true);
-        if timeout(STOP_TIMEOUTS.1, signals.is_halted.closed()).await.is_err() {
+        if timeout(to_store, signals.is_halted.closed()).await.is_err() {
             tracing::warn!(
                 targets = signals.is_halted.receiver_count(),
                 "the last scrapes of some targets are not stored"

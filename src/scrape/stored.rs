@@ -20,6 +20,7 @@ use crate::model::labels::{LabelIter, series_hash};
 use crate::model::{
     Batch, Columns, Labels, METRIC_NAME, MatchOp, Matcher, SampleSelection, TenantId, TimeRange, is_stale,
 };
+use crate::peers::Timing;
 use crate::promql::source::SelectRequest;
 use crate::query::services::stored::StoredReader;
 
@@ -32,11 +33,12 @@ const CONCURRENT_READS: usize = 8;
 pub(crate) struct StoredScrapes {
     reader: StoredReader,
     permits: Semaphore,
+    timing: Timing,
 }
 
 impl StoredScrapes {
-    pub(crate) fn new(reader: StoredReader) -> Self {
-        Self { reader, permits: Semaphore::new(CONCURRENT_READS) }
+    pub(crate) fn new(reader: StoredReader, timing: Timing) -> Self {
+        Self { reader, permits: Semaphore::new(CONCURRENT_READS), timing }
     }
 
     /// The times at which the target has a sample of `up`, each with whether that is a stale marker.
@@ -104,7 +106,7 @@ impl StoredScrapes {
             read.await
         };
         let timed_out = |_| Error::new(Kind::Unavailable, "read the stored series of a target: timed out");
-        tokio::time::timeout(READ_TIMEOUT, in_turn).await.map_err(timed_out)?
+        tokio::time::timeout(self.timing.deadline(READ_TIMEOUT), in_turn).await.map_err(timed_out)?
     }
 }
 

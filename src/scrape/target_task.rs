@@ -23,7 +23,7 @@ use super::ticks::Ticks;
 use super::writer::{IsListed, TargetState, Writer};
 use crate::model::Labels;
 
-/// Two nodes may learn of a move this far apart. The new owner therefore also scrapes a tick that has just passed.
+/// Two nodes may learn of a move this far apart, plus a commit. So the new owner also scrapes a tick that has just passed.
 const MOVE_SKEW_MS: i64 = 500;
 
 /// Rules wait for a target whose answers take at most this long, twice as long as its last one and a margin.
@@ -74,7 +74,8 @@ impl TargetTask {
         let Plan { mut job, fetch } = plans.borrow_and_update().clone();
         let mut scraper = Scraper::new(&context.scrapers, Arc::clone(&job), Arc::clone(target), fetch);
         let (ticks, max_delay_ms) = (Ticks::of(target), target.timeout.as_millis() as i64 / 2);
-        let (moved_ms, skew_ms) = (context.clock.now_ms(), if context.is_alone() { 0 } else { MOVE_SKEW_MS });
+        let apart_ms = MOVE_SKEW_MS + context.client.meta.peers.timing().commit_time().as_millis() as i64;
+        let (moved_ms, skew_ms) = (context.clock.now_ms(), if context.is_alone() { 0 } else { apart_ms });
         let mut tick = ticks.after(moved_ms - skew_ms.min(max_delay_ms));
         while !*is_halted.borrow_and_update() {
             tokio::select! {

@@ -22,7 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn run(context: Arc<Context>, published: watch::Sender<Option<Labels>>) {
     loop {
         let is_starting = published.borrow().is_none();
-        match timeout(TIMEOUT, agree(&context, is_starting)).await.unwrap_or_else(|_| Err("timed out".into())) {
+        let limit = context.meta.deadline(TIMEOUT);
+        match timeout(limit, agree(&context, is_starting)).await.unwrap_or_else(|_| Err("timed out".into())) {
             Ok(labels) => _ = published.send_if_modified(|old| old.replace(labels.clone()) != Some(labels)),
             Err(error) => tracing::debug!(error, "cannot agree on the external labels, trying again"),
         }

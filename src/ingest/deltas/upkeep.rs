@@ -143,7 +143,7 @@ impl TotalsUpkeep {
             }
             Bytes::new()
         };
-        let result = timeout(PROPOSAL_TIMEOUT, Box::pin(attempts)).await;
+        let result = timeout(self.meta.deadline(PROPOSAL_TIMEOUT), Box::pin(attempts)).await;
         result.map_err(|_| RaftError::Unavailable { group, reason: "no leader has committed the entry in time".into() })
     }
 

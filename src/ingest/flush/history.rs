@@ -107,7 +107,7 @@ impl HistoryWriter {
         };
         let timeout = self.config.write.timeout;
         let timed_out = |_| Err(IngestError::History(format!("history was not stored within {timeout:?}")));
-        tokio::time::timeout(timeout, stored).await.unwrap_or_else(timed_out)
+        tokio::time::timeout(self.notifier.flusher.meta.deadline(timeout), stored).await.unwrap_or_else(timed_out)
     }
 
     /// How much time a block of the tenant may span.
@@ -257,7 +257,9 @@ impl ShardNotifier {
             }
         };
         let unavailable = || RaftError::Unavailable { group, reason: "timed out recording new history".into() };
-        tokio::time::timeout(NOTIFY_TIMEOUT, retry_loop).await.map_err(|_| unavailable().into())
+        tokio::time::timeout(self.flusher.meta.deadline(NOTIFY_TIMEOUT), retry_loop)
+            .await
+            .map_err(|_| unavailable().into())
     }
 }
 

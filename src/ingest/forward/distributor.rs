@@ -41,7 +41,7 @@ use crate::ingest::shard::registry::Shards;
 use crate::meta::{ShardMap, TenantMap, Views, shard_group};
 use crate::model::labels::series_hash;
 use crate::model::{Epoch, NodeId, ShardId, TenantId};
-use crate::peers::{PeerError, PeerProbes, Peers};
+use crate::peers::{PeerError, PeerProbes, Peers, Timing};
 use crate::proto::v1::{AppendReply, AppendRequest};
 use crate::raft::GroupId;
 
@@ -63,8 +63,8 @@ pub type SendRows =
 /// Sends rows over the peer connections. `timeout` is the timeout of the entire request.
 pub fn peer_row_sender(peers: Peers, timeout: Duration) -> SendRows {
     Arc::new(move |node, request| {
-        let peers = peers.clone();
-        Box::pin(async move { peers.append(node, request, timeout / ATTEMPT_TIMEOUT_DIVISOR).await })
+        let (peers, timeout) = (peers.clone(), peers.timing().deadline(timeout / ATTEMPT_TIMEOUT_DIVISOR));
+        Box::pin(async move { peers.append(node, request, timeout).await })
     })
 }
 
@@ -127,12 +127,18 @@ pub struct Distributor {
     /// Emptied part lists of finished requests, so that splitting does not allocate.
     spare_parts: Mutex<Vec<Vec<ShardRows>>>,
     gatherer: Gatherer,
+    timing: Timing,
 }
 
 impl Distributor {
     pub fn new(context: DistributorContext) -> Self {
-        let (hints, sealed, spare_parts, gatherer) = Default::default();
-        Self { context, hints, sealed, spare_parts, gatherer }
+        let (hints, sealed, spare_parts, gatherer, timing) = Default::default();
+        Self { context, hints, sealed, spare_parts, gatherer, timing }
+    }
+
+    /// Extends the timeouts of requests and attempts on a slow network or slow disks.
+    pub(crate) fn with_timing(self, timing: Timing) -> Self {
+        Self { timing, ..self }
     }
 
     /// Stores a request's rows. Returns when they are durable, or with the first error from a shard.
@@ -171,7 +177,7 @@ impl Distributor {
         kind: RowKind,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
-        let deadline = self.context.clock.monotonic() + self.context.timeout;
+        let deadline = self.context.clock.monotonic() + self.timing.deadline(self.context.timeout);
         let mut map = self.map_after(None, request.tenant).ok_or(IngestError::NoShards)?;
         let mut parts = self.split(request, map)?;
         loop {
@@ -339,8 +345,7 @@ impl Distributor {
         let message = by_id.message(request, local, map.shards);
         let attached_bytes = message.attached.as_ref().map_or(0, |attached| attached.rows.len());
         self.context.metrics.forwarded_bytes.inc_by((message.section.len() + attached_bytes) as u64);
-        let timeout = remaining.min(self.context.timeout / ATTEMPT_TIMEOUT_DIVISOR);
-        let reply = self.await_response(node, group, timeout, (self.context.send)(node, message)).await?.ok()?;
+        let reply = self.await_response(node, group, remaining, (self.context.send)(node, message)).await?.ok()?;
         let (outcome, rest) = by_id.read_reply(request, &reply)?;
         self.hints.set(group, node);
         self.context.metrics.forwarded_rows.inc_by((part.rows.len() - rest.rows.len()) as u64);
@@ -365,10 +370,8 @@ impl Distributor {
             ..AppendRequest::default()
         };
         self.context.metrics.forwarded_bytes.inc_by(packed.bytes.len() as u64);
-        let timeout = remaining.min(self.context.timeout / ATTEMPT_TIMEOUT_DIVISOR);
-        let sent_at = self.context.clock.monotonic();
-        let group = shard_group(map.epoch, shard);
-        match self.await_response(node, group, timeout, (self.context.send)(node, request)).await {
+        let (group, sent_at) = (GroupId(request.group), self.context.clock.monotonic());
+        match self.await_response(node, group, remaining, (self.context.send)(node, request)).await {
             Some(response) => AttemptResult::from_remote(shard, node, response),
             None => timed_out(self.context.clock.monotonic().saturating_sub(sent_at)),
         }
@@ -380,7 +383,7 @@ impl Distributor {
         &self,
         node: NodeId,
         group: GroupId,
-        timeout: Duration,
+        remaining: Duration,
         result: impl Future<Output = T>,
     ) -> Option<T> {
         let current_leader = || self.context.shards.get(group).and_then(|local| Some(local.group.leader()?.1));
@@ -393,6 +396,7 @@ impl Distributor {
                     current_leader().is_some_and(|leader| leader != node && Some(leader) != initial_leader);
                 let was_probed = self.context.probes.of(node).is_some();
                 let is_unreachable = was_probed && !self.context.probes.is_alive(node, now, UNREACHABLE_AFTER);
+                let timeout = remaining.min(self.timing.deadline(self.context.timeout / ATTEMPT_TIMEOUT_DIVISOR));
                 if is_replaced || is_unreachable || now.saturating_sub(started_at) >= timeout {
                     return;
                 }

@@ -38,7 +38,7 @@ pub(crate) async fn propose_on_leader(
     for node in candidates.into_iter().filter(|node| tried.insert(*node)) {
         let Ok(mut client) = meta.peers.client(node) else { continue };
         let proposal = client.propose(ProposeRequest { group: group.0, entry: entry.clone() });
-        if let Ok(Ok(response)) = tokio::time::timeout(attempt_timeout, proposal).await
+        if let Ok(Ok(response)) = tokio::time::timeout(meta.deadline(attempt_timeout), proposal).await
             && response.get_ref().failure.is_none()
         {
             return Some(response.into_inner().reply);

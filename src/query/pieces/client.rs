@@ -21,7 +21,7 @@ use crate::proto::v1::share_end::Outcome;
 use crate::proto::v1::{EvaluateRequest, FragmentReads, ShareEnd};
 use crate::query::jobs::active::ActiveQuery;
 use crate::query::jobs::budget::ChargeGuard;
-use crate::query::remote::heads_client::{MAX_IDLE_POLLS, RemoteReadError, next};
+use crate::query::remote::heads_client::{RemoteReadError, next};
 use crate::query::remote::wire::{EvaluateRpc, decompress};
 use crate::query::storage::source::TenantSource;
 use crate::store::fetch_stats::FetchTotals;
@@ -62,7 +62,8 @@ impl PieceClient<'_> {
             (self.work.no_results().map_err(|e| corrupt(&e))?, ChargeGuard::new(&self.active.budget));
         let mut last = None;
         // Another node can take over, so a silent one gets the short timeout.
-        while let Some(reply) = next(&mut replies, &self.active.budget, MAX_IDLE_POLLS[0]).await? {
+        let idle_timeout = self.source.querier.remote.idle_timeout(0);
+        while let Some(reply) = next(&mut replies, &self.active.budget, idle_timeout).await? {
             let reply = reply.map_err(|e| RemoteReadError::Retryable(error(e.kind(), &e)))?;
             if let Some(failure) = reply.failure {
                 let is_retryable = matches!(failure.kind(), FailureKind::Unavailable | FailureKind::NotFound);

@@ -60,7 +60,8 @@ impl CacheClient {
 
     async fn request(&self, owner: NodeId, request: ReadFileRequest) -> Result<ReadFileReply, Status> {
         let mut client = self.meta.peers.client(owner).map_err(|e| Status::unavailable(e.to_string()))?;
-        let response = tokio::time::timeout(READ_TIMEOUT, client.read_file(request)).await;
+        let limit = self.meta.peers.timing().reply_deadline(owner, READ_TIMEOUT);
+        let response = tokio::time::timeout(limit, client.read_file(request)).await;
         Ok(response.map_err(|e| Status::deadline_exceeded(e.to_string()))??.into_inner())
     }
 }

@@ -26,7 +26,7 @@ use crate::error::{Error, HasKind, Kind};
 use crate::head::{Head, PartReader};
 use crate::meta::{self, Views};
 use crate::model::NodeId;
-use crate::peers::PeerError;
+use crate::peers::{PeerError, Timing};
 use crate::proto::v1::{HeadFloors, ReadHeadReply, ReadHeadRequest};
 use crate::query::jobs::budget::{ChargeGuard, QueryBudget};
 use crate::query::rule::RuleQuery;
@@ -39,9 +39,9 @@ const BACKOFF_MS: [u64; 7] = [50, 100, 200, 400, 800, 1600, 1600];
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a waiting query checks for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How many [`POLL_INTERVAL`]s to wait for a message before trying another node: `[0]` in the first round, `[1]` in
+/// How long to wait for a message before trying another node: `[0]` in the first round, `[1]` in
 /// later rounds. A dead node is detected sooner, because its connection closes.
-pub(crate) const MAX_IDLE_POLLS: [u32; 2] = [20, 300];
+const IDLE_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(30)];
 /// For this long after a failure, a node is tried only after the other replicas. The duration exceeds the half minute
 /// that a request takes to fail on a node whose bucket is unavailable.
 const AVOID_DURATION: Duration = Duration::from_secs(60);
@@ -55,6 +55,7 @@ pub struct RemoteHeads {
     read_head: ReadHeadRpc,
     backoff_ms: &'static [u64],
     clock: Arc<dyn Clock>,
+    pub(in crate::query) timing: Timing,
     /// If `None`, reads also wait for shards without a majority.
     quorum: Option<QuorumWatcher>,
     avoided_by_clients: AvoidedNodes,
@@ -87,12 +88,18 @@ pub(crate) enum RemoteReadError {
 impl RemoteHeads {
     pub fn new(read_head: ReadHeadRpc, clock: Arc<dyn Clock>) -> Self {
         let [avoided_by_clients, avoided_by_rules] = [AVOID_DURATION; 2].map(AvoidedNodes::new);
-        Self { read_head, backoff_ms: &BACKOFF_MS, clock, quorum: None, avoided_by_clients, avoided_by_rules }
+        let timing = Timing::default();
+        Self { read_head, backoff_ms: &BACKOFF_MS, clock, timing, quorum: None, avoided_by_clients, avoided_by_rules }
     }
 
     /// Enables failing early on shards without a majority, probing nodes through `meta`.
     pub fn with_quorum_check(self, meta: meta::Client) -> Self {
-        Self { quorum: Some(QuorumWatcher::new(meta)), ..self }
+        Self { timing: meta.peers.timing(), quorum: Some(QuorumWatcher::new(meta)), ..self }
+    }
+
+    /// How long a node may send nothing. Its first message waits for a read index.
+    pub(crate) fn idle_timeout(&self, round: usize) -> Duration {
+        self.timing.deadline(IDLE_TIMEOUTS[round.min(1)])
     }
 
     /// Awaits `future`, and probes the nodes meanwhile if it is slow.
@@ -178,13 +185,13 @@ impl RemoteHeads {
         budget: &'b QueryBudget,
         meta: &Views,
     ) -> Result<RemotePart<'b>, Error> {
-        let (mut last_error, deadline) = (None, self.clock.monotonic() + RETRY_TIMEOUT);
+        let (mut last_error, deadline) = (None, self.clock.monotonic() + self.timing.deadline(RETRY_TIMEOUT));
         for (round, pause) in self.backoff_ms.iter().copied().map(Some).chain([None]).enumerate() {
             // The placement may have changed since the last round.
             let state = meta.current();
             for node in self.candidates(&state, group, round > 0) {
                 budget.check()?;
-                match self.fetch_part_from((node, group), query, budget, MAX_IDLE_POLLS[round.min(1)]).await {
+                match self.fetch_part_from((node, group), query, budget, self.idle_timeout(round)).await {
                     Ok(part) => return Ok(part),
                     Err(RemoteReadError::Fatal(e)) => return Err(e),
                     Err(RemoteReadError::Retryable(e)) => {
@@ -211,7 +218,7 @@ impl RemoteHeads {
         (node, group): (NodeId, GroupId),
         query: HeadQuery<'_>,
         budget: &'b QueryBudget,
-        max_polls: u32,
+        idle_timeout: Duration,
     ) -> Result<RemotePart<'b>, RemoteReadError> {
         let mut replies = (self.read_head)(node, encode_request(group, query, budget.remaining()));
         let mut charge_guard = ChargeGuard::new(budget);
@@ -219,7 +226,7 @@ impl RemoteHeads {
         // The floors mark the boundary between the samples in the table and those that are only in the head.
         let mut floors: Option<HeadFloors> = None;
         let retryable = |kind, reason: &str| RemoteReadError::Retryable(Error::new(kind, reason));
-        while let Some(reply) = next(&mut replies, budget, max_polls).await? {
+        while let Some(reply) = next(&mut replies, budget, idle_timeout).await? {
             let reply = reply.map_err(|e| retryable(e.kind(), &e.reason()))?;
             if let Some(failure) = reply.failure {
                 return Err(classify_failure(node, group, &failure));
@@ -244,12 +251,13 @@ impl RemoteHeads {
     }
 }
 
-/// Waits for the next message, until the query is cancelled or `max_polls` poll intervals have passed.
+/// Waits for the next message, until the query is cancelled or `idle_timeout` has passed.
 pub(crate) async fn next<T>(
     replies: &mut BoxStream<'static, Result<T, PeerError>>,
     budget: &QueryBudget,
-    max_polls: u32,
+    idle_timeout: Duration,
 ) -> Result<Option<Result<T, PeerError>>, RemoteReadError> {
+    let max_polls = (idle_timeout.as_millis() / POLL_INTERVAL.as_millis()) as u32;
     for _ in 0..max_polls {
         budget.check().map_err(RemoteReadError::Fatal)?;
         if let Ok(reply) = tokio::time::timeout(POLL_INTERVAL, replies.next()).await {

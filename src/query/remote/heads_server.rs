@@ -89,7 +89,8 @@ impl HeadServer {
         let shard = self.shards.get(group).ok_or_else(no_replica)?;
         let max_bytes = request.max_bytes;
         let query = DecodedHeadQuery::of(request).map_err(|e| Error::new(Kind::Invalid, e))?;
-        let index = tokio::time::timeout(READ_INDEX_TIMEOUT, shard.group.read_index()).await;
+        let index =
+            tokio::time::timeout(shard.group.timing().deadline(READ_INDEX_TIMEOUT), shard.group.read_index()).await;
         let no_leader = |_| Error::new(Kind::Unavailable, format!("{} has no reachable leader", group.name()));
         index.map_err(no_leader)?.map_err(|e| Error::new(e.kind(), e.to_string()))?;
         let permit = self.permits.acquire(&query.tenant).await?;

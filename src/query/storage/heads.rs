@@ -409,7 +409,8 @@ impl Querier {
     /// Waits until the local meta replica has table version `version`. The bucket may not have that commit yet.
     async fn wait_for_table_version(&self, tenant: &TenantId, version: u64) -> Result<Arc<meta::State>, Error> {
         let mut views = self.meta.clone();
-        let result = tokio::time::timeout(META_CATCH_UP_TIMEOUT, views.wait_for_table(tenant, version)).await;
+        let limit = self.remote.timing.deadline(META_CATCH_UP_TIMEOUT);
+        let result = tokio::time::timeout(limit, views.wait_for_table(tenant, version)).await;
         result.ok().flatten().ok_or_else(|| {
             let message = format!("version {version} of the table of tenant {tenant} is not known to this node yet");
             Error::new(Kind::Unavailable, message)

@@ -35,12 +35,12 @@ use crate::rules::file::{FileOptions, GroupSpec, read_posted};
 use crate::rules::serialize::SerializedGroup;
 use crate::yaml::to_yaml;
 
-/// Timeout for a rule change; clients do not wait longer.
+/// Timeout for a rule change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits for a proposal. After a timeout the change may still be committed.
-async fn in_time<T>(proposal: impl Future<Output = Result<T, Error>>) -> Result<T, ApiError> {
-    let result = tokio::time::timeout(CHANGE_TIMEOUT, proposal).await;
+async fn in_time<T>(app: &App, proposal: impl Future<Output = Result<T, Error>>) -> Result<T, ApiError> {
+    let result = tokio::time::timeout(app.cluster.deadline(CHANGE_TIMEOUT), proposal).await;
     let timed_out = |_| {
         let message = "no majority of the alerting group responded in time: the change may take effect later; retry it";
         Err(Error::new(Kind::Unavailable, message))
@@ -174,12 +174,12 @@ pub(super) async fn set(
     check_group_limit(&app, &tenant, &posted, replaced.as_ref())?;
     for (key, definition) in posted {
         audit::note("group", &key.name);
-        in_time(set_group(&app.rules.context.client, key, definition)).await?.map_err(invalid)?;
+        in_time(&app, set_group(&app.rules.context.client, key, definition)).await?.map_err(invalid)?;
     }
     if let Some(GroupKey { tenant, namespace, name, .. }) = replaced {
         audit::note("replaces", format_args!("{namespace}/{name}"));
         let command = DeleteGroups { tenant, namespace: Some(namespace), name: Some(name) };
-        in_time(app.rules.context.client.propose(&command)).await?.map_err(invalid)?;
+        in_time(&app, app.rules.context.client.propose(&command)).await?.map_err(invalid)?;
     }
     if !warnings.is_empty() {
         // Most clients do not show the answer.
@@ -215,7 +215,7 @@ fn check_group_limit(
 
 async fn remove(app: &App, command: DeleteGroups, not_found_message: &str) -> Result<Response, ApiError> {
     check_namespace(app, command.namespace.as_deref().unwrap_or_default())?;
-    match in_time(app.rules.context.client.propose(&command)).await?.map_err(invalid)? {
+    match in_time(app, app.rules.context.client.propose(&command)).await?.map_err(invalid)? {
         0 => Ok(not_found(not_found_message)),
         _ => Ok(accepted(&[])),
     }

@@ -31,7 +31,8 @@ pub(super) struct ClusterReports {
 impl ClusterReports {
     pub(super) async fn fetch(app: &App, nodes: &BTreeSet<NodeId>) -> Self {
         let requests = nodes.iter().map(|node| async move {
-            Some((*node, tokio::time::timeout(REPORT_TIMEOUT, report_of(app, *node)).await.ok()??))
+            let limit = app.cluster.peers.timing().reply_deadline(*node, REPORT_TIMEOUT);
+            Some((*node, tokio::time::timeout(limit, report_of(app, *node, limit)).await.ok()??))
         });
         let nodes: BTreeMap<NodeId, NodeReport> = join_all(requests).await.into_iter().flatten().collect();
         let mut led_groups = BTreeMap::new();
@@ -100,10 +101,10 @@ impl ClusterReports {
     }
 }
 
-async fn report_of(app: &App, node: NodeId) -> Option<NodeReport> {
+async fn report_of(app: &App, node: NodeId, limit: Duration) -> Option<NodeReport> {
     match app.cluster.peers.me().is_some_and(|me| me.node == node) {
         true => Some(node_report(&app.host, &app.ingest).await),
-        false => app.cluster.peers.node_report(node, REPORT_TIMEOUT).await.ok(),
+        false => app.cluster.peers.node_report(node, limit).await.ok(),
     }
 }
 

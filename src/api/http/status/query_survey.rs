@@ -88,7 +88,8 @@ pub(super) async fn ask(
         ApiError::new(ErrorType::Unavailable, message)
     };
     let request = json!([tenant.map(TenantId::as_str), question]).to_string().into();
-    let reply = tokio::time::timeout(REPLY_TIMEOUT, app.cluster.peers.ask_about_queries(node, request, REPLY_TIMEOUT));
+    let limit = app.cluster.peers.timing().reply_deadline(node, REPLY_TIMEOUT);
+    let reply = tokio::time::timeout(limit, app.cluster.peers.ask_about_queries(node, request, limit));
     let reply = reply.await.map_err(|e| unavailable(e.to_string()))?.map_err(|e| unavailable(e.reason()))?;
     serde_json::from_slice(&reply).map_err(|e| unavailable(e.to_string()))
 }

@@ -51,7 +51,8 @@ async fn report_of(app: &App, node: NodeId) -> Option<SettingsReport> {
     if peers.me().is_some_and(|me| me.node == node) {
         return settings_report(app.ingest.config.clone()).await;
     }
-    tokio::time::timeout(REPORT_TIMEOUT, peers.settings_report(node, REPORT_TIMEOUT)).await.ok()?.ok()
+    let limit = peers.timing().reply_deadline(node, REPORT_TIMEOUT);
+    tokio::time::timeout(limit, peers.settings_report(node, limit)).await.ok()?.ok()
 }
 
 fn differences(reports: &[(NodeId, SettingsReport)]) -> Vec<Value> {

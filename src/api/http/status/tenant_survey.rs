@@ -91,5 +91,6 @@ async fn load_on(app: &App, node: NodeId, request: TenantLoadRequest) -> Option<
     if !peers.probes().is_alive(node, app.cluster.clock.monotonic(), SILENT_AFTER) {
         return None;
     }
-    tokio::time::timeout(REPLY_TIMEOUT, peers.tenant_load(node, request, REPLY_TIMEOUT)).await.ok()?.ok()
+    let limit = peers.timing().reply_deadline(node, REPLY_TIMEOUT);
+    tokio::time::timeout(limit, peers.tenant_load(node, request, limit)).await.ok()?.ok()
 }

@@ -145,7 +145,7 @@ impl Change {
     }
 
     async fn in_time<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, WriteFailure> {
-        let timeout = self.app.ingest.config.write.timeout;
+        let timeout = self.app.ingest.write_timeout();
         let message = "no majority of the nodes responded in time: the change may take effect later; retry it";
         let result =
             tokio::time::timeout(timeout, work).await.map_err(|_| WriteFailure::new(Kind::Unavailable, message))?;
