@@ -215,11 +215,11 @@ simulate: ## SEEDS seeds (default 1000) of the simulated cluster, 60 s of faults
 fuzz: ## every fuzz target for SECONDS (default 60)
 	./scripts/fuzz.sh $(or $(SECONDS),60)
 
-chaos: ## real nodes and faults: PROFILE (long: an hour; short, alerts, alertmanager, rules, scrape, paging, health, kill-leader, kill-all, elastic), SEED, METROLITH_BIN
+chaos: ## real nodes and faults: PROFILE (long: an hour; short, alerts, alertmanager, rules, scrape, paging, health, kill-leader, kill-all, elastic), SEED, ROUND_TRIP_MS, METROLITH_BIN
 	./scripts/chaos.sh $(or $(PROFILE),long) $(or $(SEED),1)
 
 .PHONY: twin twin-short
-twin: ## an ordinary day in 20 minutes, on one node and on three, compared with Prometheus and Alertmanager: SEED, METROLITH_BIN
+twin: ## an ordinary day in 20 minutes, on one node and on three, compared with Prometheus and Alertmanager: SEED, ROUND_TRIP_MS, METROLITH_BIN
 	./scripts/chaos.sh twin $(or $(SEED),1)
 
 twin-short: # the same day in four minutes, on the binaries of `make test-build`

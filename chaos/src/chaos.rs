@@ -37,6 +37,7 @@ mod server;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use tokio::process::Command;
@@ -53,9 +54,11 @@ const USAGE: &str = "\
 chaos [--profile short|rules|kill-leader|kill-all|elastic|upgrade|mixed|long|alerts|alerts-short|alertmanager|scrape
                  |paging|twin|twin-short|health|alerts-health]
       [--seed N] [--dir DIR] [--seconds N] [--shards N] [--targets N] [--only FAULT,FAULT] [--loopback] [--keep]
+      [--round-trip-ms N]
 
 METROLITH_BIN is the binary to test; the `upgrade` and `mixed` profiles start with METROLITH_OLD_BIN.
 Nodes run in network namespaces if possible (requires root), otherwise on loopback; --loopback forces that.
+--round-trip-ms delays all packets between nodes, and needs namespaces.
 Exit code: 0 valid, 1 invalid, 2 unknown, 3 valid, but slower than the profile allows.";
 
 /// Debian's path of libfaketime.
@@ -159,8 +162,25 @@ struct Options {
     loopback: bool,
     keep: bool,
     shards: Option<u32>,
+    /// Added between any two nodes.
+    round_trip: Duration,
     /// The namespace prefix, if this process has been re-executed inside the namespaces.
     inside: Option<String>,
+}
+
+impl Options {
+    /// The number of nodes that get a namespace; `None` for a run on loopback.
+    fn namespaces(&self) -> Option<usize> {
+        match &self.workload {
+            _ if self.loopback => None,
+            Workload::Samples(profile) => Some(profile.max_nodes),
+            Workload::Scrape(_) => Some(scrape::NODES),
+            Workload::Alertmanager(_) | Workload::Paging(_) => Some(built_in::NODES),
+            Workload::Twin(_) if !self.round_trip.is_zero() => Some(twin::NODES),
+            // None of their faults needs namespaces.
+            Workload::Twin(_) | Workload::Alerts(_) => None,
+        }
+    }
 }
 
 fn main() -> ExitCode {
@@ -187,8 +207,8 @@ fn options(args: impl Iterator<Item = String>) -> Result<Options> {
     let mut args = args;
     let mut name = "short".to_owned();
     let workload = Workload::new(&name, None, None)?;
-    let (shards, dir) = (None, PathBuf::new());
-    let mut parsed = Options { workload, seed: 1, dir, loopback: false, keep: false, shards, inside: None };
+    let (shards, dir, round_trip) = (None, PathBuf::new(), Duration::ZERO);
+    let mut parsed = Options { workload, seed: 1, dir, loopback: false, keep: false, shards, round_trip, inside: None };
     let (mut only, mut seconds, mut targets) = (None, None, None);
     while let Some(flag) = args.next() {
         let mut value = || args.next().with_context(|| format!("{flag} needs a value"));
@@ -199,6 +219,9 @@ fn options(args: impl Iterator<Item = String>) -> Result<Options> {
             "--seconds" => seconds = Some(value()?.parse().context("--seconds")?),
             "--shards" => parsed.shards = Some(value()?.parse().context("--shards")?),
             "--targets" => targets = Some(value()?.parse().context("--targets")?),
+            "--round-trip-ms" => {
+                parsed.round_trip = Duration::from_millis(value()?.parse().context("--round-trip-ms")?)
+            }
             "--only" => only = Some(value()?),
             "--loopback" => parsed.loopback = true,
             "--keep" => parsed.keep = true,
@@ -211,6 +234,9 @@ fn options(args: impl Iterator<Item = String>) -> Result<Options> {
         let Workload::Scrape(profile) = &mut parsed.workload else { bail!("--targets does not apply to {name}") };
         profile.targets = targets;
     }
+    if !parsed.round_trip.is_zero() && parsed.namespaces().is_none() {
+        bail!("--round-trip-ms does not apply to a run on loopback");
+    }
     if parsed.dir.as_os_str().is_empty() {
         parsed.dir = PathBuf::from(format!("target/chaos/{name}-{}", parsed.seed));
     }
@@ -220,19 +246,20 @@ fn options(args: impl Iterator<Item = String>) -> Result<Options> {
 /// Creates the namespaces and re-executes inside them, or runs on loopback.
 async fn start(options: Options) -> Result<ExitCode> {
     if let Some(prefix) = options.inside.clone() {
+        if let Some(nodes) = options.namespaces().filter(|_| !options.round_trip.is_zero()) {
+            delay::separate(nodes, options.round_trip).await?;
+            println!("a round trip between nodes takes {:?}", options.round_trip);
+        }
         return execute(options, Hosts::Namespaces(prefix)).await;
     }
-    let max_nodes = match &options.workload {
-        Workload::Samples(profile) if !options.loopback => profile.max_nodes,
-        Workload::Scrape(_) if !options.loopback => scrape::NODES,
-        Workload::Alertmanager(_) | Workload::Paging(_) if !options.loopback => built_in::NODES,
-        Workload::Twin(_) if !twin::has_tools()? => return Ok(ExitCode::SUCCESS),
-        // No fault of the other alert profiles needs namespaces.
-        _ => return run_on_loopback(options).await,
-    };
+    if matches!(options.workload, Workload::Twin(_)) && !twin::has_tools()? {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let Some(max_nodes) = options.namespaces() else { return run_on_loopback(options).await };
     let mut shutdown_signals = shutdown_signals()?;
     let hosts = match Hosts::create(max_nodes).await {
         Ok(hosts) => hosts,
+        Err(e) if !options.round_trip.is_zero() => return Err(e.context("--round-trip-ms needs network namespaces")),
         Err(e) if is_ci() => return Err(e.context("CI=true needs network namespaces: run as root, or pass --loopback")),
         Err(e) => {
             println!("no network namespaces: {e:#}");
@@ -408,6 +435,7 @@ mod tests {
             (vec!["--only", "kill-leader,cat"], "--only: no fault \"cat\""),
             (vec!["--profile", "alerts", "--only", "kill+cut"], "--only: no fault \"cut\""),
             (vec!["--profile", "alerts", "--seconds", "9"], "--seconds does not apply to alerts"),
+            (vec!["--loopback", "--round-trip-ms", "80"], "--round-trip-ms does not apply"),
             (vec!["--sed", "7"], "unknown flag \"--sed\""),
             (vec!["--seed"], "--seed needs a value"),
         ];

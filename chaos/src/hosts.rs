@@ -20,7 +20,7 @@ const RULES: &str = "table bridge chaos {
 ";
 
 /// The bridge's own address, in the network of all nodes.
-const BRIDGE_ADDRESS: &str = "10.77.0.254";
+pub const BRIDGE_ADDRESS: &str = "10.77.0.254";
 
 #[derive(Debug, Clone)]
 pub enum Hosts {
@@ -92,7 +92,15 @@ impl Hosts {
         }
     }
 
-    /// The address that the bucket listens on.
+    /// Two addresses for programs that run beside the runner. `slot` must be no node's.
+    pub fn local_addresses(&self, slot: usize) -> (String, String) {
+        match self {
+            Self::Namespaces(_) => Self::Loopback(9009).addresses(slot),
+            Self::Loopback(_) => self.addresses(slot),
+        }
+    }
+
+    /// The address that the bucket and the runner's other servers listen on.
     pub fn bucket(&self) -> &'static str {
         match self {
             Self::Namespaces(_) => BRIDGE_ADDRESS,

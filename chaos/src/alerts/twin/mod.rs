@@ -20,4 +20,4 @@ mod side;
 mod world;
 
 pub use plan::Profile;
-pub use run::{has_tools, run};
+pub use run::{NODES, has_tools, run};

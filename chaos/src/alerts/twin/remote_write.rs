@@ -17,7 +17,6 @@ use tokio::task::JoinSet;
 use super::files::REPLICA_LABEL;
 use super::plan::Profile;
 use super::world::{PUSHED_JOBS, SURPLUS, World};
-use crate::alerts::HOST;
 use crate::alerts::groups::CONDITION_LABEL;
 use crate::api::{self, Api, AttemptOutcome, LabelledSample};
 use crate::run::now_ms;
@@ -67,9 +66,9 @@ impl Receiver {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub async fn serve(&self, world: World) -> Result<SocketAddr> {
+    pub async fn serve(&self, host: &str, world: World) -> Result<SocketAddr> {
         let receiver = self.clone();
-        server::start(HOST, move |request| {
+        server::start(host, move |request| {
             let status = match world.lock().is_receiver_away {
                 true => Ok(StatusCode::SERVICE_UNAVAILABLE),
                 false => api::decode(request.body()).map(|samples| receiver.lock().take(samples)),

@@ -20,14 +20,16 @@ use super::rules::{self, Truth};
 use super::side::{Outputs, Side};
 use super::world::{ADDED_JOB, FILE_JOB, Kind, World};
 use crate::ClusterViolation;
+use crate::alerts::Tool;
 use crate::alerts::groups::CONDITION_LABEL;
 use crate::alerts::observations::Alert;
-use crate::alerts::{HOST, Tool};
 use crate::bucket::Bucket;
 use crate::node::{Setup, find_panics};
 use crate::report::{self, Events, Verdict};
 use crate::run::now_ms;
 
+/// The nodes of both sides together.
+pub const NODES: usize = 4;
 /// How long after the day a backlog of remote write may still arrive.
 const DRAINING_MS: i64 = 30_000;
 
@@ -72,14 +74,14 @@ struct Run {
 
 impl Run {
     async fn start(profile: Profile, setup: Setup) -> Result<Self> {
-        let world = World::default();
-        let files = Files::new(profile, &setup.dir, world.serve().await?)?;
-        let alone = Setup { bucket: Bucket::start(HOST, &setup.dir.join("bucket-of-one"))?, ..setup.clone() };
+        let (world, host) = (World::default(), setup.hosts.bucket());
+        let files = Files::new(profile, &setup.dir, world.serve(host).await?)?;
+        let alone = Setup { bucket: Bucket::start(host, &setup.dir.join("bucket-of-one"))?, ..setup.clone() };
         let outputs = |name| Outputs::start(name, &setup, &world);
         let (twin, one, three) = try_join!(outputs("twin"), outputs("one-node"), outputs("three-nodes"))?;
         let sides = try_join!(
-            Side::twin(twin, &files, &setup, 4),
-            Side::metrolith(one, &files, alone, 3..4),
+            Side::twin(twin, &files, &setup, NODES),
+            Side::metrolith(one, &files, alone, 3..NODES),
             Side::metrolith(three, &files, setup.clone(), 0..3),
         )?;
         Ok(Self { profile, world, files, events: Events::new(&setup.dir)?, sides: sides.into() })

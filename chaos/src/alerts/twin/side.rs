@@ -19,7 +19,7 @@ use super::remote_write::{Received, Receiver, Samples};
 use super::world::World;
 use crate::alerts::observations::SharedObservations;
 use crate::alerts::run::retry;
-use crate::alerts::{HOST, Tool, receiver};
+use crate::alerts::{Tool, receiver};
 use crate::api::{Api, points};
 use crate::cluster::{Cluster, STABILISE_TIMEOUT};
 use crate::node::Setup;
@@ -38,10 +38,11 @@ impl Outputs {
     pub async fn start(name: &'static str, setup: &Setup, world: &World) -> Result<Self> {
         let (pager, receiver) = (SharedObservations::default(), Receiver::default());
         let log = setup.dir.join(format!("notifications-{name}.jsonl"));
-        let webhook = receiver::start_webhook(HOST, &log, Duration::ZERO, pager.clone()).await?;
+        let host = setup.hosts.bucket();
+        let webhook = receiver::start_webhook(host, &log, Duration::ZERO, pager.clone()).await?;
         // The default `group_interval` of five minutes would hide false and late resolutions.
         let routing = receiver::config(webhook, "1s", "2s");
-        Ok(Self { name, pager, routing, receiver_address: receiver.serve(world.clone()).await?, receiver })
+        Ok(Self { name, pager, routing, receiver_address: receiver.serve(host, world.clone()).await?, receiver })
     }
 }
 
@@ -78,7 +79,7 @@ impl Side {
     }
 
     pub async fn twin(outputs: Outputs, files: &Files, setup: &Setup, slot: usize) -> Result<Self> {
-        let ((address, alertmanager_address), since) = (setup.hosts.addresses(slot), now_ms());
+        let ((address, alertmanager_address), since) = (setup.hosts.local_addresses(slot), now_ms());
         let alertmanager = receiver::start_alertmanager(&setup.dir, &alertmanager_address, &outputs.routing)?;
         let listen = format!("--web.listen-address={address}");
         let args = ["--storage.tsdb.path=data", "--web.enable-remote-write-receiver", &listen];

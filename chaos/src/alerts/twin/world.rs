@@ -15,7 +15,6 @@ use hyper::{Request, Response, StatusCode};
 use serde_json::{Value, json};
 
 use super::plan::{Guest, INCIDENTS};
-use crate::alerts::HOST;
 use crate::alerts::groups::CONDITION_LABEL;
 use crate::run::now_ms;
 use crate::server;
@@ -135,9 +134,9 @@ impl World {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub async fn serve(&self) -> Result<SocketAddr> {
+    pub async fn serve(&self, host: &str) -> Result<SocketAddr> {
         let world = self.clone();
-        server::start(HOST, move |request| world.clone().answer(request)).await
+        server::start(host, move |request| world.clone().answer(request)).await
     }
 
     async fn answer(self, request: Request<Bytes>) -> Result<Response<Bytes>> {
