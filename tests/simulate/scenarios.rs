@@ -56,6 +56,14 @@ scenarios! {
         deltas_add_up_to_what_cumulative_points_say
         an_idle_total_expires_after_its_retries_are_refused
     }
+    distance_tests {
+        round_trips_of_400_ms_fail_nothing
+        one_far_node_fails_nothing
+        fsyncs_of_a_second_fail_nothing
+        on_a_fast_network_writes_resume_within_a_second
+        three_regions_lose_one_and_keep_every_acknowledged_sample
+        catching_up_over_20_megabits_sends_little_twice
+    }
     scale_tests {
         the_entries_and_fsyncs_of_a_node_do_not_grow_with_the_cluster
     }

@@ -22,8 +22,8 @@ pub(super) fn meta_replica(node: u64) -> ReplicaId {
     ReplicaId(node)
 }
 
-pub(super) fn initial_members() -> BTreeMap<ReplicaId, Peer> {
-    (1..=NODES).map(|node| (meta_replica(node), Peer { node: NodeId(node) })).collect()
+pub(super) fn initial_members(world: &World) -> BTreeMap<ReplicaId, Peer> {
+    (1..=NODES.min(world.nodes.len() as u64)).map(|node| (meta_replica(node), Peer { node: NodeId(node) })).collect()
 }
 
 /// Returns the initial placement of a group.
@@ -34,6 +34,7 @@ fn placement(group: GroupId, nodes: impl Iterator<Item = u64>) -> Placement {
 
 pub(super) async fn bootstrap(world: &Arc<World>) {
     let name = |node: u64| format!("n{node}");
+    let zone = |node: u64| node.checked_rem(world.zones).map(|zone| format!("z{zone}")).unwrap_or_default();
     let announced_version = protocol::announced_version();
     let version = || match world.planted(Planted::JudgedByShards) {
         // Announce no protocol level, like an old release in which each shard decides which samples are late.
@@ -43,6 +44,7 @@ pub(super) async fn bootstrap(world: &Arc<World>) {
     let first = Node {
         id: NodeId(1),
         name: name(1),
+        zone: zone(1),
         grpc: name(1),
         version: version(),
         meta_replica: Some(meta_replica(1)),
@@ -68,6 +70,7 @@ pub(super) async fn bootstrap(world: &Arc<World>) {
         let meta_replica = Some(meta_replica(node));
         let join = JoinDetails {
             name: name(node),
+            zone: zone(node),
             grpc: name(node),
             version: version(),
             meta_replica,
@@ -80,7 +83,7 @@ pub(super) async fn bootstrap(world: &Arc<World>) {
             (shard_group(epoch, ShardId(shard)), if world.is_large() { u64::from(shard) * REPLICAS } else { 0 });
         (group, placement(group, (first..first + REPLICAS).map(|n| n % nodes + 1)))
     });
-    let changes = shards.chain([(META, placement(META, 1..=NODES))]).collect();
+    let changes = shards.chain([(META, placement(META, 1..=NODES.min(nodes)))]).collect();
     // `based_on` is the log index that the placements were computed from. With the maximum they are never outdated.
     propose_until_applied(world, Command::Place { changes, based_on: u64::MAX }).await;
 }

@@ -31,6 +31,10 @@ pub(super) struct NodeDisk {
     pub(super) rng: Arc<SeededRng>,
     /// An operation takes between 0.25 and 1.25 times this many microseconds.
     pub(super) latency_us: Arc<AtomicU64>,
+    /// A sync of the log takes so much longer.
+    pub(super) fsync_ms: Arc<AtomicU64>,
+    /// Set between a write to the log and the writer's question how long its sync takes.
+    pub(super) is_log_dirty: Arc<AtomicBool>,
     /// The process is paused until this time.
     pub(super) paused_until: Arc<Mutex<Instant>>,
     pub(super) syncs: Arc<AtomicU64>,
@@ -110,7 +114,9 @@ impl Disk for NodeDisk {
     fn device_time(&self) -> Option<Duration> {
         let latency = self.latency_us.load(Ordering::Relaxed);
         let pause = self.paused_until.lock().saturating_duration_since(Instant::now());
-        Some(pause + Duration::from_micros(latency / 4 + self.rng.below(latency)))
+        let is_sync = self.is_log_dirty.swap(false, Ordering::Relaxed);
+        let sync = Duration::from_millis(if is_sync { self.fsync_ms.load(Ordering::Relaxed) } else { 0 });
+        Some(pause + sync + Duration::from_micros(latency / 4 + self.rng.below(latency)))
     }
 }
 
@@ -122,6 +128,7 @@ impl DiskFile for NodeFile {
             Some(_) if offset > 0 && self.is_log => WriteKind::LogFrames,
             _ => WriteKind::Other,
         };
+        self.node_disk.is_log_dirty.fetch_or(self.is_log, Ordering::Relaxed);
         self.file.write_at(offset, bytes)
     }
 

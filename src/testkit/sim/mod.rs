@@ -8,6 +8,7 @@
 //! - *planted mistake*: a deliberate bug that an invariant must detect.
 //! - *candidacy*: a Raft term together with one of its candidates.
 //! - *fault phase*: the part of a run in which faults are injected. *Healing* ends it.
+//! - *conditions*: the round trips, bandwidth and fsync time of a world. Healing does not change them.
 //! - *compared clocks*: a mode in which wall clocks run at normal speed, nodes compare them as real nodes do, and rules
 //!   are evaluated. A third of the seeds use it. With the other seeds, wall clocks advance by an hour per simulated
 //!   second, so that head windows close.
@@ -15,7 +16,8 @@
 //! *Flow:*
 //! 1. Bootstrap the cluster and start the clients.
 //! 2. Inject faults, checking invariants after each.
-//! 3. Heal, wait for convergence and run the final checks.
+//! 3. Heal, and check that all nodes serve writes and reads under the seed's conditions.
+//! 4. Under fast conditions, wait for convergence and run the final checks.
 //!
 //! *Invariants:*
 //! - Equal seeds give equal traces, given one seed per OS process and a single-threaded tokio runtime with paused time.
@@ -28,10 +30,12 @@ mod bootstrap;
 mod bucket;
 mod clock;
 pub mod compaction_tests;
+mod conditions;
 mod deleting;
 pub mod delta_tests;
 pub mod disaster_tests;
 mod disk;
+pub mod distance_tests;
 mod expiring;
 mod faults;
 mod history;
@@ -55,6 +59,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use self::conditions::Conditions;
 use crate::env::rng;
 use crate::meta::{META, shard_of_group};
 
@@ -241,6 +246,12 @@ pub async fn run(options: Options) -> SimOutcome {
     rng::seed_thread(options.seed);
     let world = world::World::new(options);
     world.start_cluster().await;
+    // A planted mistake needs many events to show.
+    let drawn = if options.planted.is_some() { Conditions::FAST } else { Conditions::of_seed(options.seed) };
+    match drawn.overridden() {
+        Ok(conditions) => world.set_conditions(conditions),
+        Err(reason) => world.record_violation("conditions_are_valid", reason),
+    }
     let mut tasks = workload::start(&world);
     tasks.push(tokio::spawn(operator::run(world.clone())));
     tasks.push(tokio::spawn(operator::reshard(world.clone())));
@@ -256,6 +267,8 @@ pub async fn run(options: Options) -> SimOutcome {
     }
     faults::run(&world, Duration::from_secs(options.seconds)).await;
     world.heal();
-    invariants::liveness::check(&world).await;
+    tokio::join!(invariants::liveness::check(&world), invariants::liveness::check_reads(&world));
+    // No slow cluster keeps up with an evaluation, or an hour of samples, in every second.
+    world.set_conditions(Conditions::FAST);
     finish(&world, tasks).await
 }

@@ -4,7 +4,8 @@
 //! - All traffic between nodes, Raft included, goes through the real gRPC client and service.
 //! - A message is handled by the process that is alive on arrival, whether or not the sender still waits.
 //! - Only a live process sends a response.
-//! - The sender detects a loss within [`RESPONSE_TIMEOUT`], as on a connection that times out.
+//! - The sender detects a loss within [`RESPONSE_TIMEOUT`], as on a connection that times out. A slow response is no loss.
+//! - The calls to a node take turns on its bandwidth. A frame that a call has begun to send is sent completely.
 //!
 //! *Not here:* message contents (`raft`), request handling (`api::grpc`).
 
@@ -18,11 +19,13 @@ use futures::FutureExt;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service as _, StdError, http};
 
 use super::Planted;
+use super::conditions::Conditions;
 use super::world::World;
 use crate::api::grpc::PeerService;
 use crate::env::{Rng, SeededRng};
@@ -35,8 +38,10 @@ use crate::raft::{GroupId, leader_of, vote_of};
 use crate::testkit::grpc;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// What a call sends in one turn, as in HTTP/2.
+const TURN_BYTES: usize = 16 << 10;
 
-/// The loss rate and latency of all links.
+/// The loss rate of all links, and the delay that they add to that of the conditions.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LinkQuality {
     /// Lost messages per thousand.
@@ -55,6 +60,10 @@ pub(super) struct Network {
 
 struct NetworkState {
     quality: LinkQuality,
+    conditions: Conditions,
+    /// When the bytes that are queued for each node will have passed.
+    busy_until: BTreeMap<u64, Instant>,
+    received_bytes: BTreeMap<u64, u64>,
     /// Cut links, as directed `(from, to)` pairs.
     cut: BTreeSet<(u64, u64)>,
     /// All Raft messages of this group are dropped.
@@ -71,13 +80,29 @@ pub(super) struct Listener {
 
 impl Network {
     pub(super) fn new(seed: u64) -> Self {
-        let state =
-            NetworkState { quality: HEALTHY_LINKS, cut: BTreeSet::new(), isolated: None, listeners: BTreeMap::new() };
+        let state = NetworkState {
+            quality: HEALTHY_LINKS,
+            conditions: Conditions::FAST,
+            busy_until: BTreeMap::new(),
+            received_bytes: BTreeMap::new(),
+            cut: BTreeSet::new(),
+            isolated: None,
+            listeners: BTreeMap::new(),
+        };
         Self { rng: SeededRng::new(seed), state: Mutex::new(state), requests: AtomicU64::new(0) }
     }
 
     pub(super) fn set_quality(&self, quality: LinkQuality) {
         self.state.lock().quality = quality;
+    }
+
+    pub(super) fn set_conditions(&self, conditions: Conditions) {
+        self.state.lock().conditions = conditions;
+    }
+
+    /// The size of all requests and responses that were sent to `node` while it was reachable.
+    pub(super) fn received_bytes(&self, node: u64) -> u64 {
+        self.state.lock().received_bytes.get(&node).copied().unwrap_or(0)
     }
 
     pub(super) fn cut(&self, links: impl IntoIterator<Item = (u64, u64)>) {
@@ -106,6 +131,22 @@ impl Network {
         self.state.lock().listeners.get(&node).cloned()
     }
 
+    fn is_cut(&self, from: u64, to: u64) -> bool {
+        self.state.lock().cut.contains(&(from, to))
+    }
+
+    fn latency(&self, from: u64, to: u64) -> Duration {
+        self.state.lock().conditions.latency(from, to)
+    }
+
+    /// Queues for `time` of a node's link, and returns when that ends.
+    fn reserve(&self, node: u64, time: Duration) -> Instant {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        let busy_until = state.busy_until.entry(node).or_insert(now);
+        *busy_until = now.max(*busy_until) + time;
+        *busy_until
+    }
+
     /// Waits for a message's transit time and returns whether it arrives.
     async fn transmit(&self, from: u64, to: u64) -> bool {
         let (lost, delay) = {
@@ -117,9 +158,33 @@ impl Network {
         if lost {
             return false;
         }
-        tokio::time::sleep(Duration::from_micros(delay)).await;
-        !self.state.lock().cut.contains(&(from, to))
+        tokio::time::sleep(self.latency(from, to) + Duration::from_micros(delay)).await;
+        !self.is_cut(from, to)
     }
+}
+
+/// Waits until the bandwidth of `to` has let a frame pass.
+async fn carry(world: &Arc<World>, from: u64, to: u64, bytes: usize) -> Result<(), StdError> {
+    let megabits = {
+        let mut state = world.network.state.lock();
+        if state.cut.contains(&(from, to)) || !state.listeners.contains_key(&to) {
+            return Ok(());
+        }
+        *state.received_bytes.entry(to).or_default() += bytes as u64;
+        state.conditions.megabits
+    };
+    if megabits == 0 {
+        return Ok(());
+    }
+    let world = Arc::clone(world);
+    // A task of its own, because a sender that gives up cannot take the frame back.
+    let turns = tokio::spawn(async move {
+        for sent in (0..bytes).step_by(TURN_BYTES) {
+            let bits = 8 * (bytes - sent).min(TURN_BYTES) as u64;
+            tokio::time::sleep_until(world.network.reserve(to, Duration::from_micros(bits / megabits))).await;
+        }
+    });
+    Ok(turns.await?)
 }
 
 /// A process's access to the network. `incarnation` tells the processes of one node apart.
@@ -150,9 +215,9 @@ impl Port {
 
     /// Delivers one call. Its request and its response, even if streamed, arrive completely or not at all.
     async fn call(self, to: u64, request: http::Request<Body>) -> Result<http::Response<Body>, StdError> {
-        self.world.network.requests.fetch_add(1, Ordering::Relaxed);
+        let call = self.world.network.requests.fetch_add(1, Ordering::Relaxed);
         let (head, body) = request.into_parts();
-        let request = http::Request::from_parts(head, body.collect().await?.to_bytes());
+        let request = http::Request::from_parts(head, self.upload(to, body).await?);
         if self.world.planted(Planted::SkippedReadIndex)
             && let Some(response) = skip_read_index(&request)
         {
@@ -173,26 +238,61 @@ impl Port {
         if let Some(message) = &raft_message {
             self.observe_request(to, message)?;
         }
-        let (world, from) = (Arc::clone(&self.world), self.node);
+        tracing::trace!(call, from = self.node, to, bytes = request.body().len(), "{}", describe(&request));
+        let response = self.deliver(to, request, raft_message).await;
+        tracing::trace!(call, from = self.node, to, error = ?response.as_ref().err(), "call ended");
+        response
+    }
+
+    /// Reads the body of a request as fast as the link takes it.
+    async fn upload(&self, to: u64, mut body: Body) -> Result<Bytes, StdError> {
+        let mut bytes = Vec::new();
+        while let Some(frame) = body.frame().await {
+            if let Ok(data) = frame?.into_data() {
+                carry(&self.world, self.node, to, data.len()).await?;
+                bytes.extend_from_slice(&data);
+            }
+        }
+        Ok(bytes.into())
+    }
+
+    async fn deliver(
+        &self,
+        to: u64,
+        request: http::Request<Bytes>,
+        raft_message: Option<RaftMessage>,
+    ) -> Result<http::Response<Body>, StdError> {
+        let (world, network, from) = (Arc::clone(&self.world), &self.world.network, self.node);
         self.wait_while_paused().await;
-        if !self.is_alive() || !world.network.transmit(from, to).await {
+        if !self.is_alive() || !network.transmit(from, to).await {
             tokio::time::sleep(RESPONSE_TIMEOUT).await;
             return Err(Status::unavailable("node is unreachable").into());
         }
-        let listener = world.network.listener(to).ok_or_else(|| Status::unavailable("node is down"))?;
-        let (sender, receiver) = oneshot::channel();
+        let Some(listener) = network.listener(to) else {
+            tokio::time::sleep(network.latency(to, from)).await;
+            return Err(Status::unavailable("node is down").into());
+        };
+        let ((sender, mut receiver), peer_alive) = (oneshot::channel(), Arc::clone(&listener.alive));
         tokio::spawn(async move {
             world.nodes[&to].wait_while_paused().await;
-            let response = serve(&world, to, listener.server, request, raft_message).await;
+            let response = serve(&world, (from, to), listener.server, request, raft_message).await;
             world.nodes[&to].wait_while_paused().await;
             if listener.alive.load(Ordering::Relaxed) && world.network.transmit(to, from).await {
                 // The sender may have stopped waiting.
                 drop(sender.send(response));
             }
         });
-        match tokio::time::timeout(RESPONSE_TIMEOUT, receiver).await {
-            Ok(Ok(response)) => response,
-            Ok(Err(_)) | Err(_) => Err(Status::unavailable("response was lost").into()),
+        let is_kept_alive = || {
+            let is_running =
+                self.is_alive() && peer_alive.load(Ordering::Relaxed) && !self.world.nodes[&to].is_paused();
+            is_running && !network.is_cut(from, to) && !network.is_cut(to, from)
+        };
+        loop {
+            match tokio::time::timeout(RESPONSE_TIMEOUT, &mut receiver).await {
+                Ok(Ok(response)) => return response,
+                Err(_) if is_kept_alive() => {}
+                Ok(Err(_)) | Err(_) => return Err(Status::unavailable("response was lost").into()),
+            }
         }
     }
 
@@ -216,7 +316,7 @@ impl Port {
 /// Runs a request on the server of `node`, and checks any vote in its response.
 async fn serve(
     world: &Arc<World>,
-    node: u64,
+    (caller, node): (u64, u64),
     mut server: PeerServer<PeerService>,
     request: http::Request<Bytes>,
     raft_message: Option<RaftMessage>,
@@ -236,7 +336,17 @@ async fn serve(
             super::faults::maybe_crash(world, node, 5, "after a vote");
         }
     }
+    carry(world, node, caller, data.len()).await?;
     Ok(http::Response::from_parts(head, grpc::body(data, trailers)))
+}
+
+fn describe(request: &http::Request<Bytes>) -> String {
+    match request_payload(request) {
+        // See `raft::wire` for the kinds.
+        Some(RequestPayload::Raft(message)) => format!("Raft: group {}, kind {:?}", message.group, message.body.get(1)),
+        Some(payload) => format!("{payload:?}").chars().take(80).collect(),
+        None => request.uri().path().to_owned(),
+    }
 }
 
 fn request_payload(request: &http::Request<Bytes>) -> Option<RequestPayload> {

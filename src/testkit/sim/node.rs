@@ -21,7 +21,7 @@ use super::clock::SimClock;
 use super::disk::NodeDisk;
 use super::network::{Listener, Port};
 use super::planted::flush_duplicates;
-use super::world::{DISK_LATENCY_US, World};
+use super::world::{DISK_LATENCY_US, NODES, World};
 use super::{Planted, bootstrap, bucket, rules};
 use crate::alerting::ruler::group_task::RulerContext;
 use crate::api::grpc;
@@ -53,6 +53,7 @@ pub(super) struct SimNode {
     pub(super) disk: SimDisk,
     pub(super) clock: Arc<SimClock>,
     pub(super) latency_us: Arc<AtomicU64>,
+    pub(super) fsync_ms: Arc<AtomicU64>,
     pub(super) syncs: Arc<AtomicU64>,
     /// The process is paused until this time.
     paused_until: Arc<Mutex<Instant>>,
@@ -86,6 +87,7 @@ impl SimNode {
             clock: Arc::new(clock),
             latency_us: Arc::new(AtomicU64::new(latency_us)),
             paused_until: Arc::new(Mutex::new(Instant::now())),
+            fsync_ms: Arc::default(),
             syncs: Arc::default(),
             process: Mutex::default(),
             rng: SeededRng::new(!seed),
@@ -97,6 +99,10 @@ impl SimNode {
     pub(super) fn heal(&self) {
         self.latency_us.store(DISK_LATENCY_US, Ordering::Relaxed);
         *self.paused_until.lock() = Instant::now();
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        *self.paused_until.lock() > Instant::now()
     }
 
     pub(super) async fn wait_while_paused(&self) {
@@ -153,13 +159,16 @@ impl World {
             alive: alive.clone(),
             rng: Arc::new(SeededRng::new(node.rng.next_u64())),
             latency_us: node.latency_us.clone(),
+            fsync_ms: node.fsync_ms.clone(),
+            is_log_dirty: Arc::default(),
             paused_until: node.paused_until.clone(),
             syncs: node.syncs.clone(),
             planted: self.options.planted,
             deferred_sync: Arc::default(),
         };
         let mut options = HostOptions::new(PathBuf::from("/data"), NodeId(id));
-        if !self.is_large() {
+        // Clusters of other sizes measure costs and times, which depend on these settings.
+        if self.nodes.len() as u64 == NODES {
             (options.segment_bytes, options.snapshot_log_bytes, options.cache_bytes) = (16 << 10, 64 << 10, 4 << 10);
         }
         let rng = Arc::new(SeededRng::new(node.rng.next_u64()));
@@ -197,7 +206,7 @@ impl World {
         let alive = port.alive.clone();
         let (machine, views) = meta::MetaMachine::new();
         let replica = bootstrap::meta_replica(id);
-        let initial = match bootstrap::initial_members() {
+        let initial = match bootstrap::initial_members(self) {
             members if members.contains_key(&replica) => Bootstrap::Members { replica, members },
             _ => Bootstrap::Joining { replica },
         };

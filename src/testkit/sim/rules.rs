@@ -241,23 +241,28 @@ pub(super) fn clients(world: &Arc<World>) -> Vec<JoinHandle<()>> {
         return Vec::new();
     }
     let writers = (0..WRITERS).map(|writer| tokio::spawn(write(world.clone(), writer)));
-    writers.chain([tokio::spawn(propose_rules(world.clone())), tokio::spawn(inject_faults(world.clone()))]).collect()
+    writers
+        .chain([
+            tokio::spawn(propose_rules(world.clone(), tenant(), RULES)),
+            tokio::spawn(inject_faults(world.clone())),
+        ])
+        .collect()
 }
 
 /// The rule file, as a node proposes it.
-fn files() -> Result<SetFiles, String> {
+fn files(tenant: &TenantId, text: &str) -> Result<SetFiles, String> {
     let defaults = GroupDefaults { interval_ms: 1_000, query_offset_ms: 0 };
-    let groups = read(RULES, FileOptions::default()).map_err(|e| format!("{e:?}"))?.groups.into_iter();
+    let groups = read(text, FileOptions::default()).map_err(|e| format!("{e:?}"))?.groups.into_iter();
     let group = |group: crate::rules::file::GroupSpec| {
-        let (tenant, namespace, name) = (tenant(), "sim.yaml".to_owned(), group.name.clone());
+        let (tenant, namespace, name) = (tenant.clone(), "sim.yaml".to_owned(), group.name.clone());
         let definition = Definition::new(group, defaults, ParseOptions::default())?;
         Ok((GroupKey { tenant, origin: GroupOrigin::File, namespace, name }, definition))
     };
     Ok(SetFiles { node: NodeId(1), digest: 1, groups: groups.map(group).collect::<Result<_, String>>()? })
 }
 
-async fn propose_rules(world: Arc<World>) {
-    let files = match files() {
+pub(super) async fn propose_rules(world: Arc<World>, tenant: TenantId, text: &str) {
+    let files = match files(&tenant, text) {
         Ok(files) => files,
         Err(reason) => return world.record_violation("rules_are_accepted", reason),
     };

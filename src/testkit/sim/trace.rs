@@ -4,6 +4,8 @@ use std::hash::Hasher;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::FormatTime;
 use xxhash_rust::xxh3::Xxh3;
 
 pub(super) struct Trace {
@@ -33,7 +35,20 @@ impl Trace {
         words.iter().for_each(|word| hash.write_u64(*word));
     }
 
+    pub(super) fn log_time(&self) -> LogTime {
+        LogTime(self.start)
+    }
+
     pub(super) fn digest(&self) -> u64 {
         self.hash.lock().digest()
+    }
+}
+
+/// Gives log lines the times of the trace.
+pub(super) struct LogTime(Instant);
+
+impl FormatTime for LogTime {
+    fn format_time(&self, out: &mut Writer<'_>) -> std::fmt::Result {
+        write!(out, "{:>10.3} ms", self.0.elapsed().as_secs_f64() * 1e3)
     }
 }

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::bootstrap;
 use super::bucket::SimBucket;
 use super::clock::SimClock;
+use super::conditions::Conditions;
 use super::expiring;
 use super::history::History;
 use super::invariants::{
@@ -56,6 +57,8 @@ pub(super) struct World {
     pub(super) nodes: BTreeMap<u64, SimNode>,
     /// Shards of the first epoch.
     pub(super) shards: u32,
+    /// Nodes are assigned to so many zones in turn; with 0 they have none.
+    pub(super) zones: u64,
     pub(super) bucket: SimBucket,
     /// Fault-free access to the tables.
     tables: Tables,
@@ -70,7 +73,7 @@ pub(super) struct World {
     /// Whether nodes write the archive, and check the owner marker.
     pub(super) has_archive: bool,
     /// The reference clock, without skew.
-    clock: SimClock,
+    pub(super) clock: SimClock,
     /// The record of the clients' writes and reads (not history in the sense of old samples).
     pub(super) history: Mutex<History>,
     /// The leader seen in each term of each group.
@@ -180,6 +183,7 @@ impl World {
             network,
             nodes,
             shards: INITIAL_SHARDS,
+            zones: 0,
             bucket,
             tables,
             config: config(options.seed, compares_clocks, has_expiring_client).into(),
@@ -232,6 +236,12 @@ impl World {
         self.bucket.heal();
         self.alertmanagers.heal();
         self.nodes.values().for_each(SimNode::heal);
+    }
+
+    pub(super) fn set_conditions(&self, conditions: Conditions) {
+        self.trace.event(|| format!("{conditions:?}"));
+        self.network.set_conditions(conditions);
+        self.nodes.values().for_each(|node| node.fsync_ms.store(conditions.fsync_ms, Ordering::Relaxed));
     }
 
     pub(super) fn set_link_quality(&self, quality: LinkQuality) {

@@ -16,6 +16,11 @@ use crate::raft::{Candidacy, GroupId};
 pub(in super::super) struct Leaders(BTreeMap<(u64, Candidacy), (u64, u64)>);
 
 impl Leaders {
+    /// The number of elections won so far, in all groups.
+    pub(in super::super) fn elections(&self) -> usize {
+        self.0.len()
+    }
+
     /// Records that a process sent a message as leader under this candidacy.
     pub(in super::super) fn record_leader(
         &mut self,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::super::world::{CLIENTS, NODES, World};
@@ -93,15 +94,30 @@ fn converged_replicas(world: &World, group: GroupId, state: &State) -> Result<Ve
     }
 }
 
-/// Reads every client's samples through every node, retrying until each read succeeds.
+/// Waits until every node has completed a read.
+pub(in super::super) async fn check_reads(world: &Arc<World>) {
+    let start = Instant::now();
+    join_all((1..=NODES).map(|node| read(world, node, node % CLIENTS, start))).await;
+}
+
+/// Reads every client's samples through every node.
 pub(super) async fn read_from_every_node(world: &Arc<World>) {
     let start = Instant::now();
     for (node, client) in (1..=NODES).flat_map(|node| (0..CLIENTS).map(move |client| (node, client))) {
-        while let Err(reason) = reads_see_acks::check(world, node, client, TimeRange::all()).await {
-            if start.elapsed() > TIMEOUT {
-                return world.record_violation("liveness", format!("node {node} cannot serve a read: {reason}"));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+        if !read(world, node, client, start).await {
+            return;
         }
     }
+}
+
+/// Retries a read, and returns whether it succeeded within the time limit of the stage that began at `start`.
+async fn read(world: &Arc<World>, node: u64, client: u64, start: Instant) -> bool {
+    while let Err(reason) = reads_see_acks::check(world, node, client, TimeRange::all()).await {
+        if start.elapsed() > TIMEOUT {
+            world.record_violation("liveness", format!("node {node} cannot serve a read: {reason}"));
+            return false;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    true
 }
