@@ -154,10 +154,10 @@ impl Metrics {
     /// Records the results of a step.
     pub(super) fn record_decision(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) {
         let labels = RuleGroupLabels::from(key);
-        let (range, definition) = (group.definition.step(at.step), &group.definition);
-        self.evaluations.get_or_create(&labels).inc_by(range.len() as u64);
-        group.rules[range.clone()].iter().for_each(|rule| self.evaluation_seconds.observe_us(rule.duration_us));
-        let failed = group.rules[range].iter().filter(|rule| rule.error.is_some()).count();
+        let (states, definition) = (|| group.states_in(at.step), &group.definition);
+        self.evaluations.get_or_create(&labels).inc_by(states().len() as u64);
+        states().for_each(|rule| self.evaluation_seconds.observe_us(rule.duration_us));
+        let failed = states().filter(|rule| rule.error.is_some()).count();
         self.failures.get_or_create(&labels).inc_by(failed as u64);
         if at.step < definition.last_step() {
             return;

@@ -142,6 +142,9 @@ pub(crate) const REACH: u32 = 12;
 /// The state of a rule says whether its result is an estimate.
 pub(crate) const ESTIMATED_RULES: u32 = 13;
 
+/// The rules of a step need not be consecutive.
+pub(crate) const LAYERED_STEPS: u32 = 13;
+
 /// Sections of deltas may have a time, and totals then remember all their points.
 pub(crate) const TIMED_DELTAS: u32 = 12;
 /// Shards may queue samples for remote write.

@@ -5,13 +5,14 @@
 //!
 //! *Not here:* running the query (`promql`), alert state (`alert`).
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::alert::{ALERT_NAME, AlertTiming};
 use super::file::{GroupSpec, Rule, RuleKind};
+use super::inputs;
 use super::result::{RuleSample, template_value};
 use crate::model::{Labels, METRIC_NAME};
 use crate::promql::ast::{Ast, Expr, ExprId};
@@ -25,6 +26,8 @@ pub struct CompiledRule {
     pub query: Arc<Ast>,
     /// A hash of each selector of the query, its range included. Used to find rules that read the same samples.
     pub selector_hashes: Box<[u64]>,
+    /// Metric names that the rule may read although no selector of its query matches them.
+    pub(super) implicit_inputs: BTreeSet<String>,
     /// The rule's and the group's labels, with templates unexpanded.
     pub labels: BTreeMap<String, String>,
     /// `None` for a recording rule.
@@ -91,7 +94,19 @@ impl CompiledRule {
             }
         };
         let selector_hashes = selector_hashes(&query);
-        Ok(Self { name: rule.name().into(), query, selector_hashes, labels, alert, limit: group.limit })
+        let implicit_inputs = match &rule.kind {
+            RuleKind::Record(_) => inputs::implicit(&query, []),
+            RuleKind::Alert(alert) => inputs::implicit(&query, labels.values().chain(alert.annotations.values())),
+        };
+        Ok(Self {
+            name: rule.name().into(),
+            query,
+            selector_hashes,
+            implicit_inputs,
+            labels,
+            alert,
+            limit: group.limit,
+        })
     }
 
     /// Converts the query results of a recording rule into its series.

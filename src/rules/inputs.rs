@@ -1,7 +1,20 @@
 //! What the query of a rule reads, as far as its syntax tells.
 
+use std::collections::BTreeSet;
+
 use crate::model::MatchOp;
 use crate::promql::ast::{Ast, Expr};
+use crate::promql::signature::FunctionName;
+
+/// The metric names that `info` and the queries of templates may read. A template builds its queries as it runs, so any
+/// of its words may be one.
+pub(super) fn implicit<'a>(query: &Ast, templates: impl IntoIterator<Item = &'a String>) -> BTreeSet<String> {
+    let is_info = |expr: &Expr| matches!(expr, Expr::Call(call) if call.function.id == FunctionName::Info);
+    let info = query.nodes.iter().any(|node| is_info(&node.expr)).then_some("target_info");
+    let querying = templates.into_iter().filter(|text| text.contains("{{") && text.contains("query"));
+    let words = querying.flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && !"_:.".contains(c)));
+    words.chain(info).map(str::to_owned).collect()
+}
 
 /// For each selector, the only job that it reads, or `None` if it may read several.
 pub(crate) fn jobs(query: &Ast) -> impl Iterator<Item = Option<&str>> {

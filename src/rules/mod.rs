@@ -1,11 +1,11 @@
 //! Recording and alerting rules: rule files, templates and alert state.
 //!
-//! *Terms:* a *slot* is a time at which a group is evaluated. A *step* is a run of consecutive rules in which no rule
+//! *Terms:* a *slot* is a time at which a group is evaluated. A *step* is a set of rules in which no rule
 //! reads the result of an earlier one. An alert is *present* while its rule's query returns a result with its labels.
 //!
 //! *Flow:*
 //! 1. `file` parses and validates rule groups, and `compiled` prepares them for evaluation.
-//! 2. `schedule` computes the slots and steps of each group.
+//! 2. `schedule` and `layers` compute the slots and steps of each group.
 //! 3. The caller runs the queries, and `compiled` turns the results into series or alerts, using `template`.
 //! 4. `alert` advances the alert state.
 //!
@@ -19,6 +19,7 @@ pub(crate) mod compiled;
 pub(crate) mod file;
 pub(crate) mod gap;
 pub(crate) mod inputs;
+pub(crate) mod layers;
 pub(crate) mod result;
 pub(crate) mod schedule;
 pub(crate) mod serialize;

@@ -6,7 +6,7 @@
 //! *Invariants:* a group has the same grid as in Prometheus, so both produce the same timestamps. Steps preserve rule
 //! order: a rule sees the current results of earlier rules, and the previous slot's results of later rules.
 //!
-//! *Not here:* clocks and missed slots.
+//! *Not here:* clocks and missed slots, steps of rules that are not consecutive (`layers`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -128,7 +128,7 @@ fn depends_on(query: &Ast, rules: &[CompiledRule]) -> bool {
     })
 }
 
-fn selects(matchers: &[Matcher], rule: &CompiledRule) -> bool {
+pub(super) fn selects(matchers: &[Matcher], rule: &CompiledRule) -> bool {
     let matchers_for = |label: &'static str| matchers.iter().filter(move |matcher| &*matcher.name == label);
     if matchers_for(METRIC_NAME).next().is_none() {
         // A selector without a metric name can match any series.

@@ -336,8 +336,7 @@ impl Decide {
     /// Encodes the results of a step. `base` must identify `group`.
     pub(crate) fn new(base: DecisionBase, group: &RuleGroup, at: StepPosition, rules: &[RuleState]) -> Self {
         let mut out = Vec::new();
-        let before = &group.rules[group.definition.step(at.step)];
-        before.iter().zip(rules).for_each(|(before, rule)| put_rule(&mut out, before, rule));
+        group.states_in(at.step).zip(rules).for_each(|(before, rule)| put_rule(&mut out, before, rule));
         Self { base, at, rules: out }
     }
 
@@ -363,8 +362,7 @@ impl Decide {
             Ok(group) => group,
             Err(rejection) => return Ok(reply::<()>(Err(rejection))),
         };
-        let before = &group.rules[group.definition.step(at.step)];
-        let rules = before.iter().map(|before| read_rule(r, before)).collect::<Result<_, _>>()?;
+        let rules = group.states_in(at.step).map(|before| read_rule(r, before)).collect::<Result<_, _>>()?;
         Ok(reply(state.decide(&base.key, at, rules)))
     }
 }

@@ -7,7 +7,6 @@
 //! *Not here:* the state of groups (`state`), reading files (`rule_files`).
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use super::codec::{put_string_map, put_time, read_string_map, read_time};
 use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
@@ -54,6 +53,8 @@ pub struct Definition {
     pub query_offset_ms: i64,
     /// The exclusive end of each step, as an index into the rules.
     pub steps: Vec<u32>,
+    /// The step of each rule, which replaces `steps` unless it is empty. Only `arrangement` sets and encodes it.
+    pub(super) layers: Vec<u32>,
 }
 
 /// Configured defaults for groups that set no interval or query offset.
@@ -128,6 +129,7 @@ impl Definition {
             interval_ms: group.interval_ms.unwrap_or(defaults.interval_ms),
             query_offset_ms: group.query_offset_ms.unwrap_or(defaults.query_offset_ms),
             steps: ends,
+            layers: Vec::new(),
             group,
         })
     }
@@ -163,16 +165,43 @@ impl Definition {
         sources
     }
 
-    /// The indices of the rules in a step.
-    pub fn step(&self, step: u32) -> Range<usize> {
+    /// Whether both are equal as they were proposed.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        let Self { group, interval_ms, query_offset_ms, steps, layers: _ } = other;
+        (&self.group, &self.interval_ms, &self.query_offset_ms, &self.steps)
+            == (group, interval_ms, query_offset_ms, steps)
+    }
+
+    /// The definition with the given step for each rule, or `None` if these do not fit.
+    pub(super) fn with_layers(&self, layers: Vec<u32>) -> Option<Self> {
+        let count = self.group.rules.len();
+        let fits = layers.len() == count && layers.iter().all(|step| (*step as usize) < count);
+        fits.then(|| Self { layers, ..self.clone() })
+    }
+
+    /// The step of each rule.
+    pub(crate) fn steps_by_rule(&self) -> Vec<u32> {
+        let consecutive = |rule: usize| self.steps.partition_point(|end| *end as usize <= rule) as u32;
+        if self.layers.is_empty() {
+            (0..self.group.rules.len()).map(consecutive).collect()
+        } else {
+            self.layers.clone()
+        }
+    }
+
+    /// The indices of the rules in a step, in ascending order.
+    pub fn step(&self, step: u32) -> Vec<usize> {
+        if !self.layers.is_empty() {
+            return (0..self.layers.len()).filter(|rule| self.layers[*rule] == step).collect();
+        }
         let end = |step: usize| self.steps.get(step).map(|end| *end as usize);
         let begin = (step as usize).checked_sub(1).map_or(Some(0), end).unwrap_or(self.group.rules.len());
         // A step that does not exist has no rules.
-        begin..end(step as usize).unwrap_or(begin)
+        (begin..end(step as usize).unwrap_or(begin)).collect()
     }
 
     pub fn last_step(&self) -> u32 {
-        (self.steps.len() as u32).saturating_sub(1)
+        self.layers.iter().copied().max().unwrap_or((self.steps.len() as u32).saturating_sub(1))
     }
 
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
@@ -227,7 +256,7 @@ impl Definition {
         if interval_ms <= 0 || !covers_all_rules || !steps.is_sorted_by(|a, b| a < b) {
             return Err(r.malformed("definition"));
         }
-        Ok(Self { group, interval_ms, query_offset_ms, steps })
+        Ok(Self { group, interval_ms, query_offset_ms, steps, layers: Vec::new() })
     }
 }
 

@@ -48,6 +48,7 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (proto::AnnounceJobs::KIND, super::scrape_jobs::apply),
     (proto::RewindSlots::KIND, super::rewind::apply),
     (proto::AnnounceLabels::KIND, super::external_labels::apply),
+    (proto::ArrangeSteps::KIND, super::arrangement::apply),
 ];
 
 /// Whether this release can apply an entry.

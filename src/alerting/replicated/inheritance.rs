@@ -26,7 +26,7 @@ impl State {
         let (mut old_rules, mut before) = (Vec::new(), HashMap::new());
         for key in self.groups.keys().filter(|key| is_replaced(key)).cloned().collect::<Vec<_>>() {
             let Some(old) = self.groups.get(&key).cloned() else { continue };
-            if new.get(&key) == Some(&*old.definition) {
+            if new.get(&key).is_some_and(|new| new.is_same(&old.definition)) {
                 new.remove(&key);
                 continue;
             }

@@ -11,6 +11,7 @@
 //! *Not here:* evaluating rules (`alerting::ruler`), the Alertmanager's part of the state (`alerting::alertmanager`).
 
 pub(crate) mod alert;
+mod arrangement;
 pub(crate) mod arrivals;
 pub(crate) mod client;
 pub(crate) mod codec;

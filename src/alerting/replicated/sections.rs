@@ -19,6 +19,7 @@ pub(in crate::alerting) fn collect(state: &State) -> Sections {
         pushed: state.pushed.to_section(),
         served_tenants: super::served_tenants::collect(state),
         open_alerts: state.open_alerts.to_updates(),
+        arrangements: super::arrangement::collect(state),
         scrape_jobs: super::scrape_jobs::collect(state),
         external_labels: Some(state.external_labels.clone()).filter(|labels| *labels != Default::default()),
     }
@@ -39,5 +40,5 @@ pub(in crate::alerting) fn restore(state: &mut State, sections: &Sections) -> Re
     super::open_alerts_command::restore(state, &sections.open_alerts)?;
     super::scrape_jobs::restore(state, &sections.scrape_jobs);
     state.external_labels = sections.external_labels.clone().unwrap_or_default();
-    Ok(())
+    super::arrangement::restore(state, &sections.arrangements)
 }

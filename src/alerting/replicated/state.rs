@@ -207,15 +207,19 @@ impl RuleGroup {
         })
     }
 
+    /// The states of the rules in a step.
+    pub(crate) fn states_in(&self, step: u32) -> impl ExactSizeIterator<Item = &RuleState> {
+        self.definition.step(step).into_iter().map(|rule| &self.rules[rule])
+    }
+
     fn apply_step(&mut self, at: StepPosition, rules: Vec<RuleState>) {
         if at.step == 0 {
             self.removed_series.clear();
         }
-        let step = self.definition.step(at.step);
-        for (before, after) in self.rules[step.clone()].iter().zip(&rules) {
-            self.log.record_changes(at.slot, &before.alerts, &after.alerts);
+        for (rule, after) in self.definition.step(at.step).into_iter().zip(rules) {
+            self.log.record_changes(at.slot, &self.rules[rule].alerts, &after.alerts);
+            self.rules[rule] = after;
         }
-        self.rules.splice(step, rules);
         self.position = Some(at);
     }
 
@@ -241,7 +245,7 @@ impl RuleGroup {
 
     /// Returns results in which every rule of the step failed with `reason`.
     pub fn failed_results(&self, at: StepPosition, reason: &str) -> Vec<RuleState> {
-        self.definition.step(at.step).map(|rule| self.failed_result(rule, at.slot, reason)).collect()
+        self.definition.step(at.step).into_iter().map(|rule| self.failed_result(rule, at.slot, reason)).collect()
     }
 
     /// The state of a rule after it failed: it keeps its series and alerts.
@@ -331,8 +335,7 @@ impl State {
             Some(next) => next == at,
             None => at.step == 0 && key.grid(&group.definition).is_slot(at.slot),
         };
-        let range = group.definition.step(at.step);
-        if !is_next || range.len() != rules.len() {
+        if !is_next || group.definition.step(at.step).len() != rules.len() {
             return Err(CommandRejection::Invalid(format!("step {} of slot {} is out of order", at.step, at.slot)));
         }
         Arc::make_mut(group).apply_step(at, rules);

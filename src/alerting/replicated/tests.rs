@@ -114,7 +114,7 @@ fn fake_results(group: &super::state::RuleGroup, at: StepPosition) -> Vec<RuleSt
         }
         state
     };
-    group.definition.step(at.step).map(result).collect()
+    group.definition.step(at.step).into_iter().map(result).collect()
 }
 
 #[test]
@@ -394,7 +394,7 @@ fn entries_and_snapshots_of_earlier_releases_are_readable() {
     assert_eq!(*handle.read(), *fixture.handle.read());
     // A step that does not exist has no rules.
     let steps = [0, 1, 2, 9].map(|step| group.definition.step(step));
-    assert_eq!(steps, [0..1, 1..3, 3..3, 3..3]);
+    assert_eq!(steps, [vec![0], vec![1, 2], vec![], vec![]]);
     // A truncated entry must be rejected without a panic.
     for entry in &fixture.entries {
         (2..entry.len()).for_each(|end| drop(machine.apply(99, &entry.slice(..end))));

@@ -1,6 +1,6 @@
 //! Evaluates a step: runs the queries of its rules and derives series and alerts from the results.
 //!
-//! *Terms:* an alert is *present* if the rule's query returns it; a *batch* is consecutive rules queried together.
+//! *Terms:* an alert is *present* if the rule's query returns it; a *batch* is rules of a step queried together.
 //!
 //! *Invariants:* all results of a step come from one evaluation. If a shard is temporarily unavailable, the whole step
 //! fails and is retried. A series produced by one rule of the step is never marked stale by another.
@@ -8,7 +8,6 @@
 //! *Not here:* applying decisions (`state`), running queries (`queries`).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +26,7 @@ use crate::env::Clock;
 use crate::error::{Error, Kind};
 use crate::model::{Labels, TenantId};
 use crate::query::jobs::batch::TimedResult;
+use crate::query::jobs::job::with_one_barrier;
 use crate::query::storage::bucket_probe::BUCKET_FAILURE;
 use crate::rules::alert::{AlertTimes, AlertTiming, Alerts, advance, alert_series};
 use crate::rules::compiled::{CompiledAlert, CompiledRule, PresentAlert, TemplateEnv};
@@ -73,10 +73,11 @@ impl RuleEvaluator {
         gap: &Gap,
     ) -> Result<Vec<RuleState>, Error> {
         let evaluate = |batch| self.batch(&key.tenant, group, rules, at.slot, batch, gap).boxed();
-        let batches: Vec<BoxFuture<'_, _>> =
-            batches(group.definition.step(at.step), rules, &group.rules).into_iter().map(evaluate).collect();
-        let evaluated: Vec<Vec<RuleState>> =
-            stream::iter(batches).buffered(MAX_CONCURRENT_BATCHES).try_collect().await?;
+        let step = group.definition.step(at.step);
+        let reads_samples = step.iter().any(|rule| !rules[*rule].selector_hashes.is_empty());
+        let batches: Vec<BoxFuture<'_, _>> = batches(step, rules, &group.rules).into_iter().map(evaluate).collect();
+        let all = stream::iter(batches).buffered(MAX_CONCURRENT_BATCHES).try_collect::<Vec<Vec<RuleState>>>().boxed();
+        let evaluated = if reads_samples { with_one_barrier(all).await } else { all.await }?;
         let mut states: Vec<RuleState> = evaluated.into_iter().flatten().collect();
         mark_ended_series(group, rules, at, &mut states);
         Ok(states)
@@ -89,18 +90,18 @@ impl RuleEvaluator {
         group: &RuleGroup,
         rules: &[CompiledRule],
         slot: i64,
-        batch: Range<usize>,
+        batch: Vec<usize>,
         gap: &Gap,
     ) -> Result<Vec<RuleState>, Error> {
-        let batch_results = if batch.len() > 1 || !runs_alone(&group.rules[batch.start]) {
-            let queries = rules[batch.clone()].iter().map(|rule| Arc::clone(&rule.query)).collect();
+        let batch_results = if batch.len() > 1 || !runs_alone(&group.rules[batch[0]]) {
+            let queries = batch.iter().map(|rule| Arc::clone(&rules[*rule].query)).collect();
             let at = slot - group.definition.query_offset_ms;
             self.querier_of(tenant, &group.definition).batch(queries, at).await
         } else {
             vec![None]
         };
         let mut states = Vec::with_capacity(batch.len());
-        for (rule_index, result) in batch.zip(batch_results) {
+        for (rule_index, result) in batch.into_iter().zip(batch_results) {
             states.push(
                 self.rule(RuleEvaluation {
                     tenant,
@@ -309,7 +310,7 @@ fn last_present(times: &AlertTimes, timing: AlertTiming, slot: i64, interval_ms:
 
 /// Rules whose queries run together.
 struct RuleBatch {
-    rules: Range<usize>,
+    rules: Vec<usize>,
     duration_us: u64,
     selectors: HashSet<u64>,
 }
@@ -320,7 +321,7 @@ fn runs_alone(rule: &RuleState) -> bool {
 }
 
 /// Splits a step into batches. A slow rule only joins a batch that already reads all its selectors.
-fn batches(step: Range<usize>, rules: &[CompiledRule], states: &[RuleState]) -> Vec<Range<usize>> {
+fn batches(step: Vec<usize>, rules: &[CompiledRule], states: &[RuleState]) -> Vec<Vec<usize>> {
     let mut batches: Vec<RuleBatch> = Vec::new();
     for rule_index in step {
         let (selectors, state) = (&rules[rule_index].selector_hashes, &states[rule_index]);
@@ -332,13 +333,14 @@ fn batches(step: Range<usize>, rules: &[CompiledRule], states: &[RuleState]) -> 
                 BATCH_BUDGET_US
             };
             if last.duration_us.saturating_add(duration_us) < budget_us {
-                (last.rules.end, last.duration_us) = (rule_index + 1, last.duration_us + duration_us);
+                last.rules.push(rule_index);
+                last.duration_us += duration_us;
                 last.selectors.extend(selectors);
                 continue;
             }
         }
         batches.push(RuleBatch {
-            rules: rule_index..rule_index + 1,
+            rules: vec![rule_index],
             duration_us,
             selectors: selectors.iter().copied().collect(),
         });
@@ -362,14 +364,16 @@ fn series_of(group: &RuleGroup, rule_index: usize, rule: &CompiledRule, state: &
 
 /// Fills in `ended`, the series that get a stale marker, with those that no rule of the step produces any more.
 fn mark_ended_series(group: &RuleGroup, rules: &[CompiledRule], at: StepPosition, states: &mut [RuleState]) {
-    let range = group.definition.step(at.step);
+    let step = group.definition.step(at.step);
     let t = Some(at.slot - group.definition.query_offset_ms);
     let mut produced: HashSet<Labels> = HashSet::new();
-    for (rule_index, state) in range.clone().zip(&*states) {
+    for (rule_index, state) in step.iter().copied().zip(&*states) {
         produced.extend(series_of(group, rule_index, &rules[rule_index], state));
     }
     let mut removed_series = if at.step == 0 { group.removed_series.clone() } else { Vec::new() };
-    for (rule_index, state) in range.zip(states).filter(|(_, state)| state.written_t == t && state.error.is_none()) {
+    for (rule_index, state) in
+        step.into_iter().zip(states).filter(|(_, state)| state.written_t == t && state.error.is_none())
+    {
         let before = group.samples_of(rule_index).into_iter().map(|(labels, _)| labels);
         // If two rules produced a series, only the first marks it stale.
         state.ended = before.chain(removed_series.drain(..)).filter(|labels| produced.insert(labels.clone())).collect();
@@ -524,13 +528,13 @@ mod tests {
                 ..RuleState::default()
             };
             let states: Vec<RuleState> = rules.iter().map(state).collect();
-            let found = batches(0..rules.len(), &compiled, &states);
+            let found = batches((0..rules.len()).collect(), &compiled, &states);
             found.into_iter().map(|batch| batch.len()).collect::<Vec<_>>()
         };
         assert_eq!(batch_sizes(&[("a", short), ("b", short), ("c", short), ("d", short)]), [3, 1]);
         assert_eq!(batch_sizes(&[("a", short), ("b", long), ("c", short)]), [1, 1, 1]);
         assert_eq!(batch_sizes(&[("a", long), ("sum(a)", long), ("a[5m]", long)]), [2, 1]);
         assert_eq!(batch_sizes(&[("a", SHARED_BUDGET_US), ("sum(a)", long), ("max(a)", short)]), [1, 2]);
-        assert!(batches(0..0, &[], &[]).is_empty());
+        assert!(batches(Vec::new(), &[], &[]).is_empty());
     }
 }

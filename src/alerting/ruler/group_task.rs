@@ -44,10 +44,11 @@ use crate::ingest::lag::MAX_LAG_MS;
 use crate::meta::protocol;
 use crate::model::time::format_duration_ms;
 use crate::promql::ParseOptions;
-use crate::proto::alerting::{MissSlots, RewindSlots};
+use crate::proto::alerting::{ArrangeSteps, MissSlots, RewindSlots};
 use crate::query::rule::measure_work;
 use crate::rules::compiled::CompiledRule;
 use crate::rules::inputs;
+use crate::rules::layers::layers;
 use crate::rules::schedule::{late_readers_of, readers_of};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -125,6 +126,8 @@ pub(crate) struct GroupTask<'a> {
     /// The state after this task's last command. The local replica may lag behind it.
     group: Arc<RuleGroup>,
     rules: Arc<Vec<CompiledRule>>,
+    /// The step that each rule should be in, unless all of them are.
+    new_layers: Option<Vec<u32>>,
     writer: GroupWriter,
     pace: Pace,
     /// The rules whose input is incomplete in this slot (see [`hold_rules`]). They stay held if it is written between
@@ -146,7 +149,8 @@ impl<'a> GroupTask<'a> {
         let last_ms = group.rules.iter().map(|rule| rule.duration_us / 1000).max().unwrap_or(0) as i64;
         // If the group has always kept up, the fault that ended its last owner is the likelier cause of a long one.
         pace.record(last_ms, if group.missed > 0 { last_ms } else { 0 });
-        Self { context, key, group, rules, writer, pace, held: BTreeMap::new(), warned_at: None }
+        let new_layers = Some(layers(&rules)).filter(|new| *new != group.definition.steps_by_rule());
+        Self { context, key, group, rules, new_layers, writer, pace, held: BTreeMap::new(), warned_at: None }
     }
 
     /// Does what may have been left undone after the last decisions.
@@ -174,6 +178,10 @@ impl<'a> GroupTask<'a> {
             }
             let first = || StepPosition { slot: grid.after(grid.slot_at(context.clock.now_ms())), step: 0 };
             let mut at = self.group.next(key).unwrap_or_else(first);
+            let may_arrange = at.step == 0 && context.supports(protocol::LAYERED_STEPS);
+            if let Some(layers) = self.new_layers.as_ref().filter(|_| may_arrange) {
+                return context.commit(&ArrangeSteps::new(&self.base(), layers)).await;
+            }
             let Some(since) = context.wait_for_slot(key, &self.group, at).await else { return Ok(()) };
             // A slot that has begun is finished, or the last steps of a slow group would never run.
             if at.step == 0 && self.group.position.is_some() {
@@ -266,7 +274,7 @@ impl<'a> GroupTask<'a> {
         let gap = self.gap_at(at.slot);
         let mut results = self.context.evaluator.step(self.key, &self.group, &self.rules, at, &gap).await?;
         hold_rules(&self.group, at, &self.held, &mut results);
-        for (rule, state) in self.group.definition.step(at.step).zip(&mut results) {
+        for (rule, state) in self.group.definition.step(at.step).into_iter().zip(&mut results) {
             state.error = state.error.take().or_else(|| self.writer.queue.error(rule)).or_else(|| self.clipping(rule));
             state.is_estimated = state.is_estimated && self.context.supports(protocol::ESTIMATED_RULES);
         }
@@ -459,7 +467,7 @@ pub(in crate::alerting) fn hold_rules(
     held: &BTreeMap<usize, usize>,
     results: &mut [RuleState],
 ) {
-    for (rule, state) in group.definition.step(at.step).zip(results) {
+    for (rule, state) in group.definition.step(at.step).into_iter().zip(results) {
         if let Some(source) = held.get(&rule) {
             let name = group.definition.group.rules[*source].name();
             let reason = format!("it depends on the rule {name}, whose results wait to be stored");

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -30,6 +30,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// The delay before a retry doubles between these. New results end it.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(8);
+/// How many rules that need writes of their own share a round trip.
+const MAX_CONCURRENT_WRITES: usize = 16;
 /// Samples wait no longer than this, the lateness that every tenant accepts.
 pub(super) const MAX_AGE_MS: i64 = 60 * 60_000;
 
@@ -224,15 +226,23 @@ impl Shared {
                 together.clear();
             }
         }
-        for (rule, oldest) in together.into_iter().chain(alone) {
-            let (mut next, mut is_full) = (Some(oldest), false);
-            while let Some(results) = next.take() {
-                let attempt = (self.store)(std::slice::from_ref(&results)).await;
-                has_progressed |= self.record(&[(rule, results)], &attempt);
-                is_full |= matches!(attempt, Attempt::Full(_));
-                if is_full && !matches!(attempt, Attempt::Unavailable(_)) {
-                    next = self.untried(rule);
-                }
+        together.append(&mut alone);
+        for some in together.chunks(MAX_CONCURRENT_WRITES) {
+            let writes = Vec::from_iter(some.iter().map(|(rule, oldest)| self.write_alone(*rule, Arc::clone(oldest))));
+            has_progressed |= join_all(writes).await.contains(&true);
+        }
+        has_progressed
+    }
+
+    /// Returns whether any results of the rule are done.
+    async fn write_alone(&self, rule: usize, oldest: Arc<Results>) -> bool {
+        let (mut next, mut is_full, mut has_progressed) = (Some(oldest), false, false);
+        while let Some(results) = next.take() {
+            let attempt = (self.store)(std::slice::from_ref(&results)).await;
+            has_progressed |= self.record(&[(rule, results)], &attempt);
+            is_full |= matches!(attempt, Attempt::Full(_));
+            if is_full && !matches!(attempt, Attempt::Unavailable(_)) {
+                next = self.untried(rule);
             }
         }
         has_progressed

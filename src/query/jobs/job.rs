@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
+use tokio::sync::OnceCell;
 
 use super::active::{ActiveQuery, JobOutcome, JobOutput, QueryCost, QueryJob, QueryKind};
 use super::budget::{QueryBudget, QueryScope};
@@ -30,12 +31,21 @@ use crate::query::querier::Querier;
 use crate::query::reader::Reader;
 use crate::query::rule::{RuleQuery, call_with_rule, record_work};
 use crate::query::stats::top::{Reads, Run};
-use crate::query::storage::heads::behind;
+use crate::query::storage::heads::{LocalShards, behind};
 use crate::query::storage::source::unless_cancelled;
 use crate::store::fetch_stats::with_fetch_stats;
 
 /// The threads of all jobs. Permits limit their number.
 static THREADS: WarmThreads = WarmThreads::new("query", Duration::from_secs(10));
+
+tokio::task_local! {
+    static SHARED_BARRIER: Arc<OnceCell<Arc<LocalShards>>>;
+}
+
+/// Runs `future`, whose jobs share one read barrier: they need not see writes that are acknowledged after it began.
+pub(crate) fn with_one_barrier<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    SHARED_BARRIER.scope(Arc::default(), future)
+}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::query) enum JobContent {
@@ -220,9 +230,16 @@ impl Queries {
         T: Send + 'static,
         E: From<Interrupted> + Send + 'static,
     {
+        let (mut barrier, mut queued_at) = (None, active.since);
+        if let Ok(shared) = SHARED_BARRIER.try_with(Arc::clone) {
+            // Before the permit, which would lie idle for a round trip.
+            barrier = Some(Arc::clone(Box::pin(shared.get_or_init(|| self.querier.pass_barrier())).await));
+            queued_at = self.clock.monotonic();
+            active.record_cost(|s| s.prepare += queued_at.saturating_sub(active.since));
+        }
         let permits = if active.job.kind == QueryKind::Fragment { &self.fragment_permits } else { &self.permits };
         let permit = permits.acquire(&active.job.tenant).await.map_err(Interrupted::QueueFull)?;
-        active.record_cost(|s| s.queue = self.clock.monotonic().saturating_sub(active.since));
+        active.record_cost(|s| s.queue = self.clock.monotonic().saturating_sub(queued_at));
         let (querier, clock, small) = (Arc::clone(&self.querier), Arc::clone(&self.clock), Arc::clone(&self.small));
         let (Work { run, key, attempt }, runtime, rule, own) =
             (work, Handle::current(), RuleQuery::current(), Arc::clone(active));
@@ -236,7 +253,6 @@ impl Queries {
             }
             outcome
         };
-        let mut barrier = None;
         if let Some((key, (attempt, units))) = key.zip(attempt) {
             // The attempt cannot wait for other nodes.
             barrier = Some(self.querier.pass_barrier().await);

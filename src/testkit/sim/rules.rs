@@ -58,8 +58,8 @@ groups:
   - {record: r:last, expr: load}
   - {record: r:side, expr: load > 50}
   - {record: r:side, expr: load <= 50}
-  - {record: r:high, expr: load > 50}
   - {record: r:sum, expr: sum(r:last)}
+  - {record: r:high, expr: load > 50}
   - {alert: High, expr: r:last > 50, for: 2s, keep_firing_for: 1s, labels: {severity: page}, annotations: {is: "{{ $value }}"}}
 - name: alerts
   interval: 1s

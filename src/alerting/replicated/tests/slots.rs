@@ -7,7 +7,7 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 
 use super::{Fixture, RULES, base, fake_results, key};
-use crate::alerting::replicated::command::{AdoptGroup, SetGroup, SkipSlots};
+use crate::alerting::replicated::command::{AdoptGroup, Decide, SetGroup, SkipSlots};
 use crate::alerting::replicated::removed_rules::Orphans;
 use crate::alerting::replicated::state::{CommandRejection, StepPosition};
 use crate::alerting::ruler::for_state::{known_alerts, may_restore};
@@ -15,9 +15,9 @@ use crate::alerting::ruler::group_task::hold_rules;
 use crate::alerting::ruler::write_queue::{Attempt, Budget, Store, WriteQueue};
 use crate::alerting::ruler::writer::GroupWriter;
 use crate::alerting::{GroupKey, GroupOrigin, Metrics};
-use crate::meta::protocol::ALERTING_SECTIONS;
+use crate::meta::protocol::{ALERTING_SECTIONS, LAYERED_STEPS};
 use crate::model::TenantId;
-use crate::proto::alerting::{ForgetRules, MissSlots, RaiseLevel, RewindSlots};
+use crate::proto::alerting::{ArrangeSteps, ForgetRules, MissSlots, RaiseLevel, RewindSlots};
 
 const MINUTE: i64 = 60_000;
 const INTERVAL: i64 = 15_000;
@@ -191,4 +191,28 @@ fn a_step_back_is_a_gap_of_its_length() {
     fixture.run(&RewindSlots::new(&base(&key, &fixture.handle.group(&key).unwrap()), slot - MINUTE)).unwrap();
     let gap = fixture.handle.group(&key).unwrap().gap.unwrap();
     assert_eq!([gap.from, gap.to], [slot - 2 * MINUTE, slot - MINUTE]);
+}
+
+#[test]
+fn steps_are_rearranged_between_slots_and_outlast_a_reload_and_a_snapshot() {
+    let (mut fixture, key, slot) = evaluated(LAYERED_STEPS);
+    let arrange = |fixture: &mut Fixture, layers: &[u32]| {
+        let base = base(&key, &fixture.handle.group(&key).unwrap());
+        fixture.run(&ArrangeSteps::new(&base, layers))
+    };
+    let before = fixture.handle.group(&key).unwrap();
+    assert!(arrange(&mut fixture, &[0, 1]).is_err() && arrange(&mut fixture, &[0, 3, 0]).is_err());
+    arrange(&mut fixture, &[0, 1, 0]).unwrap();
+    assert_eq!(fixture.handle.group(&key).unwrap().rules, before.rules);
+    let at = before.next(&key).unwrap();
+    let outdated = Decide::new(base(&key, &before), &before, at, &fake_results(&before, at));
+    assert_eq!(fixture.run(&outdated), Err(CommandRejection::Stale));
+
+    fixture.step(&key).unwrap();
+    let group = fixture.handle.group(&key).unwrap();
+    let evaluated_at = Vec::from_iter(group.rules.iter().map(|rule| rule.evaluated_at.unwrap() - slot));
+    assert_eq!(evaluated_at, [INTERVAL, 0, INTERVAL]);
+    assert!(arrange(&mut fixture, &[0, 1, 2]).is_err(), "a slot has begun");
+    fixture.set_rule_file("f", RULES);
+    assert_eq!(fixture.restored_from_snapshot().group(&key).unwrap(), group);
 }

@@ -78,7 +78,7 @@ impl Decisions {
                 check(world, key, &previous, group, at);
             }
             if let Some(last) = self.last.insert((key.clone(), at.step), results(group, at)) {
-                let mut errors = group.rules[group.definition.step(at.step)].iter().flat_map(|rule| &rule.error);
+                let mut errors = group.states_in(at.step).flat_map(|rule| &rule.error);
                 match errors.any(|error| error.contains("wait to be stored")) {
                     true => self.reported.extend(last),
                     false => self.written.extend(last),
@@ -121,11 +121,11 @@ fn check(world: &World, key: &GroupKey, previous: &RuleGroup, group: &RuleGroup,
     }
     let step = group.definition.step(at.step);
     let series_of = |group: &RuleGroup| -> BTreeSet<Labels> {
-        step.clone().flat_map(|rule| group.samples_of(rule)).map(|(labels, _)| labels).collect()
+        step.iter().flat_map(|rule| group.samples_of(*rule)).map(|(labels, _)| labels).collect()
     };
     let expected: Vec<Labels> = series_of(previous).difference(&series_of(group)).cloned().collect();
     // `ended` lists the series that got a stale marker at this step.
-    let mut ended: Vec<Labels> = group.rules[step.clone()].iter().flat_map(|rule| rule.ended.clone()).collect();
+    let mut ended: Vec<Labels> = group.states_in(at.step).flat_map(|rule| rule.ended.clone()).collect();
     ended.sort();
     if ended != expected {
         world.record_violation(
