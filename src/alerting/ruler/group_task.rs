@@ -25,7 +25,7 @@ use tokio::sync::watch;
 
 use super::evaluation::RuleEvaluator;
 use super::grace::{Gap, outages};
-use super::pace::{Pace, can_catch_up};
+use super::pace::Pace;
 use super::prefetch::Prefetcher;
 use super::waits::{SenderWaits, recheck_delay_ms};
 use super::writer::{GroupWriter, RuleResultWriter};
@@ -196,7 +196,7 @@ impl<'a> GroupTask<'a> {
                 }
                 let (newest, interval_ms) = (self.newest_slot(), self.group.definition.interval_ms);
                 let released_ms = context.senders.released_ms(key, &self.group.definition);
-                if !can_catch_up(newest - at.slot, released_ms, interval_ms, self.pace.cost_ms()) {
+                if !self.pace.goes_on(newest - at.slot, released_ms, interval_ms) {
                     self.miss_slots(newest - interval_ms).await?;
                     at.slot = newest;
                 }

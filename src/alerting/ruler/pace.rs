@@ -15,22 +15,43 @@ const MAX_SINGLE_STALL_MS: i64 = 30_000;
 /// One stall delays at most this many evaluations by much.
 const MAX_STALLED_EVALUATIONS: i64 = 2;
 
+/// The allowance after a wait for senders shrinks by a second in this many. That is enough for a node whose rules keep
+/// it busy for five sixths of the time.
+const ALLOWANCE_FADE: i64 = 5;
+
 /// The durations of a group's last evaluations, newest first.
 #[derive(Debug, Default)]
 pub(in crate::alerting) struct Pace {
     durations_ms: [i64; 8],
     /// The part of the last one that is known not to be a stall.
     work_ms: i64,
+    /// How far the group may be behind because it has waited for senders.
+    allowance_ms: i64,
 }
 
 impl Pace {
     pub(in crate::alerting) fn record(&mut self, duration_ms: i64, work_ms: i64) {
         self.durations_ms.rotate_right(1);
         (self.durations_ms[0], self.work_ms) = (duration_ms, work_ms);
+        self.allowance_ms = (self.allowance_ms - duration_ms / ALLOWANCE_FADE).max(0);
+    }
+
+    /// Whether a group whose next slot is `behind_ms` before its newest evaluates them all in order. Up to `released_ms`
+    /// of that come from a wait for senders that has just ended.
+    pub(super) fn goes_on(&mut self, behind_ms: i64, released_ms: i64, interval_ms: i64) -> bool {
+        // All groups catch up at once and slow each other down, so longer evaluations do not revoke the allowance.
+        if released_ms > 0 && self.cost_ms() < interval_ms && 2 * self.work_ms <= interval_ms {
+            self.allowance_ms = self.allowance_ms.max(released_ms + room_ms(interval_ms));
+        }
+        let goes_on = can_catch_up(behind_ms - self.allowance_ms, interval_ms, self.cost_ms());
+        if behind_ms <= 0 || !goes_on {
+            self.allowance_ms = 0;
+        }
+        goes_on
     }
 
     /// The expected duration of an evaluation: the shortest of those that a stall cannot all explain.
-    pub(super) fn cost_ms(&self) -> i64 {
+    fn cost_ms(&self) -> i64 {
         let (mut shortest_ms, mut total_ms) = (i64::MAX, 0);
         for (count, duration_ms) in (1..).zip(self.durations_ms) {
             shortest_ms = shortest_ms.min(duration_ms);
@@ -45,15 +66,16 @@ impl Pace {
     }
 }
 
-/// Whether a group whose next slot is `behind_ms` before its newest has room to evaluate them all in order. Up to
-/// `released_ms` of that come from a wait for senders that has just ended.
-pub(super) fn can_catch_up(behind_ms: i64, released_ms: i64, interval_ms: i64, cost_ms: i64) -> bool {
-    // The allowance shrinks by a second per second, so it helps only a group that can run at twice its pace.
-    let behind_ms = if 2 * cost_ms <= interval_ms { behind_ms - released_ms } else { behind_ms };
+fn room_ms(interval_ms: i64) -> i64 {
+    interval_ms.max(MIN_ROOM_MS)
+}
+
+/// Whether there is room to make up for `behind_ms`.
+fn can_catch_up(behind_ms: i64, interval_ms: i64, cost_ms: i64) -> bool {
     // New slots keep falling due, so each evaluation gains only this much.
     let gain_ms = interval_ms - cost_ms;
-    let room_ms = interval_ms.max(MIN_ROOM_MS);
-    behind_ms <= 0 || behind_ms <= MAX_CATCH_UP_MS && gain_ms > 0 && behind_ms * cost_ms / gain_ms <= room_ms
+    behind_ms <= 0
+        || behind_ms <= MAX_CATCH_UP_MS && gain_ms > 0 && behind_ms * cost_ms / gain_ms <= room_ms(interval_ms)
 }
 
 #[cfg(test)]
@@ -73,15 +95,41 @@ mod tests {
             ("ten minutes", 600_000, 60_000, 1, true),
             ("more than ten minutes", 660_000, 60_000, 1, false),
         ] {
-            assert_eq!(can_catch_up(behind_ms, 0, interval_ms, cost_ms), expected, "{case}");
+            assert_eq!(can_catch_up(behind_ms, interval_ms, cost_ms), expected, "{case}");
         }
     }
 
     #[test]
     fn slots_that_waited_for_a_sender_are_evaluated() {
-        assert!(!can_catch_up(60_000, 0, 5_000, 500));
-        assert!(can_catch_up(60_000, 60_000, 5_000, 500));
-        assert!(!can_catch_up(60_000, 60_000, 5_000, 3_000), "a slow group puts the present first");
+        let goes_on = |released_ms, work_ms| Pace { work_ms, ..Pace::default() }.goes_on(60_000, released_ms, 5_000);
+        assert!(!goes_on(0, 500));
+        assert!(goes_on(60_000, 500));
+        assert!(!goes_on(60_000, 3_000), "a slow group puts the present first");
+    }
+
+    #[test]
+    fn groups_that_slow_each_other_down_after_a_wait_skip_only_if_they_do_not_gain() {
+        // How long after a wait of a minute the group skips, if its evaluations then take these times in turn.
+        let skips_after_ms = |usual_ms: i64, durations_ms: &[i64]| {
+            let (mut pace, mut elapsed_ms) = (Pace { durations_ms: [usual_ms; 8], ..Pace::default() }, 0);
+            for (done, duration_ms) in (0..100).zip(durations_ms.iter().cycle()) {
+                let behind_ms = 60_000 + elapsed_ms - done * 5_000;
+                if behind_ms <= 0 {
+                    break;
+                }
+                if !pace.goes_on(behind_ms, (60_000 - elapsed_ms).max(0), 5_000) {
+                    return Some(elapsed_ms);
+                }
+                pace.record(*duration_ms, 10);
+                elapsed_ms += duration_ms;
+            }
+            None
+        };
+        assert_eq!(skips_after_ms(500, &[4_000]), None);
+        assert_eq!(skips_after_ms(500, &[6_000, 6_000, 2_000, 1_000]), None);
+        assert_eq!(skips_after_ms(4_000, &[4_000]), None, "slow commits");
+        assert_eq!(skips_after_ms(500, &[6_000]), Some(18_000), "it has become slow");
+        assert_eq!(skips_after_ms(6_000, &[6_000]), Some(0), "it was slow before");
     }
 
     #[test]
