@@ -68,7 +68,7 @@ impl Ledger {
         }
         let mut timeout = PROPOSAL_TIMEOUTS[0];
         loop {
-            match tokio::time::timeout(timeout, self.propose(&update)).await {
+            match tokio::time::timeout(self.client.deadline(timeout), self.propose(&update)).await {
                 Ok(Ok(())) => return,
                 failure => tracing::debug!(?failure, "cannot record open alerts yet"),
             }

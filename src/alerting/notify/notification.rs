@@ -1,7 +1,7 @@
 //! An alert on its way to an Alertmanager, and its payload.
 //!
 //! *Invariants:* an alert's `__tenant_id__` is its group's tenant or one of the group's `source_tenants`. Expanding
-//! annotations takes at most [`TEMPLATE_TIMEOUT`].
+//! annotations takes at most [`TEMPLATE_TIMEOUT`], plus the time that a slow network or disk needs.
 //!
 //! *Not here:* external labels and relabelling (`target`).
 
@@ -27,7 +27,7 @@ pub(super) const RESEND_MS: i64 = 60_000;
 /// As in Prometheus, a firing alert is valid for this many resend delays or evaluation intervals, whichever is longer.
 const VALIDITY_PERIODS: i64 = 4;
 /// How long an alert waits for template queries whose results are no longer cached.
-const TEMPLATE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const TEMPLATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer annotations and links are not recorded with an open alert, because every node stores them.
 const MAX_RECORDED_BYTES: usize = 4096;
 
@@ -122,13 +122,13 @@ pub(super) struct Templates {
 }
 
 impl Templates {
-    pub(super) async fn expand(self, evaluator: Arc<RuleEvaluator>) -> Annotations {
+    pub(super) async fn expand(self, evaluator: Arc<RuleEvaluator>, timeout: Duration) -> Annotations {
         let rule = &self.rules[self.rule];
         let expansion = evaluator.describe(&self.tenant, &self.definition, rule, (&self.alert, self.slot));
-        let reason = match tokio::time::timeout(TEMPLATE_TIMEOUT, expansion).await {
+        let reason = match tokio::time::timeout(timeout, expansion).await {
             Ok(Ok(expanded)) => return expanded.annotations,
             Ok(Err(e)) => e.to_string(),
-            Err(_) => format!("no result within {TEMPLATE_TIMEOUT:?}"),
+            Err(_) => format!("no result within {timeout:.0?}"),
         };
         self.expand_without_queries(&evaluator, &reason).unwrap_or_default()
     }
@@ -201,7 +201,7 @@ mod tests {
         let rules = Arc::new(CompiledRule::compile_group(&group.definition.group, ParseOptions::default()).unwrap());
         let alert = Alert { times: Default::default(), result: Labels::empty(), value: Sample::Float(7.0) };
         let templates = Templates { tenant: key.tenant, definition: group.definition, rules, rule: 0, alert, slot: 0 };
-        let annotations = templates.expand(evaluator).await;
+        let annotations = templates.expand(evaluator, TEMPLATE_TIMEOUT).await;
         assert!(
             annotations["plain"] == "7" && annotations["queried"].contains("no result within 2s"),
             "{annotations:?}"

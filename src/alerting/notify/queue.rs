@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use super::backlog::{Backlog, Batch};
 use super::context::NotifyContext;
 use super::http::DeliveryError;
-use super::notification::{AlertKey, Annotations, Notification};
+use super::notification::{AlertKey, Annotations, Notification, TEMPLATE_TIMEOUT};
 use super::reports::{self, DeliveryRecorder};
 use super::target::{AlertmanagerSet, without_login};
 use crate::alerting::replicated::open_alerts::Destination;
@@ -278,7 +278,7 @@ impl Sender {
         };
         let built_at = context.clock.monotonic();
         context.ledger.open(&queue.destination, opened).await;
-        let is_current = context.clock.monotonic().saturating_sub(built_at) < TAKEOVER_TIME;
+        let is_current = context.clock.monotonic().saturating_sub(built_at) < TAKEOVER_TIME + context.liveness.slack();
         (is_current && context.liveness.has_recent_pulse()).then_some(alerts)
     }
 
@@ -321,7 +321,8 @@ impl Sender {
             }
             state.expansions.remove(&alert.key).flatten()
         };
-        let mut expansion = templates.expand(Arc::clone(&self.context.evaluator)).boxed();
+        let timeout = self.context.client.deadline(TEMPLATE_TIMEOUT);
+        let mut expansion = templates.expand(Arc::clone(&self.context.evaluator), timeout).boxed();
         if let Some(annotations) = expanded.or_else(|| (&mut expansion).now_or_never()) {
             alert.annotations = annotations;
             return true;

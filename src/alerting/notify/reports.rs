@@ -17,7 +17,8 @@ use crate::alerting::replicated::definition::GroupKey;
 use crate::alerting::replicated::log::{Delivery, fingerprint};
 use crate::meta::protocol;
 
-/// Timeout of a proposal. It is short because the next batch of alerts waits for the proposal.
+/// Timeout of a proposal. It is short because the next batch of alerts waits for the proposal. On slow disks
+/// the entry still commits afterwards.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Errors are truncated to this length, because every node stores them.
 const MAX_ERROR_CHARS: usize = 300;

@@ -37,6 +37,11 @@ impl Client {
         self.host.group(GroupId::ALERTING)
     }
 
+    /// How long to wait for a proposal or a barrier, if `floor` suits a fast network and fast disks.
+    pub(in crate::alerting) fn deadline(&self, floor: Duration) -> Duration {
+        self.host.timing().deadline(floor)
+    }
+
     /// Waits briefly for the local replica. A node that has just started or joined does not have one yet. Returns `Ok`
     /// if meta does not list the alerting group, and at once if it cannot create one because of outdated nodes.
     pub async fn wait_for_replica(&self) -> Result<(), Error> {
@@ -45,7 +50,7 @@ impl Client {
             let state = self.meta.views.current();
             let group_exists = state.groups.contains_key(&GroupId::ALERTING);
             let is_expected = group_exists || state.protocol_level() >= meta::protocol::ALERTING;
-            let has_timed_out = self.meta.clock.monotonic() - started_at >= START_TIMEOUT;
+            let has_timed_out = self.meta.clock.monotonic() - started_at >= self.deadline(START_TIMEOUT);
             match self.group_client() {
                 Err(e) if group_exists && has_timed_out => return Err(e),
                 Err(_) if is_expected && !has_timed_out => tokio::time::sleep(START_POLL_INTERVAL).await,

@@ -3,6 +3,7 @@
 //! *Terms:* a *pulse* is the entry that each node proposes once a second to show that it is alive. An *evicted* node
 //! owns nothing until its next pulse. *Cluster time* is the time that the nodes agree on. *Slack* extends all limits on
 //! the age of pulses while commits are slow, so that slow disks or starved nodes delay alerts but do not silence them.
+//! Nodes differ in their slack, so two may own the same work for a moment. Commits decide whose results count.
 //!
 //! *Invariants:* a node pulses only while a [`PulseDemand`] exists, so that an idle cluster writes nothing. The leader
 //! times pulses on its own monotonic clock, and an eviction takes effect only if no pulse arrived in the meantime.
@@ -73,6 +74,9 @@ struct OwnPulses {
     latencies: [Duration; 2],
     /// When the later of these was committed.
     timed_until: Duration,
+    /// The measured time of a commit over the slowest link and disk. Unlike the latencies, it is known before the first
+    /// pulse, and covers nodes that are slower than this one.
+    slowest_commit: Duration,
     /// Since when there has always been a recent pulse.
     unbroken_since: Duration,
     is_flapping: bool,
@@ -101,7 +105,7 @@ impl OwnPulses {
 
     /// A pulse is one latency old when it commits, and the next commit may take twice as long.
     fn slack(&self) -> Duration {
-        3 * self.latencies[0].min(self.latencies[1]).saturating_sub(TICK_INTERVAL)
+        3 * self.latencies[0].min(self.latencies[1]).max(self.slowest_commit).saturating_sub(TICK_INTERVAL)
     }
 
     fn is_recent(&self, now: Duration, max_age: Duration) -> bool {
@@ -123,6 +127,8 @@ struct TaskState {
     leaderless_since: Option<Duration>,
     /// The time since which no node with the role `rule` has had a pulse.
     rulerless_since: Option<Duration>,
+    /// The slack at the last tick.
+    slack: Duration,
     /// Cluster time minus monotonic time.
     clock_offset_ms: Option<i64>,
 }
@@ -170,6 +176,10 @@ impl Liveness {
         self.pulses.lock().slack()
     }
 
+    pub(in crate::alerting) fn slack_ms(&self) -> i64 {
+        self.slack().as_millis() as i64
+    }
+
     pub(in crate::alerting) fn is_ruler(&self) -> bool {
         (self.has_role || self.is_standing_in.load(Ordering::Relaxed)) && !self.is_standing_down.load(Ordering::Relaxed)
     }
@@ -197,6 +207,8 @@ impl Liveness {
 
     fn tick(self: &Arc<Self>, shards: &Shards, task: &mut TaskState) {
         let now = self.clock.monotonic();
+        self.pulses.lock().slowest_commit = self.client.host.timing().commit_time();
+        task.slack = self.slack();
         // `has_leaders` can be stale on a leader that lost its majority, or after a process pause. In both cases no
         // recent pulse has committed, so availability also requires one.
         let has_recent_pulse = self.pulses.lock().is_recent(now, OUTAGE_THRESHOLD);
@@ -205,7 +217,8 @@ impl Liveness {
         task.notice_clock_step(now_ms, now);
         // The live nodes' pulses report since when the shards have been available. Start from that time, so that a
         // restart of this node does not look like an outage.
-        let since = now_ms.map(|now| self.client.state.read().inherited_availability_ms(now));
+        let slack_ms = self.slack_ms();
+        let since = now_ms.map(|now| self.client.state.read().inherited_availability_ms(now, slack_ms));
         task.update_availability((has_recent_pulse, has_leaders), now, since);
         let Some(group) = self.client.group().filter(|_| Arc::strong_count(&self.demands) > 1) else {
             (task.last_pulse_at, task.rulerless_since) = (None, None);
@@ -226,7 +239,7 @@ impl Liveness {
             }
         }
         task.last_seen.retain(|node, _| pulses.contains_key(node));
-        let timeout = EVICTION_TIMEOUT + self.slack();
+        let timeout = EVICTION_TIMEOUT + task.slack;
         for (node, pulse) in &pulses {
             let last_seen = task.last_seen.entry(*node).or_insert((pulse.entry, now));
             if last_seen.0 != pulse.entry {
@@ -246,7 +259,7 @@ impl Liveness {
         let is_needed = can_stand_in && !rulers.any(|node| has_pulse(node.id));
         task.rulerless_since = task.rulerless_since.or(Some(now)).filter(|_| is_needed);
         // After the first rule is defined, the rulers need a moment for their first pulse.
-        let stands_in = task.rulerless_since.is_some_and(|since| now >= since + PULSE_INTERVAL);
+        let stands_in = task.rulerless_since.is_some_and(|since| now >= since + PULSE_INTERVAL + task.slack);
         if !self.is_standing_in.swap(stands_in, Ordering::Relaxed) && stands_in {
             tracing::warn!("no running node has the role rule: this node evaluates rules until one does");
         }
@@ -262,7 +275,7 @@ impl Liveness {
         let command = RecordPulse { node: self.me, wall_ms: this.clock.machine_ms(), now_ms: now, available_since_ms };
         task.tasks.spawn_boxed(async move {
             let proposed_at = this.clock.monotonic();
-            match tokio::time::timeout(PROPOSAL_TIMEOUT, this.client.propose(&command)).await {
+            match tokio::time::timeout(this.client.deadline(PROPOSAL_TIMEOUT), this.client.propose(&command)).await {
                 Ok(Ok(_)) => this.pulses.lock().record(proposed_at, this.clock.monotonic()),
                 Ok(Err(e)) => tracing::debug!(error = %e, "cannot propose a pulse to the alerting group"),
                 Err(_) => tracing::debug!("cannot propose a pulse to the alerting group: timed out"),
@@ -274,7 +287,9 @@ impl Liveness {
         let (this, command) = (Arc::clone(self), EvictNode { node: self.me, last_pulse });
         task.tasks.spawn_boxed(async move {
             let proposed_at = this.clock.monotonic();
-            if let Ok(Ok(_)) = tokio::time::timeout(PROPOSAL_TIMEOUT, this.client.propose(&command)).await {
+            if let Ok(Ok(_)) =
+                tokio::time::timeout(this.client.deadline(PROPOSAL_TIMEOUT), this.client.propose(&command)).await
+            {
                 this.pulses.lock().record(proposed_at, this.clock.monotonic());
             }
         });
@@ -283,7 +298,9 @@ impl Liveness {
     fn evict(self: &Arc<Self>, command: EvictNode, task: &mut TaskState) {
         let this = Arc::clone(self);
         task.tasks.spawn_boxed(async move {
-            if let Ok(Ok(Ok(()))) = tokio::time::timeout(PROPOSAL_TIMEOUT, this.client.propose(&command)).await {
+            if let Ok(Ok(Ok(()))) =
+                tokio::time::timeout(this.client.deadline(PROPOSAL_TIMEOUT), this.client.propose(&command)).await
+            {
                 tracing::info!(node = command.node.0, "node is unreachable, reassigning its rule groups and targets");
             }
         });
@@ -313,7 +330,7 @@ impl TaskState {
         } else if has_leaders {
             self.leaderless_since = None;
             self.available_since_ms = self.available_since_ms.or(since);
-        } else if now.saturating_sub(*self.leaderless_since.get_or_insert(now)) >= OUTAGE_THRESHOLD {
+        } else if now.saturating_sub(*self.leaderless_since.get_or_insert(now)) >= OUTAGE_THRESHOLD + self.slack {
             self.available_since_ms = None;
         }
     }
@@ -334,6 +351,16 @@ mod tests {
         assert_eq!([6, 12, 14].map(|now| is_recent(&[(0, 3), (1, 6), (3, 6)], now)), [true, true, false]);
         assert!(!is_recent(&[(0, 0), (1, 9), (2, 9), (3, 9)], 9), "a stall");
         assert!(!is_recent(&[(0, 3), (3, 6), (6, 6)], 9), "commits are fast again");
+    }
+
+    #[test]
+    fn the_first_pulse_counts_on_slow_disks_and_fast_ones_get_no_slack() {
+        let after_first_pulse = |commit_ms| {
+            let mut pulses = OwnPulses { slowest_commit: Duration::from_millis(commit_ms), ..OwnPulses::default() };
+            pulses.record(Duration::ZERO, Duration::from_secs(3));
+            (pulses.is_recent(Duration::from_secs(4), PULSE_VALIDITY), pulses.slack().as_millis())
+        };
+        assert_eq!([2_000, 100].map(after_first_pulse), [(true, 5_250), (false, 0)]);
     }
 
     #[test]

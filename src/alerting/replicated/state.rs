@@ -290,10 +290,11 @@ impl State {
 
     /// The `available_since_ms` to report for a node whose shards have just become available at `now`. It is the
     /// earliest value of the live nodes; otherwise a rolling restart would look like an outage.
-    pub fn inherited_availability_ms(&self, now: i64) -> i64 {
+    pub fn inherited_availability_ms(&self, now: i64, slack_ms: i64) -> i64 {
         // A node whose shards are unavailable reports `available_since_ms == now_ms`.
-        let is_confirmed =
-            |pulse: &&Pulse| pulse.now_ms >= now - PULSE_VALIDITY_MS && pulse.available_since_ms < pulse.now_ms;
+        let is_confirmed = |pulse: &&Pulse| {
+            pulse.now_ms >= now - PULSE_VALIDITY_MS - slack_ms && pulse.available_since_ms < pulse.now_ms
+        };
         self.nodes
             .values()
             .filter(is_confirmed)

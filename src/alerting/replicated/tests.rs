@@ -352,7 +352,7 @@ fn a_restarted_node_does_not_reset_shard_availability() {
     assert_eq!(availability(&fixture, NOW + 7_000), (Some(NOW - 3_600_000), true));
     assert_eq!(availability(&fixture, NOW + 60_000), (None, false));
     // The time a node reports once its shards become available.
-    let inherited = |fixture: &Fixture, now: i64| fixture.handle.read().inherited_availability_ms(now);
+    let inherited = |fixture: &Fixture, now: i64| fixture.handle.read().inherited_availability_ms(now, 0);
     assert_eq!(inherited(&fixture, NOW + 8_000), NOW - 3_600_000, "inherited from a live node");
     assert_eq!(inherited(&fixture, NOW + 60_000), NOW + 60_000);
     (1..=2).for_each(|node| pulse(&mut fixture, node, NOW + 61_000, NOW + 61_000));

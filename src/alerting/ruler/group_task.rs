@@ -158,7 +158,7 @@ impl<'a> GroupTask<'a> {
         for step in 0..=self.group.definition.last_step() {
             self.writer.write(&self.group, step);
         }
-        self.writer.queue.settle().await;
+        self.writer.queue.settle(self.context.client.host.timing()).await;
     }
 
     /// Evaluates until the state must be read again. Backs off after a failure.
@@ -196,7 +196,8 @@ impl<'a> GroupTask<'a> {
                 }
                 let (newest, interval_ms) = (self.newest_slot(), self.group.definition.interval_ms);
                 let released_ms = context.senders.released_ms(key, &self.group.definition);
-                if !self.pace.goes_on(newest - at.slot, released_ms, interval_ms) {
+                // A failover takes longer by the slack.
+                if !self.pace.goes_on(newest - at.slot - context.liveness.slack_ms(), released_ms, interval_ms) {
                     self.miss_slots(newest - interval_ms).await?;
                     at.slot = newest;
                 }
@@ -258,7 +259,7 @@ impl<'a> GroupTask<'a> {
         if notifies {
             context.notifier.queue_due_alerts(key, &self.group, &self.rules);
         }
-        self.writer.queue.settle().await;
+        self.writer.queue.settle(self.context.client.host.timing()).await;
         Ok(work)
     }
 
@@ -412,7 +413,7 @@ impl RulerContext {
 
     /// The time by which pulses are judged fresh.
     fn pulse_time(&self, now: i64) -> i64 {
-        now - self.liveness.slack().as_millis() as i64
+        now - self.liveness.slack_ms()
     }
 
     /// Since when the shards have been accepting samples. Returns `None` while an outstanding pulse could still show
@@ -422,7 +423,9 @@ impl RulerContext {
         let since = state.available_since_ms(self.pulse_time(now))?;
         let is_available = slot > since - OUTAGE_TOLERANCE_MS;
         // The pulses of a node with a wrong time are never fresh, yet they keep it from being evicted.
-        (is_available || state.all_pulses_fresh(self.pulse_time(now)) || now - since > MAX_PULSE_WAIT_MS)
+        (is_available
+            || state.all_pulses_fresh(self.pulse_time(now))
+            || self.pulse_time(now) - since > MAX_PULSE_WAIT_MS)
             .then_some(since)
     }
 

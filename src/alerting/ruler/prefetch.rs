@@ -51,7 +51,7 @@ impl Prefetcher {
             self.pass().await;
             seen
         };
-        if !matches!(tokio::time::timeout(MAX_WAIT, pass).await, Ok(Ok(_))) {
+        if !matches!(tokio::time::timeout(self.client.deadline(MAX_WAIT), pass).await, Ok(Ok(_))) {
             tracing::warn!("the samples are flushed, but rules still need the bucket for some of them");
         }
     }

@@ -73,8 +73,12 @@ impl RunningScrapes {
 }
 
 /// How far before `now_ms` the scrapes of another node are stored.
-pub(super) fn reported_wait_ms(node: &Sender, now_ms: i64) -> i64 {
-    if now_ms > node.last_arrival_ms + SILENCE_MS { 0 } else { (now_ms - node.newest_ms).clamp(0, MAX_LAG_MS) }
+pub(super) fn reported_wait_ms(node: &Sender, now_ms: i64, slack_ms: i64) -> i64 {
+    if now_ms > node.last_arrival_ms + SILENCE_MS + slack_ms {
+        0
+    } else {
+        (now_ms - node.newest_ms).clamp(0, MAX_LAG_MS)
+    }
 }
 
 #[cfg(test)]
@@ -102,10 +106,11 @@ mod tests {
         let slow = scrapes.start(&tenant, 1000);
         let mut node = report(2000).measured.unwrap();
         node.observe(report(9000).arrival.unwrap());
-        assert_eq!(9500 - reported_wait_ms(&node, 9500), 999);
+        assert_eq!(9500 - reported_wait_ms(&node, 9500, 0), 999);
         drop(slow);
         node.observe(report(10_000).arrival.unwrap());
-        assert_eq!(10_500 - reported_wait_ms(&node, 10_500), 10_000 - START_DELAY_MS);
-        assert_eq!((reported_wait_ms(&node, 10_001 + SILENCE_MS), node.wait_ms(10_500)), (0, 0));
+        assert_eq!(10_500 - reported_wait_ms(&node, 10_500, 0), 10_000 - START_DELAY_MS);
+        assert_eq!((reported_wait_ms(&node, 10_001 + SILENCE_MS, 0), node.wait_ms(10_500)), (0, 0));
+        assert!(reported_wait_ms(&node, 10_001 + SILENCE_MS, 5000) > SILENCE_MS, "commits are slow");
     }
 }

@@ -94,14 +94,14 @@ impl Ruler {
     fn announce(&self, served: Option<&BTreeSet<TenantId>>, ruler_state: &mut RulerState) {
         let (client, now) = (&self.context.client, self.context.clock.monotonic());
         let is_recorded = client.state.read().served_tenants.get(&self.me).map(|tenants| &**tenants) == served;
-        let is_under_way = ruler_state.announced_at.is_some_and(|at| now < at + ANNOUNCE_TIMEOUT);
+        let is_under_way = ruler_state.announced_at.is_some_and(|at| now < at + client.deadline(ANNOUNCE_TIMEOUT));
         if is_recorded || is_under_way || client.meta.views.current().protocol_level() < protocol::ALERTING_SECTIONS {
             return;
         }
         ruler_state.announced_at = Some(now);
         let (client, command) = (client.clone(), served_tenants::command(self.me, served));
         ruler_state.tasks.spawn_boxed(async move {
-            let outcome = tokio::time::timeout(ANNOUNCE_TIMEOUT, client.propose(&command)).await;
+            let outcome = tokio::time::timeout(client.deadline(ANNOUNCE_TIMEOUT), client.propose(&command)).await;
             if !matches!(outcome, Ok(Ok(Ok(())))) {
                 tracing::debug!(?outcome, "cannot announce this node's Alertmanagers, trying again");
             }

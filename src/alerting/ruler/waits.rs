@@ -236,7 +236,11 @@ impl SenderWaits {
     /// The newest time for which the group's samples have arrived. It may jump, in either direction.
     pub(crate) fn evaluable_until_ms(&self, key: &GroupKey, definition: &Definition, now_ms: i64) -> i64 {
         let is_new = self.client.state.group(key).is_some_and(|group| group.position.is_none());
-        let least_ms = if is_new && self.client.meta.views.current().nodes.len() > 1 { FIRST_REPORT_MS } else { 0 };
+        let least_ms = if is_new && self.client.meta.views.current().nodes.len() > 1 {
+            FIRST_REPORT_MS + self.liveness.slack_ms()
+        } else {
+            0
+        };
         let tenants = self.awaited_tenants(key, definition);
         let jobs = self.jobs.lock().get(key).copied().unwrap_or(ALL_JOBS);
         now_ms - tenants.iter().map(|tenant| self.tenant_wait_ms(tenant, now_ms, jobs).max(least_ms)).max().unwrap_or(0)
@@ -255,7 +259,8 @@ impl SenderWaits {
     }
 
     fn tenant_wait_ms(&self, tenant: &TenantId, now_ms: i64, jobs: u64) -> i64 {
-        let (is_flapping, state) = (self.liveness.is_flapping(), self.client.state.read());
+        let (is_flapping, slack_ms, state) =
+            (self.liveness.is_flapping(), self.liveness.slack_ms(), self.client.state.read());
         let mut pushed_ms = self.local.lock().wait_ms(tenant.as_str(), &state.senders, now_ms, jobs);
         if is_flapping {
             let bare_ms = self.local.lock().longest_ms(tenant.as_str(), &state.senders, |s| s.bare_wait_ms(now_ms));
@@ -263,7 +268,7 @@ impl SenderWaits {
         }
         let is_other_node = |number: u32| u64::from(number) >= SENDERS_PER_TENANT && number != self.own_number();
         let nodes = state.senders.of(tenant.as_str()).filter(|(number, _)| is_other_node(**number));
-        let scraped_ms = nodes.map(|(_, node)| reported_wait_ms(node, now_ms));
+        let scraped_ms = nodes.map(|(_, node)| reported_wait_ms(node, now_ms, slack_ms));
         scraped_ms.chain(self.scrapes.wait_ms(tenant, now_ms)).fold(pushed_ms, i64::max)
     }
 
@@ -314,10 +319,10 @@ impl SenderWaits {
 
     /// A lost report is not repeated: rules then wait for the next one.
     async fn report(&self, tenants: &BTreeSet<TenantId>) {
-        let is_flapping = self.liveness.is_flapping();
+        let (is_flapping, slack_ms) = (self.liveness.is_flapping(), self.liveness.slack_ms());
         let mut command = {
             let (state, now_ms) = (self.client.state.read(), self.clock.now_ms());
-            let resumed_ms = state.available_since_ms(now_ms).unwrap_or(0).max(self.liveness.started_ms());
+            let resumed_ms = state.available_since_ms(now_ms - slack_ms).unwrap_or(0).max(self.liveness.started_ms());
             let amend = |sender: &Sender, arrival: Arrival| match sender.is_misled_by(arrival, resumed_ms) {
                 // In a crash loop there may be nothing but backlogs, so they must move the watermark.
                 true => is_flapping.then(|| sender.at_usual_lag(arrival)),
@@ -333,7 +338,7 @@ impl SenderWaits {
         if command.reports.is_empty() || level < protocol::ALERTING_SECTIONS {
             return;
         }
-        let outcome = tokio::time::timeout(PROPOSAL_TIMEOUT, self.client.propose(&command)).await;
+        let outcome = tokio::time::timeout(self.client.deadline(PROPOSAL_TIMEOUT), self.client.propose(&command)).await;
         if !matches!(outcome, Ok(Ok(Ok(())))) {
             tracing::debug!(?outcome, "cannot report the arrival of samples to the alerting group");
         }

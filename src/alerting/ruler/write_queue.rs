@@ -22,6 +22,7 @@ use tokio::sync::{Notify, watch};
 use crate::alerting::metrics::Metrics;
 use crate::env::Backoff;
 use crate::model::Labels;
+use crate::peers::Timing;
 use crate::promql::exec::column::Sample;
 
 /// How long evaluation waits for a write. Only a rule's newest results are replicated, so older ones are lost if their
@@ -154,14 +155,14 @@ impl WriteQueue {
     }
 
     /// Waits until each rule's results are written, or the rule is stalled.
-    pub(in crate::alerting) async fn settle(&self) {
+    pub(in crate::alerting) async fn settle(&self, timing: &Timing) {
         let is_settled = || self.shared.rules.lock().iter().all(|queue| queue.is_stalled || queue.waiting.is_empty());
         let settled = async {
             while !is_settled() {
                 self.shared.attempted.notified().await;
             }
         };
-        if tokio::time::timeout(PATIENCE, settled).await.is_err() {
+        if tokio::time::timeout(timing.deadline(PATIENCE), settled).await.is_err() {
             self.shared.rules.lock().iter_mut().for_each(|queue| queue.is_stalled = !queue.waiting.is_empty());
         }
     }
@@ -353,7 +354,7 @@ mod tests {
     async fn slot(queue: &WriteQueue, t: i64, rules: [&str; 2]) -> Duration {
         let started_at = Instant::now();
         queue.push(rules.into_iter().map(|names| results(t, names)).enumerate().collect());
-        queue.settle().await;
+        queue.settle(&Timing::default()).await;
         started_at.elapsed()
     }
 

@@ -87,7 +87,9 @@ impl Dispatcher {
                 sleep(STOP_POLL_INTERVAL).await;
             }
         };
-        if timeout(STOP_TIMEOUT, finished).await.is_err() || !context.recorder.is_empty() {
+        if timeout(self.service.client().deadline(STOP_TIMEOUT), finished).await.is_err()
+            || !context.recorder.is_empty()
+        {
             tracing::warn!("some notifications are not recorded, so they may be sent again");
         }
         if context.is_current() {
@@ -134,8 +136,10 @@ impl Dispatcher {
                 continue;
             }
             let now = context.clock.monotonic();
-            let has_majority = context.is_current() || self.probed_at.lock().is_some_and(|at| now < at + PROBE_TIMEOUT);
+            let validity = self.service.client().deadline(PROBE_TIMEOUT);
+            let has_majority = context.is_current() || self.probed_at.lock().is_some_and(|at| now < at + validity);
             let live = has_majority.then(|| Owners::of(&state.read()).nodes().collect());
+            observer.slack = context.liveness.slack();
             let new = observer.observe(now, &state.alertmanager.dispatchers(), live);
             let is_unserved = has_majority && new.owners.is_empty();
             if is_unserved && now >= warn_at {
@@ -156,7 +160,7 @@ impl Dispatcher {
         loop {
             next_tick(&*context.clock).await;
             if !context.liveness.is_ruler() {
-                if let Ok(Ok(())) = timeout(PROBE_TIMEOUT, client.barrier()).await {
+                if let Ok(Ok(())) = timeout(client.deadline(PROBE_TIMEOUT), client.barrier()).await {
                     *self.probed_at.lock() = Some(context.clock.monotonic());
                 }
                 sleep(PROBE_INTERVAL).await;
@@ -185,7 +189,8 @@ pub(crate) async fn stay_withdrawn(client: Client, me: NodeId) {
 /// Makes one attempt, unless the replicated state agrees already.
 async fn announce(client: &Client, node: NodeId, dispatches: bool) {
     if client.state.alertmanager.dispatchers().contains(&node) != dispatches {
-        let outcome = timeout(ANNOUNCE_TIMEOUT, client.propose(&AnnounceDispatcher { node: node.0, dispatches })).await;
+        let command = AnnounceDispatcher { node: node.0, dispatches };
+        let outcome = timeout(client.deadline(ANNOUNCE_TIMEOUT), client.propose(&command)).await;
         tracing::debug!(node = node.0, dispatches, ?outcome, "announced whether a node notifies");
     }
 }

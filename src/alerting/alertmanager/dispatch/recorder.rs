@@ -173,7 +173,7 @@ impl Recorder {
         let command = UpdateGroups { updates };
         let reply = tokio::select! {
             biased;
-            reply = tokio::time::timeout(PROPOSAL_TIMEOUT, self.client.propose(&command)) => reply,
+            reply = tokio::time::timeout(self.client.deadline(PROPOSAL_TIMEOUT), self.client.propose(&command)) => reply,
             () = self.client.leader_change() => return None,
         };
         let Ok(Ok(Ok(versions))) = reply else {
@@ -181,8 +181,9 @@ impl Recorder {
             return None;
         };
         let index = versions.iter().copied().max().unwrap_or(0);
+        let timeout = self.client.deadline(APPLY_TIMEOUT);
         // This only saves work: a decision that builds on an older state is refused.
-        let _ = tokio::time::timeout(APPLY_TIMEOUT, self.client.state.applied().wait_for(|at| *at >= index)).await;
+        let _ = tokio::time::timeout(timeout, self.client.state.applied().wait_for(|at| *at >= index)).await;
         Some(versions)
     }
 

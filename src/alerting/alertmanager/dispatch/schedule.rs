@@ -241,7 +241,7 @@ impl Schedule {
         };
         timer.flushed_ms = tick;
         let planner = Planner { index, state, group, integrations, timeline, tick };
-        let is_catching_up = self.alerts_seen.1.elapsed() < CATCH_UP_TIME;
+        let is_catching_up = self.alerts_seen.1.elapsed() < CATCH_UP_TIME + self.context.liveness.slack();
         let mut plan = match is_alone {
             true => planner.plan_alone(&unrecorded.unwrap_or_default(), is_catching_up, &mut pass.sources),
             false => planner.plan(&mut pass.sources),

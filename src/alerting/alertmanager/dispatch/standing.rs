@@ -54,8 +54,11 @@ impl Standing {
 /// Derives the standing from repeated observations.
 #[derive(Default)]
 pub(super) struct Observer {
+    /// Extends each wait while commits are slow.
+    pub slack: Duration,
     observed_at: Duration,
     without_majority: Duration,
+    is_alone: bool,
     /// What is left of [`RETURN_TIME`].
     returning: Duration,
     /// For how long each dispatcher has been missing while there was a majority.
@@ -73,18 +76,21 @@ impl Observer {
         let step = now.saturating_sub(std::mem::replace(&mut self.observed_at, now)).min(MAX_STEP);
         let Some(mut owners) = live else {
             self.without_majority += step;
-            let mode = if self.without_majority < ALONE_AFTER { Mode::Waiting } else { Mode::Alone };
+            // Both the election and the first pulse after it take longer.
+            self.is_alone |= self.without_majority >= ALONE_AFTER + 2 * self.slack;
+            let mode = if self.is_alone { Mode::Alone } else { Mode::Waiting };
             return Standing { mode, ..Standing::default() };
         };
-        let was_alone = std::mem::take(&mut self.without_majority) >= ALONE_AFTER;
-        self.returning = if was_alone { RETURN_TIME } else { self.returning.saturating_sub(step) };
+        self.without_majority = Duration::ZERO;
+        let (was_alone, return_time) = (std::mem::take(&mut self.is_alone), RETURN_TIME + self.slack);
+        self.returning = if was_alone { return_time } else { self.returning.saturating_sub(step) };
         owners.retain(|node| dispatchers.contains(node));
         let absence = |node: &NodeId| match owners.contains(node) {
             true => Duration::ZERO,
             false => self.absences.get(node).copied().unwrap_or_default() + step,
         };
         self.absences = dispatchers.iter().map(|node| (*node, absence(node))).collect();
-        let holders = self.absences.iter().filter(|(_, absence)| **absence < RETURN_TIME).map(|(node, _)| *node);
+        let holders = self.absences.iter().filter(|(_, absence)| **absence < return_time).map(|(node, _)| *node);
         let mode = if self.returning.is_zero() { Mode::Majority } else { Mode::Waiting };
         Standing { mode, owners, holders: holders.collect() }
     }
@@ -99,6 +105,15 @@ mod tests {
         let mut observer = Observer::default();
         let mut mode_at = |s| observer.observe(Duration::from_secs(s), &BTreeSet::new(), None).mode;
         assert_eq!((3601..).find(|s| mode_at(*s) == Mode::Alone), Some(3615));
+    }
+
+    #[test]
+    fn slow_commits_prolong_a_claim_and_the_wait_for_a_majority() {
+        let (seconds, [a, b]) = (Duration::from_secs, [1, 2].map(NodeId));
+        let mut observer = Observer { slack: seconds(5), ..Observer::default() };
+        let mut observe = |s, live| observer.observe(seconds(s), &BTreeSet::from([a, b]), live);
+        assert_eq!((1..99).find(|s| observe(*s, Some(vec![a])).holder(Some(b.0)).is_none()), Some(7));
+        assert_eq!((8..99).find(|s| observe(*s, None).mode == Mode::Alone), Some(7 + 25));
     }
 
     #[test]

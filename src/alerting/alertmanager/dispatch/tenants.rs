@@ -214,7 +214,7 @@ impl Slot {
         let (compiled, state) = (compiled?, context.service.view(tenant));
         let old = old.filter(|index| Arc::ptr_eq(&index.read().compiled, &compiled));
         if old.is_none() {
-            self.configured_ms = if was_configured { now } else { now - FAILOVER_MS };
+            self.configured_ms = if was_configured { now } else { now - FAILOVER_MS - context.liveness.slack_ms() };
         }
         let shared = old.filter(|_| !changes.is_reset).unwrap_or_else(|| {
             changes.alerts = state.alerts.iter().map(|(id, _)| *id).collect();

@@ -165,7 +165,7 @@ impl Service {
         self.majority.catch_up(BACKGROUND_WAIT).await?;
         // If the alerts came first, their owners would notify them again. That is still better than a long wait.
         let mut has_unrecorded = self.has_unrecorded_notifications.subscribe();
-        let _ = tokio::time::timeout(REQUEST_WAIT, has_unrecorded.wait_for(|has| !has)).await;
+        let _ = tokio::time::timeout(self.client().deadline(REQUEST_WAIT), has_unrecorded.wait_for(|has| !has)).await;
         for tenant in self.overlay.tenants() {
             let (held, mut over_limit) = (self.overlay.held(&tenant), 0);
             for entry in entries(&held) {

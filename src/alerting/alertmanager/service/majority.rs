@@ -94,7 +94,8 @@ impl Majority {
                 sleep(RETRY_INTERVAL).await;
             }
         };
-        let result = timeout(wait, attempts).await;
+        // The bound keeps a request within the ten seconds of Prometheus, so that its alerts are held and not lost.
+        let result = timeout(self.client.deadline(wait).min(wait * 9 / 5), attempts).await;
         result.map_err(|_| {
             if wait >= REQUEST_WAIT && !self.is_lost.swap(true, Ordering::Relaxed) {
                 tracing::warn!(reason, "the Alertmanager reaches no majority: it keeps posted alerts in memory");

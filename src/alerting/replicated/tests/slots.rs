@@ -17,6 +17,7 @@ use crate::alerting::ruler::writer::GroupWriter;
 use crate::alerting::{GroupKey, GroupOrigin, Metrics};
 use crate::meta::protocol::{ALERTING_SECTIONS, LAYERED_STEPS};
 use crate::model::TenantId;
+use crate::peers::Timing;
 use crate::proto::alerting::{ArrangeSteps, ForgetRules, MissSlots, RaiseLevel, RewindSlots};
 
 const MINUTE: i64 = 60_000;
@@ -169,7 +170,7 @@ async fn a_new_owner_writes_the_results_from_before_a_failure() {
     tokio::spawn(task);
     let mut writer = GroupWriter::new(queue, &group);
     writer.write(&group, 0);
-    writer.queue.settle().await;
+    writer.queue.settle(&Timing::default()).await;
     assert_eq!(*times.lock(), [slot]);
 }
 
