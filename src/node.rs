@@ -43,6 +43,7 @@ mod reconciler;
 pub(crate) mod repair;
 mod replacement;
 mod replicas;
+mod rest;
 pub(crate) mod roles;
 mod rollback;
 mod rules;

@@ -143,7 +143,7 @@ impl Ingest {
 }
 
 fn timed_out(after: Duration) -> Error {
-    Error::new(Kind::Unavailable, format!("timed out after {after:?}"))
+    Error::new(Kind::Unavailable, format!("timed out after {after:.0?}"))
 }
 
 /// Returns the samples whose timestamps are not stored, and the outcome of the others.

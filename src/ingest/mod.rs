@@ -49,6 +49,7 @@ pub(crate) mod shaping;
 pub mod shard;
 pub(crate) mod spread;
 pub(crate) mod stored;
+pub(crate) mod stuck;
 pub(crate) mod write;
 
 pub use error::IngestError;

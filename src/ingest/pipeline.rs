@@ -41,6 +41,7 @@ use super::shaping::Shaping;
 use super::shard::entry::RowKind;
 use super::shard::ingester::IngestRequest;
 use super::stored::StoredSamples;
+use super::stuck::StuckWriters;
 use crate::config::sending::Sent;
 use crate::config::{Limits, LiveConfig};
 use crate::env::{Clock, LongLock};
@@ -84,6 +85,7 @@ pub struct Ingest {
     /// Per-tenant series counts on this node.
     pub budgets: SeriesBudgets,
     pub(crate) shaping: Shaping,
+    pub(crate) stuck: StuckWriters,
     pub decoders: DecoderPool,
     pub decode_limits: DecodeLimits,
     pub clock: Arc<dyn Clock>,

@@ -185,7 +185,7 @@ impl Components {
         }
     }
 
-    pub(super) fn editor(&self) -> TableEditor {
+    pub(crate) fn editor(&self) -> TableEditor {
         let (meta, tables, bucket) = (self.meta.clone(), Arc::clone(&self.tables), self.bucket.clone());
         TableEditor { meta, tables, bucket, schema: Self::schema() }
     }

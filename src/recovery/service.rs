@@ -32,7 +32,7 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(crate) struct Recovery {
-    pub(super) ingest: Arc<Ingest>,
+    pub ingest: Arc<Ingest>,
     pub(super) editor: TableEditor,
     pub(super) alerting: alerting::Client,
     /// The cluster's own source.
@@ -44,6 +44,8 @@ pub(crate) struct Recovery {
     pub(super) replaying: tokio::sync::Mutex<()>,
     pub(super) problems: Register,
     pub is_impaired: AtomicBool,
+    /// The node takes targets and rules, and stores their samples.
+    pub is_storing: AtomicBool,
     /// The node is starting, and knows that the archive of a former cluster is not replayed yet.
     pub awaits_replay: AtomicBool,
     /// Set on a node with the role `rule`.
@@ -69,6 +71,7 @@ impl Recovery {
             replaying,
             problems,
             is_impaired,
+            is_storing: AtomicBool::new(false),
             awaits_replay,
             ruler,
         });
@@ -187,6 +190,7 @@ impl RecoveryService for Recovery {
             });
             Ok(RecoveryReply {
                 is_impaired: self.is_impaired.load(Ordering::Relaxed),
+                is_storing: self.is_storing.load(Ordering::Relaxed),
                 awaits_replay: self.awaits_replay.load(Ordering::Relaxed),
                 horizons: horizons.collect(),
                 led_groups: led.iter().filter(|group| group.is_leader()).map(|group| group.id().0).collect(),

@@ -23,7 +23,7 @@ use super::ticks::Ticks;
 use super::writer::{IsListed, TargetState, Writer};
 use crate::model::Labels;
 
-/// Two nodes may learn of a move this far apart, plus a commit. So the new owner also scrapes a tick that has just passed.
+/// Two nodes may learn of a move this far apart, plus a commit. So the new owner also scrapes a tick just past.
 const MOVE_SKEW_MS: i64 = 500;
 
 /// Rules wait for a target whose answers take at most this long, twice as long as its last one and a margin.

@@ -119,6 +119,7 @@ impl<'a> Writer<'a> {
 
     /// Returns once the channel is closed and no scrape waits.
     pub(super) async fn run(mut self, mut scrapes: UnboundedReceiver<Box<Pending>>) {
+        let progress = self.context.ingest.stuck.track();
         loop {
             if self.withheld.is_some() && self.state.lock().is_down_for_all {
                 Box::pin(self.release_markers()).await;
@@ -136,7 +137,9 @@ impl<'a> Writer<'a> {
             self.queue.extend(std::iter::from_fn(|| scrapes.try_recv().ok().map(|pending| *pending)));
             self.trim(1);
             // Boxed, so that a target that waits for its tick holds no room for the write path.
-            if let Err(reason) = Box::pin(self.write_oldest()).await {
+            let attempt = Box::pin(self.write_oldest()).await;
+            progress.record(attempt.is_err() && !self.was_refused, self.context.clock.monotonic());
+            if let Err(reason) = attempt {
                 self.state.lock().write_error = Some(reason);
                 self.queue.iter_mut().for_each(|pending| pending.start.running = None);
                 self.trim(0);

@@ -69,6 +69,7 @@ scenarios! {
     }
     scrape_tests {
         targets_leave_a_dead_node_and_return_to_it
+        a_node_that_cannot_store_gives_up_its_targets_unless_no_node_can
         a_drain_and_a_stop_miss_no_scrape
         a_series_that_ends_after_a_step_back_goes_stale_once_its_old_samples_have_passed
         a_blind_node_reports_its_targets_and_lends_them_out_until_it_reaches_them

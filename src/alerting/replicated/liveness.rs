@@ -188,7 +188,7 @@ impl Liveness {
         if self.is_standing_down.swap(stands_down, Ordering::Relaxed) != stands_down {
             match stands_down {
                 true => {
-                    tracing::warn!("leaving rules and targets to other nodes: this one lacks its disk or the bucket")
+                    tracing::warn!("leaving rules and targets to other nodes: this one cannot store or read")
                 }
                 false => tracing::info!("taking rules and targets again"),
             }

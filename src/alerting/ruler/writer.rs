@@ -57,9 +57,16 @@ impl RuleResultWriter {
 
     pub(crate) fn open(&self, key: &GroupKey, group: &RuleGroup) -> GroupWriter {
         let (ingest, tenant) = (Arc::clone(&self.ingest), key.tenant.clone());
+        let progress = Arc::new(ingest.stuck.track());
         let write: Store = Box::new(move |results| {
             let (ingest, tenant, batch) = (Arc::clone(&ingest), tenant.clone(), build_batch(&tenant, results));
-            async move { store(&ingest, &tenant, batch).await }.boxed()
+            let progress = Arc::clone(&progress);
+            async move {
+                let attempt = store(&ingest, &tenant, batch).await;
+                progress.record(matches!(attempt, Attempt::Unavailable(_)), ingest.clock.monotonic());
+                attempt
+            }
+            .boxed()
         });
         let (queue, task) = WriteQueue::new(group.rules.len(), write, Arc::clone(&self.budget), self.metrics.clone());
         self.new_tasks.lock().push(task);

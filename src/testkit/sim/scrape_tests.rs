@@ -30,6 +30,7 @@ use crate::env::rng;
 use crate::meta::{Command, JoinDetails, NodeStatus, protocol};
 use crate::model::{Labels, Matcher, NodeId, TimeRange, is_stale};
 use crate::raft::GroupId;
+use crate::recovery::Recovery;
 use crate::scrape::job::Job;
 use crate::scrape::scraper::{Body, Fetch, FetchError};
 use crate::scrape::target::Target;
@@ -118,6 +119,11 @@ impl Cluster {
             let connect = move |_: &Job| Ok::<_, String>(Arc::clone(&fetch));
             let manager = components.start_scraping(ruler, Arc::new(connect), &mut Registry::default(), tasks);
             for_nodes.lock().managers.insert(port.node, manager.unwrap());
+            let recovery =
+                Recovery::new(Arc::clone(&ruler.writer.ingest), components.editor(), ruler.client.clone(), "test");
+            tasks.spawn(
+                components.fitness(&recovery, Arc::clone(&ruler.liveness), &Arc::default(), (false, true)).run(),
+            );
         }));
         world.heal();
         world.start_cluster().await;
@@ -208,6 +214,33 @@ pub async fn targets_leave_a_dead_node_and_return_to_it() {
     wait(12).await;
     cluster.check(TARGETS, 1).await;
     wait(10).await;
+    assert_eq!(cluster.share_of(victim).await, share);
+    cluster.check(TARGETS, 1).await;
+}
+
+pub async fn a_node_that_cannot_store_gives_up_its_targets_unless_no_node_can() {
+    let cluster = Cluster::start(static_job(TARGETS)).await;
+    let set_backlog = |node: u64, bytes: u64| cluster.manager(node).context.ingest.gate.observe(0, bytes);
+    // The leader of a shard would also refuse the writes of the others.
+    let scrapes_and_follows = |node: &u64| {
+        let manager = cluster.manager(*node);
+        let shards = manager.context.ingest.flusher.shards.all();
+        !manager.job_health().is_empty() && !shards.iter().any(|shard| shard.group.is_leader())
+    };
+    let victim = (1..=NODES).find(scrapes_and_follows).unwrap();
+    let share = cluster.share_of(victim).await;
+    (1..=NODES).for_each(|node| set_backlog(node, u64::MAX));
+    wait(28).await;
+    assert_eq!(cluster.share_of(victim).await, share);
+
+    (1..=NODES).filter(|node| *node != victim).for_each(|node| set_backlog(node, 0));
+    wait(32).await;
+    assert_eq!(cluster.share_of(victim).await, 0);
+    let (up, recent) = (cluster.series("up").await, cluster.world.now_ms() - 2 * INTERVAL_MS);
+    assert_eq!(up.iter().filter(|(_, samples)| samples[samples.len() - 1].0 > recent).count(), TARGETS, "{up:?}");
+
+    set_backlog(victim, 0);
+    wait(32).await;
     assert_eq!(cluster.share_of(victim).await, share);
     cluster.check(TARGETS, 1).await;
 }
