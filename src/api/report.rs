@@ -33,6 +33,8 @@ pub(super) async fn node_report(host: &Host, ingest: &Ingest) -> NodeReport {
         group: group.id().0,
         voting_nodes: group.members().voters.values().map(|node| node.0).collect(),
     };
+    let (timing, state) = (host.timing(), ingest.flusher.views.current());
+    let round_trips = state.nodes.keys().filter_map(|node| Some((node.0, timing.round_trip(*node)?.as_secs_f64())));
     NodeReport {
         // A node creates its clock when it starts.
         uptime_seconds: ingest.clock.monotonic().as_secs_f64(),
@@ -41,6 +43,8 @@ pub(super) async fn node_report(host: &Host, ingest: &Ingest) -> NodeReport {
         log_bytes: host.log_bytes(),
         led_groups: host.groups().iter().filter(|group| group.is_leader()).map(describe).collect(),
         snapshots: host.snapshots_in_transit(),
+        fsync_seconds: Some(timing.fsync().as_secs_f64()).filter(|seconds| *seconds > 0.0),
+        round_trip_seconds: round_trips.collect(),
         ..system
     }
 }

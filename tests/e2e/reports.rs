@@ -57,6 +57,11 @@ async fn a_node_without_replicas_reports_the_others_and_the_progress_of_a_move()
     for (used, limit) in [("memoryBytes", "memoryLimitBytes"), ("diskFreeBytes", "diskBytes")] {
         assert!(0.0 < figure(first, used) && figure(first, used) <= figure(first, limit), "{first}");
     }
+    let is_timed = |status: &Value| {
+        let resources = &status["nodes"][0]["resources"];
+        [&resources["fsyncSeconds"], &resources["roundTripSeconds"]["2"]].iter().all(|time| time.as_f64() > Some(0.0))
+    };
+    wait_for(&apis[1], "cluster", "the other node's fsync time and round trip", is_timed).await;
     let tenant = wait_for(&apis[1], "status/tenant", "a complete count", |tenant| tenant["complete"] == true).await;
     assert_eq!(tenant["usage"][0]["used"], SERIES as f64);
 

@@ -10,7 +10,8 @@ import { formatCount } from '../core/format.js';
 
 /**
  * @typedef {Record<'uptimeSeconds' | 'cores' | 'load1' | 'memoryBytes' | 'memoryLimitBytes' | 'headBytes'
- *   | 'headLimitBytes' | 'logBytes' | 'diskBytes' | 'diskFreeBytes', number | null>} Resources
+ *   | 'headLimitBytes' | 'logBytes' | 'diskBytes' | 'diskFreeBytes' | 'fsyncSeconds', number | null>
+ *   & {roundTripSeconds: Record<number, number>}} Resources
  * @typedef {{id: number, name: string, zone: string, grpc: string, http: string, status: 'active' | 'draining',
  *   answers: boolean, silentSeconds: number | null, clockOffsetSeconds: number | null, version: string,
  *   protocolLevel: number, replicas: number, leaders: number | null, resources: Resources | null}} Node

@@ -60,6 +60,13 @@ function uptime({ resources }) {
   return formatValue(seconds && Math.round(seconds), 'seconds');
 }
 
+/** @param {Cluster} cluster @param {Node} node */
+function roundTrips(cluster, { resources }) {
+  const seconds = resources?.roundTripSeconds ?? {};
+  return cluster.nodes.filter(({ id }) => seconds[id]).sort((a, b) => seconds[b.id] - seconds[a.id])
+    .map(({ id, name }) => `${formatValue(seconds[id], 'seconds')} to ${name}`);
+}
+
 /** @param {{cluster: Cluster, compact: boolean}} props */
 export function NodeTable({ cluster, compact }) {
   const rows = cluster.nodes;
@@ -76,6 +83,10 @@ export function NodeTable({ cluster, compact }) {
     { title: 'Disk (size − available)', wide: true, cell: disk },
     !compact && { title: 'Log', wide: true, numeric: true,
       cell: (node) => formatValue(node.resources?.logBytes, 'bytes') },
+    !compact && { title: 'Fsync', wide: true, numeric: true,
+      cell: (node) => formatValue(node.resources?.fsyncSeconds, 'seconds') },
+    !compact && { title: 'Round trip', wide: true, numeric: true,
+      cell: (node) => roundTrips(cluster, node)[0] ?? '–' },
     !compact && { title: 'Clock offset', wide: true, numeric: true, cell: clock },
   ];
   return table({
@@ -88,7 +99,6 @@ export function NodeTable({ cluster, compact }) {
 function consequence(action, cluster, node) {
   const { others, before, after } = withoutNode(cluster, node);
   const replicas = formatCount(node.replicas, 'replica');
-  const isReplaced = after >= before;
   switch (action) {
     case 'drain':
       return `${node.name} gives up its ${replicas}, a few at a time, and gets no new ones. `
@@ -99,7 +109,7 @@ function consequence(action, cluster, node) {
       return `${node.name} holds no replicas. It leaves the cluster but keeps running: stop it. ${RETURNING}`;
     default:
       return `${node.name} leaves the cluster for good, and its ${replicas} are discarded`
-        + `${isReplaced ? ` and rebuilt on ${listNames(others)}` : ''}. ${RETURNING}`;
+        + `${after >= before ? ` and rebuilt on ${listNames(others)}` : ''}. ${RETURNING}`;
   }
 }
 
@@ -166,5 +176,7 @@ export function NodeDetails({ cluster, name, onChange }) {
       ['Heads', h(Utilisation, { used: resources.headBytes, limit: resources.headLimitBytes, unit: 'bytes' })],
       ['File system', disk(node)],
       ['Log', formatValue(resources.logBytes, 'bytes')],
+      ['Fsync', formatValue(resources.fsyncSeconds, 'seconds')],
+      ['Round trip', roundTrips(cluster, node).join(', ')],
     ] })));
 }

@@ -471,7 +471,7 @@ paths:
   /api/v1/features:
     get: {tags: [status], operationId: features, summary: Supported and enabled features by category, responses: *object_replies}
   /api/v1/cluster:
-    get: {tags: [status], operationId: cluster, summary: 'Nodes with their resources, shards, replica placement, leaders and moves', description: '`findings` lists what is wrong, critical ones first. Each has `kind`, `severity`, `node` (null for the whole cluster), `summary`, `action` and the name of its `alert`.', parameters: [{name: members, in: query, description: 'With `all`, reports `members` for every group with a reachable leader, not only groups with a local replica', schema: {type: string, enum: [all]}}], responses: *object_replies}
+    get: {tags: [status], operationId: cluster, summary: 'Nodes with their resources, shards, replica placement, leaders and moves', description: '`findings` lists what is wrong, critical ones first. Each has `kind`, `severity`, `node` (null for the whole cluster), `summary`, `action` and the name of its `alert`. The `resources` of a node include `fsyncSeconds`, and `roundTripSeconds` by the id of each node that it has probed.', parameters: [{name: members, in: query, description: 'With `all`, reports `members` for every group with a reachable leader, not only groups with a local replica', schema: {type: string, enum: [all]}}], responses: *object_replies}
   /api/v1/status/buildinfo:
     get: {tags: [status], operationId: status_buildinfo, summary: Build information, responses: *object_replies}
   /api/v1/status/config:

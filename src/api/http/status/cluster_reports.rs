@@ -63,6 +63,8 @@ impl ClusterReports {
             "logBytes": report.log_bytes,
             "diskBytes": report.disk_bytes,
             "diskFreeBytes": report.disk_free_bytes,
+            "fsyncSeconds": report.fsync_seconds,
+            "roundTripSeconds": report.round_trip_seconds,
         }))
     }
 
