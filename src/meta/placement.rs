@@ -82,7 +82,7 @@ pub(crate) fn place_alerting(
     new_replica_id: &mut dyn FnMut() -> ReplicaId,
 ) -> Option<Placement> {
     let mut plan = PlacementPlan::new(state, live, new_replica_id);
-    let chosen = plan.choose(GroupId::ALERTING, &BTreeSet::new(), META_VOTERS, false);
+    let chosen = plan.choose_among_all(GroupId::ALERTING, &BTreeSet::new());
     plan.set_voters(GroupId::ALERTING, &chosen);
     plan.changes.remove(&GroupId::ALERTING).filter(|placement| !placement.replicas.is_empty())
 }
@@ -160,7 +160,7 @@ impl<'a> PlacementPlan<'a> {
         // Nodes that never announced their meta replica cannot be placed.
         let meta_replica_of =
             |node: &NodeId| self.state.nodes.get(node).and_then(|n| n.meta_replica).map(|r| (r, *node));
-        let chosen = self.choose(META, &before.voting_nodes(), META_VOTERS, false);
+        let chosen = self.choose_among_all(META, &before.voting_nodes());
         let replicas: BTreeMap<ReplicaId, NodeId> = chosen.iter().filter_map(meta_replica_of).collect();
         let others = self.state.nodes.keys().filter(|node| !chosen.contains(node));
         let learners = others.filter_map(meta_replica_of).collect();
@@ -182,7 +182,7 @@ impl<'a> PlacementPlan<'a> {
         if !self.has_majority(&before.voting_nodes()) {
             return;
         }
-        let chosen = self.choose(group, &before.voting_nodes(), META_VOTERS, false);
+        let chosen = self.choose_among_all(group, &before.voting_nodes());
         let mut replica = |node: &NodeId| (before.replica_on(*node).unwrap_or_else(|| (self.new_replica_id)()), *node);
         let replicas: BTreeMap<ReplicaId, NodeId> = chosen.iter().map(&mut replica).collect();
         let others = self.state.nodes.values().filter(|node| !node.is_lost() && !chosen.contains(&node.id));
@@ -252,6 +252,18 @@ impl<'a> PlacementPlan<'a> {
             to.map(|to| (group, to)).min_by(compare)
         });
         moves.min_by(compare).map(|(group, to)| (group, from, to))
+    }
+
+    /// Chooses the voters of a group that has a replica on every node. With zones of three, one and one nodes, five
+    /// voters would fall with a zone that the shards outlive, so the group then has only as many as a shard.
+    fn choose_among_all(&self, group: GroupId, current: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let outlives_any_zone = |nodes: &BTreeSet<NodeId>| self.zones(nodes).values().all(|n| 2 * n < nodes.len());
+        let most = self.choose(group, current, META_VOTERS, false);
+        if outlives_any_zone(&most) || self.state.protocol_level() < protocol::ZONE_SAFE_VOTERS {
+            return most;
+        }
+        let fewer = self.choose(group, current, self.replication.min(META_VOTERS), false);
+        if outlives_any_zone(&fewer) && fewer.iter().all(|node| self.usable.contains_key(node)) { fewer } else { most }
     }
 
     /// Chooses the nodes for a group's voters, starting from the current ones.

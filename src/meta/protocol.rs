@@ -103,6 +103,9 @@ pub(crate) const FAN_OUT: u32 = 11;
 /// Nodes evaluate shares of any query, with all its options.
 pub(crate) const PIECES: u32 = 13;
 
+/// Meta and the alerting group have fewer voters where that lets them outlive a zone.
+pub(crate) const ZONE_SAFE_VOTERS: u32 = 13;
+
 /// Tables may hold blocks of version 2. Older nodes would take them for corrupt.
 pub(crate) const BLOCK_VERSION_2: u32 = 11;
 

@@ -181,8 +181,10 @@ impl World {
             let max_voters = if *group == META { META_VOTERS } else { replication };
             let nodes = placement.voting_nodes();
             if nodes.is_subset(&usable) {
+                let more_would_fall_with_a_zone =
+                    *group == META && self.spread(placement) == [1, 1, 1] && self.best_spread(META_VOTERS) == [1, 1, 3];
                 assert!(
-                    nodes.len() >= round_down_to_odd(max_voters.min(usable.len())),
+                    more_would_fall_with_a_zone || nodes.len() >= round_down_to_odd(max_voters.min(usable.len())),
                     "group {group} could have more replicas"
                 );
                 assert_eq!(self.spread(placement), self.best_spread(nodes.len()), "spread of group {group}: {nodes:?}");
@@ -291,6 +293,29 @@ fn one_more_node_moves_no_more_than_its_share() {
         assert_eq!(world.converge(), excess + meta_voters, "{nodes} nodes");
         assert!(excess <= replicas.div_ceil(nodes + 1));
     }
+}
+
+#[test]
+fn with_three_zones_of_any_size_every_group_outlives_each_zone() {
+    let mut world = World::with_nodes(3, 3);
+    world.upgrade();
+    let check = |world: &mut World, meta_voters: usize| {
+        world.converge();
+        assert_eq!(world.state.groups[&META].replicas.len(), meta_voters);
+        for (group, placement) in &world.state.groups {
+            let spread = world.spread(placement);
+            assert!(spread.iter().all(|n| 2 * n < placement.replicas.len()), "group {group}: {spread:?}");
+        }
+    };
+    for (zone, meta_voters) in [(0, 3), (0, 3), (0, 3), (1, 5)] {
+        world.join(zone);
+        check(&mut world, meta_voters);
+    }
+    // The third zone is away long enough to lose its replicas.
+    world.dead.insert(NodeId(3));
+    world.converge();
+    world.dead.clear();
+    check(&mut world, 5);
 }
 
 #[test]
