@@ -298,7 +298,7 @@ section! {
         cache_memory_bytes: ByteSize = ByteSize::mib(256), within ByteSize::mib(1), ByteSize::gib(1024);
         /// Size of the on-disk block cache under `data_dir`; 0 disables it.
         cache_disk_bytes: ByteSize = ByteSize::gib(4), within ByteSize(0), ByteSize::gib(65536);
-        /// Memory for the catalogs of tables with more than 2,000 files, at 1 KB a file. The last one used always stays.
+        /// Memory for the catalogs of tables, at 1 KB a file. Small ones get what large ones leave, and at least 32MiB.
         catalog_memory_bytes: ByteSize = ByteSize::mib(512), within ByteSize::mib(1), ByteSize::gib(1024);
         /// Age at which a file without a catalog entry counts as an orphan and is removed.
         gc_age: Duration = hours(24), within hours(1), hours(48);

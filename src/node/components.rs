@@ -141,7 +141,7 @@ impl Components {
     ) -> Self {
         let grpc::PeerService { host, meta, roles } = service;
         let tables = Tables::new(bucket.clone(), metrics.store.clone());
-        let tables = Arc::new(tables.with_large_tables_bytes(config.store.catalog_memory_bytes.0 as usize));
+        let tables = Arc::new(tables.with_max_bytes(config.store.catalog_memory_bytes.0 as usize));
         let (clock, leases) = (Arc::clone(&meta.clock), Leases::new(me.node(), meta.clone()));
         background.spawn_boxed(Arc::clone(&leases).run());
         let (budgets, alerting, copy_backoff) = (Default::default(), Default::default(), meta::copier::RETRY_BACKOFF);

@@ -2,9 +2,9 @@
 //!
 //! *Invariants:* [`Tables::at`] never returns an older version than requested. A refresh reads each version once: from
 //! the caller if the version is pending, otherwise from the bucket. Concurrent callers share one refresh. Every
-//! refresh updates the [`Horizons`]. Small and large tables each share an amount of memory, so that many small ones
-//! cannot evict a large one, which takes seconds to read. The least recently used are evicted first, and the last used
-//! of each size never.
+//! refresh updates the [`Horizons`]. Small tables get the memory that large ones leave, so that they cannot evict a
+//! large one, which takes seconds to read. The least recently used are evicted first, and the last used of each size
+//! never.
 //!
 //! *Not here:* tracking the newest version (`meta::state`; a reader without a cluster lists the bucket).
 
@@ -35,10 +35,12 @@ const MAX_CONCURRENT_FETCHES: usize = 16;
 const BYTES_PER_FILE: usize = 1000;
 /// Estimated memory of a snapshot without files.
 const EMPTY_TABLE_BYTES: usize = 8 << 10;
-/// The memory that all small tables share.
-const SMALL_TABLES_BYTES: usize = 32 << 20;
-/// The memory that all large tables share, unless it is configured.
-const LARGE_TABLES_BYTES: usize = 512 << 20;
+/// Small tables get this much even if large ones fill the budget.
+const MIN_SMALL_TABLES_BYTES: usize = 32 << 20;
+/// The memory that all tables share, unless it is configured.
+const DEFAULT_MAX_BYTES: usize = 512 << 20;
+/// Tables are evicted after this much has been loaded, so that many loads share the cost of sorting.
+const EVICTION_BATCH_BYTES: usize = 4 << 20;
 /// A table of at least this size is large.
 const LARGE_TABLE_BYTES: usize = 2 << 20;
 
@@ -47,7 +49,7 @@ pub struct Tables {
     bucket: Bucket,
     metrics: Metrics,
     cache: Mutex<TableCache>,
-    large_tables_bytes: usize,
+    max_bytes: usize,
     horizons: Horizons,
     uncompared: Mutex<Uncompared>,
 }
@@ -57,21 +59,22 @@ struct TableCache {
     /// Each table with the time of its last use, on the logical clock `uses`.
     tables: HashMap<TableDir, (Arc<CachedTable>, u64)>,
     uses: u64,
-    /// Bytes of small and of large tables that were loaded since their last eviction.
-    loaded_bytes: [usize; 2],
+    /// Bytes that were loaded since the last eviction.
+    loaded_bytes: usize,
 }
 
 impl TableCache {
-    /// Accounts for a loaded snapshot. Evicts in batches, so that the cost of sorting is shared.
-    fn record_load(&mut self, snapshot: &TableSnapshot, large_tables_bytes: usize) {
-        let is_large = estimated_bytes(snapshot) >= LARGE_TABLE_BYTES;
-        let limit = if is_large { large_tables_bytes } else { SMALL_TABLES_BYTES };
-        let loaded_bytes = &mut self.loaded_bytes[usize::from(is_large)];
-        *loaded_bytes += estimated_bytes(snapshot);
-        if *loaded_bytes < limit / 8 {
-            return;
+    fn record_load(&mut self, snapshot: &TableSnapshot, max_bytes: usize) {
+        self.loaded_bytes += estimated_bytes(snapshot);
+        if self.loaded_bytes >= EVICTION_BATCH_BYTES.min(max_bytes / 8) {
+            self.loaded_bytes = 0;
+            let large_bytes = self.evict(true, max_bytes);
+            self.evict(false, max_bytes.saturating_sub(large_bytes).max(MIN_SMALL_TABLES_BYTES));
         }
-        *loaded_bytes = 0;
+    }
+
+    /// Evicts the large or the small tables that exceed `limit`. Returns the bytes of those that stay.
+    fn evict(&mut self, is_large: bool, limit: usize) -> usize {
         let bytes_of = |table: &CachedTable| {
             table
                 .current
@@ -84,14 +87,14 @@ impl TableCache {
             self.tables.values().filter_map(|(table, used)| Some((*used, bytes_of(table)?))).collect();
         by_use.sort_unstable_by(|a, b| b.cmp(a));
         let mut total = 0;
-        let is_over_limit = |(_, bytes): &(u64, usize)| {
-            let is_last_used = total == 0;
+        for (last_use, bytes) in by_use {
+            if total > 0 && total + bytes > limit {
+                self.tables.retain(|_, (table, used)| *used > last_use || bytes_of(table).is_none());
+                break;
+            }
             total += bytes;
-            total > limit && !is_last_used
-        };
-        if let Some((newest_evicted, _)) = by_use.into_iter().find(is_over_limit) {
-            self.tables.retain(|_, (table, used)| *used > newest_evicted || bytes_of(table).is_none());
         }
+        total
     }
 }
 
@@ -115,11 +118,11 @@ impl Tables {
     /// Like [`Self::new`], for callers that serve no queries and so can wait for a slow or throttling bucket.
     pub(crate) fn without_fail_fast(bucket: Bucket, metrics: Metrics) -> Self {
         let (cache, horizons, uncompared) = Default::default();
-        Self { bucket, metrics, cache, large_tables_bytes: LARGE_TABLES_BYTES, horizons, uncompared }
+        Self { bucket, metrics, cache, max_bytes: DEFAULT_MAX_BYTES, horizons, uncompared }
     }
 
-    pub(crate) fn with_large_tables_bytes(self, large_tables_bytes: usize) -> Self {
-        Self { large_tables_bytes, ..self }
+    pub(crate) fn with_max_bytes(self, max_bytes: usize) -> Self {
+        Self { max_bytes, ..self }
     }
 
     pub(crate) fn set_uncompared(&self, tables: Uncompared) {
@@ -164,7 +167,7 @@ impl Tables {
 
     /// Whether [`Self::at`] has this version or a newer one in memory.
     pub(crate) fn has_version(&self, dir: &TableDir, version: u64) -> bool {
-        self.cached(dir).current.load().as_ref().is_some_and(|snapshot| snapshot.version() >= Some(version))
+        self.loaded(dir).is_some_and(|snapshot| snapshot.version() >= Some(version))
     }
 
     pub fn bucket(&self) -> &Bucket {
@@ -179,10 +182,10 @@ impl Tables {
         version: Option<u64>,
         pending: impl Fn(u64) -> Option<Bytes> + Send + Sync,
     ) -> Result<Arc<TableSnapshot>, Error> {
-        let cached = self.cached(dir);
         let Some(version) = version else {
-            return Ok(cached.current.load_full().unwrap_or_else(|| Arc::new(TableSnapshot::empty(dir))));
+            return Ok(self.loaded(dir).unwrap_or_else(|| Arc::new(TableSnapshot::empty(dir))));
         };
+        let cached = self.cached(dir);
         let current = || cached.current.load_full().filter(|snapshot| snapshot.version() >= Some(version));
         if let Some(snapshot) = current() {
             return Ok(snapshot);
@@ -198,7 +201,7 @@ impl Tables {
             self.horizons.record(dir.tenant(), horizon);
         }
         cached.current.store(Some(snapshot.clone()));
-        self.cache.lock().record_load(&snapshot, self.large_tables_bytes);
+        self.cache.lock().record_load(&snapshot, self.max_bytes);
         Ok(snapshot)
     }
 
@@ -233,7 +236,7 @@ impl Tables {
 
     /// Returns the table at exactly `version`, ignoring pending commits. Does not cache the result.
     pub async fn at_exact(&self, dir: &TableDir, version: u64) -> Result<Arc<TableSnapshot>, Error> {
-        if let Some(snapshot) = self.cached(dir).current.load_full().filter(|s| s.version() == Some(version)) {
+        if let Some(snapshot) = self.loaded(dir).filter(|s| s.version() == Some(version)) {
             return Ok(snapshot);
         }
         Ok(Arc::new(self.read(dir, version, &|_| None).await?))
@@ -250,6 +253,11 @@ impl Tables {
         }
         tables.sort();
         Ok(tables)
+    }
+
+    /// Unlike [`Self::cached`], it leaves no entry for a tenant without a table.
+    fn loaded(&self, dir: &TableDir) -> Option<Arc<TableSnapshot>> {
+        self.is_cached(dir).then(|| self.cached(dir))?.current.load_full()
     }
 
     fn cached(&self, dir: &TableDir) -> Arc<CachedTable> {

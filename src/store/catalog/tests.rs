@@ -199,19 +199,19 @@ async fn refreshes_read_each_version_once_and_pending_ones_not_at_all() {
 }
 
 #[tokio::test]
-async fn least_recently_used_small_tables_are_evicted() {
-    let tables = Tables::new(Bucket::open("memory://").unwrap(), Metrics::default());
+async fn least_recently_used_small_tables_are_evicted_once_the_budget_is_full() {
+    let tables = Tables::new(Bucket::open("memory://").unwrap(), Metrics::default()).with_max_bytes(44 << 20);
     let dir_of = |n: usize| TableDir::new(&TenantId::new(&format!("t{n}")).unwrap(), DirEncoding::At);
     let entry = entry_bytes(0);
     for n in (1..5000).flat_map(|n| [0, n]) {
         assert_eq!(tables.at(&dir_of(n), Some(0), |_| Some(entry.clone())).await.unwrap().blocks().len(), 1);
     }
-    assert_eq!([0, 1, 4999].map(|n| tables.is_cached(&dir_of(n))), [true, false, true]);
+    assert_eq!([0, 1, 1000, 4999].map(|n| tables.is_cached(&dir_of(n))), [true, false, true, true]);
 }
 
 #[tokio::test]
 async fn large_tables_evict_each_other_but_no_small_one() {
-    let tables = Tables::new(Bucket::open("memory://").unwrap(), Metrics::default()).with_large_tables_bytes(1 << 20);
+    let tables = Tables::new(Bucket::open("memory://").unwrap(), Metrics::default()).with_max_bytes(1 << 20);
     let dir_of = |n: usize| TableDir::new(&TenantId::new(&format!("t{n}")).unwrap(), DirEncoding::At);
     let remove = |add: AddFile| RemoveFile { file: add.file, size: add.size, data_change: false };
     let removes: Vec<_> = (1..1100).flat_map(files_of_flush).map(remove).collect();
