@@ -292,8 +292,7 @@ impl Head {
 
     /// Stores a metadata row. Returns `false` if the tenant is at its limit of metrics with metadata.
     pub fn put_metadata(&mut self, tenant: &TenantId, row: MetadataRow) -> bool {
-        let tenant = self.tenant_or_create(tenant);
-        self.tenants[tenant.0 as usize].metadata.put(row, self.options.metadata_metrics)
+        self.put_metadata_at(tenant, row, None)
     }
 
     /// Recomputes all incrementally maintained state and panics on a mismatch. For tests.

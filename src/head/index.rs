@@ -251,7 +251,8 @@ impl InvertedIndex {
 
     /// Whether the index is large and more than three quarters of its pairs are unused.
     pub(super) fn is_sparse(&self) -> bool {
-        self.pairs.len() > 1024 && (self.pairs.len() - self.free.len()) * 4 < self.pairs.len()
+        // A tenant without series may have left for good, so even a small index is released.
+        (self.pairs.len() > 1024 || self.all.is_empty()) && (self.pairs.len() - self.free.len()) * 4 < self.pairs.len()
     }
 
     pub(super) fn heap_bytes(&self) -> usize {

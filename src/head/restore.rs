@@ -165,6 +165,7 @@ impl Restorer {
             t if t == SectionTag::SeriesWithSymbols as u8 && !self.is_part => self.series_section(data, true)?,
             t if t == SectionTag::Exemplars as u8 => self.exemplar_section(data)?,
             t if t == SectionTag::Metadata as u8 => self.metadata_section(data)?,
+            t if t == SectionTag::MetadataTimes as u8 && !self.is_part => self.metadata_times_section(data)?,
             t if t == SectionTag::OmittedChunks as u8 && self.is_part => self.omitted_chunks_section(data)?,
             t if t == SectionTag::Watermark as u8 && self.is_part => self.watermark_section(data)?,
             t if t == SectionTag::PairCounts as u8 && self.is_part => self.head.reduced.take_pair_counts(data)?,
@@ -302,7 +303,15 @@ impl Restorer {
             last = Some(Arc::clone(&metric));
             let kind = MetricType::from_wire(u64::from(take_u8(data)?));
             let (help, unit) = (Arc::from(take_text(data)?), Arc::from(take_text(data)?));
-            tenant.metadata.put(MetadataRow { metric, kind, help, unit }, usize::MAX);
+            tenant.metadata.put(MetadataRow { metric, kind, help, unit }, None, usize::MAX);
+        }
+        Ok(())
+    }
+
+    fn metadata_times_section(&mut self, data: &mut &[u8]) -> Result<(), SectionError> {
+        let tenant = self.head.tenants.last_mut().ok_or(SectionError::Malformed("metadata comes before its tenant"))?;
+        for stored in tenant.metadata.iter_mut() {
+            stored.sent_ms = take_zigzag(data)?;
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ use std::io::{self, Write};
 
 use super::core::{Head, HeadTenant};
 use super::exemplars::ExemplarEntry;
+use super::metadata::NO_TIME;
 use super::series::MemSeries;
 use super::window::{WindowInfo, start_of};
 use crate::chunk::Chunk;
@@ -43,6 +44,7 @@ pub(super) enum SectionTag {
     PairCounts = 13,
     /// Likewise.
     Outlines = 14,
+    MetadataTimes = 15,
 }
 
 /// The sections that not every release reads.
@@ -157,6 +159,9 @@ impl Head {
             sections.push(tenant_section(tenant));
             sections.push(exemplar_section(tenant));
             sections.push(metadata_section(tenant));
+            if tenant.metadata.iter().any(|stored| stored.sent_ms != NO_TIME) {
+                sections.push(metadata_times_section(tenant));
+            }
             if format.has_retired && tenant.activity.retired.len() > 0 {
                 sections.push(retired_section(tenant, self.minute));
             }
@@ -290,9 +295,15 @@ pub(super) fn push_exemplar(section: &mut SnapshotSection, series: u32, e: &Exem
 
 fn metadata_section(tenant: &HeadTenant) -> SnapshotSection {
     let mut section = SnapshotSection::list(SectionTag::Metadata);
-    for row in tenant.metadata.iter() {
-        push_metadata(&mut section, row);
+    for stored in tenant.metadata.iter() {
+        push_metadata(&mut section, &stored.row);
     }
+    section
+}
+
+fn metadata_times_section(tenant: &HeadTenant) -> SnapshotSection {
+    let mut section = SnapshotSection::new(SectionTag::MetadataTimes);
+    tenant.metadata.iter().for_each(|stored| push_zigzag(&mut section.inline_bytes, stored.sent_ms));
     section
 }
 

@@ -8,7 +8,8 @@
 //! 1. Commit the delete, provided that the table and the epoch are still as they were read.
 //! 2. Wait until that version is in the bucket.
 //! 3. Ask the leader of every shard to apply it. The leader resolves the selectors to series ids and proposes a
-//!    `DropSamples` entry. Before that it removes the totals of delta points whose last sample is deleted.
+//!    `DropSamples` entry. Before that it removes the totals of delta points whose last sample is deleted, and the
+//!    metadata of metrics that are deleted whole.
 //!
 //! *Invariants:*
 //! - After [`Deleter::delete`] returns, no read on any node returns a matching sample that was acknowledged before the
@@ -32,13 +33,14 @@ use super::shard::drop::DropSamples;
 use super::shard::entry::drop_entry;
 use super::shard::ingester::Shard;
 use super::shard::machine::LockedShard;
+use super::shard::metadata::{MetadataCommand, selects_metric};
 use super::shard::totals;
 use crate::block;
 use crate::env::{LongLock, crash, work};
 use crate::error::{Error, Kind};
 use crate::head::HeadReader;
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
-use crate::meta::{TableEditor, TableView, shard_group};
+use crate::meta::{TableEditor, TableView, protocol, shard_group};
 use crate::model::matcher::all_match;
 use crate::model::{BlockName, Matcher, NodeId, TenantId, TimeRange};
 use crate::promql::parse_selector;
@@ -60,6 +62,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Totals that one entry removes.
 const TOTALS_PER_ENTRY: usize = 1 << 17;
+/// Metrics whose metadata one entry removes.
+const METRICS_PER_ENTRY: usize = 4096;
 
 /// The samples to delete.
 #[derive(Debug, Clone)]
@@ -207,7 +211,8 @@ impl Deleter {
                 shard.group.propose(entry).await.map_err(to_error)?;
             }
             let (replica, name, deletes) = (Arc::clone(&shard), tenant.clone(), Arc::clone(&deletes));
-            let entries = work::offload(async move { resolve(&replica, name, &deletes, (applied.version, newest)) });
+            let entries =
+                work::offload(async move { resolve(&replica, name, &deletes, (applied.version, newest), level) });
             for entry in entries.await.map_err(|_| unavailable("the node is stopping".to_owned()))?? {
                 shard.group.propose(entry).await.map_err(to_error)?;
             }
@@ -221,6 +226,7 @@ fn resolve(
     tenant: TenantId,
     deletes: &[LiveDelete],
     (from, to): (u64, u64),
+    level: u32,
 ) -> Result<Vec<Bytes>, Error> {
     let (mut entries, mut cuts) = (Vec::new(), Vec::new());
     // A shard of a later epoch holds only samples that are newer than the delete.
@@ -231,6 +237,14 @@ fn resolve(
             ids |= HeadReader::new(&mut LockedShard(shard.state.lock_read()), &tenant).series_ids(matchers);
         }
         cuts.push((range, ids));
+        if level >= protocol::TIMED_METADATA && range.start <= 0 {
+            let mut rows = shard.state.lock_read().head.metadata_until(&tenant, range.end);
+            rows.retain(|row| selectors.iter().any(|matchers| selects_metric(matchers, row)));
+            for part in rows.chunks(METRICS_PER_ENTRY) {
+                let metrics = part.iter().map(|row| &*row.metric).collect();
+                entries.push(MetadataCommand::Delete { tenant: tenant.clone(), from, metrics }.encode());
+            }
+        }
         // The series of a total may be retired, and then has no id.
         let mut deleted = shard.state.lock_read().head.totals_ending_in(&tenant, range);
         deleted.retain(|(_, labels)| selectors.iter().any(|matchers| all_match(matchers, labels.canonical())));

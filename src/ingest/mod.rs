@@ -32,6 +32,7 @@ mod duplicates;
 pub mod error;
 #[doc(hidden)]
 pub mod flush;
+mod forget;
 pub mod forward;
 pub mod import;
 pub(crate) mod lag;

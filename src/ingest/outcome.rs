@@ -4,8 +4,11 @@
 //!
 //! *Not here:* the checks (`decode`, `limits::admit`, the shard's head), status codes (`api`).
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -13,6 +16,9 @@ use prometheus_client::registry::Registry;
 
 use crate::error::Kind;
 use crate::model::TenantId;
+
+/// A tenant's counters end after so many hours without a write. A daily job keeps them.
+const MAX_SILENT_HOURS: u32 = 26;
 
 /// Why a sample was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -269,6 +275,8 @@ pub struct Metrics {
     dropped_exemplars: Family<TenantLabel, Counter>,
     rejected: Family<RejectLabels, Counter>,
     rate_limited: Family<TenantLabel, Counter>,
+    /// The tenants that have series here, each with the hours since its last write.
+    silent_hours: Arc<Mutex<BTreeMap<TenantId, u32>>>,
     /// The floats and histograms of all tenants.
     pub(crate) appended: Counter,
 }
@@ -294,8 +302,31 @@ impl Metrics {
         [&self.written, &self.histograms, &self.exemplars].iter().any(|family| family.get(&label).is_some())
     }
 
+    /// Returns the tenant's label value.
+    fn note_write<'a>(&self, tenant: &'a TenantId) -> &'a str {
+        self.silent_hours.lock().insert(tenant.clone(), 0);
+        tenant.as_str()
+    }
+
+    /// Removes the series of tenants that write no more. Call it once an hour.
+    pub(super) fn forget_departed(&self) {
+        let mut tenants = self.silent_hours.lock();
+        tenants.values_mut().for_each(|hours| *hours += 1);
+        for (tenant, _) in tenants.extract_if(.., |_, hours| *hours > MAX_SILENT_HOURS) {
+            let label = TenantLabel { tenant: tenant.as_str().to_owned() };
+            for family in
+                [&self.written, &self.histograms, &self.exemplars, &self.dropped_exemplars, &self.rate_limited]
+            {
+                family.remove(&label);
+            }
+            for reason in Reason::ALL {
+                self.rejected.remove(&RejectLabels { reason, tenant: label.tenant.clone() });
+            }
+        }
+    }
+
     pub fn record_rate_limited(&self, tenant: &TenantId) {
-        let name = if self.has_stored(tenant) { tenant.as_str() } else { "" };
+        let name = if self.has_stored(tenant) { self.note_write(tenant) } else { "" };
         self.rate_limited.get_or_create(&TenantLabel { tenant: name.to_owned() }).inc();
     }
 
@@ -303,7 +334,7 @@ impl Metrics {
     /// `holds_series` returns whether the tenant has series on this node.
     pub fn record(&self, tenant: &TenantId, outcome: &WriteOutcome, holds_series: impl FnOnce() -> bool) {
         self.appended.inc_by(outcome.samples + outcome.histograms);
-        let label = || TenantLabel { tenant: tenant.as_str().to_owned() };
+        let label = || TenantLabel { tenant: self.note_write(tenant).to_owned() };
         for (family, n) in [
             (&self.written, outcome.samples),
             (&self.histograms, outcome.histograms),
@@ -316,7 +347,7 @@ impl Metrics {
         if outcome.rejected.is_empty() && outcome.dropped_exemplars == 0 {
             return;
         }
-        let name = if self.has_stored(tenant) || holds_series() { tenant.as_str() } else { "" };
+        let name = if self.has_stored(tenant) || holds_series() { self.note_write(tenant) } else { "" };
         if outcome.dropped_exemplars > 0 {
             let label = TenantLabel { tenant: name.to_owned() };
             self.dropped_exemplars.get_or_create(&label).inc_by(outcome.dropped_exemplars);
@@ -391,6 +422,23 @@ mod tests {
             format!("rejected_samples_total{{reason=\"label_invalid\",tenant=\"{tenant}\"}} {n}")
         };
         assert_eq!(lines, [line("", 100), line("restarted", 1), line("team", 2)]);
+    }
+
+    #[test]
+    fn a_departed_tenant_loses_its_series_and_a_daily_one_keeps_them() {
+        let mut registry = Registry::default();
+        let metrics = Metrics::register(&mut registry);
+        let [departed, daily] = ["departed", "daily"].map(|name| TenantId::new(name).unwrap());
+        let mut outcome = WriteOutcome { samples: 1, dropped_exemplars: 1, ..WriteOutcome::default() };
+        outcome.rejected.add(Reason::LabelInvalid, 1, String::new);
+        metrics.record(&departed, &outcome, || false);
+        metrics.record_rate_limited(&departed);
+        for _ in 0..2 {
+            metrics.record(&daily, &outcome, || false);
+            (0..25).for_each(|_| metrics.forget_departed());
+        }
+        let text = text_of(&registry);
+        assert!(text.contains("written_samples_total{tenant=\"daily\"} 2") && !text.contains("departed"), "{text}");
     }
 
     fn text_of(registry: &Registry) -> String {

@@ -156,6 +156,9 @@ pub(crate) const OUTBOX: u32 = 12;
 /// The alerting group chooses the external labels of remote write.
 pub(crate) const SHARED_LABELS: u32 = 13;
 
+/// Metadata is logged with its time, expires, and is removed by deletes.
+pub(crate) const TIMED_METADATA: u32 = 13;
+
 /// A position in an outbox may have a key of several parts, and then follows the edits of its entry.
 pub(crate) const POSITION_KEYS: u32 = 13;
 

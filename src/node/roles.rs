@@ -58,6 +58,7 @@ impl Components {
         let ingest = Arc::new(self.ingest(shards.clone()));
         tasks.spawn_boxed(Arc::clone(&ingest.flusher).run(self.config.flush.check_interval));
         tasks.spawn_boxed(TotalsUpkeep { me: self.me.node(), shards: shards.clone(), meta: self.meta.clone() }.run());
+        tasks.spawn_boxed(Arc::clone(&ingest).keep_forgetting());
         let heads = self.heads(shards.clone());
         let shared_cache = cache.clone().filter(|_| self.shares_cache());
         if let Some(cache) = &shared_cache {

@@ -59,7 +59,8 @@ impl Settings {
     pub(super) fn metadata_of(head: &Head) -> Self {
         let mut all = Self::default();
         for (_, tenant) in head.tenants() {
-            for MetadataRow { metric, kind, help, unit } in head.metadata(tenant, None) {
+            // A restore sends the rows in this order, so the newest goes last.
+            for MetadataRow { metric, kind, help, unit } in head.metadata(tenant, None).into_iter().rev() {
                 let [metric, help, unit] = [metric, help, unit].map(|text| text.to_string());
                 all.tenant(tenant).metadata.push(Metadata { metric, kind: kind as u32, help, unit });
             }

@@ -74,7 +74,11 @@ impl Context {
     }
 
     pub(super) fn lane_of(&self, tenant: &TenantId) -> Arc<Lane> {
-        Arc::clone(self.lanes.0.lock().entry(tenant.clone()).or_insert_with(|| Arc::new(Lane::new(tenant.clone()))))
+        let mut lanes = self.lanes.0.lock();
+        if !lanes.contains_key(tenant) {
+            lanes.retain(|_, lane| Arc::strong_count(lane) > 1);
+        }
+        Arc::clone(lanes.entry(tenant.clone()).or_insert_with(|| Arc::new(Lane::new(tenant.clone()))))
     }
 
     pub(super) fn is_alone(&self) -> bool {

@@ -48,7 +48,8 @@ async fn refresh(context: &Context, to: &Destination) -> Result<(), String> {
     });
     let rows = rows.await.map_err(|e| e.to_string())?.value;
     if to.config.is_v2() {
-        to.metadata.store(Arc::new(rows.into_iter().map(|row| (Arc::clone(&row.metric), row)).collect()));
+        // A metric's first row is its newest.
+        to.metadata.store(Arc::new(rows.into_iter().rev().map(|row| (Arc::clone(&row.metric), row)).collect()));
         return Ok(());
     }
     for rows in rows.chunks(to.config.metadata_config.max_samples_per_send) {

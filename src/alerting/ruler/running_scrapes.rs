@@ -49,7 +49,11 @@ impl Drop for RunningScrape {
 
 impl RunningScrapes {
     pub(in crate::alerting) fn start(&self, tenant: &TenantId, tick_ms: i64) -> RunningScrape {
-        let shared = Arc::clone(self.0.lock().entry(tenant.clone()).or_default());
+        let mut tenants = self.0.lock();
+        if !tenants.contains_key(tenant) {
+            tenants.retain(|_, ticks| Arc::strong_count(ticks) > 1 || tick_ms < ticks.lock().last_ms + IDLE_MS);
+        }
+        let shared = Arc::clone(tenants.entry(tenant.clone()).or_default());
         let mut ticks = shared.lock();
         *ticks.running.entry(tick_ms).or_default() += 1;
         ticks.last_ms = tick_ms;

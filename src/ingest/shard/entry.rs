@@ -29,6 +29,8 @@ pub(super) const EXPIRE_TOTALS: u8 = 8;
 pub(super) const DELETE_TOTALS: u8 = 9;
 pub(super) const REPEAT_TOTALS: u8 = 10;
 pub(super) const UPDATE_OUTBOX: u8 = 11;
+pub(super) const EXPIRE_METADATA: u8 = 12;
+pub(super) const DELETE_METADATA: u8 = 13;
 
 /// The entry from which on a head carries exemplars (`head::carriers`). It has nothing to decode, and no [`Command`].
 pub(super) const CARRY_EXEMPLARS_ENTRY: &[u8] = &[VERSION, CARRY_EXEMPLARS];
@@ -79,6 +81,7 @@ pub struct SectionBuilder {
     exemplar_count: u64,
     metadata: Vec<u8>,
     metadata_count: u64,
+    pub(super) metadata_sent_ms: Option<i64>,
 }
 
 impl SectionBuilder {
@@ -174,6 +177,9 @@ impl SectionBuilder {
         put_counted(&mut out, self.histogram_count, &self.histograms);
         put_counted(&mut out, self.exemplar_count, &self.exemplars);
         put_counted(&mut out, self.metadata_count, &self.metadata);
+        if let Some(sent_ms) = self.metadata_sent_ms.filter(|_| self.metadata_count > 0) {
+            put_zigzag(&mut out, sent_ms);
+        }
         out
     }
 }
@@ -349,6 +355,8 @@ pub struct Section<'a> {
     exemplars: ByteReader<'a>,
     metadata_count: usize,
     metadata: ByteReader<'a>,
+    /// The leader's time, from protocol level 13.
+    pub(super) metadata_sent_ms: Option<i64>,
 }
 
 impl<'a> Section<'a> {
@@ -388,6 +396,7 @@ impl<'a> Section<'a> {
             exemplars,
             metadata_count,
             metadata,
+            metadata_sent_ms: if r.is_empty() { None } else { Some(r.zigzag("metadata time")?) },
         })
     }
 

@@ -304,13 +304,16 @@ impl Shard {
 
     /// OTLP and remote write 2.0 repeat their metadata in every request, where it can outweigh the samples.
     fn put_new_metadata(&self, request: IngestRequest<'_>, metadata: &[u32], section: &mut SectionBuilder) {
+        let views = request.quotas.filter(|_| !metadata.is_empty()).map(|quotas| &quotas.views);
+        let is_timed = views.is_some_and(|views| views.current().protocol_level() >= protocol::TIMED_METADATA);
+        section.metadata_sent_ms = is_timed.then(|| self.group.now_ms());
         // In chunks, so that `apply` does not wait long for the lock.
         for chunk in metadata.chunks(256) {
             let state = self.state.lock_read();
             // A sealed shard must refuse the rows, so that they go to the next epoch.
             let tenant = state.head.tenant(request.tenant).filter(|_| !state.ledger.sealed);
             for row in chunk.iter().map(|index| &request.batch.metadata[*index as usize]) {
-                if !tenant.is_some_and(|tenant| state.head.has_metadata(tenant, row)) {
+                if !tenant.is_some_and(|tenant| state.head.has_metadata(tenant, row, section.metadata_sent_ms)) {
                     section.metadata(row);
                 }
             }

@@ -29,6 +29,7 @@ use prost::Message;
 
 use super::drop::DropSamples;
 use super::entry::{CARRY_EXEMPLARS_ENTRY, Command, RowKind, Section, SeriesRef};
+use super::metadata::MetadataCommand;
 use super::outbox::decode_update;
 use super::reply::{RowRejection, SectionReply, append_reply};
 use super::totals::TotalsCommand;
@@ -111,6 +112,10 @@ impl StateMachine for ShardMachine {
             None => {
                 if let Some(update) = decode_update(entry) {
                     return Ok(self.state.lock_write().update_outbox(update?));
+                }
+                if let Some(command) = MetadataCommand::decode(entry)? {
+                    long_work::run(|| command.apply(&mut self.state.lock_write()));
+                    return Ok(Bytes::new());
                 }
                 let command = Command::decode(entry)?;
                 let apply = || self.state.lock_write().apply_command(index, &command, &self.budgets);
@@ -249,7 +254,7 @@ impl ShardState {
         };
         let dropped_exemplars = self.append_exemplars(section, id)?;
         for metadata in section.metadata() {
-            self.head.put_metadata(&tenant, metadata?);
+            self.head.put_metadata_at(&tenant, metadata?, section.metadata_sent_ms);
         }
         Ok(SectionReply { created, refused, dropped_exemplars })
     }

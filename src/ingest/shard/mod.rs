@@ -4,6 +4,7 @@ pub mod drop;
 pub mod entry;
 pub mod ingester;
 pub mod machine;
+pub(crate) mod metadata;
 pub(crate) mod outbox;
 pub(crate) mod pace;
 pub(crate) mod propose;

@@ -21,6 +21,7 @@ use super::{NO_SERIES, ShardMachine, ShardState, SharedShard};
 use crate::head::{Head, HeadOptions};
 use crate::ingest::limits::series_budget::SeriesBudgets;
 use crate::ingest::shard::entry::{Command, Section};
+use crate::ingest::shard::metadata::MetadataCommand;
 use crate::ingest::shard::reply::RowRejection;
 use crate::ingest::shard::totals::TotalsCommand;
 use crate::model::SeriesId;
@@ -66,6 +67,9 @@ impl SalvagedShard {
         if let Ok(Some(command)) = TotalsCommand::decode(entry) {
             command.apply(&mut self.state.write());
             return;
+        }
+        if let Ok(Some(command)) = MetadataCommand::decode(entry) {
+            return command.apply(&mut self.state.write());
         }
         match Command::decode(entry) {
             Ok(Command::Append(sections)) => {
