@@ -8,10 +8,9 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use crate::error::root_cause;
-use crate::meta;
+use crate::ingest::Ingest;
 use crate::problems::kinds::{BUCKET_DEGRADED, BUCKET_UNAVAILABLE};
 use crate::problems::{Problem, Source};
-use crate::store::Bucket;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// A bad probe is soon repeated, so that a single one does not last long enough to become a finding.
@@ -23,7 +22,8 @@ const MAX_FAILED_PERCENT: u64 = 20;
 /// The good probes in a row after which the bucket is probed at the normal interval again.
 const RECOVERY_PROBES: u32 = 3;
 
-pub(super) async fn watch(bucket: &Bucket, meta: &meta::Client) -> Infallible {
+pub(crate) async fn watch(ingest: &Ingest) -> Infallible {
+    let (bucket, meta) = (&ingest.flusher.bucket, &ingest.flusher.meta);
     let (url, mut good_probes) = (bucket.url(), RECOVERY_PROBES);
     let unavailable =
         |reason: &str| Problem::new(&BUCKET_UNAVAILABLE, format!("The bucket {url} is unavailable ({reason})."));
@@ -49,7 +49,10 @@ pub(super) async fn watch(bucket: &Bucket, meta: &meta::Client) -> Infallible {
         {
             tracing::debug!(error = %e, "a slow probe of the bucket failed");
         }
-        sleep(if good_probes < RECOVERY_PROBES { RETRY_INTERVAL } else { PROBE_INTERVAL }).await;
+        match good_probes < RECOVERY_PROBES {
+            true => sleep(RETRY_INTERVAL).await,
+            false => ingest.idleness.pause(PROBE_INTERVAL).await,
+        }
     }
 }
 

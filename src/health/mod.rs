@@ -12,7 +12,7 @@
 //!
 //! *Not here:* readiness (`api::http`), built-in alerts (`alerting::notify`), kinds and timing (`problems`).
 
-mod bucket;
+pub(crate) mod bucket;
 mod cluster;
 mod local;
 mod metrics;

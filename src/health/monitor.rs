@@ -49,7 +49,7 @@ impl Monitor {
             Err(e) = run_checks(&sources) => {
                 tracing::error!(error = %e, "the health checks have stopped");
             }
-            never = bucket::watch(&sources.ingest.flusher.bucket, &sources.meta) => match never {},
+            never = bucket::watch(&sources.ingest) => match never {},
             never = self.run_verdicts(&sources.problems) => match never {},
         }
     }

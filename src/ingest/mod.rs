@@ -34,6 +34,7 @@ pub mod error;
 pub mod flush;
 mod forget;
 pub mod forward;
+pub(crate) mod idle;
 pub mod import;
 pub(crate) mod lag;
 pub mod limits;

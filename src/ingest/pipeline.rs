@@ -27,6 +27,7 @@ use super::duplicates::LookUp;
 use super::flush::flusher::Flusher;
 use super::flush::history::HistoryWriter;
 use super::forward::distributor::Distributor;
+use super::idle::Idleness;
 use super::limits::admit::admit;
 use super::limits::gate::Gate;
 use super::limits::ha::HaElections;
@@ -85,6 +86,7 @@ pub struct Ingest {
     /// Per-tenant series counts on this node.
     pub budgets: SeriesBudgets,
     pub(crate) shaping: Shaping,
+    pub(crate) idleness: Idleness,
     pub(crate) stuck: StuckWriters,
     pub decoders: DecoderPool,
     pub decode_limits: DecodeLimits,

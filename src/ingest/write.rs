@@ -154,6 +154,9 @@ impl<'a> Write<'a> {
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let Self { ingest, origin, tenant, sender, .. } = *self;
+        if origin != Origin::SelfMonitoring {
+            ingest.idleness.note_write();
+        }
         let limits = ingest.config.limits_of(tenant);
         if origin.passes(Stage::TenantLabel) {
             rename_foreign_tenant_labels(batch, &mut bounds, tenant);

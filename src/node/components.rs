@@ -369,6 +369,7 @@ impl Components {
             history: HistoryWriter::start(Arc::clone(&flusher), self.me.node(), config.clone()),
             elections: Default::default(),
             shaping: Default::default(),
+            idleness: Default::default(),
             stuck: Default::default(),
             stored: OnceLock::new(),
             flusher,

@@ -1,7 +1,7 @@
 //! Keeps the cluster's source current: each node archives the groups that it leads.
 //!
 //! *Invariants:* a round takes one listing and one write for each group that has changed, however many tenants and
-//! series it has. Settings never wait for samples.
+//! series it has. Settings never wait for samples. Only the nodes' own metrics wait for more than one round.
 //!
 //! *Not here:* a shard's log (`mirror`).
 
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Recovery;
 use super::mirror::Mirror;
-use super::objects::Object;
+use super::objects::{Object, chain, next_index};
 use crate::env::{LongLock, long_work};
 use crate::error::Error;
 use crate::ingest::shard::ingester::Shard;
@@ -28,16 +28,22 @@ use crate::raft::{Group, GroupId};
 const SHARDS_IN_FLIGHT: usize = 2;
 /// A group that has not changed is compared with the bucket this often, because the bucket may have.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// A shard that has logged nothing but the nodes' own metrics is archived this often.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1800);
 /// The subject of the problem that receivers are not archived. The other subjects are the numbers of groups.
 const NO_KEY: &str = "key";
 
-/// For each group, the index or hash that was last archived, and when.
 #[derive(Default)]
-pub(super) struct Archived(BTreeMap<GroupId, (u64, Instant)>);
+pub(super) struct Archived {
+    /// For each group, the index or hash that was last archived, and when.
+    groups: BTreeMap<GroupId, (u64, Instant)>,
+    /// When the bucket was last found to have all that.
+    compared_at: Option<Instant>,
+}
 
 impl Archived {
     fn has(&self, group: GroupId, state: u64) -> bool {
-        self.0.get(&group).is_some_and(|(last, at)| *last == state && at.elapsed() < RECHECK_INTERVAL)
+        self.groups.get(&group).is_some_and(|(last, at)| *last == state && at.elapsed() < RECHECK_INTERVAL)
     }
 }
 
@@ -63,10 +69,16 @@ impl Recovery {
 
     pub(super) async fn archive_shards(&self, is_forced: bool) -> Result<(), Error> {
         let (mut archived, state) = (self.shards.lock().await, self.meta().views.current());
-        let mut led = Vec::clone(&self.ingest.flusher.shards.all());
-        led.retain(|shard| self.is_active() && shard.group.is_leader() && state.has_group(shard.group.id()));
-        led.retain(|shard| is_forced || !archived.has(shard.group.id(), shard.group.applied_index()));
-        archived.0.retain(|group, _| state.has_group(*group));
+        let (mut led, mut has_skipped) = (Vec::new(), false);
+        for shard in Vec::clone(&self.ingest.flusher.shards.all()) {
+            if self.is_active() && shard.group.is_leader() && state.has_group(shard.group.id()) {
+                match !is_forced && self.can_wait(&shard, &archived).await {
+                    true => has_skipped = true,
+                    false => led.push(shard),
+                }
+            }
+        }
+        archived.groups.retain(|group, _| state.has_group(*group));
         let is_due = |group: &GroupId| group.shard().is_none() || led.iter().any(|shard| shard.group.id() == *group);
         self.problems.end(&ARCHIVE_INCOMPLETE, |group| group.parse().is_ok_and(|id| !is_due(&GroupId(id))));
         let archive = |shard: Arc<Shard>| async move {
@@ -75,10 +87,16 @@ impl Recovery {
         let (mut results, mut outcome) =
             (stream::iter(led).map(archive).buffer_unordered(SHARDS_IN_FLIGHT).boxed(), Ok(()));
         while let Some((group, index, result)) = results.next().await {
-            archived.0.extend(result.is_ok().then(|| (group, (index, Instant::now()))));
+            archived.groups.extend(result.is_ok().then(|| (group, (index, Instant::now()))));
             outcome = outcome.and(self.noted(group, result));
         }
         outcome?;
+        if has_skipped && archived.compared_at.is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL) {
+            let stored = self.source.list().await?.groups;
+            let next_of = |group: &GroupId| stored.get(group).map_or(0, |objects| next_index(&chain(objects)));
+            archived.groups.retain(|group, (index, _)| group.shard().is_none() || next_of(group) > *index);
+            archived.compared_at = Some(Instant::now());
+        }
         let (meta, first_epoch) = (&self.meta().group, state.epochs.first().map_or(0, |map| map.epoch.0));
         // The last flush of a retired shard must be in its tables first.
         if self.is_active() && meta.is_leader() && state.backlog().0 == 0 && !archived.has(meta.id(), first_epoch) {
@@ -87,9 +105,23 @@ impl Recovery {
                     self.source.remove(group, &objects).await?;
                 }
             }
-            archived.0.insert(meta.id(), (first_epoch, Instant::now()));
+            archived.groups.insert(meta.id(), (first_epoch, Instant::now()));
         }
         Ok(())
+    }
+
+    async fn can_wait(&self, shard: &Arc<Shard>, archived: &Archived) -> bool {
+        let last = archived.groups.get(&shard.group.id()).filter(|(_, at)| at.elapsed() < IDLE_INTERVAL);
+        let Some(&(index, at)) = last else { return false };
+        if index == shard.group.applied_index() {
+            return true;
+        }
+        // The writes of other nodes show only in the log.
+        !self.ingest.idleness.has_written_since(at)
+            && self.has_only_own_metrics(shard, index + 1).await.unwrap_or_else(|error| {
+                tracing::warn!(shard = %shard.id, %error, "cannot tell whether a shard is idle, archiving it");
+                false
+            })
     }
 
     async fn archive_shard(&self, shard: &Shard) -> Result<(), Error> {
@@ -115,7 +147,7 @@ impl Recovery {
         let mut archived = self.settings.lock().await;
         let led = self.alerting.group().filter(|group| group.is_leader() && self.is_active());
         if is_forced || led.is_none() {
-            archived.0.clear();
+            archived.groups.clear();
             self.problems.end(&ARCHIVE_INCOMPLETE, |subject| subject == NO_KEY);
         }
         let result = match led {
@@ -133,13 +165,19 @@ impl Recovery {
                 (settings.fingerprint(key.as_ref()), settings)
             })
         };
+        let (current, settings) = collect();
+        if archived.has(id, current) && archived.compared_at.is_some_and(|at| self.ingest.idleness.skips_poll(at)) {
+            return Ok(());
+        }
         // A restore may have put older settings in their place.
-        let (stored, (current, settings)) = (self.source.objects(id).await?, collect());
+        archived.compared_at = None;
+        let stored = self.source.objects(id).await?;
         let is_stored = match stored[..] {
             [Object::Settings { hash, .. }] => hash == current,
             _ => stored.is_empty() && settings.tenants.is_empty(),
         };
         if is_stored && archived.has(id, current) {
+            archived.compared_at = Some(Instant::now());
             return Ok(());
         }
         group.leader_read_index().await.map_err(to_error)?;
@@ -164,7 +202,8 @@ impl Recovery {
                 self.source.remove(id, &older).await?;
             }
         }
-        archived.0.insert(id, (fingerprint, Instant::now()));
+        archived.groups.insert(id, (fingerprint, Instant::now()));
+        archived.compared_at = Some(Instant::now());
         Ok(())
     }
 

@@ -24,6 +24,7 @@ pub(crate) mod key;
 pub(crate) mod loss;
 mod mirror;
 pub(crate) mod objects;
+mod own_metrics;
 mod replay;
 mod service;
 pub(crate) mod settings;

@@ -33,18 +33,21 @@ type Failures = BTreeMap<String, (u32, Instant)>;
 
 impl Recovery {
     pub(super) async fn keep_replaying(&self, interval: Duration) {
-        let (mut failures, mut due) = (Failures::new(), Instant::now());
+        let mut failures = Failures::new();
         loop {
             if !(self.meta().group.is_leader() && self.is_active()) {
                 self.problems.end(&RESTORE_INCOMPLETE, |_| true);
                 failures.clear();
-            } else if Instant::now() >= due {
-                if let Err(e) = self.replay_all(&mut failures).boxed().await {
-                    tracing::debug!(error = %e, "cannot look through the archive");
-                }
-                due = failures.values().map(|(_, at)| *at).fold(Instant::now() + interval, Instant::min);
+                sleep(QUICK_RETRY).await;
+                continue;
             }
-            sleep(QUICK_RETRY.max(due.saturating_duration_since(Instant::now()))).await;
+            if let Err(e) = self.replay_all(&mut failures).boxed().await {
+                tracing::debug!(error = %e, "cannot look through the archive");
+            }
+            match failures.values().map(|(_, at)| at.saturating_duration_since(Instant::now())).min() {
+                Some(until_retry) => sleep(until_retry.min(interval).max(QUICK_RETRY)).await,
+                None => self.ingest.idleness.pause(interval.max(QUICK_RETRY)).await,
+            }
         }
     }
 

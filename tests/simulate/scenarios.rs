@@ -64,6 +64,10 @@ scenarios! {
         three_regions_lose_one_and_keep_every_acknowledged_sample
         catching_up_over_20_megabits_sends_little_twice
     }
+    idle_tests {
+        an_idle_node_makes_few_bucket_requests
+        only_the_own_metrics_of_nodes_wait_for_the_archive
+    }
     scale_tests {
         the_entries_and_fsyncs_of_a_node_do_not_grow_with_the_cluster
     }

@@ -39,6 +39,7 @@ pub mod distance_tests;
 mod expiring;
 mod faults;
 mod history;
+pub mod idle_tests;
 mod imports;
 mod invariants;
 mod network;

@@ -101,6 +101,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
         stored: Default::default(),
         elections: Default::default(),
         shaping: Default::default(),
+        idleness: Default::default(),
         stuck: Default::default(),
         flusher,
         quotas: SeriesQuotas {
