@@ -56,6 +56,7 @@ mod throttle;
 mod transfers;
 mod transport;
 mod types;
+mod watch;
 mod wire;
 mod writer;
 

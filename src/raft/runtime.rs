@@ -1,4 +1,4 @@
-//! The tokio runtime adapter for openraft, with controllable randomness.
+//! The tokio runtime adapter for openraft, with controllable randomness and a cheaper watch channel (`watch`).
 //!
 //! *Invariants:* behaves like openraft's own adapter, except that election timeouts and tick phases come from
 //! `env::rng`, which simulations seed.
@@ -27,7 +27,7 @@ impl AsyncRuntime for Runtime {
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <SeededRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
-    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Watch = super::watch::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
