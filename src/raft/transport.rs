@@ -356,8 +356,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         // Nodes act on the state of meta and alerting without a read, so those groups announce their commits at once.
-        let (router, is_shard) = (Arc::clone(&self.router), self.group.shard().is_some());
-        let is_enabled = move || is_shard && router.state.lock().replicas.len() >= commit_notices::MIN_REPLICAS;
+        let is_enabled = self.group.shard().is_some();
         stream_append_sequential(self, commit_notices::piggyback(input, is_enabled).boxed(), option)
     }
 
