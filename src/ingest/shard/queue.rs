@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot};
@@ -126,12 +127,10 @@ fn batch_interval(latency: Duration) -> Duration {
 async fn run(group: Group, pace: Arc<Pace>, mut receiver: mpsc::Receiver<PendingSection>) {
     let mut in_flight = FuturesUnordered::new();
     let mut batch = SectionBatch::default();
-    let interval_timer = tokio::time::sleep(Duration::ZERO);
-    tokio::pin!(interval_timer);
-    let (mut started_at, mut within_interval, mut is_open) = (Instant::now(), false, true);
+    let (mut started_at, mut interval_end, mut is_open) = (Instant::now(), None::<Instant>, true);
+    let mut is_replicated = false;
     let (mut yields, mut counted_in, mut has_waited) = (0, None, false);
     loop {
-        let is_replicated = group.is_replicated();
         while is_open && !batch.is_full() {
             match receiver.try_recv() {
                 Ok(pending) => batch.push(pending),
@@ -141,7 +140,12 @@ async fn run(group: Group, pace: Arc<Pace>, mut receiver: mpsc::Receiver<Pending
                 }
             }
         }
-        if batch.is_ready(in_flight.len(), is_replicated, within_interval && is_open) {
+        if !batch.sections.is_empty() && !has_waited {
+            is_replicated = group.is_replicated();
+        }
+        // Without sections, the end of the interval is not worth a wake-up.
+        let wait_until = interval_end.filter(|end| is_open && !batch.sections.is_empty() && Instant::now() < *end);
+        if batch.is_ready(in_flight.len(), is_replicated, wait_until.is_some()) {
             if !std::mem::replace(&mut has_waited, true)
                 && let Some(beat) = pace.next_beat(if is_replicated { 3 } else { 1 }, &mut counted_in)
                 && !batch.is_full()
@@ -157,8 +161,7 @@ async fn run(group: Group, pace: Arc<Pace>, mut receiver: mpsc::Receiver<Pending
                 continue;
             }
             in_flight.push(propose(&group, batch.take()));
-            (started_at, within_interval, yields, has_waited) = (Instant::now(), is_replicated, 0, false);
-            interval_timer.as_mut().reset(started_at + BATCH_INTERVAL[0]);
+            (started_at, interval_end, yields, has_waited) = (Instant::now(), None, 0, false);
             continue;
         }
         if !is_open && batch.sections.is_empty() && in_flight.is_empty() {
@@ -166,10 +169,9 @@ async fn run(group: Group, pace: Arc<Pace>, mut receiver: mpsc::Receiver<Pending
         }
         tokio::select! {
             Some(()) = in_flight.next() => {
-                interval_timer.as_mut().reset(started_at + batch_interval(started_at.elapsed()));
-                within_interval = is_replicated;
+                interval_end = is_replicated.then(|| started_at + batch_interval(started_at.elapsed()));
             }
-            () = &mut interval_timer, if within_interval => within_interval = false,
+            Some(()) = OptionFuture::from(wait_until.map(tokio::time::sleep_until)) => {}
             received = receiver.recv(), if is_open && !batch.is_full() => match received {
                 Some(pending) => batch.push(pending),
                 None => is_open = false,
