@@ -7,7 +7,7 @@
 //! *Not here:* the on-disk format (`segment`, `frame`), writing (`writer`).
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -44,6 +44,8 @@ pub(crate) struct GroupLog {
     pub(crate) state: Mutex<GroupState>,
     /// The size of the group's newest snapshot.
     pub(super) snapshot_bytes: AtomicU64,
+    /// Whether the applied membership has other replicas.
+    pub(super) is_replicated: AtomicBool,
     pub(super) expendable: OnceLock<fn(&[u8]) -> bool>,
     /// One past the last locally durable index.
     flushed: AtomicU64,
@@ -103,6 +105,7 @@ impl GroupLog {
             replica,
             state: Mutex::new(state),
             snapshot_bytes: AtomicU64::new(0),
+            is_replicated: AtomicBool::new(false),
             expendable: OnceLock::new(),
             flushed,
             snapshot_below,

@@ -99,8 +99,10 @@ impl MachineAdapter {
     fn publish_progress(&self) {
         let next = next_index(self.last_applied.as_ref());
         self.applied.next.store(next, Ordering::Release);
+        let is_replicated = self.membership.membership().nodes().nth(1).is_some();
+        self.group.is_replicated.store(is_replicated, Ordering::Relaxed);
         // In a group with one replica no follower needs the applied entries, so they may leave the entry cache.
-        if self.membership.membership().nodes().nth(1).is_none() {
+        if !is_replicated {
             self.group.allow_eviction_below(next);
         }
         self.lag.set(Log::lag(&self.group, self.last_applied.as_ref()) as i64);

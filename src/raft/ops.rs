@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
@@ -21,6 +22,11 @@ pub(super) const BATCH_BYTES: usize = 8 << 20;
 /// How long an idle writer waits after an append. A request appends to all shards within about this time. Without the
 /// delay, the first would get a sync of its own, for which the others would have to wait.
 const COMMIT_DELAY: Duration = Duration::from_micros(200);
+/// The same in a cluster, where the entries of one request come from several leaders. A replicated shard proposes at
+/// most every 20 ms, so this does not limit its rate.
+const REPLICATED_COMMIT_DELAY: Duration = Duration::from_millis(4);
+/// A smaller append, such as a pulse or the result of a rule, mostly comes alone.
+const MIN_SPREAD_BYTES: usize = 400;
 
 /// So many expendable appends get a group commit of their own.
 const MAX_DEFERRED: usize = 512;
@@ -82,7 +88,8 @@ impl LogOp {
 pub(super) fn wait_for_batch(queue: &Receiver<LogOp>, sleep: impl FnOnce(Duration)) -> Option<LogOp> {
     let first = queue.recv().ok()?;
     if matches!(first.kind, LogOpKind::Append(_)) {
-        sleep(COMMIT_DELAY);
+        let is_spread = first.group.is_replicated.load(Ordering::Relaxed) && first.size() >= MIN_SPREAD_BYTES;
+        sleep(if is_spread { REPLICATED_COMMIT_DELAY } else { COMMIT_DELAY });
     }
     Some(first)
 }
@@ -123,7 +130,23 @@ pub(super) fn defer(ops: &mut [LogOp]) -> bool {
 mod tests {
     use super::*;
     use crate::raft::index::GroupState;
-    use crate::raft::types::GroupId;
+    use crate::raft::types::{Command, GroupId, Payload};
+
+    #[test]
+    fn only_a_large_replicated_append_waits_for_other_leaders() {
+        for (is_replicated, bytes, expected) in
+            [(true, 2000, REPLICATED_COMMIT_DELAY), (true, 50, COMMIT_DELAY), (false, 2000, COMMIT_DELAY)]
+        {
+            let group = GroupLog::new(GroupId(1), 1, GroupState::default());
+            group.is_replicated.store(is_replicated, Ordering::Relaxed);
+            let payload = Payload::Normal(Command(vec![0; bytes].into()));
+            let kind = LogOpKind::Append(vec![Entry { log_id: crate::raft::codec::log_id(1, 1, 0), payload }]);
+            let ((sender, queue), mut waited) = (std::sync::mpsc::channel(), Duration::ZERO);
+            sender.send(LogOp { group, kind, callback: WriteCallback::Ignore }).unwrap();
+            assert!(wait_for_batch(&queue, |delay| waited = delay).is_some());
+            assert_eq!(waited, expected);
+        }
+    }
 
     #[test]
     fn an_idle_writer_lets_others_join_an_append_and_nothing_else() {
