@@ -68,6 +68,8 @@ impl RaftRequest {
         let mut out = vec![VERSION];
         match self {
             Self::Append(append) => {
+                // Three log ids and a count precede the entries, which are no larger than in the log.
+                out.reserve(96 + append.entries.iter().map(super::frame::entry_size).sum::<usize>());
                 out.push(1);
                 codec::put_vote(&mut out, &append.vote);
                 codec::put_log_id(&mut out, append.prev_log_id.as_ref());
