@@ -73,8 +73,8 @@ pub(super) async fn repack_heads(ingest: Arc<Ingest>) {
     let context = &ingest.distributor.context;
     loop {
         for shard in Vec::clone(&context.shards.all()) {
-            while context.views.current().protocol_level() >= protocol::COLUMNAR_CHUNKS
-                && shard.state.lock_read().head.needs_repacking()
+            while shard.state.lock_read().head.needs_repacking()
+                && context.views.current().protocol_level() >= protocol::COLUMNAR_CHUNKS
             {
                 let state = Arc::clone(&shard.state);
                 let repack = move || {

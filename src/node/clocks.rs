@@ -16,6 +16,7 @@ use std::time::Duration;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
+use crate::env::clock::until_next;
 use crate::env::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
 use crate::meta::placement::META_VOTERS;
 use crate::meta::{META, Node, Placement, State, Views, protocol};
@@ -67,7 +68,8 @@ impl ClockSynchroniser {
                 let message = "the clock of this machine is wrong: this node will lead no shard until it is corrected";
                 tracing::warn!(ahead_seconds = offset_ms / 1000, "{message}");
             }
-            tokio::time::sleep(COMPARE_INTERVALS[usize::from(self.clock.is_synchronised())]).await;
+            tokio::time::sleep(until_next(COMPARE_INTERVALS[usize::from(self.clock.is_synchronised())], &*self.clock))
+                .await;
         }
     }
 

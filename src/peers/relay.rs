@@ -24,6 +24,7 @@ use tower::{Service, ServiceExt};
 
 use super::{CLUSTER, Client, IdentityInterceptor, PeerError, PeerRegistry, Peers, TO, connect, open_channel};
 use crate::env::Clock;
+use crate::env::clock::until_next;
 use crate::model::NodeId;
 use crate::proto::v1::PingRequest;
 
@@ -50,7 +51,7 @@ impl Peers {
     pub(crate) async fn route_around_cuts(self, clock: Arc<dyn Clock>) {
         let mut good_pings = BTreeMap::<NodeId, u32>::new();
         for round in 0.. {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(until_next(CHECK_INTERVAL, &*clock)).await;
             let silent = self.0.read().links.lock().silent(clock.monotonic());
             good_pings.retain(|node, _| self.0.read().relays.contains_key(node));
             silent.iter().for_each(|node| _ = good_pings.entry(*node).or_default());

@@ -49,6 +49,7 @@ use super::ruler::evaluation::RuleEvaluator;
 use super::ruler::rule_files::RuleFiles;
 use crate::config::Config;
 use crate::discovery::Discovery;
+use crate::env::clock::until_next;
 use crate::env::work::reap;
 use crate::model::{Labels, TenantId};
 use crate::problems::{Problem, Register, Source, TICK, kinds};
@@ -211,7 +212,7 @@ impl Notifier {
     async fn run_upkeep(&self) {
         let mut upkeep = Upkeep::new(&self.context, &self.queues, self.parse);
         loop {
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(until_next(TICK, &*self.context.clock)).await;
             let settings = self.settings();
             let undelivered = self.queues.failures(&settings.targets, &settings.problems.operator);
             self.problems.replace(Source::Notifier, [undelivered, self.rejected_files()].concat());

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use crate::config::Limits;
 use crate::env::Clock;
+use crate::env::clock::until_next;
 use crate::ingest::IngestError;
 use crate::meta::Views;
 use crate::model::{NodeId, TenantId};
@@ -214,7 +215,7 @@ impl RateLimiter {
     /// whose release lacks rate limits, count as having no demand.
     pub async fn poll_peers(self: Arc<Self>, me: NodeId, views: Views, peers: Peers) {
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(until_next(POLL_INTERVAL, &*self.clock)).await;
             if self.tenants.lock().is_empty() {
                 continue;
             }
