@@ -1,10 +1,9 @@
 //! Probes the watched nodes (`peers::probes`) and the timekeepers (`clocks`), and closes unused connections.
 //!
-//! *Invariants:* a slow or unreachable node never delays the probe of another node.
+//! *Invariants:* no probe waits for another, so a far node answers as often as a near one.
 //!
 //! *Not here:* using the results (`quiesce`, `clocks`, `ingest::forward::distributor`).
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,39 +36,33 @@ impl Prober {
     pub(super) async fn run(self) {
         let mut close_at = Duration::ZERO;
         let mut in_flight = FuturesUnordered::new();
-        let mut nodes_in_flight = BTreeSet::new();
         let mut ticks = tokio::time::interval(PROBE_INTERVAL);
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
                     ticks.reset_after(until_next(PROBE_INTERVAL, &*self.clock));
-                    in_flight.extend(self.begin_probes(&mut nodes_in_flight).into_iter().map(|node| self.probe(node)));
+                    for node in self.begin_probes() {
+                        in_flight.push(self.peers.probe_patiently(node, &*self.clock));
+                    }
                     if self.clock.monotonic() >= close_at {
                         close_at = self.clock.monotonic() + IDLE_TIMEOUT;
                         self.peers.close_unused();
                     }
                 }
-                Some(node) = in_flight.next() => {
-                    nodes_in_flight.remove(&node);
-                }
+                Some(()) = in_flight.next() => {}
             }
         }
     }
 
-    /// Returns the nodes to probe now, except those `in_flight`, and adds them to it.
-    fn begin_probes(&self, in_flight: &mut BTreeSet<NodeId>) -> Vec<NodeId> {
+    /// Returns the nodes to probe now.
+    fn begin_probes(&self) -> Vec<NodeId> {
         let (state, probes, now) = (self.views.current(), self.peers.probes(), self.clock.monotonic());
         probes.retain(|node| state.has_node(node));
         let timekeepers = timekeepers(&state, self.me);
         let is_due = |node: &NodeId| {
             let max_age = if timekeepers.contains(node) { MAX_CLOCK_AGE } else { Duration::MAX };
-            *node != self.me && probes.begin_probe(*node, now, max_age) && in_flight.insert(*node)
+            *node != self.me && probes.begin_probe(*node, now, max_age)
         };
         state.nodes.keys().copied().filter(is_due).collect()
-    }
-
-    async fn probe(&self, node: NodeId) -> NodeId {
-        self.peers.probe(node, &*self.clock).await;
-        node
     }
 }

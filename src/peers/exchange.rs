@@ -6,6 +6,8 @@
 //! - Every request completes once, with a response or an error.
 //! - When the stream ends, all pending requests fail immediately, and the next request opens a new exchange.
 //! - At most [`MAX_QUEUED`] requests wait to be sent. tonic sends all queued requests in one write.
+//! - The queue holds only ids. If a caller gives up before its turn, its request is freed at once and never sent, so
+//!   the limits of the callers bound the queued bytes.
 //!
 //! *Not here:* node addresses (`peers`), the server side (`api::grpc`).
 
@@ -14,7 +16,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::stream::{Stream, StreamExt};
@@ -29,21 +31,29 @@ use crate::proto::v1::{ExchangeRequest, ExchangeResponse, RequestPayload, Respon
 /// Capacity of the send queue; further callers wait.
 const MAX_QUEUED: usize = 1024;
 
-/// A successful response, or the reason for the failure.
+/// A response, or the reason for the failure.
 type ExchangeResult = Result<ExchangeResponse, Status>;
 
 /// A stream to one node.
 pub(super) struct Exchange {
-    requests: mpsc::Sender<ExchangeRequest>,
+    requests: mpsc::Sender<u64>,
     next_id: AtomicU64,
     pending: Arc<PendingRequests>,
 }
 
 /// The stream of outgoing requests.
-pub(super) struct RequestStream(mpsc::Receiver<ExchangeRequest>);
+pub(super) struct RequestStream {
+    queued: mpsc::Receiver<u64>,
+    pending: Arc<PendingRequests>,
+}
+
+struct PendingRequest {
+    unsent: Option<ExchangeRequest>,
+    caller: oneshot::Sender<ExchangeResult>,
+}
 
 /// The waiting callers by request id, or the status with which the stream ended.
-struct PendingRequests(Mutex<Result<HashMap<u64, oneshot::Sender<ExchangeResult>>, Status>>);
+struct PendingRequests(Mutex<Result<HashMap<u64, PendingRequest>, Status>>);
 
 /// Unregisters a request when its caller is cancelled.
 struct PendingRequestGuard<'a> {
@@ -61,7 +71,8 @@ impl Exchange {
     {
         let (requests, queued) = mpsc::channel(MAX_QUEUED);
         let pending = Arc::new(PendingRequests(Mutex::new(Ok(HashMap::new()))));
-        let (connection, dispatcher) = (open(RequestStream(queued)), Arc::clone(&pending));
+        let (connection, dispatcher) =
+            (open(RequestStream { queued, pending: Arc::clone(&pending) }), Arc::clone(&pending));
         spawn(async move {
             let end_status = match connection.await {
                 Ok(responses) => dispatcher.dispatch_all(responses).await,
@@ -81,15 +92,16 @@ impl Exchange {
     /// Sends a request and awaits the response. `timeout` is only passed to the peer; the caller must enforce it.
     pub(super) async fn call(&self, payload: RequestPayload, timeout: Duration) -> ExchangeResult {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let (sender, receiver) = oneshot::channel();
+        let (caller, receiver) = oneshot::channel();
+        let (timeout_ms, payload) = (timeout_ms(timeout), compression::compress_request(payload));
+        let unsent = Some(ExchangeRequest { id, timeout_ms, payload: Some(payload) });
         match &mut *self.pending.0.lock() {
-            Ok(pending) => pending.insert(id, sender),
+            Ok(pending) => pending.insert(id, PendingRequest { unsent, caller }),
             Err(end_status) => return Err(end_status.clone()),
         };
         let _guard = PendingRequestGuard { pending: &self.pending, id };
-        let (timeout_ms, payload) = (timeout_ms(timeout), compression::compress_request(payload));
         // If the stream has ended, the receiver below reports the error.
-        let _ = self.requests.send(ExchangeRequest { id, timeout_ms, payload: Some(payload) }).await;
+        let _ = self.requests.send(id).await;
         receiver.await.unwrap_or_else(|_| Err(Status::unavailable("the stream was dropped")))
     }
 }
@@ -102,7 +114,7 @@ pub(super) async fn call_on_new_stream(
 ) -> ExchangeResult {
     let exchange_request = ExchangeRequest { id: 0, timeout_ms: timeout_ms(timeout), payload: Some(payload) };
     let response = client.exchange(futures::stream::iter([exchange_request])).await?.into_inner().next().await;
-    response.unwrap_or_else(|| Err(Status::unavailable("the node ended the stream"))).and_then(response_result)
+    response.unwrap_or_else(|| Err(Status::unavailable("the node ended the stream")))
 }
 
 fn timeout_ms(timeout: Duration) -> u32 {
@@ -110,7 +122,7 @@ fn timeout_ms(timeout: Duration) -> u32 {
 }
 
 /// Converts rejections and unknown response kinds into errors.
-fn response_result(response: ExchangeResponse) -> ExchangeResult {
+pub(super) fn response_result(response: ExchangeResponse) -> ExchangeResult {
     match response.payload {
         Some(ResponsePayload::Refusal(reason)) => Err(Status::unavailable(reason)),
         Some(_) => Ok(response),
@@ -122,7 +134,13 @@ impl Stream for RequestStream {
     type Item = ExchangeRequest;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<ExchangeRequest>> {
-        self.0.poll_recv(cx)
+        while let Some(id) = ready!(self.queued.poll_recv(cx)) {
+            let request = self.pending.0.lock().as_mut().ok().and_then(|pending| pending.get_mut(&id)?.unsent.take());
+            if request.is_some() {
+                return Poll::Ready(request);
+            }
+        }
+        Poll::Ready(None)
     }
 }
 
@@ -145,13 +163,13 @@ impl PendingRequests {
         let waiter = self.0.lock().as_mut().ok().and_then(|pending| pending.remove(&response.id));
         let Some(waiter) = waiter else { return };
         // The caller may have been cancelled.
-        let _ = waiter.send(response_result(response));
+        let _ = waiter.caller.send(Ok(response));
     }
 
     fn end(&self, status: &Status) {
         let waiters = std::mem::replace(&mut *self.0.lock(), Err(status.clone()));
         for waiter in waiters.into_iter().flatten().map(|(_, waiter)| waiter) {
-            let _ = waiter.send(Err(status.clone()));
+            let _ = waiter.caller.send(Err(status.clone()));
         }
     }
 }
@@ -166,6 +184,7 @@ impl Drop for PendingRequestGuard<'_> {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
     use prost::Message;
 
     use super::*;
@@ -194,7 +213,9 @@ mod tests {
 
     fn call(exchange: &Arc<Exchange>, group: u64) -> tokio::task::JoinHandle<ExchangeResult> {
         let exchange = Arc::clone(exchange);
-        tokio::spawn(async move { exchange.call(RequestPayload::Raft(message(group)), TIMEOUT).await })
+        tokio::spawn(async move {
+            exchange.call(RequestPayload::Raft(message(group)), TIMEOUT).await.and_then(response_result)
+        })
     }
 
     #[tokio::test]
@@ -211,7 +232,7 @@ mod tests {
                 1 => ResponsePayload::Refusal("no".into()),
                 _ => ResponsePayload::Raft(message),
             };
-            responses.send(Ok(ExchangeResponse { id, payload: Some(payload), wall_ms: 0 })).unwrap();
+            responses.send(Ok(ExchangeResponse { id, payload: Some(payload), wall_ms: 0, fsync_us: 0 })).unwrap();
         }
         for (group, handle) in calls.into_iter().enumerate() {
             match handle.await.unwrap() {
@@ -250,6 +271,14 @@ mod tests {
         assert_eq!(pending(), 0);
     }
 
+    #[tokio::test]
+    async fn abandoned_request_is_not_sent() {
+        let (exchange, (mut requests, _responses)) = exchange().await;
+        assert!(exchange.call(RequestPayload::Raft(message(1)), TIMEOUT).now_or_never().is_none());
+        let _waiting = call(&exchange, 2);
+        assert_eq!(requests.next().await.unwrap().payload, Some(RequestPayload::Raft(message(2))));
+    }
+
     #[test]
     fn wire_format_is_stable() {
         let append = AppendRequest { group: 7, shards: 12, section: vec![4, 5].into(), ..AppendRequest::default() };
@@ -266,7 +295,9 @@ mod tests {
             exchange_request.encode_length_delimited(&mut bytes).unwrap();
         }
         for (id, payload) in (1..).zip(responses) {
-            ExchangeResponse { id, payload: Some(payload), wall_ms: 0 }.encode_length_delimited(&mut bytes).unwrap();
+            ExchangeResponse { id, payload: Some(payload), wall_ms: 0, fsync_us: 0 }
+                .encode_length_delimited(&mut bytes)
+                .unwrap();
         }
         golden("exchange_1.bin", &bytes);
     }

@@ -1,7 +1,8 @@
-//! The other nodes of the cluster: their addresses, and a connection to each.
+//! The other nodes of the cluster: their addresses, and the connections to each.
 //!
 //! *Terms:*
 //! - exchange: the long-lived stream that multiplexes frequent requests to one node.
+//! - lane: one of the two connections to a node, for control or for bulk data. Each has an exchange.
 //! - probe: a liveness request, which also returns the peer's clock.
 //!
 //! *Flow:*
@@ -9,7 +10,7 @@
 //! 2. The first request to a node opens the connection and, if needed, the exchange.
 //! 3. The recipient validates the request's metadata with [`Peers::check`].
 //!
-//! *Invariants:* there is one shared connection per node and address. Except when joining, every request names its
+//! *Invariants:* there is one shared connection per lane and address. Except when joining, every request names its
 //! cluster and recipient, so a new node at an old address rejects the request.
 //!
 //! *Not here:* the content of requests (`raft`, `ingest`, `query`, `node`), the server side (`api::grpc`).
@@ -19,6 +20,7 @@ mod compat;
 mod compression;
 mod exchange;
 mod health;
+mod lanes;
 mod links;
 pub(crate) mod probes;
 pub(crate) mod recovery;
@@ -45,7 +47,7 @@ use tonic::transport::Channel;
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Status};
 
-use self::exchange::Exchange;
+use self::exchange::{Exchange, response_result};
 use crate::error::{HasKind, Kind, root_cause};
 use crate::model::{NodeId, TenantId};
 use crate::proto::v1::peer_client::PeerClient;
@@ -56,6 +58,7 @@ use crate::proto::v1::{
 };
 pub use channel::{PeerChannel, SimulatedHandler};
 pub use compression::{compress_zstd, decompress_request, decompress_zstd};
+pub(crate) use lanes::Lane;
 pub use probes::{PeerProbe, PeerProbes};
 pub(crate) use timing::Timing;
 use tls::Tls;
@@ -72,8 +75,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// HTTP/2 keep-alive interval and timeout. They detect dead machines, which do not close their connections.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(3));
 /// Flow-control window of a connection. Each stream has a smaller window, so that a stalled stream, such as a snapshot
-/// to a slow disk, cannot block heartbeats.
+/// to a slow disk, cannot block the others.
 const WINDOW_BYTES: u32 = 256 << 20;
+/// A stream carries one such window per round trip: 5 MiB/s at 400 ms.
+const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// Maximum message size: the largest log entry plus overhead.
 pub const MESSAGE_BYTES: usize = 80 << 20;
 
@@ -144,14 +149,13 @@ struct PeerRegistry {
     tls: Option<Tls>,
     me: Option<Identity>,
     addresses: HashMap<NodeId, String>,
-    clients: HashMap<NodeId, Client>,
-    exchanges: HashMap<NodeId, Arc<Exchange>>,
+    clients: HashMap<(NodeId, Lane), Client>,
+    exchanges: HashMap<(NodeId, Lane), Arc<Exchange>>,
     /// For each node with a client, whether it has been used since the last `close_unused`.
     is_used: HashMap<NodeId, AtomicBool>,
     /// Notified when an exchange ends.
     exchange_closed: Arc<Notify>,
     probes: PeerProbes,
-    timing: Timing,
     links: Mutex<links::Links>,
     health: Arc<health::PublishedHealth>,
     scrape_service: Option<Weak<dyn scrape::ScrapeService>>,
@@ -159,7 +163,7 @@ struct PeerRegistry {
     /// For each node whose link is cut, the node that relays to it.
     relays: HashMap<NodeId, NodeId>,
     /// The connections on which this node relays.
-    onward: HashMap<NodeId, Channel>,
+    onward: HashMap<(NodeId, Lane), Channel>,
     /// Replaces real connections in simulations.
     simulated: Option<SimulatedHandler>,
 }
@@ -209,9 +213,7 @@ impl Peers {
         if registry.addresses.get(&node) == address.as_ref() {
             return;
         }
-        registry.clients.remove(&node);
-        registry.onward.remove(&node);
-        registry.exchanges.remove(&node);
+        registry.disconnect(node);
         match address {
             Some(address) => registry.addresses.insert(node, address),
             None => registry.addresses.remove(&node),
@@ -224,18 +226,7 @@ impl Peers {
 
     /// Returns the client for a node, which connects lazily.
     pub fn client(&self, node: NodeId) -> Result<Client, PeerError> {
-        if let Some(client) = self.0.read().using(node).clients.get(&node) {
-            return Ok(client.clone());
-        }
-        let mut registry = self.0.write();
-        let interceptor = IdentityInterceptor::of(registry.me.as_ref(), Some(node));
-        let client = match &registry.simulated {
-            Some(handler) => client_over(PeerChannel::Simulated(node, Arc::clone(handler)), interceptor),
-            None => registry.connect_to(node, registry.relays.get(&node).copied())?,
-        };
-        registry.clients.insert(node, client.clone());
-        registry.is_used.insert(node, AtomicBool::new(true));
-        Ok(client)
+        self.client_on(node, Lane::Bulk)
     }
 
     /// Closes the connections on which no request has begun since the last call. Running requests finish first.
@@ -244,13 +235,24 @@ impl Peers {
         registry.onward.clear();
         let PeerRegistry { clients, exchanges, is_used, .. } = &mut *registry;
         is_used.retain(|_, is_used| std::mem::take(is_used.get_mut()));
-        clients.retain(|node, _| is_used.contains_key(node));
-        exchanges.retain(|node, _| is_used.contains_key(node));
+        clients.retain(|(node, _), _| is_used.contains_key(node));
+        exchanges.retain(|(node, _), _| is_used.contains_key(node));
     }
 
     /// Sends a Raft message to a replica on `node`. The caller must enforce `timeout` by dropping the future.
     pub async fn raft(&self, node: NodeId, message: RaftMessage, timeout: Duration) -> Result<RaftMessage, PeerError> {
-        match self.call(node, RequestPayload::Raft(message), timeout).await?.payload {
+        self.raft_on(node, Lane::Bulk, message, timeout).await
+    }
+
+    pub(crate) async fn raft_on(
+        &self,
+        node: NodeId,
+        lane: Lane,
+        message: RaftMessage,
+        timeout: Duration,
+    ) -> Result<RaftMessage, PeerError> {
+        let response = self.send(node, lane, RequestPayload::Raft(message), timeout).await?;
+        match response_result(response).map_err(failed(node))?.payload {
             Some(ResponsePayload::Raft(reply)) => Ok(reply),
             _ => Err(unexpected_response(node)),
         }
@@ -354,7 +356,7 @@ impl Peers {
 
     /// The measured round trips and fsync times, which give deadlines.
     pub(crate) fn timing(&self) -> Timing {
-        self.0.read().timing.clone()
+        self.0.read().probes.timing.clone()
     }
 
     /// Sends a request over the exchange. `timeout` is only passed to the peer; the caller must enforce it.
@@ -364,14 +366,13 @@ impl Peers {
         request: RequestPayload,
         timeout: Duration,
     ) -> Result<ExchangeResponse, PeerError> {
-        if self.0.read().simulated.is_some() {
-            return exchange::call_on_new_stream(self.client(node)?, request, timeout).await.map_err(failed(node));
-        }
-        self.exchange(node)?.call(request, timeout).await.map_err(failed(node))
+        let response = self.send(node, Lane::of_request(&request), request, timeout).await?;
+        response_result(response).map_err(failed(node))
     }
 
-    /// Whether a node responds to a probe in time, and is neither starting nor stopping.
+    /// Whether a node responds to a probe in time, and is neither starting nor stopping. A far node gets more time.
     pub async fn is_reachable(&self, node: NodeId, timeout: Duration) -> bool {
+        let timeout = self.timing().reply_deadline(node, timeout);
         let request = tokio::time::timeout(timeout, self.replica_statuses(node, Vec::new(), timeout));
         matches!(request.await, Ok(Ok(_)))
     }
@@ -380,28 +381,6 @@ impl Peers {
     pub async fn wait_for_disconnect(&self) {
         let exchange_closed = Arc::clone(&self.0.read().exchange_closed);
         exchange_closed.notified().await;
-    }
-
-    /// Whether the exchange with a node is open or still being opened.
-    pub fn is_connected_to(&self, node: NodeId) -> bool {
-        self.0.read().exchanges.get(&node).is_some_and(|exchange| !exchange.is_closed())
-    }
-
-    /// Returns the open exchange with a node, or starts one.
-    fn exchange(&self, node: NodeId) -> Result<Arc<Exchange>, PeerError> {
-        if let Some(open) = self.0.read().using(node).exchanges.get(&node).filter(|exchange| !exchange.is_closed()) {
-            return Ok(Arc::clone(open));
-        }
-        let mut client = self.client(node)?;
-        let mut registry = self.0.write();
-        // Another task may have opened one meanwhile.
-        if let Some(open) = registry.exchanges.get(&node).filter(|exchange| !exchange.is_closed()) {
-            return Ok(Arc::clone(open));
-        }
-        let open = move |requests| async move { client.exchange(requests).await.map(tonic::Response::into_inner) };
-        let exchange = Exchange::start(open, Arc::clone(&registry.exchange_closed));
-        registry.exchanges.insert(node, Arc::clone(&exchange));
-        Ok(exchange)
     }
 
     /// Returns a client for an address whose node id is unknown, for joining.
@@ -441,6 +420,7 @@ fn unexpected_response(node: NodeId) -> PeerError {
 pub fn server() -> Server {
     Server::builder()
         .initial_connection_window_size(WINDOW_BYTES)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .http2_keepalive_interval(Some(KEEP_ALIVE.0))
         .http2_keepalive_timeout(Some(KEEP_ALIVE.1))
 }

@@ -22,7 +22,7 @@ use tonic::server::NamedService;
 use tonic::transport::Channel;
 use tower::{Service, ServiceExt};
 
-use super::{CLUSTER, Client, IdentityInterceptor, PeerError, PeerRegistry, Peers, TO, connect, open_channel};
+use super::{CLUSTER, Client, Lane, PeerError, PeerRegistry, Peers, TO, connect, open_channel};
 use crate::env::Clock;
 use crate::env::clock::until_next;
 use crate::model::NodeId;
@@ -38,8 +38,8 @@ const RELAYS_PER_CHECK: usize = 3;
 
 impl PeerRegistry {
     /// A new connection to `node`, through `relay` if there is one.
-    pub(super) fn connect_to(&self, node: NodeId, relay: Option<NodeId>) -> Result<Client, PeerError> {
-        let mut interceptor = IdentityInterceptor::of(self.me.as_ref(), Some(node));
+    pub(super) fn connect_to(&self, node: NodeId, lane: Lane, relay: Option<NodeId>) -> Result<Client, PeerError> {
+        let mut interceptor = self.interceptor(node, lane);
         interceptor.0.extend(relay.map(|relay| (RELAY, relay.0.into())));
         let address = self.addresses.get(&relay.unwrap_or(node)).ok_or(PeerError::Unknown(node))?;
         connect(address, interceptor, self.tls.as_ref())
@@ -82,8 +82,10 @@ impl Peers {
     }
 
     async fn ping(&self, node: NodeId, relay: Option<NodeId>) -> bool {
-        let Ok(mut client) = self.0.read().connect_to(node, relay) else { return false };
-        matches!(tokio::time::timeout(PING_TIMEOUT, client.ping(PingRequest {})).await, Ok(Ok(_)))
+        let Ok(mut client) = self.0.read().connect_to(node, Lane::Control, relay) else { return false };
+        let timeout =
+            relay.into_iter().chain([node]).fold(PING_TIMEOUT, |floor, hop| self.timing().reply_deadline(hop, floor));
+        matches!(tokio::time::timeout(timeout, client.ping(PingRequest {})).await, Ok(Ok(_)))
     }
 
     /// Whether `node` runs as a member of this cluster, and is reachable without a relay.
@@ -100,8 +102,7 @@ impl Peers {
             Some(relay) => tracing::warn!(%node, %relay, "the link to a node is cut, sending through another node"),
             None => tracing::info!(%node, "sending to a node directly again"),
         }
-        registry.clients.remove(&node);
-        registry.exchanges.remove(&node);
+        registry.disconnect(node);
     }
 
     /// Wraps this node's service, so that it also relays.
@@ -112,12 +113,12 @@ impl Peers {
     fn onward_channel(&self, headers: &http::HeaderMap) -> Option<Channel> {
         let (mut registry, value) = (self.0.write(), |key| headers.get(key)?.to_str().ok());
         registry.me.as_ref().filter(|me| Some(&*me.cluster) == value(CLUSTER))?;
-        let node = NodeId(value(TO)?.parse().ok()?);
-        if !registry.onward.contains_key(&node) {
+        let (node, lane) = (NodeId(value(TO)?.parse().ok()?), Lane::of_headers(headers));
+        if !registry.onward.contains_key(&(node, lane)) {
             let channel = open_channel(registry.addresses.get(&node)?, registry.tls.as_ref()).ok()?;
-            registry.onward.insert(node, channel);
+            registry.onward.insert((node, lane), channel);
         }
-        registry.onward.get(&node).cloned()
+        registry.onward.get(&(node, lane)).cloned()
     }
 }
 

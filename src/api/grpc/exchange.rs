@@ -41,10 +41,13 @@ pub(super) fn serve(
         async move {
             let timeout = Duration::from_millis(request.timeout_ms.into());
             // The response to a probe carries this machine's time, so that the sender can compare clocks.
-            let wall_ms = if is_probe(request.payload.as_ref()) { host.machine_ms() } else { 0 };
+            let (wall_ms, fsync_us) = match is_probe(request.payload.as_ref()) {
+                true => (host.machine_ms(), host.timing().fsync().as_micros() as u64),
+                false => (0, 0),
+            };
             let result = tokio::time::timeout(timeout, dispatch(host, roles, request.payload)).await;
             let payload = result.unwrap_or_else(|_| ResponsePayload::Refusal("request timed out".into()));
-            Ok(ExchangeResponse { id: request.id, payload: Some(payload), wall_ms })
+            Ok(ExchangeResponse { id: request.id, payload: Some(payload), wall_ms, fsync_us })
         }
     };
     requests.map_ok(respond).try_buffer_unordered(MAX_IN_FLIGHT).boxed()
