@@ -13,7 +13,9 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::channel::mpsc::{UnboundedSender, unbounded};
 use futures::future::join_all;
+use futures::{FutureExt, StreamExt};
 use tokio::net::TcpStream;
 
 use super::cooldowns::Cooldowns;
@@ -21,6 +23,7 @@ use crate::env::Clock;
 use crate::env::clock::until_next;
 use crate::model::NodeId;
 use crate::peers::Peers;
+use crate::peers::probes::PROBE_INTERVAL;
 use crate::raft::{Group, Host, ReplicaId};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
@@ -31,13 +34,15 @@ const RECONNECT_DELAYS: [Duration; 3] =
 /// A node counts as hung while the age of its last probe response is in this range. Beyond it, normal elections have
 /// already happened.
 const HANG_RANGE: [Duration; 2] = [Duration::from_millis(550), Duration::from_secs(3)];
-const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The time to read an answer that has arrived during a short pause of this process.
+const MIN_GRACE: Duration = Duration::from_millis(50);
+const MAX_OVERSLEEP: Duration = Duration::from_millis(150);
 /// A node without replicated groups has nobody to take over from, and waking up is most of its idle cost.
 const UNREPLICATED_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two failovers from the same hung node.
 const FAILOVER_COOLDOWN: Duration = Duration::from_secs(15);
 
-/// Delay between the campaigns of successive replicas.
+/// Delay between the campaigns of successive replicas, besides the time to store and send a vote.
 const CAMPAIGN_STAGGER: Duration = Duration::from_millis(150);
 
 /// Detects failed nodes and takes over the leadership of their groups.
@@ -51,7 +56,10 @@ pub(super) struct Failover {
 impl Failover {
     /// Runs until dropped.
     pub(super) async fn run(self) {
-        tokio::join!(self.watch_connections(), self.watch_hung_nodes());
+        // Another node may fall silent while a replica waits for its turn, as when a region is lost.
+        let (hung, to_take_over) = unbounded();
+        let take_overs = to_take_over.for_each_concurrent(None, |node: NodeId| self.take_over(node)).boxed();
+        tokio::join!(self.watch_connections(), self.watch_hung_nodes(hung), take_overs);
     }
 
     /// The other nodes that lead a group in which this node votes. It can take over from no others.
@@ -60,24 +68,20 @@ impl Failover {
         leaders.map(|(_, node)| node).filter(|node| *node != self.me).collect()
     }
 
-    /// Fails over from hung nodes, which accept connections but do not respond.
-    async fn watch_hung_nodes(&self) {
+    /// Reports hung nodes, which accept connections but do not respond.
+    async fn watch_hung_nodes(&self, hung: UnboundedSender<NodeId>) {
         let (probes, cooldowns) = (self.peers.probes(), Cooldowns::new(FAILOVER_COOLDOWN));
-        let (mut last_check, mut answering) = (self.clock.monotonic(), BTreeSet::<NodeId>::new());
+        let mut answering = BTreeSet::<NodeId>::new();
         loop {
             while answering.is_empty() && self.host.groups().iter().all(Group::is_sole_replica) {
                 tokio::time::sleep(until_next(UNREPLICATED_INTERVAL, &*self.clock)).await;
-                last_check = self.clock.monotonic();
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            let now = self.clock.monotonic();
-            let was_paused = now.saturating_sub(std::mem::replace(&mut last_check, now)) > CHECK_INTERVAL * 4;
-            if was_paused {
+            if !self.wait_for_next_check(&answering).await {
                 // This process did not run for a while, so every peer looks hung. Wait for fresh probe results.
                 tokio::time::sleep(HANG_RANGE[0] * 2).await;
-                last_check = self.clock.monotonic();
                 continue;
             }
+            let now = self.clock.monotonic();
             let is_hung = |node: &NodeId| {
                 probes.silence(*node, now).is_some_and(|silence| (HANG_RANGE[0]..HANG_RANGE[1]).contains(&silence))
             };
@@ -86,8 +90,25 @@ impl Failover {
                 answering.iter().copied().filter(|node| is_hung(node) && cooldowns.try_acquire(*node, now)).collect();
             answering = self.leaders();
             answering.retain(|node| probes.is_alive(*node, now, HANG_RANGE[0]));
-            join_all(hung_nodes.into_iter().map(|node| self.take_over(node))).await;
+            if hung_nodes.into_iter().any(|node| hung.unbounded_send(node).is_err()) {
+                return;
+            }
         }
+    }
+
+    /// Sleeps until the next probes, and on until one of `nodes` would count as hung if that is before the ones after.
+    /// Returns whether this process woke in time.
+    async fn wait_for_next_check(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        let (started_at, mut planned) = (self.clock.monotonic(), until_next(PROBE_INTERVAL, &*self.clock));
+        tokio::time::sleep(planned).await;
+        let (probes, now) = (self.peers.probes(), self.clock.monotonic());
+        let silence = nodes.iter().filter_map(|node| probes.silence(*node, now)).max().unwrap_or_default();
+        let remaining = HANG_RANGE[0].saturating_sub(silence).max(MIN_GRACE);
+        if remaining < PROBE_INTERVAL {
+            planned += remaining;
+            tokio::time::sleep(remaining).await;
+        }
+        self.clock.monotonic() <= started_at + planned + MAX_OVERSLEEP
     }
 
     async fn watch_connections(&self) {
@@ -123,8 +144,9 @@ impl Failover {
 
     async fn is_dead(&self, node: NodeId) -> bool {
         let Some(address) = self.peers.address(node) else { return false };
+        let timeout = self.peers.timing().reply_deadline(node, CONNECT_TIMEOUT);
         for delay in RECONNECT_DELAYS {
-            match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await {
+            match tokio::time::timeout(timeout, TcpStream::connect(&address)).await {
                 Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused => return true,
                 Ok(Ok(_)) => tokio::time::sleep(delay).await,
                 _ => return false,
@@ -140,7 +162,7 @@ async fn campaign(group: Group, failed_leader: ReplicaId) {
     let Some(turn) = voters.into_keys().filter(|id| *id != failed_leader).position(|id| id == group.replica()) else {
         return;
     };
-    tokio::time::sleep(CAMPAIGN_STAGGER * turn as u32).await;
+    tokio::time::sleep((CAMPAIGN_STAGGER + group.timing().commit_time()) * turn as u32).await;
     if group.leader().is_some_and(|(leader, _)| leader == failed_leader)
         && let Err(e) = group.force_election().await
     {

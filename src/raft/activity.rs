@@ -60,5 +60,7 @@ impl Group {
 
     pub(super) fn set_ticks(&self, enabled: bool) {
         self.inner.raft.runtime_config().tick(enabled);
+        // Ticks that have queued up behind a slow write must not start an election either.
+        self.inner.raft.runtime_config().elect(enabled);
     }
 }

@@ -12,9 +12,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, SetOnce, watch};
+use tokio::time::Instant;
 
 use super::metrics::Metrics;
 use crate::env::Clock;
+use crate::peers::Timing;
 
 /// How long to wait before trying again to write to a full disk.
 pub(super) const FULL_DISK_RETRY: Duration = Duration::from_millis(200);
@@ -34,6 +36,8 @@ pub(crate) struct LogContext {
     stalled: AtomicBool,
     /// How long the running group commit has taken, counted in heartbeats so that a paused process adds nothing.
     writing_ms: Mutex<Option<u64>>,
+    writing_since: Mutex<Option<Instant>>,
+    timing: Timing,
     pub(crate) stopping: AtomicBool,
     usage: Mutex<LogUsage>,
     /// Notified when a new segment is started.
@@ -51,6 +55,11 @@ pub(crate) struct LogUsage {
 
 impl LogContext {
     pub(crate) fn new(clock: Arc<dyn Clock>, metrics: Metrics) -> Arc<Self> {
+        Self::measuring(clock, metrics, Timing::default())
+    }
+
+    /// A context that reports the duration of each group commit to `timing`.
+    pub(super) fn measuring(clock: Arc<dyn Clock>, metrics: Metrics, timing: Timing) -> Arc<Self> {
         Arc::new(Self {
             clock,
             metrics,
@@ -59,6 +68,8 @@ impl LogContext {
             divergence: SetOnce::new(),
             stalled: AtomicBool::new(false),
             writing_ms: Mutex::default(),
+            writing_since: Mutex::default(),
+            timing,
             stopping: AtomicBool::new(false),
             usage: Mutex::default(),
             segment_started: Notify::new(),
@@ -102,6 +113,9 @@ impl LogContext {
     }
 
     pub(super) fn set_writing(&self, is_writing: bool) {
+        if let Some(since) = std::mem::replace(&mut *self.writing_since.lock(), is_writing.then(Instant::now)) {
+            self.timing.record_fsync(since.elapsed());
+        }
         if std::mem::replace(&mut *self.writing_ms.lock(), is_writing.then_some(0)) >= Some(HUNG_AFTER_MS) {
             tracing::info!("the disk of the log answers again");
         }

@@ -35,10 +35,14 @@ impl Host {
         let raft = self.replica(group, message.to)?;
         let request = RaftRequest::decode(&message.body).ok_or_else(|| decode_error(group))?;
         let local_replica = self.group(group).filter(|local_replica| local_replica.replica().0 == message.to);
+        let mut election_hold = None;
         match (&request, &local_replica) {
             (RaftRequest::Append(rpc), Some(local_replica)) => {
                 local_replica.check_leader(rpc.vote)?;
                 local_replica.check_committed(rpc)?;
+                let log = &local_replica.inner.log;
+                let is_current = log.state.lock().vote.is_none_or(|own| own.leader_id <= rpc.vote.leader_id);
+                election_hold = is_current.then(|| log.election.hold());
             }
             (RaftRequest::Confirm(..), _) | (_, None) => {}
             // Count vote and leadership transfer requests, because they must wake a quiesced replica (`activity`).
@@ -48,13 +52,11 @@ impl Host {
         }
         let is_confirmation = matches!(request, RaftRequest::Confirm(..));
         let reply = handle_request(&raft, request).await.map_err(|e| self.replica_error(group, e))?;
-        if let (RaftResponse::Append(AppendEntriesResponse::Success), Some(local_replica)) = (&reply, &local_replica) {
-            local_replica.inner.has_heard_from_leader.store(true, Ordering::Relaxed);
-        }
+        drop(election_hold);
         // If a later leader had removed the entry, the reply would be its higher vote.
         if is_confirmation
             && reply == RaftResponse::Append(AppendEntriesResponse::Conflict)
-            && let Some(local_replica) = local_replica
+            && let Some(local_replica) = &local_replica
         {
             return Err(local_replica.report_amnesia("lacks entries that it has acknowledged"));
         }

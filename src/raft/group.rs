@@ -18,10 +18,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason, ForwardToLeader, LinearizableReadError};
 use openraft::raft::TransferLeaderRequest;
+use openraft::{LinearizerOption, ReadPolicy};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -82,8 +82,6 @@ pub(crate) struct GroupInner {
     pub(crate) vote_requests: AtomicU64,
     /// Whether this replica sends heartbeats while it leads.
     pub(crate) timers_enabled: AtomicBool,
-    /// Whether a leader's request has succeeded since `heartbeat` last looked.
-    pub(crate) has_heard_from_leader: AtomicBool,
     /// Whether a task is retrying a leadership transfer.
     pub(crate) is_transferring: AtomicBool,
 }
@@ -228,7 +226,7 @@ impl Group {
 
     /// Obtains a read index, retrying during a leader change.
     async fn round(&self) -> ReadIndexResult {
-        let deadline = self.inner.shared.clock.monotonic() + READ_MAX_WAIT;
+        let deadline = self.inner.shared.clock.monotonic() + self.timing().deadline(READ_MAX_WAIT);
         loop {
             let last_error = match self.try_read_index().await {
                 Err(e @ (RaftError::NotLeader { .. } | RaftError::Unavailable { .. })) => e,
@@ -257,7 +255,7 @@ impl Group {
         };
         let unreachable = |e: &dyn std::fmt::Display| self.unavailable(&format!("request to its leader failed: {e}"));
         let response = self.remote_read_index(peer.node, peers);
-        let response = tokio::time::timeout(READ_TIMEOUT, response).await;
+        let response = tokio::time::timeout(self.timing().deadline(READ_TIMEOUT), response).await;
         let index = response.map_err(|_| unreachable(&"timed out"))??;
         self.wait_until_applied(index).await?;
         Ok(index)
@@ -265,7 +263,7 @@ impl Group {
 
     /// Waits until this replica has applied the committed entry at `index`.
     pub(crate) async fn wait_until_applied(&self, index: u64) -> Result<(), RaftError> {
-        let wait = self.inner.raft.wait(Some(READ_MAX_WAIT));
+        let wait = self.inner.raft.wait(Some(self.timing().deadline(READ_MAX_WAIT)));
         let applied = wait.applied_index_at_least(Some(index), "read index").await;
         applied.map(drop).map_err(|_| self.unavailable("the local replica did not catch up with its leader in time"))
     }
@@ -286,7 +284,10 @@ impl Group {
 
     /// Obtains a read index from this replica, which must be the leader; the request is never forwarded.
     pub async fn leader_read_index(&self) -> ReadIndexResult {
-        match self.inner.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
+        // Only heartbeats that are sent after this call count, however long it waits for their responses.
+        let wait = self.timing().deadline(Duration::from_millis(self.inner.raft.config().election_timeout_max));
+        let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(wait);
+        match self.inner.raft.ensure_linearizable(option).await {
             Ok(read) => Ok(read.index()),
             Err(openraft::errors::RaftError::Fatal(e)) => Err(self.fatal(&e)),
             Err(openraft::errors::RaftError::APIError(LinearizableReadError::ForwardToLeader(f))) => {

@@ -110,7 +110,7 @@ impl Host {
         router: Arc<Router>,
     ) -> Result<Self, RaftError> {
         let config = Arc::new(raft_config(&options)?);
-        let shared = LogContext::new(clock, metrics);
+        let shared = LogContext::measuring(clock, metrics, router.timing.clone());
         let writer = LogWriterOptions {
             segment_bytes: options.segment_bytes,
             log_bytes: options.snapshot_log_bytes,
@@ -237,7 +237,6 @@ impl Host {
                     applied,
                     vote_requests: AtomicU64::new(0),
                     timers_enabled: AtomicBool::new(true),
-                    has_heard_from_leader: AtomicBool::new(false),
                     is_transferring: AtomicBool::new(false),
                     router: inner.router.clone(),
                     inflight: inner.inflight.clone(),

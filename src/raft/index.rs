@@ -14,6 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::election::ElectionTimer;
 use super::segment::Segment;
 use super::types::{Command, Entry, GroupId, LeaderId, LogId, Payload, Vote, next_index};
 
@@ -47,6 +48,7 @@ pub(crate) struct GroupLog {
     /// Whether the applied membership has other replicas.
     pub(super) is_replicated: AtomicBool,
     pub(super) expendable: OnceLock<fn(&[u8]) -> bool>,
+    pub(super) election: ElectionTimer,
     /// One past the last locally durable index.
     flushed: AtomicU64,
     /// Replicas whose log ends before this index receive a snapshot instead of entries.
@@ -84,7 +86,7 @@ impl Drop for LogRetentionGuard {
 /// The mutable part of a group's log.
 #[derive(Default)]
 pub(crate) struct GroupState {
-    /// The last durable vote.
+    /// The last vote whose term and candidate are durable.
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     /// `committed` has moved since it was last written.
@@ -107,6 +109,7 @@ impl GroupLog {
             snapshot_bytes: AtomicU64::new(0),
             is_replicated: AtomicBool::new(false),
             expendable: OnceLock::new(),
+            election: ElectionTimer::default(),
             flushed,
             snapshot_below,
             blocked_purge,

@@ -107,6 +107,10 @@ impl Log {
         all
     }
 
+    pub(super) fn group_count(&self) -> usize {
+        self.groups.lock().len()
+    }
+
     /// Creates a group; durable when it returns.
     pub(crate) async fn create_group(&self, id: GroupId, replica: u64) -> io::Result<Arc<GroupLog>> {
         let group = GroupLog::new(id, replica, GroupState::default());
@@ -132,6 +136,18 @@ impl Log {
         // Every operation names a group, although a rotation affects the whole log.
         let Some(any_group) = self.groups().pop() else { return Ok(()) };
         self.write(&any_group, LogOpKind::Rotate).await
+    }
+
+    /// If `vote` differs from the durable one only in that its candidate has won, saves it without waiting and returns
+    /// `true`. That promises nothing new, and reaches the disk before any entry of this leader.
+    pub(super) fn save_victory(&self, group: &Arc<GroupLog>, vote: Vote) -> io::Result<bool> {
+        let mut state = group.state.lock();
+        let is_victory = vote.committed && state.vote.is_some_and(|durable| durable.leader_id == vote.leader_id);
+        if is_victory {
+            self.send(LogOp { group: group.clone(), kind: LogOpKind::Vote(vote), callback: WriteCallback::Ignore })?;
+            state.vote = Some(vote);
+        }
+        Ok(is_victory)
     }
 
     /// Saves a vote; durable when it returns.

@@ -28,6 +28,7 @@ mod commit_notices;
 mod compat;
 mod context;
 mod delivery;
+mod election;
 mod error;
 mod failure;
 mod frame;

@@ -131,9 +131,13 @@ impl ReplicaStatuses {
         let ids: Vec<GroupId> = groups.iter().map(|group| group.id()).collect();
         let mut nodes = BTreeSet::new();
         groups.iter().for_each(|group| group.collect_voter_nodes(&mut nodes));
+        let timeout = nodes
+            .iter()
+            .map(|node| first.timing().reply_deadline(*node, STATUS_TIMEOUT))
+            .fold(STATUS_TIMEOUT, Duration::max);
         let wire_ids = || ids.iter().map(|group| group.0).collect();
         let mut requests: FuturesUnordered<_> = match first.inner.router.peers() {
-            Some(peers) => nodes.iter().map(|node| peers.replica_statuses(*node, wire_ids(), STATUS_TIMEOUT)).collect(),
+            Some(peers) => nodes.iter().map(|node| peers.replica_statuses(*node, wire_ids(), timeout)).collect(),
             None => FuturesUnordered::new(),
         };
         groups.iter().filter_map(|group| group.replica_status()).for_each(|status| statuses.add(status));
@@ -149,7 +153,7 @@ impl ReplicaStatuses {
             }
         };
         // Groups still unconfirmed after the timeout fall back to their own read index.
-        let _ = tokio::time::timeout(STATUS_TIMEOUT, collect_until_confirmed).await;
+        let _ = tokio::time::timeout(timeout, collect_until_confirmed).await;
         statuses
     }
 

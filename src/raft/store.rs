@@ -1,7 +1,7 @@
 //! Adapts one group's log to openraft's storage traits.
 //!
-//! *Invariants:* votes are durable before `save_vote` returns. Replication and apply read about `READ_BYTES` at a time.
-//! After a restart, the commit index never exceeds the last index of the log.
+//! *Invariants:* a vote's term and candidate are durable before `save_vote` returns. Replication and apply read up to
+//! about `READ_BYTES` at a time. After a restart, the commit index never exceeds the last index of the log.
 
 use std::fmt::Debug;
 use std::io;
@@ -19,6 +19,9 @@ use super::types::{Entry, LogId, TypeConfig, Vote};
 
 /// Maximum bytes of entries read for one replication request or one apply step.
 const READ_BYTES: usize = 1 << 20;
+/// A group has one request under way to each follower. The groups of a node share this size, which bounds the bytes
+/// queued for a peer. A request always holds at least one entry.
+const REPLICATION_BYTES: usize = 16 << 20;
 
 /// One group's log; clones share it.
 #[derive(Clone)]
@@ -52,7 +55,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.log.read(&self.group, start, end, READ_BYTES)
+        let share = REPLICATION_BYTES / self.log.group_count().max(1);
+        self.log.read(&self.group, start, end, share.min(READ_BYTES))
     }
 
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
@@ -89,6 +93,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let _hold = self.group.election.hold();
+        self.group.election.record_vote(vote);
+        if self.log.save_victory(&self.group, *vote)? {
+            return Ok(());
+        }
         self.log.save_vote(&self.group, *vote).await
     }
 

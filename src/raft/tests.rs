@@ -19,6 +19,7 @@ mod openraft_suite;
 mod reads;
 mod salvage;
 mod single;
+mod slow;
 
 /// A state machine that records every applied entry with its index.
 #[derive(Clone, Default)]

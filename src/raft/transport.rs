@@ -1,11 +1,13 @@
 //! The transport between replicas: direct calls within a process, gRPC otherwise.
 //!
-//! *Invariants:* a message fails with `Unreachable` if its link is cut or its replica is stopped or unknown.
+//! *Invariants:* a message fails with `Unreachable` if its link is cut or its replica is stopped or unknown. Every
+//! request ends by a deadline set here, not by openraft's (`runtime`). A snapshot has none, and ends with its connection.
 //!
 //! *Not here:* message encoding (`wire`), connections (`peers`), handling incoming requests (`delivery`).
 
 use std::collections::{HashMap, HashSet};
 use std::future::Future;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,7 +38,7 @@ use super::types::{GroupId, LogId, Peer, ReplicaId, TypeConfig, Vote};
 use super::wire::{self, RaftRequest, RaftResponse};
 use crate::env::work::spawn;
 use crate::model::NodeId;
-use crate::peers::{Peers, Timing};
+use crate::peers::{Lane, Peers, Timing};
 use crate::proto::v1::RaftMessage;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, MachineAdapter>;
@@ -45,8 +47,13 @@ pub(crate) type OpenraftError = openraft::errors::RaftError<TypeConfig>;
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
-/// Assumed throughput of a slow link between nodes: about 1 MiB/s.
-const SLOW_LINK_BYTES_PER_MS: usize = 1 << 10;
+/// Floors of the wait for a node that answers probes. Sending entries again would only make a busy replica busier,
+/// whereas the next heartbeat must arrive before the follower campaigns.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(750);
+
+/// Larger messages count as bulk data in any group.
+const MAX_CONTROL_BYTES: usize = 16 << 10;
 
 /// Delay before retrying an unreachable replica.
 const BACKOFF: Duration = Duration::from_millis(200);
@@ -151,31 +158,7 @@ pub(crate) struct Link {
     from: u64,
     to: u64,
     node: NodeId,
-    patience: Patience,
-}
-
-/// How long a link waits for a response. A busy replica answers late, and sending its entries again makes it busier.
-#[derive(Default)]
-struct Patience(parking_lot::Mutex<Duration>);
-
-impl Patience {
-    const MAX: Duration = Duration::from_secs(2);
-    /// A busy node still answers probes. Waiting long for one that is cut off would only delay its return.
-    const MAX_SILENCE: Duration = Duration::from_secs(2);
-
-    fn reset(&self) {
-        *self.0.lock() = Duration::ZERO;
-    }
-
-    fn extend(&self, usual: Duration) -> Duration {
-        usual.max(*self.0.lock())
-    }
-
-    /// Rises at once, and falls slowly.
-    fn record(&self, waited: Duration) {
-        let mut patience = self.0.lock();
-        *patience = (*patience * 15 / 16).max(waited * 3).min(Self::MAX);
-    }
+    is_for_heartbeats: bool,
 }
 
 impl Link {
@@ -189,39 +172,46 @@ impl Link {
 
     /// Sends a request. The response is discarded if the link was cut meanwhile.
     async fn call(&self, request: RaftRequest, option: &RPCOption) -> Result<RaftResponse, Unreachable<TypeConfig>> {
-        let response = match self.router.locate(self)? {
+        let reply = match self.router.locate(self)? {
             ReplicaLocation::Local(raft) => tokio::time::timeout(option.hard_ttl(), handle_request(&raft, request))
                 .await
-                .map(|reply| reply.map_err(|e| self.unreachable(&e.to_string()))),
-            ReplicaLocation::Remote(peers) => {
-                let body = request.encode();
-                let (base, sent_at) = (self.patience.extend(option.hard_ttl()), Instant::now());
-                let timeout = request_timeout(base, body.len());
-                let response = tokio::time::timeout(timeout, self.send(&peers, body, timeout)).await;
-                let (is_answered, now) = (matches!(response, Ok(Ok(_))), self.snapshots.shared.clock.monotonic());
-                match is_answered || peers.probes().is_alive(self.node, now, Patience::MAX_SILENCE) {
-                    true => self.patience.record(sent_at.elapsed()),
-                    false => self.patience.reset(),
-                }
-                response
-            }
+                .map_err(|_| self.unreachable("request timed out"))?
+                .map_err(|e| self.unreachable(&e.to_string()))?,
+            ReplicaLocation::Remote(peers) => self.send(&peers, request, option.hard_ttl()).await?,
         };
-        // A response that arrives after the timeout is discarded.
-        let reply = response.map_err(|_| self.unreachable("request timed out"))??;
         if self.router.is_cut(self.to, self.from) {
             return Err(self.unreachable("response was lost"));
         }
         Ok(reply)
     }
 
+    /// Sends a request to another node, and looks every `interval` whether the response is still worth waiting for.
     async fn send(
         &self,
         peers: &Peers,
-        body: Bytes,
-        timeout: Duration,
+        request: RaftRequest,
+        interval: Duration,
     ) -> Result<RaftResponse, Unreachable<TypeConfig>> {
-        let reply = peers.raft(self.node, self.message(body), timeout).await;
-        let reply = reply.map_err(|e| self.unreachable(&e.to_string()))?;
+        let is_replication = matches!(request, RaftRequest::Append(_)) && !self.is_for_heartbeats;
+        let (body, timing) = (request.encode(), &self.router.timing);
+        // The wait may be long, and the body is a copy of the entries.
+        drop(request);
+        let (lane, timeout) = if is_replication && (self.group.shard().is_some() || body.len() > MAX_CONTROL_BYTES) {
+            (Lane::Bulk, timing.transfer_deadline(self.node, REQUEST_TIMEOUT, body.len()))
+        } else {
+            (Lane::Control, timing.deadline(if self.is_for_heartbeats { HEARTBEAT_TIMEOUT } else { REQUEST_TIMEOUT }))
+        };
+        let deadline = Instant::now() + timeout;
+        let mut response = pin!(peers.raft_on(self.node, lane, self.message(body), timeout));
+        let reply = loop {
+            if let Ok(reply) = tokio::time::timeout_at(deadline.min(Instant::now() + interval), &mut response).await {
+                break reply.map_err(|e| self.unreachable(&e.to_string()))?;
+            }
+            peers.probes().watch(self.node);
+            if timing.is_silent(self.node) || Instant::now() >= deadline {
+                return Err(self.unreachable("request timed out"));
+            }
+        };
         RaftResponse::decode(&reply.body).ok_or_else(|| self.unreachable("cannot decode its response"))
     }
 
@@ -296,19 +286,13 @@ pub(crate) async fn handle_request(raft: &Raft, request: RaftRequest) -> Result<
     })
 }
 
-/// Scales the timeout with the message size. With a fixed timeout, a large entry on a slow link would be resent for
-/// ever and never acknowledged.
-fn request_timeout(base: Duration, bytes: usize) -> Duration {
-    base + Duration::from_millis((bytes / SLOW_LINK_BYTES_PER_MS) as u64)
-}
-
 impl RaftNetworkFactory<TypeConfig> for LinkFactory {
     type Network = Link;
 
     async fn new_client(&mut self, target: u64, peer: &Peer) -> Link {
         let (router, log, snapshots) = (self.router.clone(), self.log.clone(), self.snapshots.clone());
         Link {
-            patience: Patience::default(),
+            is_for_heartbeats: false,
             router,
             group: log.id,
             from: log.replica,
@@ -317,6 +301,10 @@ impl RaftNetworkFactory<TypeConfig> for LinkFactory {
             to: target,
             node: peer.node,
         }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, peer: &Peer) -> Link {
+        Link { is_for_heartbeats: true, ..self.new_client(target, peer).await }
     }
 }
 
@@ -417,29 +405,5 @@ impl RaftNetworkV2<TypeConfig> for Link {
 
     fn backoff(&self) -> Option<Backoff> {
         Some(Backoff::new(std::iter::repeat(BACKOFF)))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_link_waits_longer_while_its_replica_is_slow() {
-        let (patience, usual) = (Patience::default(), Duration::from_millis(250));
-        for (waited_ms, times, timeout_ms) in [(5, 1, 250), (250, 1, 750), (750, 1, 2000), (5, 1, 1875), (5, 40, 250)] {
-            (0..times).for_each(|_| patience.record(Duration::from_millis(waited_ms)));
-            assert_eq!(patience.extend(usual).as_millis(), timeout_ms);
-        }
-        patience.record(Patience::MAX);
-        patience.reset();
-        assert_eq!(patience.extend(usual), usual);
-    }
-
-    #[test]
-    fn timeout_covers_the_largest_entry_on_a_slow_link() {
-        let base = Duration::from_millis(250);
-        assert_eq!(request_timeout(base, 100), base);
-        assert_eq!(request_timeout(base, 64 << 20).as_secs(), 65);
     }
 }

@@ -17,8 +17,9 @@ use crate::testkit::grpc;
 
 /// The running nodes, and a count of replica status requests.
 #[derive(Default)]
-struct TestNetwork {
-    hosts: Mutex<BTreeMap<NodeId, Host>>,
+pub(super) struct TestNetwork {
+    pub(super) hosts: Mutex<BTreeMap<NodeId, Host>>,
+    pub(super) round_trip: Mutex<Duration>,
     /// A node whose incoming Raft messages are delayed, and the delay.
     slow_node: Mutex<Option<(NodeId, Duration)>>,
     status_requests: AtomicU64,
@@ -34,7 +35,8 @@ impl TestNetwork {
         {
             Some(RequestPayload::Raft(message)) => {
                 let delay = self.slow_node.lock().filter(|(node, _)| *node == to).map(|(_, delay)| delay);
-                tokio::time::sleep(delay.unwrap_or_default()).await;
+                let round_trip = *self.round_trip.lock();
+                tokio::time::sleep(delay.unwrap_or(round_trip)).await;
                 ResponsePayload::Raft(host.deliver(message).await?)
             }
             Some(RequestPayload::Statuses(request)) => {
@@ -46,7 +48,7 @@ impl TestNetwork {
         Ok(grpc::response(&ExchangeResponse { payload: Some(reply), ..ExchangeResponse::default() }))
     }
 
-    fn peers(self: &Arc<Self>) -> Peers {
+    pub(super) fn peers(self: &Arc<Self>) -> Peers {
         let network = Arc::clone(self);
         Peers::simulated(Arc::new(move |to, request| Arc::clone(&network).call(to, request).boxed()))
     }
