@@ -47,7 +47,7 @@ use crate::raft::GroupId;
 
 /// Maximum number of part lists kept for reuse.
 const MAX_SPARE_LISTS: usize = 32;
-/// One attempt may take the request's timeout divided by this.
+/// One attempt may take the request's timeout divided by this, plus the time for the bytes queued for its node.
 const ATTEMPT_TIMEOUT_DIVISOR: u32 = 3;
 /// An attempt is abandoned if its node has not responded to probes for this long: a hung machine returns no error.
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(750);
@@ -396,8 +396,8 @@ impl Distributor {
                     current_leader().is_some_and(|leader| leader != node && Some(leader) != initial_leader);
                 let was_probed = self.context.probes.of(node).is_some();
                 let is_unreachable = was_probed && !self.context.probes.is_alive(node, now, UNREACHABLE_AFTER);
-                let timeout = remaining.min(self.timing.deadline(self.context.timeout / ATTEMPT_TIMEOUT_DIVISOR));
-                if is_replaced || is_unreachable || now.saturating_sub(started_at) >= timeout {
+                let timeout = self.timing.transfer_deadline(node, self.context.timeout / ATTEMPT_TIMEOUT_DIVISOR, 0);
+                if is_replaced || is_unreachable || now.saturating_sub(started_at) >= timeout.min(remaining) {
                     return;
                 }
             }

@@ -109,6 +109,26 @@ fn failure_of_kind(kind: FailureKind) -> Result<AppendReply, PeerError> {
 
 const GROUP: GroupId = GroupId(1 << 32 | 1);
 
+#[tokio::test(start_paused = true)]
+async fn a_slow_commit_is_awaited_only_while_disks_are_slow() {
+    let (_machine, views) = meta(1);
+    let ((mut distributor, _), clock) = (distributor(views, Vec::new()), Arc::new(ManualClock::at(0)));
+    distributor.context.clock = Arc::clone(&clock) as _;
+    distributor.context.send = Arc::new(move |_, _| {
+        let clock = Arc::clone(&clock);
+        Box::pin(async move {
+            clock.set(clock.now_ms() + 4000);
+            tokio::time::sleep(Duration::from_secs(4)).await;
+            success(1)
+        })
+    });
+    distributor.hints.set(GROUP, NodeId(2));
+    assert!(matches!(append(&distributor, &batch(1)).await, Err(IngestError::AppendTimeout { .. })));
+    distributor.hints.set(GROUP, NodeId(2));
+    distributor.timing.record_fsync(Duration::from_secs(1));
+    assert_eq!(append(&distributor, &batch(1)).await.unwrap().samples, 1);
+}
+
 #[tokio::test]
 async fn a_redirect_is_followed_immediately_and_cached() {
     let (_machine, views) = meta(1);
