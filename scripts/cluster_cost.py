@@ -5,12 +5,16 @@ distribution, not their speed. Writes and queries go to the first node. Each que
 Single-node and cluster runs alternate PAIRS times, and medians are reported because runs vary by about 20 %. Traffic
 between nodes comes from the kernel's connection counters (ss, from iproute2).
 
+Writes are measured at full speed, and then in real time: PACED scrapes, in requests of 2,000 series that are spread evenly
+over the interval. That figure includes all that the nodes do between the requests.
+
 Environment: NODES (3), SERIES (50000), SCRAPES (90), SHARDS (12), CONCURRENCY (32 concurrent requests, to mimic many
-senders), ROUNDS (10), PAIRS (3), SETTLE seconds (5), STEP seconds (60), QUERIES (a text that the names of the measured
-queries must contain), METROLITH or METROLITH_BINS (see peers.py; the builds alternate too).
+senders), PACED (4), ROUNDS (10), PAIRS (3), SETTLE seconds (5), STEP seconds (60), QUERIES (a text that the names of the
+measured queries must contain), METROLITH or METROLITH_BINS (see peers.py; the builds alternate too).
 """
 
 import json
+import math
 import os
 import re
 import statistics
@@ -30,6 +34,8 @@ SCRAPES = int(os.environ.get("SCRAPES", "90"))
 SHARDS = os.environ.get("SHARDS", "12")
 CONCURRENCY = os.environ.get("CONCURRENCY", "32")
 INTERVAL = 15
+BATCH = 2000
+PACED = int(os.environ.get("PACED", "4"))
 PAIRS = int(os.environ.get("PAIRS", "3"))
 SETTLE = float(os.environ.get("SETTLE", "5"))
 ROUNDS = int(os.environ.get("ROUNDS", "10"))
@@ -132,6 +138,15 @@ class Cluster:
             child.wait()
 
 
+def paced_cost(cluster: Cluster) -> float:
+    """CPU-seconds per million samples in real time. Each sender has one request per scrape, and they take turns."""
+    load = [peers.METROLITH, "load", "--url", cluster.urls[0], "--series", str(SERIES), "--scrapes", str(PACED), "--json"]
+    load += ["--interval", f"{INTERVAL}s", "--batch", str(BATCH), "--concurrency", str(math.ceil(SERIES / BATCH))]
+    before = cluster.cpu_seconds()
+    samples: int = json.loads(subprocess.run(load, stdout=subprocess.PIPE, check=True).stdout)["samples_acked"]
+    return 1e6 * (cluster.cpu_seconds() - before) / samples
+
+
 def measure(build: peers.Server, nodes: int) -> dict[str, float]:
     with tempfile.TemporaryDirectory(prefix="cluster-", dir=peers.ROOT / "target") as directory:
         cluster = Cluster(directory, nodes, build.program)
@@ -157,6 +172,8 @@ def measure(build: peers.Server, nodes: int) -> dict[str, float]:
                     run_query(cluster.urls[0], query, ranged, start, end)
                 rows[name] = (cluster.cpu_seconds() - before) / ROUNDS
             rows["all these queries"] = sum(cpu for name, cpu in rows.items() if not name.startswith("writes"))
+            if PACED:
+                rows["writes in real time, per million samples"] = paced_cost(cluster)
             return rows
         finally:
             cluster.stop()
