@@ -241,7 +241,7 @@ impl Components {
 
     /// Starts the local replicas and the tasks that manage them. Returns once the stored replicas are running.
     pub(crate) async fn start_shards(&self, background: &mut JoinSet<()>) -> anyhow::Result<Shards> {
-        let shards = Shards::default();
+        let shards = Shards::within(self.config.memory().clone());
         let (me, host, meta) = (self.me.node(), self.host.clone(), self.meta.clone());
         let budgets = self.budgets.clone();
         let replicas = ReplicaManager {

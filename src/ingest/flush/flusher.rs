@@ -19,7 +19,7 @@
 //! - Every step can be repeated. Blocks are named by (epoch, shard, window, sequence) and their contents, and the
 //!   commit is idempotent by (shard, sequence).
 //! - A window is dropped from the head only after meta has committed its flush.
-//! - A shard's windows are flushed in sequence order.
+//! - A shard's windows are flushed in sequence order. Different shards flush at the same time (`lanes`).
 //! - Only a shard's leader flushes, and only data that is durable on its own disk.
 //!
 //! *Not here:* the block format (`block`), copying versions to the bucket (`meta::copier`).
@@ -29,13 +29,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::future::join_all;
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use tokio::sync::{Mutex, Notify};
 
 use super::blocks::{FlushBlock, build_as};
+use super::lanes::{Lanes, flush_bytes};
 use super::pressure::{HeadMemory, largest_windows};
 use crate::block::Version;
-use crate::env::{Clock, LongLock, crash, long_work, work};
+use crate::env::{Clock, LongLock, crash, rng, work};
 use crate::head::{Head, WindowState};
 use crate::ingest::IngestError;
 use crate::ingest::metrics::Metrics;
@@ -43,6 +45,7 @@ use crate::ingest::shard::entry::{close_entry, flushed_entry, seal_entry};
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::machine::{ClosedWindow, LockedShard};
 use crate::ingest::shard::registry::Shards;
+use crate::memory::Need;
 use crate::meta::upgrade::{directory_for, schema_for};
 use crate::meta::{self, Command, Commit, MetaReply, Refusal, Views, protocol, shard_of_group};
 use crate::model::time::WINDOW_MS;
@@ -273,19 +276,31 @@ impl Flusher {
 
     /// Flushes all closed windows. A failing shard does not block the others. Returns the first error.
     async fn flush_closed(&self) -> Result<(), IngestError> {
-        let mut outcome = Ok(());
-        for shard in self.shards.all().iter().filter(|s| s.group.is_leader()) {
-            if let Err(e) = self.flush_shard(shard).await {
-                self.metrics.flush_failures.inc();
-                let message = "flush failed, the windows stay in memory and in the log until it succeeds";
-                tracing::warn!(shard = %shard.id, error = %e, "{message}");
-                outcome = outcome.and(Err(e));
+        // A simulation has one thread, but its flushes should overlap too.
+        let cores = if rng::is_seeded() { 2 } else { work::cores() };
+        let (shards, lanes, mut flushes) = (Vec::clone(&self.shards.all()), Lanes::new(cores), Vec::new());
+        for shard in &shards {
+            if shard.group.is_leader() && !shard.state.lock_read().ledger.closed.is_empty() {
+                flushes.push(self.flush_in_lane(shard, &lanes).boxed());
             }
         }
-        outcome
+        join_all(flushes).await.into_iter().collect()
+    }
+
+    async fn flush_in_lane(&self, shard: &Arc<Shard>, lanes: &Lanes) -> Result<(), IngestError> {
+        let bytes = flush_bytes(&shard.state.lock_read().head);
+        let reserve = || self.shards.memory.reserve(bytes, Need::Extra).ok();
+        lanes.run(reserve, self.flush_shard(shard)).await.inspect_err(|e| {
+            self.metrics.flush_failures.inc();
+            let message = "flush failed, the windows stay in memory and in the log until it succeeds";
+            tracing::warn!(shard = %shard.id, error = %e, "{message}");
+        })
     }
 
     async fn flush_shard(&self, shard: &Arc<Shard>) -> Result<(), IngestError> {
+        if !shard.group.is_leader() {
+            return Ok(());
+        }
         let closed = shard.state.lock_read().ledger.closed.clone();
         for window in closed {
             self.flush_window(shard, window).await?;
@@ -310,12 +325,14 @@ impl Flusher {
         }
         let upload_start_ms = self.clock.now_ms();
         let name = BlockName::of_flush(shard.epoch, shard.id, window.start, window.sequence);
-        let snapshot = long_work::run(|| {
-            let mut locked = LockedShard(shard.state.lock_read());
+        let state = Arc::clone(&shard.state);
+        let copy = work::offload(async move {
+            let mut locked = LockedShard(state.lock_read());
             // Readers of the block apply the deletes that arrive during the copy.
             let deletes = locked.0.ledger.deletes.clone();
             (Head::copy_window(&mut locked, window.start, window.generation), deletes)
         });
+        let snapshot = copy.await.map_err(|_| IngestError::Stopping)?;
         self.check_tables(snapshot.0.tenants.iter().map(|part| part.tenant.clone()).collect()).await?;
         let (shard_id, epoch, version) = (shard.id, shard.epoch, self.block_version());
         let work = async move { build_as(version, snapshot, name, shard_id, epoch, window, upload_start_ms) };

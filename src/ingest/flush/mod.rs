@@ -4,6 +4,7 @@ pub(crate) mod blocks;
 pub(crate) mod flusher;
 pub(crate) mod history;
 mod history_queue;
+mod lanes;
 pub(crate) mod pressure;
 mod readable;
 

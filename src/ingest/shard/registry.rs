@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 use super::ingester::Shard;
 use super::machine::SharedShard;
 use crate::env::LongLock;
+use crate::memory::Memory;
 use crate::meta::ShardMap;
 use crate::model::{Epoch, TenantId};
 use crate::raft::GroupId;
@@ -28,6 +29,8 @@ pub struct Shards {
     list: Arc<ArcSwap<Vec<Arc<Shard>>>>,
     earlier: Arc<Mutex<EarlierEpochs>>,
     totals_announced: Arc<Notify>,
+    /// The budget from which work on these shards reserves.
+    pub(crate) memory: Memory,
 }
 
 #[derive(Default)]
@@ -47,6 +50,10 @@ impl EarlierEpochs {
 }
 
 impl Shards {
+    pub(crate) fn within(memory: Memory) -> Self {
+        Self { memory, ..Self::default() }
+    }
+
     /// The current list of shards.
     pub fn all(&self) -> Arc<Vec<Arc<Shard>>> {
         self.list.load_full()
