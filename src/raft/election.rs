@@ -48,6 +48,10 @@ impl ElectionTimer {
         state.leaderless_terms = if vote.committed { 0 } else { state.leaderless_terms + u32::from(is_new_term) };
     }
 
+    pub(super) fn silent_beats(&self) -> u32 {
+        self.0.lock().beats
+    }
+
     /// Counts a heartbeat, and returns whether the replica may campaign until the next.
     pub(super) fn beat(&self, interval: Duration, commit_time: impl FnOnce() -> Duration) -> bool {
         let mut state = self.0.lock();

@@ -20,7 +20,7 @@ pub struct HostOptions {
     pub cache_bytes: u64,
     /// Node-wide limit on in-flight proposals; further proposals wait. Default 64 MiB.
     pub inflight_bytes: usize,
-    /// Heartbeat interval of an otherwise idle leader. Default 250 ms.
+    /// How often a leader checks whether a heartbeat is due. Default 250 ms.
     pub heartbeat_ms: u64,
     /// Range of the election timeout. Default 750 to 1000 ms.
     pub election_ms: (u64, u64),
