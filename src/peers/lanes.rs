@@ -12,8 +12,8 @@ use std::time::Duration;
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataValue;
 
-use super::exchange::{self, Exchange};
-use super::{Client, IdentityInterceptor, PeerChannel, PeerError, PeerRegistry, Peers, client_over, failed};
+use super::exchange::{self, Exchange, RequestStream};
+use super::{Client, IdentityInterceptor, PeerChannel, PeerError, PeerRegistry, Peers, client_over, failed, in_bursts};
 use crate::model::NodeId;
 use crate::proto::v1::{ExchangeResponse, RequestPayload};
 
@@ -35,7 +35,7 @@ impl Lane {
         if matches!(request, Statuses(_) | Health(_) | Quota(_) | Rates(_)) { Self::Control } else { Self::Bulk }
     }
 
-    pub(super) fn of_headers(headers: &HeaderMap) -> Self {
+    pub(crate) fn of_headers(headers: &HeaderMap) -> Self {
         if headers.contains_key(LANE) { Self::Control } else { Self::Bulk }
     }
 }
@@ -114,7 +114,10 @@ impl Peers {
         if let Some(open) = registry.open_exchange(node, lane) {
             return Ok(open);
         }
-        let open = move |requests| async move { client.exchange(requests).await.map(tonic::Response::into_inner) };
+        let open = move |requests: RequestStream| {
+            let requests = in_bursts(requests, lane);
+            async move { client.exchange(requests).await.map(tonic::Response::into_inner) }
+        };
         let exchange = Exchange::start(open, Arc::clone(&registry.exchange_closed));
         registry.exchanges.insert((node, lane), Arc::clone(&exchange));
         Ok(exchange)

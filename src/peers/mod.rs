@@ -15,6 +15,7 @@
 //!
 //! *Not here:* the content of requests (`raft`, `ingest`, `query`, `node`), the server side (`api::grpc`).
 
+mod bursts;
 mod channel;
 mod compat;
 mod compression;
@@ -56,6 +57,7 @@ use crate::proto::v1::{
     QuotaReply, QuotaRequest, RaftMessage, RatesReply, RatesRequest, RequestPayload, ResponsePayload, RetentionReply,
     RetentionRequest, StatusRequest, TenantRate,
 };
+pub(crate) use bursts::in_bursts;
 pub use channel::{PeerChannel, SimulatedHandler};
 pub use compression::{compress_zstd, decompress_request, decompress_zstd};
 pub(crate) use lanes::Lane;
