@@ -162,7 +162,7 @@ async fn campaign(group: Group, failed_leader: ReplicaId) {
     let Some(turn) = voters.into_keys().filter(|id| *id != failed_leader).position(|id| id == group.replica()) else {
         return;
     };
-    tokio::time::sleep((CAMPAIGN_STAGGER + group.timing().commit_time()) * turn as u32).await;
+    tokio::time::sleep((CAMPAIGN_STAGGER + group.vote_time()) * turn as u32).await;
     if group.leader().is_some_and(|(leader, _)| leader == failed_leader)
         && let Err(e) = group.force_election().await
     {

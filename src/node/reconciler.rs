@@ -270,7 +270,10 @@ async fn step(
         MembershipStep::TransferLeader(replica) => {
             // A transfer to a node that has just died would leave the group leaderless until the next election.
             let Some(node) = members.voters.get(&replica) else { return Ok(()) };
-            if !peers.is_reachable(*node, PROBE_TIMEOUT).await || !cooldowns.try_acquire((group.id(), replica), now) {
+            if !peers.is_reachable(*node, PROBE_TIMEOUT).await
+                || !group.keeps_up(replica).await
+                || !cooldowns.try_acquire((group.id(), replica), now)
+            {
                 return Ok(());
             }
             tracing::info!(group = group.id().0, %replica, "transferring leadership");

@@ -28,6 +28,7 @@ const MAX_FSYNC: Duration = Duration::from_secs(2);
 const MIN_BYTES_PER_MS: usize = 16;
 /// A peer without an answer for so long no longer counts.
 const MAX_AGE: Duration = Duration::from_secs(2);
+const DISK_IDLE_AFTER: Duration = Duration::from_secs(30);
 
 /// The measurements of one node; clones share them. Without any, each deadline is its floor.
 #[derive(Debug, Clone, Default)]
@@ -36,6 +37,7 @@ pub(crate) struct Timing(Arc<RwLock<Measurements>>);
 #[derive(Debug, Default)]
 struct Measurements {
     fsync: Estimate,
+    synced_at: Option<Instant>,
     peers: BTreeMap<NodeId, PeerMeasurements>,
 }
 
@@ -87,9 +89,14 @@ impl Timing {
 
     /// How long a commit takes over the slowest link and disk: a round trip, the running fsync and its own.
     pub(crate) fn commit_time(&self) -> Duration {
+        self.commit_time_among(|_| true)
+    }
+
+    /// Like [`Self::commit_time`], for this node and some of its peers.
+    pub(crate) fn commit_time_among(&self, takes_part: impl Fn(NodeId) -> bool) -> Duration {
         let (measured, now) = (self.0.read(), Instant::now());
-        let (mut round_trip, mut fsync) = (Duration::ZERO, measured.fsync.value);
-        for peer in measured.peers.values().filter(|peer| peer.is_current(now)) {
+        let (mut round_trip, mut fsync) = (Duration::ZERO, measured.fsync(now));
+        for (_, peer) in measured.peers.iter().filter(|(node, peer)| peer.is_current(now) && takes_part(**node)) {
             (round_trip, fsync) = (round_trip.max(peer.round_trip.value), fsync.max(peer.fsync));
         }
         round_trip + fsync * 2
@@ -107,7 +114,7 @@ impl Timing {
 
     /// How long an fsync of this node's log takes.
     pub(crate) fn fsync(&self) -> Duration {
-        self.0.read().fsync.value
+        self.0.read().fsync(Instant::now())
     }
 
     /// Whether a node is probed in vain. One that is starting or stopping refuses probes, which is an answer.
@@ -116,7 +123,9 @@ impl Timing {
     }
 
     pub(crate) fn record_fsync(&self, took: Duration) {
-        self.0.write().fsync.add(took.min(MAX_FSYNC));
+        let mut measured = self.0.write();
+        measured.fsync.add(took.min(MAX_FSYNC));
+        measured.synced_at = Some(Instant::now());
     }
 
     /// Records the answer to a probe, with the fsync time that it reports.
@@ -143,6 +152,14 @@ impl Timing {
     /// Forgets removed nodes.
     pub(super) fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
         self.0.write().peers.retain(|node, peer| peer.queued_bytes > 0 || is_member(*node));
+    }
+}
+
+impl Measurements {
+    /// An idle disk gives no samples that would displace those of a bad moment, so its best one counts.
+    fn fsync(&self, now: Instant) -> Duration {
+        let is_idle = self.synced_at.is_some_and(|at| now.saturating_duration_since(at) >= DISK_IDLE_AFTER);
+        if is_idle { self.fsync.samples.iter().copied().min().unwrap_or_default() } else { self.fsync.value }
     }
 }
 
@@ -188,14 +205,16 @@ mod tests {
         (0..count).for_each(|_| timing.record_answer(NODE, sent_at, Duration::from_millis(fsync_ms)));
     }
 
-    #[test]
-    fn a_slow_disk_counts_and_one_slow_fsync_does_not() {
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_disk_counts_and_one_slow_fsync_does_not() {
         let timing = Timing::default();
         assert_eq!(timing.deadline(FLOOR), FLOOR);
         for (took_ms, times, expected_ms) in [(5, 1, 5), (900, 1, 5), (800, 1, 800), (5, 7, 5), (60_000, 2, 2000)] {
             (0..times).for_each(|_| timing.record_fsync(Duration::from_millis(took_ms)));
             assert_eq!(timing.fsync().as_millis(), expected_ms);
         }
+        advance(DISK_IDLE_AFTER).await;
+        assert_eq!(timing.fsync().as_millis(), 5);
     }
 
     #[tokio::test(start_paused = true)]
@@ -206,6 +225,7 @@ mod tests {
         assert_eq!(timing.deadline(FLOOR).as_millis(), 1004);
         answer(&timing, 1, 400, 100).await;
         assert_eq!([timing.reply_deadline(NODE, FLOOR).as_millis(), timing.deadline(FLOOR).as_millis()], [2600, 3400]);
+        assert_eq!(timing.commit_time_among(|node| node != NODE), Duration::ZERO);
         advance(MAX_AGE).await;
         assert_eq!((timing.deadline(FLOOR), timing.round_trip(NODE)), (FLOOR, None));
         assert!(!timing.is_silent(NODE), "it was not asked");

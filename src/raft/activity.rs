@@ -55,7 +55,10 @@ impl Group {
     /// Enables or disables the timers: heartbeats on a leader, the election timeout on a follower.
     pub fn set_timers_enabled(&self, enabled: bool) {
         self.inner.timers_enabled.store(enabled, Ordering::Relaxed);
-        self.set_ticks(enabled);
+        // Only `heartbeat` switches ticks on, because it knows whether a campaign is due.
+        if !enabled {
+            self.set_ticks(false);
+        }
     }
 
     pub(super) fn set_ticks(&self, enabled: bool) {

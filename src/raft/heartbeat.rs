@@ -86,7 +86,7 @@ pub(super) fn is_sole_voter(raft: &Raft, replica: u64) -> bool {
 /// of which is longer than the heartbeat interval.
 pub(super) fn needs_ticks(group: &Group) -> bool {
     let interval = Duration::from_millis(group.inner.raft.config().heartbeat_interval);
-    let is_due = group.inner.log.election.beat(interval, || group.timing().commit_time());
+    let is_due = group.inner.log.election.beat(interval, || group.vote_time());
     let is_awake = || group.inner.timers_enabled.load(Ordering::Relaxed) || group.is_sole_replica();
     // A full or hung disk takes no vote, and the ticks would pile up behind it.
     is_due && !group.is_leader() && is_awake() && !group.is_stalled()

@@ -22,6 +22,8 @@ use crate::model::NodeId;
 /// Maximum lag, in entries, of a replica that counts as caught up. Not zero, because the leader keeps appending.
 const MAX_CAUGHT_UP_LAG: u64 = 64;
 
+const KEEP_UP_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// Interval at which an unfinished leadership transfer is retried.
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -115,6 +117,25 @@ impl Group {
         let is_caught_up =
             |matched: &Option<super::types::LogId>| matched.is_some_and(|id| id.index() + MAX_CAUGHT_UP_LAG >= last);
         replication.iter().filter(|(_, matched)| is_caught_up(matched)).map(|(id, _)| ReplicaId(*id)).collect()
+    }
+
+    /// Waits briefly until `replica` has the entries that this leader has now. Behind a narrow link, even a few entries
+    /// take long, and a leadership transfer would stop all writes meanwhile.
+    pub(crate) async fn keeps_up(&self, replica: ReplicaId) -> bool {
+        let last = self.inner.log.state.lock().last();
+        let has_all = |metrics: &openraft::RaftMetrics<TypeConfig>| {
+            metrics.replication.as_ref().and_then(|all| all.get(&replica.0)).is_some_and(|matched| *matched >= last)
+        };
+        self.inner.raft.wait(Some(self.timing().deadline(KEEP_UP_TIMEOUT))).metrics(has_all, "keep up").await.is_ok()
+    }
+
+    /// The commit time among the voters. Other nodes have no part in an election, however slow they are.
+    pub(crate) fn vote_time(&self) -> Duration {
+        let metrics = self.inner.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let members = metrics.membership_config.membership();
+        let voters = || members.get_joint_config().iter().flatten().filter_map(|id| members.get_node(id));
+        self.timing().commit_time_among(|node| voters().any(|peer| peer.node == node))
     }
 
     /// Time since each replica last responded to this leader (`None` if it never has); empty on a non-leader.

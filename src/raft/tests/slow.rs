@@ -86,6 +86,9 @@ async fn a_slow_group_elects_keeps_and_replaces_its_leader() {
         first.shutdown().await;
         let second = timeout(Duration::from_secs(30), leader(&replicas)).await.unwrap();
         assert!(second.applied_index() > first.applied_index());
+        for other in replicas.iter().filter(|other| other.replica() != second.replica()) {
+            assert_eq!(second.keeps_up(other.replica()).await, other.replica() != first.replica());
+        }
         let hosts = std::mem::take(&mut *network.hosts.lock());
         join_all(hosts.values().map(Host::shutdown)).await;
     }
