@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 use super::metrics::{HaReplicaLabels, Metrics};
 use super::replicated::client::Client;
 use super::replicated::elected::{ElectedReplica, HaClusterKey};
-use super::replicated::elections::{FAILOVER_MS, ObserveReplica, REFRESH_INTERVAL_MS, differ_by_at_least};
+use super::replicated::elections::{
+    CLUSTER_EXPIRY_MS, FAILOVER_MS, ObserveReplica, REFRESH_INTERVAL_MS, differ_by_at_least,
+};
 use crate::env::work::spawn;
 use crate::error::{Error, Kind};
 use crate::ingest::limits::ha::{HaElections, HaReplica};
@@ -22,6 +24,10 @@ use crate::meta::protocol;
 
 fn key_of(replica: &HaReplica) -> HaClusterKey {
     (replica.tenant.clone(), replica.cluster.clone())
+}
+
+fn labels_of((tenant, cluster): &HaClusterKey, replica: &str) -> HaReplicaLabels {
+    HaReplicaLabels { tenant: tenant.to_string(), cluster: cluster.clone(), replica: replica.to_owned() }
 }
 
 /// The HA tracker. Decides from the local state where possible, and proposes to the alerting group otherwise.
@@ -74,16 +80,19 @@ impl ReplicaElections {
     fn track(&self, replica: &HaReplica) -> Option<ElectedReplica> {
         let (key, state) = (key_of(replica), self.client.state.read());
         let elected = state.elected.get(&key)?;
-        let labels = |name: &str| HaReplicaLabels {
-            tenant: replica.tenant.to_string(),
-            cluster: replica.cluster.clone(),
-            replica: name.to_owned(),
-        };
-        let previous = self.exported.lock().insert(key, elected.replica.clone());
-        if let Some(previous) = previous.filter(|previous| *previous != elected.replica) {
-            self.metrics.elected.remove(&labels(&previous));
+        let mut exported = self.exported.lock();
+        match exported.insert(key.clone(), elected.replica.clone()) {
+            Some(previous) if previous == elected.replica => {}
+            Some(previous) => _ = self.metrics.elected.remove(&labels_of(&key, &previous)),
+            // Each new cluster displaces those that have left, of any tenant.
+            None => {
+                let has_left = |other: &ElectedReplica| elected.seen_ms - other.seen_ms >= CLUSTER_EXPIRY_MS;
+                for (key, name) in exported.extract_if(.., |key, _| state.elected.get(key).is_none_or(has_left)) {
+                    self.metrics.elected.remove(&labels_of(&key, &name));
+                }
+            }
         }
-        self.metrics.elected.get_or_create(&labels(&elected.replica)).set(elected.since_ms as f64 / 1000.0);
+        self.metrics.elected.get_or_create(&labels_of(&key, &elected.replica)).set(elected.since_ms as f64 / 1000.0);
         Some(elected.clone())
     }
 }

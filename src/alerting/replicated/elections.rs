@@ -21,7 +21,7 @@ pub(in crate::alerting) const REFRESH_INTERVAL_MS: i64 = 10_000;
 /// Another replica can take over once the elected one has not been seen for this long.
 pub(crate) const FAILOVER_MS: i64 = 30_000;
 /// An HA cluster that has been idle for this long is removed when its tenant adds a new cluster.
-const CLUSTER_EXPIRY_MS: i64 = 24 * 3_600_000;
+pub(in crate::alerting) const CLUSTER_EXPIRY_MS: i64 = 24 * 3_600_000;
 
 /// Records that a replica sent samples. The reply is 1 if the replica is elected.
 #[derive(Debug, Clone, PartialEq, Eq)]
