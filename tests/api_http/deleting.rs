@@ -4,10 +4,12 @@ use std::path::Path;
 
 use metrolith::block::BlockReader;
 use metrolith::model::TimeRange;
+use metrolith::proto::prometheus::{MetricMetadata, WriteRequest};
 use metrolith::store::{Bucket, Metrics, Tables};
+use prost::Message;
 use serde_json::json;
 
-use super::requests::metric;
+use super::requests::{compress, metric};
 use super::{Reply, TestNode, now_ms, seconds};
 
 const MINUTE: i64 = 60_000;
@@ -164,6 +166,29 @@ async fn deleting_a_tenant_spares_the_others() {
     node.compact().await;
     assert_eq!(status().await["blocks_deleted"], true);
     assert!(node.instant_as(Some("other"), "a", times[5]).await.contains("\"7\""));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_delete_of_whole_metrics_removes_their_metadata() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with(dir.path(), &[("shards", "2")], &[]).await;
+    let row =
+        |name: &str| MetricMetadata { metric_family_name: name.into(), help: "text".into(), ..Default::default() };
+    let request =
+        WriteRequest { timeseries: vec![metric("a", &[(now_ms(), 1.0)])], metadata: vec![row("a"), row("b")] };
+    assert_eq!(node.send("application/x-protobuf", compress(&request.encode_to_vec())).await.status, 204);
+    let listed = async || node.get("/api/v1/metadata").await.json()["data"].as_object().unwrap().len();
+    for (form, left) in [
+        (vec![("match[]", r#"a{pod="x"}"#)], 2),
+        (vec![("match[]", "a"), ("end", "1700000000")], 2),
+        (vec![("match[]", "a"), ("start", "1700000000")], 2),
+        (vec![("match[]", "a")], 1),
+    ] {
+        assert_eq!((node.delete(&form).await.status, listed().await), (204, left), "{form:?}");
+    }
+    let response = node.client.post(format!("{}/compactor/delete_tenant", node.url)).send().await.unwrap();
+    assert_eq!((response.status().as_u16(), listed().await), (200, 0));
     node.stop().await;
 }
 
