@@ -313,16 +313,7 @@ impl Config {
         if self.grpc == self.http && self.grpc.port() != 0 {
             return invalid("grpc", "must differ from the address of http");
         }
-        let Self { query, write, .. } = self;
-        for (key, one, total_key, total) in [
-            ("query.max_bytes", query.max_bytes, "query.max_total_bytes", query.max_total_bytes),
-            ("write.max_body_bytes", write.max_body_bytes, "write.max_inflight_bytes", write.max_inflight_bytes),
-        ] {
-            if one > total {
-                let sizes = format!("{one} > {total}, before defaults are scaled");
-                return invalid(key, &format!("must not exceed {total_key} ({sizes}): lower it, or raise that"));
-            }
-        }
+        self.validate_memory()?;
         if self.raft.segment_bytes > self.raft.snapshot_log_bytes {
             return invalid("raft.segment_bytes", "a segment may not be larger than raft.snapshot_log_bytes");
         }

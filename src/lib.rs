@@ -16,6 +16,8 @@ pub(crate) mod template;
 
 pub mod promql;
 
+pub(crate) mod memory;
+
 pub mod config;
 
 pub mod telemetry;

@@ -21,6 +21,7 @@ mod compat;
 pub mod exposition;
 mod logfmt;
 mod process;
+pub(crate) mod resident;
 pub(crate) mod upstream;
 
 use std::sync::Arc;

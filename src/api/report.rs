@@ -13,7 +13,7 @@ use crate::raft::{Group, Host};
 use crate::telemetry::ProcessUsage;
 
 pub(super) async fn node_report(host: &Host, ingest: &Ingest) -> NodeReport {
-    let data_dir = ingest.config.data_dir.clone();
+    let (data_dir, memory_setting) = (ingest.config.data_dir.clone(), ingest.config.memory_limit_bytes);
     let read_system = move || {
         let (process, disk) = (ProcessUsage::read(), DiskSpace::of(&data_dir));
         NodeReport {
@@ -21,7 +21,7 @@ pub(super) async fn node_report(host: &Host, ingest: &Ingest) -> NodeReport {
             cores: std::thread::available_parallelism().ok().map(|cores| cores.get() as u64),
             load1: process.machine_load1,
             memory_bytes: process.resident_bytes,
-            memory_limit_bytes: process.memory_limit_bytes(),
+            memory_limit_bytes: process.memory_limit_bytes(memory_setting),
             disk_bytes: disk.map(|disk| disk.total_bytes),
             disk_free_bytes: disk.map(|disk| disk.free_bytes),
             ..NodeReport::default()

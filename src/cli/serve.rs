@@ -16,6 +16,7 @@ mod defaults;
 mod prometheus;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::Context;
 use clap::error::ErrorKind;
@@ -27,7 +28,9 @@ use tokio::runtime::Runtime;
 
 use crate::config::{self, ByteSize, Config, LiveConfig, docs, environment};
 use crate::env::descriptors;
+use crate::memory::Memory;
 use crate::telemetry::ProcessUsage;
+use crate::telemetry::resident::ProcessMemory;
 use crate::{node, telemetry};
 
 const EXAMPLES: &str = "\
@@ -109,7 +112,7 @@ impl clap::FromArgMatches for Args {
 /// Runs a node until shutdown.
 pub(super) fn run(args: Args) -> anyhow::Result<()> {
     restrict_umask();
-    let memory = ProcessUsage::read().memory_limit_bytes();
+    let process = ProcessUsage::read();
     // Chosen once, because they depend on directories that the node then fills.
     let defaults = defaults::apply(Config::default(), &args.prometheus, &environment::process_variable)?;
     let load = move || {
@@ -117,10 +120,11 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
             defaults.clone().load_over(args.config.as_deref(), &environment::process_variable, &args.flags)?;
         loaded.warnings.extend(args.prometheus.warnings.iter().cloned());
         loaded.warnings.extend(defaults::check(&loaded.config, &args.prometheus)?);
+        let memory = process.memory_limit_bytes(loaded.config.memory_limit_bytes);
         let scaled_settings = memory.map_or_else(Vec::new, |bytes| loaded.scale_defaults(bytes, true));
-        Ok::<_, config::Error>((loaded, scaled_settings))
+        Ok::<_, config::Error>((loaded, scaled_settings, memory))
     };
-    let (loaded, scaled_settings) = load()?;
+    let (loaded, scaled_settings, memory) = load()?;
     let filter = telemetry::init_logs(&loaded.config.log)?;
     for warning in &loaded.warnings {
         tracing::warn!("configuration: {warning}");
@@ -132,8 +136,20 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
     }
     descriptors::raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
-    let config = LiveConfig::new(loaded, Box::new(move || Ok(load()?.0)), Box::new(move |level| filter.set(level)));
+    let budget = memory.map_or_else(Memory::default, budget_of);
+    let config =
+        LiveConfig::within(budget, loaded, Box::new(move || Ok(load()?.0)), Box::new(move |level| filter.set(level)));
     run_and_leak_runtime(runtime, node::run(config, telemetry::RootRegistry::new()))
+}
+
+fn budget_of(limit_bytes: u64) -> Memory {
+    match ProcessMemory::open() {
+        Ok(resident) => Memory::new(limit_bytes as usize, Arc::new(resident)),
+        Err(error) => {
+            tracing::warn!(%error, "cannot measure resident memory, so only the limits of heads, queries and caches apply");
+            Memory::default()
+        }
+    }
 }
 
 /// Restricts new files to 0640 and directories to 0750, or less if the inherited umask is stricter, because the log,

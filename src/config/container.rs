@@ -2,18 +2,39 @@
 //!
 //! *Invariants:* explicit settings are unchanged. Defaults keep their proportions and stay in range.
 //!
-//! *Not here:* handling memory pressure (`ingest::limits::gate`, `query::jobs::budget`).
+//! *Not here:* handling memory pressure (`memory`, `ingest::limits::gate`, `query::jobs::budget`).
 
 use std::path::Path;
 
 use super::value::SettingValue;
-use super::{ByteSize, Config, LoadedConfig};
+use super::{ByteSize, Config, Error, LoadedConfig};
 
-/// Percentage of the memory limit that the memory settings share. Compaction, catalogs, threads,
-/// connections and the allocator use the rest.
+/// Percentage of the memory limit that the memory settings share. Scrapes, discovery, compaction, catalogs,
+/// queues and the allocator use the rest, and whatever the settings leave unused.
 const MEMORY_BUDGET_PERCENT: u64 = 70;
 /// Defaults grow no further on a larger machine.
 const MAX_MEMORY_BYTES: u64 = 256 << 30;
+
+impl Config {
+    pub(super) fn validate_memory(&self) -> Result<(), Error> {
+        let invalid =
+            |key: &str, message: &str| Err(Error::InvalidSetting { key: key.to_owned(), message: message.to_owned() });
+        if (1..ByteSize::mib(128).0).contains(&self.memory_limit_bytes.0) {
+            return invalid("memory_limit_bytes", "must be 0, or at least 128MiB");
+        }
+        let Self { query, write, .. } = self;
+        for (key, one, total_key, total) in [
+            ("query.max_bytes", query.max_bytes, "query.max_total_bytes", query.max_total_bytes),
+            ("write.max_body_bytes", write.max_body_bytes, "write.max_inflight_bytes", write.max_inflight_bytes),
+        ] {
+            if one > total {
+                let sizes = format!("{one} > {total}, before defaults are scaled");
+                return invalid(key, &format!("must not exceed {total_key} ({sizes}): lower it, or raise that"));
+            }
+        }
+        Ok(())
+    }
+}
 
 impl LoadedConfig {
     /// Scales the default memory settings down if all memory settings together exceed `MEMORY_BUDGET_PERCENT` of
@@ -72,6 +93,12 @@ impl LoadedConfig {
             }
             sum += if counts_towards_total(name) { size.0 } else { 0 };
         }
+        // Waiting samples are part of the shards' snapshots, so their default never grows.
+        let (name, backlog) = ("sending.max_memory_bytes", ByteSize::mib(((memory_bytes / 8) >> 20).max(1)));
+        if backlog < config.sending.max_memory_bytes && !self.origins.contains_key(name) {
+            config.sending.max_memory_bytes = backlog;
+            changed.push((name, backlog.show()));
+        }
         if sum > memory_bytes {
             let (sum, memory) = (ByteSize(sum), ByteSize(memory_bytes >> 20 << 20));
             self.warnings.push(format!("memory budgets add up to {sum}, but there are only {memory}: lower them"));
@@ -119,7 +146,8 @@ mod tests {
         assert_eq!(loaded.config, Config::default());
         loaded.origins.insert("store.cache_memory_bytes".to_owned(), "flag".to_owned());
         let changed = loaded.fit_into(1 << 30);
-        assert_eq!(changed.len(), 7, "{changed:?}");
+        assert_eq!(changed.len(), 8, "{changed:?}");
+        assert_eq!(loaded.config.sending.max_memory_bytes, ByteSize::mib(128));
         let Config { head, query, store, write, .. } = &loaded.config;
         assert_eq!(store.cache_memory_bytes, ByteSize::mib(256));
         assert!(head.max_memory_bytes < ByteSize::mib(350) && head.max_memory_bytes > ByteSize::mib(250), "{head:?}");

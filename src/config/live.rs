@@ -30,6 +30,7 @@ use super::scrape::Jobs;
 use super::sending::Sent;
 use super::yaml::scalar;
 use super::{Config, Error, Limits, LoadedConfig, LogLevel, values_of};
+use crate::memory::Memory;
 use crate::model::TenantId;
 
 /// Loads the configuration in the same way as at startup.
@@ -56,6 +57,7 @@ struct LiveConfigState {
     prepare_alerting: OnceLock<PrepareAlerting>,
     reloads: watch::Sender<()>,
     jobs: watch::Sender<Arc<Jobs>>,
+    memory: Memory,
 }
 
 struct EffectiveConfig {
@@ -89,12 +91,36 @@ pub struct Reload {
 impl LiveConfig {
     /// Wraps the startup configuration.
     pub fn new(loaded: LoadedConfig, loader: ConfigLoader, set_log_level: SetLogLevel) -> Self {
+        Self::within(Memory::default(), loaded, loader, set_log_level)
+    }
+
+    /// Like [`Self::new`], for a node that has the process to itself, and so can measure its memory.
+    pub(crate) fn within(
+        memory: Memory,
+        loaded: LoadedConfig,
+        loader: ConfigLoader,
+        set_log_level: SetLogLevel,
+    ) -> Self {
         let (startup, current) = (loaded.config.clone(), ArcSwap::from_pointee(EffectiveConfig::of(loaded, 0)));
         let (update_lock, prepare_alerting, reloads) = (Mutex::new(()), OnceLock::new(), watch::Sender::new(()));
         let jobs = watch::Sender::new(Arc::new(Jobs::of(&startup)));
-        let state =
-            LiveConfigState { startup, current, update_lock, loader, set_log_level, prepare_alerting, reloads, jobs };
+        let state = LiveConfigState {
+            startup,
+            current,
+            update_lock,
+            loader,
+            set_log_level,
+            prepare_alerting,
+            reloads,
+            jobs,
+            memory,
+        };
         Self(Arc::new(state))
+    }
+
+    /// The budget that enforces `memory_limit_bytes`.
+    pub(crate) fn memory(&self) -> &Memory {
+        &self.0.memory
     }
 
     /// Signals each later reload, once [`Self::reloaded`] returns its result.

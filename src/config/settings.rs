@@ -83,6 +83,9 @@ section! {
         node_name: String = String::new();
         /// Failure zone of this node.
         zone: String = "default".to_owned();
+        /// Memory that this node stays within, by refusing what does not fit. 0 means the container's limit, or else the
+        /// machine's memory.
+        memory_limit_bytes: ByteSize = ByteSize(0);
         /// Number of shards, each its own Raft group. Only read when a cluster is bootstrapped.
         shards: u32 = 12, within 1, 4096;
         /// In a cluster with dozens of tenants, each tenant with fewer series than this is kept in one shard, which

@@ -17,11 +17,14 @@ use serde::Deserialize;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use url::Url;
 
-use super::source::{MAX_DOCUMENT_BYTES, MIN_INTERVAL, Publisher, SourceState, blocking};
+use super::source::{
+    MAX_DOCUMENT_BYTES, MIN_INTERVAL, PARTIAL_EXPANSION, Publisher, SourceState, blocking, parse_within,
+};
 use super::target::{ADDRESS_LABEL, Groups, TargetGroup, host_and_port, meta_label};
 use crate::config::discovery::ConsulConfig;
 use crate::config::http::{BasicAuth, Header, HttpConfig, Secret};
 use crate::http_client::{HttpClient, Request};
+use crate::memory::Memory;
 use crate::model::{Labels, LabelsBuilder};
 
 const TOKEN_HEADER: &str = "X-Consul-Token";
@@ -35,7 +38,7 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_secs(15);
 type Answer = (Option<String>, Result<Bytes, String>);
 
 pub(super) async fn run(config: &ConsulConfig, publisher: &Publisher) -> Result<Infallible, String> {
-    let consul = Arc::new(Consul::connect(config).await?);
+    let consul = Arc::new(Consul::connect(config, &publisher.memory).await?);
     let mut catalog =
         Catalog { consul, listing: SourceState::default(), services: BTreeMap::new(), answers: SelectAll::new() };
     if config.services.is_empty() || !config.tags.is_empty() || !config.filter.is_empty() {
@@ -48,7 +51,7 @@ pub(super) async fn run(config: &ConsulConfig, publisher: &Publisher) -> Result<
         // Many services answer at once when a node fails.
         let mut window = sleep(MIN_INTERVAL / 10).boxed();
         while let Some(answer) = next {
-            catalog.record(answer).await;
+            catalog.record(answer, &publisher.memory).await;
             next = tokio::select! {
                 biased;
                 () = &mut window => None,
@@ -69,17 +72,18 @@ struct Catalog {
 }
 
 impl Catalog {
-    async fn record(&mut self, (service, body): Answer) {
+    async fn record(&mut self, (service, body): Answer, memory: &Memory) {
+        let bytes = body.as_ref().map_or(0, Bytes::len) * PARTIAL_EXPANSION;
         let consul = Arc::clone(&self.consul);
         let Some(name) = service else {
-            return match blocking(move || consul.wanted_services(&body?)).await {
+            return match parse_within(memory, bytes, move || consul.wanted_services(&body?)).await {
                 Ok(names) => self.set_services(names),
                 Err(reason) => self.listing.record(Err(format!("list the services: {reason}"))),
             };
         };
         if let Some((state, _)) = self.services.get_mut(&name) {
             let context = format!("list the instances of {name}");
-            let groups = blocking(move || consul.groups(&name, &body?)).await;
+            let groups = parse_within(memory, bytes, move || consul.groups(&name, &body?)).await;
             state.record(groups.map_err(|reason| format!("{context}: {reason}")));
         }
     }
@@ -105,7 +109,7 @@ struct Consul {
 }
 
 impl Consul {
-    async fn connect(config: &ConsulConfig) -> Result<Self, String> {
+    async fn connect(config: &ConsulConfig, memory: &Memory) -> Result<Self, String> {
         let mut settings = config.http_config();
         if !config.token.0.is_empty() {
             settings.http_headers.entry(TOKEN_HEADER.into()).or_default().secrets.push(config.token.clone());
@@ -118,7 +122,7 @@ impl Consul {
             let (username, password) = (config.username.clone(), config.password.clone());
             settings.basic_auth = Some(BasicAuth { username, password, ..BasicAuth::default() });
         }
-        let client = blocking(move || HttpClient::new(settings, WAIT + TIMEOUT)).await?;
+        let client = blocking(move || HttpClient::new(settings, WAIT + TIMEOUT)).await?.within(memory);
         let mut consul =
             Self { config: config.clone(), client, base: config.url()?, datacenter: config.datacenter.clone() };
         if consul.datacenter.is_empty() {

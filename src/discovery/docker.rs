@@ -10,7 +10,7 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use serde::Deserialize;
 
-use super::source::{MAX_DOCUMENT_BYTES, MIN_INTERVAL, Publisher, blocking};
+use super::source::{MAX_DOCUMENT_BYTES, MIN_INTERVAL, PARTIAL_EXPANSION, Publisher, blocking, parse_within};
 use super::target::{ADDRESS_LABEL, Groups, TargetGroup, host_and_port, meta_label};
 use crate::config::de::or_default;
 use crate::config::discovery::DockerConfig;
@@ -19,7 +19,7 @@ use crate::model::{Labels, LabelsBuilder};
 
 pub(super) async fn run(config: &DockerConfig, publisher: &Publisher) -> Result<Infallible, String> {
     let (settings, interval) = (config.http_config(), config.refresh_interval.max(MIN_INTERVAL));
-    let client = blocking(move || HttpClient::new(settings, interval)).await?;
+    let client = blocking(move || HttpClient::new(settings, interval)).await?.within(&publisher.memory);
     let mut filters: BTreeMap<&str, BTreeMap<&str, bool>> = BTreeMap::new();
     for filter in &config.filters {
         filters.entry(&filter.name).or_default().extend(filter.values.iter().map(|value| (value.as_str(), true)));
@@ -31,7 +31,8 @@ pub(super) async fn run(config: &DockerConfig, publisher: &Publisher) -> Result<
     let list = || async {
         let (containers, networks) = (get(&client, &containers).await?, get(&client, &networks).await?);
         let config = config.clone();
-        blocking(move || groups(&config, &containers, &networks)).await
+        let bytes = (containers.len() + networks.len()) * PARTIAL_EXPANSION;
+        parse_within(&publisher.memory, bytes, move || groups(&config, &containers, &networks)).await
     };
     Ok(publisher.poll(interval, list).await)
 }

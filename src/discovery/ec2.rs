@@ -13,12 +13,13 @@ use serde::Deserialize;
 use tokio::sync::OnceCell;
 use url::Url;
 
-use super::source::{MAX_DOCUMENT_BYTES, MIN_INTERVAL, Publisher, blocking};
+use super::source::{MAX_DOCUMENT_BYTES, MIN_INTERVAL, PARTIAL_EXPANSION, Publisher, blocking, parse_within};
 use super::target::{ADDRESS_LABEL, Groups, TargetGroup, host_and_port, meta_label};
 use crate::config::discovery::Ec2Config;
 use crate::config::environment::process_variable;
 use crate::http_client::aws::{Aws, parse_xml};
 use crate::http_client::{HttpClient, Request};
+use crate::memory::Memory;
 use crate::model::{Labels, LabelsBuilder};
 
 const API_VERSION: &str = "2016-11-15";
@@ -30,11 +31,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(config: &Ec2Config, publisher: &Publisher) -> Result<Infallible, String> {
     let settings = config.http_config();
-    let client = blocking(move || HttpClient::new(settings, TIMEOUT)).await?;
+    let client = blocking(move || HttpClient::new(settings, TIMEOUT)).await?.within(&publisher.memory);
     let aws = Aws::new(config.login(), &process_variable).await?;
     let url = config.url()?.map_or_else(|| aws.endpoint("ec2"), Ok)?;
     let ec2 = Ec2 { config, client, aws, url, zone_ids: OnceCell::new() };
-    Ok(publisher.poll(config.refresh_interval.max(MIN_INTERVAL), || ec2.list()).await)
+    Ok(publisher.poll(config.refresh_interval.max(MIN_INTERVAL), || ec2.list(&publisher.memory)).await)
 }
 
 struct Ec2<'a> {
@@ -49,7 +50,7 @@ struct Ec2<'a> {
 type ZoneIds = BTreeMap<String, String>;
 
 impl Ec2<'_> {
-    async fn list(&self) -> Result<Groups, String> {
+    async fn list(&self, memory: &Memory) -> Result<Groups, String> {
         let mut parameters = vec![("MaxResults".to_owned(), PAGE_INSTANCES.to_owned())];
         for (number, filter) in (1..).zip(&self.config.filters) {
             parameters.push((format!("Filter.{number}.Name"), filter.name.clone()));
@@ -60,7 +61,10 @@ impl Ec2<'_> {
         for _ in 0..MAX_PAGES {
             let page = self.call("DescribeInstances", &parameters).await?;
             let (region, port, zone_ids) = (self.aws.region.clone(), self.config.port, self.zone_ids().await?);
-            let (found, next) = blocking(move || read_page(&page, &region, port, &zone_ids)).await?;
+            let (found, next) = parse_within(memory, page.len() * PARTIAL_EXPANSION, move || {
+                read_page(&page, &region, port, &zone_ids)
+            })
+            .await?;
             groups.extend(found);
             if next.is_empty() {
                 return Ok(groups);

@@ -14,14 +14,18 @@ use std::{fs, io};
 use tokio::time::{Instant, sleep};
 
 use super::list;
-use super::source::{MAX_DOCUMENT_BYTES, Publisher, SourceState, blocking};
+use super::source::{MAX_DOCUMENT_BYTES, Publisher, SourceState, WHOLE_EXPANSION, blocking};
 use super::target::Groups;
 use crate::config::discovery::FileConfig;
+use crate::memory::{Memory, Need};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// YAML is read into a tree first.
+const YAML_EXPANSION: usize = 3 * WHOLE_EXPANSION;
 
 pub(super) async fn run(config: &FileConfig, publisher: &Publisher) -> Result<Infallible, String> {
     let (mut files, mut read_all_at) = (Files::new(&config.files), Instant::now());
+    files.memory = publisher.memory.clone();
     loop {
         if read_all_at.elapsed() >= config.refresh_interval {
             files.known.values_mut().for_each(|file| file.version = None);
@@ -43,6 +47,7 @@ pub(crate) fn check_files(config: &FileConfig) -> Result<(), String> {
 
 pub(super) struct Files {
     patterns: Vec<PathBuf>,
+    pub memory: Memory,
     /// Whether the directories could be listed. It has no groups.
     listing: SourceState,
     known: BTreeMap<PathBuf, File>,
@@ -58,7 +63,12 @@ struct File {
 impl Files {
     pub(super) fn new(patterns: &[PathBuf]) -> Self {
         let clean = |path: &PathBuf| path.components().filter(|part| *part != Component::CurDir).collect();
-        Self { patterns: patterns.iter().map(clean).collect(), listing: SourceState::default(), known: BTreeMap::new() }
+        Self {
+            patterns: patterns.iter().map(clean).collect(),
+            listing: SourceState::default(),
+            known: BTreeMap::new(),
+            memory: Memory::default(),
+        }
     }
 
     /// Returns the state if it may have changed.
@@ -82,7 +92,13 @@ impl Files {
             }
             let version = metadata.as_ref().ok().map(|m| (m.ino(), m.len(), m.ctime(), m.ctime_nsec()));
             if version.is_none() || version != file.version {
-                let groups = metadata.map_err(|e| e.to_string()).and_then(|metadata| read(path, &metadata));
+                let expansion = if is_json(path) { WHOLE_EXPANSION } else { YAML_EXPANSION };
+                let size = metadata.as_ref().map_or(0, fs::Metadata::len) as usize;
+                let room = self.memory.reserve(size.saturating_mul(expansion), Need::Routine);
+                // A shortage may pass while the file stays the same.
+                let version = version.filter(|_| room.is_ok());
+                let groups =
+                    room.map_err(String::from).and_then(|_room| read(path, &metadata.map_err(|e| e.to_string())?));
                 file.state.record(groups.map_err(|reason| format!("{}: {reason}", path.display())));
                 (file.version, has_changed) = (version, true);
             }
@@ -109,12 +125,15 @@ fn matching(pattern: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
+fn is_json(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("json"))
+}
+
 fn read(path: &Path, metadata: &fs::Metadata) -> Result<Groups, String> {
     if !metadata.is_file() || metadata.len() > MAX_DOCUMENT_BYTES as u64 {
         return Err(format!("expected a regular file of at most {MAX_DOCUMENT_BYTES} bytes"));
     }
     let bytes = fs::read(path).map_err(|e| e.to_string())?;
-    let is_json = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("json"));
-    let lists = if is_json { list::parse_json(&bytes) } else { list::parse_yaml(&bytes) }?;
+    let lists = if is_json(path) { list::parse_json(&bytes) } else { list::parse_yaml(&bytes) }?;
     Ok(list::groups(&lists, Some(("__meta_filepath", &path.to_string_lossy()))))
 }

@@ -5,7 +5,8 @@
 //! namespaces, services.
 //!
 //! *Invariants:*
-//! - A part that fails keeps its last targets. Labels have the names that Prometheus gives them.
+//! - A part that fails, or does not fit into memory, keeps its last targets.
+//! - Labels have the names that Prometheus gives them.
 //! - Equal sources share one task, which runs only while somebody subscribes. A static list needs none.
 //!
 //! *Not here:* relabelling targets (`relabel`), which node runs a source and what to do with a target (the caller).
@@ -31,6 +32,7 @@ use futures::FutureExt;
 use prometheus_client::registry::Registry;
 
 use crate::config::discovery::SourceConfig;
+use crate::memory::Memory;
 pub(crate) use consul::token_of as consul_token_of;
 pub(crate) use file::check_files;
 use shared::{SharedTasks, Subscription};
@@ -50,11 +52,16 @@ pub(crate) struct Discovery {
     sources: Arc<SharedTasks<SourceConfig, SourceState>>,
     watches: Arc<kubernetes::Watches>,
     metrics: Metrics,
+    memory: Memory,
 }
 
 impl Discovery {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         Self { metrics: Metrics::register(registry), ..Self::default() }
+    }
+
+    pub(crate) fn within(self, memory: &Memory) -> Self {
+        Self { memory: memory.clone(), ..self }
     }
 
     pub(crate) fn register_prometheus_names(&self, registry: &mut Registry) {
@@ -71,7 +78,8 @@ impl Discovery {
             });
         }
         self.sources.subscribe(config, |state| {
-            run(config.clone(), Arc::clone(&self.watches), Publisher::new(config, state, &self.metrics)).boxed()
+            run(config.clone(), Arc::clone(&self.watches), Publisher::new(config, state, &self.metrics, &self.memory))
+                .boxed()
         })
     }
 }

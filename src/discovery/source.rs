@@ -17,11 +17,16 @@ use super::shared::Sender;
 use super::target::Groups;
 use crate::config::discovery::SourceConfig;
 use crate::env::work::run_blocking;
+use crate::memory::{Memory, Need};
 
 /// No source asks or reports more often.
 pub(super) const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// The largest file, response or watch event.
 pub(super) const MAX_DOCUMENT_BYTES: usize = 256 << 20;
+/// Parsing takes up to this many times the size of a document that is kept whole, because its texts are short.
+pub(super) const WHOLE_EXPANSION: usize = 16;
+/// The same for a document of which only some fields are read.
+pub(super) const PARTIAL_EXPANSION: usize = 3;
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct SourceState {
@@ -85,16 +90,17 @@ pub(super) struct Publisher {
     upstream: String,
     failing: Gauge,
     pub failures: Counter,
+    pub memory: Memory,
 }
 
 impl Publisher {
-    pub(super) fn new(config: &SourceConfig, state: Sender<SourceState>, metrics: &Metrics) -> Self {
+    pub(super) fn new(config: &SourceConfig, state: Sender<SourceState>, metrics: &Metrics, memory: &Memory) -> Self {
         let failing = metrics.failing.get_or_create(&[("mechanism", config.mechanism())]).clone();
         let failures = match config {
             SourceConfig::Kubernetes(_) => metrics.watch_failures.clone(),
             _ => metrics.refresh_failures.get_or_create(&[("mechanism", config.mechanism())]).clone(),
         };
-        Self { state, upstream: config.upstream(), failing, failures }
+        Self { state, upstream: config.upstream(), failing, failures, memory: memory.clone() }
     }
 
     pub(super) fn publish(&self, mut state: SourceState) {
@@ -140,6 +146,17 @@ impl Drop for Publisher {
     fn drop(&mut self) {
         self.failing.dec_by(i64::from(self.state.borrow().error.is_some()));
     }
+}
+
+/// Like [`blocking`], if the node has the `bytes` that parsing takes. The need is routine, because only a new answer
+/// can end a flood of targets.
+pub(super) async fn parse_within<T: Send + 'static>(
+    memory: &Memory,
+    bytes: usize,
+    parse: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    let _room = memory.reserve(bytes, Need::Routine)?;
+    blocking(parse).await
 }
 
 /// Reads files or parses a large document away from the async workers.

@@ -106,6 +106,22 @@ fn invalid_sources_are_named_without_their_secrets() {
 }
 
 #[test]
+fn a_list_that_does_not_fit_keeps_the_last_targets_until_there_is_room() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("a.json");
+    let mut files = file::Files::new(std::slice::from_ref(&path));
+    files.memory = crate::memory::tests::with_room(400, crate::memory::Need::Routine);
+    fs::write(&path, r#"[{"targets": ["a:1"]}]"#).unwrap();
+    assert_eq!(files.poll().unwrap().error, None);
+    fs::write(&path, r#"[{"targets": ["b:1", "c:1"]}]"#).unwrap();
+    let state = files.poll().unwrap();
+    assert_eq!(values(&state, ADDRESS_LABEL), "a:1");
+    assert!(state.error.unwrap().contains("memory_limit_bytes"));
+    files.memory = crate::memory::Memory::default();
+    assert_eq!(values(&files.poll().unwrap(), ADDRESS_LABEL), "b:1 c:1");
+}
+
+#[test]
 fn a_broken_file_keeps_its_targets_and_a_deleted_one_loses_them() {
     let dir = tempfile::tempdir().unwrap();
     let [json, yaml, pattern] = ["a.json", "b.yml", "*.json"].map(|name| dir.path().join(name));

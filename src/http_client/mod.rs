@@ -36,6 +36,7 @@ use hyper::StatusCode;
 use hyper::body::Incoming;
 
 use crate::config::http::{HttpConfig, within};
+use crate::memory::Memory;
 pub(crate) use connector::{connect_tcp, start_tls};
 use credentials::Credentials;
 pub(crate) use credentials::read_file;
@@ -66,6 +67,12 @@ impl HttpClient {
         let tokens = config.oauth2.as_ref().map(|oauth2| TokenSource::new(oauth2, config.enable_http2, guard));
         let tokens = tokens.transpose().map_err(within("oauth2"))?;
         Ok(Self { config, transport, tokens, timeout })
+    }
+
+    /// Makes a body fail once the node has no room for it.
+    pub(crate) fn within(mut self, memory: &Memory) -> Self {
+        self.transport.memory = memory.clone();
+        self
     }
 
     /// Fails if there is no response. Any status is a response.

@@ -32,6 +32,7 @@ use super::proxy::Proxies;
 use super::tls::{Tls, TlsPems};
 use crate::config::http::{ProxyConfig, TlsConfig, within};
 use crate::error::root_cause;
+use crate::memory::{Memory, Need};
 
 const MAX_REDIRECTS: usize = 10;
 /// An HTTP/2 connection outlives the requests that time out on it, so only a ping finds a server that has vanished.
@@ -58,6 +59,7 @@ pub(super) struct Transport {
     guard: Option<AddressGuard>,
     current: Mutex<CurrentPool>,
     buffered_bytes: Arc<AtomicUsize>,
+    pub(super) memory: Memory,
 }
 
 struct CurrentPool {
@@ -91,6 +93,7 @@ impl Transport {
             guard,
             current,
             buffered_bytes: Arc::default(),
+            memory: Memory::default(),
         })
     }
 
@@ -158,7 +161,8 @@ impl Transport {
         credentials: &Credentials,
     ) -> Response {
         let (head, body) = response.into_parts();
-        let body = read_body(body, Buffer::new(&self.buffered_bytes, max_bytes), max_bytes).await.transpose();
+        let body =
+            read_body(body, Buffer::new(&self.buffered_bytes, max_bytes), max_bytes, &self.memory).await.transpose();
         let is_too_large = body.is_none();
         let body = body.unwrap_or_else(|| Err(format!("the response is larger than {max_bytes} bytes")));
         let secrets = credentials.secrets.iter().cloned().chain(self.proxies.secrets()).collect();
@@ -260,13 +264,19 @@ fn new_pool(tls: &Arc<Tls>, proxies: &Arc<Proxies>, guard: &Option<AddressGuard>
 }
 
 /// Returns `None` if the body is too large. Frames are copied as they arrive, so the connection reuses its buffer.
-async fn read_body(mut body: Incoming, mut buffer: Buffer, max_bytes: usize) -> Result<Option<Bytes>, String> {
+async fn read_body(
+    mut body: Incoming,
+    mut buffer: Buffer,
+    max_bytes: usize,
+    memory: &Memory,
+) -> Result<Option<Bytes>, String> {
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|e| format!("read the response: {}", root_cause(&e)))?;
         let Some(data) = frame.data_ref() else { continue };
         if buffer.as_ref().len() + data.len() > max_bytes {
             return Ok(None);
         }
+        memory.admit(buffer.as_ref().len() + data.len(), Need::Routine)?;
         buffer.push(data)?;
     }
     Ok(Some(Bytes::from_owner(buffer)))

@@ -47,6 +47,7 @@ use crate::config::sending::Sent;
 use crate::config::{Limits, LiveConfig};
 use crate::env::{Clock, LongLock};
 use crate::head::{MAX_DELTA_AGE_MS, WindowState};
+use crate::memory::Need;
 use crate::meta::protocol;
 use crate::model::labels::LabelBounds;
 use crate::model::{Batch, TenantId};
@@ -54,13 +55,15 @@ use crate::raft::GroupId;
 
 /// Maximum [`Batch::weight`] sent to the shards in one append. A float sample weighs 1, a histogram more.
 const MAX_APPEND_WEIGHT: usize = 250_000;
+/// What a row may take in log entries and heads, if its series is new.
+const NEW_SERIES_BYTES: usize = 512;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rows {
     Plain(RowKind),
     /// Samples that the heads take however late they are.
     Backlog(RowKind),
-    /// Samples whose series need no quota.
+    /// Samples whose series need no quota, and are created even in full heads.
     Unlimited(RowKind),
 }
 
@@ -280,11 +283,14 @@ impl Ingest {
         kind: Rows,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
-        if batch.weight() <= MAX_APPEND_WEIGHT {
+        // New series are admitted a part at a time, so a part must be small beside the node's memory.
+        let max_weight = MAX_APPEND_WEIGHT.min(self.config.memory().margin() / 2 / NEW_SERIES_BYTES);
+        if batch.weight() <= max_weight {
             return self.append_part(tenant, batch, kind, outcome).await;
         }
-        for part in batch.parts(MAX_APPEND_WEIGHT) {
+        for part in batch.parts(max_weight) {
             self.append_part(tenant, &part, kind, outcome).await?;
+            self.observe();
         }
         Ok(())
     }
@@ -301,6 +307,7 @@ impl Ingest {
             true => leader_max_lateness_ms(limits),
             false => limits.out_of_order_time_window.as_millis() as i64,
         };
+        let room = self.config.memory().reserve(batch.series.len() * NEW_SERIES_BYTES, Need::Growth);
         let request = IngestRequest {
             tenant,
             batch,
@@ -308,7 +315,7 @@ impl Ingest {
             budget: &self.budgets.of(tenant),
             series_limit: self.series_limit(limits),
             quotas: self.checks_lateness().then_some(&self.quotas),
-            accepts_new_series: self.gate.accepts_new_series(),
+            accepts_new_series: room.is_ok() && self.gate.accepts_new_series(),
             series_out_of_order_ms: self.series_out_of_order_ms(limits),
         };
         match kind {
@@ -319,7 +326,7 @@ impl Ingest {
                     Rows::Backlog(_) => {
                         IngestRequest { out_of_order_ms: out_of_order_ms.max(BACKLOG_LATENESS_MS), ..request }
                     }
-                    _ => IngestRequest { series_limit: IngestRequest::UNLIMITED, ..request },
+                    _ => IngestRequest { series_limit: IngestRequest::UNLIMITED, accepts_new_series: true, ..request },
                 };
                 Box::pin(self.distributor.append_counting(request, row_kind, outcome)).await
             }
@@ -344,6 +351,7 @@ impl Ingest {
             backlog += closed.map(|w| w.bytes).sum::<u64>();
         }
         self.gate.observe(bytes, backlog);
+        self.config.memory().refresh();
         let is_urgent =
             backlog > self.config.flush.max_backlog_bytes.0 / 2 || bytes > self.flusher.options.pressure_bytes;
         self.flusher.bucket.troubles.is_flush_urgent.store(is_urgent, Ordering::Relaxed);

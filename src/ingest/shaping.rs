@@ -22,6 +22,7 @@ use super::limits::admit::describe;
 use super::outcome::{Reason, WriteOutcome};
 use super::pipeline::Ingest;
 use crate::config::Limits;
+use crate::memory::Need;
 use crate::model::labels::{LabelBounds, LabelIter, SeriesHasher, push_canonical};
 use crate::model::{Batch, Labels, SeriesRow, TenantId};
 use crate::problems::kinds;
@@ -31,6 +32,8 @@ use crate::relabel::Relabeller;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// So many series of a tenant are remembered, or twice its limit. Further ones are relabelled each time.
 const MIN_CAPACITY: usize = 7_000_000;
+/// What the tables take for each remembered series when they double.
+const GROWTH_BYTES: usize = 128;
 const MAX_EXTRA_BYTES: usize = 64 << 20;
 
 type Map<K, V> = HashMap<K, V, RandomState>;
@@ -138,6 +141,10 @@ impl Ingest {
                 return outcome;
             }
         };
+        let known = shaper.results.read().by_hash.len();
+        let has_room = self.config.memory().admit(known * GROWTH_BYTES, Need::Growth).is_ok();
+        let (capacity, limit) =
+            if has_room { (capacity, "limits.max_global_series_per_user") } else { (known, "memory_limit_bytes") };
         let (dropped, suspect) = shaper.shape(batch, bounds, capacity);
         if let Some((labels, is_certain)) = suspect {
             let series = describe(labels.canonical());
@@ -145,7 +152,7 @@ impl Ingest {
                 true => format!("relabelling makes {series} equal to another series"),
                 false => format!(
                     "relabelling may make {series} equal to another series: only {capacity} are compared. Send fewer, \
-                     or raise limits.max_global_series_per_user"
+                     or raise {limit}"
                 ),
             };
             self.flusher.bucket.problems.report_write(&kinds::SERIES_MERGED, tenant, labels.metric(), &text);

@@ -376,9 +376,9 @@ impl Components {
             quotas,
             rates: Arc::new(RateLimiter::new(Arc::clone(&self.clock))),
             senders: SenderClocks::default(),
-            gate: Gate::new(gate, self.metrics.ingest.clone()),
+            gate: Gate::new(gate, self.metrics.ingest.clone()).within(config.memory()),
             budgets: self.budgets.clone(),
-            decoders: DecoderPool::new(16),
+            decoders: DecoderPool::within(config.memory()),
             decode_limits: DecodeLimits::for_body_size(body_bytes),
             clock: Arc::clone(&self.clock),
             metrics: self.metrics.ingest.clone(),
@@ -420,7 +420,11 @@ impl Components {
     /// Builds the server through which other nodes read the local heads, and this node's query memory budget with it.
     pub(crate) fn heads(&self, shards: Shards) -> HeadServer {
         let config = &self.config.query;
-        HeadServer::new(shards, NodeBudget::new(config.max_total_bytes.0), config.max_concurrency)
+        HeadServer::new(
+            shards,
+            NodeBudget::within(self.config.memory(), config.max_total_bytes.0),
+            config.max_concurrency,
+        )
     }
 
     /// Builds the reader of stored samples for the write path.

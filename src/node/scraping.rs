@@ -13,13 +13,14 @@ use super::roles::RunningRoles;
 use crate::alerting::ruler::group_task::RulerContext;
 use crate::config::Role;
 use crate::env::work::SpawnBoxed;
+use crate::memory::Memory;
 use crate::scrape::job::Job;
 use crate::scrape::scraper::{self, Fetch, HttpFetch, Scrapers};
 use crate::scrape::{Connect, Context, Manager, Metrics, StoredScrapes};
 use crate::{operator, sending};
 
-fn over_http() -> Connect {
-    Arc::new(|job: &Job| HttpFetch::new(job).map(|fetch| Arc::new(fetch) as Arc<dyn Fetch>))
+fn over_http(memory: Memory) -> Connect {
+    Arc::new(move |job: &Job| HttpFetch::new(job, &memory).map(|fetch| Arc::new(fetch) as Arc<dyn Fetch>))
 }
 
 impl Components {
@@ -30,7 +31,8 @@ impl Components {
         registry: &mut Registry,
         tasks: &mut JoinSet<()>,
     ) -> anyhow::Result<Arc<Manager>> {
-        let (scrape, config) = (self.start_scraping(ruler, over_http(), registry, tasks)?, self.config.clone());
+        let connect = over_http(self.config.memory().clone());
+        let (scrape, config) = (self.start_scraping(ruler, connect, registry, tasks)?, self.config.clone());
         if config.operator.enabled && config.role_set.has(Role::Rule) && !config.read_only {
             tasks.spawn_boxed(operator::run(config.clone(), Arc::clone(&scrape), Arc::clone(ruler)));
         }
@@ -66,9 +68,13 @@ impl Components {
             senders: Arc::clone(&ruler.senders),
             ingest: Arc::clone(&roles.ingest),
             stored: StoredScrapes::new(self.stored(&roles.queries, &roles.heads), self.meta.peers.timing()),
-            discovery: self.metrics.discovery.clone(),
+            discovery: self.metrics.discovery.clone().within(self.config.memory()),
             connect,
-            scrapers: Scrapers::new(Arc::clone(&self.clock), scraper::Metrics::register(registry)),
+            scrapers: Scrapers::new(
+                Arc::clone(&self.clock),
+                scraper::Metrics::register(registry),
+                self.config.memory(),
+            ),
             metrics: Metrics::register(registry),
             signals: Default::default(),
             lanes: Default::default(),

@@ -24,6 +24,7 @@ use crate::config::{Config, LiveConfig};
 use crate::discovery::kubernetes::documents::{Document, Documents, Store};
 use crate::env::disk::replace_file;
 use crate::env::long_work;
+use crate::memory::Need;
 use crate::model::TenantId;
 use crate::scrape::Manager;
 use crate::scrape::supplied::{Rejection, Supplied};
@@ -38,13 +39,16 @@ const MONITORS: [(Kind, (&str, &str)); 4] = [
     (Kind::Probe, (STABLE, "probes")),
     (Kind::ScrapeConfig, ("/apis/monitoring.coreos.com/v1alpha1", "scrapeconfigs")),
 ];
+/// A running job, with its compiled relabelling, its client and its source.
+const JOB_BYTES: usize = 128 << 10;
 /// The least time between two rounds, and the most: limits change without a signal.
 const ROUND_INTERVALS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 
 /// Runs until dropped, which is safe at any point.
 pub(crate) async fn run(config: LiveConfig, scrape: Arc<Manager>, ruler: Arc<RulerContext>) {
     let kubeconfig = Some(&config.operator.kubeconfig_file).filter(|file| !file.is_empty());
-    let (mut documents, mut reloads) = (Documents::new(kubeconfig.map(Into::into)), config.reloads());
+    let (mut documents, mut reloads) =
+        (Documents::new(kubeconfig.map(Into::into), config.memory().clone()), config.reloads());
     let file = config.data_dir.join(SAVED_MONITORS);
     if let Err(error) = restore(&mut documents, &file).await {
         tracing::warn!(?file, %error, "cannot read the last known monitors: their jobs wait for the API server");
@@ -107,6 +111,12 @@ struct Translated {
     jobs: Result<Vec<Arc<ScrapeConfig>>, String>,
 }
 
+impl Translated {
+    fn job_count(&self) -> usize {
+        self.jobs.as_ref().map_or(0, Vec::len)
+    }
+}
+
 /// A key of a Secret or ConfigMap that a monitor has read.
 struct Read {
     plural: String,
@@ -126,14 +136,26 @@ struct Listing {
 impl Reader {
     fn round(&mut self) -> (Supplied, Option<Wanted>) {
         let (loaded, mut before) = (self.config.reloaded(), std::mem::take(&mut self.monitors));
-        let (mut jobs, mut is_complete) = (Vec::new(), true);
+        let (mut jobs, mut is_complete, mut room) = (Vec::new(), true, Ok(()));
+        let mut job_count: usize = before.values().map(Translated::job_count).sum();
         for (kind, collection) in MONITORS {
             let listing = self.list(collection);
             is_complete &= listing.is_complete;
             for object in listing.objects {
                 let subject = format!("{kind:?} {}/{}", object.metadata.namespace, object.metadata.name);
                 let Some(tenant) = self.tenant_of(&object, &loaded.config.scrape_tenant) else { continue };
-                let translated = self.translate((kind, &tenant, &loaded.config), object, before.remove(&subject));
+                let known = before.remove(&subject);
+                let known_jobs = known.as_ref().map_or(0, Translated::job_count);
+                // Jobs start later, so resident memory does not show those of this round yet.
+                if known.is_none() {
+                    room = room.and_then(|()| self.config.memory().admit((job_count + 1) * JOB_BYTES, Need::Extra));
+                    if let Err(shortage) = room {
+                        self.reject(&format!("further {}", collection.1), shortage.into(), Some(tenant));
+                        continue;
+                    }
+                }
+                let translated = self.translate((kind, &tenant, &loaded.config), object, known);
+                job_count = job_count + translated.job_count() - known_jobs;
                 is_complete &= translated.reads.iter().all(|read| read.store.is_listed);
                 match &translated.jobs {
                     Ok(own) => jobs.extend_from_slice(own),

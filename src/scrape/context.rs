@@ -24,6 +24,7 @@ use crate::alerting::ruler::waits::SenderWaits;
 use crate::discovery::Discovery;
 use crate::env::Clock;
 use crate::ingest::Ingest;
+use crate::memory::Memory;
 use crate::meta::protocol;
 use crate::model::{NodeId, TenantId};
 use crate::proto::scrape::{Request, request};
@@ -69,6 +70,10 @@ pub(crate) struct Signals {
 }
 
 impl Context {
+    pub(super) fn memory(&self) -> &Memory {
+        self.ingest.config.memory()
+    }
+
     pub(super) fn members(&self) -> Arc<Members> {
         Arc::clone(&self.signals.members.borrow())
     }

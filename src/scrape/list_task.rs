@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use prost::Message;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -20,13 +21,14 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::context::Context;
 use super::list::{List, Transfer};
 use super::members::{Members, in_order};
+use crate::memory::Need;
 
 use crate::config::discovery::SourceConfig;
 use crate::discovery::{Source, SourceState};
 use crate::env::clock::until_next;
 use crate::env::work::{SpawnBoxed, offload};
 use crate::model::NodeId;
-use crate::proto::scrape::{ListName, ListRequest, request};
+use crate::proto::scrape::{ListName, ListReply, ListRequest, request};
 
 const COPY_INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter failure moves no discovery, because the next node would have to list everything anew.
@@ -261,10 +263,12 @@ impl ListTask {
     }
 
     async fn copy(&self, from: NodeId, old: Arc<List>) -> Result<Arc<List>, String> {
-        let mut transfer = Transfer::new(old);
+        let (mut transfer, mut bytes) = (Transfer::new(old), 0);
         loop {
             let request = ListRequest { name: Some(self.name.borrow().clone()), ..transfer.request.clone() };
-            let reply = self.context.ask(from, request::Kind::List(request)).await?;
+            let reply: ListReply = self.context.ask(from, request::Kind::List(request)).await?;
+            bytes += reply.groups.iter().map(Message::encoded_len).sum::<usize>();
+            self.context.memory().admit(bytes, Need::Routine)?;
             if let Some(list) = transfer.receive(reply)? {
                 return Ok(list);
             }

@@ -22,7 +22,7 @@ use super::list_task::LiveList;
 use super::loopback::{is_on_loopback, spans_machines};
 use super::members::PoolKey;
 use super::removed::RemovedTargets;
-use super::scraper::{Body, Fetch, FetchError};
+use super::scraper::{Body, Fetch, FetchError, TARGET_BYTES};
 use super::stand_ins::StandIns;
 use super::target::Target;
 use super::target_set::TargetSet;
@@ -32,6 +32,7 @@ use crate::env::clock::until_next;
 use crate::env::work::{SpawnBoxed, offload, reap};
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
+const SHORTAGE_RETRY: Duration = Duration::from_secs(10);
 
 /// What a pool scrapes.
 #[derive(Clone)]
@@ -56,6 +57,8 @@ pub(super) struct PoolState {
     pub plan: Option<Plan>,
     /// As in the announcement.
     pub stand_ins: BTreeMap<u64, u64>,
+    /// When targets were left out for lack of memory, in monotonic time.
+    shortage_at: Option<Duration>,
 }
 
 /// Dropping it ends the target's task.
@@ -68,8 +71,13 @@ pub(super) struct OwnedTarget {
 impl Pool {
     pub(super) fn start(context: &Arc<Context>, key: PoolKey, spec: PoolSpec, tasks: &mut JoinSet<()>) -> Self {
         let targets = Arc::new(TargetSet::empty(Arc::clone(&spec.job)));
-        let state =
-            Arc::new(Mutex::new(PoolState { targets, owned: BTreeMap::new(), plan: None, stand_ins: BTreeMap::new() }));
+        let state = Arc::new(Mutex::new(PoolState {
+            targets,
+            owned: BTreeMap::new(),
+            plan: None,
+            stand_ins: BTreeMap::new(),
+            shortage_at: None,
+        }));
         let (spec, specs) = watch::channel(spec);
         let task = PoolTask {
             context: Arc::clone(context),
@@ -90,7 +98,9 @@ impl Pool {
 
     /// A limit that refuses samples of the targets on this node.
     pub(super) fn limit(&self) -> Option<String> {
-        self.state.lock().owned.values().find_map(|owned| owned.state.lock().limit.clone())
+        let state = self.state.lock();
+        let shortage = state.shortage_at.map(|_| "memory_limit_bytes leaves no room for further targets".to_owned());
+        shortage.or_else(|| state.owned.values().find_map(|owned| owned.state.lock().limit.clone()))
     }
 
     pub(super) fn targets(&self) -> Arc<TargetSet> {
@@ -155,6 +165,10 @@ impl PoolTask {
                     () = any_changed(&mut lists) => break,
                     _ = members.changed() => self.assign(&plan),
                 }
+                if self.state.lock().shortage_at.is_some_and(|at| self.context.clock.monotonic() >= at + SHORTAGE_RETRY)
+                {
+                    break;
+                }
                 // A certificate file may have appeared, or a task may have panicked.
                 if self.connected.is_none() || self.state.lock().owned.values().any(|owned| owned.plan.is_closed()) {
                     break;
@@ -200,18 +214,23 @@ impl PoolTask {
         let (job, connect, old) =
             (Arc::clone(&spec.job), Arc::clone(&spec.connect), Arc::clone(&self.state.lock().targets));
         let kept = self.connected.take().filter(|plan| Arc::ptr_eq(&plan.job, &job));
+        let memory = self.context.memory().clone();
         let work = async move {
             let fetch = kept.map_or_else(|| connect(&job), |plan| Ok(plan.fetch));
-            (fetch, old.updated(job, &lists))
+            (fetch, old.updated(job, &lists, &memory))
         };
         let (fetch, targets) = offload(work).await?;
         let plan_of = |fetch: Arc<dyn Fetch>| Plan { job: Arc::clone(&spec.job), fetch };
         self.connected = fetch.clone().ok().map(plan_of);
-        let plan = match targets.check_limit().map_err(FetchError::Failed).and(fetch.map_err(FetchError::Unanswered)) {
+        self.state.lock().shortage_at = targets.is_err().then(|| self.context.clock.monotonic());
+        if let Ok(targets) = targets {
+            self.replace_targets(targets);
+        }
+        let within_limit = self.state.lock().targets.check_limit();
+        let plan = match within_limit.map_err(FetchError::Failed).and(fetch.map_err(FetchError::Unanswered)) {
             Ok(fetch) => plan_of(fetch),
             Err(reason) => plan_of(Arc::new(Refusal(reason))),
         };
-        self.replace_targets(targets);
         self.state.lock().plan = Some(plan.clone());
         Ok(plan)
     }
@@ -230,13 +249,22 @@ impl PoolTask {
 
     fn assign(&mut self, plan: &Plan) {
         let (context, mut state) = (&self.context, self.state.lock());
-        let PoolState { targets, owned, .. } = &mut *state;
+        let PoolState { targets, owned, shortage_at, .. } = &mut *state;
         let members = context.members();
         let (scrapers, is_halted) = (members.scrapers(&self.key), *context.signals.is_halted.borrow());
         let is_mine =
             |target: &Target| !is_halted && members.owner_of(target, &scrapers, context.me) == Some(context.me);
         owned.retain(|_, owned| is_mine(&owned.target) && !owned.plan.is_closed());
+        let (memory, mut has_room) = (context.memory(), true);
         for target in targets.active.values().filter(|target| is_mine(target)) {
+            if !owned.contains_key(&target.hash) {
+                let bytes = (owned.len() + 1) * TARGET_BYTES;
+                has_room = has_room && memory.admit(bytes, memory.need_of(bytes)).is_ok();
+                if !has_room {
+                    shortage_at.get_or_insert_with(|| context.clock.monotonic());
+                    continue;
+                }
+            }
             let owned = owned.entry(target.hash).or_insert_with(|| {
                 let ((plan, plans), state) = (watch::channel(plan.clone()), Arc::<Mutex<TargetState>>::default());
                 let pool = Arc::clone(&self.state);

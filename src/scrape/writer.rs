@@ -38,8 +38,8 @@ use crate::model::labels::{LabelBounds, series_hash};
 use crate::model::time::HOUR_MS;
 use crate::model::{Batch, BatchBuilder, Labels, Matcher, TenantId, TimeRange, is_stale};
 
-/// The memory of a node for scrapes that cannot be stored at once.
-const MAX_BUFFER_BYTES: i64 = 256 << 20;
+/// The memory of a large node for scrapes that cannot be stored at once.
+const MAX_BUFFER_BYTES: usize = 256 << 20;
 const MAX_AGE_MS: i64 = HOUR_MS;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Nodes take turns, in cluster time, to read contested ticks.
@@ -151,9 +151,8 @@ impl<'a> Writer<'a> {
     /// Drops the oldest scrapes while the node's buffer is full, except the last `keep`.
     fn trim(&mut self, keep: usize) {
         let (metrics, oldest_ms) = (&self.context.metrics, self.context.clock.now_ms() - MAX_AGE_MS);
-        while self.queue.len() > keep
-            && (metrics.buffer_bytes.get() > MAX_BUFFER_BYTES || self.queue[0].tick() < oldest_ms)
-        {
+        let max_bytes = self.context.memory().buffer_bytes(MAX_BUFFER_BYTES) as i64;
+        while self.queue.len() > keep && (metrics.buffer_bytes.get() > max_bytes || self.queue[0].tick() < oldest_ms) {
             self.queue.pop_front();
             self.count_loss();
         }

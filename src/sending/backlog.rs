@@ -59,7 +59,8 @@ async fn tick(queue: &LedQueue, is_spilling: bool) -> Result<(), String> {
         queue.give_up(span, "they have waited for longer than sending.max_backlog").await?;
     }
     // A bucket that works gets some room for a burst.
-    let is_full = total > settings.max_memory_bytes.0 + if is_spilling { 32 * SPILL_BYTES } else { 0 };
+    let burst = queue.context.config.memory().buffer_bytes(32 * SPILL_BYTES as usize) as u64;
+    let is_full = total > settings.max_memory_bytes.0 + if is_spilling { burst } else { 0 };
     match queue.read(|queue| oldest_in_memory(queue, queue.memory_bytes().checked_sub(share).filter(|_| is_full)?)) {
         Some(span) => {
             queue.give_up(span, "they exceed sending.max_memory_bytes, and the bucket does not take them").await

@@ -13,7 +13,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 
-use crate::config::container;
+use crate::config::{ByteSize, container};
 
 /// Clock ticks per second in `/proc/*/stat`: 100 on every Linux (`USER_HZ` is part of its ABI).
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -66,9 +66,12 @@ pub(crate) struct ProcessUsage {
 }
 
 impl ProcessUsage {
-    /// The limit of the container, or else the memory of the machine.
-    pub(crate) fn memory_limit_bytes(&self) -> Option<u64> {
-        container::memory_limit().into_iter().chain(self.machine_memory_bytes).min()
+    /// The `setting`, or else the limit of the container, or else the memory of the machine.
+    pub(crate) fn memory_limit_bytes(&self, setting: ByteSize) -> Option<u64> {
+        match setting.0 {
+            0 => container::memory_limit().into_iter().chain(self.machine_memory_bytes).min(),
+            bytes => Some(bytes),
+        }
     }
 
     pub(crate) fn read() -> Self {
@@ -84,7 +87,10 @@ impl ProcessUsage {
 
 /// Reads a line such as `VmRSS: 1024 kB` and returns its size in bytes.
 fn read_size(file: &str, key: &str) -> Option<u64> {
-    let text = fs::read_to_string(file).ok()?;
+    size_in(&fs::read_to_string(file).ok()?, key)
+}
+
+pub(super) fn size_in(text: &str, key: &str) -> Option<u64> {
     let kib = text.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().next()?;
     kib.parse::<u64>().ok()?.checked_mul(1024)
 }

@@ -6,13 +6,14 @@ use std::sync::LazyLock;
 use crate::source::{self, Source};
 
 /// The modules in dependency order, as in `src/lib.rs`.
-const ORDER: [&str; 38] = [
+const ORDER: [&str; 39] = [
     "error",
     "codec",
     "model",
     "yaml",
     "template",
     "promql",
+    "memory",
     "config",
     "telemetry",
     "env",

@@ -23,6 +23,7 @@ use crate::config::http::HttpConfig;
 use crate::discovery::source::{MAX_DOCUMENT_BYTES, blocking};
 use crate::error::root_cause;
 use crate::http_client::{HttpClient, Request};
+use crate::memory::{Memory, Need};
 
 /// A little more than the minute after which an API server gives up a list.
 const MAX_SILENCE: Duration = Duration::from_secs(70);
@@ -96,7 +97,7 @@ impl Server {
 
 impl Client {
     /// Fails unless the status is a success.
-    pub(super) async fn get(&self, request: hyper::Request<Vec<u8>>) -> Result<Body, Failure> {
+    pub(super) async fn get(&self, request: hyper::Request<Vec<u8>>, memory: &Memory) -> Result<Body, Failure> {
         match self {
             Self::Http(url, client) => {
                 let request = Request::get(&format!("{}{}", url.as_str().trim_end_matches('/'), request.uri()))?;
@@ -112,7 +113,8 @@ impl Client {
                 if head.status.is_success() {
                     return Ok(body);
                 }
-                let status: serde_json::Value = serde_json::from_slice(&body.read_all().await?).unwrap_or_default();
+                let status: serde_json::Value =
+                    serde_json::from_slice(&body.read_all(memory).await?).unwrap_or_default();
                 let reason =
                     format!("answered {}: {}", head.status, status["message"].as_str().unwrap_or("no reason given"));
                 Err(Failure { reason, status: Some(head.status) })
@@ -134,9 +136,11 @@ impl Body {
         Ok(true)
     }
 
-    pub(super) async fn read_all(mut self) -> Result<Vec<u8>, String> {
+    pub(super) async fn read_all(mut self, memory: &Memory) -> Result<Vec<u8>, String> {
         let mut bytes = Vec::new();
-        while self.read(&mut bytes).await? {}
+        while self.read(&mut bytes).await? {
+            memory.admit(bytes.len(), Need::Routine)?;
+        }
         Ok(bytes)
     }
 }

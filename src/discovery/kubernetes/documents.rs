@@ -18,6 +18,8 @@ use super::object::{Metadata, Watched, collection_path};
 pub(crate) use super::watch::Store;
 use super::watch::Watch;
 use crate::discovery::shared::{SharedTasks, Subscription};
+use crate::discovery::source::WHOLE_EXPANSION;
+use crate::memory::Memory;
 
 #[derive(Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -29,6 +31,8 @@ pub(crate) struct Document {
 }
 
 impl Watched for Document {
+    const EXPANSION: usize = WHOLE_EXPANSION;
+
     fn metadata(&mut self) -> &mut Metadata {
         &mut self.metadata
     }
@@ -47,6 +51,7 @@ struct SavedCollection {
 
 pub(crate) struct Documents {
     server: Server,
+    memory: Memory,
     tasks: SharedTasks<Watch, Store<Document>>,
     previous: Subscriptions,
     current: Subscriptions,
@@ -54,9 +59,16 @@ pub(crate) struct Documents {
 }
 
 impl Documents {
-    pub(crate) fn new(kubeconfig: Option<PathBuf>) -> Self {
+    pub(crate) fn new(kubeconfig: Option<PathBuf>, memory: Memory) -> Self {
         let (tasks, previous, current, restored) = Default::default();
-        Self { server: kubeconfig.map_or(Server::InCluster, Server::Kubeconfig), tasks, previous, current, restored }
+        Self {
+            server: kubeconfig.map_or(Server::InCluster, Server::Kubeconfig),
+            memory,
+            tasks,
+            previous,
+            current,
+            restored,
+        }
     }
 
     /// What is known of a collection so far. `selectors` are those of labels and of fields.
@@ -70,7 +82,9 @@ impl Documents {
         let subscribe = |key: &Collection| {
             self.previous.remove(key).unwrap_or_else(|| {
                 let watch = Watch { server: self.server.clone(), path: key.0.clone(), selectors: key.1.clone() };
-                self.tasks.subscribe(&watch, |store| watch.clone().run(store, Default::default()).boxed())
+                self.tasks.subscribe(&watch, |store| {
+                    watch.clone().run(store, Default::default(), self.memory.clone()).boxed()
+                })
             })
         };
         let live = self.current.entry(key.clone()).or_insert_with_key(subscribe).state();

@@ -24,6 +24,7 @@ mod watch;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 
@@ -31,12 +32,16 @@ use super::shared::{SharedTasks, Subscription};
 use super::source::{MIN_INTERVAL, Publisher, SourceState, blocking};
 use super::target::TargetGroup;
 use crate::config::discovery::{KubernetesConfig, KubernetesRole};
+use crate::memory::{Memory, Need};
 use client::Server;
 use object::{Kind, Object};
 use view::{Reads, Stores, View};
 use watch::{Store, Watch};
 
 const OWN_NAMESPACE_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/namespace";
+/// The labels of an ordinary pod.
+const GROUP_BYTES: usize = 2 << 10;
+const SHORTAGE_RETRY: Duration = Duration::from_secs(10);
 
 /// The watches of one node.
 #[derive(Default)]
@@ -56,14 +61,25 @@ pub(super) async fn run(
             let selector = config.selectors.iter().find(|selector| Kind::from(selector.role) == kind).cloned();
             let selectors = selector.map(|selector| [selector.label, selector.field]).unwrap_or_default();
             let watch = Watch { server: server.clone(), path: kind.path(namespace), selectors };
-            subscriptions.push(
-                watches.0.subscribe(&watch, |store| watch.clone().run(store, publisher.failures.clone()).boxed()),
-            );
+            subscriptions.push(watches.0.subscribe(&watch, |store| {
+                watch.clone().run(store, publisher.failures.clone(), publisher.memory.clone()).boxed()
+            }));
         }
     }
-    let mut builder = Builder { config: config.clone(), role, names, built: BTreeMap::new() };
+    let mut builder = Builder {
+        config: config.clone(),
+        role,
+        names,
+        lacks_memory: false,
+        built: BTreeMap::new(),
+        memory: publisher.memory.clone(),
+    };
     loop {
-        Subscription::any_changed(&mut subscriptions).await;
+        tokio::select! {
+            biased;
+            () = Subscription::any_changed(&mut subscriptions) => {}
+            () = tokio::time::sleep(SHORTAGE_RETRY), if builder.lacks_memory => {}
+        }
         let stores = |watches: &[Subscription<Store<Object>>]| {
             kinds.iter().copied().zip(watches.iter().map(Subscription::state)).collect()
         };
@@ -107,6 +123,9 @@ async fn namespaces(config: &KubernetesConfig, role: KubernetesRole) -> Result<V
 }
 
 struct Builder {
+    /// The last build has left objects out.
+    lacks_memory: bool,
+    memory: Memory,
     config: KubernetesConfig,
     role: KubernetesRole,
     /// The namespaces, in the order of their stores.
@@ -117,12 +136,20 @@ struct Builder {
 impl Builder {
     fn build(&mut self, namespaces: &[Stores]) -> SourceState {
         let (mut before, kind) = (std::mem::take(&mut self.built), Kind::from(self.role));
+        let mut room = Ok(());
         let is_listed = |stores: &Stores| stores.values().all(|store| store.is_listed);
         for (stores, name) in namespaces.iter().zip(&self.names).filter(|(stores, _)| is_listed(stores)) {
             let prefix = if name.is_empty() { "".into() } else { object::key(name, "") };
             for (key, _) in
                 stores[&kind].objects.range(Arc::clone(&prefix)..).take_while(|(key, _)| key.starts_with(&*prefix))
             {
+                // Each source has groups of its own, also of the objects that it shares with others.
+                if !before.contains_key(key) {
+                    room = room.and_then(|()| self.memory.admit(GROUP_BYTES, Need::Extra));
+                    if room.is_err() {
+                        continue;
+                    }
+                }
                 let built = before.remove(key).filter(|(_, reads)| reads.are_current(stores)).unwrap_or_else(|| {
                     let mut view = View::new(&self.config, stores);
                     let group =
@@ -132,11 +159,16 @@ impl Builder {
                 self.built.insert(Arc::clone(key), built);
             }
         }
+        self.lacks_memory = room.is_err();
         SourceState {
             files: 0,
             groups: self.built.iter().map(|(key, (group, _))| (Arc::clone(key), group.clone())).collect(),
-            is_complete: namespaces.iter().all(is_listed),
-            error: namespaces.iter().flat_map(Stores::values).find_map(|store| store.error.clone()),
+            is_complete: room.is_ok() && namespaces.iter().all(is_listed),
+            error: namespaces
+                .iter()
+                .flat_map(Stores::values)
+                .find_map(|store| store.error.clone())
+                .or(room.err().map(String::from)),
         }
     }
 }

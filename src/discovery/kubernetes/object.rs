@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 
 use crate::config::de::or_default;
 use crate::config::discovery::KubernetesRole;
+use crate::discovery::source::PARTIAL_EXPANSION;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
@@ -72,6 +73,9 @@ pub(super) fn key(namespace: &str, name: &str) -> Arc<str> {
 
 /// What a watch can keep.
 pub(super) trait Watched: DeserializeOwned + PartialEq + Send + Sync + 'static {
+    /// How many times the size of its JSON an object takes at most.
+    const EXPANSION: usize;
+
     fn metadata(&mut self) -> &mut Metadata;
 
     /// Without their versions, two states of an object are equal if their fields in use are.
@@ -81,6 +85,8 @@ pub(super) trait Watched: DeserializeOwned + PartialEq + Send + Sync + 'static {
 }
 
 impl Watched for Object {
+    const EXPANSION: usize = PARTIAL_EXPANSION;
+
     fn metadata(&mut self) -> &mut Metadata {
         &mut self.metadata
     }

@@ -20,10 +20,13 @@ use tokio::time::{Instant, sleep};
 use super::client::{Body, Client, Failure, Server};
 use super::object::Watched;
 use crate::discovery::shared::Sender;
-use crate::discovery::source::{MIN_INTERVAL, blocking};
+use crate::discovery::source::{MIN_INTERVAL, parse_within};
 use crate::env::Backoff;
+use crate::memory::Memory;
 
 const PAGE_SIZE: u32 = 500;
+/// The JSON of a small object.
+const OBJECT_BYTES: usize = 1 << 10;
 /// The server ends a request after this time, so a longer silence shows a dead connection. Load balancers often cut
 /// one that is idle for a minute.
 const WATCH_SECONDS: u32 = 50;
@@ -94,11 +97,11 @@ impl<T: Into<Failure>> From<T> for Interruption {
 }
 
 impl Watch {
-    pub(super) async fn run<T: Watched>(self, store: Sender<Store<T>>, failures: Counter) {
+    pub(super) async fn run<T: Watched>(self, store: Sender<Store<T>>, failures: Counter, memory: Memory) {
         let mut backoff = Backoff::doubling(MIN_INTERVAL, MAX_RETRY_PAUSE);
         loop {
             let started = Instant::now();
-            if let Err(Interruption::Failed(Failure { reason, status })) = self.list_and_follow(&store).await {
+            if let Err(Interruption::Failed(Failure { reason, status })) = self.list_and_follow(&store, &memory).await {
                 failures.inc();
                 set_error(&store, Some(Failure { reason: format!("watch {}: {reason}", self.path), status }));
             }
@@ -109,35 +112,47 @@ impl Watch {
         }
     }
 
-    async fn list_and_follow<T: Watched>(&self, store: &Sender<Store<T>>) -> Result<(), Interruption> {
+    async fn list_and_follow<T: Watched>(&self, store: &Sender<Store<T>>, memory: &Memory) -> Result<(), Interruption> {
         let client = self.server.clone().client().await?;
-        let mut version = self.list(&client, store).await?;
+        let mut version = self.list(&client, store, memory).await?;
         let [label_selector, field_selector] = self.selectors();
         let params = WatchParams { label_selector, field_selector, ..WatchParams::default() }.timeout(WATCH_SECONDS);
         loop {
             let earliest_repeat = sleep(MIN_INTERVAL);
             let request = Request::new(&self.path).watch(&params, &version).map_err(|e| e.to_string())?;
-            let events = client.get(request).await?;
+            let events = client.get(request, memory).await?;
             set_error(store, None);
-            follow(events, &mut version, store).await?;
+            follow(events, &mut version, store, memory).await?;
             earliest_repeat.await;
         }
     }
 
     /// Returns the version of the list.
-    async fn list<T: Watched>(&self, client: &Client, store: &Sender<Store<T>>) -> Result<String, Failure> {
+    async fn list<T: Watched>(
+        &self,
+        client: &Client,
+        store: &Sender<Store<T>>,
+        memory: &Memory,
+    ) -> Result<String, Failure> {
         let [label_selector, field_selector] = self.selectors();
         let mut params = ListParams { label_selector, field_selector, ..ListParams::default() }.limit(PAGE_SIZE);
         let mut objects = BTreeMap::new();
         loop {
             let request = Request::new(&self.path).list(&params).map_err(|e| e.to_string())?;
-            let bytes = client.get(request).await?.read_all().await?;
-            let page: Page<T> = blocking(move || serde_json::from_slice(&bytes).map_err(|e| e.to_string())).await?;
+            let bytes = client.get(request, memory).await?.read_all(memory).await?;
+            let page: Page<T> = parse_within(memory, bytes.len() * T::EXPANSION, move || {
+                serde_json::from_slice(&bytes).map_err(|e| e.to_string())
+            })
+            .await?;
             for mut object in page.items.unwrap_or_default() {
                 object.take_version();
                 let key = object.metadata().key();
                 let unchanged = store.borrow().objects.get(&key).filter(|known| ***known == object).cloned();
                 objects.insert(key, unchanged.unwrap_or_else(|| Arc::new(object)));
+            }
+            let known = store.borrow().objects.len();
+            if objects.len() > known {
+                admit_objects::<T>(objects.len(), memory)?;
             }
             params.continue_token = page.metadata.next.filter(|token| !token.is_empty());
             if params.continue_token.is_none() {
@@ -160,6 +175,7 @@ async fn follow<T: Watched>(
     mut events: Body,
     version: &mut String,
     store: &Sender<Store<T>>,
+    memory: &Memory,
 ) -> Result<(), Interruption> {
     let mut buffer = Vec::new();
     loop {
@@ -174,7 +190,7 @@ async fn follow<T: Watched>(
             }
         }
         for end in memchr::memchr_iter(b'\n', &buffer[searched..]).map(|at| searched + at) {
-            *version = apply(&buffer[start..end], store)?;
+            *version = apply(&buffer[start..end], store, memory)?;
             start = end + 1;
         }
         buffer.drain(..start);
@@ -182,11 +198,15 @@ async fn follow<T: Watched>(
 }
 
 /// Returns the version after the event.
-fn apply<T: Watched>(line: &[u8], store: &Sender<Store<T>>) -> Result<String, Interruption> {
+fn apply<T: Watched>(line: &[u8], store: &Sender<Store<T>>, memory: &Memory) -> Result<String, Interruption> {
     // The object of an error has another shape.
     let Event::<T> { kind, mut object } =
         serde_json::from_slice(line).map_err(|e| interruption(line, &e.to_string()))?;
     let (version, key) = (object.take_version(), object.metadata().key());
+    if kind == "ADDED" {
+        let count = store.borrow().objects.len();
+        admit_objects::<T>(count + 1, memory)?;
+    }
     match kind.as_str() {
         "BOOKMARK" => {}
         "MODIFIED" if store.borrow().objects.get(&key).is_some_and(|known| **known == object) => {}
@@ -197,6 +217,12 @@ fn apply<T: Watched>(line: &[u8], store: &Sender<Store<T>>) -> Result<String, In
         _ => return Err(interruption(line, &format!("unknown event {kind:?}"))),
     }
     Ok(version)
+}
+
+/// A collection grows only while there is room for what is made of it: groups, targets and the next list.
+fn admit_objects<T: Watched>(count: usize, memory: &Memory) -> Result<(), String> {
+    let bytes = count * OBJECT_BYTES * T::EXPANSION;
+    Ok(memory.admit(bytes, memory.need_of(bytes))?)
 }
 
 fn interruption(line: &[u8], default_reason: &str) -> Interruption {

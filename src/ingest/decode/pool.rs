@@ -11,9 +11,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::Decoder;
+use crate::memory::Memory;
 
 /// Larger decoders are dropped instead of pooled.
 const MAX_POOLED_BYTES: usize = 8 << 20;
+const MAX_IDLE: usize = 16;
 
 /// Clones share the same pool.
 #[derive(Clone)]
@@ -27,6 +29,10 @@ pub struct DecoderPool {
 impl DecoderPool {
     pub fn new(max_idle: usize) -> Self {
         Self { decoders: Arc::default(), small_decoders: Arc::default(), max_idle }
+    }
+
+    pub(crate) fn within(memory: &Memory) -> Self {
+        Self::new(memory.buffer_bytes(MAX_IDLE * MAX_POOLED_BYTES) / MAX_POOLED_BYTES)
     }
 
     /// Returns an idle decoder, or a new one.

@@ -84,7 +84,7 @@ impl Ingest {
         let limits = &*self.config.limits_of(&tenant);
         let series_limit = if request.is_unlimited { IngestRequest::UNLIMITED } else { self.series_limit(limits) };
         let series_out_of_order_ms = self.series_out_of_order_ms(limits);
-        let has_memory_for_series = self.gate.accepts_new_series();
+        let has_memory_for_series = request.is_unlimited || self.gate.accepts_new_series();
         // Series quotas came with the same protocol level as the lateness check.
         let quotas = self.checks_lateness().then_some(&self.quotas);
         let budget = self.budgets.of(&tenant);

@@ -1,4 +1,4 @@
-//! Admission control for writes, by in-flight request bytes, head memory and flush backlog.
+//! Admission control for writes, by in-flight request bytes, head memory, resident memory and flush backlog.
 //!
 //! *Invariants:* a request is admitted or rejected in full, before any of it is stored. Head statistics are only as
 //! fresh as the last [`Gate::observe`], so the limits need headroom.
@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::ingest::IngestError;
 use crate::ingest::metrics::Metrics;
+use crate::memory::{Memory, Need};
 
 /// The node's admission limits.
 #[derive(Debug, Clone, Copy)]
@@ -24,6 +25,7 @@ pub struct GateOptions {
 /// Admits write requests while the node is within its limits.
 pub struct Gate {
     options: GateOptions,
+    memory: Memory,
     inflight: AtomicU64,
     head: AtomicU64,
     backlog: AtomicU64,
@@ -51,13 +53,26 @@ impl Gate {
     pub fn new(options: GateOptions, metrics: Metrics) -> Self {
         let zero = || AtomicU64::new(0);
         let (closed, over_limit) = (AtomicBool::new(false), Default::default());
-        Self { options, inflight: zero(), head: zero(), backlog: zero(), closed, over_limit, metrics }
+        Self {
+            options,
+            memory: Memory::default(),
+            inflight: zero(),
+            head: zero(),
+            backlog: zero(),
+            closed,
+            over_limit,
+            metrics,
+        }
+    }
+
+    pub(crate) fn within(self, memory: &Memory) -> Self {
+        Self { memory: memory.clone(), ..self }
     }
 
     /// Whether heads may create series. Between 100% and 125% of their memory limit, they accept only existing series,
     /// so that one tenant's cardinality explosion does not block the others.
     pub fn accepts_new_series(&self) -> bool {
-        self.head.load(Ordering::Relaxed) <= self.options.head_bytes
+        self.head.load(Ordering::Relaxed) <= self.options.head_bytes && self.memory.admit(0, Need::Growth).is_ok()
     }
 
     /// Records the current head memory and flush backlog.
@@ -116,7 +131,7 @@ impl Gate {
                 "in-flight requests would hold {inflight_total} bytes, write.max_inflight_bytes is {limit}"
             ));
         }
-        Ok(())
+        self.memory.admit(bytes as usize, Need::Routine).or_else(|shortage| self.reject_overloaded(shortage.into()))
     }
 
     fn reject_overloaded<T>(&self, message: String) -> Result<T, IngestError> {
@@ -186,5 +201,13 @@ mod tests {
         assert_eq!(over_limit(), [true, true], "still above seven eighths of the limits");
         gate.observe(80, 40);
         assert_eq!(over_limit(), [false, false]);
+    }
+
+    #[test]
+    fn a_node_short_of_memory_refuses_new_series_before_known_ones() {
+        let gate = gate().within(&crate::memory::tests::with_room(100, Need::Routine));
+        assert!(!gate.accepts_new_series() && gate.enter(100).is_ok());
+        assert!(matches!(gate.enter(101), Err(IngestError::Overloaded(_))));
+        assert_eq!(gate.inflight.load(Ordering::Relaxed), 0);
     }
 }

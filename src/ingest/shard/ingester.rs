@@ -420,7 +420,7 @@ async fn reserve_new_series(
             let samples = (row.samples.len() + row.histograms.len()) as u64;
             outcome.rejected.add(Reason::HeadFull, samples, || {
                 let series = describe(request.batch.labels_of(row));
-                format!("heads have reached head.max_memory_bytes, cannot create the new series {series}")
+                format!("heads have reached head.max_memory_bytes or memory_limit_bytes, cannot create the new series {series}")
             });
         }
         return declare_new_series(

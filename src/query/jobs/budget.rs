@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::config::Limits;
 use crate::error::{Error, HasKind, Kind};
+use crate::memory::{Memory, Need};
 use crate::model::work_limit;
 use crate::model::{CancelCheck, Matcher, TimeRange};
 use crate::promql::exec::control::{CancelToken, Meter};
@@ -33,12 +34,18 @@ pub struct NodeBudget {
     /// The part of `held` that rules hold.
     held_by_rules: AtomicU64,
     limit: u64,
+    memory: Memory,
 }
 
 impl NodeBudget {
     /// A budget of `limit` bytes.
     pub fn new(limit: u64) -> Arc<Self> {
-        Arc::new(Self { held: AtomicU64::new(0), held_by_rules: AtomicU64::new(0), limit })
+        Self::within(&Memory::default(), limit)
+    }
+
+    /// Like [`Self::new`], but a charge also fails if the node's other work has left no room for it.
+    pub(crate) fn within(memory: &Memory, limit: u64) -> Arc<Self> {
+        Arc::new(Self { held: AtomicU64::new(0), held_by_rules: AtomicU64::new(0), limit, memory: memory.clone() })
     }
 
     /// Returns the new total, and whether the bytes fit.
@@ -220,12 +227,16 @@ impl QueryBudget {
         work_limit::spend((bytes / BYTES_PER_UNIT) as usize);
         let held = self.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let (node_held, fits_node) = self.node_budget.add(bytes, self.is_rule);
+        let memory = &self.node_budget.memory;
+        let need = if self.is_rule { Need::Routine } else { memory.need_of(held as usize) };
         let message = if held > self.limit {
             let advice = "it is stopped there; aggregate earlier, select fewer series or steps, or raise the limit";
             format!("query holds {held} bytes, query.max_bytes is {}: {advice}", self.limit)
         } else if !fits_node {
             let limit = self.node_budget.limit;
             format!("queries of this node hold {node_held} bytes, query.max_total_bytes is {limit}: try again later")
+        } else if let Err(shortage) = memory.admit(bytes as usize, need) {
+            format!("{shortage}: try again later")
         } else {
             self.peak.fetch_max(held, Ordering::Relaxed);
             return Ok(());
@@ -255,7 +266,7 @@ impl QueryBudget {
 
     /// Bytes that can be charged now, under the limits of both query and node.
     pub(crate) fn available(&self) -> u64 {
-        let NodeBudget { held, held_by_rules, limit } = &*self.node_budget;
+        let NodeBudget { held, held_by_rules, limit, .. } = &*self.node_budget;
         let reserve = if self.is_rule { limit / RULE_RESERVE_DIVISOR } else { 0 };
         let in_reserve = reserve.saturating_sub(held_by_rules.load(Ordering::Relaxed));
         self.remaining().min(limit.saturating_sub(held.load(Ordering::Relaxed)).max(in_reserve))
@@ -469,5 +480,16 @@ mod tests {
         cancel.cancel();
         assert_eq!(query.charge(1).unwrap_err().kind, Kind::Cancelled);
         assert_eq!(query.held(), 1);
+    }
+
+    #[test]
+    fn a_node_short_of_memory_still_runs_rules_and_small_queries() {
+        let node_budget = NodeBudget::within(&crate::memory::tests::with_room(0, Need::Extra), 1 << 30);
+        let query = budget(&node_budget, 1 << 30);
+        query.charge(1 << 20).unwrap();
+        assert!(query.charge(1 << 20).unwrap_err().message.contains("memory_limit_bytes"));
+        let rule = call_with_rule(Some(RuleQuery::new(std::time::Duration::ZERO)), || budget(&node_budget, 1 << 30));
+        rule.charge(9 << 20).unwrap();
+        assert_eq!(node_budget.held.load(Ordering::Relaxed), 10 << 20);
     }
 }

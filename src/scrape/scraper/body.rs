@@ -8,6 +8,7 @@ use bytes::Bytes;
 use zlib_rs::{Inflate, InflateFlush, Status};
 
 use crate::exposition::Format;
+use crate::memory::{Memory, Need, Shortage};
 use crate::scrape::job::Job;
 
 /// Applies without a `body_size_limit`, so that an endless answer cannot exhaust the node's memory.
@@ -36,6 +37,12 @@ pub(crate) enum FetchError {
     TooLarge(usize),
 }
 
+impl From<Shortage> for FetchError {
+    fn from(shortage: Shortage) -> Self {
+        Self::Failed(shortage.into())
+    }
+}
+
 /// The size at which a body fails.
 pub(super) fn size_limit(job: &Job) -> usize {
     match job.config.body_size_limit {
@@ -55,9 +62,9 @@ impl Body {
         self.bytes.len().max(declared as usize)
     }
 
-    pub(super) fn decompressed(&self, limit: usize) -> Result<Bytes, FetchError> {
+    pub(super) fn decompressed(&self, limit: usize, memory: &Memory) -> Result<Bytes, FetchError> {
         let bytes = if self.is_gzip {
-            let bytes = gunzip(&self.bytes, self.size_hint(), limit);
+            let bytes = gunzip(&self.bytes, self.size_hint(), limit, memory);
             bytes.map_err(|e| FetchError::Failed(format!("decompress the gzip body: {e}")))?.into()
         } else {
             self.bytes.clone()
@@ -74,8 +81,12 @@ impl Body {
 }
 
 /// Decompresses all members of `input`, or their first `limit` bytes.
-fn gunzip(mut input: &[u8], size_hint: usize, limit: usize) -> Result<Vec<u8>, &'static str> {
-    let (mut out, mut filled) = (vec![0; (size_hint + SPARE_BYTES).min(limit)], 0);
+fn gunzip(mut input: &[u8], size_hint: usize, limit: usize, memory: &Memory) -> Result<Vec<u8>, String> {
+    let size = (size_hint + SPARE_BYTES).min(limit);
+    // Filling the node with a body is of no use: its series need room too.
+    memory.admit(size + size / 2, Need::Routine)?;
+    let _room = memory.reserve(size, Need::Routine)?;
+    let (mut out, mut filled) = (vec![0; size], 0);
     let mut member = Inflate::new(true, GZIP_WINDOW_BITS);
     while filled < limit {
         let (read, written) = (member.total_in(), member.total_out());
@@ -85,8 +96,11 @@ fn gunzip(mut input: &[u8], size_hint: usize, limit: usize) -> Result<Vec<u8>, &
         match status.map_err(|e| member.error_message().unwrap_or(e.as_str()))? {
             Status::StreamEnd if input.is_empty() => break,
             Status::StreamEnd => member = Inflate::new(true, GZIP_WINDOW_BITS),
-            _ if filled == out.len() => out.resize((2 * filled).min(limit), 0),
-            _ => return Err("it is truncated"),
+            _ if filled == out.len() => {
+                memory.admit(2 * filled, Need::Routine)?;
+                out.resize((2 * filled).min(limit), 0);
+            }
+            _ => return Err("it is truncated".into()),
         }
     }
     out.truncate(filled);
@@ -105,12 +119,17 @@ mod tests {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         encoder.write_all(text.as_bytes()).unwrap();
         let mut member = encoder.finish().unwrap();
+        let small_node = crate::memory::tests::with_room(text.len() / 2, Need::Routine);
+        for hint in [0, text.len()] {
+            assert!(gunzip(&member, hint, 1 << 20, &small_node).unwrap_err().contains("memory_limit_bytes"));
+        }
+        let gunzip = |input: &[u8], hint, limit| gunzip(input, hint, limit, &Memory::default());
         for hint in [0, text.len(), usize::MAX / 2] {
             assert!(gunzip(&member.repeat(2), hint, 1 << 20).unwrap() == text.repeat(2).as_bytes());
             assert_eq!(gunzip(&member, hint, 7).unwrap(), b"a 0\na 1");
         }
         for length in [0, 5, member.len() / 2, member.len() - 1] {
-            assert_eq!(gunzip(&member[..length], 0, 1 << 20), Err("it is truncated"));
+            assert_eq!(gunzip(&member[..length], 0, 1 << 20), Err("it is truncated".into()));
         }
         let checksum = member.len() - 8;
         member[checksum] ^= 1;

@@ -12,6 +12,7 @@ use hyper::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, Hea
 
 use super::body::{Body, FetchError, size_limit};
 use crate::http_client::{HttpClient, Request};
+use crate::memory::Memory;
 use crate::scrape::job::Job;
 use crate::scrape::target::Target;
 
@@ -28,9 +29,9 @@ pub(crate) struct HttpFetch(HttpClient);
 
 impl HttpFetch {
     /// Reads the job's TLS files.
-    pub(crate) fn new(job: &Job) -> Result<Self, String> {
+    pub(crate) fn new(job: &Job, memory: &Memory) -> Result<Self, String> {
         // Each target has a timeout of its own.
-        HttpClient::new(job.config.http_config(), Duration::MAX).map(Self)
+        HttpClient::new(job.config.http_config(), Duration::MAX).map(|client| Self(client.within(memory)))
     }
 }
 

@@ -21,6 +21,7 @@ mod labels;
 mod metadata;
 mod metrics;
 mod report;
+mod room;
 mod samples;
 mod stale;
 mod state;
@@ -36,6 +37,7 @@ use super::job::Job;
 use super::target::Target;
 use crate::env::warm_threads::WarmThreads;
 use crate::env::{Clock, rng};
+use crate::memory::{Memory, Need};
 use crate::model::Labels;
 use crate::model::time::format_duration_ms;
 pub(crate) use body::{Body, FetchError};
@@ -46,6 +48,8 @@ pub(crate) use stale::stale_markers;
 pub(crate) use state::{Scraped, Status};
 use state::{Shared, State};
 
+/// The task, connection and report of a target, without its series.
+pub(super) const TARGET_BYTES: usize = 32 << 10;
 /// A body of this size takes some tens of milliseconds.
 const LARGE_BODY_BYTES: usize = 4 << 20;
 /// The timeout is waited for in this many steps. A node that is paused or starts late misses some of them.
@@ -65,11 +69,11 @@ pub(crate) struct Scrapers {
 }
 
 impl Scrapers {
-    pub(crate) fn new(clock: Arc<dyn Clock>, metrics: Metrics) -> Arc<Self> {
+    pub(crate) fn new(clock: Arc<dyn Clock>, metrics: Metrics, memory: &Memory) -> Arc<Self> {
         let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
         Arc::new(Self {
             clock,
-            shared: Shared { metrics, ..Shared::default() },
+            shared: Shared { metrics, memory: memory.clone(), ..Shared::default() },
             small_bodies: Semaphore::new(cores),
             large_bodies: Semaphore::new(cores.div_ceil(4)),
         })
@@ -118,6 +122,12 @@ impl Scraper {
     }
 
     async fn fetch_in_time(&self, tick_ms: i64) -> Option<Result<Body, FetchError>> {
+        // A target that has never been up would add a connection and a cache.
+        if self.state.list.bytes() == 0
+            && let Err(shortage) = self.node.shared.memory.admit(TARGET_BYTES, Need::Extra)
+        {
+            return Some(Err(shortage.into()));
+        }
         let timeout_ms = self.target.timeout.as_millis() as i64;
         let time_left = || u64::try_from(tick_ms.saturating_add(timeout_ms) - self.node.clock.now_ms()).ok();
         let (mut fetching, mut steps) = (self.fetch.fetch(&self.job, &self.target), 0);

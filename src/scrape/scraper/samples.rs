@@ -17,6 +17,7 @@ use super::histogram::fit;
 use super::labels::{check, stored_labels};
 use super::metadata::Fields;
 use super::metrics::Metrics;
+use super::room::Room;
 use crate::exposition::{self, Format, Metadata, Options, Sample, Series, Visitor};
 use crate::ingest::limits::admit::describe;
 use crate::model::{Batch, BatchBuilder, ExemplarRow, HistogramRow, MetricType, SampleRow, SeriesRow};
@@ -88,6 +89,7 @@ pub(super) struct Reader<'a> {
     new_line: LineBuffer,
     counts: Counts,
     rows: Rows<'a>,
+    room: Room<'a>,
 }
 
 impl<'a> Reader<'a> {
@@ -98,6 +100,7 @@ impl<'a> Reader<'a> {
         sent_exemplars: &'a [u64],
         batch: Batch,
         metrics: &'a Metrics,
+        room: Room<'a>,
     ) -> Self {
         let rows = Rows {
             scrape,
@@ -116,6 +119,7 @@ impl<'a> Reader<'a> {
             new_line: LineBuffer::default(),
             counts: Counts::default(),
             rows,
+            room,
         }
     }
 
@@ -199,7 +203,10 @@ impl Visitor for Reader<'_> {
             let mebibytes = self.rows.max_bytes >> 20;
             return Err(format!("the series take more than {mebibytes} MiB: expose fewer, or raise body_size_limit"));
         }
-        Ok(())
+        let lines = self.counts.scraped;
+        self.room
+            .grow_to(lines, self.rows.bytes + list_bytes)
+            .map_err(|shortage| format!("after {lines} samples: {shortage}"))
     }
 
     fn metadata(&mut self, metadata: Metadata<'_>) -> Result<(), String> {

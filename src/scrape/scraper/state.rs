@@ -14,9 +14,11 @@ use super::interner::Interner;
 use super::metadata::{Families, SharedMetadata};
 use super::metrics::Metrics;
 use super::report::{self, Report};
+use super::room::Room;
 use super::samples::{Known, Parsed, Reader, Scrape};
 use super::stale::IndexedBatch;
 use crate::exposition::Format;
+use crate::memory::Memory;
 use crate::model::labels::LabelBounds;
 use crate::model::{Batch, BatchBuilder, Labels, MetadataRow, SampleRow};
 use crate::scrape::job::Job;
@@ -46,6 +48,7 @@ pub(super) struct Shared {
     pub lists: Interner<SeriesList>,
     pub metadata: SharedMetadata,
     pub metrics: Metrics,
+    pub memory: Memory,
 }
 
 #[derive(Default)]
@@ -71,7 +74,7 @@ impl State {
     pub(super) fn advance(&mut self, shared: &Shared, scrape: Scrape<'_>, body: Result<Body, FetchError>) -> Scraped {
         let Scrape { job, target, tick_ms, duration } = scrape;
         let mut report = Report::default();
-        let (mut parsed, error) = match body.and_then(|body| self.parse(&shared.metrics, scrape, &body, &mut report)) {
+        let (mut parsed, error) = match body.and_then(|body| self.parse(shared, scrape, &body, &mut report)) {
             Ok(parsed) => (parsed, None),
             Err(error) => (Parsed::new(job, Batch::default()), Some(error)),
         };
@@ -113,12 +116,12 @@ impl State {
 
     fn parse(
         &mut self,
-        metrics: &Metrics,
+        Shared { metrics, memory, .. }: &Shared,
         scrape: Scrape<'_>,
         body: &Body,
         report: &mut Report,
     ) -> Result<Parsed, FetchError> {
-        let bytes = body.decompressed(size_limit(scrape.job))?;
+        let bytes = body.decompressed(size_limit(scrape.job), memory)?;
         report.body_bytes = bytes.len() as i64;
         // An empty body is valid, whatever its type.
         let format =
@@ -134,7 +137,8 @@ impl State {
             samples: Vec::with_capacity(self.rows),
             ..Batch::default()
         };
-        let reader = Reader::new(scrape, known, &self.sent_exemplars, batch, metrics);
+        let room = Room::new(memory, self.list.len());
+        let reader = Reader::new(scrape, known, &self.sent_exemplars, batch, metrics, room);
         let mut parsed = reader.read(format, &bytes, &mut report.counts).map_err(FetchError::Failed)?;
         if !is_cached {
             // Even a body without series replaces the old list.

@@ -104,6 +104,25 @@ fn labels_are_those_of_prometheus() {
 }
 
 #[test]
+fn a_target_that_outgrows_the_memory_is_down_and_one_that_fits_is_not() {
+    let node =
+        |bytes| Arc::new(Shared { memory: crate::memory::tests::with_room(bytes, Need::Extra), ..Shared::default() });
+    let large: String = (0..2000).map(|n| format!("b{n} 1\n")).collect();
+    let mut f = Fixture { shared: node(0), ..Fixture::new("") };
+    assert_eq!(f.text("a 1\n"), "a 1; up 1");
+    let refused = f.scrape(TEXT, &large);
+    assert_eq!(summary(&refused), "a stale; up 0");
+    assert!(refused.status.error.unwrap().contains("memory_limit_bytes"));
+    assert_eq!(f.text("a 2\n"), "a 2; up 1");
+    // Once it has fitted, it goes on while newcomers are refused.
+    for room in [1 << 20, 0] {
+        f.shared = node(room);
+        let status = f.scrape(TEXT, &large).status;
+        assert_eq!((status.error, status.samples), (None, 2000));
+    }
+}
+
+#[test]
 fn series_go_stale_once_when_they_vanish_or_the_scrape_fails() {
     let mut f = Fixture::new("");
     assert_eq!(f.text("a 1\nb 2\nc 3\n"), "a 1; b 2; c 3; up 1");
@@ -309,7 +328,7 @@ impl Fetch for Scripted {
 async fn a_silent_target_is_down_but_a_paused_node_writes_nothing() {
     let (clock, Fixture { job, target, .. }) = (Arc::new(ManualClock::at(0)), Fixture::new(""));
     let fetch = Arc::new(Scripted { clock: Arc::clone(&clock), next: Mutex::default() });
-    let node = Scrapers::new(clock, Metrics::default());
+    let node = Scrapers::new(clock, Metrics::default(), &Memory::default());
     let mut scraper = Scraper::new(&node, job.into(), target.into(), fetch.clone());
     // However busy the node is with large bodies.
     let _large = node.large_bodies.try_acquire_many(node.large_bodies.available_permits() as u32).unwrap();
@@ -345,7 +364,8 @@ async fn http_bodies_are_negotiated_decompressed_and_limited() {
         encoder.finish().unwrap()
     };
     let (listener, job) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), job("body_size_limit: 1KB"));
-    let (mut target, http) = (target(&job, &listener.local_addr().unwrap().to_string()), HttpFetch::new(&job).unwrap());
+    let (mut target, http) =
+        (target(&job, &listener.local_addr().unwrap().to_string()), HttpFetch::new(&job, &Memory::default()).unwrap());
     for (head, body, expected) in [
         (GZIP, [gzip(b"a "), gzip(b"1")].concat(), "Ok(b\"a 1\")"),
         (GZIP, gzip(&[b'\n'; 100_000]), "TooLarge(1024)"),
@@ -356,7 +376,7 @@ async fn http_bodies_are_negotiated_decompressed_and_limited() {
     ] {
         let server = async { answer(listener.accept().await.unwrap().0, head, &body).await };
         let (request, fetched) = tokio::join!(server, http.fetch(&job, &target));
-        let found = format!("{:?}", fetched.and_then(|body| body.decompressed(1024)));
+        let found = format!("{:?}", fetched.and_then(|body| body.decompressed(1024, &Memory::default())));
         assert!(found.contains(expected), "{found}");
         for part in ["GET /metrics ", &job.accept, "Accept-Encoding: gzip", "Scrape-Timeout-Seconds: 10\r"] {
             assert!(request.contains(part), "{request}");
@@ -365,5 +385,8 @@ async fn http_bodies_are_negotiated_decompressed_and_limited() {
     let dir = tempfile::tempdir().unwrap();
     let socket = UnixListener::bind(target.unix_socket.insert(dir.path().join("socket"))).unwrap();
     let server = async { answer(socket.accept().await.unwrap().0, "200 OK", b"b 2").await };
-    assert_eq!(tokio::join!(server, http.fetch(&job, &target)).1.unwrap().decompressed(9).unwrap(), "b 2");
+    assert_eq!(
+        tokio::join!(server, http.fetch(&job, &target)).1.unwrap().decompressed(9, &Memory::default()).unwrap(),
+        "b 2"
+    );
 }

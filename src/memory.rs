@@ -1,0 +1,204 @@
+//! The node's memory budget: whatever grows with its input asks here first, and the answer follows resident memory.
+//!
+//! *Terms:* a *margin* is the memory that the most urgent [`Need`] leaves free, for work that cannot be refused.
+//!
+//! *Invariants:*
+//! - No caller waits for room. None is refused on an old measurement, or for pages that the allocator can give back.
+//! - An input of unknown size asks for as much again as it already holds. So the largest is refused first, while there
+//!   is still room for the others.
+//!
+//! *Not here:* the shares of heads, queries and caches (`config::container`), measuring (`telemetry::resident`).
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// An amount is small up to the margin divided by this.
+const SMALL_DIVISOR: usize = 16;
+
+/// The seam to the memory of the process.
+pub(crate) trait Resident: std::fmt::Debug + Send + Sync {
+    /// What the kernel cannot reclaim: neither the page cache nor the mapped program counts.
+    fn bytes(&self) -> usize;
+
+    /// Returns freed pages to the kernel.
+    fn release_unused(&self);
+}
+
+/// What memory is wanted for. Its number is how many margins it must leave free.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// Going on as before: samples of known series and targets, rules, small queries.
+    Routine = 1,
+    /// Large queries, and new targets, objects and jobs.
+    Extra = 2,
+    /// New series. They stop first, because they alone outlast a restart, after which every target is new.
+    Growth = 3,
+}
+
+/// A refusal. Its text has no varying numbers, because a problem whose text changes is reported anew.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("not enough memory left of the node's {limit_mib} MiB (memory_limit_bytes)")]
+pub(crate) struct Shortage {
+    limit_mib: usize,
+}
+
+impl From<Shortage> for String {
+    fn from(shortage: Shortage) -> Self {
+        shortage.to_string()
+    }
+}
+
+/// A handle to the budget. The default has no limit, for a node that shares its process.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Memory(Option<Arc<Budget>>);
+
+#[derive(Debug)]
+struct Budget {
+    limit: usize,
+    resident: Arc<dyn Resident>,
+    measured: AtomicUsize,
+    /// What was asked for since the last measurement.
+    asked: AtomicUsize,
+    reserved: AtomicUsize,
+}
+
+/// Keeps room for memory that is filled later, until it is dropped.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct Reservation {
+    memory: Memory,
+    bytes: usize,
+}
+
+impl Memory {
+    pub(crate) fn new(limit: usize, resident: Arc<dyn Resident>) -> Self {
+        let [measured, asked, reserved] = [resident.bytes(), 0, 0].map(AtomicUsize::new);
+        Self(Some(Arc::new(Budget { limit, resident, measured, asked, reserved })))
+    }
+
+    fn limit(&self) -> usize {
+        self.0.as_ref().map_or(usize::MAX, |budget| budget.limit)
+    }
+
+    /// 20 MiB of 256, and about 3 % of a large node.
+    pub(crate) fn margin(&self) -> usize {
+        (self.limit() / 32 + (12 << 20)).min(self.limit() / 12)
+    }
+
+    /// The size of a buffer that has `usual` bytes on a large node.
+    pub(crate) fn buffer_bytes(&self, usual: usize) -> usize {
+        usual.min(self.limit() / 8)
+    }
+
+    /// The need of work that holds `bytes` in all.
+    pub(crate) fn need_of(&self, bytes: usize) -> Need {
+        if bytes <= self.margin() / SMALL_DIVISOR { Need::Routine } else { Need::Extra }
+    }
+
+    /// Fails unless there is room for `bytes` more. Nothing needs to be given back.
+    pub(crate) fn admit(&self, bytes: usize, need: Need) -> Result<(), Shortage> {
+        let Some(budget) = &self.0 else { return Ok(()) };
+        let ceiling = budget.limit - need as usize * self.margin();
+        let fits = |resident: usize| (resident + budget.reserved.load(Relaxed)).saturating_add(bytes) <= ceiling;
+        let is_recent = budget.asked.fetch_add(bytes, Relaxed).saturating_add(bytes) <= self.margin() / SMALL_DIVISOR;
+        if (is_recent && fits(budget.measured.load(Relaxed))) || fits(budget.measure()) {
+            return Ok(());
+        }
+        budget.resident.release_unused();
+        if fits(budget.measure()) { Ok(()) } else { Err(Shortage { limit_mib: budget.limit >> 20 }) }
+    }
+
+    /// Like [`Self::admit`], for work that cannot ask again while it fills the memory.
+    pub(crate) fn reserve(&self, bytes: usize, need: Need) -> Result<Reservation, Shortage> {
+        self.admit(bytes, need)?;
+        if let Some(budget) = &self.0 {
+            budget.reserved.fetch_add(bytes, Relaxed);
+        }
+        Ok(Reservation { memory: self.clone(), bytes })
+    }
+
+    /// Notices what has grown without asking, such as the replicas that follow other nodes.
+    pub(crate) fn refresh(&self) {
+        if let Some(budget) = &self.0
+            && budget.measure() > budget.limit - Need::Growth as usize * self.margin()
+        {
+            budget.resident.release_unused();
+        }
+    }
+}
+
+impl Budget {
+    fn measure(&self) -> usize {
+        self.asked.store(0, Relaxed);
+        let bytes = self.resident.bytes();
+        self.measured.store(bytes, Relaxed);
+        bytes
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        if let Some(budget) = &self.memory.0 {
+            budget.reserved.fetch_sub(self.bytes, Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    #[derive(Debug, Default)]
+    struct Pages {
+        used: AtomicUsize,
+        freed: AtomicUsize,
+    }
+
+    impl Resident for Pages {
+        fn bytes(&self) -> usize {
+            self.used.load(Relaxed) + self.freed.load(Relaxed)
+        }
+
+        fn release_unused(&self) {
+            self.freed.store(0, Relaxed);
+        }
+    }
+
+    /// A node of 256 MiB that has room for so many bytes of `need`.
+    pub(crate) fn with_room(bytes: usize, need: Need) -> Memory {
+        let used = ((256 - 20 * need as usize) << 20) - bytes;
+        Memory::new(256 << 20, Arc::new(Pages { used: used.into(), ..Pages::default() }))
+    }
+
+    #[test]
+    fn needs_are_refused_in_order_as_resident_memory_grows() {
+        let pages = Arc::new(Pages::default());
+        let memory = Memory::new(256 << 20, pages.clone());
+        for (mib, admitted) in [(195, 3), (196, 2), (216, 1), (236, 0), (100, 3)] {
+            pages.used.store(mib << 20, Relaxed);
+            memory.refresh();
+            let answers = [Need::Routine, Need::Extra, Need::Growth].map(|need| memory.admit(1, need).is_ok());
+            assert_eq!(answers, [admitted > 0, admitted > 1, admitted > 2], "{mib} MiB");
+        }
+        pages.used.store(240 << 20, Relaxed);
+        assert!((0..2000).any(|_| memory.admit(1024, Need::Routine).is_err()), "small requests lead to a measurement");
+    }
+
+    #[test]
+    fn freed_pages_refuse_nothing_and_are_kept_while_there_is_room() {
+        let pages = Arc::new(Pages { freed: AtomicUsize::new(150 << 20), ..Pages::default() });
+        let memory = Memory::new(256 << 20, pages.clone());
+        assert_eq!((memory.admit(10 << 20, Need::Growth), pages.bytes()), (Ok(()), 150 << 20));
+        assert_eq!((memory.admit(99 << 20, Need::Growth), pages.bytes()), (Ok(()), 0));
+    }
+
+    #[test]
+    fn a_reservation_counts_until_it_is_dropped() {
+        let memory = with_room(100, Need::Extra);
+        let first = memory.reserve(60, Need::Extra).unwrap();
+        assert!(memory.reserve(41, Need::Extra).is_err() && memory.admit(40, Need::Extra).is_ok());
+        drop(first);
+        assert_eq!(memory.admit(100, Need::Extra), Ok(()));
+    }
+}
