@@ -208,6 +208,10 @@ pipeline-cost: ## CPU time of relabelling and of sending, beside vmagent: SCALE,
 memory: ## resident memory of a node: idle, loaded, after its series were replaced, flushed
 	./scripts/memory.sh
 
+.PHONY: overload
+overload: ## nodes of 256 and 512 MiB with ten times too much of each input: LIMITS, INPUTS, METROLITH
+	./scripts/peers.sh overload
+
 simulate: ## SEEDS seeds (default 1000) of the simulated cluster, 60 s of faults each, from FIRST (default 1)
 	METROLITH_SEEDS=$(or $(SEEDS),1000) METROLITH_FIRST_SEED=$(or $(FIRST),1) METROLITH_SIM_SECONDS=60 \
 	cargo test --locked --release --test simulate -- --ignored --exact invariants_hold_for_every_seed --nocapture

@@ -2,7 +2,7 @@
 # Benchmarks Metrolith builds against each other, VictoriaMetrics and Prometheus. The argument selects the script:
 # dashboard_peers (the default), rule_peers, scrape_peers, alertmanager_peers, cluster_cost, idle_cost, history_cost,
 # churn_cost, storage_cost, tenant_cost, catalog_cost, archive_cost, pipeline_cost, first_requests, shape_peers,
-# rule_spread or capacity. Each documents its settings.
+# rule_spread, overload or capacity. Each documents its settings.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 ./scripts/tools.sh benchmarks

@@ -1,0 +1,305 @@
+"""Gives a small node ten times too much of each input, and fails unless it refuses and stays within its memory.
+
+Each input grows in steps, because the amount that barely fits takes the most memory. At the last step the node is
+killed, and must start again. A small target must be up throughout. The peak is that of anonymous resident memory,
+which is what a kernel without swap kills for. No cgroup is needed.
+
+Environment: LIMITS in MiB ("256 512"), INPUTS (all), STEP seconds (12), METROLITH (path of a release build).
+"""
+
+import concurrent.futures
+import contextlib
+import gzip
+import http.server
+import json
+import os
+import pathlib
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+import urllib.error
+import urllib.parse
+import urllib.request
+from collections.abc import Callable, Iterator
+
+import peers
+
+STEP = float(os.environ.get("STEP", "12"))
+# Multiples of about what fits.
+FACTORS = (0.5, 1, 2, 4, 10)
+SHORTAGE = "memory_limit_bytes"
+MONITORS = "/apis/monitoring.coreos.com/v1/servicemonitors"
+
+
+def get(url: str) -> str:
+    """The body of any answer, or the error."""
+    try:
+        with urllib.request.urlopen(url, timeout=30) as answer:
+            return str(answer.read().decode())
+    except urllib.error.HTTPError as refusal:
+        return refusal.read().decode()
+    except OSError as error:
+        return str(error)
+
+
+def exposition(series: int) -> bytes:
+    return gzip.compress(b"".join(b'requests_total{code="200",path="/orders/%d"} 1\n' % n for n in range(series)), 1)
+
+
+class World(http.server.ThreadingHTTPServer):
+    """Targets, HTTP discovery, a Kubernetes API server, and a receiver that never answers."""
+
+    request_queue_size = 4096
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.address = f"127.0.0.1:{self.server_port}"
+        self.bodies = {"/small": exposition(10), "/large": exposition(10), "/sd": b"[]"}
+        self.monitors = 0
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def page(self, path: str, first: int) -> bytes:
+        count = self.monitors if path == MONITORS else 0
+        items = [
+            {
+                "metadata": {"name": f"m{n}", "namespace": "a"},
+                "spec": {"selector": {"matchLabels": {"app": f"m{n}"}}, "endpoints": [{"port": "web"}]},
+            }
+            for n in range(first, min(first + 500, count))
+        ]
+        following = str(first + 500) if first + 500 < count else ""
+        return json.dumps({"metadata": {"resourceVersion": str(count), "continue": following}, "items": items}).encode()
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    server: World
+
+    def do_GET(self) -> None:
+        path, _, text = self.path.partition("?")
+        query = dict(urllib.parse.parse_qsl(text))
+        if "watch" in query:
+            time.sleep(1)
+            has_expired = path == MONITORS and query["resourceVersion"] != str(self.server.monitors)
+            body = b'{"type": "ERROR", "object": {"code": 410}}\n' if has_expired else b""
+        else:
+            body = self.server.bodies.get(path) or self.server.page(path, int(query.get("continue", "0")))
+        kind = b"text/plain\r\nContent-Encoding: gzip" if body.startswith(b"\x1f") else b"application/json"
+        # The node hangs up on what it refuses.
+        with contextlib.suppress(OSError):
+            self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: %s\r\nContent-Length: %d\r\n\r\n" % (kind, len(body)))
+            self.wfile.write(body)
+
+    def do_POST(self) -> None:
+        time.sleep(60)
+
+
+class Node:
+    def __init__(self, run: "Run", settings: dict[str, object]) -> None:
+        name, http, self.grpc = f"n{len(run.nodes)}", *(f"127.0.0.1:{peers.free_port()}" for _ in range(2))
+        self.run, self.url, self.log = run, f"http://{http}", run.directory / f"{name}.log"
+        self.file = run.directory / f"{name}.yaml"
+        own = {"node_name": name, "http": http, "grpc": self.grpc, "data_dir": str(run.directory / name)}
+        self.file.write_text(json.dumps(own | settings))
+        self.peak_mib = 0
+        self.start()
+
+    def start(self) -> None:
+        self.child = self.run.spawn(self.log, "serve", "--config", self.file)
+        threading.Thread(target=self.follow, args=(self.child,), daemon=True).start()
+        peers.wait_ready(self.url, self.child, str(self.log))
+
+    def follow(self, child: subprocess.Popen[bytes]) -> None:
+        with contextlib.suppress(OSError, IndexError):
+            while child.returncode is None:
+                status = pathlib.Path(f"/proc/{child.pid}/status").read_text()
+                self.peak_mib = max(self.peak_mib, int(status.split("RssAnon:")[1].split()[0]) // 1024)
+                time.sleep(0.01)
+
+    def query(self, query: str) -> str:
+        return get(f"{self.url}/api/v1/query?{urllib.parse.urlencode({'query': query})}")
+
+    def scrapes_small_target(self) -> bool:
+        """Whether a scrape from now on is stored."""
+        query = f'timestamp(up{{job="small"}}) > {time.time()} and up{{job="small"}} == 1'
+        deadline = time.time() + 45
+        while time.time() < deadline:
+            if '"value"' in self.query(query):
+                return True
+            time.sleep(0.5)
+        return False
+
+
+class Run:
+    """One input at one limit."""
+
+    def __init__(self, limit_mib: int, stack: contextlib.ExitStack) -> None:
+        self.limit_mib, self.stack, self.world = limit_mib, stack, stack.enter_context(World())
+        stack.callback(self.world.shutdown)
+        self.directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="overload-")))
+        self.nodes: list[Node] = []
+        self.faults: list[str] = []
+        self.writer: subprocess.Popen[bytes] | None = None
+
+    def spawn(self, log: pathlib.Path, *arguments: object) -> subprocess.Popen[bytes]:
+        with log.open("ab") as out:
+            child = subprocess.Popen([peers.METROLITH, *map(str, arguments)], stdout=out, stderr=out)
+        self.stack.callback(child.wait)
+        self.stack.callback(child.kill)
+        return child
+
+    def start(self, **settings: object) -> Node:
+        own = [{"targets": [self.world.address]}]
+        found = [{"url": f"http://{self.world.address}/sd", "refresh_interval": "4s"}]
+        jobs = [
+            {"job_name": "small", "metrics_path": "/small", "scrape_interval": "3s", "static_configs": own},
+            {"job_name": "large", "metrics_path": "/large", "scrape_interval": "5s", "static_configs": own},
+            {"job_name": "found", "metrics_path": "/small", "scrape_interval": "30s", "http_sd_configs": found},
+        ]
+        common = {SHORTAGE: f"{self.limit_mib}MiB", "bucket": str(self.directory / "bucket"), "scrape_configs": jobs}
+        self.nodes.append(Node(self, {**common, **settings}))
+        return self.nodes[-1]
+
+    def steps(self, per_mib: float) -> Iterator[int]:
+        self.check("at the start")
+        for factor in FACTORS:
+            yield int(factor * per_mib * self.limit_mib)
+            time.sleep(STEP)
+            self.check(f"at {factor} times")
+
+    def check(self, when: str) -> None:
+        if not self.nodes[0].scrapes_small_target():
+            self.faults.append(f"the small target is not scraped {when}")
+
+    def write(self, series: int, concurrency: int) -> None:
+        """Replaces the running writer."""
+        if self.writer:
+            self.writer.kill()
+        options = ["--series", series, "--concurrency", concurrency, "--interval", "100ms", "--duration", "1h"]
+        self.writer = self.spawn(self.directory / "load.log", "load", "--url", self.nodes[0].url, "--retry-for", "1s", *options)
+
+    def has_counted(self, metric: str) -> bool:
+        lines = get(f"{self.nodes[0].url}/metrics").splitlines()
+        return any(line.startswith(metric) and float(line.split()[-1]) > 0 for line in lines)
+
+    def names_shortage(self) -> bool:
+        return SHORTAGE in get(f"{self.nodes[0].url}/api/v1/targets")
+
+
+# Each input returns whether the node has refused some of it.
+
+
+def remote_write(run: Run) -> bool:
+    run.start(limits={"metric_relabel_configs": [{"target_label": "site", "replacement": "a"}]})
+    for series in run.steps(800):
+        run.write(series, concurrency=series // 8000)
+    return run.has_counted("metrolith_write_overloaded_total")
+
+
+def large_target(run: Run) -> bool:
+    run.start()
+    refused = False
+    for series in run.steps(600):
+        # The last body may exceed body_size_limit too.
+        refused |= run.names_shortage()
+        run.world.bodies["/large"] = exposition(series)
+    return (refused or run.names_shortage()) and '"value"' in run.nodes[0].query('up{job="large"} == 0')
+
+
+def discover(run: Run, per_mib: float) -> bool:
+    run.start()
+    for count in run.steps(per_mib):
+        groups = [{"targets": [run.world.address], "labels": {"pod": f"p{n}"}} for n in range(count)]
+        run.world.bodies["/sd"] = json.dumps(groups).encode()
+    return run.names_shortage()
+
+
+def monitors(run: Run) -> bool:
+    kubeconfig = run.directory / "kubeconfig"
+    cluster = {"name": "a", "cluster": {"server": f"http://{run.world.address}"}}
+    context = {"name": "a", "context": {"cluster": "a", "user": "a"}}
+    users = [{"name": "a", "user": {"token": "a"}}]
+    kubeconfig.write_text(json.dumps({"current-context": "a", "clusters": [cluster], "contexts": [context], "users": users}))
+    run.start(operator={"enabled": True, "kubeconfig_file": str(kubeconfig)})
+    for count in run.steps(5):
+        run.world.monitors = count
+    return run.names_shortage()
+
+
+def stalled_receiver(run: Run) -> bool:
+    run.start(remote_write=[{"url": f"http://{run.world.address}/write", "mirror": True}])
+    # Without a bucket, the backlog stays in memory.
+    (run.directory / "bucket").rename(run.directory / "away")
+    (run.directory / "bucket").touch()
+    for series in run.steps(20):
+        run.write(series, concurrency=4)
+    (run.directory / "bucket").unlink()
+    (run.directory / "away").rename(run.directory / "bucket")
+    return "exceed sending.max_memory_bytes" in run.nodes[0].log.read_text()
+
+
+def stalled_peer(run: Run) -> bool:
+    first = run.start()
+    _, stalled = (run.start(join=first.grpc) for _ in range(2))
+    # Time for the replicas to spread.
+    time.sleep(20)
+    stalled.child.send_signal(signal.SIGSTOP)
+    for series in run.steps(800):
+        run.write(series, concurrency=series // 8000)
+    stalled.child.send_signal(signal.SIGCONT)
+    time.sleep(STEP)
+    return run.has_counted("metrolith_write_overloaded_total")
+
+
+def queries(run: Run) -> bool:
+    node, refused = run.start(), False
+    run.world.bodies["/large"] = exposition(400 * run.limit_mib)
+    shapes = ["sort(requests_total)", "quantile(0.5, requests_total + requests_total)[1m:1s]", "requests_total[1m:100ms]"]
+    for clients in run.steps(1 / 64):
+        with concurrent.futures.ThreadPoolExecutor(clients) as pool:
+            refused |= any(list(pool.map(lambda query: "try again later" in node.query(query), shapes * clients)))
+    return refused
+
+
+INPUTS: dict[str, Callable[[Run], bool]] = {
+    "remote-write": remote_write,
+    "large-target": large_target,
+    "many-targets": lambda run: discover(run, 16),
+    "discovery": lambda run: discover(run, 400),
+    "monitors": monitors,
+    "stalled-receiver": stalled_receiver,
+    "stalled-peer": stalled_peer,
+    "queries": queries,
+}
+
+
+def passes(name: str, limit_mib: int) -> bool:
+    with contextlib.ExitStack() as stack:
+        run = Run(limit_mib, stack)
+        if not INPUTS[name](run):
+            run.faults.append("nothing was refused")
+        run.faults += [f"{node.url} has ended" for node in run.nodes if node.child.poll() is not None]
+        first = run.nodes[0]
+        first.child.kill()
+        first.child.wait()
+        loaded, first.peak_mib = max(node.peak_mib for node in run.nodes), 0
+        first.start()
+        time.sleep(STEP)
+        run.check("after the restart")
+        if max(loaded, *(node.peak_mib for node in run.nodes)) >= limit_mib:
+            run.faults.append("over the limit")
+        print(f"{name:18}{limit_mib:7}{loaded:7}{first.peak_mib:11}  {'; '.join(run.faults) or 'ok'}", flush=True)
+        return not run.faults
+
+
+def main() -> None:
+    print(f"{'MiB':18}  limit   peak  restarted")
+    names, limits = os.environ.get("INPUTS", "").split() or list(INPUTS), os.environ.get("LIMITS", "256 512").split()
+    results = [passes(name, int(limit)) for limit in limits for name in names]
+    sys.exit(0 if all(results) else 1)
+
+
+if __name__ == "__main__":
+    main()
