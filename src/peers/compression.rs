@@ -24,6 +24,7 @@ const ZSTD_LEVEL: i32 = 1;
 thread_local! {
     // Reused, because creating a context costs as much as compressing a small request.
     static COMPRESSOR: RefCell<io::Result<Compressor<'static>>> = RefCell::new(Compressor::new(ZSTD_LEVEL));
+    static SNAPPY: RefCell<Encoder> = RefCell::new(Encoder::new());
     static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
 }
 
@@ -46,7 +47,7 @@ pub fn decompress_zstd(data: &[u8], max_bytes: usize) -> io::Result<Vec<u8>> {
 pub(super) fn compress_request(mut request: RequestPayload) -> RequestPayload {
     if let Some((payload, uncompressed)) = compressible_payload(&mut request)
         && payload.len() > COMPRESSION_THRESHOLD
-        && let Some(compressed) = if_smaller(payload, Encoder::new().compress_vec(payload))
+        && let Some(compressed) = if_smaller(payload, SNAPPY.with_borrow_mut(|snappy| snappy.compress_vec(payload)))
     {
         *uncompressed = payload.len() as u64;
         *payload = compressed.into();
