@@ -73,9 +73,7 @@ impl Reconciler {
             {
                 placed_at = now;
             }
-            let mut led_groups: Vec<(Group, Placement)> = (state.groups.iter())
-                .filter_map(|(id, desired)| Some((self.host.group(*id).filter(Group::is_leader)?, desired.clone())))
-                .collect();
+            let mut led_groups = self.unsettled_groups(&state);
             let clock_is_wrong = self.clock.deviation_ms(self.clock.machine_ms()).abs() > CLOCK_TOLERANCE_MS;
             let may_lead = |node| {
                 let offset_ms = self.meta.peers.probes().clock_deviation_ms(node, &*self.clock);
@@ -99,6 +97,19 @@ impl Reconciler {
                 |(group, desired)| step_with_timeout(group, desired, (&self.meta.peers, &may_lead), &cooldowns, now);
             stream::iter(led_groups).for_each_concurrent(MAX_CONCURRENT_CHANGES, step).await;
         }
+    }
+
+    /// The groups that this node leads, except those that are plainly as their placement says.
+    fn unsettled_groups(&self, state: &State) -> Vec<(Group, Placement)> {
+        let unsettled = |(id, desired): (&GroupId, &Placement)| {
+            let group = self.host.group(*id).filter(Group::is_leader)?;
+            let is_settled = !state.initial_members.contains_key(id)
+                && desired.learners.is_empty()
+                && desired.preferred.is_none_or(|preferred| preferred == group.replica())
+                && group.consists_of(&desired.replicas);
+            (!is_settled).then(|| (group, desired.clone()))
+        };
+        state.groups.iter().filter_map(unsettled).collect()
     }
 
     /// Does nothing unless this node leads meta, because `contacts` is then empty.

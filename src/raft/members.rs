@@ -93,6 +93,15 @@ impl Group {
         metrics.membership_config.membership().get_node(&replica.0).is_some()
     }
 
+    /// Whether the latest membership is just these voters, without learners or a change under way.
+    pub(crate) fn consists_of(&self, voters: &BTreeMap<ReplicaId, NodeId>) -> bool {
+        let metrics = self.inner.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let members = metrics.membership_config.membership();
+        matches!(&members.get_joint_config()[..], [only] if only.len() == voters.len())
+            && members.nodes().map(|(id, _)| *id).eq(voters.keys().map(|id| id.0))
+    }
+
     /// Whether there is another replica to replicate to.
     pub fn is_replicated(&self) -> bool {
         let metrics = self.inner.raft.server_metrics();
