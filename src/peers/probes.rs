@@ -45,7 +45,7 @@ pub struct PeerProbe {
 #[derive(Debug, Clone, Default)]
 pub struct PeerProbes {
     nodes: Arc<RwLock<BTreeMap<NodeId, ProbedNode>>>,
-    pub(super) timing: Timing,
+    pub(crate) timing: Timing,
 }
 
 #[derive(Debug)]

@@ -169,11 +169,17 @@ impl SeriesGroup {
     }
 }
 
-/// The labels of the first refused series, and the hashes of all. An earlier release tells only how many it grants.
-pub(super) fn refused<'a>(units: &[&Unit<'a>], of: &SeriesGroup, by: &GroupReply) -> Option<(&'a str, HashSet<u64>)> {
+/// Whether each claim is admitted. An earlier release tells only how many series it grants.
+pub(super) fn verdicts(of: &SeriesGroup, by: &GroupReply) -> Vec<bool> {
     let mut left = by.series;
     let mut fits = |at: usize| left.checked_sub(of.claims[at].series).map(|rest| left = rest).is_some();
-    let all = Vec::from_iter((0..units.len()).filter(|at| !by.admitted.get(*at).copied().unwrap_or_else(|| fits(*at))));
+    (0..of.claims.len()).map(|at| by.admitted.get(at).copied().unwrap_or_else(|| fits(at))).collect()
+}
+
+/// The labels of the first refused series, and the hashes of all.
+pub(super) fn refused<'a>(units: &[&Unit<'a>], of: &SeriesGroup, by: &GroupReply) -> Option<(&'a str, HashSet<u64>)> {
+    let admitted = verdicts(of, by);
+    let all = Vec::from_iter((0..units.len()).filter(|at| !admitted[*at]));
     Some((units[*all.first()?].labels, all.iter().flat_map(|at| &units[*at].hashes).copied().collect()))
 }
 

@@ -13,7 +13,8 @@ use parking_lot::Mutex;
 use super::admit::describe;
 use super::claims::{Admissions, COMMON_PARTS, MEMORY, Part, USUAL_BUCKETS, Unit, refused};
 use super::explosion::{Explosion, blame};
-use super::series_quota::{GRANT_TTL, MAX_COUNT_AGE, QuotaGrant, REFRESH_INTERVAL, SeriesQuotas};
+use super::series_budget::SeriesReservation;
+use super::series_quota::{GRANT_TTL, MAX_COUNT_AGE, REFRESH_INTERVAL, SeriesQuotas};
 use crate::config::{Limits, LiveConfig};
 use crate::env::LongLock;
 use crate::ingest::shard::ingester::IngestRequest;
@@ -56,8 +57,12 @@ pub(crate) struct Refusal {
 }
 
 impl SeriesQuotas {
-    /// Returns the quota for those `new` series that are not refused.
-    pub(crate) async fn admit(&self, request: IngestRequest<'_>, new: &[&SeriesRow]) -> (QuotaGrant, Vec<Refusal>) {
+    /// Reserves those `new` series that are not refused.
+    pub(crate) async fn admit(
+        &self,
+        request: IngestRequest<'_>,
+        new: &[&SeriesRow],
+    ) -> (SeriesReservation, Vec<Refusal>) {
         let (tenant, limit) = (request.tenant, request.series_limit);
         let limits = self.groups.config.limits_of(tenant);
         let mut units = Unit::all_of(request.batch, new, |family, job| self.stored_buckets(tenant, family, job));
@@ -78,14 +83,15 @@ impl SeriesQuotas {
             let is_spared = explosion.as_ref().is_some_and(|explosion| !explosion.includes(unit.labels));
             all.add(SeriesClaim { reserve: if is_spared { reserve } else { 0 }, ..unit.claim(|_| true) });
         }
-        let (grant, reply) = self.request_quota(tenant, &all).await;
+        let hashes = Vec::from_iter(units.iter().flat_map(|unit| &unit.hashes).copied());
+        let (reserved, reply) = self.reserve((tenant, request.budget), &all, &hashes).await;
         if let Some((first, hashes)) = refused(&Vec::from_iter(&units), &all, &reply) {
             let blamed = explosion.as_ref().filter(|it| it.includes(first));
             let culprit =
                 blamed.inspect(|it| *it.refused_at.lock() = Some(self.clock.monotonic())).map_or("", |it| &it.culprit);
             refusals.push(Refusal { key: all.key, reason: request.limit_reached_by(first) + culprit, hashes });
         }
-        (grant, refusals)
+        (reserved, refusals)
     }
 
     async fn refuse(&self, tenant: &TenantId, limits: &Limits, groups: Groups<'_>) -> Option<Vec<Refusal>> {

@@ -214,7 +214,7 @@ impl Ingest {
             row.labels.start as usize >= sent_label_bytes && until.is_some_and(|until| t <= *until)
         };
         let backlog = batch.part_of(|row, s| is_backlog(row, s.t), |row, h| is_backlog(row, h.t), |_, _| false);
-        let stored = self.read_stored_values(tenant, &backlog, MAX_COVERED_GAP_MS, self.config.write.timeout).await?;
+        let stored = self.read_stored_values(tenant, &backlog, MAX_COVERED_GAP_MS, self.write_timeout()).await?;
         let is_kept = |row: &SeriesRow, t: i64| !(is_backlog(row, t) && stored.covers(row.hash, t, MAX_COVERED_GAP_MS));
         let kept = batch.part_of(|row, s| is_kept(row, s.t), |row, h| is_kept(row, h.t), |_, _| true);
         let sent = |count: fn(&SeriesRow) -> usize| batch.series.iter().map(count).sum::<usize>();

@@ -222,8 +222,8 @@ impl RateLimiter {
             let state = views.current();
             let others = state.nodes.keys().copied().filter(|node| *node != me);
             let polls = others.map(|node| {
-                let peers = &peers;
-                async move { tokio::time::timeout(POLL_TIMEOUT, peers.rates_of(node, POLL_TIMEOUT)).await.ok()?.ok() }
+                let (peers, limit) = (&peers, peers.timing().reply_deadline(node, POLL_TIMEOUT));
+                async move { tokio::time::timeout(limit, peers.rates_of(node, limit)).await.ok()?.ok() }
             });
             let replies: Vec<Vec<TenantRate>> = join_all(polls).await.into_iter().flatten().collect();
             self.update_peer_demand(&replies);

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
+use super::quota_queue::QuotaQueue;
 use super::series_quota::QuotaGrant;
 use crate::model::TenantId;
 
@@ -23,6 +24,7 @@ pub struct SeriesBudget {
     counts: Mutex<BudgetCounts>,
     /// Held during a quota request, so that the next request sees its reservations.
     quota_lock: tokio::sync::Mutex<()>,
+    pub(crate) queue: QuotaQueue,
 }
 
 #[derive(Debug, Default)]
@@ -160,9 +162,14 @@ impl ReserveGuard<'_> {
         true
     }
 
+    /// Returns what is reserved so far. It must outlive the guard, because dropping it locks the budget.
+    pub(super) fn split_off(&mut self) -> SeriesReservation {
+        SeriesReservation { budget: Arc::clone(self.budget), hashes: std::mem::take(&mut self.hashes) }
+    }
+
     /// Unlocks the budget and returns the reservation.
-    pub fn finish(self) -> SeriesReservation {
-        SeriesReservation { budget: Arc::clone(self.budget), hashes: self.hashes }
+    pub fn finish(mut self) -> SeriesReservation {
+        self.split_off()
     }
 }
 

@@ -59,7 +59,9 @@ pub(crate) type SendQuotaRequest =
 pub(crate) fn peer_quota_sender(peers: Peers) -> SendQuotaRequest {
     Arc::new(move |node, request| {
         let peers = peers.clone();
-        Box::pin(async move { peers.series_quota(node, request, REQUEST_TIMEOUT).await.ok() })
+        Box::pin(async move {
+            peers.series_quota(node, request, peers.timing().reply_deadline(node, REQUEST_TIMEOUT)).await.ok()
+        })
     })
 }
 
@@ -228,7 +230,8 @@ impl SeriesQuotas {
 
     pub(super) async fn ask_coordinator(&self, tenant: &TenantId, request: &QuotaRequest) -> QuotaReply {
         for coordinator in self.coordinators_of(tenant).into_iter().take_while(|coordinator| *coordinator != self.me) {
-            if let Ok(Some(reply)) = timeout(REQUEST_TIMEOUT, (self.send)(coordinator, request.clone())).await {
+            let limit = self.probes.timing.reply_deadline(coordinator, REQUEST_TIMEOUT);
+            if let Ok(Some(reply)) = timeout(limit, (self.send)(coordinator, request.clone())).await {
                 return reply;
             }
         }
@@ -298,7 +301,8 @@ impl SeriesQuotas {
     /// Sends a request to `nodes`, other than this one. Nodes that do not respond are omitted.
     pub(super) async fn poll(&self, nodes: Vec<NodeId>, request: QuotaRequest) -> Vec<(NodeId, QuotaReply)> {
         let polls = nodes.into_iter().filter(|node| *node != self.me).map(|node| {
-            let reply = timeout(POLL_TIMEOUT, (self.send)(node, request.clone()));
+            let reply =
+                timeout(self.probes.timing.reply_deadline(node, POLL_TIMEOUT), (self.send)(node, request.clone()));
             async move { Some((node, reply.await.ok().flatten()?)) }
         });
         join_all(polls).await.into_iter().flatten().collect()
@@ -337,6 +341,7 @@ mod tests {
     use crate::meta::{ClusterId, Command, Init, JoinDetails, MetaMachine, Node};
     use crate::model::Epoch;
     use crate::peers::PeerProbe;
+    use crate::proto::v1::SeriesClaim;
     use crate::raft::{ReplicaId, StateMachine};
 
     /// The quota state of the first node in a three-node cluster.
@@ -457,6 +462,34 @@ mod tests {
             assert_eq!(quotas.moved_series(&tenant, vec![0, other]).await, expected, "minute {minute}");
             quotas.shards.age(&state.epochs);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_writes_share_a_request_even_if_the_one_that_sends_it_is_cancelled() {
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let recorded = Arc::clone(&requests);
+        let quotas = first_of_three_nodes(Arc::new(move |_, request| {
+            recorded.lock().push(request.wanted);
+            Box::pin(async move {
+                tokio::time::sleep(Duration::from_millis(400)).await;
+                Some(QuotaReply {
+                    granted: request.wanted.min(request.limit - request.active),
+                    ..QuotaReply::default()
+                })
+            })
+        }));
+        let mut tenants = (0..100).map(|n| TenantId::new(&format!("t{n}")).unwrap());
+        let tenant = tenants.find(|tenant| quotas.coordinators_of(tenant)[0] != quotas.me).unwrap();
+        let (budget, mut demand) = (quotas.budgets.of(&tenant), SeriesGroup { limit: 7, ..SeriesGroup::default() });
+        demand.add(SeriesClaim { series: 1, whole: 1, ..SeriesClaim::default() });
+        let write = async |hash: u64| {
+            let patience = Duration::from_millis(if hash == 1 { 600 } else { 5000 });
+            timeout(patience, quotas.reserve((&tenant, &budget), &demand, &[hash])).await.ok()
+        };
+        let answers = join_all((0..10).map(write)).await;
+        let reserved = Vec::from_iter(answers.iter().flatten().flat_map(|(reserved, _)| reserved.hashes()).copied());
+        assert_eq!((reserved, budget.active()), (vec![0, 2, 3, 4, 5, 6, 7], 7));
+        assert_eq!(*requests.lock(), [1, 9, 8]);
     }
 
     fn quota_request(node: u64, sequence: u64, wanted: u64) -> QuotaRequest {

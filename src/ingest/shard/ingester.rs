@@ -436,16 +436,17 @@ async fn reserve_new_series(
         let guard = request.budget.reserve(request.series_limit);
         return declare_new_series(request, guard, (unknown, already_counted), section, resolved, outcome);
     };
-    let _quota_lock = request.budget.quota_lock().await;
+    let hash = |index: &u32| request.batch.series[*index as usize].hash;
+    let _undecided = request.budget.queue.begin(unknown.iter().map(hash).collect()).await;
     // Concurrent requests may name the same new series, which must count only once. Applying an entry moves its series
     // from the reservations to the head, so looking first in the reservations and then in the head misses none.
-    let hash = |index: &u32| request.batch.series[*index as usize].hash;
     let shared = request.budget.share_reserved(unknown.iter().map(hash));
     already_counted.extend(shared.hashes());
     already_counted.extend(shard.resolve(request, unknown.into()).0.iter().map(|(index, _)| hash(index)));
     let new = unknown.iter().map(|index| &request.batch.series[*index as usize]);
     let new = Vec::from_iter(new.filter(|row| !already_counted.contains(&row.hash)));
-    let (grant, refusals) = quotas.admit(request, &new).await;
+    let (reserved, refusals) = quotas.admit(request, &new).await;
+    already_counted.extend(reserved.hashes());
     let unknown = &mut unknown.to_vec();
     for Refusal { key, reason, hashes } in refusals {
         already_counted.extend(quotas.moved_series(request.tenant, hashes.iter().copied().collect()).await);
@@ -457,8 +458,10 @@ async fn reserve_new_series(
         }
         unknown.retain(|index| !is_refused(hash(index)));
     }
-    let guard = request.budget.reserve_granted(grant);
-    declare_new_series(request, guard, (unknown, already_counted), section, resolved, outcome).merge(shared)
+    let guard = request.budget.reserve(request.series_limit);
+    declare_new_series(request, guard, (unknown, already_counted), section, resolved, outcome)
+        .merge(shared)
+        .merge(reserved)
 }
 
 /// Reserves each new series and declares it in the section. Series over the limit are rejected. Series whose hash is
