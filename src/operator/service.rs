@@ -39,8 +39,8 @@ const MONITORS: [(Kind, (&str, &str)); 4] = [
     (Kind::Probe, (STABLE, "probes")),
     (Kind::ScrapeConfig, ("/apis/monitoring.coreos.com/v1alpha1", "scrapeconfigs")),
 ];
-/// A running job, with its compiled relabelling, its client and its source.
-const JOB_BYTES: usize = 128 << 10;
+/// A running job, with its compiled relabelling, its client and its source: 170 KiB before it has targets.
+const JOB_BYTES: usize = 256 << 10;
 /// The least time between two rounds, and the most: limits change without a signal.
 const ROUND_INTERVALS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 
