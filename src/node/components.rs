@@ -253,6 +253,7 @@ impl Components {
             alerting: self.alerting.clone(),
             clock: Arc::clone(&self.clock),
             pace: Arc::default(),
+            memory: self.config.memory().clone(),
             retired: Mutex::default(),
         };
         let state = self.meta.views.current();

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::{StreamExt, stream};
 use parking_lot::{Mutex, RwLock};
 
 use crate::alerting;
@@ -23,6 +24,7 @@ use crate::ingest::limits::series_budget::SeriesBudgets;
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::machine::{ShardMachine, ShardState};
 use crate::ingest::shard::pace::Pace;
+use crate::memory::Memory;
 use crate::meta::{self, META, State, shard_of_group};
 use crate::model::NodeId;
 use crate::raft::{Bootstrap, GroupId, GroupKind, Host, Peer, RaftError, ReplicaId};
@@ -33,12 +35,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a retired group (a shard of an old epoch that meta no longer lists) is kept for queries that refer to it.
 const RETIRED_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
+/// What a group holds while it starts, beside its state: its snapshot, and then 64 entries at a time.
+const REPLAY_BYTES: usize = 10 << 20;
+
 /// Reconciles this node's replicas with the placements.
 pub(super) struct ReplicaManager {
     pub me: NodeId,
     pub host: Host,
     pub shards: Shards,
     pub pace: Arc<Pace>,
+    pub memory: Memory,
     pub meta: meta::Client,
     /// Counts the series in this node's heads.
     pub budgets: SeriesBudgets,
@@ -68,7 +74,13 @@ impl ReplicaManager {
     /// elsewhere, because their votes count until they leave the group.
     pub(super) async fn resume(&self) -> Result<(), RaftError> {
         let stored = self.host.stored_groups().into_iter().filter(|group| *group != META);
-        futures::future::try_join_all(stored.map(|group| self.start(group, Bootstrap::Resume))).await?;
+        // A node that has filled its memory must not need more to start again.
+        let at_once = (self.memory.margin() / REPLAY_BYTES).max(1);
+        let starts = Vec::from_iter(stored.map(|group| self.start(group, Bootstrap::Resume)));
+        let mut starts = stream::iter(starts).buffer_unordered(at_once);
+        while let Some(started) = starts.next().await {
+            started?;
+        }
         Ok(())
     }
 
