@@ -33,6 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Shards work off a backlog side by side, because receivers refuse what is an hour behind their newest sample.
 const MAX_LEAD_MS: u64 = 600_000;
+/// A sample in a request, with its share of the labels. A parcel for which there is no room waits in its queue.
+const ENCODED_SAMPLE_BYTES: usize = 128;
 
 pub(super) struct Delivery {
     queue: LedQueue,
@@ -149,6 +151,8 @@ impl Delivery {
 
     /// Returns `None` if the parcel's spill is lost.
     async fn encode(&mut self, number: u64, parcel: Parcel) -> Result<Option<Requests>, String> {
+        let (memory, bytes) = (self.queue.context.config.memory(), parcel.samples as usize * ENCODED_SAMPLE_BYTES);
+        let _room = memory.reserve(bytes, memory.need_of(bytes))?;
         self.spill.take_if(|(span, _)| Some(*span) != parcel.spill);
         if let (Some(span), None) = (parcel.spill, &self.spill) {
             match self.queue.spills().read(span).await? {
