@@ -28,11 +28,14 @@ pub(crate) enum Lane {
 }
 
 impl Lane {
+    /// Any larger request is bulk data.
+    pub(crate) const MAX_CONTROL_BYTES: usize = 16 << 10;
     const ALL: [Self; 2] = [Self::Control, Self::Bulk];
 
     pub(super) fn of_request(request: &RequestPayload) -> Self {
         use RequestPayload::{Health, Quota, Rates, Statuses};
-        if matches!(request, Statuses(_) | Health(_) | Quota(_) | Rates(_)) { Self::Control } else { Self::Bulk }
+        let is_urgent = matches!(request, Statuses(_) | Health(_) | Quota(_) | Rates(_));
+        if is_urgent && request.encoded_len() <= Self::MAX_CONTROL_BYTES { Self::Control } else { Self::Bulk }
     }
 
     pub(crate) fn of_headers(headers: &HeaderMap) -> Self {

@@ -52,9 +52,6 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(750);
 
-/// Larger messages count as bulk data in any group.
-const MAX_CONTROL_BYTES: usize = 16 << 10;
-
 /// Delay before retrying an unreachable replica.
 const BACKOFF: Duration = Duration::from_millis(200);
 
@@ -196,7 +193,9 @@ impl Link {
         let (body, timing) = (request.encode(), &self.router.timing);
         // The wait may be long, and the body is a copy of the entries.
         drop(request);
-        let (lane, timeout) = if is_replication && (self.group.shard().is_some() || body.len() > MAX_CONTROL_BYTES) {
+        let (lane, timeout) = if is_replication
+            && (self.group.shard().is_some() || body.len() > Lane::MAX_CONTROL_BYTES)
+        {
             (Lane::Bulk, timing.transfer_deadline(self.node, REQUEST_TIMEOUT, body.len()))
         } else {
             (Lane::Control, timing.deadline(if self.is_for_heartbeats { HEARTBEAT_TIMEOUT } else { REQUEST_TIMEOUT }))
