@@ -121,6 +121,12 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
         loaded.warnings.extend(args.prometheus.warnings.iter().cloned());
         loaded.warnings.extend(defaults::check(&loaded.config, &args.prometheus)?);
         let memory = process.memory_limit_bytes(loaded.config.memory_limit_bytes);
+        if let Some(real) = process.memory_limit_bytes(ByteSize(0)).filter(|real| Some(*real) < memory) {
+            loaded.warnings.push(format!(
+                "memory_limit_bytes is above the {} of the container or machine: lower it",
+                ByteSize(real)
+            ));
+        }
         let scaled_settings = memory.map_or_else(Vec::new, |bytes| loaded.scale_defaults(bytes, true));
         Ok::<_, config::Error>((loaded, scaled_settings, memory))
     };
