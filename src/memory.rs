@@ -109,6 +109,13 @@ impl Memory {
         if fits(budget.measure()) { Ok(()) } else { Err(Shortage { limit_mib: budget.limit >> 20 }) }
     }
 
+    /// Admits `new` targets or jobs of `bytes` each, which fill their memory later. The `running` ones are resident
+    /// already. A quarter of them counts again, so that a flood stops while others still have room.
+    pub(crate) fn admit_beside(&self, running: usize, new: usize, bytes: usize) -> Result<(), Shortage> {
+        let bytes = (running / 4 + new) * bytes;
+        self.admit(bytes, self.need_of(bytes))
+    }
+
     /// Like [`Self::admit`], for work that cannot ask again while it fills the memory.
     pub(crate) fn reserve(&self, bytes: usize, need: Need) -> Result<Reservation, Shortage> {
         self.admit(bytes, need)?;
@@ -200,5 +207,21 @@ pub(crate) mod tests {
         assert!(memory.reserve(41, Need::Extra).is_err() && memory.admit(40, Need::Extra).is_ok());
         drop(first);
         assert_eq!(memory.admit(100, Need::Extra), Ok(()));
+    }
+
+    #[test]
+    fn a_large_node_whose_shares_are_full_takes_its_targets_and_jobs() {
+        let node = |percent: usize| {
+            Memory::new(
+                14 << 30,
+                Arc::new(Pages { used: AtomicUsize::new((14 << 30) / 100 * percent), ..Pages::default() }),
+            )
+        };
+        // The shares of heads, queries, caches, compaction and catalogs add up to 82 %.
+        assert_eq!(node(85).admit_beside(0, 20_000, 32 << 10), Ok(()), "a restart");
+        assert_eq!(node(90).admit_beside(20_000, 10_000, 32 << 10), Ok(()), "another node fails");
+        assert_eq!(node(90).admit_beside(0, 1000, 256 << 10), Ok(()), "monitors");
+        assert_eq!(node(90).admit(1 << 20, Need::Growth), Ok(()), "new series");
+        assert!(node(90).admit_beside(20_000, 200_000, 32 << 10).is_err());
     }
 }

@@ -24,7 +24,6 @@ use crate::config::{Config, LiveConfig};
 use crate::discovery::kubernetes::documents::{Document, Documents, Store};
 use crate::env::disk::replace_file;
 use crate::env::long_work;
-use crate::memory::Need;
 use crate::model::TenantId;
 use crate::scrape::Manager;
 use crate::scrape::supplied::{Rejection, Supplied};
@@ -58,7 +57,7 @@ pub(crate) async fn run(config: LiveConfig, scrape: Arc<Manager>, ruler: Arc<Rul
     let (wanted, receiver) = watch::channel(None);
     let read = async {
         loop {
-            let (supplied, groups) = long_work::run(|| reader.round());
+            let (supplied, groups) = long_work::run(|| reader.round(scrape.running_jobs()));
             wanted.send_replace(groups.map(Arc::new));
             publish(&scrape, supplied);
             if let Some(content) = &reader.unsaved {
@@ -134,10 +133,12 @@ struct Listing {
 }
 
 impl Reader {
-    fn round(&mut self) -> (Supplied, Option<Wanted>) {
+    fn round(&mut self, running: usize) -> (Supplied, Option<Wanted>) {
         let (loaded, mut before) = (self.config.reloaded(), std::mem::take(&mut self.monitors));
         let (mut jobs, mut is_complete, mut room) = (Vec::new(), true, Ok(()));
-        let mut job_count: usize = before.values().map(Translated::job_count).sum();
+        // The jobs of an earlier round may not have started yet.
+        let admitted: usize = before.values().map(|known| known.job_count().max(1)).sum();
+        let mut new = admitted.saturating_sub(running);
         for (kind, collection) in MONITORS {
             let listing = self.list(collection);
             is_complete &= listing.is_complete;
@@ -145,17 +146,17 @@ impl Reader {
                 let subject = format!("{kind:?} {}/{}", object.metadata.namespace, object.metadata.name);
                 let Some(tenant) = self.tenant_of(&object, &loaded.config.scrape_tenant) else { continue };
                 let known = before.remove(&subject);
-                let known_jobs = known.as_ref().map_or(0, Translated::job_count);
-                // Jobs start later, so resident memory does not show those of this round yet.
-                if known.is_none() {
-                    room = room.and_then(|()| self.config.memory().admit((job_count + 1) * JOB_BYTES, Need::Extra));
+                let is_new = known.is_none();
+                if is_new {
+                    room = room.and_then(|()| self.config.memory().admit_beside(running, new + 1, JOB_BYTES));
                     if let Err(shortage) = room {
                         self.reject(&format!("further {}", collection.1), shortage.into(), Some(tenant));
                         continue;
                     }
                 }
                 let translated = self.translate((kind, &tenant, &loaded.config), object, known);
-                job_count = job_count + translated.job_count() - known_jobs;
+                // One that waits for a Secret has no job yet.
+                new += if is_new { translated.job_count().max(1) } else { 0 };
                 is_complete &= translated.reads.iter().all(|read| read.store.is_listed);
                 match &translated.jobs {
                     Ok(own) => jobs.extend_from_slice(own),

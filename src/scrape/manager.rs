@@ -41,6 +41,10 @@ pub(crate) struct Manager {
 }
 
 impl Manager {
+    pub(crate) fn running_jobs(&self) -> usize {
+        self.pools.lock().len()
+    }
+
     pub(crate) fn new(context: Context) -> Arc<Self> {
         let manager =
             Arc::new(Self { context: Arc::new(context), pools: Mutex::default(), supplied: watch::Sender::default() });

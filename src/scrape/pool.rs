@@ -255,11 +255,11 @@ impl PoolTask {
         let is_mine =
             |target: &Target| !is_halted && members.owner_of(target, &scrapers, context.me) == Some(context.me);
         owned.retain(|_, owned| is_mine(&owned.target) && !owned.plan.is_closed());
-        let (memory, mut has_room) = (context.memory(), true);
+        let (running, mut has_room) = (owned.len(), true);
         for target in targets.active.values().filter(|target| is_mine(target)) {
             if !owned.contains_key(&target.hash) {
-                let bytes = (owned.len() + 1) * TARGET_BYTES;
-                has_room = has_room && memory.admit(bytes, memory.need_of(bytes)).is_ok();
+                let new = owned.len() - running + 1;
+                has_room = has_room && context.memory().admit_beside(running, new, TARGET_BYTES).is_ok();
                 if !has_room {
                     shortage_at.get_or_insert_with(|| context.clock.monotonic());
                     continue;
