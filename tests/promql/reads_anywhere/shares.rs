@@ -107,12 +107,14 @@ const SHAPES: [&str; 7] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn a_small_side_narrows_the_other() {
     let world = with_teams(World::new().await, 200, 1);
-    for text in [TEAM_JOIN, "x and on (g) team", "team * on (g) sum by (g) (x)"] {
+    let ratio = "(x / on (g, n) x{n!=''}) * on (g) group_left () team";
+    for (text, selectors) in [(TEAM_JOIN, 1), ("x and on (g) team", 1), ("team * on (g) sum by (g) (x)", 1), (ratio, 2)]
+    {
         let want = answer(&world.full_node(), request(text, NOW)).await.unwrap();
         for shard_mask in [0b0000, 0b0101, 0b1111] {
             let node = asker(&world, Setup { shard_mask, max_bytes: AMPLE_BYTES, samples_per_node: 1 });
             let got = answer(&node, request(text, NOW)).await.unwrap();
-            assert_eq!((&got.value, got.stats.series_read), (&want.value, 20 + 1), "{text} {shard_mask:b}");
+            assert_eq!((&got.value, got.stats.series_read), (&want.value, 20 * selectors + 1), "{text} {shard_mask:b}");
         }
     }
 }

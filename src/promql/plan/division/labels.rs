@@ -83,11 +83,13 @@ impl Division {
                     let conditions = conditions.iter().cloned().chain([matched.clone()]).collect();
                     found.push(Narrowing { by: if is_many { lookup.one } else { lookup.many }, conditions });
                 }
-                if !is_many {
+                // Without its match, a series would survive `unless`.
+                if !is_many && lookup.op == BinaryOp::Unless {
                     break;
                 }
                 conditions.push((texts(&lookup.matching.include), false));
-                conditions.extend((lookup.matching.cardinality == Cardinality::OneToOne).then_some(matched));
+                let keeps_only_matched = !is_many || lookup.matching.cardinality == Cardinality::OneToOne;
+                conditions.extend(keeps_only_matched.then_some(matched));
             } else if let Op::Aggregate { param: None, grouping, without, .. } = op {
                 conditions.push((texts(grouping), !without));
             } else if op.series_input() == Some(at) {
