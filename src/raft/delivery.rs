@@ -12,7 +12,9 @@
 //! *Not here:* message encoding (`wire`), the server (`api::grpc`).
 
 use std::io;
+use std::pin::pin;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -27,6 +29,8 @@ use super::transport::{OpenraftError, Raft, handle_request};
 use super::types::{GroupId, LogId, TypeConfig, Vote};
 use super::wire::{self, RaftRequest, RaftResponse};
 use crate::proto::v1::RaftMessage;
+
+const MAX_HEARTBEAT_WAIT: Duration = Duration::from_millis(100);
 
 impl Host {
     /// Handles a message for a replica on this node.
@@ -51,7 +55,13 @@ impl Host {
             }
         }
         let is_confirmation = matches!(request, RaftRequest::Confirm(..));
-        let reply = handle_request(&raft, request).await.map_err(|e| self.replica_error(group, e))?;
+        let reply = match (request, &local_replica) {
+            (RaftRequest::Append(rpc), Some(local_replica)) => {
+                local_replica.append(rpc).await.map(RaftResponse::Append)
+            }
+            (request, _) => handle_request(&raft, request).await,
+        };
+        let reply = reply.map_err(|e| self.replica_error(group, e))?;
         drop(election_hold);
         // If a later leader had removed the entry, the reply would be its higher vote.
         if is_confirmation
@@ -120,6 +130,35 @@ impl Host {
 }
 
 impl Group {
+    /// Handles a leader's request. openraft answers even a heartbeat only once all entries are durable, so on slow disks
+    /// the leader of a busy group would never hold its lease. A heartbeat that asks for nothing new is answered earlier.
+    async fn append(
+        &self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, OpenraftError> {
+        let (vote, is_heartbeat) = (rpc.vote, rpc.entries.is_empty());
+        let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+        let mut response = pin!(self.inner.raft.append_entries(rpc));
+        if is_heartbeat && self.has_acknowledged(vote, last) {
+            if let Ok(response) = tokio::time::timeout(MAX_HEARTBEAT_WAIT, &mut response).await {
+                return response;
+            }
+            // A later vote counts only once it is stored, so this replica has not helped to elect another leader.
+            if !self.is_stalled() && self.inner.log.state.lock().vote == Some(vote) {
+                return Ok(AppendEntriesResponse::Success);
+            }
+        }
+        let response = response.await?;
+        if response == AppendEntriesResponse::Success && !self.has_acknowledged(vote, last) {
+            *self.inner.acknowledged.lock() = Some((vote, last));
+        }
+        Ok(response)
+    }
+
+    fn has_acknowledged(&self, leader: Vote, entry: Option<LogId>) -> bool {
+        self.inner.acknowledged.lock().is_some_and(|(vote, last)| vote == leader && entry <= last)
+    }
+
     /// Fails if this replica is its group's only member, but a leader was elected without its vote. The replica has
     /// forgotten that the group grew, and has committed entries of its own since.
     fn check_leader(&self, leader: Vote) -> Result<(), RaftError> {

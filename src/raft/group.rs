@@ -31,7 +31,7 @@ use super::frame::MAX_PAYLOAD;
 use super::index::GroupLog;
 use super::machine;
 use super::transport::{Raft, Router};
-use super::types::{Command, GroupId, ReplicaId, TypeConfig};
+use super::types::{Command, GroupId, LogId, ReplicaId, TypeConfig, Vote};
 use crate::env::work::spawn;
 use crate::model::NodeId;
 use crate::peers::{Peers, Timing};
@@ -82,6 +82,8 @@ pub(crate) struct GroupInner {
     pub(crate) vote_requests: AtomicU64,
     /// Whether this replica sends heartbeats while it leads.
     pub(crate) timers_enabled: AtomicBool,
+    /// A leader, and the entry up to which this process has told it that its log is durable here.
+    pub(super) acknowledged: Mutex<Option<(Vote, Option<LogId>)>>,
     /// Whether a task is retrying a leadership transfer.
     pub(crate) is_transferring: AtomicBool,
 }

@@ -242,6 +242,7 @@ impl Host {
                     inflight: inner.inflight.clone(),
                     inflight_limit: inner.options.inflight_bytes,
                     barrier: Mutex::default(),
+                    acknowledged: Mutex::default(),
                 }),
             };
             inner.groups.lock().insert(id, group.clone());

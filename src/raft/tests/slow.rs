@@ -82,6 +82,13 @@ async fn a_slow_group_elects_keeps_and_replaces_its_leader() {
             let (written, read) = tokio::join!(first.propose(payload(n)), first.leader_read_index());
             assert!(written.unwrap().index >= read.unwrap());
         }
+        let read_meanwhile = async {
+            sleep(Duration::from_millis(50)).await;
+            // One heartbeat may be under way already.
+            timeout(Duration::from_millis(2 * round_trip_ms + 300), first.leader_read_index()).await
+        };
+        let (written, read) = tokio::join!(first.propose(payload(8)), read_meanwhile);
+        assert!(written.unwrap().index >= read.expect("a read waits for no fsync").unwrap());
         assert!(replicas.iter().all(|replica| replica.inner.log.state.lock().vote == vote));
         first.shutdown().await;
         let second = timeout(Duration::from_secs(30), leader(&replicas)).await.unwrap();
