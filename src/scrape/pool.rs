@@ -84,6 +84,7 @@ impl Pool {
             key,
             state: Arc::clone(&state),
             connected: None,
+            is_flooded: false,
             removed: RemovedTargets::default(),
             stand_ins: StandIns::default(),
             tasks: JoinSet::new(),
@@ -123,6 +124,8 @@ struct PoolTask {
     state: Arc<Mutex<PoolState>>,
     /// The last job for which a client could be built.
     connected: Option<Plan>,
+    /// The last assignment had no room for all targets.
+    is_flooded: bool,
     removed: RemovedTargets,
     stand_ins: StandIns,
     tasks: JoinSet<()>,
@@ -255,7 +258,8 @@ impl PoolTask {
         let is_mine =
             |target: &Target| !is_halted && members.owner_of(target, &scrapers, context.me) == Some(context.me);
         owned.retain(|_, owned| is_mine(&owned.target) && !owned.plan.is_closed());
-        let (running, mut has_room) = (owned.len(), true);
+        // Targets fill their memory only as they are scraped, so each retry would give the same room away again.
+        let (running, mut has_room) = (if self.is_flooded { 0 } else { owned.len() }, true);
         for target in targets.active.values().filter(|target| is_mine(target)) {
             if !owned.contains_key(&target.hash) {
                 let new = owned.len() - running + 1;
@@ -283,6 +287,7 @@ impl PoolTask {
                 !(Arc::ptr_eq(&old.job, &plan.job) && Arc::ptr_eq(&old.fetch, &plan.fetch))
             });
         }
+        self.is_flooded = !has_room;
     }
 }
 
