@@ -45,6 +45,15 @@ def get(url: str) -> str:
         return str(error)
 
 
+def soon(holds: Callable[[], bool]) -> bool:
+    deadline = time.time() + 45
+    while time.time() < deadline:
+        if holds():
+            return True
+        time.sleep(0.5)
+    return False
+
+
 def exposition(series: int) -> bytes:
     return gzip.compress(b"".join(b'requests_total{code="200",path="/orders/%d"} 1\n' % n for n in range(series)), 1)
 
@@ -124,12 +133,7 @@ class Node:
     def scrapes_small_target(self) -> bool:
         """Whether a scrape from now on is stored."""
         query = f'timestamp(up{{job="small"}}) > {time.time()} and up{{job="small"}} == 1'
-        deadline = time.time() + 45
-        while time.time() < deadline:
-            if '"value"' in self.query(query):
-                return True
-            time.sleep(0.5)
-        return False
+        return soon(lambda: '"value"' in self.query(query))
 
 
 class Run:
@@ -205,7 +209,7 @@ def large_target(run: Run) -> bool:
         # The last body may exceed body_size_limit too.
         refused |= run.names_shortage()
         run.world.bodies["/large"] = exposition(series)
-    return (refused or run.names_shortage()) and '"value"' in run.nodes[0].query('up{job="large"} == 0')
+    return soon(lambda: (refused or run.names_shortage()) and '"value"' in run.nodes[0].query('up{job="large"} == 0'))
 
 
 def discover(run: Run, per_mib: float) -> bool:
@@ -213,7 +217,7 @@ def discover(run: Run, per_mib: float) -> bool:
     for count in run.steps(per_mib):
         groups = [{"targets": [run.world.address], "labels": {"pod": f"p{n}"}} for n in range(count)]
         run.world.bodies["/sd"] = json.dumps(groups).encode()
-    return run.names_shortage()
+    return soon(run.names_shortage)
 
 
 def monitors(run: Run) -> bool:
@@ -225,7 +229,7 @@ def monitors(run: Run) -> bool:
     run.start(operator={"enabled": True, "kubeconfig_file": str(kubeconfig)})
     for count in run.steps(5):
         run.world.monitors = count
-    return run.names_shortage()
+    return soon(run.names_shortage)
 
 
 def stalled_receiver(run: Run) -> bool:
