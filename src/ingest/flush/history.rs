@@ -107,7 +107,9 @@ impl HistoryWriter {
         };
         let timeout = self.config.write.timeout;
         let timed_out = |_| Err(IngestError::History(format!("history was not stored within {timeout:?}")));
-        tokio::time::timeout(self.notifier.flusher.meta.deadline(timeout), stored).await.unwrap_or_else(timed_out)
+        // First meta commits the table's version, and then the shards record it.
+        let meta = &self.notifier.flusher.meta;
+        tokio::time::timeout(meta.deadline(meta.deadline(timeout)), stored).await.unwrap_or_else(timed_out)
     }
 
     /// How much time a block of the tenant may span.
