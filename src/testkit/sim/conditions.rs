@@ -25,7 +25,7 @@ impl Conditions {
 
     /// A quarter of the seeds are slow. The others fit more events into a second, and so find more races.
     pub(super) fn of_seed(seed: u64) -> Self {
-        let rng = SeededRng::new(seed ^ 0x15C2);
+        let rng = SeededRng::new(seed ^ 0x1D0A);
         if rng.below(4) > 0 {
             return Self::FAST;
         }

@@ -181,8 +181,9 @@ impl Cluster {
         );
     }
 
-    /// Serves clients, while alerts on their samples become true and must arrive within two intervals.
-    async fn serve_and_page(&self) {
+    /// Serves clients, while alerts on their samples become true and must arrive within two intervals and
+    /// `extra_seconds`. No group may fall a whole interval behind.
+    async fn serve_and_page(&self, extra_seconds: u32) {
         // The value of a sample grows with its time.
         let threshold = value(0, self.world.now_ms() + 10_000);
         let groups = Vec::from_iter((0..RULE_GROUPS).map(|n| {
@@ -191,7 +192,7 @@ impl Cluster {
         }));
         let file = format!("groups: [{}]", groups.join(", "));
         self.serve(1).await;
-        tokio::join!(rules::propose_rules(Arc::clone(&self.world), tenant(), &file), self.serve(40));
+        tokio::join!(rules::propose_rules(Arc::clone(&self.world), tenant(), &file), self.serve(40 + extra_seconds));
         let firing = self.world.alertmanagers.firing(&self.world);
         self.require(firing.len() == RULE_GROUPS * ALERTMANAGERS.len(), format!("paged: {firing:?}"));
         let ruler = self.world.process(1).unwrap().rules.unwrap();
@@ -200,7 +201,7 @@ impl Cluster {
             let age_ms = group.position.map(|at| self.world.now_ms() - at.slot);
             let details =
                 format!("{}: {} slots missed, the last is {age_ms:?} ms old, {errors:?}", key.name, group.missed);
-            self.require(group.missed == 0 && errors.is_empty(), details);
+            self.require(group.missed == 0 && errors.is_empty() && age_ms.is_some_and(|ms| ms < 30_000), details);
         }
     }
 
@@ -235,7 +236,8 @@ impl Cluster {
 
 async fn is_only_slower(conditions: Conditions) {
     let cluster = Cluster::start(3, 3, conditions).await;
-    cluster.serve_and_page().await;
+    // Six commits lead to the first page: rules, pulse, sample, decision, result and decision. Each takes up to three syncs.
+    cluster.serve_and_page((6 * 3 * conditions.fsync_ms / 1000) as u32).await;
     // The far node stays, so that every majority needs it.
     let mut leaders = cluster.world.groups().into_iter().filter_map(|group| cluster.leader(group));
     cluster.kill(leaders.find(|node| *node != FAR_NODE).unwrap_or(FAR_NODE));

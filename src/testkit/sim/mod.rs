@@ -16,7 +16,7 @@
 //! *Flow:*
 //! 1. Bootstrap the cluster and start the clients.
 //! 2. Inject faults, checking invariants after each.
-//! 3. Heal, and check that all nodes serve writes and reads under the seed's conditions.
+//! 3. Heal, and check that all nodes serve writes and reads; with compared clocks, under the seed's conditions.
 //! 4. Under fast conditions, wait for convergence and run the final checks.
 //!
 //! *Invariants:*
@@ -268,8 +268,12 @@ pub async fn run(options: Options) -> SimOutcome {
     }
     faults::run(&world, Duration::from_secs(options.seconds)).await;
     world.heal();
+    if !world.compares_clocks {
+        // Unlike real nodes, these run no prober, so their deadlines cannot follow the conditions.
+        world.set_conditions(Conditions::FAST);
+    }
     tokio::join!(invariants::liveness::check(&world), invariants::liveness::check_reads(&world));
-    // No slow cluster keeps up with an evaluation, or an hour of samples, in every second.
+    // No slow cluster keeps up with rules that are due every second.
     world.set_conditions(Conditions::FAST);
     finish(&world, tasks).await
 }
