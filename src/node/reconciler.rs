@@ -58,7 +58,7 @@ impl Reconciler {
     pub(super) async fn run(self) {
         let (mut placed_at, mut contacts, cooldowns) =
             (Duration::ZERO, LastContacts::default(), Cooldowns::new(TRANSFER_COOLDOWN));
-        let mut bootstrapping_since = BTreeMap::new();
+        let (mut bootstrapping_since, mut settled_for) = (BTreeMap::new(), None::<(u64, Vec<ReplicaId>)>);
         loop {
             tokio::time::sleep(until_next(CHECK_INTERVAL, &*self.clock)).await;
             let state = self.meta.views.current();
@@ -67,11 +67,19 @@ impl Reconciler {
             self.remove_dead_stateless_nodes(&state, &contacts, now).await;
             // Groups with a dead node never converge, so the wait is limited.
             let has_timed_out = now.saturating_sub(placed_at) > CONVERGENCE_TIMEOUT;
-            if self.meta.group.is_leader()
-                && (has_timed_out || self.has_converged(&state))
-                && self.propose_placements(&state, |replica| contacts.unresponsive_for(replica, now)).await
-            {
-                placed_at = now;
+            if self.meta.group.is_leader() {
+                // A plan depends only on the state and on which nodes are due for replacement.
+                let is_dead =
+                    |replica: &ReplicaId| contacts.unresponsive_for(*replica, now) >= Some(self.replace_after);
+                let dead: Vec<ReplicaId> =
+                    state.nodes.values().filter_map(|node| node.meta_replica).filter(is_dead).collect();
+                let inputs = Some((state.applied, dead));
+                if inputs != settled_for && (has_timed_out || self.has_converged(&state)) {
+                    match self.propose_placements(&state, |replica| contacts.unresponsive_for(replica, now)).await {
+                        true => placed_at = now,
+                        false => settled_for = inputs,
+                    }
+                }
             }
             let mut led_groups = self.unsettled_groups(&state);
             let clock_is_wrong = self.clock.deviation_ms(self.clock.machine_ms()).abs() > CLOCK_TOLERANCE_MS;
