@@ -34,6 +34,7 @@ use crate::env::CLOCK_TOLERANCE_MS;
 use crate::error::{Error, HasKind, Kind};
 use crate::ingest::outcome::{Reason, Rejections};
 use crate::ingest::{IngestError, Origin};
+use crate::memory::Need;
 use crate::model::labels::{LabelBounds, series_hash};
 use crate::model::time::HOUR_MS;
 use crate::model::{Batch, BatchBuilder, Labels, Matcher, TenantId, TimeRange, is_stale};
@@ -151,8 +152,14 @@ impl<'a> Writer<'a> {
     /// Drops the oldest scrapes while the node's buffer is full, except the last `keep`.
     fn trim(&mut self, keep: usize) {
         let (metrics, oldest_ms) = (&self.context.metrics, self.context.clock.now_ms() - MAX_AGE_MS);
-        let max_bytes = self.context.memory().buffer_bytes(MAX_BUFFER_BYTES) as i64;
-        while self.queue.len() > keep && (metrics.buffer_bytes.get() > max_bytes || self.queue[0].tick() < oldest_ms) {
+        let memory = self.context.memory();
+        let is_full = |bytes: usize| {
+            bytes > MAX_BUFFER_BYTES
+                || (bytes > memory.buffer_bytes(MAX_BUFFER_BYTES) && memory.admit(bytes, Need::Growth).is_err())
+        };
+        while self.queue.len() > keep
+            && (is_full(metrics.buffer_bytes.get() as usize) || self.queue[0].tick() < oldest_ms)
+        {
             self.queue.pop_front();
             self.count_loss();
         }
