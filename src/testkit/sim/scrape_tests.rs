@@ -264,7 +264,10 @@ pub async fn a_drain_and_a_stop_miss_no_scrape() {
 
 pub async fn a_minority_adds_only_the_ticks_that_the_majority_lacks_and_none_of_its_failures() {
     let cluster = Cluster::start(static_job(TARGETS)).await;
-    let (first, second) = (cluster.leader(), cluster.leader() % NODES + 1);
+    // Every shard must keep its majority. Otherwise the writes of both sides wait, and race when the network heals.
+    let (first, world) = (cluster.leader(), &cluster.world);
+    let hold_both = |node: u64, group: GroupId| world.shard(first, group).and(world.shard(node, group)).is_some();
+    let second = (1..=NODES).find(|node| !world.groups().into_iter().any(|group| hold_both(*node, group))).unwrap();
     cluster.isolate(first);
     cluster.isolate(second);
     cluster.outside.lock().cut_off.insert(second);
