@@ -166,7 +166,7 @@ impl Reader {
             }
         }
         // Before the rules are read: they are replicated, and a saved copy could bring old ones back.
-        if self.config.update_jobs(|all| all.with_objects(jobs, is_complete)) {
+        if self.config.update_jobs(|all| all.with_objects(jobs, is_complete && room.is_ok())) {
             self.unsaved = Some(self.saved_monitors());
         }
         let wanted = self.rule_groups();
