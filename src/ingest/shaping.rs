@@ -141,8 +141,12 @@ impl Ingest {
                 return outcome;
             }
         };
-        let known = shaper.results.read().by_hash.len();
-        let has_room = self.config.memory().admit(known * GROWTH_BYTES, Need::Growth).is_ok();
+        let (known, slots) = {
+            let results = shaper.results.read();
+            (results.by_hash.len(), results.by_hash.capacity())
+        };
+        let growth = if known + batch.series.len() > slots { known * GROWTH_BYTES } else { 0 };
+        let has_room = self.config.memory().admit(growth, Need::Growth).is_ok();
         let (capacity, limit) =
             if has_room { (capacity, "limits.max_global_series_per_user") } else { (known, "memory_limit_bytes") };
         let (dropped, suspect) = shaper.shape(batch, bounds, capacity);
