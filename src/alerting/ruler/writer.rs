@@ -135,7 +135,7 @@ async fn store(ingest: &Ingest, tenant: &TenantId, builder: BatchBuilder) -> Att
     let samples = (batch.samples.len() + batch.histograms.len()) as u64;
     match ingest.store_from(Origin::Rule, tenant, (&mut batch, bounds)).await {
         Ok(outcome) if outcome.rejected.count(Reason::HeadFull) > 0 => {
-            Attempt::Full("the heads have reached head.max_memory_bytes".to_owned())
+            Attempt::Full("the heads have reached head.max_memory_bytes or memory_limit_bytes".to_owned())
         }
         Ok(outcome) if outcome.rejected.count(Reason::TooManyWindows) > 0 => {
             Attempt::Full("a head must be flushed first: check the bucket".to_owned())
