@@ -241,7 +241,7 @@ def stalled_receiver(run: Run) -> bool:
         run.write(series, concurrency=4)
     (run.directory / "bucket").unlink()
     (run.directory / "away").rename(run.directory / "bucket")
-    return "exceed sending.max_memory_bytes" in run.nodes[0].log.read_text()
+    return "the bucket does not take them" in run.nodes[0].log.read_text()
 
 
 def stalled_peer(run: Run) -> bool:

@@ -91,6 +91,11 @@ impl Memory {
         usual.min(self.limit() / 8)
     }
 
+    /// Whether a queue that holds `bytes` must give samples up. It may exceed [`Self::buffer_bytes`] while there is room.
+    pub(crate) fn is_queue_full(&self, bytes: usize, max_bytes: usize) -> bool {
+        bytes > max_bytes || (bytes > self.buffer_bytes(max_bytes) && self.admit(bytes, Need::Growth).is_err())
+    }
+
     /// The need of work that holds `bytes` in all.
     pub(crate) fn need_of(&self, bytes: usize) -> Need {
         if bytes <= self.margin() / SMALL_DIVISOR { Need::Routine } else { Need::Extra }
@@ -223,5 +228,12 @@ pub(crate) mod tests {
         assert_eq!(node(90).admit_beside(0, 1000, 256 << 10), Ok(()), "monitors");
         assert_eq!(node(90).admit(1 << 20, Need::Growth), Ok(()), "new series");
         assert!(node(90).admit_beside(20_000, 200_000, 32 << 10).is_err());
+    }
+
+    #[test]
+    fn a_queue_keeps_its_share_and_uses_what_is_free() {
+        let is_full =
+            |(mib, room): (usize, usize)| with_room(room << 20, Need::Growth).is_queue_full(mib << 20, 64 << 20);
+        assert_eq!([(32, 0), (33, 32), (64, 64), (65, 99)].map(is_full), [false, true, false, true]);
     }
 }

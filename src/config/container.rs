@@ -93,12 +93,6 @@ impl LoadedConfig {
             }
             sum += if counts_towards_total(name) { size.0 } else { 0 };
         }
-        // Waiting samples are part of the shards' snapshots, so their default never grows.
-        let (name, backlog) = ("sending.max_memory_bytes", ByteSize::mib(((memory_bytes / 8) >> 20).max(1)));
-        if backlog < config.sending.max_memory_bytes && !self.origins.contains_key(name) {
-            config.sending.max_memory_bytes = backlog;
-            changed.push((name, backlog.show()));
-        }
         if sum > memory_bytes {
             let (sum, memory) = (ByteSize(sum), ByteSize(memory_bytes >> 20 << 20));
             self.warnings.push(format!("memory budgets add up to {sum}, but there are only {memory}: lower them"));
@@ -146,8 +140,7 @@ mod tests {
         assert_eq!(loaded.config, Config::default());
         loaded.origins.insert("store.cache_memory_bytes".to_owned(), "flag".to_owned());
         let changed = loaded.fit_into(1 << 30);
-        assert_eq!(changed.len(), 8, "{changed:?}");
-        assert_eq!(loaded.config.sending.max_memory_bytes, ByteSize::mib(128));
+        assert_eq!(changed.len(), 7, "{changed:?}");
         let Config { head, query, store, write, .. } = &loaded.config;
         assert_eq!(store.cache_memory_bytes, ByteSize::mib(256));
         assert!(head.max_memory_bytes < ByteSize::mib(350) && head.max_memory_bytes > ByteSize::mib(250), "{head:?}");

@@ -29,7 +29,7 @@ paths, and those in flags and variables, are relative to the working directory. 
 
 The defaults of `head.max_memory_bytes`, `query.max_bytes`, `query.max_total_bytes`, `write.max_inflight_bytes`,
 `compaction.max_memory_bytes` and the caches are those for 6.5 GiB of memory. They are scaled to `memory_limit_bytes`, up to
-256 GiB. That of `sending.max_memory_bytes` only shrinks. A budget that you set leaves less for the others. The log and `/config` show the results;
+256 GiB. A budget that you set leaves less for the others. The log and `/config` show the results;
 `--help` and `config check` do not.
 
 Durations use Prometheus syntax (`15s`, `1h30m`). Sizes are in bytes or end in `KiB`, `MiB`, `GiB`, `TiB`.

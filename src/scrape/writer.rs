@@ -34,7 +34,6 @@ use crate::env::CLOCK_TOLERANCE_MS;
 use crate::error::{Error, HasKind, Kind};
 use crate::ingest::outcome::{Reason, Rejections};
 use crate::ingest::{IngestError, Origin};
-use crate::memory::Need;
 use crate::model::labels::{LabelBounds, series_hash};
 use crate::model::time::HOUR_MS;
 use crate::model::{Batch, BatchBuilder, Labels, Matcher, TenantId, TimeRange, is_stale};
@@ -153,12 +152,9 @@ impl<'a> Writer<'a> {
     fn trim(&mut self, keep: usize) {
         let (metrics, oldest_ms) = (&self.context.metrics, self.context.clock.now_ms() - MAX_AGE_MS);
         let memory = self.context.memory();
-        let is_full = |bytes: usize| {
-            bytes > MAX_BUFFER_BYTES
-                || (bytes > memory.buffer_bytes(MAX_BUFFER_BYTES) && memory.admit(bytes, Need::Growth).is_err())
-        };
         while self.queue.len() > keep
-            && (is_full(metrics.buffer_bytes.get() as usize) || self.queue[0].tick() < oldest_ms)
+            && (memory.is_queue_full(metrics.buffer_bytes.get() as usize, MAX_BUFFER_BYTES)
+                || self.queue[0].tick() < oldest_ms)
         {
             self.queue.pop_front();
             self.count_loss();

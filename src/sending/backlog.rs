@@ -59,11 +59,13 @@ async fn tick(queue: &LedQueue, is_spilling: bool) -> Result<(), String> {
         queue.give_up(span, "they have waited for longer than sending.max_backlog").await?;
     }
     // A bucket that works gets some room for a burst.
-    let burst = queue.context.config.memory().buffer_bytes(32 * SPILL_BYTES as usize) as u64;
-    let is_full = total > settings.max_memory_bytes.0 + if is_spilling { burst } else { 0 };
+    let max_bytes = settings.max_memory_bytes.0 + if is_spilling { 32 * SPILL_BYTES } else { 0 };
+    let is_full = queue.context.config.memory().is_queue_full(total as usize, max_bytes as usize);
     match queue.read(|queue| oldest_in_memory(queue, queue.memory_bytes().checked_sub(share).filter(|_| is_full)?)) {
         Some(span) => {
-            queue.give_up(span, "they exceed sending.max_memory_bytes, and the bucket does not take them").await
+            let limit =
+                if total > max_bytes { "sending.max_memory_bytes" } else { "their share of memory_limit_bytes" };
+            queue.give_up(span, &format!("they exceed {limit}, and the bucket does not take them")).await
         }
         None => Ok(()),
     }
@@ -75,7 +77,9 @@ fn memory(queue: &LedQueue) -> (u64, u64) {
     for shard in queue.context.shards.all().iter() {
         sizes.extend(shard.state.lock_read().head.outbox.queues.by_tenant.values().map(Queue::memory_bytes));
     }
-    (sizes.iter().sum(), queue.context.config.sending.max_memory_bytes.0 / sizes.len().max(1) as u64)
+    let config = &queue.context.config;
+    let limit = config.memory().buffer_bytes(config.sending.max_memory_bytes.0 as usize) as u64;
+    (sizes.iter().sum(), limit / sizes.len().max(1) as u64)
 }
 
 /// The oldest sealed parcels in memory that have `bytes` together, if there are as many.
