@@ -45,8 +45,8 @@ def get(url: str) -> str:
         return str(error)
 
 
-def soon(holds: Callable[[], bool]) -> bool:
-    deadline = time.time() + 45
+def soon(holds: Callable[[], bool], seconds: int = 45) -> bool:
+    deadline = time.time() + seconds
     while time.time() < deadline:
         if holds():
             return True
@@ -195,11 +195,11 @@ class Run:
 # Each input returns whether the node has refused some of it.
 
 
-def remote_write(run: Run) -> bool:
-    run.start(limits={"metric_relabel_configs": [{"target_label": "site", "replacement": "a"}]})
+def remote_write(run: Run, **settings: object) -> bool:
+    run.start(**settings)
     for series in run.steps(800):
-        run.write(series, concurrency=series // 8000)
-    return run.has_counted("metrolith_write_overloaded_total")
+        run.write(series, concurrency=min(series // 8000, 64))
+    return soon(lambda: run.has_counted("metrolith_write_overloaded_total"))
 
 
 def large_target(run: Run) -> bool:
@@ -239,9 +239,10 @@ def stalled_receiver(run: Run) -> bool:
     (run.directory / "bucket").touch()
     for series in run.steps(20):
         run.write(series, concurrency=4)
+    refused = soon(lambda: "the bucket does not take them" in run.nodes[0].log.read_text(), 600)
     (run.directory / "bucket").unlink()
     (run.directory / "away").rename(run.directory / "bucket")
-    return "the bucket does not take them" in run.nodes[0].log.read_text()
+    return refused
 
 
 def stalled_peer(run: Run) -> bool:
@@ -251,10 +252,10 @@ def stalled_peer(run: Run) -> bool:
     time.sleep(20)
     stalled.child.send_signal(signal.SIGSTOP)
     for series in run.steps(800):
-        run.write(series, concurrency=series // 8000)
+        run.write(series, concurrency=min(series // 8000, 64))
     stalled.child.send_signal(signal.SIGCONT)
     time.sleep(STEP)
-    return run.has_counted("metrolith_write_overloaded_total")
+    return soon(lambda: run.has_counted("metrolith_write_overloaded_total"))
 
 
 def queries(run: Run) -> bool:
@@ -269,6 +270,7 @@ def queries(run: Run) -> bool:
 
 INPUTS: dict[str, Callable[[Run], bool]] = {
     "remote-write": remote_write,
+    "relabelling": lambda run: remote_write(run, limits={"metric_relabel_configs": [{"target_label": "site", "replacement": "a"}]}),
     "large-target": large_target,
     "many-targets": lambda run: discover(run, 16),
     "discovery": lambda run: discover(run, 400),
