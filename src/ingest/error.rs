@@ -51,7 +51,7 @@ pub enum IngestError {
     #[error("bucket: {0}")]
     Bucket(String, Kind),
     /// No leader of the shard accepted the rows in time.
-    #[error("append to shard {shard}: not accepted within {waited:?} after {attempts} attempts, last error: {last}")]
+    #[error("append to shard {shard}: not accepted within {waited:.0?} after {attempts} attempts, last error: {last}")]
     AppendTimeout {
         shard: ShardId,
         /// The setting `write.timeout`.

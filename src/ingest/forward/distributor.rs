@@ -423,10 +423,10 @@ impl Distributor {
     }
 
     fn timeout_error(&self, shard: ShardId, attempts: DeliveryAttempts) -> IngestError {
-        let state = self.context.views.current();
+        let (state, waited) = (self.context.views.current(), self.timing.deadline(self.context.timeout));
         let describe = |(node, message)| format!("{}: {message}", state.name_of(node));
         let last = attempts.last.map_or_else(|| "no known leader".into(), describe);
-        IngestError::AppendTimeout { shard, waited: self.context.timeout, attempts: attempts.failures, last }
+        IngestError::AppendTimeout { shard, waited, attempts: attempts.failures, last }
     }
 
     fn parts(&self, map: ShardMap) -> Vec<ShardRows> {
