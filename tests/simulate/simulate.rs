@@ -239,7 +239,7 @@ fn assert_detected_in(seconds: u64, planted: &str, first_seed: u64, invariants: 
 #[test]
 #[ignore = "make simulations"]
 fn an_ack_before_the_sync_is_detected() {
-    assert_detected("ack-before-sync", 35, &["catalog_and_heads_cover_once", "reads_see_acks"]);
+    assert_detected("ack-before-sync", 63, &["catalog_and_heads_cover_once", "reads_see_acks"]);
 }
 
 #[test]
@@ -281,7 +281,7 @@ fn rule_results_written_before_their_decision_are_detected() {
 #[test]
 #[ignore = "make simulations"]
 fn a_decision_not_rewritten_by_a_new_owner_is_detected() {
-    assert_detected("not-written-again", 7, &["all_decided"]);
+    assert_detected("not-written-again", 8, &["all_decided"]);
 }
 
 #[test]
