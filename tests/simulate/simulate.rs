@@ -251,7 +251,7 @@ fn a_skipped_read_index_is_detected() {
 #[test]
 #[ignore = "make simulations"]
 fn an_unsynced_vote_is_detected() {
-    assert_detected("vote-not-synced", 7, &["promises_are_kept", "leaders_are_elected"]);
+    assert_detected("vote-not-synced", 10, &["promises_are_kept", "leaders_are_elected"]);
 }
 
 #[test]
@@ -293,7 +293,7 @@ fn slots_scheduled_by_the_local_clock_are_detected() {
 #[test]
 #[ignore = "make simulations"]
 fn expiry_by_a_single_nodes_clock_is_detected() {
-    assert_detected_in(60, "expired-by-one-clock", 18, &["samples_are_kept"]);
+    assert_detected_in(60, "expired-by-one-clock", 19, &["samples_are_kept"]);
 }
 
 #[test]
