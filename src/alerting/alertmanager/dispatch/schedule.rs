@@ -39,6 +39,8 @@ const RECORD_RETENTION_MS: i64 = 30 * 60_000;
 const RETRY_MS: i64 = 100;
 /// A node that returns gets entries for a while before its own pulse commits.
 const CATCH_UP_TIME: Duration = Duration::from_secs(5);
+/// By then all nodes have followed a step of the clocks. One that stays ahead must not silence the others.
+const REWIND_TIME: Duration = Duration::from_secs(10);
 /// In a storm, sending begins before all groups are planned.
 const MAX_JOBS_PER_PASS: usize = 1024;
 
@@ -87,6 +89,8 @@ pub(super) struct Schedule {
     /// Whether the next pass must look at all groups.
     is_outdated: bool,
     last_pass_ms: i64,
+    /// When the clock was last set back.
+    set_back_at: Option<Instant>,
     /// The version of the stored alerts, and when this node first saw it.
     alerts_seen: (u64, Instant),
 }
@@ -105,6 +109,7 @@ impl Schedule {
             orphans: BTreeSet::new(),
             is_outdated: true,
             last_pass_ms: 0,
+            set_back_at: None,
             alerts_seen: (0, Instant::now()),
         }
     }
@@ -171,7 +176,12 @@ impl Schedule {
         let index = &*index.read();
         if std::mem::replace(&mut self.last_pass_ms, now) > now + CLOCK_TOLERANCE_MS {
             self.forget_timers();
+            self.set_back_at = Some(Instant::now());
         }
+        // Alerts move back only with the pulse of the last node. Until then, a resolved one would seem to fire.
+        let awaits_rewind = self.set_back_at.is_some_and(|at| at.elapsed() < REWIND_TIME)
+            && state.alerts.values().any(|alert| alert.updated_at > now + CLOCK_TOLERANCE_MS);
+        let is_current = is_current && !awaits_rewind;
         if self.alerts_seen.0 != state.alerts_version {
             self.alerts_seen = (state.alerts_version, Instant::now());
         }
