@@ -42,7 +42,8 @@ impl Source {
             lines[at].trim() == "#[cfg(test)]"
                 && lines[at + 1..].iter().find(|l| !l.trim_start().starts_with("#[")).is_some_and(|l| {
                     let l = l.trim_start();
-                    (l.starts_with("mod ") || l.starts_with("pub mod ")) && l.trim_end().ends_with('{')
+                    ["mod ", "pub mod ", "pub(crate) mod "].iter().any(|start| l.starts_with(start))
+                        && l.trim_end().ends_with('{')
                 })
         };
         (0..lines.len()).find(|at| starts_tests(*at)).unwrap_or(lines.len())

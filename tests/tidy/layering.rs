@@ -50,7 +50,7 @@ const ORDER: [&str; 39] = [
 
 /// Modules restricted to a subset of their predecessors.
 const RESTRICTED: [(&str, &[&str]); 3] = [
-    ("config", &["error", "model", "yaml", "promql"]),
+    ("config", &["error", "model", "yaml", "promql", "memory"]),
     ("promql", &["error", "codec", "model"]),
     ("rules", &["error", "model", "yaml", "template", "promql"]),
 ];
