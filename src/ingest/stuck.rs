@@ -51,7 +51,7 @@ impl StuckWriters {
 }
 
 impl WriterProgress {
-    /// Records an attempt. One that the tenant's limits refuse has not failed, because any node would refuse it.
+    /// Records an attempt. A refusal by the tenant's limits is no failure, because any node would get it.
     pub(crate) fn record(&self, has_failed: bool, now: Duration) {
         let mut writers = self.writers.lock();
         if has_failed {

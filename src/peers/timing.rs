@@ -117,7 +117,7 @@ impl Timing {
         self.0.read().fsync(Instant::now())
     }
 
-    /// Whether a node is probed in vain. One that is starting or stopping refuses probes, which is an answer.
+    /// Whether a node leaves probes unanswered. The refusal of a starting or stopping node counts as an answer.
     pub(crate) fn is_silent(&self, node: NodeId) -> bool {
         self.0.read().peers.get(&node).is_some_and(|peer| peer.has_missed_probe && !peer.is_current(Instant::now()))
     }

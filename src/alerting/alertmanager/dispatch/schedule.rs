@@ -39,7 +39,7 @@ const RECORD_RETENTION_MS: i64 = 30 * 60_000;
 const RETRY_MS: i64 = 100;
 /// A node that returns gets entries for a while before its own pulse commits.
 const CATCH_UP_TIME: Duration = Duration::from_secs(5);
-/// By then all nodes have followed a step of the clocks. One that stays ahead must not silence the others.
+/// The longest wait for other nodes to set their clocks back, so that a wrong clock cannot stop notifications.
 const REWIND_TIME: Duration = Duration::from_secs(10);
 /// In a storm, sending begins before all groups are planned.
 const MAX_JOBS_PER_PASS: usize = 1024;
