@@ -22,6 +22,7 @@ scenarios! {
         a_lapsed_alert_inhibits_only_lapsed_ones
         the_alert_of_a_node_without_a_majority_is_resolved_after_its_restart
         clock_steps_repeat_nothing_and_hold_nothing_back
+        a_clock_that_stays_ahead_of_a_step_back_silences_nobody
         a_rejected_group_is_reported_although_others_succeed_and_is_sent_after_a_repair
         a_hanging_integration_delays_no_other_and_hears_the_news_afterwards
         a_node_that_cannot_reach_the_receiver_lets_the_next_one_send

@@ -487,3 +487,13 @@ pub async fn clock_steps_repeat_nothing_and_hold_nothing_back() {
     cluster.resolve(1, "c").await;
     assert_eq!(cluster.after(3).await, ["-c"]);
 }
+
+pub async fn a_clock_that_stays_ahead_of_a_step_back_silences_nobody() {
+    let cluster = Cluster::start().await;
+    cluster.world.nodes.values().for_each(|node| node.clock.set_skew(120_000));
+    cluster.after(4).await;
+    cluster.fire(1, "b").await;
+    cluster.world.nodes.values().take(2).for_each(|node| node.clock.set_skew(0));
+    cluster.fire(1, "c d e").await;
+    assert_eq!(cluster.after(20).await, ["b", "c", "d", "e"]);
+}
