@@ -317,7 +317,11 @@ impl Config {
         if self.raft.segment_bytes > self.raft.snapshot_log_bytes {
             return invalid("raft.segment_bytes", "a segment may not be larger than raft.snapshot_log_bytes");
         }
-        if !self.external_url.is_empty() && !settings::is_http_url(&self.external_url) {
+        if self.route_prefix.contains([':', '?', '#']) {
+            return invalid("route_prefix", &format!("expected a path such as /prom, got {:?}", self.route_prefix));
+        }
+        let is_path = self.external_url.starts_with('/') && !self.external_url.starts_with("//");
+        if !self.external_url.is_empty() && !is_path && !settings::is_http_url(&self.external_url) {
             let message = format!("expected a URL such as https://metrics.example.com/, got {:?}", self.external_url);
             return invalid("external_url", &message);
         }

@@ -171,8 +171,8 @@ async fn listen(
         tracing::warn!(address = %bound, hint, "HTTP authentication is off: every client has full access");
     }
     let (stop, stop_receiver) = oneshot::channel();
-    let external_url = config.external_url.clone();
-    let server = http::serve_with_prefix(listener, startup_router.router(), web.clone(), external_url, async move {
+    let prefixes = vec![config.external_url.clone(), config.route_prefix.clone()];
+    let server = http::serve_with_prefix(listener, startup_router.router(), web.clone(), prefixes, async move {
         // Dropping the sender also stops the server.
         let _ = stop_receiver.await;
     });

@@ -100,7 +100,8 @@ impl clap::FromArgMatches for Args {
             return Err(invalid(format!("--{flag} is also given by Prometheus' flag for it: remove one of them")));
         }
         flags.extend(prometheus.settings.iter().cloned());
-        Ok(Self { config: config.or_else(|| prometheus.config_file.clone()), flags, prometheus })
+        let default_file = || prometheus::default_file(matches).filter(|file| file.is_file());
+        Ok(Self { config: config.or_else(|| prometheus.config_file.clone()).or_else(default_file), flags, prometheus })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

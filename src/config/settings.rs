@@ -56,7 +56,10 @@ section! {
         /// URL at which browsers reach this node when a proxy rewrites the host, for example
         /// `https://metrics.example.com/`. Alerts link to it, or, if it is empty, to the node that evaluated their
         /// rule. Its path serves all routes too. Web pages of other origins may read, but get 403 for changes.
+        /// A path alone, such as `/prom/`, is taken below this node's address.
         external_url: String = String::new();
+        /// A path below which all routes are served too, such as `/prom`.
+        route_prefix: String = String::new();
         /// Listen address of the gRPC server for traffic between nodes.
         grpc: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, 9095));
         /// Address (`host:port`) that other nodes use to reach this one. Empty means the `grpc` address.

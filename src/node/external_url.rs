@@ -14,6 +14,7 @@ const WILDCARDS: [&str; 2] = ["0.0.0.0", "[::]"];
 pub(super) fn external_url(config: &Config, hostname: &str) -> String {
     let url = match config.external_url.as_str() {
         "" => format!("http://{}", config.http),
+        path if path.starts_with('/') => format!("http://{}{}", config.http, path.trim_end_matches('/')),
         url => url.trim_end_matches('/').to_owned(),
     };
     let Some(wildcard) = host_of(&url).filter(|host| WILDCARDS.contains(&host.as_str())) else { return url };
@@ -34,6 +35,7 @@ mod tests {
         for (http, advertised, external, expected) in [
             ("10.0.0.0:9009", "n1:9095", "", "http://10.0.0.0:9009"),
             ("0.0.0.0:9009", "", "", "http://host:9009"),
+            ("0.0.0.0:9090", "", "/prom/", "http://host:9090/prom"),
             ("[::]:9009", "[fd00::1]:9095", "", "http://[fd00::1]:9009"),
             ("0.0.0.0:9009", "0.0.0.0:9095", "https://0.0.0.0/m/", "https://host/m"),
             ("0.0.0.0:9009", "n1:9095", "https://m.example/", "https://m.example"),

@@ -1,4 +1,4 @@
-//! Serves every route below the path of `external_url` too, for a proxy that does not strip that path.
+//! Serves every route below `route_prefix` and the path of `external_url` too, for a proxy that does not strip them.
 //!
 //! *Invariants:* the prefix is removed before authentication, so all checks see the path that is served. A route at
 //! the root wins: with the prefix `/metrics`, `/metrics` and `/metrics/job/…` keep their meaning.
@@ -17,10 +17,20 @@ use url::Url;
 use super::openapi;
 use super::paths::{self, ALERTMANAGER_PREFIXES, READ_API_PREFIXES};
 
-/// Adds the path of `external_url`, if it has one, as a second way to `routes`.
-pub(super) fn with_prefix(routes: Router, external_url: &str) -> Router {
-    let Some(prefix) = RoutePrefix::of(external_url).map(Arc::new) else { return routes };
-    Router::new().fallback(move |request: Request| async move { prefix.serve(routes, request).await })
+/// Adds the path of each URL that has one as another way to `routes`.
+pub(super) fn with_prefix(routes: Router, urls: &[String]) -> Router {
+    let prefixes: Arc<[RoutePrefix]> = urls.iter().filter_map(|url| RoutePrefix::of(url)).collect();
+    if prefixes.is_empty() {
+        return routes;
+    }
+    Router::new().fallback(move |request: Request| async move {
+        let prefix = longest_match(&prefixes, request.uri().path()).unwrap_or(&prefixes[0]);
+        prefix.serve(routes, request).await
+    })
+}
+
+fn longest_match<'a>(prefixes: &'a [RoutePrefix], path: &str) -> Option<&'a RoutePrefix> {
+    prefixes.iter().filter(|prefix| prefix.strip(path).is_some()).max_by_key(|prefix| prefix.path.len())
 }
 
 struct RoutePrefix {
@@ -31,8 +41,8 @@ struct RoutePrefix {
 }
 
 impl RoutePrefix {
-    fn of(external_url: &str) -> Option<Self> {
-        let url = Url::parse(external_url).ok()?;
+    fn of(url_or_path: &str) -> Option<Self> {
+        let url = Url::parse("http://localhost").ok()?.join(url_or_path).ok()?;
         let path = format!("/{}", url.path().trim_matches('/'));
         let mut root_routes = Vec::new();
         for route in openapi::paths() {
@@ -81,6 +91,14 @@ impl RoutePrefix {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_path_is_a_prefix_and_the_longest_one_is_stripped() {
+        let prefixes = ["/a/", "a/b"].map(|path| RoutePrefix::of(path).unwrap());
+        for (path, prefix) in [("/a/metrics", Some("/a")), ("/a/b/metrics", Some("/a/b")), ("/metrics", None)] {
+            assert_eq!(longest_match(&prefixes, path).map(|prefix| prefix.path.as_str()), prefix);
+        }
+    }
 
     #[test]
     fn a_prefix_hides_no_route_at_the_root() {

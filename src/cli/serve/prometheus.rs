@@ -36,7 +36,7 @@ const OPTIONS: &[(&str, Meaning)] = &[
     ("config.file", Read(|flags, path| set_path(&mut flags.config_file, path))),
     ("storage.tsdb.path", Read(|flags, path| set_path(&mut flags.tsdb_path, path))),
     ("web.listen-address", Read(Flags::listen)),
-    ("web.route-prefix", Read(Flags::route_prefix)),
+    ("web.route-prefix", Setting("route_prefix")),
     ("enable-feature", Read(Flags::enable)),
     ("web.external-url", Setting("external_url")),
     ("storage.tsdb.retention.time", Setting("limits.retention")),
@@ -144,6 +144,11 @@ pub(super) fn arguments() -> impl Iterator<Item = Arg> {
     })
 }
 
+/// The file that Prometheus reads without `--config.file`, if the command line is one of Prometheus.
+pub(super) fn default_file(matches: &ArgMatches) -> Option<PathBuf> {
+    all().any(|(name, ..)| matches.contains_id(&id(&name))).then(|| "prometheus.yml".into())
+}
+
 fn set_path(place: &mut Option<PathBuf>, path: &str) -> Result<(), String> {
     place.replace(path.into()).map_or(Ok(()), |_| Err("is given twice".into()))
 }
@@ -193,14 +198,6 @@ impl Flags {
         )
     }
 
-    /// Routes are served at the root and below the path of `external_url`.
-    fn route_prefix(&mut self, prefix: &str) -> Result<(), String> {
-        match prefix.trim_matches('/') {
-            "" => Ok(()),
-            _ => self.ignore("--web.route-prefix", "routes are served at / and below the path of --web.external-url"),
-        }
-    }
-
     fn retention_size(&mut self, size: &str) -> Result<(), String> {
         let bytes = parse_size(size).ok_or_else(|| format!("expected a size such as 50GB, got {size:?}"))?;
         self.set("limits.retention_size", &bytes.to_string())
@@ -247,7 +244,9 @@ mod tests {
             ("--web.listen-address=localhost:9090", "http", "127.0.0.1:9090"),
             ("--storage.tsdb.retention.time=1y", "limits.retention", "1y"),
             ("--storage.tsdb.retention.size=2GB", "limits.retention_size", "2147483648"),
-            ("--web.enable-lifecycle --web.enable-admin-api --web.route-prefix=/", "enable_admin_api", "true"),
+            ("--web.enable-lifecycle --web.enable-admin-api", "enable_admin_api", "true"),
+            ("--web.route-prefix=/prom", "route_prefix", "/prom"),
+            ("--web.external-url=/prom/", "external_url", "/prom/"),
             (
                 "--enable-feature=exemplar-storage,promql-per-step-stats --enable-feature=use-start-timestamps",
                 "query.features",
@@ -256,6 +255,14 @@ mod tests {
         ] {
             assert_eq!(read(line).unwrap(), Flags { settings: vec![(key.into(), text.into())], ..Flags::default() });
         }
+    }
+
+    #[test]
+    fn only_prometheus_flags_imply_its_file() {
+        let command = || clap::Command::new("serve").args(arguments());
+        assert_eq!(default_file(&command().get_matches_from(["serve"])), None);
+        let matches = command().get_matches_from(["serve", "--web.enable-lifecycle"]);
+        assert_eq!(default_file(&matches), Some("prometheus.yml".into()));
     }
 
     #[test]

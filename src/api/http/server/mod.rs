@@ -81,20 +81,20 @@ pub async fn serve(
     web: WebConfig,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    serve_with_prefix(listener, routes, web, String::new(), stop).await
+    serve_with_prefix(listener, routes, web, Vec::new(), stop).await
 }
 
-/// Like [`serve`], and also serves the routes below the path of `external_url`.
+/// Like [`serve`], and also serves the routes below each of `prefixes`, which are URLs or paths.
 pub(crate) async fn serve_with_prefix(
     listener: TcpListener,
     routes: Router,
     web: WebConfig,
-    external_url: String,
+    prefixes: Vec<String>,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     // Without `with_state`, axum builds the layers of a handler anew for every request.
     let routes = routes.layer(from_fn_with_state(web.clone(), authenticate)).with_state(());
-    let routes = with_prefix(routes, &external_url);
+    let routes = with_prefix(routes, &prefixes);
     let descriptors = crate::env::descriptors::limit();
     let max_open = usize::try_from(max_connections(descriptors)).unwrap_or(usize::MAX);
     let server = Arc::new(Server { routes, web, max_open, open: AtomicUsize::new(0), buffered: Arc::default() });
