@@ -54,6 +54,7 @@ pub mod section;
 pub(crate) mod sending;
 #[doc(hidden)]
 pub mod settings;
+mod storage;
 pub(crate) mod syntax;
 #[doc(hidden)]
 pub mod value;
@@ -196,7 +197,7 @@ impl Config {
             let parsed = parsed.map_err(|message| file_error(path, crate::yaml::with_false_space(&text, message)))?;
             (config, warnings, scraping) = (parsed.config, parsed.warnings, Some(parsed.scraping));
             config.resolve_paths(path);
-            rest_of_file = Some((path, parsed.overrides, parsed.lines));
+            rest_of_file = Some((path, parsed.overrides, parsed.storage, parsed.lines));
         }
         let Limits { retention, retention_1h, retention_rules, retention_size, rollups, .. } = config.limits.clone();
         let found = keys_of(&mut config).into_iter().filter_map(|key| Some((variables(&variable_name(&key))?, key)));
@@ -206,7 +207,7 @@ impl Config {
             config.set(&key, &text).map_err(|message| origin.error(&key, message))?;
             origins.insert(key, origin);
         }
-        if let Some((path, overrides, mut lines)) = rest_of_file {
+        if let Some((path, overrides, storage, mut lines)) = rest_of_file {
             // A flag must not begin to expire the samples of tenants for which the file keeps them.
             let inherited =
                 Limits { retention, retention_1h, retention_rules, retention_size, rollups, ..config.limits.clone() };
@@ -216,6 +217,7 @@ impl Config {
                 warnings
                     .extend(config.check_retention_flag(key, &lines).map_err(|message| origin.error(key, message))?);
             }
+            warnings.extend(storage.raise(&mut config.limits));
             for (key, line) in lines {
                 origins.entry(key).or_insert_with(|| SettingOrigin::File { path: path.to_owned(), line });
             }

@@ -16,6 +16,7 @@ use super::otlp::Otlp;
 use super::scrape::RawScraping;
 use super::section::SettingsSection;
 use super::sending::RawRemoteWrite;
+use super::storage::Storage;
 use super::value::LIST_SEPARATOR;
 use super::{Config, Limits, keys_of, set_in, syntax, unknown_key_message};
 use crate::model::TenantId;
@@ -26,6 +27,7 @@ pub(super) struct ParsedConfig {
     pub config: Config,
     pub overrides: RawOverrides,
     pub scraping: RawScraping,
+    pub storage: Storage,
     pub warnings: Vec<String>,
     /// The line number of each key.
     pub lines: BTreeMap<String, u64>,
@@ -37,8 +39,17 @@ pub(super) struct RawOverrides(Vec<RawSetting>);
 
 /// Reads a whole file; the error names the line.
 pub(super) fn read(text: &str, defaults: Config, variables: Variables<'_>) -> Result<ParsedConfig, String> {
-    let RawConfig { mut entries, mut alerting, mut external_labels, otlp, scraping, mut warnings, mut lines, .. } =
-        syntax::read(text, |documents| parse_raw(text, documents))?;
+    let RawConfig {
+        mut entries,
+        mut alerting,
+        mut external_labels,
+        otlp,
+        scraping,
+        storage,
+        mut warnings,
+        mut lines,
+        ..
+    } = syntax::read(text, |documents| parse_raw(text, documents))?;
     // In a relabelling rule, `${1}` is no variable.
     for RawSetting { key, text, line, .. } in entries.iter_mut().filter(|setting| !is_list(&setting.key)) {
         *text = expand(text, variables).map_err(|reason| format!("line {line}: {key}: {reason}"))?;
@@ -64,7 +75,7 @@ pub(super) fn read(text: &str, defaults: Config, variables: Variables<'_>) -> Re
         let global_warnings = scraping.global.apply(&mut config, &mut lines, variables).map_err(locate)?;
         warnings.extend(global_warnings.into_iter().map(locate));
     }
-    Ok(ParsedConfig { config, overrides: RawOverrides(overrides), scraping, warnings, lines })
+    Ok(ParsedConfig { config, overrides: RawOverrides(overrides), scraping, storage, warnings, lines })
 }
 
 /// Fills in `config.overrides`, adds their keys to `lines`, and returns warnings about skipped keys.
@@ -123,6 +134,7 @@ struct RawConfig {
     external_labels: BTreeMap<String, String>,
     otlp: Otlp,
     scraping: RawScraping,
+    storage: Storage,
     warnings: Vec<String>,
     /// Line numbers of the structured keys, which are not in `entries`.
     lines: BTreeMap<String, u64>,
@@ -164,12 +176,12 @@ const PROMETHEUS_KEYS: [&str; 10] = [
     "remote_write",
 ];
 
-/// What to do instead, for the sections of a prometheus.yml that have no effect.
+/// How the warning goes on, for the sections of a prometheus.yml that have no effect.
 fn advice_for_ignored(section: &str) -> Option<&'static str> {
     Some(match section {
-        "remote_read" => "queries read only what is stored here, so bring other data in with `metrolith import`",
-        "storage" => "set limits.retention and limits.out_of_order_time_window instead",
-        "tracing" | "runtime" => "remove it",
+        "remote_read" => ": queries read only what is stored here, so bring other data in with `metrolith import`",
+        "storage" => " except to raise a retention: set limits.retention and limits.out_of_order_time_window",
+        "tracing" | "runtime" => ": remove it",
         _ => return None,
     })
 }
@@ -201,8 +213,15 @@ impl RawConfig {
     }
 
     fn top_level(&mut self, entry @ Entry { key, line, value }: Entry<'_>) -> Result<(), String> {
+        if key == "storage" {
+            match syntax::value(entry) {
+                Ok(storage) => self.storage = storage,
+                // Earlier releases started with any content.
+                Err(reason) => self.warnings.push(reason),
+            }
+        }
         if let Some(advice) = advice_for_ignored(key) {
-            self.warnings.extend((!value.is_null()).then(|| format!("line {line}: {key} has no effect: {advice}")));
+            self.warnings.extend((!value.is_null()).then(|| format!("line {line}: {key} has no effect{advice}")));
             return Ok(());
         }
         match key {

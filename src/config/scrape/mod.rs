@@ -10,7 +10,7 @@ mod in_force;
 mod job;
 #[cfg(test)]
 mod tests;
-mod values;
+pub(super) mod values;
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -75,7 +75,7 @@ pub(super) fn choice<'de, D: Deserializer<'de>, T: Deserialize<'de>>(de: D) -> R
 }
 
 /// Reads a duration or a number.
-pub(super) fn scalar<'de, D: Deserializer<'de>, T: SettingValue + Default>(de: D) -> Result<T, D::Error> {
+pub(crate) fn scalar<'de, D: Deserializer<'de>, T: SettingValue + Default>(de: D) -> Result<T, D::Error> {
     let mut value = T::default();
     if let Some(text) = Option::<String>::deserialize(de)? {
         // Prometheus also reads `0x10` as a number.
@@ -87,7 +87,7 @@ pub(super) fn scalar<'de, D: Deserializer<'de>, T: SettingValue + Default>(de: D
     Ok(value)
 }
 
-pub(super) fn size<'de, D: Deserializer<'de>>(de: D) -> Result<usize, D::Error> {
+pub(crate) fn size<'de, D: Deserializer<'de>>(de: D) -> Result<usize, D::Error> {
     let Some(text) = Option::<String>::deserialize(de)? else { return Ok(0) };
     parse_size(&text).ok_or_else(|| D::Error::custom(format!("expected a size such as 100MB, got {text:?}")))
 }

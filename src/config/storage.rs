@@ -1,0 +1,73 @@
+//! Prometheus' section `storage`, whose retention wins over the flags there.
+//!
+//! *Invariants:* the section only raises limits. Earlier releases ignored it, and an upgrade must not begin to delete.
+//!
+//! *Not here:* the flags (`cli::serve::prometheus`).
+
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use super::scrape::values::{scalar, size};
+use super::value::SettingValue;
+use super::{ByteSize, Limits};
+
+/// A zero means that the setting is not set. Other keys tune Prometheus' own engine.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Storage {
+    tsdb: Tsdb,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Tsdb {
+    retention: Retention,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Retention {
+    #[serde(deserialize_with = "scalar")]
+    time: Duration,
+    #[serde(deserialize_with = "size")]
+    size: usize,
+}
+
+impl Storage {
+    /// Raises the limits that would keep less than the section, and returns a warning for each.
+    pub(super) fn raise(&self, limits: &mut Limits) -> Vec<String> {
+        let Retention { time, size } = self.tsdb.retention;
+        let warnings = [
+            raise("retention", &mut limits.retention, Duration::ZERO..time),
+            raise("retention_1h", &mut limits.retention_1h, Duration::ZERO..time),
+            raise("retention_size", &mut limits.retention_size, ByteSize(0)..ByteSize(size as u64)),
+        ];
+        warnings.into_iter().flatten().collect()
+    }
+}
+
+/// Moves a limit within `too_low` to its end. Its start means unlimited.
+fn raise<T: SettingValue + PartialOrd>(name: &str, limit: &mut T, too_low: std::ops::Range<T>) -> Option<String> {
+    (too_low.start < *limit && *limit < too_low.end).then(|| {
+        let given = std::mem::replace(limit, too_low.end);
+        format!("storage.tsdb.retention raises limits.{name} from {} to {}", given.show(), limit.show())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::Config;
+
+    #[test]
+    fn the_files_retention_raises_that_of_a_flag_and_lowers_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("prometheus.yml");
+        std::fs::write(&file, "storage: {exemplars: {}, tsdb: {retention: {time: 30d, size: 2GB}}}").unwrap();
+        for (time, size, days, gib) in [("15d", "1GiB", 30, 2), ("90d", "3GiB", 90, 3), ("0s", "0", 0, 0)] {
+            let flags = [("limits.retention".into(), time.into()), ("limits.retention_size".into(), size.into())];
+            let limits = Config::load(Some(&file), &|_| None, &flags).unwrap().config.limits;
+            assert_eq!((limits.retention.as_secs() / 86_400, limits.retention_size.0 >> 30), (days, gib));
+        }
+    }
+}
