@@ -70,6 +70,7 @@ use crate::alerting::notify::Notifier;
 use crate::api::http::{self, AppState, Readiness, StartupRouter, WebConfig};
 use crate::api::shared_use::SharedUse;
 use crate::config::{self, Config, LiveConfig};
+use crate::env::machine;
 use crate::env::work::{SpawnBoxed, spawn};
 use crate::env::{Clock, ClusterClock, SystemClock};
 use crate::ingest::Ingest;
@@ -160,17 +161,21 @@ async fn listen(
     web: WebConfig,
 ) -> anyhow::Result<(StartupRouter, oneshot::Sender<()>, HttpServerTask, SocketAddr)> {
     web.keep_keys_in(&config.data_dir);
-    let address = config.http;
+    let (address, startup_router, (stop, stop_receiver)) =
+        (config.http, StartupRouter::default(), oneshot::channel::<()>());
+    if let Some(machine) = machine::current() {
+        let server = spawn(http::serve_on_machine(machine, address, startup_router.router(), web, stop_receiver));
+        return Ok((startup_router, stop, server, address));
+    }
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("listen on {address} (setting http)"))?;
-    let (startup_router, bound) = (StartupRouter::default(), listener.local_addr()?);
+    let bound = listener.local_addr()?;
     // A web configuration whose users are all commented out must not open the node silently.
     let expects_no_login = bound.ip().is_loopback() && config.web_config_file.is_empty();
     if !(expects_no_login || web.requires_authentication()) {
         let hint = "list users or tokens in web_config_file, or let only a proxy reach this address";
         tracing::warn!(address = %bound, hint, "HTTP authentication is off: every client has full access");
     }
-    let (stop, stop_receiver) = oneshot::channel();
     let prefixes = vec![config.external_url.clone(), config.route_prefix.clone()];
     let server = http::serve_with_prefix(listener, startup_router.router(), web.clone(), prefixes, async move {
         // Dropping the sender also stops the server.

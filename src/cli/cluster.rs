@@ -259,7 +259,7 @@ impl ClusterClient {
             Some(form) => client.post(&url).form(form),
             None => client.get(&url),
         };
-        let response = request.send().await.with_context(|| format!("requesting {url}"))?;
+        let response = server::send(request).await.with_context(|| format!("requesting {url}"))?;
         let status = response.status();
         let body = response.bytes().await.with_context(|| format!("reading the response from {url}"))?;
         if status.is_success() && body.is_empty() {

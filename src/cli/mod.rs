@@ -106,11 +106,37 @@ enum Command {
     Man(about::ManArgs),
 }
 
+impl Cli {
+    pub(crate) fn execute(self) -> anyhow::Result<ExitCode> {
+        let outcome = match self.command {
+            Command::Serve(args) => serve::run(args),
+            Command::Ready(args) => ready::run(&args),
+            Command::Query(args) => query::run(args),
+            Command::Import(args) => import::run(&args),
+            Command::Export(args) => export::run(&args),
+            Command::Compare(args) => return compare::run(&args),
+            Command::Load(args) => load::run(args),
+            Command::Cluster(args) => cluster::run(args),
+            Command::Backup(args) => backup::run(&args),
+            Command::Restore(args) => backup::restore::run(&args),
+            Command::Table(args) => table::run(args),
+            Command::Log(args) => log::run(args),
+            Command::Rules(args) => return Ok(rules::run(args)),
+            Command::Alertmanager(args) => alertmanager::run(args),
+            Command::Config(args) => config::run(args),
+            Command::Version => about::version(),
+            Command::Completions(args) => about::completions(&args),
+            Command::Man(args) => about::man(&args),
+        };
+        outcome.map(|()| ExitCode::SUCCESS)
+    }
+}
+
 /// Parses the command line and runs the subcommand.
 pub fn run() -> ExitCode {
-    let command = Cli::parse_from(with_subcommand(std::env::args_os().collect())).command;
+    let cli = Cli::parse_from(with_subcommand(std::env::args_os().collect()));
     let is_client = matches!(
-        command,
+        cli.command,
         Command::Query(_)
             | Command::Load(_)
             | Command::Cluster(_)
@@ -120,32 +146,9 @@ pub fn run() -> ExitCode {
             | Command::Restore(_)
             | Command::Table(_)
     );
-    let is_compare = matches!(command, Command::Compare(_));
-    let outcome = match command {
-        Command::Serve(args) => serve::run(args),
-        Command::Ready(args) => ready::run(&args),
-        Command::Query(args) => query::run(args),
-        Command::Import(args) => import::run(&args),
-        Command::Export(args) => export::run(&args),
-        Command::Compare(args) => match compare::run(&args) {
-            Ok(code) => return code,
-            Err(error) => Err(error),
-        },
-        Command::Load(args) => load::run(args),
-        Command::Cluster(args) => cluster::run(args),
-        Command::Backup(args) => backup::run(&args),
-        Command::Restore(args) => backup::restore::run(&args),
-        Command::Table(args) => table::run(args),
-        Command::Log(args) => log::run(args),
-        Command::Rules(args) => return rules::run(args),
-        Command::Alertmanager(args) => alertmanager::run(args),
-        Command::Config(args) => config::run(args),
-        Command::Version => about::version(),
-        Command::Completions(args) => about::completions(&args),
-        Command::Man(args) => about::man(&args),
-    };
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
+    let is_compare = matches!(cli.command, Command::Compare(_));
+    match cli.execute() {
+        Ok(code) => code,
         Err(error) => {
             eprintln!("error: {}", columns::printable(&server::without_passwords(&chain(&error))));
             if let Some(hint) = server::hint(&chain(&error)).filter(|_| is_client || is_compare) {

@@ -17,6 +17,7 @@ use tokio::runtime::Runtime;
 use url::{Host, Url};
 
 use super::columns::printable;
+use crate::env::machine;
 use crate::env::work::WaitFor;
 use crate::http_client::client_config;
 
@@ -87,6 +88,10 @@ fn client_with_authorization(urls: &str, variable: &str) -> anyhow::Result<Clien
     };
     let mut builder =
         ClientBuilder::new().http1_title_case_headers().http1_allow_obsolete_multiline_headers_in_responses(true);
+    if machine::current().is_some() {
+        // Reading the system's certificates would take longer than most simulated commands.
+        return Ok(builder.tls_certs_only([]));
+    }
     // With a directory too, the system's verifier reads both.
     let ca_file = std::env::var_os("SSL_CERT_FILE").filter(|_| std::env::var_os("SSL_CERT_DIR").is_none());
     if let Some(file) = ca_file.filter(|_| urls.contains("https://")) {
@@ -101,6 +106,14 @@ fn client_with_authorization(urls: &str, variable: &str) -> anyhow::Result<Clien
         builder = builder.default_headers([(AUTHORIZATION, authorization)].into_iter().collect());
     }
     Ok(if urls.split(',').all(is_loopback) { builder.no_proxy() } else { builder })
+}
+
+/// Sends a request, on a real or a simulated machine.
+pub(super) async fn send(request: RequestBuilder) -> anyhow::Result<reqwest::Response> {
+    Ok(match machine::current() {
+        Some(machine) => machine.send(request.build()?).await?,
+        None => request.send().await?,
+    })
 }
 
 /// The node and tenant that a command talks to.
@@ -171,7 +184,8 @@ impl<'a> RetryingClient<'a> {
             };
             let Some(pause) = pauses.next().filter(|_| is_temporary) else { return Err(error) };
             eprintln!("warning: {}; retrying in {pause} s", printable(&without_passwords(&super::chain(&error))));
-            std::thread::sleep(Duration::from_secs(pause));
+            // A timer can be made only inside the runtime.
+            self.runtime.wait_for(async { tokio::time::sleep(Duration::from_secs(pause)).await });
         }
     }
 
@@ -190,7 +204,7 @@ impl<'a> RetryingClient<'a> {
         if let Some(tenant) = &self.args.tenant {
             request = request.header("X-Scope-OrgID", tenant);
         }
-        let response = request.send().await.with_context(|| format!("calling {}", self.args.url))?;
+        let response = send(request).await.with_context(|| format!("calling {}", self.args.url))?;
         self.has_answered.store(true, Ordering::Relaxed);
         let (status, body) = (response.status(), response.bytes().await.context("reading the response")?);
         if status.is_success() {

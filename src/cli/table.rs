@@ -23,6 +23,7 @@ use object_store::ObjectStore;
 
 use super::bucket::BucketTables;
 use crate::block::{BlockFooters, OpenBlock, PieceCache};
+use crate::env::machine;
 use crate::env::work::WaitFor;
 use crate::store::catalog::Block;
 use crate::store::layout::TableDir;
@@ -217,6 +218,10 @@ async fn open_as_stored(store: &Arc<dyn ObjectStore>, block: &Block) -> anyhow::
 }
 
 pub(super) fn print(text: &str) -> anyhow::Result<()> {
+    if let Some(machine) = machine::current() {
+        machine.print(text);
+        return Ok(());
+    }
     match std::io::stdout().lock().write_all(text.as_bytes()) {
         // The reader closed the pipe (`| head`).
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),

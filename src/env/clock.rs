@@ -16,6 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use super::machine;
+
 /// Maximum offset from the other nodes' clocks before a clock counts as wrong, in milliseconds.
 pub const CLOCK_TOLERANCE_MS: i64 = 10_000;
 
@@ -78,14 +80,20 @@ impl Default for SystemClock {
 impl Clock for SystemClock {
     #[allow(clippy::disallowed_methods, reason = "the one place that reads the machine's clock")]
     fn now_ms(&self) -> i64 {
+        if let Some(machine) = machine::current() {
+            return machine.now_ms();
+        }
         SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as i64)
     }
 
     fn monotonic(&self) -> Duration {
-        self.origin.elapsed()
+        machine::current().map_or_else(|| self.origin.elapsed(), |machine| machine.monotonic())
     }
 
     fn thread_cpu(&self) -> Option<Duration> {
+        if let Some(machine) = machine::current() {
+            return machine.thread_cpu();
+        }
         let used = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
         Duration::try_from(used).ok()
     }

@@ -137,6 +137,10 @@ fn map_exhaustion(e: io::Error) -> io::Error {
 }
 
 impl Disk for SystemDisk {
+    fn device_time(&self) -> Option<Duration> {
+        super::machine::current().map(|_| Duration::ZERO)
+    }
+
     fn free_bytes(&self, dir: &Path) -> Option<u64> {
         DiskSpace::of(dir).map(|space| space.free_bytes)
     }

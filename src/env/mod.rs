@@ -10,6 +10,7 @@
 //! *Flow:*
 //! 1. Components receive a [`Clock`], [`Disk`] or [`Rng`] when they are built.
 //! 2. A real node passes the system implementations; tests pass simulated ones.
+//! 3. To simulate whole programs, a test puts a `machine` below the system implementations.
 
 mod backoff;
 pub mod clock;
@@ -19,6 +20,7 @@ pub(crate) mod descriptors;
 #[doc(hidden)]
 pub mod disk;
 pub(crate) mod long_work;
+pub(crate) mod machine;
 #[doc(hidden)]
 pub mod rng;
 pub(crate) mod warm_threads;

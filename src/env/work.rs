@@ -13,7 +13,7 @@ use futures::FutureExt;
 use tokio::runtime::{Handle, Runtime};
 use tokio::task::{AbortHandle, JoinError, JoinHandle, JoinSet};
 
-use super::rng;
+use super::{machine, rng};
 use crate::model::work_limit;
 
 /// Boxes the future and passes it to [`tokio::spawn`].
@@ -53,7 +53,10 @@ pub(crate) trait WaitFor {
 impl WaitFor for Handle {
     fn wait(&self, future: Pin<&mut dyn Future<Output = ()>>) {
         if !work_limit::is_attempt() {
-            self.block_on(future);
+            match machine::current() {
+                Some(machine) => machine.wait(future),
+                None => self.block_on(future),
+            }
         } else if tokio::task::unconstrained(future).now_or_never().is_none() {
             work_limit::give_up();
         }
@@ -62,7 +65,10 @@ impl WaitFor for Handle {
 
 impl WaitFor for Runtime {
     fn wait(&self, future: Pin<&mut dyn Future<Output = ()>>) {
-        self.block_on(future);
+        match machine::current() {
+            Some(machine) => machine.wait(future),
+            None => self.block_on(future),
+        }
     }
 }
 

@@ -29,6 +29,7 @@ use super::guard::AddressGuard;
 use super::proxy::{Proxies, Proxy, host_of, is_https, port_of};
 use super::tls::{HTTP_2, Tls, TlsPems};
 use crate::config::http::{TlsConfig, within};
+use crate::env::machine;
 use crate::env::work::run_blocking;
 use crate::error::root_cause;
 use crate::peers::tls::advice::remedy;
@@ -111,8 +112,12 @@ impl Connector {
 }
 
 async fn dial(uri: &Uri, guard: Option<&AddressGuard>) -> Result<Stream, String> {
-    let socket = connect_tcp(host_of(uri), port_of(uri), guard).await?;
-    Ok(Stream { io: Box::new(socket), is_http2: false, is_forwarded: false })
+    let (host, port) = (host_of(uri), port_of(uri));
+    let io: Box<dyn Io> = match machine::current() {
+        Some(machine) => Box::new(machine.connect(&format!("{host}:{port}")).map_err(|e| e.to_string())?),
+        None => Box::new(connect_tcp(host, port, guard).await?),
+    };
+    Ok(Stream { io, is_http2: false, is_forwarded: false })
 }
 
 /// Resolves `host` once, so the guard sees exactly the addresses that are tried. The caller limits the time.

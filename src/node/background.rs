@@ -19,6 +19,7 @@ use crate::alerting::notify::Notifier;
 use crate::api::http::Readiness;
 use crate::config::LiveConfig;
 use crate::env::clock::until_next;
+use crate::env::machine;
 use crate::env::work::run_blocking;
 use crate::env::{Clock, LongLock, long_work};
 use crate::ingest::decode::exposition;
@@ -289,6 +290,10 @@ impl Sweeper {
 
 /// Waits for SIGTERM or SIGINT, and returns the signal's name.
 pub(super) async fn stop_signal() -> &'static str {
+    if let Some(machine) = machine::current() {
+        machine.terminated().await;
+        return "SIGTERM";
+    }
     let (Ok(mut terminate), Ok(mut interrupt)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
     else {
         // Without handlers the default action ends the process, which is safe at any time.

@@ -16,7 +16,6 @@ use std::time::Duration;
 use futures::channel::mpsc::{UnboundedSender, unbounded};
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt};
-use tokio::net::TcpStream;
 
 use super::cooldowns::Cooldowns;
 use crate::env::Clock;
@@ -146,10 +145,10 @@ impl Failover {
         let Some(address) = self.peers.address(node) else { return false };
         let timeout = self.peers.timing().reply_deadline(node, CONNECT_TIMEOUT);
         for delay in RECONNECT_DELAYS {
-            match tokio::time::timeout(timeout, TcpStream::connect(&address)).await {
-                Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused => return true,
-                Ok(Ok(_)) => tokio::time::sleep(delay).await,
-                _ => return false,
+            match crate::peers::check_listening(&address, timeout).await {
+                Err(e) if e.kind() == ErrorKind::ConnectionRefused => return true,
+                Ok(()) => tokio::time::sleep(delay).await,
+                Err(_) => return false,
             }
         }
         false

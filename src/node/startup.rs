@@ -18,6 +18,7 @@
 //! *Not here:* replicas of shards (`node::replicas`).
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +38,7 @@ use super::{PermanentFailure, amnesia, bucket, joining};
 use crate::api::http::StartupRouter;
 use crate::block::Scratch;
 use crate::config::Config;
+use crate::env::machine::{self, Machine};
 use crate::env::{Clock, Rng, SystemDisk, SystemRng};
 use crate::meta::capacity::with_head_bytes;
 use crate::meta::{self, ClusterId, Command, Init, META, MetaReply, Views, protocol, rebuild};
@@ -56,9 +58,14 @@ pub(super) const RAFT_DIR: &str = "raft";
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
+enum Listener {
+    Tcp(TcpListener),
+    Simulated(&'static dyn Machine, SocketAddr),
+}
+
 /// The bound gRPC socket and its advertised address.
 pub(super) struct GrpcSocket {
-    listener: TcpListener,
+    listener: Listener,
     /// Authenticates connecting nodes.
     tls: Option<Tls>,
     /// The address advertised to other nodes.
@@ -68,6 +75,13 @@ pub(super) struct GrpcSocket {
 impl GrpcSocket {
     /// Binds the gRPC socket.
     pub(super) async fn open(config: &Config, tls: Option<Tls>) -> anyhow::Result<Self> {
+        if let Some(machine) = machine::current() {
+            return Ok(Self {
+                listener: Listener::Simulated(machine, config.grpc),
+                tls,
+                address: config.grpc.to_string(),
+            });
+        }
         let listener = TcpListener::bind(config.grpc).await;
         let listener = listener.with_context(|| format!("listen on {} (setting grpc)", config.grpc))?;
         let bound = listener.local_addr()?;
@@ -80,22 +94,28 @@ impl GrpcSocket {
             "" => bound.to_string(),
             advertised => advertised.to_owned(),
         };
-        Ok(Self { listener, tls, address })
+        Ok(Self { listener: Listener::Tcp(listener), tls, address })
     }
 
     /// Duplicates the socket for a temporary server that stops before the main one starts.
     pub(super) fn try_clone(&self) -> std::io::Result<Self> {
-        let listener = TcpListener::from_std(self.listener.as_fd().try_clone_to_owned()?.into())?;
+        let listener = match &self.listener {
+            Listener::Tcp(tcp) => Listener::Tcp(TcpListener::from_std(tcp.as_fd().try_clone_to_owned()?.into())?),
+            Listener::Simulated(machine, address) => Listener::Simulated(*machine, *address),
+        };
         Ok(Self { listener, tls: self.tls.clone(), address: self.address.clone() })
     }
 
     /// Serves gRPC. Open connections outlive this future unless `is_temporary` is set.
     pub(super) async fn serve(self, server: Router, is_temporary: bool) -> Result<(), tonic::transport::Error> {
-        let incoming = TcpIncoming::from(self.listener).with_nodelay(Some(true));
+        let accept = |tcp: TcpListener| TcpIncoming::from(tcp).with_nodelay(Some(true));
         // One type for both kinds of connection, because tonic compiles its server once per type.
-        let incoming: BoxStream<'static, std::io::Result<PeerConnection>> = match self.tls {
-            Some(tls) => tls.incoming(incoming).boxed(),
-            None => incoming.map_ok(PeerConnection::plain).boxed(),
+        let incoming: BoxStream<'static, std::io::Result<PeerConnection>> = match (self.listener, self.tls) {
+            (Listener::Tcp(tcp), Some(tls)) => tls.incoming(accept(tcp)).boxed(),
+            (Listener::Tcp(tcp), None) => accept(tcp).map_ok(PeerConnection::plain).boxed(),
+            (Listener::Simulated(machine, address), _) => {
+                machine.listen(address).map(PeerConnection::simulated).map(Ok).boxed()
+            }
         };
         // A server with a shutdown signal closes its connections when dropped, even if the signal never fires.
         match is_temporary {

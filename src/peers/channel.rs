@@ -46,3 +46,14 @@ impl Service<http::Request<Body>> for PeerChannel {
         }
     }
 }
+
+/// Connects lazily through the network of a simulated machine.
+#[cfg(any(test, feature = "testkit"))]
+pub(super) fn on_machine(
+    machine: &'static dyn crate::env::machine::Machine,
+    endpoint: &tonic::transport::Endpoint,
+    address: String,
+) -> tonic::transport::Channel {
+    let dial = move |_: hyper::Uri| std::future::ready(machine.connect(&address).map(hyper_util::rt::TokioIo::new));
+    endpoint.connect_with_connector_lazy(tower::service_fn(dial))
+}

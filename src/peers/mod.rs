@@ -49,6 +49,7 @@ use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Status};
 
 use self::exchange::{Exchange, response_result};
+use crate::env::machine;
 use crate::error::{HasKind, Kind, root_cause};
 use crate::model::{NodeId, TenantId};
 use crate::proto::v1::peer_client::PeerClient;
@@ -429,6 +430,9 @@ pub fn server() -> Server {
 
 /// Checks that an address accepts TCP connections.
 pub async fn check_listening(address: &str, timeout: Duration) -> io::Result<()> {
+    if let Some(machine) = machine::current() {
+        return machine.connect(address).map(drop);
+    }
     tokio::time::timeout(timeout, TcpStream::connect(address)).await??;
     Ok(())
 }
@@ -446,6 +450,10 @@ fn open_channel(address: &str, tls: Option<&Tls>) -> Result<Channel, PeerError> 
         .keep_alive_timeout(KEEP_ALIVE.1)
         .initial_connection_window_size(WINDOW_BYTES)
         .tcp_nodelay(true);
+    #[cfg(any(test, feature = "testkit"))]
+    if let Some(machine) = machine::current() {
+        return Ok(channel::on_machine(machine, &endpoint, address.to_owned()));
+    }
     Ok(match tls {
         None => endpoint.connect_lazy(),
         Some(tls) => tls.channel(endpoint),

@@ -207,6 +207,10 @@ impl PeerConnection {
     pub fn plain(tcp: TcpStream) -> Self {
         Self(Box::new(tcp))
     }
+
+    pub(crate) fn simulated(stream: tokio::io::DuplexStream) -> Self {
+        Self(Box::new(stream))
+    }
 }
 
 impl Connected for PeerConnection {

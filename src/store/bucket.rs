@@ -47,6 +47,7 @@ use super::fence::Fence;
 use super::layout;
 use super::mounted::MountedStore;
 use super::transport::{Connector, RequestCounts};
+use crate::env::machine;
 use crate::problems::Register;
 
 /// Larger objects use multipart uploads, so that a lost connection costs only one part.
@@ -107,6 +108,9 @@ impl Bucket {
         }
         if scheme == "memory" {
             return Ok(Self::over(Arc::new(InMemory::new()), url));
+        }
+        if let Some(machine) = machine::current() {
+            return Ok(Self::over(machine.bucket(url), url));
         }
         let (name, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         if name.is_empty() {

@@ -9,6 +9,7 @@
 //! - `script` runs scripts against the engine or `reference`, over memory or a `stored_source`.
 //! - `pieces` divides a query at random.
 //! - `sim` runs a cluster under faults and checks invariants.
+//! - `programs` runs whole nodes and commands on simulated machines.
 //! - `golden` compares encodings with those of released versions.
 
 pub mod alertmanager_config;
@@ -17,6 +18,7 @@ pub(crate) mod golden;
 pub(crate) mod grpc;
 pub mod notification_template;
 pub mod pieces;
+pub mod programs;
 pub mod reference;
 pub mod scrape_job;
 pub mod script;

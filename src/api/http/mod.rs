@@ -74,7 +74,7 @@ pub use app::{App, AppState, ProcessInfo, RulerHandles};
 pub(crate) use query::json::query_data;
 pub(crate) use rules::ruler::reload_all;
 pub use server::serve;
-pub(crate) use server::serve_with_prefix;
+pub(crate) use server::{serve_on_machine, serve_with_prefix};
 pub use startup::StartupRouter;
 pub use status::event_streams::EventStreams;
 pub use status::readiness::Readiness;

@@ -21,6 +21,7 @@ use crate::block;
 use crate::cli::progress::Progress;
 use crate::cli::server::{Refusal, RetryingClient};
 use crate::cli::{chain, columns::printable, units};
+use crate::env::rng;
 use crate::env::work::WaitFor;
 use crate::error::{HasKind, Kind};
 use crate::store::catalog::BlockFile;
@@ -206,7 +207,8 @@ impl<'a> Copier<'a> {
         label: &str,
     ) -> anyhow::Result<Vec<String>> {
         let (total, done) = (due.iter().map(|block| block.bytes()).sum::<u64>(), AtomicU64::new(0));
-        let (threads, queue, damage) = (due.len().min(THREADS), Mutex::new(due), Mutex::new(Vec::new()));
+        let threads = if rng::is_seeded() { 1 } else { due.len().min(THREADS) };
+        let (queue, damage) = (Mutex::new(due), Mutex::new(Vec::new()));
         let work = || {
             for block in std::iter::from_fn(|| queue.lock().pop()) {
                 match self.copy_block(dir, block, present) {
@@ -223,7 +225,8 @@ impl<'a> Copier<'a> {
             anyhow::Ok(())
         };
         std::thread::scope(|scope| {
-            let workers = Vec::from_iter((0..threads).map(|_| scope.spawn(work)));
+            let workers = Vec::from_iter((1..threads).map(|_| scope.spawn(work)));
+            work()?;
             workers.into_iter().try_for_each(|worker| worker.join().map_err(|_| anyhow!("BUG: a copy panicked"))?)
         })?;
         Ok(damage.into_inner())

@@ -24,6 +24,7 @@ mod stream;
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -50,6 +51,7 @@ use tower::ServiceExt;
 use super::access::{WebConfig, authenticate};
 use super::prefix::with_prefix;
 use super::request::{ClientAddress, ExtractedQuery};
+use crate::env::machine::Machine;
 use activity::ConnectionActivity;
 use request_body::RequestBody;
 use stream::{CutQueries, HttpStream};
@@ -129,6 +131,22 @@ pub(crate) async fn serve_with_prefix(
     let _ = shutdown_sender.send(true);
     connections.close();
     connections.wait().await;
+    Ok(())
+}
+
+/// Like [`serve`], on a simulated machine, which passes requests without connections.
+pub(crate) async fn serve_on_machine(
+    machine: &'static dyn Machine,
+    address: SocketAddr,
+    routes: Router,
+    web: WebConfig,
+    stop: impl Future,
+) -> io::Result<()> {
+    let routes: Router = routes
+        .layer(from_fn_with_state(web, authenticate))
+        .layer(axum::Extension(ClientAddress(address.ip())))
+        .with_state(());
+    futures::future::select(machine.serve(address, routes), pin!(stop)).await;
     Ok(())
 }
 
