@@ -215,6 +215,9 @@ fn with_extensions(routes: Router, scrape: &Arc<scrape::Manager>, dispatcher: Op
 fn log_start(components: &Components, address: SocketAddr, started_at: Duration) {
     let took_ms = components.clock.monotonic().saturating_sub(started_at).as_millis() as u64;
     tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms, "started");
+    if components.meta.views.current().is_drill() {
+        tracing::warn!("this cluster is a drill: it notifies, sends and scrapes nothing until it is promoted");
+    }
 }
 
 fn invalid_web_config(error: http::WebError) -> config::Error {

@@ -17,6 +17,7 @@
 //! *Not here:* validation of changes (`api::http::status::cluster`, `meta::state`).
 
 mod progress;
+mod promote;
 mod recover;
 mod table;
 mod view;
@@ -113,6 +114,12 @@ enum Command {
         #[command(flatten)]
         wait: WaitArgs,
     },
+    /// End a drill: the cluster begins to notify, send and scrape
+    Promote {
+        /// Promote; without this flag nothing is changed
+        #[arg(long)]
+        yes: bool,
+    },
     /// Make a new cluster of one stopped node, after a majority is lost for good
     Recover(recover::Args),
     /// Start a new epoch with a different number of shards
@@ -192,6 +199,7 @@ impl ClusterClient {
                 print(&format!("the replication becomes {copies}, given enough nodes: set `replication` to match\n"))?;
                 self.report_progress(ChangeGoal::InPlace, wait, "all replicas that the nodes allow are in place").await
             }
+            Command::Promote { yes } => promote::run(self, yes).await,
             Command::Recover(args) => recover::run(&args).await,
             Command::Flush => {
                 self.change("flush", Vec::new()).await?;

@@ -50,6 +50,7 @@ pub(super) struct Metrics {
     findings: GaugeSet,
     own_findings: GaugeSet,
     nodes: GaugeSet,
+    pub drill: Gauge,
 }
 
 impl Metrics {
@@ -58,7 +59,9 @@ impl Metrics {
             findings: GaugeSet::register(registry, "health_finding", "1 while the cluster has this finding"),
             own_findings: GaugeSet::register(registry, "health_own_finding", "1 while this node reports this finding"),
             nodes: GaugeSet::register(registry, "cluster_nodes", "Nodes of the cluster, by whether they answer"),
+            drill: Gauge::default(),
         };
+        registry.register("cluster_drill", "1 while the cluster is a silent drill", metrics.drill.clone());
         metrics.record(&HealthVerdict { reachable_nodes: 1, ..HealthVerdict::default() });
         metrics.record_own(&[]);
         metrics

@@ -39,7 +39,9 @@ pub(crate) struct Monitor {
 
 impl Monitor {
     pub(crate) fn new(me: NodeId, meta: meta::Client, registry: &mut Registry) -> Self {
-        Self { me, meta, metrics: Metrics::register(registry) }
+        let metrics = Metrics::register(registry);
+        metrics.drill.set(i64::from(meta.views.current().is_drill()));
+        Self { me, meta, metrics }
     }
 
     /// Runs until dropped, or until a check panics.
@@ -59,6 +61,7 @@ impl Monitor {
         let mut rounds = rounds();
         loop {
             rounds.tick().await;
+            self.metrics.drill.set(i64::from(self.meta.views.current().is_drill()));
             self.metrics.record_own(&self.meta.peers.health().report().findings);
             let (verdict, is_own) = match self.verdict_of_leader().await {
                 Some(verdict) => {

@@ -159,8 +159,12 @@ impl Ingest {
 
     /// Tells the shards whether to send the samples on.
     fn row_kind(&self, origin: Origin, tenant: &TenantId) -> RowKind {
-        let is_supported = || self.distributor.context.views.current().protocol_level() >= protocol::OUTBOX;
-        match self.config.sent_of(tenant).filter(|_| is_supported()) {
+        // A drill queues nothing, or its results would be sent after a promotion.
+        let may_send = || {
+            let state = self.distributor.context.views.current();
+            state.protocol_level() >= protocol::OUTBOX && !state.is_drill()
+        };
+        match self.config.sent_of(tenant).filter(|_| may_send()) {
             Some(_) if matches!(origin, Origin::Scrape | Origin::TargetState | Origin::Rule) => RowKind::OwnSamples,
             Some(Sent::All) => RowKind::MirroredSamples,
             Some(Sent::Own) | None => RowKind::Samples,

@@ -1,7 +1,7 @@
-//! The commands of protocol level 12. They stand apart because [`Command`](super::Command) is public and exhaustive.
+//! The commands from protocol level 12. They stand apart as [`Command`](super::Command) is public and exhaustive.
 //!
 //! ```text
-//! kinds    25 set replication, 26 follow a table
+//! kinds    25 set replication, 26 follow a table, 27 set the end of a drill
 //! ```
 
 use std::sync::Arc;
@@ -24,12 +24,15 @@ pub(crate) enum Amendment {
         id: String,
         version: u64,
     },
+    /// Only in a cluster that began as a drill, and so at level 13 or later.
+    SetDrillEnd(i64),
 }
 
 impl Amendment {
-    fn encode(&self) -> Bytes {
+    pub(super) fn encode(&self) -> Bytes {
         let mut w = FieldWriter::default();
         match self {
+            Self::SetDrillEnd(end_ms) => w.number(VERSION).number(27).signed(*end_ms),
             Self::SetReplication(copies) => w.number(VERSION).number(25).number(u64::from(*copies)),
             Self::FollowTable { tenant, id, version } => {
                 w.number(VERSION).number(26).text(tenant.as_str()).text(id).number(*version)
@@ -43,6 +46,7 @@ impl Amendment {
         let amendment = match r.number()? {
             25 => Self::SetReplication(r.number32()?),
             26 => Self::FollowTable { tenant: r.tenant()?, id: r.text()?, version: r.number()? },
+            27 => Self::SetDrillEnd(r.signed()?),
             kind => return Err(MetaDecodeError::Unknown(kind)),
         };
         r.end().map(|()| amendment)
@@ -50,6 +54,7 @@ impl Amendment {
 
     pub(super) fn apply(self, state: &mut State) -> MetaReply {
         match self {
+            Self::SetDrillEnd(end_ms) => state.set_drill_end(end_ms),
             Self::SetReplication(copies) => state.replication = copies.max(1),
             Self::FollowTable { tenant, id, version } => {
                 let table = Table { id, version: Some(version), copied: Some(version), ..Table::default() };

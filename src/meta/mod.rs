@@ -34,6 +34,7 @@ pub mod command;
 mod compat;
 #[doc(hidden)]
 pub mod copier;
+pub(crate) mod drill;
 pub(crate) mod editor;
 pub(crate) mod horizons;
 #[doc(hidden)]

@@ -254,6 +254,10 @@ pub(super) async fn bootstrap_cluster(
         Err(e @ store::Error::Foreign { .. }) => return Err(PermanentFailure(e.to_string()).into()),
         restored => restored.context("look for tables in the bucket")?,
     };
+    let drill = meta::drill::founding_entry(tables.bucket(), &views.current()).await;
+    if let Some(entry) = drill.context("look for the mark of a drill in the bucket")? {
+        meta.propose(entry).await.context("record whether the cluster is a drill")?;
+    }
     let table_count = restored.tables.len();
     let node = meta::Node {
         id: FIRST_NODE_ID,

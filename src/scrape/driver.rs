@@ -26,7 +26,7 @@ use crate::config::discovery::SourceConfig;
 use crate::env::clock::until_next;
 use crate::env::long_work;
 use crate::env::work::{SpawnBoxed, reap};
-use crate::meta::{NodeStatus, protocol};
+use crate::meta::{NodeStatus, drill, protocol};
 use crate::proto::alerting::{AnnounceJobs, ScrapeJobs};
 use crate::proto::scrape::ListName;
 use crate::raft::GroupId;
@@ -57,6 +57,9 @@ impl Manager {
             tokio::select! {
                 biased;
                 _ = jobs.changed() => long_work::run(|| driver.load_jobs(&self)),
+                () = drill::ended(&context.client.meta.views), if driver.is_drill => {
+                    long_work::run(|| driver.load_jobs(&self));
+                }
                 _ = is_leaving.changed() => {}
                 _ = applied.changed() => {}
                 () = sleep(until_next(PASS_INTERVALS.1, &*context.clock)), if is_active => {}
@@ -72,6 +75,8 @@ impl Manager {
 struct Driver {
     tasks: JoinSet<()>,
     pushed: PushedPools,
+    /// The configured jobs wait for a promotion. Pushed groups need no request, so they run.
+    is_drill: bool,
     /// What the replicated state should say about this node.
     jobs: ScrapeJobs,
     /// Monotonic times.
@@ -90,7 +95,8 @@ impl Driver {
         let old: Vec<PoolSpec> = pools.values().map(|pool| pool.spec.borrow().clone()).collect();
         let mut lists = Lists { context, old: &old, new: Vec::new() };
         self.jobs.digests.clear();
-        for config in context.ingest.config.jobs().iter() {
+        self.is_drill = context.client.meta.views.current().is_drill();
+        for config in context.ingest.config.jobs().iter().filter(|_| !self.is_drill) {
             let unchanged = old.iter().find(|spec| spec.job.config == *config).map(|spec| Arc::clone(&spec.job));
             let job = match unchanged
                 .map_or_else(|| Job::new(config).map(|job| Arc::new(job.on_node(&context.ingest.config.node_name))), Ok)

@@ -23,7 +23,7 @@ use super::{backlog, labels, metadata};
 use crate::env::LongLock;
 use crate::env::clock::until_next;
 use crate::env::work::spawn;
-use crate::meta::protocol;
+use crate::meta::{drill, protocol};
 use crate::model::Labels;
 use crate::problems::{Problem, Source, kinds};
 use crate::raft::GroupId;
@@ -58,8 +58,9 @@ impl Service {
         }
     }
 
-    /// Runs until dropped, which is safe at any point.
+    /// Runs until dropped, which is safe at any point. A drill has no queues, and sends no metadata.
     pub(crate) async fn run(mut self) {
+        drill::ended(&self.context.meta.views).await;
         let mut reloads = self.context.config.reloads();
         let mut labels = self.labels.subscribe();
         self.configure();

@@ -60,6 +60,8 @@ pub const PROBE: &str = "_metrolith/probe";
 pub const METADATA_DIR: &str = "_metrolith";
 /// Key of the object that is written to read the bucket's clock.
 pub const CLOCK: &str = "_metrolith/clock";
+/// Key of the object that makes a new cluster a drill.
+pub(crate) const DRILL: &str = "_metrolith/drill";
 /// Precedes a cluster's id in the owner marker of its backup.
 pub(crate) const BACKUP_OF: &str = "backup-of-";
 

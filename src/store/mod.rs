@@ -25,6 +25,7 @@ pub mod cache;
 pub mod catalog;
 mod clock;
 mod compat;
+mod drill;
 pub mod error;
 pub(crate) mod fail_fast;
 #[doc(hidden)]

@@ -11,7 +11,7 @@ const PROBES: [&str; 6] =
     ["/-/healthy", "/-/ready", "/health", "/ready", "/alertmanager/-/healthy", "/alertmanager/-/ready"];
 
 /// The paths, besides the web UI's, that serve a caller whichever tenant it names. They tell of no tenant.
-const SHARED: [&str; 24] = [
+const SHARED: [&str; 25] = [
     "/",
     "/runbook",
     "/ping",
@@ -25,6 +25,7 @@ const SHARED: [&str; 24] = [
     "/api/v1/admin/cluster/activate",
     "/api/v1/admin/cluster/drain",
     "/api/v1/admin/cluster/flush",
+    "/api/v1/admin/cluster/promote",
     "/api/v1/admin/cluster/remove",
     "/api/v1/admin/cluster/replication",
     "/api/v1/admin/cluster/reshard",

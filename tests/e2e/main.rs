@@ -23,6 +23,7 @@ mod compare;
 mod crash;
 mod disasters;
 mod discovery;
+mod drill;
 mod explaining;
 mod health;
 mod hostile;

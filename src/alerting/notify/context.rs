@@ -38,6 +38,10 @@ pub(super) struct NotifyContext {
 }
 
 impl NotifyContext {
+    pub(super) fn is_drill(&self) -> bool {
+        self.client.meta.views.current().is_drill()
+    }
+
     /// The current state of an alert, or `None` if this node no longer sends it.
     pub(super) fn notification(&self, destination: &Destination, key: &AlertKey) -> Option<Notification> {
         match key {

@@ -51,6 +51,7 @@ use crate::config::Config;
 use crate::discovery::Discovery;
 use crate::env::clock::until_next;
 use crate::env::work::reap;
+use crate::meta::drill;
 use crate::model::{Labels, TenantId};
 use crate::problems::{Problem, Register, Source, TICK, kinds};
 use crate::promql::ParseOptions;
@@ -186,7 +187,21 @@ impl Notifier {
 
     /// Runs until dropped.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(self.discover(), self.run_queues(), self.run_upkeep());
+        tokio::join!(self.discover(), self.run_queues(), self.run_upkeep(), self.follow_promotion());
+    }
+
+    async fn follow_promotion(&self) {
+        if self.context.is_drill() {
+            drill::ended(&self.context.client.meta.views).await;
+            self.queues.outdated.notify_one();
+        }
+    }
+
+    /// The number of firing alerts of all tenants' rules.
+    pub(crate) fn firing_count(&self) -> usize {
+        let groups = self.context.client.state.read().groups.clone();
+        let fired = groups.iter().flat_map(|(key, group)| tracker::fired_alerts(&Arc::new(key.clone()), group));
+        fired.filter(|alert| alert.is_firing).count()
     }
 
     async fn discover(&self) {

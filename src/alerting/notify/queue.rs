@@ -7,6 +7,7 @@
 //! - An alert is open before it is sent as firing, and closed after its resolution was answered.
 //! - No resolution is sent while any alert of the tenant fires with the same labels after relabelling.
 //! - A request starts only while this node's pulses commit, so a partitioned node stops sending.
+//! - A withheld alert is never open, so it is not resolved after a promotion.
 //!
 //! *Not here:* the order of batches (`backlog`), which queues exist (`queues`).
 
@@ -27,6 +28,7 @@ use super::reports::{self, DeliveryRecorder};
 use super::target::{AlertmanagerSet, without_login};
 use crate::alerting::replicated::open_alerts::Destination;
 use crate::env::work::{SpawnBoxed, reap};
+use crate::meta::drill::WITHHELD;
 use crate::model::{Labels, TenantId};
 use crate::problems::{Problem, kinds};
 
@@ -44,6 +46,8 @@ pub(super) struct Queue {
     destination: Destination,
     pub url: String,
     url_with_login: String,
+    /// In a drill, the queue only records what it would send. A promotion replaces it.
+    pub is_withheld: bool,
     state: Mutex<QueueState>,
     wake: Notify,
 }
@@ -61,13 +65,14 @@ struct QueueState {
 }
 
 impl Queue {
-    pub(super) fn new(destination: Destination, url: String, set: Arc<AlertmanagerSet>) -> Self {
+    pub(super) fn new(destination: Destination, url: String, set: Arc<AlertmanagerSet>, is_withheld: bool) -> Self {
         let (backlog, expansions, reports) = (Backlog::new(), HashMap::new(), DeliveryRecorder::default());
         let state = QueueState { set, backlog, in_flight: 0, expansions, needs_audit: true, reports, rejection: None };
         Self {
             destination,
             url: without_login(&url),
             url_with_login: url,
+            is_withheld,
             state: Mutex::new(state),
             wake: Notify::new(),
         }
@@ -102,7 +107,9 @@ impl Queue {
     pub(super) fn problems(&self, operator: &TenantId) -> Vec<Problem> {
         let (state, tenant) = (self.state.lock(), &self.destination.0);
         let rejection = || state.rejection.clone().filter(|_| state.backlog.has_rejected_halves());
-        let Some(error) = state.reports.failure().or_else(rejection) else { return Vec::new() };
+        let Some(error) = state.reports.failure().or_else(rejection).filter(|_| !self.is_withheld) else {
+            return Vec::new();
+        };
         let text = format!("Alerts of tenant {tenant} do not reach {}.", self.url);
         let problem = Problem::new(&kinds::ALERTMANAGER_FAILING, text).about(tenant);
         let labels = [("alertmanager", &*self.url), ("tenant", tenant.as_str())];
@@ -175,6 +182,7 @@ impl Sender {
         };
         match self.prepare(&batch.keys).await {
             Some(alerts) if alerts.is_empty() => {}
+            Some(alerts) if queue.is_withheld => self.withhold(&alerts).await,
             Some(alerts) => self.post(&alerts, batch.failures).await,
             None => {
                 queue.push(&batch.keys);
@@ -269,6 +277,9 @@ impl Sender {
             alerts = self.look_up(keys);
             self.drop_needless_resolutions(&mut alerts);
         }
+        if queue.is_withheld {
+            return Some(alerts);
+        }
         alerts.retain_mut(|alert| self.annotate(alert));
         let opened: BTreeMap<_, _> = {
             let open = context.ledger.at(&queue.destination);
@@ -294,15 +305,18 @@ impl Sender {
         keys.iter().filter_map(look_up).collect()
     }
 
-    /// Drops the resolutions that are wrong, or that an earlier owner has delivered.
+    /// Drops the resolutions that are wrong, that an earlier owner has delivered, or whose alert a drill withheld.
     fn drop_needless_resolutions(&mut self, alerts: &mut Vec<Notification>) {
         let firing = self.firing_by_labels();
         let (open, is_replicated) =
             (self.context.ledger.at(&self.queue.destination), self.context.ledger.is_replicated());
+        let promoted_ms = self.context.client.meta.views.current().promoted_ms();
         let mut state = self.queue.state.lock();
         alerts.retain(|alert| {
-            let is_delivered = alert.is_inherited && is_replicated && !open.contains_key(alert.labels.canonical());
-            let is_needless = !alert.is_firing() && (is_delivered || firing.get(&alert.labels) == Some(&true));
+            let is_from_drill = promoted_ms.is_some_and(|ms| alert.starts_at <= ms);
+            let is_closed =
+                (alert.is_inherited || is_from_drill) && is_replicated && !open.contains_key(alert.labels.canonical());
+            let is_needless = !alert.is_firing() && (is_closed || firing.get(&alert.labels) == Some(&true));
             if is_needless {
                 state.reports.forget_failure(&alert.key);
                 state.expansions.remove(&alert.key);
@@ -335,6 +349,12 @@ impl Sender {
             queue.push(&[key]);
         });
         false
+    }
+
+    async fn withhold(&mut self, alerts: &[Notification]) {
+        let (queue, context) = (&self.queue, &self.context);
+        let events = queue.state.lock().reports.record(&queue.url, alerts, Some(WITHHELD), context.clock.now_ms());
+        reports::propose(&context.client, events).await;
     }
 
     async fn post(&mut self, alerts: &[Notification], failures: u32) {

@@ -79,18 +79,22 @@ impl Queues {
         needed.extend(context.groups.lock().keys().map(|key| key.tenant.clone()));
         needed.extend(context.ledger.read(OpenAlerts::destinations).into_iter().map(|(tenant, _)| tenant));
         tenants.retain(|tenant, _| needed.contains(tenant));
+        let is_drill = context.is_drill();
         for tenant in needed {
             let (is_complete, alertmanagers) = (targets.is_discovered(&tenant), targets.alertmanagers(&tenant));
             let queues = tenants.entry(tenant.clone()).or_default();
             // A task ends only by a panic, and is then replaced.
             queues
                 .retain(|id, running| !running.task.is_finished() && (!is_complete || alertmanagers.contains_key(id)));
+            queues.retain(|_, running| is_drill || !running.queue.is_withheld);
             for (id, (url, set)) in alertmanagers {
                 if let Some(running) = queues.get(&id) {
                     running.queue.configure(set);
                     continue;
                 }
-                let queue = Arc::new(Queue::new((tenant.clone(), id), url, set));
+                // The built-in Alertmanager routes the alerts of a drill, and withholds its notifications.
+                let is_withheld = is_drill && url != LOCAL_URL;
+                let queue = Arc::new(Queue::new((tenant.clone(), id), url, set, is_withheld));
                 queue.push(&Vec::from_iter(context.own_alerts(&tenant).into_iter().map(|alert| alert.key)));
                 let task = tasks.spawn_boxed(Arc::clone(&queue).run(Arc::clone(context)));
                 queues.insert(id, RunningQueue { queue, task });

@@ -118,7 +118,7 @@ impl<'a> Upkeep<'a> {
         let (now, link) = (self.context.clock.now_ms(), format!("{}/", self.context.external_url));
         // A node that was removed from the cluster lacks a majority too.
         let is_member = self.context.client.meta.views.current().has_node(self.context.me);
-        problems.retain(|_| is_member && self.context.liveness.is_ruler());
+        problems.retain(|_| is_member && self.context.liveness.is_ruler() && !self.context.is_drill());
         for ((to, labels), alert) in &settings.alerts(&problems) {
             for (url, set) in targets.alertmanagers(to).into_values().filter(|(url, _)| url != LOCAL_URL) {
                 let Some(sent) = set.sent_labels(to, labels) else { continue };

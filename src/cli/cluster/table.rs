@@ -15,6 +15,9 @@ pub(super) fn table(view: &ClusterStatus) -> String {
     };
     let mut out = view.format_problems();
     let is_healthy = out.is_empty() && view.findings.is_some() && !view.nodes.iter().any(|node| node.is_unreachable());
+    if view.drill {
+        out.insert_str(0, "DRILL: nothing is notified, sent or scraped until `metrolith cluster promote`\n");
+    }
     out.push_str(&view.format_shard_advice());
     let cluster = cell(view.cluster.as_deref().unwrap_or_default());
     let cluster = columns::printable(&cluster);

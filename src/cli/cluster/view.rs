@@ -27,6 +27,7 @@ const SHARD_MULTIPLE: usize = 12;
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct ClusterStatus {
     pub cluster: Option<String>,
+    pub drill: bool,
     pub epoch: u64,
     pub shards: u32,
     pub replication: u32,

@@ -57,6 +57,14 @@ impl Context {
         }
     }
 
+    pub(super) fn is_drill(&self) -> bool {
+        self.service.client().meta.views.current().is_drill()
+    }
+
+    pub(super) fn promoted_ms(&self) -> Option<i64> {
+        self.service.client().meta.views.current().promoted_ms()
+    }
+
     /// Whether a pulse has just committed, and the local replica has applied that pulse or the one before.
     pub(super) fn is_current(&self) -> bool {
         let max_age_ms = (PULSE_VALIDITY * 3 / 2 + self.liveness.slack()).as_millis() as i64;

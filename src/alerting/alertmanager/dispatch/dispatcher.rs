@@ -140,7 +140,8 @@ impl Dispatcher {
             let has_majority = context.is_current() || self.probed_at.lock().is_some_and(|at| now < at + validity);
             let live = has_majority.then(|| Owners::of(&state.read()).nodes().collect());
             observer.slack = context.liveness.slack();
-            let new = observer.observe(now, &state.alertmanager.dispatchers(), live);
+            let mut new = observer.observe(now, &state.alertmanager.dispatchers(), live);
+            new.promoted_ms = context.promoted_ms();
             let is_unserved = has_majority && new.owners.is_empty();
             if is_unserved && now >= warn_at {
                 tracing::error!("{UNSERVED}");

@@ -5,6 +5,7 @@
 //! - No request under way is cancelled, because the receiver may act on it all the same.
 //! - A node that gets no answer passes its claim on, because its own network or files may be at fault.
 //! - A flush that is interrupted keeps its claim, so it is flushed again, here or by a successor.
+//! - A drill records attempts but no notification, so a promotion finds every firing alert new, and none to resolve.
 //!
 //! *Not here:* making plans (`plan`), limits on requests (`lanes`).
 
@@ -21,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::context::Context;
 use super::index::labels_hash;
 use super::lanes::{Lane, Lanes};
-use super::message::Subject;
+use super::message::{Subject, withheld};
 use super::plan::{Notice, Plan};
 use super::standing::Mode;
 use crate::alertmanager::receivers::{Attempt, Delivery, Integration, Kind, Verdict};
@@ -172,7 +173,10 @@ impl Flush {
             let left_ms = self.ticked.tick_ms + self.subject.route().group_interval_ms - self.context.clock.now_ms();
             let deadline = Instant::now() + Duration::from_millis(left_ms.max(0).unsigned_abs()).max(MIN_RETRY_TIME);
             let mut sending = Sending { flush: self, at, version, lane: &lane, deadline, delivery: None, failures: 0 };
-            sending.run().await.unwrap_or(End::Interrupted)
+            match self.context.is_drill() {
+                true => Box::pin(sending.withhold()).await,
+                false => sending.run().await.unwrap_or(End::Interrupted),
+            }
         };
         self.progress.end(&notice.integration);
         end
@@ -295,6 +299,16 @@ impl<'a> Sending<'a> {
                 return Some(End::Failed);
             }
         }
+    }
+
+    /// This is no failure: nothing is retried or reported, and resolved alerts leave their group.
+    async fn withhold(&mut self) -> End {
+        let attempt = match self.render().await {
+            Ok(delivery) => withheld(&delivery),
+            Err(error) => Attempt::new(Verdict::Rejected, None, error),
+        };
+        self.flush.record(&self.flush.plan.notices[self.at], Some(&attempt));
+        End::Delivered
     }
 
     /// Gives up at the deadline, or if the requests ahead get no answer and another node can try.

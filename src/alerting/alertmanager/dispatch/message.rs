@@ -10,10 +10,11 @@ use std::sync::Arc;
 use super::context::Context;
 use super::plan::Notice;
 use crate::alerting::alertmanager::service::Compiled;
-use crate::alertmanager::receivers::{Delivery, Notification};
+use crate::alertmanager::receivers::{Attempt, Delivery, Notification, Verdict};
 use crate::alertmanager::route::Route;
 use crate::alertmanager::template::{AlertData, Data, GroupData};
 use crate::http_client::AddressGuard;
+use crate::meta::drill::WITHHELD;
 use crate::model::{Labels, TenantId};
 
 /// The group that a notification is about.
@@ -61,6 +62,12 @@ impl Subject {
         message.template_error = label_error.or(message.template_error);
         Ok(Delivery { integration, message, guard: config.trust.allowed_networks().map(AddressGuard::new) })
     }
+}
+
+/// What a drill has in place of an attempt.
+pub(super) fn withheld(delivery: &Delivery) -> Attempt {
+    let note = delivery.message.template_error.as_ref().map(|error| format!("; a template fails: {error}"));
+    Attempt::new(Verdict::Rejected, None, format!("{WITHHELD}{}", note.unwrap_or_default()))
 }
 
 /// By job and instance, with alerts that lack them last. Then fewer labels go first, and so does a missing label.

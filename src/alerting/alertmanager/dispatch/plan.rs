@@ -53,6 +53,8 @@ pub(super) struct Planner<'a> {
     pub integrations: &'a [Arc<Integration>],
     pub timeline: Timeline<'a>,
     pub tick: i64,
+    /// Alerts that ended before this belong to the drill, and count as muted.
+    pub promoted_ms: Option<i64>,
 }
 
 fn entry_of<'a>(log: &'a [proto::Integration], integration: &Integration) -> Option<&'a Notified> {
@@ -146,7 +148,8 @@ impl<'a> Planner<'a> {
     }
 
     fn is_muted(&self, alert: &Alert, cache: &mut SourceCache) -> bool {
-        self.index.silencer.matching(&alert.labels, self.times()).any(|silence| silence.covers(Some(alert)))
+        self.promoted_ms.is_some_and(|ms| alert.ends_at <= self.timeline.past(ms))
+            || self.index.silencer.matching(&alert.labels, self.times()).any(|silence| silence.covers(Some(alert)))
             || self.index.inhibitor_of(self.state, &alert.labels, self.times(), cache).is_some()
     }
 

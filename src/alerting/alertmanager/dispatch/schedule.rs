@@ -89,6 +89,8 @@ pub(super) struct Schedule {
     /// Whether the next pass must look at all groups.
     is_outdated: bool,
     last_pass_ms: i64,
+    /// When this node learned of the promotion. It may have withheld notifications until then.
+    promotion_seen_ms: Option<i64>,
     /// When the clock was last set back.
     set_back_at: Option<Instant>,
     /// The version of the stored alerts, and when this node first saw it.
@@ -109,6 +111,7 @@ impl Schedule {
             orphans: BTreeSet::new(),
             is_outdated: true,
             last_pass_ms: 0,
+            promotion_seen_ms: None,
             set_back_at: None,
             alerts_seen: (0, Instant::now()),
         }
@@ -185,6 +188,7 @@ impl Schedule {
         if self.alerts_seen.0 != state.alerts_version {
             self.alerts_seen = (state.alerts_version, Instant::now());
         }
+        self.promotion_seen_ms = self.promotion_seen_ms.or(self.standing.promoted_ms.map(|_| now));
         if !self.is_active() {
             return Vec::new();
         }
@@ -242,15 +246,17 @@ impl Schedule {
         let flushed_ms = timer.flushed_ms.max(recorded_ms);
         let due =
             if is_unfinished { Some(recorded_ms) } else { timeline.due_tick(group.alerts(state), anchor, flushed_ms) };
-        // A new configuration may have repaired a receiver, which then need not wait for the next tick.
-        let may_be_repaired = |to: &Arc<Integration>| timeline.has_failed_before(to, index.configured_ms);
+        // After a new configuration or a promotion, a receiver may work, and need not wait for the next tick.
+        let changed_ms = index.configured_ms.max(timeline.past(self.promotion_seen_ms.unwrap_or(0)));
+        let may_be_repaired = |to: &Arc<Integration>| timeline.has_failed_before(to, changed_ms);
         let is_retry =
             due.is_none() && recorded_ms > 0 && progress.is_none() && integrations.iter().any(may_be_repaired);
         let Some(tick) = due.or(is_retry.then_some(flushed_ms)) else {
             return Some(timeline.tick_after(anchor, flushed_ms));
         };
         timer.flushed_ms = tick;
-        let planner = Planner { index, state, group, integrations, timeline, tick };
+        let planner =
+            Planner { index, state, group, integrations, timeline, tick, promoted_ms: self.context.promoted_ms() };
         let is_catching_up = self.alerts_seen.1.elapsed() < CATCH_UP_TIME + self.context.liveness.slack();
         let mut plan = match is_alone {
             true => planner.plan_alone(&unrecorded.unwrap_or_default(), is_catching_up, &mut pass.sources),

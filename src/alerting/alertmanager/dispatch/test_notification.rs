@@ -13,7 +13,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 
 use super::context::Context;
-use super::message::Subject;
+use super::message::{Subject, withheld};
 use super::plan::{Alerts, Notice};
 use crate::alertmanager::alert::PostedAlert;
 use crate::alertmanager::receivers::{Attempt, Verdict};
@@ -85,8 +85,10 @@ impl Tester {
 
 async fn attempt(context: Arc<Context>, subject: Arc<Subject>, notice: Notice) -> TestOutcome {
     let (name, index, sender) = (notice.integration.kind.name(), notice.integration.index, Arc::clone(&context.sender));
+    let is_drill = context.is_drill();
     let rendered = offload(async move { subject.render(&context, &notice) }).await;
     let attempt = match rendered.unwrap_or_else(|e| Err(format!("render the notification: {e}"))) {
+        Ok(delivery) if is_drill => withheld(&delivery),
         Ok(delivery) => sender.attempt(&delivery).await,
         Err(error) => Attempt::new(Verdict::Rejected, None, error),
     };

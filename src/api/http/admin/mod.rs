@@ -42,6 +42,7 @@ pub(super) fn routes() -> Router<App> {
         .route("/cluster/remove", post(cluster::remove))
         .route("/cluster/reshard", post(cluster::reshard))
         .route("/cluster/replication", post(cluster::replication))
+        .route("/cluster/promote", post(cluster::promote))
         .route("/cluster/flush", post(cluster_flush::flush))
 }
 

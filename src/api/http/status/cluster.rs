@@ -60,6 +60,7 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
     Ok(success(&json!({
         "cluster": state.cluster.map(|id| id.to_string()),
         "bucket": state.bucket,
+        "drill": state.is_drill(),
         "applied": state.applied,
         "epoch": state.shard_map.epoch.0,
         "shards": state.shard_map.shards,
@@ -282,6 +283,24 @@ pub(in crate::api::http) async fn replication(State(app): State<App>, params: Pa
     let invalid =
         || ApiError::parameter("copies", "expected 1, 3, 5 or 7: one more copy would survive no further failure");
     respond(admin(&app).set_replication(copies.ok_or_else(invalid)?, is_set(&params, FEWER_COPIES)?).await)
+}
+
+/// `POST /api/v1/admin/cluster/promote`: tells what a drill holds back, and with `yes` ends it.
+pub(in crate::api::http) async fn promote(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
+    let applies = is_set(&params, "yes")?;
+    app.cluster.barrier().await.map_err(|e| ApiError::of(&e))?;
+    let (state, config) = (app.cluster.views.current(), &app.ingest.config);
+    let plan = json!({
+        "drill": state.is_drill(),
+        "bucket": state.bucket,
+        "firingAlerts": app.rules.context.notifier.firing_count(),
+        "scrapeJobs": config.jobs().iter().count(),
+        "destinations": config.reloaded().config.scraping.remote_write.destinations.len(),
+    });
+    if applies {
+        meta::drill::promote(&app.cluster, &app.ingest.flusher.bucket).await.map_err(|e| ApiError::of(&e))?;
+    }
+    Ok(success(&plan))
 }
 
 fn admin(app: &App) -> ClusterAdmin<'_> {

@@ -48,7 +48,7 @@ pub(in crate::api::http) async fn session(
     let has_admin_routes =
         request.extensions.get::<MatchedPath>().is_some_and(|path| path.as_str().starts_with("/api/v1/"));
     let roles = caller.map_or(&Role::ALL[..], |caller| &caller.roles);
-    Ok(success(&json!({
+    let mut session = json!({
         "user": user_name(&app, &request),
         "roles": roles.iter().map(|role| role.as_str()).collect::<Vec<_>>(),
         "allTenants": allowed.is_empty(),
@@ -64,5 +64,9 @@ pub(in crate::api::http) async fn session(
         "traceUrl": Some(&config.ui.trace_url).filter(|url| !url.is_empty()),
         "costPerGibMonth": Some(config.ui.cost_per_gib_month).filter(|cost| *cost > 0.0),
         "currency": config.ui.currency,
-    })))
+    });
+    if app.cluster.views.current().is_drill() {
+        session["drill"] = true.into();
+    }
+    Ok(success(&session))
 }
