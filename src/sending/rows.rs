@@ -44,6 +44,14 @@ impl Row {
 /// The stored rows by series, the late ones last. A series has its samples by time, and then its exemplars.
 pub(super) fn of(parcel: &Parcel, is_mirror: bool) -> Result<Vec<Row>, Malformed> {
     let mut rows = Vec::new();
+    for_each(parcel, is_mirror, |row| rows.push(row))?;
+    let rest = |row: &Row| (row.is_exemplar(), row.t());
+    rows.sort_by(|a, b| (a.is_late, a.series).cmp(&(b.is_late, b.series)).then_with(|| rest(a).cmp(&rest(b))));
+    Ok(rows)
+}
+
+/// Visits the stored rows without holding them, which takes several times the parcel's memory.
+pub(super) fn for_each(parcel: &Parcel, is_mirror: bool, mut visit: impl FnMut(Row)) -> Result<(), Malformed> {
     for record in parcel.records.iter().filter(|record| record.is_own || is_mirror) {
         let (section, mut number) = (Section::decode(ByteReader::new(&record.section))?, 0);
         let mut add = |series: SeriesRef, value: Value| {
@@ -52,7 +60,7 @@ pub(super) fn of(parcel: &Parcel, is_mirror: bool) -> Result<Vec<Row>, Malformed
                 SeriesRef::New(index) => record.new_ids.get(index as usize).copied(),
             };
             if let Some(series) = series.filter(|_| record.skipped_rows.binary_search(&number).is_err()) {
-                rows.push(Row { series, is_late: record.late_rows.binary_search(&number).is_ok(), value });
+                visit(Row { series, is_late: record.late_rows.binary_search(&number).is_ok(), value });
             }
             number += 1;
         };
@@ -60,9 +68,7 @@ pub(super) fn of(parcel: &Parcel, is_mirror: bool) -> Result<Vec<Row>, Malformed
         section.histograms().try_for_each(|row| row.map(|(series, row)| add(series, Value::Histogram(row))))?;
         section.exemplars().try_for_each(|row| row.map(|(series, row)| add(series, Value::Exemplar(row.into()))))?;
     }
-    let rest = |row: &Row| (row.is_exemplar(), row.t());
-    rows.sort_by(|a, b| (a.is_late, a.series).cmp(&(b.is_late, b.series)).then_with(|| rest(a).cmp(&rest(b))));
-    Ok(rows)
+    Ok(())
 }
 
 #[derive(Clone, Copy)]

@@ -76,7 +76,7 @@ impl<'a> Spills<'a> {
 pub(super) fn with_labels(parcels: Vec<Parcel>, shard: &SharedShard, tenant: &str) -> Result<Spill, String> {
     let (mut ids, mut labels) = (roaring::RoaringBitmap::new(), BTreeMap::new());
     for parcel in &parcels {
-        ids.extend(rows::of(parcel, true).map_err(|e| e.to_string())?.iter().map(|row| row.series));
+        rows::for_each(parcel, true, |row| ids.extend([row.series])).map_err(|e| e.to_string())?;
     }
     rows::LabelSource::Head(shard, tenant).visit(&Vec::from_iter(ids), |id, found| {
         labels.extend(found.map(|canonical| (id, canonical.to_owned())));
