@@ -38,11 +38,14 @@ impl HeadMemory {
     }
 
     /// Bytes to free to bring the heads down to five eighths of their limit, or as near as possible. `threshold` is
-    /// three quarters of the limit. Returns `None` if less than an eighth of the limit can be freed.
+    /// three quarters of the limit. Returns `None` if less than an eighth of the limit can be freed, unless less
+    /// takes the heads clearly below the ten eighths at which they refuse pushed samples.
     pub(crate) fn bytes_to_free(&self, threshold: u64) -> Option<u64> {
         let eighth_of_limit = threshold / 6;
         let target_bytes = self.used.saturating_sub(eighth_of_limit * 5);
-        (self.freeable >= eighth_of_limit).then(|| target_bytes.min(self.freeable))
+        let needed =
+            self.used.checked_sub(eighth_of_limit * 10).map_or(u64::MAX, |excess| excess + eighth_of_limit / 4);
+        (self.freeable >= needed.min(eighth_of_limit)).then(|| target_bytes.min(self.freeable))
     }
 
     /// Bytes of samples to flush in order to free `freed` bytes. This can be less, because a flush also frees series.
@@ -105,6 +108,12 @@ mod tests {
             [is_freeable_next_minute(), is_freeable_next_minute(), is_freeable_next_minute()],
             [false, true, true]
         );
+    }
+
+    #[test]
+    fn a_small_flush_is_made_only_if_it_lets_writes_resume() {
+        let freed = |(used, freeable)| HeadMemory { used, freeable, samples: freeable }.bytes_to_free(600);
+        assert_eq!([(990, 90), (1010, 90), (1010, 20), (1100, 90)].map(freed), [None, Some(90), None, None]);
     }
 
     #[test]
