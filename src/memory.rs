@@ -25,15 +25,17 @@ pub(crate) trait Resident: std::fmt::Debug + Send + Sync {
     fn release_unused(&self);
 }
 
-/// What memory is wanted for. Its number is how many margins it must leave free.
+/// What memory is wanted for. Its number is how many half margins it must leave free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
-    /// Going on as before: samples of known series and targets, rules, small queries.
-    Routine = 1,
+    /// Going on as before: scrapes of known targets, rules, small queries.
+    Routine = 2,
+    /// Pushed samples of known series, which their sender keeps.
+    Push = 3,
     /// Large queries, and new targets, objects and jobs.
-    Extra = 2,
+    Extra = 4,
     /// New series. They stop first, because they alone outlast a restart, after which every target is new.
-    Growth = 3,
+    Growth = 6,
 }
 
 /// A refusal. Its text has no varying numbers, because a problem whose text changes is reported anew.
@@ -104,7 +106,7 @@ impl Memory {
     /// Fails unless there is room for `bytes` more. Nothing needs to be given back.
     pub(crate) fn admit(&self, bytes: usize, need: Need) -> Result<(), Shortage> {
         let Some(budget) = &self.0 else { return Ok(()) };
-        let ceiling = budget.limit - need as usize * self.margin();
+        let ceiling = budget.limit - need as usize * self.margin() / 2;
         let fits = |resident: usize| (resident + budget.reserved.load(Relaxed)).saturating_add(bytes) <= ceiling;
         let is_recent = budget.asked.fetch_add(bytes, Relaxed).saturating_add(bytes) <= self.margin() / SMALL_DIVISOR;
         if (is_recent && fits(budget.measured.load(Relaxed))) || fits(budget.measure()) {
@@ -133,7 +135,7 @@ impl Memory {
     /// Notices what has grown without asking, such as the replicas that follow other nodes.
     pub(crate) fn refresh(&self) {
         if let Some(budget) = &self.0
-            && budget.measure() > budget.limit - Need::Growth as usize * self.margin()
+            && budget.measure() > budget.limit - Need::Growth as usize * self.margin() / 2
         {
             budget.resident.release_unused();
         }
@@ -179,7 +181,7 @@ pub(crate) mod tests {
 
     /// A node of 256 MiB that has room for so many bytes of `need`.
     pub(crate) fn with_room(bytes: usize, need: Need) -> Memory {
-        let used = ((256 - 20 * need as usize) << 20) - bytes;
+        let used = ((256 - 10 * need as usize) << 20) - bytes;
         Memory::new(256 << 20, Arc::new(Pages { used: used.into(), ..Pages::default() }))
     }
 

@@ -249,7 +249,7 @@ section! {
     /// Recent samples in memory.
     pub struct Head {
         /// Memory limit for all heads on the node. At three quarters of it windows are closed early. At the limit new
-        /// series are refused with 503, and at 125 % all writes.
+        /// series are refused with 503, at 125 % pushed samples, and at 150 % scrapes.
         max_memory_bytes: ByteSize = ByteSize::gib(2), within ByteSize::mib(64), ByteSize::gib(4096);
     }
 }

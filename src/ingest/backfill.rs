@@ -20,10 +20,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::limits::admit::admit_up_to_age;
+use super::origin::RowClass;
 use super::outcome::{Reason, WriteOutcome};
 use super::pipeline::Rows;
 use super::retries::RequestId;
-use super::shard::entry::RowKind;
 use super::{Ingest, IngestError, Origin};
 use crate::config::Limits;
 use crate::error::Kind;
@@ -76,7 +76,7 @@ impl Ingest {
     /// Stores a batch that has samples older than [`live_from`].
     pub(super) async fn backfill(
         &self,
-        (tenant, kind): (&TenantId, RowKind),
+        (tenant, class): (&TenantId, RowClass),
         batch: &mut Batch,
         now: i64,
         outcome: &mut WriteOutcome,
@@ -88,7 +88,7 @@ impl Ingest {
             let lookup_error = |e| IngestError::History(format!("check whether late samples are a retry: {e}"));
             newest = self.history.retries.newest_for(request, newest).await.map_err(lookup_error)?;
         }
-        let result = self.backfill_behind((tenant, kind), batch, (now, newest), outcome).await;
+        let result = self.backfill_behind((tenant, class), batch, (now, newest), outcome).await;
         if result.is_err() || outcome.rejected.kind() == Some(Kind::Unavailable) {
             self.history.retries.record_failure(request, newest, self.flusher.meta.group.timing()).await;
         }
@@ -116,13 +116,13 @@ impl Ingest {
     /// Stores the samples that are not late, measured from `newest`.
     async fn backfill_behind(
         &self,
-        (tenant, kind): (&TenantId, RowKind),
+        (tenant, class): (&TenantId, RowClass),
         batch: &mut Batch,
         (now, newest): (i64, Option<i64>),
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let max_lateness = max_lateness_ms(&self.config.limits_of(tenant));
-        let (mut cutoff, mut rows) = (history_before(now), Rows::Plain(kind));
+        let (mut cutoff, mut rows) = (history_before(now), Rows::Plain(class));
         match newest {
             Some(newest) if self.is_newest_from_self_monitoring(tenant, newest.saturating_sub(max_lateness)) => {
                 cutoff = cutoff.max(newest.saturating_sub(max_lateness))
@@ -130,7 +130,7 @@ impl Ingest {
             Some(newest) => {
                 let late_before = newest.saturating_sub(max_lateness);
                 let backlog_start = self.backlog_start(tenant, batch, late_before).boxed().await?;
-                rows = backlog_start.map_or(rows, |_| Rows::Backlog(kind));
+                rows = backlog_start.map_or(rows, |_| Rows::Backlog(class));
                 self.remove_late(tenant, batch, (backlog_start.unwrap_or(late_before), newest), outcome).await?;
             }
             None => {}
@@ -155,7 +155,7 @@ impl Ingest {
         }
         // Store metadata, and exemplars that arrived without a sample.
         if !(metadata.is_empty() && rest.exemplars.is_empty()) {
-            self.append(tenant, &Batch { metadata, ..rest }, Rows::Plain(kind), outcome).await?;
+            self.append(tenant, &Batch { metadata, ..rest }, Rows::Plain(class), outcome).await?;
         }
         failure.map_or(Ok(()), Err)
     }

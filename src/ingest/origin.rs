@@ -2,6 +2,9 @@
 //!
 //! *Not here:* running the stages (`write`), the checks that are the same for every origin (`pipeline`).
 
+use super::shard::entry::RowKind;
+pub(crate) use crate::proto::v1::append_request::Priority;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     RemoteWrite,
@@ -10,7 +13,7 @@ pub(crate) enum Origin {
     Otlp,
     Influx,
     Scrape,
-    /// The `up` of a scrape that met a limit, or the stale markers of a target. The tenant's limits do not apply.
+    /// The report of a scrape that met a limit, or the stale markers of a target. The tenant's limits do not apply.
     TargetState,
     /// A dump sent to an import path.
     Import,
@@ -18,6 +21,19 @@ pub(crate) enum Origin {
     /// A recording rule evaluated over past data.
     Backfill,
     SelfMonitoring,
+}
+
+/// What the leaders of shards know of an origin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RowClass {
+    pub(crate) kind: RowKind,
+    pub(crate) priority: Priority,
+}
+
+impl RowClass {
+    pub(crate) fn pushed(kind: RowKind) -> Self {
+        Self { kind, priority: Priority::Push }
+    }
 }
 
 /// The stages that only some origins pass.
@@ -56,6 +72,17 @@ impl Origin {
             Self::TargetState => matches!(stage, Stage::Gate | Stage::TenantLabel),
             Self::Import => matches!(stage, Stage::Gate | Stage::RequestRate | Stage::SampleRate),
             Self::Rule | Self::Backfill | Self::SelfMonitoring => false,
+        }
+    }
+
+    pub(super) fn priority(self) -> Priority {
+        match self {
+            Self::RemoteWrite | Self::MutualMirror | Self::Otlp | Self::Influx | Self::Import | Self::Backfill => {
+                Priority::Push
+            }
+            Self::Scrape => Priority::Scrape,
+            Self::TargetState | Self::SelfMonitoring => Priority::Report,
+            Self::Rule => Priority::Rule,
         }
     }
 

@@ -36,7 +36,7 @@ use super::limits::sender_clocks::SenderClocks;
 use super::limits::series_budget::SeriesBudgets;
 use super::limits::series_quota::SeriesQuotas;
 use super::metrics::Metrics;
-use super::origin::Origin;
+use super::origin::{Origin, RowClass};
 use super::outcome::{self, Reason, WriteOutcome};
 use super::shaping::Shaping;
 use super::shard::entry::RowKind;
@@ -47,7 +47,7 @@ use crate::config::sending::Sent;
 use crate::config::{Limits, LiveConfig};
 use crate::env::{Clock, LongLock};
 use crate::head::{MAX_DELTA_AGE_MS, WindowState};
-use crate::memory::Need;
+use crate::memory::{Need, Reservation};
 use crate::meta::protocol;
 use crate::model::labels::LabelBounds;
 use crate::model::{Batch, TenantId};
@@ -60,11 +60,11 @@ const NEW_SERIES_BYTES: usize = 512;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rows {
-    Plain(RowKind),
+    Plain(RowClass),
     /// Samples that the heads take however late they are.
-    Backlog(RowKind),
-    /// Samples whose series need no quota, and are created even in full heads.
-    Unlimited(RowKind),
+    Backlog(RowClass),
+    /// Samples whose series need no quota.
+    Unlimited(RowClass),
 }
 
 /// The entry point of a node's write path.
@@ -140,13 +140,13 @@ impl Ingest {
             return Err(IngestError::ClockNotCompared);
         }
         let exemplars: usize = batch.series.iter().map(|row| row.exemplars.len()).sum();
-        let kind = self.row_kind(origin, tenant);
+        let class = RowClass { kind: self.row_kind(origin, tenant), priority: origin.priority() };
         if origin == Origin::Otlp && has_deltas(batch) {
-            self.store_with_deltas((tenant, kind), batch, now, outcome).boxed().await?;
+            self.store_with_deltas((tenant, class.kind), batch, now, outcome).boxed().await?;
         } else if self.checks_lateness() && oldest < live_from(now, limits) {
-            self.backfill((tenant, kind), batch, now, outcome).boxed().await?;
+            self.backfill((tenant, class), batch, now, outcome).boxed().await?;
         } else {
-            let rows = if is_unlimited { Rows::Unlimited(kind) } else { Rows::Plain(kind) };
+            let rows = if is_unlimited { Rows::Unlimited(class) } else { Rows::Plain(class) };
             self.append(tenant, batch, rows, outcome).await?;
         }
         outcome.dropped_exemplars = (exemplars as u64).saturating_sub(outcome.exemplars);
@@ -195,11 +195,11 @@ impl Ingest {
         }
         let oldest = samples.times().fold(i64::MAX, i64::min);
         if oldest < live_from(now, &self.config.limits_of(tenant)) {
-            self.backfill((tenant, sample_kind), &mut samples, now, outcome).await?;
+            self.backfill((tenant, RowClass::pushed(sample_kind)), &mut samples, now, outcome).await?;
         } else {
-            self.append(tenant, &samples, Rows::Plain(sample_kind), outcome).await?;
+            self.append(tenant, &samples, Rows::Plain(RowClass::pushed(sample_kind)), outcome).await?;
         }
-        self.append_all(tenant, &deltas, Rows::Plain(kind), outcome).await
+        self.append_all(tenant, &deltas, Rows::Plain(RowClass::pushed(kind)), outcome).await
     }
 
     /// Returns `now` if samples expire by it. While the clock is not trusted enough to expire data, retention rejects
@@ -311,7 +311,7 @@ impl Ingest {
             true => leader_max_lateness_ms(limits),
             false => limits.out_of_order_time_window.as_millis() as i64,
         };
-        let room = self.config.memory().reserve(batch.series.len() * NEW_SERIES_BYTES, Need::Growth);
+        let room = self.room_for_series(batch);
         let request = IngestRequest {
             tenant,
             batch,
@@ -319,22 +319,32 @@ impl Ingest {
             budget: &self.budgets.of(tenant),
             series_limit: self.series_limit(limits),
             quotas: self.checks_lateness().then_some(&self.quotas),
-            accepts_new_series: room.is_ok() && self.gate.accepts_new_series(),
+            accepts_new_series: room.is_some(),
             series_out_of_order_ms: self.series_out_of_order_ms(limits),
         };
         match kind {
-            Rows::Plain(kind) => self.distributor.append_gathered(request, kind, outcome).await,
+            Rows::Plain(class) => self.distributor.append_gathered(request, class, outcome).await,
             // Not gathered: other requests must not get its limit.
-            Rows::Backlog(row_kind) | Rows::Unlimited(row_kind) => {
+            Rows::Backlog(class) | Rows::Unlimited(class) => {
                 let request = match kind {
                     Rows::Backlog(_) => {
                         IngestRequest { out_of_order_ms: out_of_order_ms.max(BACKLOG_LATENESS_MS), ..request }
                     }
-                    _ => IngestRequest { series_limit: IngestRequest::UNLIMITED, accepts_new_series: true, ..request },
+                    _ => IngestRequest { series_limit: IngestRequest::UNLIMITED, ..request },
                 };
-                Box::pin(self.distributor.append_counting(request, row_kind, outcome)).await
+                Box::pin(self.distributor.append_counting(request, class, outcome)).await
             }
         }
+    }
+
+    /// Keeps room in case all series of `batch` are new. `None` means that new ones are refused.
+    pub(super) fn room_for_series(&self, batch: &Batch) -> Option<Reservation> {
+        let bytes = batch.series.len() * NEW_SERIES_BYTES;
+        // A flood fills small heads between two regular observations, and no flush frees series that are written.
+        if self.gate.may_overshoot(bytes) {
+            self.observe();
+        }
+        self.gate.accepts_new_series().then(|| self.config.memory().reserve(bytes, Need::Growth).ok()).flatten()
     }
 
     /// Closes and flushes all windows of the shards that this node leads. Returns the flushed shards.
@@ -356,6 +366,7 @@ impl Ingest {
         }
         self.gate.observe(bytes, backlog);
         self.config.memory().refresh();
+        self.distributor.reserves.update(self.gate.series_reserve_bytes(), self.gate.accepts_new_series());
         let is_urgent =
             backlog > self.config.flush.max_backlog_bytes.0 / 2 || bytes > self.flusher.options.pressure_bytes;
         self.flusher.bucket.troubles.is_flush_urgent.store(is_urgent, Ordering::Relaxed);

@@ -44,7 +44,7 @@ impl Ingest {
     ) -> Result<Write<'a>, IngestError> {
         let mut write = Write::new(self, origin, tenant);
         if origin.passes(Stage::Gate) {
-            write.permit = self.gate.enter(bytes)?;
+            write.permit = self.gate.enter_as(origin.priority(), bytes)?;
         }
         if origin.passes(Stage::RequestRate) {
             self.admit_request(tenant)?;

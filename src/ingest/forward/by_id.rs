@@ -28,10 +28,7 @@ impl PartById {
             return None;
         }
         let (known, rows) = local.known_keyed_rows(request, part.keyed())?;
-        Some(Self {
-            known,
-            unknown: ShardRows { kind: part.kind, rows, keys: Vec::new(), metadata: part.metadata.clone() },
-        })
+        Some(Self { known, unknown: ShardRows { rows, keys: Vec::new(), metadata: part.metadata.clone(), ..*part } })
     }
 
     /// Encodes the message. If the attachment does not fit, it is left out, and [`Self::read_reply`] returns its rows.
@@ -41,14 +38,7 @@ impl PartById {
         let attached = packed
             .filter(|packed| section.len() + packed.bytes.len() <= MAX_PAYLOAD_BYTES)
             .map(|packed| AttachedRows { rows: packed.bytes, uncompressed_bytes: packed.uncompressed });
-        AppendRequest {
-            group: group.0,
-            shards,
-            section,
-            attached,
-            is_unlimited: request.is_unlimited(),
-            ..AppendRequest::default()
-        }
+        AppendRequest { section, attached, ..self.unknown.envelope(request, group, shards) }
     }
 
     /// Returns the outcome of the stored rows, and the rows to resend with their labels. Returns `None` if the leader
@@ -70,7 +60,7 @@ impl PartById {
         let mut rest = match attached.and_then(|attached| decode_outcome(attached).ok()) {
             Some(stored) => {
                 outcome.merge(&stored);
-                ShardRows { kind: self.unknown.kind, ..ShardRows::default() }
+                ShardRows { kind: self.unknown.kind, priority: self.unknown.priority, ..ShardRows::default() }
             }
             None => self.unknown,
         };

@@ -33,7 +33,9 @@ use super::rows::{PackedRows, ShardRows};
 use crate::env::{Clock, Rng};
 use crate::head::SeriesKey;
 use crate::ingest::IngestError;
+use crate::ingest::limits::reserve::SeriesReserves;
 use crate::ingest::metrics::{Metrics, RetryReason};
+use crate::ingest::origin::RowClass;
 use crate::ingest::outcome::WriteOutcome;
 use crate::ingest::shard::entry::RowKind;
 use crate::ingest::shard::ingester::{IngestRequest, Shard};
@@ -128,12 +130,13 @@ pub struct Distributor {
     spare_parts: Mutex<Vec<Vec<ShardRows>>>,
     gatherer: Gatherer,
     timing: Timing,
+    pub(crate) reserves: SeriesReserves,
 }
 
 impl Distributor {
     pub fn new(context: DistributorContext) -> Self {
-        let (hints, sealed, spare_parts, gatherer, timing) = Default::default();
-        Self { context, hints, sealed, spare_parts, gatherer, timing }
+        let (hints, sealed, spare_parts, gatherer, timing, reserves) = Default::default();
+        Self { context, hints, sealed, spare_parts, gatherer, timing, reserves }
     }
 
     /// Extends the timeouts of requests and attempts on a slow network or slow disks.
@@ -143,45 +146,45 @@ impl Distributor {
 
     /// Stores a request's rows. Returns when they are durable, or with the first error from a shard.
     pub async fn append(&self, request: IngestRequest<'_>) -> Result<WriteOutcome, IngestError> {
-        self.append_as(request, RowKind::Samples).await
+        self.append_as(request, RowClass::pushed(RowKind::Samples)).await
     }
 
-    async fn append_as(&self, request: IngestRequest<'_>, kind: RowKind) -> Result<WriteOutcome, IngestError> {
+    async fn append_as(&self, request: IngestRequest<'_>, class: RowClass) -> Result<WriteOutcome, IngestError> {
         let mut outcome = WriteOutcome::default();
-        self.append_counting(request, kind, &mut outcome).await.map(|()| outcome)
+        self.append_counting(request, class, &mut outcome).await.map(|()| outcome)
     }
 
     /// Like [`Self::append_counting`], together with other requests where that pays.
     pub(crate) async fn append_gathered(
         &self,
         request: IngestRequest<'_>,
-        kind: RowKind,
+        class: RowClass,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let IngestRequest { tenant, batch, .. } = request;
-        let append = |batch| async move { self.append_as(IngestRequest { batch: &batch, ..request }, kind).await };
-        if let (false, Some(TenantMap { map, home: None })) = (kind.has_deltas(), self.map_after(None, tenant))
+        let append = |batch| async move { self.append_as(IngestRequest { batch: &batch, ..request }, class).await };
+        if let (false, Some(TenantMap { map, home: None })) = (class.kind.has_deltas(), self.map_after(None, tenant))
             && let Some(time) = gathering_time(batch, map.shards)
-            && let Some(stored) = Box::pin(self.gatherer.append((tenant, kind, batch), time, append)).await?
+            && let Some(stored) = Box::pin(self.gatherer.append((tenant, class, batch), time, append)).await?
         {
             outcome.merge(&stored);
             return Ok(());
         }
-        self.append_counting(request, kind, outcome).await
+        self.append_counting(request, class, outcome).await
     }
 
     /// Like [`Self::append`]. Adds the outcome of each shard to `outcome`, even if another shard fails.
     pub(crate) async fn append_counting(
         &self,
         request: IngestRequest<'_>,
-        kind: RowKind,
+        class: RowClass,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let deadline = self.context.clock.monotonic() + self.timing.deadline(self.context.timeout);
         let mut map = self.map_after(None, request.tenant).ok_or(IngestError::NoShards)?;
         let mut parts = self.split(request, map)?;
         loop {
-            parts.iter_mut().for_each(|part| part.kind = kind);
+            parts.iter_mut().for_each(|part| (part.kind, part.priority) = (class.kind, class.priority));
             let non_empty_parts = parts.iter().enumerate().filter(|(_, part)| !part.is_empty());
             let deliver = |(n, part)| self.deliver(request, map.map, ShardId(n as u32), part, deadline);
             let delivered = join_all(non_empty_parts.clone().map(deliver)).await;
@@ -243,7 +246,7 @@ impl Distributor {
             let (node, result) = match attempts.next(&candidates, &*self.context.rng) {
                 RouteStep::Local => {
                     let Some(local) = local else { continue };
-                    (candidates.me, append_local(&local, request, part, remaining).await)
+                    (candidates.me, append_local(&local, &self.reserves, request, part, remaining).await)
                 }
                 RouteStep::Send(node) => {
                     if !std::mem::replace(&mut progress.has_tried_by_id, true)
@@ -258,11 +261,10 @@ impl Distributor {
                         (progress.stored, progress.rest) = (stored, Some(rest));
                         continue;
                     }
-                    let packed = match &progress.packed {
-                        Some(packed) => packed,
-                        None => progress.packed.insert(part.pack(request, group)?),
-                    };
-                    let result = Box::pin(self.send(node, map, shard, packed, request.is_unlimited(), remaining)).await;
+                    let packed = progress.packed.take().map_or_else(|| part.pack(request, group), Ok)?;
+                    let packed = &*progress.packed.insert(packed);
+                    let envelope = part.envelope(request, group, map.shards);
+                    let result = Box::pin(self.send(node, shard, envelope, packed, remaining)).await;
                     self.update_hint(group, node, &result, part.rows.len());
                     (node, result)
                 }
@@ -355,20 +357,12 @@ impl Distributor {
     async fn send(
         &self,
         node: NodeId,
-        map: ShardMap,
         shard: ShardId,
+        envelope: AppendRequest,
         packed: &PackedRows,
-        is_unlimited: bool,
         remaining: Duration,
     ) -> AttemptResult {
-        let request = AppendRequest {
-            group: shard_group(map.epoch, shard).0,
-            shards: map.shards,
-            rows: packed.bytes.clone(),
-            uncompressed_bytes: packed.uncompressed,
-            is_unlimited,
-            ..AppendRequest::default()
-        };
+        let request = AppendRequest { rows: packed.bytes.clone(), uncompressed_bytes: packed.uncompressed, ..envelope };
         self.context.metrics.forwarded_bytes.inc_by(packed.bytes.len() as u64);
         let (group, sent_at) = (GroupId(request.group), self.context.clock.monotonic());
         match self.await_response(node, group, remaining, (self.context.send)(node, request)).await {
@@ -483,11 +477,12 @@ impl Distributor {
 /// Appends a part to the local replica within the remaining time.
 async fn append_local(
     local: &Shard,
+    reserves: &SeriesReserves,
     request: IngestRequest<'_>,
     part: &ShardRows,
     remaining: Duration,
 ) -> AttemptResult {
-    let append = local.append_keyed(request, part.keyed(), &part.metadata);
+    let append = reserves.append(local, (request, part.priority), part.keyed(), &part.metadata);
     tokio::time::timeout(remaining, append).await.map_or_else(|_| timed_out(remaining), AttemptResult::from_local)
 }
 

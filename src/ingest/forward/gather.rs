@@ -19,8 +19,8 @@ use tokio::time::{Instant, sleep};
 use crate::error::{HasKind, Kind};
 use crate::ingest::IngestError;
 use crate::ingest::combiner::Combiner;
+use crate::ingest::origin::RowClass;
 use crate::ingest::outcome::WriteOutcome;
-use crate::ingest::shard::entry::RowKind;
 use crate::ingest::shard::pace::period_ms;
 use crate::model::labels::LabelBounds;
 use crate::model::{Batch, BatchBuilder, TenantId};
@@ -31,7 +31,7 @@ const PAUSE: Duration = Duration::from_secs(30);
 const MAX_TENANTS: usize = 1024;
 
 #[derive(Default)]
-pub(super) struct Gatherer(Mutex<BTreeMap<(TenantId, RowKind), Arc<TenantRequests>>>);
+pub(super) struct Gatherer(Mutex<BTreeMap<(TenantId, RowClass), Arc<TenantRequests>>>);
 
 struct TenantRequests {
     /// The result tells whether all rows are stored.
@@ -49,11 +49,11 @@ impl Gatherer {
     /// Stores a batch with others, by the `append` of one of them. `None` means that it has to be appended alone.
     pub(super) async fn append<F: Future<Output = Result<WriteOutcome, IngestError>>>(
         &self,
-        (tenant, kind, batch): (&TenantId, RowKind, &Batch),
+        (tenant, class, batch): (&TenantId, RowClass, &Batch),
         time: Duration,
         append: impl FnOnce(Batch) -> F,
     ) -> Result<Option<WriteOutcome>, IngestError> {
-        let requests = &*self.of(tenant, kind);
+        let requests = &*self.of(tenant, class);
         if Instant::now() < *requests.paused_until.lock() {
             return Ok(None);
         }
@@ -70,13 +70,13 @@ impl Gatherer {
         Ok(is_stored.unwrap_or(Ok(false))?.then(|| all_stored(batch)))
     }
 
-    fn of(&self, tenant: &TenantId, kind: RowKind) -> Arc<TenantRequests> {
+    fn of(&self, tenant: &TenantId, class: RowClass) -> Arc<TenantRequests> {
         let mut tenants = self.0.lock();
         if tenants.len() > MAX_TENANTS {
             tenants.retain(|_, requests| Arc::strong_count(requests) > 1);
         }
         let new = || TenantRequests { combiner: Combiner::new(tenant.clone()), paused_until: Instant::now().into() };
-        Arc::clone(tenants.entry((tenant.clone(), kind)).or_insert_with(|| Arc::new(new())))
+        Arc::clone(tenants.entry((tenant.clone(), class)).or_insert_with(|| Arc::new(new())))
     }
 }
 
@@ -96,6 +96,7 @@ mod tests {
 
     use super::*;
     use crate::ingest::decode::exposition::push;
+    use crate::ingest::shard::entry::RowKind;
     use crate::model::{Labels, SampleRow};
 
     fn batch(series: u32) -> Batch {
@@ -122,10 +123,9 @@ mod tests {
                 let stored = |max: u64| WriteOutcome { samples: max.min(rows.weight() as u64), ..Default::default() };
                 std::future::ready(max_samples.clone().map(stored))
             };
-            let time = Duration::from_millis(10);
-            let results = join_all(
-                requests.iter().map(|(tenant, batch)| gatherer.append((tenant, RowKind::Samples, batch), time, append)),
-            );
+            let (time, class) = (Duration::from_millis(10), RowClass::pushed(RowKind::Samples));
+            let results =
+                join_all(requests.iter().map(|(tenant, batch)| gatherer.append((tenant, class, batch), time, append)));
             let samples =
                 results.await.into_iter().map(|result| result.map_or(-1, |o| o.map_or(0, |o| o.samples as i64)));
             (Vec::from_iter(samples), std::mem::take(&mut *appended.lock()))

@@ -33,9 +33,16 @@ impl Ingest {
         let Some(AttachedRows { rows, uncompressed_bytes }) = request.attached.take() else {
             return self.receive(request).await;
         };
-        let AppendRequest { group, shards, is_unlimited, .. } = request;
-        let attached =
-            AppendRequest { group, shards, rows, uncompressed_bytes, is_unlimited, ..AppendRequest::default() };
+        let AppendRequest { group, shards, is_unlimited, priority, .. } = request;
+        let attached = AppendRequest {
+            group,
+            shards,
+            rows,
+            uncompressed_bytes,
+            is_unlimited,
+            priority,
+            ..AppendRequest::default()
+        };
         // The section and the attached rows are appended concurrently, so they usually share a log entry. Boxed to keep
         // the future of every other request small.
         let (reply, attached) = Box::pin(join(self.receive(request), self.receive(attached))).await;
@@ -54,7 +61,7 @@ impl Ingest {
     /// Appends rows that the sender has already resolved to series ids.
     async fn receive_section(&self, request: &AppendRequest) -> Result<AppendReply, Failure> {
         let (shard, _) = self.find_led_shard(&self.distributor.context.views.current(), request)?;
-        let _permit = self.gate.enter(request.section.len()).map_err(|e| failure(&e))?;
+        let _permit = self.gate.enter_as(request.priority(), request.section.len()).map_err(|e| failure(&e))?;
         // A malformed section must not enter the log, where it would stop every replica.
         validate_forwarded(&request.section).map_err(malformed)?;
         let section_reply = shard.append_section(request.section.to_vec()).await.map_err(|e| failure(&e))?;
@@ -67,7 +74,8 @@ impl Ingest {
         if !request.section.is_empty() {
             return Err(Failure::new(FailureKind::Invalid, "the request contains both rows and a section".into()));
         }
-        let mut permit = self.gate.enter(request.rows.len()).map_err(|e| failure(&e))?;
+        let priority = request.priority();
+        let mut permit = self.gate.enter_as(priority, request.rows.len()).map_err(|e| failure(&e))?;
         let uncompressed = uncompressed_len(request.uncompressed_bytes).map_err(malformed)?;
         permit.grow(uncompressed).map_err(|e| failure(&e))?;
         let bytes = unpack(request.rows, request.uncompressed_bytes).map_err(malformed)?;
@@ -84,7 +92,7 @@ impl Ingest {
         let limits = &*self.config.limits_of(&tenant);
         let series_limit = if request.is_unlimited { IngestRequest::UNLIMITED } else { self.series_limit(limits) };
         let series_out_of_order_ms = self.series_out_of_order_ms(limits);
-        let has_memory_for_series = request.is_unlimited || self.gate.accepts_new_series();
+        let room = self.room_for_series(batch);
         // Series quotas came with the same protocol level as the lateness check.
         let quotas = self.checks_lateness().then_some(&self.quotas);
         let budget = self.budgets.of(&tenant);
@@ -95,13 +103,13 @@ impl Ingest {
             budget: &budget,
             series_limit,
             quotas,
-            accepts_new_series: has_memory_for_series,
+            accepts_new_series: room.is_some(),
             series_out_of_order_ms,
         };
         let all_rows: Vec<u32> = (0..batch.series.len() as u32).collect();
         let metadata: Vec<u32> = (0..batch.metadata.len() as u32).collect();
         let rows = KeyedRows { kind, rows: &all_rows, keys: &[] };
-        shard.append_keyed(request, rows, &metadata).await.map_err(|e| failure(&e))
+        self.distributor.reserves.append(&shard, (request, priority), rows, &metadata).await.map_err(|e| failure(&e))
     }
 
     /// Returns the request's shard and its shard map, if this node leads the shard. A sealed shard is returned too;

@@ -17,11 +17,13 @@ use bytes::Bytes;
 use crate::codec::{ByteReader, Malformed, put_varint};
 use crate::head::SeriesKey;
 use crate::ingest::IngestError;
+use crate::ingest::origin::Priority;
 use crate::ingest::shard::entry::{RowKind, Section, SectionBuilder, SeriesRef};
 use crate::ingest::shard::ingester::{IngestRequest, KeyedRows};
 use crate::model::labels::{is_canonical, series_hash_seeded, tenant_seed};
 use crate::model::{Batch, HistogramRow, SampleRow, SeriesRow};
 use crate::peers::{MESSAGE_BYTES, compress_zstd, decompress_zstd};
+use crate::proto::v1::AppendRequest;
 use crate::raft::{GroupId, RaftError};
 
 const VERSION: u8 = 1;
@@ -36,6 +38,7 @@ pub(super) const MAX_PAYLOAD_BYTES: usize = MESSAGE_BYTES - (1 << 10);
 #[derive(Default)]
 pub(super) struct ShardRows {
     pub kind: RowKind,
+    pub priority: Priority,
     pub rows: Vec<u32>,
     /// Empty, or one per row.
     pub keys: Vec<SeriesKey>,
@@ -45,6 +48,12 @@ pub(super) struct ShardRows {
 impl ShardRows {
     pub(super) fn keyed(&self) -> KeyedRows<'_> {
         KeyedRows { kind: self.kind, rows: &self.rows, keys: &self.keys }
+    }
+
+    /// The message to the leader, still without rows.
+    pub(super) fn envelope(&self, request: IngestRequest<'_>, group: GroupId, shards: u32) -> AppendRequest {
+        let (is_unlimited, priority) = (request.is_unlimited(), self.priority.into());
+        AppendRequest { group: group.0, shards, is_unlimited, priority, ..AppendRequest::default() }
     }
 
     pub(super) fn pack(&self, request: IngestRequest<'_>, group: GroupId) -> Result<PackedRows, IngestError> {

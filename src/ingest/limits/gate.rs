@@ -1,7 +1,8 @@
 //! Admission control for writes, by in-flight request bytes, head memory, resident memory and flush backlog.
 //!
 //! *Invariants:* a request is admitted or rejected in full, before any of it is stored. Head statistics are only as
-//! fresh as the last [`Gate::observe`], so the limits need headroom.
+//! fresh as the last [`Gate::observe`], so the limits need headroom. Pushed writes stop first, so that a flood of
+//! them leaves room for scrapes and rules.
 //!
 //! *Not here:* limits of tenants (`ingest::limits::admit`).
 
@@ -9,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::ingest::IngestError;
 use crate::ingest::metrics::Metrics;
+use crate::ingest::origin::Priority;
 use crate::memory::{Memory, Need};
 
 /// The node's admission limits.
@@ -28,6 +30,8 @@ pub struct Gate {
     memory: Memory,
     inflight: AtomicU64,
     head: AtomicU64,
+    /// What the heads may have grown by since they were observed.
+    unobserved: AtomicU64,
     backlog: AtomicU64,
     closed: AtomicBool,
     /// Whether head memory and backlog, respectively, were last logged as over their limits.
@@ -38,6 +42,7 @@ pub struct Gate {
 /// The in-flight bytes of an admitted request, released on drop.
 pub struct WritePermit<'a> {
     gate: &'a Gate,
+    priority: Priority,
     bytes: u64,
 }
 
@@ -45,7 +50,7 @@ impl WritePermit<'_> {
     /// Reserves `bytes` more, once the decoded size is known.
     pub fn grow(&mut self, bytes: usize) -> Result<(), IngestError> {
         self.bytes += bytes as u64;
-        self.gate.reserve(bytes as u64, self.bytes)
+        self.gate.reserve(self.priority, bytes as u64, self.bytes)
     }
 }
 
@@ -58,6 +63,7 @@ impl Gate {
             memory: Memory::default(),
             inflight: zero(),
             head: zero(),
+            unobserved: zero(),
             backlog: zero(),
             closed,
             over_limit,
@@ -69,15 +75,41 @@ impl Gate {
         Self { memory: memory.clone(), ..self }
     }
 
-    /// Whether heads may create series. Between 100% and 125% of their memory limit, they accept only existing series,
+    /// Whether heads may create series. Above their memory limit, they accept only existing series,
     /// so that one tenant's cardinality explosion does not block the others.
     pub fn accepts_new_series(&self) -> bool {
         self.head.load(Ordering::Relaxed) <= self.options.head_bytes && self.memory.admit(0, Need::Growth).is_ok()
     }
 
+    /// Notes that the heads may grow by `bytes`. Returns whether they may be well past their limit by now.
+    pub(crate) fn may_overshoot(&self, bytes: usize) -> bool {
+        let (limit, earlier) = (self.options.head_bytes, self.unobserved.fetch_add(bytes as u64, Ordering::Relaxed));
+        limit.checked_sub(self.head.load(Ordering::Relaxed)).is_some_and(|room| earlier > room.max(limit / 32))
+    }
+
+    /// The size of a reserve of new series. It is small, because a replica also holds what its leaders draw from theirs.
+    pub(crate) fn series_reserve_bytes(&self) -> usize {
+        let (head, limits) = (self.head.load(Ordering::Relaxed), self.limits_of(Priority::Rule));
+        let has_room = head <= limits.head_bytes && self.memory.admit(0, Need::Routine).is_ok();
+        if has_room { (self.options.head_bytes as usize / 32).min(self.memory.margin() / 8) } else { 0 }
+    }
+
+    /// Beyond these, even samples of known series are refused.
+    fn limits_of(&self, priority: Priority) -> GateOptions {
+        let GateOptions { inflight_bytes: inflight, head_bytes: head, backlog_bytes } = self.options;
+        let (more_inflight, more_head) =
+            if priority == Priority::Push { (0, head / 4) } else { (inflight / 2, head / 2) };
+        GateOptions {
+            inflight_bytes: inflight.saturating_add(more_inflight),
+            head_bytes: head.saturating_add(more_head),
+            backlog_bytes,
+        }
+    }
+
     /// Records the current head memory and flush backlog.
     pub fn observe(&self, head_bytes: u64, backlog_bytes: u64) {
         self.head.store(head_bytes, Ordering::Relaxed);
+        self.unobserved.store(0, Ordering::Relaxed);
         self.backlog.store(backlog_bytes, Ordering::Relaxed);
         let (heads, backlog) = (self.options.head_bytes, self.options.backlog_bytes);
         log_limit_change(&self.over_limit[0], (head_bytes, heads), "head.max_memory_bytes", "new series are refused");
@@ -96,17 +128,21 @@ impl Gate {
 
     /// The permit of a write that bypasses the gate.
     pub(crate) fn empty_permit(&self) -> WritePermit<'_> {
-        WritePermit { gate: self, bytes: 0 }
+        WritePermit { gate: self, priority: Priority::Push, bytes: 0 }
     }
 
     /// Admits a request with a body of `bytes` before it is read. The error names the exceeded limit.
     pub fn enter(&self, bytes: usize) -> Result<WritePermit<'_>, IngestError> {
+        self.enter_as(Priority::Push, bytes)
+    }
+
+    pub(crate) fn enter_as(&self, priority: Priority, bytes: usize) -> Result<WritePermit<'_>, IngestError> {
         if self.closed.load(Ordering::Acquire) {
             return Err(IngestError::Stopping);
         }
         let (head, backlog) = (self.head.load(Ordering::Relaxed), self.backlog.load(Ordering::Relaxed));
         let limit = self.options.head_bytes;
-        if head > limit.saturating_add(limit / 4) {
+        if head > self.limits_of(priority).head_bytes {
             return self.reject_overloaded(format!("heads hold {head} bytes, head.max_memory_bytes is {limit}"));
         }
         if backlog > self.options.backlog_bytes {
@@ -114,24 +150,25 @@ impl Gate {
             return self
                 .reject_overloaded(format!("flush backlog is {backlog} bytes, flush.max_backlog_bytes is {limit}"));
         }
-        let permit = WritePermit { gate: self, bytes: bytes as u64 };
-        self.reserve(bytes as u64, bytes as u64)?;
+        let permit = WritePermit { gate: self, priority, bytes: bytes as u64 };
+        self.reserve(priority, bytes as u64, bytes as u64)?;
         Ok(permit)
     }
 
     /// Adds `bytes` to the in-flight count, even if it fails. `permit_bytes` is the total of the request's
     /// `WritePermit`, which must already include `bytes` so that dropping it releases them.
-    fn reserve(&self, bytes: u64, permit_bytes: u64) -> Result<(), IngestError> {
+    fn reserve(&self, priority: Priority, bytes: u64, permit_bytes: u64) -> Result<(), IngestError> {
         let inflight_total = self.inflight.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.metrics.inflight_bytes.set(inflight_total as i64);
         let limit = self.options.inflight_bytes;
         // A request is always admitted if no other is in flight: its size was limited when it was read.
-        if inflight_total > limit && inflight_total > permit_bytes {
+        if inflight_total > self.limits_of(priority).inflight_bytes && inflight_total > permit_bytes {
             return self.reject_overloaded(format!(
                 "in-flight requests would hold {inflight_total} bytes, write.max_inflight_bytes is {limit}"
             ));
         }
-        self.memory.admit(bytes as usize, Need::Routine).or_else(|shortage| self.reject_overloaded(shortage.into()))
+        let need = if priority == Priority::Push { Need::Push } else { Need::Routine };
+        self.memory.admit(bytes as usize, need).or_else(|shortage| self.reject_overloaded(shortage.into()))
     }
 
     fn reject_overloaded<T>(&self, message: String) -> Result<T, IngestError> {
@@ -204,8 +241,30 @@ mod tests {
     }
 
     #[test]
+    fn pushed_writes_leave_room_for_scrapes_at_each_limit() {
+        let admits = |gate: &Gate, bytes| [Priority::Push, Priority::Scrape].map(|of| gate.enter_as(of, bytes).is_ok());
+        let (busy, full) = (gate(), gate());
+        let _flood = busy.enter(1000).unwrap();
+        assert_eq!([admits(&busy, 500), admits(&busy, 501)], [[false, true], [false, false]]);
+        for (head, need, has_room) in [(150, Need::Push, true), (151, Need::Routine, false)] {
+            full.observe(head, 0);
+            assert_eq!((admits(&full, 1), full.series_reserve_bytes() > 0), ([false, has_room], has_room));
+            assert_eq!(admits(&gate().within(&crate::memory::tests::with_room(0, need)), 1), [false, has_room]);
+        }
+    }
+
+    #[test]
+    fn heads_are_observed_early_only_if_they_may_have_crossed_their_limit() {
+        let gate = gate();
+        for (head, harmless_writes) in [(0, 11), (80, 3), (101, 20)] {
+            gate.observe(head, 0);
+            assert_eq!((0..20).filter(|_| !gate.may_overshoot(10)).count(), harmless_writes);
+        }
+    }
+
+    #[test]
     fn a_node_short_of_memory_refuses_new_series_before_known_ones() {
-        let gate = gate().within(&crate::memory::tests::with_room(100, Need::Routine));
+        let gate = gate().within(&crate::memory::tests::with_room(100, Need::Push));
         assert!(!gate.accepts_new_series() && gate.enter(100).is_ok());
         assert!(matches!(gate.enter(101), Err(IngestError::Overloaded(_))));
         assert_eq!(gate.inflight.load(Ordering::Relaxed), 0);

@@ -10,6 +10,7 @@ mod load;
 mod moved_series;
 mod quota_queue;
 pub(crate) mod rates;
+pub(crate) mod reserve;
 pub(crate) mod sender_clocks;
 pub mod series_budget;
 pub(crate) mod series_quota;

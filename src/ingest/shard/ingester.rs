@@ -356,14 +356,14 @@ impl Shard {
     }
 
     /// Hashes of recently retired series, which still count towards the limit and need no new quota.
-    fn recently_retired(&self, request: IngestRequest<'_>, unknown: &[u32]) -> HashSet<u64> {
+    pub(crate) fn recently_retired(&self, request: IngestRequest<'_>, unknown: &[u32]) -> HashSet<u64> {
         let state = self.state.lock_read();
         let hashes = unknown.iter().map(|index| request.batch.series[*index as usize].hash);
         hashes.filter(|hash| state.head.is_recently_retired(request.tenant, *hash)).collect()
     }
 
     /// Looks up series ids in the head. Returns the resolved rows and the unknown rows.
-    fn resolve(
+    pub(crate) fn resolve(
         &self,
         request: IngestRequest<'_>,
         KeyedRows { rows, keys, .. }: KeyedRows<'_>,

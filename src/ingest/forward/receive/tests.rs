@@ -20,6 +20,7 @@ use crate::ingest::limits::group_quota::GroupQuotas;
 use crate::ingest::limits::rates::RateLimiter;
 use crate::ingest::limits::series_budget::{SeriesBudget, SeriesBudgets};
 use crate::ingest::limits::series_quota::SeriesQuotas;
+use crate::ingest::origin::{Priority, RowClass};
 use crate::ingest::outcome::{self, Reason, Rejections};
 use crate::ingest::shard::entry::RowKind;
 use crate::ingest::shard::machine::{ShardMachine, ShardState};
@@ -331,6 +332,29 @@ async fn full_heads_accept_existing_and_recently_retired_series() {
 }
 
 #[tokio::test]
+async fn full_heads_take_a_few_new_series_of_rules_and_reports_from_any_node() {
+    let (leader, tenant, budget) = (leader(1 << 20).await, TenantId::anonymous(), Arc::default());
+    let (ingest, remote) = (&leader.ingest, remote_distributor(&leader));
+    ingest.gate.observe((1 << 30) + 1, 0);
+    ingest.distributor.reserves.update(4000, false);
+    let forward = async |priority: Priority, series: std::ops::Range<u32>| {
+        let (batch, mut outcome) = (batch(series, 1.0), WriteOutcome::default());
+        let class = RowClass { kind: RowKind::Samples, priority };
+        remote.append_counting(request(&tenant, &batch, &budget), class, &mut outcome).await.unwrap();
+        (outcome.samples, outcome.rejected.count(Reason::HeadFull))
+    };
+    assert_eq!([forward(Priority::Push, 0..1).await, forward(Priority::Scrape, 0..1).await], [(0, 1); 2]);
+    assert_eq!(forward(Priority::Rule, 0..100).await, (0, 100), "a rule that explodes");
+    assert_eq!(forward(Priority::Report, 0..1).await, (1, 0));
+    assert_eq!(ingest.store(&tenant, &mut batch(0..2, 1.0), Rejections::default()).await.unwrap().samples, 2);
+    for n in 2..20 {
+        let stored = u64::from(u64::from(n) < SERIES_LIMIT);
+        assert_eq!(forward(Priority::Rule, n..n + 1).await, (stored, 0), "what the tenant's limit refuses is free");
+    }
+    leader.host.shutdown().await;
+}
+
+#[tokio::test]
 async fn an_overloaded_leader_rejects_rows_before_unpacking() {
     let leader = leader(1000).await;
     let _permit = leader.ingest.gate.enter(990).unwrap();
@@ -391,7 +415,10 @@ async fn the_leader_lifts_its_series_limit_on_request() {
     let (batch, mut outcome) = (batch(0..100, 1.0), WriteOutcome::default());
     assert!(batch.series.len() as u64 > SERIES_LIMIT);
     let request = IngestRequest { series_limit: IngestRequest::UNLIMITED, ..request(&tenant, &batch, &budget) };
-    remote_distributor(&leader).append_counting(request, RowKind::Samples, &mut outcome).await.unwrap();
+    remote_distributor(&leader)
+        .append_counting(request, RowClass::pushed(RowKind::Samples), &mut outcome)
+        .await
+        .unwrap();
     assert_eq!(outcome.samples, 100);
     leader.host.shutdown().await;
 }
