@@ -184,6 +184,15 @@ mod tests {
     }
 
     #[test]
+    fn the_limit_may_be_spelled_as_in_kubernetes() {
+        let limit = |text: &str| {
+            let flags = [("memory_limit_bytes".to_owned(), text.to_owned())];
+            Config::load(None, &|_| None, &flags).ok().map(|loaded| loaded.config.memory_limit_bytes.0 >> 20)
+        };
+        assert_eq!(["256Mi", "2Gi", "256MiB", "256m"].map(limit), [Some(256), Some(2048), Some(256), None]);
+    }
+
+    #[test]
     fn totals_stay_above_explicit_settings() {
         let mut loaded = LoadedConfig::default();
         (loaded.config.query.max_bytes, loaded.config.write.max_body_bytes) = (ByteSize::mib(900), ByteSize::mib(200));

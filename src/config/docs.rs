@@ -33,6 +33,7 @@ The defaults of `head.max_memory_bytes`, `query.max_bytes`, `query.max_total_byt
 `--help` and `config check` do not.
 
 Durations use Prometheus syntax (`15s`, `1h30m`). Sizes are in bytes or end in `KiB`, `MiB`, `GiB`, `TiB`.
+As in Kubernetes, the `B` may be left out.
 
 ```yaml
 data_dir: /var/lib/metrolith

@@ -1,7 +1,7 @@
 //! The value types of settings, and their syntax in files and flags.
 //!
 //! *Invariants:* `set(show())` gives the same value back. Durations carry their unit when written; sizes are bytes,
-//! with `KiB`, `MiB`, `GiB`, `TiB` as allowed suffixes.
+//! with `KiB`, `MiB`, `GiB`, `TiB` as allowed suffixes. As in Kubernetes, the `B` may be left out.
 //!
 //! *Not here:* the list of settings (`config::settings`).
 
@@ -66,7 +66,9 @@ impl SettingValue for ByteSize {
         let invalid = || format!("expected a number of bytes such as 1048576 or 64MiB, got {text:?}");
         let (number, shift) = SIZE_UNITS
             .iter()
-            .find_map(|(suffix, shift)| Some((text.strip_suffix(suffix)?, *shift)))
+            .find_map(|(suffix, shift)| {
+                Some((text.strip_suffix(suffix).or_else(|| text.strip_suffix(&suffix[..2]))?, *shift))
+            })
             .unwrap_or((text, 0));
         let number: u64 = number.trim_end().parse().map_err(|_| invalid())?;
         self.0 = number.checked_mul(1 << shift).ok_or_else(invalid)?;
