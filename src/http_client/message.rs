@@ -60,6 +60,8 @@ pub(crate) struct Response {
     /// An error if the body is too large or breaks off. The status holds nevertheless.
     pub body: Result<Bytes, String>,
     pub is_too_large: bool,
+    /// The node had no memory for the body.
+    pub lacks_memory: bool,
     /// The secrets that the request carried. A caller adds those that it put into the URL or the body.
     pub secrets: Vec<String>,
 }

@@ -32,7 +32,7 @@ use super::proxy::Proxies;
 use super::tls::{Tls, TlsPems};
 use crate::config::http::{ProxyConfig, TlsConfig, within};
 use crate::error::root_cause;
-use crate::memory::{Memory, Need};
+use crate::memory::{Memory, Need, Shortage};
 
 const MAX_REDIRECTS: usize = 10;
 /// An HTTP/2 connection outlives the requests that time out on it, so only a ping finds a server that has vanished.
@@ -161,12 +161,12 @@ impl Transport {
         credentials: &Credentials,
     ) -> Response {
         let (head, body) = response.into_parts();
-        let body =
-            read_body(body, Buffer::new(&self.buffered_bytes, max_bytes), max_bytes, &self.memory).await.transpose();
-        let is_too_large = body.is_none();
-        let body = body.unwrap_or_else(|| Err(format!("the response is larger than {max_bytes} bytes")));
+        let body = read_body(body, Buffer::new(&self.buffered_bytes, max_bytes), max_bytes, &self.memory).await;
+        let is_too_large = matches!(body, Err(BodyError::TooLarge(_)));
+        let lacks_memory = matches!(body, Err(BodyError::NoMemory(_)));
+        let body = body.map_err(|error| error.to_string());
         let secrets = credentials.secrets.iter().cloned().chain(self.proxies.secrets()).collect();
-        Response { status: head.status, headers: head.headers, body, is_too_large, secrets }
+        Response { status: head.status, headers: head.headers, body, is_too_large, lacks_memory, secrets }
     }
 
     fn message(&self, request: &Request, url: &Url) -> Result<hyper::Request<Full<Bytes>>, String> {
@@ -263,21 +263,31 @@ fn new_pool(tls: &Arc<Tls>, proxies: &Arc<Proxies>, guard: &Option<AddressGuard>
         })
 }
 
-/// Returns `None` if the body is too large. Frames are copied as they arrive, so the connection reuses its buffer.
+#[derive(Debug, thiserror::Error)]
+enum BodyError {
+    #[error("the response is larger than {0} bytes")]
+    TooLarge(usize),
+    #[error(transparent)]
+    NoMemory(#[from] Shortage),
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// Frames are copied as they arrive, so the connection reuses its buffer.
 async fn read_body(
     mut body: Incoming,
     mut buffer: Buffer,
     max_bytes: usize,
     memory: &Memory,
-) -> Result<Option<Bytes>, String> {
+) -> Result<Bytes, BodyError> {
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|e| format!("read the response: {}", root_cause(&e)))?;
+        let frame = frame.map_err(|e| BodyError::Failed(format!("read the response: {}", root_cause(&e))))?;
         let Some(data) = frame.data_ref() else { continue };
         if buffer.as_ref().len() + data.len() > max_bytes {
-            return Ok(None);
+            return Err(BodyError::TooLarge(max_bytes));
         }
         memory.admit(buffer.as_ref().len() + data.len(), Need::Routine)?;
-        buffer.push(data)?;
+        buffer.push(data).map_err(BodyError::Failed)?;
     }
-    Ok(Some(Bytes::from_owner(buffer)))
+    Ok(Bytes::from_owner(buffer))
 }

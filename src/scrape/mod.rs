@@ -33,6 +33,7 @@ mod context;
 mod driver;
 pub(crate) mod internal;
 mod lane;
+mod left_out;
 mod list;
 mod list_task;
 mod loopback;

@@ -17,6 +17,7 @@ use tokio::time::sleep;
 
 use super::context::{Connect, Context};
 use super::job::Job;
+use super::left_out::{self, LeftOut};
 use super::list::List;
 use super::list_task::LiveList;
 use super::loopback::{is_on_loopback, spans_machines};
@@ -54,6 +55,7 @@ pub(super) struct PoolState {
     pub targets: Arc<TargetSet>,
     /// By the hash of the target.
     pub owned: BTreeMap<u64, OwnedTarget>,
+    pub left_out: LeftOut,
     pub plan: Option<Plan>,
     /// As in the announcement.
     pub stand_ins: BTreeMap<u64, u64>,
@@ -74,6 +76,7 @@ impl Pool {
         let state = Arc::new(Mutex::new(PoolState {
             targets,
             owned: BTreeMap::new(),
+            left_out: LeftOut::default(),
             plan: None,
             stand_ins: BTreeMap::new(),
             shortage_at: None,
@@ -84,7 +87,6 @@ impl Pool {
             key,
             state: Arc::clone(&state),
             connected: None,
-            is_flooded: false,
             removed: RemovedTargets::default(),
             stand_ins: StandIns::default(),
             tasks: JoinSet::new(),
@@ -100,8 +102,12 @@ impl Pool {
     /// A limit that refuses samples of the targets on this node.
     pub(super) fn limit(&self) -> Option<String> {
         let state = self.state.lock();
-        let shortage = state.shortage_at.map(|_| "memory_limit_bytes leaves no room for further targets".to_owned());
-        shortage.or_else(|| state.owned.values().find_map(|owned| owned.state.lock().limit.clone()))
+        let of_target = |owned: &OwnedTarget| {
+            let state = owned.state.lock();
+            let lacks_memory = state.last_scrape.as_ref().is_some_and(|last| last.lacks_memory);
+            lacks_memory.then(|| "memory_limit_bytes".to_owned()).or_else(|| state.limit.clone())
+        };
+        state.shortage_at.map(|_| left_out::REASON.to_owned()).or_else(|| state.owned.values().find_map(of_target))
     }
 
     pub(super) fn targets(&self) -> Arc<TargetSet> {
@@ -124,8 +130,6 @@ struct PoolTask {
     state: Arc<Mutex<PoolState>>,
     /// The last job for which a client could be built.
     connected: Option<Plan>,
-    /// The last assignment had no room for all targets.
-    is_flooded: bool,
     removed: RemovedTargets,
     stand_ins: StandIns,
     tasks: JoinSet<()>,
@@ -182,6 +186,7 @@ impl PoolTask {
 
     fn upkeep(&mut self) {
         reap(&mut self.tasks, "scrape");
+        self.state.lock().left_out.report_due(&self.context, &self.key.tenant, &mut self.tasks);
         if !self.removed.is_empty() {
             self.removed.mark_due(&self.context, &self.key, &mut self.tasks);
         }
@@ -243,6 +248,7 @@ impl PoolTask {
         let old = std::mem::replace(&mut state.targets, Arc::clone(&targets));
         let added = targets.active.values().filter(|target| !old.active.contains_key(&target.hash));
         let next_interval = added.map(|target| target.interval).max().unwrap_or_default();
+        state.left_out.targets.retain(|target| targets.active.contains_key(&target.hash));
         self.removed.forget_returned(&targets.active);
         for target in old.active.values().filter(|target| !targets.active.contains_key(&target.hash)) {
             let last_state = state.owned.remove(&target.hash).map(|owned| owned.state);
@@ -252,19 +258,19 @@ impl PoolTask {
 
     fn assign(&mut self, plan: &Plan) {
         let (context, mut state) = (&self.context, self.state.lock());
-        let PoolState { targets, owned, shortage_at, .. } = &mut *state;
+        let PoolState { targets, owned, left_out, shortage_at, .. } = &mut *state;
         let members = context.members();
         let (scrapers, is_halted) = (members.scrapers(&self.key), *context.signals.is_halted.borrow());
         let is_mine =
             |target: &Target| !is_halted && members.owner_of(target, &scrapers, context.me) == Some(context.me);
         owned.retain(|_, owned| is_mine(&owned.target) && !owned.plan.is_closed());
         // Targets fill their memory only as they are scraped, so each retry would give the same room away again.
-        let (running, mut has_room) = (if self.is_flooded { 0 } else { owned.len() }, true);
+        let (running, mut refused) = (if left_out.targets.is_empty() { owned.len() } else { 0 }, Vec::new());
         for target in targets.active.values().filter(|target| is_mine(target)) {
             if !owned.contains_key(&target.hash) {
                 let new = owned.len() - running + 1;
-                has_room = has_room && context.memory().admit_beside(running, new, TARGET_BYTES).is_ok();
-                if !has_room {
+                if !refused.is_empty() || context.memory().admit_beside(running, new, TARGET_BYTES).is_err() {
+                    refused.push(Arc::clone(target));
                     shortage_at.get_or_insert_with(|| context.clock.monotonic());
                     continue;
                 }
@@ -287,7 +293,7 @@ impl PoolTask {
                 !(Arc::ptr_eq(&old.job, &plan.job) && Arc::ptr_eq(&old.fetch, &plan.fetch))
             });
         }
-        self.is_flooded = !has_room;
+        left_out.replace(refused, context.clock.now_ms());
     }
 }
 

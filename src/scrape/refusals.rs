@@ -3,7 +3,7 @@
 //! *Not here:* the finding and the alert (`problems`, `driver`).
 
 use super::context::Context;
-use super::scraper::Status;
+use super::scraper::{Scraped, copy_statistics};
 use super::target::Target;
 use crate::error::{HasKind, Kind};
 use crate::ingest::outcome::{Reason, WriteOutcome};
@@ -16,7 +16,7 @@ const LIMITS: [(Reason, &str); 6] = [
     (Reason::LabelValueTooLong, "limits.max_label_value_length"),
     (Reason::LabelSetTooLong, "the size of a label set"),
     (Reason::MaxSeriesPerUser, "limits.max_global_series_per_user"),
-    (Reason::HeadFull, "head.max_memory_bytes"),
+    (Reason::HeadFull, "head.max_memory_bytes or memory_limit_bytes"),
 ];
 
 /// Names the limit that a write has met.
@@ -34,16 +34,28 @@ pub(super) fn is_refusal(error: &IngestError) -> bool {
     matches!(error, IngestError::RateLimited { .. }) || error.kind() == Kind::Invalid
 }
 
-/// An error means that a retry may help.
-pub(super) async fn store_up(
-    context: &Context,
+/// What is stored of a scrape whose write has met a limit: `up`, or its whole report if only memory was short.
+pub(super) fn report_of(
     tenant: &TenantId,
     target: &Target,
-    status: &Status,
-) -> Result<(), String> {
-    let (mut rows, labels) = (BatchBuilder::new(tenant), target.labels.to_builder().set(METRIC_NAME, "up").build());
-    rows.float(SampleRow { t: status.tick_ms, v: f64::from(status.error.is_none()), start: 0 })
-        .end_series(labels.canonical());
+    Scraped { batch, status, .. }: &Scraped,
+    result: &Result<WriteOutcome, IngestError>,
+) -> BatchBuilder {
+    let mut rows = BatchBuilder::new(tenant);
+    if result.as_ref().is_ok_and(|outcome| outcome.rejected.count(Reason::HeadFull) == outcome.rejected.total()) {
+        copy_statistics(batch, &mut rows);
+    }
+    push_up(&mut rows, target, status.tick_ms, status.error.is_none());
+    rows
+}
+
+pub(super) fn push_up(rows: &mut BatchBuilder, target: &Target, t: i64, is_up: bool) {
+    let labels = target.labels.to_builder().set(METRIC_NAME, "up").build();
+    rows.float(SampleRow { t, v: f64::from(is_up), start: 0 }).end_series(labels.canonical());
+}
+
+/// An error means that a retry may help.
+pub(super) async fn store_report(context: &Context, tenant: &TenantId, mut rows: BatchBuilder) -> Result<(), String> {
     let stored = context.ingest.store_from(Origin::TargetState, tenant, (&mut rows.batch, rows.bounds)).await;
     stored.err().filter(|error| !is_refusal(error)).map_or(Ok(()), |error| Err(error.to_string()))
 }

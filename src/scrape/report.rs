@@ -8,6 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::context::Context;
+use super::left_out;
 use super::members::PoolKey;
 use super::pool::Pool;
 use super::problems::problems_of;
@@ -26,6 +27,11 @@ pub(super) fn report(context: &Context, pools: &[(PoolKey, Pool)], request: &Rep
                 is_listed && request.active,
                 is_listed && request.dropped,
             ));
+        }
+        for target in pool.state.lock().left_out.targets.iter().filter(|_| is_listed && request.active) {
+            let (tick_ms, error) =
+                (left_out::last_tick(target, context.clock.now_ms()), Some(left_out::REASON.to_owned()));
+            report.scrapes.insert(target.hash, proto::Scrape { tick_ms, error, ..proto::Scrape::default() });
         }
         for (hash, owned) in pool.state.lock().owned.iter().filter(|_| is_listed) {
             let state = owned.state.lock();

@@ -16,7 +16,7 @@ use super::context::Context;
 use super::job::Job;
 use super::metrics::Share;
 use super::pending::{Pending, Start};
-use super::scraper::{Fetch, FetchError, Scraped, Scraper};
+use super::scraper::{Fetch, FetchError, Scraped, Scraper, TARGET_BYTES};
 use super::stored::is_named_like_a_rule;
 use super::target::Target;
 use super::ticks::Ticks;
@@ -73,6 +73,8 @@ impl TargetTask {
         let _counted = Share::new(&context.metrics.targets, 1);
         let Plan { mut job, fetch } = plans.borrow_and_update().clone();
         let mut scraper = Scraper::new(&context.scrapers, Arc::clone(&job), Arc::clone(target), fetch);
+        // After a restart every target is new. A few are no flood, and must not wait for one of pushed samples to end.
+        scraper.first_need = context.memory().need_of(context.metrics.targets.get() as usize * TARGET_BYTES);
         let (ticks, max_delay_ms) = (Ticks::of(target), target.timeout.as_millis() as i64 / 2);
         let apart_ms = MOVE_SKEW_MS + context.client.meta.peers.timing().commit_time().as_millis() as i64;
         let (moved_ms, skew_ms) = (context.clock.now_ms(), if context.is_alone() { 0 } else { apart_ms });

@@ -25,7 +25,7 @@ use super::context::Context;
 use super::lane::Combined;
 use super::members::homes_of;
 use super::pending::{Pending, Start};
-use super::refusals::{is_refusal, limit_of, store_up};
+use super::refusals::{is_refusal, limit_of, report_of, store_report};
 use super::scraper::{Scraped, Status, stale_markers};
 use super::stored::{LOOKBACK_MS, selector_of};
 use super::target::Target;
@@ -267,7 +267,7 @@ impl<'a> Writer<'a> {
         self.was_refused = result.as_ref().map_or_else(is_refusal, |outcome| outcome.rejected.total() > 0);
         let limit = limit_of(&result);
         if limit.is_some() {
-            Box::pin(store_up(context, tenant, self.target, &scraped.status)).await?;
+            Box::pin(store_report(context, tenant, report_of(tenant, self.target, scraped, &result))).await?;
         }
         if !result.as_ref().is_err_and(|e| self.is_worth_a_retry(e)) {
             self.state.lock().limit = limit;

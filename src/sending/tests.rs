@@ -82,7 +82,7 @@ fn bodies(rounds: &[Round], is_v2: bool) -> Vec<Vec<Body>> {
 
 fn response(status: u16) -> Response {
     let (status, headers) = (hyper::StatusCode::from_u16(status).unwrap(), Default::default());
-    Response { status, headers, body: Ok("<p>".into()), is_too_large: false, secrets: Vec::new() }
+    Response { status, headers, body: Ok("<p>".into()), is_too_large: false, lacks_memory: false, secrets: Vec::new() }
 }
 
 fn destination(settings: &str) -> Arc<Destination> {

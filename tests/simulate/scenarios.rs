@@ -72,6 +72,9 @@ scenarios! {
     scale_tests {
         the_entries_and_fsyncs_of_a_node_do_not_grow_with_the_cluster
     }
+    memory_tests {
+        targets_without_room_are_down_with_the_reason_until_there_is_room
+    }
     scrape_tests {
         targets_leave_a_dead_node_and_return_to_it
         a_node_that_cannot_store_gives_up_its_targets_unless_no_node_can

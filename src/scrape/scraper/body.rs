@@ -35,11 +35,13 @@ pub(crate) enum FetchError {
     Unanswered(String),
     #[error("the body has {0} bytes or more (body_size_limit)")]
     TooLarge(usize),
+    #[error("{0}")]
+    NoMemory(String),
 }
 
 impl From<Shortage> for FetchError {
     fn from(shortage: Shortage) -> Self {
-        Self::Failed(shortage.into())
+        Self::NoMemory(shortage.into())
     }
 }
 
@@ -64,8 +66,7 @@ impl Body {
 
     pub(super) fn decompressed(&self, limit: usize, memory: &Memory) -> Result<Bytes, FetchError> {
         let bytes = if self.is_gzip {
-            let bytes = gunzip(&self.bytes, self.size_hint(), limit, memory);
-            bytes.map_err(|e| FetchError::Failed(format!("decompress the gzip body: {e}")))?.into()
+            gunzip(&self.bytes, self.size_hint(), limit, memory)?.into()
         } else {
             self.bytes.clone()
         };
@@ -81,10 +82,11 @@ impl Body {
 }
 
 /// Decompresses all members of `input`, or their first `limit` bytes.
-fn gunzip(mut input: &[u8], size_hint: usize, limit: usize, memory: &Memory) -> Result<Vec<u8>, String> {
-    let size = (size_hint + SPARE_BYTES).min(limit);
-    // Filling the node with a body is of no use: its series need room too.
-    memory.admit(size + size / 2, Need::Routine)?;
+fn gunzip(mut input: &[u8], size_hint: usize, limit: usize, memory: &Memory) -> Result<Vec<u8>, FetchError> {
+    let damaged = |reason: &str| FetchError::Failed(format!("decompress the gzip body: {reason}"));
+    let hinted = (size_hint + SPARE_BYTES).min(limit);
+    // The series need room too. A hint that does not fit proves nothing: a truncated body ends in arbitrary bytes.
+    let size = if memory.admit(hinted + hinted / 2, Need::Routine).is_ok() { hinted } else { SPARE_BYTES.min(limit) };
     let _room = memory.reserve(size, Need::Routine)?;
     let (mut out, mut filled) = (vec![0; size], 0);
     let mut member = Inflate::new(true, GZIP_WINDOW_BITS);
@@ -93,14 +95,14 @@ fn gunzip(mut input: &[u8], size_hint: usize, limit: usize, memory: &Memory) -> 
         let status = member.decompress(input, &mut out[filled..], InflateFlush::Finish);
         input = &input[(member.total_in() - read) as usize..];
         filled += (member.total_out() - written) as usize;
-        match status.map_err(|e| member.error_message().unwrap_or(e.as_str()))? {
+        match status.map_err(|e| damaged(member.error_message().unwrap_or(e.as_str())))? {
             Status::StreamEnd if input.is_empty() => break,
             Status::StreamEnd => member = Inflate::new(true, GZIP_WINDOW_BITS),
             _ if filled == out.len() => {
                 memory.admit(2 * filled, Need::Routine)?;
                 out.resize((2 * filled).min(limit), 0);
             }
-            _ => return Err("it is truncated".into()),
+            _ => return Err(damaged("it is truncated")),
         }
     }
     out.truncate(filled);
@@ -121,15 +123,17 @@ mod tests {
         let mut member = encoder.finish().unwrap();
         let small_node = crate::memory::tests::with_room(text.len() / 2, Need::Routine);
         for hint in [0, text.len()] {
-            assert!(gunzip(&member, hint, 1 << 20, &small_node).unwrap_err().contains("memory_limit_bytes"));
+            assert!(matches!(gunzip(&member, hint, 1 << 20, &small_node), Err(FetchError::NoMemory(_))));
         }
+        let truncated = Err(FetchError::Failed("decompress the gzip body: it is truncated".into()));
+        assert_eq!(gunzip(&member[..2000], 1 << 31, 1 << 20, &small_node), truncated);
         let gunzip = |input: &[u8], hint, limit| gunzip(input, hint, limit, &Memory::default());
         for hint in [0, text.len(), usize::MAX / 2] {
             assert!(gunzip(&member.repeat(2), hint, 1 << 20).unwrap() == text.repeat(2).as_bytes());
             assert_eq!(gunzip(&member, hint, 7).unwrap(), b"a 0\na 1");
         }
         for length in [0, 5, member.len() / 2, member.len() - 1] {
-            assert_eq!(gunzip(&member[..length], 0, 1 << 20), Err("it is truncated".into()));
+            assert_eq!(gunzip(&member[..length], 0, 1 << 20), truncated);
         }
         let checksum = member.len() - 8;
         member[checksum] ^= 1;

@@ -47,7 +47,8 @@ impl Fetch for HttpFetch {
                 return Err(FetchError::TooLarge(size_limit(job)));
             }
             let header = |name| response.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-            let mut body = Body::new(header(CONTENT_TYPE), response.body.map_err(FetchError::Failed)?);
+            let failure = if response.lacks_memory { FetchError::NoMemory } else { FetchError::Failed };
+            let mut body = Body::new(header(CONTENT_TYPE), response.body.map_err(failure)?);
             body.is_gzip = header(CONTENT_ENCODING).eq_ignore_ascii_case("gzip");
             Ok(body)
         })

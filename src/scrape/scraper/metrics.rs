@@ -13,6 +13,7 @@ pub(crate) struct Metrics {
     pub(super) invalid_exemplars: Counter,
     pub(super) inconsistent_histograms: Counter,
     pub(super) over_body_size_limit: Counter,
+    pub(crate) over_memory_limit: Counter,
     pub(super) over_sample_limit: Counter,
     pub(super) over_label_limits: Counter,
     pub(super) duplicates: Counter,
@@ -37,6 +38,10 @@ impl Metrics {
             over_body_size_limit: counter(
                 "prometheus_target_scrapes_exceeded_body_size_limit",
                 "Scrapes that failed at body_size_limit",
+            ),
+            over_memory_limit: counter(
+                "metrolith_scrapes_exceeded_memory_limit",
+                "Scrapes that failed at memory_limit_bytes",
             ),
             over_sample_limit: counter(
                 "prometheus_target_scrapes_exceeded_sample_limit",

@@ -43,6 +43,7 @@ use crate::model::time::format_duration_ms;
 pub(crate) use body::{Body, FetchError};
 pub(crate) use fetch::{Fetch, HttpFetch};
 pub(crate) use metrics::Metrics;
+pub(super) use report::copy_statistics;
 use samples::Scrape;
 pub(crate) use stale::stale_markers;
 pub(crate) use state::{Scraped, Status};
@@ -78,6 +79,10 @@ impl Scrapers {
             large_bodies: Semaphore::new(cores.div_ceil(4)),
         })
     }
+
+    pub(super) fn metrics(&self) -> &Metrics {
+        &self.shared.metrics
+    }
 }
 
 /// Scrapes one target. A scrape that is cancelled makes it forget the target's series.
@@ -87,11 +92,13 @@ pub(crate) struct Scraper {
     target: Arc<Target>,
     fetch: Arc<dyn Fetch>,
     state: State,
+    /// Until the target has been up.
+    pub(super) first_need: Need,
 }
 
 impl Scraper {
     pub(crate) fn new(node: &Arc<Scrapers>, job: Arc<Job>, target: Arc<Target>, fetch: Arc<dyn Fetch>) -> Self {
-        Self { node: Arc::clone(node), job, target, fetch, state: State::default() }
+        Self { node: Arc::clone(node), job, target, fetch, state: State::default(), first_need: Need::Extra }
     }
 
     /// Returns `None` if this node is too late for the tick.
@@ -124,7 +131,7 @@ impl Scraper {
     async fn fetch_in_time(&self, tick_ms: i64) -> Option<Result<Body, FetchError>> {
         // A target that has never been up would add a connection and a cache.
         if self.state.list.bytes() == 0
-            && let Err(shortage) = self.node.shared.memory.admit(TARGET_BYTES, Need::Extra)
+            && let Err(shortage) = self.node.shared.memory.admit(TARGET_BYTES, self.first_need)
         {
             return Some(Err(shortage.into()));
         }

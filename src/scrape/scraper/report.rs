@@ -5,7 +5,7 @@
 //! *Not here:* counting (`samples`).
 
 use super::samples::{Counts, Scrape};
-use crate::model::{Labels, METRIC_NAME};
+use crate::model::{Batch, BatchBuilder, Labels, METRIC_NAME};
 use crate::scrape::job::Job;
 
 /// The first [`EXTRA`] need `extra_scrape_metrics`. `up` is last, so that it is in the last part of a large batch.
@@ -51,6 +51,17 @@ pub(super) fn series(job: &Job, target: &Labels) -> impl Iterator<Item = Labels>
         let after = target.iter().skip_while(|(name, _)| *name <= METRIC_NAME);
         Labels::from_sorted(before.chain([(METRIC_NAME, metric)]).chain(after))
     })
+}
+
+/// Adds the report that ends `batch` to `rows`, without `up`.
+pub(crate) fn copy_statistics(batch: &Batch, rows: &mut BatchBuilder) {
+    for (row, name) in batch.series.iter().rev().zip(NAMES.into_iter().rev()).skip(1) {
+        if let [sample] = batch.samples_of(row)
+            && Labels::from_canonical(batch.labels_of(row)).is_some_and(|labels| labels.get(METRIC_NAME) == name)
+        {
+            rows.float(*sample).end_series(batch.labels_of(row));
+        }
+    }
 }
 
 fn omitted(job: &Job) -> usize {

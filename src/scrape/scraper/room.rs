@@ -14,11 +14,12 @@ pub(super) struct Room<'a> {
     /// Of the last successful scrape.
     usual_lines: usize,
     admitted_bytes: usize,
+    pub is_exhausted: bool,
 }
 
 impl<'a> Room<'a> {
     pub(super) fn new(memory: &'a Memory, usual_lines: usize) -> Self {
-        Self { memory, usual_lines, admitted_bytes: STEP_BYTES }
+        Self { memory, usual_lines, admitted_bytes: STEP_BYTES, is_exhausted: false }
     }
 
     /// Fails if a scrape cannot go on that holds `bytes` after so many `lines`.
@@ -28,6 +29,7 @@ impl<'a> Room<'a> {
             return Ok(());
         }
         self.admitted_bytes = bytes + STEP_BYTES;
-        self.memory.admit(bytes, if lines <= 2 * self.usual_lines { Need::Routine } else { Need::Extra })
+        let need = if lines <= 2 * self.usual_lines { Need::Routine } else { Need::Extra };
+        self.memory.admit(bytes, need).inspect_err(|_| self.is_exhausted = true)
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use foldhash::quality::FixedState;
 
-use super::body::size_limit;
+use super::body::{FetchError, size_limit};
 use super::cache::{Line, LineBuffer, SeriesList, TargetLabels, TextIndex};
 use super::histogram::fit;
 use super::labels::{check, stored_labels};
@@ -124,7 +124,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Sets `counts` even if it fails.
-    pub(super) fn read(mut self, format: Format, body: &[u8], counts: &mut Counts) -> Result<Parsed, String> {
+    pub(super) fn read(mut self, format: Format, body: &[u8], counts: &mut Counts) -> Result<Parsed, FetchError> {
         let Scrape { job, target, .. } = self.rows.scrape;
         let options = Options {
             ignore_native_histograms: !target.native_histograms,
@@ -134,11 +134,12 @@ impl<'a> Reader<'a> {
         };
         let result = exposition::parse(format, body, options, &mut self);
         *counts = self.counts;
-        result?;
+        result.map_err(if self.room.is_exhausted { FetchError::NoMemory } else { FetchError::Failed })?;
         if exceeds_sample_limit(job, counts.kept) {
             self.rows.metrics.over_sample_limit.inc();
             let limit = job.config.sample_limit;
-            return Err(format!("{} samples after relabelling, the limit is {limit} (sample_limit)", counts.kept));
+            let reason = format!("{} samples after relabelling, the limit is {limit} (sample_limit)", counts.kept);
+            return Err(FetchError::Failed(reason));
         }
         let mut parsed = self.rows.out;
         if parsed.series.is_none() && counts.scraped < self.known.series.len() {

@@ -37,6 +37,7 @@ pub(crate) struct Status {
     /// Why the target is down.
     pub error: Option<String>,
     pub is_unanswered: bool,
+    pub lacks_memory: bool,
     /// Before relabelling.
     pub samples: usize,
     pub metadata: Arc<[MetadataRow]>,
@@ -107,8 +108,11 @@ impl State {
         shared.metrics.scrapes.inc();
         (self.is_up, self.target) = (report.is_up, target.labels.clone());
         let is_unanswered = matches!(error, Some(FetchError::Unanswered(_)));
+        let lacks_memory = matches!(error, Some(FetchError::NoMemory(_)));
+        shared.metrics.over_memory_limit.inc_by(u64::from(lacks_memory));
         let (error, samples) = (error.map(|error| error.to_string()), report.counts.scraped);
-        let status = Status { tick_ms, duration, error, is_unanswered, samples, metadata: self.families.listed() };
+        let status =
+            Status { tick_ms, duration, error, is_unanswered, lacks_memory, samples, metadata: self.families.listed() };
         let (batch, bounds) = parsed.rows.finish();
         // A series without a name has failed the scrape.
         Scraped { batch, bounds: LabelBounds { may_lack_metric_name: false, ..bounds }, status }
@@ -139,7 +143,7 @@ impl State {
         };
         let room = Room::new(memory, self.list.len());
         let reader = Reader::new(scrape, known, &self.sent_exemplars, batch, metrics, room);
-        let mut parsed = reader.read(format, &bytes, &mut report.counts).map_err(FetchError::Failed)?;
+        let mut parsed = reader.read(format, &bytes, &mut report.counts)?;
         if !is_cached {
             // Even a body without series replaces the old list.
             parsed.series.get_or_insert_default();

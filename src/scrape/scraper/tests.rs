@@ -112,6 +112,7 @@ fn a_target_that_outgrows_the_memory_is_down_and_one_that_fits_is_not() {
     assert_eq!(f.text("a 1\n"), "a 1; up 1");
     let refused = f.scrape(TEXT, &large);
     assert_eq!(summary(&refused), "a stale; up 0");
+    assert_eq!((refused.status.lacks_memory, f.shared.metrics.over_memory_limit.get()), (true, 1));
     assert!(refused.status.error.unwrap().contains("memory_limit_bytes"));
     assert_eq!(f.text("a 2\n"), "a 2; up 1");
     // Once it has fitted, it goes on while newcomers are refused.

@@ -27,6 +27,7 @@ use super::world::{NODES, World, has_compared_clocks};
 use crate::config::scrape::Scraping;
 use crate::config::{Config, LiveConfig, LoadedConfig};
 use crate::env::rng;
+use crate::memory::Memory;
 use crate::meta::{Command, JoinDetails, NodeStatus, protocol};
 use crate::model::{Labels, Matcher, NodeId, TimeRange, is_stale};
 use crate::raft::GroupId;
@@ -86,21 +87,25 @@ fn job(settings: &str) -> String {
     format!("scrape_configs: [{{job_name: a, scrape_interval: {INTERVAL_MS}ms, scrape_timeout: 2s, {settings}}}]")
 }
 
-fn static_job(count: usize) -> String {
+pub(super) fn static_job(count: usize) -> String {
     job(&format!("static_configs: [{{targets: {}}}]", addresses(count)))
 }
 
-async fn wait(seconds: u64) {
+pub(super) async fn wait(seconds: u64) {
     sleep(Duration::from_secs(seconds)).await;
 }
 
-struct Cluster {
+pub(super) struct Cluster {
     world: Arc<World>,
     outside: Arc<Mutex<Outside>>,
 }
 
 impl Cluster {
     async fn without_jobs() -> Self {
+        Self::within(Memory::default()).await
+    }
+
+    pub(super) async fn within(memory: Memory) -> Self {
         let seed = (0..100).find(|seed| has_compared_clocks(*seed)).unwrap();
         rng::seed_thread(seed);
         let outside = Arc::new(Mutex::new(Outside { file: "scrape_configs: []".into(), ..Outside::default() }));
@@ -112,7 +117,7 @@ impl Cluster {
         };
         let mut world = World::new(Options { seed, seconds: 0, planted: None, print: false });
         let settings = Arc::get_mut(&mut world).unwrap();
-        settings.config = LiveConfig::new(load(), Box::new(move || Ok(load())), Box::new(|_| {}));
+        settings.config = LiveConfig::within(memory, load(), Box::new(move || Ok(load())), Box::new(|_| {}));
         settings.has_expiring_client = false;
         settings.start_more = Some(Box::new(move |port, components, ruler, tasks| {
             let fetch: Arc<dyn Fetch> = Arc::new(SimFetch(port.clone(), Arc::clone(&for_nodes)));
@@ -139,12 +144,12 @@ impl Cluster {
         cluster
     }
 
-    fn reload(&self, file: String) {
+    pub(super) fn reload(&self, file: String) {
         self.outside.lock().file = file;
         self.world.config.prepare_reload().unwrap().apply();
     }
 
-    fn manager(&self, node: u64) -> Arc<Manager> {
+    pub(super) fn manager(&self, node: u64) -> Arc<Manager> {
         Arc::clone(&self.outside.lock().managers[&node])
     }
 
@@ -153,7 +158,7 @@ impl Cluster {
         self.world.group_leader(GroupId::ALERTING).unwrap().0
     }
 
-    async fn targets(&self) -> Targets {
+    pub(super) async fn targets(&self) -> Targets {
         self.manager(self.leader()).targets(&tenant(), None, true, true).await
     }
 
@@ -173,7 +178,7 @@ impl Cluster {
         self.outside.lock().generation += 1;
     }
 
-    async fn series(&self, metric: &str) -> Vec<(Labels, Vec<(i64, f64)>)> {
+    pub(super) async fn series(&self, metric: &str) -> Vec<(Labels, Vec<(i64, f64)>)> {
         let process = self.world.process(self.leader()).unwrap();
         select_series(&process, tenant(), Matcher::equal("__name__", metric), TimeRange::all()).await.unwrap()
     }
