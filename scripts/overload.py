@@ -1,8 +1,8 @@
 """Gives a small node ten times too much of each input, and fails unless it refuses and stays within its memory.
 
 Each input grows in steps, because the amount that barely fits takes the most memory. At the last step the node is
-killed, and must start again. A small target must be up throughout. The peak is that of anonymous resident memory,
-which is what a kernel without swap kills for. No cgroup is needed.
+killed, and must start again. A small target must be up throughout, and a rule must record new series.
+The peak is that of anonymous resident memory, which is what a kernel without swap kills for. No cgroup is needed.
 
 Environment: LIMITS in MiB ("256 512"), INPUTS (all), STEP seconds (12), METROLITH (path of a release build).
 """
@@ -130,9 +130,7 @@ class Node:
     def query(self, query: str) -> str:
         return get(f"{self.url}/api/v1/query?{urllib.parse.urlencode({'query': query})}")
 
-    def scrapes_small_target(self) -> bool:
-        """Whether a scrape from now on is stored."""
-        query = f'timestamp(up{{job="small"}}) > {time.time()} and up{{job="small"}} == 1'
+    def finds(self, query: str) -> bool:
         return soon(lambda: '"value"' in self.query(query))
 
 
@@ -163,7 +161,8 @@ class Run:
             {"job_name": "found", "metrics_path": "/small", "scrape_interval": "30s", "http_sd_configs": found},
         ]
         common = {SHORTAGE: f"{self.limit_mib}MiB", "bucket": str(self.directory / "bucket"), "scrape_configs": jobs}
-        self.nodes.append(Node(self, {**common, **settings}))
+        self.add_rule("always_new", 'count_values("at", vector(time()))')
+        self.nodes.append(Node(self, {**common, "rule_files": [str(self.directory / "*.rules")], **settings}))
         return self.nodes[-1]
 
     def steps(self, per_mib: float) -> Iterator[int]:
@@ -174,8 +173,15 @@ class Run:
             self.check(f"at {factor} times")
 
     def check(self, when: str) -> None:
-        if not self.nodes[0].scrapes_small_target():
-            self.faults.append(f"the small target is not scraped {when}")
+        node, now = self.nodes[0], time.time()
+        if not node.finds(f'timestamp(up{{job="small"}}) > {now} and up{{job="small"}} == 1'):
+            self.faults.append(f"the small target is not scraped {when}: {get(f'{node.url}/api/v1/targets?scrapePool=small')}")
+        if not node.finds(f"timestamp(always_new) > {now - STEP}"):
+            self.faults.append(f"the rule records nothing {when}: {get(f'{node.url}/api/v1/rules')}")
+
+    def add_rule(self, name: str, query: str) -> None:
+        group = {"name": name, "interval": "5s", "rules": [{"record": name, "expr": query}]}
+        (self.directory / f"{name}.rules").write_text(json.dumps({"groups": [group]}))
 
     def write(self, series: int, concurrency: int) -> None:
         """Replaces the running writer."""
@@ -218,6 +224,30 @@ def discover(run: Run, per_mib: float) -> bool:
         groups = [{"targets": [run.world.address], "labels": {"pod": f"p{n}"}} for n in range(count)]
         run.world.bodies["/sd"] = json.dumps(groups).encode()
     return soon(run.names_shortage)
+
+
+def exploding_rule(run: Run) -> bool:
+    """Each evaluation gives every series of the large target a new one."""
+    run.add_rule("exploding", 'requests_total * on () group_left (at) count_values("at", vector(time()))')
+    node = run.start()
+    for series in run.steps(10):
+        run.world.bodies["/large"] = exposition(series)
+    return soon(lambda: SHORTAGE in get(f"{node.url}/api/v1/rules"), 300)
+
+
+def compaction(run: Run) -> bool:
+    """Merges a past day beside full heads. Compaction spills to disk, so the refusals are those of writes."""
+    node = run.start(compaction={"check_interval": "2s", "quiet_period": "30s"})
+    day_ms = (int(time.time()) // 86_400 - 3) * 86_400_000
+    # Each minute has its own series, 2,000 for each MiB in all.
+    for minute in range(run.limit_mib // 5):
+        lines = (b'past{pod="%d-%d"} 1 %d\n' % (minute, n, day_ms + minute * 60_000) for n in range(10_000))
+        urllib.request.urlopen(f"{node.url}/api/v1/import/prometheus", b"".join(lines), timeout=120).close()
+    run.write(8000 * run.limit_mib, concurrency=4)
+    if not soon(lambda: run.has_counted("metrolith_compaction_compactions_total"), 600):
+        run.faults.append("nothing was compacted")
+    run.check("after the compaction")
+    return soon(lambda: run.has_counted("metrolith_write_overloaded_total"), 300)
 
 
 def monitors(run: Run) -> bool:
@@ -278,6 +308,8 @@ INPUTS: dict[str, Callable[[Run], bool]] = {
     "stalled-receiver": stalled_receiver,
     "stalled-peer": stalled_peer,
     "queries": queries,
+    "exploding-rule": exploding_rule,
+    "compaction": compaction,
 }
 
 
