@@ -51,6 +51,7 @@ mod scraping;
 mod stalls;
 mod startup;
 mod stateless;
+mod successor;
 pub(crate) mod survivor;
 
 use std::net::SocketAddr;

@@ -213,6 +213,12 @@ groups:
         annotations:
           summary: "a new retention has removed history"
           runbook_url: "{{ $externalURL }}/runbook#metrolithhistoryremoved"
+      - alert: MetrolithLostInRecovery
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="lost_in_recovery"}) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "a recovery has lost the state of alerts, or samples to send"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithlostinrecovery"
       - alert: MetrolithArchiveIncomplete
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="archive_incomplete"}) == 1
         for: 5m

@@ -56,6 +56,11 @@ impl Outbox {
         self.queues.by_tenant.values().all(|queue| queue.parcels.is_empty())
     }
 
+    /// The samples that some destination lacks.
+    pub(crate) fn samples(&self) -> u64 {
+        self.queues.by_tenant.values().flat_map(|queue| &queue.parcels).map(|parcel| parcel.samples).sum()
+    }
+
     pub(super) fn note_total(&mut self, tenant: &TenantId, series: SeriesId, t: i64, value: &OooValue) {
         if self.queue(tenant.as_str()).is_some_and(|queue| queue.is_mirrored) {
             let (float, histogram) = match value {

@@ -162,6 +162,9 @@ pub(crate) const TIMED_METADATA: u32 = 13;
 /// A position in an outbox may have a key of several parts, and then follows the edits of its entry.
 pub(crate) const POSITION_KEYS: u32 = 13;
 
+/// The archive has the number of firing alerts, and counts what a recovery has lost.
+pub(crate) const COUNTED_LOSSES: u32 = 13;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

@@ -159,4 +159,5 @@ pub(super) async fn save_diverged(data_dir: &Path) -> anyhow::Result<()> {
     survivor
         .save_shards(&bucket, &mut |saved| tracing::info!(group = saved.group, "saved to the archive for the cluster"))
         .await
+        .map(drop)
 }

@@ -270,7 +270,9 @@ pub(super) async fn bootstrap_cluster(
         ..meta::Node::default()
     };
     let init = Init {
-        cluster: ClusterId(uuid::Uuid::new_v4()),
+        cluster: ClusterId(
+            uuid::Builder::from_random_bytes(std::array::from_fn(|_| SystemRng.next_u64() as u8)).into_uuid(),
+        ),
         node,
         bucket: config.bucket.clone(),
         // Groups have an odd number of voters.

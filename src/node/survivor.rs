@@ -2,7 +2,8 @@
 //!
 //! *Flow* of a recovery:
 //! 1. Depose the former cluster in the bucket, and save the directory's shards and settings to the archive.
-//! 2. Create a single-node cluster in `recovering/`, as a take-over does. Its first start replays the archive.
+//! 2. Create a single-node cluster in `recovering/`, with the alerts and what waits to be sent (`successor`). Its first
+//!    start replays the archive.
 //! 3. Claim the bucket, move the former log to `former-<cluster>/`, and the new one into its place.
 //!
 //! *Invariants:* the former log is never changed. While `recovering/` exists, the node does not start, and the
@@ -10,6 +11,7 @@
 //!
 //! *Not here:* reading the log (`repair`), replaying (`recovery`).
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -23,16 +25,17 @@ use super::data_dir::DataDirLock;
 use super::identity::{FILE as IDENTITY_FILE, NodeIdentity};
 use super::repair::{self, GroupRecovery, StoppedLog};
 use super::startup::{self, RAFT_DIR};
+use super::successor::Successor;
 use crate::alerting::{self, AlertingStateHandle};
-use crate::config::Config;
 use crate::env::{Disk, SystemDisk, SystemRng, crash};
 use crate::meta::{META, State};
 use crate::peers::Peers;
 use crate::proto::archive::Settings;
-use crate::raft::{GroupId, Host, HostOptions, LogMark};
+use crate::raft::{GroupId, Host, HostOptions, LogMark, SnapshotWriter, StateMachine};
 use crate::recovery::objects::{OBJECT_BYTES, Object, Source, compress};
-use crate::recovery::versions;
-use crate::store::{self, Bucket, DEPOSED, Tables};
+use crate::recovery::{shard_ahead_of, versions};
+use crate::sending::Handover;
+use crate::store::{Bucket, DEPOSED};
 
 pub(super) const RECOVERING_DIR: &str = "recovering";
 /// Hands the receivers to the new cluster, because the bucket takes them only with a key.
@@ -42,6 +45,15 @@ pub(crate) struct Survivor {
     log: StoppedLog,
     data_dir: PathBuf,
     pub identity: NodeIdentity,
+}
+
+/// A shard with all entries of its log, since any may have been acknowledged.
+pub(crate) struct SavedShard {
+    /// Its samples, as objects of the archive.
+    pub objects: Vec<(Object, Bytes)>,
+    pub recovery: GroupRecovery,
+    /// The objects lack these queues, which a replay would count as lost.
+    unsent: Handover,
 }
 
 impl Survivor {
@@ -65,40 +77,49 @@ impl Survivor {
         self.log.salvage.groups().into_iter().filter(|group| group.shard().is_some()).collect()
     }
 
-    /// A shard as objects of the archive. It has all entries of the log, since any may have been acknowledged.
-    pub(crate) fn shard(&mut self, id: GroupId) -> anyhow::Result<(Vec<(Object, Bytes)>, GroupRecovery)> {
+    pub(crate) fn shard(&mut self, id: GroupId) -> anyhow::Result<SavedShard> {
         let ((recovery, summary, shard), mut snapshot) = (self.log.replay_shard(id)?, Vec::new());
+        let unsent = Handover::take(&shard.state, summary.last_index() + 1)?;
         shard.finish(0)?(&mut snapshot)?;
         let (last, crc) = (LogMark { index: summary.last_index(), fingerprint: 0 }, crc32fast::hash(&snapshot).into());
         let parts = snapshot.len().div_ceil(OBJECT_BYTES) as u64;
         let object = |(bytes, part)| anyhow::Ok((Object::Snapshot { last, crc, part, parts }, compress(bytes)?));
-        Ok((snapshot.chunks(OBJECT_BYTES).zip(0..).map(object).collect::<Result<_, _>>()?, recovery))
+        let objects = snapshot.chunks(OBJECT_BYTES).zip(0..).map(object).collect::<Result<_, _>>()?;
+        Ok(SavedShard { objects, recovery, unsent })
     }
 
-    /// The tenants' settings, and their index in the alerting group's log.
-    pub(crate) fn settings(&mut self) -> anyhow::Result<(Settings, u64)> {
+    pub(crate) fn settings(&mut self) -> anyhow::Result<Settings> {
+        let (state, ..) = self.alerting()?;
+        Ok(Settings::of(self.state(), &state))
+    }
+
+    /// The alerting group's state and machine, and the index of its last entry.
+    fn alerting(&mut self) -> anyhow::Result<(AlertingStateHandle, alerting::Machine, u64)> {
         let state = AlertingStateHandle::default();
-        let summary =
-            repair::replay(&mut self.log.salvage, GroupId::ALERTING, &mut alerting::Machine::new(state.clone()))?;
-        Ok((Settings::of(self.state(), &state), summary.last_index()))
+        let mut machine = alerting::Machine::new(state.clone());
+        let summary = repair::replay(&mut self.log.salvage, GroupId::ALERTING, &mut machine)?;
+        Ok((state, machine, summary.last_index()))
     }
 
-    /// Saves the shards as a source, which the owner of the bucket replays.
+    /// Saves the shards as a source, which the owner of the bucket replays. Returns their queues.
     pub(super) async fn save_shards(
         &mut self,
         bucket: &Bucket,
         report: &mut (dyn FnMut(&GroupRecovery) + Send),
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<BTreeMap<GroupId, Handover>> {
+        let mut queues = BTreeMap::new();
         let source = Source::new(bucket, &self.identity.cluster).sibling(self.identity.meta_replica()?);
         for id in self.shards() {
-            let (objects, recovery) = self.shard(id)?;
+            let SavedShard { objects, recovery, unsent } = self.shard(id)?;
             for (object, bytes) in objects {
                 source.put(id, object, bytes).await?;
             }
             report(&recovery);
+            queues.insert(id, unsent);
         }
         versions::archive(&source, META, self.state()).await?;
-        Ok(source.mark(Object::Complete).await?)
+        source.mark(Object::Complete).await?;
+        Ok(queues)
     }
 
     /// The names of the other members that answer without TLS.
@@ -139,29 +160,41 @@ impl Survivor {
         }
         fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         bucket.depose(&self.identity.cluster).await?;
-        self.save_shards(bucket, report).await?;
-        let ((settings, index), source) = (self.settings()?, Source::new(bucket, &self.identity.cluster));
-        let mut receivers = File::create(dir.join(RECEIVERS_FILE))?;
-        receivers.write_all(&settings.only_receivers().encode_to_vec()).and_then(|()| receivers.sync_all())?;
-        // The higher index counts. On a tie the directory has the limits that were set last.
-        settings.write(&source, index + 1, None).await?;
+        let (mut unsent, source) =
+            (self.save_shards(bucket, report).await?, Source::new(bucket, &self.identity.cluster));
+        for (group, objects) in source.list().await?.groups {
+            let known = unsent.get(&group).map_or(0, |queues| queues.next_index);
+            if let Some((shard, next_index)) = shard_ahead_of(known, &source, group, &objects).await? {
+                unsent.insert(group, Handover::take(&shard, next_index)?);
+            }
+        }
+        let (index, snapshot) = self.save_alerting(&source, &dir).await?;
         crash::point("recover-saved");
-        let config = Config {
-            node_name: node.name.clone(),
-            zone: node.zone.clone(),
-            bucket: self.identity.bucket.clone(),
-            replication: state.replication,
-            shards: state.shard_map.shards,
-            ..Config::default()
-        };
+        let successor = Successor { bucket, identity: &self.identity, node, former: &state };
         let options = HostOptions::new(dir.join(RAFT_DIR), startup::node_of(None));
         let host = Host::open(options, repair::disk(), repair::clock(), Arc::new(SystemRng), repair::metrics()).await?;
-        let (meta, views) = startup::start_meta(&host, None).await?;
-        let tables = Tables::without_fail_fast(bucket.clone(), store::Metrics::default());
-        let created = startup::bootstrap_cluster(&config, &node.grpc, &meta, &views, &tables).await;
+        let created = successor.create(&host, (index, snapshot), unsent).await;
         host.shutdown().await;
-        created?;
-        startup::first_identity(&config, &meta, &views)?.write(&dir)
+        let identity = created?;
+        source.mark(Object::QueuesKept).await?;
+        source.forget_firing_before(index).await?;
+        identity.write(&dir)
+    }
+
+    /// Saves the settings. Returns the new alerting group's first index and snapshot.
+    async fn save_alerting(&mut self, source: &Source, dir: &Path) -> anyhow::Result<(u64, SnapshotWriter)> {
+        let (state, mut machine, last_index) = self.alerting()?;
+        // The higher index counts. On a tie the directory has the limits that were set last.
+        let (settings, index) = (Settings::of(self.state(), &state), last_index + 1);
+        let mut receivers = File::create(dir.join(RECEIVERS_FILE))?;
+        receivers.write_all(&settings.only_receivers().encode_to_vec()).and_then(|()| receivers.sync_all())?;
+        let own = settings.write(source, index, None).await?;
+        let newer = source.objects(GroupId::ALERTING).await?.pop().filter(|newest| *newest != own);
+        if let Some(newer) = newer {
+            state.give_up_settings(index, source.read::<Settings>(GroupId::ALERTING, newer).await?.definitions()?);
+        }
+        state.keep_only_node(self.identity.node(), startup::node_of(None));
+        Ok((index, machine.snapshot()?))
     }
 }
 

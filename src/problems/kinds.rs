@@ -146,6 +146,8 @@ kinds! {
         "Copy the missing files back, then give up the rest with `metrolith table accept-loss`.";
     HISTORY_REMOVED: "history_removed", WARNING, "MetrolithHistoryRemoved",
         "If that is a mistake, correct the retention on all nodes, and run `metrolith table restore` before that time.";
+    LOST_IN_RECOVERY: "lost_in_recovery", WARNING, "MetrolithLostInRecovery",
+        "Close ended incidents at your receivers, and fill gaps at destinations of `remote_write`. This ends after a day.";
     ARCHIVE_INCOMPLETE: "archive_incomplete", WARNING, "MetrolithArchiveIncomplete",
         "Check that the nodes can write to the bucket, and that all have the same `archive.key_file`.";
     RESTORE_INCOMPLETE: "restore_incomplete", CRITICAL, "MetrolithRestoreIncomplete", pages 0,

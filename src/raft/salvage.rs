@@ -22,7 +22,8 @@ use super::segment::{HEADER, Segment, SegmentHeader, Segments};
 use super::snapshot::{SnapshotFile, Snapshots};
 use super::state_machine::SnapshotWriter;
 use super::types::{
-    Command, GroupId, LeaderId, LogId, Membership, Payload, Peer, SnapshotMeta, StoredMembership, Vote, next_index,
+    Command, GroupId, LeaderId, LogId, Membership, Payload, Peer, ReplicaId, SnapshotMeta, StoredMembership, Vote,
+    next_index,
 };
 use super::writer::LogWriterOptions;
 use crate::env::{Clock, Disk, DiskFile};
@@ -288,13 +289,13 @@ impl Replay {
     }
 }
 
-/// A log that replaces a damaged one.
+/// A log that replaces a damaged one, or that of a lost cluster.
 pub struct NewLog {
-    disk: Arc<dyn Disk>,
-    dir: PathBuf,
-    shared: Arc<LogContext>,
-    log: Arc<Log>,
-    node: NodeId,
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) dir: PathBuf,
+    pub(super) shared: Arc<LogContext>,
+    pub(super) log: Arc<Log>,
+    pub(super) node: NodeId,
 }
 
 impl NewLog {
@@ -321,8 +322,31 @@ impl NewLog {
         summary: &ReplaySummary,
         state: SnapshotWriter,
     ) -> Result<(), RaftError> {
-        let disk_error = || RaftError::disk(format!("write {} into {}", id.name(), self.dir.display()));
         let Some(recovered) = salvage.groups.get(&id) else { return Ok(()) };
+        self.add_replica(id, recovered, summary, state).await
+    }
+
+    /// Adds a new group whose only voter is `replica`, and which has `state` as of the entry `index`.
+    pub(crate) async fn add_alone(
+        &self,
+        id: GroupId,
+        replica: ReplicaId,
+        index: u64,
+        state: SnapshotWriter,
+    ) -> Result<(), RaftError> {
+        let last = Some(LogId::new(LeaderId { term: 1, node_id: replica.0 }, index));
+        let new = RecoveredGroup { replica: replica.0, ..RecoveredGroup::default() };
+        self.add_replica(id, &new, &ReplaySummary { last, ..ReplaySummary::default() }, state).await
+    }
+
+    async fn add_replica(
+        &self,
+        id: GroupId,
+        recovered: &RecoveredGroup,
+        summary: &ReplaySummary,
+        state: SnapshotWriter,
+    ) -> Result<(), RaftError> {
+        let disk_error = || RaftError::disk(format!("write {} into {}", id.name(), self.dir.display()));
         let group = self.log.create_group(id, recovered.replica).await.map_err(disk_error())?;
         // The term of a replica's vote is never below that of its last entry.
         let last_entry_vote =
@@ -334,7 +358,7 @@ impl NewLog {
         let Some(last) = summary.last else { return Ok(()) };
         let last_membership = match summary.membership.voter_ids().next() {
             Some(_) => summary.membership.clone(),
-            // The membership was lost with the first entries. Recreate it, or no leader could be elected.
+            // The group is new, or its membership was lost with the first entries. No leader is elected without one.
             None => {
                 let (voters, peers) = (
                     BTreeSet::from([recovered.replica]),

@@ -39,6 +39,8 @@ pub(super) struct Archived {
     groups: BTreeMap<GroupId, (u64, Instant)>,
     /// When the bucket was last found to have all that.
     compared_at: Option<Instant>,
+    /// The number of firing alerts that this leader has archived.
+    firing: Option<u64>,
 }
 
 impl Archived {
@@ -148,13 +150,27 @@ impl Recovery {
         let led = self.alerting.group().filter(|group| group.is_leader() && self.is_active());
         if is_forced || led.is_none() {
             archived.groups.clear();
+            archived.firing = None;
             self.problems.end(&ARCHIVE_INCOMPLETE, |subject| subject == NO_KEY);
         }
         let result = match led {
-            Some(group) => self.write_settings(&group, &mut archived).await,
+            Some(group) => match self.write_settings(&group, &mut archived).await {
+                Ok(()) => self.write_firing(&group, &mut archived).await,
+                failed => failed,
+            },
             None => Ok(()),
         };
         self.noted(GroupId::ALERTING, result)
+    }
+
+    /// Makes no request while the number stays the same.
+    async fn write_firing(&self, group: &Group, archived: &mut Archived) -> Result<(), Error> {
+        let alerts = long_work::run(|| self.firing_alerts());
+        if archived.firing.take() != Some(alerts) {
+            self.source.set_firing(group.applied_index(), alerts).await?;
+        }
+        archived.firing = Some(alerts);
+        Ok(())
     }
 
     async fn write_settings(&self, group: &Group, archived: &mut Archived) -> Result<(), Error> {

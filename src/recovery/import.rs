@@ -26,6 +26,7 @@ use crate::ingest::delete::MAX_AHEAD_MS;
 use crate::ingest::flush::blocks::encode_window;
 use crate::ingest::import::{ImportedBlock, ImportedFile, Importer};
 use crate::ingest::shard::machine::{ShardMachine, ShardState, SharedShard};
+use crate::meta::META;
 use crate::meta::editor::to_error;
 use crate::model::{BlockName, Epoch, TenantId};
 use crate::proto::archive::{Entries, Settings};
@@ -64,6 +65,10 @@ impl Recovery {
             Err(e) if e.kind != Kind::Corrupt => return Err(e),
             outcome => outcome,
         };
+        let unsent = shard.lock_read().head.outbox.samples();
+        if unsent > 0 && !source.objects(META).await?.contains(&Object::QueuesKept) {
+            self.count_loss(group, unsent).await?;
+        }
         let id = &format!("{:032x}", xxh3_128(format!("{} {group} {next}", source.name).as_bytes()));
         let importer = |tenant| Importer { ingest: &self.ingest, editor: &self.editor, tenant, id };
         let (tenants, metadata) = {
@@ -176,6 +181,25 @@ impl Recovery {
             .await
             .map_err(uncopied)??;
         Ok(imported.iter().map(|block| block.samples).sum())
+    }
+}
+
+/// Rebuilds a shard whose chain has the entry `index`. Also returns the first index that the shard lacks.
+pub(crate) async fn shard_ahead_of(
+    index: u64,
+    source: &Source,
+    group: GroupId,
+    objects: &[Object],
+) -> Result<Option<(SharedShard, u64)>, Error> {
+    if next_index(&chain(objects)) <= index {
+        return Ok(None);
+    }
+    let (shard, mut next) = (Arc::new(RwLock::new(ShardState::new(Head::new(HeadOptions::default(), group.0)))), 0);
+    let outcome = rebuild(source, group, objects, &shard, &mut next).await;
+    match outcome {
+        Err(e) if e.kind != Kind::Corrupt => Err(e),
+        // The replay reports damage.
+        _ => Ok((next > index).then_some((shard, next))),
     }
 }
 

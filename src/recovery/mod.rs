@@ -21,6 +21,7 @@ pub(crate) mod arbitrary;
 mod archiver;
 mod import;
 pub(crate) mod key;
+mod left_behind;
 pub(crate) mod loss;
 mod mirror;
 pub(crate) mod objects;
@@ -31,5 +32,5 @@ pub(crate) mod settings;
 pub(crate) mod undo;
 pub(crate) mod versions;
 
-pub(crate) use import::UnknownDeletes;
+pub(crate) use import::{UnknownDeletes, shard_ahead_of};
 pub(crate) use service::Recovery;

@@ -35,6 +35,9 @@ pub(crate) enum Object {
     Settings { index: u64, hash: u64 },
     Complete,
     Failed,
+    QueuesKept,
+    Firing { index: u64, alerts: u64 },
+    Lost { count: u64 },
 }
 
 impl Object {
@@ -51,6 +54,9 @@ impl Object {
             ("settings", &[index, hash]) => Self::Settings { index, hash },
             ("complete", _) => Self::Complete,
             ("failed", _) => Self::Failed,
+            ("kept", _) => Self::QueuesKept,
+            ("firing", &[index, alerts]) => Self::Firing { index, alerts },
+            ("lost", &[count]) => Self::Lost { count },
             _ => return None,
         };
         (object.to_string() == name).then_some(object)
@@ -77,6 +83,9 @@ impl fmt::Display for Object {
             Self::Settings { index, hash } => write!(f, "{index:x}-{hash:x}.settings"),
             Self::Complete => f.write_str("0.complete"),
             Self::Failed => f.write_str("0.failed"),
+            Self::QueuesKept => f.write_str("0.kept"),
+            Self::Firing { index, alerts } => write!(f, "{index:x}-{alerts:x}.firing"),
+            Self::Lost { count } => write!(f, "{count:x}.lost"),
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::env::crash;
 use crate::error::Error;
 use crate::model::time::DAY_MS;
 use crate::problems::Problem;
-use crate::problems::kinds::RESTORE_INCOMPLETE;
+use crate::problems::kinds::{LOST_IN_RECOVERY, RESTORE_INCOMPLETE};
 use crate::proto::archive::Settings;
 use crate::raft::GroupId;
 
@@ -37,6 +37,7 @@ impl Recovery {
         loop {
             if !(self.meta().group.is_leader() && self.is_active()) {
                 self.problems.end(&RESTORE_INCOMPLETE, |_| true);
+                self.problems.end(&LOST_IN_RECOVERY, |_| true);
                 failures.clear();
                 sleep(QUICK_RETRY).await;
                 continue;
@@ -99,7 +100,9 @@ impl Recovery {
         let exists = |name: &str| sources.iter().any(|(source, _)| source.name == *name);
         failures.retain(|name, _| exists(name));
         self.problems.end(&RESTORE_INCOMPLETE, |name| !exists(name));
+        self.problems.end(&LOST_IN_RECOVERY, |name| !exists(name));
         for (source, listing) in sources {
+            self.report_losses(&source, &listing);
             if !is_complete(&source, &listing) {
                 if self.meta().clock.now_ms() - listing.modified_ms > DAY_MS {
                     remove_all(&source, &listing).await?;
@@ -128,6 +131,11 @@ impl Recovery {
             return self.retry_receivers(source).await.map(|()| 0);
         }
         let (listing, mut samples) = (source.list().await?, 0);
+        for (_, object) in Vec::from_iter(listing.objects()) {
+            if let Object::Firing { alerts, .. } = object {
+                self.count_loss(GroupId::ALERTING, alerts).await?;
+            }
+        }
         let mut outcome = self.replay_settings(source, &listing).await;
         for (group, objects) in &listing.groups {
             let log = Vec::from_iter(objects.iter().copied().filter(|object| object.last().is_some()));

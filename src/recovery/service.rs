@@ -160,6 +160,7 @@ impl Recovery {
         } else {
             let settings = Settings::of(&self.meta().views.current(), &self.alerting.state);
             settings.write(source, group.applied_index(), self.key()?.as_ref()).await?;
+            source.set_firing(group.applied_index(), self.firing_alerts()).await?;
         }
         tracing::info!(group = id.name(), source = %source.dir(), "saved the replica of a group that is being abandoned");
         source.mark(Object::Complete).await

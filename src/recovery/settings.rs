@@ -114,6 +114,12 @@ impl Settings {
         xxh3_64(&hasher.finalize())
     }
 
+    /// The rule groups of all tenants.
+    pub(crate) fn definitions(&self) -> Result<Vec<(GroupKey, Definition)>, Malformed> {
+        let encoded = self.tenants.values().flat_map(|settings| &settings.rule_groups);
+        encoded.map(|encoded| read_group(encoded).map(|group| (group.key, group.definition))).collect()
+    }
+
     pub(crate) fn only_receivers(&self) -> Self {
         let with_receivers = self.tenants.iter().filter(|(_, settings)| settings.receivers.is_some());
         let only =

@@ -22,6 +22,7 @@ mod backlog;
 mod delivery;
 mod destination;
 mod encode;
+mod handover;
 mod labels;
 mod metadata;
 mod metrics;
@@ -38,6 +39,7 @@ mod wire;
 
 pub(crate) use answer::WRITTEN_HEADERS;
 pub(crate) use destination::{CLUSTER_HEADER, LOOP, MIRROR_HEADER, RELABELLED};
+pub(crate) use handover::Handover;
 pub(crate) use queue::Context;
 pub(crate) use service::Service;
 pub(crate) use spill::sweep;

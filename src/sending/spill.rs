@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use futures::{TryStreamExt, stream};
 use object_store::path::Path;
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
@@ -20,6 +21,7 @@ use crate::recovery::objects::{compress, decode};
 use crate::store::{self, Bucket};
 
 const OUTBOX: &str = "_metrolith/outbox";
+const COPIES_IN_FLIGHT: usize = 16;
 
 /// The spills of one queue.
 pub(super) struct Spills<'a> {
@@ -64,6 +66,16 @@ impl<'a> Spills<'a> {
         };
         let spill = run_blocking(move || decode::<Spill>(&stored)).await.map_err(|e| e.to_string())?;
         Ok(spill.map_err(|e| format!("{key} is damaged: {e}")))
+    }
+
+    pub(super) async fn copy_to(&self, other: &Self) -> Result<(), store::Error> {
+        let keys = self.bucket.sizes(&self.directory.as_str().into()).await?;
+        let copy = |from: Path| async move {
+            let to = Path::from(format!("{}/{}", other.directory, from.filename().unwrap_or_default()));
+            let copied = self.bucket.store().copy_opts(&from, &to, Default::default()).await;
+            copied.map_err(|e| store::Error::bucket("copy", &from, e))
+        };
+        stream::iter(Vec::from_iter(keys.into_keys().map(Ok))).try_for_each_concurrent(COPIES_IN_FLIGHT, copy).await
     }
 
     /// Removes the objects that end at or before parcel `first`.

@@ -43,6 +43,7 @@ mod retention;
 mod rules;
 mod scraping;
 mod sending;
+mod survivor;
 mod table;
 mod teams;
 mod tenant_limits;

@@ -70,7 +70,7 @@ impl AlertingStateHandle {
         self.replace(State::default(), alertmanager::State::default());
     }
 
-    fn replace(&self, state: State, alertmanager: alertmanager::State) {
+    pub(super) fn replace(&self, state: State, alertmanager: alertmanager::State) {
         self.alertmanager.replace(alertmanager);
         let applied = state.applied;
         *self.state.write() = state;

@@ -47,5 +47,6 @@ pub(crate) mod sender;
 pub(crate) mod served_tenants;
 pub(crate) mod snapshot;
 pub(crate) mod state;
+mod succession;
 #[cfg(test)]
 mod tests;

@@ -50,13 +50,14 @@ pub(super) async fn run(Args { data_dir, yes }: &Args) -> anyhow::Result<()> {
 }
 
 fn plan(survivor: &mut Survivor) -> anyhow::Result<String> {
-    let tenants = survivor.settings()?.0.tenants.len();
+    let tenants = survivor.settings()?.tenants.len();
     let (state, me) = (survivor.state(), &survivor.identity);
     let others = Vec::from_iter(state.stateful_nodes().filter(|node| node.id != me.node()).map(|node| &*node.name));
     let held = survivor.shards().into_iter().filter(|shard| state.has_group(*shard)).count();
     Ok(format!(
         "{} becomes a new cluster, which takes over bucket {}\n\
          it has {held} of {} shards and the settings of {tenants} tenants; the archive in the bucket adds what it lacks\n\
+         it keeps its alerts, and the samples that wait for remote write\n\
          {} can never start on their data directories again; `metrolith import` still reads them\n",
         state.name_of(me.node()),
         me.bucket,

@@ -15,7 +15,7 @@ use crate::cli::server::RetryingClient;
 use crate::cli::table::print;
 use crate::cli::units;
 use crate::env::{Rng, SystemRng};
-use crate::node::survivor::Survivor;
+use crate::node::survivor::{SavedShard, Survivor};
 use crate::proto::archive::Settings;
 
 pub(super) fn import_all(args: &Args, client: &RetryingClient<'_>) -> anyhow::Result<()> {
@@ -37,10 +37,10 @@ fn import(args: &Args, client: &RetryingClient<'_>, path: &Path, losses: &mut Ve
     let run = if args.again { SystemRng.next_u64() } else { 0 };
     let id = id_of(&[&survivor.identity.cluster, &survivor.identity.meta_replica()?.to_string(), &run.to_string()]);
     if args.with_settings && !args.dry_run {
-        losses.extend(restore_settings(client, &survivor.settings()?.0)?);
+        losses.extend(restore_settings(client, &survivor.settings()?)?);
     }
     for group in survivor.shards() {
-        let (objects, recovery) = survivor.shard(group)?;
+        let SavedShard { objects, recovery, .. } = survivor.shard(group)?;
         losses.extend(format_losses(&recovery).lines().map(str::to_owned));
         if args.dry_run {
             let bytes = objects.iter().map(|(_, bytes)| bytes.len() as u64).sum();

@@ -5,11 +5,13 @@
 //! *Not here:* the copy (`recovery`), the log of a stopped node (`salvage`).
 
 use std::io::{self, Read};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Host;
+use crate::raft::salvage::NewLog;
 use crate::raft::types::{Command, Entry, Payload};
 use crate::raft::{Group, RaftError};
 
@@ -37,6 +39,13 @@ pub(crate) struct StoredSnapshot {
 }
 
 impl Host {
+    /// For adding groups with a state, which the host's next start resumes.
+    pub(crate) fn as_new_log(&self) -> NewLog {
+        let inner = &*self.inner;
+        let (disk, shared, log) = (Arc::clone(&inner.disk), Arc::clone(&inner.shared), Arc::clone(&inner.log));
+        NewLog { disk, dir: inner.options.dir.clone(), shared, log, node: inner.options.node }
+    }
+
     /// Reads about `bytes` of the entries from `first` to `last`; `None` if the log lacks the first. Blocks.
     pub(crate) fn read_entries(
         &self,

@@ -118,8 +118,8 @@ fn a_finding_raises_one_alert_however_many_nodes_export_it() {
         let expr = r#"count(ALERTS{alertstate="firing"}) or vector(0)"#;
         json!({"expr": expr, "eval_time": time, "exp_samples": [{"labels": "{}", "value": count}]})
     };
-    // Three alerts have no `for`, and the longest has two hours.
-    let checks = [firing("0h", 0), firing("1h", 3), firing("3h", kinds.len()), firing("4h", 0)];
+    // Four alerts have no `for`, and the longest has two hours.
+    let checks = [firing("0h", 0), firing("1h", 4), firing("3h", kinds.len()), firing("4h", 0)];
     let scraped = json!({"series": r#"up{job="metrolith"}"#, "values": "1x4"});
     let series: Vec<Value> = kinds.iter().flat_map(input).chain([scraped]).collect();
     let test = json!({"interval": "1h", "input_series": series, "promql_expr_test": checks});

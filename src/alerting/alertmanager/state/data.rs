@@ -43,6 +43,19 @@ impl State {
         }
         result
     }
+
+    /// Forgets all nodes but `old`, which gets the id `new`.
+    pub(crate) fn keep_only_node(&mut self, old: NodeId, new: NodeId) {
+        self.file_digests = BTreeMap::from_iter(self.file_digests.remove(&old).map(|digest| (new, digest)));
+        self.dispatchers = BTreeSet::from_iter(self.dispatchers.contains(&old).then_some(new));
+    }
+
+    /// Removes the tenants' configurations and silences.
+    pub(crate) fn forget_settings(&mut self) {
+        for tenant in Vec::from_iter(self.tenants.keys().cloned()) {
+            self.change(&tenant, |state| (state.config, state.silences, state.silences_bytes) = Default::default());
+        }
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -29,7 +29,7 @@ use crate::raft::{SnapshotWriter, StateMachine};
 
 /// A shard state that is being rebuilt from a damaged log.
 pub struct SalvagedShard {
-    state: SharedShard,
+    pub(crate) state: SharedShard,
     machine: ShardMachine,
     /// Counts of new series per tenant. The state machine requires them, but a salvage enforces no limits.
     budgets: SeriesBudgets,
