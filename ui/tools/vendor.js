@@ -25,25 +25,36 @@ function licence(name) {
 
 /**
  * Removes code that the page never uses, but which the bundler cannot know to be unused.
- * @param {RegExp} filter the library's file @param {RegExp} code @returns {import('esbuild').Plugin}
+ * @param {RegExp} filter the library's file @param {RegExp} code
  */
 function without(filter, code, replacement = '') {
-  const load = (/** @type {{path: string}} */ { path }) =>
-    ({ contents: readFileSync(path, 'utf8').replace(code, replacement) });
-  return { name: 'without-unused-code', setup: (bundler) => bundler.onLoad({ filter }, load) };
+  return { filter, code, replacement };
 }
 
 /** The editor has no gutters, panels or dialogs, and leaves the cursor and the selection to the browser. */
 const UNUSED_STYLES = 'gutter|lineNumbers|activeLine|panels|dialog|button|textfield|specialChar|highlight|trailing|'
   + 'layer|selection|cursor|dropCursor|blink|tooltip-arrow';
 
-const plugins = [
+const removals = [
   without(/view.dist.index\.js$/, RegExp(`^ {4}"[^"]*cm-(${UNUSED_STYLES}).*": \\{(.*\\},?$|[^]*?^ {4}\\},?)`, 'gm')),
   // No command that opens the panel of problems is bundled.
   without(/lint.dist.index\.js$/, /LintPanel\.open|showPanel\.from\(.*\)|(?<=panel-lint.*": )\{[^]*?^ {4}\}/gm, '[]'),
   // editor/codemirror.js turns the icons of completions off.
   without(/autocomplete.dist.index\.js$/, /^ {4}"\.cm-completionIcon[^]*?^ {4}\},?/gm),
+  // The page's own variables make the editor dark, so CodeMirror's dark theme is never on.
+  without(/./, /^ {4}"&dark .*": \{(.*\},?$|[^]*?^ {4}\},?)/gm),
+  // The problems of a query are errors or warnings, without actions.
+  without(/lint.dist.index\.js$/, /^ {4}"\.cm-\w+(-info|-hint|-active|Action)": \{(.*\},?$|[^]*?^ {4}\},?)/gm),
+  without(/lint.dist.index\.js$/, /\(_a = diagnostic\.actions\) === null[^]*?^ {4}\}\), /gm),
+  without(/lint.dist.index\.js$/, /^ {4}let keys = inPanel .*/gm),
 ];
+
+/** @param {{path: string}} file */
+function load({ path }) {
+  const own = removals.filter(({ filter }) => filter.test(path));
+  const original = readFileSync(path, 'utf8');
+  return { contents: own.reduce((text, { code, replacement }) => text.replace(code, replacement), original) };
+}
 
 /** Terser reuses names more than esbuild does, which compresses better. @param {{path: string, text: string}} file */
 async function withShorterNames({ path, text }) {
@@ -62,7 +73,7 @@ const { outputFiles, metafile } = await build({
   format: 'esm',
   target: 'es2022',
   legalComments: 'none',
-  plugins,
+  plugins: [{ name: 'without-unused-code', setup: (bundler) => bundler.onLoad({ filter: /@codemirror/ }, load) }],
   metafile: true,
   write: false,
 });
