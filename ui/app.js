@@ -15,7 +15,7 @@ import { useKeys } from './core/keys.js';
 import { defaultZone, href, hrefWith, minute, navigate, orReload, screenName, theme, zone } from './core/state.js';
 import { formatOffset } from './core/time.js';
 import { SCREENS } from './frame/screens.js';
-import { Empty, Failure, loaded, Sign } from './parts/content.js';
+import { Empty, Failure, loaded, Notice, Sign } from './parts/content.js';
 import { Button, Icon, Items, Popover } from './parts/controls.js';
 
 /** @typedef {import('./frame/screens.js').Screen} Screen */
@@ -196,6 +196,13 @@ async function loadSession() {
   defaultZone.value = session.value?.timeZone ?? '';
 }
 
+/** Follows the session, so that it goes with the promotion. */
+function DrillBanner() {
+  const { data } = useLoad((signal) => call('status/session', {}, { signal }), [], { live: 'poll' });
+  return (!data || data.drill) && h(Notice, { level: 'warning' }, h('b', null, 'This cluster is a drill.'),
+    ' It notifies, sends and scrapes nothing until ', h('code', null, 'metrolith cluster promote'), '.');
+}
+
 function currentScreen() {
   return SCREENS.find(({ name }) => name === screenName.value);
 }
@@ -213,6 +220,7 @@ function App({ firstSession }) {
       h(Button, { onClick: () => focus('main') }, 'Skip to the content')),
     h(Progress, null), h(Side, { firing, muted }), h(Top, { title }),
     h('main', { class: 'stack', tabIndex: -1 },
+      session.value?.drill && h(DrillBanner, null),
       error && h(Failure, { error, onRetry: reload }),
       lateFailure.value && h(Failure, { error: lateFailure.value },
         h(Button, { kind: 'link', onClick: () => { lateFailure.value = undefined; } }, 'Dismiss')),

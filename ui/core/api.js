@@ -19,6 +19,7 @@ import { parseDuration } from './time.js';
  * @property {string[]} roles
  * @property {boolean} allTenants
  * @property {boolean} adminApi
+ * @property {boolean} [drill]
  * @property {boolean} alertmanager the built-in one is on
  * @property {boolean} [tenantFederation]
  * @property {string | null} defaultTenant

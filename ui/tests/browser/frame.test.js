@@ -165,3 +165,16 @@ pageTest('a phone shows the whole name of the tenant', async (page) => {
   const name = page.getByRole('banner').getByText('shop-production-europe');
   assert.equal(await name.evaluate((element) => element.scrollWidth - element.clientWidth), 0);
 }, { viewport: PHONE });
+
+pageTest('a drill has a banner until it is promoted', async (page) => {
+  const data = { ...await node.get('status/session'), drill: true };
+  await page.route('**/status/session*', (route) => route.fulfill({ json: { status: 'success', data } }));
+  await page.clock.setFixedTime(Date.now());
+  await page.goto('silences');
+  const banner = page.getByText('This cluster is a drill.');
+  await banner.waitFor();
+  await settled(page);
+  delete data.drill;
+  await page.clock.setFixedTime(Date.now() + 60_000);
+  await banner.waitFor({ state: 'detached' });
+});
