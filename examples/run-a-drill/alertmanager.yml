@@ -1,0 +1,4 @@
+route: {receiver: pager, group_wait: 1s}
+receivers:
+  - name: pager
+    webhook_configs: [{url: "http://127.0.0.1:5001/"}]
