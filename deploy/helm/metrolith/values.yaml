@@ -99,6 +99,25 @@ queriers:
   tolerations: []
   affinity: {}
 
+# Scheduled backups (docs/guides/back-up.md). They need `config.enable_admin_api`.
+backup:
+  # Turns them on: s3://…, gs://… or az://…, apart from `bucket`.
+  to: ""
+  # In UTC.
+  schedule: "30 2 * * *"
+  # The number of backups to keep. 0 keeps all.
+  keep: 14
+  # Secret with the location's credentials and, for a login, METROLITH_AUTHORIZATION. Empty means `bucketSecret`.
+  secret: ""
+  # For workload identity. Empty means the account of the nodes.
+  serviceAccountName: ""
+  # Empty means the release's service. With `web.https`, the nodes' certificate must list this URL's host.
+  url: ""
+  # Such as [--verify].
+  extraArgs: []
+  resources:
+    requests: {cpu: 100m, memory: 512Mi}
+
 service:
   # Empty means ClusterIP.
   type: ""

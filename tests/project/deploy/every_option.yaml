@@ -29,6 +29,15 @@ queriers:
     nodeAffinity:
       preferredDuringSchedulingIgnoredDuringExecution:
         - {weight: 1, preference: {matchExpressions: [{key: fast, operator: Exists}]}}
+backup:
+  to: az://backups/metrolith
+  schedule: "0 */6 * * *"
+  keep: 28
+  secret: backups
+  serviceAccountName: backups
+  url: https://metrics.test/store
+  extraArgs: [--verify]
+  resources: {limits: {memory: 2Gi}}
 service: {type: LoadBalancer, annotations: {balancer.test/internal: "true"}}
 ingress:
   enabled: true

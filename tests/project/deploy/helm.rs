@@ -108,6 +108,21 @@ fn the_values_for_the_api_server_turn_on_every_option() {
 }
 
 #[test]
+fn backups_need_the_admin_api_and_their_pods_get_no_requests() {
+    let (chart, on) = (path("helm/metrolith"), "backup.to=s3://b/m");
+    let Some(bare) = helm(&["template", chart.to_str().unwrap(), "--set", on]) else { return };
+    assert!(!bare.status.success() && String::from_utf8_lossy(&bare.stderr).contains("needs config.enable_admin_api"));
+    for (keep, flags) in [("backup.keep=3", " --keep=3 --yes"), ("backup.keep=0", "")] {
+        let release = objects(&["--set", &format!("{on},{keep},config.enable_admin_api=true")]).unwrap();
+        let job = &release[&("CronJob".to_owned(), "metrolith-backup".to_owned())];
+        let pod = at(job, "/spec/jobTemplate/spec/template");
+        let expected = format!("backup --to=s3://b/m --url=http://metrolith:9009{flags}");
+        assert_eq!(strings(pod, "/spec/containers/0/args").join(" "), expected);
+        assert_eq!(pod["metadata"]["labels"]["app.kubernetes.io/name"], "metrolith-backup");
+    }
+}
+
+#[test]
 fn https_needs_a_web_configuration() {
     let chart = path("helm/metrolith");
     let Some(bare) = helm(&["template", chart.to_str().unwrap(), "--set", "web.https=true"]) else { return };

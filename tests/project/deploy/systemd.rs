@@ -81,18 +81,20 @@ fn the_unit_restarts_on_failure_and_allows_time_for_shutdown() {
 }
 
 #[test]
-fn the_unit_passes_systemd_verify_and_security() {
+fn the_units_pass_systemd_verify_and_security() {
     let Some(analyze) = support::tool("systemd-analyze") else { return };
     let dir = tempfile::tempdir().unwrap();
-    let unit = dir.path().join("metrolith.service");
-    // `systemd-analyze verify` requires the executable to exist.
-    let text = text("systemd/metrolith.service")
-        .replace("ExecStart=metrolith", concat!("ExecStart=", env!("CARGO_BIN_EXE_metrolith")));
-    std::fs::write(&unit, text).unwrap();
-    let unit = unit.to_str().unwrap();
-    for arguments in
-        [&["verify", "--man=no", unit][..], &["security", "--offline=true", "--threshold=20", "--no-pager", unit]]
-    {
+    let [node, backup, timer] =
+        ["metrolith.service", "metrolith-backup.service", "metrolith-backup.timer"].map(|name| {
+            // `systemd-analyze verify` requires the executable to exist.
+            let text = text(&format!("systemd/{name}"))
+                .replace("ExecStart=metrolith", concat!("ExecStart=", env!("CARGO_BIN_EXE_metrolith")));
+            std::fs::write(dir.path().join(name), text).unwrap();
+            dir.path().join(name).display().to_string()
+        });
+    let security = |unit| ["security", "--offline=true", "--threshold=20", "--no-pager", unit];
+    let (node, backup) = (node.as_str(), backup.as_str());
+    for arguments in [["verify", "--man=no", node, backup, timer.as_str()], security(node), security(backup)] {
         let out = Command::new(&analyze).args(arguments).output().unwrap();
         let printed = String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned();
         assert!(out.status.success(), "{arguments:?}: {printed}");

@@ -24,14 +24,7 @@ spec:
   {{- include "metrolith.scheduling" (list . $app $isQuerier) | nindent 2 }}
   # 5 s of preStop, and at most 30 s to transfer leadership and write snapshots.
   terminationGracePeriodSeconds: 60
-  securityContext:
-    {{- $security := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
-    {{- /* An upgrade with --reuse-values has no values that are newer than its release. */}}
-    {{- $ids := dict "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532 }}
-    {{- range $key, $value := ternary .Values.podSecurityContext $ids (hasKey .Values "podSecurityContext") }}
-    {{- if not (kindIs "invalid" $value) }}{{ $_ := set $security $key $value }}{{ end }}
-    {{- end }}
-    {{- toYaml $security | nindent 4 }}
+  securityContext: {{- include "metrolith.podSecurity" . | nindent 4 }}
   containers:
     - name: metrolith
       image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
@@ -142,4 +135,14 @@ spec:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 {{- end }}
+{{- end }}
+
+{{- define "metrolith.podSecurity" -}}
+{{- $security := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- /* An upgrade with --reuse-values has no values that are newer than its release. */}}
+{{- $ids := dict "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532 }}
+{{- range $key, $value := ternary .Values.podSecurityContext $ids (hasKey .Values "podSecurityContext") }}
+{{- if not (kindIs "invalid" $value) }}{{ $_ := set $security $key $value }}{{ end }}
+{{- end }}
+{{- toYaml $security }}
 {{- end }}
