@@ -16,6 +16,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use foldhash::fast::FixedState;
 use hashbrown::HashMap;
 
@@ -31,6 +32,7 @@ use super::reduced::Reduced;
 use super::series::MemSeries;
 use super::shared::SharedSeries;
 use super::totals::Totals;
+use super::trash::BagId;
 use super::watermark::Watermark;
 use super::window::{HeadWindows, WindowInfo, start_of};
 use crate::model::{MetadataRow, SeriesId, TenantId};
@@ -101,6 +103,7 @@ pub struct Head {
     pub(super) totals: Totals,
     /// Not a part of the head's own snapshot.
     pub(crate) outbox: Outbox,
+    pub(crate) trash: BTreeMap<BagId, Bytes>,
     pub(super) shared: SharedSeries,
     pub(super) reduced: Reduced,
     pub(super) next_id: u32,
@@ -136,6 +139,7 @@ impl Head {
             windows: HeadWindows::default(),
             totals: Totals::default(),
             outbox: Outbox::default(),
+            trash: BTreeMap::new(),
             shared: SharedSeries::default(),
             reduced: Reduced::default(),
             next_id: 1,
@@ -288,6 +292,7 @@ impl Head {
             + self.labels.heap_bytes()
             + self.totals.heap_bytes()
             + self.reduced.heap_bytes()
+            + self.trash.values().map(Bytes::len).sum::<usize>()
     }
 
     /// Stores a metadata row. Returns `false` if the tenant is at its limit of metrics with metadata.

@@ -9,10 +9,13 @@
 use roaring::RoaringBitmap;
 
 use super::core::Head;
+use super::exemplars::ExemplarEntry;
 use super::ooo::OooBuffer;
 use super::reader::HeadReader;
 use super::series::MemSeries;
+use super::trash::{BagId, BagWriter};
 use super::window::{HeadWindows, window_of};
+use crate::chunk::Chunk;
 use crate::model::{Columns, Matcher, TenantId, TimeRange};
 
 impl HeadReader<'_> {
@@ -25,16 +28,40 @@ impl HeadReader<'_> {
 impl Head {
     /// Removes the samples and exemplars in `range` from those of the tenant's series that are in `ids`.
     pub fn delete(&mut self, tenant: &TenantId, ids: &RoaringBitmap, range: TimeRange) {
-        let Some(tenant) = self.tenant(tenant) else { return };
-        let mut empty_slots = Vec::new();
+        self.delete_to_trash(tenant, ids, range, None);
+    }
+
+    /// Like [`Self::delete`]. With the version of a delete, puts what it removes into the trash.
+    pub(crate) fn delete_to_trash(
+        &mut self,
+        name: &TenantId,
+        ids: &RoaringBitmap,
+        range: TimeRange,
+        version: Option<u64>,
+    ) {
+        let Some(tenant) = self.tenant(name) else { return };
+        let (mut empty_slots, mut bags) = (Vec::new(), BagWriter::default());
         for slot in ids.iter().filter_map(|id| self.ids.get(id)) {
             let Some(series) = self.slab.get_mut(slot).filter(|series| series.tenant == tenant.0) else { continue };
             let before = series.heap_bytes();
-            series.delete(range, &mut self.windows);
+            let removed = series.delete(range, &mut self.windows);
             self.series_bytes = self.series_bytes + series.heap_bytes() - before;
             if series.is_empty() {
                 empty_slots.push(slot);
             }
+            if let Some(series) = self.slab.get(slot).filter(|_| version.is_some() && !removed.is_empty()) {
+                bags.push(&self.labels_of(series), &removed, &[]);
+            }
+        }
+        if let Some(delete) = version {
+            let is_unflushed = |entry: &ExemplarEntry| {
+                let (window, generation) = entry.carrier();
+                ids.contains(entry.series) && self.windows.contains(window, generation)
+            };
+            for series in self.exemplars_where(&self.tenants[tenant.0 as usize], range, is_unflushed) {
+                bags.push(&series.labels, &[], &series.exemplars);
+            }
+            self.trash.extend((0..).map(|number| BagId { tenant: name.clone(), delete, number }).zip(bags.finish()));
         }
         let exemplars = &mut self.tenants[tenant.0 as usize].exemplars;
         exemplars.retain(|entry| !(ids.contains(entry.series) && range.contains(entry.exemplar.t)));
@@ -47,28 +74,34 @@ impl Head {
 }
 
 impl MemSeries {
-    fn delete(&mut self, range: TimeRange, windows: &mut HeadWindows) {
+    /// Returns the removed samples.
+    fn delete(&mut self, range: TimeRange, windows: &mut HeadWindows) -> Vec<Chunk> {
         self.seal_overlapping(range);
-        let (mut decoded, mut kept) = (Columns::default(), Columns::default());
+        let (mut decoded, mut removed) = (Columns::default(), Vec::new());
         for sealed in std::mem::take(&mut self.sealed) {
             let (chunk, generation) = (&sealed.chunk, sealed.generation);
             let Some(window) = window_of(chunk.first_t()).filter(|_| range.overlaps(&chunk.range())) else {
                 self.push_sealed(sealed.chunk, generation);
                 continue;
             };
-            decoded.clear();
-            kept.clear();
-            let is_covered = range.contains(chunk.first_t()) && range.contains(chunk.last_t());
-            if !is_covered {
-                let result = chunk.decode(&mut decoded);
-                assert!(result.is_ok(), "BUG: a chunk in memory was encoded here or verified on restore: {result:?}");
-                kept.append_where(&decoded, |t| !range.contains(t));
+            if range.contains(chunk.first_t()) && range.contains(chunk.last_t()) {
+                windows.subtract(window, generation, chunk.len() as u64);
+                removed.push(sealed.chunk);
+                continue;
             }
-            windows.subtract(window, generation, (chunk.len() - kept.len()) as u64);
-            // An out-of-order buffer serves here only to encode the remaining samples as chunks.
-            let mut rest = OooBuffer::new(window, generation);
-            rest.add_columns(&kept);
-            rest.pack().into_iter().for_each(|chunk| self.push_sealed(chunk, generation));
+            decoded.clear();
+            let result = chunk.decode(&mut decoded);
+            assert!(result.is_ok(), "BUG: a chunk in memory was encoded here or verified on restore: {result:?}");
+            // An out-of-order buffer serves here only to encode samples as chunks.
+            let [inside, outside] = [true, false].map(|is_inside| {
+                let (mut samples, mut buffer) = (Columns::default(), OooBuffer::new(window, generation));
+                samples.append_where(&decoded, |t| range.contains(t) == is_inside);
+                buffer.add_columns(&samples);
+                buffer
+            });
+            windows.subtract(window, generation, inside.len() as u64);
+            removed.extend(inside.pack());
+            outside.pack().into_iter().for_each(|chunk| self.push_sealed(chunk, generation));
         }
         if !self.is_open() {
             // Lower the newest timestamp to that of the remaining samples, so that the deleted range can be written
@@ -77,6 +110,7 @@ impl MemSeries {
             let newest = self.sealed.iter().map(|sealed| sealed.chunk.last_t()).chain(buffered).max();
             self.floats.set_last_t(newest.unwrap_or(i64::MIN));
         }
+        removed
     }
 
     /// Turns the open chunk and the out-of-order buffers into sealed chunks, if they overlap `range`.

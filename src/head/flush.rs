@@ -47,7 +47,7 @@ pub struct WindowSeries {
     pub labels: Labels,
     /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
     pub hash: u64,
-    chunks: SmallVec<[Chunk; 2]>,
+    pub(super) chunks: SmallVec<[Chunk; 2]>,
 }
 
 impl WindowSeries {

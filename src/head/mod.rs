@@ -11,7 +11,7 @@
 //! 1. `append` and `late` store the samples of committed entries. `repack` joins sealed chunks into smaller ones.
 //!    `totals` turns delta points into such samples.
 //! 2. `matching`, `select`, `selected` and `part` serve queries.
-//! 3. `flush` closes a window, exports it and drops it. `delete` removes samples on request.
+//! 3. `flush` closes a window, exports it and drops it. `delete` removes samples on request, to the `trash`.
 //! 4. `snapshot` and `restore` save and load the head.
 //!
 //! *Invariants:*
@@ -64,6 +64,7 @@ mod shrink;
 mod snapshot;
 mod symbols;
 mod totals;
+mod trash;
 mod watermark;
 mod window;
 
@@ -89,6 +90,7 @@ pub use selected::HeadSeries;
 pub use snapshot::HeadSnapshot;
 pub(crate) use snapshot::SnapshotFormat;
 pub(crate) use totals::{DecodedTotals, DeltaSection, EncodedTotal, MAX_DELTA_AGE_MS};
+pub(crate) use trash::{BagId, BagReader};
 pub use window::{WindowInfo, WindowState};
 
 #[doc(hidden)]

@@ -21,10 +21,12 @@ use super::series::MemSeries;
 use super::snapshot::{MAGIC, SectionTag};
 use super::symbols::SymbolReader;
 use super::totals::DecodedTotals;
+use super::trash::BagId;
 use super::watermark::Watermark;
 use super::window::{HeadWindows, WindowInfo, WindowState, window_of};
 use crate::chunk::bits::{take_varint, take_zigzag};
 use crate::chunk::{self, Chunk};
+use crate::codec::ByteReader;
 use crate::error::{HasKind, Kind};
 use crate::model::labels::LabelIter;
 use crate::model::{Columns, Exemplar, Labels, MetadataRow, MetricType, TenantId};
@@ -173,6 +175,7 @@ impl Restorer {
             t if t == SectionTag::Retired as u8 && !self.is_part => self.retired_section(data)?,
             t if t == SectionTag::Carriers as u8 && !self.is_part => self.carriers_section(data)?,
             t if t == SectionTag::Totals as u8 && !self.is_part => self.head.adopt_totals(DecodedTotals::take(data)?),
+            t if t == SectionTag::Bag as u8 && !self.is_part => self.bag_section(std::mem::take(data))?,
             t if t == SectionTag::End as u8 => self.finish()?,
             _ => return Err(SectionError::Malformed("unknown section tag")),
         }
@@ -353,6 +356,13 @@ impl Restorer {
             };
             entry.adopted_by = Some((take_window(data)?, take_u32(data)?));
         }
+        Ok(())
+    }
+
+    fn bag_section(&mut self, data: &[u8]) -> Result<(), SectionError> {
+        let mut r = ByteReader::new(data);
+        let id = BagId::decode(&mut r).map_err(|_| SectionError::Malformed("the id of a bag is not valid"))?;
+        self.head.trash.insert(id, r.rest().to_vec().into());
         Ok(())
     }
 

@@ -9,6 +9,8 @@
 
 use std::io::{self, Write};
 
+use bytes::Bytes;
+
 use super::core::{Head, HeadTenant};
 use super::exemplars::ExemplarEntry;
 use super::metadata::NO_TIME;
@@ -45,6 +47,7 @@ pub(super) enum SectionTag {
     /// Likewise.
     Outlines = 14,
     MetadataTimes = 15,
+    Bag = 16,
 }
 
 /// The sections that not every release reads.
@@ -64,11 +67,13 @@ pub(super) struct SnapshotSection {
     pub(super) inline_bytes: Vec<u8>,
     /// Shared chunks, each with the offset in `inline_bytes` at which it is inserted; ascending by offset.
     spliced: Vec<(u32, Chunk)>,
+    /// Shared bytes that end the section.
+    tail: Option<Bytes>,
 }
 
 impl SnapshotSection {
     pub(super) fn new(tag: SectionTag) -> Self {
-        Self { tag, items: None, inline_bytes: Vec::new(), spliced: Vec::new() }
+        Self { tag, items: None, inline_bytes: Vec::new(), spliced: Vec::new(), tail: None }
     }
 
     /// Creates an empty list section.
@@ -109,7 +114,8 @@ impl SnapshotSection {
         if let Some(n) = self.items {
             push_varint(&mut items, n);
         }
-        let len = items.len() + self.len();
+        let tail = self.tail.as_deref().unwrap_or_default();
+        let len = items.len() + self.len() + tail.len();
         let mut header = [0u8; 9];
         header[0] = self.tag as u8;
         header[1..].copy_from_slice(&(len as u64).to_le_bytes());
@@ -127,6 +133,7 @@ impl SnapshotSection {
             from = *at as usize;
         }
         put(&self.inline_bytes[from..])?;
+        put(tail)?;
         out.write_all(&crc.finalize().to_le_bytes())
     }
 }
@@ -168,6 +175,11 @@ impl Head {
         }
         if self.carries_exemplars {
             sections.push(carriers_section(&self.tenants));
+        }
+        for (id, bag) in &self.trash {
+            let mut section = SnapshotSection { tail: Some(bag.clone()), ..SnapshotSection::new(SectionTag::Bag) };
+            id.encode(&mut section.inline_bytes);
+            sections.push(section);
         }
         sections
     }

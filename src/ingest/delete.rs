@@ -10,6 +10,7 @@
 //! 3. Ask the leader of every shard to apply it. The leader resolves the selectors to series ids and proposes a
 //!    `DropSamples` entry. Before that it removes the totals of delta points whose last sample is deleted, and the
 //!    metadata of metrics that are deleted whole.
+//! 4. The entry moves the samples to the head's trash, which the leader saves for an undo (`flush::trash`).
 //!
 //! *Invariants:*
 //! - After [`Deleter::delete`] returns, no read on any node returns a matching sample that was acknowledged before the
@@ -29,7 +30,8 @@ use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Shards;
-use super::shard::drop::DropSamples;
+use super::flush::trash;
+use super::shard::drop::{DropSamples, drop_to_trash_entry};
 use super::shard::entry::drop_entry;
 use super::shard::ingester::Shard;
 use super::shard::machine::LockedShard;
@@ -59,6 +61,8 @@ const MAX_LIVE_SELECTOR_BYTES: usize = 1 << 20;
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of one request to a possible leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long such a request saves the trash. The flusher saves the rest.
+const SAVE_TIME: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Totals that one entry removes.
 const TOTALS_PER_ENTRY: usize = 1 << 17;
@@ -138,7 +142,8 @@ impl Deleter {
     }
 
     /// Makes every shard apply the table's live deletes. Returns whether all shards have also flushed the windows that
-    /// they had closed before applying the deletes. If so, no flush can still commit deleted samples.
+    /// they had closed before applying the deletes, and saved their trash. If so, no flush can still commit deleted
+    /// samples.
     pub async fn apply_everywhere(&self, view: &TableView) -> Result<bool, Error> {
         let live_delete = |delete: &Arc<Delete>| LiveDelete {
             version: delete.version,
@@ -204,7 +209,10 @@ impl Deleter {
                 (ledger.last_delete(&tenant), ledger.flushed)
             };
             if applied.version >= newest {
-                return Ok(ApplyDeletesReply { is_flushed: flushed >= applied.last_sequence });
+                self.save_trash(&shard).await;
+                let is_saved =
+                    shard.state.lock_read().head.trash.keys().all(|id| id.tenant != tenant || id.delete > newest);
+                return Ok(ApplyDeletesReply { is_flushed: is_saved && flushed >= applied.last_sequence });
             }
             let level = self.editor.meta.views.current().protocol_level();
             if let Some(entry) = shard.upgrade_entry(level) {
@@ -218,9 +226,17 @@ impl Deleter {
             }
         }
     }
+
+    /// The trash is replicated, so a delete does not fail for it.
+    async fn save_trash(&self, shard: &Shard) {
+        let save = trash::save(shard, &self.editor.bucket, &self.editor.meta.views);
+        if let Ok(Err(e)) = tokio::time::timeout(SAVE_TIME, Box::pin(save)).await {
+            tracing::warn!(shard = %shard.id, error = %e, "cannot save deleted samples for an undo, retrying later");
+        }
+    }
 }
 
-/// Returns the entries that apply the deletes whose versions are above `from`, up to `to`.
+/// Returns the entries that apply the next deletes whose versions are above `from`, at most up to `to`.
 fn resolve(
     shard: &Shard,
     tenant: TenantId,
@@ -250,6 +266,11 @@ fn resolve(
         deleted.retain(|(_, labels)| selectors.iter().any(|matchers| all_match(matchers, labels.canonical())));
         let hashes: Vec<u64> = deleted.iter().map(|(hash, _)| *hash).collect();
         entries.extend(hashes.chunks(TOTALS_PER_ENTRY).map(|part| totals::delete_entry(&tenant, from, range, part)));
+        // Deletes are undone one by one, so each fills bags of its own.
+        if level >= protocol::TRASH {
+            entries.push(drop_to_trash_entry(&DropSamples { tenant, from, to: delete.version, cuts }));
+            return Ok(entries);
+        }
     }
     entries.push(drop_entry(&DropSamples { tenant, from, to, cuts }));
     Ok(entries)

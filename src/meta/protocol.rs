@@ -159,6 +159,9 @@ pub(crate) const SHARED_LABELS: u32 = 13;
 /// Metadata is logged with its time, expires, and is removed by deletes.
 pub(crate) const TIMED_METADATA: u32 = 13;
 
+/// Shards keep what a delete removes, until they have saved it for an undo.
+pub(crate) const TRASH: u32 = 13;
+
 /// A position in an outbox may have a key of several parts, and then follows the edits of its entry.
 pub(crate) const POSITION_KEYS: u32 = 13;
 

@@ -161,6 +161,11 @@ impl BlockName {
         Self(format!("delete-{version:08}").into())
     }
 
+    /// Names a block of the unflushed samples that the delete `version` has removed.
+    pub(crate) fn of_trash(version: u64, part: usize) -> Self {
+        Self(format!("delete-{version:08}-{part}").into())
+    }
+
     /// Returns the name in the bucket, which ends in the content hash. A delayed upload, or another leader that lays
     /// out the block differently, therefore cannot overwrite the block with different content.
     pub fn stored(&self, content_hash: u64) -> Self {

@@ -31,7 +31,7 @@ pub(super) struct Eraser {
 impl Eraser {
     /// Checks every `interval`, and at least hourly, until dropped.
     pub(super) async fn run(self, interval: Duration) {
-        let (mut erased, mut is_erasing) = ((0, 0), false);
+        let (mut erased, mut is_erasing) = ((0, 0, 0), false);
         loop {
             tokio::time::sleep(interval.min(MAX_INTERVAL)).await;
             let deletes = self.deletes();
@@ -83,12 +83,13 @@ impl Eraser {
 
     /// Sums the table versions of the tenants' newest deletes, so the result changes with every delete request. The
     /// first sum comes from meta, because the log may hold entries of replicas that this node no longer has. The second
-    /// comes from the local shards, which may apply a request later than meta.
-    fn deletes(&self) -> (u64, u64) {
+    /// comes from the local shards, which may apply a request later than meta. Last comes the number of bags in
+    /// their trash, because a snapshot holds those too.
+    fn deletes(&self) -> (u64, u64, usize) {
         let in_meta = self.newest_deletes().iter().map(|(_, version)| version).sum();
         let shards = self.shards.all();
         let in_shards =
             shards.iter().map(|shard| shard.state.lock_read().ledger.deletes.values().map(|d| d.version).sum::<u64>());
-        (in_meta, in_shards.sum())
+        (in_meta, in_shards.sum(), shards.iter().map(|shard| shard.state.lock_read().head.trash.len()).sum())
     }
 }

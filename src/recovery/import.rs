@@ -8,17 +8,19 @@
 //!
 //! *Not here:* committing an import (`ingest::import`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use parking_lot::RwLock;
+use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::Recovery;
 use super::objects::{Object, Source, chain, compute, next_index};
+use super::undo::undo_period_ms;
 use crate::env::{LongLock, long_work};
 use crate::error::{Error, Kind};
 use crate::head::{Head, HeadOptions, HeadReader, TenantWindow};
@@ -33,7 +35,7 @@ use crate::proto::archive::{Entries, Settings};
 use crate::raft::{GroupId, StateMachine};
 use crate::store::catalog::history::{self, UNDONE_DELETE};
 use crate::store::catalog::{Delete, FileStats};
-use crate::store::layout::{RAW, delete_app_id, stored_kind_name};
+use crate::store::layout::{self, RAW, delete_app_id, stored_kind_name};
 
 const TENANTS_IN_FLIGHT: usize = 16;
 const READS_IN_FLIGHT: usize = 4;
@@ -80,6 +82,11 @@ impl Recovery {
             tenants.iter().map(|tenant| self.register(importer(tenant), (shard, epoch), unknown).boxed()),
         );
         let sequences: Vec<_> = stream::iter(registrations).buffered(TENANTS_IN_FLIGHT).boxed().collect().await;
+        match self.save_trash(shard, group).await {
+            // Once the imports are committed, a retry would not fill the trash again.
+            Err(e) if e.kind != Kind::Corrupt => return Err(e),
+            saved => outcome = outcome.and(saved),
+        }
         let (mut windows, mut uploads) = (long_work::run(|| take_windows(&mut shard.lock_write())), Vec::new());
         for (tenant, sequence) in tenants.iter().zip(sequences) {
             let (importer, windows) = (importer(tenant), windows.remove(tenant).unwrap_or_default());
@@ -106,14 +113,34 @@ impl Recovery {
         let (tenant, sequence) = (importer.tenant, importer.register(true).await?.sequence);
         let oldest_ms = shard.lock_read().head.windows().iter().map(|window| window.start).min().unwrap_or(i64::MAX);
         let applied = (epoch, shard.lock_read().ledger.last_delete(tenant).version);
-        for delete in self.deletes_since(tenant, oldest_ms.saturating_sub(MAX_AHEAD_MS), unknown).await? {
-            let head = &mut shard.lock_write().head;
-            for matchers in delete.matchers.iter().filter(|_| (delete.epoch, delete.version) > applied) {
-                let ids = HeadReader::new(&mut &*head, tenant).series_ids(matchers);
-                long_work::run(|| head.delete(tenant, &ids, delete.range));
+        let deletes = self.deletes_since(tenant, oldest_ms.saturating_sub(MAX_AHEAD_MS), unknown).await?;
+        // Oldest first, as the shard would have filled its trash.
+        for delete in deletes.iter().rev().filter(|delete| (delete.epoch, delete.version) > applied) {
+            let (mut state, mut ids) = (shard.lock_write(), RoaringBitmap::new());
+            for matchers in &delete.matchers {
+                ids |= HeadReader::new(&mut &state.head, tenant).series_ids(matchers);
             }
+            long_work::run(|| state.head.delete_to_trash(tenant, &ids, delete.range, Some(delete.version)));
         }
         Ok(Some(sequence))
+    }
+
+    /// Saves the bags of those deletes that can still be undone.
+    async fn save_trash(&self, shard: &SharedShard, group: GroupId) -> Result<(), Error> {
+        let trash = Vec::from_iter(std::mem::take(&mut shard.lock_write().head.trash));
+        let since_ms = self.meta().clock.now_ms() - undo_period_ms(&self.ingest.config);
+        let tenants = BTreeSet::from_iter(trash.iter().map(|(id, _)| id.tenant.clone()));
+        for tenant in tenants {
+            let Some(view) = self.editor.read(&tenant).await? else { continue };
+            let deletes = self.deletes_since(&tenant, since_ms, UnknownDeletes::Ignore).await?;
+            for (id, bag) in &trash {
+                if id.tenant == tenant && deletes.iter().any(|delete| delete.version == id.delete) {
+                    let key = layout::bag(view.table.dir(), id.delete, group.0, bag);
+                    self.editor.bucket.put(&key, bag.clone()).await.map_err(to_error)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// The deletes that were requested since `since_ms`, and not undone.

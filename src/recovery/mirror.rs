@@ -13,6 +13,7 @@ use std::io::Read;
 use super::objects::{OBJECT_BYTES, Object, Source, chain, compress, compute, next_index};
 use super::versions;
 use crate::error::{Error, Kind};
+use crate::ingest::shard::drop::decode_saved;
 use crate::ingest::shard::entry::Command;
 use crate::meta::{self, editor::to_error};
 use crate::proto::archive::Entries;
@@ -138,4 +139,5 @@ impl Mirror<'_> {
 fn removes_samples(run: &EntryRun) -> bool {
     let mut commands = run.commands.iter().map(|(_, entry)| Command::decode(entry));
     commands.any(|command| matches!(command, Ok(Command::Flushed { sequence: 1.., .. } | Command::Drop(_))))
+        || run.commands.iter().any(|(_, entry)| decode_saved(entry).is_some())
 }

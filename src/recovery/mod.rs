@@ -29,6 +29,7 @@ mod own_metrics;
 mod replay;
 mod service;
 pub(crate) mod settings;
+mod trash;
 pub(crate) mod undo;
 pub(crate) mod versions;
 

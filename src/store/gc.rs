@@ -7,6 +7,8 @@
 //! - Its commit is decided, so it will not be uploaded again or committed later.
 //! - A table snapshot at least as new as that decision does not list it.
 //!
+//! A bag of the trash is deleted once it is older than the grace period. Its delete is older still, and so final.
+//!
 //! Checkpoints and log entries are deleted only if two later checkpoints have valid checksums, so the table survives
 //! the loss of either. The older of the two must have existed for the grace period, so that running readers and backups
 //! no longer need the deleted files.
@@ -78,6 +80,7 @@ pub struct SweepCandidates {
     old_checkpoints: BTreeSet<u64>,
     /// Versions of all log entries.
     entries: BTreeSet<u64>,
+    old_bags: Vec<Path>,
     foreign: u64,
     now_ms: i64,
     grace: Duration,
@@ -97,13 +100,26 @@ pub async fn candidates(
     now_ms: i64,
     grace: Duration,
 ) -> Result<SweepCandidates, Error> {
-    let (objects, checkpoints, old_checkpoints, entries) = Default::default();
-    let mut found =
-        SweepCandidates { dir: dir.clone(), objects, checkpoints, old_checkpoints, entries, foreign: 0, now_ms, grace };
+    let (objects, checkpoints, old_checkpoints, entries, old_bags) = Default::default();
+    let mut found = SweepCandidates {
+        dir: dir.clone(),
+        objects,
+        checkpoints,
+        old_checkpoints,
+        entries,
+        old_bags,
+        foreign: 0,
+        now_ms,
+        grace,
+    };
     let mut listing = bucket.list(&layout::table(dir), None);
-    let log = layout::log(dir);
+    let (log, trash) = (layout::log(dir), layout::trash(dir));
     while let Some(object) = listing.try_next().await? {
         let is_old = is_older_than(object.last_modified.timestamp_millis(), now_ms, grace);
+        if object.location.prefix_matches(&trash) {
+            found.old_bags.extend(is_old.then_some(object.location));
+            continue;
+        }
         if object.location.prefix_matches(&log) {
             match layout::parse_log_name(object.location.filename().unwrap_or_default()) {
                 Some(LogFile::Checkpoint(version)) => {
@@ -175,6 +191,9 @@ pub async fn sweep(
             continue;
         }
         deleter.remove(&object.location).await?;
+    }
+    for bag in &candidates.old_bags {
+        deleter.remove(bag).await?;
     }
     let entries = if log_retention == LogRetention::All { BTreeSet::new() } else { candidates.entries };
     trim_log(&mut deleter, &candidates.dir, &candidates.old_checkpoints, &entries).await?;

@@ -15,6 +15,7 @@
 use std::fmt;
 
 use object_store::path::{Path, PathPart};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::block::{FileKind, StoredKind, StoredName};
 pub use crate::model::time::date_of;
@@ -175,6 +176,25 @@ pub(crate) fn parse_register_entry(key: &Path) -> Option<TableDir> {
 /// Directory of a table's log.
 pub fn log(dir: &TableDir) -> Path {
     table(dir).join(LOG)
+}
+
+/// Directory of the unflushed samples that deletes have removed. Delta tools skip a name with a leading underscore.
+pub(crate) fn trash(dir: &TableDir) -> Path {
+    table(dir).join("_deleted")
+}
+
+/// Directory of the bags of the delete with this version.
+pub(crate) fn bags(dir: &TableDir, delete: u64) -> Path {
+    trash(dir).join(format!("{delete:08}"))
+}
+
+/// Key of a bag from the shard with this Raft group.
+pub(crate) fn bag(dir: &TableDir, delete: u64, group: u64, content: &[u8]) -> Path {
+    bags(dir, delete).join(format!("{group}-{:016x}", xxh3_64(content)))
+}
+
+pub(crate) fn is_key_of_bag(key: &Path, content: &[u8]) -> bool {
+    key.filename().is_some_and(|name| name.ends_with(&format!("-{:016x}", xxh3_64(content))))
 }
 
 /// Key of the log entry for `version`.
@@ -360,7 +380,7 @@ impl BlockOrigin {
             part.parse::<u32>().ok()?;
             return Some(Self { app: compaction_app_id(tenant), sequence: sequence.parse().ok()?, epoch: None });
         }
-        if let Some(version) = name.strip_prefix("delete-") {
+        if let Some(version) = name.strip_prefix("delete-").and_then(|rest| rest.split('-').next()) {
             return Some(Self { app: delete_app_id(tenant), sequence: version.parse().ok()?, epoch: None });
         }
         if let Some(import) = name.strip_prefix("import-") {

@@ -98,6 +98,29 @@ async fn a_deleted_range_is_gone_and_can_be_written_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unflushed_samples_come_back_although_the_bucket_first_refused_them() {
+    let (dir, now) = (tempfile::tempdir().unwrap(), now_ms() / 1000 * 1000);
+    let node = TestNode::start_with(dir.path(), &[("shards", "1")], &[]).await;
+    let samples = [3, 2, 1].map(|age| (now - age * MINUTE, age as f64));
+    assert_eq!(node.write(vec![metric("a", &samples)]).await.status, 204);
+    assert_eq!(node.delete(&[("match[]", "other")]).await.status, 204);
+    // A file in the place of the directory fails every upload.
+    let trash = dir.path().join("data/bucket/tables/anonymous/_deleted");
+    std::fs::write(&trash, "").unwrap();
+    assert_eq!(node.delete(&[("match[]", "a"), ("start", &seconds(samples[1].0))]).await.status, 204);
+    assert_eq!(node.write(vec![metric("a", &[(samples[2].0, 10.0)])]).await.status, 204);
+    assert_eq!((node.values("a").await, stored_samples(dir.path()).await), (vec![3.0, 10.0], vec![]));
+    node.stop().await;
+
+    std::fs::remove_file(&trash).unwrap();
+    let node = TestNode::start_with(dir.path(), &[("shards", "1")], &[]).await;
+    // Version 0 has created the table.
+    let reply = node.post_form("admin/tables/anonymous/restore", &[("delete", "2"), ("yes", "true")]).await;
+    assert_eq!((reply.status, node.values("a").await), (200, vec![3.0, 2.0, 10.0]), "{reply:?}");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_series_leaves_look_ups_and_cached_results() {
     let dir = tempfile::tempdir().unwrap();
     let (node, times) = node_with_samples(dir.path()).await;

@@ -36,6 +36,7 @@ use tokio::sync::{Mutex, Notify};
 use super::blocks::{FlushBlock, build_as};
 use super::lanes::{Lanes, flush_bytes};
 use super::pressure::{HeadMemory, largest_windows};
+use super::trash;
 use crate::block::Version;
 use crate::env::{Clock, LongLock, crash, rng, work};
 use crate::head::{Head, WindowState};
@@ -174,7 +175,7 @@ impl Flusher {
             let epoch_ended = self.has_epoch_ended(shard);
             let close_windows = async {
                 if epoch_ended && !shard.state.lock_read().ledger.sealed {
-                    self.propose_entry(shard, seal_entry()).await?;
+                    shard.propose_flush_step(seal_entry()).await?;
                     self.shards.announce_totals();
                 }
                 let group = shard.group.id();
@@ -255,10 +256,10 @@ impl Flusher {
         for start in starts {
             let level = self.views.current().protocol_level();
             if let Some(entry) = shard.upgrade_entry(level) {
-                self.propose_entry(shard, entry).await?;
+                shard.propose_flush_step(entry).await?;
             }
             let started_at = self.clock.monotonic();
-            self.propose_entry(shard, close_entry(*start)).await?;
+            shard.propose_flush_step(close_entry(*start)).await?;
             crash::point("flush-closed");
             let series = shard.state.lock_read().head.stats().series;
             if series >= MIN_SERIES_TO_REST {
@@ -268,19 +269,13 @@ impl Flusher {
         Ok(())
     }
 
-    async fn propose_entry(&self, shard: &Shard, entry: Bytes) -> Result<(), IngestError> {
-        let result = tokio::time::timeout(PROPOSAL_TIMEOUT, shard.group.propose(entry)).await;
-        result.map_err(|_| shard.group.unavailable("timed out committing a flush step"))??;
-        Ok(())
-    }
-
-    /// Flushes all closed windows. A failing shard does not block the others. Returns the first error.
+    /// Flushes all closed windows and the trash. A failing shard does not block the others. Returns the first error.
     async fn flush_closed(&self) -> Result<(), IngestError> {
         // A simulation has one thread, but its flushes should overlap too.
         let cores = if rng::is_seeded() { 2 } else { work::cores() };
         let (shards, lanes, mut flushes) = (Vec::clone(&self.shards.all()), Lanes::new(cores), Vec::new());
         for shard in &shards {
-            if shard.group.is_leader() && !shard.state.lock_read().ledger.closed.is_empty() {
+            if shard.group.is_leader() && shard.has_flush_work() {
                 flushes.push(self.flush_in_lane(shard, &lanes).boxed());
             }
         }
@@ -305,7 +300,7 @@ impl Flusher {
         for window in closed {
             self.flush_window(shard, window).await?;
         }
-        Ok(())
+        trash::save(shard, &self.bucket, &self.views).await
     }
 
     /// The newest version of blocks that all nodes read.
@@ -377,7 +372,7 @@ impl Flusher {
         versions: &BTreeMap<TenantId, u64>,
     ) -> Result<(), IngestError> {
         let tables: Vec<(String, u64)> = versions.iter().map(|(t, v)| (t.as_str().to_owned(), *v)).collect();
-        self.propose_entry(shard, flushed_entry(window.sequence, &tables)).await?;
+        shard.propose_flush_step(flushed_entry(window.sequence, &tables)).await?;
         crash::point("flush-noted");
         Ok(())
     }
@@ -444,6 +439,17 @@ impl Flusher {
 }
 
 impl Shard {
+    pub(super) async fn propose_flush_step(&self, entry: Bytes) -> Result<(), IngestError> {
+        let result = tokio::time::timeout(PROPOSAL_TIMEOUT, self.group.propose(entry)).await;
+        result.map_err(|_| self.group.unavailable("timed out committing a flush step"))??;
+        Ok(())
+    }
+
+    fn has_flush_work(&self) -> bool {
+        let state = self.state.lock_read();
+        !state.ledger.closed.is_empty() || !state.head.trash.is_empty()
+    }
+
     /// Start timestamps of the open windows that are due.
     fn windows_to_close(&self, is_due: impl Fn(i64) -> bool) -> Vec<i64> {
         let windows = self.state.lock_read().head.windows();

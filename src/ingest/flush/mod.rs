@@ -7,6 +7,7 @@ mod history_queue;
 mod lanes;
 pub(crate) mod pressure;
 mod readable;
+pub(crate) mod trash;
 
 #[doc(hidden)]
 pub use crate::ingest::compat::in_flush::*;

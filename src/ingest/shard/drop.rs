@@ -1,15 +1,21 @@
-//! The log entry with which a shard applies deletes to its head.
+//! The log entries with which a shard applies deletes to its head, and empties its trash.
 //!
 //! ```text
 //! drop   tenant | from | to | n | n × (start | end | length | series ids as a portable Roaring bitmap)
+//! saved  n | n × (tenant | version of the delete | number of the bag)
 //! ```
 //!
-//! *Invariants:* the entry names series by id, because a regular expression could match differently on a replica of
+//! From protocol level 13, a drop has another kind and at most one cut, and fills the trash (`head::trash`).
+//!
+//! *Invariants:* a drop names series by id, because a regular expression could match differently on a replica of
 //! another release.
 
+use bytes::Bytes;
 use roaring::RoaringBitmap;
 
+use super::entry::{DROP_TO_TRASH, TRASH_SAVED, VERSION};
 use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
+use crate::head::BagId;
 use crate::model::{TenantId, TimeRange};
 
 /// Applies a tenant's deletes whose table versions are above `from` and at most `to`.
@@ -47,4 +53,30 @@ impl DropSamples {
         };
         Ok(Self { tenant, from, to, cuts: (0..n).map(|_| cut(r)).collect::<Result<_, _>>()? })
     }
+}
+
+/// The entry that applies the delete `drop.to`, and keeps its samples in the trash.
+pub(crate) fn drop_to_trash_entry(drop: &DropSamples) -> Bytes {
+    let mut out = vec![VERSION, DROP_TO_TRASH];
+    drop.encode(&mut out);
+    out.into()
+}
+
+pub(super) fn fills_trash(entry: &[u8]) -> bool {
+    entry.starts_with(&[VERSION, DROP_TO_TRASH])
+}
+
+/// The entry that removes bags from the trash, because the bucket has them.
+pub(crate) fn saved_entry(bags: &[BagId]) -> Bytes {
+    let mut out = vec![VERSION, TRASH_SAVED];
+    put_varint(&mut out, bags.len() as u64);
+    bags.iter().for_each(|id| id.encode(&mut out));
+    out.into()
+}
+
+/// Returns `None` for an entry of another kind.
+pub(crate) fn decode_saved(entry: &[u8]) -> Option<Result<Vec<BagId>, Malformed>> {
+    let [VERSION, TRASH_SAVED, rest @ ..] = entry else { return None };
+    let mut r = ByteReader::new(rest);
+    Some(r.count("bag count").and_then(|count| (0..count).map(|_| BagId::decode(&mut r)).collect()))
 }

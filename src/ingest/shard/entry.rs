@@ -31,6 +31,8 @@ pub(super) const REPEAT_TOTALS: u8 = 10;
 pub(super) const UPDATE_OUTBOX: u8 = 11;
 pub(super) const EXPIRE_METADATA: u8 = 12;
 pub(super) const DELETE_METADATA: u8 = 13;
+pub(super) const DROP_TO_TRASH: u8 = 14;
+pub(super) const TRASH_SAVED: u8 = 15;
 
 /// The entry from which on a head carries exemplars (`head::carriers`). It has nothing to decode, and no [`Command`].
 pub(super) const CARRY_EXEMPLARS_ENTRY: &[u8] = &[VERSION, CARRY_EXEMPLARS];
@@ -296,7 +298,7 @@ impl<'a> Command<'a> {
                 Ok(Self::Flushed { sequence, tables: (0..n).map(|_| table(&mut r)).collect::<Result<_, _>>()? })
             }
             SEAL => Ok(Self::Seal),
-            DROP => DropSamples::decode(&mut r).map(Self::Drop),
+            DROP | DROP_TO_TRASH => DropSamples::decode(&mut r).map(Self::Drop),
             _ => Err(r.malformed("entry kind")),
         }
     }

@@ -27,7 +27,7 @@ use bytes::Bytes;
 use parking_lot::{RwLock, RwLockReadGuard};
 use prost::Message;
 
-use super::drop::DropSamples;
+use super::drop::{DropSamples, decode_saved, fills_trash};
 use super::entry::{CARRY_EXEMPLARS_ENTRY, Command, RowKind, Section, SeriesRef};
 use super::metadata::MetadataCommand;
 use super::outbox::decode_update;
@@ -117,8 +117,12 @@ impl StateMachine for ShardMachine {
                     long_work::run(|| command.apply(&mut self.state.lock_write()));
                     return Ok(Bytes::new());
                 }
+                if let Some(saved) = decode_saved(entry).transpose()? {
+                    self.state.lock_write().head.trash.retain(|id, _| !saved.contains(id));
+                    return Ok(Bytes::new());
+                }
                 let command = Command::decode(entry)?;
-                let apply = || self.state.lock_write().apply_command(index, &command, &self.budgets);
+                let apply = || self.state.lock_write().apply_command((index, &entry[..]), &command, &self.budgets);
                 // The other commands visit every series.
                 if matches!(command, Command::Append(_)) { apply() } else { long_work::run(apply) }
             }
@@ -165,7 +169,7 @@ impl ShardState {
 
     fn apply_command(
         &mut self,
-        index: u64,
+        (index, entry): (u64, &[u8]),
         command: &Command<'_>,
         budgets: &SeriesBudgets,
     ) -> Result<Bytes, Malformed> {
@@ -193,17 +197,22 @@ impl ShardState {
                 // The entry applies the deletes with table versions above `from`, up to `to`. If the shard is no longer
                 // at `from`, the entry is a repeat, and could remove samples that were written since.
                 if self.ledger.last_delete(&drop.tenant).version == drop.from {
-                    self.apply_drop(drop, budgets);
+                    self.apply_drop(drop, fills_trash(entry), budgets);
                 }
                 Ok(Bytes::new())
             }
         }
     }
 
-    fn apply_drop(&mut self, DropSamples { tenant, to, cuts, .. }: &DropSamples, budgets: &SeriesBudgets) {
+    fn apply_drop(
+        &mut self,
+        DropSamples { tenant, to, cuts, .. }: &DropSamples,
+        to_trash: bool,
+        budgets: &SeriesBudgets,
+    ) {
         let before = self.series_of(tenant);
         // Each cut is the time range of one delete, with the ids of the series that it matches.
-        cuts.iter().for_each(|(range, ids)| self.head.delete(tenant, ids, *range));
+        cuts.iter().for_each(|(range, ids)| self.head.delete_to_trash(tenant, ids, *range, to_trash.then_some(*to)));
         if !self.ledger.sealed {
             budgets.of(tenant).record_retired(before - self.series_of(tenant));
         }
@@ -399,6 +408,7 @@ impl ShardState {
             && self.head.windows().is_empty()
             && !self.is_handing_over()
             && self.head.outbox.is_empty()
+            && self.head.trash.is_empty()
     }
 
     /// Whether the shard is sealed, and has totals that the next epoch may still lack.

@@ -214,6 +214,15 @@ async fn unreadable_table_of_an_earlier_cluster_keeps_its_files() {
 }
 
 #[tokio::test]
+async fn the_trash_is_kept_for_the_grace_period() {
+    let (mut s, bag) = (Setup::new(), layout::bag(&dir(), 1, 1, b"x"));
+    s.commit(&flush_app_id(Epoch(2), ShardId(0)), 1, &[add(file(2, 1, "samples"), 1)], &[]).await;
+    s.bucket.put(&bag, "x".into()).await.unwrap();
+    assert_eq!(s.sweep(s.now + DAY / 2).await, SweepStats::default());
+    assert_eq!((s.sweep(s.now + 2 * DAY).await.removed, s.exists(&bag).await), (1, false));
+}
+
+#[tokio::test]
 async fn removed_file_is_kept_for_the_grace_period() {
     let mut s = Setup::new();
     let old = file(2, 1, "samples");

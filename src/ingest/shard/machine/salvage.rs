@@ -20,6 +20,7 @@ use parking_lot::RwLock;
 use super::{NO_SERIES, ShardMachine, ShardState, SharedShard};
 use crate::head::{Head, HeadOptions};
 use crate::ingest::limits::series_budget::SeriesBudgets;
+use crate::ingest::shard::drop::fills_trash;
 use crate::ingest::shard::entry::{Command, Section};
 use crate::ingest::shard::metadata::MetadataCommand;
 use crate::ingest::shard::reply::RowRejection;
@@ -71,6 +72,7 @@ impl SalvagedShard {
         if let Ok(Some(command)) = MetadataCommand::decode(entry) {
             return command.apply(&mut self.state.write());
         }
+        let to_trash = fills_trash(entry);
         match Command::decode(entry) {
             Ok(Command::Append(sections)) => {
                 self.lost_samples += sections.iter().map(|section| self.append(section, ambiguous_from)).sum::<u64>();
@@ -83,7 +85,7 @@ impl SalvagedShard {
                 let mut state = self.state.write();
                 // `from` is the last delete that the shard had applied when the entry was proposed.
                 if state.ledger.last_delete(&entry.tenant).version <= entry.from {
-                    state.apply_drop(&entry, &self.budgets);
+                    state.apply_drop(&entry, to_trash, &self.budgets);
                 }
             }
             Ok(Command::Close { .. } | Command::Flushed { .. }) | Err(_) => {}

@@ -14,6 +14,7 @@ use prost::Message;
 use super::SharedShard;
 use crate::env::{LongLock, long_work};
 use crate::head::{Capture, SnapshotFormat};
+use crate::ingest::shard::drop::decode_saved;
 use crate::ingest::shard::entry::{Command, SeriesRef};
 use crate::ingest::shard::outbox::decode_update;
 use crate::ingest::shard::totals::TotalsCommand;
@@ -46,7 +47,8 @@ impl RunningCapture {
 
     /// Captures what `entry` may change. Applying it reports malformed parts.
     pub(super) fn precede(&mut self, shared: &SharedShard, entry: &Bytes) {
-        let Some(capture) = self.0.upgrade().filter(|_| decode_update(entry).is_none()) else { return };
+        let may_change_series = || decode_update(entry).is_none() && decode_saved(entry).is_none();
+        let Some(capture) = self.0.upgrade().filter(|_| may_change_series()) else { return };
         if let Ok(Some(TotalsCommand::Repeat { now_ms })) = TotalsCommand::decode(entry) {
             let (state, mut capture) = (shared.lock_write(), capture.lock());
             return state.head.series_with_due_repeats(now_ms).for_each(|id| capture.preserve(&state.head, id));
