@@ -29,10 +29,10 @@ const RIVAL_LIFETIME_MS: u64 = 30 * 60_000;
 pub(super) const NO_TIME: i64 = 0;
 
 #[derive(Debug, Clone)]
-pub(super) struct StoredRow {
-    pub(super) row: MetadataRow,
+pub(crate) struct StoredRow {
+    pub(crate) row: MetadataRow,
     /// When it was last logged, or [`NO_TIME`].
-    pub(super) sent_ms: i64,
+    pub(crate) sent_ms: i64,
 }
 
 impl StoredRow {
@@ -65,7 +65,11 @@ impl MetadataStore {
             rows.retain(|stored| stored.is_within(RIVAL_LIFETIME_MS, now_ms));
         }
         match (rows.iter().position(|stored| stored.row == row), sent_ms) {
-            (Some(at), Some(sent_ms)) => rows[at].sent_ms = sent_ms,
+            // In a rollout or a rollback, the outdated row may be the one that arrived last.
+            (Some(at), Some(sent_ms)) => {
+                rows[at].sent_ms = sent_ms;
+                rows[..=at].rotate_right(1);
+            }
             (Some(_), None) => {}
             (None, Some(sent_ms)) => {
                 rows.truncate(MAX_ROWS_PER_METRIC - 1);
@@ -172,6 +176,23 @@ impl Head {
         let Some(tenant) = self.tenant(tenant) else { return };
         let store = &mut self.tenants[tenant.0 as usize].metadata;
         store.bytes -= store.rows.remove(metric).as_deref().map_or(0, metric_bytes);
+    }
+
+    /// The rows of each metric of each tenant.
+    pub(crate) fn all_metadata(&self) -> Vec<(TenantId, Vec<StoredRow>)> {
+        let tenants = self.tenants.iter();
+        tenants.flat_map(|tenant| tenant.metadata.rows.values().map(|rows| (tenant.id.clone(), rows.clone()))).collect()
+    }
+
+    /// Takes the rows of one metric from an earlier epoch, unless the metric has been sent since.
+    pub(crate) fn adopt_metadata(&mut self, tenant: &TenantId, rows: Vec<StoredRow>) {
+        let Some(metric) = rows.first().map(|first| Arc::clone(&first.row.metric)) else { return };
+        let tenant = self.tenant_or_create(tenant);
+        let store = &mut self.tenants[tenant.0 as usize].metadata;
+        if store.rows.len() < self.options.metadata_metrics && store.of(&metric).is_empty() {
+            store.bytes += metric_bytes(&rows);
+            store.rows.insert(metric, rows);
+        }
     }
 
     /// A tenant's rows that were last logged at `end_ms` or before.

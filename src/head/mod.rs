@@ -77,6 +77,7 @@ pub use exemplars::SeriesExemplars;
 pub use flush::{TenantWindow, WindowSeries, WindowSnapshot};
 pub use late::LateSamples;
 pub(crate) use matching::HeadMatches;
+pub(crate) use metadata::StoredRow;
 pub use part::{HeadPart, HeadPartKind, PartReader};
 pub(crate) use reader::HeadToken;
 pub use reader::{HeadReader, SharedHead};

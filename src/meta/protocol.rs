@@ -156,7 +156,7 @@ pub(crate) const OUTBOX: u32 = 12;
 /// The alerting group chooses the external labels of remote write.
 pub(crate) const SHARED_LABELS: u32 = 13;
 
-/// Metadata is logged with its time, expires, and is removed by deletes.
+/// Metadata is logged with its time, expires, is removed by deletes, and moves to the next epoch.
 pub(crate) const TIMED_METADATA: u32 = 13;
 
 /// Shards keep what a delete removes, until they have saved it for an undo.

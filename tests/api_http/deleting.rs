@@ -195,12 +195,19 @@ async fn deleting_a_tenant_spares_the_others() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_delete_of_whole_metrics_removes_their_metadata() {
     let dir = tempfile::tempdir().unwrap();
-    let node = TestNode::start_with(dir.path(), &[("shards", "2")], &[]).await;
+    let node = TestNode::start_with(dir.path(), &[("shards", "2"), ("flush.check_interval", "100ms")], &[]).await;
     let row =
         |name: &str| MetricMetadata { metric_family_name: name.into(), help: "text".into(), ..Default::default() };
     let request =
         WriteRequest { timeseries: vec![metric("a", &[(now_ms(), 1.0)])], metadata: vec![row("a"), row("b")] };
     assert_eq!(node.send("application/x-protobuf", compress(&request.encode_to_vec())).await.status, 204);
+    assert_eq!(node.post_form("admin/cluster/reshard?shards=3", &[]).await.status, 204);
+    let moved = async {
+        while node.api_get("cluster", &[]).await.json()["data"]["epochs"].as_array().unwrap().len() > 1 {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(120), moved).await.expect("the first epoch is retired");
     let listed = async || node.get("/api/v1/metadata").await.json()["data"].as_object().unwrap().len();
     for (form, left) in [
         (vec![("match[]", r#"a{pod="x"}"#)], 2),

@@ -224,7 +224,13 @@ impl Flusher {
     async fn report_empty_shards(&self) -> Result<(), IngestError> {
         for shard in self.shards.all().iter().filter(|s| s.group.is_leader() && self.has_epoch_ended(s)) {
             let group = shard.group.id();
-            if !shard.state.lock_read().is_drained() || self.views.current().emptied.contains(&group) {
+            // A replica outlives its shard for a moment. It then misses deletes, so it must hand nothing over.
+            let is_live = self.views.current().live_shards().any(|live| live == group);
+            if !is_live || !shard.state.lock_read().is_drained() {
+                continue;
+            }
+            if let Err(e) = self.hand_over_metadata(shard).await {
+                tracing::info!(shard = %shard.id, error = %e, "metadata waits for a shard of the next epoch");
                 continue;
             }
             match self.meta.propose(Command::Emptied(group)).await.map_err(IngestError::Meta)? {

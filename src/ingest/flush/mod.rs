@@ -5,6 +5,7 @@ pub(crate) mod flusher;
 pub(crate) mod history;
 mod history_queue;
 mod lanes;
+mod metadata;
 pub(crate) mod pressure;
 mod readable;
 pub(crate) mod trash;

@@ -114,8 +114,7 @@ impl StateMachine for ShardMachine {
                     return Ok(self.state.lock_write().update_outbox(update?));
                 }
                 if let Some(command) = MetadataCommand::decode(entry)? {
-                    long_work::run(|| command.apply(&mut self.state.lock_write()));
-                    return Ok(Bytes::new());
+                    return Ok(long_work::run(|| command.apply(&mut self.state.lock_write())));
                 }
                 if let Some(saved) = decode_saved(entry).transpose()? {
                     self.state.lock_write().head.trash.retain(|id, _| !saved.contains(id));

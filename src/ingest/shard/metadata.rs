@@ -1,20 +1,24 @@
-//! The log entries that remove metric metadata, from protocol level 13.
+//! The log entries that move or remove metric metadata, from protocol level 13.
 //!
 //! ```text
 //! expire   time in milliseconds
 //! delete   tenant | version of the last applied delete | n | n × metric
+//! adopt    n | n × (tenant | m | m × (metric | type | help | unit | time))
 //! ```
 //!
 //! *Invariants:* they remove no sample, and a sender restores a row by sending it again.
 //!
-//! *Not here:* how long rows live (`head::metadata`), proposing (`ingest::forget`, `ingest::delete`).
+//! *Not here:* how long rows live (`head::metadata`), proposing (`ingest::forget`, `ingest::delete`,
+//! `ingest::flush::metadata`).
 
 use bytes::Bytes;
 
-use super::entry::{DELETE_METADATA, EXPIRE_METADATA, VERSION};
+use super::entry::{ADOPT_METADATA, DELETE_METADATA, EXPIRE_METADATA, VERSION};
 use super::machine::ShardState;
+use super::totals::ADOPTED;
 use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
-use crate::model::{METRIC_NAME, Matcher, MetadataRow, TenantId};
+use crate::head::StoredRow;
+use crate::model::{METRIC_NAME, Matcher, MetadataRow, MetricType, TenantId};
 
 pub(crate) enum MetadataCommand<'a> {
     Expire {
@@ -26,6 +30,8 @@ pub(crate) enum MetadataCommand<'a> {
         from: u64,
         metrics: Vec<&'a str>,
     },
+    /// The rows of metrics from an earlier epoch. A sealed shard refuses them.
+    Adopt(Vec<(TenantId, Vec<StoredRow>)>),
 }
 
 impl<'a> MetadataCommand<'a> {
@@ -43,6 +49,11 @@ impl<'a> MetadataCommand<'a> {
                 put_varint(&mut out, metrics.len() as u64);
                 metrics.iter().for_each(|metric| put_str(&mut out, metric));
             }
+            Self::Adopt(metrics) => {
+                out.push(ADOPT_METADATA);
+                put_varint(&mut out, metrics.len() as u64);
+                metrics.iter().for_each(|(tenant, rows)| put_metric(&mut out, tenant, rows));
+            }
         }
         out.into()
     }
@@ -58,11 +69,14 @@ impl<'a> MetadataCommand<'a> {
                 from: r.varint("delete")?,
                 metrics: (0..r.count("metric count")?).map(|_| r.str("metric name")).collect::<Result<_, _>>()?,
             },
+            ADOPT_METADATA => {
+                Self::Adopt((0..r.count("metric count")?).map(|_| read_metric(&mut r)).collect::<Result<_, _>>()?)
+            }
             _ => return Ok(None),
         }))
     }
 
-    pub(super) fn apply(self, state: &mut ShardState) {
+    pub(super) fn apply(self, state: &mut ShardState) -> Bytes {
         match self {
             Self::Expire { now_ms } => state.head.expire_metadata(now_ms),
             Self::Delete { tenant, from, metrics } => {
@@ -70,8 +84,36 @@ impl<'a> MetadataCommand<'a> {
                     metrics.into_iter().for_each(|metric| state.head.delete_metadata(&tenant, metric));
                 }
             }
+            Self::Adopt(_) if state.ledger.sealed => {}
+            Self::Adopt(metrics) => {
+                metrics.into_iter().for_each(|(tenant, rows)| state.head.adopt_metadata(&tenant, rows));
+                return Bytes::from_static(ADOPTED);
+            }
         }
+        Bytes::new()
     }
+}
+
+fn put_metric(out: &mut Vec<u8>, tenant: &TenantId, rows: &[StoredRow]) {
+    put_str(out, tenant.as_str());
+    put_varint(out, rows.len() as u64);
+    for StoredRow { row, sent_ms } in rows {
+        put_str(out, &row.metric);
+        out.push(row.kind as u8);
+        put_str(out, &row.help);
+        put_str(out, &row.unit);
+        put_zigzag(out, *sent_ms);
+    }
+}
+
+fn read_metric(r: &mut ByteReader<'_>) -> Result<(TenantId, Vec<StoredRow>), Malformed> {
+    let (tenant, mut rows) = (TenantId::new(r.str("tenant")?).map_err(|_| r.malformed("tenant"))?, Vec::new());
+    for _ in 0..r.count("row count")? {
+        let (metric, kind) = (r.str("metric name")?.into(), MetricType::from_wire(u64::from(r.byte("metric type")?)));
+        let row = MetadataRow { metric, kind, help: r.str("help")?.into(), unit: r.str("unit")?.into() };
+        rows.push(StoredRow { row, sent_ms: r.zigzag("time")? });
+    }
+    Ok((tenant, rows))
 }
 
 /// Whether a selector matches all series with one of the names of a row, whatever their other labels.
@@ -92,7 +134,6 @@ mod tests {
     use crate::ingest::shard::drop::DropSamples;
     use crate::ingest::shard::entry::{SectionBuilder, append_entry, drop_entry};
     use crate::ingest::shard::machine::{ShardMachine, SharedShard};
-    use crate::model::MetricType;
     use crate::promql::parse_selector;
     use crate::raft::StateMachine;
 
@@ -149,6 +190,30 @@ mod tests {
             replica.send(&row("jobs", "new"), Some(minute));
             assert_eq!(replica.helps().join(" "), if minute < 130 { "new old" } else { "new" }, "minute {minute}");
         }
+    }
+
+    #[test]
+    fn the_row_that_is_still_sent_comes_first_after_a_rollout() {
+        let mut replica = Replica::new();
+        for (help, minute) in [("old", 0), ("new", 60), ("old", 61), ("new", 65)] {
+            replica.send(&row("jobs", help), Some(minute));
+        }
+        assert_eq!(replica.helps(), ["new", "old"]);
+    }
+
+    #[test]
+    fn adopted_rows_keep_their_age_and_replace_none() {
+        let (mut old, mut new) = (Replica::new(), Replica::new());
+        old.send(&row("a", "moved"), Some(0));
+        old.send(&row("b", "outdated"), Some(0));
+        new.send(&row("b", "later"), Some(600));
+        let adopt = MetadataCommand::Adopt(old.1.read().head.all_metadata()).encode();
+        new.apply(&adopt);
+        assert_eq!(new.helps(), ["moved", "later"]);
+        new.apply(&MetadataCommand::Expire { now_ms: time_of(33 * 60) }.encode());
+        new.1.write().ledger.sealed = true;
+        assert!(new.0.apply(1, &adopt).is_empty());
+        assert_eq!(new.helps(), ["later"]);
     }
 
     #[test]

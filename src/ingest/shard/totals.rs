@@ -13,7 +13,7 @@ use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::head::{DecodedTotals, EncodedTotal};
 use crate::model::{TenantId, TimeRange};
 
-/// The reply of a shard that has adopted totals. That of a sealed shard is empty.
+/// The reply of a shard that has adopted totals or metadata. That of a sealed shard is empty.
 pub(crate) const ADOPTED: &[u8] = &[1];
 
 /// The entry that gives a shard totals of an earlier epoch.

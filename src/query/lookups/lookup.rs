@@ -329,8 +329,9 @@ impl Querier {
             let rows = remote_head.found.iter().flatten();
             budget.charge(rows.map(|row| row.metric.len() + row.help.len() + row.unit.len()).sum::<usize>() as u64)?;
         }
+        // During a reshard, the heads of two epochs hold rows of one metric. The newer ones go first.
+        heads.sort_by_key(|head| std::cmp::Reverse(head.group.shard().map(|(epoch, _)| epoch)));
         let rows = heads.into_iter().map(|h| h.found).collect::<Result<Vec<_>, Error>>()?;
-        // During a reshard, the heads of two epochs hold the same rows.
         let mut seen = HashSet::new();
         let mut rows = Vec::from_iter(rows.into_iter().flatten().filter(|row| seen.insert(row.clone())));
         if budget.reader.filter.is_some() {

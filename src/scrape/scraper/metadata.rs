@@ -13,7 +13,7 @@ use crate::exposition::{Field, Metadata};
 use crate::model::labels::{LabelIter, push_canonical};
 use crate::model::{MetadataRow, MetricType};
 
-/// Unchanged metadata is repeated, because the shards of a new epoch start without it.
+/// Unchanged metadata is repeated, because shards forget what nobody sends.
 const RESEND_INTERVAL_MS: i64 = 600_000;
 /// For how many scrapes a family is still listed after it has vanished.
 const LINGER_SCRAPES: u8 = 10;

@@ -70,7 +70,8 @@ impl SalvagedShard {
             return;
         }
         if let Ok(Some(command)) = MetadataCommand::decode(entry) {
-            return command.apply(&mut self.state.write());
+            command.apply(&mut self.state.write());
+            return;
         }
         let to_trash = fills_trash(entry);
         match Command::decode(entry) {
