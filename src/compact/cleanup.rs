@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use super::commit::Claim;
 use super::compactor::{PlanningView, next_sequence, write_raw};
-use super::expiry::{Retention, age_ms};
 use super::input::{InputBlock, hides_anything};
 use super::job::{Accepts, Job, Stage, Work};
 use super::output::{OutputSpec, removes};
@@ -35,6 +34,7 @@ use super::plan::{period_length, period_start};
 use super::rollup_plan::{RollupUnit, lacks_key_samples, needs_raw};
 use super::scheduler::Turn;
 use super::scope::{Scope, hull, times_of};
+use super::series_expiry::SeriesExpiry;
 use super::{CompactError, Compactor};
 use crate::block::Version;
 use crate::env::crash;
@@ -68,7 +68,7 @@ pub(super) enum Reason {
     /// The deletes up to this version.
     Deletes { newest: u64 },
     /// The series that retention rules have made expire.
-    Expired(Retention),
+    Expired(SeriesExpiry),
     /// The block is older than `version`, or is a rollup that can gain the key samples of native histograms. Days that
     /// end after `ended_by_ms` are left to their merge.
     Outdated { version: Version, ended_by_ms: i64 },
@@ -79,9 +79,7 @@ impl Reason {
     fn is_due(&self, table: &TableSnapshot, block: &Block) -> bool {
         match self {
             Self::Deletes { newest } => block.pending_deletes().any(|delete| delete.version <= *newest),
-            Self::Expired(retention) => {
-                self.expiry_mark(block) != block.tags.expiry_mark && retention.may_expire(table, block)
-            }
+            Self::Expired(expiry) => expiry.is_due(table, block),
             Self::Outdated { version, ended_by_ms } => {
                 (block.is_outdated(*version) || (*version >= Version::V2 && lacks_key_samples(table, block)))
                     && period_start(block.tags.range.end, DAY_MS).saturating_add(DAY_MS) <= *ended_by_ms
@@ -95,11 +93,10 @@ impl Reason {
 
     /// The expiry mark of a block after the rewrite.
     fn expiry_mark(&self, block: &Block) -> Option<u64> {
-        let mark = match self {
-            Self::Deletes { .. } | Self::Outdated { .. } => None,
-            Self::Expired(Retention { limits, now, .. }) => limits.expiry_mark(block.is_rollup(), age_ms(block, *now)),
-        };
-        mark.or(block.tags.expiry_mark)
+        match self {
+            Self::Deletes { .. } | Self::Outdated { .. } => block.tags.expiry_mark,
+            Self::Expired(expiry) => expiry.mark(block),
+        }
     }
 }
 
@@ -163,6 +160,10 @@ impl Compactor {
 
     /// The first accepted job of neighbouring blocks that are due.
     pub(super) fn find_rewrite(&self, table: &TableSnapshot, reason: &Reason, accepts: &Accepts<'_>) -> Option<Job> {
+        let reason = match reason {
+            Reason::Expired(expiry) => Reason::Expired(expiry.planned_on(table)),
+            other => other.clone(),
+        };
         let mut due: Vec<&Arc<Block>> = table.blocks().iter().filter(|block| reason.is_due(table, block)).collect();
         if reason.is_upgrade() {
             // The newest blocks are read most.
@@ -238,7 +239,9 @@ impl Compactor {
         let deletes_samples = !reason.is_upgrade() || replaced.iter().any(|block| block.has_pending_deletes());
         let removes = removes(&view.table, &replaced, deletes_samples);
         let transactions = match reason {
-            Reason::Expired(retention) if !replaced.is_empty() => self.record_of(retention, claim, &replaced).await?,
+            Reason::Expired(expiry) if !replaced.is_empty() => {
+                self.record_of(&expiry.retention, claim, &replaced).await?
+            }
             _ => Vec::new(),
         };
         let change = TableChange { adds: output.adds, removes, actions, transactions };
@@ -262,11 +265,12 @@ impl Compactor {
         reason: &Reason,
     ) -> Result<Vec<InputBlock>, CompactError> {
         let mut inputs = self.open(blocks).await?;
-        if let Reason::Expired(retention @ Retention { limits, now, .. }) = reason {
+        if let Reason::Expired(expiry) = reason {
             for (input, block) in
-                inputs.iter_mut().zip(blocks).filter(|(_, block)| retention.may_expire(&view.table, block))
+                inputs.iter_mut().zip(blocks).filter(|(_, block)| expiry.may_expire(&view.table, block))
             {
-                let (limits, is_rollup, age_ms) = (Arc::clone(limits), block.is_rollup(), age_ms(block, *now));
+                let (limits, is_rollup, age_ms) =
+                    (Arc::clone(&expiry.retention.limits), block.is_rollup(), expiry.age_ms(block));
                 let is_expired = move |labels: &Labels| limits.is_expired(labels, is_rollup, age_ms);
                 input.reader = input.reader.hiding_series(Arc::new(is_expired));
             }

@@ -34,6 +34,7 @@ use super::output::{Output, OutputSpec};
 use super::plan::Eligibility;
 use super::precedence::UnflushedTimes;
 use super::scheduler::Pass;
+use super::series_expiry::SeriesExpiry;
 use super::{CompactError, Metrics};
 use crate::block::{PieceCache, Scratch};
 use crate::config::LiveConfig;
@@ -245,7 +246,7 @@ impl Compactor {
         let is_forced = eligibility == Eligibility::ALWAYS;
         let retention = now.map(|now| Retention { limits: Arc::clone(&limits), now, is_forced });
         let expire_blocks = retention.clone().map(Stage::Expire);
-        let expire_series = retention.map(|retention| Stage::Rewrite(Reason::Expired(retention)));
+        let expire_series = retention.map(|retention| Stage::Rewrite(Reason::Expired(SeriesExpiry::new(retention))));
         let none_held = Ready { eligibility, is_held: Arc::new(|_: &Block| false) };
         let merges = [Stage::Merge(none_held.clone()), Stage::RollUp(none_held)];
         let has_jobs = merges.iter().chain(&expire_blocks).chain(&expire_series).any(|s| self.has_job(&view.table, s));

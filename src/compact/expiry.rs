@@ -8,7 +8,7 @@
 //! - All samples of a series in one block expire together, once the block's newest sample is older than the series'
 //!   retention.
 //!
-//! *Not here:* removing series that expire early under `retention_rules` (`cleanup`), block lengths (`plan`),
+//! *Not here:* removing series that expire early under `retention_rules` (`series_expiry`), block lengths (`plan`),
 //! deleting files (`store::gc`), rejecting old samples (`ingest::limits::admit`).
 
 use std::collections::BTreeMap;
@@ -89,13 +89,12 @@ impl Retention {
         let keep_of = |block: &Block| self.limits.longest_keep_ms(block.is_rollup());
         let is_over = |block: &Block| keep_of(block).is_some_and(|keep| age_ms(block, self.now) > keep);
         let kept_from = self.kept_from(table);
+        let is_due =
+            |block: &Block| (is_over(block) && self.may_expire(table, block)) || block.tags.range.end < kept_from;
         // Queries trust the tag of a raw block that says that its rollup exists.
-        let is_needed = |block: &Block| {
-            block.is_rollup() && table.blocks_in(RAW, block.tags.range).any(|raw| raw.tags.range.end >= kept_from)
-        };
-        let is_expired = |block: &&Arc<Block>| {
-            (is_over(block) && self.may_expire(table, block)) || (block.tags.range.end < kept_from && !is_needed(block))
-        };
+        let is_needed =
+            |block: &Block| block.is_rollup() && table.blocks_in(RAW, block.tags.range).any(|raw| !is_due(raw));
+        let is_expired = |block: &&Arc<Block>| is_due(block) && !is_needed(block);
         table.blocks().iter().filter(is_expired).cloned().collect()
     }
 

@@ -46,6 +46,7 @@ mod rollup;
 mod rollup_plan;
 mod scheduler;
 mod scope;
+mod series_expiry;
 #[cfg(test)]
 mod tests;
 
