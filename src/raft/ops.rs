@@ -27,6 +27,10 @@ const COMMIT_DELAY: Duration = Duration::from_micros(200);
 const REPLICATED_COMMIT_DELAY: Duration = Duration::from_millis(4);
 /// A smaller append, such as a pulse or the result of a rule, mostly comes alone.
 const MIN_SPREAD_BYTES: usize = 400;
+/// Where requests are rare, a commit waits up to so many further delays for the shards that it lacks.
+const MAX_EXTRA_DELAYS: u32 = 5;
+/// These take at most the time since the last request divided by this, so they cost a busy sender nothing.
+const PAUSE_DIVISOR: u32 = 16;
 
 /// So many expendable appends get a group commit of their own.
 const MAX_DEFERRED: usize = 512;
@@ -76,12 +80,50 @@ pub(crate) enum LogOpKind {
 }
 
 impl LogOp {
+    fn appends_to_replicated_shard(&self) -> bool {
+        matches!(self.kind, LogOpKind::Append(_)) && is_replicated_shard(&self.group)
+    }
+
     fn size(&self) -> usize {
         match &self.kind {
             LogOpKind::Append(entries) | LogOpKind::CarryOver(entries) => entries.iter().map(entry_size).sum(),
             _ => 128,
         }
     }
+}
+
+pub(super) fn is_replicated_shard(group: &GroupLog) -> bool {
+    group.id.shard().is_some() && group.is_replicated.load(Ordering::Relaxed)
+}
+
+/// Lets the entries of one request share a sync, and so their acknowledgements a socket write. A request has rows for
+/// nearly every shard, but their leaders propose at different moments.
+#[derive(Default)]
+pub(super) struct Stragglers {
+    /// The monotonic time at which the last commit for replicated shards ended.
+    committed_at: Option<Duration>,
+}
+
+impl Stragglers {
+    /// The waits that a group commit may take, while it [`lacks_shards`].
+    pub(super) fn delays(&self, now: Duration) -> impl Iterator<Item = Duration> + use<> {
+        let allowed = now.saturating_sub(self.committed_at.unwrap_or(now)) / PAUSE_DIVISOR;
+        let fits = move |count: &u32| REPLICATED_COMMIT_DELAY * *count <= allowed;
+        (1..=MAX_EXTRA_DELAYS).take_while(fits).map(|_| REPLICATED_COMMIT_DELAY)
+    }
+
+    pub(super) fn record_commit(&mut self, ops: &[LogOp], now: Duration) {
+        if ops.iter().any(LogOp::appends_to_replicated_shard) {
+            self.committed_at = Some(now);
+        }
+    }
+}
+
+/// Whether `ops` look like the beginning of a request to all `shards`. Votes and other groups' entries must not wait.
+pub(super) fn lacks_shards(ops: &[LogOp], shards: usize) -> bool {
+    ops.len() < shards
+        && ops.iter().all(LogOp::appends_to_replicated_shard)
+        && ops.iter().any(|op| op.size() >= MIN_SPREAD_BYTES)
 }
 
 /// Waits for the first operation of a group commit, and gives others the time to join an append.
@@ -102,8 +144,18 @@ pub(super) fn dequeue_batch(
     ops: &mut Vec<LogOp>,
     next: &mut Option<LogOp>,
 ) -> usize {
-    let mut bytes = first.size();
+    let bytes = first.size();
     ops.push(first);
+    extend_batch(bytes, queue, ops, next)
+}
+
+/// Like [`dequeue_batch`], for a group commit that already has so many `bytes`.
+pub(super) fn extend_batch(
+    mut bytes: usize,
+    queue: &Receiver<LogOp>,
+    ops: &mut Vec<LogOp>,
+    next: &mut Option<LogOp>,
+) -> usize {
     while let Ok(op) = queue.try_recv() {
         if bytes + op.size() > BATCH_BYTES {
             *next = Some(op);
@@ -132,17 +184,44 @@ mod tests {
     use crate::raft::index::GroupState;
     use crate::raft::types::{Command, GroupId, Payload};
 
+    const SHARD: GroupId = GroupId(1);
+
+    fn append(id: GroupId, is_replicated: bool, bytes: usize) -> LogOp {
+        let group = GroupLog::new(id, 1, GroupState::default());
+        group.is_replicated.store(is_replicated, Ordering::Relaxed);
+        let payload = Payload::Normal(Command(vec![0; bytes].into()));
+        let kind = LogOpKind::Append(vec![Entry { log_id: crate::raft::codec::log_id(1, 1, 0), payload }]);
+        LogOp { group, kind, callback: WriteCallback::Ignore }
+    }
+
+    #[test]
+    fn only_the_beginning_of_a_large_request_waits_for_more() {
+        let large = || append(SHARD, true, 2000);
+        assert!(lacks_shards(&[large(), large()], 3));
+        assert!(!lacks_shards(&[large(), large()], 2));
+        assert!(!lacks_shards(&[append(SHARD, true, 50)], 3));
+        let vote = LogOp { kind: LogOpKind::Vote(Vote::new(2, 1)), ..large() };
+        for urgent in [vote, append(GroupId::ALERTING, true, 2000), append(SHARD, false, 2000)] {
+            assert!(!lacks_shards(&[large(), urgent], 3));
+        }
+    }
+
+    #[test]
+    fn the_wait_for_stragglers_is_a_small_part_of_the_pause_before() {
+        let mut stragglers = Stragglers::default();
+        stragglers.record_commit(&[append(SHARD, true, 2000)], Duration::ZERO);
+        stragglers.record_commit(&[append(GroupId::ALERTING, true, 50)], Duration::from_millis(50));
+        let wait_ms = |ms| stragglers.delays(Duration::from_millis(ms)).sum::<Duration>().as_millis();
+        assert_eq!([60, 130, 500, 60_000].map(wait_ms), [0, 8, 20, 20]);
+    }
+
     #[test]
     fn only_a_large_replicated_append_waits_for_other_leaders() {
         for (is_replicated, bytes, expected) in
             [(true, 2000, REPLICATED_COMMIT_DELAY), (true, 50, COMMIT_DELAY), (false, 2000, COMMIT_DELAY)]
         {
-            let group = GroupLog::new(GroupId(1), 1, GroupState::default());
-            group.is_replicated.store(is_replicated, Ordering::Relaxed);
-            let payload = Payload::Normal(Command(vec![0; bytes].into()));
-            let kind = LogOpKind::Append(vec![Entry { log_id: crate::raft::codec::log_id(1, 1, 0), payload }]);
             let ((sender, queue), mut waited) = (std::sync::mpsc::channel(), Duration::ZERO);
-            sender.send(LogOp { group, kind, callback: WriteCallback::Ignore }).unwrap();
+            sender.send(append(SHARD, is_replicated, bytes)).unwrap();
             assert!(wait_for_batch(&queue, |delay| waited = delay).is_some());
             assert_eq!(waited, expected);
         }
