@@ -23,6 +23,7 @@ use crate::env::machine;
 use crate::env::work::run_blocking;
 use crate::env::{Clock, LongLock, long_work};
 use crate::ingest::decode::exposition;
+use crate::ingest::shard::ingester::Shard;
 use crate::ingest::{Ingest, Origin};
 use crate::meta::sweep::Sweep;
 use crate::meta::{self, Command, protocol};
@@ -73,24 +74,28 @@ pub(super) async fn count_active(ingest: Arc<Ingest>) {
 pub(super) async fn repack_heads(ingest: Arc<Ingest>) {
     let context = &ingest.distributor.context;
     loop {
-        for shard in Vec::clone(&context.shards.all()) {
-            while shard.state.lock_read().head.needs_repacking()
-                && context.views.current().protocol_level() >= protocol::COLUMNAR_CHUNKS
+        let mut due = Vec::clone(&context.shards.all());
+        due.retain(|shard| shard.state.lock_read().head.needs_repacking());
+        // Waking a thread costs more than the few chunks that a shard seals in a second, so all shards share a job.
+        while !due.is_empty() && context.views.current().protocol_level() >= protocol::COLUMNAR_CHUNKS {
+            due = match run_blocking(move || Vec::from_iter(due.into_iter().filter(|shard| repack_batch(shard)))).await
             {
-                let state = Arc::clone(&shard.state);
-                let repack = move || {
-                    let batch = state.lock_write().head.take_repack_batch();
-                    batch.convert().map(|repacked| state.lock_write().head.put_repacked(&repacked))
-                };
-                match run_blocking(repack).await {
-                    Ok(Ok(())) => {}
-                    Ok(Err(e)) => tracing::error!(shard = %shard.id, error = %e, "a chunk of a head cannot be decoded"),
-                    Err(e) => return tracing::error!(error = %e, "stopped repacking the chunks of the heads"),
-                }
-            }
+                Ok(unfinished) => unfinished,
+                Err(e) => return tracing::error!(error = %e, "stopped repacking the chunks of the heads"),
+            };
         }
         tokio::time::sleep(until_next(REPACK_INTERVAL, &*ingest.clock)).await;
     }
+}
+
+/// Returns whether the shard has more to repack.
+fn repack_batch(shard: &Shard) -> bool {
+    let batch = shard.state.lock_write().head.take_repack_batch();
+    match batch.convert() {
+        Ok(repacked) => shard.state.lock_write().head.put_repacked(&repacked),
+        Err(e) => tracing::error!(shard = %shard.id, error = %e, "a chunk of a head cannot be decoded"),
+    }
+    shard.state.lock_read().head.needs_repacking()
 }
 
 /// Ingests the node's own metrics, so that a new user has something to query.

@@ -13,7 +13,7 @@ use futures::stream::FuturesUnordered;
 use super::clocks::timekeepers;
 use crate::env::Clock;
 use crate::env::clock::until_next;
-use crate::meta::Views;
+use crate::meta::{State, Views};
 use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::peers::probes::PROBE_INTERVAL;
@@ -37,11 +37,17 @@ impl Prober {
         let mut close_at = Duration::ZERO;
         let mut in_flight = FuturesUnordered::new();
         let mut ticks = tokio::time::interval(PROBE_INTERVAL);
+        let mut state = self.views.current();
+        let mut keepers = timekeepers(&state, self.me);
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
                     ticks.reset_after(until_next(PROBE_INTERVAL, &*self.clock));
-                    for node in self.begin_probes() {
+                    let earlier = std::mem::replace(&mut state, self.views.current());
+                    if !Arc::ptr_eq(&earlier, &state) {
+                        keepers = timekeepers(&state, self.me);
+                    }
+                    for node in self.begin_probes(&state, &keepers) {
                         in_flight.push(self.peers.probe_patiently(node, &*self.clock));
                     }
                     if self.clock.monotonic() >= close_at {
@@ -55,10 +61,9 @@ impl Prober {
     }
 
     /// Returns the nodes to probe now.
-    fn begin_probes(&self) -> Vec<NodeId> {
-        let (state, probes, now) = (self.views.current(), self.peers.probes(), self.clock.monotonic());
+    fn begin_probes(&self, state: &State, timekeepers: &[NodeId]) -> Vec<NodeId> {
+        let (probes, now) = (self.peers.probes(), self.clock.monotonic());
         probes.retain(|node| state.has_node(node));
-        let timekeepers = timekeepers(&state, self.me);
         let is_due = |node: &NodeId| {
             let max_age = if timekeepers.contains(node) { MAX_CLOCK_AGE } else { Duration::MAX };
             *node != self.me && probes.begin_probe(*node, now, max_age)

@@ -73,7 +73,8 @@ impl ReplicaManager {
     /// Starts the replicas stored in the local log, which needs no other node. This includes replicas now placed
     /// elsewhere, because their votes count until they leave the group.
     pub(super) async fn resume(&self) -> Result<(), RaftError> {
-        let stored = self.host.stored_groups().into_iter().filter(|group| *group != META);
+        let is_running = |group: &GroupId| *group == META || self.shards.get(*group).is_some();
+        let stored = self.host.stored_groups().into_iter().filter(|group| !is_running(group));
         // A node that has filled its memory must not need more to start again.
         let at_once = (self.memory.margin() / REPLAY_BYTES).max(1);
         let starts = Vec::from_iter(stored.map(|group| self.start(group, Bootstrap::Resume)));
