@@ -121,7 +121,13 @@ impl<'a> ByteReader<'a> {
         Ok(*first)
     }
 
+    #[inline]
     pub fn varint(&mut self, what: &'static str) -> Result<u64, Malformed> {
+        // Most are lengths, or differences between neighbours.
+        if let [byte @ 0..0x80, rest @ ..] = self.rest {
+            self.rest = rest;
+            return Ok(u64::from(*byte));
+        }
         take_varint(&mut self.rest).map_err(|_| self.malformed(what))
     }
 
@@ -159,8 +165,9 @@ impl<'a> ByteReader<'a> {
 
     /// Eight little-endian bytes.
     pub fn u64(&mut self, what: &'static str) -> Result<u64, Malformed> {
-        let bytes: [u8; 8] = self.take(8, what)?.try_into().map_err(|_| self.malformed(what))?;
-        Ok(u64::from_le_bytes(bytes))
+        let Some((bytes, rest)) = self.rest.split_first_chunk() else { return Err(self.malformed(what)) };
+        self.rest = rest;
+        Ok(u64::from_le_bytes(*bytes))
     }
 
     /// Reads a float from its bit pattern.
