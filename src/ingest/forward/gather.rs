@@ -3,7 +3,8 @@
 //! Each part of a request costs a log section, and mostly a message, however few rows it has.
 //!
 //! *Invariants:*
-//! - With few shards no request waits, and none waits longer than the longest period of `shard::pace`.
+//! - With few shards no request waits. With many, it waits for a period of `shard::pace`, and before that for at most
+//!   [`MAX_TURN_PERIODS`] while a small append is under way.
 //! - Each request gets its own outcome. A joint one does not tell whose rows were refused, so the requests are then
 //!   appended again one by one, which stores nothing twice.
 //!
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{HasKind, Kind};
 use crate::ingest::IngestError;
@@ -27,6 +28,10 @@ use crate::model::{Batch, BatchBuilder, TenantId};
 
 /// A tenant whose rows are refused is likely to send more of them. Its requests go alone for this long.
 const PAUSE: Duration = Duration::from_secs(30);
+/// Senders that wait for their answers fall into groups that take turns, and each pays for an entry in every shard.
+/// So requests wait for an append of fewer rows than this to end, which lets its senders join them.
+const SMALL_ROWS: usize = 4000;
+const MAX_TURN_PERIODS: u32 = 4;
 /// Idle tenants are forgotten beyond this number.
 const MAX_TENANTS: usize = 1024;
 
@@ -37,6 +42,7 @@ struct TenantRequests {
     /// The result tells whether all rows are stored.
     combiner: Combiner<Result<bool, IngestError>>,
     paused_until: Mutex<Instant>,
+    small_append: tokio::sync::Mutex<()>,
 }
 
 /// How long a batch that is spread over so many shards waits for others; `None` means not at all.
@@ -58,6 +64,7 @@ impl Gatherer {
             return Ok(None);
         }
         let write = |rows: BatchBuilder| async move {
+            let _small = (rows.batch.weight() < SMALL_ROWS).then(|| requests.small_append.try_lock().ok());
             let expected = all_stored(&rows.batch);
             match append(rows.batch).await {
                 Ok(outcome) if outcome == expected => return Ok(true),
@@ -66,7 +73,11 @@ impl Gatherer {
             }
             Ok(false)
         };
-        let is_stored = requests.combiner.combine((batch, LabelBounds::UNKNOWN), sleep(time), write).await;
+        let turn = async {
+            drop(timeout(time * MAX_TURN_PERIODS, requests.small_append.lock()).await);
+            sleep(time).await;
+        };
+        let is_stored = requests.combiner.combine((batch, LabelBounds::UNKNOWN), turn, write).await;
         Ok(is_stored.unwrap_or(Ok(false))?.then(|| all_stored(batch)))
     }
 
@@ -75,7 +86,11 @@ impl Gatherer {
         if tenants.len() > MAX_TENANTS {
             tenants.retain(|_, requests| Arc::strong_count(requests) > 1);
         }
-        let new = || TenantRequests { combiner: Combiner::new(tenant.clone()), paused_until: Instant::now().into() };
+        let new = || TenantRequests {
+            combiner: Combiner::new(tenant.clone()),
+            paused_until: Instant::now().into(),
+            small_append: tokio::sync::Mutex::default(),
+        };
         Arc::clone(tenants.entry((tenant.clone(), class)).or_insert_with(|| Arc::new(new())))
     }
 }
@@ -111,6 +126,30 @@ mod tests {
     fn only_requests_of_many_parts_wait() {
         let ms = |(series, shards)| gathering_time(&batch(series), shards).map(|time| time.as_millis());
         assert_eq!([(500, 12), (3, 204), (500, 48), (500, 4096)].map(ms), [None, None, Some(10), Some(50)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn senders_that_take_turns_are_brought_together_unless_appends_are_slow() {
+        for (append_ms, expected) in [(30, &[1, 2, 1][..]), (1000, &[1; 4][..])] {
+            let (gatherer, appended) = (Gatherer::default(), Mutex::new(Vec::new()));
+            let (tenant, rows, ms) = (TenantId::anonymous(), batch(1), Duration::from_millis);
+            let append = |rows: Batch| {
+                appended.lock().push(rows.samples.len());
+                async move {
+                    sleep(ms(append_ms)).await;
+                    Ok(all_stored(&rows))
+                }
+            };
+            let class = RowClass::pushed(RowKind::Samples);
+            let send_twice = async |delay: u64| {
+                sleep(ms(delay)).await;
+                for _ in 0..2 {
+                    gatherer.append((&tenant, class, &rows), ms(10), append).await.unwrap();
+                }
+            };
+            tokio::join!(send_twice(0), send_twice(20));
+            assert_eq!(*appended.lock(), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]
