@@ -333,6 +333,7 @@ impl RunningNode {
         let scrape = components.start_collection(&rules.context, &roles, registry, &mut background)?;
         let dispatcher = components.start_alertmanager(&rules.context, network_and_disk(), registry, &mut background);
         components.start_health(&roles, &scrape, web, root.modules(), &mut background);
+        recovery.backups.register(root.modules());
         let telemetry = root.finish();
         components.start_self_monitoring(&ingest, &telemetry, &rules.context.notifier, &mut background);
         let (ready, notifier) = (Arc::new(Readiness::default()), Arc::clone(&rules.context.notifier));

@@ -233,6 +233,13 @@ groups:
         annotations:
           summary: "samples or receivers in the archive are not restored"
           runbook_url: "{{ $externalURL }}/runbook#metrolithrestoreincomplete"
+      - alert: MetrolithBackupsStopped
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="backups_stopped"}) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "the next backup is overdue"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithbackupsstopped"
       - alert: MetrolithRuleEvaluationsFail
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="rules_failing"}) == 1
         for: 5m

@@ -1,31 +1,27 @@
 //! `metrolith backup`: copies a cluster's tables and settings to another bucket, through one of its nodes.
 //!
-//! *Terms:* a *manifest* names one version of each table. With the settings of that time, it is one *backup*. The
-//! backups in a bucket share their data files (`format.md` of `recovery`).
-//!
 //! *Flow:* flush the cluster, fetch a manifest and the settings, copy each table, and write the manifest last.
 //!
 //! *Invariants:* an interrupted run leaves the earlier backups whole. The owner marker keeps nodes from writing to
-//! the bucket, and another cluster's backups out of it.
+//! the bucket. Only the cluster of the newest backup or its successor adds one.
 //!
-//! *Not here:* copying a table (`copy`), the way back (`restore`).
+//! *Not here:* manifests (`location`), copying a table (`copy`), the way back (`restore`).
 
 mod copy;
+mod location;
 pub(super) mod restore;
+mod tenant;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt;
-use object_store::path::Path;
 use prost::Message;
-use reqwest::Method;
-use serde::{Deserialize, Serialize};
+use reqwest::{Method, StatusCode};
 use tokio::runtime::Runtime;
 
-use super::server::{RetryingClient, ServerArgs};
+use super::server::{Refusal, RetryingClient, ServerArgs};
 use super::table::print;
 use super::units;
 use crate::config::{bucket_url, new_directory_warning};
@@ -35,12 +31,12 @@ use crate::node::survivor::Survivor;
 use crate::proto::archive::Settings;
 use crate::proto::archive::tenant_settings::Receivers;
 use crate::recovery::objects::compress;
-use crate::store::Bucket;
-use crate::store::catalog::checkpoint;
-use crate::store::layout::{self, BACKUP_OF, TableDir};
+use crate::store::generation::Marker;
+use crate::store::{Bucket, layout};
 use copy::{Copier, Origin};
+pub(super) use location::Manifest;
+use location::{backups, key_of, make_way, prune};
 
-const BACKUPS: &str = "_metrolith/backups";
 const EXAMPLES: &str = "\
 Examples:
   metrolith backup --to s3://backups/metrolith
@@ -52,8 +48,8 @@ The node needs --enable-admin-api true. Each run copies only what is new. See do
 #[command(after_help = EXAMPLES)]
 pub(super) struct Args {
     /// Where to keep the backups: a directory, s3://BUCKET/PREFIX, gs://… or az://…
-    #[arg(long, value_name = "URL")]
-    to: String,
+    #[arg(long, value_name = "URL", required_unless_present = "stopped")]
+    to: Option<String>,
     /// URL of any node. To authenticate, use https://user:password@host or set METROLITH_AUTHORIZATION='Bearer TOKEN'
     #[arg(long, env = "METROLITH_URL", hide_env_values = true, default_value = "http://127.0.0.1:9009", value_parser = super::server::first_address)]
     url: String,
@@ -66,39 +62,12 @@ pub(super) struct Args {
     /// Confirm --keep; without this flag it only shows what it would remove
     #[arg(long, requires = "keep")]
     yes: bool,
-}
-
-#[derive(Default, Serialize, Deserialize)]
-pub(super) struct Manifest {
-    cluster: String,
-    bucket: String,
-    /// By the key of their directory.
-    tables: BTreeMap<String, u64>,
-    /// What could not be copied.
-    problems: Vec<String>,
-}
-
-impl Manifest {
-    pub(super) fn tables(&self) -> anyhow::Result<Vec<(TableDir, u64)>> {
-        let dir = |key: &String| TableDir::parse(&Path::parse(key)?).with_context(|| format!("{key} is no table"));
-        self.tables.iter().map(|(key, version)| Ok((dir(key)?, *version))).collect()
-    }
-
-    async fn read(bucket: &Bucket, time_ms: i64) -> anyhow::Result<Self> {
-        let key = key_of(time_ms, "json");
-        serde_json::from_slice(&bucket.get(&key).await?).with_context(|| format!("{key} is damaged"))
-    }
-}
-
-fn key_of(time_ms: i64, extension: &str) -> Path {
-    Path::from(BACKUPS).join(format!("{time_ms}.{extension}"))
-}
-
-/// The times of the backups in a bucket, oldest first.
-async fn backups(bucket: &Bucket) -> anyhow::Result<Vec<i64>> {
-    let files = bucket.sizes(&BACKUPS.into()).await?;
-    let times = files.keys().filter_map(|key| key.filename()?.strip_suffix(".json")?.parse().ok());
-    Ok(BTreeSet::from_iter(times).into_iter().collect())
+    /// Go on with the backups of this former cluster, which had another bucket
+    #[arg(long, value_name = "ID")]
+    take_over: Option<String>,
+    /// Take no backup, but tell the cluster that its backups have stopped on purpose
+    #[arg(long, conflicts_with_all = ["to", "verify", "keep", "take_over"])]
+    stopped: bool,
 }
 
 fn runtime() -> anyhow::Result<Runtime> {
@@ -121,28 +90,46 @@ async fn has_tables(bucket: &Bucket) -> anyhow::Result<bool> {
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let (runtime, server) = (runtime()?, ServerArgs { url: args.url.clone(), tenant: None });
     let client = RetryingClient::new(&server, &runtime)?;
+    let Some(to) = args.to.as_ref().filter(|_| !args.stopped) else {
+        client.send(Method::DELETE, "admin/backups", Bytes::new())?;
+        return print("the cluster expects no further backups\n");
+    };
     let fetch_manifest = || client.data::<Manifest>(Method::GET, "admin/tables");
-    let (Manifest { cluster, bucket, .. }, url) = (fetch_manifest()?, target_url(&args.to)?);
+    let (current, url) = (fetch_manifest()?, target_url(to)?);
     let target = Bucket::open(&url).context("--to")?;
     let is_in_data_dir = target.directory().is_some_and(|dir| dir.ancestors().any(Survivor::is_data_dir));
-    if is_in_data_dir || url.starts_with(&format!("{}/", bucket.trim_end_matches('/'))) {
+    if is_in_data_dir || url.starts_with(&format!("{}/", current.bucket.trim_end_matches('/'))) {
         eprintln!("warning: {url} lies in the cluster's bucket or a data directory, and would be lost with it");
     }
-    let previous = runtime.wait_for(claim(&target, &cluster))?;
+    let (marker, mut previous) = runtime.wait_for(claim(&target, &current))?;
+    let fenced = target.clone().fenced(&marker);
+    let mut copier = Copier::new(&runtime, Origin::Node(&client), &fenced);
+    if previous.cluster != current.cluster {
+        check_successor(&copier, &current, &previous, args).context(url)?;
+    }
     let time_ms = SystemClock::new().now_ms();
     eprintln!("flushing the cluster");
     let unflushed = client.send(Method::POST, "admin/cluster/flush", Bytes::new()).err();
     let (settings, mut manifest) =
         (client.send(Method::GET, "admin/archive/settings", Bytes::new())?, fetch_manifest()?);
-    let mut copier = Copier::new(&runtime, Origin::Node(&client), &target);
+    ensure!(manifest.cluster == current.cluster, "another cluster has begun to answer at --url");
+    if previous.cluster != current.cluster {
+        runtime.wait_for(make_way(&fenced, &manifest))?;
+        previous.tables.retain(|key, version| Some(&*version) < manifest.tables.get(key));
+    }
     copier.problems.extend(unflushed.map(|e| format!("unflushed samples are left out: {e}")));
     copier.problems.append(&mut manifest.problems);
     copier.trusts_previous = !args.verify && previous.problems.is_empty();
     copier.copy_tables(&mut manifest, &previous)?;
     manifest.problems.clone_from(&copier.problems);
-    runtime.wait_for(target.put(&key_of(time_ms, "settings"), compress(&settings)?))?;
+    runtime.wait_for(fenced.put(&key_of(time_ms, "settings"), compress(&settings)?))?;
     crash::point("backup-copied");
-    runtime.wait_for(target.put(&key_of(time_ms, "json"), serde_json::to_vec_pretty(&manifest)?.into()))?;
+    runtime.wait_for(fenced.put(&key_of(time_ms, "json"), serde_json::to_vec_pretty(&manifest)?.into()))?;
+    let own_marker = Marker::Backups(&current.cluster).to_string();
+    if !marker.starts_with(&own_marker) {
+        // The suffix keeps out earlier releases, whose --keep would not see what the logs that are set aside need.
+        runtime.wait_for(target.set_owner(&format!("{own_marker}-and-predecessors")))?;
+    }
     print(&format!("backup of {} in {}: {}\n", units::time(time_ms), target.url(), copier.summary()))?;
     let mut tenants = Settings::decode(settings)?.tenants;
     tenants.retain(|_, tenant| tenant.receivers == Some(Receivers::Encrypted(Bytes::new())));
@@ -153,61 +140,58 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
             .push(format!("it lacks the Alertmanager configurations of {count} tenants: set archive.key_file"));
     }
     copier.check_complete()?;
+    record(&client)?;
     args.keep.map_or(Ok(()), |keep| runtime.wait_for(prune(&target, keep.get(), args.yes)))
 }
 
-/// Marks the bucket as this cluster's backup, and returns its newest manifest.
-async fn claim(target: &Bucket, cluster: &str) -> anyhow::Result<Manifest> {
-    let (marker, url) = (format!("{BACKUP_OF}{cluster}"), target.url());
-    match target.owner().await? {
-        Some(owner) if owner == marker => {}
-        Some(owner) if owner.starts_with(BACKUP_OF) => {
-            bail!("{url} holds the backups of another cluster: choose an empty location")
-        }
+/// Returns the location's owner marker and newest manifest. A location without a backup becomes this cluster's.
+async fn claim(target: &Bucket, current: &Manifest) -> anyhow::Result<(String, Manifest)> {
+    let (owner, url) = (target.owner().await?, target.url());
+    let is_own = match owner.as_deref().map(Marker::parse) {
+        Some(Marker::Backups(cluster)) => cluster == current.cluster,
         Some(owner) => bail!("{url} is the bucket of cluster {owner}: choose an empty location"),
         None => {
             ensure!(!has_tables(target).await?, "{url} has tables, and is no backup: choose an empty location");
-            target.set_owner(&marker).await?;
+            true
         }
+    };
+    if let Some((marker, time_ms)) = owner.zip(backups(target).await?.pop()) {
+        return Ok((marker, Manifest::read(target, time_ms).await?));
     }
-    match backups(target).await?.pop() {
-        Some(time_ms) => Manifest::read(target, time_ms).await,
-        None => Ok(Manifest::default()),
+    if !is_own {
+        ensure!(!current.is_secondary, "{url} is for the backups of another cluster: choose an empty location");
+        make_way(target, &Manifest::default()).await?;
     }
+    let marker = Marker::Backups(&current.cluster).to_string();
+    target.set_owner(&marker).await?;
+    Ok((marker, Manifest { cluster: current.cluster.clone(), ..Manifest::default() }))
 }
 
-/// Removes the older backups, and then the files that no other needs.
-async fn prune(bucket: &Bucket, keep: usize, applies: bool) -> anyhow::Result<()> {
-    let times = backups(bucket).await?;
-    let ((old, kept), mut unneeded) = (times.split_at(times.len().saturating_sub(keep)), BTreeMap::new());
-    let mut files = bucket.list(&layout::tables(), None);
-    while let Some(file) = files.try_next().await? {
-        // A later file may belong to a backup that is still running.
-        let is_earlier = Some(&file.last_modified.timestamp_millis()) < kept.last();
-        unneeded.extend(is_earlier.then_some((file.location, file.size)));
+/// A bucket has one owner, so a cluster with the same bucket and tables has replaced the former. One on another bucket
+/// may be a clone that runs beside it, which only the operator knows.
+fn check_successor(copier: &Copier<'_>, current: &Manifest, former: &Manifest, args: &Args) -> anyhow::Result<()> {
+    let Manifest { cluster, bucket, .. } = former;
+    ensure!(
+        !current.is_secondary || former.is_secondary,
+        "it holds the backups of another cluster, and --url leads to a drill or a read-only node: choose an empty \
+         location"
+    );
+    let has_same_bucket = current.bucket.trim_end_matches('/') == bucket.trim_end_matches('/');
+    let is_successor = args.take_over.as_ref() == Some(cluster)
+        || (has_same_bucket && (former.tables.is_empty() || copier.shares_a_table(current, former)?));
+    ensure!(
+        is_successor,
+        "it holds the backups of another cluster, on {bucket}: choose an empty location. If this cluster has replaced \
+         that one for good, add --take-over {cluster}"
+    );
+    Ok(())
+}
+
+/// Tells the cluster of a complete backup.
+fn record(client: &RetryingClient<'_>) -> anyhow::Result<()> {
+    match client.send(Method::POST, "admin/backups", Bytes::new()) {
+        // A node of an earlier release does not watch backups.
+        Err(e) if e.downcast_ref::<Refusal>().is_some_and(|refusal| refusal.status == StatusCode::NOT_FOUND) => Ok(()),
+        outcome => outcome.map(drop).context("the backup is complete, but the cluster has not recorded it"),
     }
-    for time_ms in kept {
-        for (dir, version) in Manifest::read(bucket, *time_ms).await?.tables()? {
-            let table = checkpoint::read(bucket, &dir, version).await?.snapshot;
-            let log =
-                [layout::checkpoint(&dir, version), layout::log_entry(&dir, version), layout::last_checkpoint(&dir)];
-            let files = table.blocks().iter().flat_map(|block| &block.files).map(|file| file.key.clone());
-            files
-                .chain(table.deletes().iter().map(|delete| delete.file.key(&dir)))
-                .chain(log)
-                .for_each(|key| _ = unneeded.remove(&key));
-        }
-    }
-    let what = format!("{} older backups and {}", old.len(), units::bytes(unneeded.values().sum()));
-    if !applies {
-        return print(&format!("would remove {what}: confirm with --yes\n"));
-    }
-    for key in old
-        .iter()
-        .flat_map(|time_ms| ["json", "settings"].map(|kind| key_of(*time_ms, kind)))
-        .chain(unneeded.into_keys())
-    {
-        bucket.delete(&key).await?;
-    }
-    print(&format!("removed {what}\n"))
 }

@@ -11,6 +11,7 @@ use crate::error::root_cause;
 use crate::ingest::Ingest;
 use crate::problems::kinds::{BUCKET_DEGRADED, BUCKET_UNAVAILABLE};
 use crate::problems::{Problem, Source};
+use crate::store::generation::Marker;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// A bad probe is soon repeated, so that a single one does not last long enough to become a finding.
@@ -37,6 +38,9 @@ pub(crate) async fn watch(ingest: &Ingest) -> Infallible {
             Ok(Err(e)) => Some(unavailable(&root_cause(e))),
             Ok(Ok(_)) if bucket.is_read_only() => degradation(url, took, requests),
             Ok(Ok(None)) => Some(unavailable("it has no owner marker, so it may be deleted, emptied or not mounted")),
+            Ok(Ok(Some(owner))) if Marker::parse(owner).is_of_restore() => {
+                Some(unavailable("it is a restored copy: once that is complete, run `metrolith table accept-loss`"))
+            }
             Ok(Ok(owner)) if *owner != cluster => Some(unavailable("it belongs to another cluster")),
             Ok(Ok(_)) => degradation(url, took, requests),
         };

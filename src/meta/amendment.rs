@@ -1,7 +1,7 @@
 //! The commands from protocol level 12. They stand apart as [`Command`](super::Command) is public and exhaustive.
 //!
 //! ```text
-//! kinds    25 set replication, 26 follow a table, 27 set the end of a drill
+//! kinds    25 set replication, 26 follow a table, 27 set the end of a drill, 28 forget a table
 //! ```
 
 use std::sync::Arc;
@@ -26,6 +26,8 @@ pub(crate) enum Amendment {
     },
     /// Only in a cluster that began as a drill, and so at level 13 or later.
     SetDrillEnd(i64),
+    /// On a read-only node, drops a table that the restored bucket lacks.
+    ForgetTable(TenantId),
 }
 
 impl Amendment {
@@ -33,6 +35,7 @@ impl Amendment {
         let mut w = FieldWriter::default();
         match self {
             Self::SetDrillEnd(end_ms) => w.number(VERSION).number(27).signed(*end_ms),
+            Self::ForgetTable(tenant) => w.number(VERSION).number(28).text(tenant.as_str()),
             Self::SetReplication(copies) => w.number(VERSION).number(25).number(u64::from(*copies)),
             Self::FollowTable { tenant, id, version } => {
                 w.number(VERSION).number(26).text(tenant.as_str()).text(id).number(*version)
@@ -47,6 +50,7 @@ impl Amendment {
             25 => Self::SetReplication(r.number32()?),
             26 => Self::FollowTable { tenant: r.tenant()?, id: r.text()?, version: r.number()? },
             27 => Self::SetDrillEnd(r.signed()?),
+            28 => Self::ForgetTable(r.tenant()?),
             kind => return Err(MetaDecodeError::Unknown(kind)),
         };
         r.end().map(|()| amendment)
@@ -55,6 +59,7 @@ impl Amendment {
     pub(super) fn apply(self, state: &mut State) -> MetaReply {
         match self {
             Self::SetDrillEnd(end_ms) => state.set_drill_end(end_ms),
+            Self::ForgetTable(tenant) => drop(state.tables.remove(&tenant)),
             Self::SetReplication(copies) => state.replication = copies.max(1),
             Self::FollowTable { tenant, id, version } => {
                 let table = Table { id, version: Some(version), copied: Some(version), ..Table::default() };

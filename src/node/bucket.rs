@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use tokio::task::JoinSet;
 
 use super::PermanentFailure;
@@ -30,6 +30,7 @@ use crate::meta::{self, Command, HorizonKeeper, MetaReply, protocol};
 use crate::store::DEPOSED;
 use crate::store::catalog::HorizonFile;
 use crate::store::catalog::tables::newest_version;
+use crate::store::generation::Marker;
 use crate::store::{self, Bucket, layout};
 
 /// Timeout for reading the bucket's owner at start-up.
@@ -158,14 +159,36 @@ pub(super) async fn probe(bucket: &Bucket, config: &Config, cluster_exists: bool
         Err(e) => return Err(e).with_context(|| format!("write to bucket {url} (setting bucket)")),
     }
     let owner = bucket.owner().await.with_context(|| format!("read the owner of bucket {url}"))?;
-    match owner.as_deref().filter(|_| !cluster_exists).map(|owner| owner.trim_start_matches(DEPOSED)) {
-        Some(owner) if owner.starts_with(layout::BACKUP_OF) => {
+    match owner.as_deref().filter(|_| !cluster_exists).map(|owner| Marker::parse(owner.trim_start_matches(DEPOSED))) {
+        Some(Marker::Backups(_)) => {
             bail!("{url} is a backup: copy it to a bucket with `metrolith restore`, or serve it with --read-only true")
         }
-        Some(owner) if owner.starts_with(layout::RESTORING) => {
+        Some(Marker::Restoring(_)) => {
             bail!("{url} is not restored completely: run `metrolith restore` again")
         }
-        Some(owner) if owner == config.take_over_bucket => {
+        Some(copy @ Marker::Copy { id, .. }) => {
+            let (given, marker) = (&config.take_over_bucket, copy.to_string());
+            // Earlier releases printed the id of the backup's cluster, so procedures may have that one.
+            let is_meant = given == id
+                || *given == marker
+                || bucket.generation().await?.is_some_and(|generation| generation.cluster == *given);
+            ensure!(
+                is_meant,
+                "bucket {url} is a restored copy: to make a cluster of it, start with --take-over-bucket {id}"
+            );
+            tracing::info!(bucket = url, copy = id, "taking over the restored bucket");
+            bucket.depose(&marker).await.with_context(|| format!("take over bucket {url}"))
+        }
+        Some(Marker::Cluster(_))
+            if matches!(Marker::parse(&config.take_over_bucket), Marker::Copy { .. })
+                && bucket.generation().await?.is_none_or(|generation| generation.id != config.take_over_bucket) =>
+        {
+            bail!(
+                "setting take_over_bucket: that is the id of a restored copy, but {url} belongs to a cluster. \
+                 Set bucket to the location of the copy"
+            )
+        }
+        Some(Marker::Cluster(owner)) if owner == config.take_over_bucket => {
             tracing::warn!(bucket = url, former_cluster = owner, "taking over the bucket");
             bucket.depose(owner).await.with_context(|| format!("take over bucket {url}"))
         }
@@ -210,8 +233,8 @@ pub(super) async fn verify_owner(bucket: &Bucket, cluster: &str, may_claim: bool
     };
     match owner {
         Some(owner) if owner == cluster => Ok(()),
-        // An unavailable bucket must not stop ingestion.
-        Some(owner) if owner.strip_prefix(layout::RESTORING) == Some(cluster) => Ok(()),
+        // The running cluster decides whether to claim it (`recovery::restored`).
+        Some(owner) if Marker::parse(&owner).is_of_restore() => Ok(()),
         Some(owner) => bail!(taken_over(bucket, &format!("cluster {owner}"), cluster)),
         None => bail!(
             "{url} on this machine is not the bucket of cluster {cluster}: is it not mounted? All nodes need the same \
@@ -224,7 +247,13 @@ pub(super) async fn verify_owner(bucket: &Bucket, cluster: &str, may_claim: bool
 
 /// Claims the bucket for a new cluster, also from a deposed owner.
 pub(super) async fn succeed(bucket: &Bucket, cluster: &str) -> anyhow::Result<()> {
-    if bucket.owner().await.context("read the owner of the bucket")?.is_some_and(|owner| owner.starts_with(DEPOSED)) {
+    let owner = bucket.owner().await.context("read the owner of the bucket")?.unwrap_or_default();
+    ensure!(
+        !Marker::parse(&owner).is_of_restore(),
+        "{} was restored meanwhile: start with an empty data directory",
+        bucket.url()
+    );
+    if owner.starts_with(DEPOSED) {
         bucket.set_owner(cluster).await?;
     }
     verify_owner(bucket, cluster, true).await

@@ -29,6 +29,7 @@ use crate::meta;
 use crate::store::Tables;
 use crate::store::catalog::foreign;
 use crate::store::catalog::uncompared::Uncompared;
+use crate::store::generation::Marker;
 use crate::store::layout::{self, TableDir};
 
 /// How long a starting node waits for the check, if the bucket responds.
@@ -125,7 +126,7 @@ impl RollbackCheck {
     async fn attempt(&mut self) -> anyhow::Result<()> {
         let (url, cluster) = (self.tables.bucket().url(), &self.cluster);
         if let Some(owner) = self.tables.bucket().owner().await?.filter(|owner| owner != cluster) {
-            anyhow::ensure!(!owner.starts_with(layout::RESTORING), "the bucket is being restored");
+            anyhow::ensure!(!Marker::parse(&owner).is_of_restore(), "the bucket is being restored");
             bail!(PermanentFailure(super::bucket::taken_over(
                 self.tables.bucket(),
                 &format!("cluster {owner}"),

@@ -152,6 +152,8 @@ kinds! {
         "Check that the nodes can write to the bucket, and that all have the same `archive.key_file`.";
     RESTORE_INCOMPLETE: "restore_incomplete", CRITICAL, "MetrolithRestoreIncomplete", pages 0,
         "Correct the cause: the cluster keeps trying. To give that part up, delete its directory from the bucket.";
+    BACKUPS_STOPPED: "backups_stopped", WARNING, "MetrolithBackupsStopped",
+        "Repair the job that runs `metrolith backup`. If you want no more backups, run `metrolith backup --stopped`.";
     RULES_FAILING: "rules_failing", WARNING, "MetrolithRuleEvaluationsFail",
         "Read the errors in `/api/v1/rules` or the web UI, and correct the rules or raise the limit that they meet."
         => RULE_FAILING: "MetrolithRuleFailing", Tenant, "Rules fail to evaluate.";

@@ -32,6 +32,7 @@ impl Recovery {
         applies: bool,
     ) -> Result<Effect, Error> {
         let (bucket, app, mut notes) = (&self.editor.bucket, layout::loss_app_id(tenant), Vec::new());
+        Box::pin(self.claim_copy()).await?;
         if bucket.owner().await.map_err(to_error)?.as_ref() != Some(&self.source.name) {
             let remedy = format!("if it is the right one, write {} to its {}", self.source.name, layout::OWNER);
             return Err(Error::new(

@@ -19,6 +19,7 @@
 #[cfg(any(test, feature = "testkit"))]
 pub(crate) mod arbitrary;
 mod archiver;
+pub(crate) mod backups;
 mod import;
 pub(crate) mod key;
 mod left_behind;
@@ -27,6 +28,7 @@ mod mirror;
 pub(crate) mod objects;
 mod own_metrics;
 mod replay;
+pub(crate) mod restored;
 mod service;
 pub(crate) mod settings;
 mod trash;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 
 use super::archiver::Archived;
+use super::backups::BackupWatch;
 use super::key::Key;
 use super::mirror::Mirror;
 use super::objects::{Object, Source, chain};
@@ -43,6 +44,7 @@ pub(crate) struct Recovery {
     /// A replay holds a whole shard in memory.
     pub(super) replaying: tokio::sync::Mutex<()>,
     pub(super) problems: Register,
+    pub backups: BackupWatch,
     pub is_impaired: AtomicBool,
     /// The node takes targets and rules, and stores their samples.
     pub is_storing: AtomicBool,
@@ -70,6 +72,7 @@ impl Recovery {
             settings,
             replaying,
             problems,
+            backups: BackupWatch::default(),
             is_impaired,
             is_storing: AtomicBool::new(false),
             awaits_replay,
@@ -82,7 +85,13 @@ impl Recovery {
     /// Archives and replays until dropped.
     pub(crate) async fn run(self: Arc<Self>) {
         let interval = self.ingest.config.archive.interval.min(MAX_CHECK_INTERVAL);
-        tokio::join!(self.keep_shards_archived(), self.keep_settings_archived(interval), self.keep_replaying(interval));
+        tokio::join!(
+            self.keep_shards_archived(),
+            self.keep_settings_archived(interval),
+            self.keep_replaying(interval),
+            self.keep_claiming_copies(),
+            self.keep_watching_backups()
+        );
     }
 
     pub(super) fn meta(&self) -> &meta::Client {

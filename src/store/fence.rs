@@ -10,9 +10,10 @@ use std::time::Duration;
 use futures::FutureExt;
 use object_store::path::Path;
 use parking_lot::Mutex;
-use tokio::sync::SetOnce;
+use tokio::sync::{Notify, SetOnce};
 use tokio::time::Instant;
 
+use super::generation::Marker;
 use super::{Bucket, Error, layout};
 
 /// How long one read of the marker permits writes, so that a flush of many files needs few reads.
@@ -22,7 +23,7 @@ pub(crate) const DEPOSED: &str = "taken-from-";
 
 #[derive(Debug)]
 pub(super) enum Fence {
-    Owner { cluster: String, lease_end: Mutex<Instant>, deposed: SetOnce<()> },
+    Owner { cluster: String, lease_end: Mutex<Instant>, deposed: SetOnce<()>, found_copy: Notify },
     Reader,
 }
 
@@ -30,7 +31,8 @@ impl Bucket {
     /// Returns a handle that changes the bucket only while `cluster` owns it.
     pub(crate) fn fenced(mut self, cluster: &str) -> Self {
         let (cluster, lease_end) = (cluster.to_owned(), Instant::now().into());
-        self.fence = Some(Fence::Owner { cluster, lease_end, deposed: SetOnce::new() }.into());
+        self.fence =
+            Some(Fence::Owner { cluster, lease_end, deposed: SetOnce::new(), found_copy: Notify::new() }.into());
         self
     }
 
@@ -59,12 +61,20 @@ impl Bucket {
         }
     }
 
+    /// Resolves once a read of the marker since the last call has shown a restored copy.
+    pub(crate) async fn found_copy(&self) {
+        match self.fence.as_deref() {
+            Some(Fence::Owner { found_copy, .. }) => found_copy.notified().await,
+            _ => std::future::pending().await,
+        }
+    }
+
     /// A marker that is empty or mistyped is no take-over.
     pub(super) fn note_owner(&self, owner: &str) {
-        if let Some(Fence::Owner { cluster, deposed, .. }) = self.fence.as_deref()
-            && owner != cluster
-            && uuid::Uuid::try_parse(owner.trim_start_matches(DEPOSED)).is_ok()
-        {
+        let Some(Fence::Owner { cluster, deposed, found_copy, .. }) = self.fence.as_deref() else { return };
+        if matches!(Marker::parse(owner), Marker::Copy { .. }) {
+            found_copy.notify_one();
+        } else if owner != cluster && uuid::Uuid::try_parse(owner.trim_start_matches(DEPOSED)).is_ok() {
             // An earlier read may have shown it.
             let _ = deposed.set(());
         }
@@ -87,6 +97,9 @@ impl Bucket {
             }
             match self.owner().boxed().await {
                 Ok(Some(owner)) if owner == *cluster => *lease_end.lock() = now + LEASE,
+                Ok(Some(owner)) if Marker::parse(&owner).is_of_restore() => {
+                    return refusal(format!("{url} is a restored copy that is not claimed yet").into());
+                }
                 Ok(Some(owner)) => return refusal(format!("cluster {owner} has taken over {url}").into()),
                 Ok(None) => {
                     return refusal(

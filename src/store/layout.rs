@@ -66,7 +66,12 @@ pub(crate) const DRILL: &str = "_metrolith/drill";
 /// Precedes a cluster's id in the owner marker of its backup.
 pub(crate) const BACKUP_OF: &str = "backup-of-";
 
-/// Precedes it in the marker of a bucket into which that backup is being copied.
+/// Key of the object that tells which backup the bucket was restored from.
+pub(crate) const GENERATION: &str = "_metrolith/generation";
+/// Key of the object with the times of the latest backups.
+pub(crate) const BACKUP_TIMES: &str = "_metrolith/backup-times";
+
+/// Precedes a copy's id in the owner marker while a backup is being copied.
 pub(crate) const RESTORING: &str = "restoring-";
 
 /// Key of the object that holds the owning cluster's id.

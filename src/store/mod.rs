@@ -34,6 +34,7 @@ mod fence;
 pub(crate) mod fetch_stats;
 #[doc(hidden)]
 pub mod gc;
+pub(crate) mod generation;
 pub mod layout;
 #[doc(hidden)]
 pub mod metrics;

@@ -1,6 +1,6 @@
 //! Bucket ownership: `_metrolith/cluster` holds, as text, the id of the only cluster that writes to the bucket.
 //!
-//! *Invariants:* a claim writes the id only if it is absent. Only a take-over or a restore replaces it. On a store
+//! *Invariants:* a claim writes the id only if it is absent. Only a take-over replaces a cluster's id. On a store
 //! without conditional puts, two simultaneous claims may overwrite each other.
 //!
 //! *Not here:* handling a bucket owned by another cluster (`node::bucket`).

@@ -22,6 +22,7 @@ mod exemplars;
 mod explaining;
 mod federation;
 mod first_reads;
+mod generations;
 mod histogram_rollups;
 mod issuers;
 mod label_access;

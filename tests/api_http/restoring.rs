@@ -9,13 +9,13 @@ use super::{TestNode, now_ms};
 
 impl TestNode {
     /// Writes one sample and waits until the bucket has it.
-    async fn store_sample(&self, tenant: &str, age_ms: i64) {
+    pub(super) async fn store_sample(&self, tenant: &str, age_ms: i64) {
         assert_eq!(self.write_as(tenant, vec![metric("up", &[(now_ms() - age_ms, 1.0)])]).await.status, 204);
         assert_eq!(self.post_form("admin/cluster/flush", &[]).await.status, 204);
     }
 
     /// The tenant's number of samples, or the status of the failed query.
-    async fn count_stored(&self, tenant: &str) -> Result<usize, u16> {
+    pub(super) async fn count_stored(&self, tenant: &str) -> Result<usize, u16> {
         let reply = self.api_get_as(Some(tenant), "query", &[("query", "up[1h]")]).await;
         let count = || reply.json()["data"]["result"][0]["values"].as_array().map_or(0, Vec::len);
         (reply.status == 200).then(count).ok_or(reply.status)

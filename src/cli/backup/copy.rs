@@ -5,7 +5,7 @@
 //!
 //! *Not here:* manifests and settings (`backup`, `restore`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context, anyhow, ensure};
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use reqwest::Method;
 use tokio::runtime::Runtime;
 
-use super::Manifest;
+use super::location::{Backup, Manifest};
 use crate::block;
 use crate::cli::progress::Progress;
 use crate::cli::server::{Refusal, RetryingClient};
@@ -34,17 +34,19 @@ const PART_BYTES: u64 = 16 << 20;
 
 pub(super) enum Origin<'a> {
     Node(&'a RetryingClient<'a>),
-    Backup(&'a Bucket),
+    Backup(&'a Backup),
 }
 
 pub(super) struct Copier<'a> {
     runtime: &'a Runtime,
     origin: Origin<'a>,
-    target: &'a Bucket,
+    pub target: &'a Bucket,
     progress: Mutex<Progress>,
     copied_bytes: AtomicU64,
     total_bytes: u64,
     tables: usize,
+    /// The tables whose blocks [`Self::copy_ahead`] has copied.
+    copied_ahead: BTreeSet<TableDir>,
     pub problems: Vec<String>,
     /// Whether the blocks of the previous backup count as verified.
     pub trusts_previous: bool,
@@ -61,6 +63,7 @@ impl<'a> Copier<'a> {
             copied_bytes,
             total_bytes,
             tables,
+            copied_ahead: BTreeSet::new(),
             problems,
             trusts_previous: false,
         }
@@ -86,6 +89,37 @@ impl<'a> Copier<'a> {
         }
         self.progress.lock().clear();
         Ok(())
+    }
+
+    /// Copies the blocks of the tables that the target has already. They have no effect before [`Self::copy_tables`].
+    pub(super) fn copy_ahead(&mut self, manifest: &Manifest) -> anyhow::Result<()> {
+        for (dir, version) in manifest.tables()? {
+            let present = self.runtime.wait_for(self.target.sizes(&layout::table(&dir)))?;
+            // Data files without a log would be a damaged table.
+            if present.contains_key(&layout::last_checkpoint(&dir))
+                && let Some(table) = unless_damaged(self.read_table(&dir, version))?
+            {
+                let due = Vec::from_iter(table.blocks().iter().map(|block| &**block));
+                let damage = self.copy_blocks(&dir, due, &present, &format!("tenant {}", dir.tenant()))?;
+                self.problems.extend(damage);
+                self.copied_ahead.insert(dir);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the origin has a table of the backup `former` in the target. No two clusters create the same id.
+    pub(super) fn shares_a_table(&self, current: &Manifest, former: &Manifest) -> anyhow::Result<bool> {
+        for (dir, version) in former.tables()? {
+            if let Some(own_version) = current.version_of(&dir)
+                && let Some(own) = unless_damaged(self.read_table(&dir, own_version))?
+                && let Some(saved) = unless_damaged(self.runtime.wait_for(former.table(self.target, &dir, version)))?
+                && own.table_id() == saved.table_id()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Copies only the blocks that the target's tables list, and leaves their logs alone. A name identifies its bytes,
@@ -156,7 +190,7 @@ impl<'a> Copier<'a> {
 
     fn read_table(&self, dir: &TableDir, version: u64) -> anyhow::Result<TableSnapshot> {
         Ok(match self.origin {
-            Origin::Backup(bucket) => self.runtime.wait_for(checkpoint::read(bucket, dir, version))?.snapshot,
+            Origin::Backup(backup) => self.runtime.wait_for(backup.table(dir, version))?,
             Origin::Node(client) => {
                 let path = format!("admin/tables/{}/checkpoint?version={version}", dir.tenant());
                 checkpoint::decode(dir, version, client.send(Method::GET, &path, Bytes::new())?)
@@ -178,7 +212,8 @@ impl<'a> Copier<'a> {
                 .is_some_and(|(then, path)| then.snapshot.has_file(&path))
         };
         let is_copied = |block: &Block| {
-            block.files.iter().all(|file| present.get(&file.key) == Some(&file.size) && is_verified(&file.key))
+            self.copied_ahead.contains(dir)
+                || block.files.iter().all(|file| present.get(&file.key) == Some(&file.size) && is_verified(&file.key))
         };
         let due = Vec::from_iter(table.blocks().iter().map(|block| &**block).filter(|block| !is_copied(block)));
         let damage = self.copy_blocks(dir, due, &present, label)?;
@@ -186,7 +221,7 @@ impl<'a> Copier<'a> {
         // Other Delta readers expect these files. Metrolith has all it needs in the checkpoint.
         let copy_if_there = |key: Path| match present.contains_key(&key) {
             true => Ok(()),
-            false => self.copy_file(dir, &key).or_else(|e| if is_damage(&e) { Ok(()) } else { Err(e) }),
+            false => unless_damaged(self.copy_file(dir, &key)).map(drop),
         };
         table.deletes().iter().map(|delete| delete.file.key(dir)).try_for_each(copy_if_there)?;
         runtime.wait_for(checkpoint::write(self.target, table))?;
@@ -242,7 +277,7 @@ impl<'a> Copier<'a> {
             Err(e) if is_damage(&e) && !there.is_empty() => {
                 // A damaged backup must not replace files that may be intact.
                 if let Origin::Backup(backup) = self.origin {
-                    verify(backup)?;
+                    verify(&backup.bucket)?;
                 }
                 eprintln!("warning: block {} is damaged in {}: copying it again", block.name, self.target.url());
                 there.iter().try_for_each(|file| self.copy_file(dir, &file.key))?;
@@ -269,7 +304,11 @@ impl<'a> Copier<'a> {
 
     fn read(&self, dir: &TableDir, key: &Path, offset: u64) -> anyhow::Result<Bytes> {
         match self.origin {
-            Origin::Backup(bucket) => Ok(self.runtime.wait_for(bucket.get_part(key, offset, PART_BYTES))?),
+            Origin::Backup(backup) if key.prefix_matches(&layout::log(dir)) => {
+                let log = self.runtime.wait_for(backup.manifest.log_in(&backup.bucket, dir))?;
+                Ok(self.runtime.wait_for(log.get_part(key, offset, PART_BYTES))?)
+            }
+            Origin::Backup(backup) => Ok(self.runtime.wait_for(backup.bucket.get_part(key, offset, PART_BYTES))?),
             Origin::Node(client) => {
                 let path = layout::relative_to_table(dir, key).context("BUG: a file outside its table")?;
                 let request =
@@ -278,6 +317,10 @@ impl<'a> Copier<'a> {
             }
         }
     }
+}
+
+pub(super) fn unless_damaged<T>(outcome: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    outcome.map(Some).or_else(|e| if is_damage(&e) { Ok(None) } else { Err(e) })
 }
 
 fn is_damage(error: &anyhow::Error) -> bool {

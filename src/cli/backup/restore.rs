@@ -1,32 +1,39 @@
 //! `metrolith restore`: copies a backup into a bucket, or one of its tenants into a running cluster.
 //!
-//! *Invariants:* the backup is only read. In the target, only damaged files are replaced. No node starts a cluster on
-//! a bucket that is half restored.
+//! *Invariants:*
+//! - The backup is only read.
+//! - In a bucket that a cluster owns, only missing and damaged files are replaced, and the owner stays.
+//! - Any other bucket becomes a copy of exactly this backup (`store::generation`). No cluster starts on half a copy.
 //!
-//! *Not here:* copying a table (`copy`), importing one (`cli::import::backup`).
+//! *Not here:* copying a table (`copy`), restoring a tenant (`tenant`).
 
 use anyhow::{Context, bail, ensure};
 use tokio::runtime::Runtime;
 
-use super::copy::{Copier, Origin};
-use super::{Manifest, backups, has_tables, key_of, runtime};
-use crate::cli::import::{backup::import_table, data_dir::restore_settings};
-use crate::cli::server::{RetryingClient, ServerArgs};
+use super::copy::{Copier, Origin, unless_damaged};
+use super::location::{Backup, Manifest, backups, files_of, key_of};
+use super::{has_tables, runtime};
+use crate::cli::server::ServerArgs;
 use crate::cli::table::print;
 use crate::cli::{columns::printable, units};
 use crate::config::bucket_url;
 use crate::env::work::WaitFor;
-use crate::proto::archive::Settings;
+use crate::env::{SystemRng, crash};
 use crate::raft::GroupId;
+use crate::recovery::backups::BackupTimes;
 use crate::recovery::objects::{Source, decode};
+use crate::recovery::restored::{SETTINGS_INDEX, remove_settings};
 use crate::store::Bucket;
-use crate::store::catalog::{checkpoint, tables::newest_version};
-use crate::store::layout::RESTORING;
+use crate::store::catalog::tables::newest_version;
+use crate::store::generation::{Generation, Marker, new_copy_id};
+use crate::store::layout::{self, TableDir};
 
 const EXAMPLES: &str = "\
 Examples:
   # everything, into an empty bucket or the cluster's own
   metrolith restore --from s3://backups/metrolith --to s3://metrics/prod --yes
+  # a copy on which a cluster notifies, sends and scrapes nothing
+  metrolith restore --from s3://backups/metrolith --to s3://metrics/drill --drill --yes
   # one tenant, into a running cluster
   metrolith restore --from s3://backups/metrolith --tenant team-1 --url http://node-1:9009 --yes
 
@@ -41,8 +48,13 @@ pub(in crate::cli) struct Args {
     /// Restore everything into this bucket
     #[arg(long, value_name = "URL", required_unless_present = "tenant", conflicts_with = "tenant")]
     to: Option<String>,
+    /// Mark the copy, so that a cluster on it is silent until `metrolith cluster promote`
+    #[arg(long, conflicts_with = "tenant")]
+    drill: bool,
     #[command(flatten)]
     server: ServerArgs,
+    #[command(flatten)]
+    tenant_options: super::tenant::Options,
     /// Take the newest backup whose time (UTC) begins like this, such as 2026-06-01 [default: the newest]
     #[arg(long, value_name = "TIME", default_value = "", hide_default_value = true)]
     at: String,
@@ -51,20 +63,15 @@ pub(in crate::cli) struct Args {
     yes: bool,
 }
 
-struct Backup {
-    bucket: Bucket,
-    manifest: Manifest,
-    settings: Settings,
-}
-
 pub(in crate::cli) fn run(args: &Args) -> anyhow::Result<()> {
     let runtime = runtime()?;
     let backup = runtime.wait_for(open(args)).context("--from")?;
-    match (&args.to, &args.server.tenant) {
-        (Some(to), _) => {
-            into_bucket(&runtime, backup, &Bucket::open(&super::target_url(to)?).context("--to")?, args.yes)?
+    match &args.to {
+        Some(to) => {
+            let target = Bucket::open(&super::target_url(to)?).context("--to")?;
+            Restore { runtime: &runtime, backup: &backup, target: &target, args }.run()?;
         }
-        (None, tenant) => into_cluster(&runtime, backup, tenant.as_deref().unwrap_or_default(), args)?,
+        None => super::tenant::restore(&runtime, backup, &args.server, &args.tenant_options, args.yes)?,
     }
     if args.yes { Ok(()) } else { print("nothing was changed: restore with --yes\n") }
 }
@@ -94,80 +101,167 @@ async fn open(args: &Args) -> anyhow::Result<Backup> {
     Ok(Backup { bucket, manifest, settings })
 }
 
-fn into_bucket(runtime: &Runtime, mut backup: Backup, target: &Bucket, applies: bool) -> anyhow::Result<()> {
-    let (cluster, url) = (backup.manifest.cluster.clone(), target.url());
-    let owner = runtime.wait_for(target.owner())?;
-    match &owner {
-        Some(owner) if owner.trim_start_matches(RESTORING) == cluster => {}
-        Some(owner) => {
-            print(&format!(
-                "{url} belongs to {owner}, so it gets only the missing and damaged blocks of its tables\n"
-            ))?;
-            let mut copier = Copier::new(runtime, Origin::Backup(&backup.bucket), target);
-            if applies {
-                copier.mend_tables(&backup.manifest)?;
-                copier.check_rewritten(&backup.manifest)?;
-                print(&format!("checked {}\n", copier.summary()))?;
-            }
-            return copier.check_complete();
-        }
-        None => ensure!(
-            !runtime.wait_for(has_tables(target))?,
-            "{url} has tables, but no owner: if they are of cluster {cluster}, write that to its _metrolith/cluster"
-        ),
-    }
-    let (tables, tenants) = (backup.manifest.tables.len(), backup.settings.tenants.len());
-    print(&format!("{url} gets what it lacks of {tables} tables and the settings of {tenants} tenants\n"))?;
-    for (dir, version) in backup.manifest.tables()? {
-        if runtime.wait_for(newest_version(target, &dir))? > Some(version) {
-            let remedy = "what it has deleted, expired or given up since comes back only with --tenant";
-            eprintln!("warning: the table of {} is newer than this backup, and stays so: {remedy}", dir.tenant());
-        }
-    }
-    if !applies {
-        return Ok(());
-    }
-    if owner.is_none() {
-        runtime.wait_for(target.set_owner(&format!("{RESTORING}{cluster}")))?;
-    }
-    let (mut copier, source) =
-        (Copier::new(runtime, Origin::Backup(&backup.bucket), target), Source::new(target, &cluster));
-    copier.copy_tables(&mut backup.manifest, &Manifest::default())?;
-    copier.check_rewritten(&backup.manifest)?;
-    if runtime.wait_for(source.objects(GroupId::ALERTING))?.is_empty() {
-        runtime.wait_for(backup.settings.write(&source, 0, None))?;
-    }
-    if runtime.wait_for(target.owner())?.is_some_and(|owner| owner.starts_with(RESTORING)) {
-        runtime.wait_for(target.set_owner(&cluster))?;
-    }
-    print(&format!(
-        "restored {}\n\
-         if the nodes still have their disks, run `metrolith table accept-loss`\n\
-         otherwise start them with --bucket {url} --take-over-bucket {cluster}\n",
-        copier.summary()
-    ))?;
-    copier.check_complete()
+/// A restore into a bucket.
+#[derive(Clone, Copy)]
+struct Restore<'a> {
+    runtime: &'a Runtime,
+    backup: &'a Backup,
+    target: &'a Bucket,
+    args: &'a Args,
 }
 
-fn into_cluster(runtime: &Runtime, mut backup: Backup, tenant: &str, args: &Args) -> anyhow::Result<()> {
-    let client = RetryingClient::new(&args.server, runtime)?;
-    let table = backup.manifest.tables()?.into_iter().find(|(dir, _)| dir.tenant().as_str() == tenant);
-    let table =
-        table.map(|(dir, version)| runtime.wait_for(checkpoint::read(&backup.bucket, &dir, version))).transpose()?;
-    backup.settings.tenants.retain(|name, _| name == tenant);
-    ensure!(table.is_some() || !backup.settings.tenants.is_empty(), "the backup has no tenant {tenant:?}");
-    let bytes = table.iter().flat_map(|table| table.snapshot.blocks()).map(|block| block.bytes()).sum();
-    print(&format!(
-        "tenant {tenant} gets {} of samples, also those deleted since, and the settings it lacks\n",
-        units::bytes(bytes)
-    ))?;
-    if !args.yes {
-        return Ok(());
+impl Restore<'_> {
+    fn run(self) -> anyhow::Result<()> {
+        let Self { runtime, backup, target, args } = self;
+        let (cluster, url) = (backup.manifest.cluster.as_str(), target.url());
+        let owner = runtime.wait_for(target.owner())?;
+        let id = match owner.as_deref().map(Marker::parse) {
+            None => {
+                ensure!(
+                    !runtime.wait_for(has_tables(target))?,
+                    "{url} has tables, but no owner: write the id of their cluster to its _metrolith/cluster"
+                );
+                new_copy_id(&SystemRng)
+            }
+            // An earlier release has begun this copy.
+            Some(Marker::Restoring(id)) if id == cluster => new_copy_id(&SystemRng),
+            Some(Marker::Restoring(id) | Marker::Copy { id, .. }) => {
+                let is_related = |last: Generation| last.cluster == cluster || last.location == backup.bucket.url();
+                ensure!(
+                    runtime.wait_for(target.generation())?.is_some_and(is_related),
+                    "{url} is a copy of another cluster's backup: choose an empty location"
+                );
+                id.to_owned()
+            }
+            // The owner's id is not printed, because it would take over this bucket.
+            Some(owner) => {
+                ensure!(!args.drill, "--drill: {url} belongs to a cluster: choose an empty location");
+                return if owner == Marker::Cluster(cluster) { self.refill() } else { self.mend() };
+            }
+        };
+        let (tables, tenants) = (backup.manifest.tables.len(), backup.settings.tenants.len());
+        let replaced = if owner.is_some() { ", in place of what was restored to it before" } else { "" };
+        print(&format!("{url} gets {tables} tables and the settings of {tenants} tenants{replaced}\n"))?;
+        if args.yes { self.make_copy(&id, owner.as_deref()) } else { Ok(()) }
     }
-    let mut losses = Vec::from_iter(restore_settings(&client, &backup.settings)?);
-    if let Some(table) = table {
-        losses.extend(import_table(runtime, &client, &backup.bucket, &table.snapshot)?);
+
+    /// `marker` is that of an earlier restore. Its copy can be taken over until most blocks of this one are there.
+    fn make_copy(self, id: &str, marker: Option<&str>) -> anyhow::Result<()> {
+        let Self { runtime, backup, target, args } = self;
+        let (Manifest { cluster, time_ms, .. }, url) = (&backup.manifest, target.url());
+        let restoring = Marker::Restoring(id).to_string();
+        let [before, during] = [marker.unwrap_or_default(), restoring.as_str()].map(|own| target.clone().fenced(own));
+        let mut copier = Copier::new(runtime, Origin::Backup(backup), &before);
+        copier.copy_ahead(&backup.manifest)?;
+        let location = backup.bucket.url().to_owned();
+        let generation = Generation { id: id.to_owned(), cluster: cluster.clone(), location, backup_ms: *time_ms };
+        // A repeat needs it as soon as the marker is there.
+        if runtime.wait_for(target.generation())?.is_none_or(|last| last.id != id) {
+            runtime.wait_for(target.put_json(layout::GENERATION, &generation))?;
+        }
+        runtime.wait_for(replace_marker(target, marker, &restoring))?;
+        if args.drill {
+            runtime.wait_for(during.mark_as_drill())?;
+        }
+        for (dir, version) in backup.manifest.tables()? {
+            // It may be another generation's entry with that number.
+            runtime.wait_for(during.delete(&layout::log_entry(&dir, version)))?;
+        }
+        copier.target = &during;
+        copier.copy_tables(&mut backup.manifest.clone(), &Manifest::default())?;
+        crash::point("restore-copied");
+        runtime.wait_for(remove_others(backup, &during, copier.problems.is_empty()))?;
+        runtime.wait_for(write_settings(backup, &during))?;
+        let times =
+            runtime.wait_for(backups(&backup.bucket))?.into_iter().fold(BackupTimes::default(), BackupTimes::with);
+        runtime.wait_for(during.put_json(layout::BACKUP_TIMES, &times))?;
+        runtime.wait_for(during.put_json(layout::GENERATION, &generation))?;
+        let is_drill = runtime.wait_for(target.is_drill())?;
+        runtime.wait_for(replace_marker(target, Some(&restoring), &Marker::Copy { id, is_drill }.to_string()))?;
+        let advice = match is_drill {
+            true => "this is a drill: a cluster on it is silent until `metrolith cluster promote`\nstart new nodes",
+            false => {
+                "if the nodes of this bucket still have their disks, run `metrolith table accept-loss`\n\
+                 otherwise start them"
+            }
+        };
+        print(&format!("restored {}\n{advice} with --bucket {url} --take-over-bucket {id}\n", copier.summary()))?;
+        copier.check_complete()
     }
-    ensure!(losses.is_empty(), "{}", losses.join("; "));
+
+    /// The backup's cluster owns the target, so its logs fit there too.
+    fn refill(self) -> anyhow::Result<()> {
+        let Self { runtime, backup, target, args } = self;
+        let (tables, tenants, url) = (backup.manifest.tables.len(), backup.settings.tenants.len(), target.url());
+        print(&format!("{url} gets what it lacks of {tables} tables and the settings of {tenants} tenants\n"))?;
+        for (dir, version) in backup.manifest.tables()? {
+            if runtime.wait_for(newest_version(target, &dir))? > Some(version) {
+                let remedy = "what it has deleted, expired or given up since comes back only with --tenant";
+                eprintln!("warning: the table of {} is newer than this backup, and stays so: {remedy}", dir.tenant());
+            }
+        }
+        if !args.yes {
+            return Ok(());
+        }
+        let (mut copier, mut manifest) =
+            (Copier::new(runtime, Origin::Backup(backup), target), backup.manifest.clone());
+        copier.copy_tables(&mut manifest, &Manifest::default())?;
+        copier.check_rewritten(&manifest)?;
+        runtime.wait_for(write_settings(backup, target))?;
+        print(&format!(
+            "restored {}\n\
+             if the nodes still have their disks, run `metrolith table accept-loss`\n\
+             otherwise see \"Take over a bucket\" in docs/backup.md\n",
+            copier.summary()
+        ))?;
+        copier.check_complete()
+    }
+
+    fn mend(self) -> anyhow::Result<()> {
+        let Self { runtime, backup, target, args } = self;
+        let url = target.url();
+        print(&format!("{url} belongs to another cluster, so it gets only its missing and damaged blocks\n"))?;
+        let mut copier = Copier::new(runtime, Origin::Backup(backup), target);
+        if args.yes {
+            copier.mend_tables(&backup.manifest)?;
+            copier.check_rewritten(&backup.manifest)?;
+            print(&format!("checked {}\n", copier.summary()))?;
+        }
+        copier.check_complete()
+    }
+}
+
+async fn replace_marker(target: &Bucket, expected: Option<&str>, new: &str) -> anyhow::Result<()> {
+    ensure!(target.owner().await?.as_deref() == expected, "{} has got another owner meanwhile", target.url());
+    Ok(target.set_owner(new).await?)
+}
+
+/// Replaces the settings of earlier restores, but not those that the cluster has archived.
+async fn write_settings(backup: &Backup, target: &Bucket) -> anyhow::Result<()> {
+    remove_settings(target).await?;
+    let source = Source::new(target, &backup.manifest.cluster);
+    if source.objects(GroupId::ALERTING).await?.is_empty() {
+        backup.settings.clone().write(&source, SETTINGS_INDEX, None).await?;
+    }
+    Ok(())
+}
+
+/// Removes from a copy what other backups have brought. It may have the only intact files of what a backup lacks.
+async fn remove_others(backup: &Backup, copy: &Bucket, is_complete: bool) -> anyhow::Result<()> {
+    for dir in copy.list_directories(&layout::tables()).await?.iter().filter_map(TableDir::parse) {
+        let mut others = copy.sizes(&layout::table(&dir)).await?;
+        if let Some(version) = backup.manifest.version_of(&dir) {
+            let Some(table) = unless_damaged(backup.table(&dir, version).await)? else { continue };
+            for key in files_of(&table) {
+                others.remove(&key);
+            }
+            others.retain(|key, _| is_complete || key.prefix_matches(&layout::log(&dir)));
+        } else {
+            copy.delete(&layout::register_entry(&dir)).await?;
+        }
+        for key in others.keys() {
+            copy.delete(key).await?;
+        }
+    }
     Ok(())
 }

@@ -90,6 +90,10 @@ impl Horizons {
         self.changed.notify_one();
     }
 
+    pub(super) fn forget(&self, tenant: &TenantId) {
+        self.state.lock().all.remove(tenant);
+    }
+
     /// Restores the horizons that an earlier process saved, for tenants that have none yet.
     pub fn restore(&self, saved: impl IntoIterator<Item = (TenantId, Horizon)>) {
         let mut state = self.state.lock();

@@ -160,6 +160,14 @@ impl Tables {
         horizon.inspect(|horizon| self.horizons.record(dir.tenant(), *horizon))
     }
 
+    /// Forgets a table whose versions have got another meaning.
+    pub(crate) async fn forget(&self, dir: &TableDir) {
+        let cached = self.cached(dir);
+        let _guard = cached.refresh.lock().await;
+        cached.current.store(None);
+        self.horizons.forget(dir.tenant());
+    }
+
     /// Whether some version of a table is in memory.
     pub fn is_cached(&self, dir: &TableDir) -> bool {
         self.cache.lock().tables.get(dir).is_some_and(|(table, _)| table.current.load().is_some())

@@ -57,6 +57,7 @@ pub(super) fn all_tenants_routes() -> Router<App> {
         .route("/active_queries/{id}", delete(active::cancel::<AllTenants>))
         .route("/top_queries", get(top_queries::list::<AllTenants>))
         .route("/tenants", get(tenants::list))
+        .route("/backups", post(recovery::record_backup).delete(recovery::forget_backups))
         .route("/tables", get(recovery::tables))
         .route("/tables/{tenant}/removals", get(recovery::removals))
         .route("/tables/{tenant}/restore", post(recovery::undo))

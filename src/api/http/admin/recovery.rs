@@ -41,7 +41,20 @@ pub(super) async fn tables(State(app): State<App>, Extension(recovery): Service)
     let tables =
         state.tables.iter().filter_map(|(tenant, table)| Some((table.dir(tenant).to_string(), json!(table.version?))));
     let (cluster, tables) = (state.cluster.map(|id| id.to_string()), serde_json::Map::from_iter(tables));
-    Ok(success(&json!({ "cluster": cluster, "bucket": state.bucket, "tables": tables, "problems": problems })))
+    let is_secondary = app.ingest.config.read_only || state.is_drill();
+    Ok(success(&json!({
+        "cluster": cluster, "bucket": state.bucket, "secondary": is_secondary, "tables": tables, "problems": problems,
+    })))
+}
+
+/// `POST /backups`.
+pub(super) async fn record_backup(Extension(recovery): Service) -> Result<Response, ApiError> {
+    recovery.record_backup().await.map(|()| no_data()).map_err(|e| ApiError::of(&e))
+}
+
+/// `DELETE /backups`.
+pub(super) async fn forget_backups(Extension(recovery): Service) -> Result<Response, ApiError> {
+    recovery.forget_backups().await.map(|()| no_data()).map_err(|e| ApiError::of(&e))
 }
 
 /// `GET /tables/{tenant}/checkpoint`: the table at `version`.

@@ -1,0 +1,192 @@
+//! Backups and restores across the clusters that follow each other on a bucket, and on copies of it.
+
+use std::fs;
+use std::time::Duration;
+
+use tokio::process::Command;
+
+use super::{TestNode, now_ms};
+
+/// A directory with nodes, buckets and the location `backups`. Commands run in it.
+struct Site(tempfile::TempDir);
+
+impl Site {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    async fn start_with(&self, bucket: &str, setting: (&str, &str)) -> anyhow::Result<TestNode> {
+        let (dir, bucket) = (tempfile::tempdir_in(&self.0).unwrap().keep(), self.0.path().join(bucket));
+        TestNode::try_start(&dir, &[("bucket", bucket.to_str().unwrap()), setting], &[]).await
+    }
+
+    async fn start(&self, bucket: &str, id: &str) -> TestNode {
+        self.start_with(bucket, ("take_over_bucket", id)).await.unwrap()
+    }
+
+    async fn refusal(&self, bucket: &str, id: &str) -> String {
+        self.start_with(bucket, ("take_over_bucket", id)).await.err().unwrap().to_string()
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_metrolith"));
+        command.args(line.split_whitespace()).current_dir(&self.0);
+        command
+    }
+
+    async fn run(&self, line: &str) -> Result<String, String> {
+        let output = self.command(line).output().await.unwrap();
+        let text = String::from_utf8([output.stderr, output.stdout].concat()).unwrap();
+        if output.status.success() { Ok(text) } else { Err(text) }
+    }
+
+    /// Returns the backup's time, as `--at` takes it.
+    async fn back_up(&self, node: &TestNode, flags: &str) -> Result<String, String> {
+        // That time has whole seconds.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let text = self.run(&format!("backup --to ./backups --url {} {flags}", node.url)).await?;
+        Ok(text.split_once("backup of ").unwrap().1[..19].replace(' ', "T"))
+    }
+
+    /// Returns the printed id.
+    async fn restore(&self, bucket: &str, flags: &str) -> Option<String> {
+        let text = self.run(&format!("restore --from ./backups --to ./{bucket} --yes {flags}")).await.unwrap();
+        Some(text.split_once("--take-over-bucket ")?.1.trim().to_owned())
+    }
+
+    fn owner(&self, bucket: &str) -> String {
+        fs::read_to_string(self.0.path().join(bucket).join("_metrolith/cluster")).unwrap().trim().to_owned()
+    }
+
+    fn lose(&self, bucket: &str) {
+        fs::rename(self.0.path().join(bucket), tempfile::tempdir_in(&self.0).unwrap().keep()).unwrap();
+    }
+}
+
+async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
+    let wait = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    assert!(tokio::time::timeout(Duration::from_secs(180), wait).await.is_ok(), "waiting for {what}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_is_exactly_the_last_restored_backup_and_harms_neither_the_original_nor_its_backups() {
+    let site = Site::new();
+    let node = site.start("prod", "").await;
+    node.store_sample("a", 9000).await;
+    node.set_rule_group("a", "{name: g, rules: [{alert: Earlier, expr: absent_metric}]}").await;
+    let first = site.back_up(&node, "").await.unwrap();
+    node.store_sample("a", 0).await;
+    node.store_sample("b", 0).await;
+    node.set_rule_group("a", "{name: g, rules: [{alert: Later, expr: absent_metric}]}").await;
+    site.back_up(&node, "").await.unwrap();
+
+    let id = site.restore("copy", "--drill").await.unwrap();
+    let mut interrupted = site.command("restore --from ./backups --to ./copy --yes");
+    assert!(!interrupted.env("METROLITH_CRASH_AT", "restore-copied").output().await.unwrap().status.success());
+    assert!(site.refusal("copy", &id).await.contains("not restored completely"));
+    assert_eq!(site.restore("copy", &format!("--at {first}")).await.unwrap(), id);
+    assert!(site.refusal("prod", &id).await.contains("the id of a restored copy"));
+    assert_eq!(site.restore("prod", "").await, None);
+
+    let drill = site.start("copy", &id).await;
+    assert_eq!([drill.count_stored("a").await, drill.count_stored("b").await], [Ok(1), Ok(0)]);
+    eventually("the rule", async || drill.api_get_as(Some("a"), "rules", &[]).await.body.contains("Earlier")).await;
+    let forced = format!("--keep 1 --yes --take-over {}", site.owner("prod"));
+    assert!(site.back_up(&drill, &forced).await.unwrap_err().contains("a drill"));
+    assert!(site.run("restore --from ./backups --to ./copy --drill --yes").await.unwrap_err().contains("belongs to"));
+    drill.stop().await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
+async fn a_successor_reuses_versions_without_confusing_backups_or_readers() {
+    let site = Site::new();
+    let (node, mut times) = (site.start("prod", "").await, Vec::new());
+    for age_ms in [9000, 0] {
+        node.store_sample("a", age_ms).await;
+        times.push(site.back_up(&node, "").await.unwrap());
+    }
+    node.store_sample("b", 0).await;
+    let samples = async |node: &TestNode| node.data_as(Some("a"), "query", &[("query", "up[1h]")]).await;
+    let (former, former_samples) = (site.owner("prod"), samples(&node).await);
+    let reader = site.start_with("prod", ("read_only", "true")).await.unwrap();
+    assert_eq!(samples(&reader).await, former_samples);
+    node.stop().await;
+    site.lose("prod");
+    site.restore("prod", &format!("--at {}", times[0])).await.unwrap();
+    // Earlier releases printed this id.
+    let node = site.start("prod", &former).await;
+    node.store_sample("a", 0).await;
+    eventually("no table", async || reader.count_stored("b").await == Ok(0)).await;
+    eventually("the new table", async || samples(&reader).await == samples(&node).await).await;
+    reader.stop().await;
+
+    site.back_up(&node, "--keep 2 --yes").await.unwrap();
+    let clone = site.start("clone", &site.restore("clone", &format!("--at {}", times[1])).await.unwrap()).await;
+    assert_eq!(samples(&clone).await, former_samples);
+    let flag = format!("--take-over {}", site.owner("prod"));
+    assert!(site.back_up(&clone, "").await.unwrap_err().contains(&flag));
+    site.back_up(&clone, &flag).await.unwrap();
+    assert!(site.back_up(&node, "").await.unwrap_err().contains("another cluster"));
+    clone.stop().await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
+async fn a_running_cluster_claims_the_backup_of_its_predecessor_but_not_of_a_stranger() {
+    let site = Site::new();
+    let node = site.start("prod", "").await;
+    node.store_sample("a", 9000).await;
+    site.back_up(&node, "").await.unwrap();
+    node.stop().await;
+    let node = site.start("prod", &site.owner("prod")).await;
+    let successor = site.owner("prod");
+    site.lose("prod");
+    site.restore("prod", "").await.unwrap();
+    eventually("the claim", async || site.owner("prod") == successor).await;
+    site.run(&format!("table accept-loss --yes --url {}", node.url)).await.unwrap();
+    node.store_sample("a", 0).await;
+    assert_eq!(node.count_stored("a").await, Ok(2));
+    node.stop().await;
+
+    site.lose("prod");
+    let stranger = site.start("prod", "").await;
+    stranger.store_sample("a", 0).await;
+    assert!(site.back_up(&stranger, "--keep 1 --yes").await.unwrap_err().contains("another cluster"));
+    site.lose("prod");
+    let id = site.restore("prod", "").await.unwrap();
+    let refusal = site.run(&format!("table accept-loss --yes --url {}", stranger.url)).await.unwrap_err();
+    assert!(refusal.contains("never had its table"), "{refusal}");
+    assert_eq!(site.owner("prod"), id);
+    stranger.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
+async fn a_successor_reports_that_backups_have_stopped_until_the_next_one() {
+    let site = Site::new();
+    site.start("prod", "").await.stop().await;
+    let times_ms = [3, 2].map(|days| now_ms() - days * 86_400_000);
+    fs::write(site.0.path().join("prod/_metrolith/backup-times"), format!(r#"{{"times_ms":{times_ms:?}}}"#)).unwrap();
+    let node = site.start("prod", &site.owner("prod")).await;
+    let has_finding = async || node.get("/api/v1/cluster").await.body.contains("backups_stopped");
+    let age_in_days = async || {
+        let metrics = node.get("/metrics").await.body;
+        let line = metrics.lines().find(|line| line.starts_with("metrolith_backup_age_seconds"));
+        line.map(|line| line.split_once(' ').unwrap().1.parse::<i64>().unwrap() / 86_400)
+    };
+    eventually("the finding", &has_finding).await;
+    assert_eq!(age_in_days().await, Some(2));
+    site.back_up(&node, "").await.unwrap();
+    assert_eq!(age_in_days().await, Some(0));
+    eventually("its end", async || !has_finding().await).await;
+    site.run(&format!("backup --stopped --url {}", node.url)).await.unwrap();
+    assert_eq!(age_in_days().await, None);
+    node.stop().await;
+}
