@@ -26,7 +26,7 @@ mod clocks;
 mod compat;
 pub(crate) mod components;
 mod cooldowns;
-mod data_dir;
+pub(crate) mod data_dir;
 mod eraser;
 mod external_url;
 mod failover;

@@ -88,6 +88,9 @@ async fn has_tables(bucket: &Bucket) -> anyhow::Result<bool> {
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
+    if let Some(to) = &args.to {
+        crate::cli::ownership::write_to_bucket(to)?;
+    }
     let (runtime, server) = (runtime()?, ServerArgs { url: args.url.clone(), tenant: None });
     let client = RetryingClient::new(&server, &runtime)?;
     let Some(to) = args.to.as_ref().filter(|_| !args.stopped) else {

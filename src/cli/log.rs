@@ -42,6 +42,7 @@ enum Command {
 
 pub(super) fn run(args: Args) -> anyhow::Result<()> {
     restrict_umask();
+    super::ownership::write_to_data_dir(&args.data_dir)?;
     let mut log = StoppedLog::open(&args.data_dir)?;
     if log.segments() == 0 {
         bail!("the log in {} has no segments. {}", args.data_dir.display(), log.repair_blocker().unwrap_or_default());

@@ -31,6 +31,7 @@ mod import;
 pub mod load;
 mod log;
 mod loss;
+mod ownership;
 mod progress;
 mod query;
 mod ready;

@@ -132,6 +132,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
         Ok::<_, config::Error>((loaded, scaled_settings, memory))
     };
     let (loaded, scaled_settings, memory) = load()?;
+    super::ownership::serve(&loaded.config)?;
     let filter = telemetry::init_logs(&loaded.config.log)?;
     for warning in &loaded.warnings {
         tracing::warn!("configuration: {warning}");

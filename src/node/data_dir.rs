@@ -14,6 +14,8 @@ use rustix::fs::OFlags;
 
 use crate::env::{Disk, SystemDisk};
 
+pub(crate) const LOCK_FILE: &str = "lock";
+
 /// An exclusive lock on a data directory.
 pub(super) struct DataDirLock(#[allow(dead_code, reason = "held for its lock")] File);
 
@@ -22,7 +24,7 @@ impl DataDirLock {
     pub(super) fn acquire(dir: &Path) -> anyhow::Result<Self> {
         std::fs::create_dir_all(dir).with_context(|| format!("create data directory {}", dir.display()))?;
         sync(dir);
-        let path = dir.join("lock");
+        let path = dir.join(LOCK_FILE);
         // A repair may run as root, and must not follow a link that the service's user has placed.
         let no_follow = OFlags::NOFOLLOW.bits().cast_signed();
         let file = File::options().write(true).create(true).truncate(false).custom_flags(no_follow).open(&path);

@@ -6,7 +6,6 @@
 //! *Not here:* reading the intact entries (`raft::salvage`), shards with gaps (`ingest::shard::machine`).
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -226,7 +225,6 @@ impl StoppedLog {
         let names = std::iter::once(DAMAGED_LOG_DIR.to_owned()).chain((2..).map(|n| format!("{DAMAGED_LOG_DIR}-{n}")));
         let damaged_path = names.map(|name| self.data_dir.join(name)).find(|path| !path.exists());
         let damaged_path = damaged_path.context("BUG: no unused name for the damaged log")?;
-        copy_ownership(&self.data_dir, new, &old)?;
         // The swap must be atomic: a node that finds no log starts as a new node.
         let result = renameat_with(CWD, new, CWD, &old, RenameFlags::EXCHANGE);
         result.with_context(|| format!("exchange {} and {}", new.display(), old.display()))?;
@@ -235,22 +233,6 @@ impl StoppedLog {
         SystemDisk.sync_dir(&self.data_dir).with_context(|| format!("sync {}", self.data_dir.display()))?;
         Ok(damaged_path)
     }
-}
-
-/// Gives the new files the same owner as the old log, because repairs are often run as root.
-pub(super) fn copy_ownership(data_dir: &Path, new: &Path, old: &Path) -> anyhow::Result<()> {
-    let owner = fs::metadata(old).with_context(|| format!("stat {}", old.display()))?;
-    let mut paths = vec![data_dir.join("lock"), new.to_owned()];
-    while let Some(path) = paths.pop() {
-        let result = std::os::unix::fs::lchown(&path, Some(owner.uid()), Some(owner.gid()));
-        result.with_context(|| format!("chown {} to the owner of {}", path.display(), old.display()))?;
-        if path.is_dir() && !path.is_symlink() {
-            let children =
-                fs::read_dir(&path).and_then(|all| all.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>, _>>());
-            paths.extend(children.with_context(|| format!("list {}", path.display()))?);
-        }
-    }
-    Ok(())
 }
 
 /// Turns a start-up error caused by log corruption into a permanent failure with advice. A restart would not help.

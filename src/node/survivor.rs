@@ -216,7 +216,6 @@ pub(crate) async fn finish_recovery(data_dir: &Path) -> anyhow::Result<PathBuf> 
         }
         SystemDisk.sync_dir(to).and_then(|()| SystemDisk.sync_dir(from))
     };
-    repair::copy_ownership(data_dir, &dir, &data_dir.join(IDENTITY_FILE))?;
     if dir.join(RAFT_DIR).exists() {
         fs::create_dir_all(&former)?;
         old.write(&former)?;

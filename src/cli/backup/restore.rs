@@ -64,6 +64,9 @@ pub(in crate::cli) struct Args {
 }
 
 pub(in crate::cli) fn run(args: &Args) -> anyhow::Result<()> {
+    if let Some(to) = &args.to {
+        crate::cli::ownership::write_to_bucket(to)?;
+    }
     let runtime = runtime()?;
     let backup = runtime.wait_for(open(args)).context("--from")?;
     match &args.to {

@@ -7,13 +7,14 @@ use std::path::PathBuf;
 use anyhow::ensure;
 
 use crate::cli::log::format_losses;
+use crate::cli::ownership;
 use crate::cli::serve::restrict_umask;
 use crate::cli::table::print;
 use crate::node::survivor::{Survivor, finish_recovery, is_recovery_prepared};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Data directory of the surviving node. Run this as that node's user, with its credentials for the bucket
+    /// Data directory of the surviving node. Run this as that node's user or as root, with its credentials for the bucket
     #[arg(long, env = "METROLITH_DATA_DIR", default_value = "./data")]
     data_dir: PathBuf,
     /// Recover; without this flag nothing is changed
@@ -23,11 +24,13 @@ pub(super) struct Args {
 
 pub(super) async fn run(Args { data_dir, yes }: &Args) -> anyhow::Result<()> {
     restrict_umask();
+    ownership::write_to_data_dir(data_dir)?;
     if !is_recovery_prepared(data_dir) {
         let mut survivor = Survivor::open(data_dir)?;
         if survivor.state().has_single_stateful_node() {
             return print("nothing to do: this node is the only member of its cluster, so just start it\n");
         }
+        ownership::write_to_bucket(&survivor.identity.bucket)?;
         let (bucket, running) = (survivor.bucket().await?, survivor.running_members().await);
         let remedy = "If they and this node are a majority, start this node. Otherwise stop them, and run this again";
         ensure!(running.is_empty(), "other members are running: {}. {remedy}", running.join(", "));

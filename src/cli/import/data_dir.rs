@@ -11,10 +11,12 @@ use reqwest::Method;
 use super::Args;
 use super::source::id_of;
 use crate::cli::log::format_losses;
+use crate::cli::ownership;
 use crate::cli::server::RetryingClient;
 use crate::cli::table::print;
 use crate::cli::units;
 use crate::env::{Rng, SystemRng};
+use crate::node::data_dir::LOCK_FILE;
 use crate::node::survivor::{SavedShard, Survivor};
 use crate::proto::archive::Settings;
 
@@ -32,6 +34,10 @@ pub(super) fn import_all(args: &Args, client: &RetryingClient<'_>) -> anyhow::Re
 }
 
 fn import(args: &Args, client: &RetryingClient<'_>, path: &Path, losses: &mut Vec<String>) -> anyhow::Result<()> {
+    // Only a missing lock is written. Otherwise root stays root, because the next directory may have another owner.
+    if !path.join(LOCK_FILE).exists() {
+        ownership::write_to_data_dir(path)?;
+    }
     let mut survivor = Survivor::open(path)?;
     print(&format!("{}: its flushed samples are not here, but in {}\n", path.display(), survivor.identity.bucket))?;
     let run = if args.again { SystemRng.next_u64() } else { 0 };

@@ -33,6 +33,9 @@ struct CommitReport {
 }
 
 pub(super) async fn run(args: &RepairArgs) -> anyhow::Result<String> {
+    if args.yes {
+        crate::cli::ownership::write_to_bucket(&args.bucket_args.bucket)?;
+    }
     let bucket_tables = BucketTables::new(&args.bucket_args.bucket)?;
     let tables = match &args.tenant {
         Some(name) => vec![bucket_tables.table_of(name).await?],
