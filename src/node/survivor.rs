@@ -33,8 +33,9 @@ use crate::peers::Peers;
 use crate::proto::archive::Settings;
 use crate::raft::{GroupId, Host, HostOptions, LogMark, SnapshotWriter, StateMachine};
 use crate::recovery::objects::{OBJECT_BYTES, Object, Source, compress};
-use crate::recovery::{shard_ahead_of, versions};
+use crate::recovery::{restored, shard_ahead_of, versions};
 use crate::sending::Handover;
+use crate::store::generation::Marker;
 use crate::store::{Bucket, DEPOSED};
 
 pub(super) const RECOVERING_DIR: &str = "recovering";
@@ -138,9 +139,15 @@ impl Survivor {
         let (bucket, cluster) = (Bucket::open(&self.identity.bucket)?, &self.identity.cluster);
         match bucket.owner().await.with_context(|| format!("read the owner of bucket {}", bucket.url()))? {
             Some(owner) if owner.trim_start_matches(DEPOSED) == cluster => Ok(bucket),
+            Some(owner) if self.fits_copy(&owner) => Ok(bucket),
             Some(owner) => bail!(super::bucket::taken_over(&bucket, &format!("cluster {owner}"), cluster)),
             None => bail!("{} has no owner marker: mount it, or fill it with `metrolith restore`", bucket.url()),
         }
+    }
+
+    /// Whether `marker` is that of a restored copy, and would not silence a live cluster.
+    fn fits_copy(&self, marker: &str) -> bool {
+        matches!(Marker::parse(marker), Marker::Copy { is_drill, .. } if !is_drill || self.state().is_drill())
     }
 
     /// Runs the first two steps of a recovery.
@@ -159,6 +166,10 @@ impl Survivor {
             fs::remove_dir_all(dir.join(RAFT_DIR))?;
         }
         fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+        // In its own bucket the mark decides, because the survivor may have missed a promotion.
+        if state.is_drill() && bucket.owner().await?.is_some_and(|marker| self.fits_copy(&marker)) {
+            bucket.mark_as_drill().await?;
+        }
         bucket.depose(&self.identity.cluster).await?;
         let (mut unsent, source) =
             (self.save_shards(bucket, report).await?, Source::new(bucket, &self.identity.cluster));
@@ -169,6 +180,7 @@ impl Survivor {
             }
         }
         let (index, snapshot) = self.save_alerting(&source, &dir).await?;
+        restored::remove_settings(bucket).await?;
         crash::point("recover-saved");
         let successor = Successor { bucket, identity: &self.identity, node, former: &state };
         let options = HostOptions::new(dir.join(RAFT_DIR), startup::node_of(None));
