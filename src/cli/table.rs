@@ -5,7 +5,7 @@
 //!
 //! *Not here:* values of samples (`metrolith query`).
 
-mod change;
+pub(super) mod change;
 mod history;
 mod inspect;
 mod ls;

@@ -54,7 +54,7 @@ impl Compactor {
             let current = self.view(tenant).await?.ok_or(CompactError::Superseded)?;
             let may_be_swept =
                 !change.adds.is_empty() && claim.view.sequence <= last_decided(&current.table, current.sequence);
-            // An undo removes deletes that the job has applied, and revives others that it knows nothing of.
+            // An undo may revive deletes that the job knows nothing of.
             let last_undo = current.table.transactions().get(&layout::restore_app_id(tenant)).copied();
             if may_be_swept
                 || last_undo > claim.view.table.version()

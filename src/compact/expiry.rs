@@ -29,7 +29,7 @@ use crate::config::Limits;
 use crate::meta::{Command, protocol};
 use crate::model::hours::whole_hours;
 use crate::model::time::DAY_MS;
-use crate::model::{NodeId, TenantId};
+use crate::model::{NodeId, TenantId, TimeRanges};
 use crate::store::TableSnapshot;
 use crate::store::catalog::history;
 use crate::store::catalog::{Block, BlockTags, TableChange};
@@ -98,18 +98,37 @@ impl Retention {
         table.blocks().iter().filter(is_expired).cloned().collect()
     }
 
-    /// The start of the oldest day that fits `retention_size`, or of yesterday.
     fn kept_from(&self, table: &TableSnapshot) -> i64 {
-        let (limit, mut days, mut total) = (self.limits.retention_size.0, BTreeMap::<i64, u64>::new(), 0);
-        for block in table.blocks().iter().take_while(|_| limit > 0) {
-            *days.entry(block.tags.range.end.div_euclid(DAY_MS)).or_default() += block.bytes();
+        match self.limits.retention_size.0 {
+            0 => i64::MIN,
+            limit => first_kept_ms(limit, self.now, &counted_sizes(table.blocks())),
         }
-        let excess = days.into_iter().rev().find(|(_, bytes)| {
-            total += bytes;
-            total > limit
-        });
-        excess.map_or(i64::MIN, |(day, _)| (day + 1).min(self.now.div_euclid(DAY_MS) - 1) * DAY_MS)
     }
+}
+
+/// The last timestamp and the size of the blocks that count towards `retention_size`. What was written over deleted
+/// samples counts only once those are removed: it may be the same samples, restored.
+pub(crate) fn counted_sizes(blocks: &[Arc<Block>]) -> Vec<(i64, u64)> {
+    let mut counted = Vec::from_iter(blocks);
+    for delete in blocks.iter().take(1).flat_map(|block| block.deletes.iter()) {
+        let hiding = blocks.iter().filter(|block| delete.hides_in(&block.tags));
+        let hidden: TimeRanges = hiding.filter_map(|block| block.tags.range.intersection(delete.range)).collect();
+        counted.retain(|block| delete.hides_in(&block.tags) || !hidden.overlaps(block.tags.range));
+    }
+    counted.iter().map(|block| (block.tags.range.end, block.bytes())).collect()
+}
+
+/// The start of the oldest day of [`counted_sizes`] that fits `limit`, or of yesterday.
+pub(crate) fn first_kept_ms(limit: u64, now: i64, sizes: &[(i64, u64)]) -> i64 {
+    let (mut days, mut total) = (BTreeMap::<i64, u64>::new(), 0);
+    for (max_ts, bytes) in sizes {
+        *days.entry(max_ts.div_euclid(DAY_MS)).or_default() += bytes;
+    }
+    let excess = days.into_iter().rev().find(|(_, bytes)| {
+        total += bytes;
+        total > limit
+    });
+    excess.map_or(i64::MIN, |(day, _)| (day + 1).min(now.div_euclid(DAY_MS) - 1) * DAY_MS)
 }
 
 /// The rollups that outlive raw samples once `expired` are removed, and have no expiry mark. Without one, a later import

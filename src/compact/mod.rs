@@ -37,6 +37,7 @@ mod job_tests;
 pub mod merge;
 #[doc(hidden)]
 pub mod metrics;
+pub(crate) mod missing;
 mod output;
 mod parts;
 #[doc(hidden)]

@@ -30,6 +30,8 @@ pub(super) struct Output {
     pub hashes: RangeInclusive<u64>,
     /// Gets a copy of the files.
     pub cache: Option<CachedStore>,
+    /// Set if the blocks are committed as this import, and not as a compaction.
+    pub import_id: Option<&'static str>,
     bucket: Bucket,
     /// Sequence number of the commit.
     sequence: u64,
@@ -64,6 +66,7 @@ impl Output {
             scratch,
             hashes: 0..=u64::MAX,
             cache: None,
+            import_id: None,
             bucket,
             sequence,
             started_ms,
@@ -109,7 +112,10 @@ impl Output {
 
     /// The options of the next block.
     pub(super) fn options(&self, spec: &OutputSpec) -> WriterOptions {
-        let name = BlockName::of_compaction(spec.tags.window_start, self.sequence, self.blocks);
+        let name = match self.import_id {
+            Some(id) => BlockName::of_import(id, self.sequence, self.blocks),
+            None => BlockName::of_compaction(spec.tags.window_start, self.sequence, self.blocks),
+        };
         WriterOptions::flush(name).spanning(spec.length).for_tenant(self.dir.tenant())
     }
 

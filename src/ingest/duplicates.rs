@@ -115,7 +115,7 @@ impl Ingest {
     }
 
     /// Like [`super::stored::StoredSamples::read_around`], for any number of series. `timeout` applies to each read.
-    pub(super) async fn read_stored_values(
+    pub(crate) async fn read_stored_values(
         &self,
         tenant: &TenantId,
         samples: &Batch,

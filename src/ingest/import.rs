@@ -230,6 +230,17 @@ impl Importer<'_> {
         Err(overtaken(self.tenant))
     }
 
+    /// The files that [`Self::commit`] would add; none if the import is done.
+    pub(crate) fn uncommitted(&self, view: &TableView, blocks: &[ImportedBlock]) -> Result<Vec<AddFile>, Error> {
+        let sequence = self.sequence(view)?.ok_or_else(|| invalid(format!("import {} is not registered", self.id)))?;
+        check_deletes(&view.table, sequence)?;
+        let mut adds = Vec::new();
+        for block in blocks.iter().filter(|_| sequence.is_multiple_of(2)) {
+            adds.extend(self.files_of(view, sequence, block)?.0);
+        }
+        Ok(adds)
+    }
+
     /// Builds the catalog entries of a block of the import with this `sequence`. It ranks after the blocks of
     /// `view`, so a sample that is already stored stays.
     fn files_of(

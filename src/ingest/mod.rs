@@ -45,7 +45,7 @@ mod origin;
 pub mod outcome;
 #[doc(hidden)]
 pub mod pipeline;
-mod precedence;
+pub(crate) mod precedence;
 pub(crate) mod retries;
 pub(crate) mod shaping;
 pub mod shard;

@@ -18,7 +18,7 @@ const FIRST_SEQUENCE: u64 = 1 << 48;
 
 /// The sequence number of blocks that are committed on condition that their table is still at `version`. `None` while
 /// some nodes use the time instead.
-pub(super) fn sequence_after(state: &State, version: Option<u64>) -> Option<u64> {
+pub(crate) fn sequence_after(state: &State, version: Option<u64>) -> Option<u64> {
     (state.protocol_level() >= protocol::RANK_BY_VERSION).then_some(FIRST_SEQUENCE + version.map_or(0, |v| v + 1))
 }
 
@@ -32,7 +32,7 @@ pub(super) fn newest_imported(state: &State, tenant: &TenantId) -> Option<i64> {
 }
 
 /// Raises [`newest_imported`] for blocks that are about to be committed.
-pub(super) async fn raise_newest_imported(
+pub(crate) async fn raise_newest_imported(
     flusher: &Flusher,
     tenant: &TenantId,
     newest: Option<i64>,

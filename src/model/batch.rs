@@ -204,13 +204,13 @@ impl Batch {
     }
 
     #[inline]
-    pub(super) fn row_counts(&self) -> [u32; 3] {
+    pub(crate) fn row_counts(&self) -> [u32; 3] {
         [self.samples.len() as u32, self.histograms.len() as u32, self.exemplars.len() as u32]
     }
 
     /// Adds a series for the rows appended since `begin`, unless there are none.
     #[inline]
-    pub(super) fn push_series(&mut self, labels: &str, hash: u64, begin: [u32; 3]) {
+    pub(crate) fn push_series(&mut self, labels: &str, hash: u64, begin: [u32; 3]) {
         let end = self.row_counts();
         if end == begin {
             return;

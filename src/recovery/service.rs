@@ -15,6 +15,7 @@ use super::backups::BackupWatch;
 use super::key::Key;
 use super::mirror::Mirror;
 use super::objects::{Object, Source, chain};
+use super::runs::Runs;
 use crate::alerting;
 use crate::alerting::ruler::group_task::RulerContext;
 use crate::error::{Error, Kind};
@@ -43,6 +44,7 @@ pub(crate) struct Recovery {
     pub(super) settings: tokio::sync::Mutex<Archived>,
     /// A replay holds a whole shard in memory.
     pub(super) replaying: tokio::sync::Mutex<()>,
+    pub(super) runs: Runs,
     pub(super) problems: Register,
     pub backups: BackupWatch,
     pub is_impaired: AtomicBool,
@@ -71,6 +73,7 @@ impl Recovery {
             shards,
             settings,
             replaying,
+            runs: Runs::default(),
             problems,
             backups: BackupWatch::default(),
             is_impaired,

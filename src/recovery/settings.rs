@@ -19,7 +19,8 @@ use crate::codec::{ByteReader, Malformed};
 use crate::error::{Error, Kind};
 use crate::head::Head;
 use crate::meta::{self, editor::to_error, tenant_limits};
-use crate::model::{Batch, MetadataRow, MetricType, TenantId};
+use crate::model::time::format_time;
+use crate::model::{Batch, Labels, MetadataRow, MetricType, TenantId};
 use crate::proto::alerting::{ChangePushed, PushAction};
 use crate::proto::alertmanager::{PutSilences, SetConfig};
 use crate::proto::archive::tenant_settings::Receivers;
@@ -133,6 +134,58 @@ impl Settings {
 }
 
 impl Recovery {
+    /// Makes the settings of one tenant those of `tenant`.
+    pub(crate) fn settings_as(&self, tenant: &TenantId, mut all: Settings) -> Result<Settings, Error> {
+        let Some((name, mut settings)) = all.tenants.pop_first() else { return Ok(all) };
+        if !all.tenants.is_empty() {
+            return Err(Error::new(Kind::Invalid, "expected the settings of one tenant"));
+        }
+        for encoded in &mut settings.rule_groups {
+            let (group, mut renamed) = (group_of(tenant, encoded)?, Vec::new());
+            GroupKey { tenant: tenant.clone(), ..group.key }.put(&mut renamed);
+            group.definition.put(&mut renamed);
+            *encoded = renamed.into();
+        }
+        // The encryption is bound to the name.
+        if let Some(Receivers::Encrypted(encrypted)) = &settings.receivers
+            && let Some(config) = self.key()?.and_then(|key| key.decrypt(&name, encrypted))
+        {
+            settings.receivers = Some(Receivers::Plain(config));
+        }
+        *all.tenant(tenant) = settings;
+        Ok(all)
+    }
+
+    /// Describes each setting of `tenant` that [`Self::restore_settings`] would put into effect.
+    pub(crate) async fn missing_settings(&self, tenant: &TenantId, mut saved: Settings) -> Result<Vec<String>, Error> {
+        self.alerting.wait_for_replica().await?;
+        self.alerting.barrier().await?;
+        self.meta().barrier().await.map_err(to_error)?;
+        let mut present = Settings::of(&self.meta().views.current(), &self.alerting.state);
+        let (saved, present, mut missing) = (saved.tenant(tenant), present.tenant(tenant), Vec::new());
+        for encoded in &saved.rule_groups {
+            let key = group_of(tenant, encoded)?.key;
+            if self.alerting.state.group(&key).is_none() {
+                missing.push(format!("rule group {}/{}", key.namespace, key.name));
+            }
+        }
+        if saved.receivers.is_some() && present.receivers.is_none() {
+            missing.push("the Alertmanager configuration, with its receivers".to_owned());
+        }
+        for silence in saved.silences.iter().filter(|silence| silence.ends_at > self.ingest.clock.now_ms()) {
+            if present.silences.iter().all(|other| other.id != silence.id) {
+                let end = format_time(silence.ends_at);
+                missing.push(format!("silence {:?} by {} until {end}", silence.comment, silence.created_by));
+            }
+        }
+        let limits = saved.limits.iter().filter(|_| present.limits.is_empty());
+        missing.extend(limits.map(|(name, value)| format!("limit {name}: {value}")));
+        let pushed = saved.pushed.keys().filter(|key| !present.pushed.contains_key(*key));
+        missing
+            .extend(pushed.filter_map(|key| Labels::from_canonical(key)).map(|key| format!("Pushgateway group {key}")));
+        Ok(missing)
+    }
+
     /// Returns the receivers that the cluster lacks and cannot decrypt.
     pub(crate) async fn restore_settings(&self, settings: Settings) -> Result<Settings, Error> {
         if settings.tenants.is_empty() {
@@ -203,8 +256,7 @@ impl Recovery {
             }
         }
         for encoded in settings.rule_groups {
-            let group = read_group(&encoded)
-                .map_err(|e| Error::new(Kind::Invalid, format!("a rule group of tenant {tenant}: {e}")))?;
+            let group = group_of(tenant, &encoded)?;
             if self.alerting.state.group(&group.key).is_none() {
                 self.propose(&group).await?;
             }
@@ -226,6 +278,10 @@ impl Recovery {
         let reply = self.alerting.propose(command).await?;
         reply.map(drop).map_err(|rejection| Error::new(Kind::Invalid, format!("restore a setting: {rejection}")))
     }
+}
+
+fn group_of(tenant: &TenantId, encoded: &[u8]) -> Result<SetGroup, Error> {
+    read_group(encoded).map_err(|e| Error::new(Kind::Invalid, format!("a rule group of tenant {tenant}: {e}")))
 }
 
 pub(super) fn read_group(encoded: &[u8]) -> Result<SetGroup, Malformed> {

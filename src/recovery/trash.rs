@@ -1,7 +1,7 @@
 //! Turns what a delete took from the heads into blocks, for its undo.
 //!
 //! *Invariants:* the blocks are tagged like a flush just before the delete. They are uploaded but not committed, so
-//! the sweep deletes those that no undo uses.
+//! the sweep deletes them once the undo has copied what is missing.
 //!
 //! *Not here:* the format (`head::trash`), the commit (`undo`).
 
@@ -33,9 +33,8 @@ const MAX_WAIT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Recovery {
-    /// Returns the files of the blocks.
+    /// Returns the files of the blocks. Call [`Self::wait_for_shards`] first.
     pub(super) async fn unflushed_blocks(&self, view: &TableView, delete: &Delete) -> Result<Vec<AddFile>, Error> {
-        self.wait_for_shards(view, delete).await?;
         let (bucket, dir) = (&self.editor.bucket, view.table.dir());
         let keys =
             Vec::from_iter(bucket.sizes(&layout::bags(dir, delete.version)).await.map_err(to_error)?.into_keys());
@@ -67,7 +66,7 @@ impl Recovery {
     }
 
     /// Waits until every shard has applied the delete and saved its trash. A delete stays live at least that long.
-    async fn wait_for_shards(&self, view: &TableView, delete: &Delete) -> Result<(), Error> {
+    pub(super) async fn wait_for_shards(&self, view: &TableView, delete: &Delete) -> Result<(), Error> {
         let (meta, shards) = (self.meta(), self.ingest.flusher.shards.clone());
         let deleter = Deleter { me: self.ingest.distributor.context.me, shards, editor: self.editor.clone() };
         let deadline = meta.clock.monotonic() + MAX_WAIT;

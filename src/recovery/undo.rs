@@ -1,34 +1,46 @@
-//! Brings back the blocks that a retention or a delete has removed from a table, while their files exist.
+//! Brings back what a retention or a delete has removed from a table, while its files exist.
 //!
-//! *Flow:* replay the table from before the first commit to undo, and collect what those commits removed. One commit
-//! then adds these raw blocks again, and gives their time the rollups that it had before.
+//! *Flow:*
+//! 1. Replay the table's log from just before the removal (`past`).
+//! 2. Revert the periods in which nothing was written since. That is one commit, however many years it brings back.
+//! 3. In the other periods, add what the table lacks of the removed blocks (`refill`).
+//! 4. Record that the removal is undone. Until then, another run goes on with what is left.
 //!
-//! *Invariants:*
-//! - No raw block is removed, so later writes stay. The compactor merges the samples that are then stored twice.
-//! - All other deletes hide their samples in the restored blocks, and nothing that was written after them.
+//! *Invariants:* later writes and other deletes stay. An undone delete finishes like any other: it hides nothing of what
+//! has come back.
 //!
-//! *Not here:* samples that a delete removed from heads, which were never in a file.
+//! *Not here:* saving the samples that a delete takes from heads (`trash`).
 
-use std::collections::{BTreeMap, BTreeSet};
+mod past;
+
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
 
 use super::Recovery;
+use super::refill::{Growth, Sources, blocks_of};
+use super::runs::Run;
 use crate::compact::expiry::retention_id;
-use crate::compact::{removes, times_of};
 use crate::config::{Config, Limits};
 use crate::error::{Error, Kind};
+use crate::ingest::backfill::oldest_in_heads;
+use crate::ingest::import::{Importer, oldest_open_import};
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
 use crate::meta::{TableView, protocol};
-use crate::model::{BlockName, TenantId, TimeRanges};
+use crate::model::time::format_time;
+use crate::model::{TenantId, TimeRange, TimeRanges};
 use crate::store::catalog::history::{self, PastCommit, RETENTION, RETENTION_CHANGED, UNDONE_DELETE, UNDONE_RETENTION};
-use crate::store::catalog::{Block, BlockTags, Delete, RemoveFile, TableChange, TableSnapshot};
+use crate::store::catalog::{Block, BlockTags, TableChange};
 use crate::store::layout;
+use past::{Past, Removal, Revert, describe_overlaps};
+
+/// An empty import that is open during an undo. It keeps new deletes from finishing before they have covered its blocks.
+const HOLD_ID: &str = "00000000000000000000000000000001";
 
 /// What a change of a table affects.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Effect {
     pub is_needed: bool,
@@ -38,18 +50,24 @@ pub(crate) struct Effect {
     pub min_ts: Option<i64>,
     pub max_ts: Option<i64>,
     pub notes: Vec<String>,
+    /// The share that is done of a change that is still running. The other fields are then empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<f64>,
 }
 
 impl Effect {
     pub(super) fn of(blocks: &[Arc<Block>]) -> Self {
-        Self {
-            is_needed: !blocks.is_empty(),
-            blocks: blocks.len() as u64,
-            samples: blocks.iter().filter(|block| !block.is_rollup()).map(|block| block.tags.samples).sum(),
-            min_ts: blocks.iter().map(|block| block.tags.range.start).min(),
-            max_ts: blocks.iter().map(|block| block.tags.range.end).max(),
-            notes: Vec::new(),
-        }
+        let mut effect = Self::default();
+        effect.add(blocks);
+        effect
+    }
+
+    pub(super) fn add(&mut self, blocks: &[Arc<Block>]) {
+        self.is_needed |= !blocks.is_empty();
+        self.blocks += blocks.len() as u64;
+        self.samples += blocks.iter().filter(|block| !block.is_rollup()).map(|block| block.tags.samples).sum::<u64>();
+        self.min_ts = blocks.iter().map(|block| block.tags.range.start).chain(self.min_ts).min();
+        self.max_ts = blocks.iter().map(|block| block.tags.range.end).chain(self.max_ts).max();
     }
 }
 
@@ -58,60 +76,165 @@ pub(crate) fn undo_period_ms(config: &Config) -> i64 {
     config.store.gc_age.as_millis() as i64 / 48 * 47
 }
 
-type Blocks = BTreeMap<(bool, BlockName), Arc<Block>>;
-
-fn by_name<'a>(blocks: impl IntoIterator<Item = &'a Arc<Block>>) -> Blocks {
-    blocks.into_iter().map(|block| ((block.is_rollup(), block.name.clone()), Arc::clone(block))).collect()
-}
-
-/// What the commits since the first to undo have done.
-#[derive(Default)]
-struct Past {
-    /// The blocks before them.
-    base: Blocks,
-    removed: Blocks,
-    imported_rollups: Blocks,
-    /// The deletes that were live at any time and are not undone.
-    deletes: BTreeMap<u64, Arc<Delete>>,
+/// An undo, for one version of a table.
+struct Plan {
+    view: TableView,
+    /// Identifies the current retention.
+    retention: u64,
+    /// After this time, the sweep may take the removed files.
+    deadline_ms: Option<i64>,
+    revert: Revert,
+    /// The removal, and then those of [`Removal::undone_meanwhile`], each with its blocks that are not reverted.
+    parts: Vec<(Past, Vec<Arc<Block>>)>,
+    notes: Vec<String>,
 }
 
 impl Recovery {
+    /// Describes what [`Self::undo`] would do.
+    pub(crate) async fn describe_undo(&self, run: &Run, delete: Option<u64>) -> Result<Effect, Error> {
+        let Some(Plan { view, deadline_ms, revert, parts, mut notes, .. }) = self.plan_undo(run, delete).await? else {
+            return Ok(Effect::default());
+        };
+        notes.extend(deadline_ms.map(|ms| format!("the undo must have ended by {}", format_time(ms))));
+        let mut blocks = revert.restored;
+        blocks.extend(parts.into_iter().flat_map(|(_, blocks)| blocks));
+        let added = Vec::from_iter(blocks.iter().map(|block| (block.tags.range.end, block.bytes())));
+        notes.extend(self.size_warning(
+            &run.tenant,
+            view.table.blocks(),
+            Some(Growth { added, replaced: revert.times }),
+        ));
+        Ok(Effect { is_needed: true, notes, ..Effect::of(&blocks) })
+    }
+
     /// Undoes the delete with this version, or else what other retentions than the current one have removed.
-    pub(crate) async fn undo(&self, tenant: &TenantId, delete: Option<u64>, applies: bool) -> Result<Effect, Error> {
+    pub(super) async fn undo(&self, run: &Run, delete: Option<u64>) -> Result<Effect, Error> {
+        let view = self.editor.read(&run.tenant).await?.ok_or_else(|| no_table(&run.tenant))?;
+        // The plan must also see the windows that were closed before the delete, and reach the table after it.
+        let live = view.table.deletes().iter().find(|live| Some(live.version) == delete).cloned();
+        if let Some(live) = live {
+            self.wait_for_shards(&view, &live).await?;
+        }
         for _ in 0..MAX_ATTEMPTS {
-            let view = self.editor.read(tenant).await?.ok_or_else(|| no_table(tenant))?;
-            view.state.require_level(protocol::RECOVERY)?;
-            let limits = self.ingest.config.limits_of(tenant);
-            let retention = retention_id(&limits);
-            let commits = self.commits_to_undo(&view, delete, retention).await?;
-            if commits.is_empty() {
-                return Ok(Effect::default());
+            let Some(plan) = self.plan_undo(run, delete).await? else { return Ok(Effect::default()) };
+            let app = layout::restore_app_id(&run.tenant);
+            if plan.revert.restored.is_empty() || self.commit(&plan.view, app, &plan.revert.change).await? {
+                let (retention, hold) = (
+                    plan.retention,
+                    Importer { ingest: &self.ingest, editor: &self.editor, tenant: &run.tenant, id: HOLD_ID },
+                );
+                hold.register(true).await?;
+                let (refilled, released) = (self.refill_rest(run, plan).await, hold.commit(&[]).await);
+                let ((mut effect, rollups), ()) = (refilled?, released?);
+                let view = self.record_undo(&run.tenant, delete, retention, &rollups).await?;
+                effect.notes.extend(self.size_warning(&run.tenant, view.table.blocks(), None));
+                return Ok(effect);
             }
-            let mut past = self.replay_commits(&view, commits, delete).await?;
-            let files = self.editor.bucket.sizes(&layout::table(view.table.dir())).await.map_err(to_error)?;
-            let is_stored = |block: &Block| block.files.iter().all(|file| files.get(&file.key) == Some(&file.size));
-            let undone = delete.and_then(|version| past.deletes.remove(&version));
-            let (mut change, mut effect) = past.restore(&view.table, &is_stored);
-            if let Some(undone) = undone {
-                let is_live = view.table.has_file(&undone.file.relative());
-                change.removes.extend(is_live.then(|| RemoveFile {
-                    file: undone.file.clone(),
-                    size: undone.size,
-                    data_change: true,
-                }));
-                change.transactions.push((UNDONE_DELETE, undone.version));
-                effect.notes.push(format!(
-                    "the delete of {} ends, but samples that were unflushed stay deleted",
-                    undone.selectors.join(", ")
-                ));
+        }
+        Err(overtaken(&run.tenant))
+    }
+
+    /// Returns `None` if there is nothing to undo.
+    async fn plan_undo(&self, run: &Run, delete: Option<u64>) -> Result<Option<Plan>, Error> {
+        let (tenant, limits) = (&run.tenant, self.ingest.config.limits_of(&run.tenant));
+        let writable = TimeRange::new(oldest_in_heads(self.ingest.clock.now_ms()), i64::MAX);
+        let open: TimeRanges = run.compactor.unflushed.of(tenant).await?.iter().chain([writable]).collect();
+        let view = self.editor.read(tenant).await?.ok_or_else(|| no_table(tenant))?;
+        view.state.require_level(protocol::RECOVERY)?;
+        let (log, retention) = (self.undoable_commits(&view, 0).await?, retention_id(&limits));
+        let mut undone = BTreeSet::from_iter(log.iter().filter_map(|commit| commit.transaction(UNDONE_DELETE)));
+        let removal = match delete {
+            None => Removal::of_retentions(&log, retention),
+            Some(version) if undone.contains(&version) => None,
+            Some(version) if log.iter().any(|c| c.version == version && matches!(c.delete(), Ok(Some(_)))) => {
+                Some(Removal::Delete(version))
+            }
+            Some(version) => return Err(not_undoable(tenant, version)),
+        };
+        let Some(removal) = removal else { return Ok(None) };
+        undone.extend(delete);
+        let first = log.iter().find(|commit| commit.version == removal.first_version());
+        let deadline_ms = first.and_then(PastCommit::time_ms).map(|ms| ms + undo_period_ms(&self.ingest.config));
+        let mut removals = removal.undone_meanwhile(&log);
+        removals.insert(0, removal);
+        let files = self.editor.bucket.sizes(&layout::table(view.table.dir())).await.map_err(to_error)?;
+        let is_stored = |block: &Block| block.files.iter().all(|file| files.get(&file.key) == Some(&file.size));
+        let (mut revert, mut parts, mut notes, mut gone) = (Revert::default(), Vec::new(), Vec::new(), 0);
+        for removal in removals {
+            let past = self.replay_since(&view, removal, undone.clone()).await?;
+            let mut blocks = past.affected();
+            if parts.is_empty() {
+                revert = past.revert(&open, &is_stored);
+                blocks.retain(|block| !revert.times.overlaps(block.tags.range));
+                notes.push(match past.delete() {
+                    Some(delete) => {
+                        format!("the delete of {} ends", delete.selectors.join(", "))
+                    }
+                    None => describe_current(&limits),
+                });
+            }
+            gone += blocks.extract_if(.., |block| !is_stored(block)).count();
+            parts.push((past, blocks));
+        }
+        notes.extend(delete.and_then(|version| describe_overlaps(&log, version, &undone)));
+        notes.extend((gone > 0).then(|| format!("the files of {gone} more blocks are gone")));
+        let hold = view.table.transactions().get(&layout::import_app_id(tenant, HOLD_ID)).copied();
+        if oldest_open_import(&view.table).is_some_and(|version| Some(version) < delete && Some(2 * version) != hold) {
+            notes.push("the delete still covers an unfinished import: run that with --again".to_owned());
+        }
+        Ok(Some(Plan { view, retention, deadline_ms, revert, parts, notes }))
+    }
+
+    /// Brings back what the revert has left. Also returns the times of the rollups among it that a retention has removed.
+    async fn refill_rest(&self, run: &Run, plan: Plan) -> Result<(Effect, TimeRanges), Error> {
+        let Plan { view, revert, parts, notes, .. } = plan;
+        let mut effect = Effect { is_needed: true, notes, ..Effect::of(&revert.restored) };
+        let (delete, mut rollups) = (parts.first().and_then(|(past, _)| past.delete()), Vec::new());
+        for (past, mut blocks) in parts {
+            match past.delete() {
+                Some(own) => {
+                    let unflushed = self.unflushed_blocks(&view, &own).await?;
+                    let unflushed = blocks_of(view.table.dir(), &unflushed);
+                    blocks.extend(unflushed.iter().map(|block| past.uncovered(block, own.version)));
+                }
+                None => rollups.extend(blocks.iter().filter(|block| block.is_rollup()).map(|block| block.tags.range)),
+            }
+            // Derived rollups come last, and add only hours whose raw samples have expired without a trace in the catalog.
+            blocks.sort_by_key(|block| (past.is_derived(block), block.rank(), block.tags.window_start));
+            let mut within = Vec::from_iter(delete.clone().into_iter().chain(past.delete()));
+            within.dedup_by_key(|delete| delete.version);
+            self.refill(run, &Sources { blocks, within, version: view.version() }, &mut effect).await?;
+        }
+        Ok((effect, TimeRanges::from_iter(rollups)))
+    }
+
+    /// Commits the end of an undo, and returns the table before that commit.
+    async fn record_undo(
+        &self,
+        tenant: &TenantId,
+        delete: Option<u64>,
+        retention: u64,
+        rollups: &TimeRanges,
+    ) -> Result<TableView, Error> {
+        for _ in 0..MAX_ATTEMPTS {
+            let (view, mut change) = (self.editor.read_or_create(tenant).await?, TableChange::default());
+            // Raw samples may have outlived the rollups that a retention has removed.
+            for block in view.table.blocks() {
+                if block.tags.is_rolled_up && block.has_samples() && rollups.overlaps(block.tags.range) {
+                    change
+                        .actions
+                        .extend(view.table.retag(block, &BlockTags { is_rolled_up: false, ..block.tags.clone() }));
+                }
+            }
+            if let Some(version) = delete {
+                change.transactions.push((UNDONE_DELETE, version));
             } else {
-                effect.notes.push(describe_current(&limits));
                 change.transactions.extend([(UNDONE_RETENTION, retention), (RETENTION, retention)]);
                 let is_corrected = view.table.transactions().get(RETENTION) != Some(&retention);
                 change.transactions.extend(is_corrected.then_some((RETENTION_CHANGED, 0)));
             }
-            if !applies || self.commit(&view, layout::restore_app_id(tenant), &change).await? {
-                return Ok(Effect { is_needed: true, ..effect });
+            if self.commit(&view, layout::restore_app_id(tenant), &change).await? {
+                return Ok(view);
             }
         }
         Err(overtaken(tenant))
@@ -126,138 +249,42 @@ impl Recovery {
         Ok(is_committed)
     }
 
-    /// All commits from the first to undo, oldest first, each with whether it is the work of another retention.
-    async fn commits_to_undo(
-        &self,
-        view: &TableView,
-        delete: Option<u64>,
-        retention: u64,
-    ) -> Result<Vec<(PastCommit, bool)>, Error> {
+    /// The commits that can still be undone, newest first, back to the version `first`.
+    async fn undoable_commits(&self, view: &TableView, first: u64) -> Result<Vec<PastCommit>, Error> {
         let (tenant, state) = (view.table.tenant(), self.meta().views.current());
         let since_ms = self.meta().clock.now_ms() - undo_period_ms(&self.ingest.config);
         let pending = |version| state.tables.get(tenant)?.pending_at(version);
         let mut log = history::backwards(&self.editor.bucket, view.table.dir(), view.version(), pending);
-        let (mut commits, mut kept_retentions) = (Vec::new(), Vec::new());
+        let mut commits = Vec::new();
         while let Some(Some(commit)) = log.try_next().await.map_err(to_error)?
+            && commit.version >= first
             && commit.time_ms().is_none_or(|ms| ms >= since_ms)
         {
-            if delete.is_some() && commit.transaction(UNDONE_DELETE) == delete {
-                return Ok(Vec::new());
-            }
-            kept_retentions.extend(commit.transaction(UNDONE_RETENTION));
-            let applied = commit.transaction(RETENTION).filter(|_| commit.transaction(UNDONE_RETENTION).is_none());
-            let is_other = applied.is_some_and(|id| id != retention && kept_retentions.iter().all(|kept| *kept == id));
-            commits.push((commit, is_other));
+            commits.push(commit);
         }
-        let is_first = |(commit, is_other): &(PastCommit, bool)| {
-            delete.map_or(*is_other, |version| commit.version == version && matches!(commit.delete(), Ok(Some(_))))
-        };
-        commits.truncate(commits.iter().rposition(is_first).map_or(0, |at| at + 1));
-        if let Some(version) = delete.filter(|_| commits.is_empty()) {
-            let problem = "is no delete, or is older than store.gc_age: see `metrolith table history`";
-            return Err(Error::new(
-                Kind::Invalid,
-                format!("version {version} of the table of tenant {tenant} {problem}"),
-            ));
-        }
-        commits.reverse();
         Ok(commits)
     }
 
-    async fn replay_commits(
-        &self,
-        view: &TableView,
-        commits: Vec<(PastCommit, bool)>,
-        delete: Option<u64>,
-    ) -> Result<Past, Error> {
-        let (tenant, base) = (view.table.tenant(), view.version().saturating_sub(commits.len() as u64));
+    async fn replay_since(&self, view: &TableView, removal: Removal, undone: BTreeSet<u64>) -> Result<Past, Error> {
+        let (tenant, first) = (view.table.tenant(), removal.first_version());
+        let mut commits = self.undoable_commits(view, first).await?;
+        if commits.last().is_none_or(|commit| commit.version != first) {
+            return Err(not_undoable(tenant, first));
+        }
         let pending = |version| view.state.tables.get(tenant)?.pending_at(version);
-        let mut table = self.editor.tables.read(view.table.dir(), base, &pending).await.map_err(to_error)?;
-        let mut past = Past { base: by_name(table.blocks()), ..Past::default() };
-        for (commit, is_other_retention) in commits {
-            let is_loss = commit.transaction(&layout::loss_app_id(tenant)).is_some();
-            let gone =
-                BTreeSet::from_iter(commit.removes().map(|remove| layout::table_file(table.dir(), &remove.path)));
-            let is_undone = |block: &Block| match delete {
-                Some(version) => !is_loss && block.pending_deletes().any(|pending| pending.version == version),
-                None => is_other_retention,
-            };
-            let removed = table.blocks().iter().filter(|block| block.files.iter().any(|file| gone.contains(&file.key)));
-            for (key, block) in by_name(removed) {
-                if is_loss {
-                    past.base.remove(&key);
-                } else if is_undone(&block) {
-                    past.removed.entry(key).or_insert(block);
-                }
-            }
-            let undone = commit.transaction(UNDONE_DELETE);
-            table
-                .apply(commit.version, commit.lines)
-                .and_then(|()| table.rebuild_blocks())
-                .map_err(|e| Error::new(Kind::Corrupt, e))?;
-            past.deletes.extend(table.deletes().iter().map(|delete| (delete.version, Arc::clone(delete))));
-            past.deletes.retain(|version, _| Some(*version) != undone);
-            let is_imported =
-                |block: &&Arc<Block>| block.is_rollup() && block.name.0.starts_with(layout::IMPORT_APP_PREFIX);
-            past.imported_rollups.extend(by_name(table.blocks().iter().filter(is_imported)));
+        let base = self.editor.tables.read(view.table.dir(), first.saturating_sub(1), &pending).await;
+        let mut past = Past::new(removal, base.map_err(to_error)?, undone);
+        while let Some(commit) = commits.pop() {
+            past.apply(commit).map_err(|e| Error::new(Kind::Corrupt, e))?;
             tokio::task::yield_now().await;
         }
         Ok(past)
     }
 }
 
-impl Past {
-    /// The times of the removed blocks, widened until no former or current rollup lies partly in them.
-    fn times(&self, table: &TableSnapshot) -> TimeRanges {
-        let mut times: TimeRanges = self.removed.values().map(|block| times_of(block)).collect();
-        loop {
-            let rollups = self.base.values().chain(table.blocks()).filter(|block| block.is_rollup());
-            let wider =
-                rollups.map(|block| times_of(block)).filter(|span| times.overlaps(*span)).chain(times.iter()).collect();
-            if wider == times {
-                return times;
-            }
-            times = wider;
-        }
-    }
-
-    fn restore(&self, table: &TableSnapshot, is_stored: &dyn Fn(&Block) -> bool) -> (TableChange, Effect) {
-        let (times, current) = (self.times(table), by_name(table.blocks()));
-        let is_reverted = |block: &&Arc<Block>| block.is_rollup() && times.overlaps(times_of(block));
-        let mut wanted = by_name(self.imported_rollups.values().chain(self.base.values()).filter(is_reverted));
-        wanted.extend(by_name(self.removed.values().filter(|block| !block.is_rollup())));
-        let missing = wanted.extract_if(.., |_, block| !is_stored(block)).count();
-        let (replaced, kept): (Blocks, Blocks) =
-            current.into_iter().partition(|(key, block)| is_reverted(&block) && !wanted.contains_key(key));
-        // A rollup that stays gets its earlier expiry mark back.
-        let earlier_marks: BTreeMap<_, _> =
-            wanted.iter().map(|(key, block)| (key.clone(), block.tags.expiry_mark)).collect();
-        wanted.retain(|key, _| !kept.contains_key(key));
-        let is_needed = |delete: &&Arc<Delete>| {
-            !table.has_file(&delete.file.relative()) && wanted.values().any(|block| delete.hides_in(&block.tags))
-        };
-        let revived = Vec::from_iter(self.deletes.values().filter(is_needed));
-        let mut actions = Vec::from_iter(revived.iter().map(|delete| delete.action()));
-        for (key, block) in wanted.iter().chain(&kept) {
-            let (is_restored, mut tags) = (wanted.contains_key(key), BlockTags::clone(&block.tags));
-            tags.expiry_mark = earlier_marks.get(key).copied().unwrap_or(tags.expiry_mark);
-            if !block.is_rollup() && block.has_samples() && times.overlaps(block.tags.range) {
-                tags.is_rolled_up = missing == 0 && self.base.get(key).is_some_and(|then| then.tags.is_rolled_up);
-            }
-            for delete in revived.iter().filter(|delete| !is_restored && delete.hides_in(&block.tags)) {
-                tags.deletes_applied = delete.version;
-            }
-            if is_restored || tags != block.tags {
-                let mut adds = table.retag(block, &tags);
-                adds.iter_mut().for_each(|add| add.data_change = is_restored);
-                actions.extend(adds);
-            }
-        }
-        let mut effect = Effect::of(&Vec::from_iter(wanted.into_values()));
-        effect.notes.extend((missing > 0).then(|| format!("the files of {missing} more blocks are gone")));
-        let removes = removes(table, &Vec::from_iter(replaced.into_values()), true);
-        (TableChange { actions, removes, ..TableChange::default() }, effect)
-    }
+fn not_undoable(tenant: &TenantId, version: u64) -> Error {
+    let problem = "is no delete, or is older than store.gc_age: see `metrolith table history`";
+    Error::new(Kind::Invalid, format!("version {version} of the table of tenant {tenant} {problem}"))
 }
 
 pub(super) fn no_table(tenant: &TenantId) -> Error {

@@ -38,7 +38,7 @@ impl TestNode {
 }
 
 /// The metric name and value of every raw sample in the table's files, as a reader that knows no deletes finds them.
-async fn stored_samples(dir: &Path) -> Vec<(String, f64)> {
+pub(super) async fn stored_samples(dir: &Path) -> Vec<(String, f64)> {
     let bucket = Bucket::open_dir(&dir.join("data/bucket")).unwrap();
     let tables = Tables::new(bucket.clone(), Metrics::register(&mut Default::default()));
     let table = tables.latest(&tables.all().await.unwrap()[0]).await.unwrap();

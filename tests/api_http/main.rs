@@ -50,6 +50,7 @@ mod tenant_limits;
 mod tenants;
 mod top_queries;
 mod ui;
+mod undoing;
 mod usage;
 mod writing;
 

@@ -972,11 +972,15 @@ paths:
   /api/v1/admin/tables:
     get: {tags: [operators], operationId: tables, summary: The id of the cluster and the version of each table, responses: *object_replies}
   /api/v1/admin/tables/{tenant}/restore:
-    post: {tags: [operators], operationId: table_restore, summary: Undoes a delete or all retentions but the current one, parameters: [&p_table {name: tenant, in: path, required: true, description: Owner of the table, schema: {type: string}}, {name: delete, in: query, description: Version of the delete, schema: {type: integer}}, &p_yes {name: 'yes', in: query, description: Applies the change instead of only describing it, schema: {type: boolean}}], responses: *object_replies}
+    post: {tags: [operators], operationId: table_restore, summary: Undoes a delete or all retentions but the current one, parameters: [&p_table {name: tenant, in: path, required: true, description: Owner of the table, schema: {type: string}}, {name: delete, in: query, description: Version of the delete, schema: {type: integer}}, {name: progress, in: query, description: Answers after 10 s with `progress` if the work goes on; the same request then joins it, schema: {type: boolean}}, &p_yes {name: 'yes', in: query, description: Applies the change instead of only describing it, schema: {type: boolean}}], responses: *object_replies}
   /api/v1/admin/tables/{tenant}/accept_loss:
     post: {tags: [operators], operationId: table_accept_loss, summary: Gives up the blocks and commits that the bucket has lost, parameters: [*p_table, {name: block, in: query, description: A damaged block to give up too, schema: {type: string}}, *p_yes], responses: *object_replies}
   /api/v1/admin/tables/{tenant}/removals:
     get: {tags: [operators], operationId: table_removals, summary: A text that changes with each delete or loss or new retention, parameters: [*p_table], responses: &for_commands {'200': {description: For the command line}, default: {$ref: '#/components/responses/Error'}}}
+  /api/v1/admin/tables/{tenant}/missing:
+    post: {tags: [operators], operationId: table_plan_refill, summary: Tells what restoring the blocks in the body would mean, parameters: [*p_table], responses: *for_commands}
+  /api/v1/admin/tables/{tenant}/missing/{id}:
+    post: {tags: [operators], operationId: table_refill, summary: Ends an import by adding only what the table lacks of its blocks, parameters: [*p_table, {$ref: '#/components/parameters/import_id'}], responses: *for_commands}
   /api/v1/admin/tables/{tenant}/checkpoint:
     get: {tags: [operators], operationId: table_checkpoint, summary: A version of the table as a Delta checkpoint, parameters: [*p_table, {name: version, in: query, required: true, description: Version of the table, schema: {type: integer}}], responses: *for_commands}
   /api/v1/admin/tables/{tenant}/file:
@@ -984,6 +988,10 @@ paths:
   /api/v1/admin/archive/settings:
     get: {tags: [operators], operationId: archived_settings, summary: The settings of all tenants as the archive holds them, responses: *for_commands}
     post: {tags: [operators], operationId: restore_settings, summary: Adds those settings in the body that the cluster lacks, responses: *for_commands}
+  /api/v1/admin/archive/settings/{tenant}:
+    post: {tags: [operators], operationId: restore_tenant_settings, summary: Gives this tenant those settings in the body that it lacks, parameters: [*p_table], responses: *for_commands}
+  /api/v1/admin/archive/settings/{tenant}/missing:
+    post: {tags: [operators], operationId: missing_tenant_settings, summary: Lists those settings in the body that this tenant lacks, parameters: [*p_table], responses: *for_commands}
   /api/v1/admin/archive/imports/{id}:
     post: {tags: [operators], operationId: replay_shards, summary: Imports the uploaded shards of a data directory, parameters: [{$ref: '#/components/parameters/import_id'}, {name: with_deleted, in: query, description: Goes on if a log no longer tells what was deleted, schema: {type: boolean}}], responses: *for_commands}
   /api/v1/admin/archive/imports/{id}/files/{group}/{name}:

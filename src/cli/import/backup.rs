@@ -1,9 +1,11 @@
-//! Imports a tenant's table from a backup into a running cluster, four weeks per commit.
+//! Uploads a tenant's table from a backup, four weeks at a time, and has the cluster add what it lacks of them.
 //!
 //! *Invariants:* blocks are encoded anew, without what the backup's deletes hide. A repeated run skips the finished
 //! periods, unless the tenant has lost or deleted samples since.
+//!
+//! *Not here:* the plan and the settings (`cli::backup::tenant`), the comparison (`recovery::refill`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::Context;
@@ -15,16 +17,15 @@ use super::source::id_of;
 use crate::block::{ExemplarScan, OpenBlock, PieceCache};
 use crate::cli::progress::Progress;
 use crate::cli::server::RetryingClient;
-use crate::cli::table::print;
+use crate::cli::table::{change::follow, print};
 use crate::cli::units;
 use crate::compact::times_of;
 use crate::env::work::WaitFor;
 use crate::error::{HasKind, Kind};
 use crate::ingest::import::{Registration, RegistrationReply};
 use crate::model::time::DAY_MS;
-use crate::model::{Columns, TimeRange};
+use crate::model::{Columns, TenantId, TimeRange};
 use crate::query::storage::rollups::TableBlocks;
-use crate::recovery::undo::Effect;
 use crate::store::catalog::Block;
 use crate::store::{Bucket, TableSnapshot};
 
@@ -32,71 +33,92 @@ const PERIOD_MS: i64 = 28 * DAY_MS;
 const SERIES_PER_READ: u32 = 256;
 const PIECE_CACHE_BYTES: usize = 32 << 20;
 
-/// Returns what was left out.
-pub(in crate::cli) fn import_table(
-    runtime: &Runtime,
-    client: &RetryingClient<'_>,
-    bucket: &Bucket,
-    table: &TableSnapshot,
-) -> anyhow::Result<Vec<String>> {
-    // Rollups come first, because they cannot join stored samples. Those of complete raw samples are computed again.
-    // Blocks that may hold a second value of a timestamp come after those that outrank them.
-    let rollups = TableBlocks::of(table, TimeRange::all(), true).outliving;
-    let mut steps = BTreeMap::<_, Vec<&Arc<Block>>>::new();
-    for block in table.blocks().iter().filter(|block| !block.is_rollup()).chain(&rollups) {
-        let rank = (!block.is_rollup(), block.rank().0, block.ranks_after_heads().then_some(block.rank().1));
-        steps.entry((block.tags.window_start.div_euclid(PERIOD_MS), rank)).or_default().push(block);
-    }
-    let removals: String = client.data(Method::GET, &format!("admin/tables/{}/removals", table.tenant()))?;
-    let total_bytes: u64 = steps.values().flatten().map(|block| block.bytes()).sum();
-    let (mut progress, mut done_bytes, mut counts) = (Progress::new(), 0, ImportCounts::default());
-    let (mut losses, id_for) = (Vec::new(), |blocks: &[&Arc<Block>]| {
-        id_of(&Vec::from_iter(blocks.iter().map(|block| &*block.name.0).chain([&*removals])))
-    });
-    let mut has_skipped = false;
-    for mut blocks in steps.into_values() {
-        if !client.data::<Registration>(Method::GET, &format!("admin/imports/{}", id_for(&blocks)))?.is_done {
-            for block in std::mem::take(&mut blocks) {
-                progress.update(Some(done_bytes as f64 / total_bytes as f64), || format!("verifying {}", block.name));
-                match runtime.wait_for(block.verify_hash(&**bucket.store())) {
-                    Err(e) if matches!(e.kind(), Kind::Corrupt | Kind::NotFound) => {
-                        losses.push(format!("left out block {}: {e}", block.name))
-                    }
-                    result => result.map(|()| blocks.push(block))?,
-                }
-            }
-        }
-        let id = id_for(&blocks);
-        let reply: RegistrationReply = client.data(Method::POST, &format!("admin/imports/{id}"))?;
-        if reply.registration.is_done {
-            has_skipped = true;
-            done_bytes += blocks.iter().map(|block| block.bytes()).sum::<u64>();
-            continue;
-        }
-        let (longest_ms, mut uploader) = (reply.registration.longest_block_ms, BlockUploader::new(client, id, reply)?);
-        for block in blocks {
-            progress.update(Some(done_bytes as f64 / total_bytes as f64), || units::time(block.tags.range.start));
-            push_block(runtime, bucket, block, longest_ms, &mut uploader)
-                .with_context(|| format!("block {}", block.name))?;
-            done_bytes += block.bytes();
-        }
-        uploader.end_rollups()?;
-        counts.add(&uploader.commit()?);
-    }
-    progress.clear();
-    if has_skipped {
-        losses.extend(missing_files(client, table)?);
-    }
-    print(&format!("{counts}\n"))?;
-    Ok([losses, counts.losses()].concat())
+pub(in crate::cli) struct TableImport<'a> {
+    pub runtime: &'a Runtime,
+    pub client: &'a RetryingClient<'a>,
+    /// The backup.
+    pub bucket: &'a Bucket,
+    /// Gets the samples.
+    pub tenant: &'a TenantId,
+    /// Whether the node can add only what is missing. One of an earlier release adds whole blocks.
+    pub compares: bool,
 }
 
-/// The files of a period that counts as finished may have been lost since.
-fn missing_files(client: &RetryingClient<'_>, table: &TableSnapshot) -> anyhow::Result<Option<String>> {
-    let lost: Effect = client.data(Method::POST, &format!("admin/tables/{}/accept_loss?yes=false", table.tenant()))?;
-    Ok(lost
-        .is_needed
-        .then(|| "the tenant's table lacks files: run `metrolith table accept-loss`, then this again".to_owned()))
+impl TableImport<'_> {
+    /// Skips the blocks named in `present`. Returns what was left out.
+    pub(in crate::cli) fn run(&self, table: &TableSnapshot, present: &BTreeSet<String>) -> anyhow::Result<Vec<String>> {
+        let (&Self { runtime, client, bucket, tenant, compares }, steps) = (self, steps_of(table, present));
+        let removals: String = client.data(Method::GET, &format!("admin/tables/{tenant}/removals"))?;
+        let total_bytes: u64 = steps.iter().flatten().map(|block| block.bytes()).sum();
+        let share = |bytes: u64| Some(bytes as f64 / total_bytes as f64);
+        let (mut progress, mut done_bytes, mut counts) = (Progress::new(), 0, ImportCounts::default());
+        let (mut losses, mut added) = (Vec::new(), 0);
+        let id_for = |blocks: &[Arc<Block>]| {
+            id_of(&Vec::from_iter(blocks.iter().map(|block| &*block.name.0).chain([&*removals])))
+        };
+        for mut blocks in steps {
+            if !client.data::<Registration>(Method::GET, &format!("admin/imports/{}", id_for(&blocks)))?.is_done {
+                for block in std::mem::take(&mut blocks) {
+                    progress.update(share(done_bytes), || format!("verifying {}", block.name));
+                    let verified = runtime.wait_for(block.verify_hash(&**bucket.store()));
+                    match verified {
+                        Err(e) if matches!(e.kind(), Kind::Corrupt | Kind::NotFound) => {
+                            losses.push(format!("left out block {}: {e}", block.name));
+                        }
+                        result => result.map(|()| blocks.push(block))?,
+                    }
+                }
+            }
+            let id = id_for(&blocks);
+            let reply: RegistrationReply = client.data(Method::POST, &format!("admin/imports/{id}"))?;
+            if reply.registration.is_done {
+                done_bytes += blocks.iter().map(|block| block.bytes()).sum::<u64>();
+                continue;
+            }
+            let (longest_ms, path) =
+                (reply.registration.longest_block_ms, format!("admin/tables/{tenant}/missing/{id}"));
+            let mut uploader = BlockUploader::new(client, id, reply)?;
+            for block in &blocks {
+                progress.update(share(done_bytes), || units::time(block.tags.range.start));
+                push_block(runtime, bucket, block, longest_ms, &mut uploader)
+                    .with_context(|| format!("block {}", block.name))?;
+                done_bytes += block.bytes();
+            }
+            uploader.end_rollups()?;
+            if !compares {
+                counts.add(&uploader.commit()?);
+                continue;
+            }
+            let (uploaded, uploaded_counts) = uploader.into_uploaded()?;
+            let effect = follow(client, &path, &serde_json::to_vec(&uploaded)?.into(), |done| {
+                progress.update(share(done_bytes), || format!("comparing with the table: {:.0} %", done * 100.0));
+            })?;
+            counts.add(&uploaded_counts);
+            added += effect.samples;
+            losses.extend(effect.notes);
+        }
+        progress.clear();
+        print(&if compares { format!("{counts}; {added} samples were missing\n") } else { format!("{counts}\n") })?;
+        Ok([losses, counts.losses()].concat())
+    }
+}
+
+/// The blocks of each import. Rollups that outlive raw samples come first, because they cannot join stored samples. The
+/// others come last, and add only hours whose raw samples have expired without a trace in the catalog. Blocks that may
+/// hold a second value of a timestamp come after those that outrank them.
+fn steps_of(table: &TableSnapshot, present: &BTreeSet<String>) -> Vec<Vec<Arc<Block>>> {
+    let outliving = TableBlocks::of(table, TimeRange::all(), true).outliving;
+    let outliving = BTreeSet::from_iter(outliving.iter().map(|block| block.name.clone()));
+    let mut blocks = table.blocks().to_vec();
+    blocks.retain(|block| !present.contains(&*block.name.0));
+    blocks.sort_by_key(|block| block.rank());
+    let mut steps = BTreeMap::<_, Vec<Arc<Block>>>::new();
+    for block in blocks {
+        let kind = (block.is_rollup() && !outliving.contains(&block.name), !block.is_rollup());
+        let rank = (kind, block.rank().0, block.ranks_after_heads().then_some(block.rank().1));
+        steps.entry((block.tags.window_start.div_euclid(PERIOD_MS), rank)).or_default().push(block);
+    }
+    steps.into_values().collect()
 }
 
 fn push_block(

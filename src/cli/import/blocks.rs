@@ -261,6 +261,12 @@ impl<'a> BlockUploader<'a> {
         Ok(())
     }
 
+    /// Ends the uploads, for a caller that commits them in its own way.
+    pub(super) fn into_uploaded(mut self) -> anyhow::Result<(Vec<ImportedBlock>, ImportCounts)> {
+        self.end_block()?;
+        Ok((self.uploaded, self.counts))
+    }
+
     pub(super) fn commit(mut self) -> anyhow::Result<ImportCounts> {
         self.end_block()?;
         // A 32-bit number of Unix seconds, read as milliseconds, falls in January 1970.

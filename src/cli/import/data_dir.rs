@@ -43,7 +43,7 @@ fn import(args: &Args, client: &RetryingClient<'_>, path: &Path, losses: &mut Ve
     let run = if args.again { SystemRng.next_u64() } else { 0 };
     let id = id_of(&[&survivor.identity.cluster, &survivor.identity.meta_replica()?.to_string(), &run.to_string()]);
     if args.with_settings && !args.dry_run {
-        losses.extend(restore_settings(client, &survivor.settings()?)?);
+        losses.extend(restore_settings_at(client, "admin/archive/settings", &survivor.settings()?)?);
     }
     for group in survivor.shards() {
         let SavedShard { objects, recovery, .. } = survivor.shard(group)?;
@@ -64,12 +64,12 @@ fn import(args: &Args, client: &RetryingClient<'_>, path: &Path, losses: &mut Ve
 }
 
 /// Returns what could not be restored.
-pub(in crate::cli) fn restore_settings(
+pub(in crate::cli) fn restore_settings_at(
     client: &RetryingClient<'_>,
+    path: &str,
     settings: &Settings,
 ) -> anyhow::Result<Option<String>> {
-    let locked: Vec<String> =
-        client.data_for(Method::POST, "admin/archive/settings", settings.encode_to_vec().into())?;
+    let locked: Vec<String> = client.data_for(Method::POST, path, settings.encode_to_vec().into())?;
     let cause = "it needs the same archive.key_file when it is saved and restored";
     Ok((!locked.is_empty())
         .then(|| format!("the Alertmanager configuration of {} is not restored: {cause}", locked.join(", "))))

@@ -5,7 +5,8 @@
 //! *Not here:* the changes (`recovery::undo`, `recovery::loss`).
 
 use anyhow::ensure;
-use reqwest::Method;
+use bytes::Bytes;
+use reqwest::{Method, StatusCode};
 use tokio::runtime::Runtime;
 use url::form_urlencoded::Serializer;
 
@@ -13,7 +14,7 @@ use super::print;
 use crate::cli::backup::Manifest;
 use crate::cli::columns::printable;
 use crate::cli::progress::Progress;
-use crate::cli::server::{RetryingClient, ServerArgs};
+use crate::cli::server::{Refusal, RetryingClient, ServerArgs};
 use crate::cli::{chain, units};
 use crate::model::TenantId;
 use crate::recovery::undo::Effect;
@@ -53,16 +54,60 @@ pub(super) fn restore(args: &RestoreArgs, runtime: &Runtime) -> anyhow::Result<S
             (String::new(), "only the current retention has removed history lately. If it is wrong, correct it first")
         }
     };
-    args.target.change(runtime, &format!("restore?{query}"), ["would bring back", "brought back"], idle)
+    args.target.change(
+        runtime,
+        (&format!("restore?{query}"), send_undo),
+        ["would bring back what is missing of", "brought back"],
+        idle,
+    )
 }
 
 pub(super) fn accept_loss(args: &LossArgs, runtime: &Runtime) -> anyhow::Result<String> {
     let query = Serializer::new(String::new()).extend_pairs(args.blocks.iter().map(|name| ("block", name))).finish();
-    args.target.change(runtime, &format!("accept_loss?{query}"), ["would give up", "gave up"], "no file is missing")
+    let send: Sender = |client, path, _| client.data(Method::POST, path);
+    args.target.change(
+        runtime,
+        (&format!("accept_loss?{query}"), send),
+        ["would give up", "gave up"],
+        "no file is missing",
+    )
+}
+
+/// Sends the request for one table to a path, and reports its progress.
+type Sender = fn(&RetryingClient<'_>, &str, &mut dyn FnMut(f64)) -> anyhow::Result<Effect>;
+
+fn send_undo(client: &RetryingClient<'_>, path: &str, show: &mut dyn FnMut(f64)) -> anyhow::Result<Effect> {
+    match follow(client, &format!("{path}&progress=true"), &Bytes::new(), show) {
+        // A node of an earlier release refuses that parameter.
+        Err(e) if e.downcast_ref::<Refusal>().is_some_and(|refusal| refusal.status == StatusCode::BAD_REQUEST) => {
+            client.data(Method::POST, path)
+        }
+        effect => effect,
+    }
+}
+
+/// Repeats a request until its work has ended (`recovery::runs`). `show` gets the share that is done.
+pub(in crate::cli) fn follow(
+    client: &RetryingClient<'_>,
+    path: &str,
+    body: &Bytes,
+    mut show: impl FnMut(f64),
+) -> anyhow::Result<Effect> {
+    loop {
+        let effect: Effect = client.data_for(Method::POST, path, body.clone())?;
+        let Some(done) = effect.progress else { return Ok(effect) };
+        show(done);
+    }
 }
 
 impl Target {
-    fn change(&self, runtime: &Runtime, request: &str, verbs: [&str; 2], idle: &str) -> anyhow::Result<String> {
+    fn change(
+        &self,
+        runtime: &Runtime,
+        (request, send): (&str, Sender),
+        verbs: [&str; 2],
+        idle: &str,
+    ) -> anyhow::Result<String> {
         let client = RetryingClient::new(&self.server, runtime)?;
         let all = client.data::<Manifest>(Method::GET, "admin/tables")?.tables()?;
         let tenants: Vec<TenantId> = match &self.server.tenant {
@@ -71,9 +116,13 @@ impl Target {
         };
         let (mut progress, mut is_needed, mut failures) = (Progress::new(), false, Vec::new());
         for (done, tenant) in tenants.iter().enumerate() {
-            progress.update(Some(done as f64 / tenants.len() as f64), || format!("tenant {tenant}"));
-            match client.data::<Effect>(Method::POST, &format!("admin/tables/{tenant}/{request}&yes={}", self.yes)) {
-                Ok(Effect { is_needed: needs_change, blocks, samples, min_ts, max_ts, mut notes }) => {
+            let path = format!("admin/tables/{tenant}/{request}&yes={}", self.yes);
+            let mut show = |part: f64| {
+                progress.update(Some((done as f64 + part) / tenants.len() as f64), || format!("tenant {tenant}"));
+            };
+            show(0.0);
+            match send(&client, &path, &mut show) {
+                Ok(Effect { is_needed: needs_change, blocks, samples, min_ts, max_ts, mut notes, .. }) => {
                     is_needed |= needs_change;
                     if let Some((from, to)) = min_ts.map(units::time).zip(max_ts.map(units::time)) {
                         let verb = verbs[usize::from(self.yes)];

@@ -18,10 +18,14 @@ use crate::store::{Bucket, Error};
 pub(crate) const RETENTION: &str = "retention";
 /// Its number is the time at which a changed retention first removed history, or 0 once that is undone.
 pub(crate) const RETENTION_CHANGED: &str = "retention-changed";
-/// Its number identifies a retention. The commit brings back what all others have removed.
+/// Its number identifies a retention. What all others have removed is back.
 pub(crate) const UNDONE_RETENTION: &str = "undone-retention";
 /// Its number is the version of the delete that the commit undoes.
 pub(crate) const UNDONE_DELETE: &str = "undone-delete";
+/// The commit gives some periods their blocks from before a removal. Its number is the version of that delete, or 0.
+pub(crate) const REVERTED: &str = "reverted";
+/// The commit adds what the table lacked of a backup or of removed blocks.
+pub(crate) const REFILLED: &str = "refilled";
 const READS_IN_FLIGHT: usize = 16;
 
 pub(crate) struct PastCommit {
@@ -59,6 +63,7 @@ impl PastCommit {
         match app.split('-').next().unwrap_or_default() {
             _ if ForeignCommit::of(self.version, &self.lines).is_some() => "another tool",
             "restore" => "restore",
+            _ if self.transaction(REFILLED).is_some() => "restore",
             "loss" => "accepted loss",
             _ if !has_files => "bookkeeping",
             "shard" => "flush",

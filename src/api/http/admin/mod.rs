@@ -61,6 +61,8 @@ pub(super) fn all_tenants_routes() -> Router<App> {
         .route("/tables", get(recovery::tables))
         .route("/tables/{tenant}/removals", get(recovery::removals))
         .route("/tables/{tenant}/restore", post(recovery::undo))
+        .route("/tables/{tenant}/missing", post(recovery::plan_refill).layer(large_body))
+        .route("/tables/{tenant}/missing/{id}", post(recovery::refill).layer(large_body))
         .route("/tables/{tenant}/accept_loss", post(recovery::accept_loss))
         .route("/archive/imports/{id}", post(recovery::replay))
         .route("/archive/imports/{id}/files/{group}/{name}", put(recovery::upload).layer(large_body))
@@ -73,6 +75,8 @@ pub(super) fn backup_routes() -> Router<App> {
         .route("/tables/{tenant}/checkpoint", get(recovery::checkpoint))
         .route("/tables/{tenant}/file", get(recovery::file))
         .route("/archive/settings", get(recovery::settings).post(recovery::restore_settings).layer(large_body))
+        .route("/archive/settings/{tenant}", post(recovery::restore_settings_as).layer(large_body))
+        .route("/archive/settings/{tenant}/missing", post(recovery::missing_settings).layer(large_body))
 }
 
 /// Mimir's tenant deletion, below `/compactor`.

@@ -1,17 +1,19 @@
 //! The node's side of backups, restores and undoing.
 //!
-//! *Invariants:* these routes cross tenants. A change of a table happens only with `yes=true`, and otherwise tells
+//! *Invariants:* these routes cross tenants. An undo or an accepted loss happens only with `yes=true`, and otherwise tells
 //! what it would do.
 //!
 //! *Not here:* the work itself (`recovery`), its order (`cli::backup`).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use bytes::Bytes;
 use prost::Message;
+use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::api::http::app::App;
@@ -25,10 +27,15 @@ use crate::model::TenantId;
 use crate::proto::archive::Settings;
 use crate::raft::GroupId;
 use crate::recovery::objects::{OBJECT_BYTES, Object, Source};
+use crate::recovery::refill::OfferedBlock;
+use crate::recovery::runs::{Run, Task};
 use crate::recovery::{Recovery, UnknownDeletes};
 use crate::store::catalog::checkpoint;
 use crate::store::catalog::history::RETENTION_CHANGED;
 use crate::store::layout;
+
+/// Short enough for the timeout of any proxy.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 type Service = Extension<Arc<Recovery>>;
 
@@ -93,15 +100,47 @@ pub(super) async fn removals(State(app): State<App>, Path(name): Path<String>) -
     Ok(success(&format!("{}-{}", last.join("-"), retention_id(&app.ingest.config.limits_of(&tenant)))))
 }
 
-/// `POST /tables/{tenant}/restore`.
+/// `POST /tables/{tenant}/restore`. With `progress=true`, a long undo answers with its progress.
 pub(super) async fn undo(
+    State(app): State<App>,
     Extension(recovery): Service,
     Path(name): Path<String>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    params.check_known(&["delete", "yes"])?;
-    let (tenant, delete, yes) = (tenant(&name)?, number(&params, "delete")?, params.boolean("yes", false)?);
-    Ok(success(&detached(async move { recovery.undo(&tenant, delete, yes).await }).await?))
+    params.check_known(&["delete", "yes", "progress"])?;
+    let (run, delete) = (Run::new(Arc::clone(&app.compactor), tenant(&name)?), number(&params, "delete")?);
+    let patience = if params.boolean("progress", false)? { PROGRESS_INTERVAL } else { Duration::MAX };
+    let effect = if params.boolean("yes", false)? {
+        recovery.follow(run, Task::Undo(delete), patience).await
+    } else {
+        Box::pin(recovery.describe_undo(&run, delete)).await
+    };
+    Ok(success(&effect.map_err(|e| ApiError::of(&e))?))
+}
+
+/// `POST /tables/{tenant}/missing`: what restoring the blocks in the body would mean.
+pub(super) async fn plan_refill(
+    Extension(recovery): Service,
+    Path(name): Path<String>,
+    body: Bytes,
+) -> Result<Response, ApiError> {
+    let (tenant, offered) = (tenant(&name)?, blocks_in::<OfferedBlock>(&body)?);
+    Ok(success(&recovery.plan_refill(&tenant, &offered).await.map_err(|e| ApiError::of(&e))?))
+}
+
+/// `POST /tables/{tenant}/missing/{id}`: ends an import with only what is missing. Repeat it while it tells a progress.
+pub(super) async fn refill(
+    State(app): State<App>,
+    Extension(recovery): Service,
+    Path((name, id)): Path<(String, String)>,
+    body: Bytes,
+) -> Result<Response, ApiError> {
+    let (run, task) = (Run::new(Arc::clone(&app.compactor), tenant(&name)?), Task::Refill(id, blocks_in(&body)?));
+    Ok(success(&recovery.follow(run, task, PROGRESS_INTERVAL).await.map_err(|e| ApiError::of(&e))?))
+}
+
+fn blocks_in<T: DeserializeOwned>(body: &[u8]) -> Result<Vec<T>, ApiError> {
+    serde_json::from_slice(body).map_err(|e| ApiError::new(ErrorType::BadData, format!("read the list of blocks: {e}")))
 }
 
 /// `POST /tables/{tenant}/accept_loss`.
@@ -127,10 +166,35 @@ pub(super) async fn settings(State(app): State<App>, Extension(recovery): Servic
 
 /// `POST /archive/settings`: returns the tenants whose receivers cannot be decrypted.
 pub(super) async fn restore_settings(Extension(recovery): Service, body: Bytes) -> Result<Response, ApiError> {
-    let settings =
-        Settings::decode(body).map_err(|e| ApiError::new(ErrorType::BadData, format!("read the settings: {e}")))?;
+    let settings = settings_in(body)?;
     let locked = detached(async move { recovery.restore_settings(settings).await }).await?;
     Ok(success(&Vec::from_iter(locked.tenants.keys())))
+}
+
+/// `POST /archive/settings/{tenant}`: like [`restore_settings`], for those of one tenant under this name.
+pub(super) async fn restore_settings_as(
+    Extension(recovery): Service,
+    Path(name): Path<String>,
+    body: Bytes,
+) -> Result<Response, ApiError> {
+    let settings = recovery.settings_as(&tenant(&name)?, settings_in(body)?).map_err(|e| ApiError::of(&e))?;
+    let locked = detached(async move { recovery.restore_settings(settings).await }).await?;
+    Ok(success(&Vec::from_iter(locked.tenants.keys())))
+}
+
+/// `POST /archive/settings/{tenant}/missing`: describes what [`restore_settings_as`] would add.
+pub(super) async fn missing_settings(
+    Extension(recovery): Service,
+    Path(name): Path<String>,
+    body: Bytes,
+) -> Result<Response, ApiError> {
+    let tenant = tenant(&name)?;
+    let settings = recovery.settings_as(&tenant, settings_in(body)?).map_err(|e| ApiError::of(&e))?;
+    Ok(success(&recovery.missing_settings(&tenant, settings).await.map_err(|e| ApiError::of(&e))?))
+}
+
+fn settings_in(body: Bytes) -> Result<Settings, ApiError> {
+    Settings::decode(body).map_err(|e| ApiError::new(ErrorType::BadData, format!("read the settings: {e}")))
 }
 
 /// `PUT /archive/imports/{id}/files/{group}/{name}`.

@@ -1,0 +1,142 @@
+//! `metrolith restore --tenant`: gives a tenant of a running cluster what it lacks of a backup.
+//!
+//! *Invariants:* the plan is printed before anything changes, also with `--yes`. Samples come back before rules do,
+//! which could otherwise page for their absence.
+//!
+//! *Not here:* uploading the blocks (`cli::import::backup`), finding what is missing (`recovery::refill`).
+
+use std::sync::Arc;
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use prost::Message;
+use reqwest::{Method, StatusCode};
+use tokio::runtime::Runtime;
+
+use super::location::Backup;
+use crate::cli::columns::printable;
+use crate::cli::import::backup::TableImport;
+use crate::cli::import::data_dir::restore_settings_at;
+use crate::cli::server::{Refusal, RetryingClient, ServerArgs};
+use crate::cli::table::print;
+use crate::cli::units;
+use crate::env::work::WaitFor;
+use crate::model::TenantId;
+use crate::proto::archive::{Settings, TenantSettings};
+use crate::recovery::refill::{OfferedBlock, RefillPlan};
+use crate::recovery::undo::Effect;
+use crate::store::catalog::{Block, TableSnapshot};
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Options {
+    /// Restore the tenant under this name
+    #[arg(long = "as", value_name = "TENANT", requires = "tenant", conflicts_with = "to")]
+    new_name: Option<String>,
+    /// Leave out the tenant's rule groups, Alertmanager configuration, silences, limits and Pushgateway groups
+    #[arg(long, requires = "tenant", conflicts_with = "to")]
+    without_settings: bool,
+}
+
+pub(super) fn restore(
+    runtime: &Runtime,
+    mut backup: Backup,
+    server: &ServerArgs,
+    options: &Options,
+    applies: bool,
+) -> anyhow::Result<()> {
+    let name = server.tenant.as_deref().unwrap_or_default();
+    let table = backup.manifest.tables()?.into_iter().find(|(dir, _)| dir.tenant().as_str() == name);
+    let table = table.map(|(dir, version)| runtime.wait_for(backup.table(&dir, version))).transpose()?;
+    backup.settings.tenants.retain(|other, _| other == name);
+    ensure!(table.is_some() || !backup.settings.tenants.is_empty(), "the backup has no tenant {name:?}");
+    let tenant =
+        &TenantId::new(options.new_name.as_deref().unwrap_or(name)).map_err(anyhow::Error::msg).context("--as")?;
+    let server = ServerArgs { url: server.url.clone(), tenant: Some(tenant.to_string()) };
+    let client = &RetryingClient::new(&server, runtime)?;
+    let blocks = table.as_ref().map(TableSnapshot::blocks).unwrap_or_default();
+    let plan = ask_for_plan(client, tenant, blocks)?;
+    let (compares, plan) = (plan.is_some(), plan.unwrap_or_default());
+    if compares {
+        print_plan(tenant, blocks, &plan)?;
+        print_settings(client, tenant, &backup.settings, options)?;
+    } else {
+        ensure!(tenant.as_str() == name, "--as needs a node of this release at --url");
+        let effect = "it adds whole blocks, which count towards retention_size, and lists no settings";
+        eprintln!("warning: the node is of an earlier release: {effect}");
+    }
+    if !applies {
+        return Ok(());
+    }
+    let mut losses = Vec::new();
+    if let Some(table) = &table {
+        if plan.has_blocks {
+            let lost: Effect = client.data(Method::POST, &format!("admin/tables/{tenant}/accept_loss?yes=false"))?;
+            ensure!(
+                !lost.is_needed,
+                "the tenant's table lacks files: run `metrolith table accept-loss`, then this again"
+            );
+        }
+        let import = TableImport { runtime, client, bucket: &backup.bucket, tenant, compares };
+        losses = import.run(table, &plan.present)?;
+    }
+    for settings in backup.settings.tenants.values_mut().filter(|_| options.without_settings) {
+        *settings = TenantSettings { metadata: std::mem::take(&mut settings.metadata), ..TenantSettings::default() };
+    }
+    let path = if compares { format!("admin/archive/settings/{tenant}") } else { "admin/archive/settings".to_owned() };
+    losses.extend(restore_settings_at(client, &path, &backup.settings)?);
+    if plan.has_deletes {
+        print("queries have the samples now; removing their deleted copies, which SQL would see too\n")?;
+        client.send(Method::POST, "admin/tsdb/clean_tombstones", Bytes::new())?;
+    }
+    if let Some(warning) = ask_for_plan(client, tenant, &[])?.and_then(|plan| plan.warning) {
+        print(&format!("{}\n", printable(&warning)))?;
+    }
+    ensure!(losses.is_empty(), "{}", losses.join("; "));
+    Ok(())
+}
+
+/// Returns `None` if the node is of an earlier release.
+fn ask_for_plan(
+    client: &RetryingClient<'_>,
+    tenant: &TenantId,
+    blocks: &[Arc<Block>],
+) -> anyhow::Result<Option<RefillPlan>> {
+    let offer = |b: &Arc<Block>| OfferedBlock { name: b.name.to_string(), max_ts: b.tags.range.end, bytes: b.bytes() };
+    let body = serde_json::to_vec(&Vec::from_iter(blocks.iter().map(offer)))?;
+    match client.data_for(Method::POST, &format!("admin/tables/{tenant}/missing"), body.into()) {
+        Err(e) if e.downcast_ref::<Refusal>().is_some_and(|refusal| refusal.status == StatusCode::NOT_FOUND) => {
+            Ok(None)
+        }
+        plan => plan.map(Some),
+    }
+}
+
+fn print_plan(tenant: &TenantId, blocks: &[Arc<Block>], plan: &RefillPlan) -> anyhow::Result<()> {
+    let absent = blocks.iter().filter(|block| !plan.present.contains(&*block.name.0));
+    let bytes = units::bytes(absent.map(|block| block.bytes()).sum());
+    print(&format!("tenant {tenant} gets what it lacks of {bytes} of samples, also those deleted since\n"))?;
+    if plan.has_deletes {
+        print("the blocks of its pending deletes are then rewritten; those can still be undone\n")?;
+    }
+    plan.warning.iter().try_for_each(|warning| print(&format!("{}\n", printable(warning))))
+}
+
+fn print_settings(
+    client: &RetryingClient<'_>,
+    tenant: &TenantId,
+    settings: &Settings,
+    options: &Options,
+) -> anyhow::Result<()> {
+    let path = format!("admin/archive/settings/{tenant}/missing");
+    let missing: Vec<String> = client.data_for(Method::POST, &path, settings.encode_to_vec().into())?;
+    print(match (missing.is_empty(), options.without_settings) {
+        (true, _) => "it lacks none of the backup's settings\n",
+        (false, true) => "these settings are left out:\n",
+        (false, false) if options.new_name.is_some() => {
+            "these settings take effect, unless you add --without-settings. Rules on the copy's old samples can page \
+             the real receivers, and resolve the original's incidents:\n"
+        }
+        (false, false) => "these settings take effect, unless you add --without-settings:\n",
+    })?;
+    missing.iter().try_for_each(|setting| print(&format!("  {}\n", printable(setting))))
+}
