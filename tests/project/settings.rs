@@ -163,3 +163,13 @@ receivers:
         assert!(output.status.success() && warnings.contains(expected), "{expected}: {warnings}");
     }
 }
+
+#[test]
+fn plain_http_needs_no_certificates() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("bundle"), "").unwrap();
+    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let variables = [("SSL_CERT_FILE", "bundle"), ("SSL_CERT_DIR", ".")];
+    let (message, _) = run(dir.path(), &variables, &["query", "--url", &closed, "up"]);
+    assert!(message.contains("Connection refused"), "{message}");
+}
