@@ -65,7 +65,8 @@ pub(super) async fn open(config: &LiveConfig, identity: Option<&NodeIdentity>) -
             );
         }
     }
-    Ok(Bucket::open(&me.bucket).map_err(config_error)?)
+    // This bucket has worked before, so the exit code must let a service manager try again.
+    Bucket::open(&me.bucket).map_err(|e| anyhow::anyhow!("{e}: check that it is mounted and accessible"))
 }
 
 /// Another spelling of its own bucket must not keep a node from starting while that bucket is unavailable.

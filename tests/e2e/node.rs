@@ -192,6 +192,23 @@ async fn a_second_cluster_can_use_a_bucket_only_after_its_marker_is_removed() {
     node.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bucket_that_is_not_mounted_yet_is_no_invalid_setting() {
+    let dir = tempfile::tempdir().unwrap();
+    let share = dir.path().join("share");
+    let url = format!("file://{}/metrics", share.display());
+    let setup = Setup::new(dir.path()).flag("bucket", &url);
+    setup.start().await.stop().await;
+    std::fs::remove_dir_all(&share).unwrap();
+    // Not even root can create a directory below a file.
+    std::fs::write(&share, "").unwrap();
+    let data = setup.dir.join("data");
+    let flags = ["--http", "127.0.0.1:0", "--grpc", "127.0.0.1:0", "--bucket", &url];
+    let output = metrolith(&[&["serve", "--data-dir", data.to_str().unwrap()][..], &flags].concat());
+    assert_eq!(output.status.code(), Some(1), "systemd does not restart after 2");
+    assert!(text(&output.stderr).contains("mounted"), "{}", text(&output.stderr));
+}
+
 #[test]
 fn an_invalid_configuration_exits_with_code_2_and_a_suggestion() {
     let dir = tempfile::tempdir().unwrap();
