@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::error::{HasKind, Kind};
 use crate::ingest::IngestError;
 use crate::ingest::combiner::Combiner;
-use crate::ingest::origin::RowClass;
+use crate::ingest::origin::{Priority, RowClass};
 use crate::ingest::outcome::WriteOutcome;
 use crate::ingest::shard::pace::period_ms;
 use crate::model::labels::LabelBounds;
@@ -64,7 +64,9 @@ impl Gatherer {
             return Ok(None);
         }
         let write = |rows: BatchBuilder| async move {
-            let _small = (rows.batch.weight() < SMALL_ROWS).then(|| requests.small_append.try_lock().ok());
+            // Rules and scrapes follow a schedule, so waiting would not bring them together.
+            let is_awaited = class.priority == Priority::Push && rows.batch.weight() < SMALL_ROWS;
+            let _turn = is_awaited.then(|| requests.small_append.try_lock().ok());
             let expected = all_stored(&rows.batch);
             match append(rows.batch).await {
                 Ok(outcome) if outcome == expected => return Ok(true),
@@ -130,7 +132,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn senders_that_take_turns_are_brought_together_unless_appends_are_slow() {
-        for (append_ms, expected) in [(30, &[1, 2, 1][..]), (1000, &[1; 4][..])] {
+        for (priority, append_ms, expected) in [
+            (Priority::Push, 30, &[1, 2, 1][..]),
+            (Priority::Push, 1000, &[1; 4][..]),
+            (Priority::Rule, 30, &[1; 4][..]),
+        ] {
             let (gatherer, appended) = (Gatherer::default(), Mutex::new(Vec::new()));
             let (tenant, rows, ms) = (TenantId::anonymous(), batch(1), Duration::from_millis);
             let append = |rows: Batch| {
@@ -140,7 +146,7 @@ mod tests {
                     Ok(all_stored(&rows))
                 }
             };
-            let class = RowClass::pushed(RowKind::Samples);
+            let class = RowClass { kind: RowKind::Samples, priority };
             let send_twice = async |delay: u64| {
                 sleep(ms(delay)).await;
                 for _ in 0..2 {
