@@ -60,7 +60,8 @@ impl Components {
         is_new: bool,
     ) -> anyhow::Result<bool> {
         let marker = self.config.data_dir.join(REPLAYING_FILE);
-        let is_known = marker.exists() || (is_new && !self.config.take_over_bucket.is_empty());
+        let is_recovered = self.config.data_dir.join(RECEIVERS_FILE).exists();
+        let is_known = marker.exists() || is_recovered || (is_new && !self.config.take_over_bucket.is_empty());
         let has_bucket = !is_known && matches!(timeout(OWNER_TIMEOUT, self.bucket.owner()).await, Ok(Ok(_)));
         let listed = if has_bucket { recovery.groups_to_replay().await.ok() } else { None };
         let waits = match listed {
