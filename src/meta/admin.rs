@@ -221,7 +221,7 @@ impl ClusterAdmin<'_> {
         while self.meta.views.current().epochs.len() > 1 {
             if clock.monotonic() >= deadline {
                 let text = "unreachable shards were abandoned; the other shards of their epoch are still flushing to \
-                        the bucket. Repeat this in a minute";
+                        the bucket, or sending by remote write. Repeat this in a minute";
                 return Err(conflict(text.to_owned()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;

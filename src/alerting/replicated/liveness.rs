@@ -212,7 +212,9 @@ impl Liveness {
         // `has_leaders` can be stale on a leader that lost its majority, or after a process pause. In both cases no
         // recent pulse has committed, so availability also requires one.
         let has_recent_pulse = self.pulses.lock().is_recent(now, OUTAGE_THRESHOLD);
-        let has_leaders = shards.all().iter().all(|shard| shard.group.leader().is_some());
+        let meta = self.client.meta.views.current();
+        let has_leaders =
+            shards.all().iter().all(|shard| shard.group.leader().is_some() || meta.emptied.contains(&shard.group.id()));
         let now_ms = self.clock.is_synchronised().then(|| self.clock.now_ms());
         task.notice_clock_step(now_ms, now);
         // The live nodes' pulses report since when the shards have been available. Start from that time, so that a

@@ -58,6 +58,13 @@ impl State {
         Err(Error::new(Kind::Unavailable, format!("not all nodes support this request: upgrade {}", names.join(", "))))
     }
 
+    /// The shards that may hold samples, ascending. An emptied one may be abandoned, and stays listed for as long as
+    /// another of its epoch has samples to send.
+    pub(crate) fn live_shards(&self) -> impl Iterator<Item = GroupId> + '_ {
+        let all = self.epochs.iter().flat_map(|map| map.ids().map(|shard| shard_group(map.epoch, shard)));
+        all.filter(|group| !self.emptied.contains(group))
+    }
+
     /// Whether the group currently exists.
     pub fn has_group(&self, group: GroupId) -> bool {
         match group.kind() {

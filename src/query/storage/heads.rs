@@ -34,7 +34,7 @@ use crate::head::HeadPartKind;
 use crate::head::HeadReader;
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::machine::LockedShard;
-use crate::meta::{self, shard_group, shard_of_group};
+use crate::meta::{self, shard_of_group};
 use crate::model::work_limit;
 use crate::model::{Matcher, TenantId, TimeRange};
 use crate::query::cache::label_cache::LabelCache;
@@ -273,7 +273,7 @@ impl Querier {
             |group| local.subset.as_ref().is_none_or(|subset| subset.overlaps(&state, group, query.tenant));
         let is_used = |group| may_hold(&state, group, query.tenant) && is_selected(group);
         let mut remote_groups =
-            Vec::from_iter(live_groups(&state).filter(|group| !local.has(*group) && is_used(*group)));
+            Vec::from_iter(state.live_shards().filter(|group| !local.has(*group) && is_used(*group)));
         let may_skip = |e: &Error| local.skip_unavailable(e);
         let mut found = Vec::with_capacity(local.shards.len() + remote_groups.len());
         if local.is_sequential {
@@ -418,21 +418,17 @@ impl Querier {
     }
 }
 
-/// Whether meta has dropped the shard after a reshard. If so, all its samples are in the tables of `state`.
+/// Whether the shard is emptied or dropped after a reshard. If so, all its samples are in the tables of `state`.
 fn has_retired(state: &meta::State, shard: &Shard) -> bool {
     // An epoch newer than the local shard map is not retired, only not applied here yet.
-    shard.epoch < state.shard_map.epoch && !state.has_group(shard.group.id())
+    let group = shard.group.id();
+    shard.epoch < state.shard_map.epoch && (!state.has_group(group) || state.emptied.contains(&group))
 }
 
 /// Whether a shard may hold series of a tenant. True for a shard of an epoch that `state` does not know.
 fn may_hold(state: &meta::State, group: GroupId, tenant: &TenantId) -> bool {
     let Some((epoch, shard)) = shard_of_group(group) else { return true };
     state.epochs.iter().find(|map| map.epoch == epoch).is_none_or(|map| state.tenant_map(*map, tenant).uses(shard))
-}
-
-/// The shards that may hold samples, ascending.
-fn live_groups(state: &meta::State) -> impl Iterator<Item = GroupId> + '_ {
-    state.epochs.iter().flat_map(|map| map.ids().map(|shard| shard_group(map.epoch, shard)))
 }
 
 /// Fails if a read has bypassed `federated::Branch`.

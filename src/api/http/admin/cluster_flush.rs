@@ -59,7 +59,7 @@ async fn flush_shards(app: &App) -> Result<(), ApiError> {
         let nodes: Vec<NodeId> = state.stateful_nodes().map(|node| node.id).collect();
         let results = join_all(nodes.iter().map(|node| async move { (*node, flush_on(app, *node).await) })).await;
         let flushed: BTreeSet<GroupId> = results.iter().flat_map(|(_, result)| result).flatten().copied().collect();
-        let missing = shards_of(&state).find(|group| !flushed.contains(group));
+        let missing = state.live_shards().find(|group| !flushed.contains(group));
         let Some(missing) = missing else { return Ok(()) };
         let reasons =
             results.iter().filter_map(|(node, result)| Some(format!("; node {node}: {}", result.as_ref().err()?)));
@@ -78,10 +78,6 @@ async fn flush_on(app: &App, node: NodeId) -> Result<Vec<GroupId>, String> {
     let groups =
         response.map_err(|_| format!("timed out after {} s", FLUSH_TIMEOUT.as_secs()))?.map_err(|e| e.reason())?;
     Ok(groups.into_iter().map(GroupId).collect())
-}
-
-fn shards_of(state: &meta::State) -> impl Iterator<Item = GroupId> + '_ {
-    state.epochs.iter().flat_map(|map| map.ids().map(|shard| meta::shard_group(map.epoch, shard)))
 }
 
 /// Waits until the bucket has all table versions committed so far.

@@ -275,6 +275,8 @@ fn a_new_epoch_takes_over_and_the_old_one_stays_until_it_is_retired() {
     let shards = world.0.epochs[0].shards;
     for shard in 0..shards {
         assert_eq!(world.0.epochs.len(), 2, "shards of the old epoch are left");
+        let listed: u32 = world.0.epochs.iter().map(|map| map.shards).sum();
+        assert_eq!(world.0.live_shards().count(), listed as usize - world.0.emptied.len());
         assert_eq!(world.apply(emptied(4, shard)), MetaReply::Done);
     }
     assert_eq!(world.apply(emptied(4, 0)), MetaReply::Done, "a repeat");
