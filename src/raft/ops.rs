@@ -1,5 +1,7 @@
 //! The operations that groups queue for the log's writer, and how they are gathered into group commits.
 //!
+//! *Invariants:* operations keep their order. Waiting only delays a sync, and the acknowledgements that follow it.
+//!
 //! *Not here:* writing them (`writer`).
 
 use std::collections::VecDeque;
@@ -28,9 +30,11 @@ const REPLICATED_COMMIT_DELAY: Duration = Duration::from_millis(4);
 /// A smaller append, such as a pulse or the result of a rule, mostly comes alone.
 const MIN_SPREAD_BYTES: usize = 400;
 /// Where requests are rare, a commit waits up to so many further delays for the shards that it lacks.
-const MAX_EXTRA_DELAYS: u32 = 5;
-/// These take at most the time since the last request divided by this, so they cost a busy sender nothing.
-const PAUSE_DIVISOR: u32 = 16;
+const MAX_EXTRA_DELAYS: u32 = 12;
+/// And so many for each entry that it has, because a lone entry may be all that comes.
+const DELAYS_PER_ENTRY: usize = 3;
+/// All delays take at most the time since the last request divided by this, so they cost a busy sender nothing.
+const PAUSE_DIVISOR: u32 = 8;
 
 /// So many expendable appends get a group commit of their own.
 const MAX_DEFERRED: usize = 512;
@@ -108,7 +112,7 @@ impl Stragglers {
     /// The waits that a group commit may take, while it [`lacks_shards`].
     pub(super) fn delays(&self, now: Duration) -> impl Iterator<Item = Duration> + use<> {
         let allowed = now.saturating_sub(self.committed_at.unwrap_or(now)) / PAUSE_DIVISOR;
-        let fits = move |count: &u32| REPLICATED_COMMIT_DELAY * *count <= allowed;
+        let fits = move |count: &u32| REPLICATED_COMMIT_DELAY * (count + 1) <= allowed;
         (1..=MAX_EXTRA_DELAYS).take_while(fits).map(|_| REPLICATED_COMMIT_DELAY)
     }
 
@@ -119,9 +123,11 @@ impl Stragglers {
     }
 }
 
-/// Whether `ops` look like the beginning of a request to all `shards`. Votes and other groups' entries must not wait.
-pub(super) fn lacks_shards(ops: &[LogOp], shards: usize) -> bool {
+/// Whether `ops` look like the beginning of a request to all `shards`, after so many extra `delays`. Votes and other
+/// groups' entries must not wait.
+pub(super) fn lacks_shards(ops: &[LogOp], shards: usize, delays: usize) -> bool {
     ops.len() < shards
+        && delays < ops.len() * DELAYS_PER_ENTRY
         && ops.iter().all(LogOp::appends_to_replicated_shard)
         && ops.iter().any(|op| op.size() >= MIN_SPREAD_BYTES)
 }
@@ -197,12 +203,13 @@ mod tests {
     #[test]
     fn only_the_beginning_of_a_large_request_waits_for_more() {
         let large = || append(SHARD, true, 2000);
-        assert!(lacks_shards(&[large(), large()], 3));
-        assert!(!lacks_shards(&[large(), large()], 2));
-        assert!(!lacks_shards(&[append(SHARD, true, 50)], 3));
+        assert!(lacks_shards(&[large(), large()], 3, 0));
+        assert!(!lacks_shards(&[large(), large()], 2, 0));
+        assert_eq!([2, 3].map(|delays| lacks_shards(&[large()], 3, delays)), [true, false]);
+        assert!(!lacks_shards(&[append(SHARD, true, 50)], 3, 0));
         let vote = LogOp { kind: LogOpKind::Vote(Vote::new(2, 1)), ..large() };
         for urgent in [vote, append(GroupId::ALERTING, true, 2000), append(SHARD, false, 2000)] {
-            assert!(!lacks_shards(&[large(), urgent], 3));
+            assert!(!lacks_shards(&[large(), urgent], 3, 0));
         }
     }
 
@@ -212,7 +219,7 @@ mod tests {
         stragglers.record_commit(&[append(SHARD, true, 2000)], Duration::ZERO);
         stragglers.record_commit(&[append(GroupId::ALERTING, true, 50)], Duration::from_millis(50));
         let wait_ms = |ms| stragglers.delays(Duration::from_millis(ms)).sum::<Duration>().as_millis();
-        assert_eq!([60, 130, 500, 60_000].map(wait_ms), [0, 8, 20, 20]);
+        assert_eq!([60, 130, 500, 60_000].map(wait_ms), [0, 12, 48, 48]);
     }
 
     #[test]

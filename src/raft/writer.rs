@@ -112,9 +112,9 @@ impl LogWriter {
         let mut stragglers = Stragglers::default();
         while let Some(first) = next.take().or_else(|| queue.try_recv().ok()).or_else(|| wait_for_batch(queue, sleep)) {
             let mut bytes = dequeue_batch(first, queue, &mut ops, &mut next);
-            for delay in stragglers.delays(self.shared.clock.monotonic()) {
+            for (waited, delay) in stragglers.delays(self.shared.clock.monotonic()).enumerate() {
                 let shards = self.tails.values().filter(|tail| is_replicated_shard(&tail.group)).count();
-                if next.is_some() || !lacks_shards(&ops, shards) {
+                if next.is_some() || !lacks_shards(&ops, shards, waited) {
                     break;
                 }
                 sleep(delay);
