@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use super::commit::Claim;
 use super::compactor::{PlanningView, next_sequence, write_raw};
+use super::expiry::rollups_to_mark;
 use super::input::{InputBlock, hides_anything};
 use super::job::{Accepts, Job, Stage, Work};
 use super::output::{OutputSpec, removes};
@@ -235,6 +236,17 @@ impl Compactor {
             }
         }
         retagged.retain(|(block, _)| !is_among(&replaced, block));
+        if matches!(reason, Reason::Expired(_)) {
+            // Where no series is left, no raw block can carry the mark.
+            for rollup in rollups_to_mark(&view.table, &replaced) {
+                let overlaps = |tags: &BlockTags| tags.range.overlaps(&rollup.tags.range);
+                let is_marked = output.adds.iter().any(|add| overlaps(&add.tags))
+                    || retagged.iter().any(|(block, _)| Arc::ptr_eq(block, rollup));
+                if !is_marked && replaced.iter().any(|block| overlaps(&block.tags)) {
+                    retagged.push((Arc::clone(rollup), BlockTags { expiry_mark: Some(0), ..rollup.tags.clone() }));
+                }
+            }
+        }
         let actions = retagged.iter().flat_map(|(block, tags)| view.table.retag(block, tags)).collect();
         let deletes_samples = !reason.is_upgrade() || replaced.iter().any(|block| block.has_pending_deletes());
         let removes = removes(&view.table, &replaced, deletes_samples);

@@ -133,7 +133,10 @@ pub(crate) fn first_kept_ms(limit: u64, now: i64, sizes: &[(i64, u64)]) -> i64 {
 
 /// The rollups that outlive raw samples once `expired` are removed, and have no expiry mark. Without one, a later import
 /// into their time would make the raw samples look complete.
-fn rollups_to_mark<'a>(table: &'a TableSnapshot, expired: &'a [Arc<Block>]) -> impl Iterator<Item = &'a Arc<Block>> {
+pub(super) fn rollups_to_mark<'a>(
+    table: &'a TableSnapshot,
+    expired: &'a [Arc<Block>],
+) -> impl Iterator<Item = &'a Arc<Block>> {
     let raw_end = expired.iter().filter(|block| !block.is_rollup()).map(|block| block.tags.range.end).max();
     table.blocks().iter().filter(move |block| {
         block.is_rollup()

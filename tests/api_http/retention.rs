@@ -63,6 +63,21 @@ async fn an_exact_query_fails_if_a_rule_left_only_the_rollups_of_its_series() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_later_sample_does_not_hide_that_a_rule_has_emptied_its_day() {
+    let (dir, day) = (tempfile::tempdir().unwrap(), (now_ms() / DAY - 40) * DAY);
+    let settings = [("write.timeout", "2m"), ("limits.retention_rules", "[{match: short, keep: 8d, keep_1h: 1y}]")];
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+    for (name, t) in [("short", day + 1_800_000), ("long", day + 1000)] {
+        node.compact().await;
+        assert_eq!(node.write(vec![series(&[("__name__", name)], &[(t, 1.0)])]).await.status, 204);
+    }
+    let time = super::seconds(day + 1_801_000);
+    let reply = node.api_get("query", &[("query", "short"), ("resolution", "exact"), ("time", &time)]).await;
+    assert!(reply.status == 422 && reply.body.contains("have expired"), "{reply:?}");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_sum_says_that_it_lacks_series_that_expired_under_an_earlier_rule() {
     const HOUR: i64 = DAY / 24;
     let (dir, day) = (tempfile::tempdir().unwrap(), (now_ms() / DAY - 40) * DAY);
