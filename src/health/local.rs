@@ -225,7 +225,8 @@ fn unreadable_block() -> Problem {
 fn leaders(state: &meta::State, groups: &[Group]) -> Option<Problem> {
     let is_placed =
         |group: &Group| state.groups.get(&group.id()).is_some_and(|to| to.replicas.contains_key(&group.replica()));
-    let leaderless = groups.iter().filter(|group| group.leader().is_none() && group.is_voter() && is_placed(group));
+    let needed = groups.iter().filter(|group| !state.emptied.contains(&group.id()));
+    let leaderless = needed.filter(|group| group.leader().is_none() && group.is_voter() && is_placed(group));
     let names = Some(list(leaderless.map(|group| group.id().name()))).filter(|names| !names.is_empty())?;
     Some(Problem::new(&kinds::LEADER_MISSING, format!("No leader is known for {names}.")).after(MINUTE / 2))
 }

@@ -292,9 +292,10 @@ impl Distributor {
         }
     }
 
-    /// Whether a shard is known to be sealed or its epoch retired.
+    /// Whether a shard is known to be sealed, emptied or abandoned, or its epoch retired.
     fn has_moved(&self, map: ShardMap, group: GroupId, kind: RowKind) -> bool {
-        self.sealed.read().contains(&(group, kind)) || !self.context.views.current().epochs.contains(&map)
+        let state = self.context.views.current();
+        self.sealed.read().contains(&(group, kind)) || !state.epochs.contains(&map) || state.emptied.contains(&group)
     }
 
     fn mark_sealed(&self, group: GroupId, kind: RowKind) {
