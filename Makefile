@@ -216,6 +216,11 @@ simulate: ## SEEDS seeds (default 1000) of the simulated cluster, 60 s of faults
 	METROLITH_SEEDS=$(or $(SEEDS),1000) METROLITH_FIRST_SEED=$(or $(FIRST),1) METROLITH_SIM_SECONDS=60 \
 	cargo test --locked --release --test simulate -- --ignored --exact invariants_hold_for_every_seed --nocapture
 
+.PHONY: life
+life: ## STEPS steps (default 20000) of clusters' lives against a model, from seed FIRST (default 1); or one SCRIPT
+	$(if $(SCRIPT),METROLITH_LIFE='$(SCRIPT)',METROLITH_LIFE_STEPS=$(or $(STEPS),20000) METROLITH_FIRST_SEED=$(or $(FIRST),1)) \
+	cargo test --locked --release --test life -- --exact $(if $(SCRIPT),one_life,many_lives) --nocapture
+
 fuzz: ## every fuzz target for SECONDS (default 60)
 	./scripts/fuzz.sh $(or $(SECONDS),60)
 

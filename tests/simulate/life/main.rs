@@ -1,0 +1,226 @@
+//! A model test of a cluster's life. Whole nodes and the real commands run on simulated machines, through random
+//! sequences of all that an operator does. After each step, every view is compared with a model.
+//!
+//! *Terms:* a *script* is a seed, which draws the settings, and steps: `7 write:12 delete:3! undo:0`. A step names an
+//! operation and the seed of its choices. With `!`, a *mishap* strikes during it: a crash, or an outage of the bucket.
+//!
+//! *Flow:* each life runs in a process of its own, and ends at its first fault. The script is then shrunk.
+//! `docs/testing.md` has the variables.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "test code, helpers included")]
+// For the settings in `json!`.
+#![recursion_limit = "256"]
+
+mod bucket;
+mod life;
+mod machine;
+mod model;
+mod nodes;
+mod operations;
+mod receivers;
+mod scheduler;
+mod views;
+mod wire;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use metrolith::env::{Rng, SeededRng, rng};
+use parking_lot::Mutex;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::FormatTime;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+
+use life::Life;
+use machine::{START_MS, World};
+
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+const STEPS_PER_LIFE: u64 = 40;
+
+/// Replaces libc's `getrandom`. Hash seeds, which the standard library asks for with flags, are constant, because
+/// threads ask in any order. Ids must differ.
+#[unsafe(no_mangle)]
+#[allow(unsafe_code, reason = "the standard library calls this weak C symbol, which is meant to be replaced")]
+extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: u32) -> isize {
+    static BYTES: LazyLock<SeededRng> = LazyLock::new(|| SeededRng::new(0));
+    for at in 0..length {
+        // SAFETY: the caller owns `length` bytes at `buffer`.
+        unsafe { buffer.add(at).write(if flags == 0 { BYTES.next_u64() as u8 } else { 0x5A }) };
+    }
+    length as isize
+}
+
+fn variable(name: &str) -> Option<u64> {
+    Some(std::env::var(name).ok()?.parse().unwrap())
+}
+
+struct LogPrefix(&'static World);
+
+impl FormatTime for LogPrefix {
+    fn format_time(&self, out: &mut Writer<'_>) -> std::fmt::Result {
+        write!(out, "{:>10.3} {}", wire::seconds(self.0.now() - START_MS), self.0.running.lock())
+    }
+}
+
+/// A directory for the nodes' files. In memory if possible, where a sync costs nothing.
+fn new_home() -> PathBuf {
+    let root = Some(PathBuf::from("/dev/shm")).filter(|dir| dir.is_dir()).unwrap_or_else(std::env::temp_dir);
+    let home = root.join(format!("metrolith-life-{:08}", std::process::id()));
+    std::fs::create_dir(&home).unwrap();
+    home
+}
+
+/// A script without steps takes those of its seed.
+fn live(script: &str) {
+    let (seed, given) = script.split_once(' ').unwrap_or((script, ""));
+    let (seed, home) = (seed.parse().unwrap(), new_home());
+    let (world, doomed) = (World::new(seed), home.clone());
+    // The panic of a node's task is a fault too.
+    std::panic::set_hook(Box::new(move |panic| {
+        println!(
+            "fault {} ({})",
+            panic.payload_as_str().unwrap_or_default().replace('\n', " "),
+            panic.location().unwrap()
+        );
+        std::fs::remove_dir_all(&doomed).unwrap();
+        std::process::exit(1);
+    }));
+    if let Ok(targets) = std::env::var("RUST_LOG") {
+        let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(LogPrefix(world));
+        tracing_subscriber::registry().with(lines).with(targets.parse::<Targets>().unwrap()).init();
+    }
+    rng::seed_thread(seed);
+    let mut life = Life::begin(world, seed, home);
+    let (drawn, length) = match given {
+        "" => (Some(operations::steps_of(seed)), variable("METROLITH_LIFE_LENGTH").unwrap_or(STEPS_PER_LIFE) as usize),
+        _ => (None, usize::MAX),
+    };
+    let steps = given.split_whitespace().map(str::to_owned).chain(drawn.into_iter().flatten());
+    steps.filter(|step| life.step(step)).take(length).for_each(drop);
+    life.end();
+    println!("ended after {} rounds and {} ms", life.scheduler.rounds, life.now() - START_MS);
+    std::fs::remove_dir_all(&life.home).unwrap();
+    // Dropping a runtime would wait for its threads, which wait for their turn.
+    std::mem::forget(life);
+}
+
+/// Runs the script in `METROLITH_LIFE`, if any, and prints what happens.
+#[test]
+fn one_life() {
+    let Ok(script) = std::env::var("METROLITH_LIFE") else { return };
+    std::thread::Builder::new()
+        .stack_size(scheduler::STACK_BYTES)
+        .spawn(move || live(&script))
+        .unwrap()
+        .join()
+        .unwrap();
+}
+
+struct Outcome {
+    /// The seed, and the steps that applied.
+    script: Vec<String>,
+    fault: Option<String>,
+}
+
+impl Outcome {
+    fn of(script: &str, length: u64) -> Self {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--exact", "one_life", "--nocapture"]).env_clear();
+        let output =
+            command.env("METROLITH_LIFE", script).env("METROLITH_LIFE_LENGTH", length.to_string()).output().unwrap();
+        let mut script = Vec::from_iter(script.split(' ').take(1).map(str::to_owned));
+        let mut fault = (!output.status.success()).then(|| output.status.to_string());
+        for line in String::from_utf8_lossy(&output.stdout).lines() {
+            match line.split_once(' ') {
+                Some(("step", step)) => script.extend(step.split(' ').take(1).map(str::to_owned)),
+                Some(("skipped", _)) => drop(script.pop()),
+                Some(("fault", text)) => fault = Some(text.to_owned()),
+                _ => {}
+            }
+        }
+        Self { script, fault }
+    }
+
+    /// A fault's details follow its first colon.
+    fn kind(&self) -> Option<&str> {
+        self.fault.as_deref()?.split(':').next()
+    }
+
+    /// Leaves out ever smaller runs of steps, and then mishaps, as long as the same kind of fault remains.
+    fn shrink(&mut self) {
+        let mut size = self.script.len() / 2;
+        while size > 0 {
+            let mut end = self.script.len();
+            while end > 1 {
+                let start = end.saturating_sub(size).max(1);
+                self.try_instead(&[&self.script[..start], &self.script[end..]].concat());
+                end = start.min(self.script.len());
+            }
+            size /= 2;
+        }
+        for at in 1..self.script.len() {
+            let mut calmer = self.script.clone();
+            if calmer.get_mut(at).and_then(String::pop) == Some('!') {
+                self.try_instead(&calmer);
+            }
+        }
+    }
+
+    fn try_instead(&mut self, script: &[String]) {
+        let other = Self::of(&script.join(" "), 0);
+        if other.kind() == self.kind() {
+            *self = other;
+        }
+    }
+
+    fn assert_faultless(&mut self) {
+        if let Some(fault) = &self.fault {
+            println!("{fault}\nshrinking '{}'", self.script.join(" "));
+            self.shrink();
+            panic!("{}\nmake life SCRIPT='{}'", self.fault.take().unwrap(), self.script.join(" "));
+        }
+    }
+}
+
+#[test]
+fn a_few_lives_match_the_model() {
+    (1..=3).for_each(|seed| Outcome::of(&seed.to_string(), 10).assert_faultless());
+}
+
+/// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
+#[test]
+fn one_life_shrunk() {
+    let Ok(script) = std::env::var("METROLITH_LIFE_SHRINK") else { return };
+    Outcome::of(&script, STEPS_PER_LIFE).assert_faultless();
+}
+
+/// Takes `METROLITH_LIFE_STEPS` steps, if any, on all CPUs.
+#[test]
+fn many_lives() {
+    let Some(steps) = variable("METROLITH_LIFE_STEPS") else { return };
+    let first = variable("METROLITH_FIRST_SEED").unwrap_or(1);
+    let (next, end, counts) =
+        (AtomicU64::new(first), first + steps.div_ceil(STEPS_PER_LIFE), Mutex::new(BTreeMap::new()));
+    let work = || {
+        for seed in std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|seed| *seed < end) {
+            let mut outcome = Outcome::of(&seed.to_string(), STEPS_PER_LIFE);
+            if outcome.fault.is_some() {
+                next.store(end, Ordering::Relaxed);
+            }
+            outcome.assert_faultless();
+            for (name, _) in outcome.script.iter().filter_map(|step| step.split_once(':')) {
+                *counts.lock().entry(name.to_owned()).or_insert(0) += 1;
+            }
+        }
+    };
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
+    println!("no fault in seeds {first} to {}: {:?}", end - 1, counts.lock());
+}
