@@ -71,7 +71,7 @@ pub(super) fn shrink(life: &mut Life) -> Option<()> {
     Some(())
 }
 
-fn remove(life: &mut Life, node: usize, flags: &str) {
+pub(super) fn remove(life: &mut Life, node: usize, flags: &str) {
     life.members.retain(|member| *member != node);
     life.within(MINUTE, |life| {
         let name = format!("n{node}");

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::cluster::{add_members, settle, status};
+use super::cluster::{add_members, remove, settle, status};
 use super::{Backup, data, require};
 use crate::life::Life;
 use crate::machine::{DAY, MINUTE, SECOND, START_MS};
@@ -43,6 +43,14 @@ pub(super) fn backup(life: &mut Life) -> Option<()> {
     state.widen(&life.model.state);
     life.model.flush();
     life.notes.last_backup_ms = life.now();
+    let members = life.members.clone();
+    life.within(MINUTE, |life| {
+        let has_age = |node| {
+            let metrics = life.call_on(node, &wire::request("GET /metrics", "a", ""));
+            String::from_utf8_lossy(&metrics).contains("\nmetrolith_backup_age_seconds")
+        };
+        require(members.iter().copied().any(has_age)).ok_or("no node has the age of the backup".into())
+    });
     life.notes.backups.push(Backup { time, cluster: owner(life), bucket: life.bucket.clone(), state, is_past: true });
     Some(())
 }
@@ -242,6 +250,23 @@ pub(super) fn lose_file(life: &mut Life) -> Option<()> {
         life.model.untidy.insert(life.tenant);
     }
     life.await_read_only_node();
+    Some(())
+}
+
+/// A machine is lost with the only copy of its shards.
+pub(super) fn lose_shards(life: &mut Life) -> Option<()> {
+    require(life.members.len() >= 3 && life.copies == 1)?;
+    settle(life);
+    let node = life.dice.among(&life.members);
+    life.kill(&[node]);
+    life.model.lose_unarchived();
+    life.model.in_heads.clear();
+    life.model.untidy.extend(TENANTS);
+    life.unsent.clear();
+    remove(life, node, "--force --lose-data");
+    add_members(life, 1);
+    // The cluster imports the archive of those shards "in about a minute".
+    life.sleep(90 * SECOND);
     Some(())
 }
 

@@ -44,6 +44,7 @@ pub(crate) const ALL: &[(&str, usize, Operation)] = &[
     ("drill", 2, disasters::drill),
     ("lose_bucket", 2, disasters::lose_bucket),
     ("lose_file", 2, disasters::lose_file),
+    ("lose_shards", 5, disasters::lose_shards),
     ("take_over", 3, disasters::take_over),
     ("recover", 5, disasters::recover),
     ("import_directories", 5, disasters::import_directories),
