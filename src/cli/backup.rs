@@ -19,14 +19,14 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use prost::Message;
 use reqwest::{Method, StatusCode};
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 
 use super::server::{Refusal, RetryingClient, ServerArgs};
 use super::table::print;
 use super::units;
 use crate::config::{bucket_url, new_directory_warning};
 use crate::env::work::WaitFor;
-use crate::env::{Clock, SystemClock, crash};
+use crate::env::{Clock, SystemClock, crash, rng};
 use crate::node::survivor::Survivor;
 use crate::proto::archive::Settings;
 use crate::proto::archive::tenant_settings::Receivers;
@@ -72,7 +72,9 @@ pub(super) struct Args {
 
 fn runtime() -> anyhow::Result<Runtime> {
     super::serve::restrict_umask();
-    tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")
+    // Workers would start at a moment that no seed determines.
+    let mut builder = if rng::is_seeded() { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    builder.enable_all().build().context("starting the runtime")
 }
 
 /// The URL of `--to`. Warns if it may have lost its scheme.

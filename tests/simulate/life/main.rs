@@ -97,7 +97,10 @@ fn live(script: &str) {
         tracing_subscriber::registry().with(lines).with(targets.parse::<Targets>().unwrap()).init();
     }
     rng::seed_thread(seed);
-    let mut life = Life::begin(world, seed, home);
+    // Paths must be the same in each run: that of a rule file decides when its groups are due.
+    std::env::set_current_dir(&home).unwrap();
+    let alias = Some(PathBuf::from("/proc/self/cwd")).filter(|alias| alias.is_dir());
+    let mut life = Life::begin(world, seed, alias.unwrap_or_else(|| home.clone()));
     let (drawn, length) = match given {
         "" => (Some(operations::steps_of(seed)), variable("METROLITH_LIFE_LENGTH").unwrap_or(STEPS_PER_LIFE) as usize),
         _ => (None, usize::MAX),
@@ -106,7 +109,7 @@ fn live(script: &str) {
     steps.filter(|step| life.step(step)).take(length).for_each(drop);
     life.end();
     println!("ended after {} rounds and {} ms", life.scheduler.rounds, life.now() - START_MS);
-    std::fs::remove_dir_all(&life.home).unwrap();
+    std::fs::remove_dir_all(&home).unwrap();
     // Dropping a runtime would wait for its threads, which wait for their turn.
     std::mem::forget(life);
 }
