@@ -45,6 +45,9 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UnknownDeletes {
     Fail,
+    /// Fails only if the log reaches back as far as the sweep keeps it. A shorter one was cut by a restore, which has
+    /// given up the deletes that the table does not list.
+    FailIfTrimmed,
     Ignore,
 }
 
@@ -113,6 +116,10 @@ impl Recovery {
         let (tenant, sequence) = (importer.tenant, importer.register(true).await?.sequence);
         let oldest_ms = shard.lock_read().head.windows().iter().map(|window| window.start).min().unwrap_or(i64::MAX);
         let applied = (epoch, shard.lock_read().ledger.last_delete(tenant).version);
+        let newest =
+            self.editor.read_or_create(tenant).await?.table.transactions().get(&delete_app_id(tenant)).copied();
+        // No gap in the log matters to a shard that has applied the newest delete.
+        let unknown = if newest == Some(applied.1) { UnknownDeletes::Ignore } else { unknown };
         let deletes = self.deletes_since(tenant, oldest_ms.saturating_sub(MAX_AHEAD_MS), unknown).await?;
         // Oldest first, as the shard would have filled its trash.
         for delete in deletes.iter().rev().filter(|delete| (delete.epoch, delete.version) > applied) {
@@ -158,14 +165,25 @@ impl Recovery {
         let state = self.meta().views.current();
         let pending = |version| state.tables.get(tenant)?.pending_at(version);
         let mut commits = history::backwards(&self.editor.bucket, view.table.dir(), view.version(), pending);
+        let kept_since_ms = self.meta().clock.now_ms() - undo_period_ms(&self.ingest.config);
+        let (mut first_version, mut is_short) = (u64::MAX, true);
         while let Some(commit) = commits.try_next().await.map_err(to_error)? {
             match commit {
                 Some(commit) if commit.time_ms().is_none_or(|ms| ms >= since_ms) => {
+                    first_version = commit.version;
+                    is_short &= commit.time_ms().is_none_or(|ms| ms >= kept_since_ms);
                     undone.extend(commit.transaction(UNDONE_DELETE));
                     let delete = commit.delete().map_err(|reason| Error::new(Kind::Corrupt, reason))?;
                     deletes.extend(delete.filter(|delete| !undone.contains(&delete.version)));
                 }
-                None if unknown == UnknownDeletes::Fail => {
+                None if unknown == UnknownDeletes::FailIfTrimmed && is_short => {
+                    let live = view.table.deletes().iter().rev().map(|delete| Delete::clone(delete));
+                    deletes.extend(
+                        live.filter(|delete| delete.version < first_version && !undone.contains(&delete.version)),
+                    );
+                    break;
+                }
+                None if unknown != UnknownDeletes::Ignore => {
                     let problem = "may have deleted some of these samples, and its log no longer tells";
                     let remedy = "`metrolith import --with-deleted` imports them all the same";
                     return Err(Error::new(Kind::Invalid, format!("tenant {tenant} {problem}: {remedy}")));

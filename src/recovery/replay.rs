@@ -109,7 +109,8 @@ impl Recovery {
                 }
             } else if failures.get(&source.name).is_none_or(|(_, at)| Instant::now() >= *at) {
                 // A leader has applied all but the last minutes' deletes, and no log is trimmed that soon.
-                let unknown = if source.is_of_cluster() { UnknownDeletes::Ignore } else { UnknownDeletes::Fail };
+                let unknown =
+                    if source.is_of_cluster() { UnknownDeletes::Ignore } else { UnknownDeletes::FailIfTrimmed };
                 let count = failures.remove(&source.name).map_or(1, |(count, _)| count + 1);
                 let Err(e) = self.replay(&source, unknown).await else { continue };
                 tracing::warn!(source = %source.dir(), error = %e, "cannot replay a part of the archive, trying again");
