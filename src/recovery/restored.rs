@@ -91,6 +91,10 @@ impl Recovery {
                 return Err(refusal(copy, &format!("this cluster never had its table of tenant {}", table.tenant)));
             }
         }
+        // A sibling's pending delete would hide what this cluster flushes in the same epoch.
+        if restored.epoch > first_epoch {
+            return Err(refusal(copy, "it has shards that no predecessor of this cluster had"));
+        }
         Ok(())
     }
 }
