@@ -181,9 +181,14 @@ fn check_successor(copier: &Copier<'_>, current: &Manifest, former: &Manifest, a
         "it holds the backups of another cluster, and --url leads to a drill or a read-only node: choose an empty \
          location"
     );
+    // With --keep, the backups of an unrelated cluster would replace these.
+    ensure!(
+        former.tables.is_empty() || copier.shares_a_table(current, former)?,
+        "it holds the backups of another cluster, on {bucket}, and this cluster has none of their tables: choose an \
+         empty location"
+    );
     let has_same_bucket = current.bucket.trim_end_matches('/') == bucket.trim_end_matches('/');
-    let is_successor = args.take_over.as_ref() == Some(cluster)
-        || (has_same_bucket && (former.tables.is_empty() || copier.shares_a_table(current, former)?));
+    let is_successor = args.take_over.as_ref() == Some(cluster) || has_same_bucket;
     ensure!(
         is_successor,
         "it holds the backups of another cluster, on {bucket}: choose an empty location. If this cluster has replaced \

@@ -62,7 +62,7 @@ fn write_to(dir: &Path) -> anyhow::Result<()> {
     let (Owner { uid, gid, is_in_use }, dir) = (&owner, dir.display());
     if *uid != 0 {
         owner.assume().with_context(|| format!("{dir} belongs to user {uid}: run this with `sudo -u '#{uid}'`"))?;
-        eprintln!("writing to {dir} as its owner. If permission is denied there, run `chown -R {uid}:{gid} {dir}`");
+        eprintln!("acting as the owner of {dir}. If permission is denied there, run `chown -R {uid}:{gid} {dir}`");
     } else if !is_in_use && is_sudo() {
         if has_service_user() {
             bail!(
@@ -88,6 +88,14 @@ pub(super) fn write_to_bucket(location: &str) -> anyhow::Result<()> {
 /// Without `sudo`, root is the node's own user, as in a container whose volume belongs to a user of the host.
 pub(super) fn serve(config: &Config) -> anyhow::Result<()> {
     if !is_sudo() {
+        let is_another = |owner: &Owner| owner.is_in_use && owner.uid != 0 && geteuid().is_root();
+        if let Some(Owner { uid, gid, .. }) = Owner::of(&config.data_dir).filter(is_another) {
+            eprintln!(
+                "warning: {} belongs to user {uid}, who cannot use the files that root writes. Before that user runs \
+                 the node again, run `chown -R {uid}:{gid}` on it, and on the bucket if that is a directory",
+                config.data_dir.display()
+            );
+        }
         return Ok(());
     }
     let bucket = directory_of(&config.bucket).filter(|_| !config.read_only && !is_in_use(&config.data_dir));

@@ -81,7 +81,7 @@ impl Recovery {
         let header = table_lines(&record.id, &schema_for(state, &self.editor.schema), self.meta().clock.now_ms(), true);
         let (mut table, lost) = history::salvage(bucket, dir, copied, &header).await.map_err(to_error)?;
         notes.push(format!(
-            "{lost} commits are missing from the log, and with them the samples that they added or moved"
+            "{lost} commits are missing from the log, and with them any samples that they added or moved"
         ));
         let deletes = layout::delete_app_id(dir.tenant());
         for (app, transaction) in record.transactions.iter().filter(|(_, transaction)| transaction.version <= copied) {

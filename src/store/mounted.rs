@@ -42,7 +42,7 @@ impl MountedStore {
             self.owner_seen.store(true, Ordering::Relaxed);
         } else if self.owner_seen.load(Ordering::Relaxed) {
             let reason = format!(
-                "{} is gone: is the directory mounted? If it is lost, write the cluster's id to that file",
+                "{} is gone: is the directory mounted? If it is lost, restore a backup to it, or else write the cluster's id to that file",
                 self.owner_file.display()
             );
             return Err(Error::Generic { store: "directory", source: reason.into() });

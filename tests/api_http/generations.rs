@@ -145,6 +145,8 @@ async fn a_running_cluster_claims_the_backup_of_its_predecessor_but_not_of_a_str
     node.store_sample("a", 9000).await;
     site.back_up(&node, "").await.unwrap();
     node.stop().await;
+    let forced = format!("--keep 1 --yes --take-over {}", site.owner("prod"));
+    assert!(site.run("restore --from ./backups --to ./backups --yes").await.unwrap_err().contains("the backup itself"));
     let node = site.start("prod", &site.owner("prod")).await;
     let successor = site.owner("prod");
     site.lose("prod");
@@ -158,6 +160,7 @@ async fn a_running_cluster_claims_the_backup_of_its_predecessor_but_not_of_a_str
     site.lose("prod");
     let stranger = site.start("prod", "").await;
     stranger.store_sample("a", 0).await;
+    assert!(site.back_up(&stranger, &forced).await.unwrap_err().contains("none of their tables"));
     assert!(site.back_up(&stranger, "--keep 1 --yes").await.unwrap_err().contains("another cluster"));
     site.lose("prod");
     let id = site.restore("prod", "").await.unwrap();

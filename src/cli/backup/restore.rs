@@ -19,6 +19,7 @@ use crate::cli::{columns::printable, units};
 use crate::config::bucket_url;
 use crate::env::work::WaitFor;
 use crate::env::{SystemRng, crash};
+use crate::node::is_data_dir;
 use crate::raft::GroupId;
 use crate::recovery::backups::BackupTimes;
 use crate::recovery::objects::{Source, decode};
@@ -45,7 +46,7 @@ pub(in crate::cli) struct Args {
     /// The location that `metrolith backup` wrote to
     #[arg(long, value_name = "URL")]
     from: String,
-    /// Restore everything into this bucket
+    /// Restore everything into this bucket; for one tenant, use --tenant instead
     #[arg(long, value_name = "URL", required_unless_present = "tenant", conflicts_with = "tenant")]
     to: Option<String>,
     /// Mark the copy, so that a cluster on it is silent until `metrolith cluster promote`
@@ -118,8 +119,16 @@ impl Restore<'_> {
         let Self { runtime, backup, target, args } = self;
         let (cluster, url) = (backup.manifest.cluster.as_str(), target.url());
         let owner = runtime.wait_for(target.owner())?;
+        ensure!(
+            url.trim_end_matches('/') != backup.bucket.url().trim_end_matches('/'),
+            "--to: {url} is the backup itself: name the bucket that is to get it"
+        );
         let id = match owner.as_deref().map(Marker::parse) {
             None => {
+                ensure!(
+                    !target.directory().is_some_and(is_data_dir),
+                    "--to: {url} is a node's data directory, not its bucket. The default bucket is {url}/bucket"
+                );
                 ensure!(
                     !runtime.wait_for(has_tables(target))?,
                     "{url} has tables, but no owner: write the id of their cluster to its _metrolith/cluster"

@@ -11,6 +11,7 @@ use super::prometheus::Flags;
 use crate::config::environment::Variables;
 use crate::config::{Config, Error};
 use crate::node::is_data_dir;
+use crate::store::layout::OWNER;
 
 /// The variables with which an image changes a default.
 const VARIABLES: [(&str, &str); 3] = [
@@ -39,7 +40,7 @@ pub(super) fn apply(mut config: Config, flags: &Flags, variables: Variables<'_>)
     Ok(config)
 }
 
-/// Refuses a data directory of Prometheus, and returns what the user of Prometheus' flags must know.
+/// Refuses a data directory that is Prometheus' or a bucket, and returns what the user of Prometheus' flags must know.
 pub(super) fn check(config: &Config, flags: &Flags) -> Result<Vec<String>, Error> {
     let (data_dir, mut warnings) = (&config.data_dir, Vec::new());
     let import = |path: &Path| {
@@ -52,6 +53,12 @@ pub(super) fn check(config: &Config, flags: &Flags) -> Result<Vec<String>, Error
     if has_prometheus_data(data_dir) && !is_data_dir(data_dir) {
         let message =
             format!("{data_dir:?} holds Prometheus' data: choose another with --data-dir. {}", import(data_dir));
+        return Err(Error::InvalidSetting { key: "data_dir".into(), message });
+    }
+    let has_default_bucket = config.bucket.is_empty() || config.bucket == config.default_bucket()?;
+    if has_default_bucket && data_dir.join(OWNER).exists() && !is_data_dir(data_dir) {
+        let message =
+            format!("{data_dir:?} is a bucket or a backup: name it with --bucket, and choose another --data-dir");
         return Err(Error::InvalidSetting { key: "data_dir".into(), message });
     }
     if let Some(path) = flags.tsdb_path.as_ref().filter(|path| *path != data_dir) {
@@ -91,6 +98,16 @@ mod tests {
 
     const NODE: Option<&str> = Some("node.json");
     const BLOCK: Option<&str> = Some("01ARZ3NDEKTSV4RRFFQ69G5FAV/meta.json");
+
+    #[test]
+    fn a_restored_bucket_is_no_data_directory_unless_it_is_also_the_bucket() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(dir.path().join(OWNER)).unwrap();
+        let mut config = Config { data_dir: dir.path().to_owned(), ..Config::default() };
+        assert!(check(&config, &Flags::default()).unwrap_err().to_string().contains("is a bucket"));
+        config.bucket = format!("file://{}", dir.path().display());
+        assert!(check(&config, &Flags::default()).is_ok());
+    }
 
     #[test]
     fn the_node_stays_in_its_directory_and_out_of_prometheus() {
