@@ -126,6 +126,7 @@ impl Recovery {
                 hold.register(true).await?;
                 let (refilled, released) = (self.refill_rest(run, plan).await, hold.commit(&[]).await);
                 let ((mut effect, rollups), ()) = (refilled?, released?);
+                effect.notes.extend((effect.blocks == 0).then(|| "no sample came back".to_owned()));
                 let view = self.record_undo(&run.tenant, delete, retention, &rollups).await?;
                 effect.notes.extend(self.size_warning(&run.tenant, view.table.blocks(), None));
                 return Ok(effect);
@@ -190,6 +191,11 @@ impl Recovery {
         let Plan { view, revert, parts, notes, .. } = plan;
         let mut effect = Effect { is_needed: true, notes, ..Effect::of(&revert.restored) };
         let (delete, mut rollups) = (parts.first().and_then(|(past, _)| past.delete()), Vec::new());
+        if delete.is_some() && effect.blocks > 0 {
+            let whole =
+                format!("{} of these blocks, with {} raw samples, came back whole", effect.blocks, effect.samples);
+            effect.notes.insert(0, format!("{whole}: that counts also the samples in them that were never deleted"));
+        }
         for (past, mut blocks) in parts {
             match past.delete() {
                 Some(own) => {
@@ -273,6 +279,12 @@ impl Recovery {
         }
         let pending = |version| view.state.tables.get(tenant)?.pending_at(version);
         let base = self.editor.tables.read(view.table.dir(), first.saturating_sub(1), &pending).await;
+        if let Some(e) = base.as_ref().err().filter(|e| e.is_damage()) {
+            tracing::debug!(%tenant, error = %e, "cannot read the table before the commit to undo");
+            let problem = "the log lacks the table before it, as in a copy of a later backup";
+            let remedy = "use `metrolith restore --tenant` with --at an earlier backup";
+            return Err(Error::new(Kind::Invalid, format!("version {first} cannot be undone: {problem}; {remedy}")));
+        }
         let mut past = Past::new(removal, base.map_err(to_error)?, undone);
         while let Some(commit) = commits.pop() {
             past.apply(commit).map_err(|e| Error::new(Kind::Corrupt, e))?;

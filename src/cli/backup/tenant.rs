@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use prost::Message;
 use reqwest::{Method, StatusCode};
@@ -47,8 +47,11 @@ pub(super) fn restore(
     let name = server.tenant.as_deref().unwrap_or_default();
     let table = backup.manifest.tables()?.into_iter().find(|(dir, _)| dir.tenant().as_str() == name);
     let table = table.map(|(dir, version)| runtime.wait_for(backup.table(&dir, version))).transpose()?;
+    if table.is_none() && !backup.settings.tenants.contains_key(name) {
+        let names = Vec::from_iter(backup.manifest.tables()?.iter().take(20).map(|(dir, _)| dir.tenant().to_string()));
+        bail!("the backup has no tenant {name:?}; its tables begin with: {}", names.join(", "));
+    }
     backup.settings.tenants.retain(|other, _| other == name);
-    ensure!(table.is_some() || !backup.settings.tenants.is_empty(), "the backup has no tenant {name:?}");
     let tenant =
         &TenantId::new(options.new_name.as_deref().unwrap_or(name)).map_err(anyhow::Error::msg).context("--as")?;
     let server = ServerArgs { url: server.url.clone(), tenant: Some(tenant.to_string()) };
@@ -85,7 +88,7 @@ pub(super) fn restore(
     let path = if compares { format!("admin/archive/settings/{tenant}") } else { "admin/archive/settings".to_owned() };
     losses.extend(restore_settings_at(client, &path, &backup.settings)?);
     if plan.has_deletes {
-        print("queries have the samples now; removing their deleted copies, which SQL would see too\n")?;
+        print("the samples are restored as far as the backup has them; rewriting the blocks of pending deletes\n")?;
         client.send(Method::POST, "admin/tsdb/clean_tombstones", Bytes::new())?;
     }
     if let Some(warning) = ask_for_plan(client, tenant, &[])?.and_then(|plan| plan.warning) {
@@ -114,7 +117,13 @@ fn ask_for_plan(
 fn print_plan(tenant: &TenantId, blocks: &[Arc<Block>], plan: &RefillPlan) -> anyhow::Result<()> {
     let absent = blocks.iter().filter(|block| !plan.present.contains(&*block.name.0));
     let bytes = units::bytes(absent.map(|block| block.bytes()).sum());
-    print(&format!("tenant {tenant} gets what it lacks of {bytes} of samples, also those deleted since\n"))?;
+    print(&format!(
+        "tenant {tenant} gets what it lacks of {bytes} of samples, also those deleted after this backup\n"
+    ))?;
+    for delete in blocks.iter().take(1).flat_map(|block| block.deletes.iter()) {
+        let (what, time) = (delete.selectors.join(", "), units::time(delete.created_ms));
+        print(&format!("the delete of {} at {time} came before this backup\n", printable(&what)))?;
+    }
     if plan.has_deletes {
         print("the blocks of its pending deletes are then rewritten; those can still be undone\n")?;
     }

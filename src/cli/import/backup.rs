@@ -53,6 +53,7 @@ impl TableImport<'_> {
         let share = |bytes: u64| Some(bytes as f64 / total_bytes as f64);
         let (mut progress, mut done_bytes, mut counts) = (Progress::new(), 0, ImportCounts::default());
         let (mut losses, mut added) = (Vec::new(), 0);
+        let mut is_unchanged = compares;
         let id_for = |blocks: &[Arc<Block>]| {
             id_of(&Vec::from_iter(blocks.iter().map(|block| &*block.name.0).chain([&*removals])))
         };
@@ -95,11 +96,18 @@ impl TableImport<'_> {
             })?;
             counts.add(&uploaded_counts);
             added += effect.samples;
+            is_unchanged &= effect.blocks == 0;
             losses.extend(effect.notes);
         }
         progress.clear();
-        print(&if compares { format!("{counts}; {added} samples were missing\n") } else { format!("{counts}\n") })?;
-        Ok([losses, counts.losses()].concat())
+        print(&if compares { format!("{counts}; {added} samples were added\n") } else { format!("{counts}\n") })?;
+        losses.extend(counts.counted_losses());
+        if is_unchanged && losses.is_empty() {
+            print(
+                "nothing came back. What was deleted before this backup needs an earlier one: choose it with --at\n",
+            )?;
+        }
+        Ok(losses)
     }
 }
 

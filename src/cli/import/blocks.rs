@@ -85,8 +85,8 @@ impl ImportCounts {
         }
     }
 
-    /// Describes each kind of data that was left out.
-    pub(super) fn losses(&self) -> Vec<String> {
+    /// The part of [`Self::losses`] that has no advice for `metrolith import`.
+    pub(super) fn counted_losses(&self) -> Vec<String> {
         let counted = [
             (self.too_old, "samples older than the retention were left out"),
             (self.too_new, "samples in the future were left out"),
@@ -94,8 +94,12 @@ impl ImportCounts {
             (self.merged, "series were merged with others"),
             (self.partly_stored_hours, "hourly rollups were left out because the tenant has a part of their hour"),
         ];
-        let mut losses: Vec<_> =
-            counted.iter().filter(|(n, _)| *n > 0).map(|(n, what)| format!("{n} {what}")).collect();
+        counted.iter().filter(|(n, _)| *n > 0).map(|(n, what)| format!("{n} {what}")).collect()
+    }
+
+    /// Describes each kind of data that was left out.
+    pub(super) fn losses(&self) -> Vec<String> {
+        let mut losses = self.counted_losses();
         if self.is_incomplete {
             losses
                 .push("damaged data or invalid lines were left out (see the warnings), and the rest is stored".into());

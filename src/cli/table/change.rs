@@ -50,9 +50,11 @@ pub(super) struct LossArgs {
 pub(super) fn restore(args: &RestoreArgs, runtime: &Runtime) -> anyhow::Result<String> {
     let (query, idle) = match args.delete {
         Some(version) => (format!("delete={version}"), "that delete is undone already"),
-        None => {
-            (String::new(), "only the current retention has removed history lately. If it is wrong, correct it first")
-        }
+        None => (
+            String::new(),
+            "no earlier retention is left to undo. If the current one is wrong, correct it first. \
+             To undo a delete, pass --tenant and --delete with its version in `metrolith table history`",
+        ),
     };
     args.target.change(
         runtime,

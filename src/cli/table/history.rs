@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::{BucketArgs, BucketTables, TableFormat};
 use crate::cli::columns::aligned;
 use crate::cli::units;
-use crate::store::catalog::history::{self, PastCommit};
+use crate::store::catalog::history::{self, PastCommit, UNDONE_DELETE};
 use crate::store::catalog::tables::newest_version;
 
 #[derive(Debug, clap::Args)]
@@ -29,6 +29,9 @@ struct Row {
     added_bytes: u64,
     removed_bytes: u64,
     selectors: Vec<String>,
+    /// The version of the delete that the commit undoes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    undoes: Option<u64>,
 }
 
 pub(super) async fn run(args: &Args) -> anyhow::Result<String> {
@@ -43,11 +46,13 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<String> {
     if args.bucket_args.format == TableFormat::Json {
         return Ok(serde_json::to_string_pretty(&rows)? + "\n");
     }
+    eprintln!("the table of tenant {} (--tenant)", dir.tenant());
     let mut lines = vec![["VERSION", "TIME", "CAUSE", "ADDED", "REMOVED", "SELECTORS"].map(str::to_owned).to_vec()];
-    for Row { version, time, cause, added_bytes, removed_bytes, selectors } in rows {
+    for Row { version, time, cause, added_bytes, removed_bytes, selectors, undoes } in rows {
+        let what = undoes.map_or_else(|| selectors.join(" "), |delete| format!("(undoes {delete})"));
         let (time, [added, removed]) =
             (time.map(units::time).unwrap_or_default(), [added_bytes, removed_bytes].map(units::bytes));
-        lines.push(vec![version.to_string(), time, cause.to_owned(), added, removed, selectors.join(" ")]);
+        lines.push(vec![version.to_string(), time, cause.to_owned(), added, removed, what]);
     }
     Ok(aligned(&lines))
 }
@@ -57,6 +62,7 @@ fn row_of(commit: &PastCommit) -> anyhow::Result<Row> {
         version: commit.version,
         time: commit.time_ms(),
         cause: commit.cause(),
+        undoes: commit.transaction(UNDONE_DELETE),
         added_bytes: commit.adds().map(|add| add.size.unsigned_abs()).sum(),
         removed_bytes: commit.removes().filter_map(|remove| remove.size).map(i64::unsigned_abs).sum(),
         selectors: commit.delete().map_err(anyhow::Error::msg)?.map(|delete| delete.selectors).unwrap_or_default(),
