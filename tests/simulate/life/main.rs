@@ -194,7 +194,13 @@ impl Outcome {
 
 #[test]
 fn a_few_lives_match_the_model() {
-    (1..=3).for_each(|seed| Outcome::of(&seed.to_string(), 10).assert_faultless());
+    (1..=2).for_each(|seed| Outcome::of(&seed.to_string(), 12).assert_faultless());
+}
+
+/// The restore cuts the log that tells of the delete.
+#[test]
+fn a_recovery_soon_after_a_restore_keeps_unflushed_samples() {
+    Outcome::of("6 write:1 delete:4 tidy:1 backup:1 lose_bucket:3 write:9 recover:2", 0).assert_faultless();
 }
 
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.

@@ -31,7 +31,11 @@ pub(crate) struct Receivers {
 impl Receivers {
     fn receive(&mut self, path: &str, body: &[u8]) -> u16 {
         match path {
-            "/pager" => self.pages.push(serde_json::from_slice::<Value>(body).unwrap()["status"] == "firing"),
+            "/pager" => {
+                let page: Value = serde_json::from_slice(body).unwrap();
+                println!("  page {} since {}", page["status"], page["alerts"][0]["startsAt"]);
+                self.pages.push(page["status"] == "firing");
+            }
             "/mirror" if self.is_mirror_down => return 503,
             "/mirror" => self.mirrored.extend(wire::samples("a", &wire::decode::<WriteRequest>(body).timeseries)),
             _ => assert_eq!(path, "/metrics"),

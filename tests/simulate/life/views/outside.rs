@@ -6,8 +6,8 @@ use crate::life::Life;
 use crate::machine::{MINUTE, SECOND};
 use crate::nodes::OPERATIONS;
 
-/// Notifications and samples are retried with growing pauses.
-const DELAY: i64 = 3 * MINUTE;
+/// The condition changes by an edit of the rule. If the node dies at that moment, the alert expires after four minutes.
+const DELAY: i64 = 6 * MINUTE;
 
 /// The condition of the only alert that ever fires.
 #[derive(Default)]
