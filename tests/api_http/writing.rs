@@ -440,16 +440,20 @@ async fn the_heads_shrink_their_sealed_chunks_and_give_the_same_results() {
         let series = (0..50).map(|n| series(&[("__name__", "m"), ("n", &n.to_string())], samples));
         assert_eq!(node.write(series.collect()).await.status, STORED);
     };
-    write(&samples[..500]).await;
-    let query = "sum(changes(m[10m])) + sum(sum_over_time(m[10m]))";
-    // The query comes first, because it waits until all shards have applied the write.
-    let (result, bytes) = (node.instant(query, window_end - 1).await, head_bytes().await);
     // The periodic update of the gauge can overwrite one reading with an older value.
-    let bytes = bytes.max(head_bytes().await);
+    let current_bytes = async || head_bytes().await.max(head_bytes().await);
+    let query = "sum(changes(m[10m])) + sum(sum_over_time(m[10m]))";
+    // Full chunks may be repacked at any moment, so the size to compare with is read before there are any.
+    write(&samples[..1]).await;
+    // The query waits until all shards have applied the write.
+    node.instant(query, window_end - 1).await;
+    let bytes = current_bytes().await;
+    write(&samples[1..500]).await;
+    let result = node.instant(query, window_end - 1).await;
     // The first sample of the next window seals the chunks.
     write(&samples[500..]).await;
     let has_shrunk = async {
-        while head_bytes().await > bytes - 50 * 1000 {
+        while current_bytes().await > bytes + 50 * 500 {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
     };
