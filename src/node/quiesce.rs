@@ -79,12 +79,12 @@ impl Quiescer {
         let mut seen: HashMap<GroupId, ObservedActivity> = HashMap::new();
         loop {
             tokio::time::sleep(until_next(CHECK_INTERVAL, &*self.clock)).await;
-            let groups: Vec<Group> = self.host.groups().into_iter().filter(|group| group.id() != META).collect();
+            let mut groups = self.host.groups();
+            seen.retain(|id, _| groups.binary_search_by_key(id, Group::id).is_ok());
             // A single-replica group does not tick anyway.
-            let groups: Vec<Group> = groups.into_iter().filter(|group| !group.is_sole_replica()).collect();
+            groups.retain(|group| group.id() != META && !group.is_sole_replica());
             let now = self.clock.monotonic();
             let is_alive = |node: NodeId| self.probes.is_alive(node, now, LIVENESS_TIMEOUT);
-            seen.retain(|id, _| self.host.group(*id).is_some());
             groups.iter().for_each(|group| self.check_group(group, now, &is_alive, &mut seen));
             self.metrics.quiesced_groups.set(seen.values().filter(|seen| seen.is_quiesced).count() as i64);
         }

@@ -27,28 +27,24 @@ pub struct ReplicaActivity {
 impl Group {
     pub fn activity(&self) -> ReplicaActivity {
         let (vote, leader, members) = {
-            let server = self.inner.raft.server_metrics();
-            let server = server.borrow_watched();
+            let server = self.inner.server_metrics.borrow_watched();
             (server.vote, server.current_leader, *server.membership_config.log_id())
         };
-        let data = self.inner.raft.data_metrics();
-        let data = data.borrow_watched();
+        let data = self.inner.data_metrics.borrow_watched();
         let vote_requests = self.inner.vote_requests.load(Ordering::Relaxed);
         ReplicaActivity { vote, leader, last: data.last_log, applied: data.last_applied, members, vote_requests }
     }
 
     /// Whether this leader has applied its entire log and replicated it to every member; `false` on a non-leader.
     pub fn is_fully_replicated(&self) -> bool {
-        let data = self.inner.raft.data_metrics();
-        let data = data.borrow_watched();
+        let data = self.inner.data_metrics.borrow_watched();
         let Some(replication) = &data.replication else { return false };
         data.last_applied == data.last_log && replication.values().all(|matched| *matched == data.last_log)
     }
 
     /// Whether the group has no other replica.
     pub fn is_sole_replica(&self) -> bool {
-        let server = self.inner.raft.server_metrics();
-        let server = server.borrow_watched();
+        let server = self.inner.server_metrics.borrow_watched();
         server.membership_config.nodes().count() <= 1
     }
 

@@ -20,6 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason, ForwardToLeader, LinearizableReadError};
+use openraft::metrics::{RaftDataMetrics, RaftServerMetrics};
 use openraft::raft::TransferLeaderRequest;
 use openraft::{LinearizerOption, ReadPolicy};
 use parking_lot::Mutex;
@@ -32,6 +33,7 @@ use super::index::GroupLog;
 use super::machine;
 use super::transport::{Raft, Router};
 use super::types::{Command, GroupId, LogId, ReplicaId, TypeConfig, Vote};
+use super::watch;
 use crate::env::work::spawn;
 use crate::model::NodeId;
 use crate::peers::{Peers, Timing};
@@ -69,6 +71,9 @@ pub struct Group {
 
 pub(crate) struct GroupInner {
     pub(crate) raft: Raft,
+    /// Kept here because `raft` makes a new receiver for each look, and several checks look at every beat.
+    pub(super) server_metrics: watch::Receiver<RaftServerMetrics<TypeConfig>>,
+    pub(super) data_metrics: watch::Receiver<RaftDataMetrics<TypeConfig>>,
     pub(crate) log: Arc<GroupLog>,
     /// The state that all groups of the node share: clock, metrics and the health of the log.
     pub(crate) shared: Arc<LogContext>,

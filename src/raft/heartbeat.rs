@@ -40,8 +40,10 @@ pub(super) async fn run(interval: Duration, delay: Duration, groups: impl Fn() -
         if was_cautious || !was_paused {
             groups.iter().for_each(|group| group.set_ticks(needs_ticks(group) && !expects_heartbeat(group)));
         }
-        let needs_heartbeat =
-            |group: &&Group| group.inner.timers_enabled.load(Ordering::Relaxed) && is_heartbeat_due(group, is_cautious);
+        let commit_time = groups.first().map(|group| group.timing().commit_time()).unwrap_or_default();
+        let needs_heartbeat = |group: &&Group| {
+            group.inner.timers_enabled.load(Ordering::Relaxed) && is_heartbeat_due(group, commit_time, is_cautious)
+        };
         for group in groups.iter().filter(needs_heartbeat) {
             // Do not wait if the group's queue is full or its task has ended. `unconstrained` is needed because tokio
             // allows a task only 128 channel sends per poll, which would starve the remaining groups.
@@ -51,14 +53,13 @@ pub(super) async fn run(interval: Duration, delay: Duration, groups: impl Fn() -
 }
 
 /// Whether this replica leads, and some follower has not answered for too long to wait another interval.
-fn is_heartbeat_due(group: &Group, is_cautious: bool) -> bool {
-    let metrics = group.inner.raft.data_metrics();
-    let metrics = metrics.borrow_watched();
+fn is_heartbeat_due(group: &Group, commit_time: Duration, is_cautious: bool) -> bool {
+    let metrics = group.inner.data_metrics.borrow_watched();
     let followers = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != group.replica().0);
     let Some(age) = followers.map(|(_, at)| at.map_or(Duration::MAX, |at| at.elapsed())).max() else { return false };
     let config = group.inner.raft.config();
     let [interval, lease] = [config.heartbeat_interval, config.election_timeout_max].map(Duration::from_millis);
-    is_cautious || age >= max_quiet(interval, lease, group.timing().commit_time())
+    is_cautious || age >= max_quiet(interval, lease, commit_time)
 }
 
 /// The age of a follower's last answer from which a heartbeat is sent. Its answer must come before the lease ends, even

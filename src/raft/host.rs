@@ -231,6 +231,8 @@ impl Host {
             inner.router.register(id, log.replica, raft.clone());
             let group = Group {
                 inner: Arc::new(group::GroupInner {
+                    server_metrics: raft.server_metrics(),
+                    data_metrics: raft.data_metrics(),
                     raft,
                     log,
                     shared: inner.shared.clone(),
@@ -337,7 +339,7 @@ impl Host {
         Snapshots::new(disk, shared, self.inner.options.dir.join("snapshots"), id)
     }
 
-    /// Returns all started groups.
+    /// Returns all started groups, sorted by id.
     pub fn groups(&self) -> Vec<Group> {
         self.inner.groups.lock().values().cloned().collect()
     }

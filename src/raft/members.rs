@@ -59,8 +59,7 @@ fn members_in(stored: &StoredMembership) -> Members {
 impl Group {
     /// The current leader, according to this replica.
     pub fn leader(&self) -> Option<(ReplicaId, NodeId)> {
-        let metrics = self.inner.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.inner.server_metrics.borrow_watched();
         let leader = metrics.current_leader?;
         let members = metrics.membership_config.membership();
         members.get_node(&leader).map(|peer| (ReplicaId(leader), peer.node))
@@ -68,14 +67,13 @@ impl Group {
 
     /// The latest membership on this replica, which may be uncommitted.
     pub fn members(&self) -> Members {
-        members_in(&self.inner.raft.server_metrics().borrow_watched().membership_config)
+        members_in(&self.inner.server_metrics.borrow_watched().membership_config)
     }
 
     /// The committed membership; `None` while a change is uncommitted. A replica must not delete itself before its
     /// removal commits: a new leader could discard the removal, leaving a member that has lost its vote and entries.
     pub fn committed_members(&self) -> Option<Members> {
-        let metrics = self.inner.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.inner.server_metrics.borrow_watched();
         let is_committed = metrics.membership_config.log_id() == metrics.committed_membership_config.log_id();
         is_committed.then(|| members_in(&metrics.committed_membership_config))
     }
@@ -88,15 +86,13 @@ impl Group {
 
     /// Whether `replica` is in this replica's latest membership.
     pub fn has_member(&self, replica: ReplicaId) -> bool {
-        let metrics = self.inner.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.inner.server_metrics.borrow_watched();
         metrics.membership_config.membership().get_node(&replica.0).is_some()
     }
 
     /// Whether the latest membership is just these voters, without learners or a change under way.
     pub(crate) fn consists_of(&self, voters: &BTreeMap<ReplicaId, NodeId>) -> bool {
-        let metrics = self.inner.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.inner.server_metrics.borrow_watched();
         let members = metrics.membership_config.membership();
         matches!(&members.get_joint_config()[..], [only] if only.len() == voters.len())
             && members.nodes().map(|(id, _)| *id).eq(voters.keys().map(|id| id.0))
@@ -104,23 +100,20 @@ impl Group {
 
     /// Whether there is another replica to replicate to.
     pub fn is_replicated(&self) -> bool {
-        let metrics = self.inner.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.inner.server_metrics.borrow_watched();
         metrics.membership_config.membership().nodes().nth(1).is_some()
     }
 
     /// Whether this replica is a voter in its latest membership; `false` while it is a learner or not yet added.
     pub fn is_voter(&self) -> bool {
-        let metrics = self.inner.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.inner.server_metrics.borrow_watched();
         let voter_sets = metrics.membership_config.membership().get_joint_config();
         voter_sets.iter().any(|voter_set| voter_set.contains(&self.replica().0))
     }
 
     /// The replicas that have caught up with this leader; empty on a non-leader.
     pub fn caught_up(&self) -> BTreeSet<ReplicaId> {
-        let metrics = self.inner.raft.data_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.inner.data_metrics.borrow_watched();
         let last = metrics.last_log.map_or(0, |id| id.index());
         let Some(replication) = &metrics.replication else { return BTreeSet::new() };
         let is_caught_up =
@@ -140,8 +133,7 @@ impl Group {
 
     /// The commit time among the voters. Other nodes have no part in an election, however slow they are.
     pub(crate) fn vote_time(&self) -> Duration {
-        let metrics = self.inner.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.inner.server_metrics.borrow_watched();
         let members = metrics.membership_config.membership();
         let voters = || members.get_joint_config().iter().flatten().filter_map(|id| members.get_node(id));
         self.timing().commit_time_among(|node| voters().any(|peer| peer.node == node))
@@ -149,8 +141,7 @@ impl Group {
 
     /// Time since each replica last responded to this leader (`None` if it never has); empty on a non-leader.
     pub fn time_since_response(&self) -> BTreeMap<ReplicaId, Option<Duration>> {
-        let metrics = self.inner.raft.data_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.inner.data_metrics.borrow_watched();
         let Some(heartbeats) = &metrics.heartbeat else { return BTreeMap::new() };
         heartbeats.iter().map(|(id, at)| (ReplicaId(*id), at.map(|at| at.elapsed()))).collect()
     }

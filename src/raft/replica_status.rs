@@ -108,15 +108,13 @@ impl Group {
 
     /// The voter sets. They may predate a recent change, which is safe because old and new majorities overlap.
     fn voters(&self) -> Vec<BTreeSet<u64>> {
-        let metrics = self.inner.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.inner.server_metrics.borrow_watched();
         metrics.membership_config.membership().get_joint_config().clone()
     }
 
     /// Adds the nodes of the other voters to `into`.
     fn collect_voter_nodes(&self, into: &mut BTreeSet<NodeId>) {
-        let metrics = self.inner.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.inner.server_metrics.borrow_watched();
         let members = metrics.membership_config.membership();
         let remote = members.get_joint_config().iter().flatten().filter(|id| **id != self.replica().0);
         into.extend(remote.filter_map(|id| members.get_node(id)).map(|peer| peer.node));
