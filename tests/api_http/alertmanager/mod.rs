@@ -143,7 +143,10 @@ async fn check_origins(node: &TestNode) {
 async fn a_story_says_what_mutes_an_alert_and_what_its_receiver_answered() {
     let (dir, listener) = (tempfile::tempdir().unwrap(), tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
     let address = listener.local_addr().unwrap();
-    let receiver = axum::Router::new().route("/works", axum::routing::post(async || ()));
+    // Both read the body, or the connection could close while the node is still sending it.
+    let receiver = axum::Router::new()
+        .route("/works", axum::routing::post(async |_: String| ()))
+        .fallback(async |_: String| axum::http::StatusCode::NOT_FOUND);
     tokio::spawn(async move { axum::serve(listener, receiver).await });
     let webhooks = ["works", "missing"].map(|path| json!({"url": format!("http://{address}/{path}")}));
     let config = json!({
