@@ -139,6 +139,9 @@ class Run:
 
     def __init__(self, limit_mib: int, stack: contextlib.ExitStack) -> None:
         self.limit_mib, self.stack, self.world = limit_mib, stack, stack.enter_context(World())
+        # The small target must not wait in the flood's queue of connections.
+        self.bystander = stack.enter_context(World())
+        stack.callback(self.bystander.shutdown)
         stack.callback(self.world.shutdown)
         self.directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="overload-")))
         self.nodes: list[Node] = []
@@ -153,10 +156,10 @@ class Run:
         return child
 
     def start(self, **settings: object) -> Node:
-        own = [{"targets": [self.world.address]}]
+        own, apart = ([{"targets": [server.address]}] for server in (self.world, self.bystander))
         found = [{"url": f"http://{self.world.address}/sd", "refresh_interval": "4s"}]
         jobs = [
-            {"job_name": "small", "metrics_path": "/small", "scrape_interval": "3s", "static_configs": own},
+            {"job_name": "small", "metrics_path": "/small", "scrape_interval": "3s", "static_configs": apart},
             {"job_name": "large", "metrics_path": "/large", "scrape_interval": "5s", "static_configs": own},
             {"job_name": "found", "metrics_path": "/small", "scrape_interval": "30s", "http_sd_configs": found},
         ]
