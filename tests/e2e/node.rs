@@ -39,8 +39,9 @@ async fn busy_node(setup: &Setup) -> (Node, i64) {
 }
 
 /// Metrics that exist only with rules, rate limits, TLS, a table modified by another tool, HA pairs, discovery, or
-/// untranslated OTLP points.
-const CONDITIONAL_METRICS: [&str; 7] = [
+/// untranslated OTLP points, or after a backup.
+const CONDITIONAL_METRICS: [&str; 8] = [
+    "metrolith_backup_age_seconds",
     "metrolith_discovery_failing_sources",
     "metrolith_otlp_untranslated_points_total",
     "metrolith_rule_wait_seconds",
