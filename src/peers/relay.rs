@@ -70,7 +70,11 @@ impl Peers {
             return;
         }
         let mut others = Vec::from_iter(self.0.read().addresses.keys().copied());
-        others.retain(|other| !silent.contains(other) && self.me().is_some_and(|me| me.node != *other));
+        others.retain(|other| *other != node && self.me().is_some_and(|me| me.node != *other));
+        // On a busy machine all probes are slow, and a slow relay is better than none.
+        if others.iter().any(|other| !silent.contains(other)) {
+            others.retain(|other| !silent.contains(other));
+        }
         for turn in 0..others.len().min(RELAYS_PER_CHECK) {
             let relay = others[(round * RELAYS_PER_CHECK + turn) % others.len()];
             // The node may just have started or resumed.
@@ -190,6 +194,11 @@ mod tests {
             sender.check_link(receiver, &mut good_pings, &[receiver], round).await;
         }
         assert!(is_relayed());
+        sender.set_relay(receiver, None);
+        for round in (0..30).take_while(|_| !is_relayed()) {
+            sender.check_link(receiver, &mut good_pings, &[NodeId(2), receiver], round).await;
+        }
+        assert!(is_relayed(), "the only relay serves although its probes are slow");
         sender.client(receiver).unwrap().ping(PingRequest {}).await.unwrap();
         assert!(!stranger.ping(receiver, Some(NodeId(2))).await);
         sender.set_address(receiver, address);
