@@ -1,4 +1,4 @@
-//! Three nodes with several groups on a simulated network: batched read indexes, failover, and a slow follower.
+//! Three nodes with several groups in simulated time: batched read indexes, failover, and a slow follower.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,6 +10,7 @@ use http_body_util::BodyExt;
 use tonic::body::Body;
 use tonic::codegen::{StdError, http};
 
+use super::slow::SlowDisk;
 use super::*;
 use crate::peers::Peers;
 use crate::proto::v1::{ExchangeRequest, ExchangeResponse, RequestPayload, ResponsePayload};
@@ -69,7 +70,8 @@ impl Cluster {
         for node in 1..=3 {
             let election_ms = if node == 1 { (150, 300) } else { (3_600_000, 3_600_001) };
             let options = HostOptions { election_ms, ..options(node) };
-            let (disk, rng) = (Arc::new(SimDisk::new(node)), Arc::new(SeededRng::new(node)));
+            let disk = Arc::new(SlowDisk(SimDisk::new(node), Duration::from_millis(1)));
+            let rng = Arc::new(SeededRng::new(node));
             let router = Arc::new(Router::over(network.peers()));
             let host = Host::open_with_router(options, disk, clock(), rng, metrics(), router).await.unwrap();
             network.hosts.lock().insert(NodeId(node), host.clone());
@@ -116,7 +118,7 @@ impl Cluster {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn batched_read_sees_acknowledged_entries_with_one_request_per_peer() {
     let cluster = Cluster::start().await;
     cluster.transfer_leadership_to(1).await;
@@ -138,7 +140,7 @@ async fn batched_read_sees_acknowledged_entries_with_one_request_per_peer() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn forced_election_replaces_a_dead_leader() {
     let cluster = Cluster::start().await;
     cluster.transfer_leadership_to(1).await;
@@ -156,7 +158,7 @@ async fn forced_election_replaces_a_dead_leader() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn slow_follower_blocks_only_one_purge() {
     let cluster = Cluster::start().await;
     cluster.transfer_leadership_to(1).await;

@@ -10,7 +10,7 @@ use super::reads::TestNetwork;
 use super::*;
 use crate::env::disk::DiskFile;
 
-struct SlowDisk(SimDisk, Duration);
+pub(super) struct SlowDisk(pub SimDisk, pub Duration);
 
 impl Disk for SlowDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
