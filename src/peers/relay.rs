@@ -82,13 +82,12 @@ impl Peers {
                 return self.set_relay(node, Some(relay));
             }
         }
-        self.set_relay(node, None);
+        // No way answers in time. A change would only end the requests that are under way.
     }
 
     async fn ping(&self, node: NodeId, relay: Option<NodeId>) -> bool {
         let Ok(mut client) = self.0.read().connect_to(node, Lane::Control, relay) else { return false };
-        let timeout =
-            relay.into_iter().chain([node]).fold(PING_TIMEOUT, |floor, hop| self.timing().reply_deadline(hop, floor));
+        let timeout = relay.into_iter().chain([node]).map(|hop| self.timing().reply_deadline(hop, PING_TIMEOUT)).sum();
         matches!(tokio::time::timeout(timeout, client.ping(PingRequest {})).await, Ok(Ok(_)))
     }
 
@@ -201,6 +200,9 @@ mod tests {
         assert!(is_relayed(), "the only relay serves although its probes are slow");
         sender.client(receiver).unwrap().ping(PingRequest {}).await.unwrap();
         assert!(!stranger.ping(receiver, Some(NodeId(2))).await);
+        relay.set_address(receiver, None);
+        sender.check_link(receiver, &mut good_pings, &[receiver], 0).await;
+        assert!(is_relayed(), "a failed ping does not lead back to the cut link");
         sender.set_address(receiver, address);
         for round in (0..100).take_while(|_| is_relayed()) {
             sender.check_link(receiver, &mut good_pings, &[], round).await;
