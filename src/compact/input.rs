@@ -116,6 +116,13 @@ impl InputCursor {
         self.fetched.front().map(|series| (&series.row.labels, series.row.hash))
     }
 
+    /// The share of the inputs' series that the cursors have passed.
+    pub(super) fn share_passed(cursors: &[Self]) -> f64 {
+        let passed: usize = cursors.iter().map(|cursor| cursor.next_id - cursor.fetched.len()).sum();
+        let all: usize = cursors.iter().map(|cursor| cursor.input.reader.series_count()).sum();
+        passed as f64 / all.max(1) as f64
+    }
+
     /// Consumes and decodes the next series of `cursors[at]`.
     pub(super) async fn take(cursors: &mut [Self], at: usize) -> Result<SeriesPart, CompactError> {
         let cursor = &mut cursors[at];

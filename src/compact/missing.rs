@@ -27,12 +27,17 @@ use crate::ingest::backfill::oldest_in_heads;
 use crate::meta::editor::to_error;
 use crate::model::hours::{self, Summary, whole_hours};
 use crate::model::matcher::all_match;
+use crate::model::time::DAY_MS;
 use crate::model::{Batch, Labels, SampleRow, TenantId, TimeRange, TimeRanges};
 use crate::store::catalog::{AddFile, Block, BlockTags, Delete, TableSnapshot};
 use crate::store::layout::{HOURLY, RAW};
 
 /// The heads are asked once the series that wait for it take this much memory.
 const BATCH_BYTES: usize = 4 << 20;
+const SERIES_PER_REPORT: u64 = 256;
+
+/// Gets the share of a comparison that is done.
+pub(crate) type Report = Arc<dyn Fn(f64) + Send + Sync>;
 
 /// Sources of one resolution and period, and the table to compare them with.
 pub(crate) struct Comparison<'a> {
@@ -44,6 +49,7 @@ pub(crate) struct Comparison<'a> {
     pub unflushed: TimeRanges,
     /// The id and the sequence number of the import after which the new blocks are named.
     pub import: (&'static str, u64),
+    pub report: Report,
 }
 
 /// Blocks that are uploaded, but have no rank yet.
@@ -55,11 +61,27 @@ pub(crate) struct Missing {
 }
 
 impl Compactor {
-    /// Divides sources into the runs that one [`Comparison`] can take.
-    pub(crate) fn comparable<'a>(&self, sources: &'a [Arc<Block>]) -> Vec<&'a [Arc<Block>]> {
+    /// Divides sources into few groups that one [`Comparison`] can take, because each reads the table's whole period.
+    /// The period of a group is that of its first source. Sources that overlap keep their order.
+    pub(crate) fn comparable(&self, sources: &[Arc<Block>]) -> Vec<Vec<Arc<Block>>> {
         let max_sources = (self.division().max_inputs / 2).clamp(1, 128);
-        let periods = sources.chunk_by(|a, b| a.is_rollup() == b.is_rollup() && times_of(a) == times_of(b));
-        periods.flat_map(|period| period.chunks(max_sources)).collect()
+        let mut groups: Vec<(TimeRange, Vec<Arc<Block>>)> = Vec::new();
+        for block in sources {
+            let times = times_of(block);
+            let fits = |at: &usize| {
+                let (period, group) = &groups[*at];
+                let is_in_day = hull(*period, times) == *period && period_length(&group[0]) <= DAY_MS;
+                (*period == times || is_in_day)
+                    && group.len() < max_sources
+                    && group[0].is_rollup() == block.is_rollup()
+            };
+            let place = groups.iter().rposition(|(period, _)| period.overlaps(&times)).filter(fits);
+            match place {
+                Some(at) => groups[at].1.push(Arc::clone(block)),
+                None => groups.push((times, vec![Arc::clone(block)])),
+            }
+        }
+        groups.into_iter().map(|(_, group)| group).collect()
     }
 
     pub(crate) async fn write_missing(
@@ -71,7 +93,7 @@ impl Compactor {
             return Ok(Missing::default());
         };
         let blocks = [comparison.sources, &comparison.masks(range, first.is_rollup())[..]].concat();
-        let Comparison { sources, within, table, unflushed, import: (id, sequence) } = comparison;
+        let Comparison { sources, within, table, unflushed, import: (id, sequence), report } = comparison;
         let mut inputs = self.open(&blocks).await?;
         for delete in within {
             for input in &mut inputs {
@@ -97,6 +119,8 @@ impl Compactor {
             unflushed,
             now: self.clock.now_ms(),
             partial_hours: 0,
+            compared: 0,
+            report,
         };
         let mut output = self.output(&PlanningView { table, sequence });
         output.import_id = Some(id);
@@ -146,6 +170,9 @@ struct Difference {
     unflushed: TimeRanges,
     now: i64,
     partial_hours: u64,
+    /// The number of series so far.
+    compared: u64,
+    report: Report,
 }
 
 impl Difference {
@@ -207,6 +234,10 @@ impl Difference {
     /// The next series of which the masks lack anything.
     async fn next(&mut self) -> Result<Option<Series>, CompactError> {
         while let Some((labels, hash)) = self.peek() {
+            self.compared += 1;
+            if self.compared.is_multiple_of(SERIES_PER_REPORT) {
+                (self.report)(InputCursor::share_passed(&self.sources));
+            }
             let mut part = take(&mut self.sources, &labels).await?;
             if part.is_empty() {
                 continue;

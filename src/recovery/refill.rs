@@ -19,7 +19,7 @@ use super::runs::Run;
 use super::undo::Effect;
 use crate::compact::CompactError;
 use crate::compact::expiry::{counted_sizes, first_kept_ms};
-use crate::compact::missing::{Comparison, Missing};
+use crate::compact::missing::{Comparison, Missing, Report};
 use crate::env::crash;
 use crate::error::{Error, HasKind, Kind};
 use crate::ingest::import::{ImportedBlock, Importer};
@@ -139,6 +139,7 @@ impl Recovery {
         let version = blocks.first().map_or(0, |block| block.tags.deletes_applied);
         self.refill(run, &Sources { blocks, within: Vec::new(), version }, &mut effect).await?;
         importer.commit(&[]).await?;
+        tracing::info!(tenant = %run.tenant, id, blocks = effect.blocks, samples = effect.samples, "restored");
         Ok(effect)
     }
 
@@ -146,8 +147,10 @@ impl Recovery {
     pub(super) async fn refill(&self, run: &Run, sources: &Sources, effect: &mut Effect) -> Result<(), Error> {
         let (steps, mut partial_hours) = (run.compactor.comparable(&sources.blocks), 0);
         for (done, blocks) in steps.iter().enumerate() {
-            *run.progress.lock() = done as f64 / steps.len() as f64;
-            partial_hours += Box::pin(self.refill_step(run, sources, blocks, effect)).await?;
+            let (progress, count) = (Arc::clone(&run.progress), steps.len() as f64);
+            let report: Report = Arc::new(move |part: f64| *progress.lock() = (done as f64 + part) / count);
+            report(0.0);
+            partial_hours += Box::pin(self.refill_step(run, sources, blocks, &report, effect)).await?;
             crash::point("refill-step");
         }
         let problem = "hourly rollups were left out because the tenant has a part of their hour";
@@ -161,13 +164,21 @@ impl Recovery {
         run: &Run,
         sources: &Sources,
         blocks: &[Arc<Block>],
+        report: &Report,
         effect: &mut Effect,
     ) -> Result<u64, Error> {
         for attempt in 1..=MAX_COMPARISONS {
             let unflushed = run.compactor.unflushed.of(&run.tenant).await?;
             let view = self.editor.read_or_create(&run.tenant).await?;
             let (table, import) = (Arc::clone(&view.table), (IMPORT_ID, import_sequence(&view)));
-            let comparison = Comparison { sources: blocks, within: &sources.within, table, unflushed, import };
+            let comparison = Comparison {
+                sources: blocks,
+                within: &sources.within,
+                table,
+                unflushed,
+                import,
+                report: Arc::clone(report),
+            };
             let Missing { mut adds, partial_hours } =
                 run.compactor.write_missing(&self.ingest, comparison).await.map_err(with_remedy)?;
             for add in &mut adds {
@@ -241,14 +252,17 @@ fn with_remedy(error: CompactError) -> Error {
 /// The blocks of uploaded files, in the order of their first files.
 pub(super) fn blocks_of(dir: &TableDir, adds: &[AddFile]) -> Vec<Arc<Block>> {
     let (mut blocks, mut places) = (Vec::new(), BTreeMap::new());
-    for AddFile { file, size, modified_ms, tags, .. } in adds {
+    for add in adds {
+        let AddFile { file, size, modified_ms, tags, .. } = add;
         let at = *places.entry(&file.block).or_insert(blocks.len());
         if at == blocks.len() {
             let (name, resolution) = (file.block.clone(), file.resolution.clone());
             blocks.push(Block { name, resolution, tags: tags.clone(), files: Vec::new(), deletes: Arc::default() });
         }
         let (kind, key) = (file.kind.clone(), file.key(dir));
-        blocks[at].files.push(BlockFile { kind, key, size: *size, rows: 0, modified_ms: *modified_ms, stats: None });
+        // With the bounds of its series hashes, a block is compared only with its part of the table.
+        let stats = add.action(false).stats.map(String::into_boxed_str);
+        blocks[at].files.push(BlockFile { kind, key, size: *size, rows: 0, modified_ms: *modified_ms, stats });
     }
     blocks.into_iter().map(Arc::new).collect()
 }

@@ -35,12 +35,12 @@ pub(crate) struct Run {
     pub(super) compactor: Arc<Compactor>,
     pub(super) tenant: TenantId,
     /// The share of the work that is done.
-    pub(super) progress: Mutex<f64>,
+    pub(super) progress: Arc<Mutex<f64>>,
 }
 
 impl Run {
     pub(crate) fn new(compactor: Arc<Compactor>, tenant: TenantId) -> Self {
-        Self { compactor, tenant, progress: Mutex::default() }
+        Self { compactor, tenant, progress: Arc::default() }
     }
 }
 

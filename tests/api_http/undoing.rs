@@ -163,3 +163,21 @@ async fn a_tenant_is_restored_under_another_name_with_or_without_its_settings() 
     assert!(node.instant_as(Some("copy"), "a", t + 1000).await.contains("\"7\""));
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
+async fn the_small_blocks_of_a_day_are_restored_in_one_step() {
+    let (dir, day) = (tempfile::tempdir().unwrap(), (now_ms() / DAY - 5) * DAY);
+    let node = TestNode::start_with(dir.path(), &SETTINGS, &[]).await;
+    for i in 1..=4 {
+        write(&node, "a", &[(day + i, 1.0), (day - 60 * DAY + i, 10.0)]).await;
+        admin(&node, "cluster/flush").await;
+    }
+    let restore = back_up(&node, dir.path()).await;
+    delete(&node, dir.path(), "a").await;
+    let output = run(&node, &format!("{restore} --yes")).await;
+    assert!(output.contains("; 8 samples were added"), "{output}");
+    assert_eq!(sum(&node, "a").await, "44");
+    assert_eq!(table(dir.path()).await.blocks().iter().filter(|block| block.resolution == "raw").count(), 2);
+    node.stop().await;
+}

@@ -1,7 +1,7 @@
-//! Uploads a tenant's table from a backup, four weeks at a time, and has the cluster add what it lacks of them.
+//! Uploads a tenant's table from a backup, in steps of up to four weeks, and has the cluster add what it lacks of them.
 //!
 //! *Invariants:* blocks are encoded anew, without what the backup's deletes hide. A repeated run skips the finished
-//! periods, unless the tenant has lost or deleted samples since.
+//! steps, unless the tenant has lost or deleted samples since.
 //!
 //! *Not here:* the plan and the settings (`cli::backup::tenant`), the comparison (`recovery::refill`).
 
@@ -30,6 +30,9 @@ use crate::store::catalog::Block;
 use crate::store::{Bucket, TableSnapshot};
 
 const PERIOD_MS: i64 = 28 * DAY_MS;
+/// These bound the work that an interruption wastes, and the list of blocks in a request.
+const STEP_BYTES: u64 = 4 << 30;
+const STEP_BLOCKS: usize = 1024;
 const SERIES_PER_READ: u32 = 256;
 const PIECE_CACHE_BYTES: usize = 32 << 20;
 
@@ -47,9 +50,12 @@ pub(in crate::cli) struct TableImport<'a> {
 impl TableImport<'_> {
     /// Skips the blocks named in `present`. Returns what was left out.
     pub(in crate::cli) fn run(&self, table: &TableSnapshot, present: &BTreeSet<String>) -> anyhow::Result<Vec<String>> {
-        let (&Self { runtime, client, bucket, tenant, compares }, steps) = (self, steps_of(table, present));
+        let &Self { runtime, client, bucket, tenant, compares } = self;
+        let steps = steps_of(table, present, compares);
         let removals: String = client.data(Method::GET, &format!("admin/tables/{tenant}/removals"))?;
-        let total_bytes: u64 = steps.iter().flatten().map(|block| block.bytes()).sum();
+        // Uploading and comparing count as half of the work each.
+        let passes = if compares { 2 } else { 1 };
+        let total_bytes = passes * steps.iter().map(|blocks| bytes_of(blocks)).sum::<u64>();
         let share = |bytes: u64| Some(bytes as f64 / total_bytes as f64);
         let (mut progress, mut done_bytes, mut counts) = (Progress::new(), 0, ImportCounts::default());
         let (mut losses, mut added) = (Vec::new(), 0);
@@ -61,24 +67,22 @@ impl TableImport<'_> {
             if !client.data::<Registration>(Method::GET, &format!("admin/imports/{}", id_for(&blocks)))?.is_done {
                 for block in std::mem::take(&mut blocks) {
                     progress.update(share(done_bytes), || format!("verifying {}", block.name));
-                    let verified = runtime.wait_for(block.verify_hash(&**bucket.store()));
-                    match verified {
-                        Err(e) if matches!(e.kind(), Kind::Corrupt | Kind::NotFound) => {
-                            losses.push(format!("left out block {}: {e}", block.name));
-                        }
-                        result => result.map(|()| blocks.push(block))?,
+                    match self.damage_of(&block)? {
+                        Some(loss) => losses.push(loss),
+                        None => blocks.push(block),
                     }
                 }
             }
             let id = id_for(&blocks);
             let reply: RegistrationReply = client.data(Method::POST, &format!("admin/imports/{id}"))?;
             if reply.registration.is_done {
-                done_bytes += blocks.iter().map(|block| block.bytes()).sum::<u64>();
+                done_bytes += passes * bytes_of(&blocks);
                 continue;
             }
             let (longest_ms, path) =
                 (reply.registration.longest_block_ms, format!("admin/tables/{tenant}/missing/{id}"));
             let mut uploader = BlockUploader::new(client, id, reply)?;
+            uploader.finds_doubtful = false;
             for block in &blocks {
                 progress.update(share(done_bytes), || units::time(block.tags.range.start));
                 push_block(runtime, bucket, block, longest_ms, &mut uploader)
@@ -92,8 +96,10 @@ impl TableImport<'_> {
             }
             let (uploaded, uploaded_counts) = uploader.into_uploaded()?;
             let effect = follow(client, &path, &serde_json::to_vec(&uploaded)?.into(), |done| {
-                progress.update(share(done_bytes), || format!("comparing with the table: {:.0} %", done * 100.0));
+                let compared = (done * bytes_of(&blocks) as f64) as u64;
+                progress.update(share(done_bytes + compared), || "comparing with the table".to_owned());
             })?;
+            done_bytes += bytes_of(&blocks);
             counts.add(&uploaded_counts);
             added += effect.samples;
             is_unchanged &= effect.blocks == 0;
@@ -109,24 +115,45 @@ impl TableImport<'_> {
         }
         Ok(losses)
     }
+
+    /// Describes a block that is damaged or missing in the backup.
+    fn damage_of(&self, block: &Block) -> anyhow::Result<Option<String>> {
+        match self.runtime.wait_for(block.verify_hash(&**self.bucket.store())) {
+            Ok(()) => Ok(None),
+            Err(e) if matches!(e.kind(), Kind::Corrupt | Kind::NotFound) => {
+                Ok(Some(format!("left out block {}: {e}", block.name)))
+            }
+            Err(e) => Err(e.into()),
+        }
+    }
+}
+
+fn bytes_of(blocks: &[Arc<Block>]) -> u64 {
+    blocks.iter().map(|block| block.bytes()).sum()
 }
 
 /// The blocks of each import. Rollups that outlive raw samples come first, because they cannot join stored samples. The
 /// others come last, and add only hours whose raw samples have expired without a trace in the catalog. Blocks that may
-/// hold a second value of a timestamp come after those that outrank them.
-fn steps_of(table: &TableSnapshot, present: &BTreeSet<String>) -> Vec<Vec<Arc<Block>>> {
+/// hold a second value of a timestamp come after those that outrank them. A node that `compares` keeps that order
+/// within an import; any other needs an import for each rank.
+fn steps_of(table: &TableSnapshot, present: &BTreeSet<String>, compares: bool) -> Vec<Vec<Arc<Block>>> {
     let outliving = TableBlocks::of(table, TimeRange::all(), true).outliving;
     let outliving = BTreeSet::from_iter(outliving.iter().map(|block| block.name.clone()));
     let mut blocks = table.blocks().to_vec();
     blocks.retain(|block| !present.contains(&*block.name.0));
     blocks.sort_by_key(|block| block.rank());
-    let mut steps = BTreeMap::<_, Vec<Arc<Block>>>::new();
+    let mut periods = BTreeMap::<_, Vec<Vec<Arc<Block>>>>::new();
     for block in blocks {
         let kind = (block.is_rollup() && !outliving.contains(&block.name), !block.is_rollup());
-        let rank = (kind, block.rank().0, block.ranks_after_heads().then_some(block.rank().1));
-        steps.entry((block.tags.window_start.div_euclid(PERIOD_MS), rank)).or_default().push(block);
+        let rank = (block.rank().0, block.ranks_after_heads().then_some(block.rank().1));
+        let key = (block.tags.window_start.div_euclid(PERIOD_MS), kind, (!compares).then_some(rank));
+        let steps = periods.entry(key).or_default();
+        match steps.last_mut() {
+            Some(step) if !compares || (step.len() < STEP_BLOCKS && bytes_of(step) < STEP_BYTES) => step.push(block),
+            _ => steps.push(vec![block]),
+        }
     }
-    steps.into_values().collect()
+    periods.into_values().flatten().collect()
 }
 
 fn push_block(

@@ -150,6 +150,8 @@ pub(super) struct BlockUploader<'a> {
     uploaded: Vec<ImportedBlock>,
     /// The uploaded blocks with samples that rollups would ignore.
     pub doubtful: Vec<ImportedBlock>,
+    /// Whether to fill `doubtful`, which costs the node a query for each block.
+    pub finds_doubtful: bool,
     pub counts: ImportCounts,
 }
 
@@ -176,6 +178,7 @@ impl<'a> BlockUploader<'a> {
             rollups: RollupBuffer::default(),
             uploaded: Vec::new(),
             doubtful: Vec::new(),
+            finds_doubtful: true,
             counts: ImportCounts::default(),
         })
     }
@@ -259,7 +262,7 @@ impl<'a> BlockUploader<'a> {
         });
         let last = &self.uploaded[self.uploaded.len() - 1..];
         let can_check = resolution == RAW && self.protocol_level >= protocol::IMPORTED_ROLLUPS;
-        if can_check && uncounted::find(self.client, &self.id, last)?.samples > 0 {
+        if self.finds_doubtful && can_check && uncounted::find(self.client, &self.id, last)?.samples > 0 {
             self.doubtful.extend_from_slice(last);
         }
         Ok(())

@@ -279,7 +279,7 @@ pub(super) fn partition_values(file: &DataFile) -> BTreeMap<String, Option<Strin
 }
 
 impl AddFile {
-    fn action(&self, data_change: bool) -> Add {
+    pub(crate) fn action(&self, data_change: bool) -> Add {
         let stats = StatsJson {
             num_records: self.stats.rows,
             min_values: self.stats.min.clone(),
