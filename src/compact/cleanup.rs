@@ -294,6 +294,12 @@ impl Compactor {
     async fn finish(&self, tenant: &TenantId, newest: u64) -> Result<(), CompactError> {
         for _ in 0..MAX_ATTEMPTS {
             let Some(view) = self.editor.read(tenant).await.map_err(CompactError::Meta)? else { break };
+            // A running undo adds blocks that newer deletes must still cover. If this node misses its lease, the undo
+            // notices the finished delete and fails (`recovery::refill`).
+            let restore = layout::restore_app_id(tenant);
+            if self.leases.held(&restore).contains(&restore) {
+                break;
+            }
             let finished = finishable(&view.table, newest, self.clock.now_ms());
             let Some(last) = finished.last() else { break };
             let remove =

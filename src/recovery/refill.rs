@@ -205,7 +205,10 @@ impl Recovery {
             let view = self.editor.read_or_create(tenant).await?;
             let finished = view.table.transactions().get(FINISHED_APP_ID).copied().unwrap_or(0);
             if change.adds.iter().any(|add| add.tags.deletes_applied < finished) {
-                return Err(Error::new(Kind::Unavailable, format!("tenant {tenant} has deleted samples meanwhile")));
+                return Err(Error::new(
+                    Kind::Unavailable,
+                    format!("tenant {tenant} has deleted samples meanwhile: repeat this"),
+                ));
             }
             if view.table.transactions().get(&app) != compared.table.transactions().get(&app)
                 || (!accepts_writes && may_have_gained(&compared.table, &view.table, &times))

@@ -1,6 +1,7 @@
 //! Restores and undos that outlast a request. The same request again joins the run, and learns its progress.
 //!
-//! *Invariants:* a lease lets a table have one run at a time. A run is forgotten when it ends: repeating it is harmless.
+//! *Invariants:* a lease lets a table have one run at a time, and keeps its deletes from finishing meanwhile. A run is
+//! forgotten when it ends: repeating it is harmless.
 //!
 //! *Not here:* the work (`undo`, `refill`).
 

@@ -26,7 +26,7 @@ use crate::compact::expiry::retention_id;
 use crate::config::{Config, Limits};
 use crate::error::{Error, Kind};
 use crate::ingest::backfill::oldest_in_heads;
-use crate::ingest::import::{Importer, oldest_open_import};
+use crate::ingest::import::oldest_open_import;
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
 use crate::meta::{TableView, protocol};
 use crate::model::time::format_time;
@@ -35,9 +35,6 @@ use crate::store::catalog::history::{self, PastCommit, RETENTION, RETENTION_CHAN
 use crate::store::catalog::{Block, BlockTags, TableChange};
 use crate::store::layout;
 use past::{Past, Removal, Revert, describe_overlaps};
-
-/// An empty import that is open during an undo. It keeps new deletes from finishing before they have covered its blocks.
-const HOLD_ID: &str = "00000000000000000000000000000001";
 
 /// What a change of a table affects.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -119,13 +116,8 @@ impl Recovery {
             let Some(plan) = self.plan_undo(run, delete).await? else { return Ok(Effect::default()) };
             let app = layout::restore_app_id(&run.tenant);
             if plan.revert.restored.is_empty() || self.commit(&plan.view, app, &plan.revert.change).await? {
-                let (retention, hold) = (
-                    plan.retention,
-                    Importer { ingest: &self.ingest, editor: &self.editor, tenant: &run.tenant, id: HOLD_ID },
-                );
-                hold.register(true).await?;
-                let (refilled, released) = (self.refill_rest(run, plan).await, hold.commit(&[]).await);
-                let ((mut effect, rollups), ()) = (refilled?, released?);
+                let retention = plan.retention;
+                let (mut effect, rollups) = self.refill_rest(run, plan).await?;
                 effect.notes.extend((effect.blocks == 0).then(|| "no sample came back".to_owned()));
                 let view = self.record_undo(&run.tenant, delete, retention, &rollups).await?;
                 effect.notes.extend(self.size_warning(&run.tenant, view.table.blocks(), None));
@@ -179,8 +171,7 @@ impl Recovery {
         }
         notes.extend(delete.and_then(|version| describe_overlaps(&log, version, &undone)));
         notes.extend((gone > 0).then(|| format!("the files of {gone} more blocks are gone")));
-        let hold = view.table.transactions().get(&layout::import_app_id(tenant, HOLD_ID)).copied();
-        if oldest_open_import(&view.table).is_some_and(|version| Some(version) < delete && Some(2 * version) != hold) {
+        if oldest_open_import(&view.table).is_some_and(|version| Some(version) < delete) {
             notes.push("the delete still covers an unfinished import: run that with --again".to_owned());
         }
         Ok(Some(Plan { view, retention, deadline_ms, revert, parts, notes }))

@@ -163,6 +163,37 @@ async fn a_crash_at_any_step_of_a_delete_removes_all_of_its_samples_and_no_other
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make test-long"]
+async fn a_crashed_undo_holds_no_later_delete_and_can_be_repeated() {
+    async fn admin(api: &Api, call: &str) -> bool {
+        api.post(&format!("/api/v1/admin/{call}"), &[], Vec::new()).await.is_ok()
+    }
+    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms() - 30 * 60 * 1000);
+    let (setup, mut kept) = (Setup::new(dir.path()).flag("shards", "1"), Ledger::default());
+    let mut node = setup.clone().env("METROLITH_CRASH_AT", "refill-step").start().await;
+    assert!(kept.write(&node.api, METRIC, 0..20, t).await);
+    assert!(Ledger::default().write(&node.api, "deleted", 0..20, t).await);
+    node.api.flush().await;
+    assert!(admin(&node.api, &format!("tsdb/delete_series?match[]={METRIC}&match[]=deleted")).await);
+    let (_, deletes) = node.api.get("/api/v1/admin/tsdb/deletes").await.unwrap();
+    let deletes: serde_json::Value = serde_json::from_str(&deletes).unwrap();
+    let undo = format!("tables/anonymous/restore?yes=true&delete={}", deletes["data"][0]["version"]);
+    assert!(!admin(&node.api, &undo).await);
+    assert!(!node.program.wait_for_exit(Duration::from_secs(60)).await.success());
+
+    let node = setup.start().await;
+    for call in ["tsdb/delete_series?match[]=deleted", "tsdb/clean_tombstones"] {
+        assert!(admin(&node.api, call).await);
+    }
+    let (_, deletes) = node.api.get("/api/v1/admin/tsdb/deletes").await.unwrap();
+    assert!(deletes.contains("finished") && !deletes.contains("hidden"), "{deletes}");
+    assert!(admin(&node.api, &undo).await);
+    kept.check(&node.api, METRIC, t, t).await.unwrap();
+    assert_eq!(node.api.instant("deleted[1h]", now_ms()).await.unwrap(), json!([]));
+    node.stop().await;
+}
+
 async fn crash_in_compaction(point: &str) {
     let dir = tempfile::tempdir().unwrap();
     let base = now_ms() - 30 * 60 * 1000;
