@@ -25,6 +25,7 @@ mod commit;
 #[doc(hidden)]
 pub mod compactor;
 mod compat;
+pub(crate) mod count;
 #[doc(hidden)]
 pub mod error;
 pub(crate) mod expiry;

@@ -5,6 +5,7 @@
 //! 2. Revert the periods in which nothing was written since. That is one commit, however many years it brings back.
 //! 3. In the other periods, add what the table lacks of the removed blocks (`refill`).
 //! 4. Record that the removal is undone. Until then, another run goes on with what is left.
+//! 5. Count what step 2 has brought back.
 //!
 //! *Invariants:* later writes and other deletes stay. An undone delete finishes like any other: it hides nothing of what
 //! has come back.
@@ -15,6 +16,7 @@ mod past;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
@@ -22,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::Recovery;
 use super::refill::{Growth, Sources, blocks_of};
 use super::runs::Run;
+use crate::compact::count::Covered;
 use crate::compact::expiry::retention_id;
 use crate::config::{Config, Limits};
 use crate::error::{Error, Kind};
@@ -36,6 +39,9 @@ use crate::store::catalog::{Block, BlockTags, TableChange};
 use crate::store::layout;
 use past::{Past, Removal, Revert, describe_overlaps};
 
+/// Reverting years takes one commit, but counting their samples could take hours.
+const COUNT_TIME: Duration = Duration::from_secs(30);
+
 /// What a change of a table affects.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -47,6 +53,9 @@ pub(crate) struct Effect {
     pub min_ts: Option<i64>,
     pub max_ts: Option<i64>,
     pub notes: Vec<String>,
+    /// An undo has ended and brought nothing back. Earlier releases report no blocks also for some that did.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub nothing_came_back: bool,
     /// The share that is done of a change that is still running. The other fields are then empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<f64>,
@@ -60,11 +69,17 @@ impl Effect {
     }
 
     pub(super) fn add(&mut self, blocks: &[Arc<Block>]) {
-        self.is_needed |= !blocks.is_empty();
-        self.blocks += blocks.len() as u64;
-        self.samples += blocks.iter().filter(|block| !block.is_rollup()).map(|block| block.tags.samples).sum::<u64>();
-        self.min_ts = blocks.iter().map(|block| block.tags.range.start).chain(self.min_ts).min();
-        self.max_ts = blocks.iter().map(|block| block.tags.range.end).chain(self.max_ts).max();
+        for block in blocks {
+            self.add_block(if block.is_rollup() { 0 } else { block.tags.samples }, block.tags.range);
+        }
+    }
+
+    fn add_block(&mut self, samples: u64, times: TimeRange) {
+        self.is_needed = true;
+        self.blocks += 1;
+        self.samples += samples;
+        self.min_ts = Some(self.min_ts.map_or(times.start, |t| t.min(times.start)));
+        self.max_ts = self.max_ts.max(Some(times.end));
     }
 }
 
@@ -116,10 +131,11 @@ impl Recovery {
             let Some(plan) = self.plan_undo(run, delete).await? else { return Ok(Effect::default()) };
             let app = layout::restore_app_id(&run.tenant);
             if plan.revert.restored.is_empty() || self.commit(&plan.view, app, &plan.revert.change).await? {
-                let retention = plan.retention;
-                let (mut effect, rollups) = self.refill_rest(run, plan).await?;
-                effect.notes.extend((effect.blocks == 0).then(|| "no sample came back".to_owned()));
-                let view = self.record_undo(&run.tenant, delete, retention, &rollups).await?;
+                let (mut effect, rollups) = self.refill_rest(run, &plan).await?;
+                let view = self.record_undo(&run.tenant, delete, plan.retention, &rollups).await?;
+                self.count_reverted(run, &plan, &mut effect).await;
+                effect.nothing_came_back = effect.blocks == 0;
+                effect.notes.extend(effect.nothing_came_back.then(|| "no sample came back".to_owned()));
                 effect.notes.extend(self.size_warning(&run.tenant, view.table.blocks(), None));
                 return Ok(effect);
             }
@@ -178,19 +194,15 @@ impl Recovery {
     }
 
     /// Brings back what the revert has left. Also returns the times of the rollups among it that a retention has removed.
-    async fn refill_rest(&self, run: &Run, plan: Plan) -> Result<(Effect, TimeRanges), Error> {
-        let Plan { view, revert, parts, notes, .. } = plan;
-        let mut effect = Effect { is_needed: true, notes, ..Effect::of(&revert.restored) };
+    async fn refill_rest(&self, run: &Run, plan: &Plan) -> Result<(Effect, TimeRanges), Error> {
+        let Plan { view, parts, notes, .. } = plan;
+        let mut effect = Effect { is_needed: true, notes: notes.clone(), ..Effect::default() };
         let (delete, mut rollups) = (parts.first().and_then(|(past, _)| past.delete()), Vec::new());
-        if delete.is_some() && effect.blocks > 0 {
-            let whole =
-                format!("{} of these blocks, with {} raw samples, came back whole", effect.blocks, effect.samples);
-            effect.notes.insert(0, format!("{whole}: that counts also the samples in them that were never deleted"));
-        }
-        for (past, mut blocks) in parts {
+        for (past, blocks) in parts {
+            let mut blocks = blocks.clone();
             match past.delete() {
                 Some(own) => {
-                    let unflushed = self.unflushed_blocks(&view, &own).await?;
+                    let unflushed = self.unflushed_blocks(view, &own).await?;
                     let unflushed = blocks_of(view.table.dir(), &unflushed);
                     blocks.extend(unflushed.iter().map(|block| past.uncovered(block, own.version)));
                 }
@@ -203,6 +215,39 @@ impl Recovery {
             self.refill(run, &Sources { blocks, within, version: view.version() }, &mut effect).await?;
         }
         Ok((effect, TimeRanges::from_iter(rollups)))
+    }
+
+    /// Adds to `effect` what the table has gained by the revert, whose blocks also hold samples that were never removed.
+    async fn count_reverted(&self, run: &Run, plan: &Plan, effect: &mut Effect) {
+        let Revert { restored, current, .. } = &plan.revert;
+        let Some((past, delete)) = plan.parts.first().and_then(|(past, _)| Some((past, past.delete()?))) else {
+            let known = BTreeSet::from_iter(current.iter().map(|block| (block.is_rollup(), &block.name)));
+            for block in restored.iter().filter(|block| !known.contains(&(block.is_rollup(), &block.name))) {
+                effect.add_block(0, block.tags.range);
+            }
+            effect.samples += Effect::of(restored).samples.saturating_sub(Effect::of(current).samples);
+            return;
+        };
+        let (mut deadline, mut uncounted) = (run.compactor.clock.monotonic() + COUNT_TIME, 0);
+        for block in restored {
+            let Some(range) = block.tags.range.intersection(delete.range) else { continue };
+            let counted = run.compactor.count_covered(&past.uncovered(block, delete.version), &delete, deadline).await;
+            // The undo is complete, so it does not fail for its report.
+            effect.notes.extend(counted.as_ref().err().map(|e| format!("cannot count what came back: {e}")));
+            match counted {
+                Ok(Some(Covered { samples, times: Some(times) })) => effect.add_block(samples, times),
+                Ok(Some(_)) => {}
+                Ok(None) | Err(_) => {
+                    // One failure ends the counting.
+                    deadline = Duration::ZERO;
+                    uncounted += 1;
+                    effect.add_block(0, range);
+                }
+            }
+        }
+        effect.notes.extend(
+            (uncounted > 0).then(|| format!("the samples of {uncounted} of these blocks are back, but not counted")),
+        );
     }
 
     /// Commits the end of an undo, and returns the table before that commit.

@@ -181,3 +181,21 @@ async fn the_small_blocks_of_a_day_are_restored_in_one_step() {
     assert_eq!(table(dir.path()).await.blocks().iter().filter(|block| block.resolution == "raw").count(), 2);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_tells_what_came_back() {
+    let (dir, old) = (tempfile::tempdir().unwrap(), (now_ms() / DAY - 5) * DAY + HOUR);
+    let node = TestNode::start_with(dir.path(), &SETTINGS, &[]).await;
+    for name in ["a", "b"] {
+        write(&node, name, &[(old, 1.0), (old + 1, 2.0), (now_ms() - 60_000, 4.0)]).await;
+    }
+    node.compact().await;
+    for (selectors, expected) in [("a&match[]=a", " with 3 raw samples"), ("absent", "nothing came back")] {
+        let undo = delete(&node, dir.path(), selectors).await;
+        for expected in [expected, "undone already"] {
+            let output = run(&node, &format!("{undo} --yes")).await;
+            assert!(output.contains(expected), "{output}");
+        }
+    }
+    node.stop().await;
+}

@@ -19,6 +19,9 @@ use crate::cli::{chain, units};
 use crate::model::TenantId;
 use crate::recovery::undo::Effect;
 
+const NOTHING_CAME_BACK: &str = "nothing came back: the samples are there already, another delete covers them, \
+    or none were kept. See `metrolith table history`\n";
+
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("tenant", |tenant| tenant.help("Change only this tenant's table [default: all tables]")))]
 struct Target {
@@ -117,6 +120,7 @@ impl Target {
             None => all.iter().map(|(dir, _)| dir.tenant().clone()).collect(),
         };
         let (mut progress, mut is_needed, mut failures) = (Progress::new(), false, Vec::new());
+        let mut has_effect = false;
         for (done, tenant) in tenants.iter().enumerate() {
             let path = format!("admin/tables/{tenant}/{request}&yes={}", self.yes);
             let mut show = |part: f64| {
@@ -124,8 +128,18 @@ impl Target {
             };
             show(0.0);
             match send(&client, &path, &mut show) {
-                Ok(Effect { is_needed: needs_change, blocks, samples, min_ts, max_ts, mut notes, .. }) => {
+                Ok(Effect {
+                    is_needed: needs_change,
+                    blocks,
+                    samples,
+                    min_ts,
+                    max_ts,
+                    mut notes,
+                    nothing_came_back,
+                    ..
+                }) => {
                     is_needed |= needs_change;
+                    has_effect |= needs_change && !nothing_came_back;
                     if let Some((from, to)) = min_ts.map(units::time).zip(max_ts.map(units::time)) {
                         let verb = verbs[usize::from(self.yes)];
                         let content = if samples > 0 { format!("{samples} raw samples") } else { "rollups".to_owned() };
@@ -141,7 +155,8 @@ impl Target {
         Ok(match (is_needed, self.yes) {
             (false, _) => format!("nothing to do: {idle}\n"),
             (true, false) => "nothing was changed: apply this with --yes\n".to_owned(),
-            (true, true) => "done\n".to_owned(),
+            (true, true) if has_effect => "done\n".to_owned(),
+            (true, true) => NOTHING_CAME_BACK.to_owned(),
         })
     }
 }

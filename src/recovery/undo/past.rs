@@ -118,6 +118,8 @@ pub(super) struct Past {
 pub(super) struct Revert {
     pub times: TimeRanges,
     pub restored: Vec<Arc<Block>>,
+    /// The blocks that the table has at these times.
+    pub current: Vec<Arc<Block>>,
     pub change: TableChange,
 }
 
@@ -237,7 +239,7 @@ impl Past {
             revived.extend(finished.map(|delete| (delete.version, delete)));
         }
         actions.extend(revived.values().map(|delete| delete.action()));
-        let (mut replaced, kept): (Vec<_>, Vec<_>) =
+        let (current, kept): (Vec<_>, Vec<_>) =
             table.blocks().iter().cloned().partition(|block| times.overlaps(block.tags.range));
         for block in kept {
             if let Some(delete) = revived.values().rfind(|delete| delete.hides_in(&block.tags)) {
@@ -246,9 +248,10 @@ impl Past {
             }
         }
         let names = BTreeSet::from_iter(restored.iter().map(|block| (block.is_rollup(), block.name.clone())));
+        let mut replaced = current.clone();
         replaced.retain(|block| !names.contains(&(block.is_rollup(), block.name.clone())));
         let (removes, transactions) =
             (removes(table, &replaced, true), vec![(REVERTED, self.removal.delete_version())]);
-        Revert { times, restored, change: TableChange { actions, removes, transactions, adds: Vec::new() } }
+        Revert { times, restored, current, change: TableChange { actions, removes, transactions, adds: Vec::new() } }
     }
 }
