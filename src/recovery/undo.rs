@@ -275,7 +275,9 @@ impl Recovery {
                 let is_corrected = view.table.transactions().get(RETENTION) != Some(&retention);
                 change.transactions.extend(is_corrected.then_some((RETENTION_CHANGED, 0)));
             }
-            if self.commit(&view, layout::restore_app_id(tenant), &change).await? {
+            let app =
+                delete.map_or_else(|| layout::restore_app_id(tenant), |version| layout::undone_app_id(tenant, version));
+            if self.commit(&view, app, &change).await? {
                 return Ok(view);
             }
         }

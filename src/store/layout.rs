@@ -345,6 +345,11 @@ pub(crate) fn restore_app_id(tenant: &TenantId) -> String {
     format!("restore-{tenant}")
 }
 
+/// The transaction id of the commit that ends the undo of a delete. It tells of the undo without a read of the log.
+pub(crate) fn undone_app_id(tenant: &TenantId, delete: u64) -> String {
+    format!("{}/{delete}", restore_app_id(tenant))
+}
+
 /// The transaction id of the commits that give up lost files. The sequence number is their version.
 pub(crate) fn loss_app_id(tenant: &TenantId) -> String {
     format!("{LOSS_APP_PREFIX}{tenant}")

@@ -197,5 +197,12 @@ async fn an_undo_tells_what_came_back() {
             assert!(output.contains(expected), "{output}");
         }
     }
+    delete(&node, dir.path(), "b").await;
+    for _ in ["hidden", "finished"] {
+        let list = node.api_get("admin/tsdb/deletes", &[]).await.json();
+        let marks = Vec::from_iter(list["data"].as_array().unwrap().iter().map(|delete| delete["undone"] == true));
+        assert_eq!(marks, [true, true, false], "{list}");
+        admin(&node, "tsdb/clean_tombstones").await;
+    }
     node.stop().await;
 }

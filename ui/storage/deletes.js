@@ -18,9 +18,9 @@ import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
 import { rollupHour } from './trend.js';
 
 /**
- * @typedef {{version: number, state: 'finished', finished: string, filesDeletedBy: string}
+ * @typedef {{version: number, state: 'finished', undone?: boolean, finished: string, filesDeletedBy: string}
  *   | {version: number, state: 'hidden', selectors: string[], start: string | null, end: string, requested: string,
- *   blocksLeft: number, bytesLeft: number, unreadableBlocks: string[]}} Delete
+ *   undone?: boolean, blocksLeft: number, bytesLeft: number, unreadableBlocks: string[]}} Delete
  * @typedef {{match: string, keep: string, keep_1h: string}} RetentionRule
  * @typedef {{match: string, start: string | null, end: string, series: number, examples: string[],
  *   wholeHours: boolean, widensEnd: boolean}} DryRun
@@ -112,6 +112,7 @@ function DeleteDialog({ onClose }) {
 
 /** @param {Delete} row */
 function progress(row) {
+  if (row.undone) return h(Sign, { level: 'well' }, 'Undone');
   if (row.state === 'finished') {
     const erasure = h('p', { class: 'muted' }, 'The files are gone by ', when(row.filesDeletedBy));
     return [h(Sign, { level: 'well' }, 'Finished ', when(row.finished)), erasure];

@@ -1,5 +1,7 @@
 //! `metrolith table history`: lists the commits of a table.
 
+use std::collections::BTreeMap;
+
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 
@@ -32,6 +34,9 @@ struct Row {
     /// The version of the delete that the commit undoes.
     #[serde(skip_serializing_if = "Option::is_none")]
     undoes: Option<u64>,
+    /// The version of the commit that has undone this delete.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    undone_by: Option<u64>,
 }
 
 pub(super) async fn run(args: &Args) -> anyhow::Result<String> {
@@ -39,16 +44,21 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<String> {
     let dir = tables.table_of(&args.tenant).await?;
     let newest = newest_version(&tables.bucket, &dir).await?.unwrap_or(0);
     let (mut commits, mut rows) =
-        (history::backwards(&tables.bucket, &dir, newest, |_| None).take(args.limit), Vec::new());
+        (history::backwards(&tables.bucket, &dir, newest, |_| None).take(args.limit), Vec::<Row>::new());
     while let Some(commit) = commits.try_next().await? {
         rows.extend(commit.as_ref().map(row_of).transpose()?);
+    }
+    let undone: BTreeMap<u64, u64> = rows.iter().filter_map(|row| Some((row.undoes?, row.version))).collect();
+    for row in &mut rows {
+        row.undone_by = undone.get(&row.version).copied();
     }
     if args.bucket_args.format == TableFormat::Json {
         return Ok(serde_json::to_string_pretty(&rows)? + "\n");
     }
     eprintln!("the table of tenant {} (--tenant)", dir.tenant());
     let mut lines = vec![["VERSION", "TIME", "CAUSE", "ADDED", "REMOVED", "SELECTORS"].map(str::to_owned).to_vec()];
-    for Row { version, time, cause, added_bytes, removed_bytes, selectors, undoes } in rows {
+    for Row { version, time, cause, added_bytes, removed_bytes, mut selectors, undoes, undone_by } in rows {
+        selectors.extend(undone_by.map(|undo| format!("(undone by {undo})")));
         let what = undoes.map_or_else(|| selectors.join(" "), |delete| format!("(undoes {delete})"));
         let (time, [added, removed]) =
             (time.map(units::time).unwrap_or_default(), [added_bytes, removed_bytes].map(units::bytes));
@@ -63,6 +73,7 @@ fn row_of(commit: &PastCommit) -> anyhow::Result<Row> {
         time: commit.time_ms(),
         cause: commit.cause(),
         undoes: commit.transaction(UNDONE_DELETE),
+        undone_by: None,
         added_bytes: commit.adds().map(|add| add.size.unsigned_abs()).sum(),
         removed_bytes: commit.removes().filter_map(|remove| remove.size).map(i64::unsigned_abs).sum(),
         selectors: commit.delete().map_err(anyhow::Error::msg)?.map(|delete| delete.selectors).unwrap_or_default(),

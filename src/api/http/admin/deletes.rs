@@ -27,7 +27,7 @@ use crate::proto::alerting::ChangePushed;
 use crate::query::reader::Reader;
 use crate::query::{QueryJob, QueryKind};
 use crate::store::catalog::{Block, Delete, TableSnapshot, delete};
-use crate::store::layout::{BlockOrigin, DataFile};
+use crate::store::layout::{BlockOrigin, DataFile, undone_app_id};
 
 const PARAMETERS: [&str; 4] = ["match[]", "start", "end", "dry_run"];
 /// The number of series that a dry run lists.
@@ -145,7 +145,10 @@ pub(super) async fn status(State(app): State<App>, Tenant(tenant): Tenant) -> Re
         let file = DataFile::parse(path).filter(|file| file.kind == delete::KIND)?;
         let (version, finished_ms) = (BlockOrigin::parse(&tenant, &file.block)?.sequence, remove.deletion_timestamp?);
         let erased_ms = finished_ms.saturating_add((store.gc_age + store.gc_interval).as_millis() as i64);
-        Some(json!({ "version": version, "state": "finished", "finished": time(finished_ms), "filesDeletedBy": time(erased_ms) }))
+        Some(json!({
+            "version": version, "state": "finished", "undone": is_undone(&table, version),
+            "finished": time(finished_ms), "filesDeletedBy": time(erased_ms),
+        }))
     });
     let (mut list, stored): (Vec<Value>, _) = (finished.collect(), table.without_deletes());
     for delete in table.deletes() {
@@ -156,6 +159,10 @@ pub(super) async fn status(State(app): State<App>, Tenant(tenant): Tenant) -> Re
         list.push(describe(&app, &table, delete, deleted.ok()));
     }
     Ok(success(&list))
+}
+
+fn is_undone(table: &TableSnapshot, delete: u64) -> bool {
+    table.transactions().contains_key(&undone_app_id(table.tenant(), delete))
 }
 
 /// The range of a delete, with each end widened to its hour if only rollups are left there.
@@ -179,6 +186,7 @@ fn describe(app: &App, table: &TableSnapshot, delete: &Delete, deleted: Option<T
     json!({
         "version": delete.version,
         "state": "hidden",
+        "undone": is_undone(table, delete.version),
         "selectors": delete.selectors,
         "start": time(range.start),
         "end": time(range.end),
