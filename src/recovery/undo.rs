@@ -318,9 +318,8 @@ impl Recovery {
         let pending = |version| view.state.tables.get(tenant)?.pending_at(version);
         let base = self.editor.tables.read(view.table.dir(), first.saturating_sub(1), &pending).await;
         if let Some(e) = base.as_ref().err().filter(|e| e.is_damage()) {
-            tracing::debug!(%tenant, error = %e, "cannot read the table before the commit to undo");
-            let problem = "the log lacks the table before it, as in a copy of a later backup";
-            let remedy = "use `metrolith restore --tenant` with --at an earlier backup";
+            let problem = format!("the table before it cannot be read ({e})");
+            let remedy = "in a copy of a later backup that is no damage: use `metrolith restore --tenant` with --at an earlier one";
             return Err(Error::new(Kind::Invalid, format!("version {first} cannot be undone: {problem}; {remedy}")));
         }
         let mut past = Past::new(removal, base.map_err(to_error)?, undone);
