@@ -92,10 +92,10 @@ fn live(script: &str) {
         std::fs::remove_dir_all(&doomed).unwrap();
         std::process::exit(1);
     }));
-    if let Ok(targets) = std::env::var("RUST_LOG") {
-        let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(LogPrefix(world));
-        tracing_subscriber::registry().with(lines).with(targets.parse::<Targets>().unwrap()).init();
-    }
+    // Without a subscriber, every span and event would be offered to the crate `log`, which takes longer.
+    let targets = std::env::var("RUST_LOG").unwrap_or_else(|_| "off".into());
+    let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(LogPrefix(world));
+    tracing_subscriber::registry().with(lines).with(targets.parse::<Targets>().unwrap()).init();
     rng::seed_thread(seed);
     // Paths must be the same in each run: that of a rule file decides when its groups are due.
     std::env::set_current_dir(&home).unwrap();
@@ -136,6 +136,8 @@ impl Outcome {
     fn of(script: &str, length: u64) -> Self {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "one_life", "--nocapture"]).env_clear();
+        // Or glibc returns the memory of each zstd context to the system.
+        command.envs(["MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_"].map(|name| (name, "30000000")));
         let output =
             command.env("METROLITH_LIFE", script).env("METROLITH_LIFE_LENGTH", length.to_string()).output().unwrap();
         let mut script = Vec::from_iter(script.split(' ').take(1).map(str::to_owned));

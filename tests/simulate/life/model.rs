@@ -256,6 +256,13 @@ impl Model {
         }
     }
 
+    /// The archive adds what a survivor lacks, and so the metadata of which it has missed the delete.
+    pub(crate) fn revive_unarchived_metadata(&mut self) {
+        for (key, earlier) in self.unarchived.iter().filter(|(key, _)| key.kind == Kind::Metadata) {
+            self.state.options(*key).extend(earlier.iter().filter(|option| option.is_some()));
+        }
+    }
+
     /// A flush covers the writes of earlier steps.
     pub(crate) fn flush(&mut self) {
         self.unflushed.retain(|key| key.series.0 == 'w' && !self.values.contains_key(key));

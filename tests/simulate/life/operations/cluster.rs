@@ -71,6 +71,16 @@ pub(super) fn shrink(life: &mut Life) -> Option<()> {
     Some(())
 }
 
+/// A drain is called off, at times while replicas move.
+pub(super) fn activate(life: &mut Life) -> Option<()> {
+    require(life.members.len() > 1)?;
+    let node = life.dice.among(&life.members);
+    life.command(&format!("cluster drain --url $URL n{node} --fewer-copies"));
+    life.sleep(life.dice.below(3 * SECOND));
+    life.command(&format!("cluster activate --url $URL n{node} --wait"));
+    Some(())
+}
+
 pub(super) fn remove(life: &mut Life, node: usize, flags: &str) {
     life.members.retain(|member| *member != node);
     life.within(MINUTE, |life| {
@@ -103,6 +113,7 @@ pub(super) fn crash(life: &mut Life) -> Option<()> {
     let victims = life.dice.among(&[life.members.clone(), vec![life.dice.among(&life.members)]]);
     life.kill(&victims);
     life.sleep(life.dice.among(&[0, 3 * SECOND]));
+    life.command(&format!("log check --data-dir {}", life.data_dir(victims[0]).display()));
     life.start(&victims);
     Some(())
 }

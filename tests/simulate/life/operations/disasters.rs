@@ -253,6 +253,31 @@ pub(super) fn lose_file(life: &mut Life) -> Option<()> {
     Some(())
 }
 
+/// Another Delta tool takes a file out of a table.
+pub(super) fn foreign_commit(life: &mut Life) -> Option<()> {
+    require(!life.model.keys(life.tenant, Kind::Sample).is_empty())?;
+    data::flush(life)?;
+    let (bucket, dir) = (life.world.bucket(&life.bucket), format!("tables/{}/", life.tenant));
+    let file = life.within(MINUTE, |life| life.table_files(life.tenant).pop().ok_or("the table has no file".into()));
+    let log = format!("{dir}_delta_log/");
+    let version_of = |key: &str| key.strip_prefix(&log)?.strip_suffix(".json")?.parse::<u64>().ok();
+    let version = bucket.tags(&log).iter().filter_map(|(key, _)| version_of(key)).max().unwrap() + 1;
+    let about = json!({"commitInfo": {"engineInfo": "another", "operation": "DELETE"}});
+    let removal = json!({"remove": {"path": file[dir.len()..], "deletionTimestamp": life.now(), "dataChange": true}});
+    bucket.write(&format!("{log}{version:020}.json"), &format!("{about}\n{removal}\n"));
+    life.sleep(life.dice.among(&[0, 12 * SECOND]));
+    life.command(&format!("table repair --bucket {} --tenant {} --yes", life.bucket, life.tenant));
+    life.await_read_only_node();
+    Some(())
+}
+
+/// No earlier step may have left a table damaged.
+pub(super) fn verify(life: &mut Life) -> Option<()> {
+    require(!life.world.bucket(&life.bucket).tags("tables/a/_delta_log").is_empty())?;
+    life.command(&format!("table verify --bucket {}", life.bucket));
+    Some(())
+}
+
 /// A machine is lost with the only copy of its shards.
 pub(super) fn lose_shards(life: &mut Life) -> Option<()> {
     require(life.members.len() >= 3 && life.copies == 1)?;
@@ -308,6 +333,7 @@ pub(super) fn recover(life: &mut Life) -> Option<()> {
         life.model.lose_unarchived();
         life.unsent.clear();
     }
+    life.model.revive_unarchived_metadata();
     if toggles {
         life.incident.toggle(life.now());
     }
