@@ -6,7 +6,7 @@
 //! - A single wrong configuration file cannot expire data. At least half of the nodes must answer, and all that
 //!   answer must have the same retention.
 //! - All samples of a series in one block expire together, once the block's newest sample is older than the series'
-//!   retention.
+//!   retention. A raw block also waits for its rollups, unless those are kept longer (`series_expiry`).
 //!
 //! *Not here:* removing series that expire early under `retention_rules` (`series_expiry`), block lengths (`plan`),
 //! deleting files (`store::gc`), rejecting old samples (`ingest::limits::admit`).
@@ -24,6 +24,7 @@ use super::output::removes;
 use super::rollup_plan::lacks_key_samples;
 use super::scheduler::Turn;
 use super::scope::Scope;
+use super::series_expiry::SeriesExpiry;
 use super::{CompactError, Compactor};
 use crate::config::Limits;
 use crate::meta::{Command, protocol};
@@ -87,7 +88,8 @@ impl Retention {
     /// The blocks whose series have all expired.
     pub(super) fn expired(&self, table: &TableSnapshot) -> Vec<Arc<Block>> {
         let keep_of = |block: &Block| self.limits.longest_keep_ms(block.is_rollup());
-        let is_over = |block: &Block| keep_of(block).is_some_and(|keep| age_ms(block, self.now) > keep);
+        let ages = SeriesExpiry::new(self.clone()).planned_on(table);
+        let is_over = |block: &Block| keep_of(block).is_some_and(|keep| ages.age_ms(block) > keep);
         let kept_from = self.kept_from(table);
         let is_due =
             |block: &Block| (is_over(block) && self.may_expire(table, block)) || block.tags.range.end < kept_from;
@@ -96,6 +98,15 @@ impl Retention {
             |block: &Block| block.is_rollup() && table.blocks_in(RAW, block.tags.range).any(|raw| !is_due(raw));
         let is_expired = |block: &&Arc<Block>| is_due(block) && !is_needed(block);
         table.blocks().iter().filter(is_expired).cloned().collect()
+    }
+
+    pub(super) fn is_any_overdue(&self, table: &TableSnapshot, blocks: &[Arc<Block>]) -> bool {
+        let ages = SeriesExpiry::new(self.clone()).planned_on(table);
+        blocks.iter().any(|block| {
+            let excesses =
+                self.limits.keeps(block.is_rollup()).into_iter().map(|keep| ages.age_ms(block).saturating_sub(keep));
+            excesses.filter(|excess| *excess > 0).min() > Some(OVERDUE_MS)
+        })
     }
 
     fn kept_from(&self, table: &TableSnapshot) -> i64 {
@@ -230,20 +241,17 @@ impl Compactor {
     /// The transactions with which a commit records that `retention` has removed samples from `blocks`.
     pub(super) async fn record_of(
         &self,
-        Retention { limits, now, .. }: &Retention,
+        retention: &Retention,
         claim: &Claim,
         blocks: &[Arc<Block>],
     ) -> Result<Vec<(&'static str, u64)>, CompactError> {
+        let Retention { limits, now, .. } = retention;
         let (tenant, id) = (claim.view.table.tenant(), retention_id(limits));
         let table = self.view(tenant).await?.ok_or(CompactError::Superseded)?.table;
-        let is_overdue = |block: &Arc<Block>| {
-            let excesses =
-                limits.keeps(block.is_rollup()).into_iter().map(|keep| age_ms(block, *now).saturating_sub(keep));
-            excesses.filter(|excess| *excess > 0).min() > Some(OVERDUE_MS)
-        };
         let is_oversized = (1..blocks.iter().map(|block| 2 * block.bytes()).sum()).contains(&limits.retention_size.0);
         let mut record = vec![(history::RETENTION, id)];
-        if table.transactions().get(history::RETENTION) != Some(&id) && (is_oversized || blocks.iter().any(is_overdue))
+        if table.transactions().get(history::RETENTION) != Some(&id)
+            && (is_oversized || retention.is_any_overdue(&table, blocks))
         {
             tracing::warn!(%tenant, "a new retention removes history: if that is a mistake, see `metrolith table restore`");
             record.push((history::RETENTION_CHANGED, now.unsigned_abs()));

@@ -1,8 +1,8 @@
-//! Decides when `retention_rules` remove series from a block.
+//! The age by which a block expires, and when `retention_rules` remove series from it.
 //!
 //! *Invariants:* raw blocks and their rollups may span different periods, but lose a series at the same age: that of
 //! the newest sample among them. Raw blocks go first, because queries trust their tag that says that a rollup has all
-//! their samples. A rule can therefore be withdrawn at any time.
+//! their samples. A retention or a rule can therefore be withdrawn at any time.
 //!
 //! *Not here:* removing whole blocks (`expiry`), the rewrite (`cleanup`).
 
@@ -11,7 +11,7 @@ use super::plan::period_start;
 use crate::model::TimeRange;
 use crate::model::time::DAY_MS;
 use crate::store::catalog::{Block, TableSnapshot};
-use crate::store::layout::RAW;
+use crate::store::layout::{HOURLY, RAW};
 
 /// The longest period. Blocks never wait for those of the next.
 const MAX_SPAN_MS: i64 = 28 * DAY_MS;
@@ -19,7 +19,7 @@ const MAX_SPAN_MS: i64 = 28 * DAY_MS;
 #[derive(Clone)]
 pub(super) struct SeriesExpiry {
     pub retention: Retention,
-    /// The times of each run of overlapping rollups and rolled-up blocks, ascending.
+    /// The times of each run of overlapping rollups and their raw blocks, ascending.
     spans: Vec<TimeRange>,
 }
 
@@ -35,7 +35,15 @@ impl SeriesExpiry {
     /// Takes the ages from the whole table, of which a job sees only its part.
     pub(super) fn planned_on(&self, table: &TableSnapshot) -> Self {
         let mut spans: Vec<TimeRange> = Vec::new();
-        for range in table.blocks().iter().filter(|block| is_summarised(block)).map(|block| block.tags.range) {
+        // A block that was merged with late samples has lost its tag, but a rollup still has its other samples.
+        let has_rollup =
+            |block: &Block| block.has_samples() && table.blocks_in(HOURLY, block.tags.range).next().is_some();
+        for range in table
+            .blocks()
+            .iter()
+            .filter(|block| is_summarised(block) || has_rollup(block))
+            .map(|block| block.tags.range)
+        {
             match spans.last_mut() {
                 Some(last) if range.start <= last.end && last.start >= period_start(range.start, MAX_SPAN_MS) => {
                     last.end = last.end.max(range.end);
@@ -49,7 +57,7 @@ impl SeriesExpiry {
     pub(super) fn age_ms(&self, block: &Block) -> i64 {
         let Retention { limits, now, .. } = &self.retention;
         // Rollups that outlive raw samples span much longer periods, and must not hold those back.
-        let waits = is_summarised(block) && (block.is_rollup() || !limits.rollups_outlive_raw());
+        let waits = block.is_rollup() || (block.has_samples() && !limits.rollups_outlive_raw());
         let span = self.spans[..self.spans.partition_point(|span| span.start <= block.tags.range.start)].last();
         age_ms(block, *now).min(span.filter(|_| waits).map_or(i64::MAX, |span| now.saturating_sub(span.end)))
     }
@@ -81,7 +89,7 @@ mod tests {
     use crate::compact::tests::{compacted_days, table};
     use crate::config::Limits;
     use crate::config::value::SettingValue;
-    use crate::store::layout::{DataFile, HOURLY};
+    use crate::store::layout::DataFile;
 
     /// A raw block and its rollup, each from day 0 to its last day.
     fn pair([raw_day, rollup_day]: [i64; 2], raw_mark: Option<u64>) -> TableSnapshot {
@@ -114,5 +122,29 @@ mod tests {
     fn a_whole_rollup_expires_only_with_its_raw_blocks() {
         let limits = Limits { retention: Duration::from_secs(8 * 86_400), ..Limits::default() };
         assert_eq!([10, 16].map(|day| on_day(day, &limits).expired(&pair([6, 0], None)).len()), [0, 2]);
+    }
+
+    #[test]
+    fn a_whole_raw_block_waits_for_its_rollup_unless_that_is_kept_longer() {
+        for (days_1h, is_rolled_up, expected) in [(0, true, [0, 2]), (0, false, [0, 2]), (100, true, [1, 1])] {
+            let [retention, retention_1h] = [8, days_1h].map(|days| Duration::from_secs(days * 86_400));
+            let limits = Limits { retention, retention_1h, ..Limits::default() };
+            let (mut raw, mut rollup) = (compacted_days(0, 0, 1, 1), compacted_days(0, 6, 2, 1));
+            raw.tags.is_rolled_up = is_rolled_up;
+            rollup.file = DataFile::new(HOURLY, "hours", 0, rollup.file.block);
+            let table = table(&[raw, rollup]);
+            assert_eq!([10, 16].map(|day| on_day(day, &limits).expired(&table).len()), expected, "{days_1h}");
+        }
+    }
+
+    #[test]
+    fn a_block_that_has_waited_for_its_rollup_is_not_overdue() {
+        let limits = Limits { retention: Duration::from_secs(8 * 86_400), ..Limits::default() };
+        let table = pair([0, 6], None);
+        let end_ms = table.blocks().iter().map(|block| block.tags.range.end).max().unwrap();
+        for (late_ms, expected) in [(1, false), (DAY_MS, true)] {
+            let retention = Retention { now: end_ms + 8 * DAY_MS + late_ms, ..on_day(0, &limits) };
+            assert_eq!(retention.is_any_overdue(&table, table.blocks()), expected);
+        }
     }
 }
