@@ -19,6 +19,7 @@ use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::Recovery;
+use super::loss::BRIDGED;
 use super::objects::{Object, Source, chain, compute, next_index};
 use super::undo::undo_period_ms;
 use crate::env::{LongLock, long_work};
@@ -30,11 +31,12 @@ use crate::ingest::import::{ImportedBlock, ImportedFile, Importer};
 use crate::ingest::shard::machine::{ShardMachine, ShardState, SharedShard};
 use crate::meta::META;
 use crate::meta::editor::to_error;
+use crate::model::time::HOUR_MS;
 use crate::model::{BlockName, Epoch, TenantId};
 use crate::proto::archive::{Entries, Settings};
 use crate::raft::{GroupId, StateMachine};
 use crate::store::catalog::history::{self, UNDONE_DELETE};
-use crate::store::catalog::{Delete, FileStats};
+use crate::store::catalog::{Delete, FileStats, TableSnapshot};
 use crate::store::layout::{self, RAW, delete_app_id, stored_kind_name};
 
 const TENANTS_IN_FLIGHT: usize = 16;
@@ -45,10 +47,17 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UnknownDeletes {
     Fail,
-    /// Fails only if the log reaches back as far as the sweep keeps it. A shorter one was cut by a restore, which has
-    /// given up the deletes that the table does not list.
+    /// Fails only if the sweep may have trimmed the log. A restore that cuts it gives up the deletes that the table
+    /// does not list.
     FailIfTrimmed,
     Ignore,
+}
+
+/// The commit that follows the last gap in a table's log.
+#[derive(Clone, Copy)]
+struct LogStart {
+    version: u64,
+    time_ms: i64,
 }
 
 /// A tenant's windows, each with its start.
@@ -165,33 +174,42 @@ impl Recovery {
         let state = self.meta().views.current();
         let pending = |version| state.tables.get(tenant)?.pending_at(version);
         let mut commits = history::backwards(&self.editor.bucket, view.table.dir(), view.version(), pending);
-        let kept_since_ms = self.meta().clock.now_ms() - undo_period_ms(&self.ingest.config);
-        let (mut first_version, mut is_short) = (u64::MAX, true);
+        let mut start = LogStart { version: u64::MAX, time_ms: i64::MAX };
         while let Some(commit) = commits.try_next().await.map_err(to_error)? {
             match commit {
                 Some(commit) if commit.time_ms().is_none_or(|ms| ms >= since_ms) => {
-                    first_version = commit.version;
-                    is_short &= commit.time_ms().is_none_or(|ms| ms >= kept_since_ms);
+                    start = LogStart { version: commit.version, time_ms: commit.time_ms().unwrap_or(start.time_ms) };
                     undone.extend(commit.transaction(UNDONE_DELETE));
                     let delete = commit.delete().map_err(|reason| Error::new(Kind::Corrupt, reason))?;
                     deletes.extend(delete.filter(|delete| !undone.contains(&delete.version)));
                 }
-                None if unknown == UnknownDeletes::FailIfTrimmed && is_short => {
+                None if unknown != UnknownDeletes::Ignore => {
+                    if unknown == UnknownDeletes::Fail || !self.is_cut_by_restore(&view.table, start).await? {
+                        let problem = "may have deleted some of these samples, and its log no longer tells";
+                        let remedy = "`metrolith import --with-deleted` imports them all the same";
+                        return Err(Error::new(Kind::Invalid, format!("tenant {tenant} {problem}: {remedy}")));
+                    }
                     let live = view.table.deletes().iter().rev().map(|delete| Delete::clone(delete));
                     deletes.extend(
-                        live.filter(|delete| delete.version < first_version && !undone.contains(&delete.version)),
+                        live.filter(|delete| delete.version < start.version && !undone.contains(&delete.version)),
                     );
                     break;
-                }
-                None if unknown != UnknownDeletes::Ignore => {
-                    let problem = "may have deleted some of these samples, and its log no longer tells";
-                    let remedy = "`metrolith import --with-deleted` imports them all the same";
-                    return Err(Error::new(Kind::Invalid, format!("tenant {tenant} {problem}: {remedy}")));
                 }
                 _ => break,
             }
         }
         Ok(deletes)
+    }
+
+    /// Whether a log is shorter than the sweep leaves it, or begins at an accepted loss or at the restored backup.
+    async fn is_cut_by_restore(&self, table: &TableSnapshot, start: LogStart) -> Result<bool, Error> {
+        let is_short = start.time_ms >= self.meta().clock.now_ms() - undo_period_ms(&self.ingest.config);
+        if is_short || table.transactions().get(BRIDGED).is_some_and(|bridge| start.version <= bridge + 1) {
+            return Ok(true);
+        }
+        let generation = self.editor.bucket.generation().await.map_err(to_error)?;
+        // A backup takes its time before its flush, and from another machine's clock.
+        Ok(generation.is_some_and(|copy| start.time_ms <= copy.backup_ms.saturating_add(HOUR_MS)))
     }
 
     async fn upload(&self, importer: Importer<'_>, sequence: Option<u64>, windows: Windows) -> Result<u64, Error> {

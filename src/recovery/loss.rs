@@ -21,7 +21,7 @@ use crate::store::catalog::{Block, BlockTags, TableChange, TableSnapshot, checkp
 use crate::store::layout::{self, TableDir};
 
 /// The transaction id with which a checkpoint records its own version, if it bridges a gap.
-const BRIDGED: &str = "bridged";
+pub(super) const BRIDGED: &str = "bridged";
 
 impl Recovery {
     /// `damaged` names blocks to give up although their files exist.
