@@ -30,6 +30,16 @@ use super::{block_checks, entry_checks, head_checks, log_checks, peer_checks};
 
 const START: i64 = 1_780_272_000_000;
 
+/// The target, name and bytes of short inputs whose encoders are private.
+const SPELLED_OUT: [(&str, &str, &[u8]); 6] = [
+    ("shard_entry", "expire_metadata", b"\x01\x0c\x02"),
+    ("shard_entry", "delete_metadata", b"\x01\x0d\x09anonymous\x00\x01\x02up"),
+    ("shard_entry", "adopt_metadata", b"\x01\x10\x01\x01t\x01\x02up\x01\x01h\x01u\x02"),
+    ("shard_entry", "trash_saved", b"\x01\x0f\x01\x01t\x07\x00"),
+    ("peer_messages", "drill_end", b"\x09\x01\x1b\x02"),
+    ("peer_messages", "forget_table", b"\x09\x01\x1c\x01t"),
+];
+
 /// Writes all seed inputs below `corpus`.
 pub fn write(corpus: &FilePath) {
     let save = |target: &str, name: &str, bytes: Vec<u8>| {
@@ -38,6 +48,7 @@ pub fn write(corpus: &FilePath) {
             "head_snapshot" => head_checks::head_snapshot,
             "log_reader" => log_checks::log_reader,
             "peer_messages" => peer_checks::peer_messages,
+            "trash" => metrolith::testkit::read_arbitrary_trash,
             _ => entry_checks::shard_entry,
         };
         assert!(check(&bytes), "{target} rejects the output of the real encoder: {name}");
@@ -54,6 +65,20 @@ pub fn write(corpus: &FilePath) {
     save("head_snapshot", "everything", [vec![1], head_snapshot()].concat());
     save("head_snapshot", "checked", [vec![0], head_snapshot()].concat());
     save("head_snapshot", "columnar", [vec![1], columnar_head_snapshot()].concat());
+    for (name, snapshot, tenant) in
+        [("everything", head_snapshot(), "team-0"), ("columnar", columnar_head_snapshot(), "anonymous")]
+    {
+        let (mut head, mut plain, mut with_trash) =
+            (Head::restore(&mut &snapshot[..], 0).unwrap(), Vec::new(), vec![1]);
+        let bags = metrolith::testkit::fill_trash(&mut head, &TenantId::new(tenant).unwrap());
+        std::io::copy(&mut snap::read::FrameDecoder::new(&bags[0][..]), &mut plain).unwrap();
+        save("trash", name, plain);
+        head.snapshot().write(&mut with_trash).unwrap();
+        save("head_snapshot", &format!("{name}_in_trash"), with_trash);
+    }
+    for (target, name, bytes) in SPELLED_OUT {
+        save(target, name, bytes.to_vec());
+    }
     for (name, entry) in entries() {
         save("shard_entry", name, entry.into());
     }

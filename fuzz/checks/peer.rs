@@ -22,7 +22,7 @@ const MAX_ROW_BYTES: usize = 16 << 20;
 ///
 /// The first byte selects the message: rows (0), compressed rows (1), an append reply (2), partial results (3), meta
 /// commands, each with a 2-byte length prefix (4), a meta reply (5), a meta snapshot (6), a compressed request (7),
-/// damage to the tasks or results of a divided query (8).
+/// damage to the tasks or results of a divided query (8), an amendment of meta (9).
 pub fn peer_messages(data: &[u8]) -> bool {
     let Some((kind, bytes)) = data.split_first() else { return false };
     match kind {
@@ -35,6 +35,7 @@ pub fn peer_messages(data: &[u8]) -> bool {
         6 => snapshot(bytes),
         7 => compressed_request(bytes),
         8 => metrolith::testkit::pieces::evaluate_damaged(bytes),
+        9 => metrolith::testkit::decode_arbitrary_amendment(bytes),
         _ => false,
     }
 }

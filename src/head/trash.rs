@@ -14,7 +14,7 @@ use super::flush::{TenantWindow, WindowSeries};
 use crate::chunk::Chunk;
 use crate::codec::{ByteReader, Malformed, put_bytes, put_f64, put_str, put_varint, put_zigzag};
 use crate::model::labels::series_hash;
-use crate::model::time::window_start;
+use crate::model::time::WINDOW_MS;
 use crate::model::{Exemplar, Labels, TenantId};
 
 const VERSION: u8 = 1;
@@ -108,18 +108,21 @@ impl BagReader {
             let labels = read_labels(&mut r)?;
             for _ in 0..r.count("chunk count")? {
                 let chunk = Chunk::from_bytes(r.part("chunk")?.rest()).map_err(|_| r.malformed("chunk"))?;
-                self.content_at(&labels, chunk.first_t()).0.push(chunk);
+                self.content_at(&labels, chunk.first_t()).ok_or_else(|| r.malformed("chunk"))?.0.push(chunk);
             }
             for _ in 0..r.count("exemplar count")? {
                 let (t, value) = (r.zigzag("exemplar time")?, r.f64("exemplar value")?);
-                self.content_at(&labels, t).1.push(Exemplar { labels: read_labels(&mut r)?, value, t });
+                let content = self.content_at(&labels, t).ok_or_else(|| r.malformed("exemplar time"))?;
+                content.1.push(Exemplar { labels: read_labels(&mut r)?, value, t });
             }
         }
         Ok(())
     }
 
-    fn content_at(&mut self, labels: &Labels, t: i64) -> &mut SeriesContent {
-        self.0.entry(window_start(t)).or_default().entry(labels.clone()).or_default()
+    /// `None` if the start of the window overflows.
+    fn content_at(&mut self, labels: &Labels, t: i64) -> Option<&mut SeriesContent> {
+        let start = t.checked_sub(t.rem_euclid(WINDOW_MS))?;
+        Some(self.0.entry(start).or_default().entry(labels.clone()).or_default())
     }
 
     /// Each window with its start. Its series are in no order.
@@ -152,7 +155,6 @@ fn read_labels(r: &mut ByteReader<'_>) -> Result<Labels, Malformed> {
 mod tests {
     use super::*;
     use crate::head::{Head, HeadOptions, HeadReader};
-    use crate::model::time::WINDOW_MS;
     use crate::model::{Columns, ExemplarRow, TimeRange};
 
     #[test]

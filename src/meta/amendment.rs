@@ -74,3 +74,11 @@ impl Amendment {
         meta.propose_entry(self.encode()).await.map(drop).map_err(to_error)
     }
 }
+
+/// For the fuzz target. Returns whether `entry` is an amendment.
+#[cfg(any(test, feature = "testkit"))]
+pub fn decode_arbitrary(entry: &[u8]) -> bool {
+    let Ok(amendment) = Amendment::decode(&Bytes::copy_from_slice(entry)) else { return false };
+    assert_eq!(Amendment::decode(&amendment.encode()).ok(), Some(amendment), "BUG: an amendment does not read back");
+    true
+}

@@ -30,7 +30,11 @@ use std::path::{Path, PathBuf};
 
 pub use crate::alerting::alertmanager::state::arbitrary::apply_arbitrary as apply_arbitrary_alertmanager_entries;
 pub use crate::exposition::arbitrary::parse_arbitrary as parse_arbitrary_exposition;
-pub use crate::recovery::arbitrary::read_arbitrary as read_arbitrary_archive;
+pub use crate::ingest::shard::metadata::apply_arbitrary as apply_arbitrary_metadata;
+pub use crate::meta::amendment::decode_arbitrary as decode_arbitrary_amendment;
+pub use crate::recovery::arbitrary::{
+    decode_arbitrary_saved, fill_trash, read_arbitrary as read_arbitrary_archive, read_arbitrary_trash,
+};
 
 /// Returns the directory of external corpora and recorded data: `METROLITH_SHARED`, by default `../shared`. If it is
 /// missing, calls [`skip`].

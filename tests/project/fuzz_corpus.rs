@@ -140,6 +140,11 @@ fn shard_entry() {
     replay("shard_entry", entry_checks::shard_entry);
 }
 
+#[test]
+fn trash() {
+    replay("trash", metrolith::testkit::read_arbitrary_trash);
+}
+
 /// Run by hand after a format has changed: `cargo test --test project fuzz_corpus -- --ignored`.
 #[test]
 #[ignore = "writes the seed inputs of the fuzz targets"]

@@ -94,6 +94,18 @@ impl<'a> MetadataCommand<'a> {
     }
 }
 
+/// Applies arbitrary bytes to a shard that has metadata, for the fuzz target. Returns whether they are such an entry.
+#[cfg(any(test, feature = "testkit"))]
+pub fn apply_arbitrary(entry: &[u8]) -> bool {
+    let Ok(Some(command)) = MetadataCommand::decode(entry) else { return false };
+    let mut state = ShardState::new(crate::head::Head::new(Default::default(), 0));
+    let row = MetadataRow { metric: "up".into(), kind: MetricType::Gauge, help: "".into(), unit: "".into() };
+    state.head.put_metadata_at(&TenantId::anonymous(), row, Some(1));
+    command.apply(&mut state);
+    state.head.check_invariants();
+    true
+}
+
 fn put_metric(out: &mut Vec<u8>, tenant: &TenantId, rows: &[StoredRow]) {
     put_str(out, tenant.as_str());
     put_varint(out, rows.len() as u64);
