@@ -193,3 +193,34 @@ async fn a_successor_reports_that_backups_have_stopped_until_the_next_one() {
     assert_eq!(age_in_days().await, None);
     node.stop().await;
 }
+
+/// Both begin with the same backup, so they use the same epoch.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
+async fn a_running_cluster_does_not_claim_the_backup_of_a_sibling() {
+    let site = Site::new();
+    let parent = site.start("parent", "").await;
+    parent.store_sample("anonymous", 9000).await;
+    site.back_up(&parent, "").await.unwrap();
+    parent.stop().await;
+    let node = site.start("prod", &site.restore("prod", "").await.unwrap()).await;
+    let sibling = site.start("sibling", &site.restore("sibling", "").await.unwrap()).await;
+    // Otherwise the versions of the tables would tell them apart.
+    for age_ms in [4000, 3000, 2000, 1000] {
+        node.store_sample("anonymous", age_ms).await;
+    }
+    let expect_refusal = async || {
+        site.back_up(&sibling, &format!("--take-over {}", site.owner("parent"))).await.unwrap();
+        site.lose("prod");
+        let id = site.restore("prod", "").await.unwrap();
+        let refusal = site.run(&format!("table accept-loss --yes --url {}", node.url)).await.unwrap_err();
+        assert_eq!(site.owner("prod"), id);
+        assert!(refusal.contains("this cluster cannot go on with"), "{refusal}");
+    };
+    assert_eq!(sibling.post_form("admin/tsdb/delete_series", &[("match[]", "up")]).await.status, 204);
+    expect_refusal().await;
+    sibling.store_sample("anonymous", 0).await;
+    expect_refusal().await;
+    sibling.stop().await;
+    node.stop().await;
+}
