@@ -75,6 +75,7 @@ impl Recovery {
                 let requesting = self.backups.requesting.lock().await;
                 let outcome = self.read_backup_times().await.map(|times| *self.backups.times.lock() = times);
                 drop(requesting);
+                self.publish_backup_age();
                 if let Err(error) = &outcome {
                     tracing::debug!(%error, "cannot read the times of the backups");
                 }
