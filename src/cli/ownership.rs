@@ -88,11 +88,10 @@ pub(super) fn write_to_bucket(location: &str) -> anyhow::Result<()> {
 /// Without `sudo`, root is the node's own user, as in a container whose volume belongs to a user of the host.
 pub(super) fn serve(config: &Config) -> anyhow::Result<()> {
     if !is_sudo() {
-        let is_another = |owner: &Owner| owner.is_in_use && owner.uid != 0 && geteuid().is_root();
-        if let Some(Owner { uid, gid, .. }) = Owner::of(&config.data_dir).filter(is_another) {
+        if let Some(Owner { uid, gid, .. }) = locked_out_by_root(&config.data_dir) {
             eprintln!(
                 "warning: {} belongs to user {uid}, who cannot use the files that root writes. Before that user runs \
-                 the node again, run `chown -R {uid}:{gid}` on it, and on the bucket if that is a directory",
+                 a node there, run `chown -R {uid}:{gid}` on it, and on the bucket if that is a directory",
                 config.data_dir.display()
             );
         }
@@ -100,6 +99,11 @@ pub(super) fn serve(config: &Config) -> anyhow::Result<()> {
     }
     let bucket = directory_of(&config.bucket).filter(|_| !config.read_only && !is_in_use(&config.data_dir));
     write_to(bucket.filter(|dir| is_in_use(dir)).as_ref().unwrap_or(&config.data_dir))
+}
+
+/// The owner of `dir`, if that is not root, and root runs the command.
+fn locked_out_by_root(dir: &Path) -> Option<Owner> {
+    Owner::of(dir).filter(|owner| owner.uid != 0 && geteuid().is_root() && dir.exists())
 }
 
 fn directory_of(url: &str) -> Option<PathBuf> {
@@ -145,5 +149,14 @@ mod tests {
             std::thread::spawn(command).join().unwrap();
             assert_eq!(raft.join(name).metadata().unwrap().uid(), owner);
         }
+    }
+
+    #[test]
+    fn root_is_warned_of_an_empty_directory_only_if_it_is_another_users() {
+        let (dir, other) = (tempfile::tempdir().unwrap(), geteuid().is_root().then_some(1234));
+        assert!(locked_out_by_root(dir.path()).is_none());
+        std::os::unix::fs::chown(&dir, other, None).unwrap();
+        assert_eq!(locked_out_by_root(dir.path()).map(|owner| owner.uid), other);
+        assert!(locked_out_by_root(&dir.path().join("new")).is_none());
     }
 }
