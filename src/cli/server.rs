@@ -92,15 +92,15 @@ fn client_with_authorization(urls: &str, variable: &str) -> anyhow::Result<Clien
         // Reading the system's certificates would take longer than most simulated commands.
         return Ok(builder.tls_certs_only([]));
     }
-    // Plain HTTP must work on a machine without certificates. Where they exist, a redirect or a proxy may need them.
-    if !urls.contains("https://") && ClientBuilder::new().build().is_err() {
-        builder = builder.tls_certs_only([]);
+    // This loads the system's certificates only if a redirect or a proxy needs them. A machine may have none.
+    if !urls.contains("https://") {
+        builder = builder.tls_backend_preconfigured(client_config(None).map_err(anyhow::Error::msg)?);
     }
     // With a directory too, the system's verifier reads both.
     let ca_file = std::env::var_os("SSL_CERT_FILE").filter(|_| std::env::var_os("SSL_CERT_DIR").is_none());
     if let Some(file) = ca_file.filter(|_| urls.contains("https://")) {
         builder = builder.tls_backend_preconfigured(
-            client_config(file.into()).map_err(anyhow::Error::msg).context("SSL_CERT_FILE")?,
+            client_config(Some(file.into())).map_err(anyhow::Error::msg).context("SSL_CERT_FILE")?,
         );
     }
     if let Ok(authorization) = std::env::var(variable) {

@@ -106,7 +106,7 @@ impl Tls {
 }
 
 /// The TLS of this client, for the commands' client.
-pub(crate) fn client_config(ca_file: PathBuf) -> Result<ClientConfig, String> {
-    let config = TlsConfig { ca_file: Some(ca_file), ..TlsConfig::default() };
+pub(crate) fn client_config(ca_file: Option<PathBuf>) -> Result<ClientConfig, String> {
+    let config = TlsConfig { ca_file, ..TlsConfig::default() };
     Ok(ClientConfig::clone(Tls::new(&config, &TlsPems::read(&config)?, false)?.to_server.config()))
 }

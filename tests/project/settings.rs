@@ -167,9 +167,17 @@ receivers:
 #[test]
 fn plain_http_needs_no_certificates() {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("bundle"), "").unwrap();
+    let (bundle, (note_read, reads)) = (dir.path().join("bundle"), std::sync::mpsc::channel());
+    assert!(Command::new("mkfifo").arg(&bundle).status().unwrap().success());
+    // Opening waits for a reader, which in turn waits for the close.
+    std::thread::spawn(move || {
+        while let Ok(_pipe) = std::fs::File::options().write(true).open(&bundle) {
+            note_read.send(()).unwrap();
+        }
+    });
     let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let variables = [("SSL_CERT_FILE", "bundle"), ("SSL_CERT_DIR", ".")];
     let (message, _) = run(dir.path(), &variables, &["query", "--url", &closed, "up"]);
     assert!(message.contains("Connection refused"), "{message}");
+    assert_eq!(reads.try_iter().count(), 0);
 }
