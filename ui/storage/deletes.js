@@ -75,7 +75,7 @@ function Consequence({ dryRun: { start, end, series, examples, wholeHours, widen
     h(Notice, { level: 'warning' },
       'This deletes the samples of ', h('b', null, formatCount(series, 'series', 'series')),
       ` of ${owner} from ${start ? moment(start, wholeHours && 'from') : 'the beginning'} `,
-      `to ${moment(end, widensEnd && 'to')}. It cannot be undone. `,
+      `to ${moment(end, widensEnd && 'to')}. Only "metrolith table restore" can undo it. `,
       'Stop the sender first: later samples are stored again.'),
     h('ul', { 'aria-label': 'Examples' },
       examples.slice(0, MAX_EXAMPLES).map((query) => h('li', null, h(Query, { query }))),
