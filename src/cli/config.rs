@@ -1,9 +1,10 @@
-//! `metrolith config`: checks a configuration file, or prints the settings reference.
+//! `metrolith config`: checks a configuration file, converts the operator's, or prints the settings reference.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{Context, bail};
 use prometheus_client::registry::Registry;
 
 use crate::alerting::Metrics;
@@ -17,6 +18,9 @@ use crate::env::work::WaitFor;
 use crate::model::NodeId;
 use crate::peers::tls::Tls;
 use crate::store::Bucket;
+use crate::{operator, yaml};
+
+const MAX_OBJECT_BYTES: usize = 64 << 20;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -34,6 +38,11 @@ enum Command {
         #[arg(long)]
         print: bool,
     },
+    /// Print the chart's values for the Prometheus Operator's objects Prometheus and Alertmanager
+    FromOperator {
+        /// The output of `kubectl get prometheus,alertmanager -o yaml`, or - for standard input
+        file: PathBuf,
+    },
     /// Print docs/configuration.md
     Docs,
 }
@@ -44,6 +53,29 @@ fn check_grpc_tls(config: &Config) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     runtime.wait_for(Tls::open(&config.grpc_tls, clock, &mut registry))?;
     Ok(())
+}
+
+fn chart_values(file: &Path) -> anyhow::Result<String> {
+    let text = match file == Path::new("-") {
+        true => yaml::read_text(std::io::stdin())?,
+        false => yaml::read_text(std::fs::File::open(file)?)?,
+    };
+    let documents = yaml::parse(&text).map_err(|error| anyhow::Error::msg(yaml::with_false_space(&text, error)))?;
+    if let Some(error) = documents.error {
+        bail!(error);
+    }
+    if documents.roots.iter().any(|root| root.expanded_bytes(MAX_OBJECT_BYTES).is_none()) {
+        bail!("a document has more than {MAX_OBJECT_BYTES} bytes, with its aliases");
+    }
+    let objects: Result<Vec<_>, _> = documents.roots.iter().map(yaml::from_node).collect();
+    let chart = objects.map_err(config::syntax::explain).and_then(|objects| operator::chart_values(&objects));
+    let chart = chart.map_err(anyhow::Error::msg)?;
+    let mut out = format!("# Set `bucket`, and install the chart in the namespace {}.\n", chart.namespace);
+    for omission in &chart.omissions {
+        eprintln!("warning: not carried over: {omission}");
+        out.extend(["# Not carried over: ", omission, "\n"]);
+    }
+    Ok(out + &yaml::to_yaml(&chart.values)?)
 }
 
 pub(super) fn run(args: Args) -> anyhow::Result<()> {
@@ -83,6 +115,9 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
                 true => out.write_all(LiveConfig::from(loaded).to_yaml_with_overrides().as_bytes())?,
                 false => writeln!(out, "{} is valid", file.display())?,
             }
+        }
+        Command::FromOperator { file } => {
+            out.write_all(chart_values(&file).with_context(|| format!("convert {}", file.display()))?.as_bytes())?;
         }
         Command::Docs => out.write_all(docs::markdown().as_bytes())?,
     }

@@ -1,4 +1,4 @@
-//! Limits whose value is a list. A flag gives it in YAML's flow style.
+//! Settings whose value is a list. A flag gives it in YAML's flow style.
 //!
 //! *Invariants:* a list is set whole or not at all.
 //!
@@ -20,8 +20,15 @@ use crate::model::TenantId;
 
 /// Whether a setting is a [`List`].
 pub(crate) fn is_list(key: &str) -> bool {
-    ["metric_relabel_configs", "drop_labels", "limits_per_label_set", "blocked_queries"]
-        .contains(&key.trim_start_matches("limits."))
+    [
+        "metric_relabel_configs",
+        "drop_labels",
+        "limits_per_label_set",
+        "blocked_queries",
+        "operator.kinds",
+        "operator.scrape_classes",
+    ]
+    .contains(&key.trim_start_matches("limits."))
 }
 
 pub trait Item: DeserializeOwned {

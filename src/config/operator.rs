@@ -2,8 +2,13 @@
 //!
 //! *Not here:* watching and translating them (`operator`).
 
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
 use super::StringList;
+use super::lists::{Item, List};
 use super::section::section;
+use super::value::SettingValue;
 
 section! {
     /// The Prometheus Operator's objects.
@@ -27,5 +32,86 @@ section! {
         trusted_namespaces: StringList = StringList::default();
         /// Whether ServiceMonitors read EndpointSlices instead of Endpoints, unless they choose.
         endpoint_slices: bool = false;
+        /// The kinds of objects to read, each with selectors that apply as well, as in `[{kind: PodMonitor, selector:
+        /// team=a, namespace_selector: env=prod}]`. Empty means all kinds.
+        kinds: List<KindSelection> = List::default();
+        /// The `scrapeClasses` of a `Prometheus` object. The files that they name serve monitors of every namespace.
+        scrape_classes: List<ScrapeClass> = List::default();
+        /// The `NAMESPACE/NAME` of the operator's Service for kubelets. ServiceMonitors that select it then find the
+        /// kubelets through the Nodes, whether or not it exists.
+        kubelet_service: ObjectName = ObjectName::default();
+    }
+}
+
+pub(crate) const KINDS: [&str; 5] = ["ServiceMonitor", "PodMonitor", "Probe", "ScrapeConfig", "PrometheusRule"];
+
+impl Operator {
+    /// The selectors of a kind's objects and of their namespaces; `None` if the kind is not read.
+    pub(crate) fn selectors_of(&self, plural: &str) -> Option<[String; 2]> {
+        let (all, kind) = (KindSelection::default(), plural.trim_end_matches('s'));
+        let listed = self.kinds.iter().find(|listed| listed.kind.eq_ignore_ascii_case(kind));
+        let own = listed.or(self.kinds.is_empty().then_some(&all))?;
+        let both = |general: &str, own: &str| format!("{general},{own}").trim_matches(',').to_owned();
+        Some([both(&self.selector, &own.selector), both(&self.namespace_selector, &own.namespace_selector)])
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct KindSelection {
+    kind: String,
+    selector: String,
+    namespace_selector: String,
+}
+
+impl Item for KindSelection {
+    fn prepare(&mut self) -> Result<(), String> {
+        match KINDS.contains(&self.kind.as_str()) {
+            true => Ok(()),
+            false => Err(format!("kind: expected one of {}, got {:?}", KINDS.join(", "), self.kind)),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct ScrapeClass {
+    pub(crate) name: String,
+    #[serde(rename = "default")]
+    pub(crate) is_default: bool,
+    pub(crate) fallback_scrape_protocol: Value,
+    pub(crate) tls_config: Map<String, Value>,
+    pub(crate) authorization: Value,
+    pub(crate) relabelings: Vec<Value>,
+    pub(crate) metric_relabelings: Vec<Value>,
+    pub(crate) attach_metadata: Value,
+}
+
+impl Item for ScrapeClass {
+    fn prepare(&mut self) -> Result<(), String> {
+        if self.name.is_empty() { Err("a class needs a name".into()) } else { Ok(()) }
+    }
+}
+
+/// A namespace and a name, or nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ObjectName(pub(crate) Option<(String, String)>);
+
+impl SettingValue for ObjectName {
+    fn set(&mut self, text: &str) -> Result<(), String> {
+        self.0 = match text.split_once('/') {
+            None if text.is_empty() => None,
+            None | Some(("", _) | (_, "")) => return Err(format!("expected NAMESPACE/NAME, got {text:?}")),
+            Some((namespace, name)) => Some((namespace.into(), name.into())),
+        };
+        Ok(())
+    }
+
+    fn show(&self) -> String {
+        self.0.as_ref().map(|(namespace, name)| format!("{namespace}/{name}")).unwrap_or_default()
+    }
+
+    fn kind(&self) -> &'static str {
+        "text"
     }
 }

@@ -12,7 +12,8 @@ pub(super) type Fields = Map<String, Value>;
 /// the kind, the name and the key.
 pub(super) type Lookup<'a> = &'a mut dyn FnMut(&str, &str, &str) -> Result<Option<String>, String>;
 
-const RENAMED: [(&str, &str); 9] = [
+const RENAMED: [(&str, &str); 11] = [
+    ("alertRelabelings", "alert_relabel_configs"),
     ("bearerTokenSecret", "bearer_token"),
     ("interval", "scrape_interval"),
     ("keySecret", "key"),
@@ -21,6 +22,7 @@ const RENAMED: [(&str, &str); 9] = [
     ("nameValidationScheme", "metric_name_validation_scheme"),
     ("path", "metrics_path"),
     ("relabelings", "relabel_configs"),
+    ("retryOnRateLimit", "retry_on_http_429"),
     ("tokenRef", "token"),
 ];
 /// Their keys are the user's.

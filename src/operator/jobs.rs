@@ -7,8 +7,10 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::classes;
 use super::fields::{Fields, Lookup, take, translate};
-use super::relabelling::Rules;
+use super::relabelling::{KUBELET_LABELS, KUBELET_PORTS, Rules};
+use super::selector::Selector;
 use crate::config::Config;
 use crate::config::discovery::KubernetesRole;
 use crate::config::environment::process_variable;
@@ -46,9 +48,6 @@ impl Monitor<'_> {
         let mut spec = spec.as_object().cloned().ok_or("it has no spec")?;
         // Either mechanism gives the same targets.
         spec.remove("selectorMechanism");
-        if spec.contains_key("scrapeClass") {
-            return Err("scrapeClass: there are no classes, so put the settings into the object".into());
-        }
         let name = |kind: &str| format!("{kind}/{}/{}", self.namespace, self.name);
         let (name, list) = match self.kind {
             Kind::ServiceMonitor => (name("serviceMonitor"), "endpoints"),
@@ -64,20 +63,28 @@ impl Monitor<'_> {
     }
 
     fn job(&self, name: String, mut fields: Fields, lookup: Lookup<'_>) -> Result<ScrapeConfig, String> {
+        let operator = &self.config.operator;
+        let class = classes::take_class(&mut fields, &operator.scrape_classes)?;
+        if let (Some(class), Kind::ServiceMonitor | Kind::PodMonitor) = (class, self.kind) {
+            fields.entry("attachMetadata").or_insert_with(|| class.attach_metadata.clone());
+        }
         let mut rules = self.take_targets(&mut fields)?;
-        let mut settings = translate(fields, lookup)?;
-        let mut own_rules: Vec<Value> = take(&mut settings, "relabel_configs")?;
-        // Without any rule, a job refuses the URLs that probes have as their targets.
-        own_rules.push(json!({"action": "keep"}));
-        settings.extend([("job_name".into(), name.into()), ("relabel_configs".into(), own_rules.into())]);
-        let read = self.config.scraping.read_job(&Value::from(settings).to_string(), self.tenant);
-        let mut job = read.map_err(|reason| reason.trim_start_matches("line 1: ").to_owned())?;
-        job.relabel_configs.pop();
+        let settings = translate(fields, lookup)?;
+        let mut job = self.read(&name, settings.clone())?;
+        let refusal = |what| format!("only objects in operator.trusted_namespaces may {what}");
+        // Before the class adds its files, which are the administrator's choice.
+        if let Some(file) = job.first_file().filter(|_| !self.is_trusted()) {
+            return Err(refusal(format!("read a file of the node, such as {file}: name a Secret instead")));
+        }
+        if let Some(class) = class {
+            let inherited = translate(classes::fields_of(class), lookup);
+            let merged = inherited.and_then(|inherited| self.read(&name, classes::merge(inherited, settings)));
+            job = merged.map_err(|reason| format!("scrape class {:?}: {reason}", class.name))?;
+        }
         Relabel::validate_all(&rules.list, job.name_scheme()).map_err(within("its selector or port"))?;
         rules.list.append(&mut job.relabel_configs);
-        let operator = &self.config.operator;
-        if !operator.trusted_namespaces.0.iter().any(|trusted| trusted == self.namespace) {
-            self.confine(&mut job).map_err(|what| format!("only objects in operator.trusted_namespaces may {what}"))?;
+        if !self.is_trusted() {
+            self.confine(&mut job).map_err(refusal)?;
             rules.filter(RelabelAction::Drop, &["__unix_socket__".into()], ".+".into());
         }
         for source in job.kubernetes_sd_configs.iter_mut().filter(|source| source.api_server.0.is_empty()) {
@@ -91,6 +98,21 @@ impl Monitor<'_> {
         Ok(ScrapeConfig { relabel_configs: rules.list, required_labels: rules.required_labels, ..job })
     }
 
+    fn read(&self, name: &str, mut settings: Fields) -> Result<ScrapeConfig, String> {
+        let mut rules: Vec<Value> = take(&mut settings, "relabel_configs")?;
+        // Without any rule, a job refuses the URLs that probes have as their targets.
+        rules.push(json!({"action": "keep"}));
+        settings.extend([("job_name".into(), name.into()), ("relabel_configs".into(), rules.into())]);
+        let read = self.config.scraping.read_job(&Value::from(settings).to_string(), self.tenant);
+        let mut job = read.map_err(|reason| reason.trim_start_matches("line 1: ").to_owned())?;
+        job.relabel_configs.pop();
+        Ok(job)
+    }
+
+    fn is_trusted(&self) -> bool {
+        self.config.operator.trusted_namespaces.0.iter().any(|trusted| trusted == self.namespace)
+    }
+
     /// Replaces the fields that describe the targets by those of a ScrapeConfig.
     fn take_targets(&self, fields: &mut Fields) -> Result<Rules, String> {
         let mut rules = Rules::new();
@@ -99,8 +121,10 @@ impl Monitor<'_> {
             Kind::ServiceMonitor => {
                 let role: Option<String> = take(fields, "serviceDiscoveryRole")?;
                 let has_slices = role.map_or(self.config.operator.endpoint_slices, |role| role == "EndpointSlice");
-                rules.service_monitor(fields, has_slices)?;
                 self.discover(if has_slices { "endpointslice" } else { "endpoints" }, fields)?;
+                let has_kubelets = self.discover_kubelets(fields, &mut rules).is_some();
+                rules.service_monitor(fields, has_slices)?;
+                rules.required_labels.retain(|_| !has_kubelets);
             }
             Kind::PodMonitor => {
                 rules.pod_monitor(fields, &format!("{}/{}", self.namespace, self.name))?;
@@ -122,6 +146,21 @@ impl Monitor<'_> {
             json!({"role": role, "namespaces": {"names": names}, "attachMetadata": fields.remove("attachMetadata")});
         fields.insert("kubernetesSDConfigs".into(), json!([source]));
         Ok(())
+    }
+
+    /// Adds the Nodes as a source, if the monitor selects a port of the kubelets' Service.
+    fn discover_kubelets(&self, fields: &mut Fields, rules: &mut Rules) -> Option<()> {
+        let operator = &self.config.operator;
+        let service =
+            operator.kubelet_service.0.as_ref().filter(|_| self.is_trusted() || !operator.tenant_per_namespace)?;
+        let port = KUBELET_PORTS.into_iter().find(|(name, _)| fields.get("port").is_some_and(|port| port == name))?;
+        Selector::deserialize(fields.get("selector")?).ok().filter(|selector| selector.matches(&KUBELET_LABELS))?;
+        let sources = fields.get_mut("kubernetesSDConfigs")?.as_array_mut()?;
+        let namespaces = sources.first()?["namespaces"]["names"].as_array()?;
+        (namespaces.is_empty() || namespaces.contains(&json!(service.0))).then(|| {
+            sources.push(json!({"role": "node"}));
+            rules.nodes_as_kubelets(service, port);
+        })
     }
 
     fn probe(&self, fields: &mut Fields, rules: &mut Rules) -> Result<(), String> {
@@ -161,9 +200,6 @@ impl Monitor<'_> {
 
     /// The error says what the job would do.
     fn confine(&self, job: &mut ScrapeConfig) -> Result<(), String> {
-        if let Some(file) = job.first_file() {
-            return Err(format!("read a file of the node, such as {file}: name a Secret instead"));
-        }
         if job.docker_sd_configs.iter().any(|source| !matches!(source.daemon(), Ok((_, None)))) {
             return Err("use a socket of the node".into());
         }

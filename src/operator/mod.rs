@@ -6,18 +6,24 @@
 //!    its targets. From there on they are like the jobs of a file.
 //! 3. A PrometheusRule becomes replicated rule groups (`rules`).
 //!
+//! The objects `Prometheus` and `Alertmanager` are not watched: `values` turns them into the chart's values, once.
+//!
 //! *Invariants:* an object is a tenant's input. It reads only the Secrets of its namespace, and nothing of the node
 //! unless that namespace is trusted. An invalid object costs only itself, and an API server that is away changes nothing.
 //!
 //! *Not here:* the watches (`discovery::kubernetes`), the settings (`config::operator`).
 
+mod classes;
 mod fields;
 mod jobs;
 mod relabelling;
 mod rules;
+mod selector;
 mod service;
 #[cfg(test)]
 mod tests;
+mod values;
 
 pub(crate) use rules::RULE_NAMESPACE_PREFIX;
 pub(crate) use service::run;
+pub(crate) use values::chart_values;

@@ -6,28 +6,19 @@
 //!
 //! Source: `pkg/prometheus/promcfg.go` of <https://github.com/prometheus-operator/prometheus-operator>.
 
-use std::collections::BTreeMap;
-
-use serde::Deserialize;
 use serde_json::Value;
 
 use super::fields::{Fields, take};
+use super::selector::{Expression, Relation, Selector};
 use crate::config::relabel::{Relabel, RelabelAction};
 
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
-struct Selector {
-    match_labels: BTreeMap<String, String>,
-    match_expressions: Vec<Expression>,
-}
-
-#[derive(Deserialize)]
-struct Expression {
-    key: String,
-    operator: String,
-    #[serde(default)]
-    values: Vec<String>,
-}
+/// Those of the Service that the operator keeps for kubelets.
+pub(super) const KUBELET_LABELS: [(&str, &str); 3] = [
+    ("app.kubernetes.io/managed-by", "prometheus-operator"),
+    ("app.kubernetes.io/name", "kubelet"),
+    ("k8s-app", "kubelet"),
+];
+pub(super) const KUBELET_PORTS: [(&str, u16); 2] = [("https-metrics", 10250), ("http-metrics", 10255)];
 
 pub(super) struct Rules {
     pub list: Vec<Relabel>,
@@ -67,6 +58,32 @@ impl Rules {
         self.target_labels("pod", take(fields, "podTargetLabels")?);
         self.copy(meta("service_name"), "job");
         self.job_and_endpoint("service", fields, &endpoint)
+    }
+
+    /// Makes each Node look like an endpoint of the kubelets' Service, and drops those that the operator has written.
+    pub(super) fn nodes_as_kubelets(&mut self, (namespace, service): &(String, String), (port, number): (&str, u16)) {
+        let names = KUBELET_LABELS.map(|(name, _)| meta(&format!("service_label_{name}")));
+        self.filter(RelabelAction::Drop, &names, KUBELET_LABELS.map(|(_, value)| value).join(";"));
+        self.filter(RelabelAction::Drop, &["namespace", "service_name"].map(meta), format!("{namespace};{service}"));
+        // Only Nodes lack a namespace, so that is set last.
+        let mut set = |label: &str, value: &str| {
+            let sources = vec![meta("namespace"), meta("node_name"), "__address__".into()];
+            self.replace(sources, ";(.*);(.*):[0-9]+", label, value);
+        };
+        for (name, value) in KUBELET_LABELS {
+            set(&meta(&format!("service_label_{name}")), value);
+            set(&meta(&format!("service_labelpresent_{name}")), "true");
+        }
+        for role in ["endpoint", "endpointslice"] {
+            set(&meta(&format!("{role}_port_name")), port);
+            set(&meta(&format!("{role}_address_target_kind")), "Node");
+            set(&meta(&format!("{role}_address_target_name")), "$1");
+        }
+        set("__address__", &format!("${{2}}:{number}"));
+        set("instance", "");
+        set(&meta("endpoint_node_name"), "$1");
+        set(&meta("service_name"), service);
+        set(&meta("namespace"), namespace);
     }
 
     pub(super) fn pod_monitor(&mut self, fields: &mut Fields, job: &str) -> Result<(), String> {
@@ -121,12 +138,11 @@ impl Rules {
         }
         for Expression { key, operator, values } in match_expressions {
             let (sources, listed) = (sources(&key), format!("({});true", values.join("|")));
-            match operator.as_str() {
-                "In" => self.filter(RelabelAction::Keep, &sources, listed),
-                "NotIn" => self.filter(RelabelAction::Drop, &sources, listed),
-                "Exists" => self.filter(RelabelAction::Keep, &sources[1..], "true".into()),
-                "DoesNotExist" => self.filter(RelabelAction::Drop, &sources[1..], "true".into()),
-                other => return Err(format!("selector: expected In, NotIn, Exists or DoesNotExist, got {other:?}")),
+            match operator {
+                Relation::In => self.filter(RelabelAction::Keep, &sources, listed),
+                Relation::NotIn => self.filter(RelabelAction::Drop, &sources, listed),
+                Relation::Exists => self.filter(RelabelAction::Keep, &sources[1..], "true".into()),
+                Relation::DoesNotExist => self.filter(RelabelAction::Drop, &sources[1..], "true".into()),
             }
         }
         Ok(())

@@ -86,6 +86,9 @@ async fn restore(documents: &mut Documents, file: &Path) -> io::Result<()> {
 
 fn publish(scrape: &Manager, supplied: Supplied) {
     if *scrape.supplied.borrow() != supplied {
+        for Rejection { subject, reason, .. } in supplied.narrowed.difference(&scrape.supplied.borrow().narrowed) {
+            tracing::warn!(object = subject, reason, "a monitor is narrowed");
+        }
         scrape.supplied.send_replace(supplied);
     }
 }
@@ -113,6 +116,16 @@ struct Translated {
 impl Translated {
     fn job_count(&self) -> usize {
         self.jobs.as_ref().map_or(0, Vec::len)
+    }
+
+    /// Says so if the object asks for all namespaces, and gets fewer.
+    fn narrowing(&self) -> Option<String> {
+        let spec = &self.object.spec;
+        let wants_all = [spec, &spec["targets"]["ingress"]].iter().any(|part| part["namespaceSelector"]["any"] == true);
+        let names = &self.jobs.as_ref().ok()?.first()?.kubernetes_sd_configs.first()?.namespaces.names;
+        let settings = "operator.namespaces or operator.tenant_per_namespace";
+        (wants_all && !names.is_empty())
+            .then(|| format!("`any: true` finds targets only in {}, because of {settings}", names.join(", ")))
     }
 }
 
@@ -158,6 +171,13 @@ impl Reader {
                 // One that waits for a Secret has no job yet.
                 new += if is_new { translated.job_count().max(1) } else { 0 };
                 is_complete &= translated.reads.iter().all(|read| read.store.is_listed);
+                if let Some(reason) = translated.narrowing() {
+                    self.supplied.narrowed.insert(Rejection {
+                        subject: subject.clone(),
+                        reason,
+                        tenant: Some(tenant.clone()),
+                    });
+                }
                 match &translated.jobs {
                     Ok(own) => jobs.extend_from_slice(own),
                     Err(reason) => self.reject(&subject, reason.clone(), Some(tenant)),
@@ -187,15 +207,17 @@ impl Reader {
 
     fn list(&mut self, collection: (&str, &str)) -> Listing {
         let (settings, all) = (self.config.operator.clone(), [String::new()]);
+        let Some([selector, namespace_selector]) = settings.selectors_of(collection.1) else {
+            return Listing { objects: Vec::new(), is_complete: true, is_current: true };
+        };
         let mut names =
             Vec::from_iter(if settings.namespaces.0.is_empty() { &all[..] } else { &settings.namespaces.0 });
         names.sort();
         names.dedup();
-        let mut stores =
-            Vec::from_iter(names.iter().map(|name| self.documents.get(collection, name, [&settings.selector, ""])));
+        let mut stores = Vec::from_iter(names.iter().map(|name| self.documents.get(collection, name, [&selector, ""])));
         let mut objects = Vec::from_iter(stores.iter().flat_map(|store| store.objects.values().cloned()));
-        if !settings.namespace_selector.is_empty() {
-            let selected = self.documents.get((CORE, "namespaces"), "", [&settings.namespace_selector, ""]);
+        if !namespace_selector.is_empty() {
+            let selected = self.documents.get((CORE, "namespaces"), "", [&namespace_selector, ""]);
             objects.retain(|object| selected.objects.contains_key(&*format!("/{}", object.metadata.namespace)));
             stores.push(selected);
         }

@@ -5,6 +5,7 @@ use serde_json::Value;
 use super::jobs::{Kind, Monitor};
 use crate::config::Config;
 use crate::config::scrape::ScrapeConfig;
+use crate::config::value::SettingValue;
 use crate::model::{Labels, TenantId};
 use crate::scrape::job::Job;
 use crate::scrape::target::Target;
@@ -12,6 +13,11 @@ use crate::scrape::target::Target;
 fn job(kind: Kind, namespace: &str, spec: &str) -> Result<ScrapeConfig, String> {
     let mut config = Config::default();
     (config.operator.trusted_namespaces.0, config.operator.tenant_per_namespace) = (vec!["platform".into()], true);
+    config.operator.kubelet_service.set("kube-system/stack-kubelet").unwrap();
+    let class =
+        "[{name: mesh, tlsConfig: {caFile: /ca, insecureSkipVerify: true}, authorization: {credentialsFile: /t},
+        metricRelabelings: [{targetLabel: first}], attachMetadata: {node: true}}]";
+    config.operator.scrape_classes.set(class).unwrap();
     let monitor = Monitor { kind, namespace, name: "m", tenant: &TenantId::new(namespace).unwrap(), config: &config };
     let mut lookup =
         |plural: &str, name: &str, key: &str| Ok((name == "s").then(|| format!("${{HOME}} {plural} {key}")));
@@ -23,6 +29,7 @@ fn only_a_trusted_namespace_uses_what_the_node_has() {
     for (kind, spec) in [
         (Kind::ServiceMonitor, "endpoints: [{bearerTokenFile: /token}]"),
         (Kind::ServiceMonitor, "endpoints: [{tlsConfig: {caFile: /ca}}]"),
+        (Kind::ServiceMonitor, "{scrapeClass: mesh, endpoints: [{tlsConfig: {caFile: /other}}]}"),
         (Kind::PodMonitor, "{namespaceSelector: {matchNames: [other]}, podMetricsEndpoints: [{}]}"),
         (Kind::ScrapeConfig, "fileSDConfigs: [{files: [/a.json]}]"),
         (Kind::ScrapeConfig, "httpSDConfigs: [{url: 'http://a', basic_auth: {password_file: /p}}]"),
@@ -57,6 +64,7 @@ fn secrets_stay_text_and_empty_references_are_none() {
 #[test]
 fn an_error_names_the_field() {
     for (fields, expected) in [
+        ("scrapeClass: other", "scrapeClass: operator.scrape_classes has no class"),
         ("tenant: other", "unknown field \"tenant\""),
         ("authorization: {credentials: {name: gone, key: k}}", "authorization: credentials: there is no Secret"),
         ("bearerTokenSecret: {name: s, key: k, namespace: b}", "bearerTokenSecret: expected the name and a key"),
@@ -66,4 +74,48 @@ fn an_error_names_the_field() {
         let error = job(Kind::ServiceMonitor, "platform", &format!("endpoints: [{{}}, {{{fields}}}]")).unwrap_err();
         assert!(error.starts_with(&format!("endpoints[1]: {expected}")), "{error}");
     }
+}
+
+#[test]
+fn a_class_fills_in_what_a_monitor_leaves_open() {
+    let with = |own| job(Kind::ServiceMonitor, "shop", &format!("{{scrapeClass: mesh, endpoints: [{own}]}}")).unwrap();
+    let plain = with("{}");
+    assert!(plain.tls_config.insecure_skip_verify && plain.kubernetes_sd_configs[0].attach_metadata.node);
+    assert_eq!(plain.authorization.unwrap().credentials_file, Some("/t".into()));
+    let own = with(
+        "{tlsConfig: {serverName: a}, basicAuth: {username: {name: s, key: u}}, metricRelabelings: [{targetLabel: own}]}",
+    );
+    assert!(!own.tls_config.insecure_skip_verify && own.authorization.is_none());
+    assert_eq!(own.tls_config.ca_file, Some("/ca".into()));
+    assert_eq!(Vec::from_iter(own.metric_relabel_configs.iter().map(|rule| &*rule.target_label)), ["first", "own"]);
+}
+
+#[test]
+fn a_kubelet_is_one_target_with_the_labels_that_the_operator_gives_it() {
+    let spec = "{jobLabel: k8s-app, namespaceSelector: {any: true}, selector: {matchLabels: {k8s-app: kubelet}},
+        endpoints: [{port: https-metrics}]}";
+    let sources =
+        |namespace, spec: &str| job(Kind::ServiceMonitor, namespace, spec).unwrap().kubernetes_sd_configs.len();
+    let other = spec.replace("kubelet", "dns");
+    assert_eq!([sources("platform", spec), sources("shop", spec), sources("platform", &other)], [2, 1, 1]);
+    let job = Job::new(&job(Kind::ServiceMonitor, "platform", spec).unwrap().into()).unwrap();
+    let target = |labels: Labels| Target::new(&job, labels.to_builder()).unwrap();
+    let node = [("__address__", "a:10250"), ("__meta_kubernetes_node_name", "n"), ("instance", "n")];
+    let labels = target(Labels::from_pairs(node)).unwrap().labels;
+    assert_eq!(
+        ["job", "instance", "node", "namespace", "service", "endpoint"].map(|name| labels.get(name)),
+        ["kubelet", "a:10250", "n", "kube-system", "stack-kubelet", "https-metrics"]
+    );
+    let is_kept = |service| {
+        let endpoint = Labels::from_pairs([
+            ("__address__", "a:10250"),
+            ("__meta_kubernetes_endpoint_port_name", "https-metrics"),
+            ("__meta_kubernetes_namespace", "kube-system"),
+            ("__meta_kubernetes_service_label_k8s_app", "kubelet"),
+            ("__meta_kubernetes_service_labelpresent_k8s_app", "true"),
+            ("__meta_kubernetes_service_name", service),
+        ]);
+        target(endpoint).is_some()
+    };
+    assert_eq!(["stack-kubelet", "hand-made"].map(is_kept), [false, true]);
 }

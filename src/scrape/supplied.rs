@@ -11,6 +11,8 @@ use crate::problems::{Problem, kinds};
 #[derive(Default, PartialEq)]
 pub(crate) struct Supplied {
     pub rejections: BTreeSet<Rejection>,
+    /// In effect for fewer namespaces than they ask for. The settings intend that, so it raises no alert.
+    pub narrowed: BTreeSet<Rejection>,
 }
 
 /// An object, or all of a kind, that is not in effect.
@@ -37,8 +39,11 @@ impl Rejection {
 
 impl Supplied {
     pub(super) fn warnings(&self, tenant: &TenantId) -> Vec<String> {
-        let visible =
-            self.rejections.iter().filter(|rejection| rejection.tenant.as_ref().is_none_or(|own| own == tenant));
+        let visible = self
+            .rejections
+            .iter()
+            .chain(&self.narrowed)
+            .filter(|rejection| rejection.tenant.as_ref().is_none_or(|own| own == tenant));
         visible.map(|Rejection { subject, reason, .. }| format!("{subject}: {reason}")).collect()
     }
 }

@@ -181,6 +181,10 @@ impl JobLoader<'_> {
 /// Reads a file of `scrape_config_files`.
 fn jobs_of_file(documents: &Documents) -> Result<Vec<(usize, ScrapeConfig)>, String> {
     const KEY: &str = "scrape_configs";
+    // As in the Secret of the Prometheus Operator's `additionalScrapeConfigs`.
+    if let Some(value) = documents.first().filter(|root| root.items().is_ok()) {
+        return syntax::items(crate::yaml::Entry { key: KEY, line: value.position.line, value });
+    }
     let entries = documents.first().map_or(Ok(Vec::new()), |root| root.merged_entries()).map_err(syntax::explain)?;
     if let Some(other) = entries.iter().find(|entry| entry.key != KEY) {
         return Err(format!("line {}: {}", other.line, syntax::unknown_field_message(other.key, true, &[KEY])));

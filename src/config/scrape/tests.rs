@@ -147,6 +147,7 @@ fn jobs_of_other_files_inherit_and_have_paths_relative_to_their_file() {
     let jobs = load_with(text, &files, &[("scrape_tenant".into(), "ops".into())]).unwrap().config.scraping.jobs;
     assert_eq!((jobs[0].tenant.as_str(), jobs[1].tenant.as_str(), jobs[1].sample_limit), ("t", "ops", 1_000_000));
     assert!(jobs[1].http_config().bearer_token_file.unwrap().ends_with("jobs/f"));
+    assert_eq!(load_with(text, &[("jobs/b.yml", "- job_name: b")], &[]).unwrap().config.scraping.jobs[1].job_name, "b");
     let error = load_with(text, &[("jobs/a.yml", "scrape_configs: [{job_name: a}]")], &[]).unwrap_err();
     assert!(error.contains("a.yml: line 1: job \"a\"") && error.contains("prometheus.yml:3 has the same"), "{error}");
     assert_eq!(load(text).unwrap().warnings, ["line 2: scrape_config_files: no file matches \"jobs/*\""]);
