@@ -16,7 +16,7 @@ const MAX_FAILED_POLLS: u32 = 120;
 /// The state in which a change is complete.
 #[derive(Debug, Clone)]
 pub(super) enum ChangeGoal {
-    /// The node with this name or id holds no replica of any shard.
+    /// The node with this name or id votes in no group, so that it can be stopped and removed.
     Empty(String),
     /// The members of every shard match its placement, and no further moves are planned.
     InPlace,
@@ -38,8 +38,14 @@ impl ChangeGoal {
                 let no_destination = !view.eligible_nodes().any(|node| node.id != id);
                 let outlook =
                     if no_destination { "stay until another node accepts replicas" } else { "move to other nodes" };
-                (replicas > 0)
-                    .then(|| format!("{name} still has replicas of {}, which {outlook}", format_shard_count(replicas)))
+                let held =
+                    if replicas > 0 { format_shard_count(replicas) } else { "the cluster's own state".to_owned() };
+                if view.groups.iter().any(|group| is_on_node(&group)) {
+                    return Some(format!("{name} still has replicas of {held}, which {outlook}"));
+                }
+                // The placement changes before the replica moves. A server without `settled` asks no other node.
+                (view.settled.is_some() && view.groups.iter().any(|group| group.members.is_none()))
+                    .then(|| format!("some groups do not answer, and may have replicas on {name}"))
             }
             Self::InPlace => match view.shard_groups().filter(|group| group.is_moving()).count() {
                 0 if view.settled == Some(false) => Some("more replicas are about to move".to_owned()),
@@ -135,7 +141,7 @@ mod tests {
         let data = json!({
             "epoch": 2, "settled": settled, "nodes": nodes.iter().map(node).collect::<Vec<_>>(),
             "groups": [
-                {"shard": null, "replicas": replicas_on(nodes)},
+                {"shard": null, "replicas": replicas_on(&[1]), "learners": replicas_on(&nodes[1..])},
                 {"shard": 0, "epoch": 1, "replicas": replicas_on(&[1]), "members": replicas_on(members)},
             ],
         });
@@ -150,12 +156,27 @@ mod tests {
             remaining(&[1, 2], &[1, 2]).as_deref(),
             Some("n2 still has replicas of 1 shard, which move to other nodes")
         );
-        assert_eq!(remaining(&[1], &[1, 2]), None, "its meta replica does not count");
+        assert_eq!(remaining(&[1], &[1, 2]), None, "a learner of meta does not count");
         let message = remaining(&[2], &[2]).unwrap();
         assert!(message.ends_with("which stay until another node accepts replicas"), "{message}");
         assert_eq!(remaining(&[2], &[1]), None, "it was removed");
         let arriving = ChangeGoal::Empty("n1".to_owned()).remaining(&view(Value::Null, &[2], &[1, 2]));
         assert!(arriving.is_some(), "the placement still names it");
+    }
+
+    #[test]
+    fn drain_waits_for_the_votes_of_meta_and_for_groups_that_do_not_answer() {
+        let remaining = |placed: u64, voter: Option<u64>| {
+            let mut view = view(json!(false), &[1], &[1, 2]);
+            let group = json!({"replicas": [{"node": placed}], "members": voter.map(|node| [json!({"node": node})])});
+            view.groups[0] = serde_json::from_value(group).unwrap();
+            ChangeGoal::Empty("n2".to_owned()).remaining(&view)
+        };
+        let moving = Some("n2 still has replicas of the cluster's own state, which move to other nodes");
+        assert_eq!(remaining(2, Some(2)).as_deref(), moving);
+        assert_eq!(remaining(1, Some(2)).as_deref(), moving);
+        assert_eq!(remaining(1, None).as_deref(), Some("some groups do not answer, and may have replicas on n2"));
+        assert_eq!(remaining(1, Some(1)), None, "moves between other nodes do not count");
     }
 
     #[test]

@@ -80,7 +80,7 @@ pub(super) struct ReportedGroup {
     /// The placement: the replicas that meta assigns to the group.
     pub replicas: Vec<ReportedReplica>,
     /// The group's current Raft membership, if known.
-    members: Option<Vec<ReportedReplica>>,
+    pub members: Option<Vec<ReportedReplica>>,
     pub leader: Option<u64>,
     /// The node that should lead the group.
     pub preferred: Option<u64>,
