@@ -122,7 +122,8 @@ impl Grace<'_> {
     /// Takes back those changes in `after` that missing samples may have caused. An error is transient.
     pub(super) async fn amend(&self, mut after: Alerts, query: &Ast, gap: &Gap) -> Result<Alerts, Error> {
         let (t, mut inputs) = (self.slot - self.group.definition.query_offset_ms, Inputs::default());
-        if self.group.may_miss_samples(self.slot) {
+        let reads_samples = || query.post_order(query.root).into_iter().any(|id| query.selector(id).is_some());
+        if self.group.may_miss_samples(self.slot) && reads_samples() {
             self.hold(&mut after, 0, LOOKBACK_MS);
         }
         for &outage in if after == *self.before { &[][..] } else { &gap.outages } {

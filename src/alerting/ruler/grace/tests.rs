@@ -147,6 +147,14 @@ fn a_restart_between_two_scrapes_delays_nothing() {
 }
 
 #[test]
+fn a_long_outage_holds_only_alerts_that_read_samples() {
+    let (case, end) = (Case { downtime: 600, end: STOP + 1000, ..RESTART }, STOP + 660);
+    let resolved = |expr: &str| case.changes(&format!("vector(time()) < {end} {expr}"))[1];
+    assert_eq!(resolved(""), end);
+    assert!(resolved("or broken == 2") > end + 200);
+}
+
+#[test]
 fn a_series_that_has_gone_stale_is_not_awaited() {
     let expr = "broken == 0 or gone == 0";
     assert_eq!(RESTART.changes(expr), RESTART.plain_changes(expr));
