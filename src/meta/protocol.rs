@@ -145,6 +145,9 @@ pub(crate) const REACH: u32 = 12;
 /// The state of a rule says whether its result is an estimate.
 pub(crate) const ESTIMATED_RULES: u32 = 13;
 
+/// The claim of a notification lists the alerts that are new to its receiver.
+pub(crate) const UNCONFIRMED_ALERTS: u32 = 13;
+
 /// The rules of a step need not be consecutive.
 pub(crate) const LAYERED_STEPS: u32 = 13;
 

@@ -29,6 +29,8 @@ scenarios! {
         overlapping_flushes_do_not_keep_a_group_on_a_node_that_reaches_no_receiver
         a_new_route_notifies_nothing_anew_and_closes_the_old_incident
         a_stop_repeats_nothing_and_a_death_only_what_it_had_not_recorded
+        an_unrecorded_page_is_resolved_even_if_it_cannot_be_sent_again
+        a_page_that_failed_or_still_waited_at_a_stop_is_not_resolved
         a_paused_node_does_not_retry_what_its_successor_has_sent
         a_minority_pages_for_what_is_new_and_leaves_resolving_to_the_majority
         without_any_majority_each_node_pages_for_what_it_receives

@@ -9,6 +9,8 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
+mod handover_tests;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,6 +37,7 @@ use crate::error::Kind;
 use crate::meta::{Command, JoinDetails, protocol};
 use crate::model::{Labels, NodeId, TenantId};
 use crate::problems::kinds::RECEIVER_FAILING;
+pub use handover_tests::*;
 
 const FILE: &str = r#"
 route:
@@ -282,23 +285,6 @@ pub async fn a_new_route_notifies_nothing_anew_and_closes_the_old_incident() {
     cluster.resolve(1, "a").await;
     assert_eq!(cluster.next_request().await.1, key);
     assert_eq!(cluster.after(0).await, ["-a"]);
-}
-
-pub async fn a_stop_repeats_nothing_and_a_death_only_what_it_had_not_recorded() {
-    let cluster = Cluster::start().await;
-    cluster.fire(1, "a1 b c d e").await;
-    let (stopped, _) = cluster.next_request().await;
-    cluster.node(stopped).stop().await;
-    cluster.crash(stopped, 0);
-    assert_eq!(cluster.after(3).await, ["a1", "b", "c", "d", "e"]);
-
-    cluster.fire(other(stopped), "g1").await;
-    let (dead, _) = cluster.next_request().await;
-    cluster.crash(dead, 600);
-    cluster.resolve(other(dead), "g1").await;
-    // It comes and goes before the successor takes over.
-    cluster.post(other(dead), "g2", 2).await.unwrap();
-    assert_eq!(cluster.after(8).await, ["-g1 g2", "-g2", "g1", "g1"]);
 }
 
 pub async fn a_paused_node_does_not_retry_what_its_successor_has_sent() {

@@ -17,6 +17,7 @@ use crate::alerting::ruler::group_task::RulerContext;
 use crate::alertmanager::receivers::Sender;
 use crate::config::LiveConfig;
 use crate::env::{CLOCK_TOLERANCE_MS, Clock};
+use crate::meta::protocol;
 use crate::model::{Labels, NodeId, TenantId};
 
 pub(crate) struct Context {
@@ -59,6 +60,12 @@ impl Context {
 
     pub(super) fn is_drill(&self) -> bool {
         self.service.client().meta.views.current().is_drill()
+    }
+
+    /// A drill sends nothing, so even its death leaves nothing to resolve.
+    pub(super) fn claims_list_alerts(&self) -> bool {
+        let cluster = self.service.client().meta.views.current();
+        !cluster.is_drill() && cluster.protocol_level() >= protocol::UNCONFIRMED_ALERTS
     }
 
     pub(super) fn promoted_ms(&self) -> Option<i64> {

@@ -5,6 +5,7 @@
 //! - No request under way is cancelled, because the receiver may act on it all the same.
 //! - A node that gets no answer passes its claim on, because its own network or files may be at fault.
 //! - A flush that is interrupted keeps its claim, so it is flushed again, here or by a successor.
+//! - A failure or an interruption takes back the alerts that the claim listed, so it leads to no resolution.
 //! - A drill records attempts but no notification, so a promotion finds every firing alert new, and none to resolve.
 //!
 //! *Not here:* making plans (`plan`), limits on requests (`lanes`).
@@ -131,8 +132,22 @@ impl Flush {
             true => self.plan.settled.unwrap_or(self.ticked),
             false => proto::Flush { sender: Some(self.context.me.0), ..self.ticked },
         };
-        let update = GroupUpdate { based_on: self.based_on, flush: Some(flush), ..self.update() };
-        self.unless_closed(self.context.recorder.decide(update)).await?
+        let integrations =
+            self.plan.notices.iter().filter(|notice| !notice.news.is_empty()).map(Notice::claimed).collect();
+        let update = GroupUpdate { based_on: self.based_on, flush: Some(flush), integrations, ..self.update() };
+        let version = self.unless_closed(self.context.recorder.decide(update)).await.flatten();
+        if version.is_none() {
+            // The claim may commit all the same.
+            self.plan.notices.iter().for_each(|notice| self.record_unsent(notice));
+        }
+        version.filter(|version| *version > 0)
+    }
+
+    fn record_unsent(&self, notice: &Notice) {
+        if !notice.news.is_empty() {
+            let update = GroupUpdate { integrations: vec![notice.unsent()], ..self.update() };
+            self.context.recorder.record(&self.subject.tenant, update, false);
+        }
     }
 
     fn update(&self) -> GroupUpdate {
@@ -173,10 +188,14 @@ impl Flush {
             let left_ms = self.ticked.tick_ms + self.subject.route().group_interval_ms - self.context.clock.now_ms();
             let deadline = Instant::now() + Duration::from_millis(left_ms.max(0).unsigned_abs()).max(MIN_RETRY_TIME);
             let mut sending = Sending { flush: self, at, version, lane: &lane, deadline, delivery: None, failures: 0 };
-            match self.context.is_drill() {
+            let end = match self.context.is_drill() {
                 true => Box::pin(sending.withhold()).await,
                 false => sending.run().await.unwrap_or(End::Interrupted),
+            };
+            if end == End::Interrupted && sending.failures == 0 {
+                self.record_unsent(notice);
             }
+            end
         };
         self.progress.end(&notice.integration);
         end
@@ -232,9 +251,11 @@ impl Flush {
         let answer = attempt.map(|attempt| attempt.text.clone());
         let attempts =
             Vec::from_iter(answer.map(|answer| proto::Attempt { at_ms, ok, answer, reason: notice.reason.into() }));
-        let (name, index) = (notice.integration.kind.name().to_owned(), notice.integration.index as u32);
-        let update =
-            GroupUpdate { integrations: vec![proto::Integration { name, index, notified, attempts }], ..self.update() };
+        let mut log = proto::Integration { notified, attempts, ..notice.unsent() };
+        if ok {
+            log.unconfirmed.clear();
+        }
+        let update = GroupUpdate { integrations: vec![log], ..self.update() };
         self.context.recorder.record(&self.subject.tenant, update, self.based_on.is_none());
     }
 

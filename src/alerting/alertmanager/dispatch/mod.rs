@@ -5,6 +5,8 @@
 //! - *flush*: the work of one tick. It reports the alerts as they were at the tick, however late it runs.
 //! - *record*: a group's replicated part: its last flush and its notification log.
 //! - *claim*: a flush that is decided but not finished. It stays with its node even if the group gets a new owner.
+//! - *unconfirmed*: an alert that a claim lists as new to a receiver, until the sender records what happened. If the
+//!   sender dies first, the receiver is owed both the page and the resolution.
 //! - *alone*: without a majority for so long that the node notifies by itself.
 //!
 //! *Flow:*

@@ -1,8 +1,8 @@
 //! Works out which integrations must hear what at a tick.
 //!
 //! *Invariants:* a late flush leaves out what was muted at its tick, and what is muted now. Nothing mutes the end of an
-//! alert that was notified. A node that is alone reports nothing as resolved, and repeats only the alerts that were
-//! posted to it.
+//! alert that was notified or is unconfirmed. A node that is alone reports nothing as resolved, and repeats only the
+//! alerts that were posted to it.
 //!
 //! *Not here:* the reasons to notify (`alertmanager::dedup`), sending (`flush`).
 
@@ -17,6 +17,9 @@ use crate::alertmanager::dedup::{self, Report};
 use crate::alertmanager::receivers::Integration;
 use crate::alertmanager::silence::Silence;
 use crate::proto::alertmanager::{self as proto, Flush, Notified};
+
+/// Keeps the claim of a huge group small. The end of any one of its alerts is enough for a resolution to be sent.
+const MAX_NEWS: usize = 256;
 
 /// Both lists are in the order of fingerprints.
 #[derive(Default)]
@@ -37,6 +40,25 @@ pub(super) struct Notice {
     pub alerts: Arc<Alerts>,
     pub reason: &'static str,
     pub memo: String,
+    /// The alerts that earlier senders have left unconfirmed.
+    pub unconfirmed: Vec<Fingerprint>,
+    /// Those that the claim adds to them.
+    pub news: Vec<Fingerprint>,
+}
+
+impl Notice {
+    /// The update of the integration's log if it has heard nothing.
+    pub(super) fn unsent(&self) -> proto::Integration {
+        let (name, index) = (self.integration.kind.name().to_owned(), self.integration.index as u32);
+        proto::Integration { name, index, unconfirmed: self.unconfirmed.clone(), ..proto::Integration::default() }
+    }
+
+    pub(super) fn claimed(&self) -> proto::Integration {
+        let mut log = self.unsent();
+        log.unconfirmed.extend(&self.news);
+        log.unconfirmed.sort_unstable();
+        log
+    }
 }
 
 #[derive(Default)]
@@ -88,7 +110,11 @@ impl<'a> Planner<'a> {
         if has_no_news {
             return Plan { notices: Vec::new(), settled };
         }
-        let is_open = |alert: &&Arc<Alert>| log.iter().any(|entry| lists(*entry, alert));
+        let unconfirmed = Vec::from_iter(self.integrations.iter().map(|to| self.unconfirmed(to)));
+        let is_open = |alert: &&Arc<Alert>| {
+            log.iter().any(|entry| lists(*entry, alert))
+                || unconfirmed.iter().any(|alerts| alerts.binary_search(&alert.fingerprint).is_ok())
+        };
         let (stays_open, ended) =
             (firing.iter().any(is_open), Vec::from_iter(resolved.iter().copied().filter(is_open)));
         let mut alerts = Alerts { firing: self.unmuted(firing, cache), resolved: self.unmuted(resolved, cache) };
@@ -134,6 +160,10 @@ impl<'a> Planner<'a> {
         self.group.alerts(self.state).filter(|alert| self.timeline.is_member_at(alert, self.tick))
     }
 
+    fn unconfirmed(&self, to: &Integration) -> &'a [Fingerprint] {
+        record_of(&self.timeline.record.integrations, to).map(|log| log.unconfirmed.as_slice()).unwrap_or_default()
+    }
+
     fn times(&self) -> [i64; 2] {
         [self.tick, self.timeline.now]
     }
@@ -176,14 +206,23 @@ impl<'a> Planner<'a> {
         let before =
             last.map(|last| Report { at_ms: self.timeline.past(last.at_ms), firing: &known, resolved: &last.resolved });
         let current = Report { at_ms: self.tick, firing: &firing, resolved: &resolved };
-        let reason = dedup::reason(
-            before.unwrap_or_default(),
-            current,
-            to.send_resolved,
-            self.timeline.route.repeat_interval_ms,
-        )?;
+        let unconfirmed = self.unconfirmed(to);
+        let before = match firing.is_empty() && unconfirmed.iter().any(|alert| resolved.binary_search(alert).is_ok()) {
+            true => Report { firing: unconfirmed, ..Report::default() },
+            false => before.unwrap_or_default(),
+        };
+        let reason = dedup::reason(before, current, to.send_resolved, self.timeline.route.repeat_interval_ms)?;
+        let is_new = |alert: &u64| known.binary_search(alert).is_err() && unconfirmed.binary_search(alert).is_err();
+        let news = firing.iter().copied().filter(is_new).take(if to.send_resolved { MAX_NEWS } else { 0 }).collect();
         // A new incident gets a message of its own.
         let memo = last.filter(|last| !last.firing.is_empty()).map(|last| last.memo.clone()).unwrap_or_default();
-        Some(Notice { integration: Arc::clone(to), alerts: Arc::clone(alerts), reason, memo })
+        Some(Notice {
+            integration: Arc::clone(to),
+            alerts: Arc::clone(alerts),
+            reason,
+            memo,
+            unconfirmed: unconfirmed.to_vec(),
+            news,
+        })
     }
 }

@@ -69,12 +69,12 @@ impl Recorder {
         }
     }
 
-    /// Returns the record's new version, or `None` if the update was refused or its fate is unknown.
+    /// Returns the record's new version, 0 if the update was refused, or `None` if its fate is unknown.
     pub(super) async fn decide(&self, update: GroupUpdate) -> Option<u64> {
         let (reply, version) = oneshot::channel();
         self.decisions.lock().push_back((update, reply));
         self.wake.notify_one();
-        version.await.ok().filter(|version| *version > 0)
+        version.await.ok()
     }
 
     pub(super) fn record(&self, tenant: &TenantId, mut update: GroupUpdate, was_alone: bool) {
@@ -84,6 +84,10 @@ impl Recorder {
         for earlier in outcome.update.integrations.drain(..) {
             match update.integrations.iter_mut().find(|later| is_same(later, &earlier)) {
                 Some(later) => {
+                    // A node that is alone plans from a record that lacks the earlier outcome.
+                    if was_alone {
+                        later.unconfirmed = earlier.unconfirmed;
+                    }
                     later.notified = match (earlier.notified, later.notified.take()) {
                         (Some(earlier), Some(later)) if was_alone => Some(joined(&earlier, &later)),
                         (earlier, later) => later.or(earlier),

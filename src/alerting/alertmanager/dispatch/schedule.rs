@@ -279,7 +279,10 @@ impl Schedule {
         Some(next_ms.max(now + RETRY_MS))
     }
 
-    fn flush(&mut self, id: u64, planner: &Planner<'_>, plan: Plan) -> Job {
+    fn flush(&mut self, id: u64, planner: &Planner<'_>, mut plan: Plan) -> Job {
+        if self.is_alone() || !self.context.claims_list_alerts() {
+            plan.notices.iter_mut().for_each(|notice| notice.news.clear());
+        }
         let Planner { index: Index { compiled, .. }, group, timeline, tick, .. } = *planner;
         let (context, tenant, labels) = (Arc::clone(&self.context), self.tenant.clone(), group.labels.clone());
         let key = context.group_key(&tenant, compiled, timeline, &labels);
@@ -315,7 +318,7 @@ impl Schedule {
         let job = async move {
             let mut is_done = true;
             for update in updates {
-                is_done = is_done && context.recorder.decide(update).await.is_some();
+                is_done = is_done && context.recorder.decide(update).await.is_some_and(|version| version > 0);
             }
             progress.is_deciding.store(false, Ordering::SeqCst);
             is_done

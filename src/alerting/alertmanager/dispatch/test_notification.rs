@@ -62,7 +62,8 @@ impl Tester {
         for integrations in integrations.chunks(CONCURRENCY) {
             let attempts = integrations.iter().map(|integration| {
                 let (integration, alerts) = (Arc::clone(integration), Arc::clone(&alerts));
-                let notice = Notice { integration, alerts, reason: "first notification", memo: String::new() };
+                let (memo, unconfirmed, news) = Default::default();
+                let notice = Notice { integration, alerts, reason: "first notification", memo, unconfirmed, news };
                 attempt(Arc::clone(context), Arc::clone(&subject), notice)
             });
             outcomes.extend(join_all(attempts).await);

@@ -42,9 +42,10 @@ impl<'a> Timeline<'a> {
         alert.ends_at.max(self.past(alert.updated_at))
     }
 
-    /// Whether a receiver takes some alert of the group to be firing.
+    /// Whether a receiver may take some alert of the group to be firing.
     pub(super) fn is_open(&self) -> bool {
         self.log().any(|entry| !entry.firing.is_empty())
+            || self.record.integrations.iter().any(|log| !log.unconfirmed.is_empty())
     }
 
     /// Whether the last attempt to notify an integration failed, and was before `ms`.

@@ -105,10 +105,11 @@ fn old_alerts(state: &TenantState, now: i64, retention: Retention) -> Vec<Finger
         if flush.sender.is_some() {
             unfinished_since = unfinished_since.min(flush.tick_ms);
         }
-        for sent in group.integrations.iter().flat_map(|integration| &integration.notified) {
+        for log in &group.integrations {
+            let sent_ms = log.notified.as_ref().map_or(0, |sent| sent.at_ms);
             // A node without a majority may have sent it as firing after its end.
-            let is_open = |&end: &i64| flush.settled_ms < end.max(sent.at_ms) && age(end) < retention.max_ms;
-            for fingerprint in &sent.firing {
+            let is_open = |&end: &i64| flush.settled_ms < end.max(sent_ms) && age(end) < retention.max_ms;
+            for fingerprint in log.notified.iter().flat_map(|sent| &sent.firing).chain(&log.unconfirmed) {
                 if old.get(fingerprint).is_some_and(is_open) {
                     old.remove(fingerprint);
                 }

@@ -40,13 +40,17 @@ impl Group {
         if update.based_on.is_some() || is_sender {
             self.flush = update.flush.or(self.flush);
         }
-        for new in update.integrations {
+        let is_claim = update.based_on.is_some() && update.flush.is_some();
+        for mut new in update.integrations {
             let known = self.integrations.iter().position(|old| old.name == new.name && old.index == new.index);
             let at = known.unwrap_or_else(|| {
                 self.integrations.reserve_exact(1);
                 self.integrations.push(Integration::default());
                 self.integrations.len() - 1
             });
+            if !is_claim && !is_sender {
+                new.unconfirmed = std::mem::take(&mut self.integrations[at].unconfirmed);
+            }
             merge(&mut self.integrations[at], new, is_sender);
         }
     }

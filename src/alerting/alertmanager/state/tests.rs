@@ -241,6 +241,24 @@ fn one_node_decides_a_flush_and_any_records_what_it_sent() {
 }
 
 #[test]
+fn only_a_claim_and_its_sender_replace_the_unconfirmed_alerts() {
+    let mut replica = Replica::default();
+    let mut update = |node: u64, based_on: Option<u64>, alerts: &[u64]| {
+        let flush = based_on.map(|_| Flush { sender: Some(node), ..Flush::default() });
+        let integrations = vec![Integration { unconfirmed: alerts.to_vec(), ..Integration::default() }];
+        let group = GroupUpdate { tenant: "t".into(), id: 7, key: "{}:{}".into(), ..GroupUpdate::default() };
+        replica
+            .apply(&UpdateGroups { updates: vec![GroupUpdate { based_on, flush, node, integrations, ..group }] })
+            .unwrap();
+        replica.state.tenant(&tenant()).groups.get(&7).unwrap().integrations[0].unconfirmed.clone()
+    };
+    assert_eq!(update(1, Some(0), &[5]), [5]);
+    assert_eq!(update(2, Some(1), &[5, 6]), [5, 6]);
+    assert_eq!(update(1, None, &[]), [5, 6]);
+    assert_eq!(update(2, None, &[5]), [5]);
+}
+
+#[test]
 fn the_file_goes_with_the_last_node_that_has_one() {
     let mut replica = Replica::default();
     let mut set = |node, text: Option<&str>, departed| {
