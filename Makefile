@@ -80,7 +80,7 @@ test: ## unit, end-to-end and documentation tests, three seeds of the simulated 
 
 .PHONY: test-long all-tests
 test-long: ## the tests that take 20 s or more: series of faults on real nodes, all real scrapes
-	$(timed) nice -n 5 cargo test --locked --no-fail-fast --test api_http --test e2e --test project -- --ignored --skip fuzz_corpus
+	$(timed) nice -n 5 cargo test --locked --no-fail-fast --test api_http --test e2e --test project --test life -- --ignored --skip fuzz_corpus
 
 all-tests:
 	$(MAKE) --no-print-directory --jobs=1 --keep-going test test-long

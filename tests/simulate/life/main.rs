@@ -205,6 +205,14 @@ fn a_recovery_soon_after_a_restore_keeps_unflushed_samples() {
     Outcome::of("6 write:1 delete:4 tidy:1 backup:1 lose_bucket:3 write:9 recover:2", 0).assert_faultless();
 }
 
+/// The shards are younger than the delete, so they cannot tell that they have missed none.
+#[test]
+#[ignore = "make test-long"]
+fn a_recovery_a_day_after_a_restore_keeps_unflushed_samples() {
+    Outcome::of("6 write:1 delete:4 tidy:1 reshard:1 backup:1 lose_bucket:3 write:9 late_recover:2", 0)
+        .assert_faultless();
+}
+
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
 #[test]
 fn one_life_shrunk() {

@@ -320,6 +320,24 @@ pub(super) fn take_over(life: &mut Life) -> Option<()> {
 
 /// All disks but one are lost. Meanwhile the alert's condition may change.
 pub(super) fn recover(life: &mut Life) -> Option<()> {
+    recover_after(life, |_| ())
+}
+
+/// The operator comes a day later. The cluster must have a backup, and nothing to undo.
+pub(super) fn late_recover(life: &mut Life) -> Option<()> {
+    recover_after(life, |life| {
+        life.kill(&[life.readers.node]);
+        life.world.pass(DAY + MINUTE);
+        life.unsent.clear();
+        life.forget_incident();
+    })?;
+    let metrics = life.call_on(life.members[0], &wire::request("GET /metrics", "a", ""));
+    assert!(String::from_utf8_lossy(&metrics).contains("\nmetrolith_backup_age_seconds"), "no age after the start");
+    life.start(&[life.readers.node]);
+    Some(())
+}
+
+fn recover_after(life: &mut Life, outage: fn(&mut Life)) -> Option<()> {
     require(life.members.len() > 1)?;
     let (survivor, toggles) = (life.dice.among(&life.members), life.dice.percent(40));
     // The survivor must have caught up, so the step's events wait until the disks are lost.
@@ -334,6 +352,7 @@ pub(super) fn recover(life: &mut Life) -> Option<()> {
         life.unsent.clear();
     }
     life.model.revive_unarchived_metadata();
+    outage(life);
     if toggles {
         life.incident.toggle(life.now());
     }

@@ -53,8 +53,11 @@ pub(crate) const ALL: &[(&str, usize, Operation)] = &[
     ("import_directories", 5, disasters::import_directories),
 ];
 
+/// Only scripts name these.
+const NEVER_DRAWN: &[(&str, usize, Operation)] = &[("late_recover", 0, disasters::late_recover)];
+
 pub(crate) fn named(name: &str) -> Operation {
-    ALL.iter().find(|(known, ..)| *known == name).expect("no such operation").2
+    ALL.iter().chain(NEVER_DRAWN).find(|(known, ..)| *known == name).expect("no such operation").2
 }
 
 /// The endless steps of a seed. It leaves out some of the rarer operations, so that the others meet more often.
