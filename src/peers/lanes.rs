@@ -101,7 +101,8 @@ impl Peers {
         let _queued = (lane == Lane::Bulk).then(|| self.timing().enqueue(node, request.encoded_len()));
         if self.0.read().simulated.is_some() {
             let client = self.client_on(node, lane)?;
-            return exchange::call_on_new_stream(client, request, timeout).await.map_err(failed(node));
+            // Boxed to keep the future of a real request small, which each of its callers copies.
+            return Box::pin(exchange::call_on_new_stream(client, request, timeout)).await.map_err(failed(node));
         }
         self.exchange(node, lane)?.call(request, timeout).await.map_err(failed(node))
     }

@@ -170,10 +170,13 @@ impl Link {
     /// Sends a request. The response is discarded if the link was cut meanwhile.
     async fn call(&self, request: RaftRequest, option: &RPCOption) -> Result<RaftResponse, Unreachable<TypeConfig>> {
         let reply = match self.router.locate(self)? {
-            ReplicaLocation::Local(raft) => tokio::time::timeout(option.hard_ttl(), handle_request(&raft, request))
-                .await
-                .map_err(|_| self.unreachable("request timed out"))?
-                .map_err(|e| self.unreachable(&e.to_string()))?,
+            // Boxed to keep the future of a request to another node small.
+            ReplicaLocation::Local(raft) => {
+                tokio::time::timeout(option.hard_ttl(), Box::pin(handle_request(&raft, request)))
+                    .await
+                    .map_err(|_| self.unreachable("request timed out"))?
+                    .map_err(|e| self.unreachable(&e.to_string()))?
+            }
             ReplicaLocation::Remote(peers) => self.send(&peers, request, option.hard_ttl()).await?,
         };
         if self.router.is_cut(self.to, self.from) {

@@ -73,12 +73,12 @@ async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<Reque
         Ok(payload) => payload,
         Err(reason) => return ResponsePayload::Refusal(format!("cannot decompress the request: {reason}")),
     };
+    // Large futures are boxed, because this one is copied several times for each request, even for a probe.
     match payload {
-        Some(RequestPayload::Raft(message)) => match host.deliver(message).await {
+        Some(RequestPayload::Raft(message)) => match host.deliver(message).boxed().await {
             Ok(reply) => ResponsePayload::Raft(reply),
             Err(e) => ResponsePayload::Refusal(e.to_string()),
         },
-        // Boxed to keep the future of every other request small.
         Some(RequestPayload::Append(request)) => append(roles, request).boxed().await,
         // A starting or stopping node refuses probes, so that no leader transfers its leadership to it.
         Some(RequestPayload::Statuses(StatusRequest { groups })) if groups.is_empty() && !host.accepts_leadership() => {
