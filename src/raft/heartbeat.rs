@@ -24,8 +24,8 @@ const QUIET_BEATS: u32 = 3;
 const CAUTION: Duration = Duration::from_secs(20);
 
 /// Switches ticks, and triggers the heartbeats of leaders, until `groups` returns `None` (the host was dropped).
-pub(super) async fn run(interval: Duration, delay: Duration, groups: impl Fn() -> Option<Vec<Group>>) {
-    let mut ticks = tokio::time::interval_at(Instant::now() + delay, interval);
+pub(super) async fn run(interval: Duration, first_beat: Instant, groups: impl Fn() -> Option<Vec<Group>>) {
+    let mut ticks = tokio::time::interval_at(first_beat, interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut paused_at = None;
     loop {

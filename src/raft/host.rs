@@ -20,6 +20,7 @@ use openraft::{Config, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, Semaphore};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::context::LogContext;
 use super::error::RaftError;
@@ -156,7 +157,9 @@ impl Host {
         let weak = Arc::downgrade(&host.inner);
         let groups = move || Some(Self { inner: weak.upgrade()? }.tick());
         let interval = Duration::from_millis(host.inner.options.heartbeat_ms);
-        spawn(heartbeat::run(interval, until_next(interval, &*host.inner.shared.clock), groups));
+        // The task may start late, which must not shift all its beats away from the other periodic work.
+        let first_beat = Instant::now() + until_next(interval, &*host.inner.shared.clock);
+        spawn(heartbeat::run(interval, first_beat, groups));
         let weak = Arc::downgrade(&host.inner);
         *host.inner.trimmer.lock() = Some(spawn(async move {
             // Trims after each new segment, until the host is dropped.
