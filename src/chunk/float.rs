@@ -119,14 +119,15 @@ impl FloatEncoder {
         self.count += 1;
         self.t = t;
         self.delta = delta;
-        if dod == 0 && is_unchanged {
-            return push_bits(&mut self.buf, &mut self.free, 0, 2);
+        // A regular timestamp is a single zero bit, which is written together with the value.
+        let zeros = u32::from(dod == 0);
+        if dod != 0 {
+            push_dod(&mut self.buf, &mut self.free, dod);
         }
-        push_dod(&mut self.buf, &mut self.free, dod);
         if is_unchanged {
-            push_bits(&mut self.buf, &mut self.free, 0, 1);
+            push_bits(&mut self.buf, &mut self.free, 0, zeros + 1);
         } else {
-            self.push_value(v);
+            self.push_value(zeros, v);
             self.v = v;
         }
     }
@@ -161,7 +162,8 @@ impl FloatEncoder {
         float_decoder::decode(&self.buf[HEADER_LEN..], first_t, self.len(), until, out)
     }
 
-    fn push_value(&mut self, v: f64) {
+    /// Appends so many zero bits, and a changed value.
+    fn push_value(&mut self, zeros: u32, v: f64) {
         let xor = v.to_bits() ^ self.v.to_bits();
         // The count of leading zeros is stored in 5 bits.
         let (leading, trailing) = (xor.leading_zeros().min(31), xor.trailing_zeros());
@@ -177,38 +179,33 @@ impl FloatEncoder {
         if let Some(step) = decimal_step(self.v, v, self.scale) {
             let class = STEP_BITS.iter().position(|bits| fits(step, *bits)).unwrap_or(3);
             if STEP_BITS[class] + 4 <= xor_cost {
-                return self.push_step(step, class);
+                return self.push_step((0b10, zeros + 2), step, class);
             }
         } else if xor_cost > 24
             && let Some((scale, step, class)) = self.find_other_scale(v)
             && STEP_BITS[class] + 9 <= xor_cost
         {
             self.scale = scale;
-            push_bits(&mut self.buf, &mut self.free, (0b1111 << 3) | u64::from(scale), 7);
-            return self.push_class_and_step(step, class);
+            return self.push_step(((0b1111 << 3) | u64::from(scale), zeros + 7), step, class);
         }
         if xor_cost < new_window_cost {
             let bits = 64 - u32::from(self.leading) - u32::from(self.trailing);
-            push_bits(&mut self.buf, &mut self.free, 0b110, 3);
+            push_bits(&mut self.buf, &mut self.free, 0b110, zeros + 3);
             push_bits(&mut self.buf, &mut self.free, xor >> self.trailing, bits);
         } else {
             let bits = 64 - leading - trailing;
             let prefix = (0b1110 << 11) | (u64::from(leading) << 6) | u64::from(bits - 1);
-            push_bits(&mut self.buf, &mut self.free, prefix, 15);
+            push_bits(&mut self.buf, &mut self.free, prefix, zeros + 15);
             push_bits(&mut self.buf, &mut self.free, xor >> trailing, bits);
             (self.leading, self.trailing) = (leading as u8, trailing as u8);
         }
     }
 
-    fn push_step(&mut self, step: i64, class: usize) {
-        push_bits(&mut self.buf, &mut self.free, 0b10, 2);
-        self.push_class_and_step(step, class);
-    }
-
-    fn push_class_and_step(&mut self, step: i64, class: usize) {
+    fn push_step(&mut self, (prefix, prefix_bits): (u64, u32), step: i64, class: usize) {
         let bits = STEP_BITS[class];
         let low = step as u64 & ((1 << bits) - 1);
-        push_bits(&mut self.buf, &mut self.free, ((class as u64) << bits) | low, 2 + bits);
+        let head = (prefix << 2) | class as u64;
+        push_bits(&mut self.buf, &mut self.free, (head << bits) | low, prefix_bits + 2 + bits);
     }
 
     /// Finds the smallest other scale at which `v` can be encoded as a decimal step. Returns scale, step and class.
