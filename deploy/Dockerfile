@@ -26,6 +26,8 @@ FROM ${BASE}
 COPY --from=build /out/metrolith /usr/local/bin/metrolith
 # A volume mounted here inherits this directory's owner.
 COPY --from=build --chown=65532:65532 /out/data /var/lib/metrolith
+# Where Prometheus' image has its volume.
+COPY --from=build --chown=65532:65532 /out/data /prometheus
 USER 65532:65532
 WORKDIR /var/lib/metrolith
 VOLUME /var/lib/metrolith

@@ -217,7 +217,7 @@ impl Config {
                 warnings
                     .extend(config.check_retention_flag(key, &lines).map_err(|message| origin.error(key, message))?);
             }
-            warnings.extend(storage.raise(&mut config.limits));
+            warnings.extend(storage.raise(&mut config.limits, &config.data_dir));
             for (key, line) in lines {
                 origins.entry(key).or_insert_with(|| SettingOrigin::File { path: path.to_owned(), line });
             }
@@ -230,7 +230,10 @@ impl Config {
         warnings.extend(new_directory_warning("bucket", &config.bucket));
         config.reject_tildes().map_err(with_origin)?;
         config.fill_defaults().and_then(|()| config.validate()).map_err(with_origin)?;
-        if let Some((path, raw)) = file.zip(scraping).filter(|_| !config.read_only) {
+        if let Some((path, mut raw)) = file.zip(scraping).filter(|_| !config.read_only) {
+            if config.scraping.adds_native_histograms {
+                raw.global.add_native_histograms();
+            }
             let (jobs, job_warnings) = raw.load(path, &config.scrape_tenant, variables)?;
             config.scraping = jobs;
             warnings.extend(job_warnings);

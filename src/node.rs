@@ -55,7 +55,7 @@ mod successor;
 pub(crate) mod survivor;
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
@@ -109,8 +109,17 @@ pub struct PermanentFailure(String);
 
 /// Runs a node until it receives a stop signal or fails.
 pub async fn run(config: LiveConfig, metrics: telemetry::RootRegistry) -> anyhow::Result<()> {
+    run_with_import(config, metrics, None).await
+}
+
+/// Like [`run`]. Once the node has started, `import` gets the routes through which it can add blocks.
+pub(crate) async fn run_with_import(
+    config: LiveConfig,
+    metrics: telemetry::RootRegistry,
+    import: Option<oneshot::Sender<Router>>,
+) -> anyhow::Result<()> {
     let (data_dir, had_diverged) = (config.data_dir.clone(), amnesia::has_diverged(&config.data_dir));
-    let outcome = serve(config, metrics).await;
+    let outcome = serve(config, metrics, import).await;
     if !had_diverged
         && amnesia::has_diverged(&data_dir)
         && let Err(e) = amnesia::save_diverged(&data_dir).await
@@ -123,7 +132,11 @@ pub async fn run(config: LiveConfig, metrics: telemetry::RootRegistry) -> anyhow
     outcome
 }
 
-async fn serve(config: LiveConfig, metrics: telemetry::RootRegistry) -> anyhow::Result<()> {
+async fn serve(
+    config: LiveConfig,
+    metrics: telemetry::RootRegistry,
+    import: Option<oneshot::Sender<Router>>,
+) -> anyhow::Result<()> {
     let (mut stop, data_dir) = (std::pin::pin!(background::stop_signal()), config.data_dir.clone());
     let mut node = tokio::select! {
         signal = &mut stop => {
@@ -133,6 +146,9 @@ async fn serve(config: LiveConfig, metrics: telemetry::RootRegistry) -> anyhow::
         }
         node = RunningNode::start(config, metrics) => node.map_err(|e| repair::explain_corruption(&data_dir, e))?,
     };
+    if let Some((import, app)) = import.zip(node.app.upgrade()) {
+        import.send(http::own_import_router(app)).map_err(|_| anyhow!("BUG: the import did not wait for the node"))?;
+    }
     let (host, rejection_reason) = (node.host.clone(), Arc::clone(&node.rejection_reason));
     tokio::select! {
         signal = stop => {
@@ -254,15 +270,15 @@ async fn start_storage(
     Ok(Storage { roles, cache, recovery, had_bucket })
 }
 
-fn routes(
+fn app_state(
     components: &Components,
     roles: RunningRoles,
     rules: http::RulerHandles,
     telemetry: telemetry::Metrics,
     ready: &Arc<Readiness>,
-) -> Router {
+) -> AppState {
     let (shards, RunningRoles { ingest, queries, compactor }) = (roles.ingest.flusher.shards.clone(), roles);
-    http::router(Arc::new(AppState {
+    AppState {
         ingest,
         compactor,
         import_permits: Arc::new(tokio::sync::Semaphore::new(http::MAX_CONCURRENT_IMPORTS)),
@@ -276,11 +292,12 @@ fn routes(
         ready: Arc::clone(ready),
         process_info: components.process_info(),
         admin: components.config.enable_admin_api,
-    }))
+    }
 }
 
 /// A running node.
 pub struct RunningNode {
+    app: Weak<AppState>,
     host: Host,
     meta: meta::Client,
     /// The id of this node, if it is stateless.
@@ -339,7 +356,8 @@ impl RunningNode {
         let (ready, notifier) = (Arc::new(Readiness::default()), Arc::clone(&rules.context.notifier));
         components.refresh_limits().await;
         let fitness = components.fitness(&recovery, Arc::clone(&rules.context.liveness), &ready, (is_new, had_bucket));
-        let routes = routes(&components, roles, rules, telemetry, &ready).layer(Extension(recovery));
+        let app = Arc::new(app_state(&components, roles, rules, telemetry, &ready));
+        let routes = http::router(Arc::clone(&app)).layer(Extension(recovery));
         startup_router.open(with_extensions(routes, &scrape, dispatcher.as_ref()));
         background.spawn_boxed(fitness.run());
         components.catch_up_and_check(rollback_check, &rejection, &mut background).await?;
@@ -348,6 +366,7 @@ impl RunningNode {
         log_start(&components, address, started_at);
         components.report_readiness(&ready, is_new, &mut background);
         Ok(Self {
+            app: Arc::downgrade(&app),
             host: components.host,
             meta: components.meta,
             stateless_id: components.me.is_stateless.then(|| components.me.node()),

@@ -14,6 +14,7 @@
 //!
 //! *Not here:* the formats (`transfer`), the node's side (`ingest::import`).
 
+pub(super) mod automatic;
 pub(super) mod backup;
 mod blocks;
 pub(super) mod data_dir;

@@ -106,7 +106,7 @@ fn locked_out_by_root(dir: &Path) -> Option<Owner> {
     Owner::of(dir).filter(|owner| owner.uid != 0 && geteuid().is_root() && dir.exists())
 }
 
-fn directory_of(url: &str) -> Option<PathBuf> {
+pub(super) fn directory_of(url: &str) -> Option<PathBuf> {
     let path = percent_encoding::percent_decode_str(url.strip_prefix("file://")?);
     Some(path.decode_utf8_lossy().into_owned().into())
 }

@@ -8,12 +8,13 @@
 //! *Flow:*
 //! 1. Restrict the umask, load the configuration and fit its defaults to the memory.
 //! 2. Set up logging and raise the open file limit.
-//! 3. Run the node.
+//! 3. Run the node, and the import of Prometheus' data if it takes the place of one.
 //!
 //! *Not here:* the node (`node`), what the settings mean (`config`).
 
 mod defaults;
 mod prometheus;
+mod swap;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -111,14 +112,20 @@ impl clap::FromArgMatches for Args {
 }
 
 /// Runs a node until shutdown.
-pub(super) fn run(args: Args) -> anyhow::Result<()> {
+pub(super) fn run(mut args: Args) -> anyhow::Result<()> {
     restrict_umask();
     let process = ProcessUsage::read();
+    defaults::find_tsdb(&mut args.prometheus, &environment::process_variable);
+    let tsdb = args.prometheus.tsdb_path.clone();
     // Chosen once, because they depend on directories that the node then fills.
     let defaults = defaults::apply(Config::default(), &args.prometheus, &environment::process_variable)?;
     let load = move || {
-        let mut loaded =
-            defaults.clone().load_over(args.config.as_deref(), &environment::process_variable, &args.flags)?;
+        let load_over =
+            |defaults: Config| defaults.load_over(args.config.as_deref(), &environment::process_variable, &args.flags);
+        let mut loaded = load_over(defaults.clone())?;
+        if swap::is_swap(&loaded.config, args.prometheus.tsdb_path.as_deref()) {
+            loaded = load_over(defaults::of_swap(defaults.clone(), &loaded.config, &args.prometheus))?;
+        }
         loaded.warnings.extend(args.prometheus.warnings.iter().cloned());
         loaded.warnings.extend(defaults::check(&loaded.config, &args.prometheus)?);
         let memory = process.memory_limit_bytes(loaded.config.memory_limit_bytes);
@@ -133,6 +140,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
     };
     let (loaded, scaled_settings, memory) = load()?;
     super::ownership::serve(&loaded.config)?;
+    defaults::check_mount(&loaded.config, &environment::process_variable)?;
+    let record = swap::Record::open(&loaded.config, tsdb.as_deref())?;
     let filter = telemetry::init_logs(&loaded.config.log)?;
     for warning in &loaded.warnings {
         tracing::warn!("configuration: {warning}");
@@ -147,7 +156,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let budget = memory.map_or_else(Memory::default, budget_of);
     let config =
         LiveConfig::within(budget, loaded, Box::new(move || Ok(load()?.0)), Box::new(move |level| filter.set(level)));
-    run_and_leak_runtime(runtime, node::run(config, telemetry::RootRegistry::new()))
+    let import = record.map(|record| record.start(config.clone(), runtime.handle().clone())).transpose()?;
+    run_and_leak_runtime(runtime, node::run_with_import(config, telemetry::RootRegistry::new(), import))
 }
 
 fn budget_of(limit_bytes: u64) -> Memory {

@@ -8,12 +8,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use axum::Router;
+use axum::body::{Body, to_bytes};
 use bytes::Bytes;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use reqwest::{ClientBuilder, Method, RequestBuilder, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
+use tower::ServiceExt;
 use url::{Host, Url};
 
 use super::columns::printable;
@@ -139,6 +142,26 @@ pub(super) struct Refusal {
     pub message: String,
 }
 
+impl Refusal {
+    pub(super) fn is_temporary(&self) -> bool {
+        matches!(self.status.as_u16(), 429 | 502..=504)
+    }
+}
+
+/// The node in this process, which is called without a connection.
+pub(super) struct OwnNode {
+    pub routes: Router,
+    pub runtime: Handle,
+}
+
+impl OwnNode {
+    async fn call(&self, request: RequestBuilder) -> anyhow::Result<(StatusCode, Bytes)> {
+        let request = axum::http::Request::<reqwest::Body>::try_from(request.build()?)?.map(Body::new);
+        let response = self.runtime.spawn(self.routes.clone().oneshot(request)).await??;
+        Ok((response.status(), to_bytes(response.into_body(), usize::MAX).await?))
+    }
+}
+
 /// A blocking client for requests that are safe to repeat.
 pub(super) struct RetryingClient<'a> {
     args: &'a ServerArgs,
@@ -146,6 +169,7 @@ pub(super) struct RetryingClient<'a> {
     runtime: &'a Runtime,
     /// Whether the server has answered before. Until then, a failure to connect means a wrong address.
     has_answered: AtomicBool,
+    own_node: Option<OwnNode>,
 }
 
 impl<'a> RetryingClient<'a> {
@@ -160,7 +184,12 @@ impl<'a> RetryingClient<'a> {
         variable: &str,
     ) -> anyhow::Result<Self> {
         let client = client_with_authorization(&args.url, variable)?.timeout(REQUEST_TIMEOUT).build()?;
-        Ok(Self { args, client, runtime, has_answered: AtomicBool::new(false) })
+        Ok(Self { args, client, runtime, has_answered: AtomicBool::new(false), own_node: None })
+    }
+
+    pub(super) fn within(node: OwnNode, args: &'a ServerArgs, runtime: &'a Runtime) -> anyhow::Result<Self> {
+        let client = ClientBuilder::new().tls_certs_only([]).build()?;
+        Ok(Self { args, client, runtime, has_answered: AtomicBool::new(false), own_node: Some(node) })
     }
 
     /// Sends a request to `/api/v1/<path>` and returns the body of the response. Retries while the node is unavailable.
@@ -183,7 +212,7 @@ impl<'a> RetryingClient<'a> {
                 Err(e) => e,
             };
             let is_temporary = match error.downcast_ref::<Refusal>() {
-                Some(refusal) => matches!(refusal.status.as_u16(), 429 | 502..=504),
+                Some(refusal) => refusal.is_temporary(),
                 None => self.has_answered.load(Ordering::Relaxed),
             };
             let Some(pause) = pauses.next().filter(|_| is_temporary) else { return Err(error) };
@@ -208,9 +237,13 @@ impl<'a> RetryingClient<'a> {
         if let Some(tenant) = &self.args.tenant {
             request = request.header("X-Scope-OrgID", tenant);
         }
-        let response = send(request).await.with_context(|| format!("calling {}", self.args.url))?;
-        self.has_answered.store(true, Ordering::Relaxed);
-        let (status, body) = (response.status(), response.bytes().await.context("reading the response")?);
+        let (status, body) = if let Some(node) = &self.own_node {
+            node.call(request).await?
+        } else {
+            let response = send(request).await.with_context(|| format!("calling {}", self.args.url))?;
+            self.has_answered.store(true, Ordering::Relaxed);
+            (response.status(), response.bytes().await.context("reading the response")?)
+        };
         if status.is_success() {
             return Ok(body);
         }

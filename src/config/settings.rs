@@ -108,6 +108,8 @@ section! {
         /// Whether to serve the admin API (`/api/v1/admin/…`): flushes, compaction, draining and removing nodes, and
         /// the queries of all tenants.
         enable_admin_api: bool = false;
+        /// Whether a new node without `join` imports the data that it finds in Prometheus' `--storage.tsdb.path`.
+        import_prometheus: bool = true;
         /// Tenant of the scrape jobs that name none. Empty means `anonymous`.
         scrape_tenant: String = String::new();
         /// Rule files in Prometheus format, relative to the configuration file; names may contain `*` and `?`. They are

@@ -4,6 +4,7 @@
 //!
 //! *Not here:* the flags (`cli::serve::prometheus`).
 
+use std::path::Path;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -32,19 +33,34 @@ struct Retention {
     time: Duration,
     #[serde(deserialize_with = "size")]
     size: usize,
+    /// Of the file system that holds the data directory.
+    percentage: Option<String>,
 }
 
 impl Storage {
     /// Raises the limits that would keep less than the section, and returns a warning for each.
-    pub(super) fn raise(&self, limits: &mut Limits) -> Vec<String> {
-        let Retention { time, size } = self.tsdb.retention;
+    pub(super) fn raise(&self, limits: &mut Limits, data_dir: &Path) -> Vec<String> {
+        let Retention { time, size, .. } = self.tsdb.retention;
+        let share =
+            self.tsdb.retention.percentage.as_deref().map_or(Some(0), |percent| share_of_disk(percent, data_dir));
+        let size = ByteSize(share.unwrap_or(0).max(size as u64));
         let warnings = [
             raise("retention", &mut limits.retention, Duration::ZERO..time),
             raise("retention_1h", &mut limits.retention_1h, Duration::ZERO..time),
-            raise("retention_size", &mut limits.retention_size, ByteSize(0)..ByteSize(size as u64)),
+            raise("retention_size", &mut limits.retention_size, ByteSize(0)..size),
+            share
+                .is_none()
+                .then(|| "storage.tsdb.retention.percentage is ignored: it or the disk cannot be read".to_owned()),
         ];
         warnings.into_iter().flatten().collect()
     }
+}
+
+fn share_of_disk(percent: &str, dir: &Path) -> Option<u64> {
+    let percent = percent.parse::<f64>().ok().filter(|percent| (0.0..=100.0).contains(percent))?;
+    // A new node has no directory yet.
+    let disk = std::path::absolute(dir).ok()?.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok())?;
+    Some((disk.f_blocks as f64 * disk.f_frsize as f64 * percent / 100.0) as u64)
 }
 
 /// Moves a limit within `too_low` to its end. Its start means unlimited.
@@ -58,6 +74,19 @@ fn raise<T: SettingValue + PartialOrd>(name: &str, limit: &mut T, too_low: std::
 #[cfg(test)]
 mod tests {
     use crate::config::Config;
+
+    #[test]
+    fn a_percentage_raises_a_size_and_sets_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("prometheus.yml");
+        std::fs::write(&file, "storage: {tsdb: {retention: {percentage: 80}}}").unwrap();
+        let bytes = |size: &str| {
+            let flags = [("limits.retention_size".into(), size.into())];
+            Config::load(Some(&file), &|_| None, &flags).unwrap().config.limits.retention_size.0
+        };
+        assert!(bytes("1MiB") > 1 << 20);
+        assert_eq!(bytes("0"), 0);
+    }
 
     #[test]
     fn the_files_retention_raises_that_of_a_flag_and_lowers_none() {

@@ -179,8 +179,15 @@ impl RuleEvaluator {
         let querier = self.querier_of(eval.tenant, &eval.group.definition);
         if for_state::may_restore(&eval.group.rules[eval.rule_index]) {
             let known = |name: &str| for_state::known_alerts(&self.state.read(), eval.tenant, name);
-            times =
-                Box::pin(for_state::restore(querier, &present_labels, known, alert.timing.hold_ms, eval.slot)).await?;
+            times = Box::pin(for_state::restore(
+                querier,
+                &present_labels,
+                known,
+                alert.timing.hold_ms,
+                eval.slot,
+                eval.gap.waited_ms,
+            ))
+            .await?;
         }
         let (&RuleEvaluation { group, rule_index: rule, slot, .. }, mut after) = (eval, times.clone());
         if let Err(reason) = advance(&mut after, &present_labels, slot, alert.timing) {

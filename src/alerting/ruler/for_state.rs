@@ -21,9 +21,11 @@ use crate::rules::alert::{ALERT_NAME, ALERTS_FOR_STATE, AlertTimes, Alerts};
 use crate::rules::result::{RuleSample, rule_samples};
 
 /// Prometheus' `--rules.alert.for-grace-period`: the shortest `for` that is restored, and the least that remains of it.
-const GRACE_MS: i64 = 10 * 60_000;
-/// Prometheus' `--rules.alert.for-outage-tolerance`, then a range that usually needs no bucket.
-const LOOKBACKS_MS: [i64; 2] = [60 * 60_000, 5 * 60_000];
+pub(super) const GRACE_MS: i64 = 10 * 60_000;
+/// Prometheus' `--rules.alert.for-outage-tolerance`.
+pub(super) const TOLERANCE_MS: i64 = 60 * 60_000;
+/// A range that usually needs no bucket.
+const RECENT_MS: i64 = 5 * 60_000;
 
 /// Whether a rule has neither succeeded here nor inherited alerts.
 pub(in crate::alerting) fn may_restore(rule: &RuleState) -> bool {
@@ -39,19 +41,20 @@ pub(in crate::alerting) fn known_alerts(state: &State, tenant: &TenantId, name: 
 }
 
 /// Returns those of the `present` alerts of one rule that were active before `slot`. `known` gives the
-/// [`known_alerts`] of a name. An error is transient.
+/// [`known_alerts`] of a name. The time that the rule has `waited_ms` for an import is no outage. An error is transient.
 pub(super) async fn restore(
     querier: GroupQuerier<'_>,
     present: &BTreeSet<Labels>,
     known: impl FnOnce(&str) -> BTreeSet<Labels>,
     hold_ms: i64,
     slot: i64,
+    waited_ms: i64,
 ) -> Result<Alerts, Error> {
     let Some(name) = present.first().filter(|_| hold_ms >= GRACE_MS).map(|labels| labels.get(ALERT_NAME)) else {
         return Ok(Alerts::new());
     };
     let selector = format!("{ALERTS_FOR_STATE}{{{ALERT_NAME}={}}}", Quoted(name));
-    for lookback_ms in LOOKBACKS_MS {
+    for lookback_ms in [TOLERANCE_MS + waited_ms, RECENT_MS] {
         let values = read(querier, selector.clone(), slot, lookback_ms).await?;
         let timestamps = read(querier, format!("timestamp({selector})"), slot, lookback_ms).await?;
         match (values, timestamps) {

@@ -34,6 +34,8 @@ pub(crate) struct Gap {
     pub(super) jobs: Vec<Arc<ScrapeConfig>>,
     pub(super) groups: Vec<Arc<Definition>>,
     pub(super) parse: ParseOptions,
+    /// How long new rules have waited for imported history.
+    pub(super) waited_ms: i64,
 }
 
 /// The outages that matter at `slot`: the one that ended at `resumed_ms`, and the last one that skipped slots.

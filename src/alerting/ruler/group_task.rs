@@ -23,6 +23,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
+use super::awaited_history::AwaitedHistory;
 use super::evaluation::RuleEvaluator;
 use super::grace::{Gap, outages};
 use super::pace::Pace;
@@ -272,17 +273,19 @@ impl<'a> GroupTask<'a> {
         }
         // Taken before the queries, which miss a write that ends while they run.
         self.held.extend(readers_of(&self.writer.queue.unwritten(), &self.rules));
-        let gap = self.gap_at(at.slot);
+        let awaited = AwaitedHistory::of(self.context, self.key, &self.group, at);
+        let gap = self.gap_at(at.slot, awaited.as_ref().map_or(0, AwaitedHistory::waited_ms));
         let mut results = self.context.evaluator.step(self.key, &self.group, &self.rules, at, &gap).await?;
         hold_rules(&self.group, at, &self.held, &mut results);
         for (rule, state) in self.group.definition.step(at.step).into_iter().zip(&mut results) {
             state.error = state.error.take().or_else(|| self.writer.queue.error(rule)).or_else(|| self.clipping(rule));
             state.is_estimated = state.is_estimated && self.context.supports(protocol::ESTIMATED_RULES);
         }
+        awaited.inspect(|awaited| awaited.hold(&self.group, &self.rules, &mut results));
         Ok(results)
     }
 
-    fn gap_at(&self, slot: i64) -> Gap {
+    fn gap_at(&self, slot: i64, waited_ms: i64) -> Gap {
         let (context, now) = (self.context, self.context.clock.now_ms());
         let available_ms = context.client.state.read().available_since_ms(context.pulse_time(now));
         let resumed_ms = available_ms.unwrap_or(now).max(context.liveness.started_ms());
@@ -294,7 +297,7 @@ impl<'a> GroupTask<'a> {
         let (state, tenants) = (context.client.state.read(), self.group.definition.tenants_read(self.key));
         let groups = tenants.iter().filter(|_| !outages.is_empty()).flat_map(|tenant| of_tenant(&state.groups, tenant));
         let groups = groups.map(|(_, group)| Arc::clone(&group.definition)).collect();
-        Gap { outages, jobs: jobs.unwrap_or_default(), groups, parse: context.parse }
+        Gap { outages, jobs: jobs.unwrap_or_default(), groups, parse: context.parse, waited_ms }
     }
 
     /// The error of a rule that may not see all of its range. Its results still count: they may be a page.

@@ -9,6 +9,7 @@
 //!
 //! *Not here:* deciding (`alerting::replicated`), sending alerts (`alerting::notify`).
 
+mod awaited_history;
 pub(crate) mod backfill;
 pub(crate) mod evaluation;
 pub(crate) mod for_state;

@@ -140,6 +140,11 @@ pub fn router(app: App) -> Router {
     paths::with_path_normalisation(routes, &READ_API_PREFIXES).layer(from_fn(ui::redirect_browsers))
 }
 
+/// The routes for an import that the node runs by itself. They need no login, so no socket may serve them.
+pub(crate) fn own_import_router(app: App) -> Router {
+    Router::new().nest("/api/v1/admin", admin::tenant_routes()).with_state(app)
+}
+
 /// Refuses the changes among `routes` on a read-only node.
 fn unless_read_only(app: &App, routes: Router<App>) -> Router<App> {
     let refuse = async |request: Request, next: Next| {

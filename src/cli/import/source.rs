@@ -18,6 +18,11 @@ pub(super) trait ImportSource {
     /// The approximate number of samples, for the progress bar.
     fn weight(&self) -> u64;
 
+    /// A time after which the source has no sample, as far as that is known without reading it.
+    fn newest_ms(&self) -> i64 {
+        i64::MAX
+    }
+
     /// Describes the source for a dry run.
     fn summary(&self) -> anyhow::Result<SourceSummary>;
 

@@ -99,11 +99,11 @@ impl Location {
 }
 
 /// Finds the sources at `place`, and reports the blocks that are not needed. Adds to `losses` the data that the sources
-/// lack. A place that `has_rollups` need not have blocks.
+/// lack. Fails on a place without blocks or head, unless it `may_be_empty`.
 pub(super) fn sources<'a>(
     args: &Args,
     place: &str,
-    has_rollups: bool,
+    may_be_empty: bool,
     runtime: &'a Runtime,
     losses: &mut Vec<String>,
 ) -> anyhow::Result<Vec<Box<dyn ImportSource + 'a>>> {
@@ -116,7 +116,7 @@ pub(super) fn sources<'a>(
     });
     // The head is opened before the blocks are listed, so that samples cannot move out of it unseen.
     let head = if let Location::Local(dir) = &*location { HeadFiles::open(dir)? } else { None };
-    let found = runtime.wait_for(find_blocks(&location, has_rollups || head.is_some(), losses))?;
+    let found = runtime.wait_for(find_blocks(&location, may_be_empty || head.is_some(), losses))?;
     let candidates: Vec<Candidate> = found.iter().map(|block| block.candidate.clone()).collect();
     for name in args.replica_labels.iter().chain(&args.dropped_labels) {
         let is_known = candidates.iter().any(|block| block.meta.external_labels.has(name));
@@ -329,6 +329,10 @@ impl ImportSource for BlockSource<'_> {
 
     fn weight(&self) -> u64 {
         self.meta.samples.max(1)
+    }
+
+    fn newest_ms(&self) -> i64 {
+        self.meta.range.end
     }
 
     fn summary(&self) -> anyhow::Result<SourceSummary> {

@@ -1,15 +1,17 @@
 //! The defaults that the container image and Prometheus' flags change. A file, a variable and a flag override them.
 //!
-//! *Invariants:* no default leads a node away from a data directory that it has used, or into one of Prometheus.
+//! *Invariants:* no default leads a node away from a data directory that it has used, or among the files of Prometheus.
 //!
 //! *Not here:* the built-in defaults (`config::settings`).
 
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::prometheus::Flags;
+use super::swap::{has_prometheus_data, is_swap};
 use crate::config::environment::Variables;
-use crate::config::{Config, Error};
+use crate::config::{Config, Error, Limits};
 use crate::node::is_data_dir;
 use crate::store::layout::OWNER;
 
@@ -20,6 +22,22 @@ const VARIABLES: [(&str, &str); 3] = [
     ("grpc", "METROLITH_DEFAULT_GRPC"),
 ];
 const PROMETHEUS_PORT: u16 = 9090;
+/// The volume and working directory of Prometheus' image.
+const PROMETHEUS_VOLUME: &str = "/prometheus";
+/// A node's directory within that of Prometheus, which ignores it.
+const SUBDIRECTORY: &str = "metrolith";
+
+fn is_image(variables: Variables<'_>) -> bool {
+    variables(VARIABLES[0].1).is_some()
+}
+
+/// Gives a command line of Prometheus its default `--storage.tsdb.path`, if Prometheus has stored there.
+pub(super) fn find_tsdb(flags: &mut Flags, variables: Variables<'_>) {
+    if flags.tsdb_path.is_none() && flags.config_file.is_some() {
+        let path = Path::new(if is_image(variables) { PROMETHEUS_VOLUME } else { "." }).join("data");
+        flags.tsdb_path = Some(path).filter(|path| has_prometheus_data(path) || is_data_dir(&path.join(SUBDIRECTORY)));
+    }
+}
 
 /// Returns `config` with the changed defaults.
 pub(super) fn apply(mut config: Config, flags: &Flags, variables: Variables<'_>) -> Result<Config, Error> {
@@ -32,12 +50,43 @@ pub(super) fn apply(mut config: Config, flags: &Flags, variables: Variables<'_>)
     if flags.config_file.is_some() {
         config.http = SocketAddr::new(config.http.ip(), PROMETHEUS_PORT);
     }
-    // Once Prometheus' data is imported and deleted, its directory is free, but the node lives in another.
-    let is_free = |path: &Path| !has_prometheus_data(path) && !is_data_dir(&config.data_dir);
-    if let Some(path) = flags.tsdb_path.as_ref().filter(|path| is_data_dir(path) || is_free(path)) {
-        config.data_dir.clone_from(path);
+    match &flags.tsdb_path {
+        Some(path) if is_data_dir(path) => config.data_dir.clone_from(path),
+        Some(path) if !is_data_dir(&config.data_dir) => {
+            // The node stays inside when Prometheus' files are deleted.
+            let inside = path.join(SUBDIRECTORY);
+            config.data_dir = if has_prometheus_data(path) || is_data_dir(&inside) { inside } else { path.clone() };
+        }
+        _ => {}
     }
     Ok(config)
+}
+
+/// Returns the `defaults` with which a node keeps at least as much as the Prometheus that it replaces. `loaded` is its
+/// configuration without them.
+pub(super) fn of_swap(mut defaults: Config, loaded: &Config, flags: &Flags) -> Config {
+    let needs_rollups = loaded.overrides.values().chain([&loaded.limits]).any(Limits::rollups_outlive_raw);
+    // Rollups count towards the size, and would push out raw samples for which Prometheus had room.
+    if !needs_rollups && flags.settings.iter().any(|(key, _)| key == "limits.retention_size") {
+        defaults.limits.rollups = false;
+    }
+    defaults.scraping.adds_native_histograms = flags.has_native_histograms;
+    defaults
+}
+
+/// Refuses to store in the image's mount point for Prometheus' volume if nothing is mounted there.
+pub(super) fn check_mount(config: &Config, variables: Variables<'_>) -> Result<(), Error> {
+    let device = |path: &Path| path.ancestors().find_map(|dir| dir.metadata().ok()).map(|found| found.dev());
+    let dir = &config.data_dir;
+    if is_image(variables)
+        && dir.starts_with(PROMETHEUS_VOLUME)
+        && !is_data_dir(dir)
+        && device(dir) == device(Path::new("/"))
+    {
+        let message = format!("{dir:?} would be lost with the container: mount a volume at {PROMETHEUS_VOLUME}");
+        return Err(Error::InvalidSetting { key: "data_dir".into(), message });
+    }
+    Ok(())
 }
 
 /// Refuses a data directory that is Prometheus' or a bucket, and returns what the user of Prometheus' flags must know.
@@ -61,7 +110,12 @@ pub(super) fn check(config: &Config, flags: &Flags) -> Result<Vec<String>, Error
             format!("{data_dir:?} is a bucket or a backup: name it with --bucket, and choose another --data-dir");
         return Err(Error::InvalidSetting { key: "data_dir".into(), message });
     }
-    if let Some(path) = flags.tsdb_path.as_ref().filter(|path| *path != data_dir) {
+    let is_swap = is_swap(config, flags.tsdb_path.as_deref());
+    if flags.has_native_histograms && !is_swap {
+        let advice = "they are always stored; to scrape them, set global.scrape_native_histograms";
+        warnings.push(format!("--enable-feature=native-histograms has no effect: {advice}"));
+    }
+    if let Some(path) = flags.tsdb_path.as_ref().filter(|path| *path != data_dir && !is_swap) {
         let unused = format!("--storage.tsdb.path {path:?} stays as it is, and this node stores in {data_dir:?}");
         warnings.push(if has_prometheus_data(path) { format!("{unused}. {}", import(path)) } else { unused });
     }
@@ -72,12 +126,6 @@ pub(super) fn check(config: &Config, flags: &Flags) -> Result<Vec<String>, Error
         warnings.push("unlike Prometheus, Metrolith accepts writes from every client: see --web.config.file".into());
     }
     Ok(warnings)
-}
-
-fn has_prometheus_data(dir: &Path) -> bool {
-    let has_block =
-        || dir.read_dir().into_iter().flatten().flatten().any(|entry| entry.path().join("meta.json").exists());
-    ["chunks_head", "queries.active", "wal/00000000"].iter().any(|name| dir.join(name).exists()) || has_block()
 }
 
 #[cfg(test)]
@@ -111,25 +159,48 @@ mod tests {
 
     #[test]
     fn the_node_stays_in_its_directory_and_out_of_prometheus() {
-        for (in_default, in_tsdb, uses_tsdb, warning) in [
-            (None, None, true, ""),
-            (None, NODE, true, ""),
-            (NODE, NODE, true, ""),
-            (NODE, None, false, "stays as it is"),
-            (None, BLOCK, false, "metrolith import --url http://127.0.0.1:9009 '"),
-            (None, Some("chunks_head/000001"), false, "metrolith import"),
+        for (in_default, in_tsdb, expected, warning) in [
+            (None, None, "tsdb", ""),
+            (None, NODE, "tsdb", ""),
+            (NODE, NODE, "tsdb", ""),
+            (NODE, None, "data", "stays as it is"),
+            (NODE, BLOCK, "data", "metrolith import --url http://127.0.0.1:9009 '"),
+            (None, BLOCK, "tsdb/metrolith", ""),
+            (None, Some("chunks_head/000001"), "tsdb/metrolith", ""),
+            (None, Some("metrolith/node.json"), "tsdb/metrolith", "stays as it is"),
         ] {
             let root = tempfile::tempdir().unwrap();
             let (default, tsdb) = (directory(root.path(), "data", in_default), directory(root.path(), "tsdb", in_tsdb));
-            let flags = Flags { tsdb_path: Some(tsdb.clone()), ..Flags::default() };
-            let config = apply(Config { data_dir: default.clone(), ..Config::default() }, &flags, &|_| None).unwrap();
-            assert_eq!(config.data_dir, if uses_tsdb { tsdb } else { default }, "{in_default:?} {in_tsdb:?}");
+            let flags = Flags { tsdb_path: Some(tsdb), ..Flags::default() };
+            let config = apply(Config { data_dir: default, ..Config::default() }, &flags, &|_| None).unwrap();
+            assert_eq!(config.data_dir, root.path().join(expected), "{in_default:?} {in_tsdb:?}");
             let warnings = check(&config, &flags).unwrap().concat();
             assert!(warnings.contains(warning) && warnings.is_empty() == warning.is_empty(), "{warnings}");
         }
         let root = tempfile::tempdir().unwrap();
         let config = Config { data_dir: directory(root.path(), "data", BLOCK), ..Config::default() };
         assert!(check(&config, &Flags::default()).unwrap_err().to_string().contains("holds Prometheus' data"));
+    }
+
+    #[test]
+    fn a_swap_adds_native_histograms_and_spends_no_size_on_rollups_unless_the_file_decides() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, settings) = (dir.path().join("p.yml"), vec![("limits.retention_size".into(), "1GiB".into())]);
+        let flags = Flags { settings, has_native_histograms: true, ..Flags::default() };
+        for (text, expected) in [
+            ("", (false, Some(true), Some(true))),
+            ("limits: {retention: 9d, retention_1h: 1y}", (true, Some(true), Some(true))),
+            ("limits: {rollups: true}\nglobal: {scrape_native_histograms: false}", (true, Some(false), None)),
+        ] {
+            std::fs::write(&file, format!("scrape_configs: [{{job_name: a}}]\n{text}")).unwrap();
+            let load = |defaults: Config| defaults.load_over(Some(&file), &|_| None, &flags.settings).unwrap().config;
+            let config = load(of_swap(Config::default(), &load(Config::default()), &flags));
+            let job = config.scraping.first_job();
+            assert_eq!(
+                (config.limits.rollups, job.scrape_native_histograms, job.always_scrape_classic_histograms),
+                expected
+            );
+        }
     }
 
     #[test]

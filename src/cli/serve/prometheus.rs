@@ -120,6 +120,7 @@ const FEATURES_ALWAYS_ON: [&str; 10] = [
 pub(super) struct Flags {
     pub config_file: Option<PathBuf>,
     pub tsdb_path: Option<PathBuf>,
+    pub has_native_histograms: bool,
     /// Dotted keys with their texts.
     pub settings: Vec<(String, String)>,
     pub warnings: Vec<String>,
@@ -216,7 +217,10 @@ impl Flags {
                     continue;
                 }
                 "agent" => return Err(NO_AGENT.into()),
-                "native-histograms" => "they are always stored; to scrape them, set global.scrape_native_histograms",
+                "native-histograms" => {
+                    self.has_native_histograms = true;
+                    continue;
+                }
                 "extra-scrape-metrics" => "set global.extra_scrape_metrics",
                 "auto-reload-config" => "reload with SIGHUP or POST /-/reload",
                 _ => "remove it",

@@ -66,6 +66,15 @@ impl Global {
         if self.scrape_timeout.is_zero() { DEFAULT_TIMEOUT.min(self.interval()) } else { self.scrape_timeout }
     }
 
+    /// Scrapes both forms of histograms, unless the section decides. Which of them Prometheus has stored under
+    /// `--enable-feature=native-histograms` depends on its release.
+    pub(crate) fn add_native_histograms(&mut self) {
+        if self.scrape_native_histograms.is_none() {
+            self.scrape_native_histograms = Some(true);
+            self.always_scrape_classic_histograms.get_or_insert(true);
+        }
+    }
+
     /// Validates the section, and copies to `config` what it has in common with the top level. `lines` has the keys
     /// that the file sets, and gains the copied ones. Returns warnings.
     pub(crate) fn apply(

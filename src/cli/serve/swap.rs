@@ -1,0 +1,206 @@
+//! A node that takes the place of a Prometheus, and imports its data.
+//!
+//! *Terms:* the *record* is a file in the data directory that names Prometheus' directory.
+//!
+//! *Invariants:* only a new node that founds a cluster by itself gets a record, before it stores anything else. Each
+//! start resumes the import until the record says that it is done. Prometheus' files are only read.
+//!
+//! *Not here:* the choice of the data directory (`defaults`), the import (`import::automatic`).
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, anyhow, ensure};
+use axum::Router;
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use crate::cli::import::automatic;
+use crate::cli::server::OwnNode;
+use crate::cli::units;
+use crate::config::live::ImportProgress;
+use crate::config::{Config, LiveConfig};
+use crate::env::disk::DiskSpace;
+use crate::env::{Clock, SystemClock};
+use crate::model::TenantId;
+use crate::node::is_data_dir;
+use crate::node::survivor::Survivor;
+use crate::transfer::tsdb::is_block_name;
+
+const RECORD: &str = "prometheus-import.json";
+/// Compaction rewrites the imported blocks, whose files then stay for `store.gc_age`.
+const COPIES: u64 = 2;
+
+pub(super) fn has_prometheus_data(dir: &Path) -> bool {
+    let has_block =
+        || dir.read_dir().into_iter().flatten().flatten().any(|entry| entry.path().join("meta.json").exists());
+    ["chunks_head", "queries.active", "wal/00000000"].iter().any(|name| dir.join(name).exists()) || has_block()
+}
+
+/// Whether the node has taken the place of a Prometheus, or is about to take that of the one in `tsdb`.
+pub(super) fn is_swap(config: &Config, tsdb: Option<&Path>) -> bool {
+    let is_new = !is_data_dir(&config.data_dir) && !Survivor::is_data_dir(&config.data_dir);
+    // The servers of an HA pair would each add their own samples to one cluster.
+    let is_alone = config.join.is_empty() && config.take_over_bucket.is_empty() && !config.read_only;
+    config.data_dir.join(RECORD).exists()
+        || (config.import_prometheus && is_new && is_alone && tsdb.is_some_and(has_prometheus_data))
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Record {
+    source: PathBuf,
+    /// The node has its own samples from this time on.
+    started_ms: i64,
+    is_done: bool,
+}
+
+impl Record {
+    /// Returns the import that is still to do. Fails if a new node has no place for it.
+    pub(super) fn open(config: &Config, tsdb: Option<&Path>) -> anyhow::Result<Option<Self>> {
+        let (dir, path) = (&config.data_dir, config.data_dir.join(RECORD));
+        if !config.import_prometheus || !is_swap(config, tsdb) {
+            return Ok(None);
+        }
+        // After a first start that failed, Prometheus may have run again.
+        let Some(source) = tsdb.filter(|_| !is_data_dir(dir)) else {
+            let context = || format!("read {}", path.display());
+            let record: Self = serde_json::from_slice(&fs::read(&path).with_context(context)?).with_context(context)?;
+            return Ok(Some(record).filter(|record| !record.is_done));
+        };
+        let owner = source.metadata().with_context(|| format!("read {}", source.display()))?.uid();
+        let bytes =
+            stored_bytes(source).with_context(|| format!("read {}: run as its user {owner}", source.display()))?;
+        let bucket = crate::cli::ownership::directory_of(&config.bucket);
+        if let Some(space) = bucket.and_then(|bucket| bucket.ancestors().find_map(DiskSpace::of)) {
+            check_room(bytes, space.free_bytes)?;
+        }
+        let record =
+            Self { source: std::path::absolute(source)?, started_ms: SystemClock::new().now_ms(), is_done: false };
+        fs::create_dir_all(dir).and_then(|()| record.write(dir)).with_context(|| {
+            format!(
+                "cannot store in {}: run as user {owner}, who owns Prometheus' data, or mount another volume and name it \
+                 with --data-dir",
+                dir.display()
+            )
+        })?;
+        Ok(Some(record))
+    }
+
+    fn write(&self, dir: &Path) -> io::Result<()> {
+        let temporary = dir.join(format!("{RECORD}.tmp"));
+        let mut file = File::create(&temporary)?;
+        file.write_all(&serde_json::to_vec_pretty(self)?)?;
+        file.sync_all()?;
+        fs::rename(&temporary, dir.join(RECORD))?;
+        File::open(dir)?.sync_all()
+    }
+
+    /// Makes new rules wait. The import begins when the node sends its routes, and may end with the process at any point.
+    pub(super) fn start(self, config: LiveConfig, runtime: Handle) -> anyhow::Result<oneshot::Sender<Router>> {
+        let tenant = match config.scrape_tenant.as_str() {
+            "" => TenantId::anonymous(),
+            name => TenantId::new(name).map_err(|reason| anyhow!("setting scrape_tenant: {reason}"))?,
+        };
+        let progress =
+            ImportProgress { tenant, started_ms: self.started_ms, missing_until_ms: self.started_ms, ended_ms: None };
+        config.set_import_progress(progress.clone());
+        let (sender, started) = oneshot::channel();
+        let work = move || {
+            // Otherwise the node has failed to start, and says why.
+            let Ok(routes) = started.blocking_recv() else { return };
+            let outcome =
+                catch_unwind(AssertUnwindSafe(|| self.import(&config, &progress, OwnNode { routes, runtime })));
+            if let Err(e) = outcome.unwrap_or_else(|_| Err(anyhow!("BUG: the import panicked"))) {
+                let hint = "rules run without the rest: keep Prometheus' files, and restart the node to try again";
+                tracing::error!(error = format!("{e:#}"), hint, "the import of Prometheus' data is incomplete");
+            }
+            let ended_ms = Some(SystemClock::new().now_ms());
+            config.set_import_progress(ImportProgress { missing_until_ms: i64::MIN, ended_ms, ..progress });
+        };
+        std::thread::Builder::new().name("import".into()).spawn(work).context("start the import")?;
+        Ok(sender)
+    }
+
+    fn import(mut self, config: &LiveConfig, progress: &ImportProgress, node: OwnNode) -> anyhow::Result<()> {
+        let source = self.source.display().to_string();
+        ensure!(has_prometheus_data(&self.source), "it is no longer in {source}");
+        tracing::info!(%source, "importing Prometheus' data, newest first: each rule starts once its range is there");
+        let advance = |newest_ms: i64| {
+            let missing_until_ms = newest_ms.min(progress.started_ms);
+            config.set_import_progress(ImportProgress { missing_until_ms, ..progress.clone() });
+        };
+        let failed = automatic::run(&source, &progress.tenant, node, &advance)?;
+        ensure!(failed == 0, "{failed} of its parts failed");
+        self.is_done = true;
+        self.write(&config.data_dir).with_context(|| format!("write {RECORD}"))?;
+        tracing::info!(%source, "Prometheus' data is imported");
+        Ok(())
+    }
+}
+
+/// The size of the blocks and head chunks. The write-ahead log mostly repeats the latter.
+fn stored_bytes(tsdb: &Path) -> io::Result<u64> {
+    let mut bytes = 0;
+    for entry in tsdb.read_dir()? {
+        let entry = entry?;
+        if entry.file_name().to_str().is_some_and(|name| name == "chunks_head" || is_block_name(name)) {
+            bytes += bytes_below(&entry.path())?;
+        }
+    }
+    Ok(bytes)
+}
+
+fn bytes_below(path: &Path) -> io::Result<u64> {
+    let found = path.metadata()?;
+    if found.is_dir() { path.read_dir()?.map(|entry| bytes_below(&entry?.path())).sum() } else { Ok(found.len()) }
+}
+
+fn check_room(stored_bytes: u64, free_bytes: u64) -> anyhow::Result<()> {
+    let needed_bytes = stored_bytes.saturating_mul(COPIES);
+    ensure!(
+        needed_bytes <= free_bytes,
+        "importing Prometheus' data needs {}, but {} are free: enlarge the volume, mount another and name it with \
+         --data-dir, or start without the history with --import-prometheus=false",
+        units::bytes(needed_bytes),
+        units::bytes(free_bytes)
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_new_single_node_imports_and_only_until_it_is_done() {
+        let tsdb = tempfile::tempdir().unwrap();
+        let config = Config { data_dir: tsdb.path().join("metrolith"), ..Config::default() };
+        let open = |config: &Config| Record::open(config, Some(tsdb.path())).unwrap();
+        assert!(open(&config).is_none(), "no data");
+        fs::create_dir(tsdb.path().join("chunks_head")).unwrap();
+        assert!(open(&Config { import_prometheus: false, ..config.clone() }).is_none());
+        assert!(open(&Config { join: "a:1".into(), ..config.clone() }).is_none());
+        let first = open(&config).unwrap();
+        fs::write(config.data_dir.join("node.json"), "{}").unwrap();
+        assert_eq!(open(&config).unwrap().started_ms, first.started_ms);
+        Record { is_done: true, ..first }.write(&config.data_dir).unwrap();
+        assert!(open(&config).is_none(), "done");
+        fs::remove_file(config.data_dir.join(RECORD)).unwrap();
+        assert!(open(&config).is_none(), "a node of an earlier release");
+    }
+
+    #[test]
+    fn the_blocks_must_fit_twice() {
+        let tsdb = tempfile::tempdir().unwrap();
+        for dir in ["01ARZ3NDEKTSV4RRFFQ69G5FAV/chunks", "snapshots"].map(|dir| tsdb.path().join(dir)) {
+            fs::create_dir_all(&dir).unwrap();
+            fs::write(dir.join("000001"), [0_u8; 100]).unwrap();
+        }
+        let bytes = stored_bytes(tsdb.path()).unwrap();
+        assert_eq!([199, 200].map(|free| check_room(bytes, free).is_ok()), [false, true]);
+    }
+}
