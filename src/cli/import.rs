@@ -19,6 +19,7 @@ pub(super) mod backup;
 mod blocks;
 pub(super) mod data_dir;
 mod dumps;
+mod ended;
 mod generated;
 mod rollup_file;
 mod source;
@@ -99,6 +100,10 @@ pub(super) struct Args {
     /// External label to drop without skipping any block, such as the replica label of Thanos Receive; repeatable
     #[arg(long = "drop-label", value_name = "NAME")]
     dropped_labels: Vec<String>,
+    /// Import raw samples only before this time, at which Metrolith began to scrape the same targets: RFC 3339 or
+    /// Unix seconds
+    #[arg(long, value_name = "TIME", value_parser = parse_end, conflicts_with = "generate")]
+    end: Option<i64>,
     /// Format of the files [default: detected]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
@@ -128,6 +133,12 @@ pub(super) struct Args {
 pub(super) fn parse_label(text: &str) -> Result<(String, String), String> {
     let pair = text.split_once('=').filter(|(name, value)| !name.is_empty() && !value.is_empty());
     pair.map(|(name, value)| (name.to_owned(), value.to_owned())).ok_or_else(|| "expected NAME=VALUE".to_owned())
+}
+
+/// A relative time would differ when an interrupted import is repeated.
+fn parse_end(text: &str) -> Result<i64, String> {
+    let is_absolute = text.starts_with(|c: char| c.is_ascii_digit());
+    time::parse_ms(text, 0).ok().filter(|_| is_absolute).ok_or_else(|| "expected RFC 3339 or Unix seconds".to_owned())
 }
 
 impl Args {
@@ -274,6 +285,9 @@ fn find_sources<'a>(
         for path in rollups {
             sources.insert(0, Box::new(rollup_file::RollupFile::open(args, &path)?));
         }
+    }
+    if let Some(end_ms) = args.end {
+        sources = sources.into_iter().map(|source| ended::at(end_ms, source)).collect();
     }
     let mut ids = BTreeSet::new();
     sources.retain(|source| ids.insert(source.id()));

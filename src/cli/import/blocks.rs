@@ -144,6 +144,8 @@ pub(super) struct BlockUploader<'a> {
     oldest_by_matchers: Vec<(Vec<Matcher>, i64)>,
     /// The length of the aligned periods in which series are pushed, in milliseconds.
     pub period_ms: i64,
+    /// The time of `--end`.
+    pub end_ms: Option<i64>,
     /// The block being written, and the number of its values.
     open: Option<(BlockWriter, usize)>,
     rollups: RollupBuffer,
@@ -173,6 +175,7 @@ impl<'a> BlockUploader<'a> {
             accepted: TimeRange::new(state.oldest_ms.max(EARLIEST_MS), state.newest_ms),
             oldest_by_matchers,
             period_ms: [DAY_MS, DAY_MS / 3].into_iter().find(|ms| *ms <= state.longest_block_ms).unwrap_or(WINDOW_MS),
+            end_ms: None,
             open: None,
             protocol_level: reply.protocol_level,
             rollups: RollupBuffer::default(),
@@ -211,6 +214,9 @@ impl<'a> BlockUploader<'a> {
         mut samples: Columns,
         exemplars: &[Exemplar],
     ) -> anyhow::Result<()> {
+        if let Some(end_ms) = self.end_ms {
+            samples = super::ended::cut(&samples, end_ms, self.period_of(end_ms));
+        }
         let accepted = self.accepted_for(labels);
         let too_old = samples.timestamps.partition_point(|t| *t < accepted.start);
         let too_new = samples.len() - samples.timestamps.partition_point(|t| *t <= accepted.end);

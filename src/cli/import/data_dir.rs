@@ -26,6 +26,7 @@ pub(super) fn import_all(args: &Args, client: &RetryingClient<'_>) -> anyhow::Re
         args.server.tenant.is_none() && !changes_series,
         "a node's data directory keeps its tenants and labels: omit those flags"
     );
+    ensure!(args.end.is_none(), "a node's data directory is imported whole: omit --end");
     let mut losses = Vec::new();
     for path in &args.sources {
         import(args, client, Path::new(path), &mut losses).with_context(|| path.clone())?;
