@@ -1,13 +1,17 @@
 //! The program in the place of Prometheus, and in a container.
 
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use metrolith::model::{Columns, Labels, TimeRange};
+use metrolith::transfer::{Series, export};
 use serde_json::json;
 
-use crate::support::free_port;
+use crate::support::http::Api;
 use crate::support::node::Setup;
 use crate::support::program::Program;
+use crate::support::{free_port, now_ms, until};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_metrolith");
 
@@ -32,6 +36,50 @@ async fn the_flags_of_prometheus_run_a_node_whose_health_check_needs_no_login() 
     assert_eq!(ready(format!(":{},:{port}", free_port())), Some(0));
     assert!(dir.path().join("tsdb/node.json").exists() && !dir.path().join("data").exists());
     assert!(node.log().contains("--web.console.templates has no effect"), "{}", node.tail());
+}
+
+/// Writes a block of Prometheus with one sample.
+fn write_block(tsdb: &Path, labels: &[(&str, &str)], t: i64, value: f64) {
+    let (mut blocks, mut samples) = (export::to_tsdb(tsdb).unwrap(), Columns::default());
+    samples.push_float(t, value);
+    let labels = Labels::from_pairs(labels.iter().copied());
+    blocks.write(TimeRange::new(t, t), &[Series { labels, samples }]).unwrap();
+    blocks.finish().unwrap();
+}
+
+async fn value(api: &Api, query: &str) -> Option<String> {
+    Some(api.instant(query, now_ms()).await.ok()?[0]["value"][1].as_str()?.to_owned())
+}
+
+#[tokio::test]
+async fn a_new_node_imports_prometheus_data_across_a_crash_before_its_rules_start() {
+    let (dir, port, grpc, now) = (tempfile::tempdir().unwrap(), free_port(), free_port(), now_ms());
+    let (tsdb, timeout) = (dir.path().join("data"), Duration::from_secs(120));
+    write_block(&tsdb, &[("__name__", "backup")], now - 36_000_000, 1.0);
+    let age = [("__name__", "ALERTS_FOR_STATE"), ("alertname", "Old")];
+    write_block(&tsdb, &age, now - 60_000, (now / 1000 - 7200) as f64);
+    let rules = json!([
+        {"record": "backups", "expr": "count_over_time(backup[1d]) or vector(0)"},
+        {"alert": "Old", "expr": "backups", "for": "1h"},
+    ]);
+    let groups = json!({"groups": [{"name": "g", "interval": "1s", "rules": rules}]});
+    std::fs::write(dir.path().join("rules.yml"), groups.to_string()).unwrap();
+    std::fs::write(dir.path().join("prometheus.yml"), "rule_files: [rules.yml]").unwrap();
+    let start = |crash_point: &str| {
+        let flags = format!("--config.file=prometheus.yml --http=127.0.0.1:{port} --grpc=127.0.0.1:{grpc} --shards=1");
+        let mut command = Command::new(BINARY);
+        command.args(flags.split(' ')).current_dir(dir.path()).env("METROLITH_CRASH_AT", crash_point);
+        Program::start("metrolith", dir.path(), command)
+    };
+    let mut first = start("import-uploaded:2");
+    first.wait_for_exit(timeout).await;
+    assert!(first.log().contains("crash point"), "{}", first.tail());
+
+    let (_node, api) = (start("none"), Api::new(&format!("http://127.0.0.1:{port}")));
+    until("the alert fires with its age", timeout, || value(&api, "ALERTS{alertname='Old', alertstate='firing'}"))
+        .await;
+    assert_eq!(value(&api, "min_over_time(backups[1h])").await.as_deref(), Some("1"));
+    assert!(tsdb.join("metrolith/node.json").exists());
 }
 
 #[tokio::test]
