@@ -6,9 +6,12 @@
 
 use std::sync::Arc;
 
+use tokio::sync::Semaphore;
+
 use crate::config::relabel::NameScheme;
 use crate::config::scrape::{Protocol, ScrapeConfig};
 use crate::config::value::SettingValue;
+use crate::env::work::cores;
 use crate::model::{Labels, LabelsBuilder, TenantId};
 use crate::relabel::Relabeller;
 
@@ -46,6 +49,8 @@ pub(crate) struct Job {
     pub config: Arc<ScrapeConfig>,
     /// This node's name, if every node scrapes the job's targets.
     pub node: Option<String>,
+    /// The job's places in the node's queue of small bodies.
+    pub(super) parse_turns: Semaphore,
     default_labels: Labels,
 }
 
@@ -63,6 +68,7 @@ impl Job {
             has_legacy_names: names == NameScheme::Legacy,
             extra_scrape_metrics: config.extra_scrape_metrics.unwrap_or_default(),
             node: None,
+            parse_turns: Semaphore::new(cores()),
             default_labels: default_labels(config),
             config: Arc::clone(config),
         })

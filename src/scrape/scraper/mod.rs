@@ -8,7 +8,8 @@
 //! *Invariants:*
 //! - A failed scrape yields its report and stale markers, and nothing of its body.
 //! - No value that arrived after tick + timeout is used, and a pause of this node is not blamed on the target.
-//! - A scrape holds nothing shared while it waits for its target. Small bodies never queue behind large ones.
+//! - A scrape holds nothing shared while it waits for its target. Small bodies never queue behind large ones, or
+//!   behind the backlog of another job.
 //!
 //! *Not here:* ticks, ownership and writing (`scrape`), the formats (`exposition`).
 
@@ -153,7 +154,10 @@ impl Scraper {
     async fn convert(&mut self, tick_ms: i64, duration: Duration, body: Result<Body, FetchError>) -> Option<Scraped> {
         // The last size counts too: its series may need markers, and gzip's trailer can understate this one.
         let bytes = body.as_ref().map_or(0, Body::size_hint).max(self.state.body_bytes);
-        let queue = if bytes < LARGE_BODY_BYTES { &self.node.small_bodies } else { &self.node.large_bodies };
+        let (_turn, queue) = match bytes < LARGE_BODY_BYTES {
+            true => (self.job.parse_turns.acquire().await.ok(), &self.node.small_bodies),
+            false => (None, &self.node.large_bodies),
+        };
         let _permit = queue.acquire().await;
         let (node, job, target) = (Arc::clone(&self.node), Arc::clone(&self.job), Arc::clone(&self.target));
         let mut state = std::mem::take(&mut self.state);

@@ -345,6 +345,24 @@ async fn a_silent_target_is_down_but_a_paused_node_writes_nothing() {
     }
 }
 
+#[tokio::test]
+async fn a_target_does_not_wait_for_the_backlog_of_another_job() {
+    let (clock, parsed) = (Arc::new(ManualClock::at(0)), Mutex::new(Vec::new()));
+    let fetch = Arc::new(Scripted { clock: Arc::clone(&clock), next: Mutex::default() });
+    let node = Scrapers::new(clock, Metrics::default(), &Memory::default());
+    let jobs = [(); 2].map(|()| Arc::new(job("")));
+    // One core, which is busy until all bodies wait.
+    jobs[0].parse_turns.forget_permits(jobs[0].parse_turns.available_permits() - 1);
+    node.small_bodies.forget_permits(node.small_bodies.available_permits());
+    let parse = async |n: usize| {
+        let mut scraper = Scraper::new(&node, Arc::clone(&jobs[n]), target(&jobs[n], "h").into(), fetch.clone());
+        scraper.convert(0, Duration::ZERO, Ok(Body::new(TEXT, "a 1"))).await.unwrap();
+        parsed.lock().push(n);
+    };
+    tokio::join!(parse(0), parse(0), parse(0), parse(1), async { node.small_bodies.add_permits(1) });
+    assert_eq!(*parsed.lock(), [0, 1, 0, 0]);
+}
+
 /// Returns the request.
 async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin, head: &str, body: &[u8]) -> String {
     let mut request = String::new();
