@@ -7,14 +7,15 @@ The peak is that of anonymous resident memory, which is what a kernel without sw
 Environment: LIMITS in MiB ("256 512"), INPUTS (all), STEP seconds (12), METROLITH (path of a release build).
 """
 
+import asyncio
 import concurrent.futures
 import contextlib
 import gzip
-import http.server
 import json
 import os
 import pathlib
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -58,17 +59,21 @@ def exposition(series: int) -> bytes:
     return gzip.compress(b"".join(b'requests_total{code="200",path="/orders/%d"} 1\n' % n for n in range(series)), 1)
 
 
-class World(http.server.ThreadingHTTPServer):
-    """Targets, HTTP discovery, a Kubernetes API server, and a receiver that never answers."""
+class World:
+    """Targets, HTTP discovery, a Kubernetes API server, and a receiver that never answers.
 
-    request_queue_size = 4096
+    It has one thread, because one for each scrape would take the node's CPU time.
+    """
 
-    def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), Handler)
-        self.address = f"127.0.0.1:{self.server_port}"
+    def __init__(self, stack: contextlib.ExitStack) -> None:
+        listener = socket.create_server(("127.0.0.1", 0))
+        self.address = f"127.0.0.1:{listener.getsockname()[1]}"
         self.bodies = {"/small": exposition(10), "/large": exposition(10), "/sd": b"[]"}
         self.monitors = 0
-        threading.Thread(target=self.serve_forever, daemon=True).start()
+        self.loop = asyncio.new_event_loop()
+        self.loop.run_until_complete(self.loop.create_server(lambda: Connection(self), sock=listener, backlog=4096))
+        threading.Thread(target=self.loop.run_forever, daemon=True).start()
+        stack.callback(self.loop.call_soon_threadsafe, self.loop.stop)
 
     def page(self, path: str, first: int) -> bytes:
         count = self.monitors if path == MONITORS else 0
@@ -83,26 +88,35 @@ class World(http.server.ThreadingHTTPServer):
         return json.dumps({"metadata": {"resourceVersion": str(count), "continue": following}, "items": items}).encode()
 
 
-class Handler(http.server.BaseHTTPRequestHandler):
-    server: World
+class Connection(asyncio.Protocol):
+    """Answers one GET, and no POST."""
 
-    def do_GET(self) -> None:
-        path, _, text = self.path.partition("?")
-        query = dict(urllib.parse.parse_qsl(text))
+    def __init__(self, world: World) -> None:
+        self.world, self.request = world, b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        self.transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        self.request += data
+        if self.request.startswith(b"POST"):
+            self.transport.pause_reading()
+            self.world.loop.call_later(60, self.transport.close)
+        elif self.request.endswith(b"\r\n\r\n"):
+            path, _, text = self.request.split()[1].decode().partition("?")
+            query = dict(urllib.parse.parse_qsl(text))
+            self.world.loop.call_later(1 if "watch" in query else 0, self.answer, path, query)
+
+    def answer(self, path: str, query: dict[str, str]) -> None:
         if "watch" in query:
-            time.sleep(1)
-            has_expired = path == MONITORS and query["resourceVersion"] != str(self.server.monitors)
+            has_expired = path == MONITORS and query["resourceVersion"] != str(self.world.monitors)
             body = b'{"type": "ERROR", "object": {"code": 410}}\n' if has_expired else b""
         else:
-            body = self.server.bodies.get(path) or self.server.page(path, int(query.get("continue", "0")))
+            body = self.world.bodies.get(path) or self.world.page(path, int(query.get("continue", "0")))
         kind = b"text/plain\r\nContent-Encoding: gzip" if body.startswith(b"\x1f") else b"application/json"
-        # The node hangs up on what it refuses.
-        with contextlib.suppress(OSError):
-            self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: %s\r\nContent-Length: %d\r\n\r\n" % (kind, len(body)))
-            self.wfile.write(body)
-
-    def do_POST(self) -> None:
-        time.sleep(60)
+        self.transport.write(b"HTTP/1.0 200 OK\r\nContent-Type: %s\r\nContent-Length: %d\r\n\r\n%s" % (kind, len(body), body))
+        self.transport.close()
 
 
 class Node:
@@ -138,11 +152,9 @@ class Run:
     """One input at one limit."""
 
     def __init__(self, limit_mib: int, stack: contextlib.ExitStack) -> None:
-        self.limit_mib, self.stack, self.world = limit_mib, stack, stack.enter_context(World())
+        self.limit_mib, self.stack, self.world = limit_mib, stack, World(stack)
         # The small target must not wait in the flood's queue of connections.
-        self.bystander = stack.enter_context(World())
-        stack.callback(self.bystander.shutdown)
-        stack.callback(self.world.shutdown)
+        self.bystander = World(stack)
         self.directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="overload-")))
         self.nodes: list[Node] = []
         self.faults: list[str] = []
@@ -224,8 +236,8 @@ def large_target(run: Run) -> bool:
 def discover(run: Run, per_mib: float) -> bool:
     run.start()
     for count in run.steps(per_mib):
-        groups = [{"targets": [run.world.address], "labels": {"pod": f"p{n}"}} for n in range(count)]
-        run.world.bodies["/sd"] = json.dumps(groups).encode()
+        group = b'{"targets": ["%s"], "labels": {"pod": "p%%d"}}' % run.world.address.encode()
+        run.world.bodies["/sd"] = b"[%s]" % b", ".join(group % n for n in range(count))
     return soon(run.names_shortage)
 
 
