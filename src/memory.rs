@@ -6,6 +6,7 @@
 //! - No caller waits for room. None is refused on an old measurement, or for pages that the allocator can give back.
 //! - An input of unknown size asks for as much again as it already holds. So the largest is refused first, while there
 //!   is still room for the others.
+//! - A reservation never refuses small routine work, which the margin covers.
 //!
 //! *Not here:* the shares of heads, queries and caches (`config::container`), measuring (`telemetry::resident`).
 
@@ -107,7 +108,10 @@ impl Memory {
     pub(crate) fn admit(&self, bytes: usize, need: Need) -> Result<(), Shortage> {
         let Some(budget) = &self.0 else { return Ok(()) };
         let ceiling = budget.limit - need as usize * self.margin() / 2;
-        let fits = |resident: usize| (resident + budget.reserved.load(Relaxed)).saturating_add(bytes) <= ceiling;
+        // What its holder has filled of a reservation counts twice, so the sum can exceed any ceiling.
+        let is_small_routine = need == Need::Routine && self.need_of(bytes) == Need::Routine;
+        let reserved = || if is_small_routine { 0 } else { budget.reserved.load(Relaxed) };
+        let fits = |resident: usize| (resident + reserved()).saturating_add(bytes) <= ceiling;
         let is_recent = budget.asked.fetch_add(bytes, Relaxed).saturating_add(bytes) <= self.margin() / SMALL_DIVISOR;
         if (is_recent && fits(budget.measured.load(Relaxed))) || fits(budget.measure()) {
             return Ok(());
@@ -130,6 +134,12 @@ impl Memory {
             budget.reserved.fetch_add(bytes, Relaxed);
         }
         Ok(Reservation { memory: self.clone(), bytes })
+    }
+
+    /// Reserves for work that could also wait, if nothing else would be refused once `bytes` are both filled and reserved.
+    pub(crate) fn reserve_spare(&self, bytes: usize) -> Option<Reservation> {
+        let reserved = self.0.as_ref().map_or(0, |budget| budget.reserved.load(Relaxed));
+        self.admit(reserved + 2 * bytes, Need::Growth).and_then(|()| self.reserve(bytes, Need::Growth)).ok()
     }
 
     /// Notices what has grown without asking, such as the replicas that follow other nodes.
@@ -214,6 +224,29 @@ pub(crate) mod tests {
         assert!(memory.reserve(41, Need::Extra).is_err() && memory.admit(40, Need::Extra).is_ok());
         drop(first);
         assert_eq!(memory.admit(100, Need::Extra), Ok(()));
+    }
+
+    #[test]
+    fn a_filled_reservation_refuses_no_small_scrape() {
+        let pages = Arc::new(Pages::default());
+        let memory = Memory::new(256 << 20, pages.clone());
+        let _parsing = memory.reserve(150 << 20, Need::Routine).unwrap();
+        for (mib, is_admitted) in [(150, true), (236, false)] {
+            pages.used.store(mib << 20, Relaxed);
+            memory.refresh();
+            assert_eq!(memory.admit(1 << 20, Need::Routine).is_ok(), is_admitted, "{mib} MiB");
+            assert!(memory.admit(2 << 20, Need::Routine).is_err() && memory.admit(1, Need::Push).is_err());
+        }
+    }
+
+    #[test]
+    fn work_that_could_wait_refuses_no_new_series() {
+        let pages = Arc::new(Pages::default());
+        let memory = Memory::new(256 << 20, pages.clone());
+        let flushes: Vec<_> = (0..9).filter_map(|_| memory.reserve_spare(30 << 20)).collect();
+        pages.used.store(flushes.len() * (30 << 20), Relaxed);
+        memory.refresh();
+        assert_eq!((flushes.len(), memory.admit(1, Need::Growth)), (3, Ok(())));
     }
 
     #[test]

@@ -46,7 +46,6 @@ use crate::ingest::shard::entry::{close_entry, flushed_entry, seal_entry};
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::machine::{ClosedWindow, LockedShard};
 use crate::ingest::shard::registry::Shards;
-use crate::memory::Need;
 use crate::meta::upgrade::{directory_for, schema_for};
 use crate::meta::{self, Command, Commit, MetaReply, Refusal, Views, protocol, shard_of_group};
 use crate::model::time::WINDOW_MS;
@@ -290,7 +289,7 @@ impl Flusher {
 
     async fn flush_in_lane(&self, shard: &Arc<Shard>, lanes: &Lanes) -> Result<(), IngestError> {
         let bytes = flush_bytes(&shard.state.lock_read().head);
-        let reserve = || self.shards.memory.reserve(bytes, Need::Extra).ok();
+        let reserve = || self.shards.memory.reserve_spare(bytes);
         lanes.run(reserve, self.flush_shard(shard)).await.inspect_err(|e| {
             self.metrics.flush_failures.inc();
             let message = "flush failed, the windows stay in memory and in the log until it succeeds";
