@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
+use super::lane::CONCURRENT_WRITES;
 use crate::config::relabel::NameScheme;
 use crate::config::scrape::{Protocol, ScrapeConfig};
 use crate::config::value::SettingValue;
@@ -51,6 +52,8 @@ pub(crate) struct Job {
     pub node: Option<String>,
     /// The job's places in the node's queue of small bodies.
     pub(super) parse_turns: Semaphore,
+    /// Its places in the tenant's queue of writes.
+    pub(super) write_turns: Arc<Semaphore>,
     default_labels: Labels,
 }
 
@@ -69,6 +72,7 @@ impl Job {
             extra_scrape_metrics: config.extra_scrape_metrics.unwrap_or_default(),
             node: None,
             parse_turns: Semaphore::new(cores()),
+            write_turns: Arc::new(Semaphore::new(CONCURRENT_WRITES)),
             default_labels: default_labels(config),
             config: Arc::clone(config),
         })

@@ -4,19 +4,19 @@
 //! retries, would keep a busy cluster from electing the leaders that they wait for.
 //!
 //! *Invariants:* a combined write succeeds only if nothing was refused, because its outcome does not tell whose samples
-//! were. Storing a scrape again is harmless.
+//! were. Storing a scrape again is harmless. No write waits for the backlog of another job.
 //!
 //! *Not here:* the order and the retries of one target's scrapes (`writer`).
 
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::ingest::combiner::Combiner;
 use crate::model::labels::LabelBounds;
 use crate::model::{Batch, BatchBuilder, TenantId};
 
-const CONCURRENT_WRITES: usize = 32;
+pub(super) const CONCURRENT_WRITES: usize = 32;
 /// Writers that are due at the same time wake within this.
 const GATHERING: Duration = Duration::from_millis(5);
 
@@ -31,13 +31,19 @@ pub(super) enum Combined {
 
 /// The writes of one tenant's scrapes on this node.
 pub(super) struct Lane {
-    pub permits: Semaphore,
+    permits: Semaphore,
     combiner: Combiner<Combined>,
 }
 
 impl Lane {
     pub(super) fn new(tenant: TenantId) -> Self {
         Self { permits: Semaphore::new(CONCURRENT_WRITES), combiner: Combiner::new(tenant) }
+    }
+
+    /// Waits until a scrape may be written by itself, as all those of a job are whose series a limit refuses.
+    pub(super) async fn turn<'a>(&'a self, job_turns: &'a Semaphore) -> [Option<SemaphorePermit<'a>>; 2] {
+        // The semaphores are never closed.
+        [job_turns.acquire().await.ok(), self.permits.acquire().await.ok()]
     }
 
     /// Stores a scrape together with others, by the `write` of one of them.
@@ -61,6 +67,23 @@ mod tests {
     use super::*;
     use crate::model::Labels;
     use crate::scrape::scraper::stale_markers;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_does_not_wait_for_the_backlog_of_another_job() {
+        let (lane, start) = (Lane::new(TenantId::anonymous()), tokio::time::Instant::now());
+        let jobs = [CONCURRENT_WRITES; 2].map(Semaphore::new);
+        let write = async |job: usize| {
+            let _turn = lane.turn(&jobs[job]).await;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            start.elapsed().as_secs()
+        };
+        let later = async {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            write(1).await
+        };
+        let (flood, other) = tokio::join!(join_all((0..10 * CONCURRENT_WRITES).map(|_| write(0))), later);
+        assert_eq!((flood.into_iter().max(), other), (Some(11), 2));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn small_scrapes_share_bounded_writes_and_their_results() {

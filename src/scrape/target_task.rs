@@ -56,10 +56,11 @@ impl TargetTask {
     /// Runs until `plans` is closed or the node halts.
     pub(super) async fn run(self, plans: watch::Receiver<Plan>) {
         let tenant = plans.borrow().job.tenant.clone();
+        let turns = Arc::clone(&plans.borrow().job.write_turns);
         let mut is_halted = self.context.signals.is_halted.subscribe();
         // The writer takes scrapes out after each attempt, and bounds them.
         let (sender, receiver) = mpsc::unbounded_channel();
-        let writer = Writer::new(&self.context, &tenant, &self.target, &self.state, &*self.is_listed);
+        let writer = Writer::new(&self.context, &tenant, &self.target, &self.state, &*self.is_listed, &turns);
         tokio::join!(self.scrape_ticks(plans, &mut is_halted, sender), writer.run(receiver));
     }
 

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::sleep;
 
@@ -80,6 +81,7 @@ pub(super) struct Writer<'a> {
     target: &'a Target,
     state: &'a Mutex<TargetState>,
     is_listed: &'a IsListed,
+    job_turns: &'a Semaphore,
     queue: VecDeque<Pending>,
     /// When this node took the target, in monotonic time and in cluster time.
     owned_since: (Duration, i64),
@@ -100,6 +102,7 @@ impl<'a> Writer<'a> {
         target: &'a Target,
         state: &'a Mutex<TargetState>,
         is_listed: &'a IsListed,
+        job_turns: &'a Semaphore,
     ) -> Self {
         Self {
             context,
@@ -107,6 +110,7 @@ impl<'a> Writer<'a> {
             target,
             state,
             is_listed,
+            job_turns,
             queue: VecDeque::new(),
             owned_since: (context.clock.monotonic(), context.clock.now_ms()),
             last_written_tick: None,
@@ -214,7 +218,7 @@ impl<'a> Writer<'a> {
     async fn release_markers(&mut self) {
         let Some(mut markers) = self.withheld.take() else { return };
         let lane = self.context.lane_of(self.tenant);
-        let _permit = lane.permits.acquire().await;
+        let _turn = lane.turn(self.job_turns).await;
         if let Err(error) =
             self.context.ingest.store_from(Origin::Scrape, self.tenant, (&mut markers, LabelBounds::UNKNOWN)).await
         {
@@ -260,7 +264,7 @@ impl<'a> Writer<'a> {
                 Combined::Alone => {}
             }
         }
-        let _permit = lane.permits.acquire().await;
+        let _turn = lane.turn(self.job_turns).await;
         self.contact_since()?;
         let result =
             Box::pin(context.ingest.store_from(Origin::Scrape, tenant, (&mut scraped.batch, scraped.bounds))).await;
