@@ -279,3 +279,33 @@ fn one_value_follows_the_operators_objects() {
         release.iter().any(|((kind, _), role)| kind == "ClusterRole" && role.to_string().contains("servicemonitors"))
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
+async fn the_commands_of_the_timer_and_the_cron_job_take_backups() {
+    let (data, backups) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let node = support::node::Setup::new(data.path()).flag("shards", "1").start().await;
+    let (location, url) = (backups.path().to_str().unwrap(), node.api.url.clone());
+    let expect_backup = |command: &mut Command| {
+        let output = command.current_dir("/").output().unwrap();
+        assert!(
+            output.status.success() && String::from_utf8_lossy(&output.stdout).contains("removed 0 older"),
+            "{output:?}"
+        );
+    };
+    let (program, unit) = (env!("CARGO_BIN_EXE_metrolith"), text("systemd/metrolith-backup.service"));
+    let arguments = unit.lines().find_map(|line| line.strip_prefix("ExecStart=metrolith ")).unwrap();
+    let script = format!("set -a\n{}\nexec \"$0\" {arguments}", text("systemd/backup.env"));
+    let variables = [("BACKUP", location), ("METROLITH_URL", url.as_str())];
+    expect_backup(Command::new("/bin/sh").args(["-c", &script, program]).env_clear().envs(variables));
+    if let Some(release) =
+        objects(&["--set", &format!("backup.to=s3://b/m,backup.url={url},config.enable_admin_api=true")])
+    {
+        let job = &release[&("CronJob".to_owned(), "metrolith-backup".to_owned())];
+        let arguments = strings(job, "/spec/jobTemplate/spec/template/spec/containers/0/args");
+        expect_backup(
+            Command::new(program).args(arguments.iter().map(|word| word.replace("s3://b/m", location))).env_clear(),
+        );
+    }
+    node.stop().await;
+}
