@@ -1,6 +1,6 @@
 //! Keeps new rules from starting until the node has imported the part of Prometheus' history that they read.
 //!
-//! *Invariants:* a rule that waits stays unevaluated: it has not failed, and its alerts can still get their age. A rule
+//! *Invariants:* a rule that waits stays unevaluated, so its alerts can still get their age. A rule
 //! that has started never waits. No rule waits for history longer than its own range, whatever becomes of the import.
 //!
 //! *Not here:* the import (`cli::import::automatic`), the ages (`for_state`).
@@ -19,6 +19,8 @@ use crate::rules::inputs;
 
 /// For this long after the import, rules still start in the order of their dependencies.
 const SETTLING_MS: i64 = 5 * 60_000;
+/// A rule that has waited this long counts as failing, so that the operator hears of it.
+const PATIENCE_MS: i64 = 60 * 60_000;
 
 /// What the rules of a group lack at one step.
 pub(super) struct AwaitedHistory {
@@ -57,7 +59,9 @@ impl AwaitedHistory {
         for (rule, result) in group.definition.step(self.at.step).into_iter().zip(results) {
             let before = &group.rules[rule];
             if is_unstarted(before) && self.lacks_input(&rules[rule]) {
-                result.clone_from(before);
+                let is_overdue = self.waited_ms() > PATIENCE_MS;
+                let error = is_overdue.then(|| "it waits for the import of Prometheus' data: see the log".to_owned());
+                *result = RuleState { error, ..before.clone() };
             }
         }
     }

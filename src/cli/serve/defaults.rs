@@ -111,6 +111,10 @@ pub(super) fn check(config: &Config, flags: &Flags) -> Result<Vec<String>, Error
         return Err(Error::InvalidSetting { key: "data_dir".into(), message });
     }
     let is_swap = is_swap(config, flags.tsdb_path.as_deref());
+    if is_swap && !config.limits.rollups && config.limits.retention_size.0 > 0 {
+        let remedy = "for faster queries over months, raise it and add --limits-rollups";
+        warnings.push(format!("rollups are off, because they count towards --storage.tsdb.retention.size: {remedy}"));
+    }
     if flags.has_native_histograms && !is_swap {
         let advice = "they are always stored; to scrape them, set global.scrape_native_histograms";
         warnings.push(format!("--enable-feature=native-histograms has no effect: {advice}"));
