@@ -2,7 +2,7 @@
 //!
 //! *Flow*, as far as the origin passes these stages:
 //! 1. [`Ingest::begin`] reserves memory and checks the request rate.
-//! 2. The caller reads and decodes its input, and reserves what that takes.
+//! 2. The caller reads and decodes its input, and reserves what that takes. A push waits for its turn to decode.
 //! 3. [`Write::store`] renames foreign tenant labels, compares clocks, drops the samples of standby HA replicas,
 //!    relabels and checks the sample rate. `pipeline` stores the rest.
 //!
@@ -74,7 +74,7 @@ impl Ingest {
     ) -> Result<WriteOutcome, IngestError> {
         self.admit_request(tenant)?;
         let mut write = Write { ingest: self, origin: Origin::RemoteWrite, tenant, sender, permit };
-        let mut decoder = write.decode_remote_write(protocol, body)?;
+        let mut decoder = write.decode_remote_write(protocol, body).await?;
         let mut outcome = WriteOutcome { rejected: std::mem::take(&mut decoder.rejected), ..WriteOutcome::default() };
         let bounds = decoder.bounds;
         write.store((&mut decoder.batch, bounds), &mut outcome).await.map(|()| outcome)
@@ -130,7 +130,7 @@ impl<'a> Write<'a> {
         Self { ingest, origin, tenant, sender: None, permit: ingest.gate.empty_permit() }
     }
 
-    pub(crate) fn decode_remote_write(
+    pub(crate) async fn decode_remote_write(
         &mut self,
         protocol: WriteProtocol,
         body: &[u8],
@@ -139,6 +139,7 @@ impl<'a> Write<'a> {
         // Reserve memory for the decompressed message and its batch. The decoder rejects an invalid declared length.
         let decompressed_len = snap::raw::decompress_len(body).unwrap_or(0).min(limits.body_bytes);
         self.permit.grow(decompressed_len.saturating_mul(2))?;
+        self.permit.wait_for_turn(self.ingest.config.write.timeout).await?;
         let mut decoder = self.ingest.decoders.take();
         decoder.decode(protocol, body, self.tenant, limits)?;
         // The batch can be much larger than the message, because of symbol references or many tiny elements.

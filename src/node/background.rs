@@ -41,13 +41,16 @@ const HEAD_STATS_INTERVAL: Duration = Duration::from_secs(1);
 const REPACK_INTERVAL: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Reads head statistics for limits and metrics, and requests a flush under memory pressure.
+/// Reads head statistics for limits and metrics, and requests a flush under memory pressure. How late it
+/// wakes tells the gate whether the node is short of CPU time.
 pub(super) async fn monitor_heads(ingest: Arc<Ingest>) {
     loop {
         if ingest.observe() > ingest.flusher.options.pressure_bytes {
             ingest.flusher.trigger.notify_one();
         }
-        tokio::time::sleep(until_next(HEAD_STATS_INTERVAL, &*ingest.clock)).await;
+        let due = tokio::time::Instant::now() + until_next(HEAD_STATS_INTERVAL, &*ingest.clock);
+        tokio::time::sleep_until(due).await;
+        ingest.gate.observe_delay(due.elapsed());
     }
 }
 

@@ -125,7 +125,7 @@ kinds! {
     SNAPSHOTS_FAILING: "snapshots_failing", WARNING, "MetrolithSnapshotsFail",
         "Check the space and the permissions of `data_dir`. The node's log has the error.";
     WRITES_REFUSED: "writes_refused", WARNING, "MetrolithWritesRefused", pages 10,
-        "Repair the bucket if flushes fail. Otherwise limit the tenant that grew, or add memory or nodes.";
+        "Repair the bucket if flushes fail. Otherwise limit the tenant that grew, or add memory, cores or nodes.";
     QUERIES_QUEUED: "queries_queued", WARNING, "MetrolithQueriesQueued",
         "Cancel or limit the costly queries, or add nodes with the role `query`.";
     BUCKET_UNAVAILABLE: "bucket_unavailable", WARNING, "MetrolithBucketAway", pages 15,

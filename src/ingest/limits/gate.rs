@@ -1,4 +1,4 @@
-//! Admission control for writes, by in-flight request bytes, head memory, resident memory and flush backlog.
+//! Admission control for writes, by in-flight request bytes, head memory, resident memory, flush backlog and CPU time.
 //!
 //! *Invariants:* a request is admitted or rejected in full, before any of it is stored. Head statistics are only as
 //! fresh as the last [`Gate::observe`], so the limits need headroom. Pushed writes stop first, so that a flood of
@@ -7,7 +7,9 @@
 //! *Not here:* limits of tenants (`ingest::limits::admit`).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
+use super::push_window::{PushWindow, Turn};
 use crate::ingest::IngestError;
 use crate::ingest::metrics::Metrics;
 use crate::ingest::origin::Priority;
@@ -33,6 +35,7 @@ pub struct Gate {
     /// What the heads may have grown by since they were observed.
     unobserved: AtomicU64,
     backlog: AtomicU64,
+    pushes: PushWindow,
     closed: AtomicBool,
     /// Whether head memory and backlog, respectively, were last logged as over their limits.
     over_limit: [AtomicBool; 2],
@@ -44,6 +47,7 @@ pub struct WritePermit<'a> {
     gate: &'a Gate,
     priority: Priority,
     bytes: u64,
+    turn: Option<Turn<'a>>,
 }
 
 impl WritePermit<'_> {
@@ -51,6 +55,16 @@ impl WritePermit<'_> {
     pub fn grow(&mut self, bytes: usize) -> Result<(), IngestError> {
         self.bytes += bytes as u64;
         self.gate.reserve(self.priority, bytes as u64, self.bytes)
+    }
+
+    /// Waits until the node has CPU time for a push of the size reserved so far.
+    pub(crate) async fn wait_for_turn(&mut self, timeout: Duration) -> Result<(), IngestError> {
+        let gate = self.gate;
+        self.turn = gate.pushes.turn(self.bytes, timeout).await;
+        if self.turn.is_none() {
+            return gate.reject_overloaded("the node is short of CPU time, and scrapes and rules go first".into());
+        }
+        Ok(())
     }
 }
 
@@ -65,6 +79,7 @@ impl Gate {
             head: zero(),
             unobserved: zero(),
             backlog: zero(),
+            pushes: PushWindow::default(),
             closed,
             over_limit,
             metrics,
@@ -121,6 +136,11 @@ impl Gate {
         );
     }
 
+    /// Records how late a timer's task has run.
+    pub(crate) fn observe_delay(&self, delay: Duration) {
+        self.pushes.observe(delay, self.options.inflight_bytes);
+    }
+
     /// Rejects all further requests.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
@@ -128,7 +148,7 @@ impl Gate {
 
     /// The permit of a write that bypasses the gate.
     pub(crate) fn empty_permit(&self) -> WritePermit<'_> {
-        WritePermit { gate: self, priority: Priority::Push, bytes: 0 }
+        WritePermit { gate: self, priority: Priority::Push, bytes: 0, turn: None }
     }
 
     /// Admits a request with a body of `bytes` before it is read. The error names the exceeded limit.
@@ -150,7 +170,7 @@ impl Gate {
             return self
                 .reject_overloaded(format!("flush backlog is {backlog} bytes, flush.max_backlog_bytes is {limit}"));
         }
-        let permit = WritePermit { gate: self, priority, bytes: bytes as u64 };
+        let permit = WritePermit { gate: self, priority, bytes: bytes as u64, turn: None };
         self.reserve(priority, bytes as u64, bytes as u64)?;
         Ok(permit)
     }
@@ -251,6 +271,20 @@ mod tests {
             assert_eq!((admits(&full, 1), full.series_reserve_bytes() > 0), ([false, has_room], has_room));
             assert_eq!(admits(&gate().within(&crate::memory::tests::with_room(0, need)), 1), [false, has_room]);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_short_of_cpu_time_refuses_a_push_that_gets_no_turn() {
+        let (mut gate, second) = (gate(), Duration::from_secs(1));
+        gate.options.inflight_bytes = 1 << 30;
+        gate.observe_delay(second);
+        gate.observe_delay(second);
+        let (mut first, mut next) = (gate.enter(1 << 20).unwrap(), gate.enter(1).unwrap());
+        first.wait_for_turn(second).await.unwrap();
+        assert!(matches!(next.wait_for_turn(second).await, Err(IngestError::Overloaded(_))));
+        assert!(gate.enter_as(Priority::Scrape, 1 << 20).is_ok());
+        drop(first);
+        next.wait_for_turn(second).await.unwrap();
     }
 
     #[test]

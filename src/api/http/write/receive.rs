@@ -131,6 +131,7 @@ pub(super) async fn receive<T: Send + 'static>(
         let (started_at, length) = (app.ingest.clock.monotonic(), message.len());
         // This much for the batch at first, and the rest when its size is known.
         push.write.permit.grow(length)?;
+        push.write.permit.wait_for_turn(app.ingest.config.write.timeout).await?;
         let mut pooled = app.ingest.decoders.take();
         let mut builder = BatchBuilder::extending(&tenant, std::mem::take(&mut pooled.batch));
         let work = async move {

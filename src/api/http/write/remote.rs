@@ -68,7 +68,7 @@ async fn read_and_store(
         return Err(WriteFailure::with_status(StatusCode::PRECONDITION_FAILED, message));
     }
     let started_at = app.ingest.clock.monotonic();
-    let mut decoded = push.write.decode_remote_write(protocol, &body)?;
+    let mut decoded = push.write.decode_remote_write(protocol, &body).await?;
     push.store(&mut decoded, started_at, outcome).await?;
     outcome.rejected.kind().map_or(Ok(()), |kind| Err(WriteFailure::new(kind, outcome.rejected.to_string())))
 }
