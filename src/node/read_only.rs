@@ -22,7 +22,7 @@ use crate::env::work::SpawnBoxed;
 use crate::meta;
 use crate::meta::amendment::Amendment;
 use crate::model::Epoch;
-use crate::store::catalog::{history, tables::newest_version};
+use crate::store::catalog::{ForeignCommit, history, tables::newest_version};
 use crate::store::generation::{Generation, Marker};
 use crate::store::layout::{self, TableDir};
 use crate::store::{Bucket, Tables};
@@ -120,9 +120,21 @@ impl Follower {
         Ok(())
     }
 
+    /// Leaves out what another tool has appended: a repair deletes that, and the owner then reuses its numbers.
+    async fn newest_own_version(&self, dir: &TableDir, known: Option<u64>) -> anyhow::Result<Option<u64>> {
+        let mut newest = newest_version(&self.bucket, dir).await?;
+        while let Some(version) = newest.filter(|newest| Some(*newest) > known) {
+            let entry = self.bucket.get_if_exists(&layout::log_entry(dir, version)).await?;
+            let Some(commit) = entry.and_then(|bytes| ForeignCommit::of_bytes(version, &bytes)) else { break };
+            tracing::warn!(table = %dir, %commit, "ignoring a commit of another tool: see `metrolith table repair`");
+            newest = version.checked_sub(1);
+        }
+        Ok(newest)
+    }
+
     async fn follow_table(&self, dir: &TableDir) -> anyhow::Result<()> {
         let known = self.meta.views.current().tables.get(dir.tenant()).and_then(|table| table.version);
-        let newest = newest_version(&self.bucket, dir).await?;
+        let newest = self.newest_own_version(dir, known.filter(|_| !self.outdated.contains(dir))).await?;
         // A replica of the bucket may get the new marker before it loses the old versions.
         if self.outdated.contains(dir) || (newest.is_some() && newest < known) {
             return self.read_anew(dir, newest).await;

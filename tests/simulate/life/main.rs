@@ -213,6 +213,12 @@ fn a_recovery_a_day_after_a_restore_keeps_unflushed_samples() {
         .assert_faultless();
 }
 
+/// The cluster reuses the number of the commit that the repair has deleted.
+#[test]
+fn a_read_only_node_is_right_after_a_table_repair() {
+    Outcome::of("1018 write:67 foreign_commit:5458 write:67 flush:1", 0).assert_faultless();
+}
+
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
 #[test]
 fn one_life_shrunk() {
