@@ -171,6 +171,11 @@ impl Life {
         self.await_ready(&self.members.clone());
     }
 
+    /// Whether a mishap is still to strike in this step.
+    pub(crate) fn has_mishap(&self) -> bool {
+        self.events.iter().any(|(_, event)| *event != Event::Write)
+    }
+
     pub(crate) fn now(&self) -> i64 {
         self.world.now()
     }

@@ -60,12 +60,14 @@ pub(super) fn grow(life: &mut Life) -> Option<()> {
 
 pub(super) fn shrink(life: &mut Life) -> Option<()> {
     require(life.members.len() > 1)?;
+    let is_calm = !life.has_mishap();
     for _ in 0..if life.members.len() == 3 { 2 } else { 1 } {
         let node = life.dice.among(&life.members);
         life.command(&format!("cluster drain --url $URL n{node} --fewer-copies --wait"));
         // It may exit once it is removed.
         let host = life.nodes[node].host.take().unwrap();
-        remove(life, node, "");
+        let attempts = remove(life, node, "");
+        assert!(attempts == 1 || !is_calm, "`drain --wait` ends before the node can be removed");
         life.scheduler.kill(host);
     }
     Some(())
@@ -81,14 +83,18 @@ pub(super) fn activate(life: &mut Life) -> Option<()> {
     Some(())
 }
 
-pub(super) fn remove(life: &mut Life, node: usize, flags: &str) {
+/// Returns the number of attempts.
+pub(super) fn remove(life: &mut Life, node: usize, flags: &str) -> usize {
     life.members.retain(|member| *member != node);
+    let mut attempts = 0;
     life.within(MINUTE, |life| {
+        attempts += 1;
         let name = format!("n{node}");
         let outcome = life.try_command(&format!("cluster remove --url $URL {name} {flags}"));
         let is_gone = outcome.is_ok() || items(&status(life)["nodes"]).all(|node| node["name"] != name);
         require(is_gone).ok_or_else(|| format!("`cluster remove` fails: {outcome:?}"))
     });
+    attempts
 }
 
 /// A machine is lost for good, and another takes its place.

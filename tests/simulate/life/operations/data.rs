@@ -70,9 +70,7 @@ fn send(life: &mut Life, keys: &[Key]) -> Option<()> {
         values.insert(Key { kind: Kind::Exemplar, at: life.now(), ..*key }, life.model.new_value());
     }
     println!("  {values:?}");
-    if life.events.iter().any(|(_, event)| *event != Event::Write)
-        || keys.iter().any(|key| life.model.values.contains_key(key))
-    {
+    if life.has_mishap() || keys.iter().any(|key| life.model.values.contains_key(key)) {
         life.model.untidy.insert(tenant);
     }
     let response = life.ask(life.any_member(), &wire::write(tenant, &values));

@@ -3,11 +3,11 @@
 use serde_json::Value;
 
 use crate::life::Life;
-use crate::machine::{MINUTE, SECOND};
+use crate::machine::MINUTE;
 use crate::nodes::OPERATIONS;
 
-/// The condition changes by an edit of the rule. If the node dies at that moment, the alert expires after four minutes.
-const DELAY: i64 = 6 * MINUTE;
+/// Less than the four minutes after which an alert would expire by itself.
+const DELAY: i64 = 3 * MINUTE;
 
 /// The condition of the only alert that ever fires.
 #[derive(Default)]
@@ -67,11 +67,6 @@ impl Life {
                 Ok(())
             }
         });
-        if self.incident.is_open {
-            // A node that dies before it has recorded a page sends it again, but cannot resolve it until then.
-            self.calm_down();
-            self.sleep(5 * SECOND);
-        }
     }
 
     pub(super) fn compare_mirror(&mut self) {
