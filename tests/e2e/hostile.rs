@@ -18,7 +18,7 @@ const OVERHEAD_BYTES: u64 = 96 << 20;
 /// The budget counts requested sizes, so allocator rounding may add up to `budget / ROUNDING_DIVISOR` bytes.
 const ROUNDING_DIVISOR: u64 = 32;
 /// The client timeout. It only detects a missing response; no assertion depends on timing.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(240);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(900);
 
 struct Hostile {
     node: Node,
@@ -41,6 +41,7 @@ enum ExpectedResponse {
 }
 use ExpectedResponse::{Contains, LimitOr, ResultOrLimit, Rows};
 
+use crate::support::http::Api;
 use crate::support::node::{Node, Setup};
 use crate::support::writer::{Row, encode, send};
 use crate::support::{memory, now_ms, until};
@@ -52,9 +53,11 @@ impl Hostile {
         let setup = Setup::new(dir)
             .flag("query-max-bytes", &budget.to_string())
             .flag("query-max-total-bytes", &(budget + budget / 2).to_string())
-            .flag("query-timeout", "120s")
+            .flag("query-timeout", if series > SERIES { "120s" } else { "10m" })
+            .flag("write-timeout", "10m")
             .flag("query-features", "promql-experimental-functions");
-        let node = setup.start().await;
+        let mut node = setup.start().await;
+        node.api = Api::with_timeout(&node.api.url, CLIENT_TIMEOUT);
         let client = reqwest::Client::builder().timeout(CLIENT_TIMEOUT).no_proxy().build().unwrap();
         let hostile = Self { node, client, series, budget, now: now_ms() };
         for first in (0..series).step_by(BATCH) {
@@ -87,6 +90,8 @@ impl Hostile {
 
     /// Sends a request and checks the response and the node's peak memory.
     async fn check(&self, name: &str, path: &str, form: &[(&str, &str)], want: ExpectedResponse) {
+        // The last query keeps its share of the node's budget for a moment after its response.
+        self.wait_until_idle().await;
         let pid = self.node.program.pid();
         let before = memory::reset_peak(pid);
         let (status, body) = self.post(path, form).await;

@@ -26,7 +26,11 @@ pub(crate) struct Api {
 
 impl Api {
     pub(crate) fn new(url: &str) -> Self {
-        let client = reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy().build().unwrap();
+        Self::with_timeout(url, Duration::from_secs(60))
+    }
+
+    pub(crate) fn with_timeout(url: &str, timeout: Duration) -> Self {
+        let client = reqwest::Client::builder().timeout(timeout).no_proxy().build().unwrap();
         Self { url: url.to_owned(), client }
     }
 
