@@ -165,6 +165,8 @@ impl ChartValues {
             let bytes = parse_size(&size)
                 .ok_or_else(|| format!("retentionSize: expected a size such as 50GB, got {size:?}"))?;
             *self.at("config.limits.retention_size") = ByteSize(bytes as u64).to_string().into();
+            // Rollups count towards the size, and would push out raw samples for which Prometheus had room.
+            *self.at("config.limits.rollups") = (bytes == 0).into();
         }
         Ok(())
     }
@@ -318,6 +320,7 @@ spec:
         assert_eq!((config.limits.retention.as_secs(), config.limits.retention_size), (864_000, ByteSize::mib(1536)));
         assert_eq!((config.scraping.interval.as_secs(), config.scraping.remote_write.destinations.len()), (20, 1));
         assert_eq!(config.alerting.alertmanagers.len(), 1);
+        assert!(!config.limits.rollups);
         assert_eq!(chart.values["extraEnv"][0]["valueFrom"]["secretKeyRef"], json!({"name": "login", "key": "token"}));
         assert!(chart.omissions.iter().any(|text| text.starts_with("remoteWrite[1], which gets no samples")));
         assert_eq!(chart.omissions.last().unwrap(), "these fields of Prometheus: enforcedNamespaceLabel");
