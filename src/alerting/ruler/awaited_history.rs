@@ -27,6 +27,8 @@ pub(super) struct AwaitedHistory {
     progress: ImportProgress,
     at: StepPosition,
     offset_ms: i64,
+    /// Since the start of this process, because an import that has failed is tried again at every start.
+    waited_ms: i64,
     /// Targets may not have been scraped yet. Prometheus too restores ages only at the second evaluation.
     is_first_slot: bool,
     /// The metrics of the recording rules that have not started.
@@ -41,17 +43,21 @@ impl AwaitedHistory {
         if is_over || !definition.tenants_read(key).contains(&progress.tenant) {
             return None;
         }
-        let is_first_slot = at.slot < context.liveness.started_ms() + definition.interval_ms;
+        let waited_ms = (at.slot - context.liveness.started_ms()).max(0);
+        let is_first_slot = waited_ms < definition.interval_ms;
         let mut unrecorded: BTreeSet<String> = unrecorded_by(group).collect();
         let state = context.client.state.read();
         for (_, other) in of_tenant(&state.groups, &progress.tenant).filter(|(other, _)| *other != key) {
-            unrecorded.extend(unrecorded_by(other));
+            // The readers of a slower group expect old results, and those are in the history.
+            if other.definition.interval_ms <= LOOKBACK_MS {
+                unrecorded.extend(unrecorded_by(other));
+            }
         }
-        Some(Self { progress, at, offset_ms: definition.query_offset_ms, is_first_slot, unrecorded })
+        Some(Self { progress, at, offset_ms: definition.query_offset_ms, waited_ms, is_first_slot, unrecorded })
     }
 
     pub(super) fn waited_ms(&self) -> i64 {
-        (self.at.slot - self.progress.started_ms).max(0)
+        self.waited_ms
     }
 
     /// Discards the results of the rules that must wait.
@@ -122,6 +128,7 @@ mod tests {
                 },
                 at: StepPosition { slot: stored_minutes * 60_000, step: 0 },
                 offset_ms: 0,
+                waited_ms: 0,
                 is_first_slot: false,
                 unrecorded: BTreeSet::from(["daily".to_owned()]),
             };
