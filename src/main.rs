@@ -11,12 +11,13 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// default number of slots, each thread that has run a query also keeps a megabyte of large objects in its cache.
 /// Chunks grow through the size classes together, and each that stays behind pins a slab, so slabs have one page where
 /// that wastes little. `cache_oblivious` would add a page to every large object. Transparent huge pages would make
-/// memory resident that was never used, or was given back.
+/// memory resident that was never used, or was given back. Freed neighbours merge, and by default serve no object below
+/// 1/64 of their size, so a query that begins again in smaller pieces would take new pages beside those it has freed.
 // SAFETY: jemalloc reads this symbol as a pointer to a C string. Its own definition is weak, and there is no other.
 #[allow(unsafe_code, reason = "jemalloc reads its options before `main`, and only from this symbol")]
 #[unsafe(export_name = "_rjem_malloc_conf")]
-static ALLOCATOR_OPTIONS: &[u8; 127] = b"narenas_ratio:0.5,tcache_nslots_small_min:4,tcache_nslots_large:2,\
-    slab_sizes:1-256:1|448-448:1,cache_oblivious:false,thp:never\0";
+static ALLOCATOR_OPTIONS: &[u8; 155] = b"narenas_ratio:0.5,tcache_nslots_small_min:4,tcache_nslots_large:2,\
+    slab_sizes:1-256:1|448-448:1,cache_oblivious:false,thp:never,lg_extent_max_active_fit:20\0";
 
 fn main() -> ExitCode {
     metrolith::cli::run()
