@@ -8,6 +8,7 @@
 use std::any::Any;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::runtime::{Handle, Runtime};
@@ -75,6 +76,16 @@ impl WaitFor for Runtime {
 /// The number of threads that can run at once.
 pub(crate) fn cores() -> usize {
     if rng::is_seeded() { 1 } else { std::thread::available_parallelism().map_or(1, usize::from) }
+}
+
+/// How long the average async worker has had tasks to run. In a simulation, they take no time.
+pub(crate) fn busy_time() -> Duration {
+    if rng::is_seeded() {
+        return Duration::ZERO;
+    }
+    let metrics = Handle::current().metrics();
+    let total: Duration = (0..metrics.num_workers()).map(|worker| metrics.worker_total_busy_duration(worker)).sum();
+    total / metrics.num_workers() as u32
 }
 
 type AnyOutput = Box<dyn Any + Send>;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 
 use super::bucket;
 use crate::alerting::notify::Notifier;
@@ -20,7 +20,7 @@ use crate::api::http::Readiness;
 use crate::config::LiveConfig;
 use crate::env::clock::until_next;
 use crate::env::machine;
-use crate::env::work::run_blocking;
+use crate::env::work::{busy_time, run_blocking};
 use crate::env::{Clock, LongLock, long_work};
 use crate::ingest::decode::exposition;
 use crate::ingest::shard::ingester::Shard;
@@ -48,9 +48,12 @@ pub(super) async fn monitor_heads(ingest: Arc<Ingest>) {
         if ingest.observe() > ingest.flusher.options.pressure_bytes {
             ingest.flusher.trigger.notify_one();
         }
-        let due = tokio::time::Instant::now() + until_next(HEAD_STATS_INTERVAL, &*ingest.clock);
+        let (start, busy_before) = (Instant::now(), busy_time());
+        let due = start + until_next(HEAD_STATS_INTERVAL, &*ingest.clock);
         tokio::time::sleep_until(due).await;
-        ingest.gate.observe_delay(due.elapsed());
+        // Workers that mostly sleep are late because of other threads or programs, and fewer pushes would not help.
+        let is_busy = busy_time().saturating_sub(busy_before) > start.elapsed() / 3;
+        ingest.gate.observe_delay(if is_busy { due.elapsed() } else { Duration::ZERO });
     }
 }
 

@@ -3,11 +3,13 @@
 //! All tasks share the runtime's queues. Behind a flood, heartbeats and pulses would wait there for seconds, and nodes
 //! would take each other for dead. Pushes wait here instead, where they cost no CPU time.
 //!
-//! *Terms:* the *delay* is how late a timer's task runs. The *window* is the bytes of pushes that may have a turn.
+//! *Terms:* the *delay* is how late a timer's task runs on busy workers. The *window* is the bytes of pushes that may
+//! have a turn.
 //!
 //! *Invariants:*
 //! - There is no window until two delays in a row are long. One pause, or a slow disk, link or bucket, sets none.
 //! - Waiting pushes get their turns in order, and one always has a turn, whatever its size.
+//! - A push that is stuck leaves the workers idle, so the window grows past it.
 //!
 //! *Not here:* measuring the delay (`node::background`), limits of memory (`gate`).
 
@@ -79,7 +81,7 @@ impl PushWindow {
             // The delay grows with the work under way. This aims at half the limit.
             let bytes = state.active.min(state.window.unwrap_or(u64::MAX));
             state.window = Some((bytes * MAX_DELAY_MS / 2 / delay_ms.min(last_ms)).max(MIN_WINDOW_BYTES));
-        } else if delay_ms.max(last_ms) <= MAX_DELAY_MS {
+        } else if delay_ms <= MAX_DELAY_MS {
             state.window = state.window.map(|bytes| bytes + bytes / 4).filter(|bytes| *bytes < max_bytes);
             self.more_room.notify_one();
         }
@@ -116,8 +118,8 @@ mod tests {
         assert_eq!(observe(&pushes, &[100, 100, 100]), None, "a container at its CPU limit");
         assert_eq!(observe(&pushes, &[30_000, 0, 900, 0]), None, "pauses");
         assert_eq!(observe(&pushes, &[600, 900]), Some(4 * MIB));
-        assert_eq!(observe(&pushes, &[900, 900, 0]), Some(MIN_WINDOW_BYTES));
-        assert_eq!(observe(&pushes, &[0; 30]), None);
+        assert_eq!(observe(&pushes, &[900, 900]), Some(MIN_WINDOW_BYTES));
+        assert_eq!(observe(&pushes, &[0, 900].repeat(30)), None);
     }
 
     #[tokio::test(start_paused = true)]
@@ -130,7 +132,7 @@ mod tests {
         drop(first);
         let _stuck = large.await.unwrap();
         assert!((&mut small).now_or_never().is_none());
-        observe(&pushes, &[0; 5]);
+        observe(&pushes, &[0; 4]);
         assert!(small.await.is_some());
         assert!(pushes.turn(MIB, TIMEOUT).await.is_none());
         assert_eq!(pushes.state.lock().active, MIB);
