@@ -49,6 +49,11 @@ impl Bucket {
         block_on(objects.map_ok(|object| (object.location.to_string(), object.e_tag)).try_collect()).unwrap()
     }
 
+    /// Also lists the objects that are gone.
+    pub(crate) fn written_since(&self, ms: i64) -> Vec<String> {
+        self.written_ms.lock().iter().filter(|(_, at)| **at >= ms).map(|(key, _)| key.to_string()).collect()
+    }
+
     pub(crate) fn write(&self, key: &str, text: &str) {
         self.written_ms.lock().insert(key.into(), self.world.now());
         block_on(self.objects.put(&key.into(), text.to_owned().into())).unwrap();

@@ -12,6 +12,7 @@ use crate::machine::START_MS;
 
 pub(crate) const TENANTS: [&str; 2] = ["a", "b"];
 pub(crate) const STALE: i64 = -1;
+const FIRST_VALUE: i64 = 100_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
@@ -153,18 +154,31 @@ pub(crate) struct Model {
     pub(crate) unflushed: BTreeSet<Key>,
     /// The keys that the archive may lack, with their earlier options.
     pub(crate) unarchived: BTreeMap<Key, Options>,
-    /// The keys that are certainly on the nodes' disks.
-    pub(crate) in_heads: BTreeSet<Key>,
+    /// The keys that are on the nodes' disks, with the time of their write, unless a reshard has flushed them since.
+    pub(crate) in_heads: BTreeMap<Key, i64>,
     /// The tenants for which SQL may show deleted or repeated samples.
     pub(crate) untidy: BTreeSet<&'static str>,
     absent: Vec<Absent>,
     last_value: i64,
+    /// The last value of the day before yesterday, and that of yesterday.
+    last_of_days: [i64; 2],
 }
 
 impl Model {
     pub(crate) fn new_value(&mut self) -> i64 {
         self.last_value += 1;
-        100_000 + self.last_value
+        FIRST_VALUE + self.last_value
+    }
+
+    pub(crate) fn end_day(&mut self) {
+        self.last_of_days = [self.last_of_days[1], FIRST_VALUE + self.last_value];
+    }
+
+    /// Metadata outlives one day, but need not outlive two.
+    pub(crate) fn with_expiry(&self, state: &State) -> State {
+        let mut state = state.clone();
+        state.widen(&state.only(|key| key.kind != Kind::Metadata || key.at > self.last_of_days[0]));
+        state
     }
 
     pub(crate) fn keys(&self, tenant: &str, kind: Kind) -> Vec<Key> {
@@ -211,7 +225,7 @@ impl Model {
             .for_each(|absent| _ = absent.reasons.insert(reason));
         self.set_aside(self.state.only(&covers), reason);
         self.state.0.retain(|key, _| !covers(key));
-        self.in_heads.retain(|key| !covers(key));
+        self.in_heads.retain(|key, _| !covers(key));
         self.unarchived.retain(|key, _| !covers(key));
     }
 

@@ -42,7 +42,6 @@ pub(super) fn reshard(life: &mut Life) -> Option<()> {
     let wait = if life.dice.percent(30) && !life.receivers.lock().is_mirror_down { "--wait" } else { "" };
     // It is refused if nothing would change, or while an earlier one is under way.
     drop(life.try_command(&format!("cluster reshard --url $URL {} {wait}", 1 + life.dice.below(3))));
-    life.model.in_heads.clear();
     Some(())
 }
 
@@ -153,6 +152,7 @@ pub(super) fn day(life: &mut Life) -> Option<()> {
     life.kill(&nodes);
     life.world.pass(25 * HOUR);
     life.notes.days_passed += 1;
+    life.model.end_day();
     life.notes.deletes.clear();
     life.model.give_up(Reason::Retention);
     life.model.in_heads.clear();

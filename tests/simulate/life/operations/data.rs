@@ -73,6 +73,7 @@ fn send(life: &mut Life, keys: &[Key]) -> Option<()> {
     if life.has_mishap() || keys.iter().any(|key| life.model.values.contains_key(key)) {
         life.model.untidy.insert(tenant);
     }
+    let sent_ms = life.now();
     let response = life.ask(life.any_member(), &wire::write(tenant, &values));
     assert!(
         response.status() == if conflicts { 400 } else { 204 },
@@ -83,7 +84,7 @@ fn send(life: &mut Life, keys: &[Key]) -> Option<()> {
     values.retain(|key, _| !life.model.values.contains_key(key));
     for (key, value) in values {
         life.model.set(key, Some(value));
-        life.model.in_heads.extend((key.at > recent_ms).then_some(key));
+        life.model.in_heads.extend((key.at > recent_ms).then_some((key, sent_ms)));
         let is_mirrored = tenant == "a" && key.kind == Kind::Sample && key.at > life.now() - 20 * HOUR;
         life.unsent.extend(is_mirrored.then_some((key, value)));
     }

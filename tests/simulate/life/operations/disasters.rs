@@ -5,7 +5,7 @@ use serde_json::json;
 use super::cluster::{add_members, remove, settle, status};
 use super::{Backup, data, require};
 use crate::life::Life;
-use crate::machine::{DAY, MINUTE, SECOND, START_MS};
+use crate::machine::{DAY, HOUR, MINUTE, SECOND, START_MS};
 use crate::model::{Key, Kind, Reason, State, TENANTS, Values};
 use crate::nodes::http;
 use crate::{receivers, wire};
@@ -116,13 +116,23 @@ fn restore_copy(life: &mut Life, backup: &Backup, target: &str) -> String {
     words_after(&life.command(&line(backup)), "--take-over-bucket ")[0].to_owned()
 }
 
+/// The shards of an ended epoch take writes until they flush, which they do unasked.
+fn note_flushes(life: &mut Life) {
+    let bucket = life.world.bucket(&life.bucket);
+    life.model.in_heads.retain(|key, sent_ms| {
+        let (table, window) = (format!("tables/{}/", key.tenant), format!("-{}-", key.at - key.at % (2 * HOUR)));
+        !bucket.written_since(*sent_ms).iter().any(|file| file.starts_with(&table) && file.contains(&window))
+    });
+}
+
 /// Kills the cluster, and keeps the data directories of `nodes` for an import.
 fn abandon(life: &mut Life, nodes: Vec<usize>) {
     life.kill(&life.members.clone());
+    note_flushes(life);
     let (reason, model) = (Reason::Directories(life.age), &mut life.model);
     let mut held = model.state.only(|key| !key.kind.is_setting());
     for (key, options) in &mut held.0 {
-        if nodes != life.members || !model.in_heads.contains(key) {
+        if nodes != life.members || !model.in_heads.contains_key(key) {
             options.insert(None);
         }
     }
@@ -196,6 +206,7 @@ pub(super) fn drill(life: &mut Life) -> Option<()> {
 pub(super) fn lose_bucket(life: &mut Life) -> Option<()> {
     let backup = life.notes.backups.last().filter(|last| last.is_past)?.clone();
     let cluster = owner(life);
+    note_flushes(life);
     life.world.bucket(&life.bucket).lose_all();
     let needs_tenants = life.within(MINUTE, |life| {
         match life.try_command(&format!("restore --from {BACKUPS} --to {} --yes", life.bucket)) {
@@ -220,7 +231,7 @@ pub(super) fn lose_bucket(life: &mut Life) -> Option<()> {
     let model = &mut life.model;
     let kept = model
         .state
-        .only(|key| !key.kind.is_timed() || model.in_heads.contains(key) && !backup.state.0.contains_key(key));
+        .only(|key| !key.kind.is_timed() || model.in_heads.contains_key(key) && !backup.state.0.contains_key(key));
     model.state.widen(&backup.state.only(|key| key.kind.is_timed()));
     model.state.0.extend(kept.0);
     forget_the_logs(life);

@@ -108,6 +108,7 @@ impl Life {
 
     /// Returns all that a node shows.
     pub(crate) fn expect_on(&mut self, node: usize, view: &str, expected: &State) -> Values {
+        let expected = &self.model.with_expiry(expected);
         let data = TENANTS.map(|tenant| self.data_on(node, tenant)).concat();
         self.within(SETTINGS_LAG, |life| {
             let mut seen = unique(view, data.clone());
