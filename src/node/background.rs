@@ -169,7 +169,9 @@ pub(super) async fn watch_isolation(me: NodeId, meta: meta::Client, ready: Arc<R
 
 async fn is_isolated(me: NodeId, meta: &meta::Client) -> bool {
     let (state, probes, now) = (meta.views.current(), meta.peers.probes(), meta.clock.monotonic());
-    let others: Vec<NodeId> = state.stateful_nodes().map(|node| node.id).filter(|node| *node != me).collect();
+    // The entry of a replaced disk stays until it is removed, but never answers.
+    let others: Vec<NodeId> =
+        state.stateful_nodes().filter(|node| node.id != me && !node.is_lost()).map(|node| node.id).collect();
     let has_just_answered =
         |node: &NodeId| probes.of(*node).is_some_and(|probe| now.saturating_sub(probe.at) < RECENT_PROBE_AGE);
     if others.is_empty() || others.iter().any(has_just_answered) {

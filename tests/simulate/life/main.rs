@@ -219,6 +219,12 @@ fn a_read_only_node_is_right_after_a_table_repair() {
     Outcome::of("1018 write:67 foreign_commit:5458 write:67 flush:1", 0).assert_faultless();
 }
 
+#[test]
+#[ignore = "make test-long"]
+fn the_last_node_is_ready_beside_the_entry_of_a_replaced_disk() {
+    Outcome::of("22 replace_disk:5254 shrink:2768 crash:1", 0).assert_faultless();
+}
+
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
 #[test]
 fn one_life_shrunk() {
