@@ -254,14 +254,20 @@ impl Model {
         self.absent.retain(|absent| !absent.reasons.contains(&reason));
     }
 
-    /// Without the tables' logs, an old directory may bring back what was deleted.
+    /// Without the tables' logs, an old directory may bring back what was deleted: at once, or with the delete's undo.
     pub(crate) fn forget_deletes(&mut self) {
+        let mut undeleted = Vec::new();
         for absent in &mut self.absent {
             if let Some(directories) = absent.directories().filter(|_| absent.reasons.len() > 1) {
-                absent.reasons = [directories].into();
                 absent.options.insert(None);
+                undeleted.push(Absent {
+                    key: absent.key,
+                    options: absent.options.clone(),
+                    reasons: [directories].into(),
+                });
             }
         }
+        self.absent.extend(undeleted);
     }
 
     pub(crate) fn lose_unarchived(&mut self) {

@@ -205,19 +205,16 @@ pub(super) fn drill(life: &mut Life) -> Option<()> {
 /// All files are lost under the running cluster.
 pub(super) fn lose_bucket(life: &mut Life) -> Option<()> {
     let backup = life.notes.backups.last().filter(|last| last.is_past)?.clone();
-    let cluster = owner(life);
+    // A node that starts marks the empty bucket as its own, which then takes no backup of a predecessor.
+    let may_be_marked = life.has_mishap() && backup.cluster != owner(life);
     note_flushes(life);
     life.world.bucket(&life.bucket).lose_all();
     let needs_tenants = life.within(MINUTE, |life| {
         match life.try_command(&format!("restore --from {BACKUPS} --to {} --yes", life.bucket)) {
             Ok(_) => Ok(false),
             Err(advice) if advice.contains("incomplete") => Ok(true),
-            Err(advice) => {
-                if advice.contains(OWNER) {
-                    life.world.bucket(&life.bucket).write(OWNER, &cluster);
-                }
-                Err(format!("`restore` fails: {advice}"))
-            }
+            Err(advice) if may_be_marked && advice.contains("use --tenant") => Ok(true),
+            Err(advice) => Err(format!("`restore` fails: {advice}")),
         }
     });
     life.command("table accept-loss --yes --url $URL");
