@@ -209,6 +209,12 @@ class Run:
         lines = get(f"{self.nodes[0].url}/metrics").splitlines()
         return any(line.startswith(metric) and float(line.split()[-1]) > 0 for line in lines)
 
+    def is_full_of_series(self) -> bool:
+        """Refusals alone do not show it, because a node that is short of CPU time refuses too."""
+        log = self.nodes[0].log.read_text()
+        is_full = "new series are refused" in log or "refuses new series" in log
+        return is_full and self.has_counted("metrolith_write_overloaded_total")
+
     def names_shortage(self) -> bool:
         return SHORTAGE in get(f"{self.nodes[0].url}/api/v1/targets")
 
@@ -220,7 +226,9 @@ def remote_write(run: Run, **settings: object) -> bool:
     run.start(**settings)
     for series in run.steps(800):
         run.write(series, concurrency=min(series // 8000, 64))
-    return soon(lambda: run.has_counted("metrolith_write_overloaded_total"))
+    refused = soon(run.is_full_of_series, 300)
+    run.check("on the full node")
+    return refused
 
 
 def large_target(run: Run) -> bool:
@@ -262,7 +270,7 @@ def compaction(run: Run) -> bool:
     if not soon(lambda: run.has_counted("metrolith_compaction_compactions_total"), 600):
         run.faults.append("nothing was compacted")
     run.check("after the compaction")
-    return soon(lambda: run.has_counted("metrolith_write_overloaded_total"), 300)
+    return soon(run.is_full_of_series, 300)
 
 
 def monitors(run: Run) -> bool:
