@@ -187,7 +187,10 @@ impl Gate {
                 "in-flight requests would hold {inflight_total} bytes, write.max_inflight_bytes is {limit}"
             ));
         }
-        let need = if priority == Priority::Push { Need::Push } else { Need::Routine };
+        // The other requests in flight have yet to be copied into the log and the heads.
+        let others = inflight_total.saturating_sub(permit_bytes);
+        let (bytes, need) =
+            if priority == Priority::Push { (bytes + others, Need::Push) } else { (bytes, Need::Routine) };
         self.memory.admit(bytes as usize, need).or_else(|shortage| self.reject_overloaded(shortage.into()))
     }
 
@@ -294,6 +297,15 @@ mod tests {
             gate.observe(head, 0);
             assert_eq!((0..20).filter(|_| !gate.may_overshoot(10)).count(), harmless_writes);
         }
+    }
+
+    #[test]
+    fn concurrent_pushes_do_not_get_the_same_free_memory() {
+        let gate = gate().within(&crate::memory::tests::with_room(100, Need::Push));
+        let first = gate.enter(60).unwrap();
+        assert!(gate.enter(40).is_ok() && gate.enter(41).is_err());
+        drop(first);
+        assert!(gate.enter(100).unwrap().grow(100).is_ok(), "a request's own body is resident already");
     }
 
     #[test]
