@@ -15,11 +15,13 @@ use super::objects::{Listing, Object, Source};
 use super::{Recovery, UnknownDeletes};
 use crate::env::crash;
 use crate::error::Error;
+use crate::meta::editor::to_error;
 use crate::model::time::DAY_MS;
 use crate::problems::Problem;
 use crate::problems::kinds::{LOST_IN_RECOVERY, RESTORE_INCOMPLETE};
 use crate::proto::archive::Settings;
 use crate::raft::GroupId;
+use crate::store::generation::Marker;
 
 /// Nodes of a new cluster join meanwhile, so early failures are retried at once.
 const QUICK_ATTEMPTS: u32 = 5;
@@ -58,6 +60,13 @@ impl Recovery {
             if source.name != self.source.name {
                 let listing = source.list().await?;
                 found.extend((!listing.groups.is_empty()).then_some((source, listing)));
+            }
+        }
+        // The settings in a copy are for a new cluster. This one removes them when it claims the copy.
+        if !found.is_empty() {
+            let marker = self.source.bucket.owner().await.map_err(to_error)?;
+            if marker.is_some_and(|marker| Marker::parse(&marker).is_of_restore()) {
+                found.clear();
             }
         }
         Ok(found)

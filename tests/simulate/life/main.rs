@@ -225,6 +225,13 @@ fn the_last_node_is_ready_beside_the_entry_of_a_replaced_disk() {
     Outcome::of("22 replace_disk:5254 shrink:2768 crash:1", 0).assert_faultless();
 }
 
+/// A node starts on the copy of a predecessor's backup before the cluster has claimed it.
+#[test]
+#[ignore = "make test-long"]
+fn a_restore_into_the_emptied_bucket_revives_no_rule() {
+    Outcome::of("94 configure:7176 backup:8209 take_over:3329 configure:3426 lose_bucket:3262!", 0).assert_faultless();
+}
+
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
 #[test]
 fn one_life_shrunk() {
