@@ -60,9 +60,7 @@ impl TableImport<'_> {
         let (mut progress, mut done_bytes, mut counts) = (Progress::new(), 0, ImportCounts::default());
         let (mut losses, mut added) = (Vec::new(), 0);
         let mut is_unchanged = compares;
-        let id_for = |blocks: &[Arc<Block>]| {
-            id_of(&Vec::from_iter(blocks.iter().map(|block| &*block.name.0).chain([&*removals])))
-        };
+        let id_for = |blocks: &[Arc<Block>]| step_id(table, blocks, &removals);
         for mut blocks in steps {
             if !client.data::<Registration>(Method::GET, &format!("admin/imports/{}", id_for(&blocks)))?.is_done {
                 for block in std::mem::take(&mut blocks) {
@@ -126,6 +124,14 @@ impl TableImport<'_> {
             Err(e) => Err(e.into()),
         }
     }
+}
+
+/// Another backup may have the same blocks, and hide less of them.
+fn step_id(table: &TableSnapshot, blocks: &[Arc<Block>], removals: &str) -> String {
+    let deletes =
+        Vec::from_iter(table.deletes().iter().map(|delete| format!("{}@{}", delete.version, delete.created_ms)));
+    let names = blocks.iter().map(|block| &*block.name.0);
+    id_of(&Vec::from_iter(names.chain([removals]).chain(deletes.iter().map(String::as_str))))
 }
 
 fn bytes_of(blocks: &[Arc<Block>]) -> u64 {

@@ -232,6 +232,14 @@ fn a_restore_into_the_emptied_bucket_revives_no_rule() {
     Outcome::of("94 configure:7176 backup:8209 take_over:3329 configure:3426 lose_bucket:3262!", 0).assert_faultless();
 }
 
+/// The operator first tries the backup from after the delete, which has the same blocks.
+#[test]
+#[ignore = "make test-long"]
+fn an_earlier_backup_brings_back_what_a_later_one_hides() {
+    Outcome::of("1000 write:2055 backup:3224 delete:4691 backup:3224 restore_tenant:10 restore_tenant:5", 0)
+        .assert_faultless();
+}
+
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
 #[test]
 fn one_life_shrunk() {
