@@ -306,9 +306,10 @@ def stalled_peer(run: Run) -> bool:
     stalled.child.send_signal(signal.SIGSTOP)
     for series in run.steps(800):
         run.write(series, concurrency=min(series // 8000, 64))
+    refused = soon(run.is_full_of_series, 300)
     stalled.child.send_signal(signal.SIGCONT)
     time.sleep(STEP)
-    return soon(lambda: run.has_counted("metrolith_write_overloaded_total"))
+    return refused
 
 
 def queries(run: Run) -> bool:
