@@ -158,6 +158,8 @@ pub(crate) struct Model {
     pub(crate) in_heads: BTreeMap<Key, i64>,
     /// The tenants for which SQL may show deleted or repeated samples.
     pub(crate) untidy: BTreeSet<&'static str>,
+    /// The series of which a delete has taken only a part.
+    pub(crate) cut: BTreeSet<(&'static str, Series)>,
     absent: Vec<Absent>,
     last_value: i64,
     /// The last value of the day before yesterday, and that of yesterday.
@@ -223,6 +225,12 @@ impl Model {
             .iter_mut()
             .filter(|absent| covers(&absent.key))
             .for_each(|absent| _ = absent.reasons.insert(reason));
+        let [hit, left] = [true, false].map(|is_hit| {
+            BTreeSet::from_iter(
+                self.state.0.keys().filter(|key| covers(key) == is_hit).map(|key| (key.tenant, key.series)),
+            )
+        });
+        self.cut.extend(&hit & &left);
         self.set_aside(self.state.only(&covers), reason);
         self.state.0.retain(|key, _| !covers(key));
         self.in_heads.retain(|key, _| !covers(key));

@@ -77,10 +77,13 @@ impl Life {
         self.compare_look_ups(node, tenant);
     }
 
-    /// A series that has only exemplars may be listed or not.
+    /// A series that has only exemplars may be listed or not. So may one that was deleted in parts, until the rewrite.
     fn compare_look_ups(&mut self, node: usize, tenant: &'static str) {
-        let [certain, doubtful] = [Kind::Sample, Kind::Exemplar]
+        let [certain, mut doubtful] = [Kind::Sample, Kind::Exemplar]
             .map(|kind| BTreeSet::from_iter(self.model.keys(tenant, kind).iter().map(|key| key.series)));
+        if self.model.untidy.contains(tenant) {
+            doubtful.extend(self.model.cut.iter().filter(|(owner, _)| *owner == tenant).map(|(_, series)| *series));
+        }
         let filter = format!("match[]={}&start=0", escaped(RAW_SERIES));
         let series = BTreeSet::from_iter(
             items(&self.json(node, tenant, &format!("/api/v1/series?{filter}"))["data"]).map(series_of),
