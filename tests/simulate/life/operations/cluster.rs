@@ -156,7 +156,7 @@ pub(super) fn day(life: &mut Life) -> Option<()> {
     life.notes.deletes.clear();
     life.model.give_up(Reason::Retention);
     life.model.in_heads.clear();
-    life.forget_incident();
+    life.resume_incident();
     life.start(&nodes);
     Some(())
 }

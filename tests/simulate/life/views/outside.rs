@@ -34,6 +34,14 @@ impl Life {
         self.incident = Incident { is_open, changed_ms: self.now(), is_news: is_open, active_at: None };
     }
 
+    /// After a long outage a page is repeated, and a resolution that was due is still due.
+    pub(crate) fn resume_incident(&mut self) {
+        self.read_pages();
+        let was_news = self.incident.is_news;
+        self.forget_incident();
+        self.incident.is_news |= was_news;
+    }
+
     fn read_pages(&mut self) {
         for fires in self.receivers.lock().pages.drain(..) {
             let is_true = fires == self.incident.is_open;
