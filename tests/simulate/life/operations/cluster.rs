@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::require;
 use crate::life::Life;
 use crate::machine::{HOUR, MINUTE, SECOND};
-use crate::model::Reason;
+use crate::model::{Kind, Reason};
 use crate::views::items;
 
 pub(super) fn status(life: &mut Life) -> Value {
@@ -38,6 +38,7 @@ pub(super) fn mirror(life: &mut Life) -> Option<()> {
 }
 
 pub(super) fn reshard(life: &mut Life) -> Option<()> {
+    life.notes.handed_over.widen(&life.model.state.only(|key| key.kind == Kind::Metadata));
     // Old shards stay until they have sent everything.
     let wait = if life.dice.percent(30) && !life.receivers.lock().is_mirror_down { "--wait" } else { "" };
     // It is refused if nothing would change, or while an earlier one is under way.

@@ -130,6 +130,7 @@ fn abandon(life: &mut Life, nodes: Vec<usize>) {
     life.kill(&life.members.clone());
     note_flushes(life);
     let (reason, model) = (Reason::Directories(life.age), &mut life.model);
+    model.offer(&std::mem::take(&mut life.notes.handed_over));
     let mut held = model.state.only(|key| !key.kind.is_setting());
     for (key, options) in &mut held.0 {
         if nodes != life.members || !model.in_heads.contains_key(key) {

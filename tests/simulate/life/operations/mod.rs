@@ -101,6 +101,8 @@ pub(crate) struct Notes {
     exports: Vec<(String, State)>,
     /// The stopped nodes of former clusters.
     directories: Vec<(Reason, Vec<usize>)>,
+    /// The metadata that shards of ended epochs may still have. Deletes no longer reach those.
+    handed_over: State,
     days_passed: i64,
 }
 
