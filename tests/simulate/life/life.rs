@@ -99,7 +99,7 @@ pub(crate) struct Life {
     pub(crate) tenant: &'static str,
     /// With the round in which they are due.
     pub(crate) events: Vec<(u64, Event)>,
-    outage_end_ms: i64,
+    pub(crate) outage_end_ms: i64,
     flight: Option<Flight>,
     command: Option<&'static Host>,
 }

@@ -75,8 +75,13 @@ fn send(life: &mut Life, keys: &[Key]) -> Option<()> {
     }
     let sent_ms = life.now();
     let response = life.ask(life.any_member(), &wire::write(tenant, &values));
+    // Without the bucket, a second value may be acknowledged. The first still stays.
+    let is_unchecked = life.outage_end_ms > sent_ms && response.status() == 204;
+    if is_unchecked {
+        life.model.ever.extend(values.clone());
+    }
     assert!(
-        response.status() == if conflicts { 400 } else { 204 },
+        is_unchecked || response.status() == if conflicts { 400 } else { 204 },
         "a write gets {}: {:?}",
         response.status(),
         response.body()
