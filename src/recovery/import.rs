@@ -124,14 +124,19 @@ impl Recovery {
         }
         let (tenant, sequence) = (importer.tenant, importer.register(true).await?.sequence);
         let oldest_ms = shard.lock_read().head.windows().iter().map(|window| window.start).min().unwrap_or(i64::MAX);
-        let applied = (epoch, shard.lock_read().ledger.last_delete(tenant).version);
+        let applied = shard.lock_read().ledger.last_delete(tenant).version;
         let newest =
             self.editor.read_or_create(tenant).await?.table.transactions().get(&delete_app_id(tenant)).copied();
         // No gap in the log matters to a shard that has applied the newest delete.
-        let unknown = if newest == Some(applied.1) { UnknownDeletes::Ignore } else { unknown };
-        let deletes = self.deletes_since(tenant, oldest_ms.saturating_sub(MAX_AHEAD_MS), unknown).await?;
+        let unknown = if newest == Some(applied) { UnknownDeletes::Ignore } else { unknown };
+        let mut deletes = self.deletes_since(tenant, oldest_ms.saturating_sub(MAX_AHEAD_MS), unknown).await?;
+        deletes.retain(|delete| (delete.epoch, delete.version) > (epoch, applied));
+        // During a reshard, a shard applies the deletes of a later epoch and then takes further writes.
+        if deletes.iter().any(|delete| delete.version <= applied) && self.may_be_delete(tenant, applied).await? {
+            deletes.retain(|delete| delete.version > applied);
+        }
         // Oldest first, as the shard would have filled its trash.
-        for delete in deletes.iter().rev().filter(|delete| (delete.epoch, delete.version) > applied) {
+        for delete in deletes.iter().rev() {
             let (mut state, mut ids) = (shard.lock_write(), RoaringBitmap::new());
             for matchers in &delete.matchers {
                 ids |= HeadReader::new(&mut &state.head, tenant).series_ids(matchers);
@@ -139,6 +144,19 @@ impl Recovery {
             long_work::run(|| state.head.delete_to_trash(tenant, &ids, delete.range, Some(delete.version)));
         }
         Ok(Some(sequence))
+    }
+
+    /// Whether a version of the table may be a delete. If not, a shard that has applied it has followed another
+    /// generation of the table, whose versions say nothing about this one's.
+    async fn may_be_delete(&self, tenant: &TenantId, version: u64) -> Result<bool, Error> {
+        let view = self.editor.read_or_create(tenant).await?;
+        let state = self.meta().views.current();
+        let pending = |version| state.tables.get(tenant)?.pending_at(version);
+        let mut commits = history::backwards(&self.editor.bucket, view.table.dir(), version, pending);
+        match commits.try_next().await.map_err(to_error)?.flatten() {
+            Some(commit) => Ok(commit.delete().map_err(|reason| Error::new(Kind::Corrupt, reason))?.is_some()),
+            None => Ok(version <= view.version()),
+        }
     }
 
     /// Saves the bags of those deletes that can still be undone.

@@ -240,6 +240,13 @@ fn an_earlier_backup_brings_back_what_a_later_one_hides() {
         .assert_faultless();
 }
 
+/// The old shards apply a delete of the new epoch, and then take a write in its range.
+#[test]
+fn a_take_over_during_a_reshard_repeats_no_delete() {
+    Outcome::of("322 write:2598 reshard:3348 delete_tenant:1797 write:6117 take_over:2 import_directories:1", 0)
+        .assert_faultless();
+}
+
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
 #[test]
 fn one_life_shrunk() {
