@@ -8,11 +8,12 @@
 use std::collections::BTreeSet;
 
 use super::for_state;
-use super::group_task::RulerContext;
 use crate::alerting::notify::of_tenant;
+use crate::alerting::replicated::client::Client;
 use crate::alerting::replicated::definition::GroupKey;
+use crate::alerting::replicated::liveness::Liveness;
 use crate::alerting::replicated::state::{LOOKBACK_MS, RuleGroup, RuleState, StepPosition};
-use crate::config::live::ImportProgress;
+use crate::config::live::{ImportProgress, LiveConfig};
 use crate::rules::compiled::CompiledRule;
 use crate::rules::file::RuleKind;
 use crate::rules::inputs;
@@ -37,16 +38,22 @@ pub(super) struct AwaitedHistory {
 
 impl AwaitedHistory {
     /// `None` if no import concerns the group. Call it before the queries, which miss what is stored while they run.
-    pub(super) fn of(context: &RulerContext, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> Option<Self> {
-        let (progress, definition) = (context.writer.ingest.config.import_progress()?, &group.definition);
+    pub(super) fn of(
+        config: &LiveConfig,
+        liveness: &Liveness,
+        client: &Client,
+        (key, group): (&GroupKey, &RuleGroup),
+        at: StepPosition,
+    ) -> Option<Self> {
+        let (progress, definition) = (config.import_progress()?, &group.definition);
         let is_over = progress.ended_ms.is_some_and(|ended_ms| at.slot > ended_ms + SETTLING_MS);
         if is_over || !definition.tenants_read(key).contains(&progress.tenant) {
             return None;
         }
-        let waited_ms = (at.slot - context.liveness.started_ms()).max(0);
+        let waited_ms = (at.slot - liveness.started_ms()).max(0);
         let is_first_slot = waited_ms < definition.interval_ms;
         let mut unrecorded: BTreeSet<String> = unrecorded_by(group).collect();
-        let state = context.client.state.read();
+        let state = client.state.read();
         for (_, other) in of_tenant(&state.groups, &progress.tenant).filter(|(other, _)| *other != key) {
             // The readers of a slower group expect old results, and those are in the history.
             if other.definition.interval_ms <= LOOKBACK_MS {

@@ -273,7 +273,8 @@ impl<'a> GroupTask<'a> {
         }
         // Taken before the queries, which miss a write that ends while they run.
         self.held.extend(readers_of(&self.writer.queue.unwritten(), &self.rules));
-        let awaited = AwaitedHistory::of(self.context, self.key, &self.group, at);
+        let RulerContext { writer, liveness, client, .. } = self.context;
+        let awaited = AwaitedHistory::of(&writer.ingest.config, liveness, client, (self.key, &self.group), at);
         let gap = self.gap_at(at.slot, awaited.as_ref().map_or(0, AwaitedHistory::waited_ms));
         let mut results = self.context.evaluator.step(self.key, &self.group, &self.rules, at, &gap).await?;
         hold_rules(&self.group, at, &self.held, &mut results);
