@@ -40,6 +40,10 @@ fn entries() -> Vec<Bytes> {
     let mut commit =
         Commit::new("shard-2-1".into(), 1, 10, 9, TableSchema { version: 1, json: "{}".into(), rules: None });
     commit.table(tenant("old"), &[], &[]).table(tenant("new"), &[], &[]);
+    // A commit names the release of its proposer, and the golden files are from 0.1.0.
+    for table in &mut commit.tables {
+        table.lines = String::from_utf8_lossy(&table.lines).replace(env!("CARGO_PKG_VERSION"), "0.1.0").into();
+    }
     let commands = [
         Command::Init(init),
         Command::RegisterTenant(tenant("idle")),
