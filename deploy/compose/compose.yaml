@@ -2,7 +2,7 @@
 name: metrolith
 
 x-metrolith: &metrolith
-  image: metrolith:0.1.0
+  image: metrolith:0.2.0
   build:
     context: ../..
     dockerfile: deploy/Dockerfile
