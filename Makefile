@@ -105,11 +105,16 @@ manual: ## the tutorial and the guides, run as printed on an existing target/deb
 doc:
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --locked --features testkit,chaos --lib --examples --no-deps --document-private-items --quiet
 
-deny: export PATH := $(PATH):$(CURDIR)/target/tools/deny/bin
-deny: # licences, sources and banned crates; advisories need the network and run elsewhere
+deny advisories: export PATH := $(PATH):$(CURDIR)/target/tools/deny/bin
+deny: # licences, sources and banned crates
 	@if command -v cargo-deny >/dev/null || [ "$$CI" = true ]; then \
 	  cargo fetch --locked --quiet && cargo-deny --offline --log-level error check licenses bans sources; \
 	else echo "deny: skipped, run make tools"; fi
+
+.PHONY: advisories
+advisories: ## known vulnerabilities of the crates and of the web UI's packages; needs the network
+	cargo-deny --locked check advisories
+	cd ui && npm audit --package-lock-only
 
 buckets: ## a node against real object stores, with throttling and lost answers
 	cargo build --release --locked

@@ -10,14 +10,14 @@ export METROLITH_REVISION=${METROLITH_REVISION:-$(git describe --always --dirty 
 binary=${METROLITH_BIN:-${CARGO_TARGET_DIR:-target}/dist/metrolith}
 out=${DIST_DIR:-target/archives}
 version=$("$binary" --version | awk 'NR == 1 {print $2}')
-name=metrolith-$version-linux-$(uname -m)
+name=metrolith-$version-$(uname -s | tr '[:upper:]' '[:lower:]')-$(uname -m)
 time=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 
 stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
 mkdir -p "$out" "$stage/$name/"{completions,man}
 install --strip "$binary" "$stage/$name/metrolith"
-cp -r README.md CHANGELOG.md CONTRIBUTING.md LICENSE docs examples deploy "$stage/$name"
+cp -r README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE docs examples deploy "$stage/$name"
 (
   cd "$stage/$name"
   ./metrolith man man >/dev/null

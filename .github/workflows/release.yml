@@ -1,4 +1,4 @@
-# A tag such as v0.2.0 publishes the archives, the Helm chart, their checksums and the image.
+# A tag such as v0.2.0 runs all checks, then publishes the archives, the Debian packages, the Helm chart, their checksums and the image.
 name: release
 on:
   push:
@@ -8,7 +8,16 @@ defaults:
   run: {shell: bash}
 
 jobs:
-  build:
+  check:
+    uses: ./.github/workflows/check.yml
+    permissions: {contents: read}
+
+  advisories:
+    uses: ./.github/workflows/advisories.yml
+    permissions: {contents: read}
+
+  linux:
+    needs: [check, advisories]
     strategy:
       matrix:
         include:
@@ -28,8 +37,15 @@ jobs:
         run: |
           docker cp "$(docker create metrolith):/usr/local/bin/metrolith" "$RUNNER_TEMP/metrolith"
           METROLITH_BIN=$RUNNER_TEMP/metrolith make dist
+      # On Debian 12, so that the package depends on that release's libraries.
+      - name: Build the Debian package from the same binary
+        run: |
+          install -D "$RUNNER_TEMP/metrolith" target/release/metrolith
+          docker run --rm -v "$PWD:/src" -w /src docker.io/library/rust:1.95.0-bookworm sh -ec '
+            cargo install --locked cargo-deb@^3
+            cargo deb --no-build --no-strip --no-dbgsym --no-separate-debug-symbols --output target/archives/'
       - uses: actions/upload-artifact@v4
-        with: {name: "${{ matrix.arch }}", path: target/archives/*.tar.gz, if-no-files-found: error}
+        with: {name: "${{ matrix.arch }}", path: target/archives/metrolith*, if-no-files-found: error}
       - name: Push the image
         env: {GH_TOKEN: "${{ github.token }}", ARCH: "${{ matrix.arch }}"}
         run: |
@@ -38,8 +54,29 @@ jobs:
           docker tag metrolith "$image"
           docker push "$image"
 
+  macos:
+    needs: [check, advisories]
+    runs-on: macos-15
+    permissions: {contents: read}
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - run: rustup default 1.95.0
+      - name: Build the archive, with GNU's tar and install
+        run: |
+          brew install coreutils gnu-tar
+          PATH=$(brew --prefix coreutils)/libexec/gnubin:$(brew --prefix gnu-tar)/libexec/gnubin:$PATH make dist
+      - name: Start a node, and query it
+        timeout-minutes: 3
+        run: |
+          target/dist/metrolith serve --data-dir "$RUNNER_TEMP/data" &
+          until target/dist/metrolith query process_resident_memory_bytes | grep metrolith; do sleep 2; done
+          kill $! && wait $!
+      - uses: actions/upload-artifact@v4
+        with: {name: macos, path: target/archives/metrolith*, if-no-files-found: error}
+
   publish:
-    needs: build
+    needs: [linux, macos]
     runs-on: ubuntu-24.04
     permissions: {contents: write, packages: write}
     steps:
@@ -51,7 +88,7 @@ jobs:
         run: |
           sed -i "s|registry.example.org/metrolith|ghcr.io/${GITHUB_REPOSITORY,,}|" deploy/helm/metrolith/values.yaml
           helm package deploy/helm/metrolith --version "${GITHUB_REF_NAME#v}" --destination release
-          cd release && sha256sum metrolith-* >SHA256SUMS
+          cd release && sha256sum metrolith* >SHA256SUMS
       - name: Publish the image for both architectures, then the release
         env: {GH_TOKEN: "${{ github.token }}"}
         run: |

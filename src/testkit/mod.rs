@@ -37,9 +37,13 @@ pub use crate::recovery::arbitrary::{
 };
 
 /// Returns the directory of external corpora and recorded data: `METROLITH_SHARED`, by default `../shared`. If it is
-/// missing, calls [`skip`].
+/// missing, calls [`skip`]. The value `none` leaves the test out in CI too, for a fork that has no such directory.
 pub fn shared() -> Option<PathBuf> {
     let dir = PathBuf::from(std::env::var_os("METROLITH_SHARED").unwrap_or_else(|| "../shared".into()));
+    if dir == Path::new("none") {
+        report_skipped("METROLITH_SHARED is none (docs/testing.md#tools-and-data)");
+        return None;
+    }
     if !dir.is_dir() {
         skip(&format!(
             "no conformance data in {}: set METROLITH_SHARED (docs/testing.md#tools-and-data)",
@@ -84,6 +88,10 @@ pub fn python_with(modules: &str) -> Option<PathBuf> {
 /// Says that the current test is left out, and why. With `CI=true`, fails it instead.
 pub fn skip(reason: &str) {
     assert!(std::env::var("CI").as_deref() != Ok("true"), "{reason}");
+    report_skipped(reason);
+}
+
+fn report_skipped(reason: &str) {
     let line = format!("SKIPPED {}: {reason}\n", std::thread::current().name().unwrap_or("a test"));
     // The harness hides what a passing test prints with `eprintln!`.
     assert!(std::io::stderr().write_all(line.as_bytes()).is_ok(), "{line}");

@@ -4,13 +4,13 @@ use std::os::unix::fs::symlink;
 use std::process::Command;
 
 #[test]
-fn a_test_without_its_data_says_so_and_fails_only_in_ci() {
-    for ci in [false, true] {
+fn a_test_without_its_data_says_so_and_fails_only_in_a_ci_that_expects_it() {
+    for (data, ci, passes) in [("/no/such/data", false, true), ("/no/such/data", true, false), ("none", true, true)] {
         let mut tests = Command::new(std::env::current_exe().unwrap());
-        tests.args(["--ignored", "real_scrapes::"]).env("METROLITH_SHARED", "/no/such/data").env("CI", ci.to_string());
+        tests.args(["--ignored", "real_scrapes::"]).env("METROLITH_SHARED", data).env("CI", ci.to_string());
         let output = tests.output().unwrap();
         let says_so = String::from_utf8_lossy(&output.stderr).contains("SKIPPED real_scrapes::");
-        assert_eq!((output.status.success(), says_so), (!ci, !ci), "{output:?}");
+        assert_eq!((output.status.success(), says_so), (passes, passes), "{output:?}");
     }
 }
 

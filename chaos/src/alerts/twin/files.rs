@@ -93,6 +93,10 @@ impl Files {
 
 fn mixins(profile: Profile) -> Result<Vec<PathBuf>> {
     let shared = PathBuf::from(std::env::var_os("METROLITH_SHARED").unwrap_or_else(|| "../shared".into()));
+    if shared.as_os_str() == "none" {
+        println!("SKIPPED the public mixins: METROLITH_SHARED is none");
+        return Ok(Vec::new());
+    }
     let dir = shared.join("rules/testdata/mixins");
     if !dir.is_dir() {
         crate::skip(&format!("the public mixins, which are not in {}: set METROLITH_SHARED", dir.display()))?;
