@@ -5,20 +5,17 @@
 //!
 //! *Not here:* the record (`query::stats::metric_use`), the leader's side (`query_lists`).
 
-use std::io::ErrorKind;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
 
 use super::query_lists::{Answer, Question, USES_PER_PAGE};
-use crate::env::disk::replace_file;
-use crate::env::long_work;
+use crate::env::StateFile;
 use crate::meta::{self, protocol};
 use crate::model::NodeId;
 use crate::query::Queries;
-use crate::query::stats::metric_use::MetricUse;
+use crate::query::stats::metric_use::{Changes, MetricUse};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 const ROUNDS_PER_SAVE: u64 = 6;
@@ -35,18 +32,19 @@ struct Position {
 pub(crate) struct SharedUse {
     record: Arc<MetricUse>,
     meta: meta::Client,
-    file: PathBuf,
+    file: StateFile<Changes>,
     position: tokio::sync::Mutex<Position>,
 }
 
 impl SharedUse {
     pub(crate) async fn open(queries: &Queries, meta: meta::Client) -> Arc<Self> {
-        let (record, file) = (Arc::clone(&queries.metric_use), queries.querier.config.data_dir.join("metric-use.json"));
-        match tokio::fs::read(&file).await.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-            Ok(saved) => record.merge(&saved),
-            Err(e) if e.kind() == ErrorKind::NotFound => {}
+        let record = Arc::clone(&queries.metric_use);
+        let file = StateFile::<Changes>::json(queries.querier.config.data_dir.join("metric-use.json")).private();
+        match file.offload(StateFile::read).await {
+            Ok(Some(saved)) => record.merge(&saved),
+            Ok(None) => {}
             Err(error) => {
-                tracing::warn!(file = %file.display(), %error, "cannot read the use of metrics, starting anew")
+                tracing::warn!(file = %file.path().display(), %error, "cannot read the use of metrics, starting anew")
             }
         }
         Arc::new(Self { record, meta, file, position: tokio::sync::Mutex::default() })
@@ -68,9 +66,9 @@ impl SharedUse {
     }
 
     pub(crate) async fn save(&self) {
-        let content = long_work::run(|| serde_json::to_vec(&self.record.changes(0, usize::MAX)));
-        if let Err(error) = async { replace_file(&self.file, &content?).await }.await {
-            tracing::warn!(file = %self.file.display(), %error, "cannot save the use of metrics");
+        let record = Arc::clone(&self.record);
+        if let Err(error) = self.file.offload(move |file| file.write(&record.changes(0, usize::MAX))).await {
+            tracing::warn!(file = %self.file.path().display(), %error, "cannot save the use of metrics");
         }
     }
 

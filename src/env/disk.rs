@@ -14,7 +14,7 @@
 //! 1. Create a file, write it and sync it.
 //! 2. Sync its directory to make the name durable.
 //!
-//! *Not here:* file formats.
+//! *Not here:* file formats, replacing a small file (`state_file`).
 
 mod sim;
 #[cfg(test)]
@@ -22,7 +22,7 @@ mod tests;
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +37,17 @@ pub use sim::SimDisk;
 pub trait Disk: Send + Sync + 'static {
     /// Creates an empty file, or empties an existing one.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
+    /// Like [`Self::create`], but only its owner may read a new file.
+    fn create_private(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        self.create(path)
+    }
+    /// Reads a whole file, which need not be writable.
+    fn read_file(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let file = self.open(path)?;
+        let mut bytes = vec![0; file.len()? as usize];
+        file.read_exact_at(0, &mut bytes)?;
+        Ok(bytes)
+    }
     /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
     /// Renames a file atomically, replacing any file at `to`.
@@ -136,6 +147,11 @@ fn map_exhaustion(e: io::Error) -> io::Error {
     if is_exhausted { io::Error::new(io::ErrorKind::StorageFull, e) } else { e }
 }
 
+fn create_with_mode(path: &Path, mode: u32) -> io::Result<Arc<dyn DiskFile>> {
+    let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(mode).open(path);
+    Ok(Arc::new(SystemFile(file.map_err(map_exhaustion)?)))
+}
+
 impl Disk for SystemDisk {
     fn device_time(&self) -> Option<Duration> {
         super::machine::current().map(|_| Duration::ZERO)
@@ -146,14 +162,15 @@ impl Disk for SystemDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let file = fs::OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(path)
-            .map_err(map_exhaustion)?;
-        Ok(Arc::new(SystemFile(file)))
+        create_with_mode(path, 0o666)
+    }
+
+    fn create_private(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        create_with_mode(path, 0o600)
+    }
+
+    fn read_file(&self, path: &Path) -> io::Result<Vec<u8>> {
+        fs::read(path).map_err(map_exhaustion)
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -226,14 +243,4 @@ impl DiskFile for SystemFile {
             tracing::debug!(error = %e, "could not drop a file from the page cache");
         }
     }
-}
-
-/// Replaces a small file that is no part of the replicated state. A crash leaves the old or the new content.
-pub(crate) async fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    let temporary = path.with_extension("tmp");
-    // Some of these files hold credentials.
-    let file = tokio::fs::File::options().write(true).create(true).truncate(false).mode(0o600).open(&temporary).await?;
-    tokio::fs::write(&temporary, content).await?;
-    file.sync_all().await?;
-    tokio::fs::rename(&temporary, path).await
 }

@@ -23,6 +23,7 @@ pub(crate) mod long_work;
 pub(crate) mod machine;
 #[doc(hidden)]
 pub mod rng;
+mod state_file;
 pub(crate) mod warm_threads;
 #[doc(hidden)]
 pub mod work;
@@ -32,3 +33,4 @@ pub use clock::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock};
 pub use disk::{Disk, DiskFile, SimDisk, SystemDisk};
 pub(crate) use long_work::LongLock;
 pub use rng::{Rng, SeededRng, SystemRng};
+pub(crate) use state_file::StateFile;

@@ -9,7 +9,6 @@
 //! *Not here:* Raft's proofs (`raft::delivery`), an entire cluster on old copies (`rollback`).
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -20,8 +19,8 @@ use tokio::task::JoinSet;
 use super::PermanentFailure;
 use super::components::Components;
 use super::survivor::{RECOVERING_DIR, Survivor};
-use crate::env::LongLock;
 use crate::env::work::SpawnBoxed;
+use crate::env::{LongLock, StateFile};
 use crate::ingest::Shards;
 use crate::meta::protocol;
 use crate::meta::{State, Views};
@@ -77,11 +76,9 @@ pub(super) fn refuse_marked(data_dir: &Path) -> anyhow::Result<()> {
         )));
     }
     for mark in [OUTDATED, DIVERGED] {
-        let path = data_dir.join(mark.file);
-        let proof = match fs::read_to_string(&path) {
-            Err(e) if e.kind() == ErrorKind::NotFound => continue,
-            read => read.with_context(|| format!("read {}", path.display()))?,
-        };
+        let file = StateFile::bytes(data_dir.join(mark.file));
+        let Some(proof) = file.read().with_context(|| format!("read {}", file.path().display()))? else { continue };
+        let proof = String::from_utf8_lossy(&proof);
         bail!(PermanentFailure(mark.explain(data_dir, &format!("{} (says the file {})", proof.trim(), mark.file))));
     }
     Ok(())
@@ -95,7 +92,9 @@ async fn exit_on(
     rejection_reason: Arc<SetOnce<String>>,
 ) {
     let proof = proof.await;
-    if let Err(e) = fs::write(data_dir.join(mark.file), format!("{proof}\n")) {
+    let file = StateFile::bytes(data_dir.join(mark.file));
+    // A full disk may still take an empty file.
+    if let Err(e) = file.write(&format!("{proof}\n").into_bytes()).or_else(|_| file.write(&Vec::new())) {
         tracing::warn!(error = %e, "cannot mark the data directory as {}: do not start it again", mark.file);
     }
     // If the cell is set, the node is exiting already.

@@ -4,26 +4,24 @@
 //!
 //! *Not here:* the archive itself (`recovery`).
 
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::join_all;
-use prost::Message;
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::bucket::{OWNER_TIMEOUT, taken_over};
 use super::components::Components;
-use super::survivor::RECEIVERS_FILE;
+use super::survivor::receivers_file;
 use crate::alerting;
 use crate::api::http::StartupRouter;
+use crate::env::StateFile;
 use crate::env::work::SpawnBoxed;
 use crate::ingest::Ingest;
-use crate::proto::archive::Settings;
 use crate::proto::v1::RecoveryRequest;
 use crate::recovery::Recovery;
 
@@ -59,9 +57,9 @@ impl Components {
         router: &StartupRouter,
         is_new: bool,
     ) -> anyhow::Result<bool> {
-        let marker = self.config.data_dir.join(REPLAYING_FILE);
-        let is_recovered = self.config.data_dir.join(RECEIVERS_FILE).exists();
-        let is_known = marker.exists() || is_recovered || (is_new && !self.config.take_over_bucket.is_empty());
+        let marker = StateFile::bytes(self.config.data_dir.join(REPLAYING_FILE));
+        let is_recovered = receivers_file(&self.config.data_dir).path().exists();
+        let is_known = marker.path().exists() || is_recovered || (is_new && !self.config.take_over_bucket.is_empty());
         let has_bucket = !is_known && matches!(timeout(OWNER_TIMEOUT, self.bucket.owner()).await, Ok(Ok(_)));
         let listed = if has_bucket { recovery.groups_to_replay().await.ok() } else { None };
         let waits = match listed {
@@ -70,9 +68,9 @@ impl Components {
         };
         if waits {
             recovery.awaits_replay.store(true, Ordering::Relaxed);
-            std::fs::write(&marker, "").with_context(|| format!("write {}", marker.display()))?;
+            marker.write(&Vec::new()).with_context(|| format!("write {}", marker.path().display()))?;
             Self::report_replay(recovery, router).await;
-            std::fs::remove_file(&marker).with_context(|| format!("remove {}", marker.display()))?;
+            marker.remove().with_context(|| format!("remove {}", marker.path().display()))?;
             recovery.awaits_replay.store(false, Ordering::Relaxed);
         }
         self.restore_receivers(recovery).await.context("restore the receivers that `cluster recover` has kept")?;
@@ -111,16 +109,13 @@ impl Components {
     }
 
     async fn restore_receivers(&self, recovery: &Recovery) -> anyhow::Result<()> {
-        let path = self.config.data_dir.join(RECEIVERS_FILE);
-        let settings = match std::fs::read(&path) {
-            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(()),
-            bytes => Settings::decode(&*bytes?)?,
-        };
+        let file = receivers_file(&self.config.data_dir);
+        let Some(settings) = file.read()? else { return Ok(()) };
         while let Err(e) = recovery.restore_settings(settings.clone()).await {
             tracing::warn!(error = %e, "cannot restore the receivers yet");
             sleep(POLL_INTERVAL).await;
         }
         tracing::info!(target: "metrolith::audit", kind = "recovery", details = "cluster recover", outcome = "done", "change");
-        Ok(std::fs::remove_file(path)?)
+        Ok(file.remove()?)
     }
 }

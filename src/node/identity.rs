@@ -5,14 +5,13 @@
 //!
 //! *Not here:* the cluster's record of the node (`meta`).
 
-use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{Role, RoleSet};
+use crate::env::StateFile;
 use crate::model::NodeId;
 use crate::raft::ReplicaId;
 
@@ -59,15 +58,13 @@ impl NodeIdentity {
         id.map(ReplicaId).with_context(|| format!("{FILE}: replica {:?} is not a number", self.meta_replica))
     }
 
+    fn file(dir: &Path) -> StateFile<Self> {
+        StateFile::pretty_json(dir.join(FILE))
+    }
+
     /// Reads the identity from a data directory. Returns `None` if there is no identity file.
     pub(crate) fn read(dir: &Path) -> anyhow::Result<Option<Self>> {
-        let path = dir.join(FILE);
-        let text = match fs::read(&path) {
-            Ok(text) => text,
-            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(e) => return Err(e).with_context(|| format!("read {}", path.display())),
-        };
-        serde_json::from_slice(&text).map(Some).with_context(|| format!("read {}", path.display()))
+        Self::file(dir).read().with_context(|| format!("read {}", dir.join(FILE).display()))
     }
 
     /// Whether the cluster has assigned an id. Until then the identity only records a pending join request.
@@ -77,23 +74,12 @@ impl NodeIdentity {
 
     /// Durably removes the identity from a data directory.
     pub(crate) fn remove(dir: &Path) -> anyhow::Result<()> {
-        let path = dir.join(FILE);
-        let result = fs::remove_file(&path).and_then(|()| File::open(dir)?.sync_all());
-        result.with_context(|| format!("remove {}", path.display()))
+        Self::file(dir).remove().with_context(|| format!("remove {}", dir.join(FILE).display()))
     }
 
     /// Durably writes the identity to a data directory.
     pub(crate) fn write(&self, dir: &Path) -> anyhow::Result<()> {
-        let (path, temp): (PathBuf, PathBuf) = (dir.join(FILE), dir.join("node.json.tmp"));
-        let text = serde_json::to_vec_pretty(self).context("BUG: cannot serialise the node identity")?;
-        let persist = || {
-            let mut file = File::create(&temp)?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            fs::rename(&temp, &path)?;
-            File::open(dir)?.sync_all()
-        };
-        persist().with_context(|| format!("write {}", path.display()))
+        Self::file(dir).write(self).with_context(|| format!("write {}", dir.join(FILE).display()))
     }
 }
 
@@ -111,7 +97,7 @@ mod tests {
         assert_eq!((restored.meta_replica().unwrap(), &restored), (ReplicaId(u64::MAX), &me));
         NodeIdentity::remove(dir.path()).unwrap();
         assert_eq!(NodeIdentity::read(dir.path()).unwrap(), None);
-        fs::write(dir.path().join(FILE), "{").unwrap();
+        std::fs::write(dir.path().join(FILE), "{").unwrap();
         assert!(NodeIdentity::read(dir.path()).is_err());
     }
 }

@@ -12,14 +12,12 @@
 //! *Not here:* reading the log (`repair`), replaying (`recovery`).
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::Write;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use prost::Message;
 
 use super::data_dir::DataDirLock;
 use super::identity::{FILE as IDENTITY_FILE, NodeIdentity};
@@ -27,7 +25,7 @@ use super::repair::{self, GroupRecovery, StoppedLog};
 use super::startup::{self, RAFT_DIR};
 use super::successor::Successor;
 use crate::alerting::{self, AlertingStateHandle};
-use crate::env::{Disk, SystemDisk, SystemRng, crash};
+use crate::env::{Disk, StateFile, SystemDisk, SystemRng, crash};
 use crate::meta::{META, State};
 use crate::peers::Peers;
 use crate::proto::archive::Settings;
@@ -39,8 +37,12 @@ use crate::store::generation::Marker;
 use crate::store::{Bucket, DEPOSED};
 
 pub(super) const RECOVERING_DIR: &str = "recovering";
+const RECEIVERS_FILE: &str = "receivers";
+
 /// Hands the receivers to the new cluster, because the bucket takes them only with a key.
-pub(super) const RECEIVERS_FILE: &str = "receivers";
+pub(super) fn receivers_file(dir: &Path) -> StateFile<Settings> {
+    StateFile::protobuf(dir.join(RECEIVERS_FILE))
+}
 
 pub(crate) struct Survivor {
     log: StoppedLog,
@@ -198,8 +200,7 @@ impl Survivor {
         let (state, mut machine, last_index) = self.alerting()?;
         // The higher index counts. On a tie the directory has the limits that were set last.
         let (settings, index) = (Settings::of(self.state(), &state), last_index + 1);
-        let mut receivers = File::create(dir.join(RECEIVERS_FILE))?;
-        receivers.write_all(&settings.only_receivers().encode_to_vec()).and_then(|()| receivers.sync_all())?;
+        receivers_file(dir).write(&settings.only_receivers())?;
         let own = settings.write(source, index, None).await?;
         let newer = source.objects(GroupId::ALERTING).await?.pop().filter(|newest| *newest != own);
         if let Some(newer) = newer {

@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,8 +21,7 @@ use crate::alerting::ruler::posted::check_group_count;
 use crate::config::scrape::ScrapeConfig;
 use crate::config::{Config, LiveConfig};
 use crate::discovery::kubernetes::documents::{Document, Documents, Store};
-use crate::env::disk::replace_file;
-use crate::env::long_work;
+use crate::env::{StateFile, long_work};
 use crate::model::TenantId;
 use crate::scrape::Manager;
 use crate::scrape::supplied::{Rejection, Supplied};
@@ -48,9 +46,9 @@ pub(crate) async fn run(config: LiveConfig, scrape: Arc<Manager>, ruler: Arc<Rul
     let kubeconfig = Some(&config.operator.kubeconfig_file).filter(|file| !file.is_empty());
     let (mut documents, mut reloads) =
         (Documents::new(kubeconfig.map(Into::into), config.memory().clone()), config.reloads());
-    let file = config.data_dir.join(SAVED_MONITORS);
+    let file = StateFile::bytes(config.data_dir.join(SAVED_MONITORS)).private();
     if let Err(error) = restore(&mut documents, &file).await {
-        tracing::warn!(?file, %error, "cannot read the last known monitors: their jobs wait for the API server");
+        tracing::warn!(file = ?file.path(), %error, "cannot read the last known monitors: their jobs wait for the API server");
     }
     let (monitors, rules, supplied, unsaved) = Default::default();
     let mut reader = Reader { config, ruler: Arc::clone(&ruler), documents, monitors, rules, supplied, unsaved };
@@ -60,10 +58,10 @@ pub(crate) async fn run(config: LiveConfig, scrape: Arc<Manager>, ruler: Arc<Rul
             let (supplied, groups) = long_work::run(|| reader.round(scrape.running_jobs()));
             wanted.send_replace(groups.map(Arc::new));
             publish(&scrape, supplied);
-            if let Some(content) = &reader.unsaved {
-                match replace_file(&file, content.as_bytes()).await {
+            if let Some(content) = reader.unsaved.clone() {
+                match file.offload(move |file| file.write(&content.into_bytes())).await {
                     Ok(()) => reader.unsaved = None,
-                    Err(error) => tracing::warn!(?file, %error, "cannot save the monitors, trying again"),
+                    Err(error) => tracing::warn!(file = ?file.path(), %error, "cannot save the monitors, trying again"),
                 }
             }
             tokio::time::sleep(ROUND_INTERVALS.0).await;
@@ -77,11 +75,9 @@ pub(crate) async fn run(config: LiveConfig, scrape: Arc<Manager>, ruler: Arc<Rul
     tokio::join!(read, rules::keep(&ruler.client, receiver));
 }
 
-async fn restore(documents: &mut Documents, file: &Path) -> io::Result<()> {
-    match tokio::fs::read(file).await {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        content => long_work::run(|| Ok(documents.restore(&content?)?)),
-    }
+async fn restore(documents: &mut Documents, file: &StateFile<Vec<u8>>) -> io::Result<()> {
+    let Some(content) = file.offload(StateFile::read).await? else { return Ok(()) };
+    Ok(long_work::run(|| documents.restore(&content))?)
 }
 
 fn publish(scrape: &Manager, supplied: Supplied) {

@@ -7,8 +7,8 @@
 //!
 //! *Not here:* the choice of the data directory (`defaults`), the import (`import::automatic`).
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ use crate::cli::units;
 use crate::config::live::ImportProgress;
 use crate::config::{Config, LiveConfig};
 use crate::env::disk::DiskSpace;
-use crate::env::{Clock, SystemClock};
+use crate::env::{Clock, StateFile, SystemClock};
 use crate::model::TenantId;
 use crate::node::is_data_dir;
 use crate::node::survivor::Survivor;
@@ -68,7 +68,8 @@ impl Record {
         // After a first start that failed, Prometheus may have run again.
         let Some(source) = tsdb.filter(|_| !is_data_dir(dir)) else {
             let context = || format!("read {}", path.display());
-            let record: Self = serde_json::from_slice(&fs::read(&path).with_context(context)?).with_context(context)?;
+            let record =
+                Self::file(dir).read().with_context(context)?.context("the file is gone").with_context(context)?;
             return Ok(Some(record).filter(|record| !record.is_done));
         };
         let owner = source.metadata().with_context(|| format!("read {}", source.display()))?.uid();
@@ -90,13 +91,12 @@ impl Record {
         Ok(Some(record))
     }
 
+    fn file(dir: &Path) -> StateFile<Self> {
+        StateFile::pretty_json(dir.join(RECORD))
+    }
+
     fn write(&self, dir: &Path) -> io::Result<()> {
-        let temporary = dir.join(format!("{RECORD}.tmp"));
-        let mut file = File::create(&temporary)?;
-        file.write_all(&serde_json::to_vec_pretty(self)?)?;
-        file.sync_all()?;
-        fs::rename(&temporary, dir.join(RECORD))?;
-        File::open(dir)?.sync_all()
+        Self::file(dir).write(self)
     }
 
     /// Makes new rules wait. The import begins when the node sends its routes, and may end with the process at any point.

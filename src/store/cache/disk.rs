@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, MutexGuard};
 
+use crate::env::StateFile;
+
 /// The file that holds the [`ErasedDeletes`], as JSON.
 const ERASED_FILE: &str = "erased.json";
 const MAX_WAIT: Duration = Duration::from_millis(250);
@@ -41,8 +43,11 @@ impl CacheDirectory {
 
     /// A missing or damaged file counts as empty, which at worst erases the cache once more.
     pub(super) fn erased_deletes(&self) -> ErasedDeletes {
-        let bytes = fs::read(self.path.join(ERASED_FILE)).unwrap_or_default();
-        serde_json::from_slice(&bytes).unwrap_or_default()
+        self.erased_file().read().ok().flatten().unwrap_or_default()
+    }
+
+    fn erased_file(&self) -> StateFile<ErasedDeletes> {
+        StateFile::json(self.path.join(ERASED_FILE))
     }
 
     /// Replaces the content of all cache files with holes, then records `erased`. The cache keeps its files open, and
@@ -58,6 +63,6 @@ impl CacheDirectory {
                 file.sync_all()?;
             }
         }
-        fs::write(self.path.join(ERASED_FILE), serde_json::to_vec(erased)?)
+        self.erased_file().write(erased)
     }
 }

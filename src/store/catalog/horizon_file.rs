@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::horizon::Horizon;
-use crate::env::{Disk, DiskFile};
+use crate::env::{Disk, DiskFile, StateFile};
 use crate::model::TenantId;
 
 /// The start of the file, including the format version.
@@ -77,12 +77,9 @@ impl HorizonFile {
 
     /// Atomically replaces the file with a new one that has one line per table.
     fn rewrite(&mut self, all: &BTreeMap<TenantId, Horizon>) -> io::Result<()> {
-        let text = format!("{HEADER} {}\n{}", self.owner, encode(all));
-        let temp_path = self.path.with_extension("new");
-        let file = self.disk.create(&temp_path)?;
-        file.write_at(0, text.as_bytes())?;
-        file.sync()?;
-        self.disk.rename(&temp_path, &self.path)?;
+        let text = format!("{HEADER} {}\n{}", self.owner, encode(all)).into_bytes();
+        StateFile::bytes(self.path.clone()).on(&self.disk).write(&text)?;
+        let file = self.disk.open(&self.path)?;
         (self.bytes, self.lines, self.file) = (text.len() as u64, all.len(), Some(file));
         Ok(())
     }

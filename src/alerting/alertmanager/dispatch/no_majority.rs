@@ -6,17 +6,15 @@
 //! *Not here:* when a node is alone (`standing`), the ruler's built-in alerts (`alerting::notify`).
 
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::context::Context;
 use super::standing::{ALONE_AFTER, Mode};
 use crate::alertmanager::alert::{Annotations, PostedAlert, fingerprint};
-use crate::env::disk::{Disk, blocking};
+use crate::env::{Disk, StateFile};
 use crate::model::{Labels, TenantId};
 use crate::proto::alertmanager::OpenIncident;
 use crate::rules::alert::ALERT_NAME;
@@ -34,21 +32,22 @@ const ANNOTATIONS: [(&str, &str); 2] = [
 /// Runs until dropped.
 pub(super) async fn run(context: &Context, disk: &Arc<dyn Disk>) {
     let mut standing = context.standing.subscribe();
-    if let Some(incident) = with_file(context, disk, read).await
+    let file = &StateFile::<OpenIncident>::protobuf(context.config.data_dir.join(FILE_NAME)).on(disk);
+    if let Some(Some(incident)) = with_file(file, StateFile::read).await
         && let Some((tenant, _)) = identity(context)
     {
         incident.notified.iter().for_each(|update| context.recorder.record(&tenant, update.clone(), true));
-        follow(context, disk, incident).await;
+        follow(context, file, incident).await;
     }
     while standing.wait_for(|standing| standing.mode == Mode::Alone).await.is_ok() {
         tracing::warn!("no majority: this node notifies by itself, so receivers may get duplicates");
         let starts_at = context.clock.now_ms() - ALONE_AFTER.as_millis() as i64;
-        follow(context, disk, OpenIncident { starts_at, notified: Vec::new() }).await;
+        follow(context, file, OpenIncident { starts_at, notified: Vec::new() }).await;
     }
 }
 
 /// Keeps the alert firing until there is a majority, and then resolves it.
-async fn follow(context: &Context, disk: &Arc<dyn Disk>, mut incident: OpenIncident) {
+async fn follow(context: &Context, file: &StateFile<OpenIncident>, mut incident: OpenIncident) {
     let (mode, mut resend_at) = (|| context.standing.borrow().mode, Instant::now());
     let notified = || {
         identity(context)
@@ -64,8 +63,8 @@ async fn follow(context: &Context, disk: &Arc<dyn Disk>, mut incident: OpenIncid
         let notified = notified();
         if !notified.is_empty() && notified != incident.notified {
             incident.notified = notified;
-            let bytes = incident.encode_to_vec();
-            with_file(context, disk, move |disk, path| write(disk, path, &bytes)).await;
+            let saved = incident.clone();
+            with_file(file, move |file| file.write(&saved)).await;
         }
         sleep(SAVE_INTERVAL).await;
     }
@@ -82,40 +81,21 @@ async fn follow(context: &Context, disk: &Arc<dyn Disk>, mut incident: OpenIncid
         }
         sleep(SAVE_INTERVAL).await;
     }
-    with_file(context, disk, |disk, path| disk.remove(path)).await;
+    with_file(file, StateFile::remove).await;
 }
 
-/// A missing file is no error. A disk that hangs must not hold up the alert.
+/// A disk that hangs must not hold up the alert.
 async fn with_file<T: Send + 'static>(
-    context: &Context,
-    disk: &Arc<dyn Disk>,
-    work: impl FnOnce(&dyn Disk, &Path) -> io::Result<T> + Send + 'static,
+    file: &StateFile<OpenIncident>,
+    work: impl FnOnce(&StateFile<OpenIncident>) -> io::Result<T> + Send + 'static,
 ) -> Option<T> {
-    let (shared, path) = (Arc::clone(disk), context.config.data_dir.join(FILE_NAME));
-    let result = timeout(ALONE_AFTER, blocking(&**disk, move || work(&*shared, &path))).await;
-    match result.map_err(io::Error::from).flatten().flatten() {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+    match timeout(ALONE_AFTER, file.offload(work)).await.map_err(io::Error::from).flatten() {
+        Err(error) => {
             tracing::warn!(%error, file = FILE_NAME, "a restart may leave MetrolithNoMajority open at its receivers");
             None
         }
-        result => result.ok(),
+        Ok(value) => Some(value),
     }
-}
-
-fn read(disk: &dyn Disk, path: &Path) -> io::Result<OpenIncident> {
-    let file = disk.open(path)?;
-    let mut bytes = vec![0; file.len()? as usize];
-    file.read_exact_at(0, &mut bytes)?;
-    Ok(OpenIncident::decode(&*bytes)?)
-}
-
-fn write(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temporary = path.with_extension("tmp");
-    let file = disk.create(&temporary)?;
-    file.write_at(0, bytes)?;
-    file.sync()?;
-    disk.rename(&temporary, path)?;
-    path.parent().map_or(Ok(()), |dir| disk.sync_dir(dir))
 }
 
 /// The alert's tenant and labels, unless it is turned off or dropped.

@@ -5,7 +5,7 @@
 //!
 //! *Not here:* verifying tokens (`issuers`).
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::env::disk::replace_file;
+use crate::env::StateFile;
 use crate::http_client::{HttpClient, Request};
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,14 +62,16 @@ impl IssuerKeys {
         Self { issuer: issuer.into(), url: url.into(), ..Self::default() }
     }
 
-    fn file(&self, dir: &Path) -> PathBuf {
-        dir.join(format!("jwks-{:016x}.json", xxh3_64(format!("{} {}", self.issuer, self.url).as_bytes())))
+    fn file(&self, dir: &Path) -> StateFile<Vec<u8>> {
+        let id = xxh3_64(format!("{} {}", self.issuer, self.url).as_bytes());
+        StateFile::bytes(dir.join(format!("jwks-{id:016x}.json"))).private()
     }
 
     /// Takes the keys of the last run, unless there are newer ones.
     pub(super) async fn restore(&self, dir: Option<&Path>) {
         if let Some(dir) = dir.filter(|_| self.known.load().is_none())
-            && let Ok(Ok(keys)) = tokio::fs::read(self.file(dir)).await.map(|document| parse(&document))
+            && let Ok(Some(document)) = self.file(dir).offload(StateFile::read).await
+            && let Ok(keys) = parse(&document)
         {
             let keys = Arc::new(keys);
             self.known.rcu(|known| known.clone().or_else(|| Some(Arc::clone(&keys))));
@@ -89,7 +91,9 @@ impl IssuerKeys {
             let document = self.fetch(client).await?;
             self.known.store(Some(Arc::new(parse(&document)?)));
             if let Some(dir) = dir.filter(|_| document != last.1) {
-                replace_file(&self.file(dir), &document)
+                let content = document.to_vec();
+                self.file(dir)
+                    .offload(move |file| file.write(&content))
                     .await
                     .map_err(|e| format!("save them in {}: {e}", dir.display()))?;
             }
