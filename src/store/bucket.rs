@@ -21,32 +21,26 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path as FsPath;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use object_store::aws::AmazonS3Builder;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{
-    BackoffConfig, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, RetryConfig,
-    WriteMultipart,
-};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, WriteMultipart};
 
 use super::catalog::troubles::TableTroubles;
+use super::cloud::{az, gs, s3};
 use super::error::Error;
 use super::fail_fast::FailFastStore;
 use super::fence::Fence;
 use super::layout;
 use super::mounted::MountedStore;
-use super::transport::{Connector, RequestCounts};
+use super::transport::RequestCounts;
 use crate::env::machine;
 use crate::problems::Register;
 
@@ -375,38 +369,6 @@ impl Bucket {
         self.delete(&key).await.map_err(|e| step("deleted from", e))?;
         Ok(conditional)
     }
-}
-
-/// Retries a failed request only briefly, so that an outage is reported soon. Callers that can wait longer retry the
-/// entire operation.
-fn retry_config() -> RetryConfig {
-    RetryConfig {
-        backoff: BackoffConfig {
-            init_backoff: Duration::from_millis(100),
-            max_backoff: Duration::from_secs(5),
-            base: 2.0,
-        },
-        max_retries: 6,
-        retry_timeout: Duration::from_secs(30),
-    }
-}
-
-fn s3(name: &str, counts: &RequestCounts) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
-    let builder = AmazonS3Builder::from_env().with_http_connector(Connector::from_env("AWS_TIMEOUT", counts));
-    // Objects are deleted one at a time, and not every server has `DeleteObjects`.
-    let builder = builder.with_disable_bulk_delete(true);
-    Ok(Arc::new(builder.with_bucket_name(name).with_retry(retry_config()).build()?))
-}
-
-fn gs(name: &str, counts: &RequestCounts) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
-    let builder =
-        GoogleCloudStorageBuilder::from_env().with_http_connector(Connector::from_env("GOOGLE_TIMEOUT", counts));
-    Ok(Arc::new(builder.with_bucket_name(name).with_retry(retry_config()).build()?))
-}
-
-fn az(name: &str, counts: &RequestCounts) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
-    let builder = MicrosoftAzureBuilder::from_env().with_http_connector(Connector::from_env("AZURE_TIMEOUT", counts));
-    Ok(Arc::new(builder.with_container_name(name).with_retry(retry_config()).build()?))
 }
 
 #[cfg(test)]

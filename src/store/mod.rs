@@ -24,6 +24,7 @@ pub mod bucket;
 pub mod cache;
 pub mod catalog;
 mod clock;
+mod cloud;
 mod compat;
 mod drill;
 pub mod error;

@@ -1,7 +1,7 @@
 //! The HTTP transport of the object store clients: it waits out throttling, and times out only stalled transfers.
 //!
 //! *Invariants:* only a response that asks the client to slow down is retried here. Every other failure is passed on
-//! at once, so that a bucket that is down or mistyped is reported after the few retries of `bucket`.
+//! at once, so that a bucket that is down or mistyped is reported after the few retries of `cloud`.
 //!
 //! *Not here:* the shorter timeout of queries (`fail_fast`).
 
