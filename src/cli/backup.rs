@@ -37,6 +37,8 @@ use copy::{Copier, Origin};
 pub(super) use location::Manifest;
 use location::{backups, key_of, make_way, prune};
 
+const MARKER_ATTEMPTS: usize = 5;
+
 const EXAMPLES: &str = "\
 Examples:
   metrolith backup --to s3://backups/metrolith
@@ -89,6 +91,24 @@ async fn has_tables(bucket: &Bucket) -> anyhow::Result<bool> {
     Ok(bucket.list(&layout::tables(), None).try_next().await?.is_some())
 }
 
+/// Only the read waits out an outage, so that each write follows a fresh look at the owner.
+async fn replace_marker(target: &Bucket, expected: Option<&str>, new: &str) -> anyhow::Result<()> {
+    let mut outcome = Ok(());
+    for _ in 0..MARKER_ATTEMPTS {
+        let owner = target.owner().await?;
+        // A write that has failed may still have arrived.
+        if outcome.is_err() && owner.as_deref() == Some(new) {
+            return Ok(());
+        }
+        ensure!(owner.as_deref() == expected, "{} has got another owner meanwhile", target.url());
+        outcome = target.set_owner(new).await;
+        if outcome.is_ok() {
+            break;
+        }
+    }
+    Ok(outcome?)
+}
+
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     if let Some(to) = &args.to {
         crate::cli::ownership::write_to_bucket(to)?;
@@ -101,7 +121,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     };
     let fetch_manifest = || client.data::<Manifest>(Method::GET, "admin/tables");
     let (current, url) = (fetch_manifest()?, target_url(to)?);
-    let target = Bucket::open(&url).context("--to")?;
+    let target = Bucket::open_for_command(&url).context("--to")?;
     let is_in_data_dir = target.directory().is_some_and(|dir| dir.ancestors().any(Survivor::is_data_dir));
     if is_in_data_dir || url.starts_with(&format!("{}/", current.bucket.trim_end_matches('/'))) {
         eprintln!("warning: {url} lies in the cluster's bucket or a data directory, and would be lost with it");
@@ -133,7 +153,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let own_marker = Marker::Backups(&current.cluster).to_string();
     if !marker.starts_with(&own_marker) {
         // The suffix keeps out earlier releases, whose --keep would not see what the logs that are set aside need.
-        runtime.wait_for(target.set_owner(&format!("{own_marker}-and-predecessors")))?;
+        runtime.wait_for(replace_marker(&target, Some(&marker), &format!("{own_marker}-and-predecessors")))?;
     }
     print(&format!("backup of {} in {}: {}\n", units::time(time_ms), target.url(), copier.summary()))?;
     let mut tenants = Settings::decode(settings)?.tenants;
@@ -160,7 +180,7 @@ async fn claim(target: &Bucket, current: &Manifest) -> anyhow::Result<(String, M
             true
         }
     };
-    if let Some((marker, time_ms)) = owner.zip(backups(target).await?.pop()) {
+    if let Some((marker, time_ms)) = owner.clone().zip(backups(target).await?.pop()) {
         return Ok((marker, Manifest::read(target, time_ms).await?));
     }
     if !is_own {
@@ -168,7 +188,7 @@ async fn claim(target: &Bucket, current: &Manifest) -> anyhow::Result<(String, M
         make_way(target, &Manifest::default()).await?;
     }
     let marker = Marker::Backups(&current.cluster).to_string();
-    target.set_owner(&marker).await?;
+    replace_marker(target, owner.as_deref(), &marker).await?;
     Ok((marker, Manifest { cluster: current.cluster.clone(), ..Manifest::default() }))
 }
 

@@ -33,7 +33,7 @@ impl BucketTables {
                 bail!("no bucket at {url}: there is no such directory; set the location with --bucket");
             }
         }
-        let bucket = Bucket::open(url).context("--bucket")?;
+        let bucket = Bucket::open_for_command(url).context("--bucket")?;
         let tables = Tables::without_fail_fast(bucket.clone(), store::Metrics::register(&mut Registry::default()));
         Ok(Self { bucket, tables })
     }

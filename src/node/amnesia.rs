@@ -25,6 +25,7 @@ use crate::ingest::Shards;
 use crate::meta::protocol;
 use crate::meta::{State, Views};
 use crate::raft::Host;
+use crate::store::Bucket;
 use crate::store::layout::flush_app_id;
 
 /// A reason never to start on a data directory again.
@@ -154,7 +155,7 @@ pub(super) fn has_diverged(data_dir: &Path) -> bool {
 pub(super) async fn save_diverged(data_dir: &Path) -> anyhow::Result<()> {
     let mut survivor = Survivor::open(data_dir)?;
     survivor.state().require_level(protocol::RECOVERY)?;
-    let bucket = survivor.bucket().await?.fenced(&survivor.identity.cluster);
+    let bucket = survivor.if_owned(Bucket::open(&survivor.identity.bucket)?).await?.fenced(&survivor.identity.cluster);
     survivor
         .save_shards(&bucket, &mut |saved| tracing::info!(group = saved.group, "saved to the archive for the cluster"))
         .await

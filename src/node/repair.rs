@@ -194,7 +194,7 @@ impl StoppedLog {
     /// Fails if the bucket has catalog versions that meta has lost, because new commits would reuse their numbers.
     async fn compare_with_bucket(&self) -> anyhow::Result<()> {
         let identity = NodeIdentity::read(&self.data_dir)?.context("cannot find the bucket: node.json is missing")?;
-        let bucket = Bucket::open(&identity.bucket)?;
+        let bucket = Bucket::open_for_command(&identity.bucket)?;
         let tables = Tables::new(bucket.clone(), store::Metrics::default());
         for dir in tables.all().await? {
             let known = self.state.tables.get(dir.tenant()).and_then(|table| table.version);

@@ -136,9 +136,9 @@ impl Survivor {
         running
     }
 
-    /// Opens the cluster's bucket, unless another cluster has it by now.
-    pub(crate) async fn bucket(&self) -> anyhow::Result<Bucket> {
-        let (bucket, cluster) = (Bucket::open(&self.identity.bucket)?, &self.identity.cluster);
+    /// Returns the cluster's `bucket`, unless another cluster has it by now.
+    pub(crate) async fn if_owned(&self, bucket: Bucket) -> anyhow::Result<Bucket> {
+        let cluster = &self.identity.cluster;
         match bucket.owner().await.with_context(|| format!("read the owner of bucket {}", bucket.url()))? {
             Some(owner) if owner.trim_start_matches(DEPOSED) == cluster => Ok(bucket),
             Some(owner) if self.fits_copy(&owner) => Ok(bucket),
@@ -221,7 +221,7 @@ pub(crate) async fn finish_recovery(data_dir: &Path) -> anyhow::Result<PathBuf> 
     let identity =
         |dir: &Path| NodeIdentity::read(dir)?.with_context(|| format!("{} has no {IDENTITY_FILE}", dir.display()));
     let (old, new) = (identity(data_dir)?, identity(&dir)?);
-    super::bucket::succeed(&Bucket::open(&new.bucket)?, &new.cluster).await?;
+    super::bucket::succeed(&Bucket::open_for_command(&new.bucket)?, &new.cluster).await?;
     let former = data_dir.join(format!("former-{}", old.cluster));
     let shift = |name: &str, from: &Path, to: &Path| {
         if from.join(name).exists() {

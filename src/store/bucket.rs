@@ -40,6 +40,7 @@ use super::fail_fast::FailFastStore;
 use super::fence::Fence;
 use super::layout;
 use super::mounted::MountedStore;
+use super::outage::InOutage;
 use super::transport::RequestCounts;
 use crate::env::machine;
 use crate::problems::Register;
@@ -91,6 +92,15 @@ impl Bucket {
     /// Credentials come from the usual environment variables (`AWS_*`, `GOOGLE_*`, `AZURE_*`). No request is made: see
     /// [`Bucket::probe`].
     pub fn open(url: &str) -> Result<Self, Error> {
+        Self::open_with(url, InOutage::Fail)
+    }
+
+    /// Like [`Self::open`]. Requests wait out an outage, with a warning on standard error.
+    pub(crate) fn open_for_command(url: &str) -> Result<Self, Error> {
+        Self::open_with(url, InOutage::Wait)
+    }
+
+    fn open_with(url: &str, in_outage: InOutage) -> Result<Self, Error> {
         let invalid_url = |reason: String| Error::Url { url: url.to_owned(), reason };
         let (scheme, rest) = url.split_once("://").ok_or_else(|| {
             invalid_url("no scheme, expected for example s3://bucket/prefix or file:///directory".into())
@@ -113,9 +123,9 @@ impl Bucket {
         let prefix = Path::parse(prefix).map_err(|e| invalid_url(e.to_string()))?;
         let counts = RequestCounts::default();
         let store = match scheme {
-            "s3" | "s3a" => s3(name, &counts),
-            "gs" => gs(name, &counts),
-            "az" | "azure" => az(name, &counts),
+            "s3" | "s3a" => s3(name, &counts, in_outage),
+            "gs" => gs(name, &counts, in_outage),
+            "az" | "azure" => az(name, &counts, in_outage),
             other => return Err(invalid_url(format!("unknown scheme {other:?}, expected file, s3, gs, az or memory"))),
         };
         let store = store.map_err(|e| invalid_url(e.to_string()))?;

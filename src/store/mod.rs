@@ -40,6 +40,7 @@ pub mod layout;
 #[doc(hidden)]
 pub mod metrics;
 mod mounted;
+mod outage;
 mod owner;
 mod register;
 #[doc(hidden)]

@@ -3,7 +3,7 @@
 //! *Invariants:* only a response that asks the client to slow down is retried here. Every other failure is passed on
 //! at once, so that a bucket that is down or mistyped is reported after the few retries of `cloud`.
 //!
-//! *Not here:* the shorter timeout of queries (`fail_fast`).
+//! *Not here:* the shorter timeout of queries (`fail_fast`), the patience of commands (`outage`).
 
 use std::io;
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use object_store::client::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::outage::{InOutage, WaitOutOutages};
 use crate::env::{Backoff, Rng, SystemRng};
 
 /// How long a throttled request is repeated. Its signature is valid for 15 minutes.
@@ -42,12 +43,13 @@ pub(super) struct Connector {
     /// Whether the operator has set a timeout for entire requests, which replaces the timeouts of this module.
     has_total_timeout: bool,
     counts: RequestCounts,
+    in_outage: InOutage,
 }
 
 impl Connector {
     /// `timeout_variable` is the environment variable from which the store's client reads its timeout.
-    pub(super) fn from_env(timeout_variable: &str, counts: &RequestCounts) -> Self {
-        Self { has_total_timeout: std::env::var_os(timeout_variable).is_some(), counts: Arc::clone(counts) }
+    pub(super) fn from_env(timeout_variable: &str, counts: &RequestCounts, in_outage: InOutage) -> Self {
+        Self { has_total_timeout: std::env::var_os(timeout_variable).is_some(), counts: Arc::clone(counts), in_outage }
     }
 }
 
@@ -59,7 +61,11 @@ impl HttpConnector for Connector {
             false => HttpClient::new(IdleTimeout(reqwest.connect(&options.clone().with_timeout_disabled())?)),
         };
         let counted = HttpClient::new(Counted(client, Arc::clone(&self.counts)));
-        Ok(HttpClient::new(RetryThrottled(counted)))
+        let client = HttpClient::new(RetryThrottled(counted));
+        Ok(match self.in_outage {
+            InOutage::Fail => client,
+            InOutage::Wait => HttpClient::new(WaitOutOutages::new(client)),
+        })
     }
 }
 

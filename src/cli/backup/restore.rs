@@ -12,7 +12,7 @@ use tokio::runtime::Runtime;
 
 use super::copy::{Copier, Origin, unless_damaged};
 use super::location::{Backup, Manifest, backups, files_of, key_of};
-use super::{has_tables, runtime};
+use super::{has_tables, replace_marker, runtime};
 use crate::cli::server::ServerArgs;
 use crate::cli::table::print;
 use crate::cli::{columns::printable, units};
@@ -72,7 +72,7 @@ pub(in crate::cli) fn run(args: &Args) -> anyhow::Result<()> {
     let backup = runtime.wait_for(open(args)).context("--from")?;
     match &args.to {
         Some(to) => {
-            let target = Bucket::open(&super::target_url(to)?).context("--to")?;
+            let target = Bucket::open_for_command(&super::target_url(to)?).context("--to")?;
             Restore { runtime: &runtime, backup: &backup, target: &target, args }.run()?;
         }
         None => super::tenant::restore(&runtime, backup, &args.server, &args.tenant_options, args.yes)?,
@@ -84,7 +84,7 @@ async fn open(args: &Args) -> anyhow::Result<Backup> {
     let url = bucket_url(&args.from)?;
     // Opening a missing directory would create it.
     ensure!(url.strip_prefix("file://").is_none_or(|dir| std::path::Path::new(dir).is_dir()), "{url} does not exist");
-    let bucket = Bucket::open(&url)?.read_only();
+    let bucket = Bucket::open_for_command(&url)?.read_only();
     let (times, wanted) = (backups(&bucket).await?, args.at.trim_end_matches('Z').replace('T', " "));
     ensure!(
         !times.is_empty(),
@@ -241,11 +241,6 @@ impl Restore<'_> {
         }
         copier.check_complete()
     }
-}
-
-async fn replace_marker(target: &Bucket, expected: Option<&str>, new: &str) -> anyhow::Result<()> {
-    ensure!(target.owner().await?.as_deref() == expected, "{} has got another owner meanwhile", target.url());
-    Ok(target.set_owner(new).await?)
 }
 
 /// Replaces the settings of earlier restores, but not those that the cluster has archived.

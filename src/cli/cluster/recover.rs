@@ -11,6 +11,7 @@ use crate::cli::ownership;
 use crate::cli::serve::restrict_umask;
 use crate::cli::table::print;
 use crate::node::survivor::{Survivor, finish_recovery, is_recovery_prepared};
+use crate::store::Bucket;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -31,7 +32,8 @@ pub(super) async fn run(Args { data_dir, yes }: &Args) -> anyhow::Result<()> {
             return print("nothing to do: this node is the only member of its cluster, so just start it\n");
         }
         ownership::write_to_bucket(&survivor.identity.bucket)?;
-        let (bucket, running) = (survivor.bucket().await?, survivor.running_members().await);
+        let bucket = survivor.if_owned(Bucket::open_for_command(&survivor.identity.bucket)?).await?;
+        let running = survivor.running_members().await;
         let remedy = "If they and this node are a majority, start this node. Otherwise stop them, and run this again";
         ensure!(running.is_empty(), "other members are running: {}. {remedy}", running.join(", "));
         print(&plan(&mut survivor)?)?;

@@ -109,7 +109,7 @@ pub(super) fn sources<'a>(
 ) -> anyhow::Result<Vec<Box<dyn ImportSource + 'a>>> {
     let location = Rc::new(match place.strip_prefix("file://") {
         None if place.contains("://") => Location::Remote {
-            bucket: Bucket::open(place)?,
+            bucket: Bucket::open_for_command(place)?,
             work_dir: args.work_dir.clone().unwrap_or_else(std::env::temp_dir),
         },
         path => Location::Local(path.unwrap_or(place).into()),
