@@ -1,8 +1,11 @@
 //! Backups and restores across the clusters that follow each other on a bucket, and on copies of it.
 
 use std::fs;
+use std::process::Stdio;
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
 use super::{TestNode, now_ms};
@@ -222,5 +225,26 @@ async fn a_running_cluster_does_not_claim_the_backup_of_a_sibling() {
     sibling.store_sample("anonymous", 0).await;
     expect_refusal().await;
     sibling.stop().await;
+    node.stop().await;
+}
+
+/// The node finishes the step of a killed command, which the repeated command may be uploading just then.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_of_a_tenant_succeeds_if_another_run_finishes_its_step() {
+    let site = Site::new();
+    let node = site.start("prod", "").await;
+    node.store_sample("a", 9000).await;
+    site.back_up(&node, "").await.unwrap();
+    let line = format!("restore --from ./backups --tenant a --as b --yes --url {}", node.url);
+    let mut command = site.command(&line);
+    command.env("METROLITH_CRASH_AT", "import-upload:stop").stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut stopped = command.kill_on_drop(true).spawn().unwrap();
+    let mut lines = BufReader::new(stopped.stderr.as_mut().unwrap()).lines();
+    while !lines.next_line().await.unwrap().unwrap().contains("crash point") {}
+    site.run(&line).await.unwrap();
+    kill_process(Pid::from_raw(stopped.id().unwrap() as i32).unwrap(), Signal::CONT).unwrap();
+    let output = stopped.wait_with_output().await.unwrap();
+    assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("has finished"), "{output:?}");
+    assert_eq!(node.count_stored("b").await, Ok(1));
     node.stop().await;
 }

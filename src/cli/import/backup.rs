@@ -35,6 +35,8 @@ const STEP_BYTES: u64 = 4 << 30;
 const STEP_BLOCKS: usize = 1024;
 const SERIES_PER_READ: u32 = 256;
 const PIECE_CACHE_BYTES: usize = 32 << 20;
+const NOTHING_CAME_BACK: &str = "nothing came back: the tenant has it all, perhaps from an earlier run. What was \
+    deleted before this backup needs an earlier one: choose it with --at\n";
 
 pub(in crate::cli) struct TableImport<'a> {
     pub runtime: &'a Runtime,
@@ -88,6 +90,11 @@ impl TableImport<'_> {
                 done_bytes += block.bytes();
             }
             uploader.end_rollups()?;
+            if uploader.is_overtaken {
+                progress.clear();
+                print("an earlier run has finished this step meanwhile; its samples are not counted here\n")?;
+                is_unchanged = false;
+            }
             if !compares {
                 counts.add(&uploader.commit()?);
                 continue;
@@ -107,9 +114,7 @@ impl TableImport<'_> {
         print(&if compares { format!("{counts}; {added} samples were added\n") } else { format!("{counts}\n") })?;
         losses.extend(counts.counted_losses());
         if is_unchanged && losses.is_empty() {
-            print(
-                "nothing came back. What was deleted before this backup needs an earlier one: choose it with --at\n",
-            )?;
+            print(NOTHING_CAME_BACK)?;
         }
         Ok(losses)
     }

@@ -12,14 +12,15 @@ mod rollups;
 use std::fmt;
 
 use anyhow::{anyhow, ensure};
-use reqwest::Method;
+use bytes::Bytes;
+use reqwest::{Method, StatusCode};
 
 use super::uncounted;
 use crate::block::{BlockWriter, Scratch, SeriesInput, Version, WriterOptions};
-use crate::cli::server::RetryingClient;
+use crate::cli::server::{Refusal, RetryingClient};
 use crate::cli::units;
 use crate::env::crash;
-use crate::ingest::import::{ImportedBlock, ImportedFile, RegistrationReply};
+use crate::ingest::import::{ImportedBlock, ImportedFile, Registration, RegistrationReply};
 use crate::ingest::limits::admit::EARLIEST_MS;
 use crate::meta::protocol;
 use crate::model::labels::series_hash;
@@ -155,6 +156,8 @@ pub(super) struct BlockUploader<'a> {
     /// Whether to fill `doubtful`, which costs the node a query for each block.
     pub finds_doubtful: bool,
     pub counts: ImportCounts,
+    /// Whether another run has finished this import meanwhile. Nothing more is uploaded then.
+    pub is_overtaken: bool,
 }
 
 impl<'a> BlockUploader<'a> {
@@ -183,6 +186,7 @@ impl<'a> BlockUploader<'a> {
             doubtful: Vec::new(),
             finds_doubtful: true,
             counts: ImportCounts::default(),
+            is_overtaken: false,
         })
     }
 
@@ -256,8 +260,10 @@ impl<'a> BlockUploader<'a> {
             let kind = stored_kind_name(resolution, file.kind);
             let path = format!("admin/imports/{}/files/{name}/{kind}/{}", self.id, block.min_ts);
             files.push(ImportedFile { kind, size: file.content.len(), stats: FileStats::of_finished(&file) });
-            self.counts.bytes += file.content.len();
-            self.client.send(Method::PUT, &path, file.content.into_bytes()?)?;
+            self.is_overtaken = self.is_overtaken || !self.put_file(&path, file.content.into_bytes()?)?;
+            if self.is_overtaken {
+                return Ok(());
+            }
         }
         self.uploaded.push(ImportedBlock {
             name,
@@ -272,6 +278,19 @@ impl<'a> BlockUploader<'a> {
             self.doubtful.extend_from_slice(last);
         }
         Ok(())
+    }
+
+    /// Returns `false` if the import is done: the node goes on with the last request of a command that was killed.
+    fn put_file(&mut self, path: &str, content: Bytes) -> anyhow::Result<bool> {
+        crash::point("import-upload");
+        let size = content.len() as u64;
+        if let Err(e) = self.client.send(Method::PUT, path, content) {
+            let is_refused = e.downcast_ref::<Refusal>().is_some_and(|r| r.status == StatusCode::BAD_REQUEST);
+            let status = || self.client.data::<Registration>(Method::GET, &format!("admin/imports/{}", self.id));
+            return if is_refused && status()?.is_done { Ok(false) } else { Err(e) };
+        }
+        self.counts.bytes += size;
+        Ok(true)
     }
 
     /// Ends the uploads, for a caller that commits them in its own way.
