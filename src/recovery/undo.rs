@@ -332,8 +332,9 @@ impl Recovery {
 }
 
 fn not_undoable(tenant: &TenantId, version: u64) -> Error {
-    let problem = "is no delete, or is older than store.gc_age: see `metrolith table history`";
-    Error::new(Kind::Invalid, format!("version {version} of the table of tenant {tenant} {problem}"))
+    let problem = "is no delete, or is older than store.gc_age or than the backup that the bucket was restored from";
+    let remedy = "see `metrolith table history`, or use `metrolith restore --tenant` with --at an earlier backup";
+    Error::new(Kind::Invalid, format!("version {version} of the table of tenant {tenant} {problem}: {remedy}"))
 }
 
 pub(super) fn no_table(tenant: &TenantId) -> Error {

@@ -248,3 +248,23 @@ async fn a_restore_of_a_tenant_succeeds_if_another_run_finishes_its_step() {
     assert_eq!(node.count_stored("b").await, Ok(1));
     node.stop().await;
 }
+
+async fn delete(node: &TestNode, selector: &str) {
+    assert_eq!(node.post_form("admin/tsdb/delete_series", &[("match[]", selector)]).await.status, 204);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_history_of_a_copy_says_that_it_begins_at_the_backup() {
+    let site = Site::new();
+    let node = site.start("prod", "").await;
+    node.store_sample("anonymous", 9000).await;
+    delete(&node, "wrong").await;
+    node.store_sample("anonymous", 0).await;
+    site.back_up(&node, "").await.unwrap();
+    node.stop().await;
+    site.restore("copy", "").await.unwrap();
+    for (bucket, is_whole) in [("prod", true), ("copy", false)] {
+        let text = site.run(&format!("table history --bucket ./{bucket}")).await.unwrap();
+        assert_eq!((text.contains("wrong"), text.contains("an earlier backup")), (is_whole, !is_whole), "{text}");
+    }
+}

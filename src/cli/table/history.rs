@@ -45,8 +45,17 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<String> {
     let newest = newest_version(&tables.bucket, &dir).await?.unwrap_or(0);
     let (mut commits, mut rows) =
         (history::backwards(&tables.bucket, &dir, newest, |_| None).take(args.limit), Vec::<Row>::new());
+    let mut lacking = 0;
     while let Some(commit) = commits.try_next().await? {
+        lacking += u64::from(commit.is_none());
         rows.extend(commit.as_ref().map(row_of).transpose()?);
+    }
+    if lacking > 0 {
+        eprintln!(
+            "note: the log lacks {lacking} of these commits. Old ones expire, and a backup or its copy has none from \
+             before the backup. Deletes among them stay in effect, and cannot be undone: use `metrolith restore \
+             --tenant` with --at an earlier backup"
+        );
     }
     let undone: BTreeMap<u64, u64> = rows.iter().filter_map(|row| Some((row.undoes?, row.version))).collect();
     for row in &mut rows {
