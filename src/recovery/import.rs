@@ -91,7 +91,7 @@ impl Recovery {
             (Vec::from_iter(tenants.filter(|tenant| state.series_of(tenant) > 0)), Settings::metadata_of(&state.head))
         };
         let registrations = Vec::from_iter(
-            tenants.iter().map(|tenant| self.register(importer(tenant), (shard, epoch), unknown).boxed()),
+            tenants.iter().map(|tenant| self.register(importer(tenant), source, (shard, epoch), unknown).boxed()),
         );
         let sequences: Vec<_> = stream::iter(registrations).buffered(TENANTS_IN_FLIGHT).boxed().collect().await;
         match self.save_trash(shard, group).await {
@@ -116,6 +116,7 @@ impl Recovery {
     async fn register(
         &self,
         importer: Importer<'_>,
+        source: &Source,
         (shard, epoch): (&SharedShard, Epoch),
         unknown: UnknownDeletes,
     ) -> Result<Option<u64>, Error> {
@@ -133,7 +134,12 @@ impl Recovery {
         deletes.retain(|delete| (delete.epoch, delete.version) > (epoch, applied));
         // During a reshard, a shard applies the deletes of a later epoch and then takes further writes.
         if deletes.iter().any(|delete| delete.version <= applied) && self.may_be_delete(tenant, applied).await? {
-            deletes.retain(|delete| delete.version > applied);
+            // A restored copy uses version numbers again, but in an epoch that its original has not reached.
+            let reached = match source.newest_epoch {
+                Some(newest) if self.editor.bucket.generation().await.map_err(to_error)?.is_some() => newest,
+                _ => Epoch(u64::MAX),
+            };
+            deletes.retain(|delete| delete.version > applied || delete.epoch > reached);
         }
         // Oldest first, as the shard would have filled its trash.
         for delete in deletes.iter().rev() {

@@ -17,6 +17,7 @@ use crate::env::work::offload;
 use crate::error::{Error, Kind};
 use crate::meta::META;
 use crate::meta::editor::to_error;
+use crate::model::Epoch;
 use crate::raft::{GroupId, LogMark};
 use crate::store::Bucket;
 
@@ -160,11 +161,13 @@ impl Listing {
 pub(crate) struct Source {
     pub bucket: Bucket,
     pub name: String,
+    /// The newest epoch of the cluster that had these shards, if known.
+    pub newest_epoch: Option<Epoch>,
 }
 
 impl Source {
     pub(crate) fn new(bucket: &Bucket, name: impl Into<String>) -> Self {
-        Self { bucket: bucket.clone(), name: name.into() }
+        Self { bucket: bucket.clone(), name: name.into(), newest_epoch: None }
     }
 
     pub(crate) async fn all(bucket: &Bucket) -> Result<Vec<Self>, Error> {

@@ -8,6 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
+use super::requests::metric;
 use super::{TestNode, now_ms};
 
 /// A directory with nodes, buckets and the location `backups`. Commands run in it.
@@ -266,5 +267,29 @@ async fn the_history_of_a_copy_says_that_it_begins_at_the_backup() {
     for (bucket, is_whole) in [("prod", true), ("copy", false)] {
         let text = site.run(&format!("table history --bucket ./{bucket}")).await.unwrap();
         assert_eq!((text.contains("wrong"), text.contains("an earlier backup")), (is_whole, !is_whole), "{text}");
+    }
+}
+
+/// The original's last delete has the version of the copy's delete, of another commit of the copy, or of none.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delete_on_a_copy_covers_a_data_directory_of_the_original() {
+    for deletes in [1, 2, 4] {
+        let site = Site::new();
+        let node = TestNode::start_with(site.0.path(), &[("shards", "1")], &[]).await;
+        node.store_sample("anonymous", 9000).await;
+        site.back_up(&node, "").await.unwrap();
+        for n in 0..deletes {
+            delete(&node, &format!("other_{n}")).await;
+        }
+        let t = now_ms();
+        assert_eq!(node.write(vec![metric("up", &[(t, 1.0)]), metric("kept", &[(t, 1.0)])]).await.status, 204);
+        node.stop().await;
+
+        let copy = site.start("copy", &site.restore("copy", "").await.unwrap()).await;
+        delete(&copy, "up").await;
+        site.run(&format!("import ./data --with-deleted --url {}", copy.url)).await.unwrap();
+        assert_eq!(copy.count_stored("anonymous").await, Ok(0), "{deletes} deletes");
+        assert!(copy.instant("kept", t).await.contains("kept"));
+        copy.stop().await;
     }
 }

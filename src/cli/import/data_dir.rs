@@ -46,6 +46,7 @@ fn import(args: &Args, client: &RetryingClient<'_>, path: &Path, losses: &mut Ve
     if args.with_settings && !args.dry_run {
         losses.extend(restore_settings_at(client, "admin/archive/settings", &survivor.settings()?)?);
     }
+    let options = format!("with_deleted={}&newest_epoch={}", args.with_deleted, survivor.state().shard_map.epoch.0);
     for group in survivor.shards() {
         let SavedShard { objects, recovery, .. } = survivor.shard(group)?;
         losses.extend(format_losses(&recovery).lines().map(str::to_owned));
@@ -57,8 +58,7 @@ fn import(args: &Args, client: &RetryingClient<'_>, path: &Path, losses: &mut Ve
         for (object, bytes) in objects {
             client.send(Method::PUT, &format!("admin/archive/imports/{id}/files/{group}/{object}"), bytes)?;
         }
-        let samples: u64 =
-            client.data(Method::POST, &format!("admin/archive/imports/{id}?with_deleted={}", args.with_deleted))?;
+        let samples: u64 = client.data(Method::POST, &format!("admin/archive/imports/{id}?{options}"))?;
         print(&format!("{}: {samples} samples imported\n", group.name()))?;
     }
     Ok(())

@@ -23,7 +23,7 @@ use crate::compact::expiry::retention_id;
 use crate::env::work::{run_blocking, spawn};
 use crate::error::Error;
 use crate::meta::protocol;
-use crate::model::TenantId;
+use crate::model::{Epoch, TenantId};
 use crate::proto::archive::Settings;
 use crate::raft::GroupId;
 use crate::recovery::objects::{OBJECT_BYTES, Object, Source};
@@ -216,7 +216,7 @@ pub(super) async fn replay(
     params: Params,
 ) -> Result<Response, ApiError> {
     let unknown = if params.boolean("with_deleted", false)? { UnknownDeletes::Ignore } else { UnknownDeletes::Fail };
-    let source = uploaded(&recovery, &id)?;
+    let source = Source { newest_epoch: number(&params, "newest_epoch")?.map(Epoch), ..uploaded(&recovery, &id)? };
     Ok(success(&detached(async move { recovery.replay(&source, unknown).await }).await?))
 }
 
