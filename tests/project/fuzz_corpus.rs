@@ -141,8 +141,16 @@ fn shard_entry() {
 }
 
 #[test]
-fn trash() {
-    replay("trash", metrolith::testkit::read_arbitrary_trash);
+fn trash_with_a_bit_of_any_byte_flipped_or_cut_short() {
+    replay("trash", |data| {
+        metrolith::testkit::read_arbitrary_trash(data);
+        for (at, byte) in data.iter().enumerate() {
+            metrolith::testkit::read_arbitrary_trash(&data[..at]);
+            // All eight would take too long, because each valid input is encoded as a block.
+            let flipped: u8 = byte ^ (1_u8 << (at % 8));
+            metrolith::testkit::read_arbitrary_trash(&[&data[..at], &[flipped], &data[at + 1..]].concat());
+        }
+    });
 }
 
 /// Run by hand after a format has changed: `cargo test --test project fuzz_corpus -- --ignored`.
