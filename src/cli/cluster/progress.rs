@@ -2,16 +2,25 @@
 //!
 //! *Invariants:* a terminal shows one line, updated in place; redirected output gets at most one line per
 //! [`POLLS_PER_LOG_LINE`] polls. The change continues in the cluster if this command is interrupted.
+//!
+//! *Not here:* requesting the change and the status (`cli::cluster`).
 
+use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
+use anyhow::bail;
+use tokio::time::Instant;
+
+use super::table::group_name;
 use super::view::{ClusterStatus, ReportedGroup};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLLS_PER_LOG_LINE: u32 = 10;
 /// Number of consecutive failed polls to tolerate before giving up.
 const MAX_FAILED_POLLS: u32 = 120;
+/// How long a group may have no leader, without which it cannot change its members or flush.
+const MAX_SILENCE: Duration = Duration::from_secs(300);
 
 /// The state in which a change is complete.
 #[derive(Debug, Clone)]
@@ -30,10 +39,7 @@ impl ChangeGoal {
         match self {
             Self::Empty(name) => {
                 let id = view.node(name)?.id;
-                // A move that began before the drain may still bring a replica.
-                let is_on_node = |group: &&ReportedGroup| {
-                    group.member_nodes().contains(&id) || group.replicas.iter().any(|replica| replica.node == id)
-                };
+                let is_on_node = |group: &&ReportedGroup| has_replica_on(group, id);
                 let replicas = view.shard_groups().filter(is_on_node).count();
                 let no_destination = !view.eligible_nodes().any(|node| node.id != id);
                 let outlook =
@@ -64,24 +70,64 @@ impl ChangeGoal {
             }
         }
     }
+
+    /// The names of the groups that the change waits for, and that have no leader or do not answer.
+    fn silent_groups(&self, view: &ClusterStatus) -> Vec<String> {
+        let is_awaited = |group: &ReportedGroup| match self {
+            Self::Empty(name) => {
+                group.members.is_none() || view.node(name).is_some_and(|node| has_replica_on(group, node.id))
+            }
+            Self::InPlace => group.members.is_none() || group.is_moving(),
+            Self::Retired => group.epoch.is_some_and(|epoch| epoch < view.epoch),
+        };
+        // A server without `findings` knows only the leaders of its own groups.
+        let is_silent = |group: &ReportedGroup| match group.members {
+            Some(_) => view.findings.is_some() && group.leader.is_none(),
+            None => view.settled.is_some(),
+        };
+        view.groups.iter().filter(|group| is_awaited(group) && is_silent(group)).map(group_name).collect()
+    }
+}
+
+/// A move that began before a drain may still bring a replica.
+fn has_replica_on(group: &ReportedGroup, node: u64) -> bool {
+    group.member_nodes().contains(&node) || group.replicas.iter().any(|replica| replica.node == node)
 }
 
 fn format_shard_count(n: usize) -> String {
     if n == 1 { "1 shard".to_owned() } else { format!("{n} shards") }
 }
 
-/// Polls until the goal is reached, showing the remaining work.
+/// Polls until the goal is reached, showing the remaining work. Only silence has a time limit: a move may take hours.
 pub(super) async fn wait(
     goal: &ChangeGoal,
     mut poll: impl AsyncFnMut() -> anyhow::Result<ClusterStatus>,
 ) -> anyhow::Result<()> {
     let mut progress = ProgressLine { is_terminal: std::io::stderr().is_terminal(), message: String::new(), polls: 0 };
-    let mut failures = 0;
+    let (mut failures, mut silent_since) = (0, BTreeMap::<String, Instant>::new());
     loop {
         let text = match poll().await {
             Ok(view) => {
                 failures = 0;
-                goal.remaining(&view)
+                let silent = goal.silent_groups(&view);
+                silent_since.retain(|group, _| silent.contains(group));
+                for group in silent {
+                    silent_since.entry(group).or_insert_with(Instant::now);
+                }
+                match (goal.remaining(&view), silent_since.iter().min_by_key(|(_, since)| **since)) {
+                    (Some(remaining), Some((group, since))) if since.elapsed() >= MAX_SILENCE => {
+                        progress.end();
+                        bail!(
+                            "gave up waiting: {remaining}, and no leader of {group} has answered for {} minutes. The \
+                             change continues once one does: see `metrolith cluster status`, and stop no further node",
+                            MAX_SILENCE.as_secs() / 60
+                        );
+                    }
+                    (Some(remaining), Some((group, _))) => {
+                        Some(format!("{remaining}; waiting for a leader of {group}"))
+                    }
+                    (remaining, _) => remaining,
+                }
             }
             // The polled node may be restarting.
             Err(e) if failures < MAX_FAILED_POLLS => {
@@ -177,6 +223,27 @@ mod tests {
         assert_eq!(remaining(1, Some(2)).as_deref(), moving);
         assert_eq!(remaining(1, None).as_deref(), Some("some groups do not answer, and may have replicas on n2"));
         assert_eq!(remaining(1, Some(1)), None, "moves between other nodes do not count");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_wait_gives_up_on_a_silent_group_but_not_on_a_slow_move_or_an_election() {
+        for (silent_seconds, has_members, gives_up) in [(299, false, false), (400, false, true), (400, true, true)] {
+            let start = Instant::now();
+            let poll = async || {
+                let seconds = start.elapsed().as_secs();
+                let mut view = view(json!(false), if seconds < 1000 { &[1, 2] } else { &[1] }, &[1, 2]);
+                view.findings = Some(Vec::new());
+                view.groups.remove(0);
+                if seconds % 400 >= silent_seconds {
+                    view.groups[0].leader = Some(1);
+                } else if !has_members {
+                    view.groups[0].members = None;
+                }
+                anyhow::Ok(view)
+            };
+            let error = wait(&ChangeGoal::Empty("n2".to_owned()), poll).await.err().map(|e| e.to_string());
+            assert_eq!(error.map(|text| text.contains("no leader of shard 0, epoch 1")), gives_up.then_some(true));
+        }
     }
 
     #[test]

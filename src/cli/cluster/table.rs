@@ -54,7 +54,7 @@ pub(super) fn table(view: &ClusterStatus) -> String {
     out
 }
 
-fn group_name(group: &ReportedGroup) -> String {
+pub(super) fn group_name(group: &ReportedGroup) -> String {
     match group.shard {
         Some(shard) => format!("shard {shard}, epoch {}", group.epoch.unwrap_or_default()),
         None => group.group.parse().map_or_else(|_| group.group.clone(), |id| GroupId(id).name()),
