@@ -17,7 +17,7 @@ import { formatCount } from '../core/format.js';
  *   protocolLevel: number, replicas: number, leaders: number | null, resources: Resources | null}} Node
  * @typedef {{group: string, epoch: number | null, shard: number | null}} GroupId
  * @typedef {GroupId & {replicas: {node: number}[], learners: {node: number}[], preferred: number | null,
- *   leader: number | null}} Group
+ *   members: {node: number}[] | null, leader: number | null}} Group
  * @typedef {GroupId & {from: number[], to: number[], bytesDone: number | null, bytesTotal: number | null,
  *   secondsLeft: number | null}} Move
  * @typedef {{bucket: string | null, epoch: number, shards: number, replication: number, protocolLevel: number,
@@ -119,6 +119,16 @@ export function withoutNode(cluster, node) {
   return { others, before, after: Math.max(0, possible % 2 === 0 ? possible - 1 : possible) };
 }
 
+/**
+ * Whether no group needs the node, as for `cluster drain --wait`. A placement changes before its replica moves, and a
+ * group that does not answer may have any members.
+ * @param {Cluster} cluster @param {Node} node
+ */
+export function isDrained({ groups, moves }, { id }) {
+  return groups.every(({ replicas, members }) => members && ![...replicas, ...members].some(({ node }) => node === id))
+    && !moves.some(({ from }) => from.includes(id));
+}
+
 /** @typedef {'drain' | 'activate' | 'remove' | 'force'} Action */
 
 /** The changes that the node would accept. @param {Cluster} cluster @param {Node} node @returns {Action[]} */
@@ -134,7 +144,7 @@ export function allowedActions(cluster, node) {
   const allowed = {
     drain: !isDraining && node.answers && canTakeOver,
     activate: isDraining,
-    remove: !votes && (isDraining || !node.answers) && isAvailable,
+    remove: (node.answers ? isDraining && isDrained(cluster, node) : !votes) && isAvailable,
     force: votes && !node.answers && canTakeOver && isAvailable,
   };
   return /** @type {Action[]} */ (Object.keys(allowed)).filter((action) => allowed[action]);

@@ -13,7 +13,7 @@ import { adminRequirement, Confirm, isAdmin } from '../parts/actions.js';
 import { Notice, RowLink, Sign, table } from '../parts/content.js';
 import { Button, Checkbox } from '../parts/controls.js';
 import { Facts, Inspector, Section, Utilisation } from '../parts/figures.js';
-import { allowedActions, listNames, withoutNode } from './health.js';
+import { allowedActions, isDrained, listNames, withoutNode } from './health.js';
 
 /** @typedef {import('./health.js').Action} Action */
 /** @typedef {import('./health.js').Cluster} Cluster */
@@ -23,11 +23,12 @@ import { allowedActions, listNames, withoutNode } from './health.js';
 const VERBS = { drain: 'Drain', activate: 'Activate', remove: 'Remove', force: 'Remove by force' };
 const RETURNING = 'To return, it needs an empty data directory.';
 
-/** @param {Node} node */
-function state({ answers, silentSeconds, status, replicas }) {
+/** @param {Cluster} cluster @param {Node} node */
+function state(cluster, node) {
+  const { answers, silentSeconds, status } = node;
   const duration = silentSeconds === null ? '' : ` for ${formatDuration(Math.round(silentSeconds))}`;
   if (!answers) return h(Sign, { level: 'unknown' }, `Silent${duration}`);
-  if (status === 'draining') return h(Sign, { level: 'pending' }, replicas > 0 ? 'Draining' : 'Drained');
+  if (status === 'draining') return h(Sign, { level: 'pending' }, isDrained(cluster, node) ? 'Drained' : 'Draining');
   return h(Sign, { level: 'well' }, 'Active');
 }
 
@@ -74,7 +75,7 @@ export function NodeTable({ cluster, compact }) {
   const columns = [
     { title: 'Node', cell: ({ name }) => h(RowLink, { href: hrefWith({ node: name, shard: null }) }, name) },
     rows.some(({ zone }) => zone !== rows[0].zone) && { title: 'Zone', wide: true, cell: ({ zone }) => zone },
-    { title: 'State', cell: state },
+    { title: 'State', cell: (node) => state(cluster, node) },
     !compact && { title: 'Version', wide: true, cell: ({ version }) => version },
     !compact && { title: 'Uptime', wide: true, numeric: true, cell: uptime },
     { title: 'Replicas', numeric: true, cell: ({ replicas }) => formatNumber(replicas) },
@@ -157,7 +158,7 @@ export function NodeDetails({ cluster, name, onChange }) {
   if (!node) return h(Inspector, { title: name, param: 'node' }, h('p', null, 'The cluster has no node of this name.'));
   const { resources } = node;
   return h(Inspector, { title: name, param: 'node' },
-    h('div', null, state(node)),
+    h('div', null, state(cluster, node)),
     h(Changes, { cluster, node, onChange, key: node.id }),
     h(Facts, { facts: [
       ['Zone', node.zone],

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { allowedActions, tolerance, withoutNode } from '../../cluster/health.js';
+import { allowedActions, isDrained, tolerance, withoutNode } from '../../cluster/health.js';
 
 /**
  * A cluster of nodes n1, n2, … The first placement is meta's, the others are shards; the first answering node leads.
@@ -21,7 +21,7 @@ function cluster(size, placements, silent = []) {
     })),
     groups: placements.map((nodes, index) => ({
       group: `${index}`, epoch: index === 0 ? null : 1, shard: index === 0 ? null : index - 1, learners: [],
-      replicas: nodes.map((node) => ({ node })), preferred: null,
+      replicas: nodes.map((node) => ({ node })), members: nodes.map((node) => ({ node })), preferred: null,
       leader: nodes.find((id) => !silent.includes(id)) ?? null,
     })),
   };
@@ -69,4 +69,18 @@ test('a change is offered only if the other nodes can take over', () => {
   four.nodes[3].status = 'draining';
   assert.equal(actions(four)[3], 'activate,remove');
   assert.equal(withoutNode(four, four.nodes[0]).after, 1);
+});
+
+test('a node is drained only once every group is known to do without it', () => {
+  const fourth = [{ node: 4 }];
+  for (const change of [{ members: fourth }, { replicas: fourth }, { members: null }]) {
+    for (const group of [0, 1]) {
+      const four = cluster(4, [THREE, THREE]);
+      four.nodes[3].status = 'draining';
+      assert.equal(isDrained(four, four.nodes[3]), true);
+      Object.assign(four.groups[group], change);
+      assert.equal(isDrained(four, four.nodes[3]), false);
+      assert.deepEqual(allowedActions(four, four.nodes[3]), ['activate']);
+    }
+  }
 });
