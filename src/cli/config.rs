@@ -40,7 +40,7 @@ enum Command {
     },
     /// Print the chart's values for the Prometheus Operator's objects Prometheus and Alertmanager
     FromOperator {
-        /// The output of `kubectl get prometheus,alertmanager -o yaml`, or - for standard input
+        /// The output of `kubectl get prometheus,alertmanager,deployment -o yaml`, or - for standard input
         file: PathBuf,
     },
     /// Print docs/configuration.md

@@ -6,7 +6,8 @@
 //!    its targets. From there on they are like the jobs of a file.
 //! 3. A PrometheusRule becomes replicated rule groups (`rules`).
 //!
-//! The objects `Prometheus` and `Alertmanager` are not watched: `values` turns them into the chart's values, once.
+//! The objects `Prometheus` and `Alertmanager` are not watched: `values` turns them and the operator's `flags` into
+//! the chart's values, once.
 //!
 //! *Invariants:* an object is a tenant's input. It reads only the Secrets of its namespace, and nothing of the node
 //! unless that namespace is trusted. An invalid object costs only itself, and an API server that is away changes nothing.
@@ -15,6 +16,7 @@
 
 mod classes;
 mod fields;
+mod flags;
 mod jobs;
 mod relabelling;
 mod rules;

@@ -8,6 +8,7 @@
 use serde_json::{Value, json};
 
 use super::fields::{Fields, take, translate};
+use super::flags::Flags;
 use super::selector::Selector;
 use crate::config::operator::KINDS;
 use crate::config::scrape::parse_size;
@@ -34,6 +35,10 @@ const GLOBAL: [&str; 15] = [
     "scrapeTimeout",
     "targetLimit",
 ];
+/// These describe the pods. They are listed apart, so that they do not bury a field that changes what is monitored.
+const OF_PODS: &str = "affinity automountServiceAccountToken image imagePullPolicy imagePullSecrets logFormat logLevel \
+    nodeSelector podMetadata portName priorityClassName replicas resources securityContext serviceAccountName shards \
+    storage tolerations topologySpreadConstraints version walCompression";
 
 pub(crate) struct ChartValues {
     pub values: Value,
@@ -51,11 +56,15 @@ struct Object {
 
 /// `documents` are objects or lists of them, as `kubectl get` prints them.
 pub(crate) fn chart_values(documents: &[Value]) -> Result<ChartValues, String> {
-    let prometheus = only(documents, "Prometheus")?;
+    let objects =
+        Vec::from_iter(documents.iter().flat_map(|one| one["items"].as_array().into_iter().flatten().chain([one])));
+    let prometheus = only(&objects, "Prometheus")?;
     let mut prometheus =
         prometheus.ok_or("found no Prometheus object: pass the output of `kubectl get prometheus -o yaml`")?;
     let mut chart = ChartValues { values: json!({}), omissions: Vec::new(), namespace: prometheus.namespace.clone() };
-    let alertmanager = only(documents, "Alertmanager")?;
+    let (alertmanager, flags) = (only(&objects, "Alertmanager")?, Flags::among(&objects)?);
+    chart.kubelets(&prometheus.name, &flags);
+    chart.selection(&mut prometheus, &flags).map_err(|reason| format!("Prometheus: {reason}"))?;
     chart.prometheus(&mut prometheus, alertmanager.as_ref()).map_err(|reason| format!("Prometheus: {reason}"))?;
     chart.omit_rest("Prometheus", &prometheus.spec);
     if let Some(mut object) = alertmanager {
@@ -65,9 +74,8 @@ pub(crate) fn chart_values(documents: &[Value]) -> Result<ChartValues, String> {
     Ok(chart)
 }
 
-fn only(documents: &[Value], kind: &str) -> Result<Option<Object>, String> {
-    let all = documents.iter().flat_map(|one| one["items"].as_array().into_iter().flatten().chain([one]));
-    let mut found = Vec::from_iter(all.filter(|object| object["kind"] == kind).map(|object| Object {
+fn only(objects: &[&Value], kind: &str) -> Result<Option<Object>, String> {
+    let mut found = Vec::from_iter(objects.iter().filter(|object| object["kind"] == kind).map(|object| Object {
         namespace: object["metadata"]["namespace"].as_str().unwrap_or("default").to_owned(),
         name: object["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
         spec: object["spec"].as_object().cloned().unwrap_or_default(),
@@ -81,7 +89,6 @@ fn only(documents: &[Value], kind: &str) -> Result<Option<Object>, String> {
 
 impl ChartValues {
     fn prometheus(&mut self, object: &mut Object, alertmanager: Option<&Object>) -> Result<(), String> {
-        self.selection(object)?;
         self.global(object)?;
         let spec = &mut object.spec;
         self.retention(spec)?;
@@ -102,16 +109,42 @@ impl ChartValues {
             // The built-in Alertmanager takes its place. With both, each page would arrive twice.
             if alertmanager.is_none_or(|replaced| replaced.namespace != namespace) {
                 self.external_alertmanager(&namespace, endpoints)?;
+            } else {
+                let name: String = take(&mut endpoints, "name")?;
+                let rules = if endpoints.contains_key("alertRelabelings") { ", with its alertRelabelings" } else { "" };
+                self.omissions
+                    .push(format!("sending alerts to {namespace}/{name}{rules}: the built-in Alertmanager gets them"));
             }
         }
         Ok(())
     }
 
-    fn selection(&mut self, Object { namespace, name, spec }: &mut Object) -> Result<(), String> {
+    fn kubelets(&mut self, prometheus: &str, flags: &Flags<'_>) {
+        if let Some(service) = flags.get("kubelet-service") {
+            *self.at("config.operator.kubelet_service") = service.into();
+        } else if !flags.are_known() {
+            // kube-prometheus-stack gives both the same prefix.
+            let prefix = prometheus.strip_suffix("prometheus").unwrap_or_default();
+            *self.at("config.operator.kubelet_service") = format!("kube-system/{prefix}kubelet").into();
+            self.omissions.push(
+                "the operator's flags, so kubelet_service is a guess, and a wrong one changes the kubelets' label \
+                 `service`: pass the operator's Deployment too"
+                    .into(),
+            );
+        }
+        for flag in ["kubelet-selector", "kubelet-node-address-priority"] {
+            if let Some(value) = flags.get(flag) {
+                self.omissions.push(format!("--{flag}={value}: every Node is scraped, at its internal address"));
+            }
+        }
+    }
+
+    fn selection(&mut self, Object { namespace, spec, .. }: &mut Object, flags: &Flags<'_>) -> Result<(), String> {
         for (kind, prefix) in KINDS.into_iter().zip(SELECTOR_PREFIXES) {
             let namespaces: Option<Selector> = take(spec, &format!("{prefix}NamespaceSelector"))?;
             let namespaces =
                 namespaces.map_or_else(|| format!("kubernetes.io/metadata.name={namespace}"), |s| s.text());
+            let namespaces = flags.restrict(namespaces);
             // A missing selector selects nothing, and an empty one everything.
             if let Some(selector) = take::<Option<Selector>>(spec, &format!("{prefix}Selector"))? {
                 let entry = json!({"kind": kind, "selector": selector.text(), "namespace_selector": namespaces});
@@ -119,9 +152,6 @@ impl ChartValues {
                 *self.at("operator.enabled") = true.into();
             }
         }
-        // kube-prometheus-stack gives both the same prefix.
-        let prefix = name.strip_suffix("prometheus").unwrap_or_default();
-        *self.at("config.operator.kubelet_service") = format!("kube-system/{prefix}kubelet").into();
         for class in take::<Vec<Value>>(spec, "scrapeClasses")? {
             self.push("config.operator.scrape_classes", class);
         }
@@ -255,8 +285,12 @@ impl ChartValues {
 
     fn omit_rest(&mut self, kind: &str, spec: &Fields) {
         let unset = [Value::Null, json!(false), json!(""), json!([]), json!({})];
-        let names = Vec::from_iter(spec.iter().filter(|(_, value)| !unset.contains(value)).map(|(name, _)| &**name));
-        self.omissions.extend((!names.is_empty()).then(|| format!("these fields of {kind}: {}", names.join(", "))));
+        let names = spec.iter().filter(|(_, value)| !unset.contains(value)).map(|(name, _)| name.as_str());
+        let (of_pods, others): (Vec<&str>, Vec<&str>) =
+            names.partition(|name| OF_PODS.split(' ').any(|field| field == *name));
+        for (what, names) in [("the pod settings", of_pods), ("these fields", others)] {
+            self.omissions.extend((!names.is_empty()).then(|| format!("{what} of {kind}: {}", names.join(", "))));
+        }
     }
 
     fn at(&mut self, path: &str) -> &mut Value {
@@ -299,6 +333,7 @@ spec:
     - {url: 'http://b/', azureAd: {cloud: AzurePublic}}
   enforcedNamespaceLabel: namespace
   paused: false
+  replicas: 2
 ";
 
     fn convert(objects: &[&str]) -> Result<ChartValues, String> {
@@ -327,9 +362,28 @@ spec:
     }
 
     #[test]
+    fn the_flags_of_the_operator_name_the_kubelets_and_the_namespaces() {
+        let with = |args: &[&str]| {
+            let pod = json!({"spec": {"containers": [{"args": args}]}});
+            let deployment = json!({"kind": "Deployment", "spec": {"template": pod}}).to_string();
+            let chart = convert(&[PROMETHEUS, deployment.as_str()]).unwrap();
+            (chart.values["config"]["operator"].clone(), chart.omissions.iter().any(|text| text.contains("a guess")))
+        };
+        let reloader = "--prometheus-config-reloader=image";
+        let (operator, is_guess) = with(&[reloader, "-kubelet-service", "a/b", "--deny-namespaces=c,d"]);
+        assert_eq!((operator["kubelet_service"].as_str(), is_guess), (Some("a/b"), false));
+        assert_eq!(operator["kinds"][0]["namespace_selector"], "kubernetes.io/metadata.name notin (c,d)");
+        assert_eq!(with(&[reloader]).0["kubelet_service"], Value::Null);
+        let (operator, is_guess) = with(&["--namespaces=of-another-program"]);
+        assert_eq!((operator["kubelet_service"].as_str(), is_guess), (Some("kube-system/stack-kubelet"), true));
+        assert_eq!(operator["kinds"][0]["namespace_selector"], "");
+    }
+
+    #[test]
     fn the_built_in_alertmanager_replaces_the_given_one() {
         let alertmanager = "{kind: Alertmanager, metadata: {namespace: monitoring, name: main}}";
-        let values = convert(&[PROMETHEUS, alertmanager]).unwrap().values;
+        let ChartValues { values, omissions, .. } = convert(&[PROMETHEUS, alertmanager]).unwrap();
+        assert!(omissions.iter().any(|text| text.starts_with("sending alerts to monitoring/am:")));
         assert_eq!(values["alertmanager"]["secret"], "alertmanager-main");
         assert_eq!(values["config"]["alerting"], Value::Null);
         assert!(convert(&[alertmanager]).err().unwrap().starts_with("found no Prometheus"));

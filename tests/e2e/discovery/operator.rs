@@ -46,6 +46,16 @@ async fn active(api: &Api, count: usize) -> BTreeSet<String> {
     .await
 }
 
+/// Only the PodMonitor asks for all namespaces.
+async fn assert_narrowing_is_reported(cluster: &Cluster) {
+    let (dir, kubeconfig) = (tempfile::tempdir().unwrap(), cluster.dir.path().join("kubeconfig"));
+    let operator = json!({"enabled": true, "kubeconfig_file": kubeconfig, "namespaces": ["shop"]});
+    let node = start_node(dir.path(), &json!({"operator": operator, "shards": 1})).await;
+    await_text(&node.api, "/api/v1/targets", "PodMonitor shop/m: `any: true` finds targets only in shop").await;
+    await_text(&node.api, "/api/v1/scrape_pools", "serviceMonitor/shop/m/0").await;
+    assert_eq!(node.api.get("/api/v1/targets").await.unwrap().1.matches("any: true").count(), 1);
+}
+
 #[tokio::test]
 async fn objects_give_the_targets_of_the_operator_and_follow_edits() {
     let Some(mut cluster) = Cluster::start().await else { return };
@@ -97,6 +107,8 @@ async fn objects_give_the_targets_of_the_operator_and_follow_edits() {
     await_text(api, "/api/v1/rules", "\"groups\":[]").await;
     send(cluster.request(Method::DELETE, &format!("{SHOP}/probes/m"))).await;
     let left = active(api, 6).await;
+    assert!(!api.get("/api/v1/targets").await.unwrap().1.contains("any: true"));
+    assert_narrowing_is_reported(&cluster).await;
 
     cluster.server.kill9();
     await_text(api, "/api/v1/targets", "changes of servicemonitors").await;
