@@ -55,10 +55,9 @@ async fn open(dir: &std::path::Path, groups: u64) -> (Host, Vec<Group>) {
 
 /// CPU time of this process so far.
 fn cpu_time() -> Duration {
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-    let ticks: u64 = fields.skip(11).take(2).filter_map(|f| f.parse::<u64>().ok()).sum();
-    Duration::from_millis(ticks * 10)
+    let (mut system, pid) = (sysinfo::System::new().unwrap(), sysinfo::get_current_pid().unwrap());
+    system.refresh_processes(sysinfo::ProcessesToUpdate::Some(&[pid]), true);
+    Duration::from_millis(system.process(pid).unwrap().accumulated_cpu_time())
 }
 
 fn propose_all(runtime: &Runtime, group: &Group, writers: u64, entries: u64, payload: &Bytes) {

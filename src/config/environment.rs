@@ -80,7 +80,9 @@ fn is_name(text: &str) -> bool {
 }
 
 pub(crate) fn hostname() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    // `sysinfo` fails on a name of 64 bytes, the longest that Linux allows.
+    let name = sysinfo::System::host_name().or_else(|_| std::fs::read_to_string("/proc/sys/kernel/hostname"));
+    let name = name.unwrap_or_default();
     if name.trim().is_empty() { "localhost".to_owned() } else { name.trim().to_owned() }
 }
 

@@ -1,6 +1,7 @@
-//! The resident memory of this process, from Linux and jemalloc.
+//! The resident memory of this process, from the operating system and jemalloc.
 //!
-//! *Invariants:* only anonymous memory counts. The usage of a cgroup would include the page cache, which fills any limit.
+//! *Invariants:* on Linux, only anonymous memory counts. The usage of a cgroup would include the page cache, which
+//! fills any limit. Elsewhere the mapped program counts too.
 //!
 //! *Not here:* what is refused (`memory`).
 
@@ -11,29 +12,40 @@ use std::os::unix::fs::FileExt;
 use parking_lot::Mutex;
 use tikv_jemalloc_ctl::{Access, AsName, arenas};
 
-use super::process::size_in;
+use super::process::resident_bytes;
 use crate::memory::Resident;
 
 #[derive(Debug)]
 pub(crate) struct ProcessMemory {
-    /// Kept open, because a node with too many targets may have no descriptor left.
-    status: File,
+    /// Linux's figures, because `sysinfo` does not tell anonymous memory apart. Kept open, because a node with too many
+    /// targets may have no descriptor left.
+    status: Option<File>,
     releasing: Mutex<()>,
 }
 
 impl ProcessMemory {
     pub(crate) fn open() -> io::Result<Self> {
-        let memory = Self { status: File::open("/proc/self/status")?, releasing: Mutex::new(()) };
+        let status = cfg!(target_os = "linux").then(|| File::open("/proc/self/status")).transpose()?;
+        let memory = Self { status, releasing: Mutex::new(()) };
         memory.read()?;
         Ok(memory)
     }
 
     fn read(&self) -> io::Result<usize> {
-        let mut text = [0; 8192];
-        let length = self.status.read_at(&mut text, 0)?;
-        let bytes = size_in(&String::from_utf8_lossy(&text[..length]), "RssAnon:");
-        bytes.map(|bytes| bytes as usize).ok_or_else(|| io::Error::other("/proc/self/status has no RssAnon"))
+        let bytes = match &self.status {
+            Some(status) => anonymous_bytes(status)?,
+            None => resident_bytes().ok_or_else(|| io::Error::other("the system has no figures for this process"))?,
+        };
+        Ok(bytes as usize)
     }
+}
+
+fn anonymous_bytes(status: &File) -> io::Result<u64> {
+    let mut text = [0; 8192];
+    let length = status.read_at(&mut text, 0)?;
+    let kib_in = |line: &str| line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse::<u64>().ok();
+    let kib = String::from_utf8_lossy(&text[..length]).lines().find_map(kib_in);
+    kib.map(|kib| kib * 1024).ok_or_else(|| io::Error::other("/proc/self/status has no RssAnon"))
 }
 
 impl Resident for ProcessMemory {
@@ -63,7 +75,7 @@ fn purge_arenas() -> tikv_jemalloc_ctl::Result<()> {
     Ok(())
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 
@@ -71,6 +83,8 @@ mod tests {
     fn filled_memory_is_measured_and_a_purge_keeps_the_decay_time() {
         let filled = std::hint::black_box(vec![1u8; 8 << 20]);
         assert!(ProcessMemory::open().unwrap().bytes() >= filled.len());
+        let portable = ProcessMemory { status: None, releasing: Mutex::new(()) };
+        assert!(portable.bytes() >= filled.len());
         let decay_ms = || Access::<isize>::read("arena.0.dirty_decay_ms\0".name()).unwrap();
         let before = decay_ms();
         purge_arenas().unwrap();

@@ -177,6 +177,7 @@ async fn known_series_keep_their_quota_across_a_flush() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs the address 127.0.0.2")]
 async fn a_single_node_returns_503_when_two_senders_contradict_its_clock() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = TestNode::start(dir.path()).await;
