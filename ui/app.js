@@ -8,7 +8,8 @@
 
 import { effect, Fragment, h, render, signal, useEffect, useErrorBoundary, useLayoutEffect } from './vendor/libs.js';
 import {
-  ApiError, call, effectiveTenant, lateFailure, pendingLoads, session, startLiveUpdates, tenant, tenants, useLoad,
+  ApiError, call, effectiveTenant, lateFailure, loginEnded, maySee, pendingLoads, session, startLiveUpdates, tenant,
+  tenants, useLoad,
 } from './core/api.js';
 import { formatCount, formatNumber } from './core/format.js';
 import { useKeys } from './core/keys.js';
@@ -19,12 +20,22 @@ import { Empty, Failure, loaded, Notice, Sign } from './parts/content.js';
 import { Button, Icon, Items, Popover } from './parts/controls.js';
 
 /** @typedef {import('./frame/screens.js').Screen} Screen */
-/** @typedef {'Palette' | 'Tenants' | 'Zones' | 'Help'} DialogName */
+/** @typedef {'Palette' | 'Tenants' | 'Zones' | 'Help' | 'Login'} DialogName */
 /** @typedef {{firing?: number, muted?: number}} Badge */
 
 const dialog = signal(/** @type {import('preact').ComponentChildren} */ (null));
 /** @type {Map<string, Promise<any>>} */
 const loadedFiles = new Map();
+/** The tenant of the URL for which the session was loaded: a person's rights differ between tenants. */
+const sessionTenant = signal(/** @type {string | undefined} */ (undefined));
+
+function hasSession() {
+  return sessionTenant.value === tenant.value;
+}
+
+function offeredScreens() {
+  return SCREENS.filter(({ scope }) => !session.value || maySee(scope));
+}
 
 /** @param {string} file */
 function assetUrl(file) {
@@ -75,15 +86,15 @@ function useFrameKeys() {
     { key: '/', help: 'Filter', run: () => focus('main [data-filter]') },
     { key: 'j', help: 'Next row; Enter opens it', run: () => focusRow(1) },
     { key: 'k', help: 'Previous row', run: () => focusRow(-1) },
-    ...SCREENS.filter(({ key }) => key)
+    ...offeredScreens().filter(({ key }) => key)
       .map(({ key, title, name }) => ({ key: `g ${key}`, help: title, run: () => navigate(href(name)) })),
   ]);
 }
 
 /** The numbers of firing alerts that are muted and that are not; none while they are unknown. @returns {Badge} */
 function useBadge() {
-  const query = tenants.value.length === 1 && session.value
-    && { limit: 0, alertmanager: session.value.alertmanager };
+  const query = tenants.value.length === 1 && hasSession() && maySee('team')
+    && { limit: 0, alertmanager: session.value?.alertmanager };
   const load = useLoad(async (signal) => query && call('alerting/alerts', query, { signal }),
     [query], { live: 'alerts' });
   if (load.loading || load.error || !load.data) return {};
@@ -124,25 +135,25 @@ function Health() {
 
 /** @param {Badge} badge */
 function Side(badge) {
-  const sections = [...new Set(SCREENS.map(({ section }) => section))];
+  const sections = [...new Set(offeredScreens().map(({ section }) => section))];
   return h('nav', { class: 'side', 'aria-label': 'Screens' },
     h('a', { class: 'brand', href: href('explore') }, h(Logo, null), h('b', null, 'Metrolith')),
     sections.map((name) => h(Fragment, null,
       h('p', { class: 'section' }, name),
-      h('ul', { 'aria-label': name }, SCREENS.filter(({ section }) => section === name)
+      h('ul', { 'aria-label': name }, offeredScreens().filter(({ section }) => section === name)
         .map((screen) => h('li', null, h(ScreenLink, { screen, ...badge, class: 'item' })))))),
-    session.value?.allTenants && h(Health, null));
+    hasSession() && maySee('cluster') && h(Health, null));
 }
 
 /** @param {Badge} props */
 function Tabs({ firing }) {
   const items = [
-    ...SCREENS.filter(({ tab }) => !tab).map(({ name, title }) => ({ text: title, href: href(name) })),
+    ...offeredScreens().filter(({ tab }) => !tab).map(({ name, title }) => ({ text: title, href: href(name) })),
     { text: 'Go to…', run: () => openDialog('Palette') },
     { text: 'Theme…', run: () => openDialog('Help') },
   ];
   return h('nav', { class: 'tabs', 'aria-label': 'Screens' },
-    SCREENS.filter(({ tab }) => tab).map((screen) => h(ScreenLink, { screen, firing })),
+    offeredScreens().filter(({ tab }) => tab).map((screen) => h(ScreenLink, { screen, firing })),
     h(Popover, { icon: 'more', text: 'More', content: (close) => h(Items, { items, close }) }));
 }
 
@@ -152,14 +163,17 @@ function Top({ title }) {
   const tenantName = effectiveTenant.value || 'Choose a tenant';
   const city = zone.value.replace(/.*\//, '').replaceAll('_', ' ');
   const isOnlyTenant = !tenant.value && (session.value?.tenantCount ?? 0) <= 1;
-  return h('header', { class: isOnlyTenant ? 'top' : 'top crowded' },
+  const user = session.value?.user;
+  return h('header', { class: isOnlyTenant && !user ? 'top' : 'top crowded' },
     h('div', { class: 'narrow bar' }, h(Logo, null)), h('h1', { class: 'cut' }, title),
     h(Button, { kind: 'bare', class: 'wide', icon: 'search', onClick: () => openDialog('Palette') },
       'Go to ', h('kbd', null, 'Ctrl K')),
     h(Button,
       { kind: 'bare', class: 'wide', icon: 'theme', label: 'Theme and keys', onClick: () => openDialog('Help') }),
+    user && h(Button, { icon: 'user', label: `Signed in as ${user}`, onClick: () => openDialog('Login') },
+      choice(user)),
     h(Button, {
-      icon: 'user', label: `Tenant: ${tenantName}`, class: isOnlyTenant ? 'wide' : '',
+      icon: 'storage', label: `Tenant: ${tenantName}`, class: isOnlyTenant ? 'wide' : '',
       onClick: () => openDialog('Tenants'),
     }, choice(tenantName)),
     h(Button, {
@@ -175,7 +189,7 @@ function Outlet({ screen }) {
   // The part that needs one of these modules reports a failure to load it.
   useLayoutEffect(() => { if (load.data) Promise.allSettled(screen.later?.map(loadFile) ?? []); }, [load.data]);
   if (error) return h(Failure, { error, onRetry: retry });
-  if (!session.value) return null;
+  if (!hasSession()) return null;
   if (tenants.value.length === 0) {
     return h(Empty, { title: 'Choose a tenant' },
       h('div', null, h(Button, { kind: 'primary', onClick: () => openDialog('Tenants') }, 'List the tenants')));
@@ -183,6 +197,9 @@ function Outlet({ screen }) {
   if (tenants.value.length > 1 && !screen.federated) {
     return h(Empty, { title: 'This screen shows one tenant at a time' },
       h('div', { class: 'bar' }, tenants.value.map((t) => h(Button, { href: hrefWith({ t }) }, t))));
+  }
+  if (session.value?.selectors && !maySee(screen.scope)) {
+    return h(Empty, { title: 'Your login may not see this screen' }, h('p', null, 'It is restricted to some series.'));
   }
   return loaded(load, ([module]) => h(module.Screen, null));
 }
@@ -192,8 +209,24 @@ function Progress() {
 }
 
 async function loadSession() {
-  session.value = await call('status/session', {}, { tenant: '' });
-  defaultZone.value = session.value?.timeZone ?? '';
+  const name = tenant.peek();
+  const general = await call('status/session', {}, { tenant: '' });
+  // The screen reports a tenant that is refused, and the list of tenants must still open.
+  const { roles, selectors, writeSelectors, allTenants } =
+    name && general.user ? await call('status/session').catch(() => general) : general;
+  if (name !== tenant.peek()) return;
+  session.value = { ...general, roles, selectors, writeSelectors, allTenants };
+  [sessionTenant.value, defaultZone.value] = [name, general.timeZone ?? ''];
+}
+
+/** The page stays until the user leaves it, since a form may hold unsaved text. */
+function LoginNotice() {
+  const signIn = () => {
+    const url = session.value?.signInUrl?.replace('{path}', encodeURIComponent(location.pathname + location.search));
+    return url ? location.assign(url) : location.reload();
+  };
+  return loginEnded.value && h(Notice, { level: 'critical' }, 'Your login has ended, so this page is not up to date. ',
+    h(Button, { kind: 'primary', onClick: signIn }, 'Sign in again'));
 }
 
 /** Follows the session, so that it goes with the promotion. */
@@ -211,7 +244,10 @@ function currentScreen() {
 function App({ firstSession }) {
   const screen = currentScreen();
   const title = screen?.title ?? 'No such screen';
-  const { error, reload } = useLoad(() => firstSession.catch(loadSession), []);
+  const { error, reload } = useLoad(async () => {
+    await Promise.allSettled([firstSession]);
+    if (!hasSession()) await loadSession();
+  }, []);
   const { firing, muted } = useBadge();
   useFrameKeys();
   useEffect(() => { document.title = `${firing ? `(${firing}) ` : ''}${title} · Metrolith`; }, [title, firing]);
@@ -220,6 +256,7 @@ function App({ firstSession }) {
       h(Button, { onClick: () => focus('main') }, 'Skip to the content')),
     h(Progress, null), h(Side, { firing, muted }), h(Top, { title }),
     h('main', { class: 'stack', tabIndex: -1 },
+      h(LoginNotice, null),
       session.value?.drill && h(DrillBanner, null),
       error && h(Failure, { error, onRetry: reload }),
       lateFailure.value && h(Failure, { error: lateFailure.value },

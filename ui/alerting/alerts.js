@@ -7,7 +7,7 @@
  */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { call, callAllPages, session, useLoad, useSilenceLink } from '../core/api.js';
+import { call, callAllPages, mayEditRules, session, useLoad, useSilenceLink } from '../core/api.js';
 import { formatCount, formatNumber, parseValue, toCsv, summaryOf } from '../core/format.js';
 import { formatLabels, selector } from '../core/promql.js';
 import { href, now, param, params, setParams, toggled } from '../core/state.js';
@@ -178,7 +178,8 @@ function Filters({ list }) {
 function NothingFires({ rules: { total, failing, lastEvaluation } }) {
   if (total === 0) {
     return h(Empty, { title: 'There is no alerting rule' },
-      h('p', null, 'Alerts come from rules. ', h('a', { href: href('rules') }, 'Add one under Rules'), '.'));
+      h('p', null, 'Alerts come from rules. ',
+        mayEditRules() && [h('a', { href: href('rules') }, 'Add one under Rules'), '.']));
   }
   const isFiltered = Boolean(param('search')) || [...params('match'), ...params('severity')].length > 0;
   // The built-in Alertmanager may have alerts from outside.

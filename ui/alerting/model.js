@@ -73,6 +73,7 @@ import { secondsOf } from '../core/time.js';
  * @property {string | null} resolvedAt
  * @property {Delivery[]} [deliveries] the last attempts, per Alertmanager
  * @property {number} [muted]
+ * @property {string[]} [acknowledgedBy]
  * @property {import('../alertmanager/model.js').Outcomes} [outcomes]
  */
 

@@ -1,7 +1,7 @@
 /** The parts above the lists of Alerts and Rules: counts that filter, and the notice of stale rules. */
 
 import { h } from '../vendor/libs.js';
-import { callAllPages, useLoad } from '../core/api.js';
+import { callAllPages, maySee, useLoad } from '../core/api.js';
 import { formatNumber } from '../core/format.js';
 import { href } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
@@ -28,5 +28,5 @@ export function useStaleNotice() {
   return times.length > 0 && h(Notice, { level: 'critical' },
     times.length < data.length ? `The rules in ${times.length} of ${data.length} groups` : 'Rules',
     ' have not been evaluated since ', h(When, { time: Math.max(...times) }), ', so their alerts are stale. ',
-    h('a', { href: href('cluster') }, 'Check the cluster'));
+    maySee('cluster') && h('a', { href: href('cluster') }, 'Check the cluster'));
 }

@@ -38,6 +38,7 @@ import { fixedLabels, hostOf, sinceOf, sourceKey, sourceLabels, valueQueryOf } f
  * @property {import('./model.js').Labels} annotations
  * @property {import('./model.js').Delivery[]} [deliveries]
  * @property {number} [muted]
+ * @property {string[]} [acknowledgedBy]
  * @property {import('../alertmanager/model.js').Outcomes} [outcomes]
  */
 
@@ -85,9 +86,12 @@ export function firesIn(activeAt, rule) {
   return time > now() ? `in ${formatAge(time)}` : 'at the next evaluation';
 }
 
-/** Marks muted alerts. @param {{muted?: number}} row @param {number} total */
-function mutedMark({ muted }, total = 1) {
-  return !!muted && [h(Sign, { level: 'silenced' }, muted < total ? `${formatNumber(muted)} muted` : 'Muted'), ' '];
+/** Marks muted alerts. @param {{muted?: number, acknowledgedBy?: string[]}} row @param {number} total */
+function mutedMark({ muted = 0, acknowledgedBy }, total = 1) {
+  const by = acknowledgedBy?.join(', ');
+  const text = muted < total ? `${formatNumber(muted)} muted${by ? `, acknowledged by ${by}` : ''}`
+    : by ? `Acknowledged by ${by}` : 'Muted';
+  return muted > 0 && [h(Sign, { level: 'silenced' }, text), ' '];
 }
 
 /** @param {Alert} alert */
@@ -302,7 +306,8 @@ export function OtherAlert({ fingerprint, labels: { alertname: name = 'Without a
   return h('tbody', null, h('tr', null,
     h(Lead, {
       sign: h(Sign, { level: severityLevel(labels.severity) }), name, facts: age,
-      summary: [mutedMark({ muted: Number(alert.status.state === 'suppressed') }), summaryOf(alert.annotations)],
+      summary: [mutedMark({ ...alert, muted: Number(alert.status.state === 'suppressed') }),
+        summaryOf(alert.annotations)],
       link: href('alerts', { view: 'received', alert: fingerprint }),
     }),
     h('td', { class: 'wide', colSpan: 2 }, h(LabelChips, { labels })), h('td', { class: 'wide num' }, age),

@@ -6,11 +6,10 @@
  */
 
 import { Fragment, h, useState } from '../vendor/libs.js';
-import { call, effectiveTenant, useLoad } from '../core/api.js';
+import { call, mayEditRules, effectiveTenant, useLoad } from '../core/api.js';
 import { formatCount, formatDuration, formatNumber } from '../core/format.js';
 import { href, hrefWith, param, setParams } from '../core/state.js';
 import { secondsOf, toDuration } from '../core/time.js';
-import { hasRole } from '../parts/actions.js';
 import {
   Age, Empty, loaded, Notice, Query, RowLink, severityLevel, Sign, Snippet, table, useSteadyList, When,
 } from '../parts/content.js';
@@ -150,7 +149,7 @@ function RuleDetail({ rule, group, onChange }) {
   const [action, setAction] = useState('');
   const isAlerting = rule.type === 'alerting';
   const level = severityLevel(rule.labels.severity);
-  const isEditable = hasRole('write') && group?.origin === 'api';
+  const isEditable = mayEditRules() && group?.origin === 'api';
   const state = rule.alerts?.firing ? undefined : 'pending';
   const draft = {
     alert: rule.name, expr: rule.query, labels: rule.labels,
@@ -261,7 +260,7 @@ function Overview() {
         label: 'Type', value: type, options: [['', 'All'], ['alert', 'Alerting'], ['record', 'Recording']],
         onChange: (value) => setFilter({ type: value }),
       }),
-      hasRole('write') && h(Button, { icon: 'plus', href: href('rules', { new: true, file, group }) }, 'New rule')),
+      mayEditRules() && h(Button, { icon: 'plus', href: href('rules', { new: true, file, group }) }, 'New rule')),
     h('div', { class: classes(id && 'split with-detail') },
       h('div', { class: 'stack rule-list' }, (file || group) && h(GroupHeader, { file, group, origin }),
         useSteadyList(load, rowKeys, (page) =>

@@ -8,7 +8,7 @@
 import { Fragment, h } from '../vendor/libs.js';
 import { Groups, verdictLines, Verdicts } from '../alertmanager/delivery.js';
 import { matchersOfLabels } from '../alertmanager/model.js';
-import { call, session, useLoad } from '../core/api.js';
+import { call, maySee, session, useLoad } from '../core/api.js';
 import { formatCount, formatExact, parseValue, summaryOf } from '../core/format.js';
 import { formatLabels, matchersOf, sharedLabels, withoutLabels } from '../core/promql.js';
 import { href, zone } from '../core/state.js';
@@ -118,7 +118,8 @@ function describeAttempts({ alerts, total, commonLabels }) {
 function Notifications({ attempts: rows, alerts }) {
   if (rows.length > 0) return [h('h3', null, 'Notifications'), h(Timeline, { rows })];
   return alerts.at(0)?.firedAt && !session.value?.alertmanager && h('p', { class: 'small warning' },
-    'No notification is recorded. ', h('a', { href: href('notifications') }, 'See the Alertmanagers'));
+    'No notification is recorded. ',
+    maySee('tenant') && h('a', { href: href('notifications') }, 'See the Alertmanagers'));
 }
 
 /** The story as text for a ticket. @param {Story} story */

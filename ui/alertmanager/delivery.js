@@ -2,6 +2,7 @@
 
 import { Fragment, h } from '../vendor/libs.js';
 import { Timeline } from '../alerting/panel.js';
+import { maySee } from '../core/api.js';
 import { formatCount } from '../core/format.js';
 import { formatLabels } from '../core/promql.js';
 import { href, zone } from '../core/state.js';
@@ -40,7 +41,7 @@ function eventsOf({ integrations, group }) {
 export function Groups({ routes, labels }) {
   const link = href('notifications', { labels: matchersOfLabels(labels ?? {}).join(', ') });
   return h(Fragment, null, routes.map((route) => [
-    h('h3', null, 'Route to ', h('a', { href: link }, route.receiver)),
+    h('h3', null, 'Route to ', maySee('tenant') ? h('a', { href: link }, route.receiver) : route.receiver),
     h('p', { class: 'muted small' }, `Group ${formatLabels(route.groupLabels)}`,
       route.group && ` with ${formatCount(route.group.alerts, 'alert')}`, `: ${timings(route).join(', ')}.`),
     h(Timeline, { rows: eventsOf(route) }),

@@ -1,7 +1,7 @@
 /** What Silences and Notifications say about external Alertmanagers, and while the built-in one is off. */
 
 import { h } from '../vendor/libs.js';
-import { silenceForm, useAlertmanagers } from '../core/api.js';
+import { maySee, silenceForm, useAlertmanagers } from '../core/api.js';
 import { params, screenName } from '../core/state.js';
 import { Empty, loaded, Notice, Snippet } from '../parts/content.js';
 
@@ -18,6 +18,7 @@ function links(urls) {
 }
 
 export function BuiltInIsOff() {
+  if (!maySee('tenant')) return h(Empty, { title: 'The built-in Alertmanager is off' });
   return loaded(useAlertmanagers(), (urls) => h('div', { class: 'card' },
     h(Empty, { title: urls.length > 0 ? 'Alerts go to an external Alertmanager' : 'No Alertmanager is configured' },
       links(urls),

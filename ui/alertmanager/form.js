@@ -109,7 +109,7 @@ export function SilenceForm({ silence }) {
     !hasRole('write') && h(Notice, { level: 'warning' }, 'Saving a silence needs the role write.'),
     h('section', { class: 'card padded stack', ref: card }, h('h2', null, silence ? 'Edit the silence' : 'New silence'),
       field('match', 'Matchers, one per line', Math.max(2, texts.match.split('\n').length)),
-      field('comment', 'Reason', 2), field('author', 'Author'),
+      field('comment', 'Reason', 2), !session.value?.fixedAuthor && field('author', 'Author'),
       h('div', { class: 'field-row' }, field('start', 'Start'), field('end', 'Duration or end')),
       h('div', { class: 'bar' },
         h(Segments, {

@@ -8,7 +8,7 @@ import { parseDuration, parseTime, secondsOf } from '../core/time.js';
  * @typedef {import('../core/promql.js').Matcher} Matcher
  * @typedef {{fingerprint: string, labels: Labels, annotations: Labels, startsAt: string, endsAt: string,
  *   generatorURL?: string, receivers: {name: string}[], status: {state: 'active' | 'suppressed' | 'resolved',
- *   silencedBy: string[], inhibitedBy: string[]}, outcomes?: Outcomes}} Alert
+ *   silencedBy: string[], inhibitedBy: string[]}, outcomes?: Outcomes, acknowledgedBy?: string[]}} Alert
  * @typedef {Record<string, {alerts: number, sent: number, failed: number, muted: number, discarded: number,
  *   error: string | null}>} Outcomes by receiver
  * @typedef {{route: string, receiver: string, labels: Labels, total: number, outcomes: Outcomes,

@@ -8,7 +8,7 @@ import { secondsOf } from '../core/time.js';
 import { Age, LabelChips, Notice, receiverNotes, RowLink, severityLevel, Sign, table, When } from '../parts/content.js';
 import { MatcherField } from '../parts/controls.js';
 import { Choice, chosen, matchers, offset, PAGE_SIZE } from '../parts/params.js';
-import { matchersOfLabels, toFilter } from './model.js';
+import { isAcknowledgement, matchersOfLabels, toFilter } from './model.js';
 
 /** @typedef {import('./model.js').Alert} Alert */
 /** @typedef {import('../parts/params.js').Options} Options */
@@ -92,7 +92,8 @@ export function alertTable(label, rows, linkOf) {
   const describe = (/** @type {Alert} */ alert) => {
     const { alertname = 'Without a name', ...labels } = alert.labels;
     return [h('div', null, linkOf ? h(RowLink, { href: linkOf(alert) }, alertname) : h('b', null, alertname)),
-      h('div', { class: 'muted' }, summaryOf(alert.annotations)), h(LabelChips, { labels })];
+      h('div', { class: 'muted' }, summaryOf(alert.annotations)), h(LabelChips, { labels }),
+      alert.acknowledgedBy && h('div', null, `Acknowledged by ${alert.acknowledgedBy.join(', ')}`)];
   };
   return h('div', { class: 'stated' }, table({
     label, rows, rowKey: ({ fingerprint }) => fingerprint,
@@ -105,14 +106,22 @@ export function alertTable(label, rows, linkOf) {
   }));
 }
 
+/** A silence beyond the caller's selectors has no matchers or comment. @param {import('./model.js').Silence} silence */
+function describeSilence(silence) {
+  const { id, createdBy, endsAt, comment } = silence;
+  const text = `${isAcknowledgement(silence) ? 'Acknowledged' : 'Silenced'} by ${createdBy}`;
+  return [silence.matchers.length > 0 ? h('a', { href: href('silences', { id }) }, text) : text,
+    ' until ', when(endsAt), comment && `: ${comment}`];
+}
+
 /** The silences and alerts that mute some labels. @param {import('./model.js').Mutes} props */
 export function MutedBy({ onceSilencedBy = [], silencedBy, inhibitedBy }) {
   return h(Fragment, null,
-    [...onceSilencedBy, ...silencedBy].map(({ id, createdBy, endsAt, comment }, at) => h(Notice, { level: 'silenced' },
-      at < onceSilencedBy.length && 'Earlier: ',
-      h('a', { href: href('silences', { id }) }, `Silenced by ${createdBy}`), ' until ', when(endsAt), `: ${comment}`)),
+    [...onceSilencedBy, ...silencedBy].map((silence, at) => h(Notice, { level: 'silenced' },
+      at < onceSilencedBy.length && 'Earlier: ', describeSilence(silence))),
     inhibitedBy.map((source) => h(Notice, { level: 'inhibited' },
-      'Inhibited by ', h('a', { href: storyLink(source) }, formatLabels(source.labels)))));
+      'Inhibited by ', Object.keys(source.labels).length === 0 ? 'an alert that your login may not see'
+        : h('a', { href: storyLink(source) }, formatLabels(source.labels)))));
 }
 
 /** @param {import('./model.js').Route} route */

@@ -17,6 +17,12 @@ import { parseDuration } from './time.js';
  * @typedef {object} Session the answer of `status/session`
  * @property {string | null} user
  * @property {string[]} roles
+ * @property {string[]} [selectors] they restrict what the caller reads
+ * @property {string[]} [writeSelectors]
+ * @property {boolean} [teamAccess] the selectors also admit alerts, rules, silences and targets
+ * @property {boolean} [fixedAuthor] the node signs silences with `user`
+ * @property {string} [signInUrl]
+ * @property {string} [signOutUrl]
  * @property {boolean} allTenants
  * @property {boolean} adminApi
  * @property {boolean} [drill]
@@ -57,10 +63,24 @@ export const tenant = computed(() => param('t'));
 export const effectiveTenant = computed(() => tenant.value || session.value?.defaultTenant || '');
 /** Several for `a|b`. */
 export const tenants = computed(() => effectiveTenant.value.split('|').filter(Boolean));
+/** The last call was refused for its login. */
+export const loginEnded = signal(false);
 /** The number of loads that somebody waits for. */
 export const pendingLoads = signal(0);
 /** The error of an action whose dialog or form was closed before it ended. The frame shows it. */
 export const lateFailure = signal(/** @type {Error | undefined} */ (undefined));
+
+/** @typedef {'team' | 'tenant' | 'cluster'} Scope `team`: at least the caller's own alerts, rules and targets */
+
+/** Whether the caller may read more than series. @param {Scope} [scope] */
+export function maySee(scope) {
+  const { selectors, teamAccess, allTenants } = session.value ?? {};
+  return !scope || Boolean(selectors ? scope === 'team' && teamAccess : scope !== 'cluster' || allTenants);
+}
+
+export function mayEditRules() {
+  return maySee('tenant') && Boolean(session.value?.roles.includes('write')) && !session.value?.writeSelectors;
+}
 
 export class ApiError extends Error {
   /** The facts that a page can react to. @type {{reason?: string, interval?: number}} */
@@ -95,13 +115,18 @@ async function toApiError(response) {
 export async function request(path, params = {}, options = {}) {
   const { method = 'GET', body, contentType, signal, tenant: name = tenant.peek() } = options;
   if (/[^ -~]/.test(name)) throw new ApiError(`“${name}” is not the name of a tenant. Choose another tenant.`);
-  const headers = { ...(name && { 'X-Scope-OrgID': name }), ...(contentType && { 'Content-Type': contentType }) };
+  // Without a login, a proxy answers such a call with 401 or a redirect, and others with its form.
+  const headers = {
+    Accept: 'application/json, */*',
+    ...(name && { 'X-Scope-OrgID': name }), ...(contentType && { 'Content-Type': contentType }),
+  };
   const query = toQuery(params);
   const asForm = method === 'POST' && body === undefined;
   const url = `..${path.startsWith('/') ? '' : '/api/v1/'}${path}${asForm || query.size === 0 ? '' : `?${query}`}`;
-  const response = await fetch(url, { method, headers, signal, body: asForm ? query : body }).catch((error) => {
-    throw signal?.aborted ? error : new ApiError(NO_ANSWER);
-  });
+  const response = await fetch(url, { method, headers, signal, body: asForm ? query : body, redirect: 'manual' })
+    .catch((error) => { throw signal?.aborted ? error : new ApiError(NO_ANSWER); });
+  loginEnded.value = response.status === 401 || response.type === 'opaqueredirect';
+  if (loginEnded.peek()) throw new ApiError('You are not signed in.', 401);
   followClock(response.headers.get('date') ?? '');
   if (!response.ok) throw await toApiError(response);
   return response;
@@ -120,7 +145,7 @@ export function callEach(path, params, signal) {
 
 /** The tenant's limits on the times of a query, in seconds; infinite if unset. @param {AbortSignal} signal */
 export async function loadTimeLimits(signal) {
-  const all = await callEach('status/tenant', {}, signal);
+  const all = maySee('team') ? await callEach('status/tenant', {}, signal) : [];
   const seconds = (/** @type {string} */ name) =>
     Math.min(...all.map(({ limits }) => parseDuration(limits[name]) || Infinity));
   return { lookback: seconds('max_query_lookback'), length: seconds('max_total_query_length') };
@@ -193,7 +218,7 @@ export function startLiveUpdates() {
   effect(() => {
     // The stream is opened again whenever one of these changes.
     void [attempt.value, tenant.value];
-    if (!visible.value || tenants.value.length !== 1) return undefined;
+    if (!visible.value || tenants.value.length !== 1 || !session.value || !maySee('team')) return undefined;
     const controller = new AbortController();
     const reconnect = () => setTimeout(() => controller.signal.aborted || (attempt.value += 1), POLL_INTERVAL_MS);
     // A failure needs no message: polling takes over, and its calls report their own errors.
@@ -284,6 +309,7 @@ export function useLoad(load, inputs, { live, delayMs = 0, keepsData } = {}) {
 /** The addresses of the external Alertmanagers' own pages. */
 export function useAlertmanagers() {
   return useLoad(async (signal) => {
+    if (!maySee('tenant')) return [];
     /** @type {{activeAlertmanagers: {url: string}[]}} */
     const { activeAlertmanagers } = await call('alertmanagers', {}, { signal });
     return activeAlertmanagers.map(({ url }) => url.replace(/api\/v\d\/alerts$/, ''))

@@ -6,7 +6,7 @@
  */
 
 import { h, useLayoutEffect, useState } from '../vendor/libs.js';
-import { ApiError, call, tenant, tenants, useLoad } from '../core/api.js';
+import { ApiError, call, mayEditRules, maySee, tenant, tenants, useLoad } from '../core/api.js';
 import { formatCount, formatDuration, formatNumber, shellQuote } from '../core/format.js';
 import { missingBracket, placeAt, syntaxProblem } from '../core/promql.js';
 import { currentRange, href, hrefWith, orReload, param, preference } from '../core/state.js';
@@ -122,8 +122,8 @@ function RowMenu({ letter, text, job, hidden, onReplace, onHide, onDuplicate, on
   };
   const withText = [
     { text: 'Format', run: format },
-    { text: 'Explain', href: hrefWith({ view: 'explain' }) },
-    { text: 'New rule', href: href('rules', { new: true, q: text }) },
+    ...(maySee('tenant') ? [{ text: 'Explain', href: hrefWith({ view: 'explain' }) }] : []),
+    ...(mayEditRules() ? [{ text: 'New rule', href: href('rules', { new: true, q: text }) }] : []),
     ...(job ? [{ text: 'Copy as command', run: () => copyText(commandLine(text, job)) }] : []),
     ...(onDuplicate ? [{ text: 'Duplicate', run: onDuplicate }] : []),
   ];

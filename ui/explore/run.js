@@ -5,7 +5,9 @@
  * *Not here:* the state of the screen (screen.js).
  */
 
-import { call, callEach, loadTimeLimits, MAX_ROWS, metricMetadata, request, search, session } from '../core/api.js';
+import {
+  call, callEach, loadTimeLimits, MAX_ROWS, maySee, metricMetadata, request, search, session,
+} from '../core/api.js';
 import { formatDuration, parseValue } from '../core/format.js';
 import {
   boundsUnit, earliestRead, histogramQuery, selectors, splitBy, sumByLayout, titleOf, unitOf,
@@ -203,7 +205,7 @@ export async function loadAlerts(range, step, signal) {
     { signal, limit: MAX_ALERTS, toEnd: true, params: { track: 'false' } });
   const names = [...new Set(matrix.series.map(({ labels }) => labels.alertname))];
   /** @type {{groups: {rules: {name: string, query: string}[]}[]}[]} */
-  const answers = names.length === 0
+  const answers = names.length === 0 || !maySee('team')
     ? []
     : await callEach('rules', { type: 'alert', exclude_alerts: 'true', 'rule_name[]': names }, signal);
   const rules = answers.flatMap(({ groups }) => groups).flatMap((group) => group.rules);
@@ -217,6 +219,7 @@ export async function loadAlerts(range, step, signal) {
  * @param {Result} result @param {AbortSignal} signal @returns {Promise<{id: string, name: string}[]>}
  */
 export async function rulesOf({ query }, signal) {
+  if (!maySee('team')) return [];
   // A part of the text finds them too, and keeps the URL short.
   const params = { type: 'alert', search: [...query.trim()].slice(0, MAX_SEARCH_LENGTH).join(''), limit: MAX_ROWS };
   /** @type {{rules: {id: string, name: string, query: string}[]}} */

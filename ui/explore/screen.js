@@ -7,6 +7,7 @@
  */
 
 import { Fragment, h, useEffect, useRef, useState } from '../vendor/libs.js';
+import { maySee } from '../core/api.js';
 import { formatDuration } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
 import { currentRange, DEFAULT_FROM, param, params, setParams } from '../core/state.js';
@@ -25,6 +26,7 @@ const LETTERS = [...'ABCDEFGHIJKLMNOPQRSTUVWXYZ'];
 const VIEWS = [
   ['table', 'Table'], ['graph', 'Graph'], ['stacked', 'Stacked'], ['heatmap', 'Heatmap'], ['explain', 'Explain'],
 ];
+const offeredViews = () => VIEWS.filter(([name]) => name !== 'explain' || maySee('tenant'));
 /** The width of the navigation, the legend and the axis beside a graph on a desktop. */
 const BESIDE_GRAPH_PX = 630;
 /** Run turns into Stop only after this time, so that a second click on Run does not stop a quick query. */
@@ -34,7 +36,7 @@ const Results = lazy(async () => (await import('./views.js')).Results);
 const Suggestions = lazy(async () => (await import('./views.js')).Suggestions);
 
 function currentView() {
-  return VIEWS.find(([name]) => name === param('view'))?.[0] ?? 'graph';
+  return offeredViews().find(([name]) => name === param('view'))?.[0] ?? 'graph';
 }
 
 /** @param {string} view */
@@ -125,7 +127,7 @@ function Toolbar({ job, running, onAdd, onRun, onStop }) {
   return h('div', { class: 'bar toolbar' },
     h(Button, { kind: 'bare', icon: 'plus', label: 'Add a query', disabled: !onAdd, onClick: onAdd },
       h('span', { class: 'wide' }, 'Query')),
-    h(Segments, { label: 'View', value: currentView(), options: VIEWS, onChange: setView }),
+    h(Segments, { label: 'View', value: currentView(), options: offeredViews(), onChange: setView }),
     h('div', { class: 'toolbar-end' }, h(RangePicker, { defaultFrom: DEFAULT_FROM }), h(RefreshMenu, null),
       h(Popover, { class: 'muted wide', text: step, title: 'Step, axis and comparison', content }),
       h(Popover, { class: 'muted narrow', icon: 'settings', label: 'Step, axis and comparison', content }),
@@ -150,7 +152,7 @@ export function Screen() {
     { key: '/', help: 'Edit the first query', run: () => focusRow(() => 0) },
     { key: 'Alt ArrowDown', help: 'Next query', run: () => focusRow((index) => index + 1) },
     { key: 'Alt ArrowUp', help: 'Previous query', run: () => focusRow((index) => Math.max(index, 0) - 1) },
-    ...VIEWS.map(([view, help], index) => ({ key: `Alt ${index + 1}`, help, run: () => setView(view) })),
+    ...offeredViews().map(([view, help], index) => ({ key: `Alt ${index + 1}`, help, run: () => setView(view) })),
   ]);
   useEffect(() => { if (texts.at(-1) === '') focusRow(() => -1); }, [texts.length]);
   const set = (/** @type {string[]} */ q, /** @type {boolean[]} */ flags) =>

@@ -1,18 +1,18 @@
 /**
- * The dialogs of the frame, loaded when one is first opened: go to anything, keys, tenant, zone.
+ * The dialogs of the frame, loaded when one is first opened: go to anything, keys, tenant, zone, login.
  *
  * *Invariants:* lists are searched on the node or cut to `MAX_ITEMS`.
  * *Not here:* the keys that open them (app.js).
  */
 
 import { h, useState } from '../vendor/libs.js';
-import { call, effectiveTenant, search, session, tenants, useLoad } from '../core/api.js';
+import { call, effectiveTenant, maySee, search, session, tenants, useLoad } from '../core/api.js';
 import { activeBindings, singleKeys } from '../core/keys.js';
 import { quote } from '../core/promql.js';
 import { browserZone, href, hrefWith, now, preferredZone, setParams, theme, zone } from '../core/state.js';
 import { formatOffset } from '../core/time.js';
 import { Failure } from '../parts/content.js';
-import { Checkbox, Dialog, Items, moveInList, SearchField, Segments } from '../parts/controls.js';
+import { Button, Checkbox, Dialog, Items, moveInList, SearchField, Segments } from '../parts/controls.js';
 import { SCREENS } from './screens.js';
 
 /** @typedef {import('../parts/controls.js').Item} Item */
@@ -57,9 +57,9 @@ async function findAnything(text, signal) {
   /** @type {[{results: {name: string}[]}, {rules: {name: string, state: string}[]}, {nodes: {name: string}[]}]} */
   const [metrics, { rules }, { nodes }] = await Promise.all([
     search('metric_names', { 'search[]': text, case_sensitive: 'false', sort_by: 'score', limit: 8 }, { signal }),
-    tenants.value.length > 1 ? { rules: [] }
+    tenants.value.length > 1 || !maySee('team') ? { rules: [] }
       : call('alerting/rules', { search: text, type: 'alert', limit: 4 }, { signal }),
-    session.value?.allTenants ? call('cluster', {}, { signal }) : { nodes: [] },
+    maySee('cluster') ? call('cluster', {}, { signal }) : { nodes: [] },
   ]);
   return [
     ...rules.map(({ name, state }) => ['firing', 'pending'].includes(state)
@@ -73,7 +73,8 @@ async function findAnything(text, signal) {
 
 /** @param {Props} props */
 export function Palette({ onClose }) {
-  const known = (/** @type {string} */ text) => SCREENS.filter(({ title }) => contains(title, text))
+  const known = (/** @type {string} */ text) => SCREENS
+    .filter(({ title, scope }) => maySee(scope) && contains(title, text))
     .map(({ name, title }) => ({ text: title, note: 'screen', href: href(name) }));
   return h(Chooser, { title: 'Go to', hint: 'Screen, metric, alert or node', known, find: findAnything, onClose });
 }
@@ -126,4 +127,15 @@ export function Help({ onClose }) {
     }),
     h('dl', { class: 'keys' },
       bindings.map(([key, help]) => [h('dt', null, h('kbd', null, key)), h('dd', null, help)])));
+}
+
+/** @param {Props} props */
+export function Login({ onClose }) {
+  const { user, roles = [], selectors, signOutUrl } = session.value ?? {};
+  return h(Dialog, { title: `Signed in as ${user}`, onClose },
+    h('p', null, `Roles: ${roles.join(', ') || 'none'}`),
+    selectors && h('div', null, 'You see only what matches one of these selectors:',
+      selectors.map((text) => h('div', null, h('code', null, text)))),
+    signOutUrl ? h('div', null, h(Button, { href: signOutUrl }, 'Sign out'))
+      : h('p', { class: 'muted' }, 'To sign out, close the browser, or sign out at your login provider.'));
 }

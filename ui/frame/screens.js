@@ -10,6 +10,7 @@
  *   and index.html does not name: all of them load side by side
  * @property {string[]} [later] the modules that it does not need for its first paint; they load side by side after it
  * @property {string} [key] the key that follows `g`
+ * @property {import('../core/api.js').Scope} [scope] it is offered only to callers who may see that much
  * @property {boolean} [federated] it works for several tenants at once
  * @property {boolean} [tab] it is in the bar at the bottom of a phone
  */
@@ -35,14 +36,14 @@ export const SCREENS = [
     ],
   },
   {
-    name: 'metrics', title: 'Metrics', section: 'Ask', icon: 'metrics', key: 'm', federated: true,
+    name: 'metrics', title: 'Metrics', section: 'Ask', icon: 'metrics', key: 'm', federated: true, scope: 'team',
     files: [
       'metrics/metrics.js', 'metrics/metrics.css', 'metrics/details.js', 'metrics/suggest.js', 'core/relabel.js',
       'parts/range.js', ...RANGE_QUERIES, ...GRAPHS, ...FIGURES,
     ],
   },
   {
-    name: 'alerts', title: 'Alerts', section: 'Alerting', icon: 'bell', key: 'a', tab: true,
+    name: 'alerts', title: 'Alerts', section: 'Alerting', icon: 'bell', key: 'a', tab: true, scope: 'team',
     files: ['alerting/alerts.js', 'alerting/rows.js', 'parts/params.js', 'parts/actions.js', ...ALERTING],
     later: [
       'alerting/story.js', 'alerting/panel.js', 'parts/figures.js', ...GRAPHS,
@@ -50,47 +51,48 @@ export const SCREENS = [
     ],
   },
   {
-    name: 'silences', title: 'Silences', section: 'Alerting', icon: 'silenced', key: 's',
+    name: 'silences', title: 'Silences', section: 'Alerting', icon: 'silenced', key: 's', scope: 'team',
     files: ['alertmanager/silences.js', 'alertmanager/form.js', ...ALERTMANAGER],
   },
   {
-    name: 'rules', title: 'Rules', section: 'Alerting', icon: 'rules', key: 'r', tab: true,
+    name: 'rules', title: 'Rules', section: 'Alerting', icon: 'rules', key: 'r', tab: true, scope: 'team',
     files: [
       'alerting/rules.js', 'alerting/definition.js', 'alerting/editor.js', 'alerting/trial.js', 'alerting/panel.js',
       'editor/field.js', ...ALERTING, ...GRAPHS, ...FIGURES,
     ],
   },
   {
-    name: 'notifications', title: 'Notifications', section: 'Alerting', icon: 'fork', key: 'n',
+    name: 'notifications', title: 'Notifications', section: 'Alerting', icon: 'fork', key: 'n', scope: 'tenant',
     files: ['alertmanager/notifications.js', ...ALERTMANAGER],
   },
   {
     name: 'cluster', title: 'Cluster', section: 'System', icon: 'cluster', key: 'c', tab: true, federated: true,
+    scope: 'cluster',
     files: [
       'cluster/cluster.js', 'cluster/cluster.css', 'cluster/health.js', 'cluster/nodes.js', 'cluster/shards.js',
       ...FIGURES,
     ],
   },
   {
-    name: 'targets', title: 'Targets', section: 'System', icon: 'target', key: 't',
+    name: 'targets', title: 'Targets', section: 'System', icon: 'target', key: 't', scope: 'team',
     files: [
       'targets/targets.js', 'targets/targets.css', 'targets/details.js', 'parts/figures.css', 'parts/figures.js',
       'parts/params.js',
     ],
   },
   {
-    name: 'storage', title: 'Storage and cost', section: 'System', icon: 'storage',
+    name: 'storage', title: 'Storage and cost', section: 'System', icon: 'storage', scope: 'tenant',
     files: [
       'storage/storage.js', 'storage/storage.css', 'storage/usage.js', 'storage/unused.js', 'storage/blocks.js',
       'storage/deletes.js', 'storage/trend.js', 'core/relabel.js', 'parts/range.js', ...FIGURES,
     ],
   },
   {
-    name: 'queries', title: 'Queries', section: 'System', icon: 'stopwatch', federated: true,
+    name: 'queries', title: 'Queries', section: 'System', icon: 'stopwatch', federated: true, scope: 'tenant',
     files: ['queries/queries.js', 'queries/blocked.js', 'queries/queries.css', ...FIGURES],
   },
   {
-    name: 'config', title: 'Configuration', section: 'System', icon: 'settings',
+    name: 'config', title: 'Configuration', section: 'System', icon: 'settings', scope: 'tenant',
     files: ['config/config.js', 'config/config.css', 'config/tenants.js', ...FIGURES],
   },
 ];

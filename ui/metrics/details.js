@@ -6,7 +6,7 @@
  */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { call, search, tenants, useLoad } from '../core/api.js';
+import { call, maySee, search, tenants, useLoad } from '../core/api.js';
 import { formatCount, formatNumber } from '../core/format.js';
 import { boundsUnit, unitOf } from '../core/meaning.js';
 import { formatMatcher, selector } from '../core/promql.js';
@@ -133,17 +133,17 @@ function describe({ metric, queriedSince, labels, match, narrowing, range }) {
       metric.newest_sample && [' · newest sample ', ago(metric.newest_sample)]),
     h('div', { class: 'bar' },
       h(Button, { kind: 'primary', icon: 'explore', href: explore(preview) }, 'Explore'),
-      h(Button, { icon: 'storage', href: usageLink({}) }, 'Usage'),
+      maySee('tenant') && h(Button, { icon: 'storage', href: usageLink({}) }, 'Usage'),
       mayDelete() && h(Button, { href: href('storage', { view: 'retention', delete: match }) }, 'Delete…')),
     h(Preview, { metric, suggestion: preview, range }),
-    labels.length > 0 && tenants.value.length === 1 && h(Section, { title: 'Series by label' },
+    labels.length > 0 && tenants.value.length === 1 && maySee('tenant') && h(Section, { title: 'Series by label' },
       h('ul', { class: 'stack' }, labels.slice(0, MAX_LABELS).map((label) =>
         h(LabelValues, { key: label, label, metric, narrowing, range }))),
       labels.length > MAX_LABELS
         && h('p', { class: 'muted small' }, `Further labels: ${labels.slice(MAX_LABELS).join(', ')}`)),
     h(Section, { title: 'More queries' }, others.map((other) => h('div', null,
       h('a', { href: explore(other) }, other.title), h('div', null, h(Query, { query: other.query }))))),
-    h(Use, { metric, queriedSince }));
+    maySee('tenant') && h(Use, { metric, queriedSince }));
 }
 
 /** @param {{name: string}} props */

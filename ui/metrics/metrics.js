@@ -6,7 +6,7 @@
  */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { call, search, tenants, useLoad } from '../core/api.js';
+import { call, maySee, search, tenants, useLoad } from '../core/api.js';
 import { formatBytes, formatCount, formatNumber } from '../core/format.js';
 import { escapeRegex, selector } from '../core/promql.js';
 import { DEFAULT_FROM, hrefWith, param, params, setParams } from '../core/state.js';
@@ -23,6 +23,8 @@ import { ago, MetricDetails, statsParams } from './details.js';
 
 const TYPES = ['', 'counter', 'gauge', 'histogram', 'summary'];
 const SORTS = ['series', 'alpha', 'newest_sample', 'rules', 'last_queried'];
+/** The columns that the node fills only for callers without selectors. */
+const OF_TENANT = ['Cost of 7 days', 'Rules', 'Last queried'];
 
 /** @param {string} text @param {string} type @param {string} sort @param {AbortSignal} signal */
 async function findMetrics(text, type, sort, signal) {
@@ -67,7 +69,7 @@ function NoMetrics({ nearest, isFiltered }) {
  * @returns {Promise<import('../storage/usage.js').Row[]>}
  */
 async function loadCosts(names, matchers, signal) {
-  if (names.length === 0 || tenants.value.length > 1) return [];
+  if (names.length === 0 || tenants.value.length > 1 || !maySee('tenant')) return [];
   const byName = { name: '__name__', op: '=~', value: names.map(escapeRegex).join('|') };
   const query = { by: 'metric', selector: selector('', [byName, ...matchers]), limit: PAGE_SIZE };
   return (await call('status/usage', query, { signal })).rows;
@@ -101,7 +103,8 @@ function MetricTable({ rows, matchers, sort, opened }) {
       cell: (row) => ago(row.last_queried) ?? none },
   ];
   return [costs.error && h(Failure, { error: costs.error, onRetry: costs.reload }, 'The costs are missing.'), table({
-    label: 'Metrics', rows, columns, sort, onSort: (next) => setParams({ sort: next, offset: null }, { push: true }),
+    label: 'Metrics', rows, columns: columns.filter(({ title }) => maySee('tenant') || !OF_TENANT.includes(title)),
+    sort, onSort: (next) => setParams({ sort: next, offset: null }, { push: true }),
     rowKey: ({ name }) => name, isSelected: ({ name }) => name === opened,
   })];
 }
@@ -112,8 +115,8 @@ function results({ metrics, matchers, total, queriedSince, nearest, isFiltered }
   return [
     h('p', { class: 'metric-count muted', role: 'status' }, formatCount(total, 'metric')),
     h(MetricTable, { rows: metrics, matchers, sort, opened }), h(Pages, { total }),
-    h(Footnote, null, 'Series are counted within the range; costs are estimates. The queries of all nodes are ',
-      'known since ', h(When, { time: queriedSince }), '.'),
+    maySee('tenant') && h(Footnote, null, 'Series are counted within the range; costs are estimates. ',
+      'The queries of all nodes are known since ', h(When, { time: queriedSince }), '.'),
   ];
 }
 

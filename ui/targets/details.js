@@ -1,7 +1,7 @@
 /** The panel of one target: its last scrape, and what each relabelling rule did to its labels. */
 
 import { h, useState } from '../vendor/libs.js';
-import { call, useLoad } from '../core/api.js';
+import { call, maySee, useLoad } from '../core/api.js';
 import { formatCount, formatValue } from '../core/format.js';
 import { formatLabels, labelValue, quote } from '../core/promql.js';
 import { href } from '../core/state.js';
@@ -126,5 +126,6 @@ export function TargetDetails({ target }) {
     healthSign(target),
     target.health !== 'dropped' && scrapeDetails(target),
     h(Section, { title: `Relabelling in job ${target.scrapePool}` },
-      h(AllLabels, { labels: target.discoveredLabels, when: 'as discovered' }), h(Steps, { target })));
+      h(AllLabels, { labels: target.discoveredLabels, when: 'as discovered' }),
+      maySee('tenant') && h(Steps, { target })));
 }

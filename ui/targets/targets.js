@@ -6,7 +6,7 @@
  */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { request, tenant, useLoad } from '../core/api.js';
+import { maySee, request, tenant, useLoad } from '../core/api.js';
 import { formatNumber, toSentence } from '../core/format.js';
 import { selector } from '../core/promql.js';
 import { href, hrefWith, param, params, setParams } from '../core/state.js';
@@ -81,7 +81,8 @@ function results({ pools, total, targets }, sort, state) {
         h('a', { href: href('explore', { q: 'up', view: 'table' }) }, 'the metric up'), '.'));
   }
   return [
-    total > 0 ? targetTable(targets, sort) : h(Empty, { title: 'No target matches' }, state !== 'dropped' &&
+    total > 0 ? targetTable(targets, sort) : h(Empty, { title: 'No target matches' },
+      state !== 'dropped' && maySee('tenant') &&
       h('p', null, h('a', { href: hrefWith({ state: 'dropped', offset: null }) }, 'Look among the dropped targets'))),
     h(Pages, { total }),
     state === 'dropped' && h(Footnote, null, 'A job lists at most keep_dropped_targets of these, if that is set.'),
@@ -96,8 +97,9 @@ function Filters({ pools, pool, state }) {
   /** @type {import('../parts/params.js').Options} */
   const options = [
     ['', `Active ${count('up', 'down', 'unknown')}`], ['down', `Down ${count('down')}`],
-    ['unknown', `Unknown ${count('unknown')}`], ['up', `Up ${count('up')}`], ['dropped', `Dropped ${count('dropped')}`],
+    ['unknown', `Unknown ${count('unknown')}`], ['up', `Up ${count('up')}`],
   ];
+  if (maySee('tenant')) options.push(['dropped', `Dropped ${count('dropped')}`]);
   const jobs = (pools ?? []).map(({ name, up, down, unknown }) =>
     ({ name, note: `${formatNumber(up)} of ${formatNumber(up + down + unknown)} up` }));
   const items = [{ name: '', note: '' }, ...jobs].map(({ name, note }) =>
