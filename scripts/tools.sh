@@ -95,6 +95,7 @@ fetch_conda etcd etcd etcd
 link_system jq || fetch_conda jq jq jq
 fetch_conda consul=1.7 consul consul
 fetch_conda duckdb-cli duckdb duckdb
+fetch_conda oauth2-proxy=7 oauth2-proxy oauth2-proxy
 fetch_conda mdbook=0.5 mdbook mdbook
 
 # The Node.js of Debian 12 is too old for the web UI's tests.
@@ -104,7 +105,7 @@ if ! ./scripts/ui.sh has-node && command -v micromamba >/dev/null; then
 fi
 ./scripts/ui.sh install
 
-if ! "$tools/venv/bin/python" -c 'import aiosmtpd, duckdb, deltalake, pyarrow, polars, prometheus_api_client, influxdb_client, opentelemetry.sdk, kubernetes_validate, moto.server, mypy, numpy, ruff' 2>/dev/null; then
+if ! "$tools/venv/bin/python" -c 'import aiosmtpd, duckdb, deltalake, pyarrow, polars, prometheus_api_client, influxdb_client, opentelemetry.sdk, kubernetes_validate, moto.server, mypy, numpy, oidc_provider_mock, ruff' 2>/dev/null; then
   echo "tools: making a Python environment with duckdb, deltalake, polars, prometheus-api-client and kubernetes-validate"
   python3 -m venv "$tools/venv"
   "$tools/venv/bin/pip" install -q --disable-pip-version-check -r tests/sql/requirements.txt \

@@ -1,0 +1,6 @@
+groups:
+  - name: targets
+    interval: 5s
+    rules:
+      - alert: TargetDown
+        expr: up == 0
