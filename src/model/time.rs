@@ -15,6 +15,9 @@ pub const DAY_MS: i64 = 24 * HOUR_MS;
 /// Milliseconds in a flush window (2 h).
 pub const WINDOW_MS: i64 = 2 * HOUR_MS;
 
+/// PromQL's default lookback: for how long a sample keeps its series current.
+pub(crate) const LOOKBACK_MS: i64 = 5 * 60_000;
+
 /// Start of the window that holds `t`.
 pub fn window_start(t: i64) -> i64 {
     t.div_euclid(WINDOW_MS) * WINDOW_MS

@@ -17,12 +17,13 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::context::Context;
 use super::members::PoolKey;
-use super::stored::{LOOKBACK_MS, selector_of};
+use super::stored::selector_of;
 use super::target::Target;
 use super::ticks::Ticks;
 use super::writer::{TargetState, mark_stale};
 use crate::env::work::SpawnBoxed;
 use crate::error::Error;
+use crate::model::time::LOOKBACK_MS;
 use crate::model::{Batch, TenantId, TimeRange};
 
 /// Another node may learn of a removal this much later, and scrape until then.

@@ -17,6 +17,7 @@ use super::ticks::Ticks;
 use crate::error::{Error, Kind};
 use crate::ingest::stored::StoredSamples;
 use crate::model::labels::{LabelIter, series_hash};
+use crate::model::time::LOOKBACK_MS;
 use crate::model::{
     Batch, Columns, Labels, METRIC_NAME, MatchOp, Matcher, SampleSelection, TenantId, TimeRange, is_stale,
 };
@@ -24,8 +25,6 @@ use crate::peers::Timing;
 use crate::promql::source::SelectRequest;
 use crate::query::services::stored::StoredReader;
 
-/// PromQL's default lookback. A series that has been silent for longer needs no marker.
-pub(super) const LOOKBACK_MS: i64 = 5 * 60_000;
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Leaves room for queries while a node takes over many targets.
 const CONCURRENT_READS: usize = 8;

@@ -28,7 +28,7 @@ use super::members::homes_of;
 use super::pending::{Pending, Start};
 use super::refusals::{is_refusal, limit_of, report_of, store_report};
 use super::scraper::{Scraped, Status, stale_markers};
-use super::stored::{LOOKBACK_MS, selector_of};
+use super::stored::selector_of;
 use super::target::Target;
 use super::ticks::Ticks;
 use crate::env::CLOCK_TOLERANCE_MS;
@@ -37,6 +37,7 @@ use crate::ingest::outcome::{Reason, Rejections};
 use crate::ingest::{IngestError, Origin};
 use crate::model::labels::{LabelBounds, series_hash};
 use crate::model::time::HOUR_MS;
+use crate::model::time::LOOKBACK_MS;
 use crate::model::{Batch, BatchBuilder, Labels, Matcher, TenantId, TimeRange, is_stale};
 
 /// The memory of a large node for scrapes that cannot be stored at once.

@@ -24,6 +24,7 @@ use super::log::{AlertEvent, AlertLog, Delivery};
 use super::open_alerts::OpenAlerts;
 use super::pending_parts::PendingParts;
 use crate::meta::protocol::ALERTING_SECTIONS;
+use crate::model::time::LOOKBACK_MS;
 use crate::model::{Labels, NodeId, TenantId};
 use crate::promql::exec::column::Sample;
 use crate::proto::alerting::Senders;
@@ -35,9 +36,6 @@ const MAX_AHEAD_MS: i64 = 5_000;
 
 /// How long a pulse counts as proof that a node is alive.
 const PULSE_VALIDITY_MS: i64 = 5_000;
-
-/// The default query lookback. After a longer outage, queries find no samples until senders catch up.
-pub(in crate::alerting) const LOOKBACK_MS: i64 = 5 * 60_000;
 
 /// Everything the alerting group replicates.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -10,10 +10,11 @@ use std::sync::Arc;
 
 use super::queries::GroupQuerier;
 use crate::alerting::replicated::definition::Definition;
-use crate::alerting::replicated::state::{LOOKBACK_MS, RuleGroup};
+use crate::alerting::replicated::state::RuleGroup;
 use crate::config::scrape::{DEFAULT_INTERVAL, ScrapeConfig};
 use crate::error::Error;
 use crate::ingest::lag::MAX_LAG_MS;
+use crate::model::time::LOOKBACK_MS;
 use crate::model::{Labels, TimeRange};
 use crate::promql::ast::{Ast, VectorSelector};
 use crate::promql::exec::result::QueryValue;

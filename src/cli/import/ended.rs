@@ -7,10 +7,8 @@
 
 use super::blocks::BlockUploader;
 use super::source::{ImportSource, SourceSummary, id_of};
+use crate::model::time::LOOKBACK_MS;
 use crate::model::{Columns, TimeRange, stale_nan};
-
-/// For how long a sample keeps its series current, by default.
-const LOOKBACK_MS: i64 = 5 * 60_000;
 
 struct Ended<'a> {
     source: Box<dyn ImportSource + 'a>,
