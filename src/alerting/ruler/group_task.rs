@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use super::awaited_history::AwaitedHistory;
 use super::evaluation::RuleEvaluator;
 use super::grace::{Gap, outages};
-use super::pace::Pace;
+use super::pace::{Pace, start_time};
 use super::prefetch::Prefetcher;
 use super::waits::{SenderWaits, recheck_delay_ms};
 use super::writer::{GroupWriter, RuleResultWriter};
@@ -55,11 +55,6 @@ use crate::rules::schedule::{late_readers_of, readers_of};
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// While waiting for a slot, wake at multiples of this, because cluster time may be corrected in the meantime.
 const MAX_SLEEP_MS: i64 = 10_000;
-/// The start of an evaluation is rounded up to a multiple of `interval / START_ALIGNMENT_DIVISOR`. Groups then share
-/// wake-ups and log syncs, which dominate the cost of a small group.
-const START_ALIGNMENT_DIVISOR: i64 = 30;
-/// Limits the delay that this alignment adds to a group with a long interval.
-const MAX_START_ALIGNMENT_MS: i64 = 1000;
 /// How often to check for a fresh pulse once a slot is due.
 const POLL_INTERVAL_MS: i64 = 250;
 /// The slots of an outage are skipped, except those in its last `OUTAGE_TOLERANCE_MS`. Remote-write senders deliver the
@@ -458,12 +453,6 @@ impl RulerContext {
         }
         Some(to)
     }
-}
-
-/// The time at which the evaluation of a slot starts, in milliseconds.
-fn start_time(slot: i64, interval_ms: i64) -> i64 {
-    let alignment_ms = (interval_ms / START_ALIGNMENT_DIVISOR).clamp(1, MAX_START_ALIGNMENT_MS);
-    slot.saturating_add(alignment_ms - 1).div_euclid(alignment_ms) * alignment_ms
 }
 
 /// Replaces the results of rules that read incomplete input with failures, which keep alerts and record nothing. `held`

@@ -4,6 +4,11 @@
 //!
 //! *Not here:* the slots of an outage (`group_task`).
 
+/// The start of an evaluation is rounded up to a multiple of `interval / START_ALIGNMENT_DIVISOR`. Groups then share
+/// wake-ups and log syncs, which dominate the cost of a small group.
+const START_ALIGNMENT_DIVISOR: i64 = 30;
+/// Limits the delay that this alignment adds to a group with a long interval.
+const MAX_START_ALIGNMENT_MS: i64 = 1000;
 /// Older slots are never evaluated.
 const MAX_CATCH_UP_MS: i64 = 10 * 60_000;
 /// Catching up may take one interval, or as long as a failover if that is longer.
@@ -76,6 +81,12 @@ fn can_catch_up(behind_ms: i64, interval_ms: i64, cost_ms: i64) -> bool {
     let gain_ms = interval_ms - cost_ms;
     behind_ms <= 0
         || behind_ms <= MAX_CATCH_UP_MS && gain_ms > 0 && behind_ms * cost_ms / gain_ms <= room_ms(interval_ms)
+}
+
+/// The time at which the evaluation of a slot starts, in milliseconds.
+pub(super) fn start_time(slot: i64, interval_ms: i64) -> i64 {
+    let alignment_ms = (interval_ms / START_ALIGNMENT_DIVISOR).clamp(1, MAX_START_ALIGNMENT_MS);
+    slot.saturating_add(alignment_ms - 1).div_euclid(alignment_ms) * alignment_ms
 }
 
 #[cfg(test)]
