@@ -68,6 +68,7 @@ use tokio::task::JoinSet;
 
 use crate::alerting::alertmanager::dispatch::Dispatcher;
 use crate::alerting::notify::Notifier;
+use crate::alerting::ruler::awaited_history::ImportWatch;
 use crate::api::http::{self, AppState, Readiness, StartupRouter, WebConfig};
 use crate::api::shared_use::SharedUse;
 use crate::config::{self, Config, LiveConfig};
@@ -78,6 +79,7 @@ use crate::ingest::Ingest;
 use crate::meta;
 use crate::model::NodeId;
 use crate::peers::tls::Tls;
+use crate::problems::Register;
 use crate::query::Queries;
 use crate::raft::{Group, Host};
 use crate::recovery::Recovery;
@@ -112,11 +114,18 @@ pub async fn run(config: LiveConfig, metrics: telemetry::RootRegistry) -> anyhow
     run_with_import(config, metrics, None).await
 }
 
-/// Like [`run`]. Once the node has started, `import` gets the routes through which it can add blocks.
+/// A node's end of the import that runs in its process.
+pub(crate) struct OwnImport {
+    pub progress: ImportWatch,
+    /// Gets the routes that add blocks, and the node's problems.
+    pub started: oneshot::Sender<(Router, Register)>,
+}
+
+/// Like [`run`], beside an import.
 pub(crate) async fn run_with_import(
     config: LiveConfig,
     metrics: telemetry::RootRegistry,
-    import: Option<oneshot::Sender<Router>>,
+    import: Option<OwnImport>,
 ) -> anyhow::Result<()> {
     let (data_dir, had_diverged) = (config.data_dir.clone(), amnesia::has_diverged(&config.data_dir));
     let outcome = serve(config, metrics, import).await;
@@ -132,22 +141,22 @@ pub(crate) async fn run_with_import(
     outcome
 }
 
-async fn serve(
-    config: LiveConfig,
-    metrics: telemetry::RootRegistry,
-    import: Option<oneshot::Sender<Router>>,
-) -> anyhow::Result<()> {
+async fn serve(config: LiveConfig, metrics: telemetry::RootRegistry, import: Option<OwnImport>) -> anyhow::Result<()> {
     let (mut stop, data_dir) = (std::pin::pin!(background::stop_signal()), config.data_dir.clone());
+    let (progress, import) = import.map(|import| (import.progress, import.started)).unzip();
     let mut node = tokio::select! {
         signal = &mut stop => {
             // The node has not reported ready yet, and the data on disk is always consistent.
             tracing::info!(signal, "stopping before the node was ready");
             return Ok(());
         }
-        node = RunningNode::start(config, metrics) => node.map_err(|e| repair::explain_corruption(&data_dir, e))?,
+        node = RunningNode::start_beside(config, metrics, progress) => {
+            node.map_err(|e| repair::explain_corruption(&data_dir, e))?
+        }
     };
     if let Some((import, app)) = import.zip(node.app.upgrade()) {
-        import.send(http::own_import_router(app)).map_err(|_| anyhow!("BUG: the import did not wait for the node"))?;
+        let ends = (http::own_import_router(app), node.ingest.flusher.bucket.problems.clone());
+        import.send(ends).map_err(|_| anyhow!("BUG: the import did not wait for the node"))?;
     }
     let (host, rejection_reason) = (node.host.clone(), Arc::clone(&node.rejection_reason));
     tokio::select! {
@@ -321,10 +330,18 @@ pub struct RunningNode {
 
 impl RunningNode {
     /// Starts all roles, and returns once the node serves requests.
-    pub async fn start(config: impl Into<LiveConfig>, mut root: telemetry::RootRegistry) -> anyhow::Result<Self> {
+    pub async fn start(config: impl Into<LiveConfig>, root: telemetry::RootRegistry) -> anyhow::Result<Self> {
+        Self::start_beside(config.into(), root, None).await
+    }
+
+    async fn start_beside(
+        config: LiveConfig,
+        mut root: telemetry::RootRegistry,
+        import: Option<ImportWatch>,
+    ) -> anyhow::Result<Self> {
         let cluster_clock = Arc::new(ClusterClock::new(Arc::new(SystemClock::new())));
         let clock: Arc<dyn Clock> = Arc::clone(&cluster_clock) as _;
-        let (config, started_at): (LiveConfig, _) = (config.into(), clock.monotonic());
+        let started_at = clock.monotonic();
         // Without a handler, SIGHUP ends the process. A SIGHUP during start-up triggers a reload afterwards.
         let hangups = signal(SignalKind::hangup()).context("install the SIGHUP handler")?;
         let lock = data_dir::DataDirLock::acquire(&config.data_dir)?;
@@ -335,6 +352,7 @@ impl RunningNode {
         let (metrics, mut background, rejection) = (Metrics::register(root.modules()), JoinSet::new(), Arc::default());
         let tls = open_peer_tls(&config, &clock, &mut root, &mut background).await?;
         let components = Components::open(config, clock, metrics, tls, Arc::clone(&rejection), &mut background).await?;
+        let components = Components { import, ..components };
         let rollback_check = components.begin_rollback_check(&rejection, &mut background).await?;
         components.start_clock_sync(cluster_clock, &mut background);
         let Storage { roles, cache, recovery, had_bucket } =

@@ -213,6 +213,13 @@ groups:
         annotations:
           summary: "a new retention has removed history"
           runbook_url: "{{ $externalURL }}/runbook#metrolithhistoryremoved"
+      - alert: MetrolithImportIncomplete
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="import_incomplete"}) == 1
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "a part of Prometheus' history is not imported"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithimportincomplete"
       - alert: MetrolithLostInRecovery
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="lost_in_recovery"}) == 1
         labels: {severity: warning}

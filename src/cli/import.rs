@@ -20,6 +20,7 @@ mod blocks;
 pub(super) mod data_dir;
 mod dumps;
 mod ended;
+mod firing;
 mod generated;
 mod rollup_file;
 mod source;
@@ -41,6 +42,7 @@ use super::query::time;
 use super::server::{RetryingClient, ServerArgs};
 use super::units;
 use crate::ingest::import::{ImportedBlock, Registration};
+use crate::memory::Memory;
 use crate::model::{Labels, LabelsBuilder, TimeRange};
 use crate::node::survivor::Survivor;
 use blocks::{BlockUploader, ImportCounts};
@@ -217,7 +219,7 @@ fn import_pending(
             let done = (weight_done as f64 + part * source.weight() as f64) / weight.max(1) as f64;
             progress.update(Some(done), || source.name());
         };
-        let (counts, blocks) = import(client, &**source, args.again, &mut report)
+        let (counts, blocks) = import(client, &**source, args.again, Memory::default(), &mut report)
             .with_context(|| format!("importing {}", source.name()))?;
         progress.clear();
         println!("{}: {counts}", printable(&source.name()));
@@ -302,11 +304,13 @@ fn import(
     client: &RetryingClient<'_>,
     source: &dyn ImportSource,
     again: bool,
+    memory: Memory,
     report: &mut dyn FnMut(f64),
 ) -> anyhow::Result<(ImportCounts, Vec<ImportedBlock>)> {
     let id = source.id();
     let registration = client.data(Method::POST, &format!("admin/imports/{id}?again={again}"))?;
     let mut uploader = BlockUploader::new(client, id, registration)?;
+    uploader.memory = memory;
     let is_gone = match source.read(&mut uploader, report) {
         Err(_) if source.is_gone() => true,
         result => result.and_then(|()| uploader.end_block()).map(|()| false)?,

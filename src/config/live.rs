@@ -58,18 +58,6 @@ struct LiveConfigState {
     reloads: watch::Sender<()>,
     jobs: watch::Sender<Arc<Jobs>>,
     memory: Memory,
-    import_progress: Mutex<Option<ImportProgress>>,
-}
-
-/// How far the node has come with `import_prometheus`.
-#[derive(Debug, Clone)]
-pub(crate) struct ImportProgress {
-    pub tenant: TenantId,
-    /// The node's first start.
-    pub started_ms: i64,
-    /// Samples up to this time may still be to come.
-    pub missing_until_ms: i64,
-    pub ended_ms: Option<i64>,
 }
 
 struct EffectiveConfig {
@@ -126,7 +114,6 @@ impl LiveConfig {
             reloads,
             jobs,
             memory,
-            import_progress: Mutex::new(None),
         };
         Self(Arc::new(state))
     }
@@ -134,15 +121,6 @@ impl LiveConfig {
     /// The budget that enforces `memory_limit_bytes`.
     pub(crate) fn memory(&self) -> &Memory {
         &self.0.memory
-    }
-
-    /// `None` unless this process imports, or has imported.
-    pub(crate) fn import_progress(&self) -> Option<ImportProgress> {
-        self.0.import_progress.lock().clone()
-    }
-
-    pub(crate) fn set_import_progress(&self, progress: ImportProgress) {
-        *self.0.import_progress.lock() = Some(progress);
     }
 
     /// Signals each later reload, once [`Self::reloaded`] returns its result.

@@ -93,6 +93,7 @@ pub(crate) struct Components {
     /// The size of the pieces into which a flush splits its commit.
     pub commit_piece_bytes: usize,
     pub scratch: block::Scratch,
+    pub import: Option<alerting::ruler::awaited_history::ImportWatch>,
 }
 
 pub(crate) struct Metrics {
@@ -161,6 +162,7 @@ impl Components {
             copy_backoff,
             commit_piece_bytes: COMMIT_PIECE_BYTES,
             scratch: block::Scratch::default(),
+            import: None,
         }
     }
 

@@ -146,6 +146,7 @@ impl Components {
             redefined: watch::Sender::new(()),
             metrics,
             part_bytes: PART_BYTES,
+            import: self.import.clone(),
         })
     }
 }

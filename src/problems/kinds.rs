@@ -146,6 +146,9 @@ kinds! {
         "Copy the missing files back, then give up the rest with `metrolith table accept-loss`.";
     HISTORY_REMOVED: "history_removed", WARNING, "MetrolithHistoryRemoved",
         "If that is a mistake, correct the retention on all nodes, and run `metrolith table restore` before that time.";
+    IMPORT_INCOMPLETE: "import_incomplete", WARNING, "MetrolithImportIncomplete",
+        "Keep Prometheus' files until this ends. If the import has failed, correct the error in the log and restart."
+        => IMPORT_FAILED: "MetrolithImportFailed", Node, "Rules and queries lack a part of Prometheus' history.";
     LOST_IN_RECOVERY: "lost_in_recovery", WARNING, "MetrolithLostInRecovery",
         "Close ended incidents at your receivers, and fill gaps at destinations of `remote_write`. This ends after a day.";
     ARCHIVE_INCOMPLETE: "archive_incomplete", WARNING, "MetrolithArchiveIncomplete",

@@ -42,6 +42,7 @@ const RULES: &[[&str; 3]] = &[
     ["block_unreadable", "", "a block in the bucket cannot be read; see the logs of INSTANCE for its name"],
     ["table_unreadable", "1m", "a tenant's table cannot be read"],
     ["history_removed", "5m", "a new retention has removed history"],
+    ["import_incomplete", "6h", "a part of Prometheus' history is not imported"],
     ["lost_in_recovery", "", "a recovery has lost the state of alerts, or samples to send"],
     ["archive_incomplete", "5m", "a restore from the bucket would lack something"],
     ["restore_incomplete", "1m", "samples or receivers in the archive are not restored"],

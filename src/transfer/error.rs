@@ -18,6 +18,11 @@ impl Error {
         Self::Invalid { place: place.to_string(), reason: reason.to_string() }
     }
 
+    /// Whether memory was short, so that the same input may succeed later.
+    pub(crate) fn is_shortage(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::OutOfMemory)
+    }
+
     pub fn io(action: impl Display, source: io::Error) -> Self {
         Self::Io { action: action.to_string(), source }
     }

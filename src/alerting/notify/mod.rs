@@ -63,6 +63,7 @@ use context::NotifyContext;
 use http::TransportFactory;
 use ledger::Ledger;
 use local::LocalService;
+pub(super) use notification::validity_ms;
 use queues::Queues;
 use target::Targets;
 use tracker::TrackedGroup;

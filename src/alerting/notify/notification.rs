@@ -84,7 +84,7 @@ impl Notification {
 
     pub(super) fn payload(&self, now: i64) -> Value {
         let interval_ms = self.templates.as_ref().map_or(0, |templates| templates.definition.interval_ms);
-        let valid_until = now + VALIDITY_PERIODS * RESEND_MS.max(interval_ms);
+        let valid_until = now + validity_ms(interval_ms);
         let labels: BTreeMap<&str, &str> = self.labels.iter().collect();
         json!({
             "labels": labels,
@@ -145,6 +145,11 @@ impl Templates {
             };
         }
     }
+}
+
+/// For how long an Alertmanager keeps a firing alert of a group with this interval.
+pub(in crate::alerting) fn validity_ms(interval_ms: i64) -> i64 {
+    VALIDITY_PERIODS * RESEND_MS.max(interval_ms)
 }
 
 /// Series and rules can set the tenant label to anything, so it stays only if the group reads that tenant.

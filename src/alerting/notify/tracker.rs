@@ -91,8 +91,10 @@ impl TrackedGroup {
             return due;
         }
         let before = std::mem::replace(&mut self.group, Arc::clone(group));
-        let was_evaluated = |rule: &usize| before.rules[*rule].evaluated_at != group.rules[*rule].evaluated_at;
-        (0..group.rules.len()).filter(was_evaluated).flat_map(|rule| self.take_due(rule, now)).collect()
+        // A rule that waits for an import gets alerts without an evaluation.
+        let stamp = |group: &RuleGroup, rule: usize| (group.rules[rule].evaluated_at, group.rules[rule].alerts.len());
+        let has_changed = |rule: &usize| stamp(&before, *rule) != stamp(group, *rule);
+        (0..group.rules.len()).filter(has_changed).flat_map(|rule| self.take_due(rule, now)).collect()
     }
 
     fn take_due(&mut self, rule: usize, now: i64) -> Vec<AlertKey> {
@@ -207,6 +209,23 @@ mod tests {
         tracked.advance(&Arc::new(test_group::at_slot(-10_000).1), &rules, 0);
         let resent: Vec<i64> = (0..240).filter(|second| !tracked.take_overdue(second * 1000).is_empty()).collect();
         assert_eq!(resent, [76, 152, 228], "the older state without the alert is ignored");
+    }
+
+    #[test]
+    fn an_alert_of_a_rule_that_is_not_evaluated_yet_is_sent_once_and_then_resent() {
+        let (key, mut group) = test_group::at_slot(0);
+        group.rules[0].evaluated_at = None;
+        let rules = Arc::new(CompiledRule::compile_group(&group.definition.group, ParseOptions::default()).unwrap());
+        let (mut tracked, _) = TrackedGroup::new(&key, &Arc::new(group.clone()), &rules, 0);
+        let times = AlertTimes { fired_at: Some(0), ..AlertTimes::default() };
+        group.rules[0]
+            .alerts
+            .insert(Labels::empty(), Alert { times, result: Labels::empty(), value: Sample::Float(1.0) });
+        for (slot, due) in [(10_000, 1), (20_000, 0)] {
+            group.position.as_mut().unwrap().slot = slot;
+            assert_eq!(tracked.advance(&Arc::new(group.clone()), &rules, slot).len(), due);
+        }
+        assert_eq!(tracked.take_overdue(90_000).len(), 1);
     }
 
     #[test]

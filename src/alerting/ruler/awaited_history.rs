@@ -1,22 +1,23 @@
 //! Keeps new rules from starting until the node has imported the part of Prometheus' history that they read.
 //!
-//! *Invariants:* a rule that waits stays unevaluated, so its alerts can still get their age. A rule
-//! that has started never waits. No rule waits for history longer than its own range, whatever becomes of the import.
+//! *Invariants:* a rule that waits stays unevaluated, and its firing alerts go on. A rule that has started never waits.
+//! No rule waits for history longer than the ranges that it depends on, whatever becomes of the import.
 //!
-//! *Not here:* the import (`cli::import::automatic`), the ages (`for_state`).
+//! *Not here:* the import (`cli::import::automatic`), which alerts fire (`carried_alerts`), their ages (`for_state`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use tokio::sync::watch;
+
+use super::carried_alerts::{self, FiringAlert};
 use super::for_state;
-use crate::alerting::notify::of_tenant;
-use crate::alerting::replicated::client::Client;
-use crate::alerting::replicated::definition::GroupKey;
-use crate::alerting::replicated::liveness::Liveness;
+use crate::alerting::replicated::definition::{Definition, GroupKey};
 use crate::alerting::replicated::state::{RuleGroup, RuleState, StepPosition};
-use crate::config::live::{ImportProgress, LiveConfig};
 use crate::model::time::LOOKBACK_MS;
-use crate::rules::compiled::CompiledRule;
-use crate::rules::file::RuleKind;
+use crate::model::{Labels, TenantId};
+use crate::promql::{ParseOptions, parse};
+use crate::rules::file::{Rule, RuleKind};
 use crate::rules::inputs;
 
 /// For this long after the import, rules still start in the order of their dependencies.
@@ -24,97 +25,241 @@ const SETTLING_MS: i64 = 5 * 60_000;
 /// A rule that has waited this long counts as failing, so that the operator hears of it.
 const PATIENCE_MS: i64 = 60 * 60_000;
 
-/// What the rules of a group lack at one step.
+pub(crate) type ImportWatch = watch::Receiver<ImportProgress>;
+
+/// How far the node has come with `import_prometheus`.
+#[derive(Debug, Clone)]
+pub(crate) struct ImportProgress {
+    pub tenant: TenantId,
+    /// The node's first start.
+    pub started_ms: i64,
+    /// Samples up to this time may still be to come.
+    pub missing_until_ms: i64,
+    /// `None` until they are read.
+    pub firing: Option<Arc<[FiringAlert]>>,
+    pub ended_ms: Option<i64>,
+}
+
+impl ImportProgress {
+    pub(crate) fn new(tenant: TenantId, started_ms: i64) -> Self {
+        Self { tenant, started_ms, missing_until_ms: started_ms, firing: None, ended_ms: None }
+    }
+
+    pub(super) fn concerns(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> bool {
+        self.ended_ms.is_none_or(|ended_ms| at.slot <= ended_ms + SETTLING_MS.max(group.definition.interval_ms))
+            && group.states_in(at.step).any(|rule| rule.written_t.is_none())
+            && group.definition.tenants_read(key).contains(&self.tenant)
+    }
+}
+
+/// What the import means for one step of a group.
 pub(super) struct AwaitedHistory {
-    progress: ImportProgress,
-    at: StepPosition,
-    offset_ms: i64,
+    /// The state to evaluate: the group with its carried alerts.
+    pub group: Arc<RuleGroup>,
     /// Since the start of this process, because an import that has failed is tried again at every start.
-    waited_ms: i64,
-    /// Targets may not have been scraped yet. Prometheus too restores ages only at the second evaluation.
-    is_first_slot: bool,
-    /// The metrics of the recording rules that have not started.
-    unrecorded: BTreeSet<String>,
+    pub waited_ms: i64,
+    step: u32,
+    waiting: BTreeSet<usize>,
+    /// The carried alerts that may belong to another rule of the same name.
+    doubtful: BTreeSet<(usize, Labels)>,
 }
 
 impl AwaitedHistory {
-    /// `None` if no import concerns the group. Call it before the queries, which miss what is stored while they run.
-    pub(super) fn of(
-        config: &LiveConfig,
-        liveness: &Liveness,
-        client: &Client,
-        (key, group): (&GroupKey, &RuleGroup),
+    /// Call it before the queries, which miss what is stored while they run. The process began at `started_ms`.
+    pub(super) fn new(
+        progress: &ImportProgress,
+        mut groups: BTreeMap<GroupKey, Arc<RuleGroup>>,
+        (key, group): (&GroupKey, &Arc<RuleGroup>),
         at: StepPosition,
-    ) -> Option<Self> {
-        let (progress, definition) = (config.import_progress()?, &group.definition);
-        let is_over = progress.ended_ms.is_some_and(|ended_ms| at.slot > ended_ms + SETTLING_MS);
-        if is_over || !definition.tenants_read(key).contains(&progress.tenant) {
-            return None;
-        }
-        let waited_ms = (at.slot - liveness.started_ms()).max(0);
-        let is_first_slot = waited_ms < definition.interval_ms;
-        let mut unrecorded: BTreeSet<String> = unrecorded_by(group).collect();
-        let state = client.state.read();
-        for (_, other) in of_tenant(&state.groups, &progress.tenant).filter(|(other, _)| *other != key) {
-            // The readers of a slower group expect old results, and those are in the history.
-            if other.definition.interval_ms <= LOOKBACK_MS {
-                unrecorded.extend(unrecorded_by(other));
+        started_ms: i64,
+        options: ParseOptions,
+    ) -> Self {
+        groups.retain(|other, _| other.tenant == progress.tenant);
+        groups.insert(key.clone(), Arc::clone(group));
+        let (definition, waited_ms) = (&*group.definition, (at.slot - started_ms).max(0));
+        let stored_ms = at.slot.saturating_sub(progress.missing_until_ms);
+        let mut unstarted = Unstarted::among(&groups, key, stored_ms, options);
+        let firing = progress.firing.as_deref().filter(|_| key.tenant == progress.tenant).unwrap_or_default();
+        let (waiting, doubtful) = (BTreeSet::new(), BTreeSet::new());
+        let mut awaited = Self { group: Arc::clone(group), waited_ms, step: at.step, waiting, doubtful };
+        for index in definition.step(at.step).into_iter().filter(|index| is_unstarted(&group.rules[*index])) {
+            let rule = &definition.group.rules[index];
+            // Targets may not have been scraped yet. Prometheus too restores ages only at the second evaluation.
+            let is_early = age_ms(rule).is_some() && waited_ms < definition.interval_ms;
+            if is_early || unstarted.lacks_input(definition, rule) {
+                awaited.waiting.insert(index);
+            }
+            for (labels, alert) in carried_alerts::of_rule(firing, definition, rule, started_ms) {
+                let namesakes = groups.values().flat_map(|other| {
+                    let rules = other.definition.group.rules.iter();
+                    rules.map(move |rule| (&other.definition, rule))
+                });
+                if namesakes.filter(|(other, rule)| carried_alerts::may_raise(other, rule, &labels)).count() > 1 {
+                    awaited.doubtful.insert((index, labels.clone()));
+                }
+                Arc::make_mut(&mut awaited.group).rules[index].alerts.entry(labels).or_insert(alert);
             }
         }
-        Some(Self { progress, at, offset_ms: definition.query_offset_ms, waited_ms, is_first_slot, unrecorded })
-    }
-
-    pub(super) fn waited_ms(&self) -> i64 {
-        self.waited_ms
+        awaited
     }
 
     /// Discards the results of the rules that must wait.
-    pub(super) fn hold(&self, group: &RuleGroup, rules: &[CompiledRule], results: &mut [RuleState]) {
-        for (rule, result) in group.definition.step(self.at.step).into_iter().zip(results) {
-            let before = &group.rules[rule];
-            if is_unstarted(before) && self.lacks_input(&rules[rule]) {
-                let is_overdue = self.waited_ms() > PATIENCE_MS;
-                let error = is_overdue.then(|| "it waits for the import of Prometheus' data: see the log".to_owned());
-                *result = RuleState { error, ..before.clone() };
+    pub(super) fn hold(&self, results: &mut [RuleState]) {
+        for (rule, result) in self.group.definition.step(self.step).into_iter().zip(results) {
+            if self.waiting.contains(&rule) {
+                let is_overdue = self.waited_ms > PATIENCE_MS;
+                let error = is_overdue.then(|| "it waits for the import of Prometheus' data".to_owned());
+                *result = RuleState { error, ..self.group.rules[rule].clone() };
+                continue;
+            }
+            // A rule must not resolve the alert of its namesake. The notifier resolves one that no rule has.
+            for (_, labels) in self.doubtful.iter().filter(|(index, _)| *index == rule) {
+                if result.alerts.get(labels).is_some_and(|alert| alert.times.keep_firing_since.is_some()) {
+                    result.alerts.remove(labels);
+                    result.ended.clear();
+                }
             }
         }
-    }
-
-    fn lacks_input(&self, rule: &CompiledRule) -> bool {
-        // Waiting for an age any longer than `for` would only delay the alert.
-        let hold_ms = rule.alert.as_ref().map(|alert| alert.timing.hold_ms).filter(|ms| *ms >= for_state::GRACE_MS);
-        let age_ms = hold_ms.map(|ms| ms.min(for_state::TOLERANCE_MS));
-        let range_ms = inputs::lookback_ms(&rule.query).saturating_add(self.offset_ms + LOOKBACK_MS);
-        let reach_ms = age_ms.max((!rule.selector_hashes.is_empty()).then_some(range_ms));
-        let selectors = rule.query.post_order(rule.query.root).into_iter().filter_map(|id| rule.query.selector(id));
-        let mut metrics = selectors.filter_map(|selector| selector.name.as_deref());
-        reach_ms.is_some_and(|ms| self.at.slot.saturating_sub(ms) < self.progress.missing_until_ms)
-            || (age_ms.is_some() && self.is_first_slot)
-            || metrics.any(|name| name != &*rule.name && self.unrecorded.contains(name))
     }
 }
 
 fn is_unstarted(rule: &RuleState) -> bool {
-    rule.evaluated_at.is_none() && for_state::may_restore(rule)
+    rule.evaluated_at.is_none() && rule.written_t.is_none()
 }
 
-fn unrecorded_by(group: &RuleGroup) -> impl Iterator<Item = String> {
-    let rules = group.definition.group.rules.iter().zip(&group.rules);
-    rules
-        .filter(|(rule, state)| matches!(rule.kind, RuleKind::Record(_)) && is_unstarted(state))
-        .map(|(rule, _)| rule.name().to_owned())
+/// The history that a rule needs for the ages of its alerts. Waiting for more than `for` would only delay them.
+fn age_ms(rule: &Rule) -> Option<i64> {
+    let RuleKind::Alert(alert) = &rule.kind else { return None };
+    (alert.hold_ms >= for_state::GRACE_MS).then_some(alert.hold_ms.min(for_state::TOLERANCE_MS))
+}
+
+/// What some rules lack themselves.
+#[derive(Clone, Default)]
+struct Lack<'a> {
+    is_history: bool,
+    /// The metrics that they read, and whose recording rules have not started.
+    metrics: BTreeSet<&'a str>,
+}
+
+/// The recording rules that have not started.
+struct Unstarted<'a> {
+    by_metric: BTreeMap<&'a str, Vec<(&'a Definition, &'a Rule)>>,
+    /// Filled on demand, because it takes parsing the rules of other groups.
+    lacks: BTreeMap<&'a str, Lack<'a>>,
+    /// How far back the history is complete.
+    stored_ms: i64,
+    options: ParseOptions,
+}
+
+impl<'a> Unstarted<'a> {
+    fn among(
+        groups: &'a BTreeMap<GroupKey, Arc<RuleGroup>>,
+        own: &GroupKey,
+        stored_ms: i64,
+        options: ParseOptions,
+    ) -> Self {
+        let mut found = Self { by_metric: BTreeMap::new(), lacks: BTreeMap::new(), stored_ms, options };
+        // The readers of a slower group expect old results, and those are in the history.
+        for (_, group) in
+            groups.iter().filter(|(key, group)| *key == own || group.definition.interval_ms <= LOOKBACK_MS)
+        {
+            for (rule, state) in group.definition.group.rules.iter().zip(&group.rules) {
+                if matches!(rule.kind, RuleKind::Record(_)) && is_unstarted(state) {
+                    found.by_metric.entry(rule.name()).or_default().push((&*group.definition, rule));
+                }
+            }
+        }
+        found
+    }
+
+    /// Rules that read each other start together, once they lack nothing else.
+    fn lacks_input(&mut self, definition: &Definition, rule: &Rule) -> bool {
+        let mut lack = self.lack_of(&[(definition, rule)]);
+        let RuleKind::Record(own) = &rule.kind else { return lack.is_history || !lack.metrics.is_empty() };
+        lack.metrics.remove(own.as_str());
+        let Lack { is_history, metrics } = self.with_indirect(lack);
+        let mut reads_own = |metric| {
+            let direct = Lack { is_history: false, metrics: BTreeSet::from([metric]) };
+            self.with_indirect(direct).metrics.contains(own.as_str())
+        };
+        is_history || metrics.into_iter().any(|metric| !reads_own(metric))
+    }
+
+    /// Adds what the rules of the lacking metrics lack, and so on.
+    fn with_indirect(&mut self, mut lack: Lack<'a>) -> Lack<'a> {
+        let mut pending = Vec::from_iter(lack.metrics.iter().copied());
+        while let Some(metric) = pending.pop() {
+            let next = self.lacks.remove(metric).unwrap_or_else(|| self.lack_of(&self.by_metric[metric]));
+            lack.is_history |= next.is_history;
+            pending.extend(next.metrics.difference(&lack.metrics).copied());
+            lack.metrics.extend(next.metrics.iter().copied());
+            self.lacks.insert(metric, next);
+        }
+        lack
+    }
+
+    fn lack_of(&self, rules: &[(&Definition, &Rule)]) -> Lack<'a> {
+        let mut lack = Lack::default();
+        for (definition, rule) in rules {
+            // A rule that this node cannot parse is reported by its own group.
+            let Ok(query) = parse(&rule.expr, self.options) else { continue };
+            let selectors =
+                Vec::from_iter(query.post_order(query.root).into_iter().filter_map(|id| query.selector(id)));
+            let range_ms = inputs::lookback_ms(&query).saturating_add(definition.query_offset_ms + LOOKBACK_MS);
+            lack.is_history |= age_ms(rule).max((!selectors.is_empty()).then_some(range_ms)) > Some(self.stored_ms);
+            for name in selectors.iter().filter_map(|selector| selector.name.as_deref()) {
+                lack.metrics.extend(self.by_metric.get_key_value(name).map(|(metric, _)| *metric));
+            }
+        }
+        lack
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::TenantId;
-    use crate::promql::ParseOptions;
+    use crate::alerting::replicated::definition::{GroupDefaults, GroupOrigin};
+    use crate::alerting::replicated::state::State;
+    use crate::rules::alert::AlertState;
     use crate::rules::file::{FileOptions, read_group};
+
+    /// The first of `rules`, each of which is a group, at so many minutes after the start.
+    fn awaited(rules: &[&str], minute: i64, firing: Vec<FiringAlert>) -> AwaitedHistory {
+        let (tenant, options, mut state) = (TenantId::anonymous(), ParseOptions::default(), State::default());
+        let key = |n: usize| GroupKey {
+            tenant: tenant.clone(),
+            origin: GroupOrigin::File,
+            namespace: n.to_string(),
+            name: "g".into(),
+        };
+        let groups = rules.iter().enumerate().map(|(n, rule)| {
+            let group = read_group(&format!("{{name: g, rules: [{{{rule}}}]}}"), FileOptions::default()).unwrap();
+            (
+                key(n),
+                Definition::new(group, GroupDefaults { interval_ms: 10_000, query_offset_ms: 0 }, options).unwrap(),
+            )
+        });
+        state.define(1, |_| false, Vec::from_iter(groups));
+        let progress = ImportProgress { firing: Some(firing.into()), ..ImportProgress::new(tenant.clone(), 0) };
+        let at = StepPosition { slot: minute * 60_000, step: 0 };
+        AwaitedHistory::new(&progress, state.groups.clone(), (&key(0), &state.groups[&key(0)]), at, 0, options)
+    }
+
+    fn waits(rules: &[&str], minute: i64) -> bool {
+        !awaited(rules, minute, Vec::new()).waiting.is_empty()
+    }
+
+    fn firing(level: &str, seen_at: i64) -> Vec<FiringAlert> {
+        vec![FiringAlert {
+            labels: Labels::from_pairs([("alertname", "A"), ("level", level)]),
+            active_at: -9_000_000,
+            seen_at,
+        }]
+    }
 
     #[test]
     fn a_rule_waits_only_for_what_it_reads() {
-        for (rule, stored_minutes, waits) in [
+        for (rule, stored_minutes, expected) in [
             ("alert: Watchdog, expr: vector(1)", 0, false),
             ("alert: A, expr: up", 4, true),
             ("alert: A, expr: up", 5, false),
@@ -123,24 +268,55 @@ mod tests {
             ("record: r, expr: 'rate(x[1h] offset 1h)'", 119, true),
             ("record: r, expr: 'rate(x[1h] offset 1h)'", 125, false),
             ("alert: A, expr: absent(daily)", 125, true),
+            ("record: r, expr: daily", 125, true),
             ("record: daily, expr: daily or x", 125, false),
         ] {
-            let group = read_group(&format!("{{name: g, rules: [{{{rule}}}]}}"), FileOptions::default()).unwrap();
-            let rules = CompiledRule::compile_group(&group, ParseOptions::default()).unwrap();
-            let awaited = AwaitedHistory {
-                progress: ImportProgress {
-                    tenant: TenantId::anonymous(),
-                    started_ms: 0,
-                    missing_until_ms: 0,
-                    ended_ms: None,
-                },
-                at: StepPosition { slot: stored_minutes * 60_000, step: 0 },
-                offset_ms: 0,
-                waited_ms: 0,
-                is_first_slot: false,
-                unrecorded: BTreeSet::from(["daily".to_owned()]),
-            };
-            assert_eq!(awaited.lacks_input(&rules[0]), waits, "{rule} with {stored_minutes} minutes");
+            assert_eq!(
+                waits(&[rule, "record: daily, expr: x"], stored_minutes),
+                expected,
+                "{rule} at {stored_minutes}"
+            );
+        }
+    }
+
+    #[test]
+    fn rules_that_read_each_other_start_once_they_lack_nothing_else() {
+        let circle = ["record: a, expr: b", "record: b, expr: c", "record: c, expr: 'a or rate(x[1h])'"];
+        assert_eq!([64, 65].map(|minute| waits(&circle, minute)), [true, false]);
+        assert!(waits(&[&circle[..], &["record: x, expr: up"][..]].concat(), 65));
+        assert!(waits(&[&["record: reader, expr: a"][..], &circle[..]].concat(), 65));
+    }
+
+    #[test]
+    fn a_waiting_rule_keeps_its_own_alerts_firing_unless_they_have_expired() {
+        let held = |level: &str, firing| {
+            let mut results = [RuleState::default()];
+            awaited(&[&format!("alert: A, expr: up, for: 1h, labels: {{level: '{level}'}}")], 30, firing)
+                .hold(&mut results);
+            assert!(is_unstarted(&results[0]));
+            Vec::from_iter(
+                results[0]
+                    .alerts
+                    .iter()
+                    .map(|(labels, alert)| (labels.len(), alert.times.state(), alert.times.active_at)),
+            )
+        };
+        assert_eq!(held("page", firing("page", -240_000)), [(2, AlertState::Firing, -9_000_000)]);
+        assert_eq!(held("{{ $labels.l }}", firing("{{ $labels.l }}", 0)), [(1, AlertState::Firing, -9_000_000)]);
+        assert!(held("page", firing("page", -240_001)).is_empty());
+        assert!(held("page", firing("ticket", 0)).is_empty());
+    }
+
+    #[test]
+    fn a_rule_resolves_no_alert_that_may_be_its_namesakes() {
+        for (other, resolutions) in [("alert: A, expr: x", 0), ("alert: A, expr: x, labels: {level: ticket}", 1)] {
+            let awaited = awaited(&["alert: A, expr: up", other], 5, firing("page", 0));
+            let mut results = awaited.group.rules.clone();
+            for alert in results[0].alerts.values_mut() {
+                (alert.times.keep_firing_since, alert.times.resolved_at) = (Some(300_000), Some(300_000));
+            }
+            awaited.hold(&mut results);
+            assert_eq!(results[0].alerts.len(), resolutions, "{other}");
         }
     }
 }

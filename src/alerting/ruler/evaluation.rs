@@ -177,9 +177,11 @@ impl RuleEvaluator {
         let mut times: Alerts = before.iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
         let present_labels: BTreeSet<Labels> = present.iter().map(|alert| alert.labels.clone()).collect();
         let querier = self.querier_of(eval.tenant, &eval.group.definition);
-        if for_state::may_restore(&eval.group.rules[eval.rule_index]) {
+        let earlier = &eval.group.rules[eval.rule_index];
+        // During an import, a new rule has the firing alerts already, but not the pending ones.
+        if for_state::may_restore(earlier) || (eval.gap.waited_ms > 0 && earlier.written_t.is_none()) {
             let known = |name: &str| for_state::known_alerts(&self.state.read(), eval.tenant, name);
-            times = Box::pin(for_state::restore(
+            let restored = Box::pin(for_state::restore(
                 querier,
                 &present_labels,
                 known,
@@ -188,6 +190,7 @@ impl RuleEvaluator {
                 eval.gap.waited_ms,
             ))
             .await?;
+            times = restored.into_iter().chain(times).collect();
         }
         let (&RuleEvaluation { group, rule_index: rule, slot, .. }, mut after) = (eval, times.clone());
         if let Err(reason) = advance(&mut after, &present_labels, slot, alert.timing) {

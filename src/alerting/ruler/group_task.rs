@@ -23,7 +23,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::awaited_history::AwaitedHistory;
+use super::awaited_history::{AwaitedHistory, ImportWatch};
 use super::evaluation::RuleEvaluator;
 use super::grace::{Gap, outages};
 use super::pace::{Pace, start_time};
@@ -93,6 +93,8 @@ pub struct RulerContext {
     pub(crate) prefetcher: Prefetcher,
     /// The size above which results are split, normally [`PART_BYTES`].
     pub part_bytes: usize,
+    /// `None` unless this process imports Prometheus' data, or has done so.
+    pub(crate) import: Option<ImportWatch>,
 }
 
 /// A function that evaluates a group until it is deleted.
@@ -268,17 +270,24 @@ impl<'a> GroupTask<'a> {
         }
         // Taken before the queries, which miss a write that ends while they run.
         self.held.extend(readers_of(&self.writer.queue.unwritten(), &self.rules));
-        let RulerContext { writer, liveness, client, .. } = self.context;
-        let awaited = AwaitedHistory::of(&writer.ingest.config, liveness, client, (self.key, &self.group), at);
-        let gap = self.gap_at(at.slot, awaited.as_ref().map_or(0, AwaitedHistory::waited_ms));
-        let mut results = self.context.evaluator.step(self.key, &self.group, &self.rules, at, &gap).await?;
-        hold_rules(&self.group, at, &self.held, &mut results);
+        let awaited = self.awaited_history(at);
+        let gap = self.gap_at(at.slot, awaited.as_ref().map_or(0, |awaited| awaited.waited_ms));
+        let group = awaited.as_ref().map_or(&self.group, |awaited| &awaited.group);
+        let mut results = self.context.evaluator.step(self.key, group, &self.rules, at, &gap).await?;
+        hold_rules(group, at, &self.held, &mut results);
         for (rule, state) in self.group.definition.step(at.step).into_iter().zip(&mut results) {
             state.error = state.error.take().or_else(|| self.writer.queue.error(rule)).or_else(|| self.clipping(rule));
             state.is_estimated = state.is_estimated && self.context.supports(protocol::ESTIMATED_RULES);
         }
-        awaited.inspect(|awaited| awaited.hold(&self.group, &self.rules, &mut results));
+        awaited.inspect(|awaited| awaited.hold(&mut results));
         Ok(results)
+    }
+
+    fn awaited_history(&self, at: StepPosition) -> Option<AwaitedHistory> {
+        let RulerContext { import, liveness, client, parse, .. } = self.context;
+        let progress = Some(import.as_ref()?.borrow().clone()).filter(|it| it.concerns(self.key, &self.group, at))?;
+        let groups = client.state.read().groups.clone();
+        Some(AwaitedHistory::new(&progress, groups, (self.key, &self.group), at, liveness.started_ms(), *parse))
     }
 
     fn gap_at(&self, slot: i64, waited_ms: i64) -> Gap {

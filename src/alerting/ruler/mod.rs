@@ -9,8 +9,9 @@
 //!
 //! *Not here:* deciding (`alerting::replicated`), sending alerts (`alerting::notify`).
 
-mod awaited_history;
+pub(crate) mod awaited_history;
 pub(crate) mod backfill;
+pub(crate) mod carried_alerts;
 pub(crate) mod evaluation;
 pub(crate) mod for_state;
 pub(crate) mod grace;

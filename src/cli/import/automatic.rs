@@ -1,7 +1,7 @@
 //! The import that a node runs by itself on the data directory of the Prometheus that it replaces.
 //!
 //! *Invariants:* the sources are those of `metrolith import DIR`, so neither repeats the other's work. The newest come
-//! first, and one that cannot be read does not hold up the others.
+//! first, and one that cannot be read does not hold up the others. It holds no series while it pauses for memory.
 //!
 //! *Not here:* whether a node imports (`serve::swap`), what its rules wait for (`alerting::ruler::awaited_history`).
 
@@ -12,94 +12,143 @@ use anyhow::Context;
 use clap::{Args as _, Command, FromArgMatches as _};
 use reqwest::Method;
 use tokio::runtime::Runtime;
+use tokio::sync::watch;
 
 use super::source::ImportSource;
-use super::{Args, SourceGone, import, tsdb};
+use super::{Args, SourceGone, firing, import, tsdb};
+use crate::alerting::ruler::awaited_history::ImportProgress;
 use crate::cli::server::{OwnNode, Refusal, RetryingClient, ServerArgs};
+use crate::cli::units;
 use crate::env::{Clock, SystemClock};
 use crate::ingest::import::Registration;
-use crate::model::TenantId;
+use crate::memory::{Memory, Shortage};
+use crate::model::TimeRange;
+use crate::model::time::HOUR_MS;
+use crate::problems::kinds::IMPORT_INCOMPLETE;
+use crate::problems::{Problem, Register};
 
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+const MEMORY_PAUSE: Duration = Duration::from_secs(30);
 
-/// Blocks until every source of `dir` is done or has failed, and returns how many have failed. Tells `advance` the
-/// newest time that is still to come.
-pub(in crate::cli) fn run(dir: &str, tenant: &TenantId, node: OwnNode, advance: &dyn Fn(i64)) -> anyhow::Result<usize> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
-    // The URL is never called. It overrides the environment's, which may be invalid.
-    let line = ["import", "--url=http://localhost", "--", dir];
-    let args = Args::from_arg_matches(&Args::augment_args(Command::new("import")).try_get_matches_from(line)?)?;
-    let server = ServerArgs { url: args.server.url.clone(), tenant: Some(tenant.as_str().to_owned()) };
-    let client = RetryingClient::within(node, &server, &runtime)?;
-    loop {
-        match import_all(&args, &runtime, &client, advance) {
-            Err(e) if is_temporary(&e) => {
-                tracing::warn!(error = format!("{e:#}"), "the import of Prometheus' data is held up, and tries again");
+pub(in crate::cli) struct AutomaticImport<'a> {
+    pub dir: &'a str,
+    pub progress: &'a watch::Sender<ImportProgress>,
+    pub problems: &'a Register,
+    pub memory: &'a Memory,
+}
+
+impl AutomaticImport<'_> {
+    /// Blocks until every source is done or has failed, and returns how many have failed.
+    pub(in crate::cli) fn run(&self, node: OwnNode) -> anyhow::Result<usize> {
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
+        // The URL is never called. It overrides the environment's, which may be invalid.
+        let line = ["import", "--url=http://localhost", "--", self.dir];
+        let args = Args::from_arg_matches(&Args::augment_args(Command::new("import")).try_get_matches_from(line)?)?;
+        let tenant = Some(self.progress.borrow().tenant.as_str().to_owned());
+        let server = ServerArgs { url: args.server.url.clone(), tenant };
+        let client = RetryingClient::within(node, &server, &runtime)?;
+        self.show("has begun");
+        loop {
+            let error = match self.import_all(&args, &runtime, &client) {
+                Err(e) if is_temporary(&e) => e,
+                result => return result,
+            };
+            tracing::warn!(error = format!("{error:#}"), "the import of Prometheus' data is held up, and tries again");
+            if is_shortage(&error) {
+                self.show("waits for memory (memory_limit_bytes)");
+                std::thread::sleep(MEMORY_PAUSE);
+            } else {
+                self.show("is held up");
             }
-            result => return result,
         }
+    }
+
+    /// Updates the finding.
+    fn show(&self, state: &str) {
+        let until = units::time(self.progress.borrow().missing_until_ms);
+        let text = format!("The import of Prometheus' data {state}. Samples before {until} UTC are still to come.");
+        self.problems.report(Problem::new(&IMPORT_INCOMPLETE, text), Duration::MAX);
+    }
+
+    fn import_all(&self, args: &Args, runtime: &Runtime, client: &RetryingClient<'_>) -> anyhow::Result<usize> {
+        let (clock, mut losses) = (SystemClock::new(), Vec::new());
+        let mut sources = tsdb::sources(args, self.dir, true, runtime, &mut losses)?;
+        log_losses(self.dir, &losses);
+        self.find_alerts(&sources, clock.now_ms());
+        sources.sort_by_key(|source| Reverse(source.newest_ms()));
+        let weight: u64 = sources.iter().map(|source| source.weight()).sum();
+        let (mut weight_done, mut failed, mut reported_at) = (0_u64, 0, clock.monotonic());
+        for (index, source) in sources.iter().enumerate() {
+            let percent_at =
+                move |part: f64| 100 * (weight_done + (part * source.weight() as f64) as u64) / weight.max(1);
+            self.show(&format!("is at {} %", percent_at(0.0)));
+            let mut report = |part: f64| {
+                if clock.monotonic().saturating_sub(reported_at) >= REPORT_INTERVAL {
+                    reported_at = clock.monotonic();
+                    let percent = percent_at(part);
+                    tracing::info!(percent, source = source.name(), "importing Prometheus' data");
+                    self.show(&format!("is at {percent} %"));
+                }
+            };
+            match self.import_once(client, &**source, &mut report) {
+                Ok(()) => {}
+                Err(e) if is_temporary(&e) => return Err(e),
+                Err(e) => {
+                    failed += 1;
+                    let error = format!("{e:#}");
+                    tracing::error!(source = source.name(), error, "cannot import a part of Prometheus' data");
+                }
+            }
+            weight_done += source.weight();
+            let next_ms = sources.get(index + 1).map_or(i64::MIN, |next| next.newest_ms());
+            self.progress.send_modify(|progress| progress.missing_until_ms = progress.missing_until_ms.min(next_ms));
+        }
+        Ok(failed)
+    }
+
+    fn find_alerts(&self, sources: &[Box<dyn ImportSource + '_>], now_ms: i64) {
+        if self.progress.borrow().firing.is_some() {
+            return;
+        }
+        let range = TimeRange::new(now_ms - HOUR_MS, self.progress.borrow().started_ms);
+        match firing::find(sources, range, self.memory.clone()) {
+            Ok(alerts) => {
+                tracing::info!(alerts = alerts.len(), "found the alerts that were firing in Prometheus");
+                self.progress.send_modify(|progress| progress.firing = Some(alerts.into()));
+            }
+            // The import meets the same fault, and then tries again or fails.
+            Err(e) => tracing::warn!(error = format!("{e:#}"), "cannot read which alerts were firing in Prometheus"),
+        }
+    }
+
+    fn import_once(
+        &self,
+        client: &RetryingClient<'_>,
+        source: &dyn ImportSource,
+        report: &mut dyn FnMut(f64),
+    ) -> anyhow::Result<()> {
+        let path = format!("admin/imports/{}", source.id());
+        let is_done = || client.data::<Registration>(Method::GET, &path).map(|state| state.is_done);
+        if !is_done()? {
+            match import(client, source, false, self.memory.clone(), report) {
+                Ok((counts, _)) => log_losses(&source.name(), &[counts.counted_losses(), counts.problems].concat()),
+                // `metrolith import` was faster.
+                Err(e) if !is_temporary(&e) && is_done()? => {}
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(())
     }
 }
 
 /// The client has already paused before it reports a temporary refusal.
 fn is_temporary(error: &anyhow::Error) -> bool {
-    error.is::<SourceGone>() || error.downcast_ref::<Refusal>().is_some_and(Refusal::is_temporary)
+    error.is::<SourceGone>() || is_shortage(error) || error.downcast_ref::<Refusal>().is_some_and(Refusal::is_temporary)
 }
 
-fn import_all(
-    args: &Args,
-    runtime: &Runtime,
-    client: &RetryingClient<'_>,
-    advance: &dyn Fn(i64),
-) -> anyhow::Result<usize> {
-    let (clock, mut losses) = (SystemClock::new(), Vec::new());
-    let mut sources = tsdb::sources(args, &args.sources[0], true, runtime, &mut losses)?;
-    log_losses(&args.sources[0], &losses);
-    sources.sort_by_key(|source| Reverse(source.newest_ms()));
-    let weight: u64 = sources.iter().map(|source| source.weight()).sum();
-    let (mut weight_done, mut failed, mut logged_at) = (0_u64, 0, clock.monotonic());
-    for (index, source) in sources.iter().enumerate() {
-        let mut report = |part: f64| {
-            if clock.monotonic().saturating_sub(logged_at) >= LOG_INTERVAL {
-                logged_at = clock.monotonic();
-                let percent = 100 * (weight_done + (part * source.weight() as f64) as u64) / weight.max(1);
-                tracing::info!(percent, source = source.name(), "importing Prometheus' data");
-            }
-        };
-        match import_once(client, &**source, &mut report) {
-            Ok(()) => {}
-            Err(e) if is_temporary(&e) => return Err(e),
-            Err(e) => {
-                failed += 1;
-                tracing::error!(
-                    source = source.name(),
-                    error = format!("{e:#}"),
-                    "cannot import a part of Prometheus' data"
-                );
-            }
-        }
-        weight_done += source.weight();
-        advance(sources.get(index + 1).map_or(i64::MIN, |next| next.newest_ms()));
-    }
-    Ok(failed)
-}
-
-fn import_once(
-    client: &RetryingClient<'_>,
-    source: &dyn ImportSource,
-    report: &mut dyn FnMut(f64),
-) -> anyhow::Result<()> {
-    let path = format!("admin/imports/{}", source.id());
-    let is_done = || client.data::<Registration>(Method::GET, &path).map(|state| state.is_done);
-    if !is_done()? {
-        match import(client, source, false, report) {
-            Ok((counts, _)) => log_losses(&source.name(), &[counts.counted_losses(), counts.problems].concat()),
-            // `metrolith import` was faster.
-            Err(e) if !is_temporary(&e) && is_done()? => {}
-            Err(e) => return Err(e),
-        }
-    }
-    Ok(())
+fn is_shortage(error: &anyhow::Error) -> bool {
+    error.is::<Shortage>() || tsdb::passes::is_refused(error)
 }
 
 fn log_losses(source: &str, losses: &[String]) {

@@ -10,6 +10,7 @@
 mod rollups;
 
 use std::fmt;
+use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use bytes::Bytes;
@@ -22,6 +23,7 @@ use crate::cli::units;
 use crate::env::crash;
 use crate::ingest::import::{ImportedBlock, ImportedFile, Registration, RegistrationReply};
 use crate::ingest::limits::admit::EARLIEST_MS;
+use crate::memory::{Memory, Need, Shortage};
 use crate::meta::protocol;
 use crate::model::labels::series_hash;
 use crate::model::matcher::all_match;
@@ -35,6 +37,10 @@ use rollups::RollupBuffer;
 
 /// A block ends at this many samples and histogram buckets, so that none of its files exceeds what the node accepts.
 const MAX_BLOCK_VALUES: usize = 1 << 25;
+/// About what a value takes in memory until its block is stored.
+const VALUE_BYTES: usize = 16;
+/// A shortage that a query causes is over by then. Giving up costs the work done on the source.
+const MEMORY_WAIT_S: u32 = 60;
 
 /// The outcome of an import.
 #[derive(Debug, Default)]
@@ -156,7 +162,9 @@ pub(super) struct BlockUploader<'a> {
     /// Whether to fill `doubtful`, which costs the node a query for each block.
     pub finds_doubtful: bool,
     pub counts: ImportCounts,
-    /// Whether another run has finished this import meanwhile. Nothing more is uploaded then.
+    /// The budget of the node in whose process the import runs.
+    pub memory: Memory,
+    /// Another run has finished this import, so nothing more is uploaded.
     pub is_overtaken: bool,
 }
 
@@ -186,6 +194,7 @@ impl<'a> BlockUploader<'a> {
             doubtful: Vec::new(),
             finds_doubtful: true,
             counts: ImportCounts::default(),
+            memory: Memory::default(),
             is_overtaken: false,
         })
     }
@@ -200,6 +209,22 @@ impl<'a> BlockUploader<'a> {
     fn accepted_for(&self, labels: &Labels) -> TimeRange {
         let rule = self.oldest_by_matchers.iter().find(|(matchers, _)| all_match(matchers, labels.canonical()));
         TimeRange::new(self.accepted.start.max(rule.map_or(i64::MIN, |(_, oldest)| *oldest)), self.accepted.end)
+    }
+
+    /// The memory for writing one block.
+    pub(super) fn block_bytes(&self) -> usize {
+        self.memory.buffer_bytes(MAX_BLOCK_VALUES * VALUE_BYTES)
+    }
+
+    fn wait_for_room(&self) -> Result<(), Shortage> {
+        let admit = || self.memory.admit(self.block_bytes(), Need::Extra);
+        for _ in 0..MEMORY_WAIT_S {
+            if admit().is_ok() {
+                return Ok(());
+            }
+            std::thread::sleep(Duration::from_secs(1));
+        }
+        admit()
     }
 
     fn writer_options(&self, length_ms: i64) -> WriterOptions {
@@ -236,16 +261,18 @@ impl<'a> BlockUploader<'a> {
         let open = match self.open.take() {
             Some(open) => open,
             None => {
+                self.wait_for_room()?;
                 (BlockWriter::with_version(self.writer_options(self.period_ms), self.version, Scratch::default())?, 0)
             }
         };
+        let max_values = self.block_bytes() / VALUE_BYTES;
         let (writer, values) = self.open.insert(open);
         self.counts.samples += samples.len() as u64;
         let hash = series_hash(self.tenant.as_str(), labels.canonical());
         writer.push(SeriesInput { labels, hash, samples: &samples, exemplars })?;
         *values +=
             samples.len() + samples.histograms.iter().map(|(_, h)| h.positive.len() + h.negative.len()).sum::<usize>();
-        if *values >= MAX_BLOCK_VALUES { self.end_block() } else { Ok(()) }
+        if *values >= max_values { self.end_block() } else { Ok(()) }
     }
 
     /// Uploads the block being written. Call it at the end of each period.

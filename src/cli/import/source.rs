@@ -1,11 +1,16 @@
 //! The interface of everything that can be imported.
 
 use std::collections::{BTreeSet, HashSet};
+use std::ops::ControlFlow;
 
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::blocks::BlockUploader;
 use crate::model::{Labels, TimeRange};
+use crate::transfer::Series;
+use crate::transfer::tsdb::Subset;
+
+pub(super) type EachSeries<'a> = dyn FnMut(Series) -> ControlFlow<()> + 'a;
 
 /// Data that is imported in one commit.
 pub(super) trait ImportSource {
@@ -29,6 +34,11 @@ pub(super) trait ImportSource {
     /// Whether the other system has removed the source since it was found, as compaction does.
     fn is_gone(&self) -> bool {
         false
+    }
+
+    /// Reads a few series ahead of the import, which reports any damage. Only Prometheus' own formats can.
+    fn peek(&self, _subset: &Subset<'_>, _range: TimeRange, _each: &mut EachSeries<'_>) -> anyhow::Result<()> {
+        Ok(())
     }
 
     /// Passes all series to `uploader`. Calls `report` with the fraction read so far, from 0 to 1.

@@ -7,6 +7,7 @@
 
 mod downsampled;
 mod head;
+pub(super) mod passes;
 mod replicas;
 
 use std::collections::BTreeSet;
@@ -24,16 +25,16 @@ use tokio::runtime::Runtime;
 
 use super::Args;
 use super::blocks::BlockUploader;
-use super::source::{ImportSource, SourceSummary, id_of};
+use super::source::{EachSeries, ImportSource, SourceSummary, id_of};
 use crate::cli::columns::printable;
 use crate::env::work::WaitFor;
 use crate::model::{Labels, TimeRange};
 use crate::store::Bucket;
+use crate::transfer;
 use crate::transfer::rollups::FILE_SUFFIX;
 use crate::transfer::tsdb::{
-    BlockMeta, Candidate, Damage, HeadFiles, Selected, Selection, TsdbBlock, is_block_name, is_in_order,
+    BlockMeta, Candidate, Damage, HeadFiles, Selected, Selection, Subset, TsdbBlock, is_block_name, is_in_order,
 };
-use crate::transfer::{self, Series};
 use head::HeadSource;
 use replicas::GapSource;
 
@@ -273,19 +274,22 @@ impl BlockSource<'_> {
 
     /// Opens the block, which stays readable until its download, if any, is dropped.
     fn open(&self, report: &mut dyn FnMut(f64)) -> anyhow::Result<(TsdbBlock, Option<Download>)> {
-        let (dir, download) = match &*self.location {
+        let (dir, download) = self.fetch(report)?;
+        Ok((TsdbBlock::open(&dir, &self.labels, &self.defaults)?, download))
+    }
+
+    /// Returns a local directory with the block.
+    fn fetch(&self, report: &mut dyn FnMut(f64)) -> anyhow::Result<(PathBuf, Option<Download>)> {
+        Ok(match &*self.location {
             Location::Local(dir) => (dir.join(&self.directory), None),
             Location::Remote { bucket, work_dir } => {
                 let download =
                     self.runtime.wait_for(self.download(bucket, work_dir, report)).context("download the block")?;
                 (download.0.clone(), Some(download))
             }
-        };
-        Ok((TsdbBlock::open(&dir, &self.labels, &self.defaults)?, download))
+        })
     }
 }
-
-type EachSeries<'a> = dyn FnMut(Series) -> ControlFlow<()> + 'a;
 
 /// Uploads the `ranges` of a block or head. It is read in one pass per period, which the uploader writes separately.
 fn copy_series(
@@ -355,16 +359,25 @@ impl ImportSource for BlockSource<'_> {
     }
 
     fn read(&self, uploader: &mut BlockUploader<'_>, report: &mut dyn FnMut(f64)) -> anyhow::Result<()> {
-        let (block, _download) = self.open(report)?;
-        uploader.counts.add_merged(&self.meta.ulid, block.merged_series());
-        copy_series(
-            &self.meta.ulid,
-            &self.ranges,
-            block.series_count(),
-            &|period, each| block.read(period, each),
-            uploader,
-            report,
-        )
+        let (dir, _download) = self.fetch(report)?;
+        passes::copy_all(uploader, report, |subset, uploader, report| {
+            let (name, block) = (&self.meta.ulid, TsdbBlock::open_subset(&dir, &self.labels, &self.defaults, subset)?);
+            uploader.counts.add_merged(name, block.merged_series());
+            copy_series(
+                name,
+                &self.ranges,
+                block.series_count(),
+                &|period, each| block.read(period, each),
+                uploader,
+                report,
+            )
+        })
+    }
+
+    fn peek(&self, subset: &Subset<'_>, range: TimeRange, each: &mut EachSeries<'_>) -> anyhow::Result<()> {
+        let (dir, _download) = self.fetch(&mut |_| ())?;
+        TsdbBlock::open_subset(&dir, &self.labels, &self.defaults, subset)?.read(range, each)?;
+        Ok(())
     }
 
     fn is_gone(&self) -> bool {

@@ -12,23 +12,25 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
-use axum::Router;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
-use crate::cli::import::automatic;
+use crate::alerting::ruler::awaited_history::ImportProgress;
+use crate::cli::import::automatic::AutomaticImport;
 use crate::cli::server::OwnNode;
 use crate::cli::units;
-use crate::config::live::ImportProgress;
 use crate::config::{Config, LiveConfig};
 use crate::env::disk::DiskSpace;
 use crate::env::{Clock, StateFile, SystemClock};
 use crate::model::TenantId;
-use crate::node::is_data_dir;
 use crate::node::survivor::Survivor;
+use crate::node::{OwnImport, is_data_dir};
+use crate::problems::Problem;
+use crate::problems::kinds::{IMPORT_FAILED, IMPORT_INCOMPLETE};
 use crate::transfer::tsdb::is_block_name;
 
 const RECORD: &str = "prometheus-import.json";
@@ -100,40 +102,41 @@ impl Record {
     }
 
     /// Makes new rules wait. The import begins when the node sends its routes, and may end with the process at any point.
-    pub(super) fn start(self, config: LiveConfig, runtime: Handle) -> anyhow::Result<oneshot::Sender<Router>> {
+    pub(super) fn start(self, config: LiveConfig, runtime: Handle) -> anyhow::Result<OwnImport> {
         let tenant = match config.scrape_tenant.as_str() {
             "" => TenantId::anonymous(),
             name => TenantId::new(name).map_err(|reason| anyhow!("setting scrape_tenant: {reason}"))?,
         };
-        let progress =
-            ImportProgress { tenant, started_ms: self.started_ms, missing_until_ms: self.started_ms, ended_ms: None };
-        config.set_import_progress(progress.clone());
+        let (progress, seen) = watch::channel(ImportProgress::new(tenant, self.started_ms));
         let (sender, started) = oneshot::channel();
+        let link = OwnImport { progress: seen, started: sender };
         let work = move || {
             // Otherwise the node has failed to start, and says why.
-            let Ok(routes) = started.blocking_recv() else { return };
-            let outcome =
-                catch_unwind(AssertUnwindSafe(|| self.import(&config, &progress, OwnNode { routes, runtime })));
+            let Ok((routes, problems)) = started.blocking_recv() else { return };
+            let dir = self.source.display().to_string();
+            let import =
+                AutomaticImport { dir: &dir, progress: &progress, problems: &problems, memory: config.memory() };
+            let outcome = catch_unwind(AssertUnwindSafe(|| self.import(&config, &import, OwnNode { routes, runtime })));
+            problems.end(&IMPORT_INCOMPLETE, |_| true);
             if let Err(e) = outcome.unwrap_or_else(|_| Err(anyhow!("BUG: the import panicked"))) {
-                let hint = "rules run without the rest: keep Prometheus' files, and restart the node to try again";
-                tracing::error!(error = format!("{e:#}"), hint, "the import of Prometheus' data is incomplete");
+                let text = "The import of Prometheus' data has failed, and rules run without the rest.";
+                problems.report(
+                    Problem::new(&IMPORT_FAILED, text).because(format!("{e:#}")).after(Duration::ZERO),
+                    Duration::MAX,
+                );
             }
             let ended_ms = Some(SystemClock::new().now_ms());
-            config.set_import_progress(ImportProgress { missing_until_ms: i64::MIN, ended_ms, ..progress });
+            progress.send_modify(|progress| (progress.missing_until_ms, progress.ended_ms) = (i64::MIN, ended_ms));
         };
         std::thread::Builder::new().name("import".into()).spawn(work).context("start the import")?;
-        Ok(sender)
+        Ok(link)
     }
 
-    fn import(mut self, config: &LiveConfig, progress: &ImportProgress, node: OwnNode) -> anyhow::Result<()> {
-        let source = self.source.display().to_string();
+    fn import(mut self, config: &LiveConfig, import: &AutomaticImport<'_>, node: OwnNode) -> anyhow::Result<()> {
+        let source = import.dir;
         ensure!(has_prometheus_data(&self.source), "it is no longer in {source}");
         tracing::info!(%source, "importing Prometheus' data, newest first: each rule starts once its range is there");
-        let advance = |newest_ms: i64| {
-            let missing_until_ms = newest_ms.min(progress.started_ms);
-            config.set_import_progress(ImportProgress { missing_until_ms, ..progress.clone() });
-        };
-        let failed = automatic::run(&source, &progress.tenant, node, &advance)?;
+        let failed = import.run(node)?;
         ensure!(failed == 0, "{failed} of its parts failed");
         self.is_done = true;
         self.write(&config.data_dir).with_context(|| format!("write {RECORD}"))?;

@@ -18,6 +18,7 @@ use super::file::{Buffer, Input};
 use super::index::{ChunkMeta, Entry, Index};
 use super::merge::{merge, trim};
 use super::ranges::RangeSet;
+use super::subset::Subset;
 use super::tombstones::Tombstones;
 use crate::block::order::Key;
 use crate::model::{Columns, Labels, TimeRange};
@@ -48,9 +49,18 @@ impl TsdbBlock {
     /// Reads the index and the tombstones. Every series gets `labels`, which overwrite labels of the same name,
     /// and those of `defaults` that it lacks.
     pub fn open(dir: &Path, labels: &Labels, defaults: &Labels) -> Result<Self, Error> {
+        Self::open_subset(dir, labels, defaults, &Subset::default())
+    }
+
+    pub(crate) fn open_subset(
+        dir: &Path,
+        labels: &Labels,
+        defaults: &Labels,
+        subset: &Subset<'_>,
+    ) -> Result<Self, Error> {
         let index = Index::new(Input::open(&dir.join("index"))?)?;
         let tombstones = Tombstones::read(&dir.join("tombstones"))?;
-        let entries = in_block_order(&index.entries(labels, defaults)?);
+        let entries = in_block_order(&index.entries(labels, defaults, subset)?);
         Ok(Self { index, entries, tombstones, chunk_dir: dir.join("chunks") })
     }
 

@@ -5,13 +5,14 @@ use super::index::{Index, Symbols, find_list_of_all_series, parse_chunks};
 use super::merge::{merge, trim};
 use super::ranges::RangeSet;
 use super::tombstones::Tombstones;
-use super::{BlockMeta, chunks};
+use super::{BlockMeta, Subset, chunks};
 use crate::model::{Columns, Labels, TimeRange};
 
 /// Feeds `bytes` to every decoder. A fuzzer cannot guess a CRC, so the decoders behind one are also called directly.
 pub fn decode_arbitrary(bytes: &[u8]) {
     let _ = BlockMeta::parse("meta.json", bytes);
-    let _ = Index::new(Input::in_memory(bytes)).and_then(|index| index.entries(&Labels::empty(), &Labels::empty()));
+    let _ = Index::new(Input::in_memory(bytes))
+        .and_then(|index| index.entries(&Labels::empty(), &Labels::empty(), &Subset::default()));
     let _ = find_list_of_all_series(&Input::in_memory(bytes), 0, bytes.len() as u64);
     for offset in [None, Some(0)] {
         if let Some(symbols) = Symbols::parse(bytes, offset) {

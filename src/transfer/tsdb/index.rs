@@ -15,6 +15,7 @@
 use std::collections::HashMap;
 
 use super::file::{Buffer, CRC_BYTES, Fields, Input};
+use super::subset::Subset;
 use crate::model::labels::push_canonical;
 use crate::model::{Labels, TimeRange};
 use crate::transfer::Error;
@@ -62,15 +63,15 @@ impl Index {
         }
     }
 
-    /// Reads the entries of all series that have chunks, in file order. Adds `extra` to their labels, overwriting
+    /// Reads the entries of the `subset` that have chunks, in file order. Adds `extra` to their labels, overwriting
     /// existing ones, and those of `defaults` that they lack.
-    pub(super) fn entries(&self, extra: &Labels, defaults: &Labels) -> Result<Vec<Entry>, Error> {
+    pub(super) fn entries(&self, extra: &Labels, defaults: &Labels, subset: &Subset<'_>) -> Result<Vec<Entry>, Error> {
         let (symbols_at, table_at) = self.table_of_contents()?;
         let symbols = self.symbols(symbols_at)?;
         let references = self.series_references(table_at)?;
         let mut budget = self.input.len().saturating_mul(MAX_LABEL_EXPANSION);
         let (mut buffer, mut chunks) = (Buffer::new(SCAN_BYTES), Vec::new());
-        let mut entries = Vec::with_capacity(references.len());
+        let (mut entries, mut allowance) = (Vec::new(), subset.allowance());
         for reference in references {
             let content = self.entry(&mut buffer, reference)?;
             let pairs = symbols.pairs(content).ok_or_else(|| self.bad_entry(reference))?;
@@ -81,7 +82,9 @@ impl Index {
             })?;
             let labels = build_labels(pairs, extra, defaults).ok_or_else(|| self.bad_entry(reference))?;
             let span = |a: TimeRange, b: TimeRange| TimeRange::new(a.start.min(b.start), a.end.max(b.end));
-            if let Some(range) = chunks.iter().map(|chunk| chunk.range).reduce(span) {
+            if let Some(range) = chunks.iter().map(|chunk| chunk.range).reduce(span).filter(|_| subset.has(&labels)) {
+                allowance.add(2 * size_of::<Entry>() + labels.heap_bytes());
+                allowance.check()?;
                 entries.push(Entry { labels, reference, range });
             }
         }

@@ -32,6 +32,7 @@ mod meta;
 mod ranges;
 mod replicas;
 mod selection;
+mod subset;
 mod tombstones;
 
 pub use block::{Damage, TsdbBlock};
@@ -45,6 +46,7 @@ pub use meta::{BlockMeta, is_block_name};
 pub(crate) use replicas::Coverage;
 pub(crate) use selection::Selection;
 pub use selection::{Candidate, Selected, Skipped, select};
+pub(crate) use subset::Subset;
 
 #[cfg(test)]
 mod tests;

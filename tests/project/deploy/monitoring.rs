@@ -112,15 +112,15 @@ fn a_finding_raises_one_alert_however_many_nodes_export_it() {
     let input = |kind: &&str| {
         let shared = |node| format!(r#"metrolith_health_finding{{kind="{kind}",node_name="c",instance="{node}"}}"#);
         let own = format!(r#"metrolith_health_own_finding{{kind="{kind}",instance="c"}}"#);
-        [shared("a"), shared("b"), own].map(|series| json!({"series": series, "values": "0 1 1 1 0"}))
+        [shared("a"), shared("b"), own].map(|series| json!({"series": series, "values": "0 1x6 0"}))
     };
     let firing = |time: &str, count: usize| {
         let expr = r#"count(ALERTS{alertstate="firing"}) or vector(0)"#;
         json!({"expr": expr, "eval_time": time, "exp_samples": [{"labels": "{}", "value": count}]})
     };
-    // Four alerts have no `for`, and the longest has two hours.
-    let checks = [firing("0h", 0), firing("1h", 4), firing("3h", kinds.len()), firing("4h", 0)];
-    let scraped = json!({"series": r#"up{job="metrolith"}"#, "values": "1x4"});
+    // Four alerts have no `for`, and the longest has six hours.
+    let checks = [firing("0h", 0), firing("1h", 4), firing("7h", kinds.len()), firing("8h", 0)];
+    let scraped = json!({"series": r#"up{job="metrolith"}"#, "values": "1x8"});
     let series: Vec<Value> = kinds.iter().flat_map(input).chain([scraped]).collect();
     let test = json!({"interval": "1h", "input_series": series, "promql_expr_test": checks});
     let cases = tempfile::NamedTempFile::new().unwrap();

@@ -4,12 +4,12 @@
 
 use std::ops::ControlFlow;
 
-use super::copy_series;
+use super::{copy_series, passes};
 use crate::cli::import::blocks::BlockUploader;
-use crate::cli::import::source::{ImportSource, SourceSummary, Tally, id_of};
+use crate::cli::import::source::{EachSeries, ImportSource, SourceSummary, Tally, id_of};
 use crate::model::{Labels, TimeRange};
 use crate::transfer::Series;
-use crate::transfer::tsdb::{HeadFiles, TsdbHead};
+use crate::transfer::tsdb::{HeadFiles, Subset, TsdbHead};
 
 const MAX_EXAMPLES: usize = 5;
 
@@ -49,8 +49,10 @@ impl ImportSource for HeadSource {
     }
 
     fn summary(&self) -> anyhow::Result<SourceSummary> {
-        let (head, mut tally) =
-            (TsdbHead::replay(&self.files, self.floor, &self.defaults, &mut |_| ())?, Tally::default());
+        let (head, mut tally) = (
+            TsdbHead::replay(&self.files, self.floor, &self.defaults, &Subset::default(), &mut |_| ())?,
+            Tally::default(),
+        );
         head.read(TimeRange::all(), &mut |Series { labels, samples }| {
             let span = TimeRange::new(samples.timestamps[0], samples.timestamps[samples.len() - 1]);
             tally.add(&labels, span, samples.len() as u64);
@@ -60,11 +62,27 @@ impl ImportSource for HeadSource {
     }
 
     fn read(&self, uploader: &mut BlockUploader<'_>, report: &mut dyn FnMut(f64)) -> anyhow::Result<()> {
-        let head = TsdbHead::replay(&self.files, self.floor, &self.defaults, &mut |done| report(done / 2.0))?;
-        uploader.counts.is_incomplete |= !head.damage.is_empty();
-        uploader.counts.problems.extend(problems(&head));
-        uploader.counts.add_merged(&self.name, head.merged_series());
-        let (ranges, report) = (Vec::from_iter(head.times.iter()), &mut |done: f64| report(0.5 + done / 2.0));
-        copy_series(&self.name, &ranges, head.series_count(), &|period, each| head.read(period, each), uploader, report)
+        passes::copy_all(uploader, report, |subset, uploader, report| {
+            let head =
+                TsdbHead::replay(&self.files, self.floor, &self.defaults, subset, &mut |done| report(done / 2.0))?;
+            uploader.counts.is_incomplete |= !head.damage.is_empty();
+            uploader.counts.problems.extend(problems(&head));
+            uploader.counts.add_merged(&self.name, head.merged_series());
+            let (ranges, report) = (Vec::from_iter(head.times.iter()), &mut |done: f64| report(0.5 + done / 2.0));
+            copy_series(
+                &self.name,
+                &ranges,
+                head.series_count(),
+                &|period, each| head.read(period, each),
+                uploader,
+                report,
+            )
+        })
+    }
+
+    fn peek(&self, subset: &Subset<'_>, range: TimeRange, each: &mut EachSeries<'_>) -> anyhow::Result<()> {
+        TsdbHead::replay(&self.files, self.floor.max(range.start), &self.defaults, subset, &mut |_| ())?
+            .read(range, each)?;
+        Ok(())
     }
 }

@@ -51,6 +51,10 @@ pub(super) enum Value<'a> {
 
 type Each<'e, 'a> = &'e mut dyn FnMut(u64, Item<'a>);
 
+pub(super) fn is_of_series(record: &[u8]) -> bool {
+    record.first() == Some(&SERIES)
+}
+
 /// Calls `each` with every item and the reference of its series.
 pub(super) fn decode<'a>(record: &'a [u8], each: Each<'_, 'a>) -> Decoded<()> {
     // Prometheus writes an empty record if all histograms of a scrape have custom buckets.

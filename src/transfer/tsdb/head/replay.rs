@@ -20,11 +20,14 @@ use crate::transfer::tsdb::file::{Buffer, Fields};
 use crate::transfer::tsdb::index::build_labels;
 use crate::transfer::tsdb::merge::{merge, trim};
 use crate::transfer::tsdb::ranges::RangeSet;
+use crate::transfer::tsdb::subset::{Allowance, Subset};
 use crate::transfer::tsdb::{Damage, chunks};
 use crate::transfer::{Error, Series};
 
 /// The tombstone with which Prometheus evicts a series. It does not concern a later series with the same labels.
 const EVICTION: TimeRange = TimeRange { start: i64::MIN, end: i64::MAX };
+/// About what a sample of the logs takes in memory.
+const SAMPLE_BYTES: usize = 16;
 
 pub(crate) struct TsdbHead<'a> {
     files: &'a HeadFiles,
@@ -50,12 +53,47 @@ struct Entry {
     deleted: Vec<TimeRange>,
 }
 
+impl Entry {
+    fn within(allowance: &mut Allowance) -> Self {
+        // Its table may be half empty.
+        allowance.add(2 * size_of::<Self>());
+        Self::default()
+    }
+}
+
 struct Replay<'a> {
     floor: i64,
     defaults: &'a Labels,
     entries: HashMap<u64, Entry, foldhash::fast::RandomState>,
     /// The numbers of the first and last two-hour window of each sample and chunk.
     windows: BTreeSet<[i64; 2]>,
+    left_out: Vec<[u64; 2]>,
+    /// The run of `left_out` that was found last. The series of a scrape are mostly neighbours.
+    last_run: usize,
+    allowance: Allowance,
+}
+
+/// Returns the references of the series outside `subset`, in ascending runs. This takes a pass of its own over the log,
+/// because samples and chunks may come before the labels of their series.
+fn left_out(files: &HeadFiles, defaults: &Labels, subset: &Subset<'_>) -> Result<Vec<[u64; 2]>, Error> {
+    let mut references: Vec<u64> = Vec::new();
+    for input in files.checkpoint.iter().chain(&files.wal).filter(|_| subset.takes.is_some()) {
+        // The replay reports the damage.
+        read_segment(input, true, &mut |record| {
+            if !records::is_of_series(record) {
+                return Ok(());
+            }
+            records::decode(record, &mut |reference, item| {
+                if let Item::Series(pairs) = item
+                    && build_labels(pairs, &Labels::empty(), defaults).is_some_and(|labels| !subset.has(&labels))
+                {
+                    references.push(reference);
+                }
+            })
+        })?;
+    }
+    references.sort_unstable();
+    Ok(references.chunk_by(|a, b| b - a <= 1).map(|run| [run[0], run[run.len() - 1]]).collect())
 }
 
 impl<'a> TsdbHead<'a> {
@@ -64,9 +102,10 @@ impl<'a> TsdbHead<'a> {
         files: &'a HeadFiles,
         floor: i64,
         defaults: &Labels,
+        subset: &Subset<'_>,
         report: &mut dyn FnMut(f64),
     ) -> Result<Self, Error> {
-        let mut replay = Replay { floor, defaults, entries: HashMap::default(), windows: BTreeSet::new() };
+        let mut replay = Replay::new(floor, defaults, left_out(files, defaults, subset)?, subset.allowance());
         let (mut damage, mut done) = (files.missing.clone(), 0);
         let mut advance = |bytes: u64| {
             done += bytes;
@@ -74,6 +113,7 @@ impl<'a> TsdbHead<'a> {
         };
         for (input, file) in files.chunks.iter().zip(0..) {
             chunk_files::scan(input, file, &mut |reference, chunk| replay.add_chunk(reference, chunk))?;
+            replay.allowance.check()?;
             advance(input.len());
         }
         for (log, is_open, is_in_order) in
@@ -83,6 +123,7 @@ impl<'a> TsdbHead<'a> {
                 damage.extend(read_segment(input, is_open && number == log.len(), &mut |record| {
                     records::decode(record, &mut |reference, item| replay.apply(reference, item, is_in_order))
                 })?);
+                replay.allowance.check()?;
                 advance(input.len());
             }
         }
@@ -181,21 +222,40 @@ fn columns_of(mut samples: Vec<Sample<'_>>, report: &mut dyn FnMut(TimeRange, &s
     columns
 }
 
-impl Replay<'_> {
+impl<'a> Replay<'a> {
+    fn new(floor: i64, defaults: &'a Labels, left_out: Vec<[u64; 2]>, allowance: Allowance) -> Self {
+        let (entries, windows) = (HashMap::default(), BTreeSet::new());
+        Self { floor, defaults, entries, windows, left_out, last_run: 0, allowance }
+    }
+
+    /// Whether to hold more of a series. After a refusal of memory, the replay fails at the end of the file.
+    fn takes(&mut self, reference: u64) -> bool {
+        let is_in = |run: &[u64; 2]| (run[0]..=run[1]).contains(&reference);
+        if !self.left_out.get(self.last_run).is_some_and(is_in) {
+            self.last_run = self.left_out.partition_point(|run| run[1] < reference);
+        }
+        !self.left_out.get(self.last_run).is_some_and(is_in) && !self.allowance.is_refused()
+    }
+
     fn add_chunk(&mut self, reference: u64, chunk: HeadChunk) {
-        if chunk.is_out_of_order || chunk.range.end >= self.floor {
+        if (chunk.is_out_of_order || chunk.range.end >= self.floor) && self.takes(reference) {
             self.windows.insert([chunk.range.start, chunk.range.end].map(|t| t.div_euclid(WINDOW_MS)));
-            self.entries.entry(reference).or_default().chunks.push(chunk);
+            self.allowance.add(size_of::<HeadChunk>());
+            self.entries.entry(reference).or_insert_with(|| Entry::within(&mut self.allowance)).chunks.push(chunk);
         }
     }
 
     fn apply(&mut self, reference: u64, item: Item<'_>, is_in_order: bool) {
+        if !self.takes(reference) {
+            return;
+        }
         // Concurrent writes may log a sample before its series.
-        let entry = self.entries.entry(reference).or_default();
+        let entry = self.entries.entry(reference).or_insert_with(|| Entry::within(&mut self.allowance));
         match item {
             Item::Series(pairs) => {
                 entry.origin = std::hash::BuildHasher::hash_one(&foldhash::quality::FixedState::default(), &pairs);
                 entry.labels = build_labels(pairs, &Labels::empty(), self.defaults);
+                self.allowance.add(entry.labels.as_ref().map_or(0, Labels::heap_bytes));
             }
             Item::Tombstone(range) if range == EVICTION => {
                 *entry = Entry { labels: entry.labels.take(), origin: entry.origin, ..Entry::default() };
@@ -206,10 +266,12 @@ impl Replay<'_> {
             Item::Sample(sample) => {
                 self.windows.insert([sample.t.div_euclid(WINDOW_MS); 2]);
                 if !is_in_order {
+                    self.allowance.add(SAMPLE_BYTES);
                     return entry.out_of_order.push(sample);
                 }
                 entry.newest_t = Some(sample.t);
                 if !entry.chunks.iter().any(|chunk| !chunk.is_out_of_order && chunk.range.contains(sample.t)) {
+                    self.allowance.add(SAMPLE_BYTES);
                     entry.in_order.push(sample);
                 }
             }
@@ -251,8 +313,8 @@ pub(in crate::transfer::tsdb) fn replay_arbitrary(bytes: &[u8]) {
     let (wal, chunks) =
         (vec![Input::in_memory(bytes)], vec![Input::in_memory(&[&chunk_files::HEADER, bytes].concat())]);
     let (files, defaults) = (HeadFiles { wal, chunks, ..HeadFiles::default() }, &Labels::empty());
-    let _ = TsdbHead::replay(&files, 0, defaults, &mut |_| ());
-    let mut replay = Replay { floor: i64::MIN, defaults, entries: HashMap::default(), windows: BTreeSet::new() };
+    let _ = TsdbHead::replay(&files, 0, defaults, &Subset::default(), &mut |_| ());
+    let mut replay = Replay::new(i64::MIN, defaults, Vec::new(), Allowance::default());
     replay.apply(0, Item::Series(vec![("a", "b")]), true);
     for kind in 1..=13 {
         let _ = records::decode(&[&[kind], bytes].concat(), &mut |_, item| replay.apply(0, item, kind < 9));

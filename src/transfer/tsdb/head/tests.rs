@@ -9,8 +9,11 @@ use super::segment::PAGE_BYTES;
 use super::{HeadFiles, TsdbHead, replay_arbitrary};
 use crate::chunk::bits::{push_varint, push_zigzag};
 use crate::chunk::prometheus::PrometheusEncoder;
+use crate::memory::Need;
+use crate::memory::tests::with_room;
 use crate::model::{Labels, TimeRange};
 use crate::transfer::Series;
+use crate::transfer::tsdb::Subset;
 
 const PAGE: usize = PAGE_BYTES as usize;
 
@@ -78,13 +81,39 @@ fn read(files: &[(&str, Vec<u8>)], floor: i64) -> (Vec<Series>, String) {
     }
     let files = HeadFiles::open(dir.path()).unwrap().unwrap();
     drop(dir);
-    let (head, mut all) = (TsdbHead::replay(&files, floor, &Labels::empty(), &mut |_| ()).unwrap(), Vec::new());
+    let (head, mut all) =
+        (TsdbHead::replay(&files, floor, &Labels::empty(), &Subset::default(), &mut |_| ()).unwrap(), Vec::new());
     let damage = head.read(TimeRange::all(), &mut |series| {
         assert!(series.samples.timestamps.iter().all(|t| head.times.contains(*t)));
         all.push(series);
         ControlFlow::Continue(())
     });
     (all, [damage.unwrap().examples, head.damage].concat().join("; "))
+}
+
+#[test]
+fn half_of_a_head_fits_where_all_of_it_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let samples = |reference| floats(reference, (0..40_000).map(|t| (t, 1.0)));
+    let records = [samples(1), series(1, "a"), series(2, "b"), samples(2), floats(3, [(1, 1.0)])];
+    fs::create_dir(dir.path().join("wal")).unwrap();
+    fs::write(dir.path().join("wal/00000000"), segment(0, &records)).unwrap();
+    let (files, memory) = (HeadFiles::open(dir.path()).unwrap().unwrap(), with_room(1 << 20, Need::Growth));
+    let all = Subset { memory: memory.clone(), ..Subset::default() };
+    assert!(TsdbHead::replay(&files, 0, &Labels::empty(), &all, &mut |_| ()).is_err_and(|e| e.is_shortage()));
+    for name in ["a", "b"] {
+        let takes = |labels: &Labels| labels.metric() == name;
+        let half = Subset { takes: Some(&takes), memory: memory.clone(), spare_bytes: 0 };
+        let (head, mut found) =
+            (TsdbHead::replay(&files, 0, &Labels::empty(), &half, &mut |_| ()).unwrap(), Vec::new());
+        let mut each = |series: Series| {
+            found.push((series.labels.metric().to_owned(), series.samples.len()));
+            ControlFlow::Continue(())
+        };
+        head.read(TimeRange::all(), &mut each).unwrap();
+        assert_eq!(found, [(name.to_owned(), 40_000)]);
+        assert!(head.damage.concat().contains("lacks the labels of 1 series"));
+    }
 }
 
 #[test]
