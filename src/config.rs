@@ -54,7 +54,7 @@ pub mod section;
 pub(crate) mod sending;
 #[doc(hidden)]
 pub mod settings;
-mod storage;
+pub(crate) mod storage;
 pub(crate) mod syntax;
 #[doc(hidden)]
 pub mod value;
@@ -177,19 +177,20 @@ impl Config {
         variables: Variables<'_>,
         flags: &[(String, String)],
     ) -> Result<LoadedConfig, Error> {
-        Self::default().load_over(file, variables, flags)
+        Self::default().load_over(storage::Adoption::default(), file, variables, flags)
     }
 
     /// Like [`Config::load`], with `self` as the defaults.
     pub(crate) fn load_over(
         self,
+        adoption: storage::Adoption,
         file: Option<&Path>,
         variables: Variables<'_>,
         flags: &[(String, String)],
     ) -> Result<LoadedConfig, Error> {
         let (mut config, mut warnings, mut origins) = (self, Vec::new(), Origins::new());
         let file_error = |path: &Path, message| Error::File { path: path.to_owned(), message };
-        let (mut rest_of_file, mut scraping) = (None, None);
+        let (mut rest_of_file, mut scraping, mut storage) = (None, None, storage::Storage::default());
         if let Some(path) = file {
             let text = std::fs::File::open(path).and_then(crate::yaml::read_text);
             let text = text.map_err(|source| Error::Read { path: path.to_owned(), source })?;
@@ -197,7 +198,7 @@ impl Config {
             let parsed = parsed.map_err(|message| file_error(path, crate::yaml::with_false_space(&text, message)))?;
             (config, warnings, scraping) = (parsed.config, parsed.warnings, Some(parsed.scraping));
             config.resolve_paths(path);
-            rest_of_file = Some((path, parsed.overrides, parsed.storage, parsed.lines));
+            (rest_of_file, storage) = (Some((path, parsed.overrides, parsed.lines)), parsed.storage);
         }
         let Limits { retention, retention_1h, retention_rules, retention_size, rollups, .. } = config.limits.clone();
         let found = keys_of(&mut config).into_iter().filter_map(|key| Some((variables(&variable_name(&key))?, key)));
@@ -207,7 +208,7 @@ impl Config {
             config.set(&key, &text).map_err(|message| origin.error(&key, message))?;
             origins.insert(key, origin);
         }
-        if let Some((path, overrides, storage, mut lines)) = rest_of_file {
+        if let Some((path, overrides, mut lines)) = rest_of_file {
             // A flag must not begin to expire the samples of tenants for which the file keeps them.
             let inherited =
                 Limits { retention, retention_1h, retention_rules, retention_size, rollups, ..config.limits.clone() };
@@ -217,12 +218,11 @@ impl Config {
                 warnings
                     .extend(config.check_retention_flag(key, &lines).map_err(|message| origin.error(key, message))?);
             }
-            warnings.extend(storage.raise(&mut config.limits, &config.data_dir));
             for (key, line) in lines {
                 origins.entry(key).or_insert_with(|| SettingOrigin::File { path: path.to_owned(), line });
             }
         }
-        warnings.extend(config.alerting.warnings());
+        warnings.extend(storage.apply(&mut config, &origins, adoption).into_iter().chain(config.alerting.warnings()));
         let with_origin = |error| match error {
             Error::InvalidSetting { key, message } if origins.contains_key(&key) => origins[&key].error(&key, message),
             other => other,
@@ -231,7 +231,7 @@ impl Config {
         config.reject_tildes().map_err(with_origin)?;
         config.fill_defaults().and_then(|()| config.validate()).map_err(with_origin)?;
         if let Some((path, mut raw)) = file.zip(scraping).filter(|_| !config.read_only) {
-            if config.scraping.adds_native_histograms {
+            if adoption.adds_native_histograms {
                 raw.global.add_native_histograms();
             }
             let (jobs, job_warnings) = raw.load(path, &config.scrape_tenant, variables)?;

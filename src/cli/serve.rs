@@ -13,6 +13,7 @@
 //! *Not here:* the node (`node`), what the settings mean (`config`).
 
 mod defaults;
+mod first_start;
 mod prometheus;
 mod swap;
 
@@ -27,12 +28,14 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::runtime::Runtime;
 
-use crate::config::{self, ByteSize, Config, LiveConfig, docs, environment};
+use crate::config::storage::Adoption;
+use crate::config::{self, ByteSize, Config, LiveConfig, LoadedConfig, docs, environment};
 use crate::env::descriptors;
 use crate::memory::Memory;
 use crate::telemetry::ProcessUsage;
 use crate::telemetry::resident::ProcessMemory;
 use crate::{node, telemetry};
+use first_start::FirstStart;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -101,7 +104,7 @@ impl clap::FromArgMatches for Args {
             return Err(invalid(format!("--{flag} is also given by Prometheus' flag for it: remove one of them")));
         }
         flags.extend(prometheus.settings.iter().cloned());
-        let default_file = || prometheus::default_file(matches).filter(|file| file.is_file());
+        let default_file = || prometheus.default_file().filter(|file| file.is_file());
         Ok(Self { config: config.or_else(|| prometheus.config_file.clone()).or_else(default_file), flags, prometheus })
     }
 
@@ -111,21 +114,48 @@ impl clap::FromArgMatches for Args {
     }
 }
 
+impl Args {
+    /// Adds what Prometheus, or its image, would assume.
+    fn complete(&mut self) {
+        let volume = defaults::given_volume(&environment::process_variable);
+        if let Some(volume) = volume.filter(|_| self.config.is_none()) {
+            defaults::replace_command(&mut self.flags, &mut self.prometheus, volume, &environment::process_variable);
+            self.config.clone_from(&self.prometheus.config_file);
+        }
+        defaults::find_tsdb(&mut self.prometheus, volume);
+    }
+
+    fn load(&self, defaults: &Config, adoption: Adoption) -> Result<LoadedConfig, config::Error> {
+        defaults.clone().load_over(adoption, self.config.as_deref(), &environment::process_variable, &self.flags)
+    }
+
+    /// Call it once, because both depend on directories that the node then fills.
+    fn defaults(&self) -> anyhow::Result<(Config, Option<FirstStart>)> {
+        let flags = &self.prometheus;
+        let mut defaults = defaults::apply(Config::default(), flags, &environment::process_variable)?;
+        if !flags.are_given {
+            return Ok((defaults, None));
+        }
+        // Only the directories count here, but `retention_1h` is valid only beside a retention.
+        let lenient = Adoption { sets_retention: true, ..Adoption::default() };
+        let first = FirstStart::find(&self.load(&defaults, lenient)?.config, flags)?;
+        if first.is_some() && self.config == flags.default_file() {
+            defaults.http.set_port(defaults::PROMETHEUS_PORT);
+        }
+        Ok((defaults, first))
+    }
+}
+
 /// Runs a node until shutdown.
 pub(super) fn run(mut args: Args) -> anyhow::Result<()> {
     restrict_umask();
     let process = ProcessUsage::read();
-    defaults::find_tsdb(&mut args.prometheus, &environment::process_variable);
-    let tsdb = args.prometheus.tsdb_path.clone();
-    // Chosen once, because they depend on directories that the node then fills.
-    let defaults = defaults::apply(Config::default(), &args.prometheus, &environment::process_variable)?;
+    args.complete();
+    let (defaults, first) = args.defaults()?;
+    let (tsdb, adoption) = (args.prometheus.tsdb_path.clone(), first_start::adoption(first, &args.prometheus));
     let load = move || {
-        let load_over =
-            |defaults: Config| defaults.load_over(args.config.as_deref(), &environment::process_variable, &args.flags);
-        let mut loaded = load_over(defaults.clone())?;
-        if swap::is_swap(&loaded.config, args.prometheus.tsdb_path.as_deref()) {
-            loaded = load_over(defaults::of_swap(defaults.clone(), &loaded.config, &args.prometheus))?;
-        }
+        let mut loaded = args.load(&defaults, adoption)?;
+        loaded.warnings.extend(defaults::unadopted(&loaded.config, &args.prometheus, adoption));
         loaded.warnings.extend(args.prometheus.warnings.iter().cloned());
         loaded.warnings.extend(defaults::check(&loaded.config, &args.prometheus)?);
         let memory = process.memory_limit_bytes(loaded.config.memory_limit_bytes);
@@ -142,6 +172,7 @@ pub(super) fn run(mut args: Args) -> anyhow::Result<()> {
     super::ownership::serve(&loaded.config)?;
     defaults::check_mount(&loaded.config, &environment::process_variable)?;
     let record = swap::Record::open(&loaded.config, tsdb.as_deref())?;
+    first.map(|first| first.save(&loaded.config)).transpose()?;
     let filter = telemetry::init_logs(&loaded.config.log)?;
     for warning in &loaded.warnings {
         tracing::warn!("configuration: {warning}");

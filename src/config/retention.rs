@@ -27,7 +27,7 @@ const FOREVER: i64 = i64::MAX;
 /// long its oldest samples outlive their retention.
 const KEEP_PER_BLOCK: i64 = 8;
 
-const MIN_SIZE_BYTES: u64 = 1 << 20;
+pub(super) const MIN_SIZE_BYTES: u64 = 1 << 20;
 const SYNTAX: &str = "expected a list such as [{match: '{env=\"dev\"}', keep: 30d}], with the selector in quotes";
 
 /// The retention of the series that match a selector.

@@ -180,7 +180,7 @@ const PROMETHEUS_KEYS: [&str; 10] = [
 fn advice_for_ignored(section: &str) -> Option<&'static str> {
     Some(match section {
         "remote_read" => ": queries read only what is stored here, so bring other data in with `metrolith import`",
-        "storage" => " except to raise a retention: set limits.retention and limits.out_of_order_time_window",
+        "storage" => " except for its retention: set limits.out_of_order_time_window",
         "tracing" | "runtime" => ": remove it",
         _ => return None,
     })

@@ -6,12 +6,13 @@
 
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::prometheus::Flags;
 use super::swap::{has_prometheus_data, is_swap};
 use crate::config::environment::Variables;
-use crate::config::{Config, Error, Limits};
+use crate::config::storage::Adoption;
+use crate::config::{Config, Error};
 use crate::node::is_data_dir;
 use crate::store::layout::OWNER;
 
@@ -21,9 +22,10 @@ const VARIABLES: [(&str, &str); 3] = [
     ("http", "METROLITH_DEFAULT_HTTP"),
     ("grpc", "METROLITH_DEFAULT_GRPC"),
 ];
-const PROMETHEUS_PORT: u16 = 9090;
+pub(super) const PROMETHEUS_PORT: u16 = 9090;
 /// The volume and working directory of Prometheus' image.
 const PROMETHEUS_VOLUME: &str = "/prometheus";
+const PROMETHEUS_FILE: &str = "/etc/prometheus/prometheus.yml";
 /// A node's directory within that of Prometheus, which ignores it.
 const SUBDIRECTORY: &str = "metrolith";
 
@@ -31,11 +33,38 @@ fn is_image(variables: Variables<'_>) -> bool {
     variables(VARIABLES[0].1).is_some()
 }
 
-/// Gives a command line of Prometheus its default `--storage.tsdb.path`, if Prometheus has stored there.
-pub(super) fn find_tsdb(flags: &mut Flags, variables: Variables<'_>) {
-    if flags.tsdb_path.is_none() && flags.config_file.is_some() {
-        let path = Path::new(if is_image(variables) { PROMETHEUS_VOLUME } else { "." }).join("data");
-        flags.tsdb_path = Some(path).filter(|path| has_prometheus_data(path) || is_data_dir(&path.join(SUBDIRECTORY)));
+fn is_mounted(dir: &Path) -> bool {
+    let device = |path: &Path| path.ancestors().find_map(|dir| dir.metadata().ok()).map(|found| found.dev());
+    device(dir) != device(Path::new("/"))
+}
+
+/// Returns the volume that a container has where Prometheus' image has its own, unless the node already lives elsewhere.
+pub(super) fn given_volume(variables: Variables<'_>) -> Option<&'static Path> {
+    let (own, volume) = (variables(VARIABLES[0].1)?, Path::new(PROMETHEUS_VOLUME));
+    (is_mounted(volume) && !is_data_dir(Path::new(&own)) && !is_data_dir(&Config::default().data_dir)).then_some(volume)
+}
+
+/// Replaces the image's default command, whose flags are `own`, by that of Prometheus' image.
+pub(super) fn replace_command(
+    own: &mut Vec<(String, String)>,
+    flags: &mut Flags,
+    volume: &Path,
+    variables: Variables<'_>,
+) {
+    let is_given = |(key, name): (&str, &str)| variables(name).is_some_and(|text| own.contains(&(key.into(), text)));
+    if !flags.are_given && own.len() == VARIABLES.len() && VARIABLES.into_iter().all(is_given) {
+        own.clear();
+        let config_file = Some(PathBuf::from(PROMETHEUS_FILE)).filter(|file| file.exists());
+        *flags = Flags { are_given: true, config_file, tsdb_path: Some(volume.to_owned()), ..Flags::default() };
+    }
+}
+
+/// Gives a command line of Prometheus its default `--storage.tsdb.path`: on the `volume`, or where Prometheus has stored.
+pub(super) fn find_tsdb(flags: &mut Flags, volume: Option<&Path>) {
+    if flags.are_given && flags.tsdb_path.is_none() {
+        let is_used = |dir: &Path| has_prometheus_data(dir) || is_data_dir(&dir.join(SUBDIRECTORY));
+        let data = volume.unwrap_or(Path::new(".")).join("data");
+        flags.tsdb_path = if is_used(&data) { Some(data) } else { volume.map(Path::to_owned) };
     }
 }
 
@@ -62,31 +91,28 @@ pub(super) fn apply(mut config: Config, flags: &Flags, variables: Variables<'_>)
     Ok(config)
 }
 
-/// Returns the `defaults` with which a node keeps at least as much as the Prometheus that it replaces. `loaded` is its
-/// configuration without them.
-pub(super) fn of_swap(mut defaults: Config, loaded: &Config, flags: &Flags) -> Config {
-    let needs_rollups = loaded.overrides.values().chain([&loaded.limits]).any(Limits::rollups_outlive_raw);
-    // Rollups count towards the size, and would push out raw samples for which Prometheus had room.
-    if !needs_rollups && flags.settings.iter().any(|(key, _)| key == "limits.retention_size") {
-        defaults.limits.rollups = false;
-    }
-    defaults.scraping.adds_native_histograms = flags.has_native_histograms;
-    defaults
-}
-
 /// Refuses to store in the image's mount point for Prometheus' volume if nothing is mounted there.
 pub(super) fn check_mount(config: &Config, variables: Variables<'_>) -> Result<(), Error> {
-    let device = |path: &Path| path.ancestors().find_map(|dir| dir.metadata().ok()).map(|found| found.dev());
     let dir = &config.data_dir;
-    if is_image(variables)
-        && dir.starts_with(PROMETHEUS_VOLUME)
-        && !is_data_dir(dir)
-        && device(dir) == device(Path::new("/"))
-    {
+    if is_image(variables) && dir.starts_with(PROMETHEUS_VOLUME) && !is_data_dir(dir) && !is_mounted(dir) {
         let message = format!("{dir:?} would be lost with the container: mount a volume at {PROMETHEUS_VOLUME}");
         return Err(Error::InvalidSetting { key: "data_dir".into(), message });
     }
     Ok(())
+}
+
+/// Warns of the flags that mean less than in Prometheus, because of how the node began.
+pub(super) fn unadopted(config: &Config, flags: &Flags, adoption: Adoption) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if flags.has_native_histograms && !adoption.adds_native_histograms {
+        let advice = "they are always stored; to scrape them, set global.scrape_native_histograms";
+        warnings.push(format!("--enable-feature=native-histograms has no effect: {advice}"));
+    }
+    let has_size = flags.settings.iter().any(|(key, _)| key == "limits.retention_size");
+    if has_size && config.limits.rollups && !adoption.spares_rollups {
+        warnings.push("rollups count towards --storage.tsdb.retention.size: see --limits-rollups".into());
+    }
+    warnings
 }
 
 /// Refuses a data directory that is Prometheus' or a bucket, and returns what the user of Prometheus' flags must know.
@@ -111,14 +137,6 @@ pub(super) fn check(config: &Config, flags: &Flags) -> Result<Vec<String>, Error
         return Err(Error::InvalidSetting { key: "data_dir".into(), message });
     }
     let is_swap = is_swap(config, flags.tsdb_path.as_deref());
-    if is_swap && !config.limits.rollups && config.limits.retention_size.0 > 0 {
-        let remedy = "for faster queries over months, raise it and add --limits-rollups";
-        warnings.push(format!("rollups are off, because they count towards --storage.tsdb.retention.size: {remedy}"));
-    }
-    if flags.has_native_histograms && !is_swap {
-        let advice = "they are always stored; to scrape them, set global.scrape_native_histograms";
-        warnings.push(format!("--enable-feature=native-histograms has no effect: {advice}"));
-    }
     if let Some(path) = flags.tsdb_path.as_ref().filter(|path| *path != data_dir && !is_swap) {
         let unused = format!("--storage.tsdb.path {path:?} stays as it is, and this node stores in {data_dir:?}");
         warnings.push(if has_prometheus_data(path) { format!("{unused}. {}", import(path)) } else { unused });
@@ -134,8 +152,6 @@ pub(super) fn check(config: &Config, flags: &Flags) -> Result<Vec<String>, Error
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
-
     use super::*;
 
     /// A directory with a node, with Prometheus' data, or with nothing.
@@ -187,23 +203,25 @@ mod tests {
     }
 
     #[test]
-    fn a_swap_adds_native_histograms_and_spends_no_size_on_rollups_unless_the_file_decides() {
-        let dir = tempfile::tempdir().unwrap();
-        let (file, settings) = (dir.path().join("p.yml"), vec![("limits.retention_size".into(), "1GiB".into())]);
-        let flags = Flags { settings, has_native_histograms: true, ..Flags::default() };
-        for (text, expected) in [
-            ("", (false, Some(true), Some(true))),
-            ("limits: {retention: 9d, retention_1h: 1y}", (true, Some(true), Some(true))),
-            ("limits: {rollups: true}\nglobal: {scrape_native_histograms: false}", (true, Some(false), None)),
-        ] {
-            std::fs::write(&file, format!("scrape_configs: [{{job_name: a}}]\n{text}")).unwrap();
-            let load = |defaults: Config| defaults.load_over(Some(&file), &|_| None, &flags.settings).unwrap().config;
-            let config = load(of_swap(Config::default(), &load(Config::default()), &flags));
-            let job = config.scraping.first_job();
-            assert_eq!(
-                (config.limits.rollups, job.scrape_native_histograms, job.always_scrape_classic_histograms),
-                expected
-            );
+    fn a_volume_of_prometheus_is_used_even_if_it_is_empty() {
+        for (found, expected) in [(None, ""), (BLOCK, ""), (Some("data/chunks_head/000001"), "data")] {
+            let root = tempfile::tempdir().unwrap();
+            let volume = directory(root.path(), "prometheus", found);
+            for are_given in [true, false] {
+                let mut flags = Flags { are_given, ..Flags::default() };
+                find_tsdb(&mut flags, Some(&volume));
+                assert_eq!(flags.tsdb_path, are_given.then(|| volume.join(expected)));
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_images_default_command_gives_way_to_that_of_prometheus() {
+        for (text, is_replaced) in [("default", true), ("chosen", false)] {
+            let mut own = Vec::from(VARIABLES.map(|(key, _)| (key.to_owned(), text.to_owned())));
+            let mut flags = Flags::default();
+            replace_command(&mut own, &mut flags, Path::new("/volume"), &|_| Some("default".to_owned()));
+            assert_eq!([own.is_empty(), flags.tsdb_path.is_some()], [is_replaced; 2]);
         }
     }
 

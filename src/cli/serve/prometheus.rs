@@ -118,6 +118,8 @@ const FEATURES_ALWAYS_ON: [&str; 10] = [
 
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Flags {
+    /// Whether the command line is one of Prometheus.
+    pub are_given: bool,
     pub config_file: Option<PathBuf>,
     pub tsdb_path: Option<PathBuf>,
     pub has_native_histograms: bool,
@@ -145,20 +147,21 @@ pub(super) fn arguments() -> impl Iterator<Item = Arg> {
     })
 }
 
-/// The file that Prometheus reads without `--config.file`, if the command line is one of Prometheus.
-pub(super) fn default_file(matches: &ArgMatches) -> Option<PathBuf> {
-    all().any(|(name, ..)| matches.contains_id(&id(&name))).then(|| "prometheus.yml".into())
-}
-
 fn set_path(place: &mut Option<PathBuf>, path: &str) -> Result<(), String> {
     place.replace(path.into()).map_or(Ok(()), |_| Err("is given twice".into()))
 }
 
 impl Flags {
+    /// The file that Prometheus reads without `--config.file`.
+    pub(super) fn default_file(&self) -> Option<PathBuf> {
+        self.are_given.then(|| "prometheus.yml".into())
+    }
+
     pub(super) fn read(matches: &ArgMatches) -> Result<Self, String> {
         let mut flags = Self::default();
         for (name, meaning, _) in all() {
             for value in matches.get_many::<String>(&id(&name)).into_iter().flatten() {
+                flags.are_given = true;
                 let outcome = match meaning {
                     Setting(key) => flags.set(key, value),
                     Read(read) => read(&mut flags, value),
@@ -257,16 +260,19 @@ mod tests {
                 "promql-per-step-stats,use-start-timestamps",
             ),
         ] {
-            assert_eq!(read(line).unwrap(), Flags { settings: vec![(key.into(), text.into())], ..Flags::default() });
+            assert_eq!(
+                read(line).unwrap(),
+                Flags { are_given: true, settings: vec![(key.into(), text.into())], ..Flags::default() }
+            );
         }
     }
 
     #[test]
     fn only_prometheus_flags_imply_its_file() {
         let command = || clap::Command::new("serve").args(arguments());
-        assert_eq!(default_file(&command().get_matches_from(["serve"])), None);
+        assert_eq!(Flags::read(&command().get_matches_from(["serve"])).unwrap().default_file(), None);
         let matches = command().get_matches_from(["serve", "--web.enable-lifecycle"]);
-        assert_eq!(default_file(&matches), Some("prometheus.yml".into()));
+        assert_eq!(Flags::read(&matches).unwrap().default_file(), Some("prometheus.yml".into()));
     }
 
     #[test]

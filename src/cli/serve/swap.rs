@@ -45,11 +45,25 @@ pub(super) fn has_prometheus_data(dir: &Path) -> bool {
 
 /// Whether the node has taken the place of a Prometheus, or is about to take that of the one in `tsdb`.
 pub(super) fn is_swap(config: &Config, tsdb: Option<&Path>) -> bool {
-    let is_new = !is_data_dir(&config.data_dir) && !Survivor::is_data_dir(&config.data_dir);
     // The servers of an HA pair would each add their own samples to one cluster.
-    let is_alone = config.join.is_empty() && config.take_over_bucket.is_empty() && !config.read_only;
     config.data_dir.join(RECORD).exists()
-        || (config.import_prometheus && is_new && is_alone && tsdb.is_some_and(has_prometheus_data))
+        || (config.import_prometheus && is_new(config) && is_alone(config) && tsdb.is_some_and(has_prometheus_data))
+}
+
+pub(super) fn is_new(config: &Config) -> bool {
+    !is_data_dir(&config.data_dir) && !Survivor::is_data_dir(&config.data_dir)
+}
+
+/// Whether a new node founds a cluster by itself.
+pub(super) fn is_alone(config: &Config) -> bool {
+    config.join.is_empty() && config.take_over_bucket.is_empty() && !config.read_only
+}
+
+/// Says what to do if a new node cannot write to its data directory.
+pub(super) fn cannot_store(dir: &Path) -> String {
+    let owner = dir.ancestors().find_map(|dir| dir.metadata().ok()).map(|found| found.uid()).filter(|uid| *uid != 0);
+    let remedy = owner.map_or("make it writable".to_owned(), |uid| format!("run as user {uid}, who owns the volume"));
+    format!("cannot store in {}: {remedy}, or mount another volume and name it with --data-dir", dir.display())
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -83,13 +97,7 @@ impl Record {
         }
         let record =
             Self { source: std::path::absolute(source)?, started_ms: SystemClock::new().now_ms(), is_done: false };
-        fs::create_dir_all(dir).and_then(|()| record.write(dir)).with_context(|| {
-            format!(
-                "cannot store in {}: run as user {owner}, who owns Prometheus' data, or mount another volume and name it \
-                 with --data-dir",
-                dir.display()
-            )
-        })?;
+        fs::create_dir_all(dir).and_then(|()| record.write(dir)).with_context(|| cannot_store(dir))?;
         Ok(Some(record))
     }
 

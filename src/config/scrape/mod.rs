@@ -39,8 +39,6 @@ pub struct Scraping {
     /// The `scrape_timeout` of `global`.
     pub(crate) timeout: Duration,
     pub(crate) remote_write: RemoteWrite,
-    /// Set only in the defaults over which a file is loaded: see [`Global::add_native_histograms`].
-    pub(crate) adds_native_histograms: bool,
     global: Global,
 }
 
@@ -57,7 +55,6 @@ impl Scraping {
             interval: global.interval(),
             timeout: global.timeout(),
             remote_write: RemoteWrite::default(),
-            adds_native_histograms: false,
             global: global.clone(),
         }
     }
