@@ -233,8 +233,11 @@ chaos: ## real nodes and faults: PROFILE (long: an hour; short, alerts, alertman
 	./scripts/chaos.sh $(or $(PROFILE),long) $(or $(SEED),1)
 
 .PHONY: twin twin-short
-twin: ## an ordinary day in 20 minutes, on one node and on three, compared with Prometheus and Alertmanager: SEED, ROUND_TRIP_MS, METROLITH_BIN
+twin: twin-swap ## the swap, then an ordinary day in 20 minutes, on one node and on three, compared with Prometheus and Alertmanager: SEED, ROUND_TRIP_MS, METROLITH_BIN
 	./scripts/chaos.sh twin $(or $(SEED),1)
+
+twin-swap: ## a Prometheus with history and firing alerts is replaced, beside one that restarts, in three minutes: METROLITH_BIN
+	ROUND_TRIP_MS=0 ./scripts/chaos.sh swap $(or $(SEED),1)
 
 twin-short: # the same day in four minutes, on the binaries of `make test-build`
 	$(timed) METROLITH_BIN=$(or $(METROLITH_BIN),target/debug/metrolith) CHAOS_BIN=target/debug/examples/chaos ./scripts/chaos.sh twin-short $(or $(SEED),1)

@@ -43,7 +43,7 @@ use anyhow::{Context, Result, bail};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::alerts::{built_in, paging, twin};
+use crate::alerts::{built_in, paging, swap, twin};
 use crate::hosts::Hosts;
 use crate::node::Setup;
 use crate::report::Verdict;
@@ -52,7 +52,7 @@ use crate::schedule::{Capabilities, FaultKind, Profile};
 
 const USAGE: &str = "\
 chaos [--profile short|rules|kill-leader|kill-all|elastic|upgrade|mixed|long|alerts|alerts-short|alertmanager|scrape
-                 |paging|twin|twin-short|health|alerts-health]
+                 |paging|twin|twin-short|swap|health|alerts-health]
       [--seed N] [--dir DIR] [--seconds N] [--shards N] [--targets N] [--only FAULT,FAULT] [--loopback] [--keep]
       [--round-trip-ms N]
 
@@ -90,16 +90,18 @@ enum Workload {
     Scrape(scrape::Profile),
     Paging(paging::Profile),
     Twin(twin::Profile),
+    Swap,
 }
 
 impl Workload {
     /// The workload of a profile, with the values of `--only` and `--seconds` applied.
     fn new(name: &str, only: Option<&str>, seconds: Option<u64>) -> Result<Self> {
-        if let Some(profile) = twin::Profile::ALL.into_iter().find(|profile| profile.name == name) {
+        let twin = twin::Profile::ALL.into_iter().find(|profile| profile.name == name).map(Self::Twin);
+        if let Some(workload) = twin.or_else(|| (name == swap::NAME).then_some(Self::Swap)) {
             if only.is_some() || seconds.is_some() {
-                bail!("--only and --seconds do not apply to {name}, whose events come from the seed");
+                bail!("--only and --seconds do not apply to {name}, which plans its own events");
             }
-            return Ok(Self::Twin(profile));
+            return Ok(workload);
         }
         if name == scrape::NAME {
             if seconds.is_some() {
@@ -126,9 +128,13 @@ impl Workload {
             return Ok(Self::Alerts(profile));
         }
         let twins = twin::Profile::ALL.map(|profile| profile.name);
-        let names =
-            [&Profile::NAMES[..], &alerts::Profile::NAMES, &[built_in::NAME, scrape::NAME, paging::NAME], &twins]
-                .concat();
+        let names = [
+            &Profile::NAMES[..],
+            &alerts::Profile::NAMES,
+            &[built_in::NAME, scrape::NAME, paging::NAME, swap::NAME],
+            &twins,
+        ]
+        .concat();
         let mut profile =
             Profile::named(name).with_context(|| format!("no profile {name:?}, expected one of {names:?}"))?;
         profile.seconds = seconds.unwrap_or(profile.seconds);
@@ -178,7 +184,7 @@ impl Options {
             Workload::Alertmanager(_) | Workload::Paging(_) => Some(built_in::NODES),
             Workload::Twin(_) if !self.round_trip.is_zero() => Some(twin::NODES),
             // None of their faults needs namespaces.
-            Workload::Twin(_) | Workload::Alerts(_) => None,
+            Workload::Twin(_) | Workload::Swap | Workload::Alerts(_) => None,
         }
     }
 }
@@ -252,7 +258,7 @@ async fn start(options: Options) -> Result<ExitCode> {
         }
         return execute(options, Hosts::Namespaces(prefix)).await;
     }
-    if matches!(options.workload, Workload::Twin(_)) && !twin::has_tools()? {
+    if matches!(options.workload, Workload::Twin(_) | Workload::Swap) && !twin::has_tools()? {
         return Ok(ExitCode::SUCCESS);
     }
     let Some(max_nodes) = options.namespaces() else { return run_on_loopback(options).await };
@@ -342,6 +348,7 @@ async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
         Workload::Alertmanager(profile) => (built_in::run(profile, seed, setup, interrupted).await?, true),
         Workload::Paging(profile) => (paging::run(profile, seed, setup, interrupted).await?, true),
         Workload::Twin(profile) => (twin::run(profile, seed, setup, interrupted).await?, true),
+        Workload::Swap => (swap::run(seed, setup, interrupted).await?, true),
         Workload::Scrape(profile) => (scrape::run(profile, seed, setup, interrupted).await?, true),
     };
     println!("results are in {}", dir.display());

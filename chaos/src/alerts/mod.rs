@@ -12,7 +12,7 @@
 //!
 //! *Invariants:* faults last until the alerts have arrived or are overdue, so healing never helps an alert through.
 //!
-//! *Not here:* acknowledged samples (`crate::run`). `built_in`, `paging` and `twin` have faults and judges of their own.
+//! *Not here:* acknowledged samples (`crate::run`). `built_in`, `paging`, `swap` and `twin` have judges of their own.
 
 pub mod built_in;
 mod faults;
@@ -26,6 +26,7 @@ mod receiver;
 mod recorded;
 mod run;
 mod sender;
+pub mod swap;
 mod tool;
 pub mod twin;
 

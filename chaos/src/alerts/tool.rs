@@ -45,8 +45,18 @@ impl Tool {
 
     /// Starts a program in `own_dir`, on the host that the command `prefix` enters.
     pub fn start_on(prefix: Vec<String>, name: &str, own_dir: &Path, config: &Value, args: &[&str]) -> Result<Self> {
-        let program = Self::find(name)?;
-        std::fs::create_dir(own_dir)?;
+        Self::start_program(prefix, &Self::find(name)?, own_dir, config, args)
+    }
+
+    /// Like [`Self::start_on`], for any program that takes `--config.file`.
+    pub fn start_program(
+        prefix: Vec<String>,
+        program: &Path,
+        own_dir: &Path,
+        config: &Value,
+        args: &[&str],
+    ) -> Result<Self> {
+        std::fs::create_dir_all(own_dir)?;
         // JSON is valid YAML.
         std::fs::write(own_dir.join("config.yml"), config.to_string())?;
         let mut command = server_command(prefix, &program.canonicalize()?, &own_dir.with_extension("log"))?;
@@ -60,6 +70,12 @@ impl Tool {
         self.child.wait().await?;
         self.child = self.command.spawn().with_context(|| format!("restarting {}", self.name))?;
         Ok(())
+    }
+
+    /// Stops the process gracefully, and waits for it.
+    pub async fn terminate(&mut self) -> Result<()> {
+        self.signal("TERM").await?;
+        self.child.wait().await.map(drop).with_context(|| format!("stopping {}", self.name))
     }
 
     pub async fn signal(&self, signal: &str) -> Result<()> {
