@@ -232,7 +232,7 @@ fuzz: ## every fuzz target for SECONDS (default 60)
 chaos: ## real nodes and faults: PROFILE (long: an hour; short, alerts, alertmanager, rules, scrape, paging, health, kill-leader, kill-all, elastic), SEED, ROUND_TRIP_MS, METROLITH_BIN
 	./scripts/chaos.sh $(or $(PROFILE),long) $(or $(SEED),1)
 
-.PHONY: twin twin-short
+.PHONY: twin twin-short twin-swap
 twin: twin-swap ## the swap, then an ordinary day in 20 minutes, on one node and on three, compared with Prometheus and Alertmanager: SEED, ROUND_TRIP_MS, METROLITH_BIN
 	./scripts/chaos.sh twin $(or $(SEED),1)
 

@@ -1,4 +1,4 @@
-//! Prometheus' section `storage`, whose retention wins over the flags there, and what else a node adopts from Prometheus.
+//! Prometheus' section `storage`, whose retention wins over the flags there, and what else a node adopts.
 //!
 //! *Invariants:* by default, the section only raises limits. Earlier releases ignored it, and an upgrade must not begin
 //! to delete.

@@ -38,7 +38,7 @@ fn is_mounted(dir: &Path) -> bool {
     device(dir) != device(Path::new("/"))
 }
 
-/// Returns the volume that a container has where Prometheus' image has its own, unless the node already lives elsewhere.
+/// Returns the volume that a container has where Prometheus' image has its own, unless the node lives elsewhere.
 pub(super) fn given_volume(variables: Variables<'_>) -> Option<&'static Path> {
     let (own, volume) = (variables(VARIABLES[0].1)?, Path::new(PROMETHEUS_VOLUME));
     (is_mounted(volume) && !is_data_dir(Path::new(&own)) && !is_data_dir(&Config::default().data_dir)).then_some(volume)
@@ -59,7 +59,7 @@ pub(super) fn replace_command(
     }
 }
 
-/// Gives a command line of Prometheus its default `--storage.tsdb.path`: on the `volume`, or where Prometheus has stored.
+/// Gives a command line of Prometheus its default `--storage.tsdb.path`: where it has stored, or the `volume`.
 pub(super) fn find_tsdb(flags: &mut Flags, volume: Option<&Path>) {
     if flags.are_given && flags.tsdb_path.is_none() {
         let is_used = |dir: &Path| has_prometheus_data(dir) || is_data_dir(&dir.join(SUBDIRECTORY));
