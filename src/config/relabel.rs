@@ -90,6 +90,12 @@ impl RelabelAction {
 }
 
 impl Relabel {
+    /// Whether the rule does more than keep or drop whole series.
+    pub(crate) fn changes_labels(&self) -> bool {
+        use RelabelAction::{Drop, DropEqual, Keep, KeepEqual};
+        !matches!(self.action, Keep | Drop | KeepEqual | DropEqual)
+    }
+
     /// Validates strictly. An error names the rule.
     pub(crate) fn validate_all(rules: &[Self], names: NameScheme) -> Result<(), String> {
         rules

@@ -5,12 +5,14 @@
 //! *Invariants:* a batch is shaped once, because rules need not be idempotent. Two series that become equal are reported
 //! if they are sent side by side, but not if one succeeds the other, as pods do.
 //!
-//! *Not here:* the rules (`relabel`), pushed groups (`scrape::internal`).
+//! *Not here:* the rules (`relabel`), pushed groups (`scrape::internal`), other nodes' series (`arrivals`).
+
+mod arrivals;
 
 use std::cmp::Ordering;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::time::Duration;
 
 use foldhash::fast::RandomState;
@@ -24,7 +26,7 @@ use super::pipeline::Ingest;
 use crate::config::Limits;
 use crate::memory::Need;
 use crate::model::labels::{LabelBounds, LabelIter, SeriesHasher, push_canonical};
-use crate::model::{Batch, Labels, SeriesRow, TenantId};
+use crate::model::{Batch, Labels, NodeId, SeriesRow, TenantId};
 use crate::problems::kinds;
 use crate::relabel::Relabeller;
 
@@ -33,7 +35,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// So many series of a tenant are remembered, or twice its limit. Further ones are relabelled each time.
 const MIN_CAPACITY: usize = 7_000_000;
 /// What the tables take for each remembered series when they double.
-const GROWTH_BYTES: usize = 128;
+const GROWTH_BYTES: usize = 176;
 const MAX_EXTRA_BYTES: usize = 64 << 20;
 
 type Map<K, V> = HashMap<K, V, RandomState>;
@@ -48,9 +50,14 @@ enum Edit {
 struct Known {
     /// `None` if the series stays as it is.
     edit: Option<Arc<Edit>>,
+    /// The hash of the relabelled series.
+    result: u64,
+    /// When it was first sent. Made unique, so that it also is a position in [`Results::by_hash`].
+    first_us: i64,
+    last_us: AtomicI64,
     is_used: AtomicBool,
     /// A series that came later has the same result.
-    has_rival: bool,
+    has_rival: AtomicBool,
 }
 
 #[derive(Default)]
@@ -60,9 +67,17 @@ struct Results {
     /// By the hash of a changed series, its hash as it was sent.
     sources: Map<u64, u64>,
     edits: HashSet<Arc<Edit>, RandomState>,
+    /// The greatest [`Known::first_us`] so far.
+    newest_us: i64,
 }
 
 impl Results {
+    /// The series besides `sent` that become `result`: the newest that is changed, and the one that is sent like that.
+    fn rivals(&self, sent: u64, result: u64) -> impl Iterator<Item = &Known> {
+        let hashes = self.sources.get(&result).copied().into_iter().chain([result]).filter(move |hash| *hash != sent);
+        hashes.filter_map(|hash| self.by_hash.get(&hash)).filter(move |known| known.result == result)
+    }
+
     /// Senders repeat their series in the same order, which spares most of them the cache misses of the hash table.
     fn find_all(&self, rows: &[SeriesRow]) -> Vec<Option<&Known>> {
         let mut next = 0;
@@ -81,6 +96,10 @@ struct Shaper {
     rules: Relabeller,
     hasher: SeriesHasher,
     results: RwLock<Results>,
+    /// Rules that only drop series make none equal.
+    changes_labels: bool,
+    /// Where the next arrivals of each other node begin.
+    positions: Mutex<Map<NodeId, i64>>,
 }
 
 #[derive(Default)]
@@ -99,7 +118,9 @@ impl Shaping {
             return Ok(Arc::clone(shaper));
         }
         let (rules, hasher) = (Relabeller::new(&limits.shaping_rules(tenant))?, SeriesHasher::new(tenant.as_str()));
-        let shaper = Arc::new(Shaper { limits, rules, hasher, results: RwLock::default() });
+        let changes_labels = limits.shaping_rules(tenant).iter().any(|rule| rule.changes_labels());
+        let (results, positions) = (RwLock::default(), Mutex::default());
+        let shaper = Arc::new(Shaper { limits, rules, hasher, results, changes_labels, positions });
         tenants.insert(tenant.clone(), Arc::clone(&shaper));
         Ok(shaper)
     }
@@ -112,9 +133,9 @@ impl Shaping {
         *self.swept_at.lock() = now;
         let all = self.tenants.lock().clone();
         for (tenant, shaper) in all {
-            let Results { by_hash, sources, edits } = &mut *shaper.results.write();
+            let Results { by_hash, sources, edits, .. } = &mut *shaper.results.write();
             // A series with a rival is examined anew, in case the rival has gone.
-            by_hash.retain(|_, known| std::mem::take(known.is_used.get_mut()) && !known.has_rival);
+            by_hash.retain(|_, known| std::mem::take(known.is_used.get_mut()) && !*known.has_rival.get_mut());
             sources.retain(|_, source| by_hash.contains_key(source));
             edits.retain(|edit| Arc::strong_count(edit) > 1);
             if by_hash.is_empty() {
@@ -149,7 +170,7 @@ impl Ingest {
         let has_room = self.config.memory().admit(growth, Need::Growth).is_ok();
         let (capacity, limit) =
             if has_room { (capacity, "limits.max_global_series_per_user") } else { (known, "memory_limit_bytes") };
-        let (dropped, suspect) = shaper.shape(batch, bounds, capacity);
+        let (dropped, suspect) = shaper.shape(batch, bounds, capacity, self.clock.now_ms().saturating_mul(1000));
         if let Some((labels, is_certain)) = suspect {
             let series = describe(labels.canonical());
             let text = match is_certain {
@@ -172,6 +193,7 @@ impl Shaper {
         batch: &mut Batch,
         bounds: &mut LabelBounds,
         capacity: usize,
+        now_us: i64,
     ) -> (WriteOutcome, Option<(Labels, bool)>) {
         let (mut results, mut surplus) = (self.results.read(), Map::default());
         let mut known = results.find_all(&batch.series);
@@ -179,7 +201,7 @@ impl Shaper {
             let new =
                 Vec::from_iter(batch.series.iter().zip(known).filter(|(_, known)| known.is_none()).map(|(row, _)| row));
             drop(results);
-            surplus = self.learn(batch, new, capacity);
+            surplus = self.learn(batch, new, capacity, now_us);
             results = self.results.read();
             known = results.find_all(&batch.series);
         }
@@ -189,10 +211,9 @@ impl Shaper {
             let (sent, computed) = (&labels[row.labels.start as usize..row.labels.end as usize], &mut None);
             let edit = match known.next().flatten() {
                 Some(known) => {
-                    if !known.is_used.load(Relaxed) {
-                        known.is_used.store(true, Relaxed);
-                    }
-                    if known.has_rival && merged.is_none() {
+                    known.is_used.store(true, Relaxed);
+                    known.last_us.store(now_us, Relaxed);
+                    if known.has_rival.load(Relaxed) && merged.is_none() {
                         merged = Labels::from_canonical(sent).zip(Some(true));
                     }
                     known.edit.as_deref()
@@ -225,26 +246,25 @@ impl Shaper {
     }
 
     /// Relabels new series. Returns the edits for which there is no room.
-    fn learn(&self, batch: &Batch, new: Vec<&SeriesRow>, capacity: usize) -> Map<u64, Option<Edit>> {
+    fn learn(&self, batch: &Batch, new: Vec<&SeriesRow>, capacity: usize, now_us: i64) -> Map<u64, Option<Edit>> {
         let new = Vec::from_iter(new.into_iter().map(|row| (row.hash, self.relabel(batch.labels_of(row)))));
-        let (Results { by_hash, sources, edits }, mut surplus) = (&mut *self.results.write(), Map::default());
+        let (results, mut surplus) = (&mut *self.results.write(), Map::default());
         for (hash, (edit, result)) in new {
-            if by_hash.len() >= capacity || by_hash.contains_key(&hash) {
+            if results.by_hash.len() >= capacity || results.by_hash.contains_key(&hash) {
                 surplus.insert(hash, edit);
                 continue;
             }
-            let rival = match edit {
-                None => sources.get(&hash).copied(),
-                Some(Edit::Drop) => None,
-                Some(Edit::Set(_)) => {
-                    sources.insert(result, hash).or_else(|| by_hash.get(&result)?.edit.is_none().then_some(result))
-                }
-            };
-            if let Some(rival) = rival.and_then(|rival| by_hash.get_mut(&rival)) {
-                rival.has_rival = true;
+            if !matches!(edit, Some(Edit::Drop)) {
+                results.rivals(hash, result).for_each(|rival| rival.has_rival.store(true, Relaxed));
             }
-            let edit = edit.map(|edit| Arc::clone(edits.get_or_insert(Arc::new(edit))));
-            by_hash.insert(hash, Known { edit, is_used: AtomicBool::new(true), has_rival: false });
+            if matches!(edit, Some(Edit::Set(_))) {
+                results.sources.insert(result, hash);
+            }
+            let edit = edit.map(|edit| Arc::clone(results.edits.get_or_insert(Arc::new(edit))));
+            results.newest_us = now_us.max(results.newest_us + 1);
+            let (first_us, last_us) = (results.newest_us, AtomicI64::new(now_us));
+            let [is_used, has_rival] = [true, false].map(AtomicBool::new);
+            results.by_hash.insert(hash, Known { edit, result, first_us, last_us, is_used, has_rival });
         }
         surplus
     }
@@ -311,20 +331,33 @@ mod tests {
     use super::*;
     use crate::config::value::SettingValue;
 
-    #[test]
-    fn a_changed_series_that_cannot_be_compared_is_reported() {
+    pub(super) fn without_pod(node: &Shaping) -> Arc<Shaper> {
         let mut limits = Limits::default();
         limits.drop_labels.set("[pod]").unwrap();
+        node.shaper(&TenantId::anonymous(), Arc::new(limits)).unwrap()
+    }
+
+    /// A series for each job and pod. An empty pod is none.
+    pub(super) fn batch_of(shaper: &Shaper, series: &[(&str, &str)]) -> Batch {
+        let mut batch = Batch::default();
+        for &(job, pod) in series {
+            let mut row = SeriesRow { hash: 0, labels: 0..0, samples: 0..0, histograms: 0..0, exemplars: 0..0 };
+            let labels = Labels::from_pairs([("job", job), ("pod", pod)].into_iter().filter(|pair| !pair.1.is_empty()));
+            replace_labels(&mut row, &mut batch.labels, labels.canonical(), &shaper.hasher);
+            batch.series.push(row);
+        }
+        batch
+    }
+
+    #[test]
+    fn a_changed_series_that_cannot_be_compared_is_reported() {
         for (capacity, expected) in [(1, Some(false)), (2, None)] {
-            let shaper = Shaping::default().shaper(&TenantId::anonymous(), Arc::new(limits.clone())).unwrap();
-            let (mut batch, mut bounds) = (Batch::default(), LabelBounds::UNKNOWN);
-            for job in ["a", "b"] {
-                let mut row = SeriesRow { hash: 0, labels: 0..0, samples: 0..0, histograms: 0..0, exemplars: 0..0 };
-                let labels = Labels::from_pairs([("job", job), ("pod", "1")]);
-                replace_labels(&mut row, &mut batch.labels, labels.canonical(), &shaper.hasher);
-                batch.series.push(row);
-            }
-            assert_eq!(shaper.shape(&mut batch, &mut bounds, capacity).1.map(|(_, is_certain)| is_certain), expected);
+            let shaper = without_pod(&Shaping::default());
+            let (mut batch, mut bounds) = (batch_of(&shaper, &[("a", "1"), ("b", "1")]), LabelBounds::UNKNOWN);
+            assert_eq!(
+                shaper.shape(&mut batch, &mut bounds, capacity, 1).1.map(|(_, is_certain)| is_certain),
+                expected
+            );
             assert_eq!(batch.labels_of(&batch.series[1]), Labels::from_pairs([("job", "b")]).canonical());
         }
     }

@@ -117,6 +117,7 @@ impl Components {
         let (me, views, peers) = (self.me.node(), self.meta.views.clone(), self.meta.peers.clone());
         tasks.spawn_boxed(background::monitor_heads(Arc::clone(ingest)));
         tasks.spawn_boxed(Arc::clone(&ingest.rates).poll_peers(me, views, peers));
+        tasks.spawn_boxed(Arc::clone(ingest).watch_arrivals(me));
         tasks.spawn_boxed(background::count_active(Arc::clone(ingest)));
         tasks.spawn_boxed(background::repack_heads(Arc::clone(ingest)));
         let (meta, shards) = (self.meta.clone(), ingest.flusher.shards.clone());

@@ -87,6 +87,7 @@ fn compressible_payload(payload: &mut RequestPayload) -> Option<(&mut Bytes, &mu
         | RequestPayload::Retention(_)
         | RequestPayload::ApplyDeletes(_)
         | RequestPayload::Rates(_)
+        | RequestPayload::Arrivals(_)
         | RequestPayload::NodeReport(_)
         | RequestPayload::TenantLoad(_)
         | RequestPayload::Settings(_)

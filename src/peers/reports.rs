@@ -1,4 +1,4 @@
-//! Requests for the figures that status pages show of other nodes. Nodes of earlier releases refuse them.
+//! Requests for the figures that status pages and findings need of other nodes. Nodes of earlier releases refuse them.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::{PeerError, Peers, unexpected_response};
 use crate::model::NodeId;
 use crate::proto::v1::{
-    NodeReport, NodeReportRequest, RequestPayload, ResponsePayload, SettingsReport, SettingsRequest, TenantLoadReply,
-    TenantLoadRequest,
+    ArrivalsReply, ArrivalsRequest, NodeReport, NodeReportRequest, RequestPayload, ResponsePayload, SettingsReport,
+    SettingsRequest, TenantLoadReply, TenantLoadRequest,
 };
 
 impl Peers {
@@ -24,6 +24,19 @@ impl Peers {
     pub async fn settings_report(&self, node: NodeId, timeout: Duration) -> Result<SettingsReport, PeerError> {
         match self.call(node, RequestPayload::Settings(SettingsRequest {}), timeout).await?.payload {
             Some(ResponsePayload::Settings(report)) => Ok(report),
+            _ => Err(unexpected_response(node)),
+        }
+    }
+
+    /// Fetches a page of the series that `node` has newly relabelled.
+    pub(crate) async fn arrivals(
+        &self,
+        node: NodeId,
+        request: ArrivalsRequest,
+        timeout: Duration,
+    ) -> Result<ArrivalsReply, PeerError> {
+        match self.call(node, RequestPayload::Arrivals(request), timeout).await?.payload {
+            Some(ResponsePayload::Arrivals(reply)) => Ok(reply),
             _ => Err(unexpected_response(node)),
         }
     }

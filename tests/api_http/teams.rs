@@ -84,6 +84,20 @@ async fn pushes_are_relabelled_once_and_equal_series_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn series_that_become_equal_on_different_nodes_are_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = TestNode::with_querier(dir.path(), &[("limits.drop_labels", "[pod]")], "none").await;
+    for (at, step) in [0_usize, 1, 0, 1].into_iter().zip(0_i64..) {
+        let sent = series(&[("__name__", "m"), ("pod", &at.to_string())], &[(now_ms() + step, 1.0)]);
+        assert_eq!(nodes[at].write(vec![sent]).await.status, 204);
+    }
+    await_text(&nodes[0], "/api/v1/cluster", "that reach different nodes").await;
+    for node in nodes.into_iter().rev() {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn relabelling_reads_the_tenant_from_a_label_that_is_not_stored() {
     let dir = tempfile::tempdir().unwrap();
     let rules = "[{source_labels: [__meta_tenant_id], target_label: team}]";

@@ -21,9 +21,9 @@ use crate::env::work::spawn;
 use crate::model::TenantId;
 use crate::peers::decompress_request;
 use crate::proto::v1::{
-    AppendRequest, ExchangeRequest, ExchangeResponse, FlushReply, FlushRequest, NodeReportRequest, RatesReply,
-    RatesRequest, RecoveryRequest, RequestPayload, ResponsePayload, RetentionReply, RetentionRequest, SettingsRequest,
-    StatusRequest,
+    AppendRequest, ArrivalsRequest, ExchangeRequest, ExchangeResponse, FlushReply, FlushRequest, NodeReportRequest,
+    RatesReply, RatesRequest, RecoveryRequest, RequestPayload, ResponsePayload, RetentionReply, RetentionRequest,
+    SettingsRequest, StatusRequest,
 };
 use crate::raft::{GroupId, Host};
 
@@ -110,6 +110,7 @@ async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<Reque
         },
         Some(RequestPayload::Recovery(request)) => recovery(roles, request).boxed().await,
         Some(RequestPayload::Queries(request)) => queries(&roles, &request),
+        Some(RequestPayload::Arrivals(request)) => arrivals(&roles, &request),
         Some(RequestPayload::Flush(FlushRequest {})) => flush(roles).boxed().await,
         Some(RequestPayload::ApplyDeletes(request)) => match roles.get() {
             Some(roles) => match roles.deleter.apply(request).boxed().await {
@@ -159,6 +160,11 @@ async fn settings(roles: Arc<OnceLock<Roles>>) -> ResponsePayload {
 fn queries(roles: &OnceLock<Roles>, request: &[u8]) -> ResponsePayload {
     let Some(roles) = roles.get() else { return ResponsePayload::Refusal("this node is still starting".into()) };
     query_lists::answer_peer(&roles.queries, request).map_or_else(ResponsePayload::Refusal, ResponsePayload::Queries)
+}
+
+fn arrivals(roles: &OnceLock<Roles>, request: &ArrivalsRequest) -> ResponsePayload {
+    let Some(roles) = roles.get() else { return ResponsePayload::Refusal("this node is still starting".into()) };
+    ResponsePayload::Arrivals(roles.ingest.shaping.arrivals(request))
 }
 
 async fn append(roles: Arc<OnceLock<Roles>>, request: AppendRequest) -> ResponsePayload {
