@@ -154,6 +154,11 @@ impl Limits {
         selectors.zip(self.periods().map(|periods| keep_of(periods, true)))
     }
 
+    /// The matchers of all retention rules.
+    pub(crate) fn retention_matchers(&self) -> impl Iterator<Item = &Matcher> {
+        self.retention_rules.0.iter().flat_map(|rule| &rule.matchers)
+    }
+
     /// The distinct keeps of the tenant's series, ascending.
     pub fn keeps(&self, is_rollup: bool) -> Vec<i64> {
         let mut keeps: Vec<i64> = self.periods().map(|periods| keep_of(periods, is_rollup)).collect();

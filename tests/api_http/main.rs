@@ -5,6 +5,7 @@
 mod access;
 mod access_matrix;
 mod across_tenants;
+mod advice;
 mod alertmanager;
 mod alerts;
 mod answers;

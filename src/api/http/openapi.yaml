@@ -589,6 +589,20 @@ paths:
       summary: The same, with the parameters also in a form
       parameters: *p_dry_run
       responses: *object_replies
+  /api/v1/advice/labels:
+    get:
+      tags: [status]
+      operationId: advice_labels
+      summary: Recording rules with fewer series that gave each reader of a metric the same answer, or in `withheld` why there are none
+      parameters: [*p_tenant, {name: metric, in: query, required: true, description: A metric's name, schema: {type: string}}]
+      responses: *object_replies
+  /api/v1/advice/sources:
+    get:
+      tags: [status]
+      operationId: advice_sources
+      summary: The scrape jobs that some metrics come from, and whether they are pushed
+      parameters: [*p_tenant, {name: metric, in: query, required: true, description: Up to 1000 names of metrics, schema: {type: array, items: {type: string}}}]
+      responses: *object_replies
   /api/v1/status/self_metrics:
     get:
       tags: [status]

@@ -7,13 +7,15 @@
 //!
 //! *Not here:* exchanging and saving records (`api::shared_use`), their format (`format.md`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::reads::{MAX_LABELS, Read};
-use crate::model::{METRIC_NAME, Matcher, TenantId};
+use super::reduction::Reduction;
+use crate::model::{LabelFilter, METRIC_NAME, Matcher, TenantId};
+use crate::promql::ast::AggregateOp;
 use crate::query::frontend::Queries;
 use crate::query::reader::Reader;
 
@@ -21,6 +23,8 @@ const MAX_BYTES: usize = 64 << 20;
 /// Of one tenant. Each may need a look-up before advice is given.
 const MAX_PATTERNS: usize = 500;
 const MAX_READERS: usize = 5;
+/// Of one metric. Each is evaluated twice before advice is given.
+const MAX_REDUCTIONS: usize = 16;
 const MAX_NAME_BYTES: usize = 128;
 /// A longer key stands for all metrics.
 const MAX_KEY_BYTES: usize = 4096;
@@ -37,9 +41,22 @@ pub(crate) struct Use {
     /// Like `labels`, each with the time of its last read.
     pub readers: BTreeMap<String, i64>,
     pub labels: BTreeMap<String, i64>,
+    /// All reads after `unknown_ms`, unless it `is_irreducible`.
+    #[serde(default)]
+    pub reductions: BTreeSet<Reduction>,
+    /// Some read is no reduction.
+    #[serde(default)]
+    pub is_irreducible: bool,
+    /// The last read that a release without reductions has recorded. Merging caps it at `last_ms`.
+    #[serde(default = "end_of_time")]
+    pub unknown_ms: i64,
     /// This node's count of changes at the last one of this record.
     #[serde(skip)]
     version: u64,
+}
+
+fn end_of_time() -> i64 {
+    i64::MAX
 }
 
 /// Tenant, key and use.
@@ -52,13 +69,27 @@ fn advance(time: &mut i64, to: i64) -> bool {
 
 impl Use {
     pub(crate) fn of(read: &Read<'_>, reader: Option<&str>, now_ms: i64) -> Self {
+        Self::restricted(read, reader, None, now_ms)
+    }
+
+    /// The labels of a reader's filter are needed like those of its query.
+    fn restricted(read: &Read<'_>, reader: Option<&str>, filter: Option<&LabelFilter>, now_ms: i64) -> Self {
+        let granting = filter.into_iter().flat_map(LabelFilter::parts).flatten().map(|matcher| &*matcher.name);
+        let granting = BTreeSet::from_iter(granting);
+        let reduction = read.reduction.clone().and_then(|mut reduction| {
+            reduction.labels.extend(granting.iter().map(|name| (*name).to_owned()));
+            // A rule's result has another name.
+            let are_kept = reduction.labels.iter().all(|name| name != METRIC_NAME && name.len() <= MAX_NAME_BYTES);
+            (are_kept && reduction.labels.len() <= MAX_LABELS).then_some(reduction)
+        });
         let names = read
             .labels
             .as_deref()
             .unwrap_or(&[ALL_LABELS])
             .iter()
             .copied()
-            .chain(read.matchers.iter().map(|m| &*m.name));
+            .chain(read.matchers.iter().map(|m| &*m.name))
+            .chain(granting);
         let names = names
             .filter(|name| *name != METRIC_NAME)
             .map(|name| if name.len() > MAX_NAME_BYTES { ALL_LABELS } else { name });
@@ -67,6 +98,9 @@ impl Use {
             last_ms: now_ms,
             readers: reader.into_iter().collect(),
             labels: names.map(|name| (name.to_owned(), now_ms)).collect(),
+            is_irreducible: reduction.is_none(),
+            reductions: reduction.into_iter().collect(),
+            unknown_ms: 0,
             version: 0,
         }
     }
@@ -74,6 +108,7 @@ impl Use {
     /// Returns whether `other` had news.
     pub(crate) fn merge(&mut self, other: &Self) -> bool {
         let mut is_news = advance(&mut self.last_ms, other.last_ms);
+        is_news |= advance(&mut self.unknown_ms, other.unknown_ms.min(other.last_ms));
         for (name, time) in &other.labels {
             let name = if self.labels.len() < MAX_LABELS || self.labels.contains_key(name) { name } else { ALL_LABELS };
             is_news |= advance(self.labels.entry(name.to_owned()).or_default(), *time);
@@ -87,12 +122,20 @@ impl Use {
             }
             is_news |= is_later && self.readers.contains_key(name);
         }
-        is_news
+        let known = (self.is_irreducible, self.reductions.len());
+        self.reductions.extend(other.reductions.iter().cloned());
+        self.is_irreducible |= other.is_irreducible || self.reductions.len() > MAX_REDUCTIONS;
+        if self.is_irreducible {
+            self.reductions.clear();
+        }
+        is_news || known != (self.is_irreducible, self.reductions.len())
     }
 
     fn bytes(&self, key: &str) -> usize {
-        // Most of it is the nodes of the two maps.
-        900 + key.len() + self.readers.keys().chain(self.labels.keys()).map(|name| 32 + name.len()).sum::<usize>()
+        let grouped = self.reductions.iter().flat_map(|reduction| &reduction.labels);
+        let names = self.readers.keys().chain(self.labels.keys()).chain(grouped);
+        // Most of it is the nodes of the maps and sets.
+        900 * (1 + self.reductions.len()) + key.len() + names.map(|name| 32 + name.len()).sum::<usize>()
     }
 }
 
@@ -151,7 +194,11 @@ impl Queries {
         selectors: impl IntoIterator<Item = &'a Vec<Matcher>>,
         label: Option<&'a str>,
     ) {
-        let reads = selectors.into_iter().map(|matchers| Read { matchers, labels: label.map(|label| vec![label]) });
+        let reads = selectors.into_iter().map(|matchers| Read {
+            matchers,
+            labels: label.map(|label| vec![label]),
+            reduction: label.and_then(|label| Reduction::new(AggregateOp::Group, std::iter::once(label), matchers)),
+        });
         // Any metric can give the values of a label.
         let reads = reads
             .filter(|read| label.is_none_or(|label| label != METRIC_NAME && read.name_matchers().next().is_some()));
@@ -167,7 +214,7 @@ impl MetricUse {
     pub(in crate::query) fn record(&self, tenant: &TenantId, reads: &[Read<'_>], reader: &Reader, now_ms: i64) {
         let members = tenant.members();
         for read in reads {
-            let used = Use::of(read, reader.name.as_deref(), now_ms);
+            let used = Use::restricted(read, reader.name.as_deref(), reader.filter.as_deref(), now_ms);
             for key in keys_of(read) {
                 members.iter().for_each(|member| self.records.lock().add(member.as_str(), &key, &used));
             }
@@ -273,8 +320,24 @@ mod tests {
     use super::*;
 
     fn read(all: &MetricUse, tenant: &str, metric: &str, now_ms: i64) {
-        let reads = [Read { matchers: &[Matcher::equal(METRIC_NAME, metric)], labels: None }];
+        let reads = [Read { matchers: &[Matcher::equal(METRIC_NAME, metric)], labels: None, reduction: None }];
         all.record(&TenantId::new(tenant).unwrap(), &reads, &Reader::UNRESTRICTED, now_ms);
+    }
+
+    #[test]
+    fn reductions_are_saved_and_bounded_and_their_absence_is_dated() {
+        let by = |label: usize| {
+            let matchers = [Matcher::equal(METRIC_NAME, "m"), Matcher::equal(&label.to_string(), "v")];
+            let reduction = Reduction::new(AggregateOp::Min, std::iter::empty(), &matchers);
+            let used = Use::of(&Read { matchers: &matchers, labels: Some(Vec::new()), reduction }, None, 1);
+            serde_json::from_value::<Use>(serde_json::json!(used)).unwrap()
+        };
+        let mut all = Use::default();
+        assert!((0..MAX_REDUCTIONS).all(|label| all.merge(&by(label))) && !all.merge(&by(0)) && !all.is_irreducible);
+        assert!(all.merge(&by(MAX_REDUCTIONS)) && all.is_irreducible && !all.merge(&by(0)));
+        assert_eq!(all.unknown_ms, 0);
+        all.merge(&serde_json::from_str::<Use>(r#"{"last_ms":7,"readers":{},"labels":{}}"#).unwrap());
+        assert_eq!(all.unknown_ms, 7);
     }
 
     #[test]

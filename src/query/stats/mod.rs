@@ -5,6 +5,7 @@
 pub(crate) mod metric_series;
 pub(crate) mod metric_use;
 pub(crate) mod reads;
+pub(crate) mod reduction;
 pub mod slow;
 #[doc(hidden)]
 pub mod statistics;

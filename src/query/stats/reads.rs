@@ -7,6 +7,7 @@
 
 use std::sync::LazyLock;
 
+use super::reduction::{Reduction, frees_labels};
 use crate::model::{METRIC_NAME, Matcher};
 use crate::promql::ast::{AggregateOp, Ast, Expr};
 
@@ -19,6 +20,8 @@ pub(crate) struct Read<'a> {
     pub matchers: &'a [Matcher],
     /// The needed labels besides those of the matchers; `None` stands for all.
     pub labels: Option<Vec<&'a str>>,
+    /// `None` if no recording rule can serve the read.
+    pub reduction: Option<Reduction>,
 }
 
 impl Read<'_> {
@@ -28,12 +31,14 @@ impl Read<'_> {
 }
 
 pub(crate) fn reads(ast: &Ast) -> Vec<Read<'_>> {
-    let (mut found, mut stack) = (Vec::new(), vec![(ast.root, None::<Vec<&str>>, false)]);
-    while let Some((id, mut labels, mut is_counted)) = stack.pop() {
+    let (mut found, mut stack) = (Vec::new(), vec![(ast.root, None::<Vec<&str>>, false, false)]);
+    // A reduction has a single selector, which is the next one that the walk reaches.
+    let mut reduction = None;
+    while let Some((id, mut labels, mut is_counted, mut is_in_subquery)) = stack.pop() {
         let mut named = Vec::new();
         match ast.expr(id) {
             Expr::Vector(selector) => {
-                let read = Read { matchers: &selector.matchers, labels };
+                let read = Read { matchers: &selector.matchers, labels, reduction: reduction.take() };
                 // A count of the series of all metrics, as on dashboards of cardinality, needs none of them.
                 let is_census =
                     is_counted && read.name_matchers().all(|matcher| matches!(&*matcher.value, "" | ".+" | ".*"));
@@ -41,9 +46,9 @@ pub(crate) fn reads(ast: &Ast) -> Vec<Read<'_>> {
                 continue;
             }
             Expr::Aggregate(all) => {
-                let frees = !all.without
-                    && matches!(all.op, AggregateOp::Sum | AggregateOp::Min | AggregateOp::Max | AggregateOp::Group);
-                (labels, is_counted) = (frees.then(Vec::new), all.op == AggregateOp::Count);
+                // The steps of a subquery may be closer than those of a rule.
+                reduction = Reduction::of(ast, all).filter(|_| !is_in_subquery);
+                (labels, is_counted) = (frees_labels(all).then(Vec::new), all.op == AggregateOp::Count);
                 named.extend(all.grouping.iter().map(|name| &**name));
             }
             Expr::Binary(binary) => {
@@ -56,7 +61,7 @@ pub(crate) fn reads(ast: &Ast) -> Vec<Read<'_>> {
                 is_counted = false;
             }
             Expr::Call(call) if call.function.name == "info" => {
-                found.push(Read { matchers: &*TARGET_INFO, labels: None });
+                found.push(Read { matchers: &*TARGET_INFO, labels: None, reduction: None });
                 labels = None;
             }
             Expr::Call(call) if call.function.name.starts_with("histogram_") || call.function.name == "scalar" => {
@@ -68,10 +73,11 @@ pub(crate) fn reads(ast: &Ast) -> Vec<Read<'_>> {
                     _ => None,
                 }))
             }
+            Expr::Subquery(_) => is_in_subquery = true,
             _ => {}
         }
         let labels = labels.map(|labels| [labels, named].concat()).filter(|labels| labels.len() <= MAX_LABELS);
-        stack.extend(ast.children(id).into_iter().map(|child| (child, labels.clone(), is_counted)));
+        stack.extend(ast.children(id).into_iter().map(|child| (child, labels.clone(), is_counted, is_in_subquery)));
     }
     found
 }
@@ -80,6 +86,21 @@ pub(crate) fn reads(ast: &Ast) -> Vec<Read<'_>> {
 mod tests {
     use super::*;
     use crate::promql::{ParseOptions, parse};
+
+    #[test]
+    fn only_a_direct_aggregation_of_one_metric_is_a_reduction() {
+        for (query, expected) in [
+            ("n + min((m)) + n", "- min -"),
+            ("max(sum by (a) (rate(m[5m] offset 1d)))", "sum"),
+            ("sum(m + 1) + sum(timestamp(m)) + avg(m) + sum without (a) (m)", "- - - -"),
+            ("sum(absent_over_time(m[5m])) + sum(rate(m[5m:])) + max_over_time(sum(m)[1h:1s])", "- - -"),
+            ("sum({__name__=~'m|n'}) + sum({a='b'})", "- -"),
+        ] {
+            let ast = parse(query, ParseOptions::default()).unwrap();
+            let found = reads(&ast).into_iter().map(|read| read.reduction.map_or("-".into(), |found| found.operator));
+            assert_eq!(Vec::from_iter(found).join(" "), expected, "{query}");
+        }
+    }
 
     #[test]
     fn only_what_cannot_change_a_result_is_unneeded() {

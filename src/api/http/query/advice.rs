@@ -3,7 +3,11 @@
 //! *Invariants:* a pattern counts for every metric that it can select. Rules count by their definitions, however seldom
 //! they run.
 //!
-//! *Not here:* recording reads (`query::stats::metric_use`).
+//! *Not here:* recording reads (`query::stats::metric_use`), proposing rules (`labels`, `sources`).
+
+pub(super) mod labels;
+mod proof;
+pub(super) mod sources;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -52,19 +56,22 @@ pub(super) async fn resolve(
     Ok(found)
 }
 
-/// `None` if some reader needs all labels.
+/// `None` if some reader needs all labels. Those of `guards` are needed even if nobody has read them.
 pub(super) async fn unread_labels(
     (querier, active): (&Querier, &ActiveQuery),
     metric: &str,
     used: &Use,
+    guards: &[Matcher],
 ) -> Result<Option<UnreadLabels>, Error> {
     if used.labels.contains_key(ALL_LABELS) {
         return Ok(None);
     }
     let (mut unread, mut left) = (UnreadLabels::default(), HashSet::new());
+    let mut needed = BTreeSet::from_iter(guards.iter().map(|guard| &*guard.name));
+    needed.extend(used.labels.keys().map(String::as_str));
     let visit = |labels: Labels| {
         let (read, other): (Vec<_>, Vec<_>) =
-            labels.iter().partition(|(name, _)| *name == METRIC_NAME || used.labels.contains_key(*name));
+            labels.iter().partition(|(name, _)| *name == METRIC_NAME || needed.contains(*name));
         unread.names.extend(other.into_iter().map(|(name, _)| name.to_owned()));
         unread.series += 1;
         left.insert(series_hash("", Labels::from_sorted(read.into_iter()).canonical()));

@@ -109,7 +109,8 @@ pub(super) struct StatsRequest {
     groups: Vec<KeyedGroup>,
     parse: ParseOptions,
     pub metric_use: Arc<MetricUse>,
-    includes_labels: bool,
+    /// If unread labels are wanted: the matchers that grant access.
+    label_guards: Option<Vec<Matcher>>,
     /// The node that answers.
     pub node: String,
     /// The statistic to sort by, and whether in descending order.
@@ -122,7 +123,7 @@ impl StatsRequest {
         reader: &Reader,
         tenant: &TenantId,
         order: Option<(StatsKey, bool)>,
-        includes_labels: bool,
+        label_guards: Option<Vec<Matcher>>,
     ) -> Result<Self, ApiError> {
         // Rules and readers belong to the whole tenant.
         if reader.filter.is_some() {
@@ -133,7 +134,7 @@ impl StatsRequest {
             groups,
             parse: app.rules.context.parse,
             metric_use,
-            includes_labels,
+            label_guards,
             node: app.process_info.node_name.clone(),
             order,
         })
@@ -179,8 +180,10 @@ impl StatsRequest {
             });
         }
         for (hit, stats) in all.iter_mut().take(page.end).skip(page.start) {
-            if self.includes_labels && (stats.rules > 0 || stats.last_queried_ms().is_some()) {
-                stats.unread_labels = advice::unread_labels((querier, active), &hit.name, &stats.used).await?;
+            if let Some(guards) = &self.label_guards
+                && (stats.rules > 0 || stats.last_queried_ms().is_some())
+            {
+                stats.unread_labels = advice::unread_labels((querier, active), &hit.name, &stats.used, guards).await?;
             }
         }
         Ok(all.into_iter().take(page.end).skip(page.start).map(|(hit, stats)| (hit.clone(), (hit.name, stats))).unzip())

@@ -46,6 +46,8 @@ pub(super) fn routes() -> Router<App> {
         .route("/cardinality/label_names", get(cardinality::label_names).post(cardinality::label_names))
         .route("/cardinality/label_values", get(cardinality::label_values).post(cardinality::label_values))
         .route("/relabel_dry_run", get(dry_run::dry_run).post(dry_run::dry_run))
+        .route("/advice/labels", get(advice::labels::advise))
+        .route("/advice/sources", get(advice::sources::locate))
         .route("/user_limits", get(cardinality::user_limits))
         // Responses that already have a `Content-Encoding` are not compressed again.
         .route("/read", post(read::read))

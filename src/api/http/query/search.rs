@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 
+use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
@@ -15,6 +16,7 @@ use serde::Serialize;
 
 use super::metric_metadata::MetricMetadata;
 use super::metric_stats::{MetricStats, StatsKey, StatsRecord, StatsRequest};
+use crate::api::http::access::WebConfig;
 use crate::api::http::app::App;
 use crate::api::http::body::{BODY_CHUNK_BYTES, ChunkedBody, body_of};
 use crate::api::http::params::Params;
@@ -63,6 +65,8 @@ struct SearchRequest {
 struct MetricDetails {
     metadata: MetricMetadata,
     stats: bool,
+    /// If unread labels are wanted: the matchers that grant access.
+    label_guards: Option<Vec<Matcher>>,
     /// The number of results to skip; only with `stats`, which gives the total.
     offset: usize,
 }
@@ -70,13 +74,15 @@ struct MetricDetails {
 /// `GET|POST /api/v1/search/metric_names`.
 pub(super) async fn metric_names(
     State(app): State<App>,
+    Extension(web): Extension<WebConfig>,
     reader: Reader,
     tenant: Tenants,
     params: Params,
 ) -> Result<Response, ApiError> {
     let stats = params.boolean("include_stats", false)?;
     let offset = if stats { params.number_within("offset", 0..=u32::MAX as usize)?.unwrap_or(0) } else { 0 };
-    let details = MetricDetails { metadata: MetricMetadata::of(&params, stats)?, stats, offset };
+    let label_guards = (stats && params.boolean("include_labels", false)?).then(|| web.access_matchers(&tenant.0));
+    let details = MetricDetails { metadata: MetricMetadata::of(&params, stats)?, stats, label_guards, offset };
     respond(&app, &reader, tenant, &params, "metric_names", SearchTarget::Values(METRIC_NAME.to_owned()), details).await
 }
 
@@ -127,7 +133,7 @@ async fn respond(
                 reader,
                 &tenant,
                 search_request.stats_order,
-                params.boolean("include_labels", false)?,
+                search_request.details.label_guards.clone(),
             )
             .await?,
         ),

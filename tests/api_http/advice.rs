@@ -1,0 +1,104 @@
+//! The rules that are proposed for unread labels, and the sources of metrics.
+
+use serde_json::{Value, json};
+
+use super::requests::series;
+use super::{TestNode, now_ms};
+
+/// Writes three pods for each of two teams. Their values double within a minute.
+async fn fill(node: &TestNode, metric: &str, values: [f64; 6]) {
+    let t = now_ms() - 400_000;
+    let pods = values.iter().enumerate().map(|(pod, value)| {
+        let name = pod.to_string();
+        let labels = [("__name__", metric), ("pod", name.as_str()), ("team", ["a", "b"][pod / 3])];
+        series(&labels, &[(t, *value), (t + 60_000, 2.0 * value)])
+    });
+    assert_eq!(node.write(pods.collect()).await.status, 204);
+}
+
+async fn advice_after(node: &TestNode, metric: &str, query: &str) -> Value {
+    fill(node, metric, [80.0, 2.0, 60.0, 1.0, 5.0, 7.0]).await;
+    node.data_as(None, "query", &[("query", query)]).await;
+    advice(node, metric).await
+}
+
+async fn advice(node: &TestNode, metric: &str) -> Value {
+    node.data_as(None, "advice/labels", &[("metric", metric)]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rules_compute_what_the_readers_compute() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    for (metric, query, rules) in [
+        ("free", "min(free) < 5", json!({"free:min": "min(free)"})),
+        ("open_count", "sum(open_count{team='a'})", json!({"open_count:sum": "sum by (team) (open_count)"})),
+        ("c", "sum(rate(c[10m])) / max(c)", json!({"c:sum_rate10m": "sum(rate(c[10m]))", "c:max": "max(c)"})),
+        ("a.b", "sum({'a.b'})", json!({"a.b:sum": "sum({\"a.b\"})"})),
+    ] {
+        assert_eq!(advice_after(&node, metric, query).await["rules"], rules, "{query}");
+    }
+    node.data_as(None, "query", &[("query", "min(free)"), ("extra_label", "team=a")]).await;
+    let stats = "/api/v1/search/metric_names?include_stats=true&match[]=free";
+    let (before, proposed) = (node.get(stats).await.body, advice(&node, "free").await);
+    assert_eq!(proposed["readers"][1], json!({"before": "min by (team) (free)", "after": "min by (team) (free:min)"}));
+    assert_eq!(node.get(stats).await.body, before, "a proof is no use");
+    node.set_rule_group("anonymous", "{name: g, rules: [{record: 'free:min', expr: min by (team) (free)}]}").await;
+    assert_eq!(advice(&node, "free").await, proposed, "the advice stays while it is followed");
+    let sources = node.data_as(None, "advice/sources", &[("metric", "free")]).await;
+    assert_eq!(json!([sources["pushed"], sources["jobs"]]), json!([true, []]));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn advice_that_could_change_an_answer_is_withheld() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    fill(&node, "taken:sum", [1.0; 6]).await;
+    node.set_rule_group("anonymous", "{name: g, rules: [{alert: A, expr: sum(ceil(ruled))}]}").await;
+    for (metric, query, reason) in [
+        ("a", "sum(a) + sum(abs(a))", "single series"),
+        ("ruled", "sum(ruled)", "single series"),
+        ("b", "sum by (__name__) (b)", "single series"),
+        ("c", "sum(rate(c[1s]))", "no result"),
+        ("d", "sum by (team) (d) + min(d) + max(d)", "save no series"),
+        ("e", "sum(e) + sum({__name__=~'e:.+'})", "pattern"),
+        ("taken", "sum(taken)", "exists already"),
+    ] {
+        let found = advice_after(&node, metric, query).await;
+        assert!(found["withheld"].as_str().is_some_and(|text| text.contains(reason)), "{query}: {found}");
+    }
+    // Only the evaluation shows that the sums of the teams lose the small values.
+    fill(&node, "wide", [1e30, 1.0, 1.0, -1e30, 1.0, 1.0]).await;
+    node.data_as(None, "query", &[("query", "sum(wide{team='a'}) / sum(wide)")]).await;
+    assert_eq!(advice(&node, "wide").await, json!({"withheld": "the rule would change the result of sum(wide)"}));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_decides_access_or_retention_is_kept_although_nobody_has_read_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("web.yml");
+    let access = r#"
+bearer_tokens: # each token is its name
+  root: 4813494d137e1631bba301d5acab6e7bb7aa74ce1185d456565ef51d737677b2
+  a: ca978112ca1bbdcafac231b39a23dc4da786eff8147c4e72b9807785afee48bb
+  other: d9298a10d1b0735837dc4bd85dac641b0f3cef27a47e5d53a54f2f3f5b2fcffa
+access:
+  a: {tenants: [anonymous], selectors: ['{team="a"}', '{__name__="public"}']}
+  other: {tenants: [other], selectors: ['{pod="1"}']}
+"#;
+    std::fs::write(&file, access).unwrap();
+    let retention = ("limits.retention_rules", r#"[{match: '{env="dev"}', keep: 30d, keep_1h: 1y}]"#);
+    let mut node =
+        TestNode::start_with(dir.path(), &[("web_config_file", file.to_str().unwrap()), retention], &[]).await;
+    let login = [(reqwest::header::AUTHORIZATION, "Bearer root".parse().unwrap())];
+    node.client = reqwest::Client::builder().no_proxy().default_headers(login.into_iter().collect()).build().unwrap();
+    assert_eq!(advice_after(&node, "m", "sum(m)").await["rules"], json!({"m:sum": "sum by (env, team) (m)"}));
+    let stats = node.get("/api/v1/search/metric_names?include_stats=true&include_labels=true").await.body;
+    assert!(stats.contains(r#""names":["pod"]"#), "{stats}");
+    assert_eq!(advice(&node, "m").await["keep_1h"], "100y");
+    let named = advice_after(&node, "public", "sum(public)").await;
+    assert_eq!(named["withheld"], "its access or its retention depends on its name");
+    node.stop().await;
+}
