@@ -1,4 +1,4 @@
-//! Rewrites blocks without their deleted samples and expired series, or in the current version, and finishes deletes.
+//! Rewrites blocks without deleted, expired or repeated samples, or in the current version, and finishes deletes.
 //!
 //! *Terms:*
 //! - *delete*: a request to delete series. The table records it, and readers hide its samples until they are removed.
@@ -21,6 +21,7 @@
 //!
 //! *Not here:* registering deletes (`ingest::delete`), deleting replaced files (`store::gc`).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,7 +44,7 @@ use crate::error::{Error, Kind};
 use crate::ingest::import::oldest_open_import;
 use crate::meta::editor::MAX_ATTEMPTS;
 use crate::model::time::DAY_MS;
-use crate::model::{Labels, TenantId};
+use crate::model::{BlockName, Labels, TenantId};
 use crate::store::catalog::delete::FINISHED_APP_ID;
 use crate::store::catalog::{Block, BlockTags, Delete, RemoveFile, TableChange, TableSnapshot};
 use crate::store::layout;
@@ -70,6 +71,8 @@ pub(super) enum Reason {
     Deletes { newest: u64 },
     /// The series that retention rules have made expire.
     Expired(SeriesExpiry),
+    /// These raw blocks have samples that lose against those of other blocks (`repeats`).
+    Repeats(BTreeSet<BlockName>),
     /// The block is older than `version`, or is a rollup that can gain the key samples of native histograms. Days that
     /// end after `ended_by_ms` are left to their merge.
     Outdated { version: Version, ended_by_ms: i64 },
@@ -81,6 +84,7 @@ impl Reason {
         match self {
             Self::Deletes { newest } => block.pending_deletes().any(|delete| delete.version <= *newest),
             Self::Expired(expiry) => expiry.is_due(table, block),
+            Self::Repeats(names) => !block.is_rollup() && names.contains(&block.name),
             Self::Outdated { version, ended_by_ms } => {
                 (block.is_outdated(*version) || (*version >= Version::V2 && lacks_key_samples(table, block)))
                     && period_start(block.tags.range.end, DAY_MS).saturating_add(DAY_MS) <= *ended_by_ms
@@ -92,10 +96,15 @@ impl Reason {
         matches!(self, Self::Outdated { .. })
     }
 
+    /// Whether the rewrite is for samples that readers no longer see.
+    fn is_removal(&self) -> bool {
+        matches!(self, Self::Deletes { .. } | Self::Expired(_))
+    }
+
     /// The expiry mark of a block after the rewrite.
     fn expiry_mark(&self, block: &Block) -> Option<u64> {
         match self {
-            Self::Deletes { .. } | Self::Outdated { .. } => block.tags.expiry_mark,
+            Self::Deletes { .. } | Self::Repeats(_) | Self::Outdated { .. } => block.tags.expiry_mark,
             Self::Expired(expiry) => expiry.mark(block),
         }
     }
@@ -219,9 +228,9 @@ impl Compactor {
             if is_among(&replaced, &block) {
                 continue;
             }
-            let inputs = self.open_without(view, std::slice::from_ref(&block), reason).await?;
+            let mut inputs = self.open_without(view, std::slice::from_ref(&block), reason).await?;
             let tags = BlockTags { expiry_mark: reason.expiry_mark(&block), ..rewritten_tags(view, &block) };
-            if !reason.is_upgrade() && !hides_anything(&inputs).await? {
+            if reason.is_removal() && !hides_anything(&inputs).await? {
                 let shard = block.tags.shard;
                 retagged.push((block, BlockTags { shard, ..tags }));
             } else if block.is_rollup() {
@@ -230,6 +239,9 @@ impl Compactor {
                 output = self.write_rollup(view, output, &unit, stored).await?;
                 replaced.extend(unit.stored);
             } else {
+                if matches!(reason, Reason::Repeats(_)) {
+                    inputs.extend(self.open_rivals(&view.table, &block).await?);
+                }
                 let spec = OutputSpec { tags, length: period_length(&block) };
                 output = write_raw(output, inputs, spec).await?;
                 replaced.push(block);
@@ -248,7 +260,7 @@ impl Compactor {
             }
         }
         let actions = retagged.iter().flat_map(|(block, tags)| view.table.retag(block, tags)).collect();
-        let deletes_samples = !reason.is_upgrade() || replaced.iter().any(|block| block.has_pending_deletes());
+        let deletes_samples = reason.is_removal() || replaced.iter().any(|block| block.has_pending_deletes());
         let removes = removes(&view.table, &replaced, deletes_samples);
         let transactions = match reason {
             Reason::Expired(expiry) if !replaced.is_empty() => {

@@ -8,7 +8,7 @@
 //! 1. Remove expired blocks.
 //! 2. Merge blocks, oldest period first.
 //! 3. Write and merge rollups.
-//! 4. Remove expired series and deleted samples from the other blocks.
+//! 4. Remove expired series, deleted samples and repeated samples from the other blocks.
 //! 5. When all tables are done, rewrite blocks of an older version for a while, newest first.
 //!
 //! *Invariants:*
@@ -17,12 +17,12 @@
 //!
 //! *Not here:* the jobs (`job`), sharing them (`scheduler`), committing them (`commit`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -33,7 +33,7 @@ use super::job::{Ready, Stage};
 use super::output::{Output, OutputSpec};
 use super::plan::Eligibility;
 use super::precedence::UnflushedTimes;
-use super::scheduler::Pass;
+use super::scheduler::{Pass, Turn};
 use super::series_expiry::SeriesExpiry;
 use super::{CompactError, Metrics};
 use crate::block::{PieceCache, Scratch};
@@ -131,6 +131,8 @@ pub struct Compactor {
     pub passes: AtomicU64,
     /// Unreadable blocks. Missing blocks are skipped until the next pass, and corrupt blocks until the node restarts.
     pub quarantined: Mutex<BTreeMap<BlockName, Kind>>,
+    /// Fingerprints of the overlapping pairs of blocks that were found to share no sample.
+    pub(crate) without_repeats: Mutex<BTreeMap<TenantId, BTreeSet<u64>>>,
     /// For each tenant whose retention differs on another node: when the mismatch was first seen or last logged.
     pub retention_mismatches: Mutex<BTreeMap<TenantId, Duration>>,
     /// Whether the last pass found retention paused, so that each pause is logged once.
@@ -249,7 +251,8 @@ impl Compactor {
         let expire_series = retention.map(|retention| Stage::Rewrite(Reason::Expired(SeriesExpiry::new(retention))));
         let none_held = Ready { eligibility, is_held: Arc::new(|_: &Block| false) };
         let merges = [Stage::Merge(none_held.clone()), Stage::RollUp(none_held)];
-        let has_jobs = merges.iter().chain(&expire_blocks).chain(&expire_series).any(|s| self.has_job(&view.table, s));
+        let has_jobs = merges.iter().chain(&expire_blocks).chain(&expire_series).any(|s| self.has_job(&view.table, s))
+            || !self.uncompared(&view.table, eligibility).is_empty();
         if !has_jobs && view.table.deletes().is_empty() && !self.has_numbers_to_decide(&view) {
             return Ok(is_outdated);
         }
@@ -264,9 +267,19 @@ impl Compactor {
         self.run_stage(&mut turn, &Stage::RollUp(ready)).await?;
         self.run_retention(&mut turn, expire_series, &limits).await?;
         self.clean_up(&mut turn, is_forced).await?;
+        self.remove_repeats(&mut turn, eligibility).boxed().await?;
         self.decide_numbers(tenant).await?;
         pass.summary.lock().elsewhere += u64::from(turn.is_elsewhere);
         Ok(is_outdated && !turn.is_elsewhere)
+    }
+
+    async fn remove_repeats(&self, turn: &mut Turn<'_>, eligibility: Eligibility) -> Result<(), CompactError> {
+        let Some(view) = self.view(turn.tenant).await? else { return Ok(()) };
+        let blocks = self.blocks_with_repeats(&view.table, eligibility).await?;
+        if blocks.is_empty() {
+            return Ok(());
+        }
+        self.run_stage(turn, &Stage::Rewrite(Reason::Repeats(blocks))).await
     }
 
     fn upgrade_stage(&self, eligibility: Eligibility) -> Stage {

@@ -36,7 +36,7 @@ pub(super) struct InputBlock {
 }
 
 impl InputBlock {
-    fn error(&self, source: block::Error) -> CompactError {
+    pub(super) fn error(&self, source: block::Error) -> CompactError {
         CompactError::Block { block: self.name.clone(), source }
     }
 }

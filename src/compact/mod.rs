@@ -44,6 +44,7 @@ mod parts;
 #[doc(hidden)]
 pub mod plan;
 pub(crate) mod precedence;
+mod repeats;
 mod rollup;
 mod rollup_plan;
 mod scheduler;

@@ -97,6 +97,12 @@ pub(super) fn hashes_of(block: &Block) -> Hashes {
     from_stats().unwrap_or(ALL_HASHES)
 }
 
+/// Bounds of the metric names in a block, if the catalog has them.
+pub(super) fn metrics_of(block: &Block) -> Option<RangeInclusive<String>> {
+    let stats: Value = serde_json::from_str(series_file(block)?.stats.as_deref()?).ok()?;
+    Some(stats["minValues"]["metric"].as_str()?.to_owned()..=stats["maxValues"]["metric"].as_str()?.to_owned())
+}
+
 /// Whether a block may hold a series of `hashes`.
 pub(super) fn may_hold(block: &Block, hashes: &Hashes) -> bool {
     let overlaps = |own: Hashes| own.start() <= hashes.end() && hashes.start() <= own.end();

@@ -14,7 +14,7 @@
 //! - A period longer than a day is merged only if it fits in one block and at least 1/16 of its samples are outside
 //!   its largest block. A few late samples therefore do not cause four weeks to be rewritten.
 //!
-//! *Not here:* dividing a period into parts (`parts`), running jobs (`job`).
+//! *Not here:* dividing a period into parts (`parts`), running jobs (`job`), duplicates in unmerged blocks (`repeats`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -206,7 +206,7 @@ pub(super) fn period_length(block: &Block) -> i64 {
 }
 
 /// Whether two blocks come from one compaction. Jobs of different periods may have the same sequence number.
-fn are_siblings(a: &Arc<Block>, b: &Arc<Block>) -> bool {
+pub(super) fn are_siblings(a: &Arc<Block>, b: &Arc<Block>) -> bool {
     let origin = |block: &Block| (block.tags.window_start, block.tags.sequence);
     Arc::ptr_eq(a, b) || (!is_ingested(a) && !is_ingested(b) && origin(a) == origin(b))
 }

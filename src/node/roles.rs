@@ -220,6 +220,7 @@ impl Components {
             pass_lock: tokio::sync::Mutex::default(),
             passes: Default::default(),
             quarantined: Default::default(),
+            without_repeats: Default::default(),
             retention_mismatches: Default::default(),
             is_retention_paused: Default::default(),
         }

@@ -8,7 +8,7 @@ use parquet::record::reader::RowIter;
 
 use super::fits;
 use crate::life::Life;
-use crate::machine::{DAY, MINUTE};
+use crate::machine::MINUTE;
 use crate::model::{Key, STALE, State, Values};
 use crate::wire;
 
@@ -20,20 +20,6 @@ pub(super) struct Table {
     log: Vec<(String, Option<String>)>,
     /// By the file of their values.
     points: BTreeMap<String, Vec<(Key, i64)>>,
-}
-
-impl Table {
-    /// Leaves out the repeats that no compaction removes: a block of several days is not rewritten for a few samples.
-    fn merged(&self, stored: &Values) -> Vec<(Key, i64)> {
-        let is_long = |points: &[(Key, i64)]| points.iter().any(|(key, _)| key.at / DAY != points[0].0.at / DAY);
-        let (long, short): (Vec<_>, Vec<_>) = self.points.values().partition(|points| is_long(points));
-        let mut all = Vec::from_iter(long.into_iter().flatten().copied());
-        let settled = Values::from_iter(all.iter().copied().filter(|(key, value)| stored.get(key) == Some(value)));
-        for points in short {
-            all.extend(points.iter().filter(|(key, _)| 16 * points.len() > stored.len() || !settled.contains_key(key)));
-        }
-        all
-    }
 }
 
 fn integer(field: &Field) -> Option<i64> {
@@ -109,7 +95,7 @@ impl Life {
                 table.points.insert(file.clone(), points);
             }
         }
-        self.readers.tables.entry(tenant).or_insert(table).merged(&self.model.values)
+        self.readers.tables.entry(tenant).or_insert(table).points.values().flatten().copied().collect()
     }
 
     /// The log in the bucket follows the cluster's catalog in the background.
