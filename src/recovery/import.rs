@@ -108,7 +108,7 @@ impl Recovery {
         while let Some(result) = results.next().await {
             outcome = outcome.and(result.map(|count| samples += count));
         }
-        self.restore_settings(metadata).await?;
+        self.restore_settings(self.without_deleted_metadata(metadata).await?).await?;
         outcome.map(|()| samples)
     }
 

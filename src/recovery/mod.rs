@@ -24,6 +24,7 @@ mod import;
 pub(crate) mod key;
 mod left_behind;
 pub(crate) mod loss;
+mod metadata;
 mod mirror;
 pub(crate) mod objects;
 mod own_metrics;

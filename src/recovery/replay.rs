@@ -92,7 +92,7 @@ impl Recovery {
 
     /// The cluster's settings, with the receivers that still wait for their key.
     pub(crate) async fn archived_settings(&self) -> Result<Settings, Error> {
-        let mut settings = Settings::read(&self.source).await?;
+        let mut settings = self.without_deleted_metadata(Settings::read(&self.source).await?).await?;
         for (source, _) in self.other_sources().await? {
             if source.name.ends_with(RECEIVERS) {
                 for (tenant, locked) in Settings::read(&source).await?.tenants {
@@ -174,7 +174,8 @@ impl Recovery {
         if objects.is_empty() {
             return Ok(());
         }
-        let locked = self.restore_settings(Settings::read(source).await?).await?;
+        let settings = self.without_deleted_metadata(Settings::read(source).await?).await?;
+        let locked = self.restore_settings(settings).await?;
         if !locked.tenants.is_empty() {
             tracing::warn!(
                 tenants = locked.tenants.len(),

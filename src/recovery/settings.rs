@@ -17,10 +17,9 @@ use crate::alerting::replicated::command::{Command, SetGroup};
 use crate::alerting::{AlertingStateHandle, Definition, GroupKey, GroupOrigin};
 use crate::codec::{ByteReader, Malformed};
 use crate::error::{Error, Kind};
-use crate::head::Head;
 use crate::meta::{self, editor::to_error, tenant_limits};
 use crate::model::time::format_time;
-use crate::model::{Batch, Labels, MetadataRow, MetricType, TenantId};
+use crate::model::{Batch, Labels, TenantId};
 use crate::proto::alerting::{ChangePushed, PushAction};
 use crate::proto::alertmanager::{PutSilences, SetConfig};
 use crate::proto::archive::tenant_settings::Receivers;
@@ -54,18 +53,6 @@ impl Settings {
         }
         meta.limits.iter().for_each(|(tenant, limits)| all.tenant(tenant).limits.clone_from(limits));
         all.tenants.retain(|_, settings| *settings != TenantSettings::default());
-        all
-    }
-
-    pub(super) fn metadata_of(head: &Head) -> Self {
-        let mut all = Self::default();
-        for (_, tenant) in head.tenants() {
-            // A restore sends the rows in this order, so the newest goes last.
-            for MetadataRow { metric, kind, help, unit } in head.metadata(tenant, None).into_iter().rev() {
-                let [metric, help, unit] = [metric, help, unit].map(|text| text.to_string());
-                all.tenant(tenant).metadata.push(Metadata { metric, kind: kind as u32, help, unit });
-            }
-        }
         all
     }
 
@@ -261,13 +248,7 @@ impl Recovery {
                 self.propose(&group).await?;
             }
         }
-        let row = |Metadata { metric, kind, help, unit }| MetadataRow {
-            metric: metric.into(),
-            kind: MetricType::from_wire(kind.into()),
-            help: help.into(),
-            unit: unit.into(),
-        };
-        let mut batch = Batch { metadata: settings.metadata.into_iter().map(row).collect(), ..Batch::default() };
+        let mut batch = Batch { metadata: settings.metadata.iter().map(Metadata::row).collect(), ..Batch::default() };
         if !batch.metadata.is_empty() {
             self.ingest.store(tenant, &mut batch, Default::default()).boxed().await.map_err(to_error)?;
         }
