@@ -16,7 +16,7 @@ use super::BackfillArgs;
 use super::server::{exit_code, run_async};
 use crate::cli::columns::printable;
 use crate::cli::query::time;
-use crate::cli::server::client;
+use crate::cli::server::{client, send};
 use crate::env::{Clock, SystemClock};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -94,7 +94,7 @@ async fn send_request(args: &BackfillArgs, method: Method, query: &str) -> anyho
     if let Some(tenant) = &args.server.tenant {
         request = request.header("X-Scope-OrgID", tenant);
     }
-    let response = request.send().await.with_context(|| format!("requesting {url}"))?;
+    let response = send(request).await.with_context(|| format!("requesting {url}"))?;
     let (status, body) = (response.status(), response.text().await?);
     let mut response: Value = serde_json::from_str(&body).unwrap_or_default();
     if !status.is_success() {

@@ -16,7 +16,7 @@ use reqwest::{Method, StatusCode};
 
 use super::{ServerArgs, SyncArgs};
 use crate::cli::columns::printable;
-use crate::cli::server::{client, without_passwords};
+use crate::cli::server::{client, send, without_passwords};
 use crate::env::work::WaitFor;
 use crate::promql::ParseOptions;
 use crate::rules::file::{FileOptions, GroupSpec, read, read_listing};
@@ -199,7 +199,7 @@ impl<'a> RulesClient<'a> {
         if let Some(body) = body {
             request = request.header("Content-Type", "application/yaml").body(body);
         }
-        let response = request.send().await.with_context(|| format!("requesting {url}"))?;
+        let response = send(request).await.with_context(|| format!("requesting {url}"))?;
         let (status, text) = (response.status(), response.text().await?);
         match status {
             StatusCode::NOT_FOUND if method != Method::POST => Ok(None),

@@ -171,6 +171,16 @@ impl Life {
         self.await_ready(&self.members.clone());
     }
 
+    /// Takes the step's events, each with the number of rounds until it is due.
+    pub(crate) fn suspend_events(&mut self) -> Vec<(u64, Event)> {
+        let now = self.scheduler.rounds;
+        self.events.drain(..).map(|(round, event)| (round.saturating_sub(now), event)).collect()
+    }
+
+    pub(crate) fn resume_events(&mut self, events: Vec<(u64, Event)>) {
+        self.events.extend(events.into_iter().map(|(rounds, event)| (self.scheduler.rounds + rounds, event)));
+    }
+
     /// Whether a mishap is still to strike in this step.
     pub(crate) fn has_mishap(&self) -> bool {
         self.events.iter().any(|(_, event)| *event != Event::Write)

@@ -247,6 +247,23 @@ fn a_take_over_during_a_reshard_repeats_no_delete() {
         .assert_faultless();
 }
 
+/// The export is less than a sixteenth of the block that has its samples already.
+#[test]
+fn sql_counts_a_few_imported_samples_once() {
+    Outcome::of("1001 write:996 export:1 write:58 write:222 tidy:1 import_export:1 tidy:1", 0).assert_faultless();
+}
+
+/// The archive has not seen the delete.
+#[test]
+fn a_take_over_revives_no_deleted_metadata() {
+    Outcome::of("1000 write:1 configure:1 flush:1 delete_tenant:1 take_over:1", 0).assert_faultless();
+}
+
+#[test]
+fn a_log_repair_and_a_backfill_harm_no_sample() {
+    Outcome::of("1001 write:58 backfill:1 repair_log:1 tidy:1", 0).assert_faultless();
+}
+
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
 #[test]
 fn one_life_shrunk() {

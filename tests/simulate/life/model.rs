@@ -160,6 +160,8 @@ pub(crate) struct Model {
     pub(crate) untidy: BTreeSet<&'static str>,
     /// The series of which a delete has taken only a part.
     pub(crate) cut: BTreeSet<(&'static str, Series)>,
+    /// The metadata whose delete is in a table's log. No recovery may bring it back, whatever copies exist.
+    pub(crate) erased: BTreeSet<Key>,
     absent: Vec<Absent>,
     last_value: i64,
     /// The last value of the day before yesterday, and that of yesterday.
@@ -173,6 +175,8 @@ impl Model {
     }
 
     pub(crate) fn end_day(&mut self) {
+        // The sweep may trim the logs.
+        self.erased.clear();
         self.last_of_days = [self.last_of_days[1], FIRST_VALUE + self.last_value];
     }
 
@@ -237,6 +241,12 @@ impl Model {
         self.unarchived.retain(|key, _| !covers(key));
     }
 
+    pub(crate) fn erase_metadata(&mut self, tenant: &str) {
+        self.keys(tenant, Kind::Metadata).into_iter().for_each(|key| self.set(key, None));
+        let sent = self.ever.iter().map(|(key, _)| *key);
+        self.erased.extend(sent.filter(|key| key.tenant == tenant && key.kind == Kind::Metadata));
+    }
+
     /// Offers the values for whose absence no other reason is left.
     pub(crate) fn lift(&mut self, reason: Reason) {
         for absent in &mut self.absent {
@@ -264,6 +274,7 @@ impl Model {
 
     /// Without the tables' logs, an old directory may bring back what was deleted: at once, or with the delete's undo.
     pub(crate) fn forget_deletes(&mut self) {
+        self.erased.clear();
         let mut undeleted = Vec::new();
         for absent in &mut self.absent {
             if let Some(directories) = absent.directories().filter(|_| absent.reasons.len() > 1) {
@@ -284,7 +295,7 @@ impl Model {
         }
     }
 
-    /// The archive adds what a survivor lacks, and so the metadata of which it has missed the delete.
+    /// The archive adds what a survivor lacks, and so the metadata of which it and the logs lack the delete.
     pub(crate) fn revive_unarchived_metadata(&mut self) {
         for (key, earlier) in self.unarchived.iter().filter(|(key, _)| key.kind == Kind::Metadata) {
             self.state.options(*key).extend(earlier.iter().filter(|option| option.is_some()));

@@ -240,7 +240,7 @@ pub(super) fn delete_tenant(life: &mut Life) -> Option<()> {
     require(!life.model.keys(life.tenant, Kind::Sample).is_empty())?;
     life.events.retain(|(_, event)| *event != Event::Write);
     remove(life, "POST /compactor/delete_tenant", |_| true);
-    life.model.keys(life.tenant, Kind::Metadata).into_iter().for_each(|key| life.model.set(key, None));
+    life.model.erase_metadata(life.tenant);
     Some(())
 }
 

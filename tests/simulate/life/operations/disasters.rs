@@ -66,7 +66,9 @@ pub(super) fn restore_tenant(life: &mut Life) -> Option<()> {
         "restore --from {BACKUPS} --at {} --tenant {tenant} {name} {settings} --yes --url $URL",
         backup.time
     ));
-    life.model.offer(&saved.as_tenant(target));
+    let restored = saved.as_tenant(target);
+    life.model.erased.retain(|key| !restored.0.contains_key(key));
+    life.model.offer(&restored);
     Some(())
 }
 
@@ -350,11 +352,11 @@ fn recover_after(life: &mut Life, outage: fn(&mut Life)) -> Option<()> {
     require(life.members.len() > 1)?;
     let (survivor, toggles) = (life.dice.among(&life.members), life.dice.percent(40));
     // The survivor must have caught up, so the step's events wait until the disks are lost.
-    let (events, first_round) = (std::mem::take(&mut life.events), life.scheduler.rounds);
+    let events = life.suspend_events();
     settle(life);
     life.await_pager();
     life.sleep(2 * SECOND);
-    life.events.extend(events.into_iter().map(|(round, event)| (round - first_round + life.scheduler.rounds, event)));
+    life.resume_events(events);
     abandon(life, life.members.iter().copied().filter(|node| *node != survivor).collect());
     if (life.members.len(), life.copies) != (3, 3) {
         life.model.lose_unarchived();

@@ -3,6 +3,7 @@
 mod cluster;
 mod data;
 mod disasters;
+mod repairs;
 
 use crate::life::{Dice, Life};
 use crate::model::{Key, Reason, State};
@@ -51,6 +52,8 @@ pub(crate) const ALL: &[(&str, usize, Operation)] = &[
     ("take_over", 3, disasters::take_over),
     ("recover", 5, disasters::recover),
     ("import_directories", 5, disasters::import_directories),
+    ("repair_log", 2, repairs::repair_log),
+    ("backfill", 3, repairs::backfill),
 ];
 
 /// Only scripts name these.

@@ -76,7 +76,8 @@ fn assert_same(view: &str, seen: &Values, expected: &Values) {
 
 impl Life {
     pub(crate) fn compare_views(&mut self) {
-        self.model.values = self.expect_on(self.any_member(), "the cluster", &self.model.state.clone());
+        let expected = self.model.state.only(|key| !self.model.erased.contains(key));
+        self.model.values = self.expect_on(self.any_member(), "the cluster", &expected);
         self.model.state = State::exactly(&self.model.values);
         let table = self.model.table();
         for tenant in TENANTS {
