@@ -38,7 +38,7 @@ export const SCREENS = [
   {
     name: 'metrics', title: 'Metrics', section: 'Ask', icon: 'metrics', key: 'm', federated: true, scope: 'team',
     files: [
-      'metrics/metrics.js', 'metrics/metrics.css', 'metrics/details.js', 'metrics/suggest.js', 'core/relabel.js',
+      'metrics/metrics.js', 'metrics/metrics.css', 'metrics/details.js', 'metrics/suggest.js', 'parts/advice.js',
       'parts/range.js', ...RANGE_QUERIES, ...GRAPHS, ...FIGURES,
     ],
   },
@@ -84,7 +84,7 @@ export const SCREENS = [
     name: 'storage', title: 'Storage and cost', section: 'System', icon: 'storage', scope: 'tenant',
     files: [
       'storage/storage.js', 'storage/storage.css', 'storage/usage.js', 'storage/unused.js', 'storage/blocks.js',
-      'storage/deletes.js', 'storage/trend.js', 'core/relabel.js', 'parts/range.js', ...FIGURES,
+      'storage/deletes.js', 'storage/trend.js', 'parts/advice.js', 'parts/range.js', ...FIGURES,
     ],
   },
   {

@@ -5,21 +5,21 @@
  * *Not here:* the list (metrics.js), deleting (storage/deletes.js).
  */
 
-import { Fragment, h } from '../vendor/libs.js';
+import { Fragment, h, useState } from '../vendor/libs.js';
 import { call, maySee, search, tenants, useLoad } from '../core/api.js';
 import { formatCount, formatNumber } from '../core/format.js';
 import { boundsUnit, unitOf } from '../core/meaning.js';
 import { formatMatcher, selector } from '../core/promql.js';
-import { dropRule } from '../core/relabel.js';
 import { currentRange, href, hrefWith, param, params } from '../core/state.js';
 import { roundStep, secondsOf, toDuration } from '../core/time.js';
 import { QueryGraph } from '../graph/graph.js';
 import { mayDelete } from '../parts/actions.js';
-import { Age, loaded, Query, Snippet, When } from '../parts/content.js';
+import { Age, loaded, Query, When } from '../parts/content.js';
 import { Button } from '../parts/controls.js';
 import { Facts, Inspector, Meter, Section } from '../parts/figures.js';
 import { matchers } from '../parts/params.js';
 import { refreshes } from '../parts/range.js';
+import { DropRules, loadUndroppable } from '../parts/advice.js';
 import { suggest } from './suggest.js';
 
 /**
@@ -98,6 +98,20 @@ function Preview({ metric, suggestion: { title, query, view }, range }) {
     loaded(load, (unit) => h(QueryGraph, { label: title, query, range, unit, asHeatmap, height: 150 })));
 }
 
+/** @param {{name: string}} props */
+function DropAdvice({ name }) {
+  return loaded(useLoad(loadUndroppable, []), (names) => names.includes(name) || name.startsWith('metrolith_')
+    ? h('p', { class: 'muted' }, 'A rule, a scrape or a node writes this metric itself, without relabelling.')
+    : h(DropRules, { metrics: [name] }));
+}
+
+/** Looks for the metric's source only once it is opened. @param {{name: string}} props */
+function StopSending({ name }) {
+  const [wasOpened, setOpened] = useState(false);
+  return h('details', { onToggle: () => setOpened(true) },
+    h('summary', null, 'Stop sending this metric'), wasOpened && h(DropAdvice, { name }));
+}
+
 /** @param {{metric: Metric, queriedSince: number}} props */
 function Use({ metric, queriedSince }) {
   const { name, rules, rule_names: names, last_queried: lastQueried } = metric;
@@ -111,9 +125,7 @@ function Use({ metric, queriedSince }) {
       ['Readers', Object.keys(metric.readers).join(', ') || 'none'],
       ['Queried', ago(lastQueried) || ['not since ', h(When, { time: queriedSince })]],
     ] }),
-    h('details', null, h('summary', null, 'Stop sending this metric'), h('div', { class: 'stack' },
-      h('p', { class: 'muted small' }, 'Add this to remote_write in Prometheus. It drops all series of the metric.'),
-      h(Snippet, { text: dropRule([name]) }))));
+    rules === 0 && !lastQueried && maySee('tenant') && tenants.value.length <= 1 && h(StopSending, { name }));
 }
 
 /** @param {Awaited<ReturnType<typeof loadMetric>>} found */

@@ -3,19 +3,19 @@
  * that save them.
  *
  * *Invariants:* the view says since when queries are known; the rule drops only ticked metrics.
- * *Not here:* dropping, which the sender does.
+ * *Not here:* the rules (parts/advice.js).
  */
 
 import { Fragment, h } from '../vendor/libs.js';
 import { call, MAX_ROWS, search, useLoad } from '../core/api.js';
 import { formatBytes, formatCount, formatNumber } from '../core/format.js';
 import { escapeRegex, selector } from '../core/promql.js';
-import { dropRule, sumRule } from '../core/relabel.js';
 import { href, now, params, setParams, toggled } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
-import { Age, Empty, loaded, Notice, RowLink, Snippet, table } from '../parts/content.js';
+import { Age, Empty, loaded, Notice, RowLink, table } from '../parts/content.js';
 import { Card, Footnote, formatCost } from '../parts/figures.js';
 import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
+import { DropRules, loadUndroppable, RecordingSteps } from '../parts/advice.js';
 import { WEEK } from './trend.js';
 import { approximately } from './usage.js';
 
@@ -23,16 +23,16 @@ import { approximately } from './usage.js';
 
 /** Queries that are known for less time may miss a monthly report. */
 const RELIABLE_SECONDS = 30 * 86_400;
+/** A proof evaluates each reader of a metric twice. */
+const MAX_PROOFS = 20;
 
 /** @param {AbortSignal} signal */
 async function loadUnused(signal) {
   /** @type {import('./usage.js').Usage} */
   const usage = await call('status/usage', { by: 'metric', start: now() - WEEK, limit: MAX_ROWS }, { signal });
-  /** @type {{groups: {rules: {name: string}[]}[]}} */
-  const { groups } = await call('rules', { type: 'record' }, { signal });
-  // No sender can drop what the rules write, or what a node ingests about itself.
-  const written = ['ALERTS', 'ALERTS_FOR_STATE', ...groups.flatMap(({ rules }) => rules.map(({ name }) => name))];
+  const written = await loadUndroppable(signal);
   const names = usage.rows.map(({ name }) => escapeRegex(name)).join('|');
+  // No sender can drop what a node ingests about itself.
   const match = names
     && selector('', [{ name: '__name__', op: '=~', value: names }, { name: 'job', op: '!=', value: 'metrolith' }]);
   // The search covers the last hour, and so leaves out metrics that are no longer sent.
@@ -44,8 +44,8 @@ async function loadUnused(signal) {
   const reducible = usage.rows.flatMap(({ name, bytes }) => {
     const unread = results.find((metric) => metric.name === name)?.unread_labels;
     const series = unread ? unread.series - unread.series_left : 0;
-    return series > 0 ? [{ name, series, bytes: bytes * series / unread.series, labels: unread.names }] : [];
-  }).sort((a, b) => b.bytes - a.bytes).slice(0, PAGE_SIZE);
+    return series > 0 ? [{ name, bytes, saved: bytes * series / unread.series }] : [];
+  }).sort((a, b) => b.saved - a.saved).slice(0, MAX_PROOFS);
   return { usage, rows: usage.rows.filter(({ name }) => isUnused(name)), since, reducible };
 }
 
@@ -58,11 +58,9 @@ function Saving({ rows }) {
     ? h('p', { class: 'muted' }, 'Tick metrics to see the saving and the rule that drops them.')
     : [
       h('p', null, `Dropping ${formatCount(rows.length, 'metric')} saves about `, h('b', null, formatBytes(bytes)),
-        ` a week and ${formatCount(sum((row) => row.series ?? 0), 'series', 'series')}.`,
+        ` a week and ${formatCount(sum((row) => row.series ?? 0), 'series', 'series')}. Stored samples stay.`,
         cost && ` Each such week costs ${cost} a month to keep.`),
-      h('p', { class: 'muted' }, 'Add this to remote_write in Prometheus, or as metric_relabel_configs to the ',
-        'limits of the tenant. Stored samples stay.'),
-      h(Snippet, { text: dropRule(rows.map(({ name }) => name)) }),
+      h(DropRules, { metrics: rows.map(({ name }) => name) }),
     ]);
 }
 
@@ -83,17 +81,39 @@ function unusedTable(rows, estimated) {
   ] });
 }
 
-/** @param {{rows: {name: string, series: number, bytes: number, labels: string[]}[]}} props */
-function UnreadLabels({ rows }) {
-  return h(Card, { title: 'Labels that no reader needs', remark: 'What the metric would save without them' },
-    table({ label: 'Unread labels', rows, rowKey: ({ name }) => name, columns: [
-      { title: 'Metric', cell: ({ name, labels }) => h('details', null,
-        h('summary', null, `${name}: ${labels.join(', ')}`), h(Snippet, { text: sumRule(name, labels) })) },
-      { title: 'Series', numeric: true, wide: true, cell: ({ series }) => formatNumber(series) },
-      { title: approximately('Bytes', true), numeric: true, cell: ({ bytes }) => formatBytes(bytes) },
-    ] }),
-    h(Footnote, null, 'Dropping these labels would mix series. Remove them in the program, or record what its ',
-      'readers compute, move them to that, and keep the metric briefly.'));
+/** Asks for one proof at a time. @param {{name: string, bytes: number}[]} metrics @param {AbortSignal} signal */
+async function loadProposals(metrics, signal) {
+  /** @type {{blocks: {minTime: number}[]}} */
+  const { blocks } = await call('status/tsdb/blocks', {}, { signal });
+  const oldest = blocks.reduce((first, { minTime }) => Math.min(first, minTime / 1000), now() - WEEK);
+  const rows = [];
+  const withheld = [];
+  for (const { name, bytes } of metrics) {
+    signal.throwIfAborted();
+    /** @type {import('../parts/advice.js').Proposal | {withheld: string}} */
+    const proposal = await call('advice/labels', { metric: name }, { signal })
+      .catch((error) => ({ withheld: error.message }));
+    if ('withheld' in proposal) withheld.push(`No rule for ${name}: ${proposal.withheld}.`);
+    else rows.push({ name, proposal, bytes: bytes * (1 - proposal.series_left / proposal.series) });
+  }
+  return { rows, withheld, oldest };
+}
+
+/** @param {{metrics: {name: string, bytes: number}[]}} props */
+function UnreadLabels({ metrics }) {
+  const load = useLoad((signal) => loadProposals(metrics, signal), metrics.map(({ name }) => name));
+  return h(Card, { title: 'Labels that no reader needs', remark: 'What a week of history would save without them' },
+    loaded(load, ({ rows, withheld, oldest }) => h(Fragment, null,
+      rows.length > 0 && table({ label: 'Unread labels', rows, rowKey: ({ name }) => name, columns: [
+        { title: 'Metric', cell: ({ name, proposal }) => h('details', null,
+          h('summary', null, `${name}: ${proposal.names.join(', ')}`),
+          h(RecordingSteps, { metric: name, proposal, oldest })) },
+        { title: 'Series', numeric: true, wide: true,
+          cell: ({ proposal }) => formatNumber(proposal.series - proposal.series_left) },
+        { title: approximately('Bytes', true), numeric: true, cell: ({ bytes }) => formatBytes(bytes) },
+      ] }),
+      withheld.map((text) => h(Footnote, null, text)))),
+    h(Footnote, null, 'Do not drop these labels by relabelling: that mixes series.'));
 }
 
 export function UnusedView() {
@@ -111,5 +131,5 @@ export function UnusedView() {
           ? `The ${MAX_ROWS} largest of ${formatCount(usage.total, 'metric')} were examined.`
           : `${formatCount(usage.total, 'metric was', 'metrics were')} examined.`)),
       h(Saving, { rows: rows.filter(({ name }) => params('drop').includes(name)) })),
-    reducible.length > 0 && h(UnreadLabels, { rows: reducible })));
+    reducible.length > 0 && h(UnreadLabels, { metrics: reducible })));
 }

@@ -73,21 +73,26 @@ pageTest('unused metrics are those without a rule or a query, and a tick drops o
   assert.deepEqual(names, ['http_request_duration_seconds_bucket', 'process_resident_memory_bytes', ODD_NAME]);
   await page.getByLabel(`Drop ${ODD_NAME}`).check();
   await page.getByText(String.raw`regex: "queue\\.length\\+\"ü\""`).waitFor();
+  await page.getByText('For pushed series').waitFor();
   await checkScreen(page, 'unused');
 });
 
-pageTest('a label that every reader sums away is offered with its rule', async (page) => {
+pageTest('a label that no reader needs gets a proven rule, and a backfill before retention', async (page) => {
   await node.write(['1', '2', '3'].map((pod) =>
     ({ labels: { __name__: 'summed', job: 'a', pod }, samples: samples(2, () => 1) })), 'summing');
-  await node.get('query?query=sum(summed)by(job)', 'summing');
+  await node.get('query?query=min(summed)by(job)', 'summing');
   await page.goto('storage?view=unused&t=summing');
   assert.deepEqual((await tableRows(page, 'Unread labels'))[0].slice(0, 2), ['summed: pod', '2']);
   await page.getByText('summed: pod').click();
-  await page.getByText('sum without (pod) (summed)').waitFor();
+  await page.getByText(/expr: "min by \(env, job\) \(summed\)".*backfill --tenant.*retention/s).waitFor();
+  await checkScreen(page, 'advice');
+  await node.get('query?query=sum(ceil(summed))', 'summing');
+  await page.reload();
+  await page.getByText('No rule for summed: a reader needs its single series.').waitFor();
 });
 
 pageTest('the metrics that rules write are not called unused', async (page) => {
-  const names = ['ALERTS', 'ALERTS_FOR_STATE', 'job:sent:sum', 'sent'];
+  const names = ['ALERTS', 'ALERTS_FOR_STATE', 'job:sent:sum', 'up', 'sent'];
   await node.write(names.map((name) => ({ labels: { __name__: name }, samples: samples(2, () => 1) })), 'ruled');
   await node.setRules('sums', { name: 'sums', rules: [{ record: 'job:sent:sum', expr: 'vector(1)' }] }, 'ruled');
   await eventually('the rule is loaded', async () => (await node.get('alerting/rules', 'ruled')).total === 1);

@@ -65,3 +65,12 @@ pageTest('a dropped target is found, with the rule that dropped it', async (page
   await page.reload();
   await page.getByRole('button', { name: 'Down', exact: true }).waitFor();
 });
+
+pageTest('the rule that drops a scraped metric is given for its job', async (page) => {
+  for (const path of ['storage?view=unused&drop=a', 'metrics?m=a']) {
+    await page.goto(path);
+    if (path.startsWith('metrics')) await page.getByText('Stop sending this metric').click();
+    await page.getByText('Add this to the scrape job pods.').waitFor();
+    assert.equal(await page.getByText('For pushed series').count(), 0);
+  }
+});

@@ -1,0 +1,78 @@
+/**
+ * The rules that save series, and where they belong.
+ *
+ * *Invariants:* recording rules come from the node, which has proven them; retention is shortened last.
+ * *Not here:* finding the metrics (storage/unused.js).
+ */
+
+import { Fragment, h } from '../vendor/libs.js';
+import { call, tenant, useLoad } from '../core/api.js';
+import { escapeRegex, selector } from '../core/promql.js';
+import { loaded, Notice, Snippet } from './content.js';
+
+/**
+ * @typedef {{names: string[], series: number, series_left: number, rules: Record<string, string>,
+ *   readers: {before: string, after: string}[], keep: string, keep_1h: string | null}} Proposal
+ * @typedef {{jobs: string[], pushed: boolean, possible_jobs: string[], warnings: string[]}} Sources
+ */
+
+const SCRAPE_REPORTS = ['duration_seconds', 'samples_scraped', 'samples_post_metric_relabeling', 'series_added',
+  'timeout_seconds', 'sample_limit', 'body_size_bytes'].map((name) => `scrape_${name}`);
+const MONITOR_JOB = /^(serviceMonitor|podMonitor|probe|scrapeConfig)\//;
+
+/** A JSON string is also a YAML string. */
+const yaml = JSON.stringify;
+const shell = (/** @type {string} */ text) => `'${text.replaceAll("'", "'\\''")}'`;
+
+/** What rules and scrapes write by themselves passes no relabelling. @param {AbortSignal} signal */
+export async function loadUndroppable(signal) {
+  /** @type {{groups: {rules: {name: string}[]}[]}} */
+  const { groups } = await call('rules', { type: 'record' }, { signal });
+  const recorded = groups.flatMap(({ rules }) => rules.map(({ name }) => name));
+  return ['ALERTS', 'ALERTS_FOR_STATE', 'up', ...SCRAPE_REPORTS, ...recorded];
+}
+
+/** @param {string} instruction @param {string} text */
+function step(instruction, text) {
+  return h(Fragment, null, h('p', { class: 'muted' }, instruction), h(Snippet, { text }));
+}
+
+/** The rule that drops metrics, for each place that they come from. @param {{metrics: string[]}} props */
+export function DropRules({ metrics }) {
+  /** @type {import('../core/api.js').Load<Sources>} */
+  const load = useLoad((signal) => call('advice/sources', { metric: metrics }, { signal }), metrics);
+  const rule = (list = 'metric_relabel_configs', labels = 'source_labels') => `${list}:
+  - ${labels}: [__name__]
+    regex: ${yaml(metrics.map(escapeRegex).join('|'))}
+    action: drop`;
+  return loaded(load, ({ jobs, pushed, possible_jobs: possible, warnings }) => {
+    const [monitors, plain] = [true, false].map((is) => jobs.filter((job) => MONITOR_JOB.test(job) === is).join(', '));
+    return h('div', { class: 'stack' },
+      warnings.length > 0 && h(Notice, { level: 'warning' }, `Scrape jobs may be missing: ${warnings[0]}`),
+      plain && step(`Add this to the scrape job ${plain}.`, rule()),
+      monitors && step(`Add this to the monitor of ${monitors}.`, rule('metricRelabelings', 'sourceLabels')),
+      pushed && step('For pushed series, add this to the limits of the tenant, or as write_relabel_configs to '
+        + 'remote_write in Prometheus.', rule()),
+      possible.length > 0 && h('p', { class: 'muted' },
+        `If series remain, they come from a scrape job that changes labels: ${possible.join(', ')}.`),
+      !pushed && jobs.length === 0 && h('p', { class: 'muted' }, 'Nothing sends these series now.'));
+  });
+}
+
+/** How to replace a metric by rules. @param {{metric: string, proposal: Proposal, oldest: number}} props */
+export function RecordingSteps({ metric, proposal: { rules, readers, keep, keep_1h: rollups }, oldest }) {
+  const group = `reduce ${metric}`;
+  const records = Object.entries(rules)
+    .map(([name, expr]) => `\n      - record: ${yaml(name)}\n        expr: ${yaml(expr)}`);
+  const ofRollups = rollups ? `, keep_1h: ${rollups}` : '';
+  const ofTenant = tenant.value ? ` --tenant ${shell(tenant.value)}` : '';
+  return h('div', { class: 'stack' },
+    step('1. Record what the readers compute. With an interval longer than that of the metric, they miss short peaks.',
+      `groups:\n  - name: ${yaml(group)}\n    interval: 15s\n    rules:${records.join('')}`),
+    step('2. Give the rules their history.',
+      `metrolith rules backfill${ofTenant} --group ${shell(group)} --start ${Math.floor(oldest)}`),
+    step('3. Move the readers, with their matchers and offsets. Each pair gave the same answer over the last hour.',
+      readers.map(({ before, after }) => `${before}\n  → ${after}`).join('\n')),
+    step('4. Once the backfill has succeeded, make this the first retention rule. It deletes older samples.',
+      `retention_rules:\n  - {match: ${yaml(selector(metric))}, keep: ${keep}${ofRollups}}`));
+}
