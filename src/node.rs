@@ -187,6 +187,7 @@ async fn listen(
     web: WebConfig,
 ) -> anyhow::Result<(StartupRouter, oneshot::Sender<()>, HttpServerTask, SocketAddr)> {
     web.keep_keys_in(&config.data_dir);
+    web.offer_sign_in(config);
     let (address, startup_router, (stop, stop_receiver)) =
         (config.http, StartupRouter::default(), oneshot::channel::<()>());
     if let Some(machine) = machine::current() {

@@ -90,6 +90,13 @@ groups:
         annotations:
           summary: "a user or token has no access entry, and may do everything"
           runbook_url: "{{ $externalURL }}/runbook#metrolithaccessunrestricted"
+      - alert: MetrolithAccessSettingsMissing
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="access_settings_missing"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the web configuration file lacks a recommended setting"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithaccesssettingsmissing"
       - alert: MetrolithClockWrong
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="clock_wrong"}) == 1
         for: 5m

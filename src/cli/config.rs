@@ -95,7 +95,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
             }
             let web = WebConfig::open(&loaded.config.web_config_file);
             let web = web.map_err(|e| invalid("web_config_file", e.to_string()))?;
-            if let Some(problem) = web.status().unrestricted_access() {
+            for problem in web.status().problems(&loaded.config) {
                 eprintln!("warning: {} {}", problem.text, problem.kind.action);
             }
             check_grpc_tls(&loaded.config)?;

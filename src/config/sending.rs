@@ -162,6 +162,10 @@ impl RemoteWrite {
         self.of(tenant).map(|config| if config.mirror { Sent::All } else { Sent::Own }).max()
     }
 
+    pub(crate) fn has_mirror(&self) -> bool {
+        self.destinations.iter().any(|config| config.mirror)
+    }
+
     pub(crate) fn of(&self, tenant: &str) -> impl Iterator<Item = &Arc<DestinationConfig>> {
         self.destinations.iter().filter(move |config| config.tenant == tenant)
     }

@@ -45,6 +45,23 @@ pub(crate) fn gauges<'a>(name: &str, help: &str, values: impl Iterator<Item = (&
     family.encode(name.into())
 }
 
+struct SeriesList(Vec<Labels>);
+
+impl Visitor for SeriesList {
+    fn sample(&mut self, sample: &Sample<'_>) -> Result<(), String> {
+        sample.histogram.map(|histogram| histogram.validate()).transpose()?;
+        self.0.push(sample.series.labels()?);
+        Ok(())
+    }
+}
+
+/// The series that a scrape of an encoded family stores.
+pub(crate) fn series_of(family: &[u8]) -> Result<Vec<Labels>, String> {
+    let mut list = SeriesList(Vec::new());
+    parse(Format::Protobuf, family, Options { always_classic: true, ..Options::default() }, &mut list)?;
+    Ok(list.0)
+}
+
 #[derive(Default)]
 struct Family {
     kind: MetricType,

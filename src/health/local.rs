@@ -14,6 +14,7 @@ use prometheus_client::metrics::counter::Counter;
 use super::settings::SharedSettings;
 use crate::alerting::AlertingStateHandle;
 use crate::compact::Compactor;
+use crate::config::Config;
 use crate::env::CLOCK_TOLERANCE_MS;
 use crate::env::disk::DiskSpace;
 use crate::ingest::Ingest;
@@ -43,10 +44,23 @@ pub(crate) struct WebStatus {
     pub certificate: Option<Validity>,
     /// The users and tokens that may do everything for lack of an entry, although other callers have one.
     pub unrestricted: Vec<String>,
+    /// A sentence for each setting that the file should have.
+    pub missing_settings: Vec<&'static str>,
+    /// The file has callers, and does not say whether a mirror needs a role.
+    pub trusts_mirrors: bool,
 }
 
 impl WebStatus {
-    pub(crate) fn unrestricted_access(&self) -> Option<Problem> {
+    pub(crate) fn problems(&self, config: &Config) -> Vec<Problem> {
+        let mut missing = self.missing_settings.clone();
+        if self.trusts_mirrors && config.scraping.remote_write.has_mirror() {
+            missing.push("Without `require_mirror_role`, any sender can pass for a mirror and skip relabelling.");
+        }
+        let missing = (!missing.is_empty()).then(|| Problem::new(&kinds::ACCESS_SETTINGS_MISSING, missing.join(" ")));
+        self.unrestricted_access().into_iter().chain(missing).collect()
+    }
+
+    fn unrestricted_access(&self) -> Option<Problem> {
         let text =
             "These users and tokens have no entry under `access`, and may do everything, including deleting data";
         let problem = || Problem::new(&kinds::ACCESS_UNRESTRICTED, format!("{text}: {}.", list(&self.unrestricted)));
@@ -101,7 +115,7 @@ impl LocalChecks {
         let mut present = Vec::from_iter(of_node.into_iter().flatten().map(|problem| problem.on(&name)));
         present.extend([backlogs, self.compaction(), scrape.problems()].into_iter().flatten());
         present.extend(leaders(&state, &groups).into_iter().chain(replication(&state, ingest.config.replication)));
-        present.extend((self.sources.web)().unrestricted_access());
+        present.extend((self.sources.web)().problems(&ingest.config.reloaded().config));
         present.extend(super::recovery::removed_history(&self.sources));
         present.extend(ingest.shared_series().map(|series| {
             Problem::new(&kinds::SERIES_SHARED, format!("Several senders write {series}, so its rates are wrong."))

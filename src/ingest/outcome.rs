@@ -24,7 +24,7 @@ const MAX_SILENT_HOURS: u32 = 26;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Reason {
-    /// A label has no name, is not UTF-8, or references a missing symbol.
+    /// A label has no name, is not UTF-8, references a missing symbol, or is outside its sender's selectors.
     LabelInvalid,
     /// Two labels of the same name.
     DuplicateLabelNames,
@@ -178,6 +178,15 @@ impl Rejections {
     /// The reason and details of the first rejection.
     pub fn first(&self) -> Option<(Reason, &str)> {
         self.first.as_ref().map(|(reason, example)| (*reason, example.as_str()))
+    }
+
+    /// Replaces details that may name the series of other senders. A limit on series blames whatever has filled it.
+    pub(crate) fn conceal_others(&mut self) {
+        if let Some((Reason::MaxSeriesPerUser, example)) = &mut self.first {
+            *example = "a limit on the active series of the tenant, a metric or a label set is reached: \
+                        send fewer series, or ask the operator to raise it"
+                .to_owned();
+        }
     }
 
     pub fn clear(&mut self) {

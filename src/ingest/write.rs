@@ -4,7 +4,7 @@
 //! 1. [`Ingest::begin`] reserves memory and checks the request rate.
 //! 2. The caller reads and decodes its input, and reserves what that takes. A push waits for its turn to decode.
 //! 3. [`Write::store`] renames foreign tenant labels, compares clocks, drops the samples of standby HA replicas,
-//!    relabels and checks the sample rate. `pipeline` stores the rest.
+//!    relabels, checks the sample rate and rejects what the sender may not write. `pipeline` stores the rest.
 //!
 //! *Invariants:* the stages run in this order. A batch that has failed can be stored again, unless its origin is
 //! relabelled here.
@@ -12,9 +12,11 @@
 //! *Not here:* HTTP (`api::http::write`), the stages themselves (`limits`).
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use super::decode::{PooledDecoder, WriteProtocol};
 use super::limits::gate::WritePermit;
+use super::limits::own_series::keep_own_series;
 use super::limits::sender_clocks::SenderClockSkew;
 use super::limits::tenant_label::rename_foreign_tenant_labels;
 use super::origin::{LateSamples, Origin, Stage};
@@ -22,7 +24,7 @@ use super::outcome::{Rejections, WriteOutcome};
 use super::{Ingest, IngestError};
 use crate::config::Limits;
 use crate::model::labels::LabelBounds;
-use crate::model::{Batch, TenantId};
+use crate::model::{Batch, Selectors, TenantId};
 
 /// An admitted write of one or more batches.
 pub(crate) struct Write<'a> {
@@ -31,6 +33,8 @@ pub(crate) struct Write<'a> {
     tenant: &'a TenantId,
     /// The client's address, if known.
     pub(crate) sender: Option<IpAddr>,
+    /// The series that the client may write; `None` means all.
+    pub(crate) selectors: Option<Arc<Selectors>>,
     pub(crate) permit: WritePermit<'a>,
 }
 
@@ -73,7 +77,7 @@ impl Ingest {
         body: &[u8],
     ) -> Result<WriteOutcome, IngestError> {
         self.admit_request(tenant)?;
-        let mut write = Write { ingest: self, origin: Origin::RemoteWrite, tenant, sender, permit };
+        let mut write = Write { ingest: self, origin: Origin::RemoteWrite, tenant, sender, selectors: None, permit };
         let mut decoder = write.decode_remote_write(protocol, body).await?;
         let mut outcome = WriteOutcome { rejected: std::mem::take(&mut decoder.rejected), ..WriteOutcome::default() };
         let bounds = decoder.bounds;
@@ -127,7 +131,7 @@ impl Ingest {
 
 impl<'a> Write<'a> {
     fn new(ingest: &'a Ingest, origin: Origin, tenant: &'a TenantId) -> Self {
-        Self { ingest, origin, tenant, sender: None, permit: ingest.gate.empty_permit() }
+        Self { ingest, origin, tenant, sender: None, selectors: None, permit: ingest.gate.empty_permit() }
     }
 
     pub(crate) async fn decode_remote_write(
@@ -151,10 +155,23 @@ impl<'a> Write<'a> {
     /// samples that are known to be stored.
     pub(crate) async fn store(
         &self,
+        batch: (&mut Batch, LabelBounds),
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
+        let result = self.pass_stages(batch, outcome).await;
+        if self.selectors.is_some() {
+            outcome.rejected.conceal_others();
+        }
+        result
+    }
+
+    async fn pass_stages(
+        &self,
         (batch, mut bounds): (&mut Batch, LabelBounds),
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let Self { ingest, origin, tenant, sender, .. } = *self;
+        let selectors = self.selectors.as_deref();
         if origin != Origin::SelfMonitoring {
             ingest.idleness.note_write();
         }
@@ -167,20 +184,26 @@ impl<'a> Write<'a> {
         }
         // The rarer paths are boxed to keep the future of every write small.
         if origin.passes(Stage::HaPairs) && limits.accept_ha_samples {
-            return Box::pin(ingest.store_elected((origin, tenant), (batch, bounds), &limits, outcome)).await;
+            return Box::pin(ingest.store_elected((origin, tenant, selectors), (batch, bounds), &limits, outcome))
+                .await;
         }
         let dropped = (origin.passes(Stage::Shaping) && limits.has_shaping())
             .then(|| Box::new(ingest.shape(tenant, batch, &mut bounds)));
         if origin.passes(Stage::SampleRate) {
             ingest.admit_rate(tenant, batch, &limits)?;
         }
+        // After the rate limit, on which an import stores its batch again and forgets the first outcome.
+        keep_own_series(batch, selectors, &mut outcome.rejected);
         let stored = match origin.late_samples() {
             LateSamples::Rejected => {
                 ingest.store_bounded((origin, tenant), (batch, bounds), outcome).await?;
                 let Some(dropped) = dropped else { return Ok(()) };
                 *dropped
             }
-            LateSamples::Imported => Box::pin(ingest.store_with_history(tenant, batch)).await?,
+            LateSamples::Imported => {
+                ingest.outcomes.record(tenant, outcome, || ingest.budgets.of(tenant).holds_series());
+                Box::pin(ingest.store_with_history(tenant, batch)).await?
+            }
             LateSamples::Computed => Box::pin(ingest.store_computed(tenant, batch)).await?,
         };
         outcome.merge(&stored);

@@ -1,10 +1,14 @@
-//! The series that a reader may see.
+//! The series that a caller may see or write.
 //!
 //! *Invariants:* no series matches two parts of a filter, so what the parts select can be added up.
 //!
 //! *Not here:* where a filter comes from (`api::http::restriction`), applying it (`query::storage::federated`).
 
-use super::{MatchOp, Matcher, ORIGINAL_TENANT_LABEL, TENANT_LABEL};
+use std::collections::BTreeSet;
+use std::fmt;
+
+use super::matcher::all_match;
+use super::{METRIC_NAME, MatchOp, Matcher, ORIGINAL_TENANT_LABEL, TENANT_LABEL};
 
 /// Each part is one more read for each selector of a query.
 const MAX_PARTS: usize = 256;
@@ -54,6 +58,71 @@ impl LabelFilter {
     /// Whether `matchers` have been narrowed.
     pub(crate) fn is_part_of(&self, matchers: &[Matcher]) -> bool {
         self.0.iter().any(|part| part.iter().all(|matcher| matchers.contains(matcher)))
+    }
+}
+
+/// The selectors of a caller. What matches any of them is its own.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Selectors {
+    any: Vec<Vec<Matcher>>,
+    of_alerts: Vec<Vec<Matcher>>,
+    filter: LabelFilter,
+}
+
+impl Selectors {
+    pub(crate) fn new(selectors: impl IntoIterator<Item = Vec<Matcher>>) -> Result<Self, String> {
+        let mut any: Vec<Vec<Matcher>> = Vec::new();
+        for selector in selectors {
+            if !any.contains(&selector) {
+                any.push(selector);
+            }
+        }
+        let mut of_alerts = any.clone();
+        // An alert does not say which metrics it tells of.
+        of_alerts.retain(|selector| selector.iter().all(|matcher| *matcher.name != *METRIC_NAME));
+        // The cluster's own alerts quote every team, and have no team's label that would exclude them.
+        for selector in of_alerts.iter_mut().filter(|selector| selector.iter().all(Matcher::matches_empty)) {
+            selector.push(Matcher::new("alertname", MatchOp::NotRegex, "Metrolith.*")?);
+        }
+        Ok(Self { filter: LabelFilter::any_of(&any)?, of_alerts, any })
+    }
+
+    pub(crate) fn all(&self) -> &[Vec<Matcher>] {
+        &self.any
+    }
+
+    /// The selectors that say whose an alert or a target is.
+    pub(crate) fn of_alerts(&self) -> impl Iterator<Item = &Vec<Matcher>> {
+        self.of_alerts.iter()
+    }
+
+    /// Whether some series of the metric may be admitted.
+    pub(crate) fn admit_metric(&self, name: &str) -> bool {
+        self.any.iter().any(|selector| selector.iter().all(|m| *m.name != *METRIC_NAME || m.matches(name)))
+    }
+
+    pub(crate) fn filter(&self) -> &LabelFilter {
+        &self.filter
+    }
+
+    pub(crate) fn admit(&self, canonical: &str) -> bool {
+        self.any.iter().any(|selector| all_match(selector, canonical))
+    }
+
+    /// The selectors in PromQL, independent of the order in which they were written.
+    pub(crate) fn texts(&self) -> BTreeSet<String> {
+        let text = |selector: &Vec<Matcher>| {
+            let mut matchers = Vec::from_iter(selector.iter().map(Matcher::to_string));
+            matchers.sort();
+            format!("{{{}}}", matchers.join(", "))
+        };
+        self.any.iter().map(text).collect()
+    }
+}
+
+impl fmt::Display for Selectors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "[{}]", Vec::from_iter(self.texts()).join(", "))
     }
 }
 

@@ -46,7 +46,7 @@ pub use batch::{Batch, ExemplarRow, HistogramRow, MetadataRow, MetricType, Sampl
 pub(crate) use batch_builder::BatchBuilder;
 pub use histogram::{Histogram, ResetHint, Span};
 pub use ids::{BlockName, Epoch, NodeId, SeriesId, ShardId, TenantId};
-pub(crate) use label_filter::LabelFilter;
+pub(crate) use label_filter::{LabelFilter, Selectors};
 pub use labels::{Labels, LabelsBuilder, METRIC_NAME, TENANT_LABEL};
 pub use matcher::{CancelCheck, MatchOp, Matcher};
 pub(crate) use prefetch::prefetch;

@@ -24,6 +24,7 @@ const RULES: &[[&str; 3]] = &[
     ["settings_differ", "15m", "settings that must agree differ between nodes"],
     ["configuration_rejected", "5m", "NODE cannot load a configuration or rule file"],
     ["access_unrestricted", "5m", "a user or token has no access entry, and may do everything"],
+    ["access_settings_missing", "5m", "the web configuration file lacks a recommended setting"],
     ["clock_wrong", "5m", "the clock of NODE is wrong"],
     ["certificate_expiring", "5m", "a certificate of NODE expires soon"],
     ["certificate_expired", "", "a certificate of NODE has expired"],

@@ -15,8 +15,7 @@ use super::list::decode_labels;
 use super::manager::Manager;
 use super::members::PoolKey;
 use crate::env::work::offload;
-use crate::model::matcher::all_match;
-use crate::model::{Labels, Matcher, MetadataRow, MetricType, NodeId, TenantId};
+use crate::model::{Labels, MetadataRow, MetricType, NodeId, TenantId};
 use crate::proto::scrape::{self as proto, Report, ReportRequest, request};
 
 #[derive(Debug, Default)]
@@ -91,7 +90,7 @@ impl Manager {
     pub(crate) async fn metadata(
         &self,
         tenant: &TenantId,
-        matchers: &[Matcher],
+        is_wanted: impl Fn(&Labels) -> bool,
         metric: Option<&str>,
         limit: Option<usize>,
     ) -> (Vec<TargetMetadata>, Vec<String>) {
@@ -102,9 +101,7 @@ impl Manager {
             let rows: Arc<[MetadataRow]> = shared.rows.into_iter().map(metadata_row).collect();
             for labels in &shared.targets {
                 match decode_labels(labels) {
-                    Ok(labels) if all_match(matchers, labels.canonical()) => {
-                        drop(targets.insert(labels, Arc::clone(&rows)))
-                    }
+                    Ok(labels) if is_wanted(&labels) => drop(targets.insert(labels, Arc::clone(&rows))),
                     Ok(_) => {}
                     Err(reason) => warnings.push(reason),
                 }

@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 
 use super::*;
 
-const ROLES: [&str; 6] = ["read", "push", "write", "receivers", "tenant_admin", "admin"];
+const ROLES: [&str; 7] = ["read", "push", "write", "mirror", "receivers", "tenant_admin", "admin"];
 const PROBES: [&str; 6] =
     ["/-/healthy", "/-/ready", "/health", "/ready", "/alertmanager/-/healthy", "/alertmanager/-/ready"];
 

@@ -90,3 +90,55 @@ async fn only_valid_tokens_of_known_keys_are_admitted() {
     assert_eq!([status(&node, &of_old).await, status(&node, &of_new).await], [401, 200]);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scopes_add_up_only_where_the_issuer_says_so() {
+    let (dir, key) = (tempfile::tempdir().unwrap(), EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap());
+    let (listener, keys) = (tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(), key_set(&key));
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(
+        axum::serve(listener, axum::Router::new().fallback(move || std::future::ready(keys.clone()))).into_future(),
+    );
+    let access = json!([
+        {"claims": {"scope": "a"}, "roles": ["read", "write"], "tenants": ["anonymous"], "selectors": ["{team='a'}"]},
+        {"claims": {"scope": "all"}, "roles": ["read"], "tenants": ["anonymous"]},
+        {"claims": {"scope": "b"}, "roles": ["read"], "tenants": ["anonymous"], "selectors": ["{team='b'}"]},
+        {"claims": {"scope": "ops"}, "roles": ["admin"], "all_tenants": true},
+    ]);
+    let mut issuer = json!({"issuer": "login", "audiences": ["store"], "jwks_url": url, "access": access});
+    let file = dir.path().join("web.yml");
+    std::fs::write(&file, json!({"jwt_issuers": [issuer]}).to_string()).unwrap();
+    let settings = [("web_config_file", file.to_str().unwrap()), ("ui.sign_in_url", "/start?rd={path}")];
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+    let session = async |scope: Value| get(&node, "/api/v1/status/session", &token(&key, "scope", scope)).await;
+    let status = async |method: &str, path: &str, scope: &str| {
+        let request = node.client.request(method.parse().unwrap(), format!("{}{path}", node.url));
+        request.bearer_auth(token(&key, "scope", json!(scope))).send().await.unwrap().status()
+    };
+    assert_eq!(session(json!("a b")).await.status, 403);
+    assert_eq!(session(json!(["a", "b"])).await.json()["data"]["selectors"], json!([r#"{team="a"}"#]));
+
+    issuer["combine_entries"] = json!(true);
+    issuer["space_separated_claims"] = json!(["scope"]);
+    std::fs::write(&file, json!({"jwt_issuers": [issuer]}).to_string()).unwrap();
+    assert!(status("POST", "/-/reload", "ops").await.is_success());
+    let both = session(json!("a b")).await.json();
+    assert_eq!(both["data"]["selectors"], json!([r#"{team="a"}"#, r#"{team="b"}"#]));
+    assert_eq!(both["data"]["writeSelectors"], json!([r#"{team="a"}"#]));
+    for (method, path, scope, expected) in [
+        ("GET", "/api/v1/status/tsdb", "a all", 200),
+        ("GET", "/api/v1/status/tsdb", "a b", 403),
+        ("GET", "/config/v1/rules", "a b", 403),
+        ("DELETE", "/config/v1/rules/x", "a all", 403),
+        ("GET", "/api/v1/admin/tenants", "all ops", 200),
+        ("GET", "/api/v1/admin/archive/settings", "all ops", 403),
+        ("GET", "/metrics", "all ops", 403),
+    ] {
+        assert_eq!(status(method, path, scope).await, expected, "{method} {path} with {scope}");
+    }
+
+    let expired = node.client.get(format!("{}/ui/alerts?a=b", node.url)).bearer_auth(token(&key, "exp", json!(1)));
+    let page = Reply::of(expired.header("Accept", "text/html").send().await.unwrap()).await;
+    assert!(page.status == 401 && page.body.contains(r#"href="/start?rd=%2Fui%2Falerts%3Fa%3Db""#), "{page:?}");
+    node.stop().await;
+}

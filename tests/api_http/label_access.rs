@@ -120,7 +120,7 @@ async fn every_route_applies_a_restriction_or_refuses() {
     }
     let mut narrowed = std::collections::BTreeSet::new();
     for (method, path) in operations() {
-        // The session names the caller and its tenant.
+        // The session names the caller and its tenant. `team_access` covers it, and the routes that write.
         if allowed_roles(&method, &path).contains(&"push") || path.ends_with("/session") {
             continue;
         }

@@ -46,6 +46,7 @@ mod series_limits;
 mod session;
 mod small_tenants;
 mod targets;
+mod team_access;
 mod teams;
 mod tenant_limits;
 mod tenants;

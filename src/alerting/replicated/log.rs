@@ -5,7 +5,7 @@
 //!
 //! *Not here:* serving the log (`api::http::rules::alert_log`).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -101,6 +101,29 @@ impl AlertLog {
     /// Whether older events may have been dropped.
     pub(crate) fn is_full(&self) -> bool {
         self.0.len() >= MAX_EVENTS
+    }
+
+    /// The events of the alerts that pass `is_wanted`. `current` are such alerts, whose changes may have left the log.
+    pub(crate) fn about<'a>(
+        &'a self,
+        is_wanted: impl Fn(&Labels) -> bool,
+        current: impl Iterator<Item = &'a Labels>,
+    ) -> Self {
+        let logged = self.iter().filter_map(|event| match event {
+            AlertEvent::Changed { labels, .. } => is_wanted(labels).then_some(labels),
+            AlertEvent::Delivery(_) => None,
+        });
+        let wanted = BTreeSet::from_iter(logged.chain(current).map(fingerprint));
+        let events = self.iter().filter_map(|event| match event {
+            AlertEvent::Changed { labels, .. } => is_wanted(labels).then(|| event.clone()),
+            AlertEvent::Delivery(all) => {
+                let fingerprints: Arc<[u64]> =
+                    all.fingerprints.iter().copied().filter(|f| wanted.contains(f)).collect();
+                let alerts = fingerprints.len() as u64;
+                (alerts > 0).then(|| AlertEvent::Delivery(Delivery { alerts, fingerprints, ..all.clone() }))
+            }
+        });
+        Self(events.collect())
     }
 
     pub(in crate::alerting) fn push(&mut self, event: AlertEvent) {

@@ -15,7 +15,7 @@ use axum::response::Response;
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 
-use super::access::grants::Caller;
+use super::access::caller::Caller;
 use super::app::App;
 use super::request::{ClientAddress, user_name};
 use crate::model::TenantId;

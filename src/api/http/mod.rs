@@ -37,6 +37,7 @@ mod rules;
 mod server;
 mod startup;
 mod status;
+mod team;
 mod tenant;
 mod times;
 mod ui;
@@ -215,8 +216,10 @@ fn alertmanager_routes(app: &App) -> Router<App> {
 
 /// The admin API. A caller that is restricted to tenants must neither see the others nor raise its own limits.
 fn admin_routes() -> Router<App> {
+    // A person may have the two roles of a backup for different tenants.
+    let read_all = (from_fn(access::require_read), from_fn(access::require_all_tenants));
     admin::all_tenants_routes()
-        .merge(admin::backup_routes().route_layer(from_fn(access::require_read)))
+        .merge(admin::backup_routes().route_layer(read_all))
         .route_layer(from_fn(access::require_all_tenants))
         .merge(admin::routes())
         .layer(from_fn(access::require_admin))

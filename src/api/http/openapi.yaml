@@ -419,7 +419,7 @@ paths:
             X-Prometheus-Remote-Write-Histograms-Written: {schema: {type: integer}}
             X-Prometheus-Remote-Write-Exemplars-Written: {schema: {type: integer}}
         '400': {description: The samples named in the body were rejected permanently; the rest are stored, headers: *counts, content: {text/plain: {schema: {type: string}}, application/json: {schema: {$ref: '#/components/schemas/Error'}}}}
-        '412': {description: 'A mirror would change labels in a tenant that has a mirror too', content: {text/plain: {schema: {type: string}}}}
+        '412': {description: 'In a tenant that has a mirror too, a mirror lacks the role `mirror` or would change labels', content: {text/plain: {schema: {type: string}}}}
         '429': {description: A limit was reached; try again later, content: &said {text/plain: {schema: {type: string}}}}
         '503': {description: Temporarily unavailable; try again later, content: *said}
         default: *plain_error
@@ -652,7 +652,11 @@ paths:
       tags: [status]
       operationId: session
       summary: 'The user, its roles and tenants, and the settings of the web UI'
-      description: A request that names a tenant sees no other tenants, unless that tenant is `self_monitoring.tenant`.
+      description: |
+        A request that names a tenant sees no other tenants, unless that tenant is `self_monitoring.tenant`.
+        `roles` are those that the caller can use in the tenant. These fields appear only if they apply: `selectors` and
+        `writeSelectors`, which restrict the roles `read` and `write`; `teamAccess`; `fixedAuthor`, if `user` replaces
+        the author of a silence; `signInUrl` and `signOutUrl`.
       parameters:
       - *p_tenant
       - &p_tenant_search {name: search, in: query, description: 'List only tenants whose name contains this text, ignoring case', schema: {type: string}}
@@ -740,7 +744,7 @@ paths:
       - &p_alert_state {name: state, in: query, description: '`inactive` alerts were resolved in the last 15 minutes', schema: {type: array, items: {enum: [firing, pending, inactive]}, default: [firing, pending]}}
       - &p_alert_severity {name: severity, in: query, description: 'The class of the `severity` label: `critical` (also page, error, emergency, fatal, p0, p1), `warning` (also warn, p2, p3) or `info` (all others)', schema: {type: array, items: {enum: [critical, warning, info]}}}
       - &p_alert_search {name: search, in: query, description: 'Text in a label value, in any case', schema: {type: string}}
-      - &p_alertmanager {name: alertmanager, in: query, description: 'Ask the built-in Alertmanager. Each row gains the number of its `muted` alerts and their `outcomes` by receiver, and the list by rule gains the firing alerts that no rule has', schema: {type: boolean, default: false}}
+      - &p_alertmanager {name: alertmanager, in: query, description: 'Ask the built-in Alertmanager. Each row gains the number of its `muted` alerts, their `outcomes` by receiver and, if any is acknowledged, up to three names in `acknowledgedBy`, and the list by rule gains the firing alerts that no rule has', schema: {type: boolean, default: false}}
       - &p_alert_fingerprint {name: fingerprint, in: query, description: Filter by the `fingerprint` of an alert, schema: {type: string}}
       - *p_rule
       - *p_offset

@@ -5,9 +5,12 @@ use std::sync::Arc;
 
 use axum::body::Bytes;
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, header};
 
-use super::access::grants::Caller;
+use super::access::caller::Caller;
 use super::app::App;
+use super::reply::{ApiError, ErrorType};
+use crate::model::TenantId;
 
 /// The header that names the tenant.
 pub(super) const TENANT_HEADER: &str = "x-scope-orgid";
@@ -33,4 +36,35 @@ pub(super) fn user_name(app: &App, request: &Parts) -> Option<String> {
         None => request.extensions.get::<Arc<Caller>>()?.name.as_str().into(),
     };
     Some(name[..name.floor_char_boundary(MAX_USER_BYTES)].to_owned())
+}
+
+pub(super) fn invalid_tenant(problem: impl std::fmt::Display) -> ApiError {
+    ApiError::new(ErrorType::BadData, format!("X-Scope-OrgID: {problem}"))
+}
+
+/// The tenant in the header, whether or not the caller may use it.
+pub(super) fn named_tenant(headers: &HeaderMap) -> Result<Option<TenantId>, ApiError> {
+    let mut tenant: Option<TenantId> = None;
+    for header in headers.get_all(TENANT_HEADER) {
+        for name in header.to_str().map_err(|_| invalid_tenant("not valid ASCII"))?.split(',') {
+            let id = TenantId::one_or_union(name.trim()).map_err(invalid_tenant)?;
+            if let Some(other) = tenant.replace(id.clone()).filter(|other| *other != id) {
+                return Err(invalid_tenant(format!(
+                    "two tenants are named, {other} and {id}. A proxy in front must replace the client's header, not \
+                     add to it"
+                )));
+            }
+        }
+    }
+    Ok(tenant)
+}
+
+/// Whether `Accept` names HTML itself. Command-line clients send `*/*`.
+pub(super) fn accepts_html(headers: &HeaderMap) -> bool {
+    let lists = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    lists.flat_map(|list| list.split(',')).any(|range| {
+        let mut parts = range.split(';').map(str::trim);
+        let is_refusal = |parameter: &str| parameter.strip_prefix("q=").is_some_and(|q| q.parse() == Ok(0.0_f32));
+        parts.next().is_some_and(|media| media.eq_ignore_ascii_case("text/html")) && !parts.any(is_refusal)
+    })
 }

@@ -4,7 +4,7 @@
 //! another way. A route that is not listed here refuses a restricted request. A handler that reads takes the [`Reader`]
 //! as an argument, and is not called unless a middleware of this module has found one.
 //!
-//! *Not here:* applying the filter (`query::storage::federated`), `extra_label` of writes (`write::dumps`).
+//! *Not here:* applying the filter (`query::storage::federated`), what a team owns besides series (`team`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -18,14 +18,15 @@ use axum::response::Response;
 use memchr::memmem;
 use percent_encoding::percent_decode_str;
 
-use super::access::Caller;
-use super::access::grants::parse_filter;
+use super::access::grants::parse_selectors;
+use super::access::{Caller, IfRestricted};
 use super::app::App;
 use super::params::{MAX_FORM_BYTES, Params};
+use super::paths::{ALERTMANAGER_PREFIXES, READ_API_PREFIXES};
 use super::reply::{ApiError, ErrorType};
 use super::request::{ClientAddress, ExtractedQuery, user_name};
 use super::tenant::Tenants;
-use crate::model::{LabelFilter, Matcher, TenantId};
+use crate::model::{LabelFilter, Matcher, Selectors, TenantId};
 use crate::query::reader::Reader;
 use crate::query::with_caller;
 
@@ -33,7 +34,7 @@ const POLICY_HEADER: &str = "x-prom-label-policy";
 const PARAMETERS: [&str; 3] = ["extra_label", "extra_filters[]", "extra_filters"];
 const MAX_EXTRA_LABELS: usize = 64;
 /// The routes that apply a filter, or tell nothing of any series.
-const ROUTES: [&str; 20] = [
+const ROUTES: [&str; 21] = [
     "/query",
     "/query_range",
     "/query_exemplars",
@@ -54,7 +55,34 @@ const ROUTES: [&str; 20] = [
     "/features",
     "/openapi.yaml",
     "/status/buildinfo",
+    "/mimir/api/v1/status/buildinfo",
 ];
+/// The routes whose GET shows a team only what is its own.
+const TEAM_READS: [&str; 21] = [
+    "/rules",
+    "/alerts",
+    "/alerting/alerts",
+    "/alerting/instances",
+    "/alerting/rules",
+    "/alerting/groups",
+    "/alerting/log",
+    "/alertmanager/alerts",
+    "/alertmanager/silences",
+    "/alertmanager/story",
+    "/api/v2/alerts",
+    "/api/v2/alerts/groups",
+    "/api/v2/receivers",
+    "/api/v2/status",
+    "/targets",
+    "/targets/metadata",
+    "/scrape_pools",
+    "/status/targets",
+    "/status/tenant",
+    "/metrics",
+    "/events",
+];
+/// The routes that serve a team with every method.
+const TEAM_ROUTES: [&str; 3] = ["/alerting/try", "/api/v2/silences", "/api/v2/silence/{id}"];
 /// What Grafana says about the origin of a query.
 const ORIGIN_HEADERS: [(&str, &str); 3] =
     [("x-dashboard-title", "dashboard"), ("x-dashboard-uid", "dashboard"), ("x-rule-uid", "Grafana rule")];
@@ -82,6 +110,7 @@ pub(super) async fn as_reader(State(app): State<App>, request: Request, next: Ne
         body = bytes.into();
     }
     check_route(&parts, &filters)?;
+    filters.extend(selectors_of(&parts).map(|selectors| selectors.filter().clone()));
     let filter = filters.pop().map(|last| filters.iter().try_fold(last, |all, other| all.and(other)));
     let address = || parts.extensions.get::<ClientAddress>().map(|ClientAddress(address)| address.to_string());
     let caller: Option<Arc<str>> = user_name(&app, &parts).or_else(address).map(Arc::from);
@@ -101,21 +130,53 @@ pub(super) async fn as_reader(State(app): State<App>, request: Request, next: Ne
     })
 }
 
-/// Middleware for the routes of rules, alerts and administration.
+/// Middleware for the routes of rules, alerts and administration. It runs before their roles are checked.
 pub(super) async fn refuse(State(app): State<App>, request: Request, next: Next) -> Result<Response, ApiError> {
     let (mut parts, body) = request.into_parts();
     let filters = filters_of(&app, &mut parts).await?;
     check_route(&parts, &filters)?;
-    if filters.is_empty() {
+    if let Err(refusal) = check_route_for_selectors(&parts) {
+        parts.extensions.insert(IfRestricted(refusal));
         parts.extensions.get_or_insert(Reader::UNRESTRICTED);
     }
     Ok(next.run(Request::from_parts(parts, body)).await)
 }
 
-fn check_route(request: &Parts, filters: &[LabelFilter]) -> Result<(), ApiError> {
+/// The matched path, and the same without the prefix of its API.
+fn route_of(request: &Parts) -> (&str, &str) {
     let path = request.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
-    let route = || path.split_once("/api/v1").map_or(path.trim_start_matches("/prometheus"), |(_, route)| route);
-    if filters.is_empty() || ROUTES.contains(&route()) { Ok(()) } else { Err(refusal(path)) }
+    let below = ALERTMANAGER_PREFIXES.iter().chain(&READ_API_PREFIXES).find_map(|prefix| path.strip_prefix(prefix));
+    (path, below.unwrap_or_else(|| path.trim_start_matches("/prometheus")))
+}
+
+fn selectors_of(request: &Parts) -> Option<&Selectors> {
+    request.extensions.get::<Arc<Caller>>()?.selectors.as_deref()
+}
+
+fn check_route(request: &Parts, of_gateway: &[LabelFilter]) -> Result<(), ApiError> {
+    let (path, route) = route_of(request);
+    if !of_gateway.is_empty() && !ROUTES.contains(&route) {
+        return Err(refusal(path));
+    }
+    selectors_of(request).map_or(Ok(()), |_| check_route_for_selectors(request))
+}
+
+fn check_route_for_selectors(request: &Parts) -> Result<(), ApiError> {
+    let (path, route) = route_of(request);
+    if ROUTES.contains(&route) {
+        return Ok(());
+    }
+    // The node's own `/metrics` must not pass for the list of pushed groups.
+    let is_team_read = request.method.is_safe() && path != route && TEAM_READS.contains(&route);
+    if !is_team_read && !TEAM_ROUTES.contains(&route) {
+        return Err(refusal(path));
+    }
+    if request.extensions.get::<Arc<Caller>>().is_some_and(|caller| caller.policy.team_access) {
+        return Ok(());
+    }
+    let mut refusal = refusal(path);
+    refusal.message.push_str(", or team_access: true (web configuration file)");
+    Err(refusal)
 }
 
 pub(super) fn refusal(subject: &str) -> ApiError {
@@ -129,9 +190,9 @@ fn invalid(message: String) -> ApiError {
     ApiError::new(ErrorType::BadData, message)
 }
 
-/// The filters of the login, the URL and the headers.
+/// The filters of the URL and the headers.
 async fn filters_of(app: &App, request: &mut Parts) -> Result<Vec<LabelFilter>, ApiError> {
-    let mut filters = Vec::from_iter(request.extensions.get::<Arc<Caller>>().and_then(|caller| caller.filter.clone()));
+    let mut filters = Vec::new();
     let query = request
         .extensions
         .get()
@@ -183,6 +244,10 @@ fn of_params(params: &Params) -> Result<Vec<LabelFilter>, ApiError> {
         filters.push(parse_filter(params.all(name)).map_err(|e| ApiError::parameter(name, e))?);
     }
     Ok(filters)
+}
+
+fn parse_filter<'a>(selectors: impl Iterator<Item = &'a str>) -> Result<LabelFilter, String> {
+    Ok(parse_selectors(selectors)?.filter().clone())
 }
 
 fn of_policy(request: &Parts, tenants: &[TenantId]) -> Result<LabelFilter, String> {

@@ -13,15 +13,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{FromRequestParts, Request};
+use axum::http::HeaderName;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName};
 use parking_lot::Mutex;
 
 use super::access::{Caller, check_all_tenants};
 use super::app::App;
 use super::audit;
-use super::reply::{ApiError, ErrorDetails, ErrorType};
-use super::request::{ClientAddress, TENANT_HEADER};
+use super::reply::{ApiError, ErrorDetails};
+use super::request::{ClientAddress, TENANT_HEADER, invalid_tenant, named_tenant};
 use super::server::ThrottledWarning;
 use crate::model::TenantId;
 
@@ -62,7 +62,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Tenant {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         let named = named_tenant(&parts.headers)?;
         if named.as_ref().is_some_and(TenantId::is_union) {
-            let error = invalid("tenant id contains the character '|', but this route takes one tenant");
+            let error = invalid_tenant("tenant id contains the character '|', but this route takes one tenant");
             return Err(error.with_details(ErrorDetails::SingleTenantRoute));
         }
         authorise(parts, named).inspect(audit::note_tenant).map(Self)
@@ -79,10 +79,12 @@ impl FromRequestParts<App> for Tenants {
         let (named, settings) = (named_tenant(&parts.headers)?, &app.ingest.config.tenant_federation);
         let (count, max) = (named.as_ref().map_or(1, |named| named.members().len()), settings.max_tenants as usize);
         if count > 1 && !settings.enabled {
-            return Err(invalid("tenant id contains the character '|': set tenant_federation.enabled to read several"));
+            return Err(invalid_tenant(
+                "tenant id contains the character '|': set tenant_federation.enabled to read several",
+            ));
         }
         if max > 0 && count > max {
-            return Err(invalid(format!("{count} tenants are named, tenant_federation.max_tenants is {max}")));
+            return Err(invalid_tenant(format!("{count} tenants are named, tenant_federation.max_tenants is {max}")));
         }
         authorise(parts, named).map(Self)
     }
@@ -131,26 +133,6 @@ impl Scope for AllTenants {
     fn tenant(&self) -> Option<&TenantId> {
         None
     }
-}
-
-fn invalid(problem: impl std::fmt::Display) -> ApiError {
-    ApiError::new(ErrorType::BadData, format!("X-Scope-OrgID: {problem}"))
-}
-
-fn named_tenant(headers: &HeaderMap) -> Result<Option<TenantId>, ApiError> {
-    let mut tenant: Option<TenantId> = None;
-    for header in headers.get_all(TENANT_HEADER) {
-        for name in header.to_str().map_err(|_| invalid("not valid ASCII"))?.split(',') {
-            let id = TenantId::one_or_union(name.trim()).map_err(invalid)?;
-            if let Some(other) = tenant.replace(id.clone()).filter(|other| *other != id) {
-                return Err(invalid(format!(
-                    "two tenants are named, {other} and {id}. A proxy in front must replace the client's header, not \
-                     add to it"
-                )));
-            }
-        }
-    }
-    Ok(tenant)
 }
 
 fn authorise(parts: &Parts, named: Option<TenantId>) -> Result<TenantId, ApiError> {

@@ -17,15 +17,17 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::admit::admit;
+use super::own_series::keep_own_series;
 use crate::config::Limits;
 use crate::error::{Error, Kind};
 use crate::ingest::backfill::live_from;
 use crate::ingest::outcome::{Reason, Rejections, WriteOutcome};
 use crate::ingest::{Ingest, IngestError, Origin};
 use crate::model::labels::{LabelBounds, LabelIter, push_canonical, series_hash_seeded, tenant_seed};
-use crate::model::{Batch, METRIC_NAME, SeriesRow, TenantId};
+use crate::model::{Batch, METRIC_NAME, Selectors, SeriesRow, TenantId};
 
 /// A request fails as a whole if more replicas than this are rejected, for example by `limits.ha_max_clusters`,
 /// because each rejection costs a Raft proposal. Replicas that are merely not elected do not count.
@@ -43,6 +45,16 @@ pub struct HaReplica {
     pub cluster: String,
     /// Value of the replica label.
     pub name: String,
+}
+
+impl HaReplica {
+    /// The replica as it stands for election. Senders compete only if they may write the same series, or one team could
+    /// make a standby of another's sender.
+    fn among(&self, selectors: Option<&Selectors>) -> Self {
+        let Some(selectors) = selectors else { return self.clone() };
+        let cluster = format!("{}#{:016x}", self.cluster, xxh3_64(selectors.to_string().as_bytes()));
+        Self { cluster, ..self.clone() }
+    }
 }
 
 /// Tracks the elected replica of each HA cluster.
@@ -85,26 +97,35 @@ impl Ingest {
     /// Stores a batch without the series of standbys.
     pub(crate) async fn store_elected(
         &self,
-        (origin, tenant): (Origin, &TenantId),
+        (origin, tenant, selectors): (Origin, &TenantId, Option<&Selectors>),
         (batch, mut bounds): (&mut Batch, LabelBounds),
         limits: &Limits,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
-        let (verdicts, sent_label_bytes) = (self.judge_replicas(tenant, batch, limits).await?, batch.labels.len());
+        let (verdicts, sent_label_bytes) =
+            (self.judge_replicas((tenant, selectors), batch, limits).await?, batch.labels.len());
         let mut elected = elected_replicas(tenant, &verdicts);
         let mut dropped = apply_verdicts(batch, tenant, limits, &verdicts, &mut outcome.rejected);
         let result = {
             let mut store = pin!(async {
-                self.drop_covered_backlog(tenant, (batch, sent_label_bytes), limits, &elected, &mut dropped).await?;
+                self.drop_covered_backlog(
+                    (tenant, selectors),
+                    (batch, sent_label_bytes),
+                    limits,
+                    &elected,
+                    &mut dropped,
+                )
+                .await?;
                 let unwanted = self.shape(tenant, batch, &mut bounds);
                 self.admit_rate(tenant, batch, limits)?;
+                keep_own_series(batch, selectors, &mut outcome.rejected);
                 // The bounds still hold: deduplication only removes labels, and never the metric name.
                 self.store_bounded((origin, tenant), (batch, bounds), outcome).await.map(|()| outcome.merge(&unwanted))
             });
             loop {
                 match tokio::time::timeout(SLOW_REQUEST, &mut store).await {
                     Ok(result) => break result,
-                    Err(_) => self.renew_elections(&elected, limits),
+                    Err(_) => self.renew_elections(&elected, selectors, limits),
                 }
             }
         };
@@ -115,7 +136,7 @@ impl Ingest {
                 admitted.filter_map(|row| value_of(batch.labels_of(row), &limits.ha_cluster_label)).collect();
             elected.retain(|replica| outcome.samples + outcome.histograms > 0 && clusters.contains(&*replica.cluster));
         }
-        self.renew_elections(&elected, limits);
+        self.renew_elections(&elected, selectors, limits);
         self.metrics.ha_dropped.inc_by(dropped.samples + dropped.histograms);
         // Report dropped samples as written, so that their sender sees no error.
         outcome.samples += dropped.samples;
@@ -124,15 +145,15 @@ impl Ingest {
         result
     }
 
-    fn renew_elections(&self, elected: &[HaReplica], limits: &Limits) {
+    fn renew_elections(&self, elected: &[HaReplica], selectors: Option<&Selectors>, limits: &Limits) {
         let Some(elections) = self.elections.get() else { return };
-        elected.iter().for_each(|replica| elections.renew(replica, max_clusters(limits)));
+        elected.iter().for_each(|replica| elections.renew(&replica.among(selectors), max_clusters(limits)));
     }
 
     /// Decides on each replica of a batch, and holds the elections that are due.
     async fn judge_replicas(
         &self,
-        tenant: &TenantId,
+        (tenant, selectors): (&TenantId, Option<&Selectors>),
         batch: &Batch,
         limits: &Limits,
     ) -> Result<HaVerdicts, IngestError> {
@@ -148,6 +169,7 @@ impl Ingest {
         let (mut verdicts, mut late_before, mut over_limit) = (HaVerdicts::new(), None, 0);
         for ((cluster, name), rows) in replicas {
             let replica = HaReplica { tenant: tenant.clone(), cluster: cluster.to_owned(), name: name.to_owned() };
+            let replica = replica.among(selectors);
             let elections = self.elections.get().ok_or(IngestError::NoShards)?;
             let mut is_elected = elections.status(&replica).map(Ok);
             if is_elected.is_none() {
@@ -195,7 +217,7 @@ impl Ingest {
     /// from a replica if [`keep_elected`] has put its labels behind the first `sent_label_bytes`.
     async fn drop_covered_backlog(
         &self,
-        tenant: &TenantId,
+        (tenant, selectors): (&TenantId, Option<&Selectors>),
         (batch, sent_label_bytes): (&mut Batch, usize),
         limits: &Limits,
         elected: &[HaReplica],
@@ -203,7 +225,9 @@ impl Ingest {
     ) -> Result<(), IngestError> {
         let until_by_cluster: BTreeMap<&str, i64> = elected
             .iter()
-            .filter_map(|replica| Some((&*replica.cluster, self.elections.get()?.predecessor_until_ms(replica)?)))
+            .filter_map(|replica| {
+                Some((&*replica.cluster, self.elections.get()?.predecessor_until_ms(&replica.among(selectors))?))
+            })
             .collect();
         if until_by_cluster.values().max().is_none_or(|until| batch.times().all(|t| t > *until)) {
             return Ok(());

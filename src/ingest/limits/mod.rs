@@ -8,6 +8,7 @@ pub(crate) mod group_quota;
 pub(crate) mod ha;
 mod load;
 mod moved_series;
+pub(super) mod own_series;
 mod push_window;
 mod quota_queue;
 pub(crate) mod rates;

@@ -264,7 +264,7 @@ pub async fn a_drain_and_a_stop_miss_no_scrape() {
         targets.warnings.is_empty() && targets.active.iter().all(|target| target.last_scrape.is_some()),
         "{targets:?}"
     );
-    assert_eq!(cluster.manager(4).metadata(&tenant(), &[], Some("requests"), None).await.0.len(), TARGETS);
+    assert_eq!(cluster.manager(4).metadata(&tenant(), |_| true, Some("requests"), None).await.0.len(), TARGETS);
 }
 
 pub async fn a_minority_adds_only_the_ticks_that_the_majority_lacks_and_none_of_its_failures() {

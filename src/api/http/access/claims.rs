@@ -5,13 +5,16 @@
 //! *Not here:* verifying tokens (`issuers`).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::grants::{Caller, Role, parse_filter};
+use super::caller::{Caller, Role};
+use super::grants::parse_selectors;
 use super::yaml::{list, present};
-use crate::model::{LabelFilter, MatchOp, Matcher, TenantId};
+use crate::model::{MatchOp, Matcher, Selectors, TenantId};
+use crate::promql::parse_selector;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -42,13 +45,23 @@ pub(super) fn values(claims: &Value, name: &str) -> Vec<String> {
     all.iter().filter_map(text).collect()
 }
 
+/// Turns a claim that is a text into the list of its words.
+pub(super) fn split(claims: &mut Value, name: &str) {
+    let found = if name.starts_with('/') { claims.pointer_mut(name) } else { claims.get_mut(name) };
+    if let Some(claim) = found
+        && let Some(text) = claim.as_str()
+    {
+        *claim = Value::from_iter(text.split(' '));
+    }
+}
+
 impl ClaimRule {
     pub(super) fn validate(&self) -> Result<(), String> {
         if self.all_tenants && (self.tenants.is_some() || !self.tenants_claim.is_empty()) {
             return Err("all_tenants contradicts tenants and tenants_claim".into());
         }
         self.tenants.iter().flatten().try_for_each(|name| TenantId::new(name).map(drop))?;
-        self.filter(&Value::Null).map(drop)
+        self.selectors(&Value::Null).map(drop)
     }
 
     /// The key without which the rule grants nothing.
@@ -66,6 +79,27 @@ impl ClaimRule {
         !self.all_tenants && self.roles.iter().flatten().any(|role| *role == Role::Admin)
     }
 
+    pub(super) fn has_selectors(&self) -> bool {
+        self.selectors.is_some() || self.label_claims.is_some()
+    }
+
+    /// The matchers that may apply in `tenant`. Those of `label_claims` have no value yet.
+    pub(super) fn matchers(&self, tenant: &TenantId) -> Vec<Matcher> {
+        let is_listed =
+            self.tenants.iter().flatten().any(|name| TenantId::new(name).is_ok_and(|t| tenant.includes(&t)));
+        if !is_listed && !self.all_tenants && self.tenants_claim.is_empty() {
+            return Vec::new();
+        }
+        // `validate` has parsed them before.
+        let fixed = self.selectors.iter().flatten().flat_map(|text| parse_selector(text).unwrap_or_default());
+        fixed.chain(self.label_claims.iter().flatten().map(|(label, _)| Matcher::equal(label, ""))).collect()
+    }
+
+    /// Whether the rule asks for a claim in which OAuth 2 lists scopes.
+    pub(super) fn names_scopes(&self) -> bool {
+        self.claims.contains_key("scope") || self.claims.contains_key("scp")
+    }
+
     pub(super) fn matches(&self, claims: &Value) -> bool {
         !self.claims.is_empty() && self.claims.iter().all(|(name, wanted)| values(claims, name).contains(wanted))
     }
@@ -74,11 +108,11 @@ impl ClaimRule {
         let names = self.tenants.iter().flatten().cloned().chain(values(claims, &self.tenants_claim));
         // A list of groups also has names that no tenant can have.
         let tenants = (!self.all_tenants).then(|| names.filter_map(|name| TenantId::new(&name).ok()).collect());
-        Ok(Caller::person(name, self.roles.clone().unwrap_or_default(), tenants, self.filter(claims)?))
+        Ok(Caller::new(name, self.roles.clone().unwrap_or_default(), tenants, self.selectors(claims)?.map(Arc::new)))
     }
 
-    fn filter(&self, claims: &Value) -> Result<Option<LabelFilter>, String> {
-        let fixed = self.selectors.as_ref().map(|all| parse_filter(all.iter().map(String::as_str))).transpose()?;
+    fn selectors(&self, claims: &Value) -> Result<Option<Selectors>, String> {
+        let fixed = self.selectors.as_ref().map(|all| parse_selectors(all.iter().map(String::as_str))).transpose()?;
         let Some(labels) = &self.label_claims else { return Ok(fixed) };
         let mut matchers = Vec::new();
         for (label, claim) in labels {
@@ -86,10 +120,8 @@ impl ClaimRule {
             matchers.push(Matcher::new(label, MatchOp::Regex, &allowed.join("|"))?);
         }
         let is_complete = !matchers.is_empty() && !matchers.iter().any(Matcher::matches_empty);
-        let claimed = LabelFilter::any_of(is_complete.then_some(matchers).as_slice())?;
-        Ok(Some(match fixed {
-            Some(fixed) => fixed.and(&claimed)?,
-            None => claimed,
-        }))
+        let fixed = fixed.map_or_else(|| vec![Vec::new()], |fixed| fixed.all().to_vec());
+        let both = fixed.into_iter().filter(|_| is_complete).map(|fixed| [fixed, matchers.clone()].concat());
+        Selectors::new(both).map(Some)
     }
 }

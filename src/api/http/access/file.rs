@@ -3,8 +3,8 @@
 //! *Terms:* an *objection* names a part of a valid file that may allow more than was meant.
 //!
 //! *Invariants:* an invalid file is rejected entirely, as is one with a restriction that cannot be enforced.
-//! Removing lines turns off neither authentication, nor `require_access`, nor TLS, nor the verification of client
-//! certificates.
+//! Removing lines turns off neither authentication, nor a switch such as `require_access`, nor TLS, nor the
+//! verification of client certificates.
 //!
 //! *Not here:* certificates (`tls`), checking passwords (`passwords`), roles and tenants (`grants`).
 
@@ -16,6 +16,7 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 
+use super::caller::Policy;
 use super::grants::{Entry, Grants};
 use super::issuers::{Issuer, IssuerSection};
 use super::rate_limit::{RateLimit, RateLimitSection};
@@ -63,6 +64,8 @@ struct RawWebFile {
     jwt_issuers: Option<Vec<IssuerSection>>,
     access: Option<BTreeMap<String, Option<Entry>>>,
     require_access: Option<bool>,
+    team_access: Option<bool>,
+    require_mirror_role: Option<bool>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -87,6 +90,11 @@ pub(super) struct WebFile {
     requires_access: bool,
     /// The users and tokens that may do everything for lack of an entry, although other callers have one.
     pub(super) unrestricted: Vec<String>,
+    pub(super) policy: Policy,
+    /// Some caller has selectors, and the file does not set `team_access`.
+    lacks_team_access: bool,
+    /// The file has callers, and does not set `require_mirror_role`.
+    pub(super) trusts_mirrors: bool,
     pub(super) issuers: Vec<Issuer>,
     pub(super) objections: Vec<String>,
     /// Digest of the file and the certificates it names, used to detect changes.
@@ -130,11 +138,10 @@ impl WebFile {
         let certificates = file.server_tls.as_ref().map(|tls| tls.digest).unwrap_or_default();
         file.digest = Sha256::new().chain_update(text).chain_update(certificates).finalize().into();
 
-        file.requires_access = raw.require_access.unwrap_or(self.requires_access);
-        if file.requires_access && raw.require_access.is_none() {
-            let objection = "require_access is missing, so it stays on until a restart: set it to true or false";
-            file.objections.push(objection.to_owned());
-        }
+        file.requires_access = file.switch("require_access", raw.require_access, self.requires_access);
+        file.policy.team_access = file.switch("team_access", raw.team_access, self.policy.team_access);
+        file.policy.require_mirror_role =
+            file.switch("require_mirror_role", raw.require_mirror_role, self.policy.require_mirror_role);
         file.requires_authentication = self.requires_authentication
             || file.requires_access
             || raw.basic_auth_users.is_some()
@@ -158,7 +165,37 @@ impl WebFile {
                              the keys basic_auth_users, bearer_tokens and require_access to admit everybody";
             file.objections.push(objection.to_owned());
         }
+        let has_selectors =
+            entries.values().flatten().any(Entry::has_selectors) || file.issuers.iter().any(Issuer::has_selectors);
+        file.lacks_team_access = has_selectors && raw.team_access.is_none();
+        file.trusts_mirrors = file.requires_authentication && raw.require_mirror_role.is_none();
         Ok(file)
+    }
+
+    /// The value of a setting that only an explicit `false` turns off on a running node.
+    fn switch(&mut self, key: &str, written: Option<bool>, was_on: bool) -> bool {
+        if was_on && written.is_none() {
+            self.objections.push(format!("{key} is missing, so it stays on until a restart: set it to true or false"));
+        }
+        written.unwrap_or(was_on)
+    }
+
+    pub(super) fn missing_settings(&self) -> Vec<&'static str> {
+        let settings = [
+            (
+                self.lacks_team_access,
+                "Without `team_access`, selectors restrict no writes, and their callers see no alerts.",
+            ),
+            (
+                self.issuers.iter().any(Issuer::may_skip_entries),
+                "Without an issuer's `combine_entries`, only one of a person's groups counts.",
+            ),
+            (
+                self.issuers.iter().any(Issuer::may_miss_scopes),
+                "Without an issuer's `space_separated_claims`, a token with several scopes matches none of them.",
+            ),
+        ];
+        settings.into_iter().filter(|(is_missing, _)| *is_missing).map(|(_, text)| text).collect()
     }
 }
 

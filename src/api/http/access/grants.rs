@@ -8,70 +8,20 @@
 //! *Not here:* credentials (`file`), checking requests (`access`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::Deserialize;
 
+use super::caller::{Caller, Role, only_tenant};
 use super::yaml::list;
-use crate::api::http::reply::{ApiError, ErrorType};
 use crate::config::http::within;
-use crate::model::LabelFilter;
 use crate::model::Matcher;
+use crate::model::Selectors;
 use crate::model::TenantId;
 use crate::promql::parse_selector;
 use crate::promql::parser::PATTERN_BYTES;
 
 const MAX_MATCHERS: usize = 500;
-
-/// A permission granted to a caller.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Role {
-    /// Run queries and look-ups.
-    Read,
-    /// Send samples.
-    Push,
-    /// Send samples and alerts, and change rules and silences.
-    Write,
-    /// Read and change Alertmanager configurations, which hold secrets, and send test notifications.
-    Receivers,
-    /// Delete and import the samples of a tenant, and all that `Receivers` allows.
-    #[serde(rename = "tenant_admin")]
-    TenantAdmin,
-    /// Operate the cluster.
-    Admin,
-}
-
-impl Role {
-    /// The roles that together allow everything.
-    pub(crate) const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
-
-    /// The role's name in the file.
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Read => "read",
-            Self::Push => "push",
-            Self::Write => "write",
-            Self::Receivers => "receivers",
-            Self::TenantAdmin => "tenant_admin",
-            Self::Admin => "admin",
-        }
-    }
-
-    /// The role that includes this one.
-    pub(super) fn wider(self) -> Option<Self> {
-        match self {
-            Self::Push => Some(Self::Write),
-            Self::Receivers | Self::TenantAdmin => Some(Self::Admin),
-            Self::Read | Self::Write | Self::Admin => None,
-        }
-    }
-
-    pub(super) fn is_covered_by(self, roles: &[Self]) -> bool {
-        roles.contains(&self)
-            || self.wider().is_some_and(|wider| roles.contains(&wider))
-            || (self == Self::Receivers && roles.contains(&Self::TenantAdmin))
-    }
-}
 
 /// `None` stands for a missing key.
 #[derive(Debug, Default, Deserialize)]
@@ -85,10 +35,16 @@ pub(super) struct Entry {
     selectors: Option<Vec<String>>,
 }
 
+impl Entry {
+    pub(super) fn has_selectors(&self) -> bool {
+        self.selectors.is_some()
+    }
+}
+
 #[derive(Clone)]
 struct Grant {
     roles: Vec<Role>,
-    filter: Option<LabelFilter>,
+    selectors: Option<Arc<Selectors>>,
     /// `None` allows all tenants.
     tenants: Option<Vec<TenantId>>,
     /// The tenant of a request that names none, instead of `anonymous`.
@@ -140,6 +96,12 @@ impl Grants {
         Some(self.0.get(&name)?.clone().into_caller(name))
     }
 
+    pub(super) fn matchers(&self, tenant: &TenantId) -> Vec<Matcher> {
+        let applies = |grant: &&Grant| grant.tenants.as_ref().is_none_or(|all| all.iter().any(|t| tenant.includes(t)));
+        let selectors = self.0.values().filter(applies).filter_map(|grant| grant.selectors.as_deref());
+        selectors.flat_map(|selectors| selectors.all().concat()).collect()
+    }
+
     pub(super) fn allows_everything(&self, name: &str) -> bool {
         let grant = self.0.get(name).filter(|grant| grant.tenants.is_none());
         grant.is_some_and(|grant| Role::ALL.iter().all(|role| role.is_covered_by(&grant.roles)))
@@ -154,8 +116,7 @@ impl Grants {
     }
 }
 
-/// The filter that admits the series of any of the selectors.
-pub(in crate::api::http) fn parse_filter<'a>(selectors: impl Iterator<Item = &'a str>) -> Result<LabelFilter, String> {
+pub(in crate::api::http) fn parse_selectors<'a>(selectors: impl Iterator<Item = &'a str>) -> Result<Selectors, String> {
     let (mut all, mut matchers, mut pattern_bytes) = (Vec::new(), 0, 0);
     for text in selectors {
         let selector = parse_selector(text).map_err(|e| e.to_string())?;
@@ -169,28 +130,21 @@ pub(in crate::api::http) fn parse_filter<'a>(selectors: impl Iterator<Item = &'a
         }
         all.push(selector);
     }
-    LabelFilter::any_of(&all)
+    Selectors::new(all)
 }
 
 impl Grant {
-    fn new(roles: Vec<Role>, tenants: Option<Vec<TenantId>>, filter: Option<LabelFilter>) -> Self {
-        let implied_tenant = tenants.as_ref().filter(|tenants| tenants.len() == 1).map(|only| only[0].clone());
-        Self { roles, filter, tenants, implied_tenant }
-    }
-
     fn into_caller(self, name: String) -> Caller {
-        let Self { roles, filter, tenants, implied_tenant } = self;
-        // An empty `Caller::tenants` means all tenants, so a caller with no tenant gets no roles.
-        let roles = if tenants.as_ref().is_some_and(Vec::is_empty) { Vec::new() } else { roles };
-        Caller { name, roles, filter, is_person: false, tenants: tenants.unwrap_or_default(), implied_tenant }
+        Caller { implied_tenant: self.implied_tenant, ..Caller::new(name, self.roles, self.tenants, self.selectors) }
     }
 
     fn of(entry: &Entry, default_roles: &[Role]) -> Result<Self, String> {
         let tenants = entry.tenants.as_ref().map(|names| names.iter().map(|name| TenantId::new(name)).collect());
         let tenants: Option<Vec<_>> = tenants.transpose().map_err(within("tenants"))?;
-        let filter = entry.selectors.as_ref().map(|all| parse_filter(all.iter().map(String::as_str)));
+        let selectors = entry.selectors.as_ref().map(|all| parse_selectors(all.iter().map(String::as_str)));
         let roles = entry.roles.clone().unwrap_or_else(|| default_roles.to_vec());
-        Ok(Self::new(roles, tenants, filter.transpose().map_err(within("selectors"))?))
+        let selectors = selectors.transpose().map_err(within("selectors"))?.map(Arc::new);
+        Ok(Self { roles, selectors, implied_tenant: only_tenant(tenants.as_deref()), tenants })
     }
 
     /// Limits what `entry` leaves unsaid to what `previous` allowed. Returns the missing keys that this affects.
@@ -200,8 +154,8 @@ impl Grant {
             self.roles = previous.roles.iter().copied().filter(|role| role.is_covered_by(&self.roles)).collect();
             limited.push("roles");
         }
-        if self.filter.is_none() && previous.filter.is_some() {
-            self.filter.clone_from(&previous.filter);
+        if self.selectors.is_none() && previous.selectors.is_some() {
+            self.selectors.clone_from(&previous.selectors);
             limited.extend((!self.roles.is_empty()).then_some("selectors"));
         }
         let Some(previous_tenants) = &previous.tenants else { return limited };
@@ -213,42 +167,5 @@ impl Grant {
             self.implied_tenant.clone_from(&previous.implied_tenant);
         }
         limited
-    }
-}
-
-/// A user or a token.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::api::http) struct Caller {
-    pub name: String,
-    pub roles: Vec<Role>,
-    /// The series that the caller may read; `None` means all.
-    pub filter: Option<LabelFilter>,
-    /// An issuer vouches for the name, so nothing else in the request replaces it.
-    pub is_person: bool,
-    /// Tenants the caller may access; empty means all.
-    pub tenants: Vec<TenantId>,
-    /// The tenant of a request that names none, instead of `anonymous`.
-    implied_tenant: Option<TenantId>,
-}
-
-impl Caller {
-    /// `None` allows all tenants.
-    pub(super) fn person(
-        name: String,
-        roles: Vec<Role>,
-        tenants: Option<Vec<TenantId>>,
-        filter: Option<LabelFilter>,
-    ) -> Self {
-        Self { is_person: true, ..Grant::new(roles, tenants, filter).into_caller(name) }
-    }
-
-    /// Resolves and authorises the tenant of a request; `tenant` is the one in its header, if any.
-    pub(in crate::api::http) fn tenant(&self, tenant: Option<TenantId>) -> Result<TenantId, ApiError> {
-        let tenant = tenant.or_else(|| self.implied_tenant.clone()).unwrap_or_else(TenantId::anonymous);
-        let is_denied = |member: &TenantId| !self.tenants.is_empty() && !self.tenants.contains(member);
-        let Some(denied) = tenant.members().into_iter().find(is_denied) else { return Ok(tenant) };
-        let message =
-            format!("{:?} may not access tenant {denied} (web configuration file): check X-Scope-OrgID", self.name);
-        Err(ApiError::new(ErrorType::Forbidden, message))
     }
 }

@@ -16,11 +16,12 @@ use jsonwebtoken::{Algorithm, Header, Validation};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::claims::{ClaimRule, values};
-use super::grants::Caller;
+use super::caller::Caller;
+use super::claims::{ClaimRule, split, values};
 use super::issuer_keys::{IssuerKeys, request};
 use crate::config::http::{HttpSection, within};
 use crate::http_client::HttpClient;
+use crate::model::{Matcher, TenantId};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const CLOCK_TOLERANCE_S: u64 = 5;
@@ -36,6 +37,9 @@ pub(super) struct IssuerSection {
     /// Another header than `Authorization` that may hold the token.
     header: String,
     name_claim: Option<String>,
+    space_separated_claims: Option<Vec<String>>,
+    /// Every matching entry of `access` counts, not only the first.
+    combine_entries: Option<bool>,
     access: Vec<ClaimRule>,
 }
 
@@ -97,6 +101,22 @@ impl Issuer {
         self.section.access.iter().any(ClaimRule::is_restricted_admin)
     }
 
+    pub(super) fn has_selectors(&self) -> bool {
+        self.section.access.iter().any(ClaimRule::has_selectors)
+    }
+
+    pub(super) fn matchers(&self, tenant: &TenantId) -> Vec<Matcher> {
+        self.section.access.iter().flat_map(|rule| rule.matchers(tenant)).collect()
+    }
+
+    pub(super) fn may_skip_entries(&self) -> bool {
+        self.section.combine_entries.is_none() && self.section.access.len() > 1
+    }
+
+    pub(super) fn may_miss_scopes(&self) -> bool {
+        self.section.space_separated_claims.is_none() && self.section.access.iter().any(ClaimRule::names_scopes)
+    }
+
     pub(super) async fn refresh(&self, dir: Option<&Path>) {
         self.keys.refresh(&self.client, dir).await;
     }
@@ -129,17 +149,18 @@ impl Issuer {
             self.refresh(dir).await;
             verdict = self.verify(token, &header);
         }
-        let claims = match verdict {
+        let mut claims = match verdict {
             Some(verdict) => verdict.map_err(TokenError::Invalid)?,
             None if self.keys.known.load().is_none() => return Err(TokenError::NoKeys),
             None => return Err(TokenError::Invalid("no known key of the issuer has signed the token".into())),
         };
         let names = self.section.name_claim.as_deref().into_iter().chain(["email", "preferred_username", "sub"]);
         let name = names.flat_map(|claim| values(&claims, claim)).next().unwrap_or_else(|| self.name().clone());
-        match self.section.access.iter().find(|rule| rule.matches(&claims)) {
-            Some(rule) => rule.caller(name, &claims).map_err(TokenError::Invalid),
-            None => ClaimRule::default().caller(name, &claims).map_err(TokenError::Invalid),
-        }
+        self.section.space_separated_claims.iter().flatten().for_each(|claim| split(&mut claims, claim));
+        let counted = if self.section.combine_entries == Some(true) { usize::MAX } else { 1 };
+        let matching = self.section.access.iter().filter(|rule| rule.matches(&claims)).take(counted);
+        let entries: Result<Vec<Caller>, String> = matching.map(|rule| rule.caller(name.clone(), &claims)).collect();
+        Ok(Caller::person(name, entries.map_err(TokenError::Invalid)?))
     }
 
     /// The claims; `None` if no known key has made the signature.

@@ -10,6 +10,7 @@
 //! *Not here:* the file and TLS (`file`, `reload`, `tls`), other nodes (`peers::tls`).
 
 mod alt_names;
+pub(super) mod caller;
 mod claims;
 mod client_auth;
 mod file;
@@ -21,6 +22,7 @@ mod rate_limit;
 mod refusals;
 mod refused_changes;
 mod reload;
+mod sign_in;
 mod tls;
 mod tls_section;
 mod yaml;
@@ -40,16 +42,19 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::reply::{ApiError, ErrorType, ForbiddenReason};
-use super::request::ClientAddress;
+use super::request::{ClientAddress, named_tenant};
+use crate::config::Config;
+use crate::model::{Matcher, TenantId};
 #[cfg(any(test, feature = "testkit"))]
 pub use alt_names::read_arbitrary_certificate;
+pub(super) use caller::{Caller, Role};
 pub use file::WebError;
 use file::WebFile;
-pub(super) use grants::{Caller, Role};
 use issuers::TokenError;
 use passwords::{LoginError, Passwords};
 use refusals::{Attempt, Code, Refusals};
 use refused_changes::RefusedChanges;
+use sign_in::SignIn;
 
 /// Paths served without authentication, because health probes have no credentials.
 const PUBLIC_PATHS: [&str; 6] =
@@ -63,6 +68,7 @@ pub struct WebConfig(Arc<WebConfigState>);
 struct WebConfigState {
     path: Option<Arc<Path>>,
     key_dir: OnceLock<Box<Path>>,
+    sign_in: OnceLock<SignIn>,
     current: ArcSwap<WebFile>,
     /// Held from reading the file to applying it, so that an older text cannot replace a newer one.
     loading: tokio::sync::Mutex<()>,
@@ -76,6 +82,19 @@ impl WebConfig {
     /// Resolves once another version of the file is in force.
     pub(super) fn replaced(&self) -> WaitForCancellationFutureOwned {
         self.0.current.load().replaced.clone().cancelled_owned()
+    }
+
+    /// From now on, a browser whose token is refused gets a link to `ui.sign_in_url`.
+    pub(crate) fn offer_sign_in(&self, config: &Config) {
+        self.0.sign_in.get_or_init(|| SignIn::of(config));
+    }
+
+    /// The matchers that decide what some caller may read or write in `tenant`.
+    pub(super) fn access_matchers(&self, tenant: &TenantId) -> Vec<Matcher> {
+        let file = self.0.current.load();
+        let mut matchers = file.grants.matchers(tenant);
+        matchers.extend(file.issuers.iter().flat_map(|issuer| issuer.matchers(tenant)));
+        matchers
     }
 
     /// Whether requests must authenticate.
@@ -118,13 +137,15 @@ impl WebConfig {
             Some(Err(TokenError::Invalid(reason))) => {
                 self.0.refusals.record(Code::Unauthorized, attempt, &reason);
                 let challenge = [(header::WWW_AUTHENTICATE, "Bearer error=\"invalid_token\"")];
-                return Err((StatusCode::UNAUTHORIZED, challenge, format!("Unauthorized: {reason}\n")).into_response());
+                let page = self.0.sign_in.get().and_then(|sign_in| sign_in.page(request, &reason));
+                let body = page.unwrap_or_else(|| format!("Unauthorized: {reason}\n").into_response());
+                return Err((StatusCode::UNAUTHORIZED, challenge, body).into_response());
             }
         };
         match caller {
             Ok(caller) => {
                 attempt.caller = Some(caller.name.clone());
-                request.extensions_mut().insert(Arc::new(caller));
+                request.extensions_mut().insert(Arc::new(Caller { policy: self.0.current.load().policy, ..caller }));
                 Ok(())
             }
             // Not 429, on which Prometheus drops its samples.
@@ -214,21 +235,26 @@ pub(super) async fn authenticate(State(web): State<WebConfig>, mut request: Requ
     response
 }
 
-async fn require(role: Role, request: Request, next: Next) -> Response {
-    match request.extensions().get::<Arc<Caller>>() {
-        Some(caller) if !role.is_covered_by(&caller.roles) => {
-            let (name, wider) =
-                (&caller.name, role.wider().map_or_else(String::new, |r| format!("{:?} or ", r.as_str())));
-            let cause = match (caller.roles.is_empty(), caller.is_person) {
-                (true, true) => ": the token matches no entry of access, or names no tenant in its tenants_claim",
-                (true, false) => ": give it roles under access",
-                (false, _) => "",
-            };
-            let message = format!("{name:?} has no role {wider}{:?} (web configuration file){cause}", role.as_str());
-            ApiError::new(ErrorType::Forbidden, message).into_response()
+/// The answer to a request if its caller has selectors for the role that the route needs.
+#[derive(Clone)]
+pub(super) struct IfRestricted(pub ApiError);
+
+/// From here on, the caller of the request has the tenants and selectors that go with `role`.
+async fn require(role: Role, mut request: Request, next: Next) -> Response {
+    if let Some(caller) = request.extensions().get::<Arc<Caller>>() {
+        // The routes that need a tenant refuse an invalid header.
+        let caller = match caller.acting_as(role, named_tenant(request.headers()).unwrap_or_default()) {
+            Ok(caller) => caller,
+            Err(refusal) => return refusal.into_response(),
+        };
+        if let Some(IfRestricted(refusal)) =
+            request.extensions().get::<IfRestricted>().filter(|_| caller.selectors.is_some())
+        {
+            return refusal.clone().into_response();
         }
-        _ => next.run(request).await,
+        request.extensions_mut().insert(caller);
     }
+    next.run(request).await
 }
 
 pub(super) async fn require_read(request: Request, next: Next) -> Response {

@@ -135,6 +135,8 @@ impl WebConfig {
             is_rejected: self.0.reload_successful.get() == 0,
             certificate,
             unrestricted: file.unrestricted.clone(),
+            missing_settings: file.missing_settings(),
+            trusts_mirrors: file.trusts_mirrors,
         }
     }
 

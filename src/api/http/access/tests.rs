@@ -129,6 +129,21 @@ async fn a_caller_without_an_entry_is_reported_or_has_no_rights() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn team_settings_are_recommended_until_they_are_set_and_stay_on_if_removed() {
+    let text = tokens(&["ada"]) + "access: {ada: {selectors: [up]}}\n";
+    assert!(Server::start(&tokens(&NAMES)).unwrap().web.status().missing_settings.is_empty());
+    let server = Server::start(&text).unwrap();
+    assert!(server.web.status().missing_settings[0].contains("team_access") && server.web.status().trusts_mirrors);
+    for is_on in [false, true] {
+        server.edit(&format!("{text}team_access: {is_on}\nrequire_mirror_role: {is_on}")).await;
+        assert!(server.web.status().missing_settings.is_empty() && !server.web.status().trusts_mirrors);
+        server.edit(&text).await;
+        let policy = server.web.0.current.load().policy;
+        assert_eq!([policy.team_access, policy.require_mirror_role, server.web.status().is_rejected], [is_on; 3]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn removing_require_access_gives_nobody_rights() {
     for (line, admits_new) in [("", false), ("require_access:", false), ("require_access: false", true)] {
         let server = Server::start(&(tokens(&["ada"]) + "require_access: true")).unwrap();

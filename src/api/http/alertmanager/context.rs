@@ -2,6 +2,7 @@
 //!
 //! *Invariants:* with a majority, a snapshot has every acknowledged change. Without one, it has what this node knows.
 //! The file's contents are shown only to `rule_files_tenant`, because they may name other tenants.
+//! A team's snapshot has only its own alerts and silences, and it sees no configuration.
 //!
 //! *Not here:* the indexes of silences and inhibitions (`alerting::alertmanager::dispatch`).
 
@@ -24,6 +25,8 @@ use crate::alertmanager::route::Route;
 use crate::api::http::app::App;
 use crate::api::http::form::MediaType;
 use crate::api::http::reply::{ApiError, ErrorType};
+use crate::api::http::team::Team;
+use crate::api::http::team::silences::is_within;
 use crate::api::http::tenant::Tenant;
 use crate::error::Error;
 use crate::model::{Labels, TenantId};
@@ -34,6 +37,7 @@ pub(super) const OFF: &str =
 pub(in crate::api::http) struct Context {
     pub(super) app: App,
     pub(super) tenant: TenantId,
+    pub(super) team: Team,
     pub(super) dispatcher: Arc<Dispatcher>,
     pub(super) admission: Arc<Admission>,
 }
@@ -45,20 +49,20 @@ impl FromRequestParts<App> for Context {
         let Tenant(tenant) = Tenant::from_request_parts(parts, app).await?;
         let found = parts.extensions.remove().zip(parts.extensions.remove());
         let (dispatcher, admission) = found.ok_or_else(|| ApiError::new(ErrorType::NotFound, OFF))?;
-        Ok(Self { app: Arc::clone(app), tenant, dispatcher, admission })
+        Ok(Self { app: Arc::clone(app), tenant, team: Team::of(&parts.extensions), dispatcher, admission })
     }
 }
 
 impl Context {
-    fn owns_file(&self) -> bool {
-        self.tenant == self.app.ingest.config.files_tenant()
+    fn may_see(&self, config: &Compiled) -> bool {
+        !self.team.is_restricted() && (config.is_own || self.tenant == self.app.ingest.config.files_tenant())
     }
 
     /// The tenant's configuration, unless it has none or may not see it.
     pub(super) async fn visible_config(&self) -> Result<Option<Arc<Compiled>>, Error> {
         self.dispatcher.service.read(&self.tenant).await?;
         let compiled = self.dispatcher.service.config(&self.tenant).await?;
-        Ok(compiled.filter(|compiled| compiled.is_own || self.owns_file()))
+        Ok(compiled.filter(|compiled| self.may_see(compiled)))
     }
 
     /// Whether no configuration serves the tenant, and no file is about to.
@@ -80,7 +84,7 @@ impl Context {
         // The permits move along, because the work goes on if the client disconnects.
         let result = compute(move || {
             let _computing = computing;
-            Ok((answer(&snapshot)?, permit))
+            Ok((answer(&snapshot.narrowed())?, permit))
         });
         result.await.map_err(|e| ApiError::of(&e))?
     }
@@ -94,8 +98,9 @@ impl Context {
             Some(view) => (Arc::clone(&view.state), view.now_ms),
             None => (service.view(&self.tenant), service.now_ms()),
         };
-        let is_shared = view.as_ref().is_some_and(|view| !view.compiled.is_own && !self.owns_file());
-        Ok((Snapshot { state, view, now_ms, is_shared, has_majority: service.has_majority() }, permit, computing))
+        let is_shared = view.as_ref().is_some_and(|view| !self.may_see(&view.compiled));
+        let (team, has_majority) = (self.team.clone(), service.has_majority());
+        Ok((Snapshot { state, view, team, now_ms, is_shared, has_majority }, permit, computing))
     }
 
     /// Reads a body that must be declared as JSON.
@@ -117,15 +122,28 @@ impl Context {
 
 pub(super) struct Snapshot {
     pub(super) state: Arc<TenantState>,
-    /// `None` if no configuration serves the tenant.
+    /// `None` if no configuration serves the tenant. It knows the alerts and silences of all teams.
     pub(super) view: Option<Arc<View>>,
+    pub(super) team: Team,
     pub(super) now_ms: i64,
-    /// The tenant is served by the file, and may not see it.
+    /// The configuration also serves other tenants or teams, so the caller may not see it.
     pub(super) is_shared: bool,
     pub(super) has_majority: bool,
 }
 
 impl Snapshot {
+    fn narrowed(self) -> Self {
+        let Some(selectors) = &self.team.0 else { return self };
+        let mut own = TenantState::default();
+        for alert in self.state.alerts.values().filter(|alert| self.team.owns(&alert.labels)) {
+            own.alerts.insert(alert.fingerprint, Arc::clone(alert));
+        }
+        for silence in self.state.silences.values().filter(|silence| is_within(&silence.matchers, selectors)) {
+            own.silences.insert(silence.id, Arc::clone(silence));
+        }
+        Self { state: Arc::new(own), ..self }
+    }
+
     /// In order of fingerprint.
     pub(super) fn firing(&self) -> impl Iterator<Item = &Arc<Alert>> {
         self.state.alerts.values().filter(|alert| !alert.is_resolved(self.now_ms))

@@ -2,15 +2,18 @@
 //!
 //! *Not here:* the single attempts (`routing`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::encode::ListedAlert;
 use crate::alerting::alertmanager::dispatch::View;
 use crate::alerting::alertmanager::dispatch::record_of;
 use crate::alertmanager::route::Route;
+
+const MAX_AUTHORS: usize = 3;
 
 /// An alert in none of the counts waits for its group's next flush.
 #[derive(Clone, Default, Serialize)]
@@ -26,7 +29,7 @@ struct Outcome {
 
 /// By receiver.
 #[derive(Clone, Default, Serialize)]
-pub(in crate::api::http) struct Outcomes(BTreeMap<Arc<str>, Outcome>);
+pub(super) struct Outcomes(BTreeMap<Arc<str>, Outcome>);
 
 impl Outcomes {
     /// Adds a firing alert on each of these routes.
@@ -55,14 +58,25 @@ impl Outcomes {
             }
         }
     }
+}
 
-    pub(super) fn of<'a>(view: Option<&View>, alerts: impl IntoIterator<Item = &'a ListedAlert>) -> Self {
-        let mut outcomes = Self::default();
-        let Some(view) = view else { return outcomes };
+/// Adds to a row of a page what has become of its alerts, and who has acknowledged them.
+pub(super) fn add_outcomes<'a>(
+    row: &mut Value,
+    view: Option<&View>,
+    alerts: impl IntoIterator<Item = &'a ListedAlert>,
+) {
+    let (mut outcomes, mut authors) = (Outcomes::default(), BTreeSet::new());
+    if let Some(view) = view {
         for listed in alerts {
             outcomes.add(view, listed, &view.compiled.config.routes.matching(&listed.alert.labels));
+            let silences = listed.silenced_by.iter().filter_map(|id| view.state.silences.get(id));
+            authors.extend(silences.filter(|silence| silence.is_acknowledgement()).map(|s| s.created_by.as_str()));
         }
-        outcomes
+    }
+    row["outcomes"] = json!(outcomes);
+    if !authors.is_empty() {
+        row["acknowledgedBy"] = Value::from_iter(authors.into_iter().take(MAX_AUTHORS));
     }
 }
 
@@ -71,8 +85,8 @@ pub(super) struct WithOutcomes<'a>(pub(super) Option<&'a View>, pub(super) &'a L
 
 impl Serialize for WithOutcomes<'_> {
     fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        let mut alert = serde_json::json!(self.1);
-        alert["outcomes"] = serde_json::json!(Outcomes::of(self.0, [self.1]));
+        let mut alert = json!(self.1);
+        add_outcomes(&mut alert, self.0, [self.1]);
         alert.serialize(out)
     }
 }

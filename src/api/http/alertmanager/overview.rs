@@ -8,10 +8,11 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use serde::Serialize;
+use serde_json::Value;
 
 use super::context::Context;
 use super::encode::ListedAlert;
-use super::outcomes::{Outcomes, WithOutcomes};
+use super::outcomes::{WithOutcomes, add_outcomes};
 use crate::alerting::alertmanager::dispatch::View;
 use crate::alertmanager::alert::{Alert, fingerprint};
 use crate::api::http::reply::ApiError;
@@ -62,8 +63,8 @@ impl Overview {
         self.of_rules.get(alert).is_some_and(ListedAlert::is_suppressed)
     }
 
-    pub(in crate::api::http) fn outcomes<'a>(&self, of_rules: impl IntoIterator<Item = &'a Labels>) -> Outcomes {
-        Outcomes::of(self.view.as_deref(), of_rules.into_iter().filter_map(|labels| self.of_rules.get(labels)))
+    pub(in crate::api::http) fn add_outcomes<'a>(&self, row: &mut Value, of_rules: impl Iterator<Item = &'a Labels>) {
+        add_outcomes(row, self.view.as_deref(), of_rules.filter_map(|labels| self.of_rules.get(labels)));
     }
 
     /// The firing alerts that are built in or were posted: their labels, whether they are muted, and their JSON.

@@ -7,6 +7,7 @@
 //! *Not here:* routing itself (`alertmanager::route`), recording attempts (`alerting::alertmanager::dispatch`).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::response::Response;
 use serde_json::{Value, json};
@@ -15,10 +16,11 @@ use super::context::{Context, Snapshot};
 use super::decode;
 use super::encode::{Hex, ListedSilence, Object, Time};
 use crate::alerting::alertmanager::dispatch::View;
-use crate::alertmanager::alert::fingerprint;
+use crate::alertmanager::alert::{Annotations, fingerprint};
 use crate::alertmanager::matcher::Matcher;
 use crate::alertmanager::receivers::Integration;
 use crate::alertmanager::route::Route;
+use crate::alertmanager::silence::Silence;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, success};
 use crate::api::http::rules::rule_view::parse_id;
@@ -64,7 +66,8 @@ pub(super) async fn story(context: Context, params: Params) -> Result<Response, 
     };
     let read = context.read(move |snapshot| {
         let stored_labels = id.and_then(|id| snapshot.state.alerts.get(&id)).map(|alert| &alert.labels);
-        let mut story = tell(snapshot, stored_labels.or(sent_labels.as_ref()));
+        let mut story =
+            tell(snapshot, stored_labels.or(sent_labels.as_ref()).filter(|labels| snapshot.team.owns(labels)));
         story["dropped"] = (id.is_none() && sent_labels.is_none()).into();
         Ok(success(&story))
     });
@@ -82,12 +85,17 @@ fn tell(snapshot: &Snapshot, labels: Option<&Labels>) -> Value {
     let alert = labels.and_then(|labels| alerts.get(&fingerprint(labels)));
     let silences = known.map(|(view, labels)| view.silenced_by(labels)).unwrap_or_default();
     let ended = snapshot.view.as_ref().zip(alert).map(|(view, alert)| view.once_silenced_by(alert)).unwrap_or_default();
-    let inhibitor = known.and_then(|(view, labels)| alerts.get(&view.inhibited_by(labels)?));
-    let inhibitor = inhibitor.map(|by| json!({"fingerprint": Hex(by.fingerprint), "labels": Object(by.labels.iter())}));
+    let inhibitor = known.and_then(|(view, labels)| view.state.alerts.get(&view.inhibited_by(labels)?)).map(|by| {
+        let labels = if snapshot.team.owns(&by.labels) { json!(Object(by.labels.iter())) } else { json!({}) };
+        json!({"fingerprint": Hex(by.fingerprint), "labels": labels})
+    });
     let told_routes = routes.iter().filter_map(|route| {
         let mut told = known.map(|(view, labels)| tell_route(view, route, labels))?;
         if snapshot.is_shared {
             told["matchers"] = json!([]);
+        }
+        if snapshot.team.is_restricted() && !told["group"].is_null() {
+            told["group"]["alerts"] = count_in_group(snapshot, route, &route.group_labels(labels?)).into();
         }
         Some(told)
     });
@@ -95,11 +103,28 @@ fn tell(snapshot: &Snapshot, labels: Option<&Labels>) -> Value {
         "labels": labels.map(|labels| Object(labels.iter())),
         "alert": alert.map(|alert| snapshot.listed(alert, &routes).with_intervals(&routes, &snapshot.muting_intervals())),
         "majority": snapshot.has_majority,
-        "silencedBy": Vec::from_iter(silences.iter().map(|silence| ListedSilence::new(silence, snapshot.now_ms))),
-        "onceSilencedBy": Vec::from_iter(ended.iter().map(|silence| ListedSilence::new(silence, snapshot.now_ms))),
+        "silencedBy": Vec::from_iter(silences.iter().map(|silence| tell_silence(snapshot, silence))),
+        "onceSilencedBy": Vec::from_iter(ended.iter().map(|silence| tell_silence(snapshot, silence))),
         "inhibitedBy": inhibitor.as_slice(),
         "routes": Value::from_iter(told_routes),
     })
+}
+
+fn count_in_group(snapshot: &Snapshot, route: &Route, group: &Labels) -> usize {
+    let alike = snapshot.firing().filter(|alert| route.group_labels(&alert.labels) == *group);
+    alike.filter(|alert| snapshot.routes(&alert.labels).iter().any(|taken| taken.index == route.index)).count()
+}
+
+/// Of a silence that reaches beyond a team, the team learns only the author and the times.
+fn tell_silence(snapshot: &Snapshot, silence: &Arc<Silence>) -> ListedSilence {
+    if !snapshot.team.is_restricted() || snapshot.state.silences.contains_key(&silence.id) {
+        return ListedSilence::new(silence, snapshot.now_ms);
+    }
+    let (matchers, comment, annotations) = (Vec::new(), String::new(), Annotations::default());
+    ListedSilence::new(
+        &Arc::new(Silence { matchers, comment, annotations, ..Silence::clone(silence) }),
+        snapshot.now_ms,
+    )
 }
 
 fn tell_route(view: &View, route: &Route, labels: &Labels) -> Value {

@@ -1,29 +1,33 @@
 //! API v2: silences.
 //!
-//! *Invariants:* a change that is answered with 200 is on a majority.
+//! *Invariants:* a change that is answered with 200 is on a majority. To a team, the silences of others do not exist.
+//! The matchers of an id never change, so neither does its owner.
 //!
 //! *Not here:* validation, and when an update keeps the id (`alertmanager::silence`).
 
-use axum::Extension;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::Path;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-use super::admission::SMALL_BODY_BYTES;
+use super::admission::{SMALL_BODY_BYTES, compute};
 use super::context::{Context, Snapshot};
 use super::encode::{ListedSilence, push, stream};
 use super::failure::{Failure, WRONG_TYPE};
 use super::{decode, filter};
-use crate::alertmanager::silence::{SilenceId, SilenceState};
+use crate::alertmanager::silence::{PostedSilence, Silence, SilenceId, SilenceState};
 use crate::api::http::access::Caller;
 use crate::api::http::audit;
 use crate::api::http::params::Params;
 use crate::api::http::reply::ApiError;
+use crate::api::http::request::user_name;
+use crate::api::http::team::silences::{is_within, missing_matchers};
 use crate::error::Kind;
+use crate::model::Selectors;
 use crate::model::labels::Quoted;
 
 /// `GET silences`.
@@ -53,34 +57,65 @@ pub(super) fn select(snapshot: &Snapshot, params: &Params) -> Result<Vec<ListedS
 }
 
 /// `POST silences`.
-pub(super) async fn set(
-    context: Context,
-    caller: Option<Extension<Arc<Caller>>>,
-    headers: HeaderMap,
-    body: Body,
-) -> Result<Json<Value>, Failure> {
-    let (body, _) = context.json_body(&headers, body, SMALL_BODY_BYTES).await?;
+pub(super) async fn set(context: Context, request: Parts, body: Body) -> Result<Json<Value>, Failure> {
+    let (body, _) = context.json_body(&request.headers, body, SMALL_BODY_BYTES).await?;
     let mut silence = decode::silence(&body)?;
-    if let Some(person) = caller.filter(|caller| caller.is_person) {
-        silence.created_by.clone_from(&person.name);
+    let author = request.extensions.get::<Arc<Caller>>().filter(|caller| caller.is_author());
+    if let Some((caller, user)) = author.zip(user_name(&context.app, &request)) {
+        // Any caller can send `ui.user_header`, so the login stands beside that name.
+        let is_login = caller.is_person || user == caller.name;
+        silence.created_by = if is_login { caller.name.clone() } else { format!("{user} ({})", caller.name) };
+    }
+    if let Some(selectors) = &context.team.0 {
+        confine(&context, &mut silence, selectors).await?;
     }
     let id = context.dispatcher.service.set_silence(&context.tenant, silence).await?;
     audit::note("silence", id);
     Ok(Json(json!({"silenceID": id.to_string()})))
 }
 
+/// Makes sure that a team's silence neither replaces another's, nor matches another's alerts.
+async fn confine(context: &Context, silence: &mut PostedSilence, selectors: &Selectors) -> Result<(), Failure> {
+    if let Some(id) = silence.id
+        && find(context, id).await?.is_none()
+    {
+        return Err(Failure::new(StatusCode::NOT_FOUND, "silence not found"));
+    }
+    if is_within(&silence.matchers, selectors) {
+        return Ok(());
+    }
+    // A silence that matches everything is a mistake, which the added matchers would hide.
+    let (posted, now_ms) = (silence.clone(), context.dispatcher.service.now_ms());
+    compute(move || posted.into_silence(SilenceId::nil(), now_ms)).await?.map_err(Failure::invalid)?;
+    let missing = missing_matchers(&silence.matchers, selectors).ok_or_else(|| {
+        let message = format!("you may silence only your own alerts: use the matchers of one of {selectors}");
+        Failure::new(StatusCode::FORBIDDEN, message)
+    })?;
+    silence.matchers.extend(missing);
+    Ok(())
+}
+
+async fn find(context: &Context, id: SilenceId) -> Result<Option<Arc<Silence>>, Failure> {
+    let found = context.dispatcher.service.read(&context.tenant).await?.silences.get(&id).cloned();
+    Ok(found.filter(|silence| context.team.0.as_ref().is_none_or(|own| is_within(&silence.matchers, own))))
+}
+
 /// `GET silence/{id}`.
 pub(super) async fn one(context: Context, Path(id): Path<String>) -> Result<Response, Failure> {
     let (id, service) = (parse_id(&id)?, &context.dispatcher.service);
-    Ok(match service.read(&context.tenant).await?.silences.get(&id) {
-        Some(silence) => Json(json!(ListedSilence::new(silence, service.now_ms()))).into_response(),
+    Ok(match find(&context, id).await? {
+        Some(silence) => Json(json!(ListedSilence::new(&silence, service.now_ms()))).into_response(),
         None => StatusCode::NOT_FOUND.into_response(),
     })
 }
 
 /// `DELETE silence/{id}`.
 pub(super) async fn expire(context: Context, Path(id): Path<String>) -> Result<StatusCode, Failure> {
-    match context.dispatcher.service.expire_silence(&context.tenant, parse_id(&id)?).await {
+    let id = parse_id(&id)?;
+    if context.team.is_restricted() && find(&context, id).await?.is_none() {
+        return Ok(StatusCode::NOT_FOUND);
+    }
+    match context.dispatcher.service.expire_silence(&context.tenant, id).await {
         Ok(()) => Ok(StatusCode::OK),
         Err(e) if e.kind == Kind::NotFound => Ok(StatusCode::NOT_FOUND),
         Err(e) => Err(e.into()),

@@ -15,7 +15,7 @@ use axum::response::{Html, IntoResponse, Response};
 use super::blocked;
 use crate::api::http::app::App;
 use crate::api::http::params::Params;
-use crate::api::http::reply::{ApiError, ErrorType};
+use crate::api::http::reply::{ApiError, ErrorType, escape_html};
 use crate::api::http::tenant::Tenants;
 use crate::model::histogram;
 use crate::promql::exec::Times;
@@ -86,10 +86,6 @@ fn render_table(page: &mut String, value: &QueryValue) {
         let _ = write!(page, "<tr><td><code>{}</code><td>{}", escape_html(labels), escape_html(value));
     }
     let _ = write!(page, "</table><p>{shown} of {total} series now.");
-}
-
-fn escape_html(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;").replace('\'', "&#39;")
 }
 
 #[cfg(test)]

@@ -17,7 +17,6 @@ use serde::Serialize;
 use super::advice::{self, UnreadLabels};
 use crate::api::http::app::App;
 use crate::api::http::reply::ApiError;
-use crate::api::http::restriction;
 use crate::api::http::rules::rule_view::{KeyedGroup, groups_reading};
 use crate::error::Error;
 use crate::model::time::format_timestamp;
@@ -126,10 +125,8 @@ impl StatsRequest {
         label_guards: Option<Vec<Matcher>>,
     ) -> Result<Self, ApiError> {
         // Rules and readers belong to the whole tenant.
-        if reader.filter.is_some() {
-            return Err(restriction::refusal("include_stats"));
-        }
-        let (groups, metric_use) = (groups_reading(app, tenant).await?, Arc::clone(&app.queries.metric_use));
+        let groups = if reader.filter.is_some() { Vec::new() } else { groups_reading(app, tenant).await? };
+        let metric_use = Arc::clone(&app.queries.metric_use);
         Ok(Self {
             groups,
             parse: app.rules.context.parse,
@@ -167,10 +164,12 @@ impl StatsRequest {
             })
             .collect();
 
-        let mut uses = self.metric_use.of(tenant, &names);
-        self.count_rules(tenant, &names, (&mut stats, &mut uses), budget)?;
-        let uses = advice::resolve((querier, active), &uses, &names, selection.1).await?;
-        stats.iter_mut().zip(uses).for_each(|(stats, used)| stats.used = used);
+        if budget.reader.filter.is_none() {
+            let mut uses = self.metric_use.of(tenant, &names);
+            self.count_rules(tenant, &names, (&mut stats, &mut uses), budget)?;
+            let uses = advice::resolve((querier, active), &uses, &names, selection.1).await?;
+            stats.iter_mut().zip(uses).for_each(|(stats, used)| stats.used = used);
+        }
         let mut all: Vec<(Hit, MetricStats)> = hits.into_iter().zip(stats).collect();
         if let Some((key, is_descending)) = self.order {
             // The sort is stable, so equal metrics stay sorted by name.

@@ -21,6 +21,8 @@ use crate::api::http::app::App;
 use crate::api::http::body::{BODY_CHUNK_BYTES, ChunkedBody, body_of};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, push_html_safe, with_caveat};
+use crate::api::http::restriction;
+use crate::api::http::team::Team;
 use crate::api::http::tenant::Tenants;
 use crate::api::http::times::parse_time;
 use crate::error::Error;
@@ -75,11 +77,15 @@ struct MetricDetails {
 pub(super) async fn metric_names(
     State(app): State<App>,
     Extension(web): Extension<WebConfig>,
+    team: Team,
     reader: Reader,
     tenant: Tenants,
     params: Params,
 ) -> Result<Response, ApiError> {
     let stats = params.boolean("include_stats", false)?;
+    if stats && reader.filter.is_some() && !team.is_restricted() {
+        return Err(restriction::refusal("include_stats"));
+    }
     let offset = if stats { params.number_within("offset", 0..=u32::MAX as usize)?.unwrap_or(0) } else { 0 };
     let label_guards = (stats && params.boolean("include_labels", false)?).then(|| web.access_matchers(&tenant.0));
     let details = MetricDetails { metadata: MetricMetadata::of(&params, stats)?, stats, label_guards, offset };

@@ -15,9 +15,8 @@ use axum::response::Response;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::rule_view::{
-    KeyedGroup, RuleView, StateCounts, describe_delivery, format_id, groups_of, parse_id, rules_of,
-};
+use super::rule_view::{RuleView, StateCounts, describe_delivery, format_id, groups_of, parse_id, rules_of};
+use super::shown_group::ShownGroup;
 use super::state::{format_value, label_map};
 use crate::alerting::replicated::log::{AlertEvent, Delivery, fingerprint};
 use crate::alerting::replicated::state::{Alert, RuleGroup};
@@ -26,6 +25,7 @@ use crate::api::http::app::App;
 use crate::api::http::listing::{Page, TextSearch, choices, is_chosen};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, success};
+use crate::api::http::team::Team;
 use crate::api::http::tenant::Tenant;
 use crate::model::time::format_timestamp;
 use crate::model::{Labels, Matcher};
@@ -141,7 +141,7 @@ impl AlertFilter {
     }
 }
 
-fn alerting_rules(groups: &[KeyedGroup]) -> Vec<RuleView<'_>> {
+fn alerting_rules(groups: &[ShownGroup]) -> Vec<RuleView<'_>> {
     groups.iter().flat_map(rules_of).filter(|rule| rule.alert().is_some()).collect()
 }
 
@@ -174,6 +174,11 @@ fn describe_overview(overview: &Overview, filter: &AlertFilter, listed: &[AlertV
     })
 }
 
+fn add_overview(row: &mut Value, overview: &Overview, alerts: &[AlertView<'_>]) {
+    row["muted"] = count_muted(overview, alerts).into();
+    overview.add_outcomes(row, alerts.iter().map(|alert| alert.labels));
+}
+
 fn count_muted(overview: &Overview, alerts: &[AlertView<'_>]) -> usize {
     alerts.iter().filter(|alert| alert.state == AlertState::Firing && overview.is_muted(alert.labels)).count()
 }
@@ -182,11 +187,12 @@ fn count_muted(overview: &Overview, alerts: &[AlertView<'_>]) -> usize {
 pub(super) async fn by_rule(
     State(app): State<App>,
     Tenant(tenant): Tenant,
+    team: Team,
     context: Result<Context, ApiError>,
     params: Params,
 ) -> Result<Response, ApiError> {
     let (page, filter) = (Page::of(&params, &[&PARAMETERS[..], &["by"]].concat())?, AlertFilter::of(&params)?);
-    let rule_groups = groups_of(&app, &tenant).await?;
+    let rule_groups = groups_of(&app, &tenant, &team).await?;
     let rules = alerting_rules(&rule_groups);
     let (counts, alerts) = filter.apply(&rules);
     let overview = overview(context, &params, &rules).await?;
@@ -203,8 +209,7 @@ pub(super) async fn by_rule(
             group["value"] = first.labels.get(label).into();
         }
         if let Some(overview) = &overview {
-            group["muted"] = count_muted(overview, alerts).into();
-            group["outcomes"] = json!(overview.outcomes(alerts.iter().map(|alert| alert.labels)));
+            add_overview(&mut group, overview, alerts);
         }
         groups.push(group);
     }
@@ -301,11 +306,12 @@ fn last_deliveries(group: &RuleGroup) -> Vec<Value> {
 pub(super) async fn instances(
     State(app): State<App>,
     Tenant(tenant): Tenant,
+    team: Team,
     context: Result<Context, ApiError>,
     params: Params,
 ) -> Result<Response, ApiError> {
     let (page, filter) = (Page::of(&params, &PARAMETERS)?, AlertFilter::of(&params)?);
-    let rule_groups = groups_of(&app, &tenant).await?;
+    let rule_groups = groups_of(&app, &tenant, &team).await?;
     let rules = alerting_rules(&rule_groups);
     let (_, all) = filter.apply(&rules);
     let (overview, mut alerts) = (overview(context, &params, &rules).await?, Vec::new());
@@ -313,8 +319,7 @@ pub(super) async fn instances(
         let annotations = annotations(&app, alert).await?;
         let mut described = describe_alert(alert, &annotations);
         if let Some(overview) = &overview {
-            described["muted"] = count_muted(overview, std::slice::from_ref(alert)).into();
-            described["outcomes"] = json!(overview.outcomes([alert.labels]));
+            add_overview(&mut described, overview, std::slice::from_ref(alert));
         }
         alerts.push(described);
     }

@@ -12,7 +12,8 @@ use axum::response::Response;
 use serde_json::{Value, json};
 
 use super::alert_list::AlertFilter;
-use super::rule_view::{KeyedGroup, describe_delivery, format_id, groups_of, parse_id, rules_of};
+use super::rule_view::{describe_delivery, format_id, groups_of, parse_id, rules_of};
+use super::shown_group::ShownGroup;
 use super::state::label_map;
 use crate::alerting::GroupKey;
 use crate::alerting::replicated::definition::labels_of;
@@ -21,6 +22,7 @@ use crate::alerting::replicated::state::RuleGroup;
 use crate::api::http::app::App;
 use crate::api::http::params::{Params, strconv_error};
 use crate::api::http::reply::{ApiError, success};
+use crate::api::http::team::Team;
 use crate::api::http::tenant::Tenant;
 use crate::model::Labels;
 use crate::model::time::format_timestamp;
@@ -41,6 +43,7 @@ struct LogFilter<'a> {
 pub(super) async fn alert_log(
     State(app): State<App>,
     Tenant(tenant): Tenant,
+    team: Team,
     params: Params,
 ) -> Result<Response, ApiError> {
     params.check_well_formed()?;
@@ -51,12 +54,12 @@ pub(super) async fn alert_log(
     };
     let (rule, fingerprint) = (parse_id(&params, "rule")?, parse_id(&params, "fingerprint")?);
     let filter = LogFilter { alert: params.get("alert"), rule, fingerprint, labels: AlertFilter::of(&params)? };
-    let groups = groups_of(&app, &tenant).await?;
+    let groups = groups_of(&app, &tenant, &team).await?;
     let (mut events, mut is_truncated) = (Vec::new(), false);
-    for keyed @ (key, group) in &groups {
-        let Some(found) = filter.events_of(keyed) else { continue };
-        events.extend(found.into_iter().rev().map(|event| (key, event)));
-        is_truncated |= group.log.is_full();
+    for shown in &groups {
+        let Some(found) = filter.events_of(shown) else { continue };
+        events.extend(found.into_iter().rev().map(|event| (&shown.keyed.0, event)));
+        is_truncated |= shown.is_log_full;
     }
     events.sort_by_key(|(_, event)| std::cmp::Reverse(event.at()));
     let is_of_one_alert = fingerprint.is_some();
@@ -68,10 +71,10 @@ pub(super) async fn alert_log(
 impl LogFilter<'_> {
     /// Returns a group's matching events, oldest first; `None` if the filter is about another group. A filter by name
     /// or rule keeps all notifications of the group.
-    fn events_of<'g>(&self, keyed: &'g KeyedGroup) -> Option<Vec<&'g AlertEvent>> {
-        let (group, mut name, mut required) = (&*keyed.1, None, BTreeMap::new());
+    fn events_of<'g>(&self, shown: &'g ShownGroup) -> Option<Vec<&'g AlertEvent>> {
+        let (group, mut name, mut required) = (&*shown.keyed.1, None, BTreeMap::new());
         if self.alert.is_some() || self.rule.is_some() {
-            let mut rules = rules_of(keyed).into_iter().filter(|rule| self.rule.is_none_or(|id| id == rule.id));
+            let mut rules = rules_of(shown).into_iter().filter(|rule| self.rule.is_none_or(|id| id == rule.id));
             let rule = rules.find(|rule| self.alert.is_none_or(|name| name == rule.rule.name()))?.rule;
             name = Some(rule.name());
             if self.rule.is_some() {

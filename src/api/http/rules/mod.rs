@@ -9,6 +9,7 @@ mod backfills;
 mod rule_list;
 pub(super) mod rule_view;
 pub(super) mod ruler;
+pub(super) mod shown_group;
 pub(super) mod state;
 
 use std::sync::Arc;

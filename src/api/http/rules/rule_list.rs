@@ -9,13 +9,15 @@ use axum::extract::State;
 use axum::response::Response;
 use serde_json::{Map, Value, json};
 
-use super::rule_view::{KeyedGroup, RuleView, StateCounts, groups_of, origin_of, parse_id, rules_of};
+use super::rule_view::{RuleView, StateCounts, groups_of, origin_of, parse_id, rules_of};
+use super::shown_group::ShownGroup;
 use super::state::{health_of, seconds};
 use crate::alerting::replicated::owners::Owners;
 use crate::api::http::app::App;
 use crate::api::http::listing::{Page, TextSearch, choices, is_chosen};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, success};
+use crate::api::http::team::Team;
 use crate::api::http::tenant::Tenant;
 use crate::model::time::format_timestamp;
 
@@ -64,7 +66,7 @@ impl<'a> RuleListFilter<'a> {
     }
 
     /// Returns the counts, and the listed rules of each group that has any.
-    fn apply<'g>(&self, groups: &'g [KeyedGroup]) -> (Value, Vec<Vec<RuleView<'g>>>) {
+    fn apply<'g>(&self, groups: &'g [ShownGroup]) -> (Value, Vec<Vec<RuleView<'g>>>) {
         let mut by_group: Vec<Vec<RuleView<'g>>> = groups.iter().map(rules_of).collect();
         retain_rules(&mut by_group, |rule| self.counts(rule));
         let rules = || by_group.iter().flatten();
@@ -96,10 +98,11 @@ fn tally(words: &[&str], found: impl Iterator<Item = &'static str>) -> Map<Strin
 pub(super) async fn rules(
     State(app): State<App>,
     Tenant(tenant): Tenant,
+    team: Team,
     params: Params,
 ) -> Result<Response, ApiError> {
     let (page, filter) = (Page::of(&params, &PARAMETERS)?, RuleListFilter::of(&params)?);
-    let groups = groups_of(&app, &tenant).await?;
+    let groups = groups_of(&app, &tenant, &team).await?;
     let (counts, by_group) = filter.apply(&groups);
     let all = by_group.concat();
     let rules: Vec<Value> = page.slice(&all).iter().map(RuleView::describe).collect();
@@ -110,19 +113,20 @@ pub(super) async fn rules(
 pub(super) async fn groups(
     State(app): State<App>,
     Tenant(tenant): Tenant,
+    team: Team,
     params: Params,
 ) -> Result<Response, ApiError> {
     let (page, filter) = (Page::of(&params, &PARAMETERS)?, RuleListFilter::of(&params)?);
-    let groups = groups_of(&app, &tenant).await?;
+    let groups = groups_of(&app, &tenant, &team).await?;
     let (counts, by_group) = filter.apply(&groups);
     let owners = Owners::of(&app.rules.context.client.state.read());
     let groups: Vec<Value> =
-        page.slice(&by_group).iter().filter_map(|rules| describe_group(&app, &owners, rules)).collect();
+        page.slice(&by_group).iter().filter_map(|rules| describe_group(&app, &owners, &groups, rules)).collect();
     Ok(success(&json!({"total": by_group.len(), "counts": counts, "groups": groups})))
 }
 
 /// Describes the group of `rules`; `None` if there are none.
-fn describe_group(app: &App, owners: &Owners, rules: &[RuleView<'_>]) -> Option<Value> {
+fn describe_group(app: &App, owners: &Owners, all: &[ShownGroup], rules: &[RuleView<'_>]) -> Option<Value> {
     let RuleView { key, group, .. } = *rules.first()?;
     let (cluster, last_slot) = (app.cluster.views.current(), group.position.map(|position| position.slot));
     Some(json!({
@@ -130,7 +134,7 @@ fn describe_group(app: &App, owners: &Owners, rules: &[RuleView<'_>]) -> Option<
         "name": key.name,
         "origin": origin_of(key),
         "interval": group.definition.interval_ms as f64 / 1e3,
-        "rules": group.rules.len(),
+        "rules": all.iter().find(|shown| shown.keyed.0 == *key)?.rule_count(),
         "matching": rules.len(),
         "health": tally(&HEALTHS, rules.iter().map(|rule| health_of(rule.state))),
         "alerts": StateCounts::of(rules.iter().flat_map(RuleView::alert_states)),

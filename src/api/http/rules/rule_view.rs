@@ -12,6 +12,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+pub(in crate::api::http) use super::shown_group::KeyedGroup;
+use super::shown_group::ShownGroup;
 use super::state::{health_of, seconds, state_of};
 use crate::alerting::replicated::definition::labels_of;
 use crate::alerting::replicated::log::Delivery;
@@ -20,18 +22,21 @@ use crate::alerting::{GroupKey, GroupOrigin};
 use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::ApiError;
+use crate::api::http::team::Team;
 use crate::model::TenantId;
 use crate::model::labels::Quoted;
 use crate::model::time::format_timestamp;
 use crate::rules::alert::AlertState;
 use crate::rules::file::{AlertRule, Rule, RuleKind};
 
-/// A rule group with its key.
-pub(in crate::api::http) type KeyedGroup = (GroupKey, Arc<RuleGroup>);
-
 /// The groups of a tenant in this node's replica of the alerting group, sorted by file and name.
-pub(in crate::api::http) async fn groups_of(app: &App, tenant: &TenantId) -> Result<Vec<KeyedGroup>, ApiError> {
-    groups_where(app, |key, _| key.tenant == *tenant).await
+pub(in crate::api::http) async fn groups_of(
+    app: &App,
+    tenant: &TenantId,
+    team: &Team,
+) -> Result<Vec<ShownGroup>, ApiError> {
+    let all = groups_where(app, |key, _| key.tenant == *tenant).await?;
+    Ok(all.into_iter().filter_map(|keyed| ShownGroup::of(keyed, team)).collect())
 }
 
 /// The groups of any tenant whose queries read `tenant`, sorted by file and name.
@@ -68,17 +73,20 @@ pub(in crate::api::http) struct RuleView<'a> {
     pub state: &'a RuleState,
 }
 
-/// The rules of a group, in order.
-pub(in crate::api::http) fn rules_of((key, group): &KeyedGroup) -> Vec<RuleView<'_>> {
+/// The shown rules of a group, in order.
+pub(in crate::api::http) fn rules_of(shown: &ShownGroup) -> Vec<RuleView<'_>> {
+    let (key, group) = &shown.keyed;
     let chain = |seed: u64, text: &str| xxh3_64_with_seed(text.as_bytes(), seed);
     let group_id = chain(chain(key.origin as u64, &key.namespace), &key.name);
     // Rules of one name get different ids, because each hashes the id of the one before.
     let mut last_ids: HashMap<&str, u64> = HashMap::new();
     let mut rules = Vec::with_capacity(group.rules.len());
-    for (rule, state) in group.definition.group.rules.iter().zip(&group.rules) {
+    for (index, (rule, state)) in group.definition.group.rules.iter().zip(&group.rules).enumerate() {
         let id = last_ids.entry(rule.name()).or_insert(group_id);
         *id = chain(*id, rule.name());
-        rules.push(RuleView { id: *id, key, group, rule, state });
+        if shown.has_rule(index) {
+            rules.push(RuleView { id: *id, key, group, rule, state });
+        }
     }
     rules
 }

@@ -13,12 +13,14 @@ use axum::response::Response;
 use serde_json::{Map, Value, json};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::shown_group::ShownGroup;
 use crate::alerting::GroupKey;
 use crate::alerting::replicated::definition::labels_of;
 use crate::alerting::replicated::state::{RuleGroup, RuleState};
 use crate::api::http::app::App;
 use crate::api::http::params::{Params, strconv_error};
 use crate::api::http::reply::{ApiError, ErrorType, success};
+use crate::api::http::team::Team;
 use crate::api::http::tenant::{OptionalTenant, Tenants};
 use crate::model::labels::Quoted;
 use crate::model::time::format_timestamp;
@@ -85,6 +87,7 @@ impl<'a> RuleFilter<'a> {
 pub(super) async fn rules(
     State(app): State<App>,
     Tenants(tenant): Tenants,
+    team: Team,
     params: Params,
 ) -> Result<Response, ApiError> {
     params.check_well_formed()?;
@@ -97,13 +100,15 @@ pub(super) async fn rules(
         tenant_groups.map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
     };
     all.sort_by(|(a, _), (b, _)| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
+    let all = Vec::from_iter(all.into_iter().filter_map(|keyed| ShownGroup::of(keyed, &team)));
     let (mut groups, mut next) = (Vec::new(), None);
-    for (key, group) in all.iter().skip(page.start_index(&all, &tenant)?) {
+    for shown in all.iter().skip(page.start_index(&all, &tenant)?) {
+        let (key, group) = &shown.keyed;
         if page.limit.is_some_and(|limit| groups.len() >= limit) {
             next = Some(token(key, &tenant));
             break;
         }
-        let rules = describe_rules(&app, &tenant, key, group, &filter).await?;
+        let rules = describe_rules(&app, &tenant, shown, &filter).await?;
         if !rules.is_empty() || group.rules.is_empty() {
             groups.push(describe_group(key, group, rules));
         }
@@ -148,9 +153,9 @@ impl Pagination {
     }
 
     /// Index of the page's first group.
-    fn start_index(&self, all: &[(GroupKey, Arc<RuleGroup>)], reader: &TenantId) -> Result<usize, ApiError> {
+    fn start_index(&self, all: &[ShownGroup], reader: &TenantId) -> Result<usize, ApiError> {
         let Some(requested_token) = &self.token else { return Ok(0) };
-        all.iter().position(|(key, _)| token(key, reader) == *requested_token).ok_or_else(|| {
+        all.iter().position(|shown| token(&shown.keyed.0, reader) == *requested_token).ok_or_else(|| {
             let problem = format!("invalid group_next_token '{requested_token}'. were rule groups changed?");
             ApiError::parameter("group_next_token", problem)
         })
@@ -181,10 +186,10 @@ fn describe_group(key: &GroupKey, group: &RuleGroup, rules: Vec<Value>) -> Value
 async fn describe_rules(
     app: &App,
     reader: &TenantId,
-    key: &GroupKey,
-    group: &RuleGroup,
+    shown: &ShownGroup,
     filter: &RuleFilter<'_>,
 ) -> Result<Vec<Value>, ApiError> {
+    let (key, group) = &shown.keyed;
     let definition = &group.definition.group;
     let compiled = CompiledRule::compile_group(definition, app.rules.context.parse);
     let compiled = compiled.map_err(|reason| ApiError::new(ErrorType::Internal, reason))?;
@@ -196,7 +201,7 @@ async fn describe_rules(
             labels = labelled.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         }
         let is_alert = matches!(rule.kind, RuleKind::Alert(_));
-        if !filter.includes_rule(rule.name(), is_alert, &labels) {
+        if !shown.has_rule(index) || !filter.includes_rule(rule.name(), is_alert, &labels) {
             continue;
         }
         let mut fields = Map::new();
@@ -301,7 +306,7 @@ pub(super) fn format_value(value: &Sample) -> String {
 }
 
 /// `GET /api/v1/alerts`: pending and firing alerts.
-pub(super) async fn alerts(State(app): State<App>, Tenants(tenant): Tenants) -> Result<Response, ApiError> {
+pub(super) async fn alerts(State(app): State<App>, Tenants(tenant): Tenants, team: Team) -> Result<Response, ApiError> {
     app.rules.context.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
     let groups: Vec<(GroupKey, Arc<RuleGroup>)> = {
         let state = app.rules.context.client.state.read();
@@ -311,7 +316,8 @@ pub(super) async fn alerts(State(app): State<App>, Tenants(tenant): Tenants) -> 
         state.groups.iter().filter(has_alerts).map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
     };
     let mut all = Vec::new();
-    for (key, group) in groups {
+    let groups = Vec::from_iter(groups.into_iter().filter_map(|keyed| ShownGroup::of(keyed, &team)));
+    for ShownGroup { keyed: (key, group), .. } in groups {
         let compiled = CompiledRule::compile_group(&group.definition.group, app.rules.context.parse);
         let compiled = compiled.map_err(|reason| ApiError::new(ErrorType::Internal, reason))?;
         for rule_and_state in compiled.iter().zip(&group.rules).filter(|(rule, _)| rule.alert.is_some()) {

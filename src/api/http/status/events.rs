@@ -4,7 +4,7 @@
 //!
 //! *Invariants:* a stream reads only this node's memory, once per [`CHECK_INTERVAL`], and nothing runs without a
 //! stream. A slow client skips versions, so nothing is queued. A tenant's versions depend on its own alerts, rules and
-//! queries only.
+//! queries only, and so do a team's.
 //!
 //! *Not here:* the data itself (`rules`, `cluster`, `active`).
 
@@ -28,6 +28,9 @@ use crate::api::http::access::{WebConfig, check_all_tenants};
 use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::ApiError;
+use crate::api::http::restriction;
+use crate::api::http::rules::shown_group::ShownGroup;
+use crate::api::http::team::Team;
 use crate::api::http::tenant::Tenant;
 use crate::meta::NodeStatus;
 use crate::model::TenantId;
@@ -59,11 +62,15 @@ pub(super) async fn events(
     params: Params,
 ) -> Result<Response, ApiError> {
     let requested = params.choices("topic", &TOPICS)?;
-    if requested.contains(&Topic::Cluster) {
-        check_all_tenants(&request)?;
-    }
+    let team = Team::of(&request);
+    let check = |topic: &Topic| match topic {
+        Topic::Cluster | Topic::Queries if team.is_restricted() => Err(restriction::refusal("this topic")),
+        Topic::Cluster => check_all_tenants(&request),
+        Topic::Alerts | Topic::Rules | Topic::Queries => Ok(()),
+    };
+    requested.iter().try_for_each(check)?;
     let is_followed = |topic: &Topic| match requested.is_empty() {
-        true => *topic != Topic::Cluster || check_all_tenants(&request).is_ok(),
+        true => check(topic).is_ok(),
         false => requested.contains(topic),
     };
     let topics = TOPICS.into_iter().filter(|(_, topic)| is_followed(topic));
@@ -73,7 +80,7 @@ pub(super) async fn events(
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // An open stream would delay the node's shutdown.
     let end = tokio::time::timeout(STREAM_LIFETIME, app.ready.stopping());
-    let subscription = Subscription { app, tenant, topics, checks, versions };
+    let subscription = Subscription { app, tenant, team, topics, checks, versions };
     let batches = stream::unfold(subscription, |mut subscription| async move {
         subscription.checks.tick().await;
         Some((subscription.changes(), subscription))
@@ -90,6 +97,7 @@ pub(super) async fn events(
 struct Subscription {
     app: App,
     tenant: TenantId,
+    team: Team,
     topics: Vec<FollowedTopic>,
     checks: Interval,
     versions: Arc<SharedVersions>,
@@ -106,8 +114,11 @@ impl Subscription {
     fn changes(&mut self) -> Vec<Event> {
         let now = self.app.cluster.clock.monotonic();
         let change = |followed: &mut FollowedTopic| {
-            let compute = || version_of(followed.topic, &self.app, &self.tenant);
-            let version = self.versions.get(followed.name, now, VERSION_MAX_AGE, compute);
+            let compute = || version_of(followed.topic, &self.app, &self.tenant, &self.team);
+            let version = match self.team.is_restricted() {
+                true => compute(),
+                false => self.versions.get(followed.name, now, VERSION_MAX_AGE, compute),
+            };
             let event = || Event::default().event(followed.name).data(format!("{{\"version\":\"{version:016x}\"}}"));
             (followed.sent_version.replace(version) != Some(version)).then(event)
         };
@@ -115,11 +126,11 @@ impl Subscription {
     }
 }
 
-fn version_of(topic: Topic, app: &App, tenant: &TenantId) -> u64 {
+fn version_of(topic: Topic, app: &App, tenant: &TenantId, team: &Team) -> u64 {
     let mut hasher = DefaultHasher::new();
     match topic {
-        Topic::Alerts => rule_groups(app, tenant).iter().for_each(|group| hash_alerts(group, &mut hasher)),
-        Topic::Rules => rule_groups(app, tenant).iter().for_each(|group| hash_rules(group, &mut hasher)),
+        Topic::Alerts => rule_groups(app, tenant, team).iter().for_each(|group| hash_alerts(group, &mut hasher)),
+        Topic::Rules => rule_groups(app, tenant, team).iter().for_each(|group| hash_rules(group, &mut hasher)),
         Topic::Cluster => hash_cluster(app, &mut hasher),
         Topic::Queries => {
             app.queries.active().list(Some(tenant)).iter().for_each(|query| query.id.hash(&mut hasher));
@@ -129,12 +140,14 @@ fn version_of(topic: Topic, app: &App, tenant: &TenantId) -> u64 {
     hasher.finish()
 }
 
-fn rule_groups(app: &App, tenant: &TenantId) -> Vec<Arc<RuleGroup>> {
+fn rule_groups(app: &App, tenant: &TenantId, team: &Team) -> Vec<Arc<RuleGroup>> {
     let first =
         GroupKey { tenant: tenant.clone(), origin: GroupOrigin::File, namespace: String::new(), name: String::new() };
     let state = app.rules.context.client.state.read();
     let groups = state.groups.range(first..).take_while(|(key, _)| key.tenant == *tenant);
-    groups.map(|(_, group)| Arc::clone(group)).collect()
+    let groups = Vec::from_iter(groups.map(|(key, group)| (key.clone(), Arc::clone(group))));
+    drop(state);
+    groups.into_iter().filter_map(|keyed| ShownGroup::of(keyed, team)).map(|shown| shown.keyed.1).collect()
 }
 
 /// Labels are left out to save time: an alert that replaces another has a later `active_at`.

@@ -14,26 +14,33 @@ use serde_json::json;
 use crate::alerting::replicated::pushed::{Groups, TIME_FAMILIES, size_of_group};
 use crate::api::http::app::App;
 use crate::api::http::reply::{ApiError, ErrorType, success};
+use crate::api::http::team::Team;
+use crate::api::http::team::pushed::GroupOwner;
 use crate::api::http::tenant::Tenant;
 use crate::env::work::offload;
 use crate::model::number::format_f;
 use crate::model::time::format_time;
 
-pub(super) async fn list(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
+pub(super) async fn list(State(app): State<App>, Tenant(tenant): Tenant, team: Team) -> Result<Response, ApiError> {
     let client = &app.rules.context.client;
     client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
     client.barrier().await.map_err(|e| ApiError::of(&e))?;
     let groups = client.state.read().pushed.tenants.get(&tenant).cloned().unwrap_or_default();
-    let response = offload(async move { success(&Listing(&groups)) }).await;
+    let owner = team.0.map(|selectors| GroupOwner::new(selectors, &tenant, &app.ingest.config.limits_of(&tenant)));
+    let owner = owner.transpose().map_err(|reason| ApiError::new(ErrorType::Internal, reason))?;
+    let response = offload(async move { success(&Listing(&groups, owner)) }).await;
     response.map_err(|e| ApiError::new(ErrorType::Internal, format!("list the pushed groups: {e}")))
 }
 
 /// Builds the JSON of one group at a time.
-struct Listing<'a>(&'a Groups);
+struct Listing<'a>(&'a Groups, Option<GroupOwner>);
 
 impl Serialize for Listing<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.0.by_key.iter().map(|(key, group)| {
+        let Self(groups, owner) = self;
+        let own =
+            groups.by_key.iter().filter(|(key, group)| owner.as_ref().is_none_or(|o| o.owns(key, &group.families)));
+        serializer.collect_seq(own.map(|(key, group)| {
             let labels: BTreeMap<_, _> = key.iter().collect();
             let mut entry = json!({
                 "labels": labels,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use axum::extract::{FromRequestParts, MatchedPath, State};
 use axum::http::request::Parts;
 use axum::response::Response;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::tenant_survey::TenantSurvey;
 use crate::api::http::access::{Caller, Role};
@@ -47,7 +47,7 @@ pub(in crate::api::http) async fn session(
     // The admin API is not served below the other prefixes of the read API.
     let has_admin_routes =
         request.extensions.get::<MatchedPath>().is_some_and(|path| path.as_str().starts_with("/api/v1/"));
-    let roles = caller.map_or(&Role::ALL[..], |caller| &caller.roles);
+    let roles = caller.map_or_else(|| Role::ALL.to_vec(), |caller| caller.roles_in(tenant.as_ref()));
     let mut session = json!({
         "user": user_name(&app, &request),
         "roles": roles.iter().map(|role| role.as_str()).collect::<Vec<_>>(),
@@ -68,5 +68,27 @@ pub(in crate::api::http) async fn session(
     if app.cluster.views.current().is_drill() {
         session["drill"] = true.into();
     }
+    for (key, url) in [("signInUrl", &config.ui.sign_in_url), ("signOutUrl", &config.ui.sign_out_url)] {
+        if !url.is_empty() {
+            session[key] = url.as_str().into();
+        }
+    }
+    if let Some(caller) = caller {
+        add_restrictions(&mut session, caller, tenant);
+    }
     Ok(success(&session))
+}
+
+fn add_restrictions(session: &mut Value, reader: &Arc<Caller>, tenant: Option<TenantId>) {
+    let writer = reader.acting_as(Role::Write, tenant.clone()).ok().filter(|writer| writer.tenant(tenant).is_ok());
+    for (key, caller) in [("selectors", Some(reader)), ("writeSelectors", writer.as_ref())] {
+        if let Some(selectors) = caller.and_then(|caller| caller.selectors.as_ref()) {
+            session[key] = json!(selectors.texts());
+        }
+    }
+    for (key, is_on) in [("teamAccess", reader.policy.team_access), ("fixedAuthor", reader.is_author())] {
+        if is_on {
+            session[key] = true.into();
+        }
+    }
 }

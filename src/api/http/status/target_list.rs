@@ -12,10 +12,11 @@ use axum::response::Response;
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::targets::{Scrapes, compute, describe_active, describe_dropped, health};
+use super::targets::{Scrapes, compute, describe_active, describe_dropped, health, own_pools, own_targets};
 use crate::api::http::listing::{Page, TextSearch, choices};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, enveloped};
+use crate::api::http::team::Team;
 use crate::api::http::tenant::Tenant;
 use crate::model::matcher::all_match;
 use crate::model::{Labels, Matcher};
@@ -27,19 +28,20 @@ const STATES: [&str; 4] = ["down", "unknown", "up", "dropped"];
 pub(super) async fn list(
     Extension(scrapes): Scrapes,
     Tenant(tenant): Tenant,
+    team: Team,
     params: Params,
 ) -> Result<Response, ApiError> {
     let request = TargetListRequest::of(&params)?;
     // The counts need the active targets of all pools.
-    let mut found = scrapes.targets(&tenant, None, true, false).await;
+    let mut found = own_targets(&team, scrapes.targets(&tenant, None, true, false).await);
     let mut warnings = std::mem::take(&mut found.warnings);
-    if request.state == Some("dropped") {
+    if request.state == Some("dropped") && !team.is_restricted() {
         let dropped = scrapes.targets(&tenant, request.pool.as_deref(), false, true).await;
         warnings.retain(|warning| !dropped.warnings.contains(warning));
         warnings.extend(dropped.warnings);
         found.dropped = dropped.dropped;
     }
-    let pools = scrapes.pools(&tenant);
+    let pools = own_pools(&scrapes, (&tenant, &team), &found);
     let data = compute(move || request.answer(&pools, &found).to_string()).await?;
     Ok(enveloped(data, &warnings, &[], None))
 }

@@ -1,28 +1,36 @@
 //! Prometheus' endpoints about scrape targets, answered for the whole cluster.
 //!
 //! *Invariants:* a tenant sees only its own jobs, and of their settings only the relabelling rules. An answer that
-//! lacks a node's part says so in `warnings`.
+//! lacks a node's part says so in `warnings`. A team sees the active targets whose labels it owns.
 //!
 //! *Not here:* asking the other nodes (`scrape`), the pages of the web UI (`target_list`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::Extension;
+use axum::extract::State;
 use axum::response::Response;
+use futures::FutureExt;
 use serde_json::{Value, json};
 
+use crate::api::http::app::App;
 use crate::api::http::body::{ChunkedBody, Concatenation, JsonList};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, enveloped, success};
 use crate::api::http::rules::state::{format_evaluation_time, label_map};
+use crate::api::http::team::Team;
 use crate::api::http::tenant::Tenant;
 use crate::config::relabel::Relabel;
 use crate::config::value::SettingValue;
 use crate::env::work::run_blocking;
-use crate::model::Labels;
+use crate::model::matcher::all_match;
+use crate::model::time::DAY_MS;
+use crate::model::{Labels, METRIC_NAME, TenantId, TimeRange};
 use crate::promql::parse_selector;
-use crate::scrape::{ActiveTarget, DroppedTarget, Manager, TargetMetadata};
+use crate::query::reader::Reader;
+use crate::query::{QueryJob, QueryKind};
+use crate::scrape::{ActiveTarget, DroppedTarget, Manager, TargetMetadata, Targets};
 
 /// Limits of the labels to trace, which the answer repeats for each rule. A Kubernetes object has at most 256 KiB of
 /// annotations.
@@ -31,16 +39,51 @@ const MAX_TRACED_LABELS: usize = 2000;
 
 pub(super) type Scrapes = Extension<Arc<Manager>>;
 
+/// Leaves a team its own targets. A dropped target has no labels that say whose it is.
+pub(super) fn own_targets(team: &Team, mut found: Targets) -> Targets {
+    if !team.is_restricted() {
+        return found;
+    }
+    found.active.retain(|target| team.owns(&target.labels));
+    // A limit on series blames whatever has filled it.
+    for error in found.active.iter_mut().filter_map(|target| target.last_scrape.as_mut()?.write_error.as_mut()) {
+        *error = "not all samples are stored: a caller with access to the whole tenant sees why".to_owned();
+    }
+    Targets { active: found.active, warnings: own_warnings(team, found.warnings), ..Targets::default() }
+}
+
+/// Warnings name jobs and targets of any team.
+fn own_warnings(team: &Team, warnings: Vec<String>) -> Vec<String> {
+    if warnings.is_empty() || !team.is_restricted() {
+        return warnings;
+    }
+    vec!["targets may be missing: a caller with access to the whole tenant sees why".to_owned()]
+}
+
+/// The pools of the tenant, or for a team those of its `own` targets.
+pub(super) fn own_pools(scrapes: &Manager, (tenant, team): (&TenantId, &Team), own: &Targets) -> Vec<String> {
+    let (mut pools, used) = (scrapes.pools(tenant), BTreeSet::from_iter(own.active.iter().map(|target| &target.pool)));
+    pools.retain(|pool| !team.is_restricted() || used.contains(pool));
+    pools
+}
+
 /// `GET /api/v1/scrape_pools`.
-pub(super) async fn pools(Extension(scrapes): Scrapes, Tenant(tenant): Tenant) -> Response {
-    success(&json!({ "scrapePools": scrapes.pools(&tenant) }))
+pub(super) async fn pools(Extension(scrapes): Scrapes, Tenant(tenant): Tenant, team: Team) -> Response {
+    let found =
+        if team.is_restricted() { scrapes.targets(&tenant, None, true, false).await } else { Targets::default() };
+    success(&json!({ "scrapePools": own_pools(&scrapes, (&tenant, &team), &own_targets(&team, found)) }))
 }
 
 /// `GET /api/v1/targets`. The answer is streamed, because Kubernetes jobs drop targets by the hundred thousand.
-pub(super) async fn targets(Extension(scrapes): Scrapes, Tenant(tenant): Tenant, params: Params) -> Response {
+pub(super) async fn targets(
+    Extension(scrapes): Scrapes,
+    Tenant(tenant): Tenant,
+    team: Team,
+    params: Params,
+) -> Response {
     let state = params.get("state").unwrap_or("any").to_lowercase();
     let [active, dropped] = ["active", "dropped"].map(|wanted| state == wanted || state == "any");
-    let found = scrapes.targets(&tenant, params.get("scrapePool"), active, dropped).await;
+    let found = own_targets(&team, scrapes.targets(&tenant, params.get("scrapePool"), active, dropped).await);
     let counts = if dropped { json!(found.dropped_counts) } else { json!({}) };
     let data = Concatenation::default()
         .then("{\"activeTargets\":".to_owned())
@@ -53,8 +96,11 @@ pub(super) async fn targets(Extension(scrapes): Scrapes, Tenant(tenant): Tenant,
 
 /// `GET /api/v1/targets/metadata`.
 pub(super) async fn metadata(
+    State(app): State<App>,
+    reader: Reader,
     Extension(scrapes): Scrapes,
     Tenant(tenant): Tenant,
+    team: Team,
     params: Params,
 ) -> Result<Response, ApiError> {
     let limit = params.get("limit").map(str::parse::<i64>).transpose();
@@ -63,7 +109,13 @@ pub(super) async fn metadata(
     let limit = limit.and_then(|limit| usize::try_from(limit).ok());
     let matchers = params.get("match_target").map(parse_selector).transpose();
     let matchers = matchers.map_err(|e| ApiError::parameter("match_target", e))?.unwrap_or_default();
-    let (found, warnings) = scrapes.metadata(&tenant, &matchers, params.get("metric"), limit).await;
+    let is_wanted = |target: &Labels| team.owns(target) && all_match(&matchers, target.canonical());
+    let (mut found, warnings) = scrapes.metadata(&tenant, is_wanted, params.get("metric"), limit).await;
+    if team.is_restricted() {
+        // One target may expose the metrics of many teams, as that of pushed groups does.
+        let names = recent_metrics(&app, &reader, tenant).await?;
+        found.retain(|found| found.row.series_names().any(|name| names.contains(&name)));
+    }
     let names_metric = params.get("metric").is_none();
     let entries = found.into_iter().map(move |TargetMetadata { target, row }| {
         let mut entry =
@@ -73,7 +125,19 @@ pub(super) async fn metadata(
         }
         entry
     });
-    Ok(enveloped(json_list(entries), &warnings, &[], None))
+    Ok(enveloped(json_list(entries), &own_warnings(&team, warnings), &[], None))
+}
+
+async fn recent_metrics(app: &App, reader: &Reader, tenant: TenantId) -> Result<BTreeSet<String>, ApiError> {
+    let job = QueryJob { tenant, kind: QueryKind::Statistics, text: "targets/metadata".to_owned(), times: None };
+    let found = app.queries.look_up_as(reader, job, move |querier, active| {
+        async move {
+            let recent = TimeRange::new(active.budget.now_ms().saturating_sub(DAY_MS), i64::MAX);
+            querier.label_values(&active.job.tenant, METRIC_NAME, &[], recent, &active.budget).await
+        }
+        .boxed()
+    });
+    Ok(found.await.map_err(|e| ApiError::of(&e))?.value)
 }
 
 /// `GET` and `POST /api/v1/targets/relabel_steps`.

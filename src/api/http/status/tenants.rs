@@ -15,6 +15,7 @@ use crate::api::http::app::App;
 use crate::api::http::listing::{Page, TextSearch};
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, success};
+use crate::api::http::team::Team;
 use crate::api::http::tenant::Tenant;
 use crate::config::Limits;
 use crate::model::TenantId;
@@ -39,7 +40,13 @@ struct LimitUse {
 }
 
 /// `GET /api/v1/status/tenant`.
-pub(super) async fn own(State(app): State<App>, Tenant(tenant): Tenant) -> Response {
+pub(super) async fn own(State(app): State<App>, Tenant(tenant): Tenant, team: Team) -> Response {
+    if team.is_restricted() {
+        // A graph needs these two. Other limits, and their use, tell of other teams.
+        let all = tenant_limits::describe(&app, &tenant);
+        let limits = ["max_query_lookback", "max_total_query_length"].map(|name| (name, all["limits"][name].clone()));
+        return success(&json!({"tenant": tenant.as_str(), "limits": Value::from_iter(limits)}));
+    }
     let mut survey = TenantSurvey::take(&app, Some(&tenant)).await;
     let mut description = describe(&app, &tenant, &survey.tenants.remove(&tenant).unwrap_or_default());
     description["complete"] = survey.is_complete.into();

@@ -18,6 +18,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use super::reply::ApiError;
+use super::request::accepts_html;
 use assets::Assets;
 pub(super) use old_links::redirect_browsers;
 
@@ -39,7 +40,7 @@ const MISSING_ROLE_PAGE: &str = "<!doctype html><html lang=\"en\"><meta name=\"c
 
 /// Middleware that shows a browser a page instead of the JSON error for a missing role.
 pub(super) async fn explain_missing_role(request: Request, next: Next) -> Response {
-    let is_browser = old_links::accepts_html(request.headers());
+    let is_browser = accepts_html(request.headers());
     let response = next.run(request).await;
     if !is_browser || response.status() != StatusCode::FORBIDDEN {
         return response;

@@ -6,12 +6,12 @@
 //! *Not here:* translating parameters such as `g0.expr` and fragments such as `#/silences`, which the page does.
 
 use axum::extract::Request;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 
-use crate::api::http::request::ExtractedQuery;
+use crate::api::http::request::{ExtractedQuery, accepts_html};
 use crate::model::TenantId;
 
 /// Each page of Prometheus, and the screen that replaces it.
@@ -72,16 +72,6 @@ fn alertmanager_target(path: &str) -> Option<String> {
             Some(format!("{parents}ui/?t={}", TenantId::new(&name).ok()?))
         }
     }
-}
-
-/// Whether `Accept` names HTML itself. Command-line clients send `*/*`.
-pub(super) fn accepts_html(headers: &HeaderMap) -> bool {
-    let lists = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
-    lists.flat_map(|list| list.split(',')).any(|range| {
-        let mut parts = range.split(';').map(str::trim);
-        let is_refusal = |parameter: &str| parameter.strip_prefix("q=").is_some_and(|q| q.parse() == Ok(0.0_f32));
-        parts.next().is_some_and(|media| media.eq_ignore_ascii_case("text/html")) && !parts.any(is_refusal)
-    })
 }
 
 /// Redirects to `target` with the query string of `request`.

@@ -13,7 +13,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, BodyDataStream, Bytes};
+use axum::body::{BodyDataStream, Bytes};
 use axum::extract::{Path, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -23,6 +23,7 @@ use tokio::runtime::Handle;
 use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::write_error;
+use crate::api::http::team::Team;
 use crate::api::http::tenant::Tenant;
 use crate::env::work::{WaitFor, run_blocking};
 use crate::error::{Error, Kind};
@@ -71,7 +72,7 @@ pub(super) async fn import(
     let runtime = Handle::current();
     let work = move || {
         let _permit = permit;
-        store(&app, &tenant, (&format, &options), request.into_body(), &runtime)
+        store(&app, &tenant, (&format, &options), request, &runtime)
     };
     match run_blocking(work).await {
         Ok(Ok(())) => StatusCode::NO_CONTENT.into_response(),
@@ -120,12 +121,14 @@ fn store(
     app: &App,
     tenant: &TenantId,
     (format, options): (&Format, &Options),
-    body: Body,
+    request: Request,
     runtime: &Handle,
 ) -> Result<(), Error> {
     // The gate limits the memory of all writes in flight. The reservation starts empty and grows to the size of the
     // largest batch, so a short request reserves only what it uses.
     let mut write = app.ingest.begin(Origin::Import, tenant, 0).map_err(to_error)?;
+    let (request, body) = request.into_parts();
+    write.selectors = Team::of(&request.extensions).0;
     let (mut builder, mut outcome, mut reserved) = (BatchBuilder::new(tenant), WriteOutcome::default(), 0);
     let mut uncounted = Uncounted { app, tenant, batches: Vec::new() };
     let mut flush = |builder: &mut BatchBuilder| {

@@ -20,6 +20,8 @@ use super::failure::WriteFailure;
 use super::receive::{body_limit, task_failure};
 use crate::alerting::replicated::pushed::{Groups, size_of_group};
 use crate::api::http::app::App;
+use crate::api::http::team::Team;
+use crate::api::http::team::pushed::GroupOwner;
 use crate::api::http::tenant::Tenant;
 use crate::config::{ByteSize, Limits};
 use crate::env::work::{offload, spawn};
@@ -38,10 +40,11 @@ const EXPANSION: usize = 8;
 pub(super) async fn change_group(
     State(app): State<App>,
     Tenant(tenant): Tenant,
+    team: Team,
     request: Request,
 ) -> Result<StatusCode, WriteFailure> {
     let key = key::parse(request.uri().path()).map_err(|reason| invalid(format!("grouping key: {reason}")))?;
-    let change = Change { limits: app.ingest.config.limits_of(&tenant), app, tenant, key };
+    let change = Change { limits: app.ingest.config.limits_of(&tenant), app, tenant, team, key };
     // In a task of its own, so that its memory stays accounted for if the client disconnects.
     let task = spawn(async move {
         if request.method() == Method::DELETE {
@@ -56,6 +59,7 @@ pub(super) async fn change_group(
 struct Change {
     app: App,
     tenant: TenantId,
+    team: Team,
     key: Labels,
     limits: Arc<Limits>,
 }
@@ -73,10 +77,15 @@ impl Change {
         let action = if request.method == Method::PUT { PushAction::Replace } else { PushAction::Merge };
         let (groups, key, limits) = (self.current_groups().await?, self.key.clone(), Arc::clone(&self.limits));
         self.check_rates(&groups)?;
-        let exists = groups.by_key.contains_key(&key);
-        let read = async move { contents::read(format, &body, (&key, action), &groups, &limits) };
+        let exists = self.has_own_group(&groups).await?;
+        let owner = self.owner()?;
+        let read = async move {
+            let is_foreign = |families: &Families| owner.as_ref().is_some_and(|owner| !owner.owns(&key, families));
+            contents::read(format, &body, (&key, action), &groups, &limits, is_foreign)
+        };
         match offload(read).await.map_err(task_failure)? {
-            Ok(families) => {
+            Ok(None) => Err(self.refusal()),
+            Ok(Some(families)) => {
                 let bytes = size_of_group(&self.key, families.iter());
                 self.propose(action, families).await?;
                 self.check_series_limit(bytes).await
@@ -92,8 +101,32 @@ impl Change {
 
     /// Needs no rate limit, because each delete that is proposed follows a push.
     async fn delete(&self) -> Result<(), WriteFailure> {
-        let exists = self.current_groups().await?.by_key.contains_key(&self.key);
+        let groups = self.current_groups().await?;
+        let exists = self.has_own_group(&groups).await?;
         if exists { self.propose(PushAction::Delete, Families::new()).await } else { Ok(()) }
+    }
+
+    /// Whether the group exists. Fails if its key or its series are another team's.
+    async fn has_own_group(&self, groups: &Groups) -> Result<bool, WriteFailure> {
+        let (key, group) = (self.key.clone(), groups.by_key.get(&self.key).cloned());
+        let exists = group.is_some();
+        let Some(owner) = self.owner()? else { return Ok(exists) };
+        let group = group.unwrap_or_default();
+        let is_own = offload(async move { owner.owns(&key, &group.families) }).await.map_err(task_failure)?;
+        if is_own { Ok(exists) } else { Err(self.refusal()) }
+    }
+
+    fn owner(&self) -> Result<Option<GroupOwner>, WriteFailure> {
+        self.team.0.clone().map(|own| GroupOwner::new(own, &self.tenant, &self.limits)).transpose().map_err(invalid)
+    }
+
+    fn refusal(&self) -> WriteFailure {
+        let selectors = self.team.0.as_ref().map(ToString::to_string).unwrap_or_default();
+        let message = format!(
+            "the key and all series of a group must match one of the sender's selectors {selectors}: \
+             put those labels in the URL"
+        );
+        WriteFailure::with_status(StatusCode::FORBIDDEN, message)
     }
 
     /// The tenant's groups, with every change that any node has acknowledged.

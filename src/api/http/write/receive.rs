@@ -22,6 +22,7 @@ use crate::alerting::ruler::waits::SenderId;
 use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::request::ClientAddress;
+use crate::api::http::team::Team;
 use crate::env::work::{offload, spawn};
 use crate::error::{HasKind, Kind};
 use crate::ingest::decode::Decoder;
@@ -57,6 +58,7 @@ impl<'a> Push<'a> {
     ) -> Result<Self, WriteFailure> {
         let mut write = app.ingest.begin(origin, tenant, 0)?;
         write.sender = request.extensions.get::<ClientAddress>().map(|client| client.0);
+        write.selectors = Team::of(&request.extensions).0;
         // The decoder of Influx lines sets them itself.
         let extra_labels = request
             .uri

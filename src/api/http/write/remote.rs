@@ -6,6 +6,8 @@
 //!
 //! *Not here:* decoding, limits, durability (`ingest`).
 
+use std::sync::Arc;
+
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -13,6 +15,7 @@ use axum::response::{IntoResponse, Response};
 use super::body::{self, header_text};
 use super::failure::WriteFailure;
 use super::receive::{Push, body_limit, task_failure};
+use crate::api::http::access::Caller;
 use crate::api::http::app::App;
 use crate::api::http::tenant::Tenant;
 use crate::config::sending::Sent;
@@ -58,6 +61,12 @@ async fn read_and_store(
     let is_this_cluster = |sender| app.cluster.views.current().cluster.is_some_and(|id| id.to_string() == sender);
     if header_text(&request.headers, CLUSTER_HEADER).is_some_and(is_this_cluster) {
         return Err(WriteFailure::new(Kind::Invalid, LOOP));
+    }
+    if mirror.is_some() && request.extensions.get::<Arc<Caller>>().is_some_and(|caller| !caller.may_mirror(tenant)) {
+        // Stored as an ordinary write, the samples would be relabelled and return to their cluster as other series.
+        let message =
+            "the request is marked as a mirror's, but its caller has no role \"mirror\" (web configuration file)";
+        return Err(WriteFailure::with_status(StatusCode::PRECONDITION_FAILED, message));
     }
     if mirror.is_some_and(|labels| labels == RELABELLED || push.extra_labels.is_some()) {
         let message = format!(

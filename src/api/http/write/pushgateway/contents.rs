@@ -9,8 +9,8 @@ use std::collections::HashSet;
 
 use crate::alerting::replicated::pushed::{Groups, TIME_FAMILIES};
 use crate::config::Limits;
-use crate::exposition::families::{Families, convert, gauges};
-use crate::exposition::{Format, Options, Sample, Visitor, parse};
+use crate::exposition::Format;
+use crate::exposition::families::{Families, convert, gauges, series_of};
 use crate::ingest::limits::admit::{describe, validate_labels};
 use crate::model::Labels;
 use crate::proto::alerting::PushAction;
@@ -18,19 +18,24 @@ use crate::proto::alerting::PushAction;
 /// A push is one entry of the log, and delays those behind it. This is about 50,000 series.
 pub(super) const MAX_BYTES: usize = 8 << 20;
 
+/// `None` if the families are another team's. They are then not compared with other groups, which would name those.
 pub(super) fn read(
     format: Format,
     body: &[u8],
     (key, action): (&Labels, PushAction),
     groups: &Groups,
     limits: &Limits,
-) -> Result<Families, String> {
+    is_foreign: impl Fn(&Families) -> bool,
+) -> Result<Option<Families>, String> {
     let mut families = convert(format, body, key, MAX_BYTES)?;
     let times = TIME_FAMILIES.map(|(name, help, _)| {
         // The group's own times win, as in the Pushgateway.
         families.remove(name);
         gauges(name, help, [(key, 0.0)].into_iter())
     });
+    if is_foreign(&families) {
+        return Ok(None);
+    }
     let mut pushed = HashSet::new();
     for family in families.values().chain(&times) {
         for series in series_of(family)? {
@@ -49,7 +54,7 @@ pub(super) fn read(
             }
         }
     }
-    Ok(families)
+    Ok(Some(families))
 }
 
 /// Nearly all groups differ in the value of a label that both keys have.
@@ -65,22 +70,6 @@ fn has_relative(families: &Families, name: &str) -> bool {
     })
 }
 
-struct SeriesList(Vec<Labels>);
-
-impl Visitor for SeriesList {
-    fn sample(&mut self, sample: &Sample<'_>) -> Result<(), String> {
-        sample.histogram.map(|histogram| histogram.validate()).transpose()?;
-        self.0.push(sample.series.labels()?);
-        Ok(())
-    }
-}
-
-fn series_of(family: &[u8]) -> Result<Vec<Labels>, String> {
-    let mut list = SeriesList(Vec::new());
-    parse(Format::Protobuf, family, Options { always_classic: true, ..Options::default() }, &mut list)?;
-    Ok(list.0)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -89,7 +78,8 @@ mod tests {
     #[test]
     fn a_series_belongs_to_one_group_and_obeys_the_label_limits() {
         let push = |groups: &Groups, key: &Labels, action, body: &str| {
-            read(Format::Text, body.as_bytes(), (key, action), groups, &Limits::default())
+            read(Format::Text, body.as_bytes(), (key, action), groups, &Limits::default(), |_| false)
+                .map(Option::unwrap)
         };
         let [job, host, long] =
             ["", "x", &"x".repeat(20_000)].map(|host| Labels::from_pairs([("job", "j"), ("host", host)]));

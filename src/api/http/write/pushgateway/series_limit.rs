@@ -31,9 +31,12 @@ impl Change {
         let read = async move { batch_of(&own.exposition(), &tenant, t) };
         let (mut batch, mut bounds) = offload(read).await.map_err(task_failure)?.map_err(invalid)?;
         ingest.shape(&self.tenant, &mut batch, &mut bounds);
-        let outcome = ingest.store_from(Origin::Scrape, &self.tenant, (&mut batch, bounds)).await?;
+        let mut outcome = ingest.store_from(Origin::Scrape, &self.tenant, (&mut batch, bounds)).await?;
         if outcome.rejected.count(Reason::MaxSeriesPerUser) == 0 {
             return Ok(());
+        }
+        if self.team.is_restricted() {
+            outcome.rejected.conceal_others();
         }
         self.propose(PushAction::Fail, Families::new()).await?;
         Err(invalid(format!("the group is changed, but not all its series are stored: {}", outcome.rejected)))

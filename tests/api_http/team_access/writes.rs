@@ -1,0 +1,133 @@
+//! The routes that receive samples.
+
+use serde_json::json;
+
+use super::{TEAMS, get, request, send, serve, start};
+use crate::access_matrix::{allowed_roles, operations};
+use crate::requests::{body, series};
+use crate::{Reply, TestNode, now_ms};
+
+const REMOTE_WRITE: (&str, &str) = ("POST", "/api/v1/write");
+const GROUP: (&str, &str) = ("PUT", "/metrics/job/");
+
+pub(super) fn receives_samples(method: &str, path: &str) -> bool {
+    method != "GET" && allowed_roles(method, path).contains(&"push") && !path.ends_with("/query")
+}
+
+/// Sends one sample of the metric `m` in the protocol of the route.
+async fn write(node: &TestNode, token: &str, (method, path): (&str, &str), labels: &[(&str, &str)]) -> Reply {
+    let joined =
+        |form: fn(&str, &str) -> String| String::from_iter(labels.iter().map(|(name, value)| form(name, value)));
+    let (to, now) = (|path: &str| request(node, token, method, path), now_ms());
+    let request = if path.starts_with("/metrics/job") {
+        let job = if path.contains('@') { "job@base64/ag" } else { "job/j" };
+        to(&format!("/metrics/{job}{}", joined(|name, value| format!("/{name}/{value}")))).body("m 1\n")
+    } else if path.ends_with("/metrics") || path.ends_with("/Export") {
+        let attributes =
+            Vec::from_iter(labels.iter().map(|(key, text)| json!({"key": key, "value": {"stringValue": text}})));
+        let point = json!({"attributes": attributes, "timeUnixNano": format!("{now}000000"), "asDouble": 1});
+        let metric = json!({"name": "m", "gauge": {"dataPoints": [point]}});
+        to(path).json(&json!({"resourceMetrics": [{"scopeMetrics": [{"metrics": [metric]}]}]}))
+    } else if path.contains("influx") || ["/write", "/api/v2/write"].contains(&path) {
+        to(path).body(format!("m{} value=1\n", joined(|name, value| format!(",{name}={value}"))))
+    } else if path.ends_with("/import") {
+        let pairs = joined(|name, value| format!(",{name:?}:{value:?}"));
+        to(path).body(format!(r#"{{"metric":{{"__name__":"m"{pairs}}},"values":[1],"timestamps":[{now}]}}"#))
+    } else if path.contains("/import/") {
+        to(&path.replace("{format}", "prometheus"))
+            .body(format!("m{{{}}} 1\n", joined(|name, value| format!("{name}={value:?},"))))
+    } else {
+        let labels = [&[("__name__", "m")][..], labels].concat();
+        let post = to(path).header("Content-Type", "application/x-protobuf").header("Content-Encoding", "snappy");
+        post.body(body(vec![series(&labels, &[(now, 1.0)])]))
+    };
+    send(request).await
+}
+
+/// All series and pushed groups.
+async fn stored(node: &TestNode) -> String {
+    get(node, "root", "/api/v1/series?match[]={team!=''}").await.body + &get(node, "root", "/api/v1/metrics").await.body
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_protocol_stores_only_the_series_of_the_team() {
+    let dir = tempfile::tempdir().unwrap();
+    let rule = json!({"source_labels": ["owner"], "regex": "(.+)", "target_label": "team"});
+    let node =
+        start(dir.path(), json!({"team_access": true}), json!({"limits": {"metric_relabel_configs": [rule]}})).await;
+    let routes = operations().into_iter().filter(|(method, path)| receives_samples(method, path));
+    let mut expected = Vec::new();
+    for (n, (method, path)) in routes.enumerate() {
+        for (token, _) in TEAMS {
+            let (route, id) = ((method.as_str(), path.as_str()), format!("{token}_{n}_"));
+            for foreign in [&[("team", "foreign")][..], &[("owner", "foreign"), ("team", "ours")][..]] {
+                let reply = write(&node, token, route, foreign).await;
+                assert!(reply.body.contains("the sender's selectors"), "{token}: {route:?}: {reply:?}");
+            }
+            let reply = write(&node, token, route, &[("id", id.as_str()), ("owner", "ours")]).await;
+            assert!(reply.status < 300, "{token}: {route:?}: {reply:?}");
+            expected.extend((method != "DELETE").then_some(id));
+        }
+    }
+    let all = stored(&node).await;
+    assert!(expected.len() > 60 && expected.iter().all(|id| all.contains(id)) && !all.contains("foreign"), "{all}");
+
+    // This key is the team's, but the series is not.
+    for (token, method, status) in [("negative", "PUT", 403), ("root", "PUT", 200), ("negative", "DELETE", 403)] {
+        let push = request(&node, token, method, "/metrics/job/shared").body("m{team=\"foreign\"} 1\n");
+        assert_eq!(send(push).await.status, status, "{token}: {method}");
+    }
+    assert_eq!(write(&node, "root", GROUP, &[("team", "foreign")]).await.status, 200);
+    let probe = send(request(&node, "negative", "PUT", "/metrics/job/j").body("m{team=\"foreign\"} 1\n")).await;
+    assert_eq!(probe.status, 403, "a conflict would show that the series exists: {}", probe.body);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_team_wins_no_election_of_another_and_a_limit_names_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let limits = json!({"accept_ha_samples": true, "max_global_series_per_metric": 5});
+    let node = start(dir.path(), json!({"team_access": true}), json!({"limits": limits})).await;
+    for (token, replica, team, id, is_stored) in [
+        ("equal", "1", "ours", "elected", true),
+        ("equal", "2", "ours", "standby", false),
+        ("equal", "1", "foreign", "forged", false),
+        ("root", "3", "foreign", "neighbour", true),
+    ] {
+        write(&node, token, REMOTE_WRITE, &[("__replica__", replica), ("cluster", "c"), ("id", id), ("team", team)])
+            .await;
+        assert_eq!(stored(&node).await.contains(id), is_stored, "{id}");
+    }
+    for n in 0..10 {
+        write(&node, "root", REMOTE_WRITE, &[("foreign", n.to_string().as_str()), ("job", "foreign")]).await;
+    }
+    for (token, route) in [("root", REMOTE_WRITE), ("equal", REMOTE_WRITE), ("equal", GROUP)] {
+        let reply = write(&node, token, route, &[("team", "ours")]).await;
+        assert_eq!((reply.status, reply.body.contains("foreign")), (400, token == "root"), "{reply:?}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_settings_change_what_a_caller_may_do() {
+    for (web, statuses) in [
+        (json!({}), [403, 204, 204, 204]),
+        (json!({"team_access": true, "require_mirror_role": true}), [200, 400, 412, 204]),
+    ] {
+        let (dir, url) = (tempfile::tempdir().unwrap(), format!("http://{}", serve("").await));
+        let node = start(dir.path(), web, json!({"remote_write": [{"url": url, "mirror": true}]})).await;
+        let mirror = |token: &str| {
+            let post = node
+                .post_write("application/x-protobuf", body(vec![series(&[("__name__", token)], &[(now_ms(), 1.0)])]));
+            send(post.bearer_auth(token).header("X-Metrolith-Mirror", "unchanged"))
+        };
+        let replies = [
+            get(&node, "equal", "/api/v1/alerts").await,
+            write(&node, "equal", REMOTE_WRITE, &[("team", "foreign")]).await,
+            mirror("sender").await,
+            mirror("mirror").await,
+        ];
+        assert_eq!(replies.map(|reply| reply.status), statuses);
+        node.stop().await;
+    }
+}
