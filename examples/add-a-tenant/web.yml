@@ -1,5 +1,9 @@
 # A token without an entry under `access` has no rights.
 require_access: true
+# If you give an entry `selectors`, they also cover its writes, alerts and silences.
+team_access: true
+# Only a token with the role `mirror` can send as the mirror of another cluster.
+require_mirror_role: true
 
 bearer_tokens:
   admin: "HASH_OF_admin"
