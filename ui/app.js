@@ -137,7 +137,7 @@ function Health() {
 function Side(badge) {
   const sections = [...new Set(offeredScreens().map(({ section }) => section))];
   return h('nav', { class: 'side', 'aria-label': 'Screens' },
-    h('a', { class: 'brand', href: href('explore') }, h(Logo, null), h('b', null, 'Metrolith')),
+    h('a', { class: 'brand', href: href('jobs') }, h(Logo, null), h('b', null, 'Metrolith')),
     sections.map((name) => h(Fragment, null,
       h('p', { class: 'section' }, name),
       h('ul', { 'aria-label': name }, offeredScreens().filter(({ section }) => section === name)
@@ -264,7 +264,7 @@ function App({ firstSession }) {
       screen
         ? h(Outlet, { screen, key: `${screen.name} ${tenant.value}` })
         : h(Empty, { title: `There is no screen called “${screenName.value}”` },
-          h('p', null, h('a', { href: href('explore') }, 'Go to Explore')))),
+          h('p', null, h('a', { href: href('jobs') }, 'Go to Jobs')))),
     h(Tabs, { firing }), dialog.value);
 }
 
@@ -284,7 +284,7 @@ if (location.hash.startsWith('#/') || /[?&]g\d+\.expr=/.test(location.search)) {
   const { translateLink } = await orReload(import('./frame/links.js'));
   navigate(translateLink(new URL(location.href)), { replace: true });
 } else if (!screenName.value) {
-  navigate(`./explore${location.search}`, { replace: true });
+  navigate(`./${/[?&]q=/.test(location.search) ? 'explore' : 'jobs'}${location.search}`, { replace: true });
 }
 effect(() => { document.documentElement.dataset.theme = theme.value; });
 addEventListener('click', followLink);

@@ -96,6 +96,19 @@ export function rangeAround(alerts, now) {
 }
 
 /**
+ * The matchers of the system that an alert is about. A pod's series come from several jobs, and the job of its alert is
+ * often only that of the exporter which watches it.
+ * @param {Labels} labels
+ */
+export function systemOf(labels) {
+  const names = labels.namespace && labels.pod ? ['namespace', 'pod'] : ['job', 'namespace', 'instance', 'node'];
+  const found = names.filter((name) => labels[name]).map((name) => ({ name, op: '=', value: labels[name] }));
+  // As an external label, it is on the alert but not on the series.
+  const cluster = labels.cluster ? [{ name: 'cluster', op: '=~', value: `${escapeRegex(labels.cluster)}|` }] : [];
+  return found.length > 0 ? [...cluster, ...found] : [];
+}
+
+/**
  * Whether a group's next evaluation is later than late samples, a slow query or a change of node explains.
  * @param {Pick<RuleGroup, 'nextEvaluation' | 'evaluationTime' | 'wait'>} group @param {number} now
  */

@@ -10,16 +10,16 @@ import { call, session, useLoad, useSilenceLink } from '../core/api.js';
 import { formatCount, formatDuration, formatValue } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
 import { describeComparison, findThreshold } from '../core/meaning.js';
-import { matchersOf, selector } from '../core/promql.js';
+import { formatMatcher, matchersOf, selector } from '../core/promql.js';
 import { href, minute, navigate, now, rangeParams, zone } from '../core/state.js';
-import { dayRuns, formatDate, secondsOf, wallClock } from '../core/time.js';
+import { dayRuns, formatDate, secondsOf, toRfc3339, wallClock } from '../core/time.js';
 import { allowedRange, queryRange, stepOf, toLines } from '../graph/data.js';
 import { QueryGraph } from '../graph/graph.js';
 import { LabelChips, loaded, Query, When } from '../parts/content.js';
 import { Button } from '../parts/controls.js';
 import { usePanel } from '../parts/figures.js';
 import { DAY, isInScope, loadPeriods, useUnit } from './history.js';
-import { fixedLabels, mergePeriods, rangeAround, valueQuery, valueQueryOf, webLink } from './model.js';
+import { fixedLabels, mergePeriods, rangeAround, systemOf, valueQuery, valueQueryOf, webLink } from './model.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */
 /** @typedef {import('./model.js').Period} Period */
@@ -55,6 +55,17 @@ export function ExploreButton({ rule, alerts = [] }) {
   const link = href('explore', { q: [valueQuery(rule)], ...rangeParams(range), view: 'graph', only });
   useKeys([{ key: 'e', help: 'Open the query in Explore', run: () => navigate(link) }]);
   return h(Button, { icon: 'explore', href: link }, 'Explore');
+}
+
+/**
+ * Opens the graphs of an alert's system, ordered by their change at its start.
+ * @param {{labels: import('./model.js').Labels, starts: string[]}} props
+ */
+export function ChangesButton({ labels, starts }) {
+  const at = Math.floor(Math.min(...starts.map(secondsOf)));
+  const { from, to } = rangeParams({ from: at - 2700, to: at + 1800 });
+  const view = { match: systemOf(labels).map(formatMatcher), at: toRfc3339(at), from, to: secondsOf(to) < now() && to };
+  return h(Button, { icon: 'grid', href: href('jobs', view) }, 'What else changed?');
 }
 
 /**

@@ -17,7 +17,7 @@ import { Age, loaded, Notice, severityLevel, Sign, When } from '../parts/content
 import { Button, CopyButton } from '../parts/controls.js';
 import { hostOf, mergeChanges, sinceOf, webLink } from './model.js';
 import {
-  Calendar, ExploreButton, LabelsAndAnnotations, Panel, RuleGraph, RuleText, SilenceButton, Timeline,
+  Calendar, ChangesButton, ExploreButton, LabelsAndAnnotations, Panel, RuleGraph, RuleText, SilenceButton, Timeline,
 } from './panel.js';
 
 /** @typedef {import('./model.js').Instances} Instances */
@@ -157,6 +157,7 @@ function Actions(story) {
   return h('div', { class: 'bar actions' },
     h(SilenceButton, { match: matchersOfLabels(labels), fires: !!delivery?.alert && alerts.at(0)?.state === 'firing' }),
     h(ExploreButton, { rule, alerts }),
+    alerts.length > 0 && h(ChangesButton, { labels: commonLabels, starts: alerts.map(({ activeAt }) => activeAt) }),
     link && h(Button, { href: link }, 'Runbook'),
     h(CopyButton, { kind: 'bare', label: 'Copy as text', text: () => toTicket(story) }));
 }

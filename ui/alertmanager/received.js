@@ -2,7 +2,7 @@
 
 import { Fragment, h } from '../vendor/libs.js';
 import { webLink } from '../alerting/model.js';
-import { LabelsAndAnnotations, Panel, SilenceButton } from '../alerting/panel.js';
+import { ChangesButton, LabelsAndAnnotations, Panel, SilenceButton } from '../alerting/panel.js';
 import { call, useLoad } from '../core/api.js';
 import { formatLabels } from '../core/promql.js';
 import { href, hrefWith, param, params, setParams } from '../core/state.js';
@@ -32,6 +32,7 @@ function AlertPanel({ fingerprint }) {
     return h(Panel, { title: labels.alertname ?? 'Without a name', status, onClose },
       h('div', { class: 'bar actions' }, h(SilenceButton, { match: matchersOfLabels(labels), fires }),
         source && h(Button, { icon: 'explore', href: source }, 'Source'),
+        h(ChangesButton, { labels, starts: [startsAt] }),
         h(CopyButton, { kind: 'bare', label: 'Copy as text', text })),
       h(Verdicts, story), h(Groups, story), h(LabelsAndAnnotations, { labels, annotations }));
   }));

@@ -145,7 +145,11 @@ export function callEach(path, params, signal) {
 
 /** The tenant's limits on the times of a query, in seconds; infinite if unset. @param {AbortSignal} signal */
 export async function loadTimeLimits(signal) {
-  const all = maySee('team') ? await callEach('status/tenant', {}, signal) : [];
+  const all = !maySee('team') ? [] : await callEach('status/tenant', {}, signal).catch((error) => {
+    // The session does not tell of a gateway's selectors. The node applies the limits all the same.
+    if (error instanceof ApiError && error.status === 403) return [];
+    throw error;
+  });
   const seconds = (/** @type {string} */ name) =>
     Math.min(...all.map(({ limits }) => parseDuration(limits[name]) || Infinity));
   return { lookback: seconds('max_query_lookback'), length: seconds('max_total_query_length') };

@@ -77,8 +77,19 @@ export function selectors(node, except = '') {
   }];
 }
 
+/**
+ * How a metric is read. The declared type wins over the name, except for the parts of a histogram or a summary.
+ * @param {string} metric
+ */
+export function kindOf(metric, type = 'unknown') {
+  const isCumulative = ['histogram', 'summary', 'unknown'].includes(type);
+  if (isCumulative && metric.endsWith('_bucket')) return 'buckets';
+  if (type === 'counter' || (isCumulative && /_(total|count|sum)$/.test(metric))) return 'counter';
+  return type === 'histogram' ? 'histogram' : 'gauge';
+}
+
 /** The unit of what a metric measures. @param {string} metric @param {Map<string, string>} units from metadata */
-function baseUnit(metric, units) {
+export function baseUnit(metric, units) {
   if (/_(timestamp|time)_seconds$/.test(metric) && /timestamp|start|boot|expir|_last_/.test(metric)) return 'timestamp';
   const unit = /_(bytes|seconds|ratio)(_total|_sum|_bucket)?$/.exec(metric)?.[1] ?? units.get(metric);
   return unit === 'bytes' || unit === 'seconds' || unit === 'ratio' ? unit : '';

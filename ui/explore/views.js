@@ -6,7 +6,7 @@
  */
 
 import { Fragment, h, useMemo, useState } from '../vendor/libs.js';
-import { call, effectiveTenant, loadTimeLimits, request, search, tenants, useLoad } from '../core/api.js';
+import { call, effectiveTenant, loadTimeLimits, maySee, request, search, tenants, useLoad } from '../core/api.js';
 import {
   descending, formatBytes, formatCount, formatDuration, formatExact, formatNumber, formatValue, parseValue,
 } from '../core/format.js';
@@ -219,7 +219,7 @@ function Completeness({ results, failures, running }) {
 function Facts(props) {
   const { results } = props;
   const limits = useLoad(async (signal) =>
-    tenants.value.length === 1 && (await request('user_limits', {}, { signal })).json(), []);
+    tenants.value.length === 1 && maySee('tenant') && (await request('user_limits', {}, { signal })).json(), []);
   const budget = limits.data?.max_fetched_chunk_bytes_per_query;
   const sum = (/** @type {(result: Lettered) => number | undefined} */ figure) =>
     results.reduce((total, result) => total + (figure(result) ?? 0), 0);
@@ -275,8 +275,13 @@ async function loadSuggestions(signal) {
   return { metrics: status.seriesCountByMetricName, hasOwnMetrics: own.results.length > 0 };
 }
 
-/** The screen before the first query. */
+/** The screen before the first query. Its counts are those of the whole tenant. */
 export function Suggestions() {
+  return maySee('tenant') ? h(TenantSuggestions, null)
+    : h('p', { class: 'muted' }, 'Type a query, or open a graph of ', h('a', { href: href('jobs') }, 'Jobs'), '.');
+}
+
+function TenantSuggestions() {
   const open = (/** @type {string} */ query, /** @type {import('preact').ComponentChildren} */ text) =>
     h('a', { href: hrefWith({ q: [query] }), 'data-row': true }, text);
   return loaded(useLoad(loadSuggestions, []), ({ metrics, hasOwnMetrics }) => metrics.length === 0

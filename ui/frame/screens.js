@@ -28,6 +28,14 @@ const ALERTMANAGER = [
 /** @type {Screen[]} */
 export const SCREENS = [
   {
+    name: 'jobs', title: 'Jobs', section: 'Ask', icon: 'grid', key: 'j', tab: true, federated: true,
+    files: ['jobs/jobs.js', 'jobs/jobs.css', 'parts/params.js'],
+    later: [
+      'jobs/grid.js', 'jobs/plans.js', 'jobs/tile.js', 'jobs/ranking.js', 'jobs/change.js', 'parts/range.js',
+      ...RANGE_QUERIES, ...GRAPHS,
+    ],
+  },
+  {
     name: 'explore', title: 'Explore', section: 'Ask', icon: 'explore', key: 'e', tab: true, federated: true,
     files: ['explore/screen.js', 'explore/explore.css', 'explore/row.js', 'editor/field.js', 'parts/range.js'],
     later: [
@@ -55,7 +63,7 @@ export const SCREENS = [
     files: ['alertmanager/silences.js', 'alertmanager/form.js', ...ALERTMANAGER],
   },
   {
-    name: 'rules', title: 'Rules', section: 'Alerting', icon: 'rules', key: 'r', tab: true, scope: 'team',
+    name: 'rules', title: 'Rules', section: 'Alerting', icon: 'rules', key: 'r', scope: 'team',
     files: [
       'alerting/rules.js', 'alerting/definition.js', 'alerting/editor.js', 'alerting/trial.js', 'alerting/panel.js',
       'editor/field.js', ...ALERTING, ...GRAPHS, ...FIGURES,

@@ -1,10 +1,11 @@
 /**
  * Suggests queries that fit the type of a metric.
  *
- * *Invariants:* pure; the declared type wins over the name, except for the parts of a classic histogram or a summary.
+ * *Invariants:* pure.
  * *Not here:* running them (details.js).
  */
 
+import { kindOf } from '../core/meaning.js';
 import { selector } from '../core/promql.js';
 
 /** @typedef {{title: string, query: string, view?: 'heatmap' | 'table'}} Suggestion */
@@ -17,25 +18,25 @@ const MAX_LINES = 8;
  * @param {{name: string, type?: string, series: number}} metric @param {import('../core/promql.js').Matcher[]} matchers
  * @param {string} window the range of `rate` @returns {Suggestion[]}
  */
-export function suggest({ name, type = 'unknown', series }, matchers, window) {
+export function suggest({ name, type, series }, matchers, window) {
   const all = selector(name, matchers);
   const rate = `rate(${all}[${window}])`;
-  const isCumulative = ['histogram', 'summary', 'unknown'].includes(type);
+  const kind = kindOf(name, type);
   /** @type {(sum: string) => Suggestion[]} */
   const distribution = (sum) => [
     { title: 'Distribution', query: sum, view: 'heatmap' },
     { title: '99th percentile', query: `histogram_quantile(0.99, ${sum})` },
     { title: 'Median', query: `histogram_quantile(0.5, ${sum})` },
   ];
-  if (isCumulative && name.endsWith('_bucket')) return distribution(`sum by (le) (${rate})`);
-  if (type === 'counter' || (isCumulative && /_(total|count|sum)$/.test(name))) {
+  if (kind === 'buckets') return distribution(`sum by (le) (${rate})`);
+  if (kind === 'counter') {
     return [
       { title: 'Rate per second, all series', query: `sum(${rate})` },
       { title: 'The ten fastest series', query: `topk(10, ${rate})` },
       { title: 'Increase in a day', query: `sum(increase(${all}[1d]))`, view: 'table' },
     ];
   }
-  if (type === 'histogram') return distribution(`sum(${rate})`);
+  if (kind === 'histogram') return distribution(`sum(${rate})`);
   const extremes = ['max', 'avg', 'min'].map((name) => `label_replace(${name}(${all}), "of", "${name}", "", "")`);
   return [
     series > MAX_LINES

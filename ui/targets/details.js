@@ -3,7 +3,7 @@
 import { h, useState } from '../vendor/libs.js';
 import { call, maySee, useLoad } from '../core/api.js';
 import { formatCount, formatValue } from '../core/format.js';
-import { formatLabels, labelValue, quote } from '../core/promql.js';
+import { formatLabels, formatMatcher, labelValue, matchersOf, quote } from '../core/promql.js';
 import { href } from '../core/state.js';
 import { LabelChips, loaded, Notice, Sign, When } from '../parts/content.js';
 import { Button } from '../parts/controls.js';
@@ -102,6 +102,8 @@ function scrapeDetails(target) {
   const { time, samples, duration } = lastScrape(target);
   const explore = (/** @type {string[]} */ metrics) =>
     href('explore', { q: metrics.map((__name__) => formatLabels({ ...target.labels, __name__ })) });
+  const { job = '', instance = '' } = target.labels;
+  const graphs = href('jobs', { match: matchersOf({ job, instance }).map(formatMatcher) });
   return [
     target.lastError && h(Notice, { level: 'critical' }, target.lastError),
     target.lastWriteError && h(Notice, { level: 'warning' }, `Not all samples were stored: ${target.lastWriteError}`),
@@ -110,7 +112,7 @@ function scrapeDetails(target) {
       ['Samples', samples], ['Duration', duration], ['Interval', target.scrapeInterval],
       ['Timeout', target.scrapeTimeout],
     ] }),
-    h('div', { class: 'bar' }, h(Button,
+    h('div', { class: 'bar' }, h(Button, { kind: 'primary', icon: 'grid', href: graphs }, 'Graphs'), h(Button,
       { icon: 'explore', href: explore(['up', 'scrape_samples_scraped', 'scrape_duration_seconds']) }, 'History')),
     h(Section, { title: 'Labels' }, h(LabelChips, { labels: target.labels })),
   ];

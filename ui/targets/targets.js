@@ -77,8 +77,8 @@ function results({ pools, total, targets }, sort, state) {
     const text = `scrape_configs:\n  - job_name: node${owner}\n    static_configs: [{targets: ["host:9100"]}]`;
     return h(Empty, { title: 'Nothing is scraped for this tenant' },
       h('p', null, 'Add a job to the configuration file, and reload:'), h(Snippet, { text }),
-      h('p', null, 'Targets that a Prometheus scrapes and sends here have ',
-        h('a', { href: href('explore', { q: 'up', view: 'table' }) }, 'the metric up'), '.'));
+      h('p', null, 'Targets that a Prometheus scrapes and sends here are in ',
+        h('a', { href: href('jobs') }, 'Jobs'), '.'));
   }
   return [
     total > 0 ? targetTable(targets, sort) : h(Empty, { title: 'No target matches' },

@@ -12,13 +12,19 @@ const directory = mkdtempSync(join(tmpdir(), 'metrolith-ui-access-'));
 after(() => rmSync(directory, { recursive: true }));
 
 /** Each caller's token is its name. */
-const access = { viewer: { roles: ['read'] }, team: { roles: ['read'], tenants: ['shop'] } };
+const access = {
+  viewer: { roles: ['read'] },
+  team: { roles: ['read'], tenants: ['shop'] },
+  sender: { roles: ['write'] },
+  mailer: { roles: ['read'], tenants: ['anonymous'], selectors: ['{job="mail"}'] },
+};
 const tokens = Object.keys(access).map((name) => [name, createHash('sha256').update(name).digest('hex')]);
 const file = join(directory, 'web.yml');
 writeFileSync(file, JSON.stringify({ bearer_tokens: Object.fromEntries(tokens), access }));
 const alertmanager = { config_file: join(directory, 'alertmanager.yml') };
 writeFileSync(alertmanager.config_file, JSON.stringify({ route: { receiver: 'none' }, receivers: [{ name: 'none' }] }));
-const { pageTest } = suite(async () => {}, { config: { enable_admin_api: true, web_config_file: file, alertmanager } });
+const { node, pageTest } = suite(async () => {},
+  { config: { enable_admin_api: true, web_config_file: file, alertmanager } });
 
 /** @param {keyof typeof access} name */
 const as = (name) => ({ extraHTTPHeaders: { Authorization: `Bearer ${name}` } });
@@ -47,3 +53,17 @@ pageTest('a user of one tenant sees its limits and usage, but not the node', asy
   await page.goto('storage?by=tenant');
   await page.getByText('all history of this tenant').waitFor();
 }, as('team'));
+
+pageTest('a user with selectors goes from its own jobs to Explore without a refusal', async (page) => {
+  const body = ['mail', 'billing'].map((job) => `up{job="${job}"} 1 ${Date.now() - 40_000}\n`).join('');
+  await node.fetch('/api/v1/import/prometheus', { method: 'POST', headers: as('sender').extraHTTPHeaders, body });
+  await page.goto(node.url);
+  await page.getByText('1 target up').waitFor();
+  assert.deepEqual(await page.locator('.job h2').allInnerTexts(), ['mail']);
+  await page.getByRole('link', { name: 'mail' }).click();
+  await page.getByRole('group', { name: 'Graph of up' }).waitFor();
+  await page.getByRole('link', { name: 'Open up in Explore' }).click();
+  await page.getByText('Complete').waitFor();
+  await page.goto('explore');
+  await page.getByText('Type a query, or open').waitFor();
+}, as('mailer'));

@@ -54,7 +54,8 @@ pageTest('the keyboard alone leads from an alert to its graph and to Explore', a
   await page.keyboard.press('Enter');
   const graph = page.getByRole('group', { name: 'Graph of CheckoutLatencyHigh' });
   await graph.locator('.plot canvas').waitFor();
-  for (const _stop of ['Silence', 'Explore', 'Runbook', 'Copy as text', 'graph']) await page.keyboard.press('Tab');
+  const stops = ['Silence', 'Explore', 'What else changed?', 'Runbook', 'Copy as text', 'graph'];
+  for (const _stop of stops) await page.keyboard.press('Tab');
   assert.deepEqual((await readGraph(page)).sort(), ['/cart', '/checkout', '/payment']);
 
   await page.getByRole('link', { name: 'handler=/cart' }).waitFor();

@@ -22,10 +22,11 @@ export const PHONE = { width: 390, height: 844 };
 /** Foreign text for labels, help and annotations. If it ever became markup, the page would report it. */
 export const HOSTILE = '<script>console.log("run")</script><img src=x>"\'\\';
 
-function findChromium() {
+/** A program on the PATH or among the tools. @param {string} name */
+export function findProgram(name) {
   const directories = [...process.env.PATH?.split(delimiter) ?? [], join(UI_DIR, '../target/tools/root/usr/bin')];
-  const path = directories.map((directory) => join(directory, 'chromium')).find(existsSync);
-  assert(path, 'chromium is not installed: run make tools');
+  const path = directories.map((directory) => join(directory, name)).find(existsSync);
+  assert(path, `${name} is not installed: run make tools`);
   return path;
 }
 
@@ -53,7 +54,7 @@ export function suite(prepare, nodeOptions) {
   let browser;
   before(async () => {
     const args = ['--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1', '--disable-gpu'];
-    browser = await chromium.launch({ executablePath: findChromium(), args });
+    browser = await chromium.launch({ executablePath: findProgram('chromium'), args });
     await prepare(await node.start(nodeOptions));
   });
   after(() => Promise.all([browser?.close(), node.stop()]));

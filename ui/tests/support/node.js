@@ -38,7 +38,8 @@ export function samples(count, value, { interval = 60, end = Math.floor(Date.now
   return Array.from({ length: count }, (_, index) => [end - (count - 1 - index) * interval, value(index)]);
 }
 
-async function freeAddresses() {
+/** Two loopback addresses on which nothing listens. */
+export async function freeAddresses() {
   const servers = [0, 1].map(() => createServer().listen(0, '127.0.0.1'));
   await Promise.all(servers.map((server) => once(server, 'listening')));
   const ports = servers.map((server) => /** @type {import('node:net').AddressInfo} */ (server.address()).port);

@@ -42,14 +42,16 @@ const preloaded = [...read('index.html').matchAll(/__HASH__\/([^"]+)/g)].map(([,
 test('the page stays within its size budgets', (context) => {
   const compressed = (/** @type {string[]} */ files) =>
     files.reduce((sum, file) => sum + gzipSync(read(file), { level: 9 }).length, 0);
-  const later = SCREENS[0].later?.filter((file) => !file.includes('editor')) ?? [];
-  const explore = withImports(['index.html', ...preloaded, ...SCREENS[0].files, ...later, 'graph/worker.js']);
-  const editor = withImports(['editor/codemirror.js']).filter((file) => !explore.includes(file));
+  const visits = Object.fromEntries(SCREENS.map(({ name, files, later = [] }) => [name, withImports([
+    'index.html', ...preloaded, ...files, ...later.filter((file) => !file.includes('editor')), 'graph/worker.js',
+  ])]));
+  const editor = withImports(['editor/codemirror.js']).filter((file) => !visits.explore.includes(file));
   /** @type {[string, number, number][]} */
   const budgets = [
-    ['Explore without the editor, compressed', compressed(explore), 120],
+    ...Object.entries(visits).map(/** @returns {[string, number, number]} */ ([name, files]) =>
+      [`a first visit to ${name} without the editor, compressed`, compressed(files), 120]),
     ['the editor, compressed', compressed(editor), 150],
-    ['everything, compressed', compressed(served), 350],
+    ['everything, compressed', compressed(served), 380],
     ['everything, in the binary', served.reduce((sum, file) => sum + Buffer.byteLength(read(file)), 0), 1500],
   ];
   for (const [part, bytes, limit] of budgets) {
@@ -81,7 +83,7 @@ test('the first paint needs as many scripts as decision 14 says', () => {
   const counts = Object.fromEntries(SCREENS.map(({ name, files }) => [name, scripts(files)]));
   assert.deepEqual({ frame: scripts(preloaded), ...counts }, {
     frame: 11, explore: 4, metrics: 13, alerts: 10, silences: 8, rules: 17, notifications: 7, cluster: 7, storage: 11,
-    targets: 4, queries: 5, config: 5,
+    jobs: 2, targets: 4, queries: 5, config: 5,
   });
 });
 

@@ -1,0 +1,178 @@
+/**
+ * The graphs of a job, of a target, or of whatever `match` selects. With `at`, those that changed then come first.
+ *
+ * *Invariants:* the URL holds the whole view; graphs are never shown under other matchers than their own; a refresh
+ * does not reorder them.
+ * *Not here:* their queries (plans.js), one graph (tile.js), the comparison (ranking.js).
+ */
+
+import { Fragment, h, useLayoutEffect, useState } from '../vendor/libs.js';
+import { call, effectiveTenant, search, useLoad } from '../core/api.js';
+import { formatCount, formatNumber, toSentence } from '../core/format.js';
+import { formatMatcher, selector } from '../core/promql.js';
+import {
+  currentRange, DEFAULT_FROM, href, hrefWith, isPhone, now, param, params, rangeParams, setParams, zone,
+} from '../core/state.js';
+import { parseTime, roundStep, toDuration } from '../core/time.js';
+import { allowedRange } from '../graph/data.js';
+import { Empty, loaded, Notice, Sign, When } from '../parts/content.js';
+import { Button, CopyButton, Items, MatcherField, Popover, TextField } from '../parts/controls.js';
+import { matchers, offset, Pages, seriesMatchers } from '../parts/params.js';
+import { RangePicker, refreshes, RefreshMenu } from '../parts/range.js';
+import { CLEAR_CHANGE } from './change.js';
+import { plansOf } from './plans.js';
+import { findChanges, SECONDS_AFTER } from './ranking.js';
+import { STEPS, Tile } from './tile.js';
+
+/**
+ * @typedef {Awaited<ReturnType<typeof loadContents>>} Contents
+ * @typedef {{name: string, state: keyof typeof STATES, match: string[]}} Target
+ */
+
+/** The most that the node's search lists. */
+const MAX_METRICS = 10_000;
+const PAGE_GRAPHS = 120;
+const MAX_MENU_TARGETS = 50;
+/** It holds two samples of the slowest usual scrape interval. */
+const RATE_SECONDS = 300;
+/** The signs of the states of a target, in the order in which targets are listed. */
+const STATES = /** @type {const} */ ({ down: 'critical', up: 'well', unknown: 'unknown' });
+
+/** The targets with their state at the end. @param {{start: number, end: number}} times @param {AbortSignal} signal */
+async function loadTargets(times, signal) {
+  const others = params('match');
+  const query = `min by (instance) (${selector('up', matchers())})`;
+  /** @type {[string[], {result: import('./jobs.js').Row[]}]} */
+  const [names, { result }] = await Promise.all([
+    call('label/instance/values', { 'match[]': selector('', seriesMatchers()), ...times, track: 'false' }, { signal }),
+    call('query', { query, time: Math.min(times.end, now()), track: 'false' }, { signal }),
+  ]);
+  const ups = new Map(result.map(({ metric, value }) => [metric.instance, value[1]]));
+  const rank = (/** @type {Target} */ { state }) => Object.keys(STATES).indexOf(state);
+  return names.map(/** @returns {Target} */ (name) => ({
+    name,
+    state: !ups.has(name) ? 'unknown' : ups.get(name) === '0' ? 'down' : 'up',
+    match: [...new Set([...others, formatMatcher({ name: 'instance', op: '=', value: name })])],
+  })).sort((a, b) => rank(a) - rank(b));
+}
+
+/** @param {AbortSignal} signal */
+async function loadContents(signal) {
+  const [wanted, scope, all] = [currentRange(), matchers(), selector('', seriesMatchers())];
+  const at = parseTime(param('at'), now(), zone.value);
+  if (typeof wanted === 'string') throw new Error(wanted);
+  if (param('at') && at === undefined) throw new Error(`“${param('at')}” is not a time. Remove “at” from the link.`);
+  const range = await allowedRange(wanted, signal);
+  const times = { start: range.from, end: range.to };
+  const [{ results, trailer }, targets] = await Promise.all([
+    search('metric_names', { 'match[]': all, ...times, include_metadata: 'true', limit: MAX_METRICS }, { signal }),
+    loadTargets(times, signal),
+  ]);
+  const plan = (/** @type {number} */ window) => plansOf(results, scope, toDuration(window), targets.length <= 1);
+  return {
+    range, scope, targets, at, isCut: Boolean(trailer.has_more), outlines: at === undefined ? [] : plan(RATE_SECONDS),
+    plans: plan(Math.max(RATE_SECONDS, roundStep(range.to - range.from, STEPS))),
+  };
+}
+
+/** @param {Target} target */
+function targetLink({ match }) {
+  return hrefWith({ match, offset: null });
+}
+
+/** @param {{targets: Target[], close: () => void}} props */
+function TargetMenu({ targets, close }) {
+  const [text, setText] = useState('');
+  const found = targets.filter(({ name }) => name.toLowerCase().includes(text.trim().toLowerCase()));
+  const items = found.slice(0, MAX_MENU_TARGETS)
+    .map((target) => ({ text: target.name, note: target.state, href: targetLink(target) }));
+  return h('div', { class: 'stack' }, h(TextField, { label: 'Search targets', value: text, onInput: setText }),
+    h(Items, { items, close }),
+    found.length > items.length && h('p', { class: 'muted' }, `and ${formatNumber(found.length - items.length)} more`));
+}
+
+/** @param {Contents} contents */
+function Heading({ scope, targets, range }) {
+  const shown = targets.slice(0, isPhone.value ? 4 : 8);
+  const link = () =>
+    new URL(hrefWith({ ...rangeParams(range), t: effectiveTenant.value, tz: zone.value }), location.href).href;
+  const steps = scope.map((matcher, index) => {
+    const text = (matcher.op === '=' && matcher.value) || formatMatcher(matcher);
+    const wider = hrefWith({ match: scope.slice(0, index + 1).map(formatMatcher), offset: null });
+    return [h('span', { class: 'muted' }, ' / '), index < scope.length - 1 ? h('a', { href: wider }, text) : text];
+  });
+  return h('div', { class: 'bar grid-heading' },
+    h('h2', null, h('a', { href: href('jobs') }, 'Jobs'), steps),
+    h('div', { class: 'bar grow', role: 'group', 'aria-label': 'Targets' },
+      shown.map((target) => (target.match.length === params('match').length
+        ? h(Sign, { level: STATES[target.state] }, target.state)
+        : h(Button, { href: targetLink(target) }, h(Sign, { level: STATES[target.state], label: target.state }),
+          h('span', { class: 'cut' }, target.name)))),
+      targets.length > shown.length && h(Popover,
+        { text: formatCount(targets.length, 'target'), content: (close) => h(TargetMenu, { targets, close }) })),
+    h(CopyButton, { kind: 'link', class: 'wide', text: link }, 'Copy link'));
+}
+
+/** @param {Contents & {findings?: Map<string, import('./ranking.js').Finding>}} props */
+function Tiles({ plans, range, at, findings }) {
+  const words = param('search').toLowerCase().split(/\s+/);
+  const score = (/** @type {import('./plans.js').Plan} */ { title }) => findings?.get(title)?.score ?? 0;
+  const found = plans.filter(({ title, help = '' }) =>
+    words.every((word) => `${title} ${help}`.toLowerCase().includes(word))).sort((a, b) => score(b) - score(a));
+  if (found.length === 0) {
+    return h(Empty, { title: 'No metric matches in this range' },
+      h('p', null, 'Remove a word or a matcher, or choose a longer range.'));
+  }
+  const bands = at === undefined ? [] : [{ from: at, to: at + SECONDS_AFTER }];
+  return h(Fragment, null,
+    h('div', { class: 'tiles' }, found.slice(offset(), offset() + PAGE_GRAPHS).map((plan) =>
+      h(Tile, { key: plan.title, plan, range, bands, finding: findings?.get(plan.title) }))),
+    h(Pages, { total: found.length, size: PAGE_GRAPHS }));
+}
+
+/** @param {Contents & {at: number}} contents */
+function Changes(contents) {
+  const { outlines, at } = contents;
+  const [done, setDone] = useState(0);
+  const load = useLoad((signal) => findChanges(outlines, at, setDone, signal), [at]);
+  const clear = [...load.data?.findings.values() ?? []].filter(({ score }) => score >= CLEAR_CHANGE).length;
+  const [total, when] = [formatCount(outlines.length, 'graph'), h(When, { time: at })];
+  const outcome = load.data?.hasPast
+    ? [`${formatNumber(clear)} of ${total} changed clearly around `, when, '. The largest change comes first. ']
+    : ['There is nothing from before ', when, ' to compare with. '];
+  return h(Fragment, null,
+    h(Notice, { level: 'info' }, h('b', null, 'What else changed? '),
+      load.loading ? `Compared ${formatNumber(done)} of ${total}. ` : load.data && outcome,
+      h('a', { href: hrefWith({ at: null, offset: null }) }, 'Order by name')),
+    loaded(load, ({ findings, failed }) => [
+      failed[0]?.error && h(Notice, { level: 'warning' }, h('details', null,
+        h('summary', null, `${formatCount(failed.length, 'graph')} could not be compared. Try a single target.`),
+        `${failed.map(({ title }) => title).join(', ')}: ${toSentence(failed[0].error.message)}`)),
+      h(Tiles, { ...contents, findings }),
+    ]));
+}
+
+function Graphs() {
+  const load = useLoad(loadContents, [param('from'), param('to'), refreshes.value]);
+  useLayoutEffect(() => { scrollTo(0, 0); }, [offset()]);
+  return loaded(load, (contents) => {
+    const { range, at, isCut, plans } = contents;
+    return [
+      h(Heading, contents),
+      range.limit && h(Notice, { level: 'warning' }, `The graphs cover only ${range.limit}.`),
+      isCut && h(Notice, { level: 'warning' }, `Only ${formatNumber(MAX_METRICS)} metrics are listed. Add a matcher.`),
+      at === undefined || plans.length === 0 ? h(Tiles, contents) : h(Changes, { ...contents, at }),
+    ];
+  });
+}
+
+export function Grid() {
+  return h(Fragment, null,
+    h('div', { class: 'bar' },
+      h(MatcherField, {
+        label: 'Search graphs', placeholder: 'a word, or a matcher', matchers: params('match'), search: param('search'),
+        onChange: ({ matchers: match, search }) => setParams({ match, search, offset: null }),
+      }),
+      h(RangePicker, { defaultFrom: DEFAULT_FROM }), h(RefreshMenu, null)),
+    h(Graphs, { key: JSON.stringify([params('match'), param('at')]) }));
+}

@@ -1,0 +1,107 @@
+/**
+ * Chooses the query and the unit of each graph of a grid.
+ *
+ * *Invariants:* pure; every selector has the grid's matchers; every query aggregates, so its answer stays small
+ * however many series a job has.
+ * *Not here:* running the queries (tile.js, grid.js).
+ */
+
+import { baseUnit, kindOf } from '../core/meaning.js';
+import { labelName, selector } from '../core/promql.js';
+
+/**
+ * @typedef {import('../core/promql.js').Matcher} Matcher
+ * @typedef {{name: string, type?: string, help?: string, unit?: string}} Metric
+ * @typedef {{matchers: Matcher[], window: string, names: Set<string>}} Scope `window` is the range of `rate`
+ * @typedef {object} Plan
+ * @property {string} title unique in its grid
+ * @property {string} caption what the query computes
+ * @property {string} [help]
+ * @property {import('../core/format.js').Unit} unit
+ * @property {string} series the selector whose labels can break it down
+ * @property {(labels: string[]) => string} query with a line for each value of the labels
+ * @property {string} [by] the label that breaks it down at first
+ * @property {Plan} [native] replaces it if the samples turn out to be native histograms
+ */
+
+/** @param {string} operator @param {string[]} labels @param {string} operand */
+function aggregate(operator, labels, operand) {
+  return `${operator}${labels.length > 0 ? ` by (${labels.map(labelName).join(', ')}) ` : ''}(${operand})`;
+}
+
+/** @param {Metric} metric @param {Scope} scope @returns {Plan} */
+function metricPlan(metric, scope) {
+  const [{ name, help, type = 'unknown' }, { matchers, window, names }] = [metric, scope];
+  const [series, kind] = [selector(name, matchers), kindOf(name, type)];
+  const base = baseUnit(name, new Map([[name, metric.unit ?? '']]));
+  /** @type {(caption: string, unit: Plan['unit'], query: Plan['query']) => Plan} */
+  const plan = (caption, unit, query) => ({ title: name, help, series, caption, unit, query });
+  const rate = (/** @type {string[]} */ by, of = series) => aggregate('sum', by, `rate(${of}[${window}])`);
+  if (kind === 'buckets' || kind === 'histogram') {
+    const bounds = kind === 'buckets' ? ['le'] : [];
+    return plan('99th percentile', base, (by) => `histogram_quantile(0.99, ${rate([...bounds, ...by])})`);
+  }
+  const count = `${name.replace(/_sum$/, '')}_count`;
+  if (kind === 'counter' && name.endsWith('_sum') && names.has(count)) {
+    return plan('Mean observation', base, (by) => `${rate(by)} / ${rate(by, selector(count, matchers))}`);
+  }
+  if (kind === 'counter') {
+    return plan('Per second', base === 'bytes' && !name.endsWith('_count') ? 'bytes/s' : '/s', rate);
+  }
+  if (name.endsWith('_info')) return plan('Number of series', '', (by) => aggregate('count', by, series));
+  if (base === 'timestamp') {
+    return plan('Time since the latest', 'seconds', (by) => `time() - ${aggregate('max', by, `${series} > 0`)}`);
+  }
+  const native = type === 'unknown' ? metricPlan({ ...metric, type: 'histogram' }, scope) : undefined;
+  if (type === 'summary' || (type === 'unknown' && names.has(count) && names.has(`${name}_sum`))) {
+    return { ...plan('Highest of each quantile', base, (by) => aggregate('max', ['quantile', ...by], series)), native };
+  }
+  return { ...plan('Mean', base, (by) => aggregate('avg', by, series)), native };
+}
+
+/** The graphs for which the node exporter's metrics are there. @param {Scope} scope @param {boolean} isOneHost */
+function hostPlans({ matchers, window, names }, isOneHost) {
+  /** @type {(metric: string, except?: Record<string, string>) => string} */
+  const select = (metric, except = {}) =>
+    selector(metric, [...matchers, ...Object.entries(except).map(([name, value]) => ({ name, op: '!~', value }))]);
+  /** @type {typeof select} */
+  const rate = (metric, except) => `rate(${select(metric, except)}[${window}])`;
+  /** @type {(title: string, caption: string, metric: string, by: string, query: Plan['query']) => Plan[]} */
+  const plan = (title, caption, metric, by, query) => (names.has(metric) ? [{
+    title, caption, query, series: select(metric), by: isOneHost ? by : 'instance',
+    unit: metric.endsWith('_bytes_total') ? 'bytes/s' : 'ratio',
+  }] : []);
+  /** @type {(title: string, metric: string) => Plan[]} */
+  const network = (title, metric) => plan(title, 'Per second', metric, 'device', (by) =>
+    aggregate('sum', by, rate(metric, { device: `veth.*|cali.*|lxc.*${by.includes('device') ? '' : '|lo'}` })));
+  const [cpu, memory] = ['node_cpu_seconds_total', 'node_memory_MemAvailable_bytes'];
+  const [space, busy] = ['node_filesystem_avail_bytes', 'node_disk_io_time_seconds_total'];
+  const noDisks = { fstype: 'tmpfs|ramfs|squashfs|erofs|iso9660' };
+  return [
+    plan('CPU', 'Share in use', cpu, 'mode', (by) =>
+      `${aggregate('sum', by, rate(cpu, { mode: by.includes('mode') ? 'idle' : 'idle|iowait' }))} / ignoring (mode) `
+      + `group_left () ${aggregate('sum', by.filter((label) => label !== 'mode'), rate(cpu))}`),
+    plan('Memory', 'Share in use', memory, '', (by) =>
+      `1 - ${aggregate('sum', by, select(memory))} / ${aggregate('sum', by, select('node_memory_MemTotal_bytes'))}`),
+    plan('Disk space', 'Highest share in use', space, 'mountpoint', (by) =>
+      aggregate('max', by, `1 - ${select(space, noDisks)} / (${select('node_filesystem_size_bytes', noDisks)} > 0)`)),
+    plan('Disk activity', 'Highest share of time busy', busy, 'device', (by) => aggregate('max', by, rate(busy))),
+    network('Network received', 'node_network_receive_bytes_total'),
+    network('Network sent', 'node_network_transmit_bytes_total'),
+  ].flat();
+}
+
+/**
+ * A host's overview, then the job's own metrics, then those that any program has.
+ * @param {Metric[]} metrics @param {Matcher[]} matchers @param {string} window @param {boolean} isOneHost
+ */
+export function plansOf(metrics, matchers, window, isOneHost) {
+  const scope = { matchers, window, names: new Set(metrics.map(({ name }) => name)) };
+  const isCreationTime = (/** @type {string} */ name) => name.endsWith('_created')
+    && ['_total', '_count'].some((suffix) => scope.names.has(name.replace(/_created$/, suffix)));
+  const rank = (/** @type {Metric} */ { name }) =>
+    Number(/^(go|jvm|nodejs|process|promhttp|python|scrape)_|^up$|_info$/.test(name));
+  const drawn = metrics.filter(({ name }) => !/^ALERTS(_FOR_STATE)?$/.test(name) && !isCreationTime(name))
+    .sort((a, b) => rank(a) - rank(b));
+  return [...hostPlans(scope, isOneHost), ...drawn.map((metric) => metricPlan(metric, scope))];
+}

@@ -1,0 +1,151 @@
+/**
+ * One graph of a grid, with the labels that break it down and its link to Explore.
+ *
+ * *Invariants:* it asks the node only while it is in view; no query counts as a use of a metric; it says so if it
+ * leaves out lines.
+ * *Not here:* the choice of its query (plans.js), drawing (graph/).
+ */
+
+import { h, useEffect, useRef, useState } from '../vendor/libs.js';
+import { call, useLoad } from '../core/api.js';
+import { descending, formatValue } from '../core/format.js';
+import { sharedLabels } from '../core/promql.js';
+import { href, param, params, setParams } from '../core/state.js';
+import { roundStep } from '../core/time.js';
+import { COLOURS, queryRange, toLines } from '../graph/data.js';
+import { Graph, Swatch } from '../graph/graph.js';
+import { Failure, loaded } from '../parts/content.js';
+import { Button, Menu } from '../parts/controls.js';
+import { matchers } from '../parts/params.js';
+import { setRange, zoomOut } from '../parts/range.js';
+import { CLEAR_CHANGE } from './change.js';
+
+/**
+ * @typedef {import('./plans.js').Plan} Plan
+ * @typedef {import('../core/time.js').Range} Range
+ * @typedef {import('./ranking.js').Finding} Finding
+ */
+
+export const STEPS = 120;
+const SHOWN_LABELS = 3;
+/** Up to this number of series, labels with a single value are recognised, and not offered. */
+const MAX_SERIES = 100;
+/** A graph that only scrolls past is not queried. */
+const DWELL_MS = 100;
+
+/** `seen` is the value as it was when `element` was last in view. @template T @param {T} value */
+function useWhileInView(value) {
+  const element = useRef(/** @type {HTMLElement | null} */ (null));
+  const seen = useRef(/** @type {T | undefined} */ (undefined));
+  const [isInView, setInView] = useState(false);
+  useEffect(() => {
+    let timer = 0;
+    const observer = new IntersectionObserver((entries) => {
+      clearTimeout(timer);
+      if (entries.at(-1)?.isIntersecting) timer = window.setTimeout(setInView, DWELL_MS, true);
+      else setInView(false);
+    });
+    if (element.current) observer.observe(element.current);
+    return () => {
+      clearTimeout(timer);
+      observer.disconnect();
+    };
+  }, []);
+  if (isInView) seen.current = value;
+  return { element, seen: seen.current };
+}
+
+/** @param {{plan: Plan, by: string[], range: Range}} wanted @param {AbortSignal} signal */
+async function loadLines({ plan, by, range }, signal) {
+  const step = roundStep(range.to - range.from, STEPS);
+  const run = (/** @type {string} */ query) =>
+    queryRange(query, range, step, { signal, limit: COLOURS, toEnd: true, params: { track: 'false' } });
+  let matrix = await run(plan.query(by));
+  const native = matrix.seriesCount > matrix.series.length ? plan.native : undefined;
+  const query = (native ?? plan).query(by);
+  if (native) matrix = await run(query);
+  const { truncated } = matrix;
+  // A plain `topk` would choose other lines at each step.
+  const peaks = `max_over_time((${query})[${Math.ceil(range.to - range.from)}s:${step}s] @ ${range.to})`;
+  if (truncated) matrix = await run(`(${query}) and topk(${COLOURS}, ${peaks})`);
+  const lines = toLines(matrix.series.sort((a, b) => descending(a.mean, b.mean)));
+  return { ...matrix, lines, range, truncated, isNative: !!native };
+}
+
+/** The labels that can break a graph down. @param {{plan: Plan, range: Range}} wanted @param {AbortSignal} signal */
+async function loadLabels({ plan, range }, signal) {
+  const query = { 'match[]': plan.series, start: range.from, end: range.to, track: 'false' };
+  const useless = ['__name__', 'le', 'quantile', ...matchers().filter(({ op }) => op === '=').map(({ name }) => name)];
+  /** @type {import('../core/promql.js').Labels[]} */
+  const series = await call('series', { ...query, limit: MAX_SERIES }, { signal });
+  const shared = sharedLabels(series);
+  /** @type {string[]} */
+  const names = series.length < MAX_SERIES
+    ? [...new Set(series.flatMap(Object.keys))].filter((name) => !Object.hasOwn(shared, name))
+    : await call('labels', query, { signal });
+  const isShared = (/** @type {string} */ name) => Number(Object.hasOwn(shared, name));
+  return names.filter((name) => !useless.includes(name)).sort((a, b) => isShared(a) - isShared(b));
+}
+
+/** The URL has `by=title/label` for each choice. @param {{title: string, labels: string[], by: string}} props */
+function Breakdown({ title, labels, by }) {
+  const choose = (/** @type {string} */ label) => () => {
+    const others = params('by').filter((choice) => !choice.startsWith(`${title}/`));
+    setParams({ by: [...others, `${title}/${label === by ? '' : label}`] }, { push: true });
+  };
+  const shown = [...new Set([...labels.slice(0, SHOWN_LABELS), by])].filter(Boolean);
+  const items = labels.filter((label) => !shown.includes(label)).map((text) => ({ text, run: choose(text) }));
+  return shown.length > 0 && h('div', { class: 'bar breakdown', role: 'group', 'aria-label': 'Break down by' },
+    h('span', { class: 'muted' }, 'by'),
+    shown.map((label) => h(Button, { key: label, pressed: label === by, onClick: choose(label) }, label)),
+    items.length > 0 && h(Menu, { icon: 'more', label: 'More labels', items }));
+}
+
+/** `Rose from 0.2 to 14 for code=500`. @param {Finding} finding @param {Plan['unit']} unit */
+function describe({ before, after, labels }, unit) {
+  const [from, to] = [before, after].map((value) => formatValue(value && Number(value.toPrecision(3)), unit));
+  const which = Object.entries(labels).map((pair) => pair.join('=')).join(', ');
+  const what = before === undefined ? 'Began' : after === undefined ? 'Ended'
+    : `${after > before ? 'Rose' : 'Fell'} from ${from} to ${to}`;
+  return which ? `${what} for ${which}` : what;
+}
+
+/** The lines with their newest values. @param {{lines: import('../graph/data.js').Line[], unit: Plan['unit']}} props */
+function Legend({ lines, unit }) {
+  const unnamed = lines.length > 1 ? 'without the label' : 'last';
+  return h('ul', { class: 'tile-legend small' }, lines.map((line) => h('li', null, h(Swatch, { line }),
+    h('span', { class: 'cut muted', title: line.name }, Object.values(line.labels).join(' ') || unnamed),
+    line.present.at(-1) ? h('b', null, formatValue(line.last, unit)) : 'ended')));
+}
+
+/** @param {{plan: Plan, range: Range, bands?: import('../graph/graph.js').Band[], finding?: Finding}} props */
+export function Tile({ plan, range, bands, finding }) {
+  const { title, help } = plan;
+  const change = finding && finding.score >= CLEAR_CHANGE ? finding : undefined;
+  const label = params('by').find((choice) => choice.startsWith(`${title}/`))?.slice(title.length + 1)
+    ?? Object.keys(change?.labels ?? {}).find((name) => name !== 'quantile') ?? plan.by ?? '';
+  const by = label ? [label] : [];
+  const { element, seen } = useWhileInView({ plan, by, range });
+  const load = useLoad(async (signal) => seen && loadLines(seen, signal), [seen]);
+  const labels = useLoad(async (signal) => seen && loadLabels(seen, signal), [seen?.plan.series, seen?.range]);
+  const { caption, unit, query } = (load.data?.isNative && plan.native) || plan;
+  const explore = href('explore', { q: query(by), from: param('from'), to: param('to') });
+  return h('article', { class: 'card tile', ref: element, 'aria-label': title },
+    h('header', null,
+      h('div', { class: 'grow' }, h('h3', null, title),
+        h('p', { class: 'muted small cut', title: help }, caption, help && ` · ${help}`)),
+      h(Button, { kind: 'bare', icon: 'explore', label: `Open ${title} in Explore`, href: explore })),
+    change && h('p', { class: 'tile-change small' }, describe(change, unit)),
+    seen && loaded(load, (data) => data && [
+      h(Graph, {
+        label: `Graph of ${title}`, range: data.range, grid: data.grid, lines: data.lines, unit, bands, height: 144,
+        hourlyUntil: data.hourlyUntil, onZoom: setRange, onZoomOut: () => zoomOut(range),
+      }),
+      data.lines.length > 0 ? h(Legend, { lines: data.lines, unit })
+        : h('p', { class: 'muted small' }, 'Too few samples in this range.'),
+      data.truncated && h('p', { class: 'muted small' }, `The ${COLOURS} highest lines. Explore has the others.`),
+      data.warnings.map((warning) => h('p', { class: 'warning small' }, warning)),
+    ]),
+    labels.error && !load.error && h(Failure, { error: labels.error, onRetry: labels.reload }),
+    h(Breakdown, { title, labels: labels.data ?? [], by: label }));
+}

@@ -1,0 +1,193 @@
+/** The first screen and the grid of graphs, with a real node exporter and with jobs that are written remotely. */
+
+import assert from 'node:assert/strict';
+import { spawn } from 'node:child_process';
+import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { tmpdir } from 'node:os';
+import { join } from 'node:path';
+import { after } from 'node:test';
+import { checkScreen, DESKTOP, findProgram, HOSTILE, PHONE, settled, suite } from '../support/browser.js';
+import { ALERT_START, CHANGED, fleet } from '../support/fleet.js';
+import { evaluateOnce, steady } from '../support/incident.js';
+import { eventually, freeAddresses } from '../support/node.js';
+
+/** @typedef {import('playwright-core').Page} Page */
+
+const [host] = await freeAddresses();
+const collectors = ['disable-defaults', 'cpu', 'meminfo', 'filesystem', 'diskstats', 'netdev', 'loadavg'];
+const exporter = spawn(findProgram('prometheus-node-exporter'), [
+  `--web.listen-address=${host}`, ...collectors.map((name) => `--collector.${name}`),
+  // A container may have no other file system than its overlay, and no other interface than loopback.
+  '--collector.filesystem.fs-types-exclude=^$', '--collector.netdev.device-exclude=^$',
+], { stdio: 'ignore' });
+const directory = mkdtempSync(join(tmpdir(), 'metrolith-ui-jobs-'));
+after(() => {
+  exporter.kill();
+  rmSync(directory, { recursive: true });
+});
+const alertmanager = { config_file: join(directory, 'alertmanager.yml') };
+writeFileSync(alertmanager.config_file, JSON.stringify({ route: { receiver: 'none' }, receivers: [{ name: 'none' }] }));
+
+const { node, pageTest } = suite(async (node) => {
+  const series = fleet();
+  await node.write(series);
+  await node.write(series.filter(({ labels }) => labels.job === 'workers'), 'limited');
+  const query = 'rate(node_cpu_seconds_total[5m] offset 5s)';
+  await eventually('a step has two scrapes', async () => (await node.get(`query?query=${query}`)).result.length > 0);
+}, {
+  config: {
+    alertmanager,
+    scrape_configs: [{ job_name: 'node', scrape_interval: '3s', static_configs: [{ targets: [host] }] }],
+    overrides: { limited: { max_fetched_series_per_query: 150 } },
+  },
+});
+
+/** @param {Page} page @param {string} name */
+const tile = (page, name) => page.getByRole('article', { name, exact: true });
+
+/** The entries of a graph's legend, once it is drawn. @param {Page} page @param {string} name */
+async function legend(page, name) {
+  await tile(page, name).scrollIntoViewIfNeeded();
+  await tile(page, name).getByRole('listitem').first().waitFor();
+  await settled(page);
+  return (await tile(page, name).getByRole('listitem').allInnerTexts()).map((text) => text.replace(/\s+/g, ' '));
+}
+
+/** @param {Page} page */
+async function titles(page) {
+  await page.locator('.tile canvas').first().waitFor();
+  return page.locator('.tile h3').allTextContents();
+}
+
+/** @param {Page} page */
+async function jobs(page) {
+  await page.getByRole('list', { name: 'Jobs' }).waitFor();
+  return (await page.locator('.job').allInnerTexts()).map((text) => text.trim().replace(/\n+/g, ': '));
+}
+
+pageTest('the first screen has the jobs and their health, trouble first', async (page) => {
+  await page.goto(node.url);
+  assert.deepEqual(await jobs(page), [
+    'postgres: 1 of 1 target down', 'edge: No longer reports', 'workers: 1 of 150 targets down',
+    `${HOSTILE}: Health unknown without “up”`, 'checkout: 1 target up', 'node: 1 target up',
+  ]);
+  await checkScreen(page, 'jobs');
+  await page.getByRole('link', { name: HOSTILE }).click();
+  assert.deepEqual(await legend(page, 'a.b'), ['last 7']);
+  await page.goto('?t=new');
+  await page.getByText('No job of yours').waitFor();
+  await page.goto('?q=1');
+  await page.waitForURL('**/explore?q=1');
+});
+
+for (const viewport of [DESKTOP, PHONE]) {
+  pageTest(`a host's graphs are two clicks from the first screen, at ${viewport.width} px`, async (page) => {
+    await page.goto(node.url);
+    await page.getByRole('link', { name: 'node', exact: true }).click();
+    await page.getByRole('link', { name: `up ${host}` }).click();
+    await page.getByRole('heading', { name: `Jobs / node / ${host}` }).waitFor();
+    // Not every machine has a block device.
+    assert.deepEqual((await titles(page)).filter((title) => title !== 'Disk activity').slice(0, 5),
+      ['CPU', 'Memory', 'Disk space', 'Network received', 'Network sent']);
+    assert.match((await legend(page, 'Network sent')).join(), /lo [\d.]+ .?B\/s/);
+    assert.match((await legend(page, 'Disk space')).join(), /\d %/);
+    assert.match((await legend(page, 'Memory')).join(), /^last \d\d?(\.\d+)? %$/);
+    assert.match((await legend(page, 'CPU')).join(), /user \d/);
+    if (viewport === DESKTOP) await checkScreen(page, 'host');
+  }, { viewport });
+}
+
+pageTest('only the graphs in view are queried, also for another range', async (page) => {
+  const queried = new Set();
+  page.on('request', (request) => {
+    const query = new URLSearchParams(request.postData() ?? '').get('query');
+    if (query) queried.add(/(\w+)\{/.exec(query)?.[1]);
+  });
+  const expectOnlyThoseInView = async () => {
+    const inView = () => page.locator('.tile').evaluateAll((tiles) => tiles.filter((element) => {
+      const { top, bottom } = element.getBoundingClientRect();
+      return bottom >= 0 && top <= innerHeight;
+    }).map((element) => element.ariaLabel));
+    await eventually('they are queried', async () => (await inView()).every((title) => queried.has(title)));
+    await settled(page);
+    assert.deepEqual([...queried].sort(), await inView());
+    queried.clear();
+  };
+  await page.goto('jobs?match=job="checkout"');
+  await page.getByText('1–120 of 500').waitFor();
+  await expectOnlyThoseInView();
+  await page.evaluate(() => scrollTo(0, 5000));
+  await expectOnlyThoseInView();
+  await page.keyboard.press('[');
+  await expectOnlyThoseInView();
+});
+
+pageTest('of 500 metrics, the three that changed with an alert come first, and none counts as used', async (page) => {
+  const labels = { alertname: 'CheckoutFails', job: 'checkout', instance: 'web-1:8080', severity: 'critical' };
+  const body = JSON.stringify([{ labels, startsAt: new Date(1000 * ALERT_START) }]);
+  await node.fetch('/alertmanager/api/v2/alerts',
+    { method: 'POST', headers: { 'Content-Type': 'application/json' }, body });
+  await page.goto('alerts?view=received');
+  await page.getByRole('link', { name: 'CheckoutFails' }).click();
+  await page.getByRole('link', { name: 'What else changed?' }).click();
+  await page.getByText('of 500 graphs changed clearly').waitFor();
+  const first = (await titles(page)).slice(0, 10);
+  assert.deepEqual(first.filter((title) => CHANGED.includes(title)).sort(), CHANGED, first.join());
+  await tile(page, 'web_requests_total').getByText(/^Rose from 0\.\d+ to 2\d.* for code=500$/).waitFor();
+  await tile(page, 'web_request_duration_seconds').getByText('99th percentile').waitFor();
+  await checkScreen(page, 'changes');
+  const found = await node.fetch('/api/v1/search/metric_names?include_stats=true&match[]={job="checkout"}&limit=500');
+  assert.equal((await found.text()).match(/"last_queried":null/g)?.length, 500);
+});
+
+pageTest('the alert of a rule that names no job asks for one', async (page) => {
+  await node.write([steady('up', { job: 'mail' }, 1)], 'ruled');
+  const rules = [{ alert: 'Anywhere', expr: 'sum(up)' }, { alert: 'InMail', expr: 'up' }];
+  await evaluateOnce(node, [['test', { name: 'test', interval: '1m', rules }]], ({ firing }) => firing === 2, 'ruled');
+  await eventually('ALERTS is written', async () => (await node.get('query?query=ALERTS', 'ruled')).result[1]);
+  await page.goto('alerts?t=ruled');
+  await page.getByRole('link', { name: 'Anywhere' }).click();
+  await page.getByRole('link', { name: 'What else changed?' }).click();
+  assert.deepEqual(await jobs(page), ['mail: 1 target up: 1 alert']);
+  await page.getByRole('link', { name: 'mail' }).click();
+  await page.getByText('0 of 1 graph changed clearly').waitFor();
+});
+
+pageTest('one click breaks a large job down, the link keeps that, and another opens Explore', async (page) => {
+  await page.goto('jobs?match=job="workers"');
+  assert.deepEqual(await legend(page, 'backlog'), ['last 74.5']);
+  assert.equal(await page.getByRole('group', { name: 'Targets' }).getByRole('link').first().innerText(), 'worker-77');
+  await tile(page, 'backlog').getByRole('button', { name: 'instance' }).click();
+  await page.getByText('The 8 highest lines').waitFor();
+  await page.reload();
+  assert.deepEqual(await legend(page, 'backlog'), [9, 8, 7, 6, 5, 4, 3, 2].map((n) => `worker-14${n} 14${n}`));
+  await page.getByRole('button', { name: '150 targets' }).click();
+  await page.getByLabel('Search targets').fill('-99');
+  await page.getByRole('link', { name: 'worker-99' }).click();
+  await page.getByRole('link', { name: 'Open backlog in Explore' }).click();
+  await page.getByText('Complete').waitFor();
+  assert.equal(new URL(page.url()).searchParams.get('q'),
+    'avg by (instance) (backlog{job="workers", instance="worker-99"})');
+});
+
+pageTest('a comparison that exceeds a limit is divided, and names what is still too large', async (page) => {
+  await node.write([steady('backlog', { job: 'workers', instance: 'one too many' }, 1)], 'limited');
+  await page.goto(`jobs?t=limited&match=job="workers"&at=${ALERT_START}`);
+  await page.getByText('1 graph could not be compared').click();
+  await page.getByText(/backlog: .*max_fetched_series_per_query/).waitFor();
+  assert.equal((await titles(page))[0], 'leaders');
+}, { allow: [/status of 422/] });
+
+pageTest('a caller whom a gateway restricts gets its own jobs and graphs', async (page) => {
+  await page.goto(node.url);
+  assert.deepEqual(await jobs(page), ['checkout: 1 target up']);
+  await page.getByRole('link', { name: 'checkout' }).click();
+  await page.getByLabel('Search graphs').fill('web requests');
+  await tile(page, 'web_requests_total').getByRole('button', { name: 'code' }).click();
+  assert.equal((await legend(page, 'web_requests_total')).length, 2);
+  await page.goto('jobs?match=job="workers"');
+  await page.getByText('No metric matches').waitFor();
+}, {
+  allow: [/status of 403.*(events|alerting\/alerts|cluster|status\/tenant)/],
+  extraHTTPHeaders: { 'X-Prom-Label-Policy': `anonymous:${encodeURIComponent('{team="payments"}')}` },
+});

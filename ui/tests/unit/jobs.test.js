@@ -1,0 +1,67 @@
+/** The queries of a grid, the system of an alert, and the score of a change. */
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import { systemOf } from '../../alerting/model.js';
+import { selector } from '../../core/promql.js';
+import { changeOf, CLEAR_CHANGE } from '../../jobs/change.js';
+import { plansOf } from '../../jobs/plans.js';
+
+test('each metric gets the query and the unit of its type, or of its name', () => {
+  const cases = [
+    ['a_bytes_total', undefined, 'bytes/s', 'sum(rate(a_bytes_total[5m]))'],
+    ['b_count', 'gauge', '', 'avg(b_count)'],
+    ['c_bytes_bucket', undefined, 'bytes', 'histogram_quantile(0.99, sum by (le) (rate(c_bytes_bucket[5m])))'],
+    ['d_seconds', 'histogram', 'seconds', 'histogram_quantile(0.99, sum(rate(d_seconds[5m])))'],
+    ['e_bytes', undefined, 'bytes', 'max by (quantile) (e_bytes)'],
+    ['e_bytes_count', undefined, '/s', 'sum(rate(e_bytes_count[5m]))'],
+    ['e_bytes_sum', undefined, 'bytes', 'sum(rate(e_bytes_sum[5m])) / sum(rate(e_bytes_count[5m]))'],
+    ['f_start_time_seconds', 'gauge', 'seconds', 'time() - max(f_start_time_seconds > 0)'],
+    ['g_info', 'gauge', '', 'count(g_info)'],
+  ];
+  const metrics = [...cases, ['a_bytes_created'], ['ALERTS']].map(([name = '', type]) => ({ name, type }));
+  assert.deepEqual(plansOf(metrics, [], '5m', true).map(({ unit, query }) => [unit, query([])]),
+    cases.map((row) => row.slice(2)));
+});
+
+test('names that need quotes get them', () => {
+  const [{ query }] = plansOf([{ name: 'a.b' }], [{ name: 'job', op: '=', value: '"' }], '5m', true);
+  assert.equal(query(['c.d']), 'avg by ("c.d") ({"a.b", job="\\""})');
+});
+
+test('an alert is about its pod, or else its target', () => {
+  const system = (/** @type {Record<string, string>} */ labels) => selector('', systemOf(labels));
+  assert.equal(system({ job: 'kube-state-metrics', namespace: 'a', pod: 'b' }), '{namespace="a", pod="b"}');
+  assert.equal(system({ job: 'a', instance: 'b', cluster: 'c', code: '5' }), '{cluster=~"c|", job="a", instance="b"}');
+  assert.equal(system({ cluster: 'c', severity: 'page' }), '{}');
+});
+
+/** @param {(minute: number) => number} value the alert starts at minute 0 */
+function score(value, first = -45, last = 10) {
+  const minutes = Array.from({ length: last - first + 1 }, (_, index) => first + index);
+  return changeOf(minutes.map((minute) => [minute, value(minute)]), { from: -45, at: 0, to: 10 }).score;
+}
+
+test('steps, beginnings and ends are changes', () => {
+  const scores = {
+    step: score((minute) => Math.sin(minute) + (minute < 0 ? 10 : 20)),
+    earlyCause: score((minute) => (minute < -14 ? 1e-6 : 3e-6)),
+    restart: score((minute) => (minute < 0 ? 1000 + minute : minute)),
+    beginning: score(() => 5, -2),
+    end: score(() => 5, -45, 3),
+  };
+  assert.deepEqual(Object.entries(scores).filter(([, value]) => !(value >= CLEAR_CHANGE)), []);
+  assert.ok(score((minute) => Number(minute < 0)) > scores.end, 'up comes before the series that end with it');
+});
+
+test('what looks like a change but goes on as before is none', () => {
+  const scores = {
+    zero: score(() => 0),
+    noNumber: score(() => NaN),
+    growth: score((minute) => 45 + minute),
+    spikes: score((minute) => (minute % 15 === 0 ? 100 : 0)),
+    tinyStep: score((minute) => 1e9 + Number(minute >= 0)),
+    endedLongAgo: score(() => 5, -45, -30),
+  };
+  assert.deepEqual(Object.entries(scores).filter(([, value]) => !(value < 1)), []);
+});
