@@ -168,10 +168,10 @@ pub(super) fn run(mut args: Args) -> anyhow::Result<()> {
         let scaled_settings = memory.map_or_else(Vec::new, |bytes| loaded.scale_defaults(bytes, true));
         Ok::<_, config::Error>((loaded, scaled_settings, memory))
     };
-    let (loaded, scaled_settings, memory) = load()?;
+    let (mut loaded, scaled_settings, memory) = load()?;
     super::ownership::serve(&loaded.config)?;
     defaults::check_mount(&loaded.config, &environment::process_variable)?;
-    let record = swap::Record::open(&loaded.config, tsdb.as_deref())?;
+    let record = swap::Record::open(&loaded.config, tsdb.as_deref(), &mut loaded.warnings)?;
     first.map(|first| first.save(&loaded.config)).transpose()?;
     let filter = telemetry::init_logs(&loaded.config.log)?;
     for warning in &loaded.warnings {

@@ -3,7 +3,8 @@
 //! *Terms:* the *record* is a file in the data directory that names Prometheus' directory.
 //!
 //! *Invariants:* only a new node that founds a cluster by itself gets a record, before it stores anything else. Each
-//! start resumes the import until the record says that it is done. Prometheus' files are only read.
+//! start resumes the import until the record says that it is done, and repeats it if Prometheus has run since.
+//! Prometheus' files are only read.
 //!
 //! *Not here:* the choice of the data directory (`defaults`), the import (`import::automatic`).
 
@@ -72,11 +73,17 @@ pub(super) struct Record {
     /// The node has its own samples from this time on.
     started_ms: i64,
     is_done: bool,
+    /// The [`end_of_log`] at `started_ms`.
+    end_of_log: Option<(u64, u64)>,
 }
 
 impl Record {
     /// Returns the import that is still to do. Fails if a new node has no place for it.
-    pub(super) fn open(config: &Config, tsdb: Option<&Path>) -> anyhow::Result<Option<Self>> {
+    pub(super) fn open(
+        config: &Config,
+        tsdb: Option<&Path>,
+        warnings: &mut Vec<String>,
+    ) -> anyhow::Result<Option<Self>> {
         let (dir, path) = (&config.data_dir, config.data_dir.join(RECORD));
         if !config.import_prometheus || !is_swap(config, tsdb) {
             return Ok(None);
@@ -86,19 +93,41 @@ impl Record {
             let context = || format!("read {}", path.display());
             let record =
                 Self::file(dir).read().with_context(context)?.context("the file is gone").with_context(context)?;
+            if end_of_log(&record.source).is_some_and(|end| Some(end) != record.end_of_log) {
+                match Self::begin(config, &record.source, record.started_ms) {
+                    Ok(renewed) => return Ok(Some(renewed)),
+                    Err(e) => warnings.push(format!("Prometheus has newer samples, which are not imported: {e:#}")),
+                }
+            }
             return Ok(Some(record).filter(|record| !record.is_done));
         };
+        Self::begin(config, source, i64::MIN).map(Some)
+    }
+
+    /// Records an import. It needs room for the files that have changed after `since_ms`.
+    fn begin(config: &Config, source: &Path, since_ms: i64) -> anyhow::Result<Self> {
+        ensure!(
+            !is_locked(source),
+            "Prometheus still runs on {}: stop it first. To run beside it, choose another --storage.tsdb.path, and \
+             copy its history with `metrolith import`",
+            source.display()
+        );
+        let dir = &config.data_dir;
         let owner = source.metadata().with_context(|| format!("read {}", source.display()))?.uid();
-        let bytes =
-            stored_bytes(source).with_context(|| format!("read {}: run as its user {owner}", source.display()))?;
+        let bytes = stored_bytes(source, since_ms)
+            .with_context(|| format!("read {}: run as its user {owner}", source.display()))?;
         let bucket = crate::cli::ownership::directory_of(&config.bucket);
         if let Some(space) = bucket.and_then(|bucket| bucket.ancestors().find_map(DiskSpace::of)) {
             check_room(bytes, space.free_bytes)?;
         }
-        let record =
-            Self { source: std::path::absolute(source)?, started_ms: SystemClock::new().now_ms(), is_done: false };
+        let record = Self {
+            source: std::path::absolute(source)?,
+            started_ms: SystemClock::new().now_ms(),
+            is_done: false,
+            end_of_log: end_of_log(source),
+        };
         fs::create_dir_all(dir).and_then(|()| record.write(dir)).with_context(|| cannot_store(dir))?;
-        Ok(Some(record))
+        Ok(record)
     }
 
     fn file(dir: &Path) -> StateFile<Self> {
@@ -153,12 +182,26 @@ impl Record {
     }
 }
 
+/// Whether a Prometheus holds the directory. One that was killed leaves the file, but no lock.
+fn is_locked(tsdb: &Path) -> bool {
+    fs::File::open(tsdb.join("lock"))
+        .is_ok_and(|file| matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock)))
+}
+
+/// The number and length of the newest segment of the write-ahead log. They change whenever Prometheus runs.
+fn end_of_log(tsdb: &Path) -> Option<(u64, u64)> {
+    let files = tsdb.join("wal").read_dir().ok()?.flatten();
+    files.filter_map(|file| Some((file.file_name().to_str()?.parse::<u64>().ok()?, file.metadata().ok()?.len()))).max()
+}
+
 /// The size of the blocks and head chunks. The write-ahead log mostly repeats the latter.
-fn stored_bytes(tsdb: &Path) -> io::Result<u64> {
+fn stored_bytes(tsdb: &Path, since_ms: i64) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in tsdb.read_dir()? {
         let entry = entry?;
-        if entry.file_name().to_str().is_some_and(|name| name == "chunks_head" || is_block_name(name)) {
+        if entry.file_name().to_str().is_some_and(|name| name == "chunks_head" || is_block_name(name))
+            && entry.metadata()?.mtime() >= since_ms / 1000
+        {
             bytes += bytes_below(&entry.path())?;
         }
     }
@@ -190,7 +233,7 @@ mod tests {
     fn only_a_new_single_node_imports_and_only_until_it_is_done() {
         let tsdb = tempfile::tempdir().unwrap();
         let config = Config { data_dir: tsdb.path().join("metrolith"), ..Config::default() };
-        let open = |config: &Config| Record::open(config, Some(tsdb.path())).unwrap();
+        let open = |config: &Config| Record::open(config, Some(tsdb.path()), &mut Vec::new()).unwrap();
         assert!(open(&config).is_none(), "no data");
         fs::create_dir(tsdb.path().join("chunks_head")).unwrap();
         assert!(open(&Config { import_prometheus: false, ..config.clone() }).is_none());
@@ -205,13 +248,38 @@ mod tests {
     }
 
     #[test]
+    fn the_import_waits_for_prometheus_to_stop_and_is_repeated_if_it_has_run_again() {
+        let tsdb = tempfile::tempdir().unwrap();
+        let config = Config { data_dir: tsdb.path().join("metrolith"), ..Config::default() };
+        let mut warnings: Vec<String> = Vec::new();
+        let mut open = || Record::open(&config, Some(tsdb.path()), &mut warnings);
+        let (wal, lock) = (tsdb.path().join("wal"), fs::File::create(tsdb.path().join("lock")).unwrap());
+        fs::create_dir(&wal).unwrap();
+        fs::write(wal.join("00000000"), "a").unwrap();
+        lock.lock().unwrap();
+        assert!(open().unwrap_err().to_string().contains("still runs"));
+        lock.unlock().unwrap();
+        Record { is_done: true, ..open().unwrap().unwrap() }.write(&config.data_dir).unwrap();
+        fs::write(config.data_dir.join("node.json"), "{}").unwrap();
+        assert!(open().unwrap().is_none(), "a restart");
+        lock.lock().unwrap();
+        fs::write(wal.join("00000001"), "b").unwrap();
+        assert!(open().unwrap().is_none(), "beside Prometheus");
+        lock.unlock().unwrap();
+        Record { is_done: true, ..open().unwrap().unwrap() }.write(&config.data_dir).unwrap();
+        fs::remove_dir_all(&wal).unwrap();
+        assert!(open().unwrap().is_none(), "its files are deleted");
+        assert_eq!(warnings.len(), 1);
+    }
+
+    #[test]
     fn the_blocks_must_fit_twice() {
         let tsdb = tempfile::tempdir().unwrap();
         for dir in ["01ARZ3NDEKTSV4RRFFQ69G5FAV/chunks", "snapshots"].map(|dir| tsdb.path().join(dir)) {
             fs::create_dir_all(&dir).unwrap();
             fs::write(dir.join("000001"), [0_u8; 100]).unwrap();
         }
-        let bytes = stored_bytes(tsdb.path()).unwrap();
+        let bytes = stored_bytes(tsdb.path(), i64::MIN).unwrap();
         assert_eq!([199, 200].map(|free| check_room(bytes, free).is_ok()), [false, true]);
     }
 }
