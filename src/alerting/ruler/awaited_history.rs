@@ -31,7 +31,7 @@ pub(crate) type ImportWatch = watch::Receiver<ImportProgress>;
 #[derive(Debug, Clone)]
 pub(crate) struct ImportProgress {
     pub tenant: TenantId,
-    /// The node's first start.
+    /// The node's first start since Prometheus last ran.
     pub started_ms: i64,
     /// Samples up to this time may still be to come.
     pub missing_until_ms: i64,
@@ -45,9 +45,14 @@ impl ImportProgress {
         Self { tenant, started_ms, missing_until_ms: started_ms, firing: None, ended_ms: None }
     }
 
+    /// Evaluations during an earlier swap do not count.
+    fn is_unstarted(&self, rule: &RuleState) -> bool {
+        rule.evaluated_at.max(rule.written_t) < Some(self.started_ms)
+    }
+
     pub(super) fn concerns(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> bool {
         self.ended_ms.is_none_or(|ended_ms| at.slot <= ended_ms + SETTLING_MS.max(group.definition.interval_ms))
-            && group.states_in(at.step).any(|rule| rule.written_t.is_none())
+            && group.states_in(at.step).any(|rule| rule.written_t < Some(self.started_ms))
             && group.definition.tenants_read(key).contains(&self.tenant)
     }
 }
@@ -78,11 +83,11 @@ impl AwaitedHistory {
         groups.insert(key.clone(), Arc::clone(group));
         let (definition, waited_ms) = (&*group.definition, (at.slot - started_ms).max(0));
         let stored_ms = at.slot.saturating_sub(progress.missing_until_ms);
-        let mut unstarted = Unstarted::among(&groups, key, stored_ms, options);
+        let mut unstarted = Unstarted::among(progress, &groups, key, stored_ms, options);
         let firing = progress.firing.as_deref().filter(|_| key.tenant == progress.tenant).unwrap_or_default();
         let (waiting, doubtful) = (BTreeSet::new(), BTreeSet::new());
         let mut awaited = Self { group: Arc::clone(group), waited_ms, step: at.step, waiting, doubtful };
-        for index in definition.step(at.step).into_iter().filter(|index| is_unstarted(&group.rules[*index])) {
+        for index in definition.step(at.step).into_iter().filter(|index| progress.is_unstarted(&group.rules[*index])) {
             let rule = &definition.group.rules[index];
             // Targets may not have been scraped yet. Prometheus too restores ages only at the second evaluation.
             let is_early = age_ms(rule).is_some() && waited_ms < definition.interval_ms;
@@ -97,7 +102,7 @@ impl AwaitedHistory {
                 if namesakes.filter(|(other, rule)| carried_alerts::may_raise(other, rule, &labels)).count() > 1 {
                     awaited.doubtful.insert((index, labels.clone()));
                 }
-                Arc::make_mut(&mut awaited.group).rules[index].alerts.entry(labels).or_insert(alert);
+                Arc::make_mut(&mut awaited.group).rules[index].alerts.insert(labels, alert);
             }
         }
         awaited
@@ -121,10 +126,6 @@ impl AwaitedHistory {
             }
         }
     }
-}
-
-fn is_unstarted(rule: &RuleState) -> bool {
-    rule.evaluated_at.is_none() && rule.written_t.is_none()
 }
 
 /// The history that a rule needs for the ages of its alerts. Waiting for more than `for` would only delay them.
@@ -153,6 +154,7 @@ struct Unstarted<'a> {
 
 impl<'a> Unstarted<'a> {
     fn among(
+        progress: &ImportProgress,
         groups: &'a BTreeMap<GroupKey, Arc<RuleGroup>>,
         own: &GroupKey,
         stored_ms: i64,
@@ -164,7 +166,7 @@ impl<'a> Unstarted<'a> {
             groups.iter().filter(|(key, group)| *key == own || group.definition.interval_ms <= LOOKBACK_MS)
         {
             for (rule, state) in group.definition.group.rules.iter().zip(&group.rules) {
-                if matches!(rule.kind, RuleKind::Record(_)) && is_unstarted(state) {
+                if matches!(rule.kind, RuleKind::Record(_)) && progress.is_unstarted(state) {
                     found.by_metric.entry(rule.name()).or_default().push((&*group.definition, rule));
                 }
             }
@@ -280,6 +282,12 @@ mod tests {
     }
 
     #[test]
+    fn a_rule_waits_again_after_prometheus_has_run_but_not_after_a_restart() {
+        let rule = RuleState { evaluated_at: Some(5), written_t: Some(4), ..RuleState::default() };
+        assert_eq!([5, 6].map(|ms| ImportProgress::new(TenantId::anonymous(), ms).is_unstarted(&rule)), [false, true]);
+    }
+
+    #[test]
     fn rules_that_read_each_other_start_once_they_lack_nothing_else() {
         let circle = ["record: a, expr: b", "record: b, expr: c", "record: c, expr: 'a or rate(x[1h])'"];
         assert_eq!([64, 65].map(|minute| waits(&circle, minute)), [true, false]);
@@ -293,7 +301,7 @@ mod tests {
             let mut results = [RuleState::default()];
             awaited(&[&format!("alert: A, expr: up, for: 1h, labels: {{level: '{level}'}}")], 30, firing)
                 .hold(&mut results);
-            assert!(is_unstarted(&results[0]));
+            assert_eq!(results[0].evaluated_at, None);
             Vec::from_iter(
                 results[0]
                     .alerts
