@@ -93,6 +93,16 @@ impl ChartValues {
         let spec = &mut object.spec;
         self.retention(spec)?;
         self.mounts("prometheus", spec)?;
+        self.omissions.push("scraping the server itself: set serviceMonitor.enabled and serviceMonitor.labels".into());
+        for feature in take::<Vec<String>>(spec, "enableFeatures")? {
+            match feature.as_str() {
+                "native-histograms" => {
+                    let setting = self.at("config.global.scrape_native_histograms");
+                    *setting = setting.as_bool().unwrap_or(true).into();
+                }
+                _ => self.omissions.push(format!("the feature flag {feature}")),
+            }
+        }
         if let Some(mut secret) = take::<Option<Fields>>(spec, "additionalScrapeConfigs")? {
             let (name, key): (String, String) = (take(&mut secret, "name")?, take(&mut secret, "key")?);
             self.push("config.scrape_config_files", format!("/etc/metrolith-secrets/{name}/{key}").into());
@@ -113,7 +123,8 @@ impl ChartValues {
                 let name: String = take(&mut endpoints, "name")?;
                 let rules = if endpoints.contains_key("alertRelabelings") { ", with its alertRelabelings" } else { "" };
                 self.omissions
-                    .push(format!("sending alerts to {namespace}/{name}{rules}: the built-in Alertmanager gets them"));
+                    .push(format!("sending alerts to {namespace}/{name}{rules}: the built-in Alertmanager gets them. While Prometheus \
+                     runs, both notify: see docs/guides/move-from-kube-prometheus-stack.md"));
             }
         }
         Ok(())
@@ -334,6 +345,7 @@ spec:
   enforcedNamespaceLabel: namespace
   paused: false
   replicas: 2
+  enableFeatures: [native-histograms]
 ";
 
     fn convert(objects: &[&str]) -> Result<ChartValues, String> {
@@ -356,6 +368,7 @@ spec:
         assert_eq!((config.scraping.interval.as_secs(), config.scraping.remote_write.destinations.len()), (20, 1));
         assert_eq!(config.alerting.alertmanagers.len(), 1);
         assert!(!config.limits.rollups);
+        assert_eq!(chart.values["config"]["global"]["scrape_native_histograms"].as_bool(), Some(true));
         assert_eq!(chart.values["extraEnv"][0]["valueFrom"]["secretKeyRef"], json!({"name": "login", "key": "token"}));
         assert!(chart.omissions.iter().any(|text| text.starts_with("remoteWrite[1], which gets no samples")));
         assert_eq!(chart.omissions.last().unwrap(), "these fields of Prometheus: enforcedNamespaceLabel");
