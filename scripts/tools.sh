@@ -93,6 +93,7 @@ fetch_conda cargo-deny=0.19 cargo-deny deny
 fetch_conda kubernetes-server=1.34 kube-apiserver kubernetes
 fetch_conda etcd etcd etcd
 link_system jq || fetch_conda jq jq jq
+link_system kubectl || fetch_conda kubernetes-client=1.34 kubectl kubectl
 fetch_conda consul=1.7 consul consul
 fetch_conda duckdb-cli duckdb duckdb
 fetch_conda oauth2-proxy=7 oauth2-proxy oauth2-proxy

@@ -1,0 +1,6 @@
+alertmanager:
+  secret: metrolith-quiet
+config:
+  alerting: {alertmanagers: []}
+  remote_write: []
+  enable_admin_api: true
