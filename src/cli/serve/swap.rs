@@ -85,6 +85,9 @@ impl Record {
         warnings: &mut Vec<String>,
     ) -> anyhow::Result<Option<Self>> {
         let (dir, path) = (&config.data_dir, config.data_dir.join(RECORD));
+        if let Some(tsdb) = tsdb.filter(|tsdb| is_new(config) && !has_prometheus_data(tsdb)) {
+            warnings.push(format!("Prometheus has no data in {}, so nothing is imported", tsdb.display()));
+        }
         if !config.import_prometheus || !is_swap(config, tsdb) {
             return Ok(None);
         }
