@@ -78,6 +78,8 @@ async fn swap(seed: u64, setup: &Setup, findings: &mut Findings) -> Result<()> {
     ensure!(side.rules().await?.iter().any(|rule| rule["health"] == "unknown"), "no rule waits for the import");
     let status = Api::new()?.status(&url(&side.address)).await?.to_string();
     findings.check("a finding shows the import", &status.contains("import_incomplete"), &true)?;
+    let answer = Api::new()?.query(&url(&side.address), "errors", now_ms(), STABILISE_TIMEOUT).await?;
+    findings.check("a query warns of it", &String::from_utf8(answer)?.contains("being imported"), &true)?;
     findings.check("pages during the import", &side.pages(), &twin.pages())?;
     side.server.stop().await?;
     std::fs::remove_file(&obstacle)?;

@@ -22,6 +22,7 @@ use crate::api::http::restriction;
 use crate::api::http::tenant::Tenants;
 use crate::api::http::times::parse_duration;
 use crate::error::{HasKind, Kind};
+use crate::model::time::format_timestamp;
 use crate::model::{StepGrid, TenantId};
 use crate::promql::annotations::{API_LIMIT, Severity};
 use crate::promql::ast::Ast;
@@ -173,8 +174,12 @@ async fn run(
         explanation: explainer.as_ref().map(|explainer| explainer.explanation.clone()),
     };
     let precision = if params.get("resolution") == Some("exact") { Precision::Exact } else { Precision::Estimated };
+    let unimported = import_warning(app, &request);
     match app.queries.run_observed(reader, request, observers, precision).await {
-        Ok(output) => {
+        Ok(mut output) => {
+            if let Some(warning) = unimported {
+                output.result.annotations.storage_warning(warning);
+            }
             let explanation = explainer.map(|explainer| html_safe(&explainer.describe(&output.active))).transpose();
             let explanation =
                 explanation.map_err(|e| ApiError::new(ErrorType::Internal, format!("encode response: {e}")))?;
@@ -186,6 +191,15 @@ async fn run(
         }
         Err(e) => Err(query_error(&e)),
     }
+}
+
+/// Call it before the query, which misses what is stored while it runs.
+fn import_warning(app: &App, request: &QueryRequest) -> Option<String> {
+    let progress = app.rules.context.import.as_ref()?.borrow().clone();
+    let is_read = request.tenant == progress.tenant || request.sources.contains(&progress.tenant);
+    let until =
+        (is_read && progress.missing_until_ms > i64::MIN).then(|| format_timestamp(progress.missing_until_ms))?;
+    Some(format!("Prometheus' data is still being imported: samples before {until} may be missing"))
 }
 
 fn respond(
