@@ -131,15 +131,12 @@ impl Recovery {
         // No gap in the log matters to a shard that has applied the newest delete.
         let unknown = if newest == Some(applied) { UnknownDeletes::Ignore } else { unknown };
         let mut deletes = self.deletes_since(tenant, oldest_ms.saturating_sub(MAX_AHEAD_MS), unknown).await?;
-        deletes.retain(|delete| (delete.epoch, delete.version) > (epoch, applied));
+        // A restored copy uses the versions and epochs of its original again, so its own deletes always apply.
+        let is_foreign = |delete: &Delete| source.diverged_ms.is_some_and(|ms| delete.created_ms > ms);
+        deletes.retain(|delete| is_foreign(delete) || (delete.epoch, delete.version) > (epoch, applied));
         // During a reshard, a shard applies the deletes of a later epoch and then takes further writes.
         if deletes.iter().any(|delete| delete.version <= applied) && self.may_be_delete(tenant, applied).await? {
-            // A restored copy uses version numbers again, but in an epoch that its original has not reached.
-            let reached = match source.newest_epoch {
-                Some(newest) if self.editor.bucket.generation().await.map_err(to_error)?.is_some() => newest,
-                _ => Epoch(u64::MAX),
-            };
-            deletes.retain(|delete| delete.version > applied || delete.epoch > reached);
+            deletes.retain(|delete| is_foreign(delete) || delete.version > applied);
         }
         // Oldest first, as the shard would have filled its trash.
         for delete in deletes.iter().rev() {

@@ -17,7 +17,6 @@ use crate::env::work::offload;
 use crate::error::{Error, Kind};
 use crate::meta::META;
 use crate::meta::editor::to_error;
-use crate::model::Epoch;
 use crate::raft::{GroupId, LogMark};
 use crate::store::Bucket;
 
@@ -161,13 +160,13 @@ impl Listing {
 pub(crate) struct Source {
     pub bucket: Bucket,
     pub name: String,
-    /// The newest epoch of the cluster that had these shards, if known.
-    pub newest_epoch: Option<Epoch>,
+    /// If these shards have followed another generation of the bucket: the time from which this one differs.
+    pub diverged_ms: Option<i64>,
 }
 
 impl Source {
     pub(crate) fn new(bucket: &Bucket, name: impl Into<String>) -> Self {
-        Self { bucket: bucket.clone(), name: name.into(), newest_epoch: None }
+        Self { bucket: bucket.clone(), name: name.into(), diverged_ms: None }
     }
 
     pub(crate) async fn all(bucket: &Bucket) -> Result<Vec<Self>, Error> {

@@ -65,6 +65,7 @@ impl Recovery {
         if generation.as_ref().is_none_or(|generation| generation.cluster != self.source.name) {
             self.check_is_past(&bucket).await?;
         }
+        bucket.join_generation(&self.source.name).await.map_err(to_error)?;
         let is_unchanged = bucket.generation().await.map_err(to_error)? == generation
             && bucket.owner().await.map_err(to_error)?.as_ref() == Some(&marker);
         if is_unchanged {

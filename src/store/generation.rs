@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bucket::Bucket;
 use super::error::Error;
-use super::layout::{BACKUP_OF, GENERATION, RESTORING};
+use super::layout::{BACKUP_OF, GENERATION, GENERATION_OWNERS, RESTORING};
 use crate::env::Rng;
 
 const COPY: &str = "copy-";
@@ -80,10 +80,29 @@ pub(crate) struct Generation {
     pub backup_ms: i64,
 }
 
+fn owner_key(cluster: &str) -> Path {
+    Path::from(format!("{GENERATION_OWNERS}/{cluster}"))
+}
+
 impl Bucket {
     /// `None` if the bucket is an original.
     pub(crate) async fn generation(&self) -> Result<Option<Generation>, Error> {
         self.get_json(GENERATION).await
+    }
+
+    /// Records that `cluster` is an owner of this generation. Does nothing in an original.
+    pub(crate) async fn join_generation(&self, cluster: &str) -> Result<(), Error> {
+        match self.get_if_exists(&Path::from(GENERATION)).await? {
+            Some(generation) => self.put(&owner_key(cluster), generation).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The time of the restored backup, if this is a copy that `cluster` has never owned.
+    pub(crate) async fn diverged_from(&self, cluster: &str) -> Result<Option<i64>, Error> {
+        let Some(current) = self.generation().await? else { return Ok(None) };
+        let owned = self.get_json::<Generation>(owner_key(cluster).as_ref()).await?;
+        Ok(owned.is_none_or(|owned| owned.id != current.id).then_some(current.backup_ms))
     }
 
     pub(crate) async fn get_json<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, Error> {

@@ -68,6 +68,8 @@ pub(crate) const BACKUP_OF: &str = "backup-of-";
 
 /// Key of the object that tells which backup the bucket was restored from.
 pub(crate) const GENERATION: &str = "_metrolith/generation";
+/// Directory with an object for each cluster that has owned a restored bucket.
+pub(crate) const GENERATION_OWNERS: &str = "_metrolith/owners";
 /// Key of the object with the times of the latest backups.
 pub(crate) const BACKUP_TIMES: &str = "_metrolith/backup-times";
 

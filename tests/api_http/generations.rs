@@ -273,11 +273,15 @@ async fn the_history_of_a_copy_says_that_it_begins_at_the_backup() {
 /// The original's last delete has the version of the copy's delete, of another commit of the copy, or of none.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_delete_on_a_copy_covers_a_data_directory_of_the_original() {
-    for deletes in [1, 2, 4] {
+    for (deletes, reshards) in [(1, false), (2, false), (4, false), (1, true)] {
         let site = Site::new();
         let node = TestNode::start_with(site.0.path(), &[("shards", "1")], &[]).await;
         node.store_sample("anonymous", 9000).await;
         site.back_up(&node, "").await.unwrap();
+        if reshards {
+            // The original then has the epoch of the copy too.
+            site.run(&format!("cluster reshard 2 --url {}", node.url)).await.unwrap();
+        }
         for n in 0..deletes {
             delete(&node, &format!("other_{n}")).await;
         }

@@ -46,7 +46,7 @@ fn import(args: &Args, client: &RetryingClient<'_>, path: &Path, losses: &mut Ve
     if args.with_settings && !args.dry_run {
         losses.extend(restore_settings_at(client, "admin/archive/settings", &survivor.settings()?)?);
     }
-    let options = format!("with_deleted={}&newest_epoch={}", args.with_deleted, survivor.state().shard_map.epoch.0);
+    let options = format!("with_deleted={}&cluster={}", args.with_deleted, survivor.identity.cluster);
     for group in survivor.shards() {
         let SavedShard { objects, recovery, .. } = survivor.shard(group)?;
         losses.extend(format_losses(&recovery).lines().map(str::to_owned));

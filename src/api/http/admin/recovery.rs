@@ -23,7 +23,7 @@ use crate::compact::expiry::retention_id;
 use crate::env::work::{run_blocking, spawn};
 use crate::error::Error;
 use crate::meta::protocol;
-use crate::model::{Epoch, TenantId};
+use crate::model::TenantId;
 use crate::proto::archive::Settings;
 use crate::raft::GroupId;
 use crate::recovery::objects::{OBJECT_BYTES, Object, Source};
@@ -216,7 +216,11 @@ pub(super) async fn replay(
     params: Params,
 ) -> Result<Response, ApiError> {
     let unknown = if params.boolean("with_deleted", false)? { UnknownDeletes::Ignore } else { UnknownDeletes::Fail };
-    let source = Source { newest_epoch: number(&params, "newest_epoch")?.map(Epoch), ..uploaded(&recovery, &id)? };
+    let mut source = uploaded(&recovery, &id)?;
+    if let Some(cluster) = params.get("cluster").filter(|cluster| *cluster != recovery.source.name) {
+        let cluster = uuid::Uuid::parse_str(cluster).map_err(|_| ApiError::parameter("cluster", "expected a UUID"))?;
+        source.diverged_ms = source.bucket.diverged_from(&cluster.to_string()).await.map_err(|e| ApiError::of(&e))?;
+    }
     Ok(success(&detached(async move { recovery.replay(&source, unknown).await }).await?))
 }
 
