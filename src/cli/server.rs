@@ -216,7 +216,12 @@ impl<'a> RetryingClient<'a> {
                 None => self.has_answered.load(Ordering::Relaxed),
             };
             let Some(pause) = pauses.next().filter(|_| is_temporary) else { return Err(error) };
-            eprintln!("warning: {}; retrying in {pause} s", printable(&without_passwords(&super::chain(&error))));
+            let reason = printable(&without_passwords(&super::chain(&error))).to_string();
+            if self.own_node.is_some() {
+                tracing::warn!(error = reason, pause_s = pause, "a request of the import has failed, trying again");
+            } else {
+                eprintln!("warning: {reason}; retrying in {pause} s");
+            }
             // A timer can be made only inside the runtime.
             self.runtime.wait_for(async { tokio::time::sleep(Duration::from_secs(pause)).await });
         }

@@ -92,8 +92,11 @@ impl TrackedGroup {
         }
         let before = std::mem::replace(&mut self.group, Arc::clone(group));
         // A rule that waits for an import gets alerts without an evaluation.
-        let stamp = |group: &RuleGroup, rule: usize| (group.rules[rule].evaluated_at, group.rules[rule].alerts.len());
-        let has_changed = |rule: &usize| stamp(&before, *rule) != stamp(group, *rule);
+        let has_changed = |rule: &usize| {
+            let (old, new) = (&before.rules[*rule], &group.rules[*rule]);
+            let [old_times, new_times] = [old, new].map(|state| state.alerts.values().map(|alert| alert.times));
+            old.evaluated_at != new.evaluated_at || !old_times.eq(new_times)
+        };
         (0..group.rules.len()).filter(has_changed).flat_map(|rule| self.take_due(rule, now)).collect()
     }
 

@@ -1,7 +1,7 @@
 //! Keeps new rules from starting until the node has imported the part of Prometheus' history that they read.
 //!
-//! *Invariants:* a rule that waits stays unevaluated, and its firing alerts go on. A rule that has started never waits.
-//! No rule waits for history longer than the ranges that it depends on, whatever becomes of the import.
+//! *Invariants:* a rule that waits records nothing, and its firing alerts go on. A rule that has started never waits.
+//! Without `@`, no rule waits longer than the ranges that it depends on, whatever becomes of the import.
 //!
 //! *Not here:* the import (`cli::import::automatic`), which alerts fire (`carried_alerts`), their ages (`for_state`).
 
@@ -13,11 +13,13 @@ use tokio::sync::watch;
 use super::carried_alerts::{self, FiringAlert};
 use super::for_state;
 use crate::alerting::replicated::definition::{Definition, GroupKey};
-use crate::alerting::replicated::state::{RuleGroup, RuleState, StepPosition};
+use crate::alerting::replicated::state::{Alert, RuleGroup, RuleState, StepPosition};
 use crate::model::time::LOOKBACK_MS;
 use crate::model::{Labels, TenantId};
+use crate::promql::ast::{Ast, At, BinaryOp, Expr};
 use crate::promql::{ParseOptions, parse};
 use crate::rules::file::{Rule, RuleKind};
+use crate::rules::gap::Bias;
 use crate::rules::inputs;
 
 /// For this long after the import, rules still start in the order of their dependencies.
@@ -65,6 +67,8 @@ pub(super) struct AwaitedHistory {
     pub waited_ms: i64,
     step: u32,
     waiting: BTreeSet<usize>,
+    /// The waiting rules whose new alerts count already, each with its carried alerts.
+    raising: BTreeMap<usize, BTreeMap<Labels, Alert>>,
     /// The carried alerts that may belong to another rule of the same name.
     doubtful: BTreeSet<(usize, Labels)>,
 }
@@ -85,16 +89,21 @@ impl AwaitedHistory {
         let stored_ms = at.slot.saturating_sub(progress.missing_until_ms);
         let mut unstarted = Unstarted::among(progress, &groups, key, stored_ms, options);
         let firing = progress.firing.as_deref().filter(|_| key.tenant == progress.tenant).unwrap_or_default();
-        let (waiting, doubtful) = (BTreeSet::new(), BTreeSet::new());
-        let mut awaited = Self { group: Arc::clone(group), waited_ms, step: at.step, waiting, doubtful };
+        let (waiting, raising, doubtful) = (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
+        let mut awaited = Self { group: Arc::clone(group), waited_ms, step: at.step, waiting, raising, doubtful };
         for index in definition.step(at.step).into_iter().filter(|index| progress.is_unstarted(&group.rules[*index])) {
             let rule = &definition.group.rules[index];
             // Targets may not have been scraped yet. Prometheus too restores ages only at the second evaluation.
             let is_early = age_ms(rule).is_some() && waited_ms < definition.interval_ms;
+            let carried = carried_alerts::of_rule(firing, definition, rule, started_ms);
             if is_early || unstarted.lacks_input(definition, rule) {
                 awaited.waiting.insert(index);
+                let fresh_ms = stored_ms.saturating_sub(definition.query_offset_ms);
+                if age_ms(rule).is_none() && parse(&rule.expr, options).is_ok_and(|query| is_sure(&query, fresh_ms)) {
+                    awaited.raising.insert(index, carried.clone());
+                }
             }
-            for (labels, alert) in carried_alerts::of_rule(firing, definition, rule, started_ms) {
+            for (labels, alert) in carried {
                 let namesakes = groups.values().flat_map(|other| {
                     let rules = other.definition.group.rules.iter();
                     rules.map(move |rule| (&other.definition, rule))
@@ -114,7 +123,11 @@ impl AwaitedHistory {
             if self.waiting.contains(&rule) {
                 let is_overdue = self.waited_ms > PATIENCE_MS;
                 let error = is_overdue.then(|| "it waits for the import of Prometheus' data".to_owned());
-                *result = RuleState { error, ..self.group.rules[rule].clone() };
+                let found = std::mem::replace(result, RuleState { error, ..self.group.rules[rule].clone() });
+                if let Some(carried) = self.raising.get(&rule) {
+                    result.alerts = found.alerts;
+                    result.alerts.extend(carried.clone());
+                }
                 continue;
             }
             // A rule must not resolve the alert of its namesake. The notifier resolves one that no rule has.
@@ -126,6 +139,27 @@ impl AwaitedHistory {
             }
         }
     }
+}
+
+/// Whether what a query finds in the last `fresh_ms` is true, even if some targets have not been scraped yet.
+fn is_sure(query: &Ast, fresh_ms: i64) -> bool {
+    let needs_all_series = query.nodes.iter().any(|node| match &node.expr {
+        Expr::Aggregate(_) => true,
+        Expr::Binary(binary) => matches!(binary.op, BinaryOp::Or),
+        _ => false,
+    });
+    let is_fresh = inputs::lookback_ms(query) <= fresh_ms && pinned_ms(query).is_none();
+    is_fresh && !needs_all_series && !Bias::of(query, &mut |_| Bias::default()).adds_results
+}
+
+/// The earliest time that an `@` names.
+fn pinned_ms(query: &Ast) -> Option<i64> {
+    let modifiers = query.nodes.iter().filter_map(|node| match &node.expr {
+        Expr::Vector(selector) => selector.shift.at,
+        Expr::Subquery(subquery) => subquery.shift.at,
+        _ => None,
+    });
+    modifiers.filter_map(|at| if let At::Time(ms) = at { Some(ms) } else { None }).min()
 }
 
 /// The history that a rule needs for the ages of its alerts. Waiting for more than `for` would only delay them.
@@ -149,6 +183,7 @@ struct Unstarted<'a> {
     lacks: BTreeMap<&'a str, Lack<'a>>,
     /// How far back the history is complete.
     stored_ms: i64,
+    missing_until_ms: i64,
     options: ParseOptions,
 }
 
@@ -160,7 +195,13 @@ impl<'a> Unstarted<'a> {
         stored_ms: i64,
         options: ParseOptions,
     ) -> Self {
-        let mut found = Self { by_metric: BTreeMap::new(), lacks: BTreeMap::new(), stored_ms, options };
+        let mut found = Self {
+            by_metric: BTreeMap::new(),
+            lacks: BTreeMap::new(),
+            stored_ms,
+            missing_until_ms: progress.missing_until_ms,
+            options,
+        };
         // The readers of a slower group expect old results, and those are in the history.
         for (_, group) in
             groups.iter().filter(|(key, group)| *key == own || group.definition.interval_ms <= LOOKBACK_MS)
@@ -209,6 +250,7 @@ impl<'a> Unstarted<'a> {
                 Vec::from_iter(query.post_order(query.root).into_iter().filter_map(|id| query.selector(id)));
             let range_ms = inputs::lookback_ms(&query).saturating_add(definition.query_offset_ms + LOOKBACK_MS);
             lack.is_history |= age_ms(rule).max((!selectors.is_empty()).then_some(range_ms)) > Some(self.stored_ms);
+            lack.is_history |= pinned_ms(&query).is_some_and(|ms| ms.saturating_sub(range_ms) < self.missing_until_ms);
             for name in selectors.iter().filter_map(|selector| selector.name.as_deref()) {
                 lack.metrics.extend(self.by_metric.get_key_value(name).map(|(metric, _)| *metric));
             }
@@ -270,6 +312,8 @@ mod tests {
             ("record: r, expr: 'rate(x[1h] offset 1h)'", 119, true),
             ("record: r, expr: 'rate(x[1h] offset 1h)'", 125, false),
             ("alert: A, expr: absent(daily)", 125, true),
+            ("alert: A, expr: absent(x @ 299)", 125, true),
+            ("alert: A, expr: absent(x @ 300)", 125, false),
             ("record: r, expr: daily", 125, true),
             ("record: daily, expr: daily or x", 125, false),
         ] {
@@ -313,6 +357,18 @@ mod tests {
         assert_eq!(held("{{ $labels.l }}", firing("{{ $labels.l }}", 0)), [(1, AlertState::Firing, -9_000_000)]);
         assert!(held("page", firing("page", -240_001)).is_empty());
         assert!(held("page", firing("ticket", 0)).is_empty());
+    }
+
+    #[test]
+    fn a_waiting_rule_raises_the_alerts_that_no_missing_sample_can_cause() {
+        let new = awaited(&["alert: A, expr: up"], 1, firing("new", 0)).group.rules.clone();
+        for (expr, alerts) in
+            [("up == 0", 2), ("rate(x[1m]) > 1", 2), ("rate(x[2m]) > 1", 1), ("absent(up)", 1), ("avg(up) < 1", 1)]
+        {
+            let mut results = new.clone();
+            awaited(&[&format!("alert: A, expr: '{expr}'")], 1, firing("carried", 0)).hold(&mut results);
+            assert_eq!(results[0].alerts.len(), alerts, "{expr}");
+        }
     }
 
     #[test]
