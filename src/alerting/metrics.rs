@@ -140,6 +140,8 @@ impl Metrics {
             m.discovered.clone(),
         );
         let config = registry.sub_registry_with_prefix("prometheus_config_last_reload");
+        // A first load that is still under way has not failed.
+        m.reload_successful.set(1);
         config.register("successful", "Whether the last reload succeeded", m.reload_successful.clone());
         let help = "Time of the last successful reload";
         config.register_with_unit("success_timestamp", help, Unit::Seconds, m.reload_success_timestamp.clone());

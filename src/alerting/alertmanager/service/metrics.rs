@@ -47,6 +47,8 @@ impl Metrics {
         r.register("silences", "Stored silences", m.silences.clone());
         r.register("config_hash", "A hash of this node's file", m.config_hash.clone());
         r.register("config_usable", "Whether a valid configuration serves the tenant", m.has_config.clone());
+        // A first load that is still under way has not failed.
+        m.reload_successful.set(1);
         r.register("config_last_reload_successful", "Whether this node's file was loaded", m.reload_successful.clone());
         let help = "When this node's file was last loaded";
         r.register_with_unit("config_last_reload_success_timestamp", help, Unit::Seconds, m.reloaded_at.clone());
