@@ -66,7 +66,7 @@ lint-book:
 venv := target/tools/venv/bin
 lint-python:
 	@if [ -x $(venv)/mypy ] || [ "$$CI" = true ]; then \
-	  $(venv)/ruff check --no-cache scripts tests examples && $(venv)/mypy --strict --cache-dir target/mypy scripts tests/manual; \
+	  $(venv)/ruff check --no-cache scripts tests examples && $(venv)/mypy --strict --cache-dir target/mypy scripts tests/manual tests/guest; \
 	else echo "lint-python: skipped, run make tools"; fi
 
 clippy:
@@ -101,6 +101,11 @@ book: ## the manual as a website with navigation and search: target/book/index.h
 manual: ## the tutorial and the guides, run as printed on an existing target/debug/metrolith: PAGES, METROLITH_BIN
 	python3 tests/manual/test_run.py
 	$(timed) python3 tests/manual/run.py $(PAGES)
+
+.PHONY: guest
+guest: ## the package, the image and the chart in a virtual machine: SCENARIOS, METROLITH_BIN, METROLITH_OLD_BIN
+	$(if $(METROLITH_BIN),,cargo build --release --locked)
+	PYTHONPATH=tests/manual python3 tests/guest/scenarios.py $(SCENARIOS)
 
 doc:
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --locked --features testkit,chaos --lib --examples --no-deps --document-private-items --quiet

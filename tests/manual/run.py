@@ -12,6 +12,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import closing
 from pathlib import Path
+from typing import Protocol
 
 from page import (
     Commands,
@@ -38,6 +39,10 @@ class Options(argparse.Namespace):
     timeout: float
     verbose: bool
     isolate: bool
+
+
+class Terminal(Protocol):
+    def run(self, commands: str, seconds: float) -> tuple[int | None, str]: ...
 
 
 def environment(root: Path, state: Path) -> dict[str, str]:
@@ -78,7 +83,7 @@ def require_free_ports(text: str) -> None:
                 time.sleep(0.1)
 
 
-def run_commands(shell: Shell, step: Commands, options: Options) -> None:
+def run_commands(shell: Terminal, step: Commands, options: Options) -> None:
     started = time.monotonic()
     while True:
         status, output = shell.run(step.text, options.timeout)
@@ -129,6 +134,9 @@ def run_page(page: Path, options: Options) -> tuple[bool, str]:
     prerequisites = setup.read_text() if setup.exists() else ""
     try:
         plan = steps(page)
+        if (options.root / "tests/guest/setup" / setup.name).exists():
+            state.rmdir()
+            return True, f"not run {page.stem}: it changes the machine, so make guest runs it"
         if not options.isolate:
             require_free_ports(page.read_text() + prerequisites)
         run_steps([Commands(setup.name, prerequisites), *plan], state, options)

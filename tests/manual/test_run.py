@@ -48,6 +48,11 @@ class Runner(unittest.TestCase):
         page = sh("mkdir d; cd d") + SAVE + sh('cat b.yml; echo more; echo "$x   of 9" >&2', "a: 1\n7 of …")
         self.check(page, 0, "ok      start")
 
+    def test_a_page_for_the_guest_is_parsed_but_not_run(self) -> None:
+        self.write("tests/guest/setup/start.sh", "")
+        self.check(sh("false"), 0, "not run start", ci="true")
+        self.check(SAVE, 1, "the block differs")
+
     def test_any_failing_command_fails_the_page(self) -> None:
         self.check(sh("false\ntrue"), 1, "start.md:1: unexpected exit status 1")
         self.check(sh("false && true"), 1, "unexpected exit status 1")
