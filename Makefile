@@ -231,6 +231,10 @@ life: ## STEPS steps (default 20000) of clusters' lives against a model, from se
 	$(if $(SCRIPT),METROLITH_LIFE='$(SCRIPT)',METROLITH_LIFE_STEPS=$(or $(STEPS),20000) METROLITH_FIRST_SEED=$(or $(FIRST),1)) \
 	cargo test --locked --release --test life -- --exact $(if $(SCRIPT),one_life,many_lives) --nocapture
 
+.PHONY: arm
+arm: ## the tests of chunks, blocks and PromQL for arm64, under qemu-user: TESTS, RUST_SRC, OPT_LEVEL
+	./scripts/arm.sh $(TESTS)
+
 fuzz: ## every fuzz target for SECONDS (default 60)
 	./scripts/fuzz.sh $(or $(SECONDS),60)
 
