@@ -22,6 +22,7 @@ mod dumps;
 mod ended;
 mod firing;
 mod generated;
+mod overlap;
 mod rollup_file;
 mod source;
 mod tsdb;
@@ -106,6 +107,9 @@ pub(super) struct Args {
     /// Unix seconds
     #[arg(long, value_name = "TIME", value_parser = parse_end, conflicts_with = "generate")]
     end: Option<i64>,
+    /// Import even a period in which the tenant has its own samples of the same targets, so that sums count both
+    #[arg(long)]
+    allow_overlap: bool,
     /// Format of the files [default: detected]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
@@ -178,18 +182,18 @@ fn import_pending(
     client: &RetryingClient<'_>,
     imported: &mut BTreeSet<String>,
 ) -> anyhow::Result<()> {
-    let (mut pending, mut done, mut losses) = (Vec::new(), 0, Vec::new());
+    let (mut pending, mut finished, mut losses) = (Vec::new(), Vec::new(), Vec::new());
     let state_of = |id: String| client.data::<Registration>(Method::GET, &format!("admin/imports/{id}"));
     let mut incomplete = Vec::new();
     for source in find_sources(args, runtime, &mut losses)? {
         let state = state_of(source.id())?;
         if state.is_done && (!args.again || imported.contains(&source.id())) {
-            done += 1;
             // An older mark belongs to an import that `--again` has since repeated.
             let loss = state_of(loss_mark(&*source))?.sequence;
             if loss > state.sequence && loss > state_of(completion_mark(&*source))?.sequence {
                 incomplete.push(source.name());
             }
+            finished.push(source);
         } else {
             pending.push((source, state));
         }
@@ -199,22 +203,38 @@ fn import_pending(
         losses
             .push(format!("an earlier import left out data of {count} sources, such as {first} (--again repeats it)"));
     }
+    let done = finished.len();
     let skipped = if done > 0 { format!("; {done} more were imported before") } else { String::new() };
     let Some((_, state)) = pending.first() else {
         println!("nothing to do: all {done} sources were imported before; --again imports them anew");
         return args.loss.check(&losses);
     };
+    if args.end.is_none() && !args.allow_overlap && imported.is_empty() {
+        let all = pending.iter().map(|(source, _)| source).chain(&finished);
+        overlap::check(client, all.map(|source| &**source as &dyn ImportSource).collect())?;
+    }
     let verb = if args.dry_run { "would import" } else { "importing" };
     println!("{verb} {} sources into tenant {}{skipped}", pending.len(), state.tenant);
     if args.dry_run {
         losses.extend(print_plan(client, &pending)?);
         return args.loss.check(&losses);
     }
+    import_sources(args, client, &pending, imported, losses)
+}
+
+/// Imports one source after another, and judges their losses together with the earlier `losses`.
+fn import_sources(
+    args: &Args,
+    client: &RetryingClient<'_>,
+    pending: &[(Box<dyn ImportSource + '_>, Registration)],
+    imported: &mut BTreeSet<String>,
+    mut losses: Vec<String>,
+) -> anyhow::Result<()> {
     let (mut progress, mut total) = (Progress::new(), ImportCounts::default());
     // The progress bar weighs each source by its approximate number of samples.
     let weight: u64 = pending.iter().map(|(source, _)| source.weight()).sum();
     let (mut weight_done, mut doubtful) = (0, Vec::new());
-    for (source, _) in &pending {
+    for (source, _) in pending {
         let mut report = |part: f64| {
             let done = (weight_done as f64 + part * source.weight() as f64) / weight.max(1) as f64;
             progress.update(Some(done), || source.name());

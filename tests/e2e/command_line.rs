@@ -47,6 +47,33 @@ fn write_block(tsdb: &Path, labels: &[(&str, &str)], t: i64, value: f64) {
     blocks.finish().unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_that_overlaps_other_scrapes_is_refused_with_the_end_to_use() {
+    let (dir, home, start) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), now_ms() - 36_000_000);
+    let (node, up) = (
+        Setup::new(home.path()).flag("shards", "1").start().await,
+        [("__name__", "up"), ("instance", "i"), ("job", "j")],
+    );
+    for (name, second) in [("old", 0), ("old", 60), ("old", 120), ("old", 180), ("own", 150), ("own", 210)] {
+        write_block(&dir.path().join(name), &up, start + second * 1000, 1.0);
+    }
+    let import = |args: &[&str]| {
+        let mut command = Command::new(BINARY);
+        let output =
+            command.args(["import", "--url", &node.api.url]).args(args).current_dir(dir.path()).output().unwrap();
+        let errors = String::from_utf8(output.stderr).unwrap();
+        if output.status.success() { Ok(()) } else { Err(errors) }
+    };
+    import(&["own"]).unwrap();
+    import(&["own", "--again"]).unwrap();
+    let refusal = import(&["old"]).unwrap_err();
+    let end = refusal.split(' ').skip_while(|word| *word != "--end").nth(1).expect(&refusal);
+    import(&["old", "--end", end]).unwrap();
+    assert_eq!(value(&node.api, "count_over_time(up[1d])").await.as_deref(), Some("4"));
+    import(&["old", "--allow-overlap"]).unwrap();
+    assert_eq!(value(&node.api, "count_over_time(up[1d])").await.as_deref(), Some("6"));
+}
+
 async fn value(api: &Api, query: &str) -> Option<String> {
     Some(api.instant(query, now_ms()).await.ok()?[0]["value"][1].as_str()?.to_owned())
 }

@@ -36,7 +36,7 @@ pub(super) trait ImportSource {
         false
     }
 
-    /// Reads a few series ahead of the import, which reports any damage. Only Prometheus' own formats can.
+    /// Reads a few series ahead of the import, which reports any damage. Only local blocks and heads can.
     fn peek(&self, _subset: &Subset<'_>, _range: TimeRange, _each: &mut EachSeries<'_>) -> anyhow::Result<()> {
         Ok(())
     }

@@ -375,8 +375,11 @@ impl ImportSource for BlockSource<'_> {
     }
 
     fn peek(&self, subset: &Subset<'_>, range: TimeRange, each: &mut EachSeries<'_>) -> anyhow::Result<()> {
-        let (dir, _download) = self.fetch(&mut |_| ())?;
-        TsdbBlock::open_subset(&dir, &self.labels, &self.defaults, subset)?.read(range, each)?;
+        // A block in a bucket would have to be downloaded twice.
+        if let Location::Local(dir) = &*self.location {
+            TsdbBlock::open_subset(&dir.join(&self.directory), &self.labels, &self.defaults, subset)?
+                .read(range, each)?;
+        }
         Ok(())
     }
 
