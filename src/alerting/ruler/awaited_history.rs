@@ -16,8 +16,9 @@ use crate::alerting::replicated::definition::{Definition, GroupKey};
 use crate::alerting::replicated::state::{Alert, RuleGroup, RuleState, StepPosition};
 use crate::model::time::LOOKBACK_MS;
 use crate::model::{Labels, TenantId};
-use crate::promql::ast::{Ast, At, BinaryOp, Expr};
+use crate::promql::ast::{Ast, At, BinaryOp, Expr, VectorSelector};
 use crate::promql::{ParseOptions, parse};
+use crate::rules::alert::{ALERT_NAME, ALERTS, ALERTS_FOR_STATE};
 use crate::rules::file::{Rule, RuleKind};
 use crate::rules::gap::Bias;
 use crate::rules::inputs;
@@ -152,6 +153,16 @@ fn is_sure(query: &Ast, fresh_ms: i64) -> bool {
     is_fresh && !needs_all_series && !Bias::of(query, &mut |_| Bias::default()).adds_results
 }
 
+/// Whether a selector names the series that a rule writes.
+fn reads(selector: &VectorSelector, rule: &Rule) -> bool {
+    let metric = selector.name.as_deref().unwrap_or_default();
+    let has_name = || selector.matchers.iter().all(|m| &*m.name != ALERT_NAME || m.matches(rule.name()));
+    match rule.kind {
+        RuleKind::Record(_) => metric == rule.name(),
+        RuleKind::Alert(_) => (metric == ALERTS || metric == ALERTS_FOR_STATE) && has_name(),
+    }
+}
+
 /// The earliest time that an `@` names.
 fn pinned_ms(query: &Ast) -> Option<i64> {
     let modifiers = query.nodes.iter().filter_map(|node| match &node.expr {
@@ -172,11 +183,11 @@ fn age_ms(rule: &Rule) -> Option<i64> {
 #[derive(Clone, Default)]
 struct Lack<'a> {
     is_history: bool,
-    /// The metrics that they read, and whose recording rules have not started.
+    /// The metrics that they read, and whose rules have not started.
     metrics: BTreeSet<&'a str>,
 }
 
-/// The recording rules that have not started.
+/// The rules that have not started. The name of an alerting rule counts as its metric.
 struct Unstarted<'a> {
     by_metric: BTreeMap<&'a str, Vec<(&'a Definition, &'a Rule)>>,
     /// Filled on demand, because it takes parsing the rules of other groups.
@@ -207,7 +218,7 @@ impl<'a> Unstarted<'a> {
             groups.iter().filter(|(key, group)| *key == own || group.definition.interval_ms <= LOOKBACK_MS)
         {
             for (rule, state) in group.definition.group.rules.iter().zip(&group.rules) {
-                if matches!(rule.kind, RuleKind::Record(_)) && progress.is_unstarted(state) {
+                if progress.is_unstarted(state) {
                     found.by_metric.entry(rule.name()).or_default().push((&*group.definition, rule));
                 }
             }
@@ -218,12 +229,13 @@ impl<'a> Unstarted<'a> {
     /// Rules that read each other start together, once they lack nothing else.
     fn lacks_input(&mut self, definition: &Definition, rule: &Rule) -> bool {
         let mut lack = self.lack_of(&[(definition, rule)]);
-        let RuleKind::Record(own) = &rule.kind else { return lack.is_history || !lack.metrics.is_empty() };
-        lack.metrics.remove(own.as_str());
+        if matches!(rule.kind, RuleKind::Record(_)) {
+            lack.metrics.remove(rule.name());
+        }
         let Lack { is_history, metrics } = self.with_indirect(lack);
         let mut reads_own = |metric| {
             let direct = Lack { is_history: false, metrics: BTreeSet::from([metric]) };
-            self.with_indirect(direct).metrics.contains(own.as_str())
+            self.with_indirect(direct).metrics.contains(rule.name())
         };
         is_history || metrics.into_iter().any(|metric| !reads_own(metric))
     }
@@ -251,8 +263,10 @@ impl<'a> Unstarted<'a> {
             let range_ms = inputs::lookback_ms(&query).saturating_add(definition.query_offset_ms + LOOKBACK_MS);
             lack.is_history |= age_ms(rule).max((!selectors.is_empty()).then_some(range_ms)) > Some(self.stored_ms);
             lack.is_history |= pinned_ms(&query).is_some_and(|ms| ms.saturating_sub(range_ms) < self.missing_until_ms);
-            for name in selectors.iter().filter_map(|selector| selector.name.as_deref()) {
-                lack.metrics.extend(self.by_metric.get_key_value(name).map(|(metric, _)| *metric));
+            for (metric, writers) in &self.by_metric {
+                if writers.iter().any(|(_, writer)| selectors.iter().any(|selector| reads(selector, writer))) {
+                    lack.metrics.insert(*metric);
+                }
             }
         }
         lack
@@ -329,6 +343,19 @@ mod tests {
     fn a_rule_waits_again_after_prometheus_has_run_but_not_after_a_restart() {
         let rule = RuleState { evaluated_at: Some(5), written_t: Some(4), ..RuleState::default() };
         assert_eq!([5, 6].map(|ms| ImportProgress::new(TenantId::anonymous(), ms).is_unstarted(&rule)), [false, true]);
+    }
+
+    #[test]
+    fn a_reader_of_alerts_waits_for_the_rules_that_it_selects() {
+        for (selector, expected) in [
+            ("ALERTS", true),
+            (r#"ALERTS{alertname="Long"}"#, true),
+            (r#"ALERTS{alertname="A"}"#, false),
+            ("Long", false),
+        ] {
+            let reader = format!("alert: A, expr: 'absent({selector})'");
+            assert_eq!(waits(&[reader.as_str(), "alert: Long, expr: 'rate(x[1d])'"], 60), expected, "{selector}");
+        }
     }
 
     #[test]
