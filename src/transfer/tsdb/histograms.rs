@@ -5,8 +5,8 @@
 //!
 //! *Invariants:*
 //! - Every histogram has passed [`Histogram::validate`], and its integer counts are exact as `f64`.
-//! - The first sample of a chunk never has the hint "no reset". That hint refers to the preceding sample at write time,
-//!   and the chunk may have a different predecessor by now.
+//! - The first sample of a chunk has neither the hint "reset" nor "no reset", as in Prometheus. Both refer to the
+//!   preceding sample at write time, and the chunk may have a different predecessor by now.
 //!
 //! *Not here:* correcting reset hints when samples are removed or merged (`merge`).
 
@@ -44,7 +44,6 @@ pub(super) fn decode(data: &[u8], variant: Variant, out: &mut Columns) -> Decode
     }
     let (mut hint, later_hint) = match flags {
         0b11 => (ResetHint::Gauge, ResetHint::Gauge),
-        0b10 => (ResetHint::Reset, ResetHint::NotReset),
         _ => (ResetHint::Unknown, ResetHint::NotReset),
     };
     let layout = read_layout(r, variant.is_integer)?;

@@ -107,7 +107,10 @@ fn histograms_round_trip() {
     ];
     let dir = Fixture::default().series("a=1", histograms(&samples)).write();
     let got = &read(dir.path(), "", TimeRange::all())[0].samples;
-    assert_eq!(hints(got), samples.each_ref().map(|(t, h)| (*t, h.reset_hint)));
+    assert_eq!(
+        hints(got),
+        samples.each_ref().map(|(t, h)| (*t, if h.reset_hint == Reset { Unknown } else { h.reset_hint }))
+    );
     for ((_, got), (_, want)) in got.histograms.iter().zip(&samples) {
         assert!(got.is_same_observation(want), "{got:?} {want:?}");
     }
@@ -162,7 +165,7 @@ fn a_histogram_that_loses_its_predecessor_loses_its_hint() {
     let dir = Fixture::default().series("a=1", chunks.concat()).delete(0, 40, 40).write();
     let got = hints(&read(dir.path(), "", TimeRange::new(20, 80))[0].samples);
     let want =
-        [(20, Unknown), (30, NotReset), (50, Unknown), (60, NotReset), (65, Reset), (70, Unknown), (80, NotReset)];
+        [(20, Unknown), (30, NotReset), (50, Unknown), (60, NotReset), (65, Unknown), (70, Unknown), (80, NotReset)];
     assert_eq!(got, want);
 }
 

@@ -153,7 +153,7 @@ pub(super) fn histogram(fields: &mut Fields<'_>, integer: bool) -> Option<Histog
         integer,
         reset_hint: match ResetHint::from_u8(u8::from_be_bytes(fields.array()?)) {
             // The sender's previous sample need not be the one before this in the result.
-            ResetHint::NotReset => ResetHint::Unknown,
+            ResetHint::Reset | ResetHint::NotReset => ResetHint::Unknown,
             hint => hint,
         },
         schema: fields.varint()?.try_into().ok()?,
