@@ -299,6 +299,8 @@ pub(super) fn lose_shards(life: &mut Life) -> Option<()> {
     life.model.in_heads.clear();
     life.model.untidy.extend(TENANTS);
     life.unsent.clear();
+    // The dead node stays until the other shards of its epoch have sent everything.
+    life.receivers.lock().is_mirror_down = false;
     remove(life, node, "--force --lose-data");
     add_members(life, 1);
     // The cluster imports the archive of those shards "in about a minute".
