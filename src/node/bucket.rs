@@ -254,11 +254,7 @@ pub(super) async fn succeed(bucket: &Bucket, cluster: &str) -> anyhow::Result<()
         "{} was restored meanwhile: start with an empty data directory",
         bucket.url()
     );
-    if let Some(former) = owner.strip_prefix(DEPOSED) {
-        // It may have got the bucket without a take-over.
-        if let Marker::Cluster(former) = Marker::parse(former) {
-            bucket.join_generation(former).await?;
-        }
+    if owner.starts_with(DEPOSED) {
         bucket.join_generation(cluster).await?;
         bucket.set_owner(cluster).await?;
     }

@@ -126,13 +126,15 @@ impl Recovery {
         let (tenant, sequence) = (importer.tenant, importer.register(true).await?.sequence);
         let oldest_ms = shard.lock_read().head.windows().iter().map(|window| window.start).min().unwrap_or(i64::MAX);
         let applied = shard.lock_read().ledger.last_delete(tenant).version;
-        let newest =
-            self.editor.read_or_create(tenant).await?.table.transactions().get(&delete_app_id(tenant)).copied();
+        let (table, divergence) = (self.editor.read_or_create(tenant).await?.table, source.divergence.as_ref());
+        let is_current = table.transactions().get(&delete_app_id(tenant)) == Some(&applied)
+            && divergence.is_none_or(|divergence| divergence.is_shared(table.dir(), applied));
         // No gap in the log matters to a shard that has applied the newest delete.
-        let unknown = if newest == Some(applied) { UnknownDeletes::Ignore } else { unknown };
+        let unknown = if is_current { UnknownDeletes::Ignore } else { unknown };
         let mut deletes = self.deletes_since(tenant, oldest_ms.saturating_sub(MAX_AHEAD_MS), unknown).await?;
         // A restored copy uses the versions and epochs of its original again, so its own deletes always apply.
-        let is_foreign = |delete: &Delete| source.diverged_ms.is_some_and(|ms| delete.created_ms > ms);
+        let is_foreign =
+            |delete: &Delete| divergence.is_some_and(|divergence| divergence.is_of_copy(table.dir(), delete.version));
         deletes.retain(|delete| is_foreign(delete) || (delete.epoch, delete.version) > (epoch, applied));
         // During a reshard, a shard applies the deletes of a later epoch and then takes further writes.
         if deletes.iter().any(|delete| delete.version <= applied) && self.may_be_delete(tenant, applied).await? {

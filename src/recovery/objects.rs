@@ -19,6 +19,7 @@ use crate::meta::META;
 use crate::meta::editor::to_error;
 use crate::raft::{GroupId, LogMark};
 use crate::store::Bucket;
+use crate::store::generation::Divergence;
 
 pub(crate) const ARCHIVE: &str = "_metrolith/archive";
 /// The uncompressed size at which snapshots and entries are split.
@@ -160,13 +161,13 @@ impl Listing {
 pub(crate) struct Source {
     pub bucket: Bucket,
     pub name: String,
-    /// If these shards have followed another generation of the bucket: the time from which this one differs.
-    pub diverged_ms: Option<i64>,
+    /// Set if these shards have followed another generation of the bucket.
+    pub divergence: Option<Divergence>,
 }
 
 impl Source {
     pub(crate) fn new(bucket: &Bucket, name: impl Into<String>) -> Self {
-        Self { bucket: bucket.clone(), name: name.into(), diverged_ms: None }
+        Self { bucket: bucket.clone(), name: name.into(), divergence: None }
     }
 
     pub(crate) async fn all(bucket: &Bucket) -> Result<Vec<Self>, Error> {

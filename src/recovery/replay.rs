@@ -117,11 +117,8 @@ impl Recovery {
                     remove_all(&source, &listing).await?;
                 }
             } else if failures.get(&source.name).is_none_or(|(_, at)| Instant::now() >= *at) {
-                // A leader has applied all but the last minutes' deletes, and no log is trimmed that soon.
-                let unknown =
-                    if source.is_of_cluster() { UnknownDeletes::Ignore } else { UnknownDeletes::FailIfTrimmed };
                 let count = failures.remove(&source.name).map_or(1, |(count, _)| count + 1);
-                let Err(e) = self.replay(&source, unknown).await else { continue };
+                let Err(e) = self.replay_found(source.clone()).await else { continue };
                 tracing::warn!(source = %source.dir(), error = %e, "cannot replay a part of the archive, trying again");
                 let delay = QUICK_RETRY * 4u32.saturating_pow(count.saturating_sub(QUICK_ATTEMPTS));
                 failures.insert(source.name.clone(), (count, Instant::now() + delay.min(MAX_RETRY_DELAY)));
@@ -132,6 +129,18 @@ impl Recovery {
             }
         }
         Ok(())
+    }
+
+    async fn replay_found(&self, mut source: Source) -> Result<u64, Error> {
+        // A survivor may have been recovered onto a copy.
+        if let Some((cluster, _)) = source.name.split_once('.')
+            && cluster != self.source.name
+        {
+            source.divergence = source.bucket.diverged_from(cluster).await.map_err(to_error)?;
+        }
+        // A leader has applied all but the last minutes' deletes, and no log is trimmed that soon.
+        let unknown = if source.is_of_cluster() { UnknownDeletes::Ignore } else { UnknownDeletes::FailIfTrimmed };
+        self.replay(&source, unknown).await
     }
 
     /// Returns the number of imported samples.

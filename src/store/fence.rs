@@ -48,6 +48,10 @@ impl Bucket {
 
     /// Waits until the former owner begins no more writes. The marker stays, or that cluster could claim it again.
     pub(crate) async fn depose(&self, cluster: &str) -> Result<(), Error> {
+        // An owner may have got a copy without a take-over. A cluster that is recovered onto one has never owned it.
+        if self.owner().await?.is_some_and(|owner| Marker::parse(&owner) == Marker::Cluster(cluster)) {
+            self.join_generation(cluster).await?;
+        }
         self.set_owner(&format!("{DEPOSED}{cluster}")).await?;
         tokio::time::sleep(2 * LEASE).await;
         Ok(())

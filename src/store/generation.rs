@@ -7,6 +7,7 @@
 //!
 //! *Not here:* making a copy (`cli::backup`), taking it over (`node::bucket`), claiming it (`recovery::restored`).
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use object_store::path::Path;
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bucket::Bucket;
 use super::error::Error;
-use super::layout::{BACKUP_OF, GENERATION, GENERATION_OWNERS, RESTORING};
+use super::layout::{BACKUP_OF, GENERATION, GENERATION_OWNERS, RESTORING, TableDir};
 use crate::env::Rng;
 
 const COPY: &str = "copy-";
@@ -78,6 +79,27 @@ pub(crate) struct Generation {
     pub cluster: String,
     pub location: String,
     pub backup_ms: i64,
+    /// The restored version of each table, by the key of its directory.
+    pub tables: BTreeMap<String, u64>,
+}
+
+/// How the tables of a copy relate to those of a cluster that has never owned it.
+#[derive(Debug, Clone)]
+pub(crate) struct Divergence {
+    restored: BTreeMap<String, u64>,
+    has_made_backup: bool,
+}
+
+impl Divergence {
+    /// Whether the copy has committed this version itself, so that the cluster cannot know it.
+    pub(crate) fn is_of_copy(&self, dir: &TableDir, version: u64) -> bool {
+        self.restored.get(&dir.to_string()).is_none_or(|restored| version > *restored)
+    }
+
+    /// Whether this version is certainly the same commit for both. Another cluster's backup may be of a copy too.
+    pub(crate) fn is_shared(&self, dir: &TableDir, version: u64) -> bool {
+        self.has_made_backup && !self.is_of_copy(dir, version)
+    }
 }
 
 fn owner_key(cluster: &str) -> Path {
@@ -98,11 +120,13 @@ impl Bucket {
         }
     }
 
-    /// The time of the restored backup, if this is a copy that `cluster` has never owned.
-    pub(crate) async fn diverged_from(&self, cluster: &str) -> Result<Option<i64>, Error> {
+    /// `None` unless this is a copy that `cluster` has never owned.
+    pub(crate) async fn diverged_from(&self, cluster: &str) -> Result<Option<Divergence>, Error> {
         let Some(current) = self.generation().await? else { return Ok(None) };
         let owned = self.get_json::<Generation>(owner_key(cluster).as_ref()).await?;
-        Ok(owned.is_none_or(|owned| owned.id != current.id).then_some(current.backup_ms))
+        let is_foreign = owned.is_none_or(|owned| owned.id != current.id);
+        let has_made_backup = current.cluster == cluster;
+        Ok(is_foreign.then_some(Divergence { restored: current.tables, has_made_backup }))
     }
 
     pub(crate) async fn get_json<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, Error> {

@@ -1,6 +1,7 @@
 //! Backups and restores across the clusters that follow each other on a bucket, and on copies of it.
 
 use std::fs;
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -60,6 +61,10 @@ impl Site {
 
     fn owner(&self, bucket: &str) -> String {
         fs::read_to_string(self.0.path().join(bucket).join("_metrolith/cluster")).unwrap().trim().to_owned()
+    }
+
+    fn rename(&self, from: &str, to: &str) {
+        fs::rename(self.0.path().join(from), self.0.path().join(to)).unwrap();
     }
 
     fn lose(&self, bucket: &str) {
@@ -296,4 +301,87 @@ async fn a_delete_on_a_copy_covers_a_data_directory_of_the_original() {
         assert!(copy.instant("kept", t).await.contains("kept"));
         copy.stop().await;
     }
+}
+
+/// A node in `data` that has made a backup. Its two unflushed samples of `up` were written after a delete.
+async fn original_with_a_delete(site: &Site, selector: &str, is_backed_up: bool) -> TestNode {
+    let node = start_original(site).await;
+    node.store_sample("anonymous", 9000).await;
+    if is_backed_up {
+        delete(&node, selector).await;
+    }
+    site.back_up(&node, "").await.unwrap();
+    if !is_backed_up {
+        delete(&node, selector).await;
+    }
+    let t = now_ms();
+    assert_eq!(node.write(vec![metric("up", &[(t - 1, 1.0), (t, 1.0)])]).await.status, 204);
+    node
+}
+
+async fn start_original(site: &Site) -> TestNode {
+    let bucket = site.0.path().join("prod");
+    TestNode::start_with(site.0.path(), &[("shards", "1"), ("bucket", bucket.to_str().unwrap())], &[]).await
+}
+
+/// Either way, the newest delete of the copy has the version of the directory's.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trimmed_log_stops_an_import_from_the_original_only_if_the_copy_has_deleted() {
+    for (is_backed_up, samples) in [(true, 4), (false, 1)] {
+        let site = Site::new();
+        original_with_a_delete(&site, "other", is_backed_up).await.stop().await;
+        let copy = site.start("copy", &site.restore("copy", "").await.unwrap()).await;
+        if !is_backed_up {
+            delete(&copy, "up").await;
+        }
+        copy.store_sample("anonymous", 0).await;
+        // Like a trimmed log, that of a backup begins at a checkpoint.
+        site.run(&format!("backup --to ./trimmed --url {}", copy.url)).await.unwrap();
+        copy.stop().await;
+        let [log, trimmed] = ["copy", "trimmed"].map(|bucket| format!("{bucket}/tables/anonymous/_delta_log"));
+        site.lose(&log);
+        site.rename(&trimmed, &log);
+
+        let copy = site.start("copy", &site.owner("copy")).await;
+        let outcome = site.run(&format!("import ./data --url {}", copy.url)).await;
+        assert_eq!(outcome.as_ref().is_err_and(|text| text.contains("--with-deleted")), !is_backed_up, "{outcome:?}");
+        assert_eq!(copy.count_stored("anonymous").await, Ok(samples), "{outcome:?}");
+        copy.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
+async fn the_replay_of_a_survivor_on_a_copy_applies_only_the_deletes_of_the_copy() {
+    for (is_backed_up, samples) in [(true, 2), (false, 0)] {
+        let site = Site::new();
+        let node = original_with_a_delete(&site, "up", is_backed_up).await;
+        // A single node needs no recovery.
+        let (cluster, bucket) = (node.data_as(None, "cluster", &[]).await, site.0.path().join("prod"));
+        let join = cluster["nodes"][0]["grpc"].as_str().unwrap();
+        let settings = [("bucket", bucket.to_str().unwrap()), ("join", join), ("node_name", "second")];
+        TestNode::start_with(&site.0.path().join("second"), &settings, &[]).await.stop().await;
+        node.stop().await;
+        site.lose("prod");
+        site.restore("prod", "").await.unwrap();
+        site.run("cluster recover --data-dir ./data --yes").await.unwrap();
+        let sources = fs::read_dir(site.0.path().join("prod/_metrolith/archive")).unwrap();
+        let saved = sources.map(|entry| entry.unwrap().path()).find(|path| path.extension().is_some()).unwrap();
+        if !is_backed_up {
+            // As if the first attempts at the replay had failed.
+            site.rename(saved.to_str().unwrap(), "aside");
+            let node = start_original(&site).await;
+            delete(&node, "up").await;
+            node.stop().await;
+            site.rename("aside", saved.to_str().unwrap());
+        }
+        let node = start_original(&site).await;
+        eventually("the replay", async || !has_files(&saved)).await;
+        assert_eq!(node.count_stored("anonymous").await, Ok(samples));
+        node.stop().await;
+    }
+}
+
+fn has_files(path: &Path) -> bool {
+    path.is_file() || fs::read_dir(path).is_ok_and(|entries| entries.flatten().any(|entry| has_files(&entry.path())))
 }

@@ -166,7 +166,8 @@ impl Restore<'_> {
         let mut copier = Copier::new(runtime, Origin::Backup(backup), &before);
         copier.copy_ahead(&backup.manifest)?;
         let location = backup.bucket.url().to_owned();
-        let generation = Generation { id: id.to_owned(), cluster: cluster.clone(), location, backup_ms: *time_ms };
+        let (cluster, tables) = (cluster.clone(), backup.manifest.tables.clone());
+        let mut generation = Generation { id: id.to_owned(), cluster, location, backup_ms: *time_ms, tables };
         // A repeat needs it as soon as the marker is there.
         if runtime.wait_for(target.generation())?.is_none_or(|last| last.id != id) {
             runtime.wait_for(target.put_json(layout::GENERATION, &generation))?;
@@ -180,7 +181,9 @@ impl Restore<'_> {
             runtime.wait_for(during.delete(&layout::log_entry(&dir, version)))?;
         }
         copier.target = &during;
-        copier.copy_tables(&mut backup.manifest.clone(), &Manifest::default())?;
+        let mut copied = backup.manifest.clone();
+        copier.copy_tables(&mut copied, &Manifest::default())?;
+        generation.tables = copied.tables;
         crash::point("restore-copied");
         runtime.wait_for(remove_others(backup, &during, copier.problems.is_empty()))?;
         runtime.wait_for(write_settings(backup, &during))?;

@@ -219,7 +219,7 @@ pub(super) async fn replay(
     let mut source = uploaded(&recovery, &id)?;
     if let Some(cluster) = params.get("cluster").filter(|cluster| *cluster != recovery.source.name) {
         let cluster = uuid::Uuid::parse_str(cluster).map_err(|_| ApiError::parameter("cluster", "expected a UUID"))?;
-        source.diverged_ms = source.bucket.diverged_from(&cluster.to_string()).await.map_err(|e| ApiError::of(&e))?;
+        source.divergence = source.bucket.diverged_from(&cluster.to_string()).await.map_err(|e| ApiError::of(&e))?;
     }
     Ok(success(&detached(async move { recovery.replay(&source, unknown).await }).await?))
 }
