@@ -178,5 +178,14 @@ async fn a_client_cannot_widen_the_filter_of_its_gateway() {
         assert_eq!(node.get(&format!("/api/v1/query?query=m&extra_label={rest}")).await.status, status, "{rest}");
     }
     assert_eq!(node.get("/api/v1/search/metric_names?include_stats=1&extra_label=team=a").await.status, 403);
+    let session = || node.client.get(format!("{}/api/v1/status/session", node.url));
+    for (request, is_restricted) in [
+        (session(), false),
+        (session().query(&[("extra_label", "team=a")]), true),
+        (session().header("X-Prom-Label-Policy", "anonymous:{team='a'}"), true),
+    ] {
+        let body = request.send().await.unwrap().text().await.unwrap();
+        assert_eq!(body.contains(r#""gatewayRestricted":true"#), is_restricted, "{body}");
+    }
     node.stop().await;
 }

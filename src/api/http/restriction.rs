@@ -190,6 +190,11 @@ fn invalid(message: String) -> ApiError {
     ApiError::new(ErrorType::BadData, message)
 }
 
+/// Whether the URL or the headers restrict the request. A malformed restriction is one too.
+pub(super) async fn is_set_by_gateway(app: &App, request: &mut Parts) -> bool {
+    !filters_of(app, request).await.is_ok_and(|filters| filters.is_empty())
+}
+
 /// The filters of the URL and the headers.
 async fn filters_of(app: &App, request: &mut Parts) -> Result<Vec<LabelFilter>, ApiError> {
     let mut filters = Vec::new();

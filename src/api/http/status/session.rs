@@ -19,6 +19,7 @@ use crate::api::http::listing::TextSearch;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, success};
 use crate::api::http::request::{TENANT_HEADER, user_name};
+use crate::api::http::restriction;
 use crate::api::http::tenant::Tenants;
 use crate::model::TenantId;
 
@@ -34,6 +35,7 @@ pub(in crate::api::http) async fn session(
     // Without the header, an error only means that the caller has several tenants and must choose one.
     let names_tenant = request.headers.contains_key(TENANT_HEADER);
     let tenant = if names_tenant { Some(tenant?) } else { tenant.ok() };
+    let is_gateway_restricted = restriction::is_set_by_gateway(&app, &mut request).await;
     let (config, caller) = (&app.ingest.config, request.extensions.get::<Arc<Caller>>());
     let allowed = caller.map_or(&[][..], |caller| &caller.tenants);
     let mut tenants: Vec<TenantId> = match &tenant {
@@ -72,6 +74,9 @@ pub(in crate::api::http) async fn session(
         if !url.is_empty() {
             session[key] = url.as_str().into();
         }
+    }
+    if is_gateway_restricted {
+        session["gatewayRestricted"] = true.into();
     }
     if let Some(caller) = caller {
         add_restrictions(&mut session, caller, tenant);
