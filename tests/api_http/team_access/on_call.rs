@@ -160,3 +160,20 @@ async fn a_team_acknowledges_only_its_own_alerts_and_under_its_own_name() {
     assert_eq!(send(request(&node, "equal", "DELETE", &own)).await.status, 200);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_team_learns_that_a_scrape_was_refused_but_not_why() {
+    let (dir, target) = (tempfile::tempdir().unwrap(), serve("m{foreign=\"1\"} 1\nm{foreign=\"2\"} 1\n").await);
+    let config = json!({
+        "global": {"scrape_interval": "1s"}, "limits": {"max_global_series_per_metric": 1},
+        "scrape_configs": [{"job_name": "ours", "static_configs": [{"targets": [target], "labels": {"team": "ours"}}]}],
+    });
+    let node = start(dir.path(), json!({"team_access": true}), config).await;
+    for path in ["/api/v1/targets", "/api/v1/status/targets"] {
+        wait_for(&node, path, &["max_global_series_per_metric"]).await;
+        let body = get(&node, "equal", path).await.body;
+        assert!(body.contains(r#""lastWriteError":"not all samples are stored"#), "{body}");
+        assert!(!body.contains("foreign") && !body.contains("max_global_series_per_metric"), "{body}");
+    }
+    node.stop().await;
+}
