@@ -4,7 +4,7 @@
 //!
 //! *Not here:* where a filter comes from (`api::http::restriction`), applying it (`query::storage::federated`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::matcher::all_match;
@@ -94,6 +94,14 @@ impl Selectors {
     /// The selectors that say whose an alert or a target is.
     pub(crate) fn of_alerts(&self) -> impl Iterator<Item = &Vec<Matcher>> {
         self.of_alerts.iter()
+    }
+
+    /// The selectors for alerts that have been given the `external` labels. One that requires such a label owns none of
+    /// them, because it would also match the alerts of series that lack the label.
+    pub(crate) fn of_sent_alerts(&self, external: &BTreeMap<String, String>) -> Self {
+        let is_given = |m: &Matcher| !m.matches_empty() && external.get(&*m.name).is_some_and(|value| m.matches(value));
+        let of_alerts = self.of_alerts().filter(|selector| !selector.iter().any(is_given)).cloned().collect();
+        Self { any: self.any.clone(), of_alerts, filter: self.filter.clone() }
     }
 
     /// Whether some series of the metric may be admitted.

@@ -177,3 +177,29 @@ async fn a_team_learns_that_a_scrape_was_refused_but_not_why() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_external_label_makes_no_alert_a_teams() {
+    let dir = tempfile::tempdir().unwrap();
+    let rules = json!([
+        {"alert": "foreign", "expr": "vector(1)"},
+        {"alert": "ours", "expr": "vector(1)", "labels": {"team": "ours"}},
+    ]);
+    let (rule_file, routing_file) = (dir.path().join("rules.yml"), dir.path().join("alertmanager.yml"));
+    std::fs::write(&rule_file, json!({"groups": [{"name": "g", "rules": rules}]}).to_string()).unwrap();
+    std::fs::write(&routing_file, "{route: {receiver: all}, receivers: [{name: all}]}").unwrap();
+    let config = json!({
+        "global": {"evaluation_interval": "1s"}, "external_labels": {"public": "1", "team": "platform"},
+        "rule_files": [rule_file], "alertmanager": {"config_file": routing_file},
+    });
+    let node = start(dir.path(), json!({"team_access": true}), config).await;
+    wait_for(&node, ALERTS, &["ours", "foreign"]).await;
+    for path in [ALERTS, "/api/v1/alertmanager/alerts", "/api/v1/alerting/alerts?alertmanager=true"] {
+        let body = get(&node, "several", path).await.body;
+        assert!(body.contains("ours") && !body.contains("foreign"), "{path}: {body}");
+    }
+    assert_eq!(post(&node, "several", &silence("public", "1", "c")).await.status, 200);
+    let loud = get(&node, "root", &format!("{ALERTS}?filter=alertname=~ours|foreign&silenced=false")).await.body;
+    assert!(loud.contains("foreign") && !loud.contains("ours"), "{loud}");
+    node.stop().await;
+}

@@ -49,7 +49,9 @@ impl FromRequestParts<App> for Context {
         let Tenant(tenant) = Tenant::from_request_parts(parts, app).await?;
         let found = parts.extensions.remove().zip(parts.extensions.remove());
         let (dispatcher, admission) = found.ok_or_else(|| ApiError::new(ErrorType::NotFound, OFF))?;
-        Ok(Self { app: Arc::clone(app), tenant, team: Team::of(&parts.extensions), dispatcher, admission })
+        let (Team(own), reloaded) = (Team::of(&parts.extensions), app.ingest.config.reloaded());
+        let team = Team(own.map(|own| Arc::new(own.of_sent_alerts(&reloaded.config.external_labels))));
+        Ok(Self { app: Arc::clone(app), tenant, team, dispatcher, admission })
     }
 }
 

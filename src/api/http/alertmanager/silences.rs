@@ -88,7 +88,10 @@ async fn confine(context: &Context, silence: &mut PostedSilence, selectors: &Sel
     let (posted, now_ms) = (silence.clone(), context.dispatcher.service.now_ms());
     compute(move || posted.into_silence(SilenceId::nil(), now_ms)).await?.map_err(Failure::invalid)?;
     let missing = missing_matchers(&silence.matchers, selectors).ok_or_else(|| {
-        let message = format!("you may silence only your own alerts: use the matchers of one of {selectors}");
+        let mut message = format!("you may silence only your own alerts: use the matchers of one of {selectors}");
+        if selectors.of_alerts().count() < selectors.all().len() {
+            message.push_str("; a selector gives no silences if it names metrics or requires one of external_labels");
+        }
         Failure::new(StatusCode::FORBIDDEN, message)
     })?;
     silence.matchers.extend(missing);
