@@ -11,6 +11,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
+use super::ha_head_start::HeadStarts;
 use super::metrics::{HaReplicaLabels, Metrics};
 use super::replicated::client::Client;
 use super::replicated::elected::{ElectedReplica, HaClusterKey};
@@ -38,11 +39,12 @@ pub(crate) struct ReplicaElections {
     exported: Mutex<BTreeMap<HaClusterKey, String>>,
     /// Clusters with a last-seen update in flight.
     refreshing: Arc<Mutex<BTreeSet<HaClusterKey>>>,
+    head_starts: Mutex<HeadStarts>,
 }
 
 impl ReplicaElections {
     pub(crate) fn new(client: Client, metrics: Metrics) -> Self {
-        Self { client, metrics, exported: Mutex::default(), refreshing: Arc::default() }
+        Self { client, metrics, exported: Mutex::default(), refreshing: Arc::default(), head_starts: Mutex::default() }
     }
 
     /// Updates the elected replica's last-seen time in the background, so its samples are not delayed.
@@ -63,6 +65,10 @@ impl ReplicaElections {
         self.client.wait_for_replica().await?;
         if self.client.meta.views.current().protocol_level() < protocol::ELECTIONS {
             let message = "some nodes run a release without the HA tracker: upgrade them";
+            return Err(Error::new(Kind::Unavailable, message));
+        }
+        if self.head_starts.lock().delays(&command.replica, &self.client.state.read().elected, command.seen_ms) {
+            let message = "the replica that is elected under other selectors goes first: retry";
             return Err(Error::new(Kind::Unavailable, message));
         }
         let response = self.client.propose(&command).await?;

@@ -20,6 +20,7 @@
 
 pub(crate) mod alertmanager;
 pub(crate) mod delivery;
+mod ha_head_start;
 pub(crate) mod ha_tracker;
 pub(crate) mod metrics;
 pub(crate) mod notify;

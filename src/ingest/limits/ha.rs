@@ -57,6 +57,12 @@ impl HaReplica {
     }
 }
 
+/// The value of the cluster label, from the name under which a cluster holds its election.
+pub(crate) fn cluster_label_of(election: &str) -> &str {
+    let is_hash = |text: &str| text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    election.rsplit_once('#').filter(|(_, hash)| is_hash(hash)).map_or(election, |(label, _)| label)
+}
+
 /// Tracks the elected replica of each HA cluster.
 pub trait HaElections: Send + Sync {
     /// Whether a replica is elected, as far as this node knows. `None` means that an election is due.

@@ -88,15 +88,20 @@ async fn a_team_wins_no_election_of_another_and_a_limit_names_none() {
     let dir = tempfile::tempdir().unwrap();
     let limits = json!({"accept_ha_samples": true, "max_global_series_per_metric": 5});
     let node = start(dir.path(), json!({"team_access": true}), json!({"limits": limits})).await;
-    for (token, replica, team, id, is_stored) in [
-        ("equal", "1", "ours", "elected", true),
-        ("equal", "2", "ours", "standby", false),
-        ("equal", "1", "foreign", "forged", false),
-        ("root", "3", "foreign", "neighbour", true),
+    for (token, replica, team, id, status, is_stored) in [
+        ("equal", "1", "ours", "elected", 204, true),
+        ("equal", "2", "ours", "standby", 204, false),
+        ("equal", "1", "foreign", "forged", 400, false),
+        // It is no standby, and keeps its samples for a retry.
+        ("root", "3", "foreign", "neighbour", 503, false),
+        // The pair's selectors change, and the standby is the first to send.
+        ("several", "2", "ours", "early", 503, false),
+        ("several", "1", "ours", "moved", 204, true),
+        ("several", "2", "ours", "retried", 204, false),
     ] {
-        write(&node, token, REMOTE_WRITE, &[("__replica__", replica), ("cluster", "c"), ("id", id), ("team", team)])
-            .await;
-        assert_eq!(stored(&node).await.contains(id), is_stored, "{id}");
+        let labels = [("__replica__", replica), ("cluster", "c"), ("id", id), ("team", team)];
+        let reply = write(&node, token, REMOTE_WRITE, &labels).await;
+        assert_eq!((reply.status, stored(&node).await.contains(id)), (status, is_stored), "{id}");
     }
     for n in 0..10 {
         write(&node, "root", REMOTE_WRITE, &[("foreign", n.to_string().as_str()), ("job", "foreign")]).await;
