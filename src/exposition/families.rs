@@ -8,15 +8,15 @@
 use std::collections::{BTreeMap, HashSet};
 
 use prost::Message;
-use prost::encoding::encode_varint;
+use prost::encoding::{decode_varint, encode_varint};
 
 use super::body::parse;
 use super::entry::{Field, Metadata, Options, Sample, Visitor};
 use super::format::Format;
 use super::native;
-use super::protobuf::{FAMILY_METRIC, TYPES};
+use super::protobuf::{FAMILY_METRIC, FAMILY_NO_METADATA, TYPES, metadata_row};
 use super::syntax::{excerpt, parse_value};
-use crate::model::{Labels, METRIC_NAME, MetricType};
+use crate::model::{Labels, METRIC_NAME, MetadataRow, MetricType};
 use crate::proto::client::{Bucket, Gauge, LabelPair, Metric, MetricFamily, Quantile};
 use crate::proto::{encode_nested, encode_signed};
 
@@ -43,6 +43,21 @@ pub(crate) fn gauges<'a>(name: &str, help: &str, values: impl Iterator<Item = (&
     let mut family = Family { kind: MetricType::Gauge, help: help.into(), ..Family::default() };
     values.for_each(|(labels, value)| family.push_float(labels, value));
     family.encode(name.into())
+}
+
+/// The metadata that a scrape of the families stores.
+pub(crate) fn metadata_of(families: &Families) -> Result<Vec<MetadataRow>, String> {
+    families.values().map(Vec::as_slice).map(metadata_row).collect()
+}
+
+/// Marks an encoded family, so that a scrape stores only its samples.
+pub(crate) fn without_metadata(mut family: &[u8]) -> Result<Vec<u8>, String> {
+    decode_varint(&mut family).map_err(|e| format!("length of a metric family: {e}"))?;
+    let (mut mark, mut length) = (Vec::<u8>::new(), Vec::<u8>::new());
+    encode_varint(FAMILY_NO_METADATA.into(), &mut mark);
+    encode_varint(1, &mut mark);
+    encode_varint((family.len() + mark.len()) as u64, &mut length);
+    Ok([length.as_slice(), family, mark.as_slice()].concat())
 }
 
 struct SeriesList(Vec<Labels>);

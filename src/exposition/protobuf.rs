@@ -14,7 +14,7 @@ use super::native;
 use super::nhcb::Classic;
 use super::series::{Series, exemplar_labels, push_all, push_escaped};
 use super::syntax::{NORMAL_NAN, excerpt, format_bound};
-use crate::model::{Histogram, MetricType, ResetHint};
+use crate::model::{Histogram, MetadataRow, MetricType, ResetHint};
 use crate::proto::client;
 use crate::proto::wire::{LEN, ProtoReader, VARINT, WireError, WireResult, tag};
 
@@ -23,6 +23,8 @@ const FAMILY_HELP: u32 = tag(2, LEN);
 const FAMILY_TYPE: u32 = tag(3, VARINT);
 pub(super) const FAMILY_METRIC: u32 = tag(4, LEN);
 const FAMILY_UNIT: u32 = tag(5, LEN);
+/// Metrolith's own field, in pushed groups. The type cannot be left out instead, as it says how to read the values.
+pub(super) const FAMILY_NO_METADATA: u32 = tag(1000, VARINT);
 const METRIC_LABEL: u32 = tag(1, LEN);
 const METRIC_TIMESTAMP: u32 = tag(6, VARINT);
 const LABEL_NAME: u32 = tag(1, LEN);
@@ -50,6 +52,13 @@ pub(super) fn parse(body: &[u8], options: Options, visitor: &mut dyn Visitor) ->
     Ok(())
 }
 
+/// The metadata of one length-delimited family.
+pub(super) fn metadata_row(family: &[u8]) -> Result<MetadataRow, String> {
+    let header = ProtoReader::new(family).message().and_then(Header::read).map_err(malformed)?;
+    let kind = TYPES.get(header.type_number as usize).map_or(MetricType::Unknown, |(kind, _)| *kind);
+    Ok(MetadataRow { metric: header.name.into(), kind, help: header.help.into(), unit: header.unit.into() })
+}
+
 #[cold]
 fn malformed(error: WireError) -> String {
     format!("byte {}: expected length-delimited MetricFamily messages, but {}", error.offset, error.fault)
@@ -63,6 +72,7 @@ struct Header<'a> {
     unit: &'a str,
     type_number: u64,
     has_metrics: bool,
+    no_metadata: bool,
 }
 
 impl<'a> Header<'a> {
@@ -75,6 +85,7 @@ impl<'a> Header<'a> {
                 FAMILY_HELP => header.help = family.text()?,
                 FAMILY_UNIT => header.unit = family.text()?,
                 FAMILY_TYPE => header.type_number = family.varint()?,
+                FAMILY_NO_METADATA => header.no_metadata = family.varint()? != 0,
                 FAMILY_METRIC => header.has_metrics = family.span().map(|_| true)?,
                 other => family.skip(other, &[1, 2, 3, 4, 5])?,
             }
@@ -153,7 +164,8 @@ struct Parser<'v> {
 
 impl Parser<'_> {
     fn family(&mut self, mut family: ProtoReader<'_>) -> Result<(), String> {
-        let Header { name, help, unit, type_number, has_metrics } = Header::read(family).map_err(malformed)?;
+        let Header { name, help, unit, type_number, has_metrics, no_metadata } =
+            Header::read(family).map_err(malformed)?;
         if !has_metrics {
             return Ok(());
         } else if name.is_empty() {
@@ -165,11 +177,13 @@ impl Parser<'_> {
             return Err(self.metric.error(format_args!("the type {type_number} is unknown")));
         };
         self.metric.kind = kind;
-        self.visitor.metadata(Metadata { name, line: &[], field: Field::Help(help) })?;
-        if !unit.is_empty() {
-            self.visitor.metadata(Metadata { name, line: &[], field: Field::Unit(unit) })?;
+        if !no_metadata {
+            self.visitor.metadata(Metadata { name, line: &[], field: Field::Help(help) })?;
+            if !unit.is_empty() {
+                self.visitor.metadata(Metadata { name, line: &[], field: Field::Unit(unit) })?;
+            }
+            self.visitor.metadata(Metadata { name, line: &[], field: Field::Type(kind) })?;
         }
-        self.visitor.metadata(Metadata { name, line: &[], field: Field::Type(kind) })?;
         while let Some(value) = self.metric.advance(&mut family, value_field).map_err(malformed)? {
             match kind {
                 MetricType::Counter => self.counter(self.decode(value)?)?,

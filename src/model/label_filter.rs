@@ -109,6 +109,13 @@ impl Selectors {
         self.any.iter().any(|selector| selector.iter().all(|m| *m.name != *METRIC_NAME || m.matches(name)))
     }
 
+    /// Admits the series that these selectors do not.
+    pub(crate) fn complement(&self) -> Result<LabelFilter, String> {
+        self.any.iter().try_fold(LabelFilter(vec![Vec::new()]), |rest, selector| {
+            LabelFilter::of(rest.0.iter().flat_map(|part| without(part, selector)))
+        })
+    }
+
     pub(crate) fn filter(&self) -> &LabelFilter {
         &self.filter
     }

@@ -1,10 +1,12 @@
 //! The routes that receive samples.
 
+use metrolith::proto::prometheus::{MetricMetadata, WriteRequest};
+use prost::Message;
 use serde_json::json;
 
-use super::{TEAMS, get, request, send, serve, start};
+use super::{TEAMS, get, request, send, serve, start, wait_for};
 use crate::access_matrix::{allowed_roles, operations};
-use crate::requests::{body, series};
+use crate::requests::{body, compress, series};
 use crate::{Reply, TestNode, now_ms};
 
 const REMOTE_WRITE: (&str, &str) = ("POST", "/api/v1/write");
@@ -135,4 +137,39 @@ async fn only_the_settings_change_what_a_caller_may_do() {
         assert_eq!(replies.map(|reply| reply.status), statuses);
         node.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_team_changes_the_metadata_only_of_metrics_that_nobody_else_has() {
+    let (dir, counter, gauge) = (tempfile::tempdir().unwrap(), 1, 2);
+    let node = start(dir.path(), json!({"team_access": true}), json!({"pushgateway": {"interval": "1s"}})).await;
+    for (token, team, name, family, kind, help, is_stored) in [
+        ("root", "foreign", "shared_total", "shared", counter, "original", true),
+        ("equal", "ours", "shared", "shared", gauge, "wrong family", false),
+        ("several", "ours", "shared_total", "shared_total", gauge, "wrong series", false),
+        ("negative", "ours", "shared_total", "shared", counter, "wrong help", false),
+        ("equal", "ours", "own", "own", gauge, "first", true),
+        ("equal", "ours", "own", "own", counter, "corrected", true),
+    ] {
+        let row = MetricMetadata {
+            metric_family_name: family.into(),
+            r#type: kind,
+            help: help.into(),
+            ..MetricMetadata::default()
+        };
+        let timeseries = vec![series(&[("__name__", name), ("id", help), ("team", team)], &[(now_ms(), 1.0)])];
+        let message = compress(&WriteRequest { timeseries, metadata: vec![row] }.encode_to_vec());
+        assert_eq!(send(node.post_write("application/x-protobuf", message).bearer_auth(token)).await.status, 204);
+        assert!(stored(&node).await.contains(help), "{help}");
+        assert_eq!(get(&node, "root", "/api/v1/metadata").await.body.contains(help), is_stored, "{help}");
+    }
+    let push = request(&node, "equal", "PUT", "/metrics/job/batch/team/ours");
+    let text = "# HELP shared_total wrong push\nshared_total 1\n# HELP done finished\ndone 1\n";
+    assert_eq!(send(push.body(text)).await.status, 200);
+    wait_for(&node, "/api/v1/series?match[]=shared_total", &["batch"]).await;
+    for path in ["/api/v1/targets/metadata", "/api/v1/metadata"] {
+        wait_for(&node, path, &["finished"]).await;
+        assert!(!get(&node, "root", path).await.body.contains("wrong"), "{path}");
+    }
+    node.stop().await;
 }

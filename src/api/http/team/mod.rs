@@ -7,6 +7,7 @@
 //!
 //! *Not here:* which routes serve a team (`restriction`), its samples (`ingest::limits::own_series`).
 
+pub(super) mod metadata;
 pub(super) mod pushed;
 pub(super) mod silences;
 

@@ -16,10 +16,12 @@ use std::sync::Arc;
 use axum::extract::DefaultBodyLimit;
 use axum::routing::{get, post};
 use axum::{Extension, Router};
+use parking_lot::Mutex;
 
 pub(super) use self::failure::count_refused;
 use self::pushgateway::change_group;
 use super::app::App;
+use super::team::metadata::Verdicts;
 use crate::ingest::advice::InfluxBuckets;
 
 pub(super) fn routes() -> Router<App> {
@@ -51,5 +53,5 @@ pub(super) fn routes() -> Router<App> {
         .route("/prometheus/api/v1/import/{format}", post(dumps::import).put(dumps::import))
         .route("/metrics/job/{*key}", post(change_group).put(change_group).delete(change_group))
         .route("/metrics/job@base64/{*key}", post(change_group).put(change_group).delete(change_group))
-        .layer(DefaultBodyLimit::disable())
+        .layer((DefaultBodyLimit::disable(), Extension(Arc::<Mutex<Verdicts>>::default())))
 }

@@ -10,6 +10,7 @@ mod contents;
 mod key;
 mod series_limit;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
@@ -21,13 +22,14 @@ use super::receive::{body_limit, task_failure};
 use crate::alerting::replicated::pushed::{Groups, size_of_group};
 use crate::api::http::app::App;
 use crate::api::http::team::Team;
+use crate::api::http::team::metadata::MetadataGuard;
 use crate::api::http::team::pushed::GroupOwner;
 use crate::api::http::tenant::Tenant;
 use crate::config::{ByteSize, Limits};
 use crate::env::work::{offload, spawn};
 use crate::error::{Error, Kind};
 use crate::exposition::Format;
-use crate::exposition::families::Families;
+use crate::exposition::families::{Families, metadata_of, without_metadata};
 use crate::meta::protocol;
 use crate::model::{Labels, TenantId};
 use crate::proto::alerting::{ChangePushed, PushAction};
@@ -85,7 +87,10 @@ impl Change {
         };
         match offload(read).await.map_err(task_failure)? {
             Ok(None) => Err(self.refusal()),
-            Ok(Some(families)) => {
+            Ok(Some(mut families)) => {
+                if let Some(guard) = MetadataGuard::of(&request.extensions) {
+                    self.confine_metadata(&guard, &mut families).await.map_err(invalid)?;
+                }
                 let bytes = size_of_group(&self.key, families.iter());
                 self.propose(action, families).await?;
                 self.check_series_limit(bytes).await
@@ -97,6 +102,16 @@ impl Change {
                 Err(invalid(reason))
             }
         }
+    }
+
+    async fn confine_metadata(&self, guard: &MetadataGuard, families: &mut Families) -> Result<(), String> {
+        let mut rows = metadata_of(families)?;
+        guard.keep_allowed(&self.app, &self.tenant, &mut rows).await;
+        let allowed = BTreeSet::from_iter(rows.iter().map(|row| &*row.metric));
+        for (_, family) in families.iter_mut().filter(|(name, _)| !allowed.contains(name.as_str())) {
+            *family = without_metadata(family)?;
+        }
+        Ok(())
     }
 
     /// Needs no rate limit, because each delete that is proposed follows a push.

@@ -23,6 +23,7 @@ use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::request::ClientAddress;
 use crate::api::http::team::Team;
+use crate::api::http::team::metadata::MetadataGuard;
 use crate::env::work::{offload, spawn};
 use crate::error::{HasKind, Kind};
 use crate::ingest::decode::Decoder;
@@ -45,6 +46,7 @@ pub(super) struct Push<'a> {
     app: &'a App,
     tenant: &'a TenantId,
     sender_id: SenderId,
+    metadata_guard: Option<MetadataGuard>,
     pub(super) extra_labels: Option<Labels>,
     pub(super) write: Write<'a>,
 }
@@ -69,7 +71,8 @@ impl<'a> Push<'a> {
             .transpose()
             .map_err(|e| WriteFailure::new(Kind::Invalid, e))?
             .filter(|labels| !labels.is_empty());
-        Ok(Self { app, tenant, extra_labels, sender_id: identify_sender(write.sender, &request.headers), write })
+        let sender_id = identify_sender(write.sender, &request.headers);
+        Ok(Self { app, tenant, extra_labels, sender_id, metadata_guard: MetadataGuard::of(&request.extensions), write })
     }
 
     /// Stores a request whose decoding began at `started_at`. After a failure, `outcome` counts the samples that are
@@ -85,6 +88,11 @@ impl<'a> Push<'a> {
         if let Some(extra) = &self.extra_labels {
             self.write.permit.grow(batch.labels.len() + batch.series.len() * extra.canonical().len())?;
             set_labels(self.tenant, (batch, bounds), extra).map_err(|e| WriteFailure::new(Kind::Invalid, e))?;
+        }
+        if let Some(guard) = &self.metadata_guard
+            && !batch.metadata.is_empty()
+        {
+            Box::pin(guard.keep_allowed(self.app, self.tenant, &mut batch.metadata)).await;
         }
         match self.write.store((&mut *batch, *bounds), outcome).await {
             Err(e @ IngestError::AppendTimeout { .. }) => {
