@@ -148,10 +148,10 @@ async fn a_team_acknowledges_only_its_own_alerts_and_under_its_own_name() {
     takeover["id"] = post(&node, "root", &silence("team", "foreign", "c")).await.json()["silenceID"].take();
     for (token, silence, status) in [
         ("equal", takeover, 404),
-        ("equal", silence("team", "foreign", "c"), 403),
+        ("equal", silence("team", "foreign", "c"), 400),
         ("equal", silence("alertname", ".*", "c"), 400),
-        ("negative", silence("alertname", "MetrolithRuleFailing", "c"), 403),
-        ("several", silence("alertname", "Both", "c"), 403),
+        ("negative", silence("alertname", "MetrolithRuleFailing", "c"), 400),
+        ("several", silence("alertname", "Both", "c"), 400),
         ("several", silence("team", "ours", "c"), 200),
     ] {
         assert_eq!(post(&node, token, &silence).await.status, status, "{token}: {silence}");

@@ -92,7 +92,8 @@ async fn confine(context: &Context, silence: &mut PostedSilence, selectors: &Sel
         if selectors.of_alerts().count() < selectors.all().len() {
             message.push_str("; a selector gives no silences if it names metrics or requires one of external_labels");
         }
-        Failure::new(StatusCode::FORBIDDEN, message)
+        // amtool would not print the body of a 403.
+        Failure::new(StatusCode::BAD_REQUEST, message)
     })?;
     silence.matchers.extend(missing);
     Ok(())

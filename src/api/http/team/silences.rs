@@ -5,11 +5,25 @@
 //!
 //! *Not here:* the routes (`alertmanager::silences`).
 
+use std::collections::BTreeSet;
+
 use crate::alertmanager::silence::SilenceMatcher;
 use crate::model::{MatchOp, Matcher, Selectors};
 
 pub(in crate::api::http) fn is_within(silence: &[SilenceMatcher], selectors: &Selectors) -> bool {
     selectors.of_alerts().any(|selector| selector.iter().all(|matcher| implies(silence, matcher)))
+        || BTreeSet::from_iter(selectors.of_alerts().flatten().map(|matcher| &*matcher.name))
+            .into_iter()
+            .any(|label| is_divided_by(label, silence, selectors))
+}
+
+/// Whether the silence lists values of `label`, and is within some selector for each.
+fn is_divided_by(label: &str, silence: &[SilenceMatcher], selectors: &Selectors) -> bool {
+    let fitting = selectors.of_alerts().filter(|all| all.iter().all(|m| *m.name == *label || implies(silence, m)));
+    let fitting = Vec::from_iter(fitting);
+    let is_own = |value: &str| fitting.iter().any(|all| all.iter().all(|m| *m.name != *label || m.matches(value)));
+    let mut lists = silence.iter().filter(|own| own.name == label).filter_map(values);
+    lists.any(|values| values.iter().map(String::as_str).all(is_own))
 }
 
 /// The matchers that make a silence the team's; `None` unless exactly one selector suggests itself.
@@ -33,8 +47,13 @@ fn implies(silence: &[SilenceMatcher], matcher: &Matcher) -> bool {
 }
 
 fn excludes(silence: &[SilenceMatcher], matcher: &Matcher) -> bool {
-    let mut lists = silence.iter().filter(|own| *own.name == *matcher.name).filter_map(values);
-    lists.any(|values| !values.iter().any(|value| matcher.matches(value)))
+    silence.iter().filter(|own| *own.name == *matcher.name).any(|own| {
+        let Some(listed) = values(&SilenceMatcher { is_equal: true, ..own.clone() }) else { return false };
+        if own.is_equal {
+            return !listed.iter().any(|value| matcher.matches(value));
+        }
+        values(&stored(matcher)).is_some_and(|admitted| admitted.iter().all(|value| listed.contains(value)))
+    })
 }
 
 /// All values that a matcher accepts, if it plainly lists them.
@@ -84,6 +103,16 @@ mod tests {
         let matcher = Matcher::new("__name__", MatchOp::NotEqual, "secret").unwrap();
         let (silence, selectors) = ([stored(&matcher)], Selectors::new([vec![matcher]]).unwrap());
         assert!(!is_within(&silence, &selectors) && missing_matchers(&silence, &selectors).is_none());
+    }
+
+    #[test]
+    fn a_silence_may_span_selectors_but_not_negate_them() {
+        let selectors = Selectors::new(["a", "b"].map(|team| vec![Matcher::equal("team", team)])).unwrap();
+        let silence = |op: MatchOp, value: &str| vec![stored(&Matcher::new("team", op, value).unwrap())];
+        assert!(is_within(&silence(MatchOp::Regex, "a|b"), &selectors));
+        assert!(!is_within(&silence(MatchOp::Regex, "a|c"), &selectors));
+        assert_eq!(missing_matchers(&silence(MatchOp::NotRegex, "a|b"), &selectors), None);
+        assert_eq!(missing_matchers(&silence(MatchOp::NotEqual, "a"), &selectors), Some(silence(MatchOp::Equal, "b")));
     }
 
     proptest! {
