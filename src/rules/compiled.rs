@@ -94,10 +94,7 @@ impl CompiledRule {
             }
         };
         let selector_hashes = selector_hashes(&query);
-        let implicit_inputs = match &rule.kind {
-            RuleKind::Record(_) => inputs::implicit(&query, []),
-            RuleKind::Alert(alert) => inputs::implicit(&query, labels.values().chain(alert.annotations.values())),
-        };
+        let implicit_inputs = inputs::implicit_of(group, rule, &query);
         Ok(Self {
             name: rule.name().into(),
             query,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::file::{GroupSpec, Rule, RuleKind};
 use crate::model::MatchOp;
 use crate::promql::ast::{Ast, Expr};
 use crate::promql::signature::FunctionName;
@@ -14,6 +15,13 @@ pub(super) fn implicit<'a>(query: &Ast, templates: impl IntoIterator<Item = &'a 
     let querying = templates.into_iter().filter(|text| text.contains("{{") && text.contains("query"));
     let words = querying.flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && !"_:.".contains(c)));
     words.chain(info).map(str::to_owned).collect()
+}
+
+/// The metric names that a rule may read although no selector of its `query` matches them.
+pub(crate) fn implicit_of(group: &GroupSpec, rule: &Rule, query: &Ast) -> BTreeSet<String> {
+    let RuleKind::Alert(alert) = &rule.kind else { return implicit(query, []) };
+    let inherited = group.labels.iter().filter(|(name, _)| !rule.labels.contains_key(*name)).map(|(_, text)| text);
+    implicit(query, inherited.chain(rule.labels.values()).chain(alert.annotations.values()))
 }
 
 /// For each selector, the only job that it reads, or `None` if it may read several.

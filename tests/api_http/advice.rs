@@ -56,7 +56,12 @@ async fn advice_that_could_change_an_answer_is_withheld() {
     let node = TestNode::start(dir.path()).await;
     fill(&node, "taken:sum", [1.0; 6]).await;
     node.set_rule_group("anonymous", "{name: g, rules: [{alert: A, expr: sum(ceil(ruled))}]}").await;
+    let quoting = r#"{name: t, rules: [{alert: Quoting, expr: never, annotations: {a: '{{ query "quoted" }}'}}]}"#;
+    node.set_rule_group("anonymous", quoting).await;
+    assert_eq!(node.get("/api/v1/query_exemplars?query=traced").await.status, 200);
     for (metric, query, reason) in [
+        ("quoted", "sum(quoted)", "single series"),
+        ("traced", "sum(traced)", "single series"),
         ("a", "sum(a) + sum(abs(a))", "single series"),
         ("ruled", "sum(ruled)", "single series"),
         ("b", "sum by (__name__) (b)", "single series"),
@@ -68,6 +73,8 @@ async fn advice_that_could_change_an_answer_is_withheld() {
         let found = advice_after(&node, metric, query).await;
         assert!(found["withheld"].as_str().is_some_and(|text| text.contains(reason)), "{query}: {found}");
     }
+    let stats = node.get("/api/v1/search/metric_names?include_stats=true&match[]=quoted").await.body;
+    assert!(stats.contains(r#""rule_names":["Quoting"]"#), "{stats}");
     // Only the evaluation shows that the sums of the teams lose the small values.
     fill(&node, "wide", [1e30, 1.0, 1.0, -1e30, 1.0, 1.0]).await;
     node.data_as(None, "query", &[("query", "sum(wide{team='a'}) / sum(wide)")]).await;

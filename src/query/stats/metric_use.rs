@@ -72,6 +72,11 @@ impl Use {
         Self::restricted(read, reader, None, now_ms)
     }
 
+    /// A read that may need anything, and that has not happened yet.
+    pub(crate) fn of_template() -> Self {
+        Self::of(&Read { matchers: &[], labels: None, reduction: None }, None, 0)
+    }
+
     /// The labels of a reader's filter are needed like those of its query.
     fn restricted(read: &Read<'_>, reader: Option<&str>, filter: Option<&LabelFilter>, now_ms: i64) -> Self {
         let granting = filter.into_iter().flat_map(LabelFilter::parts).flatten().map(|matcher| &*matcher.name);

@@ -42,6 +42,9 @@ pub(super) async fn exemplars(
     if selectors.is_empty() {
         return Ok(no_data());
     }
+    if params.get("track") != Some("false") {
+        app.queries.record_use(&reader, &tenant, &selectors, None);
+    }
     let text = params.get("query").unwrap_or_default().to_owned();
     let job = QueryJob { tenant, kind: QueryKind::Exemplars, text, times: None };
     let lookup = app.queries.look_up_as(&reader, job, move |querier, active| {

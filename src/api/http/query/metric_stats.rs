@@ -1,8 +1,8 @@
 //! The statistics that `include_stats` adds to a search of metric names.
 //!
 //! *Invariants:* only the returned metrics are examined, unless the order depends on the statistics. A rule counts for
-//! a metric if one of its selectors has matchers of the name, and they all match. Rules of other tenants that read
-//! this one are counted, but not named.
+//! a metric if one of its selectors has matchers of the name, and they all match, or if a template may query it.
+//! Rules of other tenants that read this one are counted, but not named.
 //!
 //! *Not here:* counting series (`query::stats::metric_series`), the times of queries (`query::stats::metric_use`), the search
 //! (`api::http::query::search`).
@@ -28,6 +28,7 @@ use crate::query::reader::Reader;
 use crate::query::stats::metric_use::{MetricUse, Use, keys_of};
 use crate::query::stats::reads::reads;
 use crate::query::{ActiveQuery, Querier};
+use crate::rules::inputs::implicit_of;
 
 const MAX_RULE_NAMES: usize = 10;
 
@@ -199,11 +200,17 @@ impl StatsRequest {
         let rules = self
             .groups
             .iter()
-            .flat_map(|(key, group)| group.definition.group.rules.iter().map(move |rule| (key, rule)));
-        for (key, rule) in rules {
+            .flat_map(|(key, group)| group.definition.group.rules.iter().map(move |rule| (key, group, rule)));
+        for (key, group, rule) in rules {
             // Only a node that lacks a PromQL feature of the others fails here, and it cannot evaluate the rule either.
             let Ok(ast) = parse(&rule.expr, self.parse) else { continue };
             let mut read = BTreeSet::new();
+            for name in implicit_of(&group.definition.group, rule, &ast) {
+                if let Some(at) = positions.get(name.as_str()).copied() {
+                    read.insert(at);
+                    uses.entry(name).or_default().merge(&Use::of_template());
+                }
+            }
             for selector in reads(&ast) {
                 let matchers = Vec::from_iter(selector.name_matchers());
                 // A rule that names no metric cannot be counted here, so it stands among the readers.

@@ -33,6 +33,7 @@ use crate::query::stats::metric_use::{Use, keys_of, patterns};
 use crate::query::stats::reads::reads;
 use crate::query::stats::reduction::Reduction;
 use crate::query::{QueryJob, QueryKind};
+use crate::rules::inputs::implicit_of;
 
 /// How long the metric itself stays, unless its rules look back further.
 const MIN_KEEP_MS: i64 = 7 * DAY_MS;
@@ -123,6 +124,9 @@ impl Facts {
                     uses.entry(metric.to_owned()).or_default().is_irreducible = true;
                     continue;
                 };
+                if implicit_of(&group.definition.group, rule, &ast).contains(metric) {
+                    uses.entry(metric.to_owned()).or_default().merge(&Use::of_template());
+                }
                 for read in reads(&ast) {
                     for key in keys_of(&read) {
                         uses.entry(key).or_default().merge(&Use::of(&read, None, 0));
