@@ -220,7 +220,7 @@ paths:
       operationId: search_metric_names
       summary: Searches metric names
       parameters:
-      - {name: include_metadata, in: query, description: 'Include type, help and unit', schema: {type: boolean, default: false}}
+      - {name: include_metadata, in: query, description: 'Include type, help and unit, and `types_differ` if senders declare different types', schema: {type: boolean, default: false}}
       - {name: include_stats, in: query, description: 'Include `series` and `newest_sample` within the range, `last_queried` and the last `readers` in the cluster, and the `rules` that read the metric; the trailer gains `total`, `node` and `queried_since`', schema: {type: boolean, default: false}}
       - {name: include_labels, in: query, description: 'With `include_stats`, add `unread_labels` where no reader needs all labels', schema: {type: boolean, default: false}}
       - {name: offset, in: query, description: 'With `include_stats`, the number of results to skip', schema: {type: integer, minimum: 0, maximum: 4294967295, default: 0}}

@@ -1,11 +1,11 @@
 //! The type and help of metrics in a search of metric names: as details of the results, and as filters.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use crate::api::http::listing::choices;
 use crate::api::http::params::Params;
 use crate::api::http::reply::ApiError;
-use crate::model::MetadataRow;
+use crate::model::{MetadataRow, MetricType};
 
 const TYPES: [&str; 8] = ["counter", "gauge", "histogram", "gaugehistogram", "summary", "info", "stateset", "unknown"];
 
@@ -19,6 +19,8 @@ pub(super) struct MetricMetadata {
     /// The terms to look for in help texts, in lower case.
     help_terms: Vec<String>,
     rows: HashMap<String, MetadataRow>,
+    /// The families whose senders declare different types.
+    disputed: HashSet<String>,
 }
 
 impl MetricMetadata {
@@ -31,6 +33,7 @@ impl MetricMetadata {
             types,
             help_terms: params.all("search[]").filter(|_| searches_help).map(str::to_lowercase).collect(),
             rows: HashMap::new(),
+            disputed: HashSet::new(),
         })
     }
 
@@ -38,11 +41,23 @@ impl MetricMetadata {
         self.is_included || !self.types.is_empty() || !self.help_terms.is_empty()
     }
 
-    /// Adds rows; the first of each metric counts.
+    /// Adds rows; the first of each metric counts, unless only a later one has a type.
     pub(super) fn extend(&mut self, rows: Vec<MetadataRow>) {
         for row in rows {
-            self.rows.entry(row.metric.to_string()).or_insert(row);
+            let first = self.rows.entry(row.metric.to_string()).or_insert_with(|| row.clone());
+            if row.kind == first.kind || row.kind == MetricType::Unknown {
+                continue;
+            }
+            if first.kind == MetricType::Unknown {
+                *first = row;
+            } else {
+                self.disputed.insert(row.metric.to_string());
+            }
         }
+    }
+
+    pub(super) fn types_differ(&self, row: &MetadataRow) -> bool {
+        self.disputed.contains(&*row.metric)
     }
 
     fn row(&self, name: &str) -> Option<&MetadataRow> {
@@ -68,5 +83,23 @@ impl MetricMetadata {
             self.help_terms.iter().any(|term| help.contains(term))
         };
         !self.help_terms.is_empty() && self.row(name).is_some_and(has_term)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::MetricType::{Counter, Gauge, Unknown};
+
+    #[test]
+    fn only_declared_types_can_differ() {
+        for (kinds, expected) in [([Unknown, Gauge], false), ([Gauge, Unknown], false), ([Gauge, Counter], true)] {
+            let mut all = MetricMetadata::default();
+            all.extend(
+                kinds.map(|kind| MetadataRow { metric: "m".into(), kind, help: "".into(), unit: "".into() }).to_vec(),
+            );
+            let row = all.row("m").unwrap();
+            assert_eq!((row.kind, all.types_differ(row)), (Gauge, expected), "{kinds:?}");
+        }
     }
 }

@@ -234,6 +234,8 @@ struct SearchRecord<'a> {
     score: Option<f64>,
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     kind: Option<&'static str>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    types_differ: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     help: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -269,6 +271,7 @@ impl SearchEncoder {
             name: &hit.name,
             score: self.include_scores.then_some(hit.score),
             kind: metadata_row.map(|row| row.kind.as_str()),
+            types_differ: metadata_row.is_some_and(|row| self.metadata.types_differ(row)),
             help: text(|row| &row.help),
             unit: text(|row| &row.unit),
             stats: self.stats.get(&hit.name).map(MetricStats::record),
