@@ -222,3 +222,19 @@ impl Metrics {
         self.queued.get_or_create(&AlertmanagerLabels { alertmanager: alertmanager.to_owned() }).set(alerts as i64);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reload_counts_as_failed_only_once_it_has() {
+        let metrics = Metrics::default();
+        metrics.register_prometheus_names(&mut Registry::default());
+        assert_eq!(metrics.last_reload(), (true, 0.0));
+        metrics.record_reload(None);
+        assert_eq!(metrics.last_reload(), (false, 0.0));
+        metrics.record_reload(Some(2000));
+        assert_eq!(metrics.last_reload(), (true, 2.0));
+    }
+}

@@ -109,3 +109,19 @@ impl Metrics {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reload_counts_as_failed_only_once_it_has() {
+        let metrics = Metrics::register(&mut Registry::default());
+        let last_reload = || (metrics.reload_successful.get(), metrics.reloaded_at.get());
+        assert_eq!(last_reload(), (1, 0));
+        metrics.record_reload(None);
+        assert_eq!(last_reload(), (0, 0));
+        metrics.record_reload(Some(2000));
+        assert_eq!(last_reload(), (1, 2));
+    }
+}
