@@ -88,7 +88,10 @@ impl AwaitedHistory {
         groups.insert(key.clone(), Arc::clone(group));
         let (definition, waited_ms) = (&*group.definition, (at.slot - started_ms).max(0));
         let stored_ms = at.slot.saturating_sub(progress.missing_until_ms);
-        let mut unstarted = Unstarted::among(progress, &groups, key, stored_ms, options);
+        let history = History { stored_ms, missing_until_ms: progress.missing_until_ms };
+        // Listing the rules of all groups is costly, and most rules have started or lack history themselves.
+        let mut unstarted: Option<Unstarted<'_>> = None;
+        let list_unstarted = || Unstarted::among(progress, &groups, key, history, options);
         let firing = progress.firing.as_deref().filter(|_| key.tenant == progress.tenant).unwrap_or_default();
         let (waiting, raising, doubtful) = (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
         let mut awaited = Self { group: Arc::clone(group), waited_ms, step: at.step, waiting, raising, doubtful };
@@ -97,10 +100,14 @@ impl AwaitedHistory {
             // Targets may not have been scraped yet. Prometheus too restores ages only at the second evaluation.
             let is_early = age_ms(rule).is_some() && waited_ms < definition.interval_ms;
             let carried = carried_alerts::of_rule(firing, definition, rule, started_ms);
-            if is_early || unstarted.lacks_input(definition, rule) {
+            let query = parse(&rule.expr, options);
+            if is_early
+                || query.as_ref().is_ok_and(|query| history.is_short_for(definition, rule, query))
+                || unstarted.get_or_insert_with(list_unstarted).lacks_input(definition, rule)
+            {
                 awaited.waiting.insert(index);
                 let fresh_ms = stored_ms.saturating_sub(definition.query_offset_ms);
-                if age_ms(rule).is_none() && parse(&rule.expr, options).is_ok_and(|query| is_sure(&query, fresh_ms)) {
+                if age_ms(rule).is_none() && query.is_ok_and(|query| is_sure(&query, fresh_ms)) {
                     awaited.raising.insert(index, carried.clone());
                 }
             }
@@ -179,6 +186,23 @@ fn age_ms(rule: &Rule) -> Option<i64> {
     (alert.hold_ms >= for_state::GRACE_MS).then_some(alert.hold_ms.min(for_state::TOLERANCE_MS))
 }
 
+/// What is imported at one slot.
+#[derive(Clone, Copy)]
+struct History {
+    /// How far back it is complete.
+    stored_ms: i64,
+    missing_until_ms: i64,
+}
+
+impl History {
+    fn is_short_for(self, definition: &Definition, rule: &Rule, query: &Ast) -> bool {
+        let has_selector = query.post_order(query.root).into_iter().any(|id| query.selector(id).is_some());
+        let range_ms = inputs::lookback_ms(query).saturating_add(definition.query_offset_ms + LOOKBACK_MS);
+        age_ms(rule).max(has_selector.then_some(range_ms)) > Some(self.stored_ms)
+            || pinned_ms(query).is_some_and(|ms| ms.saturating_sub(range_ms) < self.missing_until_ms)
+    }
+}
+
 /// What some rules lack themselves.
 #[derive(Clone, Default)]
 struct Lack<'a> {
@@ -192,9 +216,7 @@ struct Unstarted<'a> {
     by_metric: BTreeMap<&'a str, Vec<(&'a Definition, &'a Rule)>>,
     /// Filled on demand, because it takes parsing the rules of other groups.
     lacks: BTreeMap<&'a str, Lack<'a>>,
-    /// How far back the history is complete.
-    stored_ms: i64,
-    missing_until_ms: i64,
+    history: History,
     options: ParseOptions,
 }
 
@@ -203,16 +225,10 @@ impl<'a> Unstarted<'a> {
         progress: &ImportProgress,
         groups: &'a BTreeMap<GroupKey, Arc<RuleGroup>>,
         own: &GroupKey,
-        stored_ms: i64,
+        history: History,
         options: ParseOptions,
     ) -> Self {
-        let mut found = Self {
-            by_metric: BTreeMap::new(),
-            lacks: BTreeMap::new(),
-            stored_ms,
-            missing_until_ms: progress.missing_until_ms,
-            options,
-        };
+        let mut found = Self { by_metric: BTreeMap::new(), lacks: BTreeMap::new(), history, options };
         // The readers of a slower group expect old results, and those are in the history.
         for (_, group) in
             groups.iter().filter(|(key, group)| *key == own || group.definition.interval_ms <= LOOKBACK_MS)
@@ -258,14 +274,14 @@ impl<'a> Unstarted<'a> {
         for (definition, rule) in rules {
             // A rule that this node cannot parse is reported by its own group.
             let Ok(query) = parse(&rule.expr, self.options) else { continue };
-            let selectors =
-                Vec::from_iter(query.post_order(query.root).into_iter().filter_map(|id| query.selector(id)));
-            let range_ms = inputs::lookback_ms(&query).saturating_add(definition.query_offset_ms + LOOKBACK_MS);
-            lack.is_history |= age_ms(rule).max((!selectors.is_empty()).then_some(range_ms)) > Some(self.stored_ms);
-            lack.is_history |= pinned_ms(&query).is_some_and(|ms| ms.saturating_sub(range_ms) < self.missing_until_ms);
-            for (metric, writers) in &self.by_metric {
-                if writers.iter().any(|(_, writer)| selectors.iter().any(|selector| reads(selector, writer))) {
-                    lack.metrics.insert(*metric);
+            lack.is_history |= self.history.is_short_for(definition, rule, &query);
+            for selector in query.post_order(query.root).into_iter().filter_map(|id| query.selector(id)) {
+                let name: &str = selector.name.as_deref().unwrap_or_default();
+                let all = (name == ALERTS || name == ALERTS_FOR_STATE).then_some(&self.by_metric);
+                for (metric, writers) in all.into_iter().flatten().chain(self.by_metric.get_key_value(name)) {
+                    if writers.iter().any(|(_, writer)| reads(selector, writer)) {
+                        lack.metrics.insert(*metric);
+                    }
                 }
             }
         }
