@@ -162,6 +162,15 @@ impl OwnNode {
     }
 }
 
+/// What happens to a request of a [`RetryingClient`].
+#[derive(Clone, Copy)]
+pub(super) enum RequestEvent {
+    Begun,
+    /// It will be tried again.
+    Failed,
+    Ended,
+}
+
 /// A blocking client for requests that are safe to repeat.
 pub(super) struct RetryingClient<'a> {
     args: &'a ServerArgs,
@@ -170,6 +179,7 @@ pub(super) struct RetryingClient<'a> {
     /// Whether the server has answered before. Until then, a failure to connect means a wrong address.
     has_answered: AtomicBool,
     own_node: Option<OwnNode>,
+    observe: &'a (dyn Fn(RequestEvent) + Sync),
 }
 
 impl<'a> RetryingClient<'a> {
@@ -184,12 +194,17 @@ impl<'a> RetryingClient<'a> {
         variable: &str,
     ) -> anyhow::Result<Self> {
         let client = client_with_authorization(&args.url, variable)?.timeout(REQUEST_TIMEOUT).build()?;
-        Ok(Self { args, client, runtime, has_answered: AtomicBool::new(false), own_node: None })
+        Ok(Self { args, client, runtime, has_answered: AtomicBool::new(false), own_node: None, observe: &|_| () })
     }
 
-    pub(super) fn within(node: OwnNode, args: &'a ServerArgs, runtime: &'a Runtime) -> anyhow::Result<Self> {
+    pub(super) fn within(
+        node: OwnNode,
+        args: &'a ServerArgs,
+        runtime: &'a Runtime,
+        observe: &'a (dyn Fn(RequestEvent) + Sync),
+    ) -> anyhow::Result<Self> {
         let client = ClientBuilder::new().tls_certs_only([]).build()?;
-        Ok(Self { args, client, runtime, has_answered: AtomicBool::new(false), own_node: Some(node) })
+        Ok(Self { args, client, runtime, has_answered: AtomicBool::new(false), own_node: Some(node), observe })
     }
 
     /// Sends a request to `/api/v1/<path>` and returns the body of the response. Retries while the node is unavailable.
@@ -206,16 +221,18 @@ impl<'a> RetryingClient<'a> {
     fn retry(&self, path: &str, request_to: &dyn Fn(&str) -> RequestBuilder) -> anyhow::Result<Bytes> {
         let url = format!("{}/api/v1/{path}", self.args.url);
         let mut pauses = RETRY_PAUSES_S.into_iter();
-        loop {
+        (self.observe)(RequestEvent::Begun);
+        let outcome = loop {
             let error = match self.runtime.wait_for(self.attempt(request_to(&url))) {
-                Ok(body) => return Ok(body),
+                Ok(body) => break Ok(body),
                 Err(e) => e,
             };
             let is_temporary = match error.downcast_ref::<Refusal>() {
                 Some(refusal) => refusal.is_temporary(),
                 None => self.has_answered.load(Ordering::Relaxed),
             };
-            let Some(pause) = pauses.next().filter(|_| is_temporary) else { return Err(error) };
+            let Some(pause) = pauses.next().filter(|_| is_temporary) else { break Err(error) };
+            (self.observe)(RequestEvent::Failed);
             let reason = printable(&without_passwords(&super::chain(&error))).to_string();
             if self.own_node.is_some() {
                 tracing::warn!(error = reason, pause_s = pause, "a request of the import has failed, trying again");
@@ -224,7 +241,9 @@ impl<'a> RetryingClient<'a> {
             }
             // A timer can be made only inside the runtime.
             self.runtime.wait_for(async { tokio::time::sleep(Duration::from_secs(pause)).await });
-        }
+        };
+        (self.observe)(RequestEvent::Ended);
+        outcome
     }
 
     /// Like [`Self::send`], and decodes the `data` of the response.

@@ -25,7 +25,7 @@ use crate::rules::inputs;
 
 /// For this long after the import, rules still start in the order of their dependencies.
 const SETTLING_MS: i64 = 5 * 60_000;
-/// A rule that has waited this long counts as failing, so that the operator hears of it.
+/// A rule that has waited this long counts as failing, even if the import advances.
 const PATIENCE_MS: i64 = 60 * 60_000;
 
 pub(crate) type ImportWatch = watch::Receiver<ImportProgress>;
@@ -41,11 +41,34 @@ pub(crate) struct ImportProgress {
     /// `None` until they are read.
     pub firing: Option<Arc<[FiringAlert]>>,
     pub ended_ms: Option<i64>,
+    /// When the import's current request, with its retries, has taken too long.
+    pub request_due_ms: Option<i64>,
+    /// The import has had to begin a source again, and has finished none since.
+    pub is_repeating: bool,
 }
 
 impl ImportProgress {
     pub(crate) fn new(tenant: TenantId, started_ms: i64) -> Self {
-        Self { tenant, started_ms, missing_until_ms: started_ms, firing: None, ended_ms: None }
+        Self {
+            tenant,
+            started_ms,
+            missing_until_ms: started_ms,
+            firing: None,
+            ended_ms: None,
+            request_due_ms: None,
+            is_repeating: false,
+        }
+    }
+
+    pub(crate) fn is_held_up(&self, now_ms: i64) -> bool {
+        self.ended_ms.is_none() && (self.is_repeating || self.request_due_ms.is_some_and(|due_ms| due_ms < now_ms))
+    }
+
+    fn error_of_waiting_rule(&self, slot: i64, waited_ms: i64) -> Option<&'static str> {
+        if self.is_held_up(slot) {
+            return Some("it waits for the import of Prometheus' data, which is held up: check the bucket and the log");
+        }
+        (waited_ms > PATIENCE_MS).then_some("it waits for the import of Prometheus' data")
     }
 
     /// Evaluations during an earlier swap do not count.
@@ -68,6 +91,8 @@ pub(super) struct AwaitedHistory {
     pub waited_ms: i64,
     step: u32,
     waiting: BTreeSet<usize>,
+    /// What the waiting rules report.
+    error: Option<&'static str>,
     /// The waiting rules whose new alerts count already, each with its carried alerts.
     raising: BTreeMap<usize, BTreeMap<Labels, Alert>>,
     /// The carried alerts that may belong to another rule of the same name.
@@ -94,7 +119,9 @@ impl AwaitedHistory {
         let list_unstarted = || Unstarted::among(progress, &groups, key, history, options);
         let firing = progress.firing.as_deref().filter(|_| key.tenant == progress.tenant).unwrap_or_default();
         let (waiting, raising, doubtful) = (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
-        let mut awaited = Self { group: Arc::clone(group), waited_ms, step: at.step, waiting, raising, doubtful };
+        let error = progress.error_of_waiting_rule(at.slot, waited_ms);
+        let mut awaited =
+            Self { group: Arc::clone(group), waited_ms, step: at.step, waiting, error, raising, doubtful };
         for index in definition.step(at.step).into_iter().filter(|index| progress.is_unstarted(&group.rules[*index])) {
             let rule = &definition.group.rules[index];
             // Targets may not have been scraped yet. Prometheus too restores ages only at the second evaluation.
@@ -129,8 +156,7 @@ impl AwaitedHistory {
     pub(super) fn hold(&self, results: &mut [RuleState]) {
         for (rule, result) in self.group.definition.step(self.step).into_iter().zip(results) {
             if self.waiting.contains(&rule) {
-                let is_overdue = self.waited_ms > PATIENCE_MS;
-                let error = is_overdue.then(|| "it waits for the import of Prometheus' data".to_owned());
+                let error = self.error.map(str::to_owned);
                 let found = std::mem::replace(result, RuleState { error, ..self.group.rules[rule].clone() });
                 if let Some(carried) = self.raising.get(&rule) {
                     result.alerts = found.alerts;
@@ -425,5 +451,19 @@ mod tests {
             awaited.hold(&mut results);
             assert_eq!(results[0].alerts.len(), resolutions, "{other}");
         }
+    }
+
+    #[test]
+    fn a_waiting_rule_fails_once_the_import_is_held_up_or_takes_an_hour() {
+        let fails_at = |minute: i64| {
+            let mut results = [RuleState::default()];
+            awaited(&["alert: A, expr: 'rate(x[1d])'"], minute, Vec::new()).hold(&mut results);
+            results[0].error.is_some()
+        };
+        assert_eq!([60, 61].map(fails_at), [false, true]);
+        let mut progress = ImportProgress { is_repeating: true, ..ImportProgress::new(TenantId::anonymous(), 0) };
+        assert!(progress.error_of_waiting_rule(1, 1).unwrap().contains("held up"));
+        progress.ended_ms = Some(1);
+        assert_eq!(progress.error_of_waiting_rule(2, 2), None);
     }
 }

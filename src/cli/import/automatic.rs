@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use super::source::ImportSource;
 use super::{Args, SourceGone, firing, import, tsdb};
 use crate::alerting::ruler::awaited_history::ImportProgress;
-use crate::cli::server::{OwnNode, Refusal, RetryingClient, ServerArgs};
+use crate::cli::server::{OwnNode, Refusal, RequestEvent, RetryingClient, ServerArgs};
 use crate::cli::units;
 use crate::env::{Clock, SystemClock};
 use crate::ingest::import::Registration;
@@ -29,6 +29,10 @@ use crate::problems::{Problem, Register};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const MEMORY_PAUSE: Duration = Duration::from_secs(30);
+/// The import is held up once a request takes this long, which leaves time for a large upload.
+const REQUEST_PATIENCE_MS: i64 = 60_000;
+/// Or this long after its first failure, which leaves time for three retries.
+const RETRY_PATIENCE_MS: i64 = 10_000;
 
 pub(in crate::cli) struct AutomaticImport<'a> {
     pub dir: &'a str,
@@ -47,7 +51,11 @@ impl AutomaticImport<'_> {
         let args = Args::from_arg_matches(&Args::augment_args(Command::new("import")).try_get_matches_from(line)?)?;
         let tenant = Some(self.progress.borrow().tenant.as_str().to_owned());
         let server = ServerArgs { url: args.server.url.clone(), tenant };
-        let client = RetryingClient::within(node, &server, &runtime)?;
+        let progress = self.progress;
+        let observe = move |event: RequestEvent| {
+            progress.send_modify(|progress| time_request(progress, event, SystemClock::new().now_ms()));
+        };
+        let client = RetryingClient::within(node, &server, &runtime, &observe)?;
         self.show("has begun");
         loop {
             let error = match self.import_all(&args, &runtime, &client) {
@@ -55,6 +63,7 @@ impl AutomaticImport<'_> {
                 result => return result,
             };
             tracing::warn!(error = format!("{error:#}"), "the import of Prometheus' data is held up, and tries again");
+            progress.send_modify(|progress| progress.is_repeating |= !error.is::<SourceGone>());
             if is_shortage(&error) {
                 self.show("waits for memory (memory_limit_bytes)");
                 std::thread::sleep(MEMORY_PAUSE);
@@ -137,9 +146,18 @@ impl AutomaticImport<'_> {
                 Err(e) if !is_temporary(&e) && is_done()? => {}
                 Err(e) => return Err(e),
             }
+            self.progress.send_modify(|progress| progress.is_repeating = false);
         }
         Ok(())
     }
+}
+
+fn time_request(progress: &mut ImportProgress, event: RequestEvent, now_ms: i64) {
+    progress.request_due_ms = match event {
+        RequestEvent::Begun => Some(now_ms + REQUEST_PATIENCE_MS),
+        RequestEvent::Failed => progress.request_due_ms.min(Some(now_ms + RETRY_PATIENCE_MS)),
+        RequestEvent::Ended => None,
+    };
 }
 
 /// The client has already paused before it reports a temporary refusal.
@@ -154,5 +172,26 @@ fn is_shortage(error: &anyhow::Error) -> bool {
 fn log_losses(source: &str, losses: &[String]) {
     for loss in losses {
         tracing::warn!(source, %loss, "the import of Prometheus' data leaves something out");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::RequestEvent::{Begun, Ended, Failed};
+    use super::*;
+    use crate::model::TenantId;
+
+    #[test]
+    fn only_a_request_that_hangs_or_keeps_failing_holds_the_import_up() {
+        let held_up_from = |events: &[(RequestEvent, i64)]| {
+            let mut progress = ImportProgress::new(TenantId::anonymous(), 0);
+            for (event, second) in events {
+                time_request(&mut progress, *event, *second * 1000);
+            }
+            (0..3600_i64).find(|second| progress.is_held_up(*second * 1000))
+        };
+        assert_eq!(held_up_from(&[(Begun, 0)]), Some(61));
+        assert_eq!(held_up_from(&[(Begun, 0), (Failed, 1), (Failed, 8)]), Some(12));
+        assert_eq!(held_up_from(&[(Begun, 0), (Failed, 1), (Ended, 2)]), None, "it reads a large block");
     }
 }
