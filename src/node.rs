@@ -411,8 +411,10 @@ impl RunningNode {
         self.address
     }
 
-    /// Stops the roles in reverse order. Acknowledged writes are on disk even if this fails.
+    /// Stops the roles in reverse order. Acknowledged writes are on disk even if this fails, as it does if scrapes
+    /// or rule results have long waited to be stored.
     pub async fn stop(mut self) -> anyhow::Result<()> {
+        let began_at = self.ingest.clock.monotonic();
         self.ready.set_stopping();
         self.host.set_accepts_leadership(false);
         let _ = self.stop_http.send(());
@@ -450,6 +452,8 @@ impl RunningNode {
         if let Some(me) = self.stateless_id {
             stateless::remove(&self.meta, me).await;
         }
+        let now = self.ingest.clock.monotonic();
+        let outcome = self.ingest.stuck.at_risk(now).map_or(Ok(()), |lost| lost.give_up(now.saturating_sub(began_at)));
         self.background.shutdown().await;
         self.queries.shut_down().await;
         self.shared_use.save().await;
@@ -470,7 +474,7 @@ impl RunningNode {
             tracing::warn!(error = %e, "cannot persist the block cache");
         }
         tracing::info!("stopped");
-        Ok(())
+        outcome.map_err(anyhow::Error::from)
     }
 }
 

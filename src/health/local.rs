@@ -181,6 +181,7 @@ impl LocalChecks {
         } else if !ingest.gate.accepts_new_series() {
             found.push(refusal("new series, because it has reached head.max_memory_bytes"));
         }
+        found.extend(ingest.stuck.at_risk(ingest.clock.monotonic()).and_then(|at_risk| at_risk.problem(name)));
         if self.sources.queries.is_saturated() {
             let summary = format!("Queries wait on {name}, because it stays at query.max_concurrency.");
             found.push(Problem::new(&kinds::QUERIES_QUEUED, summary).after(MINUTE / 2));

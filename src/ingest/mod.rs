@@ -52,6 +52,7 @@ pub mod shard;
 pub(crate) mod spread;
 pub(crate) mod stored;
 pub(crate) mod stuck;
+pub(crate) mod unstored;
 pub(crate) mod write;
 
 pub use error::IngestError;

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::unstored::{AtRisk, Unstored};
+
 /// A writer that has not tried again for this long has given its samples up.
 const MAX_RETRY_GAP: Duration = Duration::from_mins(1);
 
@@ -20,6 +22,7 @@ pub(crate) struct StuckWriters(Arc<Mutex<Writers>>);
 #[derive(Default)]
 struct Writers {
     last_id: u64,
+    unstored: Unstored,
     failing: BTreeMap<u64, Failures>,
 }
 
@@ -40,6 +43,15 @@ impl StuckWriters {
         let mut writers = self.0.lock();
         writers.last_id += 1;
         WriterProgress { id: writers.last_id, writers: Arc::clone(&self.0) }
+    }
+
+    /// Where the writers list what they hold.
+    pub(crate) fn unstored(&self) -> Unstored {
+        self.0.lock().unstored.clone()
+    }
+
+    pub(crate) fn at_risk(&self, now: Duration) -> Option<AtRisk> {
+        self.unstored().at_risk(self.longest(now))
     }
 
     /// The longest time for which all attempts of some writer have failed.

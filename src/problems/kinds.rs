@@ -77,7 +77,8 @@ macro_rules! kinds {
 
 kinds! {
     MAJORITY_LOST: "majority_lost", CRITICAL, "MetrolithMajorityLost", pages 0,
-        "Start the unreachable nodes or repair the network. Do not remove them or empty their disks.";
+        "Start the unreachable nodes or repair the network. Do not remove them or empty their disks. Do not restart \
+         the running nodes: they would lose the scrapes and rule results that wait.";
     LEADER_MISSING: "leader_missing", CRITICAL, "MetrolithLeaderMissing", pages 0,
         "Send requests to a node that does not report this. Check the network between the group's nodes, their disks \
          and their logs.";

@@ -10,6 +10,7 @@ use super::scraper::Scraped;
 use super::target::Target;
 use crate::alerting::replicated::liveness::PULSE_VALIDITY;
 use crate::alerting::ruler::running_scrapes::RunningScrape;
+use crate::ingest::unstored::{Listed, Work};
 
 /// Writes begin at multiples of one of these, so that the scrapes of many targets share log entries and an fsync.
 const WRITE_GRIDS_MS: [i64; 2] = [250, 1000];
@@ -42,6 +43,7 @@ pub(super) struct Pending {
     /// It is written only if the target is still listed when it is due.
     pub awaits_list: bool,
     _bytes: Share,
+    _listed: Listed,
 }
 
 impl Pending {
@@ -56,7 +58,8 @@ impl Pending {
         let bytes = Share::new(&context.metrics.buffer_bytes, scraped.batch.bytes());
         let lead = if start.is_overdue && scraped.status.error.is_none() { RULES_LEAD } else { Duration::ZERO };
         let due = context.clock.monotonic() + delay.max(lead);
-        Self { scraped, start, due, is_settled: target.is_local, awaits_list: false, _bytes: bytes }
+        let listed = context.ingest.stuck.unstored().list(Work::Scrape, scraped.status.tick_ms);
+        Self { scraped, start, due, is_settled: target.is_local, awaits_list: false, _bytes: bytes, _listed: listed }
     }
 
     pub(super) fn tick(&self) -> i64 {

@@ -10,7 +10,7 @@
 //!
 //! *Not here:* building and storing batches (`writer`).
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -21,6 +21,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::alerting::metrics::Metrics;
 use crate::env::Backoff;
+use crate::ingest::unstored::{Listed, Unstored, Work};
 use crate::model::Labels;
 use crate::peers::Timing;
 use crate::promql::exec::column::Sample;
@@ -72,11 +73,12 @@ pub(in crate::alerting) type Store = Box<dyn Fn(&[Arc<Results>]) -> BoxFuture<'s
 pub(in crate::alerting) struct Budget {
     max_bytes: usize,
     used_bytes: AtomicUsize,
+    unstored: Unstored,
 }
 
 impl Budget {
-    pub(in crate::alerting) fn new(max_bytes: usize) -> Arc<Self> {
-        Arc::new(Self { max_bytes, used_bytes: AtomicUsize::new(0) })
+    pub(in crate::alerting) fn new(max_bytes: usize, unstored: Unstored) -> Arc<Self> {
+        Arc::new(Self { max_bytes, used_bytes: AtomicUsize::new(0), unstored })
     }
 
     fn is_exceeded(&self) -> bool {
@@ -88,6 +90,8 @@ impl Budget {
 struct RuleQueue {
     /// In the order of their timestamps.
     waiting: VecDeque<Arc<Results>>,
+    /// The waiting results that a later evaluation has replaced in the replicated state, by their timestamps.
+    replaced: BTreeMap<i64, Listed>,
     /// The timestamp of the newest results that met full heads.
     tried_t: Option<i64>,
     is_stalled: bool,
@@ -142,6 +146,9 @@ impl WriteQueue {
                 && (t - oldest_t > MAX_AGE_MS || (shared.budget.is_exceeded() && queue.waiting.len() > kept))
             {
                 shared.discard(queue, oldest_t);
+            }
+            if let Some(last_t) = queue.waiting.back().map(|last| last.t) {
+                queue.replaced.entry(last_t).or_insert_with(|| shared.budget.unstored.list(Work::RuleResult, last_t));
             }
             if results.samples.is_empty() {
                 queue.refusal = None;
@@ -286,6 +293,7 @@ impl Shared {
 
     /// Removes the results at `t`, and returns the number of their samples.
     fn remove(&self, queue: &mut RuleQueue, t: i64) -> u64 {
+        queue.replaced.remove(&t);
         let index = queue.waiting.iter().position(|results| results.t == t);
         let Some(results) = index.and_then(|index| queue.waiting.remove(index)) else { return 0 };
         self.budget.used_bytes.fetch_sub(results.bytes(), Ordering::Relaxed);
@@ -340,7 +348,7 @@ mod tests {
         let (shard, metrics) = (Arc::new(Mutex::new(shard)), Metrics::default());
         let target = Arc::clone(&shard);
         let store: Store = Box::new(move |all| std::future::ready(target.lock().store(all)).boxed());
-        let (queue, task) = WriteQueue::new(2, store, Budget::new(max_bytes), metrics.clone());
+        let (queue, task) = WriteQueue::new(2, store, Budget::new(max_bytes, Unstored::default()), metrics.clone());
         tokio::spawn(task);
         (queue, shard, metrics)
     }
@@ -427,5 +435,18 @@ mod tests {
         assert_eq!(shard.lock().writes, 1 + 3 + 2, "a known refusal repeats no write");
         slot(&queue, 4, ["a", ""]).await;
         assert_eq!(queue.error(1), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn results_are_at_risk_from_the_next_evaluation_until_they_are_stored() {
+        let (queue, shard, _) = start(Shard { is_away: true, ..Shard::default() }, usize::MAX);
+        let is_at_risk = || queue.shared.budget.unstored.at_risk(Duration::ZERO).is_some();
+        slot(&queue, 1, ["a", ""]).await;
+        assert!(!is_at_risk());
+        slot(&queue, 2, ["a", ""]).await;
+        assert!(is_at_risk());
+        shard.lock().is_away = false;
+        sleep(2 * MAX_BACKOFF).await;
+        assert!(!is_at_risk());
     }
 }

@@ -39,7 +39,7 @@ pub struct RuleResultWriter {
 
 impl RuleResultWriter {
     pub(crate) fn new(ingest: Arc<Ingest>, metrics: Metrics) -> Self {
-        let budget = Budget::new(MAX_WAITING_BYTES);
+        let budget = Budget::new(MAX_WAITING_BYTES, ingest.stuck.unstored());
         Self { ingest, metrics, budget, new_tasks: Mutex::default(), opened: Notify::new() }
     }
 

@@ -254,6 +254,7 @@ pub async fn a_drain_and_a_stop_miss_no_scrape() {
     let cluster = Cluster::start(static_job(TARGETS)).await;
     cluster.propose(Command::SetNodeStatus(NodeId(4), NodeStatus::Draining)).await;
     cluster.manager(5).stop().await;
+    assert!(cluster.manager(5).context.ingest.stuck.unstored().at_risk(Duration::ZERO).is_none());
     cluster.next_generation();
     wait(9).await;
     assert_eq!((cluster.share_of(4).await, cluster.share_of(5).await), (0, 0));
@@ -339,6 +340,7 @@ pub async fn without_any_majority_scrapes_wait_until_the_buffer_is_full() {
     let cluster = Cluster::start(static_job(TARGETS)).await;
     (1..=NODES).for_each(|node| cluster.isolate(node));
     wait(14).await;
+    assert!(cluster.manager(1).context.ingest.stuck.unstored().at_risk(Duration::ZERO).is_some());
     cluster.world.network.heal();
     wait(9).await;
     cluster.check(TARGETS, 0).await;
