@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::support::http::Api;
 use crate::support::node::Setup;
 use crate::support::program::Program;
+use crate::support::s3::S3;
 use crate::support::{free_port, now_ms, until};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_metrolith");
@@ -40,10 +41,14 @@ async fn the_flags_of_prometheus_run_a_node_whose_health_check_needs_no_login() 
 
 /// Writes a block of Prometheus with one sample.
 fn write_block(tsdb: &Path, labels: &[(&str, &str)], t: i64, value: f64) {
+    write_samples(tsdb, labels, &[t], value);
+}
+
+fn write_samples(tsdb: &Path, labels: &[(&str, &str)], times: &[i64], value: f64) {
     let (mut blocks, mut samples) = (export::to_tsdb(tsdb).unwrap(), Columns::default());
-    samples.push_float(t, value);
+    times.iter().for_each(|t| samples.push_float(*t, value));
     let labels = Labels::from_pairs(labels.iter().copied());
-    blocks.write(TimeRange::new(t, t), &[Series { labels, samples }]).unwrap();
+    blocks.write(TimeRange::new(times[0], times[times.len() - 1]), &[Series { labels, samples }]).unwrap();
     blocks.finish().unwrap();
 }
 
@@ -72,6 +77,42 @@ async fn an_import_that_overlaps_other_scrapes_is_refused_with_the_end_to_use() 
     assert_eq!(value(&node.api, "count_over_time(up[1d])").await.as_deref(), Some("4"));
     import(&["old", "--allow-overlap"]).unwrap();
     assert_eq!(value(&node.api, "count_over_time(up[1d])").await.as_deref(), Some("6"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn files_and_buckets_are_refused_only_if_they_overlap_other_scrapes() {
+    let (dir, home) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (s3, node) = (S3::start(dir.path()).await, Setup::new(home.path()).flag("shards", "1").start().await);
+    let start_s = (now_ms() / 7_200_000 - 8) * 7200;
+    let import = |source: &str| {
+        let mut command = Command::new(BINARY);
+        let output = command.args(["import", "--url", &node.api.url, source]).envs(s3.env()).output().unwrap();
+        let errors = String::from_utf8(output.stderr).unwrap();
+        assert!(!errors.contains("cannot tell"), "{errors}");
+        if output.status.success() { Ok(errors) } else { Err(errors) }
+    };
+    let file = |seconds: &[i64]| {
+        let lines = Vec::from_iter(seconds.iter().map(|s| format!(r#"up{{instance="i",job="j"}} 1 {}"#, start_s + s)));
+        let path = home.path().join("up.om");
+        std::fs::write(&path, lines.join("\n") + "\n# EOF\n").unwrap();
+        import(path.to_str().unwrap())
+    };
+    let bucket = |job: &str| {
+        let up = [("__name__", "up"), ("instance", "i"), ("job", job)];
+        for first_s in [start_s - 7200, start_s, start_s + 7200] {
+            let times = Vec::from_iter((0..120_i64).map(|minute| (first_s + 60 * minute) * 1000));
+            write_samples(&dir.path().join(s3.bucket).join(job), &up, &times, 1.0);
+        }
+        import(&format!("s3://{}/{job}", s3.bucket))
+    };
+    file(&[150, 210, 270, 7230, 7290]).unwrap();
+    let refusal = file(&[60, 120, 180, 240]).unwrap_err();
+    assert!(refusal.contains(":01:30.000Z or all with --allow-overlap"), "{refusal}");
+    let of_bucket = bucket("j").unwrap_err();
+    assert_eq!(of_bucket.lines().next_back(), refusal.lines().next_back());
+    assert_eq!(bucket("other").unwrap().matches("downloading block").count(), 1);
+    file(&[150, 270]).expect("stored already");
+    file(&[90, 7170]).expect("two patches");
 }
 
 async fn value(api: &Api, query: &str) -> Option<String> {

@@ -16,13 +16,15 @@ use anyhow::{Context, bail, ensure};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::blocks::BlockUploader;
-use super::source::{ImportSource, SourceSummary, Tally, id_of, with_defaults};
+use super::source::{EachSeries, ImportSource, SourceSummary, Tally, id_of, with_defaults};
 use super::{Args, FileFormat};
 use crate::block::order;
 use crate::cli::units;
+use crate::model::time::LOOKBACK_MS;
 use crate::model::{Columns, Labels, TimeRange};
-use crate::transfer::decompressed;
 use crate::transfer::dump::{self, CsvFormat, Format, Options};
+use crate::transfer::tsdb::Subset;
+use crate::transfer::{Series, decompressed};
 
 /// The buffer is written once it takes about this much memory.
 const MAX_BUFFER_BYTES: usize = 512 << 20;
@@ -151,6 +153,23 @@ impl ImportSource for DumpFile {
         Ok(tally.into_summary(self.size, problems))
     }
 
+    fn peek(&self, subset: &Subset<'_>, range: TimeRange, each: &mut EachSeries<'_>) -> anyhow::Result<()> {
+        let (mut buffer, mut bytes) = (BTreeMap::<Labels, Vec<(i64, f64)>>::new(), 0_usize);
+        self.decode(|labels, points, _| {
+            if subset.takes.is_none_or(|takes| takes(labels)) {
+                buffer.entry(labels.clone()).or_default().extend(points.iter().filter(|(t, _)| range.contains(*t)));
+                bytes += 2 * size_of_val(points);
+            }
+            if bytes >= MAX_BUFFER_BYTES {
+                pass_scraped(std::mem::take(&mut buffer), each);
+                bytes = 0;
+            }
+            Ok(())
+        })?;
+        pass_scraped(buffer, each);
+        Ok(())
+    }
+
     fn read(&self, uploader: &mut BlockUploader<'_>, report: &mut dyn FnMut(f64)) -> anyhow::Result<()> {
         let (mut buffer, mut bytes) = (HashMap::<Labels, Vec<(i64, f64)>>::new(), 0);
         let problems = self.decode(|labels, points, done| {
@@ -173,6 +192,20 @@ impl ImportSource for DumpFile {
         uploader.counts.is_incomplete |= !problems.is_empty();
         uploader.counts.problems.extend(problems);
         write(buffer, uploader)
+    }
+}
+
+/// Leaves out series of isolated samples, as in a file that patches gaps: their distance is no scrape interval.
+fn pass_scraped(buffer: BTreeMap<Labels, Vec<(i64, f64)>>, each: &mut EachSeries<'_>) {
+    for (labels, mut points) in buffer {
+        points.sort_by_key(|(t, _)| *t);
+        points.dedup_by_key(|(t, _)| *t);
+        let is_scraped = points.windows(2).any(|pair| pair[1].0.saturating_sub(pair[0].0) <= LOOKBACK_MS);
+        let (timestamps, values) = points.into_iter().unzip();
+        let samples = Columns { timestamps, values, ..Columns::default() };
+        if is_scraped && each(Series { labels, samples }).is_break() {
+            return;
+        }
     }
 }
 

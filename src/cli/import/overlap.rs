@@ -20,7 +20,7 @@ use crate::cli::columns::printable;
 use crate::cli::query::time::seconds;
 use crate::cli::server::{RetryingClient, without_passwords};
 use crate::model::labels::Quoted;
-use crate::model::time::{DAY_MS, format_timestamp};
+use crate::model::time::{DAY_MS, HOUR_MS, format_timestamp};
 use crate::model::{Labels, TimeRange};
 use crate::transfer::Series;
 use crate::transfer::tsdb::Subset;
@@ -47,26 +47,73 @@ struct StoredSeries {
     values: Vec<(f64, String)>,
 }
 
+impl StoredSeries {
+    fn times(&self) -> impl Iterator<Item = i64> {
+        self.values.iter().map(|point| (point.0 * 1e3).round() as i64)
+    }
+
+    /// `times` ascend.
+    fn has_all(&self, labels: &Labels, times: &[i64]) -> bool {
+        let mut own = self.times();
+        Labels::from_pairs(&self.metric) == *labels && times.iter().all(|t| own.any(|stored| stored == *t))
+    }
+}
+
 /// `sources` include those that are done. If it cannot tell, as with a token that may not query, it only warns.
-pub(super) fn check(client: &RetryingClient<'_>, sources: Vec<&dyn ImportSource>) -> anyhow::Result<()> {
-    match find(client, sources) {
-        Ok(None) => {}
-        Ok(Some((end_ms, stored))) => bail!(
+pub(super) fn check(client: &RetryingClient<'_>, mut sources: Vec<&dyn ImportSource>) -> anyhow::Result<()> {
+    let newest_ms = sources.iter().map(|source| source.newest_ms()).filter(|ms| *ms < i64::MAX).max();
+    sources.retain(|source| newest_ms.is_none_or(|ms| source.newest_ms() >= ms.saturating_sub(MAX_SPAN_MS)));
+    sources.sort_by_key(|source| Reverse(source.newest_ms()));
+    let mut found: Vec<(i64, Labels)> = Vec::new();
+    if let Err(e) = find_all(client, &sources, &mut found) {
+        let reason = without_passwords(&format!("{e:#}"));
+        eprintln!("warning: cannot tell whether the import needs --end, or which: {}", printable(&reason));
+    }
+    if let Some((end_ms, stored)) = found.into_iter().min() {
+        bail!(
             "the tenant has other samples of the same targets, such as {stored}, so sums would count both. Import only \
              the time before with --end {} or all with --allow-overlap. If Prometheus has sent them, give its external \
              labels with --label",
             format_timestamp(end_ms)
-        ),
-        Err(e) => {
-            let reason = without_passwords(&format!("{e:#}"));
-            eprintln!("warning: cannot tell whether the import needs --end: {}", printable(&reason));
+        );
+    }
+    Ok(())
+}
+
+/// Takes the newest source first. A block in a bucket costs a second download. So of each Prometheus, it compares only
+/// the last period in which the tenant has targets too, and goes back from there for as long as they overlap.
+fn find_all(
+    client: &RetryingClient<'_>,
+    sources: &[&dyn ImportSource],
+    found: &mut Vec<(i64, Labels)>,
+) -> anyhow::Result<()> {
+    let local = Vec::from_iter(sources.iter().copied().filter(|source| source.remote_block().is_none()));
+    found.extend(find(client, &local)?);
+    // By external labels: the time before which blocks are not compared.
+    let mut floors: BTreeMap<Labels, i64> = BTreeMap::new();
+    for source in sources {
+        let Some((labels, range)) = source.remote_block() else { continue };
+        if floors.get(&labels).is_some_and(|floor| range.end < *floor) || !has_targets(client, range)? {
+            continue;
+        }
+        let floor = floors.entry(labels).or_insert(range.start.min(range.end.saturating_sub(HOUR_MS)));
+        eprintln!("downloading block {} to look for an overlap", printable(&source.name()));
+        if let Some(overlap) = find(client, std::slice::from_ref(source))? {
+            *floor = range.start.saturating_sub(HOUR_MS).min(*floor);
+            found.push(overlap);
         }
     }
     Ok(())
 }
 
+fn has_targets(client: &RetryingClient<'_>, range: TimeRange) -> anyhow::Result<bool> {
+    let (start, end) = (seconds(range.start), seconds(range.end));
+    let path = format!("label/__name__/values?match%5B%5D=up&start={start}&end={end}&track=false");
+    Ok(!client.data::<Vec<String>>(Method::GET, &path)?.is_empty())
+}
+
 /// Returns the time for `--end`, and the stored series that overlaps first.
-fn find(client: &RetryingClient<'_>, sources: Vec<&dyn ImportSource>) -> anyhow::Result<Option<(i64, Labels)>> {
+fn find(client: &RetryingClient<'_>, sources: &[&dyn ImportSource]) -> anyhow::Result<Option<(i64, Labels)>> {
     let mut found: Vec<(i64, Labels)> = Vec::new();
     for mut probe in probes(sources)? {
         probe.times.sort_unstable();
@@ -77,15 +124,12 @@ fn find(client: &RetryingClient<'_>, sources: Vec<&dyn ImportSource>) -> anyhow:
 }
 
 /// Takes of each job the target with the most samples, as seen from the newest source on.
-fn probes(mut sources: Vec<&dyn ImportSource>) -> anyhow::Result<Vec<Probe>> {
+fn probes(sources: &[&dyn ImportSource]) -> anyhow::Result<Vec<Probe>> {
     let takes = |labels: &Labels| labels.metric() == "up" && labels.has("job") && labels.has("instance");
     let subset = Subset { takes: Some(&takes), ..Subset::default() };
     // Each with the number of the source that chose it.
     let mut by_job: BTreeMap<String, (usize, Probe)> = BTreeMap::new();
-    sources.sort_by_key(|source| Reverse(source.newest_ms()));
-    let newest_ms = sources.iter().map(|source| source.newest_ms()).find(|ms| *ms < i64::MAX).unwrap_or(i64::MIN);
-    sources.retain(|source| source.newest_ms() >= newest_ms.saturating_sub(MAX_SPAN_MS));
-    for (number, source) in sources.into_iter().enumerate() {
+    for (number, source) in sources.iter().enumerate() {
         source.peek(&subset, TimeRange::all(), &mut |Series { labels, samples }| {
             let (job, has_room) = (labels.get("job").to_owned(), by_job.len() < MAX_PROBES);
             let new = Probe { labels, times: samples.timestamps };
@@ -116,10 +160,13 @@ impl Probe {
             let form = Serializer::new(String::new()).append_pair("query", &query).finish();
             let stored: Matrix =
                 client.data(Method::GET, &format!("query?{form}&time={}&track=false", seconds(last)))?;
+            // Then the import adds nothing, as with the tenant's own export.
+            if stored.result.iter().any(|series| series.has_all(&self.labels, week)) {
+                continue;
+            }
             let overlaps = stored.result.iter().filter_map(|series| {
                 let labels = Labels::from_pairs(&series.metric);
-                let mut times = series.values.iter().map(|point| (point.0 * 1e3).round() as i64);
-                let t = times.find(|t| self.is_doubled_by(&labels, *t, interval_ms))?;
+                let t = series.times().find(|t| self.is_doubled_by(&labels, *t, interval_ms))?;
                 // Other targets may have had their first scrape up to an interval earlier.
                 Some((t - interval_ms, labels))
             });

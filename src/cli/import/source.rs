@@ -36,7 +36,13 @@ pub(super) trait ImportSource {
         false
     }
 
-    /// Reads a few series ahead of the import, which reports any damage. Only local blocks and heads can.
+    /// The external labels and the range of a block that [`Self::peek`] has to download.
+    fn remote_block(&self) -> Option<(Labels, TimeRange)> {
+        None
+    }
+
+    /// Reads a few series ahead of the import, which reports any damage. Only raw blocks, heads and files can.
+    /// A file may give a series in several parts.
     fn peek(&self, _subset: &Subset<'_>, _range: TimeRange, _each: &mut EachSeries<'_>) -> anyhow::Result<()> {
         Ok(())
     }

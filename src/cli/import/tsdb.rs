@@ -375,12 +375,16 @@ impl ImportSource for BlockSource<'_> {
     }
 
     fn peek(&self, subset: &Subset<'_>, range: TimeRange, each: &mut EachSeries<'_>) -> anyhow::Result<()> {
-        // A block in a bucket would have to be downloaded twice.
-        if let Location::Local(dir) = &*self.location {
-            TsdbBlock::open_subset(&dir.join(&self.directory), &self.labels, &self.defaults, subset)?
-                .read(range, each)?;
+        let (dir, _download) = self.fetch(&mut |_| ())?;
+        let block = TsdbBlock::open_subset(&dir, &self.labels, &self.defaults, subset)?;
+        for part in self.ranges.iter().filter_map(|own| own.intersection(range)) {
+            block.read(part, each)?;
         }
         Ok(())
+    }
+
+    fn remote_block(&self) -> Option<(Labels, TimeRange)> {
+        matches!(&*self.location, Location::Remote { .. }).then(|| (self.labels.clone(), self.meta.range))
     }
 
     fn is_gone(&self) -> bool {
