@@ -46,6 +46,7 @@ import { parseDuration } from './time.js';
  * @property {string} [contentType]
  * @property {string} [tenant] instead of the tenant of the URL; empty for none
  * @property {AbortSignal} [signal]
+ * @property {Set<string>} [warnings] `call` and `search` add those of the answer
  */
 
 /** The most rows that the node sends at once. */
@@ -134,7 +135,9 @@ export async function request(path, params = {}, options = {}) {
 
 /** The `data` of an answer. @param {string} path @param {Params} [params] @param {CallOptions} [options] */
 export async function call(path, params, options) {
-  return (await (await request(path, params, options)).json()).data;
+  const { data, warnings = [] } = await (await request(path, params, options)).json();
+  for (const warning of warnings) options?.warnings?.add(warning);
+  return data;
 }
 
 /** Calls a route of one tenant for each. @param {string} path @param {Params} params @param {AbortSignal} signal */
@@ -179,6 +182,7 @@ export async function search(kind, params, options) {
   const lines = text.split('\n').filter(Boolean).map((line) => JSON.parse(line));
   const trailer = lines.at(-1);
   if (trailer?.status !== 'success') throw new ApiError(trailer?.error ?? 'The search ended early. Try again.');
+  for (const warning of trailer.warnings ?? []) options?.warnings?.add(warning);
   return { results: lines.flatMap((line) => line.results ?? []), trailer };
 }
 

@@ -31,8 +31,8 @@ export const SCREENS = [
     name: 'jobs', title: 'Jobs', section: 'Ask', icon: 'grid', key: 'j', tab: true, federated: true,
     files: ['jobs/jobs.js', 'jobs/jobs.css', 'parts/params.js'],
     later: [
-      'jobs/grid.js', 'jobs/plans.js', 'jobs/tile.js', 'jobs/ranking.js', 'jobs/change.js', 'parts/range.js',
-      ...RANGE_QUERIES, ...GRAPHS,
+      'jobs/grid.js', 'jobs/plans.js', 'jobs/tile.js', 'jobs/ranking.js', 'jobs/comparison.js', 'jobs/change.js',
+      'parts/range.js', ...RANGE_QUERIES, ...GRAPHS,
     ],
   },
   {

@@ -8,20 +8,19 @@
 
 import { Fragment, h, useLayoutEffect, useState } from '../vendor/libs.js';
 import { call, effectiveTenant, search, useLoad } from '../core/api.js';
-import { formatCount, formatNumber, toSentence } from '../core/format.js';
+import { formatCount, formatNumber } from '../core/format.js';
 import { formatMatcher, selector } from '../core/promql.js';
 import {
   currentRange, DEFAULT_FROM, href, hrefWith, isPhone, now, param, params, rangeParams, setParams, zone,
 } from '../core/state.js';
 import { parseTime, roundStep, toDuration } from '../core/time.js';
 import { allowedRange } from '../graph/data.js';
-import { Empty, loaded, Notice, Sign, When } from '../parts/content.js';
+import { Empty, loaded, Notice, Sign, warningNotice } from '../parts/content.js';
 import { Button, CopyButton, Items, MatcherField, Popover, TextField } from '../parts/controls.js';
 import { matchers, offset, Pages, seriesMatchers } from '../parts/params.js';
 import { RangePicker, refreshes, RefreshMenu } from '../parts/range.js';
-import { CLEAR_CHANGE } from './change.js';
-import { plansOf } from './plans.js';
-import { findChanges, SECONDS_AFTER } from './ranking.js';
+import { labelMatchers, plansOf } from './plans.js';
+import { Ranking, SECONDS_AFTER } from './ranking.js';
 import { STEPS, Tile } from './tile.js';
 
 /**
@@ -41,7 +40,7 @@ const STATES = /** @type {const} */ ({ down: 'critical', up: 'well', unknown: 'u
 /** The targets with their state at the end. @param {{start: number, end: number}} times @param {AbortSignal} signal */
 async function loadTargets(times, signal) {
   const others = params('match');
-  const query = `min by (instance) (${selector('up', matchers())})`;
+  const query = `min by (instance) (${selector('up', labelMatchers(matchers()))})`;
   /** @type {[string[], {result: import('./jobs.js').Row[]}]} */
   const [names, { result }] = await Promise.all([
     call('label/instance/values', { 'match[]': selector('', seriesMatchers()), ...times, track: 'false' }, { signal }),
@@ -71,7 +70,7 @@ async function loadContents(signal) {
   const plan = (/** @type {number} */ window) => plansOf(results, scope, toDuration(window), targets.length <= 1);
   return {
     range, scope, targets, at, isCut: Boolean(trailer.has_more), outlines: at === undefined ? [] : plan(RATE_SECONDS),
-    plans: plan(Math.max(RATE_SECONDS, roundStep(range.to - range.from, STEPS))),
+    plans: plan(Math.max(RATE_SECONDS, roundStep(range.to - range.from, STEPS))), warnings: trailer.warnings,
   };
 }
 
@@ -113,12 +112,16 @@ function Heading({ scope, targets, range }) {
     h(CopyButton, { kind: 'link', class: 'wide', text: link }, 'Copy link'));
 }
 
-/** @param {Contents & {findings?: Map<string, import('./ranking.js').Finding>}} props */
-function Tiles({ plans, range, at, findings }) {
+/** Those that have all words of the search. @param {import('./plans.js').Plan[]} plans */
+function searched(plans) {
   const words = param('search').toLowerCase().split(/\s+/);
+  return plans.filter(({ title, help = '' }) => words.every((word) => `${title} ${help}`.toLowerCase().includes(word)));
+}
+
+/** @param {Contents & {findings?: import('./ranking.js').Findings}} props */
+function Tiles({ plans, range, at, findings }) {
   const score = (/** @type {import('./plans.js').Plan} */ { title }) => findings?.get(title)?.score ?? 0;
-  const found = plans.filter(({ title, help = '' }) =>
-    words.every((word) => `${title} ${help}`.toLowerCase().includes(word))).sort((a, b) => score(b) - score(a));
+  const found = searched(plans).sort((a, b) => score(b) - score(a));
   if (found.length === 0) {
     return h(Empty, { title: 'No metric matches in this range' },
       h('p', null, 'Remove a word or a matcher, or choose a longer range.'));
@@ -126,42 +129,22 @@ function Tiles({ plans, range, at, findings }) {
   const bands = at === undefined ? [] : [{ from: at, to: at + SECONDS_AFTER }];
   return h(Fragment, null,
     h('div', { class: 'tiles' }, found.slice(offset(), offset() + PAGE_GRAPHS).map((plan) =>
-      h(Tile, { key: plan.title, plan, range, bands, finding: findings?.get(plan.title) }))),
+      h(Tile, { key: plan.title, plan, range, bands, findings }))),
     h(Pages, { total: found.length, size: PAGE_GRAPHS }));
-}
-
-/** @param {Contents & {at: number}} contents */
-function Changes(contents) {
-  const { outlines, at } = contents;
-  const [done, setDone] = useState(0);
-  const load = useLoad((signal) => findChanges(outlines, at, setDone, signal), [at]);
-  const clear = [...load.data?.findings.values() ?? []].filter(({ score }) => score >= CLEAR_CHANGE).length;
-  const [total, when] = [formatCount(outlines.length, 'graph'), h(When, { time: at })];
-  const outcome = load.data?.hasPast
-    ? [`${formatNumber(clear)} of ${total} changed clearly around `, when, '. The largest change comes first. ']
-    : ['There is nothing from before ', when, ' to compare with. '];
-  return h(Fragment, null,
-    h(Notice, { level: 'info' }, h('b', null, 'What else changed? '),
-      load.loading ? `Compared ${formatNumber(done)} of ${total}. ` : load.data && outcome,
-      h('a', { href: hrefWith({ at: null, offset: null }) }, 'Order by name')),
-    loaded(load, ({ findings, failed }) => [
-      failed[0]?.error && h(Notice, { level: 'warning' }, h('details', null,
-        h('summary', null, `${formatCount(failed.length, 'graph')} could not be compared. Try a single target.`),
-        `${failed.map(({ title }) => title).join(', ')}: ${toSentence(failed[0].error.message)}`)),
-      h(Tiles, { ...contents, findings }),
-    ]));
 }
 
 function Graphs() {
   const load = useLoad(loadContents, [param('from'), param('to'), refreshes.value]);
   useLayoutEffect(() => { scrollTo(0, 0); }, [offset()]);
   return loaded(load, (contents) => {
-    const { range, at, isCut, plans } = contents;
+    const { range, at, isCut, outlines, warnings } = contents;
     return [
       h(Heading, contents),
       range.limit && h(Notice, { level: 'warning' }, `The graphs cover only ${range.limit}.`),
       isCut && h(Notice, { level: 'warning' }, `Only ${formatNumber(MAX_METRICS)} metrics are listed. Add a matcher.`),
-      at === undefined || plans.length === 0 ? h(Tiles, contents) : h(Changes, { ...contents, at }),
+      warningNotice(warnings),
+      at === undefined ? h(Tiles, contents)
+        : h(Ranking, { plans: searched(outlines), at, show: (findings) => h(Tiles, { ...contents, findings }) }),
     ];
   });
 }

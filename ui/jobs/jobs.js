@@ -6,13 +6,13 @@
  * *Not here:* the graphs (grid.js); the scrapes of this cluster (targets/).
  */
 
-import { Fragment, h } from '../vendor/libs.js';
+import { Fragment, h, useEffect, useState } from '../vendor/libs.js';
 import { call, loadTimeLimits, maySee, useLoad } from '../core/api.js';
 import { formatCount, formatNumber } from '../core/format.js';
 import { formatMatcher } from '../core/promql.js';
 import { href, hrefWith, minute, now, param, params, setParams } from '../core/state.js';
 import {
-  Empty, Failure, lazy, Notice, RemoteWrite, RowLink, severityLevel, Sign, useSteadyList,
+  Empty, Failure, lazy, Notice, RemoteWrite, RowLink, severityLevel, Sign, useSteadyList, warningNotice,
 } from '../parts/content.js';
 import { SearchField } from '../parts/controls.js';
 import { offset, Pages } from '../parts/params.js';
@@ -33,12 +33,18 @@ const OWN_JOB = 'metrolith';
 const PAGE_JOBS = 60;
 const SLOTS = 30;
 const SLOT_SECONDS = 120;
+/** The list waits this long for the last hour, which may add jobs and so move the others. */
+const PAST_WAIT_MS = 2000;
 const SEVERITIES = /** @type {const} */ (['critical', 'warning', 'info']);
 
-/** @param {AbortSignal} signal @returns {Promise<Row[][]>} */
-function loadPresent(signal) {
+/** @param {AbortSignal} signal */
+async function loadPresent(signal) {
   const queries = ['count_values by (job) ("up", up)', 'count by (job, severity) (ALERTS{alertstate="firing"})'];
-  return Promise.all(queries.map(async (query) => (await call('query', { query, track: 'false' }, { signal })).result));
+  const warnings = new Set();
+  /** @type {Row[][]} */
+  const rows = await Promise.all(queries.map(async (query) =>
+    (await call('query', { query, track: 'false' }, { signal, warnings })).result));
+  return { rows, warnings };
 }
 
 /** @param {AbortSignal} signal @returns {Promise<{names: string[], rows: Row[], end: number}>} */
@@ -123,8 +129,15 @@ function NoJobs() {
 
 function Jobs() {
   const present = useLoad(loadPresent, [], { live: 'poll' });
-  const past = useLoad(loadPast, [minute.value], { keepsData: true });
-  const all = present.data && (past.data ?? past.error) && toJobs(present.data, past.data);
+  const past = useLoad(loadPast, []);
+  const [hasWaited, setWaited] = useState(false);
+  useEffect(() => {
+    const timer = setTimeout(setWaited, PAST_WAIT_MS, true);
+    return () => clearTimeout(timer);
+  }, []);
+  // Aborting the running call would starve it on a busy node.
+  useEffect(() => { if (!past.loading) past.reload(); }, [minute.value]);
+  const all = present.data && (past.key || hasWaited) ? toJobs(present.data.rows, past.data) : undefined;
   const found = all?.filter(({ name }) => name.toLowerCase().includes(param('search').trim().toLowerCase()));
   const list = useSteadyList({ ...present, data: found, key: param('search') }, (jobs) => jobs.map(({ name }) => name),
     (jobs) => h('div', { class: 'stack' },
@@ -134,13 +147,14 @@ function Jobs() {
         'Open a job to see its graphs. The bars cover the last hour; tall ones mark failed scrapes.'),
       h(Pages, { total: jobs.length, size: PAGE_JOBS }),
       past.data && all?.every(({ name }) => name === OWN_JOB) ? h(NoJobs, null)
-        : jobs.length === 0 && h(Empty, { title: 'No job matches' })));
+        : past.key && jobs.length === 0 && h(Empty, { title: 'No job matches' })));
   const onInput = (/** @type {string} */ search) => setParams({ search, offset: null });
   return h(Fragment, null,
     param('at') && h(Notice, { level: 'info' }, 'Choose the job in which to look for changes.'),
     h('div', { class: 'bar' }, h(SearchField, { label: 'Search jobs', value: param('search'), onInput })),
     past.error && !present.error && h(Failure, { error: past.error, onRetry: past.reload }, 'Jobs may be missing.'),
-    list);
+    warningNotice(present.data?.warnings), list,
+    all && !past.key && h('p', { class: 'muted', role: 'status' }, 'The last hour is loading. Jobs may be missing.'));
 }
 
 export function Screen() {

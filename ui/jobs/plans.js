@@ -3,7 +3,7 @@
  *
  * *Invariants:* pure; every selector has the grid's matchers; every query aggregates, so its answer stays small
  * however many series a job has.
- * *Not here:* running the queries (tile.js, grid.js).
+ * *Not here:* running the queries (tile.js, comparison.js).
  */
 
 import { baseUnit, kindOf } from '../core/meaning.js';
@@ -11,7 +11,7 @@ import { labelName, selector } from '../core/promql.js';
 
 /**
  * @typedef {import('../core/promql.js').Matcher} Matcher
- * @typedef {{name: string, type?: string, help?: string, unit?: string}} Metric
+ * @typedef {{name: string, type?: string, types_differ?: boolean, help?: string, unit?: string}} Metric
  * @typedef {{matchers: Matcher[], window: string, names: Set<string>}} Scope `window` is the range of `rate`
  * @typedef {object} Plan
  * @property {string} title unique in its grid
@@ -24,14 +24,31 @@ import { labelName, selector } from '../core/promql.js';
  * @property {Plan} [native] replaces it if the samples turn out to be native histograms
  */
 
+/** The node exporter gives these no type. */
+const KERNEL_COUNTERS = /^node_(vmstat_(pg|pswp|oom)|netstat_(?!.*_(CurrEstab|Forwarding|DefaultTTL|MaxConn|Rto)))/;
+
+/** A selector cannot name its metric twice. @param {Matcher[]} matchers */
+export function labelMatchers(matchers) {
+  return matchers.filter(({ name }) => name !== '__name__');
+}
+
+/** The type in the metadata, or else the one that the names suggest. @param {Metric} metric @param {Scope} scope */
+function typeOf({ name, type = 'unknown', types_differ: isDisputed }, { names }) {
+  if (type !== 'unknown' && !isDisputed) return type;
+  if (names.has(`${name}_count`) && names.has(`${name}_sum`)) {
+    return names.has(`${name}_bucket`) ? 'histogram' : 'summary';
+  }
+  return KERNEL_COUNTERS.test(name) ? 'counter' : 'unknown';
+}
+
 /** @param {string} operator @param {string[]} labels @param {string} operand */
 function aggregate(operator, labels, operand) {
   return `${operator}${labels.length > 0 ? ` by (${labels.map(labelName).join(', ')}) ` : ''}(${operand})`;
 }
 
 /** @param {Metric} metric @param {Scope} scope @returns {Plan} */
-function metricPlan(metric, scope) {
-  const [{ name, help, type = 'unknown' }, { matchers, window, names }] = [metric, scope];
+function metricPlan(metric, scope, type = typeOf(metric, scope)) {
+  const [{ name, help }, { matchers, window, names }] = [metric, scope];
   const [series, kind] = [selector(name, matchers), kindOf(name, type)];
   const base = baseUnit(name, new Map([[name, metric.unit ?? '']]));
   /** @type {(caption: string, unit: Plan['unit'], query: Plan['query']) => Plan} */
@@ -52,10 +69,10 @@ function metricPlan(metric, scope) {
   if (base === 'timestamp') {
     return plan('Time since the latest', 'seconds', (by) => `time() - ${aggregate('max', by, `${series} > 0`)}`);
   }
-  const native = type === 'unknown' ? metricPlan({ ...metric, type: 'histogram' }, scope) : undefined;
-  if (type === 'summary' || (type === 'unknown' && names.has(count) && names.has(`${name}_sum`))) {
-    return { ...plan('Highest of each quantile', base, (by) => aggregate('max', ['quantile', ...by], series)), native };
+  if (type === 'summary') {
+    return plan('Highest of each quantile', base, (by) => aggregate('max', ['quantile', ...by], series));
   }
+  const native = type === 'unknown' ? metricPlan(metric, scope, 'histogram') : undefined;
   return { ...plan('Mean', base, (by) => aggregate('avg', by, series)), native };
 }
 
@@ -96,7 +113,7 @@ function hostPlans({ matchers, window, names }, isOneHost) {
  * @param {Metric[]} metrics @param {Matcher[]} matchers @param {string} window @param {boolean} isOneHost
  */
 export function plansOf(metrics, matchers, window, isOneHost) {
-  const scope = { matchers, window, names: new Set(metrics.map(({ name }) => name)) };
+  const scope = { matchers: labelMatchers(matchers), window, names: new Set(metrics.map(({ name }) => name)) };
   const isCreationTime = (/** @type {string} */ name) => name.endsWith('_created')
     && ['_total', '_count'].some((suffix) => scope.names.has(name.replace(/_created$/, suffix)));
   const rank = (/** @type {Metric} */ { name }) =>

@@ -1,87 +1,95 @@
 /**
- * "What else changed?": reads a coarse outline of all graphs of a grid around a moment, and scores it.
+ * "What else changed?": runs the comparison of a grid, and says how far it got.
  *
- * *Invariants:* one query runs at a time, since this is used while something is wrong; a graph that could not be
- * compared is reported, and never passes for unchanged.
- * *Not here:* the score (change.js).
+ * *Invariants:* a graph that was not compared never passes for unchanged; the node's warnings and a short time before
+ * or after the moment are named; graphs do not move while the comparison runs.
+ * *Not here:* the queries (comparison.js), the graphs (grid.js).
  */
 
-import { ApiError, call } from '../core/api.js';
-import { parseValue } from '../core/format.js';
-import { now } from '../core/state.js';
+import { Fragment, h, useMemo, useState } from '../vendor/libs.js';
+import { ApiError, call, useLoad } from '../core/api.js';
+import { formatCount, formatDuration, formatNumber, toSentence } from '../core/format.js';
+import { hrefWith, now } from '../core/state.js';
 import { allowedRange } from '../graph/data.js';
-import { changeOf } from './change.js';
+import { errorText, Notice, warningNotice, When } from '../parts/content.js';
+import { Button } from '../parts/controls.js';
+import { CLEAR_CHANGE } from './change.js';
+import { Comparison } from './comparison.js';
 
 /**
  * @typedef {import('./plans.js').Plan} Plan
- * @typedef {import('./change.js').Change & {labels: import('../core/promql.js').Labels}} Finding
- *   `labels` name the line that changed most, if there are several
- * @typedef {{title: string, series: import('../graph/matrix.js').ApiSeries[], error?: Error}} Outline
+ * @typedef {Map<string, import('./comparison.js').Finding>} Findings
+ * @typedef {{plans: Plan[], at: number, show: (findings: Findings) => import('../parts/controls.js').Children}} Props
  */
 
 const SECONDS_BEFORE = 2700;
 export const SECONDS_AFTER = 600;
 const STEP_SECONDS = 60;
-const GRAPHS_PER_QUERY = 25;
-/** Their values are compared one by one: the sum of all requests stays the same when they begin to fail. */
-const OUTCOMES = [
-  'code', 'status', 'status_code', 'http_response_status_code', 'grpc_code', 'result', 'outcome', 'reason', 'phase',
-  'state', 'mode',
-];
+const MAX_NAMED_FAILURES = 20;
 
-/**
- * A query that exceeds a limit is halved until the graph that is too large stands alone.
- * @param {Plan[]} plans @param {{start: number, end: number}} times @param {AbortSignal} signal
- * @returns {Promise<Outline[]>}
- */
-async function loadOutlines(plans, times, signal) {
-  const query = plans.map((plan, index) => `label_replace(${plan.query(OUTCOMES)}, "graph", "${index}", "", "")`);
-  /** @type {Outline['series']} */
-  let result;
-  try {
-    const params = { query: query.join(' or '), ...times, step: STEP_SECONDS, track: 'false' };
-    ({ result } = await call('query_range', params, { method: 'POST', signal }));
-  } catch (error) {
-    if (!(error instanceof ApiError && error.status === 422)) throw error;
-    if (plans.length === 1) return [{ title: plans[0].title, series: [], error }];
-    const first = await loadOutlines(plans.slice(0, plans.length / 2), times, signal);
-    return [...first, ...await loadOutlines(plans.slice(plans.length / 2), times, signal)];
-  }
-  const outlines = [];
-  for (const [index, { title, native }] of plans.entries()) {
-    const series = result.filter(({ metric }) => metric.graph === String(index));
-    const isNative = native && series.some(({ histograms }) => histograms);
-    outlines.push(...isNative ? await loadOutlines([native], times, signal) : [{ title, series }]);
-  }
-  return outlines;
+/** The scores change only when a run ends, fails or is stopped. @param {Plan[]} plans @param {number} at */
+function useComparison(plans, at) {
+  const [comparison] = useState(() => new Comparison());
+  const [warnings] = useState(() => new Set());
+  const [end] = useState(() => Math.floor(Math.min(now(), at + SECONDS_AFTER)));
+  const [, showProgress] = useState(0);
+  const moment = Math.min(at, end);
+  const load = useLoad(async (signal) => {
+    const { from } = await allowedRange({ from: moment - SECONDS_BEFORE, to: end }, signal);
+    // The steps are counted from the end, so that an alert of the last seconds has one.
+    const start = end - Math.floor((end - from) / STEP_SECONDS) * STEP_SECONDS;
+    await comparison.read(plans, (query) => {
+      showProgress(comparison.outlines.size);
+      const params = { query, start, end, step: STEP_SECONDS, track: 'false' };
+      return call('query_range', params, { method: 'POST', signal, warnings })
+        .then(({ result }) => result, (error) => (error instanceof ApiError ? error : Promise.reject(error)));
+    });
+  }, plans.map(({ title }) => title), { delayMs: 250 });
+  const { findings, from } = useMemo(() => comparison.score(moment, end), [load.key, load.loadedAt, load.error]);
+  return { load, comparison, warnings, findings, before: moment - from, after: end - moment };
 }
 
-/**
- * The largest change of each graph, by title.
- * @param {Plan[]} plans @param {number} at @param {(done: number) => void} onProgress @param {AbortSignal} signal
- */
-export async function findChanges(plans, at, onProgress, signal) {
-  const end = Math.floor(Math.min(now(), at + SECONDS_AFTER));
-  const { from } = await allowedRange({ from: Math.min(at, end) - SECONDS_BEFORE, to: end }, signal);
-  // The steps are counted from the end, so that an alert of the last seconds has one.
-  const start = end - Math.floor((end - from) / STEP_SECONDS) * STEP_SECONDS;
-  const outlines = [];
-  for (let done = 0; done < plans.length; done += GRAPHS_PER_QUERY) {
-    onProgress(done);
-    outlines.push(...await loadOutlines(plans.slice(done, done + GRAPHS_PER_QUERY), { start, end }, signal));
-  }
-  // A young job has a shorter past.
-  const first = outlines.flatMap(({ series }) => series)
-    .reduce((time, { values }) => Math.min(time, values?.[0][0] ?? end), end);
-  const times = { from: first, at: Math.min(at, end), to: end };
-  /** @type {Map<string, Finding>} */
-  const findings = new Map();
-  for (const { title, series } of outlines) {
-    for (const { metric: { graph: _, ...labels }, values = [] } of series) {
-      const change = changeOf(values.map(([time, value]) => [time, parseValue(value)]), times);
-      if (change.score <= (findings.get(title)?.score ?? 0)) continue;
-      findings.set(title, { ...change, labels: series.length > 1 ? labels : {} });
-    }
-  }
-  return { findings, failed: outlines.filter(({ error }) => error), hasPast: first < times.at };
+/** @param {ReturnType<typeof useComparison> & {missing: Plan[]}} props */
+function Incomplete({ load: { error, reload }, comparison: { failures }, missing }) {
+  const reasons = missing.filter(({ title }) => failures.has(title)).slice(0, MAX_NAMED_FAILURES)
+    .map(({ title }) => h('p', null, `${title}: ${toSentence(failures.get(title)?.message ?? '')}`));
+  return h(Notice, { level: 'warning' },
+    h('b', null, `The order is incomplete: ${formatCount(missing.length, 'graph was', 'graphs were')} not compared. `),
+    error ? errorText(error, true) : 'Try a single target.', ' ',
+    h(Button, { kind: 'link', onClick: reload }, 'Compare the rest'),
+    !error && h('details', null, h('summary', null, 'Reasons'), reasons));
+}
+
+/** @param {Props & {onRestart: () => void}} props */
+function Attempt({ plans, at, show, onRestart }) {
+  const state = useComparison(plans, at);
+  const { load, comparison, warnings, findings, before, after } = state;
+  const missing = plans.filter(({ title }) => !(load.loading ? comparison.outlines : findings).has(title));
+  const done = plans.length - missing.length;
+  const clear = plans.filter(({ title }) => (findings.get(title)?.score ?? 0) >= CLEAR_CHANGE).length;
+  const when = h(When, { time: at });
+  const action = (/** @type {string} */ text, /** @type {() => void} */ onClick) =>
+    [h(Button, { kind: 'link', onClick }, text), ' · '];
+  const progress = [
+    `Compared ${formatNumber(done)} of ${formatCount(plans.length, 'graph')}. `, action('Stop here', load.stop),
+  ];
+  const outcome = before <= 0 ? ['There is nothing from before ', when, ' to compare with. '] : [
+    `${formatNumber(clear)} of ${formatCount(done, 'graph')} changed clearly around `, when,
+    '. The largest change comes first. ',
+    before < SECONDS_BEFORE / 2 && `The samples begin only ${formatDuration(before)} earlier, so this is uncertain. `,
+    after <= SECONDS_AFTER - STEP_SECONDS
+      && [`This covers only the first ${formatDuration(after)}. `, action('Compare again', onRestart)],
+  ];
+  return h(Fragment, null,
+    h(Notice, { level: 'info' }, h('b', null, 'What else changed? '), load.loading ? progress : done > 0 && outcome,
+      h('a', { href: hrefWith({ at: null, offset: null }) }, 'Order by name')),
+    !load.loading && missing.length > 0 && h(Incomplete, { ...state, missing }),
+    warningNotice([...warnings].map((warning) => `The order may be wrong: ${warning}`)),
+    load.key ? show(findings) : h('div', { class: 'skeleton' }));
+}
+
+/** @param {Props} props */
+export function Ranking(props) {
+  const [key, setKey] = useState(0);
+  return h(Attempt, { ...props, key, onRestart: () => setKey(key + 1) });
 }

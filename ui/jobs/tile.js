@@ -23,7 +23,8 @@ import { CLEAR_CHANGE } from './change.js';
 /**
  * @typedef {import('./plans.js').Plan} Plan
  * @typedef {import('../core/time.js').Range} Range
- * @typedef {import('./ranking.js').Finding} Finding
+ * @typedef {import('../graph/graph.js').Band} Band
+ * @typedef {import('./comparison.js').Finding} Finding
  */
 
 export const STEPS = 120;
@@ -118,9 +119,10 @@ function Legend({ lines, unit }) {
     line.present.at(-1) ? h('b', null, formatValue(line.last, unit)) : 'ended')));
 }
 
-/** @param {{plan: Plan, range: Range, bands?: import('../graph/graph.js').Band[], finding?: Finding}} props */
-export function Tile({ plan, range, bands, finding }) {
+/** @param {{plan: Plan, range: Range, bands?: Band[], findings?: Map<string, Finding>}} props */
+export function Tile({ plan, range, bands, findings }) {
   const { title, help } = plan;
+  const finding = findings?.get(title);
   const change = finding && finding.score >= CLEAR_CHANGE ? finding : undefined;
   const label = params('by').find((choice) => choice.startsWith(`${title}/`))?.slice(title.length + 1)
     ?? Object.keys(change?.labels ?? {}).find((name) => name !== 'quantile') ?? plan.by ?? '';
@@ -136,6 +138,7 @@ export function Tile({ plan, range, bands, finding }) {
         h('p', { class: 'muted small cut', title: help }, caption, help && ` · ${help}`)),
       h(Button, { kind: 'bare', icon: 'explore', label: `Open ${title} in Explore`, href: explore })),
     change && h('p', { class: 'tile-change small' }, describe(change, unit)),
+    findings && !finding && h('p', { class: 'warning small' }, 'Not compared'),
     seen && loaded(load, (data) => data && [
       h(Graph, {
         label: `Graph of ${title}`, range: data.range, grid: data.grid, lines: data.lines, unit, bands, height: 144,

@@ -11,7 +11,7 @@ import { formatBytes, formatCount, formatNumber } from '../core/format.js';
 import { escapeRegex, selector } from '../core/promql.js';
 import { DEFAULT_FROM, hrefWith, param, params, setParams } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
-import { Empty, Failure, loaded, RemoteWrite, RowLink, table, When } from '../parts/content.js';
+import { Empty, Failure, loaded, RemoteWrite, RowLink, table, warningNotice, When } from '../parts/content.js';
 import { classes, MatcherField, Menu } from '../parts/controls.js';
 import { Footnote, formatCost } from '../parts/figures.js';
 import { choice, offset, PAGE_SIZE, Pages, seriesMatchers } from '../parts/params.js';
@@ -43,6 +43,7 @@ async function findMetrics(text, type, sort, signal) {
     matchers,
     total: Number(trailer.total),
     queriedSince: secondsOf(trailer.queried_since),
+    warnings: trailer.warnings,
     isFiltered: Boolean(text || type || matchers.length > 0),
   };
 }
@@ -136,7 +137,7 @@ export function Screen() {
         onChange: ({ matchers, search }) => setParams({ match: matchers, search, offset: null }),
       }),
       h(Menu, { text: typeName(type), items }), h(RangePicker, { defaultFrom: DEFAULT_FROM }), h(RefreshMenu, null)),
-    load.data && h(LookbackNotice, load.data),
+    load.data && h(LookbackNotice, load.data), warningNotice(load.data?.warnings),
     h('div', { class: classes(opened && 'split') },
       h('div', { class: 'stack' }, loaded(load, (found) => h('div', { class: 'card' }, results(found, sort, opened)))),
       opened && h(MetricDetails, { name: opened, key: opened })));

@@ -18,6 +18,7 @@ import { Button, classes, CopyButton, download, Icon } from './controls.js';
 
 /** The mouse counts as gone once it has rested this long, so that a parked one hides no row. */
 const MOUSE_REST_MS = 5000;
+const SHOWN_WARNINGS = 3;
 
 /** The icon and the colour class of each level. */
 const SIGNS = /** @type {const} */ ({
@@ -171,6 +172,14 @@ export function Empty({ title, children }) {
 export function Notice({ level, children }) {
   return h('div', { class: `notice notice-${level}`, role: level === 'critical' ? 'alert' : 'status' },
     h(Sign, { level }), h('div', { class: 'grow' }, children));
+}
+
+/** The warnings of the node's answers, if there are any. @param {Iterable<string>} [warnings] */
+export function warningNotice(warnings = []) {
+  const lines = [...new Set(warnings)].map((warning) => h('p', null, toSentence(warning)));
+  const more = lines.splice(SHOWN_WARNINGS);
+  return lines.length > 0 && h(Notice, { level: 'warning' }, lines,
+    more.length > 0 && h('details', null, h('summary', null, `${formatNumber(more.length)} more`), more));
 }
 
 /** Counts down the seconds that the node asked to wait. @param {{error: ApiError}} props */

@@ -12,7 +12,7 @@ import { formatBytes, formatCount, formatNumber } from '../core/format.js';
 import { escapeRegex, selector } from '../core/promql.js';
 import { href, now, params, setParams, toggled } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
-import { Age, Empty, loaded, Notice, RowLink, table } from '../parts/content.js';
+import { Age, Empty, loaded, Notice, RowLink, table, warningNotice } from '../parts/content.js';
 import { Card, Footnote, formatCost } from '../parts/figures.js';
 import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
 import { DropRules, loadUndroppable, RecordingSteps } from '../parts/advice.js';
@@ -45,8 +45,8 @@ async function loadUnused(signal) {
     const unread = results.find((metric) => metric.name === name)?.unread_labels;
     const series = unread ? unread.series - unread.series_left : 0;
     return series > 0 ? [{ name, bytes, saved: bytes * series / unread.series }] : [];
-  }).sort((a, b) => b.saved - a.saved).slice(0, MAX_PROOFS);
-  return { usage, rows: usage.rows.filter(({ name }) => isUnused(name)), since, reducible };
+  }).sort((a, b) => b.saved - a.saved);
+  return { usage, rows: usage.rows.filter(({ name }) => isUnused(name)), since, reducible, warnings: trailer.warnings };
 }
 
 /** @param {{rows: Row[]}} props */
@@ -88,7 +88,7 @@ async function loadProposals(metrics, signal) {
   const oldest = blocks.reduce((first, { minTime }) => Math.min(first, minTime / 1000), now() - WEEK);
   const rows = [];
   const withheld = [];
-  for (const { name, bytes } of metrics) {
+  for (const { name, bytes } of metrics.slice(0, MAX_PROOFS)) {
     signal.throwIfAborted();
     /** @type {import('../parts/advice.js').Proposal | {withheld: string}} */
     const proposal = await call('advice/labels', { metric: name }, { signal })
@@ -113,12 +113,14 @@ function UnreadLabels({ metrics }) {
         { title: approximately('Bytes', true), numeric: true, cell: ({ bytes }) => formatBytes(bytes) },
       ] }),
       withheld.map((text) => h(Footnote, null, text)))),
-    h(Footnote, null, 'Do not drop these labels by relabelling: that mixes series.'));
+    h(Footnote, null, 'Do not drop these labels by relabelling: that mixes series.',
+      metrics.length > MAX_PROOFS && ` The ${MAX_PROOFS} largest of ${metrics.length} candidates were examined.`));
 }
 
 export function UnusedView() {
   const load = useLoad(loadUnused, []);
-  return loaded(load, ({ usage, rows, since, reducible }) => h(Fragment, null,
+  return loaded(load, ({ usage, rows, since, reducible, warnings }) => h(Fragment, null,
+    warningNotice(warnings),
     h(Notice, { level: now() - since < RELIABLE_SECONDS ? 'warning' : 'info' },
       'The reads of all nodes are known for the last ', h(Age, { time: since }), '.'),
     h('div', { class: 'split' },

@@ -12,7 +12,7 @@ import { formatMatcher, selector } from '../core/promql.js';
 import { href, hrefWith, now, param, params, setParams } from '../core/state.js';
 import { formatDate, parseTime, toRfc3339 } from '../core/time.js';
 import { isOperator, useAction } from '../parts/actions.js';
-import { Empty, Failure, loaded, RowLink, table } from '../parts/content.js';
+import { Empty, Failure, loaded, RowLink, table, warningNotice } from '../parts/content.js';
 import { Button, Checkbox, download, MatcherField, SearchField } from '../parts/controls.js';
 import { Card, Figures, Footnote, formatCost, Meter } from '../parts/figures.js';
 import { Choice, choice, chosen, offset, PAGE_SIZE, Pages, seriesMatchers } from '../parts/params.js';
@@ -113,12 +113,13 @@ async function loadTable(view, signal) {
   const query = tableQuery(view);
   // Today is not over, so the week before ends at this time of day.
   const earlier = { start: query.start - WEEK, end: Math.min(query.end, now()) - WEEK, limit: MAX_ROWS };
+  const warnings = new Set();
   /** @type {[Usage, Usage | undefined]} */
   const [usage, before] = await Promise.all([
-    call(usagePath(view), { ...query, offset: offset(), limit: PAGE_SIZE }, { signal }),
+    call(usagePath(view), { ...query, offset: offset(), limit: PAGE_SIZE }, { signal, warnings }),
     view.compares ? call(usagePath(view), { ...query, ...earlier }, { signal }) : undefined,
   ]);
-  return { usage, before, view };
+  return { usage, before, view, warnings };
 }
 
 /** A row leads one level down: from a tenant or a label's value to its metrics. @param {View} view @param {Row} row */
@@ -177,8 +178,8 @@ function Breakdown({ view }) {
   const { sum, estimated } = load.data?.usage ?? {};
   const remark = sum && estimated && `${approximately(formatBytes(sum.bytes), estimated.bytes)} for `
     + approximately(formatCount(sum.samples, 'sample'), estimated.samples);
-  const failure = saving.error && h(Failure, { error: saving.error });
-  return h(Card, { title, remark, controls }, failure, loaded(load, (data) => data.usage.total === 0
+  const notices = [saving.error && h(Failure, { error: saving.error }), warningNotice(load.data?.warnings)];
+  return h(Card, { title, remark, controls }, notices, loaded(load, (data) => data.usage.total === 0
     ? h(Empty, { title: 'No samples in this period' }, h('p', null, 'Choose another day, or remove a matcher.'))
     : [usageTable(data), h(Pages, { total: data.usage.total }),
       h(Footnote, null, ['Bytes count bucket and heads; ≈ marks an estimate.', ...data.usage.notes].join(' '))]));

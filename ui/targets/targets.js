@@ -7,10 +7,10 @@
 
 import { Fragment, h } from '../vendor/libs.js';
 import { maySee, request, tenant, useLoad } from '../core/api.js';
-import { formatNumber, toSentence } from '../core/format.js';
+import { formatNumber } from '../core/format.js';
 import { selector } from '../core/promql.js';
 import { href, hrefWith, param, params, setParams } from '../core/state.js';
-import { Empty, Notice, RowLink, Snippet, table, useSteadyList } from '../parts/content.js';
+import { Empty, RowLink, Snippet, table, useSteadyList, warningNotice } from '../parts/content.js';
 import { classes, MatcherField, Menu, Segments } from '../parts/controls.js';
 import { Footnote } from '../parts/figures.js';
 import { choice, matchers, offset, PAGE_SIZE, Pages } from '../parts/params.js';
@@ -24,7 +24,6 @@ import { healthSign, lastScrape, nameOf, TargetDetails } from './details.js';
 
 const STATES = ['', 'down', 'unknown', 'up', 'dropped'];
 const SORTS = ['health', 'samples', 'duration'];
-const SHOWN_WARNINGS = 3;
 /** The discovered labels that say best what a dropped target is. */
 const TELLING_LABELS = /^__meta_(kubernetes_(namespace|(pod|service|node|ingress)_name)|consul_service|dns_name)$/;
 
@@ -114,14 +113,6 @@ function Filters({ pools, pool, state }) {
     h(Segments, { label: 'State', value: state, options, onChange: (next) => narrow({ state: next }) }));
 }
 
-/** @param {string[]} warnings */
-function warningNotice(warnings) {
-  const lines = warnings.map((warning) => h('p', null, toSentence(warning)));
-  const more = lines.splice(SHOWN_WARNINGS);
-  return lines.length > 0 && h(Notice, { level: 'warning' }, lines,
-    more.length > 0 && h('details', null, h('summary', null, `${formatNumber(more.length)} more`), more));
-}
-
 export function Screen() {
   const [pool, state, sort, opened] = [param('pool'), choice('state', STATES), choice('sort', SORTS), param('target')];
   const query = { pool, state, sort, opened, search: param('search').trim(), offset: offset(), limit: PAGE_SIZE };
@@ -138,7 +129,7 @@ export function Screen() {
   const isOpen = opened && (target || (load.data && !load.loading));
   return h(Fragment, null,
     h(Filters, { pools: load.data?.pools, pool, state }),
-    warningNotice(load.data?.warnings ?? []),
+    warningNotice(load.data?.warnings),
     h('div', { class: classes(opened && 'split') },
       h('div', { class: 'stack' }, list), isOpen && h(TargetDetails, { target, key: opened })));
 }

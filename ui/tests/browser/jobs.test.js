@@ -62,6 +62,7 @@ async function titles(page) {
 /** @param {Page} page */
 async function jobs(page) {
   await page.getByRole('list', { name: 'Jobs' }).waitFor();
+  await settled(page);
   return (await page.locator('.job').allInnerTexts()).map((text) => text.trim().replace(/\n+/g, ': '));
 }
 
@@ -150,7 +151,7 @@ pageTest('the alert of a rule that names no job asks for one', async (page) => {
   await page.getByRole('link', { name: 'What else changed?' }).click();
   assert.deepEqual(await jobs(page), ['mail: 1 target up: 1 alert']);
   await page.getByRole('link', { name: 'mail' }).click();
-  await page.getByText('0 of 1 graph changed clearly').waitFor();
+  await page.getByText(/0 of 1 graph changed clearly.*covers only the first/).waitFor();
 });
 
 pageTest('one click breaks a large job down, the link keeps that, and another opens Explore', async (page) => {
@@ -173,10 +174,46 @@ pageTest('one click breaks a large job down, the link keeps that, and another op
 pageTest('a comparison that exceeds a limit is divided, and names what is still too large', async (page) => {
   await node.write([steady('backlog', { job: 'workers', instance: 'one too many' }, 1)], 'limited');
   await page.goto(`jobs?t=limited&match=job="workers"&at=${ALERT_START}`);
-  await page.getByText('1 graph could not be compared').click();
+  await page.getByText('1 graph was not compared').waitFor();
+  await page.getByText('of 2 graphs changed clearly').waitFor();
+  await tile(page, 'backlog').getByText('Not compared').waitFor();
+  await page.getByText('Reasons').click();
   await page.getByText(/backlog: .*max_fetched_series_per_query/).waitFor();
   assert.equal((await titles(page))[0], 'leaders');
 }, { allow: [/status of 422/] });
+
+pageTest('a comparison that fails, is stopped or gets a warning says so, and goes on', async (page) => {
+  let queries = 0;
+  await page.route('**/query_range', async (route) => {
+    if (!route.request().postData()?.includes('label_replace')) return route.continue();
+    queries += 1;
+    if (queries === 2) return route.fulfill({ status: 503, json: { error: 'the bucket does not respond' } });
+    if (queries === 4) return page.getByRole('button', { name: 'Stop here' }).click();
+    if (queries !== 5) return route.continue();
+    return route.fulfill({ json: { ...await (await route.fetch()).json(), warnings: ['an import is running'] } });
+  });
+  await page.goto(`jobs?match=job="checkout"&match=__name__=~"(db|tax)_.*"&at=${ALERT_START}`);
+  await page.getByText(/103 graphs were not compared.*bucket does not respond/).waitFor();
+  await page.getByText('of 25 graphs changed clearly').waitFor();
+  await page.getByRole('button', { name: 'Compare the rest' }).click();
+  await page.getByText('78 graphs were not compared. Stopped.').waitFor();
+  assert.equal(await page.getByText('The order may be wrong').count(), 0);
+  await page.getByRole('button', { name: 'Compare the rest' }).click();
+  await page.getByText('of 128 graphs changed clearly').waitFor();
+  await page.getByText('The order may be wrong: an import is running').waitFor();
+  assert.equal(await page.getByText('not compared').count(), 0);
+}, { allow: [/status of 503/], viewport: PHONE });
+
+pageTest('the first screen shows warnings, and does not wait for a slow past', async (page) => {
+  await page.route('**/query_range?*', () => {});
+  await page.route('**/query?*', async (route) =>
+    route.fulfill({ json: { ...await (await route.fetch()).json(), warnings: ['the answer may be incomplete'] } }));
+  await page.goto(node.url);
+  for (const text of ['1 of 150 targets down', 'Jobs may be missing', 'the answer may be incomplete']) {
+    await page.getByText(text).waitFor();
+  }
+  await page.unrouteAll({ behavior: 'ignoreErrors' });
+});
 
 pageTest('a caller whom a gateway restricts gets its own jobs and graphs', async (page) => {
   await page.goto(node.url);

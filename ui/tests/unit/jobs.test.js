@@ -17,11 +17,24 @@ test('each metric gets the query and the unit of its type, or of its name', () =
     ['e_bytes_count', undefined, '/s', 'sum(rate(e_bytes_count[5m]))'],
     ['e_bytes_sum', undefined, 'bytes', 'sum(rate(e_bytes_sum[5m])) / sum(rate(e_bytes_count[5m]))'],
     ['f_start_time_seconds', 'gauge', 'seconds', 'time() - max(f_start_time_seconds > 0)'],
+    ['node_netstat_Tcp_CurrEstab', 'unknown', '', 'avg(node_netstat_Tcp_CurrEstab)'],
+    ['node_vmstat_oom_kill', 'unknown', '/s', 'sum(rate(node_vmstat_oom_kill[5m]))'],
     ['g_info', 'gauge', '', 'count(g_info)'],
   ];
   const metrics = [...cases, ['a_bytes_created'], ['ALERTS']].map(([name = '', type]) => ({ name, type }));
   assert.deepEqual(plansOf(metrics, [], '5m', true).map(({ unit, query }) => [unit, query([])]),
     cases.map((row) => row.slice(2)));
+});
+
+test('the names decide the type if the metadata is missing or disagrees', () => {
+  const metrics = ['h', 'h_bucket', 'h_count', 'h_sum'].map((name) => ({ name }));
+  const plans = plansOf([{ name: 'g', type: 'counter', types_differ: true }, ...metrics], [], '5m', true);
+  assert.deepEqual(plans.slice(0, 2).map(({ caption }) => caption), ['Mean', '99th percentile']);
+});
+
+test('a matcher of names stays out of the queries', () => {
+  const [{ query }] = plansOf([{ name: 'ab' }], [{ name: '__name__', op: '=~', value: 'a.*' }], '5m', true);
+  assert.equal(query([]), 'avg(ab)');
 });
 
 test('names that need quotes get them', () => {

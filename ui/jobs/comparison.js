@@ -1,0 +1,89 @@
+/**
+ * Reads a coarse outline of many graphs around a moment, and scores it.
+ *
+ * *Invariants:* one query runs at a time, since this is used while something is wrong; what was read survives a failure
+ * or a stop; only a graph that was read has a finding.
+ * *Not here:* the score (change.js); calls and texts (ranking.js).
+ */
+
+import { parseValue } from '../core/format.js';
+import { changeOf } from './change.js';
+
+/**
+ * @typedef {import('./plans.js').Plan} Plan
+ * @typedef {import('../graph/matrix.js').ApiSeries[]} Outline
+ * @typedef {import('./change.js').Change & {labels: import('../core/promql.js').Labels}} Finding
+ *   `labels` name the line that changed most, if there are several
+ * @typedef {(query: string) => Promise<Outline | Error & {status: number}>} Ask it throws only when it is stopped
+ */
+
+const GRAPHS_PER_QUERY = 25;
+/** The statuses of a query that is blocked or exceeds a limit. Others would meet the next query too. */
+const REFUSALS = [400, 413, 422];
+/** Their values are compared one by one: the sum of all requests stays the same when they begin to fail. */
+const OUTCOMES = [
+  'code', 'status', 'status_code', 'response_code', 'http_response_status_code', 'grpc_code', 'result', 'outcome',
+  'reason', 'phase', 'condition', 'level', 'state', 'mode',
+];
+
+export class Comparison {
+  /** By title. @type {Map<string, Outline>} */
+  outlines = new Map();
+  /** By title, the oldest first. @type {Map<string, Error>} */
+  failures = new Map();
+
+  /**
+   * Reads the graphs that are missing. Those that failed come last and alone, so that one which always times out does
+   * not hold up the others.
+   * @param {Plan[]} plans @param {Ask} ask
+   */
+  async read(plans, ask) {
+    const byTitle = new Map(plans.map((plan) => [plan.title, plan]));
+    const failed = [...this.failures.keys()].flatMap((title) => byTitle.get(title) ?? []);
+    const fresh = plans.filter(({ title }) => !this.outlines.has(title) && !this.failures.has(title));
+    while (fresh.length > 0) await this.#readTogether(fresh.splice(0, GRAPHS_PER_QUERY), ask);
+    for (const plan of failed) await this.#readTogether([plan], ask);
+  }
+
+  /** A refused query is halved until the graph at fault stands alone. @param {Plan[]} plans @param {Ask} ask */
+  async #readTogether(plans, ask) {
+    const parts = plans.map((plan, index) => `label_replace(${plan.query(OUTCOMES)}, "graph", "${index}", "", "")`);
+    const answer = await ask(parts.join(' or '));
+    for (const { title } of plans) this.failures.delete(title);
+    if (answer instanceof Error) {
+      for (const { title } of plans) this.failures.set(title, answer);
+      if (!REFUSALS.includes(answer.status)) throw answer;
+      if (plans.length === 1) return;
+      await this.#readTogether(plans.slice(0, plans.length / 2), ask);
+      await this.#readTogether(plans.slice(plans.length / 2), ask);
+      return;
+    }
+    const natives = [];
+    for (const [index, { title, native }] of plans.entries()) {
+      const outline = answer.filter(({ metric }) => metric.graph === String(index));
+      if (native && outline.some(({ histograms }) => histograms)) natives.push(native);
+      else this.outlines.set(title, outline);
+    }
+    if (natives.length > 0) await this.#readTogether(natives, ask);
+  }
+
+  /**
+   * The largest change of each graph by title, and the time of the first sample: a young job has a shorter past.
+   * @param {number} at @param {number} to
+   */
+  score(at, to) {
+    const from = [...this.outlines.values()].flat()
+      .reduce((time, { values }) => Math.min(time, values?.[0][0] ?? to), to);
+    /** @type {Map<string, Finding>} */
+    const findings = new Map();
+    for (const [title, outline] of this.outlines) {
+      let largest = { score: 0, labels: {} };
+      for (const { metric: { graph: _, ...labels }, values = [] } of outline) {
+        const change = changeOf(values.map(([time, value]) => [time, parseValue(value)]), { from, at, to });
+        if (change.score > largest.score) largest = { ...change, labels: outline.length > 1 ? labels : {} };
+      }
+      findings.set(title, largest);
+    }
+    return { findings, from };
+  }
+}
