@@ -198,7 +198,7 @@ function Outlet({ screen }) {
     return h(Empty, { title: 'This screen shows one tenant at a time' },
       h('div', { class: 'bar' }, tenants.value.map((t) => h(Button, { href: hrefWith({ t }) }, t))));
   }
-  if (session.value?.selectors && !maySee(screen.scope)) {
+  if (!maySee('tenant') && !maySee(screen.scope)) {
     return h(Empty, { title: 'Your login may not see this screen' }, h('p', null, 'It is restricted to some series.'));
   }
   return loaded(load, ([module]) => h(module.Screen, null));
@@ -212,10 +212,10 @@ async function loadSession() {
   const name = tenant.peek();
   const general = await call('status/session', {}, { tenant: '' });
   // The screen reports a tenant that is refused, and the list of tenants must still open.
-  const { roles, selectors, writeSelectors, allTenants } =
+  const { roles, selectors, writeSelectors, allTenants, gatewayRestricted } =
     name && general.user ? await call('status/session').catch(() => general) : general;
   if (name !== tenant.peek()) return;
-  session.value = { ...general, roles, selectors, writeSelectors, allTenants };
+  session.value = { ...general, roles, selectors, writeSelectors, allTenants, gatewayRestricted };
   [sessionTenant.value, defaultZone.value] = [name, general.timeZone ?? ''];
 }
 

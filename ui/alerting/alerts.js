@@ -169,7 +169,7 @@ function Filters({ list }) {
       onChange: ({ matchers, search: text }) => setParams({ match: matchers, search: text, ...FIRST_PAGES }),
     }),
     h(Menu, { text: (items.find(({ checked }) => checked) ?? items[0]).text, items }),
-    canSilence && h(Button, { icon: 'silenced', href: silence }, `Silence all ${formatNumber(count)}`),
+    canSilence && silence && h(Button, { icon: 'silenced', href: silence }, `Silence all ${formatNumber(count)}`),
     isFlat && list && h(Button, { kind: 'bare', icon: 'download', onClick: () => saving.run(saveCsv) }, 'CSV'),
     saving.error && h(Failure, { error: saving.error }));
 }

@@ -6,7 +6,7 @@
  */
 
 import { Fragment, h, useMemo } from '../vendor/libs.js';
-import { call, session, useLoad, useSilenceLink } from '../core/api.js';
+import { call, useLoad, useSilenceLink } from '../core/api.js';
 import { formatCount, formatDuration, formatValue } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
 import { describeComparison, findThreshold } from '../core/meaning.js';
@@ -74,10 +74,10 @@ export function ChangesButton({ labels, starts }) {
  */
 export function SilenceButton({ match, fires }) {
   const link = useSilenceLink(match);
-  const run = () => (webLink(link) ? location.assign(link) : navigate(link));
-  useKeys([{ key: 's', help: 'Silence the alert', run }]);
+  const open = (/** @type {string} */ url) => (webLink(url) ? location.assign(url) : navigate(url));
+  useKeys(link ? [{ key: 's', help: 'Silence the alert', run: () => open(link) }] : []);
   const acknowledgement = href('silences', { new: true, match, until: 'resolved', for: '1d', why: 'I am on it' });
-  return (webLink(link) || session.value?.roles.includes('write')) && [
+  return link && [
     h(Button, { kind: 'primary', icon: 'silenced', href: link }, 'Silence'),
     fires && h(Button, { href: acknowledgement }, 'Acknowledge'),
   ];

@@ -20,6 +20,7 @@ import { parseDuration } from './time.js';
  * @property {string[]} [selectors] they restrict what the caller reads
  * @property {string[]} [writeSelectors]
  * @property {boolean} [teamAccess] the selectors also admit alerts, rules, silences and targets
+ * @property {boolean} [gatewayRestricted] a gateway adds selectors, which admit only series
  * @property {boolean} [fixedAuthor] the node signs silences with `user`
  * @property {string} [signInUrl]
  * @property {string} [signOutUrl]
@@ -75,7 +76,8 @@ export const lateFailure = signal(/** @type {Error | undefined} */ (undefined));
 
 /** Whether the caller may read more than series. @param {Scope} [scope] */
 export function maySee(scope) {
-  const { selectors, teamAccess, allTenants } = session.value ?? {};
+  const { selectors, teamAccess, allTenants, gatewayRestricted } = session.value ?? {};
+  if (gatewayRestricted) return !scope;
   return !scope || Boolean(selectors ? scope === 'team' && teamAccess : scope !== 'cluster' || allTenants);
 }
 
@@ -149,7 +151,7 @@ export function callEach(path, params, signal) {
 /** The tenant's limits on the times of a query, in seconds; infinite if unset. @param {AbortSignal} signal */
 export async function loadTimeLimits(signal) {
   const all = !maySee('team') ? [] : await callEach('status/tenant', {}, signal).catch((error) => {
-    // The session does not tell of a gateway's selectors. The node applies the limits all the same.
+    // A gateway may restrict this route but not the session. The node applies the limits all the same.
     if (error instanceof ApiError && error.status === 403) return [];
     throw error;
   });
@@ -330,9 +332,14 @@ export function silenceForm(page, match) {
   return `${page}#/silences/new?filter=${encodeURIComponent(`{${match.join(',')}}`)}`;
 }
 
-/** The form of the only Alertmanager if it is external, or else the screen Silences. @param {string[]} match */
+/**
+ * The form of the only Alertmanager if it is external, or else the screen Silences; none if saving would be refused.
+ * @param {string[]} match
+ */
 export function useSilenceLink(match) {
   const { data } = useAlertmanagers();
-  return data?.length === 1 && !session.value?.alertmanager
-    ? silenceForm(data[0], match) : href('silences', { new: true, match });
+  const link = href('silences', { new: true, match });
+  if (session.value?.alertmanager) return session.value.roles.includes('write') ? link : undefined;
+  if (!maySee('tenant')) return undefined;
+  return data?.length === 1 ? silenceForm(data[0], match) : link;
 }

@@ -8,7 +8,7 @@
 import { h, useState } from '../vendor/libs.js';
 import { call, effectiveTenant, maySee, search, session, tenants, useLoad } from '../core/api.js';
 import { activeBindings, singleKeys } from '../core/keys.js';
-import { quote } from '../core/promql.js';
+import { quote, selector } from '../core/promql.js';
 import { browserZone, href, hrefWith, now, preferredZone, setParams, theme, zone } from '../core/state.js';
 import { formatOffset } from '../core/time.js';
 import { Failure } from '../parts/content.js';
@@ -67,7 +67,10 @@ async function findAnything(text, signal) {
       : { text: name, note: 'rule', href: href('rules', { search: name }) }),
     ...nodes.filter(({ name }) => contains(name, text))
       .map(({ name }) => ({ text: name, note: 'node', href: href('cluster', { node: name }) })),
-    ...metrics.results.map(({ name }) => ({ text: name, note: 'metric', href: href('metrics', { m: name }) })),
+    ...metrics.results.map(({ name }) => ({
+      text: name, note: 'metric',
+      href: maySee('team') ? href('metrics', { m: name }) : href('explore', { q: selector(name) }),
+    })),
   ];
 }
 

@@ -41,6 +41,13 @@ pageTest('a user without the role admin is offered no change', async (page) => {
   assert.equal(await page.getByRole('button', { name: 'All tenants' }).count(), 0);
   await page.goto('silences?new=1');
   await page.getByText('Saving a silence needs the role write.').waitFor();
+  const headers = { ...as('sender').extraHTTPHeaders, 'Content-Type': 'application/json' };
+  const body = JSON.stringify([{ labels: { alertname: 'Full' } }]);
+  await node.fetch('/alertmanager/api/v2/alerts', { method: 'POST', headers, body });
+  await page.goto('alerts?match=alertname="Full"');
+  await page.getByRole('link', { name: 'Full' }).click();
+  await page.getByRole('link', { name: 'What else changed?' }).waitFor();
+  assert.equal(await page.getByRole('link', { name: /^Silence\b|Acknowledge/ }).count(), 0);
 }, as('viewer'));
 
 pageTest('a user of one tenant sees its limits and usage, but not the node', async (page) => {
@@ -66,4 +73,8 @@ pageTest('a user with selectors goes from its own jobs to Explore without a refu
   await page.getByText('Complete').waitFor();
   await page.goto('explore');
   await page.getByText('Type a query, or open').waitFor();
+  await page.getByRole('button', { name: 'Go to' }).click();
+  await page.getByLabel('Screen, metric, alert or node').fill('up');
+  await page.getByRole('link', { name: 'up metric' }).click();
+  await page.waitForURL('**/explore?q=up');
 }, as('mailer'));
