@@ -71,7 +71,8 @@ export function RecordingSteps({ metric, proposal: { rules, readers, keep, keep_
       `groups:\n  - name: ${yaml(group)}\n    interval: 15s\n    rules:${records.join('')}`),
     step('2. Give the rules their history.',
       `metrolith rules backfill${ofTenant} --group ${shell(group)} --start ${Math.floor(oldest)}`),
-    step('3. Move the readers, with their matchers and offsets. Each pair gave the same answer over the last hour.',
+    step('3. Move the readers that have these forms. Keep their own matchers, “by” and offsets, and leave the new '
+      + 'rules as they are. Each pair gave the same answer over the last hour.',
       readers.map(({ before, after }) => `${before}\n  → ${after}`).join('\n')),
     step('4. Once the backfill has succeeded, make this the first retention rule. It deletes older samples.',
       `retention_rules:\n  - {match: ${yaml(selector(metric))}, keep: ${keep}${ofRollups}}`));
