@@ -264,6 +264,12 @@ fn a_log_repair_and_a_backfill_harm_no_sample() {
     Outcome::of("1001 write:58 backfill:1 repair_log:1 tidy:1", 0).assert_faultless();
 }
 
+/// The undo of the delete brings back rollups of hours whose other samples have expired.
+#[test]
+fn undoing_a_delete_and_then_a_later_retention_brings_back_each_sample_once() {
+    Outcome::of("612 write:9845 tidy:1 delete:6552 retention:4269 undo:1 tidy:1", 0).assert_faultless();
+}
+
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
 #[test]
 fn one_life_shrunk() {

@@ -268,6 +268,11 @@ impl Model {
         self.absent.iter().any(|absent| absent.reasons.contains(&reason))
     }
 
+    pub(crate) fn is_expired(&self, key: &Key) -> bool {
+        !self.values.contains_key(key)
+            && self.absent.iter().any(|absent| absent.key == *key && absent.reasons.contains(&Reason::Retention))
+    }
+
     pub(crate) fn give_up(&mut self, reason: Reason) {
         self.absent.retain(|absent| !absent.reasons.contains(&reason));
     }

@@ -233,6 +233,12 @@ pub(super) fn delete(life: &mut Life) -> Option<()> {
     remove(life, &format!("POST /api/v1/admin/tsdb/delete_series?{query}"), |key| {
         selector.1(key.series) && range.contains(&key.at)
     });
+    let hour = |at: i64| (at - 1).div_euclid(HOUR);
+    let edges = [hour(*range.start()), hour(*range.end())];
+    let mut spared = Vec::from_iter(life.model.ever.iter().map(|(key, _)| *key));
+    spared.retain(|key| key.tenant == life.tenant && selector.1(key.series));
+    spared.retain(|key| edges.contains(&hour(key.at)) && !range.contains(&key.at));
+    life.notes.deletes.last_mut().unwrap().spared = spared;
     Some(())
 }
 
@@ -264,7 +270,7 @@ pub(super) fn remove(life: &mut Life, line: &str, covers: impl Fn(&Key) -> bool)
         if versions.is_empty() { Err(format!("the history lacks a delete: {history}")) } else { Ok(versions) }
     });
     println!("  versions {versions:?}");
-    life.notes.deletes.push(Delete { reason, tenant, versions });
+    life.notes.deletes.push(Delete { reason, tenant, versions, spared: Vec::new() });
 }
 
 pub(super) fn undo(life: &mut Life) -> Option<()> {
@@ -272,13 +278,17 @@ pub(super) fn undo(life: &mut Life) -> Option<()> {
     Some(())
 }
 
-pub(super) fn undo_delete(life: &mut Life, Delete { reason, tenant, versions }: Delete) {
+pub(super) fn undo_delete(life: &mut Life, Delete { reason, tenant, versions, spared }: Delete) {
     life.notes.deletes.retain(|delete| delete.reason != reason);
     for version in versions {
         life.command(&format!("table restore --tenant {tenant} --delete {version} --yes --url $URL"));
     }
     life.model.lift(reason);
     life.model.untidy.insert(tenant);
+    // An hour whose raw samples have expired comes back whole, and the model does not follow samples into rollups.
+    if spared.iter().any(|key| life.model.is_expired(key)) {
+        unexpire(life);
+    }
 }
 
 /// A wrong retention does its work, and is corrected.

@@ -81,6 +81,8 @@ struct Delete {
     tenant: &'static str,
     /// Several, if the request had to be repeated.
     versions: Vec<u64>,
+    /// The samples that it has spared in the first and the last hour of its series. They share its rollups.
+    spared: Vec<Key>,
 }
 
 #[derive(Clone)]
