@@ -1,6 +1,7 @@
 """Measures the takeover of a bucket with many blocks, and the memory of their catalog.
 
 The table's log lists copies of one imported block under other names. Their files do not exist, and no query reads them.
+Their entries lack the optional checksum, so the node does not hash them.
 
 Environment: METROLITH (see peers.py), BLOCKS (100000)
 """
@@ -8,6 +9,7 @@ Environment: METROLITH (see peers.py), BLOCKS (100000)
 import contextlib
 import os
 import pathlib
+import re
 import subprocess
 import tempfile
 import time
@@ -36,7 +38,7 @@ def node(directory: str, bucket: pathlib.Path, *flags: str) -> Iterator[tuple[st
 def append_copies(log: pathlib.Path) -> None:
     """Adds commits with copies of the block that the last commit added."""
     entries = sorted(log.glob("0*.json"))
-    lines = entries[-1].read_text().splitlines()
+    lines = re.sub(r',"metrolith.checksum":"[^"]*"', "", entries[-1].read_text()).splitlines()
     adds, others = ([line for line in lines if line.startswith('{"add"') == is_add] for is_add in (True, False))
     name = adds[0].split(".parquet")[0].rpartition("/")[2]
     for commit in range(BLOCKS // BLOCKS_PER_COMMIT):

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures a node's resident memory: idle, with 200,000 series, after replacing all series ten times, and after a flush.
 # A control run writes as many samples without churn, so the difference is the cost of churn. The block cache is kept
-# small because it only serves queries. METROLITH_BIN is the binary (default: a dist build).
+# small because it only serves queries. METROLITH_BIN is the binary (default: a release build).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 if [ -z "${METROLITH_BIN:-}" ]; then

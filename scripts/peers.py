@@ -2,7 +2,7 @@
 
 Environment:
   METROLITH_BINS  Metrolith builds as space-separated NAME=PATH: "old=/tmp/metrolith new=target/release/metrolith".
-                  The last one generates the load. Default: METROLITH_BIN or METROLITH (a path), or else the dist build
+                  The last one generates the load. Default: METROLITH_BIN or METROLITH (a path), or else the release build
                   (cargo build --release)
   PEERS           other servers, from target/tools or PATH: "victoria-metrics prometheus". NAME=PATH selects another
                   build, whose file name must start with the server's name
