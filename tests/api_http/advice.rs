@@ -11,7 +11,7 @@ async fn fill(node: &TestNode, metric: &str, values: [f64; 6]) {
     let pods = values.iter().enumerate().map(|(pod, value)| {
         let name = pod.to_string();
         let labels = [("__name__", metric), ("pod", name.as_str()), ("team", ["a", "b"][pod / 3])];
-        series(&labels, &[(t, *value), (t + 60_000, 2.0 * value)])
+        series(&labels, &[(t, *value), (t + 60_000, 2.0 * value), (t + 390_000, 2.0 * value)])
     });
     assert_eq!(node.write(pods.collect()).await.status, 204);
 }
@@ -107,5 +107,29 @@ access:
     assert_eq!(advice(&node, "m").await["keep_1h"], "100y");
     let named = advice_after(&node, "public", "sum(public)").await;
     assert_eq!(named["withheld"], "its access or its retention depends on its name");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_metric_gets_no_rule_if_it_arrives_late_but_does_if_its_pods_are_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    // How many minutes ago the samples of each pod begin and end.
+    for (metric, query, pods, is_late) in [
+        ("all", "sum(all offset 10m)", [(25_i64, 7_i64); 3], true),
+        ("one", "sum(one)", [(25, 0), (25, 0), (25, 7)], true),
+        ("rated", "sum(rate(rated[10m]))", [(40, 4); 3], true),
+        ("replaced", "sum(replaced)", [(25, 0), (25, 7), (6, 0)], false),
+    ] {
+        let now = now_ms();
+        let all = pods.into_iter().zip(["a", "b", "c"]).map(|((first, last), pod)| {
+            let samples = Vec::from_iter((last..=first).rev().map(|minutes| (now - minutes * 60_000, 1.0)));
+            series(&[("__name__", metric), ("pod", pod)], &samples)
+        });
+        assert_eq!(node.write(all.collect()).await.status, 204);
+        node.data_as(None, "query", &[("query", query)]).await;
+        let found = advice(&node, metric).await;
+        assert_eq!(found["withheld"].as_str().map(|text| text.contains("late")), is_late.then_some(true), "{found}");
+    }
     node.stop().await;
 }

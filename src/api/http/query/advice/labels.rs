@@ -39,6 +39,9 @@ use crate::rules::inputs::implicit_of;
 const MIN_KEEP_MS: i64 = 7 * DAY_MS;
 /// By then a monthly report that an earlier release has recorded has run again.
 const RELEARN_MS: i64 = 31 * DAY_MS;
+/// The shares of its usual input that a rule must find. Series churn, and a range may lack its newest sample.
+const MIN_SERIES_SHARE: f64 = 0.98;
+const MIN_SAMPLES_SHARE: f64 = 0.75;
 
 #[derive(Serialize)]
 struct Proposal {
@@ -51,6 +54,9 @@ struct Proposal {
     keep: String,
     /// Rollups that outlive raw samples stay, because the backfill begins with the raw ones.
     keep_1h: Option<String>,
+    /// Queries that count the input of the rules, each with the share that must have arrived.
+    #[serde(skip)]
+    counts: BTreeMap<String, f64>,
 }
 
 #[derive(Serialize)]
@@ -109,6 +115,12 @@ pub(in crate::api::http::query) async fn advise(
             return Ok(success(&json!({ "withheld": reason })));
         }
     }
+    for (count, share) in &proposal.counts {
+        if proof::falls_short_now(&app, (&reader, &tenant), count, *share).await? {
+            let reason = "some of its series have just ended, or arrive so late that a rule would miss them";
+            return Ok(success(&json!({ "withheld": reason })));
+        }
+    }
     Ok(success(&json!(proposal)))
 }
 
@@ -156,13 +168,15 @@ impl Facts {
         let mut kept = BTreeSet::from_iter(self.guards.iter().map(|guard| guard.name.to_string()));
         kept.extend(used.labels.keys().cloned());
         kept.remove(METRIC_NAME);
-        let (mut rules, mut readers) = (BTreeMap::new(), Vec::new());
+        let (mut rules, mut readers, mut counts) = (BTreeMap::new(), Vec::new(), BTreeMap::new());
         for Reduction { operator, window, labels } in &used.reductions {
             let (mut name, mut input) = (format!("{}:{operator}", self.metric), selector(&self.metric));
             if let Some((function, range_ms)) = window {
                 let range = format_duration_ms(*range_ms);
+                counts.insert(format!("sum(count_over_time({input}[{range}]))"), MIN_SAMPLES_SHARE);
                 (name, input) = (format!("{name}_{function}{range}"), format!("{function}({input}[{range}])"));
             }
+            counts.insert(format!("count({input})"), MIN_SERIES_SHARE);
             let expr = aggregation(operator, &kept, &input);
             if exists(&name) && !self.rules.contains(&(name.clone(), expr.clone())) {
                 return Err(format!("{name} exists already, and is not recorded as {expr}"));
@@ -178,7 +192,8 @@ impl Facts {
             return Err("the rules for its readers would save no series".to_owned());
         }
         let longest = self.limits.retention_ms().map_or_else(|| "100y".to_owned(), format_duration_ms);
-        Ok(Proposal { unread, rules, readers, keep, keep_1h: self.limits.rollups_outlive_raw().then_some(longest) })
+        let keep_1h = self.limits.rollups_outlive_raw().then_some(longest);
+        Ok(Proposal { unread, rules, readers, keep, keep_1h, counts })
     }
 
     /// Fails if something that selects by name would treat the recorded series differently.
@@ -186,6 +201,9 @@ impl Facts {
         let is_of_name = |matcher: &&Matcher| *matcher.name == *METRIC_NAME;
         // An empty value stands for the values of a token's claim.
         let differs = |guard: &Matcher| guard.value.is_empty() || guard.matches(name) != guard.matches(&self.metric);
+        if self.limits.retention_matchers().any(|matcher| *matcher == Matcher::equal(METRIC_NAME, &self.metric)) {
+            return Err("it has a retention rule of its own already".to_owned());
+        }
         if self.guards.iter().filter(is_of_name).any(differs) {
             return Err("its access or its retention depends on its name".to_owned());
         }

@@ -51,6 +51,26 @@ pub(super) async fn objection(
     Ok(Some(format!("the rule would change the result of {before}")))
 }
 
+/// Whether the query `count` gives less than `share` of its usual value now. A rule sees only the samples that have
+/// arrived when it runs, which no comparison of the past can show.
+pub(super) async fn falls_short_now(
+    app: &App,
+    (reader, tenant): (&Reader, &TenantId),
+    count: &str,
+    share: f64,
+) -> Result<bool, ApiError> {
+    let end = app.queries.now_ms();
+    let times = Times::Range(StepGrid { start: end - RANGE_MS, end, step: STEP_MS });
+    let request = QueryRequest::of_rule(tenant.clone(), Vec::new(), count.to_owned(), times);
+    let answer = app.queries.run_rule(reader, request).await.map_err(|e| query_error(&e))?;
+    let QueryValue::Matrix(all) = &answer.result.value else { return Ok(true) };
+    let Some(series) = all.first() else { return Ok(true) };
+    let current = series.floats.last().filter(|point| point.0 == end).map_or(0.0, |point| point.1);
+    let mut counts: Vec<f64> = series.floats.iter().map(|point| point.1).collect();
+    counts.sort_by(f64::total_cmp);
+    Ok(counts.get(counts.len() / 2).is_none_or(|median| current < share * median))
+}
+
 fn all_pairs<T>(old: &[T], new: &[T], is_same: impl Fn(&T, &T) -> bool) -> bool {
     old.len() == new.len() && old.iter().zip(new).all(|(old, new)| is_same(old, new))
 }
