@@ -26,7 +26,7 @@ fn is_divided_by(label: &str, silence: &[SilenceMatcher], selectors: &Selectors)
     lists.any(|values| values.iter().map(String::as_str).all(is_own))
 }
 
-/// The matchers that make a silence the team's; `None` unless exactly one selector suggests itself.
+/// The matchers that make a silence the team's; `None` if no selector fits, or several that cannot be joined.
 pub(in crate::api::http) fn missing_matchers(
     silence: &[SilenceMatcher],
     selectors: &Selectors,
@@ -36,8 +36,23 @@ pub(in crate::api::http) fn missing_matchers(
         Vec::from_iter(possible.map(|selector| Vec::from_iter(selector.iter().filter(|m| !implies(silence, m)))));
     // A silence with all labels of an alert lacks only matchers for labels that the alert does not have.
     let fitting = choices.iter().position(|missing| missing.iter().all(|matcher| matcher.matches_empty()));
-    let chosen = fitting.or((choices.len() == 1).then_some(0))?;
-    Some(choices.swap_remove(chosen).into_iter().map(stored).collect())
+    if let Some(chosen) = fitting.or((choices.len() == 1).then_some(0)) {
+        return Some(choices.swap_remove(chosen).into_iter().map(stored).collect());
+    }
+    joined(&choices).filter(|missing| is_within(&[silence, missing.as_slice()].concat(), selectors))
+}
+
+/// One list of matchers for choices that differ only in the values of one label, as those of a person in two teams.
+fn joined(choices: &[Vec<&Matcher>]) -> Option<Vec<SilenceMatcher>> {
+    let is_common = |matcher: &Matcher| choices.iter().all(|choice| choice.iter().any(|other| **other == *matcher));
+    let differing: Vec<&Matcher> = choices.iter().flatten().copied().filter(|matcher| !is_common(matcher)).collect();
+    let (name, mut patterns) = (differing.first()?.name.to_string(), BTreeSet::<String>::new());
+    for matcher in differing {
+        let listed = values(&stored(matcher)).filter(|_| *matcher.name == *name)?;
+        patterns.extend(listed.iter().map(String::as_str).map(regex::escape));
+    }
+    let any = SilenceMatcher { name, value: Vec::from_iter(patterns).join("|"), is_regex: true, is_equal: true };
+    Some(choices.first()?.iter().copied().filter(|matcher| is_common(matcher)).map(stored).chain([any]).collect())
 }
 
 fn implies(silence: &[SilenceMatcher], matcher: &Matcher) -> bool {
@@ -110,6 +125,7 @@ mod tests {
         let selectors = Selectors::new(["a", "b"].map(|team| vec![Matcher::equal("team", team)])).unwrap();
         let silence = |op: MatchOp, value: &str| vec![stored(&Matcher::new("team", op, value).unwrap())];
         assert!(is_within(&silence(MatchOp::Regex, "a|b"), &selectors));
+        assert_eq!(missing_matchers(&[], &selectors), Some(silence(MatchOp::Regex, "a|b")));
         assert!(!is_within(&silence(MatchOp::Regex, "a|c"), &selectors));
         assert_eq!(missing_matchers(&silence(MatchOp::NotRegex, "a|b"), &selectors), None);
         assert_eq!(missing_matchers(&silence(MatchOp::NotEqual, "a"), &selectors), Some(silence(MatchOp::Equal, "b")));
