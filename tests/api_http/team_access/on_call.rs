@@ -203,3 +203,13 @@ async fn an_external_label_makes_no_alert_a_teams() {
     assert!(loud.contains("foreign") && !loud.contains("ours"), "{loud}");
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_login_that_cannot_use_the_web_ui_is_named_and_can_sign_out() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), json!({}), json!({"ui": {"sign_out_url": "/out?a&b"}})).await;
+    let page = send(request(&node, "mirror", "GET", "/ui/alerts").header("Accept", "text/html")).await;
+    assert_eq!(page.status, 403);
+    assert!(page.body.contains("mirror") && page.body.contains(r#"href="/out?a&amp;b""#), "{page:?}");
+    node.stop().await;
+}

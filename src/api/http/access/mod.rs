@@ -89,6 +89,10 @@ impl WebConfig {
         self.0.sign_in.get_or_init(|| SignIn::of(config));
     }
 
+    pub(super) fn sign_out_url(&self) -> Option<&str> {
+        self.0.sign_in.get().map(|sign_in| sign_in.sign_out_url.as_str()).filter(|url| !url.is_empty())
+    }
+
     /// The matchers that decide what some caller may read or write in `tenant`.
     pub(super) fn access_matchers(&self, tenant: &TenantId) -> Vec<Matcher> {
         let file = self.0.current.load();

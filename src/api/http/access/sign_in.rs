@@ -16,6 +16,7 @@ use crate::config::Config;
 
 pub(super) struct SignIn {
     url: String,
+    pub(super) sign_out_url: String,
     /// What the browser's path has before the one that is served.
     prefix: String,
 }
@@ -24,7 +25,8 @@ impl SignIn {
     pub(super) fn of(config: &Config) -> Self {
         let prefix =
             Url::parse(&config.external_url).map_or_else(|_| config.route_prefix.clone(), |url| url.path().to_owned());
-        Self { url: config.ui.sign_in_url.clone(), prefix: prefix.trim_matches('/').to_owned() }
+        let (url, sign_out_url) = (config.ui.sign_in_url.clone(), config.ui.sign_out_url.clone());
+        Self { url, sign_out_url, prefix: prefix.trim_matches('/').to_owned() }
     }
 
     pub(super) fn page(&self, request: &Request, reason: &str) -> Option<Response> {

@@ -17,7 +17,8 @@ use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use super::reply::ApiError;
+use super::access::WebConfig;
+use super::reply::{ApiError, ForbiddenReason, escape_html};
 use super::request::accepts_html;
 use assets::Assets;
 pub(super) use old_links::redirect_browsers;
@@ -32,20 +33,28 @@ const PAGE: &str = "index.html";
 const HASH_PLACEHOLDER: &str = "__HASH__";
 
 /// Has no style, because a login without the role cannot load the assets either.
-const MISSING_ROLE_PAGE: &str = "<!doctype html><html lang=\"en\"><meta name=\"color-scheme\" content=\"light dark\">\
+const MISSING_ROLE_HEAD: &str = "<!doctype html><html lang=\"en\"><meta name=\"color-scheme\" content=\"light dark\">\
     <meta name=\"viewport\" content=\"width=device-width\"><title>No access · Metrolith</title>\
     <main><h1>This login cannot use the web UI</h1>\
-    <p>The web UI needs the role <code>read</code>. Ask an operator to add it to your entry under <code>access</code> \
-    in the web configuration file.<p>To log in as another user, open this page in a private window.</main></html>\n";
+    <p>The web UI needs the role <code>read</code>. Ask an operator to give it to you under <code>access</code> \
+    in the web configuration file.";
 
 /// Middleware that shows a browser a page instead of the JSON error for a missing role.
 pub(super) async fn explain_missing_role(request: Request, next: Next) -> Response {
     let is_browser = accepts_html(request.headers());
+    let web = request.extensions().get::<WebConfig>().cloned();
     let response = next.run(request).await;
     if !is_browser || response.status() != StatusCode::FORBIDDEN {
         return response;
     }
-    let page = file_response("text/html; charset=utf-8", "no-store", MISSING_ROLE_PAGE.into());
+    let reason = response.extensions().get::<ForbiddenReason>().map_or("no permission", |reason| reason.0.as_str());
+    let way_out = match web.as_ref().and_then(WebConfig::sign_out_url) {
+        Some(url) => format!("<a href=\"{}\">Sign out</a>", escape_html(url)),
+        None => "To log in as another user, open this page in a private window.".to_owned(),
+    };
+    let text = format!("{MISSING_ROLE_HEAD}<p>Reason: {}.<p>{way_out}</main></html>\n", escape_html(reason));
+    let mut page = file_response("text/html; charset=utf-8", "no-store", text.into());
+    page.extensions_mut().insert(ForbiddenReason(reason.to_owned()));
     (StatusCode::FORBIDDEN, page).into_response()
 }
 
