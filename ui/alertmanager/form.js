@@ -1,7 +1,7 @@
 /** The form of a silence. Its preview comes from the node, and never shows the answer to other matchers. */
 
 import { h, useLayoutEffect, useRef, useState } from '../vendor/libs.js';
-import { call, request, session, useLoad } from '../core/api.js';
+import { call, loginEnded, request, session, useLoad } from '../core/api.js';
 import { formatCount } from '../core/format.js';
 import { href, navigate, now, param, params, preference, zone } from '../core/state.js';
 import { formatMoment, parseTime, secondsOf, toEditable, toRfc3339 } from '../core/time.js';
@@ -9,7 +9,7 @@ import { hasRole, useAction } from '../parts/actions.js';
 import { Failure, loaded, Notice, Pager } from '../parts/content.js';
 import { Button, Checkbox, Form, Segments, TextField } from '../parts/controls.js';
 import { Card } from '../parts/figures.js';
-import { isAcknowledgement, matchersOfSilence, parseEnd, readMatchers, toFilter } from './model.js';
+import { isAcknowledgement, matchersOfSilence, parseEnd, readMatchers, toFilter, withOwnTeams } from './model.js';
 import { alertTable } from './parts.js';
 
 /** @typedef {import('./model.js').Silence} Silence */
@@ -18,6 +18,7 @@ const PREVIEW_ROWS = 10;
 /** @type {import('../parts/params.js').Options} */
 const DURATIONS = ['1h', '2h', '4h', '1d', '1w'].map((text) => [text, text]);
 const lastAuthor = preference('author', '');
+const draft = preference('silenceDraft', '{}');
 
 /**
  * Returns the id, which is new if the change replaced the silence.
@@ -47,8 +48,9 @@ function Preview({ filter, acknowledges }) {
 /** The texts of the fields, from a silence or else from the URL. @param {Silence} [silence] */
 function initialTexts(silence) {
   const editable = (/** @type {string} */ time) => toEditable(secondsOf(time), zone.value);
+  const match = silence ? matchersOfSilence(silence) : withOwnTeams(params('match'), session.value?.writeSelectors);
   return {
-    match: (silence ? matchersOfSilence(silence) : params('match')).join('\n'),
+    match: match.join('\n'),
     start: silence ? editable(silence.startsAt) : 'now',
     end: silence ? editable(silence.endsAt) : param('for', '2h'),
     comment: silence?.comment ?? param('why'),
@@ -75,9 +77,15 @@ function readTexts(texts) {
 /** @param {{silence?: Silence}} props the one to edit */
 export function SilenceForm({ silence }) {
   const [initial] = useState(() => initialTexts(silence));
-  const [texts, setTexts] = useState(initial);
+  // The fields outlast a new login, but nothing else: an old draft would silence the wrong alerts.
+  const origin = JSON.stringify([param('t'), initial]);
+  /** @type {{texts: typeof initial, acknowledges: boolean} | undefined} */
+  const kept = JSON.parse(draft.value)[origin];
+  const [texts, setTexts] = useState(kept?.texts ?? initial);
   const [acknowledges, setAcknowledges] =
-    useState(silence ? isAcknowledgement(silence) : param('until') === 'resolved');
+    useState(kept?.acknowledges ?? (silence ? isAcknowledgement(silence) : param('until') === 'resolved'));
+  const unsaved = JSON.stringify(loginEnded.value ? { [origin]: { texts, acknowledges } } : {});
+  useLayoutEffect(() => { draft.value = unsaved; }, [unsaved]);
   const [wasSubmitted, setSubmitted] = useState(false);
   const saving = useAction('Save the silence');
   const card = useRef(/** @type {HTMLElement | null} */ (null));

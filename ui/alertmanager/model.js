@@ -1,6 +1,6 @@
 /** Alerts, silences and routes as the built-in Alertmanager describes them, and what follows from them. Pure. */
 
-import { formatMatcher, labelName, matchersOf, parseMatchers } from '../core/promql.js';
+import { escapeRegex, formatMatcher, labelName, matchersOf, parseMatchers } from '../core/promql.js';
 import { parseDuration, parseTime, secondsOf } from '../core/time.js';
 
 /**
@@ -59,6 +59,20 @@ export function readMatchers(text) {
   const wrong = lines.find((line) => !parseMatchers(line));
   return wrong ? { matchers: [], error: `“${wrong}” is not a matcher. Write job="api".` }
     : { matchers: lines.flatMap((line) => parseMatchers(line) ?? []) };
+}
+
+/**
+ * Limits a new silence to the caller's teams, if one label names them: the node would not choose among several.
+ * @param {string[]} match @param {string[]} [selectors]
+ */
+export function withOwnTeams(match, selectors = []) {
+  const own = selectors.map((text) => parseMatchers(text) ?? []);
+  const name = own[0]?.[0]?.name ?? '__name__';
+  const isOneLabel = own.every((all) => all.length === 1 && all[0].name === name && all[0].op[0] === '=');
+  const given = readMatchers(match.join('\n')).matchers;
+  if (!isOneLabel || name === '__name__' || given.length === 0 || given.some((one) => one.name === name)) return match;
+  const teams = own.map(([{ op, value }]) => (op === '=' ? escapeRegex(value) : value));
+  return [...match, formatMatcher(own.length > 1 ? { name, op: '=~', value: teams.join('|') } : own[0][0])];
 }
 
 /** The parameter `filter`. Alertmanager's classic syntax has fewer escapes than PromQL. @param {Matcher[]} matchers */

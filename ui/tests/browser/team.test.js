@@ -122,3 +122,18 @@ for (const [ending, answer] of Object.entries(endings)) {
     await page.unrouteAll({ behavior: 'ignoreErrors' });
   }, { extraHTTPHeaders: login('shop'), allow: [/status of 401/, /ERR_FAILED/] });
 }
+
+pageTest('the text of a silence outlasts a new login, once', async (page) => {
+  await page.goto('silences?new=1&match=job="none"');
+  await page.getByLabel('Reason').fill('Moving the queue');
+  await page.route('**/api/**', (route) => route.fulfill({ status: 401 }));
+  await page.getByRole('button', { name: 'Save the silence' }).click();
+  await page.getByRole('button', { name: 'Sign in again' }).waitFor();
+  const form = page.url();
+  for (const reason of ['Moving the queue', '']) {
+    await page.goto('about:blank');
+    await page.unrouteAll({ behavior: 'ignoreErrors' });
+    await page.goto(form);
+    assert.equal(await page.getByLabel('Reason').inputValue(), reason);
+  }
+}, { extraHTTPHeaders: login('shop'), allow: [/status of 401/] });

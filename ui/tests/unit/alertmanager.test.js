@@ -2,7 +2,17 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { parseEnd, readMatchers, toFilter, verdictsOf } from '../../alertmanager/model.js';
+import { parseEnd, readMatchers, toFilter, verdictsOf, withOwnTeams } from '../../alertmanager/model.js';
+
+test('a new silence is limited to the teams of the caller, unless it names one', () => {
+  const teams = ['{team="a.b"}', '{team=~"c|d"}'];
+  assert.deepEqual(withOwnTeams(['x="1"'], teams), ['x="1"', String.raw`team=~"a\\.b|c|d"`]);
+  assert.deepEqual(withOwnTeams(['x="1"'], [teams[0]]), ['x="1"', 'team="a.b"']);
+  for (const match of [[], ['team="c"']]) assert.deepEqual(withOwnTeams(match, teams), match);
+  for (const others of [undefined, [...teams, '{job="a"}'], [...teams, '{team!="e"}'], ['{team="a", env="b"}']]) {
+    assert.deepEqual(withOwnTeams(['x="1"'], others), ['x="1"']);
+  }
+});
 
 test('the matchers of a silence are read completely or not at all', () => {
   assert.deepEqual(toFilter(readMatchers('a=b\n\n"c.d"!~"\\t\\n\\"\\\\"').matchers),
