@@ -6,8 +6,10 @@
  */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { call, tenant, useLoad } from '../core/api.js';
+import { call, effectiveTenant, tenant, useLoad } from '../core/api.js';
 import { escapeRegex, selector } from '../core/promql.js';
+import { href } from '../core/state.js';
+import { toRfc3339 } from '../core/time.js';
 import { loaded, Notice, Snippet } from './content.js';
 
 /**
@@ -32,7 +34,7 @@ export async function loadUndroppable(signal) {
   return ['ALERTS', 'ALERTS_FOR_STATE', 'up', ...SCRAPE_REPORTS, ...recorded];
 }
 
-/** @param {string} instruction @param {string} text */
+/** @param {import('./controls.js').Children} instruction @param {string} text */
 function step(instruction, text) {
   return h(Fragment, null, h('p', { class: 'muted' }, instruction), h(Snippet, { text }));
 }
@@ -49,7 +51,7 @@ export function DropRules({ metrics }) {
     const [monitors, plain] = [true, false].map((is) => jobs.filter((job) => MONITOR_JOB.test(job) === is).join(', '));
     return h('div', { class: 'stack' },
       warnings.length > 0 && h(Notice, { level: 'warning' }, `Scrape jobs may be missing: ${warnings[0]}`),
-      plain && step(`Add this to the scrape job ${plain}.`, rule()),
+      plain && step(`Add this to the scrape job${plain.includes(', ') ? 's' : ''} ${plain}.`, rule()),
       monitors && step(`Add this to the monitor of ${monitors}.`, rule('metricRelabelings', 'sourceLabels')),
       pushed && step('For pushed series, add this to the limits of the tenant, or as write_relabel_configs to '
         + 'remote_write in Prometheus.', rule()),
@@ -66,14 +68,18 @@ export function RecordingSteps({ metric, proposal: { rules, readers, keep, keep_
     .map(([name, expr]) => `\n      - record: ${yaml(name)}\n        expr: ${yaml(expr)}`);
   const ofRollups = rollups ? `, keep_1h: ${rollups}` : '';
   const ofTenant = tenant.value ? ` --tenant ${shell(tenant.value)}` : '';
+  // The node has proven a reader with the labels of its matchers in `by`. Copying those would change its answer.
+  const form = (/** @type {string} */ query) => query.replace(/^(\w+)( by \(.*?\))? ?\(/, '$1 … (');
+  const moves = new Set(readers.map(({ before, after }) => `${form(before)}\n  → ${form(after)}`));
   return h('div', { class: 'stack' },
-    step('1. Record what the readers compute. With an interval longer than that of the metric, they miss short peaks.',
+    step('1. Add this to a rule file, and reload. With an interval longer than that of the metric, peaks are lost.',
       `groups:\n  - name: ${yaml(group)}\n    interval: 15s\n    rules:${records.join('')}`),
     step('2. Give the rules their history.',
-      `metrolith rules backfill${ofTenant} --group ${shell(group)} --start ${Math.floor(oldest)}`),
-    step('3. Move the readers that have these forms. Keep their own matchers, “by” and offsets, and leave the new '
-      + 'rules as they are. Each pair gave the same answer over the last hour.',
-      readers.map(({ before, after }) => `${before}\n  → ${after}`).join('\n')),
-    step('4. Once the backfill has succeeded, make this the first retention rule. It deletes older samples.',
+      `metrolith rules backfill${ofTenant} --group ${shell(group)} --start ${toRfc3339(Math.floor(oldest))}`),
+    step(['3. In ', h('a', { href: href('metrics', { m: metric }) }, 'the rules and dashboards that read it'),
+      ', replace what is in the parentheses. Keep their matchers, “by” and offsets, and leave the new rules as they ',
+      'are. Both forms gave the same answers over the last hour.'], [...moves].join('\n')),
+    step(`4. Once the backfill has succeeded, put this under overrides.${effectiveTenant.value}, and reload. It `
+      + 'deletes older samples. List the tenant’s present retention rules after it, also those from limits.',
       `retention_rules:\n  - {match: ${yaml(selector(metric))}, keep: ${keep}${ofRollups}}`));
 }

@@ -14,17 +14,19 @@ import { href, now, params, setParams, toggled } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
 import { Age, Empty, loaded, Notice, RowLink, table, warningNotice } from '../parts/content.js';
 import { Card, Footnote, formatCost } from '../parts/figures.js';
-import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
+import { offset, Pages } from '../parts/params.js';
 import { DropRules, loadUndroppable, RecordingSteps } from '../parts/advice.js';
 import { WEEK } from './trend.js';
 import { approximately } from './usage.js';
 
-/** @typedef {import('./usage.js').Row} Row */
+/** @typedef {import('./usage.js').Row & {newest?: string}} Row */
 
 /** Queries that are known for less time may miss a monthly report. */
 const RELIABLE_SECONDS = 30 * 86_400;
 /** A proof evaluates each reader of a metric twice. */
 const MAX_PROOFS = 20;
+/** Few enough that the advice on labels, which often saves more, stays in view. */
+const PAGE_METRICS = 10;
 
 /** @param {AbortSignal} signal */
 async function loadUnused(signal) {
@@ -38,15 +40,18 @@ async function loadUnused(signal) {
   // The search covers the last hour, and so leaves out metrics that are no longer sent.
   const { results, trailer } = await search('metric_names',
     { 'match[]': match, include_stats: 'true', include_labels: 'true', limit: MAX_ROWS }, { signal, method: 'POST' });
-  const isUnused = (/** @type {string} */ name) => !written.includes(name)
-    && results.some((metric) => metric.name === name && !metric.last_queried && metric.rules === 0);
+  const rows = usage.rows.flatMap((row) => {
+    const metric = results.find(({ name }) => name === row.name);
+    const isUnused = metric && !written.includes(row.name) && !metric.last_queried && metric.rules === 0;
+    return isUnused ? [{ ...row, newest: metric.newest_sample }] : [];
+  });
   const since = secondsOf(trailer.queried_since);
   const reducible = usage.rows.flatMap(({ name, bytes }) => {
     const unread = results.find((metric) => metric.name === name)?.unread_labels;
     const series = unread ? unread.series - unread.series_left : 0;
     return series > 0 ? [{ name, bytes, saved: bytes * series / unread.series }] : [];
   }).sort((a, b) => b.saved - a.saved);
-  return { usage, rows: usage.rows.filter(({ name }) => isUnused(name)), since, reducible, warnings: trailer.warnings };
+  return { usage, rows, since, reducible, warnings: trailer.warnings };
 }
 
 /** @param {{rows: Row[]}} props */
@@ -59,6 +64,7 @@ function Saving({ rows }) {
     : [
       h('p', null, `Dropping ${formatCount(rows.length, 'metric')} saves about `, h('b', null, formatBytes(bytes)),
         ` a week and ${formatCount(sum((row) => row.series ?? 0), 'series', 'series')}. Stored samples stay.`,
+        ' Their graphs in Jobs end.',
         cost && ` Each such week costs ${cost} a month to keep.`),
       h(DropRules, { metrics: rows.map(({ name }) => name) }),
     ]);
@@ -75,6 +81,8 @@ function unusedTable(rows, estimated) {
     { title: 'Metric', cell: (row) =>
       h('div', { class: 'tickable' }, tick(row), h(RowLink, { href: href('metrics', { m: row.name }) }, row.name)) },
     { title: 'Series', numeric: true, wide: true, cell: ({ series }) => formatNumber(series ?? 0) },
+    { title: 'Newest sample', numeric: true, wide: true,
+      cell: ({ newest }) => newest && [h(Age, { time: secondsOf(newest) }), ' ago'] },
     { title: approximately('Samples', estimated.samples), numeric: true, wide: true,
       cell: (row) => formatNumber(row.samples) },
     { title: approximately('Bytes', estimated.bytes), numeric: true, cell: ({ bytes }) => formatBytes(bytes) },
@@ -122,16 +130,18 @@ export function UnusedView() {
   return loaded(load, ({ usage, rows, since, reducible, warnings }) => h(Fragment, null,
     warningNotice(warnings),
     h(Notice, { level: now() - since < RELIABLE_SECONDS ? 'warning' : 'info' },
-      'The reads of all nodes are known for the last ', h(Age, { time: since }), '.'),
+      'The reads of all nodes are known for the last ', h(Age, { time: since }), '.',
+      now() - since < RELIABLE_SECONDS && ' A monthly report may be missing, so wait for 30 days before you act.'),
     h('div', { class: 'split' },
-      h(Card, { title: 'Sent, but not read', remark: 'No rule and no known query reads them; last 7 days' },
+      h(Card, { title: 'Sent, but not read', remark: 'No rule and no known query reads them. Sizes are of 7 days' },
         rows.length === 0
           ? h(Empty, { title: 'No unused metric was found' })
-          : unusedTable(rows.slice(offset(), offset() + PAGE_SIZE), usage.estimated),
-        h(Pages, { total: rows.length }),
+          : unusedTable(rows.slice(offset(), offset() + PAGE_METRICS), usage.estimated),
+        h(Pages, { total: rows.length, size: PAGE_METRICS }),
         h(Footnote, null, usage.total > MAX_ROWS
           ? `The ${MAX_ROWS} largest of ${formatCount(usage.total, 'metric')} were examined.`
-          : `${formatCount(usage.total, 'metric was', 'metrics were')} examined.`)),
+          : `${formatCount(usage.total, 'metric was', 'metrics were')} examined.`,
+        ' The graphs of Jobs count as no read. A dropped metric leaves the list after an hour.')),
       h(Saving, { rows: rows.filter(({ name }) => params('drop').includes(name)) })),
     reducible.length > 0 && h(UnreadLabels, { metrics: reducible })));
 }

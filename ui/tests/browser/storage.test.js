@@ -85,6 +85,7 @@ pageTest('a label that no reader needs gets a proven rule, and a backfill before
   assert.deepEqual((await tableRows(page, 'Unread labels'))[0].slice(0, 2), ['summed: pod', '2']);
   await page.getByText('summed: pod').click();
   await page.getByText(/expr: "min by \(env, job\) \(summed\)".*backfill --tenant.*retention/s).waitFor();
+  await page.getByText('min … (summed) → min … (summed:min)').waitFor();
   await checkScreen(page, 'advice');
   await node.get('query?query=sum(ceil(summed))', 'summing');
   await page.reload();
