@@ -65,7 +65,7 @@ export function ChangesButton({ labels, starts }) {
   const at = Math.floor(Math.min(...starts.map(secondsOf)));
   const { from, to } = rangeParams({ from: at - 2700, to: at + 1800 });
   const view = { match: systemOf(labels).map(formatMatcher), at: toRfc3339(at), from, to: secondsOf(to) < now() && to };
-  return h(Button, { icon: 'grid', href: href('jobs', view) }, 'What else changed?');
+  return h(Button, { icon: 'grid', href: href('jobs', { ...view, alert: labels.alertname }) }, 'What else changed?');
 }
 
 /**

@@ -157,7 +157,8 @@ function Actions(story) {
   return h('div', { class: 'bar actions' },
     h(SilenceButton, { match: matchersOfLabels(labels), fires: !!delivery?.alert && alerts.at(0)?.state === 'firing' }),
     h(ExploreButton, { rule, alerts }),
-    alerts.length > 0 && h(ChangesButton, { labels: commonLabels, starts: alerts.map(({ activeAt }) => activeAt) }),
+    alerts.length > 0 && h(ChangesButton,
+      { labels: { ...commonLabels, alertname: rule.name }, starts: alerts.map(({ activeAt }) => activeAt) }),
     link && h(Button, { href: link }, 'Runbook'),
     h(CopyButton, { kind: 'bare', label: 'Copy as text', text: () => toTicket(story) }));
 }

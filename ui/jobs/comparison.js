@@ -27,7 +27,7 @@ const OUTCOMES = [
 ];
 
 export class Comparison {
-  /** By title. @type {Map<string, Outline>} */
+  /** By title. @type {Map<string, {outline: Outline, grain?: number}>} */
   outlines = new Map();
   /** By title, the oldest first. @type {Map<string, Error>} */
   failures = new Map();
@@ -59,10 +59,10 @@ export class Comparison {
       return;
     }
     const natives = [];
-    for (const [index, { title, native }] of plans.entries()) {
+    for (const [index, { title, native, grain }] of plans.entries()) {
       const outline = answer.filter(({ metric }) => metric.graph === String(index));
       if (native && outline.some(({ histograms }) => histograms)) natives.push(native);
-      else this.outlines.set(title, outline);
+      else this.outlines.set(title, { outline, grain });
     }
     if (natives.length > 0) await this.#readTogether(natives, ask);
   }
@@ -72,14 +72,14 @@ export class Comparison {
    * @param {number} at @param {number} to
    */
   score(at, to) {
-    const from = [...this.outlines.values()].flat()
+    const from = [...this.outlines.values()].flatMap(({ outline }) => outline)
       .reduce((time, { values }) => Math.min(time, values?.[0][0] ?? to), to);
     /** @type {Map<string, Finding>} */
     const findings = new Map();
-    for (const [title, outline] of this.outlines) {
+    for (const [title, { outline, grain }] of this.outlines) {
       let largest = { score: 0, labels: {} };
       for (const { metric: { graph: _, ...labels }, values = [] } of outline) {
-        const change = changeOf(values.map(([time, value]) => [time, parseValue(value)]), { from, at, to });
+        const change = changeOf(values.map(([time, value]) => [time, parseValue(value)]), { from, at, to }, grain);
         if (change.score > largest.score) largest = { ...change, labels: outline.length > 1 ? labels : {} };
       }
       findings.set(title, largest);

@@ -109,7 +109,7 @@ function Heading({ scope, targets, range }) {
           h('span', { class: 'cut' }, target.name)))),
       targets.length > shown.length && h(Popover,
         { text: formatCount(targets.length, 'target'), content: (close) => h(TargetMenu, { targets, close }) })),
-    h(CopyButton, { kind: 'link', class: 'wide', text: link }, 'Copy link'));
+    h(CopyButton, { kind: 'link', text: link }, 'Copy link'));
 }
 
 /** Those that have all words of the search. @param {import('./plans.js').Plan[]} plans */

@@ -88,7 +88,8 @@ function toJobs([targets, alerts], { names, rows, end } = { names: [], rows: [],
     jobOf(metric.job).past = Array.from({ length: SLOTS }, (_, slot) => shares.get(slot));
   }
   const trouble = (/** @type {Job} */ job) =>
-    Math.max(healthOf(job).trouble, job.alerts.critical && 2, job.alerts.warning && 1) || -Number(job.name === OWN_JOB);
+    Math.max(healthOf(job).trouble, job.alerts.critical && 2, job.alerts.warning && 1, job.alerts.info && 0.5)
+    || -Number(job.name === OWN_JOB);
   return [...jobs.values()].sort((a, b) => trouble(b) - trouble(a) || a.name.localeCompare(b.name));
 }
 

@@ -8,6 +8,7 @@
 
 import { baseUnit, kindOf } from '../core/meaning.js';
 import { labelName, selector } from '../core/promql.js';
+import { parseDuration } from '../core/time.js';
 
 /**
  * @typedef {import('../core/promql.js').Matcher} Matcher
@@ -21,11 +22,14 @@ import { labelName, selector } from '../core/promql.js';
  * @property {string} series the selector whose labels can break it down
  * @property {(labels: string[]) => string} query with a line for each value of the labels
  * @property {string} [by] the label that breaks it down at first
+ * @property {number} [grain] what one event adds to the values, unless a single one matters
  * @property {Plan} [native] replaces it if the samples turn out to be native histograms
  */
 
 /** The node exporter gives these no type. */
 const KERNEL_COUNTERS = /^node_(vmstat_(pg|pswp|oom)|netstat_(?!.*_(CurrEstab|Forwarding|DefaultTTL|MaxConn|Rto)))/;
+/** One such event can explain an incident. */
+const GRAVE_EVENTS = /(^|_)(restart|oom|panic|crash|leader_change)/;
 
 /** A selector cannot name its metric twice. @param {Matcher[]} matchers */
 export function labelMatchers(matchers) {
@@ -63,7 +67,9 @@ function metricPlan(metric, scope, type = typeOf(metric, scope)) {
     return plan('Mean observation', base, (by) => `${rate(by)} / ${rate(by, selector(count, matchers))}`);
   }
   if (kind === 'counter') {
-    return plan('Per second', base === 'bytes' && !name.endsWith('_count') ? 'bytes/s' : '/s', rate);
+    const counted = name.endsWith('_count') ? '' : base;
+    const grain = counted || GRAVE_EVENTS.test(name) ? 0 : 1 / Number(parseDuration(window));
+    return { ...plan('Per second', counted === 'bytes' ? 'bytes/s' : '/s', rate), grain };
   }
   if (name.endsWith('_info')) return plan('Number of series', '', (by) => aggregate('count', by, series));
   if (base === 'timestamp') {

@@ -7,9 +7,10 @@
  */
 
 import { Fragment, h, useMemo, useState } from '../vendor/libs.js';
-import { ApiError, call, useLoad } from '../core/api.js';
+import { ApiError, call, maySee, useLoad } from '../core/api.js';
 import { formatCount, formatDuration, formatNumber, toSentence } from '../core/format.js';
-import { hrefWith, now } from '../core/state.js';
+import { quote } from '../core/promql.js';
+import { href, hrefWith, now, param } from '../core/state.js';
 import { allowedRange } from '../graph/data.js';
 import { errorText, Notice, warningNotice, When } from '../parts/content.js';
 import { Button } from '../parts/controls.js';
@@ -67,7 +68,9 @@ function Attempt({ plans, at, show, onRestart }) {
   const missing = plans.filter(({ title }) => !(load.loading ? comparison.outlines : findings).has(title));
   const done = plans.length - missing.length;
   const clear = plans.filter(({ title }) => (findings.get(title)?.score ?? 0) >= CLEAR_CHANGE).length;
-  const when = h(When, { time: at });
+  const alert = param('alert');
+  const link = maySee('team') ? h('a', { href: href('alerts', { match: `alertname=${quote(alert)}` }) }, alert) : alert;
+  const when = [alert && ['the start of ', link, ' at '], h(When, { time: at })];
   const action = (/** @type {string} */ text, /** @type {() => void} */ onClick) =>
     [h(Button, { kind: 'link', onClick }, text), ' · '];
   const progress = [
@@ -82,7 +85,7 @@ function Attempt({ plans, at, show, onRestart }) {
   ];
   return h(Fragment, null,
     h(Notice, { level: 'info' }, h('b', null, 'What else changed? '), load.loading ? progress : done > 0 && outcome,
-      h('a', { href: hrefWith({ at: null, offset: null }) }, 'Order by name')),
+      h('a', { href: hrefWith({ at: null, alert: null, offset: null }) }, 'Order by name')),
     !load.loading && missing.length > 0 && h(Incomplete, { ...state, missing }),
     warningNotice([...warnings].map((warning) => `The order may be wrong: ${warning}`)),
     load.key ? show(findings) : h('div', { class: 'skeleton' }));

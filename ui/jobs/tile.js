@@ -69,7 +69,7 @@ async function loadLines({ plan, by, range }, signal) {
   // A plain `topk` would choose other lines at each step.
   const peaks = `max_over_time((${query})[${Math.ceil(range.to - range.from)}s:${step}s] @ ${range.to})`;
   if (truncated) matrix = await run(`(${query}) and topk(${COLOURS}, ${peaks})`);
-  const lines = toLines(matrix.series.sort((a, b) => descending(a.mean, b.mean)));
+  const lines = toLines(matrix.series).sort((a, b) => descending(a.mean, b.mean));
   return { ...matrix, lines, range, truncated, isNative: !!native };
 }
 
@@ -102,20 +102,22 @@ function Breakdown({ title, labels, by }) {
     items.length > 0 && h(Menu, { icon: 'more', label: 'More labels', items }));
 }
 
-/** `Rose from 0.2 to 14 for code=500`. @param {Finding} finding @param {Plan['unit']} unit */
+/** `Rose from 0.2 to 14 on average for code=500`. @param {Finding} finding @param {Plan['unit']} unit */
 function describe({ before, after, labels }, unit) {
   const [from, to] = [before, after].map((value) => formatValue(value && Number(value.toPrecision(3)), unit));
   const which = Object.entries(labels).map((pair) => pair.join('=')).join(', ');
   const what = before === undefined ? 'Began' : after === undefined ? 'Ended'
-    : `${after > before ? 'Rose' : 'Fell'} from ${from} to ${to}`;
+    : `${after > before ? 'Rose' : 'Fell'} from ${from} to ${to} on average`;
   return which ? `${what} for ${which}` : what;
 }
 
 /** The lines with their newest values. @param {{lines: import('../graph/data.js').Line[], unit: Plan['unit']}} props */
 function Legend({ lines, unit }) {
-  const unnamed = lines.length > 1 ? 'without the label' : 'last';
+  const unnamed = lines.length > 1 ? 'without the label' : lines[0].present.at(-1) ? 'last' : '';
+  // A bare number would read as a part of the value.
+  const name = (/** @type {[string, string]} */ pair) => (/^[\d.]+$/.test(pair[1]) ? pair.join('=') : pair[1]);
   return h('ul', { class: 'tile-legend small' }, lines.map((line) => h('li', null, h(Swatch, { line }),
-    h('span', { class: 'cut muted', title: line.name }, Object.values(line.labels).join(' ') || unnamed),
+    h('span', { class: 'cut muted', title: line.name }, Object.entries(line.labels).map(name).join(' ') || unnamed),
     line.present.at(-1) ? h('b', null, formatValue(line.last, unit)) : 'ended')));
 }
 

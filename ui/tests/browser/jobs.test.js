@@ -131,7 +131,7 @@ pageTest('of 500 metrics, the three that changed with an alert come first, and n
   await page.goto('alerts?view=received');
   await page.getByRole('link', { name: 'CheckoutFails' }).click();
   await page.getByRole('link', { name: 'What else changed?' }).click();
-  await page.getByText('of 500 graphs changed clearly').waitFor();
+  await page.getByText('of 500 graphs changed clearly around the start of CheckoutFails').waitFor();
   const first = (await titles(page)).slice(0, 10);
   assert.deepEqual(first.filter((title) => CHANGED.includes(title)).sort(), CHANGED, first.join());
   await tile(page, 'web_requests_total').getByText(/^Rose from 0\.\d+ to 2\d.* for code=500$/).waitFor();
@@ -142,14 +142,14 @@ pageTest('of 500 metrics, the three that changed with an alert come first, and n
 });
 
 pageTest('the alert of a rule that names no job asks for one', async (page) => {
-  await node.write([steady('up', { job: 'mail' }, 1)], 'ruled');
-  const rules = [{ alert: 'Anywhere', expr: 'sum(up)' }, { alert: 'InMail', expr: 'up' }];
+  await node.write([steady('up', { job: 'mail' }, 1), steady('up', { job: 'api' }, 1)], 'ruled');
+  const rules = [{ alert: 'Anywhere', expr: 'sum(up)' }, { alert: 'InMail', expr: 'up{job="mail"}' }];
   await evaluateOnce(node, [['test', { name: 'test', interval: '1m', rules }]], ({ firing }) => firing === 2, 'ruled');
   await eventually('ALERTS is written', async () => (await node.get('query?query=ALERTS', 'ruled')).result[1]);
   await page.goto('alerts?t=ruled');
   await page.getByRole('link', { name: 'Anywhere' }).click();
   await page.getByRole('link', { name: 'What else changed?' }).click();
-  assert.deepEqual(await jobs(page), ['mail: 1 target up: 1 alert']);
+  assert.deepEqual(await jobs(page), ['mail: 1 target up: 1 alert', 'api: 1 target up']);
   await page.getByRole('link', { name: 'mail' }).click();
   await page.getByText(/0 of 1 graph changed clearly.*covers only the first/).waitFor();
 });
@@ -221,7 +221,7 @@ pageTest('a caller whom a gateway restricts gets its own jobs and graphs', async
   await page.getByRole('link', { name: 'checkout' }).click();
   await page.getByLabel('Search graphs').fill('web requests');
   await tile(page, 'web_requests_total').getByRole('button', { name: 'code' }).click();
-  assert.equal((await legend(page, 'web_requests_total')).length, 2);
+  assert.match((await legend(page, 'web_requests_total')).join(), /^code=200 [\d.]+,code=500 [\d.]+$/);
   await page.goto('jobs?match=job="workers"');
   await page.getByText('No metric matches').waitFor();
 }, {

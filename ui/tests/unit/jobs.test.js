@@ -50,9 +50,9 @@ test('an alert is about its pod, or else its target', () => {
 });
 
 /** @param {(minute: number) => number} value the alert starts at minute 0 */
-function score(value, first = -45, last = 10) {
+function score(value, first = -45, last = 10, grain = 0) {
   const minutes = Array.from({ length: last - first + 1 }, (_, index) => first + index);
-  return changeOf(minutes.map((minute) => [minute, value(minute)]), { from: -45, at: 0, to: 10 }).score;
+  return changeOf(minutes.map((minute) => [minute, value(minute)]), { from: -45, at: 0, to: 10 }, grain).score;
 }
 
 test('steps, beginnings and ends are changes', () => {
@@ -67,12 +67,21 @@ test('steps, beginnings and ends are changes', () => {
   assert.ok(score((minute) => Number(minute < 0)) > scores.end, 'up comes before the series that end with it');
 });
 
+test('a few events are no change, unless they are restarts', () => {
+  /** @param {string} name @param {number} events in five minutes */
+  const isClear = (name, events, first = -45) => CLEAR_CHANGE
+    <= score((minute) => (minute < 0 ? 0 : events / 300), first, 10, plansOf([{ name }], [], '5m', true)[0].grain);
+  assert.deepEqual([isClear('rooms_total', 2), isClear('rooms_total', 2, 0)], [false, false]);
+  assert.ok(isClear('errors_total', 10) && isClear('pod_restarts_total', 1) && isClear('cpu_seconds_total', 1));
+});
+
 test('what looks like a change but goes on as before is none', () => {
   const scores = {
     zero: score(() => 0),
     noNumber: score(() => NaN),
     growth: score((minute) => 45 + minute),
     spikes: score((minute) => (minute % 15 === 0 ? 100 : 0)),
+    rareObservations: score((minute) => (minute < -41 ? 1 : minute > 5 ? 3 : NaN)),
     tinyStep: score((minute) => 1e9 + Number(minute >= 0)),
     endedLongAgo: score(() => 5, -45, -30),
   };
