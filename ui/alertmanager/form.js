@@ -48,9 +48,8 @@ function Preview({ filter, acknowledges }) {
 /** The texts of the fields, from a silence or else from the URL. @param {Silence} [silence] */
 function initialTexts(silence) {
   const editable = (/** @type {string} */ time) => toEditable(secondsOf(time), zone.value);
-  const match = silence ? matchersOfSilence(silence) : withOwnTeams(params('match'), session.value?.writeSelectors);
   return {
-    match: match.join('\n'),
+    match: (silence ? matchersOfSilence(silence) : params('match')).join('\n'),
     start: silence ? editable(silence.startsAt) : 'now',
     end: silence ? editable(silence.endsAt) : param('for', '2h'),
     comment: silence?.comment ?? param('why'),
@@ -131,5 +130,6 @@ export function SilenceForm({ silence }) {
       h('div', { class: 'bar' },
         h(Button, { kind: 'primary', submit: true, disabled: saving.busy || !hasRole('write') }, 'Save the silence'),
         h(Button, { href: href('silences', { id: silence?.id }) }, 'Cancel'))),
-    matchers.length > 0 && h(Preview, { filter: toFilter(matchers), acknowledges }));
+    matchers.length > 0
+      && h(Preview, { filter: toFilter(withOwnTeams(matchers, session.value?.writeSelectors)), acknowledges }));
 }

@@ -62,17 +62,16 @@ export function readMatchers(text) {
 }
 
 /**
- * Limits a new silence to the caller's teams, if one label names them: the node would not choose among several.
- * @param {string[]} match @param {string[]} [selectors]
+ * The matchers that the node will store for a caller with selectors, if it has one or a single label tells them apart.
+ * @param {Matcher[]} matchers @param {string[]} [selectors]
  */
-export function withOwnTeams(match, selectors = []) {
+export function withOwnTeams(matchers, selectors = []) {
   const own = selectors.map((text) => parseMatchers(text) ?? []);
-  const name = own[0]?.[0]?.name ?? '__name__';
-  const isOneLabel = own.every((all) => all.length === 1 && all[0].name === name && all[0].op[0] === '=');
-  const given = readMatchers(match.join('\n')).matchers;
-  if (!isOneLabel || name === '__name__' || given.length === 0 || given.some((one) => one.name === name)) return match;
+  if (own.length <= 1) return [...matchers, ...own.flat()];
+  const name = own[0][0]?.name;
+  if (!own.every((all) => all.length === 1 && all[0].name === name && all[0].op[0] === '=')) return matchers;
   const teams = own.map(([{ op, value }]) => (op === '=' ? escapeRegex(value) : value));
-  return [...match, formatMatcher(own.length > 1 ? { name, op: '=~', value: teams.join('|') } : own[0][0])];
+  return [...matchers, { name, op: '=~', value: teams.join('|') }];
 }
 
 /** The parameter `filter`. Alertmanager's classic syntax has fewer escapes than PromQL. @param {Matcher[]} matchers */

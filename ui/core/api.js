@@ -7,6 +7,7 @@
  */
 
 import { computed, effect, signal, useEffect, useLayoutEffect, useRef, useState } from '../vendor/libs.js';
+import { contradicts } from './promql.js';
 import { followClock, href, now, param, toQuery } from './state.js';
 import { parseDuration } from './time.js';
 
@@ -339,7 +340,8 @@ export function silenceForm(page, match) {
 export function useSilenceLink(match) {
   const { data } = useAlertmanagers();
   const link = href('silences', { new: true, match });
-  if (session.value?.alertmanager) return session.value.roles.includes('write') ? link : undefined;
+  const isForeign = session.value?.writeSelectors?.every((own) => contradicts(match, own));
+  if (session.value?.alertmanager) return session.value.roles.includes('write') && !isForeign ? link : undefined;
   if (!maySee('tenant')) return undefined;
   return data?.length === 1 ? silenceForm(data[0], match) : link;
 }

@@ -96,6 +96,18 @@ export function parseMatchers(text) {
 }
 
 /**
+ * Whether `match` asks for a value that a selector surely excludes. Of patterns, it reads only lists of words.
+ * @param {string[]} match @param {string} text the selector
+ */
+export function contradicts(match, text) {
+  const wanted = match.flatMap((one) => parseMatchers(one) ?? []).filter(({ op }) => op === '=');
+  return (parseMatchers(text) ?? []).some(({ name, op, value }) => {
+    const listed = op[1] !== '~' ? [value] : /^[\w|-]*$/.test(value) && value.split('|');
+    return listed && wanted.some((one) => one.name === name && listed.includes(one.value) === (op[0] === '!'));
+  });
+}
+
+/**
  * Empty if there is no such label, even one called `constructor`.
  * @param {Labels} labels @param {string} name
  */

@@ -3,15 +3,21 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { parseEnd, readMatchers, toFilter, verdictsOf, withOwnTeams } from '../../alertmanager/model.js';
+import { contradicts } from '../../core/promql.js';
 
-test('a new silence is limited to the teams of the caller, unless it names one', () => {
+test('the preview of a silence is limited to the teams of the caller', () => {
   const teams = ['{team="a.b"}', '{team=~"c|d"}'];
-  assert.deepEqual(withOwnTeams(['x="1"'], teams), ['x="1"', String.raw`team=~"a\\.b|c|d"`]);
-  assert.deepEqual(withOwnTeams(['x="1"'], [teams[0]]), ['x="1"', 'team="a.b"']);
-  for (const match of [[], ['team="c"']]) assert.deepEqual(withOwnTeams(match, teams), match);
-  for (const others of [undefined, [...teams, '{job="a"}'], [...teams, '{team!="e"}'], ['{team="a", env="b"}']]) {
-    assert.deepEqual(withOwnTeams(['x="1"'], others), ['x="1"']);
+  assert.deepEqual(toFilter(withOwnTeams([], teams)), [String.raw`team=~"a\\.b|c|d"`]);
+  assert.deepEqual(toFilter(withOwnTeams([], ['{team="a", env="b"}'])), ['team="a"', 'env="b"']);
+  for (const others of [undefined, [...teams, '{job="a"}'], [...teams, '{team!="e"}']]) {
+    assert.deepEqual(withOwnTeams([], others), []);
   }
+});
+
+test('an alert counts as that of another team only if this is certain', () => {
+  const foreign = ['{team="b"}', '{team=~"b|c"}', '{env="x", team!="a"}'];
+  const own = ['{team="a"}', '{team=~"a|b"}', '{team=~"(?i)A"}', '{team!="b"}', '{env="x"}'];
+  assert.deepEqual([...foreign, ...own].filter((text) => contradicts(['team="a"'], text)), foreign);
 });
 
 test('the matchers of a silence are read completely or not at all', () => {
