@@ -6,7 +6,7 @@ ui:
   sign_out_url: /oauth2/sign_out
 
 alertmanager:
-  enabled: true
+  config_file: alertmanager.yml
 rule_files: [rules.yml]
 scrape_configs:
   # Nothing listens on these ports, so each team has an alert.
