@@ -42,6 +42,9 @@ function typeOf({ name, type = 'unknown', types_differ: isDisputed }, { names })
   if (names.has(`${name}_count`) && names.has(`${name}_sum`)) {
     return names.has(`${name}_bucket`) ? 'histogram' : 'summary';
   }
+  // `thread_count` belongs to no histogram. With a unit, the other series of one were probably dropped.
+  const stem = /^(.*)(?<!_seconds|_bytes)_count$/.exec(name)?.[1];
+  if (stem && !names.has(`${stem}_sum`) && !names.has(`${stem}_bucket`)) return 'gauge';
   return KERNEL_COUNTERS.test(name) ? 'counter' : 'unknown';
 }
 

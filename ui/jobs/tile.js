@@ -147,7 +147,7 @@ export function Tile({ plan, range, bands, findings }) {
         hourlyUntil: data.hourlyUntil, onZoom: setRange, onZoomOut: () => zoomOut(range),
       }),
       data.lines.length > 0 ? h(Legend, { lines: data.lines, unit })
-        : h('p', { class: 'muted small' }, 'Too few samples in this range.'),
+        : h('p', { class: 'muted small' }, 'No value in this range.'),
       data.truncated && h('p', { class: 'muted small' }, `The ${COLOURS} highest lines. Explore has the others.`),
       data.warnings.map((warning) => h('p', { class: 'warning small' }, warning)),
     ]),

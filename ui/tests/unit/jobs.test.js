@@ -19,6 +19,8 @@ test('each metric gets the query and the unit of its type, or of its name', () =
     ['f_start_time_seconds', 'gauge', 'seconds', 'time() - max(f_start_time_seconds > 0)'],
     ['node_netstat_Tcp_CurrEstab', 'unknown', '', 'avg(node_netstat_Tcp_CurrEstab)'],
     ['node_vmstat_oom_kill', 'unknown', '/s', 'sum(rate(node_vmstat_oom_kill[5m]))'],
+    ['thread_count', undefined, '', 'avg(thread_count)'],
+    ['wait_seconds_count', undefined, '/s', 'sum(rate(wait_seconds_count[5m]))'],
     ['g_info', 'gauge', '', 'count(g_info)'],
   ];
   const metrics = [...cases, ['a_bytes_created'], ['ALERTS']].map(([name = '', type]) => ({ name, type }));
