@@ -224,7 +224,7 @@ pageTest('a caller whom a gateway restricts gets its own jobs and graphs', async
   assert.match((await legend(page, 'web_requests_total')).join(), /^code=200 [\d.]+,code=500 [\d.]+$/);
   await page.goto('jobs?match=job="workers"');
   await page.getByText('No metric matches').waitFor();
+  assert.deepEqual(await page.locator('.side .item').allInnerTexts(), ['Jobs', 'Explore']);
 }, {
-  allow: [/status of 403.*(events|alerting\/alerts|cluster|status\/tenant)/],
   extraHTTPHeaders: { 'X-Prom-Label-Policy': `anonymous:${encodeURIComponent('{team="payments"}')}` },
 });
