@@ -241,7 +241,7 @@ async fn describe_rules(
 
 pub(super) fn health_of(rule: &RuleState) -> &'static str {
     match (rule.evaluated_at, &rule.error) {
-        (None, _) => "unknown",
+        (None, None) => "unknown",
         (_, None) => "ok",
         (_, Some(_)) => "err",
     }
