@@ -205,11 +205,12 @@ impl Recovery {
                     let unflushed = self.unflushed_blocks(view, &own).await?;
                     let unflushed = blocks_of(view.table.dir(), &unflushed);
                     blocks.extend(unflushed.iter().map(|block| past.uncovered(block, own.version)));
+                    blocks.sort_by_key(|block| (block.rank(), block.tags.window_start));
                 }
                 None => rollups.extend(blocks.iter().filter(|block| block.is_rollup()).map(|block| block.tags.range)),
             }
             // Derived rollups come last, and add only hours whose raw samples have expired without a trace in the catalog.
-            blocks.sort_by_key(|block| (past.is_derived(block), block.rank(), block.tags.window_start));
+            blocks.sort_by_key(|block| past.is_derived(block));
             let mut within = Vec::from_iter(delete.clone().into_iter().chain(past.delete()));
             within.dedup_by_key(|delete| delete.version);
             self.refill(run, &Sources { blocks, within, version: view.version() }, &mut effect).await?;

@@ -6,6 +6,7 @@
 //!
 //! *Not here:* reading the log and the files, committing (`undo`).
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -57,7 +58,7 @@ impl Removal {
         if let Some(own) = delete_of(*version) {
             found.retain(|other| delete_of(other.first_version()).is_none_or(|other| may_overlap(&own, &other)));
         }
-        found.sort_by_key(|removal| std::cmp::Reverse(removal.first_version()));
+        found.sort_by_key(|removal| Reverse(removal.first_version()));
         found
     }
 
@@ -105,6 +106,8 @@ pub(super) struct Past {
     table: TableSnapshot,
     /// The blocks that have left the table with samples of the removal, each with the version that it left in.
     removed: Vec<(Arc<Block>, u64)>,
+    /// The versions that have added samples at the times of blocks that had left before.
+    later_writes: Vec<u64>,
     /// Where samples were added, lost or expired apart from the removal.
     changed: Vec<TimeRange>,
     /// The deletes that were live at any time.
@@ -131,6 +134,7 @@ impl Past {
             base: base.blocks().to_vec(),
             only_rollups: outliving.iter().map(|block| block.tags.range).collect(),
             removed: Vec::new(),
+            later_writes: Vec::new(),
             changed: Vec::new(),
             deletes: base.deletes().iter().map(|delete| (delete.version, Arc::clone(delete))).collect(),
             table: base,
@@ -158,6 +162,9 @@ impl Past {
         self.table.rebuild_blocks()?;
         let added: TimeRanges = self.blocks_with(added.iter()).iter().map(|block| block.tags.range).collect();
         self.removed.retain(|(block, _)| !(is_revert && added.overlaps(block.tags.range)));
+        if self.removed.iter().any(|(block, _)| added.overlaps(block.tags.range)) {
+            self.later_writes.push(commit.version);
+        }
         self.changed.extend(added.iter());
         self.deletes.extend(self.table.deletes().iter().map(|delete| (delete.version, Arc::clone(delete))));
         Ok(())
@@ -188,10 +195,16 @@ impl Past {
         Arc::new(Block { deletes: deletes.into(), ..block.clone() })
     }
 
-    /// All blocks with samples of the removal, uncovered.
+    /// All blocks with samples of the removal, uncovered. Those of retentions are in the order of their precedence.
     pub(super) fn affected(&self) -> Vec<Arc<Block>> {
         let hidden = self.table.blocks().iter().filter(|block| self.removal.hides_in(block));
-        let removed = self.removed.iter().map(|(block, version)| self.uncovered(block, *version));
+        let mut removed = Vec::from_iter(&self.removed);
+        // A value that was written after another had expired wins, even if it has expired too. Rollups may still have it.
+        removed.sort_by_key(|(block, version)| {
+            let writes = self.later_writes.partition_point(|written| written < version);
+            (Reverse(writes), block.rank(), block.tags.window_start)
+        });
+        let removed = removed.into_iter().map(|(block, version)| self.uncovered(block, *version));
         removed.chain(hidden.map(|block| self.uncovered(block, u64::MAX))).collect()
     }
 

@@ -270,6 +270,12 @@ fn undoing_a_delete_and_then_a_later_retention_brings_back_each_sample_once() {
     Outcome::of("612 write:9845 tidy:1 delete:6552 retention:4269 undo:1 tidy:1", 0).assert_faultless();
 }
 
+/// The second retention leaves the rollups of the second values.
+#[test]
+fn a_value_that_was_written_between_two_retentions_wins_after_their_undo() {
+    Outcome::of("1023 write:805 tidy:1 retention:8358 write:805 tidy:1 retention:3249 tidy:1", 0).assert_faultless();
+}
+
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
 #[test]
 fn one_life_shrunk() {
