@@ -245,11 +245,18 @@ impl Flusher {
     /// Closes and flushes all windows of the shards led here. Returns the shards that were flushed completely.
     pub async fn flush_all(&self) -> Result<Vec<GroupId>, IngestError> {
         let _pass_guard = self.pass.lock().await;
-        let mut closed = Vec::new();
-        for shard in self.shards.all().iter().filter(|s| s.group.is_leader()) {
-            let due = shard.windows_to_close(|_| true);
-            self.close(shard, &due).await?;
-            closed.push(Arc::clone(shard));
+        let (mut led, mut closed) = (Vec::clone(&self.shards.all()), Vec::new());
+        led.retain(|shard| shard.group.is_leader());
+        // A new leader may not have applied the last acknowledged writes yet. None follows a seal.
+        let barriers = join_all(led.iter().map(|shard| shard.group.read_index())).await;
+        for (shard, barrier) in led.into_iter().zip(barriers) {
+            if shard.group.is_leader() {
+                if !shard.state.lock_read().ledger.sealed {
+                    barrier?;
+                }
+                self.close(&shard, &shard.windows_to_close(|_| true)).await?;
+                closed.push(shard);
+            }
         }
         self.flush_closed().await?;
         // If leadership moved meanwhile, the new leader finishes the flush.

@@ -276,6 +276,13 @@ fn a_value_that_was_written_between_two_retentions_wins_after_their_undo() {
     Outcome::of("1023 write:805 tidy:1 retention:8358 write:805 tidy:1 retention:3249 tidy:1", 0).assert_faultless();
 }
 
+/// The flush reaches a new leader that has not applied the last write yet. The first steps only set up that timing.
+#[test]
+fn a_backup_during_a_failover_has_the_last_write() {
+    let before = "1061 write:4128 configure:6974 crash:7932! write:4515 backfill:7872 tidy:267 configure:5095";
+    Outcome::of(&format!("{before} backfill:343 write:9696! write:9863 backup:4015!"), 0).assert_faultless();
+}
+
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
 #[test]
 fn one_life_shrunk() {
