@@ -12,6 +12,7 @@
 use std::sync::Arc;
 
 use super::compactor::PlanningView;
+use super::disputes::Disputes;
 use super::input::{InputCursor, MergeScope, SeriesPart};
 use super::merge::merge_samples;
 use super::output::{Output, OutputSpec};
@@ -28,7 +29,7 @@ use crate::meta::editor::to_error;
 use crate::model::hours::{self, Summary, whole_hours};
 use crate::model::matcher::all_match;
 use crate::model::time::DAY_MS;
-use crate::model::{Batch, Labels, SampleRow, TenantId, TimeRange, TimeRanges};
+use crate::model::{Batch, Columns, Labels, SampleRow, TenantId, TimeRange, TimeRanges};
 use crate::store::catalog::{AddFile, Block, BlockTags, Delete, TableSnapshot};
 use crate::store::layout::{HOURLY, RAW};
 
@@ -58,6 +59,7 @@ pub(crate) struct Missing {
     pub adds: Vec<AddFile>,
     /// Hours without raw samples that are left out because the tenant has a part of them.
     pub partial_hours: u64,
+    pub disputes: Disputes,
 }
 
 impl Compactor {
@@ -119,6 +121,7 @@ impl Compactor {
             unflushed,
             now: self.clock.now_ms(),
             partial_hours: 0,
+            disputes: Disputes::default(),
             compared: 0,
             report,
         };
@@ -170,6 +173,7 @@ struct Difference {
     unflushed: TimeRanges,
     now: i64,
     partial_hours: u64,
+    disputes: Disputes,
     /// The number of series so far.
     compared: u64,
     report: Report,
@@ -199,7 +203,7 @@ impl Difference {
             }
         }
         output.upload(open_writer, resolution, spec).await?;
-        Ok(Missing { adds: output.adds, partial_hours: self.partial_hours })
+        Ok(Missing { adds: output.adds, partial_hours: self.partial_hours, disputes: self.disputes })
     }
 
     async fn next_batch(&mut self) -> Result<Option<Vec<Series>>, CompactError> {
@@ -219,6 +223,7 @@ impl Difference {
         let stored = stored.map_err(|e| CompactError::Meta(to_error(e)))?;
         for series in &mut batch {
             if let Some(found) = stored.0.get(&series.hash) {
+                self.disputes.note(&series.part.samples, found);
                 series.part.retain_samples(|t| found.timestamps.binary_search(&t).is_err());
             }
         }
@@ -238,11 +243,12 @@ impl Difference {
             if self.compared.is_multiple_of(SERIES_PER_REPORT) {
                 (self.report)(InputCursor::share_passed(&self.sources));
             }
-            let mut part = take(&mut self.sources, &labels).await?;
+            let mut part = take(&mut self.sources, &labels, &mut self.disputes).await?;
             if part.is_empty() {
                 continue;
             }
-            let stored = take(&mut self.masks, &labels).await?;
+            let stored = take(&mut self.masks, &labels, &mut self.disputes).await?;
+            self.disputes.note(&part.samples, &stored.samples);
             if self.is_rollup {
                 self.retain_missing_hours(&labels, &mut part, &stored);
             }
@@ -277,8 +283,12 @@ impl Difference {
 }
 
 /// Moves the cursors past a series, and merges what they have of it.
-async fn take(cursors: &mut [InputCursor], labels: &Labels) -> Result<SeriesPart, CompactError> {
-    let (mut all, mut samples) = (SeriesPart::default(), Vec::new());
+async fn take(
+    cursors: &mut [InputCursor],
+    labels: &Labels,
+    disputes: &mut Disputes,
+) -> Result<SeriesPart, CompactError> {
+    let (mut all, mut samples) = (SeriesPart::default(), Vec::<((u64, u64), Columns)>::new());
     for at in 0..cursors.len() {
         while cursors[at].peek().is_some_and(|(next, _)| order::compare(next, labels).is_lt()) {
             InputCursor::take(cursors, at).await?;
@@ -287,6 +297,7 @@ async fn take(cursors: &mut [InputCursor], labels: &Labels) -> Result<SeriesPart
             let part = InputCursor::take(cursors, at).await?;
             hours::merge(&part.hours, &std::mem::take(&mut all.hours), &mut all.hours);
             all.exemplars.extend(part.exemplars);
+            samples.iter().for_each(|(_, earlier)| disputes.note(earlier, &part.samples));
             samples.push(((0, at as u64), part.samples));
         }
     }

@@ -26,6 +26,7 @@ mod commit;
 pub mod compactor;
 mod compat;
 pub(crate) mod count;
+pub(crate) mod disputes;
 #[doc(hidden)]
 pub mod error;
 pub(crate) mod expiry;

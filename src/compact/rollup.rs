@@ -67,9 +67,9 @@ impl Compactor {
         let generation = if with_key_samples { KEY_SAMPLES_GENERATION } else { 0 };
         let spec =
             OutputSpec { tags: BlockTags { expiry_mark, generation, ..view.tags(unit.start) }, length: unit.length };
-        let scope = output.merge_scope(stored.len() + raw.len());
+        let (scope, prefers_raw) = (output.merge_scope(stored.len() + raw.len()), unit.prefers_raw);
         let write = async move {
-            let merger = RollupMerger::new(stored, raw, stale, scope, with_key_samples).await?;
+            let merger = RollupMerger::new(stored, raw, stale, scope, with_key_samples, prefers_raw).await?;
             output.write_rollup(merger, &spec).await.map(|()| output)
         };
         work::offload(write).await.map_err(|_| CompactError::Stopping)?
@@ -104,6 +104,7 @@ struct RollupMerger {
     next_raw: Option<MergedSeries>,
     stale: TimeRanges,
     with_key_samples: bool,
+    prefers_raw: bool,
 }
 
 impl RollupMerger {
@@ -113,12 +114,13 @@ impl RollupMerger {
         stale: TimeRanges,
         scope: MergeScope,
         with_key_samples: bool,
+        prefers_raw: bool,
     ) -> Result<Self, CompactError> {
         let span =
             stale.iter().reduce(|first, last| TimeRange::new(first.start, last.end)).unwrap_or(TimeRange::new(0, -1));
         let mut raw = SeriesMerger::within(raw, MergeScope { range: span, ..scope.clone() }).await?;
         let stored = InputCursor::open_all(stored, &scope).await?;
-        Ok(Self { stored, next_raw: raw.next().await?, raw, stale, with_key_samples })
+        Ok(Self { stored, next_raw: raw.next().await?, raw, stale, with_key_samples, prefers_raw })
     }
 
     /// The next series that has hours or samples.
@@ -159,8 +161,24 @@ impl RollupMerger {
             raw.append_where(&all, |t| self.stale.contains(t));
         }
         tails.retain(|(_, samples)| !samples.is_empty());
-        updated(RollupSeries { labels, tails: merge_samples(tails), hours: stored }, raw, self.with_key_samples)
+        let mut series = RollupSeries { labels, tails: merge_samples(tails), hours: stored };
+        if self.prefers_raw {
+            make_way_for(&raw, &mut series);
+        }
+        updated(series, raw, self.with_key_samples)
     }
+}
+
+/// Removes from a rollup the hours of which `raw` has all timestamps, as far as their summaries tell.
+fn make_way_for(raw: &Columns, stored: &mut RollupSeries) {
+    let has = |t: i64| raw.timestamps.binary_search(&t).is_ok();
+    let is_whole = |hour: &Summary| {
+        has(hour.first_t) && has(hour.last_t) && hour.rows(&raw.timestamps).len() >= hour.samples() as usize
+    };
+    stored.hours.retain(|hour| !is_whole(hour));
+    let kept: TimeRanges = stored.hours.iter().map(Summary::span).collect();
+    let tails = std::mem::take(&mut stored.tails);
+    stored.tails.append_where(&tails, |t| kept.contains(t) || !has(t));
 }
 
 /// Adds the `raw` samples of some hours to the rollup of a series.

@@ -56,6 +56,8 @@ pub(super) struct RollupUnit {
     pub stored: Vec<Arc<Block>>,
     /// The hours to summarise from raw blocks.
     pub stale: TimeRanges,
+    /// Whether raw samples win against a summary that counts no more than them.
+    pub prefers_raw: bool,
 }
 
 /// The work of one commit.
@@ -76,7 +78,7 @@ impl RollupUnit {
             rollups().map(|block| (block, period_length(block))).filter(|(block, length)| holds(block, *length));
         let length = lengths.map(|(_, length)| length).fold(DAY_MS, i64::max);
         let stored = rollups().filter(|block| holds(block, length)).cloned().collect();
-        Self { start: period_start(t, length), length, stored, stale: TimeRanges::default() }
+        Self { start: period_start(t, length), length, stored, stale: TimeRanges::default(), prefers_raw: false }
     }
 
     pub(super) fn range(&self) -> TimeRange {
@@ -165,7 +167,7 @@ pub(super) fn merge_jobs(
                 && is_worth_merging(blocks, division)
         });
         for (start, stored) in periods {
-            let unit = RollupUnit { start, length, stored, stale: TimeRanges::default() };
+            let unit = RollupUnit { start, length, stored, stale: TimeRanges::default(), prefers_raw: false };
             let scope = Scope { times: unit.range(), hashes: ALL_HASHES };
             jobs.push((scope, RollupJob { units: vec![unit], covered: Vec::new() }));
         }

@@ -12,12 +12,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use futures::FutureExt;
 use serde::{Deserialize, Serialize};
 
 use super::Recovery;
 use super::runs::Run;
 use super::undo::Effect;
 use crate::compact::CompactError;
+use crate::compact::disputes::Disputes;
 use crate::compact::expiry::{counted_sizes, first_kept_ms};
 use crate::compact::missing::{Comparison, Missing, Report};
 use crate::env::crash;
@@ -28,6 +30,7 @@ use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
 use crate::meta::{TableView, protocol};
 use crate::model::time::format_time;
 use crate::model::{TenantId, TimeRanges};
+use crate::query::storage::rollups::TableBlocks;
 use crate::store::catalog::delete::FINISHED_APP_ID;
 use crate::store::catalog::history::REFILLED;
 use crate::store::catalog::{AddFile, Block, BlockFile, Delete, TableChange, TableSnapshot};
@@ -146,19 +149,43 @@ impl Recovery {
     /// Adds what the table lacks of `sources`, and counts it in `effect`.
     pub(super) async fn refill(&self, run: &Run, sources: &Sources, effect: &mut Effect) -> Result<(), Error> {
         let (steps, mut partial_hours) = (run.compactor.comparable(&sources.blocks), 0);
+        let mut disputes = Disputes::default();
         for (done, blocks) in steps.iter().enumerate() {
             let (progress, count) = (Arc::clone(&run.progress), steps.len() as f64);
             let report: Report = Arc::new(move |part: f64| *progress.lock() = (done as f64 + part) / count);
             report(0.0);
-            partial_hours += Box::pin(self.refill_step(run, sources, blocks, &report, effect)).await?;
+            let (left_out, found) = Box::pin(self.refill_step(run, sources, blocks, &report, effect)).await?;
+            partial_hours += left_out;
+            disputes.merge(found);
             crash::point("refill-step");
         }
         let problem = "hourly rollups were left out because the tenant has a part of their hour";
         effect.notes.extend((partial_hours > 0).then(|| format!("{partial_hours} {problem}")));
-        Ok(())
+        self.settle_disputes(run, &disputes).boxed().await
     }
 
-    /// Returns [`Missing::partial_hours`].
+    /// Corrects the rollups that may have another value than the raw samples. A repeated run finds the same disputes.
+    async fn settle_disputes(&self, run: &Run, disputes: &Disputes) -> Result<(), Error> {
+        let (tenant, mut hours) = (&run.tenant, disputes.hours());
+        if !hours.is_empty() {
+            let table = self.editor.read_or_create(tenant).await?.table;
+            hours.retain(|hour| TableBlocks::of(&table, *hour, true).needs_rollups());
+        }
+        if hours.is_empty() {
+            return Ok(());
+        }
+        let unflushed = run.compactor.unflushed.of(tenant).await?;
+        if hours.iter().any(|hour| unflushed.overlaps(*hour)) {
+            let problem = "has unflushed samples in hours whose rollups must be corrected";
+            let remedy = "run `metrolith cluster flush`, and repeat this";
+            return Err(Error::new(Kind::Unavailable, format!("tenant {tenant} {problem}: {remedy}")));
+        }
+        run.compactor.settle(tenant, hours).await.map_err(with_remedy)?;
+        let version = self.editor.read_or_create(tenant).await?.version();
+        self.ingest.history.announce(tenant, version).await.map_err(to_error)
+    }
+
+    /// Returns [`Missing::partial_hours`] and [`Missing::disputes`].
     async fn refill_step(
         &self,
         run: &Run,
@@ -166,7 +193,7 @@ impl Recovery {
         blocks: &[Arc<Block>],
         report: &Report,
         effect: &mut Effect,
-    ) -> Result<u64, Error> {
+    ) -> Result<(u64, Disputes), Error> {
         for attempt in 1..=MAX_COMPARISONS {
             let unflushed = run.compactor.unflushed.of(&run.tenant).await?;
             let view = self.editor.read_or_create(&run.tenant).await?;
@@ -179,7 +206,7 @@ impl Recovery {
                 import,
                 report: Arc::clone(report),
             };
-            let Missing { mut adds, partial_hours } =
+            let Missing { mut adds, partial_hours, disputes } =
                 run.compactor.write_missing(&self.ingest, comparison).await.map_err(with_remedy)?;
             for add in &mut adds {
                 add.tags.deletes_applied = sources.version;
@@ -189,7 +216,7 @@ impl Recovery {
             let accepts_writes = attempt == MAX_COMPARISONS && !added.iter().any(|block| block.is_rollup());
             if adds.is_empty() || self.commit_step(&view, adds, accepts_writes).await? {
                 effect.add(&added);
-                return Ok(partial_hours);
+                return Ok((partial_hours, disputes));
             }
         }
         Err(overtaken(&run.tenant))

@@ -206,3 +206,33 @@ async fn an_undo_tells_what_came_back() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_value_that_was_written_over_a_rollup_wins_once_its_hour_is_back() {
+    for uses_backup in [false, true] {
+        let (dir, t) = (tempfile::tempdir().unwrap(), (now_ms() / DAY - 20) * DAY + HOUR);
+        let node = TestNode::start_with(dir.path(), &SETTINGS, &[]).await;
+        // Records the time before there is data, without which retention would pause.
+        node.compact().await;
+        for name in ["a", "b"] {
+            write(&node, name, &[(t + 1000, 1.0), (t + 2000, 2.0), (t + 4000, 4.0)]).await;
+        }
+        node.compact().await;
+        let restore = back_up(&node, dir.path()).await;
+        node.stop().await;
+        let wrong = [&SETTINGS[..], &[("limits.retention", "8d"), ("limits.retention_1h", "2y")]].concat();
+        let node = TestNode::start_with(dir.path(), &wrong, &[]).await;
+        node.compact().await;
+        node.stop().await;
+
+        let node = TestNode::start_with(dir.path(), &SETTINGS, &[]).await;
+        // The sender is told that the rollup ignores this sample, but it is stored.
+        assert_eq!(node.write(vec![metric("a", &[(t + 2000, 20.0)])]).await.status, 400);
+        run(&node, &format!("{} --yes", if uses_backup { restore.as_str() } else { "table restore" })).await;
+        for _ in 0..2 {
+            assert_eq!([sum(&node, "a").await, sum(&node, "b").await], ["25", "7"], "{uses_backup}");
+            node.compact().await;
+        }
+        node.stop().await;
+    }
+}

@@ -168,3 +168,18 @@ fn raw_histograms_expire_only_after_their_rollup_has_key_samples() {
         assert_eq!(retention.expired(&table(&[raw, rollup])).len(), expected, "{kind}, {generation}");
     }
 }
+
+#[test]
+fn other_values_replace_a_summary_only_if_its_hour_is_whole() {
+    let floats = |minutes: &[i64], value: f64| {
+        let mut samples = Columns::default();
+        minutes.iter().for_each(|minute| samples.push_float(minute * 60_000, value));
+        samples
+    };
+    for (minutes, value) in [(vec![10, 30, 58], 2.0), (vec![10, 58], 1.0), (vec![20, 30, 58], 1.0)] {
+        let (mut stored, raw) = (rollup(floats(&[10, 30, 58], 1.0), true), floats(&minutes, 2.0));
+        make_way_for(&raw, &mut stored);
+        let (found, expected) = (updated(stored, raw, true), rollup(floats(&[10, 30, 58], value), true));
+        assert_eq!((found.hours, found.tails), (expected.hours, expected.tails), "{minutes:?}");
+    }
+}
