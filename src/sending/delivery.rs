@@ -13,6 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use roaring::RoaringBitmap;
 use tokio::time::{Instant, sleep};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::destination::Destination;
 use super::encode::{Encoder, Requests};
@@ -132,7 +133,9 @@ impl Delivery {
             let Some(parcel) = parcel.filter(is_near) else { break };
             let is_sealed = parcel.is_sealed;
             let rounds = self.encode(number, parcel).await?.unwrap_or_default().rounds;
-            let runs = Vec::from_iter(rounds.into_iter().flatten().flatten().filter(|run| seen.insert(run.series)));
+            let runs = rounds.into_iter().flatten().flatten();
+            // A series can have another id in a later parcel. A collision only costs a candidate.
+            let runs = Vec::from_iter(runs.filter(|run| seen.insert(xxh3_64(run.labels.as_bytes()) as u32)));
             // A receiver at its limit most likely knows the oldest series.
             let oldest = runs.iter().min_by_key(|run| run.series).cloned();
             let any = runs.get(random_u64() as usize % runs.len().max(1)).cloned();

@@ -12,10 +12,12 @@ use std::sync::Arc;
 
 use foldhash::HashMap;
 use roaring::RoaringBitmap;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::destination::Destination;
 use super::rows::{self, LabelSource, Row, Value};
 use super::run::{Run, samples_in};
+use crate::env::LongLock;
 use crate::model::Labels;
 use crate::model::labels::{LabelIter, push_canonical};
 use crate::proto::outbox::Parcel;
@@ -103,6 +105,28 @@ impl Encoder {
             Value::Histogram(_) => histograms,
             Value::Exemplar(_) => exemplars,
         });
+        // A series that leaves the head and returns gets a new id. As two series, its samples would overtake each other.
+        let may_have_returned = match source {
+            LabelSource::Head(shard, tenant) => {
+                shard.lock_read().head.outbox.queue(tenant).is_some_and(|queue| !queue.retired.is_empty())
+            }
+            LabelSource::Spill(_) => true,
+        };
+        if may_have_returned {
+            let ids: RoaringBitmap = rows.iter().map(|row| row.series).collect();
+            let (mut newest, mut successors) = (HashMap::<u128, u32>::default(), HashMap::<u32, u32>::default());
+            source.visit(&Vec::from_iter(ids.iter().rev()), |id, canonical| {
+                let Some(canonical) = canonical else { return };
+                let successor = *newest.entry(xxh3_128(canonical.as_bytes())).or_insert(id);
+                if successor != id {
+                    successors.insert(id, successor);
+                }
+            });
+            for row in &mut rows {
+                row.series = successors.get(&row.series).copied().unwrap_or(row.series);
+            }
+            rows.sort_by_key(|row| (row.is_late, row.series, row.is_exemplar(), row.t()));
+        }
         let oldest_ms = match config.queue_config.sample_age_limit.as_millis() as i64 {
             0 => i64::MIN,
             limit => now_ms.saturating_sub(limit),

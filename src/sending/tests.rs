@@ -155,6 +155,25 @@ fn a_parcel_outlives_its_series_in_a_snapshot_and_in_a_spill() {
 }
 
 #[test]
+fn a_series_that_returns_after_a_flush_stays_in_order() {
+    let mut replica = Replica::new();
+    replica.write(RowKind::OwnSamples, "ended", &[10]);
+    replica.write(RowKind::OwnSamples, "a", &[10, 20]);
+    replica.0.apply(2, &close_entry(0));
+    replica.0.apply(3, &flushed_entry(1, &[]));
+    assert_eq!(replica.1.read().head.stats().series, 0);
+    replica.write(RowKind::OwnSamples, "a", &[30]);
+    replica.write(RowKind::OwnSamples, "new", &[30]);
+
+    let settings = "queue_config: {max_samples_per_send: 2}";
+    let spill = with_labels(replica.queue().parcels, &replica.1, TENANT).unwrap();
+    let spilled = Encoder::new(&destination(settings)).encode(&spill.parcels[0], LabelSource::Spill(&spill.labels), 0);
+    for rounds in [replica.rounds(settings), bodies(&spilled.unwrap().rounds, false)] {
+        assert_eq!(show(&rounds).replace(",x,own,z", ""), "ended[10]|a[10, 20]|new[30];a[30]");
+    }
+}
+
+#[test]
 fn parcels_wait_for_the_slowest_destination_and_an_hour_for_an_unknown_one() {
     let mut replica = Replica::new();
     for number in 0..3 {
