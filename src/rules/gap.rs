@@ -9,14 +9,37 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::TimeRange;
+use crate::model::{Labels, TimeRange};
 use crate::promql::ast::{AggregateOp, Ast, BinaryOp, Expr, ExprId, VectorSelector};
 
 /// The timestamps of a series.
 pub(crate) struct Timeline {
+    pub labels: Labels,
     pub times: Vec<i64>,
     /// A stale marker follows them, so no further sample is due.
     pub is_stale: bool,
+}
+
+impl Timeline {
+    /// Whether the series has lived through the outage and lacks nothing at `t`. One that began or ended meanwhile may
+    /// have done so unseen.
+    pub(crate) fn is_complete(&self, max_interval_ms: i64, outage: TimeRange, t: i64) -> bool {
+        let spans = |first: i64, last: i64| first <= outage.start && last + max_interval_ms >= outage.end;
+        let has_lived = !self.is_stale && matches!(self.times[..], [first, .., last] if spans(first, last));
+        has_lived && Hole::find(self, max_interval_ms, outage, t).is_none()
+    }
+}
+
+/// Whether each result depends only on the series that have all its labels.
+pub(crate) fn keeps_labels(query: &Ast) -> bool {
+    query.nodes.iter().all(|node| match &node.expr {
+        Expr::Binary(binary) => binary.matching.as_ref().is_none_or(|by| !by.on && by.labels.is_empty()),
+        Expr::Aggregate(aggregate) => aggregate.param.is_none(),
+        Expr::Call(call) => {
+            !matches!(call.function.name, "scalar" | "label_replace" | "label_join" | "info" | "histogram_quantiles")
+        }
+        _ => true,
+    })
 }
 
 /// The samples that one or more series lack.
@@ -191,7 +214,7 @@ mod tests {
     fn only_a_sample_that_was_due_in_the_outage_makes_a_hole() {
         let settled = |times: &[i64], t: i64| {
             let (times, outage) = (Vec::from_iter(times.iter().map(|s| s * 1000)), TimeRange::new(100_000, 135_000));
-            Hole::find(&Timeline { times, is_stale: false }, 60_000, outage, t * 1000)
+            Hole::find(&Timeline { labels: Labels::empty(), times, is_stale: false }, 60_000, outage, t * 1000)
                 .map(|hole| hole.settled_ms / 1000)
         };
         assert_eq!(settled(&[110, 120, 131, 140], 500), None, "a restart between two scrapes");

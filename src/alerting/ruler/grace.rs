@@ -19,9 +19,9 @@ use crate::model::{Labels, TimeRange};
 use crate::promql::ast::{Ast, VectorSelector};
 use crate::promql::exec::result::QueryValue;
 use crate::promql::{ParseOptions, parse};
-use crate::rules::alert::{AlertState, Alerts};
+use crate::rules::alert::{ALERT_NAME, AlertState, Alerts};
 use crate::rules::file::RuleKind;
-use crate::rules::gap::{Bias, Hole};
+use crate::rules::gap::{Bias, Hole, keeps_labels};
 
 /// No outage matters for longer.
 const MAX_HOLD_MS: i64 = 3_600_000;
@@ -51,6 +51,13 @@ pub(super) fn outages(group: &RuleGroup, resumed_ms: i64, slot: i64) -> Vec<Time
     };
     all.retain(|outage| (outage.start..outage.end + MAX_HOLD_MS).contains(&(slot - group.definition.query_offset_ms)));
     all
+}
+
+/// What an outage has cost a query.
+struct Loss {
+    hole: Hole,
+    /// The series that could be read, and whether each is complete.
+    series: Vec<(Labels, bool)>,
 }
 
 /// What a query reads, through the recording rules in between.
@@ -93,13 +100,13 @@ impl Inputs {
         self.selectors.values().max().map(|ms| Hole::open(outage.start - 2 * ms, outage, *ms))
     }
 
-    async fn hole(&self, querier: GroupQuerier<'_>, outage: TimeRange, t: i64) -> Result<Option<Hole>, Error> {
+    async fn loss(&self, querier: GroupQuerier<'_>, outage: TimeRange, t: i64) -> Result<Option<Loss>, Error> {
         let (mut series, start) = (Vec::new(), outage.start.max(outage.end - MAX_HOLD_MS));
         for (selector, &ms) in &self.selectors {
             let end = t.min(Hole::open(start - 2 * ms, outage, ms).settled_ms);
             match querier.timelines(selector, TimeRange::new(start.min(end) - 2 * ms, end)).await? {
                 Some(found) => series.extend(found.into_iter().map(|line| (line, ms))),
-                None => return Ok(self.largest_hole(outage)),
+                None => return Ok(self.largest_hole(outage).map(|hole| Loss { hole, series: Vec::new() })),
             }
         }
         // As after the first start, all earlier samples are missing.
@@ -107,7 +114,9 @@ impl Inputs {
             series.iter_mut().for_each(|(line, ms)| line.times.insert(0, outage.start - 3 * *ms));
         }
         let holes = series.iter().filter_map(|(line, ms)| Hole::find(line, *ms, outage, t));
-        Ok(if series.is_empty() { self.largest_hole(outage) } else { holes.reduce(Hole::join) })
+        let hole = if series.is_empty() { self.largest_hole(outage) } else { holes.reduce(Hole::join) };
+        let series = series.iter().map(|(line, ms)| (line.labels.clone(), line.is_complete(*ms, outage, t)));
+        Ok(hole.map(|hole| Loss { hole, series: series.collect() }))
     }
 }
 
@@ -133,17 +142,45 @@ impl Grace<'_> {
             let mut bias = Bias::of(query, &mut |selector| inputs.add(gap, selector));
             // Samples are read only if they can make a difference.
             if inputs.largest_hole(outage).is_some_and(|all| self.with_hole(after.clone(), &bias, outage, all) != after)
-                && let Some(hole) = inputs.hole(self.querier, outage, t).await?
+                && let Some(Loss { hole, series }) = inputs.loss(self.querier, outage, t).await?
             {
                 // From the second scrape on, the fresh samples decide.
                 if let Some(fresh) = hole.without(query, outage, t).filter(|_| bias.adds_results) {
                     let found = self.querier.query(&fresh, t).await?;
                     bias.adds_results = found.is_ok_and(|found| found.value == QueryValue::Vector(Vec::new()));
                 }
+                // Among many targets, even the shortest restart costs some a scrape. The others' alerts need not wait.
+                let is_traceable = bias.adds_results && inputs.recorded.is_empty() && keeps_labels(query);
+                let certain = if is_traceable { self.fired_on_complete(&after, &series) } else { Alerts::new() };
                 after = self.with_hole(after, &bias, outage, hole);
+                after.extend(certain);
             }
         }
         Ok(after)
+    }
+
+    /// The alerts that begin to fire now, and all of whose own series are complete.
+    fn fired_on_complete(&self, alerts: &Alerts, series: &[(Labels, bool)]) -> Alerts {
+        let spec = &self.group.definition.group;
+        let is_added = |name: &str| spec.labels.contains_key(name) || spec.rules[self.rule].labels.contains_key(name);
+        let is_from_series = |name: &&str| *name != ALERT_NAME && !name.starts_with("__") && !is_added(name);
+        // A rule's alerts nearly always have the same label names, so the series are indexed once.
+        let (mut indexes, mut certain) = (BTreeMap::new(), Alerts::new());
+        for (labels, alert) in alerts.iter().filter(|(_, alert)| alert.fired_at == Some(self.slot)) {
+            let names = Vec::from_iter(labels.iter().map(|(name, _)| name).filter(is_from_series));
+            let key = |labels: &Labels| Labels::from_pairs(names.iter().map(|name| (*name, labels.get(name))));
+            let is_complete = indexes.entry(names.clone()).or_insert_with(|| {
+                let mut index = BTreeMap::new();
+                for (labels, is_complete) in series {
+                    *index.entry(key(labels)).or_insert(true) &= *is_complete;
+                }
+                index
+            });
+            if is_complete.get(&key(labels)) == Some(&true) {
+                certain.insert(labels.clone(), *alert);
+            }
+        }
+        certain
     }
 
     fn with_hole(&self, mut alerts: Alerts, bias: &Bias, outage: TimeRange, hole: Hole) -> Alerts {

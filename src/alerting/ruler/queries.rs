@@ -129,7 +129,8 @@ impl GroupQuerier<'_> {
         let live = BTreeSet::from_iter(live.iter().map(|sample| &sample.labels));
         Ok(Some(Vec::from_iter(all.iter().map(|series| {
             let times = series.floats.iter().map(|f| f.0).chain(series.histograms.iter().map(|h| h.0));
-            Timeline { times: Vec::from_iter(BTreeSet::from_iter(times)), is_stale: !live.contains(&series.labels) }
+            let times = Vec::from_iter(BTreeSet::from_iter(times));
+            Timeline { labels: series.labels.clone(), times, is_stale: !live.contains(&series.labels) }
         }))))
     }
 

@@ -77,6 +77,13 @@ impl Case {
                 source.append(&labels, t * 1000, 0, &Point::Float(value as f64)).unwrap();
             }
         }
+        // Two targets, of which only the busy one is due at the stop.
+        for (target, phase, end) in [("stuck", self.phase, self.incident), ("busy", 0, self.end)] {
+            let labels = Labels::from_pairs([("__name__", "sales"), ("job", "shop"), ("target", target)]);
+            for t in (phase..self.end).step_by(self.scrape as usize).filter(|t| *t >= self.start(*t)) {
+                source.append(&labels, t * 1000, 0, &Point::Float((t.min(end) + 1_000_000) as f64)).unwrap();
+            }
+        }
         // A target that is removed before the stop.
         let labels = Labels::from_pairs([("__name__", "gone")]);
         for (t, value) in [(45, 1.0), (30, 1.0), (15, stale_nan())] {
@@ -143,6 +150,25 @@ fn a_restart_between_two_scrapes_delays_nothing() {
     for expr in ["changes(broken[5m]) != 0", "absent(broken == 0)", "rate(orders[1m]) > 0.9", "broken == 0"] {
         let changes = RESTART.changes(expr);
         assert!(changes.last() > Some(&STOP) && changes == RESTART.plain_changes(expr), "{expr}: {changes:?}");
+    }
+}
+
+#[test]
+fn a_missed_scrape_delays_only_the_alerts_that_depend_on_it() {
+    let case = Case { incident: STOP - 50, end: STOP + 100, ..RESTART };
+    for expr in ["rate(sales[1m]) == 0", "sum by (target) (changes(sales[1m])) < 1"] {
+        assert_eq!([case.changes(expr), case.plain_changes(expr)], [[STOP + 10]; 2], "{expr}");
+    }
+    // Each is true only until the busy target's next scrape.
+    let (case, late) = (Case { incident: case.end, ..case }, "time() - timestamp(sales)");
+    for expr in [
+        format!("{late} > 16"),
+        format!("max by (job) ({late}) > 16"),
+        format!("sales and on (job) {late} > 16"),
+        format!("0 * sales + scalar(max({late})) > 16"),
+        format!(r#"label_replace({late} > 16, "target", "stuck", "", "")"#),
+    ] {
+        assert!(!case.plain_changes(&expr).is_empty() && case.changes(&expr).is_empty(), "{expr}");
     }
 }
 
