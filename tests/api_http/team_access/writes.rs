@@ -173,3 +173,35 @@ async fn a_team_changes_the_metadata_only_of_metrics_that_nobody_else_has() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metadata_that_could_not_be_checked_is_stored_when_it_comes_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), json!({"team_access": true}), json!({"query": {"max_bytes": "1MiB"}})).await;
+    let describe = |token: &str, team: &str, names: &[String]| {
+        let mut all = WriteRequest::default();
+        for name in names {
+            all.timeseries.push(series(&[("__name__", name.as_str()), ("team", team)], &[(now_ms(), 1.0)]));
+            all.metadata.push(MetricMetadata {
+                metric_family_name: name.as_str().into(),
+                help: team.into(),
+                ..MetricMetadata::default()
+            });
+        }
+        send(node.post_write("application/x-protobuf", compress(&all.encode_to_vec())).bearer_auth(token))
+    };
+    // The look-up of these names needs more than `query.max_bytes`.
+    let mut names = Vec::from_iter((0..1100).map(|number| format!("m{number:01000}")));
+    assert_eq!(describe("root", "foreign", &names).await.status, 204);
+    names.insert(0, "own".to_owned());
+    assert_eq!(describe("equal", "ours", &names).await.status, 204);
+    let mut repeats = 0;
+    while !get(&node, "root", "/api/v1/metadata?metric=own").await.body.contains("ours") {
+        // On a busy machine, a look-up can also time out.
+        assert!(repeats < 200, "the failure is remembered");
+        assert_eq!(describe("equal", "ours", &names[..1]).await.status, 204);
+        repeats += 1;
+    }
+    assert!(repeats > 0, "the first look-up has not failed");
+    node.stop().await;
+}
