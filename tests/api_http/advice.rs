@@ -51,6 +51,22 @@ async fn rules_compute_what_the_readers_compute() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_proposed_rule_is_no_reader_to_move() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    fill(&node, "free", [1.0; 6]).await;
+    let reader = json!({"before": "min(free)", "after": "min(free:min)"});
+    for (other, readers) in [("min(free)", json!([reader])), ("min(free:min)", json!([]))] {
+        let rules = json!([{"record": "free:min", "expr": "min(free)"}, {"record": "lowest", "expr": other}]);
+        node.set_rule_group("anonymous", &json!({"name": "g", "rules": rules}).to_string()).await;
+        let found = advice(&node, "free").await;
+        assert_eq!(found["rules"], json!({"free:min": "min(free)"}), "{found}");
+        assert_eq!(found["readers"], readers, "{other}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn advice_that_could_change_an_answer_is_withheld() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(dir.path()).await;

@@ -19,7 +19,7 @@ import { Button } from '../parts/controls.js';
 import { Facts, Inspector, Meter, Section } from '../parts/figures.js';
 import { matchers } from '../parts/params.js';
 import { refreshes } from '../parts/range.js';
-import { DropRules, loadUndroppable } from '../parts/advice.js';
+import { DropRules, loadUndroppable, readerFacts } from '../parts/advice.js';
 import { suggest } from './suggest.js';
 
 /**
@@ -114,15 +114,10 @@ function StopSending({ name }) {
 
 /** @param {{metric: Metric, queriedSince: number}} props */
 function Use({ metric, queriedSince }) {
-  const { name, rules, rule_names: names, last_queried: lastQueried } = metric;
-  const unnamed = rules - names.length;
-  const links = [...new Set(names)]
-    .map((rule, index) => [index > 0 && ', ', h('a', { href: href('rules', { search: rule }) }, rule)]);
-  const more = names.length > 0 ? ` and ${formatNumber(unnamed)} more` : `${formatNumber(unnamed)} of another tenant`;
+  const { name, rules, last_queried: lastQueried } = metric;
   return h(Section, { title: 'Use' },
     h(Facts, { facts: [
-      ['Rules', rules === 0 ? 'none' : [links, unnamed > 0 && more]],
-      ['Readers', Object.keys(metric.readers).join(', ') || 'none'],
+      ...readerFacts(metric),
       ['Queried', ago(lastQueried) || ['not since ', h(When, { time: queriedSince })]],
     ] }),
     rules === 0 && !lastQueried && maySee('tenant') && tenants.value.length <= 1 && h(StopSending, { name }));

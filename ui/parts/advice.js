@@ -7,15 +7,18 @@
 
 import { Fragment, h } from '../vendor/libs.js';
 import { call, effectiveTenant, tenant, useLoad } from '../core/api.js';
+import { formatNumber } from '../core/format.js';
 import { escapeRegex, selector } from '../core/promql.js';
 import { href } from '../core/state.js';
 import { toRfc3339 } from '../core/time.js';
 import { loaded, Notice, Snippet } from './content.js';
+import { Facts } from './figures.js';
 
 /**
  * @typedef {{names: string[], series: number, series_left: number, rules: Record<string, string>,
  *   readers: {before: string, after: string}[], keep: string, keep_1h: string | null}} Proposal
  * @typedef {{jobs: string[], pushed: boolean, possible_jobs: string[], warnings: string[]}} Sources
+ * @typedef {{rules: number, rule_names: string[], readers: Record<string, string>}} Use
  */
 
 const SCRAPE_REPORTS = ['duration_seconds', 'samples_scraped', 'samples_post_metric_relabeling', 'series_added',
@@ -61,8 +64,23 @@ export function DropRules({ metrics }) {
   });
 }
 
-/** How to replace a metric by rules. @param {{metric: string, proposal: Proposal, oldest: number}} props */
-export function RecordingSteps({ metric, proposal: { rules, readers, keep, keep_1h: rollups }, oldest }) {
+/**
+ * Who reads a metric, besides the rules named in `except`.
+ * @param {Use} use @param {string[]} except @returns {[string, import('./controls.js').Children][]}
+ */
+export function readerFacts({ rules, rule_names: names, readers }, except = []) {
+  const unnamed = rules - names.length;
+  const links = [...new Set(names)].filter((rule) => !except.includes(rule))
+    .map((rule, index) => [index > 0 && ', ', h('a', { href: href('rules', { search: rule }) }, rule)]);
+  const more = links.length > 0 ? ` and ${formatNumber(unnamed)} more` : `${formatNumber(unnamed)} of another tenant`;
+  return [
+    ['Rules', links.length + unnamed === 0 ? 'none' : [links, unnamed > 0 && more]],
+    ['Readers', Object.keys(readers).join(', ') || 'none'],
+  ];
+}
+
+/** How to replace a metric by rules. @param {{metric: string, use: Use, proposal: Proposal, oldest: number}} props */
+export function RecordingSteps({ metric, use, proposal: { rules, readers, keep, keep_1h: rollups }, oldest }) {
   const group = `reduce ${metric}`;
   const records = Object.entries(rules)
     .map(([name, expr]) => `\n      - record: ${yaml(name)}\n        expr: ${yaml(expr)}`);
@@ -71,15 +89,21 @@ export function RecordingSteps({ metric, proposal: { rules, readers, keep, keep_
   // The node has proven a reader with the labels of its matchers in `by`. Copying those would change its answer.
   const form = (/** @type {string} */ query) => query.replace(/^(\w+)( by \(.*?\))? ?\(/, '$1 … (');
   const moves = new Set(readers.map(({ before, after }) => `${form(before)}\n  → ${form(after)}`));
+  const comparisons = Object.entries(rules).map(([name, expr], index) =>
+    [index > 0 && ', ', h('a', { href: href('explore', { q: [selector(name), expr] }) }, name)]);
   return h('div', { class: 'stack' },
     step('1. Add this to a rule file, and reload. With an interval longer than that of the metric, peaks are lost.',
       `groups:\n  - name: ${yaml(group)}\n    interval: 15s\n    rules:${records.join('')}`),
     step('2. Give the rules their history.',
       `metrolith rules backfill${ofTenant} --group ${shell(group)} --start ${toRfc3339(Math.floor(oldest))}`),
-    step(['3. In ', h('a', { href: href('metrics', { m: metric }) }, 'the rules and dashboards that read it'),
-      ', replace what is in the parentheses. Keep their matchers, “by” and offsets, and leave the new rules as they ',
-      'are. Both forms gave the same answers over the last hour.'], [...moves].join('\n')),
-    step(`4. Once the backfill has succeeded, put this under overrides.${effectiveTenant.value}, and reload. It `
+    h('p', { class: 'muted' }, '3. After an hour, compare each rule with its expression: ', comparisons,
+      '. Stop here if they differ by more than a short lag: some series then arrive too late for a rule.'),
+    moves.size === 0 ? h('p', { class: 'muted' }, '4. No reader is left to move.') : [
+      step('4. In the rules and dashboards below, replace what is in the parentheses. Keep their matchers, “by” and '
+        + 'offsets. Both forms gave the same answers over the last hour.', [...moves].join('\n')),
+      h(Facts, { facts: readerFacts(use, Object.keys(rules)) }),
+    ],
+    step(`5. Once the backfill has succeeded, put this under overrides.${effectiveTenant.value}, and reload. It `
       + 'deletes older samples. List the tenant’s present retention rules after it, also those from limits.',
       `retention_rules:\n  - {match: ${yaml(selector(metric))}, keep: ${keep}${ofRollups}}`));
 }

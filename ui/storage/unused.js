@@ -20,6 +20,7 @@ import { WEEK } from './trend.js';
 import { approximately } from './usage.js';
 
 /** @typedef {import('./usage.js').Row & {newest?: string}} Row */
+/** @typedef {{name: string, bytes: number, use: import('../parts/advice.js').Use}} Reducible */
 
 /** Queries that are known for less time may miss a monthly report. */
 const RELIABLE_SECONDS = 30 * 86_400;
@@ -47,9 +48,10 @@ async function loadUnused(signal) {
   });
   const since = secondsOf(trailer.queried_since);
   const reducible = usage.rows.flatMap(({ name, bytes }) => {
-    const unread = results.find((metric) => metric.name === name)?.unread_labels;
+    const use = results.find((metric) => metric.name === name);
+    const unread = use?.unread_labels;
     const series = unread ? unread.series - unread.series_left : 0;
-    return series > 0 ? [{ name, bytes, saved: bytes * series / unread.series }] : [];
+    return series > 0 ? [{ name, bytes, use, saved: bytes * series / unread.series }] : [];
   }).sort((a, b) => b.saved - a.saved);
   return { usage, rows, since, reducible, warnings: trailer.warnings };
 }
@@ -89,33 +91,33 @@ function unusedTable(rows, estimated) {
   ] });
 }
 
-/** Asks for one proof at a time. @param {{name: string, bytes: number}[]} metrics @param {AbortSignal} signal */
+/** Asks for one proof at a time. @param {Reducible[]} metrics @param {AbortSignal} signal */
 async function loadProposals(metrics, signal) {
   /** @type {{blocks: {minTime: number}[]}} */
   const { blocks } = await call('status/tsdb/blocks', {}, { signal });
   const oldest = blocks.reduce((first, { minTime }) => Math.min(first, minTime / 1000), now() - WEEK);
   const rows = [];
   const withheld = [];
-  for (const { name, bytes } of metrics.slice(0, MAX_PROOFS)) {
+  for (const { name, bytes, use } of metrics.slice(0, MAX_PROOFS)) {
     signal.throwIfAborted();
     /** @type {import('../parts/advice.js').Proposal | {withheld: string}} */
     const proposal = await call('advice/labels', { metric: name }, { signal })
       .catch((error) => ({ withheld: error.message }));
     if ('withheld' in proposal) withheld.push(`No rule for ${name}: ${proposal.withheld}.`);
-    else rows.push({ name, proposal, bytes: bytes * (1 - proposal.series_left / proposal.series) });
+    else rows.push({ name, use, proposal, bytes: bytes * (1 - proposal.series_left / proposal.series) });
   }
   return { rows, withheld, oldest };
 }
 
-/** @param {{metrics: {name: string, bytes: number}[]}} props */
+/** @param {{metrics: Reducible[]}} props */
 function UnreadLabels({ metrics }) {
   const load = useLoad((signal) => loadProposals(metrics, signal), metrics.map(({ name }) => name));
   return h(Card, { title: 'Labels that no reader needs', remark: 'What a week of history would save without them' },
     loaded(load, ({ rows, withheld, oldest }) => h(Fragment, null,
       rows.length > 0 && table({ label: 'Unread labels', rows, rowKey: ({ name }) => name, columns: [
-        { title: 'Metric', cell: ({ name, proposal }) => h('details', null,
+        { title: 'Metric', cell: ({ name, use, proposal }) => h('details', null,
           h('summary', null, `${name}: ${proposal.names.join(', ')}`),
-          h(RecordingSteps, { metric: name, proposal, oldest })) },
+          h(RecordingSteps, { metric: name, use, proposal, oldest })) },
         { title: 'Series', numeric: true, wide: true,
           cell: ({ proposal }) => formatNumber(proposal.series - proposal.series_left) },
         { title: approximately('Bytes', true), numeric: true, cell: ({ bytes }) => formatBytes(bytes) },

@@ -81,11 +81,17 @@ pageTest('a label that no reader needs gets a proven rule, and a backfill before
   await node.write(['1', '2', '3'].map((pod) =>
     ({ labels: { __name__: 'summed', job: 'a', pod }, samples: samples(2, () => 1) })), 'summing');
   await node.get('query?query=min(summed)by(job)', 'summing');
+  const proposed = { record: 'summed:min', expr: 'min by (env, job) (summed)' };
+  await node.setRules('sums', { name: 'sums', rules: [proposed, { alert: 'Low', expr: 'min(summed)<1' }] }, 'summing');
+  await eventually('the rules are loaded', async () => (await node.get('alerting/rules', 'summing')).total === 2);
   await page.goto('storage?view=unused&t=summing');
   assert.deepEqual((await tableRows(page, 'Unread labels'))[0].slice(0, 2), ['summed: pod', '2']);
   await page.getByText('summed: pod').click();
   await page.getByText(/expr: "min by \(env, job\) \(summed\)".*backfill --tenant.*retention/s).waitFor();
   await page.getByText('min … (summed) → min … (summed:min)').waitFor();
+  assert.deepEqual(await page.locator('details dd a').allTextContents(), ['Low'], 'the proposed rule is not to move');
+  const comparison = await page.locator('details').getByRole('link', { name: proposed.record }).getAttribute('href');
+  assert.deepEqual(new URL(comparison ?? '', page.url()).searchParams.getAll('q'), [proposed.record, proposed.expr]);
   await checkScreen(page, 'advice');
   await node.get('query?query=sum(ceil(summed))', 'summing');
   await page.reload();

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* rules are proposed only after each recorded reader has given the same answer with them. A recorded
 //! series is open to the same callers, and is kept as long, as those that it stands for. A proposed rule is itself a
-//! reader that it serves, so the advice stays while the operator follows it.
+//! reader that it serves, so the advice stays while the operator follows it, but it is no reader to move.
 //!
 //! *Not here:* comparing answers (`proof`), which reads a rule can serve (`query::stats::reduction`).
 
@@ -66,6 +66,9 @@ struct MovedReader {
     /// `after`, with the rule's expression in place of its name.
     #[serde(skip)]
     expanded: String,
+    /// Only the proposed rule reads this.
+    #[serde(skip)]
+    is_proposed: bool,
 }
 
 /// What decides the advice on one metric.
@@ -73,6 +76,8 @@ struct Facts {
     metric: String,
     /// By key, with the reads of rules.
     uses: BTreeMap<String, Use>,
+    /// The reads of queries, and of all rules but the proposed ones.
+    to_move: BTreeSet<Reduction>,
     /// The names and expressions of the tenant's rules.
     rules: BTreeSet<(String, String)>,
     /// The matchers that decide who may access a series, and how long it is kept.
@@ -106,7 +111,7 @@ pub(in crate::api::http::query) async fn advise(
         .boxed()
     });
     let found = found.await.map_err(|e| ApiError::of(&e))?.value;
-    let proposal = match found {
+    let mut proposal = match found {
         Ok(proposal) => proposal,
         Err(reason) => return Ok(success(&json!({ "withheld": reason }))),
     };
@@ -121,6 +126,7 @@ pub(in crate::api::http::query) async fn advise(
             return Ok(success(&json!({ "withheld": reason })));
         }
     }
+    proposal.readers.retain(|moved| !moved.is_proposed);
     Ok(success(&json!(proposal)))
 }
 
@@ -128,6 +134,7 @@ impl Facts {
     async fn of(app: &App, web: &WebConfig, tenant: &TenantId, metric: &str) -> Result<Self, ApiError> {
         let groups = groups_reading(app, tenant).await?;
         let (mut uses, mut rules) = (app.queries.metric_use.of(tenant, &[metric]), BTreeSet::new());
+        let mut to_move = uses.get(metric).map(|used| used.reductions.clone()).unwrap_or_default();
         for (key, group) in &groups {
             for rule in &group.definition.group.rules {
                 rules.extend((key.tenant == *tenant).then(|| (rule.name().to_owned(), rule.expr.trim().to_owned())));
@@ -139,8 +146,10 @@ impl Facts {
                 if implicit_of(&group.definition.group, rule, &ast).contains(metric) {
                     uses.entry(metric.to_owned()).or_default().merge(&Use::of_template());
                 }
+                let is_proposed = |read: &Reduction| key.tenant == *tenant && rule.name() == rule_name(metric, read);
                 for read in reads(&ast) {
                     for key in keys_of(&read) {
+                        to_move.extend(read.reduction.iter().filter(|of| key == metric && !is_proposed(of)).cloned());
                         uses.entry(key).or_default().merge(&Use::of(&read, None, 0));
                     }
                 }
@@ -148,7 +157,7 @@ impl Facts {
         }
         let (limits, mut guards) = (app.ingest.config.limits_of(tenant), web.access_matchers(tenant));
         guards.extend(limits.retention_matchers().cloned());
-        Ok(Self { metric: metric.to_owned(), uses, rules, guards, limits })
+        Ok(Self { metric: metric.to_owned(), uses, to_move, rules, guards, limits })
     }
 
     /// Returns rules that are yet to be proven, or why there are none. `exists` knows the tenant's metrics.
@@ -169,12 +178,13 @@ impl Facts {
         kept.extend(used.labels.keys().cloned());
         kept.remove(METRIC_NAME);
         let (mut rules, mut readers, mut counts) = (BTreeMap::new(), Vec::new(), BTreeMap::new());
-        for Reduction { operator, window, labels } in &used.reductions {
-            let (mut name, mut input) = (format!("{}:{operator}", self.metric), selector(&self.metric));
+        for reduction in &used.reductions {
+            let Reduction { operator, window, labels } = reduction;
+            let (name, mut input) = (rule_name(&self.metric, reduction), selector(&self.metric));
             if let Some((function, range_ms)) = window {
                 let range = format_duration_ms(*range_ms);
                 counts.insert(format!("sum(count_over_time({input}[{range}]))"), MIN_SAMPLES_SHARE);
-                (name, input) = (format!("{name}_{function}{range}"), format!("{function}({input}[{range}])"));
+                input = format!("{function}({input}[{range}])");
             }
             counts.insert(format!("count({input})"), MIN_SERIES_SHARE);
             let expr = aggregation(operator, &kept, &input);
@@ -184,7 +194,7 @@ impl Facts {
             self.check_name(&name)?;
             let [before, after, expanded] =
                 [&input, &selector(&name), &expr].map(|of| aggregation(operator, labels, of));
-            readers.push(MovedReader { before, after, expanded });
+            readers.push(MovedReader { before, after, expanded, is_proposed: !self.to_move.contains(reduction) });
             rules.insert(name, expr);
         }
         unread.series_left *= rules.len();
@@ -212,6 +222,13 @@ impl Facts {
             return Err(format!("a reader's pattern would also select {name}"));
         }
         Ok(())
+    }
+}
+
+fn rule_name(metric: &str, Reduction { operator, window, .. }: &Reduction) -> String {
+    match window {
+        Some((function, range_ms)) => format!("{metric}:{operator}_{function}{}", format_duration_ms(*range_ms)),
+        None => format!("{metric}:{operator}"),
     }
 }
 
