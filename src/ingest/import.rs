@@ -17,6 +17,7 @@
 //!   from the bucket.
 //! - Imported samples count as written at the registration. A delete after the registration hides them, even if they
 //!   are uploaded after the delete.
+//! - An import is reported as done only once the bucket has its commit, because the client may then discard the source.
 //! - The sweep does not delete the files of an open import, because they may still be committed.
 //!
 //! *Not here:* reading sources (`transfer`), building blocks (`cli::import`).
@@ -137,10 +138,19 @@ impl Importer<'_> {
         }
     }
 
+    async fn confirmed_registration(&self, sequence: Option<u64>) -> Result<Registration, Error> {
+        let registration = self.registration(sequence);
+        if registration.is_done {
+            self.editor.confirm_copied(self.tenant).await?;
+        }
+        Ok(registration)
+    }
+
     /// Returns the state of the import without changing it.
     pub async fn status(&self) -> Result<Registration, Error> {
         let view = self.editor.read(self.tenant).await?;
-        Ok(self.registration(view.map(|view| self.sequence(&view)).transpose()?.flatten()))
+        let sequence = view.map(|view| self.sequence(&view)).transpose()?.flatten();
+        self.confirmed_registration(sequence).await
     }
 
     /// Registers the import, unless it is already open or done. With `again`, it always makes a new registration.
@@ -149,7 +159,7 @@ impl Importer<'_> {
             let view = self.editor.read_or_create(self.tenant).await?;
             if let Some(sequence) = self.sequence(&view)?.filter(|_| !again) {
                 check_deletes(&view.table, sequence)?;
-                return Ok(self.registration(Some(sequence)));
+                return self.confirmed_registration(Some(sequence)).await;
             }
             let sequence = 2 * (view.version() + 1);
             if self.editor.commit_if_unchanged(&view, (self.app()?, sequence), &TableChange::default()).await? {
@@ -288,8 +298,10 @@ impl Importer<'_> {
     }
 
     /// Announces `version` to all shards. Queries learn it from there, so they see the import even while meta is down.
+    /// Then waits for the bucket.
     async fn publish(&self, version: u64) -> Result<(), Error> {
-        self.ingest.history.announce(self.tenant, version).await.map_err(to_error)
+        self.ingest.history.announce(self.tenant, version).await.map_err(to_error)?;
+        self.editor.confirm_copied(self.tenant).await
     }
 }
 

@@ -6,6 +6,7 @@
 //! *Not here:* flushes and history, which are valid for any version (`ingest::flush`).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::client::Client;
 use super::command::{Command, Commit};
@@ -21,6 +22,8 @@ use crate::store::catalog::{TableChange, TableSchema, TableSnapshot, Tables, che
 
 /// Maximum attempts of a conditional commit. An attempt fails if another commit to the table comes first.
 pub(crate) const MAX_ATTEMPTS: usize = 50;
+/// Twice the longest pause of the copier, which may still be backing off when the bucket has returned.
+const COPY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub struct TableEditor {
@@ -132,6 +135,19 @@ impl TableEditor {
             views.changed().await.ok_or_else(|| Error::new(Kind::Unavailable, "the node is stopping"))?;
         }
         Ok(())
+    }
+
+    /// Waits until the bucket has all commits to the table so far. An operator's command does so before it reports
+    /// success, even if it found nothing to do: the commit of an interrupted run may be only on the nodes' disks.
+    pub(crate) async fn confirm_copied(&self, tenant: &TenantId) -> Result<(), Error> {
+        self.meta.barrier().await.map_err(to_error)?;
+        let version = self.meta.views.current().tables.get(tenant).and_then(|table| table.version);
+        let Some(version) = version else { return Ok(()) };
+        tokio::time::timeout(COPY_TIMEOUT, self.wait_until_copied(tenant, version)).await.unwrap_or_else(|_| {
+            let problem =
+                "is committed, but has not reached the bucket: see `metrolith cluster status`, and repeat this";
+            Err(Error::new(Kind::Unavailable, format!("version {version} of the table of tenant {tenant} {problem}")))
+        })
     }
 }
 

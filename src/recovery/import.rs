@@ -11,7 +11,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use parking_lot::RwLock;
@@ -41,7 +40,6 @@ use crate::store::layout::{self, RAW, delete_app_id, stored_kind_name};
 
 const TENANTS_IN_FLIGHT: usize = 16;
 const READS_IN_FLIGHT: usize = 4;
-const COPY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What to do if a table's log no longer tells what was deleted since a shard was saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -261,11 +259,6 @@ impl Recovery {
             }
         }
         importer.commit(&imported).await?;
-        let (tenant, version) = (importer.tenant, self.editor.read_or_create(importer.tenant).await?.version());
-        let uncopied = |_| Error::new(Kind::Unavailable, format!("commits of tenant {tenant} do not reach the bucket"));
-        tokio::time::timeout(COPY_TIMEOUT, self.editor.wait_until_copied(tenant, version))
-            .await
-            .map_err(uncopied)??;
         Ok(imported.iter().map(|block| block.samples).sum())
     }
 }

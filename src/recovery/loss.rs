@@ -62,8 +62,11 @@ impl Recovery {
             let last = |app: &str| table.transactions().get(app).copied();
             effect.is_needed |= last(BRIDGED).is_some() && last(BRIDGED) >= last(&app);
             let (change, view) = (without(&table, &lost), TableView { state, table: Arc::new(table) });
-            if !applies || !effect.is_needed || self.commit(&view, app.clone(), &change).await? {
+            if !applies {
                 return Ok(effect);
+            }
+            if !effect.is_needed || self.commit(&view, app.clone(), &change).await? {
+                return self.editor.confirm_copied(tenant).await.map(|()| effect);
             }
         }
         Err(overtaken(tenant))

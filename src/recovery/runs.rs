@@ -1,7 +1,7 @@
 //! Restores and undos that outlast a request. The same request again joins the run, and learns its progress.
 //!
 //! *Invariants:* a lease lets a table have one run at a time, and keeps its deletes from finishing meanwhile. A run is
-//! forgotten when it ends: repeating it is harmless.
+//! forgotten when it ends: repeating it is harmless. It succeeds only once the bucket has its commits.
 //!
 //! *Not here:* the work (`undo`, `refill`).
 
@@ -87,14 +87,18 @@ impl Recovery {
 
     fn run_alone<'a>(&'a self, run: &'a Run, task: &'a Task) -> BoxFuture<'a, Result<Effect, Error>> {
         let work = async move {
-            let _lease = loop {
+            let lease = loop {
                 match run.compactor.leases.acquire(&layout::restore_app_id(&run.tenant)).await? {
                     Some(lease) => break lease,
                     None => tokio::time::sleep(LEASE_INTERVAL).await,
                 }
             };
             match task {
-                Task::Undo(delete) => self.undo(run, *delete).boxed().await,
+                Task::Undo(delete) => {
+                    let effect = self.undo(run, *delete).boxed().await?;
+                    drop(lease);
+                    self.editor.confirm_copied(&run.tenant).await.map(|()| effect)
+                }
                 Task::Refill(id, blocks) => self.refill_from_import(run, id, blocks).boxed().await,
             }
         };

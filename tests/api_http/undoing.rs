@@ -2,7 +2,10 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::{join_all, select_all};
 use metrolith::config::{ByteSize, Limits};
 use metrolith::store::{Bucket, Metrics, TableSnapshot, Tables};
 use serde_json::Value;
@@ -235,4 +238,54 @@ async fn a_value_that_was_written_over_a_rollup_wins_once_its_hour_is_back() {
         }
         node.stop().await;
     }
+}
+
+/// A directory in the place of the log's next entry stops the copier, while the rest of the bucket works.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_command_succeeds_before_the_bucket_has_its_commit() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms() - 5 * DAY);
+    let node = TestNode::start_with(dir.path(), &SETTINGS, &[]).await;
+    write(&node, "a", &[(t, 1.0)]).await;
+    write(&node, "b", &[(t, 2.0)]).await;
+    let restore = back_up(&node, dir.path()).await + " --yes";
+    delete(&node, dir.path(), "a").await;
+    let undo = delete(&node, dir.path(), "b").await + " --yes";
+    let import = format!("imports/{:032x}", 1);
+    admin(&node, &import).await;
+    let log = dir.path().join("data/bucket/tables/anonymous/_delta_log");
+    let mut entries = (0..1000).map(|version| log.join(format!("{version:020}.json")));
+    let obstacle = entries.find(|entry| std::fs::create_dir(entry).is_ok()).unwrap();
+
+    let commit = async {
+        let reply = node.client.post(format!("{}/api/v1/admin/{import}/commit", node.url)).body("[]").send().await;
+        assert_eq!(reply.unwrap().status(), 204);
+    };
+    let mut commands = vec![commit.boxed_local()];
+    for (line, name) in [(&undo, "b"), (&restore, "a")] {
+        commands.push(run(&node, line).map(drop).boxed_local());
+        let is_back = async {
+            while node.instant(name, t + 1000).await == "[]" {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::select! {
+            () = is_back => {}
+            ((), at, _) = select_all(&mut commands) => panic!("command {at} has not waited"),
+        }
+    }
+    // These find nothing left to do.
+    commands.extend(
+        [undo.as_str(), &restore, "table accept-loss --yes"].map(|line| run(&node, line).map(drop).boxed_local()),
+    );
+    commands.extend([import.as_str(), "tsdb/clean_tombstones"].map(|path| admin(&node, path).boxed_local()));
+    let first = select_all(&mut commands).map(|((), at, _)| at);
+    assert_eq!(tokio::time::timeout(Duration::from_secs(1), first).await.ok(), None, "this command has not waited");
+    // A plan promises nothing, so it does not wait.
+    run(&node, "table accept-loss").await;
+
+    std::fs::remove_dir(obstacle).unwrap();
+    join_all(commands).await;
+    let stored = Vec::from_iter(stored_samples(dir.path()).await.into_iter().map(|(_, value)| value));
+    assert_eq!(stored, [1.0, 2.0]);
+    node.stop().await;
 }

@@ -128,8 +128,12 @@ async fn preview(
 
 /// `POST|PUT /api/v1/admin/tsdb/clean_tombstones`.
 pub(super) async fn clean_tombstones(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
-    match spawn(async move { app.compactor.clean_tombstones(&tenant).await }).await {
-        Ok(result) => result.map(|()| no_data()).map_err(|e| ApiError::of(&e)),
+    let work = spawn(async move {
+        app.compactor.clean_tombstones(&tenant).await.map_err(|e| ApiError::of(&e))?;
+        app.compactor.editor.confirm_copied(&tenant).await.map_err(|e| ApiError::of(&e))
+    });
+    match work.await {
+        Ok(result) => result.map(|()| no_data()),
         Err(e) => Err(ApiError::new(ErrorType::Internal, format!("cleaning tombstones failed: {e}"))),
     }
 }

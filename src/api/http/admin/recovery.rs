@@ -173,11 +173,15 @@ pub(super) async fn restore_settings(Extension(recovery): Service, body: Bytes) 
 
 /// `POST /archive/settings/{tenant}`: like [`restore_settings`], for those of one tenant under this name.
 pub(super) async fn restore_settings_as(
+    State(app): State<App>,
     Extension(recovery): Service,
     Path(name): Path<String>,
     body: Bytes,
 ) -> Result<Response, ApiError> {
-    let settings = recovery.settings_as(&tenant(&name)?, settings_in(body)?).map_err(|e| ApiError::of(&e))?;
+    let tenant = tenant(&name)?;
+    let settings = recovery.settings_as(&tenant, settings_in(body)?).map_err(|e| ApiError::of(&e))?;
+    // Every restore of a tenant ends here, also one that found all its blocks in the table and so began no import.
+    app.compactor.editor.confirm_copied(&tenant).await.map_err(|e| ApiError::of(&e))?;
     let locked = detached(async move { recovery.restore_settings(settings).await }).await?;
     Ok(success(&Vec::from_iter(locked.tenants.keys())))
 }
