@@ -270,6 +270,7 @@ async fn start_storage(
     components.watch_flushes(&shards, rejection, background);
     components.exit_on_take_over(rejection, background);
     components.persist_horizons(background);
+    components.persist_generation(background);
     let cache = components.cache().await?;
     let roles = components.start_roles(&shards, Some(cache.clone()), background)?;
     components.monitor_ingest(&roles.ingest, background);

@@ -252,8 +252,12 @@ impl<'a> RetryingClient<'a> {
     }
 
     pub(super) fn data_for<T: DeserializeOwned>(&self, method: Method, path: &str, body: Bytes) -> anyhow::Result<T> {
+        self.data_in(&self.send(method, path, body)?)
+    }
+
+    pub(super) fn data_in<T: DeserializeOwned>(&self, response: &[u8]) -> anyhow::Result<T> {
         let not_ours = || format!("{} does not answer as Metrolith does", self.args.url);
-        let envelope: Value = serde_json::from_slice(&self.send(method, path, body)?).with_context(not_ours)?;
+        let envelope: Value = serde_json::from_slice(response).with_context(not_ours)?;
         T::deserialize(&envelope["data"]).with_context(not_ours)
     }
 

@@ -24,13 +24,13 @@ use super::components::Components;
 use super::identity::NodeIdentity;
 use crate::config::LiveConfig;
 use crate::config::{self, Config};
-use crate::env::SystemDisk;
 use crate::env::work::SpawnBoxed;
+use crate::env::{Backoff, StateFile, SystemDisk};
 use crate::meta::{self, Command, HorizonKeeper, MetaReply, protocol};
 use crate::store::DEPOSED;
 use crate::store::catalog::HorizonFile;
 use crate::store::catalog::tables::newest_version;
-use crate::store::generation::Marker;
+use crate::store::generation::{Generation, Marker};
 use crate::store::{self, Bucket, layout};
 
 /// Timeout for reading the bucket's owner at start-up.
@@ -269,7 +269,34 @@ pub(super) fn taken_over(bucket: &Bucket, owner: &str, cluster: &str) -> String 
     )
 }
 
+/// Holds the id of the node's cluster, and the restored copy that it owns.
+pub(super) fn generation_file(data_dir: &Path) -> StateFile<(String, Generation)> {
+    StateFile::json(data_dir.join("generation.json"))
+}
+
+async fn save_generation(bucket: &Bucket, cluster: &str, data_dir: &Path) -> anyhow::Result<()> {
+    if let Some(generation) = bucket.generation_of(cluster).await? {
+        let saved = (cluster.to_owned(), generation);
+        generation_file(data_dir).offload(move |file| file.write(&saved)).await?;
+    }
+    Ok(())
+}
+
 impl Components {
+    /// An original knows nothing of its copies, so a directory that is imported there must tell where it parted.
+    pub(crate) fn persist_generation(&self, background: &mut JoinSet<()>) {
+        let (bucket, cluster, data_dir) = (self.bucket.clone(), self.me.cluster.clone(), self.config.data_dir.clone());
+        background.spawn_boxed(async move {
+            let mut backoff = Backoff::doubling(Duration::from_secs(5), Duration::from_secs(300));
+            while let Err(error) = save_generation(&bucket, &cluster, &data_dir).await {
+                tracing::warn!(%error, "cannot record whether the bucket is a restored copy, trying again");
+                tokio::time::sleep(backoff.next_delay()).await;
+            }
+            // The end of a background task would stop the node.
+            std::future::pending::<()>().await;
+        });
+    }
+
     /// Restores and persists table horizons, so recent samples can be queried after a restart without the bucket.
     pub(crate) fn persist_horizons(&self, background: &mut JoinSet<()>) {
         let (disk, cluster) = (Arc::new(SystemDisk), &self.me.cluster);

@@ -33,7 +33,7 @@ use crate::raft::{GroupId, Host, HostOptions, LogMark, SnapshotWriter, StateMach
 use crate::recovery::objects::{OBJECT_BYTES, Object, Source, compress};
 use crate::recovery::{restored, shard_ahead_of, versions};
 use crate::sending::Handover;
-use crate::store::generation::Marker;
+use crate::store::generation::{Generation, Marker};
 use crate::store::{Bucket, DEPOSED};
 
 pub(super) const RECOVERING_DIR: &str = "recovering";
@@ -74,6 +74,13 @@ impl Survivor {
 
     pub(crate) fn state(&self) -> &State {
         &self.log.state
+    }
+
+    /// The restored copy that the node ran on, if any.
+    pub(crate) fn generation(&self) -> anyhow::Result<Option<Generation>> {
+        let file = super::bucket::generation_file(&self.data_dir);
+        let saved = file.read().with_context(|| format!("read {}", file.path().display()))?;
+        Ok(saved.filter(|(cluster, _)| *cluster == self.identity.cluster).map(|(_, generation)| generation))
     }
 
     pub(crate) fn shards(&self) -> Vec<GroupId> {

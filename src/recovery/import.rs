@@ -130,9 +130,10 @@ impl Recovery {
         // No gap in the log matters to a shard that has applied the newest delete.
         let unknown = if is_current { UnknownDeletes::Ignore } else { unknown };
         let mut deletes = self.deletes_since(tenant, oldest_ms.saturating_sub(MAX_AHEAD_MS), unknown).await?;
-        // A restored copy uses the versions and epochs of its original again, so its own deletes always apply.
-        let is_foreign =
-            |delete: &Delete| divergence.is_some_and(|divergence| divergence.is_of_copy(table.dir(), delete.version));
+        // A restored copy uses the versions and epochs of its original again, so deletes since the backup always apply.
+        let is_foreign = |delete: &Delete| {
+            divergence.is_some_and(|divergence| divergence.is_after_backup(table.dir(), delete.version))
+        };
         deletes.retain(|delete| is_foreign(delete) || (delete.epoch, delete.version) > (epoch, applied));
         // During a reshard, a shard applies the deletes of a later epoch and then takes further writes.
         if deletes.iter().any(|delete| delete.version <= applied) && self.may_be_delete(tenant, applied).await? {

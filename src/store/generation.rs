@@ -79,11 +79,12 @@ pub(crate) struct Generation {
     pub cluster: String,
     pub location: String,
     pub backup_ms: i64,
-    /// The restored version of each table, by the key of its directory.
+    /// The restored version of each table, by the key of its directory. It has no default: without it, deletes from
+    /// before the backup would count as later ones, and remove what was written after them.
     pub tables: BTreeMap<String, u64>,
 }
 
-/// How the tables of a copy relate to those of a cluster that has never owned it.
+/// How a bucket's tables relate to those of a cluster of another generation. Either may be the copy.
 #[derive(Debug, Clone)]
 pub(crate) struct Divergence {
     restored: BTreeMap<String, u64>,
@@ -91,14 +92,14 @@ pub(crate) struct Divergence {
 }
 
 impl Divergence {
-    /// Whether the copy has committed this version itself, so that the cluster cannot know it.
-    pub(crate) fn is_of_copy(&self, dir: &TableDir, version: u64) -> bool {
+    /// Whether the bucket got this version after the two parted, so that the cluster cannot know it.
+    pub(crate) fn is_after_backup(&self, dir: &TableDir, version: u64) -> bool {
         self.restored.get(&dir.to_string()).is_none_or(|restored| version > *restored)
     }
 
     /// Whether this version is certainly the same commit for both. Another cluster's backup may be of a copy too.
     pub(crate) fn is_shared(&self, dir: &TableDir, version: u64) -> bool {
-        self.has_made_backup && !self.is_of_copy(dir, version)
+        self.has_made_backup && !self.is_after_backup(dir, version)
     }
 }
 
@@ -120,10 +121,29 @@ impl Bucket {
         }
     }
 
+    /// The last generation of this bucket that `cluster` has owned, unless that was the original.
+    pub(crate) async fn generation_of(&self, cluster: &str) -> Result<Option<Generation>, Error> {
+        self.get_json(owner_key(cluster).as_ref()).await
+    }
+
+    /// Like [`Self::diverged_from`], for a `cluster` that ran on `copy`. That may stem from this bucket of `owner`.
+    pub(crate) async fn diverged_from_copy(
+        &self,
+        owner: &str,
+        cluster: &str,
+        copy: Generation,
+    ) -> Result<Option<Divergence>, Error> {
+        let has_made_backup = copy.cluster == owner;
+        if self.generation().await?.is_none_or(|current| has_made_backup && current.id != copy.id) {
+            return Ok(Some(Divergence { restored: copy.tables, has_made_backup }));
+        }
+        self.diverged_from(cluster).await
+    }
+
     /// `None` unless this is a copy that `cluster` has never owned.
     pub(crate) async fn diverged_from(&self, cluster: &str) -> Result<Option<Divergence>, Error> {
         let Some(current) = self.generation().await? else { return Ok(None) };
-        let owned = self.get_json::<Generation>(owner_key(cluster).as_ref()).await?;
+        let owned = self.generation_of(cluster).await?;
         let is_foreign = owned.is_none_or(|owned| owned.id != current.id);
         let has_made_backup = current.cluster == cluster;
         Ok(is_foreign.then_some(Divergence { restored: current.tables, has_made_backup }))

@@ -303,6 +303,30 @@ async fn a_delete_on_a_copy_covers_a_data_directory_of_the_original() {
     }
 }
 
+/// The copy has a later epoch than both deletes. It has written `kept` after the one that it knows from the backup.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delete_on_the_original_covers_a_data_directory_of_a_copy() {
+    let site = Site::new();
+    let node = site.start("prod", "").await;
+    node.store_sample("anonymous", 9000).await;
+    delete(&node, "kept").await;
+    site.back_up(&node, "").await.unwrap();
+    let (id, bucket) = (site.restore("copy", "").await.unwrap(), site.0.path().join("copy"));
+    let settings = [("shards", "1"), ("bucket", bucket.to_str().unwrap()), ("take_over_bucket", id.as_str())];
+    let copy = TestNode::start_with(site.0.path(), &settings, &[]).await;
+    let t = now_ms();
+    assert_eq!(copy.write(vec![metric("up", &[(t, 1.0)]), metric("kept", &[(t, 1.0)])]).await.status, 204);
+    eventually("the record", async || site.0.path().join("data/generation.json").exists()).await;
+    copy.stop().await;
+    site.lose("copy");
+
+    delete(&node, "up").await;
+    site.run(&format!("import ./data --url {}", node.url)).await.unwrap();
+    assert_eq!(node.count_stored("anonymous").await, Ok(0));
+    assert!(node.instant("kept", t).await.contains("kept"));
+    node.stop().await;
+}
+
 /// A node in `data` that has made a backup. Its two unflushed samples of `up` were written after a delete.
 async fn original_with_a_delete(site: &Site, selector: &str, is_backed_up: bool) -> TestNode {
     let node = start_original(site).await;

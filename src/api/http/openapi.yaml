@@ -1012,7 +1012,7 @@ paths:
   /api/v1/admin/archive/settings/{tenant}/missing:
     post: {tags: [operators], operationId: missing_tenant_settings, summary: Lists those settings in the body that this tenant lacks, parameters: [*p_table], responses: *for_commands}
   /api/v1/admin/archive/imports/{id}:
-    post: {tags: [operators], operationId: replay_shards, summary: Imports the uploaded shards of a data directory, parameters: [{$ref: '#/components/parameters/import_id'}, {name: with_deleted, in: query, description: Goes on if a log no longer tells what was deleted, schema: {type: boolean}}, {name: cluster, in: query, description: Id of the cluster that the directory belongs to, schema: {type: string}}], responses: *for_commands}
+    post: {tags: [operators], operationId: replay_shards, summary: Imports the uploaded shards of a data directory, parameters: [{$ref: '#/components/parameters/import_id'}, {name: with_deleted, in: query, description: Goes on if a log no longer tells what was deleted, schema: {type: boolean}}, {name: cluster, in: query, description: Id of the cluster that the directory belongs to, schema: {type: string}}, {name: generation, in: query, description: JSON that describes the restored copy on which that cluster ran, schema: {type: string}}], responses: *for_commands}
   /api/v1/admin/archive/imports/{id}/files/{group}/{name}:
     put: {tags: [operators], operationId: upload_shard, summary: Uploads a part of a shard, parameters: [{$ref: '#/components/parameters/import_id'}, {name: group, in: path, required: true, description: Raft group of the shard, schema: {type: integer}}, {name: name, in: path, required: true, description: Name of the object, schema: {type: string}}], responses: *done}
   /api/v1/admin/active_queries:

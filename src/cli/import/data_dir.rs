@@ -7,6 +7,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use prost::Message;
 use reqwest::Method;
+use url::form_urlencoded::Serializer;
 
 use super::Args;
 use super::source::id_of;
@@ -47,6 +48,8 @@ fn import(args: &Args, client: &RetryingClient<'_>, path: &Path, losses: &mut Ve
         losses.extend(restore_settings_at(client, "admin/archive/settings", &survivor.settings()?)?);
     }
     let options = format!("with_deleted={}&cluster={}", args.with_deleted, survivor.identity.cluster);
+    let generation = survivor.generation()?.map(|copy| serde_json::to_string(&copy)).transpose()?;
+    let form = Serializer::new(String::new()).extend_pairs(generation.map(|json| ("generation", json))).finish();
     for group in survivor.shards() {
         let SavedShard { objects, recovery, .. } = survivor.shard(group)?;
         losses.extend(format_losses(&recovery).lines().map(str::to_owned));
@@ -58,7 +61,8 @@ fn import(args: &Args, client: &RetryingClient<'_>, path: &Path, losses: &mut Ve
         for (object, bytes) in objects {
             client.send(Method::PUT, &format!("admin/archive/imports/{id}/files/{group}/{object}"), bytes)?;
         }
-        let samples: u64 = client.data(Method::POST, &format!("admin/archive/imports/{id}?{options}"))?;
+        let response = client.post_form(&format!("admin/archive/imports/{id}?{options}"), form.clone())?;
+        let samples: u64 = client.data_in(&response)?;
         print(&format!("{}: {samples} samples imported\n", group.name()))?;
     }
     Ok(())

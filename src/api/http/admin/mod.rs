@@ -64,7 +64,7 @@ pub(super) fn all_tenants_routes() -> Router<App> {
         .route("/tables/{tenant}/missing", post(recovery::plan_refill).layer(large_body))
         .route("/tables/{tenant}/missing/{id}", post(recovery::refill).layer(large_body))
         .route("/tables/{tenant}/accept_loss", post(recovery::accept_loss))
-        .route("/archive/imports/{id}", post(recovery::replay))
+        .route("/archive/imports/{id}", post(recovery::replay).layer(large_body))
         .route("/archive/imports/{id}/files/{group}/{name}", put(recovery::upload).layer(large_body))
 }
 

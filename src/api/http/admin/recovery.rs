@@ -32,6 +32,7 @@ use crate::recovery::runs::{Run, Task};
 use crate::recovery::{Recovery, UnknownDeletes};
 use crate::store::catalog::checkpoint;
 use crate::store::catalog::history::RETENTION_CHANGED;
+use crate::store::generation::Generation;
 use crate::store::layout;
 
 /// Short enough for the timeout of any proxy.
@@ -223,7 +224,13 @@ pub(super) async fn replay(
     let mut source = uploaded(&recovery, &id)?;
     if let Some(cluster) = params.get("cluster").filter(|cluster| *cluster != recovery.source.name) {
         let cluster = uuid::Uuid::parse_str(cluster).map_err(|_| ApiError::parameter("cluster", "expected a UUID"))?;
-        source.divergence = source.bucket.diverged_from(&cluster.to_string()).await.map_err(|e| ApiError::of(&e))?;
+        let copy = params.get("generation").map(serde_json::from_str::<Generation>).transpose();
+        let copy = copy.map_err(|e| ApiError::parameter("generation", e.to_string()))?;
+        let divergence = match copy {
+            Some(copy) => source.bucket.diverged_from_copy(&recovery.source.name, &cluster.to_string(), copy).await,
+            None => source.bucket.diverged_from(&cluster.to_string()).await,
+        };
+        source.divergence = divergence.map_err(|e| ApiError::of(&e))?;
     }
     Ok(success(&detached(async move { recovery.replay(&source, unknown).await }).await?))
 }
