@@ -99,6 +99,7 @@ scenarios! {
     }
     write_tests {
         each_origin_passes_its_stages
+        a_flush_during_a_handover_reports_only_complete_shards
         a_replica_whose_samples_are_all_rejected_is_not_elected
         a_replica_stays_elected_only_while_samples_of_it_are_stored
         the_backlog_of_a_new_replica_only_fills_what_the_old_one_left_out

@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures::future::join_all;
 use prometheus_client::registry::Registry;
 use prost::Message;
 use tokio::time::sleep;
@@ -298,4 +299,36 @@ pub async fn a_node_that_missed_a_flush_rejects_conflicts_with_it() {
     cluster.flush().await;
     sleep(Duration::from_secs(15)).await;
     assert!(!cluster.through(NODES).write_value(t, 2.0).await.unwrap());
+}
+
+/// A flush may fail or leave out a shard while its leader changes, but a shard that it reports is complete.
+pub async fn a_flush_during_a_handover_reports_only_complete_shards() {
+    let cluster = Cluster::start().await;
+    let (world, editor) = (&cluster.world, &cluster.node.compactor.editor);
+    for (written, delay_ms) in (1_u64..).zip([0, 1, 2, 4, 8, 16]) {
+        assert!(cluster.write_value(world.now_ms(), 1.0).await.unwrap());
+        let state = editor.meta.views.current();
+        let mut left = Vec::from_iter(state.live_shards());
+        for group in &left {
+            let (_, leader) = world.group_leader(*group).unwrap();
+            let next = leader.members().voters.into_keys().find(|replica| *replica != leader.replica()).unwrap();
+            leader.transfer_leader(next).await.unwrap();
+        }
+        for attempt in 0..20 {
+            sleep(Duration::from_millis(delay_ms + attempt * 10)).await;
+            let nodes = Vec::from_iter((1..=NODES).filter_map(|id| world.process(id)));
+            for flushed in join_all(nodes.iter().map(|node| node.ingest.flush_now())).await.into_iter().flatten() {
+                left.retain(|group| !flushed.contains(group));
+            }
+            if left.is_empty() {
+                break;
+            }
+        }
+        assert!(left.is_empty(), "{left:?} are not flushed");
+        let table = editor.read(&tenant()).await.unwrap().unwrap().table;
+        let stored: u64 =
+            table.blocks().iter().filter(|block| !block.is_rollup()).map(|block| block.tags.samples).sum();
+        assert_eq!(stored, written, "{delay_ms} ms into the handover");
+        sleep(Duration::from_secs(5)).await;
+    }
 }
