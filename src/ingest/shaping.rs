@@ -24,7 +24,7 @@ use super::limits::admit::describe;
 use super::outcome::{Reason, WriteOutcome};
 use super::pipeline::Ingest;
 use crate::config::Limits;
-use crate::memory::Need;
+use crate::memory::{Memory, Need};
 use crate::model::labels::{LabelBounds, LabelIter, SeriesHasher, push_canonical};
 use crate::model::{Batch, Labels, NodeId, SeriesRow, TenantId};
 use crate::problems::kinds;
@@ -72,6 +72,14 @@ struct Results {
 }
 
 impl Results {
+    /// The memory that the tables may take at once for `new` more series.
+    fn growth_bytes(&self, new: usize) -> usize {
+        [(self.by_hash.len(), self.by_hash.capacity()), (self.sources.len(), self.sources.capacity())]
+            .into_iter()
+            .find(|(known, slots)| known + new > *slots)
+            .map_or(0, |(known, _)| known * GROWTH_BYTES)
+    }
+
     /// The series besides `sent` that become `result`: the newest that is changed, and the one that is sent like that.
     fn rivals(&self, sent: u64, result: u64) -> impl Iterator<Item = &Known> {
         let hashes = self.sources.get(&result).copied().into_iter().chain([result]).filter(move |hash| *hash != sent);
@@ -89,6 +97,13 @@ impl Results {
         };
         rows.iter().map(find).collect()
     }
+}
+
+/// What bounds the remembered series during one write.
+struct Room {
+    /// Falls to the number of those known if `memory` refuses more.
+    series: usize,
+    memory: Memory,
 }
 
 struct Shaper {
@@ -162,21 +177,15 @@ impl Ingest {
                 return outcome;
             }
         };
-        let (known, slots) = {
-            let results = shaper.results.read();
-            (results.by_hash.len(), results.by_hash.capacity())
-        };
-        let growth = if known + batch.series.len() > slots { known * GROWTH_BYTES } else { 0 };
-        let has_room = self.config.memory().admit(growth, Need::Growth).is_ok();
-        let (capacity, limit) =
-            if has_room { (capacity, "limits.max_global_series_per_user") } else { (known, "memory_limit_bytes") };
-        let (dropped, suspect) = shaper.shape(batch, bounds, capacity, self.clock.now_ms().saturating_mul(1000));
+        let mut room = Room { series: capacity, memory: self.config.memory().clone() };
+        let (dropped, suspect) = shaper.shape(batch, bounds, &mut room, self.clock.now_ms().saturating_mul(1000));
         if let Some((labels, is_certain)) = suspect {
-            let series = describe(labels.canonical());
+            let (series, compared) = (describe(labels.canonical()), room.series);
+            let limit = if compared < capacity { "memory_limit_bytes" } else { "limits.max_global_series_per_user" };
             let text = match is_certain {
                 true => format!("relabelling makes {series} equal to another series"),
                 false => format!(
-                    "relabelling may make {series} equal to another series: only {capacity} are compared. Send fewer, \
+                    "relabelling may make {series} equal to another series: only {compared} are compared. Send fewer, \
                      or raise {limit}"
                 ),
             };
@@ -192,7 +201,7 @@ impl Shaper {
         &self,
         batch: &mut Batch,
         bounds: &mut LabelBounds,
-        capacity: usize,
+        room: &mut Room,
         now_us: i64,
     ) -> (WriteOutcome, Option<(Labels, bool)>) {
         let (mut results, mut surplus) = (self.results.read(), Map::default());
@@ -201,7 +210,7 @@ impl Shaper {
             let new =
                 Vec::from_iter(batch.series.iter().zip(known).filter(|(_, known)| known.is_none()).map(|(row, _)| row));
             drop(results);
-            surplus = self.learn(batch, new, capacity, now_us);
+            surplus = self.learn(batch, new, room, now_us);
             results = self.results.read();
             known = results.find_all(&batch.series);
         }
@@ -220,7 +229,7 @@ impl Shaper {
                 }
                 None => {
                     let edit = surplus.remove(&row.hash).unwrap_or_else(|| self.relabel(sent).0);
-                    if matches!(edit, Some(Edit::Set(_))) && merged.is_none() && results.by_hash.len() >= capacity {
+                    if matches!(edit, Some(Edit::Set(_))) && merged.is_none() && results.by_hash.len() >= room.series {
                         merged = Labels::from_canonical(sent).zip(Some(false));
                     }
                     computed.insert(edit).as_ref()
@@ -246,11 +255,15 @@ impl Shaper {
     }
 
     /// Relabels new series. Returns the edits for which there is no room.
-    fn learn(&self, batch: &Batch, new: Vec<&SeriesRow>, capacity: usize, now_us: i64) -> Map<u64, Option<Edit>> {
+    fn learn(&self, batch: &Batch, new: Vec<&SeriesRow>, room: &mut Room, now_us: i64) -> Map<u64, Option<Edit>> {
         let new = Vec::from_iter(new.into_iter().map(|row| (row.hash, self.relabel(batch.labels_of(row)))));
         let (results, mut surplus) = (&mut *self.results.write(), Map::default());
+        // Asked under the lock: writes that each fit into the tables can double them together.
+        if room.memory.admit(results.growth_bytes(new.len()), Need::Growth).is_err() {
+            room.series = room.series.min(results.by_hash.len());
+        }
         for (hash, (edit, result)) in new {
-            if results.by_hash.len() >= capacity || results.by_hash.contains_key(&hash) {
+            if results.by_hash.len() >= room.series || results.by_hash.contains_key(&hash) {
                 surplus.insert(hash, edit);
                 continue;
             }
@@ -330,6 +343,11 @@ fn apply(mut rest: &str, changes: &[(String, String)], out: &mut String) {
 mod tests {
     use super::*;
     use crate::config::value::SettingValue;
+    use crate::memory::tests::with_room;
+
+    pub(super) fn room_for(series: usize) -> Room {
+        Room { series, memory: Memory::default() }
+    }
 
     pub(super) fn without_pod(node: &Shaping) -> Arc<Shaper> {
         let mut limits = Limits::default();
@@ -355,10 +373,27 @@ mod tests {
             let shaper = without_pod(&Shaping::default());
             let (mut batch, mut bounds) = (batch_of(&shaper, &[("a", "1"), ("b", "1")]), LabelBounds::UNKNOWN);
             assert_eq!(
-                shaper.shape(&mut batch, &mut bounds, capacity, 1).1.map(|(_, is_certain)| is_certain),
+                shaper.shape(&mut batch, &mut bounds, &mut room_for(capacity), 1).1.map(|(_, is_certain)| is_certain),
                 expected
             );
             assert_eq!(batch.labels_of(&batch.series[1]), Labels::from_pairs([("job", "b")]).canonical());
+        }
+    }
+
+    #[test]
+    fn writes_that_began_together_grow_the_tables_only_into_free_memory() {
+        for (free_bytes, may_grow) in [(0, false), (1 << 20, true)] {
+            let (shaper, memory) = (without_pod(&Shaping::default()), with_room(free_bytes, Need::Growth));
+            let rooms = [(); 100].map(|()| Room { series: usize::MAX, memory: memory.clone() });
+            let (mut slots, mut is_reported) = (Vec::new(), false);
+            for (job, mut room) in rooms.into_iter().enumerate() {
+                let (job, mut bounds) = (job.to_string(), LabelBounds::UNKNOWN);
+                let mut batch = batch_of(&shaper, &[(job.as_str(), "1")]);
+                is_reported |= shaper.shape(&mut batch, &mut bounds, &mut room, 1).1.is_some();
+                assert_eq!(batch.labels_of(&batch.series[0]), Labels::from_pairs([("job", job)]).canonical());
+                slots.push(shaper.results.read().by_hash.capacity());
+            }
+            assert_eq!((slots[99] > slots[0], is_reported), (may_grow, !may_grow));
         }
     }
 }
