@@ -66,7 +66,7 @@ export const tenant = computed(() => param('t'));
 export const effectiveTenant = computed(() => tenant.value || session.value?.defaultTenant || '');
 /** Several for `a|b`. */
 export const tenants = computed(() => effectiveTenant.value.split('|').filter(Boolean));
-/** The last call was refused for its login. */
+/** A call was refused for its login, and no later one was admitted. */
 export const loginEnded = signal(false);
 /** The number of loads that somebody waits for. */
 export const pendingLoads = signal(0);
@@ -127,10 +127,13 @@ export async function request(path, params = {}, options = {}) {
   const query = toQuery(params);
   const asForm = method === 'POST' && body === undefined;
   const url = `..${path.startsWith('/') ? '' : '/api/v1/'}${path}${asForm || query.size === 0 ? '' : `?${query}`}`;
+  const hadEnded = loginEnded.peek();
   const response = await fetch(url, { method, headers, signal, body: asForm ? query : body, redirect: 'manual' })
     .catch((error) => { throw signal?.aborted ? error : new ApiError(NO_ANSWER); });
-  loginEnded.value = response.status === 401 || response.type === 'opaqueredirect';
-  if (loginEnded.peek()) throw new ApiError('You are not signed in.', 401);
+  const isRefused = response.status === 401 || response.type === 'opaqueredirect';
+  // The slow answer to a call from before the login ended does not show a new login.
+  if (isRefused || hadEnded) loginEnded.value = isRefused;
+  if (isRefused) throw new ApiError('You are not signed in.', 401);
   followClock(response.headers.get('date') ?? '');
   if (!response.ok) throw await toApiError(response);
   return response;

@@ -124,11 +124,17 @@ for (const [ending, answer] of Object.entries(endings)) {
 }
 
 pageTest('the text of a silence outlasts a new login, once', async (page) => {
+  /** @type {import('playwright-core').Route[]} */
+  const previews = [];
+  await page.route('**/alertmanager/alerts?*', (route) => { previews.push(route); });
   await page.goto('silences?new=1&match=job="none"');
+  const slow = await eventually('the preview is asked for', () => previews[0]);
   await page.getByLabel('Reason').fill('Moving the queue');
   await page.route('**/api/**', (route) => route.fulfill({ status: 401 }));
   await page.getByRole('button', { name: 'Save the silence' }).click();
   await page.getByRole('button', { name: 'Sign in again' }).waitFor();
+  await slow.continue();
+  await page.getByText('It matches 0 firing alerts').waitFor();
   const form = page.url();
   for (const reason of ['Moving the queue', '']) {
     await page.goto('about:blank');
