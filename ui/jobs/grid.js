@@ -19,7 +19,7 @@ import { Empty, loaded, Notice, Sign, warningNotice } from '../parts/content.js'
 import { Button, CopyButton, Items, MatcherField, Popover, TextField } from '../parts/controls.js';
 import { matchers, offset, Pages, seriesMatchers } from '../parts/params.js';
 import { RangePicker, refreshes, RefreshMenu } from '../parts/range.js';
-import { labelMatchers, plansOf } from './plans.js';
+import { labelMatchers, plansOf, withBucketTypes } from './plans.js';
 import { Ranking, SECONDS_AFTER } from './ranking.js';
 import { STEPS, Tile } from './tile.js';
 
@@ -67,7 +67,9 @@ async function loadContents(signal) {
     search('metric_names', { 'match[]': all, ...times, include_metadata: 'true', limit: MAX_METRICS }, { signal }),
     loadTargets(times, signal),
   ]);
-  const plan = (/** @type {number} */ window) => plansOf(results, scope, toDuration(window), targets.length <= 1);
+  const metrics = await withBucketTypes(results, (more) => call('label/__name__/values',
+    { 'match[]': selector('', [...scope, ...more]), ...times, track: 'false' }, { signal }));
+  const plan = (/** @type {number} */ window) => plansOf(metrics, scope, toDuration(window), targets.length <= 1);
   return {
     range, scope, targets, at, isCut: Boolean(trailer.has_more), outlines: at === undefined ? [] : plan(RATE_SECONDS),
     plans: plan(Math.max(RATE_SECONDS, roundStep(range.to - range.from, STEPS))), warnings: trailer.warnings,

@@ -48,6 +48,22 @@ function typeOf({ name, type = 'unknown', types_differ: isDisputed }, { names })
   return KERNEL_COUNTERS.test(name) ? 'counter' : 'unknown';
 }
 
+/**
+ * Gives the type `gauge` to each `_bucket` without the label `le`. A lone name does not tell: `tokens_in_bucket` looks
+ * like a histogram whose other series were dropped.
+ * @param {Metric[]} metrics @param {(matchers: Matcher[]) => Promise<string[]>} findNames called only in doubt
+ */
+export async function withBucketTypes(metrics, findNames) {
+  const names = new Set(metrics.map(({ name }) => name));
+  const isInDoubt = (/** @type {Metric} */ { name, type, types_differ: isDisputed }) =>
+    kindOf(name, isDisputed ? undefined : type) === 'buckets' && !names.has(name.replace(/_bucket$/, '_sum'));
+  if (!metrics.some(isInDoubt)) return metrics;
+  const bounded =
+    await findNames([{ name: '__name__', op: '=~', value: '.*_bucket' }, { name: 'le', op: '!=', value: '' }]);
+  return metrics.map((metric) =>
+    (isInDoubt(metric) && !bounded.includes(metric.name) ? { ...metric, type: 'gauge', types_differ: false } : metric));
+}
+
 /** @param {string} operator @param {string[]} labels @param {string} operand */
 function aggregate(operator, labels, operand) {
   return `${operator}${labels.length > 0 ? ` by (${labels.map(labelName).join(', ')}) ` : ''}(${operand})`;

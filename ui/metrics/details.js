@@ -130,7 +130,7 @@ function describe({ metric, queriedSince, labels, match, narrowing, range }) {
       param('from') !== 'now-1y' && h('a', { href: hrefWith({ from: 'now-1y', to: null }) }, 'Search the last year'));
   }
   const window = toDuration(Math.max(300, roundStep(range.to - range.from, 120)));
-  const [preview, ...others] = suggest(metric, narrowing, window);
+  const [preview, ...others] = suggest(metric, narrowing, window, labels);
   const explore = (/** @type {import('./suggest.js').Suggestion} */ { query, view }) =>
     href('explore', { q: query, view, from: param('from'), to: param('to') });
   return h(Fragment, null,

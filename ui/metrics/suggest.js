@@ -16,9 +16,9 @@ const MAX_LINES = 8;
 /**
  * The first suggestion is the metric's preview.
  * @param {{name: string, type?: string, series: number}} metric @param {import('../core/promql.js').Matcher[]} matchers
- * @param {string} window the range of `rate` @returns {Suggestion[]}
+ * @param {string} window the range of `rate` @param {string[]} labels of its series @returns {Suggestion[]}
  */
-export function suggest({ name, type, series }, matchers, window) {
+export function suggest({ name, type, series }, matchers, window, labels) {
   const all = selector(name, matchers);
   const rate = `rate(${all}[${window}])`;
   const kind = kindOf(name, type);
@@ -28,7 +28,7 @@ export function suggest({ name, type, series }, matchers, window) {
     { title: '99th percentile', query: `histogram_quantile(0.99, ${sum})` },
     { title: 'Median', query: `histogram_quantile(0.5, ${sum})` },
   ];
-  if (kind === 'buckets') return distribution(`sum by (le) (${rate})`);
+  if (kind === 'buckets' && labels.includes('le')) return distribution(`sum by (le) (${rate})`);
   if (kind === 'counter') {
     return [
       { title: 'Rate per second, all series', query: `sum(${rate})` },

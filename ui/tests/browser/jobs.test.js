@@ -98,6 +98,14 @@ for (const viewport of [DESKTOP, PHONE]) {
   }, { viewport });
 }
 
+pageTest('a gauge that is named like a histogram has its value', async (page) => {
+  const job = 'limiter';
+  await node.write([steady('tokens_in_bucket', { job }, 7), steady('wait_bucket', { job, le: '+Inf' }, 1)], 'lone');
+  await page.goto('jobs?t=lone&match=job="limiter"');
+  assert.deepEqual(await legend(page, 'tokens_in_bucket'), ['last 7']);
+  await tile(page, 'wait_bucket').getByText('99th percentile').waitFor();
+});
+
 pageTest('only the graphs in view are queried, also for another range', async (page) => {
   const queried = new Set();
   page.on('request', (request) => {

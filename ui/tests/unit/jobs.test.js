@@ -5,7 +5,7 @@ import { test } from 'node:test';
 import { systemOf } from '../../alerting/model.js';
 import { selector } from '../../core/promql.js';
 import { changeOf, CLEAR_CHANGE } from '../../jobs/change.js';
-import { plansOf } from '../../jobs/plans.js';
+import { plansOf, withBucketTypes } from '../../jobs/plans.js';
 
 test('each metric gets the query and the unit of its type, or of its name', () => {
   const cases = [
@@ -32,6 +32,15 @@ test('the names decide the type if the metadata is missing or disagrees', () => 
   const metrics = ['h', 'h_bucket', 'h_count', 'h_sum'].map((name) => ({ name }));
   const plans = plansOf([{ name: 'g', type: 'counter', types_differ: true }, ...metrics], [], '5m', true);
   assert.deepEqual(plans.slice(0, 2).map(({ caption }) => caption), ['Mean', '99th percentile']);
+});
+
+test('a lone _bucket is a histogram only if it has bounds', async () => {
+  const lone = [{ name: 'a_bucket' }, { name: 'b_bucket', type: 'gauge', types_differ: true }, { name: 'c_bucket' }];
+  const plans = plansOf(await withBucketTypes(lone, async () => ['c_bucket']), [], '5m', true);
+  assert.deepEqual(plans.map(({ query }) => query([])),
+    ['avg(a_bucket)', 'avg(b_bucket)', 'histogram_quantile(0.99, sum by (le) (rate(c_bucket[5m])))']);
+  const clear = [{ name: 'a_bucket', type: 'counter' }, { name: 'h_bucket' }, { name: 'h_sum' }];
+  assert.deepEqual(await withBucketTypes(clear, () => assert.fail('nothing is in doubt')), clear);
 });
 
 test('a matcher of names stays out of the queries', () => {
