@@ -43,7 +43,6 @@ pageTest('one core is counted in the singular', async (page) => {
   });
   await page.goto('cluster?node=n1');
   await page.getByText(/ on 1 core$/).waitFor();
-  await page.unrouteAll({ behavior: 'wait' });
 });
 
 pageTest('a node is drained, activated and removed', async (page) => {
@@ -89,7 +88,6 @@ pageTest('a node shows its fsync time and its round trips, the longest in the ta
   assert.deepEqual([times[0], times[2]], ['25 ms,350 ms to n3', '–,–']);
   await page.goto('cluster?node=n1');
   await page.getByText(/^350\sms to n3, 12\sms to n2$/).waitFor();
-  await page.unrouteAll({ behavior: 'wait' });
 });
 
 pageTest('Configuration names the settings in which nodes differ', async (page) => {

@@ -348,7 +348,6 @@ pageTest('the span of hourly resolution is shaded', async (page) => {
   await open(page, ['vector(7)']);
   await page.getByText('Complete, with hourly resolution').waitFor();
   await page.waitForFunction(() => performance.getEntriesByName('Hourly resolution').length > 0);
-  await page.unrouteAll({ behavior: 'wait' });
 });
 
 pageTest('a refresh repeats the query that ran, and not the one that is being typed', async (page) => {

@@ -220,7 +220,6 @@ pageTest('the first screen shows warnings, and does not wait for a slow past', a
   for (const text of ['1 of 150 targets down', 'Jobs may be missing', 'the answer may be incomplete']) {
     await page.getByText(text).waitFor();
   }
-  await page.unrouteAll({ behavior: 'ignoreErrors' });
 });
 
 pageTest('a caller whom a gateway restricts gets its own jobs and graphs', async (page) => {

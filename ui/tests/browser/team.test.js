@@ -9,7 +9,7 @@ import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { json } from 'node:stream/consumers';
 import { after } from 'node:test';
-import { checkScreen, DESKTOP, PHONE, settled, suite } from '../support/browser.js';
+import { checkScreen, DESKTOP, foreignPage, PHONE, settled, suite } from '../support/browser.js';
 import { eventually } from '../support/node.js';
 
 const { publicKey, privateKey } = generateKeyPairSync('rsa', { modulusLength: 2048 });
@@ -45,6 +45,8 @@ function save(name, content) {
 const access = [
   { claims: { aud: 'ui' }, roles: ['read', 'write'], tenants: ['anonymous'], label_claims: { team: 'team' } },
 ];
+/** A scrape that times out on a busy machine must not end the alert, and with it its acknowledgement. */
+const rules = [{ alert: 'LongQueue', expr: 'queue_length > 50', keep_firing_for: '1h' }];
 const config = {
   web_config_file: save('web.yml',
     { team_access: true, jwt_issuers: [{ issuer, audiences: ['ui'], jwks_url: `${issuer}/keys`, access }] }),
@@ -53,8 +55,7 @@ const config = {
     route: { receiver: 'pager', group_by: ['team'], group_wait: '0s' },
     receivers: [{ name: 'pager', webhook_configs: [{ url: `${issuer}/pager` }] }],
   }) },
-  rule_files: [save('rules.yml',
-    { groups: [{ name: 'queues', interval: '2s', rules: [{ alert: 'LongQueue', expr: 'queue_length > 50' }] }] })],
+  rule_files: [save('rules.yml', { groups: [{ name: 'queues', interval: '2s', rules }] })],
   scrape_configs: ['shop', 'billing'].map((team) =>
     ({ job_name: team, scrape_interval: '2s', static_configs: [{ targets: [address], labels: { team } }] })),
 };
@@ -93,7 +94,7 @@ pageTest('each screen that is offered works, and shows nothing of another team',
 }, { extraHTTPHeaders: login('shop') });
 
 pageTest('the header names the person, who can sign out', async (page) => {
-  await page.route('**/logout', (route) => route.fulfill({ body: 'Signed out' }));
+  await page.route('**/logout', foreignPage);
   await page.goto('alerts');
   await page.getByRole('button', { name: 'Signed in as shop@example.org' }).click();
   await page.getByRole('link', { name: 'Sign out' }).click();
@@ -108,7 +109,7 @@ const endings = {
 for (const [ending, answer] of Object.entries(endings)) {
   pageTest(`${ending} leads to the login and back, and a node that is away does not`, async (page) => {
     const signIn = page.getByRole('button', { name: 'Sign in again' });
-    await page.route('**/login?*', (route) => route.fulfill({ body: 'The login' }));
+    await page.route('**/login?*', foreignPage);
     await page.goto('alerts');
     await page.getByRole('link', { name: 'LongQueue' }).waitFor();
     await page.route('**/api/v1/**', (route) => route.abort());
@@ -119,7 +120,6 @@ for (const [ending, answer] of Object.entries(endings)) {
     await page.getByRole('link', { name: 'Silences' }).click();
     await signIn.click();
     await page.waitForURL(({ searchParams }) => searchParams.get('back') === '/ui/silences');
-    await page.unrouteAll({ behavior: 'ignoreErrors' });
   }, { extraHTTPHeaders: login('shop'), allow: [/status of 401/, /ERR_FAILED/] });
 }
 

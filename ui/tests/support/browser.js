@@ -30,6 +30,11 @@ export function findProgram(name) {
   return path;
 }
 
+/** Stands in for a page of another program, such as a login. @param {import('playwright-core').Route} route */
+export function foreignPage(route) {
+  return route.fulfill({ contentType: 'text/html', body: '<!doctype html><link rel="icon" href="data:,">' });
+}
+
 /** @param {Page} page @param {string} origin @returns {Promise<string[]>} filled as the page runs */
 async function watch(page, origin) {
   /** @type {string[]} */
@@ -41,6 +46,12 @@ async function watch(page, origin) {
   });
   await page.addInitScript(() => addEventListener('securitypolicyviolation', (event) =>
     console.error(`policy violation: ${event.violatedDirective} ${event.blockedURI}`)));
+  // Chromium would ask for /favicon.ico, and log the 404 only if the test lasts long enough.
+  await page.addInitScript(() => addEventListener('DOMContentLoaded', () => {
+    if (location.protocol === 'http:' && !document.querySelector('link[rel=icon]')) {
+      console.error(`${location.pathname} names no icon: answer with foreignPage`);
+    }
+  }));
   return problems;
 }
 
@@ -78,6 +89,8 @@ export function suite(prepare, nodeOptions) {
         await screenshot(page, `failed ${name}`);
         throw unexpected().length > 0 ? new Error(unexpected().join('\n'), { cause: error }) : error;
       } finally {
+        // The page polls, so a handler may be at work, and would fail with the context.
+        await page.unrouteAll({ behavior: 'ignoreErrors' });
         await context.close();
       }
       assert.deepEqual(unexpected(), []);
