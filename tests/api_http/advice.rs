@@ -44,6 +44,7 @@ async fn rules_compute_what_the_readers_compute() {
     assert_eq!(proposed["readers"][1], json!({"before": "min by (team) (free)", "after": "min by (team) (free:min)"}));
     assert_eq!(node.get(stats).await.body, before, "a proof is no use");
     node.set_rule_group("anonymous", "{name: g, rules: [{record: 'free:min', expr: min by (team) (free)}]}").await;
+    node.set_rule_group("anonymous", &json!({"name": "check", "rules": [proposed["check"]]}).to_string()).await;
     assert_eq!(advice(&node, "free").await, proposed, "the advice stays while it is followed");
     let sources = node.data_as(None, "advice/sources", &[("metric", "free")]).await;
     assert_eq!(json!([sources["pushed"], sources["jobs"]]), json!([true, []]));
@@ -146,6 +147,58 @@ async fn a_metric_gets_no_rule_if_it_arrives_late_but_does_if_its_pods_are_repla
         node.data_as(None, "query", &[("query", query)]).await;
         let found = advice(&node, metric).await;
         assert_eq!(found["withheld"].as_str().map(|text| text.contains("late")), is_late.then_some(true), "{found}");
+    }
+    node.stop().await;
+}
+
+/// The samples that arrive in a step of five minutes, besides those of the steady pods: pod, age in seconds and value.
+fn odd_samples(case: &str, step: i64) -> Vec<(i64, i64, f64)> {
+    let stale = f64::from_bits(0x7ff0_0000_0000_0002);
+    match (case, step) {
+        ("late", _) | ("restarted", 5 | 6) => vec![(100, 420, 2.0)],
+        // It was scraped a second before the last evaluation.
+        ("in_flight", _) => vec![(100, 301, 2.0)],
+        // One pod ends with a backdated marker, and one without any.
+        ("churning", _) => vec![(100 + step, 120, 2.0), (99 + step, 390, stale), (200 + step, 120, 2.0)],
+        _ => Vec::new(),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn readers_may_move_only_after_an_hour_in_which_no_series_was_regularly_late() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    for case in ["late", "restarted", "in_flight", "churning"] {
+        let (now, record) = (now_ms(), format!("{case}:samples_in_time"));
+        let expr = format!("sum(count_over_time({case}[5m] offset 1m))");
+        let pod = |pod: i64, samples: &[(i64, f64)]| {
+            series(&[("__name__", case), ("pod", pod.to_string().as_str())], samples)
+        };
+        let steady = Vec::from_iter((0..35_i64).rev().map(|age| (now - age * 120_000, 1.0)));
+        assert_eq!(node.write((0..99).map(|name| pod(name, &steady)).collect()).await.status, 204);
+        node.data_as(None, "query", &[("query", format!("min({case})").as_str())]).await;
+        // Replays an hour of the checking rule.
+        for step in 0..12_i64 {
+            let t = now - (11 - step) * 300_000;
+            for (name, age, value) in odd_samples(case, step) {
+                assert_eq!(node.write(vec![pod(name, &[(t - age * 1000, value)])]).await.status, 204);
+            }
+            if step == 11 {
+                assert_ne!(advice(&node, case).await["verified"], true, "{case}");
+            }
+            let time = format!("{}.{:03}", t / 1000, t % 1000);
+            let form = [("query", expr.as_str()), ("time", time.as_str()), ("track", "false")];
+            let found = node.data_as(None, "query", &form).await;
+            let count: f64 = found["result"][0]["value"][1].as_str().unwrap().parse().unwrap();
+            assert_eq!(node.write(vec![series(&[("__name__", record.as_str())], &[(t, count)])]).await.status, 204);
+        }
+        let found = advice(&node, case).await;
+        if case == "late" {
+            assert!(found["withheld"].as_str().is_some_and(|text| text.contains("keep arriving")), "{found}");
+        } else {
+            assert_eq!(found["verified"], true, "{case}: {found}");
+            assert_eq!(found["check"], json!({"record": record, "expr": expr}));
+        }
     }
     node.stop().await;
 }

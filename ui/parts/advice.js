@@ -1,7 +1,8 @@
 /**
  * The rules that save series, and where they belong.
  *
- * *Invariants:* recording rules come from the node, which has proven them; retention is shortened last.
+ * *Invariants:* recording rules come from the node, which has proven them; readers move only once it has seen the
+ * samples arrive in time; retention is shortened last.
  * *Not here:* finding the metrics (storage/unused.js).
  */
 
@@ -16,6 +17,7 @@ import { Facts } from './figures.js';
 
 /**
  * @typedef {{names: string[], series: number, series_left: number, rules: Record<string, string>,
+ *   check: {record: string, expr: string}, verified: boolean,
  *   readers: {before: string, after: string}[], keep: string, keep_1h: string | null}} Proposal
  * @typedef {{jobs: string[], pushed: boolean, possible_jobs: string[], warnings: string[]}} Sources
  * @typedef {{rules: number, rule_names: string[], readers: Record<string, string>}} Use
@@ -79,31 +81,38 @@ export function readerFacts({ rules, rule_names: names, readers }, except = []) 
   ];
 }
 
-/** How to replace a metric by rules. @param {{metric: string, use: Use, proposal: Proposal, oldest: number}} props */
-export function RecordingSteps({ metric, use, proposal: { rules, readers, keep, keep_1h: rollups }, oldest }) {
-  const group = `reduce ${metric}`;
+/** @param {string} name @param {string} interval @param {Record<string, string>} rules */
+function ruleGroup(name, interval, rules) {
   const records = Object.entries(rules)
-    .map(([name, expr]) => `\n      - record: ${yaml(name)}\n        expr: ${yaml(expr)}`);
+    .map(([record, expr]) => `\n      - record: ${yaml(record)}\n        expr: ${yaml(expr)}`);
+  return `\n  - name: ${yaml(name)}\n    interval: ${interval}\n    rules:${records.join('')}`;
+}
+
+/** How to replace a metric by rules. @param {{metric: string, use: Use, proposal: Proposal, oldest: number}} props */
+export function RecordingSteps({ metric, use, proposal, oldest }) {
+  const { rules, check, verified, readers, keep, keep_1h: rollups } = proposal;
+  // The check has a group of its own, because a backfill would count late samples too.
+  const [group, checking] = [`reduce ${metric}`, `check ${metric}`];
+  const groups = ruleGroup(group, '15s', rules) + ruleGroup(checking, '1m', { [check.record]: check.expr });
   const ofRollups = rollups ? `, keep_1h: ${rollups}` : '';
   const ofTenant = tenant.value ? ` --tenant ${shell(tenant.value)}` : '';
   // The node has proven a reader with the labels of its matchers in `by`. Copying those would change its answer.
   const form = (/** @type {string} */ query) => query.replace(/^(\w+)( by \(.*?\))? ?\(/, '$1 … (');
   const moves = new Set(readers.map(({ before, after }) => `${form(before)}\n  → ${form(after)}`));
-  const comparisons = Object.entries(rules).map(([name, expr], index) =>
-    [index > 0 && ', ', h('a', { href: href('explore', { q: [selector(name), expr] }) }, name)]);
   return h('div', { class: 'stack' },
     step('1. Add this to a rule file, and reload. With an interval longer than that of the metric, peaks are lost.',
-      `groups:\n  - name: ${yaml(group)}\n    interval: 15s\n    rules:${records.join('')}`),
-    step('2. Give the rules their history.',
+      `groups:${groups}`),
+    step('2. Give only the first group its history.',
       `metrolith rules backfill${ofTenant} --group ${shell(group)} --start ${toRfc3339(Math.floor(oldest))}`),
-    h('p', { class: 'muted' }, '3. After an hour, compare each rule with its expression: ', comparisons,
-      '. Stop here if they differ by more than a short lag: some series then arrive too late for a rule.'),
-    moves.size === 0 ? h('p', { class: 'muted' }, '4. No reader is left to move.') : [
+    h('p', { class: 'muted' }, verified ? '3. The samples have arrived in time for an hour.'
+      : '3. Come back after an hour. The last steps appear once the second group shows that no series arrives late.'),
+    verified && (moves.size === 0 ? h('p', { class: 'muted' }, '4. No reader is left to move.') : [
       step('4. In the rules and dashboards below, replace what is in the parentheses. Keep their matchers, “by” and '
         + 'offsets. Both forms gave the same answers over the last hour.', [...moves].join('\n')),
-      h(Facts, { facts: readerFacts(use, Object.keys(rules)) }),
-    ],
-    step(`5. Once the backfill has succeeded, put this under overrides.${effectiveTenant.value}, and reload. It `
-      + 'deletes older samples. List the tenant’s present retention rules after it, also those from limits.',
+      h(Facts, { facts: readerFacts(use, [...Object.keys(rules), check.record]) }),
+    ]),
+    verified && step(`5. Once the backfill has succeeded, remove the group “${checking}”, put this under `
+      + `overrides.${effectiveTenant.value}, and reload. It deletes older samples. `
+      + 'List the tenant’s present retention rules after it, also those from limits.',
       `retention_rules:\n  - {match: ${yaml(selector(metric))}, keep: ${keep}${ofRollups}}`));
 }

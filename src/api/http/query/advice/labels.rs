@@ -16,6 +16,7 @@ use futures::FutureExt;
 use serde::Serialize;
 use serde_json::json;
 
+use super::proof::Arrival;
 use super::{UnreadLabels, proof, resolve, unread_labels};
 use crate::api::http::access::WebConfig;
 use crate::api::http::app::App;
@@ -49,6 +50,9 @@ struct Proposal {
     unread: UnreadLabels,
     /// Expressions by the name to record.
     rules: BTreeMap<String, String>,
+    check: Check,
+    /// The `check` has shown that the samples arrive in time. Only then may the readers move.
+    verified: bool,
     readers: Vec<MovedReader>,
     /// The metric's retention once the rules are backfilled and its readers have moved.
     keep: String,
@@ -57,6 +61,22 @@ struct Proposal {
     /// Queries that count the input of the rules, each with the share that must have arrived.
     #[serde(skip)]
     counts: BTreeMap<String, f64>,
+}
+
+/// A temporary rule that records how many of the metric's samples have arrived in time.
+#[derive(Clone, Serialize)]
+struct Check {
+    record: String,
+    expr: String,
+}
+
+impl Check {
+    fn of(metric: &str, guards: &[Matcher]) -> Self {
+        let input = format!("count_over_time({}{})", selector(metric), proof::DUE_SAMPLES);
+        let mut kept = BTreeSet::from_iter(guards.iter().map(|guard| guard.name.to_string()));
+        kept.remove(METRIC_NAME);
+        Self { record: format!("{metric}:samples_in_time"), expr: aggregation("sum", &kept, &input) }
+    }
 }
 
 #[derive(Serialize)]
@@ -83,6 +103,7 @@ struct Facts {
     /// The matchers that decide who may access a series, and how long it is kept.
     guards: Vec<Matcher>,
     limits: Arc<Limits>,
+    check: Check,
 }
 
 /// `GET /api/v1/advice/labels`.
@@ -126,6 +147,14 @@ pub(in crate::api::http::query) async fn advise(
             return Ok(success(&json!({ "withheld": reason })));
         }
     }
+    let recorded = selector(&proposal.check.record);
+    let arrival = proof::arrival(&app, (&reader, &tenant), &recorded, &proposal.check.expr).await?;
+    if arrival == Arrival::Late {
+        let reason = "some of its samples keep arriving too late for a rule. Leave its readers and its retention as \
+                      they are, or give both new groups a query_offset";
+        return Ok(success(&json!({ "withheld": reason })));
+    }
+    proposal.verified = arrival == Arrival::InTime;
     proposal.readers.retain(|moved| !moved.is_proposed);
     Ok(success(&json!(proposal)))
 }
@@ -134,9 +163,15 @@ impl Facts {
     async fn of(app: &App, web: &WebConfig, tenant: &TenantId, metric: &str) -> Result<Self, ApiError> {
         let groups = groups_reading(app, tenant).await?;
         let (mut uses, mut rules) = (app.queries.metric_use.of(tenant, &[metric]), BTreeSet::new());
+        let (limits, mut guards) = (app.ingest.config.limits_of(tenant), web.access_matchers(tenant));
+        guards.extend(limits.retention_matchers().cloned());
+        let check = Check::of(metric, &guards);
         let mut to_move = uses.get(metric).map(|used| used.reductions.clone()).unwrap_or_default();
         for (key, group) in &groups {
             for rule in &group.definition.group.rules {
+                if rule.name() == check.record && rule.expr.trim() == check.expr {
+                    continue;
+                }
                 rules.extend((key.tenant == *tenant).then(|| (rule.name().to_owned(), rule.expr.trim().to_owned())));
                 let Ok(ast) = parse(&rule.expr, app.rules.context.parse) else {
                     // Another node has more PromQL features, and the rule may read anything.
@@ -155,9 +190,7 @@ impl Facts {
                 }
             }
         }
-        let (limits, mut guards) = (app.ingest.config.limits_of(tenant), web.access_matchers(tenant));
-        guards.extend(limits.retention_matchers().cloned());
-        Ok(Self { metric: metric.to_owned(), uses, to_move, rules, guards, limits })
+        Ok(Self { metric: metric.to_owned(), uses, to_move, rules, guards, limits, check })
     }
 
     /// Returns rules that are yet to be proven, or why there are none. `exists` knows the tenant's metrics.
@@ -197,13 +230,14 @@ impl Facts {
             readers.push(MovedReader { before, after, expanded, is_proposed: !self.to_move.contains(reduction) });
             rules.insert(name, expr);
         }
+        self.check_name(&self.check.record)?;
         unread.series_left *= rules.len();
         if unread.series_left >= unread.series {
             return Err("the rules for its readers would save no series".to_owned());
         }
         let longest = self.limits.retention_ms().map_or_else(|| "100y".to_owned(), format_duration_ms);
         let keep_1h = self.limits.rollups_outlive_raw().then_some(longest);
-        Ok(Proposal { unread, rules, readers, keep, keep_1h, counts })
+        Ok(Proposal { unread, rules, check: self.check.clone(), verified: false, readers, keep, keep_1h, counts })
     }
 
     /// Fails if something that selects by name would treat the recorded series differently.

@@ -4,6 +4,8 @@
 //!
 //! *Not here:* choosing the rules (`labels`).
 
+use std::collections::BTreeMap;
+
 use crate::api::http::app::App;
 use crate::api::http::query::blocked;
 use crate::api::http::query::evaluate::query_error;
@@ -20,6 +22,18 @@ const STEP_MS: i64 = 300_000;
 /// A sample that arrives between the two evaluations also makes them differ.
 const ATTEMPTS: usize = 3;
 const TOLERANCE: f64 = 1e-9;
+/// The samples that a rule must have seen: those of one step, without the minute in which they may be under way.
+pub(super) const DUE_SAMPLES: &str = "[5m] offset 1m";
+const COMPARED_COUNTS: usize = (RANGE_MS / STEP_MS) as usize;
+/// A sender's restart can spoil two counts.
+const MAX_SHORT_COUNTS: usize = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Arrival {
+    Unknown,
+    InTime,
+    Late,
+}
 
 /// Returns why the two queries cannot be taken as equal.
 pub(super) async fn objection(
@@ -69,6 +83,52 @@ pub(super) async fn falls_short_now(
     let mut counts: Vec<f64> = series.floats.iter().map(|point| point.1).collect();
     counts.sort_by(f64::total_cmp);
     Ok(counts.get(counts.len() / 2).is_none_or(|median| current < share * median))
+}
+
+/// Compares the numbers of [`DUE_SAMPLES`] that a rule has `recorded` with what its query `count` finds by now.
+///
+/// Stored samples cannot tell a late series from one that has ended, but only a late one raises a past count. Recorded
+/// values would not do: a backdated stale marker changes them, and a late series need not be today's minimum.
+pub(super) async fn arrival(
+    app: &App,
+    (reader, tenant): (&Reader, &TenantId),
+    recorded: &str,
+    count: &str,
+) -> Result<Arrival, ApiError> {
+    // A query offset or a downtime moves the newest counts into the past.
+    let now = Times::Instant(app.queries.now_ms());
+    let seen = totals(app, (reader, tenant), format!("{recorded}[1d]"), now).await?;
+    let mut seen = Vec::from_iter(seen.into_iter().rev());
+    seen.dedup_by(|earlier, later| later.0 - earlier.0 < STEP_MS);
+    seen.truncate(COMPARED_COUNTS);
+    let (is_complete, mut short) = (seen.len() == COMPARED_COUNTS, 0);
+    for (t, then) in seen {
+        let times = Times::Range(StepGrid { start: t, end: t, step: STEP_MS });
+        let found = totals(app, (reader, tenant), count.to_owned(), times).await?;
+        short += usize::from(found.values().sum::<f64>() > then);
+        if short > MAX_SHORT_COUNTS {
+            return Ok(Arrival::Late);
+        }
+    }
+    Ok(if is_complete { Arrival::InTime } else { Arrival::Unknown })
+}
+
+/// The sum of a query's series at each timestamp.
+async fn totals(
+    app: &App,
+    (reader, tenant): (&Reader, &TenantId),
+    text: String,
+    times: Times,
+) -> Result<BTreeMap<i64, f64>, ApiError> {
+    let request = QueryRequest::of_rule(tenant.clone(), Vec::new(), text, times);
+    let answer = app.queries.run_rule(reader, request).await.map_err(|e| query_error(&e))?;
+    let mut totals = BTreeMap::<i64, f64>::new();
+    if let QueryValue::Matrix(all) = &answer.result.value {
+        for point in all.iter().flat_map(|series| series.floats.iter()) {
+            *totals.entry(point.0).or_default() += point.1;
+        }
+    }
+    Ok(totals)
 }
 
 fn all_pairs<T>(old: &[T], new: &[T], is_same: impl Fn(&T, &T) -> bool) -> bool {
