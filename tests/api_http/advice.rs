@@ -68,6 +68,21 @@ async fn the_proposed_rule_is_no_reader_to_move() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn readers_do_not_move_to_a_rule_that_lags_by_the_lookback() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    advice_after(&node, "free", "min(free)").await;
+    for (interval, offset, lags) in [("1m", "11m", true), ("10m", "0s", true), ("1m", "1m", false)] {
+        let rules = json!([{"record": "free:min", "expr": "min(free)"}]);
+        let group = json!({"name": "g", "interval": interval, "query_offset": offset, "rules": rules});
+        node.set_rule_group("anonymous", &group.to_string()).await;
+        let found = advice(&node, "free").await;
+        assert_eq!(found["withheld"].as_str().map(|text| text.contains("empty")), lags.then_some(true), "{found}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn advice_that_could_change_an_answer_is_withheld() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(dir.path()).await;

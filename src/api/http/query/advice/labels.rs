@@ -26,7 +26,7 @@ use crate::api::http::rules::rule_view::groups_reading;
 use crate::api::http::tenant::Tenant;
 use crate::config::Limits;
 use crate::model::labels::{Quoted, is_legacy_label_name, is_legacy_metric_name};
-use crate::model::time::{DAY_MS, format_duration_ms};
+use crate::model::time::{DAY_MS, LOOKBACK_MS, format_duration_ms};
 use crate::model::{METRIC_NAME, Matcher, TenantId, TimeRange};
 use crate::promql::{parse, parse_selector};
 use crate::query::reader::Reader;
@@ -100,6 +100,8 @@ struct Facts {
     to_move: BTreeSet<Reduction>,
     /// The names and expressions of the tenant's rules.
     rules: BTreeSet<(String, String)>,
+    /// The names of those whose newest sample can be too old for a query to find.
+    lagging: BTreeSet<String>,
     /// The matchers that decide who may access a series, and how long it is kept.
     guards: Vec<Matcher>,
     limits: Arc<Limits>,
@@ -151,7 +153,7 @@ pub(in crate::api::http::query) async fn advise(
     let arrival = proof::arrival(&app, (&reader, &tenant), &recorded, &proposal.check.expr).await?;
     if arrival == Arrival::Late {
         let reason = "some of its samples keep arriving too late for a rule. Leave its readers and its retention as \
-                      they are, or give both new groups a query_offset";
+                      they are, and remove both new groups";
         return Ok(success(&json!({ "withheld": reason })));
     }
     proposal.verified = arrival == Arrival::InTime;
@@ -167,7 +169,12 @@ impl Facts {
         guards.extend(limits.retention_matchers().cloned());
         let check = Check::of(metric, &guards);
         let mut to_move = uses.get(metric).map(|used| used.reductions.clone()).unwrap_or_default();
+        let mut lagging = BTreeSet::new();
         for (key, group) in &groups {
+            let lag_ms = group.definition.query_offset_ms.saturating_add(group.definition.interval_ms);
+            if key.tenant == *tenant && lag_ms >= LOOKBACK_MS {
+                lagging.extend(group.definition.group.rules.iter().map(|rule| rule.name().to_owned()));
+            }
             for rule in &group.definition.group.rules {
                 if rule.name() == check.record && rule.expr.trim() == check.expr {
                     continue;
@@ -190,7 +197,7 @@ impl Facts {
                 }
             }
         }
-        Ok(Self { metric: metric.to_owned(), uses, to_move, rules, guards, limits, check })
+        Ok(Self { metric: metric.to_owned(), uses, to_move, rules, lagging, guards, limits, check })
     }
 
     /// Returns rules that are yet to be proven, or why there are none. `exists` knows the tenant's metrics.
@@ -223,6 +230,9 @@ impl Facts {
             let expr = aggregation(operator, &kept, &input);
             if exists(&name) && !self.rules.contains(&(name.clone(), expr.clone())) {
                 return Err(format!("{name} exists already, and is not recorded as {expr}"));
+            }
+            if self.lagging.contains(&name) {
+                return Err(format!("readers would find {name} empty: lower its group's interval and query_offset"));
             }
             self.check_name(&name)?;
             let [before, after, expanded] =
