@@ -121,7 +121,16 @@ impl Api {
 
     /// Closes all windows and waits until they are in the bucket.
     pub(crate) async fn flush(&self) {
-        let (status, text) = self.post("/api/v1/admin/flush", &[], Vec::new()).await.unwrap();
+        let mut retries = 0..10;
+        let (status, text) = loop {
+            let (status, text) = self.post("/api/v1/admin/flush", &[], Vec::new()).await.unwrap();
+            // A new cluster still balances its leaders. Any other failure fails the test.
+            let has_moved = status == 503 && (text.contains("is led by node") || text.contains("has no leader now"));
+            if !has_moved || retries.next().is_none() {
+                break (status, text);
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        };
         assert!((200..300).contains(&status), "flush returned {status}: {text}");
     }
 }
