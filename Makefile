@@ -1,8 +1,16 @@
 # verify changes no tracked file; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools dist api-check ui-lint ui-test ui-vendor bench dashboard-peers first-requests shape-peers rule-spread rule-peers scrape-peers alertmanager-peers cluster-cost idle-cost history-cost churn-cost storage-cost tenant-cost catalog-cost archive-cost pipeline-cost buckets memory simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools dist api-check ui-lint ui-test ui-vendor bench peers buckets simulate fuzz chaos chaos-short upgrade
 
-help: ## this list
-	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+# Prints a heading, and the text after `##` of each target. The help must fit 24 lines of 100 columns.
+group = echo '$(1)'; for target in $(2); do \
+  printf '  make %-10s %s\n' $$target "$$(sed -n "s/^$$target:.*\#\# //p" Makefile)"; done
+
+help:
+	@$(call group,Check,tidy check test verify fix)
+	@$(call group,Build,tools quick book dist)
+	@$(call group,Test for longer,test-long simulate life chaos twin upgrade fuzz)
+	@$(call group,Measure,bench peers)
+	@echo 'Other targets and further settings: docs/testing.md#make-targets'
 
 SHELL := bash
 # Put before a command, it prints the time of the stage.
@@ -66,7 +74,7 @@ lint-book:
 venv := target/tools/venv/bin
 lint-python:
 	@if [ -x $(venv)/mypy ] || [ "$$CI" = true ]; then \
-	  $(venv)/ruff check --no-cache scripts tests examples && $(venv)/mypy --strict --cache-dir target/mypy scripts tests/manual tests/guest; \
+	  $(venv)/ruff check --no-cache scripts benches/peers tests examples && $(venv)/mypy --strict --cache-dir target/mypy scripts benches/peers tests/manual tests/guest; \
 	else echo "lint-python: skipped, run make tools"; fi
 
 clippy:
@@ -75,11 +83,11 @@ clippy:
 	@# Again as releases are built: without the feature testkit, which the tests turn on.
 	cargo clippy --locked -- -D warnings
 
-test: ## unit, end-to-end and documentation tests, three seeds of the simulated cluster among them
+test: ## unit, end-to-end and documentation tests, and three seeds of the simulator
 	$(timed) nice -n 5 cargo test --locked --no-fail-fast
 
 .PHONY: test-long all-tests
-test-long: ## the tests that take 20 s or more: series of faults on real nodes, all real scrapes
+test-long: ## the tests that take 20 s or more: faults on real nodes, all real scrapes
 	$(timed) nice -n 5 cargo test --locked --no-fail-fast --test api_http --test e2e --test project --test life -- --ignored --skip fuzz_corpus
 
 all-tests:
@@ -89,7 +97,7 @@ test-build:
 	$(timed) cargo test --locked --no-run --features chaos
 	cargo test --locked --no-run --features chaos --example chaos
 
-simulations: ## scripted faults, planted bugs, 40 seeds and those that once failed
+simulations: # scripted faults, planted bugs, 40 seeds and those that once failed
 	@# Simulated time is immune to a low priority, and seeds fill any idle core, so all other work goes first.
 	$(timed) METROLITH_SEEDS=40 nice -n 19 cargo test --locked --test simulate -- --ignored
 
@@ -98,12 +106,12 @@ book: export PATH := $(or $(METROLITH_TOOLS),$(CURDIR)/target/tools)/mdbook/bin:
 book: ## the manual as a website with navigation and search: target/book/index.html
 	python3 scripts/book.py
 
-manual: ## the tutorial and the guides, run as printed on an existing target/debug/metrolith: PAGES, METROLITH_BIN
+manual: # the tutorial and the guides, run as printed on an existing target/debug/metrolith: PAGES, METROLITH_BIN
 	python3 tests/manual/test_run.py
 	$(timed) python3 tests/manual/run.py $(PAGES)
 
 .PHONY: guest
-guest: ## the package, the image and the chart in a virtual machine: SCENARIOS, METROLITH_BIN, METROLITH_OLD_BIN
+guest: # the package, the image and the chart in a virtual machine: SCENARIOS, METROLITH_BIN, METROLITH_OLD_BIN
 	$(if $(METROLITH_BIN),,cargo build --release --locked)
 	PYTHONPATH=tests/manual python3 tests/guest/scenarios.py $(SCENARIOS)
 
@@ -117,11 +125,11 @@ deny: # licences, sources and banned crates
 	else echo "deny: skipped, run make tools"; fi
 
 .PHONY: advisories
-advisories: ## known vulnerabilities of the crates and of the web UI's packages; needs the network
+advisories: # known vulnerabilities of the crates and of the web UI's packages; needs the network
 	cargo-deny --locked check advisories
 	cd ui && npm audit --package-lock-only
 
-buckets: ## a node against real object stores, with throttling and lost answers
+buckets: # a node against real object stores, with throttling and lost answers
 	cargo build --release --locked
 	python3 scripts/buckets.py
 
@@ -140,116 +148,68 @@ fix: ## format, apply clippy's suggestions, regenerate docs/configuration.md
 tools: ## fetch the programs that the end-to-end tests need, into target/tools
 	./scripts/tools.sh
 
-dist: ## the release archive and its checksum, in target/archives; METROLITH_BIN packages a given binary
+dist: ## the release archive and its checksum, in target/archives
 	./scripts/dist.sh
 
-api-check: ## requests that schemathesis generates from the OpenAPI document, against a node: EXAMPLES, METROLITH_BIN
+api-check: # requests that schemathesis generates from the OpenAPI document, against a node: EXAMPLES, METROLITH_BIN
 	./scripts/api_check.sh
 
-ui-lint: ## types of the web UI, and whether ui/vendor matches the lock file
+ui-lint: # types of the web UI, and whether ui/vendor matches the lock file
 	@./scripts/ui.sh lint
 
-ui-test: test-build ui-run ## unit and browser tests of the web UI
+ui-test: test-build ui-run # unit and browser tests of the web UI
 
 ui-run:
 	@$(timed) ./scripts/ui.sh test
 
-ui-vendor: ## bundle the libraries of the web UI into ui/vendor
+ui-vendor: # bundle the libraries of the web UI into ui/vendor
 	@./scripts/ui.sh vendor
 
-bench: ## criterion benches
+bench: ## the criterion benchmarks of single modules
 	cargo bench --bench '*'
 
-dashboard-peers: ## queries, writes and memory on real scrapes, beside VictoriaMetrics and Prometheus: PARTS, QUERIES, SCALE, METROLITH
-	./scripts/peers.sh dashboard_peers
+peers: ## the benchmark NAME on real nodes, beside other servers; without NAME, their list
+	@./benches/peers/peers.sh $(NAME)
 
-first-requests: ## the same queries after a restart, and from a distant bucket: STAGES, SCALE, METROLITH
-	./scripts/peers.sh first_requests
+# Released names: `make rule-peers` is `make peers NAME=rule_peers`. A new benchmark needs none.
+peer_aliases := $(addsuffix -peers,alertmanager dashboard rule scrape shape) capacity first-requests memory overload \
+  $(addsuffix -cost,archive catalog churn cluster history idle pipeline storage tenant) rule-spread
+.PHONY: $(peer_aliases)
+$(peer_aliases):
+	@./benches/peers/peers.sh $(subst -,_,$@)
 
-shape-peers: ## twelve shapes of queries over a million series, beside VictoriaMetrics: SERIES, QUERIES, HOLD, METROLITH_BIN
-	./scripts/peers.sh shape_peers
-
-rule-spread: ## the Kubernetes mixin over a million series, on one node and on six: SERIES, NODES, HOLD, METROLITH_BIN
-	./scripts/peers.sh rule_spread
-
-rule-peers: ## CPU time of rules, compared with Prometheus
-	./scripts/peers.sh rule_peers
-
-scrape-peers: ## CPU time and memory of scraping, beside both servers; OTLP compared with remote write
-	./scripts/peers.sh scrape_peers
-
-alertmanager-peers: ## CPU time and memory of 100,000 alerts and 10,000 silences, beside upstream's Alertmanager
-	./scripts/peers.sh alertmanager_peers
-
-.PHONY: capacity cluster-scale
-capacity: ## a node with three million series and a cluster with one, through a flush and a compaction: PARTS, SERIES
-	./scripts/peers.sh capacity
-
-cluster-scale: ## messages, entries and fsyncs per node in simulated clusters of 10, 30 and 100 nodes
+.PHONY: cluster-scale
+cluster-scale: # messages, entries and fsyncs per node in simulated clusters of 10, 30 and 100 nodes
 	METROLITH_SIM_NODES="10 30 100" cargo test --locked --release --test simulate -- --ignored scale_tests --nocapture
 
-cluster-cost: ## CPU time of three nodes compared with one, for the same writes and queries
-	./scripts/peers.sh cluster_cost
-
-idle-cost: ## CPU time of a cluster with a thousand quiesced shards, and the latency of the first write
-	./scripts/peers.sh idle_cost
-
-history-cost: ## queries over a generated year, with and without rollups
-	PEERS=$${PEERS-} ./scripts/peers.sh history_cost
-
-churn-cost: ## queries and compaction over a million series of churning pods, beside VictoriaMetrics: ROWS, SERIES, KEEP
-	PEERS=$${PEERS-victoria-metrics} ./scripts/peers.sh churn_cost
-
-storage-cost: ## bytes per sample of real scrapes over four weeks, compared with VictoriaMetrics
-	./scripts/peers.sh storage_cost
-
-tenant-cost: ## the flush and the memory of 2,000 small tenants
-	./scripts/peers.sh tenant_cost
-
-catalog-cost: ## the takeover of a bucket with 100,000 blocks, and the memory of their catalog
-	./scripts/peers.sh catalog_cost
-
-archive-cost: ## CPU time and bucket requests of the archive, beside those of the writes
-	./scripts/peers.sh archive_cost
-
-pipeline-cost: ## CPU time of relabelling and of sending, beside vmagent: SCALE, INTERVALS
-	./scripts/peers.sh pipeline_cost
-
-memory: ## resident memory of a node: idle, loaded, after its series were replaced, flushed
-	./scripts/memory.sh
-
-.PHONY: overload
-overload: ## nodes of 256 and 512 MiB with ten times too much of each input: LIMITS, INPUTS, METROLITH
-	./scripts/peers.sh overload
-
-simulate: ## SEEDS seeds (default 1000) of the simulated cluster, 60 s of faults each, from FIRST (default 1)
+simulate: ## the simulated cluster, with 60 s of faults for each seed: SEEDS, FIRST
 	METROLITH_SEEDS=$(or $(SEEDS),1000) METROLITH_FIRST_SEED=$(or $(FIRST),1) METROLITH_SIM_SECONDS=60 \
 	cargo test --locked --release --test simulate -- --ignored --exact invariants_hold_for_every_seed --nocapture
 
 .PHONY: life
-life: ## STEPS steps (default 20000) of clusters' lives against a model, from seed FIRST (default 1); or one SCRIPT
+life: ## clusters' lives against a model: STEPS, FIRST, or one SCRIPT
 	$(if $(SCRIPT),METROLITH_LIFE='$(SCRIPT)',METROLITH_LIFE_STEPS=$(or $(STEPS),20000) METROLITH_FIRST_SEED=$(or $(FIRST),1)) \
 	cargo test --locked --release --test life -- --exact $(if $(SCRIPT),one_life,many_lives) --nocapture
 
 .PHONY: arm
-arm: ## the tests of chunks, blocks and PromQL for arm64, under qemu-user: TESTS, RUST_SRC, OPT_LEVEL
+arm: # the tests of chunks, blocks and PromQL for arm64, under qemu-user: TESTS, RUST_SRC, OPT_LEVEL
 	./scripts/arm.sh $(TESTS)
 
 fuzz: ## every fuzz target for SECONDS (default 60)
 	./scripts/fuzz.sh $(or $(SECONDS),60)
 
-chaos: ## real nodes and faults: PROFILE (long: an hour; short, alerts, alertmanager, rules, scrape, paging, health, kill-leader, kill-all, elastic), SEED, ROUND_TRIP_MS, METROLITH_BIN
+chaos: ## real nodes and faults, by default for an hour: PROFILE, SEED
 	./scripts/chaos.sh $(or $(PROFILE),long) $(or $(SEED),1)
 
 .PHONY: twin twin-short twin-swap
-twin: twin-swap ## the swap, then an ordinary day in 20 minutes, on one node and on three, compared with Prometheus and Alertmanager: SEED, ROUND_TRIP_MS, METROLITH_BIN
+twin: twin-swap ## an ordinary day in 20 minutes, compared with Prometheus and Alertmanager
 	./scripts/chaos.sh twin $(or $(SEED),1)
 
-twin-swap: ## a Prometheus with history and firing alerts is replaced, beside one that restarts, in three minutes: METROLITH_BIN
+twin-swap: # a Prometheus with history and firing alerts is replaced, beside one that restarts, in three minutes: METROLITH_BIN
 	ROUND_TRIP_MS=0 ./scripts/chaos.sh swap $(or $(SEED),1)
 
 twin-short: # the same day in four minutes, on the binaries of `make test-build`
 	$(timed) METROLITH_BIN=$(or $(METROLITH_BIN),target/debug/metrolith) CHAOS_BIN=target/debug/examples/chaos ./scripts/chaos.sh twin-short $(or $(SEED),1)
 
-upgrade: ## a cluster of revision FROM, upgraded node by node under load: nothing fails or is lost for clients behind a balancer that follows /-/ready; SEED, METROLITH_OLD_BIN, METROLITH_BIN
+upgrade: ## a cluster of revision FROM, upgraded node by node under load
 	./scripts/upgrade.sh "$(FROM)" $(or $(SEED),1)

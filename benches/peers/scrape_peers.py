@@ -5,7 +5,7 @@ text, each on a loopback port of its own. Counting starts after three intervals.
 Then each Metrolith build receives the same samples by remote write and by OTLP, for a fifth of the series.
 
 Environment: SERIES (500000), INTERVAL seconds (15), WINDOW seconds (105), SCRAPES to push (20), PARTS ("scrape push"),
-SAMPLES as in scripts/rule_peers.py. METROLITH_BINS, PEERS and ONLY select the servers, as in scripts/peers.py.
+SAMPLES as in rule_peers.py. METROLITH_BINS, PEERS and ONLY select the servers, as in peers.py.
 """
 
 import asyncio
@@ -28,11 +28,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import churn_fleet
+import peers
 import scrape_targets
 from churn_servers import Node
 from scrape_targets import Round, Target
-
-import peers
 
 # Imported dynamically because this module has no type stubs.
 pa = importlib.import_module("pyarrow")

@@ -41,11 +41,10 @@ import churn_servers
 import dashboard_data as data
 import dashboard_queries as queries
 import history_cost
+import peers
 from churn_servers import Node
 from dashboard_queries import Query
 from rule_peers import SAMPLES
-
-import peers
 
 STATES = ["heads", "flushed", "compacted"]
 ALL_PARTS = [*STATES, "large", "panels", "writes", "histograms"]

@@ -40,11 +40,10 @@ from collections.abc import Callable, Iterator
 
 import churn_servers
 import history_cost
+import peers
 import tenant_cost
 from churn_fleet import METRIC, SLOTS_PER_JOB, STATEFUL_POD, Fleet, pod_name
 from churn_servers import Dataset, Node
-
-import peers
 
 SERIES = int(os.environ.get("SERIES", "1000000"))
 DAYS = int(os.environ.get("DAYS", "30"))

@@ -29,6 +29,11 @@ class Bucket(http.server.ThreadingHTTPServer):
         self.depths: list[int] = []
         self.methods: list[str] = []
 
+    def variables(self) -> dict[str, str]:
+        """The environment of a node that uses this bucket. The keys are not checked."""
+        keys = {"AWS_ACCESS_KEY_ID": "metrolith", "AWS_SECRET_ACCESS_KEY": "unchecked"}
+        return {**keys, "AWS_REGION": "us-east-1", "AWS_ENDPOINT_URL": self.url, "AWS_ALLOW_HTTP": "true"}
+
     def round_trips(self) -> int:
         return max(self.depths, default=0)
 

@@ -28,11 +28,10 @@ import churn_servers
 import kubernetes_fleet
 import numpy as np
 import numpy.typing as npt
+import peers
 from churn_servers import wait_until
 from dashboard_peers import log, print_table
 from rule_peers import RULES
-
-import peers
 
 # Imported dynamically because this module has no type stubs.
 yaml = importlib.import_module("yaml")

@@ -21,7 +21,6 @@ SHARDS = int(os.environ.pop("SHARDS", "1000"))
 SETTLE = float(os.environ.pop("SETTLE", "150"))
 
 import cluster_cost
-
 import peers
 
 IDLE = float(os.environ.get("IDLE", "60"))

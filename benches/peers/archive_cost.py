@@ -14,10 +14,8 @@ import tempfile
 import time
 import urllib.request
 
-import buckets
-import slow_bucket
-
 import peers
+import slow_bucket
 
 MINUTES = int(os.environ.get("MINUTES", "10"))
 # Tenants, and the series of each.
@@ -51,7 +49,7 @@ def run(tenants: int, series: int) -> None:
     ):
         flags = ["--enable-admin-api", "true", "--bucket", f"s3://{slow_bucket.NAME}", "--archive-interval", "1h"]
         command, url = [*peers.builds()[-1].command(port, directory), *flags], f"http://127.0.0.1:{port}"
-        child = peers.start(command, url, f"{directory}/log", buckets.s3_variables(bucket.url))
+        child = peers.start(command, url, f"{directory}/log", bucket.variables())
         try:
             measure(url, child.pid, bucket, tenants, series)
         finally:

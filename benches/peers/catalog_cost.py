@@ -16,7 +16,6 @@ import time
 from collections.abc import Iterator
 
 import history_cost
-
 import peers
 
 BLOCKS = int(os.environ.get("BLOCKS", "100000"))

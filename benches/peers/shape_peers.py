@@ -27,9 +27,8 @@ import urllib.parse
 import capacity
 import churn_servers
 import kubernetes_fleet
-from dashboard_peers import WANTED, Running, log, print_table, timed, unpacked
-
 import peers
+from dashboard_peers import WANTED, Running, log, print_table, timed, unpacked
 
 PODS = kubernetes_fleet.servers(int(os.environ.get("SERIES", "1000000")))
 MAX_BYTES = os.environ.get("MAX_BYTES", "128MiB")

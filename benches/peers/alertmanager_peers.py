@@ -11,7 +11,7 @@ without alerts does the same beside it, so that a busy machine delays both.
 
 Environment: ALERTS (100000), SILENCES (10000), INHIBITIONS (100), ROUND seconds, which is also group_interval (45),
 LIMIT (four rounds and 20 s), SERIES written per second (10000), PARTS ("cost delay"). METROLITH_BINS, PEERS and ONLY
-select the servers, as in scripts/peers.py.
+select the servers, as in peers.py.
 """
 
 import contextlib
@@ -31,9 +31,8 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any
 
-from churn_servers import Node, wait_until
-
 import peers
+from churn_servers import Node, wait_until
 
 ALERTS = int(os.environ.get("ALERTS", "100000"))
 SILENCES = int(os.environ.get("SILENCES", "10000"))

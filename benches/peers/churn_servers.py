@@ -19,12 +19,10 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import buckets
 import churn_fleet
 import history_cost
-import slow_bucket
-
 import peers
+import slow_bucket
 
 QUERY_FLAGS = ["--query-results-cache-bytes", "0", "--query-timeout", "15m", *os.environ.get("NODE_FLAGS", "").split()]
 NODE_FLAGS = ["--enable-admin-api", "true", "--compaction-check-interval", "1d", *QUERY_FLAGS]
@@ -163,7 +161,7 @@ class Dataset:
         """Runs a node whose bucket is slow. It inherits no credentials."""
         with self._copy() as (root, flags), slow_bucket.serving(root / "bucket") as bucket:
             flags += ["--bucket", f"s3://{slow_bucket.NAME}"]
-            with running(self.server, root / "node", *flags, variables=buckets.s3_variables(bucket.url)) as node:
+            with running(self.server, root / "node", *flags, variables=bucket.variables()) as node:
                 yield node, bucket
 
 

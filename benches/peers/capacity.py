@@ -23,11 +23,10 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import peers
 from capacity_fleet import Fleet
 from churn_servers import wait_until
 from scrape_peers import CONFIG_FLAGS
-
-import peers
 
 SERIES = int(os.environ.get("SERIES", "3000000"))
 SCRAPES, DEPTH, SENDERS = 720, 20, 4

@@ -18,7 +18,6 @@ import urllib.request
 
 import duckdb
 import history_cost
-
 import peers
 
 # pyarrow has no type information.

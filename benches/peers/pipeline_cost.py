@@ -20,6 +20,7 @@ from collections.abc import Iterator
 import churn_servers
 import dashboard_data as data
 import history_cost
+import peers
 from dashboard_peers import (
     FLAGS,
     Running,
@@ -30,8 +31,6 @@ from dashboard_peers import (
     scrapes,
     unpacked,
 )
-
-import peers
 
 WARMING, INTERVALS = 8, int(os.environ.get("INTERVALS", "240"))
 # They drop nothing of this data, because a dropped sample would save time.

@@ -3,7 +3,7 @@
 # A control run writes as many samples without churn, so the difference is the cost of churn. The block cache is kept
 # small because it only serves queries. METROLITH_BIN is the binary (default: a release build).
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 if [ -z "${METROLITH_BIN:-}" ]; then
   cargo build --locked --release --bin metrolith
   METROLITH_BIN=target/release/metrolith

@@ -26,10 +26,9 @@ import churn_servers
 import dashboard_data as data
 import dashboard_peers as dashboards
 import dashboard_queries as queries
+import peers
 import slow_bucket
 from dashboard_peers import END, ORIGIN, Running
-
-import peers
 
 DAY = 24 * data.HOUR
 KEPT_SCRAPES = 20

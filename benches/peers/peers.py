@@ -26,7 +26,7 @@ import time
 import urllib.request
 from collections.abc import Callable
 
-ROOT = pathlib.Path(__file__).resolve().parent.parent
+ROOT = pathlib.Path(__file__).resolve().parents[2]
 SCRAPES = int(os.environ.get("SCRAPES", "20"))
 SETTLE = float(os.environ.get("SETTLE", "15"))
 

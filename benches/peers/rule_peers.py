@@ -7,7 +7,7 @@ the CPU time above the baseline.
 
 Environment: RULES (a directory of rule files) and SAMPLES (a directory with real_series.parquet and
 real_samples.parquet), both under METROLITH_SHARED by default; INTERVAL seconds (5), WINDOW seconds (120).
-METROLITH_BINS, PEERS and ONLY select the servers, as in scripts/peers.py.
+METROLITH_BINS, PEERS and ONLY select the servers, as in peers.py.
 """
 
 import dataclasses

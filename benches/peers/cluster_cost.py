@@ -25,7 +25,6 @@ import time
 import urllib.request
 
 import history_cost
-
 import peers
 
 NODES = int(os.environ.get("NODES", "3"))
