@@ -1,4 +1,4 @@
-//! The public items of the library's releases, up to a7109c3d. This file stops compiling if one of them goes.
+//! The public items of the library's releases, up to 79ab7e6b. This file stops compiling if one of them goes.
 //!
 //! *Invariants:* a release adds its new items, and nothing is removed. An item that is renamed or moved keeps its old
 //! path in the `compat.rs` of its top-level module.
@@ -110,7 +110,18 @@ paths! {
         TimeRanges is_stale simd stale_nan;
     model::batch => Batch ExemplarRow HistogramRow MetadataRow MetricType SampleRow SeriesRow;
     model::buckets => Bucket buckets exponential_bound indexed negative positive reversed zero;
-    model::histogram => CUSTOM_BUCKETS_SCHEMA Histogram ResetHint Span;
+    model::histogram => Accumulator CUSTOM_BUCKETS_SCHEMA Combined CombinedHistogram Compensated Histogram HistogramMean
+        IncompatibleSchemas Keep Mean NanObservations ResetHint Span TrimSide add compacted detect_reset divided
+        fraction quantile same scaled sub text trimmed variance;
+    model::histogram::accumulator => Accumulator Added AdditionFlags IncompatibleSchemas;
+    model::histogram::arithmetic => Combined CombinedHistogram add compacted divided same scaled sub;
+    model::histogram::cell => Cell Compensated;
+    model::histogram::mean => HistogramMean Mean;
+    model::histogram::quantile => NanObservations fraction quantile variance;
+    model::histogram::reset => detect_reset;
+    model::histogram::side => Coarser SchemaReduction Side coarser steps;
+    model::histogram::text => text;
+    model::histogram::trim => Keep TrimSide trimmed;
     model::hours => Aggregates Summary TAIL_MS ceil_hour compensated_add floor_hour higher is_in_tail lower merge
         summarise whole_hours;
     model::ids => ANONYMOUS BlockName Epoch NodeId SeriesId ShardId TENANT_MAX_BYTES TenantId;
@@ -121,10 +132,11 @@ paths! {
     model::ranges => TimeRanges;
     model::regexp => MAX_LIST_BYTES MAX_PATTERN_BYTES MOST_BYTES MOST_LIST_BYTES Pattern Replacer Search SyntaxError
         Template check_length working_bytes;
-    model::sample => Columns Exemplar STALE_NAN_BITS is_stale stale_nan;
+    model::sample => Columns Exemplar STALE_NAN_BITS is_stale is_start_reset stale_nan;
     model::selection => Glances ReadWindows SampleSelection Sight;
     model::sight => Glances ReadWindows SampleSelection Sight;
-    model::time => DAY_MS HOUR_MS StepGrid TimeRange WINDOW_MS format_duration_ms parse_duration_ms window_start;
+    model::time => DAY_MS HOUR_MS StepGrid TimeRange WINDOW_MS date_of format_duration_ms parse_duration_ms
+        window_start;
     node => PermanentFailure RunningNode run;
     peers => CLUSTER Client FROM Identity IdentityInterceptor MESSAGE_BYTES PeerChannel PeerError PeerProbe PeerProbes
         Peers SimulatedHandler TO check_listening compress_zstd decompress_request decompress_zstd failed server;
@@ -183,8 +195,9 @@ paths! {
     promql::functions::regression => Deriv PredictLinear Smoothing linear_regression;
     promql::functions::time => calendar;
     promql::functions::window => ABSENT Edges Kernel Points Window Windows is_absent run run_until seek;
-    promql::histogram => Accumulator Combined CombinedHistogram Compensated HistogramMean IncompatibleSchemas Keep Mean
-        NanObservations TrimSide add compacted detect_reset divided fraction same scaled sub trimmed variance;
+    promql::histogram => Accumulator CUSTOM_BUCKETS_SCHEMA Combined CombinedHistogram Compensated Histogram
+        HistogramMean IncompatibleSchemas Keep Mean NanObservations ResetHint Span TrimSide add compacted detect_reset
+        divided fraction same scaled sub trimmed variance;
     promql::histogram::accumulator => Accumulator Added AdditionFlags IncompatibleSchemas;
     promql::histogram::arithmetic => Combined CombinedHistogram add compacted divided same scaled sub;
     promql::histogram::cell => Cell Compensated;
@@ -537,7 +550,8 @@ fields! {
         bucket take_over_bucket node_name zone shards small_tenant_series roles enable_admin_api rule_files
         rule_files_tenant evaluation_interval rule_query_offset tenant_header role_set builtin_alerts builtin_alerts_for
         builtin_alerts_tenant scrape_tenant grpc_tls log write pushgateway raft head flush compaction store query
-        tenant_federation alertmanager limits self_monitoring ui otlp overrides alerting external_labels scraping;
+        tenant_federation alertmanager limits self_monitoring ui otlp overrides alerting external_labels scraping
+        route_prefix read_only memory_limit_bytes import_prometheus archive sending operator;
     config::Flush => check_interval late_interval max_backlog_bytes;
     config::GrpcTls => cert_file key_file ca_file server_name;
     config::Head => max_memory_bytes;
@@ -551,7 +565,9 @@ fields! {
         alertmanager_max_template_size_bytes alertmanager_max_alerts_count alertmanager_max_alerts_size_bytes
         alertmanager_alerts_rate_limit alertmanager_max_dispatcher_aggregation_groups alertmanager_max_silences_count
         alertmanager_max_silence_size_bytes alertmanager_notification_rate_limit alertmanager_allowed_networks
-        alertmanager_allow_proxies alertmanager_secrets_dir align_long_queries;
+        alertmanager_allow_proxies alertmanager_secrets_dir align_long_queries series_reserve
+        max_global_series_per_metric limits_per_label_set metric_relabel_configs drop_labels blocked_queries
+        retention_size;
     config::LoadedConfig => config warnings origins;
     config::Log => level format;
     config::Query => timeout max_samples max_concurrency max_queued threads slow_log_threshold lookback_delta features
@@ -559,8 +575,8 @@ fields! {
     config::Raft => segment_bytes snapshot_log_bytes snapshot_send_bytes_per_second quiesce_after;
     config::SelfMonitoring => enabled tenant interval;
     config::Store => cache_memory_bytes cache_disk_bytes gc_age gc_interval catalog_memory_bytes verify_old_blocks;
-    config::Ui => user_header time_zone trace_url cost_per_gib_month currency;
-    config::Write => max_body_bytes max_inflight_bytes timeout influx_bare_value;
+    config::Ui => user_header time_zone trace_url cost_per_gib_month currency sign_in_url sign_out_url;
+    config::Write => max_body_bytes max_inflight_bytes timeout influx_bare_value influx_bucket_label;
     config::docs::SettingDescription => key value default origin help;
     config::section::Setting => key doc value bound is_in_range;
     config::settings::Compaction => enabled check_interval quiet_period concurrency max_memory_bytes part_series;
@@ -1135,8 +1151,8 @@ trait_methods! {
     config::section::SettingsSection => visit sections;
     config::value::SettingValue => set show kind;
     env::Clock => now_ms monotonic latest_ms machine_ms deviation_ms is_synchronised thread_cpu;
-    env::Disk => create open rename remove list create_dir sync_dir device_time free_bytes;
-    env::DiskFile => write_at read_at len is_empty sync read_exact_at;
+    env::Disk => create open rename remove list create_dir sync_dir device_time free_bytes create_private read_file;
+    env::DiskFile => write_at read_at len is_empty sync read_exact_at evict;
     env::Rng => next_u64 below;
     error::HasKind => kind;
     head::SharedHead => head pause;
