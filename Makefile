@@ -7,7 +7,7 @@ group = echo '$(1)'; for target in $(2); do \
 
 help:
 	@$(call group,Check,tidy check test verify fix)
-	@$(call group,Build,tools quick book dist)
+	@$(call group,Build,tools quick book dist package)
 	@$(call group,Test for longer,test-long simulate life chaos twin upgrade fuzz)
 	@$(call group,Measure,bench peers)
 	@echo 'Other targets and further settings: docs/testing.md#make-targets'
@@ -19,29 +19,41 @@ timed = TIMEFORMAT='$@: %0R s'; time
 tidy: fmt ## format, layers, sizes, links and anchors: after a change to docs or comments
 	$(timed) cargo test --locked --quiet --test tidy
 
-check: tidy ## tidy, Clippy, unit, PromQL and API tests, three seeds: before a commit
-	$(timed) cargo test --locked --no-run --lib --test promql --test api_http --test simulate
+# Cargo's options for the crates that differ from the revision BASE, and for those and their dependants.
+BASE ?= HEAD
+changed = $(shell scripts/changed.py crates $(BASE))
+dependants = $(shell scripts/changed.py dependants $(BASE))
+# The members without a library. With them, any choice of crates has the features of `cargo test`, and shares its build.
+members := $(addprefix -p metrolith-,simulate benches chaos tidy)
+check_tests = cargo test --locked $(members) -p metrolith $(dependants)
+
+check: tidy ## tidy, Clippy and the tests that the uncommitted changes can affect: before a commit
+	$(timed) $(check_tests) --no-run --lib --test promql --test api_http --test simulate
 	$(MAKE) --no-print-directory --jobs=3 --output-sync=target check-api check-tests check-rest
 
-.PHONY: tidy check check-api check-tests check-rest quick
+.PHONY: tidy check check-api check-tests check-rest quick package
 check-api: # mostly waits
 	$(timed) cargo test --locked --quiet --test api_http -- --include-ignored
 
 check-tests:
-	$(timed) cargo test --locked --quiet --lib --test promql
+	$(timed) $(check_tests) --quiet --lib --test promql
 
 check-rest:
 	$(timed) cargo test --locked --quiet --test simulate three_seeds
-	$(timed) nice cargo clippy --locked --lib --profile test -- -D warnings
+	$(timed) $(if $(changed),nice cargo clippy --locked $(members) $(changed) --lib --profile test -- -D warnings)
 
+crates := metrolith $(patsubst src/%/Cargo.toml,metrolith-%,$(wildcard src/*/Cargo.toml))
 quick: ## an incremental optimised build for trials and profiles: target/release/metrolith
-	cargo build --locked --release $(foreach setting,incremental=true codegen-units=8192 strip=false,\
-	  --config profile.release.package.metrolith.$(setting))
+	cargo build --locked --release $(foreach crate,$(crates),$(foreach setting,incremental=true codegen-units=8192 strip=false,\
+	  --config profile.release.package.$(crate).$(setting)))
+
+package: ## build the source packages, and install from them outside the checkout: ROOT
+	./scripts/package.sh $(if $(ROOT),--root $(abspath $(ROOT)))
 
 # As in CI. Cargo keeps what the wrapper builds apart, so the next `make check` is still incremental.
-verify: export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/scripts/rustc.sh
+verify: export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/scripts/rustc.py
 verify: export CARGO_INCREMENTAL := 0
-verify: fmt deny test-build ## all checks, on an optimised library: before a change lands
+verify: fmt deny test-build ## all checks, on optimised libraries: before a change lands
 	$(MAKE) --no-print-directory --jobs=4 --keep-going --output-sync=target all-tests background-checks
 	@# The twin compares the times of pages, so it has the machine to itself.
 	$(MAKE) --no-print-directory twin-short
@@ -78,12 +90,12 @@ lint-python:
 	else echo "lint-python: skipped, run make tools"; fi
 
 clippy:
-	@# scripts/rustc.sh lints every target that it compiles, and the tests have compiled all but the benches.
+	@# scripts/rustc.py lints every target that it compiles, and the tests have compiled all but the benches.
 	$(if $(RUSTC_WORKSPACE_WRAPPER),cargo build --locked --bench '*',cargo clippy --all-targets --features chaos --locked -- -D warnings)
 	@# Again as releases are built: without the feature testkit, which the tests turn on.
 	cargo clippy --locked -- -D warnings
 
-test: ## unit, end-to-end and documentation tests, and three seeds of the simulator
+test: ## unit and end-to-end tests, and three seeds of the simulator
 	$(timed) nice -n 5 cargo test --locked --no-fail-fast
 
 .PHONY: test-long all-tests
@@ -192,7 +204,7 @@ life: ## clusters' lives against a model: STEPS, FIRST, or one SCRIPT
 	cargo test --locked --release --test life -- --exact $(if $(SCRIPT),one_life,many_lives) --nocapture
 
 .PHONY: arm
-arm: # the tests of chunks, blocks and PromQL for arm64, under qemu-user: TESTS, RUST_SRC, OPT_LEVEL
+arm: # the tests of chunks, blocks and PromQL for arm64, under qemu-user: TESTS, RUST_SRC
 	./scripts/arm.sh $(TESTS)
 
 fuzz: ## every fuzz target for SECONDS (default 60)

@@ -7,7 +7,7 @@ ARG BASE=gcr.io/distroless/cc-debian12:nonroot
 
 FROM ${BUILD} AS build
 WORKDIR /src
-COPY Cargo.toml Cargo.lock build.rs ./
+COPY Cargo.toml Cargo.lock ./
 COPY proto proto
 COPY benches benches
 COPY chaos chaos

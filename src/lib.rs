@@ -1,87 +1,8 @@
 //! Metrolith: a clustered long-term store for Prometheus metrics.
 //!
-//! This file is the table of contents, in the order of dependencies: a module imports only from modules above its own
-//! (`tests/tidy/layering.rs` checks it). `docs/architecture.md` walks one sample and one query through them.
-
-// Basic types, the query language, configuration and the environment.
-pub mod error;
-
-pub(crate) mod codec;
-
-pub mod model;
-
-pub(crate) mod yaml;
-
-pub(crate) mod template;
-
-pub mod promql;
-
-pub(crate) mod memory;
-
-pub mod config;
-
-pub mod telemetry;
-
-pub mod env;
-
-// Wire formats, connections and pure computation.
-pub mod proto;
-
-pub(crate) mod problems;
-
-pub(crate) mod exposition;
-
-pub mod peers;
-
-pub(crate) mod http_client;
-
-pub(crate) mod relabel;
-
-pub(crate) mod discovery;
-
-pub mod chunk;
-
-pub(crate) mod rules;
-
-pub(crate) mod alertmanager;
-
-// Node-local state. These modules never import each other.
-pub mod raft;
-
-pub mod head;
-
-pub mod block;
-
-// The formats of other systems.
-pub mod transfer;
-
-// State shared by the cluster.
-pub mod store;
-
-pub mod meta;
-
-// Roles.
-pub mod ingest;
-
-#[doc(hidden)]
-pub mod compact;
-
-pub mod query;
-
-pub(crate) mod alerting;
-
-pub(crate) mod scrape;
-
-pub(crate) mod operator;
-
-pub(crate) mod recovery;
-
-pub(crate) mod sending;
-
-pub(crate) mod health;
-
-// Entry points.
-pub mod api;
+//! This crate assembles a node and the command line from the crates in `src/`, and re-exports their public modules.
+//! Only the paths below `metrolith` are offered (`docs/library.md`). `docs/architecture.md` has a picture of the crates,
+//! and walks one sample and one query through them.
 
 pub mod node;
 
@@ -89,3 +10,30 @@ pub mod cli;
 
 #[cfg(any(test, feature = "testkit"))]
 pub mod testkit;
+
+#[doc(inline)]
+pub use {
+    metrolith_api::api,
+    metrolith_catalog::{meta, store},
+    metrolith_config::{config, telemetry},
+    metrolith_ingest::ingest,
+    metrolith_model::{chunk, error, model},
+    metrolith_promql::promql,
+    metrolith_query::query,
+    metrolith_raft::{peers, raft},
+    metrolith_storage::{block, head},
+    metrolith_transfer::transfer,
+    metrolith_wire::{env, proto},
+};
+
+#[doc(hidden)]
+pub use metrolith_ingest::compact;
+
+use metrolith_alerting::alerting;
+use metrolith_api::{health, operator};
+use metrolith_config::yaml;
+use metrolith_model::codec;
+use metrolith_notify::{alertmanager, discovery, http_client, rules, template};
+use metrolith_recovery::recovery;
+use metrolith_scrape::{scrape, sending};
+use metrolith_wire::{exposition, memory, problems};

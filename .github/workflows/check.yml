@@ -13,6 +13,20 @@ defaults:
   run: {shell: bash}
 
 jobs:
+  # `.ci/run` checks the compiler's memory in a build of the tests.
+  release-build:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container: docker.io/library/rust:1.95.0-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - name: Install from the source packages, with no compiler above 3 GiB
+        run: |
+          git config --global --add safe.directory "$PWD"
+          METROLITH_RUSTC=limit RUSTC_WRAPPER=$PWD/scripts/rustc.py make package ROOT=/opt/metrolith
+          /opt/metrolith/bin/metrolith --version
+
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
@@ -43,4 +57,4 @@ jobs:
           echo "::notice::The tests that need recorded data were skipped: see docs/testing.md"
           git clone --quiet --depth 1 --branch v3.14.0 https://github.com/prometheus/prometheus /opt/prometheus
           mkdir /opt/shared && ln -s /opt/prometheus/promql/promqltest /opt/shared/promql
-          METROLITH_SHARED=/opt/shared CARGO_INCREMENTAL=0 RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/rustc.sh cargo test --locked --test promql
+          METROLITH_SHARED=/opt/shared CARGO_INCREMENTAL=0 RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/rustc.py cargo test --locked --test promql

@@ -9,6 +9,7 @@ use prometheus_client::registry::Registry;
 
 use crate::config;
 use crate::model::TenantId;
+use crate::model::cold::ColdSort;
 use crate::query::Resolution;
 use crate::query::evaluation::offline::TableSource;
 use crate::store::layout::{self, TableDir};
@@ -46,7 +47,7 @@ impl BucketTables {
             // A reader's credentials may cover only the tables.
             Err(e) => eprintln!("warning: cannot tell whether a table is missing: {e}"),
         }
-        tables.sort();
+        tables.cold_sort();
         tables.dedup();
         if tables.is_empty() {
             bail!("no tables in bucket {}: nothing was flushed yet, or the URL is wrong", self.bucket.url());
@@ -105,7 +106,7 @@ impl BucketTables {
 pub(super) fn similar_names(name: &str, names: &[&str], limit: usize) -> String {
     let mut scored: Vec<(f64, &str)> =
         names.iter().map(|n| (strsim::normalized_damerau_levenshtein(name, n), *n)).collect();
-    scored.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(b.1)));
+    scored.cold_sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(b.1)));
     let closest: Vec<&str> = scored.iter().take(limit).map(|(_, n)| *n).collect();
     let rest = names.len() - closest.len();
     closest.join(", ") + &if rest > 0 { format!(" and {rest} more") } else { String::new() }

@@ -211,7 +211,7 @@ mod tests {
     use crate::model::{Epoch, NodeId};
     use crate::peers::Peers;
     use crate::raft::ReplicaId;
-    use crate::raft::tests::{options, single_replica};
+    use crate::raft::testing::{options, single_replica};
 
     #[tokio::test]
     async fn a_downgraded_member_exits_without_lowering_the_level() {

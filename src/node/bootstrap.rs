@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use super::joining::{self, JoinedCluster};
 use super::startup::GrpcSocket;
 use crate::api::grpc::PreJoinService;
+use crate::model::cold::CollectTree;
 use crate::peers::{self, Peers};
 use crate::proto::v1::JoinRequest;
 
@@ -56,7 +57,7 @@ struct BootstrapBarrier {
 
 impl BootstrapBarrier {
     fn new(join_list: &JoinList) -> Self {
-        let missing = join_list.others.iter().cloned().collect();
+        let missing = join_list.others.iter().cloned().collect_tree();
         Self { list: join_list.all.clone(), missing: Mutex::new(missing), complete: Notify::new() }
     }
 

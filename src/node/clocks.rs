@@ -21,6 +21,7 @@ use crate::env::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
 use crate::meta::placement::META_VOTERS;
 use crate::meta::{META, Node, Placement, State, Views, protocol};
 use crate::model::NodeId;
+use crate::model::cold::ColdSort;
 use crate::peers::PeerProbes;
 
 /// The time between clock comparisons: short until the first one succeeds, longer afterwards.
@@ -98,7 +99,7 @@ pub(super) fn timekeepers(state: &State, me: NodeId) -> Vec<NodeId> {
     // Releases below this protocol level do not report their clocks.
     let reports_clock = |node: &&Node| node.id == me || protocol::level_of(&node.version) >= protocol::CLOCKS;
     let mut nodes: Vec<&Node> = state.stateful_nodes().filter(reports_clock).collect();
-    nodes.sort_by_key(|node| (!voters.contains(&node.id), node.is_lost()));
+    nodes.cold_sort_by_key(|node| (!voters.contains(&node.id), node.is_lost()));
     nodes.iter().take(META_VOTERS).map(|node| node.id).collect()
 }
 
@@ -109,7 +110,7 @@ fn clamp_estimate(previous: Option<[i64; 2]>, [earliest, latest]: [i64; 2]) -> [
 
 /// Bounds the median of `nodes` clocks, given the available readings. Returns `None` without a majority.
 fn median_bounds(mut clocks: Vec<i64>, nodes: usize) -> Option<[i64; 2]> {
-    clocks.sort_unstable();
+    clocks.cold_sort();
     let (readings, nodes) = (clocks.len(), nodes.max(clocks.len()));
     // The missing clocks may all be behind the others, or all ahead.
     let missing = nodes - readings;

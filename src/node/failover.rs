@@ -21,6 +21,7 @@ use super::cooldowns::Cooldowns;
 use crate::env::Clock;
 use crate::env::clock::until_next;
 use crate::model::NodeId;
+use crate::model::cold::CollectTree;
 use crate::peers::Peers;
 use crate::peers::probes::PROBE_INTERVAL;
 use crate::raft::{Group, Host, ReplicaId};
@@ -64,7 +65,7 @@ impl Failover {
     /// The other nodes that lead a group in which this node votes. It can take over from no others.
     fn leaders(&self) -> BTreeSet<NodeId> {
         let leaders = self.host.groups().into_iter().filter(Group::is_voter).filter_map(|group| group.leader());
-        leaders.map(|(_, node)| node).filter(|node| *node != self.me).collect()
+        leaders.map(|(_, node)| node).filter(|node| *node != self.me).collect_tree()
     }
 
     /// Reports hung nodes, which accept connections but do not respond.

@@ -14,6 +14,7 @@ use futures::future::join_all;
 use crate::api::http::Readiness;
 use crate::meta::{self, Node, Placement, State};
 use crate::model::NodeId;
+use crate::model::cold::CollectTree;
 use crate::raft::{GroupId, Host};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,7 +42,7 @@ impl ReplacementNode {
     /// Reports the node as ready once no group relies on a lost disk, then idles until dropped.
     pub(super) async fn run(self, ready: Arc<Readiness>) {
         let mut waiting_for: BTreeMap<GroupId, u32> =
-            self.meta.views.current().groups.keys().map(|group| (*group, 0)).collect();
+            self.meta.views.current().groups.keys().map(|group| (*group, 0)).collect_tree();
         let (mut checks, mut previously_leaderless, mut unrecoverable) = (0, BTreeSet::new(), BTreeSet::new());
         loop {
             waiting_for = self.still_waiting(&waiting_for).await;
@@ -54,7 +55,7 @@ impl ReplacementNode {
                 tracing::info!(groups, "not ready: groups still rely on the disk that this node lost");
                 let leaderless_groups = self.leaderless(waiting_for.keys()).await;
                 // One sighting may be an election, so give up only on groups that were leaderless last time too.
-                unrecoverable = previously_leaderless.intersection(&leaderless_groups).copied().collect();
+                unrecoverable = previously_leaderless.intersection(&leaderless_groups).copied().collect_tree();
                 previously_leaderless = leaderless_groups;
             }
             checks += 1;
@@ -88,7 +89,7 @@ impl ReplacementNode {
                 None => Some((*group, *missed_checks + 1)),
             }
         });
-        join_all(requests).await.into_iter().flatten().collect()
+        join_all(requests).await.into_iter().flatten().collect_tree()
     }
 
     /// Whether a group has a voter on a lost disk, or has yet to make this node a voter. `None` if it does not respond.

@@ -27,6 +27,7 @@ use crate::ingest::shard::pace::Pace;
 use crate::memory::Memory;
 use crate::meta::{self, META, State, shard_of_group};
 use crate::model::NodeId;
+use crate::model::cold::CollectTree;
 use crate::raft::{Bootstrap, GroupId, GroupKind, Host, Peer, RaftError, ReplicaId};
 
 /// Reconciliation interval while meta does not change.
@@ -112,7 +113,7 @@ impl ReplicaManager {
             }
             let is_initial_member = initial_members.is_some();
             let members = |initial_members: &BTreeMap<ReplicaId, NodeId>| {
-                initial_members.iter().map(|(id, node)| (*id, Peer { node: *node })).collect()
+                initial_members.iter().map(|(id, node)| (*id, Peer { node: *node })).collect_tree()
             };
             match (blank_replica, initial_members.map(members)) {
                 (Some(blank_replica), Some(members)) => blank_replica.bootstrap(&members).await?,
@@ -146,7 +147,7 @@ impl ReplicaManager {
     fn desired(&self, state: &State) -> BTreeMap<GroupId, ReplicaId> {
         let local_replica =
             |(group, placement): (&GroupId, &meta::Placement)| Some((*group, placement.replica_on(self.me)?));
-        state.groups.iter().filter(|(group, _)| **group != META).filter_map(local_replica).collect()
+        state.groups.iter().filter(|(group, _)| **group != META).filter_map(local_replica).collect_tree()
     }
 
     async fn start(&self, id: GroupId, bootstrap: Bootstrap) -> Result<(), RaftError> {
@@ -188,7 +189,7 @@ impl ReplicaManager {
         };
         let members = match self.meta.fetch_members(group, placement.voting_nodes()).await {
             // A single-replica group may still be led from the node where it was placed before.
-            None => self.meta.fetch_members(group, state.nodes.keys().copied().collect()).await,
+            None => self.meta.fetch_members(group, state.nodes.keys().copied().collect_tree()).await,
             members => members,
         };
         members.is_some_and(|m| !m.voters.contains_key(&replica) && !m.learners.contains_key(&replica))

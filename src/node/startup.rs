@@ -414,7 +414,7 @@ pub(super) fn open_scratch(config: &Config) -> anyhow::Result<Scratch> {
 mod tests {
     use super::*;
     use crate::env::SimDisk;
-    use crate::raft::tests::{options, payload, single_replica};
+    use crate::raft::testing::{options, payload, single_replica};
 
     #[tokio::test]
     async fn a_failed_log_ends_the_wait_for_the_cluster() {

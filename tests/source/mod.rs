@@ -49,11 +49,22 @@ impl Source {
         (0..lines.len()).find(|at| starts_tests(*at)).unwrap_or(lines.len())
     }
 
-    /// Modules from the crate's root to this file: `src/raft/log.rs` is `["raft", "log"]`.
+    /// Modules from the crate's root to this file: `src/catalog/meta/state.rs` is `["meta", "state"]`.
     pub(crate) fn module(&self) -> Vec<&str> {
         let inside = self.path.strip_prefix("src/").unwrap().strip_suffix(".rs").unwrap();
-        inside.split('/').filter(|part| *part != "mod").collect()
+        let is_in_crate = crates().iter().any(|name| inside.starts_with(&format!("{name}/")));
+        inside.split('/').skip(is_in_crate.into()).filter(|part| *part != "mod").collect()
     }
+}
+
+/// The directories of the crates below `src/`, in the order of the workspace's members.
+pub(crate) fn crates() -> &'static [String] {
+    static CRATES: LazyLock<Vec<String>> = LazyLock::new(|| {
+        let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
+        let members = manifest.split_once("\nmembers = [").unwrap().1.split_once(']').unwrap().0;
+        members.split('"').filter_map(|member| member.strip_prefix("src/")).map(str::to_owned).collect()
+    });
+    &CRATES
 }
 
 /// All files below `src/`, sorted.
@@ -67,10 +78,13 @@ pub(crate) fn all() -> &'static [Source] {
     &ALL
 }
 
-/// Adds all files below `dir` whose name ends in `.ext`.
+/// Adds all files below `dir` whose name ends in `.ext`. It follows no links.
 pub(crate) fn walk(dir: &Path, ext: &str, out: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
+        if path.is_symlink() {
+            continue;
+        }
         if path.is_dir() {
             walk(&path, ext, out);
         } else if path.extension().is_some_and(|e| e == ext) {

@@ -17,7 +17,7 @@ fn links_and_anchors_resolve() {
         source::walk(&root.join(dir), "md", &mut documents);
     }
     // Their subdirectories may hold builds and the packages of others.
-    for dir in ["", "ui", "fuzz"] {
+    for dir in ["", "ui", "fuzz", "tests", "scripts", "benches"] {
         let files = std::fs::read_dir(root.join(dir)).unwrap().map(|entry| entry.unwrap().path());
         documents.extend(files.filter(|path| is_markdown(path)));
     }

@@ -1,52 +1,19 @@
-//! Enforces the module order: a module imports only from modules listed before it.
+//! Enforces the order of the modules within a crate, and the limits that are tighter than the borders of the crates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use crate::source::{self, Source};
 
-/// The modules in dependency order, as in `src/lib.rs`.
-const ORDER: [&str; 39] = [
-    "error",
-    "codec",
-    "model",
-    "yaml",
-    "template",
-    "promql",
-    "memory",
-    "config",
-    "telemetry",
-    "env",
-    "proto",
-    "problems",
-    "exposition",
-    "peers",
-    "http_client",
-    "relabel",
-    "discovery",
-    "chunk",
-    "rules",
-    "alertmanager",
-    "raft",
-    "head",
-    "block",
-    "transfer",
-    "store",
-    "meta",
-    "ingest",
-    "compact",
-    "query",
-    "alerting",
-    "scrape",
-    "operator",
-    "recovery",
-    "sending",
-    "health",
-    "api",
-    "node",
-    "cli",
-    "testkit",
-];
+/// The top-level modules in dependency order: as each `lib.rs` declares them, from the lowest crate to `metrolith`.
+static ORDER: LazyLock<Vec<&str>> = LazyLock::new(|| {
+    let roots = source::crates().iter().map(|name| format!("src/{name}/lib.rs")).chain(["src/lib.rs".to_owned()]);
+    let roots = roots.map(|path| source::all().iter().find(|source| source.path == path).unwrap());
+    roots.flat_map(|root| root.code.lines()).filter_map(|l| l.strip_prefix("pub mod ")?.strip_suffix(';')).collect()
+});
+
+/// Files that are no module.
+const CRATE_ROOTS: [&str; 3] = ["lib", "main", "build"];
 
 /// Modules restricted to a subset of their predecessors.
 const RESTRICTED: [(&str, &[&str]); 3] = [
@@ -124,7 +91,7 @@ fn violation(module: &str, target: &str, in_test: bool) -> Option<String> {
     let index_of = |name: &str| ORDER.iter().position(|m| *m == name);
     let (Some(module_index), Some(target_index)) = (index_of(module), index_of(target)) else {
         // The crate root has no items other than the listed modules.
-        return Some(format!("{target} is not listed in ORDER"));
+        return Some(format!("{target} is no top-level module"));
     };
     if module_index == target_index {
         return None;
@@ -152,7 +119,7 @@ fn a_module_imports_only_from_earlier_modules() {
     let mut violations = Vec::new();
     for source in source::all() {
         let module = source.module()[0].to_owned();
-        if module == "lib" {
+        if module == "lib" || module == "build" || source.path.starts_with("src/fixtures/") {
             continue;
         }
         let lines_before_tests = source.lines_before_tests();
@@ -174,22 +141,9 @@ fn a_module_imports_only_from_earlier_modules() {
 }
 
 #[test]
-fn the_module_order_matches_the_crate() {
-    let sources = source::all();
-    let lib = &sources.iter().find(|s| s.path == "src/lib.rs").unwrap().code;
-    let declared: Vec<&str> = lib
-        .lines()
-        .filter_map(|l| {
-            l.strip_prefix("pub mod ")
-                .or(l.strip_prefix("pub(crate) mod "))
-                .or(l.strip_prefix("mod "))?
-                .strip_suffix(';')
-        })
-        .collect();
-    assert_eq!(declared, ORDER, "the modules of src/lib.rs must match ORDER");
-    let on_disk: BTreeSet<&str> =
-        sources.iter().map(|s| s.module()[0]).filter(|m| !["lib", "main"].contains(m)).collect();
-    assert_eq!(on_disk, ORDER.into_iter().collect(), "the modules in src/ must match ORDER");
+fn every_top_level_module_has_its_place_in_the_order() {
+    let on_disk = source::all().iter().map(|source| source.module()[0]).filter(|name| !CRATE_ROOTS.contains(name));
+    assert_eq!(BTreeSet::from_iter(on_disk), ORDER.iter().copied().collect());
 }
 
 #[test]
@@ -286,7 +240,7 @@ fn the_replicated_state_does_not_import_the_ruler() {
         let files = files.filter(|s| !imported_modules(&s.module().join("::"), &s.code, &modules).is_empty());
         Vec::from_iter(files.map(|source| source.path.as_str()))
     };
-    assert_eq!(imports_ruler("src/alerting/replicated/"), [""; 0]);
+    assert_eq!(imports_ruler("src/alerting/alerting/replicated/"), [""; 0]);
     assert!(!imports_ruler("src/node/").is_empty());
 }
 

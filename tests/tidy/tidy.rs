@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
+mod crates;
 mod documents;
 mod layering;
 #[path = "../source/mod.rs"]
@@ -20,7 +21,7 @@ const LONG_FILE_LINES: usize = 150;
 const RATCHET: [(&str, usize); 0] = [];
 
 /// Modules that define a binary format. Each includes a `format.md` in its documentation.
-const FORMATS: [&str; 5] = ["chunk", "raft", "head", "block", "store"];
+const FORMATS: [&str; 5] = ["model/chunk", "raft/raft", "storage/head", "storage/block", "catalog/store"];
 
 #[test]
 fn every_module_has_a_module_comment() {
@@ -135,9 +136,11 @@ fn formats_are_described_beside_their_code() {
     for module in FORMATS {
         let path = source::root().join("src").join(module).join("format.md");
         assert!(path.exists(), "src/{module}/format.md must describe the bytes src/{module} writes");
-        let included = source::all()
-            .iter()
-            .any(|s| s.module()[0] == module && s.text.contains("include_str!") && s.text.contains("format.md"));
+        let included = source::all().iter().any(|s| {
+            s.path.starts_with(&format!("src/{module}/"))
+                && s.text.contains("include_str!")
+                && s.text.contains("format.md")
+        });
         assert!(included, "src/{module}/format.md must be part of the module's documentation (include_str!)");
     }
 }

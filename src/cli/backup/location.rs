@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::table::print;
 use crate::cli::units;
-use crate::proto::archive::Settings;
+use crate::model::cold::Tree;
+use crate::recovery::messages::Settings;
 use crate::store::catalog::{checkpoint, foreign};
 use crate::store::layout::{self, TableDir};
 use crate::store::{Bucket, TableSnapshot};
@@ -96,7 +97,7 @@ fn aside(location: &Bucket, time_ms: i64) -> Bucket {
 pub(super) async fn backups(location: &Bucket) -> anyhow::Result<Vec<i64>> {
     let files = location.sizes(&BACKUPS.into()).await?;
     let times = files.keys().filter_map(|key| key.filename()?.strip_suffix(".json")?.parse().ok());
-    Ok(BTreeSet::from_iter(times).into_iter().collect())
+    Ok(BTreeSet::of(times).into_iter().collect())
 }
 
 /// All files that a backup has of a table.

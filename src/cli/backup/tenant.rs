@@ -22,7 +22,7 @@ use crate::cli::table::print;
 use crate::cli::units;
 use crate::env::work::WaitFor;
 use crate::model::TenantId;
-use crate::proto::archive::{Settings, TenantSettings};
+use crate::recovery::messages::{Settings, TenantSettings};
 use crate::recovery::refill::{OfferedBlock, RefillPlan};
 use crate::recovery::undo::Effect;
 use crate::store::catalog::{Block, TableSnapshot};

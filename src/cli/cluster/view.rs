@@ -15,6 +15,7 @@ use crate::env::CLOCK_TOLERANCE_MS;
 use crate::meta::placement::copies::{self, ShardRanges, Shortage};
 use crate::meta::protocol;
 use crate::meta::state::SHARDS_MAX;
+use crate::model::cold::CollectTree;
 use crate::model::{Epoch, ShardId};
 
 /// With fewer shards per node, the loads of the nodes differ too much.
@@ -184,12 +185,12 @@ impl ReportedGroup {
     }
 
     fn placement_nodes(&self) -> BTreeSet<u64> {
-        self.replicas.iter().map(|replica| replica.node).collect()
+        self.replicas.iter().map(|replica| replica.node).collect_tree()
     }
 
     /// The nodes of the group's current members; those of its placement if the membership is unknown.
     pub(super) fn member_nodes(&self) -> BTreeSet<u64> {
-        let members = self.members.as_ref().map(|members| members.iter().map(|member| member.node).collect());
+        let members = self.members.as_ref().map(|members| members.iter().map(|member| member.node).collect_tree());
         members.unwrap_or_else(|| self.placement_nodes())
     }
 
@@ -216,8 +217,12 @@ impl ClusterStatus {
     /// Describes shards that are unavailable or have too few replicas on reachable nodes; empty if all are healthy.
     pub(super) fn format_shortages(&self) -> String {
         let desired_copies = copies::desired(self.replication);
-        let unreachable: BTreeMap<u64, &str> =
-            self.nodes.iter().filter(|node| node.is_unreachable()).map(|node| (node.id, node.name.as_str())).collect();
+        let unreachable: BTreeMap<u64, &str> = self
+            .nodes
+            .iter()
+            .filter(|node| node.is_unreachable())
+            .map(|node| (node.id, node.name.as_str()))
+            .collect_tree();
         let (mut shards_by_copies, mut unreachable_holders) = (BTreeMap::<usize, BTreeSet<_>>::new(), BTreeSet::new());
         for (group, id) in self.shard_groups().filter_map(|group| Some((group, group.id()?))) {
             let members = group.member_nodes();
@@ -258,14 +263,14 @@ impl ClusterStatus {
     /// Returns the shards that would lose replicas without the `leaving` nodes. Servers of earlier releases do not
     /// check this themselves.
     pub(super) fn shortage_without(&self, leaving: &[String]) -> Option<Shortage> {
-        let leaving: BTreeSet<u64> = leaving.iter().filter_map(|name| Some(self.node(name)?.id)).collect();
+        let leaving: BTreeSet<u64> = leaving.iter().filter_map(|name| Some(self.node(name)?.id)).collect_tree();
         let eligible_nodes = self.eligible_nodes().filter(|node| !leaving.contains(&node.id)).count();
         let desired_copies = copies::desired(self.replication);
         // `desired` rounds down to an odd number, as the placement does.
         let copies_left = copies::desired(eligible_nodes as u32).min(desired_copies);
         let loses_copies = |group: &&ReportedGroup| group.replicas.len() > copies_left;
         let copies_now = self.shard_groups().map(|group| group.replicas.len()).max().unwrap_or(0);
-        let shards: BTreeSet<_> = self.shard_groups().filter(loses_copies).filter_map(ReportedGroup::id).collect();
+        let shards: BTreeSet<_> = self.shard_groups().filter(loses_copies).filter_map(ReportedGroup::id).collect_tree();
         let is_short = copies_left < desired_copies && eligible_nodes > 0 && !shards.is_empty();
         is_short.then_some(Shortage {
             shards,
@@ -279,9 +284,9 @@ impl ClusterStatus {
     pub(super) fn lacks_zones_without(&self, name: &str) -> bool {
         let Some(leaving) = self.node(name) else { return false };
         let holders = || self.nodes.iter().filter(|node| node.status == "active" && node.roles().has(Role::Ingest));
-        let before: BTreeSet<&str> = holders().map(|node| node.zone.as_str()).collect();
+        let before: BTreeSet<&str> = holders().map(|node| node.zone.as_str()).collect_tree();
         let after: BTreeSet<&str> =
-            holders().filter(|node| node.id != leaving.id).map(|node| node.zone.as_str()).collect();
+            holders().filter(|node| node.id != leaving.id).map(|node| node.zone.as_str()).collect_tree();
         after.len() < before.len().min(3)
     }
 

@@ -12,6 +12,7 @@ use super::report::{Differences, Report};
 use super::{Comparison, Window};
 use crate::cli::server::Refusal;
 use crate::cli::units;
+use crate::model::cold::Tree;
 use crate::model::hours::{ceil_hour, floor_hour};
 use crate::model::time::DAY_MS;
 use crate::model::{METRIC_NAME, Matcher};
@@ -64,7 +65,7 @@ impl Comparison<'_> {
     }
 
     fn metrics(&self, matchers: &[Matcher], day: Window) -> anyhow::Result<Vec<String>> {
-        let mut names = BTreeSet::from_iter(self.old.metrics(matchers, day)?);
+        let mut names = BTreeSet::of(self.old.metrics(matchers, day)?);
         if !self.args.ignore_extra {
             names.extend(self.new.metrics(matchers, day)?);
         }

@@ -13,6 +13,7 @@ use super::expressions::{Expression, Gap};
 use super::syntax::has_log_pipeline;
 use super::variables::{Variables, declared, items};
 use crate::model::METRIC_NAME;
+use crate::model::cold::CollectTree;
 use crate::promql::ast::{Ast, Expr};
 
 /// Where the data sources without an `expr` keep their query.
@@ -61,8 +62,8 @@ pub(super) fn expressions(json: &Value, globals: &Variables) -> Vec<Expression> 
     let models = listed.chain(mapped).map(|(uid, element)| (uid, &element["model"]));
     let mut dashboard = Dashboard {
         variables: globals.with_those_of(json),
-        plugins: inputs.chain(chosen).collect(),
-        library: models.filter(|(_, model)| model.is_object()).collect(),
+        plugins: inputs.chain(chosen).collect_tree(),
+        library: models.filter(|(_, model)| model.is_object()).collect_tree(),
         used_models: BTreeSet::new(),
         found: Vec::new(),
     };

@@ -12,6 +12,7 @@ use anyhow::{Context, ensure};
 
 use super::variables::Variables;
 use super::{Args, contents};
+use crate::model::cold::{ColdSort, CollectTree};
 use crate::promql::ast::Ast;
 use crate::yaml::read_text;
 
@@ -66,7 +67,7 @@ pub(super) fn load(args: &Args, globals: &Variables) -> anyhow::Result<Vec<Expre
         |name| Expression::gap(&format!("--var {name}"), Gap::Skipped("no query has this variable".to_owned()));
     all.extend(globals.unused().into_iter().map(unused));
     // Of equal expressions the first is kept, and one that is shown must work.
-    all.sort_by_key(|found| found.is_hidden);
+    all.cold_sort_by_key(|found| found.is_hidden);
     let (mut queries, mut gaps) = (BTreeSet::new(), BTreeSet::new());
     all.retain(|found| match &found.ast {
         Ok(ast) => queries.insert((ast.to_string(), found.is_instant)),
@@ -97,7 +98,7 @@ fn read_directory(dir: &Path, parents: &[PathBuf], globals: &Variables) -> std::
         return Ok(all);
     }
     let parents = Vec::from_iter(parents.iter().cloned().chain([real]));
-    for path in dir.read_dir()?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<BTreeSet<_>>>()? {
+    for path in dir.read_dir()?.map(|entry| Ok(entry?.path())).collect_tree::<std::io::Result<BTreeSet<_>>>()? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         // Prometheus' `*.yml` matches hidden files too.
         let is_hidden =

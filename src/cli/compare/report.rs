@@ -11,6 +11,7 @@ use crate::cli::chain;
 use crate::cli::columns::printable;
 use crate::cli::progress::Progress;
 use crate::cli::server::{Refusal, without_passwords};
+use crate::model::cold::ColdSort;
 
 pub(super) struct Report {
     pub progress: Progress,
@@ -33,7 +34,7 @@ impl Differences {
     pub(super) fn add(&mut self, descriptions: Vec<String>, limit: usize) {
         self.count += descriptions.len();
         self.examples.extend(descriptions);
-        self.examples.sort_unstable();
+        self.examples.cold_sort();
         self.examples.truncate(limit);
     }
 }

@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use super::Window;
 use super::syntax::{Place, places};
+use crate::model::cold::{CollectTree, Tree};
 use crate::model::time::format_duration_ms;
 use crate::model::{MatchOp, Matcher};
 use crate::promql::ast::{Ast, Expr};
@@ -69,7 +70,7 @@ struct Reference<'a> {
 impl Variables {
     /// Grafana's global variables, and those of `--var`.
     pub(super) fn new(window: Window, step_ms: i64, pairs: &[(String, String)]) -> anyhow::Result<Self> {
-        let mut saved = BTreeMap::from(OF_VIEWER.map(|name| (name.to_owned(), Variable::default())));
+        let mut saved = BTreeMap::of(OF_VIEWER.map(|name| (name.to_owned(), Variable::default())));
         let rate_ms = (step_ms + SCRAPE_INTERVAL_MS).max(4 * SCRAPE_INTERVAL_MS);
         for (name, ms) in
             [("__range", window.end - window.start), ("__interval", step_ms), ("__rate_interval", rate_ms)]
@@ -86,7 +87,7 @@ impl Variables {
             variable.is_multi = !variable.values.is_empty();
             variable.values.push(value.clone());
         }
-        let unused = Rc::new(RefCell::new(given.keys().cloned().collect()));
+        let unused = Rc::new(RefCell::new(given.keys().cloned().collect_tree()));
         Ok(Self { saved, given, unused, reference: Regex::new(REFERENCE)? })
     }
 
@@ -139,7 +140,7 @@ impl Variables {
     pub(super) fn expand(&self, text: &str, repeated: &[&str]) -> Result<Vec<Ast>, String> {
         let references = self.references(text)?;
         let apart = references.iter().filter(|r| repeated.contains(&r.name) || !r.takes_all_values());
-        let apart = BTreeMap::from_iter(apart.map(|r| (r.name, r.variable.values.len().max(1))));
+        let apart = BTreeMap::of(apart.map(|r| (r.name, r.variable.values.len().max(1))));
         let total = apart.values().fold(1usize, |total, count| total.saturating_mul(*count));
         if total > MAX_COMBINATIONS {
             let reason = format!("its variables have more than {MAX_COMBINATIONS} combinations");
@@ -274,7 +275,7 @@ fn name_and_format<'a>(found: &Captures<'a>) -> (&'a str, &'a str) {
 }
 
 fn with_advice<'a>(reason: String, names: impl IntoIterator<Item = &'a str>) -> String {
-    let flags = BTreeSet::from_iter(names.into_iter().map(|name| format!(" --var {name}=VALUE")));
+    let flags = BTreeSet::of(names.into_iter().map(|name| format!(" --var {name}=VALUE")));
     if flags.is_empty() { reason } else { format!("{reason}; try{}", String::from_iter(flags)) }
 }
 

@@ -16,12 +16,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::reader::Reader;
 use super::{Args, ExportFormat, PartialFile, is_replaceable};
+use crate::block::rollup_line::RollupLine;
 use crate::cli::progress::Progress;
 use crate::cli::units;
 use crate::model::matcher::all_match;
 use crate::model::{Matcher, TimeRange};
 use crate::query::lookups::export::Position;
-use crate::transfer::rollups::{FILE_SUFFIX, RollupLine};
+use crate::transfer::rollups::FILE_SUFFIX;
 
 /// Where the rollups go; `None` if the output is a stream and no file is named.
 pub(super) fn target(args: &Args, range: TimeRange) -> anyhow::Result<Option<PathBuf>> {

@@ -23,6 +23,7 @@ use crate::env::{Clock, SystemClock};
 use crate::ingest::import::Registration;
 use crate::memory::{Memory, Shortage};
 use crate::model::TimeRange;
+use crate::model::cold::ColdSort;
 use crate::model::time::HOUR_MS;
 use crate::problems::kinds::IMPORT_INCOMPLETE;
 use crate::problems::{Problem, Register};
@@ -85,7 +86,7 @@ impl AutomaticImport<'_> {
         let mut sources = tsdb::sources(args, self.dir, true, runtime, &mut losses)?;
         log_losses(self.dir, &losses);
         self.find_alerts(&sources, clock.now_ms());
-        sources.sort_by_key(|source| Reverse(source.newest_ms()));
+        sources.cold_sort_by_key(|source| Reverse(source.newest_ms()));
         let weight: u64 = sources.iter().map(|source| source.weight()).sum();
         let (mut weight_done, mut failed, mut reported_at) = (0_u64, 0, clock.monotonic());
         for (index, source) in sources.iter().enumerate() {

@@ -23,6 +23,7 @@ use crate::compact::times_of;
 use crate::env::work::WaitFor;
 use crate::error::{HasKind, Kind};
 use crate::ingest::import::{Registration, RegistrationReply};
+use crate::model::cold::{ColdSort, Tree};
 use crate::model::time::DAY_MS;
 use crate::model::{Columns, TenantId, TimeRange};
 use crate::query::storage::rollups::TableBlocks;
@@ -149,10 +150,10 @@ fn bytes_of(blocks: &[Arc<Block>]) -> u64 {
 /// within an import; any other needs an import for each rank.
 fn steps_of(table: &TableSnapshot, present: &BTreeSet<String>, compares: bool) -> Vec<Vec<Arc<Block>>> {
     let outliving = TableBlocks::of(table, TimeRange::all(), true).outliving;
-    let outliving = BTreeSet::from_iter(outliving.iter().map(|block| block.name.clone()));
+    let outliving = BTreeSet::of(outliving.iter().map(|block| block.name.clone()));
     let mut blocks = table.blocks().to_vec();
     blocks.retain(|block| !present.contains(&*block.name.0));
-    blocks.sort_by_key(|block| block.rank());
+    blocks.cold_sort_by_key(|block| block.rank());
     let mut periods = BTreeMap::<_, Vec<Vec<Arc<Block>>>>::new();
     for block in blocks {
         let kind = (block.is_rollup() && !outliving.contains(&block.name), !block.is_rollup());

@@ -19,7 +19,7 @@ use crate::cli::units;
 use crate::env::{Rng, SystemRng};
 use crate::node::data_dir::LOCK_FILE;
 use crate::node::survivor::{SavedShard, Survivor};
-use crate::proto::archive::Settings;
+use crate::recovery::messages::Settings;
 
 pub(super) fn import_all(args: &Args, client: &RetryingClient<'_>) -> anyhow::Result<()> {
     let changes_series = !(args.labels.is_empty() && args.replica_labels.is_empty() && args.dropped_labels.is_empty());

@@ -15,6 +15,7 @@ use super::source::{ImportSource, SourceSummary, id_of, with_defaults};
 use crate::block::order;
 use crate::cli::query::time;
 use crate::env::{Clock, SystemClock};
+use crate::model::cold::{ColdSort, Tree};
 use crate::model::time::DAY_MS;
 use crate::model::{Columns, Labels, TimeRange};
 use crate::store::layout::date_of;
@@ -43,7 +44,7 @@ pub(super) fn sources<'a>(args: &Args, series: u32) -> anyhow::Result<Vec<Box<dy
         (n, with_defaults(&Labels::from_pairs(pairs), &args.default_labels()))
     };
     let mut series: Vec<(u32, Labels)> = (0..series).map(labels).collect();
-    series.sort_by(|a, b| order::compare(&a.1, &b.1));
+    series.cold_sort_by(|a, b| order::compare(&a.1, &b.1));
     let (series, today): (Rc<[_]>, _) = (series.into(), SystemClock::new().now_ms() / DAY_MS);
     let day = |day| {
         Box::new(GeneratedDay { series: Rc::clone(&series), start: day * DAY_MS, interval_ms }) as Box<dyn ImportSource>
@@ -92,7 +93,7 @@ impl ImportSource for GeneratedDay {
 
     fn summary(&self) -> anyhow::Result<SourceSummary> {
         let (range, metrics) =
-            (TimeRange::new(self.start, self.start + DAY_MS - 1), BTreeSet::from(METRICS.map(str::to_owned)));
+            (TimeRange::new(self.start, self.start + DAY_MS - 1), BTreeSet::of(METRICS.map(str::to_owned)));
         let (series, samples) = (self.series.len() as u64, self.weight());
         Ok(SourceSummary { range, series, samples, bytes: 0, metrics: Some(metrics), problems: Vec::new() })
     }

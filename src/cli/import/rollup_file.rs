@@ -18,6 +18,7 @@ use super::dumps::{CountedFile, scan};
 use super::source::{ImportSource, SourceSummary, Tally, id_of, with_defaults};
 use crate::block::RollupSeries;
 use crate::model::Labels;
+use crate::model::cold::ColdSort;
 use crate::model::labels::series_hash;
 use crate::transfer::decompressed;
 use crate::transfer::rollups::{FILE_SUFFIX, is_rollups, parse_line, read_line};
@@ -48,7 +49,7 @@ pub(super) fn companions(path: &Path) -> std::io::Result<Vec<PathBuf>> {
         false => vec![path.with_added_extension(FILE_SUFFIX)],
     };
     found.retain(|path| path.to_string_lossy().ends_with(FILE_SUFFIX) && path.is_file());
-    found.sort();
+    found.cold_sort();
     Ok(found)
 }
 

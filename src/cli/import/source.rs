@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::blocks::BlockUploader;
+use crate::model::cold::CollectTree;
 use crate::model::{Labels, TimeRange};
 use crate::transfer::Series;
 use crate::transfer::tsdb::Subset;
@@ -79,7 +80,7 @@ impl Tally {
     }
 
     pub(super) fn into_summary(self, bytes: u64, problems: Vec<String>) -> SourceSummary {
-        let metrics = Some(self.series.iter().map(|labels| labels.metric().to_owned()).collect());
+        let metrics = Some(self.series.iter().map(|labels| labels.metric().to_owned()).collect_tree());
         let range = self.range.unwrap_or(TimeRange::new(0, -1));
         SourceSummary { range, series: self.series.len() as u64, samples: self.samples, bytes, metrics, problems }
     }

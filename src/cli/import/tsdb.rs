@@ -28,6 +28,7 @@ use super::blocks::BlockUploader;
 use super::source::{EachSeries, ImportSource, SourceSummary, id_of};
 use crate::cli::columns::printable;
 use crate::env::work::WaitFor;
+use crate::model::cold::{ColdSort, CollectTree};
 use crate::model::{Labels, TimeRange};
 use crate::store::Bucket;
 use crate::transfer;
@@ -72,7 +73,7 @@ impl Location {
                 directories.iter().filter_map(|key| key.filename().map(str::to_owned)).collect()
             }
         };
-        names.sort();
+        names.cold_sort();
         Ok(names)
     }
 
@@ -122,7 +123,7 @@ pub(super) fn sources<'a>(
     for name in args.replica_labels.iter().chain(&args.dropped_labels) {
         let is_known = candidates.iter().any(|block| block.meta.external_labels.has(name));
         let labels = candidates.iter().flat_map(|block| block.meta.external_labels.iter());
-        let known: BTreeSet<_> = labels.map(|(label, _)| label).collect();
+        let known: BTreeSet<_> = labels.map(|(label, _)| label).collect_tree();
         ensure!(
             is_known,
             "no block has the external label {name:?} (--replica-label, --drop-label); they have {known:?}"
@@ -130,7 +131,8 @@ pub(super) fn sources<'a>(
     }
     warn_of_kept_replicas(args, &candidates);
     let Selection { selected, skipped, standbys, downsampled } = Selection::new(&candidates, &args.replica_labels);
-    let used: BTreeSet<usize> = standbys.iter().map(|(block, _)| block).chain(&downsampled).map(|b| b.index).collect();
+    let used: BTreeSet<usize> =
+        standbys.iter().map(|(block, _)| block).chain(&downsampled).map(|b| b.index).collect_tree();
     for block in skipped.iter().filter(|block| !used.contains(&block.index)) {
         eprintln!("skipping block {}: {}", printable(&candidates[block.index].meta.ulid), printable(&block.reason));
     }
@@ -162,7 +164,7 @@ pub(super) fn sources<'a>(
 fn warn_of_kept_replicas(args: &Args, candidates: &[Candidate]) {
     let is_kept = |name: &str| !args.replica_labels.iter().chain(&args.dropped_labels).any(|removed| removed == name);
     let names = candidates.iter().flat_map(|block| block.meta.external_labels.iter()).map(|(name, _)| name);
-    let kept: BTreeSet<&str> = names.filter(|name| name.contains("replica") && is_kept(name)).collect();
+    let kept: BTreeSet<&str> = names.filter(|name| name.contains("replica") && is_kept(name)).collect_tree();
     for name in kept.into_iter().map(printable) {
         eprintln!(
             "warning: the external label {name} is kept, so sums count each replica: use --replica-label {name} for \

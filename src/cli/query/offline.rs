@@ -10,7 +10,6 @@ use tokio::runtime::Handle;
 
 use super::response::SuccessResponse;
 use super::{Args, PROGRESS_INTERVAL, describe_cost};
-use crate::api::http::query_data;
 use crate::cli::bucket::BucketTables;
 use crate::cli::progress::Progress;
 use crate::env::work::run_blocking;
@@ -24,6 +23,7 @@ use crate::query::Resolution;
 use crate::query::evaluation::estimated::{self, Precision};
 use crate::query::evaluation::offline::TableQuery;
 use crate::query::evaluation::resolution::align_to_hours;
+use crate::query::json::query_data;
 use crate::store::FetchStats;
 
 /// Returns the response that a node would give, with statistics.

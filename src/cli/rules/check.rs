@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use super::super::columns::printable;
 use super::{CheckArgs, Lint};
+use crate::model::cold::Tree;
 use crate::model::{METRIC_NAME, MatchOp};
 use crate::promql::parser::parse;
 use crate::rules::file::{FileOptions, Rule, RuleFile, read};
@@ -84,7 +85,7 @@ fn missing_metrics(file: &RuleFile, options: FileOptions) -> Vec<String> {
         let names = matchers
             .filter(|matcher| &*matcher.name == METRIC_NAME && matcher.op == MatchOp::Equal)
             .map(|matcher| &*matcher.value);
-        let missing = Vec::from_iter(BTreeSet::from_iter(names.filter(|name| upstream::is_missing(name)))).join(", ");
+        let missing = Vec::from_iter(BTreeSet::of(names.filter(|name| upstream::is_missing(name)))).join(", ");
         (!missing.is_empty()).then(|| format!("{} reads {missing}, which Metrolith does not export", rule.name()))
     };
     file.all_groups().flat_map(|(_, group)| &group.rules).filter_map(warning).collect()

@@ -18,6 +18,7 @@ use super::{ServerArgs, SyncArgs};
 use crate::cli::columns::printable;
 use crate::cli::server::{client, send, without_passwords};
 use crate::env::work::WaitFor;
+use crate::model::cold::CollectTree;
 use crate::promql::ParseOptions;
 use crate::rules::file::{FileOptions, GroupSpec, read, read_listing};
 use crate::rules::serialize::SerializedGroup;
@@ -224,6 +225,6 @@ impl<'a> RulesClient<'a> {
         let Some(text) = self.request(Method::GET, &[], &[], None).await? else { return Ok(GroupsByName::new()) };
         let listed = read_listing(&text, file_options()).map_err(anyhow::Error::msg);
         let listed = listed.context("read the groups of the cluster")?;
-        Ok(listed.into_iter().map(|(namespace, group)| ((namespace, group.name.clone()), group)).collect())
+        Ok(listed.into_iter().map(|(namespace, group)| ((namespace, group.name.clone()), group)).collect_tree())
     }
 }

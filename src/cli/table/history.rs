@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::{BucketArgs, BucketTables, TableFormat};
 use crate::cli::columns::aligned;
 use crate::cli::units;
+use crate::model::cold::CollectTree;
 use crate::store::catalog::history::{self, PastCommit, UNDONE_DELETE};
 use crate::store::catalog::tables::newest_version;
 
@@ -57,7 +58,7 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<String> {
              --tenant` with --at an earlier backup"
         );
     }
-    let undone: BTreeMap<u64, u64> = rows.iter().filter_map(|row| Some((row.undoes?, row.version))).collect();
+    let undone: BTreeMap<u64, u64> = rows.iter().filter_map(|row| Some((row.undoes?, row.version))).collect_tree();
     for row in &mut rows {
         row.undone_by = undone.get(&row.version).copied();
     }

@@ -18,6 +18,7 @@ use crate::block::{self, FileKind, FileRef, FileSizes, SeriesRow, StoredFile};
 use crate::cli::bucket::similar_names;
 use crate::cli::columns::{aligned, printable};
 use crate::cli::units;
+use crate::model::cold::ColdSort;
 use crate::model::{TenantId, TimeRange};
 use crate::store::catalog::Block;
 
@@ -103,7 +104,7 @@ async fn find(bucket_tables: &BucketTables, args: &InspectArgs) -> anyhow::Resul
         1 => Ok(found.swap_remove(0)),
         0 if names.is_empty() => bail!("no block {:?}: the table has none", args.block),
         0 => {
-            names.sort();
+            names.cold_sort();
             names.dedup();
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
             bail!("no block {:?}; similar names: {}", args.block, similar_names(&args.block, &names, NAMES_SHOWN))
@@ -133,7 +134,7 @@ impl BlockReport {
         reader.for_each_series(&[], TimeRange::all(), &mut count).await?;
         let mut metrics: Vec<MetricReport> =
             by_metric.into_iter().map(|(name, series)| MetricReport { name, series }).collect();
-        metrics.sort_by_key(|metric| std::cmp::Reverse(metric.series));
+        metrics.cold_sort_by_key(|metric| std::cmp::Reverse(metric.series));
         Ok(Self {
             block: block.name.to_string(),
             tenant: tenant.to_string(),
@@ -196,7 +197,7 @@ impl BlockReport {
             rows.push(row);
             let mut parts: Vec<(&str, u64)> = file.columns.iter().map(|c| (c.name.as_str(), c.bytes)).collect();
             parts.push(("(footer and page index)", file.footer_bytes));
-            parts.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+            parts.cold_sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
             for (name, bytes) in parts.into_iter().filter(|(_, bytes)| *bytes > 0) {
                 let mut row = vec![format!("  {name}"), "–".to_owned(), "–".to_owned()];
                 row.extend(size_cells(bytes));

@@ -12,6 +12,7 @@ use super::{BucketTables, StatsArgs, UnreadableTables, open_as_stored};
 use crate::block::{self, SeriesRow, SeriesUsage};
 use crate::cli::progress::Progress;
 use crate::cli::units;
+use crate::model::cold::ColdSort;
 use crate::model::{METRIC_NAME, TimeRange};
 use crate::store::TableSnapshot;
 use crate::store::catalog::Block;
@@ -65,7 +66,7 @@ pub(super) async fn run(args: &StatsArgs) -> anyhow::Result<String> {
     }
     let total = lines.iter().map(|line| line.bytes).sum::<u64>().max(1);
     lines.iter_mut().for_each(|line| line.share = line.bytes as f64 / total as f64);
-    lines.sort_by(|a, b| b.bytes.cmp(&a.bytes).then_with(|| (&a.tenant, &a.value).cmp(&(&b.tenant, &b.value))));
+    lines.cold_sort_by(|a, b| b.bytes.cmp(&a.bytes).then_with(|| (&a.tenant, &a.value).cmp(&(&b.tenant, &b.value))));
     if args.top > 0 && lines.len() > args.top {
         eprintln!("showing the largest {} of {} groups; --top 0 shows all", args.top, lines.len());
         lines.truncate(args.top);

@@ -1,6 +1,6 @@
 //! Tests of a cluster that is short of memory.
 //!
-//! *Not here:* real processes (`scripts/overload.py`).
+//! *Not here:* real processes (`benches/peers/overload.py`).
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 

@@ -30,12 +30,12 @@ use super::world::World;
 use crate::api::grpc::PeerService;
 use crate::env::{Rng, SeededRng};
 use crate::peers::SimulatedHandler;
+use crate::peers::simulated_grpc as grpc;
 use crate::proto::v1::peer_server::PeerServer;
 use crate::proto::v1::{
     ExchangeRequest, ExchangeResponse, RaftMessage, ReadIndexReply, ReadIndexRequest, RequestPayload, ResponsePayload,
 };
 use crate::raft::{GroupId, leader_of, vote_of};
-use crate::testkit::grpc;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// What a call sends in one turn, as in HTTP/2.

@@ -53,11 +53,10 @@ fn the_build_context_contains_all_sources() {
         }
     }
     // Cargo rejects a manifest whose workspace members are missing.
-    let members = include_str!("../../../Cargo.toml").lines().find(|line| line.starts_with("members = ")).unwrap();
-    for needed in
-        members.split('"').skip(1).step_by(2).chain(["Cargo.toml", "Cargo.lock", "build.rs", "proto", "src", "ui"])
-    {
-        assert!(copied.iter().any(|c| c == needed), "{needed} is not copied");
+    let members = include_str!("../../../Cargo.toml").split_once("\nmembers = [").unwrap().1.split_once(']').unwrap().0;
+    let files = ["Cargo.toml", "Cargo.lock", "proto", "src", "ui", "docs/runbook.md"];
+    for needed in members.split('"').skip(1).step_by(2).chain(files) {
+        assert!(copied.iter().any(|c| std::path::Path::new(needed).starts_with(c)), "{needed} is not copied");
     }
     let build = single_instruction("RUN");
     assert!(

@@ -9,15 +9,16 @@ use reqwest::Method;
 use serde::Deserialize;
 
 use super::BlockUploader;
+use crate::block::rollup_line::with_hours;
 use crate::block::{BlockWriter, RollupSeries, Scratch, SeriesInput, order};
 use crate::ingest::import::{StoredHours, StoredRequest};
 use crate::meta::protocol;
+use crate::model::cold::ColdSort;
 use crate::model::hours::{self, Summary, TAIL_MS, whole_hours};
 use crate::model::labels::series_hash;
 use crate::model::time::DAY_MS;
 use crate::model::{Columns, TimeRange};
 use crate::store::layout::HOURLY;
-use crate::transfer::rollups::with_hours;
 use crate::transfer::tsdb::merge_samples;
 
 /// The buffer is uploaded once it takes about this much memory. No file of a block is larger.
@@ -65,7 +66,7 @@ impl BlockUploader<'_> {
     }
 
     fn upload_day(&mut self, day_ms: i64, mut parts: Vec<RollupSeries>) -> anyhow::Result<()> {
-        parts.sort_by(|a, b| order::compare(&a.labels, &b.labels));
+        parts.cold_sort_by(|a, b| order::compare(&a.labels, &b.labels));
         let tenant = self.tenant.clone();
         let hash_of = |series: &RollupSeries| series_hash(tenant.as_str(), series.labels.canonical());
         let request =

@@ -13,6 +13,7 @@ use anyhow::{Context, ensure};
 use super::{BlockSource, MAX_PERIODS};
 use crate::cli::import::blocks::BlockUploader;
 use crate::cli::import::source::{ImportSource, SourceSummary, id_of};
+use crate::model::cold::CollectTree;
 use crate::model::time::{DAY_MS, HOUR_MS};
 use crate::model::{Labels, TimeRange};
 use crate::store::layout::date_of;
@@ -38,7 +39,7 @@ pub(super) fn sources(blocks: Vec<BlockSource<'_>>) -> anyhow::Result<Vec<Downsa
     let mut sources = Vec::new();
     for group in groups.into_values() {
         let borders = group.iter().flat_map(wanted).flat_map(|range| [range.start, range.end + DAY_MS]);
-        let borders: BTreeSet<i64> = borders.map(|t| t - t.rem_euclid(DAY_MS)).collect();
+        let borders: BTreeSet<i64> = borders.map(|t| t - t.rem_euclid(DAY_MS)).collect_tree();
         for days in borders.iter().zip(borders.iter().skip(1)).map(|(start, next)| TimeRange::new(*start, next - 1)) {
             let blocks: Vec<_> =
                 group.iter().filter(|b| wanted(b).any(|range| range.overlaps(&days))).cloned().collect();

@@ -1,0 +1,61 @@
+#!/usr/bin/env python3
+"""Prints cargo's options for the crates that `make check` covers.
+
+    changed.py crates BASE       the crates whose files differ from the revision BASE
+    changed.py dependants BASE   the same, and all that depend on them
+"""
+
+import json
+import pathlib
+import subprocess
+import sys
+
+# Files outside a crate's directory that it compiles or that its unit tests read, by the start of their path.
+OUTSIDE = {
+    "Cargo.": ["metrolith-model", "metrolith-macros"],
+    "clippy.toml": ["metrolith-model"],
+    "proto/": ["metrolith-wire"],
+    "tests/golden/": ["metrolith-fixtures"],
+    "fuzz/corpus/": ["metrolith-wire"],
+    "deploy/compose/": ["metrolith-wire"],
+    "docs/monitoring.md": ["metrolith-wire"],
+    "docs/runbook.md": ["metrolith-wire"],
+    "ui/": ["metrolith-api"],
+}
+
+
+def output(*command: str) -> str:
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def libraries() -> dict[str, set[str]]:
+    """The dependencies of each package that has a library."""
+    packages = json.loads(output("cargo", "metadata", "--format-version=1", "--no-deps"))["packages"]
+    return {
+        package["name"]: {dependency["name"] for dependency in package["dependencies"]}
+        for package in packages
+        if any(target["kind"] in (["lib"], ["proc-macro"]) for target in package["targets"])
+    }
+
+
+def owners(path: str, known: set[str]) -> list[str]:
+    parts = pathlib.PurePosixPath(path).parts
+    if parts[0] == "src":
+        return [name if (name := f"metrolith-{parts[1]}") in known else "metrolith"]
+    return [name for start, names in OUTSIDE.items() if path.startswith(start) for name in names]
+
+
+def main(scope: str, base: str) -> None:
+    graph = libraries()
+    paths = output("git", "diff", "--name-only", "--no-renames", base, "--").splitlines()
+    paths += output("git", "ls-files", "--others", "--exclude-standard").splitlines()
+    chosen = {name for path in paths for name in owners(path, set(graph))}
+    while scope == "dependants" and (more := {name for name in graph if graph[name] & chosen} - chosen):
+        chosen |= more
+    print(" ".join(f"-p {name}" for name in sorted(chosen)))
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 3 or sys.argv[1] not in ("crates", "dependants"):
+        sys.exit(__doc__)
+    main(*sys.argv[1:])

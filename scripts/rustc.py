@@ -1,0 +1,43 @@
+#!/usr/bin/env python3
+"""Compiles this workspace's crates for `make verify` and CI, as RUSTC_WORKSPACE_WRAPPER. Cargo's profiles cannot do this:
+
+- Only the libraries that the nodes and the simulator link are optimised. Their unit tests would not earn that time back.
+- Clippy compiles all other targets, so that they need no second pass to be linted. The unit tests include the library.
+- A compiler that needs more than LIMIT_MIB fails the build, because a laptop runs several at once.
+
+With METROLITH_RUSTC=limit it only checks the memory, as for a release build.
+"""
+
+import os
+import resource
+import subprocess
+import sys
+
+LIMIT_MIB = 3072
+
+
+def option(arguments: list[str], name: str) -> str | None:
+    return arguments[arguments.index(name) + 1] if name in arguments else None
+
+
+def command(arguments: list[str]) -> list[str]:
+    if option(arguments, "--crate-name") is None or os.environ.get("METROLITH_RUSTC") == "limit":
+        return arguments
+    if option(arguments, "--crate-type") == "lib":
+        return [*arguments, "-D", "warnings", "-C", "opt-level=1", "-C", "lto=off"]
+    return ["clippy-driver", *arguments, "-D", "warnings"]
+
+
+def main(arguments: list[str]) -> int:
+    # Cargo's jobserver is a pair of inherited descriptors.
+    status = subprocess.run(command(arguments), close_fds=False, check=False).returncode
+    peak_mib = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss >> (20 if sys.platform == "darwin" else 10)
+    if peak_mib > LIMIT_MIB:
+        crate = option(arguments, "--crate-name")
+        print(f"error: compiling {crate} took {peak_mib} MiB, more than {LIMIT_MIB}: split it, or box its futures", file=sys.stderr)
+        return 1
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,55 @@
+//! Requests to Alertmanagers.
+//!
+//! *Invariants:* a failure is either permanent or retryable.
+//!
+//! *Not here:* when requests are made (`notify::queue`), credentials, TLS and proxies (`http_client`).
+
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use hyper::StatusCode;
+use hyper::header::HeaderValue;
+use serde_json::Value;
+
+pub use crate::alerting::delivery::DeliveryError;
+use crate::config::alerting::Alertmanagers;
+use crate::http_client::{HttpClient, Request};
+use crate::model::TenantId;
+
+/// Posts a tenant's alerts to a URL.
+pub type PostAlerts =
+    Arc<dyn Fn(String, TenantId, Vec<Value>) -> BoxFuture<'static, Result<(), DeliveryError>> + Send + Sync>;
+
+/// Builds the transport for one Alertmanager configuration. An error names the invalid setting.
+pub type TransportFactory<'a> = &'a dyn Fn(&Alertmanagers) -> Result<PostAlerts, String>;
+
+/// Builds the HTTP transport.
+pub fn http_transport(config: &Alertmanagers) -> Result<PostAlerts, String> {
+    let client = Arc::new(HttpClient::new(config.http_config(), config.timeout)?);
+    Ok(Arc::new(move |url, tenant, alerts| {
+        let client = Arc::clone(&client);
+        async move { send(&client, &url, &tenant, &alerts).await }.boxed()
+    }))
+}
+
+async fn send(client: &HttpClient, url: &str, tenant: &TenantId, alerts: &[Value]) -> Result<(), DeliveryError> {
+    let request = request(url, tenant, alerts).map_err(DeliveryError::Failed)?;
+    let response = client.send(&request).await.map_err(DeliveryError::Failed)?;
+    match response.status {
+        status if status.is_success() => Ok(()),
+        // Only these are about the alerts. A 401 or 404 ends when a secret is renewed or a route appears.
+        StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE | StatusCode::UNPROCESSABLE_ENTITY => {
+            Err(DeliveryError::Refused(response.describe()))
+        }
+        _ => Err(DeliveryError::Failed(response.describe())),
+    }
+}
+
+fn request(url: &str, tenant: &TenantId, alerts: &[Value]) -> Result<Request, String> {
+    let body = serde_json::to_vec(alerts).map_err(|e| e.to_string())?;
+    let mut request = Request::post(url, "application/json", body)?;
+    // Multi-tenant Alertmanagers, such as Mimir's, read the tenant from this header.
+    request.headers.insert("x-scope-orgid", HeaderValue::from_str(tenant.as_str()).map_err(|e| e.to_string())?);
+    Ok(request)
+}

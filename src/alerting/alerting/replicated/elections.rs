@@ -1,0 +1,155 @@
+//! Elects the active replica of each HA pair in the alerting group, so all nodes agree and elections survive restarts.
+//!
+//! *Terms:* in this module a *replica* is one Prometheus server of an HA pair, and a *cluster* is the pair.
+//!
+//! *Invariants:* another replica takes over once no samples of the elected one have been recorded for [`FAILOVER_MS`].
+//! While the alerting group has no leader, the elected replica does not change.
+//!
+//! *Not here:* proposing (`ha_tracker`), dropping the samples of other replicas (`ingest::limits::ha`).
+
+use super::command::{Command, reply};
+use super::elected::{ElectedReplica, HaClusterKey};
+use super::state::{CommandRejection, State};
+use crate::alerting::messages::HaFailover;
+use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
+use crate::ingest::limits::ha::HaReplica;
+use crate::meta::protocol;
+use crate::model::TenantId;
+
+/// How often the elected replica's last-seen time is updated.
+pub(in crate::alerting) const REFRESH_INTERVAL_MS: i64 = 10_000;
+/// Another replica can take over once the elected one has not been seen for this long.
+pub(crate) const FAILOVER_MS: i64 = 30_000;
+/// An HA cluster that has been idle for this long is removed when its tenant adds a new cluster.
+pub(in crate::alerting) const CLUSTER_EXPIRY_MS: i64 = 24 * 3_600_000;
+
+/// Records that a replica sent samples. The reply is 1 if the replica is elected.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ObserveReplica {
+    pub replica: HaReplica,
+    /// When the samples arrived, by the time that the Metrolith nodes agree on.
+    pub seen_ms: i64,
+    /// The tenant's limit on HA clusters.
+    pub max_clusters: u64,
+}
+
+impl Command for ObserveReplica {
+    type CommandReply = u64;
+    const KIND: u8 = 12;
+
+    fn put(&self, out: &mut Vec<u8>) {
+        let HaReplica { tenant, cluster, name } = &self.replica;
+        [tenant.as_str(), cluster, name].iter().for_each(|text| put_str(out, text));
+        put_zigzag(out, self.seen_ms);
+        put_varint(out, self.max_clusters);
+    }
+}
+
+impl ObserveReplica {
+    pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+        let tenant = TenantId::new(r.str("tenant")?).map_err(|_| r.malformed("tenant"))?;
+        let (cluster, name) = (r.str("cluster")?.to_owned(), r.str("replica")?.to_owned());
+        let (seen_ms, max_clusters) = (r.zigzag("time")?, r.varint("clusters")?);
+        let result = state.observe(HaReplica { tenant, cluster, name }, seen_ms, max_clusters);
+        Ok(reply(result.map(u64::from)))
+    }
+}
+
+impl State {
+    /// Records that a replica sent samples, and returns whether it is elected.
+    fn observe(&mut self, replica: HaReplica, seen_ms: i64, max_clusters: u64) -> Result<bool, CommandRejection> {
+        let HaReplica { tenant, cluster, name } = replica;
+        let key = (tenant, cluster);
+        let candidate = ElectedReplica { replica: name, since_ms: seen_ms, seen_ms, predecessor_until_ms: None };
+        if let Some(current) = self.elected.get_mut(&key) {
+            if current.replica == candidate.replica {
+                // A slightly earlier time is skew between nodes and is ignored; a much earlier one is a clock
+                // correction.
+                let is_late = current.seen_ms > seen_ms && !differ_by_at_least(current.seen_ms, seen_ms, FAILOVER_MS);
+                current.seen_ms = if is_late { current.seen_ms } else { seen_ms };
+            } else if differ_by_at_least(current.seen_ms, seen_ms, FAILOVER_MS) {
+                let until_ms = current.seen_ms.saturating_add(REFRESH_INTERVAL_MS).min(seen_ms);
+                let predecessor_until_ms = (self.level >= protocol::ALERTING_SECTIONS).then_some(until_ms);
+                *current = ElectedReplica { predecessor_until_ms, ..candidate };
+            } else {
+                return Ok(false);
+            }
+            return Ok(true);
+        }
+        let is_expired = |(tenant, _): &HaClusterKey, entry: &ElectedReplica| {
+            *tenant == key.0 && seen_ms.saturating_sub(entry.seen_ms) >= CLUSTER_EXPIRY_MS
+        };
+        self.elected.retain(|cluster, entry| !is_expired(cluster, entry));
+        let count = self.elected.keys().filter(|(tenant, _)| *tenant == key.0).count() as u64;
+        if count >= max_clusters {
+            let message =
+                format!("the tenant has {count} HA clusters, the limit is {max_clusters} (limits.ha_max_clusters)");
+            return Err(CommandRejection::Invalid(message));
+        }
+        self.elected.insert(key, candidate);
+        Ok(true)
+    }
+}
+
+pub(in crate::alerting) fn collect(state: &State) -> Vec<HaFailover> {
+    let failovers = state.elected.iter().filter_map(|((tenant, cluster), elected)| {
+        let predecessor_until_ms = elected.predecessor_until_ms?;
+        Some(HaFailover { tenant: tenant.as_str().to_owned(), cluster: cluster.clone(), predecessor_until_ms })
+    });
+    failovers.collect()
+}
+
+pub(in crate::alerting) fn restore(state: &mut State, failovers: &[HaFailover]) -> Result<(), Malformed> {
+    for HaFailover { tenant, cluster, predecessor_until_ms } in failovers {
+        let elected = TenantId::new(tenant).ok().and_then(|tenant| state.elected.get_mut(&(tenant, cluster.clone())));
+        elected.ok_or(Malformed { what: "HA failover", at: 0 })?.predecessor_until_ms = Some(*predecessor_until_ms);
+    }
+    Ok(())
+}
+
+/// Whether two times differ by at least `ms`. Both directions count, because otherwise a last-seen time from a clock
+/// that was ahead would keep an idle replica elected.
+pub(in crate::alerting) fn differ_by_at_least(a: i64, b: i64, ms: i64) -> bool {
+    a.abs_diff(b) >= ms.unsigned_abs()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::alerting::replicated::snapshot;
+
+    #[test]
+    fn the_end_of_a_predecessor_is_recorded_once_snapshots_can_hold_it() {
+        for (level, expected) in [(0, None), (protocol::ALERTING_SECTIONS, Some(11_000))] {
+            let mut state = State { level, ..State::default() };
+            for (name, seen_ms) in [("a", 1000), ("b", 40_000), ("b", 50_000)] {
+                let replica = HaReplica { tenant: TenantId::anonymous(), cluster: "c".into(), name: name.into() };
+                assert_eq!(state.observe(replica, seen_ms, 1), Ok(true));
+            }
+            assert_eq!(state.elected.values().next().unwrap().predecessor_until_ms, expected);
+            let bytes: Vec<u8> = snapshot::encode(&state).flatten().collect();
+            assert_eq!(snapshot::decode(&bytes).unwrap().elected, state.elected);
+        }
+    }
+
+    #[test]
+    fn another_replica_takes_over_after_thirty_seconds_without_samples() {
+        let mut state = State::default();
+        let mut observe = |tenant: &str, cluster: &str, name: &str, s: i64| {
+            let tenant = TenantId::new(tenant).unwrap();
+            state.observe(HaReplica { tenant, cluster: cluster.into(), name: name.into() }, s * 1000, 2)
+        };
+        let observed =
+            [("a", 0), ("b", 1), ("a", 20), ("b", 49), ("b", 50), ("a", 51), ("a", 79), ("b", 70), ("a", 100)];
+        let elected = observed.map(|(name, s)| observe("t", "c", name, s).unwrap());
+        assert_eq!(elected, [true, false, true, false, true, false, false, true, true]);
+        // A clock that was an hour ahead does not block failover once it is corrected.
+        let observed =
+            [("a", 3700), ("a", 105), ("b", 106), ("b", 135)].map(|(name, s)| observe("t", "c", name, s).unwrap());
+        assert_eq!(observed, [true, true, false, true]);
+        // Clusters are counted per tenant, and idle ones expire.
+        assert_eq!([observe("t", "d", "b", 136), observe("u", "c", "b", 136)], [Ok(true), Ok(true)]);
+        assert!(matches!(observe("t", "e", "a", 137), Err(CommandRejection::Invalid(_))));
+        assert_eq!(observe("t", "e", "a", 86_600), Ok(true));
+    }
+}

@@ -1,0 +1,497 @@
+//! The owner's evaluation loop for one rule group.
+//!
+//! *Terms:* an *outage* is a period in which no node had all shards available. A *part* is a piece of a step's results
+//! that is proposed as an entry of its own (`parts`). *Cluster time* is the time that the nodes agree on.
+//!
+//! *Flow:*
+//! 1. Wait for the next slot. Skip the slots of an outage, and those for which there is no room (`pace`).
+//! 2. Evaluate a step and propose the results.
+//! 3. Once they are decided, queue their samples and notifications.
+//!
+//! *Invariants:*
+//! - The loop starts by reading the state and rewriting each rule's last samples, because the previous owner may have
+//!   died before writing them. It restarts after a rejection or a lost reply. It can be aborted at any point.
+//! - A rule fails while it would read results of its group that wait to be written.
+//!
+//! *Not here:* choosing the owner (`owners`, `ruler`), how long a write is awaited (`write_queue`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+
+use super::awaited_history::{AwaitedHistory, ImportWatch};
+use super::evaluation::RuleEvaluator;
+use super::grace::{Gap, outages};
+use super::pace::{Pace, start_time};
+use super::prefetch::Prefetcher;
+use super::waits::{SenderWaits, recheck_delay_ms};
+use super::writer::{GroupWriter, RuleResultWriter};
+use crate::alerting::messages::{ArrangeSteps, MissSlots, RewindSlots};
+use crate::alerting::metrics::Metrics;
+use crate::alerting::notify::{Notifier, of_tenant};
+use crate::alerting::replicated::client::Client;
+use crate::alerting::replicated::command::{Command, Decide, DecisionBase, SkipSlots};
+use crate::alerting::replicated::definition::{Definition, GroupKey};
+use crate::alerting::replicated::liveness::Liveness;
+use crate::alerting::replicated::removed_rules::Orphans;
+use crate::alerting::replicated::state::{RuleGroup, RuleState, StepPosition};
+use crate::config::scrape::ScrapeConfig;
+use crate::env::{CLOCK_TOLERANCE_MS, Clock, rng};
+use crate::error::{Error, Kind};
+use crate::ingest::lag::MAX_LAG_MS;
+use crate::meta::protocol;
+use crate::model::time::format_duration_ms;
+use crate::promql::ParseOptions;
+use crate::query::rule::measure_work;
+use crate::rules::compiled::CompiledRule;
+use crate::rules::inputs;
+use crate::rules::layers::layers;
+use crate::rules::schedule::{late_readers_of, readers_of};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// While waiting for a slot, wake at multiples of this, because cluster time may be corrected in the meantime.
+const MAX_SLEEP_MS: i64 = 10_000;
+/// How often to check for a fresh pulse once a slot is due.
+const POLL_INTERVAL_MS: i64 = 250;
+/// The slots of an outage are skipped, except those in its last `OUTAGE_TOLERANCE_MS`. Remote-write senders deliver the
+/// samples from an outage late, so queries at the skipped slots would find nothing.
+const OUTAGE_TOLERANCE_MS: i64 = 10_000;
+/// Time allowed after an outage for senders to deliver their backlog.
+const SENDER_GRACE_MS: i64 = 10_000;
+/// How long after an outage a node without a fresh pulse may still show that there was none.
+const MAX_PULSE_WAIT_MS: i64 = 30_000;
+
+/// A group that keeps missing slots logs a warning this often.
+const WARNING_INTERVAL_MS: i64 = 60_000;
+
+/// Size limit for the results of a step.
+const MAX_RESULT_BYTES: usize = 512 << 20;
+/// The limit until all nodes support parts.
+const MAX_UNSPLIT_RESULT_BYTES: usize = 32 << 20;
+
+/// Results above this size are split into parts of this size.
+pub const PART_BYTES: usize = 1 << 20;
+
+/// The dependencies shared by all rule group tasks.
+pub struct RulerContext {
+    pub client: Client,
+    pub liveness: Arc<Liveness>,
+    pub senders: Arc<SenderWaits>,
+    pub evaluator: Arc<RuleEvaluator>,
+    pub writer: RuleResultWriter,
+    pub notifier: Arc<Notifier>,
+    /// Provides cluster time.
+    pub clock: Arc<dyn Clock>,
+    pub parse: ParseOptions,
+    /// Signals that groups were added, changed or removed.
+    pub redefined: watch::Sender<()>,
+    pub metrics: Metrics,
+    pub prefetcher: Prefetcher,
+    /// The size above which results are split, normally [`PART_BYTES`].
+    pub part_bytes: usize,
+    /// `None` unless this process imports Prometheus' data, or has done so.
+    pub import: Option<ImportWatch>,
+}
+
+/// A function that evaluates a group until it is deleted.
+pub type GroupRunner = fn(Arc<RulerContext>, GroupKey) -> BoxFuture<'static, ()>;
+
+/// Evaluates a group until it is deleted. The future can be dropped at any point.
+pub fn run_group(context: Arc<RulerContext>, key: GroupKey) -> BoxFuture<'static, ()> {
+    async move {
+        let mut previous: Option<GroupTask<'_>> = None;
+        while let Some((group, rules)) = context.load_group(&key).await {
+            let mut task = match previous.take().filter(|task| task.group.version == group.version) {
+                Some(task) => GroupTask { group, ..task },
+                None => GroupTask::new(&context, &key, group, rules),
+            };
+            task.take_over().await;
+            task.run().await;
+            previous = Some(task);
+        }
+    }
+    .boxed()
+}
+
+/// Evaluates one version of a group.
+pub struct GroupTask<'a> {
+    context: &'a RulerContext,
+    key: &'a GroupKey,
+    /// The state after this task's last command. The local replica may lag behind it.
+    group: Arc<RuleGroup>,
+    rules: Arc<Vec<CompiledRule>>,
+    /// The step that each rule should be in, unless all of them are.
+    new_layers: Option<Vec<u32>>,
+    writer: GroupWriter,
+    pace: Pace,
+    /// The rules whose input is incomplete in this slot (see [`hold_rules`]). They stay held if it is written between
+    /// two steps, because a rule in between has recorded nothing.
+    held: BTreeMap<usize, usize>,
+    /// The slot at which missed slots were last logged.
+    warned_at: Option<i64>,
+}
+
+impl<'a> GroupTask<'a> {
+    pub fn new(
+        context: &'a RulerContext,
+        key: &'a GroupKey,
+        group: Arc<RuleGroup>,
+        rules: Arc<Vec<CompiledRule>>,
+    ) -> Self {
+        let (writer, mut pace) = (context.writer.open(key, &group), Pace::default());
+        // Rules run concurrently, so their sum would overstate the last evaluation.
+        let last_ms = group.rules.iter().map(|rule| rule.duration_us / 1000).max().unwrap_or(0) as i64;
+        // If the group has always kept up, the fault that ended its last owner is the likelier cause of a long one.
+        pace.record(last_ms, if group.missed > 0 { last_ms } else { 0 });
+        let new_layers = Some(layers(&rules)).filter(|new| *new != group.definition.steps_by_rule());
+        Self { context, key, group, rules, new_layers, writer, pace, held: BTreeMap::new(), warned_at: None }
+    }
+
+    /// Does what may have been left undone after the last decisions.
+    async fn take_over(&mut self) {
+        for step in 0..=self.group.definition.last_step() {
+            self.writer.write(&self.group, step);
+        }
+        self.writer.queue.settle(self.context.client.host.timing()).await;
+    }
+
+    /// Evaluates until the state must be read again. Backs off after a failure.
+    pub async fn run(&mut self) {
+        if let Err(e) = self.run_slots().await {
+            tracing::debug!(group = self.key.label(), error = %e, "rules cannot be evaluated yet");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn run_slots(&mut self) -> Result<(), Error> {
+        let (context, key, grid) = (self.context, self.key, self.key.grid(&self.group.definition));
+        loop {
+            if self.group.position.is_some_and(|last| context.is_ahead(last.slot)) {
+                tracing::warn!(group = key.label(), "the clock was set back: rules go on at the present");
+                return context.commit(&RewindSlots::new(&self.base(), grid.slot_at(context.clock.now_ms()))).await;
+            }
+            let first = || StepPosition { slot: grid.after(grid.slot_at(context.clock.now_ms())), step: 0 };
+            let mut at = self.group.next(key).unwrap_or_else(first);
+            let may_arrange = at.step == 0 && context.supports(protocol::LAYERED_STEPS);
+            if let Some(layers) = self.new_layers.as_ref().filter(|_| may_arrange) {
+                return context.commit(&ArrangeSteps::new(&self.base(), layers)).await;
+            }
+            let Some(since) = context.wait_for_slot(key, &self.group, at).await else { return Ok(()) };
+            // A slot that has begun is finished, or the last steps of a slow group would never run.
+            if at.step == 0 && self.group.position.is_some() {
+                if let Some(to) = context.end_of_outage(key, &self.group, at.slot, since) {
+                    tracing::warn!(
+                        group = key.label(),
+                        from = at.slot,
+                        to,
+                        "skipping the rule evaluations of an outage"
+                    );
+                    return context.commit(&SkipSlots { base: self.base(), to }).await;
+                }
+                let (newest, interval_ms) = (self.newest_slot(), self.group.definition.interval_ms);
+                let released_ms = context.senders.released_ms(key, &self.group.definition);
+                // A failover takes longer by the slack.
+                if !self.pace.goes_on(newest - at.slot - context.liveness.slack_ms(), released_ms, interval_ms) {
+                    self.miss_slots(newest - interval_ms).await?;
+                    at.slot = newest;
+                }
+            }
+            let (started_at, mut work) = (context.clock.monotonic(), Duration::ZERO);
+            for step in at.step..=self.group.definition.last_step() {
+                work += self.run_step(StepPosition { slot: at.slot, step }).await?;
+            }
+            let duration = context.clock.monotonic().saturating_sub(started_at);
+            self.pace.record(duration.as_millis() as i64, work.as_millis() as i64);
+        }
+    }
+
+    fn newest_slot(&self) -> i64 {
+        let definition = &self.group.definition;
+        self.key.grid(definition).slot_at(self.context.evaluable_until_ms(self.key, definition))
+    }
+
+    fn base(&self) -> DecisionBase {
+        DecisionBase { key: self.key.clone(), version: self.group.version, position: self.group.position }
+    }
+
+    /// Skips the slots up to and including `to`, for lack of time.
+    async fn miss_slots(&mut self, to: i64) -> Result<(), Error> {
+        match self.context.supports(protocol::ALERTING_SECTIONS) {
+            true => self.context.commit(&MissSlots::new(&self.base(), to)).await?,
+            // This records an outage. The copy that is evaluated does not, so the time still counts towards `for`.
+            false => self.context.commit(&SkipSlots { base: self.base(), to }).await?,
+        }
+        Arc::make_mut(&mut self.group).miss_slots(to);
+        if self.warned_at.is_none_or(|at| to - at >= WARNING_INTERVAL_MS) {
+            self.warned_at = Some(to);
+            let hint = "if this persists, the group takes longer than its interval: split it or raise the interval";
+            tracing::warn!(group = self.key.label(), missed = self.group.missed, hint, "skipping rule evaluations");
+        }
+        Ok(())
+    }
+
+    /// Returns the time that the queries spent computing.
+    async fn run_step(&mut self, at: StepPosition) -> Result<Duration, Error> {
+        let (context, key) = (self.context, self.key);
+        let (results, work) = measure_work(self.evaluate(at).boxed()).await;
+        let mut results = results?;
+        let mut decision = Decide::new(self.base(), &self.group, at, &results);
+        let has_parts = context.supports(protocol::DECISIONS_IN_PARTS);
+        let max_bytes = if has_parts { MAX_RESULT_BYTES } else { MAX_UNSPLIT_RESULT_BYTES };
+        if decision.bytes() > max_bytes {
+            let reason = format!("the results of this step take more than {max_bytes} bytes");
+            results = self.group.failed_results(at, &reason);
+            decision = Decide::new(self.base(), &self.group, at, &results);
+        }
+        context.commit_decision(&decision).await?;
+        let notifies = at.step == self.group.definition.last_step() || fires_or_resolves(&results, at.slot);
+        let decided = Arc::new(self.group.with_decision(at, results));
+        log_failures(key, &self.group, &decided, at);
+        self.group = decided;
+        context.metrics.record_decision(key, &self.group, at);
+        self.writer.write(&self.group, at.step);
+        if notifies {
+            context.notifier.queue_due_alerts(key, &self.group, &self.rules);
+        }
+        self.writer.queue.settle(self.context.client.host.timing()).await;
+        Ok(work)
+    }
+
+    async fn evaluate(&mut self, at: StepPosition) -> Result<Vec<RuleState>, Error> {
+        if at.step == 0 && !self.group.removed_series.is_empty() {
+            self.spare_shared_series(at.slot);
+        }
+        if at.step == 0 {
+            self.held = late_readers_of(&self.held, &self.rules);
+        }
+        // Taken before the queries, which miss a write that ends while they run.
+        self.held.extend(readers_of(&self.writer.queue.unwritten(), &self.rules));
+        let awaited = self.awaited_history(at);
+        let gap = self.gap_at(at.slot, awaited.as_ref().map_or(0, |awaited| awaited.waited_ms));
+        let group = awaited.as_ref().map_or(&self.group, |awaited| &awaited.group);
+        let mut results = self.context.evaluator.step(self.key, group, &self.rules, at, &gap).await?;
+        hold_rules(group, at, &self.held, &mut results);
+        for (rule, state) in self.group.definition.step(at.step).into_iter().zip(&mut results) {
+            state.error = state.error.take().or_else(|| self.writer.queue.error(rule)).or_else(|| self.clipping(rule));
+            state.is_estimated = state.is_estimated && self.context.supports(protocol::ESTIMATED_RULES);
+        }
+        awaited.inspect(|awaited| awaited.hold(&mut results));
+        Ok(results)
+    }
+
+    fn awaited_history(&self, at: StepPosition) -> Option<AwaitedHistory> {
+        let RulerContext { import, liveness, client, parse, .. } = self.context;
+        let progress = Some(import.as_ref()?.borrow().clone()).filter(|it| it.concerns(self.key, &self.group, at))?;
+        let groups = client.state.read().groups.clone();
+        Some(AwaitedHistory::new(&progress, groups, (self.key, &self.group), at, liveness.started_ms(), *parse))
+    }
+
+    fn gap_at(&self, slot: i64, waited_ms: i64) -> Gap {
+        let (context, now) = (self.context, self.context.clock.now_ms());
+        let available_ms = context.client.state.read().available_since_ms(context.pulse_time(now));
+        let resumed_ms = available_ms.unwrap_or(now).max(context.liveness.started_ms());
+        let mut outages = outages(&self.group, resumed_ms, slot);
+        let jobs = outages.first().and_then(|_| context.jobs_of(self.key, &self.group));
+        // Senders deliver the samples of a short outage, and rules wait for them.
+        let long = self.group.gap.filter(|gap| gap.to - gap.from > MAX_LAG_MS);
+        outages.retain(|outage| jobs.is_some() || long.is_some_and(|gap| gap.from == outage.start));
+        let (state, tenants) = (context.client.state.read(), self.group.definition.tenants_read(self.key));
+        let groups = tenants.iter().filter(|_| !outages.is_empty()).flat_map(|tenant| of_tenant(&state.groups, tenant));
+        let groups = groups.map(|(_, group)| Arc::clone(&group.definition)).collect();
+        Gap { outages, jobs: jobs.unwrap_or_default(), groups, parse: context.parse, waited_ms }
+    }
+
+    /// The error of a rule that may not see all of its range. Its results still count: they may be a page.
+    fn clipping(&self, rule: usize) -> Option<String> {
+        let (definition, config) = (&self.group.definition, &self.context.writer.ingest.config);
+        let limits =
+            definition.tenants_read(self.key).into_iter().map(|tenant| config.limits_of(&tenant).max_query_lookback);
+        let limit_ms = limits.filter(|limit| !limit.is_zero()).min()?.as_millis() as i64;
+        let needed_ms = inputs::lookback_ms(&self.rules[rule].query).saturating_add(definition.query_offset_ms);
+        let [needed, limit] = [needed_ms, limit_ms].map(format_duration_ms);
+        (needed_ms > limit_ms)
+            .then(|| format!("the rule reads {needed}, but sees only {limit}: raise limits.max_query_lookback"))
+    }
+
+    /// Keeps the first step, which knows only its own results, from ending series that other rules go on producing.
+    fn spare_shared_series(&mut self, slot: i64) {
+        let (groups, own) = (self.context.client.state.read().groups.clone(), self.key);
+        let step = self.group.definition.step(0);
+        let is_rival = |key: &GroupKey, rule: usize| key.tenant == own.tenant && !(key == own && step.contains(&rule));
+        let orphans = Orphans::among(&self.group.removed_series, slot, &groups, is_rival);
+        Arc::make_mut(&mut self.group).removed_series = orphans.ended;
+    }
+}
+
+impl RulerContext {
+    /// The newest time whose slots may be evaluated. It may stall or step back.
+    pub(crate) fn evaluable_until_ms(&self, key: &GroupKey, definition: &Definition) -> i64 {
+        self.senders.evaluable_until_ms(key, definition, self.clock.now_ms())
+    }
+
+    /// Reads the latest state of a group and compiles its rules. Returns `None` if the group was deleted.
+    pub async fn load_group(&self, key: &GroupKey) -> Option<(Arc<RuleGroup>, Arc<Vec<CompiledRule>>)> {
+        loop {
+            if let Err(e) = self.client.barrier().await {
+                tracing::debug!(group = key.label(), error = %e, "cannot read the rule group's state yet");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            let group = self.client.state.group(key)?;
+            match CompiledRule::compile_group(&group.definition.group, self.parse) {
+                Ok(rules) => {
+                    let rules = Arc::new(rules);
+                    self.notifier.track(key, &group, &rules);
+                    self.senders.track(key, &rules);
+                    return Some((group, rules));
+                }
+                Err(reason) => {
+                    tracing::error!(group = key.label(), reason, "rules cannot be evaluated by this release");
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// Whether all nodes support a protocol level.
+    fn supports(&self, level: u32) -> bool {
+        self.client.meta.views.current().protocol_level() >= level
+    }
+
+    /// Proposes a command. After a rejection, as after any other error, the state must be read again.
+    async fn commit<C: Command<CommandReply = ()>>(&self, command: &C) -> Result<(), Error> {
+        self.client.propose(command).await?.map_err(|rejection| Error::new(Kind::Unavailable, rejection.to_string()))
+    }
+
+    /// Proposes results, in parts if they are large.
+    async fn commit_decision(&self, decision: &Decide) -> Result<(), Error> {
+        if decision.bytes() <= self.part_bytes || !self.supports(protocol::DECISIONS_IN_PARTS) {
+            return self.commit(decision).await;
+        }
+        let (parts, last) = decision.split(rng::random_u64(), self.part_bytes);
+        for part in parts {
+            self.commit(&part).await?;
+        }
+        self.commit(&last).await
+    }
+
+    /// Waits until a slot is due, pulses show whether it fell in an outage, and senders have had time to catch up.
+    /// Returns since when the shards have been available, or `None` if the group was redefined or deleted in the
+    /// meantime, or the clock was set back.
+    async fn wait_for_slot(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> Option<i64> {
+        let mut redefined = self.redefined.subscribe();
+        let start_time = start_time(at.slot, group.definition.interval_ms);
+        loop {
+            if self.client.state.read().groups.get(key).is_none_or(|now| now.version != group.version) {
+                return None;
+            }
+            if self.is_ahead(group.position.map_or(at.slot - group.definition.interval_ms, |last| last.slot)) {
+                return None;
+            }
+            let now = self.clock.now_ms();
+            let remaining_ms = match start_time - now {
+                ..=0 => recheck_delay_ms(at.slot - self.evaluable_until_ms(key, &group.definition), now),
+                until_start_ms => until_start_ms,
+            };
+            if remaining_ms == 0
+                && let Some(since) = self.available_since_ms(at.slot, now)
+                && self.senders_caught_up(key, group, since, now)
+            {
+                return Some(since);
+            }
+            let delay =
+                if remaining_ms > 0 { remaining_ms } else { POLL_INTERVAL_MS - now.rem_euclid(POLL_INTERVAL_MS) };
+            let delay = delay.min(MAX_SLEEP_MS - now.rem_euclid(MAX_SLEEP_MS));
+            let delay = Duration::from_millis(delay.unsigned_abs());
+            // Both a timeout and a redefinition lead to another check.
+            let _ = tokio::time::timeout(delay, redefined.changed()).await;
+        }
+    }
+
+    /// Whether the clock has been set back to before a time that had passed.
+    fn is_ahead(&self, ms: i64) -> bool {
+        ms > self.clock.latest_ms() + CLOCK_TOLERANCE_MS
+            && self.clock.is_synchronised()
+            && self.supports(protocol::CLOCK_STEPS)
+    }
+
+    /// The time by which pulses are judged fresh.
+    fn pulse_time(&self, now: i64) -> i64 {
+        now - self.liveness.slack_ms()
+    }
+
+    /// Since when the shards have been accepting samples. Returns `None` while an outstanding pulse could still show
+    /// that `slot` fell in no outage.
+    fn available_since_ms(&self, slot: i64, now: i64) -> Option<i64> {
+        let state = self.client.state.read();
+        let since = state.available_since_ms(self.pulse_time(now))?;
+        let is_available = slot > since - OUTAGE_TOLERANCE_MS;
+        // The pulses of a node with a wrong time are never fresh, yet they keep it from being evicted.
+        (is_available
+            || state.all_pulses_fresh(self.pulse_time(now))
+            || self.pulse_time(now) - since > MAX_PULSE_WAIT_MS)
+            .then_some(since)
+    }
+
+    /// Whether there was no outage since the group's last slot, or senders have had time to deliver their backlog.
+    fn senders_caught_up(&self, key: &GroupKey, group: &RuleGroup, since: i64, now: i64) -> bool {
+        // Each start of a crash loop would renew the wait.
+        let Some(last) = group.position.filter(|_| !self.liveness.is_flapping()) else { return true };
+        // Scrapes have no backlog, and after a short outage `waits` still knows the tenant's senders.
+        let is_short = since - last.slot < MAX_LAG_MS + group.definition.interval_ms;
+        last.slot >= since || now >= since + SENDER_GRACE_MS || (is_short && self.jobs_of(key, group).is_some())
+    }
+
+    /// The known scrape jobs of the tenants that a group reads, or `None` if it is certain that they have none.
+    fn jobs_of(&self, key: &GroupKey, group: &RuleGroup) -> Option<Vec<Arc<ScrapeConfig>>> {
+        let (all, tenants) = (self.writer.ingest.config.jobs(), group.definition.tenants_read(key));
+        let jobs = all.iter().filter(|job| tenants.iter().any(|tenant| tenant.as_str() == job.tenant));
+        Some(Vec::from_iter(jobs.cloned())).filter(|jobs| !jobs.is_empty() || !all.is_complete)
+    }
+
+    /// The last slot to skip, if `slot` fell in the outage that ended at `since`.
+    fn end_of_outage(&self, key: &GroupKey, group: &RuleGroup, slot: i64, since: i64) -> Option<i64> {
+        let to = Some(key.grid(&group.definition).slot_at(since - OUTAGE_TOLERANCE_MS)).filter(|to| *to >= slot)?;
+        // After a short outage, a wait that has not hit its limit shows that the slot's samples have arrived after all.
+        if since - slot < MAX_LAG_MS && (1..MAX_LAG_MS).contains(&self.senders.wait_ms(key, &group.definition)) {
+            return None;
+        }
+        Some(to)
+    }
+}
+
+/// Replaces the results of rules that read incomplete input with failures, which keep alerts and record nothing. `held`
+/// maps each such rule to the one whose results wait.
+pub(in crate::alerting) fn hold_rules(
+    group: &RuleGroup,
+    at: StepPosition,
+    held: &BTreeMap<usize, usize>,
+    results: &mut [RuleState],
+) {
+    for (rule, state) in group.definition.step(at.step).into_iter().zip(results) {
+        if let Some(source) = held.get(&rule) {
+            let name = group.definition.group.rules[*source].name();
+            let reason = format!("it depends on the rule {name}, whose results wait to be stored");
+            *state = group.failed_result(rule, at.slot, &reason);
+        }
+    }
+}
+
+fn fires_or_resolves(results: &[RuleState], slot: i64) -> bool {
+    let mut alerts = results.iter().flat_map(|rule| rule.alerts.values());
+    alerts.any(|alert| alert.times.fired_at == Some(slot) || alert.times.resolved_at == Some(slot))
+}
+
+/// Logs the failed rules of a step, unless the error is the same as last time.
+fn log_failures(key: &GroupKey, before: &RuleGroup, group: &RuleGroup, at: StepPosition) {
+    for rule_index in group.definition.step(at.step) {
+        let (rule, error) = (group.definition.group.rules[rule_index].name(), &group.rules[rule_index].error);
+        if let Some(error) = error.as_ref().filter(|_| *error != before.rules[rule_index].error) {
+            tracing::warn!(tenant = key.tenant.as_str(), group = key.label(), rule, error, "rule evaluation failed");
+        }
+    }
+}

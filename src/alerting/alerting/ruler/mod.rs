@@ -1,0 +1,31 @@
+//! The ruler: loads rule groups, evaluates those that this node owns, and writes their decided results.
+//!
+//! *Flow:*
+//! 1. `rule_files` proposes this node's groups, and `supervisor` runs a `group_task` for each group that it owns.
+//! 2. The task `waits` for a slot's samples, runs the `evaluation` and proposes the results.
+//! 3. `writer` takes decided results to the shards, through the group's `write_queue`.
+//!
+//! *Invariants:* only decided results are written, except by `backfill`.
+//!
+//! *Not here:* deciding (`alerting::replicated`), sending alerts (`alerting::notify`).
+
+pub mod awaited_history;
+pub mod backfill;
+pub mod carried_alerts;
+pub mod evaluation;
+pub(crate) mod for_state;
+pub(crate) mod grace;
+pub mod group_task;
+pub(crate) mod pace;
+pub mod posted;
+pub mod prefetch;
+pub(crate) mod queries;
+pub mod rule_files;
+pub mod rule_settings;
+pub mod running_scrapes;
+pub(crate) mod stale_markers;
+pub(crate) mod supervisor;
+pub mod template_cache;
+pub mod waits;
+pub(crate) mod write_queue;
+pub mod writer;

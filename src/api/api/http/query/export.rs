@@ -1,0 +1,66 @@
+//! The endpoints that `metrolith export` uses besides remote read.
+//!
+//! *Not here:* reading (`query::lookups::export`).
+
+use axum::extract::State;
+use axum::response::Response;
+use futures::FutureExt;
+
+use crate::api::http::app::App;
+use crate::api::http::params::Params;
+use crate::api::http::reply::{ApiError, success};
+use crate::api::http::restriction::AsReader;
+use crate::api::http::tenant::Tenant;
+use crate::model::{Labels, Matcher, TenantId, TimeRange};
+use crate::promql::parse_selector;
+use crate::query::lookups::export::Position;
+use crate::query::{QueryJob, QueryKind};
+
+/// `GET /api/v1/export/next`.
+pub(super) async fn next(
+    State(app): State<App>,
+    AsReader(reader): AsReader,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let (job, matchers, range) = parse(tenant, &params)?;
+    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
+        async move { querier.export(&active.job.tenant, &matchers, range, &active.budget).await?.next_samples().await }.boxed()
+    });
+    Ok(success(&found.await.map_err(|e| ApiError::of(&e))?.value))
+}
+
+/// `GET /api/v1/export/rollups`.
+pub(super) async fn rollups(
+    State(app): State<App>,
+    AsReader(reader): AsReader,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let limits = app.ingest.config.limits_of(&tenant);
+    let (job, matchers, range) = parse(tenant, &params)?;
+    let from = params.get("from").map_or(Ok(Position::at(range.start)), serde_json::from_str);
+    let from = from.map_err(|e| ApiError::parameter("from", format!("expected the `next` of the last page: {e}")))?;
+    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
+        async move {
+            let now = active.budget.now_ms();
+            let is_kept = |labels: &Labels, t: i64| !limits.is_expired(labels, true, now.saturating_sub(t));
+            querier.export(&active.job.tenant, &matchers, range, &active.budget).await?.rollups(from, &is_kept).await
+        }
+        .boxed()
+    });
+    Ok(success(&found.await.map_err(|e| ApiError::of(&e))?.value))
+}
+
+fn parse(tenant: TenantId, params: &Params) -> Result<(QueryJob, Vec<Matcher>, TimeRange), ApiError> {
+    params.check_well_formed()?;
+    let range = TimeRange::new(params.time("start")?.unwrap_or(i64::MIN), params.time("end")?.unwrap_or(i64::MAX));
+    if range.is_empty() {
+        return Err(ApiError::parameter("end", "must not be before start"));
+    }
+    let [text] = params.all("match[]").collect::<Vec<_>>()[..] else {
+        return Err(ApiError::parameter("match[]", "expected one selector"));
+    };
+    let matchers = parse_selector(text).map_err(|e| ApiError::parameter("match[]", e.to_string()))?;
+    Ok((QueryJob { tenant, kind: QueryKind::Series, text: text.to_owned(), times: None }, matchers, range))
+}

@@ -1,0 +1,26 @@
+//! Network APIs: HTTP for clients and gRPC for other nodes. Maps errors to status codes.
+//!
+//! *Terms:*
+//! - *caller*: an authenticated HTTP user or token.
+//! - *envelope*: the `{"status":…,"data":…}` wrapper of Prometheus' JSON API.
+//! - *exchange*: the gRPC stream that multiplexes a peer's frequent requests.
+//!
+//! *Flow:*
+//! 1. Identify the caller and tenant (HTTP), or check the target node and cluster (gRPC).
+//! 2. Decode the request and call the module that implements it.
+//! 3. Encode the result, or map the error kind to a status code.
+//!
+//! *Invariants:* no lower module chooses the status code or the headers of an HTTP response. Whether a sample is
+//! accepted is decided in lower modules, never here.
+//!
+//! *Not here:* evaluation (`query`), ingestion (`ingest`).
+
+mod compat;
+pub mod grpc;
+#[cfg(clippy)]
+mod guards;
+pub mod http;
+mod query_lists;
+mod report;
+#[doc(hidden)]
+pub mod shared_use;

@@ -1,0 +1,91 @@
+//! Probes the bucket. Hours can pass between two flushes, so waiting for one to fail would hide an outage.
+//!
+//! *Invariants:* a probe is one read of the owner marker, and changes nothing.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::error::root_cause;
+use crate::ingest::Ingest;
+use crate::problems::kinds::{BUCKET_DEGRADED, BUCKET_UNAVAILABLE};
+use crate::problems::{Problem, Source};
+use crate::store::generation::Marker;
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// A bad probe is soon repeated, so that a single one does not last long enough to become a finding.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Queries give up after this long, too.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const SLOW_READ: Duration = Duration::from_secs(2);
+const MAX_FAILED_PERCENT: u64 = 20;
+/// The good probes in a row after which the bucket is probed at the normal interval again.
+const RECOVERY_PROBES: u32 = 3;
+
+pub async fn watch(ingest: &Ingest) -> Infallible {
+    let (bucket, meta) = (&ingest.flusher.bucket, &ingest.flusher.meta);
+    let (url, mut good_probes) = (bucket.url(), RECOVERY_PROBES);
+    let unavailable =
+        |reason: &str| Problem::new(&BUCKET_UNAVAILABLE, format!("The bucket {url} is unavailable ({reason})."));
+    loop {
+        let (started, mut read) = (meta.clock.monotonic(), std::pin::pin!(bucket.owner()));
+        let owner = timeout(TIMEOUT, &mut read).await;
+        let (took, requests) = (meta.clock.monotonic().saturating_sub(started), bucket.take_request_counts());
+        let cluster = meta.views.current().cluster.map(|id| id.to_string());
+        let found = match &owner {
+            Err(_) => Some(unavailable(&format!("no read succeeds within {} s", TIMEOUT.as_secs()))),
+            Ok(Err(e)) => Some(unavailable(&root_cause(e))),
+            Ok(Ok(_)) if bucket.is_read_only() => degradation(url, took, requests),
+            Ok(Ok(None)) => Some(unavailable("it has no owner marker, so it may be deleted, emptied or not mounted")),
+            Ok(Ok(Some(owner))) if Marker::parse(owner).is_of_restore() => {
+                Some(unavailable("it is a restored copy: once that is complete, run `metrolith table accept-loss`"))
+            }
+            Ok(Ok(owner)) if *owner != cluster => Some(unavailable("it belongs to another cluster")),
+            Ok(Ok(_)) => degradation(url, took, requests),
+        };
+        good_probes = if found.is_some() { 0 } else { good_probes.saturating_add(1) };
+        bucket.problems.replace(Source::Bucket, Vec::from_iter(found));
+        // Dropping the read of a hung mount would not free its thread, so each further probe would leak one.
+        if owner.is_err()
+            && bucket.directory().is_some()
+            && let Err(e) = read.await
+        {
+            tracing::debug!(error = %e, "a slow probe of the bucket failed");
+        }
+        match good_probes < RECOVERY_PROBES {
+            true => sleep(RETRY_INTERVAL).await,
+            false => ingest.idleness.pause(PROBE_INTERVAL).await,
+        }
+    }
+}
+
+/// Judges a probe that succeeded, together with all requests since the previous one.
+fn degradation(url: &str, took: Duration, (requests, failed): (u64, u64)) -> Option<Problem> {
+    let summary = if failed * 100 > requests * MAX_FAILED_PERCENT {
+        format!("The bucket {url} failed or throttled {failed} of the last {requests} requests.")
+    } else if took > SLOW_READ {
+        format!("The bucket {url} takes {:.1} s for a small read.", took.as_secs_f64())
+    } else {
+        return None;
+    };
+    Some(Problem::new(&BUCKET_DEGRADED, summary))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bucket_is_degraded_if_it_is_slow_or_fails_often() {
+        for (ms, requests, is_degraded) in
+            [(50, (0, 0), false), (50, (100, 3), false), (50, (4, 3), true), (2500, (1, 0), true)]
+        {
+            assert_eq!(
+                degradation("s3://b", Duration::from_millis(ms), requests).is_some(),
+                is_degraded,
+                "{ms} {requests:?}"
+            );
+        }
+    }
+}

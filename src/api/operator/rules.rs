@@ -1,0 +1,130 @@
+//! Keeps the cluster's rule groups equal to the PrometheusRules.
+//!
+//! *Invariants:*
+//! - The groups of an object that has become invalid stay in force. Only a complete list removes any.
+//! - The leader of the alerting group corrects every difference. Another node acts only once on each change that it
+//!   sees, in case the leader does not: nodes that disagree must not take turns.
+//!
+//! *Not here:* watching (`service`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::alerting::replicated::command::DeleteGroups;
+use crate::alerting::ruler::group_task::RulerContext;
+use crate::alerting::ruler::posted::{define, set_group};
+use crate::alerting::{Client, Definition, GroupKey, GroupOrigin};
+use crate::config::LiveConfig;
+use crate::model::TenantId;
+use crate::model::cold::Tree;
+use crate::rules::file::{FileOptions, read};
+
+/// Begins the namespace of an object's groups, before `NAMESPACE/NAME`.
+pub(crate) const RULE_NAMESPACE_PREFIX: &str = "prometheusRule/";
+/// Also the time that the leader gets before another node acts.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+const PASS_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The tenant and the namespace of an object's groups.
+pub(super) type Owner = (TenantId, String);
+/// The groups of each object, or `None` if it is invalid.
+pub(super) type Wanted = BTreeMap<Owner, Option<Arc<[Definition]>>>;
+
+pub(super) fn definitions(
+    ruler: &RulerContext,
+    config: &LiveConfig,
+    tenant: &TenantId,
+    spec: &Value,
+) -> Result<Arc<[Definition]>, String> {
+    let options = FileOptions { allows_extensions: true, parse: ruler.parse, ..FileOptions::default() };
+    // Positions in the JSON text mean nothing to the object's author.
+    let plain = |line: &str| line.trim_start_matches(|c: char| c.is_ascii_digit() || ": ".contains(c)).to_owned();
+    let file = read(&without_empty_durations(spec.clone()).to_string(), options)
+        .map_err(|errors| Vec::from_iter(errors.lines().map(plain)).join("; "))?;
+    let groups = file.groups.into_iter().filter(|group| !group.rules.is_empty());
+    groups.map(|group| define(ruler, config, tenant, group)).collect()
+}
+
+/// Charts write a duration that is not set as `""`.
+fn without_empty_durations(mut object: Value) -> Value {
+    if let Some(fields) = object.as_object_mut() {
+        fields.retain(|key, value| {
+            *value != "" || !["interval", "query_offset", "for", "keep_firing_for"].contains(&&**key)
+        });
+        fields
+            .values_mut()
+            .filter_map(Value::as_array_mut)
+            .flatten()
+            .for_each(|item| *item = without_empty_durations(item.take()));
+    }
+    object
+}
+
+/// `wanted` is `None` while this node's list may be incomplete or outdated.
+pub(super) async fn keep(client: &Client, mut wanted: watch::Receiver<Option<Arc<Wanted>>>) {
+    let mut handled: Option<Arc<Wanted>> = None;
+    loop {
+        let is_leader = client.group().is_some_and(|group| group.is_leader());
+        if !is_leader {
+            sleep(CHECK_INTERVAL).await;
+        }
+        let current = wanted.borrow_and_update().clone();
+        if let Some(current) = current {
+            let is_due =
+                |owner: &Owner| is_leader || handled.as_ref().is_none_or(|old| old.get(owner) != current.get(owner));
+            match timeout(PASS_TIMEOUT, Box::pin(pass(client, &current, &is_due))).await {
+                Ok(Ok(())) => handled = Some(current),
+                Ok(Err(error)) => tracing::warn!(error, "cannot apply PrometheusRules, trying again"),
+                Err(_) => tracing::warn!("PrometheusRules are not all applied yet, going on"),
+            }
+        }
+        // Either outcome leads to the next pass.
+        let _ = timeout(CHECK_INTERVAL, wanted.changed()).await;
+    }
+}
+
+async fn pass(client: &Client, wanted: &Wanted, is_due: &(dyn Fn(&Owner) -> bool + Sync)) -> Result<(), String> {
+    client.wait_for_replica().await.map_err(|e| e.to_string())?;
+    client.barrier().await.map_err(|e| e.to_string())?;
+    let is_replaced = |key: &&GroupKey| {
+        let owner = (key.tenant.clone(), key.namespace.clone());
+        let is_of_object = key.origin == GroupOrigin::Api && key.namespace.starts_with(RULE_NAMESPACE_PREFIX);
+        is_of_object && !matches!(wanted.get(&owner), Some(None)) && is_due(&owner)
+    };
+    let mut surplus = BTreeSet::of(client.state.read().groups.keys().filter(is_replaced).cloned());
+    let mut outcome = Ok(());
+    // New groups come first, because they inherit the alerts of rules that have moved.
+    for (owner, definitions) in wanted {
+        for definition in definitions.as_deref().filter(|_| is_due(owner)).unwrap_or_default() {
+            let (tenant, namespace) = owner.clone();
+            let key = GroupKey { tenant, origin: GroupOrigin::Api, namespace, name: definition.group.name.clone() };
+            surplus.remove(&key);
+            if client.state.group(&key).is_none_or(|group| group.definition.group != definition.group) {
+                let reply = set_group(client, key, definition.clone()).await.map_err(|e| e.to_string())?;
+                outcome = outcome.and(reply.map_err(|rejection| format!("{}: {rejection}", owner.1)));
+            }
+        }
+    }
+    for GroupKey { tenant, namespace, name, .. } in surplus {
+        tracing::info!(%tenant, namespace, name, "removing a rule group, because no selected PrometheusRule has it");
+        let reply = client.propose(&DeleteGroups { tenant, namespace: Some(namespace), name: Some(name) }).await;
+        reply.map_err(|e| e.to_string())?.map_err(|rejection| rejection.to_string())?;
+    }
+    outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_duration_is_not_set() {
+        let spec = r#"{"groups":[{"interval":"","rules":[{"for":"","labels":{"for":""}}]}]}"#.parse().unwrap();
+        assert_eq!(without_empty_durations(spec).to_string(), r#"{"groups":[{"rules":[{"labels":{"for":""}}]}]}"#);
+    }
+}

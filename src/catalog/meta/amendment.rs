@@ -1,0 +1,85 @@
+//! The commands from protocol level 12. They stand apart as [`Command`](super::Command) is public and exhaustive.
+//!
+//! ```text
+//! kinds    25 set replication, 26 follow a table, 27 set the end of a drill, 28 forget a table
+//! ```
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::codec::{FieldWriter, MetaDecodeError};
+use super::command::{VERSION, open};
+use super::editor::to_error;
+use super::{Client, MetaReply, State, Table, protocol};
+use crate::error::Error;
+use crate::model::TenantId;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Amendment {
+    SetReplication(u32),
+    /// On a read-only node, records a version that the bucket's owner has written.
+    FollowTable {
+        tenant: TenantId,
+        id: String,
+        version: u64,
+    },
+    /// Only in a cluster that began as a drill, and so at level 13 or later.
+    SetDrillEnd(i64),
+    /// On a read-only node, drops a table that the restored bucket lacks.
+    ForgetTable(TenantId),
+}
+
+impl Amendment {
+    pub(super) fn encode(&self) -> Bytes {
+        let mut w = FieldWriter::default();
+        match self {
+            Self::SetDrillEnd(end_ms) => w.number(VERSION).number(27).signed(*end_ms),
+            Self::ForgetTable(tenant) => w.number(VERSION).number(28).text(tenant.as_str()),
+            Self::SetReplication(copies) => w.number(VERSION).number(25).number(u64::from(*copies)),
+            Self::FollowTable { tenant, id, version } => {
+                w.number(VERSION).number(26).text(tenant.as_str()).text(id).number(*version)
+            }
+        };
+        w.0.into()
+    }
+
+    pub fn decode(entry: &Bytes) -> Result<Self, MetaDecodeError> {
+        let mut r = open(entry)?;
+        let amendment = match r.number()? {
+            25 => Self::SetReplication(r.number32()?),
+            26 => Self::FollowTable { tenant: r.tenant()?, id: r.text()?, version: r.number()? },
+            27 => Self::SetDrillEnd(r.signed()?),
+            28 => Self::ForgetTable(r.tenant()?),
+            kind => return Err(MetaDecodeError::Unknown(kind)),
+        };
+        r.end().map(|()| amendment)
+    }
+
+    pub(super) fn apply(self, state: &mut State) -> MetaReply {
+        match self {
+            Self::SetDrillEnd(end_ms) => state.set_drill_end(end_ms),
+            Self::ForgetTable(tenant) => drop(state.tables.remove(&tenant)),
+            Self::SetReplication(copies) => state.replication = copies.max(1),
+            Self::FollowTable { tenant, id, version } => {
+                let table = Table { id, version: Some(version), copied: Some(version), ..Table::default() };
+                state.tables.insert(tenant, Arc::new(table));
+            }
+        }
+        MetaReply::Done
+    }
+
+    #[metrolith_macros::boxed]
+    pub async fn propose(&self, meta: &Client) -> Result<(), Error> {
+        meta.views.current().require_level(protocol::RECOVERY)?;
+        meta.propose_entry(self.encode()).await.map(drop).map_err(to_error)
+    }
+}
+
+/// For the fuzz target. Returns whether `entry` is an amendment.
+#[cfg(any(test, feature = "testkit"))]
+pub fn decode_arbitrary(entry: &[u8]) -> bool {
+    let Ok(amendment) = Amendment::decode(&Bytes::copy_from_slice(entry)) else { return false };
+    assert_eq!(Amendment::decode(&amendment.encode()).ok(), Some(amendment), "BUG: an amendment does not read back");
+    true
+}

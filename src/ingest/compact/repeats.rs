@@ -1,0 +1,206 @@
+//! Removes the samples that are stored twice and that no merge would reach, because SQL counts both copies.
+//!
+//! *Terms:* the *rivals* of a raw block overlap it and rank before it, where one of the two is too long to be merged
+//! whenever its period changes. A *repeat* is a sample whose series and timestamp a rival has too.
+//!
+//! *Invariants:*
+//! - Only a block that has repeats is rewritten, never its rival. Late samples that are new cause no write.
+//! - A node compares two blocks once while it runs. It reads only the series of the smaller one, at their common times.
+//!
+//! *Not here:* the rewrite (`cleanup`), which periods are merged (`plan`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::input::InputBlock;
+use super::parts::{Hashes, hashes_of, metrics_of};
+use super::plan::{Eligibility, are_siblings, is_ingested, period_length};
+use super::{CompactError, Compactor};
+use crate::block::{PackedSeries, SeriesRow};
+use crate::env::work;
+use crate::model::cold::ColdSort;
+use crate::model::time::{DAY_MS, WINDOW_MS};
+use crate::model::{BlockName, Matcher, TimeRange};
+use crate::store::catalog::{Block, TableSnapshot};
+use crate::store::layout::RAW;
+
+const SERIES_PER_READ: usize = 256;
+/// For how long a scheduled pass starts comparisons in one table.
+const COMPARE_TIME: Duration = Duration::from_secs(60);
+
+/// A rival, and the block that loses against it.
+type Pair = [Arc<Block>; 2];
+
+/// A pending delete may hide a repeat that its undo reveals.
+fn fingerprint(pair: &Pair) -> u64 {
+    pair.iter().fold(0, |seed: u64, block| {
+        let deletes: u64 = block.pending_deletes().map(|delete| delete.version).sum();
+        xxh3_64_with_seed(block.name.0.as_bytes(), seed ^ deletes)
+    })
+}
+
+/// The hashes and metrics of blocks, parsed once. A backfill writes a long block for each of hundreds of rules.
+#[derive(Default)]
+struct Bounds(BTreeMap<BlockName, (Hashes, Option<RangeInclusive<String>>)>);
+
+impl Bounds {
+    fn may_share_series(&mut self, a: &Block, b: &Block) -> bool {
+        for block in [a, b] {
+            self.0.entry(block.name.clone()).or_insert_with(|| (hashes_of(block), metrics_of(block)));
+        }
+        let ((hashes_a, metrics_a), (hashes_b, metrics_b)) = (&self.0[&a.name], &self.0[&b.name]);
+        overlap(hashes_a, hashes_b) && metrics_a.as_ref().zip(metrics_b.as_ref()).is_none_or(|(a, b)| overlap(a, b))
+    }
+}
+
+fn overlap<T: Ord>(a: &RangeInclusive<T>, b: &RangeInclusive<T>) -> bool {
+    a.start() <= b.end() && b.start() <= a.end()
+}
+
+impl Compactor {
+    fn pairs(&self, table: &TableSnapshot) -> Vec<Pair> {
+        let merged_ms = self.config.limits_of(table.tenant()).longest_block_ms().clamp(WINDOW_MS, DAY_MS);
+        let is_long = |block: &Block| period_length(block) > merged_ms;
+        let is_comparable = |block: &Block| block.has_samples() && !self.is_quarantined(block);
+        let (mut pairs, mut bounds) = (Vec::new(), Bounds::default());
+        for long in table.blocks_in(RAW, TimeRange::all()).filter(|block| is_long(block) && is_comparable(block)) {
+            for other in table.blocks_in(RAW, long.tags.range) {
+                if are_siblings(long, other) || !is_comparable(other) || !bounds.may_share_series(long, other) {
+                    continue;
+                }
+                // The blocks of one import have the same rank.
+                if (long.rank(), &long.name) < (other.rank(), &other.name) {
+                    pairs.push([long, other].map(Arc::clone));
+                } else if !is_long(other) {
+                    pairs.push([other, long].map(Arc::clone));
+                }
+            }
+        }
+        pairs
+    }
+
+    /// The pairs that are due for a comparison. Forgets those that have left the table.
+    pub(super) fn uncompared(&self, table: &TableSnapshot, eligibility: Eligibility) -> Vec<Pair> {
+        let mut pairs = self.pairs(table);
+        if let Some(known) = self.without_repeats.lock().get_mut(table.tenant()) {
+            *known = pairs.iter().map(fingerprint).filter(|pair| known.contains(pair)).collect();
+            pairs.retain(|pair| !known.contains(&fingerprint(pair)));
+        }
+        let is_quiet = |block: &Arc<Block>| !is_ingested(block) || block.written_ms() <= eligibility.quiet_since_ms;
+        pairs.retain(|pair| pair.iter().all(is_quiet) && pair[1].tags.range.end < eligibility.ended_by_ms);
+        pairs
+    }
+
+    pub(super) async fn blocks_with_repeats(
+        &self,
+        table: &TableSnapshot,
+        eligibility: Eligibility,
+    ) -> Result<BTreeSet<BlockName>, CompactError> {
+        let (mut found, deadline) = (BTreeSet::new(), self.clock.monotonic() + COMPARE_TIME);
+        for pair in self.uncompared(table, eligibility) {
+            if eligibility != Eligibility::ALWAYS && self.clock.monotonic() >= deadline {
+                break;
+            }
+            if found.contains(&pair[1].name) || pair.iter().any(|block| self.is_quarantined(block)) {
+                continue;
+            }
+            let compared = self.has_repeats(&pair).await.map(|has_repeats| {
+                if has_repeats {
+                    found.insert(pair[1].name.clone());
+                } else {
+                    self.without_repeats.lock().entry(table.tenant().clone()).or_default().insert(fingerprint(&pair));
+                }
+            });
+            self.quarantine_unreadable(table.tenant(), compared)?;
+        }
+        Ok(found)
+    }
+
+    async fn has_repeats(&self, pair: &Pair) -> Result<bool, CompactError> {
+        let Some(range) = pair[0].tags.range.intersection(pair[1].tags.range) else { return Ok(false) };
+        let mut inputs = Vec::new();
+        for input in self.open(pair).await? {
+            inputs.push(InputBlock { reader: input.reader.decoding_at_most(self.job_bytes() / 12), ..input });
+        }
+        inputs.cold_sort_by_key(|input| input.reader.series_count());
+        let compare = async move { share_a_sample(&inputs[0], &inputs[1], range).await };
+        work::offload(compare).await.map_err(|_| CompactError::Stopping)?
+    }
+
+    /// Opens the rivals of a block as masks for its rewrite.
+    pub(super) async fn open_rivals(
+        &self,
+        table: &TableSnapshot,
+        block: &Block,
+    ) -> Result<Vec<InputBlock>, CompactError> {
+        let mut rivals = Vec::new();
+        for [rival, loser] in self.pairs(table) {
+            rivals.extend((loser.name == block.name).then_some(rival));
+        }
+        let mut masks = self.open(&rivals).await?;
+        for input in &mut masks {
+            // It must win against a block of its own rank too.
+            (input.mask, input.rank) = (Some(block.tags.range), (0, 0));
+        }
+        Ok(masks)
+    }
+}
+
+async fn share_a_sample(small: &InputBlock, large: &InputBlock, range: TimeRange) -> Result<bool, CompactError> {
+    let mut cursor = small.reader.cursor(&[]).await.map_err(|e| small.error(e))?;
+    while cursor.remaining() > 0 {
+        let ids = cursor.take_ids(SERIES_PER_READ);
+        let mut own = small.reader.rows(&ids, &[], range, &|_| true, &|_| Ok(())).await.map_err(|e| small.error(e))?;
+        let Some(matchers) = selector_of(&own) else { continue };
+        let hashes = BTreeSet::from_iter(own.iter().map(|row| row.hash));
+        let common = large.reader.select(&matchers, range, &|hash| hashes.contains(&hash), &|_| Ok(())).await;
+        let common = common.map_err(|e| large.error(e))?;
+        let mut stored = BTreeMap::new();
+        for series in fetch(large, &common, range).await? {
+            stored.insert(series.labels.clone(), series);
+        }
+        own.retain(|row| stored.contains_key(&row.labels));
+        for series in fetch(small, &own, range).await? {
+            let Some(other) = stored.remove(&series.labels) else { continue };
+            let times = other.samples().map_err(|e| large.error(e))?.timestamps;
+            if series.samples().map_err(|e| small.error(e))?.timestamps.iter().any(|t| times.binary_search(t).is_ok()) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+async fn fetch(input: &InputBlock, rows: &[SeriesRow], range: TimeRange) -> Result<Vec<PackedSeries>, CompactError> {
+    input.reader.fetch_series(rows, range.into(), &|_| Ok(())).await.map_err(|e| input.error(e))
+}
+
+/// Matchers that all of `rows` satisfy, so that the postings of another block find them.
+fn selector_of(rows: &[SeriesRow]) -> Option<Vec<Matcher>> {
+    let shared = rows.first()?.labels.iter().filter(|(name, _)| rows.iter().all(|row| row.labels.has(name)));
+    let values = |name: &str| BTreeSet::from_iter(rows.iter().map(|row| row.labels.get(name)));
+    Some(shared.map(|(name, _)| Matcher::one_of(name, values(name))).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compact::tests::{block, floats, labels};
+
+    #[tokio::test]
+    async fn only_the_same_series_at_the_same_time_is_a_repeat() {
+        let series = |metric: &str, i: usize, t: i64| (labels(metric, i), floats(&[(t, 1.0), (t + 10, 2.0)]), vec![]);
+        let large = InputBlock::from(block("a", 1, (0..300).map(|i| series("m", i, 10)).collect()).await);
+        for (last, is_repeat) in
+            [(series("m", 99, 20), true), (series("m", 99, 15), false), (series("n", 99, 20), false)]
+        {
+            let between = (0..300).filter(|i| *i != 99).map(|i| series("m", i, 11));
+            let small = InputBlock::from(block("b", 2, between.chain([last]).collect()).await);
+            assert_eq!(share_a_sample(&small, &large, TimeRange::new(0, 30)).await.unwrap(), is_repeat);
+        }
+    }
+}

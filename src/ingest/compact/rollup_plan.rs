@@ -1,0 +1,177 @@
+//! Plans rollups: which periods to summarise, and which rollups to merge.
+//!
+//! *Terms:*
+//! - *unit*: the period that one set of rollups covers: a day, or a week or four weeks once merged.
+//! - *stale hour*: an hour whose summaries are missing or outdated, and must be computed from raw blocks.
+//!
+//! *Invariants:* planning is pure. No series has an hour in two rollups, because a job replaces all rollups of its part
+//! of a unit. A raw block is marked as rolled up only by a job that summarises its whole range.
+//!
+//! *Not here:* writing rollups (`rollup`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::parts::{ALL_HASHES, Division, Hashes, may_hold};
+use super::plan::{Eligibility, is_worth_merging, period_length, period_start};
+use super::scope::Scope;
+use crate::block::FileKind;
+use crate::model::cold::CollectTree;
+use crate::model::hours::whole_hours;
+use crate::model::time::DAY_MS;
+use crate::model::{TimeRange, TimeRanges};
+use crate::store::catalog::{Block, TableSnapshot};
+use crate::store::layout::{HOURLY, RAW};
+
+/// The periods to which rollups are merged, longest first.
+const MERGED_LENGTHS_MS: [i64; 2] = [28 * DAY_MS, 7 * DAY_MS];
+
+/// The generation of rollups that were written with the key samples of native histograms.
+pub(super) const KEY_SAMPLES_GENERATION: u32 = 1;
+
+/// The times at which `block` is a rollup that lacks key samples, and raw blocks can still supply them.
+pub(super) fn missing_key_samples(table: &TableSnapshot, block: &Block) -> Vec<TimeRange> {
+    if !block.is_rollup() || block.tags.generation >= KEY_SAMPLES_GENERATION {
+        return Vec::new();
+    }
+    // A raw block that is not rolled up will be summarised anyway.
+    let is_source = |raw: &&Arc<Block>| raw.tags.is_rolled_up && raw.file(FileKind::Histograms.as_str()).is_some();
+    table.blocks_in(RAW, block.tags.range).filter(is_source).map(|raw| raw.tags.range).collect()
+}
+
+pub(super) fn lacks_key_samples(table: &TableSnapshot, block: &Block) -> bool {
+    !missing_key_samples(table, block).is_empty()
+}
+
+/// Whether a rewrite of `rollup` summarises some hours again from raw blocks.
+pub(super) fn needs_raw(table: &TableSnapshot, rollup: &Block) -> bool {
+    rollup.has_pending_deletes() || lacks_key_samples(table, rollup)
+}
+
+/// A period whose rollups are written anew.
+#[derive(Debug, Clone)]
+pub(super) struct RollupUnit {
+    pub start: i64,
+    pub length: i64,
+    /// The rollups to replace.
+    pub stored: Vec<Arc<Block>>,
+    /// The hours to summarise from raw blocks.
+    pub stale: TimeRanges,
+    /// Whether raw samples win against a summary that counts no more than them.
+    pub prefers_raw: bool,
+}
+
+/// The work of one commit.
+#[derive(Debug, Clone)]
+pub(super) struct RollupJob {
+    pub units: Vec<RollupUnit>,
+    /// The raw blocks to mark as rolled up.
+    pub covered: Vec<Arc<Block>>,
+}
+
+impl RollupUnit {
+    /// The unit that holds `t`, without stale hours.
+    pub(super) fn at(table: &TableSnapshot, t: i64) -> Self {
+        let holds =
+            |block: &Arc<Block>, length| period_start(block.tags.window_start, length) == period_start(t, length);
+        let rollups = || table.blocks_in(HOURLY, TimeRange::all());
+        let lengths =
+            rollups().map(|block| (block, period_length(block))).filter(|(block, length)| holds(block, *length));
+        let length = lengths.map(|(_, length)| length).fold(DAY_MS, i64::max);
+        let stored = rollups().filter(|block| holds(block, length)).cloned().collect();
+        Self { start: period_start(t, length), length, stored, stale: TimeRanges::default(), prefers_raw: false }
+    }
+
+    pub(super) fn range(&self) -> TimeRange {
+        TimeRange::new(self.start, self.start.saturating_add(self.length - 1))
+    }
+
+    /// Sets the unit's stale hours to those that overlap `times`.
+    pub(super) fn with_stale(self, times: impl Iterator<Item = TimeRange>) -> Self {
+        Self { stale: times.filter_map(|times| whole_hours(times).intersection(self.range())).collect(), ..self }
+    }
+}
+
+impl RollupJob {
+    /// The job for one part of `units`, which span `span`; `None` if no block of `due` is in it.
+    fn of_part(units: &[RollupUnit], span: TimeRange, due: &[Arc<Block>], hashes: Hashes) -> Option<(Scope, Self)> {
+        let in_part =
+            |blocks: &[Arc<Block>]| blocks.iter().filter(|b| may_hold(b, &hashes)).cloned().collect::<Vec<_>>();
+        let covered = Some(in_part(due)).filter(|covered| !covered.is_empty())?;
+        let narrow = |unit: &RollupUnit| {
+            RollupUnit { stored: in_part(&unit.stored), ..unit.clone() }
+                .with_stale(covered.iter().map(|b| b.tags.range))
+        };
+        let units = units.iter().map(narrow).collect();
+        Some((Scope::of_part(span, hashes, &covered), Self { units, covered }))
+    }
+}
+
+/// Plans the rollups for the raw blocks that are not rolled up yet, oldest first. A block's last day must have ended,
+/// and no block of its units may have been ingested recently. The jobs may overlap.
+pub(super) fn summary_jobs<'a>(
+    table: &'a TableSnapshot,
+    eligibility: Eligibility,
+    division: Division,
+    is_readable: &'a dyn Fn(&Block) -> bool,
+) -> impl Iterator<Item = (Scope, RollupJob)> {
+    // Only ingested blocks have an epoch. A recent compaction does not indicate that more data will arrive.
+    let is_quiet = move |block: &Block| block.tags.epoch.is_none() || block.written_ms() <= eligibility.quiet_since_ms;
+    let has_ended = move |block: &Block| {
+        period_start(block.tags.range.end, DAY_MS).saturating_add(DAY_MS) <= eligibility.ended_by_ms
+    };
+    let is_due = move |block: &&Arc<Block>| !block.tags.is_rolled_up && has_ended(block) && is_quiet(block);
+    let days = |block: &Arc<Block>| [block.tags.range.start, block.tags.range.end].map(|t| period_start(t, DAY_MS));
+    let due_days: BTreeSet<[i64; 2]> = table.blocks_in(RAW, TimeRange::all()).filter(is_due).map(days).collect_tree();
+    due_days.into_iter().flat_map(move |[first_day, last_day]| {
+        let mut units = vec![RollupUnit::at(table, first_day)];
+        let mut span = units[0].range();
+        while span.end < last_day {
+            let next = RollupUnit::at(table, span.end + 1);
+            span.end = next.range().end;
+            units.push(next);
+        }
+        let is_ready = |other: &Arc<Block>| is_readable(other) && (other.tags.is_rolled_up || is_quiet(other));
+        if !table.blocks_in(RAW, span).chain(table.blocks_in(HOURLY, span)).all(is_ready) {
+            return Vec::new();
+        }
+        let is_inside = |other: &&Arc<Block>| span.intersection(other.tags.range) == Some(other.tags.range);
+        let due: Vec<Arc<Block>> = table.blocks_in(RAW, span).filter(is_due).filter(is_inside).cloned().collect();
+        let parts = division.divide(Scope { times: span, hashes: ALL_HASHES }.blocks(table));
+        parts.into_iter().filter_map(|part| RollupJob::of_part(&units, span, &due, part.hashes)).collect::<Vec<_>>()
+    })
+}
+
+/// Plans the merges of the periods of at most `longest_ms` whose rollups fit into one block: longest first, then oldest
+/// first. The jobs may overlap.
+pub(super) fn merge_jobs(
+    table: &TableSnapshot,
+    (ended_by_ms, longest_ms): (i64, i64),
+    division: Division,
+    is_readable: &dyn Fn(&Block) -> bool,
+) -> Vec<(Scope, RollupJob)> {
+    let mut jobs = Vec::new();
+    for length in MERGED_LENGTHS_MS.into_iter().filter(|length| *length <= longest_ms) {
+        let mut periods: BTreeMap<i64, Vec<Arc<Block>>> = BTreeMap::new();
+        for block in table.blocks_in(HOURLY, TimeRange::all()).filter(|block| period_length(block) <= length) {
+            periods.entry(period_start(block.tags.window_start, length)).or_default().push(Arc::clone(block));
+        }
+        let has_readable_inputs = |rollup: &Arc<Block>| {
+            is_readable(rollup)
+                && (!needs_raw(table, rollup)
+                    || table.blocks_in(RAW, whole_hours(rollup.tags.range)).all(|raw| is_readable(raw)))
+        };
+        periods.retain(|start, blocks| {
+            start.saturating_add(length) <= ended_by_ms
+                && blocks.iter().any(|block| block.tags.window_start != blocks[0].tags.window_start)
+                && blocks.iter().all(has_readable_inputs)
+                && is_worth_merging(blocks, division)
+        });
+        for (start, stored) in periods {
+            let unit = RollupUnit { start, length, stored, stale: TimeRanges::default(), prefers_raw: false };
+            let scope = Scope { times: unit.range(), hashes: ALL_HASHES };
+            jobs.push((scope, RollupJob { units: vec![unit], covered: Vec::new() }));
+        }
+    }
+    jobs
+}

@@ -1,9 +1,0 @@
-//! Routes rows to their shards' leaders (`distributor`), and receives rows from other nodes (`receive`).
-
-pub(crate) mod attempt;
-mod by_id;
-pub(crate) mod distributor;
-mod gather;
-pub(crate) mod receive;
-pub(crate) mod route;
-pub mod rows;

@@ -1,0 +1,173 @@
+//! Builds the blocks of a closed window, one per tenant, with their catalog entries. Exemplars outside the window get
+//! a block for each day, because a block must stay within its period.
+//!
+//! *Invariants:* a block's name ends with a hash of its bytes, so a repeated or delayed upload only overwrites
+//! identical files. The same window can produce different bytes, because exemplars may be evicted while it waits.
+//!
+//! *Not here:* uploading and committing (`ingest::flush::flusher`).
+
+use std::collections::{BTreeMap, HashMap};
+
+use bytes::Bytes;
+
+use crate::block::{self, BlockWriter, FinishedBlock, FinishedFile, Scratch, SeriesInput, Version, WriterOptions};
+use crate::head::{SeriesExemplars, TenantWindow, WindowSeries, WindowSnapshot};
+use crate::ingest::IngestError;
+use crate::ingest::shard::machine::{AppliedDelete, ClosedWindow};
+use crate::model::time::{DAY_MS, window_start};
+use crate::model::{BlockName, Columns, Epoch, Exemplar, Labels, ShardId, TenantId, TimeRange};
+use crate::store::AddFile;
+use crate::store::catalog::actions::{BlockTags, FileStats};
+use crate::store::layout::{DataFile, RAW};
+
+/// A flush writes a tenant's exemplars of at most this many days outside its window, since each day costs a block.
+const MAX_EXEMPLAR_DAYS: usize = 100;
+
+/// The hash and the exemplars of each series.
+type Exemplars = HashMap<Labels, (u64, Vec<Exemplar>)>;
+
+/// A tenant's block, ready to be uploaded.
+pub struct FlushBlock {
+    pub tenant: TenantId,
+    /// Catalog entry and contents of each file.
+    pub files: Vec<(AddFile, Bytes)>,
+    pub samples: u64,
+}
+
+/// Builds the blocks of a window in version 1, which every release reads. CPU-intensive: run it on a blocking thread.
+pub fn build(
+    snapshot: (WindowSnapshot, BTreeMap<String, AppliedDelete>),
+    name: BlockName,
+    shard: ShardId,
+    epoch: Epoch,
+    window: ClosedWindow,
+    modified_ms: i64,
+) -> Result<Vec<FlushBlock>, IngestError> {
+    build_as(Version::V1, snapshot, name, shard, epoch, window, modified_ms)
+}
+
+/// Builds the blocks of a window. `snapshot` is a copy of the window's samples, not a Raft snapshot. `deletes` holds
+/// the last delete of each tenant that the shard had applied when the copy was taken. CPU-intensive: run it on a
+/// blocking thread.
+pub fn build_as(
+    version: Version,
+    (snapshot, deletes): (WindowSnapshot, BTreeMap<String, AppliedDelete>),
+    name: BlockName,
+    shard: ShardId,
+    epoch: Epoch,
+    window: ClosedWindow,
+    modified_ms: i64,
+) -> Result<Vec<FlushBlock>, IngestError> {
+    let mut blocks = Vec::with_capacity(snapshot.tenants.len());
+    for part in snapshot.tenants {
+        let (inside, outside) = split_exemplars(&part.tenant, part.exemplars, window.start);
+        let mut flushed = FlushBlock { tenant: part.tenant, files: Vec::new(), samples: 0 };
+        let outside = outside.into_iter().map(|(start, exemplars)| (start, &[][..], exemplars));
+        for (start, series, exemplars) in std::iter::once((window.start, &part.series[..], inside)).chain(outside) {
+            let name = if start == window.start {
+                name.clone()
+            } else {
+                BlockName::of_flush(epoch, shard, start, window.sequence)
+            };
+            let options = WriterOptions::flush(name).for_tenant(&flushed.tenant);
+            let block = encode_block(options, version, series, exemplars)?;
+            let tags = BlockTags {
+                range: TimeRange::new(block.min_ts, block.max_ts),
+                shard: Some(shard),
+                epoch: Some(epoch),
+                window_start: start,
+                generation: window.generation,
+                sequence: window.sequence,
+                samples: block.samples,
+                deletes_applied: deletes.get(flushed.tenant.as_str()).map_or(0, |applied| applied.version),
+                is_rolled_up: block.samples == 0,
+                expiry_mark: None,
+            };
+            flushed.samples += block.samples;
+            flushed.files.extend(files_of(block, &tags, modified_ms)?);
+        }
+        blocks.push(flushed);
+    }
+    Ok(blocks)
+}
+
+/// Like [`build_as`], for one tenant and blocks that no shard commits.
+pub fn encode_window(
+    version: Version,
+    (start, part): (i64, TenantWindow),
+    mut next_name: impl FnMut() -> BlockName,
+) -> Result<Vec<FinishedBlock>, IngestError> {
+    let (inside, outside) = split_exemplars(&part.tenant, part.exemplars, start);
+    let all = std::iter::once((&part.series[..], inside)).chain(outside.into_iter().map(|(_, day)| (&[][..], day)));
+    all.filter(|(series, exemplars)| !(series.is_empty() && exemplars.is_empty()))
+        .map(|(series, exemplars)| {
+            encode_block(WriterOptions::flush(next_name()).for_tenant(&part.tenant), version, series, exemplars)
+        })
+        .collect()
+}
+
+/// Returns the exemplars inside the window at `start`, and the others by day, with the start of their first window.
+fn split_exemplars(tenant: &TenantId, all: Vec<SeriesExemplars>, start: i64) -> (Exemplars, Vec<(i64, Exemplars)>) {
+    let (mut inside, mut days) = (Exemplars::new(), BTreeMap::new());
+    for SeriesExemplars { labels, hash, exemplars } in all {
+        for exemplar in exemplars {
+            let window = window_start(exemplar.t);
+            let group = if window == start {
+                &mut inside
+            } else {
+                let (first, group) = days.entry(window.div_euclid(DAY_MS)).or_insert((window, Exemplars::new()));
+                *first = window.min(*first);
+                group
+            };
+            group.entry(labels.clone()).or_insert((hash, Vec::new())).1.push(exemplar);
+        }
+    }
+    if days.len() > MAX_EXEMPLAR_DAYS {
+        let message =
+            "dropping the oldest exemplars of a flush, which has too many days of them: check their timestamps";
+        tracing::warn!(%tenant, days = days.len(), limit = MAX_EXEMPLAR_DAYS, "{message}");
+    }
+    (inside, days.into_values().rev().take(MAX_EXEMPLAR_DAYS).collect())
+}
+
+/// Pairs the files of a block with their catalog entries.
+pub fn files_of(block: FinishedBlock, tags: &BlockTags, modified_ms: i64) -> block::Result<Vec<(AddFile, Bytes)>> {
+    let stored_name = block.stored_name;
+    let add = |file: FinishedFile| -> block::Result<(AddFile, Bytes)> {
+        let add = AddFile {
+            file: DataFile::new(RAW, file.kind.as_str(), tags.window_start, stored_name.clone()),
+            size: file.content.len(),
+            modified_ms,
+            stats: FileStats::of_finished(&file),
+            tags: tags.clone(),
+        };
+        let bytes = file.content.into_bytes();
+        Ok((add, bytes.map_err(|e| block::Error::Encode { block: stored_name.to_string(), source: e.into() })?))
+    };
+    block.files.into_iter().map(add).collect()
+}
+
+fn encode_block(
+    options: WriterOptions,
+    version: Version,
+    series: &[WindowSeries],
+    exemplars: Exemplars,
+) -> Result<FinishedBlock, IngestError> {
+    let with_samples = series.iter().map(|series| (&series.labels, series.hash, Some(series)));
+    let with_exemplars = exemplars.iter().map(|(labels, (hash, _))| (labels, *hash, None));
+    let mut all: Vec<_> = with_samples.chain(with_exemplars).map(|row| (block::order::Key::new(row.0), row)).collect();
+    // The sort is stable, so a series that is listed twice keeps the entry with its samples.
+    all.sort_by(|a, b| a.0.cmp(&b.0));
+    all.dedup_by_key(|(_, (labels, ..))| *labels);
+    let (mut writer, mut samples) =
+        (BlockWriter::with_version(options, version, Scratch::default())?, Columns::default());
+    for (_, (labels, hash, series)) in all {
+        match series {
+            Some(series) => series.decode(&mut samples)?,
+            None => samples.clear(),
+        }
+        let exemplars = exemplars.get(labels).map_or(&[][..], |(_, exemplars)| exemplars);
+        writer.push(SeriesInput { labels, hash, samples: &samples, exemplars })?;
+    }
+    Ok(writer.close()?)
+}

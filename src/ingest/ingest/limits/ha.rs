@@ -1,0 +1,376 @@
+//! Deduplicates HA pairs: Prometheus servers that scrape the same targets and send the same series, except for one
+//! label.
+//!
+//! *Terms:* such servers are *replicas* of a *cluster*, identified by their external labels (`limits.ha_replica_label`,
+//! `limits.ha_cluster_label`).
+//!
+//! *Invariants:* samples of the elected replica are stored without the replica label. Samples of other replicas are
+//! dropped but acknowledged. Series that lack either label are stored unchanged. A request may contain series of
+//! several clusters. A replica needs an acceptable sample to be elected, and rejected samples do not keep it elected.
+//! Its backlog is dropped only where the series has stored samples on both sides.
+//!
+//! *Not here:* electing replicas (`alerting::replicated::elections`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::admit::admit;
+use super::own_series::keep_own_series;
+use crate::config::Limits;
+use crate::error::{Error, Kind};
+use crate::ingest::backfill::live_from;
+use crate::ingest::outcome::{Reason, Rejections, WriteOutcome};
+use crate::ingest::{Ingest, IngestError, Origin};
+use crate::model::labels::{LabelBounds, LabelIter, push_canonical, series_hash_seeded, tenant_seed};
+use crate::model::{Batch, METRIC_NAME, Selectors, SeriesRow, TenantId};
+
+/// A request fails as a whole if more replicas than this are rejected, for example by `limits.ha_max_clusters`,
+/// because each rejection costs a Raft proposal. Replicas that are merely not elected do not count.
+const MAX_REJECTED_REPLICAS: usize = 100;
+/// A replica counts as seen once its request takes this long, so that slow shards do not cause a failover.
+const SLOW_REQUEST: Duration = Duration::from_secs(1);
+/// The backlog of a new replica fills all longer gaps between stored samples. This is PromQL's default lookback.
+const MAX_COVERED_GAP_MS: i64 = 300_000;
+
+/// One sender of an HA pair.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HaReplica {
+    pub tenant: TenantId,
+    /// Value of the cluster label.
+    pub cluster: String,
+    /// Value of the replica label.
+    pub name: String,
+}
+
+impl HaReplica {
+    /// The replica as it stands for election. Senders compete only if they may write the same series, or one team could
+    /// make a standby of another's sender.
+    fn among(&self, selectors: Option<&Selectors>) -> Self {
+        let Some(selectors) = selectors else { return self.clone() };
+        let cluster = format!("{}#{:016x}", self.cluster, xxh3_64(selectors.to_string().as_bytes()));
+        Self { cluster, ..self.clone() }
+    }
+}
+
+/// The value of the cluster label, from the name under which a cluster holds its election.
+pub fn cluster_label_of(election: &str) -> &str {
+    let is_hash = |text: &str| text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    election.rsplit_once('#').filter(|(_, hash)| is_hash(hash)).map_or(election, |(label, _)| label)
+}
+
+/// Tracks the elected replica of each HA cluster.
+pub trait HaElections: Send + Sync {
+    /// Whether a replica is elected, as far as this node knows. `None` means that an election is due.
+    fn status(&self, replica: &HaReplica) -> Option<bool>;
+
+    /// Puts a replica up for election, and returns whether it won. A tenant may have at most `max_clusters` clusters.
+    fn is_elected(&self, replica: HaReplica, max_clusters: u64) -> BoxFuture<'_, Result<bool, Error>>;
+
+    /// Records that an elected replica has just sent samples, so that it stays elected.
+    fn renew(&self, replica: &HaReplica, max_clusters: u64);
+
+    /// The time until which the predecessor of an elected replica may have sent samples.
+    fn predecessor_until_ms(&self, replica: &HaReplica) -> Option<i64>;
+}
+
+/// What happens to the series of a replica.
+enum HaVerdict {
+    Elected,
+    Standby,
+    /// An election is due, but the replica has no acceptable sample. Later stages reject each with its reason.
+    Unelectable,
+    /// The replica's cluster is rejected with this message.
+    Rejected(String),
+}
+
+/// Verdicts by cluster and replica.
+type HaVerdicts = BTreeMap<String, BTreeMap<String, HaVerdict>>;
+
+/// Counts of samples and exemplars dropped because their replica is not elected.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct HaDropCounts {
+    pub(crate) samples: u64,
+    pub(crate) histograms: u64,
+    pub(crate) exemplars: u64,
+}
+
+impl Ingest {
+    /// Stores a batch without the series of standbys.
+    pub(crate) async fn store_elected(
+        &self,
+        (origin, tenant, selectors): (Origin, &TenantId, Option<&Selectors>),
+        (batch, mut bounds): (&mut Batch, LabelBounds),
+        limits: &Limits,
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
+        let (verdicts, sent_label_bytes) =
+            (self.judge_replicas((tenant, selectors), batch, limits).await?, batch.labels.len());
+        let mut elected = elected_replicas(tenant, &verdicts);
+        let mut dropped = apply_verdicts(batch, tenant, limits, &verdicts, &mut outcome.rejected);
+        let result = {
+            let mut store = pin!(async {
+                self.drop_covered_backlog(
+                    (tenant, selectors),
+                    (batch, sent_label_bytes),
+                    limits,
+                    &elected,
+                    &mut dropped,
+                )
+                .await?;
+                let unwanted = self.shape(tenant, batch, &mut bounds);
+                self.admit_rate(tenant, batch, limits)?;
+                keep_own_series(batch, selectors, &mut outcome.rejected);
+                // The bounds still hold: deduplication only removes labels, and never the metric name.
+                self.store_bounded((origin, tenant), (batch, bounds), outcome).await.map(|()| outcome.merge(&unwanted))
+            });
+            loop {
+                match tokio::time::timeout(SLOW_REQUEST, &mut store).await {
+                    Ok(result) => break result,
+                    Err(_) => self.renew_elections(&elected, selectors, limits),
+                }
+            }
+        };
+        // A replica that is told to retry stays elected: the standby's copy of these samples is already dropped.
+        if result.is_ok() && outcome.rejected.kind() == Some(Kind::Invalid) {
+            let admitted = batch.series.iter().filter(|row| batch.times_of(row).next().is_some());
+            let clusters: BTreeSet<&str> =
+                admitted.filter_map(|row| value_of(batch.labels_of(row), &limits.ha_cluster_label)).collect();
+            elected.retain(|replica| outcome.samples + outcome.histograms > 0 && clusters.contains(&*replica.cluster));
+        }
+        self.renew_elections(&elected, selectors, limits);
+        self.metrics.ha_dropped.inc_by(dropped.samples + dropped.histograms);
+        // Report dropped samples as written, so that their sender sees no error.
+        outcome.samples += dropped.samples;
+        outcome.histograms += dropped.histograms;
+        outcome.exemplars += dropped.exemplars;
+        result
+    }
+
+    fn renew_elections(&self, elected: &[HaReplica], selectors: Option<&Selectors>, limits: &Limits) {
+        let Some(elections) = self.elections.get() else { return };
+        elected.iter().for_each(|replica| elections.renew(&replica.among(selectors), max_clusters(limits)));
+    }
+
+    /// Decides on each replica of a batch, and holds the elections that are due.
+    async fn judge_replicas(
+        &self,
+        (tenant, selectors): (&TenantId, Option<&Selectors>),
+        batch: &Batch,
+        limits: &Limits,
+    ) -> Result<HaVerdicts, IngestError> {
+        let mut rows_by_replica: BTreeMap<(&str, &str), Vec<usize>> = BTreeMap::new();
+        for (index, row) in batch.series.iter().enumerate() {
+            if let Some(replica) = replica_of(batch.labels_of(row), limits) {
+                rows_by_replica.entry(replica).or_default().push(index);
+            }
+        }
+        // The first replica of the request wins an election.
+        let mut replicas = Vec::from_iter(rows_by_replica);
+        replicas.sort_by_key(|(_, rows)| rows[0]);
+        let (mut verdicts, mut late_before, mut over_limit) = (HaVerdicts::new(), None, 0);
+        for ((cluster, name), rows) in replicas {
+            let replica = HaReplica { tenant: tenant.clone(), cluster: cluster.to_owned(), name: name.to_owned() };
+            let replica = replica.among(selectors);
+            let elections = self.elections.get().ok_or(IngestError::NoShards)?;
+            let mut is_elected = elections.status(&replica).map(Ok);
+            if is_elected.is_none() {
+                let sent = batch.with_series(rows.iter().map(|index| &batch.series[*index]));
+                if self.has_acceptable_sample(tenant, sent, limits, &mut late_before).await? {
+                    is_elected = Some(elections.is_elected(replica, max_clusters(limits)).await);
+                }
+            }
+            let verdict = match is_elected {
+                None => HaVerdict::Unelectable,
+                Some(Ok(true)) => HaVerdict::Elected,
+                Some(Ok(false)) => HaVerdict::Standby,
+                // `Invalid` rejects only this replica. Any other error means that the election itself failed.
+                Some(Err(e)) if e.kind == Kind::Invalid && over_limit < MAX_REJECTED_REPLICAS => {
+                    over_limit += 1;
+                    HaVerdict::Rejected(e.message)
+                }
+                Some(Err(e)) => return Err(IngestError::Election(e)),
+            };
+            verdicts.entry(cluster.to_owned()).or_default().insert(name.to_owned(), verdict);
+        }
+        Ok(verdicts)
+    }
+
+    /// Whether a sample passes the checks of this node. `late_before` caches [`Self::late_before`] for the request.
+    async fn has_acceptable_sample(
+        &self,
+        tenant: &TenantId,
+        mut sent: Batch,
+        limits: &Limits,
+        late_before: &mut Option<i64>,
+    ) -> Result<bool, IngestError> {
+        let now = self.clock.now_ms();
+        keep_elected(&mut sent, tenant, limits, |_, _| true);
+        let times = (self.clock.latest_ms(), self.expiry_time(limits, now));
+        admit((&mut sent, LabelBounds::UNKNOWN), limits, times, &mut Rejections::default());
+        let Some(newest) = sent.times().max() else { return Ok(false) };
+        if newest < live_from(now, limits) && late_before.is_none() {
+            *late_before = Some(self.late_before(tenant, now).await?);
+        }
+        Ok(late_before.is_none_or(|oldest| newest >= oldest))
+    }
+
+    /// Drops the samples of elected replicas for the times at which their predecessors stored the series. A series is
+    /// from a replica if [`keep_elected`] has put its labels behind the first `sent_label_bytes`.
+    async fn drop_covered_backlog(
+        &self,
+        (tenant, selectors): (&TenantId, Option<&Selectors>),
+        (batch, sent_label_bytes): (&mut Batch, usize),
+        limits: &Limits,
+        elected: &[HaReplica],
+        dropped: &mut HaDropCounts,
+    ) -> Result<(), IngestError> {
+        let until_by_cluster: BTreeMap<&str, i64> = elected
+            .iter()
+            .filter_map(|replica| {
+                Some((&*replica.cluster, self.elections.get()?.predecessor_until_ms(&replica.among(selectors))?))
+            })
+            .collect();
+        if until_by_cluster.values().max().is_none_or(|until| batch.times().all(|t| t > *until)) {
+            return Ok(());
+        }
+        let is_backlog = |row: &SeriesRow, t: i64| {
+            let cluster = value_of(batch.labels_of(row), &limits.ha_cluster_label);
+            let until = cluster.and_then(|cluster| until_by_cluster.get(cluster));
+            row.labels.start as usize >= sent_label_bytes && until.is_some_and(|until| t <= *until)
+        };
+        let backlog = batch.part_of(|row, s| is_backlog(row, s.t), |row, h| is_backlog(row, h.t), |_, _| false);
+        let stored = self.read_stored_values(tenant, &backlog, MAX_COVERED_GAP_MS, self.write_timeout()).await?;
+        let is_kept = |row: &SeriesRow, t: i64| !(is_backlog(row, t) && stored.covers(row.hash, t, MAX_COVERED_GAP_MS));
+        let kept = batch.part_of(|row, s| is_kept(row, s.t), |row, h| is_kept(row, h.t), |_, _| true);
+        let sent = |count: fn(&SeriesRow) -> usize| batch.series.iter().map(count).sum::<usize>();
+        dropped.samples += (sent(|row| row.samples.len()) - kept.samples.len()) as u64;
+        dropped.histograms += (sent(|row| row.histograms.len()) - kept.histograms.len()) as u64;
+        *batch = Batch { metadata: std::mem::take(&mut batch.metadata), ..kept };
+        Ok(())
+    }
+}
+
+fn max_clusters(limits: &Limits) -> u64 {
+    if limits.ha_max_clusters == 0 { u64::MAX } else { limits.ha_max_clusters }
+}
+
+fn elected_replicas(tenant: &TenantId, verdicts: &HaVerdicts) -> Vec<HaReplica> {
+    let elected = verdicts.iter().filter_map(|(cluster, replicas)| {
+        let (name, _) = replicas.iter().find(|(_, verdict)| matches!(verdict, HaVerdict::Elected))?;
+        Some(HaReplica { tenant: tenant.clone(), cluster: cluster.clone(), name: name.clone() })
+    });
+    elected.collect()
+}
+
+/// Removes the series of standbys and of rejected clusters, and strips the replica label from the others.
+fn apply_verdicts(
+    batch: &mut Batch,
+    tenant: &TenantId,
+    limits: &Limits,
+    verdicts: &HaVerdicts,
+    rejected: &mut Rejections,
+) -> HaDropCounts {
+    let verdict = |cluster: &str, name: &str| verdicts.get(cluster)?.get(name);
+    if verdicts.values().flat_map(BTreeMap::values).any(|verdict| matches!(verdict, HaVerdict::Rejected(_))) {
+        let Batch { labels, series, .. } = batch;
+        series.retain(|row| {
+            let replica = replica_of(&labels[row.labels.start as usize..row.labels.end as usize], limits);
+            let Some(HaVerdict::Rejected(message)) = replica.and_then(|(cluster, name)| verdict(cluster, name)) else {
+                return true;
+            };
+            let samples = (row.samples.len() + row.histograms.len()) as u64;
+            rejected.add(Reason::TooManyHaClusters, samples, || message.clone());
+            false
+        });
+    }
+    keep_elected(batch, tenant, limits, |cluster, name| !matches!(verdict(cluster, name), Some(HaVerdict::Standby)))
+}
+
+fn value_of<'a>(canonical: &'a str, name: &str) -> Option<&'a str> {
+    LabelIter::over(canonical).find(|(n, _)| *n == name).map(|(_, value)| value)
+}
+
+/// Cluster and replica of a series, if it has both labels.
+fn replica_of<'a>(canonical: &'a str, limits: &Limits) -> Option<(&'a str, &'a str)> {
+    // Stripping such a replica label would merge different series, and all but one would be dropped as standbys.
+    if limits.ha_replica_label == limits.ha_cluster_label || limits.ha_replica_label == METRIC_NAME {
+        return None;
+    }
+    Some((value_of(canonical, &limits.ha_cluster_label)?, value_of(canonical, &limits.ha_replica_label)?))
+}
+
+fn keep_elected(
+    batch: &mut Batch,
+    tenant: &TenantId,
+    limits: &Limits,
+    is_elected: impl Fn(&str, &str) -> bool,
+) -> HaDropCounts {
+    let (seed, mut dropped) = (tenant_seed(tenant.as_str()), HaDropCounts::default());
+    let Batch { labels, series, .. } = batch;
+    series.retain_mut(|row| {
+        let canonical = &labels[row.labels.start as usize..row.labels.end as usize];
+        let Some((cluster, name)) = replica_of(canonical, limits) else { return true };
+        if !is_elected(cluster, name) {
+            dropped.samples += row.samples.len() as u64;
+            dropped.histograms += row.histograms.len() as u64;
+            dropped.exemplars += row.exemplars.len() as u64;
+            return false;
+        }
+        let mut stripped_labels = String::with_capacity(canonical.len());
+        for (name, value) in LabelIter::over(canonical).filter(|(name, _)| *name != limits.ha_replica_label) {
+            push_canonical(&mut stripped_labels, name, value);
+        }
+        row.hash = series_hash_seeded(seed, &stripped_labels);
+        row.labels = Range { start: labels.len() as u32, end: (labels.len() + stripped_labels.len()) as u32 };
+        labels.push_str(&stripped_labels);
+        true
+    });
+    dropped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::labels::series_hash;
+    use crate::model::{Labels, SampleRow};
+
+    #[test]
+    fn the_cluster_label_and_the_metric_name_identify_no_replica() {
+        let labels = Labels::from_pairs([("__name__", "up"), ("cluster", "c"), ("pod", "a")]);
+        for (label, expected) in [("pod", Some(("c", "a"))), ("cluster", None), ("__name__", None)] {
+            let limits = Limits { ha_replica_label: label.to_owned(), ..Limits::default() };
+            assert_eq!(replica_of(labels.canonical(), &limits), expected, "{label}");
+        }
+    }
+
+    #[test]
+    fn series_of_the_elected_replica_are_kept_without_the_replica_label() {
+        let (tenant, limits, mut batch) = (TenantId::anonymous(), Limits::default(), Batch::default());
+        let labels_with =
+            |pairs: &[(&str, &str)]| Labels::from_pairs(pairs.iter().chain(&[("__name__", "up")]).copied());
+        let sent = [
+            labels_with(&[("cluster", "c"), ("__replica__", "a")]),
+            labels_with(&[("cluster", "c"), ("__replica__", "b")]),
+            labels_with(&[("cluster", "d"), ("__replica__", "b"), ("zone", "z")]),
+            labels_with(&[("__replica__", "b")]),
+        ];
+        for (t, labels) in (0..).zip(&sent) {
+            let from = batch.labels.len() as u32;
+            batch.labels.push_str(labels.canonical());
+            batch.samples.push(SampleRow { t, v: 1.0, start: 0 });
+            let (labels, samples) = (from..batch.labels.len() as u32, t as u32..t as u32 + 1);
+            batch.series.push(SeriesRow { labels, hash: 0, samples, histograms: 0..0, exemplars: 0..0 });
+        }
+        let dropped = keep_elected(&mut batch, &tenant, &limits, |cluster, name| (cluster, name) != ("c", "b"));
+        assert_eq!(dropped, HaDropCounts { samples: 1, ..HaDropCounts::default() });
+        let want = [labels_with(&[("cluster", "c")]), labels_with(&[("cluster", "d"), ("zone", "z")]), sent[3].clone()];
+        let kept: Vec<_> = batch.series.iter().map(|row| (batch.labels_of(row), batch.samples_of(row)[0].t)).collect();
+        assert_eq!(kept, [(want[0].canonical(), 0), (want[1].canonical(), 2), (want[2].canonical(), 3)]);
+        assert_eq!(batch.series[0].hash, series_hash("anonymous", want[0].canonical()));
+    }
+}

@@ -1,0 +1,26 @@
+//! One shard: the leader builds entries (`ingester`, `queue`), and every replica applies them (`machine`).
+
+pub mod drop;
+pub mod entry;
+pub mod ingester;
+pub mod machine;
+#[doc(hidden)]
+pub mod metadata;
+#[doc(hidden)]
+pub mod outbox;
+#[doc(hidden)]
+pub mod pace;
+#[doc(hidden)]
+pub mod propose;
+pub(crate) mod queue;
+pub mod registry;
+pub mod reply;
+mod row_kind;
+mod tally;
+pub(crate) mod totals;
+
+#[cfg(any(test, feature = "testkit"))]
+pub use {outbox::apply_arbitrary_update, totals::apply_arbitrary_totals};
+
+#[doc(hidden)]
+pub use crate::ingest::compat::in_shard::*;

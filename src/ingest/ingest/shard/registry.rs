@@ -1,0 +1,139 @@
+//! The shards with a replica on this node.
+//!
+//! *Invariants:* the list is sorted by group and copied on write, so a returned list never changes. The state of a
+//! removed replica is kept for some minutes if it is sealed and flushed, because it remembers its recent series.
+//!
+//! *Not here:* which shards belong on this node (`meta::placement`), starting and stopping them (`node`).
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::ingester::Shard;
+use super::machine::SharedShard;
+use crate::env::LongLock;
+use crate::memory::Memory;
+use crate::meta::ShardMap;
+use crate::model::{Epoch, TenantId};
+use crate::raft::GroupId;
+
+/// How many calls of [`Shards::age`] an earlier epoch is remembered for: at least the five minutes for which a head
+/// remembers a flushed series.
+const REMEMBERED_MINUTES: u8 = 7;
+
+/// The shards of this node; clones share them.
+#[derive(Clone, Default)]
+pub struct Shards {
+    list: Arc<ArcSwap<Vec<Arc<Shard>>>>,
+    earlier: Arc<Mutex<EarlierEpochs>>,
+    totals_announced: Arc<Notify>,
+    /// The budget from which work on these shards reserves.
+    pub(crate) memory: Memory,
+}
+
+#[derive(Default)]
+struct EarlierEpochs {
+    /// The removed replicas of sealed shards.
+    removed: Vec<SharedShard>,
+    /// The newest epoch at the last call of [`Shards::age`].
+    newest: Option<Epoch>,
+    minutes_left: u8,
+}
+
+impl EarlierEpochs {
+    /// Whether the live epochs are other than the single one that was last seen.
+    fn has_changed(&self, live: &[ShardMap]) -> bool {
+        !live.iter().map(|map| map.epoch).eq(self.newest)
+    }
+}
+
+impl Shards {
+    #[doc(hidden)]
+    pub fn within(memory: Memory) -> Self {
+        Self { memory, ..Self::default() }
+    }
+
+    /// The current list of shards.
+    pub fn all(&self) -> Arc<Vec<Arc<Shard>>> {
+        self.list.load_full()
+    }
+
+    /// The replica of one group.
+    pub fn get(&self, group: GroupId) -> Option<Arc<Shard>> {
+        let all = self.list.load();
+        let at = all.binary_search_by_key(&group, |shard| shard.group.id()).ok()?;
+        Some(Arc::clone(&all[at]))
+    }
+
+    /// Adds a replica, or replaces the one of the same group.
+    pub fn add(&self, shard: Arc<Shard>) {
+        self.list.rcu(|all| {
+            let mut all = Vec::clone(all);
+            match all.binary_search_by_key(&shard.group.id(), |shard| shard.group.id()) {
+                Ok(at) => all[at] = Arc::clone(&shard),
+                Err(at) => all.insert(at, Arc::clone(&shard)),
+            }
+            all
+        });
+    }
+
+    /// Removes the replica of a group.
+    pub fn remove(&self, group: GroupId) {
+        let is_worth_keeping = |state: &SharedShard| {
+            let state = state.lock_read();
+            state.ledger.sealed && state.head.stats().series == 0
+        };
+        let state = self.get(group).map(|shard| Arc::clone(&shard.state)).filter(is_worth_keeping);
+        self.earlier.lock().removed.extend(state);
+        self.list.rcu(|all| all.iter().filter(|shard| shard.group.id() != group).cloned().collect::<Vec<_>>());
+    }
+
+    /// Whether any replica has totals of delta points.
+    #[doc(hidden)]
+    pub fn have_totals(&self) -> bool {
+        self.list.load().iter().any(|shard| !shard.state.lock_read().head.totals().is_empty())
+    }
+
+    /// Wakes the task that looks after totals, if there are any.
+    pub(crate) fn announce_totals(&self) {
+        if self.have_totals() {
+            self.totals_announced.notify_one();
+        }
+    }
+
+    pub(crate) async fn totals_announced(&self) {
+        self.totals_announced.notified().await;
+    }
+
+    /// Those of `hashes` that belong to series of a tenant in sealed shards, which may have been removed.
+    pub(crate) fn in_sealed_shards(&self, tenant: &TenantId, hashes: &[u64]) -> Vec<u64> {
+        // A removed replica is added to `removed` first, so this order misses none.
+        let mut states: Vec<SharedShard> = self.all().iter().map(|shard| Arc::clone(&shard.state)).collect();
+        states.extend_from_slice(&self.earlier.lock().removed);
+        let mut found = Vec::new();
+        for state in states.iter().map(|state| state.lock_read()).filter(|state| state.ledger.sealed) {
+            found.extend(hashes.iter().filter(|hash| state.head.knows_hash(tenant, **hash)));
+        }
+        found
+    }
+
+    /// Whether an earlier epoch than the newest of the `live` ones may have existed in the last minutes.
+    pub(crate) fn is_epoch_recent(&self, live: &[ShardMap]) -> bool {
+        let earlier = self.earlier.lock();
+        earlier.minutes_left > 0 || earlier.has_changed(live)
+    }
+
+    /// Forgets earlier epochs some minutes after they ended. Call it once a minute.
+    #[doc(hidden)]
+    pub fn age(&self, live: &[ShardMap]) {
+        let mut earlier = self.earlier.lock();
+        earlier.minutes_left =
+            if earlier.has_changed(live) { REMEMBERED_MINUTES } else { earlier.minutes_left.saturating_sub(1) };
+        earlier.newest = live.last().map(|map| map.epoch);
+        if earlier.minutes_left == 0 {
+            earlier.removed = Vec::new();
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! The one entry to the write path: every batch comes through here, with its [`Origin`].
+//!
+//! *Flow*, as far as the origin passes these stages:
+//! 1. [`Ingest::begin`] reserves memory and checks the request rate.
+//! 2. The caller reads and decodes its input, and reserves what that takes. A push waits for its turn to decode.
+//! 3. [`Write::store`] renames foreign tenant labels, compares clocks, drops the samples of standby HA replicas,
+//!    relabels, checks the sample rate and rejects what the sender may not write. `pipeline` stores the rest.
+//!
+//! *Invariants:* the stages run in this order. A batch that has failed can be stored again, unless its origin is
+//! relabelled here.
+//!
+//! *Not here:* HTTP (`api::http::write`), the stages themselves (`limits`).
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::decode::{PooledDecoder, WriteProtocol};
+use super::limits::gate::WritePermit;
+use super::limits::own_series::keep_own_series;
+use super::limits::sender_clocks::SenderClockSkew;
+use super::limits::tenant_label::rename_foreign_tenant_labels;
+use super::origin::{LateSamples, Origin, Stage};
+use super::outcome::{Rejections, WriteOutcome};
+use super::{Ingest, IngestError};
+use crate::config::Limits;
+use crate::model::labels::LabelBounds;
+use crate::model::{Batch, Selectors, TenantId};
+
+/// An admitted write of one or more batches.
+pub struct Write<'a> {
+    ingest: &'a Ingest,
+    origin: Origin,
+    tenant: &'a TenantId,
+    /// The client's address, if known.
+    pub sender: Option<IpAddr>,
+    /// The series that the client may write; `None` means all.
+    pub selectors: Option<Arc<Selectors>>,
+    pub permit: WritePermit<'a>,
+}
+
+impl Ingest {
+    /// Admits a write that holds `bytes` so far.
+    #[doc(hidden)]
+    pub fn begin<'a>(&'a self, origin: Origin, tenant: &'a TenantId, bytes: usize) -> Result<Write<'a>, IngestError> {
+        let mut write = Write::new(self, origin, tenant);
+        if origin.passes(Stage::Gate) {
+            write.permit = self.gate.enter_as(origin.priority(), bytes)?;
+        }
+        if origin.passes(Stage::RequestRate) {
+            self.admit_request(tenant)?;
+        }
+        Ok(write)
+    }
+
+    /// Admits and stores a batch that is already in memory.
+    #[doc(hidden)]
+    pub async fn store_from(
+        &self,
+        origin: Origin,
+        tenant: &TenantId,
+        (batch, bounds): (&mut Batch, LabelBounds),
+    ) -> Result<WriteOutcome, IngestError> {
+        let (write, mut outcome) = (self.begin(origin, tenant, batch.bytes())?, WriteOutcome::default());
+        write.store((batch, bounds), &mut outcome).await.map(|()| outcome)
+    }
+
+    /// Stores an admitted remote-write request. `sender` is the client's address, if known.
+    pub async fn write(
+        &self,
+        permit: WritePermit<'_>,
+        sender: Option<IpAddr>,
+        tenant: &TenantId,
+        protocol: WriteProtocol,
+        body: &[u8],
+    ) -> Result<WriteOutcome, IngestError> {
+        self.admit_request(tenant)?;
+        let mut write = Write { ingest: self, origin: Origin::RemoteWrite, tenant, sender, selectors: None, permit };
+        let mut decoder = write.decode_remote_write(protocol, body).await?;
+        let mut outcome = WriteOutcome { rejected: std::mem::take(&mut decoder.rejected), ..WriteOutcome::default() };
+        let bounds = decoder.bounds;
+        write.store((&mut decoder.batch, bounds), &mut outcome).await.map(|()| outcome)
+    }
+
+    /// Stores a decoded batch as rule results are stored. `rejected` holds the rejections from decoding.
+    #[metrolith_macros::boxed]
+    pub async fn store(
+        &self,
+        tenant: &TenantId,
+        batch: &mut Batch,
+        rejected: Rejections,
+    ) -> Result<WriteOutcome, IngestError> {
+        let (write, mut outcome) =
+            (Write::new(self, Origin::Rule, tenant), WriteOutcome { rejected, ..Default::default() });
+        write.store((batch, LabelBounds::UNKNOWN), &mut outcome).await.map(|()| outcome)
+    }
+
+    /// Stores samples from an admitted dump. The tenant's limits apply, except that no sample is rejected as late.
+    pub async fn store_imported(&self, tenant: &TenantId, batch: &mut Batch) -> Result<WriteOutcome, IngestError> {
+        let (write, mut outcome) = (Write::new(self, Origin::Import, tenant), WriteOutcome::default());
+        write.store((batch, LabelBounds::UNKNOWN), &mut outcome).await.map(|()| outcome)
+    }
+
+    fn admit_request(&self, tenant: &TenantId) -> Result<(), IngestError> {
+        let limits = self.config.limits_of(tenant);
+        self.rates.admit_request(tenant, &limits).inspect_err(|_| self.outcomes.record_rate_limited(tenant))
+    }
+
+    /// In a single-node cluster, compares the local clock with the sender's. If the samples are too far in the future
+    /// and all recent senders are ahead by about as much, fails with a retryable error instead of rejecting them.
+    fn compare_clock(&self, sender: Option<IpAddr>, batch: &Batch, limits: &Limits) -> Result<(), IngestError> {
+        let newest = sender.filter(|_| self.is_single_node()).and_then(|sender| Some((sender, batch.times().max()?)));
+        let Some((sender, newest)) = newest else { return Ok(()) };
+        let ahead_ms = newest.saturating_sub(self.clock.now_ms());
+        self.senders.record(sender, (newest, ahead_ms), self.clock.monotonic());
+        if ahead_ms <= limits.creation_grace_period.as_millis() as i64 {
+            return Ok(());
+        }
+        let skew_error =
+            |skew: SenderClockSkew| IngestError::ClockSkewed { senders: skew.senders, seconds: skew.ahead_ms / 1000 };
+        match self.senders.skew(self.clock.monotonic()) {
+            Some(skew) => Err(skew_error(skew)),
+            None => {
+                self.senders.warn_too_new(sender, ahead_ms, self.clock.monotonic());
+                Ok(())
+            }
+        }
+    }
+}
+
+impl<'a> Write<'a> {
+    fn new(ingest: &'a Ingest, origin: Origin, tenant: &'a TenantId) -> Self {
+        Self { ingest, origin, tenant, sender: None, selectors: None, permit: ingest.gate.empty_permit() }
+    }
+
+    #[metrolith_macros::boxed]
+    pub async fn decode_remote_write(
+        &mut self,
+        protocol: WriteProtocol,
+        body: &[u8],
+    ) -> Result<PooledDecoder, IngestError> {
+        let limits = &self.ingest.decode_limits;
+        // Reserve memory for the decompressed message and its batch. The decoder rejects an invalid declared length.
+        let decompressed_len = snap::raw::decompress_len(body).unwrap_or(0).min(limits.body_bytes);
+        self.permit.grow(decompressed_len.saturating_mul(2))?;
+        self.permit.wait_for_turn(self.ingest.config.write.timeout).await?;
+        let mut decoder = self.ingest.decoders.take();
+        decoder.decode(protocol, body, self.tenant, limits)?;
+        // The batch can be much larger than the message, because of symbol references or many tiny elements.
+        self.permit.grow(decoder.batch_bytes().saturating_sub(decompressed_len))?;
+        Ok(decoder)
+    }
+
+    /// Stores a batch. `outcome` starts with nothing but the rejections from decoding. After a failure it counts the
+    /// samples that are known to be stored.
+    #[metrolith_macros::boxed]
+    pub async fn store(&self, batch: (&mut Batch, LabelBounds), outcome: &mut WriteOutcome) -> Result<(), IngestError> {
+        let result = self.pass_stages(batch, outcome).await;
+        if self.selectors.is_some() {
+            outcome.rejected.conceal_others();
+        }
+        result
+    }
+
+    async fn pass_stages(
+        &self,
+        (batch, mut bounds): (&mut Batch, LabelBounds),
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
+        let Self { ingest, origin, tenant, sender, .. } = *self;
+        let selectors = self.selectors.as_deref();
+        if origin != Origin::SelfMonitoring {
+            ingest.idleness.note_write();
+        }
+        let limits = ingest.config.limits_of(tenant);
+        if origin.passes(Stage::TenantLabel) {
+            rename_foreign_tenant_labels(batch, &mut bounds, tenant);
+        }
+        if origin.passes(Stage::SenderClock) {
+            ingest.compare_clock(sender, batch, &limits)?;
+        }
+        // The rarer paths are boxed to keep the future of every write small.
+        if origin.passes(Stage::HaPairs) && limits.accept_ha_samples {
+            return Box::pin(ingest.store_elected((origin, tenant, selectors), (batch, bounds), &limits, outcome))
+                .await;
+        }
+        let dropped = (origin.passes(Stage::Shaping) && limits.has_shaping())
+            .then(|| Box::new(ingest.shape(tenant, batch, &mut bounds)));
+        if origin.passes(Stage::SampleRate) {
+            ingest.admit_rate(tenant, batch, &limits)?;
+        }
+        // After the rate limit, on which an import stores its batch again and forgets the first outcome.
+        keep_own_series(batch, selectors, &mut outcome.rejected);
+        let stored = match origin.late_samples() {
+            LateSamples::Rejected => {
+                ingest.store_bounded((origin, tenant), (batch, bounds), outcome).await?;
+                let Some(dropped) = dropped else { return Ok(()) };
+                *dropped
+            }
+            LateSamples::Imported => {
+                ingest.outcomes.record(tenant, outcome, || ingest.budgets.of(tenant).holds_series());
+                Box::pin(ingest.store_with_history(tenant, batch)).await?
+            }
+            LateSamples::Computed => Box::pin(ingest.store_computed(tenant, batch)).await?,
+        };
+        outcome.merge(&stored);
+        Ok(())
+    }
+}

@@ -1,0 +1,71 @@
+//! The core data types: labels, samples, histograms, matchers, time, ids and decoded batches.
+//!
+//! *Invariants:* no type reads a clock or does I/O. Timestamps are milliseconds since the Unix epoch (`i64`).
+//! Durations are milliseconds unless their name gives another unit.
+//!
+//! *Terms:*
+//! - canonical form: the unique string encoding of a label set ([`labels`]).
+//! - batch: the decoded contents of one write request.
+//! - stale marker: the NaN bit pattern that marks the end of a series.
+//! - selection: the time range, and the intervals within it, that a query reads.
+//!
+//! *Flow:*
+//! - A write request is decoded into a [`Batch`], whose series are routed by [`labels::series_hash`].
+//! - A query selects series with [`Matcher`]s and samples with a [`SampleSelection`], and receives [`Labels`] and
+//!   [`Columns`].
+//!
+//! *Not here:* the formats that samples are compressed in (`chunk`), how they are stored (`head`, `block`) or evaluated
+//! (`promql`).
+
+pub mod batch;
+mod batch_builder;
+pub mod buckets;
+#[doc(hidden)]
+pub mod cold;
+mod compat;
+#[doc(hidden)]
+pub mod decimal;
+#[doc(hidden)]
+pub mod delta;
+pub mod histogram;
+pub mod hours;
+pub mod ids;
+mod label_filter;
+pub mod labels;
+pub mod matcher;
+pub mod number;
+mod prefetch;
+pub mod ranges;
+pub mod regexp;
+pub mod sample;
+pub mod selection;
+pub mod simd;
+mod tenant_label;
+pub mod time;
+#[doc(hidden)]
+pub mod time_zone;
+#[doc(hidden)]
+pub mod unpack;
+#[doc(hidden)]
+pub mod work_limit;
+
+pub use batch::{Batch, ExemplarRow, HistogramRow, MetadataRow, MetricType, SampleRow, SeriesRow};
+#[doc(hidden)]
+pub use batch_builder::BatchBuilder;
+pub use histogram::{Histogram, ResetHint, Span};
+pub use ids::{BlockName, Epoch, NodeId, SeriesId, ShardId, TenantId};
+#[doc(hidden)]
+pub use label_filter::{LabelFilter, Selectors};
+pub use labels::{Labels, LabelsBuilder, METRIC_NAME, TENANT_LABEL};
+pub use matcher::{CancelCheck, MatchOp, Matcher};
+#[doc(hidden)]
+pub use prefetch::prefetch;
+pub use ranges::TimeRanges;
+pub use sample::{Columns, Exemplar, STALE_NAN_BITS, is_stale, stale_nan};
+pub use selection::{ReadWindows, SampleSelection};
+#[doc(hidden)]
+pub use tenant_label::ORIGINAL_TENANT_LABEL;
+pub use time::{StepGrid, TimeRange};
+
+#[doc(hidden)]
+pub use compat::in_model::*;

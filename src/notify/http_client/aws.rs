@@ -1,0 +1,257 @@
+//! Sends requests to AWS, with credentials from where its SDKs look, signed by Signature Version 4.
+//!
+//! *Flow:* the first of these that is set gives the credentials, with which a configured role is then assumed:
+//! 1. The keys in the settings, or the profile that they name.
+//! 2. Keys or a web identity in the environment.
+//! 3. The profile `AWS_PROFILE`, or the profile `default` if it has keys.
+//! 4. The role of the container or the instance.
+//!
+//! *Invariants:* a profile is read for each request, so rotating its keys needs no reload. No error has a secret.
+//!
+//! *Not here:* the settings (`config::aws`), the credentials of the bucket (`store::bucket`).
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Method;
+use hyper::header::AUTHORIZATION;
+use object_store::aws::{AmazonS3Builder, AwsAuthorizer, AwsCredential, AwsCredentialProvider};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+use url::Url;
+
+use super::{HttpClient, Request, Response};
+use crate::config::aws::{AwsLogin, validate_region};
+use crate::config::http::{HttpSection, header_value};
+use crate::env::work::run_blocking;
+
+/// The shortest session that STS grants, and the age at which it is renewed.
+const SESSION_SECONDS: &str = "900";
+const SESSION_RENEWAL: Duration = Duration::from_secs(600);
+const METADATA_ENDPOINT: &str = "http://169.254.169.254";
+const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Environment<'a> = &'a (dyn Fn(&str) -> Option<String> + Sync);
+
+pub struct Aws {
+    pub region: String,
+    login: AwsLogin,
+    source: Source,
+    sts_endpoint: Option<String>,
+    /// The credentials of the assumed role, and when to renew them.
+    session: Mutex<Option<(Arc<AwsCredential>, Instant)>>,
+}
+
+enum Source {
+    Keys(Arc<AwsCredential>),
+    Profile(Profile),
+    /// Fetches and renews temporary credentials.
+    Provider(AwsCredentialProvider),
+}
+
+impl Aws {
+    #[metrolith_macros::boxed]
+    pub async fn new(login: AwsLogin, environment: Environment<'_>) -> Result<Self, String> {
+        let variable = |name: &str| environment(name).filter(|value| !value.is_empty());
+        let named = Some(login.profile.clone()).filter(|name| !name.is_empty()).or_else(|| variable("AWS_PROFILE"));
+        let profile = Profile::new(named.as_deref().unwrap_or("default"), &variable);
+        let mut settings = profile.read().await?;
+        let region = Some(login.region.clone()).filter(|region| !region.is_empty());
+        let region = region.or_else(|| variable("AWS_REGION")).or_else(|| variable("AWS_DEFAULT_REGION"));
+        let region = match region.or_else(|| settings.remove("region")) {
+            Some(region) => region,
+            None => instance_region(variable("AWS_EC2_METADATA_SERVICE_ENDPOINT")).await.map_err(|reason| {
+                format!("set region, because the instance metadata service did not tell it: {reason}")
+            })?,
+        };
+        validate_region(&region)?;
+        let has_identity = variable("AWS_ACCESS_KEY_ID").or_else(|| variable("AWS_WEB_IDENTITY_TOKEN_FILE")).is_some();
+        let has_profile = named.is_some() || settings.contains_key("aws_access_key_id");
+        let source = if !login.access_key.is_empty() {
+            let (key_id, secret_key) = (login.access_key.clone(), login.secret_key.0.clone());
+            Source::Keys(Arc::new(AwsCredential { key_id, secret_key, token: None }))
+        } else if !login.profile.is_empty() || (has_profile && !has_identity) {
+            Source::Profile(profile)
+        } else {
+            // `object_store` has the providers, and hands them out only with a bucket.
+            let builder = AmazonS3Builder::from_env().with_bucket_name("unused").with_region(&region);
+            let store = run_blocking(|| builder.build()).await.map_err(|e| e.to_string())?;
+            Source::Provider(Arc::clone(store.map_err(|e| format!("find AWS credentials: {e}"))?.credentials()))
+        };
+        Ok(Self { region, login, source, sts_endpoint: variable("AWS_ENDPOINT_URL_STS"), session: Mutex::default() })
+    }
+
+    /// The URL of a service in this region.
+    pub(crate) fn endpoint(&self, service: &str) -> Result<Url, String> {
+        let suffix = if self.region.starts_with("cn-") { ".cn" } else { "" };
+        Url::parse(&format!("https://{service}.{}.amazonaws.com{suffix}/", self.region)).map_err(|e| e.to_string())
+    }
+
+    /// Fails if there is no response. Any status is a response.
+    #[metrolith_macros::boxed]
+    pub async fn send(&self, client: &HttpClient, service: &str, request: Request) -> Result<Response, String> {
+        let credential = match self.login.role_arn.as_str() {
+            "" => self.own_credential().await?,
+            role => self.assume(client, role).await?,
+        };
+        self.send_as(&credential, client, service, request).await
+    }
+
+    async fn send_as(
+        &self,
+        credential: &AwsCredential,
+        client: &HttpClient,
+        service: &str,
+        mut request: Request,
+    ) -> Result<Response, String> {
+        sign(&mut request, credential, service, &self.region)?;
+        let mut response = client.send(&request).await?;
+        response.secrets.extend(credential.token.iter().chain([&credential.secret_key]).cloned());
+        Ok(response)
+    }
+
+    async fn own_credential(&self) -> Result<Arc<AwsCredential>, String> {
+        match &self.source {
+            Source::Keys(keys) => Ok(Arc::clone(keys)),
+            Source::Profile(profile) => profile.keys().await.map(Arc::new),
+            Source::Provider(provider) => provider.get_credential().await.map_err(|e| {
+                format!("no AWS credentials: set access_key or profile, or give the pod or instance a role: {e}")
+            }),
+        }
+    }
+
+    async fn assume(&self, client: &HttpClient, role: &str) -> Result<Arc<AwsCredential>, String> {
+        let mut session = self.session.lock().await;
+        if let Some((credential, _)) = session.as_ref().filter(|(_, renew_at)| Instant::now() < *renew_at) {
+            return Ok(Arc::clone(credential));
+        }
+        let url = self.sts_endpoint.clone().map_or_else(|| self.endpoint("sts").map(String::from), Ok)?;
+        let form = [
+            ("Action", "AssumeRole"),
+            ("Version", "2011-06-15"),
+            ("RoleArn", role),
+            ("RoleSessionName", "metrolith"),
+            ("DurationSeconds", SESSION_SECONDS),
+            ("ExternalId", &self.login.external_id.0),
+        ];
+        let request = Request::post_form(&url, form.into_iter().filter(|(_, value)| !value.is_empty()))?;
+        let (own, renew_at) = (self.own_credential().await?, Instant::now() + SESSION_RENEWAL);
+        let answer = self
+            .send_as(&own, client, "sts", request)
+            .await
+            .and_then(|response| parse_xml::<Assumed>(&response.into_success()?));
+        let keys = answer.map_err(|reason| format!("assume the role {role}: {reason}"))?.assume_role_result.credentials;
+        let (key_id, secret_key) = (keys.access_key_id, keys.secret_access_key);
+        let credential = Arc::new(AwsCredential { key_id, secret_key, token: Some(keys.session_token) });
+        *session = Some((Arc::clone(&credential), renew_at));
+        Ok(credential)
+    }
+}
+
+fn sign(request: &mut Request, credential: &AwsCredential, service: &str, region: &str) -> Result<(), String> {
+    // The signer panics on a text that no header can hold.
+    for text in credential.token.iter().chain([&credential.key_id]) {
+        header_value(&AUTHORIZATION, text)?;
+    }
+    let message = hyper::Request::builder().method(request.method.clone()).uri(request.url.as_str());
+    let mut message = message.body(request.body.clone().into()).map_err(|e| format!("invalid URL: {e}"))?;
+    let signed = AwsAuthorizer::new(credential, service, region).try_authorize(&mut message, None);
+    signed.map_err(|e| format!("sign the request: {e}"))?;
+    request.headers.extend(message.into_parts().0.headers);
+    Ok(())
+}
+
+pub(crate) fn parse_xml<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
+    let text = std::str::from_utf8(body).map_err(|e| format!("the answer is no XML: {e}"))?;
+    quick_xml::de::from_str(text).map_err(|e| format!("unexpected answer: {e}"))
+}
+
+async fn instance_region(endpoint: Option<String>) -> Result<String, String> {
+    let client = run_blocking(|| HttpClient::new(HttpSection::default().http_config(), METADATA_TIMEOUT));
+    let client = client.await.map_err(|e| e.to_string())??;
+    let endpoint = endpoint.as_deref().unwrap_or(METADATA_ENDPOINT).trim_end_matches('/');
+    let mut login = Request { method: Method::PUT, ..Request::get(&format!("{endpoint}/latest/api/token"))? };
+    login.headers.insert("x-aws-ec2-metadata-token-ttl-seconds", 60.into());
+    let token = client.send(&login).await?.into_success()?;
+    let mut request = Request::get(&format!("{endpoint}/latest/meta-data/placement/region"))?;
+    request.headers.insert("x-aws-ec2-metadata-token", header_value(&AUTHORIZATION, &String::from_utf8_lossy(&token))?);
+    Ok(String::from_utf8_lossy(&client.send(&request).await?.into_success()?).trim().to_owned())
+}
+
+/// A section of the shared files `config` and `credentials`.
+struct Profile {
+    name: String,
+    files: Vec<PathBuf>,
+}
+
+impl Profile {
+    fn new(name: &str, variable: &dyn Fn(&str) -> Option<String>) -> Self {
+        let file = |(key, name): (&str, &str)| {
+            variable(key).map(PathBuf::from).or_else(|| Some(PathBuf::from(variable("HOME")?).join(".aws").join(name)))
+        };
+        let files = [("AWS_CONFIG_FILE", "config"), ("AWS_SHARED_CREDENTIALS_FILE", "credentials")];
+        Self { name: name.to_owned(), files: files.into_iter().filter_map(file).collect() }
+    }
+
+    async fn read(&self) -> Result<BTreeMap<String, String>, String> {
+        let mut settings = BTreeMap::new();
+        for file in &self.files {
+            let text = match tokio::fs::read_to_string(file).await {
+                Ok(text) => text,
+                // A service often may not enter the home directory, and then uses a role.
+                Err(e) if [ErrorKind::NotFound, ErrorKind::PermissionDenied].contains(&e.kind()) => continue,
+                Err(e) => return Err(format!("read {}: {e}", file.display())),
+            };
+            let mut is_wanted = false;
+            for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
+                if let Some((heading, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+                    is_wanted = heading.strip_prefix("profile ").unwrap_or(heading).trim() == self.name;
+                } else if let Some((key, value)) = line.split_once('=').filter(|_| is_wanted) {
+                    settings.insert(key.trim().to_lowercase(), value.trim().to_owned());
+                }
+            }
+        }
+        Ok(settings)
+    }
+
+    async fn keys(&self) -> Result<AwsCredential, String> {
+        let (mut settings, name) = (self.read().await?, &self.name);
+        // The profile's own keys would list another account's instances.
+        if settings.contains_key("role_arn") {
+            return Err(format!(
+                "the AWS profile {name:?} assumes a role: set role_arn here, and name its source_profile"
+            ));
+        }
+        let keys = settings.remove("aws_access_key_id").zip(settings.remove("aws_secret_access_key"));
+        let (key_id, secret_key) = keys.ok_or_else(|| {
+            let files = Vec::from_iter(self.files.iter().map(|file| file.display().to_string())).join(" and ");
+            format!("the AWS profile {name:?} has no readable aws_access_key_id and aws_secret_access_key in {files}")
+        })?;
+        Ok(AwsCredential { key_id, secret_key, token: settings.remove("aws_session_token") })
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Assumed {
+    assume_role_result: Role,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Role {
+    credentials: SessionKeys,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct SessionKeys {
+    access_key_id: String,
+    secret_access_key: String,
+    session_token: String,
+}

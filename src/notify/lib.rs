@@ -1,0 +1,25 @@
+//! Follows the files of Prometheus and its Alertmanager on one node: rules, templates, routes, receivers and discovery.
+//!
+//! *Invariants:* it knows no cluster and stores nothing.
+//!
+//! *Not here:* which node evaluates or notifies, and the state that survives it (`alerting`).
+
+#[doc(hidden)]
+pub mod template;
+
+#[doc(hidden)]
+pub mod http_client;
+
+#[doc(hidden)]
+pub mod discovery;
+
+#[doc(hidden)]
+pub mod rules;
+
+#[doc(hidden)]
+pub mod alertmanager;
+
+use metrolith_config::{config, yaml};
+use metrolith_model::{error, model};
+use metrolith_promql::promql;
+use metrolith_wire::{env, memory, tls};

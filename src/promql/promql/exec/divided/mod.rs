@@ -1,0 +1,59 @@
+//! Evaluates a divided plan (`plan::division`): its chains in pieces, and the rest in one place.
+//!
+//! *Terms:* a *task* is a chain with the values of its arguments. A *piece* is a subset of the stored series. The
+//! *coordinator* evaluates the rest of the plan, and hands tasks to a [`Scheduler`].
+//!
+//! *Invariants:* values, their order and the errors for duplicate series are those of an undivided evaluation, however
+//! the series are divided. Only series that no join can match may go unread, with their errors and annotations. Where
+//! series of different pieces would have to be merged before the sink, evaluation fails as `NotMergeable`.
+//!
+//! *Not here:* choosing pieces, and reading or sending them (`query::pieces`).
+
+mod codec;
+mod coordinator;
+mod duplicates;
+mod link;
+mod output;
+mod piece;
+mod probe;
+mod side;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::Engine;
+use super::column::Value;
+use super::error::Error;
+use crate::model::Matcher;
+use crate::promql::plan::NodeId;
+use crate::promql::plan::division::Division;
+pub use output::Results;
+pub use piece::Read;
+use side::{Part, SideIndex};
+
+pub trait Scheduler {
+    /// Evaluates `work` over pieces that hold each stored series once, and merges their results. May stop once these
+    /// are [void](Work::is_void). Leaves nothing charged.
+    fn run(&mut self, work: &Work<'_>) -> Result<Results, Error>;
+}
+
+/// Tasks that are evaluated together.
+pub struct Work<'a> {
+    pub engine: &'a Engine,
+    pub division: &'a Division,
+    tasks: Vec<Task>,
+}
+
+#[derive(Clone)]
+struct Task {
+    root: NodeId,
+    /// Whether the links record a claim for every series (`duplicates`).
+    is_traced: bool,
+    /// Further matchers for the leaves.
+    narrowing: Vec<Matcher>,
+    arguments: BTreeMap<NodeId, Value>,
+    /// By their joins.
+    sides: BTreeMap<NodeId, Arc<SideIndex>>,
+    /// Set if only a part of the series is wanted, as the side of this join.
+    part: Option<(NodeId, Part)>,
+}

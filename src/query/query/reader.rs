@@ -1,0 +1,22 @@
+//! On whose behalf a job reads.
+//!
+//! *Invariants:* a job is started for a reader, and takes it along in its budget. The public methods of `Queries` that
+//! take none read without restriction, so `clippy.toml` forbids those that a handler could use.
+//!
+//! *Not here:* finding the reader of a request (`api::http::restriction`), applying its filter (`federated`).
+
+use std::sync::Arc;
+
+use crate::model::LabelFilter;
+
+#[derive(Debug, Clone)]
+pub struct Reader {
+    /// The dashboard or caller.
+    pub name: Option<Arc<str>>,
+    pub filter: Option<Arc<LabelFilter>>,
+}
+
+impl Reader {
+    /// Sees every series of a tenant.
+    pub const UNRESTRICTED: Self = Self { name: None, filter: None };
+}

@@ -1,0 +1,99 @@
+//! A leader's access to one replicated queue.
+//!
+//! *Not here:* the effect of a change (`head::outbox`).
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+
+use super::destination::Destination;
+use super::spill::Spills;
+use crate::alerting::replicated::client::Client;
+use crate::config::LiveConfig;
+use crate::config::sending::{DestinationConfig, Sent};
+use crate::env::LongLock;
+use crate::head::messages::update::Change;
+use crate::head::messages::{Queue, Span, Update};
+use crate::ingest::Shards;
+use crate::ingest::shard::ingester::Shard;
+use crate::ingest::shard::outbox::update_entry;
+use crate::meta::{self, protocol};
+use crate::model::NodeId;
+use crate::query::Queries;
+use crate::store::Bucket;
+
+/// What all sending tasks of a node share.
+pub struct Context {
+    pub me: NodeId,
+    pub cluster: String,
+    pub config: LiveConfig,
+    pub meta: meta::Client,
+    pub alerting: Client,
+    pub shards: Shards,
+    pub bucket: Bucket,
+    pub queries: Arc<Queries>,
+    pub destinations: ArcSwap<Vec<Arc<Destination>>>,
+}
+
+impl Context {
+    /// The key of a destination's position.
+    pub(super) fn key_of<'a>(&self, config: &'a DestinationConfig) -> &'a str {
+        if self.meta.views.current().protocol_level() >= protocol::POSITION_KEYS { &config.key } else { &config.name }
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct LedQueue {
+    pub context: Arc<Context>,
+    pub shard: Arc<Shard>,
+    pub tenant: String,
+}
+
+impl LedQueue {
+    pub(super) fn read<T>(&self, read: impl FnOnce(&Queue) -> T) -> T {
+        read(self.shard.state.lock_read().head.outbox.queue(&self.tenant).unwrap_or(&Queue::default()))
+    }
+
+    pub(super) fn spills(&self) -> Spills<'_> {
+        Spills::new(&self.context.bucket, &self.context.cluster, self.shard.group.id(), &self.tenant)
+    }
+
+    pub(super) fn entry(&self, change: Change) -> Bytes {
+        let section = &self.context.config.reloaded().config.scraping.remote_write;
+        let mut destinations = Vec::from_iter(section.of(&self.tenant).map(|to| self.context.key_of(to).to_owned()));
+        // Any other position may belong to an invalid entry, and must not expire. But edited entries find theirs first.
+        if !section.errors.is_empty() {
+            let known = self.read(|queue| Vec::from_iter(queue.positions.keys().cloned()));
+            if destinations.iter().all(|key| known.contains(key)) {
+                destinations = known;
+            }
+        }
+        update_entry(&Update {
+            tenant: self.tenant.clone(),
+            destinations,
+            is_mirrored: section.sent_of(&self.tenant) == Some(Sent::All),
+            change: Some(change),
+        })
+    }
+
+    pub(super) async fn commit(&self, change: Change) -> Result<(), String> {
+        self.shard.group.propose(self.entry(change)).await.map(drop).map_err(|e| e.to_string())
+    }
+
+    /// Drops parcels, and reports the loss for each destination that lacks them.
+    pub(super) async fn give_up(&self, span: Span, reason: &str) -> Result<(), String> {
+        let destinations = self.context.destinations.load_full();
+        let lost = |queue: &Queue, to: &Destination| -> u64 {
+            let unsent = queue
+                .unsent(self.context.key_of(&to.config))
+                .filter(|(number, _)| (span.first..span.end).contains(number));
+            unsent.map(|(_, parcel)| to.samples_in(parcel)).sum()
+        };
+        let own = destinations.iter().filter(|to| to.config.tenant == self.tenant);
+        let losses = self.read(|queue| Vec::from_iter(own.map(|to| (to, lost(queue, to)))));
+        self.commit(Change::Dropped(span)).await?;
+        losses.into_iter().for_each(|(to, samples)| to.record_loss(samples, reason));
+        Ok(())
+    }
+}

@@ -1,0 +1,110 @@
+//! What the writer returns: the files of a block, with their statistics for the catalog.
+//!
+//! *Invariants:* the stored name has the hash of all files, in the order of their kinds.
+//!
+//! *Not here:* paths and uploads (`store`).
+
+use std::io;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::spool::Spool;
+use crate::block::{FileKind, StoredKind, Version};
+use crate::model::BlockName;
+
+/// The bytes that are read at a time to hash a file.
+const HASH_PART_BYTES: usize = 256 << 10;
+
+/// Smallest and largest values in a file, for the catalog.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct FileBounds {
+    /// First timestamp, in milliseconds.
+    pub min_ts: i64,
+    /// Last timestamp, in milliseconds.
+    pub max_ts: i64,
+    /// Smallest and largest metric name, if this kind of file has the column.
+    pub metric: Option<(String, String)>,
+    /// Smallest and largest series hash, compared as signed numbers. Set only for the series file.
+    pub series_hash: Option<(i64, i64)>,
+    /// Number of floats, histograms or hourly summaries in the file; 0 in other kinds of file.
+    pub samples: u64,
+}
+
+/// One file of a block.
+#[derive(Debug, Clone)]
+pub struct EncodedFile {
+    pub kind: FileKind,
+    /// The Parquet file.
+    pub bytes: Bytes,
+    pub rows: u64,
+    pub stats: FileBounds,
+}
+
+/// A finished block of version 1, in memory. It has no file for a [`FileKind`] without rows.
+#[derive(Debug, Clone)]
+pub struct EncodedBlock {
+    pub name: BlockName,
+    /// The files, in the order of [`FileKind::ALL`].
+    pub files: Vec<EncodedFile>,
+    /// First timestamp, in milliseconds.
+    pub min_ts: i64,
+    /// Last timestamp, in milliseconds.
+    pub max_ts: i64,
+    pub series: u64,
+    /// Number of samples, floats and histograms. Each hour of a rollup counts as one.
+    pub samples: u64,
+}
+
+impl EncodedBlock {
+    /// Returns the block's name in the bucket, which includes a hash of its content.
+    pub fn stored_name(&self) -> BlockName {
+        let mut hash = Xxh3::new();
+        self.files.iter().for_each(|file| hash.update(&file.bytes));
+        self.name.stored(hash.digest())
+    }
+}
+
+/// Like [`EncodedFile`], but of any version, and possibly on disk.
+pub struct FinishedFile {
+    pub kind: StoredKind,
+    pub content: Spool,
+    pub rows: u64,
+    pub stats: FileBounds,
+}
+
+/// Like [`EncodedBlock`], but of any version, and possibly on disk.
+pub struct FinishedBlock {
+    pub stored_name: BlockName,
+    pub files: Vec<FinishedFile>,
+    pub min_ts: i64,
+    pub max_ts: i64,
+    pub series: u64,
+    pub samples: u64,
+}
+
+impl FinishedBlock {
+    pub(in crate::block) fn new(name: &BlockName, version: Version, mut files: Vec<FinishedFile>) -> io::Result<Self> {
+        files.sort_by_key(|file| file.kind);
+        let mut hash = Xxh3::new();
+        for part in files.iter().flat_map(|file| file.content.parts(HASH_PART_BYTES)) {
+            hash.update(&part?);
+        }
+        // The series file comes first.
+        let (min_ts, max_ts, series) =
+            files.first().map_or((0, 0, 0), |file| (file.stats.min_ts, file.stats.max_ts, file.rows));
+        let samples = files.iter().map(|file| file.stats.samples).sum();
+        Ok(Self { stored_name: version.stored_name(name, hash.digest()), files, min_ts, max_ts, series, samples })
+    }
+
+    /// Converts a block of version 1.
+    pub(in crate::block) fn into_encoded(self, name: BlockName) -> io::Result<EncodedBlock> {
+        let Self { files, min_ts, max_ts, series, samples, .. } = self;
+        let encoded = |file: FinishedFile| -> io::Result<EncodedFile> {
+            let StoredKind::Data(kind) = file.kind else { unreachable!("BUG: a block of version 1 has postings") };
+            Ok(EncodedFile { kind, bytes: file.content.into_bytes()?, rows: file.rows, stats: file.stats })
+        };
+        let files = files.into_iter().map(encoded).collect::<io::Result<_>>()?;
+        Ok(EncodedBlock { name, files, min_ts, max_ts, series, samples })
+    }
+}

@@ -1,0 +1,403 @@
+//! Encodes series, given in block order, into the files of a block.
+//!
+//! *Terms:*
+//! - *slice*: an aligned time span of [`WriterOptions::slice_ms`].
+//! - *row group*: a range of series within one slice.
+//!
+//! *Flow:*
+//! 1. [`BlockWriter::push`] splits a series into slices, interns their timelines and buffers the rows.
+//! 2. Once enough series are buffered, the writer emits one row group per slice.
+//! 3. [`BlockWriter::finish`] adds the series, postings and timelines files.
+//!
+//! *Invariants:* equal input, options and budget give equal bytes. The writer buffers at most one row group of samples
+//! and one of histograms per slice. Timelines and encoded files go to spools. Only footers and compressed labels grow
+//! with the block, until it is full.
+//!
+//! *Not here:* file names and paths (`store`), sorting series (`ingest`).
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use parquet::data_type::ByteArray;
+use parquet::errors::{ParquetError, Result as EncodeResult};
+
+use super::encoding::{ArrowFile, File};
+use super::finished::{EncodedBlock, FinishedBlock, FinishedFile};
+use super::index_encoder::IndexEncoder;
+use super::options::{WriterLimits, WriterOptions};
+use super::postings_writer;
+use super::sink::{FileFactory, FileInProgress};
+use super::spool::Scratch;
+use crate::block::histograms::HistogramRows;
+use crate::block::hours::{self, HourRows};
+use crate::block::order::Key;
+use crate::block::samples::SampleRows;
+use crate::block::schema::{FileKind, HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS, file_schema};
+use crate::block::series::SeriesFileRow;
+use crate::block::timelines::Timelines;
+use crate::block::{Error, Result, StoredKind, Version, exemplars, slices};
+use crate::model::hours::Summary;
+use crate::model::labels::series_hash;
+use crate::model::time::DAY_MS;
+use crate::model::{Columns, Exemplar, Histogram, Labels};
+
+/// A row group ends early once it holds this many values (samples plus histogram buckets), because readers decode an
+/// entire column of it at once.
+const MAX_GROUP_VALUES: usize = 1 << 25;
+
+/// Roughly what stays in memory until the block ends: the metadata of a row group and of a page, and packed labels.
+const RETAINED_GROUP_BYTES: usize = 8 << 10;
+const RETAINED_PAGE_BYTES: usize = 32;
+const RETAINED_SERIES_BYTES: usize = 16;
+
+/// The start of a slice, and the number of the row among those of its series in that slice.
+type RowKey = (i64, usize);
+
+/// One series to be written.
+#[derive(Debug, Clone, Copy)]
+pub struct SeriesInput<'a> {
+    /// Label sets must be unique and pushed in the order of [`order::compare`](crate::block::order::compare).
+    pub labels: &'a Labels,
+    /// [`series_hash`] of tenant and labels.
+    pub hash: u64,
+    /// Timestamps must be strictly ascending.
+    pub samples: &'a Columns,
+    pub exemplars: &'a [Exemplar],
+}
+
+/// Writes one block.
+pub struct BlockWriter {
+    options: WriterOptions,
+    limits: WriterLimits,
+    files: FileFactory,
+    name: ByteArray,
+    series: IndexEncoder,
+    buffered: BufferedRows,
+    timelines: Timelines,
+    /// Only for rollups: the first timestamp, last timestamp and sample count of each hour, shared between series.
+    hour_timelines: Timelines,
+    samples: Option<FileInProgress<File>>,
+    histograms: Option<FileInProgress<ArrowFile>>,
+    hours: Option<FileInProgress<File>>,
+    exemplar_rows: Vec<(u32, Exemplar)>,
+    exemplars: Option<FileInProgress<ArrowFile>>,
+    /// An estimate of the memory that only the end of the block frees.
+    retained_bytes: usize,
+    /// Metric name of the last series, shared by the rows of that metric.
+    metric: ByteArray,
+    /// Scratch buffer for the floats of a series that also has histograms.
+    floats: Columns,
+}
+
+/// The row groups of a range of series.
+#[derive(Default)]
+struct BufferedRows {
+    /// The hash of each series.
+    hashes: Vec<u64>,
+    samples: BTreeMap<RowKey, SampleRows>,
+    histograms: BTreeMap<RowKey, HistogramRows>,
+    hours: HourRows,
+    /// At least the number of values in the largest row group.
+    values: usize,
+    /// The memory of `histograms` and `hours`.
+    other_bytes: usize,
+}
+
+impl BlockWriter {
+    /// Begins a block of version 1, in memory.
+    pub fn new(options: WriterOptions) -> Result<Self> {
+        Self::with_version(options, Version::V1, Scratch::default())
+    }
+
+    #[doc(hidden)]
+    pub fn with_version(options: WriterOptions, version: Version, scratch: Scratch) -> Result<Self> {
+        let limits = WriterLimits::new(version, scratch.budget());
+        Self::with_limits(options, FileFactory { version, scratch }, limits)
+    }
+
+    pub(in crate::block) fn with_limits(
+        options: WriterOptions,
+        files: FileFactory,
+        limits: WriterLimits,
+    ) -> Result<Self> {
+        options.check().map_err(|message| Error::Input { block: options.block.to_string(), reason: message })?;
+        Ok(Self {
+            name: ByteArray::from(&*options.block.0),
+            options,
+            limits,
+            series: IndexEncoder::default(),
+            buffered: BufferedRows::default(),
+            timelines: Timelines::new(files.scratch.spool(), limits),
+            hour_timelines: Timelines::new(files.scratch.spool(), limits),
+            files,
+            samples: None,
+            histograms: None,
+            hours: None,
+            exemplar_rows: Vec::new(),
+            exemplars: None,
+            retained_bytes: 0,
+            metric: ByteArray::from(""),
+            floats: Columns::default(),
+        })
+    }
+
+    /// Adds the next series in block order. A series without samples and exemplars is left out.
+    pub fn push(&mut self, input: SeriesInput<'_>) -> Result<()> {
+        self.push_with_hours(input, &[])
+    }
+
+    /// Adds the next series of a rollup, with its hours in time order.
+    pub fn push_with_hours(&mut self, input: SeriesInput<'_>, hours: &[Summary]) -> Result<()> {
+        if input.samples.is_empty() && input.exemplars.is_empty() && hours.is_empty() {
+            return Ok(());
+        }
+        self.check(&input)?;
+        self.try_push(input, hours).map_err(|source| self.encode_error(source))
+    }
+
+    /// Whether further series should go to another block, to keep within the memory and the disk space of one.
+    #[doc(hidden)]
+    pub fn is_full(&self) -> bool {
+        let by_column = [&self.samples, &self.hours].into_iter().flatten().map(|output| output.file.bytes_written());
+        let by_batch =
+            [&self.histograms, &self.exemplars].into_iter().flatten().map(|output| output.file.bytes_written());
+        let timelines = self.timelines.spooled_bytes() + self.hour_timelines.spooled_bytes();
+        self.retained_bytes >= self.limits.retained_bytes
+            || by_column.chain(by_batch).sum::<usize>() as u64 + timelines >= self.limits.spooled_bytes
+    }
+
+    fn try_push(&mut self, input: SeriesInput<'_>, hours: &[Summary]) -> EncodeResult<()> {
+        let id = self.series.len() as u32;
+        if self.series.last().is_none_or(|last| last.metric() != input.labels.metric()) {
+            self.metric = ByteArray::from(input.labels.metric());
+        }
+        let ends = [input.samples.timestamps.first(), input.samples.timestamps.last()];
+        let times = ends.into_iter().flatten().copied().chain(input.exemplars.iter().map(|e| e.t));
+        let times = times.chain(hours.iter().flat_map(|hour| [hour.first_t, hour.last_t]));
+        let (min_ts, max_ts) = times.fold((i64::MAX, i64::MIN), |(lo, hi), t| (lo.min(t), hi.max(t)));
+        self.series.push(SeriesFileRow { labels: input.labels.clone(), hash: input.hash, min_ts, max_ts })?;
+        self.buffered.hashes.push(input.hash);
+        for exemplar in input.exemplars {
+            self.exemplar_rows.push((id, exemplar.clone()));
+            if self.exemplar_rows.len() >= self.limits.group_exemplars {
+                self.flush_exemplars()?;
+            }
+        }
+        let longest_row = match input.samples.histograms.is_empty() {
+            true => self.push_floats(id, input.samples)?,
+            false => self.push_mixed(id, input.samples)?,
+        };
+        let buffered = &mut self.buffered;
+        if !hours.is_empty() {
+            buffered.hours.push(id, hours, self.hour_timelines.intern(&hours::timeline_of(hours))?, &self.metric);
+            buffered.other_bytes += hours.len() * HOUR_COLUMNS.len() * size_of::<f64>();
+        }
+        let buckets = input.samples.histograms.iter().map(|(_, h)| h.positive.len() + h.negative.len());
+        buffered.values += match self.files.version {
+            Version::V1 => input.samples.len() + hours.len() + buckets.sum::<usize>(),
+            Version::V2 => longest_row.max(hours.len()),
+        };
+        let bytes = buffered.other_bytes + buffered.samples.values().map(SampleRows::buffered_bytes).sum::<usize>();
+        if buffered.hashes.len() >= self.options.row_group_rows
+            || buffered.values >= MAX_GROUP_VALUES
+            || bytes >= self.limits.buffered_bytes
+        {
+            self.flush_row_groups()?;
+        }
+        Ok(())
+    }
+
+    fn check(&self, input: &SeriesInput<'_>) -> Result<()> {
+        let invalid = |message: String| Err(Error::Input { block: self.options.block.to_string(), reason: message });
+        if let Some(last) = self.series.last()
+            && Key::new(last) >= Key::new(input.labels)
+        {
+            return invalid(format!("series {} does not come after {last}", input.labels));
+        }
+        if let Some(tenant) = &self.options.tenant
+            && series_hash(tenant.as_str(), input.labels.canonical()) != input.hash
+        {
+            return invalid(format!("hash of series {} does not match tenant {tenant}", input.labels));
+        }
+        let samples = input.samples;
+        if !samples.timestamps.is_sorted_by(|a, b| a < b) {
+            return invalid(format!("timestamps of series {} are not strictly ascending", input.labels));
+        }
+        let is_consistent = samples.values.len() == samples.len()
+            && (samples.starts.is_empty() || samples.starts.len() == samples.len())
+            && samples.histograms.is_sorted_by(|a, b| a.0 < b.0)
+            && samples.histograms.last().is_none_or(|(i, _)| (*i as usize) < samples.len());
+        if !is_consistent || self.series.len() >= i32::MAX as usize {
+            return invalid(format!("columns of series {} differ in length", input.labels));
+        }
+        Ok(())
+    }
+
+    /// Returns the number of values in the longest row.
+    fn push_floats(&mut self, id: u32, samples: &Columns) -> EncodeResult<usize> {
+        let mut longest = 0;
+        for (key, range) in split_rows(&samples.timestamps, self.options.slice_ms, self.limits.row_floats) {
+            let timestamps = &samples.timestamps[range.clone()];
+            let starts = samples.starts.get(range.clone()).unwrap_or_default();
+            let timeline = self.timelines.intern(timestamps)?;
+            let rows = self.buffered.samples.entry(key).or_default();
+            rows.push(id, timestamps, timeline, &self.metric, &samples.values[range], starts);
+            longest = timestamps.len().max(longest);
+        }
+        Ok(longest)
+    }
+
+    /// Adds a series that has histograms and possibly floats, which go to separate files. Returns at least the number
+    /// of values in the longest row.
+    fn push_mixed(&mut self, id: u32, samples: &Columns) -> EncodeResult<usize> {
+        let mut floats = std::mem::take(&mut self.floats);
+        floats.clear();
+        let (mut timestamps, mut starts) = (Vec::new(), Vec::new());
+        let mut histograms = samples.histograms.iter().peekable();
+        for (i, t) in samples.timestamps.iter().enumerate() {
+            if histograms.peek().is_some_and(|(at, _)| *at as usize == i) {
+                histograms.next();
+                timestamps.push(*t);
+                starts.push(samples.start(i));
+            } else {
+                floats.push_float(*t, samples.values[i]);
+                floats.set_last_start(samples.start(i));
+            }
+        }
+        let mut longest = self.push_floats(id, &floats)?;
+        self.floats = floats;
+        let widths = || samples.histograms.iter().map(|(_, h)| values_in(h));
+        let widest = widths().max().unwrap_or(1);
+        self.buffered.other_bytes += widths().map(|n| size_of::<Histogram>() + n * size_of::<f64>()).sum::<usize>();
+        let max_len = (self.limits.row_histogram_values / widest).clamp(1, self.limits.row_floats);
+        // A row of histograms is decoded whole, so a graph of some hours must not find four weeks in it.
+        let slice_ms =
+            if self.files.version >= Version::V2 { self.options.slice_ms.min(DAY_MS) } else { self.options.slice_ms };
+        for (key, range) in split_rows(&timestamps, slice_ms, max_len) {
+            longest = longest.max(range.len() * widest);
+            let timeline = self.timelines.intern(&timestamps[range.clone()])?;
+            let rows = self.buffered.histograms.entry(key).or_default();
+            rows.rows.push(id, &timestamps[range.clone()], timeline, &self.metric);
+            let histograms = samples.histograms[range.clone()].iter().map(|(_, h)| Arc::clone(h));
+            rows.push(histograms, &starts[range]);
+        }
+        Ok(longest)
+    }
+
+    /// Writes the buffered rows: one row group per slice, in time order.
+    fn flush_row_groups(&mut self) -> EncodeResult<()> {
+        let BufferedRows { hashes, samples, histograms, mut hours, .. } = std::mem::take(&mut self.buffered);
+        let (level, page_rows) = (self.options.level, self.options.page_rows);
+        self.retained_bytes += hashes.len() * RETAINED_SERIES_BYTES;
+        let (first_id, is_striped) = (self.series.len() - hashes.len(), self.files.version >= Version::V2);
+        let hash_of = |id: u32| hashes[id as usize - first_id];
+        for mut rows in samples.into_values() {
+            if is_striped {
+                rows.stripe(hash_of);
+            }
+            let output = self.files.get_or_create(&mut self.samples, FileKind::Samples, level)?;
+            rows.write(&mut output.file, &self.name, page_rows)?;
+            output.record_rows(&rows.rows)?;
+            self.retained_bytes += RETAINED_GROUP_BYTES + rows.rows.len() / page_rows * RETAINED_PAGE_BYTES;
+        }
+        for rows in histograms.into_values() {
+            let output = self.files.get_or_create(&mut self.histograms, FileKind::Histograms, level)?;
+            rows.write(&mut output.file, &self.options.block.0)?;
+            output.record_rows(&rows.rows)?;
+            // Twice as many columns, each with a page for every four rows.
+            self.retained_bytes += 2 * RETAINED_GROUP_BYTES + 4 * rows.rows.len() * RETAINED_PAGE_BYTES;
+        }
+        if hours.rows.len() > 0 {
+            if is_striped {
+                hours.stripe(hash_of);
+            }
+            let output = self.files.get_or_create(&mut self.hours, FileKind::Hours, level)?;
+            hours.write(&mut output.file, &self.name)?;
+            output.record_rows(&hours.rows)?;
+            let pages = hours.rows.len() * HOUR_COLUMNS.len() / hours::PAGE_ROWS;
+            self.retained_bytes += 2 * RETAINED_GROUP_BYTES + pages * RETAINED_PAGE_BYTES;
+        }
+        Ok(())
+    }
+
+    fn flush_exemplars(&mut self) -> EncodeResult<()> {
+        let rows = std::mem::take(&mut self.exemplar_rows);
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let output = self.files.get_or_create(&mut self.exemplars, FileKind::Exemplars, self.options.level)?;
+        output.rows += rows.len() as u64;
+        output.stats.min_ts = rows.iter().map(|(_, e)| e.t).fold(output.stats.min_ts, i64::min);
+        output.stats.max_ts = rows.iter().map(|(_, e)| e.t).fold(output.stats.max_ts, i64::max);
+        self.retained_bytes += RETAINED_GROUP_BYTES / 2;
+        exemplars::write(&mut output.file, &self.options.block.0, &rows)
+    }
+
+    fn encode_error(&self, source: ParquetError) -> Error {
+        Error::Encode { block: self.options.block.to_string(), source }
+    }
+
+    /// Writes the remaining rows and returns the encoded files.
+    pub fn finish(mut self) -> Result<EncodedBlock> {
+        assert!(self.files.version == Version::V1, "BUG: a block of a later version ends with `close`");
+        let block = self.try_close().map_err(|source| self.encode_error(source))?;
+        block.into_encoded(self.options.block.clone()).map_err(|e| self.encode_error(e.into()))
+    }
+
+    /// Like [`BlockWriter::finish`], for a block of any version. The files stay in their spools.
+    #[doc(hidden)]
+    pub fn close(mut self) -> Result<FinishedBlock> {
+        self.try_close().map_err(|source| self.encode_error(source))
+    }
+
+    fn try_close(&mut self) -> EncodeResult<FinishedBlock> {
+        self.flush_row_groups()?;
+        self.flush_exemplars()?;
+        let by_column = [self.samples.take(), self.hours.take()].into_iter().flatten().map(FileInProgress::close);
+        let by_batch = [self.histograms.take(), self.exemplars.take()].into_iter().flatten().map(FileInProgress::close);
+        let mut files = by_column.chain(by_batch).collect::<EncodeResult<Vec<FinishedFile>>>()?;
+        let (options, bounds, is_indexed) = (&self.options, self.series.bounds(), self.files.version >= Version::V2);
+        let span = (bounds.min_ts, bounds.max_ts);
+        for (timelines, kind, columns, span) in [
+            (&self.timelines, FileKind::Timelines, 1, self.timelines.bounds),
+            (&self.hour_timelines, FileKind::HourTimelines, HOUR_TIMELINE_COLUMNS.len(), span),
+        ] {
+            if timelines.len() > 0 {
+                let mut output = self.files.create::<File>(kind.into(), &file_schema(kind, &[]), options.level)?;
+                timelines.write(&mut output.file, columns, &self.name)?;
+                output.rows = timelines.len() as u64;
+                (output.stats.min_ts, output.stats.max_ts) = span;
+                files.push(output.close()?);
+            }
+        }
+        if self.series.len() > 0 {
+            let schema = self.series.series_schema(options);
+            let mut output = self.files.create::<ArrowFile>(FileKind::Series.into(), &schema, options.series_level)?;
+            self.series.write_series(&mut output.file, options, is_indexed)?;
+            (output.rows, output.stats) = (self.series.len() as u64, bounds);
+            files.push(output.close()?);
+        }
+        if is_indexed && self.series.needs_postings() {
+            let schema = postings_writer::schema();
+            let mut output = self.files.create::<ArrowFile>(StoredKind::Postings, &schema, options.series_level)?;
+            output.rows = self.series.write_postings(&mut output.file, &options.block.0)?;
+            (output.stats.min_ts, output.stats.max_ts) = span;
+            files.push(output.close()?);
+        }
+        Ok(FinishedBlock::new(&options.block, self.files.version, files)?)
+    }
+}
+
+/// Splits ascending timestamps into rows: one per slice, or several if it has more than `max_len`.
+fn split_rows(timestamps: &[i64], slice_ms: i64, max_len: usize) -> impl Iterator<Item = (RowKey, Range<usize>)> + '_ {
+    slices::split(timestamps, slice_ms).flat_map(move |(slice, Range { start, end })| {
+        let starts = (start..end).step_by(max_len).enumerate();
+        starts.map(move |(row, start)| ((slice, row), start..end.min(start.saturating_add(max_len))))
+    })
+}
+
+/// The number of elements in a histogram's lists, plus one.
+fn values_in(h: &Histogram) -> usize {
+    1 + h.positive.len() + h.negative.len() + h.positive_spans.len() + h.negative_spans.len() + h.custom_values.len()
+}

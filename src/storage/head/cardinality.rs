@@ -1,0 +1,95 @@
+//! Cardinality statistics, for finding the labels that cause the most series.
+
+use std::collections::HashSet;
+
+use roaring::RoaringBitmap;
+
+use super::matching::infallible;
+use super::reader::{HeadReader, ITEMS_PER_SLICE, VALUE_WORK};
+use super::reduced::LabelPairs;
+use crate::model::Matcher;
+
+impl HeadReader<'_> {
+    /// Returns every label pair of the matching series with its series count. `admit` receives the bytes by which the
+    /// result grows, and can abort with an error.
+    pub fn label_pairs<E>(
+        &mut self,
+        matchers: &[Matcher],
+        mut admit: impl FnMut(usize) -> Result<(), E>,
+    ) -> Result<LabelPairs, E> {
+        if let pairs @ LabelPairs { series: 1.., .. } = &self.head().reduced.pairs {
+            return admit(pairs.bytes()).map(|()| pairs.clone());
+        }
+        let selected = (!matchers.is_empty()).then(|| self.matching(matchers));
+        self.count_pairs(selected, admit)
+    }
+
+    /// Like [`HeadReader::label_pairs`], for the series whose hashes are not in `seen`. Adds them to it.
+    #[doc(hidden)]
+    pub fn unseen_label_pairs<E>(
+        &mut self,
+        matchers: &[Matcher],
+        seen: &mut HashSet<u64>,
+        admit: impl FnMut(usize) -> Result<(), E>,
+    ) -> Result<LabelPairs, E> {
+        let (matching, mut unseen) = (self.matching(matchers), RoaringBitmap::new());
+        infallible(self.for_each_series(&matching, |_, _, series| {
+            if seen.insert(series.hash) {
+                unseen.insert(series.id);
+            }
+            Ok(VALUE_WORK)
+        }));
+        self.count_pairs(Some(unseen), admit)
+    }
+
+    /// `None` selects all series.
+    fn count_pairs<E>(
+        &mut self,
+        selected: Option<RoaringBitmap>,
+        mut admit: impl FnMut(usize) -> Result<(), E>,
+    ) -> Result<LabelPairs, E> {
+        let mut admitted_bytes = 0;
+        // The scan runs in slices, between which writers can take the lock. It resumes at value number `next` of the
+        // last name in `out.names`.
+        let (_, mut pairs) = self.scan_index(<(usize, LabelPairs)>::default, |tenant, (next, out)| {
+            for _ in 0..ITEMS_PER_SLICE {
+                let name = out.names.len().checked_sub(1).map(|at| &tenant.index.names_from(at, 1)[0]);
+                let Some(pair) = name.and_then(|name| name.pairs.get(*next)).map(|id| tenant.index.pair(*id)) else {
+                    let [name] = tenant.index.names_from(out.names.len(), 1) else { return Ok(false) };
+                    out.names.push(name.text.clone());
+                    *next = 0;
+                    continue;
+                };
+                *next += 1;
+                let series = selected.as_ref().map_or_else(|| pair.postings.len(), |ids| pair.postings.count_in(ids));
+                if series > 0 {
+                    out.push(&pair.value, series);
+                }
+            }
+            let bytes = out.bytes();
+            admit(bytes.saturating_sub(admitted_bytes))?;
+            admitted_bytes = admitted_bytes.max(bytes);
+            Ok(true)
+        })?;
+        pairs.series = selected.map_or_else(|| self.series(), |ids| ids.len());
+        Ok(pairs)
+    }
+
+    /// Number of the tenant's series.
+    fn series(&self) -> u64 {
+        self.current().map_or(0, |(_, tenant)| tenant.index.all.len())
+    }
+
+    /// Number of the tenant's chunks, including open ones. O(series).
+    pub fn chunks(&mut self) -> u64 {
+        let Some((_, tenant)) = self.current() else { return 0 };
+        // A head that another node sent for a query may lack chunks; `omitted_chunks` is their number.
+        let (all, mut chunks) = (tenant.index.all.clone(), tenant.omitted_chunks);
+        infallible(self.for_each_series(&all, |_, _, series| {
+            chunks = chunks.saturating_add(series.chunks());
+            // Report the cost of this series, from which the reader decides when to let writers take the lock.
+            Ok(VALUE_WORK)
+        }));
+        chunks
+    }
+}

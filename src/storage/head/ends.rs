@@ -1,0 +1,103 @@
+//! The last timestamp of each series in a flush, in eight bytes a series.
+//!
+//! *Invariants:* a series never ends too early. A collision of hashes, a rounded time or a later delete only make it
+//! seem longer. The ends are a local cache: snapshots do not include them.
+//!
+//! *Not here:* reading the ends from a block, and what they save (`query::lookups::series_ends`).
+
+use std::sync::Arc;
+
+use super::core::Head;
+use crate::model::TimeRange;
+use crate::model::time::WINDOW_MS;
+
+/// Enough for the milliseconds of a window. The other bits of a key are the low bits of the series' hash.
+const TIME_BITS: u32 = 24;
+const MAX_TIME: u64 = (1 << TIME_BITS) - 1;
+/// A head of three hours has two windows, which may be flushed together.
+const REMEMBERED_FLUSHES: usize = 2;
+
+#[derive(Debug)]
+pub struct SeriesEnds {
+    range: TimeRange,
+    /// Sorted.
+    keys: Vec<u64>,
+}
+
+impl SeriesEnds {
+    /// `series` has the hash and the last timestamp of each.
+    pub fn new(range: TimeRange, series: Vec<(u64, i64)>) -> Self {
+        let mut ends = Self { range, keys: Vec::new() };
+        ends.keys = series.iter().map(|(hash, end)| ends.key(*hash, *end)).collect();
+        ends.keys.sort_unstable();
+        ends
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.keys.capacity() * size_of::<u64>()
+    }
+
+    fn key(&self, hash: u64, t: i64) -> u64 {
+        let TimeRange { start, end } = self.range;
+        let shift = (u64::BITS - end.abs_diff(start).leading_zeros()).saturating_sub(TIME_BITS);
+        hash << TIME_BITS | t.min(end).max(start).abs_diff(start) >> shift
+    }
+
+    /// Whether the series may have a sample at or after `t`.
+    pub fn reaches(&self, hash: u64, t: i64) -> bool {
+        let (key, len) = (self.key(hash, t), self.keys.len());
+        // Hashes are spread evenly, so two guesses come within a few cache lines.
+        let share = |key: u64| ((u128::from(key) * len as u128) >> 64) as usize;
+        let Some(guessed) = self.keys.get(share(key)) else { return false };
+        let guess = (2 * share(key)).saturating_sub(share(*guessed)).min(len - 1);
+        let near = &self.keys[guess.saturating_sub(48)..len.min(guess + 48)];
+        let keys = if near[0] < key && key <= near[near.len() - 1] { near } else { &self.keys };
+        keys.get(keys.partition_point(|other| *other < key)).is_some_and(|next| *next <= key | MAX_TIME)
+    }
+}
+
+impl Head {
+    /// Remembers the ends of a generation that has just been closed for the flush `sequence`. O(series).
+    #[doc(hidden)]
+    pub fn remember_ends(&mut self, sequence: u64, window_start: i64, generation: u32) {
+        let range = TimeRange::new(window_start, window_start.saturating_add(WINDOW_MS - 1));
+        let series = self.slab.iter_mut().filter_map(|(_, series)| {
+            let chunks = series.sealed.iter().filter(|sealed| sealed.overlaps(range, generation));
+            Some((series.hash, chunks.map(|sealed| sealed.chunk.last_t()).max()?))
+        });
+        self.flush_ends.truncate(REMEMBERED_FLUSHES - 1);
+        self.flush_ends.insert(0, (sequence, Arc::new(SeriesEnds::new(range, series.collect()))));
+    }
+
+    /// The ends of the series of all tenants in a recent flush.
+    #[doc(hidden)]
+    pub fn ends_of(&self, sequence: u64, window_start: i64) -> Option<Arc<SeriesEnds>> {
+        let found = self.flush_ends.iter().find(|(of, ends)| (*of, ends.range.start) == (sequence, window_start));
+        found.map(|(_, ends)| Arc::clone(ends))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::env::{Rng, SeededRng};
+    use crate::model::time::DAY_MS;
+
+    #[test]
+    fn a_series_reaches_its_last_sample_and_hardly_further() {
+        let rng = SeededRng::new(1);
+        for (count, length, precision) in [(1, WINDOW_MS, 1), (20_000, WINDOW_MS, 1), (500, 28 * DAY_MS, 256)] {
+            let range = TimeRange::new(-7, length + precision);
+            assert!(!SeriesEnds::new(range, Vec::new()).reaches(1, 0));
+            // Half of the hashes are crowded, so that guesses miss.
+            let series =
+                (0..count).map(|n| ([n, rng.next_u64()][n as usize % 2], (rng.next_u64() >> 1) as i64 % length));
+            let series = Vec::from_iter(series);
+            let ends = SeriesEnds::new(range, series.clone());
+            for (hash, end) in series {
+                assert_eq!([i64::MIN, end, end + precision].map(|t| ends.reaches(hash, t)), [true, true, false]);
+                assert!(!ends.reaches(hash ^ 1, 0));
+            }
+        }
+    }
+}

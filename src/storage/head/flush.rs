@@ -1,0 +1,240 @@
+//! The head's side of a flush: closing a window, exporting its samples and dropping them.
+//!
+//! *Terms:* a *generation* is the samples that a window receives between opening and closing.
+//!
+//! *Invariants:* only a delete changes the samples of a closed generation. Dropping a generation does not affect chunks
+//! that readers hold. A flush *retires* (removes from the head) every series that has nothing left to flush.
+//!
+//! *Not here:* blocks (`block`), the order of these steps in the log (`ingest::shard::machine`).
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use roaring::RoaringBitmap;
+use smallvec::SmallVec;
+
+use super::core::Head;
+use super::exemplars::{ExemplarEntry, SeriesExemplars};
+use super::reader::{HeadReader, SERIES_WORK, SharedHead};
+use super::series::MemSeries;
+use super::window::window_of;
+use crate::chunk::{Chunk, ChunkCursor, Error};
+use crate::model::{Columns, Labels, TenantId, TimeRange};
+
+/// The contents of one generation of a window. Owns its memory, so it can be read outside the lock.
+#[derive(Debug, Clone)]
+pub struct WindowSnapshot {
+    /// First timestamp of the window.
+    pub start: i64,
+    pub generation: u32,
+    /// Only tenants with data in this generation.
+    pub tenants: Vec<TenantWindow>,
+}
+
+/// One tenant's data in a [`WindowSnapshot`].
+#[derive(Debug, Clone)]
+pub struct TenantWindow {
+    pub tenant: TenantId,
+    /// Series with samples, in id order.
+    pub series: Vec<WindowSeries>,
+    /// Grouped by series, in id order. Includes exemplars of other windows that no other flush would write.
+    pub exemplars: Vec<SeriesExemplars>,
+}
+
+/// One series' samples of one generation.
+#[derive(Debug, Clone)]
+pub struct WindowSeries {
+    pub labels: Labels,
+    /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
+    pub hash: u64,
+    pub(super) chunks: SmallVec<[Chunk; 2]>,
+}
+
+impl WindowSeries {
+    /// Clears `out` and fills it with all samples, merged and ascending.
+    pub fn decode(&self, out: &mut Columns) -> Result<(), Error> {
+        out.clear();
+        ChunkCursor::new(self.chunks.iter().cloned(), TimeRange::all()).read_into(out)
+    }
+
+    pub fn samples(&self) -> usize {
+        self.chunks.iter().map(Chunk::len).sum()
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.chunks.iter().map(Chunk::heap_bytes).sum()
+    }
+}
+
+impl MemSeries {
+    /// Returns the chunks of one generation, encoding open and out-of-order samples. O(chunks).
+    fn chunks_of(&self, window: i32, generation: u32) -> SmallVec<[Chunk; 2]> {
+        let mut out = SmallVec::new();
+        let in_window = |c: &Chunk| window_of(c.first_t()) == Some(window);
+        out.extend(
+            self.sealed.iter().filter(|c| c.generation == generation && in_window(&c.chunk)).map(|c| c.chunk.clone()),
+        );
+        if self.window == window && self.generation == generation {
+            out.extend(self.open_chunk());
+        }
+        // `ooo` holds the series' buffers of out-of-order samples.
+        for buffer in self.extra.iter().flat_map(|e| &e.ooo) {
+            if buffer.window == window && buffer.generation == generation {
+                out.extend(buffer.pack());
+            }
+        }
+        out
+    }
+
+    /// Seals the open chunk and the out-of-order buffer of one generation.
+    fn seal_generation(&mut self, window: i32, generation: u32) {
+        if self.is_open() && self.window == window && self.generation == generation {
+            self.seal();
+        }
+        if let Some(extra) = &mut self.extra {
+            let in_generation = |b: &super::ooo::OooBuffer| b.window == window && b.generation == generation;
+            if let Some(at) = extra.ooo.iter().position(in_generation) {
+                let buffer = extra.ooo.swap_remove(at);
+                for chunk in buffer.pack() {
+                    self.push_sealed(chunk, generation);
+                }
+                self.drop_unused_extra();
+            }
+        }
+    }
+
+    /// Calls `visit` with the window, generation and sample count of each chunk and buffer. For consistency checks.
+    pub(super) fn count_samples(&self, mut visit: impl FnMut(i32, u32, u64)) {
+        for c in &self.sealed {
+            visit(window_of(c.chunk.first_t()).unwrap_or(i32::MIN), c.generation, c.chunk.len() as u64);
+        }
+        if let Some(chunk) = self.open_chunk() {
+            visit(self.window, self.generation, chunk.len() as u64);
+        }
+        for buffer in self.extra.iter().flat_map(|e| &e.ooo) {
+            visit(buffer.window, buffer.generation, buffer.pack().iter().map(|c| c.len() as u64).sum());
+        }
+    }
+}
+
+impl Head {
+    /// Closes the open generation of the window at `window_start` and returns its number, or `None` if none is open.
+    /// Later samples for the window open the next generation. O(series).
+    pub fn close(&mut self, window_start: i64) -> Option<u32> {
+        let window = window_of(window_start)?;
+        let generation = self.windows.close(window)?;
+        for (_, series) in self.slab.iter_mut() {
+            let before = series.heap_bytes();
+            series.seal_generation(window, generation);
+            self.series_bytes = self.series_bytes + series.heap_bytes() - before;
+        }
+        Some(generation)
+    }
+
+    /// Returns the contents of a generation by tenant. Cheap if it is closed: chunks are shared, labels copied.
+    pub fn window_snapshot(&self, window_start: i64, generation: u32) -> WindowSnapshot {
+        Self::copy_window(&mut &*self, window_start, generation)
+    }
+
+    /// Like [`Head::window_snapshot`], for a closed generation, and yields to writers. The result may lack samples that
+    /// are deleted or flushed meanwhile, and has nothing that is written meanwhile.
+    #[doc(hidden)]
+    pub fn copy_window(shared: &mut dyn SharedHead, start: i64, generation: u32) -> WindowSnapshot {
+        let mut out = WindowSnapshot { start, generation, tenants: Vec::new() };
+        let (head, Some(window)) = (shared.head(), window_of(start)) else { return out };
+        let ids = Vec::from_iter(head.tenants.iter().map(|tenant| tenant.index.all.clone()));
+        out.tenants.extend(head.tenants.iter().map(|tenant| TenantWindow {
+            tenant: tenant.id.clone(),
+            series: Vec::new(),
+            exemplars:
+                head.exemplars_where(tenant, TimeRange::all(), |e| head.is_flushed_with(e, (window, generation))),
+        }));
+        for (part, ids) in out.tenants.iter_mut().zip(&ids) {
+            let Ok(()) = HeadReader::new(shared, &part.tenant).for_each_series(ids, |head, _, series| {
+                let chunks = series.chunks_of(window, generation);
+                if !chunks.is_empty() {
+                    part.series.push(WindowSeries { labels: head.labels_of(series), hash: series.hash, chunks });
+                }
+                Ok::<_, Infallible>(SERIES_WORK)
+            });
+            shared.pause();
+        }
+        out.tenants.retain(|part| !part.series.is_empty() || !part.exemplars.is_empty());
+        out
+    }
+
+    /// Whether the flush of a window and generation writes an exemplar.
+    fn is_flushed_with(&self, entry: &ExemplarEntry, flushed: (i32, u32)) -> bool {
+        let (window, generation) = entry.carrier();
+        if (window, generation) == flushed || !self.windows.was_opened(window, generation) {
+            return true;
+        }
+        // Unless they are carried, the exemplars of a retired series are dropped, and cannot wait for a later flush.
+        let is_retired = |series: &MemSeries| {
+            !series.is_open()
+                && series.extra.as_ref().is_none_or(|extra| extra.ooo.is_empty())
+                && series
+                    .sealed
+                    .iter()
+                    .all(|c| (window_of(c.chunk.first_t()), c.generation) == (Some(flushed.0), flushed.1))
+        };
+        !self.carries_exemplars
+            && self.windows.contains(window, generation)
+            && self.series_by_id(entry.series).is_some_and(is_retired)
+    }
+
+    /// Drops a closed generation and retires all empty series. Returns `false` if there is no such closed generation.
+    /// O(series).
+    pub fn mark_flushed(&mut self, window_start: i64, generation: u32) -> bool {
+        let Some(window) = window_of(window_start) else { return false };
+        if !self.windows.remove(window, generation) {
+            return false;
+        }
+        let mut empty_slots = Vec::new();
+        for (slot, series) in self.slab.iter_mut() {
+            let before = series.heap_bytes();
+            series.sealed.retain(|c| c.generation != generation || window_of(c.chunk.first_t()) != Some(window));
+            series.sealed.shrink_to_fit();
+            self.series_bytes = self.series_bytes + series.heap_bytes() - before;
+            if series.is_empty() {
+                empty_slots.push(slot);
+            }
+        }
+        self.retire(&empty_slots);
+        true
+    }
+
+    /// Removes the series at these positions of the slab from the head and its indexes, unless they have carried
+    /// exemplars.
+    pub(super) fn retire(&mut self, slots: &[u32]) {
+        let mut with_exemplars = RoaringBitmap::new();
+        if !slots.is_empty() {
+            with_exemplars.extend(self.carried_exemplars().filter_map(|entry| self.ids.get(entry.series)));
+            // Readers release the lock between pieces of work. A new token tells them that the ids and positions of
+            // label pairs may have changed meanwhile.
+            self.layout_token = Arc::default();
+        }
+        let mut per_tenant = vec![(RoaringBitmap::new(), RoaringBitmap::new()); self.tenants.len()];
+        for slot in slots.iter().filter(|slot| !with_exemplars.contains(**slot)) {
+            let Some(series) = self.slab.remove(*slot) else { continue };
+            self.keep_queued_labels(&series);
+            self.series_bytes -= series.heap_bytes();
+            let idle_minutes = self.minute.wrapping_sub(series.last_sample_minute);
+            self.tenants[series.tenant as usize].activity.retire(series.hash, series.last_sample_minute, idle_minutes);
+            self.ids.remove(series.id);
+            self.to_repack.remove(&series.id);
+            self.by_labels.remove(series.hash, series.id);
+            let (ids, pairs) = &mut per_tenant[series.tenant as usize];
+            ids.insert(series.id);
+            pairs.extend(self.labels.get(series.labels_at, series.label_count).iter().copied());
+            self.labels.release(series.label_count);
+            self.series -= 1;
+        }
+        for (tenant, (ids, pairs)) in self.tenants.iter_mut().zip(&per_tenant).filter(|(_, (ids, _))| !ids.is_empty()) {
+            tenant.index.remove_series(ids, pairs);
+            tenant.exemplars.retain(|entry| !ids.contains(entry.series));
+            tenant.activity.finish_retiring();
+        }
+        self.shrink();
+    }
+}

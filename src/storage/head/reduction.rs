@@ -1,0 +1,81 @@
+//! Reduces series where their head is, so that a part carries the result of a read instead of its input.
+//!
+//! *Terms:* the *outline* of a series is its hash, the value of one label, and the sizes of its chunks.
+//!
+//! *Invariants:* the read gives the same result on a reduced part, on a whole part and on the head. So a node of an
+//! earlier release may ignore the request to reduce.
+
+use std::collections::BinaryHeap;
+
+use roaring::RoaringBitmap;
+
+use super::reader::{HeadReader, SERIES_WORK};
+use super::reduced::{ChunkSpan, Outline};
+use crate::model::time::DAY_MS;
+use crate::model::{Matcher, TimeRange};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reduction<'a> {
+    /// [`HeadReader::label_pairs`].
+    PairCounts,
+    /// [`HeadReader::outlines`] with this label.
+    Outlines(&'a str),
+    /// So many of [`HeadReader::series_labels`], in label order.
+    First(usize),
+}
+
+impl HeadReader<'_> {
+    /// Calls `visit` for every series that `select` would return. An error from `visit` aborts.
+    #[doc(hidden)]
+    pub fn outlines<E>(
+        &mut self,
+        matchers: &[Matcher],
+        range: TimeRange,
+        label: &str,
+        mut visit: impl FnMut(Outline<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.head().reduced.outlines().try_for_each(&mut visit)?;
+        let (ids, mut spans) = (self.matching(matchers), Vec::<ChunkSpan>::new());
+        self.for_each_series(&ids, |head, tenant, series| {
+            spans.clear();
+            spans.extend(series.chunks_in(range).iter().map(ChunkSpan::of));
+            // Usage divides only what crosses midnight or an end of the range.
+            spans.dedup_by(|next, span| {
+                let both = TimeRange::new(span.range.start.min(next.range.start), span.range.end.max(next.range.end));
+                let is_undivided = both.intersection(range) == Some(both)
+                    && both.start.div_euclid(DAY_MS) == both.end.div_euclid(DAY_MS);
+                if is_undivided {
+                    *span =
+                        ChunkSpan { range: both, samples: span.samples + next.samples, bytes: span.bytes + next.bytes };
+                }
+                is_undivided
+            });
+            if !spans.is_empty() {
+                let value = tenant.index.value_in(head.labels.get(series.labels_at, series.label_count), label);
+                visit(Outline { hash: series.hash, value, spans: &spans })?;
+            }
+            Ok(SERIES_WORK)
+        })
+    }
+
+    /// The first `limit` of `ids` in label order. `admit` receives the bytes of about as many label sets.
+    pub(super) fn first_series<E>(
+        &mut self,
+        ids: &RoaringBitmap,
+        limit: usize,
+        mut admit: impl FnMut(usize) -> Result<(), E>,
+    ) -> Result<RoaringBitmap, E> {
+        let mut first = BinaryHeap::new();
+        self.for_each_series(ids, |head, _, series| {
+            let found = (head.labels_of(series), series.id);
+            if first.len() < limit {
+                admit(found.0.heap_bytes())?;
+                first.push(found);
+            } else if let Some(mut last) = first.peek_mut().filter(|last| found < **last) {
+                *last = found;
+            }
+            Ok(SERIES_WORK)
+        })?;
+        Ok(first.into_iter().map(|(_, id)| id).collect())
+    }
+}

@@ -1,0 +1,64 @@
+//! Which series a reader of a block or a head holds in memory, and the room that it has for them.
+//!
+//! *Invariants:* a reader stops unless as much memory is free as it already holds. Sorting its series takes that much.
+//!
+//! *Not here:* trying again with fewer series (`cli::import::tsdb::passes`).
+
+use std::io;
+
+use crate::memory::{Memory, Need, Shortage};
+use crate::model::Labels;
+use crate::transfer::Error;
+
+/// A reader asks the budget whenever it has grown by this much.
+const STEP_BYTES: usize = 1 << 20;
+
+/// The default is all series, without a limit.
+#[derive(Default)]
+pub struct Subset<'a> {
+    /// `None` takes all series.
+    pub takes: Option<&'a dyn Fn(&Labels) -> bool>,
+    pub memory: Memory,
+    /// What the caller needs for itself while it reads.
+    pub spare_bytes: usize,
+}
+
+impl Subset<'_> {
+    pub(super) fn has(&self, labels: &Labels) -> bool {
+        self.takes.is_none_or(|takes| takes(labels))
+    }
+
+    pub(super) fn allowance(&self) -> Allowance {
+        Allowance { memory: self.memory.clone(), wanted_bytes: self.spare_bytes, ..Allowance::default() }
+    }
+}
+
+/// Counts the memory of one reader.
+#[derive(Default)]
+pub(super) struct Allowance {
+    memory: Memory,
+    wanted_bytes: usize,
+    admitted_bytes: usize,
+    /// It is final, because the reader skips input from then on.
+    refusal: Option<Shortage>,
+}
+
+impl Allowance {
+    pub(super) fn add(&mut self, bytes: usize) {
+        self.wanted_bytes += bytes;
+        if self.wanted_bytes > self.admitted_bytes && !self.is_refused() {
+            self.refusal = self.memory.admit(self.wanted_bytes, Need::Growth).err();
+            self.admitted_bytes = self.wanted_bytes + STEP_BYTES;
+        }
+    }
+
+    pub(super) fn is_refused(&self) -> bool {
+        self.refusal.is_some()
+    }
+
+    /// Fails with an error that [`Error::is_shortage`].
+    pub(super) fn check(&self) -> Result<(), Error> {
+        let Some(shortage) = self.refusal else { return Ok(()) };
+        Err(Error::io("read the series", io::Error::new(io::ErrorKind::OutOfMemory, shortage)))
+    }
+}

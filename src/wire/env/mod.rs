@@ -1,0 +1,43 @@
+//! Replaceable interfaces to the outside world: clocks, crash points, disk and randomness.
+//!
+//! *Invariants:* code that runs in a simulation accesses time, disk and randomness only through this module, so that a
+//! whole cluster can be simulated from a seed.
+//!
+//! *Terms:*
+//! - *simulation*: a deterministic run on one thread.
+//! - *crash point*: a named location at which a test can abort the process.
+//!
+//! *Flow:*
+//! 1. Components receive a [`Clock`], [`Disk`] or [`Rng`] when they are built.
+//! 2. A real node passes the system implementations; tests pass simulated ones.
+//! 3. To simulate whole programs, a test puts a `machine` below the system implementations.
+
+mod backoff;
+pub mod clock;
+mod compat;
+pub mod crash;
+#[doc(hidden)]
+pub mod descriptors;
+#[doc(hidden)]
+pub mod disk;
+#[doc(hidden)]
+pub mod long_work;
+#[doc(hidden)]
+pub mod machine;
+#[doc(hidden)]
+pub mod rng;
+mod state_file;
+#[doc(hidden)]
+pub mod warm_threads;
+#[doc(hidden)]
+pub mod work;
+
+#[doc(hidden)]
+pub use backoff::Backoff;
+pub use clock::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock};
+pub use disk::{Disk, DiskFile, SimDisk, SystemDisk};
+#[doc(hidden)]
+pub use long_work::LongLock;
+pub use rng::{Rng, SeededRng, SystemRng};
+#[doc(hidden)]
+pub use state_file::StateFile;
