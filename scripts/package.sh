@@ -7,8 +7,9 @@ packages=(metrolith $(for manifest in src/*/Cargo.toml; do echo "metrolith-$(bas
 version=$(cargo pkgid -p metrolith | sed 's/.*[#@]//')
 built=$(realpath -m "${CARGO_TARGET_DIR:-target}/package")
 
+cargo fetch --locked
 # The installation is the verification: cargo's own would compile each package's dependencies again.
-cargo package --locked --no-verify --allow-dirty "${packages[@]/#/--package=}"
+cargo package --locked --offline --no-verify --allow-dirty "${packages[@]/#/--package=}"
 
 stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT

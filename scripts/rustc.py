@@ -24,7 +24,8 @@ def command(arguments: list[str]) -> list[str]:
     if option(arguments, "--crate-name") is None or os.environ.get("METROLITH_RUSTC") == "limit":
         return arguments
     if option(arguments, "--crate-type") == "lib":
-        return [*arguments, "-D", "warnings", "-C", "opt-level=1", "-C", "lto=off"]
+        # The profile's many units serve incremental builds. Optimised, each would repeat the inlined functions.
+        return [*arguments, "-D", "warnings", "-C", "opt-level=1", "-C", "lto=off", "-C", "codegen-units=16"]
     return ["clippy-driver", *arguments, "-D", "warnings"]
 
 

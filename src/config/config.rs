@@ -71,6 +71,7 @@ pub mod settings;
 pub mod storage;
 #[doc(hidden)]
 pub mod syntax;
+mod validation;
 #[doc(hidden)]
 pub mod value;
 mod yaml;
@@ -320,82 +321,6 @@ impl Config {
             flags.insert(flag_name(&setting.key), setting.value.show());
         });
         flags
-    }
-
-    /// Checks all ranges and the constraints between settings.
-    pub fn validate(&mut self) -> Result<(), Error> {
-        check_bounds(self, "")?;
-        for (tenant, limits) in &mut self.overrides {
-            check_bounds(limits, &format!("overrides.{tenant}."))?;
-        }
-        self.check_retention()?;
-        let invalid =
-            |key: &str, message: &str| Err(Error::InvalidSetting { key: key.to_owned(), message: message.to_owned() });
-        let has_port = |peer: &str| peer.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        if let Some(peer) = self.join.split_terminator(',').find(|peer| peer.contains('/') || !has_port(peer.trim())) {
-            return invalid("join", &format!("expected a gRPC address such as node-1:9095, got {peer:?}"));
-        }
-        if self.grpc == self.http && self.grpc.port() != 0 {
-            return invalid("grpc", "must differ from the address of http");
-        }
-        self.validate_memory()?;
-        if self.raft.segment_bytes > self.raft.snapshot_log_bytes {
-            return invalid("raft.segment_bytes", "a segment may not be larger than raft.snapshot_log_bytes");
-        }
-        if self.route_prefix.contains([':', '?', '#']) {
-            return invalid("route_prefix", &format!("expected a path such as /prom, got {:?}", self.route_prefix));
-        }
-        let is_path = self.external_url.starts_with('/') && !self.external_url.starts_with("//");
-        if !self.external_url.is_empty() && !is_path && !settings::is_http_url(&self.external_url) {
-            let message = format!("expected a URL such as https://metrics.example.com/, got {:?}", self.external_url);
-            return invalid("external_url", &message);
-        }
-        if !self.tenant_header.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c)) {
-            return invalid("tenant_header", &format!("expected a header name, got {:?}", self.tenant_header));
-        }
-        if let Some((key, message)) = self.ui.validation_error() {
-            return invalid(key, &message);
-        }
-        if let Some(message) = self.alerting.validation_error() {
-            return invalid("alerting", &message);
-        }
-        if let Some(message) = self.otlp.validation_error() {
-            return invalid("otlp", &message);
-        }
-        if self.external_labels.contains_key("") {
-            return invalid("external_labels", "a label name may not be empty");
-        }
-        for (key, tenant) in [
-            ("rule_files_tenant", &self.rule_files_tenant),
-            ("scrape_tenant", &self.scrape_tenant),
-            ("builtin_alerts_tenant", &self.builtin_alerts_tenant),
-            ("self_monitoring.tenant", &self.self_monitoring.tenant),
-        ] {
-            if let (false, Err(message)) = (tenant.is_empty(), TenantId::new(tenant)) {
-                return invalid(key, &message);
-            }
-        }
-        let tls = &self.grpc_tls;
-        let files = [("cert_file", &tls.cert_file), ("key_file", &tls.key_file), ("ca_file", &tls.ca_file)];
-        let missing = files.iter().find(|(_, file)| file.is_empty());
-        if let (Some((name, _)), true) = (missing, *tls != GrpcTls::default()) {
-            return invalid(
-                &format!("grpc_tls.{name}"),
-                "is empty: TLS between nodes needs cert_file, key_file and ca_file",
-            );
-        }
-        Ok(())
-    }
-
-    fn check_retention(&self) -> Result<(), Error> {
-        let tenants = self.overrides.iter().map(|(tenant, limits)| (format!("overrides.{tenant}."), limits));
-        std::iter::once(("limits.".to_owned(), &self.limits)).chain(tenants).try_for_each(|(prefix, limits)| {
-            let invalid = |(name, reason): (_, &str)| Error::InvalidSetting {
-                key: format!("{prefix}{name}"),
-                message: reason.into(),
-            };
-            limits.check_retention().map_err(invalid)
-        })
     }
 
     /// The tenant that owns the rule files and the Alertmanager's file.

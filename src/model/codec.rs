@@ -64,11 +64,13 @@ pub fn take_varint(data: &mut &[u8]) -> Result<u64, VarintError> {
 }
 
 /// Appends the bits of a float.
+#[inline]
 pub fn put_f64(buf: &mut Vec<u8>, v: f64) {
     buf.extend_from_slice(&v.to_bits().to_le_bytes());
 }
 
 /// Appends a length-prefixed string.
+#[inline]
 pub fn put_str(buf: &mut Vec<u8>, text: &str) {
     put_bytes(buf, text.as_bytes());
 }
@@ -171,6 +173,7 @@ impl<'a> ByteReader<'a> {
     }
 
     /// Reads a float from its bit pattern.
+    #[inline]
     pub fn f64(&mut self, what: &'static str) -> Result<f64, Malformed> {
         Ok(f64::from_bits(self.u64(what)?))
     }

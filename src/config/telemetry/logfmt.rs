@@ -154,4 +154,17 @@ mod tests {
         let fields = r#"msg="closed a window" tenant="a\"b\nc" bytes=12 empty="" shard=3"#;
         assert_eq!(rest, format!("warn target={target} {fields}\n"));
     }
+
+    #[test]
+    fn a_json_line_has_the_same_target_and_keeps_its_message() {
+        let sink = Sink::default();
+        let writer = sink.clone();
+        let layer = tracing_subscriber::fmt::layer().with_writer(move || writer.clone()).json().flatten_event(true);
+        let layer = layer.map_event_format(crate::telemetry::targets::PublicJson);
+        let message = format!(r#""target":"{}""#, module_path!());
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || tracing::warn!("{message}"));
+        let line: serde_json::Value = serde_json::from_slice(&sink.0.lock().unwrap()).unwrap();
+        assert_eq!(line["target"], "metrolith::telemetry::logfmt::tests");
+        assert_eq!(line["message"], message);
+    }
 }

@@ -160,6 +160,7 @@ impl FloatEncoder {
 
     /// Appends to `out` the samples up to `until`, and possibly later ones.
     #[doc(hidden)]
+    #[inline]
     pub fn decode_until(&self, until: i64, out: &mut Columns) -> Result<(), Error> {
         let Some(first_t) = self.first_t() else { return Ok(()) };
         float_decoder::decode(&self.buf[HEADER_LEN..], first_t, self.len(), until, out)
@@ -222,6 +223,7 @@ impl FloatEncoder {
     }
 
     /// Copies the samples into a finished chunk. Returns `None` if the encoder is empty.
+    #[inline]
     pub fn snapshot(&self, starts: Option<&StartRuns>) -> Option<Chunk> {
         (self.count > 0).then(|| Chunk::from_encoder(ChunkKind::Float, self.count, self.t, &self.buf, starts))
     }
@@ -237,6 +239,7 @@ impl FloatEncoder {
     }
 
     /// Finishes the chunk and resets the encoder, keeping the newest timestamp.
+    #[inline]
     pub fn finish(&mut self, starts: Option<&StartRuns>) -> Option<Chunk> {
         let chunk = self.snapshot(starts)?;
         *self = Self { t: self.t, ..Self::default() };

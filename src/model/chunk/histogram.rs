@@ -72,6 +72,7 @@ impl HistogramEncoder {
     }
 
     /// Heap usage, including the newest histogram.
+    #[inline]
     pub fn heap_bytes(&self) -> usize {
         self.buf.capacity() + self.last.as_ref().map_or(0, |h| h.heap_bytes() + 16)
     }
@@ -183,6 +184,7 @@ impl HistogramEncoder {
     }
 
     /// Copies the samples into a finished chunk. Returns `None` if the encoder is empty.
+    #[inline]
     pub fn snapshot(&self, starts: Option<&StartRuns>) -> Option<Chunk> {
         let kind = if self.integer { ChunkKind::IntegerHistogram } else { ChunkKind::FloatHistogram };
         (self.count > 0).then(|| Chunk::from_encoder(kind, self.count, self.t, &self.buf, starts))

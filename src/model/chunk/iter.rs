@@ -44,12 +44,14 @@ impl ChunkCursor {
     }
 
     /// Whether all chunks have been read. `false` does not guarantee more samples in the range.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.chunks().next().is_none() && self.floats().is_empty()
     }
 
     /// The unread chunks, last first. They may have samples outside the range.
     #[doc(hidden)]
+    #[inline]
     pub fn chunks(&self) -> impl Iterator<Item = &Chunk> {
         let chunks: &[(usize, Chunk)] = if let Unread::Chunks(chunks, _) = &self.0 { chunks } else { &[] };
         chunks.iter().map(|(_, chunk)| chunk)
@@ -61,6 +63,7 @@ impl ChunkCursor {
 
     /// Prefetches the next samples.
     #[doc(hidden)]
+    #[inline]
     pub fn prefetch(&self) {
         prefetch(self.floats());
         self.chunks().last().inspect(|chunk| prefetch(chunk.bytes()));
@@ -77,12 +80,14 @@ impl ChunkCursor {
 
     /// Upper bound on the number of unread samples.
     #[doc(hidden)]
+    #[inline]
     pub fn samples(&self) -> usize {
         self.chunks().map(Chunk::len).sum::<usize>() + self.floats().len()
     }
 
     /// Upper bound on the heap bytes held, including shared chunks.
     #[doc(hidden)]
+    #[inline]
     pub fn heap_bytes(&self) -> usize {
         let chunks: usize = self.chunks().map(|chunk| chunk.heap_bytes() + size_of::<(usize, Chunk)>()).sum();
         chunks + size_of_val(self.floats())
@@ -98,6 +103,7 @@ impl ChunkCursor {
     }
 
     /// Appends all remaining samples to `out`, which must end before them.
+    #[inline]
     pub fn read_into(&mut self, out: &mut Columns) -> Result<(), Error> {
         while !self.is_empty() {
             self.append_next(out)?;

@@ -119,15 +119,18 @@ impl Chunk {
     }
 
     /// Timestamp of the first sample, in milliseconds.
+    #[inline]
     pub fn first_t(&self) -> i64 {
         i64::from_le_bytes(self.0[8..16].first_chunk().copied().unwrap_or_default())
     }
 
     /// Timestamp of the last sample, in milliseconds.
+    #[inline]
     pub fn last_t(&self) -> i64 {
         self.first_t() + i64::from(self.span())
     }
 
+    #[inline]
     pub fn range(&self) -> TimeRange {
         TimeRange::new(self.first_t(), self.last_t())
     }
@@ -138,6 +141,7 @@ impl Chunk {
     }
 
     /// Appends all samples to `out`, which must end before this chunk starts. After an error, `out` is invalid.
+    #[inline]
     pub fn decode(&self, out: &mut Columns) -> Result<(), Error> {
         self.decode_covering(TimeRange::all(), out)
     }
@@ -207,6 +211,7 @@ impl Chunk {
     }
 
     /// Appends the chunk with a length prefix, for [`Chunk::take`] to read.
+    #[inline]
     pub fn write(&self, buf: &mut Vec<u8>) {
         push_varint(buf, self.0.len() as u64);
         buf.extend_from_slice(&self.0);

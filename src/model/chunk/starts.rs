@@ -42,6 +42,7 @@ impl StartRuns {
     }
 
     /// The start timestamp of the last sample.
+    #[inline]
     pub fn last(&self) -> i64 {
         self.runs.last().map_or(0, |(_, start)| *start)
     }

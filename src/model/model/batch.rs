@@ -136,6 +136,7 @@ const SUFFIXES: [(&str, &[MetricType]); 4] = [
 impl MetadataRow {
     /// The metric names that the family's series may have.
     #[doc(hidden)]
+    #[inline]
     pub fn series_names(&self) -> impl Iterator<Item = String> {
         let suffixes = SUFFIXES.iter().filter(|(_, types)| types.contains(&self.kind)).map(|(suffix, _)| *suffix);
         suffixes.chain([""]).map(|suffix| format!("{}{suffix}", self.metric))
@@ -292,21 +293,25 @@ impl Batch {
     }
 
     /// The canonical label set of a series of this batch.
+    #[inline]
     pub fn labels_of(&self, row: &SeriesRow) -> &str {
         &self.labels[row.labels.start as usize..row.labels.end as usize]
     }
 
     /// The floats of a series of this batch.
+    #[inline]
     pub fn samples_of(&self, row: &SeriesRow) -> &[SampleRow] {
         &self.samples[row.samples.start as usize..row.samples.end as usize]
     }
 
     /// The histograms of a series of this batch.
+    #[inline]
     pub fn histograms_of(&self, row: &SeriesRow) -> &[HistogramRow] {
         &self.histograms[row.histograms.start as usize..row.histograms.end as usize]
     }
 
     /// The exemplars of a series of this batch.
+    #[inline]
     pub fn exemplars_of(&self, row: &SeriesRow) -> &[ExemplarRow] {
         &self.exemplars[row.exemplars.start as usize..row.exemplars.end as usize]
     }

@@ -34,11 +34,13 @@ impl BatchBuilder {
         self
     }
 
+    #[inline]
     pub fn histogram(&mut self, row: HistogramRow) -> &mut Self {
         self.batch.histograms.push(row);
         self
     }
 
+    #[inline]
     pub fn exemplar(&mut self, row: ExemplarRow) -> &mut Self {
         self.batch.exemplars.push(row);
         self
@@ -114,6 +116,7 @@ impl BatchBuilder {
     }
 
     /// Removes all rows but keeps the allocations.
+    #[inline]
     pub fn clear(&mut self) {
         self.batch.clear();
         (self.bounds, self.begin) = Default::default();

@@ -112,6 +112,7 @@ fn custom(h: &Histogram, i: i32, count: f64) -> Bucket {
 }
 
 /// Bucket indexes and counts of one side, ascending.
+#[inline]
 pub fn indexed<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<Item = (i32, f64)> + 'a {
     index_runs(spans).flatten().zip(counts.iter().copied())
 }

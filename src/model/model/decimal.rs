@@ -36,6 +36,7 @@ impl Decimal {
     pub const INTEGER: Self = Self { scale: 0, mul: 1 };
 
     /// Validates stored parameters; returns `None` if they are out of range.
+    #[inline]
     pub fn from_stored(scale: i64, mul: i64) -> Option<Self> {
         let scale = u8::try_from(scale).ok().filter(|s| usize::from(*s) <= MAX_SCALE)?;
         (mul >= 1).then_some(Self { scale, mul })
@@ -49,12 +50,14 @@ impl Decimal {
 
     /// Appends the values of stored integers to `out`.
     #[doc(hidden)]
+    #[inline]
     pub fn append_values(self, integers: &[i64], out: &mut Vec<f64>) {
         append_quotients(integers, self.mul, POW10[usize::from(self.scale)], out);
     }
 
     /// The integer whose value is `v`, if there is one.
     #[doc(hidden)]
+    #[inline]
     pub fn integer(self, v: f64) -> Option<i64> {
         let scaled = to_scaled_integer(v, usize::from(self.scale))?;
         (scaled % self.mul == 0).then_some(scaled / self.mul)

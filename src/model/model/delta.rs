@@ -30,6 +30,7 @@ impl DeltaInterval {
     pub const MAX_LENGTH_NS: u64 = (1 << Self::LENGTH_BITS) - 1;
 
     /// Takes Unix times. `start_ns` is 0 if the point has no start.
+    #[inline]
     pub fn new(start_ns: u64, end_ns: u64) -> Self {
         Self { end_ns, length_ns: end_ns.saturating_sub(start_ns).min(Self::MAX_LENGTH_NS) }
     }
@@ -40,6 +41,7 @@ impl DeltaInterval {
     }
 
     /// The inverse of [`Self::to_row`]; `None` for any other row.
+    #[inline]
     pub fn of_row(t: i64, start: i64) -> Option<Self> {
         let bits = u64::try_from(start ^ i64::MIN).ok()?;
         let fraction = Some(bits % (1 << FRACTION_BITS)).filter(|fraction| *fraction < NANOS_PER_MS)?;

@@ -24,20 +24,24 @@ pub const TAIL_MS: i64 = 300_000;
 pub const MIN_DENSE_SAMPLES: u32 = 30;
 
 /// The last full hour at or before `t`.
+#[inline]
 pub fn floor_hour(t: i64) -> i64 {
     t.saturating_sub(t.rem_euclid(HOUR_MS))
 }
 
 /// The first full hour at or after `t`.
+#[inline]
 pub fn ceil_hour(t: i64) -> i64 {
     t.saturating_add((HOUR_MS - t.rem_euclid(HOUR_MS)) % HOUR_MS)
 }
 
+#[inline]
 pub fn is_in_tail(t: i64) -> bool {
     ceil_hour(t) - t < TAIL_MS
 }
 
 /// The hours that `range` touches.
+#[inline]
 pub fn whole_hours(range: TimeRange) -> TimeRange {
     TimeRange::new(hour_of(range.start).start, hour_of(range.end).end)
 }
@@ -189,6 +193,7 @@ impl Summary {
 
     /// The indexes of the ascending `timestamps` that lie in the span.
     #[doc(hidden)]
+    #[inline]
     pub fn rows(&self, timestamps: &[i64]) -> Range<usize> {
         timestamps.partition_point(|t| *t < self.first_t)..timestamps.partition_point(|t| *t <= self.last_t)
     }

@@ -36,6 +36,7 @@ impl TenantId {
     }
 
     /// The default tenant, for requests without a tenant id.
+    #[inline]
     pub fn anonymous() -> Self {
         Self(Arc::from(ANONYMOUS))
     }
@@ -61,6 +62,7 @@ impl TenantId {
     }
 
     #[doc(hidden)]
+    #[inline]
     pub fn is_union(&self) -> bool {
         self.0.contains(UNION_SEPARATOR)
     }

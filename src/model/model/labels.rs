@@ -42,6 +42,7 @@ impl Default for Labels {
 
 impl Labels {
     /// The label set `{}`.
+    #[inline]
     pub fn empty() -> Self {
         Self(Arc::from(""))
     }
@@ -94,11 +95,13 @@ impl Labels {
     }
 
     /// Whether the label `name` is present.
+    #[inline]
     pub fn has(&self, name: &str) -> bool {
         !self.get(name).is_empty()
     }
 
     /// The metric name, or `""`.
+    #[inline]
     pub fn metric(&self) -> &str {
         self.get(METRIC_NAME)
     }
@@ -121,11 +124,13 @@ impl Labels {
     }
 
     /// A builder that starts from this label set.
+    #[inline]
     pub fn to_builder(&self) -> LabelsBuilder {
         LabelsBuilder { pairs: self.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect() }
     }
 
     /// Heap size in bytes, rounded up to the allocator's size class. Clones share this memory.
+    #[inline]
     pub fn heap_bytes(&self) -> usize {
         allocation_size(self.0.len() + 2 * size_of::<usize>())
     }
@@ -140,6 +145,7 @@ fn allocation_size(bytes: usize) -> usize {
 /// The stable series hash: XXH3-64 of the canonical form, seeded with XXH3-64 of the tenant's name.
 ///
 /// The hash selects the shard and is stored in blocks, so it must never change.
+#[inline]
 pub fn series_hash(tenant: &str, canonical: &str) -> u64 {
     series_hash_seeded(tenant_seed(tenant), canonical)
 }
@@ -163,6 +169,7 @@ pub struct SeriesHasher {
 }
 
 impl SeriesHasher {
+    #[inline]
     pub fn new(tenant: &str) -> Self {
         let seed = tenant_seed(tenant);
         Self { seed, secret: const_xxh3::const_custom_default_secret(seed) }
@@ -304,6 +311,7 @@ impl Ord for Labels {
 }
 
 impl PartialOrd for Labels {
+    #[inline]
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
@@ -396,6 +404,7 @@ fn is_printable(c: char) -> bool {
 }
 
 /// Whether `name` is a label name of the classic form `[a-zA-Z_][a-zA-Z0-9_]*`.
+#[inline]
 pub fn is_legacy_label_name(name: &str) -> bool {
     let mut bytes = name.bytes();
     bytes.next().is_some_and(|b| b.is_ascii_alphabetic() || b == b'_')
@@ -403,6 +412,7 @@ pub fn is_legacy_label_name(name: &str) -> bool {
 }
 
 /// Whether `name` is a metric name of the classic form `[a-zA-Z_:][a-zA-Z0-9_:]*`.
+#[inline]
 pub fn is_legacy_metric_name(name: &str) -> bool {
     let mut bytes = name.bytes();
     bytes.next().is_some_and(|b| b.is_ascii_alphabetic() || b == b'_' || b == b':')
@@ -422,6 +432,7 @@ impl LabelsBuilder {
 
     /// The value of `name`, or `""` if there is none.
     #[doc(hidden)]
+    #[inline]
     pub fn get(&self, name: &str) -> &str {
         self.iter().find(|(n, _)| *n == name).map_or("", |(_, value)| value)
     }
@@ -444,6 +455,7 @@ impl LabelsBuilder {
         self
     }
 
+    #[inline]
     pub fn remove(&mut self, name: &str) -> &mut Self {
         self.pairs.retain(|(n, _)| n != name);
         self

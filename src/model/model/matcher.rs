@@ -66,6 +66,7 @@ pub struct Matcher {
 
 impl Matcher {
     /// Builds a matcher from client input. Fails if the pattern is too long or invalid; syntax errors use Go's wording.
+    #[inline]
     pub fn new(name: &str, op: MatchOp, value: &str) -> Result<Self, String> {
         if matches!(op, MatchOp::Regex | MatchOp::NotRegex) {
             check_length(value)?;
@@ -118,6 +119,7 @@ impl Matcher {
     }
 
     /// Whether a series without the label matches.
+    #[inline]
     pub fn matches_empty(&self) -> bool {
         self.matches("")
     }
@@ -138,18 +140,21 @@ impl Matcher {
 
     /// A text that every value that a `=~` matcher accepts begins with. Empty for the other operators.
     #[doc(hidden)]
+    #[inline]
     pub fn prefix(&self) -> &str {
         self.required_pattern().map_or("", Pattern::prefix)
     }
 
     /// The pattern of a `=~` matcher.
     #[doc(hidden)]
+    #[inline]
     pub fn required_pattern(&self) -> Option<&Pattern> {
         self.pattern.as_deref().filter(|_| self.op == MatchOp::Regex)
     }
 
     /// Whether the check given to [`Matcher::until`] returns true.
     #[doc(hidden)]
+    #[inline]
     pub fn is_cancelled(&self) -> bool {
         self.is_cancelled.as_ref().is_some_and(|is_cancelled| is_cancelled())
     }

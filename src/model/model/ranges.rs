@@ -15,21 +15,25 @@ impl TimeRanges {
         self.0.iter().copied()
     }
 
+    #[inline]
     pub fn contains(&self, t: i64) -> bool {
         self.covers(TimeRange::new(t, t))
     }
 
     /// Whether the set holds every timestamp of `range`.
+    #[inline]
     pub fn covers(&self, range: TimeRange) -> bool {
         self.within(range).next() == Some(range)
     }
 
     /// Whether the set holds any timestamp of `range`.
+    #[inline]
     pub fn overlaps(&self, range: TimeRange) -> bool {
         self.within(range).next().is_some()
     }
 
     /// The parts of the set that lie in `range`, ascending.
+    #[inline]
     pub fn within(&self, range: TimeRange) -> impl Iterator<Item = TimeRange> + '_ {
         let first = self.0.partition_point(|part| part.end < range.start);
         self.0[first..].iter().map_while(move |part| part.intersection(range))

@@ -57,6 +57,7 @@ impl Columns {
     }
 
     /// Removes all samples but keeps the allocations.
+    #[inline]
     pub fn clear(&mut self) {
         self.timestamps.clear();
         self.values.clear();
@@ -65,6 +66,7 @@ impl Columns {
     }
 
     /// Appends all samples of `other`, which must be newer than the existing samples.
+    #[inline]
     pub fn append(&mut self, other: &Columns) {
         self.timestamps.extend_from_slice(&other.timestamps);
         self.append_values(other);
@@ -135,11 +137,13 @@ impl Columns {
     }
 
     /// Finds the histogram of sample `i` by binary search. Returns `None` for a float sample.
+    #[inline]
     pub fn histogram(&self, i: usize) -> Option<&Arc<Histogram>> {
         let at = self.histograms.binary_search_by_key(&(i as u32), |(n, _)| *n).ok()?;
         Some(&self.histograms[at].1)
     }
 
+    #[inline]
     pub fn heap_bytes(&self) -> usize {
         8 * (self.timestamps.capacity() + self.values.capacity() + self.starts.capacity())
             + 16 * self.histograms.capacity()

@@ -20,6 +20,7 @@ pub const WINDOW_MS: i64 = 2 * HOUR_MS;
 pub const LOOKBACK_MS: i64 = 5 * 60_000;
 
 /// Start of the window that holds `t`.
+#[inline]
 pub fn window_start(t: i64) -> i64 {
     t.div_euclid(WINDOW_MS) * WINDOW_MS
 }
@@ -56,6 +57,7 @@ impl TimeRange {
     }
 
     /// The timestamps that are in both ranges, if any.
+    #[inline]
     pub fn intersection(&self, other: TimeRange) -> Option<TimeRange> {
         Some(Self::new(self.start.max(other.start), self.end.min(other.end))).filter(|both| !both.is_empty())
     }
@@ -78,11 +80,13 @@ impl StepGrid {
         Self { start: t, end: t, step: 1 }
     }
 
+    #[inline]
     pub fn len(&self) -> usize {
         let span = self.end.saturating_sub(self.start);
         if span < 0 { 0 } else { (span / self.step.max(1)) as usize + 1 }
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -93,12 +97,14 @@ impl StepGrid {
     }
 
     /// All steps in order.
+    #[inline]
     pub fn iter(&self) -> impl Iterator<Item = i64> + use<> {
         let grid = *self;
         (0..grid.len()).map(move |i| grid.at(i))
     }
 
     /// Milliseconds from the first to the last step.
+    #[inline]
     pub fn span_ms(&self) -> i64 {
         self.len().checked_sub(1).map_or(0, |last| self.at(last).saturating_sub(self.start))
     }

@@ -21,10 +21,12 @@ thread_local! {
 struct GivenUp;
 
 /// The units that this thread has spent since it began.
+#[inline]
 pub fn spent() -> u64 {
     SPENT.get()
 }
 
+#[inline]
 pub fn spend(units: usize) {
     SPENT.set(SPENT.get().wrapping_add(units as u64));
     if SPENT.get() >= LIMIT.get() {
@@ -32,6 +34,7 @@ pub fn spend(units: usize) {
     }
 }
 
+#[inline]
 pub fn is_attempt() -> bool {
     LIMIT.get() != UNLIMITED
 }

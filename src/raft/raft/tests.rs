@@ -1,16 +1,15 @@
 //! End-to-end tests of groups on a simulated disk.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use prometheus_client::registry::Registry;
 
 use super::testing::*;
 use super::*;
-use crate::env::{Clock, Disk, SeededRng, SimDisk, SystemClock};
+use crate::env::{Disk, SeededRng, SimDisk};
 use crate::model::ids::NodeId;
 
 mod cluster;

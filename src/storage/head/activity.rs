@@ -121,6 +121,7 @@ impl Head {
 
     /// Like [`Self::active_series`], without the retired ones.
     #[doc(hidden)]
+    #[inline]
     pub fn active_in_head(&self, tenant: &TenantId) -> u64 {
         self.tenant(tenant).map_or(0, |n| self.tenants[n.0 as usize].activity.active)
     }
@@ -146,6 +147,7 @@ impl Head {
 
     /// Number of series being written, over all tenants. A flush does not free them: their next sample
     /// recreates them.
+    #[inline]
     pub fn written_series(&self) -> u64 {
         self.tenants.iter().map(|tenant| tenant.activity.written).sum()
     }

@@ -60,6 +60,7 @@ impl Capture {
     }
 
     /// Like [`Self::preserve`], for a series that may be new.
+    #[inline]
     pub fn preserve_labelled(&mut self, head: &Head, tenant: &TenantId, hash: u64, canonical: &str) {
         if let Some(id) = head.tenant(tenant).and_then(|tenant| head.lookup_exact(tenant, hash, canonical)) {
             self.preserve(head, id);
@@ -67,6 +68,7 @@ impl Capture {
     }
 
     /// Afterwards the capture no longer depends on the head.
+    #[inline]
     pub fn complete(&mut self, head: &Head) {
         while !self.pending.is_empty() {
             self.encode_section(head);

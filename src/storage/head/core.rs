@@ -157,6 +157,7 @@ impl Head {
     }
 
     /// The position of a tenant, if it has ever been written to.
+    #[inline]
     pub fn tenant(&self, tenant: &TenantId) -> Option<TenantIdx> {
         self.by_tenant.get(tenant).map(|n| TenantIdx(*n))
     }
@@ -223,6 +224,7 @@ impl Head {
     }
 
     /// Returns the series with this label set, creating it if necessary.
+    #[inline]
     pub fn get_or_create(&mut self, tenant: &TenantId, hash: u64, canonical: &str) -> SeriesId {
         let tenant = self.tenant_or_create(tenant);
         if let Some(id) = self.lookup_exact(tenant, hash, canonical) {
@@ -261,6 +263,7 @@ impl Head {
     }
 
     /// All windows that are not flushed, by start and generation.
+    #[inline]
     pub fn windows(&self) -> Vec<WindowInfo> {
         self.windows.list().to_vec()
     }
@@ -273,6 +276,7 @@ impl Head {
         })
     }
 
+    #[inline]
     pub fn stats(&self) -> HeadUsage {
         let samples = self.windows.list().iter().map(|w| w.samples).sum();
         HeadUsage { series: self.series, bytes: self.bytes(), samples }

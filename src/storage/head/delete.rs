@@ -20,6 +20,7 @@ use crate::model::{Columns, Matcher, TenantId, TimeRange};
 
 impl HeadReader<'_> {
     /// The ids of the series that match all matchers.
+    #[inline]
     pub fn series_ids(&mut self, matchers: &[Matcher]) -> RoaringBitmap {
         self.matching(matchers)
     }

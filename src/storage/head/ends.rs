@@ -71,6 +71,7 @@ impl Head {
 
     /// The ends of the series of all tenants in a recent flush.
     #[doc(hidden)]
+    #[inline]
     pub fn ends_of(&self, sequence: u64, window_start: i64) -> Option<Arc<SeriesEnds>> {
         let found = self.flush_ends.iter().find(|(of, ends)| (*of, ends.range.start) == (sequence, window_start));
         found.map(|(_, ends)| Arc::clone(ends))

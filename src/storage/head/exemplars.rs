@@ -98,6 +98,7 @@ impl ExemplarRing {
         }
     }
 
+    #[inline]
     pub(super) fn iter(&self) -> impl Iterator<Item = &ExemplarEntry> {
         self.ring.iter()
     }

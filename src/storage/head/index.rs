@@ -77,6 +77,7 @@ fn text_bytes(len: usize) -> usize {
 }
 
 impl InvertedIndex {
+    #[inline]
     pub(super) fn name(&self, name: &str) -> Option<&InternedName> {
         self.name_id(name).map(|id| &self.names[id as usize])
     }
@@ -86,6 +87,7 @@ impl InvertedIndex {
     }
 
     /// Up to `max` names from index `start`, including names that no series uses any more.
+    #[inline]
     pub(super) fn names_from(&self, start: usize, max: usize) -> &[InternedName] {
         let rest = self.names.get(start..).unwrap_or_default();
         &rest[..max.min(rest.len())]

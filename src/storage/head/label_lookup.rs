@@ -208,6 +208,7 @@ struct Probe {
 }
 
 impl Probe {
+    #[inline]
     fn new(head: &Head, range: TimeRange) -> Self {
         Self { range: if head.is_within(range) { TimeRange::all() } else { range }, first_new_id: head.next_id }
     }

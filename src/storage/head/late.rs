@@ -218,6 +218,7 @@ fn mark_repeated(samples: &mut [LateSample]) {
 }
 
 /// The verdict for a sample whose timestamp is already stored.
+#[inline]
 pub(super) fn duplicate_verdict(stored: &OooValue, value: &OooValue) -> Verdict {
     let is_same = match (stored, value) {
         (OooValue::Float(a), OooValue::Float(b)) => a.to_bits() == b.to_bits(),

@@ -46,6 +46,7 @@ pub struct HeadMatches {
 }
 
 impl HeadMatches {
+    #[inline]
     pub fn bytes(&self) -> usize {
         size_of::<Self>() + 2 * self.ids.serialized_size() + 64
     }

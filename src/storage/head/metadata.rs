@@ -159,6 +159,7 @@ impl Head {
 
     /// Like [`Self::put_metadata`], with the time at which the row was sent.
     #[doc(hidden)]
+    #[inline]
     pub fn put_metadata_at(&mut self, tenant: &TenantId, row: MetadataRow, sent_ms: Option<i64>) -> bool {
         let tenant = self.tenant_or_create(tenant);
         self.tenants[tenant.0 as usize].metadata.put(row, sent_ms, self.options.metadata_metrics)

@@ -78,6 +78,7 @@ impl Queue {
     }
 
     /// The parcels from `number` on, with their numbers.
+    #[inline]
     pub fn since(&self, number: u64) -> impl Iterator<Item = (u64, &Parcel)> {
         (number.max(self.first)..).zip(&self.parcels[self.places(Span { first: number, end: u64::MAX })])
     }

@@ -373,6 +373,7 @@ impl PartReader {
         Ok(())
     }
 
+    #[inline]
     pub fn bytes(&self) -> usize {
         self.restorer.head.bytes() + self.buf.capacity()
     }

@@ -113,6 +113,7 @@ impl Postings {
     }
 
     /// `set ∪= self`
+    #[inline]
     pub(super) fn add_to(&self, set: &mut RoaringBitmap) {
         match self {
             Self::Inline { .. } => set.extend(self.inline().iter().copied()),

@@ -76,23 +76,27 @@ impl<'a> HeadReader<'a> {
         Self { shared, tenant }
     }
 
+    #[inline]
     pub fn head(&self) -> &Head {
         self.shared.head()
     }
 
     /// The head's token. It changes when the head removes series or is restored.
     #[doc(hidden)]
+    #[inline]
     pub fn token(&self) -> HeadToken {
         HeadToken(Arc::clone(&self.head().layout_token))
     }
 
     /// The current state of head and tenant; `None` if the tenant was never written to.
+    #[inline]
     pub(super) fn current(&self) -> Option<(&Head, &HeadTenant)> {
         let head = self.shared.head();
         head.tenant(self.tenant).map(|n| (head, &head.tenants[n.0 as usize]))
     }
 
     /// Yields to a waiting writer. Nearly free when there is none.
+    #[inline]
     pub fn pause(&mut self) {
         work_limit::spend(SLICE_WORK);
         self.shared.pause();

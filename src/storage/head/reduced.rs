@@ -32,6 +32,7 @@ impl LabelPairs {
     }
 
     /// Adds a value of the last name.
+    #[inline]
     pub(super) fn push(&mut self, value: &str, series: u64) {
         self.texts.push_str(value);
         self.values.push((self.names.len() as u32 - 1, self.texts.len(), series));
@@ -51,6 +52,7 @@ pub struct ChunkSpan {
 }
 
 impl ChunkSpan {
+    #[inline]
     pub(super) fn of(chunk: &Chunk) -> Self {
         Self { range: chunk.range(), samples: chunk.len() as u64, bytes: chunk.bytes().len() as u64 }
     }

@@ -163,6 +163,7 @@ impl HeadReader<'_> {
 
 /// Helpers, and reads that never pause for writers. Use those reads only if no writer shares the head.
 impl Head {
+    #[inline]
     pub(super) fn series_by_id(&self, id: u32) -> Option<&MemSeries> {
         self.slab.get(self.ids.get(id)?)
     }

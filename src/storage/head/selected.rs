@@ -33,6 +33,7 @@ impl HeadSeries {
     }
 
     /// Like [`HeadSeries::cursor`], without copying.
+    #[inline]
     pub fn into_cursor(self) -> ChunkCursor {
         self.cursor
     }
@@ -44,10 +45,12 @@ impl HeadSeries {
     }
 
     /// A time range that contains the samples. It may extend beyond the selected range.
+    #[inline]
     pub fn bounds(&self) -> TimeRange {
         self.cursor.bounds().unwrap_or(TimeRange::new(0, -1))
     }
 
+    #[inline]
     pub fn has_histograms(&self) -> bool {
         self.cursor.chunks().any(|chunk| chunk.kind() != ChunkKind::Float)
     }
@@ -58,6 +61,7 @@ impl HeadSeries {
     }
 
     /// Memory use in bytes, including the samples and a second cursor.
+    #[inline]
     pub fn bytes(&self) -> usize {
         size_of::<Self>() + size_of::<ChunkCursor>() + self.labels.heap_bytes() + self.cursor.heap_bytes()
     }
@@ -86,6 +90,7 @@ impl MemSeries {
         is_plain && selection.is_newest_only() && selection.range.contains(self.floats.last_t())
     }
 
+    #[inline]
     fn is_recent(&self, t: i64) -> bool {
         (self.floats.last_t().saturating_sub(RECENT_MS)..=self.floats.last_t()).contains(&t)
     }

@@ -25,6 +25,7 @@ fn coarse_time(t: i64) -> i32 {
 
 impl HeadChunk {
     /// Like [`HeadChunk::is_in`], but does not read the chunk, and so has false positives.
+    #[inline]
     pub(super) fn may_be_in(&self, range: TimeRange) -> bool {
         self.coarse_end >= coarse_time(range.start)
     }

@@ -92,6 +92,7 @@ impl SnapshotSection {
     }
 
     /// Bytes of its items, chunks included.
+    #[inline]
     pub(super) fn len(&self) -> usize {
         self.inline_bytes.len() + self.spliced.iter().map(|(_, c)| c.bytes().len()).sum::<usize>()
     }

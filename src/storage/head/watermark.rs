@@ -22,6 +22,7 @@ pub struct Watermark {
 
 impl Head {
     #[doc(hidden)]
+    #[inline]
     pub fn watermark(&self, tenant: &TenantId) -> Option<Watermark> {
         self.tenants[self.tenant(tenant)?.0 as usize].watermark
     }
@@ -37,6 +38,7 @@ impl Head {
 
     /// Raises or starts the watermark, after the samples at `position` have been appended.
     #[doc(hidden)]
+    #[inline]
     pub fn advance_watermark(&mut self, tenant: &TenantId, ooo_limit_ms: i64, position: LogPosition) {
         let Some(tenant) = self.tenant(tenant).map(|at| &mut self.tenants[at.0 as usize]) else { return };
         let t = tenant.newest.saturating_sub(ooo_limit_ms);

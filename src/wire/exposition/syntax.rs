@@ -239,6 +239,7 @@ pub(super) fn utf8(text: &[u8]) -> Result<&str, String> {
 }
 
 /// The length of the unquoted name at the start of `text`. Only metric names may have colons.
+#[inline]
 pub fn name_length(text: &[u8], allows_colon: bool) -> usize {
     if text.first().is_some_and(u8::is_ascii_digit) {
         return 0;

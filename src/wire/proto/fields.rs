@@ -12,6 +12,7 @@ impl ProtoReader<'_> {
     }
 
     /// Like [`Self::skip`], for the result of [`Self::next_field`].
+    #[inline]
     pub fn skip_field(&mut self, (field, wire_type): (u32, u32), known: &[u32]) -> WireResult<()> {
         self.skip(tag(field, wire_type), known)
     }

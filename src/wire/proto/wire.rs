@@ -134,6 +134,7 @@ impl<'a> ProtoReader<'a> {
     }
 
     /// The bytes of this message not read yet.
+    #[inline]
     pub fn rest(&self) -> &'a [u8] {
         &self.data[self.pos..self.end]
     }
@@ -149,6 +150,7 @@ impl<'a> ProtoReader<'a> {
     }
 
     /// Moves to `pos`, which must lie between the current offset and the end.
+    #[inline]
     pub fn seek(&mut self, pos: usize) {
         #[cfg(any(test, feature = "testkit"))]
         assert!(self.pos <= pos && pos <= self.end);
@@ -194,6 +196,7 @@ impl<'a> ProtoReader<'a> {
         }
     }
 
+    #[inline]
     fn long_varint(&mut self) -> WireResult<u64> {
         let mut rest = self.rest();
         let value = take_varint(&mut rest).or_else(|e| match e {
@@ -253,6 +256,7 @@ impl<'a> ProtoReader<'a> {
     }
 
     /// A length-delimited field as text.
+    #[inline]
     pub fn text(&mut self) -> WireResult<&'a str> {
         let field_start = *self;
         std::str::from_utf8(self.bytes()?).or_else(|_| field_start.fail(WireErrorKind::Utf8))

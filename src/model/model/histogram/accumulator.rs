@@ -191,6 +191,7 @@ fn combined_hint(a: ResetHint, b: ResetHint) -> ResetHint {
 }
 
 /// Maps a bucket index under `bounds` to the index of the enclosing bucket under `common`.
+#[inline]
 fn index_in_common_bounds(at: i32, bounds: &[f64], common: &[f64]) -> i32 {
     let upper = bounds.get(at.max(0) as usize).copied().unwrap_or(f64::INFINITY);
     common.partition_point(|bound| *bound < upper) as i32

@@ -20,11 +20,13 @@ pub struct CombinedHistogram {
 }
 
 /// `a + b`.
+#[inline]
 pub fn add(a: &Histogram, b: &Histogram) -> Result<CombinedHistogram, IncompatibleSchemas> {
     combine(a, b, 1.0)
 }
 
 /// `a - b`. The result has the reset hint of `a + b`; the caller must replace that hint.
+#[inline]
 pub fn sub(a: &Histogram, b: &Histogram) -> Result<CombinedHistogram, IncompatibleSchemas> {
     combine(a, b, -1.0)
 }

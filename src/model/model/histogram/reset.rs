@@ -9,6 +9,7 @@ use crate::model::{Histogram, ResetHint, Span};
 
 /// Whether a counter reset occurred between `before` and `h`. A `Reset` or `NotReset` hint on `h` decides; otherwise
 /// any decreased count is a reset. Gauges are treated as counters.
+#[inline]
 pub fn detect_reset(h: &Histogram, before: &Histogram) -> bool {
     match h.reset_hint {
         ResetHint::Reset => true,

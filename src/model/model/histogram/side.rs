@@ -143,6 +143,7 @@ impl<C: Cell> Side<C> {
 }
 
 /// How many times the resolution halves from schema `from` to schema `to`; 0 if `to` is not coarser.
+#[inline]
 pub fn steps(from: i32, to: i32) -> u32 {
     from.saturating_sub(to).clamp(0, 31) as u32
 }

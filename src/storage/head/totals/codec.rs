@@ -42,6 +42,7 @@ pub struct DecodedTotals(pub(super) Vec<(TenantId, u64, Total)>);
 
 impl DecodedTotals {
     /// Returns `None` if the bytes are malformed.
+    #[inline]
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         Self::take(&mut bytes).ok()
     }

@@ -214,6 +214,7 @@ impl Head {
 
     /// Adds a delta row to the total of its series.
     #[doc(hidden)]
+    #[inline]
     pub fn add_float_delta(&mut self, id: SeriesId, row: &SampleRow, section: DeltaSection) -> Verdict {
         self.add_delta(id, (row.t, row.start), OooValue::Float(row.v), section)
     }

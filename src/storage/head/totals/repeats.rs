@@ -63,6 +63,7 @@ impl Addition {
 
 impl Totals {
     /// Whether [`Head::repeat_totals`] may append anything.
+    #[inline]
     pub fn has_due_repeats(&self, now_ms: i64) -> bool {
         self.repeats.first().is_some_and(|(t, _)| t + GRACE_MS <= now_ms)
     }
@@ -76,6 +77,7 @@ impl Head {
         due.filter_map(|(_, key)| self.series_of_total(*key, self.totals.by_series.get(key)?))
     }
 
+    #[inline]
     fn series_of_total(&self, (tenant, hash): TotalKey, total: &Total) -> Option<SeriesId> {
         self.lookup(&self.tenants[tenant as usize].id, hash, total.labels.canonical())
     }
