@@ -11,7 +11,8 @@ pub mod cli;
 #[cfg(any(test, feature = "testkit"))]
 pub mod testkit;
 
-#[doc(inline)]
+// Inlined from another crate, a module would also show its hidden re-exports.
+#[doc(no_inline)]
 pub use {
     metrolith_api::api,
     metrolith_catalog::{meta, store},
