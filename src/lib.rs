@@ -37,4 +37,4 @@ use metrolith_model::codec;
 use metrolith_notify::{alertmanager, discovery, http_client, rules, template};
 use metrolith_recovery::recovery;
 use metrolith_scrape::{scrape, sending};
-use metrolith_wire::{exposition, memory, problems};
+use metrolith_wire::{memory, problems};

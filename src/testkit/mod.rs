@@ -23,10 +23,10 @@ pub mod stored_source;
 pub use metrolith_fixtures::{python_with, shared, skip, tool};
 
 pub use crate::alerting::alertmanager::state::arbitrary::apply_arbitrary as apply_arbitrary_alertmanager_entries;
-pub use crate::exposition::arbitrary::parse_arbitrary as parse_arbitrary_exposition;
 pub use crate::ingest::shard::metadata::apply_arbitrary as apply_arbitrary_metadata;
 pub use crate::meta::amendment::decode_arbitrary as decode_arbitrary_amendment;
 pub use crate::promql::reference;
 pub use crate::recovery::arbitrary::{
     decode_arbitrary_saved, fill_trash, read_arbitrary as read_arbitrary_archive, read_arbitrary_trash,
 };
+pub use metrolith_wire::exposition::arbitrary::parse_arbitrary as parse_arbitrary_exposition;
