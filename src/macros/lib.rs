@@ -1,13 +1,13 @@
-//! The attribute [`macro@boxed`], which compiles an `async fn` in the crate that defines it.
+//! Two macros that make the build cheaper: [`macro@boxed`] and [`SendSync`].
 //!
-//! *Invariants:* the function keeps its signature and its behaviour.
+//! *Invariants:* an item keeps its signature and its behaviour.
 //!
 //! *Not here:* anything that runs in a node.
 
 use proc_macro::TokenStream;
 use quote::{ToTokens, format_ident, quote};
 use syn::visit_mut::{self, VisitMut};
-use syn::{FnArg, ItemFn, Lifetime, Signature, parse_macro_input, parse_quote};
+use syn::{FnArg, ItemFn, ItemStruct, Lifetime, Signature, parse_macro_input, parse_quote};
 
 /// Boxes the future of an `async fn`. Use it on large functions that other crates await.
 ///
@@ -37,6 +37,50 @@ pub fn boxed(_: TokenStream, function: TokenStream) -> TokenStream {
     };
     let (beside, nested) = if is_associated { (Some(helpers), None) } else { (None, Some(helpers)) };
     quote!(#(#attrs)* #vis #outer { #nested #owner #boxing_name(#(#arguments),*).await } #beside).into()
+}
+
+/// Proves once that a struct is `Send` and `Sync`. Derive it for structs that many futures refer to.
+///
+/// rustc does not remember such a proof if it met a lifetime, even the `'static` of a `dyn Trait`. So it walks all
+/// types behind the struct again for each future, which took half of the compile time of `api`. An impl ends that walk.
+///
+/// ```
+/// #[derive(metrolith_macros::SendSync)]
+/// struct Shared(std::sync::Mutex<u8>);
+/// ```
+///
+/// Every field must be `Send`:
+///
+/// ```compile_fail,E0277
+/// #[derive(metrolith_macros::SendSync)]
+/// struct Shared(std::sync::MutexGuard<'static, u8>);
+/// ```
+///
+/// And `Sync`:
+///
+/// ```compile_fail,E0277
+/// #[derive(metrolith_macros::SendSync)]
+/// struct Shared(std::cell::Cell<u8>);
+/// ```
+#[proc_macro_derive(SendSync)]
+pub fn send_sync(item: TokenStream) -> TokenStream {
+    let ItemStruct { ident, generics, fields, .. } = parse_macro_input!(item);
+    if !generics.params.is_empty() {
+        return syn::Error::new_spanned(generics, "expected a struct without generics").into_compile_error().into();
+    }
+    let fields = fields.iter().map(|field| &field.ty);
+    // SAFETY: the compiler's own rule is that a struct is `Send` and `Sync` if all its fields are. The constant does
+    // not compile unless they are.
+    quote! {
+        #[allow(unsafe_code)]
+        const _: () = {
+            const fn is_send_and_sync<T: ?Sized + ::std::marker::Send + ::std::marker::Sync>() {}
+            #(is_send_and_sync::<#fields>();)*
+            unsafe impl ::std::marker::Send for #ident {}
+            unsafe impl ::std::marker::Sync for #ident {}
+        };
+    }
+    .into()
 }
 
 /// Replaces the patterns among the parameters by names. Also returns the arguments that pass them on.

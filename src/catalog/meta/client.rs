@@ -38,7 +38,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A cloneable handle to meta.
-#[derive(Clone)]
+#[derive(Clone, metrolith_macros::SendSync)]
 pub struct Client {
     /// This node's replica of meta.
     pub group: Group,
@@ -158,6 +158,7 @@ impl Client {
     }
 
     /// Probes all nodes and returns those that respond, including this node.
+    #[metrolith_macros::boxed]
     pub async fn reachable_nodes(&self) -> BTreeSet<NodeId> {
         let me = self.peers.me().map(|me| me.node);
         let nodes: Vec<NodeId> = self.views.current().nodes.keys().copied().collect();

@@ -26,7 +26,7 @@ pub const MAX_ATTEMPTS: usize = 50;
 /// Twice the longest pause of the copier, which may still be backing off when the bucket has returned.
 const COPY_TIMEOUT: Duration = Duration::from_secs(60);
 
-#[derive(Clone)]
+#[derive(Clone, metrolith_macros::SendSync)]
 pub struct TableEditor {
     pub meta: Client,
     pub tables: Arc<Tables>,
@@ -55,6 +55,7 @@ pub fn to_error(e: impl HasKind + std::fmt::Display) -> Error {
 
 impl TableEditor {
     /// Returns the table with every commit acknowledged before the call; `None` if the tenant has no table.
+    #[metrolith_macros::boxed]
     pub async fn read(&self, tenant: &TenantId) -> Result<Option<TableView>, Error> {
         self.meta.barrier().await.map_err(to_error)?;
         let state = self.meta.views.current();

@@ -66,7 +66,7 @@ impl fmt::Display for ClusterId {
 }
 
 /// The complete replicated state, which is also published to readers.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq, metrolith_macros::SendSync)]
 pub struct State {
     /// Index of the last log entry applied.
     pub applied: u64,

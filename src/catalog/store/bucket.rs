@@ -73,7 +73,7 @@ impl fmt::Display for ConditionalPut {
 }
 
 /// A handle to an open bucket; cheap to clone.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, metrolith_macros::SendSync)]
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     /// `store` with a short idle timeout on reads, for queries.
@@ -307,6 +307,7 @@ impl Bucket {
     }
 
     /// Reads an entire object, or returns `None` if it does not exist.
+    #[metrolith_macros::boxed]
     pub async fn get_if_exists(&self, key: &Path) -> Result<Option<Bytes>, Error> {
         match self.get(key).await {
             Ok(bytes) => Ok(Some(bytes)),

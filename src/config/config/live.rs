@@ -45,7 +45,7 @@ pub(crate) type PrepareAlerting = Box<dyn Fn(&Config) -> Result<ApplyAlerting, S
 pub(crate) type ApplyAlerting = Box<dyn FnOnce() + Send + Sync>;
 
 /// A shared handle to the configuration. Dereferences to the startup configuration.
-#[derive(Clone)]
+#[derive(Clone, metrolith_macros::SendSync)]
 pub struct LiveConfig(Arc<LiveConfigState>);
 
 struct LiveConfigState {

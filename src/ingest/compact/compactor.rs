@@ -104,6 +104,7 @@ impl PlanningView {
 }
 
 /// Merges the blocks of finished periods.
+#[derive(metrolith_macros::SendSync)]
 pub struct Compactor {
     pub me: NodeId,
     /// Provides each tenant's retention.

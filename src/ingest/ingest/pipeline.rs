@@ -68,6 +68,7 @@ pub(super) enum Rows {
 }
 
 /// The entry point of a node's write path.
+#[derive(metrolith_macros::SendSync)]
 pub struct Ingest {
     pub config: LiveConfig,
     pub distributor: Distributor,

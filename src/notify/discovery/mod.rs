@@ -47,7 +47,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(5);
 pub type Source = Subscription<SourceState>;
 
 /// The sources of one node.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, metrolith_macros::SendSync)]
 pub struct Discovery {
     sources: Arc<SharedTasks<SourceConfig, SourceState>>,
     watches: Arc<kubernetes::Watches>,

@@ -47,6 +47,7 @@ use oauth2::TokenSource;
 pub use tls::client_config;
 use transport::{Redirects, Transport};
 
+#[derive(metrolith_macros::SendSync)]
 pub struct HttpClient {
     config: HttpConfig,
     transport: Transport,

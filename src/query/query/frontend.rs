@@ -152,6 +152,7 @@ pub fn parse_options(features: Features) -> ParseOptions {
 }
 
 /// Runs all queries and look-ups of a node.
+#[derive(metrolith_macros::SendSync)]
 pub struct Queries {
     pub querier: Arc<Querier>,
     pub(super) options: QueryOptions,

@@ -11,6 +11,7 @@ use crate::meta::{self, Views};
 use crate::store::Tables;
 
 /// Reads local heads, remote heads and blocks.
+#[derive(metrolith_macros::SendSync)]
 pub struct Querier {
     /// Shards with a local replica.
     pub shards: Shards,

@@ -64,7 +64,7 @@ pub struct AppliedEntry {
 }
 
 /// A replica of a group; clones share it.
-#[derive(Clone)]
+#[derive(Clone, metrolith_macros::SendSync)]
 pub struct Group {
     pub(crate) inner: Arc<GroupInner>,
 }

@@ -64,7 +64,7 @@ pub enum Bootstrap {
 }
 
 /// All groups of a node; clones share it.
-#[derive(Clone)]
+#[derive(Clone, metrolith_macros::SendSync)]
 pub struct Host {
     inner: Arc<HostInner>,
 }

@@ -33,6 +33,7 @@ use crate::store::catalog::Horizon;
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(600);
 
+#[derive(metrolith_macros::SendSync)]
 pub struct Recovery {
     pub ingest: Arc<Ingest>,
     pub(super) editor: TableEditor,

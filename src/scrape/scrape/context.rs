@@ -36,6 +36,7 @@ const MAX_REPLICA_LAG: Duration = Duration::from_secs(4);
 /// Builds the means to reach the targets of a job. It may read files.
 pub type Connect = Arc<dyn Fn(&Job) -> Result<Arc<dyn Fetch>, String> + Send + Sync>;
 
+#[derive(metrolith_macros::SendSync)]
 pub struct Context {
     pub me: NodeId,
     pub clock: Arc<dyn Clock>,

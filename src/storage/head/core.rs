@@ -90,7 +90,7 @@ pub struct HeadUsage {
 }
 
 /// One shard's recent samples.
-#[derive(Debug)]
+#[derive(Debug, metrolith_macros::SendSync)]
 pub struct Head {
     pub(super) options: HeadOptions,
     pub(super) tenants: Vec<HeadTenant>,

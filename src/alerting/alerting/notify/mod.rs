@@ -95,6 +95,7 @@ impl NotifierSettings {
     }
 }
 
+#[derive(metrolith_macros::SendSync)]
 pub struct Notifier {
     context: Arc<NotifyContext>,
     queues: Queues,

@@ -22,7 +22,7 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A handle to the alerting group. Clones share its state.
-#[derive(Clone)]
+#[derive(Clone, metrolith_macros::SendSync)]
 pub struct Client {
     pub host: Host,
     /// The state applied by the local replica.

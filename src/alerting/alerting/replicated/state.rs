@@ -38,7 +38,7 @@ const MAX_AHEAD_MS: i64 = 5_000;
 const PULSE_VALIDITY_MS: i64 = 5_000;
 
 /// Everything the alerting group replicates.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq, metrolith_macros::SendSync)]
 pub struct State {
     /// Index of the last entry applied.
     pub applied: u64,

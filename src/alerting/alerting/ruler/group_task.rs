@@ -77,6 +77,7 @@ const MAX_UNSPLIT_RESULT_BYTES: usize = 32 << 20;
 pub const PART_BYTES: usize = 1 << 20;
 
 /// The dependencies shared by all rule group tasks.
+#[derive(metrolith_macros::SendSync)]
 pub struct RulerContext {
     pub client: Client,
     pub liveness: Arc<Liveness>,

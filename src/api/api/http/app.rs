@@ -17,6 +17,7 @@ use crate::telemetry;
 pub type App = Arc<AppState>;
 
 /// State shared by all handlers.
+#[derive(metrolith_macros::SendSync)]
 pub struct AppState {
     pub ingest: Arc<Ingest>,
     pub compactor: Arc<Compactor>,

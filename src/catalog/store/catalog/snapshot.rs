@@ -25,7 +25,7 @@ use crate::store::layout::{self, TableDir};
 pub const TOMBSTONE_RETENTION_MS: i64 = 48 * 3600 * 1000;
 
 /// A tenant's table at one version.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, metrolith_macros::SendSync)]
 pub struct TableSnapshot {
     dir: TableDir,
     /// `None` before the table's first version.

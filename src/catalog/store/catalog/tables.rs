@@ -46,6 +46,7 @@ const EVICTION_BATCH_BYTES: usize = 4 << 20;
 const LARGE_TABLE_BYTES: usize = 2 << 20;
 
 /// The tables of a bucket, loaded on demand.
+#[derive(metrolith_macros::SendSync)]
 pub struct Tables {
     bucket: Bucket,
     metrics: Metrics,
@@ -221,6 +222,7 @@ impl Tables {
         Ok(snapshot)
     }
 
+    #[metrolith_macros::boxed]
     async fn refresh(
         &self,
         dir: &TableDir,
@@ -315,6 +317,7 @@ impl Tables {
         })
     }
 
+    #[metrolith_macros::boxed]
     async fn advance(
         &self,
         mut snapshot: TableSnapshot,

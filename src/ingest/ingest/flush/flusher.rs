@@ -117,6 +117,7 @@ pub struct LastCloseTimes {
 }
 
 /// Flushes the windows of the shards that this node leads.
+#[derive(metrolith_macros::SendSync)]
 pub struct Flusher {
     /// The shards of this node.
     pub shards: Shards,

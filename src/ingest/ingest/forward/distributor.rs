@@ -119,6 +119,7 @@ enum DeliveryResult {
 }
 
 /// Sends rows to their shards.
+#[derive(metrolith_macros::SendSync)]
 pub struct Distributor {
     pub context: DistributorContext,
     /// The last known leader of each shard that another node leads.

@@ -41,6 +41,7 @@ use crate::raft::Group;
 const MAX_ATTEMPTS: usize = 3;
 
 /// A shard replica on this node.
+#[derive(metrolith_macros::SendSync)]
 pub struct Shard {
     pub id: ShardId,
     /// The version of the shard map that the shard belongs to.

@@ -17,6 +17,7 @@ use crate::raft::{GroupId, RaftError};
 
 /// Tries each possible leader in turn, a remote one for at most `attempt_timeout`. Returns the state machine's reply,
 /// or `None` if no node accepted the entry.
+#[metrolith_macros::boxed]
 pub async fn propose_on_leader(
     (me, shards, meta): (NodeId, &Shards, &meta::Client),
     group: GroupId,

@@ -24,7 +24,7 @@ use crate::raft::GroupId;
 const REMEMBERED_MINUTES: u8 = 7;
 
 /// The shards of this node; clones share them.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, metrolith_macros::SendSync)]
 pub struct Shards {
     list: Arc<ArcSwap<Vec<Arc<Shard>>>>,
     earlier: Arc<Mutex<EarlierEpochs>>,

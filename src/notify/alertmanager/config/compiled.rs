@@ -21,7 +21,7 @@ const DEFAULT_RESOLVE_TIMEOUT_MS: i64 = 300_000;
 /// Upstream's sections that change no notification.
 const WITHOUT_EFFECT: [&str; 2] = ["tracing", "event_recorder"];
 
-#[derive(Debug)]
+#[derive(Debug, metrolith_macros::SendSync)]
 pub struct Config {
     /// How long an alert fires if its sender gives no end.
     pub resolve_timeout_ms: i64,

@@ -126,7 +126,7 @@ impl QueryCost {
 }
 
 /// A query that is queued, running or sending its response.
-#[derive(Debug)]
+#[derive(Debug, metrolith_macros::SendSync)]
 pub struct ActiveQuery {
     pub id: QueryId,
     pub job: QueryJob,

@@ -83,6 +83,7 @@ impl OpenFile {
     }
 
     /// Like [`OpenFile::load`], and fetches `pages` in the same round trip.
+    #[metrolith_macros::boxed]
     pub(crate) async fn load_with(&self, groups: &[usize], pages: Pages) -> Result<(Self, SparseFile)> {
         let reads: Vec<(usize, Pages)> = groups.iter().map(|group| (*group, pages)).collect();
         self.load_each(reads).await

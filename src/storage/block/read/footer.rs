@@ -98,6 +98,7 @@ impl Footer {
     }
 
     /// Fetches byte ranges, coalescing those that are close together.
+    #[metrolith_macros::boxed]
     pub(super) async fn fetch(&self, mut wanted: Vec<Range<u64>>) -> Result<SparseFile> {
         let (size, mut merged) = (self.file.size(), Vec::<Range<u64>>::new());
         let tail_start = size - self.tail.len() as u64;

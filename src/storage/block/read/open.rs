@@ -45,7 +45,7 @@ impl Piece for BlockFooters {
     }
 }
 
-#[derive(Clone)]
+#[derive(Clone, metrolith_macros::SendSync)]
 pub struct OpenBlock {
     pub(in crate::block) series: Option<Arc<OpenFile>>,
     pub(in crate::block) postings: Option<Arc<OpenFile>>,

@@ -134,6 +134,7 @@ impl OpenBlock {
         Ok(count)
     }
 
+    #[metrolith_macros::boxed]
     pub(super) async fn visit(&self, ids: &IdRuns, each: &mut GroupVisitor<'_>) -> Result<()> {
         match &self.series {
             Some(file) => series_file::visit(file, ids, each).await,

@@ -20,6 +20,7 @@ use crate::env::{CLOCK_TOLERANCE_MS, Clock};
 use crate::meta::protocol;
 use crate::model::{Labels, NodeId, TenantId};
 
+#[derive(metrolith_macros::SendSync)]
 pub struct Context {
     pub(super) me: NodeId,
     pub(super) config: LiveConfig,

@@ -26,6 +26,7 @@ pub(super) const MAX_PROPOSED_BYTES: usize = 1 << 20;
 /// How many uploaded configurations are validated at a time. Each may take seconds and much memory.
 const MAX_UPLOADS: usize = 2;
 
+#[derive(metrolith_macros::SendSync)]
 pub struct Service {
     pub(super) me: NodeId,
     pub(super) settings: LiveConfig,

@@ -61,7 +61,7 @@ const PUBLIC_PATHS: [&str; 6] =
     ["/-/healthy", "/-/ready", "/health", "/ready", "/alertmanager/-/healthy", "/alertmanager/-/ready"];
 
 /// The current web configuration, shared between clones.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, metrolith_macros::SendSync)]
 pub struct WebConfig(Arc<WebConfigState>);
 
 #[derive(Default)]

@@ -34,6 +34,7 @@ use crate::model::{Labels, TenantId};
 pub(super) const OFF: &str =
     "the built-in Alertmanager is off on this node: set alertmanager.config_file or alertmanager.enabled";
 
+#[derive(metrolith_macros::SendSync)]
 pub(in crate::api::http) struct Context {
     pub(super) app: App,
     pub(super) tenant: TenantId,
