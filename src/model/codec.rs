@@ -75,6 +75,7 @@ pub fn put_str(buf: &mut Vec<u8>, text: &str) {
     put_bytes(buf, text.as_bytes());
 }
 
+#[inline]
 pub fn put_bytes(buf: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(buf, bytes.len() as u64);
     buf.extend_from_slice(bytes);
@@ -117,6 +118,7 @@ impl<'a> ByteReader<'a> {
         Malformed { what, at: self.len - self.rest.len() }
     }
 
+    #[inline]
     pub fn byte(&mut self, what: &'static str) -> Result<u8, Malformed> {
         let (first, rest) = self.rest.split_first().ok_or(self.malformed(what))?;
         self.rest = rest;
@@ -133,12 +135,14 @@ impl<'a> ByteReader<'a> {
         take_varint(&mut self.rest).map_err(|_| self.malformed(what))
     }
 
+    #[inline]
     pub fn zigzag(&mut self, what: &'static str) -> Result<i64, Malformed> {
         self.varint(what).map(unzigzag)
     }
 
     /// Reads a count of items of at least one byte each. The count is checked against the remaining bytes, so it is
     /// safe to use as an allocation size.
+    #[inline]
     pub fn count(&mut self, what: &'static str) -> Result<usize, Malformed> {
         let n = self.varint(what)?;
         if n > self.rest.len() as u64 {
@@ -147,6 +151,7 @@ impl<'a> ByteReader<'a> {
         Ok(n as usize)
     }
 
+    #[inline]
     pub fn take(&mut self, n: usize, what: &'static str) -> Result<&'a [u8], Malformed> {
         let (taken, rest) = self.rest.split_at_checked(n).ok_or(self.malformed(what))?;
         self.rest = rest;
@@ -154,12 +159,14 @@ impl<'a> ByteReader<'a> {
     }
 
     /// Reads a length-prefixed byte range as a nested reader.
+    #[inline]
     pub fn part(&mut self, what: &'static str) -> Result<ByteReader<'a>, Malformed> {
         let n = self.count(what)?;
         Ok(ByteReader::new(self.take(n, what)?))
     }
 
     /// Reads a length-prefixed string.
+    #[inline]
     pub fn str(&mut self, what: &'static str) -> Result<&'a str, Malformed> {
         let n = self.count(what)?;
         std::str::from_utf8(self.take(n, what)?).map_err(|_| self.malformed(what))

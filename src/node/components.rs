@@ -50,8 +50,8 @@ use crate::ingest::limits::series_quota::{self, SeriesQuotas};
 use crate::ingest::{self, Ingest, Shards};
 use crate::meta::{self, Leases};
 use crate::model::time::WINDOW_MS;
+use crate::peers::Peers;
 use crate::peers::tls::Tls;
-use crate::peers::{self, Peers};
 use crate::promql::exec::control::Limits;
 use crate::query::jobs::budget::NodeBudget;
 use crate::query::pieces::server::evaluate_rpc;
@@ -207,8 +207,7 @@ impl Components {
         startup::set_peer_identity(&peers, &me);
         let meta = meta::Client { group, views, peers: peers.clone(), clock: Arc::clone(&clock) };
         let service = grpc::PeerService::new(host.clone(), meta.clone());
-        let (address, server) =
-            (socket.address.clone(), peers::server().add_service(peers.relaying(service.clone().server())));
+        let (address, server) = (socket.address.clone(), service.clone().router(&peers));
         background.spawn_boxed(async move {
             if let Err(e) = socket.serve(server, false).await {
                 tracing::error!(error = %e, "the gRPC server failed");

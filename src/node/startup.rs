@@ -117,11 +117,7 @@ impl GrpcSocket {
                 machine.listen(address).map(PeerConnection::simulated).map(Ok).boxed()
             }
         };
-        // A server with a shutdown signal closes its connections when dropped, even if the signal never fires.
-        match is_temporary {
-            true => server.serve_with_incoming_shutdown(incoming, std::future::pending()).await,
-            false => server.serve_with_incoming(incoming).await,
-        }
+        peers::serve(server, incoming, is_temporary).await
     }
 }
 

@@ -46,6 +46,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::stream::BoxStream;
 use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -152,7 +153,7 @@ pub struct Identity {
 }
 
 /// Addresses of and connections to the other nodes; clones share them.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, metrolith_macros::SendSync)]
 pub struct Peers(Arc<RwLock<PeerRegistry>>);
 
 #[derive(Default)]
@@ -380,6 +381,21 @@ pub fn server() -> Server {
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .http2_keepalive_interval(Some(KEEP_ALIVE.0))
         .http2_keepalive_timeout(Some(KEEP_ALIVE.1))
+}
+
+/// Serves the connections of `incoming`. Open ones outlive this future unless `is_temporary` is set.
+#[doc(hidden)]
+#[metrolith_macros::boxed]
+pub async fn serve(
+    server: tonic::transport::server::Router,
+    incoming: BoxStream<'static, io::Result<tls::PeerConnection>>,
+    is_temporary: bool,
+) -> Result<(), tonic::transport::Error> {
+    // A server with a shutdown signal closes its connections when dropped, even if the signal never fires.
+    match is_temporary {
+        true => server.serve_with_incoming_shutdown(incoming, std::future::pending()).await,
+        false => server.serve_with_incoming(incoming).await,
+    }
 }
 
 /// Checks that an address accepts TCP connections.

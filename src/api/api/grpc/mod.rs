@@ -26,7 +26,7 @@ use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::meta;
-use crate::peers::{Lane, in_bursts};
+use crate::peers::{Lane, Peers, in_bursts};
 use crate::proto::v1::peer_server::{self, PeerServer};
 use crate::proto::v1::{
     EvaluateReply, EvaluateRequest, ExchangeRequest, ExchangeResponse, InstallSnapshotRequest, JoinReply, JoinRequest,
@@ -60,6 +60,12 @@ impl PeerService {
     pub fn server(self) -> PeerServer<Self> {
         let max_bytes = crate::peers::MESSAGE_BYTES;
         PeerServer::new(self).max_decoding_message_size(max_bytes).max_encoding_message_size(max_bytes)
+    }
+
+    /// A server for this service, which also relays for `peers`.
+    #[doc(hidden)]
+    pub fn router(self, peers: &Peers) -> tonic::transport::server::Router {
+        crate::peers::server().add_service(peers.relaying(self.server()))
     }
 
     fn roles(&self) -> Result<&Roles, Status> {

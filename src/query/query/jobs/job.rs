@@ -11,6 +11,8 @@
 //!
 //! *Not here:* the work itself (`query::frontend`, `lookups::lookup`, `lookups::read`).
 
+use std::any::Any;
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -54,21 +56,38 @@ pub(in crate::query) enum JobContent {
     Batch,
 }
 
-type WorkFn<T, E> = Box<dyn FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Send>;
+type WorkFn = Box<dyn FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Finished + Send>;
 
-pub(super) struct Work<T, E> {
-    run: WorkFn<T, E>,
+/// The result of a [`WorkFn`]. Its type is erased, so that the code that runs jobs is compiled once.
+struct Finished {
+    result: Box<dyn Any + Send>,
+    is_ok: bool,
+}
+
+fn erase<T: Send + 'static, E: Send + 'static>(
+    work: impl FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Send + 'static,
+) -> WorkFn {
+    Box::new(|querier, active, runtime| {
+        let result = work(querier, active, runtime);
+        Finished { is_ok: result.is_ok(), result: Box::new(result) }
+    })
+}
+
+struct ErasedWork {
+    run: WorkFn,
     /// The key among small jobs, if the work can be repeated.
     key: Option<u64>,
     /// A copy of `run` to try on the worker first, and the units that it may spend.
-    attempt: Option<(WorkFn<T, E>, u64)>,
+    attempt: Option<(WorkFn, u64)>,
 }
 
-impl<T, E> Work<T, E> {
+pub(super) struct Work<T, E>(ErasedWork, PhantomData<Result<T, E>>);
+
+impl<T: Send + 'static, E: Send + 'static> Work<T, E> {
     pub(super) fn once(
         run: impl FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Send + 'static,
     ) -> Self {
-        Self { run: Box::new(run), key: None, attempt: None }
+        Self(ErasedWork { run: erase(run), key: None, attempt: None }, PhantomData)
     }
 }
 
@@ -115,8 +134,9 @@ impl Queries {
         // A read of another node's head always waits.
         let has_all_heads = self.querier.shards.all().len() >= self.querier.meta.current().shard_map.shards as usize;
         let key = (has_all_heads && RuleQuery::current().is_none()).then(|| self.small.key(&job, detail));
-        let attempt = key.and_then(|key| self.small.allowance(key)).map(|units| (Box::new(work.clone()) as _, units));
-        self.run_job(reader, job, JobContent::OneQuery, timeout, Work { run: Box::new(work), key, attempt }).await
+        let attempt = key.and_then(|key| self.small.allowance(key)).map(|units| (erase(work.clone()), units));
+        let work = Work(ErasedWork { run: erase(work), key, attempt }, PhantomData);
+        self.run_job(reader, job, JobContent::OneQuery, timeout, work).await
     }
 
     /// Like [`Self::job`], for any content.
@@ -138,7 +158,13 @@ impl Queries {
             active.caveat.get_or_init(|| caveat);
         }
         let recorder = JobRecorder { queries: self, active: &active, content, is_pending: true };
-        let outcome = self.run_with_timeout(&active, timeout, work).await;
+        let finished = self.run_with_timeout(&active, timeout, work.0).await;
+        let result = finished.and_then(|finished| finished.result.downcast().map_err(|_| Interrupted::Lost));
+        let mut outcome: Result<T, E> = result.map_or_else(|interrupted| Err(interrupted.into()), |result| *result);
+        // Clients and proxies do not retry a cancelled query, but another node can answer this one.
+        if outcome.is_err() && self.is_shutting_down.load(Ordering::SeqCst) {
+            outcome = Err(Interrupted::ShuttingDown.into());
+        }
         record_work(active.cost.lock().work());
         match &outcome {
             Ok(_) => recorder.end(JobOutcome::Succeeded),
@@ -196,20 +222,17 @@ impl Queries {
         })
     }
 
-    async fn run_with_timeout<T, E>(
+    #[metrolith_macros::boxed]
+    async fn run_with_timeout(
         &self,
         active: &Arc<ActiveQuery>,
         timeout: Option<Duration>,
-        work: Work<T, E>,
-    ) -> Result<T, E>
-    where
-        T: Send + 'static,
-        E: From<Interrupted> + Send + 'static,
-    {
+        work: ErasedWork,
+    ) -> Result<Finished, Interrupted> {
         let timeout = timeout.map_or(self.options.timeout, |t| t.min(self.options.timeout));
         if timeout.is_zero() {
             // The timer alone would not stop a job that never has to wait.
-            return Err(Interrupted::TimedOut.into());
+            return Err(Interrupted::TimedOut);
         }
         // A client disconnect drops this future, and the guard with it.
         let guard = CancelOnDrop(Some(active));
@@ -219,22 +242,15 @@ impl Queries {
                 // `cancel` stops the evaluation thread; `stop` wakes the tasks that wait for it.
                 active.cancel.time_out();
                 active.stop.cancel();
-                Err(Interrupted::TimedOut.into())
+                Err(Interrupted::TimedOut)
             }
-            () = active.stop.cancelled() => Err(Interrupted::Cancelled.into()),
+            () = active.stop.cancelled() => Err(Interrupted::Cancelled),
         };
         guard.disarm();
-        // Clients and proxies do not retry a cancelled query, but another node can answer this one.
-        outcome.map_err(
-            |e| if self.is_shutting_down.load(Ordering::SeqCst) { Interrupted::ShuttingDown.into() } else { e },
-        )
+        outcome
     }
 
-    async fn run_with_permit<T, E>(&self, active: &Arc<ActiveQuery>, work: Work<T, E>) -> Result<T, E>
-    where
-        T: Send + 'static,
-        E: From<Interrupted> + Send + 'static,
-    {
+    async fn run_with_permit(&self, active: &Arc<ActiveQuery>, work: ErasedWork) -> Result<Finished, Interrupted> {
         let (mut barrier, mut queued_at) = (None, active.since);
         if let Ok(shared) = SHARED_BARRIER.try_with(Arc::clone) {
             // Before the permit, which would lie idle for a round trip.
@@ -246,15 +262,15 @@ impl Queries {
         let permit = permits.acquire(&active.job.tenant).await.map_err(Interrupted::QueueFull)?;
         active.record_cost(|s| s.queue = self.clock.monotonic().saturating_sub(queued_at));
         let (querier, clock, small) = (Arc::clone(&self.querier), Arc::clone(&self.clock), Arc::clone(&self.small));
-        let (Work { run, key, attempt }, runtime, rule, own) =
+        let (ErasedWork { run, key, attempt }, runtime, rule, own) =
             (work, Handle::current(), RuleQuery::current(), Arc::clone(active));
-        let measured = move |run: WorkFn<T, E>| {
+        let measured = move |run: WorkFn| {
             let (cpu_before, units_before) = (clock.thread_cpu(), work_limit::spent());
             let outcome = call_with_rule(rule.clone(), || run(&querier, &own, &runtime));
             let cpu = clock.thread_cpu().zip(cpu_before).map(|(now, before)| now.saturating_sub(before));
             own.record_cost(|s| s.cpu = cpu);
             if let Some(key) = key {
-                small.record(key, cpu.filter(|_| outcome.is_ok()), work_limit::spent().wrapping_sub(units_before));
+                small.record(key, cpu.filter(|_| outcome.is_ok), work_limit::spent().wrapping_sub(units_before));
             }
             outcome
         };
@@ -262,7 +278,7 @@ impl Queries {
             // The attempt cannot wait for other nodes.
             barrier = Some(self.querier.pass_barrier().await);
             if let Some(outcome) = self.small.attempt(key, units, || behind(barrier.clone(), || measured(attempt))) {
-                return outcome;
+                return Ok(outcome);
             }
             active.budget.set_held(0);
             active.budget.take_data_refusal();
@@ -277,7 +293,7 @@ impl Queries {
         THREADS.run(blocking_task).await.map_err(|e| {
             tracing::error!(error = %e, "cannot run a query");
             Interrupted::Lost
-        })?
+        })
     }
 }
 

@@ -40,11 +40,12 @@ use futures::FutureExt;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
@@ -94,12 +95,9 @@ pub async fn serve_with_prefix(
     prefixes: Vec<String>,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    // Without `with_state`, axum builds the layers of a handler anew for every request.
-    let routes = routes.layer(from_fn_with_state(web.clone(), authenticate)).with_state(());
-    let routes = with_prefix(routes, &prefixes);
     let descriptors = crate::env::descriptors::limit();
     let max_open = usize::try_from(max_connections(descriptors)).unwrap_or(usize::MAX);
-    let server = Arc::new(Server { routes, web, max_open, open: AtomicUsize::new(0), buffered: Arc::default() });
+    let server = Server::new(routes, web, &prefixes, max_open);
     let (shutdown_sender, shutdown) = watch::channel(false);
     let connections = TaskTracker::new();
     let mut warnings = ThrottledWarning::every(LOG_INTERVAL);
@@ -114,10 +112,7 @@ pub async fn serve_with_prefix(
                 warnings.log(|| format!("refused a connection: {max_open} are open, file limit is {descriptors}"));
                 refuse(socket).await;
             }
-            Ok((socket, client)) => {
-                let client = ClientAddress(client.ip());
-                connections.spawn(Arc::clone(&server).connection(socket, client, shutdown.clone()));
-            }
+            Ok((socket, client)) => server.spawn(&connections, socket, ClientAddress(client.ip()), shutdown.clone()),
             // The client has already disconnected.
             Err(e) if matches!(e.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {}
             Err(e) => {
@@ -142,12 +137,13 @@ pub async fn serve_on_machine(
     web: WebConfig,
     stop: impl Future,
 ) -> io::Result<()> {
-    let routes: Router = routes
-        .layer(from_fn_with_state(web, authenticate))
-        .layer(axum::Extension(ClientAddress(address.ip())))
-        .with_state(());
+    let routes: Router = authenticated(routes, web).layer(axum::Extension(ClientAddress(address.ip()))).with_state(());
     futures::future::select(machine.serve(address, routes), pin!(stop)).await;
     Ok(())
+}
+
+fn authenticated(routes: Router, web: WebConfig) -> Router {
+    routes.layer(from_fn_with_state(web, authenticate))
 }
 
 fn max_connections(descriptors: u64) -> u64 {
@@ -190,6 +186,9 @@ async fn refuse(mut socket: TcpStream) {
     let _ = socket.write_all(TOO_MANY_CONNECTIONS).now_or_never();
 }
 
+/// One type for both kinds of connection, because hyper compiles its server once per type.
+type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+
 struct Server {
     routes: Router,
     web: WebConfig,
@@ -199,14 +198,33 @@ struct Server {
     buffered: Arc<AtomicUsize>,
 }
 
+// `new` and `spawn` are plain functions, so that the generic `serve` does not make its caller compile hyper.
 impl Server {
+    fn new(routes: Router, web: WebConfig, prefixes: &[String], max_open: usize) -> Arc<Self> {
+        // Without `with_state`, axum builds the layers of a handler anew for every request.
+        let routes = with_prefix(authenticated(routes, web.clone()).with_state(()), prefixes);
+        Arc::new(Self { routes, web, max_open, open: AtomicUsize::new(0), buffered: Arc::default() })
+    }
+
+    fn spawn(
+        self: &Arc<Self>,
+        tasks: &TaskTracker,
+        socket: TcpStream,
+        client: ClientAddress,
+        shutdown: watch::Receiver<bool>,
+    ) {
+        tasks.spawn(Arc::clone(self).connection(socket, client, shutdown));
+    }
+
     async fn connection(self: Arc<Self>, socket: TcpStream, client: ClientAddress, shutdown: watch::Receiver<bool>) {
         let _open = ConnectionGuard::acquire(&self.open);
         // Responses are written in full, so Nagle's algorithm would only delay them.
         let _ = socket.set_nodelay(true);
-        let Some(tls) = self.web.tls() else { return self.serve_requests(socket, client, shutdown).await };
+        let Some(tls) = self.web.tls() else {
+            return self.serve_requests(Either::Left(socket), client, shutdown).await;
+        };
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls_handshake(tls, socket)).await {
-            Ok(Ok(socket)) => self.serve_requests(socket, client, shutdown).await,
+            Ok(Ok(socket)) => self.serve_requests(Either::Right(Box::new(socket)), client, shutdown).await,
             Ok(Err(e)) => {
                 tracing::debug!(error = %e, "TLS handshake failed");
                 self.web.record_handshake_failure(client.0, &e);
@@ -215,12 +233,7 @@ impl Server {
         }
     }
 
-    async fn serve_requests<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
-        &self,
-        socket: S,
-        client: ClientAddress,
-        mut shutdown: watch::Receiver<bool>,
-    ) {
+    async fn serve_requests(&self, socket: Socket, client: ClientAddress, mut shutdown: watch::Receiver<bool>) {
         let (activity, queries) = (Arc::new(ConnectionActivity::new()), CutQueries::default());
         let stream = HttpStream::new(socket, Arc::clone(&queries), Arc::clone(&activity), Arc::clone(&self.buffered));
         let dispatcher = RequestDispatcher {
