@@ -7,4 +7,9 @@
 pub(super) mod in_load {
     pub use crate::cli::load::generate_load as drive;
     pub use crate::cli::load::stats::LoadReport as Report;
+
+    #[doc(hidden)]
+    pub mod workload {
+        pub use crate::ingest::synthetic::Workload;
+    }
 }

@@ -7,13 +7,9 @@
 
 #[doc(hidden)]
 pub mod ack_log;
-mod encode;
 mod sender;
 pub(super) mod stats;
-mod templates;
 mod verify;
-#[doc(hidden)]
-pub mod workload;
 
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -29,12 +25,12 @@ use super::server;
 use crate::env::work::{WaitFor, spawn};
 use crate::env::{Clock, SystemClock};
 use crate::ingest::decode::WriteProtocol;
+use crate::ingest::synthetic::Workload;
 use crate::model::time::parse_duration_ms;
 use ack_log::AckLog;
 use sender::LoadRun;
 pub(crate) use stats::LoadReport;
 use stats::LoadStats;
-use workload::Workload;
 
 /// Timeout of the verification query for one scrape target.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);

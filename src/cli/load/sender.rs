@@ -21,11 +21,10 @@ use reqwest::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, RETRY_AFTER};
 use url::Url;
 
 use super::ack_log::{Ack, AckLog};
-use super::encode::RequestEncoder;
 use super::stats::LoadStats;
-use super::workload::Workload;
 use crate::env::{Backoff, Clock};
 use crate::ingest::decode::WriteProtocol;
+use crate::ingest::synthetic::{RequestEncoder, Workload};
 
 /// State shared by all workers.
 pub(super) struct LoadRun {

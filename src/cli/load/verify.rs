@@ -18,9 +18,8 @@ use serde::Deserialize;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::ack_log::{self, Ack};
-use super::templates::TargetField;
-use super::workload::Workload;
 use crate::cli::columns::printable;
+use crate::ingest::synthetic::Workload;
 use crate::model::Labels;
 
 /// Number of targets queried concurrently.
@@ -112,13 +111,8 @@ pub(super) async fn verify(
     // the log.
     let mut targets = BTreeMap::<String, BTreeMap<u64, Vec<&BTreeSet<i64>>>>::new();
     for (range, times) in &acked {
-        workload.visit(range.0..range.1, |i, _, target| {
-            targets
-                .entry(target.field(TargetField::Instance).to_owned())
-                .or_default()
-                .entry(i)
-                .or_default()
-                .push(times);
+        workload.visit_instances(range.0..range.1, &mut |i, instance| {
+            targets.entry(instance.to_owned()).or_default().entry(i).or_default().push(times);
         });
     }
     let mut report = VerifyReport::default();

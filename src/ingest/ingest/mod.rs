@@ -63,6 +63,8 @@ pub mod spread;
 pub mod stored;
 pub(crate) mod stuck;
 #[doc(hidden)]
+pub mod synthetic;
+#[doc(hidden)]
 pub mod unstored;
 #[doc(hidden)]
 pub mod write;

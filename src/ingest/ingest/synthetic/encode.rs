@@ -5,7 +5,7 @@
 //!
 //! *Invariants:* the output decodes to the workload's labels and values (tested through `ingest::decode`).
 //!
-//! *Not here:* HTTP (`sender`).
+//! *Not here:* HTTP (`cli::load::sender`).
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -28,7 +28,7 @@ const ALL_FIELDS: [TargetField; FIELD_COUNT] = [
 ];
 
 /// Encodes requests, one at a time.
-pub(super) struct RequestEncoder {
+pub struct RequestEncoder {
     protocol: WriteProtocol,
     message: Vec<u8>,
     series: Vec<u8>,
@@ -49,7 +49,7 @@ enum ValueRef {
 }
 
 impl RequestEncoder {
-    pub(super) fn new(protocol: WriteProtocol, workload: &Workload) -> Self {
+    pub fn new(protocol: WriteProtocol, workload: &Workload) -> Self {
         let mut symbol_ids = HashMap::from([(String::new(), 0)]);
         let mut symbols = Vec::new();
         push_bytes_field(&mut symbols, 4, b"");
@@ -81,7 +81,7 @@ impl RequestEncoder {
     }
 
     /// Encodes and compresses a request with one sample at `t` (milliseconds) for each series in `range`.
-    pub(super) fn encode(&mut self, workload: &Workload, range: Range<u64>, t: i64) -> Result<Vec<u8>, snap::Error> {
+    pub fn encode(&mut self, workload: &Workload, range: Range<u64>, t: i64) -> Result<Vec<u8>, snap::Error> {
         match self.protocol {
             WriteProtocol::V1 => self.encode_v1(workload, range, t),
             WriteProtocol::V2 => self.encode_v2(workload, range, t),

@@ -3,7 +3,7 @@
 //! *Invariants:* series `i` has the same labels and values in every run with the same seed, whatever the number of
 //! series. A counter never decreases between samples at least a second apart, except for a simulated weekly restart.
 //!
-//! *Not here:* sending (`sender`).
+//! *Not here:* sending (`cli::load::sender`).
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -98,6 +98,12 @@ impl Workload {
             self.fill_target_labels(target_id, &mut target);
             visitor(i, template, &target);
         }
+    }
+
+    /// Calls `visitor` for the series of `range` in order, with their label `instance`.
+    #[doc(hidden)]
+    pub fn visit_instances(&self, range: Range<u64>, visitor: &mut dyn FnMut(u64, &str)) {
+        self.visit(range, |i, _, target| visitor(i, target.field(TargetField::Instance)));
     }
 
     /// The series of one machine and its pods. Every machine repeats this list.
