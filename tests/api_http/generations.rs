@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use futures::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -278,7 +279,8 @@ async fn the_history_of_a_copy_says_that_it_begins_at_the_backup() {
 /// The original's last delete has the version of the copy's delete, of another commit of the copy, or of none.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_delete_on_a_copy_covers_a_data_directory_of_the_original() {
-    for (deletes, reshards) in [(1, false), (2, false), (4, false), (1, true)] {
+    // The cases mostly wait, for backups and for nodes that take over.
+    let cases = [(1, false), (2, false), (4, false), (1, true)].map(async |(deletes, reshards)| {
         let site = Site::new();
         let node = TestNode::start_with(site.0.path(), &[("shards", "1")], &[]).await;
         node.store_sample("anonymous", 9000).await;
@@ -300,7 +302,8 @@ async fn a_delete_on_a_copy_covers_a_data_directory_of_the_original() {
         assert_eq!(copy.count_stored("anonymous").await, Ok(0), "{deletes} deletes");
         assert!(copy.instant("kept", t).await.contains("kept"));
         copy.stop().await;
-    }
+    });
+    join_all(cases).await;
 }
 
 /// The copy has a later epoch than both deletes. It has written `kept` after the one that it knows from the backup.
@@ -351,7 +354,8 @@ async fn start_original(site: &Site) -> TestNode {
 /// Either way, the newest delete of the copy has the version of the directory's.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_trimmed_log_stops_an_import_from_the_original_only_if_the_copy_has_deleted() {
-    for (is_backed_up, samples) in [(true, 4), (false, 1)] {
+    // The cases mostly wait, for backups and for nodes that take over.
+    let cases = [(true, 4), (false, 1)].map(async |(is_backed_up, samples)| {
         let site = Site::new();
         original_with_a_delete(&site, "other", is_backed_up).await.stop().await;
         let copy = site.start("copy", &site.restore("copy", "").await.unwrap()).await;
@@ -371,7 +375,8 @@ async fn a_trimmed_log_stops_an_import_from_the_original_only_if_the_copy_has_de
         assert_eq!(outcome.as_ref().is_err_and(|text| text.contains("--with-deleted")), !is_backed_up, "{outcome:?}");
         assert_eq!(copy.count_stored("anonymous").await, Ok(samples), "{outcome:?}");
         copy.stop().await;
-    }
+    });
+    join_all(cases).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,7 +11,7 @@ use super::{Reply, TestNode, now_ms};
 
 async fn start(dir: &Path, limits: &str) -> TestNode {
     let file = dir.join("config.yml");
-    std::fs::write(&file, format!("overrides:\n  anonymous:{limits}")).unwrap();
+    std::fs::write(&file, format!("pushgateway: {{interval: 1s}}\noverrides:\n  anonymous:{limits}")).unwrap();
     TestNode::start_from(Config::load(Some(&file), &|_| None, &TestNode::flags(dir, &[])).unwrap().config)
         .await
         .unwrap()

@@ -229,12 +229,15 @@ async fn prometheus_reads_and_federates_a_large_response() {
     let dir = tempfile::tempdir().unwrap();
     let (node, t) = node_with_large_data(dir.path()).await;
     let read_config = format!("remote_read:\n- url: {}/api/v1/read\n  read_recent: true\n", node.api.url);
-    let federation_config = format!(
-        "scrape_configs:\n- job_name: federate\n  honor_labels: true\n  metrics_path: /federate\n  \
-         scrape_interval: 30s\n  scrape_timeout: 30s\n  params:\n    'match[]': [big]\n  \
-         static_configs:\n  - targets: ['{}']\n",
-        node.api.url.strip_prefix("http://").unwrap()
-    );
+    // The first scrape waits for up to an interval, which is at least the timeout. The slow job is for busy machines.
+    let jobs = ["4s", "30s"].map(|interval| {
+        json!({
+            "job_name": interval, "scrape_interval": interval, "scrape_timeout": interval, "honor_labels": true,
+            "metrics_path": "/federate", "params": {"match[]": ["big"]},
+            "static_configs": [{"targets": [node.api.url.strip_prefix("http://")], "labels": {"job": "federate"}}],
+        })
+    });
+    let federation_config = json!({"scrape_configs": jobs}).to_string();
     // Federate first, because federation omits samples older than five minutes.
     for (name, config) in [("federating", federation_config), ("reading", read_config)] {
         let prometheus_dir = dir.path().join(name);

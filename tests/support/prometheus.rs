@@ -83,6 +83,8 @@ async fn start_on(dir: &Path, config: &str, port: u16, flags: &[&str]) -> Option
         .arg(format!("--config.file={}", file.display()))
         .arg(format!("--storage.tsdb.path={}", dir.join("prometheus").display()))
         .arg(format!("--web.listen-address={address}"))
+        // By default, discovered targets wait up to 5 s before they are scraped.
+        .arg("--scrape.discovery-reload-interval=100ms")
         .args(flags);
     let mut program = Program::start("prometheus", dir, command);
     program.ready(&format!("http://{address}/-/ready"), START_TIMEOUT).await;
