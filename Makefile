@@ -13,8 +13,8 @@ help:
 	@echo 'Other targets and further settings: docs/testing.md#make-targets'
 
 SHELL := bash
-# Put before a command, it prints the time of the stage.
-timed = TIMEFORMAT='$@: %0R s'; time
+# Put before a command, it prints the elapsed, user and system time of the stage.
+timed = TIMEFORMAT='$@: %0R s, CPU %0U + %0S s'; time
 
 tidy: fmt ## format, layers, sizes, links and anchors: after a change to docs or comments
 	$(timed) cargo test --locked --quiet --test tidy
@@ -23,24 +23,22 @@ tidy: fmt ## format, layers, sizes, links and anchors: after a change to docs or
 BASE ?= HEAD
 changed = $(shell scripts/changed.py crates $(BASE))
 dependants = $(shell scripts/changed.py dependants $(BASE))
+suites = $(shell scripts/changed.py suites $(BASE))
 # The members without a library. With them, any choice of crates has the features of `cargo test`, and shares its build.
 members := $(addprefix -p metrolith-,simulate benches chaos tidy)
 check_tests = cargo test --locked $(members) -p metrolith $(dependants)
 
 check: tidy ## tidy, Clippy and the tests that the uncommitted changes can affect: before a commit
-	$(timed) $(check_tests) --no-run --lib --test promql --test api_http --test simulate
-	$(MAKE) --no-print-directory --jobs=3 --output-sync=target check-api check-tests check-rest
+	$(timed) $(check_tests) --no-run --lib $(addprefix --test ,$(suites))
+	$(MAKE) --no-print-directory --jobs=2 --output-sync=target check-api check-tests
 
-.PHONY: tidy check check-api check-tests check-rest quick package
+.PHONY: tidy check check-api check-tests quick package
 check-api: # mostly waits
-	$(timed) cargo test --locked --quiet --test api_http -- --include-ignored
+	$(if $(filter api_http,$(suites)),$(timed) cargo test --locked --quiet --test api_http -- --test-threads=12)
 
 check-tests:
-	$(timed) $(check_tests) --quiet --lib --test promql
-
-check-rest:
-	$(timed) cargo test --locked --quiet --test simulate three_seeds
-	$(timed) $(if $(changed),nice cargo clippy --locked $(members) $(changed) --lib --profile test -- -D warnings)
+	$(timed) $(check_tests) --quiet --lib $(addprefix --test ,$(filter-out api_http,$(suites)))
+	$(if $(changed),$(timed) nice cargo clippy --locked $(members) $(changed) --lib --profile test -- -D warnings)
 
 crates := metrolith $(patsubst src/%/Cargo.toml,metrolith-%,$(wildcard src/*/Cargo.toml))
 quick: ## an incremental optimised build for trials and profiles: target/release/metrolith

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Prints cargo's options for the crates that `make check` covers.
+"""Prints what `make check` covers.
 
-    changed.py crates BASE       the crates whose files differ from the revision BASE
+    changed.py crates BASE       cargo's options for the crates whose files differ from the revision BASE
     changed.py dependants BASE   the same, and all that depend on them
+    changed.py suites BASE       the names of the test programs that exercise the former, or that differ themselves
 """
 
 import json
@@ -21,6 +22,13 @@ OUTSIDE = {
     "docs/monitoring.md": ["metrolith-wire"],
     "docs/runbook.md": ["metrolith-wire"],
     "ui/": ["metrolith-api"],
+}
+
+# The test programs of `make check`, and the crates that each hardly exercises. A change to any other crate runs it.
+SUITES = {
+    "api_http": {"promql", "notify"},
+    "promql": {"transfer", "notify", "alerting", "recovery", "scrape", "api"},
+    "simulate": {"promql", "transfer", "notify", "api"},
 }
 
 
@@ -45,17 +53,26 @@ def owners(path: str, known: set[str]) -> list[str]:
     return [name for start, names in OUTSIDE.items() if path.startswith(start) for name in names]
 
 
+def suites(crates: set[str], paths: list[str]) -> list[str]:
+    names = {crate.removeprefix("metrolith-") for crate in crates}
+    edited = {path.split("/")[1] for path in paths if path.startswith("tests/")}
+    return [suite for suite, unrelated in SUITES.items() if names - unrelated or edited & {suite, "support"}]
+
+
 def main(scope: str, base: str) -> None:
     graph = libraries()
     paths = output("git", "diff", "--name-only", "--no-renames", base, "--").splitlines()
     paths += output("git", "ls-files", "--others", "--exclude-standard").splitlines()
     chosen = {name for path in paths for name in owners(path, set(graph))}
+    if scope == "suites":
+        print(" ".join(suites(chosen, paths)))
+        return
     while scope == "dependants" and (more := {name for name in graph if graph[name] & chosen} - chosen):
         chosen |= more
     print(" ".join(f"-p {name}" for name in sorted(chosen)))
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 3 or sys.argv[1] not in ("crates", "dependants"):
+    if len(sys.argv) != 3 or sys.argv[1] not in ("crates", "dependants", "suites"):
         sys.exit(__doc__)
     main(*sys.argv[1:])

@@ -25,8 +25,8 @@ def command(arguments: list[str]) -> list[str]:
         return arguments
     if option(arguments, "--crate-type") == "lib":
         # The profile's many units serve incremental builds. Optimised, each would repeat the inlined functions.
-        return [*arguments, "-D", "warnings", "-C", "opt-level=1", "-C", "lto=off", "-C", "codegen-units=16"]
-    return ["clippy-driver", *arguments, "-D", "warnings"]
+        return [*arguments, "-D", "warnings", "-C", "opt-level=1", "-C", "lto=off", "-C", "codegen-units=1"]
+    return ["clippy-driver", *arguments, "-D", "warnings", "-C", "opt-level=0"]
 
 
 def main(arguments: list[str]) -> int:
