@@ -28,17 +28,23 @@ suites = $(shell scripts/changed.py suites $(BASE))
 members := $(addprefix -p metrolith-,simulate benches chaos tidy)
 check_tests = cargo test --locked $(members) -p metrolith $(dependants)
 
-check: tidy ## tidy, Clippy and the tests that the uncommitted changes can affect: before a commit
-	$(timed) $(check_tests) --no-run --lib $(addprefix --test ,$(suites))
-	$(MAKE) --no-print-directory --jobs=2 --output-sync=target check-api check-tests
+check: check-build ## tidy, Clippy and the tests that changes since BASE (HEAD) can affect
+	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target check-api check-clippy
+	@echo 'check: passed the unit tests of $(sort metrolith $(filter-out -p,$(dependants))); suites: $(or $(suites),none)'
 
-.PHONY: tidy check check-api check-tests quick package
-check-api: # mostly waits
-	$(if $(filter api_http,$(suites)),$(timed) cargo test --locked --quiet --test api_http -- --test-threads=12)
+.PHONY: tidy check check-build check-api check-tests check-clippy quick package
+check-build: tidy
+	@$(timed) $(check_tests) --no-run --lib $(addprefix --test ,$(suites))
+
+check-api: # its tests wait for half of their time
+	@$(if $(filter api_http,$(suites)),$(timed) cargo test --locked --quiet --test api_http -- --test-threads=12)
 
 check-tests:
-	$(timed) $(check_tests) --quiet --lib $(addprefix --test ,$(filter-out api_http,$(suites)))
-	$(if $(changed),$(timed) nice cargo clippy --locked $(members) $(changed) --lib --profile test -- -D warnings)
+	@$(timed) $(check_tests) --quiet --lib $(addprefix --test ,$(filter-out api_http,$(suites)))
+
+# It locks the target directory, which would keep the tests from starting.
+check-clippy: check-tests
+	@$(if $(changed),$(timed) nice cargo clippy --locked $(members) $(changed) --lib --profile test -- -D warnings)
 
 crates := metrolith $(patsubst src/%/Cargo.toml,metrolith-%,$(wildcard src/*/Cargo.toml))
 quick: ## an incremental optimised build for trials and profiles: target/release/metrolith

@@ -33,7 +33,6 @@ pub use metrolith_ingest::compact;
 use metrolith_alerting::alerting;
 use metrolith_api::{health, operator};
 use metrolith_config::yaml;
-use metrolith_model::codec;
 use metrolith_notify::{alertmanager, discovery, http_client, rules, template};
 use metrolith_recovery::recovery;
 use metrolith_scrape::{scrape, sending};

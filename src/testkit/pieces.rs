@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::executor::block_on;
+use metrolith_model::codec::{ByteReader, Malformed};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::codec::{ByteReader, Malformed};
 use crate::env::{Rng, SeededRng};
 use crate::error::{self, Kind};
 use crate::model::matcher::all_match;
