@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compiles this workspace's crates for `make verify` and CI, as RUSTC_WORKSPACE_WRAPPER. Cargo's profiles cannot do this:
 
-- Only the libraries that the nodes and the simulator link are optimised. Their unit tests would not earn that time back.
+- Only the libraries in which nodes and the simulator spend their time are optimised. Unit tests would not earn that back.
 - Clippy compiles all other targets, so that they need no second pass to be linted. The unit tests include the library.
 - A compiler that needs more than LIMIT_MIB fails the build, because a laptop runs several at once.
 
@@ -14,6 +14,8 @@ import subprocess
 import sys
 
 LIMIT_MIB = 3072
+# Tests spend less time in these than optimising them takes.
+COLD_CRATES = ["metrolith", *(f"metrolith_{name}" for name in ("api", "config", "notify", "recovery", "transfer"))]
 
 
 def option(arguments: list[str], name: str) -> str | None:
@@ -25,7 +27,8 @@ def command(arguments: list[str]) -> list[str]:
         return arguments
     if option(arguments, "--crate-type") == "lib":
         # The profile's many units serve incremental builds. Optimised, each would repeat the inlined functions.
-        return [*arguments, "-D", "warnings", "-C", "opt-level=1", "-C", "lto=off", "-C", "codegen-units=1"]
+        level = 0 if option(arguments, "--crate-name") in COLD_CRATES else 1
+        return [*arguments, "-D", "warnings", "-C", f"opt-level={level}", "-C", "lto=off", "-C", "codegen-units=1"]
     return ["clippy-driver", *arguments, "-D", "warnings", "-C", "opt-level=0"]
 
 
