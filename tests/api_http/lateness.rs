@@ -285,7 +285,7 @@ async fn a_backlog_is_stored_with_its_new_series_after_another_sender_has_caught
     let (node, cut_at) = (TestNode::start_with(dir.path(), &LONG_TIMEOUT, &[]).await, recent() - 30 * HOUR);
     let write = async |name: &str, t: i64| node.write_as("anonymous", vec![metric(name, &[(t, 1.0)])]).await.status;
     assert_eq!([write("slow", cut_at).await, write("fast", cut_at).await, write("fast", recent()).await], [STORED; 3]);
-    assert_eq!([write("stray", cut_at + HOUR).await, write("fast", cut_at + 20 * HOUR).await], [400; 2]);
+    assert_eq!([write("stray", cut_at + HOUR).await, write("fast", cut_at - HOUR).await], [400; 2]);
     let (start, end) = ((cut_at / HOUR + 20) * 3600, (cut_at / HOUR + 22) * 3600);
     let cached = format!("/api/v1/query_range?query=count_over_time(slow[2h])&start={start}&end={end}&step=60");
     assert!(node.get(&cached).await.body.contains("\"result\":[]"));
@@ -295,5 +295,27 @@ async fn a_backlog_is_stored_with_its_new_series_after_another_sender_has_caught
     }
     assert_eq!(count(&node, "anonymous", "count_over_time(slow[2d])").await, "15");
     assert_eq!(node.get(&cached).await.body.matches("\"1\"]").count(), 121);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backlog_is_stored_in_any_order_but_a_sample_between_regular_ones_is_too_old() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, now) = (TestNode::start(dir.path()).await, recent());
+    let write = async |tenant: &str, ages: &[i64]| {
+        let samples = Vec::from_iter(ages.iter().map(|minutes| (now - minutes * 60_000, 1.0)));
+        node.write_as(tenant, vec![metric("load", &samples)]).await.status
+    };
+    let backlog = Vec::from_iter((1..=420).rev());
+    let oldest_first = Vec::from_iter(backlog.chunks(20));
+    let newest_first = Vec::from_iter(backlog.chunks(20).rev());
+    for (tenant, requests) in [("oldest", oldest_first), ("newest", newest_first)] {
+        for ages in [&[422, 421][..], &[0]].into_iter().chain(requests) {
+            assert_eq!(write(tenant, ages).await, 204, "{tenant} {ages:?}");
+        }
+        assert_eq!(count(&node, tenant, "count_over_time(load[1d])").await, "423");
+    }
+    assert_eq!(write("regular", &Vec::from_iter((0..=210).rev().map(|n| 2 * n))).await, 204);
+    assert_eq!(write("regular", &[401]).await, 400);
     node.stop().await;
 }

@@ -1,7 +1,7 @@
 //! Recognises the backlog of a sender that was cut off, while rules, scrapes or other senders wrote on.
 //!
-//! *Terms:* a late sample *continues* its series if that has a sample in the day before it, and none in the day
-//! after it. It then *opens* its hour for the tenant.
+//! *Terms:* a late sample *continues* its series if that has a sample in the day before it, and a hole around it.
+//! Newer samples may have come first. It then *opens* its hour for the tenant.
 //!
 //! *Invariants:* an open hour and its neighbours take all late samples, on every node, because a backlog also has
 //! series that began during the outage. They do so for one to two hours. Only the first requests of an hour read
@@ -13,6 +13,7 @@ use std::collections::HashSet;
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::backfill::max_lateness_ms;
 use super::retries::RequestId;
 use super::{Ingest, IngestError};
 use crate::model::time::DAY_MS;
@@ -62,8 +63,10 @@ impl Ingest {
             |_, _| false,
         );
         let stored = self.read_stored_values(tenant, &probe, DAY_MS, self.write_timeout()).await?;
-        let continues = |(hash, t): &(u64, i64)| {
-            stored.0.get(hash).and_then(|series| series.timestamps.last()).is_some_and(|last| last < t)
+        let window_ms = max_lateness_ms(&self.config.limits_of(tenant));
+        let continues = |&(hash, t): &(u64, i64)| {
+            let first = stored.0.get(&hash).and_then(|series| series.timestamps.first());
+            first.is_some_and(|first| *first < t) && !stored.covers(hash, t, window_ms)
         };
         Ok(firsts.into_iter().filter(continues).map(|(_, t)| t).min())
     }
