@@ -66,3 +66,27 @@ async fn standby_writes_are_not_rate_limited_and_only_excess_ha_clusters_are_rej
     assert_eq!(stored[0]["value"][1], "2");
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_lags_loses_the_election_and_still_fills_the_time_before() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Setup::new(dir.path()).flag("limits-accept-ha-samples", "true").start().await;
+    let start = now_ms() - 200_000;
+    let send = async |replica: &str, second: i64| {
+        write(&node.api, replica, start + second * 1000, if replica == "a" { 1.0 } else { 2.0 }).await
+    };
+    until("the HA tracker to be ready", Duration::from_secs(30), async || (send("a", 0).await == 204).then_some(()))
+        .await;
+    // `b` scrapes a second after `a`, and takes over once it is 30 s ahead. `a` then catches up, and passes it a little.
+    let a = |seconds: std::ops::Range<i64>| seconds.step_by(2).map(|second| ("a", second));
+    let b = (1..60).step_by(2).map(|second| ("b", second));
+    for (replica, second) in a(2..8).chain(b).chain(a(8..70)) {
+        assert_eq!(send(replica, second).await, 204);
+    }
+    let found = node.api.instant(r#"up{cluster="one"}[5m]"#, now_ms()).await.unwrap();
+    let values =
+        String::from_iter(found[0]["values"].as_array().unwrap().iter().map(|point| point[1].as_str().unwrap()));
+    // A hole of two scrapes or less is not filled.
+    assert_eq!(values, "1".repeat(14) + &"2".repeat(15));
+    node.stop().await;
+}

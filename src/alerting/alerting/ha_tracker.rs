@@ -15,9 +15,7 @@ use super::ha_head_start::HeadStarts;
 use super::metrics::{HaReplicaLabels, Metrics};
 use super::replicated::client::Client;
 use super::replicated::elected::{ElectedReplica, HaClusterKey};
-use super::replicated::elections::{
-    CLUSTER_EXPIRY_MS, FAILOVER_MS, ObserveReplica, REFRESH_INTERVAL_MS, differ_by_at_least,
-};
+use super::replicated::elections::{CLUSTER_EXPIRY_MS, ObserveReplica, REFRESH_INTERVAL_MS, is_ahead, is_overtaken};
 use crate::env::work::spawn;
 use crate::error::{Error, Kind};
 use crate::ingest::limits::ha::{HaElections, HaReplica};
@@ -67,7 +65,8 @@ impl ReplicaElections {
             let message = "some nodes run a release without the HA tracker: upgrade them";
             return Err(Error::new(Kind::Unavailable, message));
         }
-        if self.head_starts.lock().delays(&command.replica, &self.client.state.read().elected, command.seen_ms) {
+        let now_ms = self.client.meta.clock.now_ms();
+        if self.head_starts.lock().delays(&command.replica, &self.client.state.read().elected, now_ms) {
             let message = "the replica that is elected under other selectors goes first: retry";
             return Err(Error::new(Kind::Unavailable, message));
         }
@@ -80,6 +79,20 @@ impl ReplicaElections {
             self.client.barrier().await?;
         }
         Ok(is_elected)
+    }
+
+    fn command(&self, replica: HaReplica, newest_ms: i64, max_clusters: u64) -> ObserveReplica {
+        let now_ms = self.client.meta.clock.now_ms();
+        let seen_ms = self.seen_ms(newest_ms, now_ms);
+        ObserveReplica { replica, seen_ms, arrived_ms: self.goes_by_samples().then_some(now_ms), max_clusters }
+    }
+
+    fn seen_ms(&self, newest_ms: i64, now_ms: i64) -> i64 {
+        if self.goes_by_samples() { newest_ms } else { now_ms }
+    }
+
+    fn goes_by_samples(&self) -> bool {
+        self.client.meta.views.current().protocol_level() >= protocol::ELECTIONS_BY_SAMPLE_TIME
     }
 
     /// Returns the elected replica of the sender's cluster, and exports it as a metric.
@@ -104,33 +117,39 @@ impl ReplicaElections {
 }
 
 impl HaElections for ReplicaElections {
-    fn status(&self, replica: &HaReplica) -> Option<bool> {
+    fn status(&self, replica: &HaReplica, newest_ms: i64) -> Option<bool> {
         let (current, now) = (self.track(replica)?, self.client.meta.clock.now_ms());
         let is_elected = current.replica == replica.name;
-        (is_elected || !differ_by_at_least(now, current.seen_ms, FAILOVER_MS)).then_some(is_elected)
+        (is_elected || !is_overtaken(&current, self.seen_ms(newest_ms, now), now)).then_some(is_elected)
     }
 
-    fn is_elected(&self, replica: HaReplica, max_clusters: u64) -> BoxFuture<'_, Result<bool, Error>> {
+    fn is_elected(&self, replica: HaReplica, newest_ms: i64, max_clusters: u64) -> BoxFuture<'_, Result<bool, Error>> {
         async move {
-            let seen_ms = self.client.meta.clock.now_ms();
-            let result = self.elect(ObserveReplica { replica: replica.clone(), seen_ms, max_clusters }).await;
+            let result = self.elect(self.command(replica.clone(), newest_ms, max_clusters)).await;
             self.track(&replica);
             result
         }
         .boxed()
     }
 
-    fn renew(&self, replica: &HaReplica, max_clusters: u64) {
+    fn renew(&self, replica: &HaReplica, newest_ms: i64, max_clusters: u64) {
         let (key, now) = (key_of(replica), self.client.meta.clock.now_ms());
+        let seen_ms = self.seen_ms(newest_ms, now);
         let is_due = self.client.state.read().elected.get(&key).is_some_and(|current| {
-            current.replica == replica.name && differ_by_at_least(now, current.seen_ms, REFRESH_INTERVAL_MS)
+            let has_advanced = seen_ms.saturating_sub(current.seen_ms) >= REFRESH_INTERVAL_MS;
+            current.replica == replica.name && (has_advanced || is_ahead(current, now))
         });
         if is_due && self.client.meta.clock.is_synchronised() && self.refreshing.lock().insert(key.clone()) {
-            self.refresh(key, ObserveReplica { replica: replica.clone(), seen_ms: now, max_clusters });
+            self.refresh(key, self.command(replica.clone(), newest_ms, max_clusters));
         }
     }
 
-    fn predecessor_until_ms(&self, replica: &HaReplica) -> Option<i64> {
-        self.client.state.read().elected.get(&key_of(replica))?.predecessor_until_ms
+    fn contested_until_ms(&self, replica: &HaReplica) -> Option<i64> {
+        let state = self.client.state.read();
+        let elected = state.elected.get(&key_of(replica))?;
+        let predecessor_until_ms = elected.predecessor_until_ms?;
+        // The predecessor may have been slow. All that the elected replica sent before it won was dropped.
+        let handover_ms = self.goes_by_samples().then_some(elected.since_ms - 1);
+        handover_ms.or((elected.replica == replica.name).then_some(predecessor_until_ms))
     }
 }

@@ -19,7 +19,7 @@
 use crate::block::Version;
 
 /// The level of this build.
-pub const CURRENT: u32 = 13;
+pub const CURRENT: u32 = 14;
 
 /// Tables may require a Delta writer feature, which keeps other Delta tools from writing them.
 pub(crate) const TABLE_WRITER_FEATURE: u32 = 1;
@@ -170,6 +170,14 @@ pub const POSITION_KEYS: u32 = 13;
 
 /// The archive has the number of firing alerts, and counts what a recovery has lost.
 pub const COUNTED_LOSSES: u32 = 13;
+
+/// Senders are reported with their names, series and backlogs, and an alert may name a silent one.
+#[doc(hidden)]
+pub const NAMED_SENDERS: u32 = 14;
+
+/// HA pairs are elected by the times of their samples.
+#[doc(hidden)]
+pub const ELECTIONS_BY_SAMPLE_TIME: u32 = 14;
 
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";

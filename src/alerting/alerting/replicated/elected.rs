@@ -13,7 +13,7 @@ pub struct ElectedReplica {
     pub replica: String,
     /// When the replica was elected.
     pub since_ms: i64,
-    /// The last recorded time at which it sent samples.
+    /// The recorded time of its newest sample.
     pub seen_ms: i64,
     /// The time until which the replica that it replaced may have sent samples.
     pub predecessor_until_ms: Option<i64>,

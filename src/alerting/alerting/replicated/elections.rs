@@ -2,8 +2,9 @@
 //!
 //! *Terms:* in this module a *replica* is one Prometheus server of an HA pair, and a *cluster* is the pair.
 //!
-//! *Invariants:* another replica takes over once no samples of the elected one have been recorded for [`FAILOVER_MS`].
-//! While the alerting group has no leader, the elected replica does not change.
+//! *Invariants:* another replica takes over once its samples are [`FAILOVER_MS`] ahead of those recorded for the elected
+//! one, whether that has stopped or lags. Before level 14, the times are those at which requests arrive. While
+//! the alerting group has no leader, the elected replica does not change.
 //!
 //! *Not here:* proposing (`ha_tracker`), dropping the samples of other replicas (`ingest::limits::ha`).
 
@@ -27,8 +28,10 @@ pub(in crate::alerting) const CLUSTER_EXPIRY_MS: i64 = 24 * 3_600_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ObserveReplica {
     pub replica: HaReplica,
-    /// When the samples arrived, by the time that the Metrolith nodes agree on.
+    /// The time of the newest sample, but at most `arrived_ms`. Without that, when the samples arrived.
     pub seen_ms: i64,
+    /// From level 14: when the samples arrived, by the time that the Metrolith nodes agree on.
+    pub arrived_ms: Option<i64>,
     /// The tenant's limit on HA clusters.
     pub max_clusters: u64,
 }
@@ -42,6 +45,7 @@ impl Command for ObserveReplica {
         [tenant.as_str(), cluster, name].iter().for_each(|text| put_str(out, text));
         put_zigzag(out, self.seen_ms);
         put_varint(out, self.max_clusters);
+        self.arrived_ms.into_iter().for_each(|ms| put_zigzag(out, ms));
     }
 }
 
@@ -50,24 +54,25 @@ impl ObserveReplica {
         let tenant = TenantId::new(r.str("tenant")?).map_err(|_| r.malformed("tenant"))?;
         let (cluster, name) = (r.str("cluster")?.to_owned(), r.str("replica")?.to_owned());
         let (seen_ms, max_clusters) = (r.zigzag("time")?, r.varint("clusters")?);
-        let result = state.observe(HaReplica { tenant, cluster, name }, seen_ms, max_clusters);
+        let arrived_ms = if r.is_empty() { None } else { Some(r.zigzag("time")?) };
+        let replica = HaReplica { tenant, cluster, name };
+        let result = state.observe(Self { replica, seen_ms, arrived_ms, max_clusters });
         Ok(reply(result.map(u64::from)))
     }
 }
 
 impl State {
     /// Records that a replica sent samples, and returns whether it is elected.
-    fn observe(&mut self, replica: HaReplica, seen_ms: i64, max_clusters: u64) -> Result<bool, CommandRejection> {
+    fn observe(&mut self, command: ObserveReplica) -> Result<bool, CommandRejection> {
+        let ObserveReplica { replica, seen_ms, arrived_ms, max_clusters } = command;
+        let arrived_ms = arrived_ms.unwrap_or(seen_ms);
         let HaReplica { tenant, cluster, name } = replica;
         let key = (tenant, cluster);
         let candidate = ElectedReplica { replica: name, since_ms: seen_ms, seen_ms, predecessor_until_ms: None };
         if let Some(current) = self.elected.get_mut(&key) {
             if current.replica == candidate.replica {
-                // A slightly earlier time is skew between nodes and is ignored; a much earlier one is a clock
-                // correction.
-                let is_late = current.seen_ms > seen_ms && !differ_by_at_least(current.seen_ms, seen_ms, FAILOVER_MS);
-                current.seen_ms = if is_late { current.seen_ms } else { seen_ms };
-            } else if differ_by_at_least(current.seen_ms, seen_ms, FAILOVER_MS) {
+                current.seen_ms = if is_ahead(current, arrived_ms) { seen_ms } else { seen_ms.max(current.seen_ms) };
+            } else if is_overtaken(current, seen_ms, arrived_ms) {
                 let until_ms = current.seen_ms.saturating_add(REFRESH_INTERVAL_MS).min(seen_ms);
                 let predecessor_until_ms = (self.level >= protocol::ALERTING_SECTIONS).then_some(until_ms);
                 *current = ElectedReplica { predecessor_until_ms, ..candidate };
@@ -91,6 +96,16 @@ impl State {
     }
 }
 
+/// Whether the record dates from before a clock was set back. It would keep an idle replica elected.
+pub(in crate::alerting) fn is_ahead(elected: &ElectedReplica, now_ms: i64) -> bool {
+    elected.seen_ms.saturating_sub(now_ms) >= FAILOVER_MS
+}
+
+/// Whether another replica, whose samples reach `seen_ms`, takes over.
+pub(in crate::alerting) fn is_overtaken(elected: &ElectedReplica, seen_ms: i64, now_ms: i64) -> bool {
+    seen_ms.saturating_sub(elected.seen_ms) >= FAILOVER_MS || is_ahead(elected, now_ms)
+}
+
 pub(in crate::alerting) fn collect(state: &State) -> Vec<HaFailover> {
     let failovers = state.elected.iter().filter_map(|((tenant, cluster), elected)| {
         let predecessor_until_ms = elected.predecessor_until_ms?;
@@ -107,8 +122,7 @@ pub(in crate::alerting) fn restore(state: &mut State, failovers: &[HaFailover]) 
     Ok(())
 }
 
-/// Whether two times differ by at least `ms`. Both directions count, because otherwise a last-seen time from a clock
-/// that was ahead would keep an idle replica elected.
+/// Whether two times differ by at least `ms`. Both directions count, because a clock may have been set back.
 pub(in crate::alerting) fn differ_by_at_least(a: i64, b: i64, ms: i64) -> bool {
     a.abs_diff(b) >= ms.unsigned_abs()
 }
@@ -124,7 +138,10 @@ mod tests {
             let mut state = State { level, ..State::default() };
             for (name, seen_ms) in [("a", 1000), ("b", 40_000), ("b", 50_000)] {
                 let replica = HaReplica { tenant: TenantId::anonymous(), cluster: "c".into(), name: name.into() };
-                assert_eq!(state.observe(replica, seen_ms, 1), Ok(true));
+                assert_eq!(
+                    state.observe(ObserveReplica { replica, seen_ms, arrived_ms: None, max_clusters: 1 }),
+                    Ok(true)
+                );
             }
             assert_eq!(state.elected.values().next().unwrap().predecessor_until_ms, expected);
             let bytes: Vec<u8> = snapshot::encode(&state).flatten().collect();
@@ -133,11 +150,25 @@ mod tests {
     }
 
     #[test]
+    fn a_replica_that_falls_behind_loses_and_does_not_win_again_while_it_catches_up() {
+        let mut state = State::default();
+        let requests =
+            [("a", 0, 0), ("a", 10, 35), ("b", 39, 40), ("b", 40, 41), ("a", 9, 42), ("b", 5, 43), ("a", 69, 70)];
+        let elected = requests.map(|(name, seen_s, arrived_s)| {
+            let replica = HaReplica { tenant: TenantId::anonymous(), cluster: "c".into(), name: name.into() };
+            let arrived_ms = Some(arrived_s * 1000);
+            state.observe(ObserveReplica { replica, seen_ms: seen_s * 1000, arrived_ms, max_clusters: 1 }).unwrap()
+        });
+        assert_eq!(elected, [true, true, false, true, false, true, false]);
+    }
+
+    #[test]
     fn another_replica_takes_over_after_thirty_seconds_without_samples() {
         let mut state = State::default();
         let mut observe = |tenant: &str, cluster: &str, name: &str, s: i64| {
             let tenant = TenantId::new(tenant).unwrap();
-            state.observe(HaReplica { tenant, cluster: cluster.into(), name: name.into() }, s * 1000, 2)
+            let replica = HaReplica { tenant, cluster: cluster.into(), name: name.into() };
+            state.observe(ObserveReplica { replica, seen_ms: s * 1000, arrived_ms: None, max_clusters: 2 })
         };
         let observed =
             [("a", 0), ("b", 1), ("a", 20), ("b", 49), ("b", 50), ("a", 51), ("a", 79), ("b", 70), ("a", 100)];

@@ -201,7 +201,7 @@ fn elected_replicas_are_in_snapshots() {
     let mut fixture = Fixture::new(RULES);
     let observe = |name: &str, seen_ms| {
         let replica = HaReplica { tenant: TenantId::new("t").unwrap(), cluster: "c".into(), name: name.into() };
-        ObserveReplica { replica, seen_ms, max_clusters: 100 }
+        ObserveReplica { replica, seen_ms, arrived_ms: None, max_clusters: 100 }
     };
     let entries = [observe("a", 1_000_000), observe("b", 1_040_000)];
     assert_eq!(entries.each_ref().map(|entry| fixture.run(entry)), [Ok(1), Ok(1)]);

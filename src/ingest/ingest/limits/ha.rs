@@ -7,7 +7,7 @@
 //! *Invariants:* samples of the elected replica are stored without the replica label. Samples of other replicas are
 //! dropped but acknowledged. Series that lack either label are stored unchanged. A request may contain series of
 //! several clusters. A replica needs an acceptable sample to be elected, and rejected samples do not keep it elected.
-//! Its backlog is dropped only where the series has stored samples on both sides.
+//! Samples from before a failover, of either replica, are dropped only where the series has samples on both sides.
 //!
 //! *Not here:* electing replicas (`alerting::replicated::elections`).
 
@@ -26,6 +26,7 @@ use crate::error::{Error, Kind};
 use crate::ingest::backfill::live_from;
 use crate::ingest::outcome::{Reason, Rejections, WriteOutcome};
 use crate::ingest::{Ingest, IngestError, Origin};
+use crate::model::cold::CollectTree;
 use crate::model::labels::{LabelBounds, LabelIter, push_canonical, series_hash_seeded, tenant_seed};
 use crate::model::{Batch, METRIC_NAME, Selectors, SeriesRow, TenantId};
 
@@ -65,23 +66,33 @@ pub fn cluster_label_of(election: &str) -> &str {
 
 /// Tracks the elected replica of each HA cluster.
 pub trait HaElections: Send + Sync {
-    /// Whether a replica is elected, as far as this node knows. `None` means that an election is due.
-    fn status(&self, replica: &HaReplica) -> Option<bool>;
+    /// Whether a replica with samples up to `newest_ms` is elected, as far as this node knows. `None` means that an
+    /// election is due.
+    fn status(&self, replica: &HaReplica, newest_ms: i64) -> Option<bool>;
 
     /// Puts a replica up for election, and returns whether it won. A tenant may have at most `max_clusters` clusters.
-    fn is_elected(&self, replica: HaReplica, max_clusters: u64) -> BoxFuture<'_, Result<bool, Error>>;
+    fn is_elected(&self, replica: HaReplica, newest_ms: i64, max_clusters: u64) -> BoxFuture<'_, Result<bool, Error>>;
 
-    /// Records that an elected replica has just sent samples, so that it stays elected.
-    fn renew(&self, replica: &HaReplica, max_clusters: u64);
+    /// Records that an elected replica has just sent samples up to `newest_ms`, so that it stays elected.
+    fn renew(&self, replica: &HaReplica, newest_ms: i64, max_clusters: u64);
 
-    /// The time until which the predecessor of an elected replica may have sent samples.
-    fn predecessor_until_ms(&self, replica: &HaReplica) -> Option<i64>;
+    /// After a failover, the time until which the stored samples may come from another replica than this one, and may
+    /// lack some of its own.
+    fn contested_until_ms(&self, replica: &HaReplica) -> Option<i64>;
+}
+
+/// A replica in a request.
+struct Standing {
+    replica: HaReplica,
+    newest_ms: i64,
 }
 
 /// What happens to the series of a replica.
 enum HaVerdict {
-    Elected,
-    Standby,
+    /// With the time of its newest sample.
+    Elected(i64),
+    /// With the time until which its samples may still fill holes, if it has such samples.
+    Standby(Option<i64>),
     /// An election is due, but the replica has no acceptable sample. Later stages reject each with its reason.
     Unelectable,
     /// The replica's cluster is rejected with this message.
@@ -111,17 +122,11 @@ impl Ingest {
         let (verdicts, sent_label_bytes) =
             (self.judge_replicas((tenant, selectors), batch, limits).await?, batch.labels.len());
         let mut elected = elected_replicas(tenant, &verdicts);
+        let contested = self.contested_times(&elected, selectors, &verdicts);
         let mut dropped = apply_verdicts(batch, tenant, limits, &verdicts, &mut outcome.rejected);
         let result = {
             let mut store = pin!(async {
-                self.drop_covered_backlog(
-                    (tenant, selectors),
-                    (batch, sent_label_bytes),
-                    limits,
-                    &elected,
-                    &mut dropped,
-                )
-                .await?;
+                self.drop_covered_backlog(tenant, (batch, sent_label_bytes), limits, &contested, &mut dropped).await?;
                 let unwanted = self.shape(tenant, batch, &mut bounds);
                 self.admit_rate(tenant, batch, limits)?;
                 keep_own_series(batch, selectors, &mut outcome.rejected);
@@ -140,7 +145,7 @@ impl Ingest {
             let admitted = batch.series.iter().filter(|row| batch.times_of(row).next().is_some());
             let clusters: BTreeSet<&str> =
                 admitted.filter_map(|row| value_of(batch.labels_of(row), &limits.ha_cluster_label)).collect();
-            elected.retain(|replica| outcome.samples + outcome.histograms > 0 && clusters.contains(&*replica.cluster));
+            elected.retain(|one| outcome.samples + outcome.histograms > 0 && clusters.contains(&*one.replica.cluster));
         }
         self.renew_elections(&elected, selectors, limits);
         self.metrics.ha_dropped.inc_by(dropped.samples + dropped.histograms);
@@ -151,9 +156,27 @@ impl Ingest {
         result
     }
 
-    fn renew_elections(&self, elected: &[HaReplica], selectors: Option<&Selectors>, limits: &Limits) {
+    fn renew_elections(&self, elected: &[Standing], selectors: Option<&Selectors>, limits: &Limits) {
         let Some(elections) = self.elections.get() else { return };
-        elected.iter().for_each(|replica| elections.renew(&replica.among(selectors), max_clusters(limits)));
+        for Standing { replica, newest_ms } in elected {
+            elections.renew(&replica.among(selectors), *newest_ms, max_clusters(limits));
+        }
+    }
+
+    /// By cluster, the time until which the samples that a request keeps must be compared with the stored ones.
+    fn contested_times(
+        &self,
+        elected: &[Standing],
+        selectors: Option<&Selectors>,
+        verdicts: &HaVerdicts,
+    ) -> BTreeMap<String, i64> {
+        let of_elected = elected.iter().filter_map(|Standing { replica, .. }| {
+            Some((replica.cluster.clone(), self.elections.get()?.contested_until_ms(&replica.among(selectors))?))
+        });
+        let of_standbys = verdicts.iter().filter_map(|(cluster, replicas)| {
+            Some((cluster.clone(), replicas.values().find_map(HaVerdict::fills_holes_until)?))
+        });
+        of_elected.chain(of_standbys).collect_tree()
     }
 
     /// Decides on each replica of a batch, and holds the elections that are due.
@@ -177,17 +200,23 @@ impl Ingest {
             let replica = HaReplica { tenant: tenant.clone(), cluster: cluster.to_owned(), name: name.to_owned() };
             let replica = replica.among(selectors);
             let elections = self.elections.get().ok_or(IngestError::NoShards)?;
-            let mut is_elected = elections.status(&replica).map(Ok);
+            let times = || rows.iter().flat_map(|index| batch.times_of(&batch.series[*index]));
+            // A timestamp in the future is no lead over the other replica.
+            let newest_ms = times().max().unwrap_or(0).min(self.clock.now_ms());
+            let mut is_elected = elections.status(&replica, newest_ms).map(Ok);
             if is_elected.is_none() {
                 let sent = batch.with_series(rows.iter().map(|index| &batch.series[*index]));
                 if self.has_acceptable_sample(tenant, sent, limits, &mut late_before).await? {
-                    is_elected = Some(elections.is_elected(replica, max_clusters(limits)).await);
+                    is_elected = Some(elections.is_elected(replica.clone(), newest_ms, max_clusters(limits)).await);
                 }
             }
             let verdict = match is_elected {
                 None => HaVerdict::Unelectable,
-                Some(Ok(true)) => HaVerdict::Elected,
-                Some(Ok(false)) => HaVerdict::Standby,
+                Some(Ok(true)) => HaVerdict::Elected(newest_ms),
+                Some(Ok(false)) => {
+                    let until_ms = elections.contested_until_ms(&replica);
+                    HaVerdict::Standby(until_ms.filter(|until_ms| times().any(|t| t <= *until_ms)))
+                }
                 // `Invalid` rejects only this replica. Any other error means that the election itself failed.
                 Some(Err(e)) if e.kind == Kind::Invalid && over_limit < MAX_REJECTED_REPLICAS => {
                     over_limit += 1;
@@ -219,22 +248,16 @@ impl Ingest {
         Ok(late_before.is_none_or(|oldest| newest >= oldest))
     }
 
-    /// Drops the samples of elected replicas for the times at which their predecessors stored the series. A series is
+    /// Drops the samples for the contested times at which another replica has stored the series. A series is
     /// from a replica if [`keep_elected`] has put its labels behind the first `sent_label_bytes`.
     async fn drop_covered_backlog(
         &self,
-        (tenant, selectors): (&TenantId, Option<&Selectors>),
+        tenant: &TenantId,
         (batch, sent_label_bytes): (&mut Batch, usize),
         limits: &Limits,
-        elected: &[HaReplica],
+        until_by_cluster: &BTreeMap<String, i64>,
         dropped: &mut HaDropCounts,
     ) -> Result<(), IngestError> {
-        let until_by_cluster: BTreeMap<&str, i64> = elected
-            .iter()
-            .filter_map(|replica| {
-                Some((&*replica.cluster, self.elections.get()?.predecessor_until_ms(&replica.among(selectors))?))
-            })
-            .collect();
         if until_by_cluster.values().max().is_none_or(|until| batch.times().all(|t| t > *until)) {
             return Ok(());
         }
@@ -259,10 +282,19 @@ fn max_clusters(limits: &Limits) -> u64 {
     if limits.ha_max_clusters == 0 { u64::MAX } else { limits.ha_max_clusters }
 }
 
-fn elected_replicas(tenant: &TenantId, verdicts: &HaVerdicts) -> Vec<HaReplica> {
+impl HaVerdict {
+    fn fills_holes_until(&self) -> Option<i64> {
+        if let Self::Standby(until_ms) = self { *until_ms } else { None }
+    }
+}
+
+fn elected_replicas(tenant: &TenantId, verdicts: &HaVerdicts) -> Vec<Standing> {
     let elected = verdicts.iter().filter_map(|(cluster, replicas)| {
-        let (name, _) = replicas.iter().find(|(_, verdict)| matches!(verdict, HaVerdict::Elected))?;
-        Some(HaReplica { tenant: tenant.clone(), cluster: cluster.clone(), name: name.clone() })
+        replicas.iter().find_map(|(name, verdict)| {
+            let HaVerdict::Elected(newest_ms) = *verdict else { return None };
+            let replica = HaReplica { tenant: tenant.clone(), cluster: cluster.clone(), name: name.clone() };
+            Some(Standing { replica, newest_ms })
+        })
     });
     elected.collect()
 }
@@ -288,7 +320,39 @@ fn apply_verdicts(
             false
         });
     }
-    keep_elected(batch, tenant, limits, |cluster, name| !matches!(verdict(cluster, name), Some(HaVerdict::Standby)))
+    let has_backlog = verdicts.values().flat_map(BTreeMap::values).any(|one| one.fills_holes_until().is_some());
+    let before = HaDropCounts::of(batch);
+    if has_backlog {
+        let is_kept = |row: &SeriesRow, t: i64| {
+            let own = replica_of(batch.labels_of(row), limits).and_then(|(cluster, name)| verdict(cluster, name));
+            own.and_then(HaVerdict::fills_holes_until).is_none_or(|until_ms| t <= until_ms)
+        };
+        let kept = batch.part_of(|row, s| is_kept(row, s.t), |row, h| is_kept(row, h.t), |row, e| is_kept(row, e.t));
+        *batch = Batch { metadata: std::mem::take(&mut batch.metadata), ..kept };
+    }
+    let is_kept = |cluster: &str, name: &str| !matches!(verdict(cluster, name), Some(HaVerdict::Standby(None)));
+    keep_elected(batch, tenant, limits, is_kept);
+    before.without(HaDropCounts::of(batch))
+}
+
+impl HaDropCounts {
+    /// What dropping all of `batch` would count.
+    fn of(batch: &Batch) -> Self {
+        let total = |count: fn(&SeriesRow) -> usize| batch.series.iter().map(count).sum::<usize>() as u64;
+        Self {
+            samples: total(|row| row.samples.len()),
+            histograms: total(|row| row.histograms.len()),
+            exemplars: total(|row| row.exemplars.len()),
+        }
+    }
+
+    fn without(self, kept: Self) -> Self {
+        Self {
+            samples: self.samples - kept.samples,
+            histograms: self.histograms - kept.histograms,
+            exemplars: self.exemplars - kept.exemplars,
+        }
+    }
 }
 
 fn value_of<'a>(canonical: &'a str, name: &str) -> Option<&'a str> {
@@ -304,21 +368,13 @@ fn replica_of<'a>(canonical: &'a str, limits: &Limits) -> Option<(&'a str, &'a s
     Some((value_of(canonical, &limits.ha_cluster_label)?, value_of(canonical, &limits.ha_replica_label)?))
 }
 
-fn keep_elected(
-    batch: &mut Batch,
-    tenant: &TenantId,
-    limits: &Limits,
-    is_elected: impl Fn(&str, &str) -> bool,
-) -> HaDropCounts {
-    let (seed, mut dropped) = (tenant_seed(tenant.as_str()), HaDropCounts::default());
+fn keep_elected(batch: &mut Batch, tenant: &TenantId, limits: &Limits, is_elected: impl Fn(&str, &str) -> bool) {
+    let seed = tenant_seed(tenant.as_str());
     let Batch { labels, series, .. } = batch;
     series.retain_mut(|row| {
         let canonical = &labels[row.labels.start as usize..row.labels.end as usize];
         let Some((cluster, name)) = replica_of(canonical, limits) else { return true };
         if !is_elected(cluster, name) {
-            dropped.samples += row.samples.len() as u64;
-            dropped.histograms += row.histograms.len() as u64;
-            dropped.exemplars += row.exemplars.len() as u64;
             return false;
         }
         let mut stripped_labels = String::with_capacity(canonical.len());
@@ -330,7 +386,6 @@ fn keep_elected(
         labels.push_str(&stripped_labels);
         true
     });
-    dropped
 }
 
 #[cfg(test)]
@@ -366,8 +421,7 @@ mod tests {
             let (labels, samples) = (from..batch.labels.len() as u32, t as u32..t as u32 + 1);
             batch.series.push(SeriesRow { labels, hash: 0, samples, histograms: 0..0, exemplars: 0..0 });
         }
-        let dropped = keep_elected(&mut batch, &tenant, &limits, |cluster, name| (cluster, name) != ("c", "b"));
-        assert_eq!(dropped, HaDropCounts { samples: 1, ..HaDropCounts::default() });
+        keep_elected(&mut batch, &tenant, &limits, |cluster, name| (cluster, name) != ("c", "b"));
         let want = [labels_with(&[("cluster", "c")]), labels_with(&[("cluster", "d"), ("zone", "z")]), sent[3].clone()];
         let kept: Vec<_> = batch.series.iter().map(|row| (batch.labels_of(row), batch.samples_of(row)[0].t)).collect();
         assert_eq!(kept, [(want[0].canonical(), 0), (want[1].canonical(), 2), (want[2].canonical(), 3)]);
