@@ -63,16 +63,12 @@ verify: fmt deny test-build ## all checks, on optimised libraries: before a chan
 	$(MAKE) --no-print-directory twin-short
 
 # Tests of real nodes mostly wait, while the compiler and simulated clusters only compute: they run side by side.
-.PHONY: background-checks chaos-then-manual seeds-then-ui test-build simulations ui-run chaos-run
-background-checks: chaos-then-manual seeds-then-ui lint
+.PHONY: background-checks chaos-then-manual test-build simulations ui-run chaos-run
+background-checks: chaos-then-manual simulations lint
 
-# Both start clusters, which would starve each other.
+# All three start clusters, which would starve each other.
 chaos-then-manual: chaos-run
-	$(MAKE) --no-print-directory manual
-
-# The seeds have the lowest priority, so their end shows that there is room for a browser.
-seeds-then-ui: simulations
-	$(MAKE) --no-print-directory ui-run
+	$(MAKE) --no-print-directory --jobs=1 --keep-going manual ui-run
 
 fmt:
 	$(timed) cargo fmt --all --check
@@ -217,12 +213,16 @@ fuzz: ## every fuzz target for SECONDS (default 60)
 chaos: ## real nodes and faults, by default for an hour: PROFILE, SEED
 	./scripts/chaos.sh $(or $(PROFILE),long) $(or $(SEED),1)
 
-.PHONY: twin twin-short twin-swap
-twin: twin-swap ## an ordinary day in 20 minutes, compared with Prometheus and Alertmanager
+.PHONY: twin twin-short twin-swap twin-senders
+twin: twin-swap twin-senders ## an ordinary day in 20 minutes, compared with Prometheus and Alertmanager
 	./scripts/chaos.sh twin $(or $(SEED),1)
 
 twin-swap: # a Prometheus with history and firing alerts is replaced, beside one that restarts, in three minutes: METROLITH_BIN
 	ROUND_TRIP_MS=0 ./scripts/chaos.sh swap $(or $(SEED),1)
+
+twin-senders: # rules over a Prometheus pair, vmagent and an OTLP SDK whose links fail, in eight minutes: METROLITH_BIN
+	$(if $(METROLITH_BIN),,$(MAKE) --no-print-directory quick)
+	$(venv)/python tests/twin/senders.py
 
 twin-short: # the same day in four minutes, on the binaries of `make test-build`
 	$(timed) METROLITH_BIN=$(or $(METROLITH_BIN),target/debug/metrolith) CHAOS_BIN=target/debug/examples/chaos ./scripts/chaos.sh twin-short $(or $(SEED),1)

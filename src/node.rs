@@ -154,8 +154,9 @@ async fn serve(config: LiveConfig, metrics: telemetry::RootRegistry, import: Opt
             node.map_err(|e| repair::explain_corruption(&data_dir, e))?
         }
     };
-    if let Some((import, app)) = import.zip(node.app.upgrade()) {
-        let ends = (http::own_import_router(app), node.ingest.flusher.bucket.problems.clone());
+    if let Some((import, (app, recovery))) = import.zip(node.services.0.upgrade().zip(node.services.1.upgrade())) {
+        let ends =
+            (http::own_import_router(app).layer(Extension(recovery)), node.ingest.flusher.bucket.problems.clone());
         import.send(ends).map_err(|_| anyhow!("BUG: the import did not wait for the node"))?;
     }
     let (host, rejection_reason) = (node.host.clone(), Arc::clone(&node.rejection_reason));
@@ -308,7 +309,8 @@ fn app_state(
 
 /// A running node.
 pub struct RunningNode {
-    app: Weak<AppState>,
+    /// What its own import needs.
+    services: (Weak<AppState>, Weak<Recovery>),
     host: Host,
     meta: meta::Client,
     /// The id of this node, if it is stateless.
@@ -377,7 +379,7 @@ impl RunningNode {
         components.refresh_limits().await;
         let fitness = components.fitness(&recovery, Arc::clone(&rules.context.liveness), &ready, (is_new, had_bucket));
         let app = Arc::new(app_state(&components, roles, rules, telemetry, &ready));
-        let routes = http::router(Arc::clone(&app)).layer(Extension(recovery));
+        let routes = http::router(Arc::clone(&app)).layer(Extension(Arc::clone(&recovery)));
         startup_router.open(with_extensions(routes, &scrape, dispatcher.as_ref()));
         background.spawn_boxed(fitness.run());
         components.catch_up_and_check(rollback_check, &rejection, &mut background).await?;
@@ -386,7 +388,7 @@ impl RunningNode {
         log_start(&components, address, started_at);
         components.report_readiness(&ready, is_new, &mut background);
         Ok(Self {
-            app: Arc::downgrade(&app),
+            services: (Arc::downgrade(&app), Arc::downgrade(&recovery)),
             host: components.host,
             meta: components.meta,
             stateless_id: components.me.is_stateless.then(|| components.me.node()),

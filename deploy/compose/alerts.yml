@@ -275,6 +275,13 @@ groups:
         annotations:
           summary: "the rule files see none of their metrics, which another tenant has"
           runbook_url: "{{ $externalURL }}/runbook#metrolithrulesmisplaced"
+      - alert: MetrolithResultsIncomplete
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="results_incomplete"}) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "recorded series lack samples that a sender has delivered late"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithresultsincomplete"
       - alert: MetrolithAlertsUndelivered
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="notifications_failing"}) == 1
         for: 5m

@@ -84,6 +84,9 @@ struct BackfillArgs {
     /// Only rules in groups with this name
     #[arg(long)]
     group: Option<String>,
+    /// Also replace stored results that differ. This deletes them, so it needs the admin API
+    #[arg(long)]
+    replace: bool,
     #[command(flatten)]
     server: ServerArgs,
 }

@@ -55,7 +55,9 @@ impl Components {
     ) -> anyhow::Result<RulerHandles> {
         let files = RuleFiles::from_config(&self.config, self.me.node(), self.metrics.alerting.clone());
         let ruler_context = Arc::new(self.ruler_context(ingest, Arc::clone(queries) as _, &http_transport)?);
-        background.spawn_boxed(Arc::clone(&ruler_context.senders).run(ruler_context.redefined.subscribe()));
+        background.spawn_boxed(
+            Arc::clone(&ruler_context.senders).run(ruler_context.redefined.subscribe(), self.bucket.problems.clone()),
+        );
         // The alerting group also stores which Prometheus of each HA pair is elected, so the write path gets the
         // elections from here.
         let elections = ReplicaElections::new(ruler_context.client.clone(), self.metrics.alerting.clone());

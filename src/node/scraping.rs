@@ -67,7 +67,11 @@ impl Components {
             liveness: Arc::clone(&ruler.liveness),
             senders: Arc::clone(&ruler.senders),
             ingest: Arc::clone(&roles.ingest),
-            stored: StoredScrapes::new(self.stored(&roles.queries, &roles.heads), self.meta.peers.timing()),
+            stored: StoredScrapes::new(
+                self.stored(&roles.queries, &roles.heads),
+                self.meta.peers.timing(),
+                self.config.lookback_ms(),
+            ),
             discovery: self.metrics.discovery.clone().within(self.config.memory()),
             connect,
             scrapers: Scrapers::new(

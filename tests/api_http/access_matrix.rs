@@ -47,7 +47,7 @@ pub(super) fn allowed_roles(method: &str, path: &str) -> &'static [&'static str]
         "/" => &ROLES,
         // A backup needs both admin and read.
         _ if has(&["{tenant}/checkpoint", "{tenant}/file", "/archive/settings"]) => &[],
-        _ if has(&["/admin/tsdb/", "/admin/deletes", "/admin/imports/", "/delete_tenant"]) => {
+        _ if has(&["/admin/tsdb/", "/admin/deletes", "/admin/imports/", "/admin/backfills", "/delete_tenant"]) => {
             &["tenant_admin", "admin"]
         }
         _ if has(&["/admin/", "/-/reload"]) => &["admin"],

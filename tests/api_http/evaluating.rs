@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::alerts::column;
-use super::requests::{body, series};
+use super::requests::series;
 use super::{TestNode, now_ms};
 
 /// Sets the first group and returns its rules after their first evaluation.
@@ -53,17 +53,20 @@ async fn alerts_keep_the_age_that_they_had_in_another_system() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_groups_without_an_offset_wait_for_a_prometheus() {
+async fn only_groups_without_an_offset_wait_for_a_sender_whatever_its_name() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(dir.path()).await;
     let sent_at = now_ms();
-    let post = node.post_write("application/x-protobuf", body(vec![series(&[("__name__", "up")], &[(sent_at, 1.0)])]));
-    assert_eq!(post.header("User-Agent", "Prometheus/3.5.0").send().await.unwrap().status(), 204);
+    // A first burst of requests does not show a sender's lag.
+    for pause_ms in [2100, 0] {
+        assert_eq!(node.write(vec![series(&[("__name__", "up")], &[(now_ms() - 30_000, 1.0)])]).await.status, 204);
+        tokio::time::sleep(std::time::Duration::from_millis(pause_ms)).await;
+    }
     node.set_rule_group("anonymous", "{name: waits, interval: 1s, rules: [{record: a, expr: up}]}").await;
     evaluated(&node, "query_offset: 0s, rules: [{record: b, expr: up}]").await;
     let groups = node.data_of("alerting/groups", &[]).await["groups"].take();
     assert_eq!(groups[0]["wait"], 0.0);
     let is_waiting = groups[1]["wait"].as_f64() >= Some(15.0) && groups[1]["lastEvaluation"].is_null();
-    assert!(is_waiting || now_ms() - sent_at >= 60_000, "{groups}");
+    assert!(is_waiting || now_ms() - sent_at >= 30_000, "{groups}");
     node.stop().await;
 }

@@ -289,3 +289,19 @@ async fn no_command_succeeds_before_the_bucket_has_its_commit() {
     assert_eq!(stored, [1.0, 2.0]);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn importing_what_a_tenant_has_adds_nothing_to_its_retention_size() {
+    let dir = tempfile::tempdir().unwrap();
+    let limits = Limits { retention_size: ByteSize::mib(1), ..Limits::default() };
+    let node = TestNode::start_with(dir.path(), &SETTINGS, &[("anonymous", limits)]).await;
+    let start = (now_ms() / DAY - 10) * DAY;
+    let samples = Vec::from_iter((0..100).map(|n| (start + n * HOUR, 1.0)));
+    write(&node, "price", &samples[..90]).await;
+    let lines = String::from_iter(samples.iter().map(|(t, v)| format!("price {v} {}\n", t / 1000)));
+    std::fs::write(dir.path().join("export.om"), lines + "# EOF\n").unwrap();
+    run(&node, &format!("import --allow-overlap {}/export.om", dir.path().display())).await;
+    let stored: u64 = table(dir.path()).await.blocks().iter().filter(|b| !b.is_rollup()).map(|b| b.tags.samples).sum();
+    assert_eq!((stored, sum(&node, "price").await.as_str()), (100, "100"));
+    node.stop().await;
+}

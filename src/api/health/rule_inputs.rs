@@ -15,9 +15,7 @@ use crate::model::cold::{CollectTree, Tree};
 use crate::model::{METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange};
 use crate::operator::RULE_NAMESPACE_PREFIX;
 use crate::problems::{Problem, Source, kinds};
-use crate::promql::parse;
 use crate::query::jobs::budget::QueryBudget;
-use crate::query::parse_options;
 
 const INTERVAL: Duration = Duration::from_secs(15);
 /// A tenant has a metric if it has a sample of this age.
@@ -67,17 +65,17 @@ async fn check(sources: &Sources) -> Result<Option<Problem>, Error> {
 }
 
 /// What a tenant's rule files and PrometheusRules need from senders and targets.
-fn selectors(Sources { ingest, alerting, .. }: &Sources, tenant: &TenantId) -> Selectors {
+fn selectors(Sources { alerting, .. }: &Sources, tenant: &TenantId) -> Selectors {
     let (mut groups, mut selectors) = (alerting.read().groups.clone(), Selectors::new());
     groups.retain(|key, group| {
         let is_file = key.origin == GroupOrigin::File || key.namespace.starts_with(RULE_NAMESPACE_PREFIX);
         is_file && key.tenant == *tenant && group.definition.group.source_tenants.is_empty()
     });
     let rules = || groups.values().flat_map(|group| &group.definition.group.rules);
-    // Rules about Metrolith itself need no sender. A rule that does not parse is reported by its group.
-    let queries = rules().filter(|rule| !rule.expr.contains("metrolith"));
-    for ast in queries.flat_map(|rule| parse(&rule.expr, parse_options(ingest.config.query.features))) {
-        for selector in ast.post_order(ast.root).into_iter().filter_map(|id| ast.selector(id)) {
+    for definition in groups.values().map(|group| &group.definition) {
+        // Rules about Metrolith itself need no sender.
+        let foreign = definition.group.rules.iter().enumerate().filter(|(_, rule)| !rule.expr.contains("metrolith"));
+        for selector in foreign.filter_map(|(index, _)| definition.inputs(index)).flat_map(|all| &all.selectors) {
             let names = selector.matchers.iter().filter(|m| &*m.name == METRIC_NAME);
             for name in names.filter_map(Matcher::literals).flatten() {
                 selectors.entry(name.to_owned()).or_default().push(selector.matchers.clone());

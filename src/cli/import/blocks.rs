@@ -30,6 +30,7 @@ use crate::model::matcher::all_match;
 use crate::model::time::{DAY_MS, WINDOW_MS};
 use crate::model::{BlockName, Columns, Exemplar, Labels, Matcher, TenantId, TimeRange};
 use crate::promql::parse_selector;
+use crate::recovery::undo::Effect;
 use crate::store::catalog::FileStats;
 use crate::store::layout::{RAW, stored_kind_name};
 use crate::transfer::tsdb::Damage;
@@ -335,8 +336,20 @@ impl<'a> BlockUploader<'a> {
                 .push("some samples are from January 1970: were seconds read as milliseconds?".to_owned());
         }
         crash::point("import-uploaded");
-        let path = format!("admin/imports/{}/commit", self.id);
-        self.client.send(Method::POST, &path, serde_json::to_vec(&self.uploaded)?.into())?;
-        Ok(self.counts)
+        let path = format!("admin/imports/{}/commit?compare=true", self.id);
+        let body = Bytes::from(serde_json::to_vec(&self.uploaded)?);
+        loop {
+            let reply = self.client.send(Method::POST, &path, body.clone())?;
+            // The node has added the blocks as they are.
+            if reply.is_empty() {
+                return Ok(self.counts);
+            }
+            let effect: Effect = self.client.data_in(&reply)?;
+            if effect.progress.is_none() {
+                self.counts.is_incomplete |= !effect.notes.is_empty();
+                self.counts.problems.extend(effect.notes);
+                return Ok(self.counts);
+            }
+        }
     }
 }

@@ -36,13 +36,17 @@ pub(super) fn backfill(args: &BackfillArgs) -> ExitCode {
         ];
         let pairs = parameters.into_iter().filter_map(|(name, value)| Some((name, value?)));
         let pairs = pairs.map(|(name, value)| format!("{name}={}", utf8_percent_encode(&value, NON_ALPHANUMERIC)));
-        let new_job = send_request(args, Method::POST, &pairs.collect::<Vec<_>>().join("&")).await?;
+        let path = if args.replace { "admin/backfills" } else { "backfills" };
+        let new_job = send_request(args, Method::POST, &format!("{path}?{}", Vec::from_iter(pairs).join("&"))).await?;
         let (id, mut last_line) = (new_job["id"].clone(), String::new());
         eprintln!("job {} backfills {} rules; it continues if this command exits", text(&id), new_job["rules"]);
         loop {
-            let jobs = send_request(args, Method::GET, "").await?;
+            let jobs = send_request(args, Method::GET, "backfills").await?;
             let job = jobs.as_array().and_then(|jobs| jobs.iter().find(|job| job["id"] == id));
             let job = job.context("the node restarted and lost the job: run this command again")?;
+            if !matches!(text(&job["state"]), "waiting" | "running") {
+                print_undo(args, job);
+            }
             match text(&job["state"]) {
                 "waiting" | "running" => {}
                 "done" => {
@@ -84,12 +88,22 @@ pub(super) fn backfill(args: &BackfillArgs) -> ExitCode {
     }))
 }
 
+fn print_undo(args: &BackfillArgs, job: &Value) {
+    let Some(deletes) = job["deletes"].as_array().filter(|deletes| !deletes.is_empty()) else { return };
+    let tenant = printable(args.server.tenant.as_deref().unwrap_or("anonymous"));
+    let versions = Vec::from_iter(deletes.iter().map(Value::to_string)).join(" ");
+    eprintln!("stored results were replaced. To undo that:");
+    eprintln!(
+        "  for v in {versions}; do metrolith table restore --tenant '{tenant}' --delete $v --overwrite --yes; done"
+    );
+}
+
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-async fn send_request(args: &BackfillArgs, method: Method, query: &str) -> anyhow::Result<Value> {
-    let url = format!("{}/api/v1/backfills?{query}", args.server.url.trim_end_matches('/'));
+async fn send_request(args: &BackfillArgs, method: Method, path: &str) -> anyhow::Result<Value> {
+    let url = format!("{}/api/v1/{path}", args.server.url.trim_end_matches('/'));
     let mut request = client(&args.server.url)?.build()?.request(method, &url);
     if let Some(tenant) = &args.server.tenant {
         request = request.header("X-Scope-OrgID", tenant);

@@ -39,6 +39,9 @@ pub(super) struct RestoreArgs {
     /// Undo the delete with this version in `table history` [default: undo all retentions but the current one]
     #[arg(long, value_name = "VERSION", requires = "tenant")]
     delete: Option<u64>,
+    /// First delete what was written over the deleted samples, as by `rules backfill --replace`
+    #[arg(long, requires = "delete")]
+    overwrite: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -52,7 +55,11 @@ pub(super) struct LossArgs {
 
 pub(super) fn restore(args: &RestoreArgs, runtime: &Runtime) -> anyhow::Result<String> {
     let (query, idle) = match args.delete {
-        Some(version) => (format!("delete={version}"), "that delete is undone already"),
+        Some(version) => {
+            // Earlier releases refuse the parameter.
+            let overwrite = if args.overwrite { "&overwrite=true" } else { "" };
+            (format!("delete={version}{overwrite}"), "that delete is undone already")
+        }
         None => (
             String::new(),
             "no earlier retention is left to undo. If the current one is wrong, correct it first. \

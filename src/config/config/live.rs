@@ -173,6 +173,12 @@ impl LiveConfig {
         current.limits_of(tenant).ruler_query_offset.0.or(is_set.then_some(global))
     }
 
+    /// `query.lookback_delta`.
+    #[doc(hidden)]
+    pub fn lookback_ms(&self) -> i64 {
+        self.query.lookback_delta.as_millis() as i64
+    }
+
     #[doc(hidden)]
     pub fn sent_of(&self, tenant: &TenantId) -> Option<Sent> {
         self.0.current.load().loaded.config.scraping.remote_write.sent_of(tenant.as_str())

@@ -181,9 +181,13 @@ impl Ingest {
     /// Stores locally computed samples (rule results), which are never rejected as late. Samples too old for the heads
     /// go into the tenant's table.
     pub async fn store_computed(&self, tenant: &TenantId, batch: &Batch) -> Result<WriteOutcome, IngestError> {
-        let cutoff = live_from(self.clock.now_ms(), &self.config.limits_of(tenant)) + COMPUTED_MARGIN_MS;
-        let (history, mut live) = (batch.part(|t| t < cutoff), batch.part(|t| t >= cutoff));
-        let mut outcome = written_history(&history);
+        let (limits, now) = (self.config.limits_of(tenant), self.clock.now_ms());
+        // Heads would refuse what lies further behind the newest sample of its series.
+        let in_order_from = self.series_out_of_order_ms(&limits).map_or(i64::MIN, |window_ms| now - window_ms);
+        let cutoff = live_from(now, &limits).max(in_order_from) + COMPUTED_MARGIN_MS;
+        let mut live = batch.part(|t| t >= cutoff);
+        let (history, mut outcome) = self.new_history(tenant, batch.part(|t| t < cutoff)).await?;
+        outcome.merge(&written_history(&history));
         if !history.series.is_empty() {
             self.history.write(tenant, history).await?;
         }

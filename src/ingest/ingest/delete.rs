@@ -94,9 +94,16 @@ impl Deleter {
     /// the compactor completes it.
     #[metrolith_macros::boxed]
     pub async fn delete(&self, tenant: &TenantId, request: &DeleteRequest) -> Result<(), Error> {
+        self.delete_for_undo(tenant, request).await.map(drop)
+    }
+
+    /// Like [`Self::delete`]. Returns the version of the delete, unless its range is empty.
+    #[metrolith_macros::boxed]
+    #[doc(hidden)]
+    pub async fn delete_for_undo(&self, tenant: &TenantId, request: &DeleteRequest) -> Result<Option<u64>, Error> {
         let range = self.effective_range(request.range);
         if range.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
         let version = self.register(tenant, &request.selectors, range).await?;
         tracing::info!(%tenant, version, selectors = ?request.selectors, range.start, range.end, "delete registered");
@@ -107,7 +114,7 @@ impl Deleter {
         copied
             .map_err(|_| unavailable(format!("delete {version} is registered, but has not reached the bucket")))??;
         let view = self.editor.read_or_create(tenant).await?;
-        self.apply_everywhere(&view).await.map(drop)
+        self.apply_everywhere(&view).await.map(|_| Some(version))
     }
 
     /// Commits the delete and returns its version.

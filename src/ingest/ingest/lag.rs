@@ -10,13 +10,23 @@ pub const MAX_LAG_MS: i64 = 60_000;
 /// The range of the timestamps in `batch`, without series that reach further back than [`MAX_LAG_MS`]. Stale markers do
 /// not count: Prometheus writes those of a removed target a scrape interval late, and its own rules do not wait either.
 pub fn recent_times(batch: &Batch, now_ms: i64) -> Option<TimeRange> {
+    times_from(batch, now_ms - MAX_LAG_MS, now_ms)
+}
+
+/// Like [`recent_times`], with the series of any age.
+#[doc(hidden)]
+pub fn all_times(batch: &Batch, now_ms: i64) -> Option<TimeRange> {
+    times_from(batch, i64::MIN, now_ms)
+}
+
+fn times_from(batch: &Batch, from_ms: i64, now_ms: i64) -> Option<TimeRange> {
     let (mut oldest, mut newest) = (i64::MAX, i64::MIN);
     for row in &batch.series {
         let floats = batch.samples_of(row).iter().filter(|sample| !is_stale(sample.v)).map(|sample| sample.t);
         let histograms = batch.histograms_of(row).iter().filter(|sample| !is_stale(sample.h.sum));
         let times = floats.chain(histograms.map(|sample| sample.t));
         let (first, last) = times.fold((i64::MAX, i64::MIN), |(first, last), t| (first.min(t), last.max(t)));
-        if first >= now_ms - MAX_LAG_MS {
+        if first >= from_ms {
             (oldest, newest) = (oldest.min(first), newest.max(last));
         }
     }

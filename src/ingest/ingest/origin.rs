@@ -58,7 +58,7 @@ pub(super) enum LateSamples {
     Rejected,
     /// They go into the tenant's table, within its limits, unless the table holds their timestamps.
     Imported,
-    /// They go into the table unchecked, because the caller has read what it holds.
+    /// They go into the table, unless it holds their timestamps. No limit applies.
     Computed,
 }
 

@@ -5,14 +5,14 @@
 //!
 //! *Not here:* running the query (`promql`), alert state (`alert`).
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::alert::{ALERT_NAME, AlertTiming};
 use super::file::{GroupSpec, Rule, RuleKind};
-use super::inputs;
+use super::inputs::RuleInputs;
 use super::result::{RuleSample, template_value};
 use crate::model::cold::CollectTree;
 use crate::model::{Labels, METRIC_NAME};
@@ -24,11 +24,9 @@ use crate::template::{Data, NeedsQuery, Strings, Template, TemplateQueryResults,
 pub struct CompiledRule {
     /// The metric name or alert name.
     pub name: Box<str>,
-    pub query: Arc<Ast>,
+    pub inputs: RuleInputs,
     /// A hash of each selector of the query, its range included. Used to find rules that read the same samples.
     pub selector_hashes: Box<[u64]>,
-    /// Metric names that the rule may read although no selector of its query matches them.
-    pub(super) implicit_inputs: BTreeSet<String>,
     /// The rule's and the group's labels, with templates unexpanded.
     pub labels: BTreeMap<String, String>,
     /// `None` for a recording rule.
@@ -95,16 +93,8 @@ impl CompiledRule {
             }
         };
         let selector_hashes = selector_hashes(&query);
-        let implicit_inputs = inputs::implicit_of(group, rule, &query);
-        Ok(Self {
-            name: rule.name().into(),
-            query,
-            selector_hashes,
-            implicit_inputs,
-            labels,
-            alert,
-            limit: group.limit,
-        })
+        let inputs = RuleInputs::new(group, rule, query);
+        Ok(Self { name: rule.name().into(), inputs, selector_hashes, labels, alert, limit: group.limit })
     }
 
     /// Converts the query results of a recording rule into its series.

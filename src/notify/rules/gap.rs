@@ -30,18 +30,6 @@ impl Timeline {
     }
 }
 
-/// Whether each result depends only on the series that have all its labels.
-pub fn keeps_labels(query: &Ast) -> bool {
-    query.nodes.iter().all(|node| match &node.expr {
-        Expr::Binary(binary) => binary.matching.as_ref().is_none_or(|by| !by.on && by.labels.is_empty()),
-        Expr::Aggregate(aggregate) => aggregate.param.is_none(),
-        Expr::Call(call) => {
-            !matches!(call.function.name, "scalar" | "label_replace" | "label_join" | "info" | "histogram_quantiles")
-        }
-        _ => true,
-    })
-}
-
 /// The samples that one or more series lack.
 #[derive(Debug, Clone, Copy)]
 pub struct Hole {

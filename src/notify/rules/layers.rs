@@ -12,7 +12,8 @@ use std::ops::Range;
 
 use super::alert::{ALERTS, ALERTS_FOR_STATE};
 use super::compiled::CompiledRule;
-use super::schedule::{selects, steps};
+use super::inputs::Selector;
+use super::schedule::steps;
 use crate::model::Matcher;
 
 /// The step of each rule.
@@ -49,16 +50,14 @@ fn place(nodes: &[Node<'_>], start: usize, layers: &mut [u32]) -> bool {
 
 struct Node<'a> {
     rule: &'a CompiledRule,
-    selectors: Vec<&'a [Matcher]>,
     /// The metric names that the rule writes.
     outputs: Vec<&'a str>,
 }
 
 impl<'a> Node<'a> {
     fn new(rule: &'a CompiledRule) -> Self {
-        let selectors = rule.query.post_order(rule.query.root).into_iter().filter_map(|id| rule.query.selector(id));
         let outputs = if rule.alert.is_some() { vec![ALERTS, ALERTS_FOR_STATE] } else { vec![&*rule.name] };
-        Self { rule, selectors: selectors.map(|selector| &selector.matchers[..]).collect(), outputs }
+        Self { rule, outputs }
     }
 
     /// By how many steps this rule must follow an earlier one; `None` if it may also precede it.
@@ -67,8 +66,12 @@ impl<'a> Node<'a> {
     }
 
     fn reads(&self, other: &Self) -> bool {
-        self.selectors.iter().any(|all| selects(all, other.rule) && !all.iter().any(|one| other.contradicts(one)))
-            || other.outputs.iter().any(|name| self.rule.implicit_inputs.contains(*name))
+        let inputs = &self.rule.inputs;
+        let selects = |selector: &Selector| {
+            selector.reads_results_of(&other.rule.name, other.rule.alert.is_some())
+                && !selector.matchers.iter().any(|matcher| other.contradicts(matcher))
+        };
+        inputs.selectors.iter().any(selects) || other.outputs.iter().any(|name| inputs.implicit.contains(*name))
     }
 
     /// Whether the rule's own labels keep all its series from matching.

@@ -13,11 +13,8 @@ use std::ops::Range;
 
 use xxhash_rust::xxh64::xxh64;
 
-use super::alert::{ALERT_NAME, ALERTS, ALERTS_FOR_STATE};
 use super::compiled::CompiledRule;
 use crate::model::cold::{CollectTree, Tree};
-use crate::model::{METRIC_NAME, Matcher};
-use crate::promql::ast::{Ast, Expr};
 
 const NS_PER_MS: i64 = 1_000_000;
 
@@ -77,7 +74,7 @@ impl SlotGrid {
 pub fn steps(rules: &[CompiledRule]) -> Vec<Range<usize>> {
     let (mut steps, mut begin) = (Vec::new(), 0);
     for (at, rule) in rules.iter().enumerate().skip(1) {
-        if depends_on(&rule.query, &rules[begin..at]) {
+        if depends_on(rule, &rules[begin..at]) {
             steps.push(begin..at);
             begin = at;
         }
@@ -96,7 +93,7 @@ pub fn readers_of(sources: &BTreeSet<usize>, rules: &[CompiledRule]) -> BTreeMap
         for (index, rule) in rules.iter().enumerate() {
             // An alert that selects without a metric name does not mean its own `ALERTS` series.
             let is_own_alert = index == input && rule.alert.is_some();
-            if !is_own_alert && !readers.contains_key(&index) && depends_on(&rule.query, &rules[input..=input]) {
+            if !is_own_alert && !readers.contains_key(&index) && depends_on(rule, &rules[input..=input]) {
                 readers.insert(index, source);
                 inputs.push((index, source));
             }
@@ -120,29 +117,10 @@ pub fn late_readers_of(held: &BTreeMap<usize, usize>, rules: &[CompiledRule]) ->
     late
 }
 
-/// Whether a query may read the output of any of `rules`.
-fn depends_on(query: &Ast, rules: &[CompiledRule]) -> bool {
-    let nodes = query.post_order(query.root);
-    nodes.iter().any(|id| match query.expr(*id) {
-        Expr::Vector(selector) => rules.iter().any(|rule| selects(&selector.matchers, rule)),
-        _ => false,
-    })
-}
-
-pub(super) fn selects(matchers: &[Matcher], rule: &CompiledRule) -> bool {
-    let matchers_for = |label: &'static str| matchers.iter().filter(move |matcher| &*matcher.name == label);
-    if matchers_for(METRIC_NAME).next().is_none() {
-        // A selector without a metric name can match any series.
-        return true;
-    }
-    let matches_name = |name: &str| matchers_for(METRIC_NAME).all(|matcher| matcher.matches(name));
-    match rule.alert {
-        None => matches_name(&rule.name),
-        Some(_) => {
-            (matches_name(ALERTS) || matches_name(ALERTS_FOR_STATE))
-                && matchers_for(ALERT_NAME).all(|matcher| matcher.matches(&rule.name))
-        }
-    }
+/// Whether a rule's query may read the output of any of `others`.
+fn depends_on(rule: &CompiledRule, others: &[CompiledRule]) -> bool {
+    let selectors = &rule.inputs.selectors;
+    others.iter().any(|other| selectors.iter().any(|one| one.reads_results_of(&other.name, other.alert.is_some())))
 }
 
 #[cfg(test)]

@@ -95,7 +95,7 @@ pub struct Trial {
 impl Trial {
     /// Fails with the reason if the rule cannot be replayed.
     pub fn new(rule: CompiledRule, template_env: TemplateEnv) -> Result<Self, String> {
-        if depends_on_range(&rule.query) {
+        if depends_on_range(&rule.inputs.query) {
             return Err("start(), end(), range() and step() cannot be tried over a range of time".into());
         }
         Ok(Self {

@@ -30,7 +30,7 @@ use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
 use crate::meta::{TableView, protocol};
 use crate::model::cold::{CollectTree, Tree};
 use crate::model::time::format_time;
-use crate::model::{TenantId, TimeRanges};
+use crate::model::{TenantId, TimeRange, TimeRanges};
 use crate::query::storage::rollups::TableBlocks;
 use crate::store::catalog::delete::FINISHED_APP_ID;
 use crate::store::catalog::history::REFILLED;
@@ -127,6 +127,25 @@ impl Recovery {
             )),
             Some(cut) => Some(format!("{usage}, {growth}. All series may then expire before {cut}: raise it first")),
         }
+    }
+
+    /// Whether an import must end by [`Self::refill_from_import`]. Until a merge, `retention_size` would count both
+    /// copies of the samples that the tenant has already. Without that limit, the merge is the cheaper comparison.
+    #[metrolith_macros::boxed]
+    pub async fn must_compare(&self, run: &Run, blocks: &[ImportedBlock]) -> Result<bool, Error> {
+        let has_limit = self.ingest.config.limits_of(&run.tenant).retention_size.0 > 0;
+        if !has_limit || blocks.is_empty() || self.meta().views.current().protocol_level() < protocol::RECOVERY {
+            return Ok(false);
+        }
+        let times = TimeRanges::from_iter(blocks.iter().map(|block| TimeRange::new(block.min_ts, block.max_ts)));
+        let unflushed = run.compactor.unflushed.of(&run.tenant).await?;
+        let table = self.editor.read_or_create(&run.tenant).await?.table;
+        Ok(table
+            .blocks()
+            .iter()
+            .map(|block| block.tags.range)
+            .chain(unflushed.iter())
+            .any(|range| times.overlaps(range)))
     }
 
     /// Ends an import by adding only what the tenant lacks of its uploaded blocks. The sweep takes those.

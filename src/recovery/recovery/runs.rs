@@ -37,11 +37,13 @@ pub struct Run {
     pub(super) tenant: TenantId,
     /// The share of the work that is done.
     pub(super) progress: Arc<Mutex<f64>>,
+    /// The undo of a delete wins over what was written since.
+    pub overwrites: bool,
 }
 
 impl Run {
     pub fn new(compactor: Arc<Compactor>, tenant: TenantId) -> Self {
-        Self { compactor, tenant, progress: Arc::default() }
+        Self { compactor, tenant, progress: Arc::default(), overwrites: false }
     }
 }
 
@@ -64,7 +66,7 @@ impl Recovery {
 
     fn start_or_join(self: &Arc<Self>, run: Run, task: Task) -> (Weak<Run>, Outcome) {
         let key = match &task {
-            Task::Undo(delete) => format!("{}/undo/{delete:?}", run.tenant),
+            Task::Undo(delete) => format!("{}/undo/{delete:?}/{}", run.tenant, run.overwrites),
             Task::Refill(id, _) => format!("{}/refill/{id}", run.tenant),
         };
         let mut runs = self.runs.lock();

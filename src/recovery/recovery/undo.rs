@@ -7,8 +7,8 @@
 //! 4. Record that the removal is undone. Until then, another run goes on with what is left.
 //! 5. Count what step 2 has brought back.
 //!
-//! *Invariants:* later writes and other deletes stay. An undone delete finishes like any other: it hides nothing of what
-//! has come back.
+//! *Invariants:* later writes and other deletes stay, unless the run overwrites: it then repeats the delete first, and
+//! ignores such repeats. An undone delete finishes like any other: it hides nothing of what has come back.
 //!
 //! *Not here:* saving the samples that a delete takes from heads (`trash`).
 
@@ -29,6 +29,7 @@ use crate::compact::expiry::retention_id;
 use crate::config::{Config, Limits};
 use crate::error::{Error, Kind};
 use crate::ingest::backfill::oldest_in_heads;
+use crate::ingest::delete::DeleteRequest;
 use crate::ingest::import::oldest_open_import;
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
 use crate::meta::{TableView, protocol};
@@ -38,7 +39,7 @@ use crate::model::{TenantId, TimeRange, TimeRanges};
 use crate::store::catalog::history::{self, PastCommit, RETENTION, RETENTION_CHANGED, UNDONE_DELETE, UNDONE_RETENTION};
 use crate::store::catalog::{Block, BlockTags, TableChange};
 use crate::store::layout;
-use past::{Past, Removal, Revert, describe_overlaps};
+use past::{Past, Removal, Revert, describe_overlaps, repeats_of};
 
 /// Reverting years takes one commit, but counting their samples could take hours.
 const COUNT_TIME: Duration = Duration::from_secs(30);
@@ -129,6 +130,13 @@ impl Recovery {
         if let Some(live) = live {
             self.wait_for_shards(&view, &live).await?;
         }
+        if run.overwrites
+            && let Some(plan) = self.plan_undo(run, delete).await?
+            && let Some(own) = plan.parts.first().and_then(|(past, _)| past.delete())
+        {
+            let request = DeleteRequest { selectors: own.selectors.clone(), range: own.range };
+            run.compactor.deleter.delete(&run.tenant, &request).await?;
+        }
         for _ in 0..MAX_ATTEMPTS {
             let Some(plan) = self.plan_undo(run, delete).await? else { return Ok(Effect::default()) };
             let app = layout::restore_app_id(&run.tenant);
@@ -164,6 +172,9 @@ impl Recovery {
         };
         let Some(removal) = removal else { return Ok(None) };
         undone.extend(delete);
+        if let Some(version) = delete.filter(|_| run.overwrites) {
+            undone.extend(repeats_of(&log, version));
+        }
         let first = log.iter().find(|commit| commit.version == removal.first_version());
         let deadline_ms = first.and_then(PastCommit::time_ms).map(|ms| ms + undo_period_ms(&self.ingest.config));
         let mut removals = removal.undone_meanwhile(&log);
@@ -188,6 +199,7 @@ impl Recovery {
             parts.push((past, blocks));
         }
         notes.extend(delete.and_then(|version| describe_overlaps(&log, version, &undone)));
+        notes.extend(delete.filter(|_| run.overwrites).map(|_| "what was written in its place is deleted".to_owned()));
         notes.extend((gone > 0).then(|| format!("the files of {gone} more blocks are gone")));
         if oldest_open_import(&view.table).is_some_and(|version| Some(version) < delete) {
             notes.push("the delete still covers an unfinished import: run that with --again".to_owned());

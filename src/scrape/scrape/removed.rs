@@ -23,7 +23,6 @@ use super::ticks::Ticks;
 use super::writer::{TargetState, mark_stale};
 use crate::env::work::SpawnBoxed;
 use crate::error::Error;
-use crate::model::time::LOOKBACK_MS;
 use crate::model::{Batch, TenantId, TimeRange};
 
 /// Another node may learn of a removal this much later, and scrape until then.
@@ -75,7 +74,8 @@ impl RemovedTargets {
         let now_ms = context.clock.now_ms();
         let overdue_ms = |removed: &Removed, since_ms: i64| now_ms - since_ms - removed.wait.as_millis() as i64;
         self.0.retain(|_, (removed, _)| {
-            !removed.is_marked.load(Ordering::Relaxed) && overdue_ms(removed, removed.at_ms) < LOOKBACK_MS
+            !removed.is_marked.load(Ordering::Relaxed)
+                && overdue_ms(removed, removed.at_ms) < context.ingest.config.lookback_ms()
         });
         let Some(since) = context.contact_since() else { return };
         let (in_contact, scrapers) = (context.clock.monotonic().saturating_sub(since), context.members().scrapers(key));

@@ -18,7 +18,6 @@ use crate::error::{Error, Kind};
 use crate::ingest::stored::StoredSamples;
 use crate::model::cold::CollectTree;
 use crate::model::labels::{LabelIter, series_hash};
-use crate::model::time::LOOKBACK_MS;
 use crate::model::{
     Batch, Columns, Labels, METRIC_NAME, MatchOp, Matcher, SampleSelection, TenantId, TimeRange, is_stale,
 };
@@ -34,11 +33,12 @@ pub struct StoredScrapes {
     reader: StoredReader,
     permits: Semaphore,
     timing: Timing,
+    lookback_ms: i64,
 }
 
 impl StoredScrapes {
-    pub fn new(reader: StoredReader, timing: Timing) -> Self {
-        Self { reader, permits: Semaphore::new(CONCURRENT_READS), timing }
+    pub fn new(reader: StoredReader, timing: Timing, lookback_ms: i64) -> Self {
+        Self { reader, permits: Semaphore::new(CONCURRENT_READS), timing, lookback_ms }
     }
 
     /// The times at which the target has a sample of `up`, each with whether that is a stale marker.
@@ -77,7 +77,7 @@ impl StoredScrapes {
             let last = last_value_at(samples).filter(|t| *t < silence.start && ticks.contains(*t));
             silent.extend(last.filter(|_| !is_named_like_a_rule(labels)).map(|t| (labels.clone(), t)));
         };
-        let sight = SampleSelection::newest(TimeRange::new(silence.start - LOOKBACK_MS, silence.end));
+        let sight = SampleSelection::newest(TimeRange::new(silence.start - self.lookback_ms, silence.end));
         let request = SelectRequest { matchers, sight };
         self.bounded(Box::pin(self.reader.visit(tenant, &request, &mut visit))).await?;
         Ok(silent)
@@ -90,7 +90,7 @@ impl StoredScrapes {
         series: &[Labels],
         silence: TimeRange,
     ) -> Result<Vec<(Labels, i64)>, Error> {
-        let margin_ms = LOOKBACK_MS.max(silence.end - silence.start);
+        let margin_ms = self.lookback_ms.max(silence.end - silence.start);
         let read = self.reader.read_around(tenant.clone(), stale_markers(tenant, series, silence.start), margin_ms);
         let stored = self.bounded(read).await?;
         let if_silent = |labels: &Labels| {

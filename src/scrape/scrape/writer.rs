@@ -37,7 +37,6 @@ use crate::ingest::outcome::{Reason, Rejections};
 use crate::ingest::{IngestError, Origin};
 use crate::model::labels::{LabelBounds, series_hash};
 use crate::model::time::HOUR_MS;
-use crate::model::time::LOOKBACK_MS;
 use crate::model::{Batch, BatchBuilder, Labels, Matcher, TenantId, TimeRange, is_stale};
 
 /// The memory of a large node for scrapes that cannot be stored at once.
@@ -301,7 +300,8 @@ impl<'a> Writer<'a> {
         let ((owned_since, owned_since_ms), recovered_at) = (self.owned_since, contact_since + LIST_RECOVERY);
         let (is_former_owner, has_returned) = (owned_since < contact_since, self.context.is_return(contact_since));
         let may_be_outdated = |pending: &Pending| (is_former_owner || has_returned) && pending.start.at < recovered_at;
-        let unknown_from = if is_former_owner { owned_since_ms } else { owned_since_ms - LOOKBACK_MS };
+        let lookback_ms = self.context.ingest.config.lookback_ms();
+        let unknown_from = if is_former_owner { owned_since_ms } else { owned_since_ms - lookback_ms };
         let read_from = |pending: &Pending| match may_be_outdated(pending) {
             true => Some(self.last_written_tick.unwrap_or(unknown_from).min(pending.tick())),
             false => pending.start.is_near_move.then(|| pending.tick()),
@@ -395,7 +395,8 @@ impl<'a> Writer<'a> {
     async fn mark_ended(&self, tick: i64, selector: Vec<Matcher>, present: &HashSet<u64>) -> Result<(), Error> {
         let (context, tenant, target) = (self.context, self.tenant, self.target);
         // For a new target, one series shows that there is nothing to read.
-        if context.stored.ticks(tenant, target, TimeRange::new(tick - LOOKBACK_MS, tick - 1)).await?.is_empty() {
+        let visible = TimeRange::new(tick - context.ingest.config.lookback_ms(), tick - 1);
+        if context.stored.ticks(tenant, target, visible).await?.is_empty() {
             return Ok(());
         }
         let mut ended = context

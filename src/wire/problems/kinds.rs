@@ -169,6 +169,8 @@ kinds! {
     RULES_MISPLACED: "rules_misplaced", CRITICAL, "MetrolithRulesMisplaced",
         "Set `rule_files_tenant` to the tenant of the metrics and restart, or correct the senders' `X-Scope-OrgID`."
         => RULE_FILES_MISPLACED: "MetrolithRulesMisplaced", Operator, "The rule files see none of their metrics.";
+    RESULTS_INCOMPLETE: "results_incomplete", WARNING, "MetrolithResultsIncomplete",
+        "Run the command in the finding. It needs `enable_admin_api`, and can be undone.";
     NOTIFICATIONS_FAILING: "notifications_failing", CRITICAL, "MetrolithAlertsUndelivered",
         "Check the address and the credentials of each destination. The node's log has its answer."
         => ALERTMANAGER_FAILING: "MetrolithNotificationsFailing", Node, "Alerts do not reach an Alertmanager."

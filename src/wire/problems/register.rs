@@ -30,6 +30,7 @@ pub enum Source {
     Bucket,
     RuleGroups,
     RuleInputs,
+    LateSamples,
     Notifier,
     Sending,
     /// The findings of the whole cluster.

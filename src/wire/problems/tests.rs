@@ -51,6 +51,7 @@ const RULES: &[[&str; 3]] = &[
     ["rules_failing", "5m", "rules fail to evaluate"],
     ["rules_behind", "5m", "rule groups are behind, so their alerts are late"],
     ["rules_misplaced", "5m", "the rule files see none of their metrics, which another tenant has"],
+    ["results_incomplete", "15m", "recorded series lack samples that a sender has delivered late"],
     ["notifications_failing", "5m", "alerts do not reach an Alertmanager or a receiver"],
     ["templates_failing", "5m", "a template fails, so a receiver gets default texts"],
     ["scraping_impaired", "5m", "a scrape job has a problem, or scrapes are dropped"],

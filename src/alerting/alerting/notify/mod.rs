@@ -67,7 +67,6 @@ pub(super) use notification::validity_ms;
 use queues::Queues;
 use target::Targets;
 use tracker::TrackedGroup;
-pub(super) use tracker::of_tenant;
 use upkeep::Upkeep;
 
 /// Polling interval while waiting for the queues to drain.

@@ -131,7 +131,9 @@ impl Templates {
             Ok(Err(e)) => e.to_string(),
             Err(_) => format!("no result within {timeout:.0?}"),
         };
-        self.expand_without_queries(&evaluator, &reason).unwrap_or_default()
+        let mut annotations = self.expand_without_queries(&evaluator, &reason).unwrap_or_default();
+        self.alert.annotate(&mut annotations);
+        annotations
     }
 
     /// Lets each query fail with `reason`, which keeps the annotations that have none.
@@ -205,7 +207,7 @@ mod tests {
         });
         let (key, group) = test_group::at_slot(0);
         let rules = Arc::new(CompiledRule::compile_group(&group.definition.group, ParseOptions::default()).unwrap());
-        let alert = Alert { times: Default::default(), result: Labels::empty(), value: Sample::Float(7.0) };
+        let alert = Alert::new(Default::default(), Labels::empty(), Sample::Float(7.0));
         let templates = Templates { tenant: key.tenant, definition: group.definition, rules, rule: 0, alert, slot: 0 };
         let annotations = templates.expand(evaluator, TEMPLATE_TIMEOUT).await;
         assert!(

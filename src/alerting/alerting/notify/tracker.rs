@@ -5,29 +5,19 @@
 //!
 //! *Not here:* sending (`queue`).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::notification::{AlertKey, Notification, RESEND_MS, Templates, generator_url, with_checked_tenant};
 use crate::alerting::replicated::alert::Alert;
-use crate::alerting::replicated::definition::{GroupKey, GroupOrigin};
+use crate::alerting::replicated::definition::GroupKey;
 use crate::alerting::replicated::state::RuleGroup;
-use crate::model::{Labels, TenantId};
+use crate::model::Labels;
 use crate::rules::alert::AlertState;
 use crate::rules::compiled::CompiledRule;
 
 /// Leaves a resend to an evaluation that is only a little late.
 const OVERDUE_MARGIN_MS: i64 = 5_000;
-
-/// The entries of one tenant's groups.
-pub(in crate::alerting) fn of_tenant<'a, T>(
-    groups: &'a BTreeMap<GroupKey, T>,
-    tenant: &'a TenantId,
-) -> impl Iterator<Item = (&'a GroupKey, &'a T)> {
-    let (namespace, name) = (String::new(), String::new());
-    let first = GroupKey { tenant: tenant.clone(), origin: GroupOrigin::File, namespace, name };
-    groups.range(first..).take_while(move |(key, _)| key.tenant == *tenant)
-}
 
 /// When an alert was last queued.
 #[derive(Clone, Copy)]
@@ -204,7 +194,7 @@ mod tests {
     fn a_firing_alert_is_resent_at_a_takeover_and_while_its_group_is_stuck() {
         let (key, mut group) = test_group::at_slot(0);
         let times = AlertTimes { fired_at: Some(0), ..AlertTimes::default() };
-        let alert = Alert { times, result: Labels::empty(), value: Sample::Float(1.0) };
+        let alert = Alert::new(times, Labels::empty(), Sample::Float(1.0));
         group.rules[0].alerts.insert(Labels::empty(), alert);
         let rules = Arc::new(CompiledRule::compile_group(&group.definition.group, ParseOptions::default()).unwrap());
         let (mut tracked, due) = TrackedGroup::new(&key, &Arc::new(group), &rules, 0);
@@ -221,9 +211,7 @@ mod tests {
         let rules = Arc::new(CompiledRule::compile_group(&group.definition.group, ParseOptions::default()).unwrap());
         let (mut tracked, _) = TrackedGroup::new(&key, &Arc::new(group.clone()), &rules, 0);
         let times = AlertTimes { fired_at: Some(0), ..AlertTimes::default() };
-        group.rules[0]
-            .alerts
-            .insert(Labels::empty(), Alert { times, result: Labels::empty(), value: Sample::Float(1.0) });
+        group.rules[0].alerts.insert(Labels::empty(), Alert::new(times, Labels::empty(), Sample::Float(1.0)));
         for (slot, due) in [(10_000, 1), (20_000, 0)] {
             group.position.as_mut().unwrap().slot = slot;
             assert_eq!(tracked.advance(&Arc::new(group.clone()), &rules, slot).len(), due);
@@ -235,7 +223,7 @@ mod tests {
     fn changes_are_sent_at_once_and_resent_every_minute() {
         let due = |fired: Option<i64>, resolved: Option<i64>, last: Option<i64>, slot: i64| {
             let times = AlertTimes { active_at: 0, fired_at: fired, keep_firing_since: None, resolved_at: resolved };
-            is_due(&Alert { times, result: Labels::empty(), value: Sample::Float(1.0) }, last, slot)
+            is_due(&Alert::new(times, Labels::empty(), Sample::Float(1.0)), last, slot)
         };
         assert!(!due(None, None, None, 5_000), "it is pending");
         assert!(due(Some(5_000), None, None, 5_000) && !due(Some(5_000), None, Some(5_000), 65_000));
@@ -247,7 +235,7 @@ mod tests {
         assert!(due(Some(20_000), None, Some(10_000), 20_000), "it fires again");
         let pending_again =
             AlertTimes { active_at: 15_000, fired_at: Some(5_000), keep_firing_since: None, resolved_at: Some(10_000) };
-        let pending_again = Alert { times: pending_again, result: Labels::empty(), value: Sample::Float(1.0) };
+        let pending_again = Alert::new(pending_again, Labels::empty(), Sample::Float(1.0));
         assert_eq!(pending_again.times.state(), AlertState::Pending);
         assert!(
             is_due(&pending_again, Some(5_000), 15_000) && !is_due(&pending_again, Some(10_000), 15_000),

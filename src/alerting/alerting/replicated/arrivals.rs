@@ -3,10 +3,12 @@
 //! A sender's requests may reach any node, and another node evaluates the rules. The alerting group's log joins them,
 //! and keeps the result across restarts.
 //!
-//! *Not here:* the estimate for one sender (`sender`), when the command is proposed (`waits`).
+//! *Not here:* the estimate for one sender (`sender`), results that lack samples (`late`), when the command is proposed
+//! (`ruler::waits`).
 
 use super::codec::read_message;
 use super::command::{Command, message_command, reply};
+use super::late::LateArrivals;
 use super::state::State;
 use crate::alerting::messages::{RecordArrivals, Sender, SenderReport, Senders};
 use crate::codec::{ByteReader, Malformed};
@@ -18,36 +20,47 @@ message_command!(22 RecordArrivals -> ());
 pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
     let RecordArrivals { now_ms, reports } = read_message(r)?;
     state.senders.prune(now_ms);
-    for SenderReport { tenant, sender, arrival, measured, jobs } in reports {
-        let senders = &mut state.senders.tenants.entry(tenant).or_default().senders;
+    let mut late = LateArrivals::default();
+    for SenderReport { tenant, sender, arrival, measured, jobs, backlog, metrics, replaces } in reports {
+        let senders = &mut state.senders.tenants.entry(tenant.clone()).or_default().senders;
+        replaces.iter().for_each(|part| drop(senders.remove(part)));
         match senders.get_mut(&sender) {
             Some(known) => {
+                backlog.into_iter().for_each(|backlog| known.observe_backlog(backlog));
                 arrival.into_iter().for_each(|arrival| known.observe(arrival));
                 known.jobs |= jobs;
+                known.metrics.iter_mut().zip(metrics).for_each(|(known, bits)| *known |= bits);
             }
             None => senders.extend(measured.map(|measured| (sender, measured))),
         }
+        if let Some(known) = senders.get_mut(&sender) {
+            late.take_from(tenant, known, now_ms);
+        }
     }
+    late.record(state, now_ms);
     Ok(reply(Ok(())))
 }
 
 impl Senders {
-    pub(in crate::alerting) fn of<'a>(&'a self, tenant: &str) -> impl Iterator<Item = (&'a u32, &'a Sender)> + use<'a> {
-        self.tenants.get(tenant).into_iter().flat_map(|tenant| &tenant.senders)
+    pub(in crate::alerting) fn get(&self, tenant: &str, sender: u32) -> Option<&Sender> {
+        self.tenants.get(tenant)?.senders.get(&sender)
     }
 
-    pub(in crate::alerting) fn contains(&self, tenant: &str, sender: u32) -> bool {
-        self.tenants.get(tenant).is_some_and(|tenant| tenant.senders.contains_key(&sender))
+    /// Whether a command would remove something, even without reports.
+    pub(in crate::alerting) fn needs_pruning(&self, now_ms: i64) -> bool {
+        let mut senders = self.tenants.values().flat_map(|tenant| tenant.senders.values());
+        now_ms.abs_diff(self.pruned_ms) >= PRUNE_INTERVAL_MS && senders.any(|sender| sender.is_forgotten(now_ms))
     }
 
-    /// Removes outdated senders, unless that was done recently.
-    pub(in crate::alerting) fn prune(&mut self, now_ms: i64) {
+    /// Removes what is forgotten, unless that was done recently.
+    fn prune(&mut self, now_ms: i64) {
         if now_ms.abs_diff(self.pruned_ms) < PRUNE_INTERVAL_MS {
             return;
         }
         self.pruned_ms = now_ms;
+        self.late.retain(|period| !period.is_forgotten(now_ms));
         self.tenants.retain(|_, tenant| {
-            tenant.senders.retain(|_, sender| !sender.is_outdated(now_ms));
+            tenant.senders.retain(|_, sender| !sender.is_forgotten(now_ms));
             !tenant.senders.is_empty()
         });
     }

@@ -7,6 +7,7 @@
 //! *Not here:* the state of groups (`state`), reading files (`rule_files`).
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 
 use super::codec::{put_string_map, put_time, read_string_map, read_time};
 use crate::alerting::messages::Defaults;
@@ -14,9 +15,10 @@ use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::config::{Config, Limits, LiveConfig};
 use crate::model::TenantId;
 use crate::model::cold::ColdSort;
-use crate::promql::ParseOptions;
+use crate::promql::{ParseOptions, parse};
 use crate::rules::compiled::CompiledRule;
 use crate::rules::file::{AlertRule, GroupSpec, Rule, RuleKind};
+use crate::rules::inputs::RuleInputs;
 use crate::rules::schedule::{SlotGrid, steps};
 
 /// Flags of an encoded definition. Nodes below `protocol::ALERTING_SECTIONS` know only the first.
@@ -56,6 +58,17 @@ pub struct Definition {
     pub steps: Vec<u32>,
     /// The step of each rule, which replaces `steps` unless it is empty. Only `arrangement` sets and encodes it.
     pub(super) layers: Vec<u32>,
+    inputs: CachedInputs,
+}
+
+/// Derived from the group, so it makes no two definitions differ.
+#[derive(Debug, Clone, Default)]
+struct CachedInputs(OnceLock<Arc<[Option<RuleInputs>]>>);
+
+impl PartialEq for CachedInputs {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
 }
 
 /// Configured defaults for groups that set no interval or query offset.
@@ -90,6 +103,13 @@ impl GroupKey {
                 SlotGrid::of(&file, &self.name, definition.interval_ms)
             }
         }
+    }
+
+    /// Stands for the key where many are listed.
+    pub(crate) fn digest(&self) -> u64 {
+        let mut bytes = Vec::new();
+        self.put(&mut bytes);
+        xxhash_rust::xxh3::xxh3_64(&bytes)
     }
 
     /// The value of the `rule_group` metric label.
@@ -131,6 +151,7 @@ impl Definition {
             query_offset_ms: group.query_offset_ms.unwrap_or(defaults.query_offset_ms),
             steps: ends,
             layers: Vec::new(),
+            inputs: CachedInputs::default(),
             group,
         })
     }
@@ -147,6 +168,16 @@ impl Definition {
         let query_offset_ms = offset.filter(|_| self.group.query_offset_ms.is_none()).unwrap_or(self.query_offset_ms);
         let has_changed = (interval_ms, query_offset_ms) != (self.interval_ms, self.query_offset_ms);
         has_changed.then(|| Self { interval_ms, query_offset_ms, ..self.clone() })
+    }
+
+    /// What a rule reads; `None` if only a later release can parse it. `apply` must not ask, because releases differ.
+    pub fn inputs(&self, rule: usize) -> Option<&RuleInputs> {
+        let of_rule = |rule: &Rule| {
+            // The node that evaluates the rule may have more features than this one.
+            let query = parse(&rule.expr, ParseOptions::all()).ok()?;
+            Some(RuleInputs::new(&self.group, rule, Arc::new(query)))
+        };
+        self.inputs.0.get_or_init(|| self.group.rules.iter().map(of_rule).collect()).get(rule)?.as_ref()
     }
 
     /// Its source tenants, or else its own.
@@ -168,7 +199,7 @@ impl Definition {
 
     /// Whether both are equal as they were proposed.
     pub(super) fn is_same(&self, other: &Self) -> bool {
-        let Self { group, interval_ms, query_offset_ms, steps, layers: _ } = other;
+        let Self { group, interval_ms, query_offset_ms, steps, layers: _, inputs: _ } = other;
         (&self.group, &self.interval_ms, &self.query_offset_ms, &self.steps)
             == (group, interval_ms, query_offset_ms, steps)
     }
@@ -257,7 +288,7 @@ impl Definition {
         if interval_ms <= 0 || !covers_all_rules || !steps.is_sorted_by(|a, b| a < b) {
             return Err(r.malformed("definition"));
         }
-        Ok(Self { group, interval_ms, query_offset_ms, steps, layers: Vec::new() })
+        Ok(Self { group, interval_ms, query_offset_ms, steps, layers: Vec::new(), inputs: CachedInputs::default() })
     }
 }
 
@@ -291,6 +322,16 @@ fn read_rule(r: &mut ByteReader<'_>) -> Result<Rule, Malformed> {
         _ => return Err(r.malformed("rule")),
     };
     Ok(Rule { kind, expr: r.str("query")?.to_owned(), labels: read_string_map(r)? })
+}
+
+/// The entries of one tenant's groups.
+pub(in crate::alerting) fn of_tenant<'a, T>(
+    groups: &'a BTreeMap<GroupKey, T>,
+    tenant: &'a TenantId,
+) -> impl Iterator<Item = (&'a GroupKey, &'a T)> {
+    let (namespace, name) = (String::new(), String::new());
+    let first = GroupKey { tenant: tenant.clone(), origin: GroupOrigin::File, namespace, name };
+    groups.range(first..).take_while(move |(key, _)| key.tenant == *tenant)
 }
 
 /// Merges the labels of a rule over those of its group.

@@ -80,7 +80,10 @@ pub(super) fn put_rule(out: &mut Vec<u8>, before: &RuleState, rule: &RuleState) 
         let old = before.alerts.get(labels);
         let [times_changed, result_changed] =
             [old.map(|old| old.times) != Some(alert.times), old.map(|old| &old.result) != Some(&alert.result)];
-        out.push(u8::from(times_changed) | u8::from(result_changed) << 1);
+        let has_sender = alert.silent_sender.is_some();
+        let sender_changed = has_sender && old.is_none_or(|old| old.silent_sender != alert.silent_sender);
+        let flags = [times_changed, result_changed, has_sender, sender_changed];
+        out.push(flags.into_iter().rfold(0, |bits, flag| bits << 1 | u8::from(flag)));
         if times_changed {
             put_times(out, &alert.times);
         }
@@ -88,6 +91,7 @@ pub(super) fn put_rule(out: &mut Vec<u8>, before: &RuleState, rule: &RuleState) 
             put_labels(out, &alert.result);
         }
         put_sample(out, &alert.value);
+        alert.silent_sender.iter().filter(|_| sender_changed).for_each(|sender| put_str(out, sender));
     }
 }
 
@@ -111,7 +115,13 @@ pub(super) fn read_rule(r: &mut ByteReader<'_>, before: &RuleState) -> Result<Ru
         let times = if change_flags & 1 == 0 { old.ok_or_else(missing)?.times } else { read_times(r)? };
         let missing = || r.malformed("alert");
         let result = if change_flags & 2 == 0 { old.ok_or_else(missing)?.result.clone() } else { read_labels(r)? };
-        alerts.insert(labels, Alert { times, result, value: read_sample(r)? });
+        let value = read_sample(r)?;
+        let silent_sender = match change_flags & 12 {
+            0 => None,
+            4 => Some(old.and_then(|old| old.silent_sender.clone()).ok_or_else(|| r.malformed("alert"))?),
+            _ => Some(r.str("sender")?.into()),
+        };
+        alerts.insert(labels, Alert { times, result, value, silent_sender });
     }
     Ok(RuleState {
         evaluated_at,
@@ -142,6 +152,24 @@ fn read_times(r: &mut ByteReader<'_>) -> Result<AlertTimes, Malformed> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_name_of_a_silent_sender_is_sent_once() {
+        let naming = |sender: Option<&str>| {
+            let alert =
+                Alert::new(AlertTimes::default(), Labels::empty(), crate::promql::exec::column::Sample::Float(1.0));
+            let alert = Alert { silent_sender: sender.map(Into::into), ..alert };
+            RuleState { alerts: [(Labels::empty(), alert)].into(), ..RuleState::default() }
+        };
+        let changes = [(None, None), (None, Some("west")), (Some("west"), Some("west")), (Some("west"), None)];
+        let [plain, sizes @ ..] = changes.map(|(before, after)| {
+            let mut bytes = Vec::new();
+            put_rule(&mut bytes, &naming(before), &naming(after));
+            assert_eq!(read_rule(&mut ByteReader::new(&bytes), &naming(before)).unwrap(), naming(after));
+            bytes.len()
+        });
+        assert_eq!(sizes, [plain + 5, plain, plain]);
+    }
 
     #[test]
     fn an_estimate_changes_one_bit_of_the_released_encoding() {

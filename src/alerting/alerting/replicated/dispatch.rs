@@ -49,6 +49,7 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (proto::RewindSlots::KIND, super::rewind::apply),
     (proto::AnnounceLabels::KIND, super::external_labels::apply),
     (proto::ArrangeSteps::KIND, super::arrangement::apply),
+    (proto::ForgetLate::KIND, super::late::apply),
 ];
 
 /// Whether this release can apply an entry.

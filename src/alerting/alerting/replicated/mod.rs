@@ -27,6 +27,7 @@ pub(crate) mod failed_writes;
 pub(crate) mod failed_writes_client;
 pub(crate) mod file_commands;
 pub(crate) mod inheritance;
+mod late;
 pub(crate) mod level;
 pub mod liveness;
 pub mod log;

@@ -5,14 +5,15 @@
 //! - *advance*: from the sender's newest timestamp to the oldest one of its next request. Parallel shards and slow
 //!   scrapes make it negative.
 //! - *watermark*: the newest timestamp plus the smallest recent advance. No older sample is expected.
-//! - *scraper*: a program that is known to send continuously, such as Prometheus.
+//! - *overdue*: the sender has paused for longer than usual, or sends only samples that are older than a minute.
+//! - *named*: reported from level 14 on. Earlier releases report a number, and whether they know the program.
 //!
 //! *Invariants:* only arrivals move the watermark, so it stands still while a sender stalls. [`Sender::observe`] is part
 //! of `apply`: changing its effect needs a protocol level.
 //!
-//! *Not here:* the senders of all tenants (`arrivals`), measuring and waiting (`waits`).
+//! *Not here:* the senders of all tenants (`arrivals`), telling them apart (`ruler::senders`), waiting (`ruler::waits`).
 
-use crate::alerting::messages::{Arrival, Sender, SenderPeriod};
+use crate::alerting::messages::{Arrival, Sender, SenderGap, SenderPeriod};
 use crate::ingest::lag::MAX_LAG_MS;
 
 /// Extremes are remembered for one to two periods, so that they include every target's scrape.
@@ -22,13 +23,14 @@ const MARGIN_MS: i64 = 500;
 /// A sender's first requests may hold a backlog, and are not measured.
 const FIRST_BURST_MS: i64 = 2000;
 
-/// Prometheus' default scrape interval, after which a new scraper has shown its slowest target.
+/// Prometheus' default scrape interval, after which a new sender has shown its slowest target.
 const WARM_UP_MS: i64 = 60_000;
 /// The lag that is assumed until then: Prometheus' default scrape timeout plus its batch deadline.
 const WARM_UP_LAG_MS: i64 = 15_000;
 
-/// Any other sender may never write again. Rules wait for it after [`LATE_ARRIVALS`] in a row with this lag.
+/// A sender with this lag has a queue.
 const LATE_MS: i64 = 1000;
+/// Earlier releases wait for an unknown program after so many arrivals in a row with that lag.
 const LATE_ARRIVALS: u32 = 2;
 
 /// Prometheus' default batch deadline.
@@ -37,6 +39,8 @@ const BATCH_DEADLINE_MS: i64 = 5000;
 const STALL_MS: i64 = 2000;
 /// After a stall the shards of a Prometheus resume one by one, each after a backoff of up to 5 s.
 const RESUME_MS: i64 = 6000;
+/// A silent sender is remembered for the longest `limits.ruler_sender_outage_tolerance`.
+const REMEMBERED_MS: i64 = 3_600_000;
 
 impl Arrival {
     pub(in crate::alerting) fn merge(&mut self, other: Self) {
@@ -53,9 +57,16 @@ impl Sender {
         Self { is_scraper, first_arrival_ms: at_ms, last_arrival_ms: at_ms, newest_ms, ..Self::default() }
     }
 
+    pub(in crate::alerting) fn is_named(&self) -> bool {
+        !self.name.is_empty()
+    }
+
+    /// Takes in requests with current samples.
     pub(in crate::alerting) fn observe(&mut self, arrival: Arrival) {
+        let pause_ms = if self.is_named() { self.observe_gap(arrival) } else { 0 };
         if self.is_outdated(arrival.at_ms) {
-            *self = Self::new(self.is_scraper, arrival);
+            let Self { is_scraper, name, labels, metrics, gap, backlog, late, .. } = std::mem::take(self);
+            *self = Self { name, labels, metrics, gap, backlog, late, ..Self::new(is_scraper, arrival) };
         }
         let ends_stall = self.ends_stall(arrival);
         // The backlog of a single stall must not prolong later waits. Frequent stalls are the sender's habit.
@@ -66,21 +77,65 @@ impl Sender {
         let is_backlog = arrival.at_ms < self.first_arrival_ms + FIRST_BURST_MS
             || (self.is_resuming(arrival.at_ms) && arrival.oldest_ms > self.stalled_watermark_ms);
         if is_habit || !is_backlog {
-            self.measure(arrival);
+            self.measure(arrival, pause_ms);
         }
         self.last_arrival_ms = self.last_arrival_ms.max(arrival.at_ms);
         self.newest_ms = self.newest_ms.max(arrival.newest_ms);
     }
 
-    fn measure(&mut self, arrival: Arrival) {
+    /// Notes the end of a gap, and the samples that fill one. Returns the pause, if it counts as usual.
+    fn observe_gap(&mut self, arrival: Arrival) -> i64 {
+        let pause_ms = (arrival.at_ms - self.last_arrival_ms).max(0);
+        let last_gap = self.gap.unwrap_or_default();
+        if !self.is_overdue(arrival.at_ms) && self.has_been_current() {
+            if self.is_resuming(arrival.at_ms) || arrival.oldest_ms < last_gap.skipped_until_ms {
+                merge_into(&mut self.late, arrival);
+            }
+            return pause_ms;
+        }
+        let has_skipped = self.has_been_current() && arrival.oldest_ms - self.reached_ms() > self.overdue_after_ms();
+        let skipped_until_ms = if has_skipped { arrival.oldest_ms - 1 } else { 0 };
+        self.gap = Some(SenderGap { start_ms: self.newest_ms, closed_ms: arrival.at_ms, skipped_until_ms });
+        merge_into(&mut self.late, arrival);
+        let is_habit = last_gap.start_ms != 0 && arrival.at_ms - last_gap.closed_ms < PERIOD_MS;
+        if is_habit { pause_ms.min(PERIOD_MS) } else { 0 }
+    }
+
+    /// Takes in requests without a current sample. Some series always have old timestamps, so they count only while
+    /// the sender has a gap to fill.
+    pub(in crate::alerting) fn observe_backlog(&mut self, arrival: Arrival) {
+        let gap = self.gap.unwrap_or(SenderGap { closed_ms: self.first_arrival_ms, ..SenderGap::default() });
+        let active_ms = gap.closed_ms.max(self.backlog.map_or(0, |backlog| backlog.at_ms));
+        let fills_gap = (gap.start_ms..gap.closed_ms).contains(&arrival.oldest_ms);
+        let is_behind = !self.has_been_current() || self.is_overdue(arrival.at_ms);
+        if is_behind || (fills_gap && arrival.at_ms < active_ms + MAX_LAG_MS) {
+            merge_into(&mut self.backlog, arrival);
+            merge_into(&mut self.late, arrival);
+        }
+    }
+
+    /// The samples that have filled a gap, once the sender has caught up. An import by remote write never does.
+    pub(in crate::alerting) fn take_late(&mut self, now_ms: i64) -> Option<Arrival> {
+        let is_current = self.is_awaited() && !self.is_overdue(now_ms);
+        self.late.take_if(|_| is_current).filter(|late| now_ms - late.at_ms < 2 * PERIOD_MS)
+    }
+
+    fn measure(&mut self, arrival: Arrival, pause_ms: i64) {
         let Arrival { at_ms, oldest_ms, newest_ms, lag_ms } = arrival;
         let advance_ms = oldest_ms - self.newest_ms;
         if let Some(period) = self.periods.first_mut().filter(|period| at_ms < period.start_ms + PERIOD_MS) {
             period.max_lag_ms = period.max_lag_ms.max(lag_ms);
             period.min_advance_ms = period.min_advance_ms.min(advance_ms);
+            period.max_pause_ms = period.max_pause_ms.max(pause_ms);
         } else {
             self.periods.truncate(1);
-            self.periods.insert(0, SenderPeriod { start_ms: at_ms, max_lag_ms: lag_ms, min_advance_ms: advance_ms });
+            let period = SenderPeriod {
+                start_ms: at_ms,
+                max_lag_ms: lag_ms,
+                min_advance_ms: advance_ms,
+                max_pause_ms: pause_ms,
+            };
+            self.periods.insert(0, period);
         }
         if self.late_arrivals < LATE_ARRIVALS && newest_ms > self.newest_ms {
             self.late_arrivals = if lag_ms >= LATE_MS { self.late_arrivals + 1 } else { 0 };
@@ -98,11 +153,13 @@ impl Sender {
 
     /// Whether the backlog of the cluster's own outage, which ended at `resumed_ms`, would pass for this sender's lag.
     pub(in crate::alerting) fn is_misled_by(&self, arrival: Arrival, resumed_ms: i64) -> bool {
+        // Shards elect their leaders and senders end their backoff some time after a start.
+        if self.first_arrival_ms >= resumed_ms || arrival.oldest_ms >= resumed_ms + MAX_LAG_MS / 2 {
+            return false;
+        }
         let mut after = self.clone();
         after.observe(arrival);
-        // Shards elect their leaders and senders end their backoff some time after a start.
-        let is_backlog = self.first_arrival_ms < resumed_ms && arrival.oldest_ms < resumed_ms + MAX_LAG_MS / 2;
-        is_backlog && after.lag_ms() > self.lag_ms() + STALL_MS
+        after.lag_ms() > self.lag_ms() + STALL_MS
     }
 
     /// The arrival with its newest timestamp, but as if it had not been delayed.
@@ -115,17 +172,57 @@ impl Sender {
     }
 
     /// Whether the measurements are too old to be used, or date from before the clock was set back.
-    pub(in crate::alerting) fn is_outdated(&self, now_ms: i64) -> bool {
+    fn is_outdated(&self, now_ms: i64) -> bool {
         !(-MAX_LAG_MS..2 * PERIOD_MS).contains(&(now_ms - self.last_arrival_ms))
     }
 
-    /// Whether the arrivals on all nodes together may show that rules should wait for this sender.
-    pub(in crate::alerting) fn may_be_awaited(&self) -> bool {
-        self.is_scraper || self.late_arrivals > 0
+    pub(in crate::alerting) fn is_forgotten(&self, now_ms: i64) -> bool {
+        match self.is_named() && self.is_awaited() {
+            true => !(-MAX_LAG_MS..REMEMBERED_MS).contains(&(now_ms - self.heard_ms())),
+            false => !(-MAX_LAG_MS..2 * PERIOD_MS).contains(&(now_ms - self.heard_ms())),
+        }
     }
 
-    fn is_awaited(&self) -> bool {
-        self.is_scraper || (self.late_arrivals >= LATE_ARRIVALS && self.lag_ms() >= LATE_MS)
+    /// Whether it has sent current samples more than once.
+    pub(in crate::alerting) fn is_awaited(&self) -> bool {
+        match self.is_named() {
+            true => !self.periods.is_empty() || self.gap.is_some_and(|gap| gap.start_ms != 0),
+            false => self.is_scraper || (self.late_arrivals >= LATE_ARRIVALS && self.has_queue()),
+        }
+    }
+
+    fn has_been_current(&self) -> bool {
+        self.last_arrival_ms != 0
+    }
+
+    pub(in crate::alerting) fn has_queue(&self) -> bool {
+        self.lag_ms() >= LATE_MS
+    }
+
+    pub(in crate::alerting) fn is_overdue(&self, now_ms: i64) -> bool {
+        self.is_named() && self.is_awaited() && now_ms - self.last_arrival_ms > self.overdue_after_ms()
+    }
+
+    fn overdue_after_ms(&self) -> i64 {
+        self.pause_ms() + STALL_MS
+    }
+
+    /// When its last request came.
+    pub(in crate::alerting) fn heard_ms(&self) -> i64 {
+        self.last_arrival_ms.max(self.backlog.map_or(0, |backlog| backlog.at_ms))
+    }
+
+    /// Its newest timestamp, those of a backlog included.
+    pub(in crate::alerting) fn reached_ms(&self) -> i64 {
+        self.newest_ms.max(self.backlog.map_or(0, |backlog| backlog.newest_ms))
+    }
+
+    pub(in crate::alerting) fn pause_ms(&self) -> i64 {
+        self.periods.iter().map(|period| period.max_pause_ms).max().unwrap_or(0)
+    }
+
+    fn advance_ms(&self) -> i64 {
+        self.periods.iter().map(|period| period.min_advance_ms).min().unwrap_or(0)
     }
 
     fn lag_ms(&self) -> i64 {
@@ -133,156 +230,42 @@ impl Sender {
     }
 
     fn watermark_ms(&self) -> i64 {
-        self.newest_ms + self.periods.iter().map(|period| period.min_advance_ms).min().unwrap_or(0) - MARGIN_MS
+        self.newest_ms + self.advance_ms() - MARGIN_MS
     }
 
-    /// How far before `now_ms` the sender's samples are complete, up to [`MAX_LAG_MS`]. It is 0 once the sender is
-    /// overdue by that much.
-    pub(in crate::alerting) fn wait_ms(&self, now_ms: i64) -> i64 {
-        let watermark_ms = if self.is_resuming(now_ms) { self.stalled_watermark_ms } else { self.watermark_ms() };
-        if now_ms > self.deadline_ms(watermark_ms) || !self.is_awaited() {
-            return 0;
+    /// The time up to which its samples have arrived. `is_flapping` leaves out the allowances after a stall or a start,
+    /// which a crash loop of the cluster would renew for ever.
+    pub(in crate::alerting) fn complete_ms(&self, now_ms: i64, is_flapping: bool) -> i64 {
+        let on_time_ms = now_ms - self.usual_wait_ms(now_ms);
+        // It sends whenever it has something, and at once, so a pause says nothing of its samples.
+        let is_irregular = !self.has_queue() && self.pause_ms() > self.advance_ms().max(0) + STALL_MS;
+        if is_irregular && !is_flapping && !self.is_overdue(now_ms) && !self.is_resuming(now_ms) {
+            return on_time_ms;
         }
-        let is_warming_up = self.is_scraper && now_ms < self.first_arrival_ms + WARM_UP_MS;
-        let lag_ms = (self.lag_ms() + MARGIN_MS).max(if is_warming_up { WARM_UP_LAG_MS } else { 0 });
-        lag_ms.max(now_ms - watermark_ms).min(MAX_LAG_MS)
+        let watermark_ms = if self.is_resuming(now_ms) { self.stalled_watermark_ms } else { self.watermark_ms() };
+        let bare_ms = if is_flapping { self.watermark_ms().min(now_ms - MARGIN_MS) } else { i64::MIN };
+        on_time_ms.min(watermark_ms).max(bare_ms)
     }
 
-    /// The wait without the allowances after a stall or a start, which a crash loop would renew for ever.
-    pub(in crate::alerting) fn bare_wait_ms(&self, now_ms: i64) -> i64 {
-        self.wait_ms(now_ms).min((now_ms - self.watermark_ms()).max(MARGIN_MS))
+    /// How long its samples take while all is well.
+    pub(in crate::alerting) fn usual_wait_ms(&self, now_ms: i64) -> i64 {
+        let is_warming_up = self.has_queue() && now_ms < self.first_arrival_ms + WARM_UP_MS;
+        (self.lag_ms() + MARGIN_MS).max(if is_warming_up { WARM_UP_LAG_MS } else { 0 })
     }
 
-    /// The wait of a group that reads these `jobs`. Only a sample of the requests shows the sender's jobs, so other
-    /// groups still allow for its usual lag, but not for a stall.
-    pub(in crate::alerting) fn wait_for_jobs_ms(&self, jobs: u64, now_ms: i64) -> i64 {
-        let is_read = self.jobs == 0 || self.jobs & jobs != 0;
-        self.wait_ms(now_ms).min(if is_read { MAX_LAG_MS } else { (self.lag_ms() + MARGIN_MS).min(WARM_UP_LAG_MS) })
+    /// How long a rule waits for its samples: no longer than it has been sending, and not at all once it is overdue by
+    /// that much.
+    pub(in crate::alerting) fn patience_ms(&self, now_ms: i64) -> i64 {
+        let patience_ms =
+            (self.last_arrival_ms - self.first_arrival_ms).max(self.usual_wait_ms(now_ms)).min(MAX_LAG_MS);
+        let has_stopped = now_ms > self.watermark_ms().max(self.last_arrival_ms) + patience_ms;
+        if has_stopped || !self.is_awaited() { 0 } else { patience_ms }
     }
+}
 
-    /// Like [`Self::wait_ms`], but where that drops at once, this falls by a second per second.
-    pub(in crate::alerting) fn fading_wait_ms(&self, now_ms: i64) -> i64 {
-        let resumed_ms = self.resumed_ms + RESUME_MS;
-        let drops = [
-            (self.first_arrival_ms + WARM_UP_MS, if self.is_scraper { WARM_UP_LAG_MS } else { 0 }),
-            (resumed_ms, (resumed_ms - self.stalled_watermark_ms).min(MAX_LAG_MS)),
-            (self.deadline_ms(self.watermark_ms()), MAX_LAG_MS),
-        ];
-        let past = drops.into_iter().filter(|(at_ms, _)| self.is_awaited() && *at_ms <= now_ms);
-        past.map(|(at_ms, wait_ms)| wait_ms - (now_ms - at_ms)).fold(self.wait_ms(now_ms), i64::max)
-    }
-
-    /// The time after which the sender counts as stopped.
-    fn deadline_ms(&self, watermark_ms: i64) -> i64 {
-        watermark_ms.max(self.last_arrival_ms) + MAX_LAG_MS
-    }
+fn merge_into(all: &mut Option<Arrival>, arrival: Arrival) {
+    all.get_or_insert(arrival).merge(arrival);
 }
 
 #[cfg(test)]
-mod tests {
-    use std::ops::Range;
-
-    use super::*;
-
-    fn ms(second: i64) -> i64 {
-        (1_700_000_000 + second) * 1000
-    }
-
-    fn arrival(at: i64, oldest: i64, newest: i64) -> Arrival {
-        Arrival { at_ms: ms(at), oldest_ms: ms(oldest), newest_ms: ms(newest), lag_ms: ms(at) - ms(oldest) }
-    }
-
-    #[test]
-    fn the_backlogs_of_a_crash_loop_are_no_habit_of_the_sender() {
-        let mut sender = Sender::new(true, arrival(0, 0, 0));
-        (1..=100).for_each(|at| sender.observe(arrival(at, at, at)));
-        assert!(!sender.is_misled_by(arrival(115, 101, 115), ms(114)), "a first backlog counts as a stall");
-        sender.observe(arrival(115, 101, 115));
-        assert!(sender.is_misled_by(arrival(135, 116, 135), ms(134)));
-        assert!(!sender.is_misled_by(arrival(135, 116, 135), ms(80)), "the sender has stalled by itself");
-    }
-
-    #[test]
-    fn in_a_crash_loop_rules_follow_each_backlog_and_never_overtake_it() {
-        let mut sender = Sender::new(true, arrival(0, 0, 0));
-        (1..=100).for_each(|at| sender.observe(arrival(at, at, at)));
-        for at in [120, 140, 160, 180] {
-            assert_eq!(sender.bare_wait_ms(ms(at)), 19_500);
-            sender.observe(sender.at_usual_lag(arrival(at, at - 19, at)));
-            assert_eq!((sender.bare_wait_ms(ms(at)), sender.lag_ms()), (MARGIN_MS, 0));
-        }
-    }
-
-    /// Simulates ten minutes of a Prometheus whose three shards each send every 5 s, except during `stall`. A target is
-    /// the offset and the duration of its scrapes, which are 15 s apart. Checks that no sample arrives for a time that
-    /// was called complete, and returns the wait at each second.
-    fn waits(targets: &[(i64, i64)], stall: Range<i64>) -> Vec<i64> {
-        let mut queues: [Vec<i64>; 3] = Default::default();
-        let (mut sender, mut complete_ms, mut waits) = (None::<Sender>, 0, Vec::new());
-        for now in 0..600_i64 {
-            for (phase, queue) in [0, 1, 3].into_iter().zip(&mut queues) {
-                let scraped = targets.iter().filter(|(offset, duration)| (now - duration) % 15 == *offset);
-                queue.extend(scraped.map(|(_, duration)| now - duration));
-                if now % 5 == phase && !stall.contains(&now) && !queue.is_empty() {
-                    let arrival = arrival(now, *queue.iter().min().unwrap(), *queue.iter().max().unwrap());
-                    assert!(arrival.oldest_ms > complete_ms, "{queue:?} arrives at {now}");
-                    sender.get_or_insert_with(|| Sender::new(true, arrival)).observe(arrival);
-                    queue.clear();
-                }
-            }
-            let wait_ms = sender.as_ref().map_or(MAX_LAG_MS, |sender| sender.wait_ms(ms(now)));
-            complete_ms = complete_ms.max(ms(now) - wait_ms);
-            waits.push(wait_ms / 1000);
-        }
-        waits
-    }
-
-    fn many_targets() -> Vec<(i64, i64)> {
-        (0..15).map(|offset| (offset, 0)).collect()
-    }
-
-    #[test]
-    fn the_wait_follows_the_lag_and_covers_a_stall() {
-        let with_slow_target = [many_targets(), vec![(7, 9)]].concat();
-        for (targets, longest) in [(many_targets(), 5), (with_slow_target, 15), (vec![(2, 0)], 19)] {
-            for start in 200..215 {
-                let waits = waits(&targets, start..start + 20);
-                assert!(waits[70..200].iter().chain(&waits[260..]).all(|wait| *wait <= longest), "{start}: {waits:?}");
-            }
-        }
-    }
-
-    #[test]
-    fn a_stopped_sender_is_awaited_for_a_minute() {
-        let waits = waits(&many_targets(), 200..600);
-        assert_eq!((waits.iter().max(), waits[260..].iter().max()), (Some(&60), Some(&0)));
-    }
-
-    #[test]
-    fn the_fading_wait_does_not_jump_after_a_warm_up_a_stall_or_a_stop() {
-        let (mut sender, mut waits) = (Sender::new(true, arrival(0, 0, 0)), Vec::new());
-        for now in 1..450 {
-            match now {
-                100..140 | 300.. => {}
-                140 => sender.observe(arrival(now, 100, now)),
-                _ => sender.observe(arrival(now, now, now)),
-            }
-            waits.push([sender.wait_ms(ms(now)), sender.fading_wait_ms(ms(now))]);
-        }
-        let jumps = |kind: usize| waits.windows(2).filter(|pair| pair[0][kind] - pair[1][kind] > 1000).count();
-        assert_eq!((jumps(0), jumps(1)), (3, 0), "{waits:?}");
-        assert_eq!((waits[250], waits[440]), ([MARGIN_MS; 2], [0; 2]));
-    }
-
-    #[test]
-    fn an_unknown_program_is_awaited_only_if_it_keeps_lagging() {
-        let wait_ms = |requests: &[(i64, i64)]| {
-            let mut sender = Sender::new(false, arrival(0, -59, 0));
-            requests.iter().for_each(|(at, oldest)| sender.observe(arrival(*at, *oldest, *at)));
-            sender.wait_ms(sender.last_arrival_ms)
-        };
-        assert_eq!(wait_ms(&[(0, -30), (1, -30), (1, -20)]), 0, "a burst of old samples");
-        assert_eq!(wait_ms(&[(5, 5), (10, 8), (15, 15), (20, 18)]), 0);
-        assert_eq!(wait_ms(&[(5, 1), (10, 6)]), 4500);
-    }
-}
+mod tests;

@@ -25,7 +25,6 @@ use super::open_alerts::OpenAlerts;
 use super::pending_parts::PendingParts;
 use crate::alerting::messages::Senders;
 use crate::meta::protocol::ALERTING_SECTIONS;
-use crate::model::time::LOOKBACK_MS;
 use crate::model::{Labels, NodeId, TenantId};
 use crate::promql::exec::column::Sample;
 use crate::rules::alert::{AlertState, Alerts, alert_series};
@@ -33,6 +32,9 @@ use crate::rules::file::RuleKind;
 
 /// How far a decided slot may be ahead of the median of the nodes' clocks.
 const MAX_AHEAD_MS: i64 = 5_000;
+
+/// Senders get this long to catch up after an outage that was longer. `apply` uses it, so it cannot follow a setting.
+pub(in crate::alerting) const LONG_OUTAGE_MS: i64 = 5 * 60_000;
 
 /// How long a pulse counts as proof that a node is alive.
 const PULSE_VALIDITY_MS: i64 = 5_000;
@@ -182,7 +184,7 @@ impl RuleGroup {
     /// Whether queries at `slot` may miss recent samples: after a long outage, senders deliver their oldest samples
     /// first.
     pub fn may_miss_samples(&self, slot: i64) -> bool {
-        self.gap.is_some_and(|gap| gap.to - gap.from > LOOKBACK_MS && slot - gap.to <= LOOKBACK_MS)
+        self.gap.is_some_and(|gap| gap.to - gap.from > LONG_OUTAGE_MS && slot - gap.to <= LONG_OUTAGE_MS)
     }
 
     /// The alerts of a rule going into its next evaluation. An outage does not count towards `for`, as in Prometheus

@@ -108,7 +108,7 @@ fn fake_results(group: &super::state::RuleGroup, at: StepPosition) -> Vec<RuleSt
             2 => {
                 let new_times = AlertTimes { active_at: at.slot, ..AlertTimes::default() };
                 let times = group.rules[rule_index].alerts.get(&labels).map_or(new_times, |alert| alert.times);
-                state.alerts = BTreeMap::from([(labels.clone(), Alert { times, result: labels, value })]);
+                state.alerts = BTreeMap::from([(labels.clone(), Alert::new(times, labels, value))]);
             }
             _ => state.series = vec![(labels, value)],
         }

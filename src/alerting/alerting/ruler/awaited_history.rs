@@ -15,14 +15,12 @@ use super::for_state;
 use crate::alerting::replicated::definition::{Definition, GroupKey};
 use crate::alerting::replicated::state::{Alert, RuleGroup, RuleState, StepPosition};
 use crate::model::cold::Tree;
-use crate::model::time::LOOKBACK_MS;
 use crate::model::{Labels, TenantId};
-use crate::promql::ast::{Ast, At, BinaryOp, Expr, VectorSelector};
-use crate::promql::{ParseOptions, parse};
-use crate::rules::alert::{ALERT_NAME, ALERTS, ALERTS_FOR_STATE};
+use crate::promql::ast::{BinaryOp, Expr};
+use crate::rules::alert::{ALERTS, ALERTS_FOR_STATE};
 use crate::rules::file::{Rule, RuleKind};
 use crate::rules::gap::Bias;
-use crate::rules::inputs;
+use crate::rules::inputs::RuleInputs;
 
 /// For this long after the import, rules still start in the order of their dependencies.
 const SETTLING_MS: i64 = 5 * 60_000;
@@ -108,16 +106,16 @@ impl AwaitedHistory {
         (key, group): (&GroupKey, &Arc<RuleGroup>),
         at: StepPosition,
         started_ms: i64,
-        options: ParseOptions,
+        lookback_ms: i64,
     ) -> Self {
         groups.retain(|other, _| other.tenant == progress.tenant);
         groups.insert(key.clone(), Arc::clone(group));
         let (definition, waited_ms) = (&*group.definition, (at.slot - started_ms).max(0));
         let stored_ms = at.slot.saturating_sub(progress.missing_until_ms);
-        let history = History { stored_ms, missing_until_ms: progress.missing_until_ms };
+        let history = History { stored_ms, missing_until_ms: progress.missing_until_ms, lookback_ms };
         // Listing the rules of all groups is costly, and most rules have started or lack history themselves.
         let mut unstarted: Option<Unstarted<'_>> = None;
-        let list_unstarted = || Unstarted::among(progress, &groups, key, history, options);
+        let list_unstarted = || Unstarted::among(progress, &groups, key, history);
         let firing = progress.firing.as_deref().filter(|_| key.tenant == progress.tenant).unwrap_or_default();
         let (waiting, raising, doubtful) = (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
         let error = progress.error_of_waiting_rule(at.slot, waited_ms);
@@ -128,14 +126,14 @@ impl AwaitedHistory {
             // Targets may not have been scraped yet. Prometheus too restores ages only at the second evaluation.
             let is_early = age_ms(rule).is_some() && waited_ms < definition.interval_ms;
             let carried = carried_alerts::of_rule(firing, definition, rule, started_ms);
-            let query = parse(&rule.expr, options);
+            let inputs = definition.inputs(index);
             if is_early
-                || query.as_ref().is_ok_and(|query| history.is_short_for(definition, rule, query))
-                || unstarted.get_or_insert_with(list_unstarted).lacks_input(definition, rule)
+                || inputs.is_some_and(|inputs| history.is_short_for(definition, rule, inputs))
+                || unstarted.get_or_insert_with(list_unstarted).lacks_input(definition, index)
             {
                 awaited.waiting.insert(index);
                 let fresh_ms = stored_ms.saturating_sub(definition.query_offset_ms);
-                if age_ms(rule).is_none() && query.is_ok_and(|query| is_sure(&query, fresh_ms)) {
+                if age_ms(rule).is_none() && inputs.is_some_and(|inputs| is_sure(inputs, fresh_ms)) {
                     awaited.raising.insert(index, carried.clone());
                 }
             }
@@ -177,34 +175,14 @@ impl AwaitedHistory {
 }
 
 /// Whether what a query finds in the last `fresh_ms` is true, even if some targets have not been scraped yet.
-fn is_sure(query: &Ast, fresh_ms: i64) -> bool {
-    let needs_all_series = query.nodes.iter().any(|node| match &node.expr {
+fn is_sure(inputs: &RuleInputs, fresh_ms: i64) -> bool {
+    let needs_all_series = inputs.query.nodes.iter().any(|node| match &node.expr {
         Expr::Aggregate(_) => true,
         Expr::Binary(binary) => matches!(binary.op, BinaryOp::Or),
         _ => false,
     });
-    let is_fresh = inputs::lookback_ms(query) <= fresh_ms && pinned_ms(query).is_none();
-    is_fresh && !needs_all_series && !Bias::of(query, &mut |_| Bias::default()).adds_results
-}
-
-/// Whether a selector names the series that a rule writes.
-fn reads(selector: &VectorSelector, rule: &Rule) -> bool {
-    let metric = selector.name.as_deref().unwrap_or_default();
-    let has_name = || selector.matchers.iter().all(|m| &*m.name != ALERT_NAME || m.matches(rule.name()));
-    match rule.kind {
-        RuleKind::Record(_) => metric == rule.name(),
-        RuleKind::Alert(_) => (metric == ALERTS || metric == ALERTS_FOR_STATE) && has_name(),
-    }
-}
-
-/// The earliest time that an `@` names.
-fn pinned_ms(query: &Ast) -> Option<i64> {
-    let modifiers = query.nodes.iter().filter_map(|node| match &node.expr {
-        Expr::Vector(selector) => selector.shift.at,
-        Expr::Subquery(subquery) => subquery.shift.at,
-        _ => None,
-    });
-    modifiers.filter_map(|at| if let At::Time(ms) = at { Some(ms) } else { None }).min()
+    let is_fresh = inputs.range_ms <= fresh_ms && inputs.pinned_ms.is_none();
+    is_fresh && !needs_all_series && !Bias::of(&inputs.query, &mut |_| Bias::default()).adds_results
 }
 
 /// The history that a rule needs for the ages of its alerts. Waiting for more than `for` would only delay them.
@@ -219,14 +197,14 @@ struct History {
     /// How far back it is complete.
     stored_ms: i64,
     missing_until_ms: i64,
+    lookback_ms: i64,
 }
 
 impl History {
-    fn is_short_for(self, definition: &Definition, rule: &Rule, query: &Ast) -> bool {
-        let has_selector = query.post_order(query.root).into_iter().any(|id| query.selector(id).is_some());
-        let range_ms = inputs::lookback_ms(query).saturating_add(definition.query_offset_ms + LOOKBACK_MS);
-        age_ms(rule).max(has_selector.then_some(range_ms)) > Some(self.stored_ms)
-            || pinned_ms(query).is_some_and(|ms| ms.saturating_sub(range_ms) < self.missing_until_ms)
+    fn is_short_for(self, definition: &Definition, rule: &Rule, inputs: &RuleInputs) -> bool {
+        let range_ms = inputs.range_ms.saturating_add(definition.query_offset_ms + self.lookback_ms);
+        age_ms(rule).max((!inputs.selectors.is_empty()).then_some(range_ms)) > Some(self.stored_ms)
+            || inputs.pinned_ms.is_some_and(|ms| ms.saturating_sub(range_ms) < self.missing_until_ms)
     }
 }
 
@@ -240,11 +218,10 @@ struct Lack<'a> {
 
 /// The rules that have not started. The name of an alerting rule counts as its metric.
 struct Unstarted<'a> {
-    by_metric: BTreeMap<&'a str, Vec<(&'a Definition, &'a Rule)>>,
+    by_metric: BTreeMap<&'a str, Vec<(&'a Definition, usize)>>,
     /// Filled on demand, because it takes parsing the rules of other groups.
     lacks: BTreeMap<&'a str, Lack<'a>>,
     history: History,
-    options: ParseOptions,
 }
 
 impl<'a> Unstarted<'a> {
@@ -253,16 +230,15 @@ impl<'a> Unstarted<'a> {
         groups: &'a BTreeMap<GroupKey, Arc<RuleGroup>>,
         own: &GroupKey,
         history: History,
-        options: ParseOptions,
     ) -> Self {
-        let mut found = Self { by_metric: BTreeMap::new(), lacks: BTreeMap::new(), history, options };
+        let mut found = Self { by_metric: BTreeMap::new(), lacks: BTreeMap::new(), history };
         // The readers of a slower group expect old results, and those are in the history.
         for (_, group) in
-            groups.iter().filter(|(key, group)| *key == own || group.definition.interval_ms <= LOOKBACK_MS)
+            groups.iter().filter(|(key, group)| *key == own || group.definition.interval_ms <= history.lookback_ms)
         {
-            for (rule, state) in group.definition.group.rules.iter().zip(&group.rules) {
+            for (index, (rule, state)) in group.definition.group.rules.iter().zip(&group.rules).enumerate() {
                 if progress.is_unstarted(state) {
-                    found.by_metric.entry(rule.name()).or_default().push((&*group.definition, rule));
+                    found.by_metric.entry(rule.name()).or_default().push((&*group.definition, index));
                 }
             }
         }
@@ -270,8 +246,9 @@ impl<'a> Unstarted<'a> {
     }
 
     /// Rules that read each other start together, once they lack nothing else.
-    fn lacks_input(&mut self, definition: &Definition, rule: &Rule) -> bool {
-        let mut lack = self.lack_of(&[(definition, rule)]);
+    fn lacks_input(&mut self, definition: &Definition, index: usize) -> bool {
+        let rule = &definition.group.rules[index];
+        let mut lack = self.lack_of(&[(definition, index)]);
         if matches!(rule.kind, RuleKind::Record(_)) {
             lack.metrics.remove(rule.name());
         }
@@ -296,17 +273,20 @@ impl<'a> Unstarted<'a> {
         lack
     }
 
-    fn lack_of(&self, rules: &[(&Definition, &Rule)]) -> Lack<'a> {
+    fn lack_of(&self, rules: &[(&Definition, usize)]) -> Lack<'a> {
         let mut lack = Lack::default();
-        for (definition, rule) in rules {
-            // A rule that this node cannot parse is reported by its own group.
-            let Ok(query) = parse(&rule.expr, self.options) else { continue };
-            lack.is_history |= self.history.is_short_for(definition, rule, &query);
-            for selector in query.post_order(query.root).into_iter().filter_map(|id| query.selector(id)) {
+        for &(definition, index) in rules {
+            let Some(inputs) = definition.inputs(index) else { continue };
+            lack.is_history |= self.history.is_short_for(definition, &definition.group.rules[index], inputs);
+            for selector in &inputs.selectors {
+                let is_read = |&(group, index): &(&Definition, usize)| {
+                    let writer = &group.group.rules[index];
+                    selector.reads_results_of(writer.name(), matches!(writer.kind, RuleKind::Alert(_)))
+                };
                 let name: &str = selector.name.as_deref().unwrap_or_default();
                 let all = (name == ALERTS || name == ALERTS_FOR_STATE).then_some(&self.by_metric);
                 for (metric, writers) in all.into_iter().flatten().chain(self.by_metric.get_key_value(name)) {
-                    if writers.iter().any(|(_, writer)| reads(selector, writer)) {
+                    if writers.iter().any(is_read) {
                         lack.metrics.insert(*metric);
                     }
                 }
@@ -321,6 +301,7 @@ mod tests {
     use super::*;
     use crate::alerting::replicated::definition::{GroupDefaults, GroupOrigin};
     use crate::alerting::replicated::state::State;
+    use crate::promql::ParseOptions;
     use crate::rules::alert::AlertState;
     use crate::rules::file::{FileOptions, read_group};
 
@@ -343,7 +324,7 @@ mod tests {
         state.define(1, |_| false, Vec::from_iter(groups));
         let progress = ImportProgress { firing: Some(firing.into()), ..ImportProgress::new(tenant.clone(), 0) };
         let at = StepPosition { slot: minute * 60_000, step: 0 };
-        AwaitedHistory::new(&progress, state.groups.clone(), (&key(0), &state.groups[&key(0)]), at, 0, options)
+        AwaitedHistory::new(&progress, state.groups.clone(), (&key(0), &state.groups[&key(0)]), at, 0, 300_000)
     }
 
     fn waits(rules: &[&str], minute: i64) -> bool {

@@ -5,11 +5,14 @@
 //!
 //! *Invariants:* results have the timestamps and values that live evaluation would have produced. A series gets no
 //! sample where it has one from the last interval, so a job can be repeated, even if the group's slots have moved. A
-//! node runs one job at a time.
+//! node runs one job at a time. A group comes after those whose results it reads.
 //!
-//! *Not here:* live evaluation (`group_task`), converting query results into samples (`recorder`).
+//! *Not here:* live evaluation (`group_task`), converting query results into samples (`recorder`), choosing the stored
+//! results that a job replaces (`replace`).
 
+mod order;
 mod recorder;
+mod replace;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,6 +28,7 @@ use crate::alerting::replicated::state::RuleGroup;
 use crate::env::work::{SpawnBoxed, reap};
 use crate::error::{Error, HasKind, Kind};
 use crate::ingest::Origin;
+use crate::ingest::delete::Deleter;
 use crate::model::time::format_timestamp;
 use crate::model::{BatchBuilder, StepGrid, TenantId, is_stale};
 use crate::promql::exec::Times;
@@ -34,7 +38,7 @@ use crate::query::jobs::budget::QueryScope;
 use crate::query::{QueryError, QueryRequest, Resolution};
 use crate::rules::compiled::CompiledRule;
 use crate::rules::file::RuleKind;
-use recorder::{RecordedSeries, Recorder, remove_existing};
+use recorder::{RecordedSeries, Recorder, by_series, remove_existing};
 
 /// Initial and maximum slots per query. A job halves its count after a failed query of several slots, and doubles it
 /// after any other query.
@@ -50,7 +54,7 @@ const MAX_UNFINISHED_JOBS: usize = 20;
 const MAX_LISTED_JOBS: usize = 100;
 
 /// The rules and time range to backfill.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct BackfillSpec {
     pub tenant: TenantId,
     /// Restricts the job to this rule file or configuration API namespace.
@@ -59,11 +63,14 @@ pub struct BackfillSpec {
     pub group: Option<String>,
     /// Inclusive time range of the slots, in milliseconds.
     pub range: [i64; 2],
+    /// With this, stored results that differ are deleted and stored anew.
+    pub deleter: Option<Arc<Deleter>>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum JobState {
     /// Queued behind another job.
+    #[default]
     Waiting,
     Running,
     /// The job ran to its end. Single evaluations may have failed, but no rule was abandoned.
@@ -73,7 +80,7 @@ pub enum JobState {
     Failed(String),
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct BackfillProgress {
     pub state: JobState,
     /// Number of rules completed or abandoned.
@@ -84,6 +91,8 @@ pub struct BackfillProgress {
     pub samples: u64,
     /// Number of results that were not stored, because their series has a sample in that interval.
     pub existing: u64,
+    /// The table versions of the deletes that have removed wrong results.
+    pub deletes: Vec<u64>,
     /// Rollups stood in for expired samples in some evaluation.
     pub is_estimated: bool,
     /// Number of rules that were abandoned or never succeeded, and the description of the first.
@@ -177,25 +186,16 @@ impl Backfills {
                 "limits.max_query_lookback hides the start: raise it, or start later",
             ));
         }
+        if spec.deleter.is_some() {
+            self.check_retention(&groups, spec.range[0])?;
+        }
         let mut jobs = self.jobs.lock();
         reap(&mut jobs.tasks, "rule backfill");
         if jobs.tasks.len() >= MAX_UNFINISHED_JOBS {
             return Err(Error::new(Kind::Limited, format!("{MAX_UNFINISHED_JOBS} backfill jobs are already queued")));
         }
         let id = jobs.by_id.last_key_value().map_or(1, |(last, _)| last + 1);
-        let progress = BackfillProgress {
-            state: JobState::Waiting,
-            rules_done: 0,
-            evaluated_to: None,
-            samples: 0,
-            existing: 0,
-            is_estimated: false,
-            abandoned: None,
-            refused: 0,
-            failed: 0,
-            failure: None,
-        };
-        let job = Arc::new(BackfillJob { id, spec, rules, progress: Mutex::new(progress) });
+        let job = Arc::new(BackfillJob { id, spec, rules, progress: Mutex::default() });
         let task = jobs.tasks.spawn_boxed(run(
             Arc::clone(&self.context),
             Arc::clone(&self.run_lock),
@@ -252,7 +252,7 @@ async fn run(
         }
     });
     let mut outcome = Ok(());
-    for (key, group) in &groups {
+    for (key, group) in &order::writers_first(groups) {
         let backfill = GroupBackfill { context: &context, job: &job, key, definition: &group.definition };
         outcome = backfill.run().await;
         if outcome.is_err() {
@@ -290,21 +290,37 @@ impl GroupBackfill<'_> {
     /// Backfills the rules in order. An error names the rule that failed.
     async fn run(&self) -> Result<(), String> {
         let rules = CompiledRule::compile_group(&self.definition.group, self.context.parse)?;
+        let (last_ms, failures) = (self.last_ms(), self.failures());
         for (rule, rule_spec) in rules.iter().zip(&self.definition.group.rules).filter(|(rule, _)| rule.alert.is_none())
         {
             let with_rule_name = |reason| format!("group {:?}, rule {:?}: {reason}", self.key.name, rule.name);
-            self.record(rule, &rule_spec.expr).await.map_err(with_rule_name)?;
+            self.record(rule, &rule_spec.expr, last_ms).await.map_err(with_rule_name)?;
             self.job.update_progress(|progress| {
                 progress.rules_done += 1;
                 progress.evaluated_to = None;
             });
         }
+        if self.job.spec.deleter.is_some() && self.failures() == failures {
+            self.end_finding(last_ms).await?;
+        }
         Ok(())
     }
 
-    async fn record(&self, rule: &CompiledRule, expr: &str) -> Result<(), String> {
+    fn failures(&self) -> u64 {
+        let progress = self.job.progress.lock();
+        progress.failed + progress.refused
+    }
+
+    /// The end of the job for this group. The slots that the group has yet to evaluate may lack samples.
+    fn last_ms(&self) -> i64 {
+        let position = self.context.client.state.group(self.key).and_then(|group| group.position);
+        let evaluated = position.filter(|_| self.job.spec.deleter.is_some());
+        evaluated.map_or(i64::MAX, |position| position.slot).min(self.job.spec.range[1])
+    }
+
+    async fn record(&self, rule: &CompiledRule, expr: &str, last_ms: i64) -> Result<(), String> {
         let (grid, interval) = (self.key.grid(self.definition), self.definition.interval_ms);
-        let [first, last] = self.job.spec.range.map(|t| grid.slot_at(t));
+        let [first, last] = [self.job.spec.range[0], last_ms].map(|t| grid.slot_at(t));
         let mut slot = if first < self.job.spec.range[0] { grid.after(first) } else { first };
         let (mut slots_per_query, mut failures, mut has_succeeded) = (SLOTS_PER_QUERY[0], 0, false);
         let (mut recorder, mut builder) = (Recorder::new(rule), BatchBuilder::new(&self.key.tenant));
@@ -313,8 +329,15 @@ impl GroupBackfill<'_> {
             let offset = self.definition.query_offset_ms;
             let times = StepGrid { start: slot - offset, end: end - offset, step: interval };
             match self.evaluate(expr, &mut recorder, times).await {
-                Ok(series) => {
+                Ok((mut series, mut stored)) => {
+                    let has_deleted = self.delete_wrong(rule, &series, &mut stored, times).await?;
+                    let existing = remove_existing(&mut series, stored);
+                    self.job.update_progress(|progress| progress.existing += existing);
                     series.into_iter().for_each(|(labels, samples)| push(&mut builder, &labels, samples));
+                    // Until then, readers find a hole.
+                    if has_deleted {
+                        self.store(&mut builder).await?;
+                    }
                     (failures, has_succeeded) = (0, true);
                 }
                 // A shorter range may stay within the query limits, or isolate the one slot that fails.
@@ -340,22 +363,19 @@ impl GroupBackfill<'_> {
         self.store(&mut builder).await
     }
 
-    /// Returns the results at `times` that are not stored yet.
+    /// Returns the results at `times`, and the last stored sample of the interval before each.
     async fn evaluate(
         &self,
         expr: &str,
         recorder: &mut Recorder<'_>,
         times: StepGrid,
-    ) -> Result<RecordedSeries, String> {
+    ) -> Result<(RecordedSeries, RecordedSeries), String> {
         let request =
             |sources, text| QueryRequest::of_rule(self.key.tenant.clone(), sources, text, Times::Range(times));
         let found = self.query(request(self.definition.sources(), expr.to_owned())).await?;
         let stored = request(Vec::new(), format!("last_over_time({}[{}ms])", recorder.selector(), times.step));
         let stored = self.query(QueryRequest { resolution: Resolution::Raw, ..stored }).await?;
-        let mut series = recorder.record(found, times)?;
-        let existing = remove_existing(&mut series, stored);
-        self.job.update_progress(|progress| progress.existing += existing);
-        Ok(series)
+        Ok((recorder.record(found, times)?, by_series(stored)))
     }
 
     fn record_failure(&self, rule: &CompiledRule, reason: &str, abandoned_at: Option<i64>) {

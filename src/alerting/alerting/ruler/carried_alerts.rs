@@ -41,7 +41,7 @@ pub(super) fn of_rule(
         let labels = alert.labels.to_builder().retain(|name| !is_source(name)).build();
         let active_at = alert.active_at.min(alert.seen_at - spec.hold_ms);
         let times = AlertTimes { active_at, fired_at: Some(active_at + spec.hold_ms), ..AlertTimes::default() };
-        (labels.clone(), Alert { times, result: labels, value: Sample::Float(f64::NAN) })
+        (labels.clone(), Alert::new(times, labels, Sample::Float(f64::NAN)))
     };
     firing
         .iter()

@@ -15,7 +15,8 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
 use super::for_state;
-use super::grace::{Gap, Grace};
+use super::gaps::Gap;
+use super::grace::Grace;
 use super::queries::GroupQuerier;
 pub use super::queries::{RuleQuerier, RuleValue};
 use super::template_cache::TemplateQueryCache;
@@ -94,7 +95,7 @@ impl RuleEvaluator {
         gap: &Gap,
     ) -> Result<Vec<RuleState>, Error> {
         let batch_results = if batch.len() > 1 || !runs_alone(&group.rules[batch[0]]) {
-            let queries = batch.iter().map(|rule| Arc::clone(&rules[*rule].query)).collect();
+            let queries = batch.iter().map(|rule| Arc::clone(&rules[*rule].inputs.query)).collect();
             let at = slot - group.definition.query_offset_ms;
             self.querier_of(tenant, &group.definition).batch(queries, at).await
         } else {
@@ -196,20 +197,11 @@ impl RuleEvaluator {
         if let Err(reason) = advance(&mut after, &present_labels, slot, alert.timing) {
             return Ok(Err(reason));
         }
-        let grace = Grace { group, rule, slot, before: &times, present: &present_labels, querier };
-        let times = grace.amend(after, &eval.rule.query, eval.gap).boxed().await?;
-        let mut found: BTreeMap<Labels, RuleSample> =
-            present.into_iter().map(|alert| alert.labels).zip(results).collect();
-        let state = |(labels, times): (Labels, _)| {
-            let (result, value) = match (found.remove(&labels), before.get(&labels)) {
-                (Some(found), _) => (found.labels, found.value),
-                (None, Some(before)) => (before.result.clone(), before.value.clone()),
-                // Unreachable: every alert is in the previous state or in the results.
-                (None, None) => return None,
-            };
-            Some((labels, Alert { times, result, value }))
-        };
-        Ok(Ok(times.into_iter().filter_map(state).collect()))
+        let (hold_ms, lookback_ms) = (alert.timing.hold_ms, eval.gap.lookback_ms);
+        let grace =
+            Grace { group, rule, slot, before: &times, present: &present_labels, querier, hold_ms, lookback_ms };
+        let found = present.into_iter().map(|alert| alert.labels).zip(results).collect();
+        eval.gap.settle(&grace, &eval.rule.inputs, after, found).boxed().await.map(Ok)
     }
 
     /// Builds an alert from each result by expanding the rule's templates. The outer error is transient.
@@ -273,7 +265,11 @@ impl RuleEvaluator {
         let mut template_results = TemplateQueryResults::new();
         loop {
             match compiled.present(&rule.name, &result, slot, &self.template_env.load_full(), &template_results) {
-                Ok(Ok(mut present)) => return present.pop().ok_or_else(missing_alert),
+                Ok(Ok(mut present)) => {
+                    let mut described = present.pop().ok_or_else(missing_alert)?;
+                    alert.annotate(&mut described.annotations);
+                    return Ok(described);
+                }
                 Ok(Err(reason)) => return Err(Error::new(Kind::Internal, reason)),
                 Err(NeedsQuery(query)) => {
                     let template_result = self.template_result(tenant, definition, &query, slot).await?;
@@ -426,6 +422,7 @@ mod tests {
             times: AlertTimes { active_at: 1000, fired_at, ..AlertTimes::default() },
             result: Labels::empty(),
             value: Sample::Float(1.0),
+            silent_sender: None,
         };
         let labels = |name| Labels::from_pairs([("a", name)]);
         let mut alerts = BTreeMap::from([(labels("fires"), alert(Some(2000))), (labels("pending"), alert(None))]);
@@ -502,7 +499,8 @@ mod tests {
                 template_results: TemplateQueryCache::default(),
             };
             let at = StepPosition { slot, step: 0 };
-            group = group.with_decision(at, evaluator.step(&key, &group, &rules, at, &Gap::default()).await.unwrap());
+            let gap = Gap { lookback_ms: 300_000, ..Gap::default() };
+            group = group.with_decision(at, evaluator.step(&key, &group, &rules, at, &gap).await.unwrap());
             states.push(match group.rules[0].alerts.values().next().map(|alert| alert.times.state()) {
                 None => '.',
                 Some(AlertState::Inactive) => 'i',

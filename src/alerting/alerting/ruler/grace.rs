@@ -3,41 +3,27 @@
 //! *Invariants:* a rule that lacks no sample is left alone. A new alert waits for at most two scrapes. Each limit counts
 //! from a time in the alert's replicated state, so a further outage renews none.
 //!
-//! *Not here:* what missing samples do to a query (`rules::gap`), skipping the slots of an outage (`group_task`).
+//! *Not here:* what missing samples do to a query (`rules::gap`), skipping the slots of an outage (`group_task`),
+//! silent senders (`silence`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::queries::GroupQuerier;
-use crate::alerting::replicated::definition::Definition;
-use crate::alerting::replicated::state::RuleGroup;
+use super::trace::Trace;
+use crate::alerting::replicated::state::{LONG_OUTAGE_MS, RuleGroup};
 use crate::config::scrape::{DEFAULT_INTERVAL, ScrapeConfig};
 use crate::error::Error;
 use crate::ingest::lag::MAX_LAG_MS;
-use crate::model::time::LOOKBACK_MS;
+use crate::model::cold::CollectTree;
 use crate::model::{Labels, TimeRange};
-use crate::promql::ast::{Ast, VectorSelector};
 use crate::promql::exec::result::QueryValue;
-use crate::promql::{ParseOptions, parse};
-use crate::rules::alert::{ALERT_NAME, AlertState, Alerts};
-use crate::rules::file::RuleKind;
-use crate::rules::gap::{Bias, Hole, keeps_labels};
+use crate::rules::alert::{ALERT_NAME, AlertState, AlertTimes, Alerts};
+use crate::rules::gap::{Bias, Hole};
+use crate::rules::inputs::{Carried, RuleInputs, Selector};
 
 /// No outage matters for longer.
 const MAX_HOLD_MS: i64 = 3_600_000;
-/// The recorded metrics that are followed for one query. This bounds the recursion.
-const MAX_RECORDED: usize = 64;
-
-/// The recent outages of a group, and the jobs and groups that produce its samples.
-#[derive(Default)]
-pub struct Gap {
-    pub(super) outages: Vec<TimeRange>,
-    pub(super) jobs: Vec<Arc<ScrapeConfig>>,
-    pub(super) groups: Vec<Arc<Definition>>,
-    pub(super) parse: ParseOptions,
-    /// How long new rules have waited for imported history.
-    pub(super) waited_ms: i64,
-}
 
 /// The outages that matter at `slot`: the one that ended at `resumed_ms`, and the last one that skipped slots.
 pub(super) fn outages(group: &RuleGroup, resumed_ms: i64, slot: i64) -> Vec<TimeRange> {
@@ -60,40 +46,20 @@ struct Loss {
     series: Vec<(Labels, bool)>,
 }
 
-/// What a query reads, through the recording rules in between.
-#[derive(Default)]
+/// The selectors of a rule, each with the longest interval that its series may have.
 struct Inputs {
-    recorded: BTreeMap<Arc<str>, Bias>,
-    /// Each with the longest interval that its series may have.
     selectors: BTreeMap<String, i64>,
 }
 
 impl Inputs {
-    fn add(&mut self, gap: &Gap, selector: &VectorSelector) -> Bias {
-        let name = selector.name.clone().unwrap_or_default();
-        if let Some(known) = self.recorded.get(&name) {
-            return known.clone();
-        }
-        for group in if self.recorded.len() < MAX_RECORDED { &gap.groups[..] } else { &[] } {
-            let rules = group.group.rules.iter().filter(|r| matches!(&r.kind, RuleKind::Record(n) if **n == *name));
-            // A rule that this node cannot parse is reported by its own group.
-            for query in rules.filter_map(|rule| parse(&rule.expr, gap.parse).ok()) {
-                // Inserted first, because a rule may read itself.
-                let known = self.recorded.entry(Arc::clone(&name)).or_default().clone();
-                let mut bias = Bias::of(&query, &mut |selector| self.add(gap, selector));
-                bias.lag_ms += group.interval_ms;
-                self.recorded.insert(Arc::clone(&name), bias.join(&known));
-            }
-        }
-        self.recorded.get(&name).cloned().unwrap_or_else(|| {
+    fn new(trace: &Trace, jobs: &[Arc<ScrapeConfig>], lookback_ms: i64) -> Self {
+        let interval_ms = |selector: &Selector| {
             // If the selector names no job, relabelling may have changed the label of any.
             let is_named = |job: &str| selector.matchers.iter().all(|m| &*m.name != "job" || m.matches(job));
-            let slowest = gap.jobs.iter().map(|job| (is_named(&job.job_name), job.scrape_interval)).max();
-            let interval_ms = slowest.map_or(DEFAULT_INTERVAL, |(_, interval)| interval).as_millis() as i64;
-            let matchers = Vec::from_iter(selector.matchers.iter().map(ToString::to_string));
-            self.selectors.insert(format!("{{{}}}", matchers.join(",")), interval_ms.min(LOOKBACK_MS));
-            Bias::default()
-        })
+            let slowest = jobs.iter().map(|job| (is_named(&job.job_name), job.scrape_interval)).max();
+            (slowest.map_or(DEFAULT_INTERVAL, |(_, interval)| interval).as_millis() as i64).min(lookback_ms)
+        };
+        Self { selectors: trace.selectors.iter().map(|(text, one)| (text.clone(), interval_ms(one))).collect_tree() }
     }
 
     fn largest_hole(&self, outage: TimeRange) -> Option<Hole> {
@@ -128,30 +94,43 @@ pub(super) struct Grace<'a> {
     pub before: &'a Alerts,
     pub present: &'a BTreeSet<Labels>,
     pub querier: GroupQuerier<'a>,
+    /// The rule's `for`.
+    pub hold_ms: i64,
+    pub lookback_ms: i64,
 }
 
 impl Grace<'_> {
-    /// Takes back those changes in `after` that missing samples may have caused. An error is transient.
-    pub(super) async fn amend(&self, mut after: Alerts, query: &Ast, gap: &Gap) -> Result<Alerts, Error> {
-        let (t, mut inputs) = (self.slot - self.group.definition.query_offset_ms, Inputs::default());
-        let reads_samples = || query.post_order(query.root).into_iter().any(|id| query.selector(id).is_some());
-        if self.group.may_miss_samples(self.slot) && reads_samples() {
-            self.hold(&mut after, 0, LOOKBACK_MS);
+    /// Keeps all alerts while senders deliver the backlog of a long outage, oldest samples first.
+    pub(super) fn await_backlog(&self, after: &mut Alerts, rule: &RuleInputs) {
+        if self.group.may_miss_samples(self.slot) && !rule.selectors.is_empty() {
+            self.hold(after, 0, LONG_OUTAGE_MS);
         }
-        for &outage in if after == *self.before { &[][..] } else { &gap.outages } {
-            let mut bias = Bias::of(query, &mut |selector| inputs.add(gap, selector));
+    }
+
+    /// Takes back those changes in `after` that the `outages` may have caused. An error is transient.
+    pub(super) async fn amend(
+        &self,
+        mut after: Alerts,
+        (rule, trace): (&RuleInputs, &Trace),
+        outages: &[TimeRange],
+        jobs: &[Arc<ScrapeConfig>],
+    ) -> Result<Alerts, Error> {
+        let t = self.slot - self.group.definition.query_offset_ms;
+        let inputs = Inputs::new(trace, jobs, self.lookback_ms);
+        for &outage in outages {
+            let mut bias = trace.bias.clone();
             // Samples are read only if they can make a difference.
             if inputs.largest_hole(outage).is_some_and(|all| self.with_hole(after.clone(), &bias, outage, all) != after)
                 && let Some(Loss { hole, series }) = inputs.loss(self.querier, outage, t).await?
             {
                 // From the second scrape on, the fresh samples decide.
-                if let Some(fresh) = hole.without(query, outage, t).filter(|_| bias.adds_results) {
+                if let Some(fresh) = hole.without(&rule.query, outage, t).filter(|_| bias.adds_results) {
                     let found = self.querier.query(&fresh, t).await?;
                     bias.adds_results = found.is_ok_and(|found| found.value == QueryValue::Vector(Vec::new()));
                 }
                 // Among many targets, even the shortest restart costs some a scrape. The others' alerts need not wait.
-                let is_traceable = bias.adds_results && inputs.recorded.is_empty() && keeps_labels(query);
-                let certain = if is_traceable { self.fired_on_complete(&after, &series) } else { Alerts::new() };
+                let is_traceable = bias.adds_results && bias.lag_ms == 0;
+                let certain = if is_traceable { self.fired_on_complete(&after, trace, &series) } else { Alerts::new() };
                 after = self.with_hole(after, &bias, outage, hole);
                 after.extend(certain);
             }
@@ -160,10 +139,12 @@ impl Grace<'_> {
     }
 
     /// The alerts that begin to fire now, and all of whose own series are complete.
-    fn fired_on_complete(&self, alerts: &Alerts, series: &[(Labels, bool)]) -> Alerts {
+    fn fired_on_complete(&self, alerts: &Alerts, trace: &Trace, series: &[(Labels, bool)]) -> Alerts {
+        let carried =
+            trace.selectors.values().fold(Carried::all_but([ALERT_NAME]), |all, one| all.intersection(&one.carried));
         let spec = &self.group.definition.group;
         let is_added = |name: &str| spec.labels.contains_key(name) || spec.rules[self.rule].labels.contains_key(name);
-        let is_from_series = |name: &&str| *name != ALERT_NAME && !name.starts_with("__") && !is_added(name);
+        let is_from_series = |name: &&str| carried.contains(name) && !name.starts_with("__") && !is_added(name);
         // A rule's alerts nearly always have the same label names, so the series are indexed once.
         let (mut indexes, mut certain) = (BTreeMap::new(), Alerts::new());
         for (labels, alert) in alerts.iter().filter(|(_, alert)| alert.fired_at == Some(self.slot)) {
@@ -195,28 +176,38 @@ impl Grace<'_> {
         }
         for (labels, alert) in alerts.iter_mut().filter(|(_, alert)| alert.fired_at == Some(self.slot)) {
             if bias.adds_results && t < bias.ends_ms(hole) && self.slot - alert.active_at < 2 * hole.interval_ms {
-                let old = self.before.get(labels).copied().unwrap_or_default();
-                (alert.fired_at, alert.resolved_at) = (old.fired_at, old.resolved_at);
+                self.postpone(labels, alert);
             }
         }
         alerts
     }
 
-    /// Keeps the alerts that are older than `since_ms`, until they have been absent for `hold_ms`.
+    /// Leaves an alert pending that would fire now.
+    pub(super) fn postpone(&self, labels: &Labels, alert: &mut AlertTimes) {
+        let old = self.before.get(labels).copied().unwrap_or_default();
+        (alert.fired_at, alert.resolved_at) = (old.fired_at, old.resolved_at);
+    }
+
     fn hold(&self, alerts: &mut Alerts, since_ms: i64, hold_ms: i64) {
+        for labels in self.before.keys().filter(|labels| !self.present.contains(labels)) {
+            self.hold_one(alerts, labels, since_ms, hold_ms);
+        }
+    }
+
+    /// Keeps an absent alert if it is older than `since_ms`, until it has been absent for `hold_ms`.
+    pub(super) fn hold_one(&self, alerts: &mut Alerts, labels: &Labels, since_ms: i64, hold_ms: i64) {
+        let Some(mut alert) = self.before.get(labels).copied() else { return };
         let last = self.group.rules[self.rule].evaluated_at.max(self.group.gap.map(|gap| gap.to)).unwrap_or(self.slot);
-        for (labels, &(mut alert)) in self.before.iter().filter(|(labels, _)| !self.present.contains(labels)) {
-            let is_old = alert.keep_firing_since.is_some() || self.slot - alert.active_at > since_ms;
-            let absent_ms = self.slot - *alert.keep_firing_since.get_or_insert(self.slot);
-            // A pending one makes no progress. Held for longer, separate spikes would add up to its `for`.
-            let is_pending = alert.state() == AlertState::Pending && since_ms < LOOKBACK_MS;
-            if is_old && absent_ms < hold_ms && (is_pending || alert.state() == AlertState::Firing) {
-                alert.active_at += if is_pending { self.slot - last } else { 0 };
-                alerts.insert(labels.clone(), alert);
-            }
+        let is_old = alert.keep_firing_since.is_some() || self.slot - alert.active_at > since_ms;
+        let absent_ms = self.slot - *alert.keep_firing_since.get_or_insert(self.slot);
+        // A pending one makes no progress. Held for longer, separate spikes would add up to its `for`.
+        let is_pending = alert.state() == AlertState::Pending && since_ms < self.lookback_ms;
+        if is_old && absent_ms < hold_ms && (is_pending || alert.state() == AlertState::Firing) {
+            alert.active_at += if is_pending { self.slot - last } else { 0 };
+            alerts.insert(labels.clone(), alert);
         }
     }
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

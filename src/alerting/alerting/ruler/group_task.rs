@@ -4,7 +4,7 @@
 //! that is proposed as an entry of its own (`parts`). *Cluster time* is the time that the nodes agree on.
 //!
 //! *Flow:*
-//! 1. Wait for the next slot. Skip the slots of an outage, and those for which there is no room (`pace`).
+//! 1. Wait for the next slot (`waiting`). Skip the slots of an outage, and those for which there is no room (`pace`).
 //! 2. Evaluate a step and propose the results.
 //! 3. Once they are decided, queue their samples and notifications.
 //!
@@ -15,6 +15,8 @@
 //!
 //! *Not here:* choosing the owner (`owners`, `ruler`), how long a write is awaited (`write_queue`).
 
+mod waiting;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,22 +26,24 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::awaited_history::{AwaitedHistory, ImportWatch};
+use super::completeness::evaluable_until_ms;
 use super::evaluation::RuleEvaluator;
-use super::grace::{Gap, outages};
-use super::pace::{Pace, start_time};
+use super::gaps::Gap;
+use super::grace::outages;
+use super::pace::Pace;
 use super::prefetch::Prefetcher;
-use super::waits::{SenderWaits, recheck_delay_ms};
+use super::trace::groups_read;
+use super::waits::SenderWaits;
 use super::writer::{GroupWriter, RuleResultWriter};
 use crate::alerting::messages::{ArrangeSteps, MissSlots, RewindSlots};
 use crate::alerting::metrics::Metrics;
-use crate::alerting::notify::{Notifier, of_tenant};
+use crate::alerting::notify::Notifier;
 use crate::alerting::replicated::client::Client;
 use crate::alerting::replicated::command::{Command, Decide, DecisionBase, SkipSlots};
-use crate::alerting::replicated::definition::{Definition, GroupKey};
+use crate::alerting::replicated::definition::GroupKey;
 use crate::alerting::replicated::liveness::Liveness;
 use crate::alerting::replicated::removed_rules::Orphans;
 use crate::alerting::replicated::state::{RuleGroup, RuleState, StepPosition};
-use crate::config::scrape::ScrapeConfig;
 use crate::env::{CLOCK_TOLERANCE_MS, Clock, rng};
 use crate::error::{Error, Kind};
 use crate::ingest::lag::MAX_LAG_MS;
@@ -48,22 +52,10 @@ use crate::model::time::format_duration_ms;
 use crate::promql::ParseOptions;
 use crate::query::rule::measure_work;
 use crate::rules::compiled::CompiledRule;
-use crate::rules::inputs;
 use crate::rules::layers::layers;
 use crate::rules::schedule::{late_readers_of, readers_of};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// While waiting for a slot, wake at multiples of this, because cluster time may be corrected in the meantime.
-const MAX_SLEEP_MS: i64 = 10_000;
-/// How often to check for a fresh pulse once a slot is due.
-const POLL_INTERVAL_MS: i64 = 250;
-/// The slots of an outage are skipped, except those in its last `OUTAGE_TOLERANCE_MS`. Remote-write senders deliver the
-/// samples from an outage late, so queries at the skipped slots would find nothing.
-const OUTAGE_TOLERANCE_MS: i64 = 10_000;
-/// Time allowed after an outage for senders to deliver their backlog.
-const SENDER_GRACE_MS: i64 = 10_000;
-/// How long after an outage a node without a fresh pulse may still show that there was none.
-const MAX_PULSE_WAIT_MS: i64 = 30_000;
 
 /// A group that keeps missing slots logs a warning this often.
 const WARNING_INTERVAL_MS: i64 = 60_000;
@@ -134,6 +126,12 @@ pub struct GroupTask<'a> {
     held: BTreeMap<usize, usize>,
     /// The slot at which missed slots were last logged.
     warned_at: Option<i64>,
+    /// When the group last waited for a source.
+    waited_at: Option<i64>,
+    /// Slots up to this one wait for no overdue sender, because a page is due then.
+    urgent_until: i64,
+    /// The undecided state of the rules that have run ahead of an overdue sender.
+    ahead: Option<RuleGroup>,
 }
 
 impl<'a> GroupTask<'a> {
@@ -149,7 +147,21 @@ impl<'a> GroupTask<'a> {
         // If the group has always kept up, the fault that ended its last owner is the likelier cause of a long one.
         pace.record(last_ms, if group.missed > 0 { last_ms } else { 0 });
         let new_layers = Some(layers(&rules)).filter(|new| *new != group.definition.steps_by_rule());
-        Self { context, key, group, rules, new_layers, writer, pace, held: BTreeMap::new(), warned_at: None }
+        let (held, warned_at, waited_at, ahead) = Default::default();
+        Self {
+            context,
+            key,
+            group,
+            rules,
+            new_layers,
+            writer,
+            pace,
+            held,
+            warned_at,
+            waited_at,
+            urgent_until: i64::MIN,
+            ahead,
+        }
     }
 
     /// Does what may have been left undone after the last decisions.
@@ -181,7 +193,7 @@ impl<'a> GroupTask<'a> {
             if let Some(layers) = self.new_layers.as_ref().filter(|_| may_arrange) {
                 return context.commit(&ArrangeSteps::new(&self.base(), layers)).await;
             }
-            let Some(since) = context.wait_for_slot(key, &self.group, at).await else { return Ok(()) };
+            let Some(since) = self.wait_for_slot(at).await else { return Ok(()) };
             // A slot that has begun is finished, or the last steps of a slow group would never run.
             if at.step == 0 && self.group.position.is_some() {
                 if let Some(to) = context.end_of_outage(key, &self.group, at.slot, since) {
@@ -194,7 +206,9 @@ impl<'a> GroupTask<'a> {
                     return context.commit(&SkipSlots { base: self.base(), to }).await;
                 }
                 let (newest, interval_ms) = (self.newest_slot(), self.group.definition.interval_ms);
-                let released_ms = context.senders.released_ms(key, &self.group.definition);
+                // A wait that ends makes many slots due at once.
+                let has_waited = self.waited_at.is_some_and(|slot| slot >= at.slot - interval_ms);
+                let released_ms = if has_waited { (newest - at.slot).min(MAX_LAG_MS) } else { 0 };
                 // A failover takes longer by the slack.
                 if !self.pace.goes_on(newest - at.slot - context.liveness.slack_ms(), released_ms, interval_ms) {
                     self.miss_slots(newest - interval_ms).await?;
@@ -205,6 +219,7 @@ impl<'a> GroupTask<'a> {
             for step in at.step..=self.group.definition.last_step() {
                 work += self.run_step(StepPosition { slot: at.slot, step }).await?;
             }
+            self.ahead.take_if(|ahead| ahead.position <= self.group.position);
             let duration = context.clock.monotonic().saturating_sub(started_at);
             self.pace.record(duration.as_millis() as i64, work.as_millis() as i64);
         }
@@ -212,7 +227,9 @@ impl<'a> GroupTask<'a> {
 
     fn newest_slot(&self) -> i64 {
         let definition = &self.group.definition;
-        self.key.grid(definition).slot_at(self.context.evaluable_until_ms(self.key, definition))
+        let now = self.context.clock.now_ms();
+        let sources = self.context.senders.sources(self.key, definition, now);
+        self.key.grid(definition).slot_at(evaluable_until_ms(&sources, now))
     }
 
     fn base(&self) -> DecisionBase {
@@ -279,16 +296,20 @@ impl<'a> GroupTask<'a> {
         for (rule, state) in self.group.definition.step(at.step).into_iter().zip(&mut results) {
             state.error = state.error.take().or_else(|| self.writer.queue.error(rule)).or_else(|| self.clipping(rule));
             state.is_estimated = state.is_estimated && self.context.supports(protocol::ESTIMATED_RULES);
+            if gap.silences.is_some() && !self.context.supports(protocol::NAMED_SENDERS) {
+                state.alerts.values_mut().for_each(|alert| alert.silent_sender = None);
+            }
         }
         awaited.inspect(|awaited| awaited.hold(&mut results));
         Ok(results)
     }
 
     fn awaited_history(&self, at: StepPosition) -> Option<AwaitedHistory> {
-        let RulerContext { import, liveness, client, parse, .. } = self.context;
+        let RulerContext { import, liveness, client, .. } = self.context;
         let progress = Some(import.as_ref()?.borrow().clone()).filter(|it| it.concerns(self.key, &self.group, at))?;
         let groups = client.state.read().groups.clone();
-        Some(AwaitedHistory::new(&progress, groups, (self.key, &self.group), at, liveness.started_ms(), *parse))
+        let lookback_ms = self.context.writer.ingest.config.lookback_ms();
+        Some(AwaitedHistory::new(&progress, groups, (self.key, &self.group), at, liveness.started_ms(), lookback_ms))
     }
 
     fn gap_at(&self, slot: i64, waited_ms: i64) -> Gap {
@@ -300,10 +321,17 @@ impl<'a> GroupTask<'a> {
         // Senders deliver the samples of a short outage, and rules wait for them.
         let long = self.group.gap.filter(|gap| gap.to - gap.from > MAX_LAG_MS);
         outages.retain(|outage| jobs.is_some() || long.is_some_and(|gap| gap.from == outage.start));
-        let (state, tenants) = (context.client.state.read(), self.group.definition.tenants_read(self.key));
-        let groups = tenants.iter().filter(|_| !outages.is_empty()).flat_map(|tenant| of_tenant(&state.groups, tenant));
-        let groups = groups.map(|(_, group)| Arc::clone(&group.definition)).collect();
-        Gap { outages, jobs: jobs.unwrap_or_default(), groups, parse: context.parse, waited_ms }
+        let lookback_ms = context.writer.ingest.config.lookback_ms();
+        let mut gap = Gap { outages, jobs: jobs.unwrap_or_default(), lookback_ms, waited_ms, ..Gap::default() };
+        let tenants = self.group.definition.tenants_read(self.key);
+        if context.senders.keeps_alerts(&tenants, slot - self.group.definition.query_offset_ms) {
+            let (senders, owner) = (Arc::clone(&context.senders), self.key.tenant.clone());
+            gap.silences = Some(Box::new(move || senders.silences(&tenants, &owner)));
+        }
+        if gap.silences.is_some() || !gap.outages.is_empty() {
+            gap.groups = groups_read(&context.client.state.read(), self.key, &self.group.definition);
+        }
+        gap
     }
 
     /// The error of a rule that may not see all of its range. Its results still count: they may be a page.
@@ -312,7 +340,7 @@ impl<'a> GroupTask<'a> {
         let limits =
             definition.tenants_read(self.key).into_iter().map(|tenant| config.limits_of(&tenant).max_query_lookback);
         let limit_ms = limits.filter(|limit| !limit.is_zero()).min()?.as_millis() as i64;
-        let needed_ms = inputs::lookback_ms(&self.rules[rule].query).saturating_add(definition.query_offset_ms);
+        let needed_ms = self.rules[rule].inputs.range_ms.saturating_add(definition.query_offset_ms);
         let [needed, limit] = [needed_ms, limit_ms].map(format_duration_ms);
         (needed_ms > limit_ms)
             .then(|| format!("the rule reads {needed}, but sees only {limit}: raise limits.max_query_lookback"))
@@ -329,11 +357,6 @@ impl<'a> GroupTask<'a> {
 }
 
 impl RulerContext {
-    /// The newest time whose slots may be evaluated. It may stall or step back.
-    pub(crate) fn evaluable_until_ms(&self, key: &GroupKey, definition: &Definition) -> i64 {
-        self.senders.evaluable_until_ms(key, definition, self.clock.now_ms())
-    }
-
     /// Reads the latest state of a group and compiles its rules. Returns `None` if the group was deleted.
     pub async fn load_group(&self, key: &GroupKey) -> Option<(Arc<RuleGroup>, Arc<Vec<CompiledRule>>)> {
         loop {
@@ -347,7 +370,6 @@ impl RulerContext {
                 Ok(rules) => {
                     let rules = Arc::new(rules);
                     self.notifier.track(key, &group, &rules);
-                    self.senders.track(key, &rules);
                     return Some((group, rules));
                 }
                 Err(reason) => {
@@ -380,88 +402,11 @@ impl RulerContext {
         self.commit(&last).await
     }
 
-    /// Waits until a slot is due, pulses show whether it fell in an outage, and senders have had time to catch up.
-    /// Returns since when the shards have been available, or `None` if the group was redefined or deleted in the
-    /// meantime, or the clock was set back.
-    async fn wait_for_slot(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> Option<i64> {
-        let mut redefined = self.redefined.subscribe();
-        let start_time = start_time(at.slot, group.definition.interval_ms);
-        loop {
-            if self.client.state.read().groups.get(key).is_none_or(|now| now.version != group.version) {
-                return None;
-            }
-            if self.is_ahead(group.position.map_or(at.slot - group.definition.interval_ms, |last| last.slot)) {
-                return None;
-            }
-            let now = self.clock.now_ms();
-            let remaining_ms = match start_time - now {
-                ..=0 => recheck_delay_ms(at.slot - self.evaluable_until_ms(key, &group.definition), now),
-                until_start_ms => until_start_ms,
-            };
-            if remaining_ms == 0
-                && let Some(since) = self.available_since_ms(at.slot, now)
-                && self.senders_caught_up(key, group, since, now)
-            {
-                return Some(since);
-            }
-            let delay =
-                if remaining_ms > 0 { remaining_ms } else { POLL_INTERVAL_MS - now.rem_euclid(POLL_INTERVAL_MS) };
-            let delay = delay.min(MAX_SLEEP_MS - now.rem_euclid(MAX_SLEEP_MS));
-            let delay = Duration::from_millis(delay.unsigned_abs());
-            // Both a timeout and a redefinition lead to another check.
-            let _ = tokio::time::timeout(delay, redefined.changed()).await;
-        }
-    }
-
     /// Whether the clock has been set back to before a time that had passed.
     fn is_ahead(&self, ms: i64) -> bool {
         ms > self.clock.latest_ms() + CLOCK_TOLERANCE_MS
             && self.clock.is_synchronised()
             && self.supports(protocol::CLOCK_STEPS)
-    }
-
-    /// The time by which pulses are judged fresh.
-    fn pulse_time(&self, now: i64) -> i64 {
-        now - self.liveness.slack_ms()
-    }
-
-    /// Since when the shards have been accepting samples. Returns `None` while an outstanding pulse could still show
-    /// that `slot` fell in no outage.
-    fn available_since_ms(&self, slot: i64, now: i64) -> Option<i64> {
-        let state = self.client.state.read();
-        let since = state.available_since_ms(self.pulse_time(now))?;
-        let is_available = slot > since - OUTAGE_TOLERANCE_MS;
-        // The pulses of a node with a wrong time are never fresh, yet they keep it from being evicted.
-        (is_available
-            || state.all_pulses_fresh(self.pulse_time(now))
-            || self.pulse_time(now) - since > MAX_PULSE_WAIT_MS)
-            .then_some(since)
-    }
-
-    /// Whether there was no outage since the group's last slot, or senders have had time to deliver their backlog.
-    fn senders_caught_up(&self, key: &GroupKey, group: &RuleGroup, since: i64, now: i64) -> bool {
-        // Each start of a crash loop would renew the wait.
-        let Some(last) = group.position.filter(|_| !self.liveness.is_flapping()) else { return true };
-        // Scrapes have no backlog, and after a short outage `waits` still knows the tenant's senders.
-        let is_short = since - last.slot < MAX_LAG_MS + group.definition.interval_ms;
-        last.slot >= since || now >= since + SENDER_GRACE_MS || (is_short && self.jobs_of(key, group).is_some())
-    }
-
-    /// The known scrape jobs of the tenants that a group reads, or `None` if it is certain that they have none.
-    fn jobs_of(&self, key: &GroupKey, group: &RuleGroup) -> Option<Vec<Arc<ScrapeConfig>>> {
-        let (all, tenants) = (self.writer.ingest.config.jobs(), group.definition.tenants_read(key));
-        let jobs = all.iter().filter(|job| tenants.iter().any(|tenant| tenant.as_str() == job.tenant));
-        Some(Vec::from_iter(jobs.cloned())).filter(|jobs| !jobs.is_empty() || !all.is_complete)
-    }
-
-    /// The last slot to skip, if `slot` fell in the outage that ended at `since`.
-    fn end_of_outage(&self, key: &GroupKey, group: &RuleGroup, slot: i64, since: i64) -> Option<i64> {
-        let to = Some(key.grid(&group.definition).slot_at(since - OUTAGE_TOLERANCE_MS)).filter(|to| *to >= slot)?;
-        // After a short outage, a wait that has not hit its limit shows that the slot's samples have arrived after all.
-        if since - slot < MAX_LAG_MS && (1..MAX_LAG_MS).contains(&self.senders.wait_ms(key, &group.definition)) {
-            return None;
-        }
-        Some(to)
     }
 }
 

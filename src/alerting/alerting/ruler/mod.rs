@@ -2,7 +2,8 @@
 //!
 //! *Flow:*
 //! 1. `rule_files` proposes this node's groups, and `supervisor` runs a `group_task` for each group that it owns.
-//! 2. The task `waits` for a slot's samples, runs the `evaluation` and proposes the results.
+//! 2. The task `waits` for a slot's samples as `completeness` decides, runs the `evaluation` and proposes the results.
+//!    Where samples are missing, `gaps` keeps the alerts that depend on them.
 //! 3. `writer` takes decided results to the shards, through the group's `write_queue`.
 //!
 //! *Invariants:* only decided results are written, except by `backfill`.
@@ -12,10 +13,13 @@
 pub mod awaited_history;
 pub mod backfill;
 pub mod carried_alerts;
+mod completeness;
 pub mod evaluation;
 pub(crate) mod for_state;
+mod gaps;
 pub(crate) mod grace;
 pub mod group_task;
+mod late_results;
 pub(crate) mod pace;
 pub mod posted;
 pub mod prefetch;
@@ -23,9 +27,13 @@ pub(crate) mod queries;
 pub mod rule_files;
 pub mod rule_settings;
 pub mod running_scrapes;
+pub mod senders;
+mod silence;
+mod sources;
 pub(crate) mod stale_markers;
 pub(crate) mod supervisor;
 pub mod template_cache;
+mod trace;
 pub mod waits;
 pub(crate) mod write_queue;
 pub mod writer;

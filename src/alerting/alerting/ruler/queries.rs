@@ -6,6 +6,7 @@
 //! *Not here:* what becomes of the results (`evaluation`), the permits and memory of rules (`query::rule`).
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,9 +15,10 @@ use futures::future::BoxFuture;
 
 use crate::alerting::replicated::definition::Definition;
 use crate::error::{Error, HasKind, Kind};
-use crate::model::{TenantId, TimeRange};
+use crate::model::{Labels, TenantId, TimeRange};
 use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
+use crate::promql::exec::column::Sample;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
 use crate::query::jobs::batch::TimedResult;
@@ -132,6 +134,27 @@ impl GroupQuerier<'_> {
             let times = Vec::from_iter(BTreeSet::from_iter(times));
             Timeline { labels: series.labels.clone(), times, is_stale: !live.contains(&series.labels) }
         }))))
+    }
+
+    /// The series of a selector that have no stale marker at `t`, and whose last sample until then is in `times`. Each
+    /// comes with the time of that sample. `None` if they cannot be read. An error is transient.
+    pub(super) async fn last_times(
+        self,
+        selector: &str,
+        times: RangeInclusive<i64>,
+        t: i64,
+    ) -> Result<Option<Vec<(Labels, i64)>>, Error> {
+        let text = format!("timestamp({selector}) < {}", (times.end() + 1) as f64 / 1e3);
+        let request = QueryRequest::of_rule(self.tenant.clone(), self.definition.sources(), text, Times::Instant(t));
+        let found = self.run(QueryRequest { lookback_ms: Some((t - times.start()).max(0) + 1), ..request }).await?;
+        let found = found.and_then(|found| rule_samples(found.value)).inspect_err(|error| {
+            tracing::debug!(selector, error, "cannot tell which series a silent sender has, assuming all");
+        });
+        let with_time = |RuleSample { labels, value }| match value {
+            Sample::Float(seconds) => Some((labels, (seconds * 1e3).round() as i64)),
+            Sample::Histogram(_) => None,
+        };
+        Ok(found.ok().map(|samples| samples.into_iter().filter_map(with_time).collect()))
     }
 
     /// The inner error fails the query; the outer error is transient and worth a retry.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use super::completeness::Source;
 use crate::alerting::messages::{Arrival, Sender, SenderReport};
 use crate::ingest::lag::MAX_LAG_MS;
 use crate::model::TenantId;
@@ -61,28 +62,34 @@ impl RunningScrapes {
     }
 
     /// How far before `now_ms` the tenant's scrapes are stored; `None` if this node does not scrape for it.
-    pub(in crate::alerting) fn wait_ms(&self, tenant: &TenantId, now_ms: i64) -> Option<i64> {
+    fn wait_ms(&self, tenant: &TenantId, now_ms: i64) -> Option<i64> {
         let tenants = self.0.lock();
         let ticks = tenants.get(tenant)?.lock();
         let behind_ms = ticks.running.keys().next().map_or(0, |oldest_ms| now_ms - oldest_ms + 1);
         (now_ms < ticks.last_ms + IDLE_MS).then(|| behind_ms.clamp(START_DELAY_MS, MAX_LAG_MS))
     }
 
+    pub(super) fn source(&self, tenant: &TenantId, now_ms: i64) -> Option<Source> {
+        Some(Source::until(now_ms - self.wait_ms(tenant, now_ms)?))
+    }
+
     pub(in crate::alerting) fn report(&self, tenant: &TenantId, sender: u32, now_ms: i64) -> Option<SenderReport> {
         let stored_until_ms = now_ms - self.wait_ms(tenant, now_ms)?;
         let arrival = Arrival { at_ms: now_ms, oldest_ms: stored_until_ms, newest_ms: stored_until_ms, lag_ms: 0 };
         let measured = Some(Sender::new(false, arrival));
-        Some(SenderReport { tenant: tenant.as_str().to_owned(), sender, arrival: Some(arrival), measured, jobs: 0 })
+        Some(SenderReport {
+            tenant: tenant.as_str().to_owned(),
+            sender,
+            arrival: Some(arrival),
+            measured,
+            ..SenderReport::default()
+        })
     }
 }
 
-/// How far before `now_ms` the scrapes of another node are stored.
-pub(super) fn reported_wait_ms(node: &Sender, now_ms: i64, slack_ms: i64) -> i64 {
-    if now_ms > node.last_arrival_ms + SILENCE_MS + slack_ms {
-        0
-    } else {
-        (now_ms - node.newest_ms).clamp(0, MAX_LAG_MS)
-    }
+/// The scrapes of another node, unless it has lost its targets.
+pub(super) fn reported_source(node: &Sender, now_ms: i64, slack_ms: i64) -> Option<Source> {
+    (now_ms <= node.last_arrival_ms + SILENCE_MS + slack_ms).then(|| Source::until(node.newest_ms))
 }
 
 #[cfg(test)]
@@ -110,11 +117,11 @@ mod tests {
         let slow = scrapes.start(&tenant, 1000);
         let mut node = report(2000).measured.unwrap();
         node.observe(report(9000).arrival.unwrap());
-        assert_eq!(9500 - reported_wait_ms(&node, 9500, 0), 999);
+        assert_eq!(reported_source(&node, 9500, 0), Some(Source::until(999)));
         drop(slow);
         node.observe(report(10_000).arrival.unwrap());
-        assert_eq!(10_500 - reported_wait_ms(&node, 10_500, 0), 10_000 - START_DELAY_MS);
-        assert_eq!((reported_wait_ms(&node, 10_001 + SILENCE_MS, 0), node.wait_ms(10_500)), (0, 0));
-        assert!(reported_wait_ms(&node, 10_001 + SILENCE_MS, 5000) > SILENCE_MS, "commits are slow");
+        assert_eq!(reported_source(&node, 10_500, 0), Some(Source::until(10_000 - START_DELAY_MS)));
+        assert_eq!(reported_source(&node, 10_001 + SILENCE_MS, 0), None);
+        assert!(reported_source(&node, 10_001 + SILENCE_MS, 5000).is_some(), "commits are slow");
     }
 }

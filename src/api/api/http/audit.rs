@@ -25,7 +25,7 @@ const MAX_DETAILS_BYTES: usize = 8 << 10;
 const MAX_PATH_BYTES: usize = 1024;
 
 /// The kind of a change, by a part of its route. The first match counts.
-const KINDS: [(&str, &str); 14] = [
+const KINDS: [(&str, &str); 15] = [
     ("/tables/", "recovery"),
     ("/archive/", "recovery"),
     ("/delete_tenant_config", "receivers"),
@@ -34,6 +34,7 @@ const KINDS: [(&str, &str); 14] = [
     ("/metrics/job", "delete"),
     ("/import", "import"),
     ("/rules", "rules"),
+    ("/admin/backfills", "delete"),
     ("/backfills", "rules"),
     ("/limits", "limits"),
     ("/silence", "silences"),

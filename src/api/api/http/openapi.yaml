@@ -806,7 +806,7 @@ paths:
       tags: [rules]
       operationId: begin_backfill
       summary: 'Starts a job that evaluates current recording rules over the time before they existed, and returns it'
-      parameters:
+      parameters: &backfill
         - *p_tenant
         - {name: start, in: query, required: true, description: Start time, schema: {type: string}}
         - {name: end, in: query, description: End time; defaults to now, schema: {type: string}}
@@ -940,6 +940,8 @@ paths:
     post: {tags: [operators], operationId: delete_tenant, summary: Deletes all samples of a tenant, parameters: *tenant, responses: &mimir_deletion {'200': {description: Done}, default: {$ref: '#/components/responses/Error'}}}
   /compactor/delete_tenant_status:
     get: {tags: [operators], operationId: delete_tenant_status, summary: Whether the table of a tenant has no blocks left, parameters: *tenant, responses: *mimir_deletion}
+  /api/v1/admin/backfills:
+    post: {tags: [operators], operationId: begin_replacing_backfill, summary: 'Starts a backfill that also replaces the stored results that differ, and returns it', parameters: *backfill, responses: *object_replies}
   /api/v1/admin/imports/{id}:
     get: {tags: [operators], operationId: import_status, summary: The state of an import, parameters: &import [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/import_id'}], responses: *object_replies}
     post: {tags: [operators], operationId: import_register, summary: Registers an import of `metrolith import`, parameters: [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/import_id'}, {name: again, in: query, description: Register anew even if it is open or done, schema: {type: boolean}}], responses: *object_replies}
@@ -950,7 +952,7 @@ paths:
   /api/v1/admin/imports/{id}/uncounted:
     post: {tags: [operators], operationId: import_uncounted, summary: Counts the samples of the uploaded block in the body that the summaries of expired hours ignore, parameters: *import, responses: *object_replies}
   /api/v1/admin/imports/{id}/commit:
-    post: {tags: [operators], operationId: import_commit, summary: Adds the uploaded blocks that the body lists to the table, parameters: *import, responses: *done}
+    post: {tags: [operators], operationId: import_commit, summary: 'Adds the uploaded blocks that the body lists to the table. With `compare=true` it may add only what is missing, and answer 200 with its progress', parameters: *import, responses: *done}
   /api/v1/import:
     post: {tags: [write], operationId: import_json, summary: Imports the JSON lines of VictoriaMetrics, parameters: &json_dump [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/extra_label'}], responses: *imported}
     put: {tags: [write], operationId: import_json_put, summary: Same as POST, parameters: *json_dump, responses: *imported}
@@ -991,7 +993,7 @@ paths:
   /api/v1/admin/tables:
     get: {tags: [operators], operationId: tables, summary: The id of the cluster and the version of each table, responses: *object_replies}
   /api/v1/admin/tables/{tenant}/restore:
-    post: {tags: [operators], operationId: table_restore, summary: Undoes a delete or all retentions but the current one, parameters: [&p_table {name: tenant, in: path, required: true, description: Owner of the table, schema: {type: string}}, {name: delete, in: query, description: Version of the delete, schema: {type: integer}}, {name: progress, in: query, description: Answers after 10 s with `progress` if the work goes on; the same request then joins it, schema: {type: boolean}}, &p_yes {name: 'yes', in: query, description: Applies the change instead of only describing it, schema: {type: boolean}}], responses: *object_replies}
+    post: {tags: [operators], operationId: table_restore, summary: Undoes a delete or all retentions but the current one, parameters: [&p_table {name: tenant, in: path, required: true, description: Owner of the table, schema: {type: string}}, {name: delete, in: query, description: Version of the delete, schema: {type: integer}}, {name: overwrite, in: query, description: Deletes what was written over the deleted samples first, schema: {type: boolean}}, {name: progress, in: query, description: Answers after 10 s with `progress` if the work goes on; the same request then joins it, schema: {type: boolean}}, &p_yes {name: 'yes', in: query, description: Applies the change instead of only describing it, schema: {type: boolean}}], responses: *object_replies}
   /api/v1/admin/tables/{tenant}/accept_loss:
     post: {tags: [operators], operationId: table_accept_loss, summary: Gives up the blocks and commits that the bucket has lost, parameters: [*p_table, {name: block, in: query, description: A damaged block to give up too, schema: {type: string}}, *p_yes], responses: *object_replies}
   /api/v1/admin/tables/{tenant}/removals:

@@ -142,7 +142,7 @@ impl TestRun<'_> {
 
     fn evaluate(&mut self, rule: &mut RuleUnderTest, now: i64) -> Result<(), String> {
         let (t, cancel) = (now - rule.query_offset_ms, CancelToken::default());
-        let execution = self.engine.query(&self.source, &rule.compiled.query, Times::Instant(t), &cancel);
+        let execution = self.engine.query(&self.source, &rule.compiled.inputs.query, Times::Instant(t), &cancel);
         let results = rule_samples(block_on(execution).map_err(|e| e.to_string())?.value)?;
         let series = match &rule.compiled.alert {
             None => rule.compiled.record(results)?,

@@ -89,6 +89,14 @@ pub(super) fn describe_overlaps(log: &[PastCommit], version: u64, undone: &BTree
     (!versions.is_empty()).then(|| format!("other deletes may cover the same samples, and stay in effect: {versions}"))
 }
 
+/// The later deletes in `log` that have the selectors and the range of that of `version`.
+pub(super) fn repeats_of(log: &[PastCommit], version: u64) -> Vec<u64> {
+    let deletes: Vec<Delete> = log.iter().filter_map(|commit| commit.delete().ok().flatten()).collect();
+    let Some(own) = deletes.iter().find(|delete| delete.version == version) else { return Vec::new() };
+    let repeats = deletes.iter().filter(|other| other.selectors == own.selectors && other.range == own.range);
+    repeats.map(|other| other.version).filter(|other| *other > version).collect()
+}
+
 /// Whether two deletes may cover the same sample, or the same hour of a rollup.
 fn may_overlap(a: &Delete, b: &Delete) -> bool {
     let excludes = |a: &Matcher, b: &Matcher| a.op == MatchOp::Equal && a.name == b.name && !b.matches(&a.value);

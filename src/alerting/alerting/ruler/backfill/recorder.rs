@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::model::cold::CollectTree;
 use crate::model::labels::Quoted;
 use crate::model::{Labels, StepGrid, stale_nan};
 use crate::promql::exec::column::Sample;
@@ -14,7 +15,7 @@ use crate::rules::compiled::CompiledRule;
 use crate::rules::result::RuleSample;
 
 /// Samples of a series by time.
-type RecordedSamples = BTreeMap<i64, Sample>;
+pub(super) type RecordedSamples = BTreeMap<i64, Sample>;
 pub(super) type RecordedSeries = BTreeMap<Labels, RecordedSamples>;
 
 /// Tracks the series of a rule across consecutive time ranges.
@@ -94,15 +95,23 @@ impl<'a> Recorder<'a> {
     }
 }
 
+/// The points of a range query.
+pub(super) fn by_series(result: QueryValue) -> RecordedSeries {
+    let QueryValue::Matrix(result) = result else { return RecordedSeries::new() };
+    let series = result.into_iter().map(|series| {
+        let floats = series.floats.into_iter().map(|(t, v)| (t, Sample::Float(v)));
+        let histograms = series.histograms.into_iter().map(|(t, h)| (t, Sample::Histogram(h)));
+        (series.labels, floats.chain(histograms).collect_tree())
+    });
+    series.collect_tree()
+}
+
 /// Removes the samples at the steps at which `stored` has a point of the same series, and returns their number.
-pub(super) fn remove_existing(series: &mut RecordedSeries, stored: QueryValue) -> u64 {
-    let QueryValue::Matrix(stored) = stored else { return 0 };
+pub(super) fn remove_existing(series: &mut RecordedSeries, stored: RecordedSeries) -> u64 {
     let mut removed = 0;
-    for found in stored {
-        let Some(samples) = series.get_mut(&found.labels) else { continue };
-        for t in found.floats.iter().map(|(t, _)| t).chain(found.histograms.iter().map(|(t, _)| t)) {
-            removed += u64::from(samples.remove(t).is_some());
-        }
+    for (labels, points) in stored {
+        let Some(samples) = series.get_mut(&labels) else { continue };
+        removed += points.keys().filter(|t| samples.remove(t).is_some()).count() as u64;
     }
     series.retain(|_, samples| !samples.is_empty());
     removed

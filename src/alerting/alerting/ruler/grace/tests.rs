@@ -7,15 +7,17 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::*;
-use crate::alerting::replicated::definition::GroupDefaults;
-use crate::alerting::replicated::state::{Alert, RuleState, SlotGap};
+use crate::alerting::replicated::definition::{Definition, GroupDefaults};
+use crate::alerting::replicated::state::{RuleState, SlotGap};
+use crate::alerting::ruler::gaps::Gap;
 use crate::alerting::ruler::queries::{RuleQuerier, RuleValue};
 use crate::config::scrape::Scraping;
+use crate::model::time::LOOKBACK_MS;
 use crate::model::{TenantId, stale_nan};
-use crate::promql::exec::column::Sample;
 use crate::promql::exec::control::CancelToken;
 use crate::promql::exec::{Engine, EngineOptions};
 use crate::promql::memory::{MemorySource, Point};
+use crate::promql::{ParseOptions, parse};
 use crate::query::jobs::batch::TimedResult;
 use crate::query::{QueryBatch, QueryError, QueryRequest};
 use crate::rules::alert::{AlertTiming, advance};
@@ -39,10 +41,35 @@ impl RuleQuerier for MemorySource {
     }
 }
 
-fn definition(rules: &str, interval: i64) -> Arc<Definition> {
+pub(in crate::alerting::ruler) fn definition(rules: &str, interval: i64) -> Arc<Definition> {
     let spec = read_group(&format!("{{name: g, rules: [{rules}]}}"), FileOptions::default()).unwrap();
     let defaults = GroupDefaults { interval_ms: interval * 1000, query_offset_ms: 0 };
     Arc::new(Definition::new(spec, defaults, ParseOptions::default()).unwrap())
+}
+
+pub(in crate::alerting::ruler) fn new_group(definition: Arc<Definition>) -> RuleGroup {
+    let (position, gap, missed, removed_series, log) = Default::default();
+    RuleGroup { definition, version: 1, position, gap, missed, rules: vec![RuleState::default()], removed_series, log }
+}
+
+/// Evaluates the first rule of a group, whose alerts have the labels of its results.
+pub(in crate::alerting::ruler) fn evaluate(
+    group: &mut RuleGroup,
+    querier: GroupQuerier<'_>,
+    slot: i64,
+    timing: AlertTiming,
+    gap: Gap,
+) {
+    let results = block_on(querier.query(&group.definition.group.rules[0].expr, slot)).unwrap().unwrap().value;
+    let found = BTreeMap::from_iter(rule_samples(results).unwrap().into_iter().map(|one| (one.labels.clone(), one)));
+    let present = found.keys().cloned().collect();
+    let before = Alerts::from_iter(group.alerts_before(0).iter().map(|(l, alert)| (l.clone(), alert.times)));
+    let mut after = before.clone();
+    advance(&mut after, &present, slot, timing).unwrap();
+    let (hold_ms, lookback_ms) = (timing.hold_ms, LOOKBACK_MS);
+    let grace = Grace { group, rule: 0, slot, before: &before, present: &present, querier, hold_ms, lookback_ms };
+    group.rules[0].alerts = block_on(gap.settle(&grace, group.definition.inputs(0).unwrap(), after, found)).unwrap();
+    group.rules[0].evaluated_at = Some(slot);
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -109,27 +136,18 @@ impl Case {
         let definition = definition(&format!("{{alert: A, expr: '{expr}'}}"), self.interval);
         let (source, tenant, mut changes) = (self.samples(), TenantId::anonymous(), Vec::new());
         let querier = GroupQuerier { querier: &source, tenant: &tenant, definition: &Arc::clone(&definition) };
-        let ((position, gap, missed, removed_series, log), rules) = (Default::default(), vec![RuleState::default()]);
-        let mut group = RuleGroup { definition, version: 1, position, gap, missed, rules, removed_series, log };
+        let mut group = new_group(definition);
         let timing = AlertTiming { hold_ms: self.hold * 1000, ..AlertTiming::default() };
-        let query = parse(expr, ParseOptions::default()).unwrap();
         for t in (STOP - self.hold - 3 * self.interval..self.end).step_by(self.interval as usize) {
             let slot = t * 1000;
             if t < self.start(t) - 10 && self.downtime > 60 {
                 group.gap = Some(SlotGap { from: group.rules[0].evaluated_at.unwrap(), to: slot });
                 continue;
             }
-            let results = rule_samples(block_on(querier.query(expr, slot)).unwrap().unwrap().value).unwrap();
-            let present = results.into_iter().map(|sample| sample.labels).collect();
-            let before = Alerts::from_iter(group.alerts_before(0).iter().map(|(l, alert)| (l.clone(), alert.times)));
-            let mut after = before.clone();
-            advance(&mut after, &present, slot, timing).unwrap();
-            let grace = Grace { group: &group, rule: 0, slot, before: &before, present: &present, querier };
-            let after = block_on(grace.amend(after, &query, &gap_at(&group, t))).unwrap();
-            changes.extend(after.values().filter(|a| [a.fired_at, a.resolved_at].contains(&Some(slot))).map(|_| t));
-            let alert = |times| Alert { times, result: Labels::empty(), value: Sample::Float(1.0) };
-            group.rules[0].alerts = after.into_iter().map(|(labels, times)| (labels, alert(times))).collect();
-            group.rules[0].evaluated_at = Some(slot);
+            let gap = gap_at(&group, t);
+            evaluate(&mut group, querier, slot, timing, gap);
+            let alerts = group.rules[0].alerts.values().map(|alert| alert.times);
+            changes.extend(alerts.filter(|a| [a.fired_at, a.resolved_at].contains(&Some(slot))).map(|_| t));
         }
         changes
     }
@@ -138,11 +156,11 @@ impl Case {
 #[test]
 fn a_recorded_rate_counts_as_its_query() {
     let rules = "{record: idle, expr: 'rate(total[5m])'}, {record: busy, expr: 1 - idle or busy}";
-    let (gap, mut inputs) = (Gap { groups: vec![definition(rules, 15)], ..Gap::default() }, Inputs::default());
-    let bias = Bias::of(&parse("busy > 0.9", gap.parse).unwrap(), &mut |selector| inputs.add(&gap, selector));
+    let reader = definition("{alert: A, expr: busy > 0.9}", 15);
+    let Trace { selectors, bias } = Trace::of(reader.inputs(0).unwrap(), &[definition(rules, 15)]);
     let hole = Hole { length_ms: 240_000, interval_ms: 15_000, settled_ms: 0 };
     assert_eq!((bias.adds_results, bias.ends_ms(hole)), (true, 330_000));
-    assert_eq!(Vec::from_iter(inputs.selectors.keys()), ["{__name__=\"total\"}"]);
+    assert_eq!(Vec::from_iter(selectors.keys()), ["{__name__=\"total\"}"]);
 }
 
 #[test]

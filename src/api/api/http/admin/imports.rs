@@ -2,10 +2,15 @@
 //!
 //! *Not here:* the protocol (`ingest::import`), VictoriaMetrics' import paths (`dumps`).
 
+use std::sync::Arc;
+
+use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
+use axum::http::Uri;
 use axum::response::Response;
 
+use super::recovery::PROGRESS_INTERVAL;
 use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, no_data, success};
@@ -14,6 +19,8 @@ use crate::env::work::offload;
 use crate::error::{Error, Kind};
 use crate::ingest::import::{ImportedBlock, Importer, RegistrationReply};
 use crate::model::{TenantId, TimeRange};
+use crate::recovery::Recovery;
+use crate::recovery::runs::{Run, Task};
 
 /// Maximum size of one uploaded file, and of the list of blocks.
 pub(super) const MAX_BODY_BYTES: usize = 512 << 20;
@@ -88,15 +95,23 @@ pub(super) async fn uncounted(
     Ok(success(&found.map_err(|e| ApiError::of(&e))?))
 }
 
-/// `POST /api/v1/admin/imports/{id}/commit`.
+/// `POST /api/v1/admin/imports/{id}/commit`. A client that passes `compare=true` repeats it while it tells a progress.
 pub(super) async fn commit(
     State(app): State<App>,
+    Extension(recovery): Extension<Arc<Recovery>>,
+    uri: Uri,
     Tenant(tenant): Tenant,
     Path(id): Path<String>,
     body: Bytes,
 ) -> Result<Response, ApiError> {
     let invalid = |e| ApiError::new(ErrorType::BadData, format!("read the list of blocks: {e}"));
     let blocks: Vec<ImportedBlock> = serde_json::from_slice(&body).map_err(invalid)?;
+    let run = Run::new(Arc::clone(&app.compactor), tenant.clone());
+    let may_compare = Params::of_url(&uri).boolean("compare", false)?;
+    if may_compare && recovery.must_compare(&run, &blocks).await.map_err(|e| ApiError::of(&e))? {
+        let effect = recovery.follow(run, Task::Refill(id, blocks), PROGRESS_INTERVAL).await;
+        return Ok(success(&effect.map_err(|e| ApiError::of(&e))?));
+    }
     importer(&app, &tenant, &id).commit(&blocks).await.map_err(|e| ApiError::of(&e))?;
     Ok(no_data())
 }

@@ -15,6 +15,7 @@ use axum::routing::{delete, get, post, put};
 
 use super::app::App;
 use super::handler::boxed;
+use super::rules::backfills;
 use super::status::{active, cluster, tenants, top_queries, usage};
 use super::tenant::AllTenants;
 
@@ -26,6 +27,7 @@ pub(super) fn tenant_routes() -> Router<App> {
         .route("/tsdb/clean_tombstones", post(boxed(deletes::clean_tombstones)).put(boxed(deletes::clean_tombstones)))
         .route("/tsdb/deletes", get(boxed(deletes::status)))
         .route("/deletes", get(boxed(deletes::status)).post(boxed(deletes::delete_series)))
+        .route("/backfills", post(boxed(backfills::create_replacing)))
         .route("/imports/{id}", get(boxed(imports::status)).post(boxed(imports::register)))
         .route("/imports/{id}/files/{block}/{kind}/{min_ts}", put(boxed(imports::upload)).layer(large_body))
         .route("/imports/{id}/stored", post(boxed(imports::stored)).layer(large_body))

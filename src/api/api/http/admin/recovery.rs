@@ -36,7 +36,7 @@ use crate::store::generation::Generation;
 use crate::store::layout;
 
 /// Short enough for the timeout of any proxy.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 type Service = Extension<Arc<Recovery>>;
 
@@ -108,8 +108,9 @@ pub(super) async fn undo(
     Path(name): Path<String>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    params.check_known(&["delete", "yes", "progress"])?;
-    let (run, delete) = (Run::new(Arc::clone(&app.compactor), tenant(&name)?), number(&params, "delete")?);
+    params.check_known(&["delete", "yes", "progress", "overwrite"])?;
+    let (mut run, delete) = (Run::new(Arc::clone(&app.compactor), tenant(&name)?), number(&params, "delete")?);
+    run.overwrites = params.boolean("overwrite", false)?;
     let patience = if params.boolean("progress", false)? { PROGRESS_INTERVAL } else { Duration::MAX };
     let effect = if params.boolean("yes", false)? {
         recovery.follow(run, Task::Undo(delete), patience).await

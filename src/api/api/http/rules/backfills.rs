@@ -4,6 +4,8 @@
 //!
 //! *Not here:* running a job (`alerting::ruler::backfill`).
 
+use std::sync::Arc;
+
 use axum::extract::{Path, State};
 use axum::response::Response;
 use serde_json::{Value, json};
@@ -13,6 +15,8 @@ use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, no_data, success};
 use crate::api::http::tenant::Tenant;
+use crate::ingest::delete::Deleter;
+use crate::model::TenantId;
 use crate::model::time::format_timestamp;
 
 /// `POST /api/v1/backfills`.
@@ -21,6 +25,24 @@ pub(super) async fn create(
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
+    start(&app, tenant, &params, None).await
+}
+
+/// `POST /api/v1/admin/backfills`. It deletes samples, so it takes the rights of a delete.
+pub(in crate::api::http) async fn create_replacing(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
+    start(&app, tenant, &params, Some(Arc::clone(&app.compactor.deleter))).await
+}
+
+async fn start(
+    app: &App,
+    tenant: TenantId,
+    params: &Params,
+    deleter: Option<Arc<Deleter>>,
+) -> Result<Response, ApiError> {
     params.check_well_formed()?;
     let (now, start) = (app.queries.now_ms(), params.required_time("start")?);
     let end = params.time("end")?.unwrap_or(now).min(now);
@@ -28,7 +50,8 @@ pub(super) async fn create(
         return Err(ApiError::parameter("end", "end timestamp must not be before start timestamp"));
     }
     let text = |name: &str| params.get(name).map(str::to_owned);
-    let spec = BackfillSpec { tenant, namespace: text("namespace"), group: text("group"), range: [start, end] };
+    let spec =
+        BackfillSpec { tenant, namespace: text("namespace"), group: text("group"), range: [start, end], deleter };
     let job = app.rules.backfills.start(spec).await.map_err(|e| ApiError::of(&e))?;
     Ok(success(&to_json(&job)))
 }
@@ -72,6 +95,7 @@ fn to_json(job: &BackfillJob) -> Value {
         "evaluatedTo": progress.evaluated_to.map(format_timestamp),
         "samples": progress.samples,
         "existing": progress.existing,
+        "deletes": progress.deletes,
         "estimated": progress.is_estimated,
         "refused": progress.refused,
         "failed": progress.failed,

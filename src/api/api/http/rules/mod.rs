@@ -5,7 +5,7 @@
 mod alert_list;
 mod alert_log;
 mod alert_trial;
-mod backfills;
+pub(super) mod backfills;
 mod rule_list;
 pub(super) mod rule_view;
 pub(super) mod ruler;

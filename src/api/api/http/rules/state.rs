@@ -206,7 +206,7 @@ async fn describe_rules(
             continue;
         }
         let mut fields = Map::new();
-        let query = compiled[index].query.to_string();
+        let query = compiled[index].inputs.query.to_string();
         if let RuleKind::Alert(alert) = &rule.kind {
             let alerts = match filter.excludes_alerts {
                 true => Value::Null,

@@ -18,7 +18,7 @@ use tokio::task::JoinError;
 use super::body::{Limit, header_text, read_decompressed};
 use super::dumps::extra_labels;
 use super::failure::WriteFailure;
-use crate::alerting::ruler::waits::SenderId;
+use crate::alerting::ruler::senders::Peer;
 use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::request::ClientAddress;
@@ -27,7 +27,6 @@ use crate::api::http::team::metadata::MetadataGuard;
 use crate::env::work::{offload, spawn};
 use crate::error::{HasKind, Kind};
 use crate::ingest::decode::Decoder;
-use crate::ingest::lag::recent_times;
 use crate::ingest::outcome::{Rejections, WriteOutcome};
 use crate::ingest::shaping::set_labels;
 use crate::ingest::write::Write;
@@ -45,7 +44,7 @@ static DECODING_THREADS: LazyLock<Semaphore> =
 pub(super) struct Push<'a> {
     app: &'a App,
     tenant: &'a TenantId,
-    sender_id: SenderId,
+    client: Peer,
     metadata_guard: Option<MetadataGuard>,
     pub(super) extra_labels: Option<Labels>,
     pub(super) write: Write<'a>,
@@ -71,8 +70,8 @@ impl<'a> Push<'a> {
             .transpose()
             .map_err(|e| WriteFailure::new(Kind::Invalid, e))?
             .filter(|labels| !labels.is_empty());
-        let sender_id = identify_sender(write.sender, &request.headers);
-        Ok(Self { app, tenant, extra_labels, sender_id, metadata_guard: MetadataGuard::of(&request.extensions), write })
+        let client = identify_client(write.sender, &request.headers);
+        Ok(Self { app, tenant, extra_labels, client, metadata_guard: MetadataGuard::of(&request.extensions), write })
     }
 
     /// Stores a request whose decoding began at `started_at`. After a failure, `outcome` counts the samples that are
@@ -112,9 +111,7 @@ impl<'a> Push<'a> {
         if let Some(kind) = outcome.rejected.kind().filter(|kind| *kind != Kind::Invalid) {
             return Err(WriteFailure::new(kind, outcome.rejected.to_string()));
         }
-        if let Some(times) = recent_times(batch, ingest.clock.now_ms()) {
-            self.app.rules.context.senders.record(self.tenant, self.sender_id, times, batch);
-        }
+        self.app.rules.context.senders.record(self.tenant, &self.client, batch);
         Ok(())
     }
 }
@@ -173,12 +170,12 @@ pub(super) fn task_failure(e: JoinError) -> WriteFailure {
     WriteFailure::new(Kind::Internal, format!("write request failed: {e}"))
 }
 
-/// The headers need not be trusted: they only affect how long the rules that read the sender's tenant wait.
-fn identify_sender(address: Option<IpAddr>, headers: &HeaderMap) -> SenderId {
+/// The headers need not be trusted: they only affect how long the rules that read the sender's tenant wait, or keep alerts.
+fn identify_client(address: Option<IpAddr>, headers: &HeaderMap) -> Peer {
     let text = |name: &str| header_text(headers, name);
     let forwarded = text("x-forwarded-for").and_then(|list| list.split(',').next()).map(str::trim);
     // Some proxies append the port.
     let parse = |text: &str| text.parse::<IpAddr>().or_else(|_| text.parse::<SocketAddr>().map(|a| a.ip())).ok();
     let address = forwarded.and_then(parse).or(address).map(|address| address.to_canonical().to_string());
-    SenderId::new(&address.unwrap_or_default(), text("user-agent").unwrap_or_default())
+    Peer::new(&address.unwrap_or_default(), text("user-agent").unwrap_or_default())
 }

@@ -28,7 +28,7 @@ use crate::api::http::tenant::Tenant;
 use crate::config::Limits;
 use crate::model::cold::Tree;
 use crate::model::labels::{Quoted, is_legacy_label_name, is_legacy_metric_name};
-use crate::model::time::{DAY_MS, LOOKBACK_MS, format_duration_ms};
+use crate::model::time::{DAY_MS, format_duration_ms};
 use crate::model::{METRIC_NAME, Matcher, TenantId, TimeRange};
 use crate::promql::{parse, parse_selector};
 use crate::query::stats::metric_use::{Use, keys_of, patterns};
@@ -173,7 +173,7 @@ impl Facts {
         let mut lagging = BTreeSet::new();
         for (key, group) in &groups {
             let lag_ms = group.definition.query_offset_ms.saturating_add(group.definition.interval_ms);
-            if key.tenant == *tenant && lag_ms >= LOOKBACK_MS {
+            if key.tenant == *tenant && lag_ms >= app.ingest.config.lookback_ms() {
                 lagging.extend(group.definition.group.rules.iter().map(|rule| rule.name().to_owned()));
             }
             for rule in &group.definition.group.rules {

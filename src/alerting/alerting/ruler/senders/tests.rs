@@ -1,0 +1,158 @@
+//! From requests on several nodes to the sources of a rule. Times are in seconds.
+
+use super::*;
+use crate::alerting::messages::{ForgetLate, RecordArrivals};
+use crate::alerting::replicated::command::Command;
+use crate::alerting::replicated::definition::{Definition, GroupKey, GroupOrigin};
+use crate::alerting::replicated::state::{Pulse, State};
+use crate::alerting::replicated::{dispatch, snapshot};
+use crate::alerting::ruler::completeness::evaluable_until_ms;
+use crate::alerting::ruler::grace::tests::definition;
+use crate::alerting::ruler::sources::SenderSources;
+use crate::alerting::ruler::trace::Trace;
+use crate::ingest::decode::exposition::push;
+use crate::meta::protocol;
+use crate::model::{NodeId, SampleRow};
+
+const START: i64 = 1_700_000_000;
+
+struct Cluster {
+    nodes: [LocalSenders; 2],
+    state: State,
+    now: i64,
+    available_since: i64,
+}
+
+impl Cluster {
+    fn new(level: u32) -> Self {
+        Self {
+            nodes: Default::default(),
+            state: State { level, ..State::default() },
+            now: START,
+            available_since: START,
+        }
+    }
+
+    fn are_named(&self) -> bool {
+        self.state.level >= protocol::NAMED_SENDERS
+    }
+
+    /// A request through a proxy, with one series for each site and job.
+    fn send(&mut self, series: &[(&str, &str)], lag: i64) {
+        let (tenant, mut batch) = (TenantId::anonymous(), Batch::default());
+        for (site, job) in series {
+            let labels = Labels::from_pairs([("__name__", "up"), ("job", job), ("site", site)]);
+            push(&mut batch, &tenant, &labels, SampleRow { t: (self.now - lag) * 1000, v: 1.0, start: 0 });
+        }
+        let request = Request::of(&batch, self.now * 1000).unwrap();
+        self.nodes[self.now as usize % 2].record(&tenant, &Peer::new("10.0.0.1", "Anything/1.0"), &request);
+    }
+
+    /// Lets a second pass for each call of `send`.
+    fn run(&mut self, seconds: i64, send: impl Fn(&mut Self)) {
+        for _ in 0..seconds {
+            self.now += 1;
+            send(self);
+            let (now_ms, are_named) = (self.now * 1000, self.are_named());
+            self.state.nodes.insert(
+                NodeId(1),
+                Pulse { now_ms, available_since_ms: self.available_since * 1000, ..Pulse::default() },
+            );
+            for node in &mut self.nodes {
+                let reports =
+                    node.take_reports(&TenantId::anonymous(), &self.state.senders, are_named, &|_, it| Some(it));
+                dispatch::apply(&mut self.state, 1, &Command::encode(&RecordArrivals { now_ms, reports })).unwrap();
+            }
+        }
+    }
+
+    /// As a third node sees them.
+    fn senders(&self) -> Vec<Sender> {
+        LocalSenders::default().all(&TenantId::anonymous(), &self.state.senders, self.are_named()).cloned().collect()
+    }
+
+    fn wait(&self, expr: &str) -> i64 {
+        let (rule, now_ms) = (definition(&format!("{{record: r, expr: '{expr}'}}"), 1), self.now * 1000);
+        let (senders, trace) = (self.senders(), Trace::of(rule.inputs(0).unwrap(), &[]));
+        let sources = SenderSources::new(&Vec::from_iter(&senders), now_ms, 600_000, false);
+        (now_ms - evaluable_until_ms(&Vec::from_iter(sources.read_by(Some(&trace), 0)), now_ms)) / 1000
+    }
+}
+
+#[test]
+fn senders_behind_one_proxy_are_told_apart_by_their_labels() {
+    let mut cluster = Cluster::new(protocol::NAMED_SENDERS);
+    cluster.run(10, |c| [("east", "a"), ("east", "b"), ("west", "a")].into_iter().for_each(|one| c.send(&[one], 0)));
+    assert_eq!(cluster.senders().len(), 3);
+    cluster.run(100, |c| {
+        [&[("east", "a"), ("east", "b")][..], &[("west", "a")]].into_iter().for_each(|all| c.send(all, 0))
+    });
+    let names = BTreeSet::from_iter(cluster.senders().iter().map(Sender::describe));
+    let labels = [r#"{job="a", site="west"}"#, r#"{site="east"}"#];
+    assert_eq!(names, labels.map(|labels| format!("Anything at 10.0.0.1 with {labels}")).into());
+
+    cluster.run(40, |c| c.send(&[("east", "b")], 0));
+    let waits = ["up", r#"up{site="east"}"#, r#"up{job="b"}"#, "other"].map(|expr| cluster.wait(expr));
+    assert_eq!(waits, [39, 0, 0, 0]);
+    let state = &cluster.state;
+    assert_eq!(snapshot::decode(&snapshot::encode(state).flatten().collect::<Vec<u8>>()).unwrap(), *state);
+    cluster.run(30, |c| c.send(&[("east", "b")], 0));
+    assert_eq!(cluster.wait("up"), 0);
+    cluster.run(3700, |_| {});
+    assert!(cluster.state.senders.tenants.is_empty(), "senders that have ended leave no state");
+}
+
+#[test]
+fn rules_do_not_wait_for_each_pod_of_a_rollout_but_for_each_sender_with_a_queue() {
+    for (lag, expected) in [(0, 0), (5, 34)] {
+        let mut cluster = Cluster::new(protocol::NAMED_SENDERS);
+        cluster.run(100, |c| ["a", "b"].into_iter().for_each(|job| c.send(&[("east", job)], lag)));
+        cluster.run(100, |c| c.send(&[("east", "b")], lag));
+        cluster.run(30, |_| {});
+        assert_eq!(cluster.wait("up"), expected);
+    }
+}
+
+#[test]
+fn earlier_releases_get_no_field_that_they_would_drop() {
+    let mut cluster = Cluster::new(protocol::NAMED_SENDERS - 1);
+    cluster.run(100, |c| c.send(&[("east", "a")], 8));
+    cluster.run(20, |c| c.send(&[("east", "a")], 100));
+    let [sender] = &cluster.senders()[..] else { panic!("expected one sender") };
+    assert_eq!(*sender, Sender { late_arrivals: sender.late_arrivals, ..sender.unnamed() });
+    assert_eq!(cluster.wait("up"), 27);
+}
+
+#[test]
+fn a_backlog_marks_the_results_that_were_recorded_without_it_until_they_are_replaced() {
+    // How far the group has come, and since when the cluster has been available.
+    for (recorded, available, is_late) in [(190, 0, true), (100, 0, false), (190, 190, false)] {
+        let mut cluster = Cluster::new(protocol::NAMED_SENDERS);
+        let key = GroupKey {
+            tenant: TenantId::anonymous(),
+            origin: GroupOrigin::File,
+            namespace: "f".into(),
+            name: "g".into(),
+        };
+        cluster.state.define(
+            1,
+            |_| false,
+            vec![(key.clone(), Definition::clone(&definition("{record: r, expr: up}", 1)))],
+        );
+        cluster.run(100, |c| c.send(&[("west", "a")], 0));
+        cluster.run(100, |_| {});
+        let group = std::sync::Arc::make_mut(cluster.state.groups.get_mut(&key).unwrap());
+        group.rules[0].written_t = Some((START + recorded) * 1000);
+        cluster.available_since = START + available;
+        cluster.run(1, |c| (0..=100).rev().for_each(|lag| c.send(&[("west", "a")], lag)));
+        let periods = |c: &Cluster| {
+            Vec::from_iter(c.state.senders.late.iter().map(|p| [p.start_ms, p.end_ms].map(|ms| ms / 1000 - START)))
+        };
+        assert_eq!(periods(&cluster), Vec::from_iter(is_late.then_some([101, 190])), "{recorded} {available}");
+        for (start, is_left) in [(102, is_late), (101, false)] {
+            let command = ForgetLate { group: key.digest(), start_ms: (START + start) * 1000, end_ms: i64::MAX };
+            dispatch::apply(&mut cluster.state, 1, &Command::encode(&command)).unwrap();
+            assert_eq!(periods(&cluster).len(), usize::from(is_left));
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Treats a silent sender as an outage of its own series.
+//!
+//! *Terms:* a series is *cut off* if it has the sender's labels, no stale marker, and no sample after the sender's last,
+//! or only old ones.
+//! An alert *depends* on it unless a label that its query carries differs.
+//!
+//! *Invariants:* an alert that depends on no such series is left alone. Any other is resolved at most the tolerance late,
+//! and fires at most a minute late, or two intervals of a sender that has skipped samples.
+//!
+//! *Not here:* outages of the cluster (`grace`), waiting (`waits`).
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use super::grace::Grace;
+use super::trace::Trace;
+use crate::alerting::messages::Sender;
+use crate::config::scrape::DEFAULT_INTERVAL;
+use crate::error::Error;
+use crate::ingest::lag::MAX_LAG_MS;
+use crate::model::Labels;
+use crate::model::cold::ColdSort;
+use crate::model::time::format_time;
+use crate::rules::alert::Alerts;
+use crate::rules::gap::Hole;
+use crate::rules::inputs::Selector;
+
+/// A request is stored before its report arrives, so the newest samples of an open silence may end it unannounced.
+const UNREPORTED_MS: i64 = 5000;
+/// While its sender seems silent, a series that has an alert kept is back only with a sample as recent as this.
+const RETURNED_MS: i64 = 15_000;
+
+/// A time for which a sender has delivered nothing.
+#[derive(Debug, Clone)]
+pub(super) struct Silence {
+    sender: Arc<Sender>,
+    /// The series have no sample after this time.
+    start_ms: i64,
+    /// `None` while it lasts.
+    end_ms: Option<i64>,
+    /// Rules would still wait for the sender, if no page were due.
+    is_awaited: bool,
+    tolerance_ms: i64,
+}
+
+impl Sender {
+    /// The start of each silence that may still matter, and its end if it has one.
+    pub(super) fn silences(&self, now_ms: i64, tolerance_ms: i64) -> impl Iterator<Item = (i64, Option<i64>)> {
+        // Some shards of a sender are current long before the others.
+        let is_catching_up = self.backlog.is_some_and(|backlog| now_ms - backlog.at_ms < MAX_LAG_MS);
+        let behind_ms = if self.is_overdue(now_ms) {
+            Some(self.reached_ms())
+        } else {
+            is_catching_up.then_some(now_ms - MAX_LAG_MS)
+        };
+        let gap = self.gap.filter(|gap| gap.skipped_until_ms > 0 && now_ms - gap.closed_ms < tolerance_ms);
+        let skipped = gap.map(|gap| (gap.start_ms, Some(gap.skipped_until_ms)));
+        behind_ms.map(|start_ms| (start_ms, None)).into_iter().chain(skipped)
+    }
+}
+
+impl Silence {
+    pub(super) fn all_of(sender: &Sender, now_ms: i64, is_awaited: bool, tolerance_ms: i64) -> Vec<Self> {
+        let is_overdue = sender.is_overdue(now_ms);
+        let of_period = |(start_ms, end_ms): (i64, Option<i64>)| {
+            let is_awaited = is_awaited && is_overdue && end_ms.is_none();
+            Self { sender: Arc::new(sender.clone()), start_ms, end_ms, is_awaited, tolerance_ms }
+        };
+        sender.silences(now_ms, tolerance_ms).map(of_period).collect()
+    }
+
+    /// The time at which its series are looked at, for an evaluation at `t`.
+    fn probe_ms(&self, t: i64) -> i64 {
+        self.end_ms.unwrap_or(i64::MAX).min(t - UNREPORTED_MS)
+    }
+
+    /// The times at which the last sample of a series that it has cut off may lie. Queries had lost sight of an older
+    /// series before, and one that has not reached `current_ms` may still be catching up.
+    fn last_samples(&self, lookback_ms: i64, current_ms: i64) -> RangeInclusive<i64> {
+        self.start_ms - lookback_ms..=if self.end_ms.is_none() { self.start_ms.max(current_ms) } else { self.start_ms }
+    }
+
+    /// The hole that it has left, once it has ended.
+    fn hole(&self, t: i64) -> Option<Hole> {
+        let end_ms = self.end_ms.filter(|end_ms| *end_ms < t)?;
+        // The requests of a sender with a queue say nothing of its scrapes.
+        let least_ms = if self.sender.has_queue() { DEFAULT_INTERVAL.as_millis() as i64 } else { 0 };
+        let interval_ms = self.sender.pause_ms().max(least_ms);
+        Some(Hole { length_ms: end_ms - self.start_ms, interval_ms, settled_ms: end_ms + 2 * interval_ms })
+    }
+
+    /// Whether an evaluation at `t` can be off because of it.
+    fn matters(&self, trace: &Trace, t: i64) -> bool {
+        self.start_ms < t
+            && self.hole(t).is_none_or(|hole| t < trace.bias.ends_ms(hole))
+            && trace.selectors.values().any(|selector| self.sender.may_feed(selector))
+    }
+
+    fn describe(&self) -> Arc<str> {
+        let (sender, start) = (self.sender.describe(), format_time(self.start_ms));
+        match self.end_ms.map(format_time) {
+            None => format!("The sender {sender} has delivered no sample after {start}.").into(),
+            Some(end) => format!("The sender {sender} has delivered no sample from {start} to {end}.").into(),
+        }
+    }
+}
+
+/// Things with labels, found by a label set that has the same values.
+struct LabelIndex<T>(BTreeMap<Vec<String>, BTreeMap<Labels, Vec<T>>>);
+
+impl<T> LabelIndex<T> {
+    fn new<'a, L: Iterator<Item = (&'a str, &'a str)>>(all: impl Iterator<Item = (L, T)>) -> Self {
+        let mut index = Self(BTreeMap::new());
+        for (labels, thing) in all {
+            let labels = Labels::from_sorted(labels);
+            let names = labels.iter().map(|(name, _)| name.to_owned()).collect();
+            index.0.entry(names).or_default().entry(labels).or_default().push(thing);
+        }
+        index
+    }
+
+    fn among<'a>(&'a self, labels: &'a Labels) -> impl Iterator<Item = &'a T> {
+        let found = self.0.iter().filter_map(|(names, things)| {
+            things.get(&Labels::from_pairs(names.iter().map(|name| (name, labels.get(name)))))
+        });
+        found.flatten()
+    }
+}
+
+/// The alerts whose state an evaluation changes, each with the labels of its query's result.
+pub(super) type Changes<'a> = Vec<(&'a Labels, &'a Labels)>;
+
+impl Grace<'_> {
+    /// Takes back those `changes` in `after` that a silent sender may have caused. Returns the alerts that fire although
+    /// it may have, each with a description of the sender. An error is transient.
+    pub(super) async fn amend_for_senders(
+        &self,
+        after: &mut Alerts,
+        changes: &Changes<'_>,
+        trace: &Trace,
+        mut silences: Vec<Silence>,
+    ) -> Result<BTreeMap<Labels, Arc<str>>, Error> {
+        let t = self.slot - self.group.definition.query_offset_ms;
+        silences.retain(|silence| silence.matters(trace, t));
+        let mut named = BTreeMap::new();
+        let is_kept = |labels: &Labels| self.before.get(labels).is_some_and(|alert| alert.keep_firing_since.is_some());
+        let (kept, others): (Changes<'_>, Changes<'_>) = changes.iter().partition(|(labels, _)| is_kept(labels));
+        let mut dependent = self.dependencies(&kept, trace, &silences, RETURNED_MS).await?;
+        dependent.extend(self.dependencies(&others, trace, &silences, MAX_LAG_MS).await?);
+        for (labels, silences) in dependent {
+            if !self.present.contains(labels) {
+                let lasts = |one: &&&Silence| t - one.end_ms.unwrap_or(one.sender.heard_ms()) < one.tolerance_ms;
+                if let Some(tolerance_ms) = silences.iter().filter(lasts).map(|one| one.tolerance_ms).max() {
+                    self.hold_one(after, labels, 0, tolerance_ms);
+                }
+                continue;
+            }
+            let Some(alert) = after.get_mut(labels) else { continue };
+            let age_ms = self.slot - alert.active_at;
+            let may_have_caused = |one: &Silence| trace.bias.adds_results && t - age_ms > one.start_ms;
+            let delays = |one: &&Silence| match one.hole(t) {
+                None => one.is_awaited && age_ms - self.hold_ms < MAX_LAG_MS,
+                Some(hole) => may_have_caused(one) && age_ms < 2 * hole.interval_ms,
+            };
+            if silences.iter().any(delays) {
+                self.postpone(labels, alert);
+            } else if let Some(cause) =
+                silences.iter().filter(|one| may_have_caused(one)).max_by_key(|one| one.start_ms)
+            {
+                named.insert(labels.clone(), cause.describe());
+            }
+        }
+        Ok(named)
+    }
+
+    /// The silences that have cut off a series on which an alert depends. A series that is `behind_ms` counts too.
+    async fn dependencies<'a, 's>(
+        &self,
+        changes: &Changes<'a>,
+        trace: &Trace,
+        silences: &'s [Silence],
+        behind_ms: i64,
+    ) -> Result<BTreeMap<&'a Labels, Vec<&'s Silence>>, Error> {
+        let mut found: BTreeMap<&Labels, Vec<&Silence>> = BTreeMap::new();
+        let t = self.slot - self.group.definition.query_offset_ms;
+        for selector in trace.selectors.values().filter(|_| !changes.is_empty()) {
+            let carried = |(name, _): &(&str, &str)| selector.carried.contains(name);
+            let alerts = LabelIndex::new(changes.iter().map(|(alert, result)| (result.iter().filter(carried), *alert)));
+            let own = Vec::from_iter(silences.iter().filter(|silence| silence.sender.may_feed(selector)));
+            for (probe_ms, batch) in batches(own, t) {
+                let Some(series) = self.cut_off(selector, &batch, probe_ms, probe_ms - behind_ms).await? else {
+                    changes.iter().for_each(|(alert, _)| found.entry(alert).or_default().extend(&batch));
+                    continue;
+                };
+                for (labels, silence) in &series {
+                    for alert in alerts.among(labels) {
+                        let known = found.entry(alert).or_default();
+                        known.extend(
+                            (!known.last().is_some_and(|last| std::ptr::eq(*last, *silence))).then_some(silence),
+                        );
+                    }
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// The series of a selector that are cut off at `probe_ms`; `None` if they cannot be read.
+    async fn cut_off<'s>(
+        &self,
+        selector: &Selector,
+        silences: &[&'s Silence],
+        probe_ms: i64,
+        current_ms: i64,
+    ) -> Result<Option<Vec<(Labels, &'s Silence)>>, Error> {
+        let alive = |one: &Silence| one.last_samples(self.lookback_ms, current_ms);
+        let from_ms = silences.iter().map(|one| *alive(one).start()).min().unwrap_or(probe_ms);
+        let until_ms = silences.iter().map(|one| *alive(one).end()).max().unwrap_or(probe_ms);
+        let found = self.querier.last_times(&selector.text(), from_ms..=until_ms, probe_ms).await?;
+        let labels = Vec::from_iter(silences.iter().map(|one| one.sender.common_labels()));
+        let senders = LabelIndex::new(labels.iter().map(Labels::iter).zip(silences.iter().copied()));
+        let cut_off = |(series, last_ms): &(Labels, i64)| {
+            let own = senders.among(series).filter(|one| alive(one).contains(last_ms));
+            // The first to fall silent after the last sample is the likeliest to have sent it.
+            Some((series.clone(), *own.min_by_key(|one| one.start_ms)?))
+        };
+        Ok(found.map(|series| series.iter().filter_map(cut_off).collect()))
+    }
+}
+
+/// Joins the silences that can be looked at together, at a time in the second half of each.
+fn batches(mut silences: Vec<&Silence>, t: i64) -> Vec<(i64, Vec<&Silence>)> {
+    silences.cold_sort_by_key(|silence| silence.probe_ms(t));
+    let mut batches: Vec<(i64, Vec<&Silence>)> = Vec::new();
+    for silence in silences {
+        let own_ms = silence.probe_ms(t);
+        let earliest_ms = if silence.end_ms.is_none() { own_ms } else { silence.start_ms.midpoint(own_ms).min(own_ms) };
+        match batches.last_mut().filter(|(probe_ms, _)| *probe_ms >= earliest_ms) {
+            Some((_, batch)) => batch.push(silence),
+            None => batches.push((own_ms, vec![silence])),
+        }
+    }
+    batches
+}
+
+#[cfg(test)]
+mod tests;
