@@ -43,7 +43,7 @@ enum Command {
     Sync(SyncArgs),
     /// Evaluate a cluster's recording rules over a past time range
     ///
-    /// Alerting rules are skipped. Existing samples are not changed, so this is safe to repeat.
+    /// Alerting rules are skipped. Existing samples change only with --replace, so this is safe to repeat.
     Backfill(BackfillArgs),
 }
 

@@ -99,7 +99,10 @@ async fn a_job_replaces_wrong_results_only_if_asked_and_that_can_be_undone() {
 
         let versions = printed.split_once("for v in ").unwrap().1.split_once(';').unwrap().0;
         for version in versions.split(' ') {
-            run(&node, &format!("table restore --tenant anonymous --delete {version} --overwrite --yes")).await;
+            // Forgetting the flag at first must not use up the undo.
+            for flags in ["--yes", "--overwrite --yes"].into_iter().skip(usize::from(window == "0s")) {
+                run(&node, &format!("table restore --tenant anonymous --delete {version} {flags}")).await;
+            }
         }
         assert_eq!(sums().await, ["10", "10", "20", "10"], "{age} {window}");
         node.stop().await;

@@ -118,16 +118,19 @@ def correct(world, start):
         findings = rig.data(world.nodes[0], "cluster").get("findings", [])
         return [re.search("`metrolith (.*?)`", one["summary"])[1] for one in findings if one["kind"] == "results_incomplete"]
 
+    arrived = 'count_over_time(requests_total{site="edge"}[5m]) >= 149'
+    expect("the backlog arrives", rig.until(lambda: rig.data(world.nodes[0], "query", query=arrived).get("result"), 120))
     found = rig.until(commands, 90)
     expect("a finding gives one command", len(found) == 1, found)
     for command in found:
         subprocess.run([rig.BINARY, *shlex.split(command), "--url", f"http://{world.nodes[1]}"], check=True)
     expect("the command ends the finding", rig.until(lambda: not commands(), 60))
     times = {"start": int(start), "end": int(time.time()) - 30, "step": 2}
-    for site in "pair", "edge":
+    # A failover leaves up to two scrapes of the range's fifteen unfilled.
+    for site, share in ("pair", 2 / 15), ("edge", 0.05):
         query = f'site:requests:rate30s{{site="{site}"}}'
         ours, theirs = (dict(rig.data(one, "query_range", query=query, **times)["result"][0]["values"]) for one in (world.nodes[2], world.oracle))
-        wrong = {t: ours.get(t) for t, value in theirs.items() if abs(float(ours.get(t, 0)) - float(value)) > 0.05 * float(value)}
+        wrong = {t: ours.get(t) for t, value in theirs.items() if abs(float(ours.get(t, 0)) - float(value)) > share * float(value)}
         expect(f"{len(theirs)} recorded values of {site} equal the oracle's", theirs and not wrong, wrong or "")
 
 
@@ -137,6 +140,8 @@ def main():
     # Rules wait for a sender no longer than it has been sending.
     time.sleep(65)
     start = time.time()
+    findings = rig.data(world.nodes[0], "cluster")["findings"]
+    expect("new senders raise no finding", all(one["kind"] != "results_incomplete" for one in findings))
     stall(world)
     crawl(world)
     cut(world)

@@ -20,7 +20,7 @@ use crate::model::TenantId;
 use crate::recovery::undo::Effect;
 
 const NOTHING_CAME_BACK: &str = "nothing came back: the samples are there already, another delete covers them, \
-    or none were kept. See `metrolith table history`\n";
+    or none were kept. See `metrolith table history`. If a backfill has replaced them, add --overwrite\n";
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("tenant", |tenant| tenant.help("Change only this tenant's table [default: all tables]")))]

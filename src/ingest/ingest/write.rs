@@ -12,10 +12,11 @@
 //! *Not here:* HTTP (`api::http::write`), the stages themselves (`limits`).
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::decode::{PooledDecoder, WriteProtocol};
 use super::limits::gate::WritePermit;
+use super::limits::ha::HaRole;
 use super::limits::own_series::keep_own_series;
 use super::limits::sender_clocks::SenderClockSkew;
 use super::limits::tenant_label::rename_foreign_tenant_labels;
@@ -36,6 +37,8 @@ pub struct Write<'a> {
     /// The series that the client may write; `None` means all.
     pub selectors: Option<Arc<Selectors>>,
     pub permit: WritePermit<'a>,
+    /// Set once a batch of an HA pair is stored, whose series no longer tell their replica.
+    pub ha_role: OnceLock<HaRole>,
 }
 
 impl Ingest {
@@ -74,7 +77,7 @@ impl Ingest {
         body: &[u8],
     ) -> Result<WriteOutcome, IngestError> {
         self.admit_request(tenant)?;
-        let mut write = Write { ingest: self, origin: Origin::RemoteWrite, tenant, sender, selectors: None, permit };
+        let mut write = Write { sender, permit, ..Write::new(self, Origin::RemoteWrite, tenant) };
         let mut decoder = write.decode_remote_write(protocol, body).await?;
         let mut outcome = WriteOutcome { rejected: std::mem::take(&mut decoder.rejected), ..WriteOutcome::default() };
         let bounds = decoder.bounds;
@@ -129,7 +132,8 @@ impl Ingest {
 
 impl<'a> Write<'a> {
     fn new(ingest: &'a Ingest, origin: Origin, tenant: &'a TenantId) -> Self {
-        Self { ingest, origin, tenant, sender: None, selectors: None, permit: ingest.gate.empty_permit() }
+        let permit = ingest.gate.empty_permit();
+        Self { ingest, origin, tenant, sender: None, selectors: None, permit, ha_role: OnceLock::new() }
     }
 
     #[metrolith_macros::boxed]
@@ -180,8 +184,11 @@ impl<'a> Write<'a> {
         }
         // The rarer paths are boxed to keep the future of every write small.
         if origin.passes(Stage::HaPairs) && limits.accept_ha_samples {
-            return Box::pin(ingest.store_elected((origin, tenant, selectors), (batch, bounds), &limits, outcome))
-                .await;
+            let stored = Box::pin(ingest.store_elected((origin, tenant, selectors), (batch, bounds), &limits, outcome));
+            if let Some(role) = stored.await? {
+                self.ha_role.get_or_init(|| role);
+            }
+            return Ok(());
         }
         let dropped = (origin.passes(Stage::Shaping) && limits.has_shaping())
             .then(|| Box::new(ingest.shape(tenant, batch, &mut bounds)));

@@ -164,7 +164,8 @@ impl Recovery {
         let mut undone = BTreeSet::of(log.iter().filter_map(|commit| commit.transaction(UNDONE_DELETE)));
         let removal = match delete {
             None => Removal::of_retentions(&log, retention),
-            Some(version) if undone.contains(&version) => None,
+            // An undo that did not overwrite may have brought nothing back.
+            Some(version) if undone.contains(&version) && !run.overwrites => None,
             Some(version) if log.iter().any(|c| c.version == version && matches!(c.delete(), Ok(Some(_)))) => {
                 Some(Removal::Delete(version))
             }

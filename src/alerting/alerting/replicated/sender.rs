@@ -87,18 +87,25 @@ impl Sender {
     fn observe_gap(&mut self, arrival: Arrival) -> i64 {
         let pause_ms = (arrival.at_ms - self.last_arrival_ms).max(0);
         let last_gap = self.gap.unwrap_or_default();
-        if !self.is_overdue(arrival.at_ms) && self.has_been_current() {
-            if self.is_resuming(arrival.at_ms) || arrival.oldest_ms < last_gap.skipped_until_ms {
-                merge_into(&mut self.late, arrival);
-            }
-            return pause_ms;
+        let ends_gap = self.is_overdue(arrival.at_ms);
+        let mut gap = last_gap;
+        if ends_gap || !self.has_been_current() {
+            gap = SenderGap { start_ms: self.newest_ms, closed_ms: arrival.at_ms, skipped_until_ms: 0 };
         }
-        let has_skipped = self.has_been_current() && arrival.oldest_ms - self.reached_ms() > self.overdue_after_ms();
-        let skipped_until_ms = if has_skipped { arrival.oldest_ms - 1 } else { 0 };
-        self.gap = Some(SenderGap { start_ms: self.newest_ms, closed_ms: arrival.at_ms, skipped_until_ms });
-        merge_into(&mut self.late, arrival);
+        let is_returning = gap.start_ms != 0 && arrival.at_ms - gap.closed_ms < RESUME_MS;
+        if is_returning && arrival.oldest_ms - self.reached_ms() > self.overdue_after_ms() {
+            gap.skipped_until_ms = arrival.oldest_ms - 1;
+        } else if ends_gap && !self.has_queue() {
+            // It may have kept only the request that was stuck, and one report joins that with the next.
+            gap.skipped_until_ms = arrival.at_ms - self.overdue_after_ms().min(pause_ms / 2);
+        }
+        self.gap = Some(gap);
+        let is_delayed = arrival.lag_ms > self.lag_ms() + STALL_MS;
+        if is_delayed && gap.start_ms != 0 && arrival.oldest_ms < gap.closed_ms {
+            merge_into(&mut self.late, arrival);
+        }
         let is_habit = last_gap.start_ms != 0 && arrival.at_ms - last_gap.closed_ms < PERIOD_MS;
-        if is_habit { pause_ms.min(PERIOD_MS) } else { 0 }
+        if !ends_gap || is_habit { pause_ms.min(PERIOD_MS) } else { 0 }
     }
 
     /// Takes in requests without a current sample. Some series always have old timestamps, so they count only while
@@ -108,7 +115,8 @@ impl Sender {
         let active_ms = gap.closed_ms.max(self.backlog.map_or(0, |backlog| backlog.at_ms));
         let fills_gap = (gap.start_ms..gap.closed_ms).contains(&arrival.oldest_ms);
         let is_behind = !self.has_been_current() || self.is_overdue(arrival.at_ms);
-        if is_behind || (fills_gap && arrival.at_ms < active_ms + MAX_LAG_MS) {
+        // vmagent backs off for up to a minute with each of its blocks.
+        if is_behind || (fills_gap && arrival.at_ms < active_ms + 2 * MAX_LAG_MS) {
             merge_into(&mut self.backlog, arrival);
             merge_into(&mut self.late, arrival);
         }
@@ -203,7 +211,7 @@ impl Sender {
         self.is_named() && self.is_awaited() && now_ms - self.last_arrival_ms > self.overdue_after_ms()
     }
 
-    fn overdue_after_ms(&self) -> i64 {
+    pub(in crate::alerting) fn overdue_after_ms(&self) -> i64 {
         self.pause_ms() + STALL_MS
     }
 

@@ -176,7 +176,8 @@ impl Backfills {
         };
         let rules = groups.iter().map(|(_, group)| count_recording_rules(&group.definition)).sum();
         if rules == 0 {
-            return Err(Error::new(Kind::NotFound, "no recording rule matches the request"));
+            let message = format!("no recording rule matches the request in tenant {}", spec.tenant);
+            return Err(Error::new(Kind::NotFound, message));
         }
         let (config, now_ms) = (&self.context.writer.ingest.config, self.context.clock.now_ms());
         let mut tenants = groups.iter().flat_map(|(key, group)| group.definition.tenants_read(key));

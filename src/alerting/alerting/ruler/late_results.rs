@@ -5,6 +5,7 @@
 //! *Not here:* noticing the periods (`replicated::late`), replacing (`backfill`).
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::trace::{Trace, groups_read};
 use crate::alerting::replicated::definition::of_tenant;
@@ -57,5 +58,7 @@ fn problem(tenant: &TenantId, times: TimeRange, senders: Vec<String>) -> Problem
     let text = format!(
         "Rules of tenant {tenant} have recorded {start} to {end} before all samples had arrived. Run `{command}`."
     );
-    Problem::new(&RESULTS_INCOMPLETE, text).of(tenant).because(format!("The samples came from {}.", list(senders)))
+    let senders = list(senders);
+    let problem = Problem::new(&RESULTS_INCOMPLETE, text).of(tenant).about(&senders).after(Duration::ZERO);
+    problem.because(format!("The samples came from {senders}."))
 }

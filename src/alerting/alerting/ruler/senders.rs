@@ -9,6 +9,7 @@
 //! *Not here:* the estimate for one sender (`replicated::sender`), proposing the reports (`waits`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -22,6 +23,8 @@ use crate::rules::inputs::Selector;
 /// Before level 14, senders have numbers below this. Those of scraping nodes follow.
 pub(super) const FIRST_NODE_NUMBER: u32 = 256;
 pub(super) const FIRST_NAMED_NUMBER: u32 = 1 << 31;
+/// When the cluster reaches level 14, its senders are reported by name within this time.
+const RENAMING_MS: i64 = 15_000;
 /// Further senders of a tenant count as one.
 const MAX_SENDERS: usize = 20_000;
 /// The labels are read of so many series of a request.
@@ -47,6 +50,12 @@ impl Peer {
         let hash = xxh3_64_with_seed(address.as_bytes(), xxh3_64(program.as_bytes()));
         let shown = String::from_iter(program.chars().take(MAX_PROGRAM_CHARS));
         Self { name: format!("{shown} at {address}"), former_number: (hash % u64::from(FIRST_NODE_NUMBER)) as u32 | 1 }
+    }
+
+    /// Tells the servers of an HA pair apart, whose stored series are the same.
+    pub fn as_replica(&self, replica: &str) -> Self {
+        let shown = String::from_iter(replica.chars().take(MAX_PROGRAM_CHARS));
+        Self { name: format!("{} (replica {shown})", self.name), ..*self }
     }
 }
 
@@ -133,7 +142,7 @@ impl Sender {
     }
 
     pub(super) fn program(&self) -> &str {
-        self.name.rsplit_once(" at ").map_or("", |(program, _)| program)
+        self.name.split_once(" at ").map_or("", |(program, _)| program)
     }
 
     pub(super) fn common_labels(&self) -> Labels {
@@ -314,15 +323,20 @@ impl LocalSenders {
         tenant: &'a TenantId,
         replicated: &'a Senders,
         are_named: bool,
+        now_ms: i64,
     ) -> impl Iterator<Item = &'a Sender> {
-        let numbers = if are_named { FIRST_NAMED_NUMBER..=u32::MAX } else { 0..=FIRST_NODE_NUMBER - 1 };
         let shared = replicated.tenants.get(tenant.as_str()).map(|all| &all.senders);
         let own = self.0.get(tenant).into_iter().flat_map(|senders| &senders.by_number).filter(move |(number, own)| {
             let number = if are_named { number } else { &own.former_number };
             shared.is_none_or(|shared| !shared.contains_key(number))
         });
-        let shared = shared.into_iter().flat_map(move |shared| shared.range(numbers.clone()));
-        shared.map(|(_, sender)| sender).chain(own.map(|(_, own)| &own.seen)).filter(|sender| sender.is_awaited())
+        let numbered = move |numbers: RangeInclusive<u32>| {
+            shared.into_iter().flat_map(move |shared| shared.range(numbers.clone())).map(|(_, sender)| sender)
+        };
+        let is_current = move |sender: &&Sender| !are_named || now_ms - sender.last_arrival_ms < RENAMING_MS;
+        let shared =
+            numbered(0..=FIRST_NODE_NUMBER - 1).filter(is_current).chain(numbered(FIRST_NAMED_NUMBER..=u32::MAX));
+        shared.chain(own.map(|(_, own)| &own.seen)).filter(|sender| sender.is_awaited())
     }
 }
 

@@ -1,8 +1,7 @@
 //! Treats a silent sender as an outage of its own series.
 //!
 //! *Terms:* a series is *cut off* if it has the sender's labels, no stale marker, and no sample after the sender's last,
-//! or only old ones.
-//! An alert *depends* on it unless a label that its query carries differs.
+//! or only old ones. An alert *depends* on it unless a label that its query carries differs.
 //!
 //! *Invariants:* an alert that depends on no such series is left alone. Any other is resolved at most the tolerance late,
 //! and fires at most a minute late, or two intervals of a sender that has skipped samples.
@@ -78,7 +77,17 @@ impl Silence {
     /// The times at which the last sample of a series that it has cut off may lie. Queries had lost sight of an older
     /// series before, and one that has not reached `current_ms` may still be catching up.
     fn last_samples(&self, lookback_ms: i64, current_ms: i64) -> RangeInclusive<i64> {
-        self.start_ms - lookback_ms..=if self.end_ms.is_none() { self.start_ms.max(current_ms) } else { self.start_ms }
+        let until_ms = match self.end_ms {
+            None => self.start_ms.max(current_ms),
+            // The request that was stuck may have arrived after all.
+            Some(end_ms) => self.start_ms.midpoint(end_ms).min(self.start_ms + self.sender.overdue_after_ms()),
+        };
+        self.start_ms - lookback_ms..=until_ms
+    }
+
+    /// Whether it has ended within the time that rules wait.
+    fn is_stall(&self) -> bool {
+        self.end_ms.is_some_and(|end_ms| end_ms - self.start_ms < MAX_LAG_MS)
     }
 
     /// The hole that it has left, once it has ended.
@@ -151,7 +160,12 @@ impl Grace<'_> {
         for (labels, silences) in dependent {
             if !self.present.contains(labels) {
                 let lasts = |one: &&&Silence| t - one.end_ms.unwrap_or(one.sender.heard_ms()) < one.tolerance_ms;
-                if let Some(tolerance_ms) = silences.iter().filter(lasts).map(|one| one.tolerance_ms).max() {
+                // Until its last values leave the lookback, it changes no other query. They may be a scrape older.
+                let shows =
+                    |one: &&&Silence| trace.is_timed || one.end_ms.unwrap_or(t) - one.start_ms > self.lookback_ms / 2;
+                if let Some(tolerance_ms) =
+                    silences.iter().filter(lasts).filter(shows).map(|one| one.tolerance_ms).max()
+                {
                     self.hold_one(after, labels, 0, tolerance_ms);
                 }
                 continue;
@@ -160,6 +174,7 @@ impl Grace<'_> {
             let age_ms = self.slot - alert.active_at;
             let may_have_caused = |one: &Silence| trace.bias.adds_results && t - age_ms > one.start_ms;
             let delays = |one: &&Silence| match one.hole(t) {
+                _ if one.is_stall() => may_have_caused(one) && age_ms - self.hold_ms < MAX_LAG_MS,
                 None => one.is_awaited && age_ms - self.hold_ms < MAX_LAG_MS,
                 Some(hole) => may_have_caused(one) && age_ms < 2 * hole.interval_ms,
             };
@@ -196,9 +211,9 @@ impl Grace<'_> {
                 for (labels, silence) in &series {
                     for alert in alerts.among(labels) {
                         let known = found.entry(alert).or_default();
-                        known.extend(
-                            (!known.last().is_some_and(|last| std::ptr::eq(*last, *silence))).then_some(silence),
-                        );
+                        if !known.last().is_some_and(|last| std::ptr::eq(*last, *silence)) {
+                            known.push(silence);
+                        }
                     }
                 }
             }

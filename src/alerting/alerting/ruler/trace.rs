@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use crate::alerting::replicated::definition::{Definition, GroupKey, labels_of, of_tenant};
 use crate::alerting::replicated::state::State;
+use crate::promql::ast::{Expr, Node};
 use crate::rules::file::RuleKind;
 use crate::rules::gap::Bias;
 use crate::rules::inputs::{Carried, RuleInputs, Selector};
@@ -21,6 +22,8 @@ pub(super) struct Trace {
     /// By their text.
     pub selectors: BTreeMap<String, Selector>,
     pub bias: Bias,
+    /// It reads more than the newest value of each series: a range, or a time.
+    pub is_timed: bool,
 }
 
 impl Trace {
@@ -41,6 +44,7 @@ impl Trace {
     }
 
     fn add(&mut self, other: &Self, carried: &Carried) {
+        self.is_timed |= other.is_timed;
         for selector in other.selectors.values() {
             self.add_selector(selector, carried);
         }
@@ -66,7 +70,9 @@ struct Search<'a> {
 
 impl Search<'_> {
     fn trace(&mut self, inputs: &RuleInputs) -> Trace {
-        let mut trace = Trace::default();
+        let is_clock = |node: &Node| matches!(&node.expr, Expr::Call(call) if call.function.name.starts_with("time"));
+        let is_timed = inputs.range_ms > 0 || inputs.query.nodes.iter().any(is_clock);
+        let mut trace = Trace { is_timed, ..Trace::default() };
         for selector in &inputs.selectors {
             match selector.name.as_ref().and_then(|name| self.follow(name)) {
                 Some(recorded) => trace.add(recorded, &selector.carried),

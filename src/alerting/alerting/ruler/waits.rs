@@ -180,7 +180,7 @@ impl SenderWaits {
     fn with_senders<T>(&self, tenant: &TenantId, visit: impl FnOnce(&[&Sender]) -> T) -> T {
         let (are_named, state) = (self.are_named(), self.client.state.read());
         let local = self.local.lock();
-        visit(&Vec::from_iter(local.all(tenant, &state.senders, are_named)))
+        visit(&Vec::from_iter(local.all(tenant, &state.senders, are_named, self.clock.now_ms())))
     }
 
     fn trace(&self, key: &GroupKey, definition: &Definition) -> Arc<Trace> {
@@ -208,7 +208,9 @@ impl SenderWaits {
             let of_sender = |sender: &&Sender| {
                 Silence::all_of(sender, now_ms, listed.patience_ms(sender, now_ms) > 0, tolerance_ms)
             };
-            self.with_senders(tenant, |all| Vec::from_iter(all.iter().flat_map(of_sender)))
+            self.with_senders(tenant, |all| {
+                Vec::from_iter(all.iter().filter(|sender| !listed.is_replaced(sender)).flat_map(of_sender))
+            })
         };
         tenants.iter().flat_map(of_tenant).collect()
     }

@@ -81,6 +81,15 @@ pub trait HaElections: Send + Sync {
     fn contested_until_ms(&self, replica: &HaReplica) -> Option<i64>;
 }
 
+/// The part that the sender of a request has in its HA pair.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum HaRole {
+    /// With the value of its replica label.
+    Elected(String),
+    /// It has lost an election, and only fills the time before.
+    Predecessor,
+}
+
 /// A replica in a request.
 struct Standing {
     replica: HaReplica,
@@ -118,7 +127,7 @@ impl Ingest {
         (batch, mut bounds): (&mut Batch, LabelBounds),
         limits: &Limits,
         outcome: &mut WriteOutcome,
-    ) -> Result<(), IngestError> {
+    ) -> Result<Option<HaRole>, IngestError> {
         let (verdicts, sent_label_bytes) =
             (self.judge_replicas((tenant, selectors), batch, limits).await?, batch.labels.len());
         let mut elected = elected_replicas(tenant, &verdicts);
@@ -153,7 +162,10 @@ impl Ingest {
         outcome.samples += dropped.samples;
         outcome.histograms += dropped.histograms;
         outcome.exemplars += dropped.exemplars;
-        result
+        result.map(|()| match elected.pop() {
+            Some(one) => Some(HaRole::Elected(one.replica.name)),
+            None => (!contested.is_empty()).then_some(HaRole::Predecessor),
+        })
     }
 
     fn renew_elections(&self, elected: &[Standing], selectors: Option<&Selectors>, limits: &Limits) {

@@ -119,10 +119,18 @@ fn a_backlog_is_late_in_either_order_but_a_series_with_old_timestamps_is_not() {
             }
         }
         let late = sender.take_late(sender.heard_ms());
-        (late.map(|late| (late.oldest_ms - ms(0)) / 1000), sender.gap.is_some_and(|gap| gap.skipped_until_ms > 0))
+        late.map(|late| (late.oldest_ms - ms(0)) / 1000)
     };
-    assert_eq!(late_from(&[(300, 101), (300, 239), (300, 240)]), (Some(101), false));
-    assert_eq!(late_from(&[(300, 300), (301, 101)]), (Some(101), true));
-    assert_eq!(late_from(&[(300, 101)]), (None, false), "it has not caught up");
-    assert_eq!(late_from(&[(101, -500), (101, 101)]), (None, false));
+    assert_eq!(late_from(&[(300, 101), (300, 239), (300, 240)]), Some(101));
+    assert_eq!(late_from(&[(300, 300), (301, 101)]), Some(101));
+    assert_eq!(late_from(&[(300, 101)]), None, "it has not caught up");
+    assert_eq!(late_from(&[(300, 299)]), None, "it has kept nothing");
+    assert_eq!(late_from(&[(101, -500), (101, 101)]), None);
+}
+
+#[test]
+fn the_first_samples_of_a_sender_are_not_late() {
+    let mut sender = Sender { name: "test".into(), ..Sender::default() };
+    [10, 15, 20].into_iter().for_each(|at| sender.observe(arrival(at, at - 5, at)));
+    assert!(sender.is_awaited() && sender.take_late(ms(20)).is_none());
 }

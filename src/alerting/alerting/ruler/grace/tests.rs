@@ -157,7 +157,7 @@ impl Case {
 fn a_recorded_rate_counts_as_its_query() {
     let rules = "{record: idle, expr: 'rate(total[5m])'}, {record: busy, expr: 1 - idle or busy}";
     let reader = definition("{alert: A, expr: busy > 0.9}", 15);
-    let Trace { selectors, bias } = Trace::of(reader.inputs(0).unwrap(), &[definition(rules, 15)]);
+    let Trace { selectors, bias, .. } = Trace::of(reader.inputs(0).unwrap(), &[definition(rules, 15)]);
     let hole = Hole { length_ms: 240_000, interval_ms: 15_000, settled_ms: 0 };
     assert_eq!((bias.adds_results, bias.ends_ms(hole)), (true, 330_000));
     assert_eq!(Vec::from_iter(selectors.keys()), ["{__name__=\"total\"}"]);

@@ -68,7 +68,10 @@ impl Cluster {
 
     /// As a third node sees them.
     fn senders(&self) -> Vec<Sender> {
-        LocalSenders::default().all(&TenantId::anonymous(), &self.state.senders, self.are_named()).cloned().collect()
+        LocalSenders::default()
+            .all(&TenantId::anonymous(), &self.state.senders, self.are_named(), self.now * 1000)
+            .cloned()
+            .collect()
     }
 
     fn wait(&self, expr: &str) -> i64 {
@@ -111,6 +114,30 @@ fn rules_do_not_wait_for_each_pod_of_a_rollout_but_for_each_sender_with_a_queue(
         cluster.run(30, |_| {});
         assert_eq!(cluster.wait("up"), expected);
     }
+}
+
+#[test]
+fn senders_that_others_replace_have_ended_but_those_of_an_outage_have_not() {
+    for has_successors in [true, false] {
+        let mut cluster = Cluster::new(protocol::NAMED_SENDERS);
+        let send = |c: &mut Cluster, pods: &[&str]| pods.iter().for_each(|pod| c.send(&[("east", pod)], 2));
+        cluster.run(100, |c| send(c, &["a", "b", "c", "stays"]));
+        cluster.run(30, |c| send(c, if has_successors { &["d", "e", "f", "stays"] } else { &["stays"] }));
+        let senders = cluster.senders();
+        let sources = SenderSources::new(&Vec::from_iter(&senders), cluster.now * 1000, 600_000, false);
+        let expected = if has_successors { (1, false) } else { (31, true) };
+        assert_eq!((cluster.wait("up"), sources.missing.complete_ms < i64::MAX), expected);
+    }
+}
+
+#[test]
+fn the_wait_does_not_lapse_when_the_cluster_reaches_the_level() {
+    let mut cluster = Cluster::new(protocol::NAMED_SENDERS - 1);
+    cluster.run(100, |c| c.send(&[("east", "a")], 8));
+    cluster.state.level = protocol::NAMED_SENDERS;
+    assert_eq!(cluster.wait("up"), 8);
+    cluster.run(20, |c| c.send(&[("east", "a")], 8));
+    assert_eq!((cluster.wait("up"), cluster.senders().len()), (8, 1));
 }
 
 #[test]

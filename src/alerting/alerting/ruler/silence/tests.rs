@@ -118,7 +118,9 @@ fn an_alert_outlasts_a_silence_and_ends_on_the_samples_after_it() {
 #[test]
 fn a_page_that_a_silence_may_have_caused_waits_a_minute_and_names_the_sender() {
     let absent = r#"absent_over_time(errors{site="west"}[20s])"#;
-    assert!(Case { back: STOP + 50, has_backlog: true, ..GONE }.changes(absent).is_empty());
+    for (has_backlog, expr) in [(true, absent), (false, absent), (false, "count_over_time(errors[30s]) < 2")] {
+        assert_eq!(Case { back: STOP + 50, has_backlog, ..GONE }.changes(expr), [""; 0], "{expr}");
+    }
     assert_eq!(GONE.changes(absent), ["west+70!"]);
     assert_eq!(GONE.changes(r#"absent(errors{site="west"})"#), ["west+300!"]);
     assert_eq!(Case { back: STOP + 200, has_backlog: true, ..GONE }.changes(absent), ["west+70!", "west-200!"]);
@@ -127,4 +129,11 @@ fn a_page_that_a_silence_may_have_caused_waits_a_minute_and_names_the_sender() {
 #[test]
 fn the_page_of_another_sender_does_not_wait() {
     assert_eq!(Case { east_heals: STOP + 10, ..GONE }.changes("rate(errors[30s]) == 0"), ["east+30"]);
+}
+
+#[test]
+fn an_alert_on_newest_values_is_kept_only_once_those_may_have_vanished() {
+    let expr = format!("sum(errors) < {}", 2 * STOP + 50);
+    assert_eq!(GONE.changes(&expr)[0], "-50");
+    assert_eq!(GONE.changes("errors > 0"), ["west-600"]);
 }

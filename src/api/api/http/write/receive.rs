@@ -27,6 +27,7 @@ use crate::api::http::team::metadata::MetadataGuard;
 use crate::env::work::{offload, spawn};
 use crate::error::{HasKind, Kind};
 use crate::ingest::decode::Decoder;
+use crate::ingest::limits::ha::HaRole;
 use crate::ingest::outcome::{Rejections, WriteOutcome};
 use crate::ingest::shaping::set_labels;
 use crate::ingest::write::Write;
@@ -111,7 +112,13 @@ impl<'a> Push<'a> {
         if let Some(kind) = outcome.rejected.kind().filter(|kind| *kind != Kind::Invalid) {
             return Err(WriteFailure::new(kind, outcome.rejected.to_string()));
         }
-        self.app.rules.context.senders.record(self.tenant, &self.client, batch);
+        let senders = &self.app.rules.context.senders;
+        match self.write.ha_role.take() {
+            None => senders.record(self.tenant, &self.client, batch),
+            Some(HaRole::Elected(replica)) => senders.record(self.tenant, &self.client.as_replica(&replica), batch),
+            // Its lag would hold up the rules that read the current samples of its successor.
+            Some(HaRole::Predecessor) => {}
+        }
         Ok(())
     }
 }
