@@ -68,7 +68,7 @@ impl Gap {
     }
 }
 
-/// The alerts that begin to fire or end at `slot`. One that a silence may have raised is not kept by it.
+/// The alerts that begin to fire or end at `slot`. A silence does not keep an alert that it may have raised.
 fn changes<'a>(
     before: &'a BTreeMap<Labels, Alert>,
     after: &Alerts,

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use super::grace::Grace;
 use super::trace::Trace;
 use crate::alerting::messages::Sender;
+use crate::alerting::replicated::elected::ElectedReplica;
 use crate::config::scrape::DEFAULT_INTERVAL;
 use crate::error::Error;
 use crate::ingest::lag::MAX_LAG_MS;
@@ -67,6 +68,13 @@ impl Silence {
             Self { sender: Arc::new(sender.clone()), start_ms, end_ms, is_awaited, tolerance_ms }
         };
         sender.silences(now_ms, tolerance_ms).map(of_period).collect()
+    }
+
+    /// The samples that an HA pair lost in its last failover, unless the predecessor has delivered them since.
+    pub(super) fn of_failover(labels: &Labels, elected: &ElectedReplica, tolerance_ms: i64) -> Option<Self> {
+        let sender = Sender { name: "of an HA pair".into(), labels: labels.canonical().into(), ..Sender::default() };
+        let (start_ms, end_ms) = (elected.predecessor_until_ms?, Some(elected.since_ms - 1));
+        Some(Self { sender: Arc::new(sender), start_ms, end_ms, is_awaited: false, tolerance_ms })
     }
 
     /// The time at which its series are looked at, for an evaluation at `t`.

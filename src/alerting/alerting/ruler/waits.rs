@@ -31,11 +31,13 @@ use super::trace::{Trace, groups_read};
 use crate::alerting::messages::{Arrival, RecordArrivals, Sender};
 use crate::alerting::replicated::client::Client;
 use crate::alerting::replicated::definition::{Definition, GroupKey};
+use crate::alerting::replicated::elected::HaClusterKey;
 use crate::alerting::replicated::liveness::Liveness;
 use crate::config::LiveConfig;
 use crate::env::Clock;
+use crate::ingest::limits::ha::cluster_label_of;
 use crate::meta::protocol;
-use crate::model::{Batch, TenantId};
+use crate::model::{Batch, Labels, TenantId};
 use crate::problems::{self, Register};
 
 const REPORT_INTERVAL_MS: i64 = 1000;
@@ -212,7 +214,18 @@ impl SenderWaits {
                 Vec::from_iter(all.iter().filter(|sender| !listed.is_replaced(sender)).flat_map(of_sender))
             })
         };
-        tenants.iter().flat_map(of_tenant).collect()
+        let failovers = tenants.iter().flat_map(|tenant| self.failovers(tenant, tolerance_ms));
+        tenants.iter().flat_map(of_tenant).chain(failovers).collect()
+    }
+
+    fn failovers(&self, tenant: &TenantId, tolerance_ms: i64) -> Vec<Silence> {
+        let (limits, state) = (self.config.limits_of(tenant), self.client.state.read());
+        let pairs = state.elected.range((tenant.clone(), String::new())..).take_while(|((own, _), _)| own == tenant);
+        let of_pair = |((_, election), elected): (&HaClusterKey, _)| {
+            let labels = Labels::from_pairs([(limits.ha_cluster_label.as_str(), cluster_label_of(election))]);
+            Silence::of_failover(&labels, elected, tolerance_ms)
+        };
+        pairs.filter_map(of_pair).collect()
     }
 
     /// Reports arrivals until dropped, which is safe at any point. `redefined` signals changes of the groups.

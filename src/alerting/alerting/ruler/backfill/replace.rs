@@ -2,7 +2,7 @@
 //!
 //! *Invariants:*
 //! - Only the span from the first to the last difference is deleted, by a delete that can be undone.
-//! - A series of another writer stays. One that the backfill does not produce is the rule's only if it has no label name
+//! - A series of another writer stays. A series without a new result is the rule's only if it has no label name
 //!   that the rule's results lack, and no other rule may record it.
 //! - Rules may take turns in writing one series. Where that may be so, it is deleted only at steps with a new result.
 //! - Nothing is replaced by an estimate, or where the rule's input may have expired.
