@@ -37,7 +37,7 @@ impl HeadStarts {
             .take_while(|((tenant, cluster), _)| *tenant == key.0 && cluster.starts_with(label))
             .filter(|((_, cluster), _)| *cluster != key.1 && cluster_label_of(cluster) == label)
             .map(|(_, other)| other)
-            .filter(|other| is_recent(other.seen_ms, FAILOVER_MS))
+            .filter(|other| is_recent(other.arrived_ms(), FAILOVER_MS))
             .collect();
         if others.is_empty() || others.iter().any(|other| other.replica == candidate.name) {
             return false;
@@ -64,7 +64,7 @@ mod tests {
     fn delays(starts: &mut HeadStarts, name: &str, elected: &[(&str, &str, i64, i64)], now_s: i64) -> bool {
         let elected = BTreeMap::from_iter(elected.iter().map(|&(cluster, replica, since_s, seen_s)| {
             let (replica, since_ms, seen_ms) = (replica.to_owned(), since_s * 1000, seen_s * 1000);
-            let winner = ElectedReplica { replica, since_ms, seen_ms, predecessor_until_ms: None };
+            let winner = ElectedReplica { replica, since_ms, seen_ms, lag_ms: 0, predecessor_until_ms: None };
             ((TenantId::anonymous(), cluster.to_owned()), winner)
         }));
         let candidate = HaReplica { tenant: TenantId::anonymous(), cluster: OWN.into(), name: name.into() };

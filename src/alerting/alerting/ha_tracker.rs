@@ -15,7 +15,9 @@ use super::ha_head_start::HeadStarts;
 use super::metrics::{HaReplicaLabels, Metrics};
 use super::replicated::client::Client;
 use super::replicated::elected::{ElectedReplica, HaClusterKey};
-use super::replicated::elections::{CLUSTER_EXPIRY_MS, ObserveReplica, REFRESH_INTERVAL_MS, is_ahead, is_overtaken};
+use super::replicated::elections::{
+    CLUSTER_EXPIRY_MS, ObserveReplica, REFRESH_INTERVAL_MS, differ_by_at_least, is_overtaken,
+};
 use crate::env::work::spawn;
 use crate::error::{Error, Kind};
 use crate::ingest::limits::ha::{HaElections, HaReplica};
@@ -137,7 +139,8 @@ impl HaElections for ReplicaElections {
         let seen_ms = self.seen_ms(newest_ms, now);
         let is_due = self.client.state.read().elected.get(&key).is_some_and(|current| {
             let has_advanced = seen_ms.saturating_sub(current.seen_ms) >= REFRESH_INTERVAL_MS;
-            current.replica == replica.name && (has_advanced || is_ahead(current, now))
+            let is_old = differ_by_at_least(now, current.arrived_ms(), REFRESH_INTERVAL_MS);
+            current.replica == replica.name && (has_advanced || is_old)
         });
         if is_due && self.client.meta.clock.is_synchronised() && self.refreshing.lock().insert(key.clone()) {
             self.refresh(key, self.command(replica.clone(), newest_ms, max_clusters));
@@ -150,6 +153,6 @@ impl HaElections for ReplicaElections {
         let predecessor_until_ms = elected.predecessor_until_ms?;
         // The predecessor may have been slow. All that the elected replica sent before it won was dropped.
         let handover_ms = self.goes_by_samples().then_some(elected.since_ms - 1);
-        handover_ms.or((elected.replica == replica.name).then_some(predecessor_until_ms))
+        handover_ms.max((elected.replica == replica.name).then_some(predecessor_until_ms))
     }
 }

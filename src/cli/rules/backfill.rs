@@ -90,7 +90,7 @@ pub(super) fn backfill(args: &BackfillArgs) -> ExitCode {
 
 fn print_undo(args: &BackfillArgs, job: &Value) {
     let Some(deletes) = job["deletes"].as_array().filter(|deletes| !deletes.is_empty()) else { return };
-    let tenant = printable(args.server.tenant.as_deref().unwrap_or("anonymous"));
+    let tenant = printable(args.server.tenant.as_deref().unwrap_or("anonymous")).replace('\'', r"'\''");
     let versions = Vec::from_iter(deletes.iter().map(Value::to_string)).join(" ");
     eprintln!("stored results were replaced. To undo that:");
     eprintln!(

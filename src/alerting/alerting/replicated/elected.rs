@@ -15,6 +15,14 @@ pub struct ElectedReplica {
     pub since_ms: i64,
     /// The recorded time of its newest sample.
     pub seen_ms: i64,
+    /// From level 14: how much later its last recorded request arrived.
+    pub lag_ms: i64,
     /// The time until which the replica that it replaced may have sent samples.
     pub predecessor_until_ms: Option<i64>,
+}
+
+impl ElectedReplica {
+    pub fn arrived_ms(&self) -> i64 {
+        self.seen_ms.saturating_add(self.lag_ms)
+    }
 }

@@ -2,9 +2,9 @@
 //!
 //! *Terms:* in this module a *replica* is one Prometheus server of an HA pair, and a *cluster* is the pair.
 //!
-//! *Invariants:* another replica takes over once its samples are [`FAILOVER_MS`] ahead of those recorded for the elected
-//! one, whether that has stopped or lags. Before level 14, the times are those at which requests arrive. While
-//! the alerting group has no leader, the elected replica does not change.
+//! *Invariants:* another replica takes over once no request of the elected one has been recorded for [`FAILOVER_MS`], or,
+//! from level 14, once its own samples are that far ahead. While the alerting group has no leader, the elected replica
+//! does not change.
 //!
 //! *Not here:* proposing (`ha_tracker`), dropping the samples of other replicas (`ingest::limits::ha`).
 
@@ -68,12 +68,18 @@ impl State {
         let arrived_ms = arrived_ms.unwrap_or(seen_ms);
         let HaReplica { tenant, cluster, name } = replica;
         let key = (tenant, cluster);
-        let candidate = ElectedReplica { replica: name, since_ms: seen_ms, seen_ms, predecessor_until_ms: None };
+        let lag_ms = arrived_ms.saturating_sub(seen_ms);
+        let candidate =
+            ElectedReplica { replica: name, since_ms: seen_ms, seen_ms, lag_ms, predecessor_until_ms: None };
         if let Some(current) = self.elected.get_mut(&key) {
             if current.replica == candidate.replica {
-                current.seen_ms = if is_ahead(current, arrived_ms) { seen_ms } else { seen_ms.max(current.seen_ms) };
+                // A slightly earlier arrival is skew between nodes.
+                let known = Some(&*current).filter(|current| !is_ahead(current, arrived_ms));
+                let newest_ms = known.map_or(seen_ms, |known| known.seen_ms.max(seen_ms));
+                let last_ms = known.map_or(arrived_ms, |known| known.arrived_ms().max(arrived_ms));
+                (current.seen_ms, current.lag_ms) = (newest_ms, last_ms.saturating_sub(newest_ms));
             } else if is_overtaken(current, seen_ms, arrived_ms) {
-                let until_ms = current.seen_ms.saturating_add(REFRESH_INTERVAL_MS).min(seen_ms);
+                let until_ms = current.seen_ms.saturating_add(REFRESH_INTERVAL_MS).min(arrived_ms);
                 let predecessor_until_ms = (self.level >= protocol::ALERTING_SECTIONS).then_some(until_ms);
                 *current = ElectedReplica { predecessor_until_ms, ..candidate };
             } else {
@@ -97,13 +103,14 @@ impl State {
 }
 
 /// Whether the record dates from before a clock was set back. It would keep an idle replica elected.
-pub(in crate::alerting) fn is_ahead(elected: &ElectedReplica, now_ms: i64) -> bool {
-    elected.seen_ms.saturating_sub(now_ms) >= FAILOVER_MS
+fn is_ahead(elected: &ElectedReplica, now_ms: i64) -> bool {
+    elected.arrived_ms().saturating_sub(now_ms) >= FAILOVER_MS
 }
 
 /// Whether another replica, whose samples reach `seen_ms`, takes over.
 pub(in crate::alerting) fn is_overtaken(elected: &ElectedReplica, seen_ms: i64, now_ms: i64) -> bool {
-    seen_ms.saturating_sub(elected.seen_ms) >= FAILOVER_MS || is_ahead(elected, now_ms)
+    seen_ms.saturating_sub(elected.seen_ms) >= FAILOVER_MS
+        || differ_by_at_least(elected.arrived_ms(), now_ms, FAILOVER_MS)
 }
 
 pub(in crate::alerting) fn collect(state: &State) -> Vec<HaFailover> {
@@ -160,6 +167,10 @@ mod tests {
             state.observe(ObserveReplica { replica, seen_ms: seen_s * 1000, arrived_ms, max_clusters: 1 }).unwrap()
         });
         assert_eq!(elected, [true, true, false, true, false, true, false]);
+        state.level = protocol::ELECTIONS_BY_SAMPLE_TIME;
+        state.elected.values_mut().for_each(|elected| elected.predecessor_until_ms = None);
+        let bytes: Vec<u8> = snapshot::encode(&state).flatten().collect();
+        assert_eq!(snapshot::decode(&bytes).unwrap().elected.values().next().unwrap().arrived_ms(), 43_000);
     }
 
     #[test]

@@ -95,9 +95,10 @@ impl Sender {
         let is_returning = gap.start_ms != 0 && arrival.at_ms - gap.closed_ms < RESUME_MS;
         if is_returning && arrival.oldest_ms - self.reached_ms() > self.overdue_after_ms() {
             gap.skipped_until_ms = arrival.oldest_ms - 1;
-        } else if ends_gap && !self.has_queue() {
-            // It may have kept only the request that was stuck, and one report joins that with the next.
-            gap.skipped_until_ms = arrival.at_ms - self.overdue_after_ms().min(pause_ms / 2);
+        } else if ends_gap && !self.has_queue() && pause_ms > 3 * self.overdue_after_ms() {
+            // It may have kept only the request that was stuck, and one report joins that with the next. In a shorter
+            // gap, the stored samples could not tell that from a backlog.
+            gap.skipped_until_ms = arrival.at_ms - self.overdue_after_ms();
         }
         self.gap = Some(gap);
         let is_delayed = arrival.lag_ms > self.lag_ms() + STALL_MS;

@@ -53,8 +53,9 @@ fn recording_groups(state: &AlertingStateHandle, tenant: &TenantId) -> Vec<(u64,
 /// The command has no end, because rules that read the results carry the error on.
 fn problem(tenant: &TenantId, times: TimeRange, senders: Vec<String>) -> Problem {
     let [start, end] = [times.start, times.end].map(format_time);
-    let command =
-        format!("metrolith rules backfill --replace --tenant '{tenant}' --start {}", times.start.div_euclid(1000));
+    let quoted = tenant.as_str().replace('\'', r"'\''");
+    let start_s = times.start.div_euclid(1000);
+    let command = format!("metrolith rules backfill --replace --tenant '{quoted}' --start {start_s}");
     let text = format!(
         "Rules of tenant {tenant} have recorded {start} to {end} before all samples had arrived. Run `{command}`."
     );

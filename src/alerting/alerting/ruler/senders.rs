@@ -27,6 +27,8 @@ pub(super) const FIRST_NAMED_NUMBER: u32 = 1 << 31;
 const RENAMING_MS: i64 = 15_000;
 /// Further senders of a tenant count as one.
 const MAX_SENDERS: usize = 20_000;
+/// The senders of a peer count as one if they have more sets of label names, because each request tries all of these.
+const MAX_NAME_SETS: usize = 64;
 /// The labels are read of so many series of a request.
 const SAMPLED_SERIES: usize = 8;
 /// A larger request counts as having all metrics.
@@ -250,7 +252,8 @@ impl LocalSenders {
         let senders = self.0.entry(tenant.clone()).or_default();
         let number = senders.find(peer, &request.labels).unwrap_or_else(|| {
             if senders.by_number.len() < MAX_SENDERS {
-                return senders.add(peer, &request.labels);
+                let is_varied = senders.by_peer.get(peer).is_some_and(|name_sets| name_sets.len() >= MAX_NAME_SETS);
+                return senders.add(peer, &if is_varied { Labels::empty() } else { request.labels.clone() });
             }
             let rest = Peer::new("many addresses", "senders");
             senders.find(&rest, &Labels::empty()).unwrap_or_else(|| senders.add(&rest, &Labels::empty()))

@@ -73,13 +73,14 @@ impl Silence {
     /// The samples that an HA pair lost in its last failover, unless the predecessor has delivered them since.
     pub(super) fn of_failover(labels: &Labels, elected: &ElectedReplica, tolerance_ms: i64) -> Option<Self> {
         let sender = Sender { name: "of an HA pair".into(), labels: labels.canonical().into(), ..Sender::default() };
-        let (start_ms, end_ms) = (elected.predecessor_until_ms?, Some(elected.since_ms - 1));
+        let start_ms = elected.predecessor_until_ms.filter(|until_ms| *until_ms < elected.since_ms)?;
+        let end_ms = Some(elected.since_ms - 1);
         Some(Self { sender: Arc::new(sender), start_ms, end_ms, is_awaited: false, tolerance_ms })
     }
 
     /// The time at which its series are looked at, for an evaluation at `t`.
     fn probe_ms(&self, t: i64) -> i64 {
-        self.end_ms.unwrap_or(i64::MAX).min(t - UNREPORTED_MS)
+        self.end_ms.unwrap_or(t - UNREPORTED_MS)
     }
 
     /// The times at which the last sample of a series that it has cut off may lie. Queries had lost sight of an older
@@ -258,7 +259,8 @@ fn batches(mut silences: Vec<&Silence>, t: i64) -> Vec<(i64, Vec<&Silence>)> {
     let mut batches: Vec<(i64, Vec<&Silence>)> = Vec::new();
     for silence in silences {
         let own_ms = silence.probe_ms(t);
-        let earliest_ms = if silence.end_ms.is_none() { own_ms } else { silence.start_ms.midpoint(own_ms).min(own_ms) };
+        let shows_ms = silence.start_ms.midpoint(own_ms) + silence.sender.overdue_after_ms();
+        let earliest_ms = if silence.end_ms.is_none() { own_ms } else { shows_ms.min(own_ms) };
         match batches.last_mut().filter(|(probe_ms, _)| *probe_ms >= earliest_ms) {
             Some((_, batch)) => batch.push(silence),
             None => batches.push((own_ms, vec![silence])),

@@ -183,3 +183,14 @@ fn a_backlog_marks_the_results_that_were_recorded_without_it_until_they_are_repl
         }
     }
 }
+
+#[test]
+fn a_peer_with_endless_label_names_is_one_sender() {
+    let (tenant, peer, mut local) = (TenantId::anonymous(), Peer::new("::1", "script"), LocalSenders::default());
+    for n in 0..1000 {
+        let (labels, mut batch) = (Labels::from_pairs([("__name__", "up"), (&format!("l{n}"), "1")]), Batch::default());
+        push(&mut batch, &tenant, &labels, SampleRow { t: START, v: 1.0, start: 0 });
+        local.record(&tenant, &peer, &Request::of(&batch, START).unwrap());
+    }
+    assert_eq!(local.0[&tenant].by_number.len(), 1);
+}

@@ -137,3 +137,11 @@ fn an_alert_on_newest_values_is_kept_only_once_those_may_have_vanished() {
     assert_eq!(GONE.changes(&expr)[0], "-50");
     assert_eq!(GONE.changes("errors > 0"), ["west-600"]);
 }
+
+#[test]
+fn a_stall_whose_backlog_has_arrived_delays_no_true_page() {
+    for back in [20, 30, 40, 50] {
+        let case = Case { back: STOP + back, has_backlog: true, west_heals: STOP + back, ..GONE };
+        assert_eq!(case.changes("rate(errors[30s]) == 0"), [format!("west+{}", back + 20)]);
+    }
+}

@@ -73,7 +73,7 @@ pub(super) async fn ha_tracker(State(app): State<App>, Tenant(tenant): Tenant) -
                 "cluster": cluster,
                 "replica": elected.replica,
                 "electedAt": time(elected.since_ms),
-                "lastHeardAt": time(elected.seen_ms),
+                "lastHeardAt": time(elected.arrived_ms()),
             })
         },
     );
