@@ -25,7 +25,7 @@ use super::faults::{BALLAST_LABEL_BYTES, Faults, HEAD_BYTES, REQUEST_TIMEOUT};
 use super::gateway::Gateway;
 use super::groups::{self, FOR_MS, FROM_HISTORY, INTERVAL_MS, MAIN_GROUP};
 use super::judge::{Arrival, Judgement, judge};
-use super::observations::{Alert, Episode, SharedObservations};
+use super::observations::{Alert, Delivery, Episode, SharedObservations};
 use super::profile::{Fault, Profile};
 use super::sender::Sender;
 use super::tool::Tool;
@@ -42,6 +42,8 @@ const NODES: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a fault may take to show its effect, without the slack.
 const EFFECT_TIMEOUT_MS: i64 = 40_000;
+/// All nodes know of a request after this time.
+const REPORTED_MS: i64 = 3000;
 
 struct Run {
     profile: Profile,
@@ -144,8 +146,9 @@ impl Run {
         self.faults.cluster.wait_until_stable().await?;
         retry(async || self.faults.prepare().await).await?;
         let deadline = Instant::now() + STABILISE_TIMEOUT;
-        // Rules cannot wait for a sender of which their node has not heard. By its second request, all nodes have.
-        while self.seen.lock().deliveries.len() < 2 {
+        // Rules cannot wait for a sender of which their node has not heard, and its first requests may come together.
+        let is_known = |all: &[Delivery]| all.first().zip(all.last()).is_some_and(|(a, b)| b.at - a.at >= REPORTED_MS);
+        while !is_known(&self.seen.lock().deliveries) {
             ensure!(Instant::now() < deadline, "no samples arrive, see prometheus.log");
             self.pause().await?;
         }

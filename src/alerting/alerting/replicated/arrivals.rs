@@ -21,7 +21,11 @@ pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result
     let RecordArrivals { now_ms, reports } = read_message(r)?;
     state.senders.prune(now_ms);
     let mut late = LateArrivals::default();
-    for SenderReport { tenant, sender, arrival, measured, jobs, backlog, metrics, replaces } in reports {
+    for SenderReport { tenant, sender, arrival, measured, jobs, backlog, metrics, replaces, predecessor } in reports {
+        if let Some(predecessor) = predecessor {
+            late.add(tenant, &predecessor, predecessor.late);
+            continue;
+        }
         let senders = &mut state.senders.tenants.entry(tenant.clone()).or_default().senders;
         replaces.iter().for_each(|part| drop(senders.remove(part)));
         match senders.get_mut(&sender) {
@@ -34,7 +38,8 @@ pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result
             None => senders.extend(measured.map(|measured| (sender, measured))),
         }
         if let Some(known) = senders.get_mut(&sender) {
-            late.take_from(tenant, known, now_ms);
+            let samples = known.take_late(now_ms);
+            late.add(tenant, known, samples);
         }
     }
     late.record(state, now_ms);

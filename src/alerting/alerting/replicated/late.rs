@@ -65,8 +65,8 @@ struct LateArrival {
 pub(super) struct LateArrivals(BTreeMap<String, Vec<LateArrival>>);
 
 impl LateArrivals {
-    pub(super) fn take_from(&mut self, tenant: String, sender: &mut Sender, now_ms: i64) {
-        let Some(samples) = sender.take_late(now_ms) else { return };
+    pub(super) fn add(&mut self, tenant: String, sender: &Sender, samples: Option<Arrival>) {
+        let Some(samples) = samples else { return };
         let silent_from_ms = sender.gap.map(|gap| gap.start_ms).filter(|ms| *ms != 0).unwrap_or(samples.oldest_ms);
         let Sender { name, labels, metrics, .. } = sender.clone();
         let sender = Sender { name, labels, metrics, ..Sender::default() };

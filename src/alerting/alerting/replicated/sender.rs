@@ -74,8 +74,11 @@ impl Sender {
         if ends_stall {
             (self.resumed_ms, self.stalled_watermark_ms) = (arrival.at_ms, self.watermark_ms());
         }
-        let is_backlog = arrival.at_ms < self.first_arrival_ms + FIRST_BURST_MS
-            || (self.is_resuming(arrival.at_ms) && arrival.oldest_ms > self.stalled_watermark_ms);
+        let is_first = arrival.at_ms < self.first_arrival_ms + FIRST_BURST_MS;
+        if is_first && self.is_named() && arrival.lag_ms >= LATE_MS {
+            self.late_arrivals = 1;
+        }
+        let is_backlog = is_first || (self.is_resuming(arrival.at_ms) && arrival.oldest_ms > self.stalled_watermark_ms);
         if is_habit || !is_backlog {
             self.measure(arrival, pause_ms);
         }
@@ -200,6 +203,15 @@ impl Sender {
         }
     }
 
+    /// Whether its first requests came out of a queue, and the next one is still expected. It may also be a job that
+    /// sends once.
+    pub(in crate::alerting) fn is_starting(&self, now_ms: i64) -> bool {
+        self.is_named()
+            && !self.is_awaited()
+            && self.late_arrivals > 0
+            && now_ms < self.last_arrival_ms + WARM_UP_LAG_MS
+    }
+
     fn has_been_current(&self) -> bool {
         self.last_arrival_ms != 0
     }
@@ -238,7 +250,7 @@ impl Sender {
         self.periods.iter().map(|period| period.max_lag_ms).max().unwrap_or(0)
     }
 
-    fn watermark_ms(&self) -> i64 {
+    pub(in crate::alerting) fn watermark_ms(&self) -> i64 {
         self.newest_ms + self.advance_ms() - MARGIN_MS
     }
 

@@ -11,11 +11,12 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::carried_alerts::{self, FiringAlert};
+use super::completeness::{Source, Verdict, judge};
 use super::for_state;
 use crate::alerting::replicated::definition::{Definition, GroupKey};
 use crate::alerting::replicated::state::{Alert, RuleGroup, RuleState, StepPosition};
 use crate::model::cold::Tree;
-use crate::model::{Labels, TenantId};
+use crate::model::{Labels, TenantId, TimeRange};
 use crate::promql::ast::{BinaryOp, Expr};
 use crate::rules::alert::{ALERTS, ALERTS_FOR_STATE};
 use crate::rules::file::{Rule, RuleKind};
@@ -112,7 +113,7 @@ impl AwaitedHistory {
         groups.insert(key.clone(), Arc::clone(group));
         let (definition, waited_ms) = (&*group.definition, (at.slot - started_ms).max(0));
         let stored_ms = at.slot.saturating_sub(progress.missing_until_ms);
-        let history = History { stored_ms, missing_until_ms: progress.missing_until_ms, lookback_ms };
+        let history = History { import: Source::since(progress.missing_until_ms), slot: at.slot, lookback_ms };
         // Listing the rules of all groups is costly, and most rules have started or lack history themselves.
         let mut unstarted: Option<Unstarted<'_>> = None;
         let list_unstarted = || Unstarted::among(progress, &groups, key, history);
@@ -194,17 +195,19 @@ fn age_ms(rule: &Rule) -> Option<i64> {
 /// What is imported at one slot.
 #[derive(Clone, Copy)]
 struct History {
-    /// How far back it is complete.
-    stored_ms: i64,
-    missing_until_ms: i64,
+    import: Source,
+    slot: i64,
     lookback_ms: i64,
 }
 
 impl History {
     fn is_short_for(self, definition: &Definition, rule: &Rule, inputs: &RuleInputs) -> bool {
         let range_ms = inputs.range_ms.saturating_add(definition.query_offset_ms + self.lookback_ms);
-        age_ms(rule).max((!inputs.selectors.is_empty()).then_some(range_ms)) > Some(self.stored_ms)
-            || inputs.pinned_ms.is_some_and(|ms| ms.saturating_sub(range_ms) < self.missing_until_ms)
+        let reach_ms = age_ms(rule).max((!inputs.selectors.is_empty()).then_some(range_ms));
+        let starts =
+            [reach_ms.map(|ms| self.slot.saturating_sub(ms)), inputs.pinned_ms.map(|ms| ms.saturating_sub(range_ms))];
+        let Some(start) = starts.into_iter().flatten().min() else { return false };
+        judge(&[self.import], TimeRange::new(start, self.slot), self.slot) == Verdict::Keep
     }
 }
 

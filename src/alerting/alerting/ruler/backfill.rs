@@ -325,8 +325,12 @@ impl GroupBackfill<'_> {
         let mut slot = if first < self.job.spec.range[0] { grid.after(first) } else { first };
         let (mut slots_per_query, mut failures, mut has_succeeded) = (SLOTS_PER_QUERY[0], 0, false);
         let (mut recorder, mut builder) = (Recorder::new(rule), BatchBuilder::new(&self.key.tenant));
+        // The newest results are replaced on their own. During either delete, running rules find those of the other.
+        let tail_ms = self.context.writer.ingest.config.lookback_ms() / 2;
+        let before_tail = self.job.spec.deleter.as_ref().map(|_| grid.slot_at(last - tail_ms));
         while slot <= last {
-            let end = slot.saturating_add((slots_per_query - 1) * interval).min(last);
+            let limit = before_tail.filter(|limit| slot <= *limit).unwrap_or(last);
+            let end = slot.saturating_add((slots_per_query - 1) * interval).min(limit);
             let offset = self.definition.query_offset_ms;
             let times = StepGrid { start: slot - offset, end: end - offset, step: interval };
             match self.evaluate(expr, &mut recorder, times).await {

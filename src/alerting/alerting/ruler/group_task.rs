@@ -287,7 +287,7 @@ impl<'a> GroupTask<'a> {
             self.held = late_readers_of(&self.held, &self.rules);
         }
         // Taken before the queries, which miss a write that ends while they run.
-        self.held.extend(readers_of(&self.writer.queue.unwritten(), &self.rules));
+        self.held.extend(readers_of(&self.writer.queue.unwritten(at.slot), &self.rules));
         let awaited = self.awaited_history(at);
         let gap = self.gap_at(at.slot, awaited.as_ref().map_or(0, |awaited| awaited.waited_ms));
         let group = awaited.as_ref().map_or(&self.group, |awaited| &awaited.group);

@@ -14,7 +14,7 @@ use std::ops::RangeInclusive;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::alerting::messages::{Arrival, Sender, SenderReport, Senders};
-use crate::ingest::lag::{all_times, recent_times};
+use crate::ingest::lag::{MAX_LAG_MS, all_times, recent_times};
 use crate::model::cold::CollectTree;
 use crate::model::labels::LabelIter;
 use crate::model::{Batch, Labels, METRIC_NAME, TenantId, TimeRange};
@@ -27,6 +27,9 @@ pub(super) const FIRST_NAMED_NUMBER: u32 = 1 << 31;
 const RENAMING_MS: i64 = 15_000;
 /// Further senders of a tenant count as one.
 const MAX_SENDERS: usize = 20_000;
+/// While all tenants together have more senders, each has only its [`RESERVED_SENDERS`].
+const MAX_TOTAL_SENDERS: usize = 50_000;
+const RESERVED_SENDERS: usize = 16;
 /// The senders of a peer count as one if they have more sets of label names, because each request tries all of these.
 const MAX_NAME_SETS: usize = 64;
 /// The labels are read of so many series of a request.
@@ -72,6 +75,13 @@ pub(super) struct Request {
 }
 
 impl Request {
+    /// Like [`Self::of`], but the times are those of all its samples.
+    pub(super) fn of_fill(batch: &Batch, now_ms: i64) -> Option<Self> {
+        let mut request = Self::of(batch, now_ms)?;
+        request.arrival.oldest_ms = all_times(batch, now_ms)?.start;
+        Some(request)
+    }
+
     /// `None` if it has nothing but stale markers.
     pub(super) fn of(batch: &Batch, now_ms: i64) -> Option<Self> {
         let recent = recent_times(batch, now_ms);
@@ -173,6 +183,8 @@ struct TenantSenders {
     by_number: BTreeMap<u32, LocalSender>,
     by_peer: BTreeMap<Peer, PeerSenders>,
     unreported: BTreeSet<u32>,
+    /// For the next report.
+    predecessor: Option<Sender>,
 }
 
 impl TenantSenders {
@@ -217,6 +229,7 @@ impl TenantSenders {
 
     fn prune(&mut self, now_ms: i64) {
         self.by_number.retain(|_, sender| !sender.seen.is_forgotten(now_ms));
+        self.predecessor.take_if(|filler| filler.late.is_some_and(|late| now_ms - late.at_ms > MAX_LAG_MS));
         self.unreported.retain(|number| self.by_number.contains_key(number));
         self.by_peer.retain(|_, senders| {
             senders.values_mut().for_each(|some| some.retain(|_, number| self.by_number.contains_key(number)));
@@ -245,13 +258,18 @@ impl Sender {
 
 /// The requests that this node has stored.
 #[derive(Default)]
-pub(super) struct LocalSenders(BTreeMap<TenantId, TenantSenders>);
+pub(super) struct LocalSenders {
+    tenants: BTreeMap<TenantId, TenantSenders>,
+    /// At least the number of their senders.
+    total: usize,
+}
 
 impl LocalSenders {
     pub(super) fn record(&mut self, tenant: &TenantId, peer: &Peer, request: &Request) {
-        let senders = self.0.entry(tenant.clone()).or_default();
+        let senders = self.tenants.entry(tenant.clone()).or_default();
         let number = senders.find(peer, &request.labels).unwrap_or_else(|| {
-            if senders.by_number.len() < MAX_SENDERS {
+            if senders.by_number.len() < if self.total < MAX_TOTAL_SENDERS { MAX_SENDERS } else { RESERVED_SENDERS } {
+                self.total += 1;
                 let is_varied = senders.by_peer.get(peer).is_some_and(|name_sets| name_sets.len() >= MAX_NAME_SETS);
                 return senders.add(peer, &if is_varied { Labels::empty() } else { request.labels.clone() });
             }
@@ -271,17 +289,30 @@ impl LocalSenders {
         senders.unreported.insert(number);
     }
 
+    /// Records the samples with which a replaced HA replica has filled the gap of the failover.
+    pub(super) fn record_fill(&mut self, tenant: &TenantId, peer: &Peer, request: &Request) {
+        let filler = self.tenants.entry(tenant.clone()).or_default().predecessor.get_or_insert_with(|| Sender {
+            name: peer.name.clone(),
+            metrics: vec![0; METRIC_WORDS],
+            ..Sender::default()
+        });
+        filler.add_series(&request.metrics, request.jobs);
+        filler.late.get_or_insert(request.arrival).merge(request.arrival);
+    }
+
     /// Makes the next report list all senders of a tenant that has got its first rules.
     pub(super) fn report_anew(&mut self, tenant: &TenantId) {
-        if let Some(senders) = self.0.get_mut(tenant) {
+        if let Some(senders) = self.tenants.get_mut(tenant) {
+            senders.predecessor = None;
             senders.unreported = senders.by_number.keys().copied().collect_tree();
             senders.by_number.values_mut().for_each(|sender| sender.news = SenderReport::default());
         }
     }
 
     pub(super) fn prune(&mut self, now_ms: i64) {
-        self.0.values_mut().for_each(|senders| senders.prune(now_ms));
-        self.0.retain(|_, senders| !senders.by_number.is_empty());
+        self.tenants.values_mut().for_each(|senders| senders.prune(now_ms));
+        self.tenants.retain(|_, senders| !senders.by_number.is_empty() || senders.predecessor.is_some());
+        self.total = self.tenants.values().map(|senders| senders.by_number.len()).sum();
     }
 
     /// Takes what `replicated` lacks of a tenant's senders. `amend` may change or drop a known one's arrival.
@@ -292,8 +323,10 @@ impl LocalSenders {
         are_named: bool,
         amend: &dyn Fn(&Sender, Arrival) -> Option<Arrival>,
     ) -> Vec<SenderReport> {
-        let Some(senders) = self.0.get_mut(tenant) else { return Vec::new() };
-        let mut reports = Vec::new();
+        let Some(senders) = self.tenants.get_mut(tenant) else { return Vec::new() };
+        let fill =
+            |filler| SenderReport { tenant: tenant.to_string(), predecessor: Some(filler), ..Default::default() };
+        let mut reports = Vec::from_iter(senders.predecessor.take().filter(|_| are_named).map(fill));
         for number in std::mem::take(&mut senders.unreported) {
             let Some(LocalSender { seen, former_number, news }) = senders.by_number.get_mut(&number) else { continue };
             let sender = if are_named { number } else { *former_number };
@@ -307,7 +340,7 @@ impl LocalSenders {
                     let has_news = known.metrics.iter().zip(&seen.metrics).any(|(known, own)| own & !known != 0);
                     report.metrics = if has_news { seen.metrics.clone() } else { Vec::new() };
                 }
-                None if !seen.is_awaited() => {
+                None if !(seen.is_awaited() || (are_named && seen.is_starting(seen.last_arrival_ms))) => {
                     news.replaces = report.replaces;
                     continue;
                 }
@@ -329,17 +362,18 @@ impl LocalSenders {
         now_ms: i64,
     ) -> impl Iterator<Item = &'a Sender> {
         let shared = replicated.tenants.get(tenant.as_str()).map(|all| &all.senders);
-        let own = self.0.get(tenant).into_iter().flat_map(|senders| &senders.by_number).filter(move |(number, own)| {
-            let number = if are_named { number } else { &own.former_number };
-            shared.is_none_or(|shared| !shared.contains_key(number))
-        });
+        let own =
+            self.tenants.get(tenant).into_iter().flat_map(|senders| &senders.by_number).filter(move |(number, own)| {
+                let number = if are_named { number } else { &own.former_number };
+                shared.is_none_or(|shared| !shared.contains_key(number))
+            });
         let numbered = move |numbers: RangeInclusive<u32>| {
             shared.into_iter().flat_map(move |shared| shared.range(numbers.clone())).map(|(_, sender)| sender)
         };
         let is_current = move |sender: &&Sender| !are_named || now_ms - sender.last_arrival_ms < RENAMING_MS;
         let shared =
             numbered(0..=FIRST_NODE_NUMBER - 1).filter(is_current).chain(numbered(FIRST_NAMED_NUMBER..=u32::MAX));
-        shared.chain(own.map(|(_, own)| &own.seen)).filter(|sender| sender.is_awaited())
+        shared.chain(own.map(|(_, own)| &own.seen)).filter(move |one| one.is_awaited() || one.is_starting(now_ms))
     }
 }
 

@@ -67,12 +67,18 @@ impl SenderSources {
         let mut all = Self {
             common: Source::until(now_ms),
             behind: Vec::new(),
-            missing: Source { complete_ms: i64::MAX, patience_ms: 0, is_overdue: true },
+            missing: Source::stopped_at(i64::MAX),
             count: senders.len(),
             turnovers: Turnover::by_program(senders, now_ms, tolerance_ms.max(2 * MAX_LAG_MS)),
         };
         for sender in senders {
             let (is_overdue, is_replaced) = (sender.is_overdue(now_ms), all.is_replaced(sender));
+            if sender.is_starting(now_ms) {
+                // It may never send again, so it must delay no page.
+                let source = Source { is_overdue: true, ..Source::until(sender.watermark_ms()) };
+                all.behind.extend((!is_replaced).then(|| (source, (*sender).clone())));
+                continue;
+            }
             for (start_ms, _) in sender.silences(now_ms, tolerance_ms).filter(|_| !is_replaced) {
                 all.missing.complete_ms = all.missing.complete_ms.min(start_ms);
             }
@@ -86,7 +92,7 @@ impl SenderSources {
             let common_ms = complete_ms.max(now_ms - usual_ms.min(COMMON_WAIT_MS));
             all.common.complete_ms = all.common.complete_ms.min(common_ms);
             if complete_ms < common_ms {
-                all.behind.push((Source { complete_ms, patience_ms, is_overdue }, (*sender).clone()));
+                all.behind.push((Source { patience_ms, is_overdue, ..Source::until(complete_ms) }, (*sender).clone()));
             }
         }
         all

@@ -37,7 +37,7 @@ use crate::config::LiveConfig;
 use crate::env::Clock;
 use crate::ingest::limits::ha::cluster_label_of;
 use crate::meta::protocol;
-use crate::model::{Batch, Labels, TenantId};
+use crate::model::{Batch, Labels, TenantId, TimeRange};
 use crate::problems::{self, Register};
 
 const REPORT_INTERVAL_MS: i64 = 1000;
@@ -103,6 +103,13 @@ impl SenderWaits {
     pub fn record(&self, tenant: &TenantId, peer: &Peer, batch: &Batch) {
         if let Some(request) = Request::of(batch, self.clock.now_ms()) {
             self.local.lock().record(tenant, peer, &request);
+        }
+    }
+
+    /// Like [`Self::record`], for an HA replica that has lost its election. Rules do not wait for it.
+    pub fn record_fill(&self, tenant: &TenantId, peer: &Peer, batch: &Batch) {
+        if let Some(request) = Request::of_fill(batch, self.clock.now_ms()) {
+            self.local.lock().record_fill(tenant, peer, &request);
         }
     }
 
@@ -199,7 +206,7 @@ impl SenderWaits {
     pub(super) fn keeps_alerts(&self, tenants: &[TenantId], t: i64) -> bool {
         let now_ms = self.clock.now_ms().max(t);
         let missing = Vec::from_iter(tenants.iter().map(|tenant| self.senders(tenant, now_ms).1.missing));
-        judge(&missing, t, now_ms) == Verdict::Keep
+        judge(&missing, TimeRange::new(t, t), now_ms) == Verdict::Keep
     }
 
     /// The silences in `tenants`, for the rules of the tenant `owner`.

@@ -19,10 +19,11 @@ use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use super::completeness::{Source, Verdict, judge};
 use crate::alerting::metrics::Metrics;
 use crate::env::Backoff;
 use crate::ingest::unstored::{Listed, Unstored, Work};
-use crate::model::Labels;
+use crate::model::{Labels, TimeRange};
 use crate::peers::Timing;
 use crate::promql::exec::column::Sample;
 
@@ -174,10 +175,14 @@ impl WriteQueue {
         }
     }
 
-    /// The rules whose results wait.
-    pub(super) fn unwritten(&self) -> BTreeSet<usize> {
+    /// The rules whose results up to `t` are not all stored.
+    pub(super) fn unwritten(&self, t: i64) -> BTreeSet<usize> {
         let rules = self.shared.rules.lock();
-        (0..rules.len()).filter(|rule| !rules[*rule].waiting.is_empty()).collect()
+        let is_incomplete = |rule: &usize| {
+            let source = rules[*rule].waiting.front().map(|oldest| Source::stopped_at(oldest.t - 1));
+            judge(source.as_slice(), TimeRange::new(t, t), t) == Verdict::Keep
+        };
+        (0..rules.len()).filter(is_incomplete).collect()
     }
 
     /// Why queries do not find all results of a rule.
@@ -378,7 +383,7 @@ mod tests {
         }
         sleep(MAX_BACKOFF).await;
         assert_eq!(shard.lock().stored, ["a@1", "b@1", "b@2", "a@2"]);
-        assert_eq!((queue.unwritten(), queue.error(1)), (BTreeSet::from([0]), None));
+        assert_eq!((queue.unwritten(i64::MAX), queue.error(1)), (BTreeSet::from([0]), None));
         assert_eq!(queue.error(0).unwrap(), "results wait to be stored: full");
         shard.lock().is_full = false;
         sleep(2 * MAX_BACKOFF).await;

@@ -19,6 +19,7 @@ use crate::alerting::ruler::waits::recheck_delay_ms;
 use crate::config::scrape::ScrapeConfig;
 use crate::error::Error;
 use crate::ingest::lag::MAX_LAG_MS;
+use crate::model::TimeRange;
 
 /// While waiting for a slot, wake at multiples of this, because cluster time may be corrected in the meantime.
 const MAX_SLEEP_MS: i64 = 10_000;
@@ -71,7 +72,7 @@ impl GroupTask<'_> {
     async fn remaining_wait_ms(&mut self, slot: i64) -> i64 {
         let now = self.context.clock.now_ms();
         let sources = self.context.senders.sources(self.key, &self.group.definition, now);
-        let waits = match judge(&sources, slot, now) {
+        let waits = match judge(&sources, TimeRange::new(slot, slot), now) {
             Verdict::Evaluate | Verdict::Keep => false,
             Verdict::Wait => true,
             Verdict::WaitForOverdue => {

@@ -6,7 +6,7 @@ use crate::alerting::replicated::command::Command;
 use crate::alerting::replicated::definition::{Definition, GroupKey, GroupOrigin};
 use crate::alerting::replicated::state::{Pulse, State};
 use crate::alerting::replicated::{dispatch, snapshot};
-use crate::alerting::ruler::completeness::evaluable_until_ms;
+use crate::alerting::ruler::completeness::{Source, Verdict, evaluable_until_ms, judge};
 use crate::alerting::ruler::grace::tests::definition;
 use crate::alerting::ruler::sources::SenderSources;
 use crate::alerting::ruler::trace::Trace;
@@ -39,13 +39,43 @@ impl Cluster {
 
     /// A request through a proxy, with one series for each site and job.
     fn send(&mut self, series: &[(&str, &str)], lag: i64) {
+        let request = Request::of(&self.batch(series, lag), self.now * 1000).unwrap();
+        self.nodes[self.now as usize % 2].record(
+            &TenantId::anonymous(),
+            &Peer::new("10.0.0.1", "Anything/1.0"),
+            &request,
+        );
+    }
+
+    fn batch(&self, series: &[(&str, &str)], lag: i64) -> Batch {
         let (tenant, mut batch) = (TenantId::anonymous(), Batch::default());
         for (site, job) in series {
             let labels = Labels::from_pairs([("__name__", "up"), ("job", job), ("site", site)]);
             push(&mut batch, &tenant, &labels, SampleRow { t: (self.now - lag) * 1000, v: 1.0, start: 0 });
         }
-        let request = Request::of(&batch, self.now * 1000).unwrap();
-        self.nodes[self.now as usize % 2].record(&tenant, &Peer::new("10.0.0.1", "Anything/1.0"), &request);
+        batch
+    }
+
+    /// Defines a group that has recorded `up` until this second.
+    fn record_until(&mut self, second: i64) -> GroupKey {
+        let key = GroupKey {
+            tenant: TenantId::anonymous(),
+            origin: GroupOrigin::File,
+            namespace: "f".into(),
+            name: "g".into(),
+        };
+        self.state.define(
+            1,
+            |_| false,
+            vec![(key.clone(), Definition::clone(&definition("{record: r, expr: up}", 1)))],
+        );
+        let group = std::sync::Arc::make_mut(self.state.groups.get_mut(&key).unwrap());
+        group.rules[0].written_t = Some((START + second) * 1000);
+        key
+    }
+
+    fn late_periods(&self) -> Vec<[i64; 2]> {
+        Vec::from_iter(self.state.senders.late.iter().map(|p| [p.start_ms, p.end_ms].map(|ms| ms / 1000 - START)))
     }
 
     /// Lets a second pass for each call of `send`.
@@ -75,10 +105,14 @@ impl Cluster {
     }
 
     fn wait(&self, expr: &str) -> i64 {
+        (self.now * 1000 - evaluable_until_ms(&self.sources(expr), self.now * 1000)) / 1000
+    }
+
+    fn sources(&self, expr: &str) -> Vec<Source> {
         let (rule, now_ms) = (definition(&format!("{{record: r, expr: '{expr}'}}"), 1), self.now * 1000);
         let (senders, trace) = (self.senders(), Trace::of(rule.inputs(0).unwrap(), &[]));
         let sources = SenderSources::new(&Vec::from_iter(&senders), now_ms, 600_000, false);
-        (now_ms - evaluable_until_ms(&Vec::from_iter(sources.read_by(Some(&trace), 0)), now_ms)) / 1000
+        Vec::from_iter(sources.read_by(Some(&trace), 0))
     }
 }
 
@@ -155,31 +189,16 @@ fn a_backlog_marks_the_results_that_were_recorded_without_it_until_they_are_repl
     // How far the group has come, and since when the cluster has been available.
     for (recorded, available, is_late) in [(190, 0, true), (100, 0, false), (190, 190, false)] {
         let mut cluster = Cluster::new(protocol::NAMED_SENDERS);
-        let key = GroupKey {
-            tenant: TenantId::anonymous(),
-            origin: GroupOrigin::File,
-            namespace: "f".into(),
-            name: "g".into(),
-        };
-        cluster.state.define(
-            1,
-            |_| false,
-            vec![(key.clone(), Definition::clone(&definition("{record: r, expr: up}", 1)))],
-        );
         cluster.run(100, |c| c.send(&[("west", "a")], 0));
         cluster.run(100, |_| {});
-        let group = std::sync::Arc::make_mut(cluster.state.groups.get_mut(&key).unwrap());
-        group.rules[0].written_t = Some((START + recorded) * 1000);
+        let key = cluster.record_until(recorded);
         cluster.available_since = START + available;
         cluster.run(1, |c| (0..=100).rev().for_each(|lag| c.send(&[("west", "a")], lag)));
-        let periods = |c: &Cluster| {
-            Vec::from_iter(c.state.senders.late.iter().map(|p| [p.start_ms, p.end_ms].map(|ms| ms / 1000 - START)))
-        };
-        assert_eq!(periods(&cluster), Vec::from_iter(is_late.then_some([101, 190])), "{recorded} {available}");
+        assert_eq!(cluster.late_periods(), Vec::from_iter(is_late.then_some([101, 190])), "{recorded} {available}");
         for (start, is_left) in [(102, is_late), (101, false)] {
             let command = ForgetLate { group: key.digest(), start_ms: (START + start) * 1000, end_ms: i64::MAX };
             dispatch::apply(&mut cluster.state, 1, &Command::encode(&command)).unwrap();
-            assert_eq!(periods(&cluster).len(), usize::from(is_left));
+            assert_eq!(cluster.late_periods().len(), usize::from(is_left));
         }
     }
 }
@@ -192,5 +211,45 @@ fn a_peer_with_endless_label_names_is_one_sender() {
         push(&mut batch, &tenant, &labels, SampleRow { t: START, v: 1.0, start: 0 });
         local.record(&tenant, &peer, &Request::of(&batch, START).unwrap());
     }
-    assert_eq!(local.0[&tenant].by_number.len(), 1);
+    assert_eq!(local.tenants[&tenant].by_number.len(), 1);
+}
+
+#[test]
+fn after_its_first_request_a_sender_with_a_queue_delays_results_but_no_page() {
+    for (lag, expected) in [(4, Verdict::WaitForOverdue), (0, Verdict::Evaluate)] {
+        let mut cluster = Cluster::new(protocol::NAMED_SENDERS);
+        let verdict = |c: &Cluster, expr| judge(&c.sources(expr), TimeRange::new(0, c.now * 1000), c.now * 1000);
+        cluster.run(1, |c| c.send(&[("east", "a")], lag));
+        cluster.run(4, |_| {});
+        assert_eq!([verdict(&cluster, "up"), verdict(&cluster, "other")], [expected, Verdict::Evaluate]);
+        cluster.run(11, |_| {});
+        assert!(cluster.senders().is_empty(), "a job that has sent once is neither awaited nor missed");
+    }
+}
+
+#[test]
+fn a_replaced_replica_that_fills_the_gap_marks_the_results_and_is_not_awaited() {
+    for (level, expected) in [(protocol::NAMED_SENDERS, vec![[120, 190]]), (protocol::NAMED_SENDERS - 1, vec![])] {
+        let mut cluster = Cluster::new(level);
+        cluster.run(200, |_| {});
+        cluster.record_until(190);
+        for lag in [80, 50] {
+            let request = Request::of_fill(&cluster.batch(&[("east", "a")], lag), cluster.now * 1000).unwrap();
+            cluster.nodes[0].record_fill(&TenantId::anonymous(), &Peer::new("10.0.0.2", "Prometheus/3"), &request);
+        }
+        cluster.run(1, |_| {});
+        assert_eq!((cluster.late_periods(), cluster.senders()), (expected, Vec::new()));
+    }
+}
+
+#[test]
+fn the_senders_of_all_tenants_are_bounded_and_each_tenant_keeps_a_few() {
+    let (mut local, batch) = (LocalSenders::default(), Cluster::new(0).batch(&[("east", "a")], 0));
+    let request = Request::of(&batch, START * 1000).unwrap();
+    let counts = ["a", "b", "c", "d"].map(|name| {
+        let tenant = TenantId::new(name).unwrap();
+        (0..21_000).for_each(|n| local.record(&tenant, &Peer::new(&n.to_string(), "sdk"), &request));
+        local.tenants[&tenant].by_number.len() - 1
+    });
+    assert_eq!(counts, [MAX_SENDERS, MAX_SENDERS, MAX_TOTAL_SENDERS - 2 * MAX_SENDERS, RESERVED_SENDERS]);
 }

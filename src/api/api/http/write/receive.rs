@@ -116,8 +116,7 @@ impl<'a> Push<'a> {
         match self.write.ha_role.take() {
             None => senders.record(self.tenant, &self.client, batch),
             Some(HaRole::Elected(replica)) => senders.record(self.tenant, &self.client.as_replica(&replica), batch),
-            // Its lag would hold up the rules that read the current samples of its successor.
-            Some(HaRole::Predecessor) => {}
+            Some(HaRole::Predecessor) => senders.record_fill(self.tenant, &self.client, batch),
         }
         Ok(())
     }
