@@ -28,12 +28,14 @@ suites = $(shell scripts/changed.py suites $(BASE))
 members := $(addprefix -p metrolith-,simulate benches chaos tidy)
 check_tests = cargo test --locked $(members) -p metrolith $(dependants)
 
-check: check-build ## tidy, Clippy and the tests that changes since BASE (HEAD) can affect
+check: ## tidy, Clippy and the tests that changes since BASE (HEAD) can affect
+	@# The lower crates compile one after another, which leaves a core to rustfmt.
+	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target check-build tidy
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target check-api check-clippy
 	@echo 'check: passed the unit tests of $(sort metrolith $(filter-out -p,$(dependants))); suites: $(or $(suites),none)'
 
 .PHONY: tidy check check-build check-api check-tests check-clippy quick package
-check-build: tidy
+check-build:
 	@$(timed) $(check_tests) --no-run --lib $(addprefix --test ,$(suites))
 
 check-api: # its tests wait for half of their time
