@@ -12,6 +12,7 @@ history_cost        queries over a generated year, with and without rollups: SER
 churn_cost          queries and compaction over a million series of churning pods, beside VictoriaMetrics: ROWS, SERIES, KEEP
 rule_peers          CPU time of rules, compared with Prometheus: RULES, SAMPLES, INTERVAL, WINDOW
 rule_spread         the Kubernetes mixin over a million series, on one node and on six: SERIES, NODES, PARTS, HOLD
+sender_cost         CPU time of rules over ten senders and over 10,000: SENDERS, RULES, INTERVALS
 alertmanager_peers  CPU time and memory of 100,000 alerts and 10,000 silences, beside upstream's Alertmanager: PARTS, ALERTS, SILENCES
 scrape_peers        CPU time and memory of scraping, beside both servers; OTLP compared with remote write: PARTS, SERIES
 pipeline_cost       CPU time of relabelling and of sending, beside vmagent: SCALE, INTERVALS
