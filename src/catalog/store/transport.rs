@@ -15,13 +15,14 @@ use hyper::header::RETRY_AFTER;
 use hyper::{Method, StatusCode};
 use object_store::ClientOptions;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
-    ReqwestConnector,
+    DnsFuture, DnsResolver, HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
+    HttpResponseBody, HttpService, ReqwestConnector,
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::outage::{InOutage, WaitOutOutages};
+use crate::env::names;
 use crate::env::{Backoff, Rng, SystemRng};
 
 /// How long a throttled request is repeated. Its signature is valid for 15 minutes.
@@ -55,7 +56,7 @@ impl Connector {
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let reqwest = ReqwestConnector::default();
+        let (reqwest, options) = (ReqwestConnector::default(), &options.clone().with_dns_resolver(Arc::new(Names)));
         let client = match self.has_total_timeout {
             true => reqwest.connect(options)?,
             false => HttpClient::new(IdleTimeout(reqwest.connect(&options.clone().with_timeout_disabled())?)),
@@ -65,6 +66,22 @@ impl HttpConnector for Connector {
         Ok(match self.in_outage {
             InOutage::Fail => client,
             InOutage::Wait => HttpClient::new(WaitOutOutages::new(client)),
+        })
+    }
+}
+
+#[derive(Debug)]
+struct Names;
+
+impl DnsResolver for Names {
+    fn resolve(&self, host: &str) -> DnsFuture {
+        let host = host.to_owned();
+        Box::pin(async move {
+            let mut addresses = Vec::from_iter(names::lookup(&host, 0).await?.iter().map(|address| address.ip()));
+            // S3 limits the requests to each of its addresses.
+            let first = SystemRng.below(addresses.len() as u64);
+            addresses.rotate_left(first as usize);
+            Ok(addresses)
         })
     }
 }

@@ -45,9 +45,9 @@ fn groups(name: &str, mut targets: Vec<Labels>) -> Groups {
 async fn lookup(name: &str, kind: DnsKind, port: u16) -> Result<Vec<Labels>, String> {
     // The system's resolver knows more than DNS, but does not tell a missing name from a failure.
     if matches!(kind, DnsKind::A | DnsKind::Aaaa)
-        && let Ok(found) = tokio::net::lookup_host((name, port)).await
+        && let Ok(found) = crate::env::names::lookup(name, port).await
     {
-        let found = found.filter(|address| address.is_ipv4() == (kind == DnsKind::A));
+        let found = found.into_iter().filter(|address| address.is_ipv4() == (kind == DnsKind::A));
         let targets: Vec<_> = found.map(address_target).collect();
         if !targets.is_empty() {
             return Ok(targets);

@@ -19,7 +19,7 @@ use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpStream, UnixStream, lookup_host};
+use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -29,8 +29,8 @@ use super::guard::AddressGuard;
 use super::proxy::{Proxies, Proxy, host_of, is_https, port_of};
 use super::tls::{HTTP_2, Tls, TlsPems};
 use crate::config::http::{TlsConfig, within};
-use crate::env::machine;
 use crate::env::work::run_blocking;
+use crate::env::{machine, names};
 use crate::error::root_cause;
 use crate::tls::advice::remedy;
 
@@ -122,7 +122,7 @@ async fn dial(uri: &Uri, guard: Option<&AddressGuard>) -> Result<Stream, String>
 
 /// Resolves `host` once, so the guard sees exactly the addresses that are tried. The caller limits the time.
 pub(crate) async fn connect_tcp(host: &str, port: u16, guard: Option<&AddressGuard>) -> Result<TcpStream, String> {
-    let mut addresses: Vec<_> = lookup_host((host, port)).await.map_err(|e| root_cause(&e))?.collect();
+    let mut addresses = names::lookup(host, port).await.map_err(|e| root_cause(&e))?;
     if let Some(guard) = guard {
         guard.filter(&mut addresses)?;
     }

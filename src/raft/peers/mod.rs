@@ -47,8 +47,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
+use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, RwLock};
-use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::service::interceptor::InterceptedService;
@@ -58,6 +58,7 @@ use tonic::{Request, Status};
 
 use self::exchange::{Exchange, response_result};
 use crate::env::machine;
+use crate::env::names;
 use crate::error::{HasKind, Kind, root_cause};
 use crate::model::NodeId;
 use crate::proto::v1::peer_client::PeerClient;
@@ -403,7 +404,7 @@ pub async fn check_listening(address: &str, timeout: Duration) -> io::Result<()>
     if let Some(machine) = machine::current() {
         return machine.connect(address).map(drop);
     }
-    tokio::time::timeout(timeout, TcpStream::connect(address)).await??;
+    tokio::time::timeout(timeout, names::connect(address)).await??;
     Ok(())
 }
 
@@ -418,16 +419,21 @@ fn open_channel(address: &str, tls: Option<&Tls>) -> Result<Channel, PeerError> 
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE.0)
         .keep_alive_timeout(KEEP_ALIVE.1)
-        .initial_connection_window_size(WINDOW_BYTES)
-        .tcp_nodelay(true);
+        .initial_connection_window_size(WINDOW_BYTES);
     #[cfg(any(test, feature = "testkit"))]
     if let Some(machine) = machine::current() {
         return Ok(channel::on_machine(machine, &endpoint, address.to_owned()));
     }
     Ok(match tls {
-        None => endpoint.connect_lazy(),
+        None => endpoint.connect_with_connector_lazy(tower::service_fn(|to| Box::pin(dial(to)))),
         Some(tls) => tls.channel(endpoint),
     })
+}
+
+async fn dial(to: hyper::Uri) -> io::Result<TokioIo<tokio::net::TcpStream>> {
+    let tcp = names::connect(to.authority().map_or("", |address| address.as_str())).await?;
+    tcp.set_nodelay(true)?;
+    Ok(TokioIo::new(tcp))
 }
 
 fn client_over(channel: PeerChannel, interceptor: IdentityInterceptor) -> Client {

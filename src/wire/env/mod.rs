@@ -25,6 +25,8 @@ pub mod long_work;
 #[doc(hidden)]
 pub mod machine;
 #[doc(hidden)]
+pub mod names;
+#[doc(hidden)]
 pub mod rng;
 mod state_file;
 #[doc(hidden)]
