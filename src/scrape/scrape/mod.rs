@@ -40,6 +40,7 @@ mod loopback;
 mod manager;
 mod members;
 mod metrics;
+mod old_samples;
 mod pending;
 mod pool;
 mod problems;

@@ -45,7 +45,7 @@ pub(super) fn report(context: &Context, pools: &[(PoolKey, Pool)], request: &Rep
                     duration_us: last.duration.as_micros() as u64,
                     samples: last.samples as u64,
                     error: last.error.clone(),
-                    write_error: state.write_error.clone(),
+                    write_error: state.write_error.clone().or_else(|| state.old_samples.error()),
                 };
                 report.scrapes.insert(*hash, scrape);
             }

@@ -12,9 +12,11 @@
 //! - Its markers are *withheld* while another node may reach the target, because they would resolve its alerts.
 //! - After a tick that it has not written, the writer marks the stored series that the next scrape lacks.
 //!
-//! *Not here:* when to scrape (`target_task`), the markers of a removed target (`removed`).
+//! *Not here:* when to scrape (`target_task`), the markers of a removed target (`removed`), samples with old timestamps
+//! (`old_samples`).
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -25,6 +27,7 @@ use tokio::time::sleep;
 use super::context::Context;
 use super::lane::Combined;
 use super::members::homes_of;
+use super::old_samples::OldSamples;
 use super::pending::{Pending, Start};
 use super::refusals::{is_refusal, limit_of, report_of, store_report};
 use super::scraper::{Scraped, Status, stale_markers};
@@ -62,6 +65,7 @@ const NO_CONTACT: &str = "this node cannot reach a majority, and buffers its scr
 pub(super) struct TargetState {
     pub last_scrape: Option<Status>,
     pub write_error: Option<String>,
+    pub old_samples: Arc<OldSamples>,
     /// The limit that has refused samples of the last scrape.
     pub limit: Option<String>,
     /// The target does not answer, and no other node will take it.
@@ -122,7 +126,16 @@ impl<'a> Writer<'a> {
     }
 
     /// Returns once the channel is closed and no scrape waits.
-    pub(super) async fn run(mut self, mut scrapes: UnboundedReceiver<Box<Pending>>) {
+    pub(super) async fn run(mut self, scrapes: UnboundedReceiver<Box<Pending>>) {
+        let (context, tenant, old) = (self.context, self.tenant, Arc::clone(&self.state.lock().old_samples));
+        tokio::select! {
+            biased;
+            () = self.write_all(scrapes) => Box::pin(old.finish(context, tenant)).await,
+            () = old.run(context, tenant) => {}
+        }
+    }
+
+    async fn write_all(&mut self, mut scrapes: UnboundedReceiver<Box<Pending>>) {
         let progress = self.context.ingest.stuck.track();
         loop {
             if self.withheld.is_some() && self.state.lock().is_down_for_all {
@@ -154,15 +167,16 @@ impl<'a> Writer<'a> {
 
     /// Drops the oldest scrapes while the node's buffer is full, except the last `keep`.
     fn trim(&mut self, keep: usize) {
-        let (metrics, oldest_ms) = (&self.context.metrics, self.context.clock.now_ms() - MAX_AGE_MS);
-        let memory = self.context.memory();
-        while self.queue.len() > keep
-            && (memory.is_queue_full(metrics.buffer_bytes.get() as usize, MAX_BUFFER_BYTES)
-                || self.queue[0].tick() < oldest_ms)
-        {
+        let oldest_ms = self.context.clock.now_ms() - MAX_AGE_MS;
+        while self.queue.len() > keep && (self.is_over(MAX_BUFFER_BYTES) || self.queue[0].tick() < oldest_ms) {
             self.queue.pop_front();
             self.count_loss();
         }
+    }
+
+    /// Whether the node's buffer is full, if it may hold `max_bytes`.
+    fn is_over(&self, max_bytes: usize) -> bool {
+        self.context.memory().is_queue_full(self.context.metrics.buffer_bytes.get() as usize, max_bytes)
     }
 
     fn count_loss(&self) {
@@ -194,6 +208,9 @@ impl<'a> Writer<'a> {
             true => self.withhold_markers(&mut pending.scraped.batch),
             false => Box::pin(self.release_markers()).await,
         }
+        let (old, tick) = (Arc::clone(&self.state.lock().old_samples), pending.tick());
+        // They leave half of the buffer to current scrapes.
+        old.take_from(context, &mut pending.scraped.batch, tick, self.is_over(MAX_BUFFER_BYTES / 2));
         match self.store(&mut pending.scraped).await {
             Ok(true) => self.follow_up(pending, may_move).await,
             Ok(false) => self.count_loss(),
