@@ -15,4 +15,4 @@ use metrolith_notify::{alertmanager, discovery, http_client, rules, template};
 use metrolith_promql::promql;
 use metrolith_query::query;
 use metrolith_raft::{peers, raft};
-use metrolith_wire::{env, exposition, problems, proto};
+use metrolith_wire::{env, exposition, memory, problems, proto};

@@ -25,6 +25,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
+use super::alert_memory::refuse_growth;
 use super::awaited_history::{AwaitedHistory, ImportWatch};
 use super::completeness::evaluable_until_ms;
 use super::evaluation::RuleEvaluator;
@@ -293,6 +294,7 @@ impl<'a> GroupTask<'a> {
         let group = awaited.as_ref().map_or(&self.group, |awaited| &awaited.group);
         let mut results = self.context.evaluator.step(self.key, group, &self.rules, at, &gap).await?;
         hold_rules(group, at, &self.held, &mut results);
+        refuse_growth(group, at, self.context.writer.ingest.config.memory(), &mut results);
         for (rule, state) in self.group.definition.step(at.step).into_iter().zip(&mut results) {
             state.error = state.error.take().or_else(|| self.writer.queue.error(rule)).or_else(|| self.clipping(rule));
             state.is_estimated = state.is_estimated && self.context.supports(protocol::ESTIMATED_RULES);

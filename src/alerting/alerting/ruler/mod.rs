@@ -10,6 +10,7 @@
 //!
 //! *Not here:* deciding (`alerting::replicated`), sending alerts (`alerting::notify`).
 
+mod alert_memory;
 pub mod awaited_history;
 pub mod backfill;
 pub mod carried_alerts;
