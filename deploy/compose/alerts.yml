@@ -62,6 +62,13 @@ groups:
         annotations:
           summary: "no running node has the role compact, or none has the role rule"
           runbook_url: "{{ $externalURL }}/runbook#metrolithrolemissing"
+      - alert: MetrolithWorkUnshared
+        expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="work_unshared"}) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "only {{ $labels.node_name }} has a scrape job or an Alertmanager"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithworkunshared"
       - alert: MetrolithReleasesDiffer
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="releases_differ"}) == 1
         for: 2h
@@ -317,6 +324,13 @@ groups:
         annotations:
           summary: "a destination of remote_write is behind, or loses samples"
           runbook_url: "{{ $externalURL }}/runbook#metrolithsendingimpaired"
+      - alert: MetrolithSamplesRefused
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="samples_refused"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "pushed samples are refused, and their sender drops them"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithsamplesrefused"
       - alert: MetrolithSeriesRefused
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="series_refused"}) == 1
         for: 5m

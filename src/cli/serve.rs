@@ -153,6 +153,7 @@ pub(super) fn run(mut args: Args) -> anyhow::Result<()> {
     args.complete();
     let (defaults, first) = args.defaults()?;
     let (tsdb, adoption) = (args.prometheus.tsdb_path.clone(), first_start::adoption(first, &args.prometheus));
+    let file = args.config.clone();
     let load = move || {
         let mut loaded = args.load(&defaults, adoption)?;
         loaded.warnings.extend(defaults::unadopted(&loaded.config, &args.prometheus, adoption));
@@ -187,6 +188,7 @@ pub(super) fn run(mut args: Args) -> anyhow::Result<()> {
     let budget = memory.map_or_else(Memory::default, budget_of);
     let config =
         LiveConfig::within(budget, loaded, Box::new(move || Ok(load()?.0)), Box::new(move |level| filter.set(level)));
+    file.inspect(|path| config.set_file(path));
     let import = record.map(|record| record.start(config.clone(), runtime.handle().clone())).transpose()?;
     run_and_leak_runtime(runtime, node::run_with_import(config, telemetry::RootRegistry::new(), import))
 }

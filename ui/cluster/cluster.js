@@ -49,13 +49,19 @@ function Findings({ cluster, isOutdated }) {
 
 /** @param {{node: import('./health.js').Node}} props */
 function Growth({ node }) {
+  /** @type {import('../core/api.js').Load<Record<string, string>>} */
+  const flags = useLoad((signal) => call('status/flags', {}, { signal }), []);
+  if (!flags.data && !flags.error) return null;
+  const file = flags.data?.['config.file'];
   const command = (/** @type {number} */ number) => `metrolith serve --data-dir n${number} --node-name n${number} `
-    + `--http 127.0.0.1:${9008 + number} --grpc 127.0.0.1:${9094 + number} --join ${shellQuote(node.grpc)}`;
+    + `--http 127.0.0.1:${9008 + number} --grpc 127.0.0.1:${9094 + number} --join ${shellQuote(node.grpc)}`
+    + (file ? ` --config ${shellQuote(file)}` : '');
   return h(Card, { title: 'Add two nodes', remark: 'With three nodes, any one may fail' },
     h('div', { class: 'stack growth' },
       h(Snippet, { text: command(2) }), h(Snippet, { text: command(3) }),
-      h('p', { class: 'muted' }, 'These commands start them on the same machine. On other machines, give each node '
-        + 'addresses that the others can reach, and a bucket that all of them share.')));
+      h('p', { class: 'muted' }, 'These commands start them on the same machine. Add any other flags and variables that '
+        + 'this node has. On other machines, give each node the same files, addresses that the others can reach, and '
+        + 'a bucket that all of them share.')));
 }
 
 /** @param {AbortSignal} signal @returns {Promise<Cluster>} with its nodes sorted by zone and name */

@@ -90,6 +90,9 @@ export function tolerance(cluster) {
     groups.some((group) => spareVoters(cluster, group) <= 0 && votersOf(cluster, group).includes(id)));
   if (spare < 0 || needed.length === answering.length) return `No ${further}node may fail`;
   if (spare === 0) return `${listNames(needed)} must not fail now`;
+  const sole = answering.filter(({ name }) =>
+    findings.some(({ node, alert }) => node === name && alert === 'MetrolithWorkUnshared'));
+  if (sole.length > 0) return `${listNames(sole)} must not fail now`;
   // A node that answers may be unable to stand in for another, as with a full disk.
   const isUnsure = findings.some(({ node, severity }) =>
     severity === 'critical' && answering.some(({ name }) => name === node));

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::settings::WORK;
 use crate::config::Role;
 use crate::meta::placement::copies;
 use crate::meta::{META, State, protocol};
@@ -41,6 +42,7 @@ impl Survey<'_> {
         });
         let compared = [self.network(), self.zones(), self.roles(), self.releases(), self.settings(), self.targets()];
         let mut all: Vec<Problem> = unreachable.chain(self.replicas()).chain(compared.into_iter().flatten()).collect();
+        all.extend(self.unshared_work());
         all.extend(self.reported().iter().filter_map(Problem::of_finding));
         // One outage should page once.
         if all.iter().any(|problem| problem.kind.name == kinds::MAJORITY_LOST.name) {
@@ -188,6 +190,30 @@ impl Survey<'_> {
         (!settings.is_empty()).then(|| Problem::new(&kinds::SETTINGS_DIFFER, summary))
     }
 
+    /// What only one of several rulers has. While a node is silent, that cannot be told.
+    fn unshared_work(&self) -> Vec<Problem> {
+        let mut holders: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+        for (node, report) in self.reports {
+            for work in report.settings.keys().filter_map(|key| key.strip_prefix(WORK)) {
+                holders.entry(work).or_default().push(*node);
+            }
+        }
+        let rulers = self.state.nodes.values().filter(|node| node.plays(Role::Rule) && !node.is_lost()).count();
+        if rulers < 2 || holders.get("").is_none_or(|comparable| comparable.len() < rulers) {
+            return Vec::new();
+        }
+        let mut by_node: BTreeMap<NodeId, Vec<&str>> = BTreeMap::new();
+        for (work, nodes) in holders.into_iter().filter(|(_, nodes)| nodes.len() == 1) {
+            by_node.entry(nodes[0]).or_default().push(work);
+        }
+        let problem = |(node, work): (NodeId, Vec<&str>)| {
+            let name = self.state.name_of(node);
+            let summary = format!("Only {name} has {}, so no other node takes over when it fails.", list(work));
+            Problem::new(&kinds::WORK_UNSHARED, summary).on(&name)
+        };
+        by_node.into_iter().map(problem).collect()
+    }
+
     fn targets(&self) -> Option<Problem> {
         let mut jobs: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
         for job in self.reports.values().flat_map(|report| &report.jobs) {
@@ -289,6 +315,20 @@ mod tests {
             "Gone. Reported by n2, n3.",
         ];
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn work_that_one_node_has_alone_is_named_unless_others_cannot_say_what_they_have() {
+        let found = |answering, upgraded| {
+            let mut all = judge(&cluster(3, 1), answering, |node, report| {
+                let keys = [("", upgraded), ("a", 1), ("b", 2)].into_iter().filter(|(_, last)| node <= *last);
+                report.settings = keys.map(|(work, _)| (format!("{WORK}{work}"), 0)).collect();
+            });
+            all.retain(|text| text.starts_with("Only"));
+            all
+        };
+        assert_eq!(found(3, 3), ["Only n1 has a, so no other node takes over when it fails."]);
+        assert_eq!([found(2, 3), found(3, 2)].concat(), [""; 0]);
     }
 
     #[test]

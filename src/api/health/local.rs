@@ -37,6 +37,8 @@ const FULL_DISK_BYTES: u64 = 64 << 20;
 const AMPLE_DISK_BYTES: u64 = 20 << 30;
 /// A certificate is expiring in the last fifth of its life, but no earlier than this. Tools renew at a third.
 const MAX_EXPIRY_WARNING_S: i64 = 14 * 86_400;
+/// Longer than a weekend.
+const MAX_EXPIRY_PAGE_S: i64 = 3 * 86_400;
 
 /// The state of the web configuration, which lies above this module.
 pub struct WebStatus {
@@ -280,6 +282,7 @@ fn disk_space(name: &str, space: Option<DiskSpace>, is_stalled: bool) -> Option<
 fn expiry(subject: &str, Validity { from_s, until_s }: Validity, now_s: i64) -> Option<Problem> {
     let (kind, verb) = match until_s - now_s {
         ..0 => (&kinds::CERTIFICATE_EXPIRED, "expired"),
+        left_s if left_s < ((until_s - from_s) / 10).min(MAX_EXPIRY_PAGE_S) => (&kinds::CERTIFICATE_ENDING, "expires"),
         left_s if left_s < ((until_s - from_s) / 5).min(MAX_EXPIRY_WARNING_S) => {
             (&kinds::CERTIFICATE_EXPIRING, "expires")
         }
@@ -319,5 +322,10 @@ mod tests {
         };
         assert_eq!([judge(24, 8), judge(24, 4), judge(24, -1)], ["", "certificate_expiring", "certificate_expired"]);
         assert_eq!([judge(8760, 15 * 24), judge(8760, 13 * 24)], ["", "certificate_expiring"]);
+        let pages = |life_h: i64, left_h: i64| {
+            let problem = expiry("It", Validity { from_s: 0, until_s: life_h * 3600 }, (life_h - left_h) * 3600);
+            problem.unwrap().kind.page != kinds::Page::Never
+        };
+        assert_eq!([pages(24, 4), pages(24, 2), pages(8760, 73), pages(8760, 71)], [false, true, false, true]);
     }
 }

@@ -1,13 +1,15 @@
 //! The settings on which nodes must agree, because otherwise a result depends on the node that a request reaches.
 //!
-//! *Not here:* sizes, paths and addresses, which may suit each machine; scrape jobs, which `scrape` compares.
+//! *Not here:* sizes, paths and addresses, which may suit each machine; the settings of scrape jobs, which `scrape`
+//! compares.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::config::{LiveConfig, LoadedConfig, Role};
+use crate::config::scrape::Jobs;
+use crate::config::{Config, LiveConfig, LoadedConfig, Role};
 use crate::model::time_zone;
 
 /// Prefixes of keys.
@@ -36,6 +38,9 @@ const OF_RULERS: [&str; 9] = [
     "alertmanager.retention",
     "alertmanager.max_total_alerts_bytes",
 ];
+
+/// Begins the keys for what a ruler's file gives it to do. Each ruler has this key itself, unless its release is older.
+pub(super) const WORK: &str = "has ";
 
 /// Keeps the hashes until the configuration changes: by a reload, or with the capacity of the cluster.
 #[derive(Default)]
@@ -66,15 +71,26 @@ fn shared_settings(config: &LiveConfig) -> HashMap<String, u64> {
         .map(|s| (s.key, s.value))
         .chain(labels)
         .chain(zone)
+        .chain(work_of(&config.reloaded().config).into_iter().filter(|_| is_ruler).map(|key| (key, String::new())))
         .chain([("remote_write".to_owned(), config.reloaded().config.scraping.remote_write.summary())])
         .chain([("overrides".to_owned(), config.overrides_summary())]);
     values.map(|(key, value)| (key, xxh3_64(value.as_bytes()))).collect()
 }
 
+fn work_of(config: &Config) -> Vec<String> {
+    let jobs = Jobs::of(config);
+    let shared = jobs.iter().filter(|job| !job.every_node);
+    let mut work = Vec::from_iter(shared.map(|job| format!("{WORK}the job {} (tenant {})", job.job_name, job.tenant)));
+    let has_file = !config.alertmanager.config_file.is_empty();
+    work.extend(has_file.then(|| format!("{WORK}alertmanager.config_file")));
+    work.extend((!config.alerting.alertmanagers.is_empty()).then(|| format!("{WORK}alerting.alertmanagers")));
+    work.push(WORK.to_owned());
+    work
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Config;
 
     #[test]
     fn a_node_agrees_with_one_that_starts_after_the_cluster_has_grown() {

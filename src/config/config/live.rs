@@ -15,6 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -59,6 +60,7 @@ struct LiveConfigState {
     reloads: watch::Sender<()>,
     jobs: watch::Sender<Arc<Jobs>>,
     memory: Memory,
+    file: OnceLock<PathBuf>,
 }
 
 struct EffectiveConfig {
@@ -111,6 +113,7 @@ impl LiveConfig {
             reloads,
             jobs,
             memory,
+            file: OnceLock::new(),
         };
         Self(Arc::new(state))
     }
@@ -270,6 +273,17 @@ impl LiveConfig {
     /// Returns the effective settings by flag name.
     pub fn to_flags(&self) -> BTreeMap<String, String> {
         self.0.current.load().loaded.config.to_flags()
+    }
+
+    /// Tells from which file the loader reads. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn set_file(&self, path: &Path) {
+        self.0.file.get_or_init(|| std::path::absolute(path).unwrap_or_else(|_| path.to_owned()));
+    }
+
+    #[doc(hidden)]
+    pub fn file(&self) -> Option<&Path> {
+        self.0.file.get().map(PathBuf::as_path)
     }
 
     /// Reads file, variables and flags again.

@@ -150,7 +150,7 @@ impl Tls {
             // IPv6 addresses are enclosed in brackets.
             None => ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?,
         };
-        let tcp = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
+        let tcp = timeout(CONNECT_TIMEOUT, crate::env::names::connect(address)).await??;
         tcp.set_nodelay(true)?;
         let handshake = timeout(HANDSHAKE_TIMEOUT, self.0.keys.load_full().client.connect(name, tcp)).await;
         handshake.map_err(io::Error::from).flatten().map_err(|e| self.record_failure(&format!("to {address}"), &e))

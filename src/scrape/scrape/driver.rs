@@ -188,7 +188,8 @@ impl Driver {
     fn announce(&mut self, context: &Context, has_pools: bool) -> bool {
         let (meta, now) = (context.client.meta.views.current(), context.clock.monotonic());
         let is_draining = meta.nodes.get(&context.me).is_some_and(|node| node.status == NodeStatus::Draining);
-        self.jobs.is_leaving = has_pools && (is_draining || *context.signals.is_leaving.borrow());
+        self.jobs.is_leaving =
+            has_pools && (is_draining || meta.has_removed(context.me) || *context.signals.is_leaving.borrow());
         let recorded = context.client.state.read().scrape_jobs.clone();
         if *recorded.get(&context.me).cloned().unwrap_or_default() == self.jobs {
             return true;

@@ -25,7 +25,7 @@ use crate::env::clock::until_next;
 use crate::env::work::spawn;
 use crate::meta::{drill, protocol};
 use crate::model::Labels;
-use crate::problems::{Problem, Source, kinds};
+use crate::problems::{MAINTENANCE_FACTOR, Problem, Source, kinds};
 use crate::raft::GroupId;
 
 /// With destinations, and without.
@@ -172,7 +172,11 @@ impl Service {
                     .map(|e| format!("gets nothing yet: {e}")),
                 is_behind.then(|| format!("is {} s behind: {}", lag_ms / 1000, cause())),
             ];
-            problems.extend(found.into_iter().flatten().map(|state| to.problem(&state)));
+            // The samples wait. Page well before the oldest are given up.
+            let current = &context.config.reloaded().config;
+            let hold = (MAINTENANCE_FACTOR * current.builtin_alerts_for).min(current.sending.max_backlog / 2);
+            let hold = hold.max(current.builtin_alerts_for);
+            problems.extend(found.into_iter().flatten().map(|state| to.problem(&state).fires_after(hold)));
         }
         problems
     }

@@ -52,6 +52,11 @@ impl Kind {
         (finding.severity != CRITICAL, ALL.iter().position(|kind| kind.name == finding.kind).unwrap_or(ALL.len()))
     }
 
+    /// Its entry in the runbook of the node at `node_url`.
+    pub fn runbook_url(&self, node_url: &str) -> String {
+        format!("{node_url}/runbook#{}", self.alert.to_lowercase())
+    }
+
     pub fn finding(&self, node: &str, summary: String) -> HealthFinding {
         let [kind, severity, node, action, alert] =
             [self.name, self.severity, node, self.action, self.alert].map(Into::into);
@@ -82,7 +87,7 @@ kinds! {
     LEADER_MISSING: "leader_missing", CRITICAL, "MetrolithLeaderMissing", pages 0,
         "Send requests to a node that does not report this. Check the network between the group's nodes, their disks \
          and their logs.";
-    NODE_UNREACHABLE: "node_unreachable", WARNING, "MetrolithNodeUnreachable",
+    NODE_UNREACHABLE: "node_unreachable", WARNING, "MetrolithNodeUnreachable", pages 30,
         "Start the node or repair its network. If it is gone for good and the majority is not lost, first start a node \
          with a new name. Once that has joined, run `metrolith cluster remove --force` for the dead one. If only its \
          disk is lost and the majority is not, start it with the same name on an empty disk.";
@@ -96,6 +101,8 @@ kinds! {
         "Check the network between these nodes, and whether one of them is short of CPU.";
     ROLE_MISSING: "role_missing", WARNING, "MetrolithRoleMissing",
         "Start a node that has the role, or add it to `roles`.";
+    WORK_UNSHARED: "work_unshared", WARNING, "MetrolithWorkUnshared",
+        "Give all nodes with the role `rule` the same configuration file, and reload or restart them.";
     RELEASES_DIFFER: "releases_differ", WARNING, "MetrolithReleasesDiffer",
         "Finish the upgrade, one node at a time.";
     SETTINGS_DIFFER: "settings_differ", WARNING, "MetrolithSettingsDiffer",
@@ -114,7 +121,8 @@ kinds! {
     CLOCK_WRONG: "clock_wrong", WARNING, "MetrolithClockWrong",
         "Repair the time synchronisation of the machine.";
     CERTIFICATE_EXPIRING: "certificate_expiring", WARNING, "MetrolithCertificateExpiring",
-        "Renew the certificate. If its file is new already, the node's log says why it is not used.";
+        "Renew the certificate. If its file is new already, the node's log says why it is not used."
+        => CERTIFICATE_ENDING: "MetrolithCertificateExpiring", Node, "A certificate is about to expire.";
     CERTIFICATE_EXPIRED: "certificate_expired", CRITICAL, "MetrolithCertificateExpired", pages 0,
         "Replace the certificate and its key. The node needs no restart.";
     DISK_FULL: "disk_full", CRITICAL, "MetrolithLogStalled", pages 0,
@@ -191,6 +199,8 @@ kinds! {
         "Repair the receiver, or correct its entry of `remote_write` and reload. Samples wait for `sending.max_backlog`."
         => REMOTE_WRITE_FAILING: "MetrolithRemoteWriteFailing", Node,
             "Samples do not reach a destination of remote_write.";
+    SAMPLES_REFUSED: "samples_refused", WARNING, "MetrolithSamplesRefused", pages 0,
+        "The sender's log has the node's answer. Correct the sender's clock or labels, or raise the limit.";
     SERIES_REFUSED: "series_refused", WARNING, "MetrolithSeriesRefused",
         "Remove the label at its source, drop the metric with `metric_relabel_configs`, or raise the limit.";
     SERIES_MERGED: "series_merged", WARNING, "MetrolithSeriesMerged",

@@ -11,5 +11,5 @@ mod register;
 #[cfg(test)]
 mod tests;
 
-pub use problem::{DEFAULT_HOLD, Problem, list};
+pub use problem::{DEFAULT_HOLD, MAINTENANCE_FACTOR, Problem, list};
 pub use register::{Entry, Register, Source, TICK};

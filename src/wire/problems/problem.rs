@@ -8,6 +8,8 @@ use crate::proto::v1::HealthFinding;
 
 /// Longer than an election or a quick restart.
 pub const DEFAULT_HOLD: Duration = Duration::from_secs(10);
+/// While nothing is lost, a problem pages after this multiple of `builtin_alerts_for`, as in Prometheus' mixin.
+pub const MAINTENANCE_FACTOR: u32 = 15;
 const MAX_LISTED_NAMES: usize = 5;
 const MAX_TEXT_CHARS: usize = 600;
 

@@ -66,6 +66,12 @@ impl Register {
         }
     }
 
+    /// Like [`Self::report`], but it becomes a finding only once it is repeated `span` after its beginning.
+    pub fn report_if_repeated(&self, problem: Problem, span: Duration, lifetime: Duration) {
+        let age = self.0.lock().get(&key(Source::Event, &problem)).map(|entry| entry.age);
+        self.report(problem.after(if age >= Some(span) { Duration::ZERO } else { Duration::MAX }), lifetime);
+    }
+
     /// Records a problem of a tenant's writes, for longer than the interval of any sender.
     pub fn report_write(&self, kind: &'static Kind, tenant: &TenantId, subject: &str, text: &str) {
         let problem = Problem::new(kind, format!("Tenant {tenant}: {text}.")).of(tenant).about(subject);

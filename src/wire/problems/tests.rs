@@ -20,6 +20,7 @@ const RULES: &[[&str; 3]] = &[
     ["zone_holds_majority", "5m", "losing one zone would stop the cluster"],
     ["network_degraded", "5m", "requests between nodes are slow or lost"],
     ["role_missing", "5m", "no running node has the role compact, or none has the role rule"],
+    ["work_unshared", "15m", "only NODE has a scrape job or an Alertmanager"],
     ["releases_differ", "2h", "the nodes run different releases"],
     ["settings_differ", "15m", "settings that must agree differ between nodes"],
     ["configuration_rejected", "5m", "NODE cannot load a configuration or rule file"],
@@ -57,6 +58,7 @@ const RULES: &[[&str; 3]] = &[
     ["scraping_impaired", "5m", "a scrape job has a problem, or scrapes are dropped"],
     ["objects_rejected", "5m", "a monitor or a PrometheusRule is not in effect"],
     ["sending_impaired", "5m", "a destination of remote_write is behind, or loses samples"],
+    ["samples_refused", "5m", "pushed samples are refused, and their sender drops them"],
     ["series_refused", "5m", "new series of a metric or a label set are refused"],
     ["series_merged", "5m", "relabelling makes different series equal"],
     ["series_shared", "15m", "several senders write one series, so its rates are wrong"],
@@ -115,7 +117,10 @@ fn every_kind_is_documented_and_every_critical_one_pages() {
         match page {
             Page::Never => assert!(*severity != kinds::CRITICAL || has_variant, "{name} pages nobody"),
             Page::Finding(_) => assert!(manual.contains(&format!("`{alert}`")), "{alert}"),
-            Page::Each { alert, .. } => assert!(manual.contains(&format!("`{alert}`")), "{alert}"),
+            Page::Each { alert: own, .. } => {
+                let entry = runbook.split("\n### ").find(|entry| entry.starts_with(&format!("{alert}\n"))).unwrap();
+                assert!(manual.contains(&format!("`{own}`")) && entry.contains(own), "{own}");
+            }
         }
     }
 }

@@ -53,7 +53,7 @@ impl BuiltinSettings {
     }
 
     /// Only the time with a majority counts, so that the end of an outage fires nothing.
-    pub(super) fn alerts(&self, entries: &[Entry]) -> BTreeMap<BuiltinKey, BuiltinAlert> {
+    pub(super) fn alerts(&self, entries: &[Entry], node_url: &str) -> BTreeMap<BuiltinKey, BuiltinAlert> {
         let mut alerts = BTreeMap::<_, BuiltinAlert>::new();
         for Entry { problem, age_in_contact, .. } in entries.iter().filter(|_| self.is_enabled) {
             let (kind, hold) = (problem.kind, problem.alert_hold.unwrap_or(self.hold));
@@ -69,6 +69,7 @@ impl BuiltinSettings {
             let alert = alerts.entry((to.clone(), Labels::from_pairs(labels))).or_default();
             (alert.is_due, alert.is_mine) = (alert.is_due || *age_in_contact >= hold, route == Route::Node);
             alert.annotations.insert("summary".to_owned(), summary.to_owned());
+            alert.annotations.insert("runbook_url".to_owned(), kind.runbook_url(node_url));
             let description = alert.annotations.entry("description".to_owned()).or_default();
             let detail = if to == owner && !problem.detail.is_empty() { &problem.detail } else { kind.action };
             for part in [&problem.text, detail] {
@@ -139,7 +140,7 @@ mod tests {
         for (second, mark) in history.chars().flat_map(|mark| [mark; 60]).enumerate() {
             register.replace(Source::Verdict, Vec::from_iter((mark != '.').then(|| Problem::new(kind, ""))));
             register.findings(|_| true);
-            let mut present = settings.alerts(&register.tick(mark != '-'));
+            let mut present = settings.alerts(&register.tick(mark != '-'), "");
             present.values_mut().for_each(|alert| alert.is_mine = mark == 'x');
             sent.extend(alerts.update(present, second as i64 * 1000, |_| open_since).iter().map(|_| second / 60));
         }
@@ -153,13 +154,14 @@ mod tests {
         assert_eq!(sent_in(&kinds::DISK_HUNG, "x", Some(0)), [0], "a restart");
         assert_eq!(sent_in(&kinds::MAJORITY_LOST, "---x.", None), [0; 0], "the end of an outage");
         assert_eq!(sent_in(&kinds::BUCKET_UNAVAILABLE, &format!("xxxxx.{}", "x".repeat(16)), None), [21]);
+        let reboot_and_death = ["x".repeat(20), "x".repeat(31)].join(".");
+        assert_eq!(sent_in(&kinds::NODE_UNREACHABLE, &reboot_and_death, None), [51]);
     }
 
     #[test]
     fn the_findings_of_an_upgrade_a_drain_or_a_laptop_page_nobody() {
         use kinds::*;
-        for kind in [&NODE_UNREACHABLE, &REPLICAS_MISSING, &RELEASES_DIFFER, &SETTINGS_DIFFER, &DISK_LOW, &CLOCK_WRONG]
-        {
+        for kind in [&REPLICAS_MISSING, &RELEASES_DIFFER, &SETTINGS_DIFFER, &DISK_LOW, &CLOCK_WRONG] {
             assert_eq!(sent_in(kind, &"x".repeat(60), None), [0; 0], "{}", kind.name);
         }
     }
@@ -170,7 +172,9 @@ mod tests {
         for kind in [&kinds::RULE_FAILING, &kinds::OBJECT_REJECTED, &kinds::TABLE_UNREADABLE] {
             register.report(Problem::new(kind, "Wrong.").of(&tenant).because("secret"), Duration::MAX);
         }
-        let alerts = BuiltinSettings::of(&Config::default()).alerts(&register.tick(true));
+        let alerts = BuiltinSettings::of(&Config::default()).alerts(&register.tick(true), "http://n1");
+        let link = &alerts.values().next().unwrap().annotations["runbook_url"];
+        assert_eq!(link, "http://n1/runbook#metrolithruleevaluationsfail");
         let told = alerts.iter().map(|((to, labels), alert)| {
             (to.as_str(), labels.get(ALERT_NAME), alert.annotations["description"].contains("secret"))
         });

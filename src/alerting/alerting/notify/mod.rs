@@ -231,7 +231,7 @@ impl Notifier {
         loop {
             tokio::time::sleep(until_next(TICK, &*self.context.clock)).await;
             let settings = self.settings();
-            let undelivered = self.queues.failures(&settings.targets, &settings.problems.operator);
+            let undelivered = self.queues.failures(&settings.targets, &settings.problems);
             self.problems.replace(Source::Notifier, [undelivered, self.rejected_files()].concat());
             upkeep.tick(&settings.targets, &settings.problems, &self.problems);
         }

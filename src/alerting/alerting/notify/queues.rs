@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
+use super::builtin::BuiltinSettings;
 use super::context::NotifyContext;
 use super::local::LOCAL_URL;
 use super::notification::AlertKey;
@@ -21,7 +22,7 @@ use crate::alerting::replicated::open_alerts::{Destination, OpenAlerts};
 use crate::env::work::SpawnBoxed;
 use crate::model::TenantId;
 use crate::model::cold::Tree;
-use crate::problems::{Problem, kinds};
+use crate::problems::{MAINTENANCE_FACTOR, Problem, kinds};
 
 /// A queue whose task ends when it is dropped.
 struct RunningQueue {
@@ -61,10 +62,19 @@ impl Queues {
         self.tenants.lock().get(tenant).is_some_and(|queues| queues.contains_key(id))
     }
 
-    pub(super) fn failures(&self, targets: &Targets, operator: &TenantId) -> Vec<Problem> {
+    pub(super) fn failures(&self, targets: &Targets, settings: &BuiltinSettings) -> Vec<Problem> {
         let mut failures = Vec::new();
         for (tenant, queues) in self.tenants.lock().iter() {
-            failures.extend(queues.values().flat_map(|running| running.queue.problems(operator)));
+            let of_queues = Vec::from_iter(queues.values().map(|running| running.queue.problems(&settings.operator)));
+            // The built-in Alertmanager has other receivers than the external ones.
+            let is_spared = queues.values().zip(&of_queues).any(|(running, problems)| {
+                problems.is_empty() && running.queue.url != LOCAL_URL && !running.queue.is_withheld
+            });
+            for (running, problems) in queues.values().zip(of_queues) {
+                let is_replica = is_spared && running.queue.url != LOCAL_URL;
+                let hold = settings.hold * if is_replica { MAINTENANCE_FACTOR } else { 1 };
+                failures.extend(problems.into_iter().map(|problem| problem.fires_after(hold)));
+            }
             if queues.values().all(|running| running.queue.url == LOCAL_URL) && targets.serves_externally(tenant) {
                 let text = format!("Discovery finds no Alertmanager for tenant {tenant}.");
                 failures.push(Problem::new(&kinds::ALERTMANAGER_FAILING, text).about(tenant));

@@ -75,7 +75,7 @@ impl<'a> Upkeep<'a> {
             register.replace(Source::RuleGroups, Vec::new());
         }
         let problems = register.tick(is_in_contact);
-        let mut alerts = settings.alerts(&problems);
+        let mut alerts = settings.alerts(&problems, &context.external_url);
         alerts.retain(|(tenant, _), _| targets.serves(tenant));
         let open = context.ledger.read(OpenAlerts::destinations);
         // Queues go once their tenants have no groups, problems or open alerts.
@@ -119,7 +119,7 @@ impl<'a> Upkeep<'a> {
         // A node that was removed from the cluster lacks a majority too.
         let is_member = self.context.client.meta.views.current().has_node(self.context.me);
         problems.retain(|_| is_member && self.context.liveness.is_ruler() && !self.context.is_drill());
-        for ((to, labels), alert) in &settings.alerts(&problems) {
+        for ((to, labels), alert) in &settings.alerts(&problems, &self.context.external_url) {
             for (url, set) in targets.alertmanagers(to).into_values().filter(|(url, _)| url != LOCAL_URL) {
                 let Some(sent) = set.sent_labels(to, labels) else { continue };
                 let bare = Notification::new(AlertKey::Builtin(labels.clone()), sent, now, link.clone());

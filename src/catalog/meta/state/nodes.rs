@@ -40,6 +40,12 @@ impl State {
         self.nodes.get(&node).is_some_and(|node| !node.is_lost())
     }
 
+    /// Unlike `!has_node`, this is false in a replica that has yet to learn of the node.
+    #[doc(hidden)]
+    pub fn has_removed(&self, node: NodeId) -> bool {
+        node.0 < self.next_node && !self.has_node(node)
+    }
+
     /// The lowest [`protocol`] level of any node; 0 if a node announces none. Nodes that lost their disk are ignored,
     /// because they never return. The result is at least the level that any node has seen the cluster reach, because
     /// stored data keeps that level's formats when a member is downgraded.

@@ -118,7 +118,7 @@ impl TlsKeys {
         let (provider, roots) = (Arc::new(aws_lc_rs::default_provider()), Arc::new(roots));
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
         let verifier = verifier.build().map_err(|e| ca.invalid(e))?;
-        let validity = chain.first().and_then(Validity::of);
+        let validity = Validity::of_chain(&chain);
         verify_own_certificate(&chain, &*verifier, &roots, name, clock)
             .map_err(|e| certificate.invalid(describe_error(&e)))?;
 

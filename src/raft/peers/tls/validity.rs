@@ -15,6 +15,11 @@ pub struct Validity {
 }
 
 impl Validity {
+    /// Of the certificate that expires first.
+    pub fn of_chain(chain: &[CertificateDer<'_>]) -> Option<Self> {
+        chain.iter().filter_map(Self::of).min_by_key(|validity| validity.until_s)
+    }
+
     /// `None` if the certificate cannot be parsed.
     pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let parsed = ParsedCertificate::try_from(certificate).ok()?;

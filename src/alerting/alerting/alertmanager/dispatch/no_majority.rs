@@ -17,8 +17,10 @@ use crate::alerting::alertmanager::messages::OpenIncident;
 use crate::alertmanager::alert::{Annotations, PostedAlert, fingerprint};
 use crate::env::{Disk, StateFile};
 use crate::model::{Labels, TenantId};
+use crate::problems::kinds;
 use crate::rules::alert::ALERT_NAME;
 
+const ALERT: &str = "MetrolithNoMajority";
 const FILE_NAME: &str = "no_majority";
 pub(super) const SAVE_INTERVAL: Duration = Duration::from_millis(100);
 const RESEND_INTERVAL: Duration = Duration::from_secs(60);
@@ -39,11 +41,13 @@ pub(super) async fn run(context: &Context, disk: &Arc<dyn Disk>) {
         incident.notified.iter().for_each(|update| context.recorder.record(&tenant, update.clone(), true));
         follow(context, file, incident).await;
     }
-    while standing.wait_for(|standing| standing.mode == Mode::Alone).await.is_ok() {
+    let is_removed = || context.service.client().meta.views.current().has_removed(context.me);
+    while standing.wait_for(|standing| standing.mode == Mode::Alone).await.is_ok() && !is_removed() {
         tracing::warn!("no majority: this node notifies by itself, so receivers may get duplicates");
         let starts_at = context.clock.now_ms() - ALONE_AFTER.as_millis() as i64;
         follow(context, file, OpenIncident { starts_at, notified: Vec::new() }).await;
     }
+    std::future::pending().await
 }
 
 /// Keeps the alert firing until there is a majority, and then resolves it.
@@ -101,16 +105,17 @@ async fn with_file<T: Send + 'static>(
 /// The alert's tenant and labels, unless it is turned off or dropped.
 fn identity(context: &Context) -> Option<(TenantId, Labels)> {
     let tenant = context.notifier.operator()?;
-    let labels = [(ALERT_NAME, "MetrolithNoMajority"), ("node", &context.config.node_name), ("severity", "critical")];
+    let labels = [(ALERT_NAME, ALERT), ("node", &context.config.node_name), ("severity", "critical")];
     context.notifier.built_in_labels(&tenant, &Labels::from_pairs(labels)).map(|labels| (tenant, labels))
 }
 
 fn raise(context: &Context, starts_at: i64, valid_ms: i64) {
     let Some((tenant, labels)) = identity(context) else { return };
     let now = context.clock.now_ms();
+    let link = kinds::MAJORITY_LOST.runbook_url(&context.node_url);
     let alert = PostedAlert {
         labels,
-        annotations: Annotations::from_pairs(ANNOTATIONS),
+        annotations: Annotations::from_pairs(ANNOTATIONS.into_iter().chain([("runbook_url", &*link)])),
         generator_url: format!("{}/", context.node_url).into(),
         starts_at: Some(starts_at.min(now)),
         ends_at: Some(now + valid_ms),

@@ -87,7 +87,7 @@ impl ServerTls {
         let ca = read("client_ca_file", &tls.client_ca_file, &tls.client_ca)?;
         let ca = ca.map(|pem| certificates("client_ca_file", &pem)).transpose()?;
         let chain = certificates("cert_file", &certificate)?;
-        let validity = chain.first().and_then(Validity::of);
+        let validity = Validity::of_chain(&chain);
         let in_section = |e| format!("tls_server_config.{e}");
         let provider = Arc::new(provider(tls).map_err(in_section)?);
         let identity = pem::identity(chain, &key, &provider).map_err(|e| in_section(format!("key_file: {e}")))?;

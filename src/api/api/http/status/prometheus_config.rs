@@ -54,6 +54,7 @@ pub(super) async fn config(State(app): State<App>) -> Result<Response, ApiError>
 pub(super) async fn flags(State(app): State<App>, OptionalTenant(tenant): OptionalTenant) -> Response {
     let config = &app.ingest.config;
     let prometheus_flags = [
+        ("config.file", config.file().map(|path| path.display().to_string()).unwrap_or_default()),
         ("storage.tsdb.retention.time", retention(&app, tenant.as_ref())),
         (
             "storage.tsdb.retention.size",

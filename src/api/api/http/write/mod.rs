@@ -6,6 +6,7 @@ mod body;
 pub(super) mod dumps;
 mod failure;
 mod influx;
+mod losses;
 mod otlp;
 mod pushgateway;
 mod receive;

@@ -18,6 +18,7 @@ use tokio::task::JoinError;
 use super::body::{Limit, header_text, read_decompressed};
 use super::dumps::extra_labels;
 use super::failure::WriteFailure;
+use super::losses;
 use crate::alerting::ruler::senders::Peer;
 use crate::api::http::app::App;
 use crate::api::http::params::Params;
@@ -112,6 +113,7 @@ impl<'a> Push<'a> {
         if let Some(kind) = outcome.rejected.kind().filter(|kind| *kind != Kind::Invalid) {
             return Err(WriteFailure::new(kind, outcome.rejected.to_string()));
         }
+        losses::record(&ingest.flusher.bucket.problems, self.tenant, outcome);
         let senders = &self.app.rules.context.senders;
         match self.write.ha_role.take() {
             None => senders.record(self.tenant, &self.client, batch),
