@@ -86,7 +86,8 @@ scenarios! {
         the_last_node_scrapes_all_targets_after_its_restart_and_keeps_their_failures
         series_that_replace_a_label_of_their_target_go_stale_across_a_move
         a_minority_adds_only_the_ticks_that_the_majority_lacks_and_none_of_its_failures
-        without_any_majority_scrapes_wait_until_the_buffer_is_full
+        without_any_majority_scrapes_wait_until_the_buffer_and_the_disk_are_full
+        the_scrapes_of_the_last_node_outlive_its_power_cut
         a_paused_node_stores_no_late_value
         after_a_restart_of_all_nodes_the_series_are_read_back
         scraping_waits_for_the_last_upgrade

@@ -179,6 +179,10 @@ pub const NAMED_SENDERS: u32 = 14;
 #[doc(hidden)]
 pub const ELECTIONS_BY_SAMPLE_TIME: u32 = 14;
 
+/// Scrapes and rule results may wait in the data directory.
+#[doc(hidden)]
+pub const DISK_QUEUE: u32 = 14;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

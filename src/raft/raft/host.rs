@@ -396,6 +396,12 @@ impl Host {
         self.inner.shared.is_hung()
     }
 
+    /// The disk of the log.
+    #[doc(hidden)]
+    pub fn disk(&self) -> Arc<dyn Disk> {
+        Arc::clone(&self.inner.disk)
+    }
+
     /// Whether the log is waiting for a full or hung disk: reads work, proposals are rejected.
     pub fn is_stalled(&self) -> bool {
         self.inner.shared.is_stalled()

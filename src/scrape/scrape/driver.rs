@@ -20,6 +20,7 @@ use super::list_task::LiveList;
 use super::manager::Manager;
 use super::members::{Members, PoolKey};
 use super::pool::{Pool, PoolSpec};
+use super::replay;
 use crate::alerting::messages::{AnnounceJobs, ScrapeJobs};
 use crate::alerting::replicated::liveness::PulseDemand;
 use crate::config::Role;
@@ -47,19 +48,23 @@ impl Manager {
     /// Runs until dropped, which is safe at any point.
     #[metrolith_macros::boxed]
     pub async fn run(self: Arc<Self>) {
+        tokio::join!(self.drive(), replay::run(&self.context));
+    }
+
+    async fn drive(&self) {
         let context = &self.context;
         let (mut jobs, mut applied) = (context.ingest.config.job_changes(), context.client.state.applied());
         let mut is_leaving = context.signals.is_leaving.subscribe();
         let mut driver = Driver::default();
-        driver.load_jobs(&self);
+        driver.load_jobs(self);
         loop {
-            let is_active = driver.pass(&self);
+            let is_active = driver.pass(self);
             let next_pass = tokio::time::Instant::now() + PASS_INTERVALS.0;
             tokio::select! {
                 biased;
-                _ = jobs.changed() => long_work::run(|| driver.load_jobs(&self)),
+                _ = jobs.changed() => long_work::run(|| driver.load_jobs(self)),
                 () = drill::ended(&context.client.meta.views), if driver.is_drill => {
-                    long_work::run(|| driver.load_jobs(&self));
+                    long_work::run(|| driver.load_jobs(self));
                 }
                 _ = is_leaving.changed() => {}
                 _ = applied.changed() => {}

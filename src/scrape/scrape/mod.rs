@@ -46,6 +46,7 @@ mod pool;
 mod problems;
 mod refusals;
 mod removed;
+mod replay;
 mod report;
 mod stand_ins;
 mod status;

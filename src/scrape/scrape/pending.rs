@@ -11,6 +11,7 @@ use super::target::Target;
 use crate::alerting::replicated::liveness::PULSE_VALIDITY;
 use crate::alerting::ruler::running_scrapes::RunningScrape;
 use crate::ingest::unstored::{Listed, Work};
+use crate::model::TenantId;
 
 /// Writes begin at multiples of one of these, so that the scrapes of many targets share log entries and an fsync.
 const WRITE_GRIDS_MS: [i64; 2] = [250, 1000];
@@ -43,7 +44,7 @@ pub(super) struct Pending {
     /// It is written only if the target is still listed when it is due.
     pub awaits_list: bool,
     _bytes: Share,
-    _listed: Listed,
+    listed: Listed,
 }
 
 impl Pending {
@@ -59,10 +60,26 @@ impl Pending {
         let lead = if start.is_overdue && scraped.status.error.is_none() { RULES_LEAD } else { Duration::ZERO };
         let due = context.clock.monotonic() + delay.max(lead);
         let listed = context.ingest.stuck.unstored().list(Work::Scrape, scraped.status.tick_ms);
-        Self { scraped, start, due, is_settled: target.is_local, awaits_list: false, _bytes: bytes, _listed: listed }
+        Self { scraped, start, due, is_settled: target.is_local, awaits_list: false, _bytes: bytes, listed }
     }
 
     pub(super) fn tick(&self) -> i64 {
         self.scraped.status.tick_ms
+    }
+
+    /// Whether the target may have been up, and only this node's network down.
+    pub(super) fn may_be_own_failure(&self, context: &Context, target: &Target, contact_since: Duration) -> bool {
+        self.scraped.status.is_unanswered
+            && self.start.at < contact_since
+            && !context.signals.answers.surround(self.start.at, target.interval)
+    }
+
+    pub(super) fn save(&self, tenant: &TenantId, target: &Target) {
+        self.listed.save(tenant, &target.labels, &self.scraped.batch);
+    }
+
+    /// Frees its memory. Returns whether the disk has it.
+    pub(super) fn leave(self) -> bool {
+        self.listed.leave()
     }
 }

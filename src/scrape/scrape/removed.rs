@@ -113,7 +113,7 @@ impl Removed {
             .await?;
         silent.extend(context.stored.silent_among(tenant, &known, silence).await?);
         // Read last, so that it shows a scrape that has made some series look alive.
-        let last_up = context.stored.ticks(tenant, &self.target, silence).await?.pop_last();
+        let last_up = context.stored.ticks(tenant, &self.target.labels, silence).await?.pop_last();
         if let Some((tick, _)) = last_up.filter(|(tick, is_marker)| !is_marker && ticks.contains(*tick)) {
             self.silent_since_ms.store(tick, Ordering::Relaxed);
             return Ok(false);

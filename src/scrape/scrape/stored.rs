@@ -45,13 +45,13 @@ impl StoredScrapes {
     pub(super) async fn ticks(
         &self,
         tenant: &TenantId,
-        target: &Target,
+        target: &Labels,
         range: TimeRange,
     ) -> Result<BTreeMap<i64, bool>, Error> {
         let matchers = matchers_of(target).chain([Matcher::equal(METRIC_NAME, "up")]).collect();
         let mut ticks = BTreeMap::new();
         let mut visit = |labels: &Labels, samples: &Columns| {
-            if labels.len() == target.labels.len() + 1 {
+            if labels.len() == target.len() + 1 {
                 ticks.extend(samples.timestamps.iter().zip(&samples.values).map(|(t, value)| (*t, is_stale(*value))));
             }
         };
@@ -131,8 +131,8 @@ pub(super) fn selector_of(target: &Target, exposed: &Batch) -> Result<Vec<Matche
     target.labels.iter().filter(is_telling).map(matcher).collect()
 }
 
-fn matchers_of(target: &Target) -> impl Iterator<Item = Matcher> {
-    target.labels.iter().map(|(name, value)| Matcher::equal(name, value))
+fn matchers_of(target: &Labels) -> impl Iterator<Item = Matcher> {
+    target.iter().map(|(name, value)| Matcher::equal(name, value))
 }
 
 /// The time of the last sample, unless that is a stale marker.

@@ -114,7 +114,11 @@ impl TargetTask {
                     context.signals.answers.record(context.clock.monotonic());
                 }
                 state.lock().last_scrape = Some(scraped.status.clone());
-                let is_sent = writer.send(Box::new(Pending::new(context, target, scraped, start))).is_ok();
+                let pending = Pending::new(context, target, scraped, start);
+                if !pending.scraped.status.is_unanswered && context.liveness.has_lost_contact() {
+                    pending.save(&job.tenant, target);
+                }
+                let is_sent = writer.send(Box::new(pending)).is_ok();
                 assert!(is_sent, "BUG: the writer of a target has ended before its scraper");
             }
             tick = ticks.after(tick.max(context.clock.now_ms() - max_delay_ms));

@@ -13,7 +13,7 @@
 //! - After a tick that it has not written, the writer marks the stored series that the next scrape lacks.
 //!
 //! *Not here:* when to scrape (`target_task`), the markers of a removed target (`removed`), samples with old timestamps
-//! (`old_samples`).
+//! (`old_samples`), scrapes that only the disk has (`replay`).
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -159,18 +159,30 @@ impl<'a> Writer<'a> {
             if let Err(reason) = attempt {
                 self.state.lock().write_error = Some(reason);
                 self.queue.iter_mut().for_each(|pending| pending.start.running = None);
+                self.save();
                 self.trim(0);
                 sleep(RETRY_INTERVAL).await;
             }
         }
     }
 
-    /// Drops the oldest scrapes while the node's buffer is full, except the last `keep`.
+    /// Puts the waiting scrapes on disk, unless they would not be stored.
+    fn save(&self) {
+        let contact_since = self.context.contact_since().unwrap_or(Duration::MAX);
+        let is_own_failure = |pending: &Pending| pending.may_be_own_failure(self.context, self.target, contact_since);
+        let is_wanted = |pending: &&Pending| {
+            !self.was_refused && !pending.awaits_list && (pending.is_settled || !is_own_failure(pending))
+        };
+        self.queue.iter().filter(is_wanted).for_each(|pending| pending.save(self.tenant, self.target));
+    }
+
+    /// Leaves the oldest scrapes to the disk queue while the node's buffer is full, except the last `keep`.
     fn trim(&mut self, keep: usize) {
         let oldest_ms = self.context.clock.now_ms() - MAX_AGE_MS;
         while self.queue.len() > keep && (self.is_over(MAX_BUFFER_BYTES) || self.queue[0].tick() < oldest_ms) {
-            self.queue.pop_front();
-            self.count_loss();
+            if !self.queue.pop_front().is_some_and(Pending::leave) {
+                self.count_loss();
+            }
         }
     }
 
@@ -313,7 +325,6 @@ impl<'a> Writer<'a> {
     async fn settle(&mut self, contact_since: Duration) {
         let now = self.context.clock.monotonic();
         let is_open = |pending: &Pending| !pending.is_settled && pending.due <= now;
-        let lost_contact = |pending: &Pending| pending.start.at < contact_since;
         let ((owned_since, owned_since_ms), recovered_at) = (self.owned_since, contact_since + LIST_RECOVERY);
         let (is_former_owner, has_returned) = (owned_since < contact_since, self.context.is_return(contact_since));
         let may_be_outdated = |pending: &Pending| (is_former_owner || has_returned) && pending.start.at < recovered_at;
@@ -334,9 +345,7 @@ impl<'a> Writer<'a> {
                 return true;
             }
             pending.is_settled = true;
-            let is_own_failure = pending.scraped.status.is_unanswered
-                && lost_contact(pending)
-                && !self.context.signals.answers.surround(pending.start.at, self.target.interval);
+            let is_own_failure = pending.may_be_own_failure(self.context, self.target, contact_since);
             let last_stored = stored.range(..pending.tick()).next_back();
             let has_ended = last_stored.is_some_and(|(_, is_marker)| *is_marker);
             let previous_tick = own_tick.max(last_stored.map(|(tick, _)| *tick));
@@ -361,7 +370,7 @@ impl<'a> Writer<'a> {
         sleep(Duration::from_millis(wait_ms.unsigned_abs())).await;
         for _ in 0..READ_ATTEMPTS {
             let range = TimeRange::new(from, self.context.clock.latest_ms());
-            match self.context.stored.ticks(self.tenant, self.target, range).await {
+            match self.context.stored.ticks(self.tenant, &self.target.labels, range).await {
                 Ok(ticks) => return ticks,
                 Err(error) => tracing::debug!(%error, "cannot read which scrapes are stored"),
             }
@@ -413,7 +422,7 @@ impl<'a> Writer<'a> {
         let (context, tenant, target) = (self.context, self.tenant, self.target);
         // For a new target, one series shows that there is nothing to read.
         let visible = TimeRange::new(tick - context.ingest.config.lookback_ms(), tick - 1);
-        if context.stored.ticks(tenant, target, visible).await?.is_empty() {
+        if context.stored.ticks(tenant, &target.labels, visible).await?.is_empty() {
             return Ok(());
         }
         let mut ended = context

@@ -183,9 +183,16 @@ impl Cluster {
         select_series(&process, tenant(), Matcher::equal("__name__", metric), TimeRange::all()).await.unwrap()
     }
 
+    /// Like [`Self::check_samples`], and no two nodes have written the same tick.
+    async fn check(&self, count: usize, max_missed: i64) {
+        self.check_samples(count, max_missed).await;
+        let conflicts: u64 = (1..=NODES).map(|node| self.manager(node).context.metrics.conflicts.get()).sum();
+        assert_eq!(conflicts, 0, "ticks that two nodes wrote");
+    }
+
     /// Checks that the first `count` targets are scraped, each with at most `max_missed` ticks missing, and that exactly
     /// the series that have ended have a stale marker.
-    async fn check(&self, count: usize, max_missed: i64) {
+    async fn check_samples(&self, count: usize, max_missed: i64) {
         let (generation, now) = (self.outside.lock().generation.to_string(), self.world.now_ms());
         for metric in ["up", "requests", "generation"] {
             let mut living = 0;
@@ -205,8 +212,6 @@ impl Cluster {
             }
             assert_eq!(living, count, "{metric}");
         }
-        let conflicts: u64 = (1..=NODES).map(|node| self.manager(node).context.metrics.conflicts.get()).sum();
-        assert_eq!(conflicts, 0, "ticks that two nodes wrote");
     }
 }
 
@@ -336,21 +341,45 @@ pub async fn series_that_replace_a_label_of_their_target_go_stale_across_a_move(
     assert_eq!(Vec::from_iter(ended.map(|(labels, _)| labels.get("n"))), ["0"; TARGETS]);
 }
 
-pub async fn without_any_majority_scrapes_wait_until_the_buffer_is_full() {
+pub async fn without_any_majority_scrapes_wait_until_the_buffer_and_the_disk_are_full() {
     let cluster = Cluster::start(static_job(TARGETS)).await;
     (1..=NODES).for_each(|node| cluster.isolate(node));
     wait(14).await;
-    assert!(cluster.manager(1).context.ingest.stuck.unstored().at_risk(Duration::ZERO).is_some());
     cluster.world.network.heal();
     wait(9).await;
     cluster.check(TARGETS, 0).await;
 
-    let metrics = cluster.manager(cluster.leader()).context.metrics.clone();
-    assert_eq!(metrics.dropped.get(), 0);
-    metrics.buffer_bytes.inc_by(1 << 30);
+    let metrics = Vec::from_iter((1..=NODES).map(|node| cluster.manager(node).context.metrics.clone()));
+    (1..=NODES).for_each(|node| cluster.isolate(node));
+    wait(3).await;
+    metrics.iter().for_each(|of_node| _ = of_node.buffer_bytes.inc_by(1 << 30));
+    wait(14).await;
+    metrics.iter().for_each(|of_node| _ = of_node.buffer_bytes.dec_by(1 << 30));
+    cluster.world.network.heal();
+    wait(12).await;
+    cluster.check_samples(TARGETS, 0).await;
+    assert!(metrics.iter().all(|of_node| of_node.dropped.get() == 0));
+
+    cluster.world.nodes[&1].disk.set_full(true);
+    metrics[0].buffer_bytes.inc_by(1 << 30);
     (1..=NODES).for_each(|node| cluster.isolate(node));
     wait(11).await;
-    assert!(metrics.dropped.get() > 0);
+    assert!(metrics[0].dropped.get() > 0);
+}
+
+pub async fn the_scrapes_of_the_last_node_outlive_its_power_cut() {
+    let cluster = Cluster::start(static_job(TARGETS)).await;
+    (2..=NODES).for_each(|node| cluster.world.crash(node, false, Duration::from_secs(40), "test"));
+    wait(7).await;
+    let outage = cluster.world.now_ms()..cluster.world.now_ms() + 3 * INTERVAL_MS;
+    wait(20).await;
+    cluster.world.crash(1, true, Duration::from_secs(20), "test");
+    wait(32).await;
+    let counts = cluster.series("requests").await.into_iter().map(|(_, samples)| {
+        samples.iter().filter(|(t, _)| outage.contains(t)).count()
+    });
+    assert_eq!(Vec::from_iter(counts), [3; TARGETS]);
+    assert!(!cluster.manager(1).context.ingest.stuck.unstored().has_until(outage.end));
 }
 
 pub async fn a_paused_node_stores_no_late_value() {

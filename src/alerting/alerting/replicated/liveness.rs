@@ -200,6 +200,11 @@ impl Liveness {
         self.is_ruler() && self.pulses.lock().is_recent(self.clock.monotonic(), PULSE_VALIDITY)
     }
 
+    /// Whether this node proposes pulses, and none has committed lately.
+    pub fn has_lost_contact(&self) -> bool {
+        self.is_ruler() && Arc::strong_count(&self.demands) > 1 && !self.has_recent_pulse()
+    }
+
     /// The monotonic time since which [`Self::has_recent_pulse`] has held, if it holds now.
     pub fn contact_since(&self) -> Option<Duration> {
         self.has_recent_pulse().then(|| self.pulses.lock().unbroken_since)

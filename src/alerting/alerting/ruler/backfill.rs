@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::group_task::RulerContext;
-use super::writer::push;
+use super::write_queue::push;
 use crate::alerting::replicated::definition::{Definition, GroupKey};
 use crate::alerting::replicated::state::RuleGroup;
 use crate::env::work::{SpawnBoxed, reap};

@@ -5,10 +5,10 @@
 //! *Invariants:*
 //! - A rule's results are retried oldest first, and hold up no other rule.
 //! - Full heads still accept known series, so new results are also tried once ahead of their turn.
-//! - Results are dropped beyond the node's [`Budget`] or [`MAX_AGE_MS`], except for each rule's newest.
-//! - Each sample is counted once: as written, refused or dropped.
+//! - Beyond the node's [`Budget`] or [`MAX_AGE_MS`], results are left to the disk queue, except for each rule's newest.
+//! - Each other sample is counted once: as written, refused or dropped.
 //!
-//! *Not here:* building and storing batches (`writer`).
+//! *Not here:* storing batches (`writer`), the disk queue (`ingest::unstored`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use super::completeness::{Source, Verdict, judge};
 use crate::alerting::metrics::Metrics;
 use crate::env::Backoff;
 use crate::ingest::unstored::{Listed, Unstored, Work};
-use crate::model::{Labels, TimeRange};
+use crate::model::{BatchBuilder, HistogramRow, Labels, SampleRow, TenantId, TimeRange};
 use crate::peers::Timing;
 use crate::promql::exec::column::Sample;
 
@@ -52,6 +52,27 @@ impl Results {
         };
         size_of::<Self>() + size_of_val(&self.samples[..]) + self.samples.iter().map(heap_bytes).sum::<usize>()
     }
+}
+
+pub(super) fn build_batch(tenant: &TenantId, all: &[Arc<Results>]) -> BatchBuilder {
+    let mut builder = BatchBuilder::new(tenant);
+    for results in all {
+        for (labels, sample) in &results.samples {
+            push(&mut builder, labels, [(results.t, sample.clone())]);
+        }
+    }
+    builder
+}
+
+/// Appends a series of a query's result.
+pub(super) fn push(builder: &mut BatchBuilder, labels: &Labels, samples: impl IntoIterator<Item = (i64, Sample)>) {
+    for (t, sample) in samples {
+        match sample {
+            Sample::Float(v) => builder.float(SampleRow { t, v, start: 0 }),
+            Sample::Histogram(h) => builder.histogram(HistogramRow { t, h, start: 0 }),
+        };
+    }
+    builder.end_series(labels.canonical());
 }
 
 /// The outcome of one write.
@@ -110,6 +131,7 @@ impl RuleQueue {
 }
 
 struct Shared {
+    tenant: TenantId,
     rules: Mutex<Vec<RuleQueue>>,
     attempted: Notify,
     store: Store,
@@ -126,13 +148,14 @@ pub(in crate::alerting) struct WriteQueue {
 impl WriteQueue {
     /// Returns a queue and the task that empties it. The task outlives the queue until all results are written.
     pub(in crate::alerting) fn new(
+        tenant: TenantId,
         rules: usize,
         store: Store,
         budget: Arc<Budget>,
         metrics: Metrics,
     ) -> (Self, BoxFuture<'static, ()>) {
         let rules = Mutex::new((0..rules).map(|_| RuleQueue::default()).collect());
-        let shared = Arc::new(Shared { rules, attempted: Notify::new(), store, budget, metrics });
+        let shared = Arc::new(Shared { tenant, rules, attempted: Notify::new(), store, budget, metrics });
         let (pushed, pushes) = watch::channel(());
         (Self { shared: Arc::clone(&shared), pushed }, Box::pin(shared.drain(pushes)))
     }
@@ -141,15 +164,15 @@ impl WriteQueue {
         let (shared, mut rules) = (&*self.shared, self.shared.rules.lock());
         for (rule, results) in new {
             let (queue, t) = (&mut rules[rule], results.t);
+            if let Some(last) = queue.waiting.back() {
+                queue.replaced.entry(last.t).or_insert_with(|| shared.save(last));
+            }
             // The newest results stay until others replace them.
             let kept = usize::from(results.samples.is_empty());
             while let Some(oldest_t) = queue.waiting.front().map(|oldest| oldest.t)
                 && (t - oldest_t > MAX_AGE_MS || (shared.budget.is_exceeded() && queue.waiting.len() > kept))
             {
                 shared.discard(queue, oldest_t);
-            }
-            if let Some(last_t) = queue.waiting.back().map(|last| last.t) {
-                queue.replaced.entry(last_t).or_insert_with(|| shared.budget.unstored.list(Work::RuleResult, last_t));
             }
             if results.samples.is_empty() {
                 queue.refusal = None;
@@ -292,8 +315,16 @@ impl Shared {
         true
     }
 
+    fn save(&self, results: &Arc<Results>) -> Listed {
+        let listed = self.budget.unstored.list(Work::RuleResult, results.t);
+        listed.save(&self.tenant, &Labels::empty(), &build_batch(&self.tenant, std::slice::from_ref(results)).batch);
+        listed
+    }
+
     fn discard(&self, queue: &mut RuleQueue, t: i64) {
-        self.metrics.dropped_samples.inc_by(self.remove(queue, t));
+        let is_on_disk = queue.replaced.remove(&t).is_some_and(Listed::leave);
+        let samples = self.remove(queue, t);
+        self.metrics.dropped_samples.inc_by(if is_on_disk { 0 } else { samples });
     }
 
     /// Removes the results at `t`, and returns the number of their samples.
@@ -353,7 +384,7 @@ mod tests {
         let (shard, metrics) = (Arc::new(Mutex::new(shard)), Metrics::default());
         let target = Arc::clone(&shard);
         let store: Store = Box::new(move |all| std::future::ready(target.lock().store(all)).boxed());
-        let (queue, task) = WriteQueue::new(2, store, Budget::new(max_bytes, Unstored::default()), metrics.clone());
+        let (queue, task) = WriteQueue::new(TenantId::anonymous(), 2, store, Budget::new(max_bytes, Unstored::default()), metrics.clone());
         tokio::spawn(task);
         (queue, shard, metrics)
     }

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use super::write_queue::{Attempt, Budget, MAX_AGE_MS, Results, Store, WriteQueue};
+use super::write_queue::{Attempt, Budget, MAX_AGE_MS, Results, Store, WriteQueue, build_batch};
 use crate::alerting::metrics::Metrics;
 use crate::alerting::replicated::definition::GroupKey;
 use crate::alerting::replicated::state::RuleGroup;
@@ -22,7 +22,7 @@ use crate::env::work::reap;
 use crate::error::{HasKind, Kind};
 use crate::ingest::outcome::Reason;
 use crate::ingest::{Ingest, Origin};
-use crate::model::{BatchBuilder, HistogramRow, Labels, SampleRow, TenantId, stale_nan};
+use crate::model::{BatchBuilder, Labels, TenantId, stale_nan};
 use crate::promql::exec::column::Sample;
 
 /// The memory of a node for results that wait.
@@ -68,7 +68,7 @@ impl RuleResultWriter {
             }
             .boxed()
         });
-        let (queue, task) = WriteQueue::new(group.rules.len(), write, Arc::clone(&self.budget), self.metrics.clone());
+        let (queue, task) = WriteQueue::new(key.tenant.clone(), group.rules.len(), write, Arc::clone(&self.budget), self.metrics.clone());
         self.new_tasks.lock().push(task);
         self.opened.notify_one();
         GroupWriter::new(queue, group)
@@ -148,25 +148,4 @@ async fn store(ingest: &Ingest, tenant: &TenantId, builder: BatchBuilder) -> Att
         Err(e) if matches!(e.kind(), Kind::Unavailable) => Attempt::Unavailable(e.to_string()),
         Err(e) => Attempt::Done { written: 0, refused: samples, error: Some(format!("results cannot be stored: {e}")) },
     }
-}
-
-fn build_batch(tenant: &TenantId, all: &[Arc<Results>]) -> BatchBuilder {
-    let mut builder = BatchBuilder::new(tenant);
-    for results in all {
-        for (labels, sample) in &results.samples {
-            push(&mut builder, labels, [(results.t, sample.clone())]);
-        }
-    }
-    builder
-}
-
-/// Appends a series of a query's result.
-pub(super) fn push(builder: &mut BatchBuilder, labels: &Labels, samples: impl IntoIterator<Item = (i64, Sample)>) {
-    for (t, sample) in samples {
-        match sample {
-            Sample::Float(v) => builder.float(SampleRow { t, v, start: 0 }),
-            Sample::Histogram(h) => builder.histogram(HistogramRow { t, h, start: 0 }),
-        };
-    }
-    builder.end_series(labels.canonical());
 }

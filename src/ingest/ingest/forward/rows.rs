@@ -21,7 +21,7 @@ use crate::ingest::origin::Priority;
 use crate::ingest::shard::entry::{RowKind, Section, SectionBuilder, SeriesRef};
 use crate::ingest::shard::ingester::{IngestRequest, KeyedRows};
 use crate::model::labels::{is_canonical, series_hash_seeded, tenant_seed};
-use crate::model::{Batch, HistogramRow, SampleRow, SeriesRow};
+use crate::model::{Batch, HistogramRow, SampleRow, SeriesRow, TenantId};
 use crate::peers::{MESSAGE_BYTES, compress_zstd, decompress_zstd};
 use crate::proto::v1::AppendRequest;
 use crate::raft::{GroupId, RaftError};
@@ -57,7 +57,7 @@ impl ShardRows {
     }
 
     pub(super) fn pack(&self, request: IngestRequest<'_>, group: GroupId) -> Result<PackedRows, IngestError> {
-        compress(encode(request, self.kind, &self.rows, &self.metadata), group)
+        compress(encode(request.into(), self.kind, &self.rows, &self.metadata), group)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -81,7 +81,26 @@ pub fn pack(
     rows: &[u32],
     metadata: &[u32],
 ) -> Result<PackedRows, IngestError> {
-    compress(encode(request, RowKind::Samples, rows, metadata), group)
+    compress(encode(request.into(), RowKind::Samples, rows, metadata), group)
+}
+
+/// Encodes all rows of a batch. Returns `None` if they are too large.
+pub(in crate::ingest) fn pack_whole(tenant: &TenantId, batch: &Batch) -> Option<PackedRows> {
+    let [rows, metadata] = [batch.series.len(), batch.metadata.len()].map(|count| Vec::from_iter(0..count as u32));
+    let source = RowSource { tenant, batch, out_of_order_ms: 0 };
+    compress(encode(source, RowKind::Samples, &rows, &metadata), GroupId(0)).ok()
+}
+
+struct RowSource<'a> {
+    tenant: &'a TenantId,
+    batch: &'a Batch,
+    out_of_order_ms: i64,
+}
+
+impl<'a> From<IngestRequest<'a>> for RowSource<'a> {
+    fn from(IngestRequest { tenant, batch, out_of_order_ms, .. }: IngestRequest<'a>) -> Self {
+        Self { tenant, batch, out_of_order_ms }
+    }
 }
 
 fn compress(rows: Vec<u8>, group: GroupId) -> Result<PackedRows, IngestError> {
@@ -98,7 +117,7 @@ fn compress(rows: Vec<u8>, group: GroupId) -> Result<PackedRows, IngestError> {
     }
 }
 
-fn encode(request: IngestRequest<'_>, kind: RowKind, rows: &[u32], metadata: &[u32]) -> Vec<u8> {
+fn encode(request: RowSource<'_>, kind: RowKind, rows: &[u32], metadata: &[u32]) -> Vec<u8> {
     let batch = request.batch;
     let mut section = SectionBuilder::of_kind(kind, rows.len());
     let (mut front_coded, mut last, mut label_bytes) = (Vec::with_capacity(rows.len() * 32), "", 0);

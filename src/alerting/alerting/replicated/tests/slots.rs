@@ -167,7 +167,7 @@ async fn a_new_owner_writes_the_results_from_before_a_failure() {
         std::future::ready(Attempt::Done { written: 1, refused: 0, error: None }).boxed()
     });
     let (queue, task) =
-        WriteQueue::new(group.rules.len(), store, Budget::new(usize::MAX, Default::default()), Metrics::default());
+        WriteQueue::new(key.tenant, group.rules.len(), store, Budget::new(usize::MAX, Default::default()), Metrics::default());
     tokio::spawn(task);
     let mut writer = GroupWriter::new(queue, &group);
     writer.write(&group, 0);
