@@ -22,6 +22,7 @@ use crate::alerting::replicated::liveness::Liveness;
 use crate::alerting::ruler::backfill::Backfills;
 use crate::alerting::ruler::evaluation::{RuleEvaluator, RuleQuerier};
 use crate::alerting::ruler::group_task::{PART_BYTES, RulerContext, run_group};
+use crate::alerting::ruler::lone;
 use crate::alerting::ruler::prefetch::Prefetcher;
 use crate::alerting::ruler::rule_files::RuleFiles;
 use crate::alerting::ruler::rule_settings;
@@ -75,6 +76,7 @@ impl Components {
             Arc::clone(&ruler_context),
         ));
         background.spawn_boxed(Ruler { me: self.me.node(), context: Arc::clone(&ruler_context), run_group }.run());
+        background.spawn_boxed(lone::run(Arc::clone(&ruler_context)));
         background.spawn_boxed(Arc::clone(&ruler_context.liveness).run(shards));
 
         if !self.me.is_stateless {

@@ -74,6 +74,11 @@ scenarios! {
     scale_tests {
         the_entries_and_fsyncs_of_a_node_do_not_grow_with_the_cluster
     }
+    lone_tests {
+        the_last_node_pages_and_the_cluster_takes_its_alerts_over
+        alerts_on_pushed_samples_neither_begin_nor_end_on_a_lone_node
+        under_random_partitions_every_incident_pages_and_none_lapses
+    }
     memory_tests {
         targets_without_room_are_down_with_the_reason_until_there_is_room
     }

@@ -13,8 +13,8 @@
 //! 3. The current owner writes the decided samples to the shards (`ruler`) and sends alerts (`notify`), to external
 //!    Alertmanagers or to the built-in one (`alertmanager`).
 //!
-//! *Invariants:* only decided results are written or sent. Ownership avoids duplicate work; correctness does not depend
-//! on it.
+//! *Invariants:* only decided results are written. Only they are sent, except by a node without a majority. Ownership
+//! avoids duplicate work; correctness does not depend on it.
 //!
 //! *Not here:* rule semantics (`rules`), HTTP (`api`).
 

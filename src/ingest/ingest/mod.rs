@@ -61,6 +61,8 @@ pub mod shard;
 pub mod spread;
 #[doc(hidden)]
 pub mod stored;
+#[doc(hidden)]
+pub mod stranded;
 pub(crate) mod stuck;
 #[doc(hidden)]
 pub mod synthetic;

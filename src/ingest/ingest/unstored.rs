@@ -177,7 +177,8 @@ impl Drop for Listed {
 
 impl AtRisk {
     pub fn problem(&self, node: &str) -> Option<Problem> {
-        let text = format!("Do not restart {node}: it would lose the {} that it can neither store nor save.", self.what);
+        let text =
+            format!("Do not restart {node}: it would lose the {} that it can neither store nor save.", self.what);
         (self.waited >= PATIENCE).then(|| Problem::new(&kinds::SCRAPING_IMPAIRED, text).after(Duration::ZERO))
     }
 

@@ -123,6 +123,11 @@ impl Bias {
         hole.settled_ms + self.lag_ms + self.ranges_ms.range(..=4 * hole.length_ms).next_back().unwrap_or(&0)
     }
 
+    /// How long after a hole of any length the result is still off.
+    pub fn reach_ms(&self) -> i64 {
+        self.lag_ms + self.ranges_ms.last().unwrap_or(&0)
+    }
+
     pub fn join(mut self, other: &Self) -> Self {
         self.ranges_ms.extend(&other.ranges_ms);
         let (adds_results, lag_ms) = (self.adds_results || other.adds_results, self.lag_ms.max(other.lag_ms));

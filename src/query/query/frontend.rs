@@ -298,7 +298,8 @@ impl Queries {
         let cache_lookup = self.results_cache.clone().zip(cache_request);
         // Queued queries must hold little memory: drop a large AST and parse it again later.
         let ast = ast.filter(|ast| ast.heap_bytes() <= MAX_QUEUED_AST_BYTES).map(Arc::new);
-        let is_repeatable = ast.is_some() && trace.is_none();
+        // An attempt begins with the barrier, which a stranded node cannot pass.
+        let is_repeatable = ast.is_some() && trace.is_none() && !partial;
         let job = QueryJob { tenant, kind, text, times: Some(times) };
         let timer = StageTimer::new(&self.clock);
         let (metrics, now, label_cache) = (self.metrics.clone(), self.clock.now_ms(), Arc::clone(&self.label_cache));

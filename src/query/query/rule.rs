@@ -26,11 +26,12 @@ pub struct RuleQuery {
     /// A read of the bucket fails once the bucket has been silent for this long.
     pub(super) bucket_timeout: Duration,
     has_bucket_failure: AtomicBool,
+    is_lone: AtomicBool,
 }
 
 impl RuleQuery {
     pub fn new(bucket_timeout: Duration) -> Arc<Self> {
-        Arc::new(Self { bucket_timeout, has_bucket_failure: AtomicBool::new(false) })
+        Arc::new(Self { bucket_timeout, has_bucket_failure: AtomicBool::new(false), is_lone: AtomicBool::new(false) })
     }
 
     /// The mark of the running query; `None` if it is not a rule's.
@@ -52,6 +53,15 @@ impl RuleQuery {
     pub fn take_bucket_failure(&self) -> bool {
         self.has_bucket_failure.swap(false, Ordering::Relaxed)
     }
+}
+
+/// Lets the running query of a rule read what this node has, if it is stranded.
+pub fn mark_as_lone() {
+    RuleQuery::current().inspect(|rule| rule.is_lone.store(true, Ordering::Relaxed));
+}
+
+pub(super) fn is_lone() -> bool {
+    RuleQuery::current().is_some_and(|rule| rule.is_lone.load(Ordering::Relaxed))
 }
 
 /// Runs `future` and marks the queries that it starts.

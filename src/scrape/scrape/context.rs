@@ -24,6 +24,7 @@ use crate::alerting::ruler::waits::SenderWaits;
 use crate::discovery::Discovery;
 use crate::env::Clock;
 use crate::ingest::Ingest;
+use crate::ingest::stranded::StrandedHead;
 use crate::memory::Memory;
 use crate::meta::protocol;
 use crate::model::{NodeId, TenantId};
@@ -73,6 +74,10 @@ pub struct Signals {
 impl Context {
     pub(super) fn memory(&self) -> &Memory {
         self.ingest.config.memory()
+    }
+
+    pub(super) fn stranded_head(&self) -> Option<Arc<StrandedHead>> {
+        self.ingest.flusher.shards.stranded()
     }
 
     pub(super) fn members(&self) -> Arc<Members> {

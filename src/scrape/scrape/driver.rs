@@ -22,7 +22,7 @@ use super::members::{Members, PoolKey};
 use super::pool::{Pool, PoolSpec};
 use super::replay;
 use crate::alerting::messages::{AnnounceJobs, ScrapeJobs};
-use crate::alerting::replicated::liveness::PulseDemand;
+use crate::alerting::replicated::liveness::{PulseDemand, STRANDED_AFTER};
 use crate::config::Role;
 use crate::config::discovery::SourceConfig;
 use crate::env::clock::until_next;
@@ -30,16 +30,12 @@ use crate::env::long_work;
 use crate::env::work::{SpawnBoxed, reap};
 use crate::meta::{NodeStatus, drill, protocol};
 use crate::proto::scrape::ListName;
-use crate::raft::GroupId;
 
 /// The least and the most time between two looks at the replicated state, which may change all the time.
 const PASS_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-
-/// A node is stranded after this long without contact, if most voters have been silent for as long.
-const STRANDED_AFTER: Duration = Duration::from_secs(3);
 
 /// Voters that answer again get this long to elect a leader and take their targets.
 const RETURN_TIME: Duration = Duration::from_secs(10);
@@ -163,15 +159,10 @@ impl Driver {
         self.contact_lost_at =
             self.contact_lost_at.or(Some(now)).filter(|_| lacks_contact && !self.jobs.digests.is_empty());
         let Some(lost_at) = self.contact_lost_at else { return false };
-        let view = meta.views.current();
-        let Some(voters) = view.groups.get(&GroupId::ALERTING).map(|group| group.voting_nodes()) else { return false };
-        let alive = voters
-            .iter()
-            .filter(|node| **node == context.me || meta.peers.probes().is_alive(**node, now, STRANDED_AFTER));
-        if 2 * alive.count() <= voters.len() && now >= lost_at + STRANDED_AFTER {
+        if context.liveness.hears_no_majority() && now >= lost_at + STRANDED_AFTER {
             self.stranded_until = now + meta.deadline(RETURN_TIME);
         }
-        now < self.stranded_until && view.protocol_level() >= protocol::SCRAPING
+        now < self.stranded_until && meta.views.current().protocol_level() >= protocol::SCRAPING
     }
 
     /// Collects what the node cannot reach, for its next announcement.

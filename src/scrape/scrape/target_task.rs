@@ -16,7 +16,7 @@ use super::context::Context;
 use super::job::Job;
 use super::metrics::Share;
 use super::pending::{Pending, Start};
-use super::scraper::{Fetch, FetchError, Scraped, Scraper, TARGET_BYTES};
+use super::scraper::{Fetch, FetchError, Scraped, Scraper, TARGET_BYTES, stale_markers};
 use super::stored::is_named_like_a_rule;
 use super::target::Target;
 use super::ticks::Ticks;
@@ -109,11 +109,12 @@ impl TargetTask {
             let scraped = Box::pin(self.scrape(&mut scraper, &job, tick, &mut start)).await;
             // A tick from before the move leaves a slow target less than its timeout.
             let is_cut_short = tick < moved_ms && context.clock.now_ms() >= tick + target.timeout.as_millis() as i64;
-            if let Some(scraped) = scraped.filter(|scraped| !(is_cut_short && scraped.status.is_unanswered)) {
+            if let Some(mut scraped) = scraped.filter(|scraped| !(is_cut_short && scraped.status.is_unanswered)) {
                 if !scraped.status.is_unanswered && !target.is_local && target.url.starts_with("http") {
                     context.signals.answers.record(context.clock.monotonic());
                 }
                 state.lock().last_scrape = Some(scraped.status.clone());
+                context.stranded_head().inspect(|head| head.append(&job.tenant, &mut scraped.batch, tick));
                 let pending = Pending::new(context, target, scraped, start);
                 if !pending.scraped.status.is_unanswered && context.liveness.has_lost_contact() {
                     pending.save(&job.tenant, target);
@@ -124,11 +125,18 @@ impl TargetTask {
             tick = ticks.after(tick.max(context.clock.now_ms() - max_delay_ms));
         }
         if !*is_halted.borrow() {
-            let mut series = scraper.series();
-            series.retain(|labels| job.config.track_timestamps_staleness || !is_findable(labels, target));
-            series.shrink_to_fit();
-            state.lock().unfindable_series = series;
+            self.end(&job, scraper.series());
         }
+    }
+
+    fn end(&self, job: &Job, mut series: Vec<Labels>) {
+        if let Some(head) = self.context.stranded_head().filter(|_| !(self.is_listed)(&self.target)) {
+            let now_ms = self.context.clock.now_ms();
+            head.append(&job.tenant, &mut stale_markers(&job.tenant, &series, now_ms), now_ms);
+        }
+        series.retain(|labels| job.config.track_timestamps_staleness || !is_findable(labels, &self.target));
+        series.shrink_to_fit();
+        self.state.lock().unfindable_series = series;
     }
 
     /// Lets rules go on while the target hangs. Those of later slots wait again, for the write.

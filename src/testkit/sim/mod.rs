@@ -42,6 +42,7 @@ mod history;
 pub mod idle_tests;
 mod imports;
 mod invariants;
+pub mod lone_tests;
 pub mod memory_tests;
 mod network;
 mod node;

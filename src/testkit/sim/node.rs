@@ -46,7 +46,7 @@ const POWER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const COPIER_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 
 /// Starts what only one test needs in each process.
-pub(super) type StartMore = Box<dyn Fn(&Port, &Components, &RulerContext, &mut JoinSet<()>) + Send + Sync>;
+pub(super) type StartMore = Box<dyn Fn(&Port, &Components, &Arc<RulerContext>, &mut JoinSet<()>) + Send + Sync>;
 
 /// The state that survives a process.
 pub(super) struct SimNode {

@@ -20,10 +20,11 @@ use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tokio::time::sleep;
 
-use super::Options;
 use super::network::Port;
 use super::workload::{select_series, tenant};
 use super::world::{NODES, World, has_compared_clocks};
+use super::{Options, rules};
+use crate::alerting::ruler::lone;
 use crate::config::scrape::Scraping;
 use crate::config::{Config, LiveConfig, LoadedConfig};
 use crate::env::rng;
@@ -39,7 +40,7 @@ use crate::scrape::{Manager, Targets};
 
 const TARGETS: usize = 16;
 /// Just longer than a failover.
-const INTERVAL_MS: i64 = 6_000;
+pub(super) const INTERVAL_MS: i64 = 6_000;
 const LATENCY: Duration = Duration::from_millis(300);
 
 /// The targets and the configuration file.
@@ -53,6 +54,8 @@ struct Outside {
     cut_off: BTreeSet<u64>,
     /// By instance.
     failures: BTreeMap<&'static str, FetchError>,
+    /// The value of `incident`, for the instances that have it.
+    incidents: BTreeMap<String, bool>,
     managers: BTreeMap<u64, Arc<Manager>>,
 }
 
@@ -73,7 +76,10 @@ impl Fetch for SimFetch {
             }
             outside.requests += 1;
             let Outside { requests, generation, .. } = *outside;
-            let text = format!("# TYPE requests counter\nrequests {requests}\ngeneration{{n=\"{generation}\"}} 1\n");
+            let mut text =
+                format!("# TYPE requests counter\nrequests {requests}\ngeneration{{n=\"{generation}\"}} 1\n");
+            let incident = outside.incidents.get(target.labels.get("instance"));
+            text.extend(incident.map(|is_on| format!("incident {}\n", u8::from(*is_on))));
             Ok(Body::new("text/plain", text))
         })
     }
@@ -96,7 +102,7 @@ pub(super) async fn wait(seconds: u64) {
 }
 
 pub(super) struct Cluster {
-    world: Arc<World>,
+    pub(super) world: Arc<World>,
     outside: Arc<Mutex<Outside>>,
 }
 
@@ -113,6 +119,7 @@ impl Cluster {
         let load = move || {
             let mut config = Config::default();
             (config.scraping, config.query.threads) = (Scraping::from_yaml(&for_loader.lock().file).unwrap(), 1);
+            config.alerting = rules::alerting();
             LoadedConfig { config, ..LoadedConfig::default() }
         };
         let mut world = World::new(Options { seed, seconds: 0, planted: None, print: false });
@@ -124,6 +131,7 @@ impl Cluster {
             let connect = move |_: &Job| Ok::<_, String>(Arc::clone(&fetch));
             let manager = components.start_scraping(ruler, Arc::new(connect), &mut Registry::default(), tasks);
             for_nodes.lock().managers.insert(port.node, manager.unwrap());
+            tasks.spawn(lone::run(Arc::clone(ruler)));
             let recovery =
                 Recovery::new(Arc::clone(&ruler.writer.ingest), components.editor(), ruler.client.clone(), "test");
             tasks.spawn(
@@ -137,7 +145,7 @@ impl Cluster {
     }
 
     /// Returns once all targets are scraped.
-    async fn start(file: String) -> Self {
+    pub(super) async fn start(file: String) -> Self {
         let cluster = Self::without_jobs().await;
         cluster.reload(file);
         wait(9).await;
@@ -170,8 +178,12 @@ impl Cluster {
         self.world.process(1).unwrap().meta.propose(command).await.unwrap();
     }
 
-    fn isolate(&self, node: u64) {
+    pub(super) fn isolate(&self, node: u64) {
         self.world.network.cut((1..=NODES).flat_map(|other| [(node, other), (other, node)]));
+    }
+
+    pub(super) fn set_incident(&self, instance: &str, is_on: bool) {
+        self.outside.lock().incidents.insert(instance.to_owned(), is_on);
     }
 
     fn next_generation(&self) {
@@ -375,9 +387,11 @@ pub async fn the_scrapes_of_the_last_node_outlive_its_power_cut() {
     wait(20).await;
     cluster.world.crash(1, true, Duration::from_secs(20), "test");
     wait(32).await;
-    let counts = cluster.series("requests").await.into_iter().map(|(_, samples)| {
-        samples.iter().filter(|(t, _)| outage.contains(t)).count()
-    });
+    let counts = cluster
+        .series("requests")
+        .await
+        .into_iter()
+        .map(|(_, samples)| samples.iter().filter(|(t, _)| outage.contains(t)).count());
     assert_eq!(Vec::from_iter(counts), [3; TARGETS]);
     assert!(!cluster.manager(1).context.ingest.stuck.unstored().has_until(outage.end));
 }

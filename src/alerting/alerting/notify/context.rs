@@ -35,9 +35,15 @@ pub(super) struct NotifyContext {
     pub groups: Mutex<BTreeMap<GroupKey, TrackedGroup>>,
     pub builtin: Mutex<BuiltinAlerts>,
     pub ledger: Ledger,
+    /// It has the undecided alerts of a node without a majority.
+    pub is_lone: bool,
 }
 
 impl NotifyContext {
+    pub(super) fn may_send(&self) -> bool {
+        self.is_lone || self.liveness.has_recent_pulse()
+    }
+
     pub(super) fn is_drill(&self) -> bool {
         self.client.meta.views.current().is_drill()
     }

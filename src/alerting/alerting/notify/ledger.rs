@@ -26,15 +26,21 @@ const MAX_CLOSED_PER_UPDATE: usize = 1024;
 pub(super) struct Ledger {
     client: Client,
     local: Mutex<OpenAlerts>,
+    is_local: bool,
 }
 
 impl Ledger {
     pub(super) fn new(client: Client) -> Self {
-        Self { client, local: Mutex::default() }
+        Self { client, local: Mutex::default(), is_local: false }
+    }
+
+    /// A record that stays in this node's memory.
+    pub(super) fn local(client: Client) -> Self {
+        Self { is_local: true, ..Self::new(client) }
     }
 
     pub(super) fn is_replicated(&self) -> bool {
-        self.client.state.read().level >= protocol::ALERTING_SECTIONS
+        !self.is_local && self.client.state.read().level >= protocol::ALERTING_SECTIONS
     }
 
     pub(super) fn read<T>(&self, read: impl FnOnce(&OpenAlerts) -> T) -> T {

@@ -9,7 +9,7 @@
 //! 2. A task per tenant and Alertmanager takes a batch, expands annotations, relabels and posts it (`queue`).
 //! 3. The task records the open alerts in the alerting group (`ledger`), and resolves orphans.
 //!
-//! *Invariants:* an alert is sent only after its state is decided. No queue waits for another.
+//! *Invariants:* an alert is sent only after its state is decided, except by `lone`. No queue waits for another.
 //!
 //! *Not here:* alert state (`state`).
 
@@ -19,6 +19,7 @@ mod context;
 pub mod http;
 mod ledger;
 mod local;
+pub(super) mod lone;
 mod notification;
 mod problems;
 mod queue;
@@ -124,8 +125,19 @@ impl Notifier {
         let external_url = Arc::clone(&evaluator.template_env.load().external_url_variable);
         let (clock, ledger) = (Arc::clone(&evaluator.clock), Ledger::new(client.clone()));
         let (me, groups, builtin) = (liveness.me, Mutex::default(), Mutex::default());
-        let context =
-            NotifyContext { me, client, liveness, evaluator, clock, metrics, external_url, groups, builtin, ledger };
+        let context = NotifyContext {
+            me,
+            client,
+            liveness,
+            evaluator,
+            clock,
+            metrics,
+            external_url,
+            groups,
+            builtin,
+            ledger,
+            is_lone: false,
+        };
         context.builtin.lock().keep_firing = settings.problems.keep_firing();
         Ok(Self {
             context: Arc::new(context),

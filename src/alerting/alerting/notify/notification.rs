@@ -17,7 +17,7 @@ use crate::alerting::replicated::definition::{Definition, GroupKey};
 use crate::alerting::ruler::evaluation::RuleEvaluator;
 use crate::env::CLOCK_TOLERANCE_MS;
 use crate::model::cold::CollectTree;
-use crate::model::time::format_timestamp;
+use crate::model::time::{DAY_MS, format_timestamp};
 use crate::model::{Labels, NodeId, TENANT_LABEL, TenantId};
 use crate::rules::compiled::CompiledRule;
 use crate::rules::result::RuleSample;
@@ -27,6 +27,9 @@ use crate::template::{NeedsQuery, TemplateQueryResults};
 pub(super) const RESEND_MS: i64 = 60_000;
 /// As in Prometheus, a firing alert is valid for this many resend delays or evaluation intervals, whichever is longer.
 const VALIDITY_PERIODS: i64 = 4;
+/// How long a lone node makes the alerts valid that the cluster had fired. A resend could undo their resolution by a
+/// majority that it does not hear.
+const PROLONGED_MS: i64 = DAY_MS;
 /// How long an alert waits for template queries whose results are no longer cached.
 pub(super) const TEMPLATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer annotations and links are not recorded with an open alert, because every node stores them.
@@ -55,6 +58,8 @@ pub(super) struct Notification {
     pub resolved_at: Option<i64>,
     /// Whether the alert was resolved before this node took its group over.
     pub is_inherited: bool,
+    /// Whether it is valid for [`PROLONGED_MS`].
+    pub is_prolonged: bool,
     pub annotations: Annotations,
     pub link: String,
     /// The source of `annotations`, for the alert of a rule.
@@ -65,7 +70,17 @@ impl Notification {
     /// A firing alert without annotations.
     pub(super) fn new(key: AlertKey, labels: Labels, starts_at: i64, link: String) -> Self {
         let annotations = Annotations::new();
-        Self { key, labels, starts_at, resolved_at: None, is_inherited: false, annotations, link, templates: None }
+        Self {
+            key,
+            labels,
+            starts_at,
+            resolved_at: None,
+            is_inherited: false,
+            is_prolonged: false,
+            annotations,
+            link,
+            templates: None,
+        }
     }
 
     /// The resolution of an orphan.
@@ -85,7 +100,7 @@ impl Notification {
 
     pub(super) fn payload(&self, now: i64) -> Value {
         let interval_ms = self.templates.as_ref().map_or(0, |templates| templates.definition.interval_ms);
-        let valid_until = now + validity_ms(interval_ms);
+        let valid_until = now + validity_ms(interval_ms).max(if self.is_prolonged { PROLONGED_MS } else { 0 });
         let labels: BTreeMap<&str, &str> = self.labels.iter().collect_tree();
         json!({
             "labels": labels,

@@ -6,7 +6,7 @@
 //! - A queue holds only keys. The content is read at send time, so it is current even after an outage.
 //! - An alert is open before it is sent as firing, and closed after its resolution was answered.
 //! - No resolution is sent while any alert of the tenant fires with the same labels after relabelling.
-//! - A request starts only while this node's pulses commit, so a partitioned node stops sending.
+//! - A request starts only while this node's pulses commit, so a partitioned node stops sending decided alerts.
 //! - A withheld alert is never open, so it is not resolved after a promotion.
 //!
 //! *Not here:* the order of batches (`backlog`), which queues exist (`queues`).
@@ -158,7 +158,7 @@ impl Sender {
                     // Both a timeout and a new alert lead to another check.
                     let _ = tokio::time::timeout(delay, self.queue.wake.notified()).await;
                 }
-                Some(_) if self.context.liveness.has_recent_pulse() => return,
+                Some(_) if self.context.may_send() => return,
                 Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
@@ -217,6 +217,9 @@ impl Sender {
         let set = Arc::clone(&queue.state.lock().set);
         if !Arc::ptr_eq(&self.set, &set) {
             (self.set, self.labels) = (set, HashMap::new());
+        }
+        if context.is_lone {
+            return Vec::new();
         }
         let (tenant, open, firing) =
             (&queue.destination.0, context.ledger.at(&queue.destination), self.firing_by_labels());
@@ -290,7 +293,7 @@ impl Sender {
         let built_at = context.clock.monotonic();
         context.ledger.open(&queue.destination, opened).await;
         let is_current = context.clock.monotonic().saturating_sub(built_at) < TAKEOVER_TIME + context.liveness.slack();
-        (is_current && context.liveness.has_recent_pulse()).then_some(alerts)
+        (is_current && context.may_send()).then_some(alerts)
     }
 
     /// The alerts that still exist and pass relabelling.
@@ -393,7 +396,9 @@ impl Sender {
         if !matches!(outcome, Err(DeliveryError::Failed(_))) {
             record_answer(context, &queue.destination, alerts, ended_at.saturating_sub(started_at)).await;
         }
-        reports::propose(&context.client, events).await;
+        if !context.is_lone {
+            reports::propose(&context.client, events).await;
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::notification::{AlertKey, Notification, RESEND_MS, Templates, generator_url, with_checked_tenant};
 use crate::alerting::replicated::alert::Alert;
 use crate::alerting::replicated::definition::GroupKey;
-use crate::alerting::replicated::state::RuleGroup;
+use crate::alerting::replicated::state::{RuleGroup, RuleState};
 use crate::model::Labels;
 use crate::rules::alert::AlertState;
 use crate::rules::compiled::CompiledRule;
@@ -35,6 +35,8 @@ pub(super) struct TrackedGroup {
     queued: Vec<HashMap<Labels, QueuedAt>>,
     /// Alerts that were resolved up to this slot are inherited.
     inherited_until: i64,
+    /// On a lone node, the last slot that the cluster has decided.
+    decided_until: Option<i64>,
 }
 
 impl TrackedGroup {
@@ -51,9 +53,23 @@ impl TrackedGroup {
             rules: Arc::clone(rules),
             queued: vec![HashMap::new(); group.rules.len()],
             inherited_until: group.position.map_or(now, |position| position.slot),
+            decided_until: None,
         };
         let due = (0..group.rules.len()).flat_map(|rule| tracked.take_due(rule, now)).collect();
         (tracked, due)
+    }
+
+    /// For a lone node, which goes on from the state `decided`. No alert is due before [`Self::advance`].
+    pub(super) fn lone(key: &GroupKey, decided: &RuleGroup, rules: &Arc<Vec<CompiledRule>>) -> Self {
+        let empty = RuleGroup { rules: vec![RuleState::default(); decided.rules.len()], ..decided.clone() };
+        Self { decided_until: decided.position.map(|last| last.slot), ..Self::new(key, &Arc::new(empty), rules, 0).0 }
+    }
+
+    /// Stops sending the alerts that are not `wanted`. It gets the index of their rule.
+    pub(super) fn retain(&mut self, wanted: impl Fn(usize, &Labels) -> bool) {
+        for (rule, state) in Arc::make_mut(&mut self.group).rules.iter_mut().enumerate() {
+            state.alerts.retain(|labels, _| wanted(rule, labels));
+        }
     }
 
     pub(super) fn is_older_than(&self, group: &RuleGroup) -> bool {
@@ -94,7 +110,10 @@ impl TrackedGroup {
         let (state, queued) = (&self.group.rules[rule], &mut self.queued[rule]);
         let (slot, mut due) = (state.evaluated_at.unwrap_or(self.inherited_until), Vec::new());
         for (labels, alert) in &state.alerts {
-            if is_due(alert, queued.get(labels).map(|at| at.slot), slot) {
+            let last = queued.get(labels).map(|at| at.slot);
+            // The majority may have resolved an alert that a lone node does not see.
+            let is_unseen = alert.times.keep_firing_since.is_some() && is_prolonged(alert, self.decided_until);
+            if is_due(alert, last, slot) && !(is_unseen && last.is_some()) {
                 queued.insert(labels.clone(), QueuedAt { slot, time: now });
                 due.push(AlertKey::Rule { group: Arc::clone(&self.key), rule, labels: labels.clone() });
             }
@@ -109,7 +128,8 @@ impl TrackedGroup {
     pub(super) fn take_overdue(&mut self, now: i64) -> Vec<AlertKey> {
         let (limit_ms, mut due) = (RESEND_MS + self.group.definition.interval_ms + OVERDUE_MARGIN_MS, Vec::new());
         for (rule, (state, queued)) in self.group.rules.iter().zip(&mut self.queued).enumerate() {
-            for (labels, _) in state.alerts.iter().filter(|(_, alert)| is_firing(alert)) {
+            let expires = |alert: &Alert| is_firing(alert) && !is_prolonged(alert, self.decided_until);
+            for (labels, _) in state.alerts.iter().filter(|(_, alert)| expires(alert)) {
                 if let Some(at) = queued.get_mut(labels).filter(|at| now - at.time > limit_ms) {
                     at.time = now;
                     due.push(AlertKey::Rule { group: Arc::clone(&self.key), rule, labels: labels.clone() });
@@ -140,6 +160,7 @@ impl TrackedGroup {
         Some(Notification {
             resolved_at: alert.times.resolved_at,
             is_inherited: alert.times.resolved_at.is_some_and(|at| at <= self.inherited_until),
+            is_prolonged: is_prolonged(alert, self.decided_until),
             templates: Some(templates),
             ..Notification::new(key, with_checked_tenant(labels, tenant, definition), alert.times.fired_at?, link)
         })
@@ -168,6 +189,11 @@ pub(super) fn fired_alerts(key: &Arc<GroupKey>, group: &RuleGroup) -> Vec<FiredA
 
 fn is_firing(alert: &Alert) -> bool {
     alert.times.state() == AlertState::Firing
+}
+
+/// Whether a lone node has the alert from the cluster.
+fn is_prolonged(alert: &Alert, decided_until: Option<i64>) -> bool {
+    alert.times.fired_at.zip(decided_until).is_some_and(|(at, until)| at <= until)
 }
 
 fn has_fired(alert: &Alert) -> bool {

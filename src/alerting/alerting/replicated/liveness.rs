@@ -27,6 +27,7 @@ use crate::env::work::{SpawnBoxed, reap};
 use crate::env::{CLOCK_TOLERANCE_MS, Clock};
 use crate::ingest::Shards;
 use crate::model::NodeId;
+use crate::raft::GroupId;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 const PULSE_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,6 +40,10 @@ const STEADY_MS: i64 = 15_000;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long after its proposal a committed pulse counts as proof that this node is not partitioned.
 pub const PULSE_VALIDITY: Duration = Duration::from_secs(2);
+/// A node is stranded after this long without contact, if most voters have been silent for as long.
+pub const STRANDED_AFTER: Duration = Duration::from_secs(3);
+/// A node without a majority notifies by itself after this time, which is longer than any election.
+pub(in crate::alerting) const ALONE_AFTER: Duration = Duration::from_secs(15);
 
 /// Waits for the next multiple of [`TICK_INTERVAL`] in cluster time, so that ticks coincide with group evaluations.
 pub(in crate::alerting) async fn next_tick(clock: &dyn Clock) {
@@ -203,6 +208,16 @@ impl Liveness {
     /// Whether this node proposes pulses, and none has committed lately.
     pub fn has_lost_contact(&self) -> bool {
         self.is_ruler() && Arc::strong_count(&self.demands) > 1 && !self.has_recent_pulse()
+    }
+
+    /// Whether most voters have been silent for [`STRANDED_AFTER`]. They are probed only from the first call on.
+    pub fn hears_no_majority(&self) -> bool {
+        let (meta, now) = (&self.client.meta, self.clock.monotonic());
+        let Some(voters) = meta.views.current().groups.get(&GroupId::ALERTING).map(|group| group.voting_nodes()) else {
+            return false;
+        };
+        let is_heard = |node: &&NodeId| **node == self.me || meta.peers.probes().is_alive(**node, now, STRANDED_AFTER);
+        2 * voters.iter().filter(is_heard).count() <= voters.len()
     }
 
     /// The monotonic time since which [`Self::has_recent_pulse`] has held, if it holds now.

@@ -235,7 +235,7 @@ impl BackfillSpec {
     }
 }
 
-fn count_recording_rules(definition: &Definition) -> usize {
+pub(super) fn count_recording_rules(definition: &Definition) -> usize {
     definition.group.rules.iter().filter(|rule| matches!(rule.kind, RuleKind::Record(_))).count()
 }
 
@@ -273,6 +273,21 @@ async fn run(
         Err(reason) => tracing::warn!(job = job.id, tenant, samples, reason, "backfill of rules failed"),
     }
     job.finish(outcome.map_or_else(JobState::Failed, |()| JobState::Done));
+}
+
+/// Backfills the slots of each group's last outage, from `from_ms` on. The jobs are not listed.
+pub(super) async fn fill_gaps(context: &RulerContext, groups: SelectedGroups, from_ms: i64) {
+    for (key, group) in &order::writers_first(groups) {
+        let Some(gap) = group.gap else { continue };
+        let range = [from_ms.max(gap.from + 1), gap.to];
+        let spec = BackfillSpec { tenant: key.tenant.clone(), namespace: None, group: None, range, deleter: None };
+        let job = BackfillJob { id: 0, spec, rules: 0, progress: Mutex::default() };
+        let outcome = GroupBackfill { context, job: &job, key, definition: &group.definition }.run().await;
+        if let Some(error) = outcome.err().or(job.progress().failure) {
+            let (tenant, group) = (key.tenant.as_str(), key.label());
+            tracing::warn!(tenant, group, error, "cannot make up some rule evaluations of an outage");
+        }
+    }
 }
 
 fn is_timeout(e: &QueryError) -> bool {

@@ -193,6 +193,9 @@ impl RuleEvaluator {
             .await?;
             times = restored.into_iter().chain(times).collect();
         }
+        if alert.timing.hold_ms > 0 && eval.gap.may_have_handover(eval.slot) {
+            Box::pin(for_state::take_over(querier, &present_labels, &mut times, eval.slot)).await?;
+        }
         let (&RuleEvaluation { group, rule_index: rule, slot, .. }, mut after) = (eval, times.clone());
         if let Err(reason) = advance(&mut after, &present_labels, slot, alert.timing) {
             return Ok(Err(reason));

@@ -1,7 +1,7 @@
-//! Gives the first alerts of a new rule the age that they had in another system, from `ALERTS_FOR_STATE`.
+//! Gives alerts the age that they had elsewhere: in another system, from `ALERTS_FOR_STATE`, or on a lone node.
 //!
-//! *Invariants:* the ages are those of a restarted Prometheus with its default flags. An alert whose age cannot be read
-//! starts anew.
+//! *Invariants:* the ages of a new rule's alerts are those of a restarted Prometheus with its default flags. An alert
+//! whose age cannot be read starts anew.
 //!
 //! *Not here:* ages across restarts and edits, which the replicated state keeps (`state`).
 //!
@@ -17,7 +17,7 @@ use crate::model::{Labels, METRIC_NAME, TenantId};
 use crate::promql::exec::Times;
 use crate::promql::exec::column::Sample;
 use crate::query::QueryRequest;
-use crate::rules::alert::{ALERT_NAME, ALERTS_FOR_STATE, AlertTimes, Alerts};
+use crate::rules::alert::{ALERT_NAME, ALERTS_FOR_STATE, AlertState, AlertTimes, Alerts};
 use crate::rules::result::{RuleSample, rule_samples};
 
 /// Prometheus' `--rules.alert.for-grace-period`: the shortest `for` that is restored, and the least that remains of it.
@@ -26,6 +26,10 @@ pub(super) const GRACE_MS: i64 = 10 * 60_000;
 pub(super) const TOLERANCE_MS: i64 = 60 * 60_000;
 /// A range that usually needs no bucket.
 const RECENT_MS: i64 = 5 * 60_000;
+/// The metric in which a node that was alone leaves the starts of its alerts, until their owners have them.
+pub(super) const ALERTS_HANDOVER: &str = "ALERTS_HANDOVER";
+/// How long after an outage that may take.
+pub(super) const HANDOVER_MS: i64 = 10 * 60_000;
 
 /// Whether a rule has neither succeeded here nor inherited alerts.
 pub(in crate::alerting) fn may_restore(rule: &RuleState) -> bool {
@@ -72,6 +76,29 @@ pub(super) async fn restore(
         }
     }
     Ok(Alerts::new())
+}
+
+/// Gives the `present` alerts that do not fire yet the age that they have reached on a lone node. An error is transient.
+pub(super) async fn take_over(
+    querier: GroupQuerier<'_>,
+    present: &BTreeSet<Labels>,
+    times: &mut Alerts,
+    slot: i64,
+) -> Result<(), Error> {
+    let fires = |labels: &Labels| times.get(labels).is_some_and(|alert| alert.state() == AlertState::Firing);
+    let young = Vec::from_iter(present.iter().filter(|labels| !fires(labels)));
+    let Some(name) = young.first().map(|labels| labels.get(ALERT_NAME)) else { return Ok(()) };
+    let selector = format!("{ALERTS_HANDOVER}{{{ALERT_NAME}={}}}", Quoted(name));
+    let starts = read(querier, selector, slot, HANDOVER_MS).await?.unwrap_or_else(|error| {
+        tracing::warn!(tenant = querier.tenant.as_str(), rule = name, error, "cannot read the earlier age of alerts");
+        BTreeMap::new()
+    });
+    for (labels, active_at) in young.into_iter().filter_map(|labels| Some((labels, *starts.get(labels)?))) {
+        if !times.get(labels).is_some_and(|own| own.is_active() && own.active_at <= active_at) {
+            times.insert(labels.clone(), AlertTimes { active_at: active_at.min(slot), ..AlertTimes::default() });
+        }
+    }
+    Ok(())
 }
 
 /// Runs a query whose values are times in seconds. Returns them in milliseconds, by labels without the metric name.

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::for_state::HANDOVER_MS;
 use super::grace::Grace;
 use super::silence::{Changes, Silence};
 use super::trace::Trace;
@@ -34,6 +35,11 @@ pub struct Gap {
 }
 
 impl Gap {
+    /// Whether a node may have evaluated rules alone shortly before `slot`.
+    pub(super) fn may_have_handover(&self, slot: i64) -> bool {
+        self.outages.iter().any(|outage| slot - outage.end < HANDOVER_MS)
+    }
+
     /// The alerts of a rule, if they would be `times` on complete input. `found` has the results of its query, by the
     /// labels of their alerts. An error is transient.
     pub(super) async fn settle(

@@ -5,6 +5,7 @@
 //! 2. The task `waits` for a slot's samples as `completeness` decides, runs the `evaluation` and proposes the results.
 //!    Where samples are missing, `gaps` keeps the alerts that depend on them.
 //! 3. `writer` takes decided results to the shards, through the group's `write_queue`.
+//! 4. Without a majority, `lone` evaluates all groups on this node.
 //!
 //! *Invariants:* only decided results are written, except by `backfill`.
 //!
@@ -21,6 +22,7 @@ mod gaps;
 pub(crate) mod grace;
 pub mod group_task;
 mod late_results;
+pub mod lone;
 pub(crate) mod pace;
 pub mod posted;
 pub mod prefetch;

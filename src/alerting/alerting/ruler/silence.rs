@@ -8,7 +8,7 @@
 //!
 //! *Not here:* outages of the cluster (`grace`), waiting (`waits`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::config::scrape::DEFAULT_INTERVAL;
 use crate::error::Error;
 use crate::ingest::lag::MAX_LAG_MS;
 use crate::model::Labels;
-use crate::model::cold::ColdSort;
+use crate::model::cold::{ColdSort, CollectTree};
 use crate::model::time::format_time;
 use crate::rules::alert::Alerts;
 use crate::rules::gap::Hole;
@@ -70,6 +70,21 @@ impl Silence {
         sender.silences(now_ms, tolerance_ms).map(of_period).collect()
     }
 
+    /// For a node that takes no more requests.
+    pub(super) fn from_now_on(sender: &Sender) -> Self {
+        let start_ms = sender.reached_ms();
+        Self { sender: Arc::new(sender.clone()), start_ms, end_ms: None, is_awaited: false, tolerance_ms: 0 }
+    }
+
+    pub(super) fn feeds(&self, trace: &Trace) -> bool {
+        trace.selectors.values().any(|selector| self.sender.may_feed(selector))
+    }
+
+    /// Whether the sender was current at `t`, and lacks later samples.
+    pub(super) fn begins_after(&self, t: i64) -> bool {
+        self.start_ms + MAX_LAG_MS.max(self.sender.overdue_after_ms()) >= t
+    }
+
     /// The samples that an HA pair lost in its last failover, unless the predecessor has delivered them since.
     pub(super) fn of_failover(labels: &Labels, elected: &ElectedReplica, tolerance_ms: i64) -> Option<Self> {
         let sender = Sender { name: "of an HA pair".into(), labels: labels.canonical().into(), ..Sender::default() };
@@ -110,9 +125,7 @@ impl Silence {
 
     /// Whether an evaluation at `t` can be off because of it.
     fn matters(&self, trace: &Trace, t: i64) -> bool {
-        self.start_ms < t
-            && self.hole(t).is_none_or(|hole| t < trace.bias.ends_ms(hole))
-            && trace.selectors.values().any(|selector| self.sender.may_feed(selector))
+        self.start_ms < t && self.hole(t).is_none_or(|hole| t < trace.bias.ends_ms(hole)) && self.feeds(trace)
     }
 
     fn describe(&self) -> Arc<str> {
@@ -196,6 +209,18 @@ impl Grace<'_> {
             }
         }
         Ok(named)
+    }
+
+    /// Those of `alerts` that depend on a series of the silent senders, if any other has a sample after `since_ms`.
+    pub(super) async fn cut_off_alerts(
+        &self,
+        alerts: &Changes<'_>,
+        trace: &Trace,
+        silences: &[Silence],
+        since_ms: i64,
+    ) -> Result<BTreeSet<Labels>, Error> {
+        let probe_ms = self.slot - self.group.definition.query_offset_ms - UNREPORTED_MS;
+        Ok(self.dependencies(alerts, trace, silences, probe_ms - since_ms).await?.into_keys().cloned().collect_tree())
     }
 
     /// The silences that have cut off a series on which an alert depends. A series that is `behind_ms` counts too.

@@ -225,6 +225,11 @@ impl SenderWaits {
         tenants.iter().flat_map(of_tenant).chain(failovers).collect()
     }
 
+    /// The silences that begin when this node loses its majority.
+    pub(super) fn all_silent(&self, tenant: &TenantId) -> Vec<Silence> {
+        self.with_senders(tenant, |all| all.iter().map(|sender| Silence::from_now_on(sender)).collect())
+    }
+
     fn failovers(&self, tenant: &TenantId, tolerance_ms: i64) -> Vec<Silence> {
         let (limits, state) = (self.config.limits_of(tenant), self.client.state.read());
         let pairs = state.elected.range((tenant.clone(), String::new())..).take_while(|((own, _), _)| own == tenant);

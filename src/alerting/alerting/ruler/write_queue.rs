@@ -384,7 +384,13 @@ mod tests {
         let (shard, metrics) = (Arc::new(Mutex::new(shard)), Metrics::default());
         let target = Arc::clone(&shard);
         let store: Store = Box::new(move |all| std::future::ready(target.lock().store(all)).boxed());
-        let (queue, task) = WriteQueue::new(TenantId::anonymous(), 2, store, Budget::new(max_bytes, Unstored::default()), metrics.clone());
+        let (queue, task) = WriteQueue::new(
+            TenantId::anonymous(),
+            2,
+            store,
+            Budget::new(max_bytes, Unstored::default()),
+            metrics.clone(),
+        );
         tokio::spawn(task);
         (queue, shard, metrics)
     }

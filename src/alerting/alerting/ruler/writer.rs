@@ -68,7 +68,13 @@ impl RuleResultWriter {
             }
             .boxed()
         });
-        let (queue, task) = WriteQueue::new(key.tenant.clone(), group.rules.len(), write, Arc::clone(&self.budget), self.metrics.clone());
+        let (queue, task) = WriteQueue::new(
+            key.tenant.clone(),
+            group.rules.len(),
+            write,
+            Arc::clone(&self.budget),
+            self.metrics.clone(),
+        );
         self.new_tasks.lock().push(task);
         self.opened.notify_one();
         GroupWriter::new(queue, group)
@@ -76,10 +82,13 @@ impl RuleResultWriter {
 
     /// Makes one attempt to write stale markers.
     pub(super) async fn mark_stale(&self, tenant: &TenantId, t: i64, series: Vec<Labels>) -> Attempt {
-        if series.is_empty() {
+        self.write_once(tenant, Results { t, samples: series.into_iter().map(stale_marker).collect() }).await
+    }
+
+    pub(super) async fn write_once(&self, tenant: &TenantId, results: Results) -> Attempt {
+        if results.samples.is_empty() {
             return Attempt::Done { written: 0, refused: 0, error: None };
         }
-        let results = Results { t, samples: series.into_iter().map(stale_marker).collect() };
         store(&self.ingest, tenant, build_batch(tenant, &[Arc::new(results)])).await
     }
 }
@@ -126,7 +135,7 @@ impl GroupWriter {
     }
 }
 
-fn stale_marker(labels: Labels) -> (Labels, Sample) {
+pub(super) fn stale_marker(labels: Labels) -> (Labels, Sample) {
     (labels, Sample::Float(stale_nan()))
 }
 

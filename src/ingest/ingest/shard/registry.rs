@@ -7,13 +7,14 @@
 
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::ingester::Shard;
 use super::machine::SharedShard;
 use crate::env::LongLock;
+use crate::ingest::stranded::StrandedHead;
 use crate::memory::Memory;
 use crate::meta::ShardMap;
 use crate::model::{Epoch, TenantId};
@@ -29,6 +30,7 @@ pub struct Shards {
     list: Arc<ArcSwap<Vec<Arc<Shard>>>>,
     earlier: Arc<Mutex<EarlierEpochs>>,
     totals_announced: Arc<Notify>,
+    stranded: Arc<ArcSwapOption<StrandedHead>>,
     /// The budget from which work on these shards reserves.
     pub(crate) memory: Memory,
 }
@@ -58,6 +60,17 @@ impl Shards {
     /// The current list of shards.
     pub fn all(&self) -> Arc<Vec<Arc<Shard>>> {
         self.list.load_full()
+    }
+
+    /// What this node has scraped and recorded since it lost its majority, unless it has one.
+    #[doc(hidden)]
+    pub fn stranded(&self) -> Option<Arc<StrandedHead>> {
+        self.stranded.load_full()
+    }
+
+    #[doc(hidden)]
+    pub fn set_stranded(&self, head: Option<Arc<StrandedHead>>) {
+        self.stranded.store(head);
     }
 
     /// The replica of one group.

@@ -82,10 +82,12 @@ impl QueryEvaluator<'_> {
     fn route(&self, engine: &Engine, plan: &Plan) -> Result<Route, Error> {
         // The barrier also brings the shard map up to date.
         let barrier = self.source.unless_cancelled(async { Ok(self.source.local().await) });
-        let has_replicas = !self.runtime.wait_for(barrier).map_err(Error::Storage)?.is_empty();
+        let local = self.runtime.wait_for(barrier).map_err(Error::Storage)?;
+        let has_replicas = !local.is_empty();
         let (querier, state) = (&self.source.querier, self.source.querier.meta.current());
         let layout = Layout::of(&state, self.source.tenants());
-        let has_peers = querier.evaluate.is_some() && state.protocol_level() >= protocol::PIECES;
+        let has_peers =
+            querier.evaluate.is_some() && local.stranded.is_none() && state.protocol_level() >= protocol::PIECES;
         let samples_per_node = Some(querier.config.query.samples_per_node).filter(|n| *n > 0).unwrap_or(u64::MAX);
         let estimate = match has_peers && state.nodes.len() > 1 && (samples_per_node < u64::MAX || !has_replicas) {
             true => self.estimate(engine, plan, samples_per_node.saturating_mul(2))?,

@@ -13,7 +13,7 @@
 //! - A request gets the same answer from its part as from the full head, so shard placement cannot change a result.
 //! - Heads are visited in group order, regardless of arrival order. A sequential read visits the remote ones first.
 //! - Every head includes all writes acknowledged before the query began: local replicas wait for a read index at the
-//!   barrier, remote ones before extracting a part.
+//!   barrier, remote ones before extracting a part. Only a stranded node's own rules and partial answers go without.
 //!
 //! *Not here:* reading blocks (`select`), fetching parts (`query::remote::heads_client`).
 
@@ -34,6 +34,7 @@ use crate::head::HeadPartKind;
 use crate::head::HeadReader;
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::machine::LockedShard;
+use crate::ingest::stranded::StrandedHead;
 use crate::meta::{self, shard_of_group};
 use crate::model::work_limit;
 use crate::model::{Matcher, TenantId, TimeRange};
@@ -43,12 +44,15 @@ use crate::query::jobs::budget::QueryBudget;
 use crate::query::querier::Querier;
 use crate::query::remote::heads_client::RemotePart;
 use crate::query::remote::wire::HeadQuery;
+use crate::query::rule::is_lone;
 use crate::raft::{Group, GroupId, ReplicaStatuses};
 use crate::store::catalog::horizon::Horizon;
 use crate::store::catalog::snapshot::TableSnapshot;
 
 /// How long to wait for the local meta replica to reach a table version reported by a shard.
 const META_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+const STRANDED_WARNING: &str =
+    "partial answer: this node reaches no majority, and has only its own replicas and what it has scraped since";
 
 tokio::task_local! {
     static PASSED: Option<Arc<LocalShards>>;
@@ -100,13 +104,23 @@ impl<T> HeadRead<T> {
         }
     }
 
+    fn of_stranded(
+        head: &StrandedHead,
+        query: HeadQuery<'_>,
+        from_head: &mut impl FnMut(&mut HeadReader<'_>, &[Matcher]) -> T,
+    ) -> Self {
+        let found = from_head(&mut HeadReader::new(&mut head.read(), query.tenant), query.matchers);
+        Self { group: GroupId::ALERTING, flushed: 0, table_version: None, last_delete: 0, sealed: false, found }
+    }
+
     pub(in crate::query) fn epoch(&self) -> u64 {
-        shard_of_group(self.group).map_or(0, |(epoch, _)| epoch.0)
+        // The head of a stranded node comes after all shards, and repeats their series.
+        shard_of_group(self.group).map_or(u64::MAX, |(epoch, _)| epoch.0)
     }
 }
 
 /// Replicas of this node that have applied everything acknowledged before the query began.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(in crate::query) struct LocalShards {
     /// Sorted by group id.
     shards: Vec<Arc<Shard>>,
@@ -124,6 +138,8 @@ pub(in crate::query) struct LocalShards {
     pub(in crate::query) sample_filter: Option<Arc<SampleFilter>>,
     /// Whether each part is released before the next is fetched.
     is_sequential: bool,
+    /// If set, the replicas have passed no barrier, and no other node is asked.
+    pub(in crate::query) stranded: Option<Arc<StrandedHead>>,
 }
 
 /// Warnings about the data missing from a partial response.
@@ -162,6 +178,7 @@ impl LocalShards {
             label_cache: self.label_cache.clone(),
             sample_filter: self.sample_filter.clone(),
             is_sequential: self.is_sequential,
+            stranded: self.stranded.clone(),
         }
     }
 
@@ -172,6 +189,9 @@ impl LocalShards {
 
     /// Allows a partial response if `missing_data` is set.
     pub(in crate::query) fn with_missing_data(self, missing_data: Option<Arc<MissingData>>) -> Self {
+        if let Some(missing_data) = missing_data.as_ref().filter(|_| self.stranded.is_some()) {
+            missing_data.0.lock().insert(STRANDED_WARNING.to_owned());
+        }
         Self { missing_data, ..self }
     }
 
@@ -182,7 +202,7 @@ impl LocalShards {
 
     /// Lets selections use `label_cache`, if it is set.
     pub(in crate::query) fn with_label_cache(self, label_cache: Option<Arc<LabelCache>>) -> Self {
-        Self { label_cache, ..self }
+        Self { label_cache: label_cache.filter(|_| self.stranded.is_none()), ..self }
     }
 
     /// Whether a partial response may skip the data that `e` reports as unavailable. If so, records a warning.
@@ -206,8 +226,19 @@ impl Querier {
     pub(in crate::query) async fn barrier(&self) -> LocalShards {
         match PASSED.try_with(|passed| passed.as_deref().cloned()) {
             Ok(Some(passed)) => passed,
-            _ => self.remote.with_quorum_probes(self.ready_shards()).await,
+            _ => match self.stranded_shards().filter(|_| is_lone()) {
+                Some(stranded) => stranded,
+                None => self.remote.with_quorum_probes(self.ready_shards()).await,
+            },
         }
+    }
+
+    /// All that this node has, if it is stranded.
+    pub(in crate::query) fn stranded_shards(&self) -> Option<LocalShards> {
+        let stranded = Some(self.shards.stranded()?);
+        let (mut shards, state) = (Vec::clone(&self.shards.all()), self.meta.current());
+        shards.retain(|shard| !has_retired(&state, shard));
+        Some(LocalShards { shards, is_meta_current: true, stranded, ..LocalShards::default() })
     }
 
     /// Passes the barrier ahead of a job that has arrived; see [`behind`].
@@ -242,16 +273,7 @@ impl Querier {
         ready.extend(caught_up.await.into_iter().flatten());
         ready.sort_by_key(|shard| shard.group.id());
         let is_meta_current = is_meta_current == Some(true);
-        LocalShards {
-            shards: ready,
-            is_meta_current,
-            subset: None,
-            missing_data: None,
-            trace: None,
-            label_cache: None,
-            sample_filter: None,
-            is_sequential: false,
-        }
+        LocalShards { shards: ready, is_meta_current, ..LocalShards::default() }
     }
 
     /// Calls `from_head` on every head that may hold the tenant, with the matchers still to apply (none for remote
@@ -272,8 +294,8 @@ impl Querier {
         let is_selected =
             |group| local.subset.as_ref().is_none_or(|subset| subset.overlaps(&state, group, query.tenant));
         let is_used = |group| may_hold(&state, group, query.tenant) && is_selected(group);
-        let mut remote_groups =
-            Vec::from_iter(state.live_shards().filter(|group| !local.has(*group) && is_used(*group)));
+        let is_remote = |group: &GroupId| local.stranded.is_none() && !local.has(*group) && is_used(*group);
+        let mut remote_groups = Vec::from_iter(state.live_shards().filter(is_remote));
         let may_skip = |e: &Error| local.skip_unavailable(e);
         let mut found = Vec::with_capacity(local.shards.len() + remote_groups.len());
         if local.is_sequential {
@@ -307,6 +329,7 @@ impl Querier {
             });
         }
         found.extend(parts.map(|part| HeadRead::of_part(part, query.tenant, &mut from_head)));
+        found.extend(local.stranded.as_ref().map(|head| HeadRead::of_stranded(head, query, &mut from_head)));
         // If a shard of the newest known epoch is sealed, a later epoch exists whose heads this read has missed.
         let newest_epoch = state.shard_map.epoch.0;
         if !local.is_meta_current && found.iter().any(|head| head.sealed && head.epoch() == newest_epoch) {

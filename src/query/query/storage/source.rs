@@ -269,9 +269,11 @@ impl TenantSource {
             Some(local) => local,
             None => {
                 let begin = || async {
-                    self.querier
-                        .barrier()
-                        .await
+                    let local = match self.querier.stranded_shards().filter(|_| self.is_partial()) {
+                        Some(stranded) => stranded,
+                        None => self.querier.barrier().await,
+                    };
+                    local
                         .with_missing_data(self.missing_data.clone())
                         .with_trace(self.trace.clone())
                         .with_label_cache(self.label_cache.clone())

@@ -1,4 +1,4 @@
-//! Raises `MetrolithNoMajority` while this node is alone. No rule can, because rules need a majority.
+//! Raises `MetrolithNoMajority` while this node is alone.
 //!
 //! *Invariants:* the alert takes the way of any other that is posted meanwhile, so the cluster learns of it afterwards
 //! and sends its resolution. Until then a file keeps the notifications, so that a restart leaves no incident open.
@@ -12,8 +12,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::context::Context;
-use super::standing::{ALONE_AFTER, Mode};
+use super::standing::Mode;
 use crate::alerting::alertmanager::messages::OpenIncident;
+use crate::alerting::replicated::liveness::ALONE_AFTER;
 use crate::alertmanager::alert::{Annotations, PostedAlert, fingerprint};
 use crate::env::{Disk, StateFile};
 use crate::model::{Labels, TenantId};
@@ -28,7 +29,11 @@ const VALIDITY_MS: i64 = 4 * RESEND_INTERVAL.as_millis() as i64;
 
 const ANNOTATIONS: [(&str, &str); 2] = [
     ("summary", "A node reaches no majority of its cluster."),
-    ("description", "Unless the other nodes have a majority, no rule is evaluated. Check them and the network."),
+    (
+        "description",
+        "Unless the other nodes have a majority, writes are refused, and only alerts on scraped samples \
+ fire. Check them and the network.",
+    ),
 ];
 
 /// Runs until dropped.

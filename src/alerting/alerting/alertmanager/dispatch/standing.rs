@@ -8,12 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::alerting::replicated::liveness::ALONE_AFTER;
 use crate::alerting::replicated::owners::choose;
 use crate::model::NodeId;
 use crate::model::cold::CollectTree;
 
-/// Longer than any election.
-pub(super) const ALONE_AFTER: Duration = Duration::from_secs(15);
 /// Time for the other nodes to pulse, and to commit what they received and sent, once there is a majority again.
 const RETURN_TIME: Duration = Duration::from_secs(2);
 /// A longer time between two observations means that the process was paused.

@@ -166,8 +166,13 @@ async fn a_new_owner_writes_the_results_from_before_a_failure() {
         stored.lock().extend(all.iter().map(|results| results.t));
         std::future::ready(Attempt::Done { written: 1, refused: 0, error: None }).boxed()
     });
-    let (queue, task) =
-        WriteQueue::new(key.tenant, group.rules.len(), store, Budget::new(usize::MAX, Default::default()), Metrics::default());
+    let (queue, task) = WriteQueue::new(
+        key.tenant,
+        group.rules.len(),
+        store,
+        Budget::new(usize::MAX, Default::default()),
+        Metrics::default(),
+    );
     tokio::spawn(task);
     let mut writer = GroupWriter::new(queue, &group);
     writer.write(&group, 0);

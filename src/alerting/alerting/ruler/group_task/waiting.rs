@@ -118,7 +118,7 @@ impl GroupTask<'_> {
 
 impl RulerContext {
     /// The time by which pulses are judged fresh.
-    pub(super) fn pulse_time(&self, now: i64) -> i64 {
+    pub(in crate::alerting::ruler) fn pulse_time(&self, now: i64) -> i64 {
         now - self.liveness.slack_ms()
     }
 
@@ -145,7 +145,11 @@ impl RulerContext {
     }
 
     /// The known scrape jobs of the tenants that a group reads, or `None` if it is certain that they have none.
-    pub(super) fn jobs_of(&self, key: &GroupKey, group: &RuleGroup) -> Option<Vec<Arc<ScrapeConfig>>> {
+    pub(in crate::alerting::ruler) fn jobs_of(
+        &self,
+        key: &GroupKey,
+        group: &RuleGroup,
+    ) -> Option<Vec<Arc<ScrapeConfig>>> {
         let (all, tenants) = (self.writer.ingest.config.jobs(), group.definition.tenants_read(key));
         let jobs = all.iter().filter(|job| tenants.iter().any(|tenant| tenant.as_str() == job.tenant));
         Some(Vec::from_iter(jobs.cloned())).filter(|jobs| !jobs.is_empty() || !all.is_complete)
