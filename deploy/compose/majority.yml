@@ -1,4 +1,4 @@
-# Evaluated by Prometheus, because a cluster without a majority cannot evaluate rules.
+# Evaluated by Prometheus, because a cluster without a majority takes no remote write.
 groups:
   - name: majority
     rules:

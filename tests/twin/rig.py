@@ -1,4 +1,4 @@
-"""The programs of `senders.py`: a cluster, its senders with their links, and two pagers. All listen on loopback."""
+"""The programs of the twins: a cluster, its senders with their links, a bucket and pagers. All listen on loopback."""
 
 import atexit
 import http.server
@@ -7,6 +7,7 @@ import os
 import pathlib
 import socket
 import subprocess
+import sys
 import threading
 import time
 import urllib.error
@@ -16,9 +17,21 @@ import urllib.request
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 TOOLS = pathlib.Path(os.environ.get("METROLITH_TOOLS", ROOT / "target/tools")) / "root/usr/bin"
 BINARY = os.environ.get("METROLITH_BIN", str(ROOT / "target/release/metrolith"))
-DIRECTORY = ROOT / f"target/chaos/twin-senders-{int(time.time())}"
+DIRECTORY = ROOT / f"target/chaos/twin-{pathlib.Path(sys.argv[0]).stem}-{int(time.time())}"
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 INTERVAL = "2s"
+faults = []
+
+
+def expect(what, holds, seen=""):
+    print("ok   " if holds else "FAULT", what, seen, flush=True)
+    if not holds:
+        faults.append(what)
+
+
+def finish():
+    print(f"{len(faults)} faults; the logs are in {DIRECTORY}")
+    sys.exit(1 if faults else 0)
 
 
 def free_address():
@@ -134,6 +147,16 @@ def cluster(rule_file, pager, limits):
         spawn(name, BINARY, "serve", "--config", save(f"{name}.yml", {**own, **shared, **rules}))
     assert until(lambda: data(nodes[0], "cluster", members="all").get("settled"), 120), f"the cluster does not start: see {DIRECTORY}"
     return nodes
+
+
+def s3():
+    """Starts an S3 server with the bucket `metrics`, which programs that start later find. Returns its process."""
+    address = free_address()
+    process = spawn("s3", sys.executable, "-m", "moto.server", "--port", address.split(":")[1])
+    os.environ["AWS_ENDPOINT_URL"] = f"http://{address}"
+    assert until(lambda: request(f"http://{address}/")[0] == 200, 60), "the S3 server does not start"
+    OPENER.open(urllib.request.Request(f"http://{address}/metrics", method="PUT"))
+    return process
 
 
 def job(target, site):

@@ -3,10 +3,10 @@
 import re
 import shlex
 import subprocess
-import sys
 import time
 
 import rig
+from rig import expect
 
 SITES = ["pair", "edge", "sdk"]
 TOLERANCE = 150
@@ -20,13 +20,6 @@ RULES = [
     {"alert": "LowTraffic", "expr": "site:requests:rate30s < 5 and on (site) max by (site) (requests_total offset 1m)"},
     {"alert": "Gone", "expr": 'absent_over_time(requests_total{site="sdk"}[30s]) and on () requests_total offset 1m'},
 ]
-faults = []
-
-
-def expect(what, holds, seen=""):
-    print("ok   " if holds else "FAULT", what, seen, flush=True)
-    if not holds:
-        faults.append(what)
 
 
 class World:
@@ -146,8 +139,7 @@ def main():
     crawl(world)
     cut(world)
     correct(world, start)
-    print(f"{len(faults)} faults; the logs are in {rig.DIRECTORY}")
-    sys.exit(1 if faults else 0)
+    rig.finish()
 
 
 if __name__ == "__main__":
