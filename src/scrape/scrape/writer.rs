@@ -152,6 +152,9 @@ impl<'a> Writer<'a> {
                 }
             }
             self.queue.extend(std::iter::from_fn(|| scrapes.try_recv().ok().map(|pending| *pending)));
+            if self.queue.len() > 1 && self.context.liveness.has_lost_contact() {
+                self.save();
+            }
             self.trim(1);
             // Boxed, so that a target that waits for its tick holds no room for the write path.
             let attempt = Box::pin(self.write_oldest()).await;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::rules::{ALERTMANAGERS, propose_rules};
-use super::scrape_tests::{Cluster, INTERVAL_MS, static_job, wait};
+use super::scraping::{Cluster, INTERVAL_MS, static_job, wait};
 use super::workload::tenant;
 use super::world::NODES;
 use crate::alerting::ruler::senders::Peer;

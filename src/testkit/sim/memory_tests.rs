@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::scrape_tests::{Cluster, static_job, wait};
+use super::scraping::{Cluster, static_job, wait};
 use super::world::NODES;
 use crate::memory::{Memory, Resident};
 

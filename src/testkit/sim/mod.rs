@@ -51,6 +51,7 @@ mod planted;
 mod rules;
 pub mod scale_tests;
 pub mod scrape_tests;
+mod scraping;
 mod trace;
 mod workload;
 mod world;

@@ -30,7 +30,7 @@ use crate::error::{Error, HasKind, Kind};
 use crate::ingest::Origin;
 use crate::ingest::delete::Deleter;
 use crate::model::time::format_timestamp;
-use crate::model::{BatchBuilder, StepGrid, TenantId, is_stale};
+use crate::model::{BatchBuilder, StepGrid, TenantId, TimeRange, is_stale};
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
@@ -275,11 +275,11 @@ async fn run(
     job.finish(outcome.map_or_else(JobState::Failed, |()| JobState::Done));
 }
 
-/// Backfills the slots of each group's last outage, from `from_ms` on. The jobs are not listed.
-pub(super) async fn fill_gaps(context: &RulerContext, groups: SelectedGroups, from_ms: i64) {
+/// Backfills those slots in `times` that follow the beginning of each group's last outage. The jobs are not listed.
+pub(super) async fn fill_gaps(context: &RulerContext, groups: SelectedGroups, times: TimeRange) {
     for (key, group) in &order::writers_first(groups) {
         let Some(gap) = group.gap else { continue };
-        let range = [from_ms.max(gap.from + 1), gap.to];
+        let range = [times.start.max(gap.from + 1), times.end.max(gap.to)];
         let spec = BackfillSpec { tenant: key.tenant.clone(), namespace: None, group: None, range, deleter: None };
         let job = BackfillJob { id: 0, spec, rules: 0, progress: Mutex::default() };
         let outcome = GroupBackfill { context, job: &job, key, definition: &group.definition }.run().await;

@@ -17,6 +17,7 @@ use crate::alerting::ruler::for_state::HANDOVER_MS;
 use crate::alerting::ruler::group_task::RulerContext;
 use crate::alerting::ruler::trace::{Trace, groups_read};
 use crate::ingest::lag::MAX_LAG_MS;
+use crate::model::TimeRange;
 use crate::model::time::HOUR_MS;
 use crate::problems::TICK;
 use crate::rules::file::RuleKind;
@@ -42,15 +43,16 @@ pub(super) async fn run(context: Arc<RulerContext>, since_ms: i64) {
             && count_recording_rules(&group.definition) > 0
     };
     let mut waiting = Vec::from_iter(context.client.state.read().groups.clone().into_iter().filter(has_gap));
-    let until_ms = waiting.iter().filter_map(|(_, group)| group.gap).map(|gap| gap.to).max().unwrap_or(i64::MIN);
+    let until_ms = waiting.iter().filter_map(|(_, group)| group.gap).map(|gap| gap.to).fold(returned_ms, i64::max);
     while unstored.has_until(until_ms) && context.clock.now_ms() - returned_ms < MAX_SPAN_MS {
         sleep(TICK).await;
     }
-    let from_ms = first_complete_ms(context, &waiting).max(until_ms.saturating_sub(MAX_SPAN_MS));
+    let from_ms = first_complete_ms(context, &waiting).max(until_ms - MAX_SPAN_MS);
     while !waiting.is_empty() && !unstored.has_until(until_ms) {
         let is_last_pass = is_late();
         let complete = waiting.extract_if(.., |(key, group)| has_pushed_samples(context, key, group)).collect();
-        fill_gaps(context, complete, from_ms).await;
+        // A group that catches up may also miss the first slots after its gap.
+        fill_gaps(context, complete, TimeRange::new(from_ms, returned_ms)).await;
         if is_last_pass {
             break;
         }
