@@ -69,6 +69,13 @@ groups:
         annotations:
           summary: "only {{ $labels.node_name }} has a scrape job or an Alertmanager"
           runbook_url: "{{ $externalURL }}/runbook#metrolithworkunshared"
+      - alert: MetrolithWorkStopped
+        expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="work_stopped"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node_name }} is down, and no other node has some of its scrape jobs or Alertmanagers"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithworkstopped"
       - alert: MetrolithReleasesDiffer
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="releases_differ"}) == 1
         for: 2h

@@ -32,6 +32,8 @@ pub(super) struct Survey<'a> {
     pub state: &'a State,
     /// Of the nodes that answer. Those of an earlier release have an empty report.
     pub reports: &'a BTreeMap<NodeId, HealthReport>,
+    /// The verdict of the last round, whichever node reached it.
+    pub earlier: &'a [HealthFinding],
 }
 
 impl Survey<'_> {
@@ -42,7 +44,7 @@ impl Survey<'_> {
         });
         let compared = [self.network(), self.zones(), self.roles(), self.releases(), self.settings(), self.targets()];
         let mut all: Vec<Problem> = unreachable.chain(self.replicas()).chain(compared.into_iter().flatten()).collect();
-        all.extend(self.unshared_work());
+        all.extend(self.unshared_work().into_iter().chain(self.stopped_work()));
         all.extend(self.reported().iter().filter_map(Problem::of_finding));
         // One outage should page once.
         if all.iter().any(|problem| problem.kind.name == kinds::MAJORITY_LOST.name) {
@@ -208,10 +210,18 @@ impl Survey<'_> {
         }
         let problem = |(node, work): (NodeId, Vec<&str>)| {
             let name = self.state.name_of(node);
-            let summary = format!("Only {name} has {}, so no other node takes over when it fails.", list(work));
+            let summary = format!("Only {name} has {}, which no other node can take over.", list(work));
             Problem::new(&kinds::WORK_UNSHARED, summary).on(&name)
         };
         by_node.into_iter().map(problem).collect()
+    }
+
+    /// A silent node cannot say what it has, so the verdict remembers that.
+    fn stopped_work(&self) -> Vec<Problem> {
+        let silent = Vec::from_iter(self.unreachable().map(|node| self.state.name_of(node)));
+        let kinds = [kinds::WORK_UNSHARED.name, kinds::WORK_STOPPED.name];
+        let found = self.earlier.iter().filter(|old| kinds.contains(&&*old.kind) && silent.contains(&old.node));
+        found.map(|old| Problem::new(&kinds::WORK_STOPPED, &old.summary).on(&old.node).after(Duration::ZERO)).collect()
     }
 
     fn targets(&self) -> Option<Problem> {
@@ -254,7 +264,7 @@ mod tests {
     fn judge(state: &State, answering: u64, fill: impl Fn(u64, &mut HealthReport)) -> Vec<String> {
         let mut reports: BTreeMap<_, _> = (1..=answering).map(|n| (NodeId(n), HealthReport::default())).collect();
         reports.iter_mut().for_each(|(node, report)| fill(node.0, report));
-        let problems = Survey { me: NodeId(1), state, reports: &reports }.problems();
+        let problems = Survey { me: NodeId(1), state, reports: &reports, earlier: &[] }.problems();
         problems.into_iter().map(|problem| problem.text).collect()
     }
 
@@ -327,8 +337,23 @@ mod tests {
             all.retain(|text| text.starts_with("Only"));
             all
         };
-        assert_eq!(found(3, 3), ["Only n1 has a, so no other node takes over when it fails."]);
+        assert_eq!(found(3, 3), ["Only n1 has a, which no other node can take over."]);
         assert_eq!([found(2, 3), found(3, 2)].concat(), [""; 0]);
+    }
+
+    #[test]
+    fn unshared_work_is_reported_as_stopped_until_its_node_answers() {
+        let state = cluster(3, 1);
+        let stopped = |silent: u64, kind: &kinds::Kind| {
+            let reports = (1..=3).filter(|n| *n != silent).map(|n| (NodeId(n), HealthReport::default())).collect();
+            let earlier = [kind.finding("n3", String::new())];
+            let problems = Survey { me: NodeId(1), state: &state, reports: &reports, earlier: &earlier }.problems();
+            problems.iter().any(|problem| *problem.kind == kinds::WORK_STOPPED && problem.node == "n3")
+        };
+        assert!(stopped(3, &kinds::WORK_UNSHARED) && stopped(3, &kinds::WORK_STOPPED));
+        assert!(
+            !stopped(2, &kinds::WORK_UNSHARED) && !stopped(0, &kinds::WORK_STOPPED) && !stopped(3, &kinds::DISK_LOW)
+        );
     }
 
     #[test]

@@ -35,6 +35,9 @@ const MINUTE: Duration = Duration::from_secs(60);
 const FULL_DISK_BYTES: u64 = 64 << 20;
 /// A disk is low below a tenth of its size, unless it has this much free.
 const AMPLE_DISK_BYTES: u64 = 20 << 30;
+/// A disk pages with 3 % left, as in the node exporter's mixin, once no compaction's scratch files explain that.
+const ENDING_DISK_DIVISOR: u64 = 3;
+const ENDING_DISK_HOLD: Duration = Duration::from_mins(15);
 /// A certificate is expiring in the last fifth of its life, but no earlier than this. Tools renew at a third.
 const MAX_EXPIRY_WARNING_S: i64 = 14 * 86_400;
 /// Longer than a weekend.
@@ -276,7 +279,9 @@ fn disk_space(name: &str, space: Option<DiskSpace>, is_stalled: bool) -> Option<
     }
     let DiskSpace { total_bytes, free_bytes } = space?;
     let summary = format!("The disk of {name} has {} of {} MiB free.", free_bytes >> 20, total_bytes >> 20);
-    (free_bytes < (total_bytes / 10).min(AMPLE_DISK_BYTES)).then(|| Problem::new(&kinds::DISK_LOW, summary))
+    let low_bytes = (total_bytes / 10).min(AMPLE_DISK_BYTES);
+    let kind = if free_bytes < low_bytes / ENDING_DISK_DIVISOR { &kinds::DISK_ENDING } else { &kinds::DISK_LOW };
+    (free_bytes < low_bytes).then(|| Problem::new(kind, summary).fires_after(ENDING_DISK_HOLD))
 }
 
 fn expiry(subject: &str, Validity { from_s, until_s }: Validity, now_s: i64) -> Option<Problem> {
@@ -297,6 +302,15 @@ mod tests {
 
     fn kind(problem: Option<Problem>) -> String {
         problem.map(|problem| problem.kind.name.to_owned()).unwrap_or_default()
+    }
+
+    #[test]
+    fn only_a_disk_that_is_almost_full_pages() {
+        let pages = |free_gib: u64| {
+            let space = DiskSpace { total_bytes: 100 << 30, free_bytes: free_gib << 30 };
+            disk_space("a", Some(space), false).unwrap().kind.page != kinds::Page::Never
+        };
+        assert_eq!([4, 3].map(pages), [false, true]);
     }
 
     #[test]

@@ -61,6 +61,7 @@ impl Monitor {
     async fn run_verdicts(mut self, register: &Register) -> Infallible {
         sleep(VERDICT_DELAY).await;
         let mut rounds = rounds();
+        let mut earlier = Vec::new();
         loop {
             rounds.tick().await;
             self.metrics.drill.set(i64::from(self.meta.views.current().is_drill()));
@@ -71,9 +72,10 @@ impl Monitor {
                     record_verdict(register, verdict.findings.iter().filter_map(Problem::of_finding).collect());
                     (verdict, false)
                 }
-                None => (self.judge(register).await, true),
+                None => (self.judge(register, &earlier).await, true),
             };
             self.metrics.record(&verdict);
+            earlier.clone_from(&verdict.findings);
             self.meta.peers.health().set_verdict(verdict, is_own);
         }
     }
@@ -87,12 +89,12 @@ impl Monitor {
         timeout(limit, self.meta.peers.health_verdict(leader, limit)).await.ok()?.ok()
     }
 
-    async fn judge(&self, register: &Register) -> HealthVerdict {
+    async fn judge(&self, register: &Register, earlier: &[HealthFinding]) -> HealthVerdict {
         let state = self.meta.views.current();
         let replies = join_all(state.nodes.values().map(|node| self.report_of(node)).collect::<Vec<_>>()).await;
         let reports: BTreeMap<NodeId, HealthReport> =
             state.nodes.keys().zip(replies).filter_map(|(node, reply)| Some((*node, reply?))).collect_tree();
-        let survey = Survey { me: self.me, state: &state, reports: &reports };
+        let survey = Survey { me: self.me, state: &state, reports: &reports, earlier };
         let mut findings = record_verdict(register, survey.problems());
         findings.extend(survey.reported().into_iter().filter(|unknown| Problem::of_finding(unknown).is_none()));
         findings.cold_sort_by_key(Kind::rank);

@@ -82,8 +82,7 @@ macro_rules! kinds {
 
 kinds! {
     MAJORITY_LOST: "majority_lost", CRITICAL, "MetrolithMajorityLost", pages 0,
-        "Start the unreachable nodes or repair the network. Do not remove them or empty their disks. Do not restart \
-         the running nodes: they would lose the scrapes and rule results that wait.";
+        "Start the unreachable nodes or repair the network. Do not remove them or empty their disks.";
     LEADER_MISSING: "leader_missing", CRITICAL, "MetrolithLeaderMissing", pages 0,
         "Send requests to a node that does not report this. Check the network between the group's nodes, their disks \
          and their logs.";
@@ -103,6 +102,8 @@ kinds! {
         "Start a node that has the role, or add it to `roles`.";
     WORK_UNSHARED: "work_unshared", WARNING, "MetrolithWorkUnshared",
         "Give all nodes with the role `rule` the same configuration file, and reload or restart them.";
+    WORK_STOPPED: "work_stopped", CRITICAL, "MetrolithWorkStopped", pages 0,
+        "Start the node, or give its configuration file to the other nodes and reload them.";
     RELEASES_DIFFER: "releases_differ", WARNING, "MetrolithReleasesDiffer",
         "Finish the upgrade, one node at a time.";
     SETTINGS_DIFFER: "settings_differ", WARNING, "MetrolithSettingsDiffer",
@@ -130,7 +131,8 @@ kinds! {
     DISK_HUNG: "disk_hung", CRITICAL, "MetrolithDiskHung", pages 0,
         "Stop no other node. Repair the volume of `data_dir`, or replace the node.";
     DISK_LOW: "disk_low", WARNING, "MetrolithDiskLow",
-        "Enlarge the volume, or lower `store.cache_disk_bytes`.";
+        "Enlarge the volume, or lower `store.cache_disk_bytes`."
+        => DISK_ENDING: "MetrolithDiskLow", Node, "A disk is almost full.";
     DISK_SLOW: "disk_slow", WARNING, "MetrolithFsyncSlow",
         "Give `data_dir` a faster disk, or move other load off it.";
     SNAPSHOTS_FAILING: "snapshots_failing", WARNING, "MetrolithSnapshotsFail",

@@ -21,6 +21,7 @@ const RULES: &[[&str; 3]] = &[
     ["network_degraded", "5m", "requests between nodes are slow or lost"],
     ["role_missing", "5m", "no running node has the role compact, or none has the role rule"],
     ["work_unshared", "15m", "only NODE has a scrape job or an Alertmanager"],
+    ["work_stopped", "1m", "NODE is down, and no other node has some of its scrape jobs or Alertmanagers"],
     ["releases_differ", "2h", "the nodes run different releases"],
     ["settings_differ", "15m", "settings that must agree differ between nodes"],
     ["configuration_rejected", "5m", "NODE cannot load a configuration or rule file"],

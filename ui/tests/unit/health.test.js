@@ -50,6 +50,12 @@ test('a replica that is only planned does not count', () => {
   assert.equal(tolerance(growing), 'No further node may fail');
 });
 
+test('a node that alone has a job must not fail', () => {
+  const grown = cluster(3, [THREE, THREE]);
+  grown.findings = [{ severity: 'warning', node: 'n1', summary: '', action: '', alert: 'MetrolithWorkUnshared' }];
+  assert.equal(tolerance(grown), 'n1 must not fail now');
+});
+
 test('nothing is promised without a leader or with a full disk', () => {
   const [electing, full] = [cluster(3, [THREE, THREE]), cluster(3, [THREE, THREE])];
   electing.groups[1].leader = null;

@@ -57,4 +57,14 @@ mod tests {
         }
         assert_eq!(Validity::of(&CertificateDer::from(vec![1, 2, 3])), None);
     }
+
+    #[test]
+    fn a_chain_ends_with_any_of_its_certificates() {
+        let chain = [2022, 2021, 2023].map(|year| {
+            let mut params = rcgen::CertificateParams::new(["a".to_owned()]).unwrap();
+            params.not_after = rcgen::date_time_ymd(year, 1, 1);
+            params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone()
+        });
+        assert_eq!(Validity::of_chain(&chain).unwrap().until_s, 1_609_459_200);
+    }
 }
