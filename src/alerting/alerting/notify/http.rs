@@ -8,16 +8,17 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use hyper::StatusCode;
 use hyper::header::HeaderValue;
+use hyper::{StatusCode, Uri};
 use serde_json::Value;
 
 pub use crate::alerting::delivery::DeliveryError;
 use crate::config::alerting::Alertmanagers;
+use crate::env::names;
 use crate::http_client::{HttpClient, Request};
 use crate::model::TenantId;
 
-/// Posts a tenant's alerts to a URL.
+/// Posts a tenant's alerts to a URL. Without alerts, it only looks up the host.
 pub type PostAlerts =
     Arc<dyn Fn(String, TenantId, Vec<Value>) -> BoxFuture<'static, Result<(), DeliveryError>> + Send + Sync>;
 
@@ -29,8 +30,17 @@ pub fn http_transport(config: &Alertmanagers) -> Result<PostAlerts, String> {
     let client = Arc::new(HttpClient::new(config.http_config(), config.timeout)?);
     Ok(Arc::new(move |url, tenant, alerts| {
         let client = Arc::clone(&client);
-        async move { send(&client, &url, &tenant, &alerts).await }.boxed()
+        match alerts.is_empty() {
+            true => async move { look_up(&url).await.map_err(DeliveryError::Failed) }.boxed(),
+            false => async move { send(&client, &url, &tenant, &alerts).await }.boxed(),
+        }
     }))
+}
+
+async fn look_up(url: &str) -> Result<(), String> {
+    let uri = url.parse::<Uri>().map_err(|e| e.to_string())?;
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    names::lookup(host, 0).await.map(drop).map_err(|e| e.to_string())
 }
 
 async fn send(client: &HttpClient, url: &str, tenant: &TenantId, alerts: &[Value]) -> Result<(), DeliveryError> {

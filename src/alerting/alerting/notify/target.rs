@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::http::{PostAlerts, TransportFactory};
+use super::http::{DeliveryError, PostAlerts, TransportFactory};
 use super::local::LOCAL_URL;
 use crate::config::alerting::Alertmanagers;
 use crate::config::{Config, Role};
@@ -96,10 +96,25 @@ impl AlertmanagerSet {
                 Err(error) => tracing::error!(%error, "could not relabel the Alertmanagers"),
             }
             refreshed.notify_one();
-            while tokio::time::timeout(RECHECK_INTERVAL, Source::any_changed(&mut sources)).await.is_err() {
-                refreshed.notify_one();
+            loop {
+                tokio::select! {
+                    biased;
+                    _ = Source::any_changed(&mut sources) => break,
+                    () = tokio::time::sleep(RECHECK_INTERVAL) => refreshed.notify_one(),
+                    () = self.look_up_names() => {}
+                }
             }
         }
+    }
+
+    /// A node may have to send its first alert while name servers are silent. Never returns.
+    async fn look_up_names(&self) {
+        let requests = self.urls().active.into_iter().map(|url| (self.post)(url, TenantId::anonymous(), Vec::new()));
+        let failures = join_all(requests).await.into_iter().filter_map(Result::err);
+        for DeliveryError::Failed(error) | DeliveryError::Refused(error) in failures {
+            tracing::debug!(error, "cannot look up the name of an Alertmanager");
+        }
+        std::future::pending().await
     }
 
     fn urls_of(&self, sources: &[Arc<SourceState>]) -> Urls {
