@@ -15,7 +15,7 @@ use crate::meta::{META, State, protocol};
 use crate::model::NodeId;
 use crate::model::cold::{CollectTree, Tree};
 use crate::problems::kinds;
-use crate::problems::{Problem, list};
+use crate::problems::{Problem, TICK, list};
 use crate::proto::v1::{HealthFinding, HealthReport};
 use crate::raft::GroupId;
 
@@ -71,7 +71,7 @@ impl Survey<'_> {
         type Reporters<'r> = BTreeMap<&'r str, Vec<NodeId>>;
         let mut merged: BTreeMap<(&str, &str), (&HealthFinding, Reporters<'_>)> = BTreeMap::new();
         for (node, report) in self.reports {
-            for found in &report.findings {
+            for found in report.findings.iter().filter(|found| found.kind != kinds::WORK_STOPPED.name) {
                 let (_, reporters) = merged.entry((&found.kind, &found.node)).or_insert((found, Reporters::new()));
                 reporters.entry(&found.summary).or_default().push(*node);
             }
@@ -216,12 +216,20 @@ impl Survey<'_> {
         by_node.into_iter().map(problem).collect()
     }
 
-    /// A silent node cannot say what it has, so the verdict remembers that.
+    /// A silent node cannot say what it has. The verdict remembers that, and so do the reports, for a judge that is new.
     fn stopped_work(&self) -> Vec<Problem> {
-        let silent = Vec::from_iter(self.unreachable().map(|node| self.state.name_of(node)));
-        let kinds = [kinds::WORK_UNSHARED.name, kinds::WORK_STOPPED.name];
-        let found = self.earlier.iter().filter(|old| kinds.contains(&&*old.kind) && silent.contains(&old.node));
-        found.map(|old| Problem::new(&kinds::WORK_STOPPED, &old.summary).on(&old.node).after(Duration::ZERO)).collect()
+        let remembered = || self.earlier.iter().chain(self.reports.values().flat_map(|report| &report.findings));
+        let problem = |node: NodeId| {
+            let name = self.state.name_of(node);
+            let summary_of = |kind: &kinds::Kind| {
+                remembered().find(|old| old.kind == kind.name && old.node == name).map(|old| old.summary.clone())
+            };
+            let first =
+                || Some(format!("{name} is silent, so its work has stopped. {}", summary_of(&kinds::WORK_UNSHARED)?));
+            let summary = summary_of(&kinds::WORK_STOPPED).or_else(first)?;
+            Some(Problem::new(&kinds::WORK_STOPPED, summary).on(&name).after(TICK))
+        };
+        self.unreachable().filter_map(problem).collect()
     }
 
     fn targets(&self) -> Option<Problem> {
@@ -354,6 +362,17 @@ mod tests {
         assert!(
             !stopped(2, &kinds::WORK_UNSHARED) && !stopped(0, &kinds::WORK_STOPPED) && !stopped(3, &kinds::DISK_LOW)
         );
+    }
+
+    #[test]
+    fn a_judge_that_has_restarted_learns_of_stopped_work_from_the_others() {
+        let stopped = |answering| {
+            let all = judge(&cluster(3, 1), answering, |node, report| {
+                report.findings.extend((node == 2).then(|| kinds::WORK_STOPPED.finding("n3", "Stopped.".into())));
+            });
+            all.iter().filter(|text| *text == "Stopped.").count()
+        };
+        assert_eq!([2, 3].map(stopped), [1, 0]);
     }
 
     #[test]

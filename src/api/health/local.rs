@@ -125,8 +125,10 @@ impl LocalChecks {
         present.extend(ingest.shared_series().map(|series| {
             Problem::new(&kinds::SERIES_SHARED, format!("Several senders write {series}, so its rates are wrong."))
         }));
+        let mut findings = self.sources.findings_with(present);
+        findings.extend(meta.peers.health().findings().into_iter().filter(|it| it.kind == kinds::WORK_STOPPED.name));
         HealthReport {
-            findings: self.sources.findings_with(present),
+            findings,
             slow_peers: meta.peers.slow_peers(meta.clock.monotonic()).iter().map(|node| node.0).collect(),
             moving_groups: groups.iter().filter_map(|group| moving_group(&state, group)).collect(),
             jobs: scrape.job_health(),
