@@ -76,6 +76,8 @@ scenarios! {
     }
     lone_tests {
         the_last_node_pages_and_the_cluster_takes_its_alerts_over
+        a_target_that_is_removed_during_an_outage_ends_at_once
+        results_are_made_up_from_before_and_after_a_restart_of_the_last_node
         alerts_on_pushed_samples_neither_begin_nor_end_on_a_lone_node
         under_random_partitions_every_incident_pages_and_none_lapses
     }
@@ -91,7 +93,7 @@ scenarios! {
         the_last_node_scrapes_all_targets_after_its_restart_and_keeps_their_failures
         series_that_replace_a_label_of_their_target_go_stale_across_a_move
         a_minority_adds_only_the_ticks_that_the_majority_lacks_and_none_of_its_failures
-        without_any_majority_scrapes_wait_until_the_buffer_and_the_disk_are_full
+        without_any_majority_scrapes_wait_in_the_buffer_and_then_on_disk
         the_scrapes_of_the_last_node_outlive_its_power_cut
         a_paused_node_stores_no_late_value
         after_a_restart_of_all_nodes_the_series_are_read_back

@@ -2,7 +2,8 @@
 //!
 //! *Terms:* a node is *stranded* while it hears no majority of its cluster.
 //!
-//! *Invariants:* nothing is stored from here. The head says from when on it has everything that it was given.
+//! *Invariants:* only the stale markers of removed targets are stored from here. The head says from when on it has
+//! everything that it was given.
 //!
 //! *Not here:* storing the same scrapes later (`unstored`), reading (`query::storage::heads`), when a node is stranded
 //! (`alerting::ruler::lone`).
@@ -15,9 +16,9 @@ use super::limits::tenant_label::rename_foreign_tenant_labels;
 use crate::env::{LongLock, rng};
 use crate::head::{Head, HeadOptions, SharedHead};
 use crate::memory::{Memory, Need};
-use crate::model::labels::LabelBounds;
+use crate::model::labels::{LabelBounds, series_hash};
 use crate::model::time::WINDOW_MS;
-use crate::model::{Batch, TenantId};
+use crate::model::{Batch, Labels, TenantId};
 
 /// What a head takes for a series besides its labels, with its open chunk.
 const SERIES_BYTES: usize = 400;
@@ -31,6 +32,7 @@ pub struct StrandedHead {
     memory: Memory,
     /// The time up to which samples were refused or dropped.
     incomplete_until_ms: Mutex<BTreeMap<TenantId, i64>>,
+    markers: Mutex<Vec<(TenantId, Batch)>>,
 }
 
 pub struct LockedHead<'a>(RwLockReadGuard<'a, Head>);
@@ -47,7 +49,7 @@ impl SharedHead for LockedHead<'_> {
 impl StrandedHead {
     pub fn new(since_ms: i64, memory: Memory) -> Self {
         let head = RwLock::new(Head::new(HeadOptions::default(), rng::random_u64()));
-        Self { since_ms, head, memory, incomplete_until_ms: Mutex::default() }
+        Self { since_ms, head, memory, incomplete_until_ms: Mutex::default(), markers: Mutex::default() }
     }
 
     pub fn read(&self) -> LockedHead<'_> {
@@ -86,6 +88,24 @@ impl StrandedHead {
         }
     }
 
+    /// Appends the stale markers of a removed target, and keeps them for [`Self::take_markers`].
+    pub fn end_series(&self, tenant: &TenantId, mut markers: Batch, t: i64) {
+        self.append(tenant, &mut markers, t);
+        if self.memory.admit(markers.bytes(), Need::Extra).is_ok() {
+            self.markers.lock().push((tenant.clone(), markers));
+        }
+    }
+
+    /// They are true only if no other node has scraped meanwhile.
+    pub fn take_markers(&self) -> Vec<(TenantId, Batch)> {
+        std::mem::take(&mut self.markers.lock())
+    }
+
+    pub fn has_series(&self, tenant: &TenantId, labels: &Labels) -> bool {
+        let canonical = labels.canonical();
+        self.head.lock_read().lookup(tenant, series_hash(tenant.as_str(), canonical), canonical).is_some()
+    }
+
     fn drop_before(&self, head: &mut Head, oldest_ms: i64) {
         for window in head.windows().into_iter().filter(|window| window.start < oldest_ms) {
             head.tenants().for_each(|(_, tenant)| self.note_loss(tenant, window.max_t));
@@ -106,7 +126,7 @@ mod tests {
     use super::*;
     use crate::ingest::decode::exposition::push;
     use crate::memory::testing::with_room;
-    use crate::model::{Labels, SampleRow};
+    use crate::model::SampleRow;
 
     fn append(head: &StrandedHead, series: usize, t: i64) -> u64 {
         let (tenant, mut batch) = (TenantId::anonymous(), Batch::default());

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use crate::error::{Error, Kind};
 use crate::model::time::format_timestamp;
-use crate::model::{Batch, Labels, TenantId};
+use crate::model::{Batch, Labels, TenantId, TimeRange};
 use crate::problems::{Problem, kinds};
 pub use disk_queue::{DiskQueue, Replay};
 pub use record::{Record, Work};
@@ -55,6 +55,8 @@ struct List {
     unwritten_bytes: usize,
     /// The time of the newest samples that were given up.
     lost_until_ms: Option<i64>,
+    /// The times of the entries that an earlier process has left.
+    inherited: Option<TimeRange>,
 }
 
 struct Entry {
@@ -90,6 +92,12 @@ impl List {
         self.next_id
     }
 
+    fn inherit(&mut self, work: Work, t: i64) -> u64 {
+        let TimeRange { start, end } = self.inherited.unwrap_or(TimeRange::new(t, t));
+        self.inherited = Some(TimeRange::new(start.min(t), end.max(t)));
+        self.add(work, t, Place::Disk)
+    }
+
     fn lose(&mut self, id: u64) -> Option<Work> {
         let entry = self.entries.remove(&id)?;
         self.lost_until_ms = self.lost_until_ms.max(Some(entry.t));
@@ -115,6 +123,11 @@ impl Unstored {
     /// The time of the newest samples that found room neither in memory nor on disk.
     pub fn lost_until_ms(&self) -> Option<i64> {
         self.lock().lost_until_ms
+    }
+
+    /// The times of the samples that an earlier process has left on disk.
+    pub fn inherited(&self) -> Option<TimeRange> {
+        self.lock().inherited
     }
 
     /// A full buffer holds only young entries, so the time for which writers are `stuck` counts as waiting too.

@@ -3,7 +3,7 @@
 //! *Invariants:* every node with the job remembers a removed target, so it ends even if its owner dies. A node
 //! marks only series that have stayed silent for two intervals while it was in contact: another target may continue
 //! them, and its samples may have been buffered. If a node with an outdated list scrapes the target, the wait
-//! begins again.
+//! begins again. A stranded node marks what it can read in its own head.
 //!
 //! *Not here:* series that end while their target stays (`scraper`, `writer`).
 
@@ -17,13 +17,16 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::context::Context;
 use super::members::PoolKey;
+use super::scraper::stale_markers;
 use super::stored::selector_of;
 use super::target::Target;
 use super::ticks::Ticks;
 use super::writer::{TargetState, mark_stale};
 use crate::env::work::SpawnBoxed;
 use crate::error::Error;
+use crate::ingest::stranded::StrandedHead;
 use crate::model::{Batch, TenantId, TimeRange};
+use crate::query::rule::{RuleQuery, mark_as_lone, with_rule};
 
 /// Another node may learn of a removal this much later, and scrape until then.
 const LIST_LAG: Duration = Duration::from_secs(2);
@@ -41,6 +44,8 @@ struct Removed {
     /// Present if this node was the last to scrape the target.
     state: Option<Arc<Mutex<TargetState>>>,
     is_marked: AtomicBool,
+    /// The head of a stranded node has the markers.
+    is_marked_alone: AtomicBool,
 }
 
 /// The removed targets of a pool by their hashes, each with the last attempt to mark its series.
@@ -61,7 +66,8 @@ impl RemovedTargets {
         state: Option<Arc<Mutex<TargetState>>>,
     ) {
         let (hash, wait) = (target.hash, 2 * target.interval.max(next_interval) + LIST_LAG);
-        let removed = Removed { target, at_ms, silent_since_ms: at_ms.into(), wait, state, is_marked: false.into() };
+        let (is_marked, is_marked_alone) = Default::default();
+        let removed = Removed { target, at_ms, silent_since_ms: at_ms.into(), wait, state, is_marked, is_marked_alone };
         self.0.insert(hash, (Arc::new(removed), None));
     }
 
@@ -77,6 +83,13 @@ impl RemovedTargets {
             !removed.is_marked.load(Ordering::Relaxed)
                 && overdue_ms(removed, removed.at_ms) < context.ingest.config.lookback_ms()
         });
+        if let Some(head) = context.stranded_head() {
+            let due = self.0.values().map(|(removed, _)| removed).filter(|it| overdue_ms(it, it.at_ms) >= 0);
+            for removed in due.filter(|removed| !removed.is_marked_alone.swap(true, Ordering::Relaxed)) {
+                let (context, head) = (Arc::clone(context), Arc::clone(&head));
+                tasks.spawn_boxed(Arc::clone(removed).mark_alone(context, key.tenant.clone(), head));
+            }
+        }
         let Some(since) = context.contact_since() else { return };
         let (in_contact, scrapers) = (context.clock.monotonic().saturating_sub(since), context.members().scrapers(key));
         for (removed, attempt) in self.0.values_mut() {
@@ -101,6 +114,29 @@ impl RemovedTargets {
 }
 
 impl Removed {
+    /// Ends the series that a stranded node can read.
+    async fn mark_alone(self: Arc<Self>, context: Arc<Context>, tenant: TenantId, head: Arc<StrandedHead>) {
+        let silence = TimeRange::new(self.at_ms + LIST_LAG.as_millis() as i64 + 1, context.clock.latest_ms());
+        let read = with_rule(Some(RuleQuery::new(self.target.timeout)), async {
+            mark_as_lone();
+            context
+                .stored
+                .silent_series(&tenant, &self.target, selector_of(&self.target, &Batch::default())?, silence)
+                .await
+        });
+        match read.await {
+            Ok(silent) => {
+                let t = Ticks::of(&self.target).after(silent.iter().map(|(_, t)| *t).fold(self.at_ms, i64::max));
+                let series = Vec::from_iter(silent.into_iter().map(|(labels, _)| labels));
+                head.end_series(&tenant, stale_markers(&tenant, &series, t), t);
+            }
+            Err(error) => {
+                tracing::debug!(%error, "cannot end the series of a removed target, retrying");
+                self.is_marked_alone.store(false, Ordering::Relaxed);
+            }
+        }
+    }
+
     /// Returns `false` if the target has been scraped again.
     async fn mark(&self, context: &Context, tenant: &TenantId) -> Result<bool, Error> {
         let (ticks, since_ms) = (Ticks::of(&self.target), self.silent_since_ms.load(Ordering::Relaxed));

@@ -16,7 +16,7 @@ use super::context::Context;
 use super::job::Job;
 use super::metrics::Share;
 use super::pending::{Pending, Start};
-use super::scraper::{Fetch, FetchError, Scraped, Scraper, TARGET_BYTES, stale_markers};
+use super::scraper::{Fetch, FetchError, Scraped, Scraper, TARGET_BYTES};
 use super::stored::is_named_like_a_rule;
 use super::target::Target;
 use super::ticks::Ticks;
@@ -125,18 +125,11 @@ impl TargetTask {
             tick = ticks.after(tick.max(context.clock.now_ms() - max_delay_ms));
         }
         if !*is_halted.borrow() {
-            self.end(&job, scraper.series());
+            let mut series = scraper.series();
+            series.retain(|labels| job.config.track_timestamps_staleness || !is_findable(labels, target));
+            series.shrink_to_fit();
+            state.lock().unfindable_series = series;
         }
-    }
-
-    fn end(&self, job: &Job, mut series: Vec<Labels>) {
-        if let Some(head) = self.context.stranded_head().filter(|_| !(self.is_listed)(&self.target)) {
-            let now_ms = self.context.clock.now_ms();
-            head.append(&job.tenant, &mut stale_markers(&job.tenant, &series, now_ms), now_ms);
-        }
-        series.retain(|labels| job.config.track_timestamps_staleness || !is_findable(labels, &self.target));
-        series.shrink_to_fit();
-        self.state.lock().unfindable_series = series;
     }
 
     /// Lets rules go on while the target hangs. Those of later slots wait again, for the write.

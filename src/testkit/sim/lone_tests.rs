@@ -18,7 +18,7 @@ use super::world::NODES;
 use crate::alerting::ruler::senders::Peer;
 use crate::env::{Rng, SeededRng};
 use crate::ingest::decode::exposition::push;
-use crate::model::{Batch, Labels, SampleRow};
+use crate::model::{Batch, Labels, SampleRow, is_stale};
 
 const TARGETS: usize = 4;
 const RULES: &str = r#"
@@ -102,6 +102,35 @@ pub async fn the_last_node_pages_and_the_cluster_takes_its_alerts_over() {
     // After so long an outage, alerts stay for five minutes.
     wait(260).await;
     watch(&cluster, 1, &["Watchdog"], &[]).await;
+}
+
+pub async fn a_target_that_is_removed_during_an_outage_ends_at_once() {
+    let cluster = start().await;
+    cluster.set_incident("t3", true);
+    wait(6).await;
+    cluster.reload(static_job(TARGETS - 1));
+    crash_all_but_the_first(&cluster, 80);
+    let removed_ms = cluster.world.now_ms();
+    watch(&cluster, 120, &[], &["Watchdog"]).await;
+    let recorded = cluster.series("r:incident").await;
+    let (_, samples) = recorded.iter().find(|(labels, _)| labels.get("instance") == "t3").unwrap();
+    assert!(samples.iter().all(|(t, v)| *t < removed_ms + 2 * INTERVAL_MS || is_stale(*v)), "{samples:?}");
+}
+
+pub async fn results_are_made_up_from_before_and_after_a_restart_of_the_last_node() {
+    let cluster = start().await;
+    wait(12).await;
+    let began_ms = cluster.world.now_ms();
+    crash_all_but_the_first(&cluster, 75);
+    wait(35).await;
+    cluster.world.crash(1, true, Duration::from_secs(1), "test");
+    wait(85).await;
+    let series = cluster.series("r:incident").await;
+    assert_eq!(series.len(), TARGETS);
+    for (labels, samples) in series {
+        let slots = samples.iter().filter(|(t, _)| (began_ms..began_ms + 15 * INTERVAL_MS).contains(t)).count();
+        assert!(slots >= 13, "{labels} lacks more than the time of the restart: {samples:?}");
+    }
 }
 
 pub async fn alerts_on_pushed_samples_neither_begin_nor_end_on_a_lone_node() {

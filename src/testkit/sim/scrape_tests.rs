@@ -146,7 +146,7 @@ pub async fn series_that_replace_a_label_of_their_target_go_stale_across_a_move(
     assert_eq!(Vec::from_iter(ended.map(|(labels, _)| labels.get("n"))), ["0"; TARGETS]);
 }
 
-pub async fn without_any_majority_scrapes_wait_until_the_buffer_and_the_disk_are_full() {
+pub async fn without_any_majority_scrapes_wait_in_the_buffer_and_then_on_disk() {
     let cluster = Cluster::start(static_job(TARGETS)).await;
     (1..=NODES).for_each(|node| cluster.isolate(node));
     wait(14).await;
@@ -165,7 +165,8 @@ pub async fn without_any_majority_scrapes_wait_until_the_buffer_and_the_disk_are
     cluster.check_samples(TARGETS, 0).await;
     assert!(metrics.iter().all(|of_node| of_node.dropped.get() == 0));
 
-    cluster.world.nodes[&1].disk.set_full(true);
+    // Scrapes that may have failed for the node's own network are not saved.
+    cluster.outside.lock().cut_off.insert(1);
     metrics[0].buffer_bytes.inc_by(1 << 30);
     (1..=NODES).for_each(|node| cluster.isolate(node));
     wait(11).await;

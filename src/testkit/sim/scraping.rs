@@ -3,6 +3,8 @@
 //! Each target exposes `requests`, which differs in every scrape, and one series of `generation`, which a test can
 //! replace by another.
 //!
+//! *Invariants:* the only faults are those that a test injects.
+//!
 //! *Not here:* the tests (`scrape_tests`, `lone_tests`, `memory_tests`).
 
 #![allow(clippy::unwrap_used, reason = "tests")]
@@ -127,6 +129,8 @@ impl Cluster {
             let manager = components.start_scraping(ruler, Arc::new(connect), &mut Registry::default(), tasks);
             for_nodes.lock().managers.insert(port.node, manager.unwrap());
             tasks.spawn(lone::run(Arc::clone(ruler)));
+            tasks
+                .spawn(Arc::clone(&ruler.senders).run(ruler.redefined.subscribe(), components.bucket.problems.clone()));
             let recovery =
                 Recovery::new(Arc::clone(&ruler.writer.ingest), components.editor(), ruler.client.clone(), "test");
             tasks.spawn(

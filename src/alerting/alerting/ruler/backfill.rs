@@ -30,14 +30,16 @@ use crate::error::{Error, HasKind, Kind};
 use crate::ingest::Origin;
 use crate::ingest::delete::Deleter;
 use crate::model::time::format_timestamp;
-use crate::model::{BatchBuilder, StepGrid, TenantId, TimeRange, is_stale};
+use crate::model::{BatchBuilder, METRIC_NAME, StepGrid, TenantId, TimeRange, is_stale};
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
 use crate::query::jobs::budget::QueryScope;
 use crate::query::{QueryError, QueryRequest, Resolution};
+use crate::rules::alert::ALERTS;
 use crate::rules::compiled::CompiledRule;
 use crate::rules::file::RuleKind;
+use crate::rules::inputs::Selector;
 use recorder::{RecordedSeries, Recorder, by_series, remove_existing};
 
 /// Initial and maximum slots per query. A job halves its count after a failed query of several slots, and doubles it
@@ -255,7 +257,7 @@ async fn run(
     let mut outcome = Ok(());
     for (key, group) in &order::writers_first(groups) {
         let backfill = GroupBackfill { context: &context, job: &job, key, definition: &group.definition };
-        outcome = backfill.run().await;
+        outcome = backfill.run(|_| true).await;
         if outcome.is_err() {
             break;
         }
@@ -279,10 +281,13 @@ async fn run(
 pub(super) async fn fill_gaps(context: &RulerContext, groups: SelectedGroups, times: TimeRange) {
     for (key, group) in &order::writers_first(groups) {
         let Some(gap) = group.gap else { continue };
-        let range = [times.start.max(gap.from + 1), times.end.max(gap.to)];
+        let range = [times.start.max(gap.from + 1), times.end];
         let spec = BackfillSpec { tenant: key.tenant.clone(), namespace: None, group: None, range, deleter: None };
         let job = BackfillJob { id: 0, spec, rules: 0, progress: Mutex::default() };
-        let outcome = GroupBackfill { context, job: &job, key, definition: &group.definition }.run().await;
+        // These series keep their gap.
+        let reads_alerts = |it: &Selector| it.required(METRIC_NAME).is_some_and(|name| name.starts_with(ALERTS));
+        let backfill = GroupBackfill { context, job: &job, key, definition: &group.definition };
+        let outcome = backfill.run(|rule| !rule.inputs.selectors.iter().any(reads_alerts)).await;
         if let Some(error) = outcome.err().or(job.progress().failure) {
             let (tenant, group) = (key.tenant.as_str(), key.label());
             tracing::warn!(tenant, group, error, "cannot make up some rule evaluations of an outage");
@@ -303,12 +308,12 @@ struct GroupBackfill<'a> {
 }
 
 impl GroupBackfill<'_> {
-    /// Backfills the rules in order. An error names the rule that failed.
-    async fn run(&self) -> Result<(), String> {
+    /// Backfills the recording rules that are `wanted`, in order. An error names the rule that failed.
+    async fn run(&self, wanted: impl Fn(&CompiledRule) -> bool) -> Result<(), String> {
         let rules = CompiledRule::compile_group(&self.definition.group, self.context.parse)?;
         let (last_ms, failures) = (self.last_ms(), self.failures());
-        for (rule, rule_spec) in rules.iter().zip(&self.definition.group.rules).filter(|(rule, _)| rule.alert.is_none())
-        {
+        let all = rules.iter().zip(&self.definition.group.rules);
+        for (rule, rule_spec) in Vec::from_iter(all.filter(|(rule, _)| rule.alert.is_none() && wanted(rule))) {
             let with_rule_name = |reason| format!("group {:?}, rule {:?}: {reason}", self.key.name, rule.name);
             self.record(rule, &rule_spec.expr, last_ms).await.map_err(with_rule_name)?;
             self.job.update_progress(|progress| {

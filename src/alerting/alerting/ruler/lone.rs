@@ -5,12 +5,14 @@
 //! *Flow:*
 //! 1. A stranded node keeps its scrapes in a head of its own (`ingest::stranded`).
 //! 2. Alone, it evaluates every `group` over that head and its replicas, and sends the alerts that fire.
-//! 3. With a majority again, it makes a `handover` of its alerts, and then a `make_up` of the skipped evaluations.
+//! 3. With a majority again, it goes on until its scrapes are stored (`catch_up`), and the skipped results too
+//!    (`make_up`). Then it makes a `handover` of its alerts.
 //!
 //! *Invariants:* nothing that is evaluated here is stored or resolved, because the other nodes may have a majority.
 //!
 //! *Not here:* sending (`notify::lone`), taking all targets (`scrape::driver`).
 
+mod catch_up;
 mod group;
 mod handover;
 mod make_up;
@@ -45,33 +47,37 @@ pub async fn run(context: Arc<RulerContext>) {
         let since_ms = context.clock.now_ms();
         let evaluator = Arc::new(evaluator(&context.evaluator));
         let notifier = LoneNotifier::new(&context.notifier, Arc::clone(&evaluator));
-        tokio::select! {
+        let had_stopped = tokio::select! {
             biased;
-            () = follow_outage(&context, &evaluator, &notifier, since_ms).boxed() => {}
-            () = until_removed(&context) => context.writer.ingest.flusher.shards.set_stranded(None),
+            had_stopped = follow_outage(&context, &evaluator, &notifier).boxed() => had_stopped,
+            () = until_removed(&context) => false,
             never = notifier.run() => match never {},
-        }
+        };
+        context.writer.ingest.flusher.shards.set_stranded(None);
         reap(&mut make_ups, "make-up of rule evaluations");
-        make_ups.spawn_boxed(make_up::run(Arc::clone(&context), since_ms));
+        if had_stopped {
+            make_ups.spawn_boxed(make_up::run(Arc::clone(&context), since_ms));
+        }
     }
 }
 
-/// Returns once the cluster has the alerts. The node may be stranded again before that.
-async fn follow_outage(context: &RulerContext, evaluator: &RuleEvaluator, notifier: &LoneNotifier<'_>, since_ms: i64) {
+/// Returns once the cluster has the alerts, with whether it had stopped. The node may be stranded again before that.
+async fn follow_outage(context: &RulerContext, evaluator: &RuleEvaluator, notifier: &LoneNotifier<'_>) -> bool {
     let (ingest, mut groups) = (&context.writer.ingest, BTreeMap::new());
     loop {
         let head = Arc::new(StrandedHead::new(context.clock.now_ms(), ingest.config.memory().clone()));
         ingest.flusher.shards.set_stranded(Some(Arc::clone(&head)));
         let outage = Outage::begin(context, evaluator, notifier, head);
-        tokio::select! {
+        let had_stopped = tokio::select! {
             biased;
-            () = until_contact(context) => ingest.flusher.shards.set_stranded(None),
+            had_stopped = catch_up::run(&outage) => had_stopped,
             never = evaluate_all(&outage, &mut groups) => match never {},
-        }
+        };
+        ingest.flusher.shards.set_stranded(None);
         drop(outage);
         tokio::select! {
             biased;
-            () = handover::run(context, notifier, &mut groups, since_ms) => return,
+            () = handover::run(context, notifier, &mut groups, had_stopped) => return had_stopped,
             () = until_stranded(context) => {}
         }
     }
@@ -81,6 +87,9 @@ async fn evaluate_all(outage: &Outage<'_>, groups: &mut BTreeMap<GroupKey, LoneG
     let context = outage.context;
     // Both the election and the first pulse after it take longer by the slack.
     sleep(ALONE_AFTER - STRANDED_AFTER + 2 * context.liveness.slack()).await;
+    while !context.liveness.has_lost_contact() {
+        next_tick(&*context.clock).await;
+    }
     let decided = context.client.state.read().groups.clone();
     if !decided.is_empty() {
         tracing::warn!("no majority: this node evaluates all rules by itself, and resolves no alert");
@@ -108,12 +117,6 @@ async fn until_stranded(context: &RulerContext) {
         if is_stranded && !is_removed(context) && !context.client.meta.views.current().is_drill() {
             return;
         }
-    }
-}
-
-async fn until_contact(context: &RulerContext) {
-    while context.liveness.has_lost_contact() {
-        next_tick(&*context.clock).await;
     }
 }
 

@@ -13,6 +13,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::grace::Grace;
+use super::queries::GroupQuerier;
 use super::trace::Trace;
 use crate::alerting::messages::Sender;
 use crate::alerting::replicated::elected::ElectedReplica;
@@ -162,6 +163,38 @@ impl<T> LabelIndex<T> {
 /// The alerts whose state an evaluation changes, each with the labels of its query's result.
 pub(super) type Changes<'a> = Vec<(&'a Labels, &'a Labels)>;
 
+/// Those of `alerts` that depend on a series which one of the senders may have sent, and which is not `scraped`. The last
+/// sample of such a series lies in `times`. An error is transient.
+pub(super) async fn pushed_alerts(
+    querier: GroupQuerier<'_>,
+    (alerts, trace): (&Changes<'_>, &Trace),
+    silences: &[&Silence],
+    times: RangeInclusive<i64>,
+    is_scraped: &(dyn Fn(&Selector, &Labels) -> bool + Sync),
+) -> Result<BTreeSet<Labels>, Error> {
+    let mut found = BTreeSet::new();
+    for selector in trace.selectors.values() {
+        let feeding = silences.iter().filter(|silence| silence.sender.may_feed(selector));
+        let labels = Vec::from_iter(feeding.map(|silence| silence.sender.common_labels()));
+        if labels.is_empty() {
+            continue;
+        }
+        let Some(series) = querier.last_times(&selector.text(), times.clone(), *times.end()).await? else {
+            return Ok(alerts.iter().map(|(alert, _)| (*alert).clone()).collect_tree());
+        };
+        let senders = LabelIndex::new(labels.iter().map(|labels| (labels.iter(), ())));
+        let alerts = by_carried_labels(alerts, selector);
+        let pushed = series.iter().filter(|(it, _)| senders.among(it).next().is_some() && !is_scraped(selector, it));
+        found.extend(pushed.flat_map(|(labels, _)| alerts.among(labels)).map(|alert| (*alert).clone()));
+    }
+    Ok(found)
+}
+
+fn by_carried_labels<'a>(alerts: &Changes<'a>, selector: &Selector) -> LabelIndex<&'a Labels> {
+    let carried = |(name, _): &(&str, &str)| selector.carried.contains(name);
+    LabelIndex::new(alerts.iter().map(|(alert, result)| (result.iter().filter(carried), *alert)))
+}
+
 impl Grace<'_> {
     /// Takes back those `changes` in `after` that a silent sender may have caused. Returns the alerts that fire although
     /// it may have, each with a description of the sender. An error is transient.
@@ -211,18 +244,6 @@ impl Grace<'_> {
         Ok(named)
     }
 
-    /// Those of `alerts` that depend on a series of the silent senders, if any other has a sample after `since_ms`.
-    pub(super) async fn cut_off_alerts(
-        &self,
-        alerts: &Changes<'_>,
-        trace: &Trace,
-        silences: &[Silence],
-        since_ms: i64,
-    ) -> Result<BTreeSet<Labels>, Error> {
-        let probe_ms = self.slot - self.group.definition.query_offset_ms - UNREPORTED_MS;
-        Ok(self.dependencies(alerts, trace, silences, probe_ms - since_ms).await?.into_keys().cloned().collect_tree())
-    }
-
     /// The silences that have cut off a series on which an alert depends. A series that is `behind_ms` counts too.
     async fn dependencies<'a, 's>(
         &self,
@@ -234,8 +255,7 @@ impl Grace<'_> {
         let mut found: BTreeMap<&Labels, Vec<&Silence>> = BTreeMap::new();
         let t = self.slot - self.group.definition.query_offset_ms;
         for selector in trace.selectors.values().filter(|_| !changes.is_empty()) {
-            let carried = |(name, _): &(&str, &str)| selector.carried.contains(name);
-            let alerts = LabelIndex::new(changes.iter().map(|(alert, result)| (result.iter().filter(carried), *alert)));
+            let alerts = by_carried_labels(changes, selector);
             let own = Vec::from_iter(silences.iter().filter(|silence| silence.sender.may_feed(selector)));
             for (probe_ms, batch) in batches(own, t) {
                 let Some(series) = self.cut_off(selector, &batch, probe_ms, probe_ms - behind_ms).await? else {

@@ -89,7 +89,7 @@ impl DiskQueue {
             let outcome = self.read(*number).await.and_then(|file| {
                 let records = records_of(&file).map_err(io::Error::other)?;
                 let mut list = self.unstored.lock();
-                let ids = records.iter().map(|record| list.add(record.work, record.t, Place::Disk)).collect();
+                let ids = records.iter().map(|record| list.inherit(record.work, record.t)).collect();
                 Ok(QueueFile { ids, bytes: file.len() as u64 })
             });
             match outcome {
@@ -285,6 +285,7 @@ mod tests {
         let (unstored, _task) = start(&disk, &cluster).await;
         sleep(BACKOFF.1).await;
         assert_eq!((cluster.stored.lock().clone(), unstored.has_until(1)), (vec![2, 3], true));
+        assert_eq!(unstored.inherited().map(|times| (times.start, times.end)), Some((1, 3)));
         *cluster.stuck.lock() = None;
         sleep(2 * BACKOFF.1).await;
         assert_eq!((cluster.stored.lock().clone(), unstored.has_until(i64::MAX)), (vec![2, 3, 1], false));

@@ -1,7 +1,7 @@
 //! Evaluates one rule group on a lone node, on a copy of its last decided state.
 //!
 //! *Terms:* an alert is *unknown* while it depends on samples that the node cannot have: pushed ones, those of shards
-//! without a replica here, and those that did not fit into memory.
+//! without a replica here, and those that are not in memory.
 //!
 //! *Invariants:* an unknown alert keeps the state that it had, and does not begin. A rule that reads no samples is not
 //! sent, so that a dead man's switch goes off.
@@ -12,27 +12,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use crate::alerting::notify::lone::LoneNotifier;
 use crate::alerting::notify::validity_ms;
 use crate::alerting::replicated::definition::GroupKey;
+use crate::alerting::replicated::liveness::STRANDED_AFTER;
 use crate::alerting::replicated::state::{Alert, RuleGroup, RuleState, SlotGap, StepPosition};
 use crate::alerting::ruler::alert_memory::refuse_growth;
 use crate::alerting::ruler::completeness::{Source, Verdict, judge};
 use crate::alerting::ruler::evaluation::RuleEvaluator;
 use crate::alerting::ruler::gaps::Gap;
-use crate::alerting::ruler::grace::Grace;
 use crate::alerting::ruler::group_task::RulerContext;
 use crate::alerting::ruler::queries::GroupQuerier;
-use crate::alerting::ruler::silence::Silence;
+use crate::alerting::ruler::silence::{Silence, pushed_alerts};
 use crate::alerting::ruler::trace::{Trace, groups_read};
 use crate::alerting::ruler::write_queue::{Results, build_batch};
 use crate::alerting::ruler::writer::stale_marker;
 use crate::error::Error;
+use crate::ingest::lag::MAX_LAG_MS;
 use crate::ingest::stranded::StrandedHead;
 use crate::model::cold::CollectTree;
-use crate::model::{Labels, TenantId, TimeRange};
-use crate::rules::alert::{AlertState, Alerts};
+use crate::model::{Labels, METRIC_NAME, TenantId, TimeRange};
+use crate::rules::alert::AlertState;
 use crate::rules::compiled::CompiledRule;
+use crate::rules::inputs::Selector;
 
 /// The clock is read again after this long, because it may be set. A failed evaluation is repeated then.
 const MAX_SLEEP_MS: i64 = 1000;
@@ -42,9 +46,11 @@ pub(super) struct Outage<'a> {
     pub context: &'a RulerContext,
     evaluator: &'a RuleEvaluator,
     notifier: &'a LoneNotifier<'a>,
-    head: Arc<StrandedHead>,
+    pub head: Arc<StrandedHead>,
     /// The senders of each tenant that rules read.
     silences: BTreeMap<TenantId, Vec<Silence>>,
+    /// When the node last had a majority, if that was after it was stranded.
+    pub contact_ms: Mutex<Option<i64>>,
 }
 
 impl<'a> Outage<'a> {
@@ -58,7 +64,14 @@ impl<'a> Outage<'a> {
         let tenants: BTreeSet<TenantId> =
             groups.iter().flat_map(|(key, group)| group.definition.tenants_read(key)).collect_tree();
         let silences = tenants.iter().map(|tenant| (tenant.clone(), context.senders.all_silent(tenant))).collect_tree();
-        Self { context, evaluator, notifier, head, silences }
+        Self { context, evaluator, notifier, head, silences, contact_ms: Mutex::default() }
+    }
+
+    /// The times for which other nodes have had targets, and may not have stored their scrapes.
+    fn holes(&self, decided_ms: i64) -> Vec<TimeRange> {
+        let until_stranded = |ms: i64| TimeRange::new(ms - MAX_LAG_MS, ms + STRANDED_AFTER.as_millis() as i64);
+        let first = TimeRange::new(decided_ms.min(self.head.since_ms), self.head.since_ms);
+        [first].into_iter().chain(self.contact_ms.lock().map(until_stranded)).collect()
     }
 
     fn has_all_shards(&self) -> bool {
@@ -70,7 +83,10 @@ impl<'a> Outage<'a> {
     fn lacks_scrapes(&self, tenants: &[TenantId], read: TimeRange) -> bool {
         let lookback_ms = self.context.writer.ingest.config.lookback_ms();
         let lost = tenants.iter().filter_map(|tenant| Some(self.head.incomplete_until_ms(tenant)? + lookback_ms));
-        let starts = lost.chain((!self.has_all_shards()).then_some(self.head.since_ms));
+        let alone_ms = self.contact_ms.lock().unwrap_or(self.head.since_ms);
+        let unstored = self.context.writer.ingest.stuck.unstored();
+        let on_disk = unstored.inherited().map(|times| times.end).filter(|end| unstored.has_until(*end));
+        let starts = lost.chain(on_disk).chain((!self.has_all_shards()).then_some(alone_ms));
         judge(&Vec::from_iter(starts.map(Source::since)), read, read.end) == Verdict::Keep
     }
 }
@@ -151,7 +167,7 @@ impl LoneGroup {
         let (mut group, mut unknown) = (RuleGroup::clone(&self.state), vec![BTreeSet::new(); self.rules.len()]);
         let groups = groups_read(&context.client.state.read(), key, &group.definition);
         let gap = Gap {
-            outages: vec![TimeRange::new(self.decided_ms.min(outage.head.since_ms), outage.head.since_ms)],
+            outages: outage.holes(self.decided_ms),
             jobs: context.jobs_of(key, &group).unwrap_or_default(),
             groups,
             lookback_ms: config.lookback_ms(),
@@ -188,7 +204,7 @@ impl LoneGroup {
         let (inputs, definition) = (&self.rules[rule].inputs, &*group.definition);
         let (trace, tenants) = (Trace::of(inputs, &gap.groups), definition.tenants_read(&self.key));
         let senders = tenants.iter().filter_map(|tenant| outage.silences.get(tenant)).flatten();
-        let silences = Vec::from_iter(senders.filter(|silence| silence.feeds(&trace)).cloned());
+        let silences = Vec::from_iter(senders.filter(|silence| silence.feeds(&trace)));
         let t = slot - definition.query_offset_ms;
         let read = TimeRange::new(t.saturating_sub(inputs.range_ms.max(trace.bias.reach_ms())), t);
         let has_all_shards = outage.has_all_shards();
@@ -198,9 +214,14 @@ impl LoneGroup {
             return Ok(alerts.into_iter().map(|(labels, _)| labels.clone()).collect_tree());
         }
         let querier = GroupQuerier { querier: &*outage.evaluator.querier, tenant: &self.key.tenant, definition };
-        let (no_times, none, lookback_ms) = (Alerts::new(), BTreeSet::new(), gap.lookback_ms);
-        let grace = Grace { group, rule, slot, before: &no_times, present: &none, querier, hold_ms: 0, lookback_ms };
-        let mut unknown = grace.cut_off_alerts(&alerts, &trace, &silences, outage.head.since_ms).await?;
+        // The result of a query lacks the metric's name.
+        let is_scraped = |selector: &Selector, series: &Labels| {
+            let labels =
+                series.to_builder().set(METRIC_NAME, selector.required(METRIC_NAME).unwrap_or_default()).build();
+            outage.head.has_series(&self.key.tenant, &labels)
+        };
+        let times = self.decided_ms.min(t) - definition.query_offset_ms - gap.lookback_ms..=t;
+        let mut unknown = pushed_alerts(querier, (&alerts, &trace), &silences, times, &is_scraped).await?;
         let is_present = |alert: &Alert| alert.times.is_active() && alert.times.keep_firing_since.is_none();
         let absent = before.iter().filter(|(labels, _)| !after.alerts.get(*labels).is_some_and(is_present));
         let doubtful = absent.filter(|(_, alert)| !has_all_shards && is_firing(alert) && self.is_decided(alert));

@@ -25,27 +25,24 @@ use crate::model::{Labels, METRIC_NAME};
 use crate::problems::TICK;
 use crate::promql::exec::column::Sample;
 
-/// Returns once `groups` is empty. The node was first stranded at `since_ms`.
+/// Returns once `groups` is empty. `had_stopped` says whether the whole cluster had.
 pub(super) async fn run(
     context: &RulerContext,
     notifier: &LoneNotifier<'_>,
     groups: &mut BTreeMap<GroupKey, LoneGroup>,
-    since_ms: i64,
+    had_stopped: bool,
 ) {
     if groups.is_empty() {
         return notifier.hand_over().await;
     }
     let returned_ms = context.clock.now_ms();
-    let had_stopped = available_since_ms(context).await >= since_ms;
     for (key, group) in groups.iter().filter(|_| had_stopped) {
         store(context, key, || starts(group)).await;
     }
-    // An evaluation from this time on has all the samples that were evaluated here.
-    let mut complete_ms = (!had_stopped).then_some(i64::MIN);
+    // An evaluation from this time on finds the ages.
+    let complete_ms = if had_stopped { context.clock.now_ms() } else { i64::MIN };
     while !groups.is_empty() {
         let now_ms = context.clock.now_ms();
-        complete_ms =
-            complete_ms.or_else(|| (!context.writer.ingest.stuck.unstored().has_until(returned_ms)).then_some(now_ms));
         for key in Vec::from_iter(groups.keys().cloned()) {
             let group = &groups[&key];
             let decided = context.client.state.group(&key);
@@ -63,18 +60,6 @@ pub(super) async fn run(
         }
         notifier.hand_over().await;
         sleep(TICK).await;
-    }
-}
-
-/// Since when some node has had all shards available.
-pub(super) async fn available_since_ms(context: &RulerContext) -> i64 {
-    loop {
-        let is_current = context.client.barrier().await.is_ok();
-        let since_ms = context.client.state.read().available_since_ms(context.pulse_time(context.clock.now_ms()));
-        match since_ms.filter(|_| is_current) {
-            Some(since_ms) => return since_ms,
-            None => sleep(TICK).await,
-        }
     }
 }
 
@@ -115,9 +100,9 @@ fn has_decided(group: &LoneGroup, rule: usize, labels: &Labels, decided: &RuleGr
     namesakes(labels, decided).any(|alert| is_firing(alert) || alert.times.resolved_at > began_at)
 }
 
-fn is_taken_over(group: &LoneGroup, decided: &RuleGroup, complete_ms: Option<i64>) -> bool {
-    let needed_ms = complete_ms.map(|ms| ms.max(group.last_slot().unwrap_or(ms)));
-    let has_evaluated = needed_ms.is_some() && decided.rules.iter().all(|rule| rule.evaluated_at >= needed_ms);
+fn is_taken_over(group: &LoneGroup, decided: &RuleGroup, complete_ms: i64) -> bool {
+    let needed_ms = group.last_slot().max(Some(complete_ms));
+    let has_evaluated = decided.rules.iter().all(|rule| rule.evaluated_at >= needed_ms);
     own_alerts(group).all(|(rule, labels, alert)| {
         let is_about_to_fire = is_firing(alert) && namesakes(labels, decided).any(|its| its.times.is_active());
         has_decided(group, rule, labels, decided) || (has_evaluated && !is_about_to_fire)

@@ -6,10 +6,10 @@
 //! *Not here:* evaluating (`backfill`).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::handover::available_since_ms;
 use crate::alerting::replicated::definition::GroupKey;
 use crate::alerting::replicated::state::RuleGroup;
 use crate::alerting::ruler::backfill::{count_recording_rules, fill_gaps};
@@ -25,38 +25,38 @@ use crate::rules::file::RuleKind;
 /// The end of a longer outage is made up.
 const MAX_SPAN_MS: i64 = HOUR_MS;
 
-/// The node was stranded from `since_ms` on.
-pub(super) async fn run(context: Arc<RulerContext>, since_ms: i64) {
-    let (context, unstored) = (&*context, context.writer.ingest.stuck.unstored());
-    if context.client.state.read().groups.is_empty() || available_since_ms(context).await < since_ms {
-        return;
-    }
-    let returned_ms = context.clock.now_ms();
-    let is_late = || context.clock.now_ms() - returned_ms > HANDOVER_MS;
-    let is_behind =
-        |(key, group): (&GroupKey, &Arc<RuleGroup>)| group.next(key).is_some_and(|at| at.slot <= returned_ms);
-    while context.client.state.read().groups.iter().any(is_behind) && !is_late() {
-        sleep(TICK).await;
-    }
-    let has_gap = |(_, group): &(GroupKey, Arc<RuleGroup>)| {
-        group.gap.is_some_and(|gap| gap.from <= returned_ms && gap.to >= since_ms)
-            && count_recording_rules(&group.definition) > 0
+type Groups = Vec<(GroupKey, Arc<RuleGroup>)>;
+
+/// Fills the gaps that need no pushed samples, while the groups wait for this node. Other rules may read those results.
+pub(super) async fn run_before_rules(context: &RulerContext, since_ms: i64) {
+    let waiting_ms = context.clock.now_ms() - MAX_LAG_MS;
+    let work = async {
+        let mut groups = with_gaps(context, since_ms, waiting_ms).await;
+        let until_ms = groups.iter().filter_map(|(_, group)| group.gap).map(|gap| gap.to).max();
+        fill(context, &mut groups, TimeRange::new(since_ms, until_ms.unwrap_or(since_ms))).await;
     };
-    let mut waiting = Vec::from_iter(context.client.state.read().groups.clone().into_iter().filter(has_gap));
-    let until_ms = waiting.iter().filter_map(|(_, group)| group.gap).map(|gap| gap.to).fold(returned_ms, i64::max);
-    while unstored.has_until(until_ms) && context.clock.now_ms() - returned_ms < MAX_SPAN_MS {
-        sleep(TICK).await;
+    if tokio::time::timeout(Duration::from_millis(MAX_LAG_MS as u64), work).await.is_err() {
+        tracing::debug!("rules go on before the results of the outage are recorded");
     }
-    let from_ms = first_complete_ms(context, &waiting).max(until_ms - MAX_SPAN_MS);
-    while !waiting.is_empty() && !unstored.has_until(until_ms) {
-        let is_last_pass = is_late();
-        let complete = waiting.extract_if(.., |(key, group)| has_pushed_samples(context, key, group)).collect();
-        // A group that catches up may also miss the first slots after its gap.
-        fill_gaps(context, complete, TimeRange::new(from_ms, returned_ms)).await;
-        if is_last_pass {
+}
+
+/// Fills the remaining gaps. The node was stranded from `since_ms` on.
+pub(super) async fn run(context: Arc<RulerContext>, since_ms: i64) {
+    // A group that catches up may also miss the first slots after its gap.
+    let times = TimeRange::new(since_ms, context.clock.now_ms());
+    let mut waiting = with_gaps(&context, since_ms, times.end).await;
+    let count = waiting.len();
+    loop {
+        let has_scrapes = !context.writer.ingest.stuck.unstored().has_until(times.end);
+        let is_late = context.clock.now_ms() - times.end > if has_scrapes { HANDOVER_MS } else { MAX_SPAN_MS };
+        fill(&context, &mut waiting, times).await;
+        if waiting.is_empty() || is_late {
             break;
         }
         sleep(TICK).await;
+    }
+    if count > waiting.len() {
+        tracing::info!(groups = count - waiting.len(), "made up the recording rules of an outage");
     }
     for (key, _) in waiting {
         let hint = "run `metrolith rules backfill` once they have arrived";
@@ -65,12 +65,43 @@ pub(super) async fn run(context: Arc<RulerContext>, since_ms: i64) {
     }
 }
 
-/// From when on this node's scrapes cover the gaps of `groups`.
-fn first_complete_ms(context: &RulerContext, groups: &[(GroupKey, Arc<RuleGroup>)]) -> i64 {
-    let (ingest, started_ms) = (&context.writer.ingest, context.liveness.started_ms());
-    let after_loss_ms = ingest.stuck.unstored().lost_until_ms().map(|ms| ms + ingest.config.lookback_ms());
-    let has_started_alone = groups.iter().filter_map(|(_, group)| group.gap).all(|gap| gap.from < started_ms);
-    after_loss_ms.max(has_started_alone.then_some(started_ms + MAX_LAG_MS)).unwrap_or(i64::MIN)
+/// The groups whose recording rules have skipped slots after `since_ms`, once all have passed `passed_ms`.
+async fn with_gaps(context: &RulerContext, since_ms: i64, passed_ms: i64) -> Groups {
+    let is_behind = |(key, group): (&GroupKey, &Arc<RuleGroup>)| group.next(key).is_some_and(|at| at.slot <= passed_ms);
+    while context.client.state.read().groups.iter().any(is_behind) && context.clock.now_ms() - passed_ms < HANDOVER_MS {
+        sleep(TICK).await;
+    }
+    let has_gap = |(_, group): &(GroupKey, Arc<RuleGroup>)| {
+        group.gap.is_some_and(|gap| gap.to >= since_ms) && count_recording_rules(&group.definition) > 0
+    };
+    context.client.state.read().groups.clone().into_iter().filter(has_gap).collect()
+}
+
+/// Backfills and removes those of the groups whose samples are stored.
+async fn fill(context: &RulerContext, waiting: &mut Groups, stranded: TimeRange) {
+    if context.writer.ingest.stuck.unstored().has_until(stranded.end) {
+        return;
+    }
+    let complete: Groups = waiting.extract_if(.., |(key, group)| has_pushed_samples(context, key, group)).collect();
+    let gap_ms = complete.iter().filter_map(|(_, group)| group.gap).map(|gap| gap.from).fold(stranded.start, i64::min);
+    for period in scraped_periods(context, gap_ms, stranded) {
+        fill_gaps(context, complete.clone(), period).await;
+    }
+}
+
+/// The periods of an outage that this node has scraped. `gap_ms` is the earliest start of a gap.
+fn scraped_periods(context: &RulerContext, gap_ms: i64, stranded: TimeRange) -> Vec<TimeRange> {
+    let (ingest, unstored) = (&context.writer.ingest, context.writer.ingest.stuck.unstored());
+    // The gap begins at a slot, up to an interval before the first scrape that had to wait.
+    let before_restart = unstored.inherited().map(|times| TimeRange::new(times.start - MAX_LAG_MS, times.end));
+    let start_ms = if gap_ms < context.liveness.started_ms() { stranded.start } else { gap_ms };
+    let after_loss_ms = unstored.lost_until_ms().map_or(i64::MIN, |ms| ms + ingest.config.lookback_ms());
+    let first_ms = after_loss_ms.max(stranded.end - MAX_SPAN_MS);
+    let periods = before_restart.into_iter().chain([TimeRange::new(start_ms, stranded.end)]);
+    periods
+        .map(|times| TimeRange::new(times.start.max(first_ms), times.end))
+        .filter(|times| !times.is_empty())
+        .collect()
 }
 
 /// Whether the senders that feed a group have delivered their backlog.
