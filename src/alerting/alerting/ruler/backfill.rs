@@ -30,16 +30,15 @@ use crate::error::{Error, HasKind, Kind};
 use crate::ingest::Origin;
 use crate::ingest::delete::Deleter;
 use crate::model::time::format_timestamp;
-use crate::model::{BatchBuilder, METRIC_NAME, StepGrid, TenantId, TimeRange, is_stale};
+use crate::model::{BatchBuilder, StepGrid, TenantId, TimeRange, is_stale};
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
 use crate::query::jobs::budget::QueryScope;
 use crate::query::{QueryError, QueryRequest, Resolution};
-use crate::rules::alert::ALERTS;
 use crate::rules::compiled::CompiledRule;
 use crate::rules::file::RuleKind;
-use crate::rules::inputs::Selector;
+use crate::rules::inputs::RuleInputs;
 use recorder::{RecordedSeries, Recorder, by_series, remove_existing};
 
 /// Initial and maximum slots per query. A job halves its count after a failed query of several slots, and doubles it
@@ -278,16 +277,19 @@ async fn run(
 }
 
 /// Backfills those slots in `times` that follow the beginning of each group's last outage. The jobs are not listed.
-pub(super) async fn fill_gaps(context: &RulerContext, groups: SelectedGroups, times: TimeRange) {
+pub(super) async fn fill_gaps(
+    context: &RulerContext,
+    groups: SelectedGroups,
+    times: TimeRange,
+    wanted: impl Fn(&GroupKey, &RuleGroup, &RuleInputs) -> bool,
+) {
     for (key, group) in &order::writers_first(groups) {
         let Some(gap) = group.gap else { continue };
         let range = [times.start.max(gap.from + 1), times.end];
         let spec = BackfillSpec { tenant: key.tenant.clone(), namespace: None, group: None, range, deleter: None };
         let job = BackfillJob { id: 0, spec, rules: 0, progress: Mutex::default() };
-        // These series keep their gap.
-        let reads_alerts = |it: &Selector| it.required(METRIC_NAME).is_some_and(|name| name.starts_with(ALERTS));
         let backfill = GroupBackfill { context, job: &job, key, definition: &group.definition };
-        let outcome = backfill.run(|rule| !rule.inputs.selectors.iter().any(reads_alerts)).await;
+        let outcome = backfill.run(|rule| wanted(key, group, &rule.inputs)).await;
         if let Some(error) = outcome.err().or(job.progress().failure) {
             let (tenant, group) = (key.tenant.as_str(), key.label());
             tracing::warn!(tenant, group, error, "cannot make up some rule evaluations of an outage");

@@ -17,9 +17,9 @@ use crate::alerting::ruler::for_state::HANDOVER_MS;
 use crate::alerting::ruler::group_task::RulerContext;
 use crate::error::{HasKind, Kind};
 use crate::ingest::Origin;
-use crate::model::TenantId;
 use crate::model::cold::CollectTree;
 use crate::model::labels::LabelBounds;
+use crate::model::{Batch, TenantId};
 use crate::problems::TICK;
 
 /// Returns once the node has a majority, and rules find its samples. Returns whether the whole cluster had stopped.
@@ -29,6 +29,7 @@ pub(super) async fn run(outage: &Outage<'_>) -> bool {
     let tenants: BTreeSet<TenantId> = jobs.iter().filter_map(|job| TenantId::new(&job.tenant).ok()).collect_tree();
     // From now on, so that the first report after the return has it.
     let _awaited = Vec::from_iter(tenants.iter().map(|tenant| context.senders.expect_scrape(tenant, since_ms)));
+    let mut markers = Vec::new();
     loop {
         while context.liveness.has_lost_contact() {
             next_tick(&*context.clock).await;
@@ -36,7 +37,7 @@ pub(super) async fn run(outage: &Outage<'_>) -> bool {
         tokio::select! {
             biased;
             () = note_contact(outage) => {}
-            had_stopped = store_all(outage) => return had_stopped,
+            had_stopped = store_all(outage, &mut markers) => return had_stopped,
         }
     }
 }
@@ -49,7 +50,8 @@ async fn note_contact(outage: &Outage<'_>) {
     }
 }
 
-async fn store_all(outage: &Outage<'_>) -> bool {
+/// `markers` keeps those of removed targets until they are stored, because a majority may be brief.
+async fn store_all(outage: &Outage<'_>, markers: &mut Vec<(TenantId, Batch)>) -> bool {
     let (context, head, ingest) = (outage.context, &outage.head, &outage.context.writer.ingest);
     let returned_ms = context.clock.now_ms();
     // Without rules and jobs, no node pulses.
@@ -60,16 +62,16 @@ async fn store_all(outage: &Outage<'_>) -> bool {
     while ingest.stuck.unstored().has_until(returned_ms) && context.clock.now_ms() - returned_ms < HANDOVER_MS {
         next_tick(&*context.clock).await;
     }
-    for (tenant, mut markers) in head.take_markers() {
-        while let Err(error) =
-            ingest.store_from(Origin::TargetState, &tenant, (&mut markers, LabelBounds::UNKNOWN)).await
-        {
+    markers.extend(head.take_markers());
+    while let Some((tenant, batch)) = markers.last_mut() {
+        if let Err(error) = ingest.store_from(Origin::TargetState, tenant, (batch, LabelBounds::UNKNOWN)).await {
             tracing::debug!(%error, "cannot end the series of a removed target");
-            if error.kind() != Kind::Unavailable || context.clock.now_ms() - returned_ms > HANDOVER_MS {
-                break;
+            if error.kind() == Kind::Unavailable && context.clock.now_ms() - returned_ms < HANDOVER_MS {
+                sleep(TICK).await;
+                continue;
             }
-            sleep(TICK).await;
         }
+        markers.pop();
     }
     make_up::run_before_rules(context, head.since_ms).await;
     true

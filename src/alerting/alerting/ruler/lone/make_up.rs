@@ -15,12 +15,15 @@ use crate::alerting::replicated::state::RuleGroup;
 use crate::alerting::ruler::backfill::{count_recording_rules, fill_gaps};
 use crate::alerting::ruler::for_state::HANDOVER_MS;
 use crate::alerting::ruler::group_task::RulerContext;
+use crate::alerting::ruler::silence::Silence;
 use crate::alerting::ruler::trace::{Trace, groups_read};
 use crate::ingest::lag::MAX_LAG_MS;
-use crate::model::TimeRange;
 use crate::model::time::HOUR_MS;
+use crate::model::{METRIC_NAME, TimeRange};
 use crate::problems::TICK;
+use crate::rules::alert::ALERTS;
 use crate::rules::file::RuleKind;
+use crate::rules::inputs::{RuleInputs, Selector};
 
 /// The end of a longer outage is made up.
 const MAX_SPAN_MS: i64 = HOUR_MS;
@@ -31,9 +34,9 @@ type Groups = Vec<(GroupKey, Arc<RuleGroup>)>;
 pub(super) async fn run_before_rules(context: &RulerContext, since_ms: i64) {
     let waiting_ms = context.clock.now_ms() - MAX_LAG_MS;
     let work = async {
-        let mut groups = with_gaps(context, since_ms, waiting_ms).await;
+        let groups = with_gaps(context, since_ms, waiting_ms).await;
         let until_ms = groups.iter().filter_map(|(_, group)| group.gap).map(|gap| gap.to).max();
-        fill(context, &mut groups, TimeRange::new(since_ms, until_ms.unwrap_or(since_ms))).await;
+        fill(context, &groups, TimeRange::new(since_ms, until_ms.unwrap_or(since_ms))).await;
     };
     if tokio::time::timeout(Duration::from_millis(MAX_LAG_MS as u64), work).await.is_err() {
         tracing::debug!("rules go on before the results of the outage are recorded");
@@ -49,7 +52,10 @@ pub(super) async fn run(context: Arc<RulerContext>, since_ms: i64) {
     loop {
         let has_scrapes = !context.writer.ingest.stuck.unstored().has_until(times.end);
         let is_late = context.clock.now_ms() - times.end > if has_scrapes { HANDOVER_MS } else { MAX_SPAN_MS };
-        fill(&context, &mut waiting, times).await;
+        let is_ready =
+            |(key, group): &mut (GroupKey, Arc<RuleGroup>)| has_scrapes && has_pushed_samples(&context, key, group);
+        let complete = Vec::from_iter(waiting.extract_if(.., is_ready));
+        fill(&context, &complete, times).await;
         if waiting.is_empty() || is_late {
             break;
         }
@@ -77,15 +83,21 @@ async fn with_gaps(context: &RulerContext, since_ms: i64, passed_ms: i64) -> Gro
     context.client.state.read().groups.clone().into_iter().filter(has_gap).collect()
 }
 
-/// Backfills and removes those of the groups whose samples are stored.
-async fn fill(context: &RulerContext, waiting: &mut Groups, stranded: TimeRange) {
+/// Backfills those rules of the groups whose samples are stored.
+async fn fill(context: &RulerContext, groups: &Groups, stranded: TimeRange) {
     if context.writer.ingest.stuck.unstored().has_until(stranded.end) {
         return;
     }
-    let complete: Groups = waiting.extract_if(.., |(key, group)| has_pushed_samples(context, key, group)).collect();
-    let gap_ms = complete.iter().filter_map(|(_, group)| group.gap).map(|gap| gap.from).fold(stranded.start, i64::min);
+    let is_complete = |key: &GroupKey, group: &RuleGroup, inputs: &RuleInputs| {
+        let trace = Trace::of(inputs, &groups_read(&context.client.state.read(), key, &group.definition));
+        // These series keep their gap.
+        let reads_alerts = |it: &Selector| it.required(METRIC_NAME).is_some_and(|name| name.starts_with(ALERTS));
+        !trace.selectors.values().any(reads_alerts)
+            && !missing_senders(context, key, group).iter().any(|it| it.feeds(&trace))
+    };
+    let gap_ms = groups.iter().filter_map(|(_, group)| group.gap).map(|gap| gap.from).fold(stranded.start, i64::min);
     for period in scraped_periods(context, gap_ms, stranded) {
-        fill_gaps(context, complete.clone(), period).await;
+        fill_gaps(context, groups.clone(), period, is_complete).await;
     }
 }
 
@@ -104,11 +116,15 @@ fn scraped_periods(context: &RulerContext, gap_ms: i64, stranded: TimeRange) -> 
         .collect()
 }
 
-/// Whether the senders that feed a group have delivered their backlog.
-fn has_pushed_samples(context: &RulerContext, key: &GroupKey, group: &RuleGroup) -> bool {
-    let from_ms = group.gap.map_or(i64::MAX, |gap| gap.from);
+/// The senders of a group's tenants that have not delivered their backlog.
+fn missing_senders(context: &RulerContext, key: &GroupKey, group: &RuleGroup) -> Vec<Silence> {
     let mut silences = context.senders.silences(&group.definition.tenants_read(key), &key.tenant);
-    silences.retain(|silence| silence.begins_after(from_ms));
+    silences.retain(|silence| group.gap.is_some_and(|gap| silence.begins_after(gap.from)));
+    silences
+}
+
+fn has_pushed_samples(context: &RulerContext, key: &GroupKey, group: &RuleGroup) -> bool {
+    let silences = missing_senders(context, key, group);
     silences.is_empty() || {
         let read = groups_read(&context.client.state.read(), key, &group.definition);
         let trace = Trace::of_group(&group.definition, &read, |kind| matches!(kind, RuleKind::Record(_)));
