@@ -66,9 +66,15 @@ impl<'a> LoneNotifier<'a> {
         }
     }
 
-    /// Begins with a group whose last decision is `decided`.
-    pub(in crate::alerting) fn track(&self, key: &GroupKey, decided: &RuleGroup, rules: &Arc<Vec<CompiledRule>>) {
-        self.context.groups.lock().insert(key.clone(), TrackedGroup::lone(key, decided, rules));
+    /// Begins with a group whose last decision is `decided`. If that `is_recent`, its alerts outlast the outage.
+    pub(in crate::alerting) fn track(
+        &self,
+        key: &GroupKey,
+        decided: &RuleGroup,
+        rules: &Arc<Vec<CompiledRule>>,
+        is_recent: bool,
+    ) {
+        self.context.groups.lock().insert(key.clone(), TrackedGroup::lone(key, decided, rules, is_recent));
     }
 
     /// Queues what is due in a later state of a tracked group, which has only firing alerts.

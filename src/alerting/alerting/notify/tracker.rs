@@ -35,7 +35,7 @@ pub(super) struct TrackedGroup {
     queued: Vec<HashMap<Labels, QueuedAt>>,
     /// Alerts that were resolved up to this slot are inherited.
     inherited_until: i64,
-    /// On a lone node, the last slot that the cluster has decided.
+    /// On a lone node, the last slot that the cluster has decided, if that is recent.
     decided_until: Option<i64>,
 }
 
@@ -60,9 +60,10 @@ impl TrackedGroup {
     }
 
     /// For a lone node, which goes on from the state `decided`. No alert is due before [`Self::advance`].
-    pub(super) fn lone(key: &GroupKey, decided: &RuleGroup, rules: &Arc<Vec<CompiledRule>>) -> Self {
+    pub(super) fn lone(key: &GroupKey, decided: &RuleGroup, rules: &Arc<Vec<CompiledRule>>, is_recent: bool) -> Self {
+        let decided_until = decided.position.map(|last| last.slot).filter(|_| is_recent);
         let empty = RuleGroup { rules: vec![RuleState::default(); decided.rules.len()], ..decided.clone() };
-        Self { decided_until: decided.position.map(|last| last.slot), ..Self::new(key, &Arc::new(empty), rules, 0).0 }
+        Self { decided_until, ..Self::new(key, &Arc::new(empty), rules, 0).0 }
     }
 
     /// Stops sending the alerts that are not `wanted`. It gets the index of their rule.
@@ -228,6 +229,25 @@ mod tests {
         tracked.advance(&Arc::new(test_group::at_slot(-10_000).1), &rules, 0);
         let resent: Vec<i64> = (0..240).filter(|second| !tracked.take_overdue(second * 1000).is_empty()).collect();
         assert_eq!(resent, [76, 152, 228], "the older state without the alert is ignored");
+    }
+
+    #[test]
+    fn a_lone_node_prolongs_only_recent_alerts_of_the_cluster_and_sends_an_unseen_one_once() {
+        for (is_recent, expected) in [(true, [1, 0]), (false, [1, 1])] {
+            let (key, mut group) = test_group::at_slot(0);
+            let rules = CompiledRule::compile_group(&group.definition.group, ParseOptions::default());
+            let rules = Arc::new(rules.unwrap());
+            let mut tracked = TrackedGroup::lone(&key, &group, &rules, is_recent);
+            let times = AlertTimes { fired_at: Some(0), keep_firing_since: Some(1), ..AlertTimes::default() };
+            group.rules[0].alerts.insert(Labels::empty(), Alert::new(times, Labels::empty(), Sample::Float(1.0)));
+            let due = [10_000, 200_000].map(|slot| {
+                group.position.as_mut().unwrap().slot = slot;
+                group.rules[0].evaluated_at = Some(slot);
+                tracked.advance(&Arc::new(group.clone()), &rules, slot).len()
+            });
+            assert_eq!(due, expected);
+            assert_eq!(tracked.notification(0, &Labels::empty(), "").unwrap().is_prolonged, is_recent);
+        }
     }
 
     #[test]

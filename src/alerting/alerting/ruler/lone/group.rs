@@ -15,9 +15,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::alerting::notify::lone::LoneNotifier;
-use crate::alerting::notify::validity_ms;
 use crate::alerting::replicated::definition::GroupKey;
-use crate::alerting::replicated::liveness::STRANDED_AFTER;
+use crate::alerting::replicated::liveness::{ALONE_AFTER, STRANDED_AFTER};
 use crate::alerting::replicated::state::{Alert, RuleGroup, RuleState, SlotGap, StepPosition};
 use crate::alerting::ruler::alert_memory::refuse_growth;
 use crate::alerting::ruler::completeness::{Source, Verdict, judge};
@@ -97,7 +96,7 @@ pub(super) struct LoneGroup {
     rules: Arc<Vec<CompiledRule>>,
     /// The last slot that the cluster has decided.
     decided_ms: i64,
-    /// Whether Alertmanagers still hold the alerts of that slot. If not, they may have ended long ago.
+    /// Whether that slot was the newest when contact was lost. After a restart or a pause, its alerts may have ended.
     is_recent: bool,
     /// The unknown alerts of each rule.
     pub unknown: Vec<BTreeSet<Labels>>,
@@ -117,10 +116,11 @@ impl LoneGroup {
         // The group's owner has reported that.
         let rules = Arc::new(CompiledRule::compile_group(&state.definition.group, context.parse).ok()?);
         let decided_ms = state.position.map_or(since_ms, |last| last.slot);
-        let is_recent = context.clock.now_ms() - decided_ms < validity_ms(state.definition.interval_ms);
-        outage.notifier.track(&key, &state, &rules);
+        let usual_ms = state.definition.interval_ms + MAX_LAG_MS + ALONE_AFTER.as_millis() as i64;
+        let is_recent = decided_ms >= context.liveness.started_ms().max(since_ms - usual_ms);
+        outage.notifier.track(&key, &state, &rules, is_recent);
         let own = Arc::make_mut(&mut state);
-        if !is_recent || decided_ms < context.liveness.started_ms() {
+        if !is_recent {
             // Nobody here has watched the pending alerts meanwhile.
             own.gap = Some(SlotGap { from: decided_ms, to: since_ms.max(decided_ms) });
         }
@@ -229,7 +229,7 @@ impl LoneGroup {
         Ok(unknown)
     }
 
-    /// Gives the `unknown` alerts the state that they had `before`. Those that began to be pending here start anew.
+    /// Gives the `unknown` alerts the state that they had `before`. A pending one that began here is dropped.
     fn take_back(&self, unknown: &BTreeSet<Labels>, before: &BTreeMap<Labels, Alert>, after: &mut RuleState) {
         for labels in unknown {
             match before.get(labels).filter(|alert| is_firing(alert) || self.is_decided(alert)) {
