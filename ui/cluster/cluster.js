@@ -59,9 +59,9 @@ function Growth({ node }) {
   return h(Card, { title: 'Add two nodes', remark: 'With three nodes, any one may fail' },
     h('div', { class: 'stack growth' },
       h(Snippet, { text: command(2) }), h(Snippet, { text: command(3) }),
-      h('p', { class: 'muted' }, 'These commands start them on the same machine. Add any other flags and variables that '
-        + 'this node has. On other machines, give each node the same files, addresses that the others can reach, and '
-        + 'a bucket that all of them share.')));
+      h('p', { class: 'muted' }, 'These commands start them on the same machine. Add any other flags and '
+        + 'variables that this node has. On other machines, give each node the same files, addresses that the others '
+        + 'can reach, and a bucket that all of them share.')));
 }
 
 /** @param {AbortSignal} signal @returns {Promise<Cluster>} with its nodes sorted by zone and name */
