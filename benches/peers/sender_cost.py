@@ -1,10 +1,11 @@
 """Measures what rules cost with ten remote-write senders and with 10,000, and prints a Markdown table.
 
-Both cases have the same series, and as many requests. Among many senders, a request has the series of one host. Among
-ten, it has one series each of ten hosts of a site. Each case runs on a node with rules and on one without, all at once.
+Both cases have the same series, with a sample a minute, and as many requests. Among many senders, a request has the
+series of one host. Among ten, it has one series each of ten hosts of a site. Each case runs on a node with rules and on
+one without, all at once.
 The difference of their CPU times is the rules', and includes reporting the senders to the alerting group.
 
-Environment, besides that of peers.py: SENDERS (10000), RULES (100), INTERVALS of 15 s (12, after five to warm up).
+Environment, besides that of peers.py: SENDERS (10000), RULES (200), INTERVALS of 15 s (8, after 12 to warm up).
 """
 
 import contextlib
@@ -27,9 +28,10 @@ from dashboard_peers import print_table
 from rule_peers import field, snappy, varint
 
 HOSTS = int(os.environ.get("SENDERS", "10000"))
-RULES = int(os.environ.get("RULES", "100"))
-INTERVALS = int(os.environ.get("INTERVALS", "12"))
-SITES, METRICS, INTERVAL, WARM_UP, CONNECTIONS = 10, 10, 15, 5, 10
+RULES = int(os.environ.get("RULES", "200"))
+INTERVALS = int(os.environ.get("INTERVALS", "8"))
+SITES, METRICS, INTERVAL, WARM_UP, CONNECTIONS = 10, 10, 15, 12, 10
+SEND_INTERVAL = 60
 
 
 def labels_of(request: int, are_many: bool) -> list[bytes]:
@@ -42,7 +44,7 @@ def send(node: capacity.Process, are_many: bool, first: int, done: threading.Eve
     requests = [labels_of(request, are_many) for request in range(first, HOSTS, CONNECTIONS)]
     began, sent = time.monotonic(), 0
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", node.port)) as connection:
-        while not done.wait(max(0, began + sent * INTERVAL / len(requests) - time.monotonic())):
+        while not done.wait(max(0, began + sent * SEND_INTERVAL / len(requests) - time.monotonic())):
             value = struct.pack("<d", sent // len(requests))
             sample = field(2, b"\x09" + value + b"\x10" + varint(int(time.time() * 1000)))
             body = b"".join(field(1, labels + sample) for labels in requests[sent % len(requests)])
@@ -51,13 +53,13 @@ def send(node: capacity.Process, are_many: bool, first: int, done: threading.Eve
             if (answer := response.read()) or response.status >= 300:
                 raise OSError(f"write: {response.status} {answer!r}")
             sent += 1
-    if time.monotonic() - began - sent * INTERVAL / len(requests) > INTERVAL:
+    if time.monotonic() - began - sent * SEND_INTERVAL / len(requests) > INTERVAL:
         raise OSError("the senders fell behind: lower SENDERS")
 
 
 def define_rules(node: capacity.Process) -> None:
     for group in range(RULES // METRICS):
-        queries = [f"sum by (site) (rate(m{metric}_total[{60 + group}s]))" for metric in range(METRICS)]
+        queries = [f"sum by (site) (rate(m{metric}_total[{150 + group}s]))" for metric in range(METRICS)]
         rules = [{"record": f"r{group}:{n}", "expr": query} if n % 2 else {"alert": f"A{n}", "expr": f"{query} < 0"} for n, query in enumerate(queries)]
         node.ask("/prometheus/config/v1/rules/all", json.dumps({"name": f"g{group}", "interval": f"{INTERVAL}s", "rules": rules}).encode())
 
