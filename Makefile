@@ -88,7 +88,7 @@ lint-book:
 venv := target/tools/venv/bin
 lint-python:
 	@if [ -x $(venv)/mypy ] || [ "$$CI" = true ]; then \
-	  $(venv)/ruff check --no-cache scripts benches/peers tests examples && $(venv)/mypy --strict --cache-dir target/mypy scripts benches/peers tests/manual tests/guest; \
+	  $(venv)/ruff check --no-cache scripts benches/peers tests examples && $(venv)/mypy --strict --cache-dir target/mypy scripts benches/peers tests/manual tests/guest tests/rollout; \
 	else echo "lint-python: skipped, run make tools"; fi
 
 clippy:
@@ -128,6 +128,10 @@ manual: # the tutorial and the guides, run as printed on an existing target/debu
 guest: # the package, the image and the chart in a virtual machine: SCENARIOS, METROLITH_BIN, METROLITH_OLD_BIN
 	$(if $(METROLITH_BIN),,cargo build --release --locked)
 	PYTHONPATH=tests/manual python3 tests/guest/scenarios.py $(SCENARIOS)
+
+.PHONY: rollout
+rollout: # rollouts under load with Kubernetes' controllers, on an existing target/debug/metrolith: SCENARIOS, METROLITH_BIN
+	PYTHONPATH=tests/manual:tests/guest python3 tests/rollout/rollouts.py $(SCENARIOS)
 
 doc:
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --locked --features testkit,chaos --lib --examples --no-deps --document-private-items --quiet

@@ -2,14 +2,16 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
+  - rollout-guard.yaml
   - services.yaml
   - statefulset.yaml
   - poddisruptionbudget.yaml
   - networkpolicy.yaml
-# The ConfigMap's name includes a content hash, so a change triggers a rolling restart.
+# The ConfigMap keeps its name, so a change restarts nothing: the nodes reload it.
 configMapGenerator:
   - name: metrolith
     files: [metrolith.yaml]
+    options: {disableNameSuffixHash: true}
 images:
   - name: metrolith
     newName: registry.example.org/metrolith

@@ -1,4 +1,5 @@
 # Settings shared by all nodes; the StatefulSet adds each pod's name, address and zone.
+# The nodes reload this file. A setting that needs a restart takes `kubectl rollout restart statefulset/metrolith`.
 data_dir: /var/lib/metrolith
 http: 0.0.0.0:9009
 grpc: 0.0.0.0:9095

@@ -8,7 +8,8 @@ spec:
   replicas: 3
   # Start pods together: after a full outage, none becomes ready until a majority is running.
   podManagementPolicy: Parallel
-  updateStrategy: {type: RollingUpdate}
+  # Without `partition`, a deleted pod can come back with the previous template.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
   # Let a pod catch up and regain leadership before the next one restarts.
   minReadySeconds: 15
   selector:

@@ -6,6 +6,7 @@ import secrets
 import ssl
 import subprocess
 from contextlib import ExitStack, closing
+from pathlib import Path
 from typing import Any
 
 from container import BUILD
@@ -13,6 +14,7 @@ from machine import ADDRESS, Machine, free_port, host, wait
 from media import TOOLS
 from page import Failure
 
+CLIENT_FLAGS = "--kubeconfig=kubeconfig --leader-elect=false --secure-port=0"
 KUBELET = {
     "apiVersion": "kubelet.config.k8s.io/v1beta1",
     "kind": "KubeletConfiguration",
@@ -36,28 +38,26 @@ cni.bin_dir = "/usr/lib/cni"
 """
 
 
-class Cluster:
-    def __init__(self, guest: Machine, stack: ExitStack) -> None:
-        self.guest, self.stack, self.directory = guest, stack, guest.state / "kubernetes"
-        self.port, self.token, self.names = free_port(), secrets.token_hex(), ""
+class ControlPlane:
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        self.stack, self.directory = stack, directory
+        self.port, self.token = free_port(), secrets.token_hex()
         self.directory.mkdir()
 
-    def start(self) -> None:
+    def start_servers(self, server_flags: str, manager_flags: str) -> None:
         self.write_credentials()
         store, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
-        self.spawn("etcd", f"etcd --listen-client-urls={store} --advertise-client-urls={store} --listen-peer-urls={peer}")
+        urls = f"--listen-client-urls={store} --advertise-client-urls={store} --listen-peer-urls={peer}"
+        self.spawn("etcd", f"etcd {urls}")
         self.spawn(
             "kubernetes",
             f"""kube-apiserver --etcd-servers={store} --bind-address=127.0.0.1 --secure-port={self.port}
-            --advertise-address={ADDRESS} --service-cluster-ip-range=10.96.0.0/24 --tls-cert-file=cert
+            {server_flags} --service-cluster-ip-range=10.96.0.0/24 --tls-cert-file=cert
             --tls-private-key-file=key --token-auth-file=tokens --authorization-mode=RBAC --service-account-issuer=guest
             --service-account-key-file=cert --service-account-signing-key-file=key""",
         )
         wait("the API server answers", self.is_up)
-        common = "--kubeconfig=kubeconfig --leader-elect=false --secure-port=0"
-        self.spawn("kubernetes", f"kube-controller-manager {common} --root-ca-file=cert --node-monitor-grace-period=15m")
-        self.spawn("kubernetes", f"kube-scheduler {common}")
-        self.join_guest()
+        self.spawn("kubernetes", f"kube-controller-manager {CLIENT_FLAGS} --root-ca-file=cert {manager_flags}")
 
     def write_credentials(self) -> None:
         request = """openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=kubernetes
@@ -79,25 +79,10 @@ class Cluster:
         self.stack.callback(child.wait)
         self.stack.callback(child.kill)
 
-    def join_guest(self) -> None:
-        guest = self.guest
-        guest.let_reach(self.port)
-        for name in ("cert", "kubeconfig"):
-            guest.put(f"/etc/kubernetes/{name}", (self.directory / name).read_text())
-        guest.put("/etc/kubernetes/kubelet.json", json.dumps(KUBELET))
-        guest.put("/etc/cni/net.d/pods.conf", json.dumps(BRIDGE))
-        guest.put("/etc/containerd/config.toml", CONTAINERD)
-        login = "--kubeconfig=/etc/kubernetes/kubeconfig"
-        guest.sh(f"""{BUILD} metrolith; {BUILD} pause
-            docker save metrolith pause | ctr -n k8s.io images import -
-            systemctl stop docker.socket docker; systemctl restart containerd; iptables -P FORWARD ACCEPT
-            mkdir -p /run/names; systemd-run -u dns dnsmasq -k --no-resolv --local=/#/ --hostsdir=/run/names
-            systemd-run -u kubelet /media/kubelet {login} --config=/etc/kubernetes/kubelet.json --node-ip={ADDRESS}
-            systemd-run -u kube-proxy /media/kube-proxy {login}""")
-
     def api(self, path: str, body: object = None, method: str = "") -> Any:
         tls = ssl.create_default_context(cafile=self.directory / "cert")
-        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
+        kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
+        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": kind}
         with closing(http.client.HTTPSConnection("127.0.0.1", self.port, timeout=120, context=tls)) as connection:
             connection.request(method or ("POST" if body else "GET"), path, json.dumps(body) if body else None, headers)
             answer = connection.getresponse()
@@ -113,6 +98,33 @@ class Cluster:
 
     def helm(self, *arguments: str) -> None:
         host(TOOLS / "helm/bin/helm", "--kubeconfig", self.directory / "kubeconfig", *arguments)
+
+
+class Cluster(ControlPlane):
+    def __init__(self, guest: Machine, stack: ExitStack) -> None:
+        super().__init__(guest.state / "kubernetes", stack)
+        self.guest, self.names = guest, ""
+
+    def start(self) -> None:
+        self.start_servers(f"--advertise-address={ADDRESS}", "--node-monitor-grace-period=15m")
+        self.spawn("kubernetes", f"kube-scheduler {CLIENT_FLAGS}")
+        self.join_guest()
+
+    def join_guest(self) -> None:
+        guest = self.guest
+        guest.let_reach(self.port)
+        for name in ("cert", "kubeconfig"):
+            guest.put(f"/etc/kubernetes/{name}", (self.directory / name).read_text())
+        guest.put("/etc/kubernetes/kubelet.json", json.dumps(KUBELET))
+        guest.put("/etc/cni/net.d/pods.conf", json.dumps(BRIDGE))
+        guest.put("/etc/containerd/config.toml", CONTAINERD)
+        login = "--kubeconfig=/etc/kubernetes/kubeconfig"
+        guest.sh(f"""{BUILD} metrolith; {BUILD} pause
+            docker save metrolith pause | ctr -n k8s.io images import -
+            systemctl stop docker.socket docker; systemctl restart containerd; iptables -P FORWARD ACCEPT
+            mkdir -p /run/names; systemd-run -u dns dnsmasq -k --no-resolv --local=/#/ --hostsdir=/run/names
+            systemd-run -u kubelet /media/kubelet {login} --config=/etc/kubernetes/kubelet.json --node-ip={ADDRESS}
+            systemd-run -u kube-proxy /media/kube-proxy {login}""")
 
     def publish_names(self, namespace: str) -> None:
         """Gives dnsmasq the records that CoreDNS would serve: those of services, and of their ready endpoints."""

@@ -8,6 +8,13 @@ imagePullSecrets: []
 # Number of nodes. Before lowering it, run `metrolith cluster drain` and `remove` for the nodes that will go.
 replicas: 3
 
+# How the pods restart after a change (deploy/README.md#rollouts).
+rollout:
+  # Creates admission policies that make a rollout wait while a pod is down. That takes rights on the whole cluster.
+  guard: true
+  # Restarts no pod. Each gets the change when you delete it.
+  manual: false
+
 # Long-term storage shared by all nodes. It cannot be changed later.
 bucket: s3://metrics/metrolith
 # Secret with the bucket credentials (AWS_REGION, AWS_ACCESS_KEY_ID, …). Optional with workload identity.
@@ -21,6 +28,7 @@ serviceAccount:
   annotations: {}
 
 # Settings of all nodes, as in a configuration file (docs/configuration.md): limits, overrides and so on.
+# A change restarts the pods, unless reloadable.yaml lists the setting.
 config:
   # Needed to import, delete and drain. List users or tokens in `web.secret` first, or every client can use it.
   # enable_admin_api: true

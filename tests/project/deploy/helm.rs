@@ -1,6 +1,6 @@
 //! The Helm chart: its default output equals `deploy/kubernetes`, and its settings are valid.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Output};
 
 use serde_json::Value;
@@ -37,13 +37,26 @@ fn config(objects: &BTreeMap<(String, String), Value>) -> Config {
 
 #[test]
 fn the_chart_renders_the_plain_manifests() {
-    let Some(rendered) = objects(&["--set", "image.repository=metrolith"]) else { return };
+    let Some(rendered) = objects(&["-n", "ops", "--set", "image.repository=metrolith"]) else { return };
     let kustomization = yaml("kubernetes/kustomization.yaml").remove(0);
     let files = strings(&kustomization, "/resources");
     let manifests: Vec<Value> = files.iter().flat_map(|file| yaml(&format!("kubernetes/{file}"))).collect();
     assert_eq!(rendered.len(), manifests.len() + 1, "the manifests plus the ConfigMap");
     for manifest in manifests {
-        let mut object = rendered[&key(&manifest)].clone();
+        let (kind, name) = key(&manifest);
+        if kind.starts_with("ValidatingAdmissionPolicy") {
+            // These belong to no namespace, so the chart names its own in them.
+            let mut spec = rendered[&(kind, format!("ops.{name}"))]["spec"].clone();
+            if let Some(resources) = spec.get_mut("matchResources").and_then(Value::as_object_mut) {
+                let namespaces = resources.remove("namespaceSelector").unwrap();
+                assert_eq!(namespaces["matchLabels"]["kubernetes.io/metadata.name"], "ops");
+                assert_eq!(spec["policyName"], format!("ops.{name}"));
+                spec["policyName"] = name.into();
+            }
+            assert_eq!(spec, manifest["spec"]);
+            continue;
+        }
+        let mut object = rendered[&(kind, name)].clone();
         let annotations = object.pointer_mut("/spec/template/metadata/annotations");
         if let Some(annotations) = annotations.and_then(Value::as_object_mut) {
             assert!(annotations.remove("checksum/config").is_some());
@@ -69,17 +82,35 @@ fn settings_secrets_and_sizes_come_from_the_values() {
 }
 
 #[test]
-fn settings_and_rules_restart_the_pods_and_scaling_does_not() {
+fn only_settings_that_cannot_be_reloaded_restart_the_pods() {
     let pods = |values: &str| {
         let release = objects(&["--set", values])?;
         Some(release[&("StatefulSet".to_owned(), "metrolith".to_owned())]["spec"]["template"].clone())
     };
     let Some(usual) = pods("rules.a=x") else { return };
-    for (values, restarts) in
-        [("replicas=1,queriers.replicas=2", false), ("config.shards=8", true), ("rules.a=y", true)]
-    {
-        assert_eq!(pods(&format!("rules.a=x,{values}")).unwrap() != usual, restarts, "{values}");
+    for (values, restarts) in [
+        ("replicas=1,queriers.replicas=2", false),
+        ("rules.a=y,rules.b=z", false),
+        ("config.limits.retention=1d,config.log.level=debug,config.query.slow_log_threshold=1s", false),
+        ("config.shards=8", true),
+        ("config.log.format=text", true),
+        ("config.query.lookback_delta=1m", true),
+        ("config.of_a_later_release=1", true),
+    ] {
+        assert_eq!(pods(values).unwrap() != usual, restarts, "{values}");
     }
+}
+
+#[test]
+fn the_chart_lists_the_settings_that_a_reload_applies() {
+    let source = include_str!("../../../src/config/config/live.rs");
+    let (_, rest) = source.split_once("// Only these settings are reloadable.").unwrap();
+    let (assignments, _) = rest.split_once("let ").unwrap();
+    let words = assignments.split(|c: char| !c.is_alphanumeric() && !"._".contains(c));
+    let mut applied: BTreeSet<&str> = words.filter_map(|word| word.strip_prefix("effective.")).collect();
+    assert!(applied.remove("scraping"), "this field holds four settings");
+    applied.extend(["global", "remote_write", "scrape_config_files", "scrape_configs"]);
+    assert_eq!(strings(&yaml("helm/metrolith/reloadable.yaml")[0], "/settings"), Vec::from_iter(applied));
 }
 
 #[test]

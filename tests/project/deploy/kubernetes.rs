@@ -12,7 +12,7 @@ use super::*;
 const SHUTDOWN_SECONDS: u64 = 30;
 
 /// The kinds in use, with their API versions and required fields.
-const KINDS: [(&str, &str, &[&str]); 4] = [
+const KINDS: [(&str, &str, &[&str]); 6] = [
     ("Service", "v1", &["/spec/selector", "/spec/ports"]),
     (
         "StatefulSet",
@@ -21,6 +21,8 @@ const KINDS: [(&str, &str, &[&str]); 4] = [
     ),
     ("PodDisruptionBudget", "policy/v1", &["/spec/selector/matchLabels"]),
     ("NetworkPolicy", "networking.k8s.io/v1", &["/spec/podSelector", "/spec/policyTypes"]),
+    ("ValidatingAdmissionPolicy", "admissionregistration.k8s.io/v1", &["/spec/validations"]),
+    ("ValidatingAdmissionPolicyBinding", "admissionregistration.k8s.io/v1", &["/spec/policyName", "/spec/paramRef"]),
 ];
 
 /// Returns all manifests by kind and name, checking their required fields.
@@ -113,6 +115,8 @@ fn every_selector_selects_the_pods() {
         let selector = match kind.as_str() {
             "Service" => "/spec/selector",
             "NetworkPolicy" => "/spec/podSelector/matchLabels",
+            "ValidatingAdmissionPolicy" => continue,
+            "ValidatingAdmissionPolicyBinding" => "/spec/matchResources/objectSelector/matchLabels",
             _ => "/spec/selector/matchLabels",
         };
         assert_eq!(at(&manifest, selector), &labels, "{kind} {name}");

@@ -8,8 +8,7 @@
 {{- $alertmanager := ternary dict (.Values.alertmanager | default dict) $isQuerier -}}
 {{- $annotations := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9009" -}}
 {{- if .Values.web.https }}{{ $_ := set $annotations "prometheus.io/scheme" "https" }}{{ end -}}
-{{- /* A change of settings or rules restarts the pods one by one. A change of `join` does not. */ -}}
-{{- $checksum := print (include "metrolith.config" .) (toJson (.Values.rules | default dict)) | sha256sum -}}
+{{- $checksum := include "metrolith.checksum" . -}}
 metadata:
   labels: {{- toYaml (merge (dict "app.kubernetes.io/name" $app) (.Values.podLabels | default dict)) | nindent 4 }}
   annotations: {{- toYaml (merge (dict "checksum/config" $checksum) (.Values.podAnnotations | default dict) $annotations) | nindent 4 }}

@@ -8,7 +8,13 @@ spec:
   replicas: {{ .Values.replicas }}
   # Start pods together: after a full outage, none becomes ready until a majority is running.
   podManagementPolicy: Parallel
-  updateStrategy: {type: RollingUpdate}
+  {{- if (.Values.rollout).manual }}
+  updateStrategy: {type: OnDelete}
+  {{- else }}
+  {{- include "metrolith.refuseUnguarded" . }}
+  # Without `partition`, a deleted pod can come back with the previous template.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
+  {{- end }}
   # Let a pod catch up and regain leadership before the next one restarts.
   minReadySeconds: 15
   selector:
