@@ -40,6 +40,7 @@ mod prometheus_names;
 mod quiesce;
 mod read_only;
 mod reconciler;
+mod reloads;
 pub(crate) mod repair;
 mod replacement;
 mod replicas;
@@ -62,7 +63,6 @@ use anyhow::{Context, anyhow};
 use axum::{Extension, Router};
 use futures::future::{OptionFuture, join_all};
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{SetOnce, oneshot};
 use tokio::task::JoinSet;
 
@@ -347,7 +347,7 @@ impl RunningNode {
         let clock: Arc<dyn Clock> = Arc::clone(&cluster_clock) as _;
         let started_at = clock.monotonic();
         // Without a handler, SIGHUP ends the process. A SIGHUP during start-up triggers a reload afterwards.
-        let hangups = signal(SignalKind::hangup()).context("install the SIGHUP handler")?;
+        let reloads = reloads::Reloads::listen(config.file()).context("install the SIGHUP handler")?;
         let lock = data_dir::DataDirLock::acquire(&config.data_dir)?;
         let is_new = !config.data_dir.join(startup::RAFT_DIR).exists();
         Key::read(&config.archive.key_file).map_err(|e| PermanentFailure(e.to_string()))?;
@@ -367,7 +367,7 @@ impl RunningNode {
         background.spawn_boxed(Arc::clone(&shared_use).run());
         let registry = root.unprefixed();
         components.register_prometheus_names(&roles, registry);
-        let rules = components.start_rules(&ingest, &queries, shards, hangups, web.clone(), &mut background)?;
+        let rules = components.start_rules(&ingest, &queries, shards, reloads, web.clone(), &mut background)?;
         components.start_prefetcher(&rules.context, &recovery, &mut background);
         let scrape = components.start_collection(&rules.context, &roles, registry, &mut background)?;
         let dispatcher = components.start_alertmanager(&rules.context, network_and_disk(), registry, &mut background);
