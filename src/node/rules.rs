@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use tokio::signal::unix::Signal;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::components::Components;
 use super::external_url::external_url;
+use super::reloads::Reloads;
 use crate::alerting::ha_tracker::ReplicaElections;
 use crate::alerting::notify::Notifier;
 use crate::alerting::notify::http::{TransportFactory, http_transport};
@@ -45,12 +45,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Components {
     /// Starts the ruler, the notifier and the rule file loader.
-    pub(crate) fn start_rules(
+    pub(super) fn start_rules(
         &self,
         ingest: &Arc<Ingest>,
         queries: &Arc<Queries>,
         shards: Shards,
-        hangups: Signal,
+        reloads: Reloads,
         web: WebConfig,
         background: &mut JoinSet<()>,
     ) -> anyhow::Result<RulerHandles> {
@@ -69,7 +69,7 @@ impl Components {
         follow_reloads(&self.config, &ruler_context.notifier);
         background.spawn_boxed(Arc::clone(&ruler_context.notifier).run());
         background.spawn_boxed(watch_rule_files(
-            hangups,
+            reloads,
             web,
             files.clone(),
             self.config.clone(),
@@ -151,6 +151,7 @@ impl Components {
             metrics,
             part_bytes: PART_BYTES,
             import: self.import.clone(),
+            lone_groups: Default::default(),
         })
     }
 }
@@ -166,9 +167,9 @@ fn follow_reloads(config: &LiveConfig, notifier: &Arc<Notifier>) {
     }));
 }
 
-/// Loads the rule files at start-up, and reloads them with the configuration on SIGHUP.
+/// Loads the rule files at start-up, and reloads them with the configuration when asked to.
 async fn watch_rule_files(
-    mut hangups: Signal,
+    mut reloads: Reloads,
     web: WebConfig,
     files: RuleFiles,
     config: LiveConfig,
@@ -184,9 +185,7 @@ async fn watch_rule_files(
             tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
         }
-        if hangups.recv().await.is_none() {
-            return std::future::pending().await;
-        }
+        reloads.next().await;
         is_reload = true;
     }
 }

@@ -76,6 +76,9 @@ scenarios! {
     }
     lone_tests {
         the_last_node_pages_and_the_cluster_takes_its_alerts_over
+        one_node_pages_while_a_shard_has_no_majority
+        a_rolling_restart_makes_no_node_take_all_targets
+        alerts_on_recorded_series_do_not_fire_on_their_gap
         a_target_that_is_removed_during_an_outage_ends_at_once
         results_are_made_up_from_before_and_after_a_restart_of_the_last_node
         alerts_on_pushed_samples_neither_begin_nor_end_on_a_lone_node

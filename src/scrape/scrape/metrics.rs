@@ -10,6 +10,7 @@ pub struct Metrics {
     pub(crate) problems: Gauge,
     pub buffer_bytes: Gauge,
     pub dropped: Counter,
+    pub dropped_results: Counter,
     pub conflicts: Counter,
     pub(super) too_old: Counter,
     pub(super) over_target_limit: Counter,
@@ -32,6 +33,8 @@ impl Metrics {
             metrics.buffer_bytes.clone(),
         );
         registry.register("metrolith_scrapes_dropped", "Scrapes that could not be stored", metrics.dropped.clone());
+        let help = "Results of one rule at one time that were lost or refused after they had left memory for the disk";
+        registry.register("metrolith_rule_results_dropped", help, metrics.dropped_results.clone());
         let help = "Scrapes with samples whose timestamp already had another value";
         registry.register("metrolith_scrape_conflicts", help, metrics.conflicts.clone());
         for (name, help, counter) in [

@@ -41,7 +41,10 @@ impl Replay for Context {
     }
 
     fn count_loss(&self, work: Work) {
-        self.metrics.dropped.inc_by(u64::from(work == Work::Scrape));
+        match work {
+            Work::Scrape => self.metrics.dropped.inc(),
+            Work::RuleResult => self.metrics.dropped_results.inc(),
+        };
     }
 }
 

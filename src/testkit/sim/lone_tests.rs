@@ -19,6 +19,7 @@ use crate::alerting::ruler::senders::Peer;
 use crate::env::{Rng, SeededRng};
 use crate::ingest::decode::exposition::push;
 use crate::model::{Batch, Labels, SampleRow, is_stale};
+use crate::raft::GroupId;
 
 const TARGETS: usize = 4;
 const RULES: &str = r#"
@@ -85,23 +86,96 @@ pub async fn the_last_node_pages_and_the_cluster_takes_its_alerts_over() {
     watch(&cluster, 44, &["t0"], &["t1", "t2", "Watchdog"]).await;
     cluster.set_incident("t2", false);
     watch(&cluster, 62, &["t0", "t1", "t2"], &["Watchdog"]).await;
+    let shown = cluster.world.process(1).unwrap().rules.unwrap().shown_groups(|key, _| key.name == "scraped");
+    let active = shown[0].1.rules[1].alerts.iter().filter(|(_, alert)| alert.times.is_active());
+    assert_eq!(Vec::from_iter(active.map(|(labels, _)| labels.get("instance"))), ["t0", "t1"], "in the API");
     // It is pending when the majority returns.
     cluster.set_incident("t3", true);
     watch(&cluster, 22, &["t0", "t1", "t2"], &[]).await;
     watch(&cluster, 28, &["t0", "t1"], &["t2", "t3", "Watchdog"]).await;
     watch(&cluster, 30, &["Watchdog", "t0", "t1", "t3"], &[]).await;
 
-    for (labels, samples) in cluster.series("r:incident").await {
-        let times = Vec::from_iter(samples.iter().map(|(t, _)| *t).filter(|t| *t > began_ms - INTERVAL_MS));
-        assert!(
-            times.len() > 55 && times.windows(2).all(|pair| pair[1] - pair[0] == INTERVAL_MS),
-            "{labels} {times:?}"
-        );
-    }
+    assert_no_hole(&cluster, "r:incident", began_ms - INTERVAL_MS, 56).await;
     (0..TARGETS).for_each(|n| cluster.set_incident(&format!("t{n}"), false));
     // After so long an outage, alerts stay for five minutes.
     wait(260).await;
     watch(&cluster, 1, &["Watchdog"], &[]).await;
+}
+
+/// Two nodes that have most replicas of a shard, but not of the alerting group.
+fn majority_of_a_shard(cluster: &Cluster) -> Vec<u64> {
+    let state = cluster.world.meta_state();
+    let alerting = state.groups[&GroupId::ALERTING].voting_nodes();
+    let pairs =
+        state.live_shards().map(|shard| Vec::from_iter(state.groups[&shard].voting_nodes().into_iter().take(2)));
+    let mut pairs =
+        pairs.filter(|pair| 2 * alerting.iter().filter(|node| !pair.contains(node)).count() > alerting.len());
+    pairs.next().unwrap().iter().map(|node| state.name_of(*node)[1..].parse().unwrap()).collect()
+}
+
+async fn assert_no_hole(cluster: &Cluster, metric: &str, from_ms: i64, slots: usize) {
+    let series = cluster.series(metric).await;
+    assert_eq!(series.len(), TARGETS);
+    for (labels, samples) in series {
+        let times = Vec::from_iter(samples.iter().filter(|(t, v)| *t > from_ms && !is_stale(*v)).map(|(t, _)| *t));
+        let is_regular = times.windows(2).all(|pair| pair[1] - pair[0] == INTERVAL_MS);
+        assert!(times.len() >= slots && is_regular, "{labels} {times:?}");
+    }
+}
+
+pub async fn one_node_pages_while_a_shard_has_no_majority() {
+    let cluster = start().await;
+    cluster.set_incident("t0", true);
+    wait(MAX_DELAY_S).await;
+    let began_ms = cluster.world.now_ms();
+    for node in majority_of_a_shard(&cluster) {
+        cluster.world.crash(node, false, Duration::from_secs(110), "test");
+    }
+    ["t1", "t2"].into_iter().for_each(|instance| cluster.set_incident(instance, true));
+    watch(&cluster, MAX_DELAY_S + 6, &["t0"], &["t1", "t2", "Watchdog"]).await;
+    cluster.set_incident("t2", false);
+    let requests = cluster.outside.lock().requests;
+    watch(&cluster, 42, &["t0", "t1", "t2"], &["Watchdog"]).await;
+    let scrapes = cluster.outside.lock().requests - requests;
+    assert_eq!(scrapes, 2 * 7 * TARGETS as u64, "by the owners, and by one more node");
+    watch(&cluster, 70, &["t0", "t1"], &["t2", "Watchdog"]).await;
+    watch(&cluster, 6, &["Watchdog", "t0", "t1"], &[]).await;
+    assert_no_hole(&cluster, "r:incident", began_ms - INTERVAL_MS, 29).await;
+}
+
+pub async fn a_rolling_restart_makes_no_node_take_all_targets() {
+    let cluster = start().await;
+    wait(6).await;
+    for node in 1..=NODES {
+        cluster.world.crash(node, false, Duration::from_secs(7), "test");
+        for _ in 0..9 {
+            wait(1).await;
+            let mut others =
+                (1..=NODES).filter(|other| *other != node).filter_map(|it| cluster.world.process(it)?.rules);
+            assert!(others.all(|rules| !rules.liveness.is_on_its_own()), "while {node} restarts");
+        }
+    }
+}
+
+pub async fn alerts_on_recorded_series_do_not_fire_on_their_gap() {
+    let cluster = Cluster::start(static_job(TARGETS)).await;
+    (0..TARGETS).for_each(|n| cluster.set_incident(&format!("t{n}"), false));
+    let rules = r#"
+groups:
+- {name: a, interval: 6s, rules: [{record: r:first, expr: incident}, {record: r:count, expr: count(pushed)}]}
+- {name: b, interval: 6s, rules: [{record: r:second, expr: 'max_over_time(r:first[20s])'}, GAPS]}
+- {name: c, interval: 6s, rules: [GAPS]}
+- {name: d, interval: 6s, rules: [GAPS]}
+"#;
+    let gaps = "{alert: NoFirst, expr: 'absent_over_time(r:first[20s])'}, \
+        {alert: NoCount, expr: 'absent_over_time(r:count[20s])'}";
+    propose_rules(cluster.world.clone(), tenant(), &rules.replace("GAPS", gaps)).await;
+    // The sender of so large a request may have any metric.
+    push_for(&cluster, 300, 40).await;
+    let began_ms = cluster.world.now_ms();
+    crash_all_but_the_first(&cluster, 70);
+    watch(&cluster, 130, &[], &[]).await;
+    assert_no_hole(&cluster, "r:second", began_ms - INTERVAL_MS, 11).await;
 }
 
 pub async fn a_target_that_is_removed_during_an_outage_ends_at_once() {
@@ -133,21 +207,23 @@ pub async fn results_are_made_up_from_before_and_after_a_restart_of_the_last_nod
     }
 }
 
-pub async fn alerts_on_pushed_samples_neither_begin_nor_end_on_a_lone_node() {
-    let cluster = start().await;
+async fn push_for(cluster: &Cluster, series: usize, seconds: u64) {
     let rules = cluster.world.process(1).unwrap().rules.unwrap();
-    for _ in 0..20 {
+    for _ in 0..seconds / 2 {
         let (t, mut batch) = (cluster.world.now_ms(), Batch::default());
-        push(
-            &mut batch,
-            &tenant(),
-            &Labels::from_pairs([("__name__", "pushed")]),
-            SampleRow { t, v: t as f64, start: 0 },
-        );
+        for n in 0..series {
+            let labels = Labels::from_pairs([("__name__", "pushed"), ("n", &*n.to_string())]);
+            push(&mut batch, &tenant(), &labels, SampleRow { t, v: t as f64, start: 0 });
+        }
         rules.writer.ingest.store(&tenant(), &mut batch, Default::default()).await.unwrap();
         rules.senders.record(&tenant(), &Peer::new("10.0.0.1", "agent"), &batch);
         wait(2).await;
     }
+}
+
+pub async fn alerts_on_pushed_samples_neither_begin_nor_end_on_a_lone_node() {
+    let cluster = start().await;
+    push_for(&cluster, 1, 40).await;
     crash_all_but_the_first(&cluster, 600);
     watch(&cluster, 270, &["Pushed"], &["Watchdog"]).await;
 }

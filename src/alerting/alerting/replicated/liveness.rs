@@ -4,13 +4,15 @@
 //! owns nothing until its next pulse. *Cluster time* is the time that the nodes agree on. *Slack* extends all limits on
 //! the age of pulses while commits are slow, so that slow disks or starved nodes delay alerts but do not silence them.
 //! Nodes differ in their slack, so two may own the same work for a moment. Commits decide whose results count.
+//! While a shard lacks a majority, one node *covers*: it stops its pulses, and so scrapes and alerts like a node that is
+//! cut off. The others keep their shares, so no scrape depends on that node alone.
 //!
 //! *Invariants:* a node pulses only while a [`PulseDemand`] exists, so that an idle cluster writes nothing. The leader
 //! times pulses on its own monotonic clock, and an eviction takes effect only if no pulse arrived in the meantime.
 //!
 //! *Not here:* dividing work among the live nodes (`owners`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,13 +22,16 @@ use tokio::task::JoinSet;
 
 use super::client::Client;
 use super::command::{EvictNode, RecordPulse};
+use super::shard_outages::ShardOutages;
 use super::state::Pulse;
 use crate::config::Role;
 use crate::env::clock::until_next;
 use crate::env::work::{SpawnBoxed, reap};
 use crate::env::{CLOCK_TOLERANCE_MS, Clock};
 use crate::ingest::Shards;
-use crate::model::NodeId;
+use crate::meta;
+use crate::model::cold::CollectTree;
+use crate::model::{NodeId, TenantId};
 use crate::raft::GroupId;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -63,6 +68,8 @@ pub struct Liveness {
     is_standing_in: AtomicBool,
     /// Whether it leaves its work to others, because they can do it better.
     is_standing_down: AtomicBool,
+    is_covering: AtomicBool,
+    shard_outages: Mutex<ShardOutages>,
     client: Client,
     clock: Arc<dyn Clock>,
     /// Has one more reference for each [`PulseDemand`].
@@ -145,6 +152,8 @@ impl Liveness {
             has_role,
             is_standing_in: AtomicBool::new(false),
             is_standing_down: AtomicBool::new(false),
+            is_covering: AtomicBool::new(false),
+            shard_outages: Mutex::default(),
             client,
             started_at: clock.monotonic(),
             clock,
@@ -186,7 +195,23 @@ impl Liveness {
     }
 
     pub(in crate::alerting) fn is_ruler(&self) -> bool {
-        (self.has_role || self.is_standing_in.load(Ordering::Relaxed)) && !self.is_standing_down.load(Ordering::Relaxed)
+        let has_role = self.has_role || self.is_standing_in.load(Ordering::Relaxed);
+        has_role && (self.is_covering() || !self.is_standing_down.load(Ordering::Relaxed))
+    }
+
+    pub(in crate::alerting) fn is_covering(&self) -> bool {
+        self.is_covering.load(Ordering::Relaxed)
+    }
+
+    /// Since when all shards of `tenants` have had a majority, as far as pulses do not tell; `None` if one lacks it.
+    pub(in crate::alerting) fn shards_available_since_ms(&self, tenants: &[TenantId]) -> Option<i64> {
+        let is_used = |shard| tenants.iter().any(|tenant| self.client.meta.views.current().may_hold(shard, tenant));
+        self.shard_outages.lock().available_since_ms(is_used)
+    }
+
+    /// Whether a shard has lacked a majority after `since_ms`, while the alerting group had one.
+    pub(in crate::alerting) fn had_shard_outage(&self, since_ms: i64) -> bool {
+        self.shard_outages.lock().available_since_ms(|_| true).is_none_or(|end_ms| end_ms > since_ms)
     }
 
     pub fn set_standing_down(&self, stands_down: bool) {
@@ -210,14 +235,41 @@ impl Liveness {
         self.is_ruler() && Arc::strong_count(&self.demands) > 1 && !self.has_recent_pulse()
     }
 
-    /// Whether most voters have been silent for [`STRANDED_AFTER`]. They are probed only from the first call on.
-    pub fn hears_no_majority(&self) -> bool {
-        let (meta, now) = (&self.client.meta, self.clock.monotonic());
-        let Some(voters) = meta.views.current().groups.get(&GroupId::ALERTING).map(|group| group.voting_nodes()) else {
-            return false;
+    /// Whether this node must scrape and alert by itself, once it has lost contact.
+    pub fn is_on_its_own(&self) -> bool {
+        self.is_covering() || self.hears_no_majority()
+    }
+
+    fn hears_no_majority(&self) -> bool {
+        lacks_majority(&self.client.meta.views.current(), GroupId::ALERTING, |node| self.hears(node))
+    }
+
+    /// Whether a node has been silent for less than [`STRANDED_AFTER`]. It is probed only from the first call on.
+    fn hears(&self, node: NodeId) -> bool {
+        node == self.me || self.client.meta.peers.probes().is_alive(node, self.clock.monotonic(), STRANDED_AFTER)
+    }
+
+    /// Finds the shards without a majority, and whether this node covers for them.
+    fn watch_shards(&self, meta: &meta::State, pulses: &BTreeMap<NodeId, Pulse>, now: Duration) {
+        let has_pulse = |node: NodeId| pulses.contains_key(&node);
+        let is_alive = |node: NodeId| has_pulse(node) || self.hears(node);
+        // Pulses come first, so that a healthy cluster sends no probes.
+        let doubtful = meta.live_shards().filter(|shard| lacks_majority(meta, *shard, has_pulse));
+        let lacking: BTreeSet<GroupId> = doubtful.filter(|shard| lacks_majority(meta, *shard, is_alive)).collect_tree();
+        if !lacking.is_empty() && self.hears_no_majority() {
+            return self.shard_outages.lock().drop_suspicions();
+        }
+        let patience = PULSE_INTERVAL + self.slack();
+        self.shard_outages.lock().observe(&lacking, now, self.clock.now_ms(), patience);
+        let covers = self.had_shard_outage(i64::MAX) && {
+            let jobs = self.client.state.read().scrape_jobs.clone();
+            let scrapers = jobs.iter().filter(|(_, jobs)| !jobs.digests.is_empty() && !jobs.is_leaving);
+            let is_ruler = |node: &NodeId| meta.nodes.get(node).is_some_and(|node| node.plays(Role::Rule));
+            scrapers.map(|(node, _)| *node).filter(is_ruler).find(|node| is_alive(*node)) == Some(self.me)
         };
-        let is_heard = |node: &&NodeId| **node == self.me || meta.peers.probes().is_alive(**node, now, STRANDED_AFTER);
-        2 * voters.iter().filter(is_heard).count() <= voters.len()
+        if !self.is_covering.swap(covers, Ordering::Relaxed) && covers {
+            tracing::warn!("a shard has no majority: this node scrapes all targets, so that their alerts go on");
+        }
     }
 
     /// The monotonic time since which [`Self::has_recent_pulse`] has held, if it holds now.
@@ -233,8 +285,9 @@ impl Liveness {
         // recent pulse has committed, so availability also requires one.
         let has_recent_pulse = self.pulses.lock().is_recent(now, OUTAGE_THRESHOLD);
         let meta = self.client.meta.views.current();
+        let is_exempt = |shard: GroupId| meta.emptied.contains(&shard) || self.shard_outages.lock().is_out(shard);
         let has_leaders =
-            shards.all().iter().all(|shard| shard.group.leader().is_some() || meta.emptied.contains(&shard.group.id()));
+            shards.all().iter().all(|shard| shard.group.leader().is_some() || is_exempt(shard.group.id()));
         let now_ms = self.clock.is_synchronised().then(|| self.clock.now_ms());
         task.notice_clock_step(now_ms, now);
         // The live nodes' pulses report since when the shards have been available. Start from that time, so that a
@@ -247,10 +300,17 @@ impl Liveness {
             return;
         };
         let pulses = self.client.state.read().nodes.clone();
+        if self.is_ruler() && !self.client.state.read().groups.is_empty() {
+            self.watch_shards(&meta, &pulses, now);
+        } else {
+            *self.shard_outages.lock() = ShardOutages::default();
+            self.is_covering.store(false, Ordering::Relaxed);
+        }
         if !self.has_role {
             self.stand_in_if_needed(|node| pulses.contains_key(&node), now, task);
         }
-        if task.last_pulse_at.is_none_or(|last| now.saturating_sub(last) + TICK_INTERVAL / 2 >= PULSE_INTERVAL) {
+        let is_due = task.last_pulse_at.is_none_or(|at| now.saturating_sub(at) + TICK_INTERVAL / 2 >= PULSE_INTERVAL);
+        if is_due && !self.is_covering() {
             task.last_pulse_at = Some(now);
             if self.is_ruler() {
                 self.pulse(task);
@@ -267,7 +327,8 @@ impl Liveness {
             if last_seen.0 != pulse.entry {
                 *last_seen = (pulse.entry, now);
             }
-            if group.is_leader() && *node != self.me && now.saturating_sub(last_seen.1) >= timeout {
+            let may_evict = group.is_leader() && (*node != self.me || self.is_covering());
+            if may_evict && now.saturating_sub(last_seen.1) >= timeout {
                 self.evict(EvictNode { node: *node, last_pulse: pulse.entry }, task);
             }
         }
@@ -327,6 +388,12 @@ impl Liveness {
             }
         });
     }
+}
+
+fn lacks_majority(meta: &meta::State, group: GroupId, is_alive: impl Fn(NodeId) -> bool) -> bool {
+    meta.groups.get(&group).is_some_and(|placement| {
+        2 * placement.replicas.values().filter(|node| is_alive(**node)).count() <= placement.replicas.len()
+    })
 }
 
 impl TaskState {

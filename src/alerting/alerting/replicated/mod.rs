@@ -46,6 +46,7 @@ pub(crate) mod scrape_jobs;
 pub(crate) mod sections;
 pub(crate) mod sender;
 pub(crate) mod served_tenants;
+mod shard_outages;
 pub mod snapshot;
 pub mod state;
 mod succession;

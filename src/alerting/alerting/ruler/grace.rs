@@ -49,6 +49,10 @@ struct Loss {
 /// The selectors of a rule, each with the longest interval that its series may have.
 struct Inputs {
     selectors: BTreeMap<String, i64>,
+    /// How much later their samples reach the rule.
+    lag_ms: i64,
+    /// The longest interval of the series that are scraped or sent.
+    scrape_interval_ms: i64,
 }
 
 impl Inputs {
@@ -59,7 +63,16 @@ impl Inputs {
             let slowest = jobs.iter().map(|job| (is_named(&job.job_name), job.scrape_interval)).max();
             (slowest.map_or(DEFAULT_INTERVAL, |(_, interval)| interval).as_millis() as i64).min(lookback_ms)
         };
-        Self { selectors: trace.selectors.iter().map(|(text, one)| (text.clone(), interval_ms(one))).collect_tree() }
+        let selectors: BTreeMap<String, i64> =
+            trace.selectors.iter().map(|(text, one)| (text.clone(), interval_ms(one))).collect_tree();
+        let scrape_interval_ms = selectors.values().copied().max().unwrap_or(lookback_ms);
+        Self { selectors, lag_ms: trace.bias.lag_ms, scrape_interval_ms }
+    }
+
+    /// The recorded series through which the rule reads these.
+    fn recorded(&self, trace: &Trace, lookback_ms: i64) -> Self {
+        let selectors = trace.recorded.iter().map(|(text, ms)| (text.clone(), lookback_ms.min(*ms))).collect_tree();
+        Self { selectors, lag_ms: 0, scrape_interval_ms: self.scrape_interval_ms }
     }
 
     fn largest_hole(&self, outage: TimeRange) -> Option<Hole> {
@@ -115,25 +128,42 @@ impl Grace<'_> {
         outages: &[TimeRange],
         jobs: &[Arc<ScrapeConfig>],
     ) -> Result<Alerts, Error> {
-        let t = self.slot - self.group.definition.query_offset_ms;
-        let inputs = Inputs::new(trace, jobs, self.lookback_ms);
+        let sources = Inputs::new(trace, jobs, self.lookback_ms);
+        // Senders and lone nodes deliver the samples of an outage, but the results recorded from them come later.
+        let recorded = sources.recorded(trace, self.lookback_ms);
         for &outage in outages {
-            let mut bias = trace.bias.clone();
-            // Samples are read only if they can make a difference.
-            if inputs.largest_hole(outage).is_some_and(|all| self.with_hole(after.clone(), &bias, outage, all) != after)
-                && let Some(Loss { hole, series }) = inputs.loss(self.querier, outage, t).await?
-            {
-                // From the second scrape on, the fresh samples decide.
-                if let Some(fresh) = hole.without(&rule.query, outage, t).filter(|_| bias.adds_results) {
-                    let found = self.querier.query(&fresh, t).await?;
-                    bias.adds_results = found.is_ok_and(|found| found.value == QueryValue::Vector(Vec::new()));
-                }
-                // Among many targets, even the shortest restart costs some a scrape. The others' alerts need not wait.
-                let is_traceable = bias.adds_results && bias.lag_ms == 0;
-                let certain = if is_traceable { self.fired_on_complete(&after, trace, &series) } else { Alerts::new() };
-                after = self.with_hole(after, &bias, outage, hole);
-                after.extend(certain);
+            after = self.amend_for(after, (rule, trace), &sources, outage).await?;
+            after = self.amend_for(after, (rule, trace), &recorded, outage).await?;
+        }
+        Ok(after)
+    }
+
+    async fn amend_for(
+        &self,
+        mut after: Alerts,
+        (rule, trace): (&RuleInputs, &Trace),
+        inputs: &Inputs,
+        outage: TimeRange,
+    ) -> Result<Alerts, Error> {
+        let t = self.slot - self.group.definition.query_offset_ms;
+        let mut bias = trace.bias.clone();
+        bias.lag_ms = inputs.lag_ms;
+        let matters = |hole: Hole| self.with_hole(after.clone(), &bias, outage, hole) != after;
+        // Samples are read only if they can make a difference.
+        if inputs.largest_hole(outage).is_some_and(matters)
+            && let Some(Loss { mut hole, series }) = inputs.loss(self.querier, outage, t).await?
+        {
+            hole.interval_ms = hole.interval_ms.min(inputs.scrape_interval_ms);
+            // From the second scrape on, the fresh samples decide.
+            if let Some(fresh) = hole.without(&rule.query, outage, t).filter(|_| bias.adds_results) {
+                let found = self.querier.query(&fresh, t).await?;
+                bias.adds_results = found.is_ok_and(|found| found.value == QueryValue::Vector(Vec::new()));
             }
+            // Among many targets, even the shortest restart costs some a scrape. The others' alerts need not wait.
+            let is_traceable = bias.adds_results && trace.bias.lag_ms == 0;
+            let certain = if is_traceable { self.fired_on_complete(&after, trace, &series) } else { Alerts::new() };
+            after = self.with_hole(after, &bias, outage, hole);
+            after.extend(certain);
         }
         Ok(after)
     }

@@ -1,7 +1,7 @@
 //! The owner's evaluation loop for one rule group.
 //!
-//! *Terms:* an *outage* is a period in which no node had all shards available. A *part* is a piece of a step's results
-//! that is proposed as an entry of its own (`parts`). *Cluster time* is the time that the nodes agree on.
+//! *Terms:* an *outage* is a period in which a shard of the group was unavailable. A *part* is a piece of a step's
+//! results that is proposed as an entry of its own (`parts`). *Cluster time* is the time that the nodes agree on.
 //!
 //! *Flow:*
 //! 1. Wait for the next slot (`waiting`). Skip the slots of an outage, and those for which there is no room (`pace`).
@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::alert_memory::refuse_growth;
@@ -89,6 +90,8 @@ pub struct RulerContext {
     pub part_bytes: usize,
     /// `None` unless this process imports Prometheus' data, or has done so.
     pub import: Option<ImportWatch>,
+    /// The states that groups have reached while this node is alone.
+    pub lone_groups: Mutex<BTreeMap<GroupKey, Arc<RuleGroup>>>,
 }
 
 /// A function that evaluates a group until it is deleted.
@@ -316,7 +319,7 @@ impl<'a> GroupTask<'a> {
 
     fn gap_at(&self, slot: i64, waited_ms: i64) -> Gap {
         let (context, now) = (self.context, self.context.clock.now_ms());
-        let available_ms = context.client.state.read().available_since_ms(context.pulse_time(now));
+        let available_ms = context.available_since_ms(self.key, &self.group, now);
         let resumed_ms = available_ms.unwrap_or(now).max(context.liveness.started_ms());
         let mut outages = outages(&self.group, resumed_ms, slot);
         let jobs = outages.first().and_then(|_| context.jobs_of(self.key, &self.group));
@@ -359,6 +362,17 @@ impl<'a> GroupTask<'a> {
 }
 
 impl RulerContext {
+    /// The groups that are `wanted`, each in the newest state that this node has.
+    pub fn shown_groups(&self, wanted: impl Fn(&GroupKey, &RuleGroup) -> bool) -> Vec<(GroupKey, Arc<RuleGroup>)> {
+        let lone_groups = self.lone_groups.lock().clone();
+        let state = self.client.state.read();
+        let newest = state.groups.iter().map(|(key, decided)| {
+            let is_newer = |own: &&Arc<RuleGroup>| own.version == decided.version && own.position > decided.position;
+            (key, lone_groups.get(key).filter(is_newer).unwrap_or(decided))
+        });
+        newest.filter(|(key, group)| wanted(key, group)).map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
+    }
+
     /// Reads the latest state of a group and compiles its rules. Returns `None` if the group was deleted.
     pub async fn load_group(&self, key: &GroupKey) -> Option<(Arc<RuleGroup>, Arc<Vec<CompiledRule>>)> {
         loop {

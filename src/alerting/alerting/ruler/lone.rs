@@ -1,6 +1,7 @@
 //! Keeps a node alerting while it has no majority.
 //!
 //! *Terms:* a node is *stranded* after a few seconds without a majority, and *alone* once no election explains that.
+//! The node that covers for a shard without a majority (`replicated::liveness`) counts as stranded too.
 //!
 //! *Flow:*
 //! 1. A stranded node keeps its scrapes in a head of its own (`ingest::stranded`).
@@ -37,6 +38,7 @@ use crate::query::jobs::batch::TimedResult;
 use crate::query::rule::mark_as_lone;
 use crate::query::{QueryBatch, QueryError, QueryRequest};
 use group::{LoneGroup, Outage};
+use make_up::Selectors;
 
 /// Runs until dropped.
 #[metrolith_macros::boxed]
@@ -47,37 +49,42 @@ pub async fn run(context: Arc<RulerContext>) {
         let since_ms = context.clock.now_ms();
         let evaluator = Arc::new(evaluator(&context.evaluator));
         let notifier = LoneNotifier::new(&context.notifier, Arc::clone(&evaluator));
-        let had_stopped = tokio::select! {
+        let scraped = tokio::select! {
             biased;
-            had_stopped = follow_outage(&context, &evaluator, &notifier).boxed() => had_stopped,
-            () = until_removed(&context) => false,
+            scraped = follow_outage(&context, &evaluator, &notifier).boxed() => scraped,
+            () = until_removed(&context) => None,
             never = notifier.run() => match never {},
         };
         context.writer.ingest.flusher.shards.set_stranded(None);
+        context.lone_groups.lock().clear();
         reap(&mut make_ups, "make-up of rule evaluations");
-        if had_stopped {
-            make_ups.spawn_boxed(make_up::run(Arc::clone(&context), since_ms));
+        if let Some(scraped) = scraped {
+            make_ups.spawn_boxed(make_up::run(Arc::clone(&context), since_ms, scraped));
         }
     }
 }
 
-/// Returns once the cluster has the alerts, with whether it had stopped. The node may be stranded again before that.
-async fn follow_outage(context: &RulerContext, evaluator: &RuleEvaluator, notifier: &LoneNotifier<'_>) -> bool {
+/// Returns once the cluster has the alerts, with the result of `catch_up`. The node may be stranded again before that.
+async fn follow_outage(
+    context: &RulerContext,
+    evaluator: &RuleEvaluator,
+    notifier: &LoneNotifier<'_>,
+) -> Option<Selectors> {
     let (ingest, mut groups) = (&context.writer.ingest, BTreeMap::new());
     loop {
         let head = Arc::new(StrandedHead::new(context.clock.now_ms(), ingest.config.memory().clone()));
         ingest.flusher.shards.set_stranded(Some(Arc::clone(&head)));
         let outage = Outage::begin(context, evaluator, notifier, head);
-        let had_stopped = tokio::select! {
+        let scraped = tokio::select! {
             biased;
-            had_stopped = catch_up::run(&outage) => had_stopped,
+            scraped = catch_up::run(&outage) => scraped,
             never = evaluate_all(&outage, &mut groups) => match never {},
         };
         ingest.flusher.shards.set_stranded(None);
         drop(outage);
         tokio::select! {
             biased;
-            () = handover::run(context, notifier, &mut groups, had_stopped) => return had_stopped,
+            () = handover::run(context, notifier, &mut groups, scraped.is_some()) => return scraped,
             () = until_stranded(context) => {}
         }
     }
@@ -113,7 +120,7 @@ async fn until_stranded(context: &RulerContext) {
         next_tick(&*context.clock).await;
         let now = context.clock.monotonic();
         lost_at = lost_at.or(Some(now)).filter(|_| liveness.has_lost_contact());
-        let is_stranded = lost_at.is_some_and(|at| liveness.hears_no_majority() && now >= at + STRANDED_AFTER);
+        let is_stranded = lost_at.is_some_and(|at| liveness.is_on_its_own() && now >= at + STRANDED_AFTER);
         if is_stranded && !is_removed(context) && !context.client.meta.views.current().is_drill() {
             return;
         }

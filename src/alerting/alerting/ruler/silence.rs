@@ -20,9 +20,10 @@ use crate::alerting::replicated::elected::ElectedReplica;
 use crate::config::scrape::DEFAULT_INTERVAL;
 use crate::error::Error;
 use crate::ingest::lag::MAX_LAG_MS;
-use crate::model::Labels;
+use crate::ingest::stranded::StrandedHead;
 use crate::model::cold::{ColdSort, CollectTree};
 use crate::model::time::format_time;
+use crate::model::{Labels, METRIC_NAME};
 use crate::rules::alert::Alerts;
 use crate::rules::gap::Hole;
 use crate::rules::inputs::Selector;
@@ -78,7 +79,11 @@ impl Silence {
     }
 
     pub(super) fn feeds(&self, trace: &Trace) -> bool {
-        trace.selectors.values().any(|selector| self.sender.may_feed(selector))
+        trace.selectors.values().any(|selector| self.may_feed(selector))
+    }
+
+    pub(super) fn may_feed(&self, selector: &Selector) -> bool {
+        self.sender.may_feed(selector)
     }
 
     /// Whether the sender was current at `t`, and lacks later samples.
@@ -163,31 +168,49 @@ impl<T> LabelIndex<T> {
 /// The alerts whose state an evaluation changes, each with the labels of its query's result.
 pub(super) type Changes<'a> = Vec<(&'a Labels, &'a Labels)>;
 
-/// Those of `alerts` that depend on a series which one of the senders may have sent, and which is not `scraped`. The last
-/// sample of such a series lies in `times`. An error is transient.
-pub(super) async fn pushed_alerts(
-    querier: GroupQuerier<'_>,
-    (alerts, trace): (&Changes<'_>, &Trace),
-    silences: &[&Silence],
-    times: RangeInclusive<i64>,
-    is_scraped: &(dyn Fn(&Selector, &Labels) -> bool + Sync),
-) -> Result<BTreeSet<Labels>, Error> {
-    let mut found = BTreeSet::new();
-    for selector in trace.selectors.values() {
-        let feeding = silences.iter().filter(|silence| silence.sender.may_feed(selector));
+/// Finds the series that a stranded node lacks, because a sender may have sent them.
+pub(super) struct PushedSeries<'a> {
+    pub querier: GroupQuerier<'a>,
+    pub silences: &'a [&'a Silence],
+    /// Has the series that are scraped instead.
+    pub head: &'a StrandedHead,
+    /// The last sample of such a series lies in these times.
+    pub times: RangeInclusive<i64>,
+}
+
+impl PushedSeries<'_> {
+    /// `None` if they cannot be read. An error is transient.
+    pub(super) async fn of(&self, selector: &Selector) -> Result<Option<Vec<Labels>>, Error> {
+        let feeding = self.silences.iter().filter(|silence| silence.may_feed(selector));
         let labels = Vec::from_iter(feeding.map(|silence| silence.sender.common_labels()));
         if labels.is_empty() {
-            continue;
+            return Ok(Some(Vec::new()));
         }
-        let Some(series) = querier.last_times(&selector.text(), times.clone(), *times.end()).await? else {
-            return Ok(alerts.iter().map(|(alert, _)| (*alert).clone()).collect_tree());
-        };
+        let found = self.querier.last_times(&selector.text(), self.times.clone(), *self.times.end()).await?;
         let senders = LabelIndex::new(labels.iter().map(|labels| (labels.iter(), ())));
-        let alerts = by_carried_labels(alerts, selector);
-        let pushed = series.iter().filter(|(it, _)| senders.among(it).next().is_some() && !is_scraped(selector, it));
-        found.extend(pushed.flat_map(|(labels, _)| alerts.among(labels)).map(|alert| (*alert).clone()));
+        // The result of a query lacks the metric's name.
+        let name = selector.required(METRIC_NAME).unwrap_or_default();
+        let is_pushed = |series: &Labels| {
+            senders.among(series).next().is_some()
+                && !self.head.has_series(self.querier.tenant, &series.to_builder().set(METRIC_NAME, name).build())
+        };
+        Ok(found.map(|found| found.into_iter().map(|(series, _)| series).filter(is_pushed).collect()))
     }
-    Ok(found)
+
+    /// Those of `alerts` that depend on one. An error is transient.
+    pub(super) async fn dependants(&self, alerts: &Changes<'_>, trace: &Trace) -> Result<BTreeSet<Labels>, Error> {
+        let mut found = BTreeSet::new();
+        for selector in trace.selectors.values() {
+            let Some(pushed) = self.of(selector).await? else {
+                return Ok(alerts.iter().map(|(alert, _)| (*alert).clone()).collect_tree());
+            };
+            if !pushed.is_empty() {
+                let alerts = by_carried_labels(alerts, selector);
+                found.extend(pushed.iter().flat_map(|labels| alerts.among(labels)).map(|alert| (*alert).clone()));
+            }
+        }
+        Ok(found)
+    }
 }
 
 fn by_carried_labels<'a>(alerts: &Changes<'a>, selector: &Selector) -> LabelIndex<&'a Labels> {

@@ -21,6 +21,8 @@ const MAX_RECORDED: usize = 64;
 pub(super) struct Trace {
     /// By their text.
     pub selectors: BTreeMap<String, Selector>,
+    /// The selectors of recorded series that the rule itself has, each with the longest interval that those may have.
+    pub recorded: BTreeMap<String, i64>,
     pub bias: Bias,
     /// It reads more than the newest value of each series: a range, or a time.
     pub is_timed: bool,
@@ -75,7 +77,10 @@ impl Search<'_> {
         let mut trace = Trace { is_timed, ..Trace::default() };
         for selector in &inputs.selectors {
             match selector.name.as_ref().and_then(|name| self.follow(name)) {
-                Some(recorded) => trace.add(recorded, &selector.carried),
+                Some(recorded) => {
+                    trace.add(recorded, &selector.carried);
+                    trace.recorded.insert(selector.text(), recorded.bias.lag_ms);
+                }
                 None => trace.add_selector(selector, &selector.carried),
             }
         }

@@ -302,21 +302,25 @@ impl SenderWaits {
         let (is_flapping, slack_ms) = (self.liveness.is_flapping(), self.liveness.slack_ms());
         let (are_named, now_ms) = (self.are_named(), self.clock.now_ms());
         let mut command = RecordArrivals { now_ms, reports: Vec::new() };
+        let available_ms = |tenant| self.liveness.shards_available_since_ms(std::slice::from_ref(tenant));
         let prunes = {
             let state = self.client.state.read();
             let resumed_ms = state.available_since_ms(now_ms - slack_ms).unwrap_or(0).max(self.liveness.started_ms());
-            let amend = |sender: &Sender, arrival: Arrival| match sender.is_misled_by(arrival, resumed_ms) {
-                // In a crash loop there may be nothing but backlogs, so they must move the watermark.
-                true => is_flapping.then(|| sender.at_usual_lag(arrival)),
-                false => Some(arrival),
-            };
             for tenant in tenants.keys() {
+                let resumed_ms = resumed_ms.max(available_ms(tenant).unwrap_or(now_ms));
+                let amend = |sender: &Sender, arrival: Arrival| match sender.is_misled_by(arrival, resumed_ms) {
+                    // In a crash loop there may be nothing but backlogs, so they must move the watermark.
+                    true => is_flapping.then(|| sender.at_usual_lag(arrival)),
+                    false => Some(arrival),
+                };
                 command.reports.extend(self.local.lock().take_reports(tenant, &state.senders, are_named, &amend));
             }
             may_prune && state.senders.needs_pruning(now_ms)
         };
         if self.client.meta.views.current().nodes.len() > 1 {
-            let awaited = tenants.iter().filter(|(_, is_awaited)| **is_awaited);
+            // Other nodes store the same scrapes for the tenants whose shards work.
+            let is_needed = |tenant| !self.liveness.is_covering() || available_ms(tenant).is_none();
+            let awaited = tenants.iter().filter(|(tenant, is_awaited)| **is_awaited && is_needed(tenant));
             command
                 .reports
                 .extend(awaited.filter_map(|(tenant, _)| self.scrapes.report(tenant, self.own_number(), now_ms)));

@@ -74,6 +74,13 @@ impl State {
         all.filter(|group| !self.emptied.contains(group))
     }
 
+    /// Whether a shard may hold series of a tenant. True for a shard of an unknown epoch.
+    #[doc(hidden)]
+    pub fn may_hold(&self, group: GroupId, tenant: &TenantId) -> bool {
+        let Some((epoch, shard)) = shard_of_group(group) else { return true };
+        self.epochs.iter().find(|map| map.epoch == epoch).is_none_or(|map| self.tenant_map(*map, tenant).uses(shard))
+    }
+
     /// Whether the group currently exists.
     pub fn has_group(&self, group: GroupId) -> bool {
         match group.kind() {

@@ -51,8 +51,7 @@ use crate::store::catalog::snapshot::TableSnapshot;
 
 /// How long to wait for the local meta replica to reach a table version reported by a shard.
 const META_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-const STRANDED_WARNING: &str =
-    "partial answer: this node reaches no majority, and has only its own replicas and what it has scraped since";
+const STRANDED_WARNING: &str = "partial answer: a majority of replicas is missing, so this node has only its own replicas and what it has scraped since";
 
 tokio::task_local! {
     static PASSED: Option<Arc<LocalShards>>;
@@ -293,7 +292,7 @@ impl Querier {
         }
         let is_selected =
             |group| local.subset.as_ref().is_none_or(|subset| subset.overlaps(&state, group, query.tenant));
-        let is_used = |group| may_hold(&state, group, query.tenant) && is_selected(group);
+        let is_used = |group| state.may_hold(group, query.tenant) && is_selected(group);
         let is_remote = |group: &GroupId| local.stranded.is_none() && !local.has(*group) && is_used(*group);
         let mut remote_groups = Vec::from_iter(state.live_shards().filter(is_remote));
         let may_skip = |e: &Error| local.skip_unavailable(e);
@@ -446,12 +445,6 @@ fn has_retired(state: &meta::State, shard: &Shard) -> bool {
     // An epoch newer than the local shard map is not retired, only not applied here yet.
     let group = shard.group.id();
     shard.epoch < state.shard_map.epoch && (!state.has_group(group) || state.emptied.contains(&group))
-}
-
-/// Whether a shard may hold series of a tenant. True for a shard of an epoch that `state` does not know.
-fn may_hold(state: &meta::State, group: GroupId, tenant: &TenantId) -> bool {
-    let Some((epoch, shard)) = shard_of_group(group) else { return true };
-    state.epochs.iter().find(|map| map.epoch == epoch).is_none_or(|map| state.tenant_map(*map, tenant).uses(shard))
 }
 
 /// Fails if a read has bypassed `federated::Branch`.

@@ -158,12 +158,12 @@ impl Dispatcher {
         }
     }
 
-    /// A node without the role `rule` owns no group. It still takes alerts, so it must know when it is alone.
+    /// A node that sends no pulses owns no group. It still takes alerts, so it must know when it is alone.
     async fn stay_announced(&self) {
         let (context, client) = (&self.context, self.service.client());
         loop {
             next_tick(&*context.clock).await;
-            if !context.liveness.is_ruler() {
+            if !context.liveness.is_ruler() || context.liveness.is_covering() {
                 if let Ok(Ok(())) = timeout(client.deadline(PROBE_TIMEOUT), client.barrier()).await {
                     *self.probed_at.lock() = Some(context.clock.monotonic());
                 }

@@ -72,6 +72,29 @@ pub(in crate::alerting::ruler) fn evaluate(
     group.rules[0].evaluated_at = Some(slot);
 }
 
+#[test]
+fn a_gap_in_recorded_results_neither_raises_nor_ends_an_alert_on_them() {
+    // A lone node has scraped all along. The results end at the stop, and resume after the reader's first evaluation.
+    let (mut source, tenant, resumed) = (MemorySource::new(), TenantId::anonymous(), STOP + 120);
+    let recorded = (STOP - 300..=STOP).step_by(10).chain((resumed + 5..resumed + 300).step_by(10));
+    for (name, t) in (STOP - 300..resumed + 300).step_by(10).map(|t| ("up", t)).chain(recorded.map(|t| ("r:up", t))) {
+        source.append(&Labels::from_pairs([("__name__", name)]), t * 1000, 0, &Point::Float(1.0)).unwrap();
+    }
+    for (expr, expected) in [("absent_over_time(r:up[1m])", 0), ("avg_over_time(r:up[1m]) > 0", 1)] {
+        let reader = definition(&format!("{{alert: A, expr: '{expr}'}}"), 10);
+        let querier = GroupQuerier { querier: &source, tenant: &tenant, definition: &Arc::clone(&reader) };
+        let mut group = new_group(reader);
+        for t in [STOP].into_iter().chain((resumed..resumed + 200).step_by(10)) {
+            let outages = Vec::from_iter((t > STOP).then(|| TimeRange::new(STOP * 1000, resumed * 1000)));
+            let groups = vec![definition("{record: r:up, expr: up}", 10)];
+            let gap = Gap { outages, groups, ..Gap::default() };
+            evaluate(&mut group, querier, t * 1000, AlertTiming::default(), gap);
+            let firing = group.rules[0].alerts.values().filter(|alert| alert.times.state() == AlertState::Firing);
+            assert_eq!(firing.count(), expected, "{expr} at {t}");
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy)]
 struct Case {
     downtime: i64,

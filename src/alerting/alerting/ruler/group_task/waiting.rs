@@ -54,7 +54,7 @@ impl GroupTask<'_> {
             };
             let now = context.clock.now_ms();
             if remaining_ms == 0
-                && let Some(since) = context.available_since_ms(at.slot, now)
+                && let Some(since) = context.confirmed_since_ms(key, &group, at.slot, now)
                 && context.senders_caught_up(key, &group, since, now)
             {
                 return Some(since);
@@ -122,11 +122,17 @@ impl RulerContext {
         now - self.liveness.slack_ms()
     }
 
-    /// Since when the shards have been accepting samples. Returns `None` while an outstanding pulse could still show
-    /// that `slot` fell in no outage.
-    fn available_since_ms(&self, slot: i64, now: i64) -> Option<i64> {
+    /// Since when the shards that a group reads have been accepting samples, if they do.
+    pub(super) fn available_since_ms(&self, key: &GroupKey, group: &RuleGroup, now: i64) -> Option<i64> {
+        let own_ms = self.liveness.shards_available_since_ms(&group.definition.tenants_read(key))?;
+        Some(self.client.state.read().available_since_ms(self.pulse_time(now))?.max(own_ms))
+    }
+
+    /// Like [`Self::available_since_ms`], but `None` while an outstanding pulse could still show that `slot` fell in no
+    /// outage.
+    fn confirmed_since_ms(&self, key: &GroupKey, group: &RuleGroup, slot: i64, now: i64) -> Option<i64> {
+        let since = self.available_since_ms(key, group, now)?;
         let state = self.client.state.read();
-        let since = state.available_since_ms(self.pulse_time(now))?;
         let is_available = slot > since - OUTAGE_TOLERANCE_MS;
         // The pulses of a node with a wrong time are never fresh, yet they keep it from being evicted.
         (is_available

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::group::Outage;
-use super::make_up;
+use super::make_up::{self, Selectors};
 use crate::alerting::replicated::liveness::next_tick;
 use crate::alerting::ruler::for_state::HANDOVER_MS;
 use crate::alerting::ruler::group_task::RulerContext;
@@ -22,8 +22,9 @@ use crate::model::labels::LabelBounds;
 use crate::model::{Batch, TenantId};
 use crate::problems::TICK;
 
-/// Returns once the node has a majority, and rules find its samples. Returns whether the whole cluster had stopped.
-pub(super) async fn run(outage: &Outage<'_>) -> bool {
+/// Returns once the node has a majority, and rules find its samples. If the cluster's rules had stopped, it returns
+/// what their `make_up` needs.
+pub(super) async fn run(outage: &Outage<'_>) -> Option<Selectors> {
     let (context, since_ms) = (outage.context, outage.head.since_ms);
     let jobs = context.writer.ingest.config.jobs();
     let tenants: BTreeSet<TenantId> = jobs.iter().filter_map(|job| TenantId::new(&job.tenant).ok()).collect_tree();
@@ -37,7 +38,7 @@ pub(super) async fn run(outage: &Outage<'_>) -> bool {
         tokio::select! {
             biased;
             () = note_contact(outage) => {}
-            had_stopped = store_all(outage, &mut markers) => return had_stopped,
+            scraped = store_all(outage, &mut markers) => return scraped,
         }
     }
 }
@@ -51,13 +52,13 @@ async fn note_contact(outage: &Outage<'_>) {
 }
 
 /// `markers` keeps those of removed targets until they are stored, because a majority may be brief.
-async fn store_all(outage: &Outage<'_>, markers: &mut Vec<(TenantId, Batch)>) -> bool {
+async fn store_all(outage: &Outage<'_>, markers: &mut Vec<(TenantId, Batch)>) -> Option<Selectors> {
     let (context, head, ingest) = (outage.context, &outage.head, &outage.context.writer.ingest);
     let returned_ms = context.clock.now_ms();
     // Without rules and jobs, no node pulses.
     let available = timeout(Duration::from_millis(HANDOVER_MS as u64), available_since_ms(context)).await;
-    if !available.is_ok_and(|since_ms| since_ms >= head.since_ms) {
-        return false;
+    if !available.is_ok_and(|since_ms| since_ms >= head.since_ms || context.liveness.had_shard_outage(head.since_ms)) {
+        return None;
     }
     while ingest.stuck.unstored().has_until(returned_ms) && context.clock.now_ms() - returned_ms < HANDOVER_MS {
         next_tick(&*context.clock).await;
@@ -73,8 +74,7 @@ async fn store_all(outage: &Outage<'_>, markers: &mut Vec<(TenantId, Batch)>) ->
         }
         markers.pop();
     }
-    make_up::run_before_rules(context, head.since_ms).await;
-    true
+    Some(make_up::run_before_rules(context, head).await)
 }
 
 /// Since when some node has had all shards available.

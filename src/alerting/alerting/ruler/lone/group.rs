@@ -24,7 +24,7 @@ use crate::alerting::ruler::evaluation::RuleEvaluator;
 use crate::alerting::ruler::gaps::Gap;
 use crate::alerting::ruler::group_task::RulerContext;
 use crate::alerting::ruler::queries::GroupQuerier;
-use crate::alerting::ruler::silence::{Silence, pushed_alerts};
+use crate::alerting::ruler::silence::{PushedSeries, Silence};
 use crate::alerting::ruler::trace::{Trace, groups_read};
 use crate::alerting::ruler::write_queue::{Results, build_batch};
 use crate::alerting::ruler::writer::stale_marker;
@@ -32,10 +32,9 @@ use crate::error::Error;
 use crate::ingest::lag::MAX_LAG_MS;
 use crate::ingest::stranded::StrandedHead;
 use crate::model::cold::CollectTree;
-use crate::model::{Labels, METRIC_NAME, TenantId, TimeRange};
+use crate::model::{Labels, TenantId, TimeRange};
 use crate::rules::alert::AlertState;
 use crate::rules::compiled::CompiledRule;
-use crate::rules::inputs::Selector;
 
 /// The clock is read again after this long, because it may be set. A failed evaluation is repeated then.
 const MAX_SLEEP_MS: i64 = 1000;
@@ -185,6 +184,7 @@ impl LoneGroup {
             record(&outage.head, &key.tenant, &group, at);
         }
         (self.state, self.unknown) = (Arc::new(group), unknown);
+        context.lone_groups.lock().insert(key.clone(), Arc::clone(&self.state));
         outage.notifier.send(&self.key, self.firing(slot), &self.rules);
         Ok(())
     }
@@ -214,14 +214,9 @@ impl LoneGroup {
             return Ok(alerts.into_iter().map(|(labels, _)| labels.clone()).collect_tree());
         }
         let querier = GroupQuerier { querier: &*outage.evaluator.querier, tenant: &self.key.tenant, definition };
-        // The result of a query lacks the metric's name.
-        let is_scraped = |selector: &Selector, series: &Labels| {
-            let labels =
-                series.to_builder().set(METRIC_NAME, selector.required(METRIC_NAME).unwrap_or_default()).build();
-            outage.head.has_series(&self.key.tenant, &labels)
-        };
         let times = self.decided_ms.min(t) - definition.query_offset_ms - gap.lookback_ms..=t;
-        let mut unknown = pushed_alerts(querier, (&alerts, &trace), &silences, times, &is_scraped).await?;
+        let pushed = PushedSeries { querier, silences: &silences, head: &outage.head, times };
+        let mut unknown = pushed.dependants(&alerts, &trace).await?;
         let is_present = |alert: &Alert| alert.times.is_active() && alert.times.keep_firing_since.is_none();
         let absent = before.iter().filter(|(labels, _)| !after.alerts.get(*labels).is_some_and(is_present));
         let doubtful = absent.filter(|(_, alert)| !has_all_shards && is_firing(alert) && self.is_decided(alert));

@@ -5,6 +5,7 @@
 //!
 //! *Not here:* evaluating (`backfill`).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,9 +16,11 @@ use crate::alerting::replicated::state::RuleGroup;
 use crate::alerting::ruler::backfill::{count_recording_rules, fill_gaps};
 use crate::alerting::ruler::for_state::HANDOVER_MS;
 use crate::alerting::ruler::group_task::RulerContext;
-use crate::alerting::ruler::silence::Silence;
+use crate::alerting::ruler::queries::GroupQuerier;
+use crate::alerting::ruler::silence::{PushedSeries, Silence};
 use crate::alerting::ruler::trace::{Trace, groups_read};
 use crate::ingest::lag::MAX_LAG_MS;
+use crate::ingest::stranded::StrandedHead;
 use crate::model::time::HOUR_MS;
 use crate::model::{METRIC_NAME, TimeRange};
 use crate::problems::TICK;
@@ -29,33 +32,47 @@ use crate::rules::inputs::{RuleInputs, Selector};
 const MAX_SPAN_MS: i64 = HOUR_MS;
 
 type Groups = Vec<(GroupKey, Arc<RuleGroup>)>;
+/// Selectors by their text, each with the group that reads it.
+pub(super) type Selectors = BTreeSet<(GroupKey, String)>;
 
 /// Fills the gaps that need no pushed samples, while the groups wait for this node. Other rules may read those results.
-pub(super) async fn run_before_rules(context: &RulerContext, since_ms: i64) {
+/// Returns the selectors that match only scraped series.
+pub(super) async fn run_before_rules(context: &RulerContext, head: &StrandedHead) -> Selectors {
+    let since_ms = head.since_ms;
+    let mut scraped = Selectors::new();
     let waiting_ms = context.clock.now_ms() - MAX_LAG_MS;
     let work = async {
         let groups = with_gaps(context, since_ms, waiting_ms).await;
         let until_ms = groups.iter().filter_map(|(_, group)| group.gap).map(|gap| gap.to).max();
-        fill(context, &groups, TimeRange::new(since_ms, until_ms.unwrap_or(since_ms))).await;
+        scraped = scraped_selectors(context, &groups, head).await;
+        fill(context, &groups, TimeRange::new(since_ms, until_ms.unwrap_or(since_ms)), &scraped).await;
     };
     if tokio::time::timeout(Duration::from_millis(MAX_LAG_MS as u64), work).await.is_err() {
         tracing::debug!("rules go on before the results of the outage are recorded");
     }
+    scraped
 }
 
 /// Fills the remaining gaps. The node was stranded from `since_ms` on.
-pub(super) async fn run(context: Arc<RulerContext>, since_ms: i64) {
+pub(super) async fn run(context: Arc<RulerContext>, since_ms: i64, scraped: Selectors) {
     // A group that catches up may also miss the first slots after its gap.
     let times = TimeRange::new(since_ms, context.clock.now_ms());
     let mut waiting = with_gaps(&context, since_ms, times.end).await;
     let count = waiting.len();
+    let mut is_first = true;
     loop {
         let has_scrapes = !context.writer.ingest.stuck.unstored().has_until(times.end);
         let is_late = context.clock.now_ms() - times.end > if has_scrapes { HANDOVER_MS } else { MAX_SPAN_MS };
-        let is_ready =
-            |(key, group): &mut (GroupKey, Arc<RuleGroup>)| has_scrapes && has_pushed_samples(&context, key, group);
-        let complete = Vec::from_iter(waiting.extract_if(.., is_ready));
-        fill(&context, &complete, times).await;
+        let is_ready = |(key, group): &mut (GroupKey, Arc<RuleGroup>)| {
+            has_scrapes
+                && !lacks_pushed_samples(&context, (key, group), || recording_trace(&context, key, group), &scraped)
+        };
+        let mut due = Vec::from_iter(waiting.extract_if(.., is_ready));
+        // Some rules of a group that waits may have all their samples.
+        if has_scrapes && std::mem::take(&mut is_first) {
+            due.extend_from_slice(&waiting);
+        }
+        fill(&context, &due, times, &scraped).await;
         if waiting.is_empty() || is_late {
             break;
         }
@@ -83,8 +100,31 @@ async fn with_gaps(context: &RulerContext, since_ms: i64, passed_ms: i64) -> Gro
     context.client.state.read().groups.clone().into_iter().filter(has_gap).collect()
 }
 
-/// Backfills those rules of the groups whose samples are stored.
-async fn fill(context: &RulerContext, groups: &Groups, stranded: TimeRange) {
+/// The selectors that match no series of a missing sender. Its requests alone rule out few metrics.
+async fn scraped_selectors(context: &RulerContext, groups: &Groups, head: &StrandedHead) -> Selectors {
+    let mut scraped = Selectors::new();
+    for (key, group) in groups {
+        let definition = &*group.definition;
+        let missing = missing_senders(context, key, group);
+        let gap_ms = group.gap.map_or(head.since_ms, |gap| gap.from) - definition.query_offset_ms;
+        let pushed = PushedSeries {
+            querier: GroupQuerier { querier: &*context.evaluator.querier, tenant: &key.tenant, definition },
+            silences: &Vec::from_iter(&missing),
+            head,
+            times: gap_ms - context.writer.ingest.config.lookback_ms()..=context.clock.now_ms(),
+        };
+        for (text, selector) in recording_trace(context, key, group).selectors {
+            match pushed.of(&selector).await {
+                Ok(series) => scraped.extend(series.filter(Vec::is_empty).map(|_| (key.clone(), text))),
+                Err(error) => tracing::debug!(selector = text, %error, "cannot tell whether series are pushed"),
+            }
+        }
+    }
+    scraped
+}
+
+/// Backfills those rules of the groups whose samples are stored. Missing senders add nothing to the `scraped` selectors.
+async fn fill(context: &RulerContext, groups: &Groups, stranded: TimeRange, scraped: &Selectors) {
     if context.writer.ingest.stuck.unstored().has_until(stranded.end) {
         return;
     }
@@ -92,8 +132,7 @@ async fn fill(context: &RulerContext, groups: &Groups, stranded: TimeRange) {
         let trace = Trace::of(inputs, &groups_read(&context.client.state.read(), key, &group.definition));
         // These series keep their gap.
         let reads_alerts = |it: &Selector| it.required(METRIC_NAME).is_some_and(|name| name.starts_with(ALERTS));
-        !trace.selectors.values().any(reads_alerts)
-            && !missing_senders(context, key, group).iter().any(|it| it.feeds(&trace))
+        !trace.selectors.values().any(reads_alerts) && !lacks_pushed_samples(context, (key, group), || trace, scraped)
     };
     let gap_ms = groups.iter().filter_map(|(_, group)| group.gap).map(|gap| gap.from).fold(stranded.start, i64::min);
     for period in scraped_periods(context, gap_ms, stranded) {
@@ -123,11 +162,21 @@ fn missing_senders(context: &RulerContext, key: &GroupKey, group: &RuleGroup) ->
     silences
 }
 
-fn has_pushed_samples(context: &RulerContext, key: &GroupKey, group: &RuleGroup) -> bool {
-    let silences = missing_senders(context, key, group);
-    silences.is_empty() || {
-        let read = groups_read(&context.client.state.read(), key, &group.definition);
-        let trace = Trace::of_group(&group.definition, &read, |kind| matches!(kind, RuleKind::Record(_)));
-        !silences.iter().any(|silence| silence.feeds(&trace))
-    }
+/// Whether a missing sender may feed a selector of `trace` that is not known to be `scraped`.
+fn lacks_pushed_samples(
+    context: &RulerContext,
+    (key, group): (&GroupKey, &RuleGroup),
+    trace: impl FnOnce() -> Trace,
+    scraped: &Selectors,
+) -> bool {
+    let missing = missing_senders(context, key, group);
+    let is_fed = |(text, selector): (String, Selector)| {
+        !scraped.contains(&(key.clone(), text)) && missing.iter().any(|silence| silence.may_feed(&selector))
+    };
+    !missing.is_empty() && trace().selectors.into_iter().any(is_fed)
+}
+
+fn recording_trace(context: &RulerContext, key: &GroupKey, group: &RuleGroup) -> Trace {
+    let read = groups_read(&context.client.state.read(), key, &group.definition);
+    Trace::of_group(&group.definition, &read, |kind| matches!(kind, RuleKind::Record(_)))
 }

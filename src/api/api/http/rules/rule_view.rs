@@ -6,7 +6,6 @@
 //! *Not here:* Prometheus' format (`state`), filters (`rule_list`, `alert_list`).
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -55,11 +54,7 @@ async fn groups_where(
 ) -> Result<Vec<KeyedGroup>, ApiError> {
     let client = &app.rules.context.client;
     client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
-    let mut groups: Vec<KeyedGroup> = {
-        let state = client.state.read();
-        let wanted = state.groups.iter().filter(|(key, group)| is_wanted(key, group));
-        wanted.map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
-    };
+    let mut groups = app.rules.context.shown_groups(is_wanted);
     groups.cold_sort_by(|(a, _), (b, _)| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
     Ok(groups)
 }

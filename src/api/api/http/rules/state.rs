@@ -6,7 +6,6 @@
 //! *Not here:* changing rules (`ruler`).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::Response;
@@ -94,12 +93,7 @@ pub(super) async fn rules(
     params.check_well_formed()?;
     let (filter, page) = (RuleFilter::of(&params)?, Pagination::of(&params)?);
     app.rules.context.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
-    let mut all: Vec<(GroupKey, Arc<RuleGroup>)> = {
-        let state = app.rules.context.client.state.read();
-        let tenant_groups =
-            state.groups.iter().filter(|(key, _)| tenant.includes(&key.tenant) && filter.includes_group(key));
-        tenant_groups.map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
-    };
+    let mut all = app.rules.context.shown_groups(|key, _| tenant.includes(&key.tenant) && filter.includes_group(key));
     all.cold_sort_by(|(a, _), (b, _)| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
     let all = Vec::from_iter(all.into_iter().filter_map(|keyed| ShownGroup::of(keyed, &team)));
     let (mut groups, mut next) = (Vec::new(), None);
@@ -309,13 +303,8 @@ pub(super) fn format_value(value: &Sample) -> String {
 /// `GET /api/v1/alerts`: pending and firing alerts.
 pub(super) async fn alerts(State(app): State<App>, Tenants(tenant): Tenants, team: Team) -> Result<Response, ApiError> {
     app.rules.context.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
-    let groups: Vec<(GroupKey, Arc<RuleGroup>)> = {
-        let state = app.rules.context.client.state.read();
-        let has_alerts = |(key, group): &(&GroupKey, &Arc<RuleGroup>)| {
-            tenant.includes(&key.tenant) && group.rules.iter().any(|rule| !rule.alerts.is_empty())
-        };
-        state.groups.iter().filter(has_alerts).map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
-    };
+    let has_alerts = |group: &RuleGroup| group.rules.iter().any(|rule| !rule.alerts.is_empty());
+    let groups = app.rules.context.shown_groups(|key, group| tenant.includes(&key.tenant) && has_alerts(group));
     let mut all = Vec::new();
     let groups = Vec::from_iter(groups.into_iter().filter_map(|keyed| ShownGroup::of(keyed, &team)));
     for ShownGroup { keyed: (key, group), .. } in groups {
