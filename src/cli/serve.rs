@@ -126,7 +126,10 @@ impl Args {
     }
 
     fn load(&self, defaults: &Config, adoption: Adoption) -> Result<LoadedConfig, config::Error> {
-        defaults.clone().load_over(adoption, self.config.as_deref(), &environment::process_variable, &self.flags)
+        let file = self.config.as_deref();
+        let mut loaded = defaults.clone().load_over(adoption, file, &environment::process_variable, &self.flags)?;
+        self.prometheus.add_features(&mut loaded.config);
+        Ok(loaded)
     }
 
     /// Call it once, because both depend on directories that the node then fills.

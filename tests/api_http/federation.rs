@@ -131,19 +131,23 @@ async fn federation_gives_the_newest_samples_that_are_neither_old_nor_stale() {
     };
     let expected = |utf8_lines: &str| {
         format!(
-            "# TYPE alone untyped\nalone +Inf {t}\n{utf8_lines}\
-             # TYPE lat histogram\nlat_bucket{{zone=\"z\",le=\"1\"}} 1 {t}\nlat_bucket{{zone=\"z\",le=\"2.5\"}} 2 {t}\n\
-             lat_bucket{{zone=\"z\",le=\"+Inf\"}} 4 {t}\nlat_sum{{zone=\"z\"}} 20 {t}\nlat_count{{zone=\"z\"}} 4 {t}\n\
-             # TYPE up untyped\nup{{job=\"a\\\"\\\\\\n\"}} NaN {t}\nup{{job=\"b\"}} 1.234567e+06 {}\n",
+            "# TYPE alone untyped\nalone{{instance=\"\"}} +Inf {t}\n{utf8_lines}\
+             # TYPE lat histogram\nlat_bucket{{zone=\"z\",instance=\"\",le=\"1\"}} 1 {t}\n\
+             lat_bucket{{zone=\"z\",instance=\"\",le=\"2.5\"}} 2 {t}\n\
+             lat_bucket{{zone=\"z\",instance=\"\",le=\"+Inf\"}} 4 {t}\n\
+             lat_sum{{zone=\"z\",instance=\"\"}} 20 {t}\nlat_count{{zone=\"z\",instance=\"\"}} 4 {t}\n\
+             # TYPE up untyped\nup{{job=\"a\\\"\\\\\\n\",instance=\"\"}} NaN {t}\n\
+             up{{job=\"b\",instance=\"\"}} 1.234567e+06 {}\n",
             t + 10_000
         )
     };
     let plain = federate("text/plain").await;
-    let utf8_lines = format!("# TYPE http_requests untyped\nhttp_requests{{a_b=\"c\"}} 0.5 {t}\n");
+    let utf8_lines = format!("# TYPE http_requests untyped\nhttp_requests{{a_b=\"c\",instance=\"\"}} 0.5 {t}\n");
     assert_eq!((plain.status, plain.body.as_str()), (200, expected(&utf8_lines).as_str()));
     assert_eq!(plain.header("content-type"), "text/plain; version=0.0.4; charset=utf-8");
     let quoted = federate("text/plain; version=1.0.0; escaping=allow-utf-8").await;
-    let utf8_lines = format!("# TYPE \"http.requests\" untyped\n{{\"http.requests\",\"a.b\"=\"c\"}} 0.5 {t}\n");
+    let utf8_lines =
+        format!("# TYPE \"http.requests\" untyped\n{{\"http.requests\",\"a.b\"=\"c\",instance=\"\"}} 0.5 {t}\n");
     assert_eq!(quoted.body, expected(&utf8_lines));
     let empty_reply = node.get("/prometheus/federate").await;
     assert_eq!((empty_reply.status, empty_reply.body.as_str()), (200, ""));
@@ -275,7 +279,7 @@ async fn read(node: &TestNode, request: &v1::ReadRequest) -> reqwest::Response {
 }
 
 /// Splits a streamed response into messages, verifying each frame's checksum.
-fn frames(mut body: &[u8]) -> Vec<v1::ChunkedReadResponse> {
+pub(super) fn frames(mut body: &[u8]) -> Vec<v1::ChunkedReadResponse> {
     let mut out = Vec::new();
     while !body.is_empty() {
         let length = prost::encoding::decode_varint(&mut body).unwrap() as usize;

@@ -27,10 +27,11 @@ const OF_ALL_NODES: [&str; 12] = [
     "query.lookback_delta",
     "query.features",
 ];
-const OF_RULERS: [&str; 9] = [
+const OF_RULERS: [&str; 10] = [
     "operator.",
     "builtin_alerts",
     "scrape_tenant",
+    "scrape_start_timestamps",
     "rule_files_tenant",
     "evaluation_interval",
     "rule_query_offset",

@@ -124,8 +124,9 @@ fn remote_read(
         (slice.start, slice.end, matchers.iter().map(matcher).collect());
     let queries = vec![wire::Query { start_timestamp_ms, end_timestamp_ms, matchers, hints: None }];
     let request = wire::ReadRequest { queries, ..wire::ReadRequest::default() };
-    let response =
-        client.send(Method::POST, "read", snap::raw::Encoder::new().compress_vec(&request.encode_to_vec())?.into())?;
+    let body = snap::raw::Encoder::new().compress_vec(&request.encode_to_vec())?;
+    // An export has the series as they are stored, like one from the bucket.
+    let response = client.send(Method::POST, "read?external_labels=false", body.into())?;
     let response =
         snap::raw::Decoder::new().decompress_vec(&response).context("the response is not that of remote read")?;
     let result = EncodedResults::decode(Bytes::from(response))?.results.pop().unwrap_or_default();

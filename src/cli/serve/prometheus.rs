@@ -11,6 +11,7 @@ use clap::{Arg, ArgAction, ArgMatches};
 
 use crate::config::features::FEATURES;
 use crate::config::scrape::parse_size;
+use crate::config::{Config, Feature};
 
 #[derive(Clone, Copy)]
 enum Meaning {
@@ -29,6 +30,7 @@ use Meaning::{Always, Ignored, Read, Refused, Setting};
 const NO_CONSOLES: Meaning = Ignored("Metrolith has its own web UI, and no consoles");
 const NO_TSDB: Meaning = Ignored("Metrolith has another storage engine");
 const NO_AGENT: &str = "Metrolith always stores what it sends: replace it by --storage.tsdb.retention.time=2h";
+const ZERO_INGESTION: &str = "created-timestamp-zero-ingestion";
 const UNUSED: Meaning = Ignored("remove it");
 
 /// The flags that take a value.
@@ -123,6 +125,8 @@ pub(super) struct Flags {
     pub config_file: Option<PathBuf>,
     pub tsdb_path: Option<PathBuf>,
     pub has_native_histograms: bool,
+    /// Prometheus would store a zero at each start timestamp.
+    pub has_zero_ingestion: bool,
     /// Dotted keys with their texts.
     pub settings: Vec<(String, String)>,
     pub warnings: Vec<String>,
@@ -175,12 +179,20 @@ impl Flags {
         Ok(flags)
     }
 
+    /// Counting from start timestamps has the effect of Prometheus' zeros. The feature is added after loading, because
+    /// as a flag it would replace those of the file.
+    pub(super) fn add_features(&self, config: &mut Config) {
+        if self.has_zero_ingestion {
+            config.query.features = config.query.features.with(Feature::UseStartTimestamps);
+        }
+    }
+
     fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
         if self.settings.iter().any(|(other, _)| other == key) {
             return Err(format!("{key} takes one value, and this is the second"));
         }
         // The error then names the flag as it was given.
-        crate::config::Config::default().set(key, text)?;
+        Config::default().set(key, text)?;
         self.settings.push((key.to_owned(), text.to_owned()));
         Ok(())
     }
@@ -224,6 +236,13 @@ impl Flags {
                     self.has_native_histograms = true;
                     continue;
                 }
+                "st-storage" | ZERO_INGESTION => {
+                    self.has_zero_ingestion |= name == ZERO_INGESTION;
+                    // Both features may be given.
+                    self.settings.retain(|(key, _)| key != "scrape_start_timestamps");
+                    self.set("scrape_start_timestamps", "true")?;
+                    continue;
+                }
                 "extra-scrape-metrics" => "set global.extra_scrape_metrics",
                 "auto-reload-config" => "reload with SIGHUP or POST /-/reload",
                 _ => "remove it",
@@ -252,6 +271,7 @@ mod tests {
             ("--storage.tsdb.retention.time=1y", "limits.retention", "1y"),
             ("--storage.tsdb.retention.size=2GB", "limits.retention_size", "2147483648"),
             ("--web.enable-lifecycle --web.enable-admin-api", "enable_admin_api", "true"),
+            ("--enable-feature=st-storage", "scrape_start_timestamps", "true"),
             ("--web.route-prefix=/prom", "route_prefix", "/prom"),
             ("--web.external-url=/prom/", "external_url", "/prom/"),
             (
@@ -265,6 +285,18 @@ mod tests {
                 Flags { are_given: true, settings: vec![(key.into(), text.into())], ..Flags::default() }
             );
         }
+    }
+
+    #[test]
+    fn zero_ingestion_stores_start_timestamps_and_counts_from_them() {
+        let flags = read("--enable-feature=created-timestamp-zero-ingestion,st-storage").unwrap();
+        assert!(flags.warnings.is_empty(), "{:?}", flags.warnings);
+        let mut config = Config::load(None, &|_| None, &flags.settings).unwrap().config;
+        config.set("query.features", "promql-per-step-stats").unwrap();
+        flags.add_features(&mut config);
+        let features = config.query.features;
+        assert!(config.scrape_start_timestamps);
+        assert!(features.has(Feature::UseStartTimestamps) && features.has(Feature::PerStepStats));
     }
 
     #[test]

@@ -67,6 +67,7 @@ other [service discovery](discovery.md), `scheme`, `path_prefix`, `timeout`, `re
 ## external_labels
 
 Labels added to outgoing alerts and [samples](sending.md#external-labels) that do not already have them: a map from name to value.
+[Federation and remote read](api.md#federation-and-remote-read) add them too.
 
 ## global, scrape_configs, scrape_config_files, remote_write, otlp
 

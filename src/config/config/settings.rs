@@ -112,6 +112,9 @@ section! {
         import_prometheus: bool = true;
         /// Tenant of the scrape jobs that name none. Empty means `anonymous`.
         scrape_tenant: String = String::new();
+        /// Whether scrapes store the start timestamps of counters, histograms and summaries, in place of `_created`
+        /// series. Queries need the feature `use-start-timestamps` to count from them.
+        scrape_start_timestamps: bool = false;
         /// Rule files in Prometheus format, relative to the configuration file; names may contain `*` and `?`. They are
         /// loaded at startup, on SIGHUP and on `POST /-/reload`, and apply to the whole cluster until a node loads
         /// different ones, so give all nodes the same files.
@@ -171,7 +174,7 @@ section! {
         overrides: BTreeMap<TenantId, Limits>;
         /// The Alertmanagers that receive alerts.
         alerting: Alerting;
-        /// Labels added to outgoing alerts that do not already have them.
+        /// Labels added to outgoing alerts and series that do not already have them.
         external_labels: BTreeMap<String, String>;
         /// The jobs of `scrape_configs` and `scrape_config_files`.
         scraping: Scraping;
@@ -316,6 +319,8 @@ section! {
         /// Read a block of version 1 in full, to check its hash, before a query first uses it. If false, first queries
         /// are faster, but a damaged block of that version can give wrong values.
         verify_old_blocks: bool = true;
+        /// Confirms that a lifecycle rule removes the old versions of a versioned bucket, where nodes cannot see it.
+        old_versions_expire: bool = false;
     }
 }
 

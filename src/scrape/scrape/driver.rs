@@ -101,7 +101,7 @@ impl Driver {
         for config in context.ingest.config.jobs().iter().filter(|_| !self.is_drill) {
             let unchanged = old.iter().find(|spec| spec.job.config == *config).map(|spec| Arc::clone(&spec.job));
             let job = match unchanged
-                .map_or_else(|| Job::new(config).map(|job| Arc::new(job.on_node(&context.ingest.config.node_name))), Ok)
+                .map_or_else(|| Job::new(config).map(|job| Arc::new(job.on_node(&context.ingest.config))), Ok)
             {
                 Ok(job) => job,
                 Err(reason) => {
@@ -159,7 +159,7 @@ impl Driver {
         self.contact_lost_at =
             self.contact_lost_at.or(Some(now)).filter(|_| lacks_contact && !self.jobs.digests.is_empty());
         let Some(lost_at) = self.contact_lost_at else { return false };
-        if context.liveness.hears_no_majority() && now >= lost_at + STRANDED_AFTER {
+        if context.liveness.is_on_its_own() && now >= lost_at + STRANDED_AFTER {
             self.stranded_until = now + meta.deadline(RETURN_TIME);
         }
         now < self.stranded_until && meta.views.current().protocol_level() >= protocol::SCRAPING

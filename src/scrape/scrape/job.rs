@@ -9,6 +9,7 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 use super::lane::CONCURRENT_WRITES;
+use crate::config::Config;
 use crate::config::relabel::NameScheme;
 use crate::config::scrape::{Protocol, ScrapeConfig};
 use crate::config::value::SettingValue;
@@ -26,7 +27,7 @@ pub(super) const NATIVE_HISTOGRAMS: &str = "__scrape_native_histograms__";
 pub(super) const ALWAYS_CLASSIC: &str = "__always_scrape_classic_histograms__";
 pub(super) const CONVERT_TO_NHCB: &str = "__convert_classic_histograms_to_nhcb__";
 
-/// The default order of preference. Protobuf is asked for only to get native histograms.
+/// The default order of preference. Protobuf is asked for only to get native histograms or start timestamps.
 static PROTOCOLS: [Protocol; 5] = [
     Protocol::PrometheusProto,
     Protocol::OpenMetricsText1,
@@ -50,6 +51,7 @@ pub struct Job {
     pub config: Arc<ScrapeConfig>,
     /// This node's name, if every node scrapes the job's targets.
     pub node: Option<String>,
+    pub(super) keeps_start_timestamps: bool,
     /// The job's places in the node's queue of small bodies.
     pub(super) parse_turns: Semaphore,
     /// Its places in the tenant's queue of writes.
@@ -65,12 +67,13 @@ impl Job {
             name: config.job_name.clone(),
             tenant: TenantId::new(&config.tenant)?,
             digest: config.digest(),
-            accept: accept_header(config),
+            accept: accept_header(config, config.scrape_native_histograms == Some(true)),
             target_relabeller: Relabeller::with_names(&config.relabel_configs, names)?,
             metric_relabeller: Relabeller::with_names(&config.metric_relabel_configs, names)?,
             has_legacy_names: names == NameScheme::Legacy,
             extra_scrape_metrics: config.extra_scrape_metrics.unwrap_or_default(),
             node: None,
+            keeps_start_timestamps: false,
             parse_turns: Semaphore::new(cores()),
             write_turns: Arc::new(Semaphore::new(CONCURRENT_WRITES)),
             default_labels: default_labels(config),
@@ -78,8 +81,15 @@ impl Job {
         })
     }
 
-    pub(super) fn on_node(self, name: &str) -> Self {
-        Self { node: self.config.every_node.then(|| name.to_owned()), ..self }
+    /// Applies the settings of the node that scrapes.
+    pub(super) fn on_node(mut self, node: &Config) -> Self {
+        self.node = self.config.every_node.then(|| node.node_name.clone());
+        if node.scrape_start_timestamps {
+            self.keeps_start_timestamps = true;
+            // Go's client library exposes them only in protobuf, unless it is told otherwise.
+            self.accept = accept_header(&self.config, true);
+        }
+        self
     }
 
     /// Reads one entry of `scrape_configs`.
@@ -122,8 +132,8 @@ fn default_labels(config: &ScrapeConfig) -> Labels {
     labels.build()
 }
 
-fn accept_header(config: &ScrapeConfig) -> String {
-    let default = if config.scrape_native_histograms == Some(true) { &PROTOCOLS[..] } else { &PROTOCOLS[1..] };
+fn accept_header(config: &ScrapeConfig, prefers_protobuf: bool) -> String {
+    let default = if prefers_protobuf { &PROTOCOLS[..] } else { &PROTOCOLS[1..] };
     let types = config.scrape_protocols.as_deref().unwrap_or(default).iter().map(|protocol| match protocol {
         Protocol::PrometheusText1 | Protocol::OpenMetricsText1 => {
             format!("{};escaping={}", protocol.media_type(), config.escaping().name())

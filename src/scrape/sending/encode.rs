@@ -20,7 +20,8 @@ use super::run::{Run, samples_in};
 use crate::env::LongLock;
 use crate::head::messages::Parcel;
 use crate::model::Labels;
-use crate::model::labels::{LabelIter, push_canonical};
+use crate::model::labels::LabelIter;
+use crate::query::lookups::external::with_external;
 
 /// Outcomes of relabelling are forgotten after this long, and those of ended series with them.
 const MEMORY_MS: i64 = 3_600_000;
@@ -206,25 +207,4 @@ impl Encoder {
         }
         known.changed.get(&id).map(Labels::canonical)
     }
-}
-
-/// A label of the series wins.
-fn with_external<'a>(stored: &'a str, external: &Labels, out: &'a mut String) -> &'a str {
-    if external.is_empty() {
-        return stored;
-    }
-    out.clear();
-    let mut own = LabelIter::over(stored);
-    for (name, value) in external.iter() {
-        let (before, mut ahead) = (own.rest(), own.clone());
-        while ahead.next().is_some_and(|(next, _)| next < name) {
-            own = ahead.clone();
-        }
-        out.push_str(&before[..before.len() - own.rest().len()]);
-        if own.clone().next().is_none_or(|(next, _)| next != name) {
-            push_canonical(out, name, value);
-        }
-    }
-    out.push_str(own.rest());
-    out
 }

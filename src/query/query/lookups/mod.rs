@@ -2,6 +2,8 @@
 
 pub mod export;
 #[doc(hidden)]
+pub mod external;
+#[doc(hidden)]
 pub mod lookup;
 pub(super) mod lookup_results;
 #[doc(hidden)]

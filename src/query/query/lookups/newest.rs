@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::external::outgoing;
 use super::lookup::distinct_selectors;
 use crate::env::work::WaitFor;
 use crate::error::Error;
@@ -36,9 +37,10 @@ impl Queries {
         selectors: Vec<Vec<Matcher>>,
         now: i64,
     ) -> Result<JobOutput<Vec<NewestSample>>, Error> {
-        self.newest_as(&Reader::UNRESTRICTED, job, selectors, now).await
+        self.newest_as(&Reader::UNRESTRICTED, job, selectors, now, Labels::empty()).await
     }
 
+    /// The series get the `external` labels that they lack. As in Prometheus, the selectors do not see those.
     #[metrolith_macros::boxed]
     #[doc(hidden)]
     pub async fn newest_as(
@@ -47,6 +49,7 @@ impl Queries {
         job: QueryJob,
         selectors: Vec<Vec<Matcher>>,
         now: i64,
+        external: Labels,
     ) -> Result<JobOutput<Vec<NewestSample>>, Error> {
         self.record_use(reader, &job.tenant, &selectors, None);
         let start = now.saturating_sub(self.options.lookback_ms).saturating_add(1);
@@ -64,11 +67,15 @@ impl Queries {
                 active.record_cost(|s| s.series += set.series.len() as u64);
                 for mut series in set.series {
                     let Some((t, sample)) = last_sample(series.cursor.as_mut(), &mut columns)? else { continue };
-                    let labels = series.labels;
+                    let labels = outgoing(series.labels, &external);
                     // The map holds the labels in both its key and its value.
                     charges.charge((2 * size_of::<NewestSample>() + 2 * labels.heap_bytes()) as u64)?;
                     active.record_cost(|s| s.samples += 1);
-                    found.insert((labels.metric().to_owned(), labels.clone()), NewestSample { labels, t, sample });
+                    let key = (labels.metric().to_owned(), labels.clone());
+                    // External labels can make two series equal.
+                    if external.is_empty() || found.get(&key).is_none_or(|equal| equal.t < t) {
+                        found.insert(key, NewestSample { labels, t, sample });
+                    }
                 }
             }
             drop(charges);

@@ -16,6 +16,7 @@ use prost::encoding::{encode_varint, message};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
+use super::external::{all_outgoing, for_stored_series};
 use crate::chunk::prometheus::{PrometheusChunk, PrometheusEncoder};
 use crate::env::work::{WaitFor, spawn};
 use crate::error::{Error, Kind};
@@ -44,9 +45,10 @@ pub struct ReadQuery {
 impl Queries {
     /// Returns an encoded `ReadResponse`, for an unrestricted reader.
     pub async fn read_samples(&self, job: QueryJob, queries: Vec<ReadQuery>) -> Result<JobOutput<Vec<u8>>, Error> {
-        self.read_samples_as(&Reader::UNRESTRICTED, job, queries).await
+        self.read_samples_as(&Reader::UNRESTRICTED, job, queries, Labels::empty()).await
     }
 
+    /// The series get the `external` labels that they lack.
     #[metrolith_macros::boxed]
     #[doc(hidden)]
     pub async fn read_samples_as(
@@ -54,11 +56,12 @@ impl Queries {
         reader: &Reader,
         job: QueryJob,
         queries: Vec<ReadQuery>,
+        external: Labels,
     ) -> Result<JobOutput<Vec<u8>>, Error> {
         self.job(reader, job, None, move |querier, active, runtime| {
             let (source, mut response) = (querier.source(active), Vec::new());
             for query in queries {
-                let found = select(&source, query, active, runtime)?;
+                let found = select(&source, query, &external, active, runtime)?;
                 let result = encode_samples(found, active)?;
                 // The copy briefly holds the result twice.
                 active.budget.charge(result.len() as u64)?;
@@ -79,15 +82,17 @@ impl Queries {
         job: QueryJob,
         queries: Vec<ReadQuery>,
     ) -> mpsc::Receiver<Result<Bytes, Error>> {
-        self.read_chunks_as(&Reader::UNRESTRICTED, job, queries)
+        self.read_chunks_as(&Reader::UNRESTRICTED, job, queries, Labels::empty())
     }
 
+    /// The series get the `external` labels that they lack.
     #[doc(hidden)]
     pub fn read_chunks_as(
         self: &Arc<Self>,
         reader: &Reader,
         job: QueryJob,
         queries: Vec<ReadQuery>,
+        external: Labels,
     ) -> mpsc::Receiver<Result<Bytes, Error>> {
         let (frames, receiver) = mpsc::channel(BUFFERED_FRAMES);
         let (this, reader, error_sender) = (Arc::clone(self), reader.clone(), frames.clone());
@@ -95,7 +100,7 @@ impl Queries {
             let work = this.job(&reader, job, None, move |querier, active, runtime| {
                 let source = querier.source(active);
                 queries.into_iter().enumerate().try_for_each(|(index, query)| {
-                    let found = select(&source, query, active, runtime)?;
+                    let found = select(&source, query, &external, active, runtime)?;
                     send_chunks(found, index as i64, active, &|frame| send(&frames, frame, active, runtime))
                 })
             });
@@ -113,7 +118,13 @@ impl Queries {
     }
 }
 
-fn select(source: &TenantSource, query: ReadQuery, active: &ActiveQuery, runtime: &Handle) -> Result<SeriesSet, Error> {
+fn select(
+    source: &TenantSource,
+    query: ReadQuery,
+    external: &Labels,
+    active: &ActiveQuery,
+    runtime: &Handle,
+) -> Result<SeriesSet, Error> {
     if query.range.is_empty() {
         return Ok(SeriesSet::default());
     }
@@ -121,10 +132,12 @@ fn select(source: &TenantSource, query: ReadQuery, active: &ActiveQuery, runtime
     if let Some(range) = active.budget.visible(query.range) {
         check_length(&source.querier.config.limits_of(&active.job.tenant), range.start, range.end)?;
     }
-    let request = SelectRequest { matchers: query.matchers, sight: query.range.into() };
+    let matchers = query.matchers.into_iter().map(|matcher| for_stored_series(matcher, external)).collect();
+    let request = SelectRequest { matchers, sight: query.range.into() };
     let found = runtime.wait_for(source.select(&request))?;
     active.record_cost(|s| s.series += found.series.len() as u64);
-    Ok(found)
+    active.budget.charge((found.series.len() * external.canonical().len()) as u64)?;
+    Ok(SeriesSet { series: all_outgoing(found.series, external, query.range), warnings: found.warnings })
 }
 
 /// Calls `visit` for every sample of a series with its columns, index and histogram, if any.

@@ -130,6 +130,7 @@ impl<'a> Reader<'a> {
             ignore_native_histograms: !target.native_histograms,
             always_classic: target.always_classic,
             convert_to_nhcb: target.convert_to_nhcb,
+            start_timestamps: job.keeps_start_timestamps,
             ..Options::default()
         };
         let result = exposition::parse(format, body, options, &mut self);
@@ -253,9 +254,9 @@ impl Rows<'_> {
         if let Some(exposed) = sample.histogram {
             let histogram = fit(self.scrape.job, exposed).map_err(|e| format!("{}: {e}", describe(&labels[from..])))?;
             self.bytes += histogram.heap_bytes();
-            self.out.rows.histogram(HistogramRow { t, h: Arc::new(histogram), start: 0 });
+            self.out.rows.histogram(HistogramRow { t, h: Arc::new(histogram), start: sample.start });
         } else {
-            self.out.rows.float(SampleRow { t, v: sample.value, start: 0 });
+            self.out.rows.float(SampleRow { t, v: sample.value, start: sample.start });
         }
         if !sample.exemplars.is_empty() {
             self.push_exemplars(sample, from, t);

@@ -140,6 +140,24 @@ fn series_go_stale_once_when_they_vanish_or_the_scrape_fails() {
 }
 
 #[test]
+fn start_timestamps_take_the_place_of_created_series_only_if_the_node_asks() {
+    let body = "# TYPE a counter\na_total 3\na_created 0.5\n# TYPE h histogram\nh_bucket{le=\"+Inf\"} 1\nh_count 1\n\
+                h_sum 2\nh_created 0.25\n# EOF\n";
+    for (is_on, expected) in [(false, [0, 0]), (true, [500, 250])] {
+        let node = crate::config::Config { scrape_start_timestamps: is_on, ..Default::default() };
+        let settings = "convert_classic_histograms_to_nhcb: true";
+        let mut f = Fixture { job: job(settings).on_node(&node), ..Fixture::new(settings) };
+        assert_eq!(f.job.accept.contains("protobuf"), is_on);
+        // The second scrape takes its series from the cache.
+        for _ in 0..2 {
+            let scraped = f.scrape(OPEN_METRICS, body);
+            assert_eq!(summary(&scraped).contains("a_created"), !is_on);
+            assert_eq!([scraped.batch.samples[0].start, scraped.batch.histograms[0].start], expected);
+        }
+    }
+}
+
+#[test]
 fn exposed_timestamps_follow_the_settings() {
     for (settings, first, second) in [
         ("", "a 1 @5; a 2 @6; up 1", "up 1"),

@@ -12,11 +12,12 @@ mod protobuf;
 
 use std::io::Write;
 
-use self::names::{escape_legacy, labels_without_name};
+use self::names::{escape_legacy, exposed_labels};
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
+use super::external_labels;
 use crate::api::http::app::App;
 use crate::api::http::body::{BODY_CHUNK_BYTES, ChunkedBody, body_of};
 use crate::api::http::params::Params;
@@ -47,11 +48,15 @@ pub(in crate::api::http) async fn federate(
         Ok(selectors) => selectors,
         Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
     };
+    let external = match external_labels::of_request(&app, &params) {
+        Ok(labels) => labels,
+        Err(e) => return (StatusCode::BAD_REQUEST, e.message).into_response(),
+    };
     let text = params.all("match[]").collect::<Vec<_>>().join(", ");
     let job = QueryJob { tenant, kind: QueryKind::Federate, text, times: None };
     let accept = headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()).unwrap_or_default();
     let allow_utf8 = accept.contains(ALLOW_UTF8);
-    match app.queries.newest_as(&reader, job, selectors, app.queries.now_ms()).await {
+    match app.queries.newest_as(&reader, job, selectors, app.queries.now_ms(), external).await {
         Err(e) => read_error(&e),
         Ok(JobOutput { value, active }) => {
             let format = FederateFormat::preferred(accept);
@@ -181,7 +186,7 @@ impl FederateText {
             push_separator(out);
             self.write_metric_name(out, labels.metric(), suffix);
         }
-        for (name, value) in labels_without_name(labels).chain(le.map(|le| ("le", le))) {
+        for (name, value) in exposed_labels(labels).chain(le.map(|le| ("le", le))) {
             push_separator(out);
             self.write_name(out, name, is_legacy_label_name(name));
             out.extend_from_slice(b"=\"");

@@ -10,6 +10,7 @@ pub(super) mod evaluate;
 mod exemplars;
 mod explain;
 mod export;
+mod external_labels;
 pub(super) mod federate;
 pub(super) mod graph;
 mod labels;

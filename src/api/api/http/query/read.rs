@@ -7,19 +7,20 @@
 
 use axum::body::Bytes;
 use axum::extract::State;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use futures::stream;
 use prost::Message;
 
-use super::blocked;
+use super::{blocked, external_labels};
 use crate::api::http::app::App;
 use crate::api::http::body::{body_of, streamed};
+use crate::api::http::params::Params;
 use crate::api::http::reply::read_error;
 use crate::api::http::restriction::AsReader;
 use crate::api::http::tenant::Tenants;
 use crate::error::{Error, Kind};
-use crate::model::{MatchOp, Matcher, TimeRange};
+use crate::model::{Labels, MatchOp, Matcher, TimeRange};
 use crate::promql::parser::PATTERN_BYTES;
 use crate::proto::prometheus::label_matcher::Type;
 use crate::proto::prometheus::read_request::ResponseType;
@@ -42,8 +43,13 @@ pub(super) async fn read(
     State(app): State<App>,
     AsReader(reader): AsReader,
     Tenants(tenant): Tenants,
+    uri: Uri,
     body: Bytes,
 ) -> Response {
+    let external = match external_labels::of_request(&app, &Params::of_url(&uri)) {
+        Ok(labels) => labels,
+        Err(e) => return (StatusCode::BAD_REQUEST, e.message).into_response(),
+    };
     let (queries, response_type) = match decode(&body) {
         Ok(decoded) => decoded,
         Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
@@ -63,14 +69,20 @@ pub(super) async fn read(
     let text = queries.iter().map(selector).collect::<Vec<_>>().join(", ");
     let job = QueryJob { tenant, kind: QueryKind::Read, text, times: None };
     let result = match response_type {
-        ResponseType::Samples => samples(&app, &reader, job, queries).await,
-        ResponseType::StreamedXorChunks => chunks(&app, &reader, job, queries).await,
+        ResponseType::Samples => samples(&app, &reader, job, queries, external).await,
+        ResponseType::StreamedXorChunks => chunks(&app, &reader, job, queries, external).await,
     };
     result.unwrap_or_else(|e| read_error(&e))
 }
 
-async fn samples(app: &App, reader: &Reader, job: QueryJob, queries: Vec<ReadQuery>) -> Result<Response, Error> {
-    let JobOutput { value: encoded, active } = app.queries.read_samples_as(reader, job, queries).await?;
+async fn samples(
+    app: &App,
+    reader: &Reader,
+    job: QueryJob,
+    queries: Vec<ReadQuery>,
+    external: Labels,
+) -> Result<Response, Error> {
+    let JobOutput { value: encoded, active } = app.queries.read_samples_as(reader, job, queries, external).await?;
     active.budget.charge(snap::raw::max_compress_len(encoded.len()) as u64)?;
     let compressed = snap::raw::Encoder::new().compress_vec(&encoded);
     let compressed = compressed.map_err(|e| Error::new(Kind::Internal, format!("compress response: {e}")))?;
@@ -83,8 +95,14 @@ async fn samples(app: &App, reader: &Reader, job: QueryJob, queries: Vec<ReadQue
     Ok(response)
 }
 
-async fn chunks(app: &App, reader: &Reader, job: QueryJob, queries: Vec<ReadQuery>) -> Result<Response, Error> {
-    let mut frames = app.queries.read_chunks_as(reader, job, queries);
+async fn chunks(
+    app: &App,
+    reader: &Reader,
+    job: QueryJob,
+    queries: Vec<ReadQuery>,
+    external: Labels,
+) -> Result<Response, Error> {
+    let mut frames = app.queries.read_chunks_as(reader, job, queries, external);
     // An error before the first frame sets the status code; a later one aborts the connection.
     let first = frames.recv().await.transpose()?;
     let rest = stream::unfold((first.map(Ok), frames), |(pending, mut frames)| async move {

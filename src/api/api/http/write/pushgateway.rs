@@ -17,11 +17,13 @@ use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode};
 
 use super::body::{header_text, read_decompressed};
+use super::dumps::extra_labels;
 use super::failure::WriteFailure;
 use super::receive::{body_limit, task_failure};
 use crate::alerting::messages::{ChangePushed, PushAction};
 use crate::alerting::replicated::pushed::{Groups, size_of_group};
 use crate::api::http::app::App;
+use crate::api::http::params::Params;
 use crate::api::http::team::Team;
 use crate::api::http::team::metadata::MetadataGuard;
 use crate::api::http::team::pushed::GroupOwner;
@@ -46,7 +48,8 @@ pub(super) async fn change_group(
     team: Team,
     request: Request,
 ) -> Result<StatusCode, WriteFailure> {
-    let key = key::parse(request.uri().path()).map_err(|reason| invalid(format!("grouping key: {reason}")))?;
+    let extra = extra_labels(&Params::of_url(request.uri())).map_err(invalid)?;
+    let key = key::parse(request.uri().path(), &extra).map_err(|reason| invalid(format!("grouping key: {reason}")))?;
     let change = Change { limits: app.ingest.config.limits_of(&tenant), app, tenant, team, key };
     // In a task of its own, so that its memory stays accounted for if the client disconnects.
     let task = spawn(async move {

@@ -8,6 +8,8 @@ pub(super) fn escape_legacy(name: &str) -> String {
     name.char_indices().map(|(at, c)| if is_valid(at, c) { c } else { '_' }).collect()
 }
 
-pub(super) fn labels_without_name(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
-    labels.iter().filter(|(name, _)| *name != METRIC_NAME)
+/// The labels beside the name. An empty `instance` keeps a scraper with `honor_labels` from adding this node's address.
+pub(super) fn exposed_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
+    let no_instance = (!labels.has("instance")).then_some(("instance", ""));
+    labels.iter().filter(|(name, _)| *name != METRIC_NAME).chain(no_instance)
 }

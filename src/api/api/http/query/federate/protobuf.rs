@@ -10,7 +10,7 @@ use std::iter::Peekable;
 use prost::Message;
 use prost::encoding::encode_varint;
 
-use super::names::{escape_legacy, labels_without_name};
+use super::names::{escape_legacy, exposed_labels};
 use crate::api::http::body::{BODY_CHUNK_BYTES, ChunkedBody};
 use crate::exposition::native;
 use crate::model::buckets::buckets;
@@ -54,7 +54,7 @@ impl FederateProtobuf {
     }
 
     fn metric(&self, newest: &NewestSample) -> Vec<u8> {
-        let label = labels_without_name(&newest.labels)
+        let label = exposed_labels(&newest.labels)
             .map(|(name, value)| LabelPair {
                 name: self.name(name, is_legacy_label_name(name)),
                 value: value.to_owned(),

@@ -11,7 +11,9 @@ use percent_encoding::percent_decode_str;
 
 use crate::model::Labels;
 
-pub(super) fn parse(path: &str) -> Result<Labels, String> {
+/// The `extra` labels of a gateway override those of the path. As part of the key they reach every series, and keep
+/// its clients from replacing or deleting the groups of others.
+pub(super) fn parse(path: &str, extra: &Labels) -> Result<Labels, String> {
     let mut segments = path.strip_prefix("/metrics/").unwrap_or(path).split_terminator('/');
     let mut labels = BTreeMap::new();
     while let Some(name) = segments.next() {
@@ -30,15 +32,25 @@ pub(super) fn parse(path: &str) -> Result<Labels, String> {
         }
         let name = encoded_name.unwrap_or(&name);
         let value = String::from_utf8(value).map_err(|_| format!("the value of {name:?} is not UTF-8"))?;
-        if name.is_empty() || name.starts_with("__") {
-            return Err(format!("the name {name:?} is empty or starts with the reserved `__`"));
-        } else if labels.insert(name.to_owned(), value.clone()).is_some_and(|first| first != value) {
+        check_name(name)?;
+        if labels.insert(name.to_owned(), value.clone()).is_some_and(|first| first != value) {
             return Err(format!("{name:?} has two values"));
         }
+    }
+    for (name, value) in extra.iter() {
+        check_name(name)?;
+        labels.insert(name.to_owned(), value.to_owned());
     }
     labels.retain(|_, value| !value.is_empty());
     let key = Labels::from_sorted(labels.iter().map(|(name, value)| (name.as_str(), value.as_str())));
     if key.has("job") { Ok(key) } else { Err("the job is empty".into()) }
+}
+
+fn check_name(name: &str) -> Result<(), String> {
+    if name.is_empty() || name.starts_with("__") {
+        return Err(format!("the name {name:?} is empty or starts with the reserved `__`"));
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -47,7 +59,7 @@ mod tests {
 
     #[test]
     fn reads_the_encodings_of_the_clients_and_refuses_ambiguous_paths() {
-        let key = |path: &str| parse(&format!("/metrics/{path}")).map(|key| key.to_string());
+        let key = |path: &str| parse(&format!("/metrics/{path}"), &Labels::empty()).map(|key| key.to_string());
         assert_eq!(key("job/a/").unwrap(), r#"{job="a"}"#);
         assert_eq!(key("job@base64/YS9i/b/%C3%A9+%2F/c@base64/=").unwrap(), r#"{b="é+/", job="a/b"}"#);
         assert_eq!(key("job/a/b%40base64/Pz8_Pw%3D%3D").unwrap(), r#"{b="????", job="a"}"#);
