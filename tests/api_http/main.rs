@@ -24,6 +24,7 @@ mod explaining;
 mod federation;
 mod first_reads;
 mod generations;
+mod grafana;
 mod histogram_rollups;
 mod issuers;
 mod label_access;
@@ -54,6 +55,7 @@ mod top_queries;
 mod ui;
 mod undoing;
 mod usage;
+mod ways;
 mod writing;
 
 use std::path::Path;

@@ -99,6 +99,7 @@ async fn objects_give_the_targets_of_the_operator_and_follow_edits() {
 
     await_text(api, "/api/v1/query?query=answer", "\"42\"").await;
     assert_eq!(api.get("/mimir/prometheus/config/v1/rules").await.unwrap().1.trim(), "{}");
+    await_text(api, "/config/v1/rules?subtype=mimir", "prometheusRule/shop/m").await;
     let rules = format!("{SHOP}/prometheusrules/m");
     cluster.patch(&rules, json!({"spec": {"groups": [{"name": "h", "rules": [{"record": "r", "expr": "("}]}]}})).await;
     await_text(api, "/api/v1/cluster", "Not in effect: PrometheusRule shop/m").await;

@@ -335,7 +335,7 @@ paths:
       tags: [transfer]
       operationId: remote_read
       summary: Remote read
-      parameters: *tenant
+      parameters: [*p_tenant, &p_external_labels {name: external_labels, in: query, description: Add the external labels that a series lacks, schema: {type: boolean, default: true}}]
       requestBody: {required: true, description: A snappy-compressed `prometheus.ReadRequest`, content: {application/x-protobuf: {schema: &bytes {type: string, format: binary}}}}
       responses:
         '200':
@@ -352,7 +352,7 @@ paths:
       description: |
         Text, or delimited `io.prometheus.client.MetricFamily` messages if `Accept` prefers them. Only protobuf carries
         native histograms with exponential buckets.
-      parameters: [*p_tenant, *p_match]
+      parameters: [*p_tenant, *p_match, *p_external_labels]
       responses: &exposition
         '200':
           description: Metrics
@@ -361,7 +361,7 @@ paths:
             application/vnd.google.protobuf: {schema: *bytes}
         default: *plain_error
   /prometheus/federate:
-    get: {tags: [transfer], operationId: prometheus_federate, summary: Same as `/federate`, parameters: [*p_tenant, *p_match], responses: *exposition}
+    get: {tags: [transfer], operationId: prometheus_federate, summary: Same as `/federate`, parameters: [*p_tenant, *p_match, *p_external_labels], responses: *exposition}
   /api/v2/write:
     post:
       tags: [write]
@@ -821,9 +821,9 @@ paths:
     post: {tags: [rules], operationId: reload, summary: Reloads the configuration and rule files of this node; the rules then apply to the whole cluster, responses: &accepted {'200': {description: Success}, '202': {description: The change is in effect}, '400': {description: Invalid request}, '404': {description: No such namespace or group}, '503': {description: Temporarily unavailable; try again later}, default: {$ref: '#/components/responses/PlainError'}}}
     put: {tags: [rules], operationId: reload_by_put, summary: Same as `POST`, responses: *accepted}
   /prometheus/config/v1/rules:
-    get: {tags: [rules], operationId: list_rule_groups, summary: All groups of the tenant as YAML, parameters: *tenant, responses: *accepted}
+    get: {tags: [rules], operationId: list_rule_groups, summary: All groups of the tenant as YAML, parameters: [*p_tenant, &p_subtype {name: subtype, in: query, description: 'Grafana sends this. With any value, the read-only groups of rule files and PrometheusRules are listed too', schema: {type: string}}], responses: *accepted}
   /prometheus/config/v1/rules/{namespace}:
-    get: {tags: [rules], operationId: list_namespace, summary: The groups of a namespace as YAML, parameters: [*p_tenant, &p_namespace {name: namespace, in: path, required: true, description: Rule namespace, schema: {type: string}}], responses: *accepted}
+    get: {tags: [rules], operationId: list_namespace, summary: The groups of a namespace as YAML, parameters: [*p_tenant, &p_namespace {name: namespace, in: path, required: true, description: Rule namespace, schema: {type: string}}, *p_subtype], responses: *accepted}
     post: {tags: [rules], operationId: set_rule_group, summary: Creates or replaces a rule group from the YAML body, parameters: [*p_tenant, *p_namespace], requestBody: {$ref: '#/components/requestBodies/RuleGroup'}, responses: *accepted}
     delete: {tags: [rules], operationId: delete_namespace, summary: Removes the groups of a namespace, parameters: [*p_tenant, *p_namespace], responses: *accepted}
   /prometheus/config/v1/rules/{namespace}/{group}:
@@ -966,7 +966,7 @@ paths:
     post: {tags: [write], operationId: prometheus_import, summary: 'Same as `/api/v1/import/{format}`', parameters: *dump, responses: *imported}
     put: {tags: [write], operationId: prometheus_import_put, summary: Same as POST, parameters: *dump, responses: *imported}
   /metrics/job/{key}:
-    put: {tags: [write], operationId: replace_pushed_group, summary: Replaces a group of metrics as the Pushgateway does, parameters: &group_key [{$ref: '#/components/parameters/tenant'}, {name: key, in: path, required: true, description: 'The job, then `/NAME/VALUE` or `/NAME@base64/VALUE` for each further label', schema: {type: string}}], responses: &group_pushed {'200': {description: Committed}, '400': {description: Invalid or over a size limit}, '503': {description: Retry later}, default: {$ref: '#/components/responses/PlainError'}}}
+    put: {tags: [write], operationId: replace_pushed_group, summary: Replaces a group of metrics as the Pushgateway does, parameters: &group_key [{$ref: '#/components/parameters/tenant'}, {name: key, in: path, required: true, description: 'The job, then `/NAME/VALUE` or `/NAME@base64/VALUE` for each further label', schema: {type: string}}, {$ref: '#/components/parameters/extra_label'}], responses: &group_pushed {'200': {description: Committed}, '400': {description: Invalid or over a size limit}, '503': {description: Retry later}, default: {$ref: '#/components/responses/PlainError'}}}
     post: {tags: [write], operationId: add_to_pushed_group, summary: Replaces the metrics of the same names in a group, parameters: *group_key, responses: *group_pushed}
     delete: {tags: [write], operationId: delete_pushed_group, summary: Removes a group, parameters: *group_key, responses: &group_deleted {'202': {description: The group is gone}, '400': {description: The grouping key is invalid}, '503': {description: Retry later}, default: {$ref: '#/components/responses/PlainError'}}}
   /metrics/job@base64/{key}:
@@ -1138,7 +1138,7 @@ paths:
   /multitenant_alertmanager/delete_tenant_config:
     post: {tags: [alertmanager], operationId: delete_alertmanager_tenant, summary: 'Removes the tenant''s configuration, alerts, silences and notification log', parameters: *tenant, responses: *am_config_deleted}
   /mimir/api/v1/status/buildinfo:
-    get: {tags: [status], operationId: mimir_buildinfo, summary: The same as `/api/v1/status/buildinfo`, responses: *object_replies}
+    get: {tags: [status], operationId: mimir_buildinfo, summary: 'Like `/api/v1/status/buildinfo`. While the Alertmanager is on, `application` is `Grafana Mimir`', responses: *object_replies}
   /alertmanager/api/v2/alerts:
     get:
       tags: [alertmanager]

@@ -31,7 +31,7 @@ pub(super) use self::overview::Overview;
 use super::app::App;
 use super::handler::boxed;
 use super::paths;
-use super::status::prometheus::buildinfo;
+use super::status::prometheus::mimir_buildinfo;
 
 /// API v2, below `ALERTMANAGER_PREFIXES`.
 pub(super) fn routes() -> Router<App> {
@@ -101,7 +101,7 @@ pub(super) fn offboarding_routes() -> Router<App> {
 pub(super) fn probe_routes() -> Router<App> {
     Router::new()
         // Grafana asks for this below the URL of a Mimir data source.
-        .route("/mimir/api/v1/status/buildinfo", get(boxed(buildinfo)))
+        .route("/mimir/api/v1/status/buildinfo", get(boxed(mimir_buildinfo)))
 }
 
 /// Part of the read API.

@@ -1,7 +1,7 @@
 //! The rule configuration API at Mimir's and Cortex's paths, and reloading of rule files.
 //!
-//! *Invariants:* a success response means that the change is committed. The configuration API neither lists nor
-//! changes groups from rule files or Kubernetes objects.
+//! *Invariants:* a success response means that the change is committed. Groups from rule files or Kubernetes objects
+//! are read-only, and only Grafana finds them in lists: a tool that syncs would try to delete them.
 //!
 //! *Not here:* the state of rules (`state`).
 
@@ -69,17 +69,31 @@ pub(super) async fn wait_for_replica(State(app): State<App>, request: Request, n
     }
 }
 
-/// The groups of a tenant by namespace.
-async fn groups(app: &App, tenant: &TenantId) -> Result<BTreeMap<String, Vec<GroupSpec>>, ApiError> {
+/// The wanted groups of a tenant by namespace.
+async fn groups(
+    app: &App,
+    tenant: &TenantId,
+    is_wanted: impl Fn(&GroupKey) -> bool,
+) -> Result<BTreeMap<String, Vec<GroupSpec>>, ApiError> {
     let client = &app.rules.context.client;
     client.barrier().await.map_err(|e| ApiError::of(&e))?;
     let state = client.state.read();
     let mut groups: BTreeMap<String, Vec<GroupSpec>> = BTreeMap::new();
-    for (key, group) in state.groups.iter().filter(|(key, _)| key.tenant == *tenant && key.origin == GroupOrigin::Api) {
+    for (key, group) in state.groups.iter().filter(|(key, _)| key.tenant == *tenant && is_wanted(key)) {
+        // A posted group may have the namespace and name of a file's. Clients must read the one that they would change.
+        let is_file = key.origin == GroupOrigin::File;
+        if is_file && state.groups.contains_key(&GroupKey { origin: GroupOrigin::Api, ..key.clone() }) {
+            continue;
+        }
         groups.entry(key.namespace.clone()).or_default().push(group.definition.group.clone());
     }
-    groups.retain(|namespace, _| check_namespace(app, namespace).is_ok());
     Ok(groups)
+}
+
+/// Whether a list has the group. Grafana shows a running group that its list lacks as being deleted. Its requests, and
+/// no others, have the parameter `subtype`.
+fn is_listed(app: &App, params: &Params, key: &GroupKey) -> bool {
+    params.get("subtype").is_some() || (key.origin == GroupOrigin::Api && !is_of_object(app, &key.namespace))
 }
 
 fn groups_response(groups: &BTreeMap<String, Vec<GroupSpec>>) -> Response {
@@ -90,8 +104,8 @@ fn groups_response(groups: &BTreeMap<String, Vec<GroupSpec>>) -> Response {
 
 /// Lists a tenant's groups. Returns an empty map if there are none, as Mimir does: Alloy treats 404 as a failure and
 /// then uploads no rules.
-pub(super) async fn list(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
-    Ok(groups_response(&groups(&app, &tenant).await?))
+pub(super) async fn list(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
+    Ok(groups_response(&groups(&app, &tenant, |key| is_listed(&app, &params, key)).await?))
 }
 
 /// The groups of a namespace.
@@ -99,13 +113,13 @@ pub(super) async fn namespace(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     Path(namespace): Path<String>,
+    params: Params,
 ) -> Result<Response, ApiError> {
-    let mut groups = groups(&app, &tenant).await?;
-    groups.retain(|name, _| *name == namespace);
+    let groups = groups(&app, &tenant, |key| key.namespace == namespace && is_listed(&app, &params, key)).await?;
     Ok(if groups.is_empty() { not_found("no rule groups found") } else { groups_response(&groups) })
 }
 
-/// One group: as YAML, or with `format=json` in the envelope of the read API.
+/// One group of any origin: as YAML, or with `format=json` in the envelope of the read API.
 pub(super) async fn group(
     State(app): State<App>,
     Tenant(tenant): Tenant,
@@ -113,8 +127,8 @@ pub(super) async fn group(
     params: Params,
 ) -> Result<Response, ApiError> {
     let is_json = params.choices("format", &[("yaml", false), ("json", true)])?.contains(&true);
-    let groups = groups(&app, &tenant).await?;
-    let group = groups.get(&namespace).and_then(|groups| groups.iter().find(|group| group.name == name));
+    let groups = groups(&app, &tenant, |key| key.namespace == namespace && key.name == name).await?;
+    let group = groups.values().flatten().next();
     Ok(match group.map(SerializedGroup::from) {
         None => not_found("group does not exist"),
         Some(group) if is_json => success(&group),
@@ -173,6 +187,9 @@ pub(super) async fn set(
     check_namespace(&app, &namespace).and(check_namespace(&app, old_namespace))?;
     let replaced = query.get("replaces").map(|name| key(old_namespace, name)).filter(|old| !posted.contains_key(old));
     app.rules.context.client.barrier().await.map_err(|e| ApiError::of(&e))?;
+    for changed in posted.keys().chain(&replaced) {
+        check_not_of_file(&app, &tenant, &changed.namespace, Some(changed.name.as_str()))?;
+    }
     check_group_limit(&app, &tenant, &posted, replaced.as_ref())?;
     for (key, definition) in posted {
         audit::note("group", &key.name);
@@ -190,12 +207,32 @@ pub(super) async fn set(
     Ok(accepted(&warnings))
 }
 
+fn is_of_object(app: &App, namespace: &str) -> bool {
+    app.ingest.config.operator.enabled && namespace.starts_with(RULE_NAMESPACE_PREFIX)
+}
+
 /// The groups of Kubernetes objects would return at once, but without their alerts.
 fn check_namespace(app: &App, namespace: &str) -> Result<(), ApiError> {
-    match app.ingest.config.operator.enabled && namespace.starts_with(RULE_NAMESPACE_PREFIX) {
+    match is_of_object(app, namespace) {
         true => Err(invalid(format!("namespace {namespace:?} belongs to a Kubernetes object: change that instead"))),
         false => Ok(()),
     }
+}
+
+/// Rejects a change to a rule file's namespace, or to its group `name`: a posted group would run beside the file's.
+/// Groups that are posted there already stay changeable, and may get new neighbours.
+fn check_not_of_file(app: &App, tenant: &TenantId, namespace: &str, name: Option<&str>) -> Result<(), ApiError> {
+    let state = app.rules.context.client.state.read();
+    let keys = Vec::from_iter(state.groups.keys().filter(|key| key.tenant == *tenant && key.namespace == namespace));
+    let has_any = |origin: GroupOrigin| keys.iter().any(|key| key.origin == origin);
+    let has_group =
+        |origin: GroupOrigin| keys.iter().any(|key| key.origin == origin && Some(key.name.as_str()) == name);
+    let is_namespace_of_file = has_any(GroupOrigin::File) && !has_any(GroupOrigin::Api);
+    let is_group_of_file = has_group(GroupOrigin::File) && !has_group(GroupOrigin::Api);
+    if is_namespace_of_file || is_group_of_file {
+        return Err(invalid(format!("namespace {namespace:?} belongs to a rule file: change that instead")));
+    }
+    Ok(())
 }
 
 /// Rejects a change that raises the number of a tenant's groups above its limit.
@@ -216,9 +253,14 @@ fn check_group_limit(
 }
 
 async fn remove(app: &App, command: DeleteGroups, not_found_message: &str) -> Result<Response, ApiError> {
-    check_namespace(app, command.namespace.as_deref().unwrap_or_default())?;
+    let namespace = command.namespace.as_deref().unwrap_or_default();
+    check_namespace(app, namespace)?;
     match in_time(app, app.rules.context.client.propose(&command)).await?.map_err(invalid)? {
-        0 => Ok(not_found(not_found_message)),
+        0 => {
+            // The command removes only posted groups.
+            check_not_of_file(app, &command.tenant, namespace, command.name.as_deref())?;
+            Ok(not_found(not_found_message))
+        }
         _ => Ok(accepted(&[])),
     }
 }

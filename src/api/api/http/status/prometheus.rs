@@ -1,7 +1,7 @@
 //! Status endpoints for build, configuration, process and series, in the shapes that Grafana and other clients expect.
 //!
 //! *Invariants:* Grafana detects capabilities from `buildinfo`, so `version` is a Prometheus version, `application`
-//! names Metrolith, and feature values are strings.
+//! names Metrolith except in `mimir_buildinfo`, and feature values are strings.
 //!
 //! *Not here:* readiness (`api::http::status::health`).
 
@@ -18,6 +18,7 @@ use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, enveloped, success, success_of};
 use crate::api::http::restriction::AsReader;
+use crate::api::http::team::Team;
 use crate::api::http::tenant::{OptionalTenant, Tenant, Tenants};
 use crate::config::Feature;
 use crate::model::cold::CollectTree;
@@ -41,9 +42,22 @@ const MAX_LIMIT: usize = 10_000;
 const PROMETHEUS_VERSION: &str = "3.14.0";
 
 /// `GET /api/v1/status/buildinfo`.
-pub(in crate::api::http) async fn buildinfo(State(app): State<App>) -> Response {
+pub(in crate::api::http) async fn buildinfo(State(app): State<App>, team: Team) -> Response {
+    describe_build(&app, &team, "Metrolith")
+}
+
+/// `GET /mimir/api/v1/status/buildinfo`. Grafana offers to create a tenant's first Alertmanager configuration only if
+/// the application has Mimir's name.
+pub(in crate::api::http) async fn mimir_buildinfo(State(app): State<App>, team: Team) -> Response {
+    let application = if app.ingest.config.alertmanager.is_on() { "Grafana Mimir" } else { "Metrolith" };
+    describe_build(&app, &team, application)
+}
+
+fn describe_build(app: &App, team: &Team, application: &str) -> Response {
+    // That API answers a team with 403, and Grafana would then show no rules at all.
+    let has_ruler_api = !team.is_restricted();
     success(&json!({
-        "application": "Metrolith",
+        "application": application,
         "applicationVersion": env!("CARGO_PKG_VERSION"),
         "version": PROMETHEUS_VERSION,
         "revision": REVISION,
@@ -52,7 +66,7 @@ pub(in crate::api::http) async fn buildinfo(State(app): State<App>) -> Response 
         "buildDate": "",
         "goVersion": "",
         "features": {
-            "ruler_config_api": "true",
+            "ruler_config_api": has_ruler_api.to_string(),
             "alertmanager_config_api": app.ingest.config.alertmanager.is_on().to_string(),
             "query_sharding": "false",
             "federated_rules": "false",
