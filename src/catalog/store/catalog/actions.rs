@@ -14,11 +14,14 @@ use serde_json::Value;
 
 use crate::block;
 use crate::model::cold::{CollectTree, Tree};
+use crate::model::time::format_timestamp;
 use crate::model::{BlockName, Epoch, ShardId, TimeRange};
 use crate::store::layout::{DataFile, HOURLY, IMPORT_APP_PREFIX};
 
 /// The table's partition columns, in directory order.
 pub const PARTITION_COLUMNS: [&str; 3] = ["resolution", "kind", "date"];
+/// From the year 1 to 9998, in milliseconds. Not every reader parses other times.
+const WRITABLE_TIMES: std::ops::Range<i64> = -62_135_596_800_000..253_370_764_800_000;
 /// The table property that stores [`TableSchema::version`].
 pub const SCHEMA_VERSION_KEY: &str = "metrolith.schemaVersion";
 
@@ -273,6 +276,35 @@ struct StatsJson {
     null_count: BTreeMap<String, Value>,
 }
 
+impl StatsJson {
+    /// Adds the times of the file's block as the bounds of `min_ts` and `max_ts`.
+    fn with_times(mut self, range: TimeRange) -> Self {
+        // The kinds of file that have `metric` are those that have these columns.
+        if self.min_values.contains_key("metric")
+            && WRITABLE_TIMES.contains(&range.start)
+            && WRITABLE_TIMES.contains(&range.end)
+        {
+            for column in ["min_ts", "max_ts"] {
+                self.min_values.insert(column.into(), format_timestamp(range.start).into());
+                self.max_values.insert(column.into(), format_timestamp(range.end).into());
+                self.null_count.insert(column.into(), 0.into());
+            }
+        }
+        self
+    }
+}
+
+impl Add {
+    /// Gives a file of an earlier release the bounds of its times. Other readers find them from the next checkpoint on.
+    pub(super) fn complete_stats(&mut self, range: TimeRange) {
+        let older =
+            self.stats.as_deref().filter(|stats| stats.contains("\"metric\":") && !stats.contains("\"min_ts\":"));
+        if let Some(stats) = older.and_then(|stats| serde_json::from_str::<StatsJson>(stats).ok()) {
+            self.stats = serde_json::to_string(&stats.with_times(range)).ok();
+        }
+    }
+}
+
 /// Parses the row count from a file's statistics; `None` if it is missing or the JSON is invalid.
 pub(crate) fn parse_row_count(stats: &str) -> Option<u64> {
     serde_json::from_str::<StatsJson>(stats).ok().map(|s| s.num_records)
@@ -298,7 +330,7 @@ impl AddFile {
             size: self.size as i64,
             modification_time: self.modified_ms,
             data_change,
-            stats: serde_json::to_string(&stats).ok(),
+            stats: serde_json::to_string(&stats.with_times(self.tags.range)).ok(),
             tags: Some(self.tags.to_map(&self.file.block)),
         }
     }

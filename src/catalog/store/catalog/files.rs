@@ -45,13 +45,14 @@ impl LiveFiles {
     }
 
     /// Adds a file, or replaces the file with the same path.
-    pub(super) fn insert(&mut self, add: Add) {
+    pub(super) fn insert(&mut self, mut add: Add) {
         self.remove(&add.path);
         // A file without a Metrolith name and tags is a delete, or was added by another tool.
         let Some((name, tags)) = DataFile::parse(&add.path).zip(add.tags.as_ref().and_then(BlockTags::from_map)) else {
             self.verbatim.insert(add.path.clone(), Arc::new(add));
             return;
         };
+        add.complete_stats(tags.range);
         let file = BlockFile {
             // A clone has no spare capacity.
             key: layout::table_file(&self.dir, &add.path).clone(),
