@@ -24,7 +24,6 @@ use crate::cli::{chain, columns::printable, units};
 use crate::env::rng;
 use crate::env::work::WaitFor;
 use crate::error::{HasKind, Kind};
-use crate::store::catalog::BlockFile;
 use crate::store::catalog::{Block, TableSnapshot, checkpoint};
 use crate::store::layout::{self, TableDir};
 use crate::store::{self, Bucket, Tables};
@@ -153,30 +152,38 @@ impl<'a> Copier<'a> {
         format!("{} tables with {total}, of which {copied} were copied{verified}", self.tables)
     }
 
-    /// Notes each table that lacks files whose samples the backup has in other blocks, as after a compaction.
-    pub(super) fn check_rewritten(&mut self, manifest: &Manifest) -> anyhow::Result<()> {
+    /// Notes each table of the target that still lacks files, whether the backup knows the table or not.
+    pub(super) fn check_missing(&mut self) -> anyhow::Result<()> {
         let tables = Tables::without_fail_fast(self.target.clone(), store::Metrics::default());
-        for (dir, version) in manifest.tables()? {
-            // The copy has reported a damaged backup, and `accept-loss` mends a log with a gap.
-            let (Ok(saved), Ok(current)) = (self.read_table(&dir, version), self.runtime.wait_for(tables.latest(&dir)))
-            else {
-                continue;
+        let directories = self.runtime.wait_for(self.target.list_directories(&layout::tables()))?;
+        let registered = self.runtime.wait_for(self.target.registered_tables())?;
+        let mut all = registered.clone();
+        all.extend(directories.iter().filter_map(TableDir::parse));
+        for dir in all {
+            let tenant = dir.tenant();
+            let current = match self.runtime.wait_for(tables.latest(&dir)) {
+                Ok(table) if table.version().is_some() || !registered.contains(&dir) => table,
+                // The nodes report that, and read the table as it was.
+                Err(store::Error::Foreign { .. }) => continue,
+                Err(e) if !e.is_damage() => return Err(e.into()),
+                _ => {
+                    self.problems.push(format!(
+                        "tenant {tenant} still lacks entries of its log that were written after the backup: run \
+                         `metrolith table accept-loss`"
+                    ));
+                    continue;
+                }
             };
-            let is_listed = |file: &BlockFile| {
-                layout::relative_to_table(&dir, &file.key).is_some_and(|path| current.has_file(&path))
-            };
-            let replaced = Vec::from_iter(saved.blocks().iter().filter(|block| !block.files.iter().any(is_listed)));
-            if replaced.is_empty() {
-                continue;
-            }
-            let (present, tenant) = (self.runtime.wait_for(self.target.sizes(&layout::table(&dir)))?, dir.tenant());
-            let mut lost =
-                current.blocks().iter().filter(|block| block.files.iter().any(|file| !present.contains_key(&file.key)));
-            if lost.any(|block| replaced.iter().any(|old| old.tags.range.overlaps(&block.tags.range))) {
+            let present = self.runtime.wait_for(self.target.sizes(&layout::table(&dir)))?;
+            let files = current.blocks().iter().flat_map(|block| &block.files);
+            let lost = Vec::from_iter(files.filter(|file| present.get(&file.key) != Some(&file.size)));
+            if let Some(first) = lost.first() {
                 self.problems.push(format!(
-                    "tenant {tenant} has lost blocks that were rewritten after the backup: run `metrolith table accept-loss`, \
-                     then `metrolith restore --tenant {tenant}`"
-));
+                    "tenant {tenant} still lacks files that were written or rewritten after the backup ({} in all, such as \
+                     {}): run `metrolith table accept-loss`, then `metrolith restore --tenant {tenant}`",
+                    lost.len(),
+                    first.key
+                ));
             }
         }
         Ok(())

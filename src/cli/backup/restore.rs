@@ -222,7 +222,7 @@ impl Restore<'_> {
         let (mut copier, mut manifest) =
             (Copier::new(runtime, Origin::Backup(backup), target), backup.manifest.clone());
         copier.copy_tables(&mut manifest, &Manifest::default())?;
-        copier.check_rewritten(&manifest)?;
+        copier.check_missing()?;
         runtime.wait_for(write_settings(backup, target))?;
         print(&format!(
             "restored {}\n\
@@ -240,7 +240,7 @@ impl Restore<'_> {
         let mut copier = Copier::new(runtime, Origin::Backup(backup), target);
         if args.yes {
             copier.mend_tables(&backup.manifest)?;
-            copier.check_rewritten(&backup.manifest)?;
+            copier.check_missing()?;
             print(&format!("checked {}\n", copier.summary()))?;
         }
         copier.check_complete()

@@ -249,14 +249,16 @@ pub(super) fn lose_file(life: &mut Life) -> Option<()> {
         data::compact(life)?;
         data::flush(life)?;
     }
-    let mut files = life.table_files(life.tenant);
-    files.retain(|file| file.contains("series/"));
+    // Of every kind and resolution. Some are of blocks that a compaction has replaced.
+    let objects = life.world.bucket(&life.bucket).tags(&format!("tables/{}", life.tenant));
+    let files = Vec::from_iter(objects.into_iter().map(|(key, _)| key).filter(|key| key.contains("/resolution=")));
+    require(!files.is_empty())?;
     let lost = life.dice.among(&files);
     println!("  {lost}");
     life.world.bucket(&life.bucket).lose(&lost);
     let refilled = life.try_command(&format!("restore --from {BACKUPS} --to {} --yes", life.bucket));
-    life.command("table accept-loss --yes --url $URL");
     if refilled.is_err() {
+        life.command("table accept-loss --yes --url $URL");
         life.command(&format!("restore --from {BACKUPS} --tenant {} --yes --url $URL", life.tenant));
         life.model.untidy.insert(life.tenant);
     }
