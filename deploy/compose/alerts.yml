@@ -193,6 +193,13 @@ groups:
         annotations:
           summary: "the bucket is slow, or fails many requests"
           runbook_url: "{{ $externalURL }}/runbook#metrolithbucketdegraded"
+      - alert: MetrolithBucketVersioned
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="bucket_versioned"}) == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "the bucket keeps all deleted files"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithbucketversioned"
       - alert: MetrolithFlushesFail
         expr: max without (kind) (metrolith_health_own_finding{kind="flush_backlog"}) == 1
         for: 15m

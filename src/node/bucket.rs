@@ -157,6 +157,10 @@ pub(super) async fn probe(bucket: &Bucket, config: &Config, cluster_exists: bool
             tracing::warn!(bucket = url, error = %e, "bucket cannot be written, keeping data on local disk for now");
             return Ok(());
         }
+        Err(e @ store::Error::Probe { step: "written conditionally" | "deleted from", .. }) => bail!(
+            "setting bucket: {e}. Nodes replace and delete objects: allow that, and remove a retention policy or an \
+             immutability policy (docs/buckets.md)"
+        ),
         Err(e) => return Err(e).with_context(|| format!("write to bucket {url} (setting bucket)")),
     }
     let owner = bucket.owner().await.with_context(|| format!("read the owner of bucket {url}"))?;

@@ -14,6 +14,7 @@ mod across_tenants;
 mod alert_streams;
 mod audit;
 mod batch_jobs;
+mod buckets;
 mod built_in_alertmanager;
 mod chart;
 mod clients;

@@ -28,6 +28,8 @@ pub(crate) enum S3Behaviour {
     Unavailable,
     /// Never responds.
     Hangs,
+    /// Refuses to read the objects whose keys have this text, as if a lifecycle rule had moved them to Glacier.
+    Archives(&'static str),
 }
 
 /// A running server; it ends with the runtime.
@@ -81,7 +83,10 @@ impl S3 {
 async fn handle_request(State(shared): State<ServerState>, request: Request) -> Response {
     let behaviour = *shared.behaviour.lock();
     match behaviour {
-        S3Behaviour::Healthy => {}
+        S3Behaviour::Archives(text) if request.method() == Method::GET && request.uri().path().contains(text) => {
+            return (StatusCode::FORBIDDEN, "<Error><Code>InvalidObjectState</Code></Error>").into_response();
+        }
+        S3Behaviour::Healthy | S3Behaviour::Archives(_) => {}
         S3Behaviour::Unavailable => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
         S3Behaviour::Hangs => std::future::pending().await,
     }

@@ -1,6 +1,7 @@
 //! Probes the bucket. Hours can pass between two flushes, so waiting for one to fail would hide an outage.
 //!
-//! *Invariants:* a probe is one read of the owner marker, and changes nothing.
+//! *Invariants:* a probe is one read of the owner marker, and changes nothing. Only a versioned bucket gets further
+//! requests, for its lifecycle rules.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -9,11 +10,13 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::root_cause;
 use crate::ingest::Ingest;
-use crate::problems::kinds::{BUCKET_DEGRADED, BUCKET_UNAVAILABLE};
+use crate::problems::kinds::{BUCKET_DEGRADED, BUCKET_UNAVAILABLE, BUCKET_VERSIONED};
 use crate::problems::{Problem, Source};
 use crate::store::generation::Marker;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the lifecycle rules of a versioned bucket are read.
+const LIFECYCLE_INTERVAL: Duration = Duration::from_mins(10);
 /// A bad probe is soon repeated, so that a single one does not last long enough to become a finding.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Queries give up after this long, too.
@@ -24,6 +27,27 @@ const MAX_FAILED_PERCENT: u64 = 20;
 const RECOVERY_PROBES: u32 = 3;
 
 pub async fn watch(ingest: &Ingest) -> Infallible {
+    tokio::select! {
+        biased;
+        never = watch_reads(ingest) => never,
+        never = watch_versions(ingest) => never,
+    }
+}
+
+async fn watch_versions(ingest: &Ingest) -> Infallible {
+    let bucket = &ingest.flusher.bucket;
+    loop {
+        let is_doubtful = bucket.is_versioned() && !ingest.config.store.old_versions_expire;
+        let expiry = if is_doubtful { bucket.find_version_expiry().await } else { Ok(()) };
+        let text =
+            |reason| format!("The bucket {} is versioned, and may keep all deleted files: {reason}.", bucket.url());
+        let found = expiry.err().map(|reason| Problem::new(&BUCKET_VERSIONED, text(reason)).after(Duration::ZERO));
+        bucket.problems.replace(Source::BucketVersions, Vec::from_iter(found));
+        sleep(if is_doubtful { LIFECYCLE_INTERVAL } else { PROBE_INTERVAL }).await;
+    }
+}
+
+async fn watch_reads(ingest: &Ingest) -> Infallible {
     let (bucket, meta) = (&ingest.flusher.bucket, &ingest.flusher.meta);
     let (url, mut good_probes) = (bucket.url(), RECOVERY_PROBES);
     let unavailable =

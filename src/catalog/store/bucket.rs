@@ -31,7 +31,9 @@ use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, WriteMultipart};
+use object_store::{
+    ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, PutResult, WriteMultipart,
+};
 
 use super::catalog::troubles::TableTroubles;
 use super::cloud::{az, gs, s3};
@@ -42,6 +44,7 @@ use super::layout;
 use super::mounted::MountedStore;
 use super::outage::InOutage;
 use super::transport::RequestCounts;
+use super::versioning::Versioning;
 use crate::env::machine;
 use crate::problems::Register;
 
@@ -81,6 +84,7 @@ pub struct Bucket {
     url: Arc<str>,
     counts: RequestCounts,
     pub(super) fence: Option<Arc<Fence>>,
+    pub(super) versioning: Arc<Versioning>,
     #[doc(hidden)]
     pub troubles: Arc<TableTroubles>,
     /// The node's register. It starts here, because the bucket is the first part of a node that reports to it.
@@ -125,16 +129,16 @@ impl Bucket {
         }
         let prefix = Path::parse(prefix).map_err(|e| invalid_url(e.to_string()))?;
         let counts = RequestCounts::default();
-        let store = match scheme {
-            "s3" | "s3a" => s3(name, &counts, in_outage),
+        let opened = match scheme {
+            "s3" | "s3a" => s3(name, &prefix, &counts, in_outage),
             "gs" => gs(name, &counts, in_outage),
             "az" | "azure" => az(name, &counts, in_outage),
             other => return Err(invalid_url(format!("unknown scheme {other:?}, expected file, s3, gs, az or memory"))),
         };
-        let store = store.map_err(|e| invalid_url(e.to_string()))?;
+        let (store, versioning) = opened.map_err(|e| invalid_url(e.to_string()))?;
         let store: Arc<dyn ObjectStore> =
             if prefix.as_ref().is_empty() { store } else { Arc::new(PrefixStore::new(store, prefix)) };
-        Ok(Self { counts, ..Self::over(store, url) })
+        Ok(Self { counts, versioning: Arc::new(versioning), ..Self::over(store, url) })
     }
 
     /// Opens a local directory, creating it if needed.
@@ -156,8 +160,8 @@ impl Bucket {
             true => Arc::clone(&store),
             false => Arc::new(FailFastStore::over(Arc::clone(&store), Arc::clone(&url))),
         };
-        let (counts, troubles, problems) = Default::default();
-        Self { store, fail_fast, url, counts, fence: None, troubles, problems }
+        let (counts, versioning, troubles, problems) = Default::default();
+        Self { store, fail_fast, url, counts, fence: None, versioning, troubles, problems }
     }
 
     /// Returns a handle for queries: a stalled read fails quickly, with an error that names the bucket.
@@ -207,8 +211,15 @@ impl Bucket {
     #[metrolith_macros::boxed]
     #[doc(hidden)]
     pub async fn put_whole(&self, key: &Path, bytes: Bytes) -> Result<(), Error> {
-        self.check_fence(key).await.map_err(|e| Error::bucket("put", key, e))?;
-        self.store.put(key, PutPayload::from_bytes(bytes)).await.map(drop).map_err(|e| Error::bucket("put", key, e))
+        self.put_version(key, bytes).await.map(drop)
+    }
+
+    async fn put_version(&self, key: &Path, bytes: Bytes) -> Result<PutResult, Error> {
+        let bucket_error = |e| Error::bucket("put", key, e);
+        self.check_fence(key).await.map_err(bucket_error)?;
+        let written = self.store.put(key, PutPayload::from_bytes(bytes)).await.map_err(bucket_error)?;
+        self.versioning.note_write(&written);
+        Ok(written)
     }
 
     /// Reads up to `length` bytes. Stores refuse a range beyond the end with an error like that of an outage.
@@ -363,7 +374,7 @@ impl Bucket {
         let key = Path::from(layout::PROBE).join(node);
         let step = |step: &'static str, e: Error| Error::Probe { url: self.url.to_string(), step, source: Box::new(e) };
         let (first, second) = (Bytes::from(format!("{node} 1")), Bytes::from(format!("{node} 2")));
-        self.put(&key, first.clone()).await.map_err(|e| step("written", e))?;
+        let written = self.put_version(&key, first.clone()).await.map_err(|e| step("written", e))?;
         let found = self.get(&key).await.map_err(|e| step("read", e))?;
         if found != first {
             return Err(step("read", Error::corrupt(&key, "content differs from the bytes just written")));
@@ -390,6 +401,7 @@ impl Bucket {
             tracing::warn!(bucket = %self.url, "bucket listing omits an object that was just written");
         }
         self.delete(&key).await.map_err(|e| step("deleted from", e))?;
+        self.probe_versioning(&key, written).await;
         Ok(conditional)
     }
 }

@@ -4,7 +4,7 @@
 //! time, which the nodes agree on. One wrong clock can therefore delay a deletion, but cannot cause an early one.
 
 use bytes::Bytes;
-use futures::TryStreamExt;
+use object_store::ObjectStoreExt;
 use object_store::path::Path;
 
 use super::bucket::Bucket;
@@ -21,13 +21,8 @@ impl Bucket {
         let key = Path::from(layout::CLOCK);
         self.put(&key, Bytes::from_static(b"The modification time of this object gives the bucket's current time.\n"))
             .await?;
-        let mut listing = self.list(&Path::from(layout::METADATA_DIR), None);
-        while let Some(object) = listing.try_next().await? {
-            if object.location == key {
-                return Ok(object.last_modified.timestamp_millis());
-            }
-        }
-        Err(Error::corrupt(&key, "missing from the listing right after being written"))
+        let object = self.store().head(&key).await.map_err(|e| Error::bucket("head", &key, e))?;
+        Ok(object.last_modified.timestamp_millis())
     }
 
     /// Returns the earlier of the cluster's and the bucket's time, in Unix milliseconds.

@@ -2,26 +2,33 @@
 //!
 //! *Invariants:*
 //! - The timeout applies to idle time only, so a read continues as long as data arrives.
+//! - A read that stalls is first sent again, or what is left of it. The first answer counts.
 //! - If a read times out and no other read received data meanwhile, new reads fail immediately for a short time, so
 //!   that queries do not each wait in turn.
 //! - Writes and listings pass through unchanged.
 //!
-//! *Not here:* retries (`bucket`), background work, which has longer timeouts.
+//! *Not here:* when to send again (`hedging`), retries after errors (`cloud`), background work, which has longer
+//! timeouts.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryStreamExt};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream, FuturesUnordered};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use object_store::path::Path;
 use object_store::{
     CopyOptions, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
     PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 
+use super::hedging::Hedging;
+use super::policies::InArchiveTier;
 use crate::error::root_cause;
 
 /// Maximum time that a read may receive no data.
@@ -45,11 +52,12 @@ impl BucketUnavailable {
 }
 
 /// Wraps an object store with an idle timeout and a circuit breaker for reads.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct FailFastStore {
     inner: Arc<dyn ObjectStore>,
     url: Arc<str>,
     breaker: Arc<CircuitBreaker>,
+    hedging: Arc<Hedging>,
 }
 
 /// Holds the time of the bucket's last response, and the time until which reads fail immediately.
@@ -77,7 +85,62 @@ impl CircuitBreaker {
 
 impl FailFastStore {
     pub(super) fn over(inner: Arc<dyn ObjectStore>, url: Arc<str>) -> Self {
-        Self { inner, url, breaker: Arc::default() }
+        Self { inner, url, breaker: Arc::default(), hedging: Arc::default() }
+    }
+
+    /// Awaits one step of a read. While that lags, `repeat` starts further attempts beside it.
+    async fn patiently<'a, T>(&self, first: Attempt<'a, T>, repeat: impl Fn() -> Attempt<'a, T>) -> Result<T> {
+        let started = Instant::now();
+        let deadline = started + IDLE_TIMEOUT;
+        let mut attempts = FuturesUnordered::from_iter([first]);
+        while Instant::now() < deadline {
+            match timeout_at(deadline.min(Instant::now() + self.hedging.delay()), attempts.next()).await {
+                // A repeat may be refused while the first attempt is still on its way.
+                Ok(Some(Err(_))) if !attempts.is_empty() => {}
+                Ok(Some(outcome)) => {
+                    let value = outcome.map_err(|e| classify_error(&self.url, e))?;
+                    self.breaker.record_response();
+                    return Ok(value);
+                }
+                _ if Instant::now() < deadline && self.hedging.take_repeat() => attempts.push(repeat()),
+                _ => {}
+            }
+        }
+        self.breaker.record_timeout(started);
+        Err(unavailable(&self.url, timeout_reason()))
+    }
+}
+
+type Attempt<'a, T> = BoxFuture<'a, Result<T>>;
+type Chunks = BoxStream<'static, Result<Bytes>>;
+
+/// The body of a response, as far as it has not arrived.
+struct Download {
+    store: FailFastStore,
+    key: Path,
+    /// With the tag of the response, so that the rest is of the same object.
+    options: GetOptions,
+    rest: Range<u64>,
+}
+
+impl Download {
+    async fn next(mut self, chunks: Chunks) -> Result<Option<(Bytes, (Self, Chunks))>> {
+        let advance = |mut chunks: Chunks| async move { Ok((chunks.try_next().await?, chunks)) };
+        let resume = || {
+            async {
+                if self.rest.is_empty() {
+                    return advance(stream::empty().boxed()).await;
+                }
+                let options = GetOptions { range: Some(self.rest.clone().into()), ..self.options.clone() };
+                advance(self.store.inner.get_opts(&self.key, options).await?.into_stream()).await
+            }
+            .boxed()
+        };
+        let (Some(chunk), chunks) = self.store.patiently(advance(chunks).boxed(), resume).await? else {
+            return Ok(None);
+        };
+        self.rest.start += chunk.len() as u64;
+        Ok(Some((chunk, (self, chunks))))
     }
 }
 
@@ -95,6 +158,7 @@ fn timeout_reason() -> String {
 /// Converts generic failures to [`BucketUnavailable`]. Specific errors such as `NotFound` pass through.
 fn classify_error(url: &Arc<str>, e: object_store::Error) -> object_store::Error {
     match e {
+        _ if InArchiveTier::find_in(&e).is_some() => e,
         object_store::Error::Generic { source, .. } => unavailable(url, root_cause(&*source)),
         other => other,
     }
@@ -115,28 +179,15 @@ impl ObjectStore for FailFastStore {
             return Err(unavailable(&self.url, timeout_reason()));
         }
         let started = Instant::now();
-        let Ok(response) = timeout(IDLE_TIMEOUT, self.inner.get_opts(key, options)).await else {
-            self.breaker.record_timeout(started);
-            return Err(unavailable(&self.url, timeout_reason()));
-        };
-        let mut result = response.map_err(|e| classify_error(&self.url, e))?;
-        self.breaker.record_response();
+        let request = || self.inner.get_opts(key, options.clone());
+        let mut result = self.patiently(request(), request).await?;
+        self.hedging.record_response(started.elapsed());
         if let GetResultPayload::Stream(chunks) = result.payload {
-            let (url, breaker) = (Arc::clone(&self.url), Arc::clone(&self.breaker));
-            let with_timeout = stream::try_unfold(chunks, move |mut chunks| {
-                let (url, breaker) = (Arc::clone(&url), Arc::clone(&breaker));
-                async move {
-                    let started = Instant::now();
-                    let Ok(chunk) = timeout(IDLE_TIMEOUT, chunks.try_next()).await else {
-                        breaker.record_timeout(started);
-                        return Err(unavailable(&url, timeout_reason()));
-                    };
-                    let chunk = chunk.map_err(|e| classify_error(&url, e))?;
-                    breaker.record_response();
-                    Ok(chunk.map(|chunk| (chunk, chunks)))
-                }
-            });
-            result.payload = GetResultPayload::Stream(with_timeout.boxed());
+            let rest = if options.head { 0..0 } else { result.range.clone() };
+            let options = GetOptions { if_match: result.meta.e_tag.clone(), ..options };
+            let download = Download { store: self.clone(), key: key.clone(), options, rest };
+            let chunks = stream::try_unfold((download, chunks), |(download, chunks)| download.next(chunks));
+            result.payload = GetResultPayload::Stream(chunks.boxed());
         }
         Ok(result)
     }
@@ -215,6 +266,43 @@ mod tests {
         let (bucket, ..) = slow_bucket(2_000).await;
         assert_eq!(&bucket.get(&Path::from("a")).await.unwrap()[..], b"1");
         assert!(bucket.get_if_exists(&Path::from("b")).await.unwrap().is_none(), "not found is not an outage");
+    }
+
+    /// Reads an object 5,000 times. Returns the requests that this takes, if each has the latency for its number.
+    async fn requests_with(latency_ms: fn(u64) -> u64) -> u64 {
+        let (store, requests) = (Arc::new(InMemory::new()), Arc::new(AtomicU64::new(0)));
+        Bucket::over(store.clone(), "memory://").put(&Path::from("a"), "1".into()).await.unwrap();
+        let counter = Arc::clone(&requests);
+        let latency = move || Duration::from_millis(latency_ms(counter.fetch_add(1, Ordering::Relaxed)));
+        let bucket = FaultyStore::with_latency(store, |_, _: &Path| Fault::None, latency).fail_fast();
+        for _ in 0..5000 {
+            assert_eq!(&bucket.get(&Path::from("a")).await.unwrap()[..], b"1");
+        }
+        requests.load(Ordering::Relaxed)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stragglers_are_repeated_but_a_slow_bucket_gets_hardly_more_requests() {
+        assert_eq!(requests_with(|n| if n % 1000 == 0 { 60_000 } else { 30 }).await, 5006);
+        assert_eq!(requests_with(|n| if n % 20 == 0 { 600 } else { 30 }).await, 5000, "an ordinary tail");
+        assert!((5001..=5100).contains(&requests_with(|_| 4000).await));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_body_that_stalls_goes_on_where_it_stopped_unless_the_object_was_replaced() {
+        for is_replaced in [false, true] {
+            let (store, key) = (FailFastStore::over(Arc::new(InMemory::new()), "memory://".into()), Path::from("a"));
+            let put = || store.put_opts(&key, "012345".into(), PutOptions::default());
+            let options = GetOptions { if_match: put().await.unwrap().e_tag, ..GetOptions::default() };
+            if is_replaced {
+                put().await.unwrap();
+            }
+            let download = Download { store: store.clone(), key: key.clone(), options, rest: 1..5 };
+            let stalling = stream::iter([Ok(Bytes::from("12"))]).chain(stream::pending()).boxed();
+            let chunks = stream::try_unfold((download, stalling), |(download, chunks)| download.next(chunks));
+            let body = chunks.try_collect::<Vec<_>>().await.map(|chunks| chunks.concat());
+            assert_eq!(body.ok(), (!is_replaced).then(|| b"1234".to_vec()));
+        }
     }
 
     #[tokio::test]

@@ -117,7 +117,8 @@ impl Bucket {
                         format!("{url} has no {marker}: unless the bucket was moved, write {cluster} to it").into(),
                     );
                 }
-                Err(e) => return refusal(e.into()),
+                // Messages show only the last cause, which would leave out the marker.
+                Err(e) => return refusal(format!("cannot tell who owns the bucket: {e}").into()),
             }
         }
         Ok(())

@@ -26,6 +26,7 @@ pub mod catalog;
 mod clock;
 mod cloud;
 mod compat;
+mod credentials;
 mod drill;
 pub mod error;
 #[doc(hidden)]
@@ -39,16 +40,19 @@ pub mod fetch_stats;
 pub mod gc;
 #[doc(hidden)]
 pub mod generation;
+mod hedging;
 pub mod layout;
 #[doc(hidden)]
 pub mod metrics;
 mod mounted;
 mod outage;
 mod owner;
+mod policies;
 mod register;
 #[doc(hidden)]
 pub mod staged;
 mod transport;
+mod versioning;
 
 pub use bucket::{Bucket, ConditionalPut};
 pub use cache::{CacheConfig, CachedStore};
@@ -58,6 +62,8 @@ pub use error::Error;
 pub use fence::DEPOSED;
 pub use fetch_stats::FetchStats;
 pub use metrics::Metrics;
+#[doc(hidden)]
+pub use policies::InArchiveTier;
 
 #[doc(hidden)]
 pub use compat::in_store::*;

@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::outage::{InOutage, WaitOutOutages};
+use super::policies::FollowPolicies;
 use crate::env::names;
 use crate::env::{Backoff, Rng, SystemRng};
 
@@ -39,7 +40,7 @@ const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 32 << 10;
 /// The attempts at requests, and those among them that the store failed or throttled.
 pub(super) type RequestCounts = Arc<Mutex<(u64, u64)>>;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Connector {
     /// Whether the operator has set a timeout for entire requests, which replaces the timeouts of this module.
     has_total_timeout: bool,
@@ -63,10 +64,11 @@ impl HttpConnector for Connector {
         };
         let counted = HttpClient::new(Counted(client, Arc::clone(&self.counts)));
         let client = HttpClient::new(RetryThrottled(counted));
-        Ok(match self.in_outage {
+        let client = match self.in_outage {
             InOutage::Fail => client,
             InOutage::Wait => HttpClient::new(WaitOutOutages::new(client)),
-        })
+        };
+        Ok(HttpClient::new(FollowPolicies::new(client)))
     }
 }
 

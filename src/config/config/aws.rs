@@ -2,7 +2,11 @@
 //!
 //! *Not here:* finding credentials and signing (`http_client::aws`).
 
+mod profile;
+
 use super::http::Secret;
+#[doc(hidden)]
+pub use profile::{AwsKeys, Profile, check_named_role};
 
 /// An empty value is not set.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -133,7 +133,7 @@ impl Compactor {
         };
         // The operator may have restored a damaged block.
         self.quarantined.lock().retain(|name, _| view.table.blocks().iter().all(|block| block.name != *name));
-        self.metrics.quarantined.set(self.quarantined.lock().len() as i64);
+        self.count_quarantined();
         let pass = self.begin_pass();
         let mut turn = self.begin_turn(&pass, tenant).await?.ok_or(CompactError::Superseded)?;
         self.clean_up(&mut turn, true).await?;

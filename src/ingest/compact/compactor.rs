@@ -45,6 +45,7 @@ use crate::meta::editor::TableView;
 use crate::meta::{self, Leases, TableEditor, Views, protocol};
 use crate::model::{BlockName, NodeId, TenantId, TimeRange};
 use crate::store::CachedStore;
+use crate::store::InArchiveTier;
 use crate::store::catalog::{Block, BlockTags, TableSnapshot};
 use crate::store::layout;
 
@@ -208,7 +209,7 @@ impl Compactor {
                 self.record_failure(pass, &tenant, &e);
             }
         }
-        self.metrics.quarantined.set(self.quarantined.lock().len() as i64);
+        self.count_quarantined();
         self.metrics.failed_tables.set(pass.summary.lock().failed as i64);
         *pass.summary.lock()
     }
@@ -308,8 +309,8 @@ impl Compactor {
         self.run_stage(&mut turn, &self.upgrade_stage(eligibility)).await
     }
 
-    /// If a job failed on a corrupt or missing block, quarantines that block and succeeds, so that the caller plans
-    /// again without it. Passes any other result through.
+    /// If a job failed on a corrupt, missing or archived block, quarantines that block and succeeds, so that the caller
+    /// plans again without it. Passes any other result through.
     pub(super) fn quarantine_unreadable(
         &self,
         tenant: &TenantId,
@@ -324,13 +325,26 @@ impl Compactor {
             {
                 let message = "block cannot be read and is excluded from compaction: compare it with a backup";
                 tracing::error!(%tenant, %block, error = %source, "{message}");
-                let mut quarantined = self.quarantined.lock();
-                quarantined.insert(block, source.kind());
-                self.metrics.quarantined.set(quarantined.len() as i64);
+                self.quarantined.lock().insert(block, source.kind());
+                self.count_quarantined();
+                Ok(())
+            }
+            Err(CompactError::Block { block, source })
+                if InArchiveTier::find_in(&source).is_some() && !self.quarantined.lock().contains_key(&block) =>
+            {
+                let message = "block is in an archive tier, so this pass does not merge, roll up or rewrite it";
+                tracing::warn!(%tenant, %block, "{message}");
+                self.quarantined.lock().insert(block, Kind::Unavailable);
                 Ok(())
             }
             result => result,
         }
+    }
+
+    /// The blocks in an archive tier are intact, so they page nobody.
+    pub(super) fn count_quarantined(&self) {
+        let damaged = self.quarantined.lock().values().filter(|kind| **kind != Kind::Unavailable).count();
+        self.metrics.quarantined.set(damaged as i64);
     }
 
     #[doc(hidden)]

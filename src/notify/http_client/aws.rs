@@ -8,11 +8,8 @@
 //!
 //! *Invariants:* a profile is read for each request, so rotating its keys needs no reload. No error has a secret.
 //!
-//! *Not here:* the settings (`config::aws`), the credentials of the bucket (`store::bucket`).
+//! *Not here:* the settings and profiles (`config::aws`), the credentials of the bucket (`store::credentials`).
 
-use std::collections::BTreeMap;
-use std::io::ErrorKind;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +23,7 @@ use tokio::time::Instant;
 use url::Url;
 
 use super::{HttpClient, Request, Response};
-use crate::config::aws::{AwsLogin, validate_region};
+use crate::config::aws::{AwsKeys, AwsLogin, Profile, check_named_role, validate_region};
 use crate::config::http::{HttpSection, header_value};
 use crate::env::work::run_blocking;
 
@@ -58,9 +55,8 @@ impl Aws {
     #[metrolith_macros::boxed]
     pub async fn new(login: AwsLogin, environment: Environment<'_>) -> Result<Self, String> {
         let variable = |name: &str| environment(name).filter(|value| !value.is_empty());
-        let named = Some(login.profile.clone()).filter(|name| !name.is_empty()).or_else(|| variable("AWS_PROFILE"));
-        let profile = Profile::new(named.as_deref().unwrap_or("default"), &variable);
-        let mut settings = profile.read().await?;
+        let profile = Profile::new(&login.profile, &variable);
+        let mut settings = with_files(&profile, Profile::read).await?;
         let region = Some(login.region.clone()).filter(|region| !region.is_empty());
         let region = region.or_else(|| variable("AWS_REGION")).or_else(|| variable("AWS_DEFAULT_REGION"));
         let region = match region.or_else(|| settings.remove("region")) {
@@ -70,14 +66,13 @@ impl Aws {
             })?,
         };
         validate_region(&region)?;
-        let has_identity = variable("AWS_ACCESS_KEY_ID").or_else(|| variable("AWS_WEB_IDENTITY_TOKEN_FILE")).is_some();
-        let has_profile = named.is_some() || settings.contains_key("aws_access_key_id");
         let source = if !login.access_key.is_empty() {
             let (key_id, secret_key) = (login.access_key.clone(), login.secret_key.0.clone());
             Source::Keys(Arc::new(AwsCredential { key_id, secret_key, token: None }))
-        } else if !login.profile.is_empty() || (has_profile && !has_identity) {
+        } else if !login.profile.is_empty() || profile.applies(&settings, &variable) {
             Source::Profile(profile)
         } else {
+            check_named_role(&variable)?;
             // `object_store` has the providers, and hands them out only with a bucket.
             let builder = AmazonS3Builder::from_env().with_bucket_name("unused").with_region(&region);
             let store = run_blocking(|| builder.build()).await.map_err(|e| e.to_string())?;
@@ -118,7 +113,11 @@ impl Aws {
     async fn own_credential(&self) -> Result<Arc<AwsCredential>, String> {
         match &self.source {
             Source::Keys(keys) => Ok(Arc::clone(keys)),
-            Source::Profile(profile) => profile.keys().await.map(Arc::new),
+            Source::Profile(profile) => {
+                let remedy = "set role_arn here, and name its source_profile";
+                let AwsKeys { key_id, secret_key, token } = with_files(profile, |profile| profile.keys(remedy)).await?;
+                Ok(Arc::new(AwsCredential { key_id, secret_key, token }))
+            }
             Source::Provider(provider) => provider.get_credential().await.map_err(|e| {
                 format!("no AWS credentials: set access_key or profile, or give the pod or instance a role: {e}")
             }),
@@ -153,6 +152,14 @@ impl Aws {
     }
 }
 
+async fn with_files<T: Send + 'static>(
+    profile: &Profile,
+    read: impl FnOnce(&Profile) -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    let profile = profile.clone();
+    run_blocking(move || read(&profile)).await.map_err(|e| e.to_string())?
+}
+
 fn sign(request: &mut Request, credential: &AwsCredential, service: &str, region: &str) -> Result<(), String> {
     // The signer panics on a text that no header can hold.
     for text in credential.token.iter().chain([&credential.key_id]) {
@@ -181,59 +188,6 @@ async fn instance_region(endpoint: Option<String>) -> Result<String, String> {
     let mut request = Request::get(&format!("{endpoint}/latest/meta-data/placement/region"))?;
     request.headers.insert("x-aws-ec2-metadata-token", header_value(&AUTHORIZATION, &String::from_utf8_lossy(&token))?);
     Ok(String::from_utf8_lossy(&client.send(&request).await?.into_success()?).trim().to_owned())
-}
-
-/// A section of the shared files `config` and `credentials`.
-struct Profile {
-    name: String,
-    files: Vec<PathBuf>,
-}
-
-impl Profile {
-    fn new(name: &str, variable: &dyn Fn(&str) -> Option<String>) -> Self {
-        let file = |(key, name): (&str, &str)| {
-            variable(key).map(PathBuf::from).or_else(|| Some(PathBuf::from(variable("HOME")?).join(".aws").join(name)))
-        };
-        let files = [("AWS_CONFIG_FILE", "config"), ("AWS_SHARED_CREDENTIALS_FILE", "credentials")];
-        Self { name: name.to_owned(), files: files.into_iter().filter_map(file).collect() }
-    }
-
-    async fn read(&self) -> Result<BTreeMap<String, String>, String> {
-        let mut settings = BTreeMap::new();
-        for file in &self.files {
-            let text = match tokio::fs::read_to_string(file).await {
-                Ok(text) => text,
-                // A service often may not enter the home directory, and then uses a role.
-                Err(e) if [ErrorKind::NotFound, ErrorKind::PermissionDenied].contains(&e.kind()) => continue,
-                Err(e) => return Err(format!("read {}: {e}", file.display())),
-            };
-            let mut is_wanted = false;
-            for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
-                if let Some((heading, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-                    is_wanted = heading.strip_prefix("profile ").unwrap_or(heading).trim() == self.name;
-                } else if let Some((key, value)) = line.split_once('=').filter(|_| is_wanted) {
-                    settings.insert(key.trim().to_lowercase(), value.trim().to_owned());
-                }
-            }
-        }
-        Ok(settings)
-    }
-
-    async fn keys(&self) -> Result<AwsCredential, String> {
-        let (mut settings, name) = (self.read().await?, &self.name);
-        // The profile's own keys would list another account's instances.
-        if settings.contains_key("role_arn") {
-            return Err(format!(
-                "the AWS profile {name:?} assumes a role: set role_arn here, and name its source_profile"
-            ));
-        }
-        let keys = settings.remove("aws_access_key_id").zip(settings.remove("aws_secret_access_key"));
-        let (key_id, secret_key) = keys.ok_or_else(|| {
-            let files = Vec::from_iter(self.files.iter().map(|file| file.display().to_string())).join(" and ");
-            format!("the AWS profile {name:?} has no readable aws_access_key_id and aws_secret_access_key in {files}")
-        })?;
-        Ok(AwsCredential { key_id, secret_key, token: settings.remove("aws_session_token") })
-    }
 }
 
 #[derive(Deserialize)]

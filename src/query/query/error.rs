@@ -3,6 +3,7 @@
 use crate::error::{Error, HasKind, Kind};
 use crate::promql::ParseError;
 use crate::promql::exec::error::Error as EvalError;
+use crate::store::InArchiveTier;
 use crate::store::fail_fast::BucketUnavailable;
 
 #[derive(Debug, thiserror::Error)]
@@ -72,6 +73,9 @@ impl From<Interrupted> for Error {
 pub(super) fn storage_error(e: impl HasKind + std::error::Error + 'static) -> Error {
     if let Some(unavailable) = BucketUnavailable::find_in(&e) {
         return Error::new(Kind::Unavailable, unavailable.to_string());
+    }
+    if let Some(archived) = InArchiveTier::find_in(&e) {
+        return Error::new(Kind::Internal, archived.to_string());
     }
     let kind = match e.kind() {
         Kind::NotFound | Kind::Invalid => Kind::Internal,

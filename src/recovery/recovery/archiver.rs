@@ -2,6 +2,7 @@
 //!
 //! *Invariants:* a round takes one listing and one write for each group that has changed, however many tenants and
 //! series it has. Settings never wait for samples. Only the nodes' own metrics wait for more than one round.
+//! A versioned bucket is listed only after a change of the leader or a failure (`inventory`).
 //!
 //! *Not here:* a shard's log (`mirror`).
 
@@ -94,14 +95,16 @@ impl Recovery {
         }
         outcome?;
         if has_skipped && archived.compared_at.is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL) {
-            let stored = self.source.list().await?.groups;
+            let stored = self.stored_shards(&archived).await?;
             let next_of = |group: &GroupId| stored.get(group).map_or(0, |objects| next_index(&chain(objects)));
             archived.groups.retain(|group, (index, _)| group.shard().is_none() || next_of(group) > *index);
             archived.compared_at = Some(Instant::now());
         }
         let (meta, first_epoch) = (&self.meta().group, state.epochs.first().map_or(0, |map| map.epoch.0));
         // The last flush of a retired shard must be in its tables first.
-        if self.is_active() && meta.is_leader() && state.backlog().0 == 0 && !archived.has(meta.id(), first_epoch) {
+        let is_unchanged = archived.groups.get(&meta.id()).is_some_and(|(epoch, _)| *epoch == first_epoch);
+        let is_tidy = archived.has(meta.id(), first_epoch) || (is_unchanged && self.source.bucket.is_versioned());
+        if self.is_active() && meta.is_leader() && state.backlog().0 == 0 && !is_tidy {
             for (group, objects) in self.source.list().await?.groups {
                 if group.shard().is_some_and(|(epoch, _)| epoch.0 < first_epoch) {
                     self.source.remove(group, &objects).await?;
@@ -110,6 +113,20 @@ impl Recovery {
             archived.groups.insert(meta.id(), (first_epoch, Instant::now()));
         }
         Ok(())
+    }
+
+    /// The objects of the shards that this node has `archived`, and perhaps of others.
+    async fn stored_shards(&self, archived: &Archived) -> Result<BTreeMap<GroupId, Vec<Object>>, Error> {
+        if !self.source.bucket.is_versioned() {
+            return Ok(self.source.list().await?.groups);
+        }
+        let mut stored = BTreeMap::new();
+        for shard in Vec::from_iter(archived.groups.keys().filter_map(|id| self.ingest.flusher.shards.get(*id))) {
+            if shard.group.is_leader() {
+                stored.insert(shard.group.id(), self.source.objects_of_leader(&shard.group).await?);
+            }
+        }
+        Ok(stored)
     }
 
     async fn can_wait(&self, shard: &Arc<Shard>, archived: &Archived) -> bool {
@@ -129,7 +146,7 @@ impl Recovery {
     async fn archive_shard(&self, shard: &Shard) -> Result<(), Error> {
         let (group, source, config) = (&shard.group, &self.source, &self.ingest.config);
         let (log, mut others): (Vec<_>, Vec<_>) =
-            source.objects(group.id()).await?.into_iter().partition(|object| object.last().is_some());
+            source.objects_of_leader(group).await?.into_iter().partition(|object| object.last().is_some());
         let data_dir = std::path::absolute(&config.data_dir).ok();
         let shares_disk = source.bucket.directory().zip(data_dir).is_some_and(|(bucket, dir)| bucket.starts_with(dir));
         match config.archive.samples && !shares_disk {

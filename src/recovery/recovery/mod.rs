@@ -21,6 +21,7 @@ pub mod arbitrary;
 mod archiver;
 pub mod backups;
 mod import;
+mod inventory;
 pub mod key;
 mod left_behind;
 pub(crate) mod loss;

@@ -7,19 +7,21 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{TryStreamExt, stream};
 use object_store::path::Path;
 use prost::Message;
 
+use super::inventory::Inventory;
 use crate::env::work::offload;
 use crate::error::{Error, Kind};
 use crate::meta::META;
 use crate::meta::editor::to_error;
 use crate::model::cold::ColdSort;
 use crate::proto::compressed::{compress, decode};
-use crate::raft::{GroupId, LogMark};
+use crate::raft::{Group, GroupId, LogMark};
 use crate::store::Bucket;
 use crate::store::generation::Divergence;
 
@@ -145,11 +147,12 @@ pub struct Source {
     pub name: String,
     /// Set if these shards have followed another generation of the bucket.
     pub divergence: Option<Divergence>,
+    pub(super) inventory: Arc<Inventory>,
 }
 
 impl Source {
     pub fn new(bucket: &Bucket, name: impl Into<String>) -> Self {
-        Self { bucket: bucket.clone(), name: name.into(), divergence: None }
+        Self { bucket: bucket.clone(), name: name.into(), divergence: None, inventory: Arc::default() }
     }
 
     pub(crate) async fn all(bucket: &Bucket) -> Result<Vec<Self>, Error> {
@@ -186,6 +189,28 @@ impl Source {
         Ok(self.list_under(self.group_dir(group)).await?.groups.remove(&group).unwrap_or_default())
     }
 
+    /// Like [`Self::objects`], for the group's leader. A versioned bucket is listed only if the inventory may be wrong.
+    pub(super) async fn objects_of_leader(&self, group: &Group) -> Result<Vec<Object>, Error> {
+        let (id, term) = (group.id(), group.term_at(group.applied_index()));
+        let Some(term) = term.filter(|_| self.bucket.is_versioned()) else { return self.objects(id).await };
+        if let Some(known) = self.inventory.objects(id, term)
+            && self.has_ends(id, &known).await?
+        {
+            return Ok(known);
+        }
+        self.objects(id).await.inspect(|objects| self.inventory.record_listing(id, term, objects))
+    }
+
+    /// An expiry takes the first object of a chain, and an older copy of the bucket lacks the last.
+    async fn has_ends(&self, group: GroupId, objects: &[Object]) -> Result<bool, Error> {
+        for object in objects.first().into_iter().chain(chain(objects).last()) {
+            if !self.bucket.exists(&self.key(group, *object)).await.map_err(to_error)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     async fn list_under(&self, prefix: Path) -> Result<Listing, Error> {
         let (mut listing, mut found) = (Listing::default(), self.bucket.list(&prefix, None));
         while let Some(file) = found.try_next().await.map_err(to_error)? {
@@ -203,7 +228,8 @@ impl Source {
 
     /// Takes the bytes as they are stored.
     pub async fn put(&self, group: GroupId, object: Object, stored: Bytes) -> Result<(), Error> {
-        self.bucket.put_whole(&self.key(group, object), stored).await.map_err(to_error)
+        let key = self.key(group, object);
+        self.inventory.track(group, Some(object), &[], self.bucket.put_whole(&key, stored)).await.map_err(to_error)
     }
 
     pub(super) async fn get(&self, group: GroupId, object: Object) -> Result<Bytes, Error> {
@@ -232,7 +258,8 @@ impl Source {
     pub(crate) async fn remove(&self, group: GroupId, objects: &[Object]) -> Result<(), Error> {
         let keys: Vec<_> = objects.iter().map(|object| Ok(self.key(group, *object))).collect();
         let delete = |key: Path| async move { self.bucket.delete(&key).await.map_err(to_error) };
-        stream::iter(keys).try_for_each_concurrent(DELETES_IN_FLIGHT, delete).await
+        let deletes = stream::iter(keys).try_for_each_concurrent(DELETES_IN_FLIGHT, delete);
+        self.inventory.track(group, None, objects, deletes).await
     }
 
     /// Moves objects to a source of their own, which the cluster then replays.

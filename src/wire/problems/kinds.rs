@@ -146,6 +146,9 @@ kinds! {
          there.";
     BUCKET_DEGRADED: "bucket_degraded", WARNING, "MetrolithBucketDegraded",
         "Check the load and the request limits of the object store, and the network to it.";
+    BUCKET_VERSIONED: "bucket_versioned", WARNING, "MetrolithBucketVersioned",
+        "Add a lifecycle rule that removes noncurrent versions and delete markers (docs/buckets.md). If there is one, \
+         set `store.old_versions_expire`.";
     FLUSH_BACKLOG: "flush_backlog", WARNING, "MetrolithFlushesFail", pages 30,
         "Check that the nodes can write to the bucket. Writes fail once the backlog reaches `flush.max_backlog_bytes`.";
     CATALOG_BACKLOG: "catalog_backlog", WARNING, "MetrolithCatalogBacklog",

@@ -28,6 +28,7 @@ pub enum Source {
     Event,
     Checks,
     Bucket,
+    BucketVersions,
     RuleGroups,
     RuleInputs,
     LateSamples,
