@@ -147,7 +147,7 @@ impl<'a> Copier<'a> {
     }
 
     pub(super) fn summary(&self) -> String {
-        let verified = if self.problems.is_empty() { " and verified" } else { "" };
+        let verified = if self.problems.is_empty() { " and verified" } else { ", but not all: see the warnings" };
         let [total, copied] = [self.total_bytes, self.copied_bytes.load(Ordering::Relaxed)].map(units::bytes);
         format!("{} tables with {total}, of which {copied} were copied{verified}", self.tables)
     }

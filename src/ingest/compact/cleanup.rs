@@ -140,7 +140,7 @@ impl Compactor {
         if let Some(PlanningView { table, .. }) = self.view(tenant).await?
             && let Some(block) = table.blocks().iter().find(|b| b.has_pending_deletes() && !self.can_rewrite(&table, b))
         {
-            let remedy = "a file is damaged or missing: find it with `metrolith table verify`, restore it and retry";
+            let remedy = "a file is damaged or missing, or in an archive tier: find it with `metrolith table verify`, restore it and retry";
             let message = format!("deleted samples are hidden but remain in block {}, because {remedy}", block.name);
             return Err(CompactError::Meta(Error::new(Kind::Corrupt, message)));
         }

@@ -15,6 +15,7 @@ use super::rules::{ALERTMANAGERS, propose_rules};
 use super::scraping::{Cluster, INTERVAL_MS, static_job, wait};
 use super::workload::tenant;
 use super::world::NODES;
+use crate::alerting::replicated::state::SlotGap;
 use crate::alerting::ruler::senders::Peer;
 use crate::env::{Rng, SeededRng};
 use crate::ingest::decode::exposition::push;
@@ -33,9 +34,9 @@ groups:
 - name: pushed
   interval: 6s
   rules:
-  - {record: r:pushed, expr: pushed}
-  - {alert: Pushed, expr: 'rate(pushed[20s]) > 0'}
-  - {alert: Stalled, expr: 'changes(pushed[20s]) == 0'}
+  - {record: r:pushed, expr: max(pushed)}
+  - {alert: Pushed, expr: 'sum(rate(pushed[20s])) > 0'}
+  - {alert: Stalled, expr: 'max(changes(pushed[20s]) == 0)'}
   - {alert: Watchdog, expr: vector(1)}
 "#;
 /// `for`, a scrape, an evaluation, and the time until a node is alone.
@@ -53,9 +54,8 @@ fn firing(cluster: &Cluster) -> BTreeSet<String> {
     let mut counts = BTreeMap::<String, usize>::new();
     for (_, labels) in cluster.world.alertmanagers.firing(&cluster.world) {
         let labels: Value = serde_json::from_str(&labels).unwrap();
-        *counts
-            .entry(labels.get("instance").unwrap_or(&labels["alertname"]).as_str().unwrap().to_owned())
-            .or_default() += 1;
+        let name = labels.get("instance").unwrap_or(&labels["alertname"]);
+        *counts.entry(name.as_str().unwrap().to_owned()).or_default() += 1;
     }
     counts.retain(|name, count| *count == ALERTMANAGERS.len() && !name.starts_with("Metrolith"));
     counts.into_keys().collect()
@@ -126,20 +126,28 @@ async fn assert_no_hole(cluster: &Cluster, metric: &str, from_ms: i64, slots: us
 pub async fn one_node_pages_while_a_shard_has_no_majority() {
     let cluster = start().await;
     cluster.set_incident("t0", true);
-    wait(MAX_DELAY_S).await;
+    // The sender of so large a request may have any metric.
+    push_for(&cluster, 300, MAX_DELAY_S - 6).await;
+    cluster.set_incident("t3", true);
+    push_for(&cluster, 300, 8).await;
+    // It is over before its `for`, but its last stored sample outlasts the outage.
+    cluster.set_incident("t3", false);
     let began_ms = cluster.world.now_ms();
     for node in majority_of_a_shard(&cluster) {
         cluster.world.crash(node, false, Duration::from_secs(110), "test");
     }
     ["t1", "t2"].into_iter().for_each(|instance| cluster.set_incident(instance, true));
-    watch(&cluster, MAX_DELAY_S + 6, &["t0"], &["t1", "t2", "Watchdog"]).await;
+    watch(&cluster, MAX_DELAY_S + 6, &["Pushed", "t0"], &["t1", "t2", "Watchdog"]).await;
     cluster.set_incident("t2", false);
     let requests = cluster.outside.lock().requests;
-    watch(&cluster, 42, &["t0", "t1", "t2"], &["Watchdog"]).await;
+    watch(&cluster, 42, &["Pushed", "t0", "t1", "t2"], &["Watchdog"]).await;
+    let state = cluster.world.process(cluster.leader()).unwrap().rules.unwrap().client.state.read().groups.clone();
+    let is_recorded = |gap: SlotGap| gap.from <= began_ms && gap.to > began_ms + 80_000;
+    assert!(state.values().all(|group| group.gap.is_some_and(is_recorded)), "for a node that returns");
     let scrapes = cluster.outside.lock().requests - requests;
     assert_eq!(scrapes, 2 * 7 * TARGETS as u64, "by the owners, and by one more node");
-    watch(&cluster, 70, &["t0", "t1"], &["t2", "Watchdog"]).await;
-    watch(&cluster, 6, &["Watchdog", "t0", "t1"], &[]).await;
+    watch(&cluster, 70, &["t0", "t1"], &["t2", "Watchdog", "Pushed", "Stalled"]).await;
+    watch(&cluster, 6, &["Watchdog", "t0", "t1"], &["Pushed", "Stalled"]).await;
     assert_no_hole(&cluster, "r:incident", began_ms - INTERVAL_MS, 29).await;
 }
 

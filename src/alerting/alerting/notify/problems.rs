@@ -59,7 +59,9 @@ impl GroupProgress {
         if self.skips > 0 && now - self.last_skip > max_pause_ms() {
             self.skips = 0;
         }
-        if group.missed > std::mem::replace(&mut self.missed, group.missed) {
+        // The slots of an outage say nothing of the group's speed.
+        let is_in_outage = group.gap.zip(group.position).is_some_and(|(gap, last)| gap.to == last.slot);
+        if group.missed > std::mem::replace(&mut self.missed, group.missed) && !is_in_outage {
             self.first_skip = if self.skips == 0 { now } else { self.first_skip };
             (self.skips, self.last_skip) = (self.skips.saturating_add(1), now);
         }

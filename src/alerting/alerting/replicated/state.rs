@@ -230,9 +230,21 @@ impl RuleGroup {
         self.position = Some(StepPosition { slot: to, step: self.definition.last_step() });
     }
 
+    /// The last slot that was not skipped.
+    pub(in crate::alerting) fn last_evaluated_ms(&self) -> Option<i64> {
+        self.rules.iter().filter_map(|rule| rule.evaluated_at).max()
+    }
+
+    /// Records the slots after `from`, up to the position, as a gap. It may `join` the last one.
+    pub(in crate::alerting) fn record_gap(&mut self, from: i64, join: bool) {
+        let earlier = self.unfinished_gap(from).filter(|_| join);
+        let to = self.position.map_or(from, |position| position.slot);
+        self.gap = Some(SlotGap { from: earlier.map_or(from, |gap| gap.from.min(from)), to });
+    }
+
     /// The last gap, if one that begins at `from` continues it: nothing was evaluated since, or its grace period lasts.
     fn unfinished_gap(&self, from: i64) -> Option<SlotGap> {
-        let evaluated_at = self.rules.iter().filter_map(|rule| rule.evaluated_at).max().unwrap_or(from);
+        let evaluated_at = self.last_evaluated_ms().unwrap_or(from);
         self.gap.filter(|gap| evaluated_at <= gap.to || self.may_miss_samples(from))
     }
 
@@ -372,8 +384,7 @@ impl State {
     pub(super) fn skip_slots(&mut self, key: &GroupKey, to: i64) -> Result<(), CommandRejection> {
         let joins_gaps = self.level >= ALERTING_SECTIONS;
         let (group, from) = self.miss_slots(key, to)?;
-        let earlier = group.unfinished_gap(from).filter(|_| joins_gaps);
-        group.gap = Some(SlotGap { from: earlier.map_or(from, |gap| gap.from.min(from)), to });
+        group.record_gap(from, joins_gaps);
         Ok(())
     }
 }

@@ -45,7 +45,7 @@ use crate::alerting::replicated::command::{Command, Decide, DecisionBase, SkipSl
 use crate::alerting::replicated::definition::GroupKey;
 use crate::alerting::replicated::liveness::Liveness;
 use crate::alerting::replicated::removed_rules::Orphans;
-use crate::alerting::replicated::state::{RuleGroup, RuleState, StepPosition};
+use crate::alerting::replicated::state::{RuleGroup, RuleState, SlotGap, StepPosition};
 use crate::env::{CLOCK_TOLERANCE_MS, Clock, rng};
 use crate::error::{Error, Kind};
 use crate::ingest::lag::MAX_LAG_MS;
@@ -197,7 +197,12 @@ impl<'a> GroupTask<'a> {
             if let Some(layers) = self.new_layers.as_ref().filter(|_| may_arrange) {
                 return context.commit(&ArrangeSteps::new(&self.base(), layers)).await;
             }
-            let Some(since) = self.wait_for_slot(at).await else { return Ok(()) };
+            let available = self.wait_for_slot(at).await;
+            if let Some(lost) = context.lost_slots(key, &self.group) {
+                self.skip_slots(lost).await?;
+                continue;
+            }
+            let Some(since) = available else { return Ok(()) };
             // A slot that has begun is finished, or the last steps of a slow group would never run.
             if at.step == 0 && self.group.position.is_some() {
                 if let Some(to) = context.end_of_outage(key, &self.group, at.slot, since) {
@@ -238,6 +243,14 @@ impl<'a> GroupTask<'a> {
 
     fn base(&self) -> DecisionBase {
         DecisionBase { key: self.key.clone(), version: self.group.version, position: self.group.position }
+    }
+
+    async fn skip_slots(&mut self, lost: SlotGap) -> Result<(), Error> {
+        self.context.commit(&SkipSlots { base: self.base(), to: lost.to }).await?;
+        let group = Arc::make_mut(&mut self.group);
+        group.miss_slots(lost.to);
+        group.record_gap(lost.from, true);
+        Ok(())
     }
 
     /// Skips the slots up to and including `to`, for lack of time.
@@ -367,7 +380,9 @@ impl RulerContext {
         let lone_groups = self.lone_groups.lock().clone();
         let state = self.client.state.read();
         let newest = state.groups.iter().map(|(key, decided)| {
-            let is_newer = |own: &&Arc<RuleGroup>| own.version == decided.version && own.position > decided.position;
+            let is_newer = |own: &&Arc<RuleGroup>| {
+                own.version == decided.version && own.last_evaluated_ms() > decided.last_evaluated_ms()
+            };
             (key, lone_groups.get(key).filter(is_newer).unwrap_or(decided))
         });
         newest.filter(|(key, group)| wanted(key, group)).map(|(key, group)| (key.clone(), Arc::clone(group))).collect()

@@ -176,10 +176,12 @@ pub(super) struct PushedSeries<'a> {
     pub head: &'a StrandedHead,
     /// The last sample of such a series lies in these times.
     pub times: RangeInclusive<i64>,
+    /// Whether the node lacks shards, so that it must take a selector without scraped series to have pushed ones.
+    pub is_blind: bool,
 }
 
 impl PushedSeries<'_> {
-    /// `None` if they cannot be read. An error is transient.
+    /// `None` if they cannot be listed. An error is transient.
     pub(super) async fn of(&self, selector: &Selector) -> Result<Option<Vec<Labels>>, Error> {
         let feeding = self.silences.iter().filter(|silence| silence.may_feed(selector));
         let labels = Vec::from_iter(feeding.map(|silence| silence.sender.common_labels()));
@@ -187,14 +189,16 @@ impl PushedSeries<'_> {
             return Ok(Some(Vec::new()));
         }
         let found = self.querier.last_times(&selector.text(), self.times.clone(), *self.times.end()).await?;
-        let senders = LabelIndex::new(labels.iter().map(|labels| (labels.iter(), ())));
+        let Some(found) = found else { return Ok(None) };
         // The result of a query lacks the metric's name.
         let name = selector.required(METRIC_NAME).unwrap_or_default();
-        let is_pushed = |series: &Labels| {
-            senders.among(series).next().is_some()
-                && !self.head.has_series(self.querier.tenant, &series.to_builder().set(METRIC_NAME, name).build())
+        let is_scraped = |series: &Labels| {
+            self.head.has_series(self.querier.tenant, &series.to_builder().set(METRIC_NAME, name).build())
         };
-        Ok(found.map(|found| found.into_iter().map(|(series, _)| series).filter(is_pushed).collect()))
+        let (scraped, mut others): (Vec<_>, Vec<_>) = found.into_iter().map(|(series, _)| series).partition(is_scraped);
+        let senders = LabelIndex::new(labels.iter().map(|labels| (labels.iter(), ())));
+        others.retain(|series| senders.among(series).next().is_some());
+        Ok(Some(others).filter(|_| !(self.is_blind && scraped.is_empty())))
     }
 
     /// Those of `alerts` that depend on one. An error is transient.

@@ -104,7 +104,7 @@ mod tests {
             (&[][..], "DEFAULT"),
             (&[("AWS_PROFILE", "ops")], "OPS"),
             (&[("AWS_PROFILE", "ops"), ("AWS_ACCESS_KEY_ID", "OWN")], "OWN"),
-            (&[("AWS_PROFILE", "typo")], "\"typo\" has no readable aws_access_key_id"),
+            (&[("AWS_PROFILE", "typo")], "\"typo\" is missing, or has no readable aws_access_key_id"),
             (&[("AWS_PROFILE", "role")], "export-credentials"),
             (&[("AWS_PROFILE", "sso")], "export-credentials"),
             (&[("AWS_PROFILE", "bad")], "control character"),

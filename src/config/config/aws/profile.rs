@@ -82,7 +82,7 @@ impl Profile {
         }
         let (key_id, secret_key) = keys.ok_or_else(|| {
             let files = Vec::from_iter(self.files.iter().map(|file| file.display().to_string())).join(" and ");
-            format!("the AWS profile {name:?} has no readable aws_access_key_id and aws_secret_access_key in {files}")
+            format!("the AWS profile {name:?} is missing, or has no readable aws_access_key_id and aws_secret_access_key in {files}")
         })?;
         let token = settings.remove("aws_session_token");
         // The signer panics on a text that no header can hold.

@@ -12,13 +12,14 @@ use futures::FutureExt;
 
 use super::{GroupTask, RulerContext};
 use crate::alerting::replicated::definition::GroupKey;
-use crate::alerting::replicated::state::{RuleGroup, StepPosition};
+use crate::alerting::replicated::state::{RuleGroup, SlotGap, StepPosition};
 use crate::alerting::ruler::completeness::{Verdict, evaluable_until_ms, judge};
 use crate::alerting::ruler::pace::start_time;
 use crate::alerting::ruler::waits::recheck_delay_ms;
 use crate::config::scrape::ScrapeConfig;
 use crate::error::Error;
 use crate::ingest::lag::MAX_LAG_MS;
+use crate::meta::protocol;
 use crate::model::TimeRange;
 
 /// While waiting for a slot, wake at multiples of this, because cluster time may be corrected in the meantime.
@@ -35,8 +36,8 @@ const MAX_PULSE_WAIT_MS: i64 = 30_000;
 
 impl GroupTask<'_> {
     /// Waits until a slot is due, its input is complete, and pulses show whether it fell in an outage. Returns since when
-    /// the shards have been available, or `None` if the group was redefined or deleted in the meantime, or the clock was
-    /// set back.
+    /// the shards have been available, or `None` if the group was redefined or deleted in the meantime, the clock was set
+    /// back, or slots are lost.
     pub(super) async fn wait_for_slot(&mut self, at: StepPosition) -> Option<i64> {
         let (context, key, group) = (self.context, self.key, Arc::clone(&self.group));
         let mut redefined = context.redefined.subscribe();
@@ -46,6 +47,9 @@ impl GroupTask<'_> {
                 return None;
             }
             if context.is_ahead(group.position.map_or(at.slot - group.definition.interval_ms, |last| last.slot)) {
+                return None;
+            }
+            if context.lost_slots(key, &group).is_some() {
                 return None;
             }
             let remaining_ms = match start_time - context.clock.now_ms() {
@@ -159,6 +163,15 @@ impl RulerContext {
         let (all, tenants) = (self.writer.ingest.config.jobs(), group.definition.tenants_read(key));
         let jobs = all.iter().filter(|job| tenants.iter().any(|tenant| tenant.as_str() == job.tenant));
         Some(Vec::from_iter(jobs.cloned())).filter(|jobs| !jobs.is_empty() || !all.is_complete)
+    }
+
+    /// The slots that have passed while a shard of the group lacks a majority. They are skipped at once, because the
+    /// next owner may be a node that was down, and so knows of no outage.
+    pub(super) fn lost_slots(&self, key: &GroupKey, group: &RuleGroup) -> Option<SlotGap> {
+        let from = group.position?.slot;
+        let to = key.grid(&group.definition).slot_at(self.clock.now_ms() - OUTAGE_TOLERANCE_MS);
+        let is_out = || self.liveness.shards_available_since_ms(&group.definition.tenants_read(key)).is_none();
+        (to > from && is_out() && self.supports(protocol::ALERTING_SECTIONS)).then_some(SlotGap { from, to })
     }
 
     /// The last slot to skip, if `slot` fell in the outage that ended at `since`.

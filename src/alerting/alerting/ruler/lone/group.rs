@@ -93,7 +93,7 @@ pub(super) struct LoneGroup {
     key: GroupKey,
     pub state: Arc<RuleGroup>,
     rules: Arc<Vec<CompiledRule>>,
-    /// The last slot that the cluster has decided.
+    /// The last slot that the cluster has evaluated.
     decided_ms: i64,
     /// Whether that slot was the newest when contact was lost. After a restart or a pause, its alerts may have ended.
     is_recent: bool,
@@ -114,7 +114,7 @@ impl LoneGroup {
         let (context, since_ms) = (outage.context, outage.head.since_ms);
         // The group's owner has reported that.
         let rules = Arc::new(CompiledRule::compile_group(&state.definition.group, context.parse).ok()?);
-        let decided_ms = state.position.map_or(since_ms, |last| last.slot);
+        let decided_ms = state.last_evaluated_ms().unwrap_or(since_ms);
         let usual_ms = state.definition.interval_ms + MAX_LAG_MS + ALONE_AFTER.as_millis() as i64;
         let is_recent = decided_ms >= context.liveness.started_ms().max(since_ms - usual_ms);
         outage.notifier.track(&key, &state, &rules, is_recent);
@@ -209,13 +209,14 @@ impl LoneGroup {
         let read = TimeRange::new(t.saturating_sub(inputs.range_ms.max(trace.bias.reach_ms())), t);
         let has_all_shards = outage.has_all_shards();
         let may_be_false = trace.bias.adds_results && outage.lacks_scrapes(&tenants, read);
-        // Without all shards, the senders' series cannot be listed.
-        if after.error.is_some() || may_be_false || !(has_all_shards || silences.is_empty()) {
+        if after.error.is_some() || may_be_false {
             return Ok(alerts.into_iter().map(|(labels, _)| labels.clone()).collect_tree());
         }
         let querier = GroupQuerier { querier: &*outage.evaluator.querier, tenant: &self.key.tenant, definition };
         let times = self.decided_ms.min(t) - definition.query_offset_ms - gap.lookback_ms..=t;
-        let pushed = PushedSeries { querier, silences: &silences, head: &outage.head, times };
+        // Series that the node cannot see raise no alert, unless the rule looks for what is missing.
+        let is_blind = !has_all_shards && trace.bias.adds_results;
+        let pushed = PushedSeries { querier, silences: &silences, head: &outage.head, times, is_blind };
         let mut unknown = pushed.dependants(&alerts, &trace).await?;
         let is_present = |alert: &Alert| alert.times.is_active() && alert.times.keep_firing_since.is_none();
         let absent = before.iter().filter(|(labels, _)| !after.alerts.get(*labels).is_some_and(is_present));

@@ -111,6 +111,7 @@ async fn scraped_selectors(context: &RulerContext, groups: &Groups, head: &Stran
             querier: GroupQuerier { querier: &*context.evaluator.querier, tenant: &key.tenant, definition },
             silences: &Vec::from_iter(&missing),
             head,
+            is_blind: false,
             times: gap_ms - context.writer.ingest.config.lookback_ms()..=context.clock.now_ms(),
         };
         for (text, selector) in recording_trace(context, key, group).selectors {
