@@ -9,11 +9,11 @@ Environment, besides that of peers.py: SENDERS (10000), RULES (200), INTERVALS o
 """
 
 import contextlib
-import http.client
 import json
 import os
 import pathlib
 import re
+import socket
 import struct
 import sys
 import tempfile
@@ -30,7 +30,7 @@ from rule_peers import field, snappy, varint
 HOSTS = int(os.environ.get("SENDERS", "10000"))
 RULES = int(os.environ.get("RULES", "200"))
 INTERVALS = int(os.environ.get("INTERVALS", "8"))
-SITES, METRICS, INTERVAL, WARM_UP, CONNECTIONS = 10, 10, 15, 12, 10
+SITES, METRICS, INTERVAL, WARM_UP, CONNECTIONS = 10, 10, 15, 12, 20
 SEND_INTERVAL = 60
 
 
@@ -39,19 +39,32 @@ def labels_of(request: int, are_many: bool) -> list[bytes]:
     return [encoded(__name__=f"m{metric}_total", host=f"h{host}", site=f"s{host % SITES}") for metric, host in enumerate(hosts)]
 
 
+def sample(value: float, time_ms: int) -> bytes:
+    return field(2, b"\x09" + struct.pack("<d", value) + b"\x10" + varint(time_ms))
+
+
+# As long as any sample of these years.
+BLANK = sample(-1, 1 << 41)
+
+
+def template(request: int, are_many: bool) -> bytes:
+    """A whole HTTP request, with the sample BLANK. Encoding each anew would take a core from the nodes."""
+    body = snappy(b"".join(field(1, labels + BLANK) for labels in labels_of(request, are_many)))
+    headers = {**capacity.HEADERS, "Host": "node", "Content-Length": len(body)}
+    head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+    return f"POST /api/v1/write HTTP/1.1\r\n{head}\r\n".encode() + body
+
+
 def send(node: capacity.Process, are_many: bool, first: int, done: threading.Event) -> None:
-    """Sends every tenth request, evenly over each interval."""
-    requests = [labels_of(request, are_many) for request in range(first, HOSTS, CONNECTIONS)]
-    began, sent = time.monotonic(), 0
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", node.port)) as connection:
+    """Sends one connection's share of the requests, evenly over each interval."""
+    requests = [template(request, are_many) for request in range(first, HOSTS, CONNECTIONS)]
+    began, sent = time.monotonic() + first * SEND_INTERVAL / HOSTS, 0
+    with socket.create_connection(("127.0.0.1", node.port)) as connection:
         while not done.wait(max(0, began + sent * SEND_INTERVAL / len(requests) - time.monotonic())):
-            value = struct.pack("<d", sent // len(requests))
-            sample = field(2, b"\x09" + value + b"\x10" + varint(int(time.time() * 1000)))
-            body = b"".join(field(1, labels + sample) for labels in requests[sent % len(requests)])
-            connection.request("POST", "/api/v1/write", snappy(body), capacity.HEADERS)
-            response = connection.getresponse()
-            if (answer := response.read()) or response.status >= 300:
-                raise OSError(f"write: {response.status} {answer!r}")
+            current = sample(sent // len(requests), int(time.time() * 1000))
+            connection.sendall(requests[sent % len(requests)].replace(BLANK, current))
+            if not (answer := connection.recv(4096)).startswith(b"HTTP/1.1 204"):
+                raise OSError(f"write: {answer!r}")
             sent += 1
     if time.monotonic() - began - sent * SEND_INTERVAL / len(requests) > INTERVAL:
         raise OSError("the senders fell behind: lower SENDERS")
