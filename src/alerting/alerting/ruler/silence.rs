@@ -86,9 +86,9 @@ impl Silence {
         self.sender.may_feed(selector)
     }
 
-    /// Whether the sender was current at `t`, and lacks later samples.
+    /// Whether the sender was current at `t`, and has yet to deliver later samples.
     pub(super) fn begins_after(&self, t: i64) -> bool {
-        self.start_ms + MAX_LAG_MS.max(self.sender.overdue_after_ms()) >= t
+        self.end_ms.is_none() && self.start_ms + MAX_LAG_MS.max(self.sender.overdue_after_ms()) >= t
     }
 
     /// The samples that an HA pair lost in its last failover, unless the predecessor has delivered them since.

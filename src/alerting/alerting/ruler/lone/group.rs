@@ -143,12 +143,16 @@ impl LoneGroup {
         self.state.position.map(|last| last.slot).filter(|slot| *slot > self.decided_ms)
     }
 
-    /// Evaluates the newest slot, again and again. It can be dropped at any point.
+    /// Evaluates the slots since the node was stranded, and then always the newest. It can be dropped at any point.
     pub(super) async fn run(&mut self, outage: &Outage<'_>) {
         let (clock, grid) = (&outage.context.clock, self.key.grid(&self.state.definition));
         let first_ms = if self.is_recent { self.decided_ms } else { outage.head.since_ms };
+        let began_ms = clock.now_ms();
         loop {
-            let slot = grid.slot_at(clock.now_ms());
+            // Without the first slots, two short incidents would look like one that lasts.
+            let next = grid.after(grid.slot_at(self.last_slot().unwrap_or(first_ms).max(outage.head.since_ms)));
+            let is_recent = (began_ms - MAX_LAG_MS..=began_ms).contains(&next);
+            let slot = if is_recent && !self.is_failing { next } else { grid.slot_at(clock.now_ms()) };
             if slot > self.last_slot().unwrap_or(first_ms) {
                 let outcome = self.evaluate(outage, slot).await;
                 if let Some(error) = outcome.as_ref().err().filter(|_| !self.is_failing) {
