@@ -149,11 +149,12 @@ impl LoneGroup {
         let first_ms = if self.is_recent { self.decided_ms } else { outage.head.since_ms };
         let began_ms = clock.now_ms();
         loop {
+            let last_ms = self.last_slot().unwrap_or(first_ms);
             // Without the first slots, two short incidents would look like one that lasts.
-            let next = grid.after(grid.slot_at(self.last_slot().unwrap_or(first_ms).max(outage.head.since_ms)));
-            let is_recent = (began_ms - MAX_LAG_MS..=began_ms).contains(&next);
-            let slot = if is_recent && !self.is_failing { next } else { grid.slot_at(clock.now_ms()) };
-            if slot > self.last_slot().unwrap_or(first_ms) {
+            let next = grid.after(last_ms.max(grid.slot_at(outage.head.since_ms)));
+            let is_early = next > last_ms && (began_ms - MAX_LAG_MS..=began_ms).contains(&next);
+            let slot = if is_early && !self.is_failing { next } else { grid.slot_at(clock.now_ms()) };
+            if slot > last_ms {
                 let outcome = self.evaluate(outage, slot).await;
                 if let Some(error) = outcome.as_ref().err().filter(|_| !self.is_failing) {
                     tracing::warn!(group = self.key.label(), %error, "cannot evaluate rules without a majority");
