@@ -71,18 +71,19 @@ async fn the_groups_of_files_are_shown_but_neither_changed_nor_synced() {
         ("reader", "GET", format!("{namespace}/g?subtype=mimir"), "", 200, "FromFile"),
         ("root", "GET", RULES.to_owned(), "", 200, "{}"),
         ("root", "GET", namespace.clone(), "", 404, "no rule groups found"),
-        ("root", "POST", namespace.clone(), changed.as_str(), 400, "rule file"),
-        ("root", "POST", namespace.clone(), renamed.as_str(), 400, "rule file"),
+        ("root", "POST", format!("{namespace}?subtype=mimir"), changed.as_str(), 400, "rule file"),
+        ("root", "POST", format!("{namespace}?subtype=mimir"), renamed.as_str(), 400, "rule file"),
         (
             "root",
             "POST",
-            format!("{RULES}/n?replaces=g&replaces_namespace={encoded}"),
+            format!("{RULES}/n?subtype=mimir&replaces=g&replaces_namespace={encoded}"),
             changed.as_str(),
             400,
             "rule file",
         ),
-        ("root", "DELETE", format!("{namespace}/g"), "", 400, "rule file"),
-        ("root", "DELETE", namespace.clone(), "", 400, "rule file"),
+        ("root", "DELETE", format!("{namespace}/g?subtype=mimir"), "", 400, "rule file"),
+        ("root", "DELETE", format!("{namespace}?subtype=mimir"), "", 400, "rule file"),
+        ("root", "DELETE", namespace.clone(), "", 404, "does not exist"),
         ("other", "GET", format!("{RULES}?subtype=mimir"), "", 200, "{}"),
         ("other", "GET", format!("{namespace}/g"), "", 404, "group does not exist"),
         ("other", "DELETE", namespace.clone(), "", 404, "does not exist"),
@@ -111,9 +112,11 @@ async fn a_posted_group_stays_changeable_when_a_file_gets_its_name() {
     assert_eq!(send(&node, "root", "POST", "/-/reload", "").await.status, 200);
     let listed = wait_for(&node, &format!("{namespace}?subtype=mimir"), "FromFile").await.body;
     assert!(listed.contains("Posted") && !listed.contains("Hidden"), "{listed}");
+    let in_grafana = format!("{namespace}?subtype=mimir");
     for (name, status) in [("g", 202), ("new", 202), ("f", 400)] {
-        assert_eq!(send(&node, "root", "POST", &namespace, &group(name, "Changed")).await.status, status, "{name}");
+        assert_eq!(send(&node, "root", "POST", &in_grafana, &group(name, "Changed")).await.status, status, "{name}");
     }
+    assert_eq!(send(&node, "root", "POST", &namespace, &group("f", "Moved")).await.status, 202);
     assert_eq!(send(&node, "root", "DELETE", &namespace, "").await.status, 202);
     wait_for(&node, &format!("{namespace}/g"), "Hidden").await;
     node.stop().await;

@@ -69,6 +69,9 @@ pub(super) async fn wait_for_replica(State(app): State<App>, request: Request, n
     }
 }
 
+/// Grafana's requests, and no others, have this parameter.
+const GRAFANA_PARAMETER: &str = "subtype";
+
 /// The wanted groups of a tenant by namespace.
 async fn groups(
     app: &App,
@@ -90,10 +93,9 @@ async fn groups(
     Ok(groups)
 }
 
-/// Whether a list has the group. Grafana shows a running group that its list lacks as being deleted. Its requests, and
-/// no others, have the parameter `subtype`.
+/// Whether a list has the group. Grafana shows a running group that its list lacks as being deleted.
 fn is_listed(app: &App, params: &Params, key: &GroupKey) -> bool {
-    params.get("subtype").is_some() || (key.origin == GroupOrigin::Api && !is_of_object(app, &key.namespace))
+    params.get(GRAFANA_PARAMETER).is_some() || (key.origin == GroupOrigin::Api && !is_of_object(app, &key.namespace))
 }
 
 fn groups_response(groups: &BTreeMap<String, Vec<GroupSpec>>) -> Response {
@@ -187,8 +189,10 @@ pub(super) async fn set(
     check_namespace(&app, &namespace).and(check_namespace(&app, old_namespace))?;
     let replaced = query.get("replaces").map(|name| key(old_namespace, name)).filter(|old| !posted.contains_key(old));
     app.rules.context.client.barrier().await.map_err(|e| ApiError::of(&e))?;
-    for changed in posted.keys().chain(&replaced) {
-        check_not_of_file(&app, &tenant, &changed.namespace, Some(changed.name.as_str()))?;
+    if query.contains_key(GRAFANA_PARAMETER) {
+        for changed in posted.keys().chain(&replaced) {
+            check_not_of_file(&app, &tenant, &changed.namespace, Some(changed.name.as_str()))?;
+        }
     }
     check_group_limit(&app, &tenant, &posted, replaced.as_ref())?;
     for (key, definition) in posted {
@@ -220,6 +224,7 @@ fn check_namespace(app: &App, namespace: &str) -> Result<(), ApiError> {
 }
 
 /// Rejects a change to a rule file's namespace, or to its group `name`: a posted group would run beside the file's.
+/// Only for Grafana, which offers to edit whatever it lists. Others post there to move rules from a file to the API.
 /// Groups that are posted there already stay changeable, and may get new neighbours.
 fn check_not_of_file(app: &App, tenant: &TenantId, namespace: &str, name: Option<&str>) -> Result<(), ApiError> {
     let state = app.rules.context.client.state.read();
@@ -252,13 +257,20 @@ fn check_group_limit(
     check_group_count(&app.ingest.config, tenant, count).map_err(invalid)
 }
 
-async fn remove(app: &App, command: DeleteGroups, not_found_message: &str) -> Result<Response, ApiError> {
+async fn remove(
+    app: &App,
+    params: &Params,
+    command: DeleteGroups,
+    not_found_message: &str,
+) -> Result<Response, ApiError> {
     let namespace = command.namespace.as_deref().unwrap_or_default();
     check_namespace(app, namespace)?;
     match in_time(app, app.rules.context.client.propose(&command)).await?.map_err(invalid)? {
         0 => {
             // The command removes only posted groups.
-            check_not_of_file(app, &command.tenant, namespace, command.name.as_deref())?;
+            if params.get(GRAFANA_PARAMETER).is_some() {
+                check_not_of_file(app, &command.tenant, namespace, command.name.as_deref())?;
+            }
             Ok(not_found(not_found_message))
         }
         _ => Ok(accepted(&[])),
@@ -269,9 +281,10 @@ pub(super) async fn delete_group(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     Path((namespace, name)): Path<(String, String)>,
+    params: Params,
 ) -> Result<Response, ApiError> {
     let command = DeleteGroups { tenant, namespace: Some(namespace), name: Some(name) };
-    remove(&app, command, "group does not exist").await
+    remove(&app, &params, command, "group does not exist").await
 }
 
 /// Removes a namespace.
@@ -279,9 +292,10 @@ pub(super) async fn clear(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     Path(namespace): Path<String>,
+    params: Params,
 ) -> Result<Response, ApiError> {
     let command = DeleteGroups { tenant, namespace: Some(namespace), name: None };
-    remove(&app, command, "group namespace does not exist").await
+    remove(&app, &params, command, "group namespace does not exist").await
 }
 
 /// `POST /-/reload`: reloads this node's web configuration, settings, rule files and Alertmanager file. The last two
