@@ -165,8 +165,7 @@ pageTest('a new rule cannot join a group from a file', async (page) => {
   await group.fill(name);
   await page.getByRole('button', { name: 'Save' }).click();
   await page.getByRole('alert').filter({ hasText: 'This group comes from a file' }).waitFor();
-  const { rules } = await storedGroup(`${encodeURIComponent(file)}/${name}`, 'files');
-  assert.deepEqual(rules.filter(({ alert }) => alert === 'Twin'), []);
+  assert.doesNotMatch(JSON.stringify(await storedGroup(`${encodeURIComponent(file)}/${name}`, 'files')), /Twin/);
 });
 
 pageTest('Rules and Alerts say when evaluation has stopped', async (page) => {
