@@ -22,7 +22,7 @@ pub(super) struct Reloads {
 }
 
 impl Reloads {
-    /// Installs the handler of SIGHUP. What happens from now on counts for [`Self::next`].
+    /// Installs the handler of SIGHUP. [`Self::next`] also reports signals and updates that precede its first call.
     pub(super) fn listen(file: Option<&Path>) -> io::Result<Self> {
         let link = file.map(|file| file.with_file_name(VERSION_LINK));
         let volume = link.and_then(|link| std::fs::read_link(&link).ok().map(|version| (link, version)));
