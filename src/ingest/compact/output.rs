@@ -14,6 +14,7 @@ use super::input::{InputBlock, MergeScope};
 use super::merge::SeriesMerger;
 use super::plan::MAX_BLOCK_SAMPLES;
 use crate::block::{self, BlockWriter, FinishedBlock, Scratch, SeriesInput, Version, WriterOptions};
+use crate::model::histogram::reuse;
 use crate::model::{BlockName, TimeRange};
 use crate::store::Bucket;
 use crate::store::CachedStore;
@@ -93,6 +94,7 @@ impl Output {
             };
             writer.push(input).map_err(CompactError::Write)?;
             samples += series.samples.len() as u64;
+            reuse::recycle(series.samples.histograms.into_iter().map(|(_, histogram)| histogram));
             if writer.is_full() || (self.version == Version::V1 && samples >= MAX_BLOCK_SAMPLES) {
                 self.upload(open_writer.take(), RAW, spec).await?;
                 samples = 0;

@@ -26,6 +26,7 @@ use super::bits::{
 };
 use super::packed::HEADER_LEN;
 use super::{Chunk, ChunkKind, Error, StartRuns};
+use crate::model::histogram::reuse;
 use crate::model::simd::vectorised;
 use crate::model::{Columns, Histogram, ResetHint, Span, TimeRange};
 
@@ -257,6 +258,7 @@ fn push_xor(buf: &mut Vec<u8>, free: &mut FreeBits, last: f64, current: f64) {
     push_bits(buf, free, xor >> trailing, bits);
 }
 
+#[inline(always)]
 fn read_xor(r: &mut BitReader<'_>, last: f64) -> Result<f64, Error> {
     if !r.read_bit() {
         return Ok(last);
@@ -296,8 +298,21 @@ pub(super) fn decode(
     out: &mut Columns,
 ) -> Result<Option<i64>, Error> {
     let last = read_header(&mut payload)?;
-    let is_counter = last.reset_hint != ResetHint::Gauge;
-    let mut d = HistogramDecoder { r: BitReader::new(payload), integer: kind == ChunkKind::IntegerHistogram, last };
+    let decoder = HistogramDecoder { r: BitReader::new(payload), integer: kind == ChunkKind::IntegerHistogram, last };
+    vectorised(
+        #[inline(always)]
+        || decode_samples(decoder, first_t, count, range, out),
+    )
+}
+
+#[inline(always)]
+fn decode_samples(
+    mut d: HistogramDecoder<'_>,
+    first_t: i64,
+    count: usize,
+    range: TimeRange,
+    out: &mut Columns,
+) -> Result<Option<i64>, Error> {
     let (mut t, mut delta, mut decoded_bytes) = (first_t, 0i64, 0usize);
     for i in 0..count {
         if i > 0 {
@@ -316,15 +331,14 @@ pub(super) fn decode(
         if t < range.start {
             continue;
         }
-        let mut h = d.last.clone();
-        if is_counter {
-            h.reset_hint = if i == 0 { ResetHint::Unknown } else { ResetHint::NotReset };
+        if i > 0 && d.last.reset_hint != ResetHint::Gauge {
+            d.last.reset_hint = ResetHint::NotReset;
         }
-        decoded_bytes += decoded_size(&h);
+        decoded_bytes += decoded_size(&d.last);
         if decoded_bytes > MAX_DECODED_BYTES {
             return Err(Error::Malformed("the decoded histograms exceed the size limit"));
         }
-        out.push_histogram(t, Arc::new(h));
+        out.push_histogram(t, reuse::copy_of(&d.last));
     }
     Ok(Some(t))
 }
@@ -359,6 +373,7 @@ fn read_header(payload: &mut &[u8]) -> Result<Histogram, Error> {
 
 impl HistogramDecoder<'_> {
     /// Decodes the next sample into `last`.
+    #[inline(always)]
     fn next(&mut self) -> Result<(), Error> {
         if self.r.read_bit() {
             (self.last.positive_spans, self.last.positive) = self.read_spans()?;
@@ -373,10 +388,7 @@ impl HistogramDecoder<'_> {
         }
         for counts in [&mut self.last.positive, &mut self.last.negative] {
             if self.integer {
-                vectorised(
-                    #[inline(always)]
-                    || read_each_signed(&mut self.r, counts, |count, delta| *count = with_delta(*count, delta)),
-                );
+                read_each_signed(&mut self.r, counts, |count, delta| *count = with_delta(*count, delta));
             } else {
                 counts.iter_mut().try_for_each(|count| read_xor(&mut self.r, *count).map(|next| *count = next))?;
             }
@@ -384,6 +396,7 @@ impl HistogramDecoder<'_> {
         Ok(())
     }
 
+    #[inline(always)]
     fn read_number(&mut self, last: f64) -> Result<f64, Error> {
         if self.integer {
             return Ok(with_delta(last, read_signed(&mut self.r)));

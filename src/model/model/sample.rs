@@ -106,6 +106,7 @@ impl Columns {
     }
 
     /// Appends a float sample.
+    #[inline]
     pub fn push_float(&mut self, t: i64, v: f64) {
         self.timestamps.push(t);
         self.values.push(v);
@@ -115,6 +116,7 @@ impl Columns {
     }
 
     /// Appends a histogram sample.
+    #[inline]
     pub fn push_histogram(&mut self, t: i64, h: Arc<Histogram>) {
         self.push_float(t, h.sum);
         self.histograms.push((self.timestamps.len() as u32 - 1, h));

@@ -22,7 +22,7 @@ const NULL_ELEMENT: i16 = 2;
 pub(super) const VALUE: i16 = 3;
 
 /// Roughly the memory of a buffered row without its lists.
-const ROW_BYTES: usize = 128;
+pub(super) const ROW_BYTES: usize = 128;
 
 /// Buffered rows of one row group.
 #[derive(Default)]
@@ -160,7 +160,12 @@ pub(super) fn write_decimals(group: &mut RowGroup<'_>, decimals: &[Option<Decima
 }
 
 /// Writes the start timestamps: a null list for a row without any, a null element for a sample without one.
-fn write_created(group: &mut RowGroup<'_>, rows: &SliceRows, created: &PackedLists, page_rows: usize) -> Result<()> {
+pub(super) fn write_created(
+    group: &mut RowGroup<'_>,
+    rows: &SliceRows,
+    created: &PackedLists,
+    page_rows: usize,
+) -> Result<()> {
     let mut column = encoding::next_column(group)?;
     let mut levels = Levels::default();
     let mut values = Vec::new();

@@ -19,6 +19,7 @@ use super::reader::{HeadReader, SERIES_WORK, SharedHead};
 use super::series::MemSeries;
 use super::window::window_of;
 use crate::chunk::{Chunk, ChunkCursor, Error};
+use crate::model::histogram::reuse;
 use crate::model::{Columns, Labels, TenantId, TimeRange};
 
 /// The contents of one generation of a window. Owns its memory, so it can be read outside the lock.
@@ -53,6 +54,7 @@ pub struct WindowSeries {
 impl WindowSeries {
     /// Clears `out` and fills it with all samples, merged and ascending.
     pub fn decode(&self, out: &mut Columns) -> Result<(), Error> {
+        reuse::recycle(out.histograms.drain(..).map(|(_, histogram)| histogram));
         out.clear();
         ChunkCursor::new(self.chunks.iter().cloned(), TimeRange::all()).read_into(out)
     }

@@ -16,6 +16,8 @@ mod key_samples;
 pub mod mean;
 pub mod quantile;
 pub mod reset;
+#[doc(hidden)]
+pub mod reuse;
 mod sample;
 pub mod side;
 pub mod text;

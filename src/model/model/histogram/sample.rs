@@ -103,10 +103,35 @@ impl Histogram {
     }
 
     /// Heap size in bytes, including the struct itself.
+    #[inline]
     pub fn heap_bytes(&self) -> usize {
         size_of::<Self>()
             + 8 * (self.positive_spans.capacity() + self.negative_spans.capacity())
             + 8 * (self.positive.capacity() + self.negative.capacity() + self.custom_values.capacity())
+    }
+
+    /// What [`Self::heap_bytes`] would be without spare capacity, which depends on how the histogram was made.
+    #[doc(hidden)]
+    pub fn used_bytes(&self) -> usize {
+        let spans = self.positive_spans.len() + self.negative_spans.len();
+        size_of::<Self>() + 8 * (spans + self.positive.len() + self.negative.len() + self.custom_values.len())
+    }
+
+    /// Whether the buckets can be iterated. Unlike [`Self::validate`], this does not look at the counts.
+    #[doc(hidden)]
+    #[inline]
+    pub fn has_valid_layout(&self) -> bool {
+        let fits = |spans: &[Span], counts: &[f64]| {
+            spans.iter().map(|span| span.length as usize).sum::<usize>() == counts.len()
+                && spans.iter().skip(1).all(|span| span.offset >= 0)
+        };
+        let has_bounds = if self.is_custom() {
+            let end = self.positive_spans.iter().map(|span| i64::from(span.offset) + i64::from(span.length));
+            self.negative_spans.is_empty() && end.sum::<i64>() <= self.custom_values.len() as i64 + 1
+        } else {
+            (-4..=8).contains(&self.schema)
+        };
+        has_bounds && fits(&self.positive_spans, &self.positive) && fits(&self.negative_spans, &self.negative)
     }
 
     /// Checks that schema, spans, bounds and counts are consistent. The error describes the first violation.

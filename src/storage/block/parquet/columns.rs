@@ -6,7 +6,7 @@
 //! *Invariants:* a decoded column has all requested rows, and each cell is in its table. Only the encodings that the
 //! writer uses are accepted.
 //!
-//! *Not here:* lists of samples (`pages`); histograms and exemplars, which the `parquet` crate decodes (`fetch`).
+//! *Not here:* lists of samples (`pages`) and histograms (`leaves`); exemplars, which the `parquet` crate decodes (`fetch`).
 //!
 //! That crate makes two zstd contexts for each column and a copy of each row's text, which costs more than a small query.
 

@@ -48,12 +48,31 @@ impl<'a> LevelRuns<'a> {
     }
 
     /// Returns the next level and a lower bound on the length of its run.
-    #[inline]
+    #[inline(always)]
     fn peek(&mut self) -> Result<(u8, usize), String> {
         if self.left == 0 {
-            self.advance()?;
+            match self.bytes {
+                // A short run. Each list of a histogram has two.
+                [header @ 2..128, level, rest @ ..] if header & 1 == 0 && self.packed_left == 0 => {
+                    (self.level, self.left, self.bytes) = (*level, usize::from(header >> 1), rest);
+                }
+                _ => self.advance()?,
+            }
         }
         Ok((self.level, self.left))
+    }
+
+    /// In a nested leaf, takes the next lists if each is one repetition level 1 and the same short run of 2, as the
+    /// buckets of a series mostly are. Returns their number and their length, which multiply to at most `limit`.
+    fn take_equal_lists(&mut self, limit: usize) -> (u32, u32) {
+        let lists = self.bytes.as_chunks::<4>().0;
+        let Some(first @ [2, 1, header @ 2..128, 2]) = lists.first().filter(|_| self.packed_left == 0) else {
+            return (0, 0);
+        };
+        let len = 1 + usize::from(header >> 1);
+        let count = lists.iter().take(limit / len).take_while(|list| *list == first && header & 1 == 0).count();
+        self.bytes = &self.bytes[4 * count..];
+        (count as u32, len as u32)
     }
 
     fn advance(&mut self) -> Result<(), String> {
@@ -182,6 +201,73 @@ impl<'a> ListRows<'a> {
             Some(last) if last.end == found.start => last.end = found.end,
             _ => self.nulls.push(found),
         }
+    }
+}
+
+/// Where the rows and the lists of a page begin, in a leaf of a column of lists of structs (`leaf_writer`).
+#[derive(Default)]
+pub(super) struct StructLevels {
+    /// The first struct of each row, and then the number of structs.
+    pub(super) row_starts: Vec<u32>,
+    /// In a nested leaf, the first value of each struct, and then the number of values.
+    pub(super) list_starts: Vec<u32>,
+}
+
+impl StructLevels {
+    /// Reads the `levels` of a page, which must have this many `rows`. Returns the number of values, and their bytes.
+    pub(super) fn read<'a>(
+        &mut self,
+        page: &'a [u8],
+        mut levels: usize,
+        is_nested: bool,
+        rows: usize,
+    ) -> Result<(usize, &'a [u8]), String> {
+        // The highest level of both kinds, and also their width in bits.
+        let depth = 1 + u8::from(is_nested);
+        let (rep, page) = length_prefixed(page)?;
+        let (def, encoded) = length_prefixed(page)?;
+        let [mut rep, mut def] = [rep, def].map(|bytes| LevelRuns::new(bytes, usize::from(depth)));
+        let (mut structs, mut values) = (0u32, 0u32);
+        self.row_starts.clear();
+        self.list_starts.clear();
+        while levels > 0 {
+            let (repetition, repeated) = rep.peek()?;
+            let (definition, defined) = def.peek()?;
+            let run = repeated.min(defined).min(levels);
+            let is_value = definition == depth;
+            if repetition > definition || !(1..=depth).contains(&definition) {
+                return Err(format!("invalid levels {repetition} and {definition}"));
+            }
+            if repetition == 0 {
+                self.row_starts.extend((structs..).take(run.min(rows + 1)));
+            }
+            if self.row_starts.is_empty() || self.row_starts.len() > rows {
+                return Err("a page begins within a row, or has more rows than the offset index declares".into());
+            }
+            if repetition < 2 {
+                structs += run as u32;
+                let lists = if is_nested { run as u32 } else { 0 };
+                self.list_starts.extend((0..lists).map(|list| values + list * u32::from(is_value)));
+            }
+            values += if is_value { run as u32 } else { 0 };
+            rep.left -= run;
+            def.left -= run;
+            levels -= run;
+            if is_nested && is_value && repetition == 2 && rep.left == 0 {
+                let (lists, len) = rep.take_equal_lists(def.left.min(levels));
+                self.list_starts.extend((0..lists).map(|list| values + list * len));
+                structs += lists;
+                values += lists * len;
+                def.left -= (lists * len) as usize;
+                levels -= (lists * len) as usize;
+            }
+        }
+        if self.row_starts.len() < rows {
+            return Err("a page has fewer rows than the offset index declares".into());
+        }
+        self.row_starts.push(structs);
+        self.list_starts.push(values);
+        Ok((values as usize, encoded))
     }
 }
 

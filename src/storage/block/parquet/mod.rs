@@ -6,9 +6,12 @@
 
 pub(super) mod columns;
 mod delta;
+pub(super) mod leaf_writer;
+pub(super) mod leaves;
 mod levels;
 pub(super) mod outline;
 mod page_buffer;
+pub(super) mod page_compressor;
 pub(super) mod pages;
 pub(super) mod size_checks;
 pub(super) mod sparse;

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* a page is at most [`MAX_PAGE_BYTES`] long, and declares at most [`MAX_VALUES`] values.
 //!
-//! *Not here:* what a page holds (`pages`, `columns`).
+//! *Not here:* what a page holds (`pages`, `columns`, `leaves`).
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -44,19 +44,46 @@ pub(super) fn with_page<T>(
     is_compressed: bool,
     read: impl FnOnce(&PageHeader, &[u8]) -> Result<T, String>,
 ) -> Result<T, String> {
+    with_body(file, extent, |header, body| {
+        SCRATCH.with_borrow_mut(|(page, zstd)| {
+            let result =
+                read(&header, if is_compressed { decompress(body, header.uncompressed, page, zstd)? } else { body });
+            page.clear();
+            page.shrink_to(MAX_RETAINED_BYTES);
+            result
+        })
+    })
+}
+
+/// Replaces `content` with that of the first page in `extent`.
+pub(super) fn read_page(
+    file: &SparseFile,
+    extent: Range<u64>,
+    is_compressed: bool,
+    content: &mut Vec<u8>,
+) -> Result<PageHeader, String> {
+    with_body(file, extent, |header, body| {
+        if is_compressed {
+            SCRATCH.with_borrow_mut(|(_, zstd)| decompress(body, header.uncompressed, content, zstd).map(|_| ()))?;
+        } else {
+            body.clone_into(content);
+        }
+        Ok(header)
+    })
+}
+
+fn with_body<T>(
+    file: &SparseFile,
+    extent: Range<u64>,
+    read: impl FnOnce(PageHeader, &[u8]) -> Result<T, String>,
+) -> Result<T, String> {
     let bytes = file.read(extent.start, (extent.end - extent.start) as usize).map_err(|e| e.to_string())?;
     let header = PageHeader::parse(&bytes).ok_or("page has a broken header")?;
     if header.uncompressed > MAX_PAGE_BYTES || header.values > MAX_VALUES {
         return Err(format!("page is too large: {} values in {} bytes", header.values, header.uncompressed));
     }
     let body = bytes[header.len..].get(..header.compressed as usize).ok_or("page is truncated")?;
-    SCRATCH.with_borrow_mut(|(page, zstd)| {
-        let result =
-            read(&header, if is_compressed { decompress(body, header.uncompressed, page, zstd)? } else { body });
-        page.clear();
-        page.shrink_to(MAX_RETAINED_BYTES);
-        result
-    })
+    read(header, body)
 }
 
 fn decompress<'a>(

@@ -229,11 +229,7 @@ impl ListColumn {
 
     /// The page that holds `row`, and all its rows.
     pub(in crate::block) fn page_of(&self, row: u32) -> Result<(&PageLocation, Range<u32>), String> {
-        let (pages, first_row) = (self.pages(), |page: &PageLocation| u32::try_from(page.first_row_index).ok());
-        let next = pages.partition_point(|page| page.first_row_index <= i64::from(row));
-        let end = pages.get(next).map_or(Some(self.rows), first_row);
-        let found = pages[..next].last().and_then(|page| Some((page, first_row(page)?..end?)));
-        found.filter(|(_, rows)| rows.contains(&row)).ok_or_else(|| format!("row {row} of {} is in no page", self.name))
+        page_of(self.pages(), self.rows, row).ok_or_else(|| format!("row {row} of {} is in no page", self.name))
     }
 
     /// Calls `each` for every row in `wanted` (ascending), with the row's index in `wanted`.
@@ -279,9 +275,7 @@ impl ListColumn {
         read: impl FnOnce(&[u8], PageRows<'_>, PageValues<'_>) -> Result<T, String>,
     ) -> Result<T, String> {
         let (location, unread) = self.page_of(row)?;
-        let start = location.offset as u64;
-        let extent = start..start.saturating_add(location.compressed_page_size.max(0) as u64);
-        let result = with_page(bytes, extent, self.compressed, |header, page| {
+        let result = with_page(bytes, extent_of(location), self.compressed, |header, page| {
             if header.encodings != Some([self.kind.encoding(), RLE, RLE]) {
                 return Err(format!("not a list page (encodings {:?})", header.encodings));
             }
@@ -294,6 +288,20 @@ impl ListColumn {
         });
         result.map_err(|reason| format!("column {}, page at {}: {reason}", self.name, location.offset))
     }
+}
+
+/// The page that holds `row` in a row group of so many `rows`, and all the rows of that page.
+pub(super) fn page_of(pages: &[PageLocation], rows: u32, row: u32) -> Option<(&PageLocation, Range<u32>)> {
+    let first_row = |page: &PageLocation| u32::try_from(page.first_row_index).ok();
+    let next = pages.partition_point(|page| page.first_row_index <= i64::from(row));
+    let end = pages.get(next).map_or(Some(rows), first_row)?;
+    let page = pages[..next].last()?;
+    Some((page, first_row(page)?..end)).filter(|(_, rows)| rows.contains(&row))
+}
+
+pub(super) fn extent_of(page: &PageLocation) -> Range<u64> {
+    let start = page.offset as u64;
+    start..start.saturating_add(page.compressed_page_size.max(0) as u64)
 }
 
 /// A cursor over the rows of a page, numbered within the row group.

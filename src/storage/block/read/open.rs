@@ -129,6 +129,10 @@ impl OpenBlock {
         admit(series.iter().map(|s| size_of::<PackedSeries>() + s.labels.heap_bytes()).sum())?;
         let (wanted, mut fetches) = (SeriesRow::ids(series), Vec::new());
         for (file, kind) in [(&self.samples, FileKind::Samples), (&self.histograms, FileKind::Histograms)] {
+            if kind == FileKind::Histograms && self.hours.is_some() {
+                // The key samples of a rollup stand for their hours, also for the parts outside the windows.
+                selection.windows = None;
+            }
             if let Some(file) = file {
                 fetches.push(Box::pin(fetch_rows(file, self.timelines.as_deref(), kind, &wanted, selection, admit)));
             }

@@ -37,9 +37,11 @@ const MAX_BATCH_SERIES: usize = 64;
 /// Striped rows have no page boundaries in common, so their batches take about this many samples, to stay in the cache.
 const STRIPED_BATCH_SAMPLES: usize = 32 << 10;
 
-/// Roughly the memory of a decoded float with its cached timestamps, and of a decoded histogram.
+/// Roughly the memory of a decoded float with its cached timestamps.
 const FLOAT_BYTES: usize = 32;
-const HISTOGRAM_BYTES: usize = 512;
+
+/// A batch with histograms ends at this size, even within a page. A week of one series can take as much.
+const MAX_HISTOGRAM_BATCH_BYTES: usize = 16 << 20;
 
 /// The pages and timelines that a selection needs from one file.
 pub(crate) struct PackedFile {
@@ -88,6 +90,10 @@ impl PackedFile {
         })
     }
 
+    fn has_histograms(&self) -> bool {
+        self.kind == FileKind::Histograms && !self.plans.is_empty()
+    }
+
     fn heap_bytes(&self) -> usize {
         let timelines = self.timelines.heap_bytes();
         self.bytes.heap_bytes() + timelines + self.plans.iter().map(RowGroupPlan::heap_bytes).sum::<usize>()
@@ -128,7 +134,8 @@ impl PackedSelection {
         let is_striped = files.iter().flat_map(|file| &file.plans).any(RowGroupPlan::is_striped);
         let min_series = if is_striped { striped_batch_series(&series_bytes) } else { MIN_BATCH_SERIES };
         let mut batch_starts = split_large_batches(&batch_starts(&files, min_series), series_count);
-        if let Some(max_bytes) = max_batch_bytes {
+        let histogram_limit = files.iter().any(PackedFile::has_histograms).then_some(MAX_HISTOGRAM_BATCH_BYTES);
+        if let Some(max_bytes) = max_batch_bytes.into_iter().chain(histogram_limit).min() {
             batch_starts = split_heavy_batches(&batch_starts, &series_bytes, max_bytes);
         }
         drop(series_bytes);
@@ -155,13 +162,15 @@ impl PackedSelection {
         self.batch_starts[batch]..self.batch_starts.get(batch + 1).copied().unwrap_or(self.series_count)
     }
 
-    /// Decoded size of each batch, at 16 bytes per sample, and its timelines. Histogram buckets are not counted.
+    /// Decoded size of each batch, with its timelines.
     fn batch_bytes(&self) -> Vec<usize> {
         let mut bytes = vec![0; self.batch_starts.len()];
         for file in &self.files {
-            for hit in file.plans.iter().flat_map(RowGroupPlan::hits) {
-                let samples = file.timelines.selected_len(hit.timeline);
-                bytes[self.batch_of(hit.series_index)] += size_of::<(i64, f64)>() * samples;
+            for plan in &file.plans {
+                let sample_bytes = size_of::<(i64, f64)>() + plan.histogram_bytes();
+                for hit in plan.hits() {
+                    bytes[self.batch_of(hit.series_index)] += sample_bytes * file.timelines.selected_len(hit.timeline);
+                }
             }
             for (batch, bytes) in bytes.iter_mut().enumerate() {
                 *bytes += file.timelines.cache_bytes(file.timeline_ids(self.positions(batch)));
@@ -291,9 +300,9 @@ fn split_large_batches(starts: &[usize], series_count: usize) -> Vec<usize> {
 /// Estimates the decoded size of each series.
 fn decoded_bytes(files: &[PackedFile], series_count: usize) -> Vec<usize> {
     let mut bytes = vec![0; series_count];
-    for file in files {
-        let sample_bytes = if file.kind == FileKind::Histograms { HISTOGRAM_BYTES } else { FLOAT_BYTES };
-        for hit in file.plans.iter().flat_map(RowGroupPlan::hits) {
+    for (file, plan) in files.iter().flat_map(|file| file.plans.iter().map(move |plan| (file, plan))) {
+        let sample_bytes = FLOAT_BYTES + plan.histogram_bytes();
+        for hit in plan.hits() {
             bytes[hit.series_index] += sample_bytes * file.timelines.selected_len(hit.timeline);
         }
     }
@@ -363,7 +372,7 @@ impl PackedSeries {
 
     /// Whether the block has native histograms of any selected series in the range.
     pub fn selection_has_histograms(&self) -> bool {
-        self.packed.files.iter().any(|file| file.kind == FileKind::Histograms && !file.plans.is_empty())
+        self.packed.files.iter().any(PackedFile::has_histograms)
     }
 
     /// Returns the index of this series' batch; the series of a batch are decoded together.

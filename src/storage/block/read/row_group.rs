@@ -18,13 +18,14 @@ use parquet::file::statistics::Statistics;
 use smallvec::SmallVec;
 
 use super::directory::RowHit;
-use super::fetch::{OpenFile, RowSet};
+use super::fetch::OpenFile;
 use super::open_pages::SelectedRows;
 use super::timeline_view::{TimelineView, TimelineViews};
+use crate::block::Result;
+use crate::block::histograms::{HistogramColumn, HistogramList};
 use crate::block::parquet::pages::{ListColumn, ListKind, RowValues};
 use crate::block::parquet::sparse::SparseFile;
 use crate::block::schema::FileKind;
-use crate::block::{Result, histograms};
 use crate::model::decimal::Decimal;
 use crate::model::{Columns, STALE_NAN_BITS};
 
@@ -60,11 +61,12 @@ impl DecodedSamples {
         out.append(&self.columns);
     }
 
-    /// Like [`DecodedSamples::append_to`], but swaps buffers instead of copying floats if `out` is empty.
+    /// Like [`DecodedSamples::append_to`], but swaps buffers instead of copying values if `out` is empty.
     pub(crate) fn move_to(&mut self, out: &mut Columns) {
-        if out.is_empty() && self.columns.histograms.is_empty() {
+        if out.is_empty() {
             std::mem::swap(&mut out.values, &mut self.columns.values);
             std::mem::swap(&mut out.starts, &mut self.columns.starts);
+            std::mem::swap(&mut out.histograms, &mut self.columns.histograms);
         }
         self.append_to(out);
     }
@@ -88,8 +90,12 @@ struct ColumnPlan {
     /// The ascending indexes of the hits that have data in the column.
     hits: Vec<usize>,
     rows: SelectedRows,
-    /// `None` for histograms.
-    list: Option<(ListKind, ListColumn)>,
+    reader: ColumnReader,
+}
+
+enum ColumnReader {
+    List(ListKind, ListColumn),
+    Histograms(HistogramColumn),
 }
 
 /// Output buffers for a contiguous range of the selected series.
@@ -124,9 +130,13 @@ impl RowGroupPlan {
         columns.retain(|(_, hits)| !hits.is_empty());
         let plan = |(name, indexes): (&'static str, Vec<usize>)| {
             let rows = SelectedRows::new(indexes.iter().map(|i| hits[*i].row).collect());
-            let list =
-                ListKind::from_name(name).map(|kind| ListColumn::new(file, group, kind).map(|list| (kind, list)));
-            list.transpose().map(|list| ColumnPlan { name, hits: indexes, rows, list }).map_err(|e| file.corrupt(e))
+            let reader = match ListKind::from_name(name) {
+                Some(kind) => ListColumn::new(file, group, kind).map(|list| ColumnReader::List(kind, list)),
+                None => {
+                    file.metadata(group).and_then(|footer| HistogramColumn::new(footer)).map(ColumnReader::Histograms)
+                }
+            };
+            reader.map(|reader| ColumnPlan { name, hits: indexes, rows, reader }).map_err(|e| file.corrupt(e))
         };
         let columns = columns.into_iter().map(plan).collect::<Result<_>>()?;
         Ok(Self { group, hits, columns })
@@ -150,9 +160,19 @@ impl RowGroupPlan {
 
     /// Heap bytes held while the hits are decoded in block order.
     pub(crate) fn heap_bytes(&self) -> usize {
-        let page_bytes = |plan: &ColumnPlan| Some(plan.list.as_ref()?.1.page_bytes());
-        let columns = self.columns.iter().map(|c| c.rows.heap_bytes(|| page_bytes(c).unwrap_or(0)));
+        let columns = self.columns.iter().map(|column| match &column.reader {
+            ColumnReader::List(_, list) => column.rows.heap_bytes(|| list.page_bytes()),
+            ColumnReader::Histograms(_) => column.rows.heap_bytes(|| 0),
+        });
         size_of_val(self.hits()) + columns.sum::<usize>()
+    }
+
+    /// The mean memory of a decoded sample besides its timestamp and its float.
+    pub(super) fn histogram_bytes(&self) -> usize {
+        match self.columns.first().map(|column| &column.reader) {
+            Some(ColumnReader::Histograms(column)) => column.sample_bytes,
+            _ => 0,
+        }
     }
 
     pub(crate) fn ranges(&self, file: &OpenFile, byte_ranges: &mut Vec<Range<u64>>) -> Result<()> {
@@ -178,29 +198,26 @@ impl RowGroupPlan {
         // The offset of each hit's first sample in its series, needed for start timestamps, which are decoded last.
         let sample_offsets: SmallVec<[usize; 16]> =
             self.hits[from..to].iter().map(|h| target.samples_mut(h).len()).collect();
-        for ColumnPlan { name, hits, rows, list } in &self.columns {
+        for ColumnPlan { hits, rows, reader, .. } in &self.columns {
             let hits = &hits[hits.partition_point(|i| *i < from)..hits.partition_point(|i| *i < to)];
             if hits.is_empty() {
                 continue;
             }
             let wanted: SmallVec<[u32; 16]> = hits.iter().map(|i| self.hits[*i].row).collect();
-            let Some((kind, column)) = list else {
-                let mut next = hits.iter();
-                file.decode(bytes, self.group, &[name], &RowSet::Some(wanted.into_vec()), |batch| {
-                    histograms::rows(batch)?.zip(next.by_ref()).try_for_each(|(row, i)| {
-                        push_histograms(timelines[*i - from], &row, &mut target.samples_mut(&self.hits[*i]).columns)
-                    })
-                })?;
-                continue;
+            let read = match reader {
+                ColumnReader::Histograms(column) => column.read(bytes, &wanted, |n, row| {
+                    let samples = target.samples_mut(&self.hits[hits[n]]);
+                    push_histograms(timelines[hits[n] - from], row, &mut samples.columns)
+                }),
+                ColumnReader::List(kind, column) => rows.read(column, bytes, &wanted, |n, row| {
+                    let (hit, at) = (&self.hits[hits[n]], hits[n] - from);
+                    let samples = target.samples_mut(hit);
+                    match kind {
+                        ListKind::Starts => push_starts(timelines[at], row, sample_offsets[at], &mut samples.columns),
+                        _ => push_values(row, timelines[at], hit.decimal, samples),
+                    }
+                }),
             };
-            let read = rows.read(column, bytes, &wanted, |n, row| {
-                let (hit, at) = (&self.hits[hits[n]], hits[n] - from);
-                let samples = target.samples_mut(hit);
-                match kind {
-                    ListKind::Starts => push_starts(timelines[at], row, sample_offsets[at], &mut samples.columns),
-                    _ => push_values(row, timelines[at], hit.decimal, samples),
-                }
-            });
             read.map_err(|reason| file.corrupt(reason))?;
         }
         Ok(())
@@ -273,7 +290,7 @@ fn has_created(file: &OpenFile, group: usize) -> bool {
 
 fn push_histograms(
     timeline: &TimelineView,
-    row: &histograms::HistogramList<'_>,
+    row: &HistogramList<'_>,
     out: &mut Columns,
 ) -> std::result::Result<(), String> {
     if row.len() != timeline.len {

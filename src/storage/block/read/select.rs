@@ -12,7 +12,7 @@ use super::fetch::OpenFile;
 use super::packed::{PackedFile, PlanIndex};
 use super::row_group::RowGroupPlan;
 use super::rows_file::RowsFile;
-use super::timeline_view::PackedTimelines;
+use super::timeline_view::{PackedTimelines, WantedTimes};
 use crate::block::Result;
 use crate::block::schema::FileKind;
 use crate::model::SampleSelection;
@@ -32,14 +32,9 @@ pub(super) async fn fetch_rows(
     timelines: Option<&OpenFile>,
     kind: FileKind,
     wanted: &[u32],
-    mut selection: SampleSelection,
+    selection: SampleSelection,
     admit: &AllocationCheck<'_>,
 ) -> Result<PackedFile> {
-    if kind == FileKind::Histograms {
-        // `windows` limits the read to the time ranges that the query's steps use. Drop that limit, because a counter
-        // reset hint refers to the preceding histogram, which may lie between two such ranges.
-        selection.windows = None;
-    }
     let (rows, groups) = rows.hits(wanted, selection.range).await?;
     admit(rows.file.page_index_bytes())?;
     let bounds = groups.iter().map(|(_, hits)| (hits[0].series_index, hits[hits.len() - 1].series_index));
@@ -55,7 +50,8 @@ pub(super) async fn fetch_rows(
     admit(value_bytes)?;
     let striped_rows: usize = plans.iter().filter(|plan| plan.is_striped()).map(|plan| plan.hits().len()).sum();
     let decoded_bytes = value_bytes.max(MIN_DECODED_TIMELINE_BYTES).max(striped_rows * TIMELINE_BYTES_PER_STRIPED_ROW);
-    let timelines = PackedTimelines::fetch(timelines, &rows.file, ids, (selection, decoded_bytes), admit);
+    let wanted = WantedTimes { selection, with_predecessors: kind == FileKind::Histograms };
+    let timelines = PackedTimelines::fetch(timelines, &rows.file, ids, (wanted, decoded_bytes), admit);
     let (timelines, bytes) = futures::try_join!(timelines, rows.file.fetch(byte_ranges))?;
     Ok(PackedFile { kind, rows, plans, plan_index, bytes, timelines })
 }

@@ -38,9 +38,39 @@ pub(super) struct TimelineView {
     pub(super) timestamps: Arc<Vec<i64>>,
 }
 
+/// Chooses the timestamps of a view.
+#[derive(Clone, Copy)]
+pub(super) struct WantedTimes {
+    pub selection: SampleSelection,
+    /// Whether each selected sample also needs the one before it in the range, to which a counter reset hint refers.
+    pub with_predecessors: bool,
+}
+
+impl WantedTimes {
+    fn runs(&self, timestamps: &[i64]) -> Vec<Range<usize>> {
+        let selected = self.selection.runs(timestamps);
+        if !self.with_predecessors {
+            return selected;
+        }
+        let Some(in_range) = SampleSelection::from(self.selection.range).runs(timestamps).pop() else {
+            return selected;
+        };
+        let mut runs: Vec<Range<usize>> = Vec::with_capacity(selected.len() + 1);
+        // The next row may begin with a selected sample.
+        for run in selected.into_iter().chain(std::iter::once(in_range.end..in_range.end)) {
+            let start = run.start.saturating_sub(1).max(in_range.start);
+            match runs.last_mut() {
+                Some(last) if last.end >= start => last.end = run.end,
+                _ => runs.push(start..run.end),
+            }
+        }
+        runs
+    }
+}
+
 impl TimelineView {
-    fn new(all: Vec<i64>, selection: &SampleSelection) -> Self {
-        let (len, runs) = (all.len(), selection.runs(&all));
+    fn new(all: Vec<i64>, wanted: &WantedTimes) -> Self {
+        let (len, runs) = (all.len(), wanted.runs(&all));
         let timestamps = match &*runs {
             [run] if run.len() == len => all,
             runs => {
@@ -67,7 +97,7 @@ pub(super) struct PackedTimelines {
 
 struct EncodedTimelines {
     pages: TimelinePages<1>,
-    selection: SampleSelection,
+    wanted: WantedTimes,
     /// For each page, an estimate of the selected timestamps of one timeline.
     selected_lens: Vec<usize>,
     recent: Mutex<RecentPages>,
@@ -86,7 +116,7 @@ impl PackedTimelines {
         file: Option<&OpenFile>,
         referrer: &OpenFile,
         ids: Vec<u32>,
-        (selection, decoded_bytes): (SampleSelection, usize),
+        (wanted, decoded_bytes): (WantedTimes, usize),
         admit: &AllocationCheck<'_>,
     ) -> Result<Self> {
         if ids.is_empty() {
@@ -96,7 +126,7 @@ impl PackedTimelines {
         let pages = TimelinePages::fetch(file, referrer, ["ts"], ids, admit).await?;
         let (mut decoded, mut bytes, mut page) = (TimelineViews::new(), 0, 0);
         while page < pages.len() && bytes < decoded_bytes {
-            let views = decode(&pages, page, &selection)?;
+            let views = decode(&pages, page, &wanted)?;
             let added: usize = views.iter().map(TimelineView::heap_bytes).sum();
             admit(added)?;
             decoded.extend(pages.ids(page).iter().copied().zip(views));
@@ -109,7 +139,7 @@ impl PackedTimelines {
         let share = decoded.values().map(|view| view.timestamps.len() as f64 / view.len as f64).fold(0.0, f64::max);
         let lens = (0..pages.len()).map(|page| pages.mean_len(page).map(|len| (len as f64 * share).ceil() as usize));
         let selected_lens = lens.collect::<Result<Vec<usize>>>()?;
-        Ok(Self { decoded, rest: Some(EncodedTimelines { pages, selection, selected_lens, recent: Mutex::default() }) })
+        Ok(Self { decoded, rest: Some(EncodedTimelines { pages, wanted, selected_lens, recent: Mutex::default() }) })
     }
 
     /// Returns at least the views of the timelines of one batch.
@@ -166,7 +196,7 @@ impl EncodedTimelines {
         let cached = self.recent.lock().pages.iter().rfind(|(at, _)| *at == page).map(|(_, views)| Arc::clone(views));
         let views: Arc<[TimelineView]> = match cached {
             Some(views) => views,
-            None => decode(&self.pages, page, &self.selection)?.into(),
+            None => decode(&self.pages, page, &self.wanted)?.into(),
         };
         let mut recent = self.recent.lock();
         recent.capacity = recent.capacity.max(capacity);
@@ -179,9 +209,9 @@ impl EncodedTimelines {
     }
 }
 
-fn decode(pages: &TimelinePages<1>, page: usize, selection: &SampleSelection) -> Result<Vec<TimelineView>> {
+fn decode(pages: &TimelinePages<1>, page: usize, wanted: &WantedTimes) -> Result<Vec<TimelineView>> {
     let view = |[timestamps]: [Vec<i64>; 1]| match timestamps.is_sorted_by(|a, b| a < b) {
-        true => Ok(TimelineView::new(timestamps, selection)),
+        true => Ok(TimelineView::new(timestamps, wanted)),
         false => Err(pages.file.corrupt("timestamps of a timeline are not strictly ascending")),
     };
     pages.decode(page)?.into_iter().map(view).collect()
@@ -202,7 +232,7 @@ pub(super) async fn read_timelines<T>(
     let file = required(file, referrer)?;
     let pages = TimelinePages::fetch(file, referrer, ["ts"], ids, &|_| Ok(())).await?;
     for page in 0..pages.len() {
-        let views = decode(&pages, page, selection)?;
+        let views = decode(&pages, page, &WantedTimes { selection: *selection, with_predecessors: false })?;
         out.extend(pages.ids(page).iter().copied().zip(views.into_iter().map(&summarise)));
     }
     Ok(out)

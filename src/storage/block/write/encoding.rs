@@ -1,6 +1,6 @@
 //! Parquet writer properties for each kind of file, and helpers that write a column page by page.
 //!
-//! *Invariants:* no host name or wall-clock time goes into a file. In samples and timelines files, the caller chooses
+//! *Invariants:* no host name or wall-clock time goes into a file. In all files with lists of values, the caller chooses
 //! the page boundaries of list columns, and every other (*scalar*) column takes one page per row group. The only list
 //! column with statistics there is `created`, the start timestamps.
 //!
@@ -31,9 +31,6 @@ use crate::block::{StoredKind, Version};
 
 /// Large enough that the crate never splits a batch or ends a page because of its size.
 const UNLIMITED: usize = 1 << 30;
-
-/// Below this zstd level, the counts of histograms take a fifth more.
-const MIN_COUNTS_LEVEL: i32 = 9;
 
 /// Takes the bytes of a file.
 pub(crate) type Sink = SealingWriter<Spool>;
@@ -88,11 +85,8 @@ pub(crate) fn properties(kind: StoredKind, version: Version, level: i32) -> Resu
             let p = with_list_column(p, "value_f.list.element", zstd, Encoding::PLAIN);
             with_created_column(p, zstd)
         }
-        FileKind::Histograms => {
-            let p = with_created_column(slice_properties(base, zstd), zstd);
-            let p = if version == Version::V1 { p } else { with_plain_counts(p, level)? };
-            p.set_write_batch_size(64).set_data_page_row_count_limit(4)
-        }
+        // `histograms` encodes the pages of its own column.
+        FileKind::Histograms => with_created_column(slice_properties(base, zstd), zstd),
         FileKind::Exemplars => delta(base, "series_id").set_compression(zstd).set_data_page_row_count_limit(1024),
         FileKind::Hours => HOUR_COLUMNS.iter().fold(slice_properties(base, zstd), |p, [decimals, doubles]| {
             let p = with_list_column(p, &format!("{decimals}.list.element"), zstd, Encoding::DELTA_BINARY_PACKED);
@@ -111,15 +105,6 @@ fn slice_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterProp
     let p = with_scalar_column(p, "timeline_id", Encoding::DELTA_BINARY_PACKED);
     // The scalar columns are read once per row group and cached (`directory`), so compression pays off.
     p.set_compression(zstd)
-}
-
-/// Counts grow, so a dictionary of them is large, and its bit-packed indexes hide the unchanged buckets from zstd.
-fn with_plain_counts(p: WriterPropertiesBuilder, level: i32) -> Result<WriterPropertiesBuilder> {
-    let zstd = Compression::ZSTD(ZstdLevel::try_new(level.max(MIN_COUNTS_LEVEL))?);
-    Ok(["zero_count", "count", "sum", "positive.list.element", "negative.list.element"].iter().fold(p, |p, field| {
-        let column = format!("histogram.list.element.{field}");
-        with_scalar_column(p, &column, Encoding::PLAIN).set_column_compression(path(&column), zstd)
-    }))
 }
 
 fn series_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPropertiesBuilder {
@@ -206,26 +191,5 @@ impl Levels {
         self.rep[at] = 0;
         self.def.resize(at + len, value);
         at
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_counts_of_histograms_are_plain_from_version_2() {
-        let columns = parquet::arrow::ArrowSchemaConverter::new()
-            .convert(&crate::block::schema::file_schema(FileKind::Histograms, &[]))
-            .unwrap();
-        for (version, expected) in [(Version::V1, ""), (Version::V2, "count negative positive sum zero_count")] {
-            let settings = properties(StoredKind::Data(FileKind::Histograms), version, 1).unwrap();
-            let paths = columns.columns().iter().map(|column| column.path());
-            let plain =
-                paths.filter(|p| settings.encoding(p) == Some(Encoding::PLAIN) && !settings.dictionary_enabled(p));
-            let mut fields = Vec::from_iter(plain.filter_map(|path| path.parts().get(3).cloned()));
-            fields.sort();
-            assert_eq!(fields.join(" "), expected);
-        }
     }
 }

@@ -3,9 +3,13 @@
 use std::sync::Arc;
 
 use crate::block::Version;
+use crate::block::parquet::page_compressor::Effort;
 use crate::block::schema::{DEFAULT_PROMOTED, check_promoted};
 use crate::model::time::{DAY_MS, WINDOW_MS};
 use crate::model::{BlockName, TenantId};
+
+/// A block of a day or more is kept for years, which is worth 2 % less space for a fifth more time.
+const LASTING_LEVEL: i32 = 6;
 
 #[derive(Debug, Clone)]
 pub struct WriterOptions {
@@ -51,8 +55,7 @@ impl WriterOptions {
             return self;
         }
         let (slice_ms, page_rows) = if length_ms <= DAY_MS { (DAY_MS / 3, 8) } else { (DAY_MS, 3) };
-        // A block of a day or more is kept for years, which is worth 2 % less space for a fifth more time.
-        Self { slice_ms, page_rows, level: if length_ms < DAY_MS { self.level } else { 6 }, ..self }
+        Self { slice_ms, page_rows, level: if length_ms < DAY_MS { self.level } else { LASTING_LEVEL }, ..self }
     }
 
     /// Adapts the options to a rollup that spans `length_ms`. It has few samples, so one slice covers the whole block.
@@ -64,6 +67,21 @@ impl WriterOptions {
     /// Derives hashes from the tenant's name instead of storing them.
     pub fn for_tenant(self, tenant: &TenantId) -> Self {
         Self { tenant: Some(tenant.clone()), ..self }
+    }
+
+    /// Blocks that will soon be merged do not repay a thorough search.
+    pub(in crate::block) fn histogram_effort(&self) -> Effort {
+        if self.level < LASTING_LEVEL { Effort::Fast } else { Effort::Thorough }
+    }
+
+    /// The slices of histograms. A read decompresses whole rows, and a histogram takes as much as dozens of floats. So
+    /// they get the slices that floats have in the next shorter blocks. A rollup keeps a twelfth of the samples.
+    pub(in crate::block) fn histogram_slice_ms(&self, is_rollup: bool) -> i64 {
+        match self.slice_ms {
+            slice_ms if is_rollup => slice_ms.min(DAY_MS),
+            slice_ms if slice_ms < DAY_MS => slice_ms.min(WINDOW_MS),
+            _ => DAY_MS / 3,
+        }
     }
 
     pub(in crate::block) fn check(&self) -> std::result::Result<(), String> {

@@ -17,7 +17,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 
 use parquet::data_type::ByteArray;
 use parquet::errors::{ParquetError, Result as EncodeResult};
@@ -32,6 +31,7 @@ use super::spool::Scratch;
 use crate::block::histograms::HistogramRows;
 use crate::block::hours::{self, HourRows};
 use crate::block::order::Key;
+use crate::block::parquet::page_compressor::PageCompressor;
 use crate::block::samples::SampleRows;
 use crate::block::schema::{FileKind, HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS, file_schema};
 use crate::block::series::SeriesFileRow;
@@ -39,7 +39,6 @@ use crate::block::timelines::Timelines;
 use crate::block::{Error, Result, StoredKind, Version, exemplars, slices};
 use crate::model::hours::Summary;
 use crate::model::labels::series_hash;
-use crate::model::time::DAY_MS;
 use crate::model::{Columns, Exemplar, Histogram, Labels};
 
 /// A row group ends early once it holds this many values (samples plus histogram buckets), because readers decode an
@@ -78,7 +77,9 @@ pub struct BlockWriter {
     /// Only for rollups: the first timestamp, last timestamp and sample count of each hour, shared between series.
     hour_timelines: Timelines,
     samples: Option<FileInProgress<File>>,
-    histograms: Option<FileInProgress<ArrowFile>>,
+    histograms: Option<FileInProgress<File>>,
+    /// Compresses the pages of histograms. Most blocks have none.
+    zstd: Option<PageCompressor>,
     hours: Option<FileInProgress<File>>,
     exemplar_rows: Vec<(u32, Exemplar)>,
     exemplars: Option<FileInProgress<ArrowFile>>,
@@ -100,8 +101,15 @@ struct BufferedRows {
     hours: HourRows,
     /// At least the number of values in the largest row group.
     values: usize,
-    /// The memory of `histograms` and `hours`.
-    other_bytes: usize,
+    hours_bytes: usize,
+}
+
+impl BufferedRows {
+    fn bytes(&self) -> usize {
+        let samples: usize = self.samples.values().map(SampleRows::buffered_bytes).sum();
+        let histograms: usize = self.histograms.values().map(HistogramRows::buffered_bytes).sum();
+        samples + histograms + self.hours_bytes
+    }
 }
 
 impl BlockWriter {
@@ -133,6 +141,7 @@ impl BlockWriter {
             files,
             samples: None,
             histograms: None,
+            zstd: None,
             hours: None,
             exemplar_rows: Vec::new(),
             exemplars: None,
@@ -159,9 +168,9 @@ impl BlockWriter {
     /// Whether further series should go to another block, to keep within the memory and the disk space of one.
     #[doc(hidden)]
     pub fn is_full(&self) -> bool {
-        let by_column = [&self.samples, &self.hours].into_iter().flatten().map(|output| output.file.bytes_written());
-        let by_batch =
-            [&self.histograms, &self.exemplars].into_iter().flatten().map(|output| output.file.bytes_written());
+        let by_column = [&self.samples, &self.histograms, &self.hours].into_iter().flatten();
+        let by_column = by_column.map(|output| output.file.bytes_written());
+        let by_batch = self.exemplars.iter().map(|output| output.file.bytes_written());
         let timelines = self.timelines.spooled_bytes() + self.hour_timelines.spooled_bytes();
         self.retained_bytes >= self.limits.retained_bytes
             || by_column.chain(by_batch).sum::<usize>() as u64 + timelines >= self.limits.spooled_bytes
@@ -186,22 +195,21 @@ impl BlockWriter {
         }
         let longest_row = match input.samples.histograms.is_empty() {
             true => self.push_floats(id, input.samples)?,
-            false => self.push_mixed(id, input.samples)?,
+            false => self.push_mixed(id, input.samples, self.options.histogram_slice_ms(!hours.is_empty()))?,
         };
         let buffered = &mut self.buffered;
         if !hours.is_empty() {
             buffered.hours.push(id, hours, self.hour_timelines.intern(&hours::timeline_of(hours))?, &self.metric);
-            buffered.other_bytes += hours.len() * HOUR_COLUMNS.len() * size_of::<f64>();
+            buffered.hours_bytes += hours.len() * HOUR_COLUMNS.len() * size_of::<f64>();
         }
         let buckets = input.samples.histograms.iter().map(|(_, h)| h.positive.len() + h.negative.len());
         buffered.values += match self.files.version {
             Version::V1 => input.samples.len() + hours.len() + buckets.sum::<usize>(),
             Version::V2 => longest_row.max(hours.len()),
         };
-        let bytes = buffered.other_bytes + buffered.samples.values().map(SampleRows::buffered_bytes).sum::<usize>();
         if buffered.hashes.len() >= self.options.row_group_rows
             || buffered.values >= MAX_GROUP_VALUES
-            || bytes >= self.limits.buffered_bytes
+            || buffered.bytes() >= self.limits.buffered_bytes
         {
             self.flush_row_groups()?;
         }
@@ -250,7 +258,7 @@ impl BlockWriter {
 
     /// Adds a series that has histograms and possibly floats, which go to separate files. Returns at least the number
     /// of values in the longest row.
-    fn push_mixed(&mut self, id: u32, samples: &Columns) -> EncodeResult<usize> {
+    fn push_mixed(&mut self, id: u32, samples: &Columns, slice_ms: i64) -> EncodeResult<usize> {
         let mut floats = std::mem::take(&mut self.floats);
         floats.clear();
         let (mut timestamps, mut starts) = (Vec::new(), Vec::new());
@@ -267,20 +275,16 @@ impl BlockWriter {
         }
         let mut longest = self.push_floats(id, &floats)?;
         self.floats = floats;
-        let widths = || samples.histograms.iter().map(|(_, h)| values_in(h));
-        let widest = widths().max().unwrap_or(1);
-        self.buffered.other_bytes += widths().map(|n| size_of::<Histogram>() + n * size_of::<f64>()).sum::<usize>();
+        let widest = samples.histograms.iter().map(|(_, h)| values_in(h)).max().unwrap_or(1);
         let max_len = (self.limits.row_histogram_values / widest).clamp(1, self.limits.row_floats);
-        // A row of histograms is decoded whole, so a graph of some hours must not find four weeks in it.
-        let slice_ms =
-            if self.files.version >= Version::V2 { self.options.slice_ms.min(DAY_MS) } else { self.options.slice_ms };
+        let slice_ms = if self.files.version == Version::V1 { self.options.slice_ms } else { slice_ms };
+        let zstd = compressor(&mut self.zstd, &self.options)?;
         for (key, range) in split_rows(&timestamps, slice_ms, max_len) {
             longest = longest.max(range.len() * widest);
             let timeline = self.timelines.intern(&timestamps[range.clone()])?;
             let rows = self.buffered.histograms.entry(key).or_default();
             rows.rows.push(id, &timestamps[range.clone()], timeline, &self.metric);
-            let histograms = samples.histograms[range.clone()].iter().map(|(_, h)| Arc::clone(h));
-            rows.push(histograms, &starts[range]);
+            rows.push(&samples.histograms[range.clone()], &starts[range], zstd)?;
         }
         Ok(longest)
     }
@@ -303,10 +307,11 @@ impl BlockWriter {
         }
         for rows in histograms.into_values() {
             let output = self.files.get_or_create(&mut self.histograms, FileKind::Histograms, level)?;
-            rows.write(&mut output.file, &self.options.block.0)?;
             output.record_rows(&rows.rows)?;
-            // Twice as many columns, each with a page for every four rows.
-            self.retained_bytes += 2 * RETAINED_GROUP_BYTES + 4 * rows.rows.len() * RETAINED_PAGE_BYTES;
+            let zstd = compressor(&mut self.zstd, &self.options)?;
+            let pages = rows.write(&mut output.file, &self.name, page_rows, zstd)?;
+            // It has twice as many columns.
+            self.retained_bytes += 2 * RETAINED_GROUP_BYTES + pages * RETAINED_PAGE_BYTES;
         }
         if hours.rows.len() > 0 {
             if is_striped {
@@ -354,8 +359,9 @@ impl BlockWriter {
     fn try_close(&mut self) -> EncodeResult<FinishedBlock> {
         self.flush_row_groups()?;
         self.flush_exemplars()?;
-        let by_column = [self.samples.take(), self.hours.take()].into_iter().flatten().map(FileInProgress::close);
-        let by_batch = [self.histograms.take(), self.exemplars.take()].into_iter().flatten().map(FileInProgress::close);
+        let by_column = [self.samples.take(), self.hours.take(), self.histograms.take()];
+        let by_column = by_column.into_iter().flatten().map(FileInProgress::close);
+        let by_batch = self.exemplars.take().map(FileInProgress::close);
         let mut files = by_column.chain(by_batch).collect::<EncodeResult<Vec<FinishedFile>>>()?;
         let (options, bounds, is_indexed) = (&self.options, self.series.bounds(), self.files.version >= Version::V2);
         let span = (bounds.min_ts, bounds.max_ts);
@@ -387,6 +393,16 @@ impl BlockWriter {
         }
         Ok(FinishedBlock::new(&options.block, self.files.version, files)?)
     }
+}
+
+fn compressor<'c>(
+    zstd: &'c mut Option<PageCompressor>,
+    options: &WriterOptions,
+) -> EncodeResult<&'c mut PageCompressor> {
+    Ok(match zstd {
+        Some(zstd) => zstd,
+        none => none.insert(PageCompressor::new(options.histogram_effort())?),
+    })
 }
 
 /// Splits ascending timestamps into rows: one per slice, or several if it has more than `max_len`.

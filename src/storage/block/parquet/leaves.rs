@@ -1,0 +1,169 @@
+//! Decodes the pages of one leaf of a column of lists of structs. `leaf_writer` has the terms.
+//!
+//! *Invariants:* a loaded page has exactly the rows that the offset index declares, and all their values. Values may be
+//! PLAIN, or in a dictionary as in the files of earlier releases.
+//!
+//! *Not here:* what the leaves mean (`histograms`), lists of numbers (`pages`).
+
+use std::ops::Range;
+
+use parquet::basic::Type;
+use parquet::file::metadata::ParquetMetaData;
+use parquet::file::metadata::page_index::RowGroupPageIndex;
+
+use super::levels::{StructLevels, append_runs};
+use super::page_buffer::{PLAIN, RLE, RLE_DICTIONARY, is_compressed, read_page};
+use super::pages::{extent_of, page_of};
+use super::sparse::SparseFile;
+
+/// A leaf in one row group.
+pub(in crate::block) struct Leaf {
+    index: RowGroupPageIndex,
+    /// The position among the columns of the row group.
+    at: usize,
+    rows: u32,
+    value_type: Type,
+    is_nested: bool,
+    is_compressed: bool,
+    dictionary_start: Option<u64>,
+}
+
+/// A decoded page. Its buffers serve the next page too.
+#[derive(Default)]
+pub(in crate::block) struct LeafPage {
+    rows: Range<u32>,
+    levels: StructLevels,
+    /// Ends with the values. They are PLAIN, except that a boolean takes a byte.
+    content: Vec<u8>,
+    values_start: usize,
+    dictionary: Vec<u8>,
+}
+
+/// The values of a leaf in one row.
+#[derive(Clone, Copy, Default)]
+pub(in crate::block) struct LeafRow<'a> {
+    /// The number of structs.
+    pub len: usize,
+    /// The position of the row's first struct in the page.
+    first: usize,
+    list_starts: &'a [u32],
+    values: &'a [u8],
+}
+
+impl<'a> LeafRow<'a> {
+    /// The value of a struct, in a leaf that is not nested. `N` is the size of the leaf's type.
+    #[inline(always)]
+    pub(in crate::block) fn value<const N: usize>(&self, at: usize) -> [u8; N] {
+        self.values.as_chunks().0[self.first + at]
+    }
+
+    /// The list of a struct, in a nested leaf.
+    #[inline(always)]
+    pub(in crate::block) fn list<const N: usize>(&self, at: usize) -> &'a [[u8; N]] {
+        let at = self.first + at;
+        &self.values.as_chunks().0[self.list_starts[at] as usize..self.list_starts[at + 1] as usize]
+    }
+}
+
+impl Leaf {
+    /// Opens column `at` of a file with one row group, and checks its type.
+    pub(in crate::block) fn new(
+        footer: &ParquetMetaData,
+        at: usize,
+        value_type: Type,
+        is_nested: bool,
+    ) -> Result<Self, String> {
+        let chunk = footer.row_group(0).column(at);
+        let column = chunk.column_descr();
+        let depth = 1 + i16::from(is_nested);
+        if (column.physical_type(), column.max_rep_level(), column.max_def_level()) != (value_type, depth, depth) {
+            return Err(format!("column {} has the wrong type", column.path().string()));
+        }
+        Ok(Self {
+            index: footer.page_index_for_row_group(0),
+            at,
+            rows: u32::try_from(footer.row_group(0).num_rows()).unwrap_or(u32::MAX),
+            value_type,
+            is_nested,
+            is_compressed: is_compressed(chunk)?,
+            dictionary_start: chunk.dictionary_page_offset().map(|offset| offset as u64),
+        })
+    }
+
+    /// Returns a row, and first loads its page unless `page` holds that.
+    pub(in crate::block) fn row<'p>(
+        &self,
+        bytes: &SparseFile,
+        row: u32,
+        page: &'p mut LeafPage,
+    ) -> Result<LeafRow<'p>, String> {
+        if !page.rows.contains(&row) {
+            self.load(bytes, row, page).map_err(|reason| format!("column {}, row {row}: {reason}", self.at))?;
+        }
+        let starts = &page.levels.row_starts[(row - page.rows.start) as usize..];
+        let (first, end) = (starts[0] as usize, starts[1] as usize);
+        let values = &page.content[page.values_start..];
+        Ok(LeafRow { len: end - first, first, list_starts: &page.levels.list_starts, values })
+    }
+
+    fn load(&self, bytes: &SparseFile, row: u32, page: &mut LeafPage) -> Result<(), String> {
+        let locations = self.index.offset_index(self.at).ok_or("no offset index")?.page_locations();
+        let (location, rows) = page_of(locations, self.rows, row).ok_or("the row is in no page")?;
+        page.rows = 0..0;
+        if let Some(start) = self.dictionary_start.filter(|_| page.dictionary.is_empty()) {
+            let extent = start..start.max(extent_of(&locations[0]).start);
+            if !read_page(bytes, extent, self.is_compressed, &mut page.dictionary)?.is_dictionary {
+                return Err("the dictionary is missing".into());
+            }
+        }
+        let header = read_page(bytes, extent_of(location), self.is_compressed, &mut page.content)?;
+        let Some([encoding, RLE, RLE]) = header.encodings else {
+            return Err("not a data page of version 1".into());
+        };
+        let (count, encoded) = page.levels.read(&page.content, header.values as usize, self.is_nested, rows.len())?;
+        page.values_start = page.content.len() - encoded.len();
+        if let Some(plain) = self.decode_values(encoding, count, encoded, &page.dictionary)? {
+            (page.content, page.values_start) = (plain, 0);
+        }
+        page.rows = rows;
+        Ok(())
+    }
+
+    /// Returns `count` values as [`LeafPage`] holds them, or `None` if `encoded` already has that form.
+    fn decode_values(
+        &self,
+        encoding: u64,
+        count: usize,
+        encoded: &[u8],
+        dictionary: &[u8],
+    ) -> Result<Option<Vec<u8>>, String> {
+        const TRUNCATED: &str = "truncated values";
+        let size = if self.value_type == Type::DOUBLE { 8 } else { 4 };
+        match (self.value_type, encoding) {
+            _ if count == 0 => Ok(None),
+            (Type::BOOLEAN, PLAIN) => {
+                let bits = encoded.get(..count.div_ceil(8)).ok_or(TRUNCATED)?;
+                Ok(Some((0..count).map(|at| bits[at / 8] >> (at % 8) & 1).collect()))
+            }
+            (_, PLAIN) if encoded.len() < count * size => Err(TRUNCATED.into()),
+            (_, PLAIN) => Ok(None),
+            (Type::INT32 | Type::DOUBLE, RLE_DICTIONARY) => {
+                let (width, runs) = encoded.split_first().ok_or(TRUNCATED)?;
+                let mut entries = Vec::new();
+                append_runs(runs, u32::from(*width), count, &mut entries)?;
+                if size == 8 { look_up::<8>(&entries, dictionary) } else { look_up::<4>(&entries, dictionary) }
+                    .map(Some)
+            }
+            other => Err(format!("unexpected type and encoding {other:?}")),
+        }
+    }
+}
+
+fn look_up<const N: usize>(entries: &[u32], dictionary: &[u8]) -> Result<Vec<u8>, String> {
+    let (dictionary, mut values) = (dictionary.as_chunks::<N>().0, Vec::with_capacity(N * entries.len()));
+    for entry in entries {
+        let value = dictionary.get(*entry as usize).ok_or_else(|| format!("the dictionary has no entry {entry}"))?;
+        values.extend_from_slice(value);
+    }
+    Ok(values)
+}
