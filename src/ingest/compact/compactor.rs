@@ -9,7 +9,8 @@
 //! 2. Merge blocks, oldest period first.
 //! 3. Write and merge rollups.
 //! 4. Remove expired series, deleted samples and repeated samples from the other blocks.
-//! 5. When all tables are done, rewrite blocks of an older version for a while, newest first.
+//! 5. When all tables are done, spend a while on work that can wait: rewrite blocks of an older version, newest first,
+//!    and merge large rollups.
 //!
 //! *Invariants:*
 //! - Files are committed only after all are uploaded.
@@ -33,6 +34,7 @@ use super::job::{Ready, Stage};
 use super::output::{Output, OutputSpec};
 use super::plan::Eligibility;
 use super::precedence::UnflushedTimes;
+use super::rollup_plan::MergeSize;
 use super::scheduler::{Pass, Turn};
 use super::series_expiry::SeriesExpiry;
 use super::{CompactError, Metrics};
@@ -49,8 +51,8 @@ use crate::store::InArchiveTier;
 use crate::store::catalog::{Block, BlockTags, TableSnapshot};
 use crate::store::layout;
 
-/// For how long a pass starts jobs that rewrite blocks of an older version. The next pass waits for them.
-const UPGRADE_TIME: Duration = Duration::from_secs(60);
+/// For how long a pass starts jobs that can wait. The next pass waits for them.
+const CATCH_UP_TIME: Duration = Duration::from_secs(60);
 /// How often the compactor tries to record the time in meta, until meta holds one.
 const RECORD_TIME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The same, while a new node delays its readiness for it.
@@ -193,19 +195,19 @@ impl Compactor {
             tracing::warn!(error = %e, "cannot read the bucket's time, skipping retention in this pass");
             None
         });
-        let (pass, outdated) = (&self.begin_pass(), &Mutex::new(Vec::new()));
+        let (pass, behind) = (&self.begin_pass(), &Mutex::new(Vec::new()));
         let compact = |tenant: TenantId| async move {
             match self.compact_tenant(pass, &tenant, eligibility, now).await {
-                Ok(may_upgrade) => outdated.lock().extend(may_upgrade.then_some(tenant)),
+                Ok(is_behind) => behind.lock().extend(is_behind.then_some(tenant)),
                 Err(e) => self.record_failure(pass, &tenant, &e),
             }
         };
         let tenants = self.tenants_to_check(eligibility == Eligibility::ALWAYS).await;
         stream::iter(tenants).for_each_concurrent(pass.concurrency, compact).await;
-        let tenants: Vec<TenantId> = std::mem::take(&mut *outdated.lock());
-        let deadline = self.clock.monotonic() + UPGRADE_TIME;
+        let tenants: Vec<TenantId> = std::mem::take(&mut *behind.lock());
+        let deadline = self.clock.monotonic() + CATCH_UP_TIME;
         for tenant in tenants {
-            if let Err(e) = self.upgrade(pass, &tenant, eligibility, deadline).await {
+            if let Err(e) = self.catch_up(pass, &tenant, eligibility, deadline).await {
                 self.record_failure(pass, &tenant, &e);
             }
         }
@@ -243,7 +245,7 @@ impl Compactor {
     }
 
     /// Removes a tenant's blocks that have expired at `now`, and compacts every eligible period. No block expires if
-    /// `now` is `None`. Returns whether the table has blocks of an older version, and no other work.
+    /// `now` is `None`. Returns whether the table has work for [`Compactor::catch_up`], and no other.
     async fn compact_tenant(
         &self,
         pass: &Pass,
@@ -252,18 +254,19 @@ impl Compactor {
         now: Option<i64>,
     ) -> Result<bool, CompactError> {
         let Some(view) = self.view(tenant).await? else { return Ok(false) };
-        let is_outdated = self.has_job(&view.table, &self.upgrade_stage(eligibility));
         let limits = self.config.limits_of(tenant);
         let is_forced = eligibility == Eligibility::ALWAYS;
         let retention = now.map(|now| Retention { limits: Arc::clone(&limits), now, is_forced });
         let expire_blocks = retention.clone().map(Stage::Expire);
         let expire_series = retention.map(|retention| Stage::Rewrite(Reason::Expired(SeriesExpiry::new(retention))));
         let none_held = Ready { eligibility, is_held: Arc::new(|_: &Block| false) };
-        let merges = [Stage::Merge(none_held.clone()), Stage::RollUp(none_held)];
+        let can_wait = [self.upgrade_stage(eligibility), Stage::RollUp(none_held.clone(), MergeSize::Any)];
+        let is_behind = |table: &TableSnapshot| can_wait.iter().any(|stage| self.has_job(table, stage));
+        let merges = [Stage::Merge(none_held.clone()), Stage::RollUp(none_held, MergeSize::Small)];
         let has_jobs = merges.iter().chain(&expire_blocks).chain(&expire_series).any(|s| self.has_job(&view.table, s))
             || !self.uncompared(&view.table, eligibility).is_empty();
         if !has_jobs && view.table.deletes().is_empty() && !self.has_numbers_to_decide(&view) {
-            return Ok(is_outdated);
+            return Ok(is_behind(&view.table));
         }
         let Some(mut turn) = self.begin_turn(pass, tenant).await? else {
             pass.summary.lock().elsewhere += 1;
@@ -273,13 +276,13 @@ impl Compactor {
         let is_held = self.held_blocks(&view.table).await;
         let ready = Ready { eligibility, is_held: Arc::new(is_held) };
         self.run_stage(&mut turn, &Stage::Merge(ready.clone())).await?;
-        self.run_stage(&mut turn, &Stage::RollUp(ready)).await?;
+        self.run_stage(&mut turn, &Stage::RollUp(ready, MergeSize::Small)).await?;
         self.run_retention(&mut turn, expire_series, &limits).await?;
         self.clean_up(&mut turn, is_forced).await?;
         self.remove_repeats(&mut turn, eligibility).boxed().await?;
         self.decide_numbers(tenant).await?;
         pass.summary.lock().elsewhere += u64::from(turn.is_elsewhere);
-        Ok(is_outdated && !turn.is_elsewhere)
+        Ok(!turn.is_elsewhere && self.view(tenant).await?.is_some_and(|view| is_behind(&view.table)))
     }
 
     async fn remove_repeats(&self, turn: &mut Turn<'_>, eligibility: Eligibility) -> Result<(), CompactError> {
@@ -296,8 +299,8 @@ impl Compactor {
         Stage::Rewrite(Reason::Outdated { version, ended_by_ms: eligibility.ended_by_ms })
     }
 
-    /// Rewrites a tenant's blocks of an older version, until `deadline`.
-    async fn upgrade(
+    /// Rewrites a tenant's blocks of an older version and merges its large rollups, until `deadline`.
+    async fn catch_up(
         &self,
         pass: &Pass,
         tenant: &TenantId,
@@ -306,7 +309,10 @@ impl Compactor {
     ) -> Result<(), CompactError> {
         let Some(mut turn) = self.begin_turn(pass, tenant).await? else { return Ok(()) };
         turn.deadline = deadline;
-        self.run_stage(&mut turn, &self.upgrade_stage(eligibility)).await
+        self.run_stage(&mut turn, &self.upgrade_stage(eligibility)).await?;
+        let Some(view) = self.view(tenant).await? else { return Ok(()) };
+        let ready = Ready { eligibility, is_held: Arc::new(self.held_blocks(&view.table).await) };
+        self.run_stage(&mut turn, &Stage::RollUp(ready, MergeSize::Any)).await
     }
 
     /// If a job failed on a corrupt, missing or archived block, quarantines that block and succeeds, so that the caller

@@ -21,7 +21,7 @@ use super::output::{Output, OutputSpec, removes};
 use super::parts::Division;
 use super::plan::{CompactionJob, Eligibility, PartJob, part_jobs, period_length};
 use super::precedence::IsHeld;
-use super::rollup_plan::{RollupJob, merge_jobs, summary_jobs};
+use super::rollup_plan::{MergeSize, RollupJob, merge_jobs, summary_jobs};
 use super::scope::Scope;
 use super::{CompactError, Compactor};
 use crate::meta::protocol;
@@ -42,7 +42,8 @@ pub(super) enum Stage {
         ended_by_ms: i64,
     },
     Merge(Ready),
-    RollUp(Ready),
+    /// Summarises raw blocks, and merges the rollups of up to this size.
+    RollUp(Ready, MergeSize),
     Rewrite(Reason),
 }
 
@@ -93,7 +94,7 @@ impl Compactor {
                 jobs.into_iter().map(Job::of_part).find(|job| accepts(&job.scope))
             }
             Stage::Merge(ready) => self.merges(table, ready).into_iter().find(|job| accepts(&job.scope)),
-            Stage::RollUp(ready) => self.find_rollup(table, ready, accepts),
+            Stage::RollUp(ready, size) => self.find_rollup(table, ready, *size, accepts),
             Stage::Rewrite(reason) => self.find_rewrite(table, reason, accepts),
         }
     }
@@ -127,7 +128,7 @@ impl Compactor {
         planned.map(Job::of_part).collect()
     }
 
-    fn find_rollup(&self, table: &TableSnapshot, ready: &Ready, accepts: &Accepts<'_>) -> Option<Job> {
+    fn find_rollup(&self, table: &TableSnapshot, ready: &Ready, size: MergeSize, accepts: &Accepts<'_>) -> Option<Job> {
         let limits = self.config.limits_of(table.tenant());
         if !limits.writes_rollups() || self.views.current().protocol_level() < protocol::ROLLUPS {
             return None;
@@ -138,7 +139,7 @@ impl Compactor {
         let is_readable = |block: &Block| !self.is_quarantined(block) && !(ready.is_held)(block);
         let rollup_merges = limits.block_lengths(true).into_iter().flat_map(|(min_age_ms, longest_ms)| {
             let ended_by_ms = eligibility.ended_by_ms.min(now.saturating_sub(min_age_ms));
-            merge_jobs(table, (ended_by_ms, longest_ms), division, &is_readable)
+            merge_jobs(table, (ended_by_ms, longest_ms), size, division, &is_readable)
         });
         let mut waiting: Vec<Scope> = self.merges(table, ready).into_iter().map(|job| job.scope).collect();
         for (scope, job) in summary_jobs(table, eligibility, division, &is_readable).chain(rollup_merges) {

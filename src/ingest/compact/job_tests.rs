@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use super::flushes::flush_jobs;
 use super::parts::{ALL_HASHES, Division};
 use super::plan::{Eligibility, jobs, part_jobs};
+use super::rollup_plan::{MergeSize, merge_jobs};
 use super::scope::{JobLease, Scope};
 use super::tests::{compacted_days, flushed_file, table};
 use crate::meta::ShardMap;
 use crate::model::time::{DAY_MS, WINDOW_MS};
 use crate::model::{BlockName, Epoch, ShardId, TenantId, TimeRange};
 use crate::store::catalog::{AddFile, Block};
+use crate::store::layout::{DataFile, HOURLY};
 
 const QUARTER: u64 = 1 << 62;
 
@@ -60,6 +62,28 @@ fn finished_parts_are_rewritten_only_for_their_own_late_samples() {
 fn days_that_were_compacted_side_by_side_are_merged() {
     let days = [0, 1].map(|day| compacted_days(day, day, 5, 1000));
     assert_eq!(jobs(&table(&days), Eligibility::ALWAYS, &BTreeSet::new(), i64::MAX).len(), 1);
+}
+
+#[test]
+fn large_rollups_are_merged_by_the_parts_of_their_fullest_day() {
+    let rollup = |n: u64| {
+        let day = (n / 4) as i64;
+        let mut add = in_quarters(compacted_days(day, day, 1 + n, 1000), n % 4, n % 4);
+        let name = BlockName(format!("{}-v2-{n:016x}", add.file.block).into());
+        add.file = DataFile::new(HOURLY, "rollup_series", day * DAY_MS, name);
+        add
+    };
+    let week = table(&Vec::from_iter((0..28).map(rollup)));
+    let inputs = |size, max_series, max_inputs| {
+        let division = Division { max_series, shards: 4, max_inputs };
+        let jobs = merge_jobs(&week, (7 * DAY_MS, i64::MAX), size, division, &|_| true);
+        Vec::from_iter(jobs.iter().map(|(_, job)| job.units[0].stored.len()))
+    };
+    assert_eq!(inputs(MergeSize::Small, 10_000, 100), [28]);
+    assert_eq!(inputs(MergeSize::Small, 400, 100), [0; 0]);
+    assert_eq!(inputs(MergeSize::Any, 400, 100), [28]);
+    assert_eq!(inputs(MergeSize::Any, 200, 100), [14, 14]);
+    assert_eq!(inputs(MergeSize::Any, 200, 13), [0; 0], "too little memory");
 }
 
 #[test]

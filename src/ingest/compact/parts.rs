@@ -13,10 +13,8 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::block::FileKind;
 use crate::model::cold::ColdSort;
-use crate::store::catalog::{Block, BlockFile};
-use crate::store::layout::parse_kind;
+use crate::store::catalog::Block;
 
 /// A range of series hashes.
 pub(super) type Hashes = RangeInclusive<u64>;
@@ -74,34 +72,20 @@ impl Division {
 fn active_series(blocks: &[Arc<Block>]) -> u64 {
     let mut windows: BTreeMap<(bool, i64), u64> = BTreeMap::new();
     for block in blocks {
-        *windows.entry((block.is_rollup(), block.tags.window_start)).or_default() += series_count(block);
+        *windows.entry((block.is_rollup(), block.tags.window_start)).or_default() += block.series_count();
     }
     windows.into_values().max().unwrap_or(0)
-}
-
-fn series_file(block: &Block) -> Option<&BlockFile> {
-    block.files.iter().find(|file| parse_kind(&file.kind) == Some(FileKind::Series))
-}
-
-pub(super) fn series_count(block: &Block) -> u64 {
-    series_file(block).map_or(0, |file| file.rows)
 }
 
 /// A range with the hashes of all series of a block. The catalog's statistics are signed, so they bound only a block
 /// that lies in one half of all hashes.
 pub(super) fn hashes_of(block: &Block) -> Hashes {
     let from_stats = || {
-        let stats: Value = serde_json::from_str(series_file(block)?.stats.as_deref()?).ok()?;
+        let stats: Value = serde_json::from_str(block.series_file()?.stats.as_deref()?).ok()?;
         let (min, max) = (stats["minValues"]["series_hash"].as_i64()?, stats["maxValues"]["series_hash"].as_i64()?);
         ((min < 0) == (max < 0)).then_some(min as u64..=max as u64)
     };
     from_stats().unwrap_or(ALL_HASHES)
-}
-
-/// Bounds of the metric names in a block, if the catalog has them.
-pub(super) fn metrics_of(block: &Block) -> Option<RangeInclusive<String>> {
-    let stats: Value = serde_json::from_str(series_file(block)?.stats.as_deref()?).ok()?;
-    Some(stats["minValues"]["metric"].as_str()?.to_owned()..=stats["maxValues"]["metric"].as_str()?.to_owned())
 }
 
 /// Whether a block may hold a series of `hashes`.

@@ -19,7 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::parts::{Division, Hashes, Part, are_disjoint, crosses, series_count};
+use super::parts::{Division, Hashes, Part, are_disjoint, crosses};
 use crate::block::Version;
 use crate::model::cold::{ColdSort, CollectTree};
 pub use crate::model::time::DAY_MS;
@@ -165,7 +165,7 @@ fn jobs_of_length(blocks: &[Arc<Block>], length: i64, eligibility: Eligibility, 
             }
             if is_quiet(&blocks, eligibility)
                 && !is_done(&blocks)
-                && (length <= DAY_MS || is_worth_merging(&blocks, division))
+                && (length <= DAY_MS || (has_enough_new(&blocks) && fit_one_block(&blocks, division)))
             {
                 blocks.retain(|block| cut.is_none_or(|cut| crosses(block, cut)));
                 let blocks = limit_inputs(blocks, division);
@@ -218,21 +218,26 @@ fn is_fully_compacted(blocks: &[Arc<Block>]) -> bool {
     blocks.iter().all(|block| are_siblings(block, &blocks[0]))
 }
 
-/// Whether the blocks fit into one, and the largest with its siblings does not already hold nearly all samples.
-pub(super) fn is_worth_merging(blocks: &[Arc<Block>], division: Division) -> bool {
+/// Whether the largest block with its siblings does not already hold nearly all samples.
+pub(super) fn has_enough_new(blocks: &[Arc<Block>]) -> bool {
     let Some(largest) = blocks.iter().max_by_key(|block| block.tags.samples) else { return false };
-    let sum = |size: fn(&Block) -> u64| blocks.iter().map(|block| size(block)).sum::<u64>();
-    let samples = sum(|block| block.tags.samples);
+    let samples: u64 = blocks.iter().map(|block| block.tags.samples).sum();
     let new_samples: u64 = blocks.iter().filter(|b| !are_siblings(b, largest)).map(|b| b.tags.samples).sum();
+    new_samples >= samples / MIN_NEW_SAMPLES_DIVISOR
+}
+
+/// Whether the blocks fit into one, even if they share no series. Short queries read raw blocks, and would have to
+/// search all those series.
+pub(super) fn fit_one_block(blocks: &[Arc<Block>], division: Division) -> bool {
+    let sum = |size: fn(&Block) -> u64| blocks.iter().map(|block| size(block)).sum::<u64>();
     // Older blocks wait for their rewrite, or the first pass after an upgrade would merge all history.
     let (max_samples, max_bytes) = match blocks.iter().any(|block| block.is_outdated(Version::V2)) {
         true => (MAX_LONG_SAMPLES, MAX_LONG_BYTES),
         false => (MAX_STREAMED_SAMPLES, MAX_STREAMED_BYTES),
     };
-    samples <= max_samples
+    sum(|block| block.tags.samples) <= max_samples
         && sum(Block::bytes) <= max_bytes
-        && sum(series_count) <= division.max_series
-        && new_samples >= samples / MIN_NEW_SAMPLES_DIVISOR
+        && sum(Block::series_count) <= division.max_series
 }
 
 pub(super) fn period_start(t: i64, length: i64) -> i64 {

@@ -17,7 +17,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::input::InputBlock;
-use super::parts::{Hashes, hashes_of, metrics_of};
+use super::parts::{Hashes, hashes_of};
 use super::plan::{Eligibility, are_siblings, is_ingested, period_length};
 use super::{CompactError, Compactor};
 use crate::block::{PackedSeries, SeriesRow};
@@ -50,7 +50,7 @@ struct Bounds(BTreeMap<BlockName, (Hashes, Option<RangeInclusive<String>>)>);
 impl Bounds {
     fn may_share_series(&mut self, a: &Block, b: &Block) -> bool {
         for block in [a, b] {
-            self.0.entry(block.name.clone()).or_insert_with(|| (hashes_of(block), metrics_of(block)));
+            self.0.entry(block.name.clone()).or_insert_with(|| (hashes_of(block), block.metrics()));
         }
         let ((hashes_a, metrics_a), (hashes_b, metrics_b)) = (&self.0[&a.name], &self.0[&b.name]);
         overlap(hashes_a, hashes_b) && metrics_a.as_ref().zip(metrics_b.as_ref()).is_none_or(|(a, b)| overlap(a, b))

@@ -12,10 +12,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::parts::{ALL_HASHES, Division, Hashes, may_hold};
-use super::plan::{Eligibility, is_worth_merging, period_length, period_start};
+use super::parts::{ALL_HASHES, Division, Hashes, Part, may_hold};
+use super::plan::{Eligibility, fit_one_block, has_enough_new, period_length, period_start};
 use super::scope::Scope;
-use crate::block::FileKind;
+use crate::block::{FileKind, Version};
 use crate::model::cold::CollectTree;
 use crate::model::hours::whole_hours;
 use crate::model::time::DAY_MS;
@@ -142,36 +142,59 @@ pub(super) fn summary_jobs<'a>(
     })
 }
 
-/// Plans the merges of the periods of at most `longest_ms` whose rollups fit into one block: longest first, then oldest
-/// first. The jobs may overlap.
+/// The merges of rollups that a stage runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MergeSize {
+    /// The rollups fit into one block.
+    Small,
+    /// Any size. A merge may take many minutes, and then gives blocks with consecutive ranges of metrics.
+    Any,
+}
+
+/// Plans the merges of the periods of at most `longest_ms`: longest first, then oldest first. The jobs may overlap.
+///
+/// A period is divided into parts like a day, by the series of its fullest day. So a job is at most 28 times as large as
+/// the rollup of `compaction.part_series` series, however many of them recur.
 pub(super) fn merge_jobs(
     table: &TableSnapshot,
     (ended_by_ms, longest_ms): (i64, i64),
+    size: MergeSize,
     division: Division,
     is_readable: &dyn Fn(&Block) -> bool,
 ) -> Vec<(Scope, RollupJob)> {
+    let has_readable_inputs = |rollup: &Arc<Block>| {
+        is_readable(rollup)
+            && (!needs_raw(table, rollup)
+                || table.blocks_in(RAW, whole_hours(rollup.tags.range)).all(|raw| is_readable(raw)))
+    };
+    let has_size = |blocks: &[Arc<Block>]| match size {
+        MergeSize::Small => fit_one_block(blocks, division),
+        // Only blocks of version 2 are merged in bounded memory.
+        MergeSize::Any => blocks.len() <= division.max_inputs && !blocks.iter().any(|b| b.is_outdated(Version::V2)),
+    };
     let mut jobs = Vec::new();
     for length in MERGED_LENGTHS_MS.into_iter().filter(|length| *length <= longest_ms) {
         let mut periods: BTreeMap<i64, Vec<Arc<Block>>> = BTreeMap::new();
         for block in table.blocks_in(HOURLY, TimeRange::all()).filter(|block| period_length(block) <= length) {
             periods.entry(period_start(block.tags.window_start, length)).or_default().push(Arc::clone(block));
         }
-        let has_readable_inputs = |rollup: &Arc<Block>| {
-            is_readable(rollup)
-                && (!needs_raw(table, rollup)
-                    || table.blocks_in(RAW, whole_hours(rollup.tags.range)).all(|raw| is_readable(raw)))
-        };
-        periods.retain(|start, blocks| {
-            start.saturating_add(length) <= ended_by_ms
-                && blocks.iter().any(|block| block.tags.window_start != blocks[0].tags.window_start)
-                && blocks.iter().all(has_readable_inputs)
-                && is_worth_merging(blocks, division)
-        });
-        for (start, stored) in periods {
-            let unit = RollupUnit { start, length, stored, stale: TimeRanges::default(), prefers_raw: false };
-            let scope = Scope { times: unit.range(), hashes: ALL_HASHES };
-            jobs.push((scope, RollupJob { units: vec![unit], covered: Vec::new() }));
+        periods.retain(|start, blocks| start.saturating_add(length) <= ended_by_ms && has_several_units(blocks));
+        for (start, rollups) in periods {
+            let times = TimeRange::new(start, start.saturating_add(length - 1));
+            // A job may summarise raw blocks again, so none may lie in two parts.
+            for Part { hashes, .. } in division.divide(Scope { times, hashes: ALL_HASHES }.blocks(table)) {
+                let stored: Vec<Arc<Block>> = rollups.iter().filter(|b| may_hold(b, &hashes)).cloned().collect();
+                let is_due = has_several_units(&stored) && has_enough_new(&stored) && has_size(&stored);
+                if is_due && stored.iter().all(has_readable_inputs) {
+                    let unit = RollupUnit { start, length, stored, stale: TimeRanges::default(), prefers_raw: false };
+                    jobs.push((Scope { times, hashes }, RollupJob { units: vec![unit], covered: Vec::new() }));
+                }
+            }
         }
     }
     jobs
+}
+
+fn has_several_units(rollups: &[Arc<Block>]) -> bool {
+    rollups.iter().any(|block| block.tags.window_start != rollups[0].tags.window_start)
 }

@@ -4,14 +4,18 @@
 //!
 //! *Not here:* reading the files (`block`), which blocks a table has (`snapshot`).
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use object_store::ObjectStore;
 use object_store::path::Path;
+use serde_json::Value;
 
 use super::actions::BlockTags;
 use super::delete::Delete;
-use crate::block::{self, BlockFooters, BlockReader, FileRef, HashedBlock, OpenBlock, PieceCache, StoredFile, Version};
+use crate::block::{
+    self, BlockFooters, BlockReader, FileKind, FileRef, HashedBlock, OpenBlock, PieceCache, StoredFile, Version,
+};
 use crate::model::{BlockName, Matcher, TimeRange};
 use crate::store::layout;
 
@@ -27,7 +31,7 @@ pub struct BlockFile {
     pub rows: u64,
     /// Modification time, in Unix milliseconds.
     pub modified_ms: i64,
-    /// Delta's statistics as JSON, kept only to write checkpoints.
+    /// Delta's statistics as JSON, for checkpoints and for bounds of the series.
     pub stats: Option<Box<str>>,
 }
 
@@ -129,6 +133,23 @@ impl Block {
     /// The file of `kind`, if the block has one.
     pub fn file(&self, kind: &str) -> Option<&BlockFile> {
         self.files.iter().find(|file| file.kind == kind)
+    }
+
+    #[doc(hidden)]
+    pub fn series_file(&self) -> Option<&BlockFile> {
+        self.files.iter().find(|file| layout::parse_kind(&file.kind) == Some(FileKind::Series))
+    }
+
+    #[doc(hidden)]
+    pub fn series_count(&self) -> u64 {
+        self.series_file().map_or(0, |file| file.rows)
+    }
+
+    /// Bounds of the metric names in the block, if the catalog has them.
+    #[doc(hidden)]
+    pub fn metrics(&self) -> Option<RangeInclusive<String>> {
+        let stats: Value = serde_json::from_str(self.series_file()?.stats.as_deref()?).ok()?;
+        Some(stats["minValues"]["metric"].as_str()?.to_owned()..=stats["maxValues"]["metric"].as_str()?.to_owned())
     }
 
     /// Returns the files in the form that [`BlockReader::open`] takes, which leaves out the postings.
