@@ -133,3 +133,30 @@ async fn histograms_keep_their_answers_at_every_stage() {
     assert_eq!(counts().await, json!([]));
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn counts_tell_of_resets_at_any_age_whatever_the_sender_hints() {
+    let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
+    let node = TestNode::start_with(dir.path(), &SETTINGS[..2], &[]).await;
+    for start in [now - 5 * MINUTE, now - 3 * DAY] {
+        for (name, hint, counts, resets) in [
+            ("denied", histogram::ResetHint::No, [100.0, 101.0, 5.0, 6.0], "1"),
+            ("claimed", histogram::ResetHint::Yes, [100.0, 101.0, 102.0, 103.0], "0"),
+        ] {
+            let sample = |(minute, count): (i64, f64)| Histogram {
+                timestamp: start + minute * MINUTE,
+                count: Some(histogram::Count::CountFloat(count)),
+                zero_count: Some(histogram::ZeroCount::ZeroCountFloat(count)),
+                reset_hint: hint as i32,
+                ..Histogram::default()
+            };
+            let histograms = (0..).zip(counts).map(sample).collect();
+            let written = node.write(vec![TimeSeries { histograms, ..series(&[("__name__", name)], &[]) }]).await;
+            assert_eq!(written.status, 204);
+            let (query, time) = (format!("resets({name}[5m])"), seconds(start + 4 * MINUTE));
+            let data = node.data_as(None, "query", &[("query", &query), ("time", &time)]).await;
+            assert_eq!(data["result"][0]["value"][1], resets, "{name}, {} minutes ago", (now - start) / MINUTE);
+        }
+    }
+    node.stop().await;
+}

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 
 use crate::error::Error;
-use crate::model::{Batch, Columns, Histogram, HistogramRow, SampleRow, SeriesRow, TenantId};
+use crate::model::{Batch, Columns, Histogram, HistogramRow, ResetHint, SampleRow, SeriesRow, TenantId};
 
 /// Reads tenants' stored samples. A read sees every write acknowledged before it.
 pub trait StoredSamples: Send + Sync {
@@ -146,7 +146,7 @@ pub(super) fn first_values<'a>(
 ) -> Columns {
     // `Result` serves as an either type here: `Ok` is a histogram and `Err` is a float.
     let floats = floats.map(|float| (float.t, float.start, Err(float.v)));
-    let histograms = histograms.map(|row| (row.t, row.start, Ok(Arc::clone(&row.h))));
+    let histograms = histograms.map(|row| (row.t, row.start, Ok(without_reset_hint(&row.h))));
     let mut all: Vec<(i64, i64, Result<Arc<Histogram>, f64>)> = floats.chain(histograms).collect();
     all.sort_by_key(|(t, ..)| *t);
     all.dedup_by_key(|(t, ..)| *t);
@@ -159,4 +159,14 @@ pub(super) fn first_values<'a>(
         columns.set_last_start(start);
     }
     columns
+}
+
+/// The sender's previous sample need not be the one that precedes `h` here. As in a head, the counts tell of resets.
+fn without_reset_hint(h: &Arc<Histogram>) -> Arc<Histogram> {
+    match h.reset_hint {
+        ResetHint::Reset | ResetHint::NotReset => {
+            Arc::new(Histogram { reset_hint: ResetHint::Unknown, ..(**h).clone() })
+        }
+        ResetHint::Unknown | ResetHint::Gauge => Arc::clone(h),
+    }
 }
