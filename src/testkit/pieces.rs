@@ -43,25 +43,37 @@ pub struct Outcome {
     pub is_fallback: bool,
     /// Series went unread, because a join narrowed their selector or had an empty operand.
     pub has_unread_series: bool,
+    /// An operator that was cut has passed its results to one that may break ties by their order.
+    pub has_other_order: bool,
 }
 
 impl Pieces {
     pub fn query(self, engine: &Engine, source: &dyn Source, ast: &Ast, times: Times) -> Outcome {
         let undivided = || block_on(engine.query(source, ast, times, &CancelToken::default()));
         if engine.plan(ast, times).is_ok_and(|plan| plan.is_raw()) {
-            return Outcome { result: undivided(), is_fallback: false, has_unread_series: false };
+            return Outcome {
+                result: undivided(),
+                is_fallback: false,
+                has_unread_series: false,
+                has_other_order: false,
+            };
         }
         let mut scheduler = RandomScheduler::new(source, ast, self.seed);
         let result = match scheduler.query(engine, times, self.is_large) {
             Err(Error::NotMergeable(_)) => {
-                return Outcome { result: undivided(), is_fallback: true, has_unread_series: false };
+                return Outcome {
+                    result: undivided(),
+                    is_fallback: true,
+                    has_unread_series: false,
+                    has_other_order: false,
+                };
             }
             // As on a node, a small query reports the first of several errors. One that only pieces find stays.
             Err(e @ Error::Query(_)) if !self.is_large => undivided().and(Err(e)),
             result => result,
         };
         let has_unread_series = scheduler.has_narrowed || !scheduler.unread_leaves.is_empty();
-        Outcome { result, is_fallback: false, has_unread_series }
+        Outcome { result, is_fallback: false, has_unread_series, has_other_order: scheduler.has_other_order }
     }
 }
 
@@ -73,6 +85,7 @@ struct RandomScheduler<'a> {
     damage: [&'a [u8]; 2],
     unread_leaves: BTreeSet<NodeId>,
     has_narrowed: bool,
+    has_other_order: bool,
 }
 
 /// One of `count` subsets of the stored series.
@@ -111,7 +124,15 @@ impl Scheduler for RandomScheduler<'_> {
 impl<'a> RandomScheduler<'a> {
     fn new(source: &'a dyn Source, ast: &'a Ast, seed: u64) -> Self {
         let rng = SeededRng::new(seed);
-        Self { source, ast, rng, damage: Default::default(), unread_leaves: BTreeSet::new(), has_narrowed: false }
+        Self {
+            source,
+            ast,
+            rng,
+            damage: Default::default(),
+            unread_leaves: BTreeSet::new(),
+            has_narrowed: false,
+            has_other_order: false,
+        }
     }
 
     fn below(&self, n: usize) -> usize {
@@ -126,10 +147,13 @@ impl<'a> RandomScheduler<'a> {
         let sizes = is_large.then(|| {
             // With little memory, a side of three series is cut. With much, it is sent, or narrowed if it is larger.
             let (side_bytes, choices) = if self.flip() { (200, [0, 1, 1]) } else { (u64::MAX, [1, 2, 100]) };
-            Sizes { series: self.ast.nodes.iter().map(|_| choices[self.below(3)]).collect(), side_bytes }
+            let series = self.ast.nodes.iter().map(|_| choices[self.below(3)]).collect();
+            Sizes { series, side_bytes, has_cuts: self.below(4) > 0, part_factor: 1 }
         });
         let division = engine.divide(self.ast, times, sizes)?;
-        self.unread_leaves = division.chains.values().map(|chain| chain.nodes[0]).collect();
+        let (cut, stored): (Vec<_>, Vec<_>) = division.chains.values().partition(|chain| chain.cut.is_some());
+        self.has_other_order = cut.iter().any(|chain| division.is_ordered(chain));
+        self.unread_leaves = stored.iter().map(|chain| chain.nodes[0]).collect();
         engine.evaluate_divided(&division, self, times, &CancelToken::default(), None)
     }
 

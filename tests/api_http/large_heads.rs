@@ -6,11 +6,13 @@ use super::requests::series;
 use super::{TestNode, now_ms, seconds};
 
 const SERIES: usize = 9600;
+const FILL: (&str, &str) = ("query.features", "promql-binop-fill-modifiers");
+const QUANTILES: &str = "count(histogram_quantile(0.5, label_replace(a, 'le', '+Inf', '', '')))";
 
 /// Starts a node with 12 shards, and a querier that may hold less than half of their series.
 async fn holder_and_querier(dir: &std::path::Path, t: i64) -> [TestNode; 2] {
     let bucket = dir.join("bucket").display().to_string();
-    let holder = TestNode::start_with(&dir.join("a"), &[("bucket", &bucket), ("shards", "12")], &[]).await;
+    let holder = TestNode::start_with(&dir.join("a"), &[("bucket", &bucket), ("shards", "12"), FILL], &[]).await;
     let row = |n: usize| {
         let labels =
             [("__name__", ["a", "b"][n % 2]), ("id", &format!("{:0>900}", n % 50)), ("n", &(n / 50).to_string())];
@@ -19,8 +21,14 @@ async fn holder_and_querier(dir: &std::path::Path, t: i64) -> [TestNode; 2] {
     assert_eq!(holder.write((0..SERIES).map(row).collect()).await.status, 204);
     let cluster = holder.data_as(None, "cluster", &[]).await;
     let join = cluster["nodes"][0]["grpc"].as_str().unwrap();
-    let settings =
-        [("bucket", &*bucket), ("join", join), ("roles", "query"), ("node_name", "q"), ("query.max_bytes", "5MiB")];
+    let settings = [
+        ("bucket", &*bucket),
+        ("join", join),
+        ("roles", "query"),
+        ("node_name", "q"),
+        ("query.max_bytes", "5MiB"),
+        FILL,
+    ];
     [holder, TestNode::start_with(&dir.join("b"), &settings, &[]).await]
 }
 
@@ -35,6 +43,9 @@ async fn a_small_budget_gives_the_answers_of_a_large_one() {
             ("query", [("query", "sum(rate(a[1m])) / avg(b)"), ("time", &time)]),
             ("query", [("query", "rate(a[1m]) > 1e9 or absent(b)"), ("time", &time)]),
             ("query", [("query", "stddev(a) / quantile(0.9, b)"), ("time", &time)]),
+            ("query", [("query", "sum(a or b)"), ("time", &time)]),
+            ("query", [("query", "sum(a - fill (1) b)"), ("time", &time)]),
+            ("query", [("query", QUANTILES), ("time", &time)]),
             ("series", [("match[]", "{n!=''}"), ("limit", "7")]),
             ("status/tsdb", [("limit", "3"), ("end", &time)]),
             ("status/usage", [("by", "metric"), ("end", &time)]),
@@ -50,7 +61,8 @@ async fn a_small_budget_gives_the_answers_of_a_large_one() {
     holder.stop().await;
     let bucket = dir.path().join("bucket").display().to_string();
     let small =
-        TestNode::start_with(&dir.path().join("a"), &[("bucket", &bucket), ("query.max_bytes", "5MiB")], &[]).await;
+        TestNode::start_with(&dir.path().join("a"), &[("bucket", &bucket), ("query.max_bytes", "5MiB"), FILL], &[])
+            .await;
     assert_eq!(answers(&small).await, expected);
     assert_eq!(small.api_get("query", &[("query", "{n!=''}"), ("time", &time)]).await.status, 422, "the control");
     small.stop().await;

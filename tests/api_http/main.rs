@@ -36,6 +36,7 @@ mod origins;
 mod precedence;
 mod prometheus_tools;
 mod pushing;
+mod query_costs;
 mod reading;
 mod repeated_reads;
 mod requests;

@@ -68,7 +68,10 @@ impl<'a> Case<'a> {
             (self.undivided(), Reference::new(self.options).query(self.source, &self.ast, self.times));
         let mut found = Vec::from_iter(difference(&self.ast.text, is_ordered(&self.ast), &reference, &want));
         for pieces in [false, true].map(|is_large| Pieces { seed, is_large }) {
-            let Outcome { result: got, is_fallback, has_unread_series } = self.divided(pieces);
+            let Outcome { result: got, is_fallback, has_unread_series, has_other_order } = self.divided(pieces);
+            if has_other_order && want.is_ok() && got.is_ok() && breaks_ties(&self.ast.text) {
+                continue;
+            }
             let leeway = Leeway { is_large: pieces.is_large && !is_fallback, has_unread_series };
             found.extend(leeway.difference(&self.ast.text, &want, &got).map(|text| format!("{leeway:?}: {text}")));
             census.runs += 1;
@@ -93,6 +96,10 @@ impl<'a> Case<'a> {
         }
         found
     }
+}
+
+fn breaks_ties(query: &str) -> bool {
+    ["topk", "bottomk", "limitk", "sort"].iter().any(|name| query.contains(name))
 }
 
 #[test]
@@ -201,6 +208,44 @@ fn ties_are_broken_alike_on_both_sides_of_ten_thousand_series() {
             }
         }
     }
+}
+
+#[test]
+fn operators_that_are_cut_give_the_undivided_result() {
+    let (mut source, mut cut_in_order) = (MemorySource::new(), 0);
+    for (pod, bound) in (0..40).flat_map(|pod| [1, 2, 4, i64::MAX].map(|bound| (pod, bound))) {
+        let le = if bound == i64::MAX { "+Inf".to_owned() } else { bound.to_string() };
+        for (name, every) in [("a", 2), ("b", 3), ("c", 5)].into_iter().filter(|(_, every)| pod % every == 0) {
+            let labels = Labels::from_pairs([("__name__", name), ("le", &le), ("pod", &pod.to_string())]);
+            let count = (every * (100 + pod * bound.min(5).pow(2) + bound.min(5))) as f64;
+            source.append(&labels, pod % 3 * 1000, 0, &Point::Float(count)).unwrap();
+        }
+    }
+    let times = Times::Range(StepGrid { start: 0, end: 3000, step: 1000 });
+    for text in [
+        "sum by (le) (a or b or c)",
+        "count((a or on (pod) b) * 2)",
+        "max(a or b or vector(7))",
+        "sum(a - fill (0) b)",
+        "a > on (pod, le) fill_right (500) c",
+        "sum((a or b) * on (pod) group_left () c{le='1'})",
+        "sum(c * (a or b))",
+        "avg(histogram_quantile(0.9, a))",
+        "histogram_fraction(0, time(), a or on (pod) b)",
+        "histogram_quantile(0.5, {le!=''})",
+        "topk(3, histogram_quantile(0.9, a))",
+    ] {
+        let case = Case::new(text, &source, times);
+        let want = case.undivided();
+        for seed in 0..12 {
+            let got = case.divided(Pieces { seed, is_large: true });
+            let leeway = Leeway { is_large: true, has_unread_series: got.has_unread_series };
+            assert_eq!(leeway.difference(text, &want, &got.result), None, "{text}, seed {seed}");
+            assert!(!got.is_fallback, "{text}, seed {seed}");
+            cut_in_order += usize::from(got.has_other_order);
+        }
+    }
+    assert!(cut_in_order > 0, "no seed has cut the input of topk");
 }
 
 #[test]

@@ -182,6 +182,9 @@ pub const ELECTIONS_BY_SAMPLE_TIME: u32 = 14;
 /// Scrapes and rule results may wait in the data directory.
 #[doc(hidden)]
 pub const DISK_QUEUE: u32 = 14;
+/// From this level, `or`, `fill` and `histogram_quantile` of a large query are evaluated in parts.
+#[doc(hidden)]
+pub const CUT_OPERATORS: u32 = 14;
 
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";

@@ -10,7 +10,7 @@ use crate::promql::exec::error::Error;
 use crate::promql::functions::histogram_range::HintsSeen;
 
 pub(super) mod in_exec_aggregate {
-    pub use crate::promql::exec::aggregate::SeriesPosition as Place;
+    pub use crate::promql::exec::compat::rows::{SeriesPosition, SeriesPosition as Place};
 }
 
 pub(super) mod in_exec_binary {
@@ -82,6 +82,7 @@ pub(super) mod in_functions_rate {
 }
 
 pub(super) mod in_plan {
+    pub use crate::promql::exec::compat::fragment::Fragment;
     pub use crate::promql::plan::{SelectorOutput as Pick, SharedNode as Shared};
 }
 

@@ -11,7 +11,7 @@
 //!
 //! *Not here:* the cache (`query::results_cache`).
 
-use super::ast::{Aggregate, Ast, Binary, Call, DurationOp, Expr, ExprId};
+use super::ast::{Aggregate, Ast, At, Binary, Call, DurationOp, Expr, ExprId};
 use super::exec::binary::changes_meaning;
 use super::exec::labels::is_reserved;
 use super::operator::AggregateOp;
@@ -102,6 +102,20 @@ pub fn reach(ast: &Ast, step: i64, options: PlanOptions) -> Result<i64, StepDepe
         });
     }
     reach.ok_or(StepDependency::Constant)
+}
+
+/// Whether a value depends on the query's first or last step. If not, each slice of the steps has a correct result of
+/// its own, although a tie may be broken in another way than over the whole range.
+#[doc(hidden)]
+pub fn uses_range(ast: &Ast) -> bool {
+    let is_edge = |at: &Option<At>| matches!(at, Some(At::Start | At::End));
+    ast.nodes.iter().any(|node| match &node.expr {
+        Expr::Duration(duration) => duration.op == DurationOp::Range,
+        Expr::Vector(selector) => is_edge(&selector.shift.at),
+        Expr::Subquery(subquery) => is_edge(&subquery.shift.at),
+        Expr::Call(call) => matches!(call.function.id, FunctionName::Start | FunctionName::End | FunctionName::Range),
+        _ => false,
+    })
 }
 
 /// Returns each expression's context (`None` if it is neither the root nor an operand), and the reach if the query has

@@ -52,7 +52,7 @@ use crate::error::{Error, Kind};
 use crate::model::time::format_duration_ms;
 use crate::model::work_limit;
 use crate::model::{StepGrid, TenantId};
-use crate::promql::ast::{Ast, Expr, Node};
+use crate::promql::ast::{Ast, Node};
 use crate::promql::exec::control::Limits;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::helpers::Helpers;
@@ -423,26 +423,6 @@ pub(super) struct QueryEvaluator<'a> {
     pub(super) runtime: &'a Handle,
     pub(super) metrics: Metrics,
     pub(super) timer: StageTimer,
-}
-
-impl QueryEvaluator<'_> {
-    pub(super) fn run(&mut self, times: Times) -> Result<QueryResult, QueryError> {
-        // Start the first stage; the time before it is not recorded.
-        self.timer.next();
-        let (engine, ast) = (self.engine.clone(), &self.ast);
-        let budget = &self.active.budget;
-        let plan_nodes = ast.nodes.iter().filter(|n| !matches!(n.expr, Expr::Paren(_))).count();
-        let plan = with_charge(budget, PLAN_BYTES_PER_NODE * plan_nodes, || Ok(engine.plan(ast, times)?))?;
-        charge(budget, plan.heap_bytes())?;
-        let result = engine.with_fallback(|engine| self.evaluate(engine, &plan, times))?;
-        budget.check_series(result.stats.series_read).map_err(EvalError::Storage)?;
-        self.active.record_cost(|s| {
-            s.evaluate += self.timer.next();
-            s.series += result.stats.series_read;
-            s.samples += result.stats.samples_read;
-        });
-        Ok(result)
-    }
 }
 
 /// Fails if the range exceeds `max_total_query_length`.

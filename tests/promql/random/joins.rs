@@ -11,8 +11,19 @@ use metrolith::env::{Rng, SeededRng};
 use metrolith::model::{Labels, is_stale, stale_nan};
 use metrolith::promql::memory::{MemorySource, Point};
 
-const SELECTORS: &[&str] =
-    &["m", "m", "m", "c_total", "c_total", "h", "m{a='x'}", "{__name__=~'m|c_total'}", "{b='1'}", "target_info"];
+const SELECTORS: &[&str] = &[
+    "m",
+    "m",
+    "m",
+    "c_total",
+    "c_total",
+    "h",
+    "m{a='x'}",
+    "{__name__=~'m|c_total'}",
+    "{b='1'}",
+    "target_info",
+    "b_bucket",
+];
 const LABELS: &[&str] = &["a", "a", "b", "a, b", "a, b, job", "a, b, job", "", "__name__, a", "c"];
 /// In a template, `#` stands for the operand.
 const LEAVES: &[&str] = &["#", "#", "#", "rate(#[1m])", "last_over_time(#[31s])", "# offset 1m", "# @ 90"];
@@ -24,6 +35,9 @@ const FUNCTIONS: &[&str] = &[
     "abs(#)",
     "timestamp(#)",
     "histogram_count(#)",
+    "histogram_quantile(0.5, #)",
+    "histogram_fraction(0, 2, #)",
+    "info(#)",
     "absent(#)",
     "clamp_max(#, scalar(count(m)))",
     "sort_desc(#)",
@@ -99,11 +113,15 @@ fn vector(rng: &SeededRng, depth: u64) -> JoinQuery {
         matched: one.joined(&format!("and {matching}"), many).matched,
         ..one
     };
-    match rng.below(12) {
+    match rng.below(14) {
         0 | 1 => inner.within(pick(FUNCTIONS)),
         2 | 3 => inner.within(pick(RELABELINGS)),
         4..=6 => inner.within(&format!("({} {} ({labels}))", pick(AGGREGATIONS), pick(&["by", "by", "without"]))),
         7 => inner.joined(&format!("{} {matching}", pick(&["and", "and", "unless", "unless", "or"])), &other),
+        12 => inner.joined(&format!("or {}", pick(&["", "ignoring (a)", "on (a, b)"])), &other),
+        13 => {
+            inner.joined(&format!("{op} {matching} {}", pick(&["fill (1)", "fill_left (2)", "fill_right (0)"])), &other)
+        }
         8 => {
             // A metric against its own past.
             let now = leaf();

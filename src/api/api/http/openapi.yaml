@@ -1356,6 +1356,7 @@ components:
             query: {type: string, description: The text that was evaluated}
             nodes: {type: array, items: {type: object}, description: 'The expressions, each before its operands. `start` and `end` are byte offsets; a figure that was not measured is null'}
             reads: {type: array, items: {type: object}, description: 'Per distinct selector, the heads, blocks and rollups that were read, with cache hits and bucket requests'}
+            attempts: {type: array, items: {type: object}, description: 'Each way in which the query was tried, with its error and what that asked for'}
             notes: {type: array, items: {type: string}, description: The limits of these figures}
       oneOf:
       - {properties: {resultType: {const: vector}, result: {items: {$ref: '#/components/schemas/VectorSeries'}}}}

@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use crate::model::histogram::reuse;
 use crate::model::{Histogram, Labels};
 use crate::promql::functions::window::{ABSENT, is_absent};
 
@@ -36,7 +37,9 @@ impl Column {
     pub fn reset(&mut self, steps: usize) {
         self.values.clear();
         self.values.resize(steps, ABSENT);
-        self.histograms.clear();
+        if !self.histograms.is_empty() {
+            reuse::recycle(self.histograms.drain(..).map(|(_, h)| h));
+        }
     }
 
     /// Repeats the sample of a single step.
@@ -100,7 +103,7 @@ impl Column {
 
     /// Number of samples; a histogram counts as one sample per 16 bytes.
     pub fn samples(&self) -> usize {
-        let histograms: usize = self.histograms.iter().map(|(_, h)| h.heap_bytes().div_ceil(16)).sum();
+        let histograms: usize = self.histograms.iter().map(|(_, h)| h.used_bytes().div_ceil(16)).sum();
         self.values.iter().filter(|v| !is_absent(**v)).count() + histograms
     }
 

@@ -9,10 +9,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use super::column::Column;
 use super::counts::SampleCounts;
-use super::error::Error;
+use super::error::{Error, SHORT_LIVED};
 use crate::error;
 use crate::model::work_limit;
+use crate::promql::functions::window::is_absent;
 
 /// Granularity of reservations from a meter.
 const RESERVATION_BYTES: usize = 256 << 10;
@@ -96,6 +98,14 @@ pub struct Budget {
     meter: Option<Arc<dyn Meter>>,
     /// Bytes reserved from the meter: at least `bytes`, or 0 without a meter.
     reserved_bytes: usize,
+    pub(super) absent: Option<AbsentLimit>,
+}
+
+/// Limits the memory that columns of short-lived series spend on the steps at which they have no sample.
+pub(super) struct AbsentLimit {
+    /// Those of the query. Slices of time would not shorten the columns of a subquery.
+    pub steps: usize,
+    pub bytes_left: usize,
 }
 
 /// The charges and counts of a [`Budget`] at one moment.
@@ -119,6 +129,7 @@ impl Budget {
             cancel: cancel.clone(),
             meter,
             reserved_bytes: 0,
+            absent: None,
         }
     }
 
@@ -139,6 +150,21 @@ impl Budget {
             return Err(Error::TooManyBytes { limit: self.limits.max_bytes });
         }
         self.reserve_shortfall()
+    }
+
+    /// Records that a column is kept, or begins a group. Fails once slices of time would need far less memory.
+    #[inline]
+    pub(super) fn count_absent(&mut self, column: &Column) -> Result<(), Error> {
+        let Some(limit) = self.absent.as_mut().filter(|limit| limit.steps == column.values.len()) else {
+            return Ok(());
+        };
+        let absent = column.values.iter().filter(|v| is_absent(**v)).count().saturating_sub(column.histograms.len());
+        // Slices select the series again, which is worth it only if they save three quarters.
+        if 4 * absent >= 3 * limit.steps {
+            let left = limit.bytes_left.checked_sub(absent * size_of::<f64>());
+            limit.bytes_left = left.ok_or(Error::NotMergeable(SHORT_LIVED))?;
+        }
+        Ok(())
     }
 
     /// Checks that `bytes` more would fit, without charging them. Call it before allocating.

@@ -7,8 +7,24 @@
 use crate::error::{self, HasKind, Kind};
 use crate::promql::ParseError;
 
-/// The text of the error on which `Engine::with_fallback` reads samples.
+// These two failures ask for another attempt, and never reach a user. They have no variants of their own, because
+// programs match `Error` exhaustively, and because the first one travels between nodes as text.
 pub(super) const HOUR_OVERFLOW: &str = "avg_over_time needs raw samples, because the sum of an hour overflows";
+pub(super) const SHORT_LIVED: &str = "most series live for only a few of the steps";
+
+/// What may let a failed evaluation succeed.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remedy {
+    /// Fewer series at a time, or else fewer steps.
+    SmallerPieces,
+    FewerSteps,
+    /// All series in one place.
+    Undivided,
+    /// No hourly summaries.
+    RawSamples,
+    Nothing,
+}
 
 /// Why an evaluation failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -47,6 +63,17 @@ pub enum Error {
 impl Error {
     pub fn query(text: impl Into<String>) -> Self {
         Self::Query(text.into())
+    }
+
+    #[doc(hidden)]
+    pub fn remedy(&self) -> Remedy {
+        match self {
+            Self::Query(text) if text == HOUR_OVERFLOW => Remedy::RawSamples,
+            Self::NotMergeable(SHORT_LIVED) => Remedy::FewerSteps,
+            Self::NotMergeable(_) => Remedy::Undivided,
+            _ if self.kind() == Kind::Limited => Remedy::SmallerPieces,
+            _ => Remedy::Nothing,
+        }
     }
 
     /// Two series of one vector ended up with the same labels.

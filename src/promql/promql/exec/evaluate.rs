@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::EngineOptions;
-use super::aggregation::partial::Partials;
 use super::calls::call::{self, EvaluatedCall};
 use super::calls::info::info;
 use super::calls::range::{self, RangeFunction};
@@ -65,8 +64,6 @@ pub struct Evaluation<'a> {
     pub(super) removal: NameRemoval,
     /// A step's result may depend on other steps, so the steps cannot be cached separately.
     pub(super) entangled: bool,
-    /// Partial aggregation results from other cluster nodes.
-    pub(super) partials: Partials,
     /// Set if the query is profiled.
     pub(super) recorder: Option<Arc<Recorder>>,
     /// The effect of expired raw samples.
@@ -86,7 +83,6 @@ impl<'a> Evaluation<'a> {
         let removal = if options.delayed_name_removal { NameRemoval::Delayed } else { NameRemoval::AtOnce };
         let (values, fetched) = (ValueStore::new(plan), FetchedSeries::new(plan, sets));
         let retained = (0, plan.nodes.len() * size_of::<Option<Value>>());
-        let (shared_notes, entangled, partials) = (AnnotationRecorder::default(), false, Partials::default());
         Self {
             plan,
             options,
@@ -99,10 +95,9 @@ impl<'a> Evaluation<'a> {
             cancel,
             helpers,
             notes,
-            shared_notes,
+            shared_notes: AnnotationRecorder::default(),
             removal,
-            entangled,
-            partials,
+            entangled: false,
             recorder: None,
             estimates: Estimates::default(),
         }
@@ -110,10 +105,17 @@ impl<'a> Evaluation<'a> {
 
     /// Evaluates all nodes and returns the value of the root.
     pub fn run(&mut self) -> Result<Value, Error> {
+        self.run_with(Self::eval_and_store)
+    }
+
+    pub(super) fn run_with(
+        &mut self,
+        mut eval: impl FnMut(&mut Self, NodeId) -> Result<(), Error>,
+    ) -> Result<Value, Error> {
         for id in (0..self.plan.nodes.len() as u32).map(NodeId) {
             self.shared_notes.begin(self.plan, id, &mut self.notes);
             if !self.plan.node(id).streamed {
-                self.eval_and_store(id)?;
+                eval(self, id)?;
                 self.shared_notes.end(id, &mut self.notes);
             }
         }

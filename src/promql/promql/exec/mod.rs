@@ -28,6 +28,7 @@
 mod aggregation;
 mod calls;
 pub mod column;
+pub(crate) mod compat;
 pub mod control;
 pub mod counts;
 #[doc(hidden)]
@@ -47,8 +48,9 @@ pub mod sort;
 #[cfg(test)]
 mod tests;
 
-pub use aggregation::{aggregate, cells, grouping, histogram_cell, partial, select_k};
+pub use aggregation::{aggregate, grouping, select_k};
 pub use calls::{call, classic, info, range, range_histogram};
+pub use compat::{cells, histogram_cell, partial};
 pub use operators::{binary, join, set};
 pub use pipeline::{helpers, parallel, reader, select, stage, stream, work};
 
@@ -63,15 +65,15 @@ use super::batches::{BatchSource, Delivery, SelectKind, Selected, Unbatched};
 use super::duration::folded;
 use super::plan::division::{Division, Sizes};
 use super::plan::estimated::{Borders, EstimateRequest, Estimates};
-use super::plan::{self, Fragment, HoursRequest, Op, Plan, PlanOptions};
+use super::plan::{self, HoursRequest, Op, Plan, PlanOptions};
 use super::source::{SeriesSet, Source};
 use super::stepwise::{self, StepDependency};
 use crate::model::StepGrid;
-use aggregation::partial::{Partial, Partials};
+use crate::model::histogram::reuse;
 use column::Value;
-use control::{Budget, CancelToken, Limits, Meter};
+use control::{AbsentLimit, Budget, CancelToken, Limits, Meter};
 use counts::SampleCounts;
-use error::{Error, HOUR_OVERFLOW};
+use error::Error;
 use evaluate::Evaluation;
 use pipeline::helpers::Helpers;
 use pipeline::pass::BatchedRequest;
@@ -142,11 +144,12 @@ pub struct Engine {
     helpers: Arc<Helpers>,
     profiler: Option<Arc<Profiler>>,
     borders: Option<Arc<Borders>>,
+    max_absent_bytes: Option<usize>,
 }
 
 impl Engine {
     pub fn new(options: EngineOptions) -> Self {
-        Self { options, helpers: Arc::default(), profiler: None, borders: None }
+        Self { options, ..Self::default() }
     }
 
     pub fn options(&self) -> &EngineOptions {
@@ -186,16 +189,17 @@ impl Engine {
         leaves.filter_map(|(id, leaf)| Some((plan.node(id).op.request()?, leaf.request(with_starts)))).collect()
     }
 
-    /// Calls `evaluate` with this engine. If hourly summaries cannot give the result, calls it again with one that
-    /// reads only samples.
+    /// An engine that reads no hourly summaries.
     #[doc(hidden)]
-    pub fn with_fallback<T>(&self, mut evaluate: impl FnMut(&Self) -> Result<T, Error>) -> Result<T, Error> {
-        match evaluate(self) {
-            Err(Error::Query(text)) if text == HOUR_OVERFLOW => {
-                evaluate(&Self { options: EngineOptions { hours_span: None, ..self.options }, ..self.clone() })
-            }
-            outcome => outcome,
-        }
+    pub fn without_hours(&self) -> Self {
+        Self { options: EngineOptions { hours_span: None, ..self.options }, ..self.clone() }
+    }
+
+    /// An engine that asks for [fewer steps](error::Remedy::FewerSteps) rather than spend over `bytes` on the steps at
+    /// which short-lived series have no sample.
+    #[doc(hidden)]
+    pub fn with_absent_limit(self, bytes: Option<usize>) -> Self {
+        Self { max_absent_bytes: bytes, ..self }
     }
 
     /// Plans a checked AST, folding durations and resolving times.
@@ -331,43 +335,22 @@ impl Engine {
         cancel: &CancelToken,
         meter: Option<Arc<dyn Meter>>,
     ) -> Result<QueryResult, Error> {
-        self.evaluate_with(plan, (fetched, Partials::default()), times, cancel, meter)
+        self.evaluate_selected(plan, fetched.into_iter().map(Selected::from).collect(), times, cancel, meter)
     }
 
-    /// Like [`Engine::evaluate`], but also merges remote partial results, which cover series that were not fetched.
-    pub fn evaluate_with(
-        &self,
-        plan: &Plan,
-        (fetched, partials): (Vec<SeriesSet>, Partials),
-        times: Times,
-        cancel: &CancelToken,
-        meter: Option<Arc<dyn Meter>>,
-    ) -> Result<QueryResult, Error> {
-        self.evaluate_selected(
-            plan,
-            (fetched.into_iter().map(Selected::from).collect(), partials),
-            times,
-            cancel,
-            meter,
-        )
-    }
-
-    /// Like [`Engine::evaluate_with`], for the result of [`Engine::select`].
+    /// Like [`Engine::evaluate`], for the result of [`Engine::select`].
     #[doc(hidden)]
     pub fn evaluate_selected(
         &self,
         plan: &Plan,
-        (fetched, partials): (Vec<Selected<'_>>, Partials),
+        fetched: Vec<Selected<'_>>,
         times: Times,
         cancel: &CancelToken,
         meter: Option<Arc<dyn Meter>>,
     ) -> Result<QueryResult, Error> {
-        let remote_series_read = partials.values().flatten().map(|p| p.end.series_read).sum::<u64>();
         let (mut evaluation, series_read) = self.begin(plan, fetched, cancel, meter);
-
-        evaluation.partials = partials;
         let value = evaluation.run()?;
-        let series_read = series_read + evaluation.batched_series() + remote_series_read;
+        let series_read = series_read + evaluation.batched_series();
         self.finish(evaluation, value, times, series_read)
     }
 
@@ -379,6 +362,7 @@ impl Engine {
         times: Times,
         series_read: u64,
     ) -> Result<QueryResult, Error> {
+        reuse::release();
         let (plan, recorder) = (evaluation.plan, evaluation.recorder.clone());
         // `entangled`: the result of a step may depend on other steps, so steps cannot be cached separately.
         let (annotations, mut budget, entangled) = evaluation.into_parts();
@@ -389,41 +373,6 @@ impl Engine {
         let (peak_samples, counts) = (budget.peak_samples as u64, budget.counts.take());
         let stats = QueryStats { samples_read: budget.samples_read, peak_samples, series_read, counts, entangled };
         Ok(QueryResult { value, annotations, stats })
-    }
-
-    /// Evaluates fragments of a plan over the local series, for another cluster node to merge. Fails with
-    /// [`Error::NotMergeable`] if the result would depend on series held elsewhere.
-    pub fn partials(
-        &self,
-        plan: &Plan,
-        fragments: &[Fragment],
-        fetched: Vec<SeriesSet>,
-        cancel: &CancelToken,
-        meter: Option<Arc<dyn Meter>>,
-    ) -> Result<Vec<Partial>, Error> {
-        self.partials_of_selected(plan, fragments, fetched.into_iter().map(Selected::from).collect(), cancel, meter)
-    }
-
-    /// Like [`Engine::partials`], for the result of [`Engine::select`].
-    #[doc(hidden)]
-    pub fn partials_of_selected(
-        &self,
-        plan: &Plan,
-        fragments: &[Fragment],
-        fetched: Vec<Selected<'_>>,
-        cancel: &CancelToken,
-        meter: Option<Arc<dyn Meter>>,
-    ) -> Result<Vec<Partial>, Error> {
-        if fetched.iter().any(|selected| !selected.set.warnings.is_empty()) {
-            return Err(Error::NotMergeable("storage returned warnings"));
-        }
-        let (mut evaluation, series_read) = self.begin(plan, fetched, cancel, meter);
-        let mut partials = fragments.iter().map(|f| evaluation.partial(f)).collect::<Result<Vec<_>, _>>()?;
-        if let Some(first) = partials.first_mut() {
-            // The merging node adds up the counts of all partial results, so only one of them carries the count.
-            first.end.series_read = series_read + evaluation.batched_series();
-        }
-        Ok(partials)
     }
 
     fn begin_without_series<'a>(
@@ -455,6 +404,7 @@ impl Engine {
         }
         let mut budget = Budget::new(self.options.limits, cancel, meter);
         budget.counts = self.options.count_samples.then(|| Box::new(SampleCounts::new(plan)));
+        budget.absent = self.max_absent_bytes.map(|bytes_left| AbsentLimit { steps: plan.grid.len(), bytes_left });
         let cancel_and_helpers = (cancel, &*self.helpers);
         let recorder = self.profiler.as_ref().map(|profiler| profiler.begin(plan, &sets));
         let mut evaluation = Evaluation::new(plan, self.options, sets, budget, cancel_and_helpers, annotations);

@@ -6,6 +6,8 @@
 //! *Not here:* floats (`rate`, `over_time`), annotation texts (`exec::range_histogram`), arithmetic
 //! (`model::histogram`).
 
+mod steady;
+
 use std::sync::Arc;
 
 use super::rate::{is_start_overlap, is_start_reset};

@@ -28,7 +28,6 @@ mod counted;
 pub mod division;
 #[doc(hidden)]
 pub mod estimated;
-mod fragment;
 mod hours;
 mod inputs;
 mod invariant;
@@ -47,7 +46,6 @@ use super::value_type::ValueType;
 use crate::model::{Labels, Matcher, StepGrid};
 
 pub use build::build;
-pub use fragment::Fragment;
 pub use hours::HoursRequest;
 
 /// Index of a node in a [`Plan`].

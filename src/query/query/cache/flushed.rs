@@ -91,7 +91,7 @@ impl BlockSelector<'_> {
         if flushed.by_hash.len() < flushed.series.len() || bytes > allowance(self.budget, 0) / 2 {
             return Ok(None);
         }
-        self.budget.charge_data(bytes)?;
+        self.budget.charge(bytes)?;
         let series = flushed.with_heads(std::mem::take(heads), self.selection, &self.partitioner)?;
         self.budget.check_series(series.len() as u64)?;
         Ok(Some(series))

@@ -97,17 +97,17 @@ impl Attempts for CachedQuery<'_> {
         let active = self.evaluator.active;
         active.budget.set_held(self.held);
         self.evaluator.engine = engine.clone();
-        let Some((cache, asked)) = &self.cache else { return self.evaluator.run_within_budget(self.times) };
+        let Some((cache, asked)) = &self.cache else { return self.evaluator.run(self.times) };
         let moved =
             (engine.borders().is_some() || asked.grid != self.times.grid()).then(|| self.moved_request(asked, engine));
         let evaluator = &mut self.evaluator;
         let Some(request) = moved.as_ref().map_or(Some(asked), Option::as_ref) else {
-            return evaluator.run_within_budget(self.times);
+            return evaluator.run(self.times);
         };
         let settled = evaluator.source.querier.settled(&active.job.tenant, &active.budget, self.now_ms);
         let settled = with_fetch_stats(Arc::clone(&active.fetched), evaluator.source.unless_cancelled(settled));
         let settled = evaluator.runtime.wait_for(settled).map_err(EvalError::Storage)?;
-        cache.get_or_evaluate(request, settled, active, &mut |grid| evaluator.run_within_budget(Times::Range(grid)))
+        cache.get_or_evaluate(request, settled, active, &mut |grid| evaluator.run(Times::Range(grid)))
     }
 
     fn borders(&self, requests: &[SelectRequest]) -> Result<Borders, Error> {

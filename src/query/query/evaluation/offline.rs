@@ -20,7 +20,7 @@ use crate::model::{Matcher, TenantId, TimeRange, TimeRanges};
 use crate::promql::ast::Ast;
 use crate::promql::batches::{BatchSource, Delivery, SelectKind, Selected};
 use crate::promql::exec::control::CancelToken;
-use crate::promql::exec::partial::Partials;
+use crate::promql::exec::error::Remedy;
 use crate::promql::exec::result::QueryResult;
 use crate::promql::exec::{Engine, Times};
 use crate::promql::plan::estimated::Borders;
@@ -81,10 +81,14 @@ impl TableQuery<'_> {
 impl Attempts for TableQuery<'_> {
     fn evaluate(&mut self, engine: &Engine) -> Result<QueryResult, QueryError> {
         let (plan, cancel) = (engine.plan(self.ast, self.times)?, CancelToken::default());
-        Ok(engine.with_fallback(|engine| {
+        let evaluate = |engine: &Engine| {
             let selected = self.runtime.wait_for(engine.select(&self.source, &plan, |_| true, &cancel))?;
-            engine.evaluate_selected(&plan, (selected, Partials::default()), self.times, &cancel, None)
-        })?)
+            engine.evaluate_selected(&plan, selected, self.times, &cancel, None)
+        };
+        Ok(match evaluate(engine) {
+            Err(e) if e.remedy() == Remedy::RawSamples => evaluate(&engine.without_hours()),
+            outcome => outcome,
+        }?)
     }
 
     fn borders(&self, requests: &[SelectRequest]) -> Result<Borders, Error> {

@@ -10,7 +10,7 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::config::Limits;
 use crate::error::{Error, HasKind, Kind};
@@ -101,8 +101,6 @@ pub struct QueryBudget {
     pub reader: Reader,
     held: AtomicU64,
     peak: AtomicU64,
-    /// Set when a charge of data read from storage does not fit.
-    has_refused_data: AtomicBool,
     limit: u64,
     cancel: CancelToken,
 }
@@ -117,7 +115,6 @@ impl QueryBudget {
             reader: Reader::UNRESTRICTED,
             held: AtomicU64::new(0),
             peak: AtomicU64::new(0),
-            has_refused_data: AtomicBool::new(false),
             limit,
             cancel,
         }
@@ -173,23 +170,6 @@ impl QueryBudget {
     pub fn charge(&self, bytes: u64) -> Result<(), Error> {
         self.check()?;
         self.add(bytes)
-    }
-
-    /// Like [`QueryBudget::charge`], for data read from blocks. Records a refusal, so that `query::pieces` can retry
-    /// the query in shorter time ranges, which read less data.
-    pub(crate) fn charge_data(&self, bytes: u64) -> Result<(), Error> {
-        self.check()?;
-        self.add(bytes).inspect_err(|_| self.record_data_refusal())
-    }
-
-    /// Records that the data of a selector is too large to hold at once.
-    pub(crate) fn record_data_refusal(&self) {
-        self.has_refused_data.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether a refusal was recorded since the last call.
-    pub(crate) fn take_data_refusal(&self) -> bool {
-        self.has_refused_data.swap(false, Ordering::Relaxed)
     }
 
     /// Fails once the query is cancelled or has timed out.

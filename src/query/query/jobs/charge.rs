@@ -43,7 +43,7 @@ impl<'a> Charge<'a> {
                 "a batch exceeds its part of query.max_bytes",
             )));
         }
-        self.budget.charge_data(bytes).map_err(block::Error::Refused)?;
+        self.budget.charge(bytes).map_err(block::Error::Refused)?;
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(())
     }

@@ -281,7 +281,6 @@ impl Queries {
                 return Ok(outcome);
             }
             active.budget.set_held(0);
-            active.budget.take_data_refusal();
             active.record_cost(|s| *s = QueryCost { queue: s.queue, ..QueryCost::default() });
         }
         // Decoding and evaluation are CPU-bound. The permit and memory are held until the thread ends, which for a

@@ -7,7 +7,6 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -21,15 +20,14 @@ use crate::head::{HeadPartKind, HeadReader, Reduction};
 use crate::model::METRIC_NAME;
 use crate::model::hours::whole_hours;
 use crate::model::time::DAY_MS;
-use crate::model::{
-    Exemplar, Labels, Matcher, MetadataRow, ORIGINAL_TENANT_LABEL, TENANT_LABEL, TenantId, TimeRange, TimeRanges,
-};
+use crate::model::{Exemplar, Labels, Matcher, MetadataRow, ORIGINAL_TENANT_LABEL, TENANT_LABEL, TenantId, TimeRange};
 use crate::query::jobs::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
 use crate::query::querier::Querier;
 use crate::query::remote::wire::HeadQuery;
+use crate::query::storage::blocks::Files;
 use crate::query::storage::federated::Branch;
 use crate::query::storage::rollups::TableBlocks;
-use crate::store::catalog::{Block, TableSnapshot};
+use crate::store::catalog::TableSnapshot;
 
 /// One selector of a look-up.
 #[derive(Clone, Copy)]
@@ -253,41 +251,14 @@ impl Querier {
             };
             let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
             heads.into_iter().try_for_each(|head| head.found)?;
-            let (blocks, search) =
-                (self.blocks_with_series(tenant, blocks, budget), BlockSearch { kind, matchers, range, budget });
-
+            let blocks = self.blocks_with_series(query, blocks, budget);
+            let search = BlockSearch { kind, matchers, range, budget };
             let add = |item: T| found.lock().extend([present(&branch, item)]).map_err(Refused);
-            self.blocks.read_each(&blocks, |block| T::search(block, search, &add)).await?;
+            self.blocks.read_each(&blocks, Files::Labels, |block| T::search(block, search, &add)).await?;
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
         Ok(found.into_inner().into_sorted().into_iter().collect())
-    }
-
-    /// The blocks that together list all series. A rollup lists the same series as its raw blocks but with coarser time
-    /// ranges, so it is included only where the raw blocks have expired.
-    pub(in crate::query) fn blocks_with_series(
-        &self,
-        tenant: &TenantId,
-        blocks: TableBlocks,
-        budget: &QueryBudget,
-    ) -> Vec<Arc<Block>> {
-        let limits = self.config.limits_of(tenant);
-        // `keeps(false)` lists the tenant's retention periods for raw samples, shortest first. Before
-        // `complete_from_ms`, some series may have expired from the raw blocks but not from rollups.
-        let shortest_keep_ms = limits.keeps(false).into_iter().next().filter(|_| limits.rollups_outlive_raw());
-        let complete_from_ms = shortest_keep_ms.map_or(i64::MIN, |keep| budget.now_ms().saturating_sub(keep));
-        let TableBlocks { mut raw, rollups, expired, .. } = blocks;
-        // These blocks have lost series, possibly under earlier settings.
-        let reduced: TimeRanges = raw.iter().filter(|b| b.tags.expiry_mark.is_some()).map(|b| b.tags.range).collect();
-        let outlives_raw = |block: &Arc<Block>| {
-            block.tags.range.start < complete_from_ms
-                || block.tags.expiry_mark.is_some()
-                || reduced.overlaps(block.tags.range)
-                || expired.is_some_and(|expired| expired.overlaps(&block.tags.range))
-        };
-        raw.extend(rollups.into_iter().filter(outlives_raw));
-        raw
     }
 
     /// Whether only a rollup is left at time `t` of any series that matches one of the selectors.
@@ -382,7 +353,7 @@ impl Querier {
                 }
                 Ok::<(), block::Error>(())
             };
-            self.blocks.read_each(&blocks.raw, read).await?;
+            self.blocks.read_each(&blocks.raw, Files::All, read).await?;
         }
         for exemplars in all.values_mut() {
             // Duplicates arise because a head keeps flushed exemplars, and selectors may overlap.

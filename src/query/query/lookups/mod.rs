@@ -3,6 +3,7 @@
 pub mod export;
 #[doc(hidden)]
 pub mod external;
+mod listing;
 #[doc(hidden)]
 pub mod lookup;
 pub(super) mod lookup_results;

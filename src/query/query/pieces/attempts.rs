@@ -1,188 +1,150 @@
-//! Evaluates a query as a small one, and as a large one if it is not.
+//! The loop that evaluates a query until an attempt succeeds, or nothing is left that would help.
 //!
-//! *Invariants:* a small query whose shards are all here is not divided, and pays for no estimate of its heads.
+//! | An error asks for | The next attempt |
+//! |---|---|
+//! | smaller pieces | a large query in place of a small one, then more parts, then shorter slices |
+//! | fewer steps | shorter slices |
+//! | an undivided evaluation | undivided |
+//! | raw samples | the same steps without hourly summaries |
 //!
-//! *Not here:* running pieces (`scheduler`), fewer steps (`slices`).
+//! *Invariants:* no attempt is repeated, so the loop ends. A failed attempt leaves nothing charged, and finished slices
+//! are kept.
+//!
+//! *Not here:* one attempt (`shapes`); a piece that moves to another node or is halved (`scheduler`, `local`); estimates
+//! of expired samples, which have entries of their own in the results cache (`evaluation::estimated`).
 
 use std::sync::Arc;
 
-use super::estimate::{Estimate, SAMPLES_PER_SERIES};
-use super::local::{Layout, small_delivery};
-use super::scheduler::PieceScheduler;
+use super::shapes::{Shape, Steps};
+use super::slices::Slices;
 use crate::env::work::WaitFor;
-use crate::error::{HasKind, Kind};
-use crate::meta::{protocol, shard_group};
-use crate::model::time::DAY_MS;
-use crate::promql::batches::Delivery;
-use crate::promql::exec::error::Error;
-use crate::promql::exec::partial::Partials;
+use crate::promql::exec::error::{Error, Remedy};
 use crate::promql::exec::result::QueryResult;
 use crate::promql::exec::{Engine, Times};
-use crate::promql::operator::AggregateOp as A;
-use crate::promql::plan::division::{Division, Sizes};
-use crate::promql::plan::{Op, Plan};
-use crate::query::frontend::QueryEvaluator;
-use crate::query::storage::source::ShapedSource;
+use crate::query::error::QueryError;
+use crate::query::frontend::{QueryEvaluator, charge};
+use crate::query::storage::read_trace::Attempt;
 
-/// The most series of a selector in a small query. Up to about here, the caches of selectors save more than pieces.
-const SMALL_SERIES: u64 = 20_000;
-/// The side of a join may take the query's memory divided by this.
-const SIDE_DIVISOR: u64 = 4;
+/// The estimated parts of a side are multiplied by each of these, until it fits. Zero stands for one part, which comes
+/// first because a filter may leave few of its series.
+const PART_FACTORS: [u32; 3] = [0, 1, 4];
 
-/// What decides where a query runs.
-pub(super) struct Route {
-    pub layout: Layout,
-    /// Whether peers can evaluate pieces.
-    pub has_peers: bool,
-    /// `u64::MAX` if no query gets more nodes for its size.
-    pub samples_per_node: u64,
-    pub estimate: Estimate,
-    /// The series of each request in the heads, as a peer has counted them.
-    pub head_series: Vec<u64>,
+/// Touching this much memory takes about as long as selecting the series of a slice again.
+const MAX_ABSENT_BYTES: usize = 64 << 20;
+
+/// With fewer steps, a column takes no more than the labels and the other overhead of its series.
+const MIN_ABSENT_STEPS: usize = 128;
+
+impl Shape {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Small | Self::Whole => "undivided",
+            Self::SmallOnPeers => "shares",
+            Self::Large { part_factor: 0 } => "pieces",
+            Self::Large { .. } => "rounds",
+        }
+    }
 }
 
-impl Route {
-    pub(super) fn small_series(&self) -> u64 {
-        SMALL_SERIES.min(self.samples_per_node / SAMPLES_PER_SERIES)
+impl Steps {
+    /// Another division of the same steps that may cure `error`.
+    fn next_shape(&self, error: &Error) -> Option<Shape> {
+        match (self.shape, error.remedy()) {
+            (Shape::SmallOnPeers, Remedy::Undivided) => Some(Shape::Small),
+            // Of several errors, only the undivided evaluation finds the one that Prometheus reports.
+            (Shape::SmallOnPeers, Remedy::Nothing) if matches!(error, Error::Query(_)) => Some(Shape::Small),
+            (Shape::Small | Shape::SmallOnPeers, Remedy::SmallerPieces) => Some(Shape::Large { part_factor: 0 }),
+            (Shape::Large { .. }, Remedy::Undivided) => Some(Shape::Whole),
+            (Shape::Large { part_factor }, Remedy::SmallerPieces) if self.has_parts => {
+                let larger = PART_FACTORS.into_iter().find(|factor| *factor > part_factor);
+                larger.map(|part_factor| Shape::Large { part_factor })
+            }
+            _ => None,
+        }
     }
 }
 
 impl QueryEvaluator<'_> {
-    pub(in crate::query) fn evaluate(
-        &mut self,
-        engine: &Engine,
-        plan: &Plan,
-        times: Times,
-    ) -> Result<QueryResult, Error> {
-        if plan.is_raw() || plan.requests.iter().all(|request| request.sight.range.is_empty()) {
-            return self.evaluate_whole(engine, plan, times, None);
-        }
+    pub(in crate::query) fn run(&mut self, times: Times) -> Result<QueryResult, QueryError> {
+        // Start the first stage; the time before it is not recorded.
+        self.timer.next();
         let (budget, held) = (&self.active.budget, self.active.budget.held());
-        let mut route = self.route(engine, plan)?;
-        if route.layout.shards().next().is_none() {
-            // The read reports that the shard map is missing.
-            return self.evaluate_whole(engine, plan, times, None);
-        }
-        if let Some(outcome) = self.evaluate_small(engine, plan, times, &mut route) {
-            return outcome;
-        }
-        budget.set_held(held);
-        let division = self.divide_large(engine, times, &mut route)?;
-        match self.evaluate_divided(engine, &division, times, &mut route) {
-            Err(Error::NotMergeable(_)) => self.evaluate_whole(engine, plan, times, None),
-            // Peers have read the data, so no refusal was recorded here.
-            outcome => outcome.inspect_err(|_| {
-                if route.has_peers || has_join(plan) {
-                    budget.record_data_refusal()
+        let ast = Arc::clone(&self.ast);
+        let (mut engine, mut slices) = (self.engine.clone(), Slices::new(times, &ast));
+        let mut steps = self.prepare(&engine, times)?;
+        loop {
+            let planned = budget.held();
+            engine = engine.with_absent_limit(self.absent_limit(&slices));
+            let outcome = self.evaluate(&engine, &mut steps);
+            self.record_attempt(&engine, steps.shape, &slices, outcome.as_ref().err());
+            match outcome {
+                Ok(result) => {
+                    self.record_result(&result)?;
+                    slices.push(result, engine.options().limits.max_samples)?;
+                    if slices.is_done() {
+                        return slices.finish(budget, held);
+                    }
                 }
-            }),
+                Err(error) => match (steps.next_shape(&error), error.remedy()) {
+                    (Some(shape), _) => {
+                        budget.set_held(planned);
+                        steps.shape = shape;
+                        continue;
+                    }
+                    (None, Remedy::RawSamples) if engine.options().hours_span.is_some() => {
+                        engine = engine.without_hours();
+                    }
+                    (None, Remedy::SmallerPieces | Remedy::FewerSteps) if slices.can_shorten() => {
+                        budget.set_held(planned);
+                        self.check_series_limit(&slices, times)?;
+                        slices.shorten();
+                    }
+                    (None, _) => return Err(error.into()),
+                },
+            }
+            budget.set_held(held);
+            charge(budget, slices.bytes())?;
+            steps = self.prepare(&engine, slices.next())?;
         }
     }
 
-    fn route(&self, engine: &Engine, plan: &Plan) -> Result<Route, Error> {
-        // The barrier also brings the shard map up to date.
-        let barrier = self.source.unless_cancelled(async { Ok(self.source.local().await) });
-        let local = self.runtime.wait_for(barrier).map_err(Error::Storage)?;
-        let has_replicas = !local.is_empty();
-        let (querier, state) = (&self.source.querier, self.source.querier.meta.current());
-        let layout = Layout::of(&state, self.source.tenants());
-        let has_peers =
-            querier.evaluate.is_some() && local.stranded.is_none() && state.protocol_level() >= protocol::PIECES;
-        let samples_per_node = Some(querier.config.query.samples_per_node).filter(|n| *n > 0).unwrap_or(u64::MAX);
-        let estimate = match has_peers && state.nodes.len() > 1 && (samples_per_node < u64::MAX || !has_replicas) {
-            true => self.estimate(engine, plan, samples_per_node.saturating_mul(2))?,
-            false => Estimate::default(),
+    /// `None` unless shorter slices can follow. Under a limit of series they might fail where a narrowed join succeeds.
+    fn absent_limit(&self, slices: &Slices<'_>) -> Option<usize> {
+        let has_many_steps = slices.next().grid().len() > MIN_ABSENT_STEPS;
+        let limit = MAX_ABSENT_BYTES.min(self.engine.options().limits.max_bytes / 4);
+        (has_many_steps && slices.can_shorten() && !self.active.budget.has_series_limit()).then_some(limit)
+    }
+
+    /// Each slice may be within the limit of series although the whole range is not.
+    fn check_series_limit(&self, slices: &Slices<'_>, times: Times) -> Result<(), Error> {
+        if slices.length_ms().is_some() || !self.active.budget.has_series_limit() {
+            return Ok(());
+        }
+        let plan = self.engine.plan(&self.ast, times)?;
+        self.runtime.wait_for(self.source.check_series_limit(&plan.requests)).map_err(Error::Storage)
+    }
+
+    fn record_result(&mut self, result: &QueryResult) -> Result<(), Error> {
+        self.active.budget.check_series(result.stats.series_read).map_err(Error::Storage)?;
+        self.active.record_cost(|s| {
+            s.evaluate += self.timer.next();
+            s.series += result.stats.series_read;
+            s.samples += result.stats.samples_read;
+        });
+        Ok(())
+    }
+
+    fn record_attempt(&self, engine: &Engine, shape: Shape, slices: &Slices<'_>, error: Option<&Error>) {
+        let Some(trace) = self.source.trace() else { return };
+        let reason = |error: &Error| match error {
+            Error::NotMergeable(reason) => (*reason).to_owned(),
+            error => error.to_string(),
         };
-        Ok(Route { layout, has_peers, samples_per_node, estimate, head_series: Vec::new() })
+        trace.record_attempt(Attempt {
+            division: shape.name(),
+            slice_ms: slices.length_ms(),
+            is_estimated: engine.borders().is_some(),
+            failure: error.map(|error| (reason(error), error.remedy())),
+        });
     }
-
-    /// Returns `None` if the query is large.
-    fn evaluate_small(
-        &mut self,
-        engine: &Engine,
-        plan: &Plan,
-        times: Times,
-        route: &mut Route,
-    ) -> Option<Result<QueryResult, Error>> {
-        let (local, epoch) = (self.runtime.wait_for(self.source.local()), route.layout.map.epoch);
-        let lacks_shards = route.layout.shards().any(|shard| !local.has(shard_group(epoch, shard)));
-        // A node without replicas is there to keep reads of history away from the nodes that ingest.
-        let is_divided = lacks_shards && route.has_peers && !(route.estimate.is_historical && local.is_empty());
-        // Remote heads would be copied before they are refused.
-        let has_many = |request| self.source.head_series(request, &[]) > route.small_series();
-        let copies_many = lacks_shards && !is_divided && plan.requests.iter().any(has_many);
-        if copies_many || route.estimate.samples.iter().sum::<u64>() / route.samples_per_node > 1 {
-            return None;
-        }
-        let divided =
-            is_divided.then(|| self.evaluate_divided(engine, &engine.divide(&self.ast, times, None)?, times, route));
-        let outcome = match divided {
-            // Of several errors, only the undivided evaluation finds the one that Prometheus reports.
-            None | Some(Err(Error::Query(_) | Error::NotMergeable(_))) => self.evaluate_whole(
-                engine,
-                plan,
-                times,
-                Some(small_delivery(plan, &route.layout, route.small_series())),
-            ),
-            Some(outcome) => outcome,
-        };
-        Some(outcome).filter(|outcome| !outcome.as_ref().is_err_and(|e| e.kind() == Kind::Limited))
-    }
-
-    fn divide_large(&self, engine: &Engine, times: Times, route: &mut Route) -> Result<Division, Error> {
-        let plan = engine.divide(&self.ast, times, None)?.plan;
-        if has_join(&plan) {
-            route.estimate = self.estimate(engine, &plan, 0)?;
-        }
-        if route.head_series.is_empty() && self.runtime.wait_for(self.source.local()).is_empty() {
-            // No head has refused, and none is here to be counted.
-            route.head_series = vec![route.small_series(); plan.requests.len()];
-        }
-        let Route { estimate: Estimate { samples, series, .. }, head_series, .. } = route;
-        [&mut *samples, &mut *series, &mut *head_series].into_iter().for_each(|all| all.resize(plan.requests.len(), 0));
-        for (at, request) in plan.requests.iter().enumerate() {
-            let in_heads = head_series[at].max(self.source.head_series(request, &[]));
-            samples[at] = samples[at].saturating_add(in_heads.saturating_mul(SAMPLES_PER_SERIES));
-            series[at] = series[at].max(in_heads);
-        }
-        // Each part of a side reads all samples again, and a slice of the steps does not. A tie makes slices void.
-        let may_tie = plan.nodes.iter().any(|node| matches!(node.op, Op::Aggregate { op: A::Topk | A::Bottomk, .. }));
-        let has_slices = !may_tie && plan.grid.span_ms() > 2 * DAY_MS && engine.reach(&self.ast, plan.grid).is_ok();
-        let side_bytes = if has_slices { u64::MAX } else { self.active.budget.remaining() / SIDE_DIVISOR };
-        engine.divide(&self.ast, times, Some(Sizes { series: series.clone(), side_bytes }))
-    }
-
-    fn evaluate_divided(
-        &mut self,
-        engine: &Engine,
-        division: &Division,
-        times: Times,
-        route: &mut Route,
-    ) -> Result<QueryResult, Error> {
-        let (active, meter) = (self.active, Arc::clone(&self.active.budget) as _);
-        let mut scheduler = PieceScheduler { query: self, route, distribution: None };
-        let outcome = engine.evaluate_divided(division, &mut scheduler, times, &active.cancel, Some(meter));
-        if let Some(distribution) = scheduler.distribution {
-            self.metrics.record_distribution(distribution);
-        }
-        outcome
-    }
-
-    fn evaluate_whole(
-        &mut self,
-        engine: &Engine,
-        plan: &Plan,
-        times: Times,
-        delivery: Option<Delivery>,
-    ) -> Result<QueryResult, Error> {
-        let (source, cancel) = (ShapedSource { source: &self.source, subsets: None, delivery }, &self.active.cancel);
-        let fetched = self.runtime.wait_for(engine.select(&source, plan, |_| true, cancel));
-        self.active.record_cost(|s| s.prepare += self.timer.next());
-        let meter = Arc::clone(&self.active.budget) as _;
-        engine.evaluate_selected(plan, (fetched?, Partials::default()), times, cancel, Some(meter))
-    }
-}
-
-pub(super) fn has_join(plan: &Plan) -> bool {
-    plan.nodes.iter().any(|node| node.op.lookup().is_some())
 }

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use crate::block::FileKind;
 use crate::env::work::WaitFor;
 use crate::error::{Error, Kind};
 use crate::model::{Matcher, SampleSelection, TimeRange};
@@ -29,7 +28,7 @@ use crate::query::storage::rollups::{MIN_TAIL_SPAN_MS, is_short};
 use crate::query::storage::scan::series_at_end;
 use crate::store::catalog::{Block, TableSnapshot};
 use crate::store::fetch_stats::with_fetch_stats;
-use crate::store::layout::{self, HOURLY, RAW};
+use crate::store::layout::{HOURLY, RAW};
 
 /// Finding a series and reading its labels counts as this many samples. It dominates reads of rollups.
 pub(super) const SAMPLES_PER_SERIES: u64 = 200;
@@ -90,7 +89,7 @@ impl QueryEvaluator<'_> {
                 totals.push((
                     at,
                     cost,
-                    series_at_end(blocks.iter().map(|(block, _)| (block.tags.range, series_of(block)))),
+                    series_at_end(blocks.iter().map(|(block, _)| (block.tags.range, block.series_count()))),
                 ));
                 probes.push((matchers, probed_blocks(&blocks, cost)));
             }
@@ -140,13 +139,9 @@ impl Selector<'_> {
     }
 }
 
-fn series_of(block: &Block) -> u64 {
-    block.file(&layout::kind_name(&block.resolution, FileKind::Series)).map_or(0, |file| file.rows)
-}
-
 fn full_cost(block: &Block, range: TimeRange) -> f64 {
     let overlap = block.tags.range.intersection(range).map_or(0.0, length_ms) / length_ms(block.tags.range);
-    overlap * block.tags.samples as f64 + (SAMPLES_PER_SERIES * series_of(block)) as f64
+    overlap * block.tags.samples as f64 + (SAMPLES_PER_SERIES * block.series_count()) as f64
 }
 
 /// Chooses the blocks that stand for all, by cost so that a tiny block cannot mislead, and divides `total` among them.

@@ -11,14 +11,13 @@ use std::sync::Arc;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::runtime::Handle;
 
-use super::attempts::has_join;
+use super::shapes::has_join;
 use crate::env::work::WaitFor;
-use crate::error::{HasKind, Kind};
 use crate::meta::{self, ShardMap, TenantMap};
 use crate::model::{ShardId, TenantId};
 use crate::promql::batches::{Delivery, Selected};
 use crate::promql::exec::divided::{Read, Results, Work};
-use crate::promql::exec::error::Error;
+use crate::promql::exec::error::{Error, Remedy};
 use crate::promql::plan::Plan;
 use crate::query::evaluation::stage_timer::StageTimer;
 use crate::query::jobs::active::ActiveQuery;
@@ -139,7 +138,7 @@ impl<'a> LocalShare<'a> {
             budget.set_held(held);
             match outcome {
                 // Series are spread by their hash, so the other pieces would not fit either.
-                Err(e) if e.kind() == Kind::Limited && piece.halves(max_parts).len() > 1 => {
+                Err(e) if e.remedy() == Remedy::SmallerPieces && piece.halves(max_parts).len() > 1 => {
                     pieces = [piece].into_iter().chain(pieces).flat_map(|piece| piece.halves(max_parts)).collect();
                 }
                 outcome => {

@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use super::attempts::Route;
 use super::local::Layout;
+use super::shapes::Route;
 use crate::meta::ShardMap;
 use crate::model::{Epoch, LabelFilter, ShardId, StepGrid, TenantId};
 use crate::peers::MESSAGE_BYTES;
@@ -57,11 +57,11 @@ impl QueryEvaluator<'_> {
             reads_rollups: self.source.reads_rollups(),
             borders: borders.map(|(selector, time)| Border { selector: selector.clone(), time: *time }).collect(),
             is_estimated: work.engine.borders().is_some(),
-            sizes: work
-                .division
-                .sizes
-                .clone()
-                .map(|sizes| Sizes { series: sizes.series, side_bytes: sizes.side_bytes }),
+            sizes: work.division.sizes.clone().map(|sizes| Sizes {
+                series: sizes.series,
+                side_bytes: sizes.side_bytes,
+                has_cuts: sizes.has_cuts,
+            }),
             small_series: route.small_series(),
             tasks,
         };

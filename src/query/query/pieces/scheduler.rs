@@ -11,11 +11,11 @@ use std::pin::pin;
 use futures::FutureExt;
 use futures::future::maybe_done;
 
-use super::attempts::Route;
 use super::client::PieceClient;
 use super::dispatch::FanOut;
 use super::local::LocalShare;
 use super::placement::{Asker, Shares};
+use super::shapes::Route;
 use crate::env::work::WaitFor;
 use crate::meta::shard_group;
 use crate::model::{NodeId, ShardId};

@@ -116,7 +116,12 @@ impl QueryEvaluator<'_> {
             *engine =
                 engine.with_borders(Borders(share.borders.iter().map(|b| (b.selector.clone(), b.time)).collect_tree()));
         }
-        let sizes = share.sizes.clone().map(|sizes| Sizes { series: sizes.series, side_bytes: sizes.side_bytes });
+        let sizes = share.sizes.clone().map(|sizes| Sizes {
+            series: sizes.series,
+            side_bytes: sizes.side_bytes,
+            has_cuts: sizes.has_cuts,
+            part_factor: 0,
+        });
         let division = engine.divide(ast, Times::Range(request.grid), sizes).map_err(invalid)?;
         let mut work = Work::without_tasks(engine, &division);
         for frame in &share.tasks {

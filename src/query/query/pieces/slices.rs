@@ -1,96 +1,135 @@
-//! Evaluates a range query in consecutive time slices if it reads much data and exceeds its memory budget.
+//! Cuts the steps of a range query into consecutive slices of time, and joins their results.
+//!
+//! A column has an element for every step. In a slice, a series thus costs only the steps around its own life.
 //!
 //! *Flow:* the whole range is tried first, because every slice selects and sorts the series again. Slices then shrink
-//! from four weeks to a day, until one fits. Slices end on block boundaries, so that few rows are decoded twice.
+//! from four weeks, until one fits. They end on block boundaries, so that few rows are decoded twice.
 //!
-//! *Invariants:* the result is bit-identical to an evaluation of the whole range. A query whose steps depend on each
-//! other is not sliced, and fails.
+//! *Invariants:* values are bit-identical to an evaluation of the whole range. But `topk` may break a tie in another way,
+//! and series that get the same labels are an error only within a slice. The results cache keeps neither.
 //!
-//! *Not here:* which steps are independent (`promql::stepwise`).
+//! *Not here:* when slices shrink (`attempts`).
 
-use crate::env::work::WaitFor;
-use crate::error::{HasKind, Kind};
 use crate::model::StepGrid;
-use crate::model::time::DAY_MS;
+use crate::model::time::{DAY_MS, HOUR_MS, WINDOW_MS};
 use crate::promql::annotations::Annotations;
+use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
-use crate::promql::exec::error::Error as EvalError;
+use crate::promql::exec::error::Error;
 use crate::promql::exec::result::{QueryResult, QueryStats, QueryValue, RangeSeries};
+use crate::promql::stepwise::uses_range;
 use crate::query::error::QueryError;
-use crate::query::frontend::{QueryEvaluator, charge};
+use crate::query::frontend::charge;
+use crate::query::jobs::budget::QueryBudget;
 use crate::query::results_cache::extent::{SeriesSlice, join};
 
 /// The lengths of slices, in the order in which they are tried.
-const SLICE_LENGTHS_MS: [i64; 3] = [28 * DAY_MS, 7 * DAY_MS, DAY_MS];
+const SLICE_LENGTHS_MS: [i64; 7] = [28 * DAY_MS, 7 * DAY_MS, DAY_MS, DAY_MS / 3, WINDOW_MS, HOUR_MS / 2, HOUR_MS / 12];
 
-/// The results of the slices evaluated so far.
-#[derive(Default)]
-struct SliceResults {
-    series: Vec<Vec<RangeSeries>>,
-    annotations: Annotations,
-    stats: QueryStats,
+/// Slices of under a day read whole rows of blocks, so they save only columns. With so few steps, those are small.
+const FEW_STEPS: usize = 16;
+
+pub(super) struct Slices<'a> {
+    ast: &'a Ast,
+    /// The steps that have no result yet.
+    rest: Option<Times>,
+    /// `None` while the whole range is tried.
+    length_ms: Option<i64>,
+    results: Vec<QueryResult>,
     bytes: usize,
     samples: usize,
 }
 
-impl QueryEvaluator<'_> {
-    /// Evaluates the query, and retries in slices if that may cure its lack of memory.
-    pub(in crate::query) fn run_within_budget(&mut self, times: Times) -> Result<QueryResult, QueryError> {
-        let budget = &self.active.budget;
-        let held = budget.held();
-        // Reading the flag clears it, so that only a refusal during this run counts.
-        budget.take_data_refusal();
-        match (self.run(times), times) {
-            // `reach` fails if the steps cannot be evaluated independently.
-            (Err(e), Times::Range(grid)) if self.is_too_large(&e) && self.engine.reach(&self.ast, grid).is_ok() => {
-                self.run_slices(grid, held, e)
-            }
-            (result, _) => result,
+impl<'a> Slices<'a> {
+    pub(super) fn new(times: Times, ast: &'a Ast) -> Self {
+        Self { ast, rest: Some(times), length_ms: None, results: Vec::new(), bytes: 0, samples: 0 }
+    }
+
+    pub(super) fn length_ms(&self) -> Option<i64> {
+        self.length_ms
+    }
+
+    /// The memory of the results so far.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.rest.is_none()
+    }
+
+    /// The steps to evaluate next.
+    pub(super) fn next(&self) -> Times {
+        match (self.rest, self.length_ms) {
+            (Some(Times::Range(rest)), Some(length)) => Times::Range(first_slice(rest, length)),
+            (Some(times), _) => times,
+            (None, _) => unreachable!("BUG: all slices are evaluated"),
         }
     }
 
-    /// Whether the last run exceeded a limit, and read more data than it could hold at once.
-    fn is_too_large(&self, e: &QueryError) -> bool {
-        self.active.budget.take_data_refusal() && e.kind() == Kind::Limited
+    /// The greatest length that makes the next slice shorter.
+    fn shorter_length(&self) -> Option<i64> {
+        let (Some(Times::Range(rest)), failed) = (self.rest, self.next().grid()) else { return None };
+        let is_worthwhile = |length: &i64| *length >= DAY_MS || failed.len() > FEW_STEPS;
+        let mut lengths = SLICE_LENGTHS_MS.into_iter().filter(is_worthwhile);
+        lengths.find(|length| first_slice(rest, *length).len() < failed.len()).filter(|_| !uses_range(self.ast))
     }
 
-    /// `held` is the number of bytes charged to the budget before evaluation began. `overflow` is the error to return
-    /// if slices do not help.
-    fn run_slices(&mut self, grid: StepGrid, held: u64, overflow: QueryError) -> Result<QueryResult, QueryError> {
-        let (budget, mut results, mut rest) = (&self.active.budget, SliceResults::default(), grid);
-        // Each slice may be within the series limit although the whole range is not.
-        if budget.has_series_limit() {
-            budget.set_held(held);
-            let plan = self.engine.plan(&self.ast, Times::Range(grid))?;
-            self.runtime.wait_for(self.source.check_series_limit(&plan.requests)).map_err(EvalError::Storage)?;
-        }
-        let mut failed = grid;
-        for length in SLICE_LENGTHS_MS {
-            while let Some(slice) = Some(first_slice(rest, length)).filter(|slice| *slice != failed) {
-                budget.set_held(held);
-                charge(budget, results.bytes)?;
-                match self.run(Times::Range(slice)) {
-                    Ok(result) if results.accepts(&result) => results.push(result),
-                    Ok(_) => return Err(overflow),
-                    Err(e) if self.is_too_large(&e) => failed = slice,
-                    Err(e) => return Err(e),
-                }
-                if results.samples > self.engine.options().limits.max_samples {
-                    return Err(EvalError::TooManySamples.into());
-                }
-                if slice == failed {
-                    break;
-                }
-                if slice.len() == rest.len() {
-                    // Joining copies the samples.
-                    budget.set_held(held);
-                    charge(budget, 2 * results.bytes)?;
-                    return Ok(results.finish());
-                }
-                rest.start = rest.at(slice.len());
+    pub(super) fn can_shorten(&self) -> bool {
+        self.shorter_length().is_some()
+    }
+
+    pub(super) fn shorten(&mut self) {
+        self.length_ms = self.shorter_length().or(self.length_ms);
+    }
+
+    /// Takes the result of the next slice.
+    pub(super) fn push(&mut self, result: QueryResult, max_samples: usize) -> Result<(), Error> {
+        let evaluated = self.next().grid().len();
+        self.rest = match self.rest {
+            Some(Times::Range(rest)) if evaluated < rest.len() => {
+                Some(Times::Range(StepGrid { start: rest.at(evaluated), ..rest }))
             }
+            _ => None,
+        };
+        if let (QueryValue::Matrix(series), Some(_)) = (&result.value, self.length_ms) {
+            self.bytes += result.value.bytes();
+            self.samples += series.iter().map(RangeSeries::samples).sum::<usize>();
         }
-        Err(overflow)
+        self.results.push(result);
+        if self.samples > max_samples { Err(Error::TooManySamples) } else { Ok(()) }
+    }
+
+    /// Returns the result of all steps. `held` is the number of bytes that were charged before the first attempt.
+    pub(super) fn finish(mut self, budget: &QueryBudget, held: u64) -> Result<QueryResult, QueryError> {
+        if let Some(whole) = self.results.pop_if(|_| self.length_ms.is_none()) {
+            return Ok(whole);
+        }
+        // Joining copies the samples.
+        budget.set_held(held);
+        charge(budget, 2 * self.bytes)?;
+        let (mut series, mut annotations, mut stats) = (Vec::new(), Annotations::default(), QueryStats::default());
+        for result in self.results {
+            if let QueryValue::Matrix(of_slice) = result.value {
+                series.push(of_slice);
+            }
+            stats.entangled |= !annotations.agrees(&result.annotations);
+            annotations.merge(result.annotations);
+            add_stats(&mut stats, result.stats);
+        }
+        let slices: Vec<_> = series.iter().map(|series| SeriesSlice { series, times: (i64::MIN, i64::MAX) }).collect();
+        Ok(QueryResult { value: QueryValue::Matrix(join(&slices)), annotations, stats })
+    }
+}
+
+fn add_stats(all: &mut QueryStats, later: QueryStats) {
+    all.samples_read += later.samples_read;
+    all.series_read = all.series_read.max(later.series_read);
+    all.peak_samples = all.peak_samples.max(later.peak_samples);
+    all.entangled |= later.entangled;
+    match (&mut all.counts, later.counts) {
+        (Some(counts), Some(later)) => counts.append(&later),
+        (counts, first) => *counts = first,
     }
 }
 
@@ -101,36 +140,6 @@ fn first_slice(grid: StepGrid, length: i64) -> StepGrid {
     let boundary = grid.start.saturating_add((length - grid.start.rem_euclid(length)) % length);
     let steps = StepGrid { end: boundary.min(grid.end), ..grid }.len().max(2);
     if steps + 2 > grid.len() { grid } else { StepGrid { end: grid.at(steps - 1), ..grid } }
-}
-
-impl SliceResults {
-    /// Whether a slice's result equals its part of the whole result: its steps do not depend on each other
-    /// (`entangled`), and its annotations point to the same places in the query as those of earlier slices.
-    fn accepts(&self, result: &QueryResult) -> bool {
-        !result.stats.entangled && self.annotations.agrees(&result.annotations)
-    }
-
-    fn push(&mut self, QueryResult { value, annotations, stats }: QueryResult) {
-        self.bytes += value.bytes();
-        if let QueryValue::Matrix(series) = value {
-            self.samples += series.iter().map(RangeSeries::samples).sum::<usize>();
-            self.series.push(series);
-        }
-        self.annotations.merge(annotations);
-        self.stats.samples_read += stats.samples_read;
-        self.stats.series_read = self.stats.series_read.max(stats.series_read);
-        self.stats.peak_samples = self.stats.peak_samples.max(stats.peak_samples);
-        match (&mut self.stats.counts, stats.counts) {
-            (Some(counts), Some(later)) => counts.append(&later),
-            (counts, first) => *counts = first,
-        }
-    }
-
-    fn finish(self) -> QueryResult {
-        let slices: Vec<_> =
-            self.series.iter().map(|series| SeriesSlice { series, times: (i64::MIN, i64::MAX) }).collect();
-        QueryResult { value: QueryValue::Matrix(join(&slices)), annotations: self.annotations, stats: self.stats }
-    }
 }
 
 #[cfg(test)]

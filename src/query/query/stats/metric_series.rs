@@ -19,6 +19,7 @@ use crate::query::jobs::budget::{BatchedCharge, QueryBudget, cancellable};
 use crate::query::lookups::lookup::{branches, distinct_selectors};
 use crate::query::querier::Querier;
 use crate::query::remote::wire::HeadQuery;
+use crate::query::storage::blocks::Files;
 use crate::query::storage::federated::Branch;
 
 /// Up to this many metrics are selected by name. For more, all series are scanned.
@@ -65,7 +66,7 @@ impl Querier {
                 let mut each = |series: SeriesRow| (**add.lock())(series.labels).map_err(block::Error::Refused);
                 block.for_each_series(matchers, range, &mut each).await
             };
-            self.blocks.read_each(&blocks.raw, read).await?;
+            self.blocks.read_each(&blocks.raw, Files::Labels, read).await?;
         }
         budget.check()
     }
@@ -110,7 +111,7 @@ impl Querier {
                     |s: SeriesRow| (**add.lock())(s.labels.metric(), s.hash, s.span.end).map_err(block::Error::Refused);
                 block.for_each_series(matchers, range, &mut each).await
             };
-            self.blocks.read_each(&self.blocks_with_series(tenant, blocks, budget), read).await?;
+            self.blocks.read_each(&self.blocks_with_series(query, blocks, budget), Files::Labels, read).await?;
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;

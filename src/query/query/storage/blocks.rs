@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::bucket_probe::BucketProbe;
-use crate::block::{self, BlockFooters, BlockReader, OpenBlock, PieceCache, PieceKey};
+use crate::block::{self, BlockFooters, BlockReader, FileKind, OpenBlock, PieceCache, PieceKey, StoredKind};
 use crate::error::{self, Error};
-use crate::model::work_limit;
+use crate::model::{METRIC_NAME, MatchOp, Matcher, work_limit};
 use crate::promql::exec::helpers::Helpers;
 use crate::query::error::storage_error;
 use crate::query::rule::RuleQuery;
@@ -31,6 +31,14 @@ pub(crate) const BLOCKS_IN_FLIGHT: usize = 32;
 const MAX_CONCURRENT_OPENS: usize = 2 * BLOCKS_IN_FLIGHT;
 
 type OpenFuture = BoxFuture<'static, Result<Arc<BlockFooters>, Error>>;
+
+/// The files of a block that a read opens. The others look as if the block lacked them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::query) enum Files {
+    /// The series and the postings.
+    Labels,
+    All,
+}
 
 pub struct BlockReaders {
     store: Arc<dyn ObjectStore>,
@@ -76,7 +84,11 @@ impl BlockReaders {
 
     /// Opens a block with its pending deletes applied.
     pub(crate) async fn open_lazily(&self, block: &Block) -> Result<OpenBlock, Error> {
-        let footers = self.footers(block).await?;
+        self.open_files(block, Files::All).await
+    }
+
+    async fn open_files(&self, block: &Block, files: Files) -> Result<OpenBlock, Error> {
+        let footers = self.footers_of(block, files).await?;
         Ok(OpenBlock::new(&footers, &self.cache).hiding(block.deleted()))
     }
 
@@ -84,47 +96,57 @@ impl BlockReaders {
     pub(in crate::query) async fn read_each<F>(
         &self,
         blocks: &[Arc<Block>],
+        files: Files,
         read: impl Fn(OpenBlock) -> F,
     ) -> Result<(), Error>
     where
         F: Future<Output = block::Result<()>>,
     {
         let read = &read;
-        let read_at = |at: usize| async move { read(self.open_lazily(&blocks[at]).await?).await.map_err(read_error) };
+        let read_at =
+            |at: usize| async move { read(self.open_files(&blocks[at], files).await?).await.map_err(read_error) };
         stream::iter(0..blocks.len()).map(read_at).buffer_unordered(BLOCKS_IN_FLIGHT).try_collect().await
     }
 
     pub(in crate::query) async fn footers(&self, block: &Block) -> Result<Arc<BlockFooters>, Error> {
+        self.footers_of(block, Files::All).await
+    }
+
+    async fn footers_of(&self, block: &Block, files: Files) -> Result<Arc<BlockFooters>, Error> {
         let corrupt = |reason: String| Error::new(error::Kind::Corrupt, format!("open block {}: {reason}", block.name));
         let path = &block.files.first().ok_or_else(|| corrupt("it has no files".into()))?.key;
         // The block's name would not do as a key, because names repeat across tenants.
-        let key = &PieceKey::of_file(path);
+        let key_of_all = PieceKey::of_file(path);
+        if let Some(footers) = self.cache.get(key_of_all.clone()) {
+            return Ok(footers);
+        }
+        let key = &if files == Files::All { key_of_all } else { key_of_all.with_text("labels") };
         if let Some(footers) = self.cache.get(key.clone()) {
             return Ok(footers);
         }
         work_limit::give_up();
         // Only the query that runs an open sees its cache misses, which tell a rule to give up at once.
         if RuleQuery::current().is_some_and(|rule| self.probe.is_silent_for(rule.bucket_timeout)) {
-            return self.open_and_cache(key.clone(), block.clone(), Arc::clone(&self.rule_opens.permits)).await;
+            return self.open_and_cache(key.clone(), block.clone(), files, Arc::clone(&self.rule_opens.permits)).await;
         }
-        self.opening(key, block).await
+        self.opening(key, block, files).await
     }
 
     /// Starts opening the block, or joins an open in progress. The open is cancelled when its last waiter is dropped.
-    fn opening(&self, key: &PieceKey, block: &Block) -> Shared<OpenFuture> {
+    fn opening(&self, key: &PieceKey, block: &Block, files: Files) -> Shared<OpenFuture> {
         let opens = if RuleQuery::current().is_some() { &self.rule_opens } else { &self.client_opens };
         let mut in_flight = opens.in_flight.lock();
         if let Some(opening) = in_flight.get(key).and_then(WeakShared::upgrade) {
             return opening;
         }
-        let opening = self.open_and_cache(key.clone(), block.clone(), Arc::clone(&opens.permits)).shared();
+        let opening = self.open_and_cache(key.clone(), block.clone(), files, Arc::clone(&opens.permits)).shared();
         // Remove finished opens.
         in_flight.retain(|_, opening| opening.upgrade().is_some());
         in_flight.extend(opening.downgrade().map(|weak| (key.clone(), weak)));
         opening
     }
 
-    fn open_and_cache(&self, key: PieceKey, block: Block, permits: Arc<Semaphore>) -> OpenFuture {
+    fn open_and_cache(&self, key: PieceKey, block: Block, files: Files, permits: Arc<Semaphore>) -> OpenFuture {
         let (store, cache) = (Arc::clone(&self.store), self.cache.clone());
         async move {
             let shutdown_error = |_| Error::new(error::Kind::Unavailable, "node is stopping");
@@ -133,12 +155,21 @@ impl BlockReaders {
             if let Some(footers) = cache.get::<BlockFooters>(key.clone()) {
                 return Ok(footers);
             }
-            let files = block.stored_files().map_err(storage_error)?;
-            let footers = BlockFooters::open(store, files).await.map_err(storage_error)?;
+            let mut stored = block.stored_files().map_err(storage_error)?;
+            let has_labels = |kind| matches!(kind, StoredKind::Postings | StoredKind::Data(FileKind::Series));
+            stored.retain(|file| files == Files::All || has_labels(file.kind));
+            let footers = BlockFooters::open(store, stored).await.map_err(storage_error)?;
             Ok(cache.insert(key, footers))
         }
         .boxed()
     }
+}
+
+/// Whether the catalog shows that `block` has no series of the metric that `matchers` name. Only the rollups of a large
+/// table are cut into ranges of metrics, so the statistics of other blocks are not worth parsing.
+pub(in crate::query) fn lacks_metric(block: &Block, matchers: &[Matcher]) -> bool {
+    let Some(name) = matchers.iter().find(|m| m.op == MatchOp::Equal && *m.name == *METRIC_NAME) else { return false };
+    block.is_rollup() && block.metrics().is_some_and(|metrics| !metrics.contains(&name.value.to_string()))
 }
 
 /// Like [`storage_error`], but returns the error of the query's own callback as it is.

@@ -1,4 +1,4 @@
-//! Records the heads and blocks that each selector of an explained query reads.
+//! Records the heads and blocks that each selector of an explained query reads, and the attempts at that query.
 //!
 //! *Invariants:* selectors with equal matchers share one record. The totals count every read, but only the first
 //! [`MAX_SOURCES`] sources of a selector are listed. Reads of the catalog belong to no source.
@@ -15,6 +15,7 @@ use crate::env::Clock;
 use crate::error::Error;
 use crate::meta::shard_of_group;
 use crate::model::Matcher;
+use crate::promql::exec::error::Remedy;
 use crate::proto::v1::FragmentReads;
 use crate::proto::v1::share_end::{Selector, Source};
 use crate::raft::GroupId;
@@ -74,10 +75,31 @@ impl SelectorReads {
     }
 }
 
+/// One attempt, as an explained query lists it.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Attempt {
+    pub division: &'static str,
+    /// `None` if all steps are evaluated at once.
+    pub slice_ms: Option<i64>,
+    pub is_estimated: bool,
+    /// The error, and what it asked for.
+    pub failure: Option<(String, Remedy)>,
+}
+
+impl Attempt {
+    /// Errors of one kind differ in their figures.
+    fn is_like(&self, other: &Self) -> bool {
+        let key = |a: &Self| (a.division, a.slice_ms, a.is_estimated, a.failure.as_ref().map(|(_, remedy)| *remedy));
+        key(self) == key(other)
+    }
+}
+
 /// The reads of one query.
 pub struct ReadTrace {
     clock: Arc<dyn Clock>,
     selectors: Mutex<BTreeMap<String, SelectorReads>>,
+    attempts: Mutex<Vec<(Attempt, u64)>>,
 }
 
 /// The text that identifies a selector in a trace.
@@ -87,7 +109,21 @@ pub fn selector_text(matchers: &[Matcher]) -> String {
 
 impl ReadTrace {
     pub(in crate::query) fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { clock, selectors: Mutex::default() }
+        Self { clock, selectors: Mutex::default(), attempts: Mutex::default() }
+    }
+
+    /// The distinct attempts at the query in the order of their first run, each with its number of runs.
+    #[doc(hidden)]
+    pub fn attempts(&self) -> Vec<(Attempt, u64)> {
+        self.attempts.lock().clone()
+    }
+
+    pub(in crate::query) fn record_attempt(&self, attempt: Attempt) {
+        let mut all = self.attempts.lock();
+        match all.iter_mut().find(|(earlier, _)| earlier.is_like(&attempt)) {
+            Some((_, runs)) => *runs += 1,
+            None => all.push((attempt, 1)),
+        }
     }
 
     /// The reads by [`selector_text`].

@@ -140,8 +140,6 @@ impl<'a> Scan<'a> {
             return Ok(Found::Whole(set));
         }
         scan.inputs.rewind();
-        // The engine may lack memory for the columns of so many series, which shorter time ranges can cure.
-        budget.record_data_refusal();
         for (_, series) in scan.heads.iter_mut().filter(|(_, series)| series.len() > 1) {
             let (_, order) = label_and_block_order(&series.iter().map(|series| &series.labels).collect::<Vec<_>>());
             *series = arrange(std::mem::take(series), &order);

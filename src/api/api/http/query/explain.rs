@@ -11,12 +11,13 @@ use super::text::parse_text;
 use crate::api::http::app::App;
 use crate::api::http::reply::ApiError;
 use crate::promql::ast::{Ast, Expr};
+use crate::promql::exec::error::Remedy;
 use crate::promql::exec::profile::Profile;
 use crate::promql::explain::{ExplainedExpr, explain};
 use crate::promql::meaning::meaning;
 use crate::query::ActiveQuery;
 use crate::query::evaluation::observers::Explanation;
-use crate::query::storage::read_trace::{ReadCost, SelectorReads, SourceKind, selector_text};
+use crate::query::storage::read_trace::{Attempt, ReadCost, SelectorReads, SourceKind, selector_text};
 
 const MAX_NODES: usize = 1000;
 /// Every expression repeats the text of its operands, so the whole texts would take quadratic space.
@@ -49,6 +50,7 @@ impl Explainer {
             "fetchSeconds": cost.prepare.as_secs_f64(),
             "evaluationSeconds": cost.evaluate.as_secs_f64(),
             "notes": notes(&profile, &nodes),
+            "attempts": self.explanation.reads.attempts().iter().map(describe_attempt).collect::<Vec<_>>(),
             "nodes": nodes.iter().map(|node| describe_node(&self.ast, node, &selectors)).collect::<Vec<_>>(),
             "reads": reads.iter().map(|(selector, reads)| describe_reads(selector, reads)).collect::<Vec<_>>(),
         })
@@ -91,6 +93,24 @@ fn describe_node(ast: &Ast, node: &ExplainedExpr, selectors: &[&String]) -> Valu
         "reused": cost.is_some_and(|cost| cost.is_reused),
         // Earlier releases left out the figures of other nodes.
         "partial": false,
+    })
+}
+
+fn describe_attempt((attempt, runs): &(Attempt, u64)) -> Value {
+    let remedy = attempt.failure.as_ref().map(|(_, remedy)| match remedy {
+        Remedy::SmallerPieces => "smaller_pieces",
+        Remedy::FewerSteps => "fewer_steps",
+        Remedy::Undivided => "undivided",
+        Remedy::RawSamples => "raw_samples",
+        Remedy::Nothing => "nothing",
+    });
+    json!({
+        "division": attempt.division,
+        "sliceSeconds": attempt.slice_ms.map(|ms| ms / 1000),
+        "estimated": attempt.is_estimated,
+        "runs": runs,
+        "error": attempt.failure.as_ref().map(|(error, _)| error),
+        "remedy": remedy,
     })
 }
 

@@ -2,11 +2,11 @@
 //!
 //! *Invariants:*
 //! - Values and annotations are the same for any order of the input, and for any division of it among aggregations that
-//!   are then merged, directly or through records. Rows are less exact: they round a sum to two floats.
+//!   are then merged, directly or through records.
 //! - A group stores a few numbers per step (all values, for `quantile`), and at most the labels of one series.
 //!
-//! *Not here:* the accumulators (`aggregation::floats`, `aggregation::histograms`), the encoding of rows
-//! (`aggregation::partial`), aggregations that select series (`aggregation::select_k`).
+//! *Not here:* the accumulators (`aggregation::floats`, `aggregation::histograms`), aggregations
+//! that select series (`aggregation::select_k`).
 
 mod records;
 #[cfg(test)]
@@ -20,7 +20,6 @@ use hashbrown::HashTable;
 
 use super::floats::Floats;
 use super::histograms::HistogramSum;
-use super::partial::Row;
 use crate::model::Labels;
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::{Column, ScalarColumn, Series};
@@ -32,7 +31,7 @@ use crate::promql::operator::AggregateOp;
 use crate::promql::position::Span;
 
 /// The memory of a group without its allocations. The index is half full after growing.
-const GROUP_BYTES: usize = size_of::<AggregationGroup>() + 2 * size_of::<usize>();
+pub(crate) const GROUP_BYTES: usize = size_of::<AggregationGroup>() + 2 * size_of::<usize>();
 
 /// The group labels of an aggregation.
 pub fn key_labels(grouping: &[Arc<str>], without: bool) -> KeyLabels {
@@ -41,28 +40,19 @@ pub fn key_labels(grouping: &[Arc<str>], without: bool) -> KeyLabels {
 
 /// The state of a running aggregation.
 pub struct Aggregation {
-    op: AggregateOp,
+    pub(crate) op: AggregateOp,
     keys: KeyLabels,
     steps: usize,
     span: Span,
     /// Positions in `groups`, by the hash of their labels.
     index: HashTable<usize>,
     hasher: RandomState,
-    groups: Vec<AggregationGroup>,
+    pub(crate) groups: Vec<AggregationGroup>,
     buf: String,
-    /// Whether the state is exchanged as rows.
-    is_mergeable: bool,
+    /// Whether the state is exchanged as rows (`compat`).
+    pub(crate) is_mergeable: bool,
     /// Whether the ranks of the input series tell their label order.
     is_ranked: bool,
-}
-
-/// The rank and partition of a series.
-#[derive(Debug, Clone, Copy)]
-pub struct SeriesPosition {
-    /// Position in label order.
-    pub rank: u32,
-    /// The storage partition that holds the series. Only rows use it.
-    pub partition: u32,
 }
 
 /// The place of a series in the order of the input.
@@ -72,17 +62,17 @@ pub(crate) struct Origin {
     pub branch: u32,
 }
 
-struct AggregationGroup {
-    labels: Labels,
+pub(crate) struct AggregationGroup {
+    pub(crate) labels: Labels,
     /// A series of the group is marked for delayed name removal.
-    dropped: bool,
+    pub(crate) dropped: bool,
     has_ignored_histograms: bool,
     /// The least origin and the lowest rank among the group's series, which order the groups.
-    origin: Option<Origin>,
-    rank: u32,
-    /// The partition of one of the group's series.
-    partition: u32,
-    floats: Floats,
+    pub(crate) origin: Option<Origin>,
+    pub(crate) rank: u32,
+    /// The partition of one of the group's series, for its row.
+    pub(crate) partition: u32,
+    pub(crate) floats: Floats,
     /// One per step; empty until the first histogram arrives.
     histograms: Vec<HistogramSum>,
 }
@@ -104,20 +94,6 @@ impl Aggregation {
         }
     }
 
-    /// Prepares for the exchange of rows, which cannot hold native histograms: [`Aggregation::push`] rejects them.
-    pub fn mergeable(self) -> Self {
-        Self { is_mergeable: true, ..self }
-    }
-
-    pub fn is_mergeable(&self) -> bool {
-        self.is_mergeable
-    }
-
-    /// Whether the input series may be reordered, as they may for every operator.
-    pub fn is_compensated(&self) -> bool {
-        true
-    }
-
     /// Forgets all series, and [`Aggregation::ignore_ranks`].
     pub(crate) fn clear(&mut self) {
         (self.index, self.groups, self.is_ranked) = (HashTable::new(), Vec::new(), true);
@@ -133,27 +109,25 @@ impl Aggregation {
         self.groups.iter().map(AggregationGroup::bytes).sum()
     }
 
-    /// Adds one series and charges the retained memory to `budget`. If `nameless`, its metric name is treated as
-    /// absent.
-    pub fn push(
+    /// Adds one series and charges the retained memory to `budget`. `rank` is its position in label order. If
+    /// `nameless`, its metric name is treated as absent. Returns the position of its group.
+    pub(crate) fn add_ranked(
         &mut self,
         series: &Series,
-        position: SeriesPosition,
+        rank: u32,
         nameless: bool,
         budget: &mut Budget,
-    ) -> Result<(), Error> {
-        if self.is_mergeable && !series.column.histograms.is_empty() {
-            return Err(Error::NotMergeable("native histograms are aggregated"));
-        }
+    ) -> Result<usize, Error> {
         let n = self.add_samples(series, nameless, budget)?;
-        let group = &mut self.groups[n];
-        // Ranks cannot be compared with those of other nodes or batches, so labels stand in for them.
-        let may_be_origin = !self.is_ranked || (self.is_mergeable && position.rank <= group.rank);
-        (group.rank, group.partition) = (group.rank.min(position.rank), position.partition);
-        if may_be_origin { self.add_origin(n, (&series.labels, 0), budget) } else { Ok(()) }
+        self.groups[n].rank = self.groups[n].rank.min(rank);
+        if !self.is_ranked {
+            // Ranks cannot be compared with those of other batches, so labels stand in for them.
+            self.add_origin(n, (&series.labels, 0), budget)?;
+        }
+        Ok(n)
     }
 
-    /// Like [`Aggregation::push`]. The groups are ordered by their least origin, and in any way without origins.
+    /// Like [`Aggregation::add_ranked`]. The groups are ordered by their least origin, and in any way without origins.
     pub(crate) fn add(
         &mut self,
         series: &Series,
@@ -172,6 +146,7 @@ impl Aggregation {
             Some(n) => n,
             None => {
                 budget.check()?;
+                budget.count_absent(&series.column)?;
                 let labels = Labels::from_canonical(&self.buf).unwrap_or_default();
                 let group = AggregationGroup::new(labels, self.op, self.steps);
                 budget.hold(0, group.bytes())?;
@@ -193,7 +168,12 @@ impl Aggregation {
         Ok(n)
     }
 
-    fn add_origin(&mut self, n: usize, (labels, branch): (&Labels, u32), budget: &mut Budget) -> Result<(), Error> {
+    pub(crate) fn add_origin(
+        &mut self,
+        n: usize,
+        (labels, branch): (&Labels, u32),
+        budget: &mut Budget,
+    ) -> Result<(), Error> {
         let group = &mut self.groups[n];
         if group.origin.is_none() {
             // The labels outlive their series.
@@ -219,7 +199,7 @@ impl Aggregation {
     }
 
     /// Finds or creates a group.
-    fn group(&mut self, labels: Labels) -> &mut AggregationGroup {
+    pub(crate) fn group(&mut self, labels: Labels) -> &mut AggregationGroup {
         let (op, steps, found) = (self.op, self.steps, self.find(labels.canonical()));
         let n = found.unwrap_or_else(|| self.insert(AggregationGroup::new(labels, op, steps)));
         &mut self.groups[n]
@@ -235,31 +215,6 @@ impl Aggregation {
                 self.insert(group);
             }
         }
-    }
-
-    /// Merges a row of a remote partial result. Its cells have already been charged.
-    pub fn absorb(&mut self, row: Row, budget: &mut Budget) -> Result<(), Error> {
-        budget.check()?;
-        let groups_before = self.groups.len();
-        let group = self.group(row.labels);
-        group.dropped |= row.dropped;
-        group.partition = row.partition;
-        group.lower_origin(&row.first, 0);
-        let before = group.floats.bytes();
-        group.floats.absorb(&row.cells)?;
-        let added_bytes = group.floats.bytes() - before;
-        budget.hold(0, added_bytes + GROUP_BYTES * (self.groups.len() - groups_before))
-    }
-
-    /// Converts a mergeable aggregation into one row per group, for sending to another cluster node.
-    pub fn into_rows(self) -> Vec<Row> {
-        let op = self.op;
-        let row = |group: AggregationGroup| {
-            let AggregationGroup { labels, dropped, origin, partition, floats, .. } = group;
-            let partition = if op.depends_on_order() { partition } else { 0 };
-            Some(Row { labels, first: origin?.labels, dropped, partition, cells: floats.into_cells(op)? })
-        };
-        self.groups.into_iter().filter_map(row).collect()
     }
 
     /// Returns one series per group, in the order of each group's first input series.
@@ -312,7 +267,7 @@ impl AggregationGroup {
         GROUP_BYTES + self.labels.heap_bytes() + origin + self.floats.bytes() + histograms
     }
 
-    fn lower_origin(&mut self, labels: &Labels, branch: u32) {
+    pub(crate) fn lower_origin(&mut self, labels: &Labels, branch: u32) {
         if self.origin.as_ref().is_none_or(|least| (labels, branch) < (&least.labels, least.branch)) {
             self.origin = Some(Origin { labels: labels.clone(), branch });
         }

@@ -7,13 +7,10 @@
 
 use smallvec::{SmallVec, smallvec};
 
-use super::cells::Cells;
 use super::sums::Sums;
 use crate::codec::{ByteReader, Malformed, put_f64, put_varint};
 use crate::model::simd::vectorised;
 use crate::promql::exec::column::ScalarColumn;
-use crate::promql::exec::error::Error;
-use crate::promql::functions::kahan::Mean;
 use crate::promql::functions::quantile::quantile;
 use crate::promql::functions::window::{ABSENT, is_absent};
 use crate::promql::operator::AggregateOp;
@@ -24,7 +21,7 @@ const ENTRY_VALUES: usize = 8192;
 /// A single step needs no allocation.
 type PerStep = SmallVec<[f64; 2]>;
 
-pub(super) enum Floats {
+pub(crate) enum Floats {
     Sum(Sums),
     /// `sums` has no lanes for `count` and `group`, and one per step for `avg`. For a variance, two more runs of lanes
     /// follow, with the squares.
@@ -45,7 +42,7 @@ pub(super) enum Floats {
 }
 
 impl Floats {
-    pub(super) fn new(op: AggregateOp, steps: usize) -> Self {
+    pub(crate) fn new(op: AggregateOp, steps: usize) -> Self {
         let counted = |runs: usize| Self::Counted { counts: smallvec![0.0; steps], sums: Sums::new(runs * steps) };
         match op {
             AggregateOp::Count | AggregateOp::Group => counted(0),
@@ -58,7 +55,7 @@ impl Floats {
         }
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Sum(sums) => sums.bytes(),
             Self::Counted { counts, sums } => 8 * counts.len() + sums.bytes(),
@@ -68,7 +65,7 @@ impl Floats {
     }
 
     /// Adds the values of one series.
-    pub(super) fn add(&mut self, values: &[f64]) {
+    pub(crate) fn add(&mut self, values: &[f64]) {
         match self {
             Self::Sum(sums) => sums.add_all(0, values),
             Self::Counted { counts, sums } => {
@@ -94,13 +91,13 @@ impl Floats {
     }
 
     /// Counts a sample that is not a float.
-    pub(super) fn count(&mut self, step: usize) {
+    pub(crate) fn count(&mut self, step: usize) {
         if let Self::Counted { counts, .. } = self {
             counts[step] += 1.0;
         }
     }
 
-    pub(super) fn merge(&mut self, other: &Self) {
+    pub(crate) fn merge(&mut self, other: &Self) {
         match (self, other) {
             (Self::Sum(sums), Self::Sum(more)) => sums.merge(more, |lane| lane),
             (Self::Counted { counts, sums }, Self::Counted { counts: more_counts, sums: more }) => {
@@ -118,7 +115,7 @@ impl Floats {
     }
 
     /// The result at each step. Only a quantile uses `q`.
-    pub(super) fn finish(self, op: AggregateOp, q: &ScalarColumn) -> Vec<f64> {
+    pub(crate) fn finish(self, op: AggregateOp, q: &ScalarColumn) -> Vec<f64> {
         match self {
             Self::Sum(sums) => sums.totals(),
             Self::Counted { counts, sums } => per_counted_step(&counts, |step, count| match op {
@@ -140,7 +137,7 @@ impl Floats {
     }
 
     /// The number of entries that encode a step.
-    pub(super) fn entries(&self, step: usize) -> usize {
+    pub(crate) fn entries(&self, step: usize) -> usize {
         match self {
             Self::Sum(sums) => usize::from(sums.has(step)),
             Self::Counted { counts, .. } => usize::from(counts[step] > 0.0),
@@ -149,7 +146,7 @@ impl Floats {
         }
     }
 
-    pub(super) fn write(&self, step: usize, entry: usize, out: &mut Vec<u8>) {
+    pub(crate) fn write(&self, step: usize, entry: usize, out: &mut Vec<u8>) {
         match self {
             Self::Sum(sums) => sums.write(step, out),
             Self::Counted { counts, sums } => {
@@ -166,7 +163,7 @@ impl Floats {
     }
 
     /// Merges in the output of [`Floats::write`].
-    pub(super) fn read(&mut self, step: usize, input: &mut ByteReader<'_>) -> Result<(), Malformed> {
+    pub(crate) fn read(&mut self, step: usize, input: &mut ByteReader<'_>) -> Result<(), Malformed> {
         match self {
             Self::Sum(sums) => sums.read(step, input)?,
             Self::Counted { counts, sums } => {
@@ -184,74 +181,13 @@ impl Floats {
         }
         Ok(())
     }
-
-    /// Rounds each sum to the two floats that cells have room for. `None` for a quantile, which has no cells.
-    pub(super) fn into_cells(self, op: AggregateOp) -> Option<Cells> {
-        Some(match self {
-            Self::Sum(sums) => {
-                Cells::Sum { sum: sums.totals(), c: (0..sums.lanes()).map(|step| sums.rounded(step).1).collect() }
-            }
-            Self::Counted { counts, sums } => match op {
-                AggregateOp::Count => Cells::Count(per_counted_step(&counts, |_, count| count)),
-                AggregateOp::Group => Cells::Group(per_counted_step(&counts, |_, _| 1.0)),
-                AggregateOp::Avg => {
-                    let mean = |step: usize| match sums.rounded(step) {
-                        (sum, c) if sum.is_finite() => Mean::from_parts([sum, c, counts[step]]),
-                        _ => Mean::from_parts([sums.mean(step, counts[step]), 0.0, -counts[step]]),
-                    };
-                    Cells::Avg((0..counts.len()).map(|step| (counts[step] > 0.0).then(|| mean(step))).collect())
-                }
-                _ => Cells::Variance {
-                    m2: per_counted_step(&counts, |step, count| count * variance(&sums, step, count)),
-                    mean: per_counted_step(&counts, |step, count| sums.mean(step, count)),
-                    count: counts.to_vec(),
-                },
-            },
-            Self::Extreme { best, .. } if op == AggregateOp::Min => Cells::Min(best.into_vec()),
-            Self::Extreme { best, .. } => Cells::Max(best.into_vec()),
-            Self::Values { .. } => return None,
-        })
-    }
-
-    /// Merges in cells of the same operator and number of steps.
-    pub(super) fn absorb(&mut self, cells: &Cells) -> Result<(), Error> {
-        match (self, cells) {
-            (Self::Sum(sums), Cells::Sum { sum, c }) => {
-                sums.add_all(0, sum);
-                (0..sum.len()).filter(|step| sum[*step].is_finite()).for_each(|step| sums.add(step, c[step]));
-            }
-            (Self::Counted { counts, .. }, Cells::Count(more)) => {
-                fold(counts, more, |count, more| if is_absent(more) { count } else { count + more });
-            }
-            (Self::Counted { counts, sums }, Cells::Avg(means)) => {
-                for (step, mean) in means.iter().enumerate() {
-                    let Some([value, c, count]) = mean.map(Mean::to_parts) else { continue };
-                    counts[step] += count.abs();
-                    for v in [value, c] {
-                        if count < 0.0 { sums.add_product(step, &[v, -count]) } else { sums.add(step, v) }
-                    }
-                }
-            }
-            (Self::Counted { counts, sums }, Cells::Variance { m2, mean, count }) => {
-                for step in (0..m2.len()).filter(|step| cells.has(*step)) {
-                    counts[step] += count[step];
-                    sums.add_product(step, &[mean[step], count[step]]);
-                    sums.add_product(counts.len() + step, &[mean[step], mean[step], count[step]]);
-                    sums.add(counts.len() + step, m2[step]);
-                }
-            }
-            (this, Cells::Min(values) | Cells::Max(values) | Cells::Group(values)) => this.add(values),
-            _ => return Err(Error::NotMergeable("a partial result belongs to another operator")),
-        }
-        Ok(())
-    }
 }
 
-fn per_counted_step(counts: &[f64], value: impl Fn(usize, f64) -> f64) -> Vec<f64> {
+pub(crate) fn per_counted_step(counts: &[f64], value: impl Fn(usize, f64) -> f64) -> Vec<f64> {
     counts.iter().enumerate().map(|(step, count)| if *count > 0.0 { value(step, *count) } else { ABSENT }).collect()
 }
 
-fn variance(sums: &Sums, step: usize, count: f64) -> f64 {
+pub(crate) fn variance(sums: &Sums, step: usize, count: f64) -> f64 {
     let steps = sums.lanes() / 3;
     sums.variance(step, [steps + step, 2 * steps + step], count)
 }
@@ -272,7 +208,7 @@ fn better(best: f64, v: f64, sign: f64) -> f64 {
 }
 
 #[inline(always)]
-fn fold(cells: &mut [f64], values: &[f64], f: impl Fn(f64, f64) -> f64) {
+pub(crate) fn fold(cells: &mut [f64], values: &[f64], f: impl Fn(f64, f64) -> f64) {
     vectorised(
         #[inline(always)]
         || {

@@ -93,7 +93,7 @@ impl HistogramSum {
             at
         });
         let sum = &mut self.layouts[at];
-        if metric < &*sum.metric {
+        if !sum.metric.is_empty() && metric < &*sum.metric {
             sum.metric = metric.into();
         }
         sum

@@ -1,12 +1,9 @@
-//! Aggregations: streaming ones (`aggregate`), those that need a whole group (`select_k`), and partial results.
+//! Aggregations: streaming ones (`aggregate`), and those that need a whole group (`select_k`).
 
 pub mod aggregate;
 pub(super) mod best;
-pub mod cells;
-mod floats;
+pub(super) mod floats;
 pub mod grouping;
-pub mod histogram_cell;
 mod histograms;
-pub mod partial;
 pub mod select_k;
-mod sums;
+pub(super) mod sums;

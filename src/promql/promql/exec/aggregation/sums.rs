@@ -26,29 +26,29 @@ const MAX_PLACE: i64 = 80;
 
 /// One exact sum per lane.
 #[derive(Default)]
-pub(super) struct Sums {
+pub(crate) struct Sums {
     /// All `high`, then all `low`.
     parts: SmallVec<[f64; 2]>,
     remainders: BTreeMap<usize, Exact>,
 }
 
 impl Sums {
-    pub(super) fn new(lanes: usize) -> Self {
+    pub(crate) fn new(lanes: usize) -> Self {
         let mut parts: SmallVec<[f64; 2]> = smallvec![0.0; 2 * lanes];
         parts[..lanes].fill(EMPTY);
         Self { parts, remainders: BTreeMap::new() }
     }
 
-    pub(super) fn lanes(&self) -> usize {
+    pub(crate) fn lanes(&self) -> usize {
         self.parts.len() / 2
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         8 * self.parts.len() + REMAINDER_BYTES * self.remainders.len()
     }
 
     /// Whether a value was added to the lane.
-    pub(super) fn has(&self, lane: usize) -> bool {
+    pub(crate) fn has(&self, lane: usize) -> bool {
         self.parts[lane].to_bits() != EMPTY.to_bits()
     }
 
@@ -58,7 +58,7 @@ impl Sums {
 
     /// Adds `v`, unless it is absent.
     #[inline]
-    pub(super) fn add(&mut self, lane: usize, v: f64) {
+    pub(crate) fn add(&mut self, lane: usize, v: f64) {
         let (low_at, v) = (self.lanes() + lane, addend(v));
         let parts = self.parts.as_mut_slice();
         let (high, error) = two_sum(parts[lane], v);
@@ -89,7 +89,7 @@ impl Sums {
 
     /// Adds one value to each lane from `first` on.
     #[inline]
-    pub(super) fn add_all(&mut self, first: usize, values: &[f64]) {
+    pub(crate) fn add_all(&mut self, first: usize, values: &[f64]) {
         if values.len() < 8 {
             return (first..).zip(values).for_each(|(lane, v)| self.add(lane, *v));
         }
@@ -111,7 +111,7 @@ impl Sums {
 
     /// Adds the square of each finite value. A square has twice the bits of a float, so it goes to two lanes, which are
     /// counted from `first`.
-    pub(super) fn add_squares(&mut self, first: [usize; 2], values: &[f64]) {
+    pub(crate) fn add_squares(&mut self, first: [usize; 2], values: &[f64]) {
         const SQUARES: usize = 32;
         for (start, run) in (0..).step_by(SQUARES).zip(values.chunks(SQUARES)) {
             let (mut rounded, mut errors) = ([0.0; SQUARES], [0.0; SQUARES]);
@@ -127,7 +127,7 @@ impl Sums {
         }
     }
 
-    pub(super) fn add_product(&mut self, lane: usize, factors: &[f64]) {
+    pub(crate) fn add_product(&mut self, lane: usize, factors: &[f64]) {
         if factors.iter().all(|v| v.is_finite()) {
             let product = factors.iter().fold(Exact::of(1.0), |product, v| product.times(&Exact::of(*v)));
             self.remainder(lane).merge(&product);
@@ -137,7 +137,7 @@ impl Sums {
     }
 
     /// Adds each lane of `other` to the lane that `to` names.
-    pub(super) fn merge(&mut self, other: &Self, mut to: impl FnMut(usize) -> usize) {
+    pub(crate) fn merge(&mut self, other: &Self, mut to: impl FnMut(usize) -> usize) {
         for from in (0..other.lanes()).filter(|from| other.has(*from)) {
             let (lane, (high, low)) = (to(from), other.high_and_low(from));
             self.add(lane, high);
@@ -166,7 +166,7 @@ impl Sums {
 
     /// The float nearest to the sum, and the one nearest to what that leaves out.
     #[inline]
-    pub(super) fn rounded(&self, lane: usize) -> (f64, f64) {
+    pub(crate) fn rounded(&self, lane: usize) -> (f64, f64) {
         let (high, low) = self.high_and_low(lane);
         if !high.is_finite() {
             return (if high.is_nan() { f64::NAN } else { high }, 0.0);
@@ -179,7 +179,7 @@ impl Sums {
     }
 
     /// The rounded sum of each lane; absent for a lane without values.
-    pub(super) fn totals(&self) -> Vec<f64> {
+    pub(crate) fn totals(&self) -> Vec<f64> {
         let (high, low) = self.parts.split_at(self.lanes());
         let total = |(high, low): (&f64, &f64)| {
             let sum = if high.is_nan() { f64::NAN } else { high + low };
@@ -191,7 +191,7 @@ impl Sums {
     }
 
     /// The sum divided by `count`, even if the sum is beyond the range of floats.
-    pub(super) fn mean(&self, lane: usize, count: f64) -> f64 {
+    pub(crate) fn mean(&self, lane: usize, count: f64) -> f64 {
         let divided = |(sum, error): (f64, f64)| sum / count + error / count;
         let rounded = self.rounded(lane);
         if rounded.0.is_finite() || !self.parts[lane].is_finite() {
@@ -202,7 +202,7 @@ impl Sums {
     }
 
     /// The variance of the `count` values in `lane`, given the lanes of their squares.
-    pub(super) fn variance(&self, lane: usize, squares: [usize; 2], count: f64) -> f64 {
+    pub(crate) fn variance(&self, lane: usize, squares: [usize; 2], count: f64) -> f64 {
         if [lane, squares[0], squares[1]].iter().any(|lane| !self.parts[*lane].is_finite()) {
             return f64::NAN;
         }
@@ -217,7 +217,7 @@ impl Sums {
         scaled(mantissa.abs() / (count * count), exponent)
     }
 
-    pub(super) fn write(&self, lane: usize, out: &mut Vec<u8>) {
+    pub(crate) fn write(&self, lane: usize, out: &mut Vec<u8>) {
         let ((high, low), remainder) = (self.high_and_low(lane), self.remainders.get(&lane));
         out.push(u8::from(low != 0.0) | (u8::from(remainder.is_some()) << 1));
         put_f64(out, high);
@@ -234,7 +234,7 @@ impl Sums {
     }
 
     /// Adds the output of [`Sums::write`] to a lane.
-    pub(super) fn read(&mut self, lane: usize, input: &mut ByteReader<'_>) -> Result<(), Malformed> {
+    pub(crate) fn read(&mut self, lane: usize, input: &mut ByteReader<'_>) -> Result<(), Malformed> {
         let parts = input.byte("parts of a sum")?;
         if parts > 3 {
             return Err(input.malformed("parts of a sum"));
@@ -397,4 +397,4 @@ impl Exact {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+pub(crate) mod tests;

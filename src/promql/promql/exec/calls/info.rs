@@ -18,7 +18,7 @@ use crate::promql::exec::labels::{KeyIndex, KeyLabels};
 use crate::promql::functions::window::is_absent;
 
 /// Labels that identify a target.
-const TARGET_LABELS: [&str; 2] = ["instance", "job"];
+pub(crate) const TARGET_LABELS: [&str; 2] = ["instance", "job"];
 
 /// The default info metric.
 const TARGET_INFO: &str = "target_info";

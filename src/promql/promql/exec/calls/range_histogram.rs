@@ -130,7 +130,8 @@ impl HistogramFunction {
             }
             F::Rate | F::Increase | F::Delta => {
                 let (points, edges) = (samples.histogram_points(), (histograms.lo, histograms.hi));
-                self.rate.eval(&self.counter, points, edges, window, &mut self.found).map(histogram)
+                let steady = self.rate.eval_steady(&self.counter, points, histograms, window).map(Sample::Histogram);
+                steady.or_else(|| self.rate.eval(&self.counter, points, edges, window, &mut self.found).map(histogram))
             }
             F::SumOverTime | F::AvgOverTime => {
                 let hs = &samples.histograms[histograms.lo..histograms.hi];

@@ -13,7 +13,7 @@ use super::side::{Part, SideIndex};
 use super::{Task, Work};
 use crate::codec::{ByteReader, Malformed, put_bytes, put_f64, put_str, put_varint};
 use crate::model::histogram::codec::{put_histogram, read_histogram};
-use crate::model::{Histogram, Labels, MatchOp, Matcher, Span};
+use crate::model::{Labels, MatchOp, Matcher};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::Engine;
 use crate::promql::exec::aggregate::Origin;
@@ -271,23 +271,12 @@ fn read_series(r: &mut ByteReader<'_>, steps: usize) -> Result<Series, Malformed
     for _ in 0..r.count("histograms")? {
         let (step, histogram) = (read_u32(r, "step")?, read_histogram(r)?);
         let is_next = (step as usize) < steps && column.histograms.last().is_none_or(|(last, _)| *last < step);
-        if !is_next || !has_valid_layout(&histogram) {
+        if !is_next || !histogram.has_valid_layout() {
             return Err(r.malformed("histogram"));
         }
         column.histograms.push((step, Arc::new(histogram)));
     }
     Ok(Series { labels, dropped, column })
-}
-
-/// Less than [`Histogram::validate`], because a computed histogram may have any counts.
-fn has_valid_layout(h: &Histogram) -> bool {
-    let fits = |spans: &[Span], counts: &[f64]| {
-        spans.iter().map(|span| span.length as usize).sum::<usize>() == counts.len()
-            && spans.iter().skip(1).all(|span| span.offset >= 0)
-    };
-    let end: i64 = h.positive_spans.iter().map(|span| i64::from(span.offset) + i64::from(span.length)).sum();
-    let has_bounds = if h.is_custom() { end <= h.custom_values.len() as i64 + 1 } else { (-4..=8).contains(&h.schema) };
-    has_bounds && fits(&h.positive_spans, &h.positive) && fits(&h.negative_spans, &h.negative)
 }
 
 fn put_loss(out: &mut Vec<u8>, loss: &Loss) {

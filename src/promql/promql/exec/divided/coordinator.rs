@@ -3,7 +3,7 @@
 //! *Flow:*
 //! 1. A small query sends all chains with constant arguments at once, which mostly is its only round trip.
 //! 2. Nodes follow their inputs, and the smaller operand of a join comes first, so that it can narrow the other.
-//! 3. A chain whose side does not fit runs in *rounds*, one for each part of the signatures.
+//! 3. A chain whose side or operand does not fit runs once for each part of it (`rounds`).
 //!
 //! *Invariants:* annotations are merged in plan order, whatever the order of evaluation.
 //!
@@ -15,9 +15,9 @@ use std::sync::Arc;
 use super::duplicates::{Conflict, Loss};
 use super::link::VOID;
 use super::output::{ChainResult, Tally};
+use super::rounds::{CutSide, Operand, Prepared};
 use super::side::{Part, SideIndex, common_matchers};
 use super::{Scheduler, Task, Work};
-use crate::error::{HasKind, Kind};
 use crate::promql::annotations::Annotations;
 use crate::promql::ast::Cardinality;
 use crate::promql::exec::column::{Series, Value};
@@ -30,32 +30,15 @@ use crate::promql::exec::{Engine, Times};
 use crate::promql::plan::division::{Chain, Division, Lookup, Sink, Supply};
 use crate::promql::plan::{NodeId, Op};
 
-/// The estimated parts of a side are multiplied by each of these, until it fits. Zero stands for one part, which comes
-/// first because a filter may leave few of its series.
-const PART_FACTORS: [u32; 3] = [0, 1, 4];
+pub(super) type Tallies = BTreeMap<NodeId, Tally>;
 
-type Tallies = BTreeMap<NodeId, Tally>;
-
-/// A task whose sides in parts are still to be evaluated.
-struct Prepared {
-    task: Task,
-    /// The other operand of a join is empty, so no series needs to be read.
-    is_needless: bool,
-    cut_sides: Vec<CutSide>,
-}
-
-struct CutSide {
-    join: NodeId,
-    estimated_parts: u32,
-    side: Prepared,
-}
-
-struct Coordinator<'a> {
+pub(super) struct Coordinator<'a> {
     engine: &'a Engine,
-    division: &'a Division,
-    scheduler: &'a mut dyn Scheduler,
-    cancel: &'a CancelToken,
-    evaluation: Evaluation<'a>,
+    pub division: &'a Division,
+    pub scheduler: &'a mut dyn Scheduler,
+    pub cancel: &'a CancelToken,
+    pub meter: Option<Arc<dyn Meter>>,
+    pub evaluation: Evaluation<'a>,
     is_done: Vec<bool>,
     tallies: Tallies,
 }
@@ -72,9 +55,11 @@ impl Engine {
         meter: Option<Arc<dyn Meter>>,
     ) -> Result<QueryResult, Error> {
         let plan = &division.plan;
-        let (evaluation, is_done) = (self.begin_without_series(plan, cancel, meter), vec![false; plan.nodes.len()]);
+        let (evaluation, is_done) =
+            (self.begin_without_series(plan, cancel, meter.clone()), vec![false; plan.nodes.len()]);
         let tallies = Tallies::new();
-        let mut coordinator = Coordinator { engine: self, division, scheduler, cancel, evaluation, is_done, tallies };
+        let mut coordinator =
+            Coordinator { engine: self, division, scheduler, cancel, meter, evaluation, is_done, tallies };
         if division.sizes.is_none() {
             coordinator.evaluate_independent_chains()?;
         }
@@ -98,7 +83,7 @@ impl Engine {
 }
 
 impl<'a> Coordinator<'a> {
-    fn work(&self, tasks: Vec<Task>) -> Work<'a> {
+    pub(super) fn work(&self, tasks: Vec<Task>) -> Work<'a> {
         Work { engine: self.engine, division: self.division, tasks }
     }
 
@@ -131,7 +116,7 @@ impl<'a> Coordinator<'a> {
                 stack.push((id, true));
                 let inputs = stack.len();
                 node.op.inputs(|input, _| stack.push((input, false)));
-                stack[inputs..].sort_by_key(|(input, _)| std::cmp::Reverse((division.series(*input), *input)));
+                stack[inputs..].sort_by_key(|(input, _)| std::cmp::Reverse((division.rank(*input), *input)));
                 continue;
             }
             self.is_done[id.0 as usize] = true;
@@ -166,30 +151,41 @@ impl<'a> Coordinator<'a> {
         let (division, chain) = (self.division, &self.division.chains[&root]);
         let (is_traced, (narrowing, arguments, sides)) = (expects_mixed_loss(division, chain), Default::default());
         let task = Task { root, is_traced, narrowing, arguments, sides, part: None };
-        let mut prepared = Prepared { task, is_needless: false, cut_sides: Vec::new() };
-        for narrowing in division.sizes.iter().flat_map(|_| division.narrowings(chain)) {
+        let mut prepared = Prepared { task, is_needless: false, cut_sides: Vec::new(), operands: Vec::new() };
+        if division.sizes.is_some() && chain.cut.is_none() {
+            self.narrow(chain, &mut prepared);
+        }
+        // Inner chains come first, because the values that this one consumes may narrow them.
+        for (&join, side) in &chain.sides {
+            if let Supply::InParts(estimated_parts) = side.supply {
+                prepared.cut_sides.push(CutSide { join, estimated_parts, side: self.prepare(side.root)? });
+            }
+        }
+        let operands = chain.cut.as_ref().map_or(&[][..], |cut| &cut.operands);
+        for &id in operands.iter().filter(|id| division.is_inner(**id)) {
+            prepared.operands.push((id, Operand::Chain(Box::new(self.prepare(id)?))));
+        }
+        for id in division.arguments(root) {
+            match operands.contains(&id) {
+                true => prepared.operands.push((id, Operand::Held(self.evaluation.vector(id)?.series))),
+                false => drop(prepared.task.arguments.insert(id, self.evaluation.take(id)?)),
+            }
+        }
+        for (&join, side) in chain.sides.iter().filter(|(_, side)| side.supply == Supply::Sent) {
+            let series = self.evaluation.vector(side.root)?.series;
+            self.evaluation.budget.release(0, series.iter().map(Series::bytes).sum());
+            prepared.task.sides.insert(join, self.index(join, series, Part::ALL)?);
+        }
+        Ok(prepared)
+    }
+
+    fn narrow(&self, chain: &Chain, prepared: &mut Prepared) {
+        for narrowing in self.division.narrowings(chain) {
             if let Some(Value::Vector(other)) = self.evaluation.peek(narrowing.by) {
                 prepared.is_needless |= other.series.is_empty();
                 prepared.task.narrowing.extend(common_matchers(&other.series, |name| narrowing.applies_to(name)));
             }
         }
-        for id in division.arguments(root) {
-            prepared.task.arguments.insert(id, self.evaluation.take(id)?);
-        }
-        for (&join, side) in &chain.sides {
-            match side.supply {
-                Supply::Local => {}
-                Supply::InParts(estimated_parts) => {
-                    prepared.cut_sides.push(CutSide { join, estimated_parts, side: self.prepare(side.root)? });
-                }
-                Supply::Sent => {
-                    let series = self.evaluation.vector(side.root)?.series;
-                    self.evaluation.budget.release(0, series.iter().map(Series::bytes).sum());
-                    prepared.task.sides.insert(join, self.index(join, series, Part::ALL)?);
-                }
-            }
-        }
-        Ok(prepared)
     }
 
     fn lookup(&self, join: NodeId) -> Result<Lookup<'a>, Error> {
@@ -197,7 +193,7 @@ impl<'a> Coordinator<'a> {
     }
 
     /// Builds a side, and charges it.
-    fn index(&mut self, id: NodeId, mut series: Vec<Series>, part: Part) -> Result<Arc<SideIndex>, Error> {
+    pub(super) fn index(&mut self, id: NodeId, mut series: Vec<Series>, part: Part) -> Result<Arc<SideIndex>, Error> {
         let (plan, lookup) = (&self.division.plan, self.lookup(id)?);
         let estimated = if lookup.op.is_set() { 0 } else { self.evaluation.estimates.steps(plan, lookup.one) };
         if overlaps::separate_one(lookup.matching, (&mut series, estimated), &self.evaluation.budget)? {
@@ -224,7 +220,11 @@ impl<'a> Coordinator<'a> {
     }
 
     /// Evaluates a chain, unless there is a `result` that is not void. Leaves nothing charged.
-    fn value_of(&mut self, prepared: &mut Prepared, result: Option<ChainResult>) -> Result<(Value, Tallies), Error> {
+    pub(super) fn value_of(
+        &mut self,
+        prepared: &mut Prepared,
+        result: Option<ChainResult>,
+    ) -> Result<(Value, Tallies), Error> {
         let mut result = result.map_or_else(|| self.run(prepared), Ok)?;
         if result.is_void(&prepared.task) && result.metrics != Loss::Mixed {
             drop(result);
@@ -258,70 +258,6 @@ impl<'a> Coordinator<'a> {
             (Some(_), _) => Err(self.evaluation.join(id, &self.lookup(id)?).multiple_matches()),
         }
     }
-
-    /// Runs a chain over all series, with its sides in as few parts as fit.
-    fn run(&mut self, prepared: &mut Prepared) -> Result<ChainResult, Error> {
-        let start = self.evaluation.budget.checkpoint();
-        let mut factors = PART_FACTORS.into_iter();
-        loop {
-            let rounds = Rounds { factor: factors.next().unwrap_or(0), is_needless: prepared.is_needless };
-            let outcome = self.run_rounds(&prepared.task, &mut prepared.cut_sides, rounds);
-            self.evaluation.budget.restore(&start)?;
-            match outcome {
-                Err(e) if e.kind() == Kind::Limited && !prepared.cut_sides.is_empty() && factors.len() > 0 => {}
-                outcome => return outcome,
-            }
-        }
-    }
-
-    /// Runs `task` for each combination of parts of `cut_sides`.
-    fn run_rounds(&mut self, task: &Task, cut_sides: &mut [CutSide], rounds: Rounds) -> Result<ChainResult, Error> {
-        let work = self.work(vec![task.clone()]);
-        let Some((cut, earlier)) = cut_sides.split_last_mut() else {
-            // Without series, invalid arguments are still an error.
-            let results = if rounds.is_needless {
-                work.evaluate(Vec::new(), self.cancel, None)
-            } else {
-                self.scheduler.run(&work)
-            };
-            return results?.0.pop().ok_or_else(|| Error::query("BUG: a task has no result"));
-        };
-        let (reducer, count) = (work.reducer(task)?, (cut.estimated_parts * rounds.factor).max(1));
-        let (mut all, start) = (reducer.empty(), self.evaluation.budget.checkpoint());
-        for part in (0..count).map(|index| Part { index, count }) {
-            self.evaluation.budget.hold(0, all.bytes())?;
-            cut.side.task.part = Some((cut.join, part));
-            let (Value::Vector(side), mut side_tallies) = self.value_of(&mut cut.side, None)? else {
-                return Err(Error::query("BUG: operand is not an instant vector"));
-            };
-            let (side, mut task) = (self.index(cut.join, side.series, part)?, task.clone());
-            let limit = self.division.sizes.as_ref().map_or(0, |sizes| sizes.side_bytes.saturating_mul(2)) as usize;
-            if count == 1 && side.bytes > limit {
-                return Err(Error::TooManyBytes { limit });
-            }
-            task.sides.insert(cut.join, side);
-            let mut result = self.run_rounds(&task, earlier, rounds)?;
-            result.tallies.append(&mut side_tallies);
-            if part.index > 0 && !result.is_void(&task) {
-                // Every round repeats the work below the join.
-                let below = self.division.subtree(cut.join);
-                result.tallies.retain(|node, _| *node == cut.join || !below.contains(node));
-            }
-            reducer.merge(&mut all, result);
-            self.evaluation.budget.restore(&start)?;
-            if all.is_void(&task) {
-                break;
-            }
-        }
-        Ok(all)
-    }
-}
-
-#[derive(Clone, Copy)]
-struct Rounds {
-    /// One of [`PART_FACTORS`].
-    factor: u32,
-    is_needless: bool,
 }
 
 /// Whether a chain is traced from the start. A one-to-one join `on` labels must be, because it loses all others.

@@ -4,7 +4,8 @@
 //! *coordinator* evaluates the rest of the plan, and hands tasks to a [`Scheduler`].
 //!
 //! *Invariants:* values, their order and the errors for duplicate series are those of an undivided evaluation, however
-//! the series are divided. Only series that no join can match may go unread, with their errors and annotations. Where
+//! the series are divided. But an operator that is cut passes its results on in the order of their labels. Only
+//! series that no join can match may go unread, with their errors and annotations. Where
 //! series of different pieces would have to be merged before the sink, evaluation fails as `NotMergeable`.
 //!
 //! *Not here:* choosing pieces, and reading or sending them (`query::pieces`).
@@ -16,6 +17,7 @@ mod link;
 mod output;
 mod piece;
 mod probe;
+mod rounds;
 mod side;
 
 use std::collections::BTreeMap;
@@ -54,6 +56,6 @@ struct Task {
     arguments: BTreeMap<NodeId, Value>,
     /// By their joins.
     sides: BTreeMap<NodeId, Arc<SideIndex>>,
-    /// Set if only a part of the series is wanted, as the side of this join.
+    /// Set if only a part of the series is wanted, as the side of this join or an operand of this cut.
     part: Option<(NodeId, Part)>,
 }

@@ -24,7 +24,7 @@ use crate::promql::exec::select_k::{SelectK, count_values};
 use crate::promql::exec::set::signature_labels;
 use crate::promql::exec::sort::sorted;
 use crate::promql::operator::AggregateOp as A;
-use crate::promql::plan::division::Sink;
+use crate::promql::plan::division::{Division, Sink};
 use crate::promql::plan::{NodeId, Op, Plan};
 
 /// `topk` collects at least this many series before it drops the worst again.
@@ -153,6 +153,14 @@ pub(super) fn signature_keys(plan: &Plan, join: NodeId) -> Result<KeyLabels, Err
     Ok(signature_labels(lookup.matching))
 }
 
+/// The labels that decide to which part of a join or a cut a series belongs.
+pub(super) fn part_keys(division: &Division, consumer: NodeId) -> Result<KeyLabels, Error> {
+    match division.key_of(consumer) {
+        Some(key) => Ok(key_labels(&key.names, !key.is_only)),
+        None => signature_keys(&division.plan, consumer),
+    }
+}
+
 /// The operation of a sink.
 pub(super) struct Reducer<'a> {
     plan: &'a Plan,
@@ -257,7 +265,7 @@ impl<'a> Collector<'a> {
         let part = task.part.filter(|(_, part)| *part != Part::ALL);
         Ok(Self {
             result: reducer.empty(),
-            part: part.map(|(join, part)| signature_keys(&division.plan, join).map(|keys| (keys, part))).transpose()?,
+            part: part.map(|(consumer, part)| part_keys(division, consumer).map(|keys| (keys, part))).transpose()?,
             origin: division
                 .is_ordered(&division.chains[&task.root])
                 .then(|| Origin { labels: Default::default(), branch: 0 }),
@@ -276,6 +284,7 @@ impl<'a> Collector<'a> {
             return groups.add(series, self.origin.as_ref(), is_nameless, budget);
         }
         pending.apply(series);
+        budget.count_absent(&series.column)?;
         let series = Series {
             labels: series.labels.clone(),
             dropped: series.dropped,

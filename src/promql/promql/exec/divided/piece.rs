@@ -15,7 +15,7 @@ use super::side::{Part, SideIndex};
 use super::{Task, Work};
 use crate::model::{Labels, METRIC_NAME, Matcher};
 use crate::promql::batches::{NextBatch, SelectKind, Selected};
-use crate::promql::exec::column::Series;
+use crate::promql::exec::column::{Series, Value};
 use crate::promql::exec::control::{Budget, CancelToken, Meter};
 use crate::promql::exec::error::Error;
 use crate::promql::exec::evaluate::Evaluation;
@@ -113,11 +113,29 @@ impl Work<'_> {
         selected.resize_with(reads.len(), Selected::default);
         let (mut selected, mut results) = (Selections { all: selected, indexes: indexes.into_iter() }, Vec::new());
         for task in &self.tasks {
-            let (sides, metrics, tallies) = (task.sides.clone(), Loss::NoSeries, BTreeMap::new());
-            let run = TaskRun { work: self, task, evaluation: &mut evaluation, sides, metrics, tallies };
-            results.push(run.evaluate(&mut selected)?);
+            results.push(TaskRun::new(self, task, &mut evaluation).evaluate(&mut selected)?);
         }
         Ok(Results(results))
+    }
+
+    /// Evaluates the leaf of a cut chain over a part of its `operands`, and passes the results through the chain.
+    pub(super) fn evaluate_cut(
+        &self,
+        task: &Task,
+        operands: Vec<(NodeId, Value)>,
+        cancel: &CancelToken,
+        meter: Option<Arc<dyn Meter>>,
+    ) -> Result<ChainResult, Error> {
+        let mut evaluation = self.engine.begin_without_series(&self.division.plan, cancel, meter);
+        let leaf = self.division.chains[&task.root].nodes[0];
+        task.arguments.iter().for_each(|(id, value)| evaluation.lend(*id, value.clone()));
+        operands.into_iter().try_for_each(|(id, value)| evaluation.store(id, value))?;
+        evaluation.eval_and_store(leaf)?;
+        let notes = std::mem::take(&mut evaluation.notes);
+        let mut nothing = Selections { all: vec![Selected::default()], indexes: vec![0].into_iter() };
+        let mut result = TaskRun::new(self, task, &mut evaluation).evaluate(&mut nothing)?;
+        result.tallies.entry(leaf).or_default().notes.merge(notes);
+        Ok(result)
     }
 }
 
@@ -136,7 +154,11 @@ struct TaskRun<'r, 'a> {
     tallies: BTreeMap<NodeId, Tally>,
 }
 
-impl TaskRun<'_, '_> {
+impl<'r, 'a> TaskRun<'r, 'a> {
+    fn new(work: &'r Work<'r>, task: &'r Task, evaluation: &'r mut Evaluation<'a>) -> Self {
+        Self { work, task, evaluation, sides: task.sides.clone(), metrics: Loss::NoSeries, tallies: BTreeMap::new() }
+    }
+
     fn evaluate(mut self, selected: &mut Selections<'_>) -> Result<ChainResult, Error> {
         let (work, task) = (self.work, self.task);
         for (join, side) in
@@ -203,9 +225,11 @@ impl TaskRun<'_, '_> {
         (evaluation.notes, evaluation.budget.samples_read) = Default::default();
         selected.set.warnings.iter().for_each(|warning| evaluation.notes.storage_warning(warning.as_str()));
         let mut series_read = 0;
-        while reader.is_some() {
+        while reader.is_some() || chain.cut.is_some() {
             series_read += batch.len() as u64;
-            pipeline.set_input(stored_input(batch));
+            if reader.is_some() {
+                pipeline.set_input(stored_input(batch));
+            }
             let mark = passage.recorder.as_ref().map(|recorder| recorder.start());
             let outcome = pipeline.run(&mut evaluation.context(), |series, _, budget| {
                 if has_local_sides {
@@ -261,7 +285,8 @@ impl TaskRun<'_, '_> {
         let leaf = tallies.entry(chain.nodes[0]).or_default();
         (leaf.notes, leaf.peak_samples) =
             (std::mem::take(&mut evaluation.notes), evaluation.budget.peak_samples as u64);
-        leaf.cost.read = Some(Amount { series: series_read, samples: evaluation.budget.samples_read });
+        leaf.cost.read =
+            chain.cut.is_none().then_some(Amount { series: series_read, samples: evaluation.budget.samples_read });
     }
 }
 

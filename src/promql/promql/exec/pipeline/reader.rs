@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::model::histogram::detect_reset;
+use crate::model::histogram::{detect_reset, reuse};
 use crate::model::hours::{self, Summary};
 use crate::model::{Columns, Histogram, ResetHint, StepGrid, is_stale, simd};
 use crate::promql::exec::column::{Column, Sample};
@@ -18,6 +18,9 @@ use crate::promql::source::SampleCursor;
 
 /// Reads all remaining samples of a cursor into `out`.
 pub fn read_all(cursor: &mut dyn SampleCursor, out: &mut Columns, scratch: &mut Columns) -> Result<(), Error> {
+    if !out.histograms.is_empty() {
+        reuse::recycle(out.histograms.drain(..).map(|(_, h)| h));
+    }
     out.clear();
     cursor.read_into(out, scratch).map_err(Error::Storage)
 }
@@ -68,12 +71,31 @@ pub fn totals_only(columns: &mut Columns) {
             (ResetHint::Unknown, Some(_)) => ResetHint::NotReset,
             (hint, _) => hint,
         };
-        let totals = Histogram { schema: h.schema, reset_hint, count: h.count, sum: h.sum, ..Histogram::default() };
+        let totals = |h: &Histogram| Histogram {
+            schema: h.schema,
+            reset_hint,
+            count: h.count,
+            sum: h.sum,
+            ..Histogram::default()
+        };
         match Arc::get_mut(h) {
-            Some(own) => *own = totals,
-            None => *h = Arc::new(totals),
+            Some(own) => drop_buckets(own, reset_hint),
+            None => *h = Arc::new(totals(h)),
         }
     }
+}
+
+/// Leaves the lists their memory, for the next series.
+fn drop_buckets(h: &mut Histogram, reset_hint: ResetHint) {
+    h.integer = false;
+    h.reset_hint = reset_hint;
+    h.zero_threshold = 0.0;
+    h.zero_count = 0.0;
+    h.positive_spans.clear();
+    h.positive.clear();
+    h.negative_spans.clear();
+    h.negative.clear();
+    h.custom_values.clear();
 }
 
 /// Input of range functions: floats and histograms in separate arrays, without stale markers.
@@ -108,12 +130,14 @@ impl RangeSamples {
         Self { ts, vs, histogram_ts: self.histogram_ts.clone(), histograms: self.histograms.clone(), ..Self::default() }
     }
 
-    fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.ts.clear();
         self.vs.clear();
         self.starts.clear();
         self.histogram_ts.clear();
-        self.histograms.clear();
+        if !self.histograms.is_empty() {
+            reuse::recycle(self.histograms.drain(..));
+        }
         self.histogram_starts.clear();
     }
 

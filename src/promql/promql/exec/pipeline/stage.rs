@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use crate::model::histogram::reuse;
 use crate::model::histogram::scaled;
 use crate::model::{Histogram, StepGrid};
 use crate::promql::annotations::Annotations;
@@ -74,9 +75,10 @@ impl Stage {
             }
             Self::Histogram(f) => {
                 column.values.fill(ABSENT);
-                for (step, h) in std::mem::take(&mut column.histograms) {
-                    column.values[step as usize] = f(&h);
+                for (step, h) in &column.histograms {
+                    column.values[*step as usize] = f(h);
                 }
+                reuse::recycle(column.histograms.drain(..).map(|(_, h)| h));
             }
             Self::StepTime(grid) => {
                 for step in 0..column.values.len() {

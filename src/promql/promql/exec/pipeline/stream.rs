@@ -287,6 +287,7 @@ impl Pipeline {
     pub(super) fn collect(&mut self, context: &mut Context<'_>) -> Result<(Vec<Series>, Vec<u32>), Error> {
         let (mut all, mut ranks) = (Vec::new(), Vec::new());
         self.run(context, |series, rank, budget| {
+            budget.count_absent(&series.column)?;
             budget.hold(series.column.samples(), series.bytes())?;
             all.push(std::mem::take(series));
             ranks.push(rank);

@@ -232,6 +232,8 @@ impl Worker {
     ) -> Result<(), Error> {
         match input {
             InputSeries::Stored(mut series) => {
+                // The histograms of the last series leave their memory to those of this one.
+                self.samples.clear();
                 read_all(series.cursor.as_mut(), &mut self.columns, &mut self.scratch)?;
                 self.hours.read(series.cursor.as_mut(), &self.columns)?;
                 if let Some(estimator) = &self.estimator {

@@ -1,10 +1,13 @@
 //! Follows labels through a plan: which ones a chain needs, and which reach a join as they are stored.
 //!
+//! *Invariants:* a label is left out, or narrowed, only if no result can depend on that.
+//!
 //! *Not here:* leaving labels out (`head::select`), the matchers that narrow a selector (`exec::divided::side`).
 
-use super::{Chain, Division, Sink};
+use super::{Chain, Division, Lookup, Sink};
 use crate::model::TENANT_LABEL;
 use crate::promql::ast::{Cardinality, Matching};
+use crate::promql::exec::info::TARGET_LABELS;
 use crate::promql::operator::{AggregateOp as A, BinaryOp};
 use crate::promql::plan::{NodeId, Op};
 use crate::promql::signature::FunctionName as F;
@@ -12,12 +15,14 @@ use crate::promql::signature::FunctionName as F;
 /// Keeps the search for joins linear in the size of the plan.
 const MAX_DISTANCE: usize = 64;
 
-/// The operand of a join without whose label values a stored series cannot affect the result.
+/// An operand of a join or of `info`, without whose label values a stored series cannot affect the result.
 pub(crate) struct Narrowing<'p> {
     pub by: NodeId,
-    /// Lists of names, each with whether a label must be on it, or must not.
-    conditions: Vec<(Vec<&'p str>, bool)>,
+    conditions: Vec<Condition<'p>>,
 }
+
+/// A list of names, and whether a label must be on it, or must not.
+type Condition<'p> = (Vec<&'p str>, bool);
 
 impl Narrowing<'_> {
     /// Whether the join matches on this label, and sees its stored value.
@@ -70,7 +75,7 @@ impl Division {
         Some(needed)
     }
 
-    /// The operands that can narrow the leaf of `chain`, if they are evaluated first.
+    /// The nodes that can narrow the leaf of `chain`, if they are evaluated first.
     pub(crate) fn narrowings(&self, chain: &Chain) -> Vec<Narrowing<'_>> {
         let (mut at, mut conditions, mut found) = (chain.nodes[0], Vec::new(), Vec::new());
         for _ in 0..MAX_DISTANCE {
@@ -78,10 +83,10 @@ impl Division {
             let Some(id) = self.facts[at.0 as usize].consumer.filter(|_| !is_absent) else { break };
             let op = &self.plan.node(id).op;
             if let Some(lookup) = op.lookup() {
-                let (is_many, matched) = (at == lookup.many, (texts(&lookup.matching.labels), lookup.matching.on));
+                let (is_many, matched) = (at == lookup.many, matched_labels(&lookup));
                 if !(is_many && lookup.op == BinaryOp::Unless) {
                     let conditions = conditions.iter().cloned().chain([matched.clone()]).collect();
-                    found.push(Narrowing { by: if is_many { lookup.one } else { lookup.many }, conditions });
+                    self.add_bounds(if is_many { lookup.one } else { lookup.many }, conditions, &mut found);
                 }
                 // Without its match, a series would survive `unless`.
                 if !is_many && lookup.op == BinaryOp::Unless {
@@ -90,10 +95,13 @@ impl Division {
                 conditions.push((texts(&lookup.matching.include), false));
                 let keeps_only_matched = !is_many || lookup.matching.cardinality == Cardinality::OneToOne;
                 conditions.extend(keeps_only_matched.then_some(matched));
-            } else if let Op::Aggregate { param: None, grouping, without, .. } = op {
-                conditions.push((texts(grouping), !without));
-            } else if op.series_input() == Some(at) {
-                conditions.extend(self.relabeling(id).map(|names| (vec![names[0]], false)));
+            } else if let Op::Info { input, info, .. } = op
+                && at == *info
+            {
+                self.add_bounds(*input, vec![(TARGET_LABELS.to_vec(), true)], &mut found);
+                break;
+            } else if let Some((_, kept)) = self.kept_labels(id).filter(|(input, _)| *input == at) {
+                conditions.push(kept);
             } else {
                 break;
             }
@@ -101,4 +109,46 @@ impl Division {
         }
         found
     }
+
+    /// Adds `by`, and the operands of the joins below it that have all its label values. In `x * owner / y`, the product
+    /// is no value of its own, but `owner` is.
+    fn add_bounds<'p>(&'p self, mut by: NodeId, mut conditions: Vec<Condition<'p>>, found: &mut Vec<Narrowing<'p>>) {
+        found.push(Narrowing { by, conditions: conditions.clone() });
+        while found.len() < MAX_DISTANCE && self.is_inner(by) {
+            if let Some(lookup) = self.plan.node(by).op.lookup() {
+                conditions.push((texts(&lookup.matching.include), false));
+                let of_matched = [&conditions[..], &[matched_labels(&lookup)]].concat();
+                if lookup.op != BinaryOp::Unless {
+                    found.push(Narrowing { by: lookup.one, conditions: of_matched.clone() });
+                }
+                if lookup.matching.cardinality == Cardinality::OneToOne {
+                    conditions = of_matched;
+                }
+                by = lookup.many;
+            } else if let Some((input, kept)) = self.kept_labels(by) {
+                conditions.push(kept);
+                by = input;
+            } else {
+                return;
+            }
+        }
+    }
+
+    /// The vector input of a node, if each result stems only from series that have the same values of certain labels.
+    fn kept_labels(&self, id: NodeId) -> Option<(NodeId, Condition<'_>)> {
+        match &self.plan.node(id).op {
+            Op::Aggregate { param: None, input, grouping, without, .. } => Some((*input, (texts(grouping), !without))),
+            Op::Call { function: F::HistogramQuantile | F::HistogramFraction, args } => {
+                Some((*args.last()?, (vec!["le"], false)))
+            }
+            op => {
+                let target = self.relabeling(id).map(|names| names[0]);
+                Some((op.series_input()?, (Vec::from_iter(target), false)))
+            }
+        }
+    }
+}
+
+fn matched_labels<'p>(lookup: &Lookup<'p>) -> Condition<'p> {
+    (texts(&lookup.matching.labels), lookup.matching.on)
 }

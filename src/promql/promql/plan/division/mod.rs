@@ -1,23 +1,26 @@
 //! Cuts a plan into *chains*, which can be evaluated over any subset of the series, and a rest that reads no storage.
 //!
 //! *Terms:* a chain begins with a *leaf*, which reads stored series. Its *links* then take one series at a time, and its
-//! *sink* collects or reduces what is left. A join is a link if its other operand, the *side*, is looked up.
+//! *sink* collects or reduces what is left. A join is a link if its other operand, the *side*, is looked up. The leaf
+//! of a *cut* chain reads no storage, but is an operator that is evaluated in parts (`cuts`).
 //!
 //! *Invariants:* a division depends only on the plan and on [`Sizes`], so all cluster nodes derive the same one. Sizes
 //! decide what a query costs, never its values.
 //!
 //! *Not here:* evaluating chains (`exec::divided`), choosing the subsets and their nodes (`query::pieces`).
 
+mod cuts;
 mod labels;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use super::{NodeId, Op, Plan, RangeInput};
+use super::{NodeId, Op, Plan, RangeInput, SelectorOutput};
 use crate::model::{METRIC_NAME, MatchOp};
 use crate::promql::ast::{Cardinality, Matching};
 use crate::promql::operator::{AggregateOp as A, BinaryOp};
 use crate::promql::signature::FunctionName as F;
+pub use cuts::Cut;
 
 /// Series pass through links by recursion.
 const MAX_LINKS: usize = 32;
@@ -37,6 +40,10 @@ pub struct Sizes {
     pub series: Vec<u64>,
     /// The memory that one side may take.
     pub side_bytes: u64,
+    /// Whether all cluster nodes can evaluate the operands of a [`Cut`].
+    pub has_cuts: bool,
+    /// Multiplies the estimated parts of sides and cuts. Zero stands for one part. Only the coordinator uses it.
+    pub part_factor: u32,
 }
 
 pub struct Division {
@@ -56,6 +63,8 @@ struct NodeFacts {
     consumer: Option<NodeId>,
     /// The series of the largest selector in the subtree.
     series: u64,
+    /// The same, but a join counts as its smaller operand, which narrows the other.
+    narrowed_series: u64,
     /// Whether the order of the node's series can show in the result.
     is_ordered: bool,
     /// Whether a chain computes the node, and does not return its value.
@@ -68,6 +77,13 @@ pub struct Chain {
     /// By their joins.
     pub sides: BTreeMap<NodeId, Side>,
     pub sink: Sink,
+    pub cut: Option<Cut>,
+}
+
+impl Chain {
+    fn new(cut: Option<Cut>) -> Self {
+        Self { nodes: Vec::new(), sides: BTreeMap::new(), sink: Sink::Series, cut }
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -145,7 +161,10 @@ impl Division {
         let facts = facts_of(&plan, sizes.as_ref(), keeps_order);
         let mut division = Self { plan, sizes, chains: BTreeMap::new(), facts };
         for id in (0..division.plan.nodes.len() as u32).map(NodeId) {
-            division.add(id);
+            match division.cut(id).filter(|_| !keeps_order) {
+                Some(cut) => division.add_cut(id, cut),
+                None => division.add(id),
+            }
         }
         division
     }
@@ -167,7 +186,7 @@ impl Division {
         let input = input.filter(|input| self.open(*input).is_some());
         let mut chain = match input.and_then(|input| self.chains.remove(&input)) {
             Some(chain) => chain,
-            None if op.request().is_some() => Chain { nodes: Vec::new(), sides: BTreeMap::new(), sink: Sink::Series },
+            None if op.request().is_some() => Chain::new(None),
             None => return,
         };
         chain.nodes.extend(reduced.is_none().then_some(id));
@@ -188,24 +207,36 @@ impl Division {
 
     /// `None` if the join is no link.
     fn supply(&self, &Lookup { many, one, matching, .. }: &Lookup<'_>) -> Option<Supply> {
-        let (side_bytes, chain, side) = (self.sizes.as_ref()?.side_bytes.max(1), self.open(many)?, self.open(one));
+        let (chain, side) = (self.open(many).filter(|_| self.sizes.is_some())?, self.open(one));
         let metric = side.filter(|side| side.sides.is_empty()).and_then(|side| self.unchanged_metric(side));
         let matches_all = !matching.on && matching.labels.is_empty() && matching.include.is_empty();
         if matches_all && metric.is_some() && metric == self.unchanged_metric(chain) {
             return Some(Supply::Local);
         }
-        let series_bytes = SERIES_BYTES + 8 * self.plan.node(one).grid.len() as u64;
-        let parts = |id: NodeId| self.series(id).saturating_mul(series_bytes).div_ceil(side_bytes);
-        if self.series(many) < self.series(one) / LARGER_SIDE && parts(many) <= 1 {
+        if self.series(many) < self.series(one) / LARGER_SIDE && self.parts(many) <= 1 {
             return None;
         }
         let may_cut = side.is_some_and(|side| self.cut_sides(side) + self.cut_sides(chain) < MAX_SIDES_IN_PARTS);
-        Some(if may_cut && parts(one) > 1 { Supply::InParts(parts(one).min(MAX_PARTS) as u32) } else { Supply::Sent })
+        Some(if may_cut && self.parts(one) > 1 { Supply::InParts(self.parts(one)) } else { Supply::Sent })
     }
 
+    /// How many times the series of a node exceed the memory of a side, up to [`MAX_PARTS`].
+    fn parts(&self, id: NodeId) -> u32 {
+        let side_bytes = self.sizes.as_ref().map_or(u64::MAX, |sizes| sizes.side_bytes.max(1));
+        let series_bytes = SERIES_BYTES + 8 * self.plan.node(id).grid.len() as u64;
+        self.series(id).saturating_mul(series_bytes).div_ceil(side_bytes).min(MAX_PARTS) as u32
+    }
+
+    /// The number of nested loops over parts that evaluate a chain.
     fn cut_sides(&self, chain: &Chain) -> usize {
         let cut = chain.sides.values().filter(|side| matches!(side.supply, Supply::InParts(_)));
-        cut.map(|side| 1 + self.cut_sides(&self.chains[&side.root])).sum()
+        let of_sides: usize = cut.map(|side| 1 + self.cut_sides(&self.chains[&side.root])).sum();
+        of_sides + chain.cut.as_ref().map_or(0, |cut| cut.loops)
+    }
+
+    /// Whether [`Sizes::part_factor`] matters.
+    pub fn has_parts(&self) -> bool {
+        self.chains.values().any(|chain| self.cut_sides(chain) > 0)
     }
 
     /// The metric of a chain whose series keep their other labels.
@@ -226,6 +257,13 @@ impl Division {
         self.facts[id.0 as usize].series
     }
 
+    /// Of the inputs of a node, that with the least rank is evaluated first, so that it can narrow the others.
+    pub(crate) fn rank(&self, id: NodeId) -> u64 {
+        let facts = self.facts[id.0 as usize];
+        let is_info = matches!(self.plan.node(id).op, Op::Select { pick: SelectorOutput::InfoTimestamp, .. });
+        if is_info { u64::MAX } else { facts.narrowed_series }
+    }
+
     pub(crate) fn subtree(&self, id: NodeId) -> RangeInclusive<NodeId> {
         self.facts[id.0 as usize].begin..=id
     }
@@ -235,7 +273,7 @@ impl Division {
     }
 
     /// Whether the sink must know the order of its series.
-    pub(crate) fn is_ordered(&self, chain: &Chain) -> bool {
+    pub fn is_ordered(&self, chain: &Chain) -> bool {
         chain.nodes.last().is_some_and(|last| self.facts[last.0 as usize].is_ordered)
     }
 
@@ -265,14 +303,26 @@ fn facts_of(plan: &Plan, sizes: Option<&Sizes>, keeps_order: bool) -> Vec<NodeFa
     let mut all: Vec<NodeFacts> = Vec::with_capacity(plan.nodes.len());
     for (id, node) in (0..).map(NodeId).zip(&plan.nodes) {
         let series = node.op.request().and_then(|request| sizes?.series.get(request).copied()).unwrap_or(0);
-        let mut facts = NodeFacts { begin: id, consumer: None, series, is_ordered: keeps_order, is_inner: false };
+        let mut facts = NodeFacts {
+            begin: id,
+            consumer: None,
+            series,
+            narrowed_series: series,
+            is_ordered: keeps_order,
+            is_inner: false,
+        };
         node.op.inputs(|input, _| {
             let input = &mut all[input.0 as usize];
             (input.consumer, facts.series) = (Some(id), facts.series.max(input.series));
+            facts.narrowed_series = facts.narrowed_series.max(input.narrowed_series);
             if !matches!(node.op, Op::Same(_)) {
                 facts.begin = facts.begin.min(input.begin);
             }
         });
+        if let Some(Lookup { op, many, one, .. }) = node.op.lookup() {
+            let [many, one] = [many, one].map(|operand| all[operand.0 as usize].narrowed_series);
+            facts.narrowed_series = if op == BinaryOp::Unless { many } else { many.min(one) };
+        }
         all.push(facts);
     }
     plan.shared.iter().for_each(|shared| all[shared.root.0 as usize].consumer = None);

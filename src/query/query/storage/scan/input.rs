@@ -22,6 +22,7 @@ use crate::model::Labels;
 use crate::promql::exec::helpers::Helpers;
 use crate::query::error::storage_error;
 use crate::query::jobs::charge::Charge;
+use crate::query::storage::blocks::lacks_metric;
 use crate::query::storage::gather::SERIES_BYTES;
 use crate::query::storage::merge::CommitOrder;
 use crate::query::storage::rollups::{BlockRead, BlockSelector, Content};
@@ -72,7 +73,8 @@ struct Input<'a> {
 }
 
 impl<'a> Inputs<'a> {
-    pub(super) async fn open(selector: &BlockSelector<'a>, reads: Vec<BlockRead>) -> Result<Self, Error> {
+    pub(super) async fn open(selector: &BlockSelector<'a>, mut reads: Vec<BlockRead>) -> Result<Self, Error> {
+        reads.retain(|read| !lacks_metric(&read.block, &selector.matchers));
         let hours = reads.partition_point(BlockRead::is_hours);
         let opens: Vec<_> = reads.into_iter().map(|read| Input::open(selector, read)).collect();
         Ok(Self(read_all(opens, hours, None).await?))

@@ -16,7 +16,6 @@ use crate::model::time::{DAY_MS, HOUR_MS};
 use crate::model::{BlockName, Columns, StepGrid, TenantId, TimeRange};
 use crate::promql::batches::{BatchSource, SelectKind};
 use crate::promql::exec::control::CancelToken;
-use crate::promql::exec::partial::Partials;
 use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::source::SelectRequest;
 use crate::promql::{ParseOptions, parse};
@@ -122,7 +121,7 @@ impl Fleet {
         let plan = engine.plan(&parse(query, ParseOptions::all()).unwrap(), times).unwrap();
         let cancel = CancelToken::default();
         let selected = runtime.block_on(engine.select(&*self, &plan, |_| true, &cancel)).map_err(|e| e.to_string())?;
-        let result = engine.evaluate_selected(&plan, (selected, Partials::default()), times, &cancel, None);
+        let result = engine.evaluate_selected(&plan, selected, times, &cancel, None);
         let result = result.map_err(|e| e.to_string())?;
         Ok(format!("{:?}", (result.stats.series_read, result.stats.samples_read, result.annotations, result.value)))
     }
@@ -178,7 +177,7 @@ fn a_selection_larger_than_the_budget_has_the_same_answer() {
 fn batches_shrink_until_one_series_does_not_fit() {
     let (mut fleet, query) = (Fleet::new(), "stdvar(changes(x{pod=~'15.'}[3d]))");
     let whole = fleet.answer(query, END, Delivery::WholeOrBatches, budget(u64::MAX));
-    assert!(whole.is_ok() && !fleet.budget.take_data_refusal(), "a small selection is read at once");
+    assert!(whole.is_ok() && fleet.budget.held() > 0, "a small selection is read at once, and stays charged");
     let mut bytes = fleet.budget.held() - 1;
     assert_eq!(fleet.answer(query, END, Delivery::WholeOrBatches, budget(bytes)), whole);
     loop {

@@ -8,7 +8,7 @@ use crate::model::{Labels, StepGrid};
 use crate::promql::batches::{BatchSource, Delivery, NextBatch, SelectKind, Selected, SeriesBatches};
 use crate::promql::exec::control::CancelToken;
 use crate::promql::exec::helpers::Helpers;
-use crate::promql::exec::partial::{Partials, encode_chunks};
+use crate::promql::exec::partial::encode_chunks;
 use crate::promql::exec::result::QueryStats;
 use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::memory::{MemorySource, Point};
@@ -89,7 +89,7 @@ fn answer(engine: &Engine, source: &TestSource, query: &str, times: Times) -> St
     let plan = engine.plan(&parse(query, ParseOptions::all()).unwrap(), times).unwrap();
     let (cancel, fragments) = (CancelToken::default(), plan.fragments());
     let fetched = block_on(engine.select(source, &plan, |_| true, &cancel)).unwrap();
-    let result = engine.evaluate_selected(&plan, (fetched, Partials::default()), times, &cancel, None);
+    let result = engine.evaluate_selected(&plan, fetched, times, &cancel, None);
     let result = result.map(|r| (r.value, r.annotations, QueryStats { peak_samples: 0, ..r.stats }));
     let is_wanted = |request| fragments.iter().any(|fragment| fragment.request == request);
     let fetched = block_on(engine.select(source, &plan, is_wanted, &cancel)).unwrap();

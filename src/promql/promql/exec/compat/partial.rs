@@ -4,7 +4,7 @@
 //! memory proportional to its input. Before it allocates a record, it passes a size estimate to the caller, which may
 //! refuse it.
 //!
-//! *Not here:* computing and merging (`aggregation::aggregate`, `aggregation::grouping`), transport (`query`).
+//! *Not here:* computing and merging (`rows`, `merging`), transport (`query`).
 
 #[cfg(test)]
 mod tests;

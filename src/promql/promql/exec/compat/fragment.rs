@@ -8,11 +8,11 @@
 //! only its final aggregation.
 //!
 //! *Not here:* serving them (`query::pieces::fragments`), their results
-//! (`exec::aggregation::partial`).
+//! (`partial`).
 
 use std::collections::HashSet;
 
-use super::{NodeId, Op, Plan, RangeInput};
+use crate::promql::plan::{NodeId, Op, Plan, RangeInput};
 
 /// An aggregation over a pipeline that reads one storage request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,9 +84,9 @@ impl Plan {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::exec::{Engine, EngineOptions, Times};
     use super::*;
     use crate::model::StepGrid;
+    use crate::promql::exec::{Engine, EngineOptions, Times};
     use crate::promql::{ParseOptions, parse};
 
     /// The source text of each fragment of a query.

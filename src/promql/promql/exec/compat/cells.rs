@@ -1,4 +1,4 @@
-//! Per-step accumulators (cells) of an aggregation group, as the rows of `aggregation::partial` carry them.
+//! Per-step accumulators (cells) of an aggregation group, as the rows of `partial` carry them.
 //!
 //! *Invariants:* the layout depends only on the operator and the number of steps. Merging is a pure function of its two
 //! operands, so cells of the same series merged in the same order are bit-identical wherever they were computed.

@@ -1,6 +1,6 @@
 //! Answers nodes below protocol level 13, whose large aggregations would fail during an upgrade otherwise.
 //!
-//! *Terms:* a *fragment* is a plain aggregation of one selector (`promql::plan::fragment`). A request without any asks
+//! *Terms:* a *fragment* is a plain aggregation of one selector (`promql::exec::compat`). A request without any asks
 //! for the whole query, with each series of the result as a row of `count`.
 //!
 //! *Not here:* the stream of replies (`server`).
@@ -20,7 +20,7 @@ use crate::promql::exec::Times;
 use crate::promql::exec::cells::Cells;
 use crate::promql::exec::divided::Read;
 use crate::promql::exec::error::Error as EvalError;
-use crate::promql::exec::partial::{self, End, Partial, Partials, Row, Shape};
+use crate::promql::exec::partial::{self, End, Partial, Row, Shape};
 use crate::promql::exec::result::{QueryResult, QueryValue, RangeSeries};
 use crate::promql::functions::window::ABSENT;
 use crate::promql::operator::AggregateOp;
@@ -35,9 +35,9 @@ impl QueryEvaluator<'_> {
         let plan = engine.plan(&self.ast, times).map_err(|e| Error::new(Kind::Invalid, e.to_string()))?;
         let partials = if request.fragments.is_empty() {
             let fetched = runtime.wait_for(engine.select(source, &plan, |_| true, &active.cancel)).map_err(to_error)?;
-            let (input, meter) = ((fetched, Partials::default()), Arc::clone(&active.budget) as _);
+            let meter = Arc::clone(&active.budget) as _;
             let result =
-                engine.evaluate_selected(&plan, input, times, &active.cancel, Some(meter)).map_err(to_error)?;
+                engine.evaluate_selected(&plan, fetched, times, &active.cancel, Some(meter)).map_err(to_error)?;
             active.budget.charge(2 * result.value.bytes() as u64)?;
             let not_joinable = || Error::new(Kind::Internal, "the result cannot be joined with those of other steps");
             vec![to_partial(result, request.grid).ok_or_else(not_joinable)?]
