@@ -7,6 +7,7 @@ benchmarks() {
   cat <<'END'
 dashboard_peers     queries, writes and memory on real scrapes, beside VictoriaMetrics and Prometheus: PARTS, QUERIES, SCALE, ROUNDS
 first_requests      the same queries after a restart, and from a distant bucket: STAGES, QUERIES, SCALE, ROUNDS, NODE_FLAGS
+query_cost          native histograms beside Prometheus, and the round trips of a cold year: PARTS, SERIES
 shape_peers         twelve shapes of queries over a million series, beside VictoriaMetrics: SERIES, QUERIES, HOLD, KEEP
 history_cost        queries over a generated year, with and without rollups: SERIES, DAYS, QUERY
 churn_cost          queries and compaction over a million series of churning pods, beside VictoriaMetrics: ROWS, SERIES, KEEP

@@ -2,6 +2,7 @@
 
 Each reads two thirds of the series, from the heads, and has a small result. The servers take turns, with their results
 caches off. A plain sum comes first and is not part of the mean: it fills their caches of selectors and labels.
+Neither are two operators that have to be evaluated in parts.
 A refused query or unlike answers fail the run.
 
 Environment, besides that of peers.py (an empty PEERS measures Metrolith alone):
@@ -73,6 +74,10 @@ SHAPES = [
     Shape("partial response", FIRST.expression, "partial_response=true"),
     Shape("label filter", FIRST.expression, "extra_label=cluster%3Dproduction"),
 ]
+IN_PARTS = [
+    Shape("or", f'sum({BUCKETS} or {{__name__=~"container_setting_.*|up|kube_pod_info"}})'),
+    Shape("quantile", f"max by (namespace) (histogram_quantile(0.9, {RATES}))"),
+]
 
 
 def loaded(stack: contextlib.ExitStack, server: peers.Server, bodies: list[bytes]) -> Running:
@@ -136,16 +141,18 @@ def report(nodes: list[Running], costs: dict[Shape, list[float]]) -> None:
         [shape.name, *(f"{cell:.3f}" for cell in cells), f"{peaks[shape.text] / 2**20:.1f}"]
         for shape, *cells in zip(costs, *columns.values(), strict=True)
     ]
-    rows.append(["**geometric mean of the shapes**", *(f"{statistics.geometric_mean(c[1:]):.3f}" for c in columns.values()), ""])
+    if counted := [at for at, shape in enumerate(costs) if shape in SHAPES]:
+        means = [statistics.geometric_mean(column[at] for at in counted) for column in columns.values()]
+        rows.append(["**geometric mean of the twelve shapes**", *(f"{mean:.3f}" for mean in means), ""])
     print(", ".join(f"{node.server.name} {node.server.version()}" for node in nodes) + f"; {len(PODS):,} series.")
     print_table(["", *columns, f"peak MiB, of {MAX_BYTES}"], rows)
 
 
 def main() -> None:
     os.environ.setdefault("PEERS", "victoria-metrics")
-    shapes = [shape for shape in SHAPES if WANTED.search(shape.name)]
+    shapes = [shape for shape in SHAPES + IN_PARTS if WANTED.search(shape.name)]
     if not shapes:
-        sys.exit(f"QUERIES: {WANTED.pattern} matches none of {', '.join(shape.name for shape in SHAPES)}")
+        sys.exit(f"QUERIES: {WANTED.pattern} matches none of {', '.join(shape.name for shape in SHAPES + IN_PARTS)}")
     faults: list[str] = []
     bodies = list(PODS.bodies(END))
     with contextlib.ExitStack() as stack:

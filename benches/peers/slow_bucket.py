@@ -7,10 +7,12 @@ import contextlib
 import datetime
 import http.server
 import pathlib
+import sys
 import threading
 import time
 import urllib.parse
 from collections.abc import Iterator
+from typing import Any
 from xml.sax.saxutils import escape
 
 NAME = "metrics"
@@ -33,6 +35,11 @@ class Bucket(http.server.ThreadingHTTPServer):
         """The environment of a node that uses this bucket. The keys are not checked."""
         keys = {"AWS_ACCESS_KEY_ID": "metrolith", "AWS_SECRET_ACCESS_KEY": "unchecked"}
         return {**keys, "AWS_REGION": "us-east-1", "AWS_ENDPOINT_URL": self.url, "AWS_ALLOW_HTTP": "true"}
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        # A node that stops does not wait for its answers.
+        if not isinstance(sys.exc_info()[1], ConnectionError):
+            super().handle_error(request, client_address)
 
     def round_trips(self) -> int:
         return max(self.depths, default=0)
