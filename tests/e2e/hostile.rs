@@ -232,7 +232,7 @@ async fn queries_over_all_series_stay_within_the_memory_budget() {
     }
     hostile.range("everything on 60 steps", all, 60, ResultOrLimit).await;
     // The series live for only the last few steps, unless `@` gives them a value at each.
-    hostile.range("everything on the last of 11,000 steps", all, 11_000, ResultOrLimit).await;
+    hostile.range("everything on the last of 11,000 steps", all, 11_000, Rows(n)).await;
     let pinned = format!("{all} @ {}", hostile.seconds());
     hostile.range("everything on 11,000 steps", &pinned, 11_000, Contains(422, "bytes")).await;
     hostile.range("a count of everything on 60 steps", &format!("count({all})"), 60, ResultOrLimit).await;
