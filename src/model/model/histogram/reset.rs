@@ -7,15 +7,14 @@ use super::side::{SchemaReduction, steps};
 use crate::model::buckets::{exponential_bound, indexed};
 use crate::model::{Histogram, ResetHint, Span};
 
-/// Whether a counter reset occurred between `before` and `h`. A `Reset` or `NotReset` hint on `h` decides; otherwise
-/// any decreased count is a reset. Gauges are treated as counters.
+/// Whether a counter reset occurred between `before` and `h`: `h` has a `Reset` hint, or a count decreased. Gauges are
+/// treated as counters.
+///
+/// A `NotReset` hint decides nothing. Up to release 0.2.0, late samples were stored with their sender's hint, which
+/// may be wrong, or refer to a sample that never arrived.
 #[inline]
 pub fn detect_reset(h: &Histogram, before: &Histogram) -> bool {
-    match h.reset_hint {
-        ResetHint::Reset => true,
-        ResetHint::NotReset => false,
-        ResetHint::Unknown | ResetHint::Gauge => has_decreased(h, before),
-    }
+    h.reset_hint == ResetHint::Reset || has_decreased(h, before)
 }
 
 /// Like [`detect_reset`], whatever the hint says.
@@ -105,10 +104,12 @@ mod tests {
     }
 
     #[test]
-    fn only_a_definite_hint_overrides_the_counts() {
+    fn a_hint_adds_a_reset_but_hides_none() {
         let mut h = of(0, 1, &[1.0]);
+        h.reset_hint = ResetHint::Reset;
+        assert!(detect_reset(&h, &of(0, 1, &[1.0])));
         h.reset_hint = ResetHint::NotReset;
-        assert!(!detect_reset(&h, &of(0, 1, &[5.0])));
+        assert!(detect_reset(&h, &of(0, 1, &[5.0])));
         h.reset_hint = ResetHint::Gauge;
         assert!(detect_reset(&h, &of(0, 1, &[5.0])));
     }

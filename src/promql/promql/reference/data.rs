@@ -116,7 +116,7 @@ pub(super) fn without_buckets(points: &[TimedSample]) -> Vec<TimedSample> {
         let Sample::Histogram(h) = &points[i].sample else { continue };
         let mut reset_hint = h.reset_hint;
         if let Some(Sample::Histogram(previous)) = i.checked_sub(1).map(|previous| &points[previous].sample)
-            && reset_hint == ResetHint::Unknown
+            && matches!(reset_hint, ResetHint::Unknown | ResetHint::NotReset)
             && !previous.is_stale()
             && !h.is_stale()
         {

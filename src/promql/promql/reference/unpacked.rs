@@ -218,13 +218,7 @@ impl UnpackedHistogram {
 
 /// Whether a counter reset occurred between `before` and `h`.
 pub(super) fn is_reset(h: &Histogram, before: &Histogram) -> bool {
-    match h.reset_hint {
-        ResetHint::Reset => return true,
-        ResetHint::NotReset => return false,
-        // Gauges are not expected here; fall back to comparing counts.
-        ResetHint::Unknown | ResetHint::Gauge => {}
-    }
-    if h.count < before.count || h.is_custom() != before.is_custom() {
+    if h.reset_hint == ResetHint::Reset || h.count < before.count || h.is_custom() != before.is_custom() {
         return true;
     }
     let (mut current, mut previous) = (UnpackedHistogram::of(h), UnpackedHistogram::of(before));

@@ -60,14 +60,13 @@ impl SeriesHours {
     }
 }
 
-/// Reduces each histogram to its count, sum and reset hint. Unknown hints are resolved here, because reset detection
-/// needs the buckets.
+/// Reduces each histogram to its count, sum and reset hint. Resets are detected here, because that needs the buckets.
 pub fn totals_only(columns: &mut Columns) {
     // Newest first, so that the predecessor of each still has its buckets.
     let mut histograms = columns.histograms.iter_mut().rev().map(|(_, h)| h).filter(|h| !h.is_stale()).peekable();
     while let Some(h) = histograms.next() {
         let reset_hint = match (h.reset_hint, histograms.peek()) {
-            (ResetHint::Unknown, Some(previous)) if detect_reset(h, previous) => ResetHint::Reset,
+            (ResetHint::Unknown | ResetHint::NotReset, Some(previous)) if detect_reset(h, previous) => ResetHint::Reset,
             (ResetHint::Unknown, Some(_)) => ResetHint::NotReset,
             (hint, _) => hint,
         };

@@ -34,6 +34,12 @@ fn increase_corrects_for_resets() {
 }
 
 #[test]
+fn a_stored_hint_hides_no_reset() {
+    let hs = [0.0, 10.0, 12.0, 1.0, 4.0].map(|count| histogram(count, ResetHint::NotReset));
+    assert_eq!(increase(&hs, 240_000).0, Some(8.0));
+}
+
+#[test]
 fn a_first_sample_before_a_reset_is_treated_as_zero() {
     let mut hs = counts(&[9.0, 1.0, 3.0]);
     hs[0] = Arc::new(Histogram { schema: -53, custom_values: vec![1.0], ..(*hs[0]).clone() });
