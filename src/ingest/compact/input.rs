@@ -125,23 +125,32 @@ impl InputCursor {
 
     /// Consumes and decodes the next series of `cursors[at]`.
     pub(super) async fn take(cursors: &mut [Self], at: usize) -> Result<SeriesPart, CompactError> {
+        let (mut part, samples) = Self::take_packed(cursors, at).await?;
+        let decoded = samples.map_or(Ok(()), |samples| samples.append_to(&mut part.samples));
+        decoded.map(|()| part).map_err(|e| cursors[at].input.error(e))
+    }
+
+    /// Like [`InputCursor::take`], but returns the samples apart, and encoded.
+    pub(super) async fn take_packed(
+        cursors: &mut [Self],
+        at: usize,
+    ) -> Result<(SeriesPart, Option<PackedSeries>), CompactError> {
         let cursor = &mut cursors[at];
-        let part = cursor.decode_next().await.map_err(|e| cursor.input.error(e))?;
+        let taken = cursor.pop().await.map_err(|e| cursor.input.error(e))?;
         if cursor.fetched.is_empty() {
             Box::pin(Self::refill(cursors)).await?;
         }
-        Ok(part)
+        Ok(taken)
     }
 
-    async fn decode_next(&mut self) -> block::Result<SeriesPart> {
+    async fn pop(&mut self) -> block::Result<(SeriesPart, Option<PackedSeries>)> {
         let mut part = SeriesPart::default();
-        let Some(FetchedSeries { row, samples, hours }) = self.fetched.pop_front() else { return Ok(part) };
-        samples.map_or(Ok(()), |samples| samples.append_to(&mut part.samples))?;
+        let Some(FetchedSeries { row, samples, hours }) = self.fetched.pop_front() else { return Ok((part, None)) };
         hours.map_or(Ok(()), |hours| hours.append_to(&mut part.hours))?;
         if self.input.mask.is_none() {
             part.exemplars = self.exemplars.take(&self.input.reader, &row, self.scope.range).await?;
         }
-        Ok(part)
+        Ok((part, samples))
     }
 
     /// Fetches for all cursors that are about to run out. Inputs tend to do so together, and then share the wait.

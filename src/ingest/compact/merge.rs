@@ -11,7 +11,7 @@ use std::collections::BinaryHeap;
 
 use super::CompactError;
 use super::input::{InputBlock, InputCursor, MergeScope};
-use crate::block::{BlockReader, Scratch, order};
+use crate::block::{BlockReader, PackedSeries, Scratch, SeriesHistograms, order};
 use crate::model::{BlockName, Columns, Exemplar, Histogram, Labels, ResetHint, TimeRange};
 
 /// A block to be merged.
@@ -70,32 +70,65 @@ impl SeriesMerger {
 
     /// The next series that has samples or exemplars.
     pub async fn next(&mut self) -> Result<Option<MergedSeries>, CompactError> {
+        let mut histograms = SeriesHistograms::default();
+        let mut series = self.next_either(&mut histograms).await?;
+        series.iter_mut().for_each(|series| histograms.runs.append_to(&mut series.samples));
+        Ok(series)
+    }
+
+    /// Like [`SeriesMerger::next`]. The samples replace `histograms` instead, if they are only histograms and the
+    /// inputs merely follow each other.
+    pub(super) async fn next_either(
+        &mut self,
+        histograms: &mut SeriesHistograms,
+    ) -> Result<Option<MergedSeries>, CompactError> {
+        histograms.runs.clear();
+        histograms.pages.clear();
         while let Some((labels, hash)) = self.next.peek().map(|Reverse(next)| (next.labels.clone(), next.hash)) {
-            let (samples, exemplars) = self.take(&labels).await?;
-            if !samples.is_empty() || !exemplars.is_empty() {
+            let (mut parts, exemplars) = self.take(&labels).await?;
+            parts.sort_by_key(|(_, packed)| packed.span.start);
+            let are_runs = parts.iter().all(|(at, packed)| packed.has_runs() && self.inputs[*at].input.mask.is_none())
+                && parts.is_sorted_by(|(_, earlier), (_, later)| earlier.span.end < later.span.start);
+            for (at, packed) in parts.drain(..if are_runs { parts.len() } else { 0 }) {
+                let appended = packed.append_runs(&mut histograms.runs, &mut histograms.pages);
+                appended.map_err(|e| self.inputs[at].input.error(e))?;
+            }
+            let samples = self.merge(parts)?;
+            if !samples.is_empty() || !histograms.runs.is_empty() || !exemplars.is_empty() {
                 return Ok(Some(MergedSeries { labels, hash, samples, exemplars }));
             }
         }
         Ok(None)
     }
 
-    /// Consumes and merges the parts of the next series, which has these labels.
-    async fn take(&mut self, labels: &Labels) -> Result<(Columns, Vec<Exemplar>), CompactError> {
-        let (mut parts, mut masks, mut exemplars) = (Vec::new(), Vec::new(), Vec::<Exemplar>::new());
+    /// Consumes the next series, which has these labels. Returns its samples by input, and its exemplars.
+    async fn take(&mut self, labels: &Labels) -> Result<(Vec<(usize, PackedSeries)>, Vec<Exemplar>), CompactError> {
+        let (mut parts, mut exemplars) = (Vec::new(), Vec::<Exemplar>::new());
         while self.next.peek().is_some_and(|Reverse(next)| next.labels == *labels)
             && let Some(Reverse(HeapEntry { input: at, .. })) = self.next.pop()
         {
-            let part = InputCursor::take(&mut self.inputs, at).await?;
-            let input = &self.inputs[at].input;
-            match input.mask {
-                Some(_) => masks.push((input.rank, part.samples.timestamps)),
-                None => parts.push((input.rank, part.samples)),
-            }
+            let (part, samples) = InputCursor::take_packed(&mut self.inputs, at).await?;
+            parts.extend(samples.map(|packed| (at, packed)));
             exemplars.extend(part.exemplars);
             self.enqueue(at);
         }
         exemplars.sort_by(|a, b| (a.t, &a.labels).cmp(&(b.t, &b.labels)));
         exemplars.dedup();
+        Ok((parts, exemplars))
+    }
+
+    /// Decodes and merges what the inputs have of a series.
+    fn merge(&self, mut packed: Vec<(usize, PackedSeries)>) -> Result<Columns, CompactError> {
+        let (mut parts, mut masks) = (Vec::new(), Vec::new());
+        packed.sort_by_key(|(at, _)| *at);
+        for (at, packed) in packed {
+            let input = &self.inputs[at].input;
+            let samples = packed.samples().map_err(|e| input.error(e))?;
+            match input.mask {
+                Some(_) => masks.push((input.rank, samples.timestamps)),
+                None => parts.push((input.rank, samples)),
+            }
+        }
         for (mask_rank, times) in &masks {
             for (_, samples) in parts.iter_mut().filter(|(rank, _)| *rank > *mask_rank) {
                 let all = std::mem::take(samples);
@@ -103,7 +136,7 @@ impl SeriesMerger {
             }
         }
         parts.retain(|(_, samples)| !samples.is_empty());
-        Ok((merge_samples(parts), exemplars))
+        Ok(merge_samples(parts))
     }
 
     /// Pushes the next series of an input onto the heap.

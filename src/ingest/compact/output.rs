@@ -13,8 +13,7 @@ use super::CompactError;
 use super::input::{InputBlock, MergeScope};
 use super::merge::SeriesMerger;
 use super::plan::MAX_BLOCK_SAMPLES;
-use crate::block::{self, BlockWriter, FinishedBlock, Scratch, SeriesInput, Version, WriterOptions};
-use crate::model::histogram::reuse;
+use crate::block::{self, BlockWriter, FinishedBlock, Scratch, SeriesHistograms, SeriesInput, Version, WriterOptions};
 use crate::model::{BlockName, TimeRange};
 use crate::store::Bucket;
 use crate::store::CachedStore;
@@ -81,7 +80,8 @@ impl Output {
         let scope = self.merge_scope(inputs.len());
         let mut merger = SeriesMerger::within(inputs, scope).await?;
         let (mut open_writer, mut samples) = (None, 0);
-        while let Some(series) = merger.next().await? {
+        let mut histograms = SeriesHistograms::default();
+        while let Some(series) = merger.next_either(&mut histograms).await? {
             let writer = match &mut open_writer {
                 Some(writer) => writer,
                 none => none.insert(self.writer(self.options(spec))?),
@@ -92,9 +92,8 @@ impl Output {
                 samples: &series.samples,
                 exemplars: &series.exemplars,
             };
-            writer.push(input).map_err(CompactError::Write)?;
-            samples += series.samples.len() as u64;
-            reuse::recycle(series.samples.histograms.into_iter().map(|(_, histogram)| histogram));
+            writer.push_histograms(input, &histograms).map_err(CompactError::Write)?;
+            samples += (series.samples.len() + histograms.runs.len()) as u64;
             if writer.is_full() || (self.version == Version::V1 && samples >= MAX_BLOCK_SAMPLES) {
                 self.upload(open_writer.take(), RAW, spec).await?;
                 samples = 0;

@@ -12,7 +12,7 @@ use object_store::{ObjectStore, ObjectStoreExt};
 use super::expiry::Retention;
 use super::merge::{MergeInput, MergedSeries, SeriesMerger, merge_samples};
 use super::plan::{Eligibility, MAX_LONG_SAMPLES, jobs};
-use crate::block::{BlockReader, BlockWriter, FileRef, SeriesInput, WriterOptions, order};
+use crate::block::{BlockReader, BlockWriter, FileRef, SeriesHistograms, SeriesInput, WriterOptions, order};
 use crate::config::Limits;
 use crate::model::labels::series_hash;
 use crate::model::time::DAY_MS;
@@ -103,6 +103,32 @@ async fn blocks_larger_than_one_batch_are_merged_completely() {
     assert_eq!(found.len(), 7500);
     assert!(found.is_sorted_by(|a, b| order::compare(&a.labels, &b.labels).is_lt()));
     assert_eq!(found.iter().map(|m| m.samples.len()).sum::<usize>(), 10_000);
+}
+
+#[tokio::test]
+async fn histograms_stay_in_runs_unless_inputs_overlap_mask_or_have_floats() {
+    let histograms = |times: &[i64]| {
+        let mut columns = Columns::default();
+        for t in times {
+            columns.push_histogram(*t, Arc::new(Histogram { count: *t as f64, ..Histogram::default() }));
+        }
+        columns
+    };
+    let cases = [
+        (histograms(&[3, 4]), None, vec![1, 2, 3, 4], true),
+        (histograms(&[2, 4]), None, vec![1, 2, 4], false),
+        (floats(&[(3, 1.0)]), None, vec![1, 2, 3], false),
+        (histograms(&[0, 2]), Some(TimeRange::all()), vec![1], false),
+    ];
+    for (other, mask, times, are_runs) in cases {
+        let own = block("a", 2, vec![(labels("m", 1), histograms(&[1, 2]), vec![])]).await;
+        let other = MergeInput { mask, ..block("b", 1, vec![(labels("m", 1), other, vec![])]).await };
+        let (mut merger, mut found) = (SeriesMerger::new(vec![other, own]).await.unwrap(), SeriesHistograms::default());
+        let mut samples = merger.next_either(&mut found).await.unwrap().unwrap().samples;
+        assert_eq!((samples.is_empty(), found.runs.is_empty()), (are_runs, !are_runs));
+        found.runs.append_to(&mut samples);
+        assert_eq!(samples.timestamps, times);
+    }
 }
 
 #[test]

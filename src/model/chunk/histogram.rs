@@ -26,9 +26,9 @@ use super::bits::{
 };
 use super::packed::HEADER_LEN;
 use super::{Chunk, ChunkKind, Error, StartRuns};
-use crate::model::histogram::reuse;
+use crate::model::histogram::runs::HistogramView;
 use crate::model::simd::vectorised;
-use crate::model::{Columns, Histogram, ResetHint, Span, TimeRange};
+use crate::model::{Histogram, ResetHint, Span, TimeRange};
 
 /// Payload flag: the chunk holds gauge histograms.
 const GAUGE: u8 = 1;
@@ -287,7 +287,17 @@ struct HistogramDecoder<'a> {
     last: Histogram,
 }
 
-/// Appends the samples of a histogram payload that lie in `range` to `out`. Returns the last timestamp of the payload,
+/// A decoded sample.
+pub(super) struct DecodedSample<'a> {
+    /// The position in the chunk.
+    pub index: usize,
+    pub t: i64,
+    pub histogram: HistogramView<'a>,
+    /// Whether the sample that was passed on before is of this chunk, and has the same layout.
+    pub continues_run: bool,
+}
+
+/// Passes the samples of a histogram payload that lie in `range` to `each`. Returns the last timestamp of the payload,
 /// unless that is after the range.
 pub(super) fn decode(
     kind: ChunkKind,
@@ -295,13 +305,13 @@ pub(super) fn decode(
     first_t: i64,
     count: usize,
     range: TimeRange,
-    out: &mut Columns,
+    each: impl FnMut(DecodedSample<'_>),
 ) -> Result<Option<i64>, Error> {
     let last = read_header(&mut payload)?;
     let decoder = HistogramDecoder { r: BitReader::new(payload), integer: kind == ChunkKind::IntegerHistogram, last };
     vectorised(
         #[inline(always)]
-        || decode_samples(decoder, first_t, count, range, out),
+        || decode_samples(decoder, first_t, count, range, each),
     )
 }
 
@@ -311,7 +321,7 @@ fn decode_samples(
     first_t: i64,
     count: usize,
     range: TimeRange,
-    out: &mut Columns,
+    mut each: impl FnMut(DecodedSample<'_>),
 ) -> Result<Option<i64>, Error> {
     let (mut t, mut delta, mut decoded_bytes) = (first_t, 0i64, 0usize);
     for i in 0..count {
@@ -326,7 +336,7 @@ fn decode_samples(
         if t > range.end {
             return Ok(None);
         }
-        d.next()?;
+        let has_new_layout = d.next()?;
         d.r.check_overrun("the histograms")?;
         if t < range.start {
             continue;
@@ -334,11 +344,12 @@ fn decode_samples(
         if i > 0 && d.last.reset_hint != ResetHint::Gauge {
             d.last.reset_hint = ResetHint::NotReset;
         }
+        let continues_run = decoded_bytes > 0 && !has_new_layout;
         decoded_bytes += decoded_size(&d.last);
         if decoded_bytes > MAX_DECODED_BYTES {
             return Err(Error::Malformed("the decoded histograms exceed the size limit"));
         }
-        out.push_histogram(t, reuse::copy_of(&d.last));
+        each(DecodedSample { index: i, t, histogram: (&d.last).into(), continues_run });
     }
     Ok(Some(t))
 }
@@ -372,10 +383,11 @@ fn read_header(payload: &mut &[u8]) -> Result<Histogram, Error> {
 }
 
 impl HistogramDecoder<'_> {
-    /// Decodes the next sample into `last`.
+    /// Decodes the next sample into `last`, and returns whether it has spans of its own.
     #[inline(always)]
-    fn next(&mut self) -> Result<(), Error> {
-        if self.r.read_bit() {
+    fn next(&mut self) -> Result<bool, Error> {
+        let has_new_layout = self.r.read_bit();
+        if has_new_layout {
             (self.last.positive_spans, self.last.positive) = self.read_spans()?;
             (self.last.negative_spans, self.last.negative) = self.read_spans()?;
         }
@@ -393,7 +405,7 @@ impl HistogramDecoder<'_> {
                 counts.iter_mut().try_for_each(|count| read_xor(&mut self.r, *count).map(|next| *count = next))?;
             }
         }
-        Ok(())
+        Ok(has_new_layout)
     }
 
     #[inline(always)]

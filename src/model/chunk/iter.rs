@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use super::{Chunk, Error};
+use super::{Chunk, ChunkKind, Error};
+use crate::model::histogram::runs::HistogramRuns;
 use crate::model::{Columns, ResetHint, TimeRange, prefetch};
 
 /// Yields the samples within a time range, one chunk (or group of overlapping chunks) at a time.
@@ -109,6 +110,23 @@ impl ChunkCursor {
             self.append_next(out)?;
         }
         Ok(())
+    }
+
+    /// Whether [`ChunkCursor::read_runs`] can read the rest: it has only histograms, in chunks that do not overlap.
+    #[doc(hidden)]
+    #[inline]
+    pub fn has_runs(&self) -> bool {
+        self.floats().is_empty()
+            && self.chunks().all(|chunk| chunk.kind() != ChunkKind::Float)
+            && self.chunks().is_sorted_by(|later, earlier| later.first_t() > earlier.last_t())
+    }
+
+    /// Like [`ChunkCursor::read_into`], for a cursor that [has runs](ChunkCursor::has_runs).
+    #[doc(hidden)]
+    pub fn read_runs(&mut self, out: &mut HistogramRuns) -> Result<(), Error> {
+        assert!(self.has_runs(), "BUG: floats or overlapping chunks are read as runs of histograms");
+        let Unread::Chunks(remaining, range) = &mut self.0 else { return Ok(()) };
+        remaining.drain(..).rev().try_for_each(|(_, chunk)| chunk.decode_runs(*range, out))
     }
 
     /// Appends the samples of the next chunk, and of all chunks that overlap it.

@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use super::bits::{push_varint, take_varint};
 use super::{Error, StartRuns, columnar, float_decoder, histogram};
+use crate::model::histogram::reuse;
+use crate::model::histogram::runs::HistogramRuns;
 use crate::model::{Columns, TimeRange, prefetch};
 
 /// The header holds the kind (byte 0), the sample count (2..4), the time from the first to the last sample (4..8) and
@@ -153,15 +155,60 @@ impl Chunk {
         let (before, range) = (out.len(), if starts.is_some() { TimeRange::all() } else { range });
         let last_t = match self.kind() {
             ChunkKind::Float => self.decode_floats(payload, i64::MAX, out).map(|()| out.timestamps.last().copied())?,
-            kind => histogram::decode(kind, payload, self.first_t(), self.len(), range, out)?,
+            kind => histogram::decode(
+                kind,
+                payload,
+                self.first_t(),
+                self.len(),
+                range,
+                #[inline(always)]
+                |sample| out.push_histogram(sample.t, reuse::copy_of(&sample.histogram)),
+            )?,
         };
-        if last_t.map_or(self.last_t() <= range.end, |t| t != self.last_t()) {
-            return Err(Error::Malformed("the last timestamp does not match the header"));
-        }
+        self.check_end(last_t, range)?;
         match starts {
-            Some(encoded_runs) => StartRuns::read_into(encoded_runs, before, out)?,
+            Some(encoded_runs) => {
+                out.starts.resize(before, 0);
+                StartRuns::read_into(encoded_runs, out.len() - before, &mut out.starts)?;
+            }
             None if !out.starts.is_empty() => out.starts.resize(out.timestamps.len(), 0),
             None => {}
+        }
+        Ok(())
+    }
+
+    /// Appends the samples in `range` of a chunk of histograms.
+    pub(super) fn decode_runs(&self, range: TimeRange, out: &mut HistogramRuns) -> Result<(), Error> {
+        let (payload, encoded_starts) = self.split()?;
+        let (before, mut end) = (out.len(), 0);
+        let last_t = histogram::decode(
+            self.kind(),
+            payload,
+            self.first_t(),
+            self.len(),
+            range,
+            #[inline(always)]
+            |sample| {
+                end = sample.index + 1;
+                match sample.continues_run {
+                    true => out.push_to_run(sample.t, &sample.histogram),
+                    false => out.push(sample.t, &sample.histogram),
+                }
+            },
+        )?;
+        self.check_end(last_t, range)?;
+        let mut starts = Vec::new();
+        if let Some(encoded_runs) = encoded_starts {
+            StartRuns::read_into(encoded_runs, self.len(), &mut starts)?;
+        }
+        out.set_last_starts(starts.get(end - (out.len() - before)..end).unwrap_or_default());
+        Ok(())
+    }
+
+    /// `last_t` is what a decoder found, unless it stopped at the end of `range`.
+    fn check_end(&self, last_t: Option<i64>, range: TimeRange) -> Result<(), Error> {
+        if last_t.map_or(self.last_t() <= range.end, |t| t != self.last_t()) {
+            return Err(Error::Malformed("the last timestamp does not match the header"));
         }
         Ok(())
     }

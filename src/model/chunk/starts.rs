@@ -6,7 +6,6 @@
 
 use super::Error;
 use super::bits::{push_varint, push_zigzag, take_varint, take_zigzag};
-use crate::model::Columns;
 
 /// The run-length encoded start timestamps of an open chunk.
 #[derive(Debug, Clone, Default)]
@@ -61,19 +60,18 @@ impl StartRuns {
         }
     }
 
-    /// Decodes the start timestamps for the samples of `out`, beginning at index `from`.
-    pub(super) fn read_into(mut encoded_runs: &[u8], from: usize, out: &mut Columns) -> Result<(), Error> {
-        out.starts.resize(from, 0);
-        let mut last = 0i64;
+    /// Appends the start timestamps of a chunk's `len` samples to `out`.
+    pub(super) fn read_into(mut encoded_runs: &[u8], len: usize, out: &mut Vec<i64>) -> Result<(), Error> {
+        let (end, mut last) = (out.len() + len, 0i64);
         while !encoded_runs.is_empty() {
             let n = take_varint(&mut encoded_runs)?;
             last = last.wrapping_add(take_zigzag(&mut encoded_runs)?);
-            if n > (out.timestamps.len() - out.starts.len()) as u64 {
+            if n > (end - out.len()) as u64 {
                 return Err(Error::Malformed("more start timestamps than samples"));
             }
-            out.starts.resize(out.starts.len() + n as usize, last);
+            out.resize(out.len() + n as usize, last);
         }
-        if out.starts.len() != out.timestamps.len() {
+        if out.len() != end {
             return Err(Error::Malformed("fewer start timestamps than samples"));
         }
         Ok(())

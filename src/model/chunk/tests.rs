@@ -5,6 +5,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
+use crate::model::histogram::runs::HistogramRuns;
 use crate::model::{Columns, Histogram, ResetHint, Span, TimeRange, stale_nan};
 
 fn pack(samples: &[(i64, f64, i64)]) -> Chunk {
@@ -234,9 +235,39 @@ proptest! {
             let at = at.index(bytes.len());
             bytes[at] ^= 1 << bit;
             if let Ok(chunk) = Chunk::from_bytes(&bytes) {
-                let _ = chunk.decode(&mut Columns::default());
+                let has_failed = chunk.decode(&mut Columns::default()).is_err();
+                if chunk.kind() != ChunkKind::Float {
+                    let as_runs = chunk.decode_runs(TimeRange::all(), &mut HistogramRuns::default());
+                    prop_assert_eq!(as_runs.is_err(), has_failed);
+                }
             }
         }
+    }
+
+    #[test]
+    fn runs_have_the_samples_of_a_range(
+        list in prop::collection::vec((histogram(), 1..4usize, -3..3i64), 1..12),
+        start in 0..20i64,
+        length in 0..40i64,
+    ) {
+        let (mut encoder, mut starts, mut chunks) = (HistogramEncoder::default(), StartRuns::default(), Vec::new());
+        let samples = list.iter().flat_map(|(h, repeats, start)| std::iter::repeat_n((h, *start.min(&0)), *repeats));
+        for (t, (h, start)) in (0..).zip(samples) {
+            if !encoder.accepts(h) {
+                chunks.extend(encoder.finish(Some(&std::mem::take(&mut starts))));
+            }
+            starts.push(encoder.len(), start);
+            encoder.push(t, Arc::new(h.clone()));
+        }
+        chunks.extend(encoder.finish(Some(&starts)));
+        let cursor = || ChunkCursor::new(chunks.clone(), TimeRange::new(start, start + length));
+        let (mut runs, mut expected, mut found) = <(HistogramRuns, Columns, Columns)>::default();
+        cursor().read_into(&mut expected).unwrap();
+        cursor().read_runs(&mut runs).unwrap();
+        runs.append_to(&mut found);
+        let starts = |columns: &Columns| Vec::from_iter((0..columns.len()).map(|at| columns.start(at)));
+        prop_assert_eq!(starts(&found), starts(&expected));
+        prop_assert_eq!((found.timestamps, found.histograms), (expected.timestamps, expected.histograms));
     }
 }
 

@@ -110,13 +110,12 @@ fn hint_for(columns: &Columns, t: i64, h: &Histogram) -> ResetHint {
     };
     let starts_chunk = !ends_with_histogram(columns)
         || previous.reset_hint == ResetHint::Gauge
-        || h.reset_hint == ResetHint::Reset
         || (previous.is_stale() && !h.is_stale())
         || t.div_euclid(CHUNK_SPAN_MS) != last.div_euclid(CHUNK_SPAN_MS)
         || previous.schema != h.schema
         || previous.zero_threshold != h.zero_threshold
         || previous.custom_values != h.custom_values
-        || detect_reset(&Histogram { reset_hint: ResetHint::Unknown, ..h.clone() }, previous);
+        || detect_reset(h, previous);
     if starts_chunk { ResetHint::Unknown } else { ResetHint::NotReset }
 }
 
@@ -148,6 +147,10 @@ impl SampleCursor for MemoryCursor {
             out.histograms.extend(histograms.map(|(i, h)| ((*i as usize - run.start + base) as u32, Arc::clone(h))));
         }
         Ok(!out.is_empty())
+    }
+
+    fn has_runs(&self) -> bool {
+        self.samples.histograms.len() == self.samples.len()
     }
 
     fn fork(&self) -> Box<dyn SampleCursor> {

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 
 use super::plan::HoursRequest;
 use crate::error::Error;
+use crate::model::histogram::runs::HistogramRuns;
 use crate::model::hours::Summary;
 use crate::model::{Columns, Labels, Matcher, SampleSelection};
 
@@ -31,6 +32,22 @@ pub trait SampleCursor: Send {
     fn read_into(&mut self, out: &mut Columns, scratch: &mut Columns) -> Result<(), Error> {
         while self.next(scratch)? {
             out.append(scratch);
+        }
+        Ok(())
+    }
+
+    /// Whether [`SampleCursor::read_runs`] can read the series: it has only native histograms, and no summaries.
+    #[doc(hidden)]
+    fn has_runs(&self) -> bool {
+        false
+    }
+
+    /// Like [`SampleCursor::read_into`], for a cursor that [has runs](SampleCursor::has_runs).
+    #[doc(hidden)]
+    fn read_runs(&mut self, out: &mut HistogramRuns) -> Result<(), Error> {
+        let mut samples = Columns::default();
+        while self.next(&mut samples)? {
+            out.append_columns(&samples);
         }
         Ok(())
     }

@@ -5,14 +5,14 @@
 //!
 //! *Not here:* timestamps (`timelines`), floats (`samples`), the encoding of a leaf (`parquet::leaves`).
 
-use std::sync::Arc;
+use std::ops::Range;
 
 use parquet::basic::Type;
 use parquet::data_type::ByteArray;
 use parquet::errors::Result;
 use parquet::file::metadata::ParquetMetaData;
 
-use super::parquet::leaf_writer::LeafWriter;
+use super::parquet::leaf_writer::{CompressedContent, LeafWriter};
 use super::parquet::leaves::{Leaf, LeafPage, LeafRow};
 use super::parquet::page_compressor::PageCompressor;
 use super::parquet::sparse::SparseFile;
@@ -20,7 +20,7 @@ use super::samples::{ROW_BYTES, write_created};
 use super::slices::SliceRows;
 use super::write::encoding::File;
 use super::write::varints::PackedLists;
-use crate::model::histogram::reuse;
+use crate::model::histogram::runs::{HistogramRuns, Layout, Run};
 use crate::model::{Histogram, ResetHint, Span};
 
 /// The leaves of the column `histogram`, in the order of the schema: the field, its type, and whether it is a list.
@@ -41,7 +41,7 @@ const LEAVES: [(&str, Type, bool); 14] = [
     ("custom_values", Type::DOUBLE, true),
 ];
 
-/// Positions in [`LEAVES`]. A side has three leaves: the offsets of its spans, their lengths, and the counts.
+/// Positions in [`LEAVES`].
 const INTEGER: usize = 0;
 const SCHEMA: usize = 1;
 const RESET_HINT: usize = 2;
@@ -49,9 +49,13 @@ const ZERO_THRESHOLD: usize = 3;
 const ZERO_COUNT: usize = 4;
 const COUNT: usize = 5;
 const SUM: usize = 6;
-const POSITIVE_SIDE: usize = 7;
-const NEGATIVE_SIDE: usize = 10;
+const SIDES: [usize; 2] = [7, 10];
 const CUSTOM_VALUES: usize = 13;
+
+/// Positions among the leaves of a side.
+const OFFSETS: usize = 0;
+const LENGTHS: usize = 1;
+const COUNTS: usize = 2;
 
 /// The pages of all leaves end together after the row that reaches this many samples. Their headers and index entries
 /// then take a sixth of a byte per sample.
@@ -62,6 +66,33 @@ const PAGE_BYTES: usize = 32 << 10;
 
 /// The same for custom bounds. They repeat in every sample, so they decompress fast, and only a new page costs space.
 const BOUNDS_PAGE_BYTES: usize = 256 << 10;
+
+/// A row with this many bytes of bucket counts has a page of its own for them. They are most of its cost, so a read
+/// then decompresses no other series, and a merge copies the page.
+const OWN_PAGE_BYTES: usize = 4 << 10;
+
+/// The page that has one row's counts of one side.
+#[derive(Debug, Clone)]
+pub struct CountsPage {
+    row: RowKey,
+    side: usize,
+    content: CompressedContent,
+}
+
+/// Identifies a row among those of its series: its first and last timestamp, and its number of samples.
+type RowKey = (i64, i64, usize);
+
+fn row_key(timestamps: &[i64]) -> RowKey {
+    (timestamps[0], timestamps[timestamps.len() - 1], timestamps.len())
+}
+
+/// The samples of a series that has only histograms.
+#[derive(Debug, Clone, Default)]
+pub struct SeriesHistograms {
+    pub runs: HistogramRuns,
+    /// The pages that some of `runs` were read from, in time order.
+    pub pages: Vec<CountsPage>,
+}
 
 /// Buffered rows of one row group.
 pub(crate) struct HistogramRows {
@@ -85,26 +116,32 @@ impl Default for HistogramRows {
 }
 
 impl HistogramRows {
-    /// Adds one row; the caller adds its scalar columns to `rows`. `starts` is empty or as long as `histograms`.
+    /// Adds these samples as one row; the caller adds its scalar columns to `rows`. It copies those of `pages` that
+    /// have the same samples.
     pub(crate) fn push(
         &mut self,
-        histograms: &[(u32, Arc<Histogram>)],
-        starts: &[i64],
+        runs: &HistogramRuns,
+        samples: Range<usize>,
+        pages: &[CountsPage],
         zstd: &mut PageCompressor,
     ) -> Result<()> {
-        let (leaves, all) = (&mut self.leaves, || histograms.iter().map(|(_, h)| &**h));
-        leaves[INTEGER].push_values(all().map(|h| [u8::from(h.integer)]));
-        leaves[SCHEMA].push_values(all().map(|h| h.schema.to_le_bytes()));
-        leaves[RESET_HINT].push_values(all().map(|h| (h.reset_hint as i32).to_le_bytes()));
-        leaves[ZERO_THRESHOLD].push_values(all().map(|h| h.zero_threshold.to_le_bytes()));
-        leaves[ZERO_COUNT].push_values(all().map(|h| h.zero_count.to_le_bytes()));
-        leaves[COUNT].push_values(all().map(|h| h.count.to_le_bytes()));
-        leaves[SUM].push_values(all().map(|h| h.sum.to_le_bytes()));
-        push_side(&mut leaves[POSITIVE_SIDE..], all().map(|h| (&h.positive_spans[..], &h.positive[..])));
-        push_side(&mut leaves[NEGATIVE_SIDE..], all().map(|h| (&h.negative_spans[..], &h.negative[..])));
-        leaves[CUSTOM_VALUES].push_lists(all().map(|h| h.custom_values.iter().map(|bound| bound.to_le_bytes())));
+        let (leaves, row) = (&mut self.leaves, row_key(&runs.timestamps[samples.clone()]));
+        leaves[RESET_HINT].push_values(runs.reset_hints[samples.clone()].iter().map(|h| (*h as i32).to_le_bytes()));
+        for (leaf, column) in [(ZERO_COUNT, &runs.zero_counts), (COUNT, &runs.counts), (SUM, &runs.sums)] {
+            leaves[leaf].push_values(le_bytes(&column[samples.clone()]));
+        }
+        for run in runs.runs_in(samples.clone()) {
+            push_layout(leaves, run.layout, run.samples.len());
+        }
+        let pages = pages[pages.partition_point(|page| page.row < row)..].iter().take_while(|page| page.row == row);
+        for (side, first_leaf) in SIDES.into_iter().enumerate() {
+            let page = pages.clone().find(|page| page.side == side).map(|page| &page.content);
+            push_counts(&mut leaves[first_leaf + COUNTS], runs.runs_in(samples.clone()), side, page, zstd)?;
+        }
+        leaves.iter_mut().for_each(LeafWriter::end_row);
+        let starts = runs.starts.get(samples.clone()).unwrap_or_default();
         self.created.push(if starts.iter().any(|start| *start != 0) { starts } else { &[] });
-        self.open_samples += histograms.len();
+        self.open_samples += samples.len();
         let ends_all = self.open_samples >= PAGE_SAMPLES;
         if ends_all {
             self.open_samples = 0;
@@ -147,10 +184,39 @@ impl HistogramRows {
     }
 }
 
-fn push_side<'a>(leaves: &mut [LeafWriter], sides: impl Iterator<Item = (&'a [Span], &'a [f64])> + Clone) {
-    leaves[0].push_lists(sides.clone().map(|(spans, _)| spans.iter().map(|span| span.offset.to_le_bytes())));
-    leaves[1].push_lists(sides.clone().map(|(spans, _)| spans.iter().map(|span| span.length.to_le_bytes())));
-    leaves[2].push_lists(sides.map(|(_, counts)| counts.iter().map(|count| count.to_le_bytes())));
+fn le_bytes(numbers: &[f64]) -> impl ExactSizeIterator<Item = [u8; 8]> {
+    numbers.iter().map(|number| number.to_le_bytes())
+}
+
+fn push_layout(leaves: &mut [LeafWriter], layout: &Layout, samples: usize) {
+    leaves[INTEGER].repeat_value(samples, [u8::from(layout.integer)]);
+    leaves[SCHEMA].repeat_value(samples, layout.schema.to_le_bytes());
+    leaves[ZERO_THRESHOLD].repeat_value(samples, layout.zero_threshold.to_le_bytes());
+    for (side, spans) in SIDES.into_iter().zip(&layout.spans) {
+        leaves[side + OFFSETS].repeat_list(samples, spans.iter().map(|span| span.offset.to_le_bytes()));
+        leaves[side + LENGTHS].repeat_list(samples, spans.iter().map(|span| span.length.to_le_bytes()));
+    }
+    leaves[CUSTOM_VALUES].repeat_list(samples, le_bytes(&layout.custom_values));
+}
+
+/// Adds the counts of one side of a row. `page` has them compressed.
+fn push_counts<'a>(
+    leaf: &mut LeafWriter,
+    runs: impl Iterator<Item = Run<'a>> + Clone,
+    side: usize,
+    page: Option<&CompressedContent>,
+    zstd: &mut PageCompressor,
+) -> Result<()> {
+    let has_own_page = runs.clone().map(|run| size_of_val(run.buckets[side])).sum::<usize>() >= OWN_PAGE_BYTES;
+    if has_own_page {
+        leaf.end_page(zstd)?;
+        if let Some(page) = page {
+            leaf.copy_page(page);
+            return Ok(());
+        }
+    }
+    runs.for_each(|run| leaf.push_lists(run.samples.len(), le_bytes(run.buckets[side])));
+    if has_own_page { leaf.end_page(zstd) } else { Ok(()) }
 }
 
 /// The column `histogram` of one row group.
@@ -211,40 +277,86 @@ impl HistogramList<'_> {
         self.0[0].len
     }
 
-    pub(super) fn decode(&self, at: usize) -> std::result::Result<Arc<Histogram>, String> {
-        let leaves = &self.0;
-        let histogram = reuse::build(|h| {
-            h.integer = leaves[INTEGER].value(at) != [0];
-            h.schema = i32::from_le_bytes(leaves[SCHEMA].value(at));
-            h.reset_hint = ResetHint::from_u8(i32::from_le_bytes(leaves[RESET_HINT].value(at)) as u8);
-            h.zero_threshold = f64::from_le_bytes(leaves[ZERO_THRESHOLD].value(at));
-            h.zero_count = f64::from_le_bytes(leaves[ZERO_COUNT].value(at));
-            h.count = f64::from_le_bytes(leaves[COUNT].value(at));
-            h.sum = f64::from_le_bytes(leaves[SUM].value(at));
-            read_side(&leaves[POSITIVE_SIDE..], at, &mut h.positive_spans, &mut h.positive);
-            read_side(&leaves[NEGATIVE_SIDE..], at, &mut h.negative_spans, &mut h.negative);
-            read_doubles(leaves[CUSTOM_VALUES].list(at), &mut h.custom_values);
-        });
-        // The query engine iterates over spans and buckets together, so they must be consistent.
-        if !histogram.has_valid_layout() {
-            return Err("the schema, spans, bounds and buckets of a histogram do not fit together".into());
+    /// Appends the samples at the ascending positions `selected`, which have these `timestamps`.
+    pub(super) fn append_to(
+        &self,
+        selected: &[Range<usize>],
+        mut timestamps: &[i64],
+        out: &mut SeriesHistograms,
+    ) -> std::result::Result<(), String> {
+        if timestamps.len() == self.len() && !timestamps.is_empty() {
+            let own_pages = SIDES.map(|side| self.0[side + COUNTS].own_page.cloned()).into_iter().enumerate();
+            let row = row_key(timestamps);
+            out.pages.extend(own_pages.filter_map(|(side, page)| Some(CountsPage { row, side, content: page? })));
         }
-        Ok(histogram)
+        let last = selected.iter().rfind(|part| !part.is_empty()).map_or(0, |part| part.end);
+        let (mut leaf_ends, mut run_end) = ([0; LEAVES.len()], 0);
+        for Range { mut start, end } in selected.iter().cloned() {
+            while start < end {
+                if start >= run_end {
+                    run_end = self.end_of_run(start..last, &mut leaf_ends);
+                    let layout = Some(self.layout(start)).filter(Layout::is_valid);
+                    // The query engine iterates over spans and buckets together, so they must be consistent.
+                    out.runs.begin_run(
+                        layout.ok_or("the schema, spans, bounds and buckets of a histogram do not fit together")?,
+                    );
+                }
+                let samples = start..end.min(run_end);
+                out.runs.timestamps.extend_from_slice(timestamps.split_off(..samples.len()).unwrap_or_default());
+                start = samples.end;
+                self.append_counts(samples, &mut out.runs);
+            }
+        }
+        Ok(())
     }
-}
 
-#[inline(always)]
-fn read_side(leaves: &[LeafRow<'_>], at: usize, spans: &mut Vec<Span>, counts: &mut Vec<f64>) {
-    let pairs = leaves[0].list(at).iter().zip(leaves[1].list(at));
-    reuse::make_room(spans, pairs.len());
-    spans.extend(
-        pairs.map(|(offset, length)| Span { offset: i32::from_le_bytes(*offset), length: u32::from_le_bytes(*length) }),
-    );
-    read_doubles(leaves[2].list(at), counts);
-}
+    /// The end of the run that begins `samples`. `leaf_ends` keeps how far each leaf is known to stay the same.
+    fn end_of_run(&self, samples: Range<usize>, leaf_ends: &mut [usize; LEAVES.len()]) -> usize {
+        let mut end = samples.end;
+        for (at, (leaf, leaf_end)) in self.0.iter().zip(leaf_ends).enumerate() {
+            if *leaf_end <= samples.start {
+                *leaf_end = match at {
+                    RESET_HINT | ZERO_COUNT | COUNT | SUM => samples.end,
+                    _ if SIDES.iter().any(|side| at == side + COUNTS) => leaf.end_of_equal_lengths(samples.clone()),
+                    _ => leaf.end_of_equal_values(samples.clone()),
+                };
+            }
+            end = end.min(*leaf_end);
+        }
+        end
+    }
 
-#[inline(always)]
-fn read_doubles(stored: &[[u8; 8]], out: &mut Vec<f64>) {
-    reuse::make_room(out, stored.len());
-    out.extend(stored.iter().map(|bytes| f64::from_le_bytes(*bytes)));
+    fn layout(&self, at: usize) -> Layout {
+        let (leaves, one) = (&self.0, || at..at + 1);
+        let spans = |side: usize| {
+            let pairs = leaves[side + OFFSETS].values(one()).iter().zip(leaves[side + LENGTHS].values(one()));
+            let span = |offset, length| Span { offset: i32::from_le_bytes(offset), length: u32::from_le_bytes(length) };
+            pairs.map(|(offset, length)| span(*offset, *length)).collect()
+        };
+        Layout {
+            integer: leaves[INTEGER].values(one()) != [[0]],
+            schema: i32::from_le_bytes(leaves[SCHEMA].values(one())[0]),
+            zero_threshold: f64::from_le_bytes(leaves[ZERO_THRESHOLD].values(one())[0]),
+            spans: SIDES.map(spans),
+            widths: SIDES.map(|side| leaves[side + COUNTS].values::<8>(one()).len()),
+            custom_values: self.doubles(CUSTOM_VALUES, one()).collect(),
+        }
+    }
+
+    /// Appends what differs between the samples of a run, except for the timestamps.
+    fn append_counts(&self, samples: Range<usize>, out: &mut HistogramRuns) {
+        let hints = self.0[RESET_HINT].values(samples.clone()).iter();
+        out.reset_hints.extend(hints.map(|hint| ResetHint::from_u8(i32::from_le_bytes(*hint) as u8)));
+        out.zero_counts.extend(self.doubles(ZERO_COUNT, samples.clone()));
+        out.counts.extend(self.doubles(COUNT, samples.clone()));
+        out.sums.extend(self.doubles(SUM, samples.clone()));
+        for (side, buckets) in SIDES.into_iter().zip(&mut out.buckets) {
+            buckets.extend(self.doubles(side + COUNTS, samples.clone()));
+        }
+    }
+
+    #[inline(always)]
+    fn doubles(&self, leaf: usize, samples: Range<usize>) -> impl Iterator<Item = f64> {
+        self.0[leaf].values(samples).iter().map(|bytes| f64::from_le_bytes(*bytes))
+    }
 }

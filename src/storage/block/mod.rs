@@ -54,6 +54,8 @@ pub mod format {}
 pub use error::{Error, Result};
 #[doc(hidden)]
 pub use exemplars::ExemplarScan;
+#[doc(hidden)]
+pub use histograms::{CountsPage, SeriesHistograms};
 pub use parquet::sparse::PART_BYTES;
 pub use read::fetch::FileRef;
 pub use read::packed::PackedSeries;

@@ -19,7 +19,7 @@ use super::reader::{HeadReader, SERIES_WORK, SharedHead};
 use super::series::MemSeries;
 use super::window::window_of;
 use crate::chunk::{Chunk, ChunkCursor, Error};
-use crate::model::histogram::reuse;
+use crate::model::histogram::runs::HistogramRuns;
 use crate::model::{Columns, Labels, TenantId, TimeRange};
 
 /// The contents of one generation of a window. Owns its memory, so it can be read outside the lock.
@@ -54,9 +54,17 @@ pub struct WindowSeries {
 impl WindowSeries {
     /// Clears `out` and fills it with all samples, merged and ascending.
     pub fn decode(&self, out: &mut Columns) -> Result<(), Error> {
-        reuse::recycle(out.histograms.drain(..).map(|(_, histogram)| histogram));
         out.clear();
         ChunkCursor::new(self.chunks.iter().cloned(), TimeRange::all()).read_into(out)
+    }
+
+    /// Clears both outputs. Fills `runs` if the series has only histograms that came in order, and otherwise `others`.
+    #[doc(hidden)]
+    pub fn decode_either(&self, runs: &mut HistogramRuns, others: &mut Columns) -> Result<(), Error> {
+        runs.clear();
+        others.clear();
+        let mut cursor = ChunkCursor::new(self.chunks.iter().cloned(), TimeRange::all());
+        if cursor.has_runs() { cursor.read_runs(runs) } else { cursor.read_into(others) }
     }
 
     pub fn samples(&self) -> usize {

@@ -122,8 +122,8 @@ proptest! {
         if seed % 4 != 2 {
             let (early, late) = (only(&raw, |t| t < cut), only(&raw, |t| t >= cut));
             let mut joined = Vec::new();
-hours::merge(&rollup(late.clone(), true).hours, &rollup(early.clone(), true).hours, &mut joined);
-prop_assert_eq!(&joined, &direct.hours);
+            hours::merge(&rollup(late.clone(), true).hours, &rollup(early.clone(), true).hours, &mut joined);
+            prop_assert_eq!(&joined, &direct.hours);
             others.push(("continued after expiry", updated(rollup(early.clone(), true), late.clone(), true)));
             others.push(("preceded after expiry", updated(rollup(late.clone(), true), early, true)));
             others.push(("resent after expiry", updated(direct.clone(), late, true)));

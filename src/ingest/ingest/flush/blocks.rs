@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 
-use crate::block::{self, BlockWriter, FinishedBlock, FinishedFile, Scratch, SeriesInput, Version, WriterOptions};
+use crate::block::{
+    self, BlockWriter, FinishedBlock, FinishedFile, Scratch, SeriesHistograms, SeriesInput, Version, WriterOptions,
+};
 use crate::head::{SeriesExemplars, TenantWindow, WindowSeries, WindowSnapshot};
 use crate::ingest::IngestError;
 use crate::ingest::shard::machine::{AppliedDelete, ClosedWindow};
@@ -159,15 +161,15 @@ fn encode_block(
     // The sort is stable, so a series that is listed twice keeps the entry with its samples.
     all.sort_by(|a, b| a.0.cmp(&b.0));
     all.dedup_by_key(|(_, (labels, ..))| *labels);
-    let (mut writer, mut samples) =
-        (BlockWriter::with_version(options, version, Scratch::default())?, Columns::default());
+    let mut writer = BlockWriter::with_version(options, version, Scratch::default())?;
+    let (mut samples, mut histograms) = (Columns::default(), SeriesHistograms::default());
     for (_, (labels, hash, series)) in all {
-        match series {
-            Some(series) => series.decode(&mut samples)?,
-            None => samples.clear(),
-        }
         let exemplars = exemplars.get(labels).map_or(&[][..], |(_, exemplars)| exemplars);
-        writer.push(SeriesInput { labels, hash, samples: &samples, exemplars })?;
+        match series {
+            Some(series) => series.decode_either(&mut histograms.runs, &mut samples)?,
+            None => (samples, histograms) = Default::default(),
+        }
+        writer.push_histograms(SeriesInput { labels, hash, samples: &samples, exemplars }, &histograms)?;
     }
     Ok(writer.close()?)
 }

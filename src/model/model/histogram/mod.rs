@@ -18,6 +18,8 @@ pub mod quantile;
 pub mod reset;
 #[doc(hidden)]
 pub mod reuse;
+#[doc(hidden)]
+pub mod runs;
 mod sample;
 pub mod side;
 pub mod text;

@@ -4,12 +4,13 @@
 //!
 //! *Invariants:* a thread keeps at most [`MAX_SPARE_BYTES`]. A reused list has at most about twice the room it needs.
 //!
-//! *Not here:* decoding (`chunk::histogram`, `block::histograms`).
+//! *Not here:* decoding (`chunk::histogram`, `runs`).
 
 use std::cell::RefCell;
 use std::sync::Arc;
 
 use super::Histogram;
+use super::runs::HistogramView;
 
 /// Enough for the series that a block decodes together, over some hours.
 const MAX_SPARE_BYTES: usize = 4 << 20;
@@ -75,9 +76,8 @@ pub fn assign<T: Copy>(list: &mut Vec<T>, elements: &[T]) {
     }
 }
 
-/// Like `Arc::new(original.clone())`.
 #[inline(always)]
-pub fn copy_of(original: &Histogram) -> Arc<Histogram> {
+pub fn copy_of(original: &HistogramView<'_>) -> Arc<Histogram> {
     build(|h| {
         h.integer = original.integer;
         h.schema = original.schema;
@@ -86,11 +86,11 @@ pub fn copy_of(original: &Histogram) -> Arc<Histogram> {
         h.zero_count = original.zero_count;
         h.count = original.count;
         h.sum = original.sum;
-        assign(&mut h.positive_spans, &original.positive_spans);
-        assign(&mut h.positive, &original.positive);
-        assign(&mut h.negative_spans, &original.negative_spans);
-        assign(&mut h.negative, &original.negative);
-        assign(&mut h.custom_values, &original.custom_values);
+        assign(&mut h.positive_spans, original.positive_spans);
+        assign(&mut h.positive, original.positive);
+        assign(&mut h.negative_spans, original.negative_spans);
+        assign(&mut h.negative, original.negative);
+        assign(&mut h.custom_values, original.custom_values);
     })
 }
 
@@ -105,7 +105,7 @@ mod tests {
         let address = Arc::as_ptr(&earlier);
         recycle([earlier].into_iter());
         let original = of(3, -2, &[4.0, 5.0, 6.0]);
-        let copy = copy_of(&original);
+        let copy = copy_of(&(&original).into());
         assert_eq!((Arc::as_ptr(&copy), &*copy), (address, &original));
         assert!(copy.heap_bytes() < 2 * original.heap_bytes());
     }

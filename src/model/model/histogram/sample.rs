@@ -121,17 +121,8 @@ impl Histogram {
     #[doc(hidden)]
     #[inline]
     pub fn has_valid_layout(&self) -> bool {
-        let fits = |spans: &[Span], counts: &[f64]| {
-            spans.iter().map(|span| span.length as usize).sum::<usize>() == counts.len()
-                && spans.iter().skip(1).all(|span| span.offset >= 0)
-        };
-        let has_bounds = if self.is_custom() {
-            let end = self.positive_spans.iter().map(|span| i64::from(span.offset) + i64::from(span.length));
-            self.negative_spans.is_empty() && end.sum::<i64>() <= self.custom_values.len() as i64 + 1
-        } else {
-            (-4..=8).contains(&self.schema)
-        };
-        has_bounds && fits(&self.positive_spans, &self.positive) && fits(&self.negative_spans, &self.negative)
+        let spans = [&self.positive_spans[..], &self.negative_spans];
+        is_valid_layout(self.schema, spans, [self.positive.len(), self.negative.len()], self.custom_values.len())
     }
 
     /// Checks that schema, spans, bounds and counts are consistent. The error describes the first violation.
@@ -178,6 +169,21 @@ impl Histogram {
         }
         Ok(())
     }
+}
+
+/// Takes the spans and the number of buckets of the positive and the negative side.
+pub(super) fn is_valid_layout(schema: i32, spans: [&[Span]; 2], widths: [usize; 2], bounds: usize) -> bool {
+    let fits = |side: usize| {
+        spans[side].iter().map(|span| span.length as usize).sum::<usize>() == widths[side]
+            && spans[side].iter().skip(1).all(|span| span.offset >= 0)
+    };
+    let has_bounds = if schema == CUSTOM_BUCKETS_SCHEMA {
+        let end = spans[0].iter().map(|span| i64::from(span.offset) + i64::from(span.length));
+        spans[1].is_empty() && end.sum::<i64>() <= bounds as i64 + 1
+    } else {
+        (-4..=8).contains(&schema)
+    };
+    has_bounds && fits(0) && fits(1)
 }
 
 fn check_side(side: &str, spans: &[Span], counts: &[f64]) -> Result<(), String> {

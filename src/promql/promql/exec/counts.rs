@@ -13,9 +13,11 @@
 
 use super::column::Column;
 use super::pipeline::reader::RangeSamples;
+use crate::model::StepGrid;
+use crate::model::histogram::runs::HistogramView;
 use crate::model::hours::{Summary, ceil_hour, floor_hour};
-use crate::model::{Histogram, StepGrid};
 use crate::promql::functions::histogram_hours::{OmittedHistograms, float_hours};
+use crate::promql::functions::histogram_range::MonotonicCounter;
 use crate::promql::functions::window::{Edges, Windows, is_absent};
 use crate::promql::plan::{NodeId, Op, Plan};
 
@@ -81,21 +83,39 @@ impl SampleCounts {
             }
         }
         for (step, h) in &column.histograms {
-            let weight = sample_weight(h);
+            let weight = sample_weight(&**h);
             self.add(node, grid, *step as usize, weight, weight);
         }
     }
 
     /// Counts the samples in the range windows of one series; `stored` is false for the result of a subquery.
     pub fn windowed(&mut self, node: NodeId, windows: &Windows, samples: &RangeSamples, stored: bool) {
+        let weight = |at: usize| sample_weight(&*samples.histograms[at]);
+        self.weighted(node, windows, [&samples.ts, &samples.histogram_ts], weight, stored);
+    }
+
+    /// Like [`SampleCounts::windowed`], for a stored series that was read as runs.
+    pub(crate) fn monotonic(&mut self, node: NodeId, windows: &Windows, counter: MonotonicCounter<'_>) {
+        self.weighted(node, windows, [&[], &counter.runs.timestamps], |at| sample_weight(counter.sample(at)), true);
+    }
+
+    /// Takes the timestamps of floats and histograms, and the weight of each histogram.
+    fn weighted(
+        &mut self,
+        node: NodeId,
+        windows: &Windows,
+        [ts, histogram_ts]: [&[i64]; 2],
+        weight: impl Fn(usize) -> u64,
+        stored: bool,
+    ) {
         let (mut floats, mut histograms) = (Edges::default(), Edges::default());
         for step in 0..windows.grid.len() {
             let window = windows.window(step);
             let (start, end) = (window.start - windows.before, window.end + windows.after);
             let (floats_before, histograms_before) = (floats.hi, histograms.hi);
-            floats.advance(&samples.ts, start, end);
-            histograms.advance(&samples.histogram_ts, start, end);
-            let sum = |lo: usize, hi: usize| samples.histograms[lo..hi].iter().map(|h| sample_weight(h)).sum::<u64>();
+            floats.advance(ts, start, end);
+            histograms.advance(histogram_ts, start, end);
+            let sum = |lo: usize, hi: usize| (lo..hi).map(&weight).sum::<u64>();
             let queryable = (floats.hi - floats.lo) as u64 + sum(histograms.lo, histograms.hi);
             // Edges only advance, so samples before the previous right edge are not new.
             let new_floats = (floats.hi - floats.lo.max(floats_before)) as u64;
@@ -116,7 +136,7 @@ impl SampleCounts {
         }
         self.summarised_floats(node, windows, samples, &float_hours(hours, samples.points()));
         let weight = |hour: &Summary| {
-            samples.histograms[hour.rows(&samples.histogram_ts)].last().map_or(0, |h| sample_weight(h))
+            samples.histograms[hour.rows(&samples.histogram_ts)].last().map_or(0, |h| sample_weight(&**h))
         };
         let omitted = OmittedHistograms::new(hours, [&samples.ts, &samples.histogram_ts], weight);
         for step in 0..windows.grid.len() {
@@ -163,10 +183,8 @@ impl SampleCounts {
 }
 
 /// The weight of a histogram, in float samples.
-fn sample_weight(h: &Histogram) -> u64 {
-    let elements =
-        h.positive_spans.len() + h.negative_spans.len() + h.positive.len() + h.negative.len() + h.custom_values.len();
-    ((HISTOGRAM_BYTES + 8 * elements) / FLOAT_BYTES) as u64
+fn sample_weight<'a>(h: impl Into<HistogramView<'a>>) -> u64 {
+    ((HISTOGRAM_BYTES + 8 * h.into().elements()) / FLOAT_BYTES) as u64
 }
 
 /// Derives each node's mapping from the root down. Inputs precede their consumers, so this iterates in reverse.
@@ -189,6 +207,7 @@ fn mappings(plan: &Plan) -> Vec<StepMapping> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::Histogram;
     use crate::model::Span;
 
     #[test]

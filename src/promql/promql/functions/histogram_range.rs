@@ -6,10 +6,12 @@
 //! *Not here:* floats (`rate`, `over_time`), annotation texts (`exec::range_histogram`), arithmetic
 //! (`model::histogram`).
 
+mod monotonic;
 mod steady;
 
 use std::sync::Arc;
 
+pub(crate) use self::monotonic::MonotonicCounter;
 use super::rate::{is_start_overlap, is_start_reset};
 use super::window::{Points, Window};
 use crate::model::histogram::accumulator::AdditionFlags;

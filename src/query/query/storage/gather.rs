@@ -20,6 +20,7 @@ use crate::block::{PackedHours, PackedSeries};
 use crate::chunk::ChunkCursor;
 use crate::error::{Error, HasKind};
 use crate::head::HeadSeries;
+use crate::model::histogram::runs::HistogramRuns;
 use crate::model::hours::{self, Summary, is_in_tail};
 use crate::model::work_limit;
 use crate::model::{Columns, Labels, TimeRanges};
@@ -215,6 +216,15 @@ impl SampleCursor for HeadSampleCursor {
             .inspect(|()| work_limit::spend(out.len()))
     }
 
+    fn has_runs(&self) -> bool {
+        self.0.has_runs()
+    }
+
+    fn read_runs(&mut self, out: &mut HistogramRuns) -> Result<(), Error> {
+        work_limit::spend(self.0.samples());
+        self.0.read_runs(out).map_err(|e| Error::new(e.kind(), e.to_string()))
+    }
+
     fn prefetch(&self) {
         self.0.prefetch();
     }
@@ -272,6 +282,14 @@ impl SampleCursor for BlockSampleCursor {
 
     fn read_into(&mut self, out: &mut Columns, _: &mut Columns) -> Result<(), Error> {
         self.0.take().map_or(Ok(()), |packed| packed.append_to(out).map_err(storage_error))
+    }
+
+    fn has_runs(&self) -> bool {
+        self.0.as_ref().is_some_and(PackedSeries::has_runs)
+    }
+
+    fn read_runs(&mut self, out: &mut HistogramRuns) -> Result<(), Error> {
+        self.0.take().map_or(Ok(()), |packed| packed.append_runs(out, &mut Vec::new()).map_err(storage_error))
     }
 
     fn fork(&self) -> Box<dyn SampleCursor> {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use crate::error::Error;
+use crate::model::histogram::runs::HistogramRuns;
 use crate::model::{Columns, Histogram, ResetHint, TimeRange};
 use crate::promql::source::SampleCursor;
 
@@ -93,6 +94,14 @@ impl SampleCursor for Chain {
             current.read_into(out, scratch)?;
         }
         Ok(())
+    }
+
+    fn has_runs(&self) -> bool {
+        self.rest.iter().rev().all(|cursor| cursor.has_runs())
+    }
+
+    fn read_runs(&mut self, out: &mut HistogramRuns) -> Result<(), Error> {
+        self.rest.drain(..).rev().try_for_each(|mut cursor| cursor.read_runs(out))
     }
 
     fn fork(&self) -> Box<dyn SampleCursor> {

@@ -75,8 +75,41 @@ struct OpenPage {
     definitions: LevelWriter,
     levels: usize,
     rows: usize,
+    is_in_row: bool,
     /// A boolean takes a byte here.
     values: Vec<u8>,
+}
+
+impl OpenPage {
+    fn push_list_levels(&mut self, structs: usize, len: usize) {
+        self.push_levels(structs, len.max(1), if len == 0 { IN_STRUCT } else { IN_LIST });
+    }
+
+    /// Adds at least one struct, each with this many `levels`.
+    fn push_levels(&mut self, structs: usize, levels: usize, definition: u8) {
+        self.repetitions.push(if self.is_in_row { NEW_STRUCT } else { NEW_ROW }, 1);
+        if levels == 1 {
+            self.repetitions.push(NEW_STRUCT, structs - 1);
+        } else {
+            self.repetitions.push(NEXT_ELEMENT, levels - 1);
+            for _ in 1..structs {
+                self.repetitions.push(NEW_STRUCT, 1);
+                self.repetitions.push(NEXT_ELEMENT, levels - 1);
+            }
+        }
+        self.definitions.push(definition, structs * levels);
+        self.levels += structs * levels;
+        self.rows += usize::from(!self.is_in_row);
+        self.is_in_row = true;
+    }
+}
+
+/// The content of a page, as a zstd frame.
+#[derive(Debug, Clone)]
+pub(in crate::block) struct CompressedContent {
+    pub frame: Bytes,
+    pub plain_bytes: usize,
+    pub levels: u32,
 }
 
 pub(in crate::block) struct LeafWriter {
@@ -92,33 +125,51 @@ impl LeafWriter {
         Self { value_type, open: OpenPage::default(), pages: Vec::new(), compressed_bytes: 0 }
     }
 
-    /// Appends a row with a value for each struct.
+    /// Appends a value for each of some structs to the open row.
     pub(in crate::block) fn push_values<const N: usize>(&mut self, values: impl ExactSizeIterator<Item = [u8; N]>) {
-        let (page, structs) = (&mut self.open, values.len());
-        page.repetitions.push(NEW_ROW, 1);
-        page.repetitions.push(NEW_STRUCT, structs - 1);
-        page.definitions.push(IN_STRUCT, structs);
-        page.levels += structs;
-        page.rows += 1;
-        append(&mut page.values, values);
+        self.open.push_levels(values.len(), 1, IN_STRUCT);
+        append(&mut self.open.values, values);
     }
 
-    /// Appends a row with a list for each struct.
+    /// Appends some structs with the same value.
+    pub(in crate::block) fn repeat_value<const N: usize>(&mut self, structs: usize, value: [u8; N]) {
+        self.push_values(std::iter::repeat_n(value, structs));
+    }
+
+    /// Appends some structs whose lists have equal lengths, and together `values`.
     pub(in crate::block) fn push_lists<const N: usize>(
         &mut self,
-        lists: impl Iterator<Item = impl ExactSizeIterator<Item = [u8; N]>> + Clone,
+        structs: usize,
+        values: impl ExactSizeIterator<Item = [u8; N]>,
     ) {
-        let page = &mut self.open;
-        page.values.reserve(N * lists.clone().map(|list| list.len()).sum::<usize>());
-        for (at, list) in lists.enumerate() {
-            let levels = list.len().max(1);
-            page.repetitions.push(if at == 0 { NEW_ROW } else { NEW_STRUCT }, 1);
-            page.repetitions.push(NEXT_ELEMENT, levels - 1);
-            page.definitions.push(if list.len() == 0 { IN_STRUCT } else { IN_LIST }, levels);
-            page.levels += levels;
-            append(&mut page.values, list);
+        self.open.push_list_levels(structs, values.len() / structs);
+        append(&mut self.open.values, values);
+    }
+
+    /// Appends some structs with the same list.
+    pub(in crate::block) fn repeat_list<const N: usize>(
+        &mut self,
+        structs: usize,
+        list: impl ExactSizeIterator<Item = [u8; N]>,
+    ) {
+        self.open.push_list_levels(structs, list.len());
+        let values = &mut self.open.values;
+        let (start, end) = (values.len(), values.len() + N * list.len() * structs);
+        values.reserve(end - start);
+        append(values, list);
+        while values.len() < end {
+            values.extend_from_within(start..start + (values.len() - start).min(end - values.len()));
         }
-        page.rows += 1;
+    }
+
+    pub(in crate::block) fn end_row(&mut self) {
+        self.open.is_in_row = false;
+    }
+
+    /// Appends a page with one row. No page may be open.
+    pub(in crate::block) fn copy_page(&mut self, page: &CompressedContent) {
+        // The original would keep all that was fetched with it.
+        self.add_page(CompressedContent { frame: Bytes::copy_from_slice(&page.frame), ..*page }, 1);
     }
 
     /// The size of the values that are in no finished page.
@@ -136,11 +187,11 @@ impl LeafWriter {
     }
 
     pub(in crate::block) fn end_page(&mut self, zstd: &mut PageCompressor) -> Result<()> {
-        let OpenPage { repetitions, definitions, levels, rows, values } = std::mem::take(&mut self.open);
+        let OpenPage { repetitions, definitions, levels, rows, values, .. } = std::mem::take(&mut self.open);
         if rows == 0 {
             return Ok(());
         }
-        let (buf, plain_bytes) = zstd.compress(|plain| {
+        let (frame, plain_bytes) = zstd.compress(|plain| {
             repetitions.append_to(plain);
             definitions.append_to(plain);
             if self.value_type == Type::BOOLEAN {
@@ -149,17 +200,21 @@ impl LeafWriter {
                 plain.extend_from_slice(&values);
             }
         })?;
-        self.compressed_bytes += buf.len();
+        self.add_page(CompressedContent { frame, plain_bytes, levels: levels.try_into()? }, rows);
+        Ok(())
+    }
+
+    fn add_page(&mut self, CompressedContent { frame, plain_bytes, levels }: CompressedContent, rows: usize) {
+        self.compressed_bytes += frame.len();
         let page = Page::DataPage {
-            buf,
-            num_values: levels.try_into()?,
+            buf: frame,
+            num_values: levels,
             encoding: Encoding::PLAIN,
             def_level_encoding: Encoding::RLE,
             rep_level_encoding: Encoding::RLE,
             statistics: None,
         };
         self.pages.push((CompressedPage::new(page, plain_bytes), rows));
-        Ok(())
     }
 
     /// Writes the finished pages as the next column of `group`.

@@ -11,6 +11,7 @@ use parquet::basic::Type;
 use parquet::file::metadata::ParquetMetaData;
 use parquet::file::metadata::page_index::RowGroupPageIndex;
 
+use super::leaf_writer::CompressedContent;
 use super::levels::{StructLevels, append_runs};
 use super::page_buffer::{PLAIN, RLE, RLE_DICTIONARY, is_compressed, read_page};
 use super::pages::{extent_of, page_of};
@@ -37,6 +38,7 @@ pub(in crate::block) struct LeafPage {
     content: Vec<u8>,
     values_start: usize,
     dictionary: Vec<u8>,
+    single_row: Option<CompressedContent>,
 }
 
 /// The values of a leaf in one row.
@@ -44,24 +46,56 @@ pub(in crate::block) struct LeafPage {
 pub(in crate::block) struct LeafRow<'a> {
     /// The number of structs.
     pub len: usize,
+    /// The row's page, if that has no other row and a writer can copy it.
+    pub own_page: Option<&'a CompressedContent>,
     /// The position of the row's first struct in the page.
     first: usize,
+    /// Empty unless the leaf is nested.
     list_starts: &'a [u32],
     values: &'a [u8],
+    /// The size of a value.
+    size: usize,
 }
 
 impl<'a> LeafRow<'a> {
-    /// The value of a struct, in a leaf that is not nested. `N` is the size of the leaf's type.
+    /// The values of some structs. `N` is the size of the leaf's type.
     #[inline(always)]
-    pub(in crate::block) fn value<const N: usize>(&self, at: usize) -> [u8; N] {
-        self.values.as_chunks().0[self.first + at]
+    pub(in crate::block) fn values<const N: usize>(&self, structs: Range<usize>) -> &'a [[u8; N]] {
+        self.bytes(structs).as_chunks().0
     }
 
-    /// The list of a struct, in a nested leaf.
     #[inline(always)]
-    pub(in crate::block) fn list<const N: usize>(&self, at: usize) -> &'a [[u8; N]] {
-        let at = self.first + at;
-        &self.values.as_chunks().0[self.list_starts[at] as usize..self.list_starts[at + 1] as usize]
+    fn bytes(&self, structs: Range<usize>) -> &'a [u8] {
+        &self.values[self.start(structs.start) * self.size..self.start(structs.end) * self.size]
+    }
+
+    /// The position of a struct's first value in the page.
+    #[inline(always)]
+    fn start(&self, at: usize) -> usize {
+        if self.list_starts.is_empty() { self.first + at } else { self.list_starts[self.first + at] as usize }
+    }
+
+    /// The first of `structs` whose list has another length than those before it, or else their end.
+    pub(in crate::block) fn end_of_equal_lengths(&self, structs: Range<usize>) -> usize {
+        let Some(starts) = self.list_starts.get(self.first + structs.start..=self.first + structs.end) else {
+            return structs.end;
+        };
+        let len = starts[1] - starts[0];
+        structs.start + starts.iter().zip(&starts[1..]).take_while(|(start, end)| **end - **start == len).count()
+    }
+
+    /// The first of `structs` whose value or list differs from those before it, or else their end.
+    pub(in crate::block) fn end_of_equal_values(&self, Range { start, end }: Range<usize>) -> usize {
+        let repeats = |from: usize, to: usize| {
+            self.end_of_equal_lengths(from - 1..to) == to && self.bytes(from..to) == self.bytes(from - 1..to - 1)
+        };
+        // Growing steps find a near end and a far one in proportion to their distance.
+        let (mut at, mut step) = (start + 1, 16);
+        while at < end && repeats(at, end.min(at + step)) {
+            at = end.min(at + step);
+            step *= 2;
+        }
+        (at..end).find(|at| !repeats(*at, at + 1)).unwrap_or(end)
     }
 }
 
@@ -103,7 +137,18 @@ impl Leaf {
         let starts = &page.levels.row_starts[(row - page.rows.start) as usize..];
         let (first, end) = (starts[0] as usize, starts[1] as usize);
         let values = &page.content[page.values_start..];
-        Ok(LeafRow { len: end - first, first, list_starts: &page.levels.list_starts, values })
+        let list_starts = if self.is_nested { &page.levels.list_starts[..] } else { &[] };
+        let own_page = page.single_row.as_ref();
+        Ok(LeafRow { len: end - first, own_page, first, list_starts, values, size: self.value_size() })
+    }
+
+    /// In a [`LeafPage`].
+    fn value_size(&self) -> usize {
+        match self.value_type {
+            Type::BOOLEAN => 1,
+            Type::DOUBLE => 8,
+            _ => 4,
+        }
     }
 
     fn load(&self, bytes: &SparseFile, row: u32, page: &mut LeafPage) -> Result<(), String> {
@@ -112,11 +157,11 @@ impl Leaf {
         page.rows = 0..0;
         if let Some(start) = self.dictionary_start.filter(|_| page.dictionary.is_empty()) {
             let extent = start..start.max(extent_of(&locations[0]).start);
-            if !read_page(bytes, extent, self.is_compressed, &mut page.dictionary)?.is_dictionary {
+            if !read_page(bytes, extent, self.is_compressed, &mut page.dictionary)?.0.is_dictionary {
                 return Err("the dictionary is missing".into());
             }
         }
-        let header = read_page(bytes, extent_of(location), self.is_compressed, &mut page.content)?;
+        let (header, frame) = read_page(bytes, extent_of(location), self.is_compressed, &mut page.content)?;
         let Some([encoding, RLE, RLE]) = header.encodings else {
             return Err("not a data page of version 1".into());
         };
@@ -125,6 +170,9 @@ impl Leaf {
         if let Some(plain) = self.decode_values(encoding, count, encoded, &page.dictionary)? {
             (page.content, page.values_start) = (plain, 0);
         }
+        let content =
+            CompressedContent { frame, plain_bytes: header.uncompressed as usize, levels: header.values as u32 };
+        page.single_row = (rows.len() == 1 && encoding == PLAIN && self.is_compressed).then_some(content);
         page.rows = rows;
         Ok(())
     }
@@ -138,7 +186,7 @@ impl Leaf {
         dictionary: &[u8],
     ) -> Result<Option<Vec<u8>>, String> {
         const TRUNCATED: &str = "truncated values";
-        let size = if self.value_type == Type::DOUBLE { 8 } else { 4 };
+        let size = self.value_size();
         match (self.value_type, encoding) {
             _ if count == 0 => Ok(None),
             (Type::BOOLEAN, PLAIN) => {

@@ -7,6 +7,7 @@
 use std::cell::RefCell;
 use std::ops::Range;
 
+use bytes::{Buf, Bytes};
 use parquet::basic::Compression;
 use parquet::file::metadata::ColumnChunkMetaData;
 use zstd::bulk::Decompressor;
@@ -47,7 +48,7 @@ pub(super) fn with_page<T>(
     with_body(file, extent, |header, body| {
         SCRATCH.with_borrow_mut(|(page, zstd)| {
             let result =
-                read(&header, if is_compressed { decompress(body, header.uncompressed, page, zstd)? } else { body });
+                read(&header, if is_compressed { decompress(&body, header.uncompressed, page, zstd)? } else { &body });
             page.clear();
             page.shrink_to(MAX_RETAINED_BYTES);
             result
@@ -55,35 +56,39 @@ pub(super) fn with_page<T>(
     })
 }
 
-/// Replaces `content` with that of the first page in `extent`.
+/// Replaces `content` with that of the first page in `extent`. Also returns it as it is stored.
 pub(super) fn read_page(
     file: &SparseFile,
     extent: Range<u64>,
     is_compressed: bool,
     content: &mut Vec<u8>,
-) -> Result<PageHeader, String> {
+) -> Result<(PageHeader, Bytes), String> {
     with_body(file, extent, |header, body| {
         if is_compressed {
-            SCRATCH.with_borrow_mut(|(_, zstd)| decompress(body, header.uncompressed, content, zstd).map(|_| ()))?;
+            SCRATCH.with_borrow_mut(|(_, zstd)| decompress(&body, header.uncompressed, content, zstd).map(|_| ()))?;
         } else {
-            body.clone_into(content);
+            body[..].clone_into(content);
         }
-        Ok(header)
+        Ok((header, body))
     })
 }
 
 fn with_body<T>(
     file: &SparseFile,
     extent: Range<u64>,
-    read: impl FnOnce(PageHeader, &[u8]) -> Result<T, String>,
+    read: impl FnOnce(PageHeader, Bytes) -> Result<T, String>,
 ) -> Result<T, String> {
-    let bytes = file.read(extent.start, (extent.end - extent.start) as usize).map_err(|e| e.to_string())?;
+    let mut bytes = file.read(extent.start, (extent.end - extent.start) as usize).map_err(|e| e.to_string())?;
     let header = PageHeader::parse(&bytes).ok_or("page has a broken header")?;
     if header.uncompressed > MAX_PAGE_BYTES || header.values > MAX_VALUES {
         return Err(format!("page is too large: {} values in {} bytes", header.values, header.uncompressed));
     }
-    let body = bytes[header.len..].get(..header.compressed as usize).ok_or("page is truncated")?;
-    read(header, body)
+    bytes.advance(header.len);
+    if (bytes.len() as u64) < header.compressed {
+        return Err("page is truncated".into());
+    }
+    bytes.truncate(header.compressed as usize);
+    read(header, bytes)
 }
 
 fn decompress<'a>(

@@ -17,14 +17,14 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 use parking_lot::Mutex;
-use smallvec::SmallVec;
 
 use super::row_group::{DecodeTarget, DecodedSamples, RowGroupPlan};
 use super::rows_file::RowsFile;
 use super::timeline_view::PackedTimelines;
-use crate::block::Result;
 use crate::block::parquet::sparse::SparseFile;
 use crate::block::schema::FileKind;
+use crate::block::{CountsPage, Result};
+use crate::model::histogram::runs::HistogramRuns;
 use crate::model::work_limit;
 use crate::model::{Columns, Labels, TimeRange, TimeRanges};
 
@@ -190,18 +190,18 @@ impl PackedSelection {
         spans.into_iter().map(|s| s.map(clip)).collect()
     }
 
-    /// Moves the samples of series `at` to `out`, decoding its batch first if necessary.
-    fn take(&self, at: usize, out: &mut Columns) -> Result<()> {
+    /// Passes the samples of series `at` to `empty`, which must leave none. Decodes their batch first if necessary.
+    fn take(&self, at: usize, empty: impl FnOnce(&mut DecodedSamples)) -> Result<()> {
         let batch_index = self.batch_of(at);
         let first = self.batch_starts[batch_index];
         let shared_batch = Arc::clone(self.open.lock().entry(batch_index).or_default());
         let mut batch = shared_batch.lock();
         let batch = match &mut *batch {
             Some(batch) => batch,
-            empty => {
+            none => {
                 let series = self.decode(self.positions(batch_index))?;
                 let left = series.iter().filter(|s| !s.is_empty()).count();
-                empty.insert(DecodedSeriesBatch { series: series.into_iter().map(Some).collect(), left })
+                none.insert(DecodedSeriesBatch { series: series.into_iter().map(Some).collect(), left })
             }
         };
         // A batch without samples is never dropped: it is small, and would otherwise be decoded once per series.
@@ -210,7 +210,7 @@ impl PackedSelection {
         }
         let Some(mut samples) = batch.series[at - first].take() else {
             // Another reader already consumed this series from the batch, so decode it separately.
-            self.decode(at..at + 1)?.iter().for_each(|samples| samples.append_to(out));
+            empty(&mut self.decode(at..at + 1)?[0]);
             return Ok(());
         };
         batch.left -= 1;
@@ -218,8 +218,7 @@ impl PackedSelection {
             self.open.lock().remove(&batch_index);
         }
         work_limit::spend(samples.len());
-        samples.move_to(out);
-        samples.clear();
+        empty(&mut samples);
         let mut spare = self.spare.lock();
         if spare.len() < MAX_BATCH_SERIES {
             spare.push(samples);
@@ -230,21 +229,7 @@ impl PackedSelection {
     fn decode(&self, positions: Range<usize>) -> Result<Vec<DecodedSamples>> {
         let mut found = self.take_buffers(positions.len());
         for file in &self.files {
-            if found.iter().all(DecodedSamples::is_empty) {
-                file.decode(&mut DecodeTarget { positions: positions.clone(), series: &mut found })?;
-                continue;
-            }
-            // The samples file comes first, so this is the histograms file of a batch that also has floats.
-            let mut histogram_batch = vec![DecodedSamples::default(); positions.len()];
-            file.decode(&mut DecodeTarget { positions: positions.clone(), series: &mut histogram_batch })?;
-            for (float_samples, histogram_samples) in
-                found.iter_mut().zip(histogram_batch).filter(|(_, histogram_samples)| !histogram_samples.is_empty())
-            {
-                let (mut floats, mut histograms) = (Columns::default(), Columns::default());
-                float_samples.append_to(&mut floats);
-                histogram_samples.append_to(&mut histograms);
-                *float_samples = DecodedSamples { columns: merge(floats, histograms), timelines: SmallVec::new() };
-            }
+            file.decode(&mut DecodeTarget { positions: positions.clone(), series: &mut found })?;
         }
         Ok(found)
     }
@@ -363,11 +348,33 @@ impl PackedSeries {
 
     /// Like [`PackedSeries::samples`], but appends to `out`. The samples in `out` must be older than the appended ones.
     pub fn append_to(self, out: &mut Columns) -> Result<()> {
-        let Some(hidden) = &self.hidden else { return self.packed.take(self.at, out) };
+        let Some(hidden) = &self.hidden else { return self.packed.take(self.at, |samples| samples.move_to(out)) };
         let mut all = Columns::default();
-        self.packed.take(self.at, &mut all)?;
+        self.packed.take(self.at, |samples| samples.move_to(&mut all))?;
         out.append_where(&all, |t| !hidden.contains(t));
         Ok(())
+    }
+
+    /// Whether [`PackedSeries::append_runs`] can decode the series: it has only histograms, and none is deleted.
+    #[doc(hidden)]
+    pub fn has_runs(&self) -> bool {
+        let mut of_floats = self.packed.files.iter().filter(|file| file.kind != FileKind::Histograms);
+        self.selection_has_histograms()
+            && self.hidden.is_none()
+            && of_floats.all(|file| file.timeline_ids(self.at..self.at + 1).next().is_none())
+    }
+
+    /// Like [`PackedSeries::append_to`], for a series that [has runs](PackedSeries::has_runs). Also appends the pages
+    /// that a writer can copy.
+    #[doc(hidden)]
+    pub fn append_runs(self, runs: &mut HistogramRuns, pages: &mut Vec<CountsPage>) -> Result<()> {
+        assert!(self.has_runs(), "BUG: floats or deleted samples are read as runs of histograms");
+        self.packed.take(self.at, |samples| {
+            if let Some(histograms) = &mut samples.histograms {
+                runs.append(&mut histograms.runs);
+                pages.append(&mut histograms.pages);
+            }
+        })
     }
 
     /// Whether the block has native histograms of any selected series in the range.
@@ -390,31 +397,6 @@ impl PackedSeries {
     pub fn shared_bytes(&self) -> usize {
         self.packed.heap_bytes()
     }
-}
-
-/// Merges the floats and histograms of one series in time order.
-fn merge(floats: Columns, histograms: Columns) -> Columns {
-    if floats.is_empty() {
-        return histograms;
-    }
-    let mut out = Columns::default();
-    let (mut f, mut h) = (0, 0);
-    while f < floats.len() || h < histograms.len() {
-        let float_next = match (floats.timestamps.get(f), histograms.timestamps.get(h)) {
-            (Some(a), Some(b)) => a < b,
-            (a, _) => a.is_some(),
-        };
-        if float_next {
-            out.push_float(floats.timestamps[f], floats.values[f]);
-            out.set_last_start(floats.start(f));
-            f += 1;
-        } else {
-            out.push_histogram(histograms.timestamps[h], Arc::clone(&histograms.histograms[h].1));
-            out.set_last_start(histograms.start(h));
-            h += 1;
-        }
-    }
-    out
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use super::fetch::OpenFile;
 use super::open_pages::SelectedRows;
 use super::timeline_view::{TimelineView, TimelineViews};
 use crate::block::Result;
-use crate::block::histograms::{HistogramColumn, HistogramList};
+use crate::block::histograms::{HistogramColumn, HistogramList, SeriesHistograms};
 use crate::block::parquet::pages::{ListColumn, ListKind, RowValues};
 use crate::block::parquet::sparse::SparseFile;
 use crate::block::schema::FileKind;
@@ -33,53 +33,61 @@ use crate::model::{Columns, STALE_NAN_BITS};
 /// copied only once, into the caller's buffer.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DecodedSamples {
-    /// The samples. If `timelines` is not empty, the timestamps are there and `columns.timestamps` is empty.
+    /// The floats, without their timestamps.
     pub(crate) columns: Columns,
     /// The timestamps of each row, in time order.
     pub(crate) timelines: SmallVec<[Arc<Vec<i64>>; 1]>,
+    /// The rows of the histograms file. The other fields have those of the samples file.
+    pub(crate) histograms: Option<Box<SeriesHistograms>>,
 }
 
 impl DecodedSamples {
     pub(crate) fn len(&self) -> usize {
-        self.columns.values.len()
+        self.columns.values.len() + self.histograms.as_ref().map_or(0, |histograms| histograms.runs.len())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The timestamp of the last sample.
+    /// The timestamp of the last float.
     pub(crate) fn last(&self) -> Option<i64> {
-        let last_in_timelines = || self.timelines.iter().rev().find_map(|timeline| timeline.last());
-        self.columns.timestamps.last().or_else(last_in_timelines).copied()
+        self.timelines.iter().rev().find_map(|timeline| timeline.last()).copied()
     }
 
-    pub(crate) fn append_to(&self, out: &mut Columns) {
-        for timeline in &self.timelines {
-            out.timestamps.extend_from_slice(timeline);
-        }
-        out.append(&self.columns);
-    }
-
-    /// Like [`DecodedSamples::append_to`], but swaps buffers instead of copying values if `out` is empty.
+    /// Appends the samples to `out`, and leaves nothing but buffers.
     pub(crate) fn move_to(&mut self, out: &mut Columns) {
+        let Some(SeriesHistograms { runs, pages }) = self.histograms.as_deref_mut().filter(|h| !h.runs.is_empty())
+        else {
+            return self.move_floats_to(out);
+        };
+        let (mut floats, mut histograms) = (Columns::default(), Columns::default());
+        runs.append_to(if self.columns.values.is_empty() { out } else { &mut histograms });
+        runs.clear();
+        pages.clear();
+        if !histograms.is_empty() {
+            self.move_floats_to(&mut floats);
+            out.append(&merge(&floats, &histograms));
+        }
+    }
+
+    fn move_floats_to(&mut self, out: &mut Columns) {
         if out.is_empty() {
             std::mem::swap(&mut out.values, &mut self.columns.values);
             std::mem::swap(&mut out.starts, &mut self.columns.starts);
-            std::mem::swap(&mut out.histograms, &mut self.columns.histograms);
         }
-        self.append_to(out);
-    }
-
-    pub(crate) fn clear(&mut self) {
+        for timeline in self.timelines.drain(..) {
+            out.timestamps.extend_from_slice(&timeline);
+        }
+        out.append_values(&self.columns);
         self.columns.clear();
-        self.timelines.clear();
     }
 }
 
 /// The rows and columns to read from one row group.
 pub(crate) struct RowGroupPlan {
     group: usize,
+    kind: FileKind,
     /// Sorted by index among the selected series.
     hits: Vec<RowHit>,
     columns: Vec<ColumnPlan>,
@@ -110,6 +118,16 @@ impl DecodeTarget<'_> {
     fn samples_mut(&mut self, hit: &RowHit) -> &mut DecodedSamples {
         &mut self.series[hit.series_index - self.positions.start]
     }
+
+    /// The number of a series' samples from the file of this `kind`, and their start timestamps.
+    fn starts_mut(&mut self, hit: &RowHit, kind: FileKind) -> (usize, &mut Vec<i64>) {
+        let samples = self.samples_mut(hit);
+        if kind == FileKind::Histograms {
+            let runs = &mut samples.histograms.get_or_insert_default().runs;
+            return (runs.len(), &mut runs.starts);
+        }
+        (samples.columns.values.len(), &mut samples.columns.starts)
+    }
 }
 
 impl RowGroupPlan {
@@ -139,7 +157,7 @@ impl RowGroupPlan {
             reader.map(|reader| ColumnPlan { name, hits: indexes, rows, reader }).map_err(|e| file.corrupt(e))
         };
         let columns = columns.into_iter().map(plan).collect::<Result<_>>()?;
-        Ok(Self { group, hits, columns })
+        Ok(Self { group, kind, hits, columns })
     }
 
     pub(crate) fn hits(&self) -> &[RowHit] {
@@ -197,7 +215,7 @@ impl RowGroupPlan {
         let timelines = timelines.ok_or_else(|| file.corrupt("rows refer to missing timelines"))?;
         // The offset of each hit's first sample in its series, needed for start timestamps, which are decoded last.
         let sample_offsets: SmallVec<[usize; 16]> =
-            self.hits[from..to].iter().map(|h| target.samples_mut(h).len()).collect();
+            self.hits[from..to].iter().map(|h| target.starts_mut(h, self.kind).0).collect();
         for ColumnPlan { hits, rows, reader, .. } in &self.columns {
             let hits = &hits[hits.partition_point(|i| *i < from)..hits.partition_point(|i| *i < to)];
             if hits.is_empty() {
@@ -207,14 +225,15 @@ impl RowGroupPlan {
             let read = match reader {
                 ColumnReader::Histograms(column) => column.read(bytes, &wanted, |n, row| {
                     let samples = target.samples_mut(&self.hits[hits[n]]);
-                    push_histograms(timelines[hits[n] - from], row, &mut samples.columns)
+                    push_histograms(timelines[hits[n] - from], row, samples.histograms.get_or_insert_default())
                 }),
                 ColumnReader::List(kind, column) => rows.read(column, bytes, &wanted, |n, row| {
                     let (hit, at) = (&self.hits[hits[n]], hits[n] - from);
-                    let samples = target.samples_mut(hit);
                     match kind {
-                        ListKind::Starts => push_starts(timelines[at], row, sample_offsets[at], &mut samples.columns),
-                        _ => push_values(row, timelines[at], hit.decimal, samples),
+                        ListKind::Starts => {
+                            push_starts(timelines[at], row, sample_offsets[at], target.starts_mut(hit, self.kind))
+                        }
+                        _ => push_values(row, timelines[at], hit.decimal, target.samples_mut(hit)),
                     }
                 }),
             };
@@ -291,17 +310,16 @@ fn has_created(file: &OpenFile, group: usize) -> bool {
 fn push_histograms(
     timeline: &TimelineView,
     row: &HistogramList<'_>,
-    out: &mut Columns,
+    out: &mut SeriesHistograms,
 ) -> std::result::Result<(), String> {
     if row.len() != timeline.len {
         return Err(format!("a row has {} histograms for {} timestamps", row.len(), timeline.len));
     }
-    if out.timestamps.last().zip(timeline.timestamps.first()).is_some_and(|(last, first)| last >= first) {
+    if out.runs.timestamps.last().zip(timeline.timestamps.first()).is_some_and(|(last, first)| last >= first) {
         return Err("rows of a series overlap in time".into());
     }
-    for (t, at) in timeline.timestamps.iter().zip(timeline.runs.iter().cloned().flatten()) {
-        out.push_histogram(*t, row.decode(at)?);
-    }
+    row.append_to(&timeline.runs, &timeline.timestamps, out)?;
+    out.runs.set_last_starts(&[]);
     Ok(())
 }
 
@@ -309,12 +327,12 @@ fn push_starts(
     timeline: &TimelineView,
     mut row: RowValues<'_, '_>,
     sample_offset: usize,
-    out: &mut Columns,
+    (samples, out): (usize, &mut Vec<i64>),
 ) -> std::result::Result<(), String> {
     if row.len == 0 || timeline.timestamps.is_empty() {
         return row.skip_rest();
     }
-    if row.len != timeline.len || out.values.len() != sample_offset + timeline.timestamps.len() {
+    if row.len != timeline.len || samples != sample_offset + timeline.timestamps.len() {
         return Err(format!("a row has {} start timestamps for {} timestamps", row.len, timeline.len));
     }
     // A sample without a start timestamp has a null in the row, and 0 in `out`.
@@ -324,7 +342,29 @@ fn push_starts(
         starts.resize(nulls.end, 0);
     }
     starts.extend(stored);
-    out.starts.resize(sample_offset, 0);
-    timeline.runs.iter().for_each(|run| out.starts.extend_from_slice(&starts[run.clone()]));
+    out.resize(sample_offset, 0);
+    timeline.runs.iter().for_each(|run| out.extend_from_slice(&starts[run.clone()]));
     Ok(())
+}
+
+/// Merges the floats and histograms of one series in time order.
+fn merge(floats: &Columns, histograms: &Columns) -> Columns {
+    let mut out = Columns::default();
+    let (mut f, mut h) = (0, 0);
+    while f < floats.len() || h < histograms.len() {
+        let float_next = match (floats.timestamps.get(f), histograms.timestamps.get(h)) {
+            (Some(a), Some(b)) => a < b,
+            (a, _) => a.is_some(),
+        };
+        if float_next {
+            out.push_float(floats.timestamps[f], floats.values[f]);
+            out.set_last_start(floats.start(f));
+            f += 1;
+        } else {
+            out.push_histogram(histograms.timestamps[h], Arc::clone(&histograms.histograms[h].1));
+            out.set_last_start(histograms.start(h));
+            h += 1;
+        }
+    }
+    out
 }

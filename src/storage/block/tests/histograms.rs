@@ -92,3 +92,68 @@ fn a_day_has_short_slices_and_its_rows_wait_compressed() {
     let footer = ParquetMetaDataReader::new().parse_and_finish(&file.content.into_bytes().unwrap()).unwrap();
     assert_eq!(Vec::from_iter(footer.row_groups().iter().map(|group| group.num_rows())), [100; 3]);
 }
+
+/// The histograms of every series of a block, within `range`.
+fn read_runs(block: &EncodedBlock, range: TimeRange) -> Vec<SeriesHistograms> {
+    let packed = run(async {
+        let reader = open(block).await;
+        let rows = reader.block().rows_at(&Vec::from_iter(0..reader.series_count() as u32)).await.unwrap();
+        reader.block().fetch_series(&rows, SampleSelection { range, windows: None }, &|_| Ok(())).await.unwrap()
+    });
+    let read = |series: PackedSeries| {
+        let mut found = SeriesHistograms::default();
+        series.append_runs(&mut found.runs, &mut found.pages).unwrap();
+        found
+    };
+    packed.into_iter().map(read).collect()
+}
+
+fn write_runs(options: WriterOptions, series: &[Series], histograms: &[SeriesHistograms]) -> EncodedBlock {
+    let mut writer = BlockWriter::new(options).unwrap();
+    for (i, (Series { labels, .. }, histograms)) in series.iter().zip(histograms).enumerate() {
+        let input = SeriesInput { labels, hash: hash(i), samples: &Columns::default(), exemplars: &[] };
+        writer.push_histograms(input, histograms).unwrap();
+    }
+    writer.finish().unwrap()
+}
+
+fn file_bytes(block: &EncodedBlock) -> Vec<bytes::Bytes> {
+    block.files.iter().map(|file| file.bytes.clone()).collect()
+}
+
+#[test]
+fn copied_pages_give_the_block_that_compressing_gives() {
+    let series = latencies(6);
+    let block = write(options(), &series);
+    let found = read_runs(&block, TimeRange::all());
+    assert!(found.iter().all(|histograms| histograms.pages.len() >= 3), "each slice has a page of its own");
+    assert_eq!(file_bytes(&write_runs(options(), &series, &found)), file_bytes(&block));
+}
+
+#[test]
+fn a_page_is_copied_only_for_a_whole_row_and_not_into_a_day() {
+    let series = latencies(1);
+    let block = write(options(), &series);
+    let slices = |options: WriterOptions, slice_ms: i64| WriterOptions { slice_ms, ..options };
+    let cases = [
+        (options(), TimeRange::all(), true),
+        (options(), TimeRange::new(START + 1, START + 2 * HOUR - 1), false),
+        (slices(options(), HOUR / 2), TimeRange::all(), false),
+        (slices(options().spanning(24 * HOUR), 2 * HOUR), TimeRange::all(), false),
+    ];
+    for (options, range, is_copied) in cases {
+        // Only a copy of the pages has the original counts.
+        let mut found = read_runs(&block, range);
+        found[0].runs.buckets[0].fill(-1.0);
+        let copy = read_runs(&write_runs(options, &series, &found), TimeRange::all());
+        assert_eq!(copy[0].runs.timestamps, found[0].runs.timestamps);
+        assert_eq!(copy[0].runs.buckets[0].iter().any(|count| *count != -1.0), is_copied, "{range:?}");
+    }
+}
+
+#[test]
+fn pages_of_several_rows_are_not_offered_for_copying() {
+    let mut block = write(options(), &latencies(8));
+    rewrite_as_released(&mut block);
+    assert!(read_runs(&block, TimeRange::all()).iter().all(|histograms| histograms.pages.is_empty()));
+}

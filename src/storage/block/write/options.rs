@@ -74,6 +74,12 @@ impl WriterOptions {
         if self.level < LASTING_LEVEL { Effort::Fast } else { Effort::Thorough }
     }
 
+    /// Whether a merge may copy the pages of rows that stay as they are. Only the block of a day may not: its rows are
+    /// those of flushes, which had no thorough search yet.
+    pub(in crate::block) fn copies_pages(&self) -> bool {
+        self.histogram_effort() == Effort::Fast || self.slice_ms >= DAY_MS
+    }
+
     /// The slices of histograms. A read decompresses whole rows, and a histogram takes as much as dozens of floats. So
     /// they get the slices that floats have in the next shorter blocks. A rollup keeps a twelfth of the samples.
     pub(in crate::block) fn histogram_slice_ms(&self, is_rollup: bool) -> i64 {

@@ -28,7 +28,7 @@ use super::options::{WriterLimits, WriterOptions};
 use super::postings_writer;
 use super::sink::{FileFactory, FileInProgress};
 use super::spool::Scratch;
-use crate::block::histograms::HistogramRows;
+use crate::block::histograms::{HistogramRows, SeriesHistograms};
 use crate::block::hours::{self, HourRows};
 use crate::block::order::Key;
 use crate::block::parquet::page_compressor::PageCompressor;
@@ -39,7 +39,7 @@ use crate::block::timelines::Timelines;
 use crate::block::{Error, Result, StoredKind, Version, exemplars, slices};
 use crate::model::hours::Summary;
 use crate::model::labels::series_hash;
-use crate::model::{Columns, Exemplar, Histogram, Labels};
+use crate::model::{Columns, Exemplar, Labels};
 
 /// A row group ends early once it holds this many values (samples plus histogram buckets), because readers decode an
 /// entire column of it at once.
@@ -87,8 +87,6 @@ pub struct BlockWriter {
     retained_bytes: usize,
     /// Metric name of the last series, shared by the rows of that metric.
     metric: ByteArray,
-    /// Scratch buffer for the floats of a series that also has histograms.
-    floats: Columns,
 }
 
 /// The row groups of a range of series.
@@ -147,7 +145,6 @@ impl BlockWriter {
             exemplars: None,
             retained_bytes: 0,
             metric: ByteArray::from(""),
-            floats: Columns::default(),
         })
     }
 
@@ -162,7 +159,32 @@ impl BlockWriter {
             return Ok(());
         }
         self.check(&input)?;
-        self.try_push(input, hours).map_err(|source| self.encode_error(source))
+        if input.samples.histograms.is_empty() {
+            return self.try_push(input, None, hours).map_err(|source| self.encode_error(source));
+        }
+        let (mut floats, mut histograms) = (Columns::default(), SeriesHistograms::default());
+        let mut positions = input.samples.histograms.iter().map(|(at, _)| *at as usize).peekable();
+        for at in (0..input.samples.len()).filter(|at| positions.next_if_eq(at).is_none()) {
+            floats.push_float(input.samples.timestamps[at], input.samples.values[at]);
+            floats.set_last_start(input.samples.start(at));
+        }
+        histograms.runs.append_columns(input.samples);
+        let pushed = self.try_push(SeriesInput { samples: &floats, ..input }, Some(&histograms), hours);
+        pushed.map_err(|source| self.encode_error(source))
+    }
+
+    /// Like [`BlockWriter::push`], for a series whose samples are either those of `input` or `histograms`.
+    #[doc(hidden)]
+    pub fn push_histograms(&mut self, input: SeriesInput<'_>, histograms: &SeriesHistograms) -> Result<()> {
+        if histograms.runs.is_empty() {
+            return self.push(input);
+        }
+        self.check(&input)?;
+        if !input.samples.is_empty() || !histograms.runs.timestamps.is_sorted_by(|a, b| a < b) {
+            let reason = format!("timestamps of series {} are not strictly ascending", input.labels);
+            return Err(Error::Input { block: self.options.block.to_string(), reason });
+        }
+        self.try_push(input, Some(histograms), &[]).map_err(|source| self.encode_error(source))
     }
 
     /// Whether further series should go to another block, to keep within the memory and the disk space of one.
@@ -176,13 +198,20 @@ impl BlockWriter {
             || by_column.chain(by_batch).sum::<usize>() as u64 + timelines >= self.limits.spooled_bytes
     }
 
-    fn try_push(&mut self, input: SeriesInput<'_>, hours: &[Summary]) -> EncodeResult<()> {
+    /// The samples of `input` are floats.
+    fn try_push(
+        &mut self,
+        input: SeriesInput<'_>,
+        histograms: Option<&SeriesHistograms>,
+        hours: &[Summary],
+    ) -> EncodeResult<()> {
         let id = self.series.len() as u32;
         if self.series.last().is_none_or(|last| last.metric() != input.labels.metric()) {
             self.metric = ByteArray::from(input.labels.metric());
         }
-        let ends = [input.samples.timestamps.first(), input.samples.timestamps.last()];
-        let times = ends.into_iter().flatten().copied().chain(input.exemplars.iter().map(|e| e.t));
+        let histogram_ts = histograms.map_or(&[][..], |histograms| &histograms.runs.timestamps);
+        let ends = [&input.samples.timestamps, histogram_ts].into_iter().flat_map(|ts| [ts.first(), ts.last()]);
+        let times = ends.flatten().copied().chain(input.exemplars.iter().map(|e| e.t));
         let times = times.chain(hours.iter().flat_map(|hour| [hour.first_t, hour.last_t]));
         let (min_ts, max_ts) = times.fold((i64::MAX, i64::MIN), |(lo, hi), t| (lo.min(t), hi.max(t)));
         self.series.push(SeriesFileRow { labels: input.labels.clone(), hash: input.hash, min_ts, max_ts })?;
@@ -193,18 +222,19 @@ impl BlockWriter {
                 self.flush_exemplars()?;
             }
         }
-        let longest_row = match input.samples.histograms.is_empty() {
-            true => self.push_floats(id, input.samples)?,
-            false => self.push_mixed(id, input.samples, self.options.histogram_slice_ms(!hours.is_empty()))?,
-        };
+        let (mut longest_row, mut values) = (self.push_floats(id, input.samples)?, input.samples.len());
+        if let Some(histograms) = histograms {
+            let slice_ms = self.options.histogram_slice_ms(!hours.is_empty());
+            longest_row = longest_row.max(self.push_runs(id, histograms, slice_ms)?);
+            values += histograms.runs.len() + histograms.runs.buckets.iter().map(Vec::len).sum::<usize>();
+        }
         let buffered = &mut self.buffered;
         if !hours.is_empty() {
             buffered.hours.push(id, hours, self.hour_timelines.intern(&hours::timeline_of(hours))?, &self.metric);
             buffered.hours_bytes += hours.len() * HOUR_COLUMNS.len() * size_of::<f64>();
         }
-        let buckets = input.samples.histograms.iter().map(|(_, h)| h.positive.len() + h.negative.len());
         buffered.values += match self.files.version {
-            Version::V1 => input.samples.len() + hours.len() + buckets.sum::<usize>(),
+            Version::V1 => values + hours.len(),
             Version::V2 => longest_row.max(hours.len()),
         };
         if buffered.hashes.len() >= self.options.row_group_rows
@@ -256,35 +286,21 @@ impl BlockWriter {
         Ok(longest)
     }
 
-    /// Adds a series that has histograms and possibly floats, which go to separate files. Returns at least the number
-    /// of values in the longest row.
-    fn push_mixed(&mut self, id: u32, samples: &Columns, slice_ms: i64) -> EncodeResult<usize> {
-        let mut floats = std::mem::take(&mut self.floats);
-        floats.clear();
-        let (mut timestamps, mut starts) = (Vec::new(), Vec::new());
-        let mut histograms = samples.histograms.iter().peekable();
-        for (i, t) in samples.timestamps.iter().enumerate() {
-            if histograms.peek().is_some_and(|(at, _)| *at as usize == i) {
-                histograms.next();
-                timestamps.push(*t);
-                starts.push(samples.start(i));
-            } else {
-                floats.push_float(*t, samples.values[i]);
-                floats.set_last_start(samples.start(i));
-            }
-        }
-        let mut longest = self.push_floats(id, &floats)?;
-        self.floats = floats;
-        let widest = samples.histograms.iter().map(|(_, h)| values_in(h)).max().unwrap_or(1);
+    /// Returns at least the number of values in the longest row.
+    fn push_runs(&mut self, id: u32, histograms: &SeriesHistograms, slice_ms: i64) -> EncodeResult<usize> {
+        let (runs, mut longest) = (&histograms.runs, 0);
+        let widths = runs.runs_in(0..runs.len()).map(|run| runs.view(run.samples.start).elements());
+        let widest = 1 + widths.max().unwrap_or(0);
         let max_len = (self.limits.row_histogram_values / widest).clamp(1, self.limits.row_floats);
         let slice_ms = if self.files.version == Version::V1 { self.options.slice_ms } else { slice_ms };
+        let pages = if self.options.copies_pages() { &histograms.pages[..] } else { &[] };
         let zstd = compressor(&mut self.zstd, &self.options)?;
-        for (key, range) in split_rows(&timestamps, slice_ms, max_len) {
+        for (key, range) in split_rows(&runs.timestamps, slice_ms, max_len) {
             longest = longest.max(range.len() * widest);
-            let timeline = self.timelines.intern(&timestamps[range.clone()])?;
+            let timestamps = &runs.timestamps[range.clone()];
             let rows = self.buffered.histograms.entry(key).or_default();
-            rows.rows.push(id, &timestamps[range.clone()], timeline, &self.metric);
-            rows.push(&samples.histograms[range.clone()], &starts[range], zstd)?;
+            rows.rows.push(id, timestamps, self.timelines.intern(timestamps)?, &self.metric);
+            rows.push(runs, range, pages, zstd)?;
         }
         Ok(longest)
     }
@@ -411,9 +427,4 @@ fn split_rows(timestamps: &[i64], slice_ms: i64, max_len: usize) -> impl Iterato
         let starts = (start..end).step_by(max_len).enumerate();
         starts.map(move |(row, start)| ((slice, row), start..end.min(start.saturating_add(max_len))))
     })
-}
-
-/// The number of elements in a histogram's lists, plus one.
-fn values_in(h: &Histogram) -> usize {
-    1 + h.positive.len() + h.negative.len() + h.positive_spans.len() + h.negative_spans.len() + h.custom_values.len()
 }

@@ -11,17 +11,18 @@
 
 use std::sync::Arc;
 
-use super::range_histogram::{HistogramFunction, WindowContents};
+use super::range_histogram::{self, HistogramFunction, WindowContents};
 use crate::model::hours::Summary;
 use crate::model::work_limit;
 use crate::model::{Histogram, Labels};
 use crate::promql::annotations::Annotations;
-use crate::promql::exec::column::Column;
+use crate::promql::exec::column::{Column, Sample};
 use crate::promql::exec::control::CancelToken;
 use crate::promql::exec::error::Error;
 use crate::promql::exec::histogram_notes::start_overlap;
 use crate::promql::exec::reader::RangeSamples;
 use crate::promql::functions::histogram_hours::{OmittedHistograms, float_hours};
+use crate::promql::functions::histogram_range::{Findings, MonotonicCounter};
 use crate::promql::functions::hours::HourKernel;
 use crate::promql::functions::over_time::{Avg, Edge, Extreme, MedianDeviation, Sum, Variance};
 use crate::promql::functions::rate::{
@@ -115,8 +116,6 @@ pub struct RangeFunction {
     /// Steps with an invalid smoothing factor, and those with an invalid trend factor, each with the value. They are an
     /// error only if the step's window has samples.
     bad_factors: [Vec<(usize, f64)>; 2],
-    /// The selector is `anchored` or `smoothed`.
-    extended: bool,
     /// Only the count and sum of histograms are needed.
     pub totals: bool,
     cancel: CancelToken,
@@ -188,7 +187,6 @@ impl RangeFunction {
             hours: HourKernel::new(function, range.windows.range),
             bad_quantiles,
             bad_factors,
-            extended,
             totals: range.totals,
             cancel: cancel.clone(),
         })
@@ -225,8 +223,8 @@ impl RangeFunction {
         }
         // After cancellation the column is incomplete.
         self.cancel.check()?;
-        let is_counter_rate = matches!(self.function, FunctionName::Rate | FunctionName::Increase) && !self.extended;
-        if is_counter_rate && starts_overlap(&samples.ts, &samples.starts, &samples.histogram_ts, &self.windows) {
+        if self.is_counter_rate() && starts_overlap(&samples.ts, &samples.starts, &samples.histogram_ts, &self.windows)
+        {
             notes.warning(self.span, start_overlap(labels.metric()));
         }
         for (step, q) in &self.bad_quantiles {
@@ -235,6 +233,38 @@ impl RangeFunction {
                 notes.warning(self.span, format!("quantile value should be between 0 and 1, got {got}"));
             }
         }
+        Ok(())
+    }
+
+    /// Whether [`RangeFunction::eval_monotonic`] can evaluate the function.
+    #[inline]
+    pub(crate) fn is_counter_rate(&self) -> bool {
+        self.histograms.counter_rate().is_some()
+    }
+
+    /// Like [`RangeFunction::eval`], for a histogram counter without resets.
+    pub(crate) fn eval_monotonic(
+        &self,
+        labels: &Labels,
+        counter: MonotonicCounter<'_>,
+        out: &mut Column,
+        notes: &mut Annotations,
+    ) -> Result<(), Error> {
+        let rate = self.histograms.counter_rate().ok_or_else(|| Error::query("BUG: this function is no rate"))?;
+        let (mut edges, mut found) = (Edges::default(), Findings::default());
+        out.reset(self.windows.grid.len());
+        for step in 0..out.values.len() {
+            self.cancel.check()?;
+            let window = self.windows.window(step);
+            edges.advance(&counter.runs.timestamps, window.start, window.end);
+            work_limit::spend(edges.hi - edges.lo);
+            if edges.lo < edges.hi
+                && let Some(h) = counter.rate(rate, edges, window, &mut found)
+            {
+                out.put(step, Sample::Histogram(h));
+            }
+        }
+        range_histogram::note(found, labels.metric(), self.span, notes);
         Ok(())
     }
 

@@ -105,6 +105,12 @@ impl HistogramFunction {
         Some(Sample::Histogram(Arc::new(difference)))
     }
 
+    /// The kernel, if the function is `rate` or `increase` of a plain selector.
+    pub(super) fn counter_rate(&self) -> Option<Rate> {
+        let is_rate = matches!(self.function, FunctionName::Rate | FunctionName::Increase);
+        (is_rate && self.extended.is_none()).then_some(self.rate)
+    }
+
     /// Returns `Some` for `anchored` and `smoothed` selectors.
     pub fn extended(&self) -> Option<ExtendedHistogramRate> {
         self.extended

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use super::reader::{RangeSamples, SeriesHours, read_all, totals_only};
 use super::select::select;
 use super::stage::Stage;
+use crate::model::histogram::runs::HistogramRuns;
 use crate::model::labels::Quoted;
 use crate::model::{Columns, Labels, StepGrid};
 use crate::promql::annotations::Annotations;
@@ -26,12 +27,12 @@ use crate::promql::exec::labels::{TYPE_LABEL, drop_name, drop_reserved};
 use crate::promql::exec::profile::PipelineProbe;
 use crate::promql::exec::range::RangeFunction;
 use crate::promql::exec::range_histogram;
-use crate::promql::functions::histogram_range::Findings;
+use crate::promql::functions::histogram_range::{Findings, MonotonicCounter};
 use crate::promql::functions::window::{Windows, is_absent};
 use crate::promql::plan::{NodeId, SelectorOutput};
 use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
-use crate::promql::source::SelectedSeries;
+use crate::promql::source::{SampleCursor, SelectedSeries};
 
 /// An input series of a pipeline.
 pub enum InputSeries {
@@ -166,6 +167,8 @@ pub struct Worker {
     scratch: Columns,
     samples: RangeSamples,
     hours: SeriesHours,
+    /// Has the most recent series instead of the other buffers, if that is a histogram counter without resets.
+    runs: HistogramRuns,
     /// The metric last annotated as not being a counter, to avoid formatting the same text for every series.
     last_metric: String,
 }
@@ -184,6 +187,7 @@ impl Worker {
             scratch: Columns::default(),
             samples: RangeSamples::default(),
             hours: SeriesHours::default(),
+            runs: HistogramRuns::default(),
             last_metric: String::new(),
         }
     }
@@ -201,6 +205,7 @@ impl Worker {
             scratch: Columns::default(),
             samples: RangeSamples::default(),
             hours: SeriesHours::default(),
+            runs: HistogramRuns::default(),
             last_metric: String::new(),
         }
     }
@@ -234,13 +239,14 @@ impl Worker {
             InputSeries::Stored(mut series) => {
                 // The histograms of the last series leave their memory to those of this one.
                 self.samples.clear();
-                read_all(series.cursor.as_mut(), &mut self.columns, &mut self.scratch)?;
+                self.read_samples(series.cursor.as_mut())?;
                 self.hours.read(series.cursor.as_mut(), &self.columns)?;
                 if let Some(estimator) = &self.estimator {
                     estimator.estimate(&mut self.columns, &mut self.hours)?;
                 }
-                let bytes = self.columns.heap_bytes() + size_of_val(&*self.hours.all);
-                *read = ReadAmount { samples: self.columns.len() + self.hours.all.len(), bytes };
+                let run_bytes = if self.runs.is_empty() { 0 } else { self.runs.heap_bytes() };
+                let bytes = self.columns.heap_bytes() + run_bytes + size_of_val(&*self.hours.all);
+                *read = ReadAmount { samples: self.columns.len() + self.runs.len() + self.hours.all.len(), bytes };
                 (out.labels, out.dropped) = (series.labels, false);
             }
             InputSeries::Made(series) => {
@@ -253,6 +259,23 @@ impl Worker {
             }
         }
         self.eval_leaf(out, notes)
+    }
+
+    /// Fills `runs` if the leaf can use them, and otherwise `columns`.
+    fn read_samples(&mut self, cursor: &mut dyn SampleCursor) -> Result<(), Error> {
+        if !self.runs.is_empty() {
+            self.runs.clear();
+        }
+        let is_rate = matches!(&self.leaf, Leaf::Range(function) if function.is_counter_rate());
+        if is_rate && self.estimator.is_none() && cursor.has_runs() {
+            cursor.read_runs(&mut self.runs).map_err(Error::Storage)?;
+        }
+        read_all(cursor, &mut self.columns, &mut self.scratch)?;
+        let counter = MonotonicCounter { runs: &self.runs, with_starts: self.rules.with_starts, totals: false };
+        if !self.runs.is_empty() && !counter.is_valid() {
+            std::mem::take(&mut self.runs).append_to(&mut self.columns);
+        }
+        Ok(())
     }
 
     /// Computes the column of `out` from the samples that were read last.
@@ -269,6 +292,10 @@ impl Worker {
                 if !found.is_empty() {
                     range_histogram::note(found, out.labels.metric(), *span, notes);
                 }
+            }
+            Leaf::Range(function) if !self.runs.is_empty() => {
+                let counter = monotonic(&self.runs, function, self.rules);
+                function.eval_monotonic(&out.labels, counter, &mut out.column, notes)?;
             }
             Leaf::Range(function) => {
                 if function.totals {
@@ -302,6 +329,9 @@ impl Worker {
         match &self.leaf {
             Leaf::Ready => {}
             Leaf::Select { windows, .. } => counts.selected(self.node, windows.grid, &series.column),
+            Leaf::Range(function) if !self.runs.is_empty() => {
+                counts.monotonic(self.node, &function.windows, monotonic(&self.runs, function, self.rules))
+            }
             Leaf::Range(function) if self.hours.is_used => {
                 counts.summarised(self.node, &function.windows, &self.samples, &self.hours.all)
             }
@@ -335,6 +365,10 @@ impl Worker {
             remove_name(series, self.rules.removal, stage.keeps_metadata());
         }
     }
+}
+
+fn monotonic<'a>(runs: &'a HistogramRuns, function: &RangeFunction, options: SeriesOptions) -> MonotonicCounter<'a> {
+    MonotonicCounter { runs, with_starts: options.with_starts, totals: function.totals }
 }
 
 /// Removes the metric name, or marks it for removal. `keep_metadata` keeps the `__type__` and `__unit__` labels.

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use super::{Counter, HistogramPoints, Rate, SampledInterval, within};
 use crate::model::buckets::index_runs;
-use crate::model::histogram::reuse;
+use crate::model::histogram::runs::HistogramView;
+use crate::model::histogram::{CUSTOM_BUCKETS_SCHEMA, reuse};
 use crate::model::{Histogram, ResetHint, Span};
 use crate::promql::functions::window::{Edges, Window};
 
@@ -21,42 +22,56 @@ impl Rate {
         Edges { lo, hi }: Edges,
         window: Window,
     ) -> Option<Arc<Histogram>> {
-        let (first, last) = (&*points.hs[lo], &*points.hs[hi - 1]);
         let is_steady = self.counter
             && hi - lo >= 2
             && !counter.has_gauge_or_schema_change
             && points.starts.get(lo).is_none_or(|start| *start == 0 || *start <= window.start)
-            && counter.within(lo, hi).chain(within(&counter.overlaps, lo, hi)).next().is_none()
-            && has_same_buckets(first, last);
+            && counter.within(lo, hi).chain(within(&counter.overlaps, lo, hi)).next().is_none();
         if !is_steady {
             return None;
         }
         let interval = SampledInterval { first_t: points.ts[lo], last_t: points.ts[hi - 1], gaps: hi - lo - 1 };
+        self.between(&(&*points.hs[lo]).into(), &(&*points.hs[hi - 1]).into(), interval, window)
+    }
+
+    /// The rate of a steady window with these ends. `None` if they have different buckets.
+    #[inline(always)]
+    pub(super) fn between(
+        self,
+        first: &HistogramView<'_>,
+        last: &HistogramView<'_>,
+        interval: SampledInterval,
+        window: Window,
+    ) -> Option<Arc<Histogram>> {
+        if !has_same_buckets(first, last) {
+            return None;
+        }
+        let is_custom = last.schema == CUSTOM_BUCKETS_SCHEMA;
         let factor = self.factor(interval, None, window, (first.count, last.count - first.count));
         Some(reuse::build(|h| {
             h.integer = false;
             h.schema = last.schema;
             h.reset_hint = ResetHint::Gauge;
             h.zero_threshold = last.zero_threshold;
-            h.zero_count = if last.is_custom() { last.zero_count } else { last.zero_count - first.zero_count } * factor;
+            h.zero_count = if is_custom { last.zero_count } else { last.zero_count - first.zero_count } * factor;
             h.count = (last.count - first.count) * factor;
             h.sum = (last.sum - first.sum) * factor;
-            let positive = Increase { spans: &last.positive_spans, from: &first.positive, to: &last.positive };
+            let positive = Increase { spans: last.positive_spans, from: first.positive, to: last.positive };
             positive.write(factor, &mut h.positive_spans, &mut h.positive);
-            let negative = Increase { spans: &last.negative_spans, from: &first.negative, to: &last.negative };
+            let negative = Increase { spans: last.negative_spans, from: first.negative, to: last.negative };
             negative.write(factor, &mut h.negative_spans, &mut h.negative);
-            reuse::assign(&mut h.custom_values, &last.custom_values);
+            reuse::assign(&mut h.custom_values, last.custom_values);
         }))
     }
 }
 
-fn has_same_buckets(a: &Histogram, b: &Histogram) -> bool {
+fn has_same_buckets(a: &HistogramView<'_>, b: &HistogramView<'_>) -> bool {
     a.zero_threshold == b.zero_threshold
         && a.positive_spans == b.positive_spans
         && a.negative_spans == b.negative_spans
         && a.positive.len() == b.positive.len()
         && a.negative.len() == b.negative.len()
-        && a.custom_values == b.custom_values
+        && (std::ptr::eq(a.custom_values, b.custom_values) || a.custom_values == b.custom_values)
 }
 
 /// The counts of one side at both ends of a window.
