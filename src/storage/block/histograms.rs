@@ -5,6 +5,7 @@
 //!
 //! *Not here:* timestamps (`timelines`), floats (`samples`), the encoding of a leaf (`parquet::leaves`).
 
+use std::cell::Cell;
 use std::ops::Range;
 
 use parquet::basic::Type;
@@ -14,6 +15,7 @@ use parquet::file::metadata::ParquetMetaData;
 
 use super::parquet::leaf_writer::{CompressedContent, LeafWriter};
 use super::parquet::leaves::{Leaf, LeafPage, LeafRow};
+use super::parquet::page_buffer::MAX_RETAINED_BYTES;
 use super::parquet::page_compressor::PageCompressor;
 use super::parquet::sparse::SparseFile;
 use super::samples::{ROW_BYTES, write_created};
@@ -65,11 +67,16 @@ const PAGE_SAMPLES: usize = 4096;
 const PAGE_BYTES: usize = 32 << 10;
 
 /// The same for custom bounds. They repeat in every sample, so they decompress fast, and only a new page costs space.
-const BOUNDS_PAGE_BYTES: usize = 256 << 10;
+const BOUNDS_PAGE_BYTES: usize = 512 << 10;
 
 /// A row with this many bytes of bucket counts has a page of its own for them. They are most of its cost, so a read
 /// then decompresses no other series, and a merge copies the page.
 const OWN_PAGE_BYTES: usize = 4 << 10;
+
+thread_local! {
+    // The next batch of series mostly begins in the pages where this one has ended.
+    static LAST_PAGES: Cell<[LeafPage; LEAVES.len()]> = Cell::default();
+}
 
 /// The page that has one row's counts of one side.
 #[derive(Debug, Clone)]
@@ -108,7 +115,7 @@ impl Default for HistogramRows {
     fn default() -> Self {
         Self {
             rows: SliceRows::default(),
-            leaves: LEAVES.map(|(_, value_type, _)| LeafWriter::new(value_type)),
+            leaves: std::array::from_fn(|at| LeafWriter::new(LEAVES[at].1, at == SUM)),
             open_samples: 0,
             created: PackedLists::default(),
         }
@@ -254,7 +261,7 @@ impl HistogramColumn {
         wanted: &[u32],
         mut each: impl FnMut(usize, &HistogramList<'_>) -> std::result::Result<(), String>,
     ) -> std::result::Result<(), String> {
-        let mut pages: [LeafPage; LEAVES.len()] = Default::default();
+        let mut pages = LAST_PAGES.take();
         for (at, row) in wanted.iter().enumerate() {
             let mut list = HistogramList(Default::default());
             for ((leaf, page), values) in self.leaves.iter().zip(&mut pages).zip(&mut list.0) {
@@ -264,6 +271,10 @@ impl HistogramColumn {
                 return Err(format!("the fields of row {row} have different numbers of histograms"));
             }
             each(at, &list)?;
+        }
+        if pages.iter().map(LeafPage::heap_bytes).sum::<usize>() <= MAX_RETAINED_BYTES {
+            pages.iter_mut().for_each(LeafPage::release);
+            LAST_PAGES.set(pages);
         }
         Ok(())
     }

@@ -114,6 +114,7 @@ pub(in crate::block) struct CompressedContent {
 
 pub(in crate::block) struct LeafWriter {
     value_type: Type,
+    is_noisy: bool,
     open: OpenPage,
     /// Each with its number of rows.
     pages: Vec<(CompressedPage, usize)>,
@@ -121,8 +122,9 @@ pub(in crate::block) struct LeafWriter {
 }
 
 impl LeafWriter {
-    pub(in crate::block) fn new(value_type: Type) -> Self {
-        Self { value_type, open: OpenPage::default(), pages: Vec::new(), compressed_bytes: 0 }
+    /// `is_noisy` says that values share only their first digits with earlier ones.
+    pub(in crate::block) fn new(value_type: Type, is_noisy: bool) -> Self {
+        Self { value_type, is_noisy, open: OpenPage::default(), pages: Vec::new(), compressed_bytes: 0 }
     }
 
     /// Appends a value for each of some structs to the open row.
@@ -191,7 +193,7 @@ impl LeafWriter {
         if rows == 0 {
             return Ok(());
         }
-        let (frame, plain_bytes) = zstd.compress(|plain| {
+        let (frame, plain_bytes) = zstd.compress(self.is_noisy, |plain| {
             repetitions.append_to(plain);
             definitions.append_to(plain);
             if self.value_type == Type::BOOLEAN {

@@ -13,7 +13,7 @@ use parquet::file::metadata::page_index::RowGroupPageIndex;
 
 use super::leaf_writer::CompressedContent;
 use super::levels::{StructLevels, append_runs};
-use super::page_buffer::{PLAIN, RLE, RLE_DICTIONARY, is_compressed, read_page};
+use super::page_buffer::{PLAIN, RLE, RLE_DICTIONARY, StoredPage, is_compressed};
 use super::pages::{extent_of, page_of};
 use super::sparse::SparseFile;
 
@@ -39,6 +39,22 @@ pub(in crate::block) struct LeafPage {
     values_start: usize,
     dictionary: Vec<u8>,
     single_row: Option<CompressedContent>,
+    /// The page as it is stored, if nothing else is needed to decode it.
+    stored: Vec<u8>,
+}
+
+impl LeafPage {
+    /// Detaches the page from its row group. The same leaf of any other may then use it.
+    pub(in crate::block) fn release(&mut self) {
+        self.rows = 0..0;
+        self.dictionary.clear();
+        self.single_row = None;
+    }
+
+    pub(in crate::block) fn heap_bytes(&self) -> usize {
+        let levels = self.levels.row_starts.capacity() + self.levels.list_starts.capacity();
+        self.content.capacity() + self.dictionary.capacity() + self.stored.capacity() + 4 * levels
+    }
 }
 
 /// The values of a leaf in one row.
@@ -156,24 +172,39 @@ impl Leaf {
         let (location, rows) = page_of(locations, self.rows, row).ok_or("the row is in no page")?;
         page.rows = 0..0;
         if let Some(start) = self.dictionary_start.filter(|_| page.dictionary.is_empty()) {
-            let extent = start..start.max(extent_of(&locations[0]).start);
-            if !read_page(bytes, extent, self.is_compressed, &mut page.dictionary)?.0.is_dictionary {
+            let dictionary = StoredPage::read(bytes, start..start.max(extent_of(&locations[0]).start))?;
+            if !dictionary.header.is_dictionary {
                 return Err("the dictionary is missing".into());
             }
+            dictionary.content_into(self.is_compressed, &mut page.dictionary)?;
         }
-        let (header, frame) = read_page(bytes, extent_of(location), self.is_compressed, &mut page.content)?;
-        let Some([encoding, RLE, RLE]) = header.encodings else {
+        let stored = StoredPage::read(bytes, extent_of(location))?;
+        let Some([encoding, RLE, RLE]) = stored.header.encodings else {
             return Err("not a data page of version 1".into());
         };
-        let (count, encoded) = page.levels.read(&page.content, header.values as usize, self.is_nested, rows.len())?;
+        let stands_alone = encoding == PLAIN && self.is_compressed;
+        // Most leaves are constant, so their pages repeat wherever series have equally many samples.
+        if !(stands_alone && page.stored == stored.bytes && page.levels.row_starts.len() == rows.len() + 1) {
+            page.stored.clear();
+            self.decode(&stored, encoding, rows.len(), page)?;
+            page.stored.extend_from_slice(if stands_alone { &stored.bytes } else { &[] });
+        }
+        page.single_row = (stands_alone && rows.len() == 1).then(|| CompressedContent {
+            frame: stored.bytes.slice(stored.header.len..),
+            plain_bytes: stored.header.uncompressed as usize,
+            levels: stored.header.values as u32,
+        });
+        page.rows = rows;
+        Ok(())
+    }
+
+    fn decode(&self, stored: &StoredPage, encoding: u64, rows: usize, page: &mut LeafPage) -> Result<(), String> {
+        stored.content_into(self.is_compressed, &mut page.content)?;
+        let (count, encoded) = page.levels.read(&page.content, stored.header.values as usize, self.is_nested, rows)?;
         page.values_start = page.content.len() - encoded.len();
         if let Some(plain) = self.decode_values(encoding, count, encoded, &page.dictionary)? {
             (page.content, page.values_start) = (plain, 0);
         }
-        let content =
-            CompressedContent { frame, plain_bytes: header.uncompressed as usize, levels: header.values as u32 };
-        page.single_row = (rows.len() == 1 && encoding == PLAIN && self.is_compressed).then_some(content);
-        page.rows = rows;
         Ok(())
     }
 

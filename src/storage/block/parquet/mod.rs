@@ -10,7 +10,7 @@ pub(super) mod leaf_writer;
 pub(super) mod leaves;
 mod levels;
 pub(super) mod outline;
-mod page_buffer;
+pub(super) mod page_buffer;
 pub(super) mod page_compressor;
 pub(super) mod pages;
 pub(super) mod size_checks;

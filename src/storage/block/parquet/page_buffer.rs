@@ -7,7 +7,7 @@
 use std::cell::RefCell;
 use std::ops::Range;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use parquet::basic::Compression;
 use parquet::file::metadata::ColumnChunkMetaData;
 use zstd::bulk::Decompressor;
@@ -23,7 +23,7 @@ pub(super) const DELTA_BINARY_PACKED: u64 = 5;
 pub(super) const RLE_DICTIONARY: u64 = 8;
 
 /// Maximum size of the buffer that a thread retains for reuse.
-pub(super) const MAX_RETAINED_BYTES: usize = 4 << 20;
+pub(in crate::block) const MAX_RETAINED_BYTES: usize = 4 << 20;
 
 thread_local! {
     // Creating a decompressor costs as much as decompressing a small page.
@@ -45,50 +45,48 @@ pub(super) fn with_page<T>(
     is_compressed: bool,
     read: impl FnOnce(&PageHeader, &[u8]) -> Result<T, String>,
 ) -> Result<T, String> {
-    with_body(file, extent, |header, body| {
-        SCRATCH.with_borrow_mut(|(page, zstd)| {
-            let result =
-                read(&header, if is_compressed { decompress(&body, header.uncompressed, page, zstd)? } else { &body });
-            page.clear();
-            page.shrink_to(MAX_RETAINED_BYTES);
-            result
-        })
+    let stored = StoredPage::read(file, extent)?;
+    let (header, body) = (&stored.header, stored.body());
+    SCRATCH.with_borrow_mut(|(page, zstd)| {
+        let result =
+            read(header, if is_compressed { decompress(body, header.uncompressed, page, zstd)? } else { body });
+        page.clear();
+        page.shrink_to(MAX_RETAINED_BYTES);
+        result
     })
 }
 
-/// Replaces `content` with that of the first page in `extent`. Also returns it as it is stored.
-pub(super) fn read_page(
-    file: &SparseFile,
-    extent: Range<u64>,
-    is_compressed: bool,
-    content: &mut Vec<u8>,
-) -> Result<(PageHeader, Bytes), String> {
-    with_body(file, extent, |header, body| {
-        if is_compressed {
-            SCRATCH.with_borrow_mut(|(_, zstd)| decompress(&body, header.uncompressed, content, zstd).map(|_| ()))?;
-        } else {
-            body[..].clone_into(content);
+pub(super) struct StoredPage {
+    pub header: PageHeader,
+    /// The header and the body.
+    pub bytes: Bytes,
+}
+
+impl StoredPage {
+    /// The first page in `extent`.
+    pub(super) fn read(file: &SparseFile, extent: Range<u64>) -> Result<Self, String> {
+        let mut bytes = file.read(extent.start, (extent.end - extent.start) as usize).map_err(|e| e.to_string())?;
+        let header = PageHeader::parse(&bytes).ok_or("page has a broken header")?;
+        if header.uncompressed > MAX_PAGE_BYTES || header.values > MAX_VALUES {
+            return Err(format!("page is too large: {} values in {} bytes", header.values, header.uncompressed));
         }
-        Ok((header, body))
-    })
-}
+        let body = bytes[header.len..].get(..header.compressed as usize).ok_or("page is truncated")?;
+        bytes.truncate(header.len + body.len());
+        Ok(Self { header, bytes })
+    }
 
-fn with_body<T>(
-    file: &SparseFile,
-    extent: Range<u64>,
-    read: impl FnOnce(PageHeader, Bytes) -> Result<T, String>,
-) -> Result<T, String> {
-    let mut bytes = file.read(extent.start, (extent.end - extent.start) as usize).map_err(|e| e.to_string())?;
-    let header = PageHeader::parse(&bytes).ok_or("page has a broken header")?;
-    if header.uncompressed > MAX_PAGE_BYTES || header.values > MAX_VALUES {
-        return Err(format!("page is too large: {} values in {} bytes", header.values, header.uncompressed));
+    fn body(&self) -> &[u8] {
+        &self.bytes[self.header.len..]
     }
-    bytes.advance(header.len);
-    if (bytes.len() as u64) < header.compressed {
-        return Err("page is truncated".into());
+
+    pub(super) fn content_into(&self, is_compressed: bool, content: &mut Vec<u8>) -> Result<(), String> {
+        if !is_compressed {
+            self.body().clone_into(content);
+            return Ok(());
+        }
+        SCRATCH
+            .with_borrow_mut(|(_, zstd)| decompress(self.body(), self.header.uncompressed, content, zstd).map(|_| ()))
     }
-    bytes.truncate(header.compressed as usize);
-    read(header, bytes)
 }
 
 fn decompress<'a>(

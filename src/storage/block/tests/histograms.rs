@@ -157,3 +157,24 @@ fn pages_of_several_rows_are_not_offered_for_copying() {
     rewrite_as_released(&mut block);
     assert!(read_runs(&block, TimeRange::all()).iter().all(|histograms| histograms.pages.is_empty()));
 }
+
+#[test]
+fn equal_pages_of_other_blocks_serve_only_their_own_rows() {
+    // The constant leaves of these have equal pages, and their dictionary pages have equal indexes.
+    let series = |schema: i32, count: f64| {
+        let mut samples = Columns::default();
+        samples.push_histogram(START, Arc::new(Histogram { schema, count, ..Histogram::default() }));
+        [new_series(&[("__name__", "latency")], samples)]
+    };
+    for is_released in [false, true, false] {
+        for series in [series(1, 1.0), series(1, 2.0), series(2, 2.0)] {
+            let mut block = write(options(), &series);
+            if is_released {
+                rewrite_as_released(&mut block);
+            }
+            let mut found = Columns::default();
+            read_runs(&block, TimeRange::all())[0].runs.append_to(&mut found);
+            assert_eq!(bits(&found), bits(&series[0].samples));
+        }
+    }
+}
