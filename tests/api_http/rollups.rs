@@ -392,3 +392,15 @@ async fn a_missing_raw_block_under_a_pending_delete_does_not_stall_the_compactor
     assert_eq!(pass.expect("the pass ends")["failed"], 0);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forced_compaction_rolls_up_yesterday_although_today_has_samples() {
+    let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
+    let node = TestNode::start_with(dir.path(), &SETTINGS, &[]).await;
+    for t in [now - DAY, now] {
+        assert_eq!(node.write_as("anonymous", vec![series(&[("__name__", "x")], &[(t, 1.0)])]).await.status, 204);
+    }
+    node.flush().await;
+    assert_ne!(node.compact().await["rollups"], 0);
+    node.stop().await;
+}

@@ -54,3 +54,16 @@ eval instant at 0m -sum by (__name__) ({__name__=~"a|b"}) and on () (a == 2)
     check("undivided", script::run_script(text, options));
     check("small", script::run_script_in_pieces(text, options, Pieces { seed: 0, is_large: false }));
 }
+
+#[test]
+fn the_count_of_an_increase_sees_a_gauge_bucket_decrease() {
+    let script = "
+load 30s
+  g {{count:20 buckets:[10 10] counter_reset_hint:gauge}} {{count:35 buckets:[5 30] counter_reset_hint:gauge}}
+
+eval instant at 30s histogram_count(increase(g[1m]))
+  expect warn
+  {} 55
+";
+    run("gauge", script, script::options());
+}

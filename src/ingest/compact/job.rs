@@ -19,7 +19,7 @@ use super::flushes::flush_jobs;
 use super::input::InputBlock;
 use super::output::{Output, OutputSpec, removes};
 use super::parts::Division;
-use super::plan::{CompactionJob, Eligibility, PartJob, part_jobs, period_length};
+use super::plan::{CompactionJob, Eligibility, PartJob, part_jobs, period_length, period_start};
 use super::precedence::IsHeld;
 use super::rollup_plan::{MergeSize, RollupJob, merge_jobs, summary_jobs};
 use super::scope::Scope;
@@ -116,6 +116,9 @@ impl Compactor {
         // A tenant in one shard has only twelve flushes a day, too few to be worth merging before the day is over.
         // It therefore skips interim jobs, whose output would be merged again with the rest of the day.
         let is_small = !self.views.current().is_in_all_shards(table.tenant());
+        // A block is rolled up once its last day has ended, so even a forced merge keeps today apart.
+        let is_of_today = move |block: &Arc<Block>| block.tags.range.end >= period_start(now, DAY_MS);
+        let delays_rollups = move |job: &CompactionJob| job.length > DAY_MS && job.blocks.iter().any(is_of_today);
         // A raw block may span only a fraction of the shortest retention of its series. Once the series with a short
         // retention have expired, the next longer retention applies, so older blocks may span more time.
         let planned = limits.block_lengths(false).into_iter().flat_map(|(min_age_ms, longest_ms)| {
@@ -123,7 +126,8 @@ impl Compactor {
             let ended_by_ms = ended_by_ms.min(ready.eligibility.ended_by_ms);
             let eligibility = Eligibility { ended_by_ms, ..ready.eligibility };
             let jobs = part_jobs(table, eligibility, &excluded, longest_ms, self.division());
-            jobs.into_iter().filter(move |part| !(is_small && part.job.is_interim(longest_ms)))
+            let jobs = jobs.into_iter().filter(move |part| !delays_rollups(&part.job));
+            jobs.filter(move |part| !(is_small && part.job.is_interim(longest_ms)))
         });
         planned.map(Job::of_part).collect()
     }

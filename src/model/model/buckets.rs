@@ -84,6 +84,17 @@ pub fn buckets(h: &Histogram) -> Vec<Bucket> {
     out
 }
 
+/// The part of a bucket that the zero bucket does not cover, as Prometheus shows and interpolates it.
+#[doc(hidden)]
+#[inline]
+pub fn clipped(h: &Histogram, b: Bucket) -> Bucket {
+    match h.zero_threshold {
+        threshold if b.lower > 0.0 && b.lower < threshold => Bucket { lower: threshold, ..b },
+        threshold if b.upper < 0.0 && b.upper > -threshold => Bucket { upper: -threshold, ..b },
+        _ => b,
+    }
+}
+
 pub fn zero(h: &Histogram) -> Bucket {
     let (upper, count) = (h.zero_threshold, h.zero_count);
     Bucket { lower: -upper, upper, lower_inclusive: true, upper_inclusive: true, count }

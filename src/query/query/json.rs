@@ -9,7 +9,7 @@
 use std::io::Write;
 
 use super::chunked::{BODY_CHUNK_BYTES, ChunkedBody, JsonList};
-use crate::model::buckets::{Bucket, buckets};
+use crate::model::buckets::{Bucket, buckets, clipped};
 use crate::model::number::{format_f, format_json};
 use crate::model::{Histogram, Labels};
 use crate::promql::exec::column::Sample;
@@ -209,6 +209,7 @@ fn push_histogram(out: &mut Vec<u8>, t: i64, h: &Histogram) {
     // Prometheus omits the zero bucket unless its count is positive, but keeps other buckets with a negative count.
     let is_zero_bucket = |b: &Bucket| !h.is_custom() && b.lower_inclusive && b.upper_inclusive;
     for b in buckets(h).iter().filter(|b| b.count != 0.0 && (b.count > 0.0 || !is_zero_bucket(b))) {
+        let b = clipped(h, *b);
         let boundary_rule = match (b.lower_inclusive, b.upper_inclusive) {
             (false, true) => 0,
             (true, false) => 1,
@@ -353,6 +354,23 @@ mod tests {
     }
 
     /// `g - 3*g` has only negative bucket counts (see `allFloatBucketIterator` in Prometheus' `histogram` package).
+    #[test]
+    fn buckets_end_at_the_zero_threshold() {
+        let (spans, counts) = (vec![crate::model::Span { offset: 0, length: 1 }], vec![10.0]);
+        let h = Histogram {
+            zero_threshold: 0.75,
+            positive_spans: spans.clone(),
+            positive: counts.clone(),
+            negative_spans: spans,
+            negative: counts,
+            ..Histogram::default()
+        };
+        let mut out = Vec::new();
+        push_histogram(&mut out, 0, &h);
+        let expected = r#"[0,{"count":"0","sum":"0","buckets":[[1,"-1","-0.75","10"],[0,"0.75","1","10"]]}]"#;
+        assert_eq!(String::from_utf8(out).unwrap(), expected);
+    }
+
     #[test]
     fn a_zero_bucket_with_a_negative_count_is_omitted() {
         let spans = vec![Span { offset: 0, length: 1 }];

@@ -6,7 +6,7 @@
 //! *Not here:* quantiles of classic buckets (`functions::quantile`).
 
 use crate::model::Histogram;
-use crate::model::buckets::{Bucket, indexed, negative, positive, reversed, zero};
+use crate::model::buckets::{Bucket, clipped, indexed, negative, positive, reversed, zero};
 use crate::model::hours::compensated_add;
 
 /// The effect on a quantile of NaN observations, which are included in a histogram's count but in no bucket.
@@ -44,14 +44,8 @@ fn descending(h: &Histogram) -> impl Iterator<Item = (BucketIndex, f64)> {
 fn bucket(h: &Histogram, index: BucketIndex, count: f64) -> Bucket {
     match index {
         BucketIndex::Zero => zero(h),
-        BucketIndex::Negative(i) => {
-            let b = negative(h, i, count);
-            if b.upper < 0.0 && b.upper > -h.zero_threshold { Bucket { upper: -h.zero_threshold, ..b } } else { b }
-        }
-        BucketIndex::Positive(i) => {
-            let b = positive(h, i, count);
-            if b.lower > 0.0 && b.lower < h.zero_threshold { Bucket { lower: h.zero_threshold, ..b } } else { b }
-        }
+        BucketIndex::Negative(i) => clipped(h, negative(h, i, count)),
+        BucketIndex::Positive(i) => clipped(h, positive(h, i, count)),
     }
 }
 

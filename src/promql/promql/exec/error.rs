@@ -39,7 +39,10 @@ pub enum Error {
     #[error("query processing would load too many samples into memory in query execution")]
     TooManySamples,
     /// The evaluation alone would hold more than `max_bytes` in memory at once.
-    #[error("query needs more than its budget of {limit} bytes of memory: aggregate earlier, or raise query.max_bytes")]
+    #[error(
+        "query needs more than its budget of {limit} bytes of memory: aggregate earlier, give subqueries a longer step, \
+         or raise query.max_bytes"
+    )]
     TooManyBytes { limit: usize },
     /// Reserving memory failed: the query as a whole, or all queries in the process together, would exceed a limit.
     #[error("{0}")]

@@ -12,7 +12,7 @@ use super::elements::float_operator;
 use super::float_math;
 use super::value::{self, Element, ReferenceValue, Sample, StepSamples, StepSeries};
 use crate::model::histogram::scaled;
-use crate::model::{Labels, StepGrid};
+use crate::model::{Labels, ResetHint, StepGrid};
 use crate::promql::annotations::Annotations;
 use crate::promql::ast::{Ast, At, Binary, BinaryOp, Expr, ExprId, MatrixSelector, Shift, Subquery, VectorSelector};
 use crate::promql::exec::EngineOptions;
@@ -261,10 +261,14 @@ impl Evaluator<'_> {
     }
 
     /// Returns the stored series of a range selector, with start timestamps if they are enabled.
-    pub(super) fn stored_series(&self, vs: &VectorSelector, span: Span) -> Vec<RangeSource> {
+    pub(super) fn stored_series(&self, vs: &VectorSelector, span: Span, detects_resets: bool) -> Vec<RangeSource> {
         let mut found = data::select(self.data, &vs.matchers);
         if self.without_buckets.contains(&span) {
-            found.iter_mut().for_each(|(_, points)| *points = data::without_buckets(points));
+            let is_gauge =
+                |p: &TimedSample| matches!(&p.sample, Sample::Histogram(h) if h.reset_hint == ResetHint::Gauge);
+            for (_, points) in found.iter_mut().filter(|(_, points)| !(detects_resets && points.iter().any(is_gauge))) {
+                *points = data::without_buckets(points);
+            }
         }
         if !self.options.use_start_timestamps {
             found.iter_mut().flat_map(|(_, points)| points).for_each(|p| p.start = 0);
@@ -289,7 +293,7 @@ impl Evaluator<'_> {
             Expr::Subquery(sub) => self.vector(sub.expr, self.subquery_grid(sub, grid)),
             Expr::Matrix(ms) => {
                 let Some(vs) = ast.selector(id) else { return Ok(Vec::new()) };
-                self.stored_series(vs, ast.span(ms.vector))
+                self.stored_series(vs, ast.span(ms.vector), false)
                     .into_iter()
                     .map(|source| self.matrix_series(ms, vs, source, grid.start))
                     .collect()

@@ -52,7 +52,8 @@ impl Evaluator<'_> {
         let (ast, function) = (self.ast, call.function.id);
         let is_range = |id: &ExprId| matches!(ast.expr(ast.unwrap_parens(*id)), Expr::Matrix(_) | Expr::Subquery(_));
         let at = call.args.iter().position(is_range).ok_or_else(|| Error::query("BUG: no range vector"))?;
-        let argument = self.range_argument(ast.unwrap_parens(call.args[at]), grid)?;
+        let detects_resets = matches!(call.function.name, "rate" | "increase" | "irate" | "resets");
+        let argument = self.range_argument(ast.unwrap_parens(call.args[at]), grid, detects_resets)?;
         let mut params = Vec::new();
         for id in call.args.iter().enumerate().filter(|(i, _)| *i != at).map(|(_, id)| *id) {
             params.push(self.scalar(id, grid)?);
@@ -95,13 +96,13 @@ impl Evaluator<'_> {
         Ok(out)
     }
 
-    fn range_argument(&mut self, id: ExprId, grid: StepGrid) -> Result<RangeArgument, Error> {
+    fn range_argument(&mut self, id: ExprId, grid: StepGrid, detects_resets: bool) -> Result<RangeArgument, Error> {
         let ast = self.ast;
         match ast.expr(id) {
             Expr::Matrix(ms) => {
                 let vs = ast.selector(id).ok_or_else(|| Error::query("BUG: a range selector without a selector"))?;
                 Ok(RangeArgument {
-                    sources: self.stored_series(vs, ast.span(ms.vector)),
+                    sources: self.stored_series(vs, ast.span(ms.vector), detects_resets),
                     shift: vs.shift,
                     range: ms.range_ms,
                     margins: self.margins(vs),

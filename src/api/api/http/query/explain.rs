@@ -160,8 +160,8 @@ fn notes(profile: &Profile, nodes: &[ExplainedExpr]) -> Vec<String> {
     }));
     if profile.evaluations > 1 {
         notes.push(format!(
-            "The query ran in {} time slices to fit its memory budget. Series counts are those of the largest slice, and \
-             the reads include attempts that did not fit.",
+            "The query ran in {} time slices to save memory; its attempts say why. Series counts are those of the largest \
+             slice, and the reads include failed attempts.",
             profile.evaluations
         ));
     }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::range_histogram::{self, HistogramFunction, WindowContents};
 use crate::model::hours::Summary;
 use crate::model::work_limit;
-use crate::model::{Histogram, Labels};
+use crate::model::{Columns, Histogram, Labels, ResetHint};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::{Column, Sample};
 use crate::promql::exec::control::CancelToken;
@@ -234,6 +234,14 @@ impl RangeFunction {
             }
         }
         Ok(())
+    }
+
+    /// Whether the buckets of these samples may be dropped. The hint of a gauge cannot say that one has decreased.
+    #[inline]
+    pub(crate) fn needs_only_totals(&self, samples: &Columns) -> bool {
+        use FunctionName as F;
+        let detects_resets = || matches!(self.function, F::Rate | F::Increase | F::Irate | F::Resets);
+        self.totals && !(detects_resets() && samples.histograms.iter().any(|(_, h)| h.reset_hint == ResetHint::Gauge))
     }
 
     /// Whether [`RangeFunction::eval_monotonic`] can evaluate the function.

@@ -298,7 +298,7 @@ impl Worker {
                 function.eval_monotonic(&out.labels, counter, &mut out.column, notes)?;
             }
             Leaf::Range(function) => {
-                if function.totals {
+                if function.needs_only_totals(&self.columns) {
                     totals_only(&mut self.columns);
                 }
                 self.samples.take(&mut self.columns, self.rules.with_starts);
